@@ -4,12 +4,12 @@ import sys
 
 from chandlery.bench.cli import configure
 from chandlery.bench.errors import BenchError
-from chandlery.common.commands import Parser
+from chandlery.common.commands import RedactingArgumentParser
 
 
 def main() -> int:
     """Run one bench command and return its exit code."""
-    parser = Parser(prog="python -m chandlery.bench")
+    parser = RedactingArgumentParser(prog="python -m chandlery.bench")
     configure(parser)
     arguments = parser.parse_args()
     if not hasattr(arguments, "run"):

@@ -17,7 +17,7 @@ from typing import Any
 DEFAULT_SCENARIO = "quick"
 # Required pip extras. `central` is needed to start the centralized shops.
 REQUIRED_PIP_EXTRAS = "bench,central"
-ARENA_TARGETS = ("replicated", "validators-4")
+DEFAULT_ARENA_TARGETS = ("replicated", "validators-4")
 DEFAULT_FAULT_DURATION_S_MAX = 30.0
 
 
@@ -27,8 +27,8 @@ def _lazy_command(
     """Return a function that imports a command's module and runs the command."""
 
     def run(arguments: argparse.Namespace) -> int:
-        found = import_module(f"chandlery.bench.{module}")
-        return int(getattr(found, function)(arguments))
+        command_module = import_module(f"chandlery.bench.{module}")
+        return int(getattr(command_module, function)(arguments))
 
     return run
 
@@ -72,7 +72,7 @@ def configure_arena(parser: argparse.ArgumentParser) -> None:
         action="append",
         metavar="NAME",
         help="a topology or validators-N (repeatable; default: "
-        f"{' and '.join(ARENA_TARGETS)})",
+        f"{' and '.join(DEFAULT_ARENA_TARGETS)})",
     )
     parser.add_argument(
         "--visits",
@@ -131,7 +131,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
     run.add_argument("scenario", help="the name of a shipped scenario, or a TOML file")
     _add_run_arguments(run)
     run.set_defaults(run=_lazy_command("commands.compare"))
-    configure_sustained(
+    configure_sustained_load(
         commands.add_parser(
             "sustained", help="measure the order throughput of a running network"
         )
@@ -206,24 +206,24 @@ def _add_stored_run_commands(commands: "argparse._SubParsersAction[Any]") -> Non
     )
     gate.add_argument("--json", action="store_true", help="print one JSON document")
     gate.set_defaults(run=_lazy_command("commands.runs", "gate"))
-    page = commands.add_parser(
+    publish = commands.add_parser(
         "publish", help="write a run's results as a Markdown page"
     )
-    page.add_argument(
+    publish.add_argument(
         "folder",
         type=Path,
         nargs="?",
         default=Path("runs/latest"),
         help="the run's directory (default: runs/latest)",
     )
-    page.add_argument(
+    publish.add_argument(
         "--to",
         type=Path,
         required=True,
         metavar="DIR",
         help="output directory for the page and its data",
     )
-    page.set_defaults(run=_lazy_command("commands.runs", "publish"))
+    publish.set_defaults(run=_lazy_command("commands.runs", "publish"))
     _add_reproduce_arguments(
         commands.add_parser("reproduce", help="repeat a run from its manifest")
     )
@@ -257,8 +257,8 @@ def _add_reproduce_arguments(parser: argparse.ArgumentParser) -> None:
     parser.set_defaults(run=_lazy_command("commands.compare", "reproduce"))
 
 
-def _add_workload_arguments(parser: argparse.ArgumentParser, meaning: str) -> None:
-    parser.add_argument("--workload", type=Path, metavar="FILE", help=meaning)
+def _add_workload_arguments(parser: argparse.ArgumentParser, help_text: str) -> None:
+    parser.add_argument("--workload", type=Path, metavar="FILE", help=help_text)
     parser.add_argument(
         "--service",
         default="",
@@ -384,7 +384,7 @@ def configure_spof(parser: argparse.ArgumentParser) -> None:
     parser.set_defaults(run=_lazy_command("commands.spof"))
 
 
-def _add_output_arguments(parser: argparse.ArgumentParser, as_json: str) -> None:
+def _add_output_arguments(parser: argparse.ArgumentParser, json_help: str) -> None:
     """Add the options that choose where results are stored, and `--json`."""
     parser.add_argument(
         "--into",
@@ -398,13 +398,13 @@ def _add_output_arguments(parser: argparse.ArgumentParser, as_json: str) -> None
         default="runs",
         help="without --into: parent directory for the results (default: runs)",
     )
-    parser.add_argument("--json", action="store_true", help=as_json)
+    parser.add_argument("--json", action="store_true", help=json_help)
 
 
 def configure_cost(parser: argparse.ArgumentParser) -> None:
     """Define the arguments of `chandlery bench cost`."""
     parser.description = (
-        "Measure the CPU time, network traffic, fsyncs and disk space per order for "
+        "Measure the CPU time, network traffic, fsyncs and disk writes per order for "
         "each component, and price them."
     )
     parser.add_argument(
@@ -432,7 +432,7 @@ def configure_cost(parser: argparse.ArgumentParser) -> None:
     parser.set_defaults(run=_lazy_command("commands.cost"))
 
 
-def configure_sustained(parser: argparse.ArgumentParser) -> None:
+def configure_sustained_load(parser: argparse.ArgumentParser) -> None:
     """Define the arguments of `chandlery bench sustained`."""
     parser.description = (
         "Send signed orders to a running network at a constant rate, and print the "

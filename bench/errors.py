@@ -20,17 +20,19 @@ class StorageError(BenchError):
     """A failure to write results to disk. It ends the benchmark run."""
 
     def __init__(self, path: Path, error: OSError) -> None:
-        super().__init__(f"{path}: {error.strerror or error}", ExitCode.STORAGE)
+        super().__init__(f"{path}: {error.strerror or error}", ExitCode.STORAGE_ERROR)
 
 
-class Fields(settings.FieldReader):
+class BenchFieldReader(settings.FieldReader):
     """A reader for one TOML or JSON table. Invalid fields raise BenchError."""
 
     error = BenchError
 
 
 @contextmanager
-def converting_read_errors(exit_code: ExitCode = ExitCode.USAGE) -> Iterator[None]:
+def converting_read_errors(
+    exit_code: ExitCode = ExitCode.USAGE_ERROR,
+) -> Iterator[None]:
     """Convert file-reading errors in the `with` block to BenchError."""
     try:
         yield

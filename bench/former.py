@@ -101,8 +101,8 @@ async def funded_accounts_file(
     The first choice is `named` ("" if none), and the second is `beside`. Otherwise the
     standard development accounts are written to a file in `folder`.
     """
-    from chandlery.bench.clients.funds import LOW_FUNDS_HINT, balances_of
-    from chandlery.bench.clients.nodes import connect_nodes
+    from chandlery.bench.clients.funds import LOW_FUNDS_HINT, read_balances
+    from chandlery.bench.clients.nodes import open_node_client
     from chandlery.bench.clients.transactions import read_funders
     from chandlery.bench.targets.launch import TargetError
     from chandlery.bench.targets.remote import development_accounts
@@ -111,9 +111,9 @@ async def funded_accounts_file(
     path = Path(named) if named else beside
     if path is None or not (named or path.is_file()):
         write_json(path := folder / "development.json", development_accounts())
-    async with connect_nodes([url], limits) as nodes:
+    async with open_node_client([url], limits) as nodes:
         addresses = [account.address for account in read_funders(path)]
-        if not any(await balances_of(nodes, addresses)):
+        if not any(await read_balances(nodes, addresses)):
             raise TargetError(f"the accounts have no money there. {LOW_FUNDS_HINT}")
     return path
 
@@ -147,7 +147,7 @@ def ask_kernel(keys: Sequence[bytes], flags: int = 0) -> Iterator[CountedSegment
 
     for c in read_connections(None if flags else keys):
         yield CountedSegments(
-            c.socket_id, c.destination, c.inode, c.segments_out, c.segments_in
+            c.socket_id, c.destination_host_port, c.inode, c.segments_out, c.segments_in
         )
 
 
@@ -156,5 +156,5 @@ def remote_connections() -> Iterator[CountedBytes]:
     from chandlery.common.tcp_counters import read_connections
 
     for c in read_connections():
-        if c.source_host != c.destination[0]:
+        if c.source_host != c.destination_host_port[0]:
             yield CountedBytes(c.cookie, c.inode, c.bytes_acked)

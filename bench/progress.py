@@ -7,7 +7,7 @@ from typing import TextIO
 
 LOG_LINE_INTERVAL_S = 10.0
 STATUS_LINE_WIDTH = 78
-BAR_WIDTH = 16
+PROGRESS_BAR_WIDTH = 16
 
 
 class Terminal:
@@ -25,9 +25,9 @@ class Terminal:
     def __init__(self, stream: TextIO | None = None) -> None:
         self._stream = sys.stderr if stream is None else stream
         self._is_terminal = self._stream.isatty()
-        self._began_at_s = time.monotonic()
+        self._created_at_s = time.monotonic()
         self._last_log_line_at_s = float("-inf")
-        self.prefix = ""
+        self.activity_prefix = ""
         self.expected_end_at_s: float | None = None
         """The expected finishing time, on the `time.monotonic` clock."""
 
@@ -63,21 +63,22 @@ class Terminal:
 
     def _progress_bar(self) -> str:
         """Return a bar that shows the elapsed fraction of the expected duration."""
-        if not self.prefix or self.expected_end_at_s is None:
+        if not self.activity_prefix or self.expected_end_at_s is None:
             return ""
-        elapsed_s = time.monotonic() - self._began_at_s
+        elapsed_s = time.monotonic() - self._created_at_s
         share = elapsed_s / max(
-            self.expected_end_at_s - self._began_at_s, elapsed_s, 1.0
+            self.expected_end_at_s - self._created_at_s, elapsed_s, 1.0
         )
-        return f"|{'#' * min(BAR_WIDTH - 1, int(share * BAR_WIDTH)):-<{BAR_WIDTH}}| "
+        filled = "#" * min(PROGRESS_BAR_WIDTH - 1, int(share * PROGRESS_BAR_WIDTH))
+        return f"|{filled:-<{PROGRESS_BAR_WIDTH}}| "
 
     def _line_prefix(self, bar: str = "") -> str:
         """Return a line's prefix: elapsed time, remaining time and current activity."""
         now_s = time.monotonic()
-        elapsed_s = int(now_s - self._began_at_s)
+        elapsed_s = int(now_s - self._created_at_s)
         head = f"[{elapsed_s // 60}:{elapsed_s % 60:02d}] {bar}"
-        if self.prefix and self.expected_end_at_s is not None:
+        if self.activity_prefix and self.expected_end_at_s is not None:
             left_s = self.expected_end_at_s - now_s
             minutes = max(1, round(left_s / 60))
             head += f"{minutes} min left, " if left_s >= 0 else "slower than expected, "
-        return head + self.prefix
+        return head + self.activity_prefix

@@ -10,21 +10,21 @@ import socket
 
 from chandlery.central_baseline.dsn import (
     DEFAULT_DATABASE_NAMES,
-    DatabaseNames,
+    DatabaseAndRoleNames,
     Dsn,
     InvalidDsn,
 )
-from chandlery.central_baseline.errors import RefusedError, UsageError
-from chandlery.common.ports import LOOPBACK, free_ports, probe_bind_error
+from chandlery.central_baseline.errors import UnsafeOperationError, UsageError
+from chandlery.common.ports import LOOPBACK_HOST, find_bind_error, find_free_ports
 from chandlery.common.settings import FieldReader, FieldValidator
 
 MAX_HOSTNAME_LENGTH = 253  # This is the length limit of a DNS name.
 
 
-def choose_free_port(port: int | None, host: str = LOOPBACK) -> int:
+def choose_free_port(port: int | None, host: str = LOOPBACK_HOST) -> int:
     """Return `port` after checking that it is free, or any free port if it is None."""
     if port is None:
-        return free_ports(1, host)[0]
+        return find_free_ports(1, host)[0]
     with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:
         # The servers set SO_REUSEADDR, so this test socket sets it too. Without the
         # option, a connection in TIME_WAIT would make the port look taken.
@@ -34,7 +34,9 @@ def choose_free_port(port: int | None, host: str = LOOPBACK) -> int:
         except OverflowError as error:
             raise UsageError(f"port {port} is not between 1 and 65535") from error
         except OSError as error:
-            raise RefusedError(_describe_bind_failure(error, host, port)) from error
+            raise UnsafeOperationError(
+                _describe_bind_failure(error, host, port)
+            ) from error
     return port
 
 
@@ -49,8 +51,8 @@ def _describe_bind_failure(error: OSError, host: str, port: int) -> str:
 
 def check_host(host: str) -> None:
     """Raise UsageError unless a server on this machine can listen on `host`."""
-    is_plain = re.fullmatch(r"([a-z0-9-]{1,63}\.)*[a-z0-9-]{1,63}", host)
-    if not is_plain or len(host) > MAX_HOSTNAME_LENGTH or probe_bind_error(host, 0):
+    is_valid = re.fullmatch(r"([a-z0-9-]{1,63}\.)*[a-z0-9-]{1,63}", host)
+    if not is_valid or len(host) > MAX_HOSTNAME_LENGTH or find_bind_error(host, 0):
         raise UsageError(
             "--host must be an IPv4 address or a name of this machine, without a port, "
             "or 0.0.0.0 for all of its addresses"
@@ -85,7 +87,7 @@ def check_dsn(dsn: str) -> None:
         ) from None
 
 
-def parse_database_names(name: str | None, dsn: str | None) -> DatabaseNames:
+def parse_database_names(name: str | None, dsn: str | None) -> DatabaseAndRoleNames:
     """Return the names of the shop's database and roles, derived from the option
     `--database-name`. Raises UsageError if the option is invalid.
     """
@@ -94,7 +96,7 @@ def parse_database_names(name: str | None, dsn: str | None) -> DatabaseNames:
     if dsn is None:
         raise UsageError("--database-name needs --database-dsn")
     try:
-        return DatabaseNames(name)
+        return DatabaseAndRoleNames(name)
     except InvalidDsn as error:
         raise UsageError(f"--database-name: {error}") from None
 
@@ -103,12 +105,12 @@ def unix_socket_directory(dsn: str) -> str | None:
     """Return the Unix socket directory in the PostgreSQL URL `dsn`, or None if the URL
     has no socket directory.
     """
-    host, _ = Dsn.parse(dsn).servers[0]
+    host, _ = Dsn.parse(dsn).host_port_pairs[0]
     return host if host.startswith("/") else None
 
 
 EDGE_HEALTH_PATH = "/edge-health"
-PROBE_TIMEOUT_S = 1.0
+HEALTH_PROBE_TIMEOUT_S = 1.0
 SERVICE_PROBE_TIMEOUT_S = 2.0  # The load balancer waits equally long.
 MAX_RESPONSE_HEAD_BYTES = 4096
 
@@ -117,12 +119,12 @@ async def is_service_healthy(host: str, port: int, path: str) -> bool:
     """Return True if a GET request gets a status below 500. A user's service therefore
     passes without implementing the route.
     """
-    status = await http_status(host, port, path, SERVICE_PROBE_TIMEOUT_S)
+    status = await fetch_http_status(host, port, path, SERVICE_PROBE_TIMEOUT_S)
     return status is not None and status < 500
 
 
-async def http_status(
-    host: str, port: int, path: str, patience_s: float = PROBE_TIMEOUT_S
+async def fetch_http_status(
+    host: str, port: int, path: str, patience_s: float = HEALTH_PROBE_TIMEOUT_S
 ) -> int | None:
     """Send a GET request and return its status, or None if no valid response arrives in
     time.

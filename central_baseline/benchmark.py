@@ -37,11 +37,11 @@ import aiohttp
 import uvloop
 
 from chandlery.central_baseline.config import DirectoryLayout
-from chandlery.central_baseline.dsn import DatabaseNames, Dsn
+from chandlery.central_baseline.dsn import DatabaseAndRoleNames, Dsn
 from chandlery.central_baseline.errors import CentralError
 from chandlery.central_baseline.servers.binaries import POSTGRES, find_companion_tool
 from chandlery.common.http_connection import Connection, ConnectionLost
-from chandlery.common.processes.control import request_once
+from chandlery.common.processes.control import request_over_new_connection
 
 RESPONSE_TIMEOUT_S = 30.0
 
@@ -69,15 +69,15 @@ class HttpClient:
         `head` holds the request line and all headers except Content-Length. Raises
         CentralError if the connection closes or the request times out.
         """
-        return await self._exchange_request(
+        return await self._send_and_read_response(
             b"%sContent-Length: %d\r\n\r\n%s" % (head, len(body), body)
         )
 
     async def get(self, head: bytes) -> tuple[int, bytes]:
         """Send a GET request and return the response's status and body."""
-        return await self._exchange_request(head + b"\r\n")
+        return await self._send_and_read_response(head + b"\r\n")
 
-    async def _exchange_request(self, request: bytes) -> tuple[int, bytes]:
+    async def _send_and_read_response(self, request: bytes) -> tuple[int, bytes]:
         connection, loop = self._connection, asyncio.get_running_loop()
         if connection.is_closed:
             raise CentralError("the shop closed the connection")
@@ -156,15 +156,15 @@ class DeploymentClient:
             raise CentralError(
                 f"nothing is running in {folder}: start it with 'chandlery central up'"
             )
-        layout.check_is_shop()
-        self._admin_config = json.loads(layout.admin.read_text())
-        descriptor = json.loads(layout.descriptor.read_text())
+        layout.require_builtin_shop()
+        self._admin_config = json.loads(layout.admin_config_file.read_text())
+        descriptor = json.loads(layout.deployment_descriptor_file.read_text())
         self._control_socket = Path(descriptor["control"])
         url_parts = urlsplit(str(descriptor["endpoints"][0]["url"]))
         self.host, self.port = str(url_parts.hostname), url_parts.port or 80
-        auditor = Dsn.parse(self._admin_config["dsn"])
-        role = DatabaseNames(auditor.options["dbname"]).web_role
-        self.dsn = auditor.with_options(
+        auditor_dsn = Dsn.parse(self._admin_config["dsn"])
+        role = DatabaseAndRoleNames(auditor_dsn.options["dbname"]).web_role
+        self.dsn = auditor_dsn.with_options(
             user=role, password="", target_session_attrs="read-write"
         ).url
         # Prepared statements do not work through a connection pooler. Behind a pooler,
@@ -176,7 +176,7 @@ class DeploymentClient:
         self.designs: list[PricedDesign] = []
         self.catalogue_version = 0
 
-    async def prepare(self, shoppers: int) -> None:
+    async def prepare_accounts_and_designs(self, shoppers: int) -> None:
         """Create customer accounts for the benchmark, and select the candle designs
         with the most stock. The parameter `shoppers` is the number of accounts.
         """
@@ -185,22 +185,22 @@ class DeploymentClient:
             "count": shoppers,
             "delivery": "0x0a",
         }
-        admin = {"Authorization": f"Bearer {self._admin_config['token']}"}
+        headers = {"Authorization": f"Bearer {self._admin_config['token']}"}
         url = f"{self._admin_config['urls'][0]}/admin/provision"
         timeout = aiohttp.ClientTimeout(total=RESPONSE_TIMEOUT_S)
         async with aiohttp.ClientSession(timeout=timeout) as http:
-            async with http.post(url, json=body, headers=admin) as reply:
+            async with http.post(url, json=body, headers=headers) as reply:
                 accounts = (await reply.json())["accounts"]
-            shelf = f"http://{self.host}:{self.port}/api/catalogue"
-            async with http.get(shelf) as reply:
+            catalogue_url = f"http://{self.host}:{self.port}/api/catalogue"
+            async with http.get(catalogue_url) as reply:
                 catalogue = await reply.json()
         self.accounts = [(int(entry["account"]), entry["token"]) for entry in accounts]
         self.catalogue_version = catalogue["version"]
-        fullest = sorted(catalogue["skus"], key=lambda sku: -sku["stock"])[
+        top_skus = sorted(catalogue["skus"], key=lambda sku: -sku["stock"])[
             :CANDLE_DESIGN_COUNT
         ]
         self.designs = [
-            PricedDesign(**sku["design"], price=int(sku["price"])) for sku in fullest
+            PricedDesign(**sku["design"], price=int(sku["price"])) for sku in top_skus
         ]
 
     async def connect(self) -> HttpClient:
@@ -211,100 +211,106 @@ class DeploymentClient:
         """Return the CPU seconds used so far by each server role (such as "web" or
         "database") and by the load generator.
         """
-        listing = await request_once(self._control_socket, "list")
-        spent: dict[str, float] = defaultdict(float)
+        listing = await request_over_new_connection(self._control_socket, "list")
+        cpu_s: dict[str, float] = defaultdict(float)
         for entry in listing["components"]:
-            spent[entry["role"]] += entry["cpu_seconds"]
-        used = resource.getrusage(resource.RUSAGE_SELF)
-        spent[LOAD_GENERATOR_ROLE] = used.ru_utime + used.ru_stime
-        return spent
+            cpu_s[entry["role"]] += entry["cpu_seconds"]
+        usage = resource.getrusage(resource.RUSAGE_SELF)
+        cpu_s[LOAD_GENERATOR_ROLE] = usage.ru_utime + usage.ru_stime
+        return cpu_s
 
 
 STATIC_ROUTE = "static"
 ORDER_ROUTE = "order"
-ROUTE_CLIENT_COUNT = 8
-ROUTE_DURATION_S = 1.5
-ROUTE_WARMUP_DURATION_S = 0.3
+ROUTE_BENCHMARK_CLIENT_COUNT = 8
+MEASUREMENT_PER_ROUTE_S = 1.5
+WARMUP_PER_ROUTE_S = 0.3
 
 # CPU microseconds per request, keyed by HTTP route and then by server role.
 CpuCostsByRoute = Mapping[str, Mapping[str, float]]
 RequestSender = Callable[[HttpClient], Awaitable[tuple[int, bytes]]]
 
 
-def measure_routes(folder: Path, seconds: float = ROUTE_DURATION_S) -> CpuCostsByRoute:
+def measure_cpu_per_route(
+    folder: Path, seconds: float = MEASUREMENT_PER_ROUTE_S
+) -> CpuCostsByRoute:
     """Measure the CPU time per request of each HTTP route.
 
     `folder` is the directory of a running shop deployment. `seconds` is the duration of
     the measurement for each route.
     """
-    return uvloop.run(_measure_routes(DeploymentClient(folder), seconds))
+    return uvloop.run(_measure_cpu_per_route(DeploymentClient(folder), seconds))
 
 
-async def _measure_routes(
-    topology: DeploymentClient, seconds: float
+async def _measure_cpu_per_route(
+    deployment: DeploymentClient, seconds: float
 ) -> CpuCostsByRoute:
     costs = {}
-    await topology.prepare(ROUTE_CLIENT_COUNT)
+    await deployment.prepare_accounts_and_designs(ROUTE_BENCHMARK_CLIENT_COUNT)
     for route in (STATIC_ROUTE, "browse", "quote", "profile", "track", ORDER_ROUTE):
-        await load_test_route(topology, route, ROUTE_WARMUP_DURATION_S)
-        before = await topology.cpu_s_by_role()
-        count = await load_test_route(topology, route, seconds)
-        after = await topology.cpu_s_by_role()
+        await run_load_test_on_route(deployment, route, WARMUP_PER_ROUTE_S)
+        before = await deployment.cpu_s_by_role()
+        count = await run_load_test_on_route(deployment, route, seconds)
+        after = await deployment.cpu_s_by_role()
         costs[route] = {
-            role: (used - before.get(role, 0.0)) / count * 1e6
-            for role, used in after.items()
+            role: (cpu_s - before.get(role, 0.0)) / count * 1e6
+            for role, cpu_s in after.items()
             if role != LOAD_GENERATOR_ROLE
         }
     return costs
 
 
-EXTERNAL_DATABASE_NOTE = "  CPU time of the external database: not measured"
+DATABASE_CPU_UNMEASURED_NOTE = "  CPU time of the external database: not measured"
 
 
-def lacks_database_cpu(by_role: Mapping[str, float]) -> bool:
+def is_database_cpu_unmeasured(by_role: Mapping[str, float]) -> bool:
     """Return whether CPU times lack the database, because it is an external server."""
     return "web" in by_role and "database" not in by_role
 
 
 def format_route_costs(costs: CpuCostsByRoute) -> list[str]:
     """Format the CPU cost of each route as lines of text."""
-    floor = max(1.0, sum(costs[STATIC_ROUTE].values()))
+    baseline_us = max(1.0, sum(costs[STATIC_ROUTE].values()))
     lines = ["  CPU time per request: route, us on all servers, ratio to a static file"]
-    if lacks_database_cpu(costs[STATIC_ROUTE]):
+    if is_database_cpu_unmeasured(costs[STATIC_ROUTE]):
         lines = [
             lines[0].replace("all servers", "the web tier"),
-            EXTERNAL_DATABASE_NOTE,
+            DATABASE_CPU_UNMEASURED_NOTE,
         ]
     for route, by_role in costs.items():
         total = sum(by_role.values())
-        parts = ", ".join(f"{r} {us:.0f}" for r, us in by_role.items() if us >= 1)
-        lines.append(f"    {route:<8}{total:6.0f} {total / floor:6.2f}   {parts}")
+        breakdown = ", ".join(f"{r} {us:.0f}" for r, us in by_role.items() if us >= 1)
+        lines.append(
+            f"    {route:<8}{total:6.0f} {total / baseline_us:6.2f}   {breakdown}"
+        )
     return lines
 
 
-async def load_test_route(rung: DeploymentClient, route: str, seconds: float) -> int:
+async def run_load_test_on_route(
+    rung: DeploymentClient, route: str, seconds: float
+) -> int:
     """Send back-to-back requests to one HTTP route from every benchmark account.
 
     Return the number of responses. Raises CentralError if a request fails.
     """
-    requests = [
+    senders = [
         await _make_request_sender(rung, route, n) for n in range(len(rung.accounts))
     ]
-    until = time.monotonic() + seconds
+    deadline = time.monotonic() + seconds
     return sum(
-        await asyncio.gather(*(_run_client_loop(rung, r, until) for r in requests))
+        await asyncio.gather(*(_run_client_loop(rung, r, deadline) for r in senders))
     )
 
 
 async def _run_client_loop(
-    topology: DeploymentClient, request: RequestSender, until: float
+    deployment: DeploymentClient, send: RequestSender, deadline: float
 ) -> int:
-    client, count = await topology.connect(), 0
+    client, count = await deployment.connect(), 0
     try:
-        while not count or time.monotonic() < until:
-            status, answer = await request(client)
+        while not count or time.monotonic() < deadline:
+            status, body = await send(client)
             if status >= 300:
-                raise CentralError(f"a request failed: {answer[:200].decode()}")
+                raise CentralError(f"a request failed: {body[:200].decode()}")
             count += 1
     finally:
         client.close()
@@ -312,29 +318,29 @@ async def _run_client_loop(
 
 
 async def _make_request_sender(
-    topology: DeploymentClient, route: str, number: int
+    deployment: DeploymentClient, route: str, index: int
 ) -> RequestSender:
     """Return a function that sends one request to `route`. The request is made as the
-    benchmark account with the index `number`.
+    benchmark account with the index `index`.
     """
-    host, token = f"{topology.host}:{topology.port}", topology.accounts[number][1]
-    candle = topology.designs[number % len(topology.designs)]
-    buying, purchase = (
+    host, token = f"{deployment.host}:{deployment.port}", deployment.accounts[index][1]
+    design = deployment.designs[index % len(deployment.designs)]
+    order_head, order_body = (
         build_request_head("/api/orders", host, token),
-        candle.purchase_body(),
+        design.purchase_body(),
     )
 
     def buy(client: HttpClient) -> Awaitable[tuple[int, bytes]]:
-        return client.post(buying, purchase % os.urandom(32).hex().encode())
+        return client.post(order_head, order_body % os.urandom(32).hex().encode())
 
     if route == ORDER_ROUTE:
         return buy
     if route == "quote":
         head = build_request_head("/api/quote", host, token)
         body = b'{"design": {"shape": %d, "size": %d, "scent": %d}, "quantity": 1}' % (
-            candle.shape,
-            candle.size,
-            candle.scent,
+            design.shape,
+            design.size,
+            design.scent,
         )
         return lambda client: client.post(head, body)
     path = {
@@ -343,7 +349,7 @@ async def _make_request_sender(
         "profile": "/api/profile",
     }.get(route)
     if path is None:
-        client = await topology.connect()
+        client = await deployment.connect()
         _, order = await buy(client)
         client.close()
         path = f"/api/orders/{json.loads(order)['id']}"
@@ -351,13 +357,13 @@ async def _make_request_sender(
     return lambda client: client.get(request_head)
 
 
-CLIENT_COUNT = 16
-RUN_COUNT = 3
-RUN_DURATION_S = 5.0
+THROUGHPUT_CLIENT_COUNT = 16
+THROUGHPUT_RUN_COUNT = 3
+THROUGHPUT_RUN_DURATION_S = 5.0
 WARMUP_DURATION_S = 2.0
-ORDER_DEADLINE_S = 604800
+PGBENCH_ORDER_EXPIRY_S = 604800
 PGBENCH_TPS_PATTERN = re.compile(r"^tps = ([0-9.]+)", re.MULTILINE)
-PGBENCH_FAILED_PATTERN = re.compile(
+PGBENCH_FAILURE_COUNT_PATTERN = re.compile(
     r"^number of failed transactions: (\d+)", re.MULTILINE
 )
 
@@ -366,7 +372,7 @@ PGBENCH_FAILED_PATTERN = re.compile(
 class BenchmarkResult:
     """The results of a benchmark, with the orders per second of each run."""
 
-    shop: tuple[float, ...]
+    shop_orders_per_s: tuple[float, ...]
     pgbench_orders_per_s: tuple[float, ...]
     generator_cores: float
     # CPU microseconds per shop order, keyed by server role or "generator" (the load
@@ -380,7 +386,7 @@ class BenchmarkResult:
     def pgbench_to_shop_throughput_ratio(self) -> float:
         """The median throughput of pgbench divided by that of the shop."""
         return statistics.median(self.pgbench_orders_per_s) / statistics.median(
-            self.shop
+            self.shop_orders_per_s
         )
 
     @property
@@ -388,22 +394,22 @@ class BenchmarkResult:
         """The servers' CPU time for an order placed through the shop, divided by their
         CPU time for an order placed by pgbench.
         """
-        servers = (
+        server_us = (
             us for r, us in self.cpu_us_per_order.items() if r != LOAD_GENERATOR_ROLE
         )
-        return sum(servers) / max(1.0, self.cpu_us_per_statement)
+        return sum(server_us) / max(1.0, self.cpu_us_per_statement)
 
     def to_json(self) -> dict[str, Any]:
-        is_partial = lacks_database_cpu(self.cpu_us_per_order)
+        is_partial = is_database_cpu_unmeasured(self.cpu_us_per_order)
         return {
-            "shop_orders_per_s": [round(rate, 1) for rate in self.shop],
+            "shop_orders_per_s": [round(rate, 1) for rate in self.shop_orders_per_s],
             "pgbench_orders_per_s": [
                 round(rate, 1) for rate in self.pgbench_orders_per_s
             ],
             "ratio": round(self.pgbench_to_shop_throughput_ratio, 3),
             "generator_cores": round(self.generator_cores, 2),
             "cpu_us_per_order": {
-                role: round(spent) for role, spent in self.cpu_us_per_order.items()
+                role: round(us) for role, us in self.cpu_us_per_order.items()
             },
             "cpu_us_per_statement": None
             if is_partial
@@ -416,7 +422,9 @@ class BenchmarkResult:
 
 
 def run_benchmark(
-    folder: Path, turns: int = RUN_COUNT, turn_s: float = RUN_DURATION_S
+    folder: Path,
+    turns: int = THROUGHPUT_RUN_COUNT,
+    turn_s: float = THROUGHPUT_RUN_DURATION_S,
 ) -> BenchmarkResult:
     """Benchmark a running shop deployment, given its data directory.
 
@@ -426,82 +434,90 @@ def run_benchmark(
 
 
 async def _run_benchmark(
-    topology: DeploymentClient, rounds: int, round_s: float
+    deployment: DeploymentClient, rounds: int, round_s: float
 ) -> BenchmarkResult:
-    shop, pgbench = [], []
-    spent: dict[str, float] = defaultdict(float)
+    shop_rates, pgbench_rates = [], []
+    shop_cpu: dict[str, float] = defaultdict(float)
     pgbench_cpu: dict[str, float] = defaultdict(float)
-    bought = pgbench_count = 0.0
-    await topology.prepare(CLIENT_COUNT)
-    await load_test_route(topology, ORDER_ROUTE, WARMUP_DURATION_S)
+    order_count = pgbench_count = 0.0
+    await deployment.prepare_accounts_and_designs(THROUGHPUT_CLIENT_COUNT)
+    await run_load_test_on_route(deployment, ORDER_ROUTE, WARMUP_DURATION_S)
     for _ in range(rounds):
-        before = await topology.cpu_s_by_role()
+        before = await deployment.cpu_s_by_role()
         started_s = time.monotonic()
-        count = await load_test_route(topology, ORDER_ROUTE, round_s)
-        shop.append(count / (time.monotonic() - started_s))
-        cpu_between = await topology.cpu_s_by_role()
-        pgbench.append(await asyncio.to_thread(_run_pgbench, topology, round_s))
-        after = await topology.cpu_s_by_role()
+        count = await run_load_test_on_route(deployment, ORDER_ROUTE, round_s)
+        shop_rates.append(count / (time.monotonic() - started_s))
+        cpu_between = await deployment.cpu_s_by_role()
+        pgbench_rates.append(await asyncio.to_thread(_run_pgbench, deployment, round_s))
+        after = await deployment.cpu_s_by_role()
         for role in after:
-            spent[role] += cpu_between.get(role, 0.0) - before.get(role, 0.0)
+            shop_cpu[role] += cpu_between.get(role, 0.0) - before.get(role, 0.0)
             pgbench_cpu[role] += after[role] - cpu_between.get(role, 0.0)
-        bought += count
-        pgbench_count += pgbench[-1] * round_s
+        order_count += count
+        pgbench_count += pgbench_rates[-1] * round_s
     return BenchmarkResult(
-        tuple(shop),
-        tuple(pgbench),
-        spent[LOAD_GENERATOR_ROLE] / (rounds * round_s),
-        {role: used / bought * 1e6 for role, used in spent.items()},
-        sum(used for role, used in pgbench_cpu.items() if role != LOAD_GENERATOR_ROLE)
+        tuple(shop_rates),
+        tuple(pgbench_rates),
+        shop_cpu[LOAD_GENERATOR_ROLE] / (rounds * round_s),
+        {role: cpu_s / order_count * 1e6 for role, cpu_s in shop_cpu.items()},
+        sum(cpu for role, cpu in pgbench_cpu.items() if role != LOAD_GENERATOR_ROLE)
         / pgbench_count
         * 1e6,
     )
 
 
-def _run_pgbench(topology: DeploymentClient, duration_s: float) -> float:
+def _run_pgbench(deployment: DeploymentClient, duration_s: float) -> float:
     """Run pgbench and return its orders per second."""
     with tempfile.TemporaryDirectory(prefix="chandlery-pgbench-") as folder:
         argv = [str(find_companion_tool(POSTGRES, "pgbench"))]
-        for number, candle in enumerate(topology.designs):
+        for number, design in enumerate(deployment.designs):
             script = Path(folder) / f"candle{number}.sql"
-            script.write_text(_pgbench_script(topology, candle))
+            script.write_text(_pgbench_script(deployment, design))
             argv += ["-f", str(script)]
-        argv += ["-n", "-M", topology.query_mode, "-c", str(CLIENT_COUNT), "-j", "2"]
-        argv += ["-T", str(int(duration_s)), "-d", topology.dsn]
-        done = subprocess.run(
+        argv += [
+            "-n",
+            "-M",
+            deployment.query_mode,
+            "-c",
+            str(THROUGHPUT_CLIENT_COUNT),
+            "-j",
+            "2",
+        ]
+        argv += ["-T", str(int(duration_s)), "-d", deployment.dsn]
+        result = subprocess.run(
             argv,
-            env={**os.environ, "PGPASSWORD": topology.password},
+            env={**os.environ, "PGPASSWORD": deployment.password},
             capture_output=True,
             text=True,
             check=False,
         )
-    rate, failed = (
-        PGBENCH_TPS_PATTERN.search(done.stdout),
-        PGBENCH_FAILED_PATTERN.search(done.stdout),
+    rate, failures = (
+        PGBENCH_TPS_PATTERN.search(result.stdout),
+        PGBENCH_FAILURE_COUNT_PATTERN.search(result.stdout),
     )
-    if done.returncode != 0 or rate is None or failed is None or failed[1] != "0":
-        raise CentralError(f"pgbench failed: {(done.stdout + done.stderr)[-800:]}")
+    if result.returncode != 0 or rate is None or failures is None or failures[1] != "0":
+        raise CentralError(f"pgbench failed: {(result.stdout + result.stderr)[-800:]}")
     return float(rate[1])
 
 
-def _pgbench_script(topology: DeploymentClient, candle: PricedDesign) -> str:
+def _pgbench_script(client: DeploymentClient, design: PricedDesign) -> str:
     """Return a pgbench script with the purchase statement that the web tier sends."""
-    first = min(account for account, _ in topology.accounts)
-    last = max(account for account, _ in topology.accounts)
+    first = min(account for account, _ in client.accounts)
+    last = max(account for account, _ in client.accounts)
     return (
         f"\\set buyer random({first}, {last})\n"
         "SELECT * FROM place_order(:buyer, "
         "uuid_send(gen_random_uuid()) || uuid_send(gen_random_uuid()), "
-        f"{candle.shape}::smallint, {candle.size}::smallint, "
-        f"{candle.scent}::smallint, 1, {candle.price}, {topology.catalogue_version}, "
-        f"NULL, true, {ORDER_DEADLINE_S});\n"
+        f"{design.shape}::smallint, {design.size}::smallint, "
+        f"{design.scent}::smallint, 1, {design.price}, {client.catalogue_version}, "
+        f"NULL, true, {PGBENCH_ORDER_EXPIRY_S});\n"
     )
 
 
 def format_report(rung: str, measured: BenchmarkResult) -> list[str]:
     """Format the benchmark results as lines of text."""
 
-    def line(name: str, rates: Sequence[float]) -> str:
+    def rate_line(name: str, rates: Sequence[float]) -> str:
         round_rates = " ".join(f"{rate:.0f}" for rate in rates)
         return (
             f"  {name:<9}{statistics.median(rates):8.0f} orders/s   runs: {round_rates}"
@@ -512,13 +528,17 @@ def format_report(rung: str, measured: BenchmarkResult) -> list[str]:
         f"  CPU ratio {measured.shop_to_pgbench_cpu_ratio:.2f} (the shop's servers "
         "over pgbench's)"
     )
-    if lacks_database_cpu(measured.cpu_us_per_order):
-        pgbench_note, ratio = "", f"{EXTERNAL_DATABASE_NOTE}, so there is no CPU ratio"
+    if is_database_cpu_unmeasured(measured.cpu_us_per_order):
+        pgbench_note, ratio = (
+            "",
+            f"{DATABASE_CPU_UNMEASURED_NOTE}, so there is no CPU ratio",
+        )
     return [
-        f"{rung}: {CLIENT_COUNT} closed-loop clients, {CANDLE_DESIGN_COUNT} designs, "
+        f"{rung}: {THROUGHPUT_CLIENT_COUNT} closed-loop clients, "
+        f"{CANDLE_DESIGN_COUNT} designs, "
         f"{os.cpu_count()} cores shared by all processes",
-        line("shop", measured.shop),
-        line("pgbench", measured.pgbench_orders_per_s),
+        rate_line("shop", measured.shop_orders_per_s),
+        rate_line("pgbench", measured.pgbench_orders_per_s),
         "  CPU time per order, us: "
         + ", ".join(f"{r} {us:.0f}" for r, us in measured.cpu_us_per_order.items())
         + pgbench_note,

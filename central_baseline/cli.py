@@ -13,8 +13,8 @@ from pathlib import Path
 from shlex import quote
 from typing import TypeAlias
 
-UP_TIMEOUT_S = 90.0
-SERVICE_UP_TIMEOUT_S = 600.0  # Up to eight copies start one at a time.
+SHOP_STARTUP_TIMEOUT_S = 90.0
+CUSTOM_APP_STARTUP_TIMEOUT_S = 600.0  # Up to eight copies start one at a time.
 Subparsers: TypeAlias = "argparse._SubParsersAction[argparse.ArgumentParser]"
 
 
@@ -24,31 +24,31 @@ def configure(parser: argparse.ArgumentParser) -> None:
         "Run the shop on PostgreSQL, in one of nine topologies (called rungs)."
     )
     parser.set_defaults(extras="central")
-    verbs = parser.add_subparsers(metavar="VERB", required=True)
+    commands = parser.add_subparsers(metavar="VERB", required=True)
 
-    _configure_up(verbs)
+    _add_up_command(commands)
 
-    down = verbs.add_parser("down", help="stop a topology and keep its data")
+    down = commands.add_parser("down", help="stop a topology and keep its data")
     add_deployment_selector(down)
     down.set_defaults(run=run_down)
 
-    status = verbs.add_parser(
+    status = commands.add_parser(
         "status", help="show each component's state and resource usage"
     )
     add_deployment_selector(status)
     status.set_defaults(run=run_status)
-    configure_other_commands(verbs)
+    configure_utility_commands(commands)
 
 
-def configure_other_commands(verbs: Subparsers) -> None:
+def configure_utility_commands(verbs: Subparsers) -> None:
     """Add the subcommands other than `up`, `down` and `status`."""
-    _configure_manifests(verbs)
-    _configure_maintenance(verbs)
-    _configure_bench(verbs)
+    _add_manifests_command(verbs)
+    _add_maintenance_commands(verbs)
+    _add_bench_command(verbs)
 
 
-def _configure_up(verbs: Subparsers) -> None:
-    up = verbs.add_parser("up", help="start a topology and print its URL")
+def _add_up_command(commands: Subparsers) -> None:
+    up = commands.add_parser("up", help="start a topology and print its URL")
     up.add_argument(
         "rung",
         metavar="RUNG",
@@ -56,7 +56,7 @@ def _configure_up(verbs: Subparsers) -> None:
         "cached, cdn, redundant or multi-region",
     )
     add_dir_and_json_options(up)
-    _add_size_options(up)
+    _add_server_count_options(up)
     up.add_argument(
         "--cores",
         type=float,
@@ -139,8 +139,8 @@ def _add_address_options(up: argparse.ArgumentParser) -> None:
     )
 
 
-def _configure_manifests(verbs: Subparsers) -> None:
-    manifests = verbs.add_parser(
+def _add_manifests_command(commands: Subparsers) -> None:
+    manifests = commands.add_parser(
         "manifests", help="write Docker Compose or Kubernetes manifests for a topology"
     )
     manifests.add_argument(
@@ -155,7 +155,7 @@ def _configure_manifests(verbs: Subparsers) -> None:
     manifests.add_argument(
         "--out", type=Path, help="output directory (default: ./manifests-RUNG-FORMAT)"
     )
-    _add_size_options(manifests)
+    _add_server_count_options(manifests)
     manifests.add_argument(
         "--dcs",
         default="raft",
@@ -207,8 +207,8 @@ def _add_benchmark_host_option(manifests: argparse.ArgumentParser) -> None:
     )
 
 
-def _configure_maintenance(verbs: Subparsers) -> None:
-    switchover = verbs.add_parser(
+def _add_maintenance_commands(commands: Subparsers) -> None:
+    switchover = commands.add_parser(
         "switchover", help="promote a standby to primary, without data loss"
     )
     add_deployment_selector(switchover)
@@ -219,7 +219,7 @@ def _configure_maintenance(verbs: Subparsers) -> None:
     )
     switchover.set_defaults(run=run_switchover)
 
-    restart = verbs.add_parser(
+    restart = commands.add_parser(
         "restart", help="restart components one by one, without an outage"
     )
     add_deployment_selector(restart)
@@ -232,7 +232,7 @@ def _configure_maintenance(verbs: Subparsers) -> None:
     )
     restart.set_defaults(run=run_restart)
 
-    copy = verbs.add_parser(
+    copy = commands.add_parser(
         "copy",
         help="copy orders and customers into another topology that has no orders",
     )
@@ -246,7 +246,7 @@ def _configure_maintenance(verbs: Subparsers) -> None:
     )
     copy.set_defaults(run=run_copy_orders)
 
-    password = verbs.add_parser(
+    password = commands.add_parser(
         "password", help="issue a password reset code for a customer"
     )
     add_deployment_selector(password)
@@ -254,8 +254,8 @@ def _configure_maintenance(verbs: Subparsers) -> None:
     password.set_defaults(run=run_password_reset)
 
 
-def _configure_bench(verbs: Subparsers) -> None:
-    bench = verbs.add_parser(
+def _add_bench_command(commands: Subparsers) -> None:
+    bench = commands.add_parser(
         "bench",
         help="compare order throughput with pgbench, and measure CPU time per route "
         "(about 50 s)",
@@ -272,7 +272,7 @@ def _configure_bench(verbs: Subparsers) -> None:
     bench.set_defaults(run=run_bench)
 
 
-def _add_size_options(parser: argparse.ArgumentParser) -> None:
+def _add_server_count_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--servers",
         type=int,
@@ -325,7 +325,7 @@ def add_deployment_selector(parser: argparse.ArgumentParser) -> None:
     add_dir_and_json_options(parser)
 
 
-def default_folder(rung: str) -> Path:
+def default_deployment_folder(rung: str) -> Path:
     """Return the default data directory for a deployment topology, such as "single".
 
     Raises UsageError if the topology name is unknown.
@@ -340,7 +340,7 @@ def find_deployment(arguments: argparse.Namespace) -> tuple[str, Path]:
     and its data directory.
     """
     from chandlery.central_baseline.config import DirectoryLayout
-    from chandlery.central_baseline.errors import RefusedError, UsageError
+    from chandlery.central_baseline.errors import UnsafeOperationError, UsageError
     from chandlery.central_baseline.rungs import RUNGS
 
     requested_name: str | None = arguments.rung
@@ -349,13 +349,13 @@ def find_deployment(arguments: argparse.Namespace) -> tuple[str, Path]:
         if not Path(requested_name).is_dir():
             # The argument is neither a topology name nor a directory. This call raises
             # a UsageError that lists the valid topology names.
-            default_folder(requested_name)
+            default_deployment_folder(requested_name)
         folder = Path(requested_name)
         requested_name = None
     if folder is None:
         if requested_name is None:
             raise UsageError("name a topology, or give its directory with --dir")
-        folder = default_folder(requested_name)
+        folder = default_deployment_folder(requested_name)
     stored_name = DirectoryLayout(folder).stored_topology()
     if requested_name is None and stored_name is None:
         raise UsageError(
@@ -367,7 +367,7 @@ def find_deployment(arguments: argparse.Namespace) -> tuple[str, Path]:
         and stored_name is not None
         and requested_name != stored_name
     ):
-        raise RefusedError(
+        raise UnsafeOperationError(
             f"{folder} holds the topology '{stored_name}', not '{requested_name}'"
         )
     return requested_name or stored_name or "", folder.absolute()
@@ -381,13 +381,15 @@ def run_up(arguments: argparse.Namespace) -> int:
     # can only be imported on Linux.
     require_linux()
     from chandlery.central_baseline import daemon
-    from chandlery.central_baseline.composition.detection import detection_timeouts_for
+    from chandlery.central_baseline.composition.detection import (
+        derive_detection_timeouts,
+    )
     from chandlery.central_baseline.config import DeploymentSettings
     from chandlery.central_baseline.rungs import find_topology
 
     settings = DeploymentSettings(
         rung=arguments.rung,
-        folder=(arguments.dir or default_folder(arguments.rung)).absolute(),
+        folder=(arguments.dir or default_deployment_folder(arguments.rung)).absolute(),
         # `--port 0` means any free port, as in the other `chandlery` commands.
         port=arguments.port or None,
         servers=arguments.servers,
@@ -405,10 +407,14 @@ def run_up(arguments: argparse.Namespace) -> int:
         service_health=getattr(arguments, "service_health", None),
     )
     settings.validate()
-    detection_timeouts_for(find_topology(settings.rung), settings.detection_s)
+    derive_detection_timeouts(find_topology(settings.rung), settings.detection_s)
     if arguments.foreground:
         return daemon.run_in_foreground(settings, arguments.json)
-    timeout_s = UP_TIMEOUT_S if settings.service is None else SERVICE_UP_TIMEOUT_S
+    timeout_s = (
+        SHOP_STARTUP_TIMEOUT_S
+        if settings.service is None
+        else CUSTOM_APP_STARTUP_TIMEOUT_S
+    )
     result = daemon.start_daemon(settings, timeout_s)
     if arguments.json:
         print(json.dumps(result))
@@ -421,7 +427,7 @@ def run_up(arguments: argparse.Namespace) -> int:
         print(f"  folder {result['folder']}")
         print(
             "  stop   chandlery central down "
-            f"{arguments.rung}{_dir_option_text(arguments)}"
+            f"{arguments.rung}{_format_dir_option(arguments)}"
         )
     return 0
 
@@ -461,7 +467,7 @@ def run_status(arguments: argparse.Namespace) -> int:
     return 0 if healthy else 1
 
 
-def _dir_option_text(arguments: argparse.Namespace) -> str:
+def _format_dir_option(arguments: argparse.Namespace) -> str:
     return f" --dir {quote(str(arguments.dir))}" if arguments.dir else ""
 
 
@@ -477,7 +483,7 @@ def run_manifests(arguments: argparse.Namespace) -> int:
     )
     from chandlery.central_baseline.manifests.target import benchmark_instructions
     from chandlery.central_baseline.manifests.writing import write_manifests
-    from chandlery.common.endpoints import parse_client_host
+    from chandlery.common.endpoints import parse_advertised_host
 
     options = replace(
         build_manifest_options(
@@ -494,7 +500,7 @@ def run_manifests(arguments: argparse.Namespace) -> int:
         database_names=parse_database_names(
             arguments.database_name, arguments.database_dsn
         ),
-        benchmark_hosts=tuple(map(parse_client_host, arguments.host)),
+        benchmark_target_hosts=tuple(map(parse_advertised_host, arguments.host)),
     )
     name = f"manifests-{arguments.rung}-{arguments.format}"
     paths = write_manifests(options, arguments.format, arguments.out or Path(name))
@@ -508,11 +514,11 @@ def run_switchover(arguments: argparse.Namespace) -> int:
     from chandlery.central_baseline import operations as operating
 
     _, folder = find_deployment(arguments)
-    before, after = operating.switchover(folder, arguments.to)
+    old_primary, new_primary = operating.switchover(folder, arguments.to)
     if arguments.json:
-        print(json.dumps({"from": before, "to": after}))
+        print(json.dumps({"from": old_primary, "to": new_primary}))
     else:
-        print(f"{after} is now the primary, and {before} is a standby")
+        print(f"{new_primary} is now the primary, and {old_primary} is a standby")
     return 0
 
 
@@ -523,13 +529,13 @@ def run_restart(arguments: argparse.Namespace) -> int:
     from chandlery.central_baseline import operations as operating
 
     _, folder = find_deployment(arguments)
-    done = []
+    restarted_names = []
     for name in operating.rolling_restart(folder, arguments.component):
-        done.append(name)
+        restarted_names.append(name)
         if not arguments.json:
             print(f"restarted {name}", flush=True)
     if arguments.json:
-        print(json.dumps({"restarted": done}))
+        print(json.dumps({"restarted": restarted_names}))
     return 0
 
 
@@ -538,7 +544,7 @@ def run_copy_orders(arguments: argparse.Namespace) -> int:
     from chandlery.central_baseline import operations as operating
 
     _, folder = find_deployment(arguments)
-    count = operating.copy_orders(folder, arguments.to)
+    count = operating.copy_orders_between_deployments(folder, arguments.to)
     summary = f"copied {count:,} order{'' if count == 1 else 's'}"
     print(json.dumps({"orders": count}) if arguments.json else summary)
     return 0
@@ -549,7 +555,7 @@ def run_password_reset(arguments: argparse.Namespace) -> int:
     from chandlery.central_baseline import operations as operating
 
     _, folder = find_deployment(arguments)
-    code = operating.request_reset_code(folder, arguments.name)
+    code = operating.request_password_reset_code(folder, arguments.name)
     print(
         json.dumps(code)
         if arguments.json
@@ -573,20 +579,20 @@ def run_bench(arguments: argparse.Namespace) -> int:
     if (
         topology not in RUNGS
         or arguments.dir
-        or DirectoryLayout(default_folder(topology)).is_locked()
+        or DirectoryLayout(default_deployment_folder(topology)).is_locked()
     ):
         topology, folder = find_deployment(arguments)
-        measured = benchmark.run_benchmark(folder)
-        costs = benchmark.measure_routes(folder)
+        result = benchmark.run_benchmark(folder)
+        costs = benchmark.measure_cpu_per_route(folder)
     else:
-        with tempfile.TemporaryDirectory(prefix="chandlery-bench-") as scratch:
-            deployment_dir = Path(scratch) / "rung"
+        with tempfile.TemporaryDirectory(prefix="chandlery-bench-") as temp_dir:
+            deployment_dir = Path(temp_dir) / "rung"
             daemon.start_daemon(
-                DeploymentSettings(topology, deployment_dir), UP_TIMEOUT_S
+                DeploymentSettings(topology, deployment_dir), SHOP_STARTUP_TIMEOUT_S
             )
             try:
-                measured = benchmark.run_benchmark(deployment_dir)
-                costs = benchmark.measure_routes(deployment_dir)
+                result = benchmark.run_benchmark(deployment_dir)
+                costs = benchmark.measure_cpu_per_route(deployment_dir)
             finally:
                 daemon.stop_deployment(deployment_dir)
     if arguments.json:
@@ -596,24 +602,24 @@ def run_bench(arguments: argparse.Namespace) -> int:
         }
         document = {
             "rung": topology,
-            **measured.to_json(),
+            **result.to_json(),
             "cpu_us_per_request": us_by_route,
         }
         print(json.dumps(document))
     else:
         lines = benchmark.format_report(
-            topology, measured
+            topology, result
         ) + benchmark.format_route_costs(costs)
         print("\n".join(lines))
-    return 0 if measured.pgbench_to_shop_throughput_ratio <= arguments.within else 1
+    return 0 if result.pgbench_to_shop_throughput_ratio <= arguments.within else 1
 
 
 def main() -> int:
     """Run `python -m chandlery.central_baseline` and return its exit code."""
     from chandlery.central_baseline.errors import CentralError
-    from chandlery.common.commands import Parser
+    from chandlery.common.commands import RedactingArgumentParser
 
-    parser = Parser(prog="central_baseline")
+    parser = RedactingArgumentParser(prog="central_baseline")
     configure(parser)
     arguments = parser.parse_args()
     try:

@@ -20,21 +20,25 @@ from chandlery.central_baseline.addresses import (
     choose_free_port,
     parse_database_names,
 )
-from chandlery.central_baseline.dsn import DatabaseNames
-from chandlery.central_baseline.errors import RefusedError, StorageError, UsageError
+from chandlery.central_baseline.dsn import DatabaseAndRoleNames
+from chandlery.central_baseline.errors import (
+    StorageError,
+    UnsafeOperationError,
+    UsageError,
+)
 from chandlery.central_baseline.rungs import RUNGS, find_topology
 from chandlery.common.documents import UnreadableInputError, read_json, write_json
-from chandlery.common.ports import LOOPBACK, free_ports
-from chandlery.common.processes.children import shell_required_reason
-from chandlery.common.processes.placement import Placement
+from chandlery.common.ports import LOOPBACK_HOST, find_free_ports
+from chandlery.common.processes.children import why_command_needs_shell
+from chandlery.common.processes.placement import MultiHostPlacement
 
-MAX_SERVERS = 8
-MAX_REPLICAS = 4
+MAX_APP_SERVERS = 8
+MAX_DATABASE_REPLICAS = 4
 MAX_CORES = 256
 # Maximum length of a Unix socket path, in bytes. The kernel allows 107, but HAProxy
 # appends a suffix to the path to form a temporary name.
 MAX_SOCKET_PATH_BYTES = 96
-FORMAT_VERSION = 1
+DIRECTORY_FORMAT_VERSION = 1
 
 
 @dataclass(frozen=True)
@@ -59,7 +63,9 @@ class DeploymentSettings:
     # Name of the database to use on an existing PostgreSQL server.
     database_name: str | None = None
     balancers: int | None = None
-    host: str = LOOPBACK  # The public port and the admin ports listen on this address.
+    host: str = (
+        LOOPBACK_HOST  # The public port and the admin ports listen on this address.
+    )
     cores: float | None = None  # The CPU allowance to which each server is sized.
     # A command that the app servers run instead of the shop, its working directory, and
     # the path of its health check.
@@ -68,7 +74,7 @@ class DeploymentSettings:
     service_health: str | None = None
 
     @property
-    def database_names(self) -> DatabaseNames:
+    def database_names(self) -> DatabaseAndRoleNames:
         """The names of the shop's database and roles."""
         return parse_database_names(self.database_name, self.database_dsn)
 
@@ -77,17 +83,19 @@ class DeploymentSettings:
         topology would ignore.
         """
         topology = find_topology(self.rung).with_balancers(self.balancers)
-        fewest = self.servers if self.servers is not None else topology.app_server_count
-        replicas = (2, MAX_REPLICAS) if topology.replica_count else (0, 0)
+        min_servers = (
+            self.servers if self.servers is not None else topology.app_server_count
+        )
+        replica_range = (2, MAX_DATABASE_REPLICAS) if topology.replica_count else (0, 0)
         for flag, value, (low, high) in (
             ("--port", self.port, (1, 65_535)),
             (
                 "--servers",
                 self.servers,
-                (1, MAX_SERVERS if topology.has_load_balancer else 1),
+                (1, MAX_APP_SERVERS if topology.has_load_balancer else 1),
             ),
-            ("--replicas", self.replicas, replicas),
-            ("--autoscale", self.autoscale, (fewest, MAX_SERVERS)),
+            ("--replicas", self.replicas, replica_range),
+            ("--autoscale", self.autoscale, (min_servers, MAX_APP_SERVERS)),
         ):
             if value is not None and not low <= value <= high:
                 topology_note = (
@@ -107,7 +115,7 @@ class DeploymentSettings:
             raise UsageError(
                 f"--dcs: {topology.name} has no database cluster, so it needs no lease"
             )
-        if self.host != LOOPBACK:
+        if self.host != LOOPBACK_HOST:
             if topology.dns_regions:
                 raise UsageError(
                     f"--host: {topology.name} emulates its regions on loopback "
@@ -118,9 +126,9 @@ class DeploymentSettings:
         if self.database_dsn is not None:
             check_dsn(self.database_dsn)
         parse_database_names(self.database_name, self.database_dsn)
-        self._check_service()
+        self._check_custom_app_options()
 
-    def _check_service(self) -> None:
+    def _check_custom_app_options(self) -> None:
         if self.service is None:
             if self.service_dir is not None or self.service_health is not None:
                 raise UsageError("--service-dir and --service-health need --service")
@@ -163,7 +171,7 @@ def split_service_command(command: str) -> list[str]:
         raise UsageError(f"the service's command cannot be parsed: {error}") from None
     if not argv:
         raise UsageError("--service needs a command, such as 'node server.js'")
-    if reason := shell_required_reason(argv):
+    if reason := why_command_needs_shell(argv):
         raise UsageError(f"the service's command {reason}")
     return argv
 
@@ -216,12 +224,12 @@ class DirectoryLayout:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder.absolute()
-        self.run = self.folder / "run"
-        self.logs = self.folder / "logs"
-        self.descriptor = self.folder / "descriptor.json"
-        self.admin = self.folder / "admin.json"
-        self.settings_file = self.run / "settings.json"
-        self._lock_file = self.run / "lock"
+        self.runtime_dir = self.folder / "run"
+        self.log_dir = self.folder / "logs"
+        self.deployment_descriptor_file = self.folder / "descriptor.json"
+        self.admin_config_file = self.folder / "admin.json"
+        self.settings_file = self.runtime_dir / "settings.json"
+        self._lock_file = self.runtime_dir / "lock"
         self._topology_file = self.folder / "rung.json"
         self._secrets_file = self.folder / "secrets.json"
 
@@ -231,7 +239,7 @@ class DirectoryLayout:
 
         Raises UsageError if the path is too long for a Unix socket.
         """
-        default_path = self.run / "control.sock"
+        default_path = self.runtime_dir / "control.sock"
         if len(os.fsencode(default_path)) <= MAX_SOCKET_PATH_BYTES:
             return default_path
         raise UsageError(
@@ -240,8 +248,8 @@ class DirectoryLayout:
             "bytes with run/control.sock); choose a shorter --dir"
         )
 
-    def log(self, name: str) -> Path:
-        return self.logs / f"{name}.log"
+    def log_file(self, name: str) -> Path:
+        return self.log_dir / f"{name}.log"
 
     def stored_topology(self) -> str | None:
         """Return the name of the topology that uses this directory, or None if no
@@ -256,9 +264,9 @@ class DirectoryLayout:
             )
         return stored_name
 
-    def check_is_shop(self) -> None:
+    def require_builtin_shop(self) -> None:
         """Raise UsageError if the topology runs a user's service."""
-        if (read_json_if_exists(self.admin) or {}).get("service"):
+        if (read_json_if_exists(self.admin_config_file) or {}).get("service"):
             raise UsageError(
                 f"the topology in {self.folder} runs a service, and this command needs "
                 "the shop"
@@ -268,36 +276,39 @@ class DirectoryLayout:
         """Record that this data directory belongs to the deployment topology named in
         `rung`.
 
-        Raises RefusedError if the directory is already used for something else.
+        Raises UnsafeOperationError if the directory is already used for something else.
         """
         try:
             self.folder.mkdir(parents=True, exist_ok=True)
-            stored = read_json_if_exists(self._topology_file)
-            if stored is None:
+            record = read_json_if_exists(self._topology_file)
+            if record is None:
                 if any(self.folder.iterdir()):
-                    raise RefusedError(
+                    raise UnsafeOperationError(
                         f"{self.folder} is not empty and not a topology's directory; "
                         "choose another --dir"
                     )
                 write_json(
-                    self._topology_file, {"format": FORMAT_VERSION, "rung": rung}, 0o644
+                    self._topology_file,
+                    {"format": DIRECTORY_FORMAT_VERSION, "rung": rung},
+                    0o644,
                 )
                 # Make Git ignore this directory, so that the passwords in it are not
                 # committed by accident.
                 (self.folder / ".gitignore").write_text("*\n")
             elif (
-                self.stored_topology() != rung or stored.get("format") != FORMAT_VERSION
+                self.stored_topology() != rung
+                or record.get("format") != DIRECTORY_FORMAT_VERSION
             ):
                 stored_name = self.stored_topology()
                 mismatch = (
                     f"not '{rung}'" if stored_name != rung else "in another format"
                 )
-                raise RefusedError(
+                raise UnsafeOperationError(
                     f"{self.folder} holds the topology '{stored_name}', {mismatch}; "
                     "choose another --dir"
                 )
-            self.run.mkdir(exist_ok=True)
-            self.logs.mkdir(exist_ok=True)
+            self.runtime_dir.mkdir(exist_ok=True)
+            self.log_dir.mkdir(exist_ok=True)
         except OSError as error:
             raise StorageError(
                 f"{error.filename or self.folder} cannot be used: {error.strerror}"
@@ -307,21 +318,21 @@ class DirectoryLayout:
         """Lock the directory for this supervisor process, and return the open lock
         file.
 
-        Raises RefusedError if another supervisor already holds the lock.
+        Raises UnsafeOperationError if another supervisor already holds the lock.
         """
-        holder = self._lock_file.open("a")
+        lock_file = self._lock_file.open("a")
         try:
-            fcntl.flock(holder, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            fcntl.flock(lock_file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError as error:
-            holder.close()
-            raise RefusedError(
+            lock_file.close()
+            raise UnsafeOperationError(
                 f"a supervisor already runs in {self.folder}; see "
                 "'chandlery central status', or stop it with 'chandlery central down'"
             ) from error
-        holder.truncate(0)
-        holder.write(str(os.getpid()))
-        holder.flush()
-        return holder
+        lock_file.truncate(0)
+        lock_file.write(str(os.getpid()))
+        lock_file.flush()
+        return lock_file
 
     def supervisor_pid(self) -> int | None:
         """Return the pid of the supervisor running in this directory, or None."""
@@ -332,7 +343,7 @@ class DirectoryLayout:
 
     def is_locked(self) -> bool:
         """Return True if a supervisor is running in this directory."""
-        if not self.run.is_dir():
+        if not self.runtime_dir.is_dir():
             return False
         with self._lock_file.open("a") as probe:
             try:
@@ -341,20 +352,20 @@ class DirectoryLayout:
                 return True
         return False
 
-    def secrets(self, spread: Placement | None = None) -> DeploymentSecrets:
+    def secrets(self, spread: MultiHostPlacement | None = None) -> DeploymentSecrets:
         """Load the topology's secrets, generating them on first use. If the shop has
         several hosts, they are derived from the secret that those hosts share.
         """
-        stored = read_json_if_exists(self._secrets_file)
-        if stored is not None:
-            return DeploymentSecrets(**stored)
-        generated = DeploymentSecrets.generate()
+        document = read_json_if_exists(self._secrets_file)
+        if document is not None:
+            return DeploymentSecrets(**document)
+        new_secrets = DeploymentSecrets.generate()
         if spread is not None:
-            generated = DeploymentSecrets(
-                *map(spread.derive_password, asdict(generated))
+            new_secrets = DeploymentSecrets(
+                *map(spread.derive_password, asdict(new_secrets))
             )
-        write_json(self._secrets_file, asdict(generated))
-        return generated
+        write_json(self._secrets_file, asdict(new_secrets))
+        return new_secrets
 
     def persistent_ports(self, name: str, count: int) -> list[int]:
         """Return the ports of the named server. Free ports are chosen at the server's
@@ -364,6 +375,6 @@ class DirectoryLayout:
         stored_ports: dict[str, list[int]] = read_json_if_exists(path) or {}
         if name in stored_ports:
             return [choose_free_port(port) for port in stored_ports[name]]
-        stored_ports[name] = free_ports(count)
+        stored_ports[name] = find_free_ports(count)
         write_json(path, stored_ports, 0o644)
         return stored_ports[name]

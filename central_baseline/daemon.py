@@ -19,18 +19,22 @@ from pathlib import Path
 from typing import Any
 
 from chandlery.central_baseline.config import DeploymentSettings, DirectoryLayout
-from chandlery.central_baseline.errors import CentralError, RefusedError, StartError
+from chandlery.central_baseline.errors import (
+    CentralError,
+    ProcessStartError,
+    UnsafeOperationError,
+)
 from chandlery.central_baseline.supervisor import DeploymentPlan, Supervisor
 from chandlery.common.documents import parse_json, write_json
-from chandlery.common.install_info import RUN_MODULE_COMMAND
+from chandlery.common.install_info import RUN_PYTHON_MODULE_ARGV
 from chandlery.common.processes.children import ProcessManager
 from chandlery.common.processes.control import send_blocking_request
 from chandlery.common.processes.descriptor import write_deployment_descriptor
-from chandlery.common.processes.meter import ResourceMeter, is_alive
+from chandlery.common.processes.meter import ResourceMeter, is_process_alive
 from chandlery.common.processes.supervisor import kill_leftover_processes
 
 SHUTDOWN_TIMEOUT_S = 60.0
-POLL_INTERVAL_S = 0.05
+SHUTDOWN_POLL_INTERVAL_S = 0.05
 LOG_TAIL_CHARS = 1500
 
 ReadyCallback = Callable[[DeploymentPlan], None]
@@ -45,37 +49,37 @@ def start_daemon(settings: DeploymentSettings, timeout_s: float) -> dict[str, An
     layout = DirectoryLayout(settings.folder)
     layout.claim_for_topology(settings.rung)
     if layout.is_locked():
-        raise RefusedError(
+        raise UnsafeOperationError(
             f"{settings.rung} is already up in {settings.folder}; see "
             "'chandlery central status'"
         )
     settings.save(layout.settings_file)
-    listening, reporting = os.pipe()
+    read_fd, write_fd = os.pipe()
     argv = [
-        *RUN_MODULE_COMMAND,
+        *RUN_PYTHON_MODULE_ARGV,
         "chandlery.central_baseline.daemon",
         str(layout.settings_file),
-        str(reporting),
+        str(write_fd),
     ]
-    with layout.log("supervisor").open("ab") as log:
+    with layout.log_file("supervisor").open("ab") as log:
         daemon = subprocess.Popen(
             argv,
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=log,
-            pass_fds=(reporting,),
+            pass_fds=(write_fd,),
             start_new_session=True,
         )
-    os.close(reporting)
+    os.close(write_fd)
     try:
-        reply = _wait_for_start_report(listening, timeout_s)
+        reply = _wait_for_daemon_startup_result(read_fd, timeout_s)
     except BaseException:
         # Do not leave the daemon running after Ctrl-C or a timeout.
         daemon.send_signal(signal.SIGTERM)
         daemon.wait()
         raise
     finally:
-        os.close(listening)
+        os.close(read_fd)
     if reply is None or "error" in reply:
         daemon.wait()
         raise _make_start_error(reply, layout)
@@ -100,7 +104,7 @@ def run_in_foreground(settings: DeploymentSettings, as_json: bool) -> int:
         else:
             print(f"{plan.rung} is up at {', '.join(urls)}; Ctrl-C stops", flush=True)
 
-    stopped = asyncio.run(run_topology(settings, on_ready))
+    stopped = asyncio.run(run_deployment_until_shutdown(settings, on_ready))
     line = f"stopped {', '.join(stopped) or 'nothing'}"
     print(json.dumps({"stopped": stopped}) if as_json else line)
     return 0
@@ -119,25 +123,27 @@ def stop_deployment(folder: Path) -> list[str] | None:
     pid = layout.supervisor_pid()
     reply = send_blocking_request(layout.control_socket, "shutdown", SHUTDOWN_TIMEOUT_S)
     deadline = time.monotonic() + SHUTDOWN_TIMEOUT_S
-    while layout.is_locked() or (pid is not None and is_alive(pid)):
+    while layout.is_locked() or (pid is not None and is_process_alive(pid)):
         if time.monotonic() > deadline:
             raise CentralError(
-                f"the supervisor in {folder} did not exit; see {layout.logs}"
+                f"the supervisor in {folder} did not exit; see {layout.log_dir}"
             )
-        time.sleep(POLL_INTERVAL_S)
+        time.sleep(SHUTDOWN_POLL_INTERVAL_S)
     stopped: list[str] = reply["stopped"]
     return stopped
 
 
-def _wait_for_start_report(listening: int, timeout_s: float) -> dict[str, Any] | None:
+def _wait_for_daemon_startup_result(
+    read_fd: int, timeout_s: float
+) -> dict[str, Any] | None:
     """Read the JSON message in which the daemon reports whether it started.
 
     Return None if the daemon exited without sending the message.
     """
-    ready, _, _ = select.select([listening], [], [], timeout_s)
+    ready, _, _ = select.select([read_fd], [], [], timeout_s)
     if not ready:
-        raise StartError(f"the topology was not up after {timeout_s:.0f} s")
-    line = os.read(listening, 65536)
+        raise ProcessStartError(f"the topology was not up after {timeout_s:.0f} s")
+    line = os.read(read_fd, 65536)
     label = "the supervisor's report"
     reply: dict[str, Any] | None = parse_json(line, label) if line else None
     return reply
@@ -147,22 +153,22 @@ def _make_start_error(
     reply: dict[str, Any] | None, layout: DirectoryLayout
 ) -> CentralError:
     if reply is not None:
-        error = StartError(str(reply["error"]))
+        error = ProcessStartError(str(reply["error"]))
         error.exit_code = int(reply.get("exit_code", 1))
         return error
-    log = layout.log("supervisor")
+    log = layout.log_file("supervisor")
     tail = log.read_text(errors="replace")[-LOG_TAIL_CHARS:].strip()
-    return StartError(f"the supervisor ended early; log {log}:\n{tail}")
+    return ProcessStartError(f"the supervisor ended early; log {log}:\n{tail}")
 
 
-async def run_topology(
+async def run_deployment_until_shutdown(
     settings: DeploymentSettings, on_ready: ReadyCallback
 ) -> list[str]:
     """Run a topology until shutdown, and return the names of the stopped components."""
     # Import `compose` inside this function, because the import loads all server
     # modules. At module level, the import would slow down commands that start no
     # servers.
-    from chandlery.central_baseline.composition.compose import build_plan
+    from chandlery.central_baseline.composition.compose import build_deployment_plan
 
     layout = DirectoryLayout(settings.folder)
     layout.claim_for_topology(settings.rung)
@@ -170,11 +176,11 @@ async def run_topology(
     try:
         kill_leftover_processes(layout.folder)
         meter = ResourceMeter(str(layout.folder))
-        plan = build_plan(settings, layout)
+        plan = build_deployment_plan(settings, layout)
 
         def publish() -> None:
-            _publish_descriptor(plan, layout.folder)
-            write_json(layout.admin, dict(plan.admin))
+            _publish_deployment_descriptor(plan, layout.folder)
+            write_json(layout.admin_config_file, dict(plan.admin_config))
             on_ready(plan)
 
         supervisor = Supervisor(plan, ProcessManager(meter.on_process_exit), meter)
@@ -183,19 +189,22 @@ async def run_topology(
         lock.close()
 
 
-def _publish_descriptor(plan: DeploymentPlan, folder: Path) -> None:
+def _publish_deployment_descriptor(plan: DeploymentPlan, folder: Path) -> None:
     write_deployment_descriptor(
         folder,
         "central",
         plan.rung,
         protocol="http",
-        urls=[(endpoint.component, endpoint.url) for endpoint in plan.endpoints],
+        urls=[(endpoint.component_name, endpoint.url) for endpoint in plan.endpoints],
         components=[
             {"name": component.name, "role": component.role}
             for stage in plan.startup_stages
             for component in stage
         ],
-        links=[(link.source, link.target, link.address) for link in plan.links],
+        links=[
+            (link.source, link.target, link.target_address)
+            for link in plan.network_links
+        ],
         durability=plan.durability_description,
         software=plan.software_versions,
     )
@@ -214,7 +223,11 @@ def main(settings_file: Path, report_to: int) -> int:
         report({"urls": [endpoint.url for endpoint in plan.endpoints]})
 
     try:
-        asyncio.run(run_topology(DeploymentSettings.load(settings_file), on_ready))
+        asyncio.run(
+            run_deployment_until_shutdown(
+                DeploymentSettings.load(settings_file), on_ready
+            )
+        )
     except (CentralError, OSError) as error:
         code = getattr(error, "exit_code", 4)
         report({"error": str(error), "exit_code": code})

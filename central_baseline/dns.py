@@ -47,17 +47,21 @@ from chandlery.central_baseline.addresses import (
     EDGE_HEALTH_PATH,
     PORT_VALIDATOR,
     ServerSettingsReader,
-    http_status,
+    fetch_http_status,
     is_port,
 )
 from chandlery.central_baseline.errors import StorageError, UsageError
-from chandlery.common.documents import UnreadableInputError, did_you_mean, read_json
+from chandlery.common.documents import (
+    UnreadableInputError,
+    did_you_mean_hint,
+    read_json,
+)
 from chandlery.common.ports import describe_bind_error
 from chandlery.common.settings import FieldValidator
 
 # The DNS TTL is short so that clients quickly stop using the address of a failed
 # server.
-TTL_S = 1
+A_RECORD_TTL_S = 1
 
 
 def _is_ipv4(value: object) -> bool:
@@ -76,7 +80,7 @@ SECONDS_VALIDATOR = FieldValidator(
     lambda value: isinstance(value, int | float) and not isinstance(value, bool),
     "a number of seconds",
 )
-TEXT_VALIDATOR = FieldValidator(
+LISTEN_HOST_VALIDATOR = FieldValidator(
     lambda value: isinstance(value, str) and value.strip() != "",
     "an address to listen on",
 )
@@ -84,7 +88,7 @@ REGIONS_VALIDATOR = FieldValidator(
     lambda value: isinstance(value, dict) and value != {},
     "each region and its nearest ones",
 )
-NETWORKS_VALIDATOR = FieldValidator(
+CLIENT_NETWORKS_VALIDATOR = FieldValidator(
     lambda value: isinstance(value, dict),
     "regions by network, such as 203.0.113.0/24,",
 )
@@ -108,11 +112,11 @@ class ZoneSettings:
     name: Annotated[
         str, FieldValidator(lambda name: isinstance(name, str), "the shop's name")
     ]
-    host: Annotated[str, TEXT_VALIDATOR]
+    host: Annotated[str, LISTEN_HOST_VALIDATOR]
     port: Annotated[int, PORT_NUMBER_VALIDATOR]
     edges: tuple[EdgeAddress, ...]
     # This maps each network, in CIDR notation, to its region.
-    networks: Annotated[Mapping[str, str], NETWORKS_VALIDATOR]
+    networks: Annotated[Mapping[str, str], CLIENT_NETWORKS_VALIDATOR]
     # For each region, this lists the regions from nearest to farthest.
     distances: Annotated[Mapping[str, tuple[str, ...]], REGIONS_VALIDATOR]
     default_region: str
@@ -132,13 +136,13 @@ class ZoneSettings:
         client's region therefore takes at most one lookup per prefix length.
         """
         by_version: dict[int, dict[int, dict[int, str]]] = {4: {}, 6: {}}
-        for text, region in self.networks.items():
-            network = _parse_network(text)
+        for cidr, region in self.networks.items():
+            network = _parse_network(cidr)
             prefix = int(network.network_address) >> (
                 network.max_prefixlen - network.prefixlen
             )
-            lengths = by_version[network.version]
-            lengths.setdefault(network.prefixlen, {})[prefix] = region
+            by_length = by_version[network.version]
+            by_length.setdefault(network.prefixlen, {})[prefix] = region
         return {
             version: sorted(lengths.items(), reverse=True)
             for version, lengths in by_version.items()
@@ -182,7 +186,7 @@ def choose_answer_address(
     return settings.origin_host
 
 
-def settings_to_json(settings: ZoneSettings) -> dict[str, Any]:
+def zone_settings_to_json(settings: ZoneSettings) -> dict[str, Any]:
     """Convert the settings to a JSON-serializable dict."""
     return asdict(settings)
 
@@ -194,8 +198,8 @@ def parse_zone_settings(document: object) -> ZoneSettings:
     """
     zone = ServerSettingsReader(document, "the zone").read_dataclass(ZoneSettings)
     regions = list(zone.distances)
-    for number, edge in enumerate(zone.edges):
-        _parse_region(edge.region, f"edges[{number}].region", regions)
+    for index, edge in enumerate(zone.edges):
+        _parse_region(edge.region, f"edges[{index}].region", regions)
     if len({edge.region for edge in zone.edges}) < len(zone.edges):
         raise UsageError("edges: a region has two edges, but only one can be used")
     for region, order in zone.distances.items():
@@ -219,7 +223,7 @@ def parse_zone_settings(document: object) -> ZoneSettings:
 def _parse_region(value: object, label: str, regions: Collection[str]) -> str:
     if isinstance(value, str) and value in regions:
         return value
-    suggestion = did_you_mean(str(value), regions)
+    suggestion = did_you_mean_hint(str(value), regions)
     raise UsageError(f"{label}: distances has no region {value!r}; {suggestion}")
 
 
@@ -237,17 +241,17 @@ def _parse_network(text: str) -> ipaddress.IPv4Network | ipaddress.IPv6Network:
 
 
 def _parse_client_networks(
-    configured: Mapping[str, str], regions: Collection[str]
+    raw_networks: Mapping[str, str], regions: Collection[str]
 ) -> dict[str, str]:
     networks: dict[str, str] = {}
-    for text, region in configured.items():
+    for cidr, region in raw_networks.items():
         try:
-            network = str(_parse_network(text.strip()))
+            network = str(_parse_network(cidr.strip()))
         except ValueError as error:
             raise UsageError(
                 f"networks: {error}; use the form 203.0.113.0/24"
             ) from None
-        region = _parse_region(region, f"networks.{text}", regions)
+        region = _parse_region(region, f"networks.{cidr}", regions)
         if networks.setdefault(network, region) != region:
             raise UsageError(f"networks: {network} is assigned to two regions")
     return networks
@@ -269,10 +273,10 @@ def normalize_domain(value: object) -> str:
 NEGATIVE_TTL_S = 60  # Resolvers may cache a negative answer for this long.
 # The SOA record's serial, refresh, retry, expire and negative caching TTL. The first
 # four are used only by secondary name servers, which this zone does not have.
-SOA_TIMES = (1, 3600, 600, 86400, NEGATIVE_TTL_S)
+SOA_SERIAL_AND_TIMERS = (1, 3600, 600, 86400, NEGATIVE_TTL_S)
 # A UDP payload of this size avoids IP fragmentation on almost all networks.
 MAX_UDP_PAYLOAD_BYTES = 1232
-CLIENT_SUBNET_OPTION = 8
+EDNS_CLIENT_SUBNET_OPTION_CODE = 8
 # The DNS response code BADVERS is 16. An EDNS record stores the response code without
 # its lowest four bits, so the stored value is 16 >> 4 = 1.
 EDNS_BAD_VERSION_RCODE = 1
@@ -313,7 +317,7 @@ class ClientSubnet:
         return cls(family, bits, address)
 
     @property
-    def host(self) -> str:
+    def network_address(self) -> str:
         """The first address of the network."""
         padded = self.address.ljust(ADDRESS_BYTES_BY_FAMILY[self.family], b"\0")
         return str(ipaddress.ip_address(padded))
@@ -325,7 +329,7 @@ class ClientSubnet:
         addresses share a prefix of that length.
         """
         head = self.family.to_bytes(2) + bytes((self.prefix_length, scope))
-        return EDNSOption(CLIENT_SUBNET_OPTION, head + self.address)
+        return EDNSOption(EDNS_CLIENT_SUBNET_OPTION_CODE, head + self.address)
 
 
 def build_response(
@@ -341,11 +345,11 @@ def build_response(
     if query.header.qr or len(query.questions) != 1:
         return None
     reply = query.reply(ra=0, aa=1)
-    extensions = [record for record in query.ar if record.rtype == QTYPE.OPT]
-    is_newer = any(record.ttl >> 16 & 0xFF for record in extensions)
+    opt_records = [record for record in query.ar if record.rtype == QTYPE.OPT]
+    is_bad_version = any(record.ttl >> 16 & 0xFF for record in opt_records)
     options = []
     try:
-        subnet = _find_client_subnet(extensions)
+        subnet = _find_client_subnet(opt_records)
     except MalformedQueryError:
         reply.header.rcode = RCODE.FORMERR
     else:
@@ -354,14 +358,17 @@ def build_response(
         scope = 0
         # A prefix length of 0 asks the server to ignore the client's subnet.
         if subnet is not None and subnet.prefix_length:
-            address, scope = subnet.host, settings.longest_prefix_length(subnet.host)
+            address, scope = (
+                subnet.network_address,
+                settings.longest_prefix_length(subnet.network_address),
+            )
         if subnet is not None:
             options = [subnet.to_edns_option(scope)]
-        if not is_newer:
+        if not is_bad_version:
             _add_answer_records(reply, settings, address, healthy)
-    if extensions:
-        ext_rcode = EDNS_BAD_VERSION_RCODE if is_newer else 0
-        flags = "do" if extensions[0].ttl & DNSSEC_OK_FLAG else ""
+    if opt_records:
+        ext_rcode = EDNS_BAD_VERSION_RCODE if is_bad_version else 0
+        flags = "do" if opt_records[0].ttl & DNSSEC_OK_FLAG else ""
         reply.add_ar(
             EDNS0(
                 flags=flags,
@@ -374,12 +381,12 @@ def build_response(
     return packed
 
 
-def _find_client_subnet(extensions: list[RR]) -> ClientSubnet | None:
-    if len(extensions) > 1:
+def _find_client_subnet(opt_records: list[RR]) -> ClientSubnet | None:
+    if len(opt_records) > 1:
         raise MalformedQueryError("two EDNS records")
-    for record in extensions:
+    for record in opt_records:
         for option in record.rdata:
-            if option.code == CLIENT_SUBNET_OPTION:
+            if option.code == EDNS_CLIENT_SUBNET_OPTION_CODE:
                 return ClientSubnet.parse(option.data)
     return None
 
@@ -393,15 +400,15 @@ def _add_answer_records(
         reply.header.aa = 0
         reply.header.rcode = RCODE.NOTIMP
         return
-    is_below = name == settings.name or name.endswith(f".{settings.name}")
-    if not is_below or question.qclass not in {CLASS.IN, QCLASS_ANY}:
+    is_in_zone = name == settings.name or name.endswith(f".{settings.name}")
+    if not is_in_zone or question.qclass not in {CLASS.IN, QCLASS_ANY}:
         reply.header.aa = 0
         reply.header.rcode = RCODE.REFUSED
         return
     authority = RR(
         settings.name,
         QTYPE.SOA,
-        rdata=SOA(settings.name, f"hostmaster.{settings.name}", SOA_TIMES),
+        rdata=SOA(settings.name, f"hostmaster.{settings.name}", SOA_SERIAL_AND_TIMERS),
         ttl=NEGATIVE_TTL_S,
     )
     if name != settings.name:
@@ -409,16 +416,18 @@ def _add_answer_records(
         reply.add_auth(authority)
     elif question.qtype in {QTYPE.A, QTYPE.ANY}:
         answer = choose_answer_address(settings, address, healthy)
-        reply.add_answer(RR(question.qname, QTYPE.A, rdata=A(answer), ttl=TTL_S))
+        reply.add_answer(
+            RR(question.qname, QTYPE.A, rdata=A(answer), ttl=A_RECORD_TTL_S)
+        )
     elif question.qtype == QTYPE.SOA:
         reply.add_answer(authority)
     else:
         reply.add_auth(authority)
 
 
-UNHEALTHY_THRESHOLD = 2
-IDLE_TIMEOUT_S = 10.0
-MAX_CONNECTIONS = 200
+FAILED_CHECKS_UNTIL_UNHEALTHY = 2
+TCP_IDLE_TIMEOUT_S = 10.0
+MAX_TCP_CONNECTIONS = 200
 
 LOG = logging.getLogger("chandlery.dns")
 
@@ -437,7 +446,7 @@ class EdgeHealthChecker:
         return {
             region
             for region, failures in self._failure_counts.items()
-            if failures < UNHEALTHY_THRESHOLD
+            if failures < FAILED_CHECKS_UNTIL_UNHEALTHY
         }
 
     async def check_periodically(self) -> None:
@@ -449,13 +458,16 @@ class EdgeHealthChecker:
             await asyncio.sleep(self._settings.look_every_s)
 
     async def _check_edge(self, edge: EdgeAddress) -> None:
-        before = self.healthy_regions
+        healthy_before = self.healthy_regions
         timeout_s = self._settings.look_patience_s
-        if await http_status(edge.host, edge.port, EDGE_HEALTH_PATH, timeout_s) == 200:
+        if (
+            await fetch_http_status(edge.host, edge.port, EDGE_HEALTH_PATH, timeout_s)
+            == 200
+        ):
             self._failure_counts[edge.region] = 0
         else:
             self._failure_counts[edge.region] += 1
-        if self.healthy_regions != before:
+        if self.healthy_regions != healthy_before:
             LOG.warning(
                 "healthy edges: %s", ", ".join(sorted(self.healthy_regions)) or "none"
             )
@@ -493,17 +505,17 @@ class TcpDnsServer:
         self._health_checker = health
         self._connection_count = 0
 
-    async def serve(
+    async def serve_connection(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         """Answer the DNS queries on one TCP connection. Close the connection when the
-        client sends an invalid query or is idle for `IDLE_TIMEOUT_S` seconds.
+        client sends an invalid query or is idle for `TCP_IDLE_TIMEOUT_S` seconds.
         """
         self._connection_count += 1
         address = writer.get_extra_info("peername")[0]
         try:
-            while self._connection_count <= MAX_CONNECTIONS:
-                async with asyncio.timeout(IDLE_TIMEOUT_S):
+            while self._connection_count <= MAX_TCP_CONNECTIONS:
+                async with asyncio.timeout(TCP_IDLE_TIMEOUT_S):
                     length = int.from_bytes(await reader.readexactly(2))
                     data = await reader.readexactly(length)
                     healthy = self._health_checker.healthy_regions
@@ -519,23 +531,23 @@ class TcpDnsServer:
             writer.close()
 
 
-async def serve(settings: ZoneSettings) -> None:
+async def run_name_server(settings: ZoneSettings) -> None:
     """Serve DNS over UDP and TCP until SIGTERM or SIGINT."""
     loop = asyncio.get_running_loop()
     stop = asyncio.Event()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, stop.set)
+    for signum in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(signum, stop.set)
     health = EdgeHealthChecker(settings)
     listen_address = (settings.host, settings.port)
     transport, _ = await loop.create_datagram_endpoint(
         lambda: UdpDnsProtocol(settings, health), local_addr=listen_address
     )
     listener = await asyncio.start_server(
-        TcpDnsServer(settings, health).serve, *listen_address
+        TcpDnsServer(settings, health).serve_connection, *listen_address
     )
-    watching = asyncio.ensure_future(health.check_periodically())
+    health_task = asyncio.ensure_future(health.check_periodically())
     await stop.wait()
-    watching.cancel()
+    health_task.cancel()
     transport.close()
     listener.close()
 
@@ -551,7 +563,7 @@ def main(path: Path) -> int:
         print(f"dns: {path}: {error}", file=sys.stderr)
         return error.exit_code
     try:
-        asyncio.run(serve(settings))
+        asyncio.run(run_name_server(settings))
     except OSError as error:
         listen_address = f"{settings.host}:{settings.port}"
         print(

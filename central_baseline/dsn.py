@@ -31,10 +31,10 @@ _URL_PATTERN = re.compile(
     r"(?P<servers>[^/?]*)(?:/(?P<dbname>[^?]*))?(?:\?(?P<query>.*))?"
 )
 _HOST_PORT_PATTERN = re.compile(r"(?:\[([^\]]+)\]|([^:@\[]*))(?::(.*))?")
-_ESCAPING_HINT = "/ and @ in a password are written %2F and %40"
+_PASSWORD_ESCAPING_HINT = "/ and @ in a password are written %2F and %40"
 _ADDRESS_AND_LOGIN_OPTIONS = {"host", "hostaddr", "port", "user", "password", "dbname"}
 # asyncpg interprets these URL options the same way as libpq.
-_DRIVER_OPTIONS = {
+_ASYNCPG_SUPPORTED_OPTIONS = {
     *("passfile", "sslmode", "sslcert", "sslkey", "sslrootcert", "sslcrl"),
     *("sslpassword", "sslnegotiation", "target_session_attrs", "krbsrvname", "gsslib"),
     *("ssl_min_protocol_version", "ssl_max_protocol_version"),
@@ -42,7 +42,7 @@ _DRIVER_OPTIONS = {
 # Users may put these libpq options in a database URL, but the options are removed
 # before the URL is passed to asyncpg. The shop configures some of them separately, and
 # asyncpg does not use the others.
-_TUNING_OPTIONS = {
+_LIBPQ_ONLY_OPTIONS = {
     *("connect_timeout", "client_encoding", "fallback_application_name", "keepalives"),
     *("keepalives_idle", "keepalives_interval", "keepalives_count", "tcp_user_timeout"),
     *("sslcompression", "sslsni", "sslkeylogfile", "gssdelegation"),
@@ -96,14 +96,16 @@ class Dsn:
         if parts is None:
             raise InvalidDsn("it does not begin with postgresql://")
         if "@" in (parts["dbname"] or ""):
-            raise InvalidDsn(_ESCAPING_HINT)
-        options = _parse_authority(parts["servers"])
+            raise InvalidDsn(_PASSWORD_ESCAPING_HINT)
+        options = _parse_url_hosts_and_ports(parts["servers"])
         for name in ("user", "password", "dbname"):
             options[name] = unquote(parts[name] or "")
         options |= _parse_query_options(parts["query"] or "")
         options = {name: value for name, value in options.items() if value}
         service = options.pop("service", None)
-        dsn = cls({**_read_service_options(service), **options} if service else options)
+        dsn = cls(
+            {**_read_libpq_service_options(service), **options} if service else options
+        )
         dsn._validate()
         return dsn
 
@@ -119,7 +121,7 @@ class Dsn:
         }
         merged = Dsn(
             defaults
-            | (_read_service_options(service) if service else {})
+            | (_read_libpq_service_options(service) if service else {})
             | {**self.options}
         )
         merged._validate()
@@ -131,54 +133,62 @@ class Dsn:
         return Dsn({name: value for name, value in merged.items() if value})
 
     @property
-    def servers(self) -> list[tuple[str, int]]:
+    def host_port_pairs(self) -> list[tuple[str, int]]:
         """The (host, port) pairs. A host may be a socket directory, or "" for the
         default socket.
         """
-        return self._parse_servers(self.options.get("hostaddr") or self._option("host"))
+        return self._parse_host_port_pairs(
+            self.options.get("hostaddr") or self._option_or_empty("host")
+        )
 
     @property
-    def address(self) -> str:
+    def display_address(self) -> str:
         """The hosts and ports as text that is safe to show, with no password."""
         return ",".join(
             f"{_bracket_ipv6(host) or 'localhost'}:{port}"
-            for host, port in self.servers
+            for host, port in self.host_port_pairs
         )
 
     @property
     def url(self) -> str:
         """The options formatted as a URL, including the password."""
-        rest = {name: quote(value, safe="") for name, value in self.options.items()}
-        login = rest.pop("user", "")
-        if "password" in rest:
-            login += f":{rest.pop('password')}"
+        params = {name: quote(value, safe="") for name, value in self.options.items()}
+        login = params.pop("user", "")
+        if "password" in params:
+            login += f":{params.pop('password')}"
         servers = ""
-        if "host" in rest:
+        if "host" in params:
             servers = ",".join(
                 f"{_bracket_ipv6(quote(host, safe=':'))}:{port}"
-                for host, port in self._parse_servers(self._option("host"))
+                for host, port in self._parse_host_port_pairs(
+                    self._option_or_empty("host")
+                )
             )
-            rest = {name: rest[name] for name in rest if name not in ("host", "port")}
-        path = f"{login}{'@' if login else ''}{servers}/{rest.pop('dbname', '')}"
-        query = "&".join(f"{name}={value}" for name, value in rest.items())
+            params = {
+                name: params[name] for name in params if name not in ("host", "port")
+            }
+        path = f"{login}{'@' if login else ''}{servers}/{params.pop('dbname', '')}"
+        query = "&".join(f"{name}={value}" for name, value in params.items())
         return f"postgresql://{path}{'?' if query else ''}{query}"
 
     def asyncpg_arguments(self) -> dict[str, Any]:
         """Return the keyword arguments for `asyncpg.connect`."""
         options = self.options
-        passed = {name: options[name] for name in _DRIVER_OPTIONS & options.keys()}
-        if passed.get("sslrootcert") == "system":
-            passed["sslrootcert"] = ssl.get_default_verify_paths().cafile or "system"
-            passed.setdefault("sslmode", "verify-full")
+        params = {
+            name: options[name] for name in _ASYNCPG_SUPPORTED_OPTIONS & options.keys()
+        }
+        if params.get("sslrootcert") == "system":
+            params["sslrootcert"] = ssl.get_default_verify_paths().cafile or "system"
+            params.setdefault("sslmode", "verify-full")
         known_options = {
             *_ADDRESS_AND_LOGIN_OPTIONS,
-            *_DRIVER_OPTIONS,
-            *_TUNING_OPTIONS,
+            *_ASYNCPG_SUPPORTED_OPTIONS,
+            *_LIBPQ_ONLY_OPTIONS,
             *_UNSUPPORTED_OPTIONS,
         }
-        hosts, ports = zip(*self.servers, strict=True)
+        hosts, ports = zip(*self.host_port_pairs, strict=True)
         arguments = {
-            "dsn": f"postgresql://?{urlencode(passed)}",
+            "dsn": f"postgresql://?{urlencode(params)}",
             "host": [host or "localhost" for host in hosts] if any(hosts) else None,
             "port": list(ports),
             "user": options.get("user"),
@@ -192,33 +202,41 @@ class Dsn:
             return {**arguments, "timeout": timeout_s}
         return arguments
 
-    def _option(self, name: str) -> str:
+    def _option_or_empty(self, name: str) -> str:
         return self.options.get(name, "")
 
-    def _parse_servers(self, host_list: str) -> list[tuple[str, int]]:
+    def _parse_host_port_pairs(self, host_list: str) -> list[tuple[str, int]]:
         hosts = host_list.split(",")
-        ports = [int(port or DEFAULT_PORT) for port in self._option("port").split(",")]
+        ports = [
+            int(port or DEFAULT_PORT)
+            for port in self._option_or_empty("port").split(",")
+        ]
         if len(ports) == 1:
             ports *= len(hosts)
         return list(zip(hosts, ports, strict=False))
 
     def _validate(self) -> None:
-        ports = self._option("port").split(",")
+        ports = self._option_or_empty("port").split(",")
         if not all(_is_port(port) for port in ports if port):
             raise InvalidDsn(
-                f"a port is not a number from 1 to 65535; {_ESCAPING_HINT}"
+                f"a port is not a number from 1 to 65535; {_PASSWORD_ESCAPING_HINT}"
             )
-        if len(ports) not in (1, len(self.servers)):
+        if len(ports) not in (1, len(self.host_port_pairs)):
             raise InvalidDsn("the numbers of hosts and ports differ")
-        if not re.fullmatch(r"(-?[0-9]{1,9})?", self._option("connect_timeout")):
+        if not re.fullmatch(
+            r"(-?[0-9]{1,9})?", self._option_or_empty("connect_timeout")
+        ):
             raise InvalidDsn("connect_timeout is not a whole number of seconds")
-        for name, harmless in _UNSUPPORTED_OPTIONS.items():
-            if name in self.options and self.options[name] not in harmless:
+        for name, safe_values in _UNSUPPORTED_OPTIONS.items():
+            if name in self.options and self.options[name] not in safe_values:
                 raise InvalidDsn(
                     f"the shop's driver, asyncpg, does not support {name}; remove it "
                     "(sslmode=verify-full authenticates the server)"
                 )
-        if self._option("sslmode") == "verify-full" and "hostaddr" in self.options:
+        if (
+            self._option_or_empty("sslmode") == "verify-full"
+            and "hostaddr" in self.options
+        ):
             raise InvalidDsn(
                 "the shop's driver, asyncpg, does not support hostaddr together with "
                 "sslmode=verify-full; name the host only"
@@ -226,7 +244,7 @@ class Dsn:
 
 
 @dataclass(frozen=True)
-class DatabaseNames:
+class DatabaseAndRoleNames:
     """The shop's database name, and the PostgreSQL role names derived from it."""
 
     database: str = "shop"
@@ -261,7 +279,7 @@ class DatabaseNames:
         return server.with_options(user=role, password=password, dbname=self.database)
 
 
-DEFAULT_DATABASE_NAMES = DatabaseNames()
+DEFAULT_DATABASE_NAMES = DatabaseAndRoleNames()
 
 
 def _is_port(text: str) -> bool:
@@ -272,12 +290,12 @@ def _bracket_ipv6(host: str) -> str:
     return f"[{host}]" if ":" in host else host
 
 
-def _parse_authority(authority: str) -> dict[str, str]:
+def _parse_url_hosts_and_ports(authority: str) -> dict[str, str]:
     hosts, ports = [], []
     for entry in authority.split(","):
         server = _HOST_PORT_PATTERN.fullmatch(entry)
         if server is None:
-            raise InvalidDsn(f"a host is malformed; {_ESCAPING_HINT}")
+            raise InvalidDsn(f"a host is malformed; {_PASSWORD_ESCAPING_HINT}")
         hosts.append(unquote(server[1] or server[2]))
         ports.append(unquote(server[3] or ""))
     return {"host": ",".join(hosts), "port": ",".join(ports) if any(ports) else ""}
@@ -290,7 +308,7 @@ def _parse_query_options(query: str) -> dict[str, str]:
         name, separator, value = map(unquote, pair.partition("="))
         if not separator:
             raise InvalidDsn(
-                f"an option is not written as NAME=VALUE; {_ESCAPING_HINT}"
+                f"an option is not written as NAME=VALUE; {_PASSWORD_ESCAPING_HINT}"
             )
         if (name, value) in (("ssl", "true"), ("requiressl", "1")):
             options["sslmode"] = "require"
@@ -299,7 +317,7 @@ def _parse_query_options(query: str) -> dict[str, str]:
     return options
 
 
-def _read_service_options(name: str) -> dict[str, str]:
+def _read_libpq_service_options(name: str) -> dict[str, str]:
     """Return the connection options of a named libpq service. The user's service file
     (~/.pg_service.conf) is searched first, and then the system-wide file.
     """

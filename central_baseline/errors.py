@@ -5,9 +5,15 @@ the same as for all `chandlery` commands: 1 for a failed check, 2 for a usage er
 for a command refused as unsafe, and 4 for a storage error.
 """
 
-from chandlery.common.processes.children import StartError, SupervisionError
+from chandlery.common.processes.children import ProcessStartError, SupervisionError
 
-__all__ = ["CentralError", "RefusedError", "StartError", "StorageError", "UsageError"]
+__all__ = [
+    "CentralError",
+    "ProcessStartError",
+    "StorageError",
+    "UnsafeOperationError",
+    "UsageError",
+]
 
 
 CentralError = SupervisionError
@@ -19,7 +25,7 @@ class UsageError(CentralError):
     exit_code = 2
 
 
-class RefusedError(CentralError):
+class UnsafeOperationError(CentralError):
     """The command was refused because it could harm data or a running system."""
 
     exit_code = 3

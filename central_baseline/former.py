@@ -9,8 +9,9 @@ _BY_REFERENCE = "SELECT * FROM orders WHERE account_id = $1 AND reference = $2"
 async def by_reference(database: Any, account_id: int, reference: bytes) -> list[Any]:
     """Return a list with the buyer's order that has the idempotency key `reference`.
 
-    The list is empty if there is no such order. Unlike `db.orders.read_settled_orders`,
-    this function does not wait for a purchase that is still in progress.
+    The list is empty if there is no such order. Unlike
+    `db.orders.read_orders_by_idempotency_keys`, this function does not wait for a
+    purchase that is still in progress.
     """
     from chandlery.central_baseline.db.orders import order_from_row
 
@@ -44,5 +45,5 @@ async def resolve_any(
     """Return the A records of `name` from the first DNS server that responds."""
     from chandlery.common import dns
 
-    answers = await dns.resolve(name, servers, source)
+    answers = await dns.resolve_ipv4_addresses(name, servers, source)
     return None if answers is None else [answer.address for answer in answers]

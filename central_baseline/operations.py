@@ -40,18 +40,22 @@ from chandlery.central_baseline.config import (
 )
 from chandlery.central_baseline.db.database import (
     ELECTION_TIMEOUT_S,
-    MAX_FALLBACK_AGE_S,
+    MAX_FALLBACK_STALENESS_S,
 )
-from chandlery.central_baseline.errors import CentralError, RefusedError, UsageError
+from chandlery.central_baseline.errors import (
+    CentralError,
+    UnsafeOperationError,
+    UsageError,
+)
 from chandlery.central_baseline.servers.binaries import (
     POSTGRES,
     find_companion_tool,
     postgres_data_folders,
 )
 from chandlery.central_baseline.servers.patroni import (
+    CLUSTER_STATUS_TIMEOUT_S,
     LEADER_LEASE_S,
     REST_API_USER,
-    STATUS_TIMEOUT_S,
     SYNC_STANDBY_ROLES,
     ClusterMember,
     ReplicationStatus,
@@ -59,8 +63,11 @@ from chandlery.central_baseline.servers.patroni import (
     fetch_running_members,
 )
 from chandlery.central_baseline.servers.postgres import SUPERUSER
-from chandlery.common.documents import UnreadableInputError, did_you_mean
-from chandlery.common.processes.control import request_once, send_blocking_request
+from chandlery.common.documents import UnreadableInputError, did_you_mean_hint
+from chandlery.common.processes.control import (
+    request_over_new_connection,
+    send_blocking_request,
+)
 
 
 def deployment_status(folder: Path) -> dict[str, Any]:
@@ -75,21 +82,25 @@ def deployment_status(folder: Path) -> dict[str, Any]:
         return {"up": False, "urls": [], "components": [], "meaning": []}
     components = send_blocking_request(layout.control_socket, "list")["components"]
     urls: list[str] = []
-    agents: dict[str, str] = {}
-    descriptor = read_json_if_exists(layout.descriptor)
+    patroni_urls: dict[str, str] = {}
+    descriptor = read_json_if_exists(layout.deployment_descriptor_file)
     # The file descriptor.json, which lists the shop's URLs, does not exist until all
     # servers have started.
     if descriptor is not None:
         urls = [endpoint["url"] for endpoint in descriptor["endpoints"]]
-        agents = (read_json_if_exists(layout.admin) or {}).get("agents", {})
+        patroni_urls = (read_json_if_exists(layout.admin_config_file) or {}).get(
+            "agents", {}
+        )
     status = {"up": True, "urls": urls, "components": components}
-    copies = asyncio.run(fetch_replication_status(agents)) if agents else None
+    replication = (
+        asyncio.run(fetch_replication_status(patroni_urls)) if patroni_urls else None
+    )
     alive = {entry["name"] for entry in components if entry["state"] == "running"}
     # Patroni keeps listing a dead node until its lease expires.
-    if copies is not None and copies.primary in alive:
-        synchronous = [name for name in copies.synchronous_standbys if name in alive]
-        status |= {"primary": copies.primary, "copies": synchronous}
-    return {**status, "meaning": describe_outage_impact(components, copies)}
+    if replication is not None and replication.primary in alive:
+        standbys = [name for name in replication.synchronous_standbys if name in alive]
+        status |= {"primary": replication.primary, "copies": standbys}
+    return {**status, "meaning": describe_outage_impact(components, replication)}
 
 
 def status_lines(rung: str, found: dict[str, Any]) -> list[str]:
@@ -108,9 +119,9 @@ def status_lines(rung: str, found: dict[str, Any]) -> list[str]:
             line += f"  last exit: {component['exit']}"
         lines.append(line)
     if "primary" in found:
-        copies = " and ".join(found["copies"]) or "none yet"
+        standbys = " and ".join(found["copies"]) or "none yet"
         lines.append(
-            f"  {found['primary']} is the primary; synchronous standbys: {copies}"
+            f"  {found['primary']} is the primary; synchronous standbys: {standbys}"
         )
     return lines + [f"  {sentence}" for sentence in found["meaning"]]
 
@@ -125,8 +136,8 @@ def describe_outage_impact(
     """
     roles: dict[str, dict[str, bool]] = defaultdict(dict)
     for entry in components:
-        runs = entry["state"] == "running"
-        roles[str(entry["role"])][str(entry["name"])] = runs
+        is_running = entry["state"] == "running"
+        roles[str(entry["role"])][str(entry["name"])] = is_running
     sentences: list[str] = []
     cache_note = (
         " but the static files that edges have cached" if "edge" in roles else ""
@@ -134,10 +145,12 @@ def describe_outage_impact(
     nodes = roles.get("database", {})
     for role, (if_all_down, if_some_down) in _OUTAGE_MESSAGES.items():
         members = roles.get(role, {})
-        down = [name for name, runs in members.items() if not runs]
+        down = [name for name, is_up in members.items() if not is_up]
         if down and not (role == "database" and len(nodes) > 1):
             sentence = if_all_down if len(down) == len(members) else if_some_down
-            sentences.append(sentence.format(dead=_join_names(down), kept=cache_note))
+            sentences.append(
+                sentence.format(dead=_format_english_list(down), kept=cache_note)
+            )
     return sentences + (
         _describe_cluster_health(nodes, copies) if len(nodes) > 1 else []
     )
@@ -173,63 +186,69 @@ _OUTAGE_MESSAGES = {
 
 
 def _describe_cluster_health(
-    nodes: HealthByComponent, copies: ReplicationStatus | None
+    nodes: HealthByComponent, replication: ReplicationStatus | None
 ) -> list[str]:
     """Return sentences that explain whether the database cluster can accept orders.
 
     Accepting orders requires a primary and one synchronous standby. Electing a primary
     requires a majority of the nodes.
     """
-    alive = [name for name, runs in nodes.items() if runs]
-    needed = len(nodes) // 2 + 1
-    if len(alive) < needed:
+    alive = [name for name, is_up in nodes.items() if is_up]
+    quorum = len(nodes) // 2 + 1
+    if len(alive) < quorum:
         return [
             f"{len(alive)} of {len(nodes)} database nodes are running, but orders "
-            f"need {needed}, so none is accepted until more are back. Nothing "
+            f"need {quorum}, so none is accepted until more are back. Nothing "
             "acknowledged is lost. After the primary stops, orders stay readable for "
             f"{ELECTION_TIMEOUT_S:.0f} s and the catalogue for "
-            f"{MAX_FALLBACK_AGE_S / 60:.0f} minutes"
+            f"{MAX_FALLBACK_STALENESS_S / 60:.0f} minutes"
         ]
-    if copies is None or copies.primary is None or not nodes.get(copies.primary):
+    if (
+        replication is None
+        or replication.primary is None
+        or not nodes.get(replication.primary)
+    ):
         return [
             "no primary: a standby will take over, at the latest when the lease "
             f"expires ({LEADER_LEASE_S} s); until then no order is accepted, but reads "
             "continue"
         ]
-    synchronous = [name for name in copies.synchronous_standbys if nodes.get(name)]
-    if not synchronous:
+    standbys = [name for name in replication.synchronous_standbys if nodes.get(name)]
+    if not standbys:
         return [
-            f"{copies.primary} has no synchronous standby yet: orders wait until it "
-            "has one"
+            f"{replication.primary} has no synchronous standby yet: orders wait until "
+            "it has one"
         ]
     lines = []
-    if len(alive) == needed:
+    if len(alive) == quorum:
         lines.append(
-            f"everything is served by {_join_names(alive)}; if one more database node "
-            "fails, orders stop until one is back"
+            f"everything is served by {_format_english_list(alive)}; if one more "
+            "database node fails, orders stop until one is back"
         )
-    behind = [
-        n for n in alive if n != copies.primary and n not in copies.synchronous_standbys
+    lagging_nodes = [
+        n
+        for n in alive
+        if n != replication.primary and n not in replication.synchronous_standbys
     ]
-    if behind:
+    if lagging_nodes:
         lines.append(
-            f"{_join_names(behind)} must catch up before serving as a synchronous "
-            "standby"
+            f"{_format_english_list(lagging_nodes)} must catch up before serving as a "
+            "synchronous standby"
         )
     return lines
 
 
-def _join_names(names: Sequence[str]) -> str:
+def _format_english_list(names: Sequence[str]) -> str:
     *first, last = names
     return f"{', '.join(first)} and {last}" if first else last
 
 
-HEALTHY_TIMEOUT_S = 90.0
-RESPONSE_TIMEOUT_S = 60.0
-POLL_INTERVAL_S = 0.2
+WAIT_UNTIL_HEALTHY_TIMEOUT_S = 90.0
+MAINTENANCE_REQUEST_TIMEOUT_S = 60.0
+DATABASE_POLL_INTERVAL_S = 0.2
 # A rolling restart goes through the kinds of servers in this order, so that each server
 # restarts after the servers that it depends on.
-RESTART_ROLE_ORDER = ("database", "cache", "web", "balancer", "edge", "dns")
+ROLES_IN_RESTART_ORDER = ("database", "cache", "web", "balancer", "edge", "dns")
 
 
 def switchover(folder: Path, to: str | None = None) -> tuple[str, str]:
@@ -245,20 +264,20 @@ def rolling_restart(folder: Path, only: list[str] | None = None) -> Iterator[str
     """Restart the servers one at a time, and yield each server's name once that server
     is ready again.
     """
-    operator = _MaintenanceClient(folder)
-    for name in operator.components_in_restart_order(only or []):
-        asyncio.run(operator.restart(name))
+    client = _MaintenanceClient(folder)
+    for name in client.components_in_restart_order(only or []):
+        asyncio.run(client.restart_component(name))
         yield name
 
 
 class _MaintenanceClient:
     def __init__(self, folder: Path) -> None:
-        self._layout = DirectoryLayout(folder)
-        if not self._layout.is_locked():
+        self._directory_layout = DirectoryLayout(folder)
+        if not self._directory_layout.is_locked():
             raise CentralError(
                 f"nothing is running in {folder}: start it with 'chandlery central up'"
             )
-        admin_config = read_json_if_exists(self._layout.admin)
+        admin_config = read_json_if_exists(self._directory_layout.admin_config_file)
         if admin_config is None:
             raise CentralError(f"the topology in {folder} is still starting: try again")
         self._patroni_urls: dict[str, str] = admin_config.get("agents", {})
@@ -269,20 +288,20 @@ class _MaintenanceClient:
 
     def components_in_restart_order(self, only: list[str]) -> list[str]:
         """Return component names in restart order, standbys before the primary."""
-        listing = send_blocking_request(self._layout.control_socket, "list")[
+        listing = send_blocking_request(self._directory_layout.control_socket, "list")[
             "components"
         ]
         roles = {entry["name"]: entry["role"] for entry in listing}
         unknown = [name for name in only if name not in roles]
         if unknown:
-            suggestion = did_you_mean(unknown[0], roles)
+            suggestion = did_you_mean_hint(unknown[0], roles)
             raise UsageError(f"there is no component '{unknown[0]}'; {suggestion}")
         if only:
             return list(dict.fromkeys(only))
         counts = Counter(roles.values())
         ordered = [
             name
-            for role in RESTART_ROLE_ORDER
+            for role in ROLES_IN_RESTART_ORDER
             for name in roles
             # Servers without a redundant peer are skipped, except for the cache. The
             # shop keeps working while the cache restarts, although reads are slower.
@@ -302,7 +321,7 @@ class _MaintenanceClient:
             ordered.insert(last + 1, leader)
         return ordered
 
-    async def restart(self, name: str) -> None:
+    async def restart_component(self, name: str) -> None:
         """Restart one server. If that server is the primary database, first promote a
         standby in its place.
         """
@@ -310,10 +329,10 @@ class _MaintenanceClient:
             members = await self._wait_until_healthy()
             if _leader_name(members) == name:
                 await self.switchover(None)
-        await request_once(
-            self._layout.control_socket,
+        await request_over_new_connection(
+            self._directory_layout.control_socket,
             "restart",
-            RESPONSE_TIMEOUT_S * 2,
+            MAINTENANCE_REQUEST_TIMEOUT_S * 2,
             component=name,
         )
         if self._patroni_urls:
@@ -324,27 +343,29 @@ class _MaintenanceClient:
             raise UsageError("this topology's database has no standby to switch to")
         members = await self._wait_until_healthy()
         leader = _leader_name(members)
-        copies = [
+        standbys = [
             member["name"] for member in members if member["role"] in SYNC_STANDBY_ROLES
         ]
         if to == leader:
             raise UsageError(
-                f"{to} is the primary already; {', '.join(copies)} can take over"
+                f"{to} is the primary already; {', '.join(standbys)} can take over"
             )
-        if to is not None and to not in copies:
-            raise UsageError(f"{to} cannot take over; {', '.join(copies)} can")
-        body = {"leader": leader, "candidate": to or copies[0]}
+        if to is not None and to not in standbys:
+            raise UsageError(f"{to} cannot take over; {', '.join(standbys)} can")
+        body = {"leader": leader, "candidate": to or standbys[0]}
         async with (
             aiohttp.ClientSession(headers=self._headers) as http,
             http.post(
                 f"{self._patroni_urls[leader]}/switchover",
                 json=body,
-                timeout=aiohttp.ClientTimeout(total=RESPONSE_TIMEOUT_S),
+                timeout=aiohttp.ClientTimeout(total=MAINTENANCE_REQUEST_TIMEOUT_S),
             ) as reply,
         ):
             reply_text = (await reply.text()).strip()
             if reply.status != 200:
-                raise RefusedError(f"{leader} refused the switchover: {reply_text}")
+                raise UnsafeOperationError(
+                    f"{leader} refused the switchover: {reply_text}"
+                )
         members = await self._wait_until_healthy()
         return leader, _leader_name(members)
 
@@ -352,29 +373,31 @@ class _MaintenanceClient:
         """Wait until the cluster has a leader and all other members are synchronous
         standbys, and return the members.
         """
-        deadline = time.monotonic() + HEALTHY_TIMEOUT_S
-        timeout = aiohttp.ClientTimeout(total=STATUS_TIMEOUT_S)
+        deadline = time.monotonic() + WAIT_UNTIL_HEALTHY_TIMEOUT_S
+        timeout = aiohttp.ClientTimeout(total=CLUSTER_STATUS_TIMEOUT_S)
         async with aiohttp.ClientSession(timeout=timeout) as http:
             while True:
                 members = await self._cluster_members(http)
                 roles = Counter(member["role"] for member in members)
-                copies = sum(roles[role] for role in SYNC_STANDBY_ROLES)
-                if roles["leader"] == 1 and copies == len(self._patroni_urls) - 1:
+                standbys = sum(roles[role] for role in SYNC_STANDBY_ROLES)
+                if roles["leader"] == 1 and standbys == len(self._patroni_urls) - 1:
                     return members
                 if time.monotonic() > deadline:
-                    seen = ", ".join(f"{m['name']} {m['role']}" for m in members)
-                    raise RefusedError(
-                        f"the cluster is not healthy ({seen or 'no node responds'}): "
-                        f"see 'chandlery central status' and {self._layout.logs}"
+                    summary = ", ".join(f"{m['name']} {m['role']}" for m in members)
+                    raise UnsafeOperationError(
+                        "the cluster is not healthy "
+                        f"({summary or 'no node responds'}): "
+                        "see 'chandlery central status' and "
+                        f"{self._directory_layout.log_dir}"
                     )
-                await asyncio.sleep(POLL_INTERVAL_S)
+                await asyncio.sleep(DATABASE_POLL_INTERVAL_S)
 
     async def _cluster_members(
         self, http: aiohttp.ClientSession
     ) -> list[ClusterMember]:
-        for agent in self._patroni_urls.values():
+        for url in self._patroni_urls.values():
             try:
-                return await fetch_running_members(http, agent)
+                return await fetch_running_members(http, url)
             except (aiohttp.ClientError, TimeoutError, UnreadableInputError):
                 continue
         return []
@@ -387,7 +410,7 @@ def _leader_name(members: list[ClusterMember]) -> str:
 ADMIN_API_TIMEOUT_S = 30.0
 
 
-def request_reset_code(folder: Path, name: str) -> dict[str, Any]:
+def request_password_reset_code(folder: Path, name: str) -> dict[str, Any]:
     """Request a password reset code for the account `name`.
 
     The result has the keys "name", "code" and "expires_at_s".
@@ -417,12 +440,14 @@ def _post_to_admin_api(
 ) -> dict[str, Any]:
     """Send a POST request to the shop's admin API, and return the JSON response."""
     layout = DirectoryLayout(folder)
-    admin_config = read_json_if_exists(layout.admin) if layout.is_locked() else None
+    admin_config = (
+        read_json_if_exists(layout.admin_config_file) if layout.is_locked() else None
+    )
     if admin_config is None:
         raise CentralError(
             f"nothing is running in {folder}: start it with 'chandlery central up'"
         )
-    layout.check_is_shop()
+    layout.require_builtin_shop()
     request = urllib.request.Request(
         f"{admin_config['urls'][0]}{path}",
         json.dumps(body).encode(),
@@ -435,10 +460,10 @@ def _post_to_admin_api(
         with urllib.request.urlopen(request, timeout=ADMIN_API_TIMEOUT_S) as reply:
             reply_body: dict[str, Any] = json.load(reply)
     except urllib.error.HTTPError as error:
-        refused = json.load(error)["error"]
-        if refused["reason"] == "invalid_account":
+        error_body = json.load(error)["error"]
+        if error_body["reason"] == "invalid_account":
             raise _UnknownAccountError from None
-        raise CentralError(f"the shop refused: {refused['message']}") from None
+        raise CentralError(f"the shop refused: {error_body['message']}") from None
     except OSError as error:
         raise CentralError(f"the shop does not answer: {error}") from None
     return reply_body
@@ -446,23 +471,23 @@ def _post_to_admin_api(
 
 def format_reset_instructions(code: dict[str, Any]) -> str:
     """Format a password reset code with instructions for its use."""
-    until = time.strftime("%A, %H:%M", time.localtime(code["expires_at_s"]))
+    expiry = time.strftime("%A, %H:%M", time.localtime(code["expires_at_s"]))
     return (
         f"{code['code']} lets {code['name']} choose a new password, once, until\n"
-        f"{until}: on the shop's page, under Account. Give it to nobody else."
+        f"{expiry}: on the shop's page, under Account. Give it to nobody else."
     )
 
 
 # Seconds for which a failing `pg_dump` is retried, because the cluster may be electing
 # a new primary.
-DUMP_RETRY_TIMEOUT_S = 40.0
+PG_DUMP_RETRY_TIMEOUT_S = 40.0
 # This table is left out when copying a shop's data, because the target database has its
 # own record of applied migrations.
 SCHEMA_VERSIONS_TABLE = "schema_versions"
-TARGET_HAS_ORDERS_MESSAGE = "it has orders of its own"
-CLEAR_TARGET_SQL = f"""DO $$ BEGIN
+COPY_TARGET_HAS_ORDERS_MESSAGE = "it has orders of its own"
+TRUNCATE_TARGET_DATABASE_SQL = f"""DO $$ BEGIN
     IF EXISTS (SELECT FROM orders) THEN
-        RAISE EXCEPTION '{TARGET_HAS_ORDERS_MESSAGE}';
+        RAISE EXCEPTION '{COPY_TARGET_HAS_ORDERS_MESSAGE}';
     END IF;
     EXECUTE (SELECT 'TRUNCATE ' || string_agg(quote_ident(tablename), ', ')
         FROM pg_tables WHERE schemaname = 'public'
@@ -473,45 +498,47 @@ PSQL_QUIET_OPTIONS = ("--no-psqlrc", "--quiet", "--tuples-only", "--no-align")
 PSQL_ATOMIC_OPTIONS = ("--single-transaction", "--set=ON_ERROR_STOP=1")
 
 
-def copy_orders(source: Path, target: Path) -> int:
+def copy_orders_between_deployments(source: Path, target: Path) -> int:
     """Copy orders and customers to the topology in `target`, and return the order
     count.
 
-    Raises RefusedError if the target already has orders, and CentralError if the dump
-    or the restore fails.
+    Raises UnsafeOperationError if the target already has orders, and CentralError if
+    the dump or the restore fails.
     """
     for folder in (source, target):
-        _check_copyable(DirectoryLayout(folder))
+        _check_can_copy_orders(DirectoryLayout(folder))
     # Write the database dump to a temporary file, because it may not fit in memory.
-    with tempfile.TemporaryDirectory() as scratch:
-        dump_file = Path(scratch) / "book.sql"
+    with tempfile.TemporaryDirectory() as temp_dir:
+        dump_file = Path(temp_dir) / "book.sql"
         _dump_shop_data(DirectoryLayout(source), dump_file)
         steps = (
-            f"--command={CLEAR_TARGET_SQL}",
+            f"--command={TRUNCATE_TARGET_DATABASE_SQL}",
             f"--file={dump_file}",
             f"--command={COUNT_ORDERS_SQL}",
         )
-        done = run_postgres_tool(
+        result = run_postgres_tool(
             DirectoryLayout(target),
             "psql",
             *PSQL_QUIET_OPTIONS,
             *PSQL_ATOMIC_OPTIONS,
             *steps,
         )
-    if TARGET_HAS_ORDERS_MESSAGE in done.stderr:
-        raise RefusedError(f"{target} was left as it is: {TARGET_HAS_ORDERS_MESSAGE}")
-    if done.returncode:
-        raise CentralError(f"{target} was left as it is: {done.stderr.strip()}")
-    return int(done.stdout.split()[-1])
+    if COPY_TARGET_HAS_ORDERS_MESSAGE in result.stderr:
+        raise UnsafeOperationError(
+            f"{target} was left as it is: {COPY_TARGET_HAS_ORDERS_MESSAGE}"
+        )
+    if result.returncode:
+        raise CentralError(f"{target} was left as it is: {result.stderr.strip()}")
+    return int(result.stdout.split()[-1])
 
 
-def _check_copyable(layout: DirectoryLayout) -> None:
-    if not layout.is_locked() or not layout.admin.exists():
+def _check_can_copy_orders(layout: DirectoryLayout) -> None:
+    if not layout.is_locked() or not layout.admin_config_file.exists():
         raise CentralError(
             f"nothing is running in {layout.folder}: start it with 'chandlery central "
             "up'"
         )
-    layout.check_is_shop()
+    layout.require_builtin_shop()
     if (read_json_if_exists(layout.settings_file) or {}).get("database_dsn"):
         raise UsageError(
             f"the topology in {layout.folder} uses an existing PostgreSQL server, so "
@@ -524,31 +551,33 @@ def _dump_shop_data(layout: DirectoryLayout, dump_file: Path) -> None:
     """Dump the shop's data as SQL to the file at the path `dump_file`. Retry
     while the database has no primary.
     """
-    deadline = time.monotonic() + DUMP_RETRY_TIMEOUT_S
+    deadline = time.monotonic() + PG_DUMP_RETRY_TIMEOUT_S
     # Make the dump disable triggers while it is loaded, because the source database has
     # already validated these rows.
-    rows = (
+    flags = (
         "--data-only",
         "--disable-triggers",
         f"--exclude-table={SCHEMA_VERSIONS_TABLE}",
     )
     while (
-        done := run_postgres_tool(layout, "pg_dump", *rows, f"--file={dump_file}")
+        result := run_postgres_tool(layout, "pg_dump", *flags, f"--file={dump_file}")
     ).returncode:
         if time.monotonic() > deadline:
-            raise CentralError(f"cannot dump {layout.folder}: {done.stderr.strip()}")
-        time.sleep(POLL_INTERVAL_S)
+            raise CentralError(f"cannot dump {layout.folder}: {result.stderr.strip()}")
+        time.sleep(DATABASE_POLL_INTERVAL_S)
 
 
 def run_postgres_tool(
-    layout: DirectoryLayout, tool: str, *words: str
+    layout: DirectoryLayout, tool: str, *args: str
 ) -> "subprocess.CompletedProcess[str]":
     """Run a PostgreSQL client tool as the superuser of a running topology."""
-    db_address = str(read_json_object(layout.admin)["dsn"]).rpartition("@")[2]
+    db_address = str(read_json_object(layout.admin_config_file)["dsn"]).rpartition("@")[
+        2
+    ]
     return subprocess.run(
         [
             find_companion_tool(POSTGRES, tool, postgres_data_folders(layout.folder)),
-            *words,
+            *args,
             f"--dbname=postgresql://{SUPERUSER}@{db_address}",
         ],
         env={**os.environ, "PGPASSWORD": layout.secrets().superuser},

@@ -10,38 +10,38 @@ import os
 from dataclasses import dataclass, replace
 
 from chandlery.central_baseline.errors import UsageError
-from chandlery.common.documents import did_you_mean
+from chandlery.common.documents import did_you_mean_hint
 
 MAX_BALANCERS = 2
-MIN_POOL_SIZE = 4
-USER_SERVICE_DB_CONNECTIONS = 100
+MIN_DB_POOL_SIZE = 4
+CUSTOM_APP_DB_CONNECTIONS = 100
 """Database connections for each copy of a user's service, as PostgreSQL's default."""
 
 
 @dataclass(frozen=True)
-class WebServerSize:
+class WebServerSizing:
     """The number of worker processes and database connections of a web server."""
 
-    workers: int = 1  # This is the number of worker processes.
+    worker_count: int = 1  # This is the number of worker processes.
     # Size of each worker's connection pool for writes to the primary database. The
     # worker also has one pool of this size for each replica.
     db_pool_size: int = 16
     # Size of each worker's connection pool for reads from the primary database.
     primary_read_pool_size: int = 8
 
-    def scaled_to_cores(self, cores: float) -> "WebServerSize":
+    def scaled_to_cores(self, cores: float) -> "WebServerSizing":
         """Return this size with smaller pools if `cores` is a fraction. A small server
         cannot keep more connections busy, and opening them would overload it.
         """
-        writing, reading = (
-            max(MIN_POOL_SIZE, math.ceil(size * min(1.0, cores)))
+        write_size, read_size = (
+            max(MIN_DB_POOL_SIZE, math.ceil(size * min(1.0, cores)))
             for size in (self.db_pool_size, self.primary_read_pool_size)
         )
-        return replace(self, db_pool_size=writing, primary_read_pool_size=reading)
+        return replace(self, db_pool_size=write_size, primary_read_pool_size=read_size)
 
 
 @dataclass(frozen=True)
-class DatabaseSize:
+class DatabaseServerSizing:
     """The memory and connection settings of a database server."""
 
     shared_buffers_mb: int = 128
@@ -59,8 +59,8 @@ class Topology:
 
     name: str
     description: str
-    web: WebServerSize
-    database: DatabaseSize
+    web_sizing: WebServerSizing
+    database_sizing: DatabaseServerSizing
     # True if the web server and the database are each pinned to one core.
     is_cpu_pinned: bool = False
     # True if the web server and the database share one simulated machine, so that they
@@ -82,9 +82,9 @@ class Topology:
     # to the nearest one.
     web_regions: tuple[str, ...] = ()
     # Number of threads of each HAProxy process, or 0 for one per core.
-    proxy_threads: int = 0
+    haproxy_thread_count: int = 0
     # True if the app servers run a user's service instead of the shop.
-    runs_user_service: bool = False
+    runs_custom_app: bool = False
 
     @property
     def dns_regions(self) -> tuple[str, ...]:
@@ -106,45 +106,49 @@ class Topology:
         if not self.web_regions:
             return False
         region = self.web_regions[self.balancer_names.index(balancer)]
-        return self.region_of(app) != region
+        return self.region_of_app_server(app) != region
 
-    def region_of(self, app: str) -> str | None:
+    def region_of_app_server(self, app: str) -> str | None:
         """Return an app server's region, which is assigned round-robin, or None if the
         topology has only one site.
         """
         regions, number = self.web_regions, int(app.removeprefix("app"))
         return regions[(number - 1) % len(regions)] if regions else None
 
-    def with_cores(self, cores: int) -> "Topology":
+    def sized_for_machine_cores(self, cores: int) -> "Topology":
         """Return this topology for a machine with `cores` cores, which all its web
         servers share. A topology that is pinned to single cores is not affected.
         """
         if self.is_cpu_pinned:
             return self
-        return self.with_cpu_quota(max(2, cores) / self.app_server_count)
+        return self.sized_for_cpu_quota(max(2, cores) / self.app_server_count)
 
-    def with_cpu_quota(self, cores: float) -> "Topology":
+    def sized_for_cpu_quota(self, cores: float) -> "Topology":
         """Return this topology for web servers that may each use `cores` cores, which
         can be a fraction. A worker is one event loop, so it can use one core.
         """
-        web = replace(self.web, workers=math.ceil(cores))
+        web = replace(self.web_sizing, worker_count=math.ceil(cores))
         # One spare server's connections allow for scaling out by command.
-        workers = web.workers * (self.app_server_count + self.has_load_balancer)
-        min_connections = self.database.max_connections if self.has_load_balancer else 0
+        workers = web.worker_count * (self.app_server_count + self.has_load_balancer)
+        min_connections = (
+            self.database_sizing.max_connections if self.has_load_balancer else 0
+        )
         connections = max(min_connections, _max_connections_for_workers(workers))
-        database = replace(self.database, max_connections=connections)
-        return replace(self, web=web, database=database, is_cpu_pinned=False)
+        database = replace(self.database_sizing, max_connections=connections)
+        return replace(
+            self, web_sizing=web, database_sizing=database, is_cpu_pinned=False
+        )
 
-    def for_user_service(self, copies: int) -> "Topology":
-        """Return this topology for up to `copies` copies of a user's service, whose
+    def sized_for_custom_app(self, instances: int) -> "Topology":
+        """Return this topology for up to `instances` copies of a user's service, whose
         connection pools have unknown sizes.
         """
         min_connections = (
-            _max_connections_for_workers(0) + copies * USER_SERVICE_DB_CONNECTIONS
+            _max_connections_for_workers(0) + instances * CUSTOM_APP_DB_CONNECTIONS
         )
-        connections = max(min_connections, self.database.max_connections)
-        database = replace(self.database, max_connections=connections)
-        return replace(self, database=database, runs_user_service=True)
+        connections = max(min_connections, self.database_sizing.max_connections)
+        database = replace(self.database_sizing, max_connections=connections)
+        return replace(self, database_sizing=database, runs_custom_app=True)
 
     def with_balancers(self, count: int | None) -> "Topology":
         """Return a copy with `count` load balancers, or this topology if `count` is
@@ -169,7 +173,7 @@ def _max_connections_for_workers(count: int) -> int:
     """Return PostgreSQL's `max_connections` setting for `count` web worker processes,
     including spare connections for administration.
     """
-    size = WebServerSize()
+    size = WebServerSizing()
     return 25 + count * (size.db_pool_size + size.primary_read_pool_size)
 
 
@@ -177,8 +181,8 @@ HORIZONTAL_TOPOLOGY = Topology(
     "horizontal",
     "several app servers behind a load balancer; the balancer and the database are "
     "still single points of failure",
-    WebServerSize(),
-    DatabaseSize(max_connections=250),
+    WebServerSizing(),
+    DatabaseServerSizing(max_connections=250),
     app_server_count=2,
     has_load_balancer=True,
 )
@@ -203,7 +207,7 @@ MULTI_REGION_TOPOLOGY = replace(
     "third node elsewhere, and DNS failover; the shop survives a region outage",
     web_regions=("eu", "us"),
 )
-CACHED_TOPOLOGY = replace(
+TOPOLOGY_WITH_CACHE = replace(
     REPLICATED_TOPOLOGY,
     name="cached",
     description="a cache in front of the database; reads need fewer queries, and a "
@@ -211,20 +215,20 @@ CACHED_TOPOLOGY = replace(
     has_cache=True,
 )
 CDN_TOPOLOGY = replace(
-    CACHED_TOPOLOGY,
+    TOPOLOGY_WITH_CACHE,
     name="cdn",
     description="edge caches near the clients, chosen by DNS; static files survive the "
     "failure of an edge, a name server or even the origin",
     edge_regions=("eu", "us", "ap"),
 )
 RUNGS = {
-    rung.name: rung
-    for rung in (
+    topology.name: topology
+    for topology in (
         Topology(
             "single",
             "one server; the simplest topology, and a single point of failure",
-            WebServerSize(workers=_available_core_count()),
-            DatabaseSize(
+            WebServerSizing(worker_count=_available_core_count()),
+            DatabaseServerSizing(
                 max_connections=_max_connections_for_workers(_available_core_count())
             ),
             is_single_machine=True,
@@ -233,16 +237,16 @@ RUNGS = {
             "database",
             "two small servers; an app server crash loses no data, but both are "
             "single points of failure",
-            WebServerSize(),
-            DatabaseSize(),
+            WebServerSizing(),
+            DatabaseServerSizing(),
             is_cpu_pinned=True,
         ),
         Topology(
             "vertical",
             "bigger servers; they scale only up to a limit, and both are still "
             "single points of failure",
-            WebServerSize(workers=_available_core_count()),
-            DatabaseSize(
+            WebServerSizing(worker_count=_available_core_count()),
+            DatabaseServerSizing(
                 shared_buffers_mb=512,
                 work_mem_mb=16,
                 wal_buffers_mb=16,
@@ -251,7 +255,7 @@ RUNGS = {
         ),
         HORIZONTAL_TOPOLOGY,
         REPLICATED_TOPOLOGY,
-        CACHED_TOPOLOGY,
+        TOPOLOGY_WITH_CACHE,
         CDN_TOPOLOGY,
         REDUNDANT_TOPOLOGY,
         MULTI_REGION_TOPOLOGY,
@@ -263,7 +267,7 @@ RUNGS = {
 def find_topology(name: str) -> Topology:
     """Return the topology called `name`, or raise a UsageError that lists all names."""
     if name not in RUNGS:
-        suggestion = did_you_mean(name, RUNGS)
+        suggestion = did_you_mean_hint(name, RUNGS)
         suggestion = "" if suggestion.startswith("known") else f"; {suggestion}"
         raise UsageError(
             f"there is no topology '{name}'; there are {', '.join(RUNGS)}{suggestion}"
@@ -271,7 +275,7 @@ def find_topology(name: str) -> Topology:
     return RUNGS[name]
 
 
-def check_has_one_database(rung: Topology) -> None:
+def check_can_use_existing_database(rung: Topology) -> None:
     """Raise UsageError if the topology cannot use an existing PostgreSQL server."""
     if rung.replica_count or rung.is_single_machine:
         raise UsageError(

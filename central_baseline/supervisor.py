@@ -12,7 +12,11 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
-from chandlery.central_baseline.errors import CentralError, StartError, UsageError
+from chandlery.central_baseline.errors import (
+    CentralError,
+    ProcessStartError,
+    UsageError,
+)
 from chandlery.common.processes.children import ProcessManager
 from chandlery.common.processes.component import Component
 from chandlery.common.processes.meter import ResourceMeter
@@ -33,7 +37,7 @@ class ComponentRegistry(Protocol):
         """Stop a component and remove it."""
 
 
-class Scaler(Protocol):
+class ServerCountScaler(Protocol):
     """Changes the number of running servers of one kind, such as app servers."""
 
     async def scale(self, fleet: ComponentRegistry, count: int) -> None:
@@ -43,33 +47,33 @@ class Scaler(Protocol):
 
 
 @dataclass(frozen=True)
-class Endpoint:
+class PublicEndpoint:
     """A public URL of the shop, and the component that serves it."""
 
     url: str
-    component: str
+    component_name: str
 
 
 @dataclass(frozen=True)
-class ServerLink:
-    """A network connection from one server to another. `address` is the target's
+class ServerNetworkLink:
+    """A network connection from one server to another. `target_address` is the target's
     host:port.
     """
 
     source: str
     target: str
-    address: str
+    target_address: str
 
 
 StartupStages = Sequence[Sequence[Component]]
 
 
-async def _do_nothing() -> None:
-    """Do nothing. This is the default for `DeploymentPlan.before`."""
+async def _default_pre_start_hook() -> None:
+    """Do nothing. This is the default for `DeploymentPlan.pre_start_hook`."""
 
 
-async def _always_serving() -> bool:
-    """Return True. This is the default for `DeploymentPlan.is_serving`."""
+async def _default_readiness_check() -> bool:
+    """Return True. This is the default for `DeploymentPlan.readiness_check`."""
     return True
 
 
@@ -77,36 +81,36 @@ async def _always_serving() -> bool:
 class DeploymentPlan:
     """The servers of a shop deployment, and the order in which they start.
 
-    `start_groups` is a list of groups, which all start concurrently. Each group is a
-    list of stages, which start one after another. Each stage is a list of components
-    (servers), which start together.
+    `parallel_startup_groups` is a list of groups, which all start concurrently. Each
+    group is a list of stages, which start one after another. Each stage is a list of
+    components (servers), which start together.
     """
 
     rung: str
-    start_groups: Sequence[StartupStages]
-    endpoints: Sequence[Endpoint]
-    links: Sequence[ServerLink]
+    parallel_startup_groups: Sequence[StartupStages]
+    endpoints: Sequence[PublicEndpoint]
+    network_links: Sequence[ServerNetworkLink]
     durability_description: str
     software_versions: Mapping[str, str]
-    scalers: dict[str, Scaler] = field(default_factory=dict)
+    scaler_by_role: dict[str, ServerCountScaler] = field(default_factory=dict)
     # Background tasks, such as autoscaling. The supervisor calls each task once per
     # second while the shop is running.
     periodic_tasks: Sequence[Callable[[ComponentRegistry], Awaitable[None]]] = ()
     # This is the content of admin.json, which includes a token and a password.
-    admin: Mapping[str, Any] = field(default_factory=dict, repr=False)
+    admin_config: Mapping[str, Any] = field(default_factory=dict, repr=False)
     # A callback that runs before any server starts. For example, it can install the
     # shop on an existing database.
-    before: Callable[[], Awaitable[None]] = _do_nothing
+    pre_start_hook: Callable[[], Awaitable[None]] = _default_pre_start_hook
     # Returns True once the shop can serve requests. It is polled after all servers have
     # started, because they may still be connecting to each other.
-    is_serving: Callable[[], Awaitable[bool]] = _always_serving
+    readiness_check: Callable[[], Awaitable[bool]] = _default_readiness_check
 
     @property
     def startup_stages(self) -> StartupStages:
         """All startup stages as one flat list. Each stage is a list of servers that
         start together.
         """
-        return [stage for group in self.start_groups for stage in group]
+        return [stage for group in self.parallel_startup_groups for stage in group]
 
 
 PERIODIC_TASK_INTERVAL_S = 1.0
@@ -134,34 +138,34 @@ class Supervisor(ComponentSupervisor):
     async def start(self) -> None:
         """Start all servers and wait until the shop can serve requests.
 
-        Raises StartError if the start fails or times out.
+        Raises ProcessStartError if the start fails or times out.
         """
-        await self.plan.before()
-        groups = [
-            asyncio.ensure_future(self._start_group(group))
-            for group in self.plan.start_groups
+        await self.plan.pre_start_hook()
+        tasks = [
+            asyncio.ensure_future(self._start_stages_in_order(group))
+            for group in self.plan.parallel_startup_groups
         ]
         try:
-            await asyncio.gather(*groups)
+            await asyncio.gather(*tasks)
             await self._wait_until_serving()
         finally:
-            for group in groups:
-                group.cancel()
-            await asyncio.gather(*groups, return_exceptions=True)
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
         self._background_tasks = [
-            asyncio.ensure_future(self._run_periodically(work))
-            for work in self.plan.periodic_tasks
+            asyncio.ensure_future(self._run_periodically(task))
+            for task in self.plan.periodic_tasks
         ]
 
-    async def _start_group(self, group: StartupStages) -> None:
+    async def _start_stages_in_order(self, group: StartupStages) -> None:
         for stage in group:
-            await self.start_concurrently(stage)
+            await self.start_components_concurrently(stage)
 
     async def _wait_until_serving(self) -> None:
         deadline = time.monotonic() + READINESS_TIMEOUT_S
-        while not await self.plan.is_serving():
+        while not await self.plan.readiness_check():
             if time.monotonic() > deadline:
-                raise StartError(
+                raise ProcessStartError(
                     f"all components are running, but after "
                     f"{READINESS_TIMEOUT_S:.0f} s the shop is not ready: "
                     "see the logs of its app servers"
@@ -182,35 +186,39 @@ class Supervisor(ComponentSupervisor):
         Servers added by scaling are not in the start plan. Each of them is stopped
         together with the planned servers that have the same role.
         """
-        component_names = {c.name for stage in self.plan.startup_stages for c in stage}
-        added = [c for c in self.components.values() if c.name not in component_names]
+        planned_names = {c.name for stage in self.plan.startup_stages for c in stage}
+        unplanned_components = [
+            c for c in self.components.values() if c.name not in planned_names
+        ]
         stages = [
             [self.components[c.name] for c in stage if c.name in self.components]
             for stage in self.plan.startup_stages
         ]
-        for component in added:
+        for component in unplanned_components:
             roles = [{c.role for c in stage} for stage in self.plan.startup_stages]
-            role_index = next(
-                i for i, found in enumerate(roles) if component.role in found
+            stage_index = next(
+                i
+                for i, stage_roles in enumerate(roles)
+                if component.role in stage_roles
             )
-            stages[role_index].append(component)
+            stages[stage_index].append(component)
         return [stage[::-1] for stage in reversed(stages)]
 
     async def stop_component(self, component: Component) -> None:
         """Stop a component, and report how long it took."""
         started_s = time.monotonic()
         await super().stop_component(component)
-        took_s = time.monotonic() - started_s
-        self.log_line(f"{component.name} has stopped after {took_s:.1f} s")
+        elapsed_s = time.monotonic() - started_s
+        self.log_callback(f"{component.name} has stopped after {elapsed_s:.1f} s")
 
     async def handle_request(self, op: str, request: dict[str, Any]) -> dict[str, Any]:
         """Handle one request from the control socket, including `scale`."""
         if op != "scale":
             return await super().handle_request(op, request)
         role, count = str(request.get("role")), request.get("count")
-        scaler = self.plan.scalers.get(role)
+        scaler = self.plan.scaler_by_role.get(role)
         if scaler is None:
-            scalable = ", ".join(self.plan.scalers) or "none"
+            scalable = ", ".join(self.plan.scaler_by_role) or "none"
             raise UsageError(
                 f"this topology cannot scale '{role}'; it can scale: {scalable}"
             )
@@ -219,13 +227,13 @@ class Supervisor(ComponentSupervisor):
         await scaler.scale(self, count)
         return {"count": count}
 
-    async def _run_periodically(self, work: PeriodicTask) -> None:
-        """Call `work` every `PERIODIC_TASK_INTERVAL_S` seconds. If a call fails, log
+    async def _run_periodically(self, task: PeriodicTask) -> None:
+        """Call `task` every `PERIODIC_TASK_INTERVAL_S` seconds. If a call fails, log
         the error and continue.
         """
         while True:
             try:
-                await work(self)
+                await task(self)
             except (CentralError, OSError) as error:
-                self.log_line(f"a periodic task failed: {error}")
+                self.log_callback(f"a periodic task failed: {error}")
             await asyncio.sleep(PERIODIC_TASK_INTERVAL_S)

@@ -4,10 +4,10 @@ Raise `CommandError` with a sentence that says what is wrong and what to do next
 `chandlery` entry point prints an exception without a traceback if the exception has an
 `exit_code` attribute. Other packages can therefore define their own error classes.
 
-`Parser` differs from argparse in two ways. First, its errors never echo argument
-values, because a misspelt `--rcp URL` or an unquoted mnemonic would put a secret into
-the logs. Second, its `int` and `float` types reject 1_0, non-ASCII digits, NaN and
-infinity, which Python accepts.
+`RedactingArgumentParser` differs from argparse in two ways. First, its errors never
+echo argument values, because a misspelt `--rcp URL` or an unquoted mnemonic would put a
+secret into the logs. Second, its `int` and `float` types reject 1_0, non-ASCII digits,
+NaN and infinity, which Python accepts.
 """
 
 import argparse
@@ -23,11 +23,11 @@ _INTEGER_PATTERN = re.compile(r"\s*[+-]?[0-9]{1,80}\s*")
 _DECIMAL_PATTERN = re.compile(
     r"\s*[+-]?(?:[0-9]+\.?[0-9]*|\.[0-9]+)(?:[eE][+-]?[0-9]+)?\s*"
 )
-_OPTION_PATTERN = re.compile(r"(?<!\S)--?[a-z][a-z-]*(?=[=\s]|$)")
+_CLI_OPTION_NAME_PATTERN = re.compile(r"(?<!\S)--?[a-z][a-z-]*(?=[=\s]|$)")
 _INVALID_CHOICE_PATTERN = re.compile(
     r"invalid choice: ['\"]?(.*?)['\"]?,? .*?\(choose from (.*)\)"
 )
-_VALUE_REDACTIONS = (
+_ARGPARSE_ERROR_REDACTIONS = (
     (re.compile(r"(invalid \S+ value): .*"), r"\1"),
     (re.compile(r"ignored explicit argument .*"), "takes no value"),
     (re.compile(r"(ambiguous option: --?[\w-]+)=.*( could match)"), r"\1\2"),
@@ -42,11 +42,11 @@ class ExitCode(IntEnum):
     CHECK_FAILED = 1
     """A check failed: for example, `doctor` found a problem or a target missed its SLO.
     """
-    USAGE = 2
+    USAGE_ERROR = 2
     """An argument, a setting or an input file is invalid."""
-    REFUSED_FOR_SAFETY = 3
+    UNSAFE_OPERATION_REFUSED = 3
     """The command refused to continue, because that would be unsafe."""
-    STORAGE = 4
+    STORAGE_ERROR = 4
     """Stored data is damaged, or a file, a port or another resource is unavailable."""
     INVALID_MEASUREMENT = 5
     """A benchmark measurement is invalid or incomplete."""
@@ -55,12 +55,14 @@ class ExitCode(IntEnum):
 class CommandError(Exception):
     """A user-facing error whose message says what is wrong and what to do next."""
 
-    def __init__(self, message: str, exit_code: ExitCode = ExitCode.USAGE) -> None:
+    def __init__(
+        self, message: str, exit_code: ExitCode = ExitCode.USAGE_ERROR
+    ) -> None:
         super().__init__(message)
         self.exit_code = exit_code
 
 
-class Parser(argparse.ArgumentParser):
+class RedactingArgumentParser(argparse.ArgumentParser):
     """An argument parser that accepts only plain decimal numbers, and never includes
     argument values in its error messages.
     """
@@ -79,9 +81,9 @@ class Parser(argparse.ArgumentParser):
         one.
         """
         parsed, rest = super().parse_known_args(args, namespace)
-        for word in rest:
-            if word.startswith("--"):
-                self._suggest_option(word.partition("=")[0])
+        for arg in rest:
+            if arg.startswith("--"):
+                self._suggest_option(arg.partition("=")[0])
         return parsed, rest
 
     def _suggest_option(self, option: str) -> None:
@@ -91,9 +93,9 @@ class Parser(argparse.ArgumentParser):
         The error message omits the text that the user typed, because that text could be
         a secret that starts with hyphens.
         """
-        from chandlery.common.documents import did_you_mean
+        from chandlery.common.documents import did_you_mean_hint
 
-        suggestion = did_you_mean(option, self._option_string_actions)
+        suggestion = did_you_mean_hint(option, self._option_string_actions)
         if suggestion.startswith("did"):
             self.error(f"there is no such option; {suggestion}")
 
@@ -117,17 +119,17 @@ def parse_decimal_argument(text: str) -> float:
 
 
 def _redact_argument_values(message: str) -> str:
-    prefix, marker, typed = message.partition("unrecognized arguments")
+    prefix, marker, raw_args = message.partition("unrecognized arguments")
     if marker:
-        options = ", ".join(_OPTION_PATTERN.findall(typed))
+        options = ", ".join(_CLI_OPTION_NAME_PATTERN.findall(raw_args))
         return f"{prefix}{marker}: {options or 'more words than it takes'}"
     if match := _INVALID_CHOICE_PATTERN.search(message):
-        from chandlery.common.documents import did_you_mean
+        from chandlery.common.documents import did_you_mean_hint
 
         choices = [choice.strip(" '\"") for choice in match[2].split(",")]
-        hint = did_you_mean(match[1], choices)
+        hint = did_you_mean_hint(match[1], choices)
         return f"{message[: match.start()]}invalid choice; {hint}"
-    for pattern, replacement in _VALUE_REDACTIONS:
+    for pattern, replacement in _ARGPARSE_ERROR_REDACTIONS:
         message = pattern.sub(replacement, message)
     return message
 

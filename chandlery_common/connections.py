@@ -34,8 +34,8 @@ def wrap_server_tls(
     """
     loop = asyncio.get_running_loop()
     # uvloop has its own compiled TLS protocol, which only its loop can run.
-    kind = UvloopTls if isinstance(loop, uvloop.Loop) else SmallBufferTlsProtocol
-    tls = kind(
+    tls_class = UvloopTls if isinstance(loop, uvloop.Loop) else SmallBufferTlsProtocol
+    tls = tls_class(
         loop,
         application,
         context,
@@ -46,7 +46,7 @@ def wrap_server_tls(
     return cast("SSLProtocol", tls)
 
 
-def clear_tracebacks(error: BaseException | None) -> None:
+def clear_exception_tracebacks(error: BaseException | None) -> None:
     """Remove the tracebacks from an exception and from its `__context__` chain.
 
     Connection objects may store exceptions, and a traceback can refer back to the

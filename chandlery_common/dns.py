@@ -1,6 +1,7 @@
 """A DNS client that queries given name servers from a chosen source address.
 
-    answers = await resolve("shop.test", [("127.0.0.1", 5353)], source="127.1.0.1")
+    servers = [("127.0.0.1", 5353)]
+    answers = await resolve_ipv4_addresses("shop.test", servers, source="127.1.0.1")
 
 Health checks and load generators use this client because the system resolver lacks two
 features. The system resolver cannot choose the source address, from which GeoDNS infers
@@ -27,8 +28,8 @@ class DnsAnswer(NamedTuple):
 
 
 class _DnsQueryProtocol(asyncio.DatagramProtocol):
-    def __init__(self, question: bytes, reply: "asyncio.Future[bytes]") -> None:
-        self._query = question
+    def __init__(self, query: bytes, reply: "asyncio.Future[bytes]") -> None:
+        self._query = query
         self._reply = reply
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -45,7 +46,7 @@ class _DnsQueryProtocol(asyncio.DatagramProtocol):
             self._reply.set_exception(error)
 
 
-async def resolve(
+async def resolve_ipv4_addresses(
     name: str,
     servers: Iterable[tuple[str, int]],
     source: str | None = None,

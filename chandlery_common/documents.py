@@ -25,7 +25,7 @@ import orjson
 
 MAX_FILE_BYTES = 16 * 1024 * 1024
 MAX_NESTING_DEPTH = 64
-CONTAINER_TYPES = list, dict
+JSON_CONTAINER_TYPES = list, dict
 # Matches unusual Unicode spaces, which may occur in text pasted from web pages and word
 # processors. When parsing JSON and TOML, this module treats them as plain spaces,
 # except inside quoted strings.
@@ -40,7 +40,7 @@ _TOML_UNICODE_SPACE_PATTERN = re.compile(
     r'"(?:\\.|[^"\\\n])*")|' + _UNICODE_SPACE_PATTERN.pattern
 )
 _CURLY_QUOTE_PATTERN = re.compile("[\\u2018\\u2019\\u201c-\\u201e]")
-_SAFE_KEY_PATTERN = re.compile(r"[A-Za-z_ -]{1,40}")
+_NON_SECRET_JSON_KEY_PATTERN = re.compile(r"[A-Za-z_ -]{1,40}")
 
 # Byte-order marks and their encodings. UTF-32 must come before UTF-16, because the
 # UTF-32 little-endian mark begins with the same two bytes as the UTF-16 little-endian
@@ -73,9 +73,9 @@ def decode_text(data: bytes, name: str) -> str:
     name to show in error messages.
     """
     encoding = "utf-8"
-    for mark, marked in _BYTE_ORDER_MARKS:
-        if data.startswith(mark):
-            data, encoding = data[len(mark) :], marked
+    for bom, bom_encoding in _BYTE_ORDER_MARKS:
+        if data.startswith(bom):
+            data, encoding = data[len(bom) :], bom_encoding
             break
     try:
         text = data.decode(encoding)
@@ -138,14 +138,16 @@ def parse_json(text: str | bytes, name: str, depth: int = MAX_NESTING_DEPTH) -> 
         orjson.loads(text)
     except orjson.JSONDecodeError as error:
         if (
-            normalized := _JSON_UNICODE_SPACE_PATTERN.sub(_normalize_space, text)
+            normalized := _JSON_UNICODE_SPACE_PATTERN.sub(
+                _replace_unquoted_unicode_space, text
+            )
         ) != text:
             return parse_json(normalized, name, depth)
-        _json_syntax_error(name, text, error)
+        _raise_json_syntax_error(name, text, error)
     try:
         document = json.loads(text, object_pairs_hook=_reject_duplicate_keys)
     except json.JSONDecodeError as error:
-        _json_syntax_error(name, text, error)
+        _raise_json_syntax_error(name, text, error)
     except RecursionError:
         raise _nesting_depth_error(name, depth) from None
     except ValueError as error:
@@ -169,7 +171,9 @@ def parse_toml(text: str, name: str) -> dict[str, Any]:
         document = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
         if (
-            normalized := _TOML_UNICODE_SPACE_PATTERN.sub(_normalize_space, text)
+            normalized := _TOML_UNICODE_SPACE_PATTERN.sub(
+                _replace_unquoted_unicode_space, text
+            )
         ) != text:
             return parse_toml(normalized, name)
         raise UnreadableInputError(
@@ -187,48 +191,48 @@ def read_toml(path: Path) -> dict[str, Any]:
     return parse_toml(read_text(path, 1024 * 1024), str(path))
 
 
-def write_file(path: Path, content: str | bytes, mode: int = 0o600) -> None:
+def write_file_atomically(path: Path, content: str | bytes, mode: int = 0o600) -> None:
     """Replace a file atomically. By default, only its owner can read it."""
-    scratch = path.with_name(f".{path.name}.new")
-    scratch.unlink(missing_ok=True)
-    number = os.open(scratch, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
-    with os.fdopen(number, "wb") as file:
+    temp_path = path.with_name(f".{path.name}.new")
+    temp_path.unlink(missing_ok=True)
+    fd = os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
+    with os.fdopen(fd, "wb") as file:
         file.write(content.encode() if isinstance(content, str) else content)
-    scratch.replace(path)
+    temp_path.replace(path)
 
 
 def write_json(path: Path, document: object, mode: int = 0o600) -> None:
     """Write `document` to a file as JSON, replacing the file atomically. By default,
     only the file's owner can read it.
     """
-    write_file(path, json.dumps(document, indent=2) + "\n", mode)
+    write_file_atomically(path, json.dumps(document, indent=2) + "\n", mode)
 
 
 def exceeds_nesting_depth(document: object, depth: int) -> bool:
     """Return True if lists and dicts are nested more than `depth` levels deep."""
-    level = [document] if isinstance(document, CONTAINER_TYPES) else []
+    level = [document] if isinstance(document, JSON_CONTAINER_TYPES) else []
     for _ in range(depth):
         level = [
             inner
             for outer in level
             for inner in (outer.values() if isinstance(outer, dict) else outer)
-            if isinstance(inner, CONTAINER_TYPES)
+            if isinstance(inner, JSON_CONTAINER_TYPES)
         ]
         if not level:
             return False
     return bool(level)
 
 
-def did_you_mean(name: str, known: Iterable[str]) -> str:
+def did_you_mean_hint(name: str, known: Iterable[str]) -> str:
     """Return a "did you mean" hint that suggests the closest match for `name`.
 
     If no name in `known` is close, the hint lists all known names.
     """
     names = sorted(known)
-    folded = {known_name.casefold(): known_name for known_name in names}
-    close = difflib.get_close_matches(name.casefold(), list(folded), n=1)
-    if close:
-        return f"did you mean '{folded[close[0]]}'?"
+    by_casefold = {known_name.casefold(): known_name for known_name in names}
+    matches = difflib.get_close_matches(name.casefold(), list(by_casefold), n=1)
+    if matches:
+        return f"did you mean '{by_casefold[matches[0]]}'?"
     return f"known: {', '.join(names)}"
 
 
@@ -238,18 +242,24 @@ def _reject_duplicate_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
         [(duplicate, _)] = Counter(name for name, _ in pairs).most_common(1)
         # Name the duplicate JSON key in the error only if it is a plain word. Anything
         # else could be a private key or a password.
-        key_note = f" ('{duplicate}')" if _SAFE_KEY_PATTERN.fullmatch(duplicate) else ""
+        key_note = (
+            f" ('{duplicate}')"
+            if _NON_SECRET_JSON_KEY_PATTERN.fullmatch(duplicate)
+            else ""
+        )
         raise ValueError(f"a key appears twice in one object{key_note}")
     return fields
 
 
-def _json_syntax_error(name: str, text: str, error: json.JSONDecodeError) -> NoReturn:
+def _raise_json_syntax_error(
+    name: str, text: str, error: json.JSONDecodeError
+) -> NoReturn:
     position = f"line {error.lineno}, column {error.colno}"
     reason = f"{error.msg} ({position}){_curly_quote_hint(text)}"
     raise UnreadableInputError(f"{name} is not valid JSON: {reason}") from None
 
 
-def _normalize_space(match: re.Match[str]) -> str:
+def _replace_unquoted_unicode_space(match: re.Match[str]) -> str:
     """Regex replacement callback that turns a Unicode space into a plain space.
 
     A match that is a quoted string or a comment is returned unchanged.
@@ -271,7 +281,7 @@ def _nesting_depth_error(name: str, depth: int) -> UnreadableInputError:
     )
 
 
-def cache_folder(kind: str) -> Path:
+def user_cache_subfolder(kind: str) -> Path:
     """Return the path of the subdirectory named `kind` in chandlery's per-user cache
     directory. The subdirectory may not exist yet.
     """

@@ -1,9 +1,9 @@
 """Emulated network links that delay and drop real packets between kernel TCP sockets.
 
     network = await EmulatedNetwork.open()  # Raises OSError if unsupported.
-    relay = network.create_relay("a>b", host, port)
+    relay = network.create_relay_over_new_link("a>b", host, port)
     await relay.start()  # The client connects to relay.port instead of to the server.
-    relay.upstream.one_way_delay_s = relay.downstream.one_way_delay_s = 0.04
+    relay.link_to_server.one_way_delay_s = relay.link_to_client.one_way_delay_s = 0.04
 
 A plain `TcpRelay` only delays bytes, so it does not model slow start, congestion
 windows or loss recovery. This module tunnels each connection through a second TCP
@@ -34,10 +34,10 @@ from collections import deque
 from contextlib import suppress
 from ipaddress import IPv4Address
 
-from chandlery.common.install_info import RUN_MODULE_COMMAND
+from chandlery.common.install_info import RUN_PYTHON_MODULE_ARGV
 from chandlery.common.relay import (
-    LinkDirection,
-    ServerLookup,
+    OneWayLink,
+    ServerAddressLookup,
     StreamPair,
     TcpRelay,
     TcpServer,
@@ -45,11 +45,11 @@ from chandlery.common.relay import (
     pipe_both_ways,
 )
 
-DEVICE_ADDRESS, NETMASK = IPv4Address("10.0.0.1"), IPv4Address("255.255.0.0")
+TUN_DEVICE_ADDRESS, NETMASK = IPv4Address("10.0.0.1"), IPv4Address("255.255.0.0")
 # Port of the server inside the network namespace. Clients use higher, ephemeral ports.
 # The destination port therefore shows whether a packet is going to the server or to a
 # client.
-LINK_PORT = 4000
+FORWARDING_SERVER_PORT = 4000
 MTU_BYTES = 1500
 # Maximum number of packets in flight in one direction of a link. Further packets are
 # dropped, as they would be by a router with a full queue.
@@ -58,10 +58,10 @@ MAX_QUEUED_PACKETS = 4096
 MAX_PACKETS_PER_READ = 256
 # Packets may be delivered this much early, because event loop timers have millisecond
 # resolution.
-TIMER_SLACK_S = 0.0005
+EARLY_DELIVERY_TOLERANCE_S = 0.0005
 # A helper process creates sockets inside the network namespace. This is the number of
 # sockets that it returns per request.
-SOCKET_BATCH_SIZE = 32
+SOCKETS_PER_HELPER_REQUEST = 32
 NAMESPACE_HELPER_TIMEOUT_S = 60.0
 # TCP congestion control algorithm for the emulated links. It is fixed to the Linux
 # default, so that results do not depend on this machine's configuration.
@@ -81,24 +81,28 @@ TUN_DEVICE_NAME = b"wires"
 class _PacketQueue:
     """A FIFO queue of the packets in flight in one direction of a link."""
 
-    def __init__(self, direction: LinkDirection, device: int) -> None:
-        self._direction, self._tun_fd = direction, device
+    def __init__(self, direction: OneWayLink, tun_fd: int) -> None:
+        self._link_conditions, self._tun_fd = direction, tun_fd
         self._packets: deque[tuple[float, bytes]] = deque()
         self._delivery_timer: asyncio.TimerHandle | None = None
 
     def enqueue(self, packet: bytes) -> None:
         if (
-            self._direction.should_drop_packet()
+            self._link_conditions.should_drop_packet()
             or len(self._packets) >= MAX_QUEUED_PACKETS
         ):
             return
-        self._packets.append((time.monotonic() + self._direction.min_delay_s, packet))
+        self._packets.append(
+            (time.monotonic() + self._link_conditions.min_delay_s, packet)
+        )
         if self._delivery_timer is None:
             self._deliver_due_packets()
 
     def _deliver_due_packets(self) -> None:
         self._delivery_timer, now_s = None, time.monotonic()
-        while self._packets and self._packets[0][0] <= now_s + TIMER_SLACK_S:
+        while (
+            self._packets and self._packets[0][0] <= now_s + EARLY_DELIVERY_TOLERANCE_S
+        ):
             os.write(self._tun_fd, self._packets.popleft()[1])
         if self._packets:
             wait_s = self._packets[0][0] - now_s
@@ -114,11 +118,11 @@ class _PacketQueue:
 class EmulatedNetwork:
     """A network namespace and the emulated links in it."""
 
-    def __init__(self, keeper: "_NamespaceHelper", device: int) -> None:
+    def __init__(self, keeper: "_NamespaceHelperProcess", device: int) -> None:
         self._namespace_helper, self._tun_fd = keeper, device
         self._packet_queues: dict[bytes, tuple[_PacketQueue, _PacketQueue]] = {}
-        self._target_by_client_address: dict[tuple[str, int], tuple[str, int]] = {}
-        self._spare_sockets: list[int] = []
+        self._server_by_client_address: dict[tuple[str, int], tuple[str, int]] = {}
+        self._spare_socket_fds: list[int] = []
         self._socket_refill_lock = asyncio.Lock()
         self._forwarding_server = TcpServer(self._forward_to_server)
 
@@ -129,20 +133,20 @@ class EmulatedNetwork:
         """
         if sys.platform != "linux":
             raise OSError("network namespaces require Linux")
-        keeper_process = _NamespaceHelper()
+        helper = _NamespaceHelperProcess()
         try:
-            device, listener = await asyncio.to_thread(keeper_process.receive_fds)
+            tun_fd, listener_fd = await asyncio.to_thread(helper.receive_fds)
         except BaseException:
-            keeper_process.close()
+            helper.close()
             raise
-        instance = cls(keeper_process, device)
-        os.set_blocking(device, False)
-        asyncio.get_running_loop().add_reader(device, instance._read_packets)
-        await instance._forwarding_server.start(socket.socket(fileno=listener))
+        instance = cls(helper, tun_fd)
+        os.set_blocking(tun_fd, False)
+        asyncio.get_running_loop().add_reader(tun_fd, instance._read_packets)
+        await instance._forwarding_server.start(socket.socket(fileno=listener_fd))
         return instance
 
-    def create_relay(
-        self, name: str, host: str, port: int, find: ServerLookup | None = None
+    def create_relay_over_new_link(
+        self, name: str, host: str, port: int, find: ServerAddressLookup | None = None
     ) -> TcpRelay:
         """Return a `TcpRelay` whose traffic crosses a new emulated network link.
 
@@ -150,29 +154,29 @@ class EmulatedNetwork:
         """
         return _EmulatedLinkRelay(self, name, host, port, find)
 
-    def add_link(self, forth: LinkDirection, back: LinkDirection) -> str:
+    def add_link(self, forth: OneWayLink, back: OneWayLink) -> str:
         """Add an emulated network link and return its IP address.
 
         `forth` and `back` hold the delay and faults for its two directions.
         """
-        address = DEVICE_ADDRESS + 1 + len(self._packet_queues)
+        address = TUN_DEVICE_ADDRESS + 1 + len(self._packet_queues)
         self._packet_queues[address.packed] = (
             _PacketQueue(forth, self._tun_fd),
             _PacketQueue(back, self._tun_fd),
         )
         return str(address)
 
-    async def dial(self, link: str, server: tuple[str, int]) -> StreamPair:
+    async def dial_through_link(self, link: str, server: tuple[str, int]) -> StreamPair:
         """Connect to `server` through the link that has the address `link`."""
         local_socket = await self._take_spare_socket()
         try:
-            local_socket.bind((str(DEVICE_ADDRESS), 0))
+            local_socket.bind((str(TUN_DEVICE_ADDRESS), 0))
             # Remember which server this connection should reach, keyed by the link and
             # the source port. The method `_forward_to_server` accepts the other end of
             # the connection and looks up the server there.
-            self._target_by_client_address[link, local_socket.getsockname()[1]] = server
+            self._server_by_client_address[link, local_socket.getsockname()[1]] = server
             await asyncio.get_running_loop().sock_connect(
-                local_socket, (link, LINK_PORT)
+                local_socket, (link, FORWARDING_SERVER_PORT)
             )
             return await asyncio.open_connection(sock=local_socket)
         except BaseException:
@@ -183,26 +187,26 @@ class EmulatedNetwork:
         """Close all connections and destroy the namespace."""
         await self._forwarding_server.stop()
         asyncio.get_running_loop().remove_reader(self._tun_fd)
-        for directions in self._packet_queues.values():
-            for direction in directions:
-                direction.close()
-        for file in (self._tun_fd, *self._spare_sockets):
-            os.close(file)
+        for queues in self._packet_queues.values():
+            for queue in queues:
+                queue.close()
+        for fd in (self._tun_fd, *self._spare_socket_fds):
+            os.close(fd)
         self._namespace_helper.close()
 
     async def _take_spare_socket(self) -> socket.socket:
         async with self._socket_refill_lock:
-            if not self._spare_sockets:
-                await asyncio.shield(asyncio.to_thread(self._refill_sockets))
-            sock = socket.socket(fileno=self._spare_sockets.pop())
+            if not self._spare_socket_fds:
+                await asyncio.shield(asyncio.to_thread(self._refill_spare_sockets))
+            sock = socket.socket(fileno=self._spare_socket_fds.pop())
         sock.setblocking(False)
         return sock
 
-    def _refill_sockets(self) -> None:
-        self._spare_sockets += self._namespace_helper.request_sockets()
+    def _refill_spare_sockets(self) -> None:
+        self._spare_socket_fds += self._namespace_helper.request_sockets()
 
     async def _forward_to_server(self, far_end: StreamPair) -> None:
-        server = self._target_by_client_address.pop(
+        server = self._server_by_client_address.pop(
             far_end[1].get_extra_info("peername"), None
         )
         if server is not None:
@@ -216,35 +220,33 @@ class EmulatedNetwork:
                 return
             source, link = packet[12:16], packet[16:20]
             # 0x45 is the first byte of an IPv4 header without options.
-            if packet[0] == 0x45 and (directions := self._packet_queues.get(link)):
-                is_reverse = int.from_bytes(packet[22:24]) != LINK_PORT
-                directions[is_reverse].enqueue(
-                    packet[:12] + link + source + packet[20:]
-                )
+            if packet[0] == 0x45 and (queues := self._packet_queues.get(link)):
+                is_reverse = int.from_bytes(packet[22:24]) != FORWARDING_SERVER_PORT
+                queues[is_reverse].enqueue(packet[:12] + link + source + packet[20:])
 
 
 class _EmulatedLinkRelay(TcpRelay):
     def __init__(
         self,
-        wires: EmulatedNetwork,
+        network: EmulatedNetwork,
         name: str,
         host: str,
         port: int,
-        find: ServerLookup | None = None,
+        find_server: ServerAddressLookup | None = None,
     ) -> None:
-        super().__init__(name, host, port, find)
-        self._network = wires
-        self._link_address = wires.add_link(self.upstream, self.downstream)
+        super().__init__(name, host, port, find_server)
+        self._network = network
+        self._link_address = network.add_link(self.link_to_server, self.link_to_client)
 
     async def _relay_connection(
         self, client: StreamPair, server: tuple[str, int]
     ) -> None:
         await pipe_both_ways(
-            client, await self._network.dial(self._link_address, server)
+            client, await self._network.dial_through_link(self._link_address, server)
         )
 
 
-class _NamespaceHelper:
+class _NamespaceHelperProcess:
     """A helper process that creates sockets inside the private network namespace.
 
     A separate process is needed because a multithreaded process cannot enter a user
@@ -252,34 +254,38 @@ class _NamespaceHelper:
     """
 
     def __init__(self) -> None:
-        self._channel, child_socket = socket.socketpair(type=socket.SOCK_SEQPACKET)
-        self._channel.settimeout(NAMESPACE_HELPER_TIMEOUT_S)
+        self._control_socket, child_socket = socket.socketpair(
+            type=socket.SOCK_SEQPACKET
+        )
+        self._control_socket.settimeout(NAMESPACE_HELPER_TIMEOUT_S)
         with child_socket:
             self._process = subprocess.Popen(
-                [*RUN_MODULE_COMMAND, __name__],
+                [*RUN_PYTHON_MODULE_ARGV, __name__],
                 stdin=child_socket.fileno(),
                 start_new_session=True,
             )
 
     def request_sockets(self) -> list[int]:
-        self._channel.send(b"more")
+        self._control_socket.send(b"more")
         return self.receive_fds()
 
     def receive_fds(self) -> list[int]:
-        message, files, _, _ = socket.recv_fds(self._channel, 1024, SOCKET_BATCH_SIZE)
-        if not files:
+        message, fds, _, _ = socket.recv_fds(
+            self._control_socket, 1024, SOCKETS_PER_HELPER_REQUEST
+        )
+        if not fds:
             raise OSError(
                 message.decode().strip()
                 or "the namespace helper process sent no socket"
             )
-        for file in files:
-            os.set_inheritable(file, False)
-        return files
+        for fd in fds:
+            os.set_inheritable(fd, False)
+        return fds
 
     def close(self) -> None:
         self._process.kill()
         self._process.wait()
-        self._channel.close()
+        self._control_socket.close()
 
 
 def _enter_namespace() -> int:
@@ -291,13 +297,13 @@ def _enter_namespace() -> int:
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.unshare(CLONE_NEWNET) and libc.unshare(CLONE_NEWNET | CLONE_NEWUSER):
         raise OSError(f"no network namespace: {os.strerror(ctypes.get_errno())}")
-    device = os.open("/dev/net/tun", os.O_RDWR)
+    tun_fd = os.open("/dev/net/tun", os.O_RDWR)
     ioctl(
-        device, TUNSETIFF, struct.pack("16sH22x", TUN_DEVICE_NAME, IFF_TUN | IFF_NO_PI)
+        tun_fd, TUNSETIFF, struct.pack("16sH22x", TUN_DEVICE_NAME, IFF_TUN | IFF_NO_PI)
     )
     with socket.socket() as sock:
         for ioctl_code, address in (
-            (SIOCSIFADDR, DEVICE_ADDRESS),
+            (SIOCSIFADDR, TUN_DEVICE_ADDRESS),
             (SIOCSIFNETMASK, NETMASK),
         ):
             ifreq = struct.pack(
@@ -317,10 +323,10 @@ def _enter_namespace() -> int:
     # times would carry over to new connections after the link's conditions change.
     with suppress(OSError), open("/proc/sys/net/ipv4/tcp_no_metrics_save", "w") as file:
         file.write("1")
-    return device
+    return tun_fd
 
 
-def _new_link_socket() -> socket.socket:
+def _new_socket_for_emulated_link() -> socket.socket:
     sock = socket.socket(proto=socket.IPPROTO_TCP)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     with suppress(OSError):
@@ -328,22 +334,24 @@ def _new_link_socket() -> socket.socket:
     return sock
 
 
-def _run_namespace_helper(line: socket.socket) -> None:
+def _run_namespace_helper(channel: socket.socket) -> None:
     """Main function of the helper process that owns the network namespace.
 
     It first sends the TUN device and a listening socket to the parent process. It then
     answers each request with a batch of new sockets, until the parent disconnects.
     """
     try:
-        device, listener = _enter_namespace(), _new_link_socket()
-        listener.bind((str(DEVICE_ADDRESS), LINK_PORT))
+        tun_fd, listener = _enter_namespace(), _new_socket_for_emulated_link()
+        listener.bind((str(TUN_DEVICE_ADDRESS), FORWARDING_SERVER_PORT))
     except OSError as error:
-        line.send(str(error).encode())
+        channel.send(str(error).encode())
         return
-    socket.send_fds(line, [b" "], [device, listener.detach()])
-    while line.recv(16):
-        sockets = [_new_link_socket() for _ in range(SOCKET_BATCH_SIZE)]
-        socket.send_fds(line, [b" "], [one.fileno() for one in sockets])
+    socket.send_fds(channel, [b" "], [tun_fd, listener.detach()])
+    while channel.recv(16):
+        sockets = [
+            _new_socket_for_emulated_link() for _ in range(SOCKETS_PER_HELPER_REQUEST)
+        ]
+        socket.send_fds(channel, [b" "], [s.fileno() for s in sockets])
         for sock in sockets:
             sock.close()
 

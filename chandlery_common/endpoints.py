@@ -20,13 +20,13 @@ from urllib.parse import unquote, urlsplit
 
 from chandlery.common.documents import UnreadableInputError
 
-ENDPOINT_ENV_VAR = "CHANDLERY_ENDPOINT"
+NODE_URL_ENV_VAR = "CHANDLERY_ENDPOINT"
 """Name of the environment variable that holds the default node URL for CLI commands.
 
 For a URL with a password, the variable is safer than a command-line argument. Other
 users of the machine can see command lines, but not environment variables.
 """
-LOOPBACK_BY_WILDCARD = {"0.0.0.0": "127.0.0.1", "::": "::1", "": "127.0.0.1"}
+LOOPBACK_IP_BY_WILDCARD_HOST = {"0.0.0.0": "127.0.0.1", "::": "::1", "": "127.0.0.1"}
 """Maps each wildcard listen address to the loopback address that reaches it."""
 NO_PROXY_KWARGS = {"proxies": {"no_proxy": "127.0.0.1,localhost"}}
 """Keyword arguments that make a client based on `requests` bypass proxies for
@@ -52,10 +52,14 @@ def parse_endpoint_url(text: str) -> str:
     valid URL, leaving out any user name, password and path.
     """
     text = text.strip()
-    scheme, mark, remainder = text.partition("://")
-    if mark and scheme.lower() in ("http", "https") and _is_schemeless_url(remainder):
+    scheme, separator, remainder = text.partition("://")
+    if (
+        separator
+        and scheme.lower() in ("http", "https")
+        and _is_schemeless_url(remainder)
+    ):
         return f"{scheme.lower()}://{remainder}"
-    authority = remainder if mark else text
+    authority = remainder if separator else text
     example = (
         authority
         if _PLAIN_HOST_PATTERN.fullmatch(authority) and _is_schemeless_url(authority)
@@ -71,7 +75,7 @@ def parse_endpoint_url(text: str) -> str:
     )
 
 
-def parse_client_host(text: str) -> str:
+def parse_advertised_host(text: str) -> str:
     """Validate the host name or IP address at which clients reach a server. Raises
     UnreadableInputError.
     """
@@ -94,7 +98,9 @@ def format_host_port(host: str, port: int) -> str:
 
 def local_url(host: str, port: int) -> str:
     """Return the URL at which local clients reach a server bound to host:port."""
-    return f"http://{format_host_port(LOOPBACK_BY_WILDCARD.get(host, host), port)}"
+    return (
+        f"http://{format_host_port(LOOPBACK_IP_BY_WILDCARD_HOST.get(host, host), port)}"
+    )
 
 
 def _is_schemeless_url(text: str) -> bool:
@@ -114,8 +120,8 @@ def build_json_request(url: str, body: bytes | None = None) -> urllib.request.Re
         url_no_login, body, {"Content-Type": "application/json"}
     )
     if parts.username is not None:
-        pair = f"{unquote(parts.username)}:{unquote(parts.password or '')}"
-        value = f"Basic {base64.b64encode(pair.encode()).decode()}"
+        credentials = f"{unquote(parts.username)}:{unquote(parts.password or '')}"
+        value = f"Basic {base64.b64encode(credentials.encode()).decode()}"
         request.add_unredirected_header("Authorization", value)
     return request
 

@@ -29,7 +29,7 @@ from typing import Any
 from chandlery.released import TODAY
 
 Names = Mapping[str, str]
-Members = dict[str, str]
+MemberRenames = dict[str, str]
 """Maps `Class.old_name` to the member's current name."""
 TABLE = Path(__file__).with_name("former.txt")
 
@@ -45,28 +45,28 @@ class Table:
         """Maps each old module path to a dict from its old attribute names to their
         current locations ("module:name").
         """
-        self.members: dict[str, Members] = {}
+        self.members: dict[str, MemberRenames] = {}
         """Maps each current module to the renamed members of its classes."""
         for row in text.splitlines():
             old, new = row.split()
             module, _, name = old.partition(":")
             if "." in name:
-                renamed = self.members.setdefault(present(module), {})
-                renamed[name] = new.rpartition(".")[2]
+                renames = self.members.setdefault(present(module), {})
+                renames[name] = new.rpartition(".")[2]
             elif name:
                 self.names.setdefault(module, {})[name] = present(new)
             else:
                 self.paths[module] = present(new)
-        moved = [*self.paths, *self.names]
-        self.packages = {m[: m.rindex(".")] for m in moved if "." in m}
+        old_modules = [*self.paths, *self.names]
+        self.packages = {m[: m.rindex(".")] for m in old_modules if "." in m}
         self.additions: dict[str, dict[str, str]] = {}
         """Maps each current module to the attribute names from older releases that the
         module must still provide.
         """
         for module, names in self.names.items():
-            now = self.paths.get(module) or present(module)
+            current_path = self.paths.get(module) or present(module)
             for name, new in names.items():
-                self.additions.setdefault(now, {}).setdefault(name, new)
+                self.additions.setdefault(current_path, {}).setdefault(name, new)
 
 
 def present(path: str) -> str:
@@ -83,9 +83,9 @@ def released(path: str) -> str:
 
     For example, `chandlery.common.dns` becomes `chandlery_common.dns`.
     """
-    for package, now in TODAY.items():
-        if f"{path}.".startswith(f"{now}."):
-            return package + path.removeprefix(now)
+    for package, installed_path in TODAY.items():
+        if f"{path}.".startswith(f"{installed_path}."):
+            return package + path.removeprefix(installed_path)
     return path
 
 
@@ -99,18 +99,18 @@ def spec_of(fullname: str) -> ModuleSpec | None:
     Return None if the path never existed, or if its parent package belongs to another
     project.
     """
-    above, _, _ = fullname.rpartition(".")
+    parent, _, _ = fullname.rpartition(".")
     old = released(fullname)
     if old != fullname:
-        today = table.paths.get(old)
-    elif getattr(sys.modules.get(above), "__file__", None):
+        current_path = table.paths.get(old)
+    elif getattr(sys.modules.get(parent), "__file__", None):
         return None
     else:
-        today = table.paths.get(old) or present(old)
-    spec = find_spec(today) if today else None
+        current_path = table.paths.get(old) or present(old)
+    spec = find_spec(current_path) if current_path else None
     if spec is None and old not in table.packages:
         return None
-    loader = _Moved(spec, old)
+    loader = _MovedModuleLoader(spec, old)
     # Set the import spec's `origin` to the current module's file path. `python -m`
     # copies this value into `sys.argv[0]`.
     origin = spec.origin if spec else None
@@ -132,7 +132,7 @@ def spec_with_former_names(
     has_aliases = names or was_package or fullname in table.members
     spec = PathFinder.find_spec(fullname, path) if has_aliases else None
     if spec and isinstance(spec.loader, SourceFileLoader):
-        spec.loader = _WithFormerNames(spec.loader.name, spec.loader.path)
+        spec.loader = _AliasAddingLoader(spec.loader.name, spec.loader.path)
         if spec.submodule_search_locations is None and was_package:
             spec.submodule_search_locations = []
         return spec
@@ -156,22 +156,22 @@ def hand_over(package: str) -> None:
 
 def add_former_names(module: ModuleType) -> None:
     """Give an executed module, and its classes, their names from older releases."""
-    _answer_for(module, table.additions.get(module.__name__, {}))
+    _install_alias_getattr(module, table.additions.get(module.__name__, {}))
     renames_by_class: dict[str, dict[str, str]] = {}
     for old, new in table.members.get(module.__name__, {}).items():
         owner, _, name = old.partition(".")
         renames_by_class.setdefault(owner, {})[name] = new
     for owner, renames in renames_by_class.items():
-        _alias_members(getattr(module, owner), renames)
+        _add_member_aliases(getattr(module, owner), renames)
 
 
-class _WithFormerNames(SourceFileLoader):
+class _AliasAddingLoader(SourceFileLoader):
     def exec_module(self, module: ModuleType) -> None:
         super().exec_module(module)
         add_former_names(module)
 
 
-def _alias_members(owner: Any, renames: Names) -> None:
+def _add_member_aliases(owner: Any, renames: Names) -> None:
     """Give a class's members their former names too, and accept the former names of
     dataclass fields as keywords of the constructor.
     """
@@ -197,89 +197,96 @@ class _MemberAlias:
     """A descriptor that forwards a member's former name to its current name."""
 
     def __init__(self, name: str) -> None:
-        self._name = name
+        self._target_name = name
 
     def __get__(self, instance: object, owner: type | None = None) -> Any:
-        return getattr(owner if instance is None else instance, self._name)
+        return getattr(owner if instance is None else instance, self._target_name)
 
     def __set__(self, instance: object, value: object) -> None:
-        setattr(instance, self._name, value)
+        setattr(instance, self._target_name, value)
 
     def __delete__(self, instance: object) -> None:
-        delattr(instance, self._name)
+        delattr(instance, self._target_name)
 
 
-class _Moved(InspectLoader):
+class _MovedModuleLoader(InspectLoader):
     """A loader that resolves a former module path to the current module."""
 
-    def __init__(self, today: ModuleSpec | None, old: str) -> None:
-        self._today = today
-        self._old = old
-        self._names = table.names.get(old, {})
+    def __init__(self, current_spec: ModuleSpec | None, old_path: str) -> None:
+        self._current_spec = current_spec
+        self._old_module_path = old_path
+        self._new_location_by_old_name = table.names.get(old_path, {})
 
     def create_module(self, spec: ModuleSpec) -> ModuleType | None:
-        if self._today is None or self.is_package(spec.name):
+        if self._current_spec is None or self.is_package(spec.name):
             # Return None, so that Python creates an empty module for the old package
             # name. An alias would not work, because the old package's submodules may
             # now be in several different packages.
             return None
-        today = import_module(self._today.name)
-        answers = table.additions.get(self._today.name, {})
-        if any(n in vars(today) or answers[n] != new for n, new in self._names.items()):
+        module = import_module(self._current_spec.name)
+        aliases = table.additions.get(self._current_spec.name, {})
+        if any(
+            n in vars(module) or aliases[n] != new
+            for n, new in self._new_location_by_old_name.items()
+        ):
             # An old attribute name has a different meaning in the current module, so
             # the old module path cannot be a plain alias. Return None, so that Python
             # creates a separate module.
             return None
-        return today
+        return module
 
     def exec_module(self, module: ModuleType) -> None:
-        today = self._today.name if self._today else ""
-        if module is sys.modules.get(today):
+        current_name = self._current_spec.name if self._current_spec else ""
+        if module is sys.modules.get(current_name):
             # Importing a module under its old name overwrites the module's `__spec__`.
             # Restore the original `__spec__`.
-            module.__spec__ = self._today
+            module.__spec__ = self._current_spec
         else:
-            _answer_for(module, self._names, today)
+            _install_alias_getattr(module, self._new_location_by_old_name, current_name)
 
     def is_package(self, fullname: str) -> bool:
-        if self._old in table.packages or self._today is None:
+        if self._old_module_path in table.packages or self._current_spec is None:
             return True
-        return bool(self._today.submodule_search_locations)
+        return bool(self._current_spec.submodule_search_locations)
 
     def get_code(self, fullname: str) -> CodeType | None:
         """Return the current module's code, so that `python -m OLD_PATH` works."""
-        return self._loader().get_code(self._present())
+        return self._current_module_loader().get_code(self._current_module_name())
 
     def get_source(self, fullname: str) -> str | None:
-        return self._loader().get_source(self._present())
+        return self._current_module_loader().get_source(self._current_module_name())
 
-    def _present(self) -> str:
-        return self._today.name if self._today else ""
+    def _current_module_name(self) -> str:
+        return self._current_spec.name if self._current_spec else ""
 
-    def _loader(self) -> InspectLoader:
-        if self._today is None or not isinstance(self._today.loader, InspectLoader):
-            raise ImportError(f"{self._old} is not a runnable module")
-        return self._today.loader
+    def _current_module_loader(self) -> InspectLoader:
+        if self._current_spec is None or not isinstance(
+            self._current_spec.loader, InspectLoader
+        ):
+            raise ImportError(f"{self._old_module_path} is not a runnable module")
+        return self._current_spec.loader
 
 
-def _answer_for(module: ModuleType, names: Names, today: str = "") -> None:
+def _install_alias_getattr(
+    module: ModuleType, names: Names, fallback_module: str = ""
+) -> None:
     """Add a module-level `__getattr__` that resolves attribute names from older
     releases.
 
     The `__getattr__` first looks in `names`, which maps old names to their current
     locations. If the name is not there, it looks in a fallback module. The parameter
-    `today` is the import path of that fallback module.
+    `fallback_module` is the import path of that fallback module.
     """
-    own = vars(module).get("__getattr__")
+    original_getattr = vars(module).get("__getattr__")
 
-    def attribute(name: str) -> Any:
+    def module_getattr(name: str) -> Any:
         if name in names:
-            place, _, new = names[name].rpartition(":")
-            return getattr(import_module(place), new)
-        if today and not name.startswith("__"):
-            return getattr(import_module(today), name)
-        if own is not None:
-            return own(name)
+            module_path, _, new = names[name].rpartition(":")
+            return getattr(import_module(module_path), new)
+        if fallback_module and not name.startswith("__"):
+            return getattr(import_module(fallback_module), name)
+        if original_getattr is not None:
+            return original_getattr(name)
         raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
 
-    vars(module)["__getattr__"] = attribute
+    vars(module)["__getattr__"] = module_getattr

@@ -136,8 +136,10 @@ class Connection(asyncio.Protocol):
 
     def on_headers_complete(self) -> None:
         headers = self._headers
-        framing = "content-length" in headers or "transfer-encoding" in headers
-        self._body_ends_at_close = not framing and self._parser.get_status_code() >= 200
+        has_framing = "content-length" in headers or "transfer-encoding" in headers
+        self._body_ends_at_close = (
+            not has_framing and self._parser.get_status_code() >= 200
+        )
 
     def on_body(self, body: bytes) -> None:
         self._body_byte_count += len(body)
@@ -171,9 +173,9 @@ class Connection(asyncio.Protocol):
         raw = b"".join(self._body_chunks)
         if self._headers.get("content-encoding") not in ("gzip", "deflate") or not raw:
             return raw
-        unpack: Any = zlib.decompressobj(GZIP_OR_ZLIB_WBITS)
-        plain: bytes = unpack.decompress(raw, MAX_BODY_BYTES + 1)
-        return None if len(plain) > MAX_BODY_BYTES else plain
+        decompressor: Any = zlib.decompressobj(GZIP_OR_ZLIB_WBITS)
+        body: bytes = decompressor.decompress(raw, MAX_BODY_BYTES + 1)
+        return None if len(body) > MAX_BODY_BYTES else body
 
     def _fail_pending_request(self, message: str) -> None:
         self.is_reusable = False

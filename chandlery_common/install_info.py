@@ -22,29 +22,29 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
-from chandlery.common.redaction import NATIVE_SOURCE_PATH
+from chandlery.common.redaction import RUST_EXTENSION_SOURCE_PATH
 
 PACKAGE_NAME = "chandlery"
-NATIVE_PACKAGE_NAME = "chandlery-native"
+RUST_EXTENSION_PACKAGE_NAME = "chandlery-native"
 # The documentation's root directory is found by searching for this file.
-ARCHITECTURE_FILE = "ARCHITECTURE.md"
+DOCS_ROOT_MARKER_FILE = "ARCHITECTURE.md"
 SOURCE_ROOT = Path(__file__).resolve().parent.parent
 """The root directory of the source checkout. If chandlery was installed from a wheel,
 this is the installed package's directory instead.
 """
-RUN_MODULE_COMMAND = (sys.executable, "-P", "-m")
+RUN_PYTHON_MODULE_ARGV = (sys.executable, "-P", "-m")
 """Command prefix that runs a module without putting the working directory on
 `sys.path`.
 """
 
 
-_EXTRA_REQUIREMENT_PATTERN = re.compile(
+_OPTIONAL_DEPENDENCY_PATTERN = re.compile(
     r"""(.+?)(?:\s*;| and) extra == ['"]([\w-]+)['"]"""
 )
 """Splits a Requires-Dist line into the requirement and the extra that it belongs to."""
 
 
-def install_hint(*arguments: str) -> str:
+def pip_install_hint(*arguments: str) -> str:
     """Return advice for an error message, such as "run `pip install X`".
 
     The suggested command installs into the current Python environment. `arguments` are
@@ -58,14 +58,16 @@ def extras_install_hint(*extras: str) -> str:
     dependency groups, such as "central".
     """
     dist = _installed_distribution()
-    lines = map(_EXTRA_REQUIREMENT_PATTERN.fullmatch, (dist and dist.requires) or ())
+    matches = map(
+        _OPTIONAL_DEPENDENCY_PATTERN.fullmatch, (dist and dist.requires) or ()
+    )
     requirements = [
-        line[1].replace("'", '"') for line in lines if line and line[2] in extras
+        match[1].replace("'", '"') for match in matches if match and match[2] in extras
     ]
-    return install_hint(*dict.fromkeys(requirements))
+    return pip_install_hint(*dict.fromkeys(requirements))
 
 
-def native_install_hint() -> str:
+def rust_extension_install_hint() -> str:
     """Return advice for an error message: the command that installs or upgrades
     `chandlery-native`, the optional Rust extension that executes transactions.
     """
@@ -78,16 +80,18 @@ def native_install_hint() -> str:
             "" if Path.cwd() == SOURCE_ROOT else f"-C {shlex.quote(str(SOURCE_ROOT))} "
         )
         return f"run `make {make_option}native`"
-    if source := _native_requirement():
-        rust = "" if shutil.which("cargo") else "install Rust (https://rustup.rs) and "
-        return f"{rust}{install_hint(source)}"
+    if source := _rust_extension_requirement():
+        rust_hint = (
+            "" if shutil.which("cargo") else "install Rust (https://rustup.rs) and "
+        )
+        return f"{rust_hint}{pip_install_hint(source)}"
     make_option = _local_wheel_directory()
-    hint = install_hint(
+    hint = pip_install_hint(
         "--upgrade",
         "--no-index",
         "--find-links",
         make_option or "PLACE",
-        NATIVE_PACKAGE_NAME,
+        RUST_EXTENSION_PACKAGE_NAME,
     )
     if make_option:
         return hint
@@ -100,11 +104,11 @@ def docs_root() -> Path:
 
     Error messages cite documentation files by their path relative to this directory.
     """
-    if (SOURCE_ROOT / ARCHITECTURE_FILE).exists():
+    if (SOURCE_ROOT / DOCS_ROOT_MARKER_FILE).exists():
         return SOURCE_ROOT
     dist = _installed_distribution()
     for path in (dist and dist.files) or ():
-        if path.name == ARCHITECTURE_FILE:
+        if path.name == DOCS_ROOT_MARKER_FILE:
             return Path(str(path.locate())).resolve().parent
     return SOURCE_ROOT
 
@@ -113,10 +117,12 @@ def _install_command() -> list[str]:
     if not _has_pip():  # Environments created by uv have no pip.
         return ["uv", "pip", "install", "--python", sys.executable]
     pip_path = shutil.which("pip")
-    is_ours = (
+    is_same_env = (
         pip_path is not None and Path(pip_path).parent == Path(sys.executable).parent
     )
-    return ["pip", "install"] if is_ours else [sys.executable, "-m", "pip", "install"]
+    return (
+        ["pip", "install"] if is_same_env else [sys.executable, "-m", "pip", "install"]
+    )
 
 
 def _has_pip() -> bool:
@@ -140,26 +146,26 @@ def _local_wheel_directory() -> str:
 def _read_install_source() -> dict[str, Any]:
     """Return the install source that pip recorded (PEP 610), or {} if there is none."""
     dist = _installed_distribution()
-    recorded = (dist and dist.read_text("direct_url.json")) or "{}"
-    origin: dict[str, Any] = json.loads(recorded)
+    json_text = (dist and dist.read_text("direct_url.json")) or "{}"
+    origin: dict[str, Any] = json.loads(json_text)
     return origin
 
 
-def _native_requirement() -> str:
+def _rust_extension_requirement() -> str:
     """Return the `pip install` argument that builds the Rust extension
     `chandlery-native` from source, or "" if the source's location is unknown.
     """
-    if (SOURCE_ROOT / NATIVE_SOURCE_PATH).is_dir():
+    if (SOURCE_ROOT / RUST_EXTENSION_SOURCE_PATH).is_dir():
         is_in_checkout = Path.cwd() == SOURCE_ROOT
         return (
-            f"./{NATIVE_SOURCE_PATH}"
+            f"./{RUST_EXTENSION_SOURCE_PATH}"
             if is_in_checkout
-            else str(SOURCE_ROOT / NATIVE_SOURCE_PATH)
+            else str(SOURCE_ROOT / RUST_EXTENSION_SOURCE_PATH)
         )
     origin = _read_install_source()
     if vcs := origin.get("vcs_info"):
         address = f"{vcs['vcs']}+{_strip_credentials(origin['url'])}@{vcs['commit_id']}"
-        return f"{address}#subdirectory={NATIVE_SOURCE_PATH}"
+        return f"{address}#subdirectory={RUST_EXTENSION_SOURCE_PATH}"
     url = urlsplit(origin.get("url", ""))
     path = Path(unquote(url.path))
     if url.scheme != "file" or path.suffix == ".whl":
@@ -168,10 +174,13 @@ def _native_requirement() -> str:
     # extension's source.
     if path.is_file():
         return (
-            f"{NATIVE_PACKAGE_NAME} @ {path.as_uri()}#subdirectory={NATIVE_SOURCE_PATH}"
+            f"{RUST_EXTENSION_PACKAGE_NAME} @ {path.as_uri()}"
+            f"#subdirectory={RUST_EXTENSION_SOURCE_PATH}"
         )
     return (
-        str(path / NATIVE_SOURCE_PATH) if (path / NATIVE_SOURCE_PATH).is_dir() else ""
+        str(path / RUST_EXTENSION_SOURCE_PATH)
+        if (path / RUST_EXTENSION_SOURCE_PATH).is_dir()
+        else ""
     )
 
 

@@ -20,7 +20,7 @@ from chandlery.common.documents import (
     parse_json,
 )
 from chandlery.common.endpoints import (
-    ENDPOINT_ENV_VAR,
+    NODE_URL_ENV_VAR,
     build_json_request,
     is_private_host,
     open_url,
@@ -31,7 +31,7 @@ from chandlery.common.rpc_limits import parse_retry_after_s
 
 REQUEST_TIMEOUT_S = 10.0
 MAX_RESPONSE_BYTES = 16 * 1024 * 1024
-TOKEN_ENV_VAR = "CHANDLERY_RPC_TOKEN"
+RPC_TOKEN_ENV_VAR = "CHANDLERY_RPC_TOKEN"
 
 
 class RpcResponseError(CommandError):
@@ -102,7 +102,7 @@ def call(
     body = {"jsonrpc": "2.0", "id": 1, "method": method, "params": list(params)}
     url = parse_endpoint_url(url)
     request = build_json_request(url, json.dumps(body).encode())
-    if token := _auth_token_for(url) if token is None else token:
+    if token := _auth_token_for_url(url) if token is None else token:
         request.add_unredirected_header("Authorization", f"Bearer {token}")
     display_url, status, wait_s = redact_url(url), int(HTTPStatus.OK), None
     try:
@@ -114,15 +114,15 @@ def call(
         status = error.code
         wait_s = parse_retry_after_s(error.headers.get("Retry-After", ""))
         if status == HTTPStatus.UNAUTHORIZED:
-            token_hint = f"{display_url} requires a token: set {TOKEN_ENV_VAR}"
+            token_hint = f"{display_url} requires a token: set {RPC_TOKEN_ENV_VAR}"
             raise NoResponseError(
-                token_hint, ExitCode.USAGE, status=error.code
+                token_hint, ExitCode.USAGE_ERROR, status=error.code
             ) from None
         # Hosted nodes may send a JSON-RPC error together with an HTTP error status.
         if b'"error"' not in data:
-            refused = f"{display_url} answered {error.code} {error.reason}"
+            message = f"{display_url} answered {error.code} {error.reason}"
             raise NoResponseError(
-                refused, ExitCode.USAGE, status=status, retry_after_s=wait_s
+                message, ExitCode.USAGE_ERROR, status=status, retry_after_s=wait_s
             ) from None
     except (urllib.error.URLError, HTTPException, OSError, ValueError) as error:
         reason = str(getattr(error, "reason", error))
@@ -131,17 +131,17 @@ def call(
             "its JSON-RPC address? `chandlery network status DIR` lists them",
             reason=reason,
         ) from None
-    answer = _parse_response(data, display_url, most_bytes, depth)
-    if not isinstance(answer, dict) or not answer.keys() & {"result", "error"}:
+    reply = _parse_response(data, display_url, most_bytes, depth)
+    if not isinstance(reply, dict) or not reply.keys() & {"result", "error"}:
         raise NoResponseError(f"{display_url} does not speak JSON-RPC")
-    if answer.get("error"):
-        raise RpcResponseError(method, answer["error"], status, wait_s)
-    return answer.get("result")
+    if reply.get("error"):
+        raise RpcResponseError(method, reply["error"], status, wait_s)
+    return reply.get("result")
 
 
-def _auth_token_for(url: str) -> str | None:
-    is_token_target = is_private_host(url) or url == os.environ.get(ENDPOINT_ENV_VAR)
-    return os.environ.get(TOKEN_ENV_VAR) if is_token_target else None
+def _auth_token_for_url(url: str) -> str | None:
+    is_token_target = is_private_host(url) or url == os.environ.get(NODE_URL_ENV_VAR)
+    return os.environ.get(RPC_TOKEN_ENV_VAR) if is_token_target else None
 
 
 def _parse_response(data: bytes, display_url: str, max_bytes: int, depth: int) -> Any:
@@ -152,6 +152,8 @@ def _parse_response(data: bytes, display_url: str, max_bytes: int, depth: int) -
     try:
         return parse_json(data, f"the answer of {display_url}", depth)
     except UnreadableInputError as error:
-        is_page = not data.lstrip().startswith(b"{")
-        hint = f": is {display_url} the JSON-RPC address of a node?" if is_page else ""
+        is_non_json = not data.lstrip().startswith(b"{")
+        hint = (
+            f": is {display_url} the JSON-RPC address of a node?" if is_non_json else ""
+        )
         raise NoResponseError(f"{error}{hint}") from None

@@ -1,7 +1,7 @@
 """Reads and writes private keys: v3 keystores, hex keys, account lists, and the PEM key
 that decrypts delivery addresses.
 
-    secret = read_key(path, lambda: candidate_encodings("the password as it was typed"))
+    secret = read_private_key(path, lambda: candidate_password_encodings(password))
     secrets = parse_private_keys(read_json(path), str(path))
 
 Keystores from any tool can be read (scrypt or PBKDF2), and new ones use scrypt. The
@@ -44,13 +44,13 @@ from chandlery.common.documents import (
     parse_json,
     read_bytes,
 )
-from chandlery.common.passwords import candidate_encodings
+from chandlery.common.passwords import candidate_password_encodings
 
 _HEX_KEY_PATTERN = re.compile(r"(?:0[xX])?([0-9a-fA-F]{64})")
 _PRIVATE_KEY_FIELDS = ("private_key", "privateKey", "secretKey", "key")
-_KEY_LIST_FIELDS = ("private_keys", "accounts")
+_PRIVATE_KEY_LIST_FIELDS = ("private_keys", "accounts")
 _CURVE_ORDER = 0xFFFFFFFFFFFFFFFFFFFFFFFFFFFFFFFEBAAEDCE6AF48A03BBFD25E8CD0364141
-_EXPECTED_FORMAT_HINT = (
+_KEY_LIST_FORMAT_HINT = (
     'a list of {"private_key": "0x…"}, a list of keys, or what anvil writes'
 )
 
@@ -89,13 +89,18 @@ def parse_private_keys(document: Any, name: str) -> list[bytes]:
     rows = document
     if isinstance(document, dict):
         rows = next(
-            (document[field] for field in _KEY_LIST_FIELDS if document.get(field)), None
+            (
+                document[field]
+                for field in _PRIVATE_KEY_LIST_FIELDS
+                if document.get(field)
+            ),
+            None,
         )
         if isinstance(rows, dict):  # Ganache maps addresses to keys.
             rows = list(rows.values())
     if not isinstance(rows, list) or not rows:
         raise UnreadableInputError(
-            f"{name} lists no accounts with private keys: give {_EXPECTED_FORMAT_HINT}"
+            f"{name} lists no accounts with private keys: give {_KEY_LIST_FORMAT_HINT}"
         )
     return [
         parse_private_key(_find_key_field(row), f"{name}: account {number}")
@@ -117,7 +122,7 @@ MAX_SCRYPT_WORK = 1 << 24
 # this minimum, a tiny n would hide the cost of large parameters r and p.
 MIN_SCRYPT_N = 1 << 12
 MAX_PBKDF2_ROUNDS = 10_000_000
-MAX_FILE_BYTES = 64 * 1024
+MAX_KEY_FILE_BYTES = 64 * 1024
 DERIVED_KEY_BYTES = 32
 MAX_DERIVED_KEY_BYTES = 128
 SCRYPT_R, SCRYPT_P = 8, 1
@@ -129,7 +134,7 @@ class KeystoreError(UnreadableInputError):
     """The file is not a v3 keystore, or the password is wrong."""
 
 
-def read_key(
+def read_private_key(
     path: Path, password: Callable[[], Iterable[bytes]], private: bool = True
 ) -> bytes:
     """Read a 32-byte private key from a v3 keystore or a file of hex digits.
@@ -140,7 +145,7 @@ def read_key(
     Raises UnreadableInputError if the file is invalid. Raises ExposedSecretError if
     `private` is true and other users can access the file.
     """
-    text = decode_text(read_bytes(path, MAX_FILE_BYTES, private), str(path))
+    text = decode_text(read_bytes(path, MAX_KEY_FILE_BYTES, private), str(path))
     if not text.lstrip().startswith(("{", "[")):
         return parse_private_key(text, str(path))
     keystore = parse_json(text, str(path))
@@ -165,8 +170,10 @@ def encrypt(secret: bytes, address: bytes, password: str, n: int) -> dict[str, A
         "p": SCRYPT_P,
         "salt": salt.hex(),
     }
-    derived = _build_kdf("scrypt", parameters)(candidate_encodings(password)[0])
-    ciphertext = _apply_aes_ctr(derived, nonce, secret)
+    derived_key = _build_kdf("scrypt", parameters)(
+        candidate_password_encodings(password)[0]
+    )
+    ciphertext = _apply_aes_ctr(derived_key, nonce, secret)
     return {
         "version": 3,
         "id": str(uuid.uuid4()),
@@ -177,7 +184,7 @@ def encrypt(secret: bytes, address: bytes, password: str, n: int) -> dict[str, A
             "ciphertext": ciphertext.hex(),
             "kdf": "scrypt",
             "kdfparams": parameters,
-            "mac": _compute_mac(derived, ciphertext).hex(),
+            "mac": _compute_mac(derived_key, ciphertext).hex(),
         },
     }
 
@@ -187,7 +194,7 @@ def decrypt(keystore: object, password: str | Iterable[bytes]) -> bytes:
 
     `password` is either a string or a sequence of byte strings to try in order.
     """
-    fields = _lower_case_keys(keystore)
+    fields = _with_lowercase_field_names(keystore)
     version = fields.get("version")
     if version not in (3, "3"):
         version_label = (
@@ -205,11 +212,15 @@ def decrypt(keystore: object, password: str | Iterable[bytes]) -> bytes:
     nonce = _read_hex_field(_read_object_field(crypto, "cipherparams"), "iv")
     if len(nonce) > 16:
         raise KeystoreError("'iv' is longer than 16 bytes")
-    tried = candidate_encodings(password) if isinstance(password, str) else password
-    for candidate in tried:
-        derived = derive(candidate)
-        if hmac.compare_digest(_compute_mac(derived, ciphertext), mac):
-            return _apply_aes_ctr(derived, nonce, ciphertext)
+    candidates = (
+        candidate_password_encodings(password)
+        if isinstance(password, str)
+        else password
+    )
+    for candidate in candidates:
+        derived_key = derive(candidate)
+        if hmac.compare_digest(_compute_mac(derived_key, ciphertext), mac):
+            return _apply_aes_ctr(derived_key, nonce, ciphertext)
     raise KeystoreError("the password is wrong")
 
 
@@ -248,7 +259,7 @@ def _build_kdf(kdf: object, parameters: dict[str, Any]) -> KeyDerivationFunction
     )
 
 
-def _lower_case_keys(table: object) -> dict[str, Any]:
+def _with_lowercase_field_names(table: object) -> dict[str, Any]:
     """Return a keystore's JSON object with all field names in lower case.
 
     This is needed because old wallets wrote "Crypto" instead of "crypto".
@@ -256,7 +267,9 @@ def _lower_case_keys(table: object) -> dict[str, Any]:
     if not isinstance(table, dict):
         raise KeystoreError("it is not a v3 keystore, which is one JSON object")
     return {
-        str(name).lower(): _lower_case_keys(value) if isinstance(value, dict) else value
+        str(name).lower(): _with_lowercase_field_names(value)
+        if isinstance(value, dict)
+        else value
         for name, value in table.items()
     }
 
@@ -288,14 +301,16 @@ def _read_integer_field(fields: dict[str, Any], name: str) -> int:
     return number
 
 
-def _compute_mac(derived: bytes, ciphertext: bytes) -> bytes:
-    data = derived[16:32] + ciphertext
+def _compute_mac(derived_key: bytes, ciphertext: bytes) -> bytes:
+    data = derived_key[16:32] + ciphertext
     return bytes(keccak.new(digest_bits=256, data=data).digest())
 
 
-def _apply_aes_ctr(derived: bytes, nonce: bytes, data: bytes) -> bytes:
+def _apply_aes_ctr(derived_key: bytes, nonce: bytes, data: bytes) -> bytes:
     return (
-        Cipher(AES(derived[:16]), CTR(nonce.rjust(16, b"\0"))).encryptor().update(data)
+        Cipher(AES(derived_key[:16]), CTR(nonce.rjust(16, b"\0")))
+        .encryptor()
+        .update(data)
     )
 
 
@@ -327,6 +342,6 @@ def load_delivery_key(path: Path, private: bool = True) -> ec.EllipticCurvePriva
     return key
 
 
-def public_key_bytes(key: ec.EllipticCurvePublicKey) -> bytes:
+def uncompressed_public_key(key: ec.EllipticCurvePublicKey) -> bytes:
     """Serialize a shop's public key as an uncompressed point of 65 bytes."""
     return key.public_bytes(Encoding.X962, PublicFormat.UncompressedPoint)

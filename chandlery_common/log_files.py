@@ -1,7 +1,8 @@
 """Log file rotation: reopening on SIGHUP, and a size limit.
 
-A program whose output goes to a file calls `reopen_on_sighup` to support logrotate. A
-supervisor calls `rotate_if_too_large` periodically on the logs of its children.
+A program whose output goes to a file calls `reopen_logs_on_sighup` to support
+logrotate. A supervisor calls `rotate_log_if_too_large` periodically on the logs of its
+children.
 """
 
 import fcntl
@@ -20,7 +21,7 @@ F_GETPATH = 50
 """The fcntl(2) command that returns a file descriptor's path on macOS."""
 
 
-def reopen_on_sighup() -> None:
+def reopen_logs_on_sighup() -> None:
     """Install a SIGHUP handler that reopens the process's log files, for use with
     logrotate.
 
@@ -28,12 +29,12 @@ def reopen_on_sighup() -> None:
     no log files, a process with a terminal still exits on SIGHUP. A process with
     neither log files nor a terminal ignores SIGHUP.
     """
-    paths_by_fd = {file: path for file in OUTPUT_FDS if (path := _path_of_fd(file))}
-    if paths_by_fd or not _has_terminal():
+    paths_by_fd = {fd: path for fd in OUTPUT_FDS if (path := _path_of_fd(fd))}
+    if paths_by_fd or not _has_controlling_terminal():
         signal.signal(signal.SIGHUP, lambda *_: _reopen_logs(paths_by_fd))
 
 
-def rotate_if_too_large(path: Path, max_bytes: int) -> None:
+def rotate_log_if_too_large(path: Path, max_bytes: int) -> None:
     """If a log exceeds `max_bytes`, copy it to `NAME.1` and truncate it.
 
     The writer must have opened the log in append mode. Lines written during the copy
@@ -45,7 +46,7 @@ def rotate_if_too_large(path: Path, max_bytes: int) -> None:
             os.truncate(path, 0)
 
 
-def _has_terminal() -> bool:
+def _has_controlling_terminal() -> bool:
     """Return True if this process has a controlling terminal."""
     try:
         os.close(os.open("/dev/tty", os.O_RDONLY))
@@ -54,22 +55,22 @@ def _has_terminal() -> bool:
     return True
 
 
-def _path_of_fd(file: int) -> Path | None:
+def _path_of_fd(fd: int) -> Path | None:
     """Return the path of a file descriptor, or None if it is not a regular file."""
     with suppress(OSError):
-        if stat.S_ISREG(os.fstat(file).st_mode):
+        if stat.S_ISREG(os.fstat(fd).st_mode):
             if sys.platform == "darwin":
-                path_buffer = fcntl.fcntl(file, F_GETPATH, bytes(1_024))
+                path_buffer = fcntl.fcntl(fd, F_GETPATH, bytes(1_024))
                 return Path(os.fsdecode(path_buffer.rstrip(b"\0")))
-            return Path(os.readlink(f"/proc/self/fd/{file}"))
+            return Path(os.readlink(f"/proc/self/fd/{fd}"))
     return None
 
 
 def _reopen_logs(paths_by_fd: dict[int, Path]) -> None:
-    for file, path in paths_by_fd.items():
+    for fd, path in paths_by_fd.items():
         # If the log file cannot be reopened, for example because its directory was
         # deleted, keep writing to the old file.
         with suppress(OSError):
-            fresh = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
-            os.dup2(fresh, file)
-            os.close(fresh)
+            new_fd = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
+            os.dup2(new_fd, fd)
+            os.close(new_fd)

@@ -26,7 +26,7 @@ from pathlib import Path
 
 from aiohttp import web
 
-ENTRY_POINT_GROUP = "chandlery.pages"
+FRONT_END_ENTRY_POINT_GROUP = "chandlery.pages"
 CONTENT_TYPES = {
     ".html": "text/html",
     ".css": "text/css",
@@ -36,7 +36,7 @@ CONTENT_TYPES = {
 }
 # These headers allow only same-origin scripts, styles and requests, and forbid
 # embedding the page in a frame.
-SECURITY = {
+BASE_SECURITY_HEADERS = {
     "Content-Security-Policy": (
         "default-src 'self'; base-uri 'none'; form-action 'self'; "
         "frame-ancestors 'none'; object-src 'none'"
@@ -78,7 +78,7 @@ def load_static_files(name: str) -> Mapping[str, StaticFile]:
     """Return the static files of the web front end called `name`, keyed by their
     relative paths.
     """
-    (entry,) = entry_points(group=ENTRY_POINT_GROUP, name=name)
+    (entry,) = entry_points(group=FRONT_END_ENTRY_POINT_GROUP, name=name)
     folder, files = entry.load()(), {}
     for path in sorted(folder.rglob("*")):
         if path.suffix in CONTENT_TYPES:
@@ -86,11 +86,11 @@ def load_static_files(name: str) -> Mapping[str, StaticFile]:
             relative_path = path.relative_to(folder).as_posix()
             if relative_path == "index.html":
                 page = InlinedPage(folder)
-                body, policy = page.text.encode(), page.content_security_policy
+                body, policy = page.html.encode(), page.content_security_policy
             etag = hashlib.sha256(body).hexdigest()[:32]
-            packed = gzip.compress(body, mtime=0)
+            gzipped_body = gzip.compress(body, mtime=0)
             files[relative_path] = StaticFile(
-                body, CONTENT_TYPES[path.suffix], etag, policy, packed
+                body, CONTENT_TYPES[path.suffix], etag, policy, gzipped_body
             )
     return files
 
@@ -143,17 +143,20 @@ class InlinedPage:
     def __init__(self, folder: Path) -> None:
         static = folder / "static"
         page = (folder / "index.html").read_text()
-        (stylesheet,), (first,) = (
+        (stylesheet,), (entry_module,) = (
             STYLESHEET_TAG_PATTERN.findall(page),
             SCRIPT_TAG_PATTERN.findall(page),
         )
-        style, script = (static / stylesheet).read_text(), bundle_modules(static, first)
+        style, script = (
+            (static / stylesheet).read_text(),
+            bundle_modules(static, entry_module),
+        )
         self.content_security_policy = (
             f"script-src 'self' {_csp_hash(script)}; style-src 'self' "
             f"{_csp_hash(style)}"
         )
         page = STYLESHEET_TAG_PATTERN.sub(lambda _: f"<style>{style}</style>", page)
-        self.text = SCRIPT_TAG_PATTERN.sub(
+        self.html = SCRIPT_TAG_PATTERN.sub(
             lambda _: f'<script type="module">{script}</script>', page
         )
 
@@ -164,18 +167,18 @@ def bundle_modules(static: Traversable, first: str) -> str:
     The parameter `first` is the entry module's file name. The script stores each
     module's exports in a JavaScript object named `modules`.
     """
-    parts: dict[str, str] = {}
+    modules: dict[str, str] = {}
 
     def add(name: str) -> None:
-        if name in parts:
+        if name in modules:
             return
         source = (static / name).read_text(encoding="utf-8")
         for match in IMPORT_PATTERN.finditer(source):
             add(_resolve_import_path(name, match[4]))
-        parts[name] = _wrap_module_in_function(name, source)
+        modules[name] = _wrap_module_in_function(name, source)
 
     add(first)
-    script = "const modules = {};\n" + "\n".join(parts.values())
+    script = "const modules = {};\n" + "\n".join(modules.values())
     if "</script" in script or "<!--" in script:
         raise ValueError(
             "a script that contains `</script` or `<!--` cannot be inlined"
@@ -193,14 +196,14 @@ def _resolve_import_path(name: str, target: str) -> str:
 
 
 def _wrap_module_in_function(name: str, source: str) -> str:
-    def imported(match: re.Match[str]) -> str:
-        namespace, default_name, parts, target = match.groups()
-        parts = (
+    def rewrite_import(match: re.Match[str]) -> str:
+        namespace, default_name, specifiers, target = match.groups()
+        specifiers = (
             f"default: {default_name}"
             if default_name
-            else _import_to_destructuring(parts or "")
+            else _import_to_destructuring(specifiers or "")
         )
-        binding = namespace or f"{{ {parts} }}"
+        binding = namespace or f"{{ {specifiers} }}"
         return (
             f"const {binding} = "
             f"modules[{json.dumps(_resolve_import_path(name, target))}];"
@@ -209,16 +212,16 @@ def _wrap_module_in_function(name: str, source: str) -> str:
     names = EXPORT_PATTERN.findall(source)
     names += [
         part
-        for listed in EXPORT_LIST_PATTERN.findall(source)
-        for part in _split_import_list(listed)
+        for export_list in EXPORT_LIST_PATTERN.findall(source)
+        for part in _split_import_list(export_list)
     ]
     if DEFAULT_EXPORT_PREFIX in source:
         names.append("default: whole")
-    source = IMPORT_PATTERN.sub(imported, COMMENT_PATTERN.sub("", source))
+    source = IMPORT_PATTERN.sub(rewrite_import, COMMENT_PATTERN.sub("", source))
     source = EXPORT_LIST_PATTERN.sub("", EXPORT_PATTERN.sub("", source))
     source = source.replace(DEFAULT_EXPORT_PREFIX, "const whole = ")
-    if left := LEFTOVER_IMPORT_EXPORT_PATTERN.search(source):
-        raise ValueError(f"{name}: the bundler does not support `{left[0]}`")
+    if leftover := LEFTOVER_IMPORT_EXPORT_PATTERN.search(source):
+        raise ValueError(f"{name}: the bundler does not support `{leftover[0]}`")
     end = f"return {{ {', '.join(names)} }};"
     return f"modules[{json.dumps(name)}] = (() => {{\n{source}\n{end}\n}})();"
 
@@ -227,5 +230,7 @@ def _split_import_list(name_list: str) -> list[str]:
     return [part.strip() for part in name_list.split(",") if part.strip()]
 
 
-def _import_to_destructuring(parts: str) -> str:
-    return ", ".join(part.replace(" as ", ": ") for part in _split_import_list(parts))
+def _import_to_destructuring(specifiers: str) -> str:
+    return ", ".join(
+        part.replace(" as ", ": ") for part in _split_import_list(specifiers)
+    )

@@ -24,7 +24,7 @@ NORMALIZATION_FORMS: tuple[Literal["NFC", "NFKC", "NFD"], ...] = ("NFC", "NFKC",
 _ENCODING_ERROR_HANDLER = "surrogateescape"
 
 
-def candidate_encodings(text: str) -> list[bytes]:
+def candidate_password_encodings(text: str) -> list[bytes]:
     """Return the possible encodings of a password, starting with the typed form."""
     if text.isascii():
         return [text.encode()]
@@ -43,7 +43,7 @@ def password_from_environment() -> list[bytes] | None:
     CHANDLERY_PASSWORD, or None if the variable is not set.
     """
     text = os.environ.get(PASSWORD_ENV_VAR)
-    return None if text is None else candidate_encodings(text)
+    return None if text is None else candidate_password_encodings(text)
 
 
 def password_from_file(path: Path) -> list[bytes]:
@@ -66,9 +66,9 @@ def password_from_file(path: Path) -> list[bytes]:
         text = data.decode("cp1252", errors=_ENCODING_ERROR_HANDLER)
     text = text.rstrip("\r\n")
     candidates = [
-        *candidate_encodings(text),
+        *candidate_password_encodings(text),
         data.rstrip(b"\r\n"),
-        *candidate_encodings(text.strip()),
+        *candidate_password_encodings(text.strip()),
     ]
     return list(dict.fromkeys(candidates))
 

@@ -10,7 +10,7 @@ import random
 import socket
 from pathlib import Path
 
-LOOPBACK = "127.0.0.1"
+LOOPBACK_HOST = "127.0.0.1"
 WILDCARD_HOSTS = ("0.0.0.0", "::", "")
 """Wildcard hosts. Each of them means all IPv4 and IPv6 addresses of this machine."""
 MIN_ALLOCATED_PORT = 10_000
@@ -18,7 +18,7 @@ MAX_BIND_ATTEMPTS = 50
 EPHEMERAL_RANGE_FILE = Path("/proc/sys/net/ipv4/ip_local_port_range")
 
 
-def free_ports(count: int, host: str = LOOPBACK) -> list[int]:
+def find_free_ports(count: int, host: str = LOOPBACK_HOST) -> list[int]:
     """Return `count` distinct free TCP ports.
 
     For about a minute, other calls of this function will not return the same ports. The
@@ -27,24 +27,24 @@ def free_ports(count: int, host: str = LOOPBACK) -> list[int]:
     """
     ports = []
     for _ in range(count):
-        with _bind_free_port(host) as holder:
-            _leave_in_time_wait(holder)
-            ports.append(holder.getsockname()[1])
+        with _bind_free_port(host) as sock:
+            _reserve_port_via_time_wait(sock)
+            ports.append(sock.getsockname()[1])
     return ports
 
 
 def is_port_in_use(host: str, port: int) -> bool:
     """Return True if the address is already in use."""
-    error = probe_bind_error(host, port)
+    error = find_bind_error(host, port)
     return error is not None and error.errno == errno.EADDRINUSE
 
 
-def probe_bind_error(host: str, port: int) -> OSError | None:
+def find_bind_error(host: str, port: int) -> OSError | None:
     """Try to bind the address, and return the error, or None if binding works."""
-    with socket.socket(address_family(host)) as holder:
-        holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    with socket.socket(address_family(host)) as sock:
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
-            holder.bind((host, port))
+            sock.bind((host, port))
         except OSError as error:
             return error
     return None
@@ -97,34 +97,35 @@ def bind_error_advice(error: OSError, if_taken: str) -> str:
 
 
 def _bind_free_port(host: str) -> socket.socket:
-    last, family = _first_ephemeral_port() - 1, address_family(host)
-    for _ in range(MAX_BIND_ATTEMPTS if last > MIN_ALLOCATED_PORT else 0):
-        holder = socket.socket(family, socket.SOCK_STREAM)
+    max_port, family = _first_ephemeral_port() - 1, address_family(host)
+    for _ in range(MAX_BIND_ATTEMPTS if max_port > MIN_ALLOCATED_PORT else 0):
+        sock = socket.socket(family, socket.SOCK_STREAM)
         try:
-            holder.bind((host, random.randint(MIN_ALLOCATED_PORT, last)))
+            sock.bind((host, random.randint(MIN_ALLOCATED_PORT, max_port)))
         except OSError:
-            holder.close()
+            sock.close()
         else:
-            return holder
-    holder = socket.socket(family, socket.SOCK_STREAM)
+            return sock
+    sock = socket.socket(family, socket.SOCK_STREAM)
     try:
-        holder.bind((host, 0))
+        sock.bind((host, 0))
     except OSError:
-        holder.close()
+        sock.close()
         raise
-    return holder
+    return sock
 
 
-def _leave_in_time_wait(holder: socket.socket) -> None:
+def _reserve_port_via_time_wait(sock: socket.socket) -> None:
     """Reserve a socket's port for about a minute by leaving a connection in TIME_WAIT.
 
-    During that minute, other calls of `free_ports` cannot bind the port and skip it. A
-    server can still bind the port, because servers set SO_REUSEADDR (see socket(7)).
+    During that minute, other calls of `find_free_ports` cannot bind the port and skip
+    it. A server can still bind the port, because servers set SO_REUSEADDR (see
+    socket(7)).
     """
-    holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    holder.listen(1)
-    with socket.create_connection(holder.getsockname()) as client:
-        holder.accept()[0].close()
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    sock.listen(1)
+    with socket.create_connection(sock.getsockname()) as client:
+        sock.accept()[0].close()
         # Wait until the server side of the connection has closed, and only then close
         # the client side. The side that closes first enters TIME_WAIT. That must be the
         # server side, because it uses the port to be reserved.

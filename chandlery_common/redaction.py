@@ -13,10 +13,10 @@ import traceback
 from collections.abc import Iterable
 
 REDACTED = "***"
-NATIVE_SOURCE_PATH = "node/execution/rust"
-_NATIVE_SOURCE_URL_PATTERN = re.compile(
+RUST_EXTENSION_SOURCE_PATH = "node/execution/rust"
+_RUST_EXTENSION_URL_PATTERN = re.compile(
     r"(?:[\w+]+://(?:git@)?[^@?]+@[0-9a-f]{40}|file:///[^@?]+)"
-    rf"#subdirectory={NATIVE_SOURCE_PATH}"
+    rf"#subdirectory={RUST_EXTENSION_SOURCE_PATH}"
 )
 """Matches the URL from which pip can build the Rust extension `chandlery-native`.
 
@@ -60,11 +60,11 @@ def redact_url(url: str) -> str:
     # not the host.
     if "@" in tail or not _HOST_LIST_PATTERN.fullmatch(hosts):
         return f"{scheme}://{REDACTED}"
-    before, after = (
+    userinfo, suffix = (
         REDACTED + at_sign if at_sign else "",
         f"/{REDACTED}" if tail else "",
     )
-    return f"{scheme}://{before}{hosts}{after}"
+    return f"{scheme}://{userinfo}{hosts}{suffix}"
 
 
 def redact_urls_in_text(text: str) -> str:
@@ -72,7 +72,7 @@ def redact_urls_in_text(text: str) -> str:
 
     def redact(match: re.Match[str]) -> str:
         url = match[0].rstrip(_TRAILING_PUNCTUATION)
-        if _NATIVE_SOURCE_URL_PATTERN.fullmatch(url):
+        if _RUST_EXTENSION_URL_PATTERN.fullmatch(url):
             return match[0]
         return redact_url(url) + match[0][len(url) :]
 
@@ -86,8 +86,8 @@ def redact_arguments(typed: Iterable[str], text: str) -> str:
     redacted if it looks like a private key, a password or a mnemonic. Names and file
     paths are kept.
     """
-    for word in typed:
-        value = word.partition("=")[2] if word.startswith("--") else word
+    for arg in typed:
+        value = arg.partition("=")[2] if arg.startswith("--") else arg
         if value in text and (
             _SECRET_PATTERN.search(value) and not _is_local_path(value)
         ):
@@ -112,17 +112,15 @@ def format_redacted_error(error: BaseException, typed: Iterable[str] = ()) -> st
 
 def format_redacted_traceback(error: BaseException, typed: Iterable[str] = ()) -> str:
     """Format an exception's traceback and causes, with possible secrets redacted."""
-    before = error.__cause__ or (
+    cause = error.__cause__ or (
         None if error.__suppress_context__ else error.__context__
     )
-    earlier = (
-        f"{format_redacted_traceback(before, typed)}\nThat led to:\n\n"
-        if before
-        else ""
+    cause_text = (
+        f"{format_redacted_traceback(cause, typed)}\nThat led to:\n\n" if cause else ""
     )
-    inner = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
+    sub_errors = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
     frames_text = "".join(traceback.format_tb(error.__traceback__))
     lines = [f"{frames_text}{format_redacted_error(error, typed)}\n"]
-    return earlier + "\n".join(
-        [*lines, *(format_redacted_traceback(e, typed) for e in inner)]
+    return cause_text + "\n".join(
+        [*lines, *(format_redacted_traceback(e, typed) for e in sub_errors)]
     )

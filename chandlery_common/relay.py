@@ -2,7 +2,7 @@
 
     relay = TcpRelay("a>b", host, port)
     await relay.start()  # The client connects to relay.port instead of to the server.
-    relay.upstream.conditions = LinkConditions(cut=True)
+    relay.link_to_server.conditions = LinkConditions(is_partitioned=True)
 
 The relay differs from a faulty network in two ways. First, the kernel still
 acknowledges data sent to the relay, so a sender notices a partition only because
@@ -26,9 +26,9 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any
 
-from chandlery.common.ports import LOOPBACK
+from chandlery.common.ports import LOOPBACK_HOST
 
-CHUNK_BYTES = 1 << 14
+READ_CHUNK_BYTES = 1 << 14
 # Maximum number of data chunks queued per connection and direction. When the queue is
 # full, the relay stops reading from the sender.
 MAX_QUEUED_CHUNKS = 256
@@ -42,21 +42,21 @@ LISTEN_BACKLOG = 1024
 class LinkConditions:
     """The faults injected into one direction of a network link.
 
-    The faults are a partition (`cut`), added delay and packet loss. Instances are
-    ordered by severity, so `max` returns the worst conditions.
+    The faults are a partition (`is_partitioned`), added delay and packet loss.
+    Instances are ordered by severity, so `max` returns the worst conditions.
     """
 
-    cut: bool = False
+    is_partitioned: bool = False
     delay_s: float = 0.0
     packet_loss_rate: float = 0.0
 
 
 HEALTHY_LINK = LinkConditions()
-ServerLookup = Callable[[int], "tuple[str, int] | None"]
+ServerAddressLookup = Callable[[int], "tuple[str, int] | None"]
 StreamPair = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
-class LinkDirection:
+class OneWayLink:
     """The simulated delay and faults in one direction of a network link. They apply to
     all connections over that link.
     """
@@ -67,7 +67,7 @@ class LinkDirection:
         self._link_up_event = asyncio.Event()
         self._link_up_event.set()
         self.one_way_delay_s = 0.0
-        self.bytes = 0
+        self.forwarded_byte_count = 0
 
     @property
     def conditions(self) -> LinkConditions:
@@ -79,7 +79,7 @@ class LinkDirection:
     @conditions.setter
     def conditions(self, weather: LinkConditions) -> None:
         self._conditions = weather
-        if weather.cut:
+        if weather.is_partitioned:
             self._link_up_event.clear()
         else:
             self._link_up_event.set()
@@ -98,19 +98,19 @@ class LinkDirection:
         packet is lost.
         """
         return (
-            self._conditions.cut
+            self._conditions.is_partitioned
             or self._random.random() < self._conditions.packet_loss_rate
         )
 
     def next_packet_delay_s(self) -> float:
         """Return the delay of the next packet, including any retransmissions."""
-        held_s, timer_s = self.min_delay_s, RETRANSMISSION_TIMEOUT_S
+        delay_s, rto_s = self.min_delay_s, RETRANSMISSION_TIMEOUT_S
         for _ in range(MAX_RETRANSMISSIONS):
             if self._random.random() >= self._conditions.packet_loss_rate:
                 break
-            held_s += timer_s
-            timer_s *= 2
-        return held_s
+            delay_s += rto_s
+            rto_s *= 2
+        return delay_s
 
 
 class TcpServer:
@@ -119,9 +119,9 @@ class TcpServer:
     """
 
     def __init__(self, serve: Callable[[StreamPair], Awaitable[None]]) -> None:
-        self._handler = serve
+        self._connection_handler = serve
         self._server: asyncio.Server | None = None
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._connection_tasks: set[asyncio.Task[None]] = set()
 
     @property
     def port(self) -> int:
@@ -131,7 +131,7 @@ class TcpServer:
 
     async def start(self, listener: socket.socket | None = None) -> None:
         """Listen on `listener`, or by default on a free loopback port."""
-        listen_args: dict[str, Any] = {"host": LOOPBACK, "port": 0}
+        listen_args: dict[str, Any] = {"host": LOOPBACK_HOST, "port": 0}
         if listener is not None:
             listen_args = {"sock": listener}
         self._server = await asyncio.start_server(
@@ -150,7 +150,7 @@ class TcpServer:
         """Abort every connection, discarding data in transit. Return the cancelled
         asyncio tasks that were serving the connections.
         """
-        tasks = list(self._tasks)
+        tasks = list(self._connection_tasks)
         for task in tasks:
             task.cancel()
         return tasks
@@ -161,14 +161,14 @@ class TcpServer:
         task = asyncio.get_running_loop().create_task(
             self._serve_connection((reader, writer))
         )
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._connection_tasks.add(task)
+        task.add_done_callback(self._connection_tasks.discard)
 
     async def _serve_connection(self, client: StreamPair) -> None:
         # An error means that one side has disconnected, which simply ends the
         # connection.
-        with suppress(OSError, TimeoutError), _closing_writer(client[1]):
-            await self._handler(client)
+        with suppress(OSError, TimeoutError), _close_writer_on_exit(client[1]):
+            await self._connection_handler(client)
 
 
 class TcpRelay(TcpServer):
@@ -177,7 +177,7 @@ class TcpRelay(TcpServer):
     """
 
     def __init__(
-        self, name: str, host: str, port: int, find: ServerLookup | None = None
+        self, name: str, host: str, port: int, find: ServerAddressLookup | None = None
     ) -> None:
         """Create a relay to the server at host:port.
 
@@ -187,16 +187,18 @@ class TcpRelay(TcpServer):
         It takes the client's source port and returns a (host, port) pair. If it returns
         None, the relay closes the connection.
         """
-        super().__init__(self._route_client)
+        super().__init__(self._route_client_to_server)
         self.name = name
-        self.upstream = LinkDirection(f"{name}/forth")
-        self.downstream = LinkDirection(f"{name}/back")
-        self._find_server: ServerLookup = find or (lambda _: (host, port))
+        self.link_to_server = OneWayLink(f"{name}/forth")
+        self.link_to_client = OneWayLink(f"{name}/back")
+        self._find_server_address: ServerAddressLookup = find or (
+            lambda _: (host, port)
+        )
 
-    async def _route_client(self, client: StreamPair) -> None:
+    async def _route_client_to_server(self, client: StreamPair) -> None:
         # The peer name is None if the client has already disconnected.
         peer = client[1].get_extra_info("peername")
-        if peer and (server := self._find_server(peer[1])) is not None:
+        if peer and (server := self._find_server_address(peer[1])) is not None:
             await self._relay_connection(client, server)
 
     async def _relay_connection(
@@ -209,15 +211,15 @@ class TcpRelay(TcpServer):
         """
         # Simulate the round trip of the TCP handshake. Data sent meanwhile is buffered.
         await asyncio.sleep(
-            self.upstream.one_way_delay_s + self.downstream.one_way_delay_s
+            self.link_to_server.one_way_delay_s + self.link_to_client.one_way_delay_s
         )
-        await self.upstream.wait_until_healed()
-        await self.downstream.wait_until_healed()
+        await self.link_to_server.wait_until_healed()
+        await self.link_to_client.wait_until_healed()
         reader, writer = await dial(server)
-        with _closing_writer(writer):
+        with _close_writer_on_exit(writer):
             await _run_until_first_done(
-                _copy_with_delay(client[0], writer, self.upstream),
-                _copy_with_delay(reader, client[1], self.downstream),
+                _copy_stream_with_delay(client[0], writer, self.link_to_server),
+                _copy_stream_with_delay(reader, client[1], self.link_to_client),
             )
 
 
@@ -231,18 +233,18 @@ async def pipe_both_ways(client: StreamPair, server: StreamPair) -> None:
     """Copy data both ways until one side closes, then close the server connection."""
 
     async def copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        while (data := await reader.read(CHUNK_BYTES)) and not writer.is_closing():
+        while (data := await reader.read(READ_CHUNK_BYTES)) and not writer.is_closing():
             writer.write(data)
             await writer.drain()
 
-    with _closing_writer(server[1]):
+    with _close_writer_on_exit(server[1]):
         await _run_until_first_done(
             copy(client[0], server[1]), copy(server[0], client[1])
         )
 
 
 @contextmanager
-def _closing_writer(writer: asyncio.StreamWriter) -> Iterator[None]:
+def _close_writer_on_exit(writer: asyncio.StreamWriter) -> Iterator[None]:
     """Close `writer` on exit. Buffered data is sent unless the task is cancelled."""
     try:
         yield
@@ -253,43 +255,43 @@ def _closing_writer(writer: asyncio.StreamWriter) -> Iterator[None]:
         writer.close()
 
 
-async def _copy_with_delay(
-    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, direction: LinkDirection
+async def _copy_stream_with_delay(
+    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, direction: OneWayLink
 ) -> None:
     """Copy data in order from `reader` to `writer`, applying the link's delay."""
     loop = asyncio.get_running_loop()
-    waiting: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(MAX_QUEUED_CHUNKS)
+    queue: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(MAX_QUEUED_CHUNKS)
 
     async def read() -> None:
         with suppress(ConnectionError):  # A reset is treated like a normal close.
-            while data := await reader.read(CHUNK_BYTES):
-                await waiting.put((loop.time() + direction.next_packet_delay_s(), data))
-        await waiting.put((loop.time() + direction.min_delay_s, b""))
+            while data := await reader.read(READ_CHUNK_BYTES):
+                await queue.put((loop.time() + direction.next_packet_delay_s(), data))
+        await queue.put((loop.time() + direction.min_delay_s, b""))
 
     async def write() -> None:
         while True:
-            due, data = await waiting.get()
-            await asyncio.sleep(max(0.0, due - loop.time()))
+            due_s, data = await queue.get()
+            await asyncio.sleep(max(0.0, due_s - loop.time()))
             await direction.wait_until_healed()
             # uvloop raises an error on a write to a closed transport.
             if not data or writer.is_closing():
                 return
             writer.write(data)
             await writer.drain()
-            direction.bytes += len(data)
+            direction.forwarded_byte_count += len(data)
 
-    reading = loop.create_task(read())
+    read_task = loop.create_task(read())
     try:
         await write()
     finally:
-        reading.cancel()
+        read_task.cancel()
         with suppress(asyncio.CancelledError, OSError):
-            await reading
+            await read_task
 
 
-async def _run_until_first_done(*works: Coroutine[object, object, None]) -> None:
+async def _run_until_first_done(*coroutines: Coroutine[object, object, None]) -> None:
     """Run coroutines until one ends, cancel the rest, and re-raise its error if any."""
-    tasks = [asyncio.ensure_future(work) for work in works]
+    tasks = [asyncio.ensure_future(coro) for coro in coroutines]
     try:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         for task in done:

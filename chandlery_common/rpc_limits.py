@@ -25,7 +25,7 @@ LIMIT_KIND_RATE, LIMIT_KIND_BATCH, LIMIT_KIND_TXPOOL = (
 TRANSIENT_LIMIT_KINDS = (LIMIT_KIND_RATE, LIMIT_KIND_TXPOOL)
 """The limits after which the same request succeeds if the client waits."""
 HTTP_TOO_MANY_REQUESTS, HTTP_CONTENT_TOO_LARGE, LIMIT_EXCEEDED_CODE = 429, 413, -32005
-RETRY_TIMEOUT_S = 120.0
+TOTAL_RETRY_TIMEOUT_S = 120.0
 """How long setup and audit wait for a node that keeps refusing a request."""
 INITIAL_BACKOFF_S, MAX_BACKOFF_S = 0.25, 4.0
 # Calls are paced over slightly more than a second, because the node sees them with
@@ -42,7 +42,7 @@ _LIMIT_MESSAGE_PATTERNS = {
     r"|nonce ?gap"
     r"|nonce too high|missing nonce|in-flight transaction limit",
 }
-_NON_RATE_LIMIT_PATTERN = re.compile(
+_SIZE_OR_RANGE_LIMIT_PATTERN = re.compile(
     r"range|block|result|logs|gas|size|bytes|filter|at most"
 )
 
@@ -65,7 +65,7 @@ def classify_limit_error(
         if re.search(pattern, message):
             return limit
     if code == LIMIT_EXCEEDED_CODE and not (
-        is_log_range or _NON_RATE_LIMIT_PATTERN.search(message)
+        is_log_range or _SIZE_OR_RANGE_LIMIT_PATTERN.search(message)
     ):
         return LIMIT_KIND_RATE
     return LIMIT_KIND_BATCH if code == HTTP_CONTENT_TOO_LARGE else None
@@ -116,6 +116,6 @@ class CallRateLimiter:
             0.0, self._send_times_s[calls - 1] + RATE_WINDOW_S - time.monotonic()
         )
 
-    def record_sent(self, calls: int = 1) -> None:
+    def record_sent_calls(self, calls: int = 1) -> None:
         """Record that calls are being sent now."""
         self._send_times_s.extend([time.monotonic()] * calls)

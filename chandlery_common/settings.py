@@ -2,7 +2,7 @@
 
     fields = FieldReader(read_toml(path), path.name)
     rate = fields.read_number("rate", low=0.1)
-    phases = fields.read_table("phases").read_dataclass(Phases)
+    phases = fields.read_table("phases").read_dataclass(PhaseDurations)
     fields.reject_unknown()
 
 A dataclass's annotations define the allowed values, and a field with a default is
@@ -43,14 +43,14 @@ from typing import (
     get_type_hints,
 )
 
-from chandlery.common.documents import UnreadableInputError, did_you_mean
+from chandlery.common.documents import UnreadableInputError, did_you_mean_hint
 
 # Error messages may quote a setting's value only if it is a number or short plain text.
 # URLs and long strings are never quoted, because they may contain secrets.
 _NUMBER_PATTERN = re.compile(r"-?[0-9]+(?:\.[0-9]+)?")
-_SAFE_TO_SHOW_PATTERN = re.compile(r"(?!.*\w{32})[\w .,:=+%/-]{0,60}")
+_NON_SECRET_VALUE_PATTERN = re.compile(r"(?!.*\w{32})[\w .,:=+%/-]{0,60}")
 _cached_type_hints: Callable[..., dict[str, Any]] = cache(get_type_hints)
-Record = TypeVar("Record")
+DataclassT = TypeVar("DataclassT")
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +62,7 @@ class NumberRange:
 
 
 @dataclass(frozen=True, slots=True)
-class LimitRange(NumberRange):
+class ZeroMeansDefaultRange(NumberRange):
     """The range of a limit that would refuse all work at 0. A value of 0 therefore
     selects the field's default.
     """
@@ -75,8 +75,8 @@ class OneOf(tuple[str, ...]):
 
     __slots__ = ()
 
-    def __new__(cls, *words: str) -> "OneOf":
-        return super().__new__(cls, words)
+    def __new__(cls, *choices: str) -> "OneOf":
+        return super().__new__(cls, choices)
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,7 +107,7 @@ class FieldReader:
             raise self.error(
                 f"{where}: a table is needed, not {format_redacted_value(table)}"
             )
-        self._table: dict[str, Any] = dict(table)
+        self._raw_value_by_field: dict[str, Any] = dict(table)
         self._expected_field_names: set[str] = set()
         self._consumed_field_names: set[str] = set()
         self._source_label_by_field = sources or {}
@@ -123,13 +123,13 @@ class FieldReader:
 
     def has_field(self, name: str) -> bool:
         """Return True if the table has the field."""
-        return name in self._table
+        return name in self._raw_value_by_field
 
-    def read_raw(self, name: str, default: object = ...) -> Any:
+    def read_raw_value(self, name: str, default: object = ...) -> Any:
         """Return a field's raw value. Without a `default`, the field is required."""
         self._consumed_field_names.add(name)
-        if name in self._table:
-            return self._table[name]
+        if name in self._raw_value_by_field:
+            return self._raw_value_by_field[name]
         if default is ...:
             raise self.error(
                 f"{self.table_name}: the field '{name}' is "
@@ -137,9 +137,9 @@ class FieldReader:
             )
         return default
 
-    def text(self, name: str, default: object = ...) -> str:
+    def read_string(self, name: str, default: object = ...) -> str:
         """Read a string field. An empty string is rejected unless `default` is ""."""
-        value = self.read_raw(name, default)
+        value = self.read_raw_value(name, default)
         if not isinstance(value, str) or not (value or default == ""):
             raise self._invalid_value_error(name, "a non-empty string", value)
         return value
@@ -148,7 +148,7 @@ class FieldReader:
         self, name: str, allowed: tuple[str, ...], default: object = ...
     ) -> str:
         """Read a string that must be one of `allowed`."""
-        value = self.text(name, default)
+        value = self.read_string(name, default)
         if value not in allowed:
             error = self._invalid_value_error(
                 name, "one of " + ", ".join(allowed), value
@@ -160,7 +160,7 @@ class FieldReader:
         self, name: str, default: object = ..., low: float = 0.0, high: float = 1e12
     ) -> float:
         """Read a number between `low` and `high`, inclusive."""
-        value = self.read_raw(name, default)
+        value = self.read_raw_value(name, default)
         if isinstance(value, bool) or not isinstance(value, int | float):
             raise self._invalid_value_error(name, "a number", value)
         if not low <= value <= high:
@@ -173,7 +173,7 @@ class FieldReader:
         self, name: str, default: object = ..., low: int = 0, high: int = 10**12
     ) -> int:
         """Read an integer between `low` and `high`, inclusive."""
-        value = self.read_raw(name, default)
+        value = self.read_raw_value(name, default)
         if isinstance(value, bool) or not isinstance(value, int):
             raise self._invalid_value_error(name, "a whole number", value)
         if not low <= value <= high:
@@ -183,14 +183,14 @@ class FieldReader:
 
     def read_boolean(self, name: str, default: object = ...) -> bool:
         """Read a boolean."""
-        value = self.read_raw(name, default)
+        value = self.read_raw_value(name, default)
         if not isinstance(value, bool):
             raise self._invalid_value_error(name, "true or false", value)
         return value
 
     def read_strings(self, name: str, default: object = ...) -> tuple[str, ...]:
         """Read a list of non-empty strings. A required list must not be empty."""
-        value = self.read_raw(name, default)
+        value = self.read_raw_value(name, default)
         if isinstance(value, tuple):
             value = list(value)
         ok = isinstance(value, list) and all(isinstance(v, str) and v for v in value)
@@ -200,17 +200,17 @@ class FieldReader:
 
     def read_table(self, name: str) -> Self:
         """Return a reader for a nested table."""
-        return type(self)(self.read_raw(name), f"{self.table_name}.{name}")
+        return type(self)(self.read_raw_value(name), f"{self.table_name}.{name}")
 
     def read_tables(self, name: str, default: object = ...) -> Iterator[Self]:
         """Yield a reader for each table in a list of tables."""
-        value = self.read_raw(name, default)
+        value = self.read_raw_value(name, default)
         if not isinstance(value, list | tuple):
             raise self._invalid_value_error(name, "a list of tables", value)
-        for number, item in enumerate(value):
-            yield type(self)(item, f"{self.table_name}.{name}[{number}]")
+        for index, item in enumerate(value):
+            yield type(self)(item, f"{self.table_name}.{name}[{index}]")
 
-    def read_dataclass(self, kind: type[Record], **defaults: object) -> Record:
+    def read_dataclass(self, kind: type[DataclassT], **defaults: object) -> DataclassT:
         """Validate the settings table, and convert it to a dataclass instance.
 
         The parameter `kind` is the dataclass. Keyword arguments override the default
@@ -225,7 +225,7 @@ class FieldReader:
             if field.default_factory is not MISSING:
                 default = field.default_factory()
             default = defaults.get(field.name, default)
-            values[field.name] = self._read_typed(
+            values[field.name] = self._read_annotated_field(
                 field.name, hints[field.name], default
             )
         self.reject_unknown()
@@ -236,26 +236,30 @@ class FieldReader:
         neither read nor declared as expected.
         """
         known_keys = self._consumed_field_names | self._expected_field_names
-        unknown = sorted(set(self._table) - known_keys)
+        unknown = sorted(set(self._raw_value_by_field) - known_keys)
         if unknown:
             raise self.error(
                 f"{self.table_name}: unknown field "
                 f"{format_redacted_value(unknown[0])}; "
-                f"{did_you_mean(unknown[0], known_keys)}"
+                f"{did_you_mean_hint(unknown[0], known_keys)}"
             )
 
-    def _read_typed(self, name: str, hint: Any, default: object) -> Any:
+    def _read_annotated_field(self, name: str, hint: Any, default: object) -> Any:
         """Read a field and validate it against its type annotation."""
         rule: object = None
         read: Any
         if get_origin(hint) is Annotated:
             hint, rule = get_args(hint)
         if get_origin(hint) in (Union, UnionType):
-            inner_type, *_ = (one for one in get_args(hint) if one is not NoneType)
-            is_none = self.read_raw(name, default) is None
-            return None if is_none else self._read_typed(name, inner_type, default)
+            inner_type, *_ = (arg for arg in get_args(hint) if arg is not NoneType)
+            is_none = self.read_raw_value(name, default) is None
+            return (
+                None
+                if is_none
+                else self._read_annotated_field(name, inner_type, default)
+            )
         if isinstance(rule, FieldValidator):
-            value = self.read_raw(name, default)
+            value = self.read_raw_value(name, default)
             if not rule.is_valid(value):
                 if rule.is_secret:
                     raise self.error(
@@ -272,43 +276,51 @@ class FieldReader:
             read = self.read_integer if hint is int else self.read_number
             limits = rule if isinstance(rule, NumberRange) else NumberRange()
             number = read(name, default, limits.low, limits.high)
-            return default if number == 0 and isinstance(rule, LimitRange) else number
+            return (
+                default
+                if number == 0 and isinstance(rule, ZeroMeansDefaultRange)
+                else number
+            )
         if is_dataclass(hint):
             is_needed = self.has_field(name) or default is ...
             return (
-                self.read_table(name).read_dataclass(_cast_hint_to_type(hint))
+                self.read_table(name).read_dataclass(_cast_annotation_to_class(hint))
                 if is_needed
                 else default
             )
         if get_origin(hint) is tuple and is_dataclass(get_args(hint)[0]):
-            tables, kind = (
+            tables, item_type = (
                 self.read_tables(name, default),
-                _cast_hint_to_type(get_args(hint)[0]),
+                _cast_annotation_to_class(get_args(hint)[0]),
             )
-            return tuple(table.read_dataclass(kind) for table in tables)
-        read = {str: self.text, bool: self.read_boolean, tuple: self.read_strings}.get(
-            get_origin(hint) or hint, self.read_raw
-        )
+            return tuple(table.read_dataclass(item_type) for table in tables)
+        read = {
+            str: self.read_string,
+            bool: self.read_boolean,
+            tuple: self.read_strings,
+        }.get(get_origin(hint) or hint, self.read_raw_value)
         return read(name, default)
 
-    def _misspelling_hint(self, missing: str) -> str:
+    def _misspelling_hint(self, missing_name: str) -> str:
         """Return a hint for the error message about a missing required field.
 
         The user may have misspelt the field's name, so the hint points out the most
         similar unknown field.
         """
         unknown = (
-            set(self._table) - self._expected_field_names
+            set(self._raw_value_by_field) - self._expected_field_names
             if self._expected_field_names
             else set()
         )
-        close = difflib.get_close_matches(missing, sorted(unknown), n=1, cutoff=0.0)
-        if not close:
+        matches = difflib.get_close_matches(
+            missing_name, sorted(unknown), n=1, cutoff=0.0
+        )
+        if not matches:
             return ""
-        left = self._expected_field_names - set(self._table)
+        absent_names = self._expected_field_names - set(self._raw_value_by_field)
         return (
-            f"; {format_redacted_value(close[0])} is unknown: "
-            f"{did_you_mean(close[0], left)}"
+            f"; {format_redacted_value(matches[0])} is unknown: "
+            f"{did_you_mean_hint(matches[0], absent_names)}"
         )
 
     def _field_source_label(self, name: str) -> str:
@@ -330,7 +342,7 @@ class FieldReader:
         )
 
 
-def _cast_hint_to_type(hint: Any) -> type[Any]:
+def _cast_annotation_to_class(hint: Any) -> type[Any]:
     hint_type: type[Any] = hint
     return hint_type
 
@@ -344,7 +356,7 @@ def format_redacted_value(value: object) -> str:
     match value:
         case None | bool() | int() | float():
             return repr(value)
-        case str() if _SAFE_TO_SHOW_PATTERN.fullmatch(value):
+        case str() if _NON_SECRET_VALUE_PATTERN.fullmatch(value):
             return repr(value)
         case str():
             return "the given text"
@@ -357,5 +369,5 @@ def format_redacted_value(value: object) -> str:
 
 def suggest_closest_name(name: str, known: Iterable[str]) -> str:
     """Return a suggestion of the closest known name, or "" if none is close."""
-    suggestion = did_you_mean(name, known)
+    suggestion = did_you_mean_hint(name, known)
     return "" if suggestion.startswith("known") else f"; {suggestion}"

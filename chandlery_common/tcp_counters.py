@@ -1,7 +1,7 @@
 """Reads the Linux kernel's counters of TCP connections, and finds their processes.
 
     for connection in read_connections():
-        print(connection.destination, connection.bytes_acked)
+        print(connection.destination_host_port, connection.bytes_acked)
 
 The counters are read over netlink, which needs no privileges and does not slow the
 connections.
@@ -31,7 +31,7 @@ _ATTRIBUTE_HEADER_STRUCT = struct.Struct("=HH")
 # The fields `bytes_acked`, `data_segs_in` and `data_segs_out` of `struct tcp_info`.
 _TCP_INFO_COUNTERS_STRUCT = struct.Struct("=120xQ24xII")
 _RECEIVE_BUFFER_BYTES = 1 << 18
-_REQUESTS_PER_BATCH = 64
+_NETLINK_REQUESTS_PER_BATCH = 64
 """Requests per batch. Their responses must fit into the socket's receive buffer."""
 _NETLINK_TIMEOUT_S = 5.0
 
@@ -48,7 +48,7 @@ class TcpConnection:
     cookie: int
     inode: int
     source_host: str
-    destination: tuple[str, int]
+    destination_host_port: tuple[str, int]
     bytes_acked: int
     segments_in: int
     segments_out: int
@@ -61,19 +61,19 @@ def read_connections(socket_ids: Sequence[bytes] | None = None) -> list[TcpConne
     if sys.platform != "linux":
         raise OSError("socket statistics need Linux")
     family = socket.AF_NETLINK
-    with socket.socket(family, socket.SOCK_RAW, _NETLINK_SOCK_DIAG) as kernel:
-        kernel.settimeout(_NETLINK_TIMEOUT_S)
+    with socket.socket(family, socket.SOCK_RAW, _NETLINK_SOCK_DIAG) as sock:
+        sock.settimeout(_NETLINK_TIMEOUT_S)
         bodies = (
-            _query_all_sockets(kernel)
+            _query_all_sockets(sock)
             if socket_ids is None
-            else _query_sockets_by_id(kernel, socket_ids)
+            else _query_sockets_by_id(sock, socket_ids)
         )
         return [_decode_connection(body) for body in bodies]
 
 
-def _query_all_sockets(kernel: socket.socket) -> Iterator[bytes]:
-    kernel.send(_encode_diag_request(b"", _NLM_F_DUMP))
-    for kind, body in _receive_netlink_messages(kernel):
+def _query_all_sockets(sock: socket.socket) -> Iterator[bytes]:
+    sock.send(_encode_diag_request(b"", _NLM_F_DUMP))
+    for kind, body in _receive_netlink_messages(sock):
         if kind != _SOCK_DIAG_BY_FAMILY:  # NLMSG_DONE or NLMSG_ERROR ends the dump.
             if errno := -struct.unpack_from("=i", body)[0]:
                 raise OSError(errno, os.strerror(errno))
@@ -82,12 +82,12 @@ def _query_all_sockets(kernel: socket.socket) -> Iterator[bytes]:
 
 
 def _query_sockets_by_id(
-    kernel: socket.socket, socket_ids: Sequence[bytes]
+    sock: socket.socket, socket_ids: Sequence[bytes]
 ) -> Iterator[bytes]:
-    responses = _receive_netlink_messages(kernel)
-    for start in range(0, len(socket_ids), _REQUESTS_PER_BATCH):
-        batch = socket_ids[start : start + _REQUESTS_PER_BATCH]
-        kernel.send(b"".join(map(_encode_diag_request, batch)))
+    responses = _receive_netlink_messages(sock)
+    for start in range(0, len(socket_ids), _NETLINK_REQUESTS_PER_BATCH):
+        batch = socket_ids[start : start + _NETLINK_REQUESTS_PER_BATCH]
+        sock.send(b"".join(map(_encode_diag_request, batch)))
         for _ in batch:
             kind, body = next(responses)
             if kind == _SOCK_DIAG_BY_FAMILY:  # A closed connection gives an error.
@@ -111,10 +111,10 @@ def _encode_diag_request(socket_id: bytes, flags: int = 0) -> bytes:
     )
 
 
-def _receive_netlink_messages(kernel: socket.socket) -> Iterator[tuple[int, bytes]]:
+def _receive_netlink_messages(sock: socket.socket) -> Iterator[tuple[int, bytes]]:
     """Yield the type and body of each netlink message."""
     while True:
-        data, offset = kernel.recv(_RECEIVE_BUFFER_BYTES), 0
+        data, offset = sock.recv(_RECEIVE_BUFFER_BYTES), 0
         while offset < len(data):
             length, kind, *_ = _NETLINK_HEADER_STRUCT.unpack_from(data, offset)
             yield kind, data[offset + _NETLINK_HEADER_STRUCT.size : offset + length]
@@ -146,8 +146,8 @@ def socket_owners(pids: Mapping[str, Iterable[int]]) -> dict[int, str]:
     """Return the owner of each socket by its inode, given each owner's process ids."""
     return {
         inode: name
-        for name, own_pids in pids.items()
-        for pid in own_pids
+        for name, owner_pids in pids.items()
+        for pid in owner_pids
         for inode in _socket_inodes(pid)
     }
 

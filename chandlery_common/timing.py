@@ -30,9 +30,9 @@ def wait_until(
     """
     deadline = time.monotonic() + within_s
     while True:
-        answer = probe()
-        if answer:
-            return answer
+        result = probe()
+        if result:
+            return result
         if time.monotonic() > deadline:
             raise TimeoutError(f"timed out after {within_s:g} s waiting for: {what}")
         # Sleep and poll again. The condition depends on other processes, which send no
@@ -80,15 +80,15 @@ class TokenBucket:
         until the balance is back at zero, or 0 if the bucket is not overdrawn.
         """
         now_s = time.monotonic() if self._clock is None else self._clock()
-        gained = (now_s - self._refilled_at_s) * self._refill_rate_per_s
+        refill = (now_s - self._refilled_at_s) * self._refill_rate_per_s
         self._refilled_at_s = now_s
-        self._available_tokens = left = (
-            min(self._capacity, self._available_tokens + gained) - amount
+        self._available_tokens = balance = (
+            min(self._capacity, self._available_tokens + refill) - amount
         )
-        return 0.0 if left >= 0 else -left / self._refill_rate_per_s
+        return 0.0 if balance >= 0 else -balance / self._refill_rate_per_s
 
     @property
-    def is_half_full(self) -> bool:
+    def is_at_least_half_full(self) -> bool:
         """True if the token bucket is at least half full."""
         return self._available_tokens >= self._capacity / 2
 

@@ -23,17 +23,21 @@ from ipaddress import ip_network
 from pathlib import Path
 from typing import Annotated, Any
 
-from chandlery.common.documents import UnreadableInputError, did_you_mean, read_toml
+from chandlery.common.documents import (
+    UnreadableInputError,
+    did_you_mean_hint,
+    read_toml,
+)
 from chandlery.common.settings import (
     FieldReader,
     FieldValidator,
-    LimitRange,
     NumberRange,
     OneOf,
+    ZeroMeansDefaultRange,
 )
 
 ENV_PREFIX = "CHANDLERY_"
-NON_SETTING_VARIABLES = {
+NON_CONFIG_ENV_VAR_HELP = {
     "ENDPOINT": "The default node, as a URL or directory, of commands such as "
     "`status`, `validators` and `shop`. Unlike an argument, it is not visible to other "
     "users of the machine.",
@@ -58,7 +62,7 @@ NON_SETTING_VARIABLES = {
     "COMPONENT": "Internal: marks a component's processes for CPU measurements.",
 }
 """The environment variables that are not node settings, without their prefix."""
-NON_SETTING_VARIABLE_NAMES = tuple(NON_SETTING_VARIABLES)
+NON_CONFIG_ENV_VAR_NAMES = tuple(NON_CONFIG_ENV_VAR_HELP)
 _KUBERNETES_VARIABLE_PATTERN = re.compile(
     r".+_(?:SERVICE_(?:HOST|PORT)|PORT_\d+_(?:TCP|UDP)).*"
 )
@@ -84,7 +88,7 @@ class ValidatedConfigSection(FieldReader):
     error = ConfigError
 
 
-def _is_text(value: object) -> bool:
+def _is_string(value: object) -> bool:
     return isinstance(value, str)
 
 
@@ -92,13 +96,15 @@ def _is_host(value: object) -> bool:
     return isinstance(value, str) and value.count(":") != 1
 
 
-def _is_text_list(value: object) -> bool:
-    return isinstance(value, list | tuple) and all(map(_is_text, value))
+def _is_string_list(value: object) -> bool:
+    return isinstance(value, list | tuple) and all(map(_is_string, value))
 
 
-def _is_network_list(value: Any) -> bool:
+def _is_ip_network_list(value: Any) -> bool:
     try:
-        return _is_text_list(value) and all(ip_network(v, strict=False) for v in value)
+        return _is_string_list(value) and all(
+            ip_network(v, strict=False) for v in value
+        )
     except ValueError:
         return False
 
@@ -106,17 +112,17 @@ def _is_network_list(value: Any) -> bool:
 Host = Annotated[str, FieldValidator(_is_host, "a host without its port")]
 Port = Annotated[int, NumberRange(0, 65_535)]
 NonNegativeCount = Annotated[int, NumberRange(0, math.inf)]
-LimitSetting = Annotated[int, LimitRange()]
-Secret = Annotated[str, FieldValidator(_is_text, "a quoted string", is_secret=True)]
+LimitOrZeroForDefault = Annotated[int, ZeroMeansDefaultRange()]
+Secret = Annotated[str, FieldValidator(_is_string, "a quoted string", is_secret=True)]
 StringList = Annotated[
-    tuple[str, ...], FieldValidator(_is_text_list, "a list of quoted strings")
+    tuple[str, ...], FieldValidator(_is_string_list, "a list of quoted strings")
 ]
 IpNetworkList = Annotated[
     tuple[str, ...],
-    FieldValidator(_is_network_list, "a list of IP addresses or CIDR ranges"),
+    FieldValidator(_is_ip_network_list, "a list of IP addresses or CIDR ranges"),
 ]
 ExecutorKind = Annotated[str, OneOf("auto", "native", "pyevm")]
-SettingValuesWithSource = dict[str, tuple[Any, str]]
+ValueAndSourceBySetting = dict[str, tuple[Any, str]]
 """Maps a key such as `rpc.port` to its value and the place where it was set."""
 
 
@@ -145,7 +151,7 @@ class P2pConfig:
     """
     tls: bool = True
     """Whether peer connections use TLS. Turn it off only to measure its cost."""
-    max_peers: LimitSetting = 64
+    max_peers: LimitOrZeroForDefault = 64
     """Maximum number of connected validators and invited nodes. 0 selects the default.
     """
     max_followers: NonNegativeCount = 16
@@ -176,26 +182,26 @@ class RpcConfig:
     """
     cors_origins: StringList = ()
     """The origins of other web pages that may send requests. `*` allows any origin."""
-    max_body_bytes: LimitSetting = 10_000_000
+    max_body_bytes: LimitOrZeroForDefault = 10_000_000
     """Maximum size of a request body or WebSocket message. The default is twice geth's
     limit, to allow for `eth_call` requests that override the code of many contracts. 0
     selects the default.
     """
-    max_batch: LimitSetting = 1_000
+    max_batch: LimitOrZeroForDefault = 1_000
     """Maximum number of requests in a JSON-RPC batch. The default equals geth's limit
     and the largest batch that the viem library sends. 0 selects the default.
     """
-    max_log_blocks: LimitSetting = 100_000
+    max_log_blocks: LimitOrZeroForDefault = 100_000
     """Maximum number of blocks that one log query may scan. Indexers typically ask for
     2,000 to 10,000. A scan also has a time limit. 0 selects the default.
     """
-    max_log_results: LimitSetting = 50_000
+    max_log_results: LimitOrZeroForDefault = 50_000
     """Maximum number of logs in one response. 0 selects the default."""
-    call_gas_cap: LimitSetting = 50_000_000
+    call_gas_cap: LimitOrZeroForDefault = 50_000_000
     """Maximum gas for `eth_call`, gas estimation and other simulated calls. 0 selects
     the default.
     """
-    call_timeout_ms: LimitSetting = 5_000
+    call_timeout_ms: LimitOrZeroForDefault = 5_000
     """Maximum execution time of `eth_call`, gas estimation and other simulated calls. 0
     selects the default.
     """
@@ -205,7 +211,7 @@ class RpcConfig:
     """Maximum number of subscriptions per WebSocket connection. The ethers library
     creates one subscription for each event that a web page listens to. 0 allows none.
     """
-    rate_per_s: LimitSetting = 200_000
+    rate_per_s: LimitOrZeroForDefault = 200_000
     """Maximum number of JSON-RPC calls per second from one client address. A client may
     make that many calls in one burst. Each call in a batch counts separately. 0 selects
     the default.
@@ -217,7 +223,7 @@ class RpcConfig:
 
 
 @dataclass(frozen=True, slots=True)
-class PublicConfig:
+class PublicRpcConfig:
     """An optional second JSON-RPC port for untrusted clients. It serves only reads and
     signed transactions, needs no token, and takes its other limits from `[rpc]`.
     """
@@ -232,7 +238,7 @@ class PublicConfig:
     """
     key: str = ""
     """The PEM file with the certificate's unencrypted private key."""
-    rate_per_s: LimitSetting = 200
+    rate_per_s: LimitOrZeroForDefault = 200
     """Maximum calls per second from one client address. 0 selects the default."""
     url: str = ""
     """The URL at which clients reach the public JSON-RPC port. The node announces this
@@ -293,13 +299,13 @@ class ExecutorConfig:
 class TxpoolConfig:
     """Limits of the transaction pool (mempool)."""
 
-    max_transactions: LimitSetting = 20_000
+    max_transactions: LimitOrZeroForDefault = 20_000
     """Maximum number of transactions in the pool. 0 selects the default."""
-    max_bytes: LimitSetting = 64_000_000
+    max_bytes: LimitOrZeroForDefault = 64_000_000
     """Maximum total size of the transactions in the pool. 0 selects the default."""
-    max_per_sender: LimitSetting = 4_096
+    max_per_sender: LimitOrZeroForDefault = 4_096
     """Maximum number of transactions from one sender. 0 selects the default."""
-    lifetime_s: LimitSetting = 3 * 3600
+    lifetime_s: LimitOrZeroForDefault = 3 * 3600
     """Time after which a transaction that is still in the pool is dropped. 0 selects
     the default.
     """
@@ -342,7 +348,7 @@ class NodeConfig:
     directory: Path
     p2p: P2pConfig = field(default_factory=P2pConfig)
     rpc: RpcConfig = field(default_factory=RpcConfig)
-    public: PublicConfig = field(default_factory=PublicConfig)
+    public: PublicRpcConfig = field(default_factory=PublicRpcConfig)
     storage: StorageConfig = field(default_factory=StorageConfig)
     executor: ExecutorConfig = field(default_factory=ExecutorConfig)
     txpool: TxpoolConfig = field(default_factory=TxpoolConfig)
@@ -350,7 +356,7 @@ class NodeConfig:
     log: LogConfig = field(default_factory=LogConfig)
 
 
-MIN_KEPT_BLOCKS = 512
+MIN_RETAINED_BLOCKS = 512
 """Minimum value of `keep_blocks`. A snapshot needs the newest 257 blocks. The rest is a
 margin, because the node keeps deleting old blocks while a snapshot is written.
 """
@@ -377,7 +383,7 @@ def load_config(
         key = (
             None
             if _is_kubernetes_variable(name, text)
-            else _setting_key_for_variable(name)
+            else _setting_key_for_env_var(name)
         )
         if key is not None:
             values[key] = (_parse_setting_value(key, text, name), name)
@@ -387,23 +393,23 @@ def load_config(
     return build_config(directory, values)
 
 
-def build_config(directory: Path, values: SettingValuesWithSource) -> NodeConfig:
+def build_config(directory: Path, values: ValueAndSourceBySetting) -> NodeConfig:
     """Validate settings, and fill in the defaults. Raises ConfigError."""
     sections = {}
-    for section, record in CONFIG_SECTION_CLASSES.items():
+    for section, section_class in CONFIG_SECTION_CLASSES.items():
         table, sources = {}, {}
         for key, (value, source) in values.items():
             if (name := key.removeprefix(f"{section}.")) != key:
                 table[name], sources[name] = value, source
         sections[section] = ValidatedConfigSection(
             table, section, sources
-        ).read_dataclass(record)
+        ).read_dataclass(section_class)
     _check_pruning_settings(sections["storage"])
     return NodeConfig(directory, **sections)
 
 
 def _check_pruning_settings(storage: StorageConfig) -> None:
-    min_blocks = max(MIN_KEPT_BLOCKS, storage.state_window)
+    min_blocks = max(MIN_RETAINED_BLOCKS, storage.state_window)
     if 0 < storage.keep_blocks < min_blocks:
         raise ConfigError(f"[storage] keep_blocks must be 0, or {min_blocks} or more")
     if storage.keep_blocks and storage.archive:
@@ -419,12 +425,14 @@ def check_environment_variables(environment: Mapping[str, str]) -> None:
     another program. `unknown_environment_variables` lists them.
     """
     for name in unknown_environment_variables(environment):
-        suggestion = did_you_mean(
+        suggestion = did_you_mean_hint(
             name.removeprefix(ENV_PREFIX), _known_environment_variables()
         )
         if suggestion.startswith("did"):
-            right = ENV_PREFIX + suggestion.split("'")[1]
-            raise ConfigError(f"{name} is not a setting; did you mean '{right}'?")
+            suggested_name = ENV_PREFIX + suggestion.split("'")[1]
+            raise ConfigError(
+                f"{name} is not a setting; did you mean '{suggested_name}'?"
+            )
 
 
 def unknown_environment_variables(environment: Mapping[str, str]) -> list[str]:
@@ -456,10 +464,10 @@ def _known_environment_variables() -> list[str]:
         for section, factory in CONFIG_SECTION_CLASSES.items()
         for field in fields(factory)
     ]
-    return [*settings, *NON_SETTING_VARIABLE_NAMES]
+    return [*settings, *NON_CONFIG_ENV_VAR_NAMES]
 
 
-def _read_toml(path: Path) -> SettingValuesWithSource:
+def _read_toml(path: Path) -> ValueAndSourceBySetting:
     if not path.exists():
         raise ConfigError(
             f"{path.parent} is not a node directory: it has no node.toml; create one "
@@ -471,33 +479,33 @@ def _read_toml(path: Path) -> SettingValuesWithSource:
         raise ConfigError(str(error)) from None
 
 
-def flatten_sections(data: Mapping[str, Any], where: str) -> SettingValuesWithSource:
+def flatten_sections(data: Mapping[str, Any], source: str) -> ValueAndSourceBySetting:
     """Return the settings in the tables of a node.toml. Raises ConfigError for an
     unknown section or key.
     """
     values = {}
     for section, content in data.items():
         if section not in CONFIG_SECTION_CLASSES or not isinstance(content, dict):
-            raise ConfigError(
-                f"{where}: "
-                f"{_unknown_name_message(section, CONFIG_SECTION_CLASSES, 'section')}"
+            problem = _unknown_section_or_key_message(
+                section, CONFIG_SECTION_CLASSES, "section"
             )
+            raise ConfigError(f"{source}: {problem}")
         known_keys = {f.name for f in fields(CONFIG_SECTION_CLASSES[section])}
         for key, value in content.items():
             if key not in known_keys:
                 raise ConfigError(
-                    f"{where} [{section}]: "
-                    f"{_unknown_name_message(key, known_keys, 'key')}"
+                    f"{source} [{section}]: "
+                    f"{_unknown_section_or_key_message(key, known_keys, 'key')}"
                 )
-            values[f"{section}.{key}"] = (value, f"{where} [{section}] {key}")
+            values[f"{section}.{key}"] = (value, f"{source} [{section}] {key}")
     return values
 
 
-def _unknown_name_message(name: str, known_keys: Any, label: str) -> str:
-    return f"unknown {label} '{name[:40]}'; {did_you_mean(name, known_keys)}"
+def _unknown_section_or_key_message(name: str, known_keys: Any, label: str) -> str:
+    return f"unknown {label} '{name[:40]}'; {did_you_mean_hint(name, known_keys)}"
 
 
-def _setting_key_for_variable(name: str) -> str | None:
+def _setting_key_for_env_var(name: str) -> str | None:
     """Return the setting that a variable names, such as `rpc.port` for
     CHANDLERY_RPC_PORT, or None if the variable names no section.
     """
@@ -508,23 +516,22 @@ def _setting_key_for_variable(name: str) -> str | None:
         return None  # Not a node setting; it may be a variable such as CHANDLERY_DEBUG.
     known_keys = {f.name for f in fields(CONFIG_SECTION_CLASSES[section])}
     if key not in known_keys:
-        raise ConfigError(
-            f"environment {name}: {_unknown_name_message(key, known_keys, 'key')}"
-        )
+        problem = _unknown_section_or_key_message(key, known_keys, "key")
+        raise ConfigError(f"environment {name}: {problem}")
     return f"{section}.{key}"
 
 
 def _parse_setting_value(key: str, text: str, source: str) -> Any:
-    expected = type(_field_default(key))
-    if expected is bool:
+    expected_type = type(_field_default(key))
+    if expected_type is bool:
         if text.lower() not in {"true", "false", "1", "0"}:
             raise ConfigError(f"{source}: expected true or false")
         return text.lower() in {"true", "1"}
-    if expected is int:
+    if expected_type is int:
         if not re.fullmatch(r"\s*[+-]?[0-9]{1,18}\s*", text):
             raise ConfigError(f"{source} is '{text}': expected a number in digits")
         return int(text)
-    if expected is tuple:
+    if expected_type is tuple:
         return tuple(part.strip() for part in text.split(",") if part.strip())
     return text
 

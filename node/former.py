@@ -41,4 +41,4 @@ def free_ports(host: str, count: int) -> list[int]:
     """Return `count` distinct free TCP ports on `host`."""
     from chandlery.common import ports
 
-    return ports.free_ports(count, host)
+    return ports.find_free_ports(count, host)

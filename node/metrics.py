@@ -20,7 +20,7 @@ from prometheus_client.core import (
 from prometheus_client.exposition import generate_latest
 from prometheus_client.registry import Collector
 
-Counters = Mapping[str, Mapping[str, int]]
+CountersByFamily = Mapping[str, Mapping[str, int]]
 """Counts by metric family and label value, such as {"rpc_requests": {"eth_call": 7}}.
 """
 
@@ -42,12 +42,12 @@ class DurationHistogram(Protocol):
     def sum_s(self) -> float: ...
 
 
-Histograms = Mapping[str, Mapping[str, DurationHistogram]]
+HistogramsByFamily = Mapping[str, Mapping[str, DurationHistogram]]
 """Histograms by metric family and label value. The label value is "" for a metric
 family that has no label.
 """
 
-COUNTER_LABELS = {
+COUNTER_DEFINITIONS = {
     "rpc_requests": ("method", "JSON-RPC requests answered"),
     "rpc_refusals": ("reason", "JSON-RPC messages refused by a limit, by reason"),
     "peer_messages_sent": ("kind", "messages sent to peers"),
@@ -78,10 +78,10 @@ HISTOGRAM_DEFINITIONS = {
 }
 
 
-Status = Mapping[str, Any]
+NodeStatusJson = Mapping[str, Any]
 
 
-def _count_signing_validators(status: Status) -> int:
+def _count_signing_validators(status: NodeStatusJson) -> int:
     """Count the validators that are signing, as far as this node knows."""
     return sum(
         status["consensus"]["signing"] == "yes" if row.get("self") else row["signs"]
@@ -89,7 +89,7 @@ def _count_signing_validators(status: Status) -> int:
     )
 
 
-def _head_age_s(status: Status) -> float:
+def _head_age_s(status: NodeStatusJson) -> float:
     """Return the age of the newest block in seconds. For a block that was loaded from
     disk at startup, the age is computed from the block's timestamp.
     """
@@ -98,7 +98,7 @@ def _head_age_s(status: Status) -> float:
     return float(max(head["age_s"], -head["ahead_s"] if is_restored else 0))
 
 
-GAUGE_DEFINITIONS: dict[str, tuple[str, Callable[[Status], float]]] = {
+GAUGE_DEFINITIONS: dict[str, tuple[str, Callable[[NodeStatusJson], float]]] = {
     "height": ("height of the newest final block", lambda s: s["head"]["height"]),
     "head_age_seconds": ("age of the newest final block", _head_age_s),
     "consensus_round": (
@@ -151,18 +151,18 @@ GAUGE_DEFINITIONS: dict[str, tuple[str, Callable[[Status], float]]] = {
     "disk_full": ("1 if the disk is full", lambda s: s["disk_full"]),
     "disk_free_bytes": (
         "free space on the node's disk",
-        lambda s: _disk_status_value(s, "free_bytes"),
+        lambda s: _disk_bytes_or_nan(s, "free_bytes"),
     ),
     "disk_bytes": (
         "size of the node's disk",
-        lambda s: _disk_status_value(s, "total_bytes"),
+        lambda s: _disk_bytes_or_nan(s, "total_bytes"),
     ),
 }
 """Each gauge's help text, and a function that reads its value from the node's status.
 """
 
 
-def _disk_status_value(status: Status, name: str) -> float:
+def _disk_bytes_or_nan(status: NodeStatusJson, name: str) -> float:
     return status["disk"][name] if status["disk"] else nan
 
 
@@ -172,41 +172,43 @@ class NodeCollector(Collector):
     def __init__(
         self,
         status: Callable[[], dict[str, Any]],
-        counters: Callable[[], Counters],
-        histograms: Callable[[], Histograms],
+        counters: Callable[[], CountersByFamily],
+        histograms: Callable[[], HistogramsByFamily],
     ) -> None:
-        self._status = status
-        self._counters = counters
-        self._histograms = histograms
+        self._get_status = status
+        self._get_counters = counters
+        self._get_histograms = histograms
 
     def collect(self) -> Iterator[Metric]:
         """Yield all metrics. The registry calls this at each scrape."""
-        status = self._status()
+        status = self._get_status()
         for name, (text, value_of) in GAUGE_DEFINITIONS.items():
             yield GaugeMetricFamily(f"chandlery_{name}", text, value=value_of(status))
-        yield from _counter_families(self._counters())
-        yield from _histogram_families(self._histograms())
+        yield from _counter_families(self._get_counters())
+        yield from _histogram_families(self._get_histograms())
 
 
-def _counter_families(counters: Counters) -> Iterator[Metric]:
+def _counter_families(counters: CountersByFamily) -> Iterator[Metric]:
     for family, rows in counters.items():
-        label, text = COUNTER_LABELS[family]
+        label, text = COUNTER_DEFINITIONS[family]
         metric = CounterMetricFamily(f"chandlery_{family}", text, labels=[label])
         for value, count in rows.items():
             metric.add_metric([value], count)
         yield metric
 
 
-def _histogram_families(histograms: Histograms) -> Iterator[Metric]:
+def _histogram_families(histograms: HistogramsByFamily) -> Iterator[Metric]:
     for family, rows in histograms.items():
         label, text = HISTOGRAM_DEFINITIONS[family]
         labels = [label] if label else []
         metric = HistogramMetricFamily(f"chandlery_{family}", text, labels=labels)
         for value, durations in rows.items():
-            passed = accumulate(durations.buckets)
+            cumulative = accumulate(durations.buckets)
             buckets = [
                 (f"{bound:g}" if bound < inf else "+Inf", float(count))
-                for bound, count in zip((*durations.bounds_s, inf), passed, strict=True)
+                for bound, count in zip(
+                    (*durations.bounds_s, inf), cumulative, strict=True
+                )
             ]
             metric.add_metric([value] if label else [], buckets, durations.sum_s)
         yield metric

@@ -35,16 +35,16 @@ def compile_source(source: str, for_older: bool = True) -> dict[str, Any]:
     output = compile_code(source, output_formats=formats)
     layout = output["layout"]["storage_layout"]
     pragma = "#pragma evm-version "
-    older = output
+    legacy_output = output
     if for_older:
         text = source.replace(pragma + EVM_VERSION, pragma + PRE_SHANGHAI_EVM_VERSION)
-        older = compile_code(text, output_formats=["bytecode"])
+        legacy_output = compile_code(text, output_formats=["bytecode"])
     return {
         "abi": output["abi"],
         "bytecode": output["bytecode"],
         "deployed_bytecode": output["bytecode_runtime"],
-        "older_bytecode": older["bytecode"],
-        "storage_layout": {name: place["slot"] for name, place in layout.items()},
+        "older_bytecode": legacy_output["bytecode"],
+        "storage_layout": {name: location["slot"] for name, location in layout.items()},
         "compiler": vyper.__long_version__,
         "evm_version": EVM_VERSION,
         "source_sha256": hashlib.sha256(source.encode()).hexdigest(),

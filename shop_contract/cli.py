@@ -11,8 +11,12 @@ from shlex import quote
 from typing import TYPE_CHECKING, Any
 
 from chandlery.common.documents import UnreadableInputError, read_json
-from chandlery.common.endpoints import ENDPOINT_ENV_VAR
-from chandlery.common.node_urls import NODE_ARGUMENT_HELP, check_genesis, rpc_url
+from chandlery.common.endpoints import NODE_URL_ENV_VAR
+from chandlery.common.node_urls import (
+    NODE_ARGUMENT_HELP,
+    check_node_genesis_hash,
+    resolve_node_rpc_url,
+)
 from chandlery.common.redaction import redact_url
 from chandlery.shop_contract import demo, page
 from chandlery.shop_contract.jsonrpc import EXIT_USAGE, ShopError
@@ -35,9 +39,11 @@ def configure(parser: argparse.ArgumentParser) -> None:
             "receipt", help="save an order's receipt, which can be verified offline"
         )
     )
-    paging = actions.add_parser("page", help="write the storefront as one HTML file")
-    page.configure(paging)
-    paging.set_defaults(run=run_page)
+    page_parser = actions.add_parser(
+        "page", help="write the storefront as one HTML file"
+    )
+    page.configure(page_parser)
+    page_parser.set_defaults(run=run_page_command)
     demo.configure(
         actions.add_parser("demo", help="start a local network with a shop to try")
     )
@@ -72,13 +78,15 @@ def _configure_receipt_parser(parser: argparse.ArgumentParser) -> None:
         metavar="ORDER.json",
         help="the file to write the receipt to",
     )
-    parser.set_defaults(run=run_receipt)
+    parser.set_defaults(run=run_receipt_command)
 
 
-def _add_owner_options(deploy: argparse.ArgumentParser) -> None:
-    owner = deploy.add_mutually_exclusive_group(required=True)
-    owner.add_argument("--key", type=Path, metavar="FILE", help="the owner's key file")
-    owner.add_argument(
+def _add_owner_options(parser: argparse.ArgumentParser) -> None:
+    owner_group = parser.add_mutually_exclusive_group(required=True)
+    owner_group.add_argument(
+        "--key", type=Path, metavar="FILE", help="the owner's key file"
+    )
+    owner_group.add_argument(
         "--demo-key",
         "--accounts",
         type=Path,
@@ -86,7 +94,7 @@ def _add_owner_options(deploy: argparse.ArgumentParser) -> None:
         help="a local network's accounts.json, whose first account becomes the "
         "owner; the shop is deployed on that network unless --rpc names another",
     )
-    owner.add_argument(
+    owner_group.add_argument(
         "--network",
         type=Path,
         metavar="DIR",
@@ -95,22 +103,22 @@ def _add_owner_options(deploy: argparse.ArgumentParser) -> None:
     )
 
 
-def _configure_deploy_parser(deploy: argparse.ArgumentParser) -> None:
-    deploy.add_argument(
+def _configure_deploy_parser(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
         "--rpc",
         metavar="URL|DIR",
         help=f"{NODE_ARGUMENT_HELP} (default: a node of --network, or "
         "CHANDLERY_ENDPOINT)",
     )
-    _add_owner_options(deploy)
-    deploy.add_argument(
+    _add_owner_options(parser)
+    parser.add_argument(
         "--moulder",
         action="append",
         default=[],
         metavar="ADDRESS",
         help="an account that may mould candles (repeatable; default: the owner)",
     )
-    deploy.add_argument(
+    parser.add_argument(
         "--courier",
         action="append",
         default=[],
@@ -118,33 +126,33 @@ def _configure_deploy_parser(deploy: argparse.ArgumentParser) -> None:
         help="an account that may ship and deliver orders (repeatable; default: the "
         "owner)",
     )
-    deploy.add_argument(
+    parser.add_argument(
         "--catalogue",
         type=Path,
         metavar="FILE",
         help="a catalogue in JSON (default: the built-in catalogue)",
     )
-    deploy.add_argument(
+    parser.add_argument(
         "--stock",
         type=int,
         metavar="N",
         help="initial stock of each design (default: as in the catalogue)",
     )
-    deploy.add_argument(
+    parser.add_argument(
         "--delivery-key",
         type=Path,
         metavar="FILE",
         help="the P-256 private key (PEM) that decrypts delivery addresses; it is "
         "created if missing (default with --network: DIR/delivery.pem)",
     )
-    _add_storefront_options(deploy)
-    _add_limit_options(deploy)
-    deploy.add_argument("--json", action="store_true", help="print one JSON document")
-    deploy.set_defaults(run=run_deploy)
+    _add_storefront_options(parser)
+    _add_throttling_options(parser)
+    parser.add_argument("--json", action="store_true", help="print one JSON document")
+    parser.set_defaults(run=run_deploy_command)
 
 
-def _add_limit_options(deploy: argparse.ArgumentParser) -> None:
-    deploy.add_argument(
+def _add_throttling_options(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
         "--calls-per-s",
         type=int,
         default=0,
@@ -152,7 +160,7 @@ def _add_limit_options(deploy: argparse.ArgumentParser) -> None:
         help="make at most N calls per second (default: wait only when the node "
         "reports a rate limit)",
     )
-    deploy.add_argument(
+    parser.add_argument(
         "--pending-max",
         type=int,
         default=0,
@@ -162,21 +170,21 @@ def _add_limit_options(deploy: argparse.ArgumentParser) -> None:
     )
 
 
-def _add_storefront_options(deploy: argparse.ArgumentParser) -> None:
+def _add_storefront_options(parser: argparse.ArgumentParser) -> None:
     """Add the options for the information that the storefront shows to buyers."""
-    deploy.add_argument(
+    parser.add_argument(
         "--rate",
         type=_parse_exchange_rate,
         metavar="EUR=2500",
         help="the price of one ether in a currency, which the storefront uses to "
         "show prices",
     )
-    deploy.add_argument(
+    parser.add_argument(
         "--contact",
         metavar="ADDRESS",
         help="an email address or web page that the storefront offers for questions",
     )
-    deploy.add_argument(
+    parser.add_argument(
         "--delivery-days",
         type=int,
         metavar="N",
@@ -193,9 +201,9 @@ def _parse_exchange_rate(text: str) -> dict[str, Any]:
     return {"currency": match[1].upper(), "per_coin": float(match[2])}
 
 
-def run_deploy(arguments: argparse.Namespace) -> int:
+def run_deploy_command(arguments: argparse.Namespace) -> int:
     """Deploy and open the shop, and print its address."""
-    from chandlery.common.rpc_limits import RETRY_TIMEOUT_S
+    from chandlery.common.rpc_limits import TOTAL_RETRY_TIMEOUT_S
     from chandlery.shop_contract.deploy import (
         InitialShopState,
         deploy_shop,
@@ -206,30 +214,32 @@ def run_deploy(arguments: argparse.Namespace) -> int:
 
     owner = _load_owner_account(arguments)
     arguments.network = _network_directory(arguments)
-    endpoint = _resolve_endpoint(arguments)
+    endpoint = _require_rpc_url(arguments)
     if arguments.network is not None and (
         genesis := _read_genesis_hash(arguments.network)
     ):
-        check_genesis(endpoint, genesis, arguments.network)
-    opening = InitialShopState(
+        check_node_genesis_hash(endpoint, genesis, arguments.network)
+    initial_state = InitialShopState(
         catalogue=_load_catalogue(arguments),
         moulders=_parse_addresses(arguments.moulder) or (owner.address,),
         couriers=_parse_addresses(arguments.courier) or (owner.address,),
-        delivery_key=_load_delivery_key(arguments),
+        delivery_public_key=_load_delivery_key(arguments),
     )
     report = _discard_progress if arguments.json else _print_progress
     rpc = JsonRpcClient(
-        endpoint, patience_s=RETRY_TIMEOUT_S, calls_per_s=arguments.calls_per_s
+        endpoint, patience_s=TOTAL_RETRY_TIMEOUT_S, calls_per_s=arguments.calls_per_s
     )
     deployment = deploy_shop(
-        rpc, owner, opening, report, pending_max=arguments.pending_max
+        rpc, owner, initial_state, report, pending_max=arguments.pending_max
     )
     if arguments.network is not None:
-        fact_names = ("rate", "contact", "delivery_days")
-        facts = {
-            name: fact for name in fact_names if (fact := getattr(arguments, name))
+        info_keys = ("rate", "contact", "delivery_days")
+        storefront_info = {
+            name: info_value
+            for name in info_keys
+            if (info_value := getattr(arguments, name))
         }
-        write_shop_json(arguments.network, deployment, facts)
+        write_shop_json(arguments.network, deployment, storefront_info)
     document = asdict(deployment)
     if arguments.network is not None and not arguments.json:
         document["link"] = storefront_url(arguments.network)
@@ -241,24 +251,24 @@ def run_deploy(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def run_receipt(arguments: argparse.Namespace) -> int:
+def run_receipt_command(arguments: argparse.Namespace) -> int:
     """Write an order's receipt to a file."""
     from chandlery.shop_contract.jsonrpc import JsonRpcClient
-    from chandlery.shop_contract.receipt import find_shop_address, make_receipt
+    from chandlery.shop_contract.receipt import find_shop_address, make_order_receipt
 
-    endpoint = _resolve_endpoint(arguments)
+    endpoint = _require_rpc_url(arguments)
     if arguments.shop is not None:
         (shop,) = _parse_addresses([arguments.shop])
     else:
         shop = find_shop_address(endpoint)
     if not 1 <= arguments.order < 2**256:
         raise ShopError("--order: orders are numbered from 1", EXIT_USAGE)
-    receipt = make_receipt(JsonRpcClient(endpoint), shop, arguments.order)
+    receipt = make_order_receipt(JsonRpcClient(endpoint), shop, arguments.order)
     arguments.out.write_text(json.dumps(receipt, indent=1) + "\n")
     genesis = (arguments.network or Path()) / "genesis.json"
     print(f"wrote {arguments.out}; verify it offline with:\n")
-    file, trusted = (quote(str(path)) for path in (arguments.out, genesis))
-    print(f"    chandlery verify {file} --trust {trusted}")
+    receipt_arg, genesis_arg = (quote(str(path)) for path in (arguments.out, genesis))
+    print(f"    chandlery verify {receipt_arg} --trust {genesis_arg}")
     if not genesis.exists():
         print(
             "\nGet the network's genesis.json from a source that you trust. This "
@@ -267,16 +277,18 @@ def run_receipt(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def run_page(arguments: argparse.Namespace) -> int:
+def run_page_command(arguments: argparse.Namespace) -> int:
     """Write the storefront as one file, and print its hash."""
     from chandlery.shop_contract.receipt import fetch_shop_config
 
-    endpoint = _resolve_endpoint(arguments)
+    endpoint = _require_rpc_url(arguments)
     shop = {"address": arguments.shop}
     if arguments.shop is None:
         shop = fetch_shop_config(endpoint)
     (shop["address"],) = _parse_addresses([shop["address"]])
-    for line in page.write_page(endpoint, shop, arguments.node, arguments.out):
+    for line in page.write_storefront_html(
+        endpoint, shop, arguments.node, arguments.out
+    ):
         print(line)
     return 0
 
@@ -311,13 +323,15 @@ def _network_directory(arguments: argparse.Namespace) -> Path | None:
         network_dir: Path | None = arguments.network
         return network_dir
     folder: Path = arguments.demo_key.parent
-    if (chain := _read_genesis_hash(folder)) is None:
+    if (genesis_hash := _read_genesis_hash(folder)) is None:
         return None
-    endpoint = arguments.rpc or os.environ.get(ENDPOINT_ENV_VAR)
+    endpoint = arguments.rpc or os.environ.get(NODE_URL_ENV_VAR)
     if endpoint is None:
         return folder
-    first = JsonRpcClient(rpc_url(endpoint)).call("eth_getBlockByNumber", "0x0", False)
-    return folder if first["hash"] == chain else None
+    genesis_block = JsonRpcClient(resolve_node_rpc_url(endpoint)).call(
+        "eth_getBlockByNumber", "0x0", False
+    )
+    return folder if genesis_block["hash"] == genesis_hash else None
 
 
 def _read_genesis_hash(network: Path) -> str | None:
@@ -328,24 +342,24 @@ def _read_genesis_hash(network: Path) -> str | None:
         return None
 
 
-def _resolve_endpoint(arguments: argparse.Namespace) -> str:
+def _require_rpc_url(arguments: argparse.Namespace) -> str:
     try:
-        return _endpoint_from_arguments(arguments)
+        return _rpc_url_from_arguments(arguments)
     except UnreadableInputError as error:
         raise ShopError(str(error), EXIT_USAGE) from None
 
 
-def _endpoint_from_arguments(arguments: argparse.Namespace) -> str:
+def _rpc_url_from_arguments(arguments: argparse.Namespace) -> str:
     if arguments.rpc is not None:
-        return rpc_url(arguments.rpc)
+        return resolve_node_rpc_url(arguments.rpc)
     if arguments.network is None:
-        if ENDPOINT_ENV_VAR in os.environ:
-            return rpc_url(os.environ[ENDPOINT_ENV_VAR])
+        if NODE_URL_ENV_VAR in os.environ:
+            return resolve_node_rpc_url(os.environ[NODE_URL_ENV_VAR])
         raise ShopError(
-            f"give a node's URL with --rpc URL or {ENDPOINT_ENV_VAR}", EXIT_USAGE
+            f"give a node's URL with --rpc URL or {NODE_URL_ENV_VAR}", EXIT_USAGE
         )
     if (arguments.network / "genesis.json").exists():
-        return rpc_url(str(arguments.network))
+        return resolve_node_rpc_url(str(arguments.network))
     # A directory of manifests has a descriptor, but no nodes.
     path = arguments.network / "descriptor.json"
     try:
@@ -413,7 +427,7 @@ def _load_delivery_key(arguments: argparse.Namespace) -> bytes | None:
             "no --delivery-key: customers cannot encrypt their addresses yet"
         )
         return None
-    from chandlery.common.keystore import public_key_bytes
+    from chandlery.common.keystore import uncompressed_public_key
     from chandlery.shop_contract.keys import load_or_make_delivery_key
 
-    return public_key_bytes(load_or_make_delivery_key(path).public_key())
+    return uncompressed_public_key(load_or_make_delivery_key(path).public_key())

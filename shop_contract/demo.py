@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from chandlery.common.documents import read_json
-from chandlery.common.install_info import RUN_MODULE_COMMAND
+from chandlery.common.install_info import RUN_PYTHON_MODULE_ARGV
 from chandlery.shop_contract.jsonrpc import ShopError
 
 if TYPE_CHECKING:
@@ -109,7 +109,7 @@ def _wait_for_interrupt(stop: threading.Event) -> None:
 
 
 def _run_chandlery(*cli_args: str) -> None:
-    command = [*RUN_MODULE_COMMAND, "chandlery", *cli_args]
+    command = [*RUN_PYTHON_MODULE_ARGV, "chandlery", *cli_args]
     completed = subprocess.run(command, capture_output=True, text=True, check=False)
     if completed.returncode:
         error_text = completed.stderr.strip().removeprefix("chandlery: ")
@@ -117,7 +117,7 @@ def _run_chandlery(*cli_args: str) -> None:
 
 
 def _deploy_demo_shop(directory: Path) -> None:
-    from chandlery.common.keystore import public_key_bytes
+    from chandlery.common.keystore import uncompressed_public_key
     from chandlery.shop_contract.deploy import (
         InitialShopState,
         deploy_shop,
@@ -135,12 +135,12 @@ def _deploy_demo_shop(directory: Path) -> None:
 
     rpc = JsonRpcClient(_read_endpoint_urls(directory)[0])
     owner, *customers = load_demo_accounts(directory / "accounts.json")
-    key = public_key_bytes(
+    key = uncompressed_public_key(
         load_or_make_delivery_key(directory / "delivery.pem").public_key()
     )
     staff = (owner.address,)
-    opening = InitialShopState(default_catalogue(), staff, staff, key)
-    deployment = deploy_shop(rpc, owner, opening, _print_progress)
+    initial_state = InitialShopState(default_catalogue(), staff, staff, key)
+    deployment = deploy_shop(rpc, owner, initial_state, _print_progress)
     _place_sample_orders(
         rpc, bytes.fromhex(deployment.address[2:]), (owner, customers), key
     )
@@ -157,16 +157,16 @@ def _place_sample_orders(
     """Place a few orders as sample data."""
     from chandlery.shop_contract.artifact import encode_call
     from chandlery.shop_contract.deploy import TransactionSender
-    from chandlery.shop_contract.keys import encrypt_delivery
+    from chandlery.shop_contract.keys import encrypt_delivery_address
     from chandlery.shop_contract.rules.catalogue import Design, default_catalogue
 
     owner, customers = accounts
-    shopkeeper = TransactionSender(rpc, owner, 60.0)
+    owner_sender = TransactionSender(rpc, owner, 60.0)
     skus = default_catalogue().skus
     for number, (design, quantity, address, steps) in enumerate(SAMPLE_ORDERS, start=1):
         buyer = customers[(number - 1) % len(customers)]
         price = skus[Design(*design)].price
-        envelope = encrypt_delivery(
+        envelope = encrypt_delivery_address(
             address, key, shop + bytes.fromhex(buyer.address[2:])
         )
         order_args = (*design, quantity, price, secrets.token_bytes(32), envelope)
@@ -176,8 +176,10 @@ def _place_sample_orders(
             sender.send(shop, call, PLACE_ORDER_GAS, price * quantity)
         )
         for step in steps:
-            sent = shopkeeper.send(shop, encode_call(step, number), ORDER_ACTION_GAS)
-            shopkeeper.wait_for_receipt(sent)
+            tx_hash = owner_sender.send(
+                shop, encode_call(step, number), ORDER_ACTION_GAS
+            )
+            owner_sender.wait_for_receipt(tx_hash)
 
 
 def fund_faucet(rpc: "JsonRpcClient", giver: "LocalAccount") -> None:
@@ -189,12 +191,12 @@ def fund_faucet(rpc: "JsonRpcClient", giver: "LocalAccount") -> None:
     from chandlery.common.ethereum.keccak import keccak256
     from chandlery.shop_contract.deploy import TransactionSender
 
-    purse_address = Account.from_key(keccak256(FAUCET_KEY_SEED.encode())).address
+    faucet_address = Account.from_key(keccak256(FAUCET_KEY_SEED.encode())).address
     sender = TransactionSender(rpc, giver, 60.0)
-    sent = sender.send(
-        bytes.fromhex(purse_address[2:]), b"", TRANSFER_GAS, FAUCET_BALANCE_WEI
+    tx_hash = sender.send(
+        bytes.fromhex(faucet_address[2:]), b"", TRANSFER_GAS, FAUCET_BALANCE_WEI
     )
-    sender.wait_for_receipt(sent)
+    sender.wait_for_receipt(tx_hash)
 
 
 def _print_urls(directory: Path) -> None:

@@ -23,13 +23,13 @@ from chandlery.shop_contract.jsonrpc import (
     JsonRpcClient,
     RpcRejectedError,
     ShopError,
-    call_for_quantity,
+    call_rpc_for_integer,
 )
 from chandlery.shop_contract.rules.catalogue import Catalogue, OptionKind
 from chandlery.shop_contract.rules.reasons import MAX_CHANGES_PER_CALL
 
-DEPLOY_GAS = 5_000_000
-CALL_GAS = 200_000
+DEPLOY_GAS_LIMIT = 5_000_000
+SETUP_CALL_GAS_LIMIT = 200_000
 # Additional gas for each price or stock change in a batched call.
 GAS_PER_CATALOGUE_CHANGE = 35_000
 RECEIPT_POLL_INTERVAL_S = 0.1
@@ -46,11 +46,11 @@ class InitialShopState:
     catalogue: Catalogue
     moulders: tuple[str, ...]
     couriers: tuple[str, ...]
-    delivery_key: bytes | None = None
+    delivery_public_key: bytes | None = None
 
 
 @dataclass(frozen=True)
-class Deployment:
+class ShopDeployment:
     """A deployed shop. `block` is the block in which the contract was created."""
 
     address: str
@@ -64,29 +64,32 @@ class Deployment:
 ProgressCallback = Callable[[str], None]
 
 
-def setup_calls(opening: InitialShopState) -> Iterator[tuple[bytes, int]]:
+def encode_shop_setup_calls(opening: InitialShopState) -> Iterator[tuple[bytes, int]]:
     """Yield (call data, gas limit) for each call that sets up a new shop."""
     catalogue = opening.catalogue
     for position, kind in enumerate(OptionKind):
         for name in catalogue.option_names(kind):
-            yield encode_call("add_option", position, name), CALL_GAS
+            yield encode_call("add_option", position, name), SETUP_CALL_GAS_LIMIT
     skus = [sku for _, sku in sorted(catalogue.skus.items())]
-    for first in range(0, len(skus), MAX_CHANGES_PER_CALL):
-        page = skus[first : first + MAX_CHANGES_PER_CALL]
-        designs = [(s.design.shape, s.design.size, s.design.scent) for s in page]
-        gas = CALL_GAS + GAS_PER_CATALOGUE_CHANGE * len(page)
-        prices = [(*d, s.price) for d, s in zip(designs, page, strict=True)]
+    for start in range(0, len(skus), MAX_CHANGES_PER_CALL):
+        batch = skus[start : start + MAX_CHANGES_PER_CALL]
+        designs = [(s.design.shape, s.design.size, s.design.scent) for s in batch]
+        gas = SETUP_CALL_GAS_LIMIT + GAS_PER_CATALOGUE_CHANGE * len(batch)
+        prices = [(*d, s.price) for d, s in zip(designs, batch, strict=True)]
         yield encode_call("set_prices", prices), gas
-        stocks = [(*d, s.stock) for d, s in zip(designs, page, strict=True)]
+        stocks = [(*d, s.stock) for d, s in zip(designs, batch, strict=True)]
         yield encode_call("adjust_stock", stocks), gas
     for moulder in opening.moulders:
         call = encode_call("set_moulder", to_canonical_address(moulder), True)
-        yield call, CALL_GAS
+        yield call, SETUP_CALL_GAS_LIMIT
     for courier in opening.couriers:
         call = encode_call("set_courier", to_canonical_address(courier), True)
-        yield call, CALL_GAS
-    if opening.delivery_key is not None:
-        yield encode_call("set_delivery_key", opening.delivery_key), CALL_GAS
+        yield call, SETUP_CALL_GAS_LIMIT
+    if opening.delivery_public_key is not None:
+        yield (
+            encode_call("set_delivery_key", opening.delivery_public_key),
+            SETUP_CALL_GAS_LIMIT,
+        )
 
 
 def deploy_shop(
@@ -96,16 +99,16 @@ def deploy_shop(
     report: ProgressCallback,
     timeout_s: float = 60.0,
     pending_max: int = 0,
-) -> Deployment:
+) -> ShopDeployment:
     """Deploy and set up a shop. Raises ShopError, which says which step failed. If
     `pending_max` is set, at most that many transactions are pending at a time.
     """
     sender = TransactionSender(rpc, owner, timeout_s)
     report(f"deploying the contract as {owner.address} on chain {sender.chain_id}")
     try:
-        code = creation_code(rpc)
-        gas = sender.gas_limit_for(b"", code, DEPLOY_GAS)
-        created = sender.wait_for_receipt(sender.send(b"", code, gas))
+        code = select_shop_creation_code(rpc)
+        gas = sender.gas_limit_for(b"", code, DEPLOY_GAS_LIMIT)
+        deploy_receipt = sender.wait_for_receipt(sender.send(b"", code, gas))
     except RpcRejectedError as refusal:
         if "insufficient funds" not in str(refusal):
             raise
@@ -113,22 +116,25 @@ def deploy_shop(
             f"{refusal}. Send {owner.address} some money first. On a local network, "
             "the accounts in accounts.json are funded"
         ) from None
-    address = to_checksum_address(created["contractAddress"])
-    calls = list(setup_calls(opening))
+    address = to_checksum_address(deploy_receipt["contractAddress"])
+    calls = list(encode_shop_setup_calls(opening))
     report(f"opening the shop at {address}: {len(calls)} transactions")
     try:
         contract = to_canonical_address(address)
-        receipts = [created, *_send_setup_calls(sender, contract, calls, pending_max)]
+        receipts = [
+            deploy_receipt,
+            *_send_setup_calls(sender, contract, calls, pending_max),
+        ]
     except ShopError as error:
         raise ShopError(
             f"the contract at {address} is deployed but not fully set up: {error}. "
             "Fix the cause and deploy again, which costs only gas"
         ) from None
-    return Deployment(
+    return ShopDeployment(
         address=address,
         owner=owner.address,
         chain_id=sender.chain_id,
-        block=int(created["blockNumber"], 16),
+        block=int(deploy_receipt["blockNumber"], 16),
         transactions=len(receipts),
         gas_used=sum(int(receipt["gasUsed"], 16) for receipt in receipts),
     )
@@ -150,12 +156,12 @@ def _send_setup_calls(
             )
         return
     size = pending_max if pending_max > 0 else len(calls)
-    for first in range(0, len(calls), size):
-        hashes = [sender.send(shop, *one) for one in calls[first : first + size]]
+    for start in range(0, len(calls), size):
+        hashes = [sender.send(shop, *tx) for tx in calls[start : start + size]]
         yield from map(sender.wait_for_receipt, hashes)
 
 
-def creation_code(rpc: JsonRpcClient) -> bytes:
+def select_shop_creation_code(rpc: JsonRpcClient) -> bytes:
     """Return the contract's creation code: the normal build if the chain supports the
     Cancun opcodes, and otherwise the build for older EVMs.
     """
@@ -176,19 +182,19 @@ class TransactionSender:
         self._rpc = rpc
         self._account = account
         self._timeout_s = timeout_s
-        self.chain_id = call_for_quantity(rpc, "eth_chainId")
-        self._nonce = call_for_quantity(
+        self.chain_id = call_rpc_for_integer(rpc, "eth_chainId")
+        self._next_nonce = call_rpc_for_integer(
             rpc, "eth_getTransactionCount", account.address, "pending"
         )
         block = rpc.call("eth_getBlockByNumber", "latest", False)
         if "baseFeePerGas" not in block:  # The chain predates EIP-1559 (London).
-            self._fees = {"gasPrice": call_for_quantity(rpc, "eth_gasPrice")}
+            self._fee_fields = {"gasPrice": call_rpc_for_integer(rpc, "eth_gasPrice")}
             return
-        tip = call_for_quantity(rpc, "eth_maxPriorityFeePerGas")
+        tip = call_rpc_for_integer(rpc, "eth_maxPriorityFeePerGas")
         # The base fee rises by at most an eighth per block. Offering twice the current
         # base fee is therefore enough even after several full blocks.
         max_fee = 2 * int(block["baseFeePerGas"], 16) + tip
-        self._fees = {"maxFeePerGas": max_fee, "maxPriorityFeePerGas": tip}
+        self._fee_fields = {"maxFeePerGas": max_fee, "maxPriorityFeePerGas": tip}
 
     def gas_limit_for(self, to: bytes, data: bytes, usual: int) -> int:
         """Return a transaction's usual gas limit, or the node's estimate with a margin
@@ -198,17 +204,17 @@ class TransactionSender:
         if to:
             request["to"] = f"0x{to.hex()}"
         try:
-            needed = call_for_quantity(self._rpc, "eth_estimateGas", request)
+            estimate = call_rpc_for_integer(self._rpc, "eth_estimateGas", request)
         except ShopError:
             return usual  # Sending the transaction reports what is wrong with it.
-        return usual if needed <= usual else needed + needed // 10
+        return usual if estimate <= usual else estimate + estimate // 10
 
     def send(self, to: bytes, data: bytes, gas: int, value: int = 0) -> str:
         """Send a transaction and return its hash. An empty `to` creates a contract."""
         fields: dict[str, Any] = {
             "chainId": self.chain_id,
-            "nonce": self._nonce,
-            **self._fees,
+            "nonce": self._next_nonce,
+            **self._fee_fields,
             "gas": gas,
             "value": value,
             "data": data,
@@ -217,9 +223,9 @@ class TransactionSender:
             fields["to"] = to
         signed = self._account.sign_transaction(fields)
         raw = "0x" + signed.raw_transaction.hex().removeprefix("0x")
-        sent: str = self._rpc.call("eth_sendRawTransaction", raw)
-        self._nonce += 1
-        return sent
+        tx_hash: str = self._rpc.call("eth_sendRawTransaction", raw)
+        self._next_nonce += 1
+        return tx_hash
 
     def wait_for_receipt(self, transaction_hash: str) -> dict[str, Any]:
         """Wait for a transaction's receipt. Raises ShopError on failure or timeout."""
@@ -227,7 +233,7 @@ class TransactionSender:
         while time.monotonic() < deadline:
             tx_receipt = self._rpc.call("eth_getTransactionReceipt", transaction_hash)
             if tx_receipt is not None:
-                return self._require_success(tx_receipt)
+                return self._require_successful_receipt(tx_receipt)
             time.sleep(RECEIPT_POLL_INTERVAL_S)
         raise ShopError(
             f"{transaction_hash} was not included in a block within "
@@ -235,12 +241,12 @@ class TransactionSender:
             "produces blocks"
         )
 
-    def _require_success(self, receipt: dict[str, Any]) -> dict[str, Any]:
+    def _require_successful_receipt(self, receipt: dict[str, Any]) -> dict[str, Any]:
         if int(receipt["status"], 16) == 1:
             return receipt
-        spent = int(receipt["gasUsed"], 16)
+        gas_used = int(receipt["gasUsed"], 16)
         raise ShopError(
-            f"transaction {receipt['transactionHash']} failed after {spent} gas"
+            f"transaction {receipt['transactionHash']} failed after {gas_used} gas"
         )
 
 
@@ -271,20 +277,20 @@ def _storefront_network_info(network: Path) -> dict[str, Any]:
 
 
 def write_shop_json(
-    network: Path, deployment: Deployment, facts: Mapping[str, Any] | None = None
+    network: Path, deployment: ShopDeployment, facts: Mapping[str, Any] | None = None
 ) -> None:
     """Write the file `shop.json`, which gives the storefront the contract's address.
 
     One copy goes into the local network's directory, and one into each node's
     directory. `facts` holds extra details to display, such as a contact address.
     """
-    note: dict[str, Any] = {
+    config: dict[str, Any] = {
         "address": deployment.address.lower(),
         "block": deployment.block,
         **_storefront_network_info(network),
         **(facts or {}),
     }
-    text = json.dumps(note) + "\n"
+    text = json.dumps(config) + "\n"
     nodes = [path.parent for path in network.glob("*/node.toml")]
     for folder in (network, *nodes):
         (folder / "shop.json").write_text(text)
@@ -296,8 +302,8 @@ def storefront_url(network: Path) -> str:
     The URL contains the genesis hash and the contract address, so that a node cannot
     substitute another chain or shop.
     """
-    note = read_json(network / "shop.json")
-    query = {"genesis": note.get("genesis"), "shop": note["address"]}
+    config = read_json(network / "shop.json")
+    query = {"genesis": config.get("genesis"), "shop": config["address"]}
     set_params = {name: value for name, value in query.items() if value}
-    node = next((node["url"] for node in note["nodes"]), "")
-    return f"{node}/shop/?{urlencode(set_params)}"
+    node_url = next((node["url"] for node in config["nodes"]), "")
+    return f"{node_url}/shop/?{urlencode(set_params)}"

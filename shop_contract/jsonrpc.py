@@ -40,7 +40,7 @@ class RpcRejectedError(ShopError):
 
     def __init__(self, message: str, data: object) -> None:
         super().__init__(message)
-        self.data = data if isinstance(data, str) else ""
+        self.error_data_hex = data if isinstance(data, str) else ""
 
 
 class JsonRpcClient:
@@ -75,8 +75,8 @@ class JsonRpcClient:
         try:
             return self._call_with_retries(method, parameters)
         except RpcResponseError as error:
-            refused = f"{self._redacted_url} refused {method}: {error.message}"
-            raise RpcRejectedError(refused, error.data) from None
+            message = f"{self._redacted_url} refused {method}: {error.message}"
+            raise RpcRejectedError(message, error.data) from None
         except NoResponseError as error:
             raise ShopError(self._describe_error(error)) from None
 
@@ -85,17 +85,17 @@ class JsonRpcClient:
         while True:
             if self._rate_limiter is not None:
                 time.sleep(self._rate_limiter.required_wait_s())
-                self._rate_limiter.record_sent()
+                self._rate_limiter.record_sent_calls()
             try:
                 return call(self.url, method, *parameters, timeout_s=self._timeout_s)
             except (RpcResponseError, NoResponseError) as error:
-                is_passing = error.status == HTTP_TOO_MANY_REQUESTS or (
+                is_transient = error.status == HTTP_TOO_MANY_REQUESTS or (
                     isinstance(error, RpcResponseError)
                     and classify_limit_error(error.code, error.message)
                     in TRANSIENT_LIMIT_KINDS
                 )
                 wait_s = backoff.next_wait_s(error.retry_after_s)
-                if not is_passing or wait_s is None:
+                if not is_transient or wait_s is None:
                     raise
             time.sleep(wait_s)
 
@@ -117,9 +117,9 @@ class JsonRpcClient:
         return message if is_explained else f"it does not speak JSON-RPC: {message}"
 
 
-def call_for_quantity(rpc: JsonRpcClient, method: str, *parameters: object) -> int:
+def call_rpc_for_integer(rpc: JsonRpcClient, method: str, *parameters: object) -> int:
     """Call a method that returns a hex quantity. Raises ShopError for other results."""
-    answer = rpc.call(method, *parameters)
-    if not isinstance(answer, str) or not _HEX_QUANTITY_PATTERN.fullmatch(answer):
+    result = rpc.call(method, *parameters)
+    if not isinstance(result, str) or not _HEX_QUANTITY_PATTERN.fullmatch(result):
         raise ShopError(f"{method} did not return a number: is it an Ethereum node?")
-    return int(answer, 16)
+    return int(result, 16)

@@ -46,11 +46,11 @@ from chandlery.common.documents import (
 from chandlery.common.keystore import (
     load_delivery_key,
     parse_private_keys,
-    public_key_bytes,
-    read_key,
+    read_private_key,
+    uncompressed_public_key,
 )
 from chandlery.common.passwords import (
-    candidate_encodings,
+    candidate_password_encodings,
     password_from_environment,
     prompt_password,
 )
@@ -61,19 +61,19 @@ from chandlery.shop_contract.rules.reasons import MAX_ENCRYPTED_ADDRESS_BYTES
 def load_account(path: Path) -> LocalAccount:
     """Load the account in a key file. Raises ShopError."""
 
-    def password() -> Sequence[bytes]:
+    def get_passwords() -> Sequence[bytes]:
         env_password = password_from_environment()
         return (
-            candidate_encodings(prompt_password(f"password of {path}: "))
+            candidate_password_encodings(prompt_password(f"password of {path}: "))
             if env_password is None
             else env_password
         )
 
     _require_key_file(path)
     try:
-        account: LocalAccount = Account.from_key(read_key(path, password))
+        account: LocalAccount = Account.from_key(read_private_key(path, get_passwords))
     except UnreadableInputError as error:
-        raise _to_shop_error("no usable key", error) from None
+        raise _input_error_to_shop_error("no usable key", error) from None
     return account
 
 
@@ -84,7 +84,7 @@ def load_demo_accounts(path: Path) -> list[LocalAccount]:
             parse_json(_read_private_file(path), str(path)), str(path)
         )
     except UnreadableInputError as error:
-        raise _to_shop_error("invalid accounts file", error) from None
+        raise _input_error_to_shop_error("invalid accounts file", error) from None
     return [Account.from_key(key) for key in keys]
 
 
@@ -101,7 +101,7 @@ def load_or_make_delivery_key(path: Path) -> ec.EllipticCurvePrivateKey:
     except UnreadableInputError as error:
         if "P-256" in str(error):
             raise ShopError(str(error), EXIT_USAGE) from None
-        raise _to_shop_error("no delivery key", error) from None
+        raise _input_error_to_shop_error("no delivery key", error) from None
 
 
 def _read_private_file(path: Path) -> str:
@@ -120,25 +120,25 @@ def _require_key_file(path: Path) -> None:
         )
 
 
-def _to_shop_error(label: str, error: UnreadableInputError) -> ShopError:
+def _input_error_to_shop_error(label: str, error: UnreadableInputError) -> ShopError:
     return ShopError(f"{label}: {error}", error.exit_code)
 
 
-_ENCRYPTED_TYPE_BYTE = b"\x01"
-_POINTER_TYPE_BYTE = b"\x02"
+_ENCRYPTED_ADDRESS_TYPE_BYTE = b"\x01"
+_OFF_CHAIN_ADDRESS_TYPE_BYTE = b"\x02"
 _PUBLIC_KEY_BYTES = 65
 _AUTH_TAG_BYTES = 16
 _PADDING_BLOCK_BYTES = 64
 _KDF_LABEL = b"chandlery delivery 1"
-_MAX_PADDED_BYTES = (
+_MAX_PADDED_PLAINTEXT_BYTES = (
     MAX_ENCRYPTED_ADDRESS_BYTES - 1 - _PUBLIC_KEY_BYTES - _AUTH_TAG_BYTES
 )
 MAX_ADDRESS_TEXT_BYTES = (
-    _MAX_PADDED_BYTES // _PADDING_BLOCK_BYTES * _PADDING_BLOCK_BYTES - 2
+    _MAX_PADDED_PLAINTEXT_BYTES // _PADDING_BLOCK_BYTES * _PADDING_BLOCK_BYTES - 2
 )
 
 
-class DeliveryEncryptionError(ValueError):
+class DeliveryAddressEncryptionError(ValueError):
     """A delivery address cannot be encrypted or decrypted."""
 
 
@@ -151,7 +151,7 @@ class DeliveryPointer(NamedTuple):
     digest: bytes
 
 
-def encrypt_delivery(text: str, shop_key: bytes, context: bytes) -> bytes:
+def encrypt_delivery_address(text: str, shop_key: bytes, context: bytes) -> bytes:
     """Encrypt a delivery address for the shop whose 65-byte public key is `shop_key`.
 
     `context` is authenticated as associated data, so that the result is valid for only
@@ -160,33 +160,39 @@ def encrypt_delivery(text: str, shop_key: bytes, context: bytes) -> bytes:
     """
     data = text.encode()
     if not 1 <= len(data) <= MAX_ADDRESS_TEXT_BYTES:
-        raise DeliveryEncryptionError(
+        raise DeliveryAddressEncryptionError(
             f"an address must be 1 to {MAX_ADDRESS_TEXT_BYTES} bytes of UTF-8"
         )
     padded = len(data).to_bytes(2, "big") + data
     padded += bytes(-len(padded) % _PADDING_BLOCK_BYTES)
     ephemeral = ec.generate_private_key(ec.SECP256R1())
-    point = public_key_bytes(ephemeral.public_key())
+    point = uncompressed_public_key(ephemeral.public_key())
     cipher = _derive_cipher(ephemeral, shop_key, point + shop_key)
-    return _ENCRYPTED_TYPE_BYTE + point + cipher.encrypt(bytes(12), padded, context)
+    return (
+        _ENCRYPTED_ADDRESS_TYPE_BYTE
+        + point
+        + cipher.encrypt(bytes(12), padded, context)
+    )
 
 
-def decrypt_delivery(
+def decrypt_delivery_address(
     envelope: bytes, key: ec.EllipticCurvePrivateKey, context: bytes
 ) -> str:
-    """Decrypt a delivery address that `encrypt_delivery` encrypted.
+    """Decrypt a delivery address that `encrypt_delivery_address` encrypted.
 
-    Raises DeliveryEncryptionError if the data is invalid, or if the key or context is
-    wrong.
+    Raises DeliveryAddressEncryptionError if the data is invalid, or if the key or
+    context is wrong.
     """
     point = envelope[1 : 1 + _PUBLIC_KEY_BYTES]
-    if envelope[:1] != _ENCRYPTED_TYPE_BYTE or len(point) != _PUBLIC_KEY_BYTES:
-        raise DeliveryEncryptionError("this is not a sealed envelope")
-    cipher = _derive_cipher(key, point, point + public_key_bytes(key.public_key()))
+    if envelope[:1] != _ENCRYPTED_ADDRESS_TYPE_BYTE or len(point) != _PUBLIC_KEY_BYTES:
+        raise DeliveryAddressEncryptionError("this is not a sealed envelope")
+    cipher = _derive_cipher(
+        key, point, point + uncompressed_public_key(key.public_key())
+    )
     try:
         padded = cipher.decrypt(bytes(12), envelope[1 + _PUBLIC_KEY_BYTES :], context)
     except InvalidTag:
-        raise DeliveryEncryptionError(
+        raise DeliveryAddressEncryptionError(
             "not sealed for this key, this shop and buyer"
         ) from None
     length = int.from_bytes(padded[:2], "big")
@@ -199,9 +205,11 @@ def encode_delivery_pointer(url: str, envelope: bytes) -> bytes:
     The pointer consists of `url` and the hash of the encrypted address (`envelope`). An
     order can carry the pointer instead of the encrypted address.
     """
-    pointer = _POINTER_TYPE_BYTE + hashlib.sha256(envelope).digest() + url.encode()
+    pointer = (
+        _OFF_CHAIN_ADDRESS_TYPE_BYTE + hashlib.sha256(envelope).digest() + url.encode()
+    )
     if len(pointer) > MAX_ENCRYPTED_ADDRESS_BYTES:
-        raise DeliveryEncryptionError(
+        raise DeliveryAddressEncryptionError(
             f"the URL is too long by {len(pointer) - MAX_ENCRYPTED_ADDRESS_BYTES} bytes"
         )
     return pointer
@@ -213,8 +221,8 @@ def parse_delivery_pointer(envelope: bytes) -> DeliveryPointer:
     After downloading the encrypted address, the caller must check it against the
     pointer's hash before decrypting it.
     """
-    if envelope[:1] != _POINTER_TYPE_BYTE or len(envelope) < 34:
-        raise DeliveryEncryptionError("this is not a pointer envelope")
+    if envelope[:1] != _OFF_CHAIN_ADDRESS_TYPE_BYTE or len(envelope) < 34:
+        raise DeliveryAddressEncryptionError("this is not a pointer envelope")
     return DeliveryPointer(envelope[33:].decode(), envelope[1:33])
 
 
@@ -222,11 +230,11 @@ def _derive_cipher(
     key: ec.EllipticCurvePrivateKey, point: bytes, salt: bytes
 ) -> AESGCM:
     try:
-        other = ec.EllipticCurvePublicKey.from_encoded_point(ec.SECP256R1(), point)
+        peer_key = ec.EllipticCurvePublicKey.from_encoded_point(ec.SECP256R1(), point)
     except ValueError:
-        raise DeliveryEncryptionError(
+        raise DeliveryAddressEncryptionError(
             "not a public key: 65 bytes of a P-256 point"
         ) from None
-    secret = key.exchange(ec.ECDH(), other)
-    derived = HKDF(SHA256(), length=32, salt=salt, info=_KDF_LABEL).derive(secret)
-    return AESGCM(derived)
+    secret = key.exchange(ec.ECDH(), peer_key)
+    aes_key = HKDF(SHA256(), length=32, salt=salt, info=_KDF_LABEL).derive(secret)
+    return AESGCM(aes_key)

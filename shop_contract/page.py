@@ -27,16 +27,16 @@ from chandlery.shop_contract.jsonrpc import (
     JsonRpcClient,
     RpcRejectedError,
     ShopError,
-    call_for_quantity,
+    call_rpc_for_integer,
 )
 from chandlery.shop_contract.rules.catalogue import DEFAULT_STOREFRONT_INFO
 from chandlery.shop_contract.storefront import directory
 
-PROBE_TIMEOUT_S = 5
-PROBE_REQUEST = b'{"jsonrpc":"2.0","id":1,"method":"eth_chainId","params":[]}'
+CORS_PROBE_TIMEOUT_S = 5
+CORS_PROBE_REQUEST_BODY = b'{"jsonrpc":"2.0","id":1,"method":"eth_chainId","params":[]}'
 
 
-def write_page(
+def write_storefront_html(
     endpoint: str, shop: dict[str, Any], nodes: list[str], out: Path
 ) -> list[str]:
     """Write the storefront to one HTML file, and return the lines to print.
@@ -46,17 +46,21 @@ def write_page(
     announced by the chain's nodes. Raises ShopError.
     """
     rpc = JsonRpcClient(endpoint)
-    configured = [endpoint, *_configured_node_urls(shop)]
-    candidates = nodes or [*configured, *_announced_node_urls(rpc)]
+    configured_urls = [endpoint, *_configured_node_urls(shop)]
+    candidates = nodes or [*configured_urls, *_announced_node_urls(rpc)]
     node_urls = list(dict.fromkeys(map(_normalize_url, candidates)))
-    numbered = [url for url in nodes if "//[" in url]
-    if numbered:
+    ipv6_urls = [url for url in nodes if "//[" in url]
+    if ipv6_urls:
         raise ShopError(
-            f"{redact_url(numbered[0])}: a page's content security policy cannot list "
+            f"{redact_url(ipv6_urls[0])}: a page's content security policy cannot list "
             "an IPv6 address; use a host name for the node",
             EXIT_USAGE,
         )
-    urls = [url for url in node_urls if "//[" not in url and _allows_any_origin(url)]
+    urls = [
+        url
+        for url in node_urls
+        if "//[" not in url and _node_allows_any_cors_origin(url)
+    ]
     if not urls:
         raise ShopError(
             "none of these nodes accepts requests from other origins: "
@@ -68,7 +72,7 @@ def write_page(
     text = render_single_file_page(
         {
             "world": "chain",
-            "chain_id": call_for_quantity(rpc, "eth_chainId"),
+            "chain_id": call_rpc_for_integer(rpc, "eth_chainId"),
             "genesis": genesis,
             "shop": {
                 "address": shop["address"].lower(),
@@ -82,18 +86,22 @@ def write_page(
         }
     )
     content = text.encode()
-    try:
-        out.write_bytes(content)
-    except OSError as error:
-        raise ShopError(
-            f"{out} cannot be written: {error.strerror}", EXIT_USAGE
-        ) from None
+    _write_page_file(out, content)
     return [
         f"wrote {out} ({len(content) // 1000} kB): the shop {shop['address']}",
         f"chain    {genesis}",
         f"asks     {', '.join(urls)}",
         f"SHA-256  {hashlib.sha256(content).hexdigest()}",
     ]
+
+
+def _write_page_file(out: Path, content: bytes) -> None:
+    try:
+        out.write_bytes(content)
+    except OSError as error:
+        raise ShopError(
+            f"{out} cannot be written: {error.strerror}", EXIT_USAGE
+        ) from None
 
 
 def _configured_node_urls(shop: dict[str, Any]) -> list[str]:
@@ -118,15 +126,15 @@ def _normalize_url(url: str) -> str:
     return url if urlsplit(url).path.strip("/") else url.rstrip("/")
 
 
-def _allows_any_origin(url: str) -> bool:
+def _node_allows_any_cors_origin(url: str) -> bool:
     """Return whether the node allows cross-origin requests from any page."""
     if urlsplit(url).username is not None:
         # The URL contains credentials, which anyone with a copy of the page could read.
         return False
-    request = build_json_request(url, PROBE_REQUEST)
+    request = build_json_request(url, CORS_PROBE_REQUEST_BODY)
     request.add_header("Origin", "null")
     try:
-        with open_url(request, PROBE_TIMEOUT_S) as response:
+        with open_url(request, CORS_PROBE_TIMEOUT_S) as response:
             return response.headers.get("Access-Control-Allow-Origin") in ("*", "null")
     except (HTTPException, OSError):
         return False
@@ -178,29 +186,29 @@ def render_single_file_page(config: Mapping[str, Any]) -> str:
     """Return the storefront as one HTML document. `config` has the same keys as the
     config.json that a node serves, plus the genesis hash under `genesis`.
     """
-    inlined = InlinedPage(directory())
+    inlined_page = InlinedPage(directory())
     icon = (directory() / "static" / "candle.svg").read_bytes()
     nodes = " ".join(node["url"] for node in config["shop"]["nodes"])
-    inline_policy = inlined.content_security_policy.replace("'self' ", "")
+    inline_policy = inlined_page.content_security_policy.replace("'self' ", "")
     policy = (
         f"default-src 'none'; {inline_policy}; "
         "img-src data:; base-uri 'none'; form-action 'none'; "
         f"connect-src https: {nodes}"
     )
-    facts = json.dumps(config).replace("<", "\\u003c")
-    changes = {
+    config_json = json.dumps(config).replace("<", "\\u003c")
+    replacements = {
         '<meta charset="utf-8" />': '<meta charset="utf-8" />\n    <meta '
         f'http-equiv="Content-Security-Policy" content="{policy}" />',
         '<script type="module">': (
-            f'<script type="application/json" id="config">{facts}</script>\n'
+            f'<script type="application/json" id="config">{config_json}</script>\n'
             '    <script type="module">'
         ),
         '<link rel="preload" href="static/config.json" as="fetch" crossorigin />': "",
         "static/candle.svg": "data:image/svg+xml;base64,"
         + base64.b64encode(icon).decode(),
     }
-    page = inlined.text
-    for old, new in changes.items():
+    page = inlined_page.html
+    for old, new in replacements.items():
         if old not in page:
             raise ValueError(f"index.html has no {old}")
         page = page.replace(old, new)

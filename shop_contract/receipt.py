@@ -13,44 +13,50 @@ from eth_utils.address import to_canonical_address
 from chandlery.common.documents import parse_json
 from chandlery.common.endpoints import build_json_request, open_url, parse_endpoint_url
 from chandlery.common.redaction import redact_url
-from chandlery.shop_contract.artifact import STATUS_BY_INDEX, decode_event, event_topic
+from chandlery.shop_contract.artifact import (
+    ORDER_STATUS_BY_INDEX,
+    decode_event,
+    event_topic,
+)
 from chandlery.shop_contract.jsonrpc import (
     EXIT_USAGE,
     JsonRpcClient,
     RpcRejectedError,
     ShopError,
-    call_for_quantity,
+    call_rpc_for_integer,
 )
 
 RECEIPT_FORMAT = "chandlery order receipt 1"
-MAX_CONFIG_BYTES = 64 * 1024
-BLOCKS_PER_QUERY = 1_000
+MAX_STOREFRONT_CONFIG_BYTES = 64 * 1024
+BLOCKS_PER_LOG_QUERY = 1_000
 """Number of recent blocks that the first `eth_getLogs` query searches for an order's
 events. A second query searches all older blocks. If the node rejects that wide query,
 the older blocks are searched in ranges of this size.
 """
 
 
-def make_receipt(rpc: JsonRpcClient, shop: str, order_id: int) -> dict[str, Any]:
+def make_order_receipt(rpc: JsonRpcClient, shop: str, order_id: int) -> dict[str, Any]:
     """Return an order's receipt. Raises ShopError if the order or its proofs are
     missing.
     """
-    logs = _order_logs(rpc, shop, order_id)
-    times = {
+    logs = _fetch_order_event_logs(rpc, shop, order_id)
+    timestamps = {
         number: _block_timestamp(rpc, number)
-        for number in _unique_field_values(logs, "blockNumber")
+        for number in _unique_log_field_values(logs, "blockNumber")
     }
     proofs = [
-        rpc.call("qbft_getReceiptProof", name)
-        for name in _unique_field_values(logs, "transactionHash")
+        rpc.call("qbft_getReceiptProof", tx_hash)
+        for tx_hash in _unique_log_field_values(logs, "transactionHash")
     ]
     return {
         "format": RECEIPT_FORMAT,
-        "chain_id": call_for_quantity(rpc, "eth_chainId"),
+        "chain_id": call_rpc_for_integer(rpc, "eth_chainId"),
         "genesis_hash": rpc.call("eth_getBlockByNumber", "0x0", False)["hash"],
         "shop": "0x" + to_canonical_address(shop).hex(),
         "order_id": order_id,
-        "events": [_describe_event(log, times[log["blockNumber"]]) for log in logs],
+        "events": [
+            _describe_event(log, timestamps[log["blockNumber"]]) for log in logs
+        ],
         "proofs": proofs,
     }
 
@@ -69,7 +75,9 @@ def fetch_shop_config(endpoint: str) -> dict[str, Any]:
     url = f"{parse_endpoint_url(endpoint).rstrip('/')}/shop/static/config.json"
     try:
         with open_url(build_json_request(url), timeout_s=10) as response:
-            config = parse_json(response.read(MAX_CONFIG_BYTES), redact_url(url))
+            config = parse_json(
+                response.read(MAX_STOREFRONT_CONFIG_BYTES), redact_url(url)
+            )
             shop: dict[str, Any] = config["shop"]
             return {**shop, "address": str(shop["address"])}
     except (HTTPException, OSError, ValueError, LookupError, TypeError):
@@ -80,7 +88,9 @@ def fetch_shop_config(endpoint: str) -> dict[str, Any]:
         ) from None
 
 
-def _order_logs(rpc: JsonRpcClient, shop: str, order_id: int) -> list[dict[str, Any]]:
+def _fetch_order_event_logs(
+    rpc: JsonRpcClient, shop: str, order_id: int
+) -> list[dict[str, Any]]:
     """Return the order's event logs, oldest first. Raises ShopError if it has none."""
     topics = ["0x" + event_topic(name).hex() for name in ("OrderPlaced", "OrderMoved")]
     log_filter = {"address": shop, "topics": [topics, f"0x{order_id:064x}"]}
@@ -101,28 +111,28 @@ def _log_pages_newest_first(
     """Yield the matching logs one block range at a time, starting with the newest
     range.
     """
-    to, span, may_widen = (
-        call_for_quantity(rpc, "eth_blockNumber"),
-        BLOCKS_PER_QUERY,
+    to_block, span, may_widen = (
+        call_rpc_for_integer(rpc, "eth_blockNumber"),
+        BLOCKS_PER_LOG_QUERY,
         True,
     )
-    while to >= 0:
-        first = max(0, to - span + 1)
-        query = {**log_filter, "fromBlock": hex(first), "toBlock": hex(to)}
+    while to_block >= 0:
+        from_block = max(0, to_block - span + 1)
+        query = {**log_filter, "fromBlock": hex(from_block), "toBlock": hex(to_block)}
         try:
             yield rpc.call("eth_getLogs", query)
         except RpcRejectedError as refusal:
             if "pruned history" in str(refusal):
                 yield rpc.call("eth_getLogs", {**query, "fromBlock": "earliest"})
                 return
-            if to - first < BLOCKS_PER_QUERY:
+            if to_block - from_block < BLOCKS_PER_LOG_QUERY:
                 raise
-            span, may_widen = BLOCKS_PER_QUERY, False
+            span, may_widen = BLOCKS_PER_LOG_QUERY, False
         else:
-            to, span = first - 1, first if may_widen else span
+            to_block, span = from_block - 1, from_block if may_widen else span
 
 
-def _unique_field_values(logs: list[dict[str, Any]], name: str) -> Iterator[str]:
+def _unique_log_field_values(logs: list[dict[str, Any]], name: str) -> Iterator[str]:
     return iter(dict.fromkeys(log[name] for log in logs))
 
 
@@ -130,7 +140,7 @@ def _block_timestamp(rpc: JsonRpcClient, number: str) -> int:
     return int(rpc.call("eth_getBlockByNumber", number, False)["timestamp"], 16)
 
 
-def _describe_event(log: dict[str, Any], time: int) -> dict[str, Any]:
+def _describe_event(log: dict[str, Any], timestamp: int) -> dict[str, Any]:
     topics = [bytes.fromhex(topic[2:]) for topic in log["topics"]]
     event = decode_event(topics, bytes.fromhex(log["data"][2:]))
     if event is None:
@@ -141,6 +151,11 @@ def _describe_event(log: dict[str, Any], time: int) -> dict[str, Any]:
         fields["reference"] = "0x" + fields["reference"].hex()
         fields["total"] = str(fields["total"])
     if "status" in fields:
-        status = STATUS_BY_INDEX[fields["status"]]
+        status = ORDER_STATUS_BY_INDEX[fields["status"]]
         fields["status"] = status.value if status is not None else ""
-    return {"event": name, "block": int(log["blockNumber"], 16), "time": time, **fields}
+    return {
+        "event": name,
+        "block": int(log["blockNumber"], 16),
+        "time": timestamp,
+        **fields,
+    }

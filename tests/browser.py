@@ -26,7 +26,7 @@ from selenium.webdriver.common.keys import Keys
 from selenium.webdriver.remote.webelement import WebElement
 from selenium.webdriver.support.wait import WebDriverWait
 
-from chandlery.bench.running.browser import DRIVER_EXECUTABLE, open_chromium
+from chandlery.bench.running.browser import CHROMEDRIVER_EXECUTABLE, open_chromium
 from tests.programs import require
 
 DEADLINE_S = 90.0
@@ -78,7 +78,7 @@ def other_processes() -> set[psutil.Process]:
     found = set(own.children(recursive=True))
     for child in own.children():
         with suppress(psutil.NoSuchProcess):
-            if child.name() == DRIVER_EXECUTABLE:
+            if child.name() == CHROMEDRIVER_EXECUTABLE:
                 found -= set(child.children(recursive=True))
     return found
 

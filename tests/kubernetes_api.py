@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from chandlery.common.ports import LOOPBACK, free_ports
+from chandlery.common.ports import LOOPBACK_HOST, find_free_ports
 from tests.programs import judge
 
 START_S = 120
@@ -97,8 +97,8 @@ def _pods(document: dict[str, Any]) -> Iterator[dict[str, Any]]:
 def api_server(folder: Path) -> Iterator[Api]:
     """Run a server on loopback, with all its files in the folder."""
     etcd, server = judge("etcd"), judge("kube-apiserver")
-    store, peers, port = free_ports(3)
-    at = f"http://{LOOPBACK}:"
+    store, peers, port = find_free_ports(3)
+    at = f"http://{LOOPBACK_HOST}:"
     (folder / "tokens.csv").write_text(f"{TOKEN},judge,1,system:masters\n")
     key = folder / "key.pem"
     subprocess.run(
@@ -118,7 +118,7 @@ def api_server(folder: Path) -> Iterator[Api]:
                 ],
                 [
                     *(server, "--etcd-servers", f"{at}{store}"),
-                    *("--bind-address", LOOPBACK, "--secure-port", str(port)),
+                    *("--bind-address", LOOPBACK_HOST, "--secure-port", str(port)),
                     *("--cert-dir", "certificates", "--token-auth-file", "tokens.csv"),
                     *("--service-account-issuer", "https://judge.invalid"),
                     *("--service-account-key-file", str(key)),
@@ -129,7 +129,7 @@ def api_server(folder: Path) -> Iterator[Api]:
                 ],
             )
         ]
-    api = Api(f"https://{LOOPBACK}:{port}")
+    api = Api(f"https://{LOOPBACK_HOST}:{port}")
     try:
         _until_ready(api, running, folder / "log")
         yield api

@@ -6,9 +6,9 @@
 
     [consensus and seeds]
     a forbidden height is signed
-      def permits(self, height: int) -> bool:
-    -     if height <= self._sign_above_height:
-    +     if height < self._sign_above_height:
+    - if height <= self._signing_banned_through_height:
+    + if height < self._signing_banned_through_height:
+          return (
 
 The `-` lines are replaced by the `+` lines, and the other lines are context. The text
 may be part of a line, in any module of the package and at any indentation, but it must

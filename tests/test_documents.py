@@ -19,9 +19,12 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.common.commands import Parser
+from chandlery.common.commands import RedactingArgumentParser
 from chandlery.common.timing import wait_until
-from chandlery.node.networks.supervisor import is_running, stop_background
+from chandlery.node.networks.supervisor import (
+    is_supervisor_running,
+    stop_background_network,
+)
 from tests.common.wording import code_blocks
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -181,8 +184,8 @@ def test_first_steps_tutorial_commands_give_the_documented_results(
         for text in rest:
             reader.types(text, promise_of(text))
     finally:
-        if is_running(reader.folder / "net"):
-            stop_background(reader.folder / "net")
+        if is_supervisor_running(reader.folder / "net"):
+            stop_background_network(reader.folder / "net")
 
 
 def test_the_example_network_file_creates_a_network(tmp_path: Path) -> None:
@@ -319,6 +322,6 @@ def command_lines() -> list[str]:
 def test_each_documented_command_line_parses(line: str) -> None:
     examples = {"0x...": "0x" + "11" * 20, "HASH": "0x" + "11" * 32, "HEIGHT": "7"}
     _, name, *words = shlex.split(line, comments=True)
-    parser = Parser(prog=f"chandlery {name}")
+    parser = RedactingArgumentParser(prog=f"chandlery {name}")
     entry_points(group="chandlery.commands")[name].load()(parser)
     assert parser.parse_args([examples.get(word, word) for word in words]).run

@@ -134,7 +134,7 @@ def compare(programs: Path, folder: Path, *targets: str) -> None:
 
 
 @pytest.mark.timeout(900)
-def test_the_sdist_runs_a_comparison_in_a_clean_environment(tmp_path):
+def test_sdist_installed_in_a_clean_venv_can_run_the_compare_command(tmp_path):
     """The extras are installed with the command that the error message names."""
     sdist = build("sdist", ROOT, tmp_path / "dist")
     programs, install = new_environment(tmp_path)

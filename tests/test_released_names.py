@@ -23,7 +23,9 @@ source = cache(getsource)
 
 
 @pytest.mark.parametrize("room", PACKAGES)
-def test_released_names_still_import_from_their_original_modules(room: str) -> None:
+def test_symbols_of_earlier_releases_still_import_from_their_original_modules(
+    room: str,
+) -> None:
     missing = []
     for line in RELEASED:
         path, *names = line.split()
@@ -39,7 +41,7 @@ def test_released_names_still_import_from_their_original_modules(room: str) -> N
     assert not missing
 
 
-def test_documented_functions_accept_their_released_parameters():
+def test_documented_functions_still_accept_the_parameters_of_earlier_releases():
     for row in SIGNATURES.read_text().splitlines():
         name, *parameters = row.split()
         function = resolve_name(name)

@@ -91,7 +91,7 @@ def test_skip_for_an_unsupported_python_is_not_classified_as_fixable() -> None:
 
 @pytest.mark.parametrize(("must_run", "code"), [("", 0), ("1", 1)])
 @pytest.mark.slow
-def test_run_with_a_missing_program_ends_with_an_install_hint(
+def test_pytest_prints_an_install_hint_if_a_test_needs_a_missing_program(
     tmp_path: Path, must_run: str, code: int
 ) -> None:
     (tmp_path / "test_quill.py").write_text(LACKS)

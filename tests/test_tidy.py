@@ -371,7 +371,7 @@ FOLDERS = sorted({path.parent for path in sources(*PACKAGES)})
 
 
 @pytest.mark.parametrize("folder", FOLDERS, ids=name_of)
-def test_source_files_follow_the_structural_rules(folder: Path) -> None:
+def test_source_files_pass_the_lint_rules_on_length_and_imports(folder: Path) -> None:
     found = {
         name_of(path): breaches(name_of(path), path.read_text())
         for path in sorted(folder.glob("*.py"))
@@ -466,7 +466,7 @@ def test_cycle_detector_finds_cycles_and_accepts_acyclic_graphs() -> None:
         ("node/simulation/a.py", "import aiohttp", "simulation imports aiohttp"),
     ],
 )
-def test_structure_check_detects_a_violation_of_each_rule(
+def test_source_structure_linter_detects_a_violation_of_each_rule(
     name: str, text: str, breach: str
 ) -> None:
     assert any(breach in found for found in breaches(name, text))

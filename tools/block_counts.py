@@ -26,10 +26,10 @@ from pathlib import Path
 from typing import Any
 
 from chandlery.common.timing import wait_until
-from chandlery.node.compiled.loading import INTERPRETED_ENV_VAR
+from chandlery.node.compiled.loading import FORCE_INTERPRETED_ENV_VAR
 from chandlery.node.networks.layout import LocalNode
 
-WAKE_UPS_LABEL = "event loop wake-ups"
+EVENT_LOOP_WAKE_UPS_LABEL = "event loop wake-ups"
 SYSTEM_CALLS_LABEL = "system calls"
 FRAMES_SENT_LABEL = "frames sent"
 THREAD_HAND_OFFS_LABEL = "thread hand-offs"
@@ -38,7 +38,7 @@ BYTES_WRITTEN_LABEL = "bytes written to disk"
 EVENT_LOOP_THREAD_NAME = "loop"
 
 OperationCounts = Counter[tuple[str, str]]
-"""Numbers of operations by (row, detail), such as (FRAMES, "PrepareMessage")."""
+"""Counts by (row, detail), such as (FRAMES_SENT_LABEL, "PrepareMessage")."""
 
 STRACE_COMMAND = (
     "strace",
@@ -56,10 +56,15 @@ TRACED_SYSCALL_PATTERN = re.compile(r"^(\d+) +(\w+)\(", re.MULTILINE)
 BLOCKING_EPOLL_PATTERN = re.compile(r" epoll_p?wait\((?:\w+, ){3}0x")
 """Matches a poll whose timeout is not zero, which lets the event loop sleep."""
 FSYNC_SYSCALLS = ("fsync", "fdatasync")
-REPORT_TIMEOUT_S = 120.0
+COUNTS_FILE_TIMEOUT_S = 120.0
 MIN_SHOWN_COUNT_PER_BLOCK = 0.5
 """Details that occur less often than this per block are left out of the table."""
-VOTE_BYTES, SEAL_BYTES, HEADER_BYTES, ORDER_BYTES = 40, 65, 600, 1_000
+VOTE_BYTES, SEAL_BYTES, BLOCK_HEADER_BYTES, ORDER_WITH_RECEIPT_BYTES = (
+    40,
+    65,
+    600,
+    1_000,
+)
 """Approximate sizes of a logged vote, a signature, a block header, and an order with
 its receipt.
 """
@@ -68,7 +73,7 @@ its receipt.
 # --- Code that runs inside a node ---
 
 
-def run_node(directory: Path) -> int:
+def run_instrumented_node(directory: Path) -> int:
     """Run `chandlery start DIRECTORY`, and write its counts to a file on SIGUSR1."""
     from chandlery.node.cli.main import main
     from chandlery.node.storage.system import BlockingWorkThread
@@ -82,14 +87,14 @@ def run_node(directory: Path) -> int:
     def on_sent(_: object, message: object, _size: int, copies: int) -> None:
         counts[FRAMES_SENT_LABEL, type(message).__name__] += copies
 
-    def report(*_: object) -> None:
-        draft = directory / "counts.new"
-        draft.write_text(json.dumps(list(counts.items())))
-        draft.replace(directory / "counts.json")
+    def write_counts(*_: object) -> None:
+        temp_path = directory / "counts.new"
+        temp_path.write_text(json.dumps(list(counts.items())))
+        temp_path.replace(directory / "counts.json")
 
     _wrap_method_with_observer(BlockingWorkThread, "__call__", on_hand_off)
     _wrap_method_with_observer(MeshCounters, "record_sent", on_sent)
-    signal.signal(signal.SIGUSR1, report)
+    signal.signal(signal.SIGUSR1, write_counts)
     return main(["start", str(directory)])
 
 
@@ -98,11 +103,11 @@ def _wrap_method_with_observer(
 ) -> None:
     original = getattr(owner, method)
 
-    def observed(*arguments: object) -> object:
+    def wrapper(*arguments: object) -> object:
         observer(*arguments)
         return original(*arguments)
 
-    setattr(owner, method, observed)
+    setattr(owner, method, wrapper)
 
 
 # --- Starting and reading a node ---
@@ -120,34 +125,39 @@ def can_run_strace() -> bool:
     return b"exit" in probe.stdout
 
 
-def start_node(place: LocalNode) -> "subprocess.Popen[bytes]":
+def start_instrumented_node(node: LocalNode) -> "subprocess.Popen[bytes]":
     """Start a node that counts its operations. It is interpreted, because the methods
     of a compiled class cannot be replaced.
     """
-    command = [sys.executable, "-m", "tools.block_counts", str(place.directory)]
+    command = [sys.executable, "-m", "tools.block_counts", str(node.directory)]
     if can_run_strace():
-        command = [*STRACE_COMMAND, str(place.directory / "strace.log"), *command]
-    environment, silent = os.environ | {INTERPRETED_ENV_VAR: "1"}, subprocess.DEVNULL
-    return subprocess.Popen(command, env=environment, stdout=silent, stderr=silent)
+        command = [*STRACE_COMMAND, str(node.directory / "strace.log"), *command]
+    environment, devnull = (
+        os.environ | {FORCE_INTERPRETED_ENV_VAR: "1"},
+        subprocess.DEVNULL,
+    )
+    return subprocess.Popen(command, env=environment, stdout=devnull, stderr=devnull)
 
 
-def read_counts(
-    place: LocalNode, process: "subprocess.Popen[bytes]"
+def read_operation_counts(
+    node: LocalNode, process: "subprocess.Popen[bytes]"
 ) -> OperationCounts:
     """Return the operations that a node has performed since it started."""
-    report, proc = place.directory / "counts.json", Path(f"/proc/{process.pid}")
+    report, proc = node.directory / "counts.json", Path(f"/proc/{process.pid}")
     report.unlink(missing_ok=True)
     process.send_signal(signal.SIGUSR1)
-    wait_until(report.exists, "the node's counts", REPORT_TIMEOUT_S)
+    wait_until(report.exists, "the node's counts", COUNTS_FILE_TIMEOUT_S)
     rows = json.loads(report.read_text())
     counts: OperationCounts = Counter({(row, detail): n for (row, detail), n in rows})
-    counts[BYTES_WRITTEN_LABEL, ""] = _read_integer_field(proc / "io", "write_bytes")
+    counts[BYTES_WRITTEN_LABEL, ""] = _read_integer_from_proc_file(
+        proc / "io", "write_bytes"
+    )
     if can_run_strace():
         threads = {
             task.name: (task / "comm").read_text().strip()
             for task in (proc / "task").iterdir()
         }
-        log = (place.directory / "strace.log").read_text()
+        log = (node.directory / "strace.log").read_text()
         counts.update(
             count_traced_syscalls(
                 log, threads | {str(process.pid): EVENT_LOOP_THREAD_NAME}
@@ -161,7 +171,7 @@ def count_traced_syscalls(log: str, threads: Mapping[str, str]) -> OperationCoun
     thread, and the wake-ups. `threads` maps thread ids to names.
     """
     counts: OperationCounts = Counter(
-        {(WAKE_UPS_LABEL, ""): len(BLOCKING_EPOLL_PATTERN.findall(log))}
+        {(EVENT_LOOP_WAKE_UPS_LABEL, ""): len(BLOCKING_EPOLL_PATTERN.findall(log))}
     )
     for thread, call in TRACED_SYSCALL_PATTERN.findall(log):
         counts[SYSTEM_CALLS_LABEL, call] += 1
@@ -170,7 +180,7 @@ def count_traced_syscalls(log: str, threads: Mapping[str, str]) -> OperationCoun
     return counts
 
 
-def _read_integer_field(path: Path, name: str) -> int:
+def _read_integer_from_proc_file(path: Path, name: str) -> int:
     fields = dict(line.split(":", 1) for line in path.read_text().splitlines())
     return int(fields[name])
 
@@ -182,56 +192,62 @@ def _read_integer_field(path: Path, name: str) -> int:
 class RequiredOperationCounts:
     """The operations that QBFT requires for one block, summed over all validators."""
 
-    validators: int
-    quorum: int
+    validator_count: int
+    quorum_size: int
     orders: int
 
     @property
-    def votes(self) -> int:
+    def vote_count(self) -> int:
         """A quorum of PREPAREs and a quorum of COMMITs."""
-        return 2 * self.quorum
+        return 2 * self.quorum_size
 
     @property
-    def consensus_messages(self) -> int:
+    def consensus_message_count(self) -> int:
         """The PROPOSAL goes to all other validators. In both voting phases, each member
         of a quorum needs the votes of the other members. The remaining validators need
         a quorum of COMMITs.
         """
-        remaining = self.validators - self.quorum
-        among_quorum = self.votes * (self.quorum - 1)
-        return self.validators - 1 + among_quorum + self.quorum * remaining
+        remaining = self.validator_count - self.quorum_size
+        among_quorum = self.vote_count * (self.quorum_size - 1)
+        return self.validator_count - 1 + among_quorum + self.quorum_size * remaining
 
     @property
-    def frames(self) -> int:
+    def peer_frame_count(self) -> int:
         """The consensus messages, and each order once for every other validator."""
-        return self.consensus_messages + self.orders * (self.validators - 1)
+        return self.consensus_message_count + self.orders * (self.validator_count - 1)
 
     @property
-    def messages(self) -> int:
+    def peer_and_rpc_message_count(self) -> int:
         """The frames, and a request and a response for each order."""
-        return self.frames + 2 * self.orders
+        return self.peer_frame_count + 2 * self.orders
 
     @property
-    def fsyncs(self) -> int:
+    def fsync_count(self) -> int:
         """A validator logs each vote before sending it, and stores the block body
         before sending a COMMIT. Every node stores the final block.
         """
-        return self.votes + self.quorum + self.validators
+        return self.vote_count + self.quorum_size + self.validator_count
 
     def counts_by_table_row(self) -> dict[str, int]:
         """Return the required number for each row of the table."""
         # The body and the COMMIT are written in one hand-off.
-        hand_offs = self.votes + self.validators
-        block = HEADER_BYTES + self.quorum * SEAL_BYTES + self.orders * ORDER_BYTES
-        votes = self.votes * VOTE_BYTES + self.quorum**2 * SEAL_BYTES
+        hand_offs = self.vote_count + self.validator_count
+        block_bytes = (
+            BLOCK_HEADER_BYTES
+            + self.quorum_size * SEAL_BYTES
+            + self.orders * ORDER_WITH_RECEIPT_BYTES
+        )
+        vote_bytes = self.vote_count * VOTE_BYTES + self.quorum_size**2 * SEAL_BYTES
         return {
             # A validator waits once per phase, for each write and for each order.
-            WAKE_UPS_LABEL: (3 + self.orders) * self.validators + hand_offs,
-            SYSTEM_CALLS_LABEL: 2 * (self.messages + self.fsyncs),
-            FRAMES_SENT_LABEL: self.frames,
+            EVENT_LOOP_WAKE_UPS_LABEL: (3 + self.orders) * self.validator_count
+            + hand_offs,
+            SYSTEM_CALLS_LABEL: 2
+            * (self.peer_and_rpc_message_count + self.fsync_count),
+            FRAMES_SENT_LABEL: self.peer_frame_count,
             THREAD_HAND_OFFS_LABEL: hand_offs,
-            FSYNCS_LABEL: self.fsyncs,
-            BYTES_WRITTEN_LABEL: self.validators * block + votes,
+            FSYNCS_LABEL: self.fsync_count,
+            BYTES_WRITTEN_LABEL: self.validator_count * block_bytes + vote_bytes,
         }
 
 
@@ -240,12 +256,16 @@ def format_counts_table(
 ) -> str:
     """Format the counts per block beside the numbers that the protocol requires."""
     lines = [f"  {'counts per block':<32}{'measured':>10}{'required':>10}"]
-    for row, least in required.counts_by_table_row().items():
+    for row, minimum in required.counts_by_table_row().items():
         details = [(d, n / blocks) for (r, d), n in counts.most_common() if r == row]
         total = f"{sum(n for _, n in details):,.1f}"
-        if not details and row in (WAKE_UPS_LABEL, SYSTEM_CALLS_LABEL, FSYNCS_LABEL):
+        if not details and row in (
+            EVENT_LOOP_WAKE_UPS_LABEL,
+            SYSTEM_CALLS_LABEL,
+            FSYNCS_LABEL,
+        ):
             total = "no strace"
-        lines.append(f"    {row:<30}{total:>10}{least:>10,}")
+        lines.append(f"    {row:<30}{total:>10}{minimum:>10,}")
         lines += [
             f"      {detail:<28}{n:>10,.1f}"
             for detail, n in details
@@ -255,4 +275,4 @@ def format_counts_table(
 
 
 if __name__ == "__main__":
-    sys.exit(run_node(Path(sys.argv[1])))
+    sys.exit(run_instrumented_node(Path(sys.argv[1])))

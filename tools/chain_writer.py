@@ -1,7 +1,7 @@
 """Writes finalized blocks directly into the directory of a stopped node.
 
     with closing(ChainWriter(directory, keys)) as writer:
-        writer.add(raw_transactions)
+        writer.append_block(raw_transactions)
 
 This gives tests and benchmarks a long chain without running consensus. The blocks are
 executed and signed like real ones. The node builds its indexes when it next starts.
@@ -39,24 +39,24 @@ class ChainWriter:
 
     def __init__(self, directory: Path, keys: Sequence[PrivateKey]) -> None:
         self.genesis = genesis = load_genesis(directory)
-        self.head = FinalBlock.from_genesis(genesis)
-        self._keys = keys
+        self.head_block = FinalBlock.from_genesis(genesis)
+        self._validator_keys = keys
         config = load_config(directory)
-        with ExitStack() as opened:
+        with ExitStack() as stack:
             self._store = SqliteBlockStore.open(directory / "blocks", genesis.digest)
-            opened.enter_context(closing(self._store))
+            stack.enter_context(closing(self._store))
             kind, settings = config.executor.kind, executor_settings(config)
             self.executor = open_executor(
                 kind, directory / "state", genesis, "", settings
             )
-            opened.enter_context(closing(self.executor))
-            self._exit_stack = opened.pop_all()
+            stack.enter_context(closing(self.executor))
+            self._exit_stack = stack.pop_all()
 
-    def add(self, raws: Sequence[bytes] = ()) -> FinalBlock:
+    def append_block(self, raws: Sequence[bytes] = ()) -> FinalBlock:
         """Append a block that contains the given raw transactions. Raises RuntimeError
         if any of them cannot be included.
         """
-        parent, signers = self.head.header, self.head.validators
+        parent, signers = self.head_block.header, self.head_block.validators
         consensus = self.genesis.consensus
         env = BlockEnv.for_next_block(
             parent,
@@ -65,30 +65,32 @@ class ChainWriter:
             coinbase=signers.proposer(parent.coinbase, 0),
         )
         limits = BuildLimits(env.gas_limit, consensus.max_block_bytes, 600_000)
-        built = self.executor.build(parent, env, raws, limits)
-        if len(built.included_transaction_indexes) != len(raws):
+        build_result = self.executor.build(parent, env, raws, limits)
+        if len(build_result.included_transaction_indexes) != len(raws):
             raise RuntimeError(
-                f"not all transactions fit: {built.refused_transactions[:1]}"
+                f"not all transactions fit: {build_result.refused_transactions[:1]}"
             )
-        digest = built.execution_result.digest
+        digest = build_result.execution_result.digest
         domain = SigningDomain(self.genesis.chain_id, self.genesis.digest)
-        signed = domain.digest(
+        commit_digest = domain.hash_to_sign(
             MessageCode.COMMIT, commit_payload(env.number, 0, digest)
         )
-        keys = [key for key in self._keys if key.address in signers][: signers.quorum]
-        seals = tuple(key.sign(signed) for key in keys)
-        self.head = FinalBlock(
-            block=Block.decode(built.block),
-            receipts=built.execution_result.receipts,
+        keys = [key for key in self._validator_keys if key.address in signers][
+            : signers.quorum
+        ]
+        seals = tuple(key.sign(commit_digest) for key in keys)
+        self.head_block = FinalBlock(
+            block=Block.decode(build_result.block),
+            receipts=build_result.execution_result.receipts,
             validators=ValidatorSet(
-                built.execution_result.validators or signers.addresses
+                build_result.execution_result.validators or signers.addresses
             ),
-            encoded=built.block,
+            encoded_block=build_result.block,
             certificate=CommitCertificate(env.number, 0, digest, seals).encode(),
         )
-        self._store.append(self.head)
+        self._store.append(self.head_block)
         self.executor.commit(digest)
-        return self.head
+        return self.head_block
 
     def close(self) -> None:
         """Flush the state and release the files."""

@@ -13,7 +13,8 @@ The test fails if any of the following happens:
 - Nodes disagree on a block, or hold evidence of equivocation.
 - A block is committed without a quorum.
 - The first block after the quorum returns takes longer than RECOVERY_TIME_MAX_S.
-- With one node down, throughput falls below MIN_THROUGHPUT_RATIO of the healthy rate.
+- With one node down, throughput falls below MIN_DEGRADED_THROUGHPUT_RATIO of the
+  healthy rate.
 """
 
 import asyncio
@@ -30,15 +31,15 @@ from typing import Any
 from chandlery.bench.clients.nodes import NodeClient
 from chandlery.bench.faults.injector import LinkRelays
 from chandlery.bench.targets.launch import proxy_peer_connections
-from tools.client import connect, rpc_result_or_none
-from tools.cluster import Cluster, chandlery, network_init_arguments
+from tools.client import open_node_client, rpc_result_or_none
+from tools.cluster import Cluster, network_init_arguments, run_chandlery
 
 RECOVERY_TIME_MAX_S = 5.0
-MIN_THROUGHPUT_RATIO = 0.6
+MIN_DEGRADED_THROUGHPUT_RATIO = 0.6
 THROUGHPUT_WINDOW_S = 8.0
-SETTLING_DELAY_S = 2.0
+DELAY_AFTER_FAULT_S = 2.0
 OUTAGE_DURATION_S = 4.0
-DEADLINE_S = 60.0
+POLLING_TIMEOUT_S = 60.0
 REQUEST_TIMEOUT_S = 6.0
 POLL_INTERVAL_S = 0.05
 CLIENT_COUNT = 8
@@ -50,9 +51,9 @@ class ChaosRun:
     """The state of one run: acknowledged transfers, measurements and violations."""
 
     cluster: Cluster
-    relays: LinkRelays
-    nodes: NodeClient
-    acknowledged_at_s_by_hash: dict[str, float] = field(default_factory=dict)
+    link_relays: LinkRelays
+    rpc_client: NodeClient
+    receipt_time_s_by_tx_hash: dict[str, float] = field(default_factory=dict)
     """Maps each transaction hash to the time at which a client received its receipt."""
     healthy_and_degraded_throughputs: list[tuple[float, float]] = field(
         default_factory=list
@@ -61,12 +62,12 @@ class ChaosRun:
     recovery_durations_s: dict[str, list[float]] = field(default_factory=dict)
     violations: list[str] = field(default_factory=list)
 
-    async def call(self, at: int, method: str, *params: object) -> Any:
+    async def call_rpc(self, at: int, method: str, *params: object) -> Any:
         """Call a JSON-RPC method on node `at`, and return its result, or None for an
         error response. Raises OSError or TimeoutError.
         """
         return await rpc_result_or_none(
-            self.nodes, at, method, *params, timeout_s=REQUEST_TIMEOUT_S
+            self.rpc_client, at, method, *params, timeout_s=REQUEST_TIMEOUT_S
         )
 
     async def send_transfers(self, client: int) -> None:
@@ -76,163 +77,189 @@ class ChaosRun:
         account, nonce = self.cluster.accounts[client], 0
         while True:
             raw = "0x" + self.cluster.sign_transfer(account, nonce).hex()
-            at = client
-            while not await self._submit_transfer(at % 4, raw):
-                at += 1
+            index = client
+            while not await self._submit_transfer(index % 4, raw):
+                index += 1
                 await asyncio.sleep(POLL_INTERVAL_S)
             nonce += 1
 
-    async def _submit_transfer(self, at: int, raw: str) -> bool:
+    async def _submit_transfer(self, index: int, raw: str) -> bool:
         with contextlib.suppress(OSError, TimeoutError):
-            receipt = await self.call(at, "eth_sendRawTransactionSync", raw)
+            receipt = await self.call_rpc(index, "eth_sendRawTransactionSync", raw)
             # The node may have rejected the transaction as a duplicate, so look for its
             # receipt.
             if receipt is None:
-                digest = await self.call(at, "eth_sendRawTransaction", raw)
-                digest = digest or self.cluster.nodes[0].keccak(hexstr=raw).to_0x_hex()
-                receipt = await self.call(at, "eth_getTransactionReceipt", digest)
+                tx_hash = await self.call_rpc(index, "eth_sendRawTransaction", raw)
+                tx_hash = (
+                    tx_hash
+                    or self.cluster.web3_clients[0].keccak(hexstr=raw).to_0x_hex()
+                )
+                receipt = await self.call_rpc(
+                    index, "eth_getTransactionReceipt", tx_hash
+                )
             if receipt is not None:
-                self.acknowledged_at_s_by_hash[receipt["transactionHash"]] = (
+                self.receipt_time_s_by_tx_hash[receipt["transactionHash"]] = (
                     time.monotonic()
                 )
                 return True
         return False
 
-    async def height(self, at: int) -> int:
+    async def node_height(self, at: int) -> int:
         """Return a node's latest block number, or -1 if it does not respond."""
         with contextlib.suppress(OSError, TimeoutError):
-            return int(await self.call(at, "eth_blockNumber") or "-1", 16)
+            return int(await self.call_rpc(at, "eth_blockNumber") or "-1", 16)
         return -1
 
-    async def fault(self, op: str, at: int) -> None:
+    async def apply_fault_action(self, op: str, at: int) -> None:
         """Apply `op` (kill, pause, resume or restart) to node `at`."""
-        await asyncio.to_thread(self.cluster.fault, op, self.cluster.node_names[at])
+        await asyncio.to_thread(
+            self.cluster.apply_fault_action, op, self.cluster.node_names[at]
+        )
 
     async def measure_throughput(self) -> float:
         """Measure the acknowledged transfers per second over the next
         `THROUGHPUT_WINDOW_S` seconds.
         """
-        before = len(self.acknowledged_at_s_by_hash)
+        old_count = len(self.receipt_time_s_by_tx_hash)
         await asyncio.sleep(THROUGHPUT_WINDOW_S)
-        return (len(self.acknowledged_at_s_by_hash) - before) / THROUGHPUT_WINDOW_S
+        return (len(self.receipt_time_s_by_tx_hash) - old_count) / THROUGHPUT_WINDOW_S
 
-    async def wait_for(self, probe: Callable[[], Awaitable[bool]], what: str) -> float:
+    async def wait_until_or_record_timeout(
+        self, probe: Callable[[], Awaitable[bool]], what: str
+    ) -> float:
         """Poll until `probe` returns True, and return the elapsed seconds. A timeout is
         recorded as a test failure.
         """
-        began_s = time.monotonic()
+        start_s = time.monotonic()
         while not await probe():
-            if time.monotonic() - began_s > DEADLINE_S:
+            if time.monotonic() - start_s > POLLING_TIMEOUT_S:
                 self.violations.append(
-                    f"timed out after {DEADLINE_S:g} s waiting for: {what}"
+                    f"timed out after {POLLING_TIMEOUT_S:g} s waiting for: {what}"
                 )
                 break
             await asyncio.sleep(POLL_INTERVAL_S)
-        return time.monotonic() - began_s
+        return time.monotonic() - start_s
 
-    async def is_in_sync(self) -> bool:
+    async def are_all_nodes_in_sync(self) -> bool:
         """Return True if all nodes respond and are within two blocks of each other."""
-        heights = [await self.height(at) for at in range(4)]
+        heights = [await self.node_height(index) for index in range(4)]
         return min(heights) >= 0 and max(heights) - min(heights) <= 2
 
     async def run_fault_cycle(self, number: int) -> None:
         """Inject each kind of fault once. The cycle's `number` selects the affected
         nodes, so that they differ from cycle to cycle.
         """
-        one, two = number % 4, (number + 1) % 4
+        first, second = number % 4, (number + 1) % 4
         observer = (number + 2) % 4
-        await self.wait_for(self.is_in_sync, "all nodes in sync")
-        healthy = await self.measure_throughput()
-        await self.fault("kill", one)
-        await asyncio.sleep(SETTLING_DELAY_S)
+        await self.wait_until_or_record_timeout(
+            self.are_all_nodes_in_sync, "all nodes in sync"
+        )
+        healthy_rate = await self.measure_throughput()
+        await self.apply_fault_action("kill", first)
+        await asyncio.sleep(DELAY_AFTER_FAULT_S)
         self.healthy_and_degraded_throughputs.append(
-            (healthy, await self.measure_throughput())
+            (healthy_rate, await self.measure_throughput())
         )
-        await self.fault("kill", two)
+        await self.apply_fault_action("kill", second)
         await self._check_halt_without_quorum(
-            "killed", observer, lambda: self._restart_node(two)
+            "killed", observer, lambda: self._restart_node(second)
         )
-        await self.fault("restart", one)
-        await self.wait_for(self.is_in_sync, "all nodes in sync")
-        for at in (one, two):
-            await self.fault("pause", at)
+        await self.apply_fault_action("restart", first)
+        await self.wait_until_or_record_timeout(
+            self.are_all_nodes_in_sync, "all nodes in sync"
+        )
+        for index in (first, second):
+            await self.apply_fault_action("pause", index)
         await self._check_halt_without_quorum(
-            "paused", observer, lambda: self.fault("resume", two)
+            "paused", observer, lambda: self.apply_fault_action("resume", second)
         )
-        await self.fault("resume", one)
-        await self.wait_for(self.is_in_sync, "all nodes in sync")
-        self.relays.partition_components(
-            {self.cluster.node_names[one], self.cluster.node_names[two]}
+        await self.apply_fault_action("resume", first)
+        await self.wait_until_or_record_timeout(
+            self.are_all_nodes_in_sync, "all nodes in sync"
+        )
+        self.link_relays.partition_components(
+            {self.cluster.node_names[first], self.cluster.node_names[second]}
         )
         await self._check_halt_without_quorum(
             "in halves", observer, self._heal_network_links
         )
 
-    async def _restart_node(self, at: int) -> None:
+    async def _restart_node(self, index: int) -> None:
         """Restart a node and wait until it responds."""
-        await self.fault("restart", at)
+        await self.apply_fault_action("restart", index)
 
         async def responds() -> bool:
-            return await self.height(at) >= 0
+            return await self.node_height(index) >= 0
 
-        await self.wait_for(responds, f"{self.cluster.node_names[at]} answers")
+        await self.wait_until_or_record_timeout(
+            responds, f"{self.cluster.node_names[index]} answers"
+        )
 
     async def _heal_network_links(self) -> None:
-        self.relays.heal()
+        self.link_relays.heal()
 
     async def _check_halt_without_quorum(
-        self, kind: str, observer: int, end: Callable[[], Awaitable[None]]
+        self, kind: str, observer: int, restore: Callable[[], Awaitable[None]]
     ) -> None:
-        """Check that no block is committed while the quorum is lost. Then call `end` to
-        restore the quorum, and record the time until the next block.
+        """Check that no block is committed while the quorum is lost. Then call
+        `restore` to restore the quorum, and record the time until the next block.
         """
-        await asyncio.sleep(SETTLING_DELAY_S)
-        before = await self.height(observer)
-        await asyncio.sleep(OUTAGE_DURATION_S - SETTLING_DELAY_S)
-        if await self.height(observer) != before:
+        await asyncio.sleep(DELAY_AFTER_FAULT_S)
+        halt_height = await self.node_height(observer)
+        await asyncio.sleep(OUTAGE_DURATION_S - DELAY_AFTER_FAULT_S)
+        if await self.node_height(observer) != halt_height:
             self.violations.append(f"a block was committed without a quorum ({kind})")
-        await end()
+        await restore()
 
         async def has_new_block() -> bool:
-            return await self.height(observer) > before
+            return await self.node_height(observer) > halt_height
 
-        took_s = await self.wait_for(has_new_block, f"a block after {kind}")
-        self.recovery_durations_s.setdefault(kind, []).append(took_s)
+        recovery_s = await self.wait_until_or_record_timeout(
+            has_new_block, f"a block after {kind}"
+        )
+        self.recovery_durations_s.setdefault(kind, []).append(recovery_s)
 
     async def run_final_checks(self) -> list[str]:
         """Run the final checks and return all violations."""
-        await self.wait_for(self.is_in_sync, "all nodes in sync at the end")
-        for at, name in enumerate(self.cluster.node_names):
-            for digest in self.acknowledged_at_s_by_hash:
-                receipt = await self.call(at, "eth_getTransactionReceipt", digest)
+        await self.wait_until_or_record_timeout(
+            self.are_all_nodes_in_sync, "all nodes in sync at the end"
+        )
+        for index, name in enumerate(self.cluster.node_names):
+            for tx_hash in self.receipt_time_s_by_tx_hash:
+                receipt = await self.call_rpc(
+                    index, "eth_getTransactionReceipt", tx_hash
+                )
                 if receipt is None or receipt["status"] != "0x1":
                     self.violations.append(
-                        f"{name} lost the acknowledged transaction {digest}"
+                        f"{name} lost the acknowledged transaction {tx_hash}"
                     )
-            if await self.call(at, "qbft_getEvidence"):
+            if await self.call_rpc(index, "qbft_getEvidence"):
                 self.violations.append(f"{name} keeps evidence of a double signature")
         await asyncio.to_thread(self.cluster.assert_agreement)
-        for kind, found in self.recovery_durations_s.items():
-            if max(found) > RECOVERY_TIME_MAX_S:
+        for kind, durations_s in self.recovery_durations_s.items():
+            if max(durations_s) > RECOVERY_TIME_MAX_S:
                 self.violations.append(
-                    f"{kind}: {max(found):.1f} s from a quorum's return to a block"
+                    f"{kind}: {max(durations_s):.1f} s "
+                    "from a quorum's return to a block"
                 )
-        kept = median(
-            dead / healthy
-            for healthy, dead in self.healthy_and_degraded_throughputs
+        ratio = median(
+            degraded / healthy
+            for healthy, degraded in self.healthy_and_degraded_throughputs
             if healthy
         )
-        if kept < MIN_THROUGHPUT_RATIO:
-            self.violations.append(f"with one node down, throughput is {kept:.0%}")
+        if ratio < MIN_DEGRADED_THROUGHPUT_RATIO:
+            self.violations.append(f"with one node down, throughput is {ratio:.0%}")
         return self.violations
 
     def format_results(self) -> list[str]:
         """Format the measurements as lines of text."""
-        output = [f"{len(self.acknowledged_at_s_by_hash)} transfers acknowledged"]
-        for healthy, dead in self.healthy_and_degraded_throughputs:
-            output.append(f"{healthy:.0f}/s healthy, {dead:.0f}/s with one node down")
-        for kind, found in self.recovery_durations_s.items():
-            times = ", ".join(f"{took_s:.2f}" for took_s in found)
+        output = [f"{len(self.receipt_time_s_by_tx_hash)} transfers acknowledged"]
+        for healthy, degraded in self.healthy_and_degraded_throughputs:
+            output.append(
+                f"{healthy:.0f}/s healthy, {degraded:.0f}/s with one node down"
+            )
+        for kind, durations_s in self.recovery_durations_s.items():
+            times = ", ".join(f"{duration_s:.2f}" for duration_s in durations_s)
             output.append(f"{kind}: first block after {times} s")
         return output
 
@@ -240,32 +267,33 @@ class ChaosRun:
 async def run(directory: Path, minutes: float) -> ChaosRun:
     """Run at least one cycle, repeat for `minutes`, and then run the final checks."""
     await asyncio.to_thread(
-        chandlery, "init", *network_init_arguments(directory, 4, CHAIN_ID)
+        run_chandlery, "init", *network_init_arguments(directory, 4, CHAIN_ID)
     )
     relays = await proxy_peer_connections(directory)
     cluster = await asyncio.to_thread(Cluster, directory, 4, CHAIN_ID)
-    ends_s = time.monotonic() + minutes * 60
+    deadline_s = time.monotonic() + minutes * 60
     try:
-        async with connect(cluster.urls) as nodes:
-            chaos = ChaosRun(cluster, relays, nodes)
-            clients = min(CLIENT_COUNT, len(cluster.accounts))
-            loads = [
-                asyncio.create_task(chaos.send_transfers(i)) for i in range(clients)
+        async with open_node_client(cluster.rpc_urls) as rpc_client:
+            chaos = ChaosRun(cluster, relays, rpc_client)
+            client_count = min(CLIENT_COUNT, len(cluster.accounts))
+            tasks = [
+                asyncio.create_task(chaos.send_transfers(i))
+                for i in range(client_count)
             ]
-            number = 0
+            cycle = 0
             try:
-                while not number or time.monotonic() < ends_s:
-                    await chaos.run_fault_cycle(number)
-                    number += 1
-                    left_s = max(0.0, ends_s - time.monotonic())
+                while not cycle or time.monotonic() < deadline_s:
+                    await chaos.run_fault_cycle(cycle)
+                    cycle += 1
+                    left_s = max(0.0, deadline_s - time.monotonic())
                     summary = (
-                        f"{len(chaos.acknowledged_at_s_by_hash)} transfers acknowledged"
+                        f"{len(chaos.receipt_time_s_by_tx_hash)} transfers acknowledged"
                     )
-                    print(f"cycle {number}: {summary}, {left_s:.0f} s left", flush=True)
+                    print(f"cycle {cycle}: {summary}, {left_s:.0f} s left", flush=True)
             finally:
-                for load in loads:
-                    load.cancel()
-                await asyncio.gather(*loads, return_exceptions=True)
+                for task in tasks:
+                    task.cancel()
+                await asyncio.gather(*tasks, return_exceptions=True)
             await chaos.run_final_checks()
             return chaos
     finally:

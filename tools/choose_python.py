@@ -30,12 +30,12 @@ BUILD_DETECTOR_PATH = (
 )
 
 
-def is_optimized() -> bool:
+def is_optimized_python_build() -> bool:
     """Return whether the running interpreter is an optimized build."""
     return bool(runpy.run_path(str(BUILD_DETECTOR_PATH))["is_optimized"]())
 
 
-def is_usable() -> bool:
+def meets_build_requirements() -> bool:
     """Return whether the running interpreter can install and compile everything."""
     try:
         for name in REQUIRED_MODULES:
@@ -55,12 +55,12 @@ def find_python_programs(path: str) -> list[Path]:
         DEFAULT_PYTHON,
         *(f"python{version}" for version in SUPPORTED_PYTHON_VERSIONS),
     )
-    found: dict[str, Path] = {}
+    programs: dict[str, Path] = {}
     for folder in filter(os.path.isabs, path.split(os.pathsep)):
         for program in (Path(folder, name) for name in names):
             if os.access(program, os.X_OK):
-                found.setdefault(os.path.realpath(program), program)
-    return list(found.values())
+                programs.setdefault(os.path.realpath(program), program)
+    return list(programs.values())
 
 
 def probe_optimized_python_version(program: Path) -> str:
@@ -69,7 +69,7 @@ def probe_optimized_python_version(program: Path) -> str:
     """
     command = [str(program), "-I", __file__, "--probe"]
     try:
-        done = subprocess.run(
+        result = subprocess.run(
             command,
             stdin=subprocess.DEVNULL,
             capture_output=True,
@@ -78,7 +78,7 @@ def probe_optimized_python_version(program: Path) -> str:
         )
     except (OSError, subprocess.SubprocessError):
         return ""
-    return done.stdout.decode(errors="replace").strip()
+    return result.stdout.decode(errors="replace").strip()
 
 
 def best_python_on_path(path: str, preferred_version: str) -> str:
@@ -89,13 +89,13 @@ def best_python_on_path(path: str, preferred_version: str) -> str:
         program: probe_optimized_python_version(program)
         for program in find_python_programs(path)
     }
-    usable = [
+    candidates = [
         program
         for program in versions
         if versions[program] in SUPPORTED_PYTHON_VERSIONS
     ]
-    usable.sort(key=lambda program: versions[program] != preferred_version)
-    return str(usable[0]) if usable else DEFAULT_PYTHON
+    candidates.sort(key=lambda program: versions[program] != preferred_version)
+    return str(candidates[0]) if candidates else DEFAULT_PYTHON
 
 
 def main() -> None:
@@ -103,8 +103,12 @@ def main() -> None:
     `probe_optimized_python_version`.
     """
     if sys.argv[1:] == ["--probe"]:
-        print(RUNNING_PYTHON_VERSION if is_optimized() and is_usable() else "")
-    elif sys.version_info >= (3, 11) and is_optimized():
+        print(
+            RUNNING_PYTHON_VERSION
+            if is_optimized_python_build() and meets_build_requirements()
+            else ""
+        )
+    elif sys.version_info >= (3, 11) and is_optimized_python_build():
         print(DEFAULT_PYTHON)
     else:
         print(

@@ -10,25 +10,25 @@ from chandlery.bench.clients.nodes import NodeClient, RpcRefusal
 
 
 @asynccontextmanager
-async def connect(urls: Sequence[str]) -> AsyncIterator[NodeClient]:
+async def open_node_client(urls: Sequence[str]) -> AsyncIterator[NodeClient]:
     """Open a client for the nodes at `urls`, which does not wait out a full pool."""
-    nodes = NodeClient(urls)
-    await nodes.open()
+    client = NodeClient(urls)
+    await client.open()
     try:
-        yield nodes
+        yield client
     finally:
-        await nodes.close()
+        await client.close()
 
 
 async def rpc_result_or_none(
-    nodes: NodeClient, node: int, method: str, *params: object, timeout_s: float
+    client: NodeClient, node: int, method: str, *params: object, timeout_s: float
 ) -> Any:
     """Call a method on one node, and return None if the node responds with an error.
     Raises OSError, which includes TimeoutError, if it does not respond.
     """
     try:
         async with asyncio.timeout(timeout_s):
-            return await nodes.call(node, method, *params)
+            return await client.call(node, method, *params)
     except RpcRefusal:
         return None
     except RequestFailed as error:

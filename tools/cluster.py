@@ -1,7 +1,7 @@
 """Starts and stops the node processes of the developer tools and the network tests.
 
-A `Cluster` is a local network. `launch` and `stop_processes` also work for a node on
-its own.
+A `Cluster` is a local network. `start_node_process` and `stop_processes` also work for
+a node on its own.
 """
 
 import json
@@ -25,24 +25,24 @@ from chandlery.common.processes.control import (
 from chandlery.common.timing import wait_until
 from chandlery.node.networks.layout import LocalNode, read_network
 
-DEADLINE_S = 60.0
+NODE_OPERATION_TIMEOUT_S = 60.0
 START_TIMEOUT_S = 120.0
 CHANDLERY_COMMAND = (sys.executable, "-m", "chandlery")
 
 MAX_FEE_WEI = 10**12
 TIP_WEI = 10**9
 
-Process = subprocess.Popen[bytes]
-NodeStarter = Callable[[LocalNode], Process]
+ChildProcess = subprocess.Popen[bytes]
+NodeStarter = Callable[[LocalNode], ChildProcess]
 """A function that starts the process of one node."""
 
-call = partial(jsonrpc.call, timeout_s=DEADLINE_S)
+call_rpc = partial(jsonrpc.call, timeout_s=NODE_OPERATION_TIMEOUT_S)
 """The tools' blocking JSON-RPC call, which allows for a busy machine."""
 
 
-def chandlery(*words: str, check: bool = True) -> "subprocess.CompletedProcess[str]":
+def run_chandlery(*args: str, check: bool = True) -> "subprocess.CompletedProcess[str]":
     """Run a `chandlery` command and capture its output."""
-    command = [*CHANDLERY_COMMAND, *words]
+    command = [*CHANDLERY_COMMAND, *args]
     return subprocess.run(command, capture_output=True, text=True, check=check)
 
 
@@ -56,33 +56,33 @@ def network_init_arguments(
     ]
 
 
-def launch(
+def start_node_process(
     directory: Path,
     command: Sequence[object],
-    variables: Mapping[str, str] | None = None,
-) -> Process:
+    extra_env: Mapping[str, str] | None = None,
+) -> ChildProcess:
     """Start the node of `directory` with `command` and additional environment
     variables. Its output goes to a file next to the directory, with the suffix `.out`.
     """
-    environment = {**os.environ, **(variables or {})}
+    environment = {**os.environ, **(extra_env or {})}
     with directory.with_suffix(".out").open("w") as output:
         return subprocess.Popen(
             [*map(str, command)], env=environment, stdout=output, stderr=output
         )
 
 
-def stop_processes(processes: Sequence[Process]) -> None:
+def stop_processes(processes: Sequence[ChildProcess]) -> None:
     """Stop the processes. If one does not exit, kill it and raise TimeoutExpired."""
     for process in processes:
         process.terminate()
     try:
         for process in processes:
-            process.wait(DEADLINE_S)
+            process.wait(NODE_OPERATION_TIMEOUT_S)
     finally:
         _kill_processes(processes)
 
 
-def _kill_processes(processes: Sequence[Process]) -> None:
+def _kill_processes(processes: Sequence[ChildProcess]) -> None:
     for process in processes:
         process.kill()
         process.wait()
@@ -105,15 +105,15 @@ class Cluster:
     ) -> None:
         self.directory = directory
         self.chain_id = chain_id
-        self.child_processes: list[Process] = []
+        self.child_processes: list[ChildProcess] = []
         if start is None:
-            chandlery(
+            run_chandlery(
                 "network",
                 "up",
                 *network_init_arguments(directory, validators, chain_id),
             )
         descriptor = json.loads((directory / "descriptor.json").read_text())
-        self.urls = [endpoint["url"] for endpoint in descriptor["endpoints"]]
+        self.rpc_urls = [endpoint["url"] for endpoint in descriptor["endpoints"]]
         self.node_names = [
             endpoint["component"] for endpoint in descriptor["endpoints"]
         ]
@@ -121,14 +121,14 @@ class Cluster:
         self.accounts: list[LocalAccount] = [
             Account.from_key(row["private_key"]) for row in rows
         ]
-        self.nodes = [Web3(Web3.HTTPProvider(url)) for url in self.urls]
+        self.web3_clients = [Web3(Web3.HTTPProvider(url)) for url in self.rpc_urls]
         if start is not None:
-            self._start_children(start)
+            self._start_node_processes(start)
 
-    def _start_children(self, start: NodeStarter) -> None:
+    def _start_node_processes(self, start: NodeStarter) -> None:
         try:
-            for place in read_network(self.directory):
-                self.child_processes.append(start(place))
+            for node in read_network(self.directory):
+                self.child_processes.append(start(node))
             wait_until(self._are_all_nodes_up, "every node answers", START_TIMEOUT_S)
         except BaseException:
             _kill_processes(self.child_processes)  # A hung node may ignore SIGTERM.
@@ -136,7 +136,7 @@ class Cluster:
 
     def _are_all_nodes_up(self) -> bool:
         try:
-            return all(call(url, "net_listening") for url in self.urls)
+            return all(call_rpc(url, "net_listening") for url in self.rpc_urls)
         except OSError:
             return False
 
@@ -145,13 +145,13 @@ class Cluster:
         if self.child_processes:
             stop_processes(self.child_processes)
         else:
-            chandlery("network", "down", str(self.directory))
+            run_chandlery("network", "down", str(self.directory))
 
-    def fault(self, op: str, name: str) -> None:
+    def apply_fault_action(self, op: str, name: str) -> None:
         """Kill, pause, resume or restart a node, as `chandlery fault` does."""
         no_restart = {"restart_after_s": -1} if op == "kill" else {}
-        socket = self.directory / CONTROL_SOCKET_FILE
-        send_blocking_request(socket, op, component=name, **no_restart)
+        socket_path = self.directory / CONTROL_SOCKET_FILE
+        send_blocking_request(socket_path, op, component=name, **no_restart)
 
     def pids_by_node_name(self) -> dict[str, int]:
         """Return the pid of each running node, keyed by name."""
@@ -160,50 +160,54 @@ class Cluster:
         ]
         return {row["name"]: row["pid"] for row in rows if row["pid"] is not None}
 
-    def heal(self) -> None:
+    def resume_or_restart_stopped_nodes(self) -> None:
         """Resume or restart all stopped nodes, and wait until every node responds."""
         rows = send_blocking_request(self.directory / CONTROL_SOCKET_FILE, "list")[
             "components"
         ]
         for row in rows:
             if row["state"] != "running":
-                how = "resume" if row["state"] == "paused" else "restart"
-                self.fault(how, row["name"])
+                action = "resume" if row["state"] == "paused" else "restart"
+                self.apply_fault_action(action, row["name"])
         self.wait_for_height(0)
 
-    def height(self, at: int) -> int | None:
+    def node_height(self, at: int) -> int | None:
         """Return a node's latest block number, or None if it does not respond."""
         try:
-            return self.nodes[at].eth.block_number
+            return self.web3_clients[at].eth.block_number
         except OSError:
             return None
 
-    def status(self, at: int) -> dict[str, Any]:
+    def node_qbft_status(self, at: int) -> dict[str, Any]:
         """Return a node's `qbft_status`, which `chandlery status URL --json` prints."""
-        return dict(self.call(at, "qbft_status"))
+        return dict(self.call_node_rpc(at, "qbft_status"))
 
-    def call(self, at: int, method: str, *params: Any) -> Any:
+    def call_node_rpc(self, at: int, method: str, *params: Any) -> Any:
         """Call a JSON-RPC method on node `at` and return its result."""
-        return call(self.urls[at], method, *params)
+        return call_rpc(self.rpc_urls[at], method, *params)
 
     def wait_for_height(self, height: int, nodes: Sequence[int] | None = None) -> None:
         """Wait until the given nodes (by default all) have reached `height`."""
-        for at in range(len(self.nodes)) if nodes is None else nodes:
+        for index in range(len(self.web3_clients)) if nodes is None else nodes:
             wait_until(
-                partial(self._has_height, at, height),
-                f"{self.node_names[at]} at height {height}",
-                DEADLINE_S,
+                partial(self._has_node_reached_height, index, height),
+                f"{self.node_names[index]} at height {height}",
+                NODE_OPERATION_TIMEOUT_S,
             )
 
-    def _has_height(self, at: int, height: int) -> bool:
-        found = self.height(at)
-        return found is not None and found >= height
+    def _has_node_reached_height(self, index: int, height: int) -> bool:
+        node_height = self.node_height(index)
+        return node_height is not None and node_height >= height
 
     def sign_transfer(self, sender: LocalAccount, nonce: int, value: int = 1) -> bytes:
         """Return a signed transfer to a fixed address."""
-        return self.sign(sender, {"to": "0x" + "11" * 20, "value": value}, nonce)
+        return self.sign_transaction(
+            sender, {"to": "0x" + "11" * 20, "value": value}, nonce
+        )
 
-    def sign(self, sender: LocalAccount, fields: dict[str, Any], nonce: int) -> bytes:
+    def sign_transaction(
+        self, sender: LocalAccount, fields: dict[str, Any], nonce: int
+    ) -> bytes:
         """Return a signed transaction with generous fees."""
         transaction = {
             "nonce": nonce,
@@ -219,8 +223,8 @@ class Cluster:
         """Assert that all nodes have identical blocks up to the height of the shortest
         chain, and return that height.
         """
-        heights = [node.eth.block_number for node in self.nodes]
+        heights = [node.eth.block_number for node in self.web3_clients]
         for height in range(min(heights) + 1):
-            hashes = {node.eth.get_block(height)["hash"] for node in self.nodes}
+            hashes = {node.eth.get_block(height)["hash"] for node in self.web3_clients}
             assert len(hashes) == 1, f"nodes disagree at height {height}"
         return min(heights)

@@ -18,8 +18,12 @@ from pathlib import Path
 from chandlery.bench.results.document import format_number
 from chandlery.bench.results.folder import write_json
 from tools import devchain_figures, engine_figures, history_figures
-from tools.cluster import chandlery
-from tools.devchain_client import Client, DevChainProcess, dev_command
+from tools.cluster import run_chandlery
+from tools.devchain_client import (
+    BlockingRpcClient,
+    DevChainProcess,
+    chandlery_dev_command,
+)
 from tools.sample_orders import OrderGenerator
 
 ORDERS_PER_BLOCK = 100
@@ -31,14 +35,14 @@ EXECUTOR_BENCHMARK_CASES = (
 """The executor, its name in the documentation, the storage slots in its state, and the
 number of blocks to measure.
 """
-DEVCHAIN_ORDERS = 2_000
+DEVCHAIN_ORDER_COUNT = 2_000
 SNAPSHOT_RESET_COUNT = 2_000
-SHORT_CHAIN_ORDERS, LONG_CHAIN_ORDERS = 40_000, 200_000
+SHORT_CHAIN_ORDER_COUNT, LONG_CHAIN_ORDER_COUNT = 40_000, 200_000
 """The shorter chain has a block for each query, so that no query is repeated."""
 
 
 @dataclass(frozen=True, slots=True)
-class Figure:
+class ComponentMeasurement:
     """One measured value. `tool` is the module in `tools` that describes its method."""
 
     tool: str
@@ -47,11 +51,11 @@ class Figure:
     unit: str
 
 
-def measure_executors() -> Iterator[Figure]:
+def measure_executors() -> Iterator[ComponentMeasurement]:
     """Measure the CPU time that each executor needs for an order."""
     for kind, name, slots, blocks in EXECUTOR_BENCHMARK_CASES:
         with engine_figures.temporary_chain(
-            kind, engine_figures.CPU_TEST_MEMORY_LIMIT_MIB
+            kind, engine_figures.CPU_TEST_EXECUTOR_BUDGET_MIB
         ) as (chain, orders):
             chain.fill_storage(orders, slots)
             *_, process_us = engine_figures.measure_cpu_us_per_order(
@@ -61,70 +65,79 @@ def measure_executors() -> Iterator[Figure]:
             f"{name}: CPU time per order, with {slots:,} storage slots and "
             f"{ORDERS_PER_BLOCK} orders per block"
         )
-        yield Figure("engine_figures", metric, process_us, "µs")
+        yield ComponentMeasurement("engine_figures", metric, process_us, "µs")
 
 
-def devchain() -> Iterator[Figure]:
+def measure_devchain() -> Iterator[ComponentMeasurement]:
     """Measure how fast the dev chain starts, mines and reverts to a snapshot."""
     tool = devchain_figures
 
-    def figure(metric: str, value: float, unit: str) -> Figure:
-        return Figure("devchain_figures", f"Dev chain: {metric}", value, unit)
+    def figure(metric: str, value: float, unit: str) -> ComponentMeasurement:
+        return ComponentMeasurement(
+            "devchain_figures", f"Dev chain: {metric}", value, unit
+        )
 
     yield figure("startup time", tool.median_startup_s("native"), "s")
     yield figure("pytest run with one test", tool.time_single_pytest_run()[0], "s")
     orders = OrderGenerator()
-    with DevChainProcess(dev_command("native")) as dev, Client(dev.url) as client:
+    with (
+        DevChainProcess(chandlery_dev_command("native")) as dev,
+        BlockingRpcClient(dev.url) as client,
+    ):
         tool.set_up_contract_and_senders(client, orders)
         tool.measure_sequential_orders(
             dev, client, orders.next_transfers(tool.WARM_UP_ORDERS)
         )
         rate = tool.measure_sequential_orders(
-            dev, client, orders.next_orders(DEVCHAIN_ORDERS)
+            dev, client, orders.next_orders(DEVCHAIN_ORDER_COUNT)
         )
     yield figure("sequential orders over HTTP", rate.orders_per_s, "orders/s")
     resets = asyncio.run(tool.measure_snapshot_resets("native", SNAPSHOT_RESET_COUNT))
     yield figure("reset between two tests, p50", resets.p50_ms, "ms")
 
 
-def measure_chain_length_effects() -> Iterator[Figure]:
+def measure_chain_length_effects() -> Iterator[ComponentMeasurement]:
     """Measure how the length of a chain affects queries and joining."""
     tool = history_figures
 
-    def ratio(metric: str, value: float) -> Figure:
-        return Figure("history_figures", metric, value, "times")
+    def ratio(metric: str, value: float) -> ComponentMeasurement:
+        return ComponentMeasurement("history_figures", metric, value, "times")
 
     with tempfile.TemporaryDirectory() as folder:
         costs = []
-        for count in (SHORT_CHAIN_ORDERS, LONG_CHAIN_ORDERS):
+        for count in (SHORT_CHAIN_ORDER_COUNT, LONG_CHAIN_ORDER_COUNT):
             directory, height = (
                 Path(folder) / str(count),
                 count // tool.ORDERS_PER_BLOCK,
             )
-            tool.write_chain(directory, count)
-            with tool.running(directory) as node:
+            tool.create_node_with_order_history(directory, count)
+            with tool.running_node(directory) as node:
                 node.wait_until_indexed(height)
                 costs.append(tool.measure_query_cpu_s(node, height))
-        lengths = f"{LONG_CHAIN_ORDERS:,} orders relative to {SHORT_CHAIN_ORDERS:,}"
+        lengths = (
+            f"{LONG_CHAIN_ORDER_COUNT:,} orders relative to {SHORT_CHAIN_ORDER_COUNT:,}"
+        )
         queries = ("an old order's logs", "an old balance")
-        for query, short, long in zip(queries, *costs, strict=True):
-            yield ratio(f"CPU time to query {query}, at {lengths}", long / short)
+        for query, short_cpu_s, long_cpu_s in zip(queries, *costs, strict=True):
+            yield ratio(
+                f"CPU time to query {query}, at {lengths}", long_cpu_s / short_cpu_s
+            )
         file = Path(folder) / "chain.snapshot"
-        with tool.running(directory) as node:
+        with tool.running_node(directory) as node:
             node.wait_until_indexed(height)
             replay_s = tool.measure_sync_cpu_s(node, height)
-            chandlery("snapshot", str(directory), str(file))
+            run_chandlery("snapshot", str(directory), str(file))
             snapshot_s = tool.measure_sync_cpu_s(node, height, "--snapshot", file)
     yield ratio(
-        f"CPU time to join at {LONG_CHAIN_ORDERS:,} orders, from a snapshot relative "
-        "to replaying all blocks",
+        f"CPU time to join at {LONG_CHAIN_ORDER_COUNT:,} orders, from a snapshot "
+        "relative to replaying all blocks",
         snapshot_s / replay_s,
     )
 
 
 MEASUREMENT_GROUPS = {
     "executors": measure_executors,
-    "devchain": devchain,
+    "devchain": measure_devchain,
     "history": measure_chain_length_effects,
 }
 
@@ -137,10 +150,10 @@ def main() -> None:
     )
     parser.add_argument("--to", type=Path, metavar="FILE", help="save them as JSON")
     arguments = parser.parse_args()
-    for stop in (signal.SIGTERM, signal.SIGHUP):
+    for signum in (signal.SIGTERM, signal.SIGHUP):
         # Handle the signal like Ctrl-C, so that the started nodes are stopped.
-        if signal.getsignal(stop) is signal.SIG_DFL:
-            signal.signal(stop, signal.default_int_handler)
+        if signal.getsignal(signum) is signal.SIG_DFL:
+            signal.signal(signum, signal.default_int_handler)
     figures = []
     try:
         for figure in MEASUREMENT_GROUPS[arguments.group]():

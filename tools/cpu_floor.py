@@ -10,99 +10,111 @@ from pathlib import Path
 
 from chandlery.node.chain.validators import ValidatorSet
 from chandlery.node.primitives.keccak import keccak256
-from chandlery.node.primitives.secp256k1 import PrivateKey, recover
+from chandlery.node.primitives.secp256k1 import PrivateKey, recover_signer_address
 from chandlery.node.primitives.types import Address
 from tools.block_counts import RequiredOperationCounts
 
 VALIDATOR_COUNT = 4
 QUORUM = ValidatorSet(tuple(Address(bytes([n]) * 20) for n in range(4))).quorum
-TIMING_REPEAT_COUNT, CALLS_PER_BATCH = 30, 50
-MESSAGE_BYTES = 200
+TIMING_REPEAT_COUNT, CALLS_PER_TIMING_BATCH = 30, 50
+BENCHMARK_PAYLOAD_BYTES = 200
 
 
 @dataclass(frozen=True, slots=True)
-class RequiredOperation:
+class ProtocolOperationCost:
     """An operation that the consensus protocol requires (such as signing), with how
     often it occurs per block and its CPU cost.
     """
 
-    what: str
-    count: int
-    each_us: float
+    name: str
+    count_per_block: int
+    cpu_us_per_operation: float
 
     @property
     def total_cost_us(self) -> float:
         """The total cost in microseconds."""
-        return self.count * self.each_us
+        return self.count_per_block * self.cpu_us_per_operation
 
 
-def required_block_operations(
+def measure_required_operation_costs(
     directory: Path, evm_us: float, orders: int
-) -> list[RequiredOperation]:
+) -> list[ProtocolOperationCost]:
     """Return the operations that the protocol requires for one block, summed over all
     nodes. `orders` is the number of orders in the block.
     """
     key, digest = PrivateKey(b"\x01" * 32), keccak256(b"floor")
     seal = key.sign(digest)
     required = RequiredOperationCounts(VALIDATOR_COUNT, QUORUM, orders)
-    recovered = required.consensus_messages + orders * VALIDATOR_COUNT
-    made = 1 + required.votes
-    with fsync_operation(directory) as flush, loopback_operation() as send:
+    recoveries = required.consensus_message_count + orders * VALIDATOR_COUNT
+    signatures = 1 + required.vote_count
+    with (
+        open_fsync_benchmark(directory) as flush,
+        open_tcp_loopback_benchmark() as send,
+    ):
         return [
-            RequiredOperation(
-                "signatures made", made, cpu_us_per_call(lambda: key.sign(digest))
+            ProtocolOperationCost(
+                "signatures made",
+                signatures,
+                measure_call_cpu_us(lambda: key.sign(digest)),
             ),
-            RequiredOperation(
+            ProtocolOperationCost(
                 "signers recovered",
-                recovered,
-                cpu_us_per_call(lambda: recover(digest, seal)),
+                recoveries,
+                measure_call_cpu_us(lambda: recover_signer_address(digest, seal)),
             ),
-            RequiredOperation(
+            ProtocolOperationCost(
                 "hashes",
-                made + recovered,
-                cpu_us_per_call(lambda: keccak256(bytes(600))),
+                signatures + recoveries,
+                measure_call_cpu_us(lambda: keccak256(bytes(600))),
             ),
-            RequiredOperation("fsyncs", required.fsyncs, cpu_us_per_call(flush)),
-            RequiredOperation(
-                "messages sent and received", required.messages, cpu_us_per_call(send)
+            ProtocolOperationCost(
+                "fsyncs", required.fsync_count, measure_call_cpu_us(flush)
             ),
-            RequiredOperation("EVM and state", 1, evm_us),
+            ProtocolOperationCost(
+                "messages sent and received",
+                required.peer_and_rpc_message_count,
+                measure_call_cpu_us(send),
+            ),
+            ProtocolOperationCost("EVM and state", 1, evm_us),
         ]
 
 
-def cpu_us_per_call(work: Callable[[], object]) -> float:
+def measure_call_cpu_us(work: Callable[[], object]) -> float:
     """Return the CPU microseconds per call of the function `work`.
 
     The calls are timed in `TIMING_REPEAT_COUNT` batches, and only the fastest batch
     counts.
     """
-    best = float("inf")
+    best_s = float("inf")
     for _ in range(TIMING_REPEAT_COUNT):
-        began_s = time.thread_time()
-        for _ in range(CALLS_PER_BATCH):
+        start_s = time.thread_time()
+        for _ in range(CALLS_PER_TIMING_BATCH):
             work()
-        best = min(best, time.thread_time() - began_s)
-    return 1e6 * best / CALLS_PER_BATCH
+        best_s = min(best_s, time.thread_time() - start_s)
+    return 1e6 * best_s / CALLS_PER_TIMING_BATCH
 
 
 @contextmanager
-def fsync_operation(directory: Path) -> Iterator[Callable[[], object]]:
+def open_fsync_benchmark(directory: Path) -> Iterator[Callable[[], object]]:
     """Provide a function that appends to a file and flushes it to disk."""
     with (directory / "floor").open("ab", buffering=0) as file:
 
         def flush() -> None:
-            file.write(bytes(MESSAGE_BYTES))
+            file.write(bytes(BENCHMARK_PAYLOAD_BYTES))
             os.fdatasync(file.fileno())
 
         yield flush
 
 
 @contextmanager
-def loopback_operation() -> Iterator[Callable[[], object]]:
+def open_tcp_loopback_benchmark() -> Iterator[Callable[[], object]]:
     """Provide a function that sends and receives a message over loopback TCP."""
     with (
         socket.create_server(("127.0.0.1", 0)) as server,
-        socket.create_connection(server.getsockname()) as one,
-        server.accept()[0] as other,
+        socket.create_connection(server.getsockname()) as sender,
+        server.accept()[0] as receiver,
     ):
-        yield lambda: (one.send(bytes(MESSAGE_BYTES)), other.recv(MESSAGE_BYTES))
+        yield lambda: (
+            sender.send(bytes(BENCHMARK_PAYLOAD_BYTES)),
+            receiver.recv(BENCHMARK_PAYLOAD_BYTES),
+        )

@@ -37,24 +37,35 @@ from itertools import cycle
 from pathlib import Path
 from typing import Any
 
-from chandlery.bench.clients.nodes import SEND_METHOD
-from chandlery.bench.clients.transactions import nonces_of, read_fees, read_funders
+from chandlery.bench.clients.nodes import SEND_TRANSACTION_RPC_METHOD
+from chandlery.bench.clients.transactions import (
+    read_fees,
+    read_funders,
+    read_next_nonces,
+)
 from chandlery.bench.commands.sustained.resources import thread_usage
 from chandlery.bench.commands.sustained.sending import read_candle_price, sign_order
-from chandlery.bench.load.pacing import send_paced
+from chandlery.bench.load.pacing import send_requests_at_fixed_rate
 from chandlery.common.timing import wait_until
 from chandlery.node.chain.genesis import NEW_NETWORK_CONSENSUS_CONFIG, ConsensusConfig
-from chandlery.node.compiled.loading import INTERPRETED_ENV_VAR
+from chandlery.node.compiled.loading import FORCE_INTERPRETED_ENV_VAR
 from chandlery.node.networks.layout import LocalNode, NetworkPlan, create_network
 from tools import block_counts
 from tools.block_counts import OperationCounts, RequiredOperationCounts
-from tools.client import connect
-from tools.cluster import Cluster, NodeStarter, Process, call, chandlery, launch
+from tools.client import open_node_client
+from tools.cluster import (
+    ChildProcess,
+    Cluster,
+    NodeStarter,
+    call_rpc,
+    run_chandlery,
+    start_node_process,
+)
 from tools.cpu_floor import (
     QUORUM,
     VALIDATOR_COUNT,
-    RequiredOperation,
-    required_block_operations,
+    ProtocolOperationCost,
+    measure_required_operation_costs,
 )
 
 EMPTY_BLOCKS_CONSENSUS_CONFIG = ConsensusConfig(
@@ -82,7 +93,7 @@ class CpuReading:
     evm_cpu_s: float
 
 
-class Network:
+class ValidatorNetwork:
     """A network of four validator processes."""
 
     def __init__(
@@ -100,62 +111,66 @@ class Network:
         self.cluster = Cluster(directory, start=start or start_profiled_node)
         self.processes = self.cluster.child_processes
 
-    def read(self) -> CpuReading:
+    def read_cpu_counters(self) -> CpuReading:
         """Read the current CPU counters of all nodes."""
         threads: Counter[str] = Counter()
         categories: Counter[str] = Counter()
         evm_s, height = 0.0, 0
-        for place, process in zip(self.local_nodes, self.processes, strict=True):
-            for name, spent in thread_usage(process.pid).items():
-                threads[name] += spent.cpu_s  # type: ignore[assignment]
-            categories.update(_read_profile(place, process))
-            status = call(place.rpc_url, "qbft_status")
+        for node, process in zip(self.local_nodes, self.processes, strict=True):
+            for name, usage in thread_usage(process.pid).items():
+                threads[name] += usage.cpu_s  # type: ignore[assignment]
+            categories.update(_read_profile(node, process))
+            status = call_rpc(node.rpc_url, "qbft_status")
             evm_s += sum(status.get("executor_cpu_s", {}).values())
-            height = max(height, int(call(place.rpc_url, "eth_blockNumber"), 16))
+            height = max(height, int(call_rpc(node.rpc_url, "eth_blockNumber"), 16))
         return CpuReading(time.monotonic(), height, threads, categories, evm_s)
 
     def operation_counts(self) -> OperationCounts:
-        """Sum the counts of nodes that `block_counts.start_node` has started."""
+        """Sum the counts of nodes that `block_counts.start_instrumented_node` has
+        started.
+        """
         nodes = zip(self.local_nodes, self.processes, strict=True)
-        return sum((block_counts.read_counts(*node) for node in nodes), Counter())
+        return sum(
+            (block_counts.read_operation_counts(*node) for node in nodes), Counter()
+        )
 
-    def height(self) -> int:
+    def first_node_height(self) -> int:
         """Return the first node's latest block number."""
-        return int(call(self.local_nodes[0].rpc_url, "eth_blockNumber"), 16)
+        return int(call_rpc(self.local_nodes[0].rpc_url, "eth_blockNumber"), 16)
 
 
-def _profile_samples_path(place: LocalNode) -> Path:
-    return place.directory / "samples.json"
+def _profile_samples_path(node: LocalNode) -> Path:
+    return node.directory / "samples.json"
 
 
-def start_profiled_node(place: LocalNode) -> Process:
+def start_profiled_node(node: LocalNode) -> ChildProcess:
     """Start a node under the profiler."""
     command = [
         sys.executable,
         "-m",
         "tools.profiler",
-        place.directory,
-        _profile_samples_path(place),
+        node.directory,
+        _profile_samples_path(node),
     ]
-    return launch(place.directory, command)
+    return start_node_process(node.directory, command)
 
 
-def _read_profile(place: LocalNode, process: Process) -> dict[str, float]:
-    _profile_samples_path(place).unlink(missing_ok=True)
+def _read_profile(node: LocalNode, process: ChildProcess) -> dict[str, float]:
+    _profile_samples_path(node).unlink(missing_ok=True)
     process.send_signal(signal.SIGUSR1)
     wait_until(
-        _profile_samples_path(place).exists, "the node's profile", START_TIMEOUT_S
+        _profile_samples_path(node).exists, "the node's profile", START_TIMEOUT_S
     )
-    found: dict[str, float] = json.loads(_profile_samples_path(place).read_text())
-    return found
+    profile: dict[str, float] = json.loads(_profile_samples_path(node).read_text())
+    return profile
 
 
 @contextmanager
-def running(
+def running_network(
     directory: Path, consensus: ConsensusConfig, start: NodeStarter | None = None
-) -> Iterator[Network]:
+) -> Iterator[ValidatorNetwork]:
     """Run a new network for the duration of the `with` block."""
-    network = Network(directory, consensus, start)
+    network = ValidatorNetwork(directory, consensus, start)
     try:
         yield network
     finally:
@@ -169,17 +184,17 @@ def running(
 class CpuBreakdown:
     """The CPU microseconds that all nodes spend on one empty block or one order."""
 
-    threads: dict[str, float]
-    categories: dict[str, float]
-    evm: float
+    cpu_us_by_thread: dict[str, float]
+    cpu_us_by_category: dict[str, float]
+    evm_cpu_us: float
 
     @property
-    def total(self) -> float:
+    def total_cpu_us(self) -> float:
         """The CPU microseconds of all threads together."""
-        return sum(self.threads.values())
+        return sum(self.cpu_us_by_thread.values())
 
 
-def cpu_per_block_or_order(
+def cpu_breakdown_between_readings(
     before: CpuReading,
     after: CpuReading,
     count: float,
@@ -194,62 +209,71 @@ def cpu_per_block_or_order(
     idle_s = (after.taken_at_s - before.taken_at_s) / count
     idle = idle or CpuBreakdown({}, {}, 0)
 
-    def each(
-        now: Counter[str], was: Counter[str], rest: dict[str, float]
+    def per_unit_us(
+        current: Counter[str], previous: Counter[str], idle_us: dict[str, float]
     ) -> dict[str, float]:
         return {
-            name: 1e6 * (now[name] - was[name]) / count - rest.get(name, 0) * idle_s
-            for name in now
+            name: 1e6 * (current[name] - previous[name]) / count
+            - idle_us.get(name, 0) * idle_s
+            for name in current
         }
 
     return CpuBreakdown(
-        each(after.cpu_s_by_thread, before.cpu_s_by_thread, idle.threads),
-        each(after.cpu_s_by_category, before.cpu_s_by_category, idle.categories),
+        per_unit_us(
+            after.cpu_s_by_thread, before.cpu_s_by_thread, idle.cpu_us_by_thread
+        ),
+        per_unit_us(
+            after.cpu_s_by_category, before.cpu_s_by_category, idle.cpu_us_by_category
+        ),
         1e6 * (after.evm_cpu_s - before.evm_cpu_s) / count,
     )
 
 
 def measure_empty_block(directory: Path, seconds: float) -> CpuBreakdown:
     """Measure the cost of a block in a network that produces only empty blocks."""
-    with running(directory, EMPTY_BLOCKS_CONSENSUS_CONFIG) as network:
+    with running_network(directory, EMPTY_BLOCKS_CONSENSUS_CONFIG) as network:
         wait_until(
-            lambda: network.height() >= WARM_UP_BLOCKS,
+            lambda: network.first_node_height() >= WARM_UP_BLOCKS,
             "the end of the warm-up",
             START_TIMEOUT_S,
         )
-        before = network.read()
+        before = network.read_cpu_counters()
         time.sleep(seconds)
-        after = network.read()
-    return cpu_per_block_or_order(before, after, after.height - before.height)
+        after = network.read_cpu_counters()
+    return cpu_breakdown_between_readings(before, after, after.height - before.height)
 
 
 def measure_one_order(directory: Path, seconds: float) -> CpuBreakdown:
     """Measure the cost of an order in a network where orders arrive one at a time."""
-    with running(directory, NEW_NETWORK_CONSENSUS_CONFIG) as network:
+    with running_network(directory, NEW_NETWORK_CONSENSUS_CONFIG) as network:
         shop = deploy_and_warm_up_shop(network)
-        rested = network.read()
+        idle_start = network.read_cpu_counters()
         time.sleep(seconds / 2)
-        before = network.read()
-        idle = cpu_per_block_or_order(
-            rested, before, before.taken_at_s - rested.taken_at_s
+        before = network.read_cpu_counters()
+        idle = cpu_breakdown_between_readings(
+            idle_start, before, before.taken_at_s - idle_start.taken_at_s
         )
         count = int(seconds / ORDER_INTERVAL_S)
         asyncio.run(send_orders(network, shop, count))
-        after = network.read()
-    return cpu_per_block_or_order(before, after, count, idle)
+        after = network.read_cpu_counters()
+    return cpu_breakdown_between_readings(before, after, count, idle)
 
 
-def count_operations(directory: Path, seconds: float, orders: int) -> str:
+def measure_operation_counts_table(directory: Path, seconds: float, orders: int) -> str:
     """Count the operations per block, and return them as a table. `orders` is 0 for
     empty blocks, or 1 for orders that arrive one at a time.
     """
     consensus = (
         NEW_NETWORK_CONSENSUS_CONFIG if orders else EMPTY_BLOCKS_CONSENSUS_CONFIG
     )
-    with running(directory, consensus, block_counts.start_node) as network:
+    with running_network(
+        directory, consensus, block_counts.start_instrumented_node
+    ) as network:
         shop = deploy_and_warm_up_shop(network) if orders else ""
-        wait_until(lambda: network.height() > 1, "the first blocks", START_TIMEOUT_S)
-        before, first = network.operation_counts(), network.height()
+        wait_until(
+            lambda: network.first_node_height() > 1, "the first blocks", START_TIMEOUT_S
+        )
+        before, start_height = network.operation_counts(), network.first_node_height()
         if orders:
             asyncio.run(
                 send_orders(network, shop, max(1, int(seconds / ORDER_INTERVAL_S)))
@@ -257,27 +281,34 @@ def count_operations(directory: Path, seconds: float, orders: int) -> str:
         else:
             time.sleep(seconds)
             wait_until(
-                lambda: network.height() > first, "another block", START_TIMEOUT_S
+                lambda: network.first_node_height() > start_height,
+                "another block",
+                START_TIMEOUT_S,
             )
-        counts, blocks = network.operation_counts() - before, network.height() - first
+        counts, blocks = (
+            network.operation_counts() - before,
+            network.first_node_height() - start_height,
+        )
     return block_counts.format_counts_table(
         counts, blocks, RequiredOperationCounts(VALIDATOR_COUNT, QUORUM, orders)
     )
 
 
-def compiled_cpu_ratio(directory: Path, seconds: float) -> float | None:
+def compiled_to_interpreted_cpu_ratio(directory: Path, seconds: float) -> float | None:
     """Return the ratio of CPU time between compiled and interpreted nodes in one
     network, or None if no compiled build is available.
     """
-    with running(
+    with running_network(
         directory,
         NEW_NETWORK_CONSENSUS_CONFIG,
-        _node_starter_varying_env(INTERPRETED_ENV_VAR, "", "1"),
+        _make_starter_with_alternating_env(FORCE_INTERPRETED_ENV_VAR, "", "1"),
     ) as network:
-        told = [call(place.rpc_url, "qbft_status") for place in network.local_nodes]
-        if [status["compiled"] for status in told] != [True, False, True, False]:
+        statuses = [
+            call_rpc(node.rpc_url, "qbft_status") for node in network.local_nodes
+        ]
+        if [status["compiled"] for status in statuses] != [True, False, True, False]:
             return None
-        return _alternate_nodes_cpu_ratio(network, seconds)
+        return _cpu_ratio_of_network_halves(network, seconds)
 
 
 def compare_interpreters(directory: Path, seconds: float, python: str) -> str:
@@ -288,51 +319,59 @@ def compare_interpreters(directory: Path, seconds: float, python: str) -> str:
     current interpreter.
     """
     pythons = cycle((python, sys.executable))
-    with running(
+    with running_network(
         directory,
         NEW_NETWORK_CONSENSUS_CONFIG,
-        lambda place: start_unprofiled_node(place, next(pythons), {}),
+        lambda node: start_unprofiled_node(node, next(pythons), {}),
     ) as network:
-        theirs, ours = (_describe_build(place) for place in network.local_nodes[:2])
-        share = _alternate_nodes_cpu_ratio(network, seconds)
-    return f"its nodes ({theirs}) take {share:.2f} of the CPU of these ({ours})"
+        other_build, this_build = (
+            _describe_compilation_and_executor(node) for node in network.local_nodes[:2]
+        )
+        ratio = _cpu_ratio_of_network_halves(network, seconds)
+    return (
+        f"its nodes ({other_build}) take {ratio:.2f} of the CPU of these ({this_build})"
+    )
 
 
-def _describe_build(place: LocalNode) -> str:
-    status = call(place.rpc_url, "qbft_status")
-    form = "compiled" if status.get("compiled") else "interpreted"
-    return f"{form}, {status['executor']}"
+def _describe_compilation_and_executor(node: LocalNode) -> str:
+    status = call_rpc(node.rpc_url, "qbft_status")
+    mode = "compiled" if status.get("compiled") else "interpreted"
+    return f"{mode}, {status['executor']}"
 
 
-def _alternate_nodes_cpu_ratio(network: Network, seconds: float) -> float:
-    ordering = send_orders(
+def _cpu_ratio_of_network_halves(network: ValidatorNetwork, seconds: float) -> float:
+    workload = send_orders(
         network, deploy_and_warm_up_shop(network), int(seconds / ORDER_INTERVAL_S)
     )
-    return _cpu_ratio(network.processes[::2], network.processes[1::2], ordering)
+    return _cpu_ratio_of_process_groups(
+        network.processes[::2], network.processes[1::2], workload
+    )
 
 
-def _node_starter_varying_env(variable: str, *values: str) -> NodeStarter:
+def _make_starter_with_alternating_env(variable: str, *values: str) -> NodeStarter:
     """Return a function that starts one node without the profiler.
 
     Successive nodes get different values for one environment variable. `variable` is
     its name, and the nodes take the items of `values` in rotation.
     """
-    turns = cycle(values)
-    return lambda place: start_unprofiled_node(
-        place, sys.executable, {variable: next(turns)}
+    env_values = cycle(values)
+    return lambda node: start_unprofiled_node(
+        node, sys.executable, {variable: next(env_values)}
     )
 
 
 def start_unprofiled_node(
-    place: LocalNode, python: str, variables: dict[str, str]
-) -> Process:
+    node: LocalNode, python: str, extra_env: dict[str, str]
+) -> ChildProcess:
     """Start a node without the profiler."""
-    command = [python, "-P", "-m", "chandlery", "start", place.directory]
-    return launch(place.directory, command, variables)
+    command = [python, "-P", "-m", "chandlery", "start", node.directory]
+    return start_node_process(node.directory, command, extra_env)
 
 
-def _cpu_ratio(
-    some: list[Process], others: list[Process], work: Coroutine[Any, Any, None]
+def _cpu_ratio_of_process_groups(
+    group: list[ChildProcess],
+    others: list[ChildProcess],
+    work: Coroutine[Any, Any, None],
 ) -> float:
     """Run a coroutine, and compare the CPU time that two groups of processes use
     meanwhile.
@@ -340,47 +379,54 @@ def _cpu_ratio(
     The result is the first group's CPU time divided by the second group's.
     """
 
-    def used_s(processes: list[Process]) -> float:
+    def total_cpu_s(processes: list[ChildProcess]) -> float:
         threads = [thread_usage(process.pid) for process in processes]
-        return sum(spent.cpu_s for own in threads for spent in own.values())
+        return sum(usage.cpu_s for by_thread in threads for usage in by_thread.values())
 
-    some_s, others_s = used_s(some), used_s(others)
+    group_s, others_s = total_cpu_s(group), total_cpu_s(others)
     asyncio.run(work)
-    return (used_s(some) - some_s) / (used_s(others) - others_s)
+    return (total_cpu_s(group) - group_s) / (total_cpu_s(others) - others_s)
 
 
-def deploy_and_warm_up_shop(network: Network) -> str:
+def deploy_and_warm_up_shop(network: ValidatorNetwork) -> str:
     """Deploy a shop, warm it up with some orders, and return its address."""
-    url, keys = network.local_nodes[0].rpc_url, str(network.directory / "accounts.json")
-    told = chandlery(
-        "shop", "deploy", "--rpc", url, "--demo-key", keys, *SHOP_DEPLOY_OPTIONS
+    url, keys_path = (
+        network.local_nodes[0].rpc_url,
+        str(network.directory / "accounts.json"),
     )
-    shop = str(json.loads(told.stdout)["address"])
+    result = run_chandlery(
+        "shop", "deploy", "--rpc", url, "--demo-key", keys_path, *SHOP_DEPLOY_OPTIONS
+    )
+    shop = str(json.loads(result.stdout)["address"])
     asyncio.run(send_orders(network, shop, WARM_UP_BLOCKS))
     return shop
 
 
-async def send_orders(network: Network, shop: str, count: int) -> None:
+async def send_orders(network: ValidatorNetwork, shop: str, count: int) -> None:
     """Send `count` orders, one every `ORDER_INTERVAL_S` seconds, to the nodes in
     round-robin order.
     """
-    async with connect(network.cluster.urls) as nodes:
+    async with open_node_client(network.cluster.rpc_urls) as client:
         account = read_funders(network.directory / "accounts.json")[1]
-        fees, price = await read_fees(nodes), await read_candle_price(nodes, shop)
-        (nonce,) = await nonces_of(nodes, [account])
+        fees, price = await read_fees(client), await read_candle_price(client, shop)
+        (nonce,) = await read_next_nonces(client, [account])
         orders = [
             sign_order(account, fees, nonce + n, shop, price) for n in range(count)
         ]
 
         async def send(number: int, _: float) -> None:
-            await nodes.call(number % VALIDATOR_COUNT, SEND_METHOD, orders[number].raw)
+            await client.call(
+                number % VALIDATOR_COUNT,
+                SEND_TRANSACTION_RPC_METHOD,
+                orders[number].raw_hex,
+            )
 
-        await send_paced(count, 1 / ORDER_INTERVAL_S, send)
+        await send_requests_at_fixed_rate(count, 1 / ORDER_INTERVAL_S, send)
         async with asyncio.timeout(START_TIMEOUT_S):
             receipt = None
             while receipt is None:
                 await asyncio.sleep(ORDER_INTERVAL_S)
-                receipt = await nodes.call(0, RECEIPT_RPC_METHOD, orders[-1].digest)
+                receipt = await client.call(0, RECEIPT_RPC_METHOD, orders[-1].tx_hash)
         assert receipt["status"] == "0x1"
 
 
@@ -388,36 +434,45 @@ async def send_orders(network: Network, shop: str, count: int) -> None:
 
 
 def format_cpu_table(
-    title: str, parts: CpuBreakdown, needs: list[RequiredOperation]
+    title: str, breakdown: CpuBreakdown, operations: list[ProtocolOperationCost]
 ) -> str:
     """Format a table of the measured CPU time by thread and category, the protocol's
     lower bound, and the difference between the two.
     """
-    lines = [f"{title}: {parts.total:,.0f} us of CPU over {VALIDATOR_COUNT} nodes"]
-    sampled = sum(parts.categories.values()) or 1.0
-    for name, us in _parts_largest_first(parts.threads):
+    lines = [
+        f"{title}: {breakdown.total_cpu_us:,.0f} us of CPU over {VALIDATOR_COUNT} nodes"
+    ]
+    sampled_us = sum(breakdown.cpu_us_by_category.values()) or 1.0
+    for name, us in _sort_by_cpu_time_descending(breakdown.cpu_us_by_thread):
         lines.append(f"  thread {name:<37}{us:>9,.0f}")
         if name == "loop":
-            shares = {job: us * of / sampled for job, of in parts.categories.items()}
+            shares = {
+                category: us * cpu_us / sampled_us
+                for category, cpu_us in breakdown.cpu_us_by_category.items()
+            }
             lines += [
-                f"    {job:<42}{of:>9,.0f}" for job, of in _parts_largest_first(shares)
+                f"    {category:<42}{cpu_us:>9,.0f}"
+                for category, cpu_us in _sort_by_cpu_time_descending(shares)
             ]
     lines.append("  floor")
     lines += [
-        f"    {need.what:<28}{need.count:>3} x {need.each_us:>6,.1f} "
-        f"{need.total_cost_us:>10,.0f}"
-        for need in needs
+        f"    {op.name:<28}{op.count_per_block:>3} x {op.cpu_us_per_operation:>6,.1f} "
+        f"{op.total_cost_us:>10,.0f}"
+        for op in operations
     ]
-    least = sum(need.total_cost_us for need in needs)
-    above = parts.total - least
+    floor_us = sum(op.total_cost_us for op in operations)
+    overhead_us = breakdown.total_cpu_us - floor_us
     lines.append(
-        f"  above the floor {above:>37,.0f}  ({parts.total / least:.1f} times)"
+        f"  above the floor {overhead_us:>37,.0f}  "
+        f"({breakdown.total_cpu_us / floor_us:.1f} times)"
     )
     return "\n".join(lines)
 
 
-def _parts_largest_first(parts: dict[str, float]) -> list[tuple[str, float]]:
-    return sorted(parts.items(), key=lambda row: -row[1])
+def _sort_by_cpu_time_descending(
+    cpu_times: dict[str, float],
+) -> list[tuple[str, float]]:
+    return sorted(cpu_times.items(), key=lambda row: -row[1])
 
 
 def main(seconds: float, python: str | None = None, only: str | None = None) -> None:
@@ -438,24 +493,31 @@ def main(seconds: float, python: str | None = None, only: str | None = None) -> 
             if only == "counts":
                 print(f"{title}, over {VALIDATOR_COUNT} nodes")
             else:
-                parts = measure(directory / str(orders), seconds)
-                needs = required_block_operations(directory, parts.evm, orders)
-                print(format_cpu_table(title, parts, needs), flush=True)
+                breakdown = measure(directory / str(orders), seconds)
+                operations = measure_required_operation_costs(
+                    directory, breakdown.evm_cpu_us, orders
+                )
+                print(format_cpu_table(title, breakdown, operations), flush=True)
             if only != "cpu":
-                counted = directory / f"counts{orders}"
-                print(count_operations(counted, seconds, orders), flush=True)
-        if not only and (share := compiled_cpu_ratio(directory / "compiled", seconds)):
-            print(f"compiled nodes use {share:.2f} times the CPU of interpreted ones")
+                counts_dir = directory / f"counts{orders}"
+                print(
+                    measure_operation_counts_table(counts_dir, seconds, orders),
+                    flush=True,
+                )
+        if not only and (
+            ratio := compiled_to_interpreted_cpu_ratio(directory / "compiled", seconds)
+        ):
+            print(f"compiled nodes use {ratio:.2f} times the CPU of interpreted ones")
 
 
 def validate_python_argument(python: str) -> str:
     """Validate a `--python` argument, which must be able to import chandlery."""
-    asking = [python, "-P", "-c", "import chandlery"]
+    command = [python, "-P", "-c", "import chandlery"]
     try:
-        subprocess.run(asking, check=True, capture_output=True)
+        subprocess.run(command, check=True, capture_output=True)
     except (OSError, subprocess.CalledProcessError):
-        why = f"{python} is not a Python that can import chandlery"
-        raise argparse.ArgumentTypeError(why) from None
+        message = f"{python} is not a Python that can import chandlery"
+        raise argparse.ArgumentTypeError(message) from None
     return python
 
 

@@ -23,25 +23,25 @@ from pathlib import Path
 
 import psutil
 
-from chandlery.bench.analysis.statistics import rank_quantile_ms
-from chandlery.common.install_info import RUN_MODULE_COMMAND
+from chandlery.bench.analysis.statistics import nearest_rank_quantile_ms
+from chandlery.common.install_info import RUN_PYTHON_MODULE_ARGV
 from chandlery.node.devchain.node import DevNode, DevSettings
 from tools.devchain_client import (
-    TIMEOUT_S,
-    Client,
-    ClientError,
+    RESPONSE_TIMEOUT_S,
+    BlockingRpcClient,
+    DevChainClientError,
     DevChainProcess,
     anvil_command,
-    dev_command,
+    chandlery_dev_command,
     encode_rpc_batch,
+    encode_rpc_request,
     parse_rpc_result,
-    request,
 )
 from tools.sample_orders import (
     CHAIN_ID,
     ORDER_CONTRACT_ADDRESS,
     OrderGenerator,
-    contract_code,
+    order_contract_bytecode,
 )
 
 SENDER_BALANCE_HEX = hex(10**24)
@@ -77,40 +77,42 @@ class SnapshotResetResult:
 
 def median_startup_s(executor: str) -> float:
     """Return the median startup time of `chandlery dev` in seconds."""
-    took = []
+    durations_s = []
     for _ in range(STARTUP_SAMPLE_COUNT):
-        with DevChainProcess(dev_command(executor)) as dev:
-            took.append(dev.startup_duration_s)
-    return statistics.median(took)
+        with DevChainProcess(chandlery_dev_command(executor)) as dev:
+            durations_s.append(dev.startup_duration_s)
+    return statistics.median(durations_s)
 
 
 def time_single_pytest_run() -> tuple[float, float]:
     """Return the median wall-clock and CPU seconds of a pytest run with one test that
     sends a transaction. Other pytest plugins are disabled.
     """
-    took = []
+    timings = []
     # Allow bytecode caching, as a normal installation does.
-    kept = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTHONDONTWRITEBYTECODE": ""}
-    alone = {**os.environ, **kept}
+    overrides = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTHONDONTWRITEBYTECODE": ""}
+    env = {**os.environ, **overrides}
     with tempfile.TemporaryDirectory() as folder:
         (Path(folder) / "test_first.py").write_text(SAMPLE_TEST_SOURCE)
         command = [
-            *RUN_MODULE_COMMAND,
+            *RUN_PYTHON_MODULE_ARGV,
             "pytest",
             "-q",
             "-p",
             "chandlery.node.testing.plugin",
         ]
         for _ in range(STARTUP_SAMPLE_COUNT):
-            before, began = _cpu_of_children_s(), time.perf_counter()
-            ran = subprocess.run(
-                command, cwd=folder, env=alone, capture_output=True, text=True
+            start_cpu_s, start_s = _cpu_of_children_s(), time.perf_counter()
+            result = subprocess.run(
+                command, cwd=folder, env=env, capture_output=True, text=True
             )
-            if ran.returncode:
-                raise ClientError(f"the test did not pass: {ran.stdout}")
-            took.append((time.perf_counter() - began, _cpu_of_children_s() - before))
-    walls, cpus = zip(*took, strict=True)
-    return statistics.median(walls), statistics.median(cpus)
+            if result.returncode:
+                raise DevChainClientError(f"the test did not pass: {result.stdout}")
+            timings.append(
+                (time.perf_counter() - start_s, _cpu_of_children_s() - start_cpu_s)
+            )
+    wall_times, cpu_times = zip(*timings, strict=True)
+    return statistics.median(wall_times), statistics.median(cpu_times)
 
 
 def _cpu_of_children_s() -> float:
@@ -119,23 +121,23 @@ def _cpu_of_children_s() -> float:
 
 
 def measure_sequential_orders(
-    dev: DevChainProcess, client: Client, raws: Sequence[bytes]
+    dev: DevChainProcess, client: BlockingRpcClient, raw_txs: Sequence[bytes]
 ) -> OrderThroughput:
     """Measure the throughput of transactions sent over HTTP one at a time. Each is sent
     after the previous one's receipt has arrived.
     """
-    bodies = [_raw_transaction_request(raw) for raw in raws]
-    before, began = dev.cpu_s(), time.perf_counter()
+    bodies = [_raw_transaction_request(raw) for raw in raw_txs]
+    start_cpu_s, start_s = dev.cpu_time_used_s(), time.perf_counter()
     for body in bodies:
-        _wait_for_receipt(client, parse_rpc_result(client.post(body)))
+        _wait_for_receipt(client, parse_rpc_result(client.post_request_body(body)))
     return _compute_throughput(
-        len(raws), time.perf_counter() - began, dev.cpu_s() - before
+        len(raw_txs), time.perf_counter() - start_s, dev.cpu_time_used_s() - start_cpu_s
     )
 
 
 def measure_batched_orders(
     dev: DevChainProcess,
-    client: Client,
+    client: BlockingRpcClient,
     orders: OrderGenerator,
     size: int,
     batches: int,
@@ -145,13 +147,13 @@ def measure_batched_orders(
     """
     bodies = []
     for _ in range(batches):
-        raws = ["0x" + raw.hex() for raw in orders.next_orders(size)]
-        bodies.append(encode_rpc_batch("eth_sendRawTransaction", raws))
-    before, began = dev.cpu_s(), time.perf_counter()
+        raw_txs = ["0x" + raw.hex() for raw in orders.next_orders(size)]
+        bodies.append(encode_rpc_batch("eth_sendRawTransaction", raw_txs))
+    start_cpu_s, start_s = dev.cpu_time_used_s(), time.perf_counter()
     for body in bodies:
-        _wait_for_receipt(client, parse_rpc_result(client.post(body))[-1])
-    spent = time.perf_counter() - began, dev.cpu_s() - before
-    return _compute_throughput(size * batches, *spent)
+        _wait_for_receipt(client, parse_rpc_result(client.post_request_body(body))[-1])
+    timings = time.perf_counter() - start_s, dev.cpu_time_used_s() - start_cpu_s
+    return _compute_throughput(size * batches, *timings)
 
 
 async def measure_in_process_orders(executor: str, count: int) -> OrderThroughput:
@@ -159,18 +161,18 @@ async def measure_in_process_orders(executor: str, count: int) -> OrderThroughpu
     dispatcher, without a socket.
     """
     node, orders = await _open_dev_node(executor)
-    ask = node.dispatcher.handle
+    handler = node.dispatcher.handle_message
     try:
         bodies = [_raw_transaction_request(raw) for raw in orders.next_orders(count)]
-        cpu, began = time.process_time(), time.perf_counter()
+        start_cpu_s, start_s = time.process_time(), time.perf_counter()
         for body in bodies:
-            sent = await _fetch_rpc_result(ask, body)
-            receipt = request("eth_getTransactionReceipt", sent)
-            _require_successful_receipt(await _fetch_rpc_result(ask, receipt))
-        spent = time.perf_counter() - began, time.process_time() - cpu
+            tx_hash = await _fetch_rpc_result(handler, body)
+            query = encode_rpc_request("eth_getTransactionReceipt", tx_hash)
+            _require_successful_receipt(await _fetch_rpc_result(handler, query))
+        timings = time.perf_counter() - start_s, time.process_time() - start_cpu_s
     finally:
         await node.close()
-    return _compute_throughput(count, *spent)
+    return _compute_throughput(count, *timings)
 
 
 async def measure_snapshot_resets(executor: str, count: int) -> SnapshotResetResult:
@@ -179,98 +181,120 @@ async def measure_snapshot_resets(executor: str, count: int) -> SnapshotResetRes
     an order.
     """
     node, orders = await _open_dev_node(executor)
-    ask = node.dispatcher.handle
+    handler = node.dispatcher.handle_message
     try:
-        bodies = _nonce_zero_order_requests(orders, count)
-        took: list[int] = []
+        bodies = _order_requests_with_nonce_zero(orders, count)
+        durations_ns: list[int] = []
         process = psutil.Process()
-        before = 0
-        snapshot = await _fetch_rpc_result(ask, request("evm_snapshot"))
-        for turn in range(count):
+        start_rss = 0
+        snapshot = await _fetch_rpc_result(handler, encode_rpc_request("evm_snapshot"))
+        for index in range(count):
             # Read the initial memory use only after a tenth of the resets, to exclude
             # one-time allocations.
-            if turn == count // 10:
-                before = process.memory_info().rss
+            if index == count // 10:
+                start_rss = process.memory_info().rss
             await _fetch_rpc_result(
-                ask, request("anvil_setBalance", f"0x{turn:040x}", SENDER_BALANCE_HEX)
+                handler,
+                encode_rpc_request(
+                    "anvil_setBalance", f"0x{index:040x}", SENDER_BALANCE_HEX
+                ),
             )
-            await _fetch_rpc_result(ask, bodies[turn])
-            began_ns = time.perf_counter_ns()
-            if not await _fetch_rpc_result(ask, request("evm_revert", snapshot)):
-                raise ClientError(f"snapshot {snapshot} is gone")
-            snapshot = await _fetch_rpc_result(ask, request("evm_snapshot"))
-            took.append(time.perf_counter_ns() - began_ns)
-        growth = process.memory_info().rss - before
+            await _fetch_rpc_result(handler, bodies[index])
+            start_ns = time.perf_counter_ns()
+            if not await _fetch_rpc_result(
+                handler, encode_rpc_request("evm_revert", snapshot)
+            ):
+                raise DevChainClientError(f"snapshot {snapshot} is gone")
+            snapshot = await _fetch_rpc_result(
+                handler, encode_rpc_request("evm_snapshot")
+            )
+            durations_ns.append(time.perf_counter_ns() - start_ns)
+        growth = process.memory_info().rss - start_rss
     finally:
         await node.close()
-    p50_ms, p95_ms = (rank_quantile_ms(took, q) or 0.0 for q in (0.5, 0.95))
+    p50_ms, p95_ms = (
+        nearest_rank_quantile_ms(durations_ns, q) or 0.0 for q in (0.5, 0.95)
+    )
     return SnapshotResetResult(p50_ms, p95_ms, growth)
 
 
-def set_up_contract_and_senders(client: Client, orders: OrderGenerator) -> None:
+def set_up_contract_and_senders(
+    client: BlockingRpcClient, orders: OrderGenerator
+) -> None:
     """Install the order contract and fund every sender."""
-    client.ask("anvil_setCode", _hex(ORDER_CONTRACT_ADDRESS), _hex(contract_code()))
-    for key in orders.keys:
-        client.ask("anvil_setBalance", _hex(key.address), SENDER_BALANCE_HEX)
+    client.call_rpc(
+        "anvil_setCode",
+        _to_0x_hex(ORDER_CONTRACT_ADDRESS),
+        _to_0x_hex(order_contract_bytecode()),
+    )
+    for key in orders.sender_keys:
+        client.call_rpc("anvil_setBalance", _to_0x_hex(key.address), SENDER_BALANCE_HEX)
 
 
 async def _open_dev_node(executor: str) -> tuple[DevNode, OrderGenerator]:
     orders = OrderGenerator()
     node = await DevNode.open(DevSettings(executor=executor, chain_id=CHAIN_ID))
-    ask = node.dispatcher.handle
+    handler = node.dispatcher.handle_message
     await _fetch_rpc_result(
-        ask,
-        request("anvil_setCode", _hex(ORDER_CONTRACT_ADDRESS), _hex(contract_code())),
+        handler,
+        encode_rpc_request(
+            "anvil_setCode",
+            _to_0x_hex(ORDER_CONTRACT_ADDRESS),
+            _to_0x_hex(order_contract_bytecode()),
+        ),
     )
-    for key in orders.keys:
+    for key in orders.sender_keys:
         await _fetch_rpc_result(
-            ask, request("anvil_setBalance", _hex(key.address), SENDER_BALANCE_HEX)
+            handler,
+            encode_rpc_request(
+                "anvil_setBalance", _to_0x_hex(key.address), SENDER_BALANCE_HEX
+            ),
         )
     return node, orders
 
 
-def _nonce_zero_order_requests(orders: OrderGenerator, count: int) -> list[bytes]:
+def _order_requests_with_nonce_zero(orders: OrderGenerator, count: int) -> list[bytes]:
     """Return `count` distinct JSON-RPC requests that each send an order. All orders use
     nonce 0, so each is valid on a chain that has just been reset.
     """
     bodies: list[bytes] = []
     while len(bodies) < count:
-        orders.nonces = [0] * len(orders.keys)
+        orders.sender_nonces = [0] * len(orders.sender_keys)
         bodies += [
             _raw_transaction_request(raw)
-            for raw in orders.next_orders(len(orders.keys))
+            for raw in orders.next_orders(len(orders.sender_keys))
         ]
     return bodies[:count]
 
 
-async def _fetch_rpc_result(ask: RpcRequestHandler, body: bytes) -> object:
-    return parse_rpc_result(await ask(body) or b"null")
+async def _fetch_rpc_result(handler: RpcRequestHandler, body: bytes) -> object:
+    return parse_rpc_result(await handler(body) or b"null")
 
 
 def _raw_transaction_request(raw: bytes) -> bytes:
-    return request("eth_sendRawTransaction", _hex(raw))
+    return encode_rpc_request("eth_sendRawTransaction", _to_0x_hex(raw))
 
 
-def _wait_for_receipt(client: Client, sent: str) -> None:
+def _wait_for_receipt(client: BlockingRpcClient, tx_hash: str) -> None:
     """Poll for a transaction's receipt. Polling is needed because anvil acknowledges a
     transaction before it has mined it.
     """
-    receipt, until = None, time.perf_counter() + TIMEOUT_S
-    while receipt is None and time.perf_counter() < until:
-        receipt = client.ask("eth_getTransactionReceipt", sent)
+    receipt, deadline = None, time.perf_counter() + RESPONSE_TIMEOUT_S
+    while receipt is None and time.perf_counter() < deadline:
+        receipt = client.call_rpc("eth_getTransactionReceipt", tx_hash)
     _require_successful_receipt(receipt)
 
 
 def _require_successful_receipt(receipt: object) -> None:
     if not isinstance(receipt, dict) or receipt.get("status") != "0x1":
-        raise ClientError(f"an order failed: {receipt}")
+        raise DevChainClientError(f"an order failed: {receipt}")
 
 
 def _compute_throughput(count: int, wall_s: float, cpu_s: float) -> OrderThroughput:
     return OrderThroughput(count / wall_s, cpu_s / count * 1e6)
 
 
-def _hex(raw: bytes) -> str:
+def _to_0x_hex(raw: bytes) -> str:
     return "0x" + raw.hex()
 
 
@@ -307,52 +331,67 @@ def main(arguments: Sequence[str]) -> int:
         default=10_000,
         help="number of snapshot resets (default: 10000)",
     )
-    chosen = parser.parse_args(arguments)
-    executor = chosen.executor
-    _print_figure("ready to listen", f"{median_startup_s(executor):.2f} s")
+    options = parser.parse_args(arguments)
+    executor = options.executor
+    _print_labelled_value("ready to listen", f"{median_startup_s(executor):.2f} s")
     wall_s, cpu_s = time_single_pytest_run()
-    _print_figure("pytest with one first test", f"{wall_s:.2f} s, {cpu_s:.2f} s of CPU")
-    print_http_throughput(dev_command(executor), chosen)
-    if chosen.anvil:
-        print_http_throughput(anvil_command(chosen.anvil), chosen)
-    alone = asyncio.run(measure_in_process_orders(executor, chosen.orders))
-    _print_figure("orders one by one, in the process", _format_rate(alone))
-    found = asyncio.run(measure_snapshot_resets(executor, chosen.resets))
-    _print_figure(f"{chosen.resets:,} resets, p50", f"{found.p50_ms:.3f} ms")
-    _print_figure(f"{chosen.resets:,} resets, p95", f"{found.p95_ms:.3f} ms")
-    growth = found.memory_growth_bytes / MIB
-    _print_figure("memory added by the last nine tenths", f"{growth:.1f} MiB")
+    _print_labelled_value(
+        "pytest with one first test", f"{wall_s:.2f} s, {cpu_s:.2f} s of CPU"
+    )
+    measure_and_print_http_throughput(chandlery_dev_command(executor), options)
+    if options.anvil:
+        measure_and_print_http_throughput(anvil_command(options.anvil), options)
+    throughput = asyncio.run(measure_in_process_orders(executor, options.orders))
+    _print_labelled_value(
+        "orders one by one, in the process", _format_throughput_and_cpu(throughput)
+    )
+    resets = asyncio.run(measure_snapshot_resets(executor, options.resets))
+    _print_labelled_value(f"{options.resets:,} resets, p50", f"{resets.p50_ms:.3f} ms")
+    _print_labelled_value(f"{options.resets:,} resets, p95", f"{resets.p95_ms:.3f} ms")
+    growth = resets.memory_growth_bytes / MIB
+    _print_labelled_value("memory added by the last nine tenths", f"{growth:.1f} MiB")
     return 0
 
 
-def print_http_throughput(command: Sequence[str], chosen: argparse.Namespace) -> None:
+def measure_and_print_http_throughput(
+    command: Sequence[str], options: argparse.Namespace
+) -> None:
     """Start a dev chain with its default logging, and print its HTTP throughput."""
     orders = OrderGenerator()
-    with DevChainProcess(command) as dev, Client(dev.url) as client:
-        _print_figure("executor", client.ask("web3_clientVersion"))
+    with DevChainProcess(command) as dev, BlockingRpcClient(dev.url) as client:
+        _print_labelled_value("executor", client.call_rpc("web3_clientVersion"))
         set_up_contract_and_senders(client, orders)
         measure_sequential_orders(dev, client, orders.next_transfers(WARM_UP_ORDERS))
         rate = measure_sequential_orders(
-            dev, client, orders.next_transfers(chosen.orders)
+            dev, client, orders.next_transfers(options.orders)
         )
-        _print_figure("payments one by one, over HTTP", _format_rate(rate))
-        rate = measure_sequential_orders(dev, client, orders.next_orders(chosen.orders))
-        _print_figure("orders one by one, over HTTP", _format_rate(rate))
-        rate = measure_batched_orders(dev, client, orders, chosen.batch, chosen.batches)
-        _print_figure(
-            f"orders in batches of {chosen.batch}, over HTTP", _format_rate(rate)
+        _print_labelled_value(
+            "payments one by one, over HTTP", _format_throughput_and_cpu(rate)
+        )
+        rate = measure_sequential_orders(
+            dev, client, orders.next_orders(options.orders)
+        )
+        _print_labelled_value(
+            "orders one by one, over HTTP", _format_throughput_and_cpu(rate)
+        )
+        rate = measure_batched_orders(
+            dev, client, orders, options.batch, options.batches
+        )
+        _print_labelled_value(
+            f"orders in batches of {options.batch}, over HTTP",
+            _format_throughput_and_cpu(rate),
         )
 
 
-def _format_rate(rate: OrderThroughput) -> str:
+def _format_throughput_and_cpu(rate: OrderThroughput) -> str:
     return (
         f"{rate.orders_per_s:,.0f} per second, {rate.cpu_us_per_order:.0f} us of CPU "
         "each"
     )
 
 
-def _print_figure(what: str, found: str) -> None:
-    print(f"{what:42}{found}", flush=True)
+def _print_labelled_value(label: str, value: str) -> None:
+    print(f"{label:42}{value}", flush=True)
 
 
 if __name__ == "__main__":

@@ -25,25 +25,25 @@ from pathlib import Path
 from statistics import median
 
 from chandlery.bench.running.session import (
-    SteadyLoad,
-    SteadySession,
+    SteadyLoadPlan,
+    SteadyLoadSession,
+    open_steady_load_session,
     run_event_loop,
-    steady_load,
 )
 from chandlery.common.jsonrpc import call
 from chandlery.common.relay import LinkConditions
 
-SITES = ("north", "east", "south", "west")
+REGION_NAMES = ("north", "east", "south", "west")
 """The names of the four emulated regions, each with one validator. The last region has
 no clients.
 """
-ONE_WAY_DELAYS_PER_ORDER = 4
-TARGET = "validators-4"
+NETWORK_HOPS_PER_ORDER = 4
+BENCHMARK_TARGET_NAME = "validators-4"
 LOSSY_LINK_CONDITIONS = LinkConditions(packet_loss_rate=0.1)
 SESSIONS_PER_S = 4.0
 WARMUP_DURATION_S = 8.0
 POLL_INTERVAL_S = 0.05
-SCENARIO = """
+SCENARIO_TOML_TEMPLATE = """
 name = "distance"
 size = "quick"
 summary = "Orders alone, on validators that are equally far from each other."
@@ -63,7 +63,7 @@ guard_s = 0
 after_fault_s = 0
 
 [arrivals]
-sessions_per_s = 1  # `SteadyLoad` has the rate and the time
+sessions_per_s = 1  # `SteadyLoadPlan` has the rate and the time
 
 [designs]
 zipf_exponent = 1.1
@@ -98,21 +98,21 @@ reruns_max = 0
 """
 
 
-def scenario_text(delay_ms: float, seconds: int) -> str:
+def scenario_toml_for_link_delay(delay_ms: float, seconds: int) -> str:
     """Return a benchmark scenario, as TOML, with a one-way network delay of `delay_ms`
     between any two regions.
     """
-    return SCENARIO.format(target=TARGET, seconds=seconds) + "".join(
-        _site_toml_lines(delay_ms)
-    )
+    return SCENARIO_TOML_TEMPLATE.format(
+        target=BENCHMARK_TARGET_NAME, seconds=seconds
+    ) + "".join(_site_toml_lines(delay_ms))
 
 
 def _site_toml_lines(delay_ms: float) -> Iterator[str]:
     if not delay_ms:
         return
-    for at, name in enumerate(SITES):
-        trips = ", ".join(f"{other} = {2 * delay_ms}" for other in SITES[:at])
-        yield f'\n[[site]]\nname = "{name}"\nround_trips_ms = {{ {trips} }}\n'
+    for index, name in enumerate(REGION_NAMES):
+        rtts = ", ".join(f"{other} = {2 * delay_ms}" for other in REGION_NAMES[:index])
+        yield f'\n[[site]]\nname = "{name}"\nround_trips_ms = {{ {rtts} }}\n'
     yield "share = 0\n"
 
 
@@ -121,45 +121,49 @@ class OrderMeasurement:
     """An order's latency, and the consensus round in which its block was committed."""
 
     latency_ms: float
-    round: int
+    consensus_round: int
 
 
-class OrderGate:
-    """Limits the load to one order at a time, and blocks all orders while `is_open` is
-    false.
+class OrderConcurrencyLimiter:
+    """Limits the load to one order at a time, and blocks all orders while
+    `is_accepting_orders` is false.
     """
 
-    session: SteadySession
-    is_open = False
+    load_session: SteadyLoadSession
+    is_accepting_orders = False
 
     def may_order(self) -> bool:
         """Return True if a client that arrives now may place an order."""
-        return self.is_open and not self.session.pending_operations
+        return self.is_accepting_orders and not self.load_session.pending_operations
 
     async def orders(self, seconds: float) -> list[OrderMeasurement]:
         """Let clients place orders for `seconds`, and return those orders."""
-        session = self.session
+        session = self.load_session
         url = session.descriptor.endpoints[0].url
-        known, height = len(session.records), await _height(url)
-        self.is_open = True
+        first_index, height = len(session.records), await _fetch_block_height(url)
+        self.is_accepting_orders = True
         await session.wait(seconds)
-        self.is_open = False
+        self.is_accepting_orders = False
         while session.pending_operations:  # noqa: ASYNC110
             await asyncio.sleep(POLL_INTERVAL_S)
         await session.wait(1.0)  # Give the queried node time to import the last block.
-        heights = range(height + 1, await _height(url) + 1)
-        rounds = await asyncio.to_thread(lambda: [*_commit_rounds(url, heights)])
+        heights = range(height + 1, await _fetch_block_height(url) + 1)
+        rounds = await asyncio.to_thread(
+            lambda: [*_fetch_consensus_round_per_tx(url, heights)]
+        )
         return [
             OrderMeasurement(record.latency_ns / 1e6, round_)
-            for record, round_ in zip(session.records[known:], rounds, strict=True)
+            for record, round_ in zip(
+                session.records[first_index:], rounds, strict=True
+            )
         ]
 
 
-async def _height(url: str) -> int:
+async def _fetch_block_height(url: str) -> int:
     return int(await asyncio.to_thread(call, url, "eth_blockNumber"), 16)
 
 
-def _commit_rounds(url: str, heights: range) -> Iterator[int]:
+def _fetch_consensus_round_per_tx(url: str, heights: range) -> Iterator[int]:
     """For each transaction in these blocks, yield the consensus round in which its
     block was committed.
     """
@@ -170,38 +174,49 @@ def _commit_rounds(url: str, heights: range) -> Iterator[int]:
         ] * count
 
 
-async def measure_delay(delay_ms: float, seconds: int, folder: Path) -> str:
+async def measure_latency_at_link_delay(
+    delay_ms: float, seconds: int, folder: Path
+) -> str:
     """Run all measurements for one delay, and return them as a table row."""
-    gate = OrderGate()
-    plan = SteadyLoad(
-        *(TARGET, folder, 10 * (WARMUP_DURATION_S + seconds), SESSIONS_PER_S),
-        should_start_session=gate.may_order,
-        scenario_text=scenario_text(delay_ms, seconds),
+    limiter = OrderConcurrencyLimiter()
+    plan = SteadyLoadPlan(
+        *(
+            BENCHMARK_TARGET_NAME,
+            folder,
+            10 * (WARMUP_DURATION_S + seconds),
+            SESSIONS_PER_S,
+        ),
+        should_start_session=limiter.may_order,
+        scenario_text=scenario_toml_for_link_delay(delay_ms, seconds),
     )
-    async with steady_load(plan, lambda _: None) as session:
-        gate.session = session
-        await gate.orders(WARMUP_DURATION_S)
-        usual = await gate.orders(seconds)
-        usual_ms = median(order.latency_ms for order in usual)
-        later = f"{sum(order.round > 0 for order in usual)} of {len(usual)}"
-        told = f"{delay_ms:4.0f} ms{usual_ms:9.0f} ms"
-        told += f"{usual_ms - ONE_WAY_DELAYS_PER_ORDER * delay_ms:11.0f} ms"
-        told += f"{later:>16}"
-        if (distances := session.running.site_network) is None:
-            return told
-        await session.begin_fault("kill", SITES[-1])
-        _, *turns = [one for one in await gate.orders(seconds) if one.round]
-        turn_ms = median(order.latency_ms for order in turns) - usual_ms
+    async with open_steady_load_session(plan, lambda _: None) as session:
+        limiter.load_session = session
+        await limiter.orders(WARMUP_DURATION_S)
+        baseline = await limiter.orders(seconds)
+        baseline_ms = median(order.latency_ms for order in baseline)
+        round_changes = (
+            f"{sum(order.consensus_round > 0 for order in baseline)} of {len(baseline)}"
+        )
+        row = f"{delay_ms:4.0f} ms{baseline_ms:9.0f} ms"
+        row += f"{baseline_ms - NETWORK_HOPS_PER_ORDER * delay_ms:11.0f} ms"
+        row += f"{round_changes:>16}"
+        if (network := session.running_target.site_network) is None:
+            return row
+        await session.begin_fault("kill", REGION_NAMES[-1])
+        _, *late_orders = [
+            o for o in await limiter.orders(seconds) if o.consensus_round
+        ]
+        missed_turn_ms = median(order.latency_ms for order in late_orders) - baseline_ms
         await session.end_fault()
-        await gate.orders(WARMUP_DURATION_S)
-        for relay in distances.relays.relays_between(*SITES[:2]):
-            relay.upstream.conditions = relay.downstream.conditions = (
+        await limiter.orders(WARMUP_DURATION_S)
+        for relay in network.relays.relays_between(*REGION_NAMES[:2]):
+            relay.link_to_server.conditions = relay.link_to_client.conditions = (
                 LOSSY_LINK_CONDITIONS
             )
-        lossy_ms = median(order.latency_ms for order in await gate.orders(seconds))
+        lossy_ms = median(order.latency_ms for order in await limiter.orders(seconds))
         return (
-            f"{told}{lossy_ms:11.0f} ms{turn_ms:11.0f} ms"
-            f"{turn_ms / (2 * delay_ms):13.1f}  {distances.method}"
+            f"{row}{lossy_ms:11.0f} ms{missed_turn_ms:11.0f} ms"
+            f"{missed_turn_ms / (2 * delay_ms):13.1f}  {network.delay_method}"
         )
 
 
@@ -222,16 +237,20 @@ def main() -> None:
         default=20,
         help="duration of each measurement (default: 20)",
     )
-    asked = parser.parse_args()
+    options = parser.parse_args()
     print(
         "one way    an order    beyond four    round changed   with losses"
         "   a dead turn  round trips  links",
         flush=True,
     )
-    for delay_ms in asked.ways:
+    for delay_ms in options.ways:
         with tempfile.TemporaryDirectory(prefix="distance-") as folder:
             print(
-                run_event_loop(measure_delay(delay_ms, asked.seconds, Path(folder))),
+                run_event_loop(
+                    measure_latency_at_link_delay(
+                        delay_ms, options.seconds, Path(folder)
+                    )
+                ),
                 flush=True,
             )
 

@@ -8,7 +8,7 @@ flooder runs in a separate process at idle priority, so that its own CPU use doe
 distort the result.
 
 The run fails if a transfer is not final within REQUEST_TIMEOUT_S, if a node grows by
-more than MAX_MEMORY_GROWTH_MIB (MAX_UNAUTHENTICATED_GROWTH_MIB for unauthenticated
+more than MAX_MEMORY_GROWTH_MIB (MAX_PRE_AUTH_MEMORY_GROWTH_MIB for unauthenticated
 floods), or if a flooding connection is not closed. The change in p99 latency is
 reported but never fails the run, because a single disk or host stall can dominate a
 p99. To reveal such stalls, each row also shows the slowest fsync of an unrelated file
@@ -32,11 +32,11 @@ from pathlib import Path
 
 import psutil
 
-from chandlery.bench.analysis.statistics import rank_quantile_ms
+from chandlery.bench.analysis.statistics import nearest_rank_quantile_ms
 from chandlery.bench.clients.nodes import NodeClient
 from chandlery.bench.clients.wallets import Account, Fees
 from chandlery.bench.load.generator import set_time_slice
-from chandlery.bench.load.pacing import send_paced
+from chandlery.bench.load.pacing import send_requests_at_fixed_rate
 from chandlery.common.processes.control import (
     CONTROL_SOCKET_FILE,
     send_blocking_request,
@@ -44,19 +44,19 @@ from chandlery.common.processes.control import (
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.storage.system import OS_FILE_SYSTEM
 from chandlery.node.transport.rate_limits import BAN_DURATION_MS
-from tools.client import connect, rpc_result_or_none
+from tools.client import open_node_client, rpc_result_or_none
 from tools.cluster import (
     MAX_FEE_WEI,
     TIP_WEI,
     Cluster,
-    chandlery,
     network_init_arguments,
+    run_chandlery,
 )
 from tools.flood_client import ConnectionStats
-from tools.flooder import FLOODS, TRANSFER_CALL
+from tools.flooder import FLOODS, UNSIGNED_TRANSFER
 
 CHAIN_ID = 7103
-FEES = Fees(CHAIN_ID, MAX_FEE_WEI, TIP_WEI)
+TRANSFER_FEES = Fees(CHAIN_ID, MAX_FEE_WEI, TIP_WEI)
 TRANSFERS_PER_S = 40.0
 REQUEST_TIMEOUT_S = 10.0
 FSYNC_PROBE_INTERVAL_S = 0.025
@@ -65,13 +65,13 @@ MAX_MEMORY_GROWTH_MIB = 96.0
 message passes through four processing stages. The limit allows two maximum-size
 messages per stage, plus a margin.
 """
-MAX_UNAUTHENTICATED_GROWTH_MIB = 32.0
+MAX_PRE_AUTH_MEMORY_GROWTH_MIB = 32.0
 """Allowed memory growth of a node during a flood of unauthenticated connections. It
 allows half a megabyte per connection.
 """
-MAX_CONNECTION_DURATION_S = 9.0
+MAX_FLOOD_CONNECTION_LIFETIME_S = 9.0
 """Seconds within which a node must close a flooding or idle connection."""
-SETTLING_DELAY_S = 2.0
+DELAY_BETWEEN_MEASUREMENTS_S = 2.0
 LOWEST_PRIORITY_NICENESS = 19
 LONGEST_SCHEDULER_SLICE_NS = 100_000_000
 LOST_TRANSFER_LATENCY_NS = round(1e9 * REQUEST_TIMEOUT_S)
@@ -79,10 +79,10 @@ LOST_TRANSFER_LATENCY_NS = round(1e9 * REQUEST_TIMEOUT_S)
 
 
 @dataclass(frozen=True)
-class LoadResult:
+class TransferLoadMeasurements:
     """The measurements of one period of load."""
 
-    p99_ms: float
+    p99_latency_ms: float
     unanswered_transfer_count: int
     peak_memory_mib_by_node: dict[str, float]
     max_fsync_delay_ms: float
@@ -90,31 +90,34 @@ class LoadResult:
     disk or the host stalled.
     """
     cpu_steal_share: float
-    p50_ms: float = 0.0
+    p50_latency_ms: float = 0.0
 
 
 @dataclass(frozen=True)
 class FloodResult:
     """The results for one kind of flood."""
 
-    kind: str
-    before: LoadResult
-    load_during_flood: LoadResult
+    flood_name: str
+    result_before_flood: TransferLoadMeasurements
+    result_during_flood: TransferLoadMeasurements
     connection_stats: ConnectionStats
 
     @property
-    def p99_latency_ratio(self) -> float:
+    def flood_to_baseline_p99_ratio(self) -> float:
         """The p99 finality latency during the flood, divided by the p99 before the
         flood.
         """
-        return self.load_during_flood.p99_ms / self.before.p99_ms
+        return (
+            self.result_during_flood.p99_latency_ms
+            / self.result_before_flood.p99_latency_ms
+        )
 
     @property
     def memory_growth_mib(self) -> float:
         """The memory gained by the node that grew most."""
-        peaks = self.load_during_flood.peak_memory_mib_by_node
+        peaks = self.result_during_flood.peak_memory_mib_by_node
         return max(
-            mib - self.before.peak_memory_mib_by_node[name]
+            mib - self.result_before_flood.peak_memory_mib_by_node[name]
             for name, mib in peaks.items()
         )
 
@@ -122,49 +125,51 @@ class FloodResult:
     def memory_growth_limit_mib(self) -> float:
         """The maximum allowed memory growth of a node."""
         return (
-            MAX_UNAUTHENTICATED_GROWTH_MIB
-            if FLOODS[self.kind].key == "none"
+            MAX_PRE_AUTH_MEMORY_GROWTH_MIB
+            if FLOODS[self.flood_name].auth_key_kind == "none"
             else MAX_MEMORY_GROWTH_MIB
         )
 
     def violations(self) -> list[str]:
         """Return the limits that were violated during this flood."""
-        found = []
-        if self.load_during_flood.unanswered_transfer_count:
-            found.append(
-                f"{self.load_during_flood.unanswered_transfer_count} transfers "
+        messages = []
+        if self.result_during_flood.unanswered_transfer_count:
+            messages.append(
+                f"{self.result_during_flood.unanswered_transfer_count} transfers "
                 "unanswered"
             )
         if self.memory_growth_mib > self.memory_growth_limit_mib:
-            most = f"at most {self.memory_growth_limit_mib:.0f}"
-            found.append(f"a node grew by {self.memory_growth_mib:.0f} MiB, {most}")
+            limit_text = f"at most {self.memory_growth_limit_mib:.0f}"
+            messages.append(
+                f"a node grew by {self.memory_growth_mib:.0f} MiB, {limit_text}"
+            )
         if not self.connection_stats.made:
-            found.append("no connection was made")
+            messages.append("no connection was made")
         if (
-            FLOODS[self.kind].must_be_disconnected
-            and self.connection_stats.longest_s > MAX_CONNECTION_DURATION_S
+            FLOODS[self.flood_name].must_be_disconnected
+            and self.connection_stats.longest_s > MAX_FLOOD_CONNECTION_LIFETIME_S
         ):
-            found.append(
+            messages.append(
                 f"a connection lived for {self.connection_stats.longest_s:.1f} s"
             )
-        return [f"{self.kind}: {violation}" for violation in found]
+        return [f"{self.flood_name}: {violation}" for violation in messages]
 
     def format_row(self) -> str:
         """Format the row for the results table."""
         stats = self.connection_stats
         return (
-            f"{self.kind:<28}{self.before.p50_ms:>8.0f}"
-            f"{self.load_during_flood.p50_ms:>8.0f}{self.before.p99_ms:>8.0f}"
-            f"{self.load_during_flood.p99_ms:>8.0f}{self.p99_latency_ratio:>7.2f}"
-            f"{self.load_during_flood.max_fsync_delay_ms:>10.0f}"
-            f"{self.load_during_flood.cpu_steal_share:>8.0%}"
+            f"{self.flood_name:<28}{self.result_before_flood.p50_latency_ms:>8.0f}"
+            f"{self.result_during_flood.p50_latency_ms:>8.0f}{self.result_before_flood.p99_latency_ms:>8.0f}"
+            f"{self.result_during_flood.p99_latency_ms:>8.0f}{self.flood_to_baseline_p99_ratio:>7.2f}"
+            f"{self.result_during_flood.max_fsync_delay_ms:>10.0f}"
+            f"{self.result_during_flood.cpu_steal_share:>8.0%}"
             f"{self.memory_growth_mib:>8.1f}{self.memory_growth_limit_mib:>6.0f}"
             f"{stats.made:>8}{stats.cut:>8}{stats.refused:>9}{stats.longest_s:>10.2f}"
             f"{stats.sent_mb:>9.1f}"
         )
 
 
-HEADER = (
+RESULTS_TABLE_HEADER = (
     f"{'flood':<28}{'p50 ms':>8}{'flooded':>8}"
     f"{'p99 ms':>8}{'flooded':>8}{'ratio':>7}{'flush ms':>10}{'stolen':>8}"
     f"{'MiB +':>8}{'most':>6}"
@@ -172,18 +177,18 @@ HEADER = (
 )
 
 
-def violations(rows: Sequence[FloodResult]) -> list[str]:
+def collect_limit_violations(rows: Sequence[FloodResult]) -> list[str]:
     """Return the limits that were violated during any of the floods."""
     return [violation for row in rows for violation in row.violations()]
 
 
-def slowest_fsync_ms(folder: Path, ended: threading.Event) -> float:
-    """Fsync a file periodically until `ended` is set. Return the longest time, in ms,
-    from when an fsync was scheduled until it completed.
+def slowest_fsync_ms(folder: Path, stop_event: threading.Event) -> float:
+    """Fsync a file periodically until `stop_event` is set. Return the longest time, in
+    ms, from when an fsync was scheduled until it completed.
     """
     slowest_s = 0.0
     with tempfile.TemporaryFile(dir=folder) as file:
-        while not ended.is_set():
+        while not stop_event.is_set():
             due_s = time.monotonic() + FSYNC_PROBE_INTERVAL_S
             time.sleep(FSYNC_PROBE_INTERVAL_S)
             os.pwrite(file.fileno(), b"x", 0)
@@ -205,33 +210,33 @@ class TransferLoad:
     def __init__(self, cluster: Cluster, client: NodeClient) -> None:
         self.cluster = cluster
         self.client = client
-        self.accounts = [Account(bytes(known.key)) for known in cluster.accounts]
+        self.accounts = [Account(bytes(account.key)) for account in cluster.accounts]
         """The sending accounts. They sign in native code, because signing with the
         `eth_account` library would use a third of a core.
         """
         self.nonces = [0] * len(cluster.accounts)
-        self.nodes = list(range(len(cluster.urls)))
+        self.target_node_indexes = list(range(len(cluster.rpc_urls)))
         """The indexes of the nodes that receive transfers."""
 
-    async def prepare_validator_flood(self) -> None:
+    async def free_validator_key_for_flooder(self) -> None:
         """Prepare for a flood that authenticates with the last validator's key.
 
         The first call kills that validator. Each flood gets the key banned by the other
         nodes, so later calls wait until the ban has expired.
         """
-        last = len(self.cluster.urls) - 1
-        if last in self.nodes:
-            self.nodes.remove(last)
+        last = len(self.cluster.rpc_urls) - 1
+        if last in self.target_node_indexes:
+            self.target_node_indexes.remove(last)
             await asyncio.to_thread(
-                self.cluster.fault, "kill", self.cluster.node_names[-1]
+                self.cluster.apply_fault_action, "kill", self.cluster.node_names[-1]
             )
             # The killed validator's first missed proposal causes a latency spike. Let
             # that pass before measuring.
-            await self.measure_period(SETTLING_DELAY_S)
+            await self.measure_period(DELAY_BETWEEN_MEASUREMENTS_S)
         else:
             await asyncio.sleep(BAN_DURATION_MS / 1000)
 
-    async def measure_period(self, seconds: float) -> LoadResult:
+    async def measure_period(self, seconds: float) -> TransferLoadMeasurements:
         """Send transfers for `seconds`, wait for all of them and return the results."""
         latencies_ns: list[int] = []
 
@@ -241,28 +246,38 @@ class TransferLoad:
             latencies_ns.append(latency_ns if is_final else LOST_TRANSFER_LATENCY_NS)
 
         peaks: dict[str, float] = {}
-        watch = asyncio.create_task(self._sample_memory(peaks))
-        ended, folder = threading.Event(), self.cluster.directory
-        flush = asyncio.create_task(asyncio.to_thread(slowest_fsync_ms, folder, ended))
-        began_s, stolen_before_s = time.monotonic(), steal_time_s()
+        memory_task = asyncio.create_task(self._sample_memory(peaks))
+        stop_event, folder = threading.Event(), self.cluster.directory
+        fsync_task = asyncio.create_task(
+            asyncio.to_thread(slowest_fsync_ms, folder, stop_event)
+        )
+        start_s, start_steal_s = time.monotonic(), steal_time_s()
         try:
-            await send_paced(
+            await send_requests_at_fixed_rate(
                 max(1, int(seconds * TRANSFERS_PER_S)), TRANSFERS_PER_S, send
             )
         finally:
-            ended.set()
-            watch.cancel()
-        steal_share = (steal_time_s() - stolen_before_s) / (time.monotonic() - began_s)
-        await asyncio.gather(watch, return_exceptions=True)
-        lost = sum(ns >= LOST_TRANSFER_LATENCY_NS for ns in latencies_ns)
-        p50_ms, p99_ms = (rank_quantile_ms(latencies_ns, q) or 0.0 for q in (0.5, 0.99))
-        return LoadResult(p99_ms, lost, peaks, await flush, steal_share, p50_ms)
+            stop_event.set()
+            memory_task.cancel()
+        steal_share = (steal_time_s() - start_steal_s) / (time.monotonic() - start_s)
+        await asyncio.gather(memory_task, return_exceptions=True)
+        lost_count = sum(ns >= LOST_TRANSFER_LATENCY_NS for ns in latencies_ns)
+        p50_ms, p99_ms = (
+            nearest_rank_quantile_ms(latencies_ns, q) or 0.0 for q in (0.5, 0.99)
+        )
+        return TransferLoadMeasurements(
+            p99_ms, lost_count, peaks, await fsync_task, steal_share, p50_ms
+        )
 
     async def _send_transfer(self, number: int) -> bool:
         """Send a transfer, and return whether its receipt arrived in time."""
         sender = number % len(self.nonces)
-        node = self.nodes[sender % len(self.nodes)]
-        raw = self.accounts[sender].sign(FEES, self.nonces[sender], TRANSFER_CALL).raw
+        node = self.target_node_indexes[sender % len(self.target_node_indexes)]
+        raw = (
+            self.accounts[sender]
+            .sign(TRANSFER_FEES, self.nonces[sender], UNSIGNED_TRANSFER)
+            .raw_hex
+        )
         self.nonces[sender] += 1
         with suppress(OSError):
             receipt = await rpc_result_or_none(
@@ -277,12 +292,12 @@ class TransferLoad:
 
     async def _sample_memory(self, peaks: dict[str, float]) -> None:
         while True:
-            answer = await asyncio.to_thread(
+            response = await asyncio.to_thread(
                 send_blocking_request,
                 self.cluster.directory / CONTROL_SOCKET_FILE,
                 "list",
             )
-            for row in answer["components"]:
+            for row in response["components"]:
                 if row["state"] == "running":
                     mib = row["rss_bytes"] / 2**20
                     peaks[row["name"]] = max(peaks.get(row["name"], 0.0), mib)
@@ -299,7 +314,7 @@ async def start_flooder(
         *(sys.executable, "-m", "tools.flooder"),
         *(str(directory), kind, str(seconds)),
         stdout=asyncio.subprocess.PIPE,
-        preexec_fn=_lower_priority,
+        preexec_fn=_minimize_own_cpu_priority,
     )
     assert process.stdout is not None, "asked for above"
     await process.stdout.readline()
@@ -311,7 +326,7 @@ async def start_flooder(
     return asyncio.create_task(read_stats())
 
 
-def _lower_priority() -> None:
+def _minimize_own_cpu_priority() -> None:
     """Give the flooding process the lowest CPU priority, so that it does not take CPU
     time from the nodes.
 
@@ -333,32 +348,34 @@ def _lower_priority() -> None:
 async def measure_flood(load: TransferLoad, kind: str, seconds: float) -> FloodResult:
     """Measure the load without the flood, then with it."""
     directory = load.cluster.directory
-    if FLOODS[kind].key == "validator":
-        await load.prepare_validator_flood()
+    if FLOODS[kind].auth_key_kind == "validator":
+        await load.free_validator_key_for_flooder()
     before = await load.measure_period(seconds)
-    flooding = await start_flooder(directory, kind, seconds + 2 * SETTLING_DELAY_S)
+    flood_task = await start_flooder(
+        directory, kind, seconds + 2 * DELAY_BETWEEN_MEASUREMENTS_S
+    )
     during = await load.measure_period(seconds)
-    row = FloodResult(kind, before, during, await flooding)
-    await asyncio.sleep(SETTLING_DELAY_S)
+    row = FloodResult(kind, before, during, await flood_task)
+    await asyncio.sleep(DELAY_BETWEEN_MEASUREMENTS_S)
     return row
 
 
 async def run(directory: Path, seconds: float, kinds: list[str]) -> list[FloodResult]:
     """Run the floods in sequence, and print each row as soon as it is measured."""
     await asyncio.to_thread(
-        chandlery, "init", *network_init_arguments(directory, 4, CHAIN_ID)
+        run_chandlery, "init", *network_init_arguments(directory, 4, CHAIN_ID)
     )
     _create_flooder_keys(directory, kinds)
     cluster = await asyncio.to_thread(Cluster, directory, 4, CHAIN_ID)
     rows = []
     try:
-        async with connect(cluster.urls) as client:
+        async with open_node_client(cluster.rpc_urls) as client:
             load = TransferLoad(cluster, client)
             await load.measure_period(3)
             # Exempt the existing objects from garbage collection. Otherwise 50 ms
             # collection pauses in this process would be measured as latency.
             gc.freeze()
-            print(HEADER, flush=True)
+            print(RESULTS_TABLE_HEADER, flush=True)
             for kind in kinds:
                 rows.append(await measure_flood(load, kind, seconds))
                 print(rows[-1].format_row(), flush=True)
@@ -377,14 +394,14 @@ def _create_flooder_keys(directory: Path, kinds: list[str]) -> None:
     reused key would be rejected in the next flood.
     """
     (directory / "flooders").mkdir()
-    allowed = []
+    observers = []
     for kind in kinds:
         keys = [PrivateKey.generate() for _ in range(FLOODS[kind].workers_per_node)]
         secrets = b"".join(key.secret for key in keys)
         (directory / "flooders" / kind).write_bytes(secrets)
-        if FLOODS[kind].key == "observer":
-            allowed += [f"0x{key.address.hex()}" for key in keys]
-    os.environ["CHANDLERY_P2P_OBSERVERS"] = ",".join(allowed)
+        if FLOODS[kind].auth_key_kind == "observer":
+            observers += [f"0x{key.address.hex()}" for key in keys]
+    os.environ["CHANDLERY_P2P_OBSERVERS"] = ",".join(observers)
 
 
 def main(words: list[str]) -> int:
@@ -402,9 +419,11 @@ def main(words: list[str]) -> int:
     if not kinds:
         parser.error(f"no flood matches; choose from: {', '.join(FLOODS)}")
     with tempfile.TemporaryDirectory(prefix="flood-") as folder:
-        found = violations(run_floods(Path(folder), seconds, kinds))
-    print(*(f"! {violation}" for violation in found or ["all checks passed"]), sep="\n")
-    return int(bool(found))
+        failures = collect_limit_violations(run_floods(Path(folder), seconds, kinds))
+    print(
+        *(f"! {violation}" for violation in failures or ["all checks passed"]), sep="\n"
+    )
+    return int(bool(failures))
 
 
 if __name__ == "__main__":

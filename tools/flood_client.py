@@ -26,8 +26,12 @@ from chandlery.node.gossip.messages import (
 from chandlery.node.networks.layout import LocalNode
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import ZERO_ADDRESS, Address, Hash32
-from chandlery.node.transport.certificates import client_context
-from chandlery.node.transport.frames import PeerConsensusDecoder, decode, encode
+from chandlery.node.transport.certificates import client_tls_context
+from chandlery.node.transport.frames import (
+    PeerConsensusDecoder,
+    decode_frames,
+    encode_frame,
+)
 from chandlery.node.transport.handshake import (
     ChainIdentity,
     Hello,
@@ -39,7 +43,7 @@ RETRY_DELAY_S = 0.05
 SLOW_SEND_INTERVAL_S = 1.0
 RECENT_VOTES_MAX = 200
 SIGNATURE_VERIFIER = Secp256k1Verifier()
-TLS_CLIENT_CONTEXT = client_context()
+TLS_CLIENT_CONTEXT = client_tls_context()
 
 
 @dataclass
@@ -79,72 +83,72 @@ class Flooder:
     """A client that floods one node."""
 
     def __init__(
-        self, place: LocalNode, genesis: Genesis, stats: ConnectionStats
+        self, node: LocalNode, genesis: Genesis, stats: ConnectionStats
     ) -> None:
-        self.place = place
+        self.target_node = node
         self.genesis = genesis
         self.stats = stats
-        self.host, _, port = place.p2p_address.rpartition(":")
+        self.host, _, port = node.p2p_address.rpartition(":")
         self.port = int(port)
         self.key = PrivateKey.generate()
         self.signing_domain = SigningDomain(genesis.chain_id, genesis.digest)
         self.consensus_decoder = PeerConsensusDecoder(
-            place.address, self.signing_domain, NullVerifier()
+            node.address, self.signing_domain, NullVerifier()
         )
-        self.connector: TransportExposingConnector
-        self.height = 1
+        self.tcp_connector: TransportExposingConnector
+        self.next_block_height = 1
         self.recent_votes: deque[bytes] = deque(maxlen=RECENT_VOTES_MAX)
         """The most recent votes received from the node, as encoded frames."""
         self.vote_received_event = asyncio.Event()
 
     @contextlib.contextmanager
-    def track_connection(self) -> Iterator[None]:
+    def record_connection_stats(self) -> Iterator[None]:
         """Count one connection in the statistics, and time how long it lasts until the
         node closes it.
         """
         self.stats.made += 1
-        began_s = time.monotonic()
+        start_s = time.monotonic()
         try:
             with contextlib.suppress(OSError, EOFError, aiohttp.ClientError):
                 yield
             self.stats.cut += 1
         finally:
-            lived_s = time.monotonic() - began_s
-            self.stats.longest_s = max(self.stats.longest_s, lived_s)
+            duration_s = time.monotonic() - start_s
+            self.stats.longest_s = max(self.stats.longest_s, duration_s)
 
-    async def send_unauthenticated(
-        self, data: Callable[[], bytes], tls: bool, pause_s: float = 0.0
+    async def flood_without_authenticating(
+        self, make_data: Callable[[], bytes], tls: bool, pause_s: float = 0.0
     ) -> None:
         """Open an unauthenticated connection, and repeatedly send the bytes that
-        `data()` returns.
+        `make_data()` returns.
         """
         context = TLS_CLIENT_CONTEXT if tls else None
         reader, writer = await asyncio.open_connection(
             self.host, self.port, ssl=context
         )
         if pause_s and not tls:
-            await _write_until_acked(writer, data())
-        with self.track_connection():
+            await _write_and_wait_for_tcp_ack(writer, make_data())
+        with self.record_connection_stats():
             try:
-                hangs_up = asyncio.ensure_future(reader.read())
-                while not (hangs_up.done() or writer.is_closing()):
-                    writer.write(part := data())
-                    self.stats.sent_mb += len(part) / 1e6
+                eof_task = asyncio.ensure_future(reader.read())
+                while not (eof_task.done() or writer.is_closing()):
+                    writer.write(chunk := make_data())
+                    self.stats.sent_mb += len(chunk) / 1e6
                     await writer.drain()
-                    await asyncio.wait([hangs_up], timeout=pause_s)
-                await hangs_up
+                    await asyncio.wait([eof_task], timeout=pause_s)
+                await eof_task
             finally:
-                hangs_up.cancel()
+                eof_task.cancel()
                 writer.transport.abort()
 
     @contextlib.asynccontextmanager
     async def http_session(self) -> AsyncIterator[aiohttp.ClientSession]:
         """Yield an HTTP session that opens a new connection for each request."""
-        self.connector = TransportExposingConnector(
+        self.tcp_connector = TransportExposingConnector(
             ssl=TLS_CLIENT_CONTEXT, force_close=True
         )
-        async with aiohttp.ClientSession(connector=self.connector) as made:
-            yield made
+        async with aiohttp.ClientSession(connector=self.tcp_connector) as session:
+            yield session
 
     async def send_hello(
         self, session: aiohttp.ClientSession
@@ -155,10 +159,12 @@ class Flooder:
         identity = ChainIdentity.from_genesis(self.genesis)
         hello = Hello(identity, self.key.address, os.urandom(32))
         url = f"https://{self.host}:{self.port}/hello"
-        async with session.post(url, data=hello.encode()) as answer:
-            return answer.status, await answer.read(), hello
+        async with session.post(url, data=hello.encode()) as response:
+            return response.status, await response.read(), hello
 
-    async def run_authenticated(self, behaviour: "PeerBehaviour") -> None:
+    async def flood_after_authenticating(
+        self, behaviour: "WebSocketFloodFunction"
+    ) -> None:
         """Authenticate, then run `behaviour` until the node closes the connection."""
         async with self.http_session() as session:
             status, body, hello = await self.send_hello(session)
@@ -169,7 +175,7 @@ class Flooder:
             proof = answer_challenge(
                 hello,
                 decode_challenge(body),
-                self.place.address,
+                self.target_node.address,
                 self.key,
                 SIGNATURE_VERIFIER,
             )
@@ -182,33 +188,37 @@ class Flooder:
             except aiohttp.WSServerHandshakeError:
                 self.stats.refused += 1
                 return
-            with self.track_connection():
-                talking = asyncio.ensure_future(behaviour(self, socket))
+            with self.record_connection_stats():
+                send_task = asyncio.ensure_future(behaviour(self, socket))
                 try:
                     async for message in socket:
                         if message.type is aiohttp.WSMsgType.BINARY:
                             self.on_message(message.data)
                 finally:
-                    talking.cancel()
-                    await asyncio.gather(talking, return_exceptions=True)
+                    send_task.cancel()
+                    await asyncio.gather(send_task, return_exceptions=True)
 
     def on_message(self, data: bytes) -> None:
         """Record the node's height and votes from a received message."""
-        for item in decode(data, self.consensus_decoder.decode):
+        for item in decode_frames(data, self.consensus_decoder.decode):
             if isinstance(item.message, Status):
-                self.height = item.message.height + 1
+                self.next_block_height = item.message.height + 1
             elif isinstance(item.message, PrepareMessage | CommitMessage):
-                self.recent_votes.append(encode(item.message))
+                self.recent_votes.append(encode_frame(item.message))
                 self.vote_received_event.set()
 
-    async def send(self, socket: aiohttp.ClientWebSocketResponse, data: bytes) -> None:
+    async def send_websocket_message(
+        self, socket: aiohttp.ClientWebSocketResponse, data: bytes
+    ) -> None:
         """Send one WebSocket message."""
         await socket.send_bytes(data)
         self.stats.sent_mb += len(data) / 1e6
         await asyncio.sleep(0)
 
 
-async def _write_until_acked(writer: asyncio.StreamWriter, data: bytes) -> None:
+async def _write_and_wait_for_tcp_ack(
+    writer: asyncio.StreamWriter, data: bytes
+) -> None:
     """Write data, and wait until TCP acknowledges it or the connection ends.
 
     This confirms that the node really has the connection. A server with a full accept
@@ -223,4 +233,6 @@ async def _write_until_acked(writer: asyncio.StreamWriter, data: bytes) -> None:
         await asyncio.sleep(SLOW_SEND_INTERVAL_S)
 
 
-PeerBehaviour = Callable[[Flooder, aiohttp.ClientWebSocketResponse], Awaitable[None]]
+WebSocketFloodFunction = Callable[
+    [Flooder, aiohttp.ClientWebSocketResponse], Awaitable[None]
+]

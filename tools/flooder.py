@@ -28,7 +28,7 @@ import uvloop
 
 from chandlery.bench.clients.wallets import Account, Fees, TransactionCall
 from chandlery.node.chain.genesis import load_genesis
-from chandlery.node.consensus.codec import sign_draft
+from chandlery.node.consensus.codec import sign_draft_message
 from chandlery.node.consensus.messages import (
     Prepare,
     PrepareDraft,
@@ -47,27 +47,27 @@ from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import ZERO_HASH, Hash32
 from chandlery.node.storage.keystore import load_node_key
 from chandlery.node.transport import limits
-from chandlery.node.transport.frames import FrameKind, encode
+from chandlery.node.transport.frames import FrameKind, encode_frame
 from tools.cluster import MAX_FEE_WEI
 from tools.flood_client import (
     RETRY_DELAY_S,
     SLOW_SEND_INTERVAL_S,
     ConnectionStats,
     Flooder,
-    PeerBehaviour,
+    WebSocketFloodFunction,
 )
 
 POLL_INTERVAL_S = 0.001
 """Interval at which a socket is polled for free space in its write buffer."""
 WRITE_CHUNK_BYTES = 262_144
-TRANSFER_CALL = TransactionCall(to=b"\x11" * 20, value=1, data=b"", gas=21_000)
+UNSIGNED_TRANSFER = TransactionCall(to=b"\x11" * 20, value=1, data=b"", gas=21_000)
 
 
 async def request_latest_block_repeatedly(flooder: Flooder) -> None:
     """Request the latest block over JSON-RPC in a tight loop, one request at a time."""
-    url = urlsplit(flooder.place.rpc_url)
+    url = urlsplit(flooder.target_node.rpc_url)
     reader, writer = await asyncio.open_connection(url.hostname, url.port)
-    with flooder.track_connection(), contextlib.closing(writer):
+    with flooder.record_connection_stats(), contextlib.closing(writer):
         while True:
             writer.write(GET_BLOCK_HTTP_REQUEST)
             flooder.stats.sent_mb += len(GET_BLOCK_HTTP_REQUEST) / 1e6
@@ -77,29 +77,29 @@ async def request_latest_block_repeatedly(flooder: Flooder) -> None:
             flooder.stats.refused += not head.startswith(b"HTTP/1.1 200")
 
 
-def make_repeating_sender(
-    made: Callable[[Flooder], bytes], pause_s: float = 0.0
-) -> PeerBehaviour:
-    """Return a coroutine function that repeatedly sends the bytes from `made(flooder)`
-    over a WebSocket.
+def make_websocket_send_loop(
+    make_data: Callable[[Flooder], bytes], pause_s: float = 0.0
+) -> WebSocketFloodFunction:
+    """Return a coroutine function that repeatedly sends the bytes from
+    `make_data(flooder)` over a WebSocket.
     """
 
     async def behaviour(
         flooder: Flooder, socket: aiohttp.ClientWebSocketResponse
     ) -> None:
         while True:
-            await flooder.send(socket, made(flooder))
+            await flooder.send_websocket_message(socket, make_data(flooder))
             await asyncio.sleep(pause_s)
 
     return behaviour
 
 
-async def send_slow_message(
+async def send_message_byte_by_byte(
     flooder: Flooder, socket: aiohttp.ClientWebSocketResponse
 ) -> None:
     """Send an eight-megabyte message at one byte per second."""
     size = limits.MAX_FRAME_BYTES - 1
-    transport = flooder.connector.transport
+    transport = flooder.tcp_connector.transport
     if transport is None:
         return
     transport.write(b"\x82\xff" + size.to_bytes(8, "big") + bytes(4))
@@ -108,41 +108,47 @@ async def send_slow_message(
         await asyncio.sleep(SLOW_SEND_INTERVAL_S)
 
 
-async def send_endless_fragments(
+async def send_endless_fragmented_message(
     flooder: Flooder, socket: aiohttp.ClientWebSocketResponse
 ) -> None:
     """Send an endless message in one-byte fragments."""
-    piece = b"\x00\x81" + bytes(5)
-    await _write_raw(flooder, socket, b"\x02\x81" + bytes(5), piece * 10_000)
+    fragment = b"\x00\x81" + bytes(5)
+    await _write_raw_bytes_until_closed(
+        flooder, socket, b"\x02\x81" + bytes(5), fragment * 10_000
+    )
 
 
 async def send_pings(flooder: Flooder, socket: aiohttp.ClientWebSocketResponse) -> None:
     """Send pings as fast as the connection accepts them."""
-    await _write_raw(flooder, socket, b"", (b"\x89\x80" + bytes(4)) * 10_000)
+    await _write_raw_bytes_until_closed(
+        flooder, socket, b"", (b"\x89\x80" + bytes(4)) * 10_000
+    )
 
 
-async def disconnect(_: Flooder, socket: aiohttp.ClientWebSocketResponse) -> None:
+async def disconnect_after_handshake(
+    _: Flooder, socket: aiohttp.ClientWebSocketResponse
+) -> None:
     """Disconnect right after the handshake. The caller then reconnects, which produces
     a flood of handshakes.
     """
     await socket.close()
 
 
-async def _write_raw(
+async def _write_raw_bytes_until_closed(
     flooder: Flooder,
     socket: aiohttp.ClientWebSocketResponse,
-    first: bytes,
-    then: bytes,
+    prefix: bytes,
+    chunk: bytes,
 ) -> None:
-    """Write raw bytes to the WebSocket's transport: `first` once, `then` repeatedly."""
-    transport = flooder.connector.transport
+    """Write raw bytes to the socket's transport: `prefix` once, `chunk` repeatedly."""
+    transport = flooder.tcp_connector.transport
     if transport is None:
         return
-    transport.write(first)
+    transport.write(prefix)
     while not transport.is_closing():
-        if transport.get_write_buffer_size() < len(then):
-            transport.write(then)
-            flooder.stats.sent_mb += len(then) / 1e6
+        if transport.get_write_buffer_size() < len(chunk):
+            transport.write(chunk)
+            flooder.stats.sent_mb += len(chunk) / 1e6
         await asyncio.sleep(POLL_INTERVAL_S)
 
 
@@ -153,17 +159,21 @@ async def replay_votes(
     await flooder.vote_received_event.wait()
     while True:
         votes = b"".join(flooder.recent_votes)
-        await flooder.send(socket, votes * (4_000 // len(flooder.recent_votes)))
+        await flooder.send_websocket_message(
+            socket, votes * (4_000 // len(flooder.recent_votes))
+        )
 
 
 def _encode_signed_votes(flooder: Flooder, key: PrivateKey, count: int) -> bytes:
-    made = []
+    frames = []
     for _ in range(count):
-        height = flooder.height + random.randrange(4)
+        height = flooder.next_block_height + random.randrange(4)
         digest = Hash32(os.urandom(32))
         draft = PrepareDraft(Prepare(height, random.randrange(3), digest))
-        made.append(encode(sign_draft(draft, flooder.signing_domain, key)))
-    return b"".join(made)
+        frames.append(
+            encode_frame(sign_draft_message(draft, flooder.signing_domain, key))
+        )
+    return b"".join(frames)
 
 
 def _non_validator_votes(flooder: Flooder) -> bytes:
@@ -172,17 +182,20 @@ def _non_validator_votes(flooder: Flooder) -> bytes:
     return 8 * _encode_signed_votes(flooder, PrivateKey.generate(), 50)
 
 
-def _own_votes(flooder: Flooder) -> bytes:
+def _votes_signed_by_flooder(flooder: Flooder) -> bytes:
     return _encode_signed_votes(flooder, flooder.key, 50)
 
 
-def _small_own_vote_batch(flooder: Flooder) -> bytes:
+def _vote_batch_below_rate_limit(flooder: Flooder) -> bytes:
     return _encode_signed_votes(flooder, flooder.key, 18)
 
 
 def _duplicate_votes(flooder: Flooder) -> bytes:
-    draft = PrepareDraft(Prepare(flooder.height, 0, ZERO_HASH))
-    return encode(sign_draft(draft, flooder.signing_domain, flooder.key)) * 1_000
+    draft = PrepareDraft(Prepare(flooder.next_block_height, 0, ZERO_HASH))
+    return (
+        encode_frame(sign_draft_message(draft, flooder.signing_domain, flooder.key))
+        * 1_000
+    )
 
 
 def _padded_round_changes(flooder: Flooder) -> bytes:
@@ -190,27 +203,27 @@ def _padded_round_changes(flooder: Flooder) -> bytes:
     PREPARE votes. The votes are invalid, because their signer is not a validator.
     """
     digest = Hash32(os.urandom(32))
-    draft = PrepareDraft(Prepare(flooder.height, 0, digest))
-    signed = sign_draft(draft, flooder.signing_domain, flooder.key).signed
-    change = RoundChange(flooder.height, 1, 0, digest)
-    message = sign_draft(
-        RoundChangeDraft(change, (signed,) * 64),  # type: ignore[arg-type]
+    draft = PrepareDraft(Prepare(flooder.next_block_height, 0, digest))
+    prepare = sign_draft_message(draft, flooder.signing_domain, flooder.key).signed
+    change = RoundChange(flooder.next_block_height, 1, 0, digest)
+    message = sign_draft_message(
+        RoundChangeDraft(change, (prepare,) * 64),  # type: ignore[arg-type]
         flooder.signing_domain,
         flooder.key,
     )
-    return encode(message) * 200
+    return encode_frame(message) * 200
 
 
-def _data_requests(flooder: Flooder) -> bytes:
+def _encode_block_and_tx_requests(flooder: Flooder) -> bytes:
     hashes = tuple(Hash32(os.urandom(32)) for _ in range(1_000))
     blocks = GetBlocks(random.randrange(2**32), 1, MAX_BLOCKS_PER_RESPONSE)
     # Repeat the requests, so that they exceed the node's rate limit even if this
     # process gets little CPU time.
-    return 10 * (encode(GetTransactions(1, hashes)) + encode(blocks))
+    return 10 * (encode_frame(GetTransactions(1, hashes)) + encode_frame(blocks))
 
 
 def _junk_transactions(_: Flooder) -> bytes:
-    return encode(TransactionBatch(tuple(os.urandom(120) for _ in range(1_000))))
+    return encode_frame(TransactionBatch(tuple(os.urandom(120) for _ in range(1_000))))
 
 
 def _unfunded_transaction_batch(flooder: Flooder) -> bytes:
@@ -224,11 +237,13 @@ def _unfunded_transfers(chain_id: int) -> bytes:
         Account(PrivateKey.generate().secret),
         Fees(chain_id, MAX_FEE_WEI, 1),
     )
-    raws = [account.sign(fees, nonce, TRANSFER_CALL).raw for nonce in range(1_000)]
-    return encode(TransactionBatch(tuple(bytes.fromhex(raw[2:]) for raw in raws)))
+    raws = [
+        account.sign(fees, nonce, UNSIGNED_TRANSFER).raw_hex for nonce in range(1_000)
+    ]
+    return encode_frame(TransactionBatch(tuple(bytes.fromhex(raw[2:]) for raw in raws)))
 
 
-STATUS_FRAME = encode(Status(1, ZERO_HASH, 0))
+STATUS_FRAME = encode_frame(Status(1, ZERO_HASH, 0))
 DEEPLY_NESTED_FRAME = bytes([0x92, FrameKind.TRANSACTION_BATCH]) + b"\x91" * 1_000_000
 HUGE_ARRAY_FRAME = (
     bytes([0x92, FrameKind.TRANSACTION_BATCH, 0xDD, 0, 15, 66, 64])
@@ -254,38 +269,38 @@ GET_BLOCK_HTTP_REQUEST = (
     b"Content-Length: %d\r\n\r\n%b"
     % (len(GET_BLOCK_REQUEST_BODY), GET_BLOCK_REQUEST_BODY)
 )
-PACED_SEND_INTERVAL_S = 0.04
+SEND_INTERVAL_BELOW_RATE_LIMIT_S = 0.04
 """Seconds between batches of 18 votes. This rate stays just below the node's per-peer
-rate limit, `FRAMES_PER_S`.
+rate limit, `MAX_PEER_FRAMES_PER_S`.
 """
 
 Attack = Callable[[Flooder], Awaitable[None]]
 
 
-async def _hello_with_new_key(flooder: Flooder) -> None:
+async def _send_hello_with_new_key(flooder: Flooder) -> None:
     flooder.key = PrivateKey.generate()
     async with flooder.http_session() as session:
-        with flooder.track_connection():
+        with flooder.record_connection_stats():
             await flooder.send_hello(session)
 
 
-def _authenticated_attack(behaviour: PeerBehaviour) -> Attack:
-    return lambda flooder: flooder.run_authenticated(behaviour)
+def _authenticated_attack(behaviour: WebSocketFloodFunction) -> Attack:
+    return lambda flooder: flooder.flood_after_authenticating(behaviour)
 
 
 def _unauthenticated_attack(
-    data: Callable[[], bytes], tls: bool, pause_s: float = 0.0
+    make_data: Callable[[], bytes], tls: bool, pause_s: float = 0.0
 ) -> Attack:
-    return lambda flooder: flooder.send_unauthenticated(data, tls, pause_s)
+    return lambda flooder: flooder.flood_without_authenticating(make_data, tls, pause_s)
 
 
 @dataclass(frozen=True)
-class Flood:
+class FloodSpec:
     """A kind of flood: its attack, and the number of concurrent workers per node."""
 
     attack: Attack
     workers_per_node: int = 1
-    key: str = "none"
+    auth_key_kind: str = "none"
     """The key that the flooder authenticates with: "none", "observer" or "validator".
     """
     must_be_disconnected: bool = True
@@ -293,93 +308,113 @@ class Flood:
 
 
 FLOODS = {
-    "1,600 readers": Flood(
+    "1,600 readers": FloodSpec(
         request_latest_block_repeatedly, 400, must_be_disconnected=False
     ),
-    "random bytes": Flood(
+    "random bytes": FloodSpec(
         _unauthenticated_attack(lambda: os.urandom(WRITE_CHUNK_BYTES), False), 8
     ),
-    "endless hellos": Flood(
+    "endless hellos": FloodSpec(
         _unauthenticated_attack(lambda: ENDLESS_HELLO_REQUEST, True), 100
     ),
-    "deep hellos": Flood(
+    "deep hellos": FloodSpec(
         _unauthenticated_attack(lambda: DEEPLY_NESTED_HELLO_REQUEST, True), 4
     ),
-    "silent connections": Flood(_unauthenticated_attack(lambda: b"", False, 60.0), 40),
-    "half-open connections": Flood(
+    "silent connections": FloodSpec(
+        _unauthenticated_attack(lambda: b"", False, 60.0), 40
+    ),
+    "half-open connections": FloodSpec(
         _unauthenticated_attack(lambda: b"\x16", False, SLOW_SEND_INTERVAL_S), 500
     ),
-    "dripping handshakes": Flood(
+    "dripping handshakes": FloodSpec(
         _unauthenticated_attack(lambda: b"P", True, SLOW_SEND_INTERVAL_S), 100
     ),
-    "hellos of strangers": Flood(_hello_with_new_key, 4),
-    "malformed frames": Flood(
-        _authenticated_attack(make_repeating_sender(lambda _: os.urandom(500))),
-        key="observer",
+    "hellos of strangers": FloodSpec(_send_hello_with_new_key, 4),
+    "malformed frames": FloodSpec(
+        _authenticated_attack(make_websocket_send_loop(lambda _: os.urandom(500))),
+        auth_key_kind="observer",
     ),
-    "deep frames": Flood(
-        _authenticated_attack(make_repeating_sender(lambda _: DEEPLY_NESTED_FRAME)),
-        key="observer",
+    "deep frames": FloodSpec(
+        _authenticated_attack(make_websocket_send_loop(lambda _: DEEPLY_NESTED_FRAME)),
+        auth_key_kind="observer",
     ),
-    "empty arrays": Flood(
-        _authenticated_attack(make_repeating_sender(lambda _: HUGE_ARRAY_FRAME)),
-        key="observer",
+    "empty arrays": FloodSpec(
+        _authenticated_attack(make_websocket_send_loop(lambda _: HUGE_ARRAY_FRAME)),
+        auth_key_kind="observer",
     ),
-    "oversized frames": Flood(
-        _authenticated_attack(make_repeating_sender(lambda _: OVERSIZED_FRAME)),
-        key="observer",
+    "oversized frames": FloodSpec(
+        _authenticated_attack(make_websocket_send_loop(lambda _: OVERSIZED_FRAME)),
+        auth_key_kind="observer",
     ),
-    "slow frames": Flood(_authenticated_attack(send_slow_message), 16, key="observer"),
-    "pings": Flood(_authenticated_attack(send_pings), key="observer"),
-    "fragments": Flood(_authenticated_attack(send_endless_fragments), key="observer"),
-    "good frames": Flood(
-        _authenticated_attack(make_repeating_sender(lambda _: STATUS_FRAME * 1_000)),
-        key="observer",
+    "slow frames": FloodSpec(
+        _authenticated_attack(send_message_byte_by_byte), 16, auth_key_kind="observer"
     ),
-    "junk justifications": Flood(
-        _authenticated_attack(make_repeating_sender(_padded_round_changes)),
-        key="observer",
+    "pings": FloodSpec(_authenticated_attack(send_pings), auth_key_kind="observer"),
+    "fragments": FloodSpec(
+        _authenticated_attack(send_endless_fragmented_message), auth_key_kind="observer"
     ),
-    "replays": Flood(_authenticated_attack(replay_votes), key="observer"),
-    "votes of strangers": Flood(
+    "good frames": FloodSpec(
+        _authenticated_attack(make_websocket_send_loop(lambda _: STATUS_FRAME * 1_000)),
+        auth_key_kind="observer",
+    ),
+    "junk justifications": FloodSpec(
+        _authenticated_attack(make_websocket_send_loop(_padded_round_changes)),
+        auth_key_kind="observer",
+    ),
+    "replays": FloodSpec(_authenticated_attack(replay_votes), auth_key_kind="observer"),
+    "votes of strangers": FloodSpec(
         _authenticated_attack(
-            make_repeating_sender(_non_validator_votes, PACED_SEND_INTERVAL_S)
+            make_websocket_send_loop(
+                _non_validator_votes, SEND_INTERVAL_BELOW_RATE_LIMIT_S
+            )
         ),
-        key="observer",
+        auth_key_kind="observer",
     ),
-    "junk transactions": Flood(
-        _authenticated_attack(make_repeating_sender(_junk_transactions)), key="observer"
+    "junk transactions": FloodSpec(
+        _authenticated_attack(make_websocket_send_loop(_junk_transactions)),
+        auth_key_kind="observer",
     ),
-    "unpaid transactions": Flood(
+    "unpaid transactions": FloodSpec(
         _authenticated_attack(
-            make_repeating_sender(_unfunded_transaction_batch, PACED_SEND_INTERVAL_S)
+            make_websocket_send_loop(
+                _unfunded_transaction_batch, SEND_INTERVAL_BELOW_RATE_LIMIT_S
+            )
         ),
-        key="observer",
+        auth_key_kind="observer",
         must_be_disconnected=False,
     ),
-    "questions": Flood(
-        _authenticated_attack(make_repeating_sender(_data_requests)), key="observer"
+    "questions": FloodSpec(
+        _authenticated_attack(make_websocket_send_loop(_encode_block_and_tx_requests)),
+        auth_key_kind="observer",
     ),
-    "reconnections": Flood(_authenticated_attack(disconnect), 2, key="observer"),
-    "votes just below the limit": Flood(
+    "reconnections": FloodSpec(
+        _authenticated_attack(disconnect_after_handshake), 2, auth_key_kind="observer"
+    ),
+    "votes just below the limit": FloodSpec(
         _authenticated_attack(
-            make_repeating_sender(_small_own_vote_batch, PACED_SEND_INTERVAL_S)
+            make_websocket_send_loop(
+                _vote_batch_below_rate_limit, SEND_INTERVAL_BELOW_RATE_LIMIT_S
+            )
         ),
-        key="observer",
+        auth_key_kind="observer",
         must_be_disconnected=False,
     ),
-    "a validator's, just below": Flood(
+    "a validator's, just below": FloodSpec(
         _authenticated_attack(
-            make_repeating_sender(_small_own_vote_batch, PACED_SEND_INTERVAL_S)
+            make_websocket_send_loop(
+                _vote_batch_below_rate_limit, SEND_INTERVAL_BELOW_RATE_LIMIT_S
+            )
         ),
-        key="validator",
+        auth_key_kind="validator",
         must_be_disconnected=False,
     ),
-    "a validator's vote again": Flood(
-        _authenticated_attack(make_repeating_sender(_duplicate_votes)), key="validator"
+    "a validator's vote again": FloodSpec(
+        _authenticated_attack(make_websocket_send_loop(_duplicate_votes)),
+        auth_key_kind="validator",
     ),
-    "a validator's votes": Flood(
-        _authenticated_attack(make_repeating_sender(_own_votes)), key="validator"
+    "a validator's votes": FloodSpec(
+        _authenticated_attack(make_websocket_send_loop(_votes_signed_by_flooder)),
+        auth_key_kind="validator",
     ),
 }
 """All kinds of flood, by name. The floods that use a validator's key must come last.
@@ -390,31 +425,35 @@ The test kills that validator before those floods, and never restarts it.
 async def run(directory: Path, kind: str, seconds: float) -> ConnectionStats:
     """Flood every node for `seconds` and return the connection statistics."""
     flood, stats = FLOODS[kind], ConnectionStats()
-    places = read_network(directory)
-    genesis = load_genesis(places[0].directory)
-    ends_s = time.monotonic() + seconds
-    own = places[-1] if flood.key == "validator" else None
+    nodes = read_network(directory)
+    genesis = load_genesis(nodes[0].directory)
+    deadline_s = time.monotonic() + seconds
+    key_owner = nodes[-1] if flood.auth_key_kind == "validator" else None
 
-    async def work(place: LocalNode, number: int) -> None:
-        flooder = Flooder(place, genesis, stats)
-        if flood.key == "observer":
+    async def run_worker(node: LocalNode, number: int) -> None:
+        flooder = Flooder(node, genesis, stats)
+        if flood.auth_key_kind == "observer":
             secrets = (directory / "flooders" / kind).read_bytes()
             flooder.key = PrivateKey(secrets[32 * number : 32 * number + 32])
-        elif own is not None:
-            flooder.key = load_node_key(own.directory)
-        while time.monotonic() < ends_s:
+        elif key_owner is not None:
+            flooder.key = load_node_key(key_owner.directory)
+        while time.monotonic() < deadline_s:
             try:
                 await flood.attack(flooder)
             except (OSError, ssl.SSLError, EOFError, aiohttp.ClientError):
                 stats.refused += 1
                 await asyncio.sleep(RETRY_DELAY_S)
 
-    targets = [place for place in places if place is not own]
-    works = [work(place, n) for place in targets for n in range(flood.workers_per_node)]
+    targets = [target for target in nodes if target is not key_owner]
+    workers = [
+        run_worker(target, n)
+        for target in targets
+        for n in range(flood.workers_per_node)
+    ]
     print(flush=True)
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(seconds):
-            await asyncio.gather(*works)
+            await asyncio.gather(*workers)
     return stats
 
 

@@ -29,7 +29,7 @@ import psutil
 
 from chandlery.bench.clients.nodes import RpcRefusal
 from chandlery.common.jsonrpc import NoResponseError
-from chandlery.common.ports import free_ports
+from chandlery.common.ports import find_free_ports
 from chandlery.node.chain.genesis import (
     ConsensusConfig,
     GenesisAccount,
@@ -39,52 +39,52 @@ from chandlery.node.config import load_config
 from chandlery.node.networks.founding import (
     create_node,
     install_genesis,
-    read_own_founder_entry,
+    read_address_and_endpoint,
 )
 from chandlery.node.storage.index_coverage import IndexCoverage
 from chandlery.node.storage.keystore import load_node_key
 from tools.chain_writer import ChainWriter
-from tools.client import connect
+from tools.client import open_node_client
 from tools.cluster import (
     CHANDLERY_COMMAND,
-    Process,
-    call,
-    chandlery,
-    launch,
+    ChildProcess,
+    call_rpc,
+    run_chandlery,
+    start_node_process,
     stop_processes,
 )
 from tools.sample_orders import CHAIN_ID, ORDER_CONTRACT_ADDRESS, OrderGenerator
 
 ORDERS_PER_BLOCK = 100
-QUERY_COUNT = 400
+HISTORICAL_QUERY_COUNT = 400
 LOG_INDEX_TEST_ORDERS = 10_000
-DEADLINE_S = 1_200.0
-STEPS = ("write", "reads", "replay", "snapshots", "index")
+LOG_INDEXING_TIMEOUT_S = 1_200.0
+MEASUREMENT_STEP_NAMES = ("write", "reads", "replay", "snapshots", "index")
 ORDER_CONTRACT_BYTECODE = bytes.fromhex(
     "5f355f52"  # Copy the order's id from the call data to memory.
     # Increment the order counter, and call its new value `n`. Hash the order's id to
     # get the order's first storage slot, `base`. The EVM stack is then [n, base].
     "5f546001018060005560205f20"
     # Write the order counter to five consecutive storage slots.
-    + "".join(f"818160{at:02x}0155" for at in range(5))
+    + "".join(f"818160{offset:02x}0155" for offset in range(5))
     # Emit a log and stop. The log's topics are 0xaa, the order counter, the caller and
     # the order's id.
     + "505f35338260aa60e05fa400"
 )
 
 
-def write_chain(directory: Path, count: int) -> None:
+def create_node_with_order_history(directory: Path, count: int) -> None:
     """Create a single-validator node in `directory` whose chain contains `count`
     orders.
     """
-    rpc, p2p = free_ports(2, "127.0.0.1")
-    settings = {"rpc.port": rpc, "metrics.port": 0}
-    validator = create_node(directory, f"127.0.0.1:{p2p}", settings).address
+    rpc_port, p2p_port = find_free_ports(2, "127.0.0.1")
+    settings = {"rpc.port": rpc_port, "metrics.port": 0}
+    validator = create_node(directory, f"127.0.0.1:{p2p_port}", settings).address
     orders = OrderGenerator()
     consensus = ConsensusConfig(
         gas_limit=240_000_000, zero_base_fee=True, open_to_followers=True
     )
-    balances = {key.address: 10**30 for key in orders.keys}
+    balances = {key.address: 10**30 for key in orders.sender_keys}
     genesis = make_genesis(CHAIN_ID, [validator], balances, consensus, 1)
     contract = GenesisAccount(nonce=1, code=ORDER_CONTRACT_BYTECODE)
     install_genesis(
@@ -94,7 +94,7 @@ def write_chain(directory: Path, count: int) -> None:
     )
     with closing(ChainWriter(directory, [load_node_key(directory)])) as writer:
         while orders.generated_order_count < count:
-            writer.add(orders.next_orders(ORDERS_PER_BLOCK))
+            writer.append_block(orders.next_orders(ORDERS_PER_BLOCK))
             if orders.generated_order_count % 20_000 == 0:
                 print(
                     f"wrote {orders.generated_order_count:,} of {count:,} orders",
@@ -105,7 +105,7 @@ def write_chain(directory: Path, count: int) -> None:
 class NodeProcess:
     """A running node process, with access to its JSON-RPC URL and its CPU time."""
 
-    def __init__(self, directory: Path, process: Process) -> None:
+    def __init__(self, directory: Path, process: ChildProcess) -> None:
         self.directory, self.process = directory, process
         self._psutil_process = psutil.Process(process.pid)
 
@@ -113,7 +113,7 @@ class NodeProcess:
     def url(self) -> str:
         return f"http://127.0.0.1:{load_config(self.directory).rpc.port}"
 
-    def cpu_s(self) -> float:
+    def cpu_time_used_s(self) -> float:
         return float(sum(self._psutil_process.cpu_times()[:2]))
 
     def log_index_cpu_s(self) -> float:
@@ -130,7 +130,7 @@ class NodeProcess:
         """Wait until the node has indexed the logs of all blocks up to `height`, and
         responds to JSON-RPC.
         """
-        deadline = time.monotonic() + DEADLINE_S
+        deadline = time.monotonic() + LOG_INDEXING_TIMEOUT_S
         path = self.directory / "blocks" / "logs.db"
         while time.monotonic() < deadline and self.process.poll() is None:
             time.sleep(0.25)
@@ -140,18 +140,20 @@ class NodeProcess:
                 suppress(NoResponseError, sqlite3.Error),
                 closing(sqlite3.connect(path)) as db,
             ):
-                if IndexCoverage.load(db).last >= height:
-                    call(self.url, "eth_blockNumber")
+                if IndexCoverage.load(db).last_height >= height:
+                    call_rpc(self.url, "eth_blockNumber")
                     return
         raise RuntimeError(f"{self.directory} did not reach block {height}")
 
 
 @contextmanager
-def running(directory: Path, *words: object) -> Iterator[NodeProcess]:
-    """Run a node for the duration of the `with` block. `words` are the arguments for
+def running_node(directory: Path, *args: object) -> Iterator[NodeProcess]:
+    """Run a node for the duration of the `with` block. `args` are the arguments for
     `chandlery`, by default `start DIRECTORY`.
     """
-    process = launch(directory, [*CHANDLERY_COMMAND, *(words or ("start", directory))])
+    process = start_node_process(
+        directory, [*CHANDLERY_COMMAND, *(args or ("start", directory))]
+    )
     try:
         yield NodeProcess(directory, process)
     finally:
@@ -164,23 +166,32 @@ def measure_query_cpu_s(node: NodeProcess, blocks: int) -> tuple[float, float]:
     The first result is for an old order's logs, and the second is for an old account
     balance. The queries are spread evenly over the heights 1 to `blocks`.
     """
-    buyer = f"0x{OrderGenerator().keys[1].address.hex()}"
-    heights = [1 + at * blocks // QUERY_COUNT for at in range(QUERY_COUNT)]
-    order = {"address": f"0x{ORDER_CONTRACT_ADDRESS.hex()}", "fromBlock": "0x0"}
-    filters = [
-        [{**order, "topics": [f"0x{0xAA:064x}", f"0x{at * ORDERS_PER_BLOCK:064x}"]}]
-        for at in heights
+    buyer = f"0x{OrderGenerator().sender_keys[1].address.hex()}"
+    heights = [
+        1 + i * blocks // HISTORICAL_QUERY_COUNT for i in range(HISTORICAL_QUERY_COUNT)
     ]
-    began = node.cpu_s()
-    found = _call_in_batches(node.url, "eth_getLogs", filters)
-    between = node.cpu_s()
-    _call_in_batches(node.url, "eth_getBalance", [[buyer, hex(at)] for at in heights])
-    if [int(log["blockNumber"], 16) for [log] in found] != heights:
+    base_filter = {"address": f"0x{ORDER_CONTRACT_ADDRESS.hex()}", "fromBlock": "0x0"}
+    filters = [
+        [
+            {
+                **base_filter,
+                "topics": [f"0x{0xAA:064x}", f"0x{h * ORDERS_PER_BLOCK:064x}"],
+            }
+        ]
+        for h in heights
+    ]
+    start_s = node.cpu_time_used_s()
+    logs = _call_rpc_in_batches(node.url, "eth_getLogs", filters)
+    after_logs_s = node.cpu_time_used_s()
+    _call_rpc_in_batches(node.url, "eth_getBalance", [[buyer, hex(h)] for h in heights])
+    if [int(log["blockNumber"], 16) for [log] in logs] != heights:
         raise RuntimeError("an order was not found in its block")
-    return (between - began) / QUERY_COUNT, (node.cpu_s() - between) / QUERY_COUNT
+    return (after_logs_s - start_s) / HISTORICAL_QUERY_COUNT, (
+        node.cpu_time_used_s() - after_logs_s
+    ) / HISTORICAL_QUERY_COUNT
 
 
-def measure_sync_cpu_s(source: NodeProcess, height: int, *words: object) -> float:
+def measure_sync_cpu_s(source: NodeProcess, height: int, *args: object) -> float:
     """Return the CPU seconds that a new node needs to sync from `source` and index the
     blocks up to `height`.
     """
@@ -188,13 +199,13 @@ def measure_sync_cpu_s(source: NodeProcess, height: int, *words: object) -> floa
     shutil.rmtree(directory, ignore_errors=True)
     genesis, peer = (
         source.directory / "genesis.json",
-        read_own_founder_entry(source.directory).peer_line,
+        read_address_and_endpoint(source.directory).peer_line,
     )
-    [port] = free_ports(1, "127.0.0.1")
-    options = ("--dir", directory, "--peer", peer, "--rpc-port", port, *words)
-    with running(directory, "join", genesis, *options) as node:
+    [port] = find_free_ports(1, "127.0.0.1")
+    options = ("--dir", directory, "--peer", peer, "--rpc-port", port, *args)
+    with running_node(directory, "join", genesis, *options) as node:
         node.wait_until_indexed(height)
-        return node.cpu_s()
+        return node.cpu_time_used_s()
 
 
 def log_index_cpu_fraction(node: NodeProcess, count: int) -> float:
@@ -202,22 +213,24 @@ def log_index_cpu_fraction(node: NodeProcess, count: int) -> float:
     CPU time that went into writing the log index.
     """
     orders, url = OrderGenerator(), node.url
-    accounts = [f"0x{key.address.hex()}" for key in orders.keys]
-    nonces = (call(url, "eth_getTransactionCount", at, "latest") for at in accounts)
-    orders.nonces = [int(nonce, 16) for nonce in nonces]
-    orders.generated_order_count = max(count, sum(orders.nonces))
+    accounts = [f"0x{key.address.hex()}" for key in orders.sender_keys]
+    nonces = (call_rpc(url, "eth_getTransactionCount", a, "latest") for a in accounts)
+    orders.sender_nonces = [int(nonce, 16) for nonce in nonces]
+    orders.generated_order_count = max(count, sum(orders.sender_nonces))
     batches = [orders.next_orders(500) for _ in range(LOG_INDEX_TEST_ORDERS // 500)]
-    total, index = node.cpu_s(), node.log_index_cpu_s()
-    for raws in batches:
-        hexes = [[f"0x{raw.hex()}"] for raw in raws]
-        last = _call_in_batches(url, "eth_sendRawTransaction", hexes)[-1]
-        while not (receipt := call(url, "eth_getTransactionReceipt", last)):
+    total_cpu_s, index_cpu_s = node.cpu_time_used_s(), node.log_index_cpu_s()
+    for raw_txs in batches:
+        params = [[f"0x{raw.hex()}"] for raw in raw_txs]
+        last_hash = _call_rpc_in_batches(url, "eth_sendRawTransaction", params)[-1]
+        while not (receipt := call_rpc(url, "eth_getTransactionReceipt", last_hash)):
             time.sleep(0.02)
     node.wait_until_indexed(int(receipt["blockNumber"], 16))
-    return (node.log_index_cpu_s() - index) / (node.cpu_s() - total)
+    return (node.log_index_cpu_s() - index_cpu_s) / (
+        node.cpu_time_used_s() - total_cpu_s
+    )
 
 
-def _call_in_batches(
+def _call_rpc_in_batches(
     url: str, method: str, calls: Sequence[Sequence[object]]
 ) -> list[Any]:
     """Call a JSON-RPC method once with each list of parameters in `calls`, in batches.
@@ -225,8 +238,10 @@ def _call_in_batches(
     """
 
     async def send() -> list[Any]:
-        async with connect([url]) as nodes:
-            return await nodes.batch(0, [(method, tuple(params)) for params in calls])
+        async with open_node_client([url]) as client:
+            return await client.call_batch(
+                0, [(method, tuple(params)) for params in calls]
+            )
 
     results = asyncio.run(send())
     for result in results:
@@ -235,24 +250,24 @@ def _call_in_batches(
     return results
 
 
-def run_measurements(folder: Path, small: int, steps: Sequence[str]) -> None:
+def run_measurements(folder: Path, short_count: int, steps: Sequence[str]) -> None:
     """Run the measurements named in `steps`, and print their results."""
-    large = 10 * small
-    chains = {count: folder / f"orders-{count}" for count in (small, large)}
+    long_count = 10 * short_count
+    chains = {count: folder / f"orders-{count}" for count in (short_count, long_count)}
     for count, directory in chains.items():
         if not directory.exists():
-            write_chain(directory, count)
+            create_node_with_order_history(directory, count)
     for count, directory in chains.items() if "reads" in steps else ():
-        with running(directory) as node:
+        with running_node(directory) as node:
             node.wait_until_indexed(count // ORDERS_PER_BLOCK)
-            history, balance = measure_query_cpu_s(node, count // ORDERS_PER_BLOCK)
+            logs_s, balance_s = measure_query_cpu_s(node, count // ORDERS_PER_BLOCK)
         print(
-            f"{count:,} orders: an old order's history {history * 1e3:.2f} ms, "
-            f"an old balance {balance * 1e3:.2f} ms"
+            f"{count:,} orders: an old order's history {logs_s * 1e3:.2f} ms, "
+            f"an old balance {balance_s * 1e3:.2f} ms"
         )
     if {"replay", "snapshots", "index"} & set(steps):
-        with running(chains[large]) as node:
-            _measure_long_chain(node, large, steps)
+        with running_node(chains[long_count]) as node:
+            _measure_long_chain(node, long_count, steps)
 
 
 def _measure_long_chain(node: NodeProcess, count: int, steps: Sequence[str]) -> None:
@@ -263,12 +278,12 @@ def _measure_long_chain(node: NodeProcess, count: int, steps: Sequence[str]) -> 
     kinds = {"all blocks": (), "257 blocks": ("--blocks", "257")}
     for name, flags in kinds.items() if "snapshots" in steps else ():
         file = node.directory.with_name("chain.snapshot")
-        chandlery("snapshot", str(node.directory), str(file), *flags)
-        cost, size = (
+        run_chandlery("snapshot", str(node.directory), str(file), *flags)
+        cpu_s, size = (
             measure_sync_cpu_s(node, height, "--snapshot", file),
             file.stat().st_size,
         )
-        print(f"join from a snapshot with {name} ({size / 1e6:.0f} MB): {cost:.1f} s")
+        print(f"join from a snapshot with {name} ({size / 1e6:.0f} MB): {cpu_s:.1f} s")
     if "index" in steps:
         print(
             f"log index: {log_index_cpu_fraction(node, count):.1%} of the CPU time "
@@ -281,7 +296,12 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=str(__doc__).splitlines()[0])
     parser.add_argument("--orders", type=int, default=40_000, help="shorter chain")
     parser.add_argument("--folder", type=Path, help="keep and reuse the chains here")
-    parser.add_argument("--steps", nargs="+", choices=STEPS, default=STEPS)
+    parser.add_argument(
+        "--steps",
+        nargs="+",
+        choices=MEASUREMENT_STEP_NAMES,
+        default=MEASUREMENT_STEP_NAMES,
+    )
     arguments = parser.parse_args()
     with ExitStack() as stack:
         folder = arguments.folder or stack.enter_context(tempfile.TemporaryDirectory())

@@ -10,9 +10,9 @@ VISITS in `--times`. A last run reaches the highest multiple by adding only read
 sessions to VISITS. Each run starts a fresh deployment and takes about a minute.
 
 The tool fails if an accepted order is missing afterwards, if a chain produces no block
-for BLOCK_GAP_MAX_S seconds, or if a component uses over MEMORY_GROWTH_MAX_MIB more
-memory than in the first run. Throughput and latency are printed relative to the first
-run, but never cause a failure.
+for MAX_TIME_BETWEEN_BLOCKS_S seconds, or if a component uses over MEMORY_GROWTH_MAX_MIB
+more memory than in the first run. Throughput and latency are printed relative to the
+first run, but never cause a failure.
 
 The load generator is one process and shares the cores with the deployment. The column
 `came` shows how much of the planned load it delivered. If the generator is too slow to
@@ -39,7 +39,7 @@ from chandlery.bench.analysis.sweep import (
     rates_with_majority_verdict,
 )
 from chandlery.bench.analysis.trial import analyse_trial
-from chandlery.bench.clients.control import Control
+from chandlery.bench.clients.control import SupervisorClient
 from chandlery.bench.progress import Terminal
 from chandlery.bench.results.history import RawTrial, read_trial
 from chandlery.bench.results.samples import NS_PER_S
@@ -51,7 +51,7 @@ from chandlery.bench.targets.launch import Launcher, RunningTarget
 from chandlery.bench.workload.reading import find_scenario, load_scenario
 from chandlery.bench.workload.scenario import Scenario, SessionKind, trial_scenario
 
-BLOCK_GAP_MAX_S = 5.0
+MAX_TIME_BETWEEN_BLOCKS_S = 5.0
 """Longest allowed time between blocks. At the default settings, a longer gap means that
 a block took more than two consensus rounds, or that a periodic empty block was missed.
 """
@@ -66,17 +66,17 @@ session that starts later does not count as delivered load.
 """
 MIN_ON_TIME_SESSION_SHARE = 0.99
 CGROUP_PROCS_FILE = "cgroup.procs"
-HEADER = (
+RESULTS_TABLE_HEADER = (
     f"{'load':<18}visits/s  came  orders/s  kept  p50 ms  ratio  no block for  lost"
     "   MiB  cores: shop, load"
 )
 
 
 @dataclass(frozen=True, slots=True)
-class LoadResult:
+class LoadLevelResult:
     """The results at one load level, excluding the warm-up period."""
 
-    name: str
+    load_level_name: str
     session_rate: float
     on_time_session_share: float
     """The fraction of the planned sessions that started on time."""
@@ -87,13 +87,13 @@ class LoadResult:
     lost_order_count: int
     """The number of accepted or acknowledged orders that are missing."""
     failed_checks: tuple[str, ...]
-    cores: tuple[float, float]
+    target_and_generator_cpu_cores: tuple[float, float]
     peak_memory_mib: float = 0.0
     """The resident memory of the largest component."""
 
 
 def scenarios_by_load_level(
-    target: str, session_rate: float, times: Sequence[float], seconds: float
+    target: str, session_rate: float, factors: Sequence[float], seconds: float
 ) -> dict[str, Scenario]:
     """Return a benchmark scenario for each load level, by name.
 
@@ -102,22 +102,24 @@ def scenarios_by_load_level(
     """
     standard = load_scenario(find_scenario("standard"))
     baseline = replace(standard, phases=replace(standard.phases, baseline_s=seconds))
-    found = {
-        f"{by:g} times": trial_scenario(baseline, target, by * session_rate, False)
-        for by in (1, *sorted(times))
+    scenarios = {
+        f"{factor:g} times": trial_scenario(
+            baseline, target, factor * session_rate, False
+        )
+        for factor in (1, *sorted(factors))
     }
-    most = max(times)
-    weight = (most - 1) * sum(kind.weight for kind in baseline.sessions)
+    max_factor = max(factors)
+    weight = (max_factor - 1) * sum(kind.weight for kind in baseline.sessions)
     kinds = (*baseline.sessions, SessionKind("reader", weight, ("browse", "browse")))
-    crowd = replace(found[f"{most:g} times"], sessions=kinds)
-    return {**found, f"{most:g} times, readers": crowd}
+    read_heavy = replace(scenarios[f"{max_factor:g} times"], sessions=kinds)
+    return {**scenarios, f"{max_factor:g} times, readers": read_heavy}
 
 
-async def move_to_cgroup(running: RunningTarget, cgroup: Path) -> None:
+async def move_deployment_to_cgroup(deployment: RunningTarget, cgroup: Path) -> None:
     """Move all processes of a deployment into a cgroup. Child processes that start
     later inherit the cgroup.
     """
-    control = Control(str(running.descriptor.control))
+    control = SupervisorClient(str(deployment.descriptor.control))
     try:
         pids = [state.pid for state in await control.components() if state.pid]
     finally:
@@ -126,9 +128,9 @@ async def move_to_cgroup(running: RunningTarget, cgroup: Path) -> None:
         for process in (parent, *parent.children(recursive=True)):
             with (
                 suppress(ProcessLookupError),
-                (cgroup / CGROUP_PROCS_FILE).open("a") as members,
+                (cgroup / CGROUP_PROCS_FILE).open("a") as procs_file,
             ):
-                print(process.pid, file=members)
+                print(process.pid, file=procs_file)
 
 
 @asynccontextmanager
@@ -144,11 +146,11 @@ async def running_deployment(
     """
     launcher = Launcher(target, folder)
     try:
-        running = await launcher.start()
-        await preload_orders(running, scenario, terminal)
+        deployment = await launcher.start()
+        await preload_orders(deployment, scenario, terminal)
         if cgroup is not None:
-            await move_to_cgroup(running, cgroup)
-        yield running
+            await move_deployment_to_cgroup(deployment, cgroup)
+        yield deployment
     finally:
         await launcher.stop()
 
@@ -163,11 +165,13 @@ async def measure_load_level(
     """Run one trial and leave its samples in `folder`."""
     async with running_deployment(
         target, scenario, folder, terminal, cgroup
-    ) as running:
-        await run_trial(TrialPlan(scenario, scenario.seed, running, folder, terminal))
+    ) as deployment:
+        await run_trial(
+            TrialPlan(scenario, scenario.seed, deployment, folder, terminal)
+        )
 
 
-async def find_max_rate(
+async def find_max_sustained_session_rate(
     target: str,
     scenario: Scenario,
     folder: Path,
@@ -180,81 +184,90 @@ async def find_max_rate(
     probes: list[ProbeResult] = []
     async with running_deployment(
         target, scenario, folder, terminal, cgroup
-    ) as running:
+    ) as deployment:
         while rate := next_probe_rate(scenario, probes):
             number = len(probes) + 1
-            place = folder / f"probe-{number}"
-            place.mkdir()
-            whole = TrialPlan(scenario, scenario.seed, running, place, terminal)
-            probes.append(await run_probe(whole, rate, number))
+            probe_dir = folder / f"probe-{number}"
+            probe_dir.mkdir()
+            plan = TrialPlan(scenario, scenario.seed, deployment, probe_dir, terminal)
+            probes.append(await run_probe(plan, rate, number))
             terminal.print_line(probes[-1].outcome_text)
     return max_sustained_rate(rates_with_majority_verdict(probes))
 
 
-def summarize_trial(name: str, raw: RawTrial, scenario: Scenario) -> LoadResult:
+def summarize_trial(name: str, raw: RawTrial, scenario: Scenario) -> LoadLevelResult:
     """Compute one table row from a trial's samples."""
     result, load = analyse_trial(raw, scenario, 1), raw.metadata["load"]
-    delivered = sum(
+    on_time_count = sum(
         not r.step and r.send_lag_ns <= MAX_SESSION_START_LAG_S * NS_PER_S
         for r in raw.records
     )
-    accepted = {
+    accepted_refs = {
         r.reference
         for r in raw.records
         if r.operation == "place_order"
         if r.accepted_ns is not None or r.outcome == "ok"
     }
-    there = {order.reference for order in raw.audit.orders} if raw.audit else accepted
+    stored_refs = (
+        {order.reference for order in raw.audit.orders} if raw.audit else accepted_refs
+    )
     block_gap_s = None
     if result.blocks is not None:
         first_s, last_s = scenario.phases.warmup_s, scenario.phases.load_duration_s
-        seen_s = [first_s, *(s for s in result.blocks.final_s if s > first_s), last_s]
-        block_gap_s = max(later - earlier for earlier, later in pairwise(seen_s))
-    resident = (
-        one.get("rss_bytes") or 0
-        for look in raw.components
-        for one in look["components"]
+        times_s = [first_s, *(s for s in result.blocks.final_s if s > first_s), last_s]
+        block_gap_s = max(later - earlier for earlier, later in pairwise(times_s))
+    rss_bytes = (
+        component.get("rss_bytes") or 0
+        for sample in raw.component_samples
+        for component in sample["components"]
     )
-    return LoadResult(
-        name=name,
+    return LoadLevelResult(
+        load_level_name=name,
         session_rate=scenario.arrivals[0].sessions_per_s,
-        on_time_session_share=delivered / (load["sessions"] + load["dropped"]),
+        on_time_session_share=on_time_count / (load["sessions"] + load["dropped"]),
         orders_per_s=result.goodput_orders_per_s,
         latency_ms_p50=result.operations["place_order"].distribution.quantile_ms(0.5)
         or 0,
         longest_block_gap_s=block_gap_s,
-        lost_order_count=len(accepted - there),
+        lost_order_count=len(accepted_refs - stored_refs),
         failed_checks=tuple(c.name for c in result.checks if c.passed is False),
-        cores=(result.busy.target_cores or 0, result.busy.generator_cores or 0),
-        peak_memory_mib=max(resident, default=0) / 2**20,
+        target_and_generator_cpu_cores=(
+            result.busy.target_cores or 0,
+            result.busy.generator_cores or 0,
+        ),
+        peak_memory_mib=max(rss_bytes, default=0) / 2**20,
     )
 
 
-def throughput_ratio(row: LoadResult, baseline: LoadResult) -> float:
+def throughput_relative_to_baseline(
+    row: LoadLevelResult, baseline: LoadLevelResult
+) -> float:
     """Return the throughput at one load level as a fraction of the throughput without
     overload.
     """
     return row.orders_per_s / baseline.orders_per_s if baseline.orders_per_s else 0.0
 
 
-def format_row(row: LoadResult, baseline: LoadResult) -> str:
-    """Format a row to match the columns of HEADER."""
-    silence = (
+def format_row(row: LoadLevelResult, baseline: LoadLevelResult) -> str:
+    """Format a row to match the columns of RESULTS_TABLE_HEADER."""
+    block_gap = (
         "" if row.longest_block_gap_s is None else f"{row.longest_block_gap_s:.2f} s"
     )
     ratio = (
         row.latency_ms_p50 / baseline.latency_ms_p50 if baseline.latency_ms_p50 else 0.0
     )
     return (
-        f"{row.name:<18}{row.session_rate:8.0f}{row.on_time_session_share:6.0%}"
-        f"{row.orders_per_s:10.0f}{throughput_ratio(row, baseline):6.2f}"
-        f"{row.latency_ms_p50:8.0f}{ratio:7.2f}{silence:>14}"
-        f"{row.lost_order_count:6}{row.peak_memory_mib:6.0f}{row.cores[0]:13.2f}"
-        f"{row.cores[1]:6.2f}"
+        f"{row.load_level_name:<18}{row.session_rate:8.0f}{row.on_time_session_share:6.0%}"
+        f"{row.orders_per_s:10.0f}{throughput_relative_to_baseline(row, baseline):6.2f}"
+        f"{row.latency_ms_p50:8.0f}{ratio:7.2f}{block_gap:>14}"
+        f"{row.lost_order_count:6}{row.peak_memory_mib:6.0f}{row.target_and_generator_cpu_cores[0]:13.2f}"
+        f"{row.target_and_generator_cpu_cores[1]:6.2f}"
     )
 
 
-def violations(row: LoadResult, baseline: LoadResult) -> Iterator[str]:
+def failed_check_messages(
+    row: LoadLevelResult, baseline: LoadLevelResult
+) -> Iterator[str]:
     """Yield a message for each check that failed at one load level."""
     if row.peak_memory_mib - baseline.peak_memory_mib > MEMORY_GROWTH_MAX_MIB:
         yield (
@@ -263,7 +276,7 @@ def violations(row: LoadResult, baseline: LoadResult) -> Iterator[str]:
         )
     if (
         row.longest_block_gap_s is not None
-        and row.longest_block_gap_s > BLOCK_GAP_MAX_S
+        and row.longest_block_gap_s > MAX_TIME_BETWEEN_BLOCKS_S
     ):
         yield f"no block was seen for {row.longest_block_gap_s:.2f} s"
     if row.lost_order_count:
@@ -272,13 +285,17 @@ def violations(row: LoadResult, baseline: LoadResult) -> Iterator[str]:
         yield f"a check failed: {check}"
 
 
-def max_rate_or_exit(target: str, folder: Path, cgroup: Path | None) -> float:
+def find_max_session_rate_or_exit(
+    target: str, folder: Path, cgroup: Path | None
+) -> float:
     """Find the target's maximum sustained sessions/s, or exit if there is none."""
     terminal, scenario = Terminal(), load_scenario(find_scenario("standard"))
-    terminal.prefix = "the highest rate: "
+    terminal.activity_prefix = "the highest rate: "
     folder.mkdir(parents=True)
-    found = run_event_loop(find_max_rate(target, scenario, folder, terminal, cgroup))
-    return found or sys.exit(f"{target} sustains no rate that was tried")
+    max_rate = run_event_loop(
+        find_max_sustained_session_rate(target, scenario, folder, terminal, cgroup)
+    )
+    return max_rate or sys.exit(f"{target} sustains no rate that was tried")
 
 
 def main(
@@ -289,22 +306,26 @@ def main(
     """
     terminal, rows = Terminal(), []
     for number, (name, scenario) in enumerate(planned.items(), 1):
-        terminal.prefix = f"{number}/{len(planned)} {name}: "
+        terminal.activity_prefix = f"{number}/{len(planned)} {name}: "
         folder = out / f"load-{number}"
         folder.mkdir(parents=True)
         run_event_loop(measure_load_level(target, scenario, folder, terminal, cgroup))
         rows.append(summarize_trial(name, read_trial(folder), scenario))
         terminal.print_line(f"{rows[-1].orders_per_s:.0f} orders/s")
-    found = [f"{row.name}: {why}" for row in rows for why in violations(row, rows[0])]
-    print(HEADER, *(format_row(row, rows[0]) for row in rows), sep="\n")
+    failures = [
+        f"{row.load_level_name}: {message}"
+        for row in rows
+        for message in failed_check_messages(row, rows[0])
+    ]
+    print(RESULTS_TABLE_HEADER, *(format_row(row, rows[0]) for row in rows), sep="\n")
     for row in rows:
         if row.on_time_session_share < MIN_ON_TIME_SESSION_SHARE:
             print(
-                f"{row.name}: the generator delivered only "
+                f"{row.load_level_name}: the generator delivered only "
                 f"{row.on_time_session_share:.1%} of the load"
             )
-    print("\n".join(found) or "the target withstood every load")
-    return int(bool(found))
+    print("\n".join(failures) or "the target withstood every load")
+    return int(bool(failures))
 
 
 if __name__ == "__main__":
@@ -320,14 +341,14 @@ if __name__ == "__main__":
         arguments.cgroup / CGROUP_PROCS_FILE, os.W_OK
     ):
         parser.error(f"--cgroup: {arguments.cgroup} is not a writable cgroup")
-    given = [] if arguments.visits is None else [arguments.visits]
-    if min(*given, arguments.seconds, min(arguments.times) - 1) <= 0:
+    session_rate_arguments = [] if arguments.visits is None else [arguments.visits]
+    if min(*session_rate_arguments, arguments.seconds, min(arguments.times) - 1) <= 0:
         parser.error("VISITS and --seconds are above 0, --times above 1")
     if arguments.out is not None and arguments.out.exists():
         parser.error(f"--out: {arguments.out} is there already")
     with tempfile.TemporaryDirectory(prefix="overload-") as temporary_folder:
         output_folder = arguments.out or Path(temporary_folder)
-        baseline_session_rate = arguments.visits or max_rate_or_exit(
+        baseline_session_rate = arguments.visits or find_max_session_rate_or_exit(
             arguments.target, output_folder / "knee", arguments.cgroup
         )
         chosen_scenarios = scenarios_by_load_level(

@@ -27,11 +27,11 @@ from chandlery.node.execution.reference import bls12_381
 from chandlery.node.execution.select import choose_executor, open_dev_executor
 from chandlery.node.primitives.types import Address
 
-BLOCK_GAS = 30_000_000
+BLOCK_GAS_LIMIT = 30_000_000
 MIN_MEASURED_CPU_S = 0.1
 """A loop is lengthened until it takes this long, or until it uses half a block."""
-SENDER, LOOP_CONTRACT_ADDRESS = Address(b"\xaa" * 20), Address(b"\xbb" * 20)
-NO_PRECOMPILE = 0
+SENDER_ADDRESS, LOOP_CONTRACT_ADDRESS = Address(b"\xaa" * 20), Address(b"\xbb" * 20)
+NO_PRECOMPILE_SENTINEL = 0
 
 
 class PrecompileCase(NamedTuple):
@@ -39,8 +39,8 @@ class PrecompileCase(NamedTuple):
 
     name: str
     address: int
-    data: bytes
-    since: Hardfork = Hardfork.LONDON
+    input_data: bytes
+    activation_fork: Hardfork = Hardfork.LONDON
 
 
 def encode_evm_words(*numbers: int) -> bytes:
@@ -61,8 +61,8 @@ def _bn254_cases() -> Iterator[PrecompileCase]:
         optimized_curve.multiply(optimized_curve.G1, 3**99)
     )
     point = encode_evm_words(x.n, y.n)
-    twisted = (each.coeffs[::-1] for each in optimized_curve.G2[:2])
-    pair = point + encode_evm_words(*(int(part) for each in twisted for part in each))
+    g2_coeffs = (coord.coeffs[::-1] for coord in optimized_curve.G2[:2])
+    pair = point + encode_evm_words(*(int(c) for coeffs in g2_coeffs for c in coeffs))
     yield PrecompileCase("bn254 add", 6, point + encode_evm_words(1, 2))
     yield PrecompileCase("bn254 multiply", 7, point + encode_evm_words(2**253 - 1))
     for count in (1, 10):
@@ -72,26 +72,30 @@ def _bn254_cases() -> Iterator[PrecompileCase]:
 def encode_bls12_point(point: G1Point | G2Point) -> bytes:
     """Encode a point of BLS12-381 as EIP-2537 requires."""
     raw = point.to_xy_bytes_be()
-    return b"".join(bytes(16) + raw[at : at + 48] for at in range(0, len(raw), 48))
+    return b"".join(bytes(16) + raw[i : i + 48] for i in range(0, len(raw), 48))
 
 
 def _bls12_cases() -> Iterator[PrecompileCase]:
-    first, second = encode_bls12_point(G1Point()), encode_bls12_point(G2Point())
-    prague, scalar = Hardfork.PRAGUE, encode_evm_words(bls12_381.ORDER * 2 // 3)
-    for name, point, add, mapping in (("G1", first, 11, 16), ("G2", second, 13, 17)):
-        yield PrecompileCase(f"bls12 {name} add", add, point * 2, prague)
+    g1, g2 = encode_bls12_point(G1Point()), encode_bls12_point(G2Point())
+    prague, scalar = (
+        Hardfork.PRAGUE,
+        encode_evm_words(bls12_381.SUBGROUP_ORDER * 2 // 3),
+    )
+    for name, point, add_address, map_address in (
+        ("G1", g1, 11, 16),
+        ("G2", g2, 13, 17),
+    ):
+        yield PrecompileCase(f"bls12 {name} add", add_address, point * 2, prague)
         yield PrecompileCase(
-            f"bls12 {name} map", mapping, point[: len(point) // 2], prague
+            f"bls12 {name} map", map_address, point[: len(point) // 2], prague
         )
         for count in (1, 128):
             data = (point + scalar) * count
             yield PrecompileCase(
-                f"bls12 {name} multiply {count}", add + 1, data, prague
+                f"bls12 {name} multiply {count}", add_address + 1, data, prague
             )
     for count in (1, 10):
-        yield PrecompileCase(
-            f"bls12 pairing of {count}", 15, (first + second) * count, prague
-        )
+        yield PrecompileCase(f"bls12 pairing of {count}", 15, (g1 + g2) * count, prague)
 
 
 def _kzg_case() -> PrecompileCase:
@@ -102,7 +106,7 @@ def _kzg_case() -> PrecompileCase:
         "ad3eb50121139aa34db1d545093ac9374ab7bca2c0f3bf28"
         "e27c8dcd8fc7cb42d25926fc0c97b336e9f0fb35e5a04c81"
     )
-    z = bls12_381.ORDER * 2 // 3
+    z = bls12_381.SUBGROUP_ORDER * 2 // 3
     versioned_hash = b"\x01" + hashlib.sha256(commitment).digest()[1:]
     data = (
         versioned_hash
@@ -121,7 +125,7 @@ def _p256_case() -> PrecompileCase:
     return PrecompileCase("p256 verify", 0x100, data, Hardfork.OSAKA)
 
 
-def most_expensive_cases() -> Iterator[PrecompileCase]:
+def costliest_precompile_cases() -> Iterator[PrecompileCase]:
     """Yield the most expensive inputs of every precompile."""
     yield PrecompileCase(
         "ecrecover", 1, encode_evm_words(2**255 // 3, 27, 1, 2**255 // 5)
@@ -144,7 +148,7 @@ def most_expensive_cases() -> Iterator[PrecompileCase]:
 
 def precompile_loop_bytecode(address: int, count: int) -> bytes:
     """Return code that passes its call data to a precompile `count` times, and fails if
-    a call fails. With NO_PRECOMPILE, the loop makes no calls.
+    a call fails. With NO_PRECOMPILE_SENTINEL, the loop makes no calls.
     """
     # CALLDATACOPY(0, 0, CALLDATASIZE), PUSH4 count, JUMPDEST
     head = bytes.fromhex(f"3660006000 37 63{count:08x} 5b")
@@ -153,7 +157,7 @@ def precompile_loop_bytecode(address: int, count: int) -> bytes:
     call = bytes.fromhex(f"6000600036600061{address:04x}5afa 15 600057")
     # Subtract 1 from the count, and JUMPI to the JUMPDEST.
     tail = bytes.fromhex(f"60019003 80 60{len(head) - 1:02x}57")
-    return head + (b"" if address == NO_PRECOMPILE else call) + tail
+    return head + (b"" if address == NO_PRECOMPILE_SENTINEL else call) + tail
 
 
 def measure_gas_and_cpu_s(
@@ -171,10 +175,10 @@ def measure_gas_and_cpu_s(
             }
         )
         call = Call(
-            SENDER,
+            SENDER_ADDRESS,
             LOOP_CONTRACT_ADDRESS,
-            case.data,
-            gas=2 * BLOCK_GAS,
+            case.input_data,
+            gas=2 * BLOCK_GAS_LIMIT,
             timeout_ms=600_000,
         )
         start = time.process_time()
@@ -187,31 +191,33 @@ def measure_gas_and_cpu_s(
     gas, count = run(2)[0] - run(1)[0], 1
     while (
         seconds := run(count)[1]
-    ) < MIN_MEASURED_CPU_S and gas * count < BLOCK_GAS // 2:
+    ) < MIN_MEASURED_CPU_S and gas * count < BLOCK_GAS_LIMIT // 2:
         count *= 2
     return gas, seconds / count
 
 
 def print_executor_table(executor_name: str, fork: Hardfork, names: list[str]) -> None:
     """Print the table of one executor."""
-    consensus = ConsensusConfig(fork_schedule=(ForkActivation(0, fork.label),))
-    genesis = make_genesis(1, [SENDER], {}, consensus, 0)
+    consensus = ConsensusConfig(fork_schedule=(ForkActivation(0, fork.lowercase_name),))
+    genesis = make_genesis(1, [SENDER_ADDRESS], {}, consensus, 0)
     executor = open_dev_executor(choose_executor(executor_name), genesis)
     view, env = (
         executor.view(genesis.header.digest),
         BlockEnv.from_header(genesis.header),
     )
-    title = f"{executor_name}, {fork.label}"
+    title = f"{executor_name}, {fork.lowercase_name}"
     print(f"{title:<42}{'gas':>10}  ms per call  ns per gas  s per block")
     for case in (
-        PrecompileCase("ordinary opcodes", NO_PRECOMPILE, b""),
-        *most_expensive_cases(),
+        PrecompileCase("ordinary opcodes", NO_PRECOMPILE_SENTINEL, b""),
+        *costliest_precompile_cases(),
     ):
-        if case.since <= fork and (not names or any(n in case.name for n in names)):
+        if case.activation_fork <= fork and (
+            not names or any(n in case.name for n in names)
+        ):
             gas, seconds = measure_gas_and_cpu_s(view, env, case)
             print(
                 f"{case.name:<42}{gas:>10,}{seconds * 1e3:>13.3f}"
-                f"{seconds / gas * 1e9:>12.0f}{seconds / gas * BLOCK_GAS:>13.2f}",
+                f"{seconds / gas * 1e9:>12.0f}{seconds / gas * BLOCK_GAS_LIMIT:>13.2f}",
                 flush=True,
             )
     executor.close()
@@ -221,10 +227,14 @@ def main() -> None:
     """Measure the precompiles that the command line names."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("names", nargs="*", help="measure only rows with these words")
-    parser.add_argument("--fork", choices=[f.label for f in Hardfork], default="prague")
+    parser.add_argument(
+        "--fork", choices=[f.lowercase_name for f in Hardfork], default="prague"
+    )
     parser.add_argument("--executor", choices=("pyevm", "native"), default="pyevm")
-    given = parser.parse_args()
-    print_executor_table(given.executor, Hardfork[given.fork.upper()], given.names)
+    options = parser.parse_args()
+    print_executor_table(
+        options.executor, Hardfork[options.fork.upper()], options.names
+    )
 
 
 if __name__ == "__main__":

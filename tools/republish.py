@@ -21,32 +21,32 @@ from chandlery.bench.report.audit import anomaly_count_cell
 from chandlery.bench.report.caveats import all_caveats
 from chandlery.bench.report.charts import SCALING_SVG
 from chandlery.bench.report.headline import (
-    FAULT_NAMES,
+    FAULT_LABEL_BY_KIND,
     describe_fault_conditions,
     median_cell,
     median_offered_orders_per_s,
     outage_cell,
 )
-from chandlery.bench.report.method import rerun_of
+from chandlery.bench.report.method import find_rerun_of_trial
 from chandlery.bench.report.page import (
     headline_charts,
     machine_label,
     markdown_report,
-    publish,
+    publish_report,
     release_label,
 )
-from chandlery.bench.report.sections import TRUST_NOTE
-from chandlery.bench.report.summary import plain_description
-from chandlery.bench.report.throughput import allowance_sentence, throughput_cell
+from chandlery.bench.report.sections import SHOP_TRUST_TABLE_NOTE
+from chandlery.bench.report.summary import plain_target_description
+from chandlery.bench.report.throughput import cpu_allowance_sentence, throughput_cell
 from chandlery.bench.report.trust import trust_table
 from chandlery.bench.results.document import (
     NOT_AVAILABLE,
-    Block,
     BulletList,
     Paragraph,
-    Row,
+    ReportBlock,
+    ReportRow,
+    ReportTable,
     Section,
-    Table,
     as_markdown,
     format_milliseconds,
     format_number,
@@ -55,10 +55,10 @@ from chandlery.bench.results.document import (
 )
 from chandlery.bench.results.folder import RunFolder, read_json
 
-ROOT = Path(__file__).parents[1]
-RESULTS_DIR = ROOT / "docs" / "results"
+REPOSITORY_ROOT = Path(__file__).parents[1]
+RESULTS_DIR = REPOSITORY_ROOT / "docs" / "results"
 COMPONENT_FIGURES_PATH = RESULTS_DIR / "components.json"
-SCENARIOS = ("standard", "scaling", "world")
+PUBLISHED_SCENARIO_NAMES = ("standard", "scaling", "world")
 """The published scenarios. The README has a table of `standard` and a chart of
 `scaling`.
 """
@@ -72,25 +72,28 @@ RunsByScenario = Mapping[str, RunResult]
 
 def store_run(name: str, source: Path) -> None:
     """Publish the benchmark run in `source` as the run of the scenario `name`."""
-    publish(read_run(RunFolder.open(source)), RESULTS_DIR / name)
+    publish_report(read_run(RunFolder.open(source)), RESULTS_DIR / name)
 
 
 def published_runs() -> RunsByScenario:
     """Return the published run of each scenario that has one."""
-    names = (name for name in SCENARIOS if (RESULTS_DIR / name).is_dir())
+    names = (name for name in PUBLISHED_SCENARIO_NAMES if (RESULTS_DIR / name).is_dir())
     return {name: read_run(RunFolder.open(RESULTS_DIR / name)) for name in names}
 
 
 def render_pages(runs: RunsByScenario) -> dict[Path, str]:
     """Return the text that each wholly or partly generated page should have."""
-    shared = shared_caveats(runs)
-    readme, performance = ROOT / "README.md", ROOT / "docs" / "performance.md"
+    caveats = caveats_shared_by_runs(runs)
+    readme, performance = (
+        REPOSITORY_ROOT / "README.md",
+        REPOSITORY_ROOT / "docs" / "performance.md",
+    )
     summary = readme_result_blocks(runs["standard"])
     if "scaling" in runs:
         summary += readme_scaling_blocks(runs["scaling"])
     return {
         **{
-            run.folder / "README.md": markdown_report(run, shared)
+            run.folder / "README.md": markdown_report(run, caveats)
             for run in runs.values()
         },
         RESULTS_DIR / "README.md": render_index_page(runs),
@@ -101,29 +104,29 @@ def render_pages(runs: RunsByScenario) -> dict[Path, str]:
     }
 
 
-def _replace_generated_block(page: Path, blocks: Sequence[Block]) -> str:
+def _replace_generated_block(page: Path, blocks: Sequence[ReportBlock]) -> str:
     block = as_markdown([Section("", blocks)])
     text = page.read_text(encoding="utf-8")
     return GENERATED_BLOCK_PATTERN.sub(
-        lambda found: f"{found[1]}\n{block}\n{found[2]}", text
+        lambda match: f"{match[1]}\n{block}\n{match[2]}", text
     )
 
 
 # The index of docs/results
 
 
-def shared_caveats(runs: RunsByScenario) -> dict[str, list[str]]:
+def caveats_shared_by_runs(runs: RunsByScenario) -> dict[str, list[str]]:
     """Return each caveat that applies to several runs, with the names of those runs."""
     names: dict[str, list[str]] = {}
     for name, run in runs.items():
         for line in all_caveats(run):
             names.setdefault(line, []).append(name)
-    return {line: some for line, some in names.items() if len(some) > 1}
+    return {line: run_names for line, run_names in names.items() if len(run_names) > 1}
 
 
 def render_index_page(runs: RunsByScenario) -> str:
     """Return the page that lists the runs, and holds what their pages would repeat."""
-    rows: list[Row] = [
+    rows: list[ReportRow] = [
         [
             *(f"[{name}]({name}/README.md)", run.scenario.summary),
             release_label(run.manifest),
@@ -131,14 +134,14 @@ def render_index_page(runs: RunsByScenario) -> str:
         ]
         for name, run in runs.items()
     ]
-    limits = [
+    caveats = [
         line if len(names) == len(runs) else f"{line} (Only {join_with_and(names)}.)"
-        for line, names in shared_caveats(runs).items()
+        for line, names in caveats_shared_by_runs(runs).items()
     ]
     trust = [trust_table(run) for run in runs.values()]
     by_target = {row[0]: row for table in trust for row in table.rows}
-    first: list[Block] = [
-        Table(("run", "scenario", "release", "machine", "invalid trials"), rows),
+    intro: list[ReportBlock] = [
+        ReportTable(("run", "scenario", "release", "machine", "invalid trials"), rows),
         Paragraph(
             "`make results` measures and publishes these runs. A trial is repeated "
             "only if it was interrupted or [invalid](../methodology.md#valid-trials). "
@@ -147,11 +150,14 @@ def render_index_page(runs: RunsByScenario) -> str:
     ]
     return "# Results\n\n" + as_markdown(
         [
-            Section("", first),
-            Section("Shared limits", [BulletList(limits)]),
+            Section("", intro),
+            Section("Shared limits", [BulletList(caveats)]),
             Section(
                 "Trust",
-                [Paragraph(TRUST_NOTE), replace(trust[0], rows=[*by_target.values()])],
+                [
+                    Paragraph(SHOP_TRUST_TABLE_NOTE),
+                    replace(trust[0], rows=[*by_target.values()]),
+                ],
             ),
         ]
     )
@@ -161,20 +167,20 @@ def _invalid_trial_count_text(run: RunResult) -> str:
     trials = [
         (target, trial) for target in run.measured_targets for trial in target.trials
     ]
-    repeated = [rerun_of(*pair) for pair in trials if not pair[1].is_valid]
-    count = sum(trial is not None for trial in repeated)
-    return f"{len(repeated)} of {len(trials)}" + f"; {count} repeated" * bool(repeated)
+    reruns = [find_rerun_of_trial(*pair) for pair in trials if not pair[1].is_valid]
+    count = sum(trial is not None for trial in reruns)
+    return f"{len(reruns)} of {len(trials)}" + f"; {count} repeated" * bool(reruns)
 
 
 # The README's table and charts
 
 
-def readme_result_blocks(run: RunResult) -> list[Block]:
+def readme_result_blocks(run: RunResult) -> list[ReportBlock]:
     """Return the README's table, the conditions of its figures, and its chart."""
     folder = "docs/results/standard"
     experiments = group_fault_experiments(run)
-    fault = FAULT_NAMES[experiments[0].kind] if experiments else "failure"
-    tail = _tail_quantile(run)
+    fault = FAULT_LABEL_BY_KIND[experiments[0].kind] if experiments else "failure"
+    tail = _tail_latency_percentile_label(run)
     header = (
         *("Setup", "Maximum sustained throughput, orders/s"),
         *("Order latency p50, ms", f"{tail}, ms"),
@@ -182,31 +188,39 @@ def readme_result_blocks(run: RunResult) -> list[Block]:
     )
     charts = headline_charts(run)[-1:]
     return [
-        Table(
+        ReportTable(
             header,
-            [_target_table_row(run, target) for target in run.targets],
-            is_numeric=True,
+            [_readme_results_row(run, target) for target in run.targets],
+            has_numeric_columns=True,
         ),
         Paragraph(
             f"{_run_conditions_text(run)} See the [full report]({folder}/README.md)."
         ),
-        *(replace(chart, file=f"{folder}/{chart.file}") for chart in charts),
+        *(
+            replace(chart, svg_file_name=f"{folder}/{chart.svg_file_name}")
+            for chart in charts
+        ),
     ]
 
 
-def readme_scaling_blocks(run: RunResult) -> list[Block]:
+def readme_scaling_blocks(run: RunResult) -> list[ReportBlock]:
     """Return the README's scaling chart, with the setups that its numbers stand for."""
     folder = "docs/results/scaling"
-    charts = [chart for chart in headline_charts(run) if chart.file == SCALING_SVG]
+    charts = [
+        chart for chart in headline_charts(run) if chart.svg_file_name == SCALING_SVG
+    ]
     steps = ", ".join(f"{n} `{target.name}`" for n, target in enumerate(run.targets, 1))
     link = f"See the [scaling report]({folder}/README.md)."
     return [
-        *(replace(chart, file=f"{folder}/{chart.file}") for chart in charts),
+        *(
+            replace(chart, svg_file_name=f"{folder}/{chart.svg_file_name}")
+            for chart in charts
+        ),
         Paragraph(f"The steps are {steps}. {link}" if charts else link),
     ]
 
 
-def _tail_quantile(run: RunResult) -> str:
+def _tail_latency_percentile_label(run: RunResult) -> str:
     """Return "p99", or "p95" if the trials had too few orders for a p99."""
     trials = [
         t
@@ -220,17 +234,17 @@ def _tail_quantile(run: RunResult) -> str:
     )
 
 
-def _target_table_row(run: RunResult, target: TargetResult) -> Row:
+def _readme_results_row(run: RunResult, target: TargetResult) -> ReportRow:
     trials = target.valid_trials_at(run.equal_rate_load_names[0])
     audits = [trial.orders for trial in target.trials]
     outage = next(
-        (one.worst_outage(target.name) for one in group_fault_experiments(run)), None
+        (e.worst_outage(target.name) for e in group_fault_experiments(run)), None
     )
     cells = [
-        f"{plain_description(target)} (`{target.name}`)",
+        f"{plain_target_description(target)} (`{target.name}`)",
         throughput_cell(run, target),
         median_cell(trials, "order_latency_ms_p50"),
-        median_cell(trials, f"order_latency_ms_{_tail_quantile(run)}"),
+        median_cell(trials, f"order_latency_ms_{_tail_latency_percentile_label(run)}"),
         outage and outage_cell(outage),
         outage and (outage.detection or NOT_AVAILABLE),
         anomaly_count_cell(audits, "lost") if audits else None,
@@ -244,22 +258,22 @@ def _run_conditions_text(run: RunResult) -> str:
         for target in run.measured_targets
         for t in target.valid_trials_at(run.equal_rate_load_names[0])
     ]
-    slo = run.scenario.sweep_objective
+    slo = run.scenario.slo_for_load_sweep
     release = release_label(run.manifest)
     sentences = (
         "Throughput ranges from the highest tested rate at which orders and reads had "
         f"a {quantile_name(slo.order_quantile)} latency within "
         f"{format_milliseconds(slo.order_latency_ms)} to the first rate that missed "
         "it.",
-        allowance_sentence(run.cpu_allowance),
+        cpu_allowance_sentence(run.cpu_allowance),
         "Latencies are medians over trials at "
         f"{format_number(median_offered_orders_per_s(trials))} orders/s, with "
         "confidence intervals in brackets."
         if trials
         else "",
         "Outages are the total time outside the SLO "
-        f"({describe_fault_conditions(first)})."
-        if (first := group_fault_experiments(run)[:1])
+        f"({describe_fault_conditions(experiments)})."
+        if (experiments := group_fault_experiments(run)[:1])
         else "",
         "Lost orders are counted over all trials.",
         f"The run used {release} on {machine_label(run.manifest)}.",
@@ -270,12 +284,12 @@ def _run_conditions_text(run: RunResult) -> str:
 # The figures of docs/performance.md
 
 
-def component_table_blocks(path: Path) -> list[Block]:
+def component_table_blocks(path: Path) -> list[ReportBlock]:
     """Return the table of the component figures that are stored in `path`."""
     if not path.exists():
         return [Paragraph("There is no measurement yet. `make results` makes one.")]
     data = read_json(path)
-    rows: list[Row] = [
+    rows: list[ReportRow] = [
         [
             *(figure["metric"], f"{format_number(figure['value'])} {figure['unit']}"),
             f"`tools/{figure['tool']}.py`",
@@ -288,7 +302,7 @@ def component_table_blocks(path: Path) -> list[Block]:
             f"`make results` measured {release_label(data)} on "
             f"{machine_label(data)}, with Python {machine['python']}."
         ),
-        Table(("Metric", "Value", "Method"), rows),
+        ReportTable(("Metric", "Value", "Method"), rows),
     ]
 
 
@@ -296,10 +310,10 @@ def main() -> None:
     """Regenerate the pages and their charts, and print the pages' paths."""
     runs = published_runs()
     for run in runs.values():
-        publish(run, run.folder)
+        publish_report(run, run.folder)
     for path, text in render_pages(runs).items():
         path.write_text(text, encoding="utf-8")
-        print(path.relative_to(ROOT))
+        print(path.relative_to(REPOSITORY_ROOT))
 
 
 if __name__ == "__main__":

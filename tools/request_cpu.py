@@ -2,9 +2,9 @@
 
     python -m tools.request_cpu [--requests 100000] [--python PROGRAM]
 
-CONNECTIONS concurrent clients call `eth_chainId` over HTTP, with a new id each time.
-They call one node of a four-node network, and a bare server that only parses requests
-(httptools on uvloop) and responds. The servers alternate every
+CONNECTION_COUNT concurrent clients call `eth_chainId` over HTTP, with a new id each
+time. They call one node of a four-node network, and a bare server that only parses
+requests (httptools on uvloop) and responds. The servers alternate every
 REQUESTS_PER_CLIENT_PER_BATCH requests per client, so that both see the same machine
 conditions. With `--python`, a node from another environment (such as another commit) is
 measured too. Linux only.
@@ -30,7 +30,11 @@ import uvloop
 
 from chandlery.bench.commands.sustained.resources import thread_usage
 from chandlery.node.chain.genesis import ConsensusConfig
-from tools.cpu_parts import running, start_unprofiled_node, validate_python_argument
+from tools.cpu_parts import (
+    running_network,
+    start_unprofiled_node,
+    validate_python_argument,
+)
 
 HOST = "127.0.0.1"
 CONNECTION_COUNT = 64
@@ -62,8 +66,8 @@ class MinimalHttpServer(asyncio.Protocol):
         self._parser.feed_data(data)
 
     def on_body(self, body: bytes) -> None:
-        answer = {"jsonrpc": "2.0", "id": orjson.loads(body)["id"], "result": "0x1"}
-        raw = orjson.dumps(answer)
+        response = {"jsonrpc": "2.0", "id": orjson.loads(body)["id"], "result": "0x1"}
+        raw = orjson.dumps(response)
         self._transport.write(HTTP_RESPONSE_TEMPLATE % (len(raw), raw))
 
 
@@ -75,20 +79,20 @@ async def serve_minimal_http() -> None:
 
 
 @dataclass(frozen=True)
-class Server:
+class ServerUnderTest:
     """A server under test."""
 
     pid: int
     port: int
 
     @property
-    def cpu_s(self) -> float:
+    def cpu_time_used_s(self) -> float:
         """The CPU seconds used so far by all of the server's threads."""
-        return sum(spent.cpu_s for spent in thread_usage(self.pid).values())
+        return sum(usage.cpu_s for usage in thread_usage(self.pid).values())
 
 
 @contextmanager
-def running_minimal_server() -> Iterator[Server]:
+def running_minimal_server() -> Iterator[ServerUnderTest]:
     """Run the minimal reference server in a separate process for the duration of the
     `with` block.
     """
@@ -97,7 +101,7 @@ def running_minimal_server() -> Iterator[Server]:
     with subprocess.Popen(command, cwd=root, stdout=subprocess.PIPE) as process:
         try:
             assert process.stdout is not None, "asked for above"
-            yield Server(process.pid, int(process.stdout.readline()))
+            yield ServerUnderTest(process.pid, int(process.stdout.readline()))
         finally:
             process.terminate()
 
@@ -108,24 +112,24 @@ def send_requests(clients: list[socket.socket], ids: Iterator[int]) -> None:
         body = REQUEST_BODY % next(ids)
         client.sendall(HTTP_REQUEST_TEMPLATE % (len(body), body))
     for client in clients:
-        answer = b""
-        while not answer.endswith(b"}") and (more := client.recv(4_096)):
-            answer += more
-        if b'"result"' not in answer:
-            raise ConnectionError(f"no result: {answer!r}")
+        response = b""
+        while not response.endswith(b"}") and (chunk := client.recv(4_096)):
+            response += chunk
+        if b'"result"' not in response:
+            raise ConnectionError(f"no result: {response!r}")
 
 
 def cpu_us_per_request(
-    servers: Mapping[str, Server], requests: int
+    servers: Mapping[str, ServerUnderTest], requests: int
 ) -> dict[str, float]:
     """Return each server's CPU microseconds per request. `requests` is the minimum
     number of requests to measure; an initial warm-up batch is not counted.
     """
-    turns, ids = (
+    batches, ids = (
         -(-requests // (REQUESTS_PER_CLIENT_PER_BATCH * CONNECTION_COUNT)),
         count(),
     )
-    used_s = dict.fromkeys(servers, 0.0)
+    cpu_totals = dict.fromkeys(servers, 0.0)
     with ExitStack() as stack:
         clients = {
             name: [
@@ -136,14 +140,14 @@ def cpu_us_per_request(
             ]
             for name, server in servers.items()
         }
-        for turn in range(1 + turns):
+        for batch in range(1 + batches):
             for name, server in servers.items():
-                before_s = server.cpu_s
+                before_s = server.cpu_time_used_s
                 for _ in range(REQUESTS_PER_CLIENT_PER_BATCH):
                     send_requests(clients[name], ids)
-                used_s[name] += server.cpu_s - before_s if turn else 0.0
-    asked = turns * REQUESTS_PER_CLIENT_PER_BATCH * CONNECTION_COUNT
-    return {name: 1e6 * cpu_s / asked for name, cpu_s in used_s.items()}
+                cpu_totals[name] += server.cpu_time_used_s - before_s if batch else 0.0
+    request_count = batches * REQUESTS_PER_CLIENT_PER_BATCH * CONNECTION_COUNT
+    return {name: 1e6 * cpu_s / request_count for name, cpu_s in cpu_totals.items()}
 
 
 def measure_servers(
@@ -153,24 +157,26 @@ def measure_servers(
     nodes = {"a node": sys.executable} | ({"the other's": python} if python else {})
     pythons = cycle(nodes.values())
     with (
-        running_minimal_server() as bare,
-        running(
+        running_minimal_server() as minimal_server,
+        running_network(
             directory,
             ConsensusConfig(),
-            lambda place: start_unprofiled_node(
-                place, next(pythons), NO_RATE_LIMIT_ENV
+            lambda local_node: start_unprofiled_node(
+                local_node, next(pythons), NO_RATE_LIMIT_ENV
             ),
         ) as network,
     ):
-        servers = {MINIMAL_SERVER_LABEL: bare}
-        started = zip(nodes, network.local_nodes, network.processes, strict=False)
-        for name, place, process in started:
-            servers[name] = Server(process.pid, urlsplit(place.rpc_url).port or 0)
-        found = cpu_us_per_request(servers, requests)
+        servers = {MINIMAL_SERVER_LABEL: minimal_server}
+        entries = zip(nodes, network.local_nodes, network.processes, strict=False)
+        for name, node, process in entries:
+            servers[name] = ServerUnderTest(
+                process.pid, urlsplit(node.rpc_url).port or 0
+            )
+        cpu_us = cpu_us_per_request(servers, requests)
     return [
         f"{name:<16}{us:7.1f} us of CPU a request, "
-        f"{us / found[MINIMAL_SERVER_LABEL]:.2f} times"
-        for name, us in found.items()
+        f"{us / cpu_us[MINIMAL_SERVER_LABEL]:.2f} times"
+        for name, us in cpu_us.items()
     ]
 
 
@@ -194,11 +200,11 @@ if __name__ == "__main__":
         parser.error("--requests must be at least 1")
     if cli_arguments.bare:
         uvloop.run(serve_minimal_http())
-    with tempfile.TemporaryDirectory(prefix="request-") as folder:
+    with tempfile.TemporaryDirectory(prefix="request-") as temporary_folder:
         print("starting four nodes, then sending the requests", file=sys.stderr)
         print(
             *measure_servers(
-                Path(folder), cli_arguments.requests, cli_arguments.python
+                Path(temporary_folder), cli_arguments.requests, cli_arguments.python
             ),
             sep="\n",
         )

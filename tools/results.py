@@ -33,9 +33,9 @@ from chandlery.bench.results.machine import collect_machine_info, package_versio
 from chandlery.bench.running.campaign import expected_run_minutes
 from chandlery.bench.workload.reading import find_scenario, load_scenario
 from tools import republish
-from tools.republish import ROOT, SCENARIOS
+from tools.republish import PUBLISHED_SCENARIO_NAMES, REPOSITORY_ROOT
 
-WORK_DIR = ROOT / "runs" / "results"
+WORK_DIR = REPOSITORY_ROOT / "runs" / "results"
 COMPONENT_FIGURE_GROUPS = ("executors", "devchain", "history")
 """The groups of figures that `tools.component_figures` measures."""
 PATHS_NOT_AFFECTING_RESULTS = (
@@ -48,7 +48,7 @@ PATHS_NOT_AFFECTING_RESULTS = (
 """Git pathspecs of the files that cannot affect a measurement: documents, tests, and
 the code that only formats results.
 """
-ORIGIN = "origin.json"
+PROVENANCE_FILE = "origin.json"
 FINISHED_MARKER_FILE = "finished"
 MEASUREMENT_ATTEMPTS = 2
 """Maximum number of times that a benchmark run is started or resumed while it is
@@ -63,55 +63,58 @@ STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 SIGNAL_EXIT_CODE_BASE = 128
 
 
-def git(root: Path, *words: str) -> str:
+def git(root: Path, *args: str) -> str:
     """Run git in `root` and return its output. Raises BenchError."""
-    done = subprocess.run(["git", *words], cwd=root, capture_output=True, text=True)
-    if done.returncode:
-        raise BenchError(f"git {words[0]} failed in {root}: {done.stderr.strip()}")
-    return done.stdout.rstrip()
+    result = subprocess.run(["git", *args], cwd=root, capture_output=True, text=True)
+    if result.returncode:
+        raise BenchError(f"git {args[0]} failed in {root}: {result.stderr.strip()}")
+    return result.stdout.rstrip()
 
 
-def check_measurement_origin(root: Path, work: Path) -> dict[str, Any]:
-    """Return the commit, release, machine and packages of the measurements in `work`.
+def record_or_verify_provenance(root: Path, work_dir: Path) -> dict[str, Any]:
+    """Return the commit, release, machine and packages of the measurements in
+    `work_dir`.
 
     The first call records them. Raises BenchError if the code in `root` is uncommitted,
     or if anything that affects a measurement differs from the record.
     """
-    code = (
+    pathspecs = (
         "--",
         ".",
         *(f":(exclude){pattern}" for pattern in PATHS_NOT_AFFECTING_RESULTS),
     )
-    if dirty := git(root, "status", "--porcelain", *code):
+    if dirty := git(root, "status", "--porcelain", *pathspecs):
         raise BenchError(f"commit or remove these uncommitted changes first:\n{dirty}")
-    machine, packages = collect_machine_info(work), package_versions()
+    machine, packages = collect_machine_info(work_dir), package_versions()
     # The kernel reports a slightly different amount of memory after each boot.
     machine["memory_gib"] = round(machine.pop("memory_bytes") / 2**30)
     # chandlery's own version also changes with commits that only edit documents.
     del packages["chandlery"]
-    now = {"machine": machine, "packages": packages}
-    if not (work / ORIGIN).exists():
+    environment = {"machine": machine, "packages": packages}
+    if not (work_dir / PROVENANCE_FILE).exists():
         commit = git(root, "rev-parse", "HEAD")
         write_json(
-            work / ORIGIN,
-            {"commit": commit, "release": _checkout_release_version(), **now},
+            work_dir / PROVENANCE_FILE,
+            {"commit": commit, "release": _checkout_release_version(), **environment},
         )
-    origin: dict[str, Any] = read_json(work / ORIGIN)
-    changed = git(root, "diff", "--name-only", origin["commit"], "HEAD", *code)
-    causes = [f"{path} has changed" for path in changed.splitlines()]
-    if causes := causes + manifest_differences(origin, now):
+    provenance: dict[str, Any] = read_json(work_dir / PROVENANCE_FILE)
+    changed_paths = git(
+        root, "diff", "--name-only", provenance["commit"], "HEAD", *pathspecs
+    )
+    causes = [f"{path} has changed" for path in changed_paths.splitlines()]
+    if causes := causes + manifest_differences(provenance, environment):
         raise BenchError(
-            f"{work} holds measurements of commit {origin['commit'][:8]}, which cannot "
-            "be mixed with new ones. Undo these differences, or move that directory "
-            "away to measure everything again:\n- " + "\n- ".join(causes)
+            f"{work_dir} holds measurements of commit {provenance['commit'][:8]}, "
+            "which cannot be mixed with new ones. Undo these differences, or move that "
+            "directory away to measure everything again:\n- " + "\n- ".join(causes)
         )
-    return origin
+    return provenance
 
 
 def _checkout_release_version() -> str:
     """Return the version number that the checked-out commit gets when it is built."""
     command = [sys.executable, "-c", "import version; print(version.release())"]
-    return subprocess.check_output(command, cwd=ROOT, text=True).strip()
+    return subprocess.check_output(command, cwd=REPOSITORY_ROOT, text=True).strip()
 
 
 def set_installed_version(release: str) -> None:
@@ -120,20 +123,28 @@ def set_installed_version(release: str) -> None:
     """
     if version("chandlery") != release:
         pip = [sys.executable, "-m", "pip", "install", "--disable-pip-version-check"]
-        pip += ["--quiet", "--no-deps", "--no-build-isolation", "-e", str(ROOT)]
+        pip += [
+            "--quiet",
+            "--no-deps",
+            "--no-build-isolation",
+            "-e",
+            str(REPOSITORY_ROOT),
+        ]
         if subprocess.call(pip, env={**os.environ, "CHANDLERY_RELEASE": release}):
             raise BenchError(f"pip could not install chandlery {release}")
 
 
 @contextmanager
-def locked_work_dir(work: Path) -> Iterator[IO[str]]:
-    """Create and lock `work`. Raises BenchError if another process has locked it."""
-    work.mkdir(parents=True, exist_ok=True)
-    with (work / "lock").open("w") as lock:
+def locked_work_dir(work_dir: Path) -> Iterator[IO[str]]:
+    """Create and lock `work_dir`. Raises BenchError if another process holds it."""
+    work_dir.mkdir(parents=True, exist_ok=True)
+    with (work_dir / "lock").open("w") as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            raise BenchError(f"another process is still measuring in {work}") from None
+            raise BenchError(
+                f"another process is still measuring in {work_dir}"
+            ) from None
         yield lock
 
 
@@ -141,18 +152,20 @@ class PythonModuleRunner:
     """Runs Python modules in new processes, as in a default installation."""
 
     def __init__(self, lock: IO[str]) -> None:
-        self._lock = lock
+        self._work_dir_lock_file = lock
 
-    def __call__(self, module: str, *words: object) -> int:
+    def __call__(self, module: str, *args: object) -> int:
         """Run a module and return its exit code. A signal is passed on to the module,
         and raises KeyboardInterrupt once the module has stopped its servers.
         """
-        own = {
+        env = {
             k: v
             for k, v in os.environ.items()
             if not SETTING_ENV_VAR_PATTERN.fullmatch(k)
         }
-        stops = [s for s in STOP_SIGNALS if signal.getsignal(s) is not signal.SIG_IGN]
+        stop_signals = [
+            s for s in STOP_SIGNALS if signal.getsignal(s) is not signal.SIG_IGN
+        ]
         received: list[int] = []
         children: list[subprocess.Popen[bytes]] = []
 
@@ -162,30 +175,34 @@ class PythonModuleRunner:
                 children[0].send_signal(number)
             received.append(number)
 
-        before = {number: signal.signal(number, forward) for number in stops}
+        old_handlers = {
+            number: signal.signal(number, forward) for number in stop_signals
+        }
         try:
             # The child has its own session so that it gets each signal only once. It
             # shares the lock, in case it outlives this process.
             child = subprocess.Popen(
-                [sys.executable, "-m", module, *map(str, words)],
-                cwd=ROOT,
-                env=own | DEFAULT_INSTALLATION_ENV,
+                [sys.executable, "-m", module, *map(str, args)],
+                cwd=REPOSITORY_ROOT,
+                env=env | DEFAULT_INSTALLATION_ENV,
                 start_new_session=True,
-                pass_fds=[self._lock.fileno()],
+                pass_fds=[self._work_dir_lock_file.fileno()],
             )
             children.append(child)
             if received:  # A signal arrived while the child was starting.
                 child.send_signal(received[0])
             code = child.wait()
         finally:
-            for number, handler in before.items():
+            for number, handler in old_handlers.items():
                 signal.signal(number, handler)
         if received or code >= SIGNAL_EXIT_CODE_BASE:
             raise KeyboardInterrupt
         return code
 
 
-def measure_components(group: str, folder: Path, run: PythonModuleRunner) -> None:
+def measure_component_figure_group(
+    group: str, folder: Path, run: PythonModuleRunner
+) -> None:
     """Measure one group of component figures into `folder`. Raises BenchError."""
     if code := run("tools.component_figures", group, "--to", folder / FIGURES_FILE):
         raise BenchError(f"measuring '{group}' failed with exit code {code}")
@@ -199,14 +216,14 @@ def measure_scenario(name: str, folder: Path, run: PythonModuleRunner) -> None:
     """
     latest = folder / "latest"
     for _ in range(MEASUREMENT_ATTEMPTS):
-        how: tuple[object, ...] = ("--scenario", name, "--out", folder)
+        args: tuple[object, ...] = ("--scenario", name, "--out", folder)
         if (latest / MANIFEST_FILE).is_file():
-            how = ("--resume", latest.resolve())
+            args = ("--resume", latest.resolve())
         # A crash and a failed check have the same exit code, but only a run that
         # reaches its end writes a new report.
         (latest / "report.html").unlink(missing_ok=True)
-        code = run("chandlery", "compare", *how)
-        if code == ExitCode.STORAGE or not (latest / "report.html").is_file():
+        code = run("chandlery", "compare", *args)
+        if code == ExitCode.STORAGE_ERROR or not (latest / "report.html").is_file():
             raise BenchError(f"the run of '{name}' broke off with exit code {code}")
         figures = read_json(latest / FIGURES_FILE)
         # An error that a target survived may still have cut its load sweep short.
@@ -220,50 +237,60 @@ def measure_scenario(name: str, folder: Path, run: PythonModuleRunner) -> None:
 
 
 def run_unfinished_measurements(
-    root: Path, work: Path, run: PythonModuleRunner
+    root: Path, work_dir: Path, run: PythonModuleRunner
 ) -> dict[str, Any]:
     """Make all unfinished measurements, and return the result of
-    `check_measurement_origin`. The short ones come first, so that a broken installation
-    is noticed early.
+    `record_or_verify_provenance`. The short ones come first, so that a broken
+    installation is noticed early.
     """
-    origin = check_measurement_origin(root, work)
-    steps = (*COMPONENT_FIGURE_GROUPS, *reversed(SCENARIOS))
+    provenance = record_or_verify_provenance(root, work_dir)
+    steps = (*COMPONENT_FIGURE_GROUPS, *reversed(PUBLISHED_SCENARIO_NAMES))
     for number, name in enumerate(steps, 1):
-        folder, title = work / name, f"== {number}/{len(steps)} {name}"
+        folder, title = work_dir / name, f"== {number}/{len(steps)} {name}"
         if (folder / FINISHED_MARKER_FILE).exists():
             print(f"{title}: already measured", flush=True)
             continue
         print(f"\n{title}{_time_left_text(steps[number - 1 :])}", flush=True)
-        set_installed_version(origin["release"])
+        set_installed_version(provenance["release"])
         folder.mkdir(exist_ok=True)
-        step = measure_scenario if name in SCENARIOS else measure_components
+        step = (
+            measure_scenario
+            if name in PUBLISHED_SCENARIO_NAMES
+            else measure_component_figure_group
+        )
         step(name, folder, run)
-        check_measurement_origin(root, work)
+        record_or_verify_provenance(root, work_dir)
         (folder / FINISHED_MARKER_FILE).touch()
-    return origin
+    return provenance
 
 
 def _time_left_text(steps: Sequence[str]) -> str:
-    scenarios = [load_scenario(find_scenario(s)) for s in steps if s in SCENARIOS]
-    minutes = sum(expected_run_minutes(one, one.targets) for one in scenarios)
+    scenarios = [
+        load_scenario(find_scenario(s)) for s in steps if s in PUBLISHED_SCENARIO_NAMES
+    ]
+    minutes = sum(
+        expected_run_minutes(scenario, scenario.targets) for scenario in scenarios
+    )
     return f" (the unfinished benchmark runs take about {minutes} min in all)"
 
 
-def store_measurements(work: Path, origin: dict[str, Any]) -> None:
+def store_measurements(work_dir: Path, provenance: dict[str, Any]) -> None:
     """Replace the data in docs/results with the finished measurements."""
-    for name in SCENARIOS:
+    for name in PUBLISHED_SCENARIO_NAMES:
         print(f"analysing {name}", flush=True)
-        run = work / name / "latest"
-        manifest = read_json(run / MANIFEST_FILE)
-        write_json(run / MANIFEST_FILE, {**manifest, "commit": origin["commit"]})
-        republish.store_run(name, run)
+        run_dir = work_dir / name / "latest"
+        manifest = read_json(run_dir / MANIFEST_FILE)
+        write_json(
+            run_dir / MANIFEST_FILE, {**manifest, "commit": provenance["commit"]}
+        )
+        republish.store_run(name, run_dir)
     figures = [
         f
         for name in COMPONENT_FIGURE_GROUPS
-        for f in read_json(work / name / FIGURES_FILE)
+        for f in read_json(work_dir / name / FIGURES_FILE)
     ]
-    packages = {"chandlery": origin["release"], **origin["packages"]}
-    data = {"commit": origin["commit"], "machine": origin["machine"]}
+    packages = {"chandlery": provenance["release"], **provenance["packages"]}
+    data = {"commit": provenance["commit"], "machine": provenance["machine"]}
     data |= {"packages": packages, "figures": figures}
     write_json(republish.COMPONENT_FIGURES_PATH, data)
 
@@ -277,7 +304,9 @@ def main() -> int:
         with locked_work_dir(WORK_DIR) as lock:
             store_measurements(
                 WORK_DIR,
-                run_unfinished_measurements(ROOT, WORK_DIR, PythonModuleRunner(lock)),
+                run_unfinished_measurements(
+                    REPOSITORY_ROOT, WORK_DIR, PythonModuleRunner(lock)
+                ),
             )
             republish.main()
     except BenchError as error:

@@ -32,13 +32,13 @@ def dump_schema_sql(folder: Path) -> str:
     """Return the schema of the PostgreSQL deployment that is running in `folder`, as
     SQL.
     """
-    done = run_postgres_tool(
+    result = run_postgres_tool(
         DirectoryLayout(folder), "pg_dump", "--schema-only", "--no-owner"
     )
-    done.check_returncode()
+    result.check_returncode()
     lines = (
         line
-        for line in done.stdout.splitlines()
+        for line in result.stdout.splitlines()
         if not PG_DUMP_BOILERPLATE_PATTERN.match(line)
     )
     return SCHEMA_FILE_HEADER + re.sub(
@@ -47,8 +47,8 @@ def dump_schema_sql(folder: Path) -> str:
 
 
 def main() -> None:
-    with tempfile.TemporaryDirectory(prefix="chandlery-schema-") as scratch:
-        folder = Path(scratch) / "rung"
+    with tempfile.TemporaryDirectory(prefix="chandlery-schema-") as temp_dir:
+        folder = Path(temp_dir) / "rung"
         daemon.start_daemon(DeploymentSettings("database", folder), START_TIMEOUT_S)
         try:
             CURRENT_SCHEMA_PATH.write_text(dump_schema_sql(folder))

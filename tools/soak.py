@@ -4,9 +4,9 @@
     make soak HOURS=8
     make soak HOURS=0.6 BLOCKS=100000
 
-Four idle validators produce empty blocks as fast as they can (ACCELERATED), so that one
-night covers a month's worth of blocks. The tool prints each node's growth per million
-blocks, with the standard error.
+Four idle validators produce empty blocks as fast as they can
+(ACCELERATED_CONSENSUS_CONFIG), so that one night covers a month's worth of blocks. The
+tool prints each node's growth per million blocks, with the standard error.
 
 By default, the nodes are killed and restarted in turn over HOURS. The test fails if
 memory grows by more than MAX_MEMORY_MB_PER_MILLION_BLOCKS per million blocks. Memory
@@ -45,17 +45,17 @@ MAX_MEMORY_MB_PER_MILLION_BLOCKS = 100.0
 """Maximum memory growth per million blocks, which is 100 bytes per block."""
 MAX_MEMORY_GROWTH_MB = 10.0
 SAMPLE_COUNT = 400
-FAULT_COUNT = 12
+NODE_KILLS_PER_RUN = 12
 NODE_DOWNTIME_S = 10.0
 SAMPLE_INTERVAL_S = 2.0
-PROGRESS_LINES = 20
+PROGRESS_REPORT_COUNT = 20
 WARM_UP_BLOCKS = 10_000
 """Number of blocks after a node starts during which its memory growth is ignored,
 because its caches are still filling. System contracts store the last 8,191 block
 hashes, and a node keeps the last 1,024 blocks in memory.
 """
 MILLION = 1_000_000
-KINDS = ("memory", "disk", "logs", "files")
+RESOURCE_NAMES = ("memory", "disk", "logs", "files")
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,26 +67,28 @@ class ResourceSample:
     node: str
     pid: int
     height: int
-    values: tuple[float, ...]
-    """The measured values, in the order of `KINDS`: memory, disk and log size in
-    megabytes, and the number of open files.
+    usage_per_resource: tuple[float, ...]
+    """The measured values, in the order of `RESOURCE_NAMES`: memory, disk and log size
+    in megabytes, and the number of open files.
     """
 
 
 @dataclass(frozen=True, slots=True)
-class GrowthSlope:
+class ResourceGrowthSlope:
     """The growth per million blocks, with its standard error."""
 
-    value: float
-    error: float
+    per_million_blocks: float
+    standard_error: float
 
     def __str__(self) -> str:
-        if self.error == inf:
+        if self.standard_error == inf:
             return "unknown"
-        return f"{self.value:,.1f} ± {self.error:,.1f}"
+        return f"{self.per_million_blocks:,.1f} ± {self.standard_error:,.1f}"
 
 
-def fit_slope(series: Iterable[Sequence[tuple[float, float]]]) -> GrowthSlope:
+def fit_resource_growth_slope(
+    series: Iterable[Sequence[tuple[float, float]]],
+) -> ResourceGrowthSlope:
     """Return the least-squares slope of resource use against block height.
 
     Each item of `series` holds the (height, value) points of one process. All processes
@@ -94,7 +96,7 @@ def fit_slope(series: Iterable[Sequence[tuple[float, float]]]) -> GrowthSlope:
     such as memory.
     """
     xx = xy = yy = 0.0
-    freedom = -1
+    dof = -1
     for points in series:
         if len(points) < 2:
             continue
@@ -103,33 +105,35 @@ def fit_slope(series: Iterable[Sequence[tuple[float, float]]]) -> GrowthSlope:
         xx += sum((x - mean_x) ** 2 for x, _ in points)
         xy += sum((x - mean_x) * (y - mean_y) for x, y in points)
         yy += sum((y - mean_y) ** 2 for _, y in points)
-        freedom += len(points) - 1
-    if not xx or freedom < 1:
-        return GrowthSlope(0.0, inf)
-    rest = max(0.0, yy - xy * xy / xx)
-    return GrowthSlope(xy / xx * MILLION, sqrt(rest / freedom / xx) * MILLION)
+        dof += len(points) - 1
+    if not xx or dof < 1:
+        return ResourceGrowthSlope(0.0, inf)
+    residual = max(0.0, yy - xy * xy / xx)
+    return ResourceGrowthSlope(xy / xx * MILLION, sqrt(residual / dof / xx) * MILLION)
 
 
-def fit_slopes(samples: Sequence[ResourceSample]) -> dict[str, dict[str, GrowthSlope]]:
+def fit_growth_slopes_by_node(
+    samples: Sequence[ResourceSample],
+) -> dict[str, dict[str, ResourceGrowthSlope]]:
     """Return the growth of each kind of resource, keyed by node and then by kind."""
     nodes: dict[str, list[ResourceSample]] = defaultdict(list)
     for sample in samples:
         nodes[sample.node].append(sample)
     return {
         name: {
-            kind: fit_slope(
-                _group_by_process(
-                    seen, at, resets_on_restart=kind in ("memory", "files")
+            kind: fit_resource_growth_slope(
+                _group_samples_by_process(
+                    node_samples, index, resets_on_restart=kind in ("memory", "files")
                 )
             )
-            for at, kind in enumerate(KINDS)
+            for index, kind in enumerate(RESOURCE_NAMES)
         }
-        for name, seen in nodes.items()
+        for name, node_samples in nodes.items()
     }
 
 
-def _group_by_process(
-    samples: Sequence[ResourceSample], at: int, resets_on_restart: bool
+def _group_samples_by_process(
+    samples: Sequence[ResourceSample], index: int, resets_on_restart: bool
 ) -> list[list[tuple[float, float]]]:
     """Group a node's (block height, resource use) samples for a linear regression.
 
@@ -138,59 +142,65 @@ def _group_by_process(
     """
     series: dict[int, list[tuple[float, float]]] = defaultdict(list)
     for sample in samples:
-        life = sample.pid if resets_on_restart else 0
-        series[life].append((sample.height, sample.values[at]))
+        group = sample.pid if resets_on_restart else 0
+        series[group].append((sample.height, sample.usage_per_resource[index]))
     if not resets_on_restart:
         return list(series.values())
     return [
-        [(height, value) for height, value in points if height >= warm]
+        [(height, value) for height, value in points if height >= min_height]
         for points in series.values()
-        for warm in [points[0][0] + WARM_UP_BLOCKS]
+        for min_height in [points[0][0] + WARM_UP_BLOCKS]
     ]
 
 
-def memory_leak_messages(slopes: dict[str, dict[str, GrowthSlope]]) -> list[str]:
+def memory_leak_messages(
+    slopes: dict[str, dict[str, ResourceGrowthSlope]],
+) -> list[str]:
     """Return a message for each node whose memory growth exceeds the limit by more than
     two standard errors.
     """
     return [
-        f"{name}: a million blocks add {found['memory']} MB of memory, at most "
+        f"{name}: a million blocks add {growth['memory']} MB of memory, at most "
         f"{MAX_MEMORY_MB_PER_MILLION_BLOCKS:g} are allowed"
-        for name, found in slopes.items()
-        if found["memory"].value - 2 * found["memory"].error
+        for name, growth in slopes.items()
+        if growth["memory"].per_million_blocks - 2 * growth["memory"].standard_error
         > MAX_MEMORY_MB_PER_MILLION_BLOCKS
     ]
 
 
-def too_few_samples_messages(slopes: dict[str, dict[str, GrowthSlope]]) -> list[str]:
+def too_few_samples_messages(
+    slopes: dict[str, dict[str, ResourceGrowthSlope]],
+) -> list[str]:
     """Return a message for each node with too few samples to estimate memory growth."""
     return [
         f"{name}: no process ran for more than {WARM_UP_BLOCKS:,} blocks, so memory "
         "growth is unknown: give it more HOURS"
-        for name, found in slopes.items()
-        if found["memory"].error == inf
+        for name, growth in slopes.items()
+        if growth["memory"].standard_error == inf
     ]
 
 
-def sample_nodes(cluster: Cluster, places: Sequence[LocalNode]) -> list[ResourceSample]:
+def collect_node_resource_samples(
+    cluster: Cluster, nodes: Sequence[LocalNode]
+) -> list[ResourceSample]:
     """Take a sample of every running node."""
-    pids, found = cluster.pids_by_node_name(), []
-    for at, place in enumerate(places):
-        height, pid = cluster.height(at), pids.get(place.name)
+    pids, samples = cluster.pids_by_node_name(), []
+    for index, node in enumerate(nodes):
+        height, pid = cluster.node_height(index), pids.get(node.name)
         if height is None or pid is None:
             continue
         process = psutil.Process(pid)
-        files = [path for path in place.directory.rglob("*") if path.is_file()]
+        files = [path for path in node.directory.rglob("*") if path.is_file()]
         sizes = {path: path.stat().st_size for path in files if path.exists()}
-        logs = sum(s for path, s in sizes.items() if path.parent.name == "logs")
+        log_bytes = sum(s for path, s in sizes.items() if path.parent.name == "logs")
         values = (
             process.memory_info().rss / 1e6,
             sum(sizes.values()) / 1e6,
-            logs / 1e6,
+            log_bytes / 1e6,
             float(process.num_fds()),
         )
-        found.append(ResourceSample(place.name, pid, height, values))
-    return found
+        samples.append(ResourceSample(node.name, pid, height, values))
+    return samples
 
 
 @contextmanager
@@ -199,57 +209,63 @@ def accelerated_network(directory: Path) -> Iterator[tuple[Cluster, list[LocalNo
     plan = NetworkPlan(
         rpc_port=0, p2p_port=0, accounts=1, consensus=ACCELERATED_CONSENSUS_CONFIG
     )
-    places = create_network(directory, plan)
+    nodes = create_network(directory, plan)
     cluster = Cluster(directory)
     try:
-        yield cluster, places
+        yield cluster, nodes
     finally:
         cluster.stop_all_nodes()
 
 
-async def soak(directory: Path, seconds: float) -> list[ResourceSample]:
+async def run_soak_test_with_restarts(
+    directory: Path, seconds: float
+) -> list[ResourceSample]:
     """Run the network for `seconds` with periodic restarts, and return the samples."""
     samples: list[ResourceSample] = []
-    with accelerated_network(directory) as (cluster, places):
-        began, faults = time.monotonic(), 0
-        while (passed := time.monotonic() - began) < seconds:
-            samples += sample_nodes(cluster, places)
-            if passed > (faults + 1) * seconds / (FAULT_COUNT + 1):
-                name = places[faults % len(places)].name
-                cluster.fault("kill", name)
+    with accelerated_network(directory) as (cluster, nodes):
+        start_s, faults = time.monotonic(), 0
+        while (elapsed_s := time.monotonic() - start_s) < seconds:
+            samples += collect_node_resource_samples(cluster, nodes)
+            if elapsed_s > (faults + 1) * seconds / (NODE_KILLS_PER_RUN + 1):
+                name = nodes[faults % len(nodes)].name
+                cluster.apply_fault_action("kill", name)
                 await asyncio.sleep(NODE_DOWNTIME_S)
-                cluster.fault("restart", name)
+                cluster.apply_fault_action("restart", name)
                 faults += 1
-                print(f"{passed / seconds:.0%}: height {samples[-1].height:,}")
+                print(f"{elapsed_s / seconds:.0%}: height {samples[-1].height:,}")
             await asyncio.sleep(seconds / SAMPLE_COUNT)
     return samples
 
 
-async def soak_until_height(
+async def run_soak_test_until_height(
     directory: Path, seconds: float, blocks: int
 ) -> list[ResourceSample]:
     """Run the network until it reaches the height `blocks` or the time limit `seconds`,
     and return the samples.
     """
     samples: list[ResourceSample] = []
-    with accelerated_network(directory) as (cluster, places):
-        began, told, height = time.monotonic(), 0, 0
-        while height < blocks and (passed := time.monotonic() - began) < seconds:
+    with accelerated_network(directory) as (cluster, nodes):
+        start_s, report_count, height = time.monotonic(), 0, 0
+        while height < blocks and (elapsed_s := time.monotonic() - start_s) < seconds:
             await asyncio.sleep(SAMPLE_INTERVAL_S)
-            seen = sample_nodes(cluster, places)
-            samples += seen
-            height = min(sample.height for sample in seen)
-            if height * PROGRESS_LINES // blocks > told:
-                told = height * PROGRESS_LINES // blocks
-                memory = " ".join(f"{sample.values[0]:.1f}" for sample in seen)
+            new_samples = collect_node_resource_samples(cluster, nodes)
+            samples += new_samples
+            height = min(sample.height for sample in new_samples)
+            if height * PROGRESS_REPORT_COUNT // blocks > report_count:
+                report_count = height * PROGRESS_REPORT_COUNT // blocks
+                memory = " ".join(
+                    f"{sample.usage_per_resource[0]:.1f}" for sample in new_samples
+                )
                 print(
-                    f"{passed:.0f} s: block {height:,} of {blocks:,}, MB: {memory}",
+                    f"{elapsed_s:.0f} s: block {height:,} of {blocks:,}, MB: {memory}",
                     flush=True,
                 )
     return samples
 
 
-def memory_growth(samples: Sequence[ResourceSample], blocks: int) -> dict[str, float]:
+def memory_growth_mb_by_node(
+    samples: Sequence[ResourceSample], blocks: int
+) -> dict[str, float]:
     """Return each node's memory growth in MB, from a tenth of the way through the run
     to its end.
     """
@@ -257,55 +273,57 @@ def memory_growth(samples: Sequence[ResourceSample], blocks: int) -> dict[str, f
     for sample in samples:
         before, after = memory[sample.node]
         if 0.10 <= sample.height / blocks < 0.15:
-            before.append(sample.values[0])
+            before.append(sample.usage_per_resource[0])
         elif sample.height / blocks >= 0.95:
-            after.append(sample.values[0])
+            after.append(sample.usage_per_resource[0])
     return {
         name: median(after) - median(before) for name, (before, after) in memory.items()
     }
 
 
-def growth_violations(found: dict[str, float]) -> list[str]:
+def memory_growth_violations(growth: dict[str, float]) -> list[str]:
     """Return a message for each node that grew by more than MAX_MEMORY_GROWTH_MB."""
     return [
-        f"{name} gained {gained:.1f} MB of memory since the first tenth of the blocks, "
-        f"at most {MAX_MEMORY_GROWTH_MB:g} are allowed"
-        for name, gained in found.items()
-        if gained > MAX_MEMORY_GROWTH_MB
+        f"{name} gained {growth_mb:.1f} MB of memory since the first tenth of the "
+        f"blocks, at most {MAX_MEMORY_GROWTH_MB:g} are allowed"
+        for name, growth_mb in growth.items()
+        if growth_mb > MAX_MEMORY_GROWTH_MB
     ]
 
 
 def report_growth_slopes(
     samples: Sequence[ResourceSample],
-) -> dict[str, dict[str, GrowthSlope]]:
+) -> dict[str, dict[str, ResourceGrowthSlope]]:
     """Print the growth per million blocks, and return the slopes."""
-    slopes = fit_slopes(samples)
+    slopes = fit_growth_slopes_by_node(samples)
     blocks = max(sample.height for sample in samples)
     print(f"{blocks:,} blocks; growth per million blocks, in MB and open files:")
-    for name, found in slopes.items():
-        shown = "  ".join(f"{kind} {slope}" for kind, slope in found.items())
-        print(f"{name}  {shown}")
+    for name, growth in slopes.items():
+        text = "  ".join(f"{kind} {slope}" for kind, slope in growth.items())
+        print(f"{name}  {text}")
     return slopes
 
 
 def main(hours: float, directory: Path, blocks: int = 0) -> int:
     """Run the soak test and print its results. Return 1 if it fails."""
     if not blocks:
-        samples = asyncio.run(soak(directory, hours * 3_600))
+        samples = asyncio.run(run_soak_test_with_restarts(directory, hours * 3_600))
         slopes = report_growth_slopes(samples)
-        found = memory_leak_messages(slopes) + too_few_samples_messages(slopes)
+        failures = memory_leak_messages(slopes) + too_few_samples_messages(slopes)
     else:
-        samples = asyncio.run(soak_until_height(directory, hours * 3_600, blocks))
+        samples = asyncio.run(
+            run_soak_test_until_height(directory, hours * 3_600, blocks)
+        )
         report_growth_slopes(samples)
-        made = max(sample.height for sample in samples)
-        gained = memory_growth(samples, min(made, blocks))
-        shown = ", ".join(f"{name} {mb:.1f} MB" for name, mb in gained.items())
-        print(f"memory gained since the first tenth: {shown}")
-        found = growth_violations(gained)
-        if made < blocks:
-            found.append(f"time was up at block {made:,} of {blocks:,}")
-    print("\n".join(found) or "memory is stable")
-    return int(bool(found))
+        height = max(sample.height for sample in samples)
+        growth = memory_growth_mb_by_node(samples, min(height, blocks))
+        text = ", ".join(f"{name} {mb:.1f} MB" for name, mb in growth.items())
+        print(f"memory gained since the first tenth: {text}")
+        failures = memory_growth_violations(growth)
+        if height < blocks:
+            failures.append(f"time was up at block {height:,} of {blocks:,}")
+    print("\n".join(failures) or "memory is stable")
+    return int(bool(failures))
 
 
 if __name__ == "__main__":
@@ -328,6 +346,6 @@ if __name__ == "__main__":
         help="run for N blocks without restarts; HOURS is then a time limit",
     )
     cli_arguments = parser.parse_args()
-    with tempfile.TemporaryDirectory(prefix="soak-") as folder:
-        network_directory = cli_arguments.directory or Path(folder) / "net"
+    with tempfile.TemporaryDirectory(prefix="soak-") as temporary_folder:
+        network_directory = cli_arguments.directory or Path(temporary_folder) / "net"
         sys.exit(main(cli_arguments.hours, network_directory, cli_arguments.blocks))

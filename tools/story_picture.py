@@ -23,21 +23,26 @@ from chandlery.common.timing import wait_until
 
 DOCS_DIR = Path(__file__).resolve().parent.parent / "docs"
 RECORDING_PATH, PICTURE_PATH = DOCS_DIR / "story.html", DOCS_DIR / "story.webp"
-SIZE = {"width": 1920, "height": 1080, "deviceScaleFactor": 1, "mobile": False}
+VIEWPORT_SETTINGS = {
+    "width": 1920,
+    "height": 1080,
+    "deviceScaleFactor": 1,
+    "mobile": False,
+}
 SCREENSHOT_CLIP = {"x": 0, "y": 0, "width": 1920, "height": 1080, "scale": 2 / 3}
-ADDRESS = re.compile(r"http://127\.0\.0\.1:\d+/")
-TIMEOUT_S = 180.0
-PAUSE_DURATION_S = 4.0
+LOCAL_URL_PATTERN = re.compile(r"http://127\.0\.0\.1:\d+/")
+PAGE_WAIT_TIMEOUT_S = 180.0
+PAUSE_BETWEEN_ACTIONS_S = 4.0
 """Seconds to keep recording before and after each of the presenter's actions."""
-UNDO_ACTIONS = {"kill": "restart", "cut": "join"}
+UNDO_ACTION_BY_FAULT = {"kill": "restart", "cut": "join"}
 
 
-class Presenter:
+class StoryAutoplayer:
     """A client that plays through all chapters as a presenter would."""
 
     def __init__(self, url: str) -> None:
         self._url = url
-        self._event_stream = urlopen(f"{url}events", timeout=TIMEOUT_S)
+        self._event_stream = urlopen(f"{url}events", timeout=PAGE_WAIT_TIMEOUT_S)
         self.story_script = json.load(urlopen(f"{url}book.json"))
 
     def play(self) -> None:
@@ -46,7 +51,7 @@ class Presenter:
         """
         for number, chapter in enumerate(self.story_script["chapter"]):
             print(f"recording {chapter['name']}", flush=True)
-            self._send_action({"chapter": number})
+            self._send_presenter_action({"chapter": number})
             self._wait_for_page_state(
                 lambda state, n=number: (
                     state["at"] == n and _are_all_shops_selling(state)
@@ -57,11 +62,11 @@ class Presenter:
                 # startup would otherwise slow down the current shop during the
                 # experiments.
                 self._wait_for_page_state(lambda state: state["is_next_ready"])
-            self._record_for_duration(PAUSE_DURATION_S)
-            for trial in chapter["trial"]:
-                self._run_experiment(trial)
+            self._record_for_duration(PAUSE_BETWEEN_ACTIONS_S)
+            for experiment in chapter["trial"]:
+                self._run_experiment(experiment)
 
-    def _run_experiment(self, trial: dict[str, Any]) -> None:
+    def _run_experiment(self, experiment: dict[str, Any]) -> None:
         """Perform one experiment of a chapter, such as killing a server, and then undo
         it.
 
@@ -69,54 +74,67 @@ class Presenter:
         recording pauses just before the next action, and the result must be visible by
         then.
         """
-        number, parts = trial["shop"], [*trial["also"], trial["part"]]
-        remedy = UNDO_ACTIONS.get(trial["action"])
+        shop_index, components = (
+            experiment["shop"],
+            [*experiment["also"], experiment["part"]],
+        )
+        undo_action = UNDO_ACTION_BY_FAULT.get(experiment["action"])
 
-        def shop_until(wanted: Callable[[dict[str, Any]], Any]) -> Any:
+        def wait_for_shop(predicate: Callable[[dict[str, Any]], Any]) -> Any:
             return self._wait_for_page_state(
-                lambda state: wanted(state["shops"][number])
+                lambda state: predicate(state["shops"][shop_index])
             )
 
-        if "primary" in parts:
-            parts = [shop_until(_find_leader_component)]
-        for part in parts:
-            event = self._send_action(
-                {"shop": number, "part": part, "action": trial["action"]}
+        if "primary" in components:
+            components = [wait_for_shop(_find_primary_server_id)]
+        for component in components:
+            event = self._send_presenter_action(
+                {"shop": shop_index, "part": component, "action": experiment["action"]}
             )
-            shop_until(lambda shop, e=event: shop["event"] == e and shop["outcome"])  # type: ignore[misc]
-        if trial["expect"] == "recovered":
-            shop_until(lambda shop: shop["outcome"] != "closed")
-        self._record_for_duration(PAUSE_DURATION_S)
-        shop_until(lambda shop: shop["outcome"])
-        for part in reversed(parts) if remedy else ():
-            self._send_action({"shop": number, "part": part, "action": remedy})
-            self._record_for_duration(PAUSE_DURATION_S)
-            shop_until(lambda shop: _is_shop_settled(shop) and shop["counted"])
-        outcome = shop_until(lambda shop: shop["outcome"])
-        if outcome != trial["expect"]:
-            print(f"  '{trial['do']}' ended as {outcome}, not as {trial['expect']}")
+            wait_for_shop(lambda shop, e=event: shop["event"] == e and shop["outcome"])  # type: ignore[misc]
+        if experiment["expect"] == "recovered":
+            wait_for_shop(lambda shop: shop["outcome"] != "closed")
+        self._record_for_duration(PAUSE_BETWEEN_ACTIONS_S)
+        wait_for_shop(lambda shop: shop["outcome"])
+        for component in reversed(components) if undo_action else ():
+            self._send_presenter_action(
+                {"shop": shop_index, "part": component, "action": undo_action}
+            )
+            self._record_for_duration(PAUSE_BETWEEN_ACTIONS_S)
+            wait_for_shop(lambda shop: _has_shop_recovered(shop) and shop["counted"])
+        outcome = wait_for_shop(lambda shop: shop["outcome"])
+        if outcome != experiment["expect"]:
+            print(
+                f"  '{experiment['do']}' ended as {outcome}, "
+                f"not as {experiment['expect']}"
+            )
 
-    def _send_action(self, action: dict[str, Any]) -> int | None:
+    def _send_presenter_action(self, action: dict[str, Any]) -> int | None:
         """Send a presenter's action to the server. Return the sequence number of the
         resulting event, if any.
         """
-        with urlopen(Request(f"{self._url}act", json.dumps(action).encode())) as answer:
-            event: int | None = json.load(answer).get("event")
+        with urlopen(
+            Request(f"{self._url}act", json.dumps(action).encode())
+        ) as response:
+            event: int | None = json.load(response).get("event")
         return event
 
     def _record_for_duration(self, seconds: float) -> None:
-        end = time.monotonic() + seconds
-        self._wait_for_page_state(lambda _: time.monotonic() > end)
+        deadline = time.monotonic() + seconds
+        self._wait_for_page_state(lambda _: time.monotonic() > deadline)
 
-    def _wait_for_page_state(self, wanted: Any) -> Any:
-        """Call the function `wanted` on each new state of the tour's page, and return
-        its first truthy result.
+    def _wait_for_page_state(self, predicate: Any) -> Any:
+        """Call the function `predicate` on each new state of the tour's page, and
+        return its first truthy result.
         """
         return wait_until(
-            lambda: wanted(self._next_state()), "the story", TIMEOUT_S, 0.0
+            lambda: predicate(self._read_next_page_state()),
+            "the story",
+            PAGE_WAIT_TIMEOUT_S,
+            0.0,
         )
 
-    def _next_state(self) -> dict[str, Any]:
+    def _read_next_page_state(self) -> dict[str, Any]:
         while not (line := self._event_stream.readline()).startswith(b"data: "):
             pass
         state: dict[str, Any] = json.loads(line.removeprefix(b"data: "))
@@ -128,26 +146,26 @@ def _are_all_shops_selling(state: dict[str, Any]) -> bool:
     return all(shop.get("sold", 1) and shop.get("way", 1) for shop in shops)
 
 
-def _is_shop_settled(shop: dict[str, Any]) -> bool:
-    states = {part["state"] for part in shop["picture"]["parts"]}
+def _has_shop_recovered(shop: dict[str, Any]) -> bool:
+    states = {c["state"] for c in shop["picture"]["parts"]}
     return shop["outcome"] != "closed" and not states & {"starting", "behind"}
 
 
-def _find_leader_component(shop: dict[str, Any]) -> str | None:
-    leaders = (part["id"] for part in shop["picture"]["parts"] if part.get("leads"))
+def _find_primary_server_id(shop: dict[str, Any]) -> str | None:
+    leaders = (c["id"] for c in shop["picture"]["parts"] if c.get("leads"))
     return next(leaders, None)
 
 
 def record_story() -> None:
     """Run `chandlery story --record` and play through the whole story."""
     with tempfile.TemporaryDirectory() as folder:
-        words = ["story", "--out", folder, "--record", str(RECORDING_PATH)]
-        command = [sys.executable, "-P", "-m", "chandlery", *words]
+        args = ["story", "--out", folder, "--record", str(RECORDING_PATH)]
+        command = [sys.executable, "-P", "-m", "chandlery", *args]
         story = subprocess.Popen(command, stderr=subprocess.PIPE, text=True)
         try:
             assert story.stderr is not None
-            address = next(filter(None, map(ADDRESS.search, story.stderr)))
-            Presenter(address[0]).play()
+            url_match = next(filter(None, map(LOCAL_URL_PATTERN.search, story.stderr)))
+            StoryAutoplayer(url_match[0]).play()
         finally:
             story.terminate()
             story.communicate()
@@ -156,22 +174,28 @@ def record_story() -> None:
 def take_screenshot(browser: Chrome) -> None:
     """Take a screenshot of the last chapter after one of the chain's nodes is
     killed."""
-    browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", SIZE)
+    browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", VIEWPORT_SETTINGS)
     browser.get(RECORDING_PATH.as_uri())
-    marks = (By.CSS_SELECTOR, "#chapters button")
-    chapters = wait_until(lambda: browser.find_elements(*marks), "its page opens", 30)
+    chapter_buttons = (By.CSS_SELECTOR, "#chapters button")
+    chapters = wait_until(
+        lambda: browser.find_elements(*chapter_buttons), "its page opens", 30
+    )
     chapters[-1].click()
     page = browser.find_element(By.TAG_NAME, "body")
     page.send_keys(Keys.ARROW_RIGHT, Keys.ARROW_RIGHT)
     browser.find_element(By.CSS_SELECTOR, ".guesses input").click()
     page.send_keys("k")
-    why = (By.CSS_SELECTOR, ".acts button + button")
-    wait_until(lambda: browser.find_elements(*why), "the kill", TIMEOUT_S)[0].click()
-    right = (By.CSS_SELECTOR, "label.right")
-    wait_until(lambda: browser.find_elements(*right), "the answer", TIMEOUT_S)
-    wanted = {"format": "webp", "quality": 70, "clip": SCREENSHOT_CLIP}
-    shot = browser.execute_cdp_cmd("Page.captureScreenshot", wanted)
-    PICTURE_PATH.write_bytes(base64.b64decode(shot["data"]))
+    why_button = (By.CSS_SELECTOR, ".acts button + button")
+    wait_until(
+        lambda: browser.find_elements(*why_button), "the kill", PAGE_WAIT_TIMEOUT_S
+    )[0].click()
+    correct_label = (By.CSS_SELECTOR, "label.right")
+    wait_until(
+        lambda: browser.find_elements(*correct_label), "the answer", PAGE_WAIT_TIMEOUT_S
+    )
+    options = {"format": "webp", "quality": 70, "clip": SCREENSHOT_CLIP}
+    screenshot = browser.execute_cdp_cmd("Page.captureScreenshot", options)
+    PICTURE_PATH.write_bytes(base64.b64decode(screenshot["data"]))
 
 
 def main() -> None:

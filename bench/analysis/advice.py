@@ -33,14 +33,14 @@ from chandlery.bench.analysis.faults import FaultTimeline
 from chandlery.bench.analysis.metrics import METRICS_BY_NAME, metric_values
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.statistics import (
-    TRIALS_MIN,
+    TRIALS_FOR_INTERVAL_MIN,
     ComparisonOutcome,
     compare_medians,
 )
 from chandlery.bench.analysis.trial import TrialResult
-from chandlery.bench.results.descriptor import SITE_ROLE, Descriptor
+from chandlery.bench.results.descriptor import WHOLE_SITE_FAULT_ROLE, TargetDescriptor
 from chandlery.bench.results.folder import COMMAND_FAULT_LABEL
-from chandlery.bench.workload.chain_settings import BFT
+from chandlery.bench.workload.chain_settings import BFT_PROTOCOL
 from chandlery.bench.workload.scenario import load_levels
 
 CLEAR_DIFFERENCE_RATIO_MIN = 2.0
@@ -56,21 +56,24 @@ NOTICEABLE_DIFFERENCE_RATIO = 1.1
 class Disqualification(StrEnum):
     """The reason why a target cannot be recommended."""
 
-    MISSING = "not measured"
-    INVALID = "measurement invalid"
-    WRONG = "a check failed"
-    MISSED = "missed the objective"
+    NOT_MEASURED = "not measured"
+    INVALID_MEASUREMENT = "measurement invalid"
+    FAILED_CORRECTNESS_CHECK = "a check failed"
+    MISSED_SLO = "missed the objective"
 
 
-NO_DATA_REASONS = (Disqualification.MISSING, Disqualification.INVALID)
+NO_VALID_MEASUREMENT_REASONS = (
+    Disqualification.NOT_MEASURED,
+    Disqualification.INVALID_MEASUREMENT,
+)
 
 
 class FailureSeverity(IntEnum):
     """The effect of a component failure on customers, from least to most harmful."""
 
-    SERVES_ON = 0
-    TURNS_AWAY = 1
-    CLOSED = 2
+    KEEPS_SERVING = 0
+    LOSES_BUYERS = 1
+    STAYS_DOWN = 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,13 +94,13 @@ class TargetSummary:
     cpu_ms_per_order: tuple[float, ...] = ()
     are_fault_trials_invalid: bool = False
     """Whether every trial that injected a fault into this target was invalid."""
-    is_trust_unknown: bool = False
+    has_unknown_validators: bool = False
     is_resource_use_unmeasured: bool = False
 
     @property
     def may_tolerate_byzantine(self) -> bool:
         """Whether the target tolerates a Byzantine validator, or that is unknown."""
-        return self.tolerates_byzantine or self.is_trust_unknown
+        return self.tolerates_byzantine or self.has_unknown_validators
 
 
 class AdviceKind(Enum):
@@ -112,38 +115,38 @@ class AdviceKind(Enum):
     UNTOLD = "cannot be told from this run"
 
 
-class Criterion(StrEnum):
+class RankingCriterion(StrEnum):
     """A criterion by which targets are eliminated."""
 
-    VERIFIED = "verified"
-    DEATH = "death"
-    WAIT = "wait"
-    COST = "cost"
+    VERIFIED_RESPONSES = "verified"
+    FAULT_TOLERANCE = "death"
+    LATENCY = "wait"
+    CPU_TIME = "cost"
 
 
 @dataclass(frozen=True, slots=True)
-class Selection:
+class TargetSelection:
     """The winning targets (several if the run cannot distinguish them), and the targets
     that each criterion eliminated.
     """
 
     winner_names: tuple[str, ...] = ()
-    eliminated_by_criterion: tuple[tuple[Criterion, tuple[str, ...]], ...] = ()
+    eliminated_by_criterion: tuple[tuple[RankingCriterion, tuple[str, ...]], ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class Advice:
     """The recommendation of a report.
 
-    `for_trusted_operator` is the best choice if a single operator can be trusted, and
-    `for_shared_control` is the best choice if not. `unmeasured_targets` lists the
-    targets that lack valid measurements, or for `AdviceKind.TRUST_UNKNOWN` the chains
-    whose validators are unknown.
+    `best_if_operator_trusted` is the best choice if a single operator can be trusted,
+    and `best_if_operator_untrusted` is the best choice if not. `unmeasured_targets`
+    lists the targets that lack valid measurements, or for `AdviceKind.TRUST_UNKNOWN`
+    the chains whose validators are unknown.
     """
 
     kind: AdviceKind
-    for_trusted_operator: Selection = Selection()
-    for_shared_control: Selection = Selection()
+    best_if_operator_trusted: TargetSelection = TargetSelection()
+    best_if_operator_untrusted: TargetSelection = TargetSelection()
     unmeasured_targets: tuple[str, ...] = ()
 
 
@@ -151,61 +154,76 @@ def advise(standings: Sequence[TargetSummary], margin: float = 1.1) -> Advice:
     """Decide which target to recommend. Two results count as equivalent if they differ
     by no more than the factor `margin`.
     """
-    fit = [one for one in standings if one.disqualification is None]
+    eligible = [target for target in standings if target.disqualification is None]
     trusted_choice = _select_best_targets(
-        fit, margin, (Criterion.DEATH, Criterion.WAIT, Criterion.COST)
+        eligible,
+        margin,
+        (
+            RankingCriterion.FAULT_TOLERANCE,
+            RankingCriterion.LATENCY,
+            RankingCriterion.CPU_TIME,
+        ),
     )
-    shared = _select_best_targets(
-        [one for one in fit if one.tolerates_byzantine], margin, [*Criterion]
+    bft_choice = _select_best_targets(
+        [target for target in eligible if target.tolerates_byzantine],
+        margin,
+        [*RankingCriterion],
     )
-    unproven = {one.name for one in fit if one.are_fault_trials_invalid}
-    unproven &= {*trusted_choice.winner_names, *shared.winner_names}
+    unproven = {target.name for target in eligible if target.are_fault_trials_invalid}
+    unproven &= {*trusted_choice.winner_names, *bft_choice.winner_names}
     if unmeasured := (*_unmeasured_targets(standings), *sorted(unproven)):
-        return Advice(AdviceKind.UNTOLD, trusted_choice, shared, unmeasured)
-    if not fit:
+        return Advice(AdviceKind.UNTOLD, trusted_choice, bft_choice, unmeasured)
+    if not eligible:
         all_missed = all(
-            one.disqualification is Disqualification.MISSED for one in standings
+            target.disqualification is Disqualification.MISSED_SLO
+            for target in standings
         )
         return Advice(AdviceKind.NONE_HELD if all_missed else AdviceKind.NONE_FIT)
-    finalists = [one for one in fit if one.name in trusted_choice.winner_names]
-    if not shared.winner_names:
-        if unknown := tuple(sorted(one.name for one in fit if one.is_trust_unknown)):
+    finalists = [
+        target for target in eligible if target.name in trusted_choice.winner_names
+    ]
+    if not bft_choice.winner_names:
+        if unknown := tuple(
+            sorted(target.name for target in eligible if target.has_unknown_validators)
+        ):
             known_trust = tuple(
                 name for name in trusted_choice.winner_names if name not in unknown
             )
-            best = Selection(
+            best = TargetSelection(
                 known_trust or trusted_choice.winner_names,
                 trusted_choice.eliminated_by_criterion,
             )
             return Advice(AdviceKind.TRUST_UNKNOWN, best, unmeasured_targets=unknown)
         return Advice(AdviceKind.NO_CHAIN, trusted_choice)
-    others = [one for one in finalists if not one.tolerates_byzantine]
-    chain = next(one for one in fit if one.name == shared.winner_names[0])
+    others = [target for target in finalists if not target.tolerates_byzantine]
+    chain = next(
+        target for target in eligible if target.name == bft_choice.winner_names[0]
+    )
     if len(others) < len(finalists) and not any(
         _seems_slower_or_costlier(chain, o) for o in others
     ):
-        return Advice(AdviceKind.ONE, trusted_choice, shared)
-    names = tuple(sorted(one.name for one in others))
+        return Advice(AdviceKind.ONE, trusted_choice, bft_choice)
+    names = tuple(sorted(target.name for target in others))
     return Advice(
         AdviceKind.BY_TRUST,
-        Selection(names, trusted_choice.eliminated_by_criterion),
-        shared,
+        TargetSelection(names, trusted_choice.eliminated_by_criterion),
+        bft_choice,
     )
 
 
-def _seems_slower_or_costlier(one: TargetSummary, other: TargetSummary) -> bool:
-    """Return whether `one` has a noticeably higher median latency or CPU time than
+def _seems_slower_or_costlier(target: TargetSummary, other: TargetSummary) -> bool:
+    """Return whether `target` has a noticeably higher median latency or CPU time than
     `other`, or whether a CPU time is missing for that comparison.
 
     Statistical significance is not required. A run with few trials rarely reaches
     significance, and could then recommend a blockchain that is in fact more expensive.
     """
     pairs = (
-        (one.latencies_ms, other.latencies_ms),
-        (one.cpu_ms_per_order, other.cpu_ms_per_order),
+        (target.latencies_ms, other.latencies_ms),
+        (target.cpu_ms_per_order, other.cpu_ms_per_order),
     )
     return (
-        one.is_resource_use_unmeasured
+        target.is_resource_use_unmeasured
         or other.is_resource_use_unmeasured
         or any(
             ours
@@ -225,49 +243,55 @@ def _unmeasured_targets(summaries: Sequence[TargetSummary]) -> tuple[str, ...]:
     """
     unmeasured: list[str] = []
     for is_chain in (False, True):
-        same_backend = [one for one in summaries if one.is_chain is is_chain]
-        if not any(one.disqualification is None for one in same_backend):
+        same_backend = [target for target in summaries if target.is_chain is is_chain]
+        if not any(target.disqualification is None for target in same_backend):
             unmeasured += [
-                one.name
-                for one in same_backend
-                if one.disqualification in NO_DATA_REASONS
+                target.name
+                for target in same_backend
+                if target.disqualification in NO_VALID_MEASUREMENT_REASONS
             ]
     return tuple(sorted(unmeasured))
 
 
 def _select_best_targets(
-    candidates: Sequence[TargetSummary], margin: float, criteria: Sequence[Criterion]
-) -> Selection:
-    remaining = sorted(candidates, key=lambda one: one.name)
-    beaten = []
+    candidates: Sequence[TargetSummary],
+    margin: float,
+    criteria: Sequence[RankingCriterion],
+) -> TargetSelection:
+    remaining = sorted(candidates, key=lambda target: target.name)
+    eliminations = []
     for criterion in criteria:
-        better = IS_BETTER_BY_CRITERION[criterion]
+        is_better = COMPARATOR_BY_CRITERION[criterion]
         survivors = [
             o
             for o in remaining
-            if not any(better(other, o, margin) for other in remaining)
+            if not any(is_better(other, o, margin) for other in remaining)
         ]
         if len(survivors) < len(remaining):
-            fallen = tuple(one.name for one in remaining if one not in survivors)
-            beaten.append((criterion, fallen))
+            losers = tuple(
+                target.name for target in remaining if target not in survivors
+            )
+            eliminations.append((criterion, losers))
         remaining = survivors
-    return Selection(tuple(one.name for one in remaining), tuple(beaten))
+    return TargetSelection(
+        tuple(target.name for target in remaining), tuple(eliminations)
+    )
 
 
 def _tolerates_failure_better(
-    one: TargetSummary, other: TargetSummary, _: float
+    target: TargetSummary, other: TargetSummary, _: float
 ) -> bool:
-    if one.failure_severity is None or other.failure_severity is None:
+    if target.failure_severity is None or other.failure_severity is None:
         return False
     if (
-        one.may_tolerate_byzantine is not other.may_tolerate_byzantine
-        and other.failure_severity < FailureSeverity.CLOSED
+        target.may_tolerate_byzantine is not other.may_tolerate_byzantine
+        and other.failure_severity < FailureSeverity.STAYS_DOWN
     ):
         # Failover speed only reflects the configured timeouts. When a blockchain is
         # compared with a centralized shop, a target therefore ranks lower only if it
         # stays down.
         return False
-    return one.failure_severity < other.failure_severity
+    return target.failure_severity < other.failure_severity
 
 
 def is_clearly_lower(
@@ -276,24 +300,24 @@ def is_clearly_lower(
     """Return whether the per-trial values `ours` are clearly lower than `theirs`."""
     if not ours or not theirs:
         return False
-    if min(len(ours), len(theirs)) >= TRIALS_MIN:
+    if min(len(ours), len(theirs)) >= TRIALS_FOR_INTERVAL_MIN:
         return compare_medians(ours, theirs, margin).outcome is ComparisonOutcome.LOWER
     return max(ours) < min(theirs) and median(
         theirs
     ) >= CLEAR_DIFFERENCE_RATIO_MIN * median(ours)
 
 
-IS_BETTER_BY_CRITERION: dict[
-    Criterion, Callable[[TargetSummary, TargetSummary, float], bool]
+COMPARATOR_BY_CRITERION: dict[
+    RankingCriterion, Callable[[TargetSummary, TargetSummary, float], bool]
 ] = {
-    Criterion.VERIFIED: lambda one, other, _: (
-        one.has_verified_responses > other.has_verified_responses
+    RankingCriterion.VERIFIED_RESPONSES: lambda target, other, _: (
+        target.has_verified_responses > other.has_verified_responses
     ),
-    Criterion.DEATH: _tolerates_failure_better,
-    Criterion.WAIT: lambda a, b, margin: is_clearly_lower(
+    RankingCriterion.FAULT_TOLERANCE: _tolerates_failure_better,
+    RankingCriterion.LATENCY: lambda a, b, margin: is_clearly_lower(
         a.latencies_ms, b.latencies_ms, margin
     ),
-    Criterion.COST: lambda a, b, margin: is_clearly_lower(
+    RankingCriterion.CPU_TIME: lambda a, b, margin: is_clearly_lower(
         a.cpu_ms_per_order, b.cpu_ms_per_order, margin
     ),
 }
@@ -310,30 +334,34 @@ VERIFIED_READS_MODE = "proof"
 def summarize_target(result: RunResult, target: TargetResult) -> TargetSummary:
     """Summarize one target's results as input to `advise`."""
     descriptor = target.descriptor
-    trials = target.valid_trials_at(result.load_names[0])
-    hit = [t for t in target.fault_trials if any(f.not_run is None for f in t.faults)]
+    trials = target.valid_trials_at(result.load_level_names[0])
+    faulted = [
+        t for t in target.fault_trials if any(f.not_run is None for f in t.faults)
+    ]
     latencies_ms = metric_values(trials, METRICS_BY_NAME["order_latency_ms_p50"])
     return TargetSummary(
         name=target.name,
-        is_chain=is_chain(result, target),
+        is_chain=is_chain_target(result, target),
         tolerates_byzantine=descriptor is not None
         and byzantine_faults_tolerated(descriptor) > 0,
         has_verified_responses=any(has_verified_responses(trial) for trial in trials),
         disqualification=disqualification_of(result, target),
         failure_severity=worst_failure_severity(result, target),
         latencies_ms=()
-        if result.is_machine_busy(result.load_names[0])
+        if result.is_machine_busy(result.load_level_names[0])
         else tuple(latencies_ms),
         cpu_ms_per_order=tuple(
             metric_values(trials, METRICS_BY_NAME["cpu_ms_per_order"])
         ),
-        are_fault_trials_invalid=bool(hit) and not any(trial.is_valid for trial in hit),
-        is_trust_unknown=descriptor is not None and is_trust_unknown(descriptor),
-        is_resource_use_unmeasured=bool(target.unmetered_scope),
+        are_fault_trials_invalid=bool(faulted)
+        and not any(trial.is_valid for trial in faulted),
+        has_unknown_validators=descriptor is not None
+        and has_unknown_validators(descriptor),
+        is_resource_use_unmeasured=bool(target.unmetered_components_text),
     )
 
 
-def is_chain(result: RunResult, target: TargetResult) -> bool:
+def is_chain_target(result: RunResult, target: TargetResult) -> bool:
     """Return whether a target is a blockchain. For a target that never started, the
     answer is derived from its name.
     """
@@ -343,26 +371,30 @@ def is_chain(result: RunResult, target: TargetResult) -> bool:
     return text.startswith("validators-") or "chain=" in text.partition("://")[0]
 
 
-def validator_count(descriptor: Descriptor) -> int:
+def validator_count(descriptor: TargetDescriptor) -> int:
     """Return the number of a target's validators, or 0 if it is unknown."""
     if descriptor.consensus is not None:
         return descriptor.consensus.validators
     return sum(component.role == "validator" for component in descriptor.components)
 
 
-def is_trust_unknown(descriptor: Descriptor) -> bool:
+def has_unknown_validators(descriptor: TargetDescriptor) -> bool:
     """Return whether a target is a chain whose validators are unknown."""
     return descriptor.world == "chain" and not validator_count(descriptor)
 
 
-def is_bft(descriptor: Descriptor) -> bool:
+def has_bft_consensus(descriptor: TargetDescriptor) -> bool:
     """Return whether a chain's consensus protocol is Byzantine fault tolerant."""
-    return descriptor.consensus is None or descriptor.consensus.protocol == BFT
+    return descriptor.consensus is None or descriptor.consensus.protocol == BFT_PROTOCOL
 
 
-def byzantine_faults_tolerated(descriptor: Descriptor) -> int:
+def byzantine_faults_tolerated(descriptor: TargetDescriptor) -> int:
     """Return how many Byzantine validators a target tolerates: fewer than a third."""
-    return max(0, (validator_count(descriptor) - 1) // 3) if is_bft(descriptor) else 0
+    return (
+        max(0, (validator_count(descriptor) - 1) // 3)
+        if has_bft_consensus(descriptor)
+        else 0
+    )
 
 
 def has_verified_responses(trial: TrialResult) -> bool:
@@ -375,16 +407,16 @@ def disqualification_of(
 ) -> Disqualification | None:
     """Return why a target cannot be recommended, or None if it can."""
     if not target.trials:
-        return Disqualification.MISSING
+        return Disqualification.NOT_MEASURED
     if not all(trial.passes_all_checks for trial in target.trials):
-        return Disqualification.WRONG
+        return Disqualification.FAILED_CORRECTNESS_CHECK
     met_slo = slo_verdict(fixed_rate_trials(result, target))
     if met_slo is False:
-        return Disqualification.MISSED
+        return Disqualification.MISSED_SLO
     if met_slo is None or not all(
         target.valid_trials_at(name) for name in fixed_rate_load_names(result)
     ):
-        return Disqualification.INVALID
+        return Disqualification.INVALID_MEASUREMENT
     return None
 
 
@@ -422,12 +454,12 @@ def worst_failure_severity(
     result: RunResult, target: TargetResult
 ) -> FailureSeverity | None:
     """Return the worst effect of any fault on customers, or None without faults."""
-    allowed = 1 - result.scenario.objective.success_share
+    error_budget = 1 - result.scenario.objective.success_share
     severities = [
         _fault_severity(
             fault,
             _hits_all_components_of_role(result, target.descriptor, fault),
-            allowed,
+            error_budget,
         )
         for trial in target.fault_trials
         if trial.is_valid
@@ -438,7 +470,7 @@ def worst_failure_severity(
 
 
 def _fault_severity(
-    fault: FaultTimeline, is_only: bool, allowed: float
+    fault: FaultTimeline, has_no_backup: bool, error_budget: float
 ) -> FailureSeverity:
     """Classify the effect of one fault on customers.
 
@@ -448,22 +480,24 @@ def _fault_severity(
     are exempt from this rule, because a crashed process restarts automatically.
     """
     recovery = fault.recovery
-    back_s = None if recovery is None else recovery.availability_rto_s
+    rto_s = None if recovery is None else recovery.availability_rto_s
     windows = () if recovery is None else recovery.windows
-    if back_s is None and windows and not windows[-1].ok:
-        return FailureSeverity.CLOSED
+    if rto_s is None and windows and not windows[-1].ok:
+        return FailureSeverity.STAYS_DOWN
     if fault.sells_again is False and fault.impact is not None and fault.impact.left:
-        return FailureSeverity.CLOSED
-    was_mended = is_only and fault.running_s is not None and fault.kind != "crash"
-    if was_mended and recovery is not None and fault.worst_second_share == 0:
-        until_s = (fault.running_s or 0.0) - (fault.asked_s or 0.0)
-        if back_s is None or back_s >= until_s - recovery.resolution_s:
-            return FailureSeverity.CLOSED
+        return FailureSeverity.STAYS_DOWN
+    was_restarted = (
+        has_no_backup and fault.running_s is not None and fault.kind != "crash"
+    )
+    if was_restarted and recovery is not None and fault.worst_second_share == 0:
+        downtime_s = (fault.running_s or 0.0) - (fault.asked_s or 0.0)
+        if rto_s is None or rto_s >= downtime_s - recovery.resolution_s:
+            return FailureSeverity.STAYS_DOWN
     abandoned, buyers = count_abandoning_buyers(fault)
     return (
-        FailureSeverity.TURNS_AWAY
-        if abandoned > allowed * buyers
-        else FailureSeverity.SERVES_ON
+        FailureSeverity.LOSES_BUYERS
+        if abandoned > error_budget * buyers
+        else FailureSeverity.KEEPS_SERVING
     )
 
 
@@ -475,7 +509,7 @@ def count_abandoning_buyers(fault: FaultTimeline) -> tuple[int, int]:
 
 
 def _hits_all_components_of_role(
-    result: RunResult, descriptor: Descriptor | None, fault: FaultTimeline
+    result: RunResult, descriptor: TargetDescriptor | None, fault: FaultTimeline
 ) -> bool:
     """Return whether a fault hit all components with the same role, such as all
     databases.
@@ -485,11 +519,13 @@ def _hits_all_components_of_role(
     if fault.component.startswith(COMMAND_FAULT_LABEL) and not (
         fault.role and descriptor.components
     ):
-        parts = len(descriptor.components), len(descriptor.endpoints)
-        return max(*parts, validator_count(descriptor)) == 1
-    if fault.role == SITE_ROLE:
+        counts = len(descriptor.components), len(descriptor.endpoints)
+        return max(*counts, validator_count(descriptor)) == 1
+    if fault.role == WHOLE_SITE_FAULT_ROLE:
         from chandlery.bench.workload.sites import roles_only_at_site
 
-        roles = {part.name: part.role for part in descriptor.components}
+        roles = {component.name: component.role for component in descriptor.components}
         return bool(roles_only_at_site(result.scenario.sites, roles, fault.component))
-    return [part.role for part in descriptor.components].count(fault.role) == 1
+    return [component.role for component in descriptor.components].count(
+        fault.role
+    ) == 1

@@ -24,20 +24,20 @@ from typing import Annotated, Any
 
 from chandlery.bench.errors import (
     BenchError,
-    Fields,
+    BenchFieldReader,
     converting_read_errors,
     suggest_closest_name,
 )
 from chandlery.bench.results.descriptor import COMPONENT_ROLES
 from chandlery.bench.results.document import (
-    Block,
     BulletList,
-    Code,
+    CodeBlock,
     CollapsedDetails,
     Heading,
     Paragraph,
-    Row,
-    Table,
+    ReportBlock,
+    ReportRow,
+    ReportTable,
     as_terminal_lines,
     format_number,
     join_with_and,
@@ -105,14 +105,14 @@ def parse_prices(text: str, where: str) -> Prices:
     run may use roles that no longer exist.
     """
     with converting_read_errors():
-        fields = Fields(parse_toml(text, where), where)
+        fields = BenchFieldReader(parse_toml(text, where), where)
     fields.declare_field_names(("currency", "machine_hour", "used", "machine"))
-    hours = fields.read_raw("machine_hour")
-    if not isinstance(hours, dict) or DEFAULT_ROLE not in hours:
+    role_prices = fields.read_raw_value("machine_hour")
+    if not isinstance(role_prices, dict) or DEFAULT_ROLE not in role_prices:
         raise BenchError(f"{where}.machine_hour: prices by role and a 'default'")
-    table = Fields(hours, f"{where}.machine_hour")
-    machine_hour = {str(role): table.read_number(str(role)) for role in hours}
-    used = fields.read_table("used").read_dataclass(_UsagePrices)
+    table = BenchFieldReader(role_prices, f"{where}.machine_hour")
+    machine_hour = {str(role): table.read_number(str(role)) for role in role_prices}
+    usage = fields.read_table("used").read_dataclass(_UsagePrices)
     # The table [machine] is retired, but is still accepted.
     has_machine = fields.has_field("machine")
     cores = (
@@ -120,10 +120,10 @@ def parse_prices(text: str, where: str) -> Prices:
         if has_machine
         else 2
     )
-    currency = fields.text("currency")
+    currency = fields.read_string("currency")
     fields.reject_unknown()
-    sent, written = used.gigabyte_sent, used.gigabyte_written
-    return Prices(currency, machine_hour, used.core_hour, sent, written, cores, text)
+    sent, written = usage.gigabyte_sent, usage.gigabyte_written
+    return Prices(currency, machine_hour, usage.core_hour, sent, written, cores, text)
 
 
 BYTES_PER_GIGABYTE = 1e9
@@ -142,7 +142,7 @@ class ResourceUsage:
     sent_bytes: float | None
     fsyncs: float | None
 
-    def cpu_per_order(self, orders: int, units: int = 1) -> float:
+    def cpu_time_per_order(self, orders: int, units: int = 1) -> float:
         """Return the CPU seconds per order multiplied by `units` (1000 gives ms)."""
         return self.cpu_s * units / orders
 
@@ -168,21 +168,24 @@ def usage_between(
     seconds = (last["at_ns"] - first["at_ns"]) / 1e9
     before = {component["name"]: component for component in first["components"]}
 
-    def more(now: Mapping[str, Any], counter: str) -> Any:
-        total, was = now.get(counter), before.get(now["name"], {}).get(counter, 0)
-        return None if total is None or was is None else total - was
+    def delta(component: Mapping[str, Any], counter: str) -> Any:
+        total, previous = (
+            component.get(counter),
+            before.get(component["name"], {}).get(counter, 0),
+        )
+        return None if total is None or previous is None else total - previous
 
     counters = ("cpu_seconds", "write_bytes", "sent_bytes", "fsyncs")
     return {
-        now["name"]: ResourceUsage(
-            now["role"], seconds, *(more(now, c) for c in counters)
+        component["name"]: ResourceUsage(
+            component["role"], seconds, *(delta(component, c) for c in counters)
         )
-        for now in last["components"]
+        for component in last["components"]
     }
 
 
 @dataclass(frozen=True, slots=True)
-class ComponentDemand:
+class ComponentResourceDemand:
     """One component's resource use per order at the measured load.
 
     The `*_per_order` fields divide the total use, including idle use, by the
@@ -201,19 +204,19 @@ class ComponentDemand:
 
 
 @dataclass(frozen=True, slots=True)
-class TargetDemand:
+class TargetResourceDemand:
     """The resource use of all components of a target, over `orders` orders."""
 
     seconds: float
     orders: int
-    components: tuple[ComponentDemand, ...]
+    components: tuple[ComponentResourceDemand, ...]
 
     @property
     def orders_per_s(self) -> float:
         """The number of orders completed per second during the measurement."""
         return self.orders / self.seconds
 
-    def total(self, figure: str) -> float | None:
+    def sum_over_components(self, figure: str) -> float | None:
         """Sum the field named `figure` over all components. Return None if it was not
         measured for one of them.
         """
@@ -221,9 +224,9 @@ class TargetDemand:
         return None if any(value is None for value in values) else sum(values)
 
 
-def compute_demand(
+def compute_resource_demand(
     loaded: Mapping[str, ResourceUsage], rest: Mapping[str, ResourceUsage], orders: int
-) -> TargetDemand | None:
+) -> TargetResourceDemand | None:
     """Compute each component's resource use per order from its use under load and when
     idle (`rest`). Return None if no order was completed.
     """
@@ -233,10 +236,10 @@ def compute_demand(
     for name, usage in loaded.items():
         idle = rest[name].scaled_to(usage.duration_s)
         components.append(
-            ComponentDemand(
+            ComponentResourceDemand(
                 name,
                 usage.role,
-                usage.cpu_per_order(orders),
+                usage.cpu_time_per_order(orders),
                 usage.written_bytes / orders,
                 None if usage.sent_bytes is None else usage.sent_bytes / orders,
                 None if usage.fsyncs is None else usage.fsyncs / orders,
@@ -247,7 +250,7 @@ def compute_demand(
             )
         )
     seconds = next(iter(loaded.values())).duration_s
-    return TargetDemand(seconds, orders, tuple(components))
+    return TargetResourceDemand(seconds, orders, tuple(components))
 
 
 @dataclass(frozen=True, slots=True)
@@ -266,24 +269,24 @@ class OrderCost:
     by_day: dict[int, float]
 
 
-def compute_order_cost(demand: TargetDemand, prices: Prices) -> OrderCost:
+def compute_order_cost(demand: TargetResourceDemand, prices: Prices) -> OrderCost:
     """Price a target's demand with a price list."""
     per_hour = sum(prices.hourly_price(c.role) for c in demand.components)
     cpu_s, written, sent = (
-        demand.total(figure)
-        for figure in (
+        demand.sum_over_components(field_name)
+        for field_name in (
             "cpu_s_per_order",
             "written_bytes_per_order",
             "sent_bytes_per_order",
         )
     )
-    used = (cpu_s or 0.0) / HOUR_S * prices.per_core_hour
-    used += (written or 0.0) / BYTES_PER_GIGABYTE * prices.per_gigabyte_written
-    used += (sent or 0.0) / BYTES_PER_GIGABYTE * prices.per_gigabyte_sent
+    usage_cost = (cpu_s or 0.0) / HOUR_S * prices.per_core_hour
+    usage_cost += (written or 0.0) / BYTES_PER_GIGABYTE * prices.per_gigabyte_written
+    usage_cost += (sent or 0.0) / BYTES_PER_GIGABYTE * prices.per_gigabyte_sent
     by_day = {orders: per_hour * 24 / orders for orders in DAILY_ORDER_VOLUMES}
     return OrderCost(
         per_hour,
-        used,
+        usage_cost,
         () if sent is not None else ("bytes sent",),
         per_hour / HOUR_S / demand.orders_per_s,
         by_day,
@@ -303,7 +306,7 @@ class CostResult:
     target: str
     missing: str | None = None
     durability: str = ""
-    demand: TargetDemand | None = None
+    demand: TargetResourceDemand | None = None
     not_measured: dict[str, str] = field(default_factory=dict)
     mix: dict[str, int] = field(default_factory=dict)
     unserved: int = 0
@@ -329,7 +332,7 @@ def load_costs(path: Path) -> tuple[list[CostResult], str]:
     return cost_file.targets, cost_file.prices
 
 
-TABLE_HEADER = (
+COST_TABLE_HEADER = (
     "component",
     "CPU ms/order",
     "of it added",
@@ -338,7 +341,7 @@ TABLE_HEADER = (
     "fsyncs/order",
     "disk bytes/order",
 )
-METHOD_NOTE = (
+METHODOLOGY_NOTE = (
     "Counted under a steady load and charged to the orders in it, browsing included. "
     "CPU and disk are told by the supervisor, bytes sent (with headers) and fsyncs are "
     "counted by the kernel. Added is what an order takes beyond what the component "
@@ -348,63 +351,72 @@ PRICE_SOURCE_NOTE = (
     "By an example price list, unless one was given. The price by the hour assumes one "
     "machine for each component."
 )
-PROJECTION_HINT = (
+CAPACITY_PROJECTION_HINT = (
     "For a projection of capacity, run: chandlery compare --scenario scaling"
 )
 
 
 def format_costs(result: CostResult, prices: Prices) -> list[str]:
     """Format one target's costs as lines for a terminal."""
-    body_lines = as_terminal_lines(_target_cost_blocks(result, prices))
+    body_lines = as_terminal_lines(_target_cost_report_blocks(result, prices))
     return [result.target, *(f"  {line}" for line in body_lines)]
 
 
-def cost_report_blocks(run_folder: Path) -> list[Block]:
+def cost_report_blocks(run_folder: Path) -> list[ReportBlock]:
     """Return the report blocks for a run's costs, or none if they were not measured."""
     results, prices = _load_run_costs(run_folder)
     if prices is None:
         return []
-    blocks: list[Block] = []
+    blocks: list[ReportBlock] = []
     for result in results:
-        blocks += [Heading(result.target), *_target_cost_blocks(result, prices)]
+        blocks += [Heading(result.target), *_target_cost_report_blocks(result, prices)]
     return [
-        Paragraph(METHOD_NOTE, "soft"),
+        Paragraph(METHODOLOGY_NOTE, "soft"),
         *blocks,
-        Paragraph(PROJECTION_HINT, "soft"),
+        Paragraph(CAPACITY_PROJECTION_HINT, "soft"),
         CollapsedDetails(
-            "The price list (an example unless you gave one)", [Code(prices.toml_text)]
+            "The price list (an example unless you gave one)",
+            [CodeBlock(prices.toml_text)],
         ),
     ]
 
 
-def price_report_blocks(run_folder: Path) -> list[Block]:
+def price_report_blocks(run_folder: Path) -> list[ReportBlock]:
     """Return a report table with each target's cost of 1,000 orders, both by resources
     consumed and by machine hours. Return [] if costs were not measured.
     """
     results, prices = _load_run_costs(run_folder)
     if prices is None:
         return []
-    money, rows = prices.currency, []
+    currency, rows = prices.currency, []
     for result in results:
         if result.demand is None:
             continue
         price = compute_order_cost(result.demand, prices)
-        without = (
+        caveat = (
             f" without {join_with_and(list(price.without))}" if price.without else ""
         )
         by_day = price.by_day.values()
         rows.append(
             [
                 *(result.target, format_number(price.machines_per_hour)),
-                format_number(price.used * 1000) + without,
-                *(format_number(each * 1000) for each in by_day),
+                format_number(price.used * 1000) + caveat,
+                *(format_number(cost * 1000) for cost in by_day),
             ]
         )
     header = (
-        *("target", f"machines, {money} an hour", f"1,000 orders by use, {money}"),
-        *(f"by the hour at {n:,} a day, {money}" for n in DAILY_ORDER_VOLUMES),
+        *(
+            "target",
+            f"machines, {currency} an hour",
+            f"1,000 orders by use, {currency}",
+        ),
+        *(f"by the hour at {n:,} a day, {currency}" for n in DAILY_ORDER_VOLUMES),
     )
-    return [Table(header, rows), Paragraph(PRICE_SOURCE_NOTE, "soft")] if rows else []
+    return (
+        [ReportTable(header, rows), Paragraph(PRICE_SOURCE_NOTE, "soft")]
+        if rows
+        else []
+    )
 
 
 def _load_run_costs(run_folder: Path) -> tuple[list[CostResult], Prices | None]:
@@ -415,11 +427,11 @@ def _load_run_costs(run_folder: Path) -> tuple[list[CostResult], Prices | None]:
     return results, parse_prices(price_list, "the run's price list")
 
 
-def _target_cost_blocks(result: CostResult, prices: Prices) -> list[Block]:
+def _target_cost_report_blocks(result: CostResult, prices: Prices) -> list[ReportBlock]:
     if result.demand is None:
         reason = result.missing or "no order became final while it was measured"
         return [Paragraph(f"not measured: {reason}")]
-    table = Table(TABLE_HEADER, _component_rows(result.demand))
+    table = ReportTable(COST_TABLE_HEADER, _component_rows(result.demand))
     return [table, BulletList(price_sentences(result, prices))]
 
 
@@ -428,36 +440,35 @@ def price_sentences(result: CostResult, prices: Prices) -> list[str]:
     demand = result.demand
     assert demand is not None
     price = compute_order_cost(demand, prices)
-    money = prices.currency
+    currency = prices.currency
     result_lines = [
         f"Measured: {demand.orders} orders in {format_number(demand.seconds)} s "
         f"({format_number(demand.orders_per_s)} a second); "
         + join_with_and([f"{count} {name}" for name, count in result.mix.items()])
         + f"; {result.unserved} not served."
     ]
-    without = (
-        f" (without {join_with_and(list(price.without))})" if price.without else ""
-    )
+    caveat = f" (without {join_with_and(list(price.without))})" if price.without else ""
     result_lines.append(
-        f"By use: {format_number(price.used * 1000)} {money} for 1,000 "
-        f"orders{without}. "
-        f"Machines: {format_number(price.machines_per_hour)} {money} an hour, so "
-        f"{format_number(price.at_measured_rate * 1000)} {money} for 1,000 orders at "
-        "the measured rate."
+        f"By use: {format_number(price.used * 1000)} {currency} for 1,000 "
+        f"orders{caveat}. "
+        f"Machines: {format_number(price.machines_per_hour)} {currency} an hour, so "
+        f"{format_number(price.at_measured_rate * 1000)} {currency} for 1,000 orders "
+        "at the measured rate."
     )
     result_lines += [
-        _daily_cost_sentence(orders, each, money)
-        for orders, each in price.by_day.items()
+        _daily_cost_sentence(orders, cost, currency)
+        for orders, cost in price.by_day.items()
     ]
     result_lines += [
-        f"Not measured: {what} ({why})." for what, why in result.not_measured.items()
+        f"Not measured: {counter} ({reason})."
+        for counter, reason in result.not_measured.items()
     ]
     return result_lines
 
 
-def _daily_cost_sentence(orders: int, each: float, money: str) -> str:
+def _daily_cost_sentence(orders: int, order_cost: float, currency: str) -> str:
     return (
-        f"At {orders:,} orders a day: {format_number(each * 1000)} {money} of "
+        f"At {orders:,} orders a day: {format_number(order_cost * 1000)} {currency} of "
         "machine hours for 1,000 orders."
     )
 
@@ -484,9 +495,9 @@ def cost_as_json(result: CostResult, prices: Prices) -> dict[str, Any]:
     }
 
 
-def _component_rows(demand: TargetDemand) -> list[Row]:
+def _component_rows(demand: TargetResourceDemand) -> list[ReportRow]:
     """Return one table row per component, followed by the total."""
-    rows: list[Row] = []
+    rows: list[ReportRow] = []
     for c in demand.components:
         figures = [
             c.cpu_s_per_order * 1000,
@@ -497,13 +508,16 @@ def _component_rows(demand: TargetDemand) -> list[Row]:
             c.written_bytes_per_order,
         ]
         rows.append([c.name, *map(number_cell, figures)])
-    cpu, added = demand.total("cpu_s_per_order"), demand.total("demand_s")
+    cpu, added = (
+        demand.sum_over_components("cpu_s_per_order"),
+        demand.sum_over_components("demand_s"),
+    )
     totals = [
         None if cpu is None else cpu * 1000,
         None if added is None else added * 1000,
-        demand.total("rest_cpu_share"),
-        demand.total("sent_bytes_per_order"),
-        demand.total("fsyncs_per_order"),
-        demand.total("written_bytes_per_order"),
+        demand.sum_over_components("rest_cpu_share"),
+        demand.sum_over_components("sent_bytes_per_order"),
+        demand.sum_over_components("fsyncs_per_order"),
+        demand.sum_over_components("written_bytes_per_order"),
     ]
     return [*rows, ["all", *map(number_cell, totals)]]

@@ -13,25 +13,25 @@ from chandlery.bench.analysis.faults import (
     FaultTimeline,
     merge_outage_periods,
 )
-from chandlery.bench.analysis.outage import OUTAGE_MERGE_GAP_S, Period
+from chandlery.bench.analysis.outage import OUTAGE_MERGE_GAP_S, TimeInterval
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.trial import TrialResult
 from chandlery.bench.results.descriptor import (
-    FAILURE_DETECTION_KEY,
+    DETECTION_TIMEOUTS_KEY,
     PRIMARY,
-    SITE_ROLE,
     STANDBY,
+    WHOLE_SITE_FAULT_ROLE,
 )
 from chandlery.bench.results.records import DetectionTimeout
 
-TIMEOUT_NAMES_BY_ROLE = {
+DETECTION_TIMEOUT_NAMES_BY_ROLE = {
     PRIMARY: ("lease",),
     "database": ("lease",),
     STANDBY: ("standbys",),
     "web": ("balancer",),
     "edge": ("name servers",),
     "validator": ("round timer",),
-    SITE_ROLE: ("lease", "round timer"),
+    WHOLE_SITE_FAULT_ROLE: ("lease", "round timer"),
 }
 """The names of the timeouts that detect a component's failure, by the component's role.
 The names match those in the target's descriptor.json.
@@ -55,7 +55,7 @@ class Outage:
     """Seconds from the injection to the start of the outage."""
 
     @property
-    def periods_s(self) -> Sequence[Period]:
+    def periods_outside_slo_s(self) -> Sequence[TimeInterval]:
         """The periods outside the SLO, in seconds since the injection. Results of
         earlier releases kept only the longest one.
         """
@@ -99,10 +99,12 @@ class Outage:
         """The timeout that detects this failure, if it is known."""
         software = self.target.descriptor.software if self.target.descriptor else {}
         timeouts = self.trial.typed_metadata.detection_timeouts(
-            software.get(FAILURE_DETECTION_KEY, "")
+            software.get(DETECTION_TIMEOUTS_KEY, "")
         )
-        names = TIMEOUT_NAMES_BY_ROLE.get(self.fault.role, ())
-        return next((one for one in timeouts if one.name.startswith(names)), None)
+        names = DETECTION_TIMEOUT_NAMES_BY_ROLE.get(self.fault.role, ())
+        return next(
+            (timeout for timeout in timeouts if timeout.name.startswith(names)), None
+        )
 
     @property
     def detection(self) -> str | None:
@@ -110,19 +112,21 @@ class Outage:
         return None if (timeout := self.detection_timeout) is None else timeout.text
 
 
-def _outage_periods(impact: CustomerImpact) -> Sequence[Period]:
+def _outage_periods(impact: CustomerImpact) -> Sequence[TimeInterval]:
     if impact.periods_s is not None:
         return impact.periods_s
     return [impact.disruption_s or (impact.at_s, impact.blocked_to_s or impact.at_s)]
 
 
-def outages_of(target: TargetResult, trial: TrialResult) -> list[Outage]:
+def outages_in_trial(target: TargetResult, trial: TrialResult) -> list[Outage]:
     """Return the outage of each fault that was injected in a trial."""
     injected = [(fault, fault.impact) for fault in trial.faults if fault.impact]
     outages = []
     for fault, impact in injected:
-        later = [other.at_s for _, other in injected if other.at_s > impact.at_s]
-        end_s = min(later, default=trial.load_s)
+        later_faults_s = [
+            other.at_s for _, other in injected if other.at_s > impact.at_s
+        ]
+        end_s = min(later_faults_s, default=trial.load_s)
         periods = _outage_periods(impact)
         from_s, to_s = merge_outage_periods(impact.at_s, periods)[-1]
         # Ignore a short disruption at the very end of the observation period. Such a
@@ -130,7 +134,9 @@ def outages_of(target: TargetResult, trial: TrialResult) -> list[Outage]:
         is_lasting = from_s == impact.at_s or end_s - from_s >= OUTAGE_MERGE_GAP_S
         # A broken target may reject requests immediately, so that no buyer is seen
         # waiting. Therefore also check whether the last orders failed.
-        still_fails = not later and fault.sells_again is False and impact.left > 0
+        still_fails = (
+            not later_faults_s and fault.sells_again is False and impact.left > 0
+        )
         is_down = still_fails or (impact.blocked > 0 and to_s >= end_s and is_lasting)
         seconds = None if is_down else impact.blocked_s
         if periods and not is_down:
@@ -144,13 +150,13 @@ def outages_of(target: TargetResult, trial: TrialResult) -> list[Outage]:
 class FaultExperiment:
     """One fault of the scenario, and the outages that the fault caused on each target.
 
-    `number` distinguishes faults of the same kind in a trial: 1 for the first, 2 for
-    the second, and so on.
+    `occurrence_number` distinguishes faults of the same kind in a trial: 1 for the
+    first, 2 for the second, and so on.
     """
 
     load_name: str
     kind: str
-    number: int
+    occurrence_number: int
     outages_by_target: dict[str, list[Outage]]
     """The outages by target, one per trial, including invalid trials."""
 
@@ -162,16 +168,16 @@ class FaultExperiment:
         """
         return max(
             (
-                one
-                for one in self.outages_by_target.get(target, ())
-                if one.trial.is_valid
+                outage
+                for outage in self.outages_by_target.get(target, ())
+                if outage.trial.is_valid
             ),
-            key=lambda one: (
-                figure(one),
-                one.seconds is None,
-                one.seconds,
-                one.impact.blocked,
-                one.longest_stall_s or 0.0,
+            key=lambda outage: (
+                figure(outage),
+                outage.seconds is None,
+                outage.seconds,
+                outage.impact.blocked,
+                outage.longest_stall_s or 0.0,
             ),
             default=None,
         )
@@ -187,15 +193,15 @@ def group_fault_experiments(result: RunResult) -> list[FaultExperiment]:
     for target in result.measured_targets:
         for trial in target.fault_trials:
             kind_counts = Counter[str]()
-            for outage in outages_of(target, trial):
+            for outage in outages_in_trial(target, trial):
                 kind = outage.fault.kind
                 kind_counts[kind] += 1
                 key = (trial.load_name, kind, kind_counts[kind])
                 experiment = experiments.setdefault(key, FaultExperiment(*key, {}))
                 experiment.outages_by_target.setdefault(target.name, []).append(outage)
-    names = [*result.load_names, *result.scenario.fault_trial_names]
+    names = [*result.load_level_names, *result.scenario.fault_trial_names]
     order = {name: position for position, name in enumerate(names)}
     return sorted(
         experiments.values(),
-        key=lambda one: (one.kind == "crash", order.get(one.load_name, 0)),
+        key=lambda group: (group.kind == "crash", order.get(group.load_name, 0)),
     )

@@ -26,31 +26,31 @@ from typing import Any
 from chandlery.bench.analysis.outage import OUTAGE_MERGE_GAP_S as OUTAGE_MERGE_GAP_S
 from chandlery.bench.analysis.outage import (
     OutageFigures,
-    Period,
-    RequestWait,
-    buyer_wait,
+    RequestTiming,
+    TimeInterval,
+    buyer_request_timing,
     measure_outage,
-    operation_wait,
+    request_timing_from_record,
 )
 from chandlery.bench.analysis.statistics import (
     RecoveryTimes,
     RequestSample,
-    rank_quantile_ms,
+    nearest_rank_quantile_ms,
     recovery_times,
+    recovery_window_width_s,
     split_into_windows,
-    window_width_s,
     worst_success_rate,
 )
 from chandlery.bench.analysis.terms import (
-    has_counted_operation,
+    includes_throughput_operation,
 )
 from chandlery.bench.results.history import RawTrial
-from chandlery.bench.results.samples import NS_PER_MS, NS_PER_S, Record
-from chandlery.bench.workload.scenario import Objective, Scenario
+from chandlery.bench.results.samples import NS_PER_MS, NS_PER_S, OperationRecord
+from chandlery.bench.workload.scenario import Scenario, ServiceLevelObjective
 
 # A target counts as selling again if any of this many most recent order requests
 # succeeded.
-FINAL_REQUESTS_CHECKED = 10
+RECOVERY_CHECK_REQUEST_COUNT = 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +76,7 @@ class CustomerImpact:
     patience_of_who_left_ms: float | None
     disruption_s: tuple[float, float] | None = None
     """Start and end of the longest disruption; None in results of earlier releases."""
-    periods_s: tuple[Period, ...] | None = None
+    periods_s: tuple[TimeInterval, ...] | None = None
     """The periods outside the SLO; None in results of earlier releases."""
     longest_stall_s: float | None = None
     """The longest time in which buyers waited and no order was completed; None in
@@ -103,68 +103,76 @@ class _BuyerWait:
 
 
 def customer_impacts(
-    records: Sequence[Record], scenario: Scenario, deaths_s: Sequence[float]
+    records: Sequence[OperationRecord], scenario: Scenario, deaths_s: Sequence[float]
 ) -> list[CustomerImpact]:
     """Return the effect of each fault on buyers, in chronological order. `deaths_s`
     holds the injection times of the faults.
     """
-    deaths_ns = sorted(int(at_s * NS_PER_S) for at_s in deaths_s)
+    faults_ns = sorted(int(at_s * NS_PER_S) for at_s in deaths_s)
     limit_ns = int(scenario.objective.order_latency_ms * NS_PER_MS)
-    hit: list[list[_BuyerWait]] = [[] for _ in deaths_ns]
+    fault_buyers: list[list[_BuyerWait]] = [[] for _ in faults_ns]
     for buyer in _buyer_waits(records, scenario):
-        if deaths_ns and buyer.ended_at_ns >= deaths_ns[0]:
+        if faults_ns and buyer.ended_at_ns >= faults_ns[0]:
             decided_ns = min(buyer.ended_at_ns, buyer.began_at_ns + limit_ns)
-            fault_index = bisect_right(deaths_ns, decided_ns) - 1
-            hit[max(0, fault_index)].append(buyer)
-    outages = _measure_outages(records, scenario, [ns / NS_PER_S for ns in deaths_ns])
+            fault_index = bisect_right(faults_ns, decided_ns) - 1
+            fault_buyers[max(0, fault_index)].append(buyer)
+    outages = _measure_outages(records, scenario, [ns / NS_PER_S for ns in faults_ns])
     return [
         _customer_impact(at_ns, buyers, outage, scenario.objective)
-        for at_ns, buyers, outage in zip(deaths_ns, hit, outages, strict=True)
+        for at_ns, buyers, outage in zip(faults_ns, fault_buyers, outages, strict=True)
     ]
 
 
 def _measure_outages(
-    records: Sequence[Record], scenario: Scenario, faults_s: Sequence[float]
+    records: Sequence[OperationRecord], scenario: Scenario, faults_s: Sequence[float]
 ) -> list[OutageFigures]:
     """Return the outage of each fault. `faults_s` holds their sorted times."""
     limit_s = scenario.objective.order_latency_ms / 1000
     steps = {kind.name: kind.steps for kind in scenario.sessions}
-    measured = scenario.workload.counted
-    waits: list[list[RequestWait]] = [[] for _ in faults_s]
+    counted = scenario.workload.counted
+    waits: list[list[RequestTiming]] = [[] for _ in faults_s]
     for record in records if faults_s else ():
         steps_left = steps.get(record.visit, ())[record.step :]
-        wait = buyer_wait(
-            operation_wait(record), record.operation, steps_left, limit_s, measured
+        wait = buyer_request_timing(
+            request_timing_from_record(record),
+            record.operation,
+            steps_left,
+            limit_s,
+            counted,
         )
         if wait is not None and not record.is_interrupted:
             decided_s = min(wait.end_s, wait.start_s + limit_s)
             waits[max(0, bisect_right(faults_s, decided_s) - 1)].append(wait)
     return [
-        measure_outage(own, fault_s, limit_s)
-        for fault_s, own in zip(faults_s, waits, strict=True)
+        measure_outage(fault_waits, fault_s, limit_s)
+        for fault_s, fault_waits in zip(faults_s, waits, strict=True)
     ]
 
 
-def _buyer_waits(records: Sequence[Record], scenario: Scenario) -> list[_BuyerWait]:
+def _buyer_waits(
+    records: Sequence[OperationRecord], scenario: Scenario
+) -> list[_BuyerWait]:
     """Return one `_BuyerWait` for every client session that intended to order."""
     workload = scenario.workload
-    buying = {
-        k.name for k in scenario.sessions if has_counted_operation(workload, k.steps)
+    buyer_kinds = {
+        k.name
+        for k in scenario.sessions
+        if includes_throughput_operation(workload, k.steps)
     }
     waits = []
     # Operations that came before the order and missed the SLO, by session number.
-    delayed: dict[int, Record] = {}
+    delayed: dict[int, OperationRecord] = {}
     for record in records:
         if record.is_interrupted:
             continue
         is_ok = record.outcome == "ok"
         if record.operation in workload.counted:
             late = delayed.pop(record.session, record)
-            waited = late if is_ok and late.latency_ns > record.latency_ns else record
-            waits.append(_BuyerWait(waited.intended_ns, waited.final_ns, is_ok))
+            slowest = late if is_ok and late.latency_ns > record.latency_ns else record
+            waits.append(_BuyerWait(slowest.intended_ns, slowest.final_ns, is_ok))
         elif scenario.objective.is_met(is_ok, record.latency_ns):
             continue
-        elif _has_order_in_remaining_steps(record, scenario, buying):
+        elif _has_order_in_remaining_steps(record, scenario, buyer_kinds):
             if is_ok:
                 delayed[record.session] = record
             else:
@@ -173,19 +181,19 @@ def _buyer_waits(records: Sequence[Record], scenario: Scenario) -> list[_BuyerWa
 
 
 def _has_order_in_remaining_steps(
-    record: Record, scenario: Scenario, buying: set[str]
+    record: OperationRecord, scenario: Scenario, buyer_kinds: set[str]
 ) -> bool:
-    if record.visit not in buying:
+    if record.visit not in buyer_kinds:
         return False
     (steps,) = (k.steps for k in scenario.sessions if k.name == record.visit)
-    return has_counted_operation(scenario.workload, steps[record.step :])
+    return includes_throughput_operation(scenario.workload, steps[record.step :])
 
 
 def _customer_impact(
     at_ns: int,
     buyers: Sequence[_BuyerWait],
     outage: OutageFigures,
-    objective: Objective,
+    objective: ServiceLevelObjective,
 ) -> CustomerImpact:
     blocked = [
         buyer
@@ -193,37 +201,43 @@ def _customer_impact(
         if not objective.is_met(buyer.has_bought, buyer.ended_at_ns - buyer.began_at_ns)
     ]
     bought_ns = [b.ended_at_ns - b.began_at_ns for b in buyers if b.has_bought]
-    left_ns = [b.ended_at_ns - b.began_at_ns for b in buyers if not b.has_bought]
+    abandoned_ns = [b.ended_at_ns - b.began_at_ns for b in buyers if not b.has_bought]
     return CustomerImpact(
         at_s=at_ns / NS_PER_S,
         buyers=len(buyers),
         blocked=len(blocked),
-        left=len(left_ns),
+        left=len(abandoned_ns),
         blocked_s=outage.outside_slo_s,
-        blocked_to_s=outage.periods_s[-1][1] if outage.periods_s else None,
+        blocked_to_s=outage.periods_outside_slo_s[-1][1]
+        if outage.periods_outside_slo_s
+        else None,
         median_wait_ms=median(bought_ns) / NS_PER_MS if bought_ns else None,
         longest_wait_ms=max(bought_ns) / NS_PER_MS if bought_ns else None,
-        patience_of_who_left_ms=median(left_ns) / NS_PER_MS if left_ns else None,
+        patience_of_who_left_ms=median(abandoned_ns) / NS_PER_MS
+        if abandoned_ns
+        else None,
         disruption_s=max(
-            merge_outage_periods(at_ns / NS_PER_S, outage.periods_s),
+            merge_outage_periods(at_ns / NS_PER_S, outage.periods_outside_slo_s),
             key=lambda period: period[1] - period[0],
         ),
-        periods_s=outage.periods_s,
+        periods_s=outage.periods_outside_slo_s,
         longest_stall_s=outage.longest_stall_s,
     )
 
 
-def merge_outage_periods(fault_s: float, periods_s: Sequence[Period]) -> list[Period]:
+def merge_outage_periods(
+    fault_s: float, periods_s: Sequence[TimeInterval]
+) -> list[TimeInterval]:
     """Join the periods outside the SLO that are less than OUTAGE_MERGE_GAP_S seconds
     apart. The first disruption starts at the fault, and may be empty.
     """
-    joined = [(fault_s, fault_s)]
+    merged = [(fault_s, fault_s)]
     for start_s, end_s in periods_s:
-        if start_s - joined[-1][1] < OUTAGE_MERGE_GAP_S:
-            joined[-1] = joined[-1][0], end_s
+        if start_s - merged[-1][1] < OUTAGE_MERGE_GAP_S:
+            merged[-1] = merged[-1][0], end_s
         else:
-            joined.append((start_s, end_s))
-    return joined
+            merged.append((start_s, end_s))
+    return merged
 
 
 @dataclass(frozen=True, slots=True)
@@ -267,7 +281,7 @@ class FaultTimeline:
 def fault_timelines(
     raw: RawTrial,
     scenario: Scenario,
-    baseline: Sequence[Record],
+    baseline: Sequence[OperationRecord],
     lost: Collection[str] | None = None,
 ) -> list[FaultTimeline]:
     """Return the faults of a trial in the order of injection. `lost` holds the
@@ -281,46 +295,48 @@ def fault_timelines(
             event_groups.append(latest[key])
         latest[key].append(event)
     injected = [c for c in event_groups if all(e["event"] != "not_run" for e in c)]
-    start_of = _simultaneous_start_times(
+    start_of = _align_simultaneous_fault_times(
         (c[0]["at_ns"] / 1e9 for c in injected if c[0]["event"] == "asked"), scenario
     )
-    moments_s = sorted({*start_of.values()})
+    faults_s = sorted({*start_of.values()})
     timelines = [
-        _build_timeline(raw, scenario, baseline, c, moments_s) for c in event_groups
+        _build_timeline(raw, scenario, baseline, c, faults_s) for c in event_groups
     ]
-    impacts = customer_impacts(raw.records, scenario, moments_s)
-    by_moment = dict(zip(moments_s, impacts, strict=True))
+    impacts = customer_impacts(raw.records, scenario, faults_s)
+    impact_by_time = dict(zip(faults_s, impacts, strict=True))
     # Attribute each lost order to the first fault after the order was sent. If no fault
     # followed, attribute it to the last fault.
     losses = Counter(
-        moments_s[min(bisect_left(moments_s, r.sent_ns / 1e9), len(moments_s) - 1)]
-        for r in (raw.records if lost and moments_s else ())
+        faults_s[min(bisect_left(faults_s, r.sent_ns / 1e9), len(faults_s) - 1)]
+        for r in (raw.records if lost and faults_s else ())
         if r.operation in scenario.workload.audited and r.reference in (lost or ())
     )
     return [
-        course
-        if course.not_run or course.asked_s is None or course.asked_s not in start_of
+        timeline
+        if timeline.not_run
+        or timeline.asked_s is None
+        or timeline.asked_s not in start_of
         else dataclasses.replace(
-            course,
-            impact=by_moment[start_of[course.asked_s]],
-            orders_lost=None if lost is None else losses[start_of[course.asked_s]],
+            timeline,
+            impact=impact_by_time[start_of[timeline.asked_s]],
+            orders_lost=None if lost is None else losses[start_of[timeline.asked_s]],
         )
-        for course in timelines
+        for timeline in timelines
     ]
 
 
-def _simultaneous_start_times(
-    asked_s: Iterable[float], scenario: Scenario
+def _align_simultaneous_fault_times(
+    faults_s: Iterable[float], scenario: Scenario
 ) -> dict[float, float]:
     """Map each fault's time to the time of the first fault that began together with it.
 
     A waiting buyer is affected only after the SLO's latency limit. If the next fault
     came sooner, it would get all the blame, and the first would appear harmless.
     """
-    together_s = min(scenario.objective.order_latency_ms / 1000, OUTAGE_MERGE_GAP_S)
+    window_s = min(scenario.objective.order_latency_ms / 1000, OUTAGE_MERGE_GAP_S)
     starts, first_s = {}, -math.inf
-    for at_s in sorted(asked_s):
-        if at_s - first_s >= together_s:
+    for at_s in sorted(faults_s):
+        if at_s - first_s >= window_s:
             first_s = at_s
         starts[at_s] = first_s
     return starts
@@ -329,47 +345,49 @@ def _simultaneous_start_times(
 def _build_timeline(
     raw: RawTrial,
     scenario: Scenario,
-    baseline: Sequence[Record],
+    baseline: Sequence[OperationRecord],
     events: list[dict[str, Any]],
-    moments_s: Sequence[float],
+    faults_s: Sequence[float],
 ) -> FaultTimeline:
-    first: dict[str, dict[str, Any]] = {}
+    first_events: dict[str, dict[str, Any]] = {}
     for event in events:
-        first.setdefault(event["event"], event)
-    asked_s, dead_s, running_s = (
-        first[name]["at_ns"] / 1e9 if name in first else None
+        first_events.setdefault(event["event"], event)
+    injected_s, dead_s, running_s = (
+        first_events[name]["at_ns"] / 1e9 if name in first_events else None
         for name in ("asked", "dead", "running")
     )
-    not_run = first["not_run"]["reason"] if "not_run" in first else None
-    start_s = math.inf if asked_s is None else asked_s
-    next_s = min((at_s for at_s in moments_s if at_s > start_s), default=math.inf)
+    not_run = first_events["not_run"]["reason"] if "not_run" in first_events else None
+    start_s = math.inf if injected_s is None else injected_s
+    next_s = min((at_s for at_s in faults_s if at_s > start_s), default=math.inf)
     end_s = min(next_s, scenario.phases.load_duration_s)
-    touched = _records_ending_after(raw.records, start_s)
+    since_fault = _records_ending_after(raw.records, start_s)
     # Leave out operations that were still in progress when the next fault began; they
     # count towards the next fault.
-    after = [record for record in touched if record.final_ns < next_s * 1e9]
+    records = [record for record in since_fault if record.final_ns < next_s * 1e9]
     requests = [
         sample
-        for sample in request_samples(touched)
+        for sample in request_samples(since_fault)
         if start_s * 1e9 <= sample.started_at_ns < next_s * 1e9 - sample.latency_ns
     ]
     session_ok: dict[int, bool] = {}
-    for record in after:
+    for record in records:
         served = record.outcome == "ok" and session_ok.get(record.session, True)
         session_ok[record.session] = served
-    orders = [r for r in after if r.operation in scenario.workload.counted]
+    orders = [r for r in records if r.operation in scenario.workload.counted]
     orders_ms = [r.latency_ns / 1e6 for r in orders if r.outcome != "failed"]
     return FaultTimeline(
         kind=events[0]["fault"],
         component=events[0]["component"],
-        role=first.get("asked", {}).get("role", ""),
-        asked_s=asked_s,
+        role=first_events.get("asked", {}).get("role", ""),
+        asked_s=injected_s,
         dead_s=dead_s,
         running_s=running_s,
         not_run=not_run,
-        recovery=_measure_recovery(scenario, baseline, requests, asked_s, end_s),
+        recovery=_measure_recovery_times(
+            scenario, baseline, requests, injected_s, end_s
+        ),
         requests_failed=sum(not sample.ok for sample in requests),
-        operations_unserved=sum(record.outcome != "ok" for record in after),
+        operations_unserved=sum(record.outcome != "ok" for record in records),
         last_failure_s=_last_failure_time_s(requests),
         worst_second_share=worst_success_rate(requests, 1.0),
         worst_10_s_share=worst_success_rate(requests, 10.0)
@@ -381,14 +399,16 @@ def _build_timeline(
         shoppers=len(session_ok),
         shoppers_served=sum(session_ok.values()),
         slowest_order_ms=max(orders_ms, default=None),
-        sells_again=_is_selling_at_end(orders),
+        sells_again=_accepts_orders_at_end(orders),
     )
 
 
-def _is_selling_at_end(orders: Sequence[Record]) -> bool | None:
+def _accepts_orders_at_end(orders: Sequence[OperationRecord]) -> bool | None:
     requests = request_samples(orders)
     last = nlargest(
-        FINAL_REQUESTS_CHECKED, requests, key=lambda request: request.started_at_ns
+        RECOVERY_CHECK_REQUEST_COUNT,
+        requests,
+        key=lambda request: request.started_at_ns,
     )
     return any(request.ok for request in last) if last else None
 
@@ -399,28 +419,32 @@ def _last_failure_time_s(requests: Sequence[RequestSample]) -> float | None:
     return max(ends, default=None)
 
 
-def _records_ending_after(records: Sequence[Record], moment_s: float) -> list[Record]:
-    """Return the operations that ended at or after `moment_s`."""
-    return [record for record in records if record.final_ns >= moment_s * 1e9]
+def _records_ending_after(
+    records: Sequence[OperationRecord], time_s: float
+) -> list[OperationRecord]:
+    """Return the operations that ended at or after `time_s`."""
+    return [record for record in records if record.final_ns >= time_s * 1e9]
 
 
-def _measure_recovery(
+def _measure_recovery_times(
     scenario: Scenario,
-    baseline: Sequence[Record],
+    baseline: Sequence[OperationRecord],
     requests: Sequence[RequestSample],
-    asked_s: float | None,
+    injected_s: float | None,
     end_s: float,
 ) -> RecoveryTimes | None:
-    if asked_s is None:
+    if injected_s is None:
         return None
-    before = request_samples(baseline)
-    width_s = window_width_s(len(before) / scenario.phases.baseline_s)
-    windows = split_into_windows(requests, asked_s, end_s, width_s)
-    usual_p99_ms = rank_quantile_ms([sample.latency_ns for sample in before], 0.99)
-    return recovery_times(windows, asked_s, usual_p99_ms)
+    samples = request_samples(baseline)
+    width_s = recovery_window_width_s(len(samples) / scenario.phases.baseline_s)
+    windows = split_into_windows(requests, injected_s, end_s, width_s)
+    base_p99_ms = nearest_rank_quantile_ms(
+        [sample.latency_ns for sample in samples], 0.99
+    )
+    return recovery_times(windows, injected_s, base_p99_ms)
 
 
-def request_samples(records: Sequence[Record]) -> list[RequestSample]:
+def request_samples(records: Sequence[OperationRecord]) -> list[RequestSample]:
     """Return one sample for each request of the operations, including retries."""
     return [
         RequestSample(

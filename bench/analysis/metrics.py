@@ -25,9 +25,9 @@ from chandlery.bench.analysis.terms import (
     workload_wording,
 )
 from chandlery.bench.analysis.trial import TrialResult
-from chandlery.bench.results.folder import IDLE_CORES_KEY
+from chandlery.bench.results.folder import CORES_USED_AT_IDLE_KEY
 from chandlery.bench.workload.profile import WorkloadProfile
-from chandlery.bench.workload.shop import SHOP
+from chandlery.bench.workload.shop import SHOP_WORKLOAD
 
 MetricExtractor = Callable[[TrialResult], float | None]
 
@@ -43,41 +43,41 @@ class Metric:
     unit: str
     more_is_better: bool
     extract_value: MetricExtractor
-    is_compared: bool = True
+    is_compared_across_targets: bool = True
     """Whether reports give the metric's ratios between targets and between runs."""
-    operation: str = ""
+    operation_name: str = ""
     """The operation whose latency this is, unless it is about the counted ones."""
 
 
 def _latency_extractor(quantile: float, operation: str = "") -> MetricExtractor:
-    def figure(trial: TrialResult) -> float | None:
-        found = (
+    def extract(trial: TrialResult) -> float | None:
+        result = (
             trial.operations.get(operation)
             if operation
-            else trial.counted_operations_result
+            else trial.throughput_operations_result
         )
-        return None if found is None else found.latency.quantiles_ms[quantile]
+        return None if result is None else result.latency.quantiles_ms[quantile]
 
-    return figure
+    return extract
 
 
 def _cpu_ms_per_order(trial: TrialResult) -> float | None:
     return None if trial.cost is None else trial.cost.cpu_ms_per_order
 
 
-def _idle_cores(trial: TrialResult) -> float | None:
-    cores: float | None = trial.typed_metadata.provisioning.get(IDLE_CORES_KEY)
+def _cores_used_when_idle(trial: TrialResult) -> float | None:
+    cores: float | None = trial.typed_metadata.provisioning.get(CORES_USED_AT_IDLE_KEY)
     return cores
 
 
-def _rounded_idle_cores(trial: TrialResult) -> float | None:
+def _rounded_cores_used_when_idle(trial: TrialResult) -> float | None:
     """Round the idle CPU to 0.01 cores, the resolution of a short measurement."""
-    cores = _idle_cores(trial)
+    cores = _cores_used_when_idle(trial)
     return None if cores is None else round(cores, 2)
 
 
-def _marginal_cpu_ms(trial: TrialResult) -> float | None:
-    cost, idle = trial.cost, _idle_cores(trial)
+def _marginal_cpu_ms_per_order(trial: TrialResult) -> float | None:
+    cost, idle = trial.cost, _cores_used_when_idle(trial)
     if cost is None or idle is None or not cost.orders:
         return None
     additional_s = cost.cpu_s - idle * cost.seconds
@@ -98,11 +98,11 @@ def _goodput_per_s(trial: TrialResult) -> float:
 @cache
 def workload_metrics(workload: WorkloadProfile) -> tuple[Metric, ...]:
     """Return a workload's metrics, in the order in which reports list them."""
-    terms = workload_wording(workload)
+    wording = workload_wording(workload)
     latencies = [
         Metric(
             f"order_latency_ms_p{p}",
-            f"{terms.latency_label_prefix} latency p{p}",
+            f"{wording.latency_label_prefix} latency p{p}",
             "ms",
             False,
             _latency_extractor(p / 100),
@@ -110,16 +110,16 @@ def workload_metrics(workload: WorkloadProfile) -> tuple[Metric, ...]:
         for p in (50, 95, 99)
     ]
     resources = (
-        ("idle_cores", "Idle CPU", "cores", _rounded_idle_cores),
+        ("idle_cores", "Idle CPU", "cores", _rounded_cores_used_when_idle),
         (
             "cpu_ms_per_additional_order",
-            f"CPU per additional {terms.singular_noun}",
+            f"CPU per additional {wording.singular_noun}",
             "ms",
-            _marginal_cpu_ms,
+            _marginal_cpu_ms_per_order,
         ),
         (
             "disk_kb_per_order",
-            f"Disk writes per {terms.singular_noun}",
+            f"Disk writes per {wording.singular_noun}",
             "kB",
             _written_kb_per_order,
         ),
@@ -129,17 +129,21 @@ def workload_metrics(workload: WorkloadProfile) -> tuple[Metric, ...]:
         *_operation_metrics(workload),
         Metric(
             "cpu_ms_per_order",
-            f"CPU per {terms.singular_noun}",
+            f"CPU per {wording.singular_noun}",
             "ms",
             False,
             _cpu_ms_per_order,
         ),
         Metric(
-            "goodput_orders_per_s", "Throughput", terms.rate_unit, True, _goodput_per_s
+            "goodput_orders_per_s",
+            "Throughput",
+            wording.rate_unit,
+            True,
+            _goodput_per_s,
         ),
         *(
-            Metric(name, words, unit, False, figure, is_compared=False)
-            for name, words, unit, figure in resources
+            Metric(name, label, unit, False, extract, is_compared_across_targets=False)
+            for name, label, unit, extract in resources
         ),
     )
 
@@ -159,18 +163,22 @@ def _operation_metrics(workload: WorkloadProfile) -> list[Metric]:
             if (name,) != workload.counted
         }
     return [
-        Metric(key, words, "ms", False, _latency_extractor(0.5, name), operation=name)
-        for name, (key, words) in labels.items()
+        Metric(
+            key, label, "ms", False, _latency_extractor(0.5, name), operation_name=name
+        )
+        for name, (key, label) in labels.items()
     ]
 
 
-METRICS_BY_NAME = {metric.name: metric for metric in workload_metrics(SHOP)}
+METRICS_BY_NAME = {metric.name: metric for metric in workload_metrics(SHOP_WORKLOAD)}
 """The shop's metrics. `RunResult.metrics` has those of any workload."""
 COMPARED_METRICS = tuple(
-    metric for metric in METRICS_BY_NAME.values() if metric.is_compared
+    metric for metric in METRICS_BY_NAME.values() if metric.is_compared_across_targets
 )
 RESOURCE_METRICS = tuple(
-    metric for metric in METRICS_BY_NAME.values() if not metric.is_compared
+    metric
+    for metric in METRICS_BY_NAME.values()
+    if not metric.is_compared_across_targets
 )
 """Metrics that are given for each target, but are not compared between targets. Only
 figures.json has the CPU per additional order, which depends too much on the load.

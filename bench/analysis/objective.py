@@ -25,16 +25,20 @@ from dataclasses import dataclass
 from operator import itemgetter
 from typing import Any, NamedTuple
 
-from chandlery.bench.analysis.statistics import rank_quantile_ms
+from chandlery.bench.analysis.statistics import nearest_rank_quantile_ms
 from chandlery.bench.analysis.terms import (
     replace_control_characters,
     workload_wording,
 )
 from chandlery.bench.results.history import filter_records
-from chandlery.bench.results.samples import NS_PER_S, WORKLOAD_ERROR_PREFIX, Record
+from chandlery.bench.results.samples import (
+    NS_PER_S,
+    WORKLOAD_ERROR_PREFIX,
+    OperationRecord,
+)
 from chandlery.bench.workload.profile import WorkloadProfile
-from chandlery.bench.workload.scenario import Objective
-from chandlery.bench.workload.shop import SHOP
+from chandlery.bench.workload.scenario import ServiceLevelObjective
+from chandlery.bench.workload.shop import SHOP_WORKLOAD
 
 GENERATOR_ERRORS = {
     os.strerror(code).lower(): os.strerror(code).lower()
@@ -47,7 +51,7 @@ GENERATOR_ERRORS = {
     )
 }
 """Error texts that mean the load generator's own machine ran out of resources."""
-REASON_PATTERNS = (
+FAILURE_REASON_PATTERNS = (
     (r"^timeout$", "timed out"),
     (r"connect call failed|connection refused|notconnected", "connection refused"),
     (r"cannot connect to host", "no connection"),
@@ -57,8 +61,8 @@ REASON_PATTERNS = (
 )
 SOURCE_LOCATION_PATTERN = re.compile(r"[^/]*?\.py:\d+:")
 """The start of an error text that names a line of the workload."""
-REASON_LENGTH_MAX = 60
-NO_REASON = "no reason given"
+FAILURE_REASON_LENGTH_MAX = 60
+UNKNOWN_FAILURE_REASON = "no reason given"
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +80,7 @@ class FailureCount:
 
 
 def count_failures(
-    records: Sequence[Record], fault_at_s: float | None
+    records: Sequence[OperationRecord], fault_at_s: float | None
 ) -> list[FailureCount]:
     """Count the failed operations by the error of their last attempt."""
     fault_ns = float("inf") if fault_at_s is None else fault_at_s * NS_PER_S
@@ -97,31 +101,34 @@ def count_failures(
 def merge_failure_counts(failures: Iterable[FailureCount]) -> list[FailureCount]:
     """Merge failures with the same operation and reason, the most frequent first."""
     counts: dict[tuple[str, str, bool], list[int]] = {}
-    for one in failures:
-        key = (one.operation, one.reason, one.is_own)
-        quiet, broken = counts.get(key, (0, 0))
-        counts[key] = [quiet + one.quiet, broken + one.broken]
+    for failure in failures:
+        key = (failure.operation, failure.reason, failure.is_own)
+        before, after = counts.get(key, (0, 0))
+        counts[key] = [before + failure.quiet, after + failure.broken]
     merged = [
-        FailureCount(operation, reason, quiet, broken, own)
-        for (operation, reason, own), (quiet, broken) in counts.items()
+        FailureCount(operation, reason, before, after, by_generator)
+        for (operation, reason, by_generator), (before, after) in counts.items()
     ]
     return sorted(merged, key=lambda f: (-f.quiet - f.broken, f.operation, f.reason))
 
 
-def failure_reason(record: Record) -> str:
+def failure_reason(record: OperationRecord) -> str:
     """Return a short, normalized reason for an operation's failure."""
-    error = _last_error(record)
-    if located := SOURCE_LOCATION_PATTERN.match(error):
+    error = _last_attempt_error(record)
+    if location := SOURCE_LOCATION_PATTERN.match(error):
         return replace_control_characters(
-            located[0] + _mask_amounts_and_addresses(error[located.end() :])
+            location[0] + _mask_amounts_and_addresses(error[location.end() :])
         ).strip()
     if (generator_error := _match_generator_error(error)) is not None:
         return generator_error
-    for pattern, description in REASON_PATTERNS:
+    for pattern, description in FAILURE_REASON_PATTERNS:
         if match := re.search(pattern, error, re.IGNORECASE):
             return match.expand(description)
     text = _mask_amounts_and_addresses(error.replace("_", " "))
-    return replace_control_characters(text[:REASON_LENGTH_MAX]).strip() or NO_REASON
+    return (
+        replace_control_characters(text[:FAILURE_REASON_LENGTH_MAX]).strip()
+        or UNKNOWN_FAILURE_REASON
+    )
 
 
 def _mask_amounts_and_addresses(text: str) -> str:
@@ -129,50 +136,50 @@ def _mask_amounts_and_addresses(text: str) -> str:
     return re.sub(r"0x[0-9a-f]+|\d{2,}", "…", text, flags=re.I)
 
 
-def is_generator_failure(record: Record) -> bool:
+def is_generator_failure(record: OperationRecord) -> bool:
     """Return whether an operation failed because of the workload's code, or because the
     load generator ran out of resources, such as file descriptors.
     """
     return record.outcome != "ok" and (
         is_workload_failure(record)
-        or _match_generator_error(_last_error(record)) is not None
+        or _match_generator_error(_last_attempt_error(record)) is not None
     )
 
 
-def is_workload_failure(record: Record) -> bool:
+def is_workload_failure(record: OperationRecord) -> bool:
     """Return whether an operation failed because of the workload's code."""
-    return record.outcome != "ok" and _last_error(record).startswith(
+    return record.outcome != "ok" and _last_attempt_error(record).startswith(
         WORKLOAD_ERROR_PREFIX
     )
 
 
-def has_unsent_request(record: Record) -> bool:
+def has_unsent_request(record: OperationRecord) -> bool:
     """True if the load generator lacked the resources to send one of the operation's
     requests.
     """
     return any(a.error and _match_generator_error(a.error) for a in record.attempts)
 
 
-def _last_error(record: Record) -> str:
+def _last_attempt_error(record: OperationRecord) -> str:
     return (record.attempts[-1].error or "") if record.attempts else ""
 
 
 def _match_generator_error(error: str) -> str | None:
     lowered = error.lower()
-    return next((words for words in GENERATOR_ERRORS if words in lowered), None)
+    return next((text for text in GENERATOR_ERRORS if text in lowered), None)
 
 
-STALL_MIN_FRACTION_OF_SLO = 0.1
+GENERATOR_STALL_FRACTION_OF_SLO = 0.1
 """A stall of the load generator matters if it lasts at least this fraction of the SLO's
 latency limit. Operations that overlap such a stall are not judged against the SLO.
 """
 # The SLO is judged only if at least this fraction of the operations was unaffected by
 # problems of the load generator.
-SLO_JUDGED_FRACTION_MIN = 0.5
+UNDISTURBED_RECORD_FRACTION_MIN = 0.5
 
 
 @dataclass(frozen=True, slots=True)
-class ServiceTotals:
+class SuccessAndLatencyStats:
     """Totals for a set of orders or sessions: their number, how many succeeded, and
     their latency at the SLO's quantile. The latency is None if all were refused.
     """
@@ -194,46 +201,46 @@ class SloVerdict:
     """
 
     held: bool | None
-    orders: ServiceTotals
-    visits: ServiceTotals
+    orders: SuccessAndLatencyStats
+    visits: SuccessAndLatencyStats
     misses: tuple[str, ...] = ()
 
 
 def evaluate_slo(
-    objective: Objective,
-    records: Sequence[Record],
+    objective: ServiceLevelObjective,
+    records: Sequence[OperationRecord],
     lag: Sequence[Mapping[str, Any]],
-    workload: WorkloadProfile = SHOP,
+    workload: WorkloadProfile = SHOP_WORKLOAD,
 ) -> SloVerdict:
     """Judge the operations of a fault-free phase against the SLO. `lag` holds the load
     generator's per-second samples of its own scheduling delay.
     """
-    pauses = generator_stalls(
-        lag, STALL_MIN_FRACTION_OF_SLO * objective.order_latency_ms
+    stalls = generator_stalls(
+        lag, GENERATOR_STALL_FRACTION_OF_SLO * objective.order_latency_ms
     )
-    clean = filter_records(
+    usable = filter_records(
         records,
-        lambda r: not is_generator_failure(r) and not _overlaps_stall(pauses, r),
+        lambda r: not is_generator_failure(r) and not _overlaps_stall(stalls, r),
     )
     session_results: dict[int, _StepResult] = {}
-    for record in clean:
-        wait, earlier = _step_result(record), session_results.get(record.session)
+    for record in usable:
+        step, earlier = _step_result(record), session_results.get(record.session)
         session_results[record.session] = (
-            wait if earlier is None else earlier.merged_with(wait)
+            step if earlier is None else earlier.merged_with(step)
         )
-    quantile, measured = objective.order_quantile, workload.counted
-    placed = (_step_result(r) for r in clean if r.operation in measured)
+    quantile, counted = objective.order_quantile, workload.counted
+    order_steps = (_step_result(r) for r in usable if r.operation in counted)
     orders, session_totals = (
-        _service_totals(placed, quantile),
-        _service_totals(session_results.values(), quantile),
+        _success_and_latency_stats(order_steps, quantile),
+        _success_and_latency_stats(session_results.values(), quantile),
     )
     if not records:
         return SloVerdict(None, orders, session_totals, ("no session arrived",))
-    if len(clean) < SLO_JUDGED_FRACTION_MIN * len(records):
+    if len(usable) < UNDISTURBED_RECORD_FRACTION_MIN * len(records):
         reason = "the load generator stalled or could not send"
         return SloVerdict(None, orders, session_totals, (reason,))
     misses = []
-    if any(r.operation in measured for r in records) or not session_totals.ok:
+    if any(r.operation in counted for r in records) or not session_totals.ok:
         misses += _describe_slo_misses(
             objective,
             orders,
@@ -256,23 +263,23 @@ def generator_stalls(
     second.
     """
     stalls: list[tuple[int, int]] = []
-    for line in lag:
-        longest_us = max(line["lags_us"], default=0)
+    for sample in lag:
+        longest_us = max(sample["lags_us"], default=0)
         if longest_us >= pause_ms * 1000:
-            second_ns = int(line["second"]) * NS_PER_S
+            second_ns = int(sample["second"]) * NS_PER_S
             stalls.append((second_ns - longest_us * 1000, second_ns + NS_PER_S))
     merged: list[tuple[int, int]] = []
     for from_ns, until_ns in sorted(stalls):
         if merged and from_ns <= merged[-1][1]:
-            from_ns, before_ns = merged.pop()
-            until_ns = max(until_ns, before_ns)
+            from_ns, previous_end_ns = merged.pop()
+            until_ns = max(until_ns, previous_end_ns)
         merged.append((from_ns, until_ns))
     return merged
 
 
-def _overlaps_stall(pauses: Sequence[tuple[int, int]], record: Record) -> bool:
-    first = bisect_right(pauses, record.intended_ns, key=itemgetter(1))
-    return first < len(pauses) and pauses[first][0] < record.final_ns
+def _overlaps_stall(stalls: Sequence[tuple[int, int]], record: OperationRecord) -> bool:
+    first = bisect_right(stalls, record.intended_ns, key=itemgetter(1))
+    return first < len(stalls) and stalls[first][0] < record.final_ns
 
 
 class _StepResult(NamedTuple):
@@ -282,51 +289,58 @@ class _StepResult(NamedTuple):
     refused.
     """
 
-    longest_ns: int
+    max_latency_ns: int
     is_ok: bool
     is_refused: bool
 
     def merged_with(self, other: "_StepResult") -> "_StepResult":
         """Merge this result with the result of another step of the same session."""
         return _StepResult(
-            max(self.longest_ns, other.longest_ns),
+            max(self.max_latency_ns, other.max_latency_ns),
             self.is_ok and other.is_ok,
             self.is_refused or other.is_refused,
         )
 
 
-def _step_result(record: Record) -> _StepResult:
+def _step_result(record: OperationRecord) -> _StepResult:
     return _StepResult(
         record.latency_ns, record.outcome == "ok", record.outcome == "failed"
     )
 
 
-def _service_totals(waits: Iterable[_StepResult], quantile: float) -> ServiceTotals:
+def _success_and_latency_stats(
+    steps: Iterable[_StepResult], quantile: float
+) -> SuccessAndLatencyStats:
     """Count the orders or sessions, and compute their latency at `quantile`.
 
     The latency excludes refused requests. Timed-out requests count with their full
     duration.
     """
-    count, ok, waits_ns = 0, 0, []
-    for wait in waits:
+    count, ok, latencies_ns = 0, 0, []
+    for step in steps:
         count += 1
-        ok += wait.is_ok
-        if not wait.is_refused:
-            waits_ns.append(wait.longest_ns)
-    return ServiceTotals(count, ok, rank_quantile_ms(waits_ns, quantile))
+        ok += step.is_ok
+        if not step.is_refused:
+            latencies_ns.append(step.max_latency_ns)
+    return SuccessAndLatencyStats(
+        count, ok, nearest_rank_quantile_ms(latencies_ns, quantile)
+    )
 
 
 def _describe_slo_misses(
-    objective: Objective, served: ServiceTotals, counted: str, timed: str
+    objective: ServiceLevelObjective,
+    totals: SuccessAndLatencyStats,
+    noun: str,
+    latency_label: str,
 ) -> list[str]:
     """Describe each way in which the orders or sessions missed the SLO."""
     misses = []
-    if not served.count or served.success_fraction < objective.success_share:
-        misses.append(f"{served.ok:,} of {served.count:,} {counted} served")
-    waited_ms = served.quantile_ms
-    if waited_ms is not None and waited_ms > objective.order_latency_ms:
+    if not totals.count or totals.success_fraction < objective.success_share:
+        misses.append(f"{totals.ok:,} of {totals.count:,} {noun} served")
+    latency_ms = totals.quantile_ms
+    if latency_ms is not None and latency_ms > objective.order_latency_ms:
         misses.append(
-            f"p{objective.order_quantile * 100:g} latency {waited_ms:,.0f} ms "
-            f"for {timed}"
+            f"p{objective.order_quantile * 100:g} latency {latency_ms:,.0f} ms "
+            f"for {latency_label}"
         )
     return misses

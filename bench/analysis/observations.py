@@ -38,22 +38,24 @@ def summarize_blocks(
     )
     if not final_blocks:
         return None
-    moments = [moment for moment, _ in final_blocks]
-    gaps = [(after - before, before) for before, after in pairwise(moments)]
+    times_s = [time_s for time_s, _ in final_blocks]
+    gaps = [(after - before, before) for before, after in pairwise(times_s)]
     longest = max(gaps, default=None)
     return BlockStatistics(
-        moments,
+        times_s,
         median(gap for gap, _ in gaps) if gaps else None,
         None if longest is None else longest[0],
         None if longest is None else longest[1],
         max(count for _, count in final_blocks),
         sum(count for _, count in final_blocks),
         sum(line.get("signed_anew", 0) for line in observations),
-        _verifying_cpu_s(observations, load_s),
+        _response_verification_cpu_s(observations, load_s),
     )
 
 
-def _verifying_cpu_s(observations: list[dict[str, Any]], load_s: float) -> float | None:
+def _response_verification_cpu_s(
+    observations: list[dict[str, Any]], load_s: float
+) -> float | None:
     samples = [
         line["verifying_cpu_s"]
         for line in observations
@@ -85,5 +87,5 @@ def merge_limit_hits(hits: Iterable[LimitHit]) -> list[LimitHit]:
 def trial_limit_hits(raw: RawTrial) -> list[LimitHit]:
     """Return the limits that a trial's load hit, over all load generators."""
     return merge_limit_hits(
-        LimitHit(**line) for line in raw.observations if "limit" in line
+        LimitHit(**line) for line in raw.client_observations if "limit" in line
     )

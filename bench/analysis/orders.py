@@ -16,22 +16,22 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from chandlery.bench.analysis.terms import (
-    Wording,
+    WorkloadWording,
     replace_control_characters,
     workload_wording,
 )
 from chandlery.bench.results.samples import (
-    Audit,
-    Outcome,
-    Record,
+    AuditSnapshot,
+    OperationRecord,
     ReplicaState,
+    RequestOutcome,
     StoredOrder,
 )
 from chandlery.bench.workload.profile import WorkloadProfile
-from chandlery.bench.workload.shop import SHOP
+from chandlery.bench.workload.shop import SHOP_WORKLOAD
 
-ANOMALY_KINDS = ("lost", "duplicated", "unexpected", "altered")
-UNCERTAIN_KINDS = ("recovered", "unknown")
+ANOMALY_CATEGORIES = ("lost", "duplicated", "unexpected", "altered")
+UNKNOWN_OUTCOME_CATEGORIES = ("recovered", "unknown")
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,14 +50,14 @@ class OrderVerdict:
     unknown: tuple[str, ...]
 
     @property
-    def counts(self) -> dict[str, int]:
+    def counts_by_category(self) -> dict[str, int]:
         """The number of orders in each category, for JSON output."""
         return {
             "acknowledged": self.acknowledged,
             "there": self.there,
             **{
                 name: len(getattr(self, name))
-                for name in (*ANOMALY_KINDS, *UNCERTAIN_KINDS)
+                for name in (*ANOMALY_CATEGORIES, *UNKNOWN_OUTCOME_CATEGORIES)
             },
         }
 
@@ -68,16 +68,18 @@ class OrderVerdict:
 
 
 def check_orders(
-    records: Sequence[Record],
+    records: Sequence[OperationRecord],
     orders: Sequence[StoredOrder],
-    workload: WorkloadProfile = SHOP,
+    workload: WorkloadProfile = SHOP_WORKLOAD,
 ) -> OrderVerdict:
     """Compare the acknowledgements with the writes that the target holds."""
     requested = {r.reference: r for r in records if r.operation in workload.audited}
     stored: dict[str, list[StoredOrder]] = defaultdict(list)
     for order in orders:
         stored[order.reference].append(order)
-    by_outcome: dict[str, set[str]] = {outcome.value: set() for outcome in Outcome}
+    by_outcome: dict[str, set[str]] = {
+        outcome.value: set() for outcome in RequestOutcome
+    }
     for reference, record in requested.items():
         by_outcome[record.outcome].add(reference)
     acknowledged, unknown = by_outcome["ok"], by_outcome["unknown"]
@@ -85,37 +87,37 @@ def check_orders(
     return OrderVerdict(
         acknowledged=len(acknowledged),
         there=len(orders),
-        lost=_sorted_references(acknowledged - present),
-        duplicated=_sorted_references(
-            {ref for ref, held in stored.items() if len(held) > 1}
+        lost=_sorted_order_references(acknowledged - present),
+        duplicated=_sorted_order_references(
+            {ref for ref, copies in stored.items() if len(copies) > 1}
         ),
-        unexpected=_sorted_references(present - acknowledged - unknown),
-        altered=_sorted_references(
+        unexpected=_sorted_order_references(present - acknowledged - unknown),
+        altered=_sorted_order_references(
             {
                 reference
                 for reference in (
                     acknowledged & present if workload.compares_values else ()
                 )
                 if any(
-                    _is_altered(requested[reference], fact)
-                    for fact in stored[reference]
+                    _is_order_altered(requested[reference], order)
+                    for order in stored[reference]
                 )
             }
         ),
-        recovered=_sorted_references(unknown & present),
-        unknown=_sorted_references(unknown - present),
+        recovered=_sorted_order_references(unknown & present),
+        unknown=_sorted_order_references(unknown - present),
     )
 
 
-def _is_altered(record: Record, fact: StoredOrder) -> bool:
+def _is_order_altered(record: OperationRecord, order: StoredOrder) -> bool:
     return (
-        (record.amount is not None and record.amount != fact.amount)
-        or record.quantity != fact.quantity
-        or record.customer != fact.customer
+        (record.amount is not None and record.amount != order.amount)
+        or record.quantity != order.quantity
+        or record.customer != order.customer
     )
 
 
-def _sorted_references(references: set[str]) -> tuple[str, ...]:
+def _sorted_order_references(references: set[str]) -> tuple[str, ...]:
     return tuple(sorted(references))
 
 
@@ -130,28 +132,30 @@ class CheckResult:
     detail: str
 
 
-def run_checks(
-    records: Sequence[Record], audit: Audit, workload: WorkloadProfile = SHOP
+def run_correctness_checks(
+    records: Sequence[OperationRecord],
+    audit: AuditSnapshot,
+    workload: WorkloadProfile = SHOP_WORKLOAD,
 ) -> tuple[OrderVerdict, list[CheckResult]]:
     """Check the target's stored writes and replicas, and the shop's money and stock.
     Return the classification of the writes, and the result of each check.
     """
-    verdict, terms = (
+    verdict, wording = (
         check_orders(records, audit.orders, workload),
         workload_wording(workload),
     )
-    lost = f"no acknowledged {terms.singular_noun} lost"
+    loss_label = f"no acknowledged {wording.singular_noun} lost"
     checks = [
-        _anomaly_check(lost, verdict.lost, verdict.acknowledged),
+        _anomaly_check(loss_label, verdict.lost, verdict.acknowledged),
         _anomaly_check(
-            f"no {terms.singular_noun} twice", verdict.duplicated, verdict.there
+            f"no {wording.singular_noun} twice", verdict.duplicated, verdict.there
         ),
     ]
     if not workload.compares_values:
-        name = f"no unexpected {terms.singular_noun}"
+        name = f"no unexpected {wording.singular_noun}"
         checks.append(_anomaly_check(name, verdict.unexpected, verdict.there))
         return verdict, checks + (
-            [_check_replica_agreement(audit, terms)] if audit.witnesses else []
+            [_check_replica_agreement(audit, wording)] if audit.witnesses else []
         )
     return verdict, [
         *checks,
@@ -159,22 +163,22 @@ def run_checks(
             "no order that nobody placed", verdict.unexpected, verdict.there
         ),
         _anomaly_check("no order altered", verdict.altered, verdict.acknowledged),
-        _check_money(audit),
-        _check_stock(audit),
-        _check_replica_agreement(audit, terms),
+        _check_money_conserved(audit),
+        _check_stock_matches_orders(audit),
+        _check_replica_agreement(audit, wording),
     ]
 
 
-def _anomaly_check(name: str, wrong: Sequence[str], of: int) -> CheckResult:
-    detail = f"{len(wrong)} of {of}"
-    if wrong:
+def _anomaly_check(name: str, anomalies: Sequence[str], total: int) -> CheckResult:
+    detail = f"{len(anomalies)} of {total}"
+    if anomalies:
         detail += ": " + ", ".join(
-            replace_control_characters(key[:16]) for key in wrong[:5]
+            replace_control_characters(key[:16]) for key in anomalies[:5]
         )
-    return CheckResult(name, not wrong, detail)
+    return CheckResult(name, not anomalies, detail)
 
 
-def _check_money(audit: Audit) -> CheckResult:
+def _check_money_conserved(audit: AuditSnapshot) -> CheckResult:
     """Check that the paid orders add up to the money that the target holds."""
     name = "money conserved"
     if audit.held is None:
@@ -185,7 +189,7 @@ def _check_money(audit: Audit) -> CheckResult:
     return CheckResult(name, owed == audit.held, f"orders {owed}, held {audit.held}")
 
 
-def _check_stock(audit: Audit) -> CheckResult:
+def _check_stock_matches_orders(audit: AuditSnapshot) -> CheckResult:
     name = "stock matches orders"
     if audit.stock_taken is None or audit.stock_lowest is None:
         return CheckResult(name, None, "the target does not tell its stock")
@@ -198,10 +202,12 @@ def _check_stock(audit: Audit) -> CheckResult:
     )
 
 
-def _check_replica_agreement(audit: Audit, terms: Wording) -> CheckResult:
+def _check_replica_agreement(
+    audit: AuditSnapshot, wording: WorkloadWording
+) -> CheckResult:
     """Check that all nodes or replicas report the same state."""
     name = "all copies agree"
-    all_report = all(witness.orders >= 0 for witness in audit.witnesses)
+    all_report = all(replica.orders >= 0 for replica in audit.witnesses)
     if all_report and len(audit.witnesses) < 2:
         return CheckResult(name, None, "there is only one copy to ask")
     names_by_state: dict[ReplicaState, list[str]] = {}
@@ -210,19 +216,19 @@ def _check_replica_agreement(audit: Audit, terms: Wording) -> CheckResult:
             replica.component
         )
     descriptions = [
-        f"{', '.join(names)}: {_describe_replica_state(one, terms)}"
-        for one, names in names_by_state.items()
+        f"{', '.join(names)}: {_describe_replica_state(state, wording)}"
+        for state, names in names_by_state.items()
     ]
     return CheckResult(
         name, all_report and len(names_by_state) == 1, "; ".join(descriptions)
     )
 
 
-def _describe_replica_state(replica: ReplicaState, terms: Wording) -> str:
+def _describe_replica_state(replica: ReplicaState, wording: WorkloadWording) -> str:
     """Describe a component's reported state, or why it reported none."""
     if replica.orders < 0:
         return replica.position
     return (
-        f"{replica.orders} {terms.plural_noun} at {replica.position} "
+        f"{replica.orders} {wording.plural_noun} at {replica.position} "
         f"{replica.digest[:10]}"
     )

@@ -1,7 +1,7 @@
 """Measures the outage after a fault. Reports, `spof`, the lab and the live pages all
 take their figures from `measure_outage`.
 
-    waits = [RequestWait(9.0, 9.1, True), ...]
+    waits = [RequestTiming(9.0, 9.1, True), ...]
     outage = measure_outage(waits, fault_s=10.0, limit_s=1.0)
     outage.outside_slo_s, outage.last_affected_s, outage.longest_stall_s
 
@@ -16,19 +16,19 @@ from dataclasses import dataclass
 from itertools import accumulate
 from typing import NamedTuple
 
-from chandlery.bench.results.samples import NS_PER_S, Record
-from chandlery.bench.workload.shop import SHOP
+from chandlery.bench.results.samples import NS_PER_S, OperationRecord
+from chandlery.bench.workload.shop import SHOP_WORKLOAD
 
-(ORDER,) = SHOP.counted
+(ORDER_OPERATION,) = SHOP_WORKLOAD.counted
 OUTAGE_MERGE_GAP_S = 5.0
 """An outage continues through a gap between two affected waits if the gap is shorter
 than this and nothing succeeds in it. A shop that refuses every order immediately would
 otherwise have no outage.
 """
-Period = tuple[float, float]
+TimeInterval = tuple[float, float]
 
 
-class RequestWait(NamedTuple):
+class RequestTiming(NamedTuple):
     """The time from the scheduled start of a request until its outcome was known."""
 
     start_s: float
@@ -40,7 +40,7 @@ class RequestWait(NamedTuple):
 class OutageFigures:
     """The figures of one outage. Durations exclude any time before the fault."""
 
-    periods_s: tuple[Period, ...] = ()
+    periods_outside_slo_s: tuple[TimeInterval, ...] = ()
     """The periods outside the SLO, in chronological order."""
     last_affected_s: float = 0.0
     """Seconds from the fault until the last affected wait ended."""
@@ -54,11 +54,13 @@ class OutageFigures:
     @property
     def outside_slo_s(self) -> float:
         """The total time outside the SLO."""
-        return math.fsum(end_s - start_s for start_s, end_s in self.periods_s)
+        return math.fsum(
+            end_s - start_s for start_s, end_s in self.periods_outside_slo_s
+        )
 
 
 def measure_outage(
-    waits: Iterable[RequestWait],
+    waits: Iterable[RequestTiming],
     fault_s: float,
     limit_s: float,
     until_s: float = math.inf,
@@ -68,7 +70,7 @@ def measure_outage(
     `limit_s` is the SLO's latency limit. A wait that ends after `until_s` counts as
     pending at that time, so it is affected only if it has already exceeded the limit.
     """
-    observed: list[tuple[RequestWait, bool]] = []
+    observed: list[tuple[RequestTiming, bool]] = []
     is_pending = False
     for start_s, end_s, succeeded in sorted(waits, key=lambda wait: wait.end_s):
         if end_s < fault_s or start_s >= until_s:
@@ -76,7 +78,7 @@ def measure_outage(
         is_pending = end_s > until_s
         end_s = min(end_s, until_s)
         is_affected = end_s - start_s > limit_s or not (succeeded or is_pending)
-        wait = RequestWait(max(start_s, fault_s), end_s, succeeded and not is_pending)
+        wait = RequestTiming(max(start_s, fault_s), end_s, succeeded and not is_pending)
         observed.append((wait, is_affected))
     periods = _merge_into_periods(observed)
     stalls_s = _stall_durations_s(observed)
@@ -89,11 +91,11 @@ def measure_outage(
 
 
 def _merge_into_periods(
-    observed: Sequence[tuple[RequestWait, bool]],
-) -> tuple[Period, ...]:
+    observed: Sequence[tuple[RequestTiming, bool]],
+) -> tuple[TimeInterval, ...]:
     """Merge the affected waits into periods. `observed` is sorted by end time."""
     served_s = [w.end_s for w, affected in observed if w.succeeded and not affected]
-    periods: list[Period] = []
+    periods: list[TimeInterval] = []
     for start_s, end_s, _ in sorted(w for w, affected in observed if affected):
         if periods:
             from_s, to_s = periods[-1]
@@ -107,14 +109,14 @@ def _merge_into_periods(
     return tuple(periods)
 
 
-def _stall_durations_s(observed: Sequence[tuple[RequestWait, bool]]) -> list[float]:
+def _stall_durations_s(observed: Sequence[tuple[RequestTiming, bool]]) -> list[float]:
     """Return for each wait how long nothing had succeeded when it ended. Time in which
     nobody waited is no stall. `observed` is sorted by end time.
     """
     # For each wait, the earliest start among it and the waits that end later.
     earliest_s = [*accumulate((w.start_s for w, _ in reversed(observed)), min)][::-1]
     stalls_s = []
-    previous, began_s = RequestWait(-math.inf, -math.inf, True), -math.inf
+    previous, began_s = RequestTiming(-math.inf, -math.inf, True), -math.inf
     for (wait, is_affected), first_s in zip(observed, earliest_s, strict=True):
         idle_s = first_s - previous.end_s
         if previous.succeeded:
@@ -126,29 +128,29 @@ def _stall_durations_s(observed: Sequence[tuple[RequestWait, bool]]) -> list[flo
     return stalls_s
 
 
-def operation_wait(record: Record) -> RequestWait:
+def request_timing_from_record(record: OperationRecord) -> RequestTiming:
     """Return the wait of one operation, including its retries."""
     start_s, end_s = record.intended_ns / NS_PER_S, record.final_ns / NS_PER_S
-    return RequestWait(start_s, end_s, record.outcome == "ok")
+    return RequestTiming(start_s, end_s, record.outcome == "ok")
 
 
-def buyer_wait(
-    wait: RequestWait,
+def buyer_request_timing(
+    wait: RequestTiming,
     operation: str,
     steps_left: Sequence[str],
     limit_s: float,
-    measured: Sequence[str] = SHOP.counted,
-) -> RequestWait | None:
+    counted: Sequence[str] = SHOP_WORKLOAD.counted,
+) -> RequestTiming | None:
     """Return the wait that an operation adds to the outage of buyers, if any.
 
-    Every operation in `measured` counts. An earlier step of the same session counts if
+    Every operation in `counted` counts. An earlier step of the same session counts if
     it missed the SLO, because the clients of a stalled target get stuck before they can
     write.
     `steps_left` holds the operations that remain in the session.
     """
-    if operation in measured:
+    if operation in counted:
         return wait
     is_met = wait.succeeded and wait.end_s - wait.start_s <= limit_s
-    if is_met or not any(step in measured for step in steps_left):
+    if is_met or not any(step in counted for step in steps_left):
         return None
     return wait._replace(succeeded=False)

@@ -1,6 +1,6 @@
 """Projects a target's throughput to other numbers and sizes of servers.
 
-    model = fit_model(result, target)
+    model = fit_capacity_model(result, target)
     servers = {"web": 8, "balancer": 1, "database": 1}
     limit = model.project_throughput(servers, cores=1.0)
 
@@ -35,19 +35,21 @@ from statistics import mean
 
 from chandlery.bench.analysis.run import RunResult, TargetResult, target_capacity
 from chandlery.bench.analysis.sweep import ProbeResult, ServerLoad
-from chandlery.bench.results.folder import READ_CPU_MS_KEY
-from chandlery.bench.workload.scenario import HOLIDAY_CURVE, Scenario, load_levels
+from chandlery.bench.results.folder import CPU_MS_PER_READ_KEY
+from chandlery.bench.workload.scenario import HOLIDAY_LOAD_CURVE, Scenario, load_levels
 
-DAILY_VISITS = (100_000, 1_000_000, 10_000_000)
-PEAK_SESSIONS_PER_VISIT = max(HOLIDAY_CURVE) / mean(HOLIDAY_CURVE) / 86_400
+PROJECTED_DAILY_VISITS = (100_000, 1_000_000, 10_000_000)
+PEAK_SESSION_RATE_PER_DAILY_VISIT = (
+    max(HOLIDAY_LOAD_CURVE) / mean(HOLIDAY_LOAD_CURVE) / 86_400
+)
 """The sessions per second at the holiday curve's peak, for each visit per day."""
-VALIDATOR, FOLLOWER = "validator", "follower"
+VALIDATOR_ROLE, FOLLOWER_ROLE = "validator", "follower"
 LOAD_SHARING_ROLES = ("web", "balancer", "edge", "dns")
 """The roles whose servers divide all of their work among themselves."""
-SCALABLE_ROLES = ("web", FOLLOWER)
+SCALABLE_ROLES = ("web", FOLLOWER_ROLE)
 """The roles of which a growing shop adds more servers."""
-SERVERS_MAX = 1000
-COUNT_IN_TARGET_NAME_PATTERN = re.compile(r"-(?:[a-z]+-)?\d+s?\b")
+PROJECTED_SERVERS_MAX = 1000
+NUMBER_IN_TARGET_NAME_PATTERN = re.compile(r"-(?:[a-z]+-)?\d+s?\b")
 """A count, size or timeout in a target's name, such as "-4" or "-web-2"."""
 
 ServerCounts = Mapping[str, int]
@@ -55,7 +57,7 @@ ServerCounts = Mapping[str, int]
 
 
 @dataclass(frozen=True, slots=True)
-class RoleDemand:
+class RoleCpuDemand:
     """The CPU seconds that the servers of one role need.
 
     Each server pays `server_cpu_s_per_event` per event and `server_cpu_s_per_order` per
@@ -86,22 +88,22 @@ class CapacityModel:
     target: str
     server_counts: ServerCounts
     cores: float
-    cpu_demand_by_role: Mapping[str, RoleDemand]
+    cpu_demand_by_role: Mapping[str, RoleCpuDemand]
     events_per_s: float
     usable_cpu_fraction: float
 
     @property
-    def software_family(self) -> str:
+    def target_name_without_numbers(self) -> str:
         """The target's name without its numbers, such as "validators-pyevm". Targets
         that differ in it have different demands, even if their servers' roles agree.
         """
-        return COUNT_IN_TARGET_NAME_PATTERN.sub("", self.target)
+        return NUMBER_IN_TARGET_NAME_PATTERN.sub("", self.target)
 
     def project_throughput(self, counts: ServerCounts, cores: float) -> ThroughputLimit:
         """Project the throughput of servers with these counts and this many cores."""
         limits = [ThroughputLimit(math.inf, "")]
-        for role, demand in self._role_demands_for(counts).items():
-            free = (
+        for role, demand in self._role_demands_for_server_counts(counts).items():
+            free_cores = (
                 self.usable_cpu_fraction * cores
                 - demand.server_cpu_s_per_event * self.events_per_s
             )
@@ -109,33 +111,40 @@ class CapacityModel:
                 per_order_s := demand.server_cpu_s_per_order
                 + demand.shared_cpu_s_per_order / counts[role]
             ) > 0:
-                limits.append(ThroughputLimit(max(0.0, free) / per_order_s, role))
+                limits.append(ThroughputLimit(max(0.0, free_cores) / per_order_s, role))
         return min(limits, key=lambda limit: limit.orders_per_s)
 
-    def _role_demands_for(self, counts: ServerCounts) -> dict[str, RoleDemand]:
+    def _role_demands_for_server_counts(
+        self, counts: ServerCounts
+    ) -> dict[str, RoleCpuDemand]:
         demands = dict(self.cpu_demand_by_role)
-        if (validator := demands.get(VALIDATOR)) is None:
+        if (validator := demands.get(VALIDATOR_ROLE)) is None:
             return demands
         # Each validator handles votes from every other one, in addition to its own.
-        growth = counts[VALIDATOR] / self.server_counts[VALIDATOR]
-        demands[VALIDATOR] = replace(
+        growth = counts[VALIDATOR_ROLE] / self.server_counts[VALIDATOR_ROLE]
+        demands[VALIDATOR_ROLE] = replace(
             validator, server_cpu_s_per_event=validator.server_cpu_s_per_event * growth
         )
-        if FOLLOWER in counts and FOLLOWER not in demands:
+        if FOLLOWER_ROLE in counts and FOLLOWER_ROLE not in demands:
             # A follower checks the same votes as a validator.
-            demands[FOLLOWER] = demands[VALIDATOR]
-            demands[VALIDATOR] = replace(demands[VALIDATOR], shared_cpu_s_per_order=0.0)
+            demands[FOLLOWER_ROLE] = demands[VALIDATOR_ROLE]
+            demands[VALIDATOR_ROLE] = replace(
+                demands[VALIDATOR_ROLE], shared_cpu_s_per_order=0.0
+            )
         return demands
 
-    def can_project(self, other: "CapacityModel") -> bool:
+    def can_project_to_setup(self, other: "CapacityModel") -> bool:
         """Return whether `other` has this architecture, but other counts or sizes."""
         is_same_setup = (other.server_counts, other.cores) == (
             self.server_counts,
             self.cores,
         )
-        if is_same_setup or other.software_family != self.software_family:
+        if (
+            is_same_setup
+            or other.target_name_without_numbers != self.target_name_without_numbers
+        ):
             return False
-        if VALIDATOR in self.server_counts:
+        if VALIDATOR_ROLE in self.server_counts:
             return other.server_counts.keys() >= self.server_counts.keys()
         return self.scaled_server_counts(1) == other.scaled_server_counts(1)
 
@@ -153,17 +162,17 @@ class _CpuSample:
 
     orders_per_s: float
     events_per_s: float
-    servers: Sequence[ServerLoad]
+    server_loads: Sequence[ServerLoad]
 
-    def cores_used_by_role(self, role: str) -> float:
+    def cores_used_per_server(self, role: str) -> float:
         """Return the CPU use of one server of a role. Of databases, only the primary
         matters, which is the busiest.
         """
-        cores = [server.cores for server in self.servers if server.role == role]
+        cores = [server.cores for server in self.server_loads if server.role == role]
         return max(cores) if role == "database" else mean(cores)
 
 
-def fit_model(result: RunResult, target: TargetResult) -> CapacityModel | None:
+def fit_capacity_model(result: RunResult, target: TargetResult) -> CapacityModel | None:
     """Fit a target's model. Return None unless its servers had an allowance, its
     sweep found both ends of the range, and the bottleneck's CPU use grew with the load.
     """
@@ -172,47 +181,47 @@ def fit_model(result: RunResult, target: TargetResult) -> CapacityModel | None:
     if capacity is None or bottleneck is None or not bottleneck.allowance:
         return None
     probes = [probe for probe in target.probes if probe.sustained and probe.servers]
-    top = [p for p in probes if p.sessions_per_s == capacity.sessions_per_s]
-    if not top:
+    top_probes = [p for p in probes if p.sessions_per_s == capacity.sessions_per_s]
+    if not top_probes:
         return None
-    counts = Counter(server.role for server in top[0].servers)
-    is_chain = VALIDATOR in counts
-    at_limit = [_probe_sample(probe, is_chain) for probe in top]
-    samples = [_probe_sample(probe, is_chain) for probe in probes]
-    samples += _trial_samples(result.scenario, target, is_chain)
-    reader = FOLLOWER if FOLLOWER in counts else VALIDATOR
+    counts = Counter(server.role for server in top_probes[0].servers)
+    is_chain = VALIDATOR_ROLE in counts
+    at_limit = [_cpu_sample_from_probe(probe, is_chain) for probe in top_probes]
+    samples = [_cpu_sample_from_probe(probe, is_chain) for probe in probes]
+    samples += _cpu_samples_from_trials(result.scenario, target, is_chain)
+    read_role = FOLLOWER_ROLE if FOLLOWER_ROLE in counts else VALIDATOR_ROLE
     read_s = _catalogue_read_cpu_s(result.scenario, target)
     demands = {}
     for role, count in counts.items():
         fixed_s = _fixed_cpu_s_per_event(samples, role)
         total_s = count * mean(
-            max(0.0, one.cores_used_by_role(role) - fixed_s * one.events_per_s)
-            / one.orders_per_s
-            for one in at_limit
+            max(0.0, sample.cores_used_per_server(role) - fixed_s * sample.events_per_s)
+            / sample.orders_per_s
+            for sample in at_limit
         )
         shared_s = total_s if role in LOAD_SHARING_ROLES else 0.0
-        if role == reader:
+        if role == read_role:
             shared_s = min(total_s, read_s)
-        demands[role] = RoleDemand(fixed_s, (total_s - shared_s) / count, shared_s)
+        demands[role] = RoleCpuDemand(fixed_s, (total_s - shared_s) / count, shared_s)
     if (
         demands[bottleneck.role].server_cpu_s_per_order
         + demands[bottleneck.role].shared_cpu_s_per_order
         == 0
     ):
         return None
-    events_per_s = mean(one.events_per_s for one in at_limit)
+    events_per_s = mean(sample.events_per_s for sample in at_limit)
     usable = min(1.0, bottleneck.cores / bottleneck.allowance)
     return CapacityModel(
         target.name, dict(counts), bottleneck.allowance, demands, events_per_s, usable
     )
 
 
-def _probe_sample(probe: ProbeResult, is_chain: bool) -> _CpuSample:
+def _cpu_sample_from_probe(probe: ProbeResult, is_chain: bool) -> _CpuSample:
     events_per_s = probe.blocks_per_s if is_chain else 1.0
     return _CpuSample(probe.orders_per_s, events_per_s, probe.servers)
 
 
-def _trial_samples(
+def _cpu_samples_from_trials(
     scenario: Scenario, target: TargetResult, is_chain: bool
 ) -> Iterator[_CpuSample]:
     """Yield a sample from the first trial of each load that has the sweep's mix."""
@@ -224,8 +233,8 @@ def _trial_samples(
                     cost.orders / seconds,
                     cost.blocks / seconds if is_chain else 1.0,
                     [
-                        ServerLoad(part.name, part.role, part.cpu_s / seconds)
-                        for part in cost.components
+                        ServerLoad(c.name, c.role, c.cpu_s / seconds)
+                        for c in cost.components
                     ],
                 )
 
@@ -237,8 +246,8 @@ def _fixed_cpu_s_per_event(samples: Sequence[_CpuSample], role: str) -> float:
     xx = sum(s.orders_per_s**2 for s in samples)
     ee = sum(s.events_per_s**2 for s in samples)
     xe = sum(s.orders_per_s * s.events_per_s for s in samples)
-    xc = sum(s.orders_per_s * s.cores_used_by_role(role) for s in samples)
-    ec = sum(s.events_per_s * s.cores_used_by_role(role) for s in samples)
+    xc = sum(s.orders_per_s * s.cores_used_per_server(role) for s in samples)
+    ec = sum(s.events_per_s * s.cores_used_per_server(role) for s in samples)
     if math.isclose(xx * ee, xe * xe, rel_tol=1e-3):
         return 0.0
     return max(0.0, (xx * ec - xe * xc) / (xx * ee - xe * xe))
@@ -246,10 +255,10 @@ def _fixed_cpu_s_per_event(samples: Sequence[_CpuSample], role: str) -> float:
 
 def _catalogue_read_cpu_s(scenario: Scenario, target: TargetResult) -> float:
     """Return the CPU seconds of the catalogue reads that accompany one order."""
-    measured = (
-        t.typed_metadata.provisioning.get(READ_CPU_MS_KEY) for t in target.trials
+    reads_ms = (
+        t.typed_metadata.provisioning.get(CPU_MS_PER_READ_KEY) for t in target.trials
     )
-    read_ms: float = next(filter(None, measured), 0.0)
+    read_ms: float = next(filter(None, reads_ms), 0.0)
     reads, orders = (
         sum(k.weight * k.steps.count(name) for k in scenario.sessions for name in names)
         for names in ([scenario.workload.main_read], scenario.workload.counted)
@@ -257,18 +266,18 @@ def _catalogue_read_cpu_s(scenario: Scenario, target: TargetResult) -> float:
     return read_ms / 1000 * reads / orders
 
 
-def fit_models(result: RunResult) -> list[CapacityModel]:
+def fit_capacity_models(result: RunResult) -> list[CapacityModel]:
     """Return the model of each target that has one, in the run's order. Only the shop
     has models, because they need its holiday curve and the CPU time of its reads.
     """
     if not result.workload.is_builtin:
         return []
-    models = (fit_model(result, target) for target in result.targets)
+    models = (fit_capacity_model(result, target) for target in result.targets)
     return [model for model in models if model is not None]
 
 
 @dataclass(frozen=True, slots=True)
-class ProjectionCheck:
+class ProjectionAccuracy:
     """A projection of a target from the model of another, and the target's measured
     throughput, which is the middle of its range.
     """
@@ -279,32 +288,34 @@ class ProjectionCheck:
     measured_orders_per_s: float
 
     @property
-    def error(self) -> float:
+    def relative_error(self) -> float:
         """The relative error, which is positive if the projection was too high."""
         return self.projected_orders_per_s / self.measured_orders_per_s - 1
 
 
-def check_projections(result: RunResult) -> Iterator[ProjectionCheck]:
+def check_projection_accuracy(result: RunResult) -> Iterator[ProjectionAccuracy]:
     """Project each target from the first earlier target of the same architecture."""
-    models, targets = fit_models(result), {t.name: t for t in result.targets}
-    for number, model in enumerate(models):
-        source = next((one for one in models[:number] if one.can_project(model)), None)
-        measured = target_capacity(result, targets[model.target])
-        if source is not None and measured is not None and measured.refused_per_s:
+    models, targets = fit_capacity_models(result), {t.name: t for t in result.targets}
+    for index, model in enumerate(models):
+        source = next(
+            (m for m in models[:index] if m.can_project_to_setup(model)), None
+        )
+        capacity = target_capacity(result, targets[model.target])
+        if source is not None and capacity is not None and capacity.refused_per_s:
             projected = source.project_throughput(
                 model.server_counts, model.cores
             ).orders_per_s
-            middle = (measured.orders_per_s + measured.refused_per_s) / 2
-            yield ProjectionCheck(model.target, source.target, projected, middle)
+            middle = (capacity.orders_per_s + capacity.refused_per_s) / 2
+            yield ProjectionAccuracy(model.target, source.target, projected, middle)
 
 
 @dataclass(frozen=True, slots=True)
-class Projection:
+class CapacityProjection:
     """What one architecture can carry on servers with `cores` cores.
 
-    `servers` maps each of DAILY_VISITS to the number of servers that its holiday peak
-    needs, or to None if no number is enough. At `visits_per_day_max`, the role
-    `bottleneck` is saturated, and adding servers gains nothing.
+    `servers` maps each of PROJECTED_DAILY_VISITS to the number of servers that its
+    holiday peak needs, or to None if no number is enough. At `visits_per_day_max`, the
+    role `bottleneck` is saturated, and adding servers gains nothing.
     """
 
     target: str
@@ -314,41 +325,46 @@ class Projection:
     bottleneck: str
 
 
-def project_architectures(result: RunResult, cores: float) -> Iterator[Projection]:
+def project_architectures(
+    result: RunResult, cores: float
+) -> Iterator[CapacityProjection]:
     """Project each architecture of a run from its largest measured target. No setup has
     fewer servers than the smallest measured one.
     """
     groups: dict[tuple[str, frozenset[tuple[str, int]]], list[CapacityModel]] = {}
-    for model in fit_models(result):
+    for model in fit_capacity_models(result):
         architecture = (
-            model.software_family,
+            model.target_name_without_numbers,
             frozenset(model.scaled_server_counts(1).items()),
         )
         groups.setdefault(architecture, []).append(model)
-    peak_orders = PEAK_SESSIONS_PER_VISIT * result.scenario.orders_per_session
+    peak_orders = PEAK_SESSION_RATE_PER_DAILY_VISIT * result.scenario.orders_per_session
     for models in groups.values():
-        model = max(models, key=lambda one: one.cores * sum(one.server_counts.values()))
-        added = [
+        model = max(models, key=lambda m: m.cores * sum(m.server_counts.values()))
+        scalable_counts = [
             n
-            for one in models
-            for r, n in one.server_counts.items()
+            for candidate in models
+            for r, n in candidate.server_counts.items()
             if r in SCALABLE_ROLES
         ]
         # Several web servers need a load balancer.
-        can_grow = "balancer" in model.server_counts or FOLLOWER in model.server_counts
-        first = min(added, default=1)
+        can_grow = (
+            "balancer" in model.server_counts or FOLLOWER_ROLE in model.server_counts
+        )
+        min_count = min(scalable_counts, default=1)
         setups = [
             *map(
-                model.scaled_server_counts, range(first, SERVERS_MAX if can_grow else 2)
+                model.scaled_server_counts,
+                range(min_count, PROJECTED_SERVERS_MAX if can_grow else 2),
             )
         ]
         servers = {
             visits: _servers_needed(model, setups, cores, visits * peak_orders)
-            for visits in DAILY_VISITS
+            for visits in PROJECTED_DAILY_VISITS
         }
         limit = model.project_throughput(setups[-1], cores)
         visits_max = limit.orders_per_s / peak_orders
-        yield Projection(model.target, cores, servers, visits_max, limit.role)
+        yield CapacityProjection(model.target, cores, servers, visits_max, limit.role)
 
 
 def _servers_needed(
@@ -357,9 +373,9 @@ def _servers_needed(
     cores: float,
     orders_per_s: float,
 ) -> int | None:
-    enough = (
+    sufficient = (
         s
         for s in setups
         if model.project_throughput(s, cores).orders_per_s >= orders_per_s
     )
-    return next((sum(counts.values()) for counts in enough), None)
+    return next((sum(counts.values()) for counts in sufficient), None)

@@ -4,7 +4,7 @@
 
 A published page is computed from the manifest.json, scenario.toml and results.json in
 its folder. Older published runs have only figures.json, with each trial's medians and
-the load sweep. Their results have `is_abridged` set.
+the load sweep. Their results have `has_only_medians` set.
 """
 
 from dataclasses import replace
@@ -13,8 +13,11 @@ from typing import Any
 
 import orjson
 
-from chandlery.bench.analysis.objective import ServiceTotals, SloVerdict
-from chandlery.bench.analysis.resources import BaselineCost, ComponentCost
+from chandlery.bench.analysis.objective import SloVerdict, SuccessAndLatencyStats
+from chandlery.bench.analysis.resources import (
+    BaselineResourceUsage,
+    ComponentResourceUsage,
+)
 from chandlery.bench.analysis.run import (
     RunResult,
     TargetResult,
@@ -41,9 +44,9 @@ from chandlery.bench.results.folder import (
 )
 from chandlery.bench.workload.profile import WorkloadProfile
 from chandlery.bench.workload.scenario import (
-    Objective,
+    ServiceLevelObjective,
 )
-from chandlery.bench.workload.shop import SHOP
+from chandlery.bench.workload.shop import SHOP_WORKLOAD
 
 RESULTS_FILE = "results.json"
 FIGURES_FILE = "figures.json"
@@ -59,7 +62,7 @@ PUBLISHED_METADATA_KEYS = (
     "timeouts",
 )
 """The keys of a trial's `facts` metadata that are kept when a run is published."""
-KEYS_WITHOUT_TIME_SERIES = ("workload", "operations", "facts")
+TRIAL_KEYS_WITHOUT_TIME_SERIES = ("workload", "operations", "facts")
 """The keys of a trial whose values are not searched for time series."""
 
 
@@ -94,7 +97,7 @@ def _without_time_series(data: Any) -> Any:
     slim = {
         name: _without_time_series(v)
         for name, v in data.items()
-        if name not in KEYS_WITHOUT_TIME_SERIES
+        if name not in TRIAL_KEYS_WITHOUT_TIME_SERIES
     }
     slim.update((name, []) for name in ("curve", "final_s") if name in slim)
     if "windows" in slim:
@@ -102,7 +105,7 @@ def _without_time_series(data: Any) -> Any:
     if "operations" in data:  # Its keys are the user's names, and may be any of these.
         operations = data["operations"].items()
         slim["operations"] = {
-            name: _without_time_series(one) for name, one in operations
+            name: _without_time_series(result) for name, result in operations
         }
     if "facts" in data:
         slim["facts"] = {
@@ -126,21 +129,29 @@ def read_run(folder: RunFolder) -> RunResult:
         targets = from_json_data(
             list[TargetResult], read_json(path / RESULTS_FILE)["targets"]
         )
-        targets = [_with_workload(one, scenario.workload) for one in targets]
-        return RunResult(path, manifest, scenario, [*map(_recompute_max_rate, targets)])
+        targets = [
+            _target_with_workload(target, scenario.workload) for target in targets
+        ]
+        return RunResult(
+            path, manifest, scenario, [*map(_recompute_max_sustained_rate, targets)]
+        )
     targets = [
-        _recompute_max_rate(_target_from_figures(target, scenario.objective))
+        _recompute_max_sustained_rate(
+            _target_from_figures_json(target, scenario.objective)
+        )
         for target in read_json(path / FIGURES_FILE)["targets"]
     ]
-    return RunResult(path, manifest, scenario, targets, is_abridged=True)
+    return RunResult(path, manifest, scenario, targets, has_only_medians=True)
 
 
-def _with_workload(target: TargetResult, workload: WorkloadProfile) -> TargetResult:
+def _target_with_workload(
+    target: TargetResult, workload: WorkloadProfile
+) -> TargetResult:
     trials = [replace(trial, workload=workload) for trial in target.trials]
     return replace(target, trials=trials)
 
 
-def _recompute_max_rate(target: TargetResult) -> TargetResult:
+def _recompute_max_sustained_rate(target: TargetResult) -> TargetResult:
     """Recompute the maximum sustained rate in a target's published results.
 
     A rate counts as sustained only if most of its measurements passed. Results
@@ -154,21 +165,23 @@ def _recompute_max_rate(target: TargetResult) -> TargetResult:
     )
 
 
-def _target_from_figures(figures: dict[str, Any], objective: Objective) -> TargetResult:
+def _target_from_figures_json(
+    figures: dict[str, Any], objective: ServiceLevelObjective
+) -> TargetResult:
     """Rebuild a target's results from figures.json. In that file, each metric has a
     list with one value per valid trial, in trial order.
     """
     last_index: dict[str, int] = {}
     trials = []
-    for facts in figures["trials"]:
-        if facts["valid"]:
-            index = last_index[facts["load"]] = last_index.get(facts["load"], -1) + 1
+    for trial in figures["trials"]:
+        if trial["valid"]:
+            index = last_index[trial["load"]] = last_index.get(trial["load"], -1) + 1
             values = {
                 name: metric["values"][index]
-                for name, metric in figures["medians"][facts["load"]].items()
+                for name, metric in figures["medians"][trial["load"]].items()
                 if index < len(metric["values"])
             }
-            trials.append(_trial_from_figures(facts, values, objective))
+            trials.append(_trial_from_figures_json(trial, values, objective))
     return TargetResult(
         figures["name"],
         None,
@@ -176,51 +189,55 @@ def _target_from_figures(figures: dict[str, Any], objective: Objective) -> Targe
         figures["start_s"],
         trials,
         [
-            _probe_from_figures(number, probe)
+            _probe_from_figures_json(number, probe)
             for number, probe in enumerate(figures["probes"], 1)
         ],
         figures["knee_sessions_per_s"],
     )
 
 
-def _trial_from_figures(
-    facts: dict[str, Any], values: dict[str, float], objective: Objective
+def _trial_from_figures_json(
+    trial: dict[str, Any], values: dict[str, float], objective: ServiceLevelObjective
 ) -> TrialResult:
     """Rebuild a trial from its published values, leaving the other fields empty.
 
     The SLO counts as missed if the published latency is too high. Otherwise the SLO
     verdict is unknown, because the success rate was not published.
     """
-    waits = {q: values.get(f"order_latency_ms_p{q * 100:g}") for q in QUANTILES}
+    order_latencies = {
+        q: values.get(f"order_latency_ms_p{q * 100:g}") for q in QUANTILES
+    }
     read_latencies = {
         q: values.get(f"browse_latency_ms_p{q * 100:g}") for q in QUANTILES
     }
-    waited_ms = waits.get(objective.order_quantile)
-    is_late = waited_ms is not None and waited_ms > objective.order_latency_ms
-    none = ServiceTotals(0, 0, None)
+    latency_ms = order_latencies.get(objective.order_quantile)
+    is_late = latency_ms is not None and latency_ms > objective.order_latency_ms
+    empty = SuccessAndLatencyStats(0, 0, None)
     reason = "too many orders waited too long" if is_late else "only medians were kept"
     cpu_ms = values.get("cpu_ms_per_order")
-    part = ComponentCost("all", "", (cpu_ms or 0.0) / 1000, 0, 0, cpu_ms, None)
+    component = ComponentResourceUsage(
+        "all", "", (cpu_ms or 0.0) / 1000, 0, 0, cpu_ms, None
+    )
     return TrialResult(
-        number=facts["trial"],
-        seed=facts["seed"],
-        load_name=facts["load"],
-        repetition=facts["repetition"],
+        number=trial["trial"],
+        seed=trial["seed"],
+        load_name=trial["load"],
+        repetition=trial["repetition"],
         gates=[],
         sessions=0,
         offered_orders_per_s=0.0,
         goodput_orders_per_s=values["goodput_orders_per_s"],
         operations={
-            name: _operation_from_figures(name, latencies)
+            name: _operation_from_figures_json(name, latencies)
             for names, latencies in (
-                (SHOP.counted, waits),
-                ([SHOP.main_read], read_latencies),
+                (SHOP_WORKLOAD.counted, order_latencies),
+                ([SHOP_WORKLOAD.main_read], read_latencies),
             )
             for name in names
         },
-        journey=_operation_from_figures("journey", {}),
+        journey=_operation_from_figures_json("journey", {}),
         shopper_success_share=0.0,
-        cost=None if cpu_ms is None else BaselineCost(0.0, 1, (part,)),
+        cost=None if cpu_ms is None else BaselineResourceUsage(0.0, 1, (component,)),
         faults=[],
         orders=None,
         checks=[],
@@ -231,22 +248,22 @@ def _trial_from_figures(
         blocks=None,
         busy=MachineLoad(None, None, None, ()),
         facts={},
-        objective=SloVerdict(False if is_late else None, none, none, (reason,)),
+        objective=SloVerdict(False if is_late else None, empty, empty, (reason,)),
         failures=[],
     )
 
 
-def _operation_from_figures(
-    name: str, waits: dict[float, float | None]
+def _operation_from_figures_json(
+    name: str, latencies_ms: dict[float, float | None]
 ) -> OperationResult:
     empty = summarize_latency(LatencyHistogram())
-    latency = replace(empty, quantiles_ms={**empty.quantiles_ms, **waits})
+    latency = replace(empty, quantiles_ms={**empty.quantiles_ms, **latencies_ms})
     return OperationResult(
         name, 0, 0, 0, 0, 0, latency, empty, None, LatencyHistogram()
     )
 
 
-def _probe_from_figures(number: int, probe: dict[str, Any]) -> ProbeResult:
+def _probe_from_figures_json(number: int, probe: dict[str, Any]) -> ProbeResult:
     """Rebuild one fixed-rate measurement from figures.json.
 
     That file does not say which validity check an invalid measurement failed. Such a

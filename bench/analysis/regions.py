@@ -6,11 +6,11 @@ from dataclasses import dataclass
 from chandlery.bench.analysis.statistics import (
     LatencyHistogram,
 )
-from chandlery.bench.results.samples import Record
+from chandlery.bench.results.samples import OperationRecord
 from chandlery.bench.workload.scenario import (
     Scenario,
 )
-from chandlery.bench.workload.schedule import shard_of
+from chandlery.bench.workload.schedule import shard_of_customer
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,28 +32,31 @@ class SiteResult:
 
 
 def site_results(
-    records: Sequence[Record],
-    baseline: Sequence[Record],
+    records: Sequence[OperationRecord],
+    baseline: Sequence[OperationRecord],
     scenario: Scenario,
     first_fault_s: float | None,
 ) -> list[SiteResult]:
     """Return one result for each site of the scenario."""
-    count, look, order = len(scenario.sites), "read", "measured"
-    group_of = {scenario.workload.main_read: look}
+    count, read, order = len(scenario.sites), "read", "measured"
+    group_of = {scenario.workload.main_read: read}
     group_of |= dict.fromkeys(scenario.workload.counted, order)
-    waits = {
+    histograms = {
         (site, operation): LatencyHistogram()
         for site in range(count)
-        for operation in (look, order)
+        for operation in (read, order)
     }
     for record in baseline if count else ():
-        key = shard_of(record.customer, count), group_of.get(record.operation, "other")
-        if key in waits and record.outcome != "failed":
-            waits[key].record(record.latency_ns)
+        key = (
+            shard_of_customer(record.customer, count),
+            group_of.get(record.operation, "other"),
+        )
+        if key in histograms and record.outcome != "failed":
+            histograms[key].record(record.latency_ns)
     sessions_by_site: list[dict[int, bool]] = [{} for _ in range(count)]
     for record in records if count and first_fault_s is not None else ():
         if record.final_ns >= (first_fault_s or 0.0) * 1e9:
-            site_sessions = sessions_by_site[shard_of(record.customer, count)]
+            site_sessions = sessions_by_site[shard_of_customer(record.customer, count)]
             is_served = record.outcome == "ok" and site_sessions.get(
                 record.session, True
             )
@@ -61,12 +64,12 @@ def site_results(
     return [
         SiteResult(
             site.name,
-            waits[number, order].count,
-            waits[number, look].quantile_ms(0.5),
-            waits[number, order].quantile_ms(0.5),
-            waits[number, order].quantile_ms(0.95),
-            len(sessions_by_site[number]),
-            sum(sessions_by_site[number].values()),
+            histograms[index, order].count,
+            histograms[index, read].quantile_ms(0.5),
+            histograms[index, order].quantile_ms(0.5),
+            histograms[index, order].quantile_ms(0.95),
+            len(sessions_by_site[index]),
+            sum(sessions_by_site[index].values()),
         )
-        for number, site in enumerate(scenario.sites)
+        for index, site in enumerate(scenario.sites)
     ]

@@ -10,11 +10,11 @@ from typing import Any
 from chandlery.bench.analysis.cost import usage_between
 from chandlery.bench.results.history import RawTrial
 from chandlery.bench.workload.profile import WorkloadProfile
-from chandlery.bench.workload.shop import SHOP
+from chandlery.bench.workload.shop import SHOP_WORKLOAD
 
 
 @dataclass(frozen=True, slots=True)
-class ComponentCost:
+class ComponentResourceUsage:
     """One component's resource use between two samples, and per order."""
 
     name: str
@@ -29,7 +29,7 @@ class ComponentCost:
 
 
 @dataclass(frozen=True, slots=True)
-class BaselineCost:
+class BaselineResourceUsage:
     """All components' resource use during the measured phase before any fault.
     `seconds` is the length of that phase. `is_partial` means that the target also has
     an external database, whose use is unknown. There are then no totals per order.
@@ -37,7 +37,7 @@ class BaselineCost:
 
     seconds: float
     orders: int
-    components: tuple[ComponentCost, ...]
+    components: tuple[ComponentResourceUsage, ...]
     is_partial: bool = False
     blocks: int = 0
     """Number of blocks that a chain finalized in that phase."""
@@ -62,16 +62,16 @@ class BaselineCost:
         return sum(c.written_bytes for c in self.components) / self.orders
 
 
-def baseline_cost(
-    raw: RawTrial, workload: WorkloadProfile = SHOP
-) -> BaselineCost | None:
+def baseline_resource_usage(
+    raw: RawTrial, workload: WorkloadProfile = SHOP_WORKLOAD
+) -> BaselineResourceUsage | None:
     """Return the resource use and the number of completed orders in the measured phase
     before any fault. Return None if its first or last resource sample is missing.
     """
-    edges = baseline_boundary_samples(raw)
-    if edges is None:
+    samples = baseline_boundary_samples(raw)
+    if samples is None:
         return None
-    first, last = edges
+    first, last = samples
     orders = sum(
         record.operation in workload.counted
         and record.outcome == "ok"
@@ -80,13 +80,13 @@ def baseline_cost(
     )
     rss_bytes = {c["name"]: c["rss_bytes"] for c in last["components"]}
     components = tuple(
-        ComponentCost(
+        ComponentResourceUsage(
             name,
             usage.role,
             usage.cpu_s,
             usage.written_bytes,
             rss_bytes[name],
-            usage.cpu_per_order(orders, 1000) if orders else None,
+            usage.cpu_time_per_order(orders, 1000) if orders else None,
             usage.written_bytes / orders if orders else None,
             usage.sent_bytes / orders
             if orders and usage.sent_bytes is not None
@@ -96,10 +96,10 @@ def baseline_cost(
     )
     blocks = sum(
         first["at_ns"] <= line.get("final_ns", -1) < last["at_ns"]
-        for line in raw.observations
+        for line in raw.client_observations
     )
     seconds = (last["at_ns"] - first["at_ns"]) / 1e9
-    return BaselineCost(seconds, orders, components, blocks=blocks)
+    return BaselineResourceUsage(seconds, orders, components, blocks=blocks)
 
 
 def baseline_boundary_samples(
@@ -108,6 +108,8 @@ def baseline_boundary_samples(
     """Return the resource samples taken at the start and end of the measured phase
     before any fault, or None if either is missing.
     """
-    by_label = {line["label"]: line for line in raw.components if line["components"]}
+    by_label = {
+        line["label"]: line for line in raw.component_samples if line["components"]
+    }
     first, last = by_label.get("baseline_start"), by_label.get("baseline_end")
     return None if first is None or last is None else (first, last)

@@ -30,19 +30,19 @@ from chandlery.bench.analysis.sweep import (
     rates_with_majority_verdict,
 )
 from chandlery.bench.analysis.terms import (
-    Wording,
+    WorkloadWording,
     workload_wording,
 )
 from chandlery.bench.analysis.trial import TrialResult, analyse_trial
 from chandlery.bench.errors import ExitCode, converting_read_errors
 from chandlery.bench.results.allowance import CpuAllowance
-from chandlery.bench.results.descriptor import Descriptor, parse_descriptor
+from chandlery.bench.results.descriptor import TargetDescriptor, parse_descriptor
 from chandlery.bench.results.folder import (
-    IDLE_CORES_KEY,
+    CORES_USED_AT_IDLE_KEY,
+    CPU_MS_PER_READ_KEY,
     MANIFEST_FILE,
-    READ_CPU_MS_KEY,
-    SWEEP_PROBE_PREFIX,
-    TRIAL_PREFIX,
+    SWEEP_PROBE_FOLDER_PREFIX,
+    TRIAL_FOLDER_PREFIX,
     RunFolder,
     read_json,
     read_typed_json,
@@ -50,15 +50,15 @@ from chandlery.bench.results.folder import (
 from chandlery.bench.results.history import read_trial
 from chandlery.bench.results.records import (
     Manifest,
-    TargetRecord,
+    TargetMetadata,
 )
 from chandlery.bench.workload.profile import WorkloadProfile
 from chandlery.bench.workload.reading import parse_scenario
 from chandlery.bench.workload.scenario import (
     Scenario,
-    faults_for,
+    faults_for_target,
     load_levels,
-    stored_trial_scenario,
+    scenario_of_stored_trial,
 )
 from chandlery.common.documents import read_text
 
@@ -66,7 +66,10 @@ BUSY_MACHINE_CPU_FRACTION = 0.5
 """Latencies are compared only while at most this fraction of the machine's CPU is in
 use. On a busier machine, they mostly show how long processes wait for a core.
 """
-ALL_COMPONENTS, EXTERNAL_DATABASE = "all components", "the external database"
+ALL_COMPONENTS_LABEL, EXTERNAL_DATABASE_LABEL = (
+    "all components",
+    "the external database",
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +79,7 @@ class TargetResult:
     """
 
     name: str
-    descriptor: Descriptor | None
+    descriptor: TargetDescriptor | None
     missing: str | None
     start_s: float | None
     trials: list[TrialResult]
@@ -90,8 +93,8 @@ class TargetResult:
         else the first valid trial, or else the last trial.
         """
         valid = [trial for trial in self.trials if trial.is_valid]
-        hit = [trial for trial in valid if trial.faults]
-        return (hit or valid or self.trials[-1:])[0]
+        with_faults = [trial for trial in valid if trial.faults]
+        return (with_faults or valid or self.trials[-1:])[0]
 
     def valid_trials_at(self, load_name: str) -> list[TrialResult]:
         """Return the valid trials at a load, one per repetition."""
@@ -107,14 +110,14 @@ class TargetResult:
         return [trial for trial in self.trials if trial.faults]
 
     @property
-    def unmetered_scope(self) -> str:
+    def unmetered_components_text(self) -> str:
         """The part of the target whose CPU time and disk writes were not measured:
-        ALL_COMPONENTS, EXTERNAL_DATABASE, or "" if there is none.
+        ALL_COMPONENTS_LABEL, EXTERNAL_DATABASE_LABEL, or "" if there is none.
         """
         costs = [trial.cost for trial in self.trials if trial.cost is not None]
         if self.descriptor is not None and self.trials and not costs:
-            return ALL_COMPONENTS
-        return EXTERNAL_DATABASE if any(cost.is_partial for cost in costs) else ""
+            return ALL_COMPONENTS_LABEL
+        return EXTERNAL_DATABASE_LABEL if any(cost.is_partial for cost in costs) else ""
 
     @property
     def limits_hit(self) -> list[LimitHit]:
@@ -158,7 +161,7 @@ class RunResult:
     manifest: dict[str, Any]
     scenario: Scenario
     targets: list[TargetResult]
-    is_abridged: bool = False
+    has_only_medians: bool = False
     """Whether the run was read from an older published format, which has only medians
     and no failures, faults or checks.
     """
@@ -174,7 +177,7 @@ class RunResult:
         return self.scenario.workload
 
     @property
-    def wording(self) -> Wording:
+    def wording(self) -> WorkloadWording:
         """The words with which reports describe the workload."""
         return workload_wording(self.workload)
 
@@ -187,7 +190,9 @@ class RunResult:
     def compared_metrics(self) -> "list[Metric]":
         """The metrics by which targets and runs are compared."""
         return [
-            metric for metric in workload_metrics(self.workload) if metric.is_compared
+            metric
+            for metric in workload_metrics(self.workload)
+            if metric.is_compared_across_targets
         ]
 
     @property
@@ -196,7 +201,7 @@ class RunResult:
         return [target for target in self.targets if target.trials]
 
     @property
-    def load_names(self) -> list[str]:
+    def load_level_names(self) -> list[str]:
         """The names of the scenario's load levels, in order."""
         return [load.name for load in load_levels(self.scenario)]
 
@@ -224,11 +229,11 @@ class RunResult:
     @property
     def comparison_count(self) -> int:
         """The number of pairwise comparisons over all targets, loads and metrics."""
-        metrics = len(self.compared_metrics)
+        metric_count = len(self.compared_metrics)
         return (
             comb(len(self.measured_targets), 2)
             * len(self.equal_rate_load_names)
-            * metrics
+            * metric_count
         )
 
     @property
@@ -238,7 +243,7 @@ class RunResult:
         """
         return all(
             target.missing is None
-            and all(target.valid_trials_at(name) for name in self.load_names)
+            and all(target.valid_trials_at(name) for name in self.load_level_names)
             and all(target.valid_trials_at(trial.load_name) for trial in target.trials)
             and (self.scenario.knee is None or target.has_valid_sweep)
             for target in self.targets
@@ -257,7 +262,7 @@ class RunResult:
             len(target.valid_trials_at(name)) >= fault.repeats
             for target in self.targets
             for name in {trial.load_name for trial in target.trials}
-            for fault in faults_for(self.scenario, target.name, name)
+            for fault in faults_for_target(self.scenario, target.name, name)
             if fault.repeats > 1
         )
 
@@ -288,7 +293,7 @@ def analyse_run(folder: RunFolder) -> RunResult:
 def read_manifest_and_scenario(path: Path) -> tuple[dict[str, Any], Scenario]:
     """Read a run's manifest and scenario."""
     manifest = read_json(path / MANIFEST_FILE)
-    with converting_read_errors(ExitCode.STORAGE):
+    with converting_read_errors(ExitCode.STORAGE_ERROR):
         text = read_text(path / "scenario.toml")
     return manifest, parse_scenario(text, "scenario.toml")
 
@@ -299,7 +304,7 @@ def analyse_target(folder: RunFolder, name: str, scenario: Scenario) -> TargetRe
     if not (path / "target.json").exists():
         return TargetResult(name, None, "the run ended before it was started", None, [])
     record = read_typed_json(
-        path / "target.json", TargetRecord, "is not a target's record"
+        path / "target.json", TargetMetadata, "is not a target's record"
     )
     stored = record.descriptor
     descriptor = None if stored is None else parse_descriptor(stored, name)
@@ -324,7 +329,7 @@ SWEEP_FINISHED_KEY = "is_sweep_finished"
 
 
 def _is_sweep_aborted(
-    record: TargetRecord, scenario: Scenario, probes: Sequence[ProbeResult]
+    record: TargetMetadata, scenario: Scenario, probes: Sequence[ProbeResult]
 ) -> bool:
     if scenario.knee is None or not probes:
         return False
@@ -343,8 +348,8 @@ def _without_resource_totals(trial: TrialResult) -> TrialResult:
     database. The figures of the single components remain.
     """
     provisioning = dict(trial.typed_metadata.provisioning)
-    for total in (IDLE_CORES_KEY, READ_CPU_MS_KEY):
-        provisioning.pop(total, None)
+    for key in (CORES_USED_AT_IDLE_KEY, CPU_MS_PER_READ_KEY):
+        provisioning.pop(key, None)
     return replace(
         trial,
         cost=trial.cost and replace(trial.cost, is_partial=True),
@@ -358,13 +363,15 @@ def read_trials(
 ) -> tuple[list[TrialResult], list[ProbeResult]]:
     """Return the results of a target's completed trials and load sweep measurements."""
     trials = []
-    for number, trial in folder.finished_folders(name, TRIAL_PREFIX):
+    for number, trial in folder.finished_measurement_folders(name, TRIAL_FOLDER_PREFIX):
         raw = read_trial(trial)
-        trial_scenario = stored_trial_scenario(scenario, name, raw.metadata)
+        trial_scenario = scenario_of_stored_trial(scenario, name, raw.metadata)
         trials.append(analyse_trial(raw, trial_scenario, number))
     probes = [
         judge_probe(read_trial(probe), scenario, number)
-        for number, probe in folder.finished_folders(name, SWEEP_PROBE_PREFIX)
+        for number, probe in folder.finished_measurement_folders(
+            name, SWEEP_PROBE_FOLDER_PREFIX
+        )
     ]
     return trials, probes
 
@@ -380,17 +387,17 @@ def _interrupted_trials(
     results = []
     for number, path in folder.interrupted_trials(name):
         raw = read_trial(path)
-        trial_scenario = stored_trial_scenario(scenario, name, raw.metadata)
+        trial_scenario = scenario_of_stored_trial(scenario, name, raw.metadata)
         phases = trial_scenario.phases.truncated_at(
             raw.typed_metadata.interrupted_s or 0.0
         )
         if phases.baseline_s <= 0:
             continue  # the trial was interrupted during its warm-up
-        part = analyse_trial(
+        result = analyse_trial(
             raw, dataclasses.replace(trial_scenario, phases=phases), number
         )
-        if (part.load_name, part.repetition) not in replaced:
-            results.append(part)
+        if (result.load_name, result.repetition) not in replaced:
+            results.append(result)
     return results[-1:]
 
 

@@ -24,43 +24,51 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from chandlery.bench.analysis.outage import ORDER, measure_outage, operation_wait
+from chandlery.bench.analysis.outage import (
+    ORDER_OPERATION,
+    measure_outage,
+    request_timing_from_record,
+)
 from chandlery.bench.analysis.statistics import (
-    RECOVERED_SLOWDOWN_MAX,
+    RECOVERED_P99_RATIO_MAX,
     RECOVERY_SUCCESS_SHARE,
-    rank_quantile_ms,
+    nearest_rank_quantile_ms,
 )
 from chandlery.bench.results.document import (
-    Block,
     BulletList,
     Heading,
     Paragraph,
-    Table,
+    ReportBlock,
+    ReportTable,
     as_terminal_lines,
     format_count,
     format_seconds,
     join_with_and,
 )
-from chandlery.bench.results.document import Cell as TableCell
+from chandlery.bench.results.document import ReportCell as TableCell
 from chandlery.bench.results.folder import read_typed_json, to_json_data, write_json
-from chandlery.bench.results.samples import BROWSER_ACTION_KINDS, BrowserAction, Record
+from chandlery.bench.results.samples import (
+    BROWSER_ACTION_KINDS,
+    BrowserAction,
+    OperationRecord,
+)
 
 NOTICEABLE_DELAY_MS = 250.0
 # Minimum number of failed requests for the verdict "stops"; one failure is not proof.
-FAILED_REQUESTS_MIN = 2
+FAILURES_FOR_STOPS_VERDICT_MIN = 2
 SLO_MS = 3000.0
 """The latency limit of `steady.toml`, the load of `spof` and the lab."""
 NS_PER_S = 1_000_000_000
 
 
-class Impact(StrEnum):
+class OperationImpact(StrEnum):
     """The effect of a fault on one kind of operation."""
 
     WORKS = "works"
     DEGRADED = "degraded"
     STOPS = "stops"
-    LOSES = "loses data"
-    NOT_ASKED = "not asked"
+    LOSES_DATA = "loses data"
+    NO_REQUESTS = "not asked"
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +77,7 @@ class OperationVerdict:
     The times are those of `measure_outage`, and include the recovery after the fault.
     """
 
-    word: Impact
+    word: OperationImpact
     asked: int
     ok: int
     p99_ms: float | None
@@ -92,7 +100,7 @@ class TimeSpan:
 
 
 def operation_verdict(
-    records: Sequence[Record],
+    records: Sequence[OperationRecord],
     operation: str,
     span: TimeSpan,
     usual_p99_ms: float | None,
@@ -112,15 +120,18 @@ def operation_verdict(
     served = [(s, e) for s, e, ok in requests if ok and e < span.ended_at_s]
     served.sort(key=lambda request: request[1])
     latencies = [int((e - s) * NS_PER_S) for s, e in served]
-    p99_ms = rank_quantile_ms(latencies, 0.99)
+    p99_ms = nearest_rank_quantile_ms(latencies, 0.99)
     matching = (r for r in records if r.operation == operation and not r.is_interrupted)
     until_s = max(span.ended_at_s, watched_to_s)
     outage = measure_outage(
-        map(operation_wait, matching), span.began_at_s, SLO_MS / 1000, until_s
+        map(request_timing_from_record, matching),
+        span.began_at_s,
+        SLO_MS / 1000,
+        until_s,
     )
     # Ignore requests sent in the fault's last `limit_ms` milliseconds. Even a working
     # target might answer those requests only after the fault has ended.
-    limit_ms = max(NOTICEABLE_DELAY_MS, RECOVERED_SLOWDOWN_MAX * (usual_p99_ms or 0.0))
+    limit_ms = max(NOTICEABLE_DELAY_MS, RECOVERED_P99_RATIO_MAX * (usual_p99_ms or 0.0))
     outcomes = [
         (s, e < span.ended_at_s and ok)
         for s, e, ok in requests
@@ -141,31 +152,31 @@ def _classify_impact(
     span: TimeSpan,
     outcomes: Sequence[tuple[float, bool]],
     served_s: Sequence[float],
-    slowness: tuple[float | None, float],
-) -> Impact:
+    p99_and_limit_ms: tuple[float | None, float],
+) -> OperationImpact:
     """Classify a fault's effect on one operation. `outcomes` holds one pair per
     request: when it was sent, and whether it succeeded before the fault ended.
     """
     if not outcomes:
-        return Impact.NOT_ASKED
+        return OperationImpact.NO_REQUESTS
     if not served_s:
-        return Impact.STOPS
+        return OperationImpact.STOPS
     last_third_s = span.ended_at_s - (span.ended_at_s - span.began_at_s) / 3
-    in_vain = sum(sent_s > served_s[-1] for sent_s, _ in outcomes)
-    if served_s[-1] < last_third_s and in_vain >= FAILED_REQUESTS_MIN:
-        return Impact.STOPS
-    p99_ms, limit_ms = slowness
+    failures = sum(sent_s > served_s[-1] for sent_s, _ in outcomes)
+    if served_s[-1] < last_third_s and failures >= FAILURES_FOR_STOPS_VERDICT_MIN:
+        return OperationImpact.STOPS
+    p99_ms, limit_ms = p99_and_limit_ms
     is_quick = p99_ms is not None and p99_ms <= limit_ms
     if (
         sum(ok for _, ok in outcomes) >= RECOVERY_SUCCESS_SHARE * len(outcomes)
         and is_quick
     ):
-        return Impact.WORKS
-    return Impact.DEGRADED
+        return OperationImpact.WORKS
+    return OperationImpact.DEGRADED
 
 
 def recovery_time_s(
-    records: Sequence[Record], span: TimeSpan, watched_to_s: float
+    records: Sequence[OperationRecord], span: TimeSpan, watched_to_s: float
 ) -> float:
     """Return how many seconds after the end of the fault requests were still failing.
 
@@ -182,7 +193,9 @@ def recovery_time_s(
 
 
 def baseline_p99s_ms(
-    records: Sequence[Record], operations: Sequence[str], quiet: Sequence[TimeSpan]
+    records: Sequence[OperationRecord],
+    operations: Sequence[str],
+    quiet: Sequence[TimeSpan],
 ) -> dict[str, float | None]:
     """Return each operation's p99 latency in ms during the periods without faults."""
     p99s_ms: dict[str, float | None] = {}
@@ -197,7 +210,7 @@ def baseline_p99s_ms(
                 s.began_at_s <= attempt.sent_ns / NS_PER_S < s.ended_at_s for s in quiet
             )
         ]
-        p99s_ms[operation] = rank_quantile_ms(latencies, 0.99)
+        p99s_ms[operation] = nearest_rank_quantile_ms(latencies, 0.99)
     return p99s_ms
 
 
@@ -208,8 +221,10 @@ def with_data_loss_verdict(
     order was lost.
     """
     updated = dict(verdicts)
-    if lost and ORDER in updated:
-        updated[ORDER] = replace(updated[ORDER], word=Impact.LOSES)
+    if lost and ORDER_OPERATION in updated:
+        updated[ORDER_OPERATION] = replace(
+            updated[ORDER_OPERATION], word=OperationImpact.LOSES_DATA
+        )
     return updated
 
 
@@ -233,17 +248,17 @@ def baseline_action_times_s(
     """Return the median duration of each kind of browser action in the fault-free
     period `quiet`, or 0 for a kind that did not occur.
     """
-    took = {
+    durations = {
         kind: [
-            act.ended_s - act.began_s
-            for act in acts
-            if act.kind == kind
-            and act.ended_s is not None
-            and quiet.began_at_s <= act.began_s < quiet.ended_at_s
+            action.ended_s - action.began_s
+            for action in acts
+            if action.kind == kind
+            and action.ended_s is not None
+            and quiet.began_at_s <= action.began_s < quiet.ended_at_s
         ]
         for kind in BROWSER_ACTION_KINDS
     }
-    return {kind: median(found) if found else 0.0 for kind, found in took.items()}
+    return {kind: median(times) if times else 0.0 for kind, times in durations.items()}
 
 
 def browser_impact(
@@ -254,31 +269,31 @@ def browser_impact(
 ) -> BrowserImpact:
     """Measure how much longer than usual browser actions took during a fault."""
     overlapping = [
-        act
-        for act in acts
-        if act.began_s < span.ended_at_s
-        and (act.ended_s is None or act.ended_s > span.began_at_s)
+        action
+        for action in acts
+        if action.began_s < span.ended_at_s
+        and (action.ended_s is None or action.ended_s > span.began_at_s)
     ]
-    without = {
+    delays_s = {
         kind: max(
             (
-                (until_s if act.ended_s is None else act.ended_s)
-                - max(act.began_s, span.began_at_s)
+                (until_s if action.ended_s is None else action.ended_s)
+                - max(action.began_s, span.began_at_s)
                 - usual[kind]
-                for act in overlapping
-                if act.kind == kind
+                for action in overlapping
+                if action.kind == kind
             ),
             default=0.0,
         )
         for kind in BROWSER_ACTION_KINDS
     }
     return BrowserImpact(
-        {kind: max(0.0, seconds) for kind, seconds in without.items()},
-        sum(act.lost_page for act in overlapping),
+        {kind: max(0.0, seconds) for kind, seconds in delays_s.items()},
+        sum(action.lost_page for action in overlapping),
     )
 
 
-def count_duplicated_and_lost(
+def count_duplicated_and_lost_orders(
     named: set[str], there: set[str], is_open: bool
 ) -> tuple[int, int]:
     """Return the numbers of duplicated and lost orders.
@@ -332,17 +347,17 @@ class FaultResult:
         return bool(self.lost or self.duplicated or wrong_in_browser)
 
     @property
-    def worst_impact(self) -> Impact:
+    def worst_impact(self) -> OperationImpact:
         """The most severe impact on any operation."""
         order = [
-            Impact.NOT_ASKED,
-            Impact.WORKS,
-            Impact.DEGRADED,
-            Impact.STOPS,
-            Impact.LOSES,
+            OperationImpact.NO_REQUESTS,
+            OperationImpact.WORKS,
+            OperationImpact.DEGRADED,
+            OperationImpact.STOPS,
+            OperationImpact.LOSES_DATA,
         ]
         impacts = [verdict.word for verdict in self.operations.values()]
-        return max(impacts, key=order.index, default=Impact.NOT_ASKED)
+        return max(impacts, key=order.index, default=OperationImpact.NO_REQUESTS)
 
 
 @dataclass(frozen=True, slots=True)
@@ -361,8 +376,10 @@ class SpofMatrix:
     @property
     def single_points_of_failure(self) -> list[str]:
         """Components for which at least one fault stopped an operation or lost data."""
-        severe = (Impact.STOPS, Impact.LOSES)
-        names = [cell.component for cell in self.cells if cell.worst_impact in severe]
+        severe = (OperationImpact.STOPS, OperationImpact.LOSES_DATA)
+        names = [
+            fault.component for fault in self.cells if fault.worst_impact in severe
+        ]
         return list(dict.fromkeys(names))
 
 
@@ -371,14 +388,15 @@ class _SpofFile:
     targets: list[SpofMatrix]
 
 
-def save_matrices(path: Path, matrices: Sequence[SpofMatrix]) -> None:
+def save_spof_matrices(path: Path, matrices: Sequence[SpofMatrix]) -> None:
     """Write the single-point-of-failure results of all targets to a JSON file."""
     write_json(
-        path, {"schema": SCHEMA_VERSION, "targets": [*map(matrix_as_json, matrices)]}
+        path,
+        {"schema": SCHEMA_VERSION, "targets": [*map(spof_matrix_as_json, matrices)]},
     )
 
 
-def matrix_as_json(matrix: SpofMatrix) -> dict[str, Any]:
+def spof_matrix_as_json(matrix: SpofMatrix) -> dict[str, Any]:
     """Return one target's fault results as JSON data, including the list of its single
     points of failure.
     """
@@ -388,29 +406,29 @@ def matrix_as_json(matrix: SpofMatrix) -> dict[str, Any]:
     }
     if not matrix.page_usual_s:
         del data["page_usual_s"]
-    for cell, written in zip(matrix.cells, data["cells"], strict=True):
-        written["worst"] = cell.worst_impact.value
-        if cell.seen is None:
-            del written["seen"]
+    for result, entry in zip(matrix.cells, data["cells"], strict=True):
+        entry["worst"] = result.worst_impact.value
+        if result.seen is None:
+            del entry["seen"]
     return data
 
 
-def load_matrices(path: Path) -> list[SpofMatrix]:
-    """Read the results that `save_matrices` wrote. Raises BenchError if the file is
-    invalid.
+def load_spof_matrices(path: Path) -> list[SpofMatrix]:
+    """Read the results that `save_spof_matrices` wrote. Raises BenchError if the file
+    is invalid.
     """
     spof_file: _SpofFile = read_typed_json(path, _SpofFile, "is not a matrix")
     return spof_file.targets
 
 
-TONE_BY_IMPACT = {
-    Impact.WORKS: "good",
-    Impact.DEGRADED: "note",
-    Impact.STOPS: "bad",
-    Impact.LOSES: "bad",
-    Impact.NOT_ASKED: "note",
+CELL_STYLE_BY_IMPACT = {
+    OperationImpact.WORKS: "good",
+    OperationImpact.DEGRADED: "note",
+    OperationImpact.STOPS: "bad",
+    OperationImpact.LOSES_DATA: "bad",
+    OperationImpact.NO_REQUESTS: "note",
 }
-METHOD_NOTE = (
+METHODOLOGY_NOTE = (
     "One component at a time fails under a light load: its machine is lost (it is "
     "silent), or it is killed (it refuses connections), paused or partitioned. This "
     "lasts until everything works again or for the time given. Works: at least 99 % "
@@ -421,8 +439,8 @@ METHOD_NOTE = (
     "although requests were sent. "
     "Loses data: an acknowledged order is not there afterwards."
 )
-ORDER_COLUMNS = ("last affected buyer", "longest stall")
-BROWSER_COLUMNS = ("no buying", "no looking", "pages lost", "orders twice")
+ORDER_OUTAGE_COLUMNS = ("last affected buyer", "longest stall")
+BROWSER_IMPACT_COLUMNS = ("no buying", "no looking", "pages lost", "orders twice")
 """Column headings for the browser results. The first two headings must be in the same
 order as the actions in BROWSER_ACTION_KINDS.
 """
@@ -432,32 +450,32 @@ VERDICT_NOTE = (
 )
 
 
-def format_matrix(matrix: SpofMatrix) -> list[str]:
+def format_spof_matrix(matrix: SpofMatrix) -> list[str]:
     """Format one target's fault results as lines for a terminal."""
     return [
         matrix.target,
-        *(f"  {line}" for line in as_terminal_lines(_matrix_blocks(matrix))),
+        *(f"  {line}" for line in as_terminal_lines(_matrix_report_blocks(matrix))),
     ]
 
 
-def spof_report_blocks(run_folder: Path) -> list[Block]:
+def spof_report_blocks(run_folder: Path) -> list[ReportBlock]:
     """Return the report content on single points of failure, or [] if the run has no
     such results.
     """
     path = run_folder / SPOF_FILE
     if not path.is_file():
         return []
-    blocks: list[Block] = [Paragraph(METHOD_NOTE, "soft")]
-    for matrix in load_matrices(path):
-        blocks += [Heading(matrix.target), *_matrix_blocks(matrix)]
+    blocks: list[ReportBlock] = [Paragraph(METHODOLOGY_NOTE, "soft")]
+    for matrix in load_spof_matrices(path):
+        blocks += [Heading(matrix.target), *_matrix_report_blocks(matrix)]
     return [*blocks, Paragraph(VERDICT_NOTE, "soft")]
 
 
-def _matrix_blocks(matrix: SpofMatrix) -> list[Block]:
+def _matrix_report_blocks(matrix: SpofMatrix) -> list[ReportBlock]:
     if matrix.missing is not None and not matrix.cells:
         return [Paragraph(f"not measured: {matrix.missing}")]
     names = [operation.replace("_", " ") for operation in matrix.operations]
-    page = BROWSER_COLUMNS if matrix.page_usual_s else ()
+    browser_columns = BROWSER_IMPACT_COLUMNS if matrix.page_usual_s else ()
     header = [
         "component",
         "fault",
@@ -465,38 +483,38 @@ def _matrix_blocks(matrix: SpofMatrix) -> list[Block]:
         "held",
         *names,
         "well again",
-        *ORDER_COLUMNS,
-        *page,
+        *ORDER_OUTAGE_COLUMNS,
+        *browser_columns,
     ]
     rows = [
         [
-            *(_component_label(cell), cell.fault, cell.method or "not run"),
-            TableCell(_fault_duration_text(cell), cell.ended_s - cell.begun_s),
-            *[_verdict_cell(cell, operation) for operation in matrix.operations],
+            *(_component_label(result), result.fault, result.method or "not run"),
+            TableCell(_fault_duration_text(result), result.ended_s - result.begun_s),
+            *[_verdict_cell(result, operation) for operation in matrix.operations],
             TableCell(
-                _recovery_text(cell),
-                1e9 if cell.well_again_s is None else cell.well_again_s,
+                _recovery_time_text(result),
+                1e9 if result.well_again_s is None else result.well_again_s,
             ),
-            *_order_cells(cell),
-            *_browser_cells(cell, len(page)),
+            *_order_outage_cells(result),
+            *_browser_impact_cells(result, len(browser_columns)),
         ]
-        for cell in matrix.cells
+        for result in matrix.cells
     ]
-    return [Table(header, rows), BulletList(_summary_sentences(matrix))]
+    return [ReportTable(header, rows), BulletList(_matrix_summary_sentences(matrix))]
 
 
-def _order_cells(cell: FaultResult) -> list[str]:
-    """Return the table cells for the columns in ORDER_COLUMNS."""
-    verdict = cell.operations.get(ORDER)
+def _order_outage_cells(result: FaultResult) -> list[str]:
+    """Return the table cells for the columns in ORDER_OUTAGE_COLUMNS."""
+    verdict = result.operations.get(ORDER_OPERATION)
     times_s = (verdict.last_affected_s, verdict.longest_stall_s) if verdict else ()
     return [format_seconds(round(s, 1)) for s in times_s if s is not None] or ["-", "-"]
 
 
-def _browser_cells(cell: FaultResult, columns: int) -> list[str]:
+def _browser_impact_cells(result: FaultResult, columns: int) -> list[str]:
     """Return the table cells for the browser results of one fault."""
-    if cell.seen is None:
+    if result.seen is None:
         return ["-"] * columns
-    browser = cell.seen
+    browser = result.seen
     return [
         *(
             format_seconds(round(browser.without_s[kind], 1))
@@ -507,92 +525,99 @@ def _browser_cells(cell: FaultResult, columns: int) -> list[str]:
     ]
 
 
-def _component_label(cell: FaultResult) -> str:
-    return f"{cell.component} ({cell.office})" if cell.office else cell.component
+def _component_label(fault: FaultResult) -> str:
+    return f"{fault.component} ({fault.office})" if fault.office else fault.component
 
 
-def _fault_duration_text(cell: FaultResult) -> str:
+def _fault_duration_text(fault: FaultResult) -> str:
     return (
-        "-" if cell.not_run is not None else format_seconds(cell.ended_s - cell.begun_s)
+        "-"
+        if fault.not_run is not None
+        else format_seconds(fault.ended_s - fault.begun_s)
     )
 
 
-def _recovery_text(cell: FaultResult) -> str:
-    if cell.not_run is not None:
+def _recovery_time_text(result: FaultResult) -> str:
+    if result.not_run is not None:
         return "-"
-    if cell.well_again_s is None:
+    if result.well_again_s is None:
         return "not while watched"
-    return format_seconds(round(cell.well_again_s, 1))
+    return format_seconds(round(result.well_again_s, 1))
 
 
-def _verdict_cell(cell: FaultResult, operation: str) -> TableCell | str:
-    verdict = cell.operations.get(operation)
+def _verdict_cell(result: FaultResult, operation: str) -> TableCell | str:
+    verdict = result.operations.get(operation)
     if verdict is None:
         return "-"
     total_s, stall_s = verdict.outage_s, verdict.longest_stall_s
     if stall_s is None:
         total_s, stall_s = 0.0, total_s
     outage = ""
-    if verdict.word is Impact.DEGRADED and max(total_s, stall_s) >= 0.1:
+    if verdict.word is OperationImpact.DEGRADED and max(total_s, stall_s) >= 0.1:
         outage = (
             f" ({total_s:.1f} s)" if total_s >= 0.1 else f" (stall {stall_s:.1f} s)"
         )
     return TableCell(
-        f"{verdict.word.value}{outage}", None, TONE_BY_IMPACT[verdict.word]
+        f"{verdict.word.value}{outage}", None, CELL_STYLE_BY_IMPACT[verdict.word]
     )
 
 
-def _summary_sentences(matrix: SpofMatrix) -> list[str]:
+def _matrix_summary_sentences(matrix: SpofMatrix) -> list[str]:
     """Summarize one target's fault results in sentences."""
-    run = [cell for cell in matrix.cells if cell.not_run is None]
+    injected = [fault for fault in matrix.cells if fault.not_run is None]
     sentences = []
     if matrix.missing is not None:
         sentences.append(f"not finished: {matrix.missing}")
-    if not run:
+    if not injected:
         return [*sentences, "no fault was run, so nothing is known"]
-    single = matrix.single_points_of_failure
-    components = list(dict.fromkeys(cell.component for cell in run))
-    if single:
-        count = format_count(len(single), "single point")
+    spofs = matrix.single_points_of_failure
+    components = list(dict.fromkeys(fault.component for fault in injected))
+    if spofs:
+        count = format_count(len(spofs), "single point")
         sentences.append(
             f"{count} of failure among {format_count(len(components), 'component')}: "
-            f"{join_with_and(single)}"
+            f"{join_with_and(spofs)}"
         )
     else:
         sentences.append(
             "no single point of failure among "
             f"{format_count(len(components), 'component')} under these faults"
         )
-    lost = sum(len(cell.lost) for cell in run)
-    twice = sum(len(cell.duplicated) for cell in run)
+    lost = sum(len(fault.lost) for fault in injected)
+    duplicates = sum(len(fault.duplicated) for fault in injected)
     sentences.append(
-        f"{format_count(len(run), 'fault')}: "
-        f"{format_count(lost, 'acknowledged order')} lost, {twice} there twice"
+        f"{format_count(len(injected), 'fault')}: "
+        f"{format_count(lost, 'acknowledged order')} lost, {duplicates} there twice"
     )
-    sentences += _browser_sentences(matrix, run)
+    sentences += _browser_impact_sentences(matrix, injected)
     sentences += _skipped_fault_sentences(matrix.cells)
     return sentences
 
 
-def _browser_sentences(matrix: SpofMatrix, run: Sequence[FaultResult]) -> list[str]:
-    browser_impacts = [cell.seen for cell in run if cell.seen is not None]
+def _browser_impact_sentences(
+    matrix: SpofMatrix, faults: Sequence[FaultResult]
+) -> list[str]:
+    browser_impacts = [fault.seen for fault in faults if fault.seen is not None]
     if not browser_impacts:
         return []
     baseline_s = matrix.page_usual_s
-    lost = sum(one.orders_lost for one in browser_impacts)
-    twice = sum(one.orders_doubled for one in browser_impacts)
+    lost = sum(impact.orders_lost for impact in browser_impacts)
+    doubled = sum(impact.orders_doubled for impact in browser_impacts)
     return [
         f"at the shop's page, in a browser: {format_count(lost, 'named order')} lost, "
-        f"{twice} there twice; undisturbed, buying takes {baseline_s['buy']:.1f} s and "
-        f"looking {baseline_s['look']:.1f} s, which the seconds without leave out"
+        f"{doubled} there twice; undisturbed, buying takes {baseline_s['buy']:.1f} s "
+        f"and looking {baseline_s['look']:.1f} s, which the seconds without leave out"
     ]
 
 
-def _skipped_fault_sentences(cells: Sequence[FaultResult]) -> list[str]:
-    reasons: dict[str, list[str]] = {}
-    for cell in cells:
-        if cell.not_run is not None:
-            reasons.setdefault(cell.not_run, []).append(
-                f"{cell.fault} of {cell.component}"
+def _skipped_fault_sentences(results: Sequence[FaultResult]) -> list[str]:
+    by_reason: dict[str, list[str]] = {}
+    for result in results:
+        if result.not_run is not None:
+            by_reason.setdefault(result.not_run, []).append(
+                f"{result.fault} of {result.component}"
             )
-    return [f"not run: {join_with_and(what)} ({why})" for why, what in reasons.items()]
+    return [
+        f"not run: {join_with_and(faults)} ({reason})"
+        for reason, faults in by_reason.items()
+    ]

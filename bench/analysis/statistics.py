@@ -45,7 +45,7 @@ class LatencyHistogram:
     """A distribution of latencies, added as nanoseconds."""
 
     def __init__(self) -> None:
-        self._samples: Counter[int] = Counter()
+        self._counts_by_bucket: Counter[int] = Counter()
         """The sample count of each bucket, keyed by its upper bound in microseconds."""
         self._total_us = 0
 
@@ -60,19 +60,19 @@ class LatencyHistogram:
     def record(self, latency_ns: int) -> None:
         """Add one latency; more than an hour counts as an hour."""
         value_us = min(max(latency_ns // 1000, LATENCY_US_MIN), LATENCY_US_MAX)
-        beyond = (1 << max(value_us.bit_length() - HISTOGRAM_PRECISION_BITS, 0)) - 1
-        self._samples[value_us | beyond] += 1
+        low_mask = (1 << max(value_us.bit_length() - HISTOGRAM_PRECISION_BITS, 0)) - 1
+        self._counts_by_bucket[value_us | low_mask] += 1
         self._total_us += value_us
 
     def merge(self, other: "LatencyHistogram") -> None:
         """Add another distribution, without loss."""
-        self._samples.update(other._samples)
+        self._counts_by_bucket.update(other._counts_by_bucket)
         self._total_us += other._total_us
 
     @property
     def count(self) -> int:
         """The number of recorded samples."""
-        return self._samples.total()
+        return self._counts_by_bucket.total()
 
     def quantile_ms(self, quantile: float) -> float | None:
         """Return the latency at a quantile in ms, or None with too few samples."""
@@ -80,20 +80,22 @@ class LatencyHistogram:
 
     def quantiles_ms(self, quantiles: Iterable[float]) -> dict[float, float | None]:
         """Return the nearest-rank latency in ms for each of several quantiles."""
-        steps_us = sorted(self._samples)
-        within = list(accumulate(self._samples[step_us] for step_us in steps_us))
+        bounds_us = sorted(self._counts_by_bucket)
+        cumulative = list(
+            accumulate(self._counts_by_bucket[bound] for bound in bounds_us)
+        )
         count = self.count
         latencies_ms: dict[float, float | None] = {}
         for quantile in quantiles:
             latencies_ms[quantile] = None
             if count >= samples_needed_for_quantile(quantile):
                 rank = math.ceil(round(quantile * count, 6))
-                latencies_ms[quantile] = steps_us[bisect_left(within, rank)] / 1000
+                latencies_ms[quantile] = bounds_us[bisect_left(cumulative, rank)] / 1000
         return latencies_ms
 
     def max_ms(self) -> float:
         """Return the largest latency in ms."""
-        return max(self._samples, default=0) / 1000
+        return max(self._counts_by_bucket, default=0) / 1000
 
     def mean_ms(self) -> float:
         """Return the mean latency in ms. Reports use percentiles instead."""
@@ -147,7 +149,7 @@ def summarize_latency(histogram: LatencyHistogram) -> LatencySummary:
 
 CONFIDENCE = 0.95
 # Fewer trials than this cannot give a 95 % confidence interval for the median.
-TRIALS_MIN = 6
+TRIALS_FOR_INTERVAL_MIN = 6
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,7 +172,9 @@ def confidence_bound_rank(count: int) -> int:
     )
 
 
-def multiple_comparison_ranks(left: int, right: int, ratios: int) -> tuple[int, int]:
+def corrected_confidence_bound_ranks(
+    left: int, right: int, ratios: int
+) -> tuple[int, int]:
     """Choose the width of the confidence intervals for comparing two samples.
 
     `left` and `right` are the sample sizes. The result holds one rank k per sample: the
@@ -179,15 +183,17 @@ def multiple_comparison_ranks(left: int, right: int, ratios: int) -> tuple[int, 
     stops when the false positive rate over `ratios` comparisons is at most 5 %, or when
     both ranks are 1.
     """
-    one, other = confidence_bound_rank(left), confidence_bound_rank(right)
-    while max(one, other) > 1:
+    left_k, right_k = confidence_bound_rank(left), confidence_bound_rank(right)
+    while max(left_k, right_k) > 1:
         if (
-            ratios * disjoint_intervals_probability(left, right, (one, other))
+            ratios * disjoint_intervals_probability(left, right, (left_k, right_k))
             <= 1 - CONFIDENCE
         ):
             break
-        one, other = (one - 1, other) if one >= other else (one, other - 1)
-    return one, other
+        left_k, right_k = (
+            (left_k - 1, right_k) if left_k >= right_k else (left_k, right_k - 1)
+        )
+    return left_k, right_k
 
 
 def disjoint_intervals_probability(
@@ -196,13 +202,16 @@ def disjoint_intervals_probability(
     """Return the probability that the confidence intervals of two samples from the same
     distribution do not overlap. Every ordering of their values is equally likely.
     """
-    one, other = ranks or (confidence_bound_rank(left), confidence_bound_rank(right))
-    return _probability_interval_above(
-        left, right, one, other
-    ) + _probability_interval_above(right, left, other, one)
+    left_k, right_k = ranks or (
+        confidence_bound_rank(left),
+        confidence_bound_rank(right),
+    )
+    return _one_sided_disjoint_probability(
+        left, right, left_k, right_k
+    ) + _one_sided_disjoint_probability(right, left, right_k, left_k)
 
 
-def _probability_interval_above(
+def _one_sided_disjoint_probability(
     lower: int, upper: int, lower_rank: int, upper_rank: int
 ) -> float:
     """Return the probability that the second sample's confidence interval lies wholly
@@ -224,14 +233,14 @@ def median_interval(values: Sequence[float], rank: int = 0) -> MedianInterval | 
     k-th largest value. Returns None for fewer than six values.
     """
     count = len(values)
-    if count < TRIALS_MIN:
+    if count < TRIALS_FOR_INTERVAL_MIN:
         return None
-    ordered, best = sorted(values), rank or confidence_bound_rank(count)
+    ordered, bound_rank = sorted(values), rank or confidence_bound_rank(count)
     return MedianInterval(
         median(ordered),
-        ordered[best - 1],
-        ordered[count - best],
-        coverage_probability(count, best),
+        ordered[bound_rank - 1],
+        ordered[count - bound_rank],
+        coverage_probability(count, bound_rank),
     )
 
 
@@ -243,7 +252,7 @@ def coverage_probability(count: int, rank: int) -> float:
     return 1.0 - 2.0 * outside / float(2**count)
 
 
-def ratio_interval(
+def median_ratio_interval(
     left: Sequence[float], right: Sequence[float], ratios: int = 1
 ) -> MedianInterval | None:
     """Return a confidence interval for median(left) / median(right).
@@ -252,15 +261,18 @@ def ratio_interval(
     interval. The result combines the intervals of both medians, and its confidence
     level is the conservative Bonferroni bound.
     """
-    ranks = multiple_comparison_ranks(len(left), len(right), ratios)
-    one, other = median_interval(left, ranks[0]), median_interval(right, ranks[1])
-    if one is None or other is None or other.low <= 0:
+    ranks = corrected_confidence_bound_ranks(len(left), len(right), ratios)
+    left_ci, right_ci = (
+        median_interval(left, ranks[0]),
+        median_interval(right, ranks[1]),
+    )
+    if left_ci is None or right_ci is None or right_ci.low <= 0:
         return None
     return MedianInterval(
-        one.median / other.median,
-        one.low / other.high,
-        one.high / other.low,
-        1.0 - (1.0 - one.confidence) - (1.0 - other.confidence),
+        left_ci.median / right_ci.median,
+        left_ci.low / right_ci.high,
+        left_ci.high / right_ci.low,
+        1.0 - (1.0 - left_ci.confidence) - (1.0 - right_ci.confidence),
     )
 
 
@@ -273,7 +285,7 @@ class ComparisonOutcome(StrEnum):
     """The outcome of statistically comparing two medians."""
 
     EQUIVALENT = "equivalent"
-    UNDISTINGUISHED = "not distinguished"
+    NOT_SIGNIFICANT = "not distinguished"
     HIGHER = "higher"
     LOWER = "lower"
     TOO_FEW_TRIALS = "no interval"
@@ -306,19 +318,19 @@ def compare_medians(
     `ratios` is the total number of comparisons being made, for the multiple-comparison
     correction. Medians that differ by no more than the factor `margin` are equivalent.
     """
-    point = None
+    ratio = None
     if left and right and median(right) > 0:
-        point = median(left) / median(right)
-    interval = ratio_interval(left, right, ratios)
+        ratio = median(left) / median(right)
+    interval = median_ratio_interval(left, right, ratios)
     if interval is None:
-        return MedianComparison(ComparisonOutcome.TOO_FEW_TRIALS, point, None)
+        return MedianComparison(ComparisonOutcome.TOO_FEW_TRIALS, ratio, None)
     if 1 / margin <= interval.low and interval.high <= margin:
-        return MedianComparison(ComparisonOutcome.EQUIVALENT, point, interval)
+        return MedianComparison(ComparisonOutcome.EQUIVALENT, ratio, interval)
     if not ratio_interval_excludes_one(interval):
-        return MedianComparison(ComparisonOutcome.UNDISTINGUISHED, point, interval)
+        return MedianComparison(ComparisonOutcome.NOT_SIGNIFICANT, ratio, interval)
     above = interval.low > 1
     return MedianComparison(
-        ComparisonOutcome.HIGHER if above else ComparisonOutcome.LOWER, point, interval
+        ComparisonOutcome.HIGHER if above else ComparisonOutcome.LOWER, ratio, interval
     )
 
 
@@ -330,19 +342,21 @@ def estimate_trials_needed(
     count.
     """
     if verdict.interval is None or verdict.ratio is None:
-        return TRIALS_MIN
-    point, interval = math.log(verdict.ratio), verdict.interval
-    reach = max(math.log(interval.high) - point, point - math.log(interval.low))
-    gap = max(abs(abs(point) - math.log(margin)), math.log(margin) / 2, 0.01)
-    return max(trials + 1, math.ceil(trials * (reach / gap) ** 2))
+        return TRIALS_FOR_INTERVAL_MIN
+    log_ratio, interval = math.log(verdict.ratio), verdict.interval
+    half_width = max(
+        math.log(interval.high) - log_ratio, log_ratio - math.log(interval.low)
+    )
+    gap = max(abs(abs(log_ratio) - math.log(margin)), math.log(margin) / 2, 0.01)
+    return max(trials + 1, math.ceil(trials * (half_width / gap) ** 2))
 
 
 NS_PER_S = 1_000_000_000
-WINDOW_S_MIN = 1.0
-REQUESTS_PER_WINDOW = 100
+RECOVERY_WINDOW_S_MIN = 1.0
+REQUESTS_PER_RECOVERY_WINDOW = 100
 STABLE_WINDOWS_FOR_RECOVERY = 5
 RECOVERY_SUCCESS_SHARE = 0.99
-RECOVERED_SLOWDOWN_MAX = 2.0
+RECOVERED_P99_RATIO_MAX = 2.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -384,11 +398,11 @@ class RecoveryTimes:
     windows: tuple[WindowStatistics, ...]
 
 
-def window_width_s(requests_per_s: float) -> float:
+def recovery_window_width_s(requests_per_s: float) -> float:
     """Return the time that 100 requests take at this rate, but at least 1 s."""
     if requests_per_s <= 0:
-        return WINDOW_S_MIN
-    return max(WINDOW_S_MIN, REQUESTS_PER_WINDOW / requests_per_s)
+        return RECOVERY_WINDOW_S_MIN
+    return max(RECOVERY_WINDOW_S_MIN, REQUESTS_PER_RECOVERY_WINDOW / requests_per_s)
 
 
 def split_into_windows(
@@ -409,13 +423,15 @@ def split_into_windows(
             width_s,
             len(bucket),
             sum(sample.ok for sample in bucket),
-            rank_quantile_ms([sample.latency_ns for sample in bucket], 0.99),
+            nearest_rank_quantile_ms([sample.latency_ns for sample in bucket], 0.99),
         )
         for index, bucket in enumerate(buckets)
     )
 
 
-def rank_quantile_ms(latencies_ns: Sequence[int], quantile: float) -> float | None:
+def nearest_rank_quantile_ms(
+    latencies_ns: Sequence[int], quantile: float
+) -> float | None:
     """Return the nearest-rank quantile in ms, or None without latencies."""
     if not latencies_ns:
         return None
@@ -433,7 +449,7 @@ def recovery_times(
     """
     available = [window.success_rate >= RECOVERY_SUCCESS_SHARE for window in windows]
     limit = (
-        None if baseline_p99_ms is None else RECOVERED_SLOWDOWN_MAX * baseline_p99_ms
+        None if baseline_p99_ms is None else RECOVERED_P99_RATIO_MAX * baseline_p99_ms
     )
     fast = [
         good
@@ -445,7 +461,7 @@ def recovery_times(
     return RecoveryTimes(
         _time_to_stable_windows(windows, available, injected_s),
         _time_to_stable_windows(windows, fast, injected_s),
-        windows[0].width_s if windows else WINDOW_S_MIN,
+        windows[0].width_s if windows else RECOVERY_WINDOW_S_MIN,
         tuple(windows),
     )
 
@@ -470,9 +486,9 @@ def worst_success_rate(
 def _time_to_stable_windows(
     windows: Sequence[WindowStatistics], good: Sequence[bool], injected_s: float
 ) -> float | None:
-    run = 0
+    streak = 0
     for index, is_good in enumerate(good):
-        run = run + 1 if is_good else 0
-        if run == STABLE_WINDOWS_FOR_RECOVERY:
+        streak = streak + 1 if is_good else 0
+        if streak == STABLE_WINDOWS_FOR_RECOVERY:
             return windows[index - STABLE_WINDOWS_FOR_RECOVERY + 1].start_s - injected_s
     return None

@@ -20,38 +20,45 @@ from dataclasses import dataclass, field, replace
 from statistics import median
 
 from chandlery.bench.analysis.cost import usage_between
-from chandlery.bench.analysis.objective import STALL_MIN_FRACTION_OF_SLO, evaluate_slo
+from chandlery.bench.analysis.objective import (
+    GENERATOR_STALL_FRACTION_OF_SLO,
+    evaluate_slo,
+)
 from chandlery.bench.analysis.observations import LimitHit, trial_limit_hits
-from chandlery.bench.analysis.statistics import LatencyHistogram, rank_quantile_ms
+from chandlery.bench.analysis.statistics import (
+    LatencyHistogram,
+    nearest_rank_quantile_ms,
+)
 from chandlery.bench.analysis.terms import (
     SHOP_WORDING,
     workload_wording,
 )
 from chandlery.bench.analysis.validity import (
     DEFAULT_VALIDITY_LIMITS,
-    OBSERVER_LAG_CHECK,
-    WORKLOAD_CHECK,
+    OBSERVER_LAG_CHECK_NAME,
+    WORKLOAD_ERRORS_CHECK_NAME,
     ValidityCheck,
     observer_lag_checks,
     validity_checks,
 )
 from chandlery.bench.errors import BenchError, ExitCode
 from chandlery.bench.results.history import RawTrial
-from chandlery.bench.results.samples import NS_PER_S, Record
+from chandlery.bench.results.samples import NS_PER_S, OperationRecord
 from chandlery.bench.workload.scenario import (
     Scenario,
     SweepSettings,
+    TrialValidityLimits,
     scenario_for_sweep_probe,
 )
 
 RATE_HALVINGS_MAX = 4
 """By default, the sweep goes down to the first rate halved this many times."""
-GOODPUT_SHARE_MIN = 0.999
+ACKNOWLEDGED_ORDER_SHARE_MIN = 0.999
 LOW_LATENCY_LIMIT_MS = 100.0
 """Reports give the maximum throughput at this latency limit, in addition to the maximum
 throughput at the SLO's limit.
 """
-GENERATOR_CPU_CHECK, CPU_SUPPLY_CHECK = "generator CPU", "CPU supply"
+GENERATOR_CPU_CHECK_NAME, MACHINE_CPU_CHECK_NAME = "generator CPU", "CPU supply"
 SATURATED_CPU_FRACTION = 0.9
 """A server or a machine is saturated if it uses this fraction of its CPU."""
 QUEUE_DELAY_FRACTION_OF_SLO = 0.25
@@ -60,11 +67,11 @@ BACKLOG_THRESHOLD_SIGMAS = 2.0
 """A standing queue counts only if it also exceeds the random variation in the number of
 arrivals by this many standard deviations.
 """
-UPPER_BOUND_PROBES_MIN = 3
+PROBES_AT_FAILED_RATE_MIN = 3
 """The upper end of the range needs a majority of at least this many probes, because one
 stall can make a probe miss, whereas nothing makes a target faster by chance.
 """
-INVALID_PROBES_MAX = 2
+INVALID_PROBES_PER_RATE_MAX = 2
 """After this many invalid probes, a rate counts as not measurable on this machine."""
 
 
@@ -146,18 +153,18 @@ class ProbeResult:
     def generator_cpu_share(self) -> float | None:
         """The load generator's CPU use in its busiest second, in cores."""
         return next(
-            (g.found for g in self.gates if g.name == GENERATOR_CPU_CHECK), None
+            (g.found for g in self.gates if g.name == GENERATOR_CPU_CHECK_NAME), None
         )
 
     @property
     def disturbance_reason(self) -> str:
         """What other than the target may have limited this probe, or ""."""
-        failed = {gate.name for gate in self.gates if not gate.passes}
-        if WORKLOAD_CHECK in failed:
-            return WORKLOAD_CHECK
-        if CPU_SUPPLY_CHECK in failed:
+        failed = {check.name for check in self.gates if not check.passes}
+        if WORKLOAD_ERRORS_CHECK_NAME in failed:
+            return WORKLOAD_ERRORS_CHECK_NAME
+        if MACHINE_CPU_CHECK_NAME in failed:
             return "machine out of CPU"
-        if OBSERVER_LAG_CHECK in failed:
+        if OBSERVER_LAG_CHECK_NAME in failed:
             return "block observer fell behind"
         return "generator at its limit" if failed else ""
 
@@ -176,7 +183,9 @@ def judge_probe(raw: RawTrial, scenario: Scenario, number: int) -> ProbeResult:
     """Judge whether the target sustained the rate of one load sweep measurement."""
     rate, given_up_s = raw.typed_metadata.sessions_per_s, raw.typed_metadata.given_up_s
     if rate is None:
-        raise BenchError(f"probe {number} does not record its rate", ExitCode.STORAGE)
+        raise BenchError(
+            f"probe {number} does not record its rate", ExitCode.STORAGE_ERROR
+        )
     probe = scenario_for_sweep_probe(scenario, rate)
     objective = probe.objective
     end_s = probe.phases.load_duration_s if given_up_s is None else given_up_s
@@ -187,46 +196,43 @@ def judge_probe(raw: RawTrial, scenario: Scenario, number: int) -> ProbeResult:
     workload = scenario.workload
     all_orders = [r for r in raw.records if r.operation in workload.counted]
     orders = [r for r in all_orders if start_ns <= r.intended_ns < end_ns]
-    good = sum(record.outcome == "ok" for record in orders)
-    p50_ms, quantile_ms = _latencies_ms(orders, probe)
-    slo_result = evaluate_slo(objective, measured, raw.lag_samples, workload)
+    ok_count = sum(record.outcome == "ok" for record in orders)
+    p50_ms, quantile_ms = _p50_and_slo_quantile_ms(orders, probe)
+    slo_result = evaluate_slo(objective, measured, raw.generator_lag_samples, workload)
     first, last = backlog_at_start_and_end(raw.records, start_s, end_s)
-    # Allow the load generator a scheduling delay of STALL_MIN_FRACTION_OF_SLO times the
-    # SLO's latency limit, whatever the scenario says. A smaller delay could not explain
-    # a missed SLO.
-    limits = replace(
-        DEFAULT_VALIDITY_LIMITS,
-        lag_p99_ms=STALL_MIN_FRACTION_OF_SLO * objective.order_latency_ms,
-    )
-    checked = validity_checks(raw, measured, probe.phases, limits)
-    checked += observer_lag_checks(raw, orders, objective)
-    reasons = _failure_reasons(probe, given_up_s, (len(orders), good), quantile_ms)
+    limits = _validity_limits_for_probe(objective.order_latency_ms)
+    checks = validity_checks(raw, measured, probe.phases, limits)
+    checks += observer_lag_checks(raw, orders, objective)
+    reasons = _failure_reasons(probe, given_up_s, (len(orders), ok_count), quantile_ms)
     reasons = reasons or [*(slo_result.misses if slo_result.held is False else ())]
     if last - first > _allowed_backlog_growth(
         len(measured), seconds, objective.order_latency_ms
     ):
         reasons.append(f"backlog grew from {first:.0f} to {last:.0f} operations")
     reasons += [
-        gate.result_sentence
-        for gate in checked
-        if not gate.passes and (gate.unit == "of all" or gate.name == WORKLOAD_CHECK)
+        check.result_sentence
+        for check in checks
+        if not check.passes
+        and (check.unit == "of all" or check.name == WORKLOAD_ERRORS_CHECK_NAME)
     ]
-    servers, machine_share = _cpu_use(raw, start_ns, end_ns)
-    blocks = sum(start_ns <= b.get("final_ns", -1) < end_ns for b in raw.observations)
+    servers, machine_share = _server_and_machine_cpu_use(raw, start_ns, end_ns)
+    blocks = sum(
+        start_ns <= b.get("final_ns", -1) < end_ns for b in raw.client_observations
+    )
     return ProbeResult(
         number=number,
         sessions_per_s=rate,
         offered_orders_per_s=len(orders) / seconds,
-        goodput_orders_per_s=good / seconds,
+        goodput_orders_per_s=ok_count / seconds,
         order_p50_ms=p50_ms,
         order_quantile_ms=quantile_ms,
         backlog_first=first,
         backlog_last=last,
         given_up_s=given_up_s,
-        gates=checked + _cpu_supply_checks(servers, machine_share),
+        gates=checks + _machine_cpu_checks(servers, machine_share),
         reasons=reasons,
         limits_hit=trial_limit_hits(raw),
-        completed_orders_per_s=_completed_per_s(all_orders, start_ns, end_ns),
+        completed_orders_per_s=_completed_orders_per_s(all_orders, start_ns, end_ns),
         servers=servers,
         machine_share=machine_share,
         blocks_per_s=blocks / seconds,
@@ -234,22 +240,33 @@ def judge_probe(raw: RawTrial, scenario: Scenario, number: int) -> ProbeResult:
     )
 
 
-def _latencies_ms(
-    orders: Sequence[Record], probe: Scenario
+def _validity_limits_for_probe(latency_limit_ms: float) -> TrialValidityLimits:
+    """Return the validity limits of a probe whose SLO has this latency limit."""
+    # Allow the load generator a scheduling delay of GENERATOR_STALL_FRACTION_OF_SLO
+    # times the SLO's latency limit, whatever the scenario says. A smaller delay could
+    # not explain a missed SLO.
+    return replace(
+        DEFAULT_VALIDITY_LIMITS,
+        lag_p99_ms=GENERATOR_STALL_FRACTION_OF_SLO * latency_limit_ms,
+    )
+
+
+def _p50_and_slo_quantile_ms(
+    orders: Sequence[OperationRecord], scenario: Scenario
 ) -> tuple[float | None, float | None]:
     """Return the p50 latency, and the latency at the SLO's quantile."""
-    quantile = probe.objective.order_quantile
+    quantile = scenario.objective.order_quantile
     latencies_ns = [r.latency_ns for r in orders if r.outcome != "failed"]
     histogram = LatencyHistogram.from_latencies(latencies_ns)
     quantile_ms = histogram.quantile_ms(quantile)
-    planned = probe.knee and probe.knee.orders
+    planned = scenario.knee and scenario.knee.orders
     if quantile_ms is None and planned and len(latencies_ns) >= planned / 2:
-        quantile_ms = rank_quantile_ms(latencies_ns, quantile)
+        quantile_ms = nearest_rank_quantile_ms(latencies_ns, quantile)
     return histogram.quantile_ms(0.5), quantile_ms
 
 
-def _completed_per_s(
-    records: Sequence[Record], start_ns: float, end_ns: float
+def _completed_orders_per_s(
+    records: Sequence[OperationRecord], start_ns: float, end_ns: float
 ) -> float:
     """Return the rate at which the orders of a period were completed within it. No
     order can complete sooner than the fastest one did, so that time is left out.
@@ -268,8 +285,8 @@ def _failure_reasons(
     counts: tuple[int, int],
     quantile_ms: float | None,
 ) -> list[str]:
-    offered, good = counts
-    objective, many = (
+    offered, ok_count = counts
+    objective, noun = (
         scenario.objective,
         workload_wording(scenario.workload).plural_noun,
     )
@@ -277,13 +294,13 @@ def _failure_reasons(
     reasons = []
     if given_up_s is not None:
         reasons.append(
-            f"given up after {given_up_s:.0f} s: too many {many} took over "
+            f"given up after {given_up_s:.0f} s: too many {noun} took over "
             f"{objective.order_latency_ms:g} ms"
         )
-    if offered == 0 or good < GOODPUT_SHARE_MIN * offered:
-        reasons.append(f"{good} of {offered} offered {many} were acknowledged")
+    if offered == 0 or ok_count < ACKNOWLEDGED_ORDER_SHARE_MIN * offered:
+        reasons.append(f"{ok_count} of {offered} offered {noun} were acknowledged")
     if quantile_ms is None and not reasons:
-        reasons.append(f"{offered} {many} are too few for a {name}")
+        reasons.append(f"{offered} {noun} are too few for a {name}")
     if quantile_ms is not None and quantile_ms > objective.order_latency_ms:
         reasons.append(
             f"{name} {quantile_ms:.0f} ms, beyond {objective.order_latency_ms:g} ms"
@@ -298,7 +315,7 @@ def _allowed_backlog_growth(operations: int, seconds: float, slo_ms: float) -> f
 
 
 def backlog_at_start_and_end(
-    records: Sequence[Record], start_s: float, end_s: float
+    records: Sequence[OperationRecord], start_s: float, end_s: float
 ) -> tuple[float, float]:
     """Return the typical number of operations in progress in the first third of a
     period, and the smallest number in its last third.
@@ -320,13 +337,13 @@ def backlog_at_start_and_end(
     return median(averages[:third]), min(averages[-max(2, third) :])
 
 
-def _cpu_use(
+def _server_and_machine_cpu_use(
     raw: RawTrial, start_ns: float, end_ns: float
 ) -> tuple[list[ServerLoad], float | None]:
     """Return each server's CPU use in a period, and how busy the machine was."""
     samples = [
         line
-        for line in raw.components
+        for line in raw.component_samples
         if line["components"] and line["at_ns"] >= start_ns
         if line["at_ns"] <= end_ns or line["label"] == "baseline_end"
     ]
@@ -346,7 +363,7 @@ def _cpu_use(
     return servers, busy_s / seconds / last["machine"]["cores"]
 
 
-def _cpu_supply_checks(
+def _machine_cpu_checks(
     servers: Sequence[ServerLoad], machine_share: float | None
 ) -> list[ValidityCheck]:
     """Return the check that the machine could supply the servers' allowances. It fails
@@ -357,7 +374,7 @@ def _cpu_supply_checks(
         return []
     return [
         ValidityCheck(
-            CPU_SUPPLY_CHECK,
+            MACHINE_CPU_CHECK_NAME,
             machine_share,
             SATURATED_CPU_FRACTION,
             "of the machine in use",
@@ -369,14 +386,14 @@ def _cpu_supply_checks(
 
 
 @dataclass(frozen=True, slots=True)
-class RateOutcome:
+class OfferedRateOutcome:
     """One rate of the load sweep, and whether it was sustained."""
 
     sessions_per_s: float
     is_sustained: bool
 
 
-def max_sustained_rate(tried: Sequence[RateOutcome]) -> float | None:
+def max_sustained_rate(tried: Sequence[OfferedRateOutcome]) -> float | None:
     """Return the highest sustained rate that is lower than every rate that failed, or
     None if there is no such rate.
     """
@@ -387,31 +404,31 @@ def max_sustained_rate(tried: Sequence[RateOutcome]) -> float | None:
     return max(sustained_rates, default=None)
 
 
-def lowest_failed_rate(tried: Sequence[RateOutcome]) -> float | None:
+def lowest_failed_rate(tried: Sequence[OfferedRateOutcome]) -> float | None:
     """Return the lowest rate that was not sustained, or None if all were."""
     return min((t.sessions_per_s for t in tried if not t.is_sustained), default=None)
 
 
 def next_untried_rate(
-    search: SweepSettings, tried: Sequence[RateOutcome]
+    search: SweepSettings, tried: Sequence[OfferedRateOutcome]
 ) -> float | None:
     """Return the next new rate to try, or None if the range is narrow enough."""
     if not tried:
         return search.start_sessions_per_s
     if len(tried) >= search.probes_max:
         return None
-    max_rate, refused = max_sustained_rate(tried), lowest_failed_rate(tried)
-    if refused is None:
+    max_rate, failed_rate = max_sustained_rate(tried), lowest_failed_rate(tried)
+    if failed_rate is None:
         assert max_rate is not None, "what was not refused was sustained"
         if max_rate >= search.sessions_per_s_max:
             return None
         return min(search.factor * max_rate, search.sessions_per_s_max)
     if max_rate is None:
-        lower = refused / search.factor
+        lower = failed_rate / search.factor
         floor = search.start_sessions_per_s / 2**RATE_HALVINGS_MAX
         return lower if lower >= (search.sessions_per_s_min or floor) else None
-    is_close = round(refused / max_rate, 9) <= search.resolution
-    return None if is_close else (max_rate + refused) / 2
+    is_close = round(failed_rate / max_rate, 9) <= search.resolution
+    return None if is_close else (max_rate + failed_rate) / 2
 
 
 def probes_by_rate(probes: Sequence[ProbeResult]) -> dict[float, list[ProbeResult]]:
@@ -422,7 +439,7 @@ def probes_by_rate(probes: Sequence[ProbeResult]) -> dict[float, list[ProbeResul
     return grouped
 
 
-def passes_minus_failures(
+def passed_minus_failed_probes(
     probes: Sequence[ProbeResult], latency_ms: float = math.inf
 ) -> int:
     """Return the number of valid probes that passed, minus the number that failed. To
@@ -433,19 +450,19 @@ def passes_minus_failures(
 
 def _has_majority_verdict(probes: Sequence[ProbeResult], repeats: int) -> bool:
     """Return whether the majority of up to `repeats` valid probes is known."""
-    return abs(passes_minus_failures(probes)) > max(
+    return abs(passed_minus_failed_probes(probes)) > max(
         0, repeats - sum(p.is_valid for p in probes)
     )
 
 
 def rates_with_majority_verdict(
     probes: Sequence[ProbeResult], repeats: int = 1
-) -> list[RateOutcome]:
+) -> list[OfferedRateOutcome]:
     """Return the rates at which the majority of `repeats` valid probes is known."""
     return [
-        RateOutcome(rate, passes_minus_failures(those) > 0)
-        for rate, those in probes_by_rate(probes).items()
-        if _has_majority_verdict(those, repeats)
+        OfferedRateOutcome(rate, passed_minus_failed_probes(group) > 0)
+        for rate, group in probes_by_rate(probes).items()
+        if _has_majority_verdict(group, repeats)
     ]
 
 
@@ -455,12 +472,12 @@ def next_probe_rate(scenario: Scenario, probes: Sequence[ProbeResult]) -> float 
     One valid probe per rate narrows the range. Its two ends are then repeated, and the
     search continues if that overturns one of them.
     """
-    search, rates = scenario.knee, probes_by_rate(probes)
-    assert search is not None, "the scenario was checked when it was read"
+    sweep, rates = scenario.knee, probes_by_rate(probes)
+    assert sweep is not None, "the scenario was checked when it was read"
 
     def needs_probe(rate: float, repeats: int) -> bool:
         invalid = sum(not probe.is_valid for probe in rates[rate])
-        return invalid < INVALID_PROBES_MAX and not _has_majority_verdict(
+        return invalid < INVALID_PROBES_PER_RATE_MAX and not _has_majority_verdict(
             rates[rate], repeats
         )
 
@@ -468,14 +485,14 @@ def next_probe_rate(scenario: Scenario, probes: Sequence[ProbeResult]) -> float 
         return undecided[0]
     # A rate that cannot be measured bounds the search as a missed rate does.
     outcomes = [
-        RateOutcome(rate, passes_minus_failures(those) > 0)
-        for rate, those in rates.items()
+        OfferedRateOutcome(rate, passed_minus_failed_probes(group) > 0)
+        for rate, group in rates.items()
     ]
-    if (new_rate := next_untried_rate(search, outcomes)) is not None:
+    if (new_rate := next_untried_rate(sweep, outcomes)) is not None:
         return new_rate
     ends = (
-        (lowest_failed_rate(outcomes), max(UPPER_BOUND_PROBES_MIN, search.repeats)),
-        (max_sustained_rate(outcomes), search.repeats),
+        (lowest_failed_rate(outcomes), max(PROBES_AT_FAILED_RATE_MIN, sweep.repeats)),
+        (max_sustained_rate(outcomes), sweep.repeats),
     )
     return next((r for r, repeats in ends if r and needs_probe(r, repeats)), None)
 
@@ -517,7 +534,7 @@ def capacity_from_probes(
     passing_rates = [
         r
         for r in rates
-        if r <= max_rate and passes_minus_failures(rates[r], latency_ms) > 0
+        if r <= max_rate and passed_minus_failed_probes(rates[r], latency_ms) > 0
     ]
     if not passing_rates:
         return None
@@ -525,36 +542,40 @@ def capacity_from_probes(
     throughput = median(
         p.orders_per_s for p in rates[rate] if p.meets_latency(latency_ms)
     )
-    above = min((other for other in rates if other > rate), default=None)
-    if above is None:
+    next_rate = min((other for other in rates if other > rate), default=None)
+    if next_rate is None:
         return Capacity(
             rate, throughput, None, None, undecided="no higher rate was tried"
         )
-    missed = [probe for probe in rates[above] if not probe.meets_latency(latency_ms)]
-    if undecided := undecided_reason(rates[above], latency_ms):
+    missed = [
+        probe for probe in rates[next_rate] if not probe.meets_latency(latency_ms)
+    ]
+    if undecided := why_rate_is_inconclusive(rates[next_rate], latency_ms):
         late = [p for p in missed if p.disturbance_reason.startswith("generator")]
         share = max((p.generator_cpu_share or 0.0 for p in late), default=None)
         return Capacity(rate, throughput, None, None, share, undecided)
     valid = [probe for probe in missed if probe.is_valid]
     # Arrivals are random, so a probe may have offered more than its nominal rate.
     offered = (p.offered_orders_per_s for p in valid if p.given_up_s is None)
-    refused = max(above * orders_per_session, throughput, *offered)
-    return Capacity(rate, throughput, above, refused, bottleneck=find_bottleneck(valid))
+    upper_bound = max(next_rate * orders_per_session, throughput, *offered)
+    return Capacity(
+        rate, throughput, next_rate, upper_bound, bottleneck=find_bottleneck(valid)
+    )
 
 
-def undecided_reason(probes: Sequence[ProbeResult], latency_ms: float) -> str:
+def why_rate_is_inconclusive(probes: Sequence[ProbeResult], latency_ms: float) -> str:
     """Return why the probes at one rate do not show that the target missed it, or "" if
     they do. A probe that was only slower than `latency_ms` must be undisturbed too.
     """
     passed = sum(probe.meets_latency(latency_ms) for probe in probes)
-    missed = [
+    reasons = [
         probe.disturbance_reason
         for probe in probes
         if not probe.meets_latency(latency_ms)
     ]
-    if missed.count("") > passed:
+    if reasons.count("") > passed:
         return ""
-    return max(missed, default="") or "its probes disagreed"
+    return max(reasons, default="") or "its probes disagreed"
 
 
 def find_bottleneck(probes: Sequence[ProbeResult]) -> ServerLoad | None:

@@ -10,21 +10,21 @@ about the counted operations of any workload. Only text uses the workload's own 
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from chandlery.bench.workload.profile import NO_READ_BACK_MESSAGE, WorkloadProfile
-from chandlery.bench.workload.shop import SHOP
+from chandlery.bench.workload.profile import AUDIT_UNSUPPORTED_MESSAGE, WorkloadProfile
+from chandlery.bench.workload.shop import SHOP_WORKLOAD
 
 
 @dataclass(frozen=True, slots=True)
-class Wording:
+class WorkloadWording:
     """The words for a workload's counted operations."""
 
     singular_noun: str
     plural_noun: str
-    client: str
+    client_noun: str
     """The word for somebody who waits for a counted operation."""
     latency_label_prefix: str
     """The first word of a latency's label: the noun, or the only operation's name."""
-    unaudited_placeholder: str
+    not_audited_text: str
     """What reports show instead of a number of losses if nothing was read back."""
 
     @property
@@ -38,17 +38,19 @@ class Wording:
         return " ".join(filter(None, (f"{number:,}", adjective, noun)))
 
 
-def workload_wording(workload: WorkloadProfile) -> Wording:
+def workload_wording(workload: WorkloadProfile) -> WorkloadWording:
     """Return the words that reports use for a workload."""
-    one, many = (
+    noun, plural = (
         replace_control_characters(workload.noun),
         replace_control_characters(workload.plural),
     )
     if workload.is_builtin:
-        return Wording(one, many, "buyer", capitalized(one), "not read back")
-    subject = workload.counted[0] if len(workload.counted) == 1 else capitalized(one)
-    return Wording(
-        one, many, "client", replace_control_characters(subject), "not audited"
+        return WorkloadWording(
+            noun, plural, "buyer", capitalized(noun), "not read back"
+        )
+    subject = workload.counted[0] if len(workload.counted) == 1 else capitalized(noun)
+    return WorkloadWording(
+        noun, plural, "client", replace_control_characters(subject), "not audited"
     )
 
 
@@ -61,12 +63,14 @@ def operation_label(workload: WorkloadProfile, operation: str) -> str:
     )
 
 
-def has_counted_operation(workload: WorkloadProfile, operations: Iterable[str]) -> bool:
+def includes_throughput_operation(
+    workload: WorkloadProfile, operations: Iterable[str]
+) -> bool:
     """Return whether any of the operations counts towards the workload's throughput."""
     return any(name in workload.counted for name in operations)
 
 
-def has_uncounted_reads(workload: WorkloadProfile) -> bool:
+def throughput_excludes_reads(workload: WorkloadProfile) -> bool:
     """Return whether a workload has reads in addition to its counted operations."""
     return bool(workload.main_read) and workload.main_read not in workload.counted
 
@@ -76,13 +80,13 @@ def why_not_audited(workload: WorkloadProfile) -> str:
     if workload.audited:
         return ""
     return (
-        NO_READ_BACK_MESSAGE
+        AUDIT_UNSUPPORTED_MESSAGE
         if workload.write_operation_names
         else "the workload has no writes"
     )
 
 
-def unaudited_writes(workload: WorkloadProfile) -> list[str]:
+def unaudited_write_names(workload: WorkloadProfile) -> list[str]:
     """Return the counted writes that the audit does not look for."""
     unaudited = {*workload.counted} - {*workload.audited}
     return [
@@ -99,7 +103,7 @@ def capitalized(text: str) -> str:
 
 def replace_control_characters(text: str) -> str:
     """Replace control characters, which could steer a terminal, with spaces."""
-    return "".join(letter if letter.isprintable() else " " for letter in text)
+    return "".join(char if char.isprintable() else " " for char in text)
 
 
-SHOP_WORDING = workload_wording(SHOP)
+SHOP_WORDING = workload_wording(SHOP_WORKLOAD)

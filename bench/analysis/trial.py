@@ -24,16 +24,23 @@ from chandlery.bench.analysis.observations import (
     summarize_blocks,
     trial_limit_hits,
 )
-from chandlery.bench.analysis.orders import CheckResult, OrderVerdict, run_checks
+from chandlery.bench.analysis.orders import (
+    CheckResult,
+    OrderVerdict,
+    run_correctness_checks,
+)
 from chandlery.bench.analysis.regions import SiteResult, site_results
-from chandlery.bench.analysis.resources import BaselineCost, baseline_cost
+from chandlery.bench.analysis.resources import (
+    BaselineResourceUsage,
+    baseline_resource_usage,
+)
 from chandlery.bench.analysis.statistics import (
     LatencyHistogram,
     LatencySummary,
     summarize_latency,
 )
 from chandlery.bench.analysis.terms import (
-    has_counted_operation,
+    includes_throughput_operation,
     why_not_audited,
     workload_wording,
 )
@@ -47,16 +54,16 @@ from chandlery.bench.analysis.validity import (
 from chandlery.bench.results.folder import HEAL_FAILED_EVENT
 from chandlery.bench.results.history import RawTrial, filter_records
 from chandlery.bench.results.records import (
-    TrialRecord,
+    TrialMetadata,
 )
-from chandlery.bench.results.samples import NS_PER_S, Record
+from chandlery.bench.results.samples import NS_PER_S, OperationRecord
 from chandlery.bench.workload.profile import WorkloadProfile
 from chandlery.bench.workload.scenario import (
     HOURS_PER_DAY,
-    Phases,
+    PhaseDurations,
     Scenario,
 )
-from chandlery.bench.workload.shop import SHOP
+from chandlery.bench.workload.shop import SHOP_WORKLOAD
 
 BUYER_SESSION_LABEL, SESSION_LABEL = "a buyer's whole session", "whole session"
 
@@ -82,7 +89,7 @@ class OperationResult:
 
 
 @dataclass(frozen=True, slots=True)
-class PeriodResult:
+class PeriodOrderStatistics:
     """The orders that began in one period of a trial with a varying arrival rate.
 
     `at_s` is the middle of the period, and `orders_per_s` counts acknowledged orders. A
@@ -112,7 +119,7 @@ class TrialResult:
     operations: dict[str, OperationResult]
     journey: OperationResult
     shopper_success_share: float
-    cost: BaselineCost | None
+    cost: BaselineResourceUsage | None
     faults: list[FaultTimeline]
     orders: OrderVerdict | None
     checks: list[CheckResult]
@@ -126,9 +133,9 @@ class TrialResult:
     objective: SloVerdict
     failures: list[FailureCount]
     places: list[SiteResult] = field(default_factory=list)
-    periods: list[PeriodResult] = field(default_factory=list)
+    periods: list[PeriodOrderStatistics] = field(default_factory=list)
     limits_hit: list[LimitHit] = field(default_factory=list)
-    workload: WorkloadProfile = SHOP
+    workload: WorkloadProfile = SHOP_WORKLOAD
     combined: OperationResult | None = None
     """All counted operations together, if the workload has several."""
 
@@ -138,19 +145,19 @@ class TrialResult:
         return why_not_audited(self.workload)
 
     @property
-    def typed_metadata(self) -> TrialRecord:
+    def typed_metadata(self) -> TrialMetadata:
         """`facts`, typed and with the defaults of earlier releases."""
-        return TrialRecord.from_json(self.facts)
+        return TrialMetadata.from_json(self.facts)
 
     @property
-    def counted_operations_result(self) -> OperationResult | None:
+    def throughput_operations_result(self) -> OperationResult | None:
         """The results of the counted operations, or None if the trial has none."""
         return self.combined or self.operations.get(self.workload.counted[0])
 
     @property
     def is_valid(self) -> bool:
         """True if the trial passed every validity check."""
-        return all(gate.passes for gate in self.gates)
+        return all(check.passes for check in self.gates)
 
     @property
     def interrupted_at_s(self) -> float | None:
@@ -169,7 +176,7 @@ def analyse_trial(raw: RawTrial, scenario: Scenario, number: int) -> TrialResult
     """Compute one trial's results. `scenario` must be the scenario of this trial, with
     its rate and faults, not that of the whole run.
     """
-    phases, workload, stored = scenario.phases, scenario.workload, raw.typed_metadata
+    phases, workload, metadata = scenario.phases, scenario.workload, raw.typed_metadata
     baseline = records_in_phase(raw.records, scenario, "baseline")
     all_orders = filter_records(raw.records, lambda r: r.operation in workload.counted)
     orders = records_in_phase(all_orders, scenario, "baseline")
@@ -177,23 +184,23 @@ def analyse_trial(raw: RawTrial, scenario: Scenario, number: int) -> TrialResult
     lost = None if verdict is None else set(verdict.lost)
     return TrialResult(
         number=number,
-        seed=stored.seed,
-        load_name=stored.load_name,
-        repetition=stored.repetition,
+        seed=metadata.seed,
+        load_name=metadata.load_name,
+        repetition=metadata.repetition,
         gates=validity_checks(raw, baseline, phases, scenario.validity)
         + observer_lag_checks(raw, orders, scenario.objective),
-        sessions=stored.load.sessions,
+        sessions=metadata.load.sessions,
         offered_orders_per_s=len(orders) / phases.baseline_s,
         goodput_orders_per_s=_goodput_per_s(all_orders, phases),
         operations={
             name: _operation_result(
-                name, filter_records(baseline, partial(_is_operation, name))
+                name, filter_records(baseline, partial(_is_record_of_operation, name))
             )
             for name in scenario.operations
         },
         journey=_buyer_session_result(raw.records, baseline, workload),
         shopper_success_share=_success_rate(raw.records),
-        cost=baseline_cost(raw, workload),
+        cost=baseline_resource_usage(raw, workload),
         faults=fault_timelines(raw, scenario, baseline, lost),
         orders=verdict,
         checks=checks,
@@ -203,34 +210,40 @@ def analyse_trial(raw: RawTrial, scenario: Scenario, number: int) -> TrialResult
         ],
         load_s=phases.load_duration_s,
         requests_per_s_max=_peak_requests_per_s(raw.records),
-        blocks=summarize_blocks(raw.observations, phases.load_duration_s),
+        blocks=summarize_blocks(raw.client_observations, phases.load_duration_s),
         busy=measure_machine_load(raw, baseline, phases),
         facts=raw.metadata,
-        objective=evaluate_slo(scenario.objective, baseline, raw.lag_samples, workload),
+        objective=evaluate_slo(
+            scenario.objective, baseline, raw.generator_lag_samples, workload
+        ),
         failures=count_failures(raw.records, _first_fault_at_s(raw)),
         places=site_results(raw.records, baseline, scenario, _first_fault_at_s(raw)),
-        periods=_period_results(orders, phases) if len(scenario.arrivals) > 1 else [],
+        periods=_order_statistics_by_period(orders, phases)
+        if len(scenario.arrivals) > 1
+        else [],
         limits_hit=trial_limit_hits(raw),
         workload=workload,
-        combined=_all_orders_result(orders, scenario),
+        combined=_combined_operations_result(orders, scenario),
     )
 
 
-def _all_orders_result(
-    orders: Sequence[Record], scenario: Scenario
+def _combined_operations_result(
+    orders: Sequence[OperationRecord], scenario: Scenario
 ) -> OperationResult | None:
     workload = scenario.workload
-    if len(workload.counted) < 2 or not has_counted_operation(
+    if len(workload.counted) < 2 or not includes_throughput_operation(
         workload, scenario.operations
     ):
         return None
     return _operation_result(f"all {workload_wording(workload).plural_noun}", orders)
 
 
-def _period_results(orders: Sequence[Record], phases: Phases) -> list[PeriodResult]:
+def _order_statistics_by_period(
+    orders: Sequence[OperationRecord], phases: PhaseDurations
+) -> list[PeriodOrderStatistics]:
     """Divide the baseline's orders into as many periods as a day has hours."""
     length_s = phases.baseline_s / HOURS_PER_DAY
-    groups: list[list[Record]] = [[] for _ in range(HOURS_PER_DAY)]
+    groups: list[list[OperationRecord]] = [[] for _ in range(HOURS_PER_DAY)]
     for order in orders:
         hour = int((order.intended_ns / NS_PER_S - phases.warmup_s) / length_s)
         groups[min(hour, HOURS_PER_DAY - 1)].append(order)
@@ -242,14 +255,14 @@ def _period_results(orders: Sequence[Record], phases: Phases) -> list[PeriodResu
             period_result.latency.quantiles_ms,
         )
         periods.append(
-            PeriodResult(at_s, period_result.ok / length_s, ms[0.5], ms[0.95])
+            PeriodOrderStatistics(at_s, period_result.ok / length_s, ms[0.5], ms[0.95])
         )
     return periods
 
 
 def records_in_phase(
-    records: Sequence[Record], scenario: Scenario, phase: str
-) -> Sequence[Record]:
+    records: Sequence[OperationRecord], scenario: Scenario, phase: str
+) -> Sequence[OperationRecord]:
     """Return the operations that were scheduled to start in `phase`, except those that
     were cancelled because the run was stopped.
     """
@@ -263,7 +276,7 @@ def records_in_phase(
     )
 
 
-def _is_operation(operation: str, record: Record) -> bool:
+def _is_record_of_operation(operation: str, record: OperationRecord) -> bool:
     return record.operation == operation
 
 
@@ -275,21 +288,23 @@ def _first_fault_at_s(raw: RawTrial) -> float | None:
     return min(fault_times_ns) / NS_PER_S if fault_times_ns else None
 
 
-def _operation_result(name: str, records: Sequence[Record]) -> OperationResult:
-    waited = filter_records(records, lambda record: record.outcome != "failed")
-    accepted = [
+def _operation_result(name: str, records: Sequence[OperationRecord]) -> OperationResult:
+    not_failed = filter_records(records, lambda record: record.outcome != "failed")
+    accepted_ns = [
         record.accepted_ns - record.intended_ns
-        for record in waited
+        for record in not_failed
         if record.accepted_ns is not None
     ]
     return _build_operation_result(
         name,
         (record.outcome for record in records),
         sum(len(record.attempts) > 1 for record in records),
-        LatencyHistogram.from_latencies(record.latency_ns for record in waited),
-        LatencyHistogram.from_latencies(record.service_time_ns for record in waited),
-        summarize_latency(LatencyHistogram.from_latencies(accepted))
-        if accepted
+        LatencyHistogram.from_latencies(record.latency_ns for record in not_failed),
+        LatencyHistogram.from_latencies(
+            record.service_time_ns for record in not_failed
+        ),
+        summarize_latency(LatencyHistogram.from_latencies(accepted_ns))
+        if accepted_ns
         else None,
     )
 
@@ -306,7 +321,7 @@ class _SessionTotals:
     has_failed: bool = False
     is_retried: bool = False
 
-    def add(self, record: Record, is_measured: bool) -> None:
+    def add_operation(self, record: OperationRecord, is_measured: bool) -> None:
         """Add one of the session's operations, in any order."""
         self.latency_ns += record.latency_ns
         self.service_time_ns += record.service_time_ns
@@ -318,7 +333,9 @@ class _SessionTotals:
 
 
 def _buyer_session_result(
-    records: Sequence[Record], baseline: Sequence[Record], workload: WorkloadProfile
+    records: Sequence[OperationRecord],
+    baseline: Sequence[OperationRecord],
+    workload: WorkloadProfile,
 ) -> OperationResult:
     """Summarize the total latency of each client session that placed an order, without
     think times. Only sessions whose first step is in `baseline` count.
@@ -328,15 +345,15 @@ def _buyer_session_result(
     }
     for record in records:
         if (session := sessions.get(record.session)) is not None:
-            session.add(record, record.operation in workload.counted)
-    bought = [visit for visit in sessions.values() if visit.is_buyer]
-    successful = [visit for visit in bought if not visit.has_failed]
+            session.add_operation(record, record.operation in workload.counted)
+    buyers = [totals for totals in sessions.values() if totals.is_buyer]
+    successful = [buyer for buyer in buyers if not buyer.has_failed]
     return _build_operation_result(
         BUYER_SESSION_LABEL if workload.is_builtin else SESSION_LABEL,
-        [visit.outcome for visit in bought],
-        sum(visit.is_retried for visit in bought),
-        LatencyHistogram.from_latencies(visit.latency_ns for visit in successful),
-        LatencyHistogram.from_latencies(visit.service_time_ns for visit in successful),
+        [buyer.outcome for buyer in buyers],
+        sum(buyer.is_retried for buyer in buyers),
+        LatencyHistogram.from_latencies(buyer.latency_ns for buyer in successful),
+        LatencyHistogram.from_latencies(buyer.service_time_ns for buyer in successful),
     )
 
 
@@ -344,8 +361,8 @@ def _build_operation_result(
     name: str,
     outcomes: Iterable[str],
     retried: int,
-    waited: LatencyHistogram,
-    served: LatencyHistogram,
+    latency: LatencyHistogram,
+    service: LatencyHistogram,
     accepted: LatencySummary | None = None,
 ) -> OperationResult:
     outcome_counts = Counter(outcomes)
@@ -358,11 +375,11 @@ def _build_operation_result(
             outcome_counts["unknown"],
             retried,
         ),
-        *(summarize_latency(waited), summarize_latency(served), accepted, waited),
+        *(summarize_latency(latency), summarize_latency(service), accepted, latency),
     )
 
 
-def _goodput_per_s(orders: Sequence[Record], phases: Phases) -> float:
+def _goodput_per_s(orders: Sequence[OperationRecord], phases: PhaseDurations) -> float:
     """Return the rate at which orders were acknowledged during the baseline."""
     start_ns = int(phases.warmup_s * NS_PER_S)
     end_ns = start_ns + int(phases.baseline_s * NS_PER_S)
@@ -373,7 +390,7 @@ def _goodput_per_s(orders: Sequence[Record], phases: Phases) -> float:
 
 
 def _orders_by_second(
-    orders: Sequence[Record], scenario: Scenario
+    orders: Sequence[OperationRecord], scenario: Scenario
 ) -> list[tuple[int, int]]:
     """Return (second, completed orders) for every second of the load."""
     counts = [0] * (int(scenario.phases.load_duration_s) + 1)
@@ -385,15 +402,15 @@ def _orders_by_second(
     return list(enumerate(counts))
 
 
-def _peak_requests_per_s(records: Sequence[Record]) -> float:
+def _peak_requests_per_s(records: Sequence[OperationRecord]) -> float:
     """Return the highest number of requests that started in any one second."""
-    seconds = Counter(
+    counts = Counter(
         attempt.sent_ns // NS_PER_S for record in records for attempt in record.attempts
     )
-    return float(max(seconds.values(), default=0))
+    return float(max(counts.values(), default=0))
 
 
-def _success_rate(records: Sequence[Record]) -> float:
+def _success_rate(records: Sequence[OperationRecord]) -> float:
     return sum(r.outcome == "ok" for r in records) / len(records) if records else 0.0
 
 
@@ -411,9 +428,10 @@ def _audit_trial(
     if reason := why_not_audited(workload):
         return None, [CheckResult(name, None, f"not audited: {reason}")]
     if raw.audit is not None:
-        return run_checks(raw.records, raw.audit, workload)
+        return run_correctness_checks(raw.records, raw.audit, workload)
     reason = raw.typed_metadata.audit_error or "no audit was kept"
-    is_excused = raw.typed_metadata.interrupted_s is not None or raw.event_reasons(
-        HEAL_FAILED_EVENT
+    is_excused = (
+        raw.typed_metadata.interrupted_s is not None
+        or raw.reasons_of_events_named(HEAL_FAILED_EVENT)
     )
     return None, [CheckResult(name, None if is_excused else False, reason)]

@@ -25,21 +25,25 @@ from chandlery.bench.analysis.objective import (
 )
 from chandlery.bench.analysis.resources import baseline_boundary_samples
 from chandlery.bench.analysis.statistics import (
-    rank_quantile_ms,
+    nearest_rank_quantile_ms,
 )
 from chandlery.bench.results.folder import HEAL_FAILED_EVENT, INJECT_FAILED_EVENT
 from chandlery.bench.results.history import RawTrial, filter_records
-from chandlery.bench.results.samples import NS_PER_S, WORKLOAD_ERROR_PREFIX, Record
-from chandlery.bench.workload.scenario import (
-    Objective,
-    Phases,
-    ValidityLimits,
+from chandlery.bench.results.samples import (
+    NS_PER_S,
+    WORKLOAD_ERROR_PREFIX,
+    OperationRecord,
 )
-from chandlery.bench.workload.schedule import shard_of
+from chandlery.bench.workload.scenario import (
+    PhaseDurations,
+    ServiceLevelObjective,
+    TrialValidityLimits,
+)
+from chandlery.bench.workload.schedule import shard_of_customer
 
-HOST_SILENCE_S_MAX = 5.0
+HOST_UNRESPONSIVE_S_MAX = 5.0
 """Maximum time for which a host of a cluster may leave a ping unanswered."""
-UNSENT_SHARE_MAX = 0.01
+UNSENT_LOAD_SHARE_MAX = 0.01
 """Maximum fraction of the load that may go unsent, whatever the scenario allows."""
 
 
@@ -72,44 +76,45 @@ class ValidityCheck:
 
 
 def validity_checks(
-    raw: RawTrial, measured: Sequence[Record], phases: Phases, limits: ValidityLimits
+    raw: RawTrial,
+    measured: Sequence[OperationRecord],
+    phases: PhaseDurations,
+    limits: TrialValidityLimits,
 ) -> list[ValidityCheck]:
     """Return the checks that decide whether a trial's measurement is valid.
 
     The load generator's lag is the larger of two delays: how late operations started,
     and how late a sleeping task woke up. With several generators, the worst one counts.
     """
-    by_operation: dict[str, list[int]] = {}
-    for record in measured:
-        by_operation.setdefault(record.operation, []).append(record.latency_ns)
-    reported_p99_ms = min(
-        (rank_quantile_ms(values, 0.99) or 0.0 for values in by_operation.values()),
-        default=0.0,
-    )
-    seconds = [
-        line for line in raw.lag_samples if _is_baseline_second(line["second"], phases)
+    reported_p99_ms = _lowest_operation_p99_ms(measured)
+    samples = [
+        line
+        for line in raw.generator_lag_samples
+        if _is_second_in_baseline_phase(line["second"], phases)
     ]
     loads = raw.typed_metadata.totals_per_generator
     count = len(loads)
-    lag_ms = max(_lag_p99_ms(measured, seconds, own, count) for own in range(count))
+    lag_ms = max(
+        _generator_lag_p99_ms(measured, samples, index, count) for index in range(count)
+    )
     # After a stall, one sample can cover more than a second, so cap CPU use at one
     # core.
-    cpu_shares = (min(1.0, line["generator_cpu_ms"] / 1000) for line in seconds)
-    special = _disturbance_checks(raw)
-    unsent_max = min(limits.dropped_share, UNSENT_SHARE_MAX)
-    after = filter_records(
+    cpu_shares = (min(1.0, line["generator_cpu_ms"] / 1000) for line in samples)
+    extra_checks = _trial_disturbance_checks(raw)
+    unsent_max = min(limits.dropped_share, UNSENT_LOAD_SHARE_MAX)
+    after_fault = filter_records(
         raw.records, lambda r: r.intended_ns >= phases.fault_at_s * NS_PER_S
     )
-    parts = (measured, after) if phases.after_fault_s else (measured,)
+    groups = (measured, after_fault) if phases.after_fault_s else (measured,)
     if unsent := max(
-        sum(map(has_unsent_request, part)) / max(len(part), 1) for part in parts
+        sum(map(has_unsent_request, group)) / max(len(group), 1) for group in groups
     ):
-        special.append(
+        extra_checks.append(
             ValidityCheck("operations not sent", unsent, unsent_max, "of all")
         )
     return [
-        *special,
-        *_workload_checks(raw.records),
+        *extra_checks,
+        *_workload_error_checks(raw.records),
         ValidityCheck(
             "generator lag p99",
             lag_ms,
@@ -124,65 +129,80 @@ def validity_checks(
         ),
         ValidityCheck(
             "dropped arrivals",
-            max(load.dropped_share for load in loads),
+            max(load.dropped_session_fraction for load in loads),
             unsent_max,
             "of all",
         ),
     ]
 
 
-WORKLOAD_CHECK = "errors in the workload"
+def _lowest_operation_p99_ms(measured: Sequence[OperationRecord]) -> float:
+    """Return the lowest p99 latency of any kind of operation, or 0 without records."""
+    by_operation: dict[str, list[int]] = {}
+    for record in measured:
+        by_operation.setdefault(record.operation, []).append(record.latency_ns)
+    return min(
+        (
+            nearest_rank_quantile_ms(values, 0.99) or 0.0
+            for values in by_operation.values()
+        ),
+        default=0.0,
+    )
+
+
+WORKLOAD_ERRORS_CHECK_NAME = "errors in the workload"
 WORKLOAD_ERROR_SHARE_MAX = 0.001
 
 
-def _workload_checks(records: Sequence[Record]) -> list[ValidityCheck]:
+def _workload_error_checks(records: Sequence[OperationRecord]) -> list[ValidityCheck]:
     """Return a check of the operations that failed in the workload's code, if any."""
     reasons = Counter(map(failure_reason, filter(is_workload_failure, records)))
     if not reasons:
         return []
     count, reason = reasons.total(), reasons.most_common(1)[0][0]
-    words = (
+    message = (
         f"{count:,} of {len(records):,} operations failed in the workload's code, most "
         f"often at {reason.removeprefix(WORKLOAD_ERROR_PREFIX)}"
     )
     allowed = WORKLOAD_ERROR_SHARE_MAX * len(records)
-    return [ValidityCheck(WORKLOAD_CHECK, count, allowed, "times", words)]
+    return [ValidityCheck(WORKLOAD_ERRORS_CHECK_NAME, count, allowed, "times", message)]
 
 
-def _disturbance_checks(raw: RawTrial) -> list[ValidityCheck]:
+def _trial_disturbance_checks(raw: RawTrial) -> list[ValidityCheck]:
     """Return the extra validity checks of a trial in which a fault's command failed, a
-    user injected faults manually, or the load was interrupted.
+    user injected faults manually, or the load was interrupted. If the trial recorded
+    how long a cluster's host was silent, that time is checked too.
     """
-    special = []
-    if failed := raw.event_reasons(INJECT_FAILED_EVENT) + raw.event_reasons(
-        HEAL_FAILED_EVENT
-    ):
-        special.append(
-            ValidityCheck("failed commands", len(failed), 0, "times", "; ".join(failed))
+    checks = []
+    if errors := raw.reasons_of_events_named(
+        INJECT_FAILED_EVENT
+    ) + raw.reasons_of_events_named(HEAL_FAILED_EVENT):
+        checks.append(
+            ValidityCheck("failed commands", len(errors), 0, "times", "; ".join(errors))
         )
     if (silence_s := raw.typed_metadata.host_silence_s) is not None:
-        special.append(
-            ValidityCheck("silence of a host", silence_s, HOST_SILENCE_S_MAX, "s")
+        checks.append(
+            ValidityCheck("silence of a host", silence_s, HOST_UNRESPONSIVE_S_MAX, "s")
         )
     if raw.manual_action_count:
-        special.append(
+        checks.append(
             ValidityCheck("parts touched by hand", raw.manual_action_count, 0, "times")
         )
     if (end_s := raw.typed_metadata.interrupted_s) is not None:
         description = (
             f"interrupted after {end_s:.0f} s of load: the trial is incomplete"
         )
-        special.append(ValidityCheck("interruptions", 1, 0, "times", description))
-    return special
+        checks.append(ValidityCheck("interruptions", 1, 0, "times", description))
+    return checks
 
 
-OBSERVER_LAG_CHECK = "block observer lag p90"
+OBSERVER_LAG_CHECK_NAME = "block observer lag p90"
 OBSERVER_LAG_FRACTION_OF_SLO = 0.5
 OBSERVER_LAG_FRACTION_OF_P95 = 0.25
 
 
 def observer_lag_checks(
-    raw: RawTrial, orders: Sequence[Record], objective: Objective
+    raw: RawTrial, orders: Sequence[OperationRecord], objective: ServiceLevelObjective
 ) -> list[ValidityCheck]:
     """Return the check that a chain's client read the blocks in time, if it has one.
 
@@ -193,14 +213,16 @@ def observer_lag_checks(
     """
     histogram = sorted(
         (lag_ms, count)
-        for line in raw.observations
+        for line in raw.client_observations
         for lag_ms, count in line.get("observer_lags_ms", ())
     )
     if not histogram:
         return []
     totals = [*accumulate(count for _, count in histogram)]
     lag_ms = histogram[bisect_left(totals, 0.9 * totals[-1])][0]
-    p95_ms = rank_quantile_ms([record.latency_ns for record in orders], 0.95) or 0.0
+    p95_ms = (
+        nearest_rank_quantile_ms([record.latency_ns for record in orders], 0.95) or 0.0
+    )
     allowed_ms = max(
         OBSERVER_LAG_FRACTION_OF_SLO * objective.order_latency_ms,
         OBSERVER_LAG_FRACTION_OF_P95 * p95_ms,
@@ -212,7 +234,7 @@ def observer_lag_checks(
     )
     return [
         ValidityCheck(
-            OBSERVER_LAG_CHECK,
+            OBSERVER_LAG_CHECK_NAME,
             lag_ms,
             allowed_ms,
             "ms",
@@ -221,9 +243,9 @@ def observer_lag_checks(
     ]
 
 
-def _lag_p99_ms(
-    measured: Sequence[Record],
-    seconds: list[dict[str, Any]],
+def _generator_lag_p99_ms(
+    measured: Sequence[OperationRecord],
+    samples: list[dict[str, Any]],
     generator: int,
     count: int,
 ) -> float:
@@ -231,28 +253,30 @@ def _lag_p99_ms(
     starting operations and the p99 delay in waking a sleeping task.
     """
     generator_lags_ns = [
-        r.send_lag_ns for r in measured if shard_of(r.customer, count) == generator
+        r.send_lag_ns
+        for r in measured
+        if shard_of_customer(r.customer, count) == generator
     ]
-    woken_us = [
+    wake_lags_us = [
         lag
-        for line in seconds
+        for line in samples
         if line.get("generator", 0) == generator
         for lag in line["lags_us"]
     ]
     return max(
-        rank_quantile_ms(generator_lags_ns, 0.99) or 0.0,
-        rank_quantile_ms([lag * 1000 for lag in woken_us], 0.99) or 0.0,
+        nearest_rank_quantile_ms(generator_lags_ns, 0.99) or 0.0,
+        nearest_rank_quantile_ms([lag * 1000 for lag in wake_lags_us], 0.99) or 0.0,
     )
 
 
-def _is_baseline_second(second: int, phases: Phases) -> bool:
+def _is_second_in_baseline_phase(second: int, phases: PhaseDurations) -> bool:
     end_s = phases.warmup_s + phases.baseline_s
     return phases.warmup_s <= second and second + 1 <= end_s
 
 
 # The default limits on the load generator's lag and CPU use. They are used to detect a
 # busy machine, even if the scenario sets other limits.
-DEFAULT_VALIDITY_LIMITS = ValidityLimits(
+DEFAULT_VALIDITY_LIMITS = TrialValidityLimits(
     lag_p99_ms=5.0,
     lag_share_of_p99=0.1,
     generator_cpu_share=0.8,
@@ -260,7 +284,7 @@ DEFAULT_VALIDITY_LIMITS = ValidityLimits(
     reruns_max=0,
 )
 # Other programs count as interference if they use at least this fraction of all cores.
-OTHER_PROGRAMS_CPU_SHARE = 0.2
+COMPETING_LOAD_CPU_SHARE_MIN = 0.2
 
 
 @dataclass(frozen=True, slots=True)
@@ -292,14 +316,14 @@ class MachineLoad:
 
     @property
     def has_competing_load(self) -> bool:
-        """True if other programs used at least OTHER_PROGRAMS_CPU_SHARE of the
+        """True if other programs used at least COMPETING_LOAD_CPU_SHARE_MIN of the
         machine's cores.
         """
         if self.cores is None or self.other_cores is None:
             return False
         return (
             max(self.other_cores / self.cores, self.busiest_host_share)
-            >= OTHER_PROGRAMS_CPU_SHARE
+            >= COMPETING_LOAD_CPU_SHARE_MIN
         )
 
     @property
@@ -309,45 +333,45 @@ class MachineLoad:
 
 
 def measure_machine_load(
-    raw: RawTrial, measured: Sequence[Record], phases: Phases
+    raw: RawTrial, measured: Sequence[OperationRecord], phases: PhaseDurations
 ) -> MachineLoad:
     """Return how busy the machine was in a trial. `measured` holds the operations of
     the measured phase before any fault.
     """
-    missed = [
+    failed_checks = [
         g
         for g in validity_checks(raw, measured, phases, DEFAULT_VALIDITY_LIMITS)
         if not g.passes
     ]
     # An interruption or a failed command does not indicate a busy machine. Only those
     # validity checks have a non-empty `words` field.
-    late = tuple(gate for gate in missed if not gate.words)
-    full = {
+    load_checks = tuple(check for check in failed_checks if not check.words)
+    busy_seconds = {
         line["second"]
-        for line in raw.lag_samples
+        for line in raw.generator_lag_samples
         if phases.fault_at_s <= line["second"] < phases.load_duration_s
         if line["generator_cpu_ms"] > 1000 * DEFAULT_VALIDITY_LIMITS.generator_cpu_share
     }
-    edges = baseline_boundary_samples(raw)
-    if edges is None or any("machine" not in edge for edge in edges):
-        return MachineLoad(None, None, None, late, None, len(full))
-    first, last = edges
+    samples = baseline_boundary_samples(raw)
+    if samples is None or any("machine" not in sample for sample in samples):
+        return MachineLoad(None, None, None, load_checks, None, len(busy_seconds))
+    first, last = samples
     seconds = (last["at_ns"] - first["at_ns"]) / 1e9
     target_s = sum(usage.cpu_s for usage in usage_between(first, last).values())
     start_s, end_s = phases.warmup_s, phases.warmup_s + phases.baseline_s
     generator_s = sum(
         line["generator_cpu_ms"] / 1000
-        for line in raw.lag_samples
+        for line in raw.generator_lag_samples
         if start_s <= line["second"] < end_s
     )
-    all_s = last["machine"]["cpu_s"] - first["machine"]["cpu_s"]
-    others = zip(*(edge["machine"].get("others_s", ()) for edge in edges), strict=True)
+    machine_s = last["machine"]["cpu_s"] - first["machine"]["cpu_s"]
+    others = zip(*(s["machine"].get("others_s", ()) for s in samples), strict=True)
     return MachineLoad(
         last["machine"]["cores"],
         target_s / seconds,
-        max(0.0, all_s - target_s - generator_s) / seconds,
-        late,
+        max(0.0, machine_s - target_s - generator_s) / seconds,
+        load_checks,
         generator_s / seconds,
-        len(full),
+        len(busy_seconds),
         max(((after - before) / seconds for before, after in others), default=0.0),
     )

@@ -1,8 +1,8 @@
 """Chooses the CPU allowance of a run's servers, and enforces it during probes.
 
-    allowance = plan_allowance(servers=7)
+    allowance = plan_cpu_allowance(servers=7)
     with CpuLimiter(allowance) as limiter:
-        with limiter.limiting_servers({"db1": pids, "app1": other_pids}):
+        with limiter.limiting_server_cpu({"db1": pids, "app1": other_pids}):
             ...  # the load
 
 On one machine, the servers of a large setup would compete for the cores that a small
@@ -19,14 +19,14 @@ from pathlib import Path
 from typing import Self
 
 from chandlery.bench.capacity.quota import (
-    QuotaGroups,
+    CpuQuotaCgroups,
     QuotaUnavailable,
+    ensure_cpu_quota_available,
     find_hierarchy,
-    prepare_quota,
 )
 from chandlery.bench.results.allowance import (
-    AFFINITY_METHOD,
-    QUOTA_METHOD,
+    CPU_LIMIT_METHOD_AFFINITY,
+    CPU_LIMIT_METHOD_QUOTA,
     CpuAllowance,
 )
 from chandlery.bench.results.machine import usable_cores
@@ -44,7 +44,7 @@ PidsByServer = Mapping[str, Collection[int]]
 """The process ids of each server, by name. Their descendants belong to them too."""
 
 
-def plan_allowance(servers: int, cores: float | None = None) -> CpuAllowance:
+def plan_cpu_allowance(servers: int, cores: float | None = None) -> CpuAllowance:
     """Choose the allowance for a run whose largest target has `servers` servers of the
     standard size. `cores` is the allowance that the scenario asks for, if any.
     """
@@ -55,17 +55,17 @@ def plan_allowance(servers: int, cores: float | None = None) -> CpuAllowance:
         return CpuAllowance(reason=f"server_cores is above this machine's {machine:g}")
     spare = min(len(physical_cores()), machine) - servers * server_cores
     if float(server_cores).is_integer() and spare >= 1:
-        return CpuAllowance(AFFINITY_METHOD, server_cores, spare, "")
-    fair = machine * (1 - GENERATOR_CPU_FRACTION) / servers
-    steps = math.floor(round(fair / QUOTA_STEP_CORES, 6))
+        return CpuAllowance(CPU_LIMIT_METHOD_AFFINITY, server_cores, spare, "")
+    fair_share = machine * (1 - GENERATOR_CPU_FRACTION) / servers
+    steps = math.floor(round(fair_share / QUOTA_STEP_CORES, 6))
     cores = cores or min(1.0, max(QUOTA_CORES_MIN, round(steps * QUOTA_STEP_CORES, 2)))
     try:
-        prepare_quota(cores)
+        ensure_cpu_quota_available(cores)
     except QuotaUnavailable as unavailable:
         needed = math.ceil(servers * server_cores + 1)
         return CpuAllowance(reason=f"{unavailable}, and affinity needs {needed} cores")
     return CpuAllowance(
-        QUOTA_METHOD, cores, max(0.0, round(machine - servers * cores, 2)), ""
+        CPU_LIMIT_METHOD_QUOTA, cores, max(0.0, round(machine - servers * cores, 2)), ""
     )
 
 
@@ -92,12 +92,10 @@ def physical_cores() -> list[int]:
 
 def _threads_by_core() -> list[list[int]]:
     threads: dict[str, list[int]] = {}
-    for number in sorted(usable_cores()):
-        siblings = (
-            CPU_TOPOLOGY_DIR / f"cpu{number}" / "topology" / "thread_siblings_list"
-        )
-        core = siblings.read_text() if siblings.exists() else str(number)
-        threads.setdefault(core, []).append(number)
+    for cpu in sorted(usable_cores()):
+        siblings = CPU_TOPOLOGY_DIR / f"cpu{cpu}" / "topology" / "thread_siblings_list"
+        core = siblings.read_text() if siblings.exists() else str(cpu)
+        threads.setdefault(core, []).append(cpu)
     return list(threads.values())
 
 
@@ -109,13 +107,13 @@ class CpuLimiter:
     def __init__(self, allowance: CpuAllowance, size: int = 1) -> None:
         self.cores = allowance.cores * size
         self._limit_method = allowance.method
-        self._quota_groups: QuotaGroups | None = None
+        self._quota_cgroups: CpuQuotaCgroups | None = None
         self._exit_stack = ExitStack()
 
     def __enter__(self) -> Self:
-        if self._limit_method == QUOTA_METHOD:
-            self._quota_groups = self._exit_stack.enter_context(
-                QuotaGroups(find_hierarchy())
+        if self._limit_method == CPU_LIMIT_METHOD_QUOTA:
+            self._quota_cgroups = self._exit_stack.enter_context(
+                CpuQuotaCgroups(find_hierarchy())
             )
         return self
 
@@ -123,29 +121,29 @@ class CpuLimiter:
         self._exit_stack.close()
 
     @contextmanager
-    def limiting_servers(self, servers: PidsByServer) -> Iterator[None]:
+    def limiting_server_cpu(self, servers: PidsByServer) -> Iterator[None]:
         """Limit the servers while the `with` block runs. Raises OSError."""
         with ExitStack() as undo:
-            if (groups := self._quota_groups) is None:
+            if (groups := self._quota_cgroups) is None:
                 self._pin_servers_to_cores(servers, undo)
             else:
                 for name, pids in servers.items():
                     for generation in _process_tree_generations(pids):
-                        groups.add(name, generation)
+                        groups.add_processes(name, generation)
                     undo.callback(groups.set_cpu_limit, name, None)
                     groups.set_cpu_limit(name, self.cores)
             yield
 
     def _pin_servers_to_cores(self, servers: PidsByServer, undo: ExitStack) -> None:
         """Give each server its own cores, and the rest to the benchmark itself."""
-        cores, each = physical_cores(), int(self.cores)
+        cores, per_server = physical_cores(), int(self.cores)
         benchmark_pids, usable = [os.getpid()], sorted(usable_cores())
         undo.callback(_set_affinity, benchmark_pids, usable)
-        spare = _threads_by_core()[len(servers) * each :]
+        spare = _threads_by_core()[len(servers) * per_server :]
         _set_affinity(benchmark_pids, [thread for core in spare for thread in core])
-        for number, pids in enumerate(servers.values()):
+        for index, pids in enumerate(servers.values()):
             undo.callback(_set_affinity, pids, usable)
-            _set_affinity(pids, cores[number * each : (number + 1) * each])
+            _set_affinity(pids, cores[index * per_server : (index + 1) * per_server])
 
 
 def _process_tree_generations(roots: Collection[int]) -> Iterator[set[int]]:

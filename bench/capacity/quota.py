@@ -1,7 +1,7 @@
 """Limits groups of processes with the kernel's CPU quota (CFS bandwidth control).
 
-    with QuotaGroups(find_hierarchy()) as groups:
-        groups.add("db1", pids)
+    with CpuQuotaCgroups(find_hierarchy()) as groups:
+        groups.add_processes("db1", pids)
         groups.set_cpu_limit("db1", 0.2)
 
 Both cgroup v1 and cgroup v2 work. The groups are created as close to this process's own
@@ -35,7 +35,7 @@ kernel's default of 100 ms would add noticeably to its latency.
 V1_QUOTA_FILE, V1_PERIOD_FILE = "cpu.cfs_quota_us", "cpu.cfs_period_us"
 CGROUP_PREFIX = "chandlery-cpu-"
 SYSTEMD_SCOPE_TIMEOUT_S = 5.0
-POLL_INTERVAL_S = 0.05
+SYSTEMD_SCOPE_POLL_INTERVAL_S = 0.05
 # Waits until its standard input closes, which also happens if the benchmark is killed.
 # It then removes the groups as soon as their processes have exited.
 CLEANUP_SCRIPT = """
@@ -56,31 +56,33 @@ class QuotaUnavailable(BenchError):
 class CgroupHierarchy:
     """The mounted cgroup tree that has the CPU controller.
 
-    `root` is the cgroup path that is mounted at `mount`.
+    `mounted_cgroup_path` is the cgroup path that is mounted at `mount_point`.
     """
 
-    mount: Path
-    root: str
+    mount_point: Path
+    mounted_cgroup_path: str
     is_v2: bool
 
     def cgroup_of(self, pid: int) -> Path:
         """Return the directory of a process's cgroup. Raises OSError."""
         for line in (PROC_DIR / str(pid) / "cgroup").read_text().splitlines():
-            number, controllers, path = line.split(":", 2)
-            if number == "0" if self.is_v2 else "cpu" in controllers.split(","):
-                return self.mount / os.path.relpath(path, self.root)
+            hierarchy_id, controllers, path = line.split(":", 2)
+            if hierarchy_id == "0" if self.is_v2 else "cpu" in controllers.split(","):
+                return self.mount_point / os.path.relpath(
+                    path, self.mounted_cgroup_path
+                )
         raise FileNotFoundError(f"process {pid} has no CPU cgroup")
 
     def own_and_ancestor_cgroups(self) -> Iterator[Path]:
         """Yield this process's cgroup, and then each cgroup above it."""
         own_cgroup = self.cgroup_of(os.getpid())
         return (
-            one
-            for one in (own_cgroup, *own_cgroup.parents)
-            if one.is_relative_to(self.mount)
+            cgroup
+            for cgroup in (own_cgroup, *own_cgroup.parents)
+            if cgroup.is_relative_to(self.mount_point)
         )
 
-    def writable_parent(self) -> Path | None:
+    def nearest_writable_cgroup(self) -> Path | None:
         """Return the nearest cgroup in which this process may create CPU cgroups."""
         for folder in self.own_and_ancestor_cgroups():
             control = folder / "cgroup.subtree_control"
@@ -110,8 +112,8 @@ def find_hierarchy() -> CgroupHierarchy:
         raise QuotaUnavailable("this system has no cgroups") from None
     unified = None
     for line in lines:
-        mounted, _, fs_fields = line.partition(" - ")
-        root, mount = mounted.split()[3:5]
+        mount_fields, _, fs_fields = line.partition(" - ")
+        root, mount = mount_fields.split()[3:5]
         kind, *_, options = fs_fields.split()
         if kind == "cgroup" and "cpu" in options.split(","):
             return CgroupHierarchy(Path(mount), root, is_v2=False)
@@ -122,7 +124,7 @@ def find_hierarchy() -> CgroupHierarchy:
     return unified
 
 
-class QuotaGroups:
+class CpuQuotaCgroups:
     """Named cgroups with CPU quotas. Leaving the `with` block returns their processes
     to the cgroups that they came from, and removes the groups.
     """
@@ -132,23 +134,23 @@ class QuotaGroups:
         self._original_cgroups: dict[str, Path] = {}
 
     def __enter__(self) -> Self:
-        parent = self._hierarchy.writable_parent()
+        parent = self._hierarchy.nearest_writable_cgroup()
         if parent is None and os.geteuid() == 0:  # This is usual in a container.
             raise QuotaUnavailable("no writable cgroup has the CPU controller enabled")
         if parent is None:
             raise QuotaUnavailable("a CPU quota needs root or systemd's delegation")
-        self.folder = parent / f"{CGROUP_PREFIX}{secrets.token_hex(4)}"
+        self.parent_cgroup_dir = parent / f"{CGROUP_PREFIX}{secrets.token_hex(4)}"
         self._cleanup_process = subprocess.Popen(
-            ["sh", "-c", CLEANUP_SCRIPT, self.folder],
+            ["sh", "-c", CLEANUP_SCRIPT, self.parent_cgroup_dir],
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
             start_new_session=True,
         )
         try:
-            self.folder.mkdir()
+            self.parent_cgroup_dir.mkdir()
             if self._hierarchy.is_v2:
-                (self.folder / "cgroup.subtree_control").write_text("+cpu")
+                (self.parent_cgroup_dir / "cgroup.subtree_control").write_text("+cpu")
         except OSError:
             self.__exit__()
             raise
@@ -171,12 +173,12 @@ class QuotaGroups:
 
     def member_pids(self, name: str) -> list[int]:
         """Return the processes in a group."""
-        procs = self.folder / name / "cgroup.procs"
+        procs = self.parent_cgroup_dir / name / "cgroup.procs"
         return [int(pid) for pid in procs.read_text().split()] if procs.exists() else []
 
-    def add(self, name: str, pids: Iterable[int]) -> None:
+    def add_processes(self, name: str, pids: Iterable[int]) -> None:
         """Move processes into a group. Their future children inherit it."""
-        group = self.folder / name
+        group = self.parent_cgroup_dir / name
         group.mkdir(exist_ok=True)
         for pid in set(pids).difference(self.member_pids(name)):
             with suppress(FileNotFoundError, ProcessLookupError):  # It has exited.
@@ -185,7 +187,7 @@ class QuotaGroups:
 
     def set_cpu_limit(self, name: str, cores: float | None) -> None:
         """Limit a group to this many cores. None removes the limit."""
-        group = self.folder / name
+        group = self.parent_cgroup_dir / name
         quota_us = None if cores is None else round(cores * CPU_QUOTA_PERIOD_US)
         if self._hierarchy.is_v2:
             (group / "cpu.max").write_text(f"{quota_us or 'max'} {CPU_QUOTA_PERIOD_US}")
@@ -200,19 +202,19 @@ def _move_to_cgroup(pids: Iterable[int], group: Path) -> None:
             (group / "cgroup.procs").write_text(str(pid))
 
 
-def prepare_quota(cores: float) -> None:
+def ensure_cpu_quota_available(cores: float) -> None:
     """Make sure that this process can limit its children to `cores`, by trying it on
     one. Raises QuotaUnavailable. Call this before any server is started.
     """
     hierarchy = find_hierarchy()
     try:
-        if hierarchy.is_v2 and hierarchy.writable_parent() is None:
+        if hierarchy.is_v2 and hierarchy.nearest_writable_cgroup() is None:
             _enter_delegated_scope(hierarchy)
         with (
             subprocess.Popen(["cat"], stdin=subprocess.PIPE) as child,
-            QuotaGroups(hierarchy) as groups,
+            CpuQuotaCgroups(hierarchy) as groups,
         ):
-            groups.add("test", [child.pid])
+            groups.add_processes("test", [child.pid])
             groups.set_cpu_limit("test", cores)
     except OSError as error:
         raise QuotaUnavailable(f"a CPU quota cannot be set: {error.strerror}") from None
@@ -241,7 +243,7 @@ def _enter_delegated_scope(hierarchy: CgroupHierarchy) -> None:
     while (scope := hierarchy.cgroup_of(os.getpid())).name != name:
         if time.monotonic() > deadline_s:
             return
-        time.sleep(POLL_INTERVAL_S)
+        time.sleep(SYSTEMD_SCOPE_POLL_INTERVAL_S)
     if "cpu" not in (scope / "cgroup.controllers").read_text().split():
         raise QuotaUnavailable("systemd does not delegate the CPU controller")
     # A cgroup can pass a controller on only while it has no processes of its own.

@@ -10,7 +10,7 @@ from chandlery.bench.clients.wallets import TRANSFER_GAS, Fees
 from chandlery.bench.workload.scenario import Scenario
 from chandlery.bench.workload.schedule import expected_session_count
 
-ARRIVAL_MARGIN_SIGMAS = 4
+ARRIVAL_COUNT_MARGIN_SIGMAS = 4
 """Arrivals are random, so their number is taken this many standard deviations above its
 mean.
 """
@@ -24,45 +24,47 @@ class WriteCost:
     """
 
     gas: int
-    value: int = 0
-    release_gas: int = 0
+    value_wei: int = 0
+    escrow_release_gas: int = 0
 
     def max_cost_wei(self, fees: Fees) -> int:
         """Return the most that the write and the release can cost."""
-        release = self.release_gas * low_priority_fees(fees).max_fee
-        return self.value + self.gas * fees.max_fee + release
+        release_wei = self.escrow_release_gas * low_priority_fees(fees).max_fee
+        return self.value_wei + self.gas * fees.max_fee + release_wei
 
 
 @dataclass(frozen=True, slots=True)
-class WorkloadCosts:
+class WorkloadChainCosts:
     """What a workload needs for its deployment, per user, and per write by name."""
 
     deploy_gas: int
-    user: WriteCost
+    cost_per_user: WriteCost
     cost_by_write: Mapping[str, WriteCost]
 
 
-def assumed_costs(scenario: Scenario | None) -> WorkloadCosts:
+def assumed_workload_costs(scenario: Scenario | None) -> WorkloadChainCosts:
     """Return typical costs for a user's workload, whose gas is only known once its
     contract is deployed. The real amounts are checked again before users are funded.
     """
     writes = scenario.workload.write_operation_names if scenario else ()
     if not writes:
-        return WorkloadCosts(0, WriteCost(0), {})
+        return WorkloadChainCosts(0, WriteCost(0), {})
     cost = WriteCost(ASSUMED_WRITE_GAS)
-    return WorkloadCosts(ASSUMED_DEPLOY_GAS, cost, dict.fromkeys(writes, cost))
+    return WorkloadChainCosts(ASSUMED_DEPLOY_GAS, cost, dict.fromkeys(writes, cost))
 
 
-def required_load_wei(scenario: Scenario, costs: WorkloadCosts, fees: Fees) -> int:
+def required_user_funds_wei(
+    scenario: Scenario, costs: WorkloadChainCosts, fees: Fees
+) -> int:
     """Return the wei that a trial's users need at most, including their funding."""
     if not costs.cost_by_write:
         return 0
-    funding = int(GAS_LIMIT_MARGIN_FACTOR * TRANSFER_GAS) * fees.max_fee
-    wei = scenario.customers * (funding + costs.user.max_cost_wei(fees))
-    weights = sum(kind.weight for kind in scenario.sessions)
+    funding_wei = int(GAS_LIMIT_MARGIN_FACTOR * TRANSFER_GAS) * fees.max_fee
+    wei = scenario.customers * (funding_wei + costs.cost_per_user.max_cost_wei(fees))
+    total_weight = sum(kind.weight for kind in scenario.sessions)
     for kind in scenario.sessions:
-        mean = expected_session_count(scenario) * kind.weight / weights
-        sessions = math.ceil(mean + ARRIVAL_MARGIN_SIGMAS * math.sqrt(mean))
+        mean = expected_session_count(scenario) * kind.weight / total_weight
+        sessions = math.ceil(mean + ARRIVAL_COUNT_MARGIN_SIGMAS * math.sqrt(mean))
         writes = (
             costs.cost_by_write[step]
             for step in kind.steps

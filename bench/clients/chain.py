@@ -27,25 +27,25 @@ from chandlery.bench.clients.http import RequestFailed
 from chandlery.bench.clients.interface import AttemptResult, Operation, RequestError
 from chandlery.bench.clients.nodes import BATCH_CALLS_MAX, NodeClient, RpcRefusal
 from chandlery.bench.clients.transactions import (
-    DUPLICATE_ERRORS,
-    PERMANENT_ERRORS,
+    ALREADY_KNOWN_TX_ERRORS,
+    PERMANENT_TX_ERRORS,
     USED_NONCE_ERRORS,
     error_contains_any_phrase,
 )
 from chandlery.bench.clients.wallets import (
     Account,
-    CallFactory,
     Fees,
     SignedTransaction,
+    TransactionCallFactory,
     Wallets,
 )
 from chandlery.bench.clients.watcher import BlockWatcher, FinalTransaction
-from chandlery.bench.results.samples import Outcome
-from chandlery.bench.workload.chain_settings import Limits
+from chandlery.bench.results.samples import RequestOutcome
+from chandlery.bench.workload.chain_settings import DeclaredNodeLimits
 from chandlery.common.documents import read_json
 
 GATEWAY_FILE = "gateway.json"
-SAMPLE_INTERVAL_S = 1.0
+GATEWAY_CPU_SAMPLE_INTERVAL_S = 1.0
 
 # The JSON-RPC method and parameters of a read.
 ViewFunctionCall = tuple[str, tuple[Any, ...]]
@@ -64,7 +64,7 @@ class Gateway:
     pid: int
 
 
-def read_gateway(folder: Path) -> Gateway | None:
+def read_gateway_file(folder: Path) -> Gateway | None:
     """Return the verifying proxy described in `folder`/gateway.json, or None."""
     path = folder / GATEWAY_FILE
     return Gateway(**read_json(path)) if path.exists() else None
@@ -75,28 +75,30 @@ class GatewayMeter:
 
     def __init__(self, gateway: Gateway | None) -> None:
         self._gateway = gateway
-        self._task: asyncio.Task[None] | None = None
-        self.samples: list[dict[str, Any]] = []
+        self._sampling_task: asyncio.Task[None] | None = None
+        self.cpu_samples: list[dict[str, Any]] = []
 
     def open(self) -> None:
         """Start sampling CPU time, if the target uses a verifying proxy."""
         if self._gateway is not None:
-            self._task = asyncio.create_task(self._sample_cpu(self._gateway.pid))
+            self._sampling_task = asyncio.create_task(
+                self._sample_cpu(self._gateway.pid)
+            )
 
     async def close(self) -> None:
         """Stop sampling."""
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
+        if self._sampling_task is not None:
+            self._sampling_task.cancel()
+            await asyncio.gather(self._sampling_task, return_exceptions=True)
 
     async def _sample_cpu(self, pid: int) -> None:
         with suppress(psutil.Error):  # the gateway is remote or has exited
             process = psutil.Process(pid)
             while True:
-                spent = process.cpu_times()
-                line = {"verifying_cpu_s": spent.user + spent.system}
-                self.samples.append({"at_ns": time.monotonic_ns(), **line})
-                await asyncio.sleep(SAMPLE_INTERVAL_S)
+                cpu_times = process.cpu_times()
+                sample = {"verifying_cpu_s": cpu_times.user + cpu_times.system}
+                self.cpu_samples.append({"at_ns": time.monotonic_ns(), **sample})
+                await asyncio.sleep(GATEWAY_CPU_SAMPLE_INTERVAL_S)
 
 
 class ChainClient:
@@ -109,32 +111,32 @@ class ChainClient:
         funders: list[Account],
         client: str,
         gateway: Gateway | None = None,
-        asks_first: bool = False,
-        limits: Limits | None = None,
+        prefers_first: bool = False,
+        limits: DeclaredNodeLimits | None = None,
         followers: Collection[str] = (),
     ) -> None:
         """`followers` names those of the `components` that do not validate."""
-        self._prefers_first_node = asks_first
+        self._prefers_first_node = prefers_first
         direct = NodeClient(urls, client, limits)
         # Customers' requests go through the verifying proxy, if there is one. Setup and
         # the audit always query every node directly.
-        self.all_nodes = direct.with_retry_on_limits()
+        self.direct_node_client = direct.with_retry_on_limits()
         self._nodes = direct if gateway is None else NodeClient([gateway.url], client)
         self._has_gateway = gateway is not None
         self._node_index_groups: tuple[list[int], ...] = ()
         self._nodes_for_reads = self._nodes_for_writes = self._nodes
         if followers and gateway is None:
-            reading = [n for n, name in enumerate(components) if name in followers]
-            writing = [n for n in range(len(urls)) if n not in reading]
-            self._node_index_groups = reading, writing
+            read_nodes = [n for n, name in enumerate(components) if name in followers]
+            write_nodes = [n for n in range(len(urls)) if n not in read_nodes]
+            self._node_index_groups = read_nodes, write_nodes
             self._nodes_for_reads, self._nodes_for_writes = (
                 direct.with_node_groups(*self._node_index_groups),
-                direct.with_node_groups(writing),
+                direct.with_node_groups(write_nodes),
             )
         self._last_write_block: dict[int, int] = {}
         """The block of each customer's last acknowledged write."""
-        self._load_limit_hits: list[dict[str, Any]] | None = None
-        self.reads = "node" if gateway is None else "proof"
+        self._limit_hits_during_load: list[dict[str, Any]] | None = None
+        self.read_trust_mode = "node" if gateway is None else "proof"
         self._gateway_meter = GatewayMeter(gateway)
         self.components = list(components)
         # Use a separate connection pool for fetching blocks and receipts, so that these
@@ -146,13 +148,15 @@ class ChainClient:
         )
         self.watcher = BlockWatcher(self._watched_nodes)
         self._health_checker = HealthChecker(self._watched_nodes)
-        self.funds = FundingAccounts(self.all_nodes, self.watcher, funders)
+        self.funding_accounts = FundingAccounts(
+            self.direct_node_client, self.watcher, funders
+        )
         self.wallets = Wallets((), Fees(0, 0, None))
         """The accounts of this client's users, which are set before the load."""
 
     async def open(self) -> None:
         """Connect to the nodes and start watching for new blocks."""
-        await self.all_nodes.open()
+        await self.direct_node_client.open()
         if self._has_gateway:
             await self._nodes.open()
         await self._watched_nodes.open()
@@ -168,34 +172,34 @@ class ChainClient:
         await self._watched_nodes.close()
         if self._has_gateway:
             await self._nodes.close()
-        await self.all_nodes.close()
+        await self.direct_node_client.close()
 
     def discard_setup_observations(self) -> None:
         """Discard the blocks and the hits of limits that precede the load."""
-        self.watcher.reset()
-        self._nodes.limit_hits.drain()
-        self._load_limit_hits = None
+        self.watcher.discard_observations()
+        self._nodes.limit_hits.drain_counts()
+        self._limit_hits_during_load = None
 
-    def load_limit_counts(self) -> list[dict[str, Any]]:
+    def limit_hits_during_load(self) -> list[dict[str, Any]]:
         """Return the limits that the load hit. The first call ends the counting."""
-        if self._load_limit_hits is None:
-            self._load_limit_hits = self._nodes.limit_hits.drain()
-        return self._load_limit_hits
+        if self._limit_hits_during_load is None:
+            self._limit_hits_during_load = self._nodes.limit_hits.drain_counts()
+        return self._limit_hits_during_load
 
-    def observations(self) -> list[dict[str, Any]]:
+    def observations_during_load(self) -> list[dict[str, Any]]:
         """Return the blocks seen during the load, the number of transactions that had
         to be signed again, CPU samples of the verifying proxy, and the limits hit.
         """
-        resigned = {"signed_anew": self.wallets.signed_again_count}
-        spent = self._gateway_meter.samples
+        signing_stats = {"signed_anew": self.wallets.re_signed_transaction_count}
+        cpu_samples = self._gateway_meter.cpu_samples
         return [
-            *self.watcher.observations(),
-            resigned,
-            *spent,
-            *self.load_limit_counts(),
+            *self.watcher.block_and_lag_observations(),
+            signing_stats,
+            *cpu_samples,
+            *self.limit_hits_during_load(),
         ]
 
-    async def read(
+    async def send_read_calls(
         self,
         operation: Operation,
         calls: Sequence[ViewFunctionCall],
@@ -209,13 +213,13 @@ class ChainClient:
         nodes = (
             self._read_your_writes_nodes(customer) if is_own else self._nodes_for_reads
         )
-        send = partial(self._nodes.batch, calls=calls)
+        send = partial(self._nodes.call_batch, calls=calls)
         try:
             return await nodes.send_with_failover(
-                self._preferred_node(customer), operation.attempt, send
+                self._preferred_node(customer), operation.attempt_number, send
             )
-        except RequestFailed as broken:
-            raise RequestError(broken.answer(is_write=False)) from None
+        except RequestFailed as error:
+            raise RequestError(error.as_attempt_result(is_write=False)) from None
 
     def _preferred_node(self, customer: int) -> int:
         return 0 if self._prefers_first_node else customer
@@ -224,19 +228,19 @@ class ChainClient:
         """Return the nodes whose response to a read includes the customer's writes."""
         if not self._node_index_groups:
             return self._nodes_for_reads
-        needed = self._last_write_block.get(customer, -1)
-        reached = self.watcher.node_heights
-        if min(reached) >= needed:
+        min_height = self._last_write_block.get(customer, -1)
+        heights = self.watcher.node_heights
+        if min(heights) >= min_height:
             return self._nodes_for_reads
         return self._nodes.with_node_groups(
             *(
-                [n for n in group if reached[n] >= needed]
+                [n for n in group if heights[n] >= min_height]
                 for group in self._node_index_groups
             )
         )
 
     async def transact(
-        self, operation: Operation, slot: int, make_call: CallFactory
+        self, operation: Operation, slot: int, make_call: TransactionCallFactory
     ) -> FinalTransaction:
         """Send a transaction and wait for its final block, or raise RequestError. The
         caller cancels this at the attempt's timeout.
@@ -248,48 +252,56 @@ class ChainClient:
         send = partial(self._transact, operation, slot, make_call)
         try:
             result = await self._nodes_for_writes.send_with_failover(
-                self._preferred_node(session.customer), operation.attempt, send
+                self._preferred_node(session.customer), operation.attempt_number, send
             )
-        except RequestFailed as broken:
-            result = broken.answer(is_write=True)
+        except RequestFailed as error:
+            result = error.as_attempt_result(is_write=True)
         if isinstance(result, FinalTransaction):
             return result
         # No node accepted this transaction, but it may still execute. If the customer
         # has a transaction with a higher nonce, the client resends this one to fill the
         # nonce gap.
-        if self.wallets.is_awaiting_receipt(session, slot):
-            result = replace(result, outcome=Outcome.UNKNOWN)
+        if self.wallets.is_step_blocking_later_nonce(session, slot):
+            result = replace(result, outcome=RequestOutcome.UNKNOWN)
         raise RequestError(result)
 
     async def _transact(
-        self, operation: Operation, slot: int, make_call: CallFactory, node: int
+        self,
+        operation: Operation,
+        slot: int,
+        make_call: TransactionCallFactory,
+        node: int,
     ) -> FinalTransaction | AttemptResult:
         wallets, session = self.wallets, operation.session
         signed = wallets.transaction_for_step(session, slot, make_call)
-        future = self.watcher.expect_receipt(signed.digest)
+        future = self.watcher.expect_receipt(signed.tx_hash)
         with wallets.reserving_nonce(signed):
             if not future.done():
-                earlier = self._transactions_unsent_to(
+                earlier = self._transactions_to_resend(
                     node, session.customer, signed.nonce
                 )
-                refused = await self._send(node, [*earlier, signed])
-                if refused is not None and not future.done():
-                    return refused
+                refusal = await self._send_transactions(node, [*earlier, signed])
+                if refusal is not None and not future.done():
+                    return refusal
                 if operation.accepted_at_ns is None:
                     operation.accepted_at_ns = time.monotonic_ns()
             # Shield the future from this attempt's timeout, because the next attempt
             # awaits it too.
             final = await asyncio.shield(future)
-        self._mark_resolved(session.customer, signed)
-        before = self._last_write_block.get(session.customer, -1)
-        self._last_write_block[session.customer] = max(before, final.block)
+        self._mark_transaction_resolved(session.customer, signed)
+        last_block = self._last_write_block.get(session.customer, -1)
+        self._last_write_block[session.customer] = max(last_block, final.block_number)
         return final
 
-    def _mark_resolved(self, customer: int, signed: SignedTransaction) -> None:
-        if (oldest := self.wallets.mark_resolved(customer, signed)) is not None:
+    def _mark_transaction_resolved(
+        self, customer: int, signed: SignedTransaction
+    ) -> None:
+        if (
+            oldest := self.wallets.mark_transaction_resolved(customer, signed)
+        ) is not None:
             self.watcher.forget_receipt(oldest)
 
-    def _transactions_unsent_to(
+    def _transactions_to_resend(
         self, node: int, customer: int, nonce: int
     ) -> list[SignedTransaction]:
         """Return the customer's pending transactions that `node` has not accepted yet.
@@ -298,14 +310,14 @@ class ChainClient:
         JSON-RPC batch.
         """
         missing = []
-        for earlier in self.wallets.pending_to_resend(customer, nonce, node):
-            if self.watcher.expect_receipt(earlier.digest).done():
-                self._mark_resolved(customer, earlier)
+        for earlier in self.wallets.transactions_to_resend(customer, nonce, node):
+            if self.watcher.expect_receipt(earlier.tx_hash).done():
+                self._mark_transaction_resolved(customer, earlier)
             else:
                 missing.append(earlier)
         return missing[: BATCH_CALLS_MAX - 1]
 
-    async def _send(
+    async def _send_transactions(
         self, node: int, transactions: list[SignedTransaction]
     ) -> AttemptResult | None:
         """Send a customer's transactions to a node in one request, to save round trips.
@@ -316,29 +328,31 @@ class ChainClient:
         """
         wallets = self.wallets
         try:
-            refusals = await self._nodes.send(node, [one.raw for one in transactions])
-        except (asyncio.CancelledError, RequestFailed) as broken:
-            if not isinstance(broken, RequestFailed) or broken.sent:
+            refusals = await self._nodes.send_raw_transactions(
+                node, [tx.raw_hex for tx in transactions]
+            )
+        except (asyncio.CancelledError, RequestFailed) as error:
+            if not isinstance(error, RequestFailed) or error.may_have_been_sent:
                 for signed in transactions:
-                    wallets.mark_sent(signed)
+                    wallets.mark_transaction_sent(signed)
             raise
         for signed, refusal_text in zip(transactions, refusals, strict=True):
             if refusal_text is None or error_contains_any_phrase(
-                refusal_text, DUPLICATE_ERRORS + USED_NONCE_ERRORS
+                refusal_text, ALREADY_KNOWN_TX_ERRORS + USED_NONCE_ERRORS
             ):
-                wallets.mark_sent(signed, node)
+                wallets.mark_transaction_sent(signed, node)
         if (refusal_text := refusals[-1]) is None or error_contains_any_phrase(
-            refusal_text, DUPLICATE_ERRORS
+            refusal_text, ALREADY_KNOWN_TX_ERRORS
         ):
             return None
         if error_contains_any_phrase(refusal_text, USED_NONCE_ERRORS):
             with suppress(RequestFailed, RpcRefusal):
-                if await self.watcher.look_up_receipt(node, transactions[-1].digest):
+                if await self.watcher.look_up_receipt(node, transactions[-1].tx_hash):
                     return None
             return AttemptResult(
-                Outcome.UNKNOWN, retryable=True, error=refusal_text[:120]
+                RequestOutcome.UNKNOWN, retryable=True, error=refusal_text[:120]
             )
-        is_hopeless = error_contains_any_phrase(refusal_text, PERMANENT_ERRORS)
+        is_permanent = error_contains_any_phrase(refusal_text, PERMANENT_TX_ERRORS)
         return AttemptResult(
-            Outcome.FAILED, retryable=not is_hopeless, error=refusal_text[:120]
+            RequestOutcome.FAILED, retryable=not is_permanent, error=refusal_text[:120]
         )

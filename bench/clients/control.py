@@ -27,35 +27,35 @@ from chandlery.common.processes import children as errors
 from chandlery.common.processes import control
 from chandlery.common.processes.control import ComponentState, parse_component_state
 
-__all__ = ["ComponentState", "Control", "ControlError"]
+__all__ = ["ComponentState", "ControlError", "SupervisorClient"]
 
 
 class ControlError(BenchError):
     """The target's process supervisor did not answer a request, or refused it."""
 
 
-class Control(control.ControlClient):
+class SupervisorClient(control.ControlClient):
     """A connection to a process supervisor, for one request at a time."""
 
     async def request(self, op: str, **fields: object) -> dict[str, Any]:
         """Send one request and return the response. Raises ControlError on failure."""
         try:
             return await super().request(op, **fields)
-        except errors.ControlError as error:
+        except errors.ControlRequestError as error:
             raise ControlError(str(error)) from None
 
 
-LOOKUP_GRACE_S = 0.1
+PRIMARY_LOOKUP_GRACE_S = 0.1
 """Seconds that other nodes get to respond once the primary is found."""
-QUERY_TIMEOUT_S = 2.0
+PRIMARY_LOOKUP_TIMEOUT_S = 2.0
 
-RoleLocator = Callable[[str], Awaitable[str | None]]
+RoleHolderLocator = Callable[[str], Awaitable[str | None]]
 """A function that returns the component that currently holds a role such as "primary",
 or None.
 """
 
 
-def primary_locator(folder: Path) -> RoleLocator | None:
+def primary_locator(folder: Path) -> RoleHolderLocator | None:
     """Return a function that finds the current primary database, or None if the target
     has no database cluster.
     """
@@ -73,12 +73,12 @@ def primary_locator(folder: Path) -> RoleLocator | None:
 
 
 async def _find_primary(agents: dict[str, str]) -> str | None:
-    timeout = aiohttp.ClientTimeout(total=QUERY_TIMEOUT_S)
+    timeout = aiohttp.ClientTimeout(total=PRIMARY_LOOKUP_TIMEOUT_S)
     async with aiohttp.ClientSession(timeout=timeout) as session:
         # Ask all nodes concurrently, so that a silent one does not delay the result.
         checks = [
-            asyncio.create_task(_name_if_primary(session, *one))
-            for one in agents.items()
+            asyncio.create_task(_node_name_if_primary(session, *agent))
+            for agent in agents.items()
         ]
         try:
             for check in asyncio.as_completed(checks):
@@ -87,43 +87,43 @@ async def _find_primary(agents: dict[str, str]) -> str | None:
         finally:
             # Patroni logs a traceback for a request that is cut off, so let the nodes
             # that are up finish.
-            await asyncio.wait(checks, timeout=LOOKUP_GRACE_S)
+            await asyncio.wait(checks, timeout=PRIMARY_LOOKUP_GRACE_S)
             for task in checks:
                 task.cancel()
             await asyncio.gather(*checks, return_exceptions=True)
     return None
 
 
-async def _name_if_primary(
+async def _node_name_if_primary(
     session: aiohttp.ClientSession, name: str, url: str
 ) -> str | None:
     """Return `name` if the Patroni at `url` runs the primary."""
     try:
-        async with session.get(f"{url}/primary") as answer:
-            return name if answer.status == 200 else None
+        async with session.get(f"{url}/primary") as response:
+            return name if response.status == 200 else None
     except (aiohttp.ClientError, TimeoutError):
         return None
 
 
 async def sample_resources(
-    control: Control, **counters: Callable[[], Mapping[str, int]]
+    control: SupervisorClient, **counters: Callable[[], Mapping[str, int]]
 ) -> dict[str, Any]:
     """Return each component's cumulative resource use, including exited processes.
 
     Each function in `counters` returns an extra count per component, which is added to
     the sample under its keyword. Raises ControlError.
     """
-    answer = await control.request("list", sampled=True)
-    rows = answer.get("components", [])
+    response = await control.request("list", sampled=True)
+    rows = response.get("components", [])
     components = [row | asdict(parse_component_state(row)) for row in rows]
     for counter, read in counters.items():
-        counted = read()
+        counts = read()
         for component in components:
-            component[counter] = counted.get(component["name"])
+            component[counter] = counts.get(component["name"])
     return {
         "components": components,
         # The control socket of a target on a cluster reports the CPU use of its hosts.
-        "machine": answer.get("machine") or machine_cpu_use(),
+        "machine": response.get("machine") or machine_cores_and_cpu_time(),
         "at_ns": monotonic_ns(),
     }
 
@@ -132,7 +132,7 @@ _MACHINE_CORES = usable_cores()
 """Read once, because a load sweep may later restrict this process to a few cores."""
 
 
-def machine_cpu_use() -> dict[str, float]:
+def machine_cores_and_cpu_time() -> dict[str, float]:
     """Return the number of usable cores and the CPU seconds that all programs have used
     on them. Time stolen by a hypervisor counts as used.
     """
@@ -140,10 +140,8 @@ def machine_cpu_use() -> dict[str, float]:
     times = psutil.cpu_times(percpu=True)
     for number, core in enumerate(times):
         if number in cores:
-            waited_s = core.idle + getattr(core, "iowait", 0.0)
+            idle_s = core.idle + getattr(core, "iowait", 0.0)
             # Linux already includes the time of virtual machine guests in user time.
-            counted_twice_s = getattr(core, "guest", 0.0) + getattr(
-                core, "guest_nice", 0.0
-            )
-            used_s += sum(core) - waited_s - counted_twice_s
+            guest_s = getattr(core, "guest", 0.0) + getattr(core, "guest_nice", 0.0)
+            used_s += sum(core) - idle_s - guest_s
     return {"cores": len(cores), "cpu_s": used_s}

@@ -9,8 +9,8 @@ balancer or an edge server.
 - A node that refuses a connection is marked down, and the request moves on immediately.
   A request that may have arrived moves only with its retry.
 - A node is checked after HEALTH_CHECK_PERIOD_S seconds of silence, and is marked down
-  after FAILED_CHECKS_MAX failed checks. Only a successful check marks it up again, so
-  no customer's request is used to find out whether a node is back.
+  after FAILED_CHECKS_TO_MARK_DOWN failed checks. Only a successful check marks it up
+  again, so no customer's request is used to find out whether a node is back.
 """
 
 import asyncio
@@ -22,9 +22,9 @@ from typing import TypeVar
 from chandlery.bench.clients.http import RequestFailed
 from chandlery.bench.results.descriptor import HEALTH_CHECK_PERIOD_S
 
-HEALTH_CHECK_INTERVAL_S = 0.2
+HEALTH_CHECK_RETRY_INTERVAL_S = 0.2
 HEALTH_CHECK_TIMEOUT_S = 0.5
-FAILED_CHECKS_MAX = 2
+FAILED_CHECKS_TO_MARK_DOWN = 2
 DISTANT_NODE_RTT_MARGIN_S = 0.02
 """A node counts as far away if its round-trip time is more than this many seconds above
 the nearest node's.
@@ -41,12 +41,12 @@ never both connect and respond within HEALTH_CHECK_TIMEOUT_S.
 T = TypeVar("T")
 
 
-class Endpoints(ABC):
+class FailoverEndpoints(ABC):
     """The interchangeable nodes of one target, and which of them are up."""
 
     def __init__(self, urls: Sequence[str]) -> None:
         self.urls = list(urls)
-        self._is_down = [False] * len(self.urls)
+        self._is_down_by_node = [False] * len(self.urls)
         self._shortest_rtts_s: list[list[float]] = [[] for _ in self.urls]
         """The shortest round-trip times of each node."""
         self._last_heard_at_s = [float("-inf")] * len(self.urls)
@@ -56,21 +56,21 @@ class Endpoints(ABC):
         """Send one health check to a node. May raise RequestFailed."""
 
     async def send_with_failover(
-        self, home: int, attempt: int, send: Callable[[int], Awaitable[T]]
+        self, preferred: int, attempt: int, send: Callable[[int], Awaitable[T]]
     ) -> T:
         """Return `send(node)` for the node that `choose_node` selects. If the
         connection is refused, try the other nodes that are up. Raises RequestFailed.
         """
-        untried = len(self.urls)
+        tries_left = len(self.urls)
         while True:
-            node, untried = self.choose_node(home, attempt), untried - 1
+            node, tries_left = self.choose_node(preferred, attempt), tries_left - 1
             try:
                 return await send(node)
             except RequestFailed as failure:
-                if failure.sent:
+                if failure.may_have_been_sent:
                     raise
                 self.mark_down(node)
-                if not untried or all(self._is_down):
+                if not tries_left or all(self._is_down_by_node):
                     raise
 
     def choose_node(self, home: int, attempt: int = 1) -> int:
@@ -80,11 +80,13 @@ class Endpoints(ABC):
         count, first = len(self.urls), home + attempt - 1
         for offset in range(count):
             node = (first + offset) % count
-            if not self._is_down[node] and (attempt > 1 or not self.extra_rtt_s(node)):
+            if not self._is_down_by_node[node] and (
+                attempt > 1 or not self.rtt_above_nearest_s(node)
+            ):
                 return node
         return first % count
 
-    def extra_rtt_s(self, node: int) -> float:
+    def rtt_above_nearest_s(self, node: int) -> float:
         """Return how many seconds longer the node's round-trip time is than the nearest
         healthy node's. Return 0 if the difference is at most DISTANT_NODE_RTT_MARGIN_S.
         """
@@ -93,14 +95,16 @@ class Endpoints(ABC):
             or self._shortest_rtts_s[node][-1] <= DISTANT_NODE_RTT_MARGIN_S
         ):
             return 0.0
-        known_s = [
+        rtts_s = [
             t[-1] if len(t) == RTT_SAMPLES_MIN else 0.0 for t in self._shortest_rtts_s
         ]
-        up_s = [
-            s for s, is_out in zip(known_s, self._is_down, strict=True) if not is_out
+        up_rtts_s = [
+            s
+            for s, is_down in zip(rtts_s, self._is_down_by_node, strict=True)
+            if not is_down
         ]
-        more_s = known_s[node] - min(filter(None, up_s), default=0.0)
-        return more_s if more_s > DISTANT_NODE_RTT_MARGIN_S else 0.0
+        extra_s = rtts_s[node] - min(filter(None, up_rtts_s), default=0.0)
+        return extra_s if extra_s > DISTANT_NODE_RTT_MARGIN_S else 0.0
 
     def record_rtt(self, node: int, took_s: float) -> None:
         """Record a round-trip time of a node."""
@@ -112,66 +116,74 @@ class Endpoints(ABC):
         """Mark a node as down, so that `choose_node` avoids it while another node is
         up.
         """
-        self._is_down[node] = True
+        self._is_down_by_node[node] = True
 
     def mark_up(self, node: int) -> None:
         """Mark a node as up."""
-        self._is_down[node] = False
+        self._is_down_by_node[node] = False
 
     def record_activity(self, node: int) -> None:
         """Record that a node just sent a message, which postpones its health check."""
         self._last_heard_at_s[node] = time.monotonic()
 
-    def next_check_in_s(self, node: int) -> float:
+    def time_to_next_health_check_s(self, node: int) -> float:
         """Return the seconds until a node's next health check. Return 0 while the node
         is down, or more checks are needed to measure its round-trip time.
         """
-        if self._is_down[node] or len(self._shortest_rtts_s[node]) < RTT_SAMPLES_MIN:
+        if (
+            self._is_down_by_node[node]
+            or len(self._shortest_rtts_s[node]) < RTT_SAMPLES_MIN
+        ):
             return 0.0
         return self._last_heard_at_s[node] + HEALTH_CHECK_PERIOD_S - time.monotonic()
 
 
 class HealthChecker:
-    """A background health checker that marks nodes as up or down in `Endpoints`."""
+    """A background health checker that marks nodes as up or down in
+    `FailoverEndpoints`.
+    """
 
-    def __init__(self, nodes: Endpoints) -> None:
+    def __init__(self, nodes: FailoverEndpoints) -> None:
         self._nodes = nodes
-        self._tasks: list[asyncio.Task[None]] = []
+        self._monitor_tasks: list[asyncio.Task[None]] = []
 
     def open(self) -> None:
         """Start the health checks, unless there is only one node to choose from."""
         count = len(self._nodes.urls)
         if count > 1:
-            self._tasks = [
+            self._monitor_tasks = [
                 asyncio.create_task(self._monitor_node_health(n)) for n in range(count)
             ]
 
     async def close(self) -> None:
         """Stop checking."""
-        for task in self._tasks:
+        for task in self._monitor_tasks:
             task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await asyncio.gather(*self._monitor_tasks, return_exceptions=True)
 
     async def _monitor_node_health(self, node: int) -> None:
-        misses = 0
+        failures = 0
         while True:
-            if misses == 0 and (wait_s := self._nodes.next_check_in_s(node)) > 0:
+            if (
+                failures == 0
+                and (wait_s := self._nodes.time_to_next_health_check_s(node)) > 0
+            ):
                 await asyncio.sleep(wait_s)
                 continue
             timeout_s = (
                 HEALTH_CHECK_TIMEOUT_S
-                if misses < FAILED_CHECKS_MAX
+                if failures < FAILED_CHECKS_TO_MARK_DOWN
                 else RECONNECT_TIMEOUT_S
             )
-            misses = (
-                0 if await self._passes_health_check(node, timeout_s) else misses + 1
+            failures = (
+                0 if await self._passes_health_check(node, timeout_s) else failures + 1
             )
-            if misses == 0:
+            if failures == 0:
                 self._nodes.mark_up(node)
-            elif misses >= FAILED_CHECKS_MAX:
+            elif failures >= FAILED_CHECKS_TO_MARK_DOWN:
                 self._nodes.mark_down(node)
             await asyncio.sleep(
-                HEALTH_CHECK_INTERVAL_S if misses else HEALTH_CHECK_PERIOD_S
+                HEALTH_CHECK_RETRY_INTERVAL_S if failures else HEALTH_CHECK_PERIOD_S
             )
 
     async def _passes_health_check(self, node: int, timeout_s: float) -> bool:
@@ -182,8 +194,8 @@ class HealthChecker:
                 is_healthy = await self._nodes.is_healthy(node)
         except (RequestFailed, TimeoutError):
             return False
-        took_s = time.monotonic() - began_s
-        if not is_healthy or took_s > HEALTH_CHECK_TIMEOUT_S:
+        rtt_s = time.monotonic() - began_s
+        if not is_healthy or rtt_s > HEALTH_CHECK_TIMEOUT_S:
             return False
-        self._nodes.record_rtt(node, took_s)
+        self._nodes.record_rtt(node, rtt_s)
         return True

@@ -12,10 +12,10 @@ from pathlib import Path
 from chandlery.bench.clients.interface import ProgressCallback
 from chandlery.bench.clients.nodes import NodeClient, RpcRefusal
 from chandlery.bench.clients.transactions import (
-    FEE_HEADROOM_FACTOR,
     GAS_LIMIT_MARGIN_FACTOR,
+    MAX_FEE_TO_GAS_PRICE_RATIO,
     estimate_gas,
-    nonces_of,
+    read_next_nonces,
     send_transactions,
 )
 from chandlery.bench.clients.wallets import TRANSFER_GAS, Account, Fees, TransactionCall
@@ -55,11 +55,11 @@ def low_priority_fees(fees: Fees) -> Fees:
     """Convert the fee limits of the load to those of transactions that can wait."""
     if fees.priority_fee is None:
         return fees
-    most = fees.max_fee // FEE_HEADROOM_FACTOR * LOW_PRIORITY_FEE_FACTOR
-    return Fees(fees.chain_id, most, min(fees.priority_fee, most))
+    max_fee = fees.max_fee // MAX_FEE_TO_GAS_PRICE_RATIO * LOW_PRIORITY_FEE_FACTOR
+    return Fees(fees.chain_id, max_fee, min(fees.priority_fee, max_fee))
 
 
-async def read_account_values(
+async def read_balances_or_nonces(
     nodes: NodeClient,
     node: int,
     method: str,
@@ -67,7 +67,9 @@ async def read_account_values(
     tag: str = "latest",
 ) -> list[int]:
     """Return each address's balance or nonce, depending on `method`."""
-    results = await nodes.batch(node, [(method, (one, tag)) for one in addresses])
+    results = await nodes.call_batch(
+        node, [(method, (address, tag)) for address in addresses]
+    )
     for result in results:
         if isinstance(result, RpcRefusal):
             raise result
@@ -76,11 +78,11 @@ async def read_account_values(
     return [int(result, 16) for result in results]
 
 
-async def balances_of(
+async def read_balances(
     nodes: NodeClient, addresses: Sequence[str], node: int = 0
 ) -> list[int]:
     """Return the balance of each address in wei."""
-    return await read_account_values(nodes, node, "eth_getBalance", addresses)
+    return await read_balances_or_nonces(nodes, node, "eth_getBalance", addresses)
 
 
 class FundingAccounts:
@@ -91,35 +93,45 @@ class FundingAccounts:
     ) -> None:
         self._nodes = nodes
         self._watcher = watcher
-        self._funders = list({one.address: one for one in funders}.values())
+        self._funders = list({funder.address: funder for funder in funders}.values())
 
     async def top_up(
-        self, needs: Mapping[Account, int], fees: Fees, progress: ProgressCallback
+        self,
+        required_wei: Mapping[Account, int],
+        fees: Fees,
+        progress: ProgressCallback,
     ) -> None:
         """Top each account up to the wei that it needs, from the funders in turn. If
         they cannot afford all of it, nothing is sent and BenchError is raised.
         """
         nodes, funders = self._nodes, self._funders
-        needs = {account: wei for account, wei in needs.items() if wei}
-        balances = await balances_of(nodes, [account.address for account in needs])
-        missing = {
+        required_wei = {account: wei for account, wei in required_wei.items() if wei}
+        balances = await read_balances(
+            nodes, [account.address for account in required_wei]
+        )
+        shortfalls = {
             account.address_bytes: need - balance
-            for (account, need), balance in zip(needs.items(), balances, strict=True)
+            for (account, need), balance in zip(
+                required_wei.items(), balances, strict=True
+            )
             if need > balance
         }
-        if not missing:
+        if not shortfalls:
             return
-        budgets = await balances_of(nodes, [funder.address for funder in funders])
+        budgets = await read_balances(nodes, [funder.address for funder in funders])
         gas = TRANSFER_GAS
         if any(budgets):
             # Some chains charge more than TRANSFER_GAS for a transfer to a new account.
             richest = funders[budgets.index(max(budgets))]
-            first = TransactionCall(next(iter(missing)), 1, b"", gas)
+            sample_call = TransactionCall(next(iter(shortfalls)), 1, b"", gas)
             gas = int(
-                GAS_LIMIT_MARGIN_FACTOR * await estimate_gas(nodes, richest, first)
+                GAS_LIMIT_MARGIN_FACTOR
+                * await estimate_gas(nodes, richest, sample_call)
             )
-        shares = list(_allocate_transfers(missing, budgets, gas * fees.max_fee))
-        nonces, transfers = await nonces_of(nodes, funders), []
+        shares = list(
+            _assign_transfers_to_funders(shortfalls, budgets, gas * fees.max_fee)
+        )
+        nonces, transfers = await read_next_nonces(nodes, funders), []
         for funder, address, wei in shares:
             call = TransactionCall(address, wei, b"", gas)
             transfers.append(funders[funder].sign(fees, nonces[funder], call))
@@ -129,8 +141,8 @@ class FundingAccounts:
         )
 
 
-def _allocate_transfers(
-    missing: Mapping[bytes, int], budgets: Sequence[int], fee: int
+def _assign_transfers_to_funders(
+    shortfalls: Mapping[bytes, int], budgets: Sequence[int], fee: int
 ) -> Iterator[tuple[int, bytes, int]]:
     """Yield the funder's index, the recipient and the wei of each transfer. Funders
     take turns, and one that runs out leaves the rest of a transfer to the next.
@@ -138,7 +150,7 @@ def _allocate_transfers(
     funder_queue = deque(
         (n, budget) for n, budget in enumerate(budgets) if budget > fee
     )
-    for address, wei in missing.items():
+    for address, wei in shortfalls.items():
         remaining_wei = wei
         while remaining_wei and funder_queue:
             funder, budget = funder_queue.popleft()
@@ -149,8 +161,11 @@ def _allocate_transfers(
                 funder_queue.append((funder, budget))
         if remaining_wei:
             # Splitting a transfer costs another fee, at most once per funder.
-            needed = sum(missing.values()) + fee * (len(missing) + len(budgets) - 1)
+            needed_wei = sum(shortfalls.values()) + fee * (
+                len(shortfalls) + len(budgets) - 1
+            )
             raise BenchError(
-                f"the planned transactions need up to {format_ether(needed)}, and the "
-                f"funded accounts hold {format_ether(sum(budgets))}. {LOW_FUNDS_HINT}"
+                f"the planned transactions need up to {format_ether(needed_wei)}, and "
+                f"the funded accounts hold {format_ether(sum(budgets))}. "
+                f"{LOW_FUNDS_HINT}"
             )

@@ -23,7 +23,7 @@ import orjson
 
 from chandlery.bench.clients.interface import AttemptResult
 from chandlery.bench.errors import BenchError
-from chandlery.bench.results.samples import Outcome
+from chandlery.bench.results.samples import RequestOutcome
 from chandlery.common.http_connection import (
     MAX_BODY_BYTES,
     Connection,
@@ -34,12 +34,12 @@ from chandlery.common.redaction import redact_url, redact_urls_in_text
 from chandlery.common.rpc_limits import parse_retry_after_s
 
 CONNECTIONS_MAX = 512
-LIFO_AFTER_QUEUE_WAIT_S = 0.5
+LIFO_QUEUE_DELAY_THRESHOLD_S = 0.5
 # Maximum length of an error text. TLS errors are long and give their reason at the end.
 ERROR_TEXT_LENGTH_MAX = 240
 KEEP_ALIVE_S = 30.0
 IDEMPOTENT_METHODS = {"GET", "HEAD", "PUT", "DELETE", "OPTIONS"}
-INVALID_TARGET_CHARACTER = re.compile(r"[^\x21-\x7e]")
+INVALID_PATH_CHARACTER_PATTERN = re.compile(r"[^\x21-\x7e]")
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +59,7 @@ class JsonResponse:
         return parse_retry_after_s(lowered_headers.get("retry-after", ""))
 
     @property
-    def reason(self) -> str:
+    def error_reason(self) -> str:
         """The reason that the target gave for a refusal, or its status."""
         error = self.body.get("error") if isinstance(self.body, dict) else None
         reason = error.get("reason") if isinstance(error, dict) else None
@@ -69,19 +69,19 @@ class JsonResponse:
 
 
 class RequestFailed(BenchError):
-    """A request that got no complete response. `sent` is False if the target certainly
-    received nothing.
+    """A request that got no complete response. `may_have_been_sent` is False if the
+    target certainly received nothing.
     """
 
     def __init__(self, error: BaseException, sent: bool) -> None:
         message = redact_urls_in_text(f"{type(error).__name__}: {error}")
         super().__init__(message[:ERROR_TEXT_LENGTH_MAX])
-        self.sent = sent
+        self.may_have_been_sent = sent
 
-    def answer(self, is_write: bool) -> AttemptResult:
+    def as_attempt_result(self, is_write: bool) -> AttemptResult:
         """Return the outcome of an attempt that failed with this error."""
-        unknown = self.sent and is_write
-        outcome = Outcome.UNKNOWN if unknown else Outcome.FAILED
+        is_unknown = self.may_have_been_sent and is_write
+        outcome = RequestOutcome.UNKNOWN if is_unknown else RequestOutcome.FAILED
         return AttemptResult(outcome, retryable=True, error=str(self))
 
 
@@ -140,14 +140,14 @@ async def _read_limited_body(response: aiohttp.ClientResponse) -> bytes | None:
     length = response.content_length
     if length is not None and length <= MAX_BODY_BYTES and not _is_compressed(response):
         return await response.read()
-    pieces, size = [], 0
-    async for piece in response.content.iter_any():
-        pieces.append(piece)
-        size += len(piece)
+    chunks, size = [], 0
+    async for chunk in response.content.iter_any():
+        chunks.append(chunk)
+        size += len(chunk)
         if size > MAX_BODY_BYTES:
             response.close()
             return None
-    return b"".join(pieces)
+    return b"".join(chunks)
 
 
 def _is_compressed(response: aiohttp.ClientResponse) -> bool:
@@ -165,7 +165,7 @@ class Origin:
     host: str
     port: int
     uses_tls: bool
-    head: str
+    common_header_lines: str
 
 
 class HttptoolsTransport:
@@ -190,21 +190,25 @@ class HttptoolsTransport:
         try:
             origin, target = split_url(url)
             request = encode_request(method, target, origin, headers, data)
-            return await self._exchange(method, origin, request)
+            return await self._send_encoded_request(method, origin, request)
         except NotConnected as error:
             raise RequestFailed(error, sent=False) from None
         except OSError as error:
             raise RequestFailed(error, sent=True) from None
 
-    async def _exchange(self, method: str, origin: Origin, request: bytes) -> Response:
+    async def _send_encoded_request(
+        self, method: str, origin: Origin, request: bytes
+    ) -> Response:
         idle_connection = self._take_idle_connection(origin)
         if idle_connection is not None:
             try:
-                return await self._exchange_on(idle_connection, origin, request)
-            except ConnectionLost as lost:
-                if lost.has_response_started or method not in IDEMPOTENT_METHODS:
+                return await self._send_on_connection(idle_connection, origin, request)
+            except ConnectionLost as error:
+                if error.has_response_started or method not in IDEMPOTENT_METHODS:
                     raise
-        return await self._exchange_on(await self._connect(origin), origin, request)
+        return await self._send_on_connection(
+            await self._connect(origin), origin, request
+        )
 
     async def close(self) -> None:
         """Close every connection; requests in progress fail with ConnectionLost."""
@@ -217,7 +221,7 @@ class HttptoolsTransport:
             connection.close()
         await asyncio.sleep(0)  # lets the loop close the sockets
 
-    async def _exchange_on(
+    async def _send_on_connection(
         self, connection: Connection, origin: Origin, request: bytes
     ) -> Response:
         self._busy_connections.add(connection)
@@ -263,7 +267,7 @@ def split_url(url: str) -> tuple[Origin, str]:
     """Split a URL into origin and request target, or raise NotConnected."""
     slash = url.find("/", len("https://"))
     base, target = (url, "/") if slash < 0 else (url[:slash], url[slash:])
-    if INVALID_TARGET_CHARACTER.search(target):
+    if INVALID_PATH_CHARACTER_PATTERN.search(target):
         raise NotConnected(f"{redact_url(base)}: a path must be percent-encoded")
     return _parse_origin(base), target
 
@@ -274,14 +278,15 @@ def _parse_origin(base: str) -> Origin:
     secure = parts.scheme == "https"
     if parts.hostname is None or parts.scheme not in ("http", "https"):
         raise NotConnected(f"{redact_url(base)} is not an http:// or https:// URL")
-    where = parts.netloc.rpartition("@")[2]
+    host_port = parts.netloc.rpartition("@")[2]
     head = (
-        f"Host: {where}\r\nAccept: */*\r\nAccept-Encoding: gzip, deflate\r\n"
+        f"Host: {host_port}\r\nAccept: */*\r\nAccept-Encoding: gzip, deflate\r\n"
         "User-Agent: chandlery-bench\r\n"
     )
     if parts.username is not None:
-        pair = f"{unquote(parts.username)}:{unquote(parts.password or '')}"
-        head += f"Authorization: Basic {base64.b64encode(pair.encode()).decode()}\r\n"
+        credentials = f"{unquote(parts.username)}:{unquote(parts.password or '')}"
+        encoded = base64.b64encode(credentials.encode()).decode()
+        head += f"Authorization: Basic {encoded}\r\n"
     return Origin(parts.hostname, parts.port or (443 if secure else 80), secure, head)
 
 
@@ -293,7 +298,7 @@ def encode_request(
     data: bytes | None,
 ) -> bytes:
     """Serialize one HTTP request."""
-    lines = [f"{method} {target} HTTP/1.1\r\n{origin.head}"]
+    lines = [f"{method} {target} HTTP/1.1\r\n{origin.common_header_lines}"]
     for name, value in headers.items():
         if "\r" in value or "\n" in value:
             raise NotConnected(f"the header {name} holds a line break")
@@ -314,10 +319,10 @@ class ConnectionLimit:
     """A semaphore that limits the requests in flight to CONNECTIONS_MAX.
 
     Waiting requests are served oldest first. Once the oldest has waited
-    LIFO_AFTER_QUEUE_WAIT_S, they are served newest first (adaptive LIFO). Otherwise, in
-    a long queue, every request would be sent just before its timeout and would fail
-    even on a fast target. Unlike in asyncio's Semaphore, cancelling a wait takes
-    constant time.
+    LIFO_QUEUE_DELAY_THRESHOLD_S, they are served newest first (adaptive LIFO).
+    Otherwise, in a long queue, every request would be sent just before its timeout and
+    would fail even on a fast target. Unlike in asyncio's Semaphore, cancelling a wait
+    takes constant time.
 
     Writes are served before reads. Real buyers have their own connections, so their
     orders never wait for other customers' reads. Without this priority, a target that
@@ -336,12 +341,12 @@ class ConnectionLimit:
             self._free_slots -= 1
             return
         waiter = asyncio.get_running_loop().create_future()
-        line = self._waiting_writes if is_write else self._waiting_reads
-        line[waiter] = time.monotonic()
+        queue = self._waiting_writes if is_write else self._waiting_reads
+        queue[waiter] = time.monotonic()
         try:
             await waiter
         except asyncio.CancelledError:
-            line.pop(waiter, None)
+            queue.pop(waiter, None)
             # This request may have been granted a connection slot just before it was
             # cancelled. If so, release the slot.
             if not waiter.cancelled():
@@ -352,9 +357,9 @@ class ConnectionLimit:
         """Give a finished request's connection slot to the next waiting request, or
         free the slot if no request is waiting.
         """
-        while line := self._waiting_writes or self._waiting_reads:
-            waited_s = time.monotonic() - next(iter(line.values()))
-            waiter, _ = line.popitem(last=waited_s > LIFO_AFTER_QUEUE_WAIT_S)
+        while queue := self._waiting_writes or self._waiting_reads:
+            waited_s = time.monotonic() - next(iter(queue.values()))
+            waiter, _ = queue.popitem(last=waited_s > LIFO_QUEUE_DELAY_THRESHOLD_S)
             if not waiter.cancelled():
                 waiter.set_result(None)
                 return
@@ -376,7 +381,7 @@ class HttpClient:
     ) -> None:
         self._ignores_redirects_and_cookies = is_plain
         self._urls = cycle(urls)
-        self._headers = dict(headers or {})
+        self._default_headers = dict(headers or {})
         self._transport_name = client
         self._transport: Transport | None = None
         self._connection_limit = ConnectionLimit()
@@ -414,7 +419,11 @@ class HttpClient:
         assert transport is not None, "open() comes first"
         url = path if path.startswith("http") else next(self._urls) + path
         data = None if body is None else orjson.dumps(body)
-        all_headers = {**self._headers, **headers} if headers else self._headers.copy()
+        all_headers = (
+            {**self._default_headers, **headers}
+            if headers
+            else self._default_headers.copy()
+        )
         if data is not None:
             all_headers["Content-Type"] = "application/json"
         await self._connection_limit.acquire(is_write)

@@ -14,8 +14,8 @@ from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 from chandlery.bench.errors import BenchError
-from chandlery.bench.results.samples import Audit, Outcome
-from chandlery.bench.workload.schedule import Session, Step
+from chandlery.bench.results.samples import AuditSnapshot, RequestOutcome
+from chandlery.bench.workload.schedule import Session, SessionStep
 
 ProgressCallback = Callable[[str], None]
 
@@ -25,20 +25,20 @@ class Operation:
     """A step of a client session that is in progress.
 
     The adapter stores intermediate results in this object, so that they survive an
-    attempt that times out. `order` is the id that an earlier write of the session
+    attempt that times out. `order_id` is the id that an earlier write of the session
     returned. `accepted_at_ns` is the monotonic time at which a node or server first
-    confirmed receipt. `key` is the idempotency key that the adapter uses, if it is not
-    the step's reference.
+    confirmed receipt. `idempotency_key` is the idempotency key that the adapter uses,
+    if it is not the step's reference.
     """
 
     session: Session
     step_index: int
-    step: Step
-    order: str | None
-    attempt: int = 0
+    step: SessionStep
+    order_id: str | None
+    attempt_number: int = 0
     accepted_at_ns: int | None = None
     state_across_attempts: dict[str, Any] = field(default_factory=dict)
-    key: str = ""
+    idempotency_key: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,19 +46,20 @@ class AttemptResult:
     """The result of one attempt at an operation.
 
     `retryable` says whether retrying with the same idempotency key could succeed.
-    `order` and `amount` are the id and value of a stored write. `acknowledged_at_ns` is
-    when the target's acknowledgement arrived; None means that it arrived just now.
+    `order_id` and `order_amount` are the id and value of a stored write.
+    `acknowledged_at_ns` is when the target's acknowledgement arrived; None means that
+    it arrived just now.
     """
 
-    outcome: Outcome
+    outcome: RequestOutcome
     retryable: bool = False
-    order: str | None = None
-    amount: int | None = None
+    order_id: str | None = None
+    order_amount: int | None = None
     error: str | None = None
     acknowledged_at_ns: int | None = None
 
 
-EMPTY_SUCCESS = AttemptResult(Outcome.OK)
+EMPTY_SUCCESS_RESULT = AttemptResult(RequestOutcome.OK)
 """The result of a successful attempt that returns no data."""
 
 
@@ -81,36 +82,37 @@ class RequestError(BenchError):
 class SetupResult:
     """The result of a workload's setup, which every load generator receives.
 
-    `items` describes what the steps of a session choose from, most popular first.
-    `state` is whatever else the adapter needs, in a format of its own.
+    `catalogue_items` describes what the steps of a session choose from, most popular
+    first. `adapter_state` is whatever else the adapter needs, in a format of its own.
     """
 
-    items: tuple[dict[str, Any], ...] = ()
-    state: bytes = field(default=b"", repr=False)
+    catalogue_items: tuple[dict[str, Any], ...] = ()
+    adapter_state: bytes = field(default=b"", repr=False)
 
     @property
-    def item_count(self) -> int:
-        """The number of values that `Step.design` can take."""
-        return max(1, len(self.items))
+    def catalogue_size(self) -> int:
+        """The number of values that `SessionStep.catalogue_index` can take."""
+        return max(1, len(self.catalogue_items))
 
 
 @dataclass(frozen=True, slots=True)
-class Shard:
+class CustomerShard:
     """The group of customers that one adapter serves, out of `count` groups."""
 
     index: int
     count: int
 
 
-WHOLE_LOAD_SHARD = Shard(0, 1)
+ALL_CUSTOMERS_SHARD = CustomerShard(0, 1)
 
 
 class Adapter(Protocol):
     """A benchmark client for one target. It is opened before the customers are created,
     and closed after the stored writes have been read back.
 
-    One adapter per trial calls `setup`, `announce` and `audit`. An adapter that sends
-    load calls `provision`, after `join` unless it ran the setup itself.
+    One adapter per trial calls `setup`, `prepare_for_sessions` and `audit`. An adapter
+    that sends load calls `provision`, after `adopt_setup_result` unless it ran the
+    setup itself.
     """
 
     # The source that this client trusts for reads: "server", "node" (a single node),
@@ -127,10 +129,12 @@ class Adapter(Protocol):
         on the same running target, which the adapter may reuse.
         """
 
-    async def join(self, setup: SetupResult, shard: Shard) -> None:
+    async def adopt_setup_result(
+        self, setup: SetupResult, shard: CustomerShard
+    ) -> None:
         """Take over the result of another adapter's `setup`, to serve one shard."""
 
-    async def announce(
+    async def prepare_for_sessions(
         self, plan: Sequence[Session], progress: ProgressCallback
     ) -> None:
         """Learn the sessions of the whole trial, such as to fund them."""
@@ -156,7 +160,7 @@ class Adapter(Protocol):
     async def perform(self, operation: Operation) -> AttemptResult:
         """Make one attempt at an operation. Raises nothing except cancellation."""
 
-    async def audit(self) -> Audit:
+    async def audit(self) -> AuditSnapshot:
         """Read back the writes that the target has stored."""
 
     def observations(self) -> list[dict[str, Any]]:

@@ -5,16 +5,16 @@ client ran into, and how often the measured load hit them.
 import asyncio
 from typing import Any
 
-from chandlery.bench.workload.chain_settings import Limits
+from chandlery.bench.workload.chain_settings import DeclaredNodeLimits
 from chandlery.common.rpc_limits import CallRateLimiter
 
-MESSAGE_LENGTH_MAX = 100
+LIMIT_MESSAGE_LENGTH_MAX = 100
 
 
 class NodeLimits:
     """The batch size and the call rate that one node accepts."""
 
-    def __init__(self, declared: Limits) -> None:
+    def __init__(self, declared: DeclaredNodeLimits) -> None:
         rate = declared.calls_per_s
         sizes = [size for size in (declared.batch_calls, rate) if size]
         self._largest_accepted_batch = min(sizes, default=1)
@@ -55,7 +55,7 @@ class NodeLimits:
         async with self._rate_lock:
             if wait_s := self.rate_limiter.required_wait_s(calls):
                 await asyncio.sleep(wait_s)
-            self.rate_limiter.record_sent(calls)
+            self.rate_limiter.record_sent_calls(calls)
         return is_queued or wait_s > 0
 
 
@@ -67,10 +67,14 @@ class LimitHitCounter:
 
     def add(self, limit: str, message: str) -> None:
         """Count one request. The first message of each kind of limit is kept."""
-        first = {"limit": limit, "requests": 0, "message": message[:MESSAGE_LENGTH_MAX]}
-        self._hits_by_limit.setdefault(limit, first)["requests"] += 1
+        new_entry = {
+            "limit": limit,
+            "requests": 0,
+            "message": message[:LIMIT_MESSAGE_LENGTH_MAX],
+        }
+        self._hits_by_limit.setdefault(limit, new_entry)["requests"] += 1
 
-    def drain(self) -> list[dict[str, Any]]:
+    def drain_counts(self) -> list[dict[str, Any]]:
         """Return the counts as a trial's observations, and start again from zero."""
-        lines, self._hits_by_limit = self._hits_by_limit, {}
-        return list(lines.values())
+        hits, self._hits_by_limit = self._hits_by_limit, {}
+        return list(hits.values())

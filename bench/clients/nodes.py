@@ -17,11 +17,11 @@ from functools import partial
 from http import HTTPStatus
 from typing import Any
 
-from chandlery.bench.clients.failover import Endpoints
+from chandlery.bench.clients.failover import FailoverEndpoints
 from chandlery.bench.clients.http import HttpClient, JsonResponse, RequestFailed
 from chandlery.bench.clients.limits import LimitHitCounter, NodeLimits
 from chandlery.bench.errors import BenchError
-from chandlery.bench.workload.chain_settings import NO_LIMITS, Limits
+from chandlery.bench.workload.chain_settings import NO_NODE_LIMITS, DeclaredNodeLimits
 from chandlery.bench.workload.scenario import HTTP_CLIENT_LIBRARIES
 from chandlery.common.redaction import redact_urls_in_text
 from chandlery.common.rpc_limits import (
@@ -29,27 +29,29 @@ from chandlery.common.rpc_limits import (
     HTTP_TOO_MANY_REQUESTS,
     LIMIT_KIND_BATCH,
     LIMIT_KIND_RATE,
-    RETRY_TIMEOUT_S,
+    TOTAL_RETRY_TIMEOUT_S,
     TRANSIENT_LIMIT_KINDS,
     Backoff,
     classify_limit_error,
 )
 
-SEND_METHOD = "eth_sendRawTransaction"
+SEND_TRANSACTION_RPC_METHOD = "eth_sendRawTransaction"
 BATCH_CALLS_MAX = 40
-BUSY_RETRIES_MAX = 10
+BUSY_NODE_ATTEMPTS_MAX = 10
 RESPONSE_TIMEOUT_S = 10.0
 SETUP_RESPONSE_TIMEOUT_S = 60.0  # the time limit of a request outside a trial
-POLL_INTERVAL_S = 0.2
+SLOW_HEIGHT_POLL_INTERVAL_S = 0.2
 HEIGHT_POLL_INTERVAL_S = 0.02
 # The fraction of a declared rate limit that polling may use.
 POLL_SHARE_OF_RATE_LIMIT = 0.2
-STALL_TIMEOUT_S = 30.0  # how long to wait for a lagging node that makes no progress
+NODE_STALL_TIMEOUT_S = (
+    30.0  # how long to wait for a lagging node that makes no progress
+)
 # Maximum seconds to wait for a lagging node, even if it is making progress.
-CATCH_UP_S_MAX = 120.0
+CATCH_UP_TIMEOUT_S = 120.0
 STARTUP_STALL_TIMEOUT_FACTOR = 3
 """A restarted node refuses connections until it has loaded its code and its state. It
-gets this many times STALL_TIMEOUT_S for its first answer.
+gets this many times NODE_STALL_TIMEOUT_S for its first answer.
 """
 
 
@@ -77,26 +79,29 @@ class PreparedBatch(list[tuple[str, tuple[Any, ...]]]):
     ) -> None:
         """Split the calls into requests of at most `most` calls each."""
         super().__init__(calls)
-        self.bodies = [
-            [_rpc_request(n, *call) for n, call in enumerate(self[at : at + most])]
-            for at in range(0, len(self), most)
+        self.request_bodies = [
+            [
+                _build_rpc_request(n, *call)
+                for n, call in enumerate(self[start : start + most])
+            ]
+            for start in range(0, len(self), most)
         ]
 
 
-class NodeClient(Endpoints):
+class NodeClient(FailoverEndpoints):
     """The nodes of a chain, by URL."""
 
     def __init__(
         self,
         urls: Sequence[str],
         client: str = HTTP_CLIENT_LIBRARIES[0],
-        limits: Limits | None = None,
+        limits: DeclaredNodeLimits | None = None,
     ) -> None:
         super().__init__(urls)
-        self.limits = limits or NO_LIMITS
-        self._limits_by_node = [NodeLimits(self.limits) for _ in self.urls]
+        self.declared_limits = limits or NO_NODE_LIMITS
+        self._limits_by_node = [NodeLimits(self.declared_limits) for _ in self.urls]
         self.limit_hits = LimitHitCounter()
-        self._limit_wait_max_s = 0.0
+        self._limit_retry_timeout_s = 0.0
         self.response_timeout_s: float | None = None
         """Seconds before an unanswered request fails, or None to wait forever."""
         self.throttled_at_s: dict[int, float] = {}
@@ -124,8 +129,10 @@ class NodeClient(Endpoints):
         ]
         first = (attempt - 1) % len(order)
         order = order[first:] + order[:first]
-        up = [node for node in order if not self._is_down[node]] or order
-        return next((n for n in up if attempt > 1 or not self.extra_rtt_s(n)), up[0])
+        up = [node for node in order if not self._is_down_by_node[node]] or order
+        return next(
+            (n for n in up if attempt > 1 or not self.rtt_above_nearest_s(n)), up[0]
+        )
 
     def restricted_to(self, numbers: Sequence[int]) -> "NodeClient":
         """Return a copy of this client whose `call_any_node` method uses only the nodes
@@ -141,7 +148,7 @@ class NodeClient(Endpoints):
         client's `limit_hits` only if `is_measured` is set.
         """
         client = copy(self)
-        client._limit_wait_max_s = RETRY_TIMEOUT_S
+        client._limit_retry_timeout_s = TOTAL_RETRY_TIMEOUT_S
         client.limit_hits = self.limit_hits if is_measured else LimitHitCounter()
         return client
 
@@ -149,10 +156,12 @@ class NodeClient(Endpoints):
         """Return the interval at which to poll a node for new blocks. Polling must not
         use up the node's rate limit.
         """
-        if rate := self.limits.calls_per_s:
+        if rate := self.declared_limits.calls_per_s:
             return max(HEIGHT_POLL_INTERVAL_S, 1 / (POLL_SHARE_OF_RATE_LIMIT * rate))
         return (
-            POLL_INTERVAL_S if node in self.throttled_at_s else HEIGHT_POLL_INTERVAL_S
+            SLOW_HEIGHT_POLL_INTERVAL_S
+            if node in self.throttled_at_s
+            else HEIGHT_POLL_INTERVAL_S
         )
 
     def with_own_connection_pool(self) -> "NodeClient":
@@ -184,13 +193,13 @@ class NodeClient(Endpoints):
     async def call(self, node: int, method: str, *params: Any) -> Any:
         """Call a method on one node. Raises RequestFailed or RpcRefusal."""
         [result] = await self._collect_results(
-            node, [_rpc_request(0, method, params)], True
+            node, [_build_rpc_request(0, method, params)], True
         )
         if isinstance(result, RpcRefusal):
             raise result
         return result
 
-    async def batch(
+    async def call_batch(
         self, node: int, calls: Sequence[tuple[str, tuple[Any, ...]]]
     ) -> list[Any]:
         """Make several calls in as few requests as the batch limit allows. A refused
@@ -199,20 +208,20 @@ class NodeClient(Endpoints):
         results: list[Any] = []
         for body in (
             calls if isinstance(calls, PreparedBatch) else PreparedBatch(calls)
-        ).bodies:
+        ).request_bodies:
             results += await self._collect_results(node, body)
         return results
 
-    async def stream(
+    async def stream_batch_results(
         self,
         node: int,
         calls: Sequence[tuple[str, tuple[Any, ...]]],
         on_result: Callable[[Any], None],
     ) -> None:
-        """Make calls as `batch` does, but pass each result to `on_result` when it
+        """Make calls as `call_batch` does, but pass each result to `on_result` when it
         arrives, so that a cancellation loses none. Raises RpcRefusal.
         """
-        for body in PreparedBatch(calls).bodies:
+        for body in PreparedBatch(calls).request_bodies:
             for result in await self._collect_results(node, body, on_result=on_result):
                 if isinstance(result, RpcRefusal):
                     raise result
@@ -221,44 +230,52 @@ class NodeClient(Endpoints):
         self,
         node: int,
         requests: list[dict[str, Any]],
-        is_plain: bool = False,
+        is_single: bool = False,
         on_result: Callable[[Any], None] | None = None,
     ) -> list[Any]:
         """Return the result or the RpcRefusal of each request. The id of each request
-        must be its index. `is_plain` sends a single request without a batch.
+        must be its index. `is_single` sends a single request without a batch.
         """
         results: list[Any] = [None] * len(requests)
-        limits, remaining, most = self._limits_by_node[node], requests, len(requests)
-        backoff = Backoff(self._limit_wait_max_s)
+        limits, remaining, max_size = (
+            self._limits_by_node[node],
+            requests,
+            len(requests),
+        )
+        backoff = Backoff(self._limit_retry_timeout_s)
         while remaining:
-            size = min(most, limits.next_batch_size or most)
-            part, remaining = remaining[:size], remaining[size:]
-            if remaining and part[0] is requests[0]:
+            size = min(max_size, limits.next_batch_size or max_size)
+            batch, remaining = remaining[:size], remaining[size:]
+            if remaining and batch[0] is requests[0]:
                 self.limit_hits.add(
                     LIMIT_KIND_BATCH, f"batches were split into {size} calls"
                 )
-            is_alone = is_plain or (
-                len(part) == 1 and limits.next_batch_size is not None
+            is_unbatched = is_single or (
+                len(batch) == 1 and limits.next_batch_size is not None
             )
-            answer = await self._post(node, part[0] if is_alone else part)
-            to_resend, refusal = _store_results(part, answer, is_alone, results)
+            payload = await self._post_rpc_request(
+                node, batch[0] if is_unbatched else batch
+            )
+            to_resend, refusal = _store_rpc_results(
+                batch, payload, is_unbatched, results
+            )
             if on_result is not None:
-                for request in part:
+                for request in batch:
                     if not isinstance(results[request["id"]], RpcRefusal):
                         on_result(results[request["id"]])
             if refusal is None or refusal.exceeded_limit is None:
-                limits.record_accepted_batch(len(part))
+                limits.record_accepted_batch(len(batch))
             elif refusal.exceeded_limit == LIMIT_KIND_BATCH:
-                if not is_alone:
-                    limits.record_refused_batch(max(2, len(part)))
+                if not is_unbatched:
+                    limits.record_refused_batch(max(2, len(batch)))
                     remaining = to_resend + remaining
             else:
                 self._record_limit_hit(node, refusal)
-                if len(to_resend) < len(part):
-                    backoff = Backoff(self._limit_wait_max_s)
+                if len(to_resend) < len(batch):
+                    backoff = Backoff(self._limit_retry_timeout_s)
                 elif refusal.exceeded_limit == LIMIT_KIND_RATE:
                     # A rate limiter never admits a batch above its burst size.
-                    most = max(1, len(part) // 2)
+                    max_size = max(1, len(batch) // 2)
                 if (wait_s := backoff.next_wait_s()) is None:
                     for request in remaining:
                         results[request["id"]] = refusal
@@ -273,60 +290,72 @@ class NodeClient(Endpoints):
         if refusal.exceeded_limit == LIMIT_KIND_RATE:
             self.throttled_at_s[node] = time.monotonic()
 
-    async def send(self, node: int, raws: Sequence[str]) -> list[str | None]:
+    async def send_raw_transactions(
+        self, node: int, raws: Sequence[str]
+    ) -> list[str | None]:
         """Submit signed transactions to a node. For each one, return None if it was
         accepted, or else the error text in lower case. A single transaction is sent as
         a plain call instead of a batch, as a wallet would send it.
         """
-        requests = [_rpc_request(n, SEND_METHOD, (raw,)) for n, raw in enumerate(raws)]
-        answers = await self._collect_results(node, requests, len(raws) == 1)
-        return [str(a).lower() if isinstance(a, RpcRefusal) else None for a in answers]
+        requests = [
+            _build_rpc_request(n, SEND_TRANSACTION_RPC_METHOD, (raw,))
+            for n, raw in enumerate(raws)
+        ]
+        results = await self._collect_results(node, requests, len(raws) == 1)
+        return [str(a).lower() if isinstance(a, RpcRefusal) else None for a in results]
 
     async def call_any_node(self, method: str, *params: Any) -> Any:
         """Call a method on the first node that responds."""
-        broken: RequestFailed | None = None
+        last_error: RequestFailed | None = None
         for node in self._allowed_nodes:
             try:
                 return await self.call(node, method, *params)
-            except RequestFailed as problem:
-                broken = problem
-        raise BenchError(f"no node answers {method}: {broken}")
+            except RequestFailed as error:
+                last_error = error
+        raise BenchError(f"no node answers {method}: {last_error}")
 
-    async def _post(self, node: int, body: Any) -> Any:
+    async def _post_rpc_request(self, node: int, body: Any) -> Any:
         """Post a request and return the response body, honouring `Retry-After`."""
         request, calls = self._http.request, body if isinstance(body, list) else [body]
-        if is_write := calls[0]["method"] == SEND_METHOD:
+        if is_write := calls[0]["method"] == SEND_TRANSACTION_RPC_METHOD:
             request = partial(request, is_write=True)
         if self.response_timeout_s is not None:
-            request = partial(_with_timeout, self.response_timeout_s, request)
-        limits, asked_s = self._limits_by_node[node], 0.0
-        for attempt in range(1, BUSY_RETRIES_MAX + 1):
+            request = partial(_request_with_timeout, self.response_timeout_s, request)
+        limits, total_wait_s = self._limits_by_node[node], 0.0
+        for attempt in range(1, BUSY_NODE_ATTEMPTS_MAX + 1):
             if limits.rate_limiter is not None and await limits.wait_for_rate_limit(
                 len(calls)
             ):
                 self.limit_hits.add(
-                    LIMIT_KIND_RATE, f"{self.limits.calls_per_s} calls/s, as declared"
+                    LIMIT_KIND_RATE,
+                    f"{self.declared_limits.calls_per_s} calls/s, as declared",
                 )
             reply = await request("POST", self.urls[node], body)
             self.record_activity(node)
             if reply.status == HTTPStatus.OK and reply.body is not None:
                 return reply.body
-            answer, wait_s = _rpc_error_in(reply, is_write), reply.retry_after_s
-            if wait_s is None or (asked_s := asked_s + wait_s) > RETRY_TIMEOUT_S:
+            payload, wait_s = (
+                _rpc_response_from_http_error(reply, is_write),
+                reply.retry_after_s,
+            )
+            if (
+                wait_s is None
+                or (total_wait_s := total_wait_s + wait_s) > TOTAL_RETRY_TIMEOUT_S
+            ):
                 break
             # The caller counts the last refusal.
-            if attempt < BUSY_RETRIES_MAX:
-                self._record_limit_hit(node, _first_refusal(answer))
+            if attempt < BUSY_NODE_ATTEMPTS_MAX:
+                self._record_limit_hit(node, _refusal_from_first_response(payload))
             # The jitter keeps clients from retrying at the same moment.
             await asyncio.sleep(wait_s * random.uniform(1, 2))
-            if attempt > 1 and len(calls) > 1 and self._limit_wait_max_s:
+            if attempt > 1 and len(calls) > 1 and self._limit_retry_timeout_s:
                 break  # The caller tries a smaller batch.
-        return answer
+        return payload
 
 
 @asynccontextmanager
-async def connect_nodes(
-    urls: Sequence[str], limits: Limits | None
+async def open_node_client(
+    urls: Sequence[str], limits: DeclaredNodeLimits | None
 ) -> AsyncIterator[NodeClient]:
     """Yield a patient client for work outside a trial. A hung node makes it fail."""
     nodes = NodeClient(urls, limits=limits).with_retry_on_limits()
@@ -338,27 +367,31 @@ async def connect_nodes(
         await nodes.close()
 
 
-async def _with_timeout(
-    seconds: float, request: Callable[..., Awaitable[JsonResponse]], *arguments: Any
+async def _request_with_timeout(
+    timeout_s: float, request: Callable[..., Awaitable[JsonResponse]], *arguments: Any
 ) -> JsonResponse:
     try:
-        async with asyncio.timeout(seconds):
+        async with asyncio.timeout(timeout_s):
             return await request(*arguments)
     except TimeoutError:
-        silence = ConnectionError(f"no answer within {seconds:g} s")
-        raise RequestFailed(silence, sent=True) from None
+        error = ConnectionError(f"no answer within {timeout_s:g} s")
+        raise RequestFailed(error, sent=True) from None
 
 
-def _rpc_request(number: int, method: str, params: Sequence[Any]) -> dict[str, Any]:
-    return {"jsonrpc": "2.0", "id": number, "method": method, "params": params}
+def _build_rpc_request(
+    request_id: int, method: str, params: Sequence[Any]
+) -> dict[str, Any]:
+    return {"jsonrpc": "2.0", "id": request_id, "method": method, "params": params}
 
 
-def _rpc_error_in(reply: JsonResponse, is_write: bool) -> Any:
+def _rpc_response_from_http_error(reply: JsonResponse, is_write: bool) -> Any:
     """Return the JSON-RPC answer in an HTTP error response, or an error object that
     stands for the HTTP status. Raises RequestFailed if a write may have had an effect.
     """
-    answers = reply.body if isinstance(reply.body, list) else [reply.body]
-    keys = {key for answer in answers if isinstance(answer, dict) for key in answer}
+    responses = reply.body if isinstance(reply.body, list) else [reply.body]
+    keys = {
+        key for payload in responses if isinstance(payload, dict) for key in payload
+    }
     is_limit = reply.status in (HTTP_TOO_MANY_REQUESTS, HTTP_CONTENT_TOO_LARGE)
     if "result" in keys or ("error" in keys and not is_limit):
         return reply.body
@@ -367,26 +400,30 @@ def _rpc_error_in(reply: JsonResponse, is_write: bool) -> Any:
         raise RequestFailed(ConnectionError(message), sent=True)
     if is_limit:
         message = HTTPStatus(reply.status).phrase
-        message = str(_first_refusal(reply.body)) if "error" in keys else message
+        message = (
+            str(_refusal_from_first_response(reply.body))
+            if "error" in keys
+            else message
+        )
     return {"error": {"code": reply.status, "message": message}}
 
 
-def _first_refusal(answer: Any) -> RpcRefusal:
-    first = answer[0] if isinstance(answer, list) and answer else answer
+def _refusal_from_first_response(payload: Any) -> RpcRefusal:
+    first = payload[0] if isinstance(payload, list) and payload else payload
     error = first.get("error") if isinstance(first, dict) else None
     return RpcRefusal(error or "the call got no JSON-RPC answer")
 
 
-def _store_results(
-    requests: list[dict[str, Any]], answer: Any, is_alone: bool, results: list[Any]
+def _store_rpc_results(
+    requests: list[dict[str, Any]], payload: Any, is_unbatched: bool, results: list[Any]
 ) -> tuple[list[dict[str, Any]], RpcRefusal | None]:
     """Store each request's result or refusal in `results`, at the request's id. Return
     the requests that ran into a limit, and the first of their refusals.
     """
-    answers = answer if isinstance(answer, list) else []
-    by_id = {one.get("id"): one for one in answers if isinstance(one, dict)}
-    if is_alone and isinstance(answer, dict):
-        by_id = {requests[0]["id"]: answer}
+    responses = payload if isinstance(payload, list) else []
+    by_id = {item.get("id"): item for item in responses if isinstance(item, dict)}
+    if is_unbatched and isinstance(payload, dict):
+        by_id = {requests[0]["id"]: payload}
     to_resend: list[dict[str, Any]] = []
     for request in requests:
         response = by_id.get(request["id"])
@@ -394,13 +431,19 @@ def _store_results(
             results[request["id"]] = response.get("result")
             continue
         if response is None:
-            refusal = _first_refusal(answer)
+            refusal = _refusal_from_first_response(payload)
         else:
             refusal = RpcRefusal(response["error"], _is_multi_block_log_query(request))
         # A node refuses a large batch with a single error, or answers only its first
         # calls. An unavailable node refuses a batch of any size.
-        is_cut = not is_alone and (response is None or len(answers) < len(requests))
-        if is_cut and refusal.exceeded_limit is None and not 500 <= refusal.code < 600:
+        is_truncated = not is_unbatched and (
+            response is None or len(responses) < len(requests)
+        )
+        if (
+            is_truncated
+            and refusal.exceeded_limit is None
+            and not 500 <= refusal.code < 600
+        ):
             refusal.exceeded_limit = LIMIT_KIND_BATCH
         results[request["id"]] = refusal
         if refusal.exceeded_limit is not None:
@@ -442,15 +485,16 @@ async def node_with_highest_block(nodes: NodeClient) -> int:
 
 class CatchUpDeadline:
     """Limits the wait for lagging nodes or database replicas. The wait ends after
-    `still_s` seconds without progress, or after CATCH_UP_S_MAX seconds in all.
+    `stall_timeout_s` seconds without progress, or after CATCH_UP_TIMEOUT_S seconds in
+    all.
     """
 
-    def __init__(self, still_s: float) -> None:
-        self._stall_timeout_s = still_s
+    def __init__(self, stall_timeout_s: float) -> None:
+        self._stall_timeout_s = stall_timeout_s
         self._began_at_s = self._last_progress_at_s = time.monotonic()
         self._position_by_replica: dict[int, int] = {}
 
-    def record_position(self, replica: int, position: int) -> None:
+    def record_replica_position(self, replica: int, position: int) -> None:
         """Record the block height or WAL position of a lagging replica."""
         if position > self._position_by_replica.get(replica, -1):
             self._position_by_replica[replica] = position
@@ -465,7 +509,7 @@ class CatchUpDeadline:
         """True once the caller must stop waiting."""
         end_s = min(
             self._last_progress_at_s + self._stall_timeout_s,
-            self._began_at_s + CATCH_UP_S_MAX,
+            self._began_at_s + CATCH_UP_TIMEOUT_S,
         )
         return time.monotonic() >= end_s
 
@@ -474,8 +518,8 @@ async def wait_for_height(nodes: NodeClient, node: int, height: int) -> str | No
     """Wait for a node to reach a block height. Return None on success. Otherwise return
     a phrase for an error message, such as "is behind, at block 3 of 5".
     """
-    wait, has_answered = (
-        CatchUpDeadline(STARTUP_STALL_TIMEOUT_FACTOR * STALL_TIMEOUT_S),
+    deadline, has_answered = (
+        CatchUpDeadline(STARTUP_STALL_TIMEOUT_FACTOR * NODE_STALL_TIMEOUT_S),
         False,
     )
     while True:
@@ -484,32 +528,32 @@ async def wait_for_height(nodes: NodeClient, node: int, height: int) -> str | No
             if node_height >= height:
                 return None
             if not has_answered:
-                wait, has_answered = CatchUpDeadline(STALL_TIMEOUT_S), True
-            wait.record_position(node, node_height)
-        if wait.has_expired:
+                deadline, has_answered = CatchUpDeadline(NODE_STALL_TIMEOUT_S), True
+            deadline.record_replica_position(node, node_height)
+        if deadline.has_expired:
             break
-        await asyncio.sleep(POLL_INTERVAL_S)
+        await asyncio.sleep(SLOW_HEIGHT_POLL_INTERVAL_S)
     if isinstance(node_height, str):
         return f"does not answer: {node_height}"
     return f"is behind, at block {node_height} of {height}"
 
 
-async def wait_for_all_nodes(nodes: NodeClient, height: int) -> None:
+async def wait_for_height_on_all_nodes(nodes: NodeClient, height: int) -> None:
     """Wait until every responding node has reached a block height or has stalled."""
 
-    async def one(node: int) -> None:
+    async def wait_for_node(node: int) -> None:
         if isinstance(await _query_height(nodes, node), int):
             await wait_for_height(nodes, node, height)
 
-    await asyncio.gather(*(one(node) for node in range(len(nodes.urls))))
+    await asyncio.gather(*(wait_for_node(node) for node in range(len(nodes.urls))))
 
 
 async def _query_height(nodes: NodeClient, node: int) -> int | str:
     """Return a node's height, or the error text if it does not report one. A node that
     reports its rate limit gets more time than a silent one.
     """
-    end_s = time.monotonic() + RETRY_TIMEOUT_S
-    while (began_s := time.monotonic()) < end_s:
+    deadline_s = time.monotonic() + TOTAL_RETRY_TIMEOUT_S
+    while (began_s := time.monotonic()) < deadline_s:
         try:
             async with asyncio.timeout(RESPONSE_TIMEOUT_S):
                 return int(await nodes.call(node, "eth_blockNumber"), 16)
@@ -518,4 +562,4 @@ async def _query_height(nodes: NodeClient, node: int) -> int | str:
                 return f"nothing within {RESPONSE_TIMEOUT_S:g} s"
         except (RequestFailed, RpcRefusal, TypeError, ValueError) as error:
             return str(error)
-    return f"it stayed at its rate limit for {RETRY_TIMEOUT_S:g} s"
+    return f"it stayed at its rate limit for {TOTAL_RETRY_TIMEOUT_S:g} s"

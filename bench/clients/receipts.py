@@ -31,7 +31,7 @@ every timeout, and stays at twice the longest wait that the last block needed.
 """
 BLOCK_READ_TIMEOUT_S_MAX = 32.0
 CONCURRENT_REQUESTS_MAX = 4
-SYSTEM_ADDRESS_MAX = 0xFFFF
+SYSTEM_CONTRACT_ADDRESS_MAX = 0xFFFF
 """Some chains log fees from a system contract, even for a failed transaction."""
 Receipt = dict[str, Any]
 
@@ -59,10 +59,10 @@ class BlockReader:
         self._nodes = nodes
         self._is_receipt_awaited = is_awaited
         self._nodes_without_block_receipts: set[int] = set()
-        self._block = _PartialBlock(-1, None)
-        self._timeout = asyncio.Timeout(None)
-        self._last_progress_at_s = self._longest_wait_s = 0.0
-        self.timeout_s = BLOCK_READ_TIMEOUT_S
+        self._block_being_read = _PartialBlock(-1, None)
+        self._timeout_context = asyncio.Timeout(None)
+        self._last_progress_at_s = self._longest_response_wait_s = 0.0
+        self.stall_timeout_s = BLOCK_READ_TIMEOUT_S
 
     async def read(
         self, node: int, height: int, header: dict[str, Any] | None = None
@@ -71,34 +71,41 @@ class BlockReader:
         transactions. Raises RequestFailed or RpcRefusal, and TimeoutError if the node
         stops answering and is not the only one.
         """
-        if self._block.height != height:
-            self._block, self._longest_wait_s = _PartialBlock(height, header), 0.0
-        block, self._last_progress_at_s = self._block, time.monotonic()
+        if self._block_being_read.height != height:
+            self._block_being_read, self._longest_response_wait_s = (
+                _PartialBlock(height, header),
+                0.0,
+            )
+        block, self._last_progress_at_s = self._block_being_read, time.monotonic()
         try:
-            async with asyncio.timeout(None) as self._timeout:
+            async with asyncio.timeout(None) as self._timeout_context:
                 self._record_progress()
                 header = block.header or await self._read_header(node)
                 receipts = await self._read_block_receipts(node)
                 if receipts is None:
                     receipts = await self._read_receipts_by_hash(node)
         except TimeoutError:
-            self.timeout_s = min(2 * self.timeout_s, BLOCK_READ_TIMEOUT_S_MAX)
+            self.stall_timeout_s = min(
+                2 * self.stall_timeout_s, BLOCK_READ_TIMEOUT_S_MAX
+            )
             raise
-        needed_s = min(2 * self._longest_wait_s, BLOCK_READ_TIMEOUT_S_MAX)
-        self.timeout_s = max(BLOCK_READ_TIMEOUT_S, needed_s)
+        needed_s = min(2 * self._longest_response_wait_s, BLOCK_READ_TIMEOUT_S_MAX)
+        self.stall_timeout_s = max(BLOCK_READ_TIMEOUT_S, needed_s)
         return header, receipts, len(block.transaction_hashes or receipts)
 
     def _record_progress(self) -> None:
         now_s = time.monotonic()
-        self._longest_wait_s = max(
-            self._longest_wait_s, now_s - self._last_progress_at_s
+        self._longest_response_wait_s = max(
+            self._longest_response_wait_s, now_s - self._last_progress_at_s
         )
         self._last_progress_at_s = now_s
-        if len(self._nodes.urls) > 1 and not self._timeout.expired():
-            self._timeout.reschedule(asyncio.get_running_loop().time() + self.timeout_s)
+        if len(self._nodes.urls) > 1 and not self._timeout_context.expired():
+            self._timeout_context.reschedule(
+                asyncio.get_running_loop().time() + self.stall_timeout_s
+            )
 
     async def _read_header(self, node: int) -> dict[str, Any]:
-        block, method = self._block, "eth_getBlockByNumber"
+        block, method = self._block_being_read, "eth_getBlockByNumber"
         header = await self._nodes.call(node, method, hex(block.height), False)
         if header is None:
             raise RpcRefusal({"message": f"block {block.height} is missing"})
@@ -111,7 +118,7 @@ class BlockReader:
 
     async def _read_block_receipts(self, node: int) -> list[Receipt] | None:
         """Return all receipts from one call, or None if they must be read by hash."""
-        block = self._block
+        block = self._block_being_read
         if block.reads_receipts_by_hash or node in self._nodes_without_block_receipts:
             return None
         try:
@@ -130,7 +137,7 @@ class BlockReader:
         return receipts if isinstance(receipts, list) else None
 
     async def _read_receipts_by_hash(self, node: int) -> list[Receipt]:
-        block = self._block
+        block = self._block_being_read
         if block.transaction_hashes is None:
             await self._read_header(node)
         block.reads_receipts_by_hash = True
@@ -142,13 +149,13 @@ class BlockReader:
 
         async def fetch() -> None:
             for start in starts:
-                part = missing[start : start + BATCH_CALLS_MAX]
-                calls = [("eth_getTransactionReceipt", (digest,)) for digest in part]
-                await self._nodes.stream(node, calls, self._store_receipt)
+                batch = missing[start : start + BATCH_CALLS_MAX]
+                calls = [("eth_getTransactionReceipt", (digest,)) for digest in batch]
+                await self._nodes.stream_batch_results(node, calls, self._store_receipt)
 
         # One failed request does not cancel the others, whose results are still useful.
-        fetching = (fetch() for _ in range(CONCURRENT_REQUESTS_MAX))
-        for outcome in await asyncio.gather(*fetching, return_exceptions=True):
+        fetches = (fetch() for _ in range(CONCURRENT_REQUESTS_MAX))
+        for outcome in await asyncio.gather(*fetches, return_exceptions=True):
             if outcome is not None:
                 raise outcome
         with suppress(KeyError):
@@ -159,27 +166,29 @@ class BlockReader:
         """Store a receipt for each transaction whose logs prove its success. This is
         tried once per block, as the receipts can also be fetched by hash.
         """
-        block, number = self._block, hex(self._block.height)
+        block, number = self._block_being_read, hex(self._block_being_read.height)
         block.has_asked_for_logs = True
         try:
-            blocks = {"fromBlock": number, "toBlock": number}
-            logs = await self._nodes.call(node, "eth_getLogs", blocks)
+            block_range = {"fromBlock": number, "toBlock": number}
+            logs = await self._nodes.call(node, "eth_getLogs", block_range)
         except RpcRefusal:
             return
         self._record_progress()
         by_hash: dict[str, list[dict[str, Any]]] = {}
         for log in logs or ():
             by_hash.setdefault(log["transactionHash"], []).append(log)
-        for digest, own in by_hash.items():
-            if any(int(log["address"], 16) > SYSTEM_ADDRESS_MAX for log in own):
+        for digest, tx_logs in by_hash.items():
+            if any(
+                int(log["address"], 16) > SYSTEM_CONTRACT_ADDRESS_MAX for log in tx_logs
+            ):
                 block.receipts[digest] = {
                     "transactionHash": digest,
                     "blockNumber": number,
                     "status": "0x1",
-                    "logs": own,
+                    "logs": tx_logs,
                 }
 
     def _store_receipt(self, receipt: Receipt | None) -> None:
         if receipt is not None:
-            self._block.receipts[receipt["transactionHash"]] = receipt
+            self._block_being_read.receipts[receipt["transactionHash"]] = receipt
             self._record_progress()

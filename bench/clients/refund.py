@@ -15,41 +15,43 @@ from itertools import zip_longest
 from typing import Protocol
 
 from chandlery.bench.clients.funds import (
-    balances_of,
     low_priority_fees,
-    read_account_values,
+    read_balances,
+    read_balances_or_nonces,
 )
 from chandlery.bench.clients.interface import ProgressCallback
 from chandlery.bench.clients.nodes import (
-    SEND_METHOD,
-    STALL_TIMEOUT_S,
+    NODE_STALL_TIMEOUT_S,
+    SEND_TRANSACTION_RPC_METHOD,
     NodeClient,
     RpcRefusal,
 )
 from chandlery.bench.clients.transactions import (
-    DUPLICATE_ERRORS,
+    ALREADY_KNOWN_TX_ERRORS,
     error_contains_any_phrase,
     estimate_gas,
     read_fees,
 )
 from chandlery.bench.clients.wallets import TRANSFER_GAS, Account, Fees, TransactionCall
 
-NONCE_METHOD = "eth_getTransactionCount"
+GET_NONCE_RPC_METHOD = "eth_getTransactionCount"
 REFUND_ROUNDS_MAX = 12
-POLL_INTERVAL_S = 0.25
-PENDING_PER_ACCOUNT_MAX = 16  # geth guarantees this many pool slots per account
+NONCE_POLL_INTERVAL_S = 0.25
+PENDING_TXS_PER_ACCOUNT_MAX = 16  # geth guarantees this many pool slots per account
 PENDING_TRANSACTIONS_MAX = 2000
-ACCOUNT_SEARCH_STEP = 16
-STALLED_MESSAGE = f"no transaction was included for {STALL_TIMEOUT_S:g} s"
-CallsByAccount = dict[Account, list[TransactionCall]]
+ACCOUNT_SCAN_BATCH_SIZE = 16
+NO_TRANSACTION_INCLUDED_MESSAGE = (
+    f"no transaction was included for {NODE_STALL_TIMEOUT_S:g} s"
+)
+TransactionCallsByAccount = dict[Account, list[TransactionCall]]
 
 
 class Escrow(Protocol):
     """A contract that holds money of the generated accounts."""
 
-    async def release_calls(
+    async def build_refund_calls(
         self, nodes: NodeClient, accounts: Sequence[Account], fees: Fees
-    ) -> CallsByAccount:
+    ) -> TransactionCallsByAccount:
         """Return the next calls that take money back, or none if none is worth its
         fee. This is asked again after the calls have been executed.
         """
@@ -70,7 +72,7 @@ class RefundResult:
     incomplete_reason: str
 
 
-class Refund:
+class AccountRefunder:
     """One refund through the first node of `nodes`.
 
     `funders` maps each funder's address to its balance before the trial. Each account
@@ -81,14 +83,16 @@ class Refund:
         self, nodes: NodeClient, funders: Mapping[str, int], progress: ProgressCallback
     ) -> None:
         self._nodes = nodes
-        self._funders = funders
+        self._initial_balance_by_funder = funders
         self._report_progress = progress
         self._nonces: dict[str, int] = {}
         self._refusal_message = ""
 
-    async def wait_for_funders(self) -> bool:
+    async def wait_for_funding_transfers(self) -> bool:
         """Wait for pending funding transfers. Return False if some remain pending."""
-        return await self._wait_for_pending_transactions(list(self._funders))
+        return await self._wait_for_pending_transactions(
+            list(self._initial_balance_by_funder)
+        )
 
     async def run(
         self, accounts: Sequence[Account], escrow: Escrow | None
@@ -97,7 +101,7 @@ class Refund:
         the node does not answer.
         """
         nodes, addresses = self._nodes, [account.address for account in accounts]
-        returned, problem = 0, f"money was left after {REFUND_ROUNDS_MAX} rounds"
+        returned_wei, problem = 0, f"money was left after {REFUND_ROUNDS_MAX} rounds"
         emptied: set[str] = set()
         for _ in range(REFUND_ROUNDS_MAX):
             # An emptied account cannot pay for its pending transactions any more.
@@ -105,26 +109,32 @@ class Refund:
                 [a for a in addresses if a not in emptied]
             )
             fees = low_priority_fees(await read_fees(nodes))
-            calls = await escrow.release_calls(nodes, accounts, fees) if escrow else {}
-            if calls and await self._send_in_waves(
+            calls = (
+                await escrow.build_refund_calls(nodes, accounts, fees) if escrow else {}
+            )
+            if calls and await self._send_transactions_in_batches(
                 calls, "releasing the contract's money"
             ):
                 continue
             # An account keeps its money for gas while the contract holds more for it.
-            free = [account for account in accounts if account not in calls]
-            transfers = await self._account_emptying_transfers(free, fees)
-            included = await self._send_in_waves(
+            drainable = [account for account in accounts if account not in calls]
+            transfers = await self._account_emptying_transfers(drainable, fees)
+            included = await self._send_transactions_in_batches(
                 transfers, "emptying the accounts", fees
             )
-            returned += sum(call.value for _, call in included)
+            returned_wei += sum(call.value for _, call in included)
             emptied |= {sender for sender, _ in included}
             if not included:
-                is_whole = not calls and not transfers
-                problem = "" if is_whole else self._refusal_message or STALLED_MESSAGE
+                is_complete = not calls and not transfers
+                problem = (
+                    ""
+                    if is_complete
+                    else self._refusal_message or NO_TRANSACTION_INCLUDED_MESSAGE
+                )
                 break
-        remaining_wei = sum(await balances_of(nodes, addresses))
+        remaining_wei = sum(await read_balances(nodes, addresses))
         return RefundResult(
-            returned,
+            returned_wei,
             remaining_wei,
             await escrow.held_wei(nodes) if escrow else 0,
             problem,
@@ -132,17 +142,20 @@ class Refund:
 
     async def _account_emptying_transfers(
         self, accounts: Sequence[Account], fees: Fees
-    ) -> CallsByAccount:
+    ) -> TransactionCallsByAccount:
         """Return the transfer that empties each account that can pay for one."""
-        nodes, funders = self._nodes, list(self._funders)
-        balances = await balances_of(nodes, [account.address for account in accounts])
+        nodes, funders = self._nodes, list(self._initial_balance_by_funder)
+        balances = await read_balances(nodes, [account.address for account in accounts])
         if max(balances, default=0) <= TRANSFER_GAS * fees.max_fee:
             return {}
         richest = accounts[balances.index(max(balances))]
-        now = await balances_of(nodes, funders)
-        owed = {a: self._funders[a] - wei for a, wei in zip(funders, now, strict=True)}
+        funder_wei = await read_balances(nodes, funders)
+        owed = {
+            a: self._initial_balance_by_funder[a] - wei
+            for a, wei in zip(funders, funder_wei, strict=True)
+        }
         gas: dict[str, int] = {}
-        transfers: CallsByAccount = {}
+        transfers: TransactionCallsByAccount = {}
         for account, balance in zip(accounts, balances, strict=True):
             funder = max(owed, key=owed.__getitem__)
             to = bytes.fromhex(funder[2:])
@@ -155,36 +168,44 @@ class Refund:
                 owed[funder] -= wei
         return transfers
 
-    async def _send_in_waves(
-        self, calls: CallsByAccount, description: str, fees: Fees | None = None
+    async def _send_transactions_in_batches(
+        self,
+        calls: TransactionCallsByAccount,
+        description: str,
+        fees: Fees | None = None,
     ) -> list[tuple[str, TransactionCall]]:
         """Send calls in waves that fit a transaction pool, and return the included ones
         with their senders. Without `fees`, each wave offers the current gas price.
         """
-        queues = ([(account, call) for call in own] for account, own in calls.items())
-        interleaved = [turn for row in zip_longest(*queues) for turn in row if turn]
-        most = self._nodes.limits.pending_per_account or PENDING_PER_ACCOUNT_MAX
+        queues = (
+            [(account, call) for call in queue] for account, queue in calls.items()
+        )
+        interleaved = [entry for row in zip_longest(*queues) for entry in row if entry]
+        max_pending = (
+            self._nodes.declared_limits.pending_per_account
+            or PENDING_TXS_PER_ACCOUNT_MAX
+        )
         all_included: list[tuple[str, TransactionCall]] = []
         total = len(interleaved)
         while interleaved:
             self._report_progress(
                 f"{description}: {len(all_included)} of {total} transactions"
             )
-            wave: CallsByAccount = {}
+            wave: TransactionCallsByAccount = {}
             count = 0
             for account, call in interleaved[:PENDING_TRANSACTIONS_MAX]:
-                if len(wave.setdefault(account, [])) == most:
+                if len(wave.setdefault(account, [])) == max_pending:
                     break
                 wave[account].append(call)
                 count += 1
-            offered = fees or low_priority_fees(await read_fees(self._nodes))
-            if not (included := await self._send_wave(wave, offered)):
+            wave_fees = fees or low_priority_fees(await read_fees(self._nodes))
+            if not (included := await self._send_transaction_batch(wave, wave_fees)):
                 break
             all_included, interleaved = all_included + included, interleaved[count:]
         return all_included
 
-    async def _send_wave(
-        self, wave: CallsByAccount, fees: Fees
+    async def _send_transaction_batch(
+        self, wave: TransactionCallsByAccount, fees: Fees
     ) -> list[tuple[str, TransactionCall]]:
         """Send calls from each account's first unused nonce, and return the included
         ones. That nonce replaces a transaction that is stuck at a lower gas price.
@@ -194,49 +215,63 @@ class Refund:
             for account, calls in wave.items()
             for nonce, call in enumerate(calls, self._nonces[account.address])
         ]
-        sends = [(SEND_METHOD, (signed.raw,)) for _, _, signed in planned]
-        results = await self._nodes.batch(0, sends)
-        ends = {account.address: self._nonces[account.address] for account in wave}
+        sends = [
+            (SEND_TRANSACTION_RPC_METHOD, (signed.raw_hex,)) for _, _, signed in planned
+        ]
+        results = await self._nodes.call_batch(0, sends)
+        end_nonces = {
+            account.address: self._nonces[account.address] for account in wave
+        }
         accepted = []
         for (address, call, signed), result in zip(planned, results, strict=True):
             is_refused = isinstance(result, RpcRefusal)
             if is_refused and not error_contains_any_phrase(
-                str(result).lower(), DUPLICATE_ERRORS
+                str(result).lower(), ALREADY_KNOWN_TX_ERRORS
             ):
                 self._refusal_message = f"the chain refuses a transaction: {result}"
-            elif ends[address] == signed.nonce:
-                ends[address] += 1
+            elif end_nonces[address] == signed.nonce:
+                end_nonces[address] += 1
                 accepted.append((address, call, signed.nonce))
-        await self._wait_for_nonces(ends)
+        await self._wait_until_nonces_reached(end_nonces)
         return [(a, call) for a, call, nonce in accepted if nonce < self._nonces[a]]
 
     async def _wait_for_pending_transactions(self, addresses: Sequence[str]) -> bool:
-        ends = await read_account_values(
-            self._nodes, 0, NONCE_METHOD, addresses, "pending"
+        end_nonces = await read_balances_or_nonces(
+            self._nodes, 0, GET_NONCE_RPC_METHOD, addresses, "pending"
         )
-        return await self._wait_for_nonces(dict(zip(addresses, ends, strict=True)))
+        return await self._wait_until_nonces_reached(
+            dict(zip(addresses, end_nonces, strict=True))
+        )
 
-    async def _wait_for_nonces(self, ends: Mapping[str, int]) -> bool:
+    async def _wait_until_nonces_reached(self, end_nonces: Mapping[str, int]) -> bool:
         """Wait until each address has reached a nonce. Return False if the chain
-        includes none of the awaited transactions for STALL_TIMEOUT_S seconds.
+        includes none of the awaited transactions for NODE_STALL_TIMEOUT_S seconds.
         """
-        waiting, before, moved_s = list(ends), -1, time.monotonic()
+        waiting, last_count, progress_at_s = list(end_nonces), -1, time.monotonic()
         while True:
-            nonces = await read_account_values(self._nodes, 0, NONCE_METHOD, waiting)
+            nonces = await read_balances_or_nonces(
+                self._nodes, 0, GET_NONCE_RPC_METHOD, waiting
+            )
             self._nonces.update(zip(waiting, nonces, strict=True))
-            waiting = [one for one in waiting if self._nonces[one] < ends[one]]
+            waiting = [
+                sender
+                for sender in waiting
+                if self._nonces[sender] < end_nonces[sender]
+            ]
             if not (
-                pending_count := sum(ends[one] - self._nonces[one] for one in waiting)
+                pending_count := sum(
+                    end_nonces[sender] - self._nonces[sender] for sender in waiting
+                )
             ):
                 return True
-            if pending_count != before:
-                before, moved_s = pending_count, time.monotonic()
+            if pending_count != last_count:
+                last_count, progress_at_s = pending_count, time.monotonic()
                 self._report_progress(
                     f"returning funds: waiting for {pending_count} transactions"
                 )
-            elif time.monotonic() - moved_s > STALL_TIMEOUT_S:
+            elif time.monotonic() - progress_at_s > NODE_STALL_TIMEOUT_S:
                 return False
-            await asyncio.sleep(POLL_INTERVAL_S)
+            await asyncio.sleep(NONCE_POLL_INTERVAL_S)
 
 
 async def used_accounts(nodes: NodeClient, seed: str, count: int) -> list[Account]:
@@ -248,10 +283,12 @@ async def used_accounts(nodes: NodeClient, seed: str, count: int) -> list[Accoun
     while True:
         accounts = [Account.from_seed(seed, number) for number in numbers]
         addresses = [account.address for account in accounts]
-        balances = await balances_of(nodes, addresses)
-        nonces = await read_account_values(nodes, 0, NONCE_METHOD, addresses)
+        balances = await read_balances(nodes, addresses)
+        nonces = await read_balances_or_nonces(
+            nodes, 0, GET_NONCE_RPC_METHOD, addresses
+        )
         states = zip(accounts, balances, nonces, strict=True)
         used += [account for account, wei, nonce in states if wei or nonce]
         if not (balances[-1] or nonces[-1]):
             return used
-        numbers = range(numbers.stop, numbers.stop + ACCOUNT_SEARCH_STEP)
+        numbers = range(numbers.stop, numbers.stop + ACCOUNT_SCAN_BATCH_SIZE)

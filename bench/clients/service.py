@@ -6,24 +6,27 @@ Users fail over between edge servers or load balancers by the rule in `failover`
 from collections.abc import Mapping
 from functools import partial
 
-from chandlery.bench.clients.failover import Endpoints, HealthChecker
+from chandlery.bench.clients.failover import FailoverEndpoints, HealthChecker
 from chandlery.bench.clients.http import HttpClient, JsonResponse
-from chandlery.bench.results.descriptor import Descriptor
+from chandlery.bench.results.descriptor import TargetDescriptor
 
 HEALTH_PATH = "/health"
 
 
-class ServiceEndpoints(Endpoints):
+class ServiceEndpoints(FailoverEndpoints):
     """The public addresses of a service. `http` sends their health checks."""
 
     def __init__(
-        self, descriptor: Descriptor, http: HttpClient, health_path: str = HEALTH_PATH
+        self,
+        descriptor: TargetDescriptor,
+        http: HttpClient,
+        health_path: str = HEALTH_PATH,
     ) -> None:
         super().__init__(
             [endpoint.url.rstrip("/") for endpoint in descriptor.endpoints]
         )
         self.components = [endpoint.component for endpoint in descriptor.endpoints]
-        self._roles = {part.name: part.role for part in descriptor.components}
+        self._roles = {c.name: c.role for c in descriptor.components}
         self._http = http
         self._health_path = health_path
 
@@ -43,33 +46,35 @@ class ServiceClient:
 
     def __init__(
         self,
-        descriptor: Descriptor,
+        descriptor: TargetDescriptor,
         client: str,
         headers: Mapping[str, str],
-        asks_first: bool = False,
+        prefers_first: bool = False,
         health_path: str = HEALTH_PATH,
         is_plain: bool = False,
     ) -> None:
         urls = [endpoint.url for endpoint in descriptor.endpoints]
-        self.http = HttpClient(urls, client, headers, is_plain)
+        self.http_client = HttpClient(urls, client, headers, is_plain)
         # Health checks have their own connections, so that they do not queue behind
         # users' requests.
-        self.health_http = HttpClient(urls, client, headers, is_plain)
-        self.endpoints = ServiceEndpoints(descriptor, self.health_http, health_path)
-        self.prefers_first_endpoint = asks_first
+        self.health_check_http_client = HttpClient(urls, client, headers, is_plain)
+        self.endpoints = ServiceEndpoints(
+            descriptor, self.health_check_http_client, health_path
+        )
+        self.prefers_first_endpoint = prefers_first
         self._health_checker = HealthChecker(self.endpoints)
 
     async def open(self) -> None:
         """Make the connection pools and start the health checks."""
-        await self.http.open()
-        await self.health_http.open()
+        await self.http_client.open()
+        await self.health_check_http_client.open()
         self._health_checker.open()
 
     async def close(self) -> None:
         """Close all connections."""
         await self._health_checker.close()
-        await self.health_http.close()
-        await self.http.close()
+        await self.health_check_http_client.close()
+        await self.http_client.close()
 
     def preferred_endpoint(self, customer: int) -> int:
         """Return the index of the entrance that a user prefers. With several geographic
@@ -91,10 +96,12 @@ class ServiceClient:
         """Send a request to the entrance that the failover rule selects for this
         attempt. The other arguments are those of `HttpClient.request`.
         """
-        send = partial(self._send, method, path, body, headers, is_write, expected_key)
+        send = partial(
+            self._send_to_endpoint, method, path, body, headers, is_write, expected_key
+        )
         return await self.endpoints.send_with_failover(home, attempt, send)
 
-    async def _send(
+    async def _send_to_endpoint(
         self,
         method: str,
         path: str,
@@ -105,7 +112,7 @@ class ServiceClient:
         endpoint: int,
     ) -> JsonResponse:
         url = self.endpoints.urls[endpoint] + path
-        reply = await self.http.request(
+        reply = await self.http_client.request(
             method, url, body, headers, is_write, expected_key
         )
         if reply.status < 500:

@@ -6,22 +6,22 @@ from dataclasses import replace
 from typing import Any
 
 from chandlery.bench.clients.interface import (
-    WHOLE_LOAD_SHARD,
+    ALL_CUSTOMERS_SHARD,
     Adapter,
     AttemptResult,
+    CustomerShard,
     Operation,
     ProgressCallback,
     SetupResult,
-    Shard,
 )
-from chandlery.bench.results.samples import Audit
+from chandlery.bench.results.samples import AuditSnapshot
 from chandlery.bench.workload.schedule import (
     Session,
+    count_customers_in_shard,
     global_customer_number,
+    renumber_customer_within_shard,
     renumbered_sessions_of_shard,
-    shard_customer_count,
-    shard_of,
-    with_shard_local_customer,
+    shard_of_customer,
 )
 
 
@@ -41,36 +41,42 @@ class MultiSiteClient:
     async def open(self) -> None:
         """Open the client of every site, and the client that checks stored writes."""
         await self._audit_adapter.open()
-        await asyncio.gather(*(place.open() for place in self._site_adapters))
+        await asyncio.gather(*(adapter.open() for adapter in self._site_adapters))
 
     async def close(self) -> None:
         """Close all connections."""
         adapters = (*self._site_adapters, self._audit_adapter)
-        await asyncio.gather(*(one.close() for one in adapters))
+        await asyncio.gather(*(adapter.close() for adapter in adapters))
 
     async def setup(
         self, users: int, progress: ProgressCallback, earlier: SetupResult | None = None
     ) -> SetupResult:
         """Run the setup without delays, and pass its result to every site."""
         setup = await self._audit_adapter.setup(users, progress, earlier)
-        await self.join(setup, WHOLE_LOAD_SHARD)
+        await self.adopt_setup_result(setup, ALL_CUSTOMERS_SHARD)
         return setup
 
-    async def join(self, setup: SetupResult, shard: Shard) -> None:
+    async def adopt_setup_result(
+        self, setup: SetupResult, shard: CustomerShard
+    ) -> None:
         """Give every site the result of the setup."""
-        assert shard == WHOLE_LOAD_SHARD, "a generator of a pool serves only one site"
+        assert shard == ALL_CUSTOMERS_SHARD, (
+            "a generator of a pool serves only one site"
+        )
         shards = [
-            Shard(site, len(self._site_adapters))
+            CustomerShard(site, len(self._site_adapters))
             for site in range(len(self._site_adapters))
         ]
         sites = zip(self._site_adapters, shards, strict=True)
-        await asyncio.gather(*(site.join(setup, own) for site, own in sites))
+        await asyncio.gather(
+            *(site.adopt_setup_result(setup, site_shard) for site, site_shard in sites)
+        )
 
-    async def announce(
+    async def prepare_for_sessions(
         self, plan: Sequence[Session], progress: ProgressCallback
     ) -> None:
         """Learn the sessions of the whole trial."""
-        await self._audit_adapter.announce(plan, progress)
+        await self._audit_adapter.prepare_for_sessions(plan, progress)
 
     async def catalogue(self) -> Sequence[Any]:
         """Load the shop's catalogue in every client, and return the designs on sale."""
@@ -85,27 +91,27 @@ class MultiSiteClient:
         would cause nonce conflicts, because all sites are funded from the same
         accounts.
         """
-        figures: dict[str, float] = {}
+        stats: dict[str, float] = {}
         count = len(self._site_adapters)
         for site, adapter in enumerate(self._site_adapters):
             site_sessions = renumbered_sessions_of_shard(plan, site, count)
             if not site_sessions[:1]:
                 continue
-            site_customers = shard_customer_count(customers, site, count)
+            site_customers = count_customers_in_shard(customers, site, count)
             for name, value in (
                 await adapter.provision(site_sessions, site_customers, progress)
             ).items():
-                figures[name] = figures.get(name, 0.0) + value
+                stats[name] = stats.get(name, 0.0) + value
         self._audit_adapter.adopt(self.accounts())
-        return figures
+        return stats
 
     def accounts(self) -> dict[str, int]:
         """Map the accounts of all sites to their global customer numbers."""
         count = len(self._site_adapters)
         return {
-            name: global_customer_number(inside, site, count)
-            for site, place in enumerate(self._site_adapters)
-            for name, inside in place.accounts().items()
+            name: global_customer_number(local_number, site, count)
+            for site, adapter in enumerate(self._site_adapters)
+            for name, local_number in adapter.accounts().items()
         }
 
     def adopt(self, accounts: dict[str, int]) -> None:
@@ -117,19 +123,19 @@ class MultiSiteClient:
     async def perform(self, operation: Operation) -> AttemptResult:
         """Make one attempt at an operation from the customer's site."""
         count = len(self._site_adapters)
-        site = shard_of(operation.session.customer, count)
+        site = shard_of_customer(operation.session.customer, count)
         site_operation = replace(
-            operation, session=with_shard_local_customer(operation.session, count)
+            operation, session=renumber_customer_within_shard(operation.session, count)
         )
         try:
             return await self._site_adapters[site].perform(site_operation)
         finally:
-            operation.accepted_at_ns, operation.key = (
+            operation.accepted_at_ns, operation.idempotency_key = (
                 site_operation.accepted_at_ns,
-                site_operation.key,
+                site_operation.idempotency_key,
             )
 
-    async def audit(self) -> Audit:
+    async def audit(self) -> AuditSnapshot:
         """Read back the stored writes."""
         return await self._audit_adapter.audit()
 
@@ -137,8 +143,8 @@ class MultiSiteClient:
         """Return the extra data that the clients collected, such as blocks."""
         site_lines = [
             line
-            for place in self._site_adapters
-            for line in place.observations()
+            for adapter in self._site_adapters
+            for line in adapter.observations()
             # Skip the records that describe blocks, because `self._audit_adapter`
             # already reports every block.
             if "final_ns" not in line

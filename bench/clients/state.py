@@ -11,43 +11,47 @@ from chandlery.bench.results.samples import ReplicaState
 from chandlery.common.rpc_limits import LIMIT_KIND_RATE
 
 BLOCKS_PER_LOG_QUERY = 500
-NO_DIGEST = ""
-WriteCounter = Callable[[int], Awaitable[int]]
+NO_BLOCK_HASH = ""
+StoredWriteCountReader = Callable[[int], Awaitable[int]]
 """Returns the number of writes that the node with this index has stored."""
 
 
 async def read_logs(
-    nodes: NodeClient, wanted: Mapping[str, Any], first: int, last: int
+    nodes: NodeClient, log_filter: Mapping[str, Any], first: int, last: int
 ) -> list[Any]:
     """Return the logs that match a filter in a range of blocks, oldest first."""
-    logs, span = [], nodes.limits.log_blocks or BLOCKS_PER_LOG_QUERY
+    logs, span = [], nodes.declared_limits.log_blocks or BLOCKS_PER_LOG_QUERY
     for start in range(first, last + 1, span):
-        logs += await _query_log_range(
-            nodes, wanted, start, min(start + span - 1, last)
+        logs += await _query_logs_in_block_range(
+            nodes, log_filter, start, min(start + span - 1, last)
         )
     return logs
 
 
-async def _query_log_range(
+async def _query_logs_in_block_range(
     nodes: NodeClient, log_filter: Mapping[str, Any], first: int, last: int
 ) -> list[Any]:
     """Query a range of blocks, in halves if it exceeds the node's limit."""
     try:
-        blocks = {"fromBlock": hex(first), "toBlock": hex(last)}
-        return list(await nodes.call_any_node("eth_getLogs", {**log_filter, **blocks}))
+        block_range = {"fromBlock": hex(first), "toBlock": hex(last)}
+        return list(
+            await nodes.call_any_node("eth_getLogs", {**log_filter, **block_range})
+        )
     except RpcRefusal as refusal:
         if first == last or refusal.exceeded_limit == LIMIT_KIND_RATE:
             raise
     middle = (first + last) // 2
-    earlier = await _query_log_range(nodes, log_filter, first, middle)
-    return earlier + await _query_log_range(nodes, log_filter, middle + 1, last)
+    earlier = await _query_logs_in_block_range(nodes, log_filter, first, middle)
+    return earlier + await _query_logs_in_block_range(
+        nodes, log_filter, middle + 1, last
+    )
 
 
 async def read_block_hashes(
     nodes: NodeClient,
     components: Sequence[str],
     height: int,
-    count: WriteCounter | None = None,
+    count_writes: StoredWriteCountReader | None = None,
 ) -> tuple[ReplicaState, ...]:
     """Return each node's block hash at one height. For a node that does not reach the
     height, the entry holds the reason instead.
@@ -59,29 +63,29 @@ async def read_block_hashes(
             try:
                 tag = hex(height)
                 block = await nodes.call(node, "eth_getBlockByNumber", tag, False)
-                writes = 0 if count is None else await count(node)
+                writes = 0 if count_writes is None else await count_writes(node)
                 return ReplicaState(
                     component, writes, f"block {height}", str(block["hash"])
                 )
             except (BenchError, TypeError, KeyError) as error:
                 problem = f"shows no block {height}: {error}"
-        return ReplicaState(component, -1, problem, NO_DIGEST)
+        return ReplicaState(component, -1, problem, NO_BLOCK_HASH)
 
     return tuple(
         await asyncio.gather(*map(node_state, range(len(components)), components))
     )
 
 
-def largest_agreeing_group(
+def largest_agreeing_node_group(
     nodes: NodeClient, witnesses: Sequence[ReplicaState]
 ) -> NodeClient:
     """Return the largest group of nodes that report the same state."""
-    state_digests = [witness.digest for witness in witnesses]
-    digests = Counter(digest for digest in state_digests if digest != NO_DIGEST)
+    state_digests = [replica.digest for replica in witnesses]
+    digests = Counter(digest for digest in state_digests if digest != NO_BLOCK_HASH)
     if not digests:
         positions = "; ".join(f"{w.component} {w.position}" for w in witnesses)
         raise BenchError(f"no node shows the chain's newest block: {positions}")
-    most = digests.most_common(1)[0][0]
+    top_digest = digests.most_common(1)[0][0]
     return nodes.restricted_to(
-        [node for node, digest in enumerate(state_digests) if digest == most]
+        [node for node, digest in enumerate(state_digests) if digest == top_digest]
     )

@@ -6,7 +6,11 @@ from pathlib import Path
 from typing import Any
 
 from chandlery.bench.clients.interface import ProgressCallback
-from chandlery.bench.clients.nodes import NodeClient, RpcRefusal, wait_for_all_nodes
+from chandlery.bench.clients.nodes import (
+    NodeClient,
+    RpcRefusal,
+    wait_for_height_on_all_nodes,
+)
 from chandlery.bench.clients.wallets import (
     Account,
     Fees,
@@ -19,12 +23,12 @@ from chandlery.common.documents import UnreadableInputError, read_json
 from chandlery.common.keystore import parse_private_keys
 
 # Nodes use these error texts for a transaction that they already have.
-DUPLICATE_ERRORS = (
+ALREADY_KNOWN_TX_ERRORS = (
     *("already known", "alreadyknown"),
     *("already imported", "known transaction"),
 )
 USED_NONCE_ERRORS = ("nonce too low", "nonce is too low", "oldnonce")
-PERMANENT_ERRORS = (
+PERMANENT_TX_ERRORS = (
     "insufficient funds",
     "intrinsic gas",
     "invalid signature",
@@ -32,13 +36,13 @@ PERMANENT_ERRORS = (
 )
 # The maximum fee is this many times the initial gas price, because the gas price rises
 # when blocks are full.
-FEE_HEADROOM_FACTOR = 50
+MAX_FEE_TO_GAS_PRICE_RATIO = 50
 USER_BALANCE_WEI = 5 * 10**18
 """The money of each user on a chain that the benchmark started."""
 GAS_LIMIT_MARGIN_FACTOR = 1.3
 FINALITY_TIMEOUT_S = 120.0
 # Maximum number of setup transactions, such as funding transfers, in flight at a time.
-PROVISION_BATCH_SIZE = 200
+SETUP_TRANSACTION_BATCH_SIZE = 200
 
 
 async def read_fees(nodes: NodeClient) -> Fees:
@@ -51,8 +55,8 @@ async def read_fees(nodes: NodeClient) -> Fees:
     priority = int(await nodes.call_any_node("eth_maxPriorityFeePerGas"), 16)
     # Cap the priority fee at the maximum fee. Some nodes suggest a priority fee even
     # when gas is free.
-    most = price * FEE_HEADROOM_FACTOR
-    return Fees(chain_id, most, min(priority, most))
+    max_fee = price * MAX_FEE_TO_GAS_PRICE_RATIO
+    return Fees(chain_id, max_fee, min(priority, max_fee))
 
 
 def read_funders(path: Path) -> list[Account]:
@@ -63,13 +67,13 @@ def read_funders(path: Path) -> list[Account]:
         raise BenchError(str(error)) from None
 
 
-async def nonces_of(nodes: NodeClient, accounts: Sequence[Account]) -> list[int]:
+async def read_next_nonces(nodes: NodeClient, accounts: Sequence[Account]) -> list[int]:
     """Return the next nonce of each account."""
     calls: list[tuple[str, tuple[Any, ...]]] = [
         ("eth_getTransactionCount", (account.address, "pending"))
         for account in accounts
     ]
-    results = await nodes.batch(0, calls)
+    results = await nodes.call_batch(0, calls)
     for result in results:
         if isinstance(result, RpcRefusal):
             raise result
@@ -96,16 +100,16 @@ async def estimate_gas(
     )
 
 
-def error_contains_any_phrase(words: str, phrases: Sequence[str]) -> bool:
+def error_contains_any_phrase(error_text: str, phrases: Sequence[str]) -> bool:
     """Return whether a node's error text contains one of the phrases."""
-    return any(phrase in words for phrase in phrases)
+    return any(phrase in error_text for phrase in phrases)
 
 
 async def send_transactions(
     nodes: NodeClient,
     watcher: BlockWatcher,
     transactions: Sequence[SignedTransaction],
-    what: str,
+    description: str,
     progress: ProgressCallback,
 ) -> None:
     """Send transactions and wait until every node has them in a final block. Raises
@@ -113,31 +117,35 @@ async def send_transactions(
     `transactions`.
     """
     senders = len({signed.sender for signed in transactions}) or 1
-    pending = nodes.limits.pending_per_account or PROVISION_BATCH_SIZE
-    size = min(PROVISION_BATCH_SIZE, pending * senders)
+    max_pending = (
+        nodes.declared_limits.pending_per_account or SETUP_TRANSACTION_BATCH_SIZE
+    )
+    size = min(SETUP_TRANSACTION_BATCH_SIZE, max_pending * senders)
     for first in range(0, len(transactions), size):
         chunk = transactions[first : first + size]
-        waiting = [watcher.expect_receipt(signed.digest) for signed in chunk]
+        futures = [watcher.expect_receipt(signed.tx_hash) for signed in chunk]
         calls: list[tuple[str, tuple[Any, ...]]] = [
-            ("eth_sendRawTransaction", (signed.raw,)) for signed in chunk
+            ("eth_sendRawTransaction", (signed.raw_hex,)) for signed in chunk
         ]
-        for signed, result in zip(chunk, await nodes.batch(0, calls), strict=True):
+        for signed, result in zip(chunk, await nodes.call_batch(0, calls), strict=True):
             # A transaction is sent twice if the node cut off its answer to the batch.
             if isinstance(result, RpcRefusal) and not (
-                error_contains_any_phrase(str(result).lower(), DUPLICATE_ERRORS)
-                or await watcher.look_up_receipt(0, signed.digest)
+                error_contains_any_phrase(str(result).lower(), ALREADY_KNOWN_TX_ERRORS)
+                or await watcher.look_up_receipt(0, signed.tx_hash)
             ):
                 raise BenchError(f"the chain refuses a transaction: {result}")
         try:
             async with asyncio.timeout(FINALITY_TIMEOUT_S):
-                finals = await asyncio.gather(*waiting)
+                receipts = await asyncio.gather(*futures)
         except TimeoutError:
             raise BenchError(
                 f"transactions are not final after {FINALITY_TIMEOUT_S:g} s; "
                 "does the chain make blocks? See: chandlery doctor. If its pool drops "
                 "transactions, declare limits.pending_per_account in the scenario"
             ) from None
-        if not all(final.succeeded for final in finals):
-            raise BenchError(f"a transaction reverted while {what}")
-        await wait_for_all_nodes(nodes, max(final.block for final in finals))
-        progress(f"{first + len(chunk)} of {len(transactions)} {what}")
+        if not all(final.succeeded for final in receipts):
+            raise BenchError(f"a transaction reverted while {description}")
+        await wait_for_height_on_all_nodes(
+            nodes, max(final.block_number for final in receipts)
+        )
+        progress(f"{first + len(chunk)} of {len(transactions)} {description}")

@@ -25,12 +25,12 @@ from chandlery.bench.workload.schedule import Session
 from chandlery.common.ethereum import rlp, secp256k1
 from chandlery.common.ethereum.keccak import keccak256
 
-DYNAMIC_FEE_TYPE = b"\x02"
+DYNAMIC_FEE_TX_TYPE = b"\x02"
 TRANSFER_GAS = 21_000
 # Maximum number of transactions to sign before the load; each takes about 1 kB of
 # memory.
 PRESIGNED_TRANSACTIONS_MAX = 100_000
-FINAL_TRANSACTIONS_KEPT_MAX = 10_000
+RESOLVED_TX_HISTORY_MAX = 10_000
 RlpItems = Sequence[int | bytes | list[bytes]]  # a transaction's RLP fields
 
 
@@ -50,8 +50,8 @@ class Fees:
 class SignedTransaction:
     """A signed transaction: its bytes and its hash, as 0x hex for JSON-RPC."""
 
-    raw: str
-    digest: str
+    raw_hex: str
+    tx_hash: str
     nonce: int
     sender: str = ""
 
@@ -98,8 +98,8 @@ class Account:
                 *call_fields,
                 [],
             ]
-            payload = DYNAMIC_FEE_TYPE + _rlp_encode_fields(fields)
-            raw = DYNAMIC_FEE_TYPE + _rlp_encode_fields(
+            payload = DYNAMIC_FEE_TX_TYPE + _rlp_encode_fields(fields)
+            raw = DYNAMIC_FEE_TX_TYPE + _rlp_encode_fields(
                 [*fields, *self._sign_payload(payload)]
             )
         digest = "0x" + keccak256(raw).hex()
@@ -131,13 +131,13 @@ def _rlp_encode_fields(fields: RlpItems) -> bytes:
 
 # Identifies a step by its session number and its index within the session.
 StepKey = tuple[int, int]
-CallFactory = Callable[[Session, int], TransactionCall]
+TransactionCallFactory = Callable[[Session, int], TransactionCall]
 
 
 def _step_start_times_s(session: Session) -> Iterator[float]:
     """Return the start times of a session's steps, assuming zero latency."""
-    thinking_s = (step.think_ms / 1000 for step in session.steps[1:])
-    return accumulate(thinking_s, initial=session.start_s)
+    think_times_s = (step.think_ms / 1000 for step in session.steps[1:])
+    return accumulate(think_times_s, initial=session.start_s)
 
 
 class Wallets:
@@ -152,22 +152,24 @@ class Wallets:
         self._next_nonce = [0] * len(self.accounts)
         self._presigned_by_step: dict[StepKey, SignedTransaction] = {}
         self._transaction_by_step: dict[StepKey, SignedTransaction] = {}
-        self._step_by_hash: dict[str, StepKey] = {}
+        self._step_by_tx_hash: dict[str, StepKey] = {}
         self._unresolved_transactions: list[dict[int, SignedTransaction]] = [
             {} for _ in self.accounts
         ]
         self._accepting_nodes_by_hash: dict[str, set[int]] = {}
-        self._resolved_hashes: deque[str] = deque()
+        self._resolved_tx_hashes: deque[str] = deque()
         self._sends_in_flight_by_hash: Counter[str] = Counter()
-        self.signed_count = 0
-        self.signed_again_count = 0
+        self.signed_transaction_count = 0
+        self.re_signed_transaction_count = 0
         self.signing_cpu_s = 0.0
 
     def set_nonces(self, nonces: Sequence[int]) -> None:
         """Set each account's next nonce, as read from the chain."""
         self._next_nonce = list(nonces)
 
-    def sign_next(self, customer: int, call: TransactionCall) -> SignedTransaction:
+    def sign_with_next_nonce(
+        self, customer: int, call: TransactionCall
+    ) -> SignedTransaction:
         """Sign a transaction that is not in the load's schedule, using the customer's
         next nonce.
         """
@@ -176,7 +178,10 @@ class Wallets:
         return signed
 
     def presign_plan(
-        self, plan: Sequence[Session], writes: Sequence[str], make_call: CallFactory
+        self,
+        plan: Sequence[Session],
+        writes: Sequence[str],
+        make_call: TransactionCallFactory,
     ) -> None:
         """Sign the first PRESIGNED_TRANSACTIONS_MAX scheduled transactions in advance.
 
@@ -190,18 +195,18 @@ class Wallets:
             for position, due_s in enumerate(_step_start_times_s(session))
             if session.steps[position].operation in writes
         )
-        first = sorted(
-            islice(planned, PRESIGNED_TRANSACTIONS_MAX), key=lambda one: one[0]
+        first_steps = sorted(
+            islice(planned, PRESIGNED_TRANSACTIONS_MAX), key=lambda step: step[0]
         )
         nonces = list(self._next_nonce)
-        for _, session, position in first:
+        for _, session, position in first_steps:
             self._presigned_by_step[session.number, position] = self._sign(
                 session.customer, nonces[session.customer], make_call(session, position)
             )
             nonces[session.customer] += 1
 
     def transaction_for_step(
-        self, session: Session, position: int, make_call: CallFactory
+        self, session: Session, position: int, make_call: TransactionCallFactory
     ) -> SignedTransaction:
         """Return the signed transaction for a session's step. Retries of the step get
         the same transaction.
@@ -210,15 +215,15 @@ class Wallets:
         if key in self._transaction_by_step:
             return self._transaction_by_step[key]
         customer = session.customer
-        self._discard_unsent(customer)
+        self._discard_unsent_transactions(customer)
         nonce = self._next_nonce[customer]
         signed = self._presigned_by_step.get(key)
         if signed is None or signed.nonce != nonce:
-            self.signed_again_count += signed is not None
+            self.re_signed_transaction_count += signed is not None
             signed = self._sign(customer, nonce, make_call(session, position))
         self._next_nonce[customer] += 1
         self._transaction_by_step[key] = signed
-        self._step_by_hash[signed.digest] = key
+        self._step_by_tx_hash[signed.tx_hash] = key
         self._unresolved_transactions[customer][nonce] = signed
         return signed
 
@@ -229,54 +234,58 @@ class Wallets:
         A customer can have several concurrent sessions. Without the reservation,
         another session could reuse the nonce.
         """
-        self._sends_in_flight_by_hash[signed.digest] += 1
+        self._sends_in_flight_by_hash[signed.tx_hash] += 1
         try:
             yield
         finally:
-            self._sends_in_flight_by_hash[signed.digest] -= 1
-            if not self._sends_in_flight_by_hash[signed.digest]:
-                del self._sends_in_flight_by_hash[signed.digest]
+            self._sends_in_flight_by_hash[signed.tx_hash] -= 1
+            if not self._sends_in_flight_by_hash[signed.tx_hash]:
+                del self._sends_in_flight_by_hash[signed.tx_hash]
 
-    def mark_sent(self, signed: SignedTransaction, node: int | None = None) -> None:
+    def mark_transaction_sent(
+        self, signed: SignedTransaction, node: int | None = None
+    ) -> None:
         """Record that `node` accepted a transaction. Pass None if the transaction was
         sent but it is unknown whether any node accepted it.
         """
-        accepted = self._accepting_nodes_by_hash.setdefault(signed.digest, set())
+        nodes = self._accepting_nodes_by_hash.setdefault(signed.tx_hash, set())
         if node is not None:
-            accepted.add(node)
+            nodes.add(node)
 
-    def mark_resolved(self, customer: int, signed: SignedTransaction) -> str | None:
+    def mark_transaction_resolved(
+        self, customer: int, signed: SignedTransaction
+    ) -> str | None:
         """Record that a transaction is final or never will be.
 
-        Only the last FINAL_TRANSACTIONS_KEPT_MAX such transactions are remembered. If
+        Only the last RESOLVED_TX_HISTORY_MAX such transactions are remembered. If
         this call evicts the oldest one, its hash is returned.
         """
         if self._unresolved_transactions[customer].pop(signed.nonce, None) is not None:
-            self._resolved_hashes.append(signed.digest)
-        if len(self._resolved_hashes) <= FINAL_TRANSACTIONS_KEPT_MAX:
+            self._resolved_tx_hashes.append(signed.tx_hash)
+        if len(self._resolved_tx_hashes) <= RESOLVED_TX_HISTORY_MAX:
             return None
-        oldest = self._resolved_hashes.popleft()
+        oldest = self._resolved_tx_hashes.popleft()
         self._accepting_nodes_by_hash.pop(oldest, None)
-        if (key := self._step_by_hash.pop(oldest, None)) is not None:
+        if (key := self._step_by_tx_hash.pop(oldest, None)) is not None:
             self._transaction_by_step.pop(key, None)
             self._presigned_by_step.pop(key, None)
         return oldest
 
-    def pending_to_resend(
+    def transactions_to_resend(
         self, customer: int, before_nonce: int, node: int | None = None
     ) -> list[SignedTransaction]:
         """Return the customer's pending transactions below `before_nonce`, in nonce
         order. If `node` is given, leave out those that the node has already accepted.
         """
-        waiting = self._unresolved_transactions[customer]
-        earlier = [waiting[nonce] for nonce in sorted(waiting) if nonce < before_nonce]
+        pending = self._unresolved_transactions[customer]
+        earlier = [pending[nonce] for nonce in sorted(pending) if nonce < before_nonce]
         return [
-            one
-            for one in earlier
-            if node not in self._accepting_nodes_by_hash.get(one.digest, ())
+            tx
+            for tx in earlier
+            if node not in self._accepting_nodes_by_hash.get(tx.tx_hash, ())
         ]
 
-    def is_awaiting_receipt(self, session: Session, position: int) -> bool:
+    def is_step_blocking_later_nonce(self, session: Session, position: int) -> bool:
         """Return whether this step of the session sent a transaction without a receipt
         so far, although the same customer has since signed a later one.
 
@@ -284,28 +293,28 @@ class Wallets:
         resends it with the later one, so that no nonce is missing.
         """
         signed = self._transaction_by_step.get((session.number, position))
-        waiting = self._unresolved_transactions[session.customer]
+        pending = self._unresolved_transactions[session.customer]
         return (
             signed is not None
-            and signed.nonce in waiting
-            and any(nonce > signed.nonce for nonce in waiting)
+            and signed.nonce in pending
+            and any(nonce > signed.nonce for nonce in pending)
         )
 
-    def _discard_unsent(self, customer: int) -> None:
+    def _discard_unsent_transactions(self, customer: int) -> None:
         """Discard a customer's newest transactions if they certainly reached no node,
         so that their nonces can be reused.
         """
-        waiting = self._unresolved_transactions[customer]
-        while last := waiting.get(self._next_nonce[customer] - 1):
+        pending = self._unresolved_transactions[customer]
+        while last := pending.get(self._next_nonce[customer] - 1):
             if (
-                last.digest in self._accepting_nodes_by_hash
-                or last.digest in self._sends_in_flight_by_hash
+                last.tx_hash in self._accepting_nodes_by_hash
+                or last.tx_hash in self._sends_in_flight_by_hash
             ):
                 return
-            del waiting[last.nonce]
+            del pending[last.nonce]
             # Forget the transaction, so that a retry of its step is signed with a new
             # nonce.
-            self._transaction_by_step.pop(self._step_by_hash.pop(last.digest), None)
+            self._transaction_by_step.pop(self._step_by_tx_hash.pop(last.tx_hash), None)
             self._next_nonce[customer] = last.nonce
 
     def _sign(
@@ -314,5 +323,5 @@ class Wallets:
         began_ns = time.thread_time_ns()
         signed = self.accounts[customer].sign(self._fees, nonce, call)
         self.signing_cpu_s += (time.thread_time_ns() - began_ns) / 1e9
-        self.signed_count += 1
+        self.signed_transaction_count += 1
         return signed

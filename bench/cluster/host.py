@@ -18,31 +18,40 @@ from typing import Any
 
 import psutil
 
-from chandlery.bench.clients.control import machine_cpu_use
+from chandlery.bench.clients.control import machine_cores_and_cpu_time
 from chandlery.bench.cluster.traffic import SentBytesCounter
 from chandlery.bench.errors import BenchError
 from chandlery.bench.faults.cgroups import Cgroups, why_no_cgroups
 from chandlery.bench.faults.effects import drop_packets
 from chandlery.bench.load.actors import Actor, import_distributed
 from chandlery.bench.results.machine import collect_machine_info, package_versions
-from chandlery.bench.targets.application import parse_start_error, unpack_service
+from chandlery.bench.targets.application import (
+    parse_service_start_error,
+    unpack_service,
+)
 from chandlery.bench.targets.launch import (
-    POLL_INTERVAL_S,
-    START_TIMEOUT_S,
+    READINESS_POLL_INTERVAL_S,
+    TARGET_START_TIMEOUT_S,
     ChildProcess,
     TargetError,
     find_chandlery_executable,
     short_temp_folder,
 )
-from chandlery.common.documents import parse_json, write_file, write_json
-from chandlery.common.install_info import RUN_MODULE_COMMAND
+from chandlery.common.documents import parse_json, write_file_atomically, write_json
+from chandlery.common.install_info import RUN_PYTHON_MODULE_ARGV
 from chandlery.common.ports import describe_bind_error
-from chandlery.common.processes.children import ControlError
-from chandlery.common.processes.control import control_socket_path, request_once
-from chandlery.common.processes.placement import PLACEMENT_ENV_VAR, Placement
+from chandlery.common.processes.children import ControlRequestError
+from chandlery.common.processes.control import (
+    control_socket_path,
+    request_over_new_connection,
+)
+from chandlery.common.processes.placement import (
+    PLACEMENT_ENV_VAR,
+    MultiHostPlacement,
+)
 from chandlery.common.processes.supervisor import kill_leftover_processes
 
-FOLDER_PLACEHOLDER = "{folder}"
+TARGET_FOLDER_PLACEHOLDER = "{folder}"
 """A placeholder for the target's folder in `LaunchRequest.arguments`."""
 SERVICE_FOLDER_PLACEHOLDER = "{service folder}"
 """A placeholder for the folder into which `LaunchRequest.service` is extracted."""
@@ -60,19 +69,19 @@ BOOT_ID_PATH = Path("/proc/sys/kernel/random/boot_id")
 class LaunchRequest:
     """The instructions for starting one host's share of a target.
 
-    `arguments` are the arguments of the `chandlery` command. `input_files` are first
-    written into the target's folder; None stands for a directory. The components are up
-    once they all run and the files in `expected_output_files` exist. `service` is an
-    archive of the folder of a user's service.
+    `command_arguments` are the arguments of the `chandlery` command. `input_files` are
+    first written into the target's folder; None stands for a directory. The components
+    are up once they all run and the files in `expected_output_files` exist.
+    `service_archive` is an archive of the folder of a user's service.
     """
 
-    arguments: Sequence[str]
-    placement: Placement
+    command_arguments: Sequence[str]
+    placement: MultiHostPlacement
     expected_output_files: Sequence[str] = ()
     input_files: Mapping[str, bytes | None] = field(default_factory=dict, repr=False)
     has_cgroups: bool = False
-    service: bytes | None = field(default=None, repr=False)
-    timeout_s: float = START_TIMEOUT_S
+    service_archive: bytes | None = field(default=None, repr=False)
+    timeout_s: float = TARGET_START_TIMEOUT_S
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,8 +104,8 @@ class HostAgent(Actor):
         # The listening sockets, folders and cgroups in use.
         self._exit_stack = ExitStack()
         self._lifecycle_lock = asyncio.Lock()
-        self._child: ChildProcess | None = None
-        self._folder = Path()
+        self._supervisor_process: ChildProcess | None = None
+        self._launch_folder = Path()
         self._cgroups: Cgroups | None = None
         self._packet_filters_by_fault: dict[int, Cgroups] = {}
         self._sent_bytes_counter = SentBytesCounter()
@@ -106,14 +115,16 @@ class HostAgent(Actor):
     async def facts(self) -> dict[str, Any]:
         """Return the host's hardware and package versions."""
         mounts = psutil.disk_partitions(all=True)
-        above = [
+        parent_mounts = [
             m
             for m in mounts
             if self._worker_directory.resolve().is_relative_to(m.mountpoint)
         ]
         return {
             **await asyncio.to_thread(collect_machine_info, self._worker_directory),
-            "filesystem": max(reversed(above), key=lambda m: len(m.mountpoint)).fstype,
+            "filesystem": max(
+                reversed(parent_mounts), key=lambda m: len(m.mountpoint)
+            ).fstype,
             "packages": package_versions(),
             "boot_id": BOOT_ID_PATH.read_text().strip(),
             "no_partitions": why_no_cgroups(),
@@ -122,12 +133,14 @@ class HostAgent(Actor):
     async def programs(self) -> dict[str, dict[str, str]]:
         """Return the "version" or the "problem" of each server program."""
         module = "chandlery.central_baseline.servers.binaries"
-        with tempfile.TemporaryDirectory(dir=self._worker_directory) as scratch:
-            child = ChildProcess([*RUN_MODULE_COMMAND, module], Path(scratch, "log"))
+        with tempfile.TemporaryDirectory(dir=self._worker_directory) as temp_dir:
+            child = ChildProcess(
+                [*RUN_PYTHON_MODULE_ARGV, module], Path(temp_dir, "log")
+            )
             await child.start()
-            await child.wait(START_TIMEOUT_S)
+            await child.wait(TARGET_START_TIMEOUT_S)
             by_program: dict[str, dict[str, str]] = parse_json(
-                child.output_json(), module
+                child.read_json_output(), module
             )
         return by_program
 
@@ -154,25 +167,27 @@ class HostAgent(Actor):
 
     async def start(self, launch: LaunchRequest) -> dict[str, bytes]:
         """Start the components and wait until they run. Return the content of the
-        files in `launch.results`. Raises TargetError.
+        files in `launch.expected_output_files`. Raises TargetError.
         """
         await self.stop()
         async with self._lifecycle_lock:
-            home = self._prepare(launch)
-            service = self._folder / "service"
-            if launch.service is None:
+            folder = self._prepare(launch)
+            service = self._launch_folder / "service"
+            if launch.service_archive is None:
                 service.mkdir()
             else:
-                await asyncio.to_thread(unpack_service, launch.service, service)
+                await asyncio.to_thread(unpack_service, launch.service_archive, service)
             arguments = [
-                word.replace(FOLDER_PLACEHOLDER, str(home)).replace(
+                arg.replace(TARGET_FOLDER_PLACEHOLDER, str(folder)).replace(
                     SERVICE_FOLDER_PLACEHOLDER, str(service)
                 )
-                for word in launch.arguments
+                for arg in launch.command_arguments
             ]
-            environment = {PLACEMENT_ENV_VAR: str(self._folder / "placement.json")}
-            log = self._folder / "up.log"
-            child = self._child = ChildProcess(
+            environment = {
+                PLACEMENT_ENV_VAR: str(self._launch_folder / "placement.json")
+            }
+            log = self._launch_folder / "up.log"
+            child = self._supervisor_process = ChildProcess(
                 [
                     *UNSET_DASK_MALLOC_ENV_COMMAND,
                     *find_chandlery_executable(),
@@ -186,11 +201,11 @@ class HostAgent(Actor):
         while True:
             states = await self._component_states()
             is_written = all(
-                (home / name).exists() for name in launch.expected_output_files
+                (folder / name).exists() for name in launch.expected_output_files
             )
             if is_written and states == {"running"}:
                 return {
-                    name: (home / name).read_bytes()
+                    name: (folder / name).read_bytes()
                     for name in launch.expected_output_files
                 }
             has_failed = child.exit_code is not None
@@ -199,28 +214,30 @@ class HostAgent(Actor):
                     "failed" if has_failed else f"took over {launch.timeout_s:g} s"
                 )
                 raise TargetError(
-                    parse_start_error(child.output())
+                    parse_service_start_error(child.read_output())
                     or f"the start {problem}; output: {child.log_tail()}"
                 )
-            await asyncio.sleep(POLL_INTERVAL_S)
+            await asyncio.sleep(READINESS_POLL_INTERVAL_S)
 
     def _prepare(self, launch: LaunchRequest) -> Path:
         """Create the target's folder, files and cgroups, and return the folder."""
-        data = Path(tempfile.mkdtemp(prefix="chandlery-", dir=self._worker_directory))
+        data_dir = Path(
+            tempfile.mkdtemp(prefix="chandlery-", dir=self._worker_directory)
+        )
         # Unix sockets need short paths, so the data is reached through a short link.
-        short = short_temp_folder("chandlery-host-")
-        for folder in (data, short):
+        link_dir = short_temp_folder("chandlery-host-")
+        for folder in (data_dir, link_dir):
             folder.chmod(0o711)
             self._exit_stack.callback(shutil.rmtree, folder, ignore_errors=True)
-        self._folder = short / "d"
-        self._folder.symlink_to(data)
-        write_json(self._folder / "placement.json", asdict(launch.placement))
+        self._launch_folder = link_dir / "d"
+        self._launch_folder.symlink_to(data_dir)
+        write_json(self._launch_folder / "placement.json", asdict(launch.placement))
         self._target_folder.mkdir()
         for name, content in launch.input_files.items():
             if content is None:
                 (self._target_folder / name).mkdir(mode=0o700)
             else:
-                write_file(self._target_folder / name, content)
+                write_file_atomically(self._target_folder / name, content)
         if launch.has_cgroups and why_no_cgroups() is None:
             self._cgroups = self._exit_stack.enter_context(Cgroups.with_unique_folder())
         self._sent_bytes_counter = SentBytesCounter()
@@ -228,38 +245,40 @@ class HostAgent(Actor):
 
     @property
     def _target_folder(self) -> Path:
-        return self._folder / "t"
+        return self._launch_folder / "t"
 
     async def _component_states(self) -> set[str]:
         try:
-            answer = await request_once(
+            response = await request_over_new_connection(
                 control_socket_path(self._target_folder), "list", sampled=False
             )
-        except ControlError:
+        except ControlRequestError:
             return set()  # The supervisor is not listening yet.
-        return {component["state"] for component in answer["components"]}
+        return {component["state"] for component in response["components"]}
 
     async def control(self, op: str, fields: dict[str, Any]) -> dict[str, Any]:
-        """Pass a request to the supervisor. Raises ControlError.
+        """Pass a request to the supervisor. Raises ControlRequestError.
 
-        The response to `list` also gets the bytes that each component has sent, and the
-        CPU use of the whole machine.
+        The response to `list` also gets the bytes that each component has sent.
         """
-        answer = await request_once(
-            control_socket_path(self._target_folder), op, START_TIMEOUT_S, **fields
+        response = await request_over_new_connection(
+            control_socket_path(self._target_folder),
+            op,
+            TARGET_START_TIMEOUT_S,
+            **fields,
         )
         if op == "list" and fields.get("sampled", True):
-            pids = {row["name"]: row["pids"] for row in answer["components"]}
+            pids = {row["name"]: row["pids"] for row in response["components"]}
             # Without sock_diag, the report shows the traffic as not measured.
             with suppress(OSError):
-                sent = self._sent_bytes_counter.sample(pids)
-                for row in answer["components"]:
-                    row["sent_bytes"] = sent[row["name"]]
-        return answer
+                sent_bytes = self._sent_bytes_counter.sample(pids)
+                for row in response["components"]:
+                    row["sent_bytes"] = sent_bytes[row["name"]]
+        return response
 
     async def machine(self) -> dict[str, float]:
         """Return the number of cores, and the CPU seconds used by all programs."""
-        return machine_cpu_use()
+        return machine_cores_and_cpu_time()
 
     async def drop(self, kind: str, component: str, fault: int) -> None:
         """Drop a component's packets until `heal` is called with the same `fault`."""
@@ -280,7 +299,11 @@ class HostAgent(Actor):
     async def stop(self) -> dict[str, str]:
         """Stop the components and delete their data. Return their logs by file name."""
         async with self._lifecycle_lock:
-            child, self._child, self._cgroups = self._child, None, None
+            child, self._supervisor_process, self._cgroups = (
+                self._supervisor_process,
+                None,
+                None,
+            )
             try:
                 for fault in list(self._packet_filters_by_fault):
                     await self.heal(fault)
@@ -297,7 +320,7 @@ class HostAgent(Actor):
         paths = {path.name: path for path in self._target_folder.glob("logs/*.log")}
         for path in self._target_folder.glob("node*/logs/node.log"):
             paths[f"{path.parent.parent.name}.log"] = path
-        paths["up.log"] = self._folder / "up.log"
+        paths["up.log"] = self._launch_folder / "up.log"
         return {
             name: path.read_bytes()[-LOG_BYTES_MAX:].decode(errors="replace")
             for name, path in paths.items()
@@ -310,18 +333,20 @@ class HostAgent(Actor):
 async def check_routes(ports: Mapping[str, Sequence[int]]) -> dict[str, RouteCheck]:
     """Connect to the listed ports of each address, and measure the round-trip time."""
     attempts = {
-        address: asyncio.gather(*(_accepts_connection(address, port) for port in own))
-        for address, own in ports.items()
+        address: asyncio.gather(
+            *(_accepts_connection(address, port) for port in host_ports)
+        )
+        for address, host_ports in ports.items()
     }
     await asyncio.gather(*attempts.values())
     routes = {}
     for address, host_ports in ports.items():
         results = dict(zip(host_ports, attempts[address].result(), strict=True))
-        took_ms = None
-        if reached := [port for port in host_ports if results[port]]:
-            took_ms = await asyncio.to_thread(_round_trip_ms, address, reached[0])
+        rtt_ms = None
+        if open_ports := [port for port in host_ports if results[port]]:
+            rtt_ms = await asyncio.to_thread(_round_trip_ms, address, open_ports[0])
         routes[address] = RouteCheck(
-            took_ms, [port for port in host_ports if not results[port]]
+            rtt_ms, [port for port in host_ports if not results[port]]
         )
     return routes
 
@@ -337,12 +362,12 @@ async def _accepts_connection(address: str, port: int) -> bool:
 
 
 def _round_trip_ms(address: str, port: int) -> float | None:
-    took_ms = []
+    rtts_ms = []
     for _ in range(RTT_SAMPLES):
         # A handshake that fails here is a lost packet, which the median ignores.
         with suppress(OSError), socket.socket() as probe:
             probe.settimeout(CONNECT_TIMEOUT_S)
             start_s = time.perf_counter()
             probe.connect((address, port))
-            took_ms.append((time.perf_counter() - start_s) * 1000)
-    return sorted(took_ms)[len(took_ms) // 2] if took_ms else None
+            rtts_ms.append((time.perf_counter() - start_s) * 1000)
+    return sorted(rtts_ms)[len(rtts_ms) // 2] if rtts_ms else None

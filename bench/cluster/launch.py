@@ -6,7 +6,7 @@
 
 Each host runs an ordinary supervisor for its own components. This module serves one
 local control socket that forwards requests to them, so metering and process faults work
-as they do on one machine. In a request, "db1+app2" names several components at once.
+as they do on one machine.
 
 Every start has new passwords. They reach the hosts through Dask, and are removed from
 the logs that come back.
@@ -26,8 +26,8 @@ import tomlkit
 
 from chandlery.bench.clients.http import HttpClient, RequestFailed
 from chandlery.bench.cluster.host import (
-    FOLDER_PLACEHOLDER,
     SERVICE_FOLDER_PLACEHOLDER,
+    TARGET_FOLDER_PLACEHOLDER,
     HostAgent,
     LaunchRequest,
 )
@@ -35,10 +35,10 @@ from chandlery.bench.cluster.preflight import ClusterPlan
 from chandlery.bench.errors import BenchError
 from chandlery.bench.faults.equipment import FaultTools
 from chandlery.bench.load.actors import connect_scheduler
-from chandlery.bench.load.workers import WorkerPool, start_pool
+from chandlery.bench.load.workers import WorkerPool, start_pool_on_workers
 from chandlery.bench.results.descriptor import (
     Component,
-    Descriptor,
+    TargetDescriptor,
     load_descriptor,
     parse_descriptor,
 )
@@ -46,31 +46,31 @@ from chandlery.bench.results.document import format_count
 from chandlery.bench.targets.application import pack_service
 from chandlery.bench.targets.launch import (
     ACCOUNTS_FILE,
-    INIT_TIMEOUT_S,
-    POLL_INTERVAL_S,
-    PROBE_TIMEOUT_S,
-    SHOP_FILE,
-    START_TIMEOUT_S,
+    NETWORK_INIT_TIMEOUT_S,
+    READINESS_POLL_INTERVAL_S,
+    SHOP_DEPLOYMENT_FILE,
+    TARGET_START_TIMEOUT_S,
+    TCP_CONNECT_TIMEOUT_S,
     RunningTarget,
     TargetError,
+    chain_network_cli_options,
     deploy_shop,
-    network_options,
+    descriptor_with_node_versions,
     run_command,
     short_temp_folder,
-    start_timeout_s,
+    target_start_timeout_s,
     up_command,
-    web_servers,
-    with_client_versions,
+    web_server_names,
 )
-from chandlery.bench.targets.spec import TargetSpec, components_of
-from chandlery.common.documents import read_json, write_file
-from chandlery.common.processes.children import ControlError, SupervisionError
+from chandlery.bench.targets.spec import TargetSpec, target_roles_by_component
+from chandlery.common.documents import read_json, write_file_atomically
+from chandlery.common.processes.children import ControlRequestError, SupervisionError
 from chandlery.common.processes.control import CONTROL_SOCKET_FILE, ControlServer
 from chandlery.common.redaction import REDACTED
 
-CALL_TIMEOUT_S = START_TIMEOUT_S + 60.0
+HOST_CALL_TIMEOUT_S = TARGET_START_TIMEOUT_S + 60.0
 CHAIN_ID_REQUEST = {"jsonrpc": "2.0", "id": 1, "method": "eth_chainId", "params": []}
-CENTRAL_TARGET_FILES = ("descriptor.json", "admin.json", "secrets.json")
+CENTRALIZED_TARGET_OUTPUT_FILES = ("descriptor.json", "admin.json", "secrets.json")
 # Every password of a target is 40 hexadecimal digits; account addresses start with 0x.
 PASSWORD_PATTERN = re.compile(r"(?<![0-9a-fx])[0-9a-f]{40}(?![0-9a-f])")
 T = TypeVar("T")
@@ -82,7 +82,7 @@ class Cluster:
 
     plan: ClusterPlan
     agents: Mapping[str, HostAgent]
-    pool: WorkerPool
+    load_worker_pool: WorkerPool
 
 
 @asynccontextmanager
@@ -90,19 +90,21 @@ async def open_cluster(plan: ClusterPlan, count: int | None) -> AsyncIterator[Cl
     """Start an agent on each host, and `count` load generators (None: one on each
     worker of the generators' hosts).
     """
-    async with connect_scheduler(plan.scheduler) as actors:
+    async with connect_scheduler(plan.scheduler_address) as actors:
         agents = await asyncio.gather(
             *(
-                actors.start(HostAgent, h.workers[0], h.name)
+                actors.start_actor(HostAgent, h.workers[0], h.name)
                 for h in plan.hosts.values()
             )
         )
-        pool = await start_pool(actors, dict([*plan.generator_workers.items()][:count]))
+        pool = await start_pool_on_workers(
+            actors, dict([*plan.generator_workers.items()][:count])
+        )
         yield Cluster(plan, dict(zip(plan.hosts, agents, strict=True)), pool)
 
 
 async def _call_host(
-    host: str, call: Awaitable[T], timeout_s: float = CALL_TIMEOUT_S
+    host: str, call: Awaitable[T], timeout_s: float = HOST_CALL_TIMEOUT_S
 ) -> T:
     """Await a call to a host's agent. Raises TargetError, which names the host."""
     try:
@@ -114,7 +116,7 @@ async def _call_host(
 
 
 async def _call_hosts(
-    calls: Iterable[tuple[str, Awaitable[T]]], timeout_s: float = CALL_TIMEOUT_S
+    calls: Iterable[tuple[str, Awaitable[T]]], timeout_s: float = HOST_CALL_TIMEOUT_S
 ) -> list[T]:
     """Await calls to several hosts. The first failure cancels the other calls."""
     tasks = [
@@ -133,20 +135,24 @@ class RemoteComponents:
 
     def __init__(self, cluster: Cluster, host_of: Mapping[str, str]) -> None:
         self.host_of = host_of
-        self.can_filter = not any(
+        self.can_filter_packets = not any(
             cluster.plan.hosts[host].system_info["no_partitions"]
             for host in host_of.values()
         )
         self._agents = cluster.agents
-        self._machine_of = cluster.plan.machine_of
+        self._machine_number_of_host = cluster.plan.machine_number_of
         self._generator_machines = {
-            self._machine_of(at) for at in cluster.plan.generator_hosts
+            self._machine_number_of_host(host) for host in cluster.plan.generator_hosts
         }
         # Meter one host of each machine in use, because namespaces share their cores.
         hosts = [*host_of.values(), *cluster.plan.generator_hosts]
-        self._metered_host_by_machine = {self._machine_of(at): at for at in hosts}
+        self._cpu_sample_host_by_machine = {
+            self._machine_number_of_host(host): host for host in hosts
+        }
 
-    async def handle(self, op: str, request: dict[str, Any]) -> dict[str, Any]:
+    async def handle_control_request(
+        self, op: str, request: dict[str, Any]
+    ) -> dict[str, Any]:
         """Handle one request from the local control socket."""
         fields = {key: request[key] for key in request.keys() - {"id", "op"}}
         try:
@@ -155,36 +161,42 @@ class RemoteComponents:
             host = self._host_of_component(str(fields.get("component")))
             await _call_host(host, self._agents[host].control(op, fields))
         except BenchError as error:
-            raise ControlError(str(error)) from None
+            raise ControlRequestError(str(error)) from None
         return {}
 
     async def _list_components(self, fields: dict[str, Any]) -> dict[str, Any]:
         hosts = dict.fromkeys(self.host_of.values())
-        lists, machines = await asyncio.gather(
-            _call_hosts((at, self._agents[at].control("list", fields)) for at in hosts),
+        listings, machines = await asyncio.gather(
             _call_hosts(
-                (at, self._agents[at].machine())
-                for at in self._metered_host_by_machine.values()
+                (host, self._agents[host].control("list", fields)) for host in hosts
+            ),
+            _call_hosts(
+                (host, self._agents[host].machine())
+                for host in self._cpu_sample_host_by_machine.values()
             ),
         )
-        rows = {row["name"]: row for one in lists for row in one["components"]}
-        total = {key: sum(one[key] for one in machines) for key in machines[0]}
+        rows = {
+            row["name"]: row for listing in listings for row in listing["components"]
+        }
+        total = {key: sum(usage[key] for usage in machines) for key in machines[0]}
         # For each machine without a load generator: the CPU seconds per core that other
         # programs have used.
-        own_s = dict.fromkeys(self._metered_host_by_machine, 0.0)
+        target_cpu_s = dict.fromkeys(self._cpu_sample_host_by_machine, 0.0)
         for name, host in self.host_of.items():
-            own_s[self._machine_of(host)] += rows[name]["cpu_seconds"]
-        others_s = [
-            (use["cpu_s"] - own_s[machine]) / use["cores"]
+            target_cpu_s[self._machine_number_of_host(host)] += rows[name][
+                "cpu_seconds"
+            ]
+        other_cpu_s = [
+            (use["cpu_s"] - target_cpu_s[machine]) / use["cores"]
             for machine, use in zip(
-                self._metered_host_by_machine, machines, strict=True
+                self._cpu_sample_host_by_machine, machines, strict=True
             )
             if machine not in self._generator_machines
         ]
         return {
             # Leave out the process ids, which would be mistaken for local ones.
             "components": [rows[n] | {"pid": None, "pids": []} for n in self.host_of],
-            "machine": {**total, "others_s": others_s},
+            "machine": {**total, "others_s": other_cpu_s},
         }
 
     async def drop(self, kind: str, component: str, fault: int) -> None:
@@ -218,147 +230,162 @@ class ClusterLauncher:
         log_folder: Path,
         has_cgroups: bool,
     ) -> None:
-        self._cluster, self._spec, self._log_folder = cluster, spec, log_folder
+        self._cluster, self._target_spec, self._log_folder = cluster, spec, log_folder
         self._host_by_component = cluster.plan.placements[name]
         self._hosts = list(dict.fromkeys(self._host_by_component.values()))
-        self._placement = cluster.plan.placement(name, secrets.token_hex(32))
+        self._placement = cluster.plan.placement_for_target(name, secrets.token_hex(32))
         self._has_cgroups = has_cgroups
-        self._folder = short_temp_folder("chandlery-cluster-")
-        self._target_folder = self._folder / "t"
+        self._temp_folder = short_temp_folder("chandlery-cluster-")
+        self._target_folder = self._temp_folder / "t"
         self._remote_components = RemoteComponents(cluster, self._host_by_component)
-        self._control_socket_path = self._folder / CONTROL_SOCKET_FILE
+        self._control_socket_path = self._temp_folder / CONTROL_SOCKET_FILE
         self._control_server = ControlServer(
-            self._control_socket_path, self._remote_components.handle
+            self._control_socket_path, self._remote_components.handle_control_request
         )
 
     async def start(self) -> RunningTarget:
         """Start the target and wait until it is ready, or raise TargetError."""
-        is_chain = self._spec.kind == "validators"
+        is_chain = self._target_spec.kind == "validators"
         descriptor = await (
             self._start_chain() if is_chain else self._start_central_target()
         )
         await self._control_server.open()
         descriptor = replace(descriptor, control=str(self._control_socket_path))
-        equipment = FaultTools(cluster_faults=self._remote_components)
+        fault_tools = FaultTools(cluster_fault_injector=self._remote_components)
         return RunningTarget(
-            self._spec.name, descriptor, self._target_folder, equipment
+            self._target_spec.name, descriptor, self._target_folder, fault_tools
         )
 
     async def _launch_on_hosts(
         self, launches: Mapping[str, LaunchRequest]
     ) -> list[dict[str, bytes]]:
         agents = self._cluster.agents
-        starts = ((at, agents[at].start(one)) for at, one in launches.items())
-        spare_s = CALL_TIMEOUT_S - START_TIMEOUT_S
-        return await _call_hosts(starts, start_timeout_s(self._spec) + spare_s)
+        starts = (
+            (host, agents[host].start(launch)) for host, launch in launches.items()
+        )
+        margin_s = HOST_CALL_TIMEOUT_S - TARGET_START_TIMEOUT_S
+        return await _call_hosts(
+            starts, target_start_timeout_s(self._target_spec) + margin_s
+        )
 
     def _launch_request_for(
-        self, host: str, arguments: list[str], **more: Any
+        self, host: str, arguments: list[str], **options: Any
     ) -> LaunchRequest:
         host_placement = replace(
             self._placement, here=self._cluster.plan.hosts[host].address
         )
-        timeout_s = start_timeout_s(self._spec)
+        timeout_s = target_start_timeout_s(self._target_spec)
         return LaunchRequest(
             arguments,
             host_placement,
             has_cgroups=self._has_cgroups,
             timeout_s=timeout_s,
-            **more,
+            **options,
         )
 
-    async def _start_central_target(self) -> Descriptor:
-        _, *words = up_command(
-            self._spec, Path(FOLDER_PLACEHOLDER), None, SERVICE_FOLDER_PLACEHOLDER
+    async def _start_central_target(self) -> TargetDescriptor:
+        _, *args = up_command(
+            self._target_spec,
+            Path(TARGET_FOLDER_PLACEHOLDER),
+            None,
+            SERVICE_FOLDER_PLACEHOLDER,
         )
-        application, archives = self._spec.application, {}
+        application, archives = self._target_spec.application, {}
         if application is not None:
             archive = await asyncio.to_thread(
                 pack_service, application.folder, application.private_files
             )
             archives = {
-                self._host_by_component[n]: archive for n in web_servers(self._spec)
+                self._host_by_component[n]: archive
+                for n in web_server_names(self._target_spec)
             }
         results = await self._launch_on_hosts(
             {
-                at: self._launch_request_for(
-                    at,
-                    words,
-                    expected_output_files=CENTRAL_TARGET_FILES,
-                    service=archives.get(at),
+                host: self._launch_request_for(
+                    host,
+                    args,
+                    expected_output_files=CENTRALIZED_TARGET_OUTPUT_FILES,
+                    service_archive=archives.get(host),
                 )
-                for at in self._hosts
+                for host in self._hosts
             }
         )
         self._target_folder.mkdir(mode=0o700)
         # All hosts write the same files, except that each lists only its components.
         for name, content in results[0].items():
-            write_file(self._target_folder / name, content)
+            write_file_atomically(self._target_folder / name, content)
         descriptor_json = read_json(self._target_folder / "descriptor.json")
-        roles = components_of(self._spec)
+        roles = target_roles_by_component(self._target_spec)
         descriptor_json["components"] = [
             {"name": n, "role": roles[n]} for n in self._host_by_component
         ]
         # Keep the description of a topology whose servers are pinned to single cores.
         if descriptor_json["software"]["cores"].startswith("all"):
-            descriptor_json["software"]["cores"] = self._core_count_text()
+            descriptor_json["software"]["cores"] = self._describe_host_cores()
         descriptor = parse_descriptor(descriptor_json)
         urls = read_json(self._target_folder / "admin.json")["urls"]
         urls += [endpoint.url for endpoint in descriptor.endpoints]
         if application is None:
-            await _wait_until_ready([f"{url}/ready" for url in urls])
+            await _wait_until_urls_ready([f"{url}/ready" for url in urls])
         elif "balancer" in roles.values():
-            await _wait_until_ready([f"{url}/edge-health" for url in urls])
+            await _wait_until_urls_ready([f"{url}/edge-health" for url in urls])
         return descriptor
 
-    async def _start_chain(self) -> Descriptor:
-        arguments = ["init", str(self._target_folder), *network_options(self._spec)]
-        await run_command(arguments, self._log_folder / "init.log", INIT_TIMEOUT_S)
+    async def _start_chain(self) -> TargetDescriptor:
+        arguments = [
+            "init",
+            str(self._target_folder),
+            *chain_network_cli_options(self._target_spec),
+        ]
+        await run_command(
+            arguments, self._log_folder / "init.log", NETWORK_INIT_TIMEOUT_S
+        )
         descriptor = load_descriptor(self._target_folder / "descriptor.json")
         # The file has loopback addresses, which `shop deploy` would use.
         (self._target_folder / "descriptor.json").unlink()
         for node in descriptor.components:
             self._configure_validator(node.name, descriptor.components)
-        arguments = ["network", "up", FOLDER_PLACEHOLDER, "--foreground"]
+        arguments = ["network", "up", TARGET_FOLDER_PLACEHOLDER, "--foreground"]
         await self._launch_on_hosts(
             {
-                at: self._launch_request_for(
-                    at, arguments, input_files=self._host_files(at)
+                host: self._launch_request_for(
+                    host, arguments, input_files=self._input_files_for_host(host)
                 )
-                for at in self._hosts
+                for host in self._hosts
             }
         )
-        login = f"http://token:{self._placement.derive_password('rpc')}@"
+        url_prefix = f"http://token:{self._placement.derive_password('rpc')}@"
         endpoints = tuple(
-            replace(one, url=login + self._address(one.component, 0))
-            for one in descriptor.endpoints
+            replace(
+                endpoint,
+                url=url_prefix + self._component_address(endpoint.component, 0),
+            )
+            for endpoint in descriptor.endpoints
         )
         descriptor = replace(
             descriptor,
             endpoints=endpoints,
             links=tuple(
-                replace(link, address=self._address(link.target, 1))
+                replace(link, address=self._component_address(link.target, 1))
                 for link in descriptor.links
             ),
-            software={**descriptor.software, "cores": self._core_count_text()},
+            software={**descriptor.software, "cores": self._describe_host_cores()},
         )
-        await _wait_until_ready(
+        await _wait_until_urls_ready(
             [endpoint.url for endpoint in endpoints], CHAIN_ID_REQUEST
         )
-        if self._spec.application is None:
+        if self._target_spec.application is None:
             accounts, shop = (
                 self._target_folder / ACCOUNTS_FILE,
-                self._target_folder / SHOP_FILE,
+                self._target_folder / SHOP_DEPLOYMENT_FILE,
             )
             await deploy_shop(endpoints[0].url, accounts, shop, self._log_folder)
-        return await with_client_versions(descriptor)
+        return await descriptor_with_node_versions(descriptor)
 
-    def _address(self, component: str, port: int) -> str:
+    def _component_address(self, component: str, port_index: int) -> str:
         """Return HOST:PORT for the port with this index among a component's ports."""
-        placement = self._placement
-        return (
-            f"{placement.hosts[component]}:{placement.reserved_ports(component)[port]}"
-        )
+        host = self._placement.hosts[component]
+        return f"{host}:{self._placement.reserved_ports(component)[port_index]}"
 
     def _configure_validator(self, name: str, nodes: Collection[Component]) -> None:
         """Rewrite a validator's node.toml for its host."""
@@ -368,12 +395,15 @@ class ClusterLauncher:
             placement.reserved_ports(name),
         )
         others = (node for node in nodes if node.name != name)
-        peers = [f"{node.address}@{self._address(node.name, 1)}" for node in others]
-        machines = [
-            self._cluster.plan.machine_of(at) for at in self._host_by_component.values()
+        peers = [
+            f"{node.address}@{self._component_address(node.name, 1)}" for node in others
         ]
-        sharing = machines.count(
-            self._cluster.plan.machine_of(self._host_by_component[name])
+        machines = [
+            self._cluster.plan.machine_number_of(host)
+            for host in self._host_by_component.values()
+        ]
+        colocated_count = machines.count(
+            self._cluster.plan.machine_number_of(self._host_by_component[name])
         )
         changes: dict[str, dict[str, Any]] = {
             "p2p": {
@@ -389,18 +419,20 @@ class ClusterLauncher:
                 "token": placement.derive_password("rpc"),
             },
             "metrics": {"port": metrics},  # This port stays on loopback.
-            "executor": {"threads": max(1, placement.cores[host] // sharing)},
+            "executor": {"threads": max(1, placement.cores[host] // colocated_count)},
         }
         document = tomlkit.parse(path.read_text(encoding="utf-8"))
         for section, values in changes.items():
             document.setdefault(section, tomlkit.table()).update(values)
-        write_file(path, tomlkit.dumps(document))
+        write_file_atomically(path, tomlkit.dumps(document))
 
-    def _host_files(self, host: str) -> dict[str, bytes | None]:
+    def _input_files_for_host(self, host: str) -> dict[str, bytes | None]:
         """Return the genesis file and the folders of one host's validators."""
         paths = [self._target_folder / "genesis.json"]
         for name in (
-            name for name, at in self._host_by_component.items() if at == host
+            name
+            for name, node_host in self._host_by_component.items()
+            if node_host == host
         ):
             paths += [
                 self._target_folder / name,
@@ -413,22 +445,22 @@ class ClusterLauncher:
             for path in paths
         }
 
-    def _core_count_text(self) -> str:
+    def _describe_host_cores(self) -> str:
         plan = self._cluster.plan
         cores = {
-            plan.machine_of(at): plan.hosts[at].system_info["cores"]
-            for at in self._hosts
+            plan.machine_number_of(host): plan.hosts[host].system_info["cores"]
+            for host in self._hosts
         }
         return f"{sum(cores.values())} on {format_count(len(cores), 'machine')}"
 
     async def stop(self) -> None:
         """Stop the target everywhere, and store its logs in the run's folder."""
-        stopping = asyncio.ensure_future(self._stop())
+        stop_task = asyncio.ensure_future(self._stop())
         try:
-            await asyncio.shield(stopping)
+            await asyncio.shield(stop_task)
         except asyncio.CancelledError:
             # A lost worker cancels the run, but the other hosts' logs are still wanted.
-            await stopping
+            await stop_task
             raise
 
     async def _stop(self) -> None:
@@ -436,7 +468,7 @@ class ClusterLauncher:
             await self._control_server.close()
             await asyncio.gather(*map(self._stop_host, self._hosts))
         finally:
-            shutil.rmtree(self._folder, ignore_errors=True)
+            shutil.rmtree(self._temp_folder, ignore_errors=True)
 
     async def _stop_host(self, host: str) -> None:
         try:
@@ -450,26 +482,28 @@ class ClusterLauncher:
                 log.write(PASSWORD_PATTERN.sub(REDACTED, text))
 
 
-async def _wait_until_ready(urls: list[str], body: object = None) -> None:
+async def _wait_until_urls_ready(urls: list[str], body: object = None) -> None:
     """Wait until every URL answers a GET, or a POST of `body`. Raises TargetError."""
     http = HttpClient(urls)
     await http.open()
-    waiting = list(urls)
+    pending_urls = list(urls)
     try:
-        async with asyncio.timeout(START_TIMEOUT_S):
-            while waiting:
+        async with asyncio.timeout(TARGET_START_TIMEOUT_S):
+            while pending_urls:
                 with suppress(RequestFailed, TimeoutError):
-                    request = http.request("POST" if body else "GET", waiting[0], body)
-                    async with asyncio.timeout(PROBE_TIMEOUT_S):
+                    request = http.request(
+                        "POST" if body else "GET", pending_urls[0], body
+                    )
+                    async with asyncio.timeout(TCP_CONNECT_TIMEOUT_S):
                         response = await request
                     if response.status == 200:
-                        del waiting[0]
+                        del pending_urls[0]
                         continue
-                await asyncio.sleep(POLL_INTERVAL_S)
+                await asyncio.sleep(READINESS_POLL_INTERVAL_S)
     except TimeoutError:
         raise TargetError(
-            f"{waiting[0].rpartition('@')[2]} was not ready within "
-            f"{START_TIMEOUT_S:g} s; see the logs in the run's folder"
+            f"{pending_urls[0].rpartition('@')[2]} was not ready within "
+            f"{TARGET_START_TIMEOUT_S:g} s; see the logs in the run's folder"
         ) from None
     finally:
         await http.close()

@@ -27,17 +27,24 @@ from chandlery.bench.load.workers import WorkerSettings, measure_clock_offset
 from chandlery.bench.progress import Terminal
 from chandlery.bench.results.descriptor import load_descriptor
 from chandlery.bench.results.document import format_count, join_with_and
-from chandlery.bench.targets.application import required_executable, service_files
-from chandlery.bench.targets.launch import web_servers
-from chandlery.bench.targets.spec import PROVEN_READS_OPTION, TargetSpec, components_of
+from chandlery.bench.targets.application import (
+    executable_required_by_service,
+    service_files,
+)
+from chandlery.bench.targets.launch import web_server_names
+from chandlery.bench.targets.spec import (
+    PROVEN_READS_OPTION,
+    TargetSpec,
+    target_roles_by_component,
+)
 from chandlery.bench.workload.fault_kinds import (
     KIND_BY_NAME,
     InjectionTool,
-    fault_kinds_using_tools,
+    fault_kinds_injectable_by,
 )
 from chandlery.bench.workload.scenario import Scenario
 from chandlery.bench.workload.settings import ScenarioErrors
-from chandlery.common.processes.placement import Placement
+from chandlery.common.processes.placement import MultiHostPlacement
 from chandlery.common.redaction import format_redacted_error
 
 CHECK_TIMEOUT_S = 120.0
@@ -75,29 +82,33 @@ class ClusterPlan:
     component by target name.
     """
 
-    scheduler: str
+    scheduler_address: str
     hosts: dict[str, Host]
     first_port: int
     generator_hosts: list[str] = field(default_factory=list)
     placements: dict[str, dict[str, str]] = field(default_factory=dict)
-    placement_explanation: list[str] = field(default_factory=list)
+    placement_summary_lines: list[str] = field(default_factory=list)
 
     @property
     def generator_workers(self) -> dict[str, str]:
         """The host name of each worker that can generate load, by worker address."""
         return {
-            at: name for name in self.generator_hosts for at in self.hosts[name].workers
+            worker: name
+            for name in self.generator_hosts
+            for worker in self.hosts[name].workers
         }
 
-    def machine_of(self, host: str) -> int:
+    def machine_number_of(self, host: str) -> int:
         """Return the number of a host's machine. Namespaces can share a machine."""
         return int(self.hosts[host].system_info["machine_number"])
 
-    def placement(self, target: str, secret: str = "") -> Placement:
+    def placement_for_target(self, target: str, secret: str = "") -> MultiHostPlacement:
         """Return a target's placement in the form that its supervisors read."""
-        hosts = {part: self.hosts[at] for part, at in self.placements[target].items()}
-        return Placement(
-            {part: host.address for part, host in hosts.items()},
+        hosts = {
+            name: self.hosts[host] for name, host in self.placements[target].items()
+        }
+        return MultiHostPlacement(
+            {name: host.address for name, host in hosts.items()},
             {host.address: host.system_info.get("cores", 1) for host in hosts.values()},
             self.first_port,
             secret,
@@ -109,18 +120,18 @@ class ClusterPlan:
             "hosts": {name: host.system_info for name, host in self.hosts.items()},
             "generators": self.generator_hosts,
             "placements": self.placements,
-            "why": self.placement_explanation,
+            "why": self.placement_summary_lines,
         }
 
     def check_matches_manifest(self, recorded: Mapping[str, Any]) -> None:
         """Raise BenchError unless a resumed run has its earlier hosts and placement."""
 
-        def essence(plan: Mapping[str, Any]) -> object:
+        def fingerprint(plan: Mapping[str, Any]) -> object:
             hosts = plan["hosts"].items()
-            hardware = {name: (one["cpu"], one["cores"]) for name, one in hosts}
+            hardware = {name: (info["cpu"], info["cores"]) for name, info in hosts}
             return hardware, plan["generators"], plan["placements"]
 
-        if essence(recorded) != essence(self.as_manifest_entry()):
+        if fingerprint(recorded) != fingerprint(self.as_manifest_entry()):
             raise BenchError(
                 f"this run began on the hosts {join_with_and([*recorded['hosts']])}, "
                 "and "
@@ -140,9 +151,9 @@ async def preflight(
     _check_targets(scenario, specs, problems)
     problems.raise_all()
     terminal("checking the cluster")
-    async with connect_scheduler(settings.address) as actors:
+    async with connect_scheduler(settings.scheduler_address) as actors:
         hosts = _group_workers_by_host(await actors.wait_for_workers())
-        plan = ClusterPlan(settings.address, hosts, scenario.first_port)
+        plan = ClusterPlan(settings.scheduler_address, hosts, scenario.first_port)
         _plan_placement(plan, scenario, specs, problems)
         if (settings.count or 0) > len(plan.generator_workers):
             problems.add(
@@ -151,13 +162,13 @@ async def preflight(
                 f"{join_with_and(plan.generator_hosts)}: use `dask worker --nworkers`",
             )
         await _PreflightChecks(plan, specs, actors, problems).run()
-        is_encrypted = actors.client.scheduler.address.startswith("tls://")
+        is_encrypted = actors.dask_client.scheduler.address.startswith("tls://")
     problems.raise_all()
     terminal.print_line(
         f"{format_count(len(hosts), 'host')} passed the preflight checks"
     )
     for line in (
-        *plan.placement_explanation,
+        *plan.placement_summary_lines,
         *_cluster_warnings(plan, scenario, is_encrypted),
     ):
         terminal.print_line(line)
@@ -170,7 +181,9 @@ def _check_targets(
     if scenario.sites:
         problems.add("site", "--cluster cannot be used with emulated sites")
     for spec in specs:
-        has_dns = spec.kind == "central" and "dns" in components_of(spec).values()
+        has_dns = (
+            spec.kind == "central" and "dns" in target_roles_by_component(spec).values()
+        )
         if has_dns or spec.kind == "synthetic" or PROVEN_READS_OPTION in spec.options:
             problems.add(
                 "targets",
@@ -180,7 +193,7 @@ def _check_targets(
         if spec.application is not None and spec.kind == "central":
             try:
                 service_files(spec.application.folder, spec.application.private_files)
-                required_executable(spec.application)
+                executable_required_by_service(spec.application)
             except (BenchError, OSError) as error:
                 problems.add("targets", f"{spec.name}: {error}")
         if spec.size != 1:
@@ -235,16 +248,18 @@ def _plan_placement(
                 f"the scenario's host '{name}' has no worker; the cluster has "
                 f"{', '.join(plan.hosts)}{suggest_closest_name(name, plan.hosts)}",
             )
-    local = (one.address for own in psutil.net_if_addrs().values() for one in own)
+    local = (addr.address for addrs in psutil.net_if_addrs().values() for addr in addrs)
     local_host = next((names[address] for address in local if address in names), None)
     plan.generator_hosts = placement.generator_hosts([*plan.hosts], hints, local_host)
     servers = placement.server_hosts([*plan.hosts], plan.generator_hosts)
     plan.placements = {
-        spec.name: placement.place_components(components_of(spec), servers, hints)
+        spec.name: placement.place_components(
+            target_roles_by_component(spec), servers, hints
+        )
         for spec in specs
         if not spec.is_remote
     }
-    plan.placement_explanation = placement.explain_placement(
+    plan.placement_summary_lines = placement.explain_placement(
         plan.placements, plan.generator_hosts, hints
     )
 
@@ -270,16 +285,16 @@ def _cluster_warnings(
             "nothing; start those workers with --local-directory on a disk"
         )
     kinds = {fault.kind for fault in scenario.faults if not fault.inject}
-    if unable := sorted(k for k in kinds if not KIND_BY_NAME[k].works_on_cluster):
+    if unsupported := sorted(k for k in kinds if not KIND_BY_NAME[k].works_on_cluster):
         lines.append(
-            f"warning: {join_with_and(unable)} cannot be injected on a cluster"
+            f"warning: {join_with_and(unsupported)} cannot be injected on a cluster"
         )
     lines += [
         f"warning: no network faults on {host.name}: "
         f"{host.system_info['no_partitions']}"
         for host in hosts
         if host.system_info["no_partitions"]
-        and kinds.intersection(fault_kinds_using_tools(InjectionTool.FILTER))
+        and kinds.intersection(fault_kinds_injectable_by(InjectionTool.PACKET_FILTER))
     ]
     return lines
 
@@ -294,9 +309,9 @@ class _PreflightChecks:
         actors: ActorGroup,
         problems: ScenarioErrors,
     ) -> None:
-        self._plan, self._specs = plan, specs
-        self._actors, self._problems = actors, problems
-        self._agents: dict[str, HostAgent] = {}
+        self._plan, self._target_specs = plan, specs
+        self._actor_group, self._problems = actors, problems
+        self._agent_by_host: dict[str, HostAgent] = {}
 
     async def run(self) -> None:
         hosts = self._plan.hosts.values()
@@ -304,22 +319,24 @@ class _PreflightChecks:
         await asyncio.gather(
             *(self._call_host(h.name, self._inspect_host(h)) for h in hosts)
         )
-        answering = [host for host in hosts if host.name in self._agents]
-        self._compare_packages(answering)
+        live_hosts = [host for host in hosts if host.name in self._agent_by_host]
+        self._compare_packages(live_hosts)
         # Hosts with the same boot id share a machine. Number the machines instead of
         # recording their ids.
         machines: dict[str, int] = {}
-        for host in answering:
+        for host in live_hosts:
             boot_id = host.system_info.pop("boot_id")
             host.system_info["machine_number"] = machines.setdefault(
                 boot_id, len(machines)
             )
             await self._call_host(host.name, self._check_clock(host))
-        await self._check_network(answering)
-        for spec in (spec for spec in self._specs if spec.is_remote):
-            for name in (n for n in self._plan.generator_hosts if n in self._agents):
+        await self._check_network(live_hosts)
+        for spec in (spec for spec in self._target_specs if spec.is_remote):
+            for name in (
+                n for n in self._plan.generator_hosts if n in self._agent_by_host
+            ):
                 await self._call_host(
-                    name, self._check_target(self._agents[name], spec)
+                    name, self._check_target(self._agent_by_host[name], spec)
                 )
 
     async def _call_host(self, name: str, call: Awaitable[T]) -> T | None:
@@ -337,7 +354,7 @@ class _PreflightChecks:
     async def _check_scheduler(self) -> None:
         scheduler_version: object = None
         with suppress(ImportError):
-            scheduler_version = await self._actors.client.run_on_scheduler(
+            scheduler_version = await self._actor_group.dask_client.run_on_scheduler(
                 version, "chandlery"
             )
         if problem := _version_problem(scheduler_version):
@@ -345,19 +362,21 @@ class _PreflightChecks:
 
     async def _inspect_host(self, host: Host) -> None:
         # Call a function of the standard library first, which works without chandlery.
-        versions = await self._actors.client.run(
+        versions = await self._actor_group.dask_client.run(
             version, "chandlery", workers=host.workers, on_error="return"
         )
         for problem in filter(None, map(_version_problem, versions.values())):
             raise BenchError(problem)
-        agent = await self._actors.start(HostAgent, host.workers[0], host.name)
+        agent = await self._actor_group.start_actor(
+            HostAgent, host.workers[0], host.name
+        )
         host.system_info = await agent.facts()
-        self._agents[host.name] = agent
+        self._agent_by_host[host.name] = agent
         needed = {
             PROGRAM_BY_ROLE[role]
-            for spec in self._specs
+            for spec in self._target_specs
             if host.name in self._plan.placements.get(spec.name, {}).values()
-            for role in components_of(spec).values()
+            for role in target_roles_by_component(spec).values()
             if role in PROGRAM_BY_ROLE
         }
         programs = await agent.programs() if needed else {}
@@ -368,27 +387,29 @@ class _PreflightChecks:
                 host.system_info.setdefault("programs", {})[name] = programs[name][
                     "version"
                 ]
-        for program in sorted(self._service_programs(host)):
+        for program in sorted(self._executables_needed_by_service(host)):
             if not await agent.has_program(program):
                 self._add_problem(
                     host.name, f"the service needs {program}: install it there"
                 )
 
-    def _service_programs(self, host: Host) -> set[str]:
+    def _executables_needed_by_service(self, host: Host) -> set[str]:
         """Return the programs that start a user's service on this host."""
         programs = (
-            required_executable(spec.application)
-            for spec in self._specs
+            executable_required_by_service(spec.application)
+            for spec in self._target_specs
             if spec.application is not None and spec.kind == "central"
-            for name in web_servers(spec)
+            for name in web_server_names(spec)
             if self._plan.placements[spec.name][name] == host.name
         )
         return set(filter(None, programs))
 
     def _compare_packages(self, hosts: Sequence[Host]) -> None:
         """Require the same packages and programs on all hosts that run components."""
-        used = {at for hosts in self._plan.placements.values() for at in hosts.values()}
-        servers = [host for host in hosts if host.name in used]
+        used_hosts = {
+            name for hosts in self._plan.placements.values() for name in hosts.values()
+        }
+        servers = [host for host in hosts if host.name in used_hosts]
         versions: dict[str, dict[str, list[str]]] = {}
         packages = {name for host in servers for name in host.system_info["packages"]}
         for host in servers:
@@ -401,18 +422,18 @@ class _PreflightChecks:
                 versions.setdefault(name, {}).setdefault(installed, []).append(
                     host.name
                 )
-        for name, where in sorted(versions.items()):
-            if len(where) > 1:
-                each = (
-                    f"{found} on {join_with_and(names)}"
-                    for found, names in where.items()
+        for name, by_version in sorted(versions.items()):
+            if len(by_version) > 1:
+                details = (
+                    f"{release} on {join_with_and(names)}"
+                    for release, names in by_version.items()
                 )
                 self._add_problem(
-                    name, f"{'; '.join(each)}: install the same everywhere"
+                    name, f"{'; '.join(details)}: install the same everywhere"
                 )
 
     async def _check_clock(self, host: Host) -> None:
-        offset = await measure_clock_offset(self._agents[host.name].now)
+        offset = await measure_clock_offset(self._agent_by_host[host.name].now)
         host.system_info["clock_offset_ms"] = offset.wall_ms
         host.system_info["clock_known_to_ms"] = offset.uncertainty_ms
         if abs(offset.wall_ms) - offset.uncertainty_ms > CLOCK_OFFSET_MS_MAX:
@@ -426,42 +447,55 @@ class _PreflightChecks:
         """Listen on every port that will be used, and connect to it from every host."""
         ports = {host.address: {self._plan.first_port} for host in hosts}
         for target in self._plan.placements:
-            placement = self._plan.placement(target)
-            for part, address in placement.hosts.items():
-                ports.get(address, set()).update(placement.reserved_ports(part))
-        opened: dict[str, list[int]] = {}
+            placement = self._plan.placement_for_target(target)
+            for component, address in placement.hosts.items():
+                ports.get(address, set()).update(placement.reserved_ports(component))
+        open_ports: dict[str, list[int]] = {}
         for host in hosts:
             host_ports = sorted(ports[host.address])
-            listening = self._agents[host.name].listen(host.address, host_ports)
-            errors = await self._call_host(host.name, listening) or {}
+            listen_call = self._agent_by_host[host.name].listen(
+                host.address, host_ports
+            )
+            errors = await self._call_host(host.name, listen_call) or {}
             for port, error in errors.items():
                 advice = "free it, or set the scenario's first_port"
                 self._add_problem(host.name, f"port {port}: {error}; {advice}")
-            opened[host.address] = [port for port in host_ports if port not in errors]
-        callers = {host.name: self._agents[host.name].routes(opened) for host in hosts}
+            open_ports[host.address] = [
+                port for port in host_ports if port not in errors
+            ]
+        route_checks = {
+            host.name: self._agent_by_host[host.name].routes(open_ports)
+            for host in hosts
+        }
         results = await asyncio.gather(
             *(
                 self._call_host(*call)
-                for call in (callers | {LOCAL_HOST_LABEL: check_routes(opened)}).items()
+                for call in (
+                    route_checks | {LOCAL_HOST_LABEL: check_routes(open_ports)}
+                ).items()
             )
         )
-        routes = dict(zip([*callers, LOCAL_HOST_LABEL], results, strict=True))
+        routes = dict(zip([*route_checks, LOCAL_HOST_LABEL], results, strict=True))
         for host in hosts:
-            self._record_routes(
+            self._record_host_reachability(
                 host, {n: r[host.address] for n, r in routes.items() if r}
             )
 
     async def _check_target(self, agent: HostAgent, spec: TargetSpec) -> None:
         """Raise BenchError if a host cannot reach a target that the user runs."""
-        urls = spec.where.split(",")
+        urls = spec.remote_location.split(",")
         if spec.kind == "descriptor":
-            urls = [one.url for one in load_descriptor(Path(spec.where)).endpoints]
+            urls = [
+                e.url for e in load_descriptor(Path(spec.remote_location)).endpoints
+            ]
         for url in map(urlsplit, urls):
             host, port = str(url.hostname), url.port or DEFAULT_PORTS[url.scheme]
             if (await agent.routes({host: [port]}))[host].closed:
                 raise BenchError(f"it cannot reach {spec.name} at {host}:{port}")
 
-    def _record_routes(self, host: Host, routes: Mapping[str, RouteCheck]) -> None:
+    def _record_host_reachability(
+        self, host: Host, routes: Mapping[str, RouteCheck]
+    ) -> None:
         """Record the round trips to a host, and the ports that cannot be reached."""
         host.system_info["round_trips_ms"] = {
             name: route.round_trip_ms

@@ -16,21 +16,25 @@ class SentBytesCounter:
     """The running totals of the bytes that components have sent to other hosts."""
 
     def __init__(self) -> None:
-        self._totals = Counter[str]()
+        self._sent_bytes_by_component = Counter[str]()
         self._acked_bytes_by_socket: dict[int, int] = {}
 
     def sample(self, pids: Mapping[str, Iterable[int]]) -> Counter[str]:
         """Update and return the totals. `pids` lists each component's processes.
         Raises OSError if the kernel lacks sock_diag.
         """
-        remote = [c for c in read_connections() if c.source_host != c.destination[0]]
+        remote = [
+            c for c in read_connections() if c.source_host != c.destination_host_port[0]
+        ]
         owners = socket_owners(pids)
         before, self._acked_bytes_by_socket = self._acked_bytes_by_socket, {}
-        for one in remote:
-            counted = self._acked_bytes_by_socket[one.cookie] = before.get(
-                one.cookie, 0
+        for connection in remote:
+            last_acked = self._acked_bytes_by_socket[connection.cookie] = before.get(
+                connection.cookie, 0
             )
-            if (name := owners.get(one.inode)) is not None:
-                self._totals[name] += one.bytes_acked - counted
-                self._acked_bytes_by_socket[one.cookie] = one.bytes_acked
-        return self._totals.copy()
+            if (name := owners.get(connection.inode)) is not None:
+                self._sent_bytes_by_component[name] += (
+                    connection.bytes_acked - last_acked
+                )
+                self._acked_bytes_by_socket[connection.cookie] = connection.bytes_acked
+        return self._sent_bytes_by_component.copy()

@@ -16,15 +16,15 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-from chandlery.bench.capacity.allowance import machine_cores, plan_allowance
+from chandlery.bench.capacity.allowance import machine_cores, plan_cpu_allowance
 from chandlery.bench.cli import DEFAULT_SCENARIO
 from chandlery.bench.clients.transactions import read_funders
 from chandlery.bench.cluster import placement
 from chandlery.bench.cluster.launch import open_cluster
 from chandlery.bench.cluster.preflight import ClusterPlan, preflight
 from chandlery.bench.commands.runs import (
-    format_headed_list,
-    read_result,
+    format_list_with_heading,
+    read_run_result,
     write_report,
 )
 from chandlery.bench.commands.workload_options import (
@@ -34,46 +34,46 @@ from chandlery.bench.commands.workload_options import (
     WorkloadOptions,
     load_chosen_workload,
     load_stored_workload,
-    with_workload,
+    targets_with_workload,
 )
 from chandlery.bench.errors import (
     BenchError,
+    BenchFieldReader,
     ExitCode,
-    Fields,
     StorageError,
     converting_read_errors,
     format_redacted_value,
     suggest_closest_name,
 )
 from chandlery.bench.faults.commands import (
-    command_errors,
-    with_commands,
-    without_commands,
+    command_and_external_target_errors,
+    redact_fault_commands,
+    restore_fault_commands,
 )
 from chandlery.bench.live.server import serve_live_page
 from chandlery.bench.load.actors import WorkerLost
-from chandlery.bench.load.generator import calibrate
+from chandlery.bench.load.generator import calibrate_http_client
 from chandlery.bench.load.workers import (
     WorkerSettings,
     default_generator_count,
-    open_pool,
-    settings_for_resume,
+    open_worker_pool,
     worker_settings,
+    worker_settings_for_resume,
 )
 from chandlery.bench.progress import Terminal
 from chandlery.bench.report.difference import manifest_differences, metric_differences
-from chandlery.bench.report.throughput import allowance_sentence
+from chandlery.bench.report.throughput import cpu_allowance_sentence
 from chandlery.bench.results.allowance import (
-    ALLOWANCE_KEY,
+    CPU_ALLOWANCE_KEY,
     CpuAllowance,
-    stored_allowance,
+    cpu_allowance_from_manifest,
 )
 from chandlery.bench.results.descriptor import (
+    COMPONENT_ROLES_AND_PRIMARY,
     PRIMARY,
-    ROLES,
     STANDBY,
-    VERTICAL_TOPOLOGY,
-    ComponentRoles,
+    VERTICAL_SCALING_TOPOLOGY,
+    RoleByComponent,
 )
 from chandlery.bench.results.folder import (
     MANIFEST_FILE,
@@ -83,24 +83,24 @@ from chandlery.bench.results.folder import (
 )
 from chandlery.bench.results.machine import collect_machine_info, package_versions
 from chandlery.bench.running.campaign import (
-    BackgroundInstall,
+    BackgroundPackageInstall,
     Campaign,
     expected_run_minutes,
     plan_fault_trials,
     resume_hint,
 )
 from chandlery.bench.running.session import run_event_loop
-from chandlery.bench.targets.remote import with_accounts
+from chandlery.bench.targets.remote import targets_with_accounts_file
 from chandlery.bench.targets.spec import (
     CENTRAL_RUNGS,
     TargetSpec,
-    components_of,
-    describe_placements,
-    distinct_roles,
+    describe_site_placements,
+    distinct_component_roles,
     is_local_target,
     parse_target,
     parse_targets,
-    with_detection_timeout,
+    spec_with_detection_timeout,
+    target_roles_by_component,
     with_multi_region,
 )
 from chandlery.bench.workload.profile import WorkloadProfile
@@ -110,15 +110,15 @@ from chandlery.bench.workload.reading import (
     parse_scenario,
 )
 from chandlery.bench.workload.scenario import (
-    GENERATOR_ROLE,
+    LOAD_GENERATOR_ROLE,
     SEED_MAX,
     VALIDATOR_ONLY_FAULTS,
     Fault,
     Scenario,
-    faults_for,
+    faults_for_target,
 )
 from chandlery.bench.workload.settings import ScenarioErrors
-from chandlery.bench.workload.shop import SHOP
+from chandlery.bench.workload.shop import SHOP_WORKLOAD
 from chandlery.common.documents import read_text
 from chandlery.common.redaction import REDACTED
 
@@ -133,27 +133,27 @@ def run(arguments: argparse.Namespace) -> int:
     cluster = getattr(arguments, "cluster", "")
     workers = worker_settings(arguments.generators, arguments.workers, cluster)
     if getattr(arguments, "resume", None) is not None:
-        stored = _stored_scenario(arguments.resume).workload
-        named_scenario = _user_specified_scenario(arguments, stored)
-        _check_resume_options(arguments, named_scenario)
-        going_on = resume(
+        profile = _stored_scenario(arguments.resume).workload
+        named_scenario = _user_specified_scenario(arguments, profile)
+        _check_resume_options_unchanged(arguments, named_scenario)
+        resumed_run = resume(
             arguments.resume,
             terminal,
             workers,
             named_scenario,
             _workload_options(arguments),
         )
-        return measure_and_report(going_on, arguments.resume, arguments.json)
+        return measure_and_report(resumed_run, arguments.resume, arguments.json)
     workload = load_chosen_workload(_workload_options(arguments))
     scenario, targets = _scenario_and_targets(arguments, workload)
-    specs = with_workload(parse_targets(targets), workload)
+    specs = targets_with_workload(parse_targets(targets), workload)
     if not arguments.target and len(targets) < len(scenario.targets) and workload:
         terminal.print_line(
             f"of the scenario's targets, {', '.join(targets)} can run the workload"
         )
     if scenario.sites and not cluster:
-        _check_generators(workers, len(scenario.sites))
-        for line in describe_placements(scenario.sites, specs):
+        _check_generators_fit_sites(workers, len(scenario.sites))
+        for line in describe_site_placements(scenario.sites, specs):
             terminal.print_line(line)
     if arguments.accounts:
         if not any(spec.is_remote for spec in specs):
@@ -180,7 +180,7 @@ def run(arguments: argparse.Namespace) -> int:
         is_generator_count_automatic=workers is None,
         workload=workload,
     )
-    request = with_cluster(request, terminal)
+    request = with_cluster_plan(request, terminal)
     folder = create_run_folder(request)
     work = measure_all_targets(request, terminal, folder)
     return measure_and_report(work, folder.path, arguments.json)
@@ -199,29 +199,31 @@ def _scenario_and_targets(
     path = find_scenario(arguments.scenario or DEFAULT_SCENARIO)
     sites = getattr(arguments, "sites", "")
 
-    def chosen(scenario: Scenario) -> tuple[str, ...]:
-        usual = with_multi_region(scenario.targets) if sites else scenario.targets
+    def choose_targets(scenario: Scenario) -> tuple[str, ...]:
+        defaults = with_multi_region(scenario.targets) if sites else scenario.targets
         if workload is not None and not arguments.target:
-            return workload.supported_targets(usual)
-        return tuple(arguments.target or usual)
+            return workload.supported_targets(defaults)
+        return tuple(arguments.target or defaults)
 
     scenario = load_scenario(
         path,
         sites,
-        lambda read: target_errors(read, chosen(read), path.name),
-        SHOP if workload is None else workload.file.profile,
+        lambda parsed: target_and_fault_errors(
+            parsed, choose_targets(parsed), path.name
+        ),
+        SHOP_WORKLOAD if workload is None else workload.loaded_file.workload_profile,
     )
-    return scenario, chosen(scenario)
+    return scenario, choose_targets(scenario)
 
 
 def _stored_scenario(run: Path) -> Scenario:
-    with converting_read_errors(ExitCode.STORAGE):
+    with converting_read_errors(ExitCode.STORAGE_ERROR):
         return parse_scenario(
             read_text(RunFolder.open(run).path / SCENARIO_FILE), SCENARIO_FILE
         )
 
 
-def default_worker_count(
+def default_worker_settings(
     scenario: Scenario, allowance: CpuAllowance
 ) -> WorkerSettings | None:
     """Return the load generator processes for a run whose options name none. Only a
@@ -236,16 +238,18 @@ def default_worker_count(
     return WorkerSettings(count) if scenario.knee and count > 1 else None
 
 
-def with_cluster(request: "RunRequest", terminal: Terminal) -> "RunRequest":
+def with_cluster_plan(request: "RunRequest", terminal: Terminal) -> "RunRequest":
     """Check the cluster, if the run has one, and add its plan to the request."""
     scenario, workers = request.scenario, request.workers
     if workers is None or not workers.is_cluster:
         if scenario.hosts or any(fault.whole_host for fault in scenario.faults):
             raise BenchError("the scenario's [[host]] and whole_host need --cluster")
         return request
-    specs = with_workload(parse_targets(tuple(request.targets)), request.workload)
+    specs = targets_with_workload(
+        parse_targets(tuple(request.targets)), request.workload
+    )
     plan = run_event_loop(preflight(workers, scenario, specs, terminal))
-    return dataclasses.replace(request, cluster=plan)
+    return dataclasses.replace(request, cluster_plan=plan)
 
 
 def _user_specified_scenario(
@@ -262,7 +266,9 @@ def _user_specified_scenario(
     )
 
 
-def _check_generators(workers: WorkerSettings | None, site_count: int) -> None:
+def _check_generators_fit_sites(
+    workers: WorkerSettings | None, site_count: int
+) -> None:
     """Check that the load generator settings suit a run with several geographic sites.
 
     The generators must be local, because they connect through TCP proxies on this
@@ -271,7 +277,7 @@ def _check_generators(workers: WorkerSettings | None, site_count: int) -> None:
     """
     if workers is None:
         return
-    if workers.address:
+    if workers.scheduler_address:
         raise BenchError("--workers cannot be used with several sites")
     if workers.count is None or workers.count % site_count:
         raise BenchError(
@@ -285,27 +291,33 @@ def measure_and_report(run: Coroutine[Any, Any, Any], path: Path, as_json: bool)
     disk is full or a worker is lost, report the partial results and print the command
     that resumes it.
     """
-    reason, stopped = "", 0
+    reason, stop_code = "", 0
     try:
         run_event_loop(run)
     except KeyboardInterrupt:
-        reason, stopped = "stopped by Ctrl-C", 128 + signal.SIGINT
-    except SystemExit as told:
-        reason, stopped = "stopped by a signal", int(told.code or 0)
-    except StorageError as full:
-        reason, stopped = f"{full}; make room there", int(full.exit_code)
-    except WorkerLost as lost:
-        reason, stopped = f"{lost}; start it again", int(lost.exit_code)
-    if stopped and not (path / MANIFEST_FILE).is_file():
+        reason, stop_code = "stopped by Ctrl-C", 128 + signal.SIGINT
+    except SystemExit as system_exit:
+        reason, stop_code = "stopped by a signal", int(system_exit.code or 0)
+    except StorageError as storage_error:
+        reason, stop_code = (
+            f"{storage_error}; make room there",
+            int(storage_error.exit_code),
+        )
+    except WorkerLost as worker_error:
+        reason, stop_code = (
+            f"{worker_error}; start it again",
+            int(worker_error.exit_code),
+        )
+    if stop_code and not (path / MANIFEST_FILE).is_file():
         print(f"\nchandlery: {reason} before anything was measured", file=sys.stderr)
-        return stopped
+        return stop_code
     code = write_report(path, as_json)
     if reason:
         print(f"\nchandlery: {reason}. {resume_hint(path)}", file=sys.stderr)
-    return stopped or code
+    return stop_code or code
 
 
-def _check_resume_options(
+def _check_resume_options_unchanged(
     arguments: argparse.Namespace, named_scenario: Scenario | None
 ) -> None:
     """Raise BenchError if an option given with --resume differs from the value that the
@@ -313,19 +325,21 @@ def _check_resume_options(
     """
     run: Path = RunFolder.open(arguments.resume).path
     manifest = read_json(run / MANIFEST_FILE)
-    kept_targets = None
+    stored_targets = None
     if arguments.target:
-        kept_targets = [*stored_target_arguments(run, Fields(manifest, MANIFEST_FILE))]
+        stored_targets = [
+            *stored_target_arguments(run, BenchFieldReader(manifest, MANIFEST_FILE))
+        ]
     cities = getattr(arguments, "sites", "")
     sites = manifest.get("scenario", {}).get("sites", ())
     options: dict[str, tuple[object, object]] = {
         "--sites": (cities or None, ",".join(site["name"] for site in sites)),
-        "--target": (arguments.target, kept_targets),
+        "--target": (arguments.target, stored_targets),
         "--seed": (arguments.seed, manifest.get("seed")),
         "--accounts": (arguments.accounts or None, manifest.get("accounts")),
     }
     if named_scenario is not None:
-        named_scenario = without_secrets(
+        named_scenario = scenario_without_secrets(
             named_scenario, parse_targets(named_scenario.targets)
         )
         with converting_read_errors():
@@ -333,8 +347,8 @@ def _check_resume_options(
                 named_scenario.source,
                 read_text(run / SCENARIO_FILE),
             )
-    for flag, (given, kept) in options.items():
-        if given is not None and given != kept:
+    for flag, (given, stored) in options.items():
+        if given is not None and given != stored:
             raise BenchError(
                 f"{run} was started with another {flag.strip('-')}, which it must "
                 f"keep: leave out {flag}, or start a new run"
@@ -353,28 +367,31 @@ def reproduce(arguments: argparse.Namespace) -> int:
                 f"{path} does not hold '{field}': the run is too old to be "
                 "reproduced; use a newer run"
             )
-    fields = Fields(manifest, str(path))
-    source = fields.text("scenario_source")
+    fields = BenchFieldReader(manifest, str(path))
+    source = fields.read_string("scenario_source")
     texts = stored_target_arguments(path.parent, fields)
     seed = fields.read_integer("seed", low=-SEED_MAX, high=SEED_MAX)
-    now = {"packages": package_versions(), "machine": collect_machine_info(path.parent)}
-    run_changes = manifest_differences({k: manifest[k] for k in now}, now)
+    current = {
+        "packages": package_versions(),
+        "machine": collect_machine_info(path.parent),
+    }
+    run_changes = manifest_differences({k: manifest[k] for k in current}, current)
     terminal = Terminal()
     heading = "This run differs from the original in"
-    differences = format_headed_list(heading, run_changes, "nothing recorded")
+    differences = format_list_with_heading(heading, run_changes, "nothing recorded")
     terminal.print_line(differences.strip())
     stored = parse_scenario(source, "manifest's scenario")
     named_scenario = _user_specified_scenario(arguments, stored.workload)
     if named_scenario and not any(fault.inject for fault in stored.faults):
         raise BenchError("--scenario is for runs whose faults had shell commands")
-    scenario = with_commands(stored, named_scenario)
+    scenario = restore_fault_commands(stored, named_scenario)
     request = RunRequest(
         scenario,
         texts,
         Path(arguments.out),
         seed,
         str(manifest.get("accounts", "")),
-        settings_for_resume(
+        worker_settings_for_resume(
             manifest.get("generators"),
             worker_settings(None, arguments.workers, getattr(arguments, "cluster", "")),
         ),
@@ -386,28 +403,33 @@ def reproduce(arguments: argparse.Namespace) -> int:
             terminal.print_line,
         ),
     )
-    request = with_cluster(request, terminal)
+    request = with_cluster_plan(request, terminal)
     folder = create_run_folder(request)
     work = measure_all_targets(request, terminal, folder)
     code = measure_and_report(work, folder.path, arguments.json)
-    is_whole = code < SIGNAL_EXIT_BASE
-    if is_whole and (path.parent / "targets").is_dir() and not arguments.json:
-        metric_changes = metric_differences(
-            read_result(path.parent), read_result(folder.path)
-        )
-        sentences = [change.summary_sentence for change in metric_changes]
-        heading = "New results relative to the original run"
-        print(format_headed_list(heading, sentences, "no metric is in both runs"))
+    is_complete = code < SIGNAL_EXIT_BASE
+    if is_complete and (path.parent / "targets").is_dir() and not arguments.json:
+        _print_metric_changes(path.parent, folder.path)
     return code
+
+
+def _print_metric_changes(original_folder: Path, new_folder: Path) -> None:
+    """Print how a reproduced run's metrics differ from those of the original run."""
+    metric_changes = metric_differences(
+        read_run_result(original_folder), read_run_result(new_folder)
+    )
+    sentences = [change.summary_sentence for change in metric_changes]
+    heading = "New results relative to the original run"
+    print(format_list_with_heading(heading, sentences, "no metric is in both runs"))
 
 
 @dataclass(frozen=True, slots=True)
 class RunRequest:
     """The parameters of a benchmark run.
 
-    `accounts` names a file of funded accounts, for chains that the benchmark does not
-    start. `workers` holds the settings of the load generator processes.
-    `installer_process_group` is the process group of a background installation, which
+    `accounts_file` names a file of funded accounts, for chains that the benchmark does
+    not start. `workers` holds the settings of the load generator processes.
+    `background_install_pgid` is the process group of a background installation, which
     is paused during measurements.
     """
 
@@ -415,13 +437,13 @@ class RunRequest:
     targets: Sequence[str]
     output_folder: Path
     seed: int
-    accounts: str = ""
+    accounts_file: str = ""
     workers: WorkerSettings | None = None
-    installer_process_group: int = 0
+    background_install_pgid: int = 0
     serves_live_page: bool = False
     """Whether to serve a web page that shows the run's progress."""
-    cluster: ClusterPlan | None = None
-    """The hosts on which the targets run, as `with_cluster` plans them."""
+    cluster_plan: ClusterPlan | None = None
+    """The hosts on which the targets run, as `with_cluster_plan` plans them."""
     is_generator_count_automatic: bool = False
     """Whether the machine's spare cores decide the number of load generators."""
     workload: ChosenWorkload | None = None
@@ -434,7 +456,7 @@ def create_run_folder(request: RunRequest) -> RunFolder:
     specs = parse_targets(tuple(request.targets))
     folder = RunFolder.create(request.output_folder, request.scenario.name)
     save_target_secrets(folder, specs)
-    source = without_secrets(request.scenario, specs).source
+    source = scenario_without_secrets(request.scenario, specs).source
     (folder.path / SCENARIO_FILE).write_text(source, encoding="utf-8")
     return folder
 
@@ -448,23 +470,25 @@ async def measure_all_targets(
     `create_run_folder` and pass it in.
     """
     folder = folder or create_run_folder(request)
-    specs = with_accounts(parse_targets(tuple(request.targets)), request.accounts)
-    specs = with_workload(specs, request.workload)
+    specs = targets_with_accounts_file(
+        parse_targets(tuple(request.targets)), request.accounts_file
+    )
+    specs = targets_with_workload(specs, request.workload)
     manifest = new_manifest(request.scenario, specs, request.seed, folder)
-    manifest["accounts"] = request.accounts
+    manifest["accounts"] = request.accounts_file
     if request.workload is not None and request.workload.service_digest:
         manifest[SERVICE_DIGEST_KEY] = request.workload.service_digest
     if request.scenario.knee is not None:
-        allowance = cpu_allowance_for(
-            request.scenario, specs, request.cluster is not None
+        allowance = choose_run_cpu_allowance(
+            request.scenario, specs, request.cluster_plan is not None
         )
-        manifest[ALLOWANCE_KEY] = asdict(allowance)
-        terminal.print_line(allowance_sentence(allowance))
-    allowance, workers = stored_allowance(manifest), request.workers
+        manifest[CPU_ALLOWANCE_KEY] = asdict(allowance)
+        terminal.print_line(cpu_allowance_sentence(allowance))
+    allowance, workers = cpu_allowance_from_manifest(manifest), request.workers
     for warning in server_size_warnings(specs, allowance):
         terminal.print_line(warning)
     if request.is_generator_count_automatic:
-        workers = default_worker_count(request.scenario, allowance)
+        workers = default_worker_settings(request.scenario, allowance)
     page = (
         serve_live_page(folder.path, terminal)
         if request.serves_live_page
@@ -472,11 +496,15 @@ async def measure_all_targets(
     )
     async with page:
         terminal("calibrating the load generator")
-        manifest["calibration"] = asdict(await calibrate(request.scenario.client))
+        manifest["calibration"] = asdict(
+            await calibrate_http_client(request.scenario.client)
+        )
         campaign = Campaign(request.scenario, specs, folder, manifest, terminal)
-        campaign.background_install = BackgroundInstall(request.installer_process_group)
-        campaign.workload = request.workload.file if request.workload else None
-        await _run_remaining_trials(campaign, workers, manifest, request.cluster)
+        campaign.background_install = BackgroundPackageInstall(
+            request.background_install_pgid
+        )
+        campaign.workload = request.workload.loaded_file if request.workload else None
+        await _run_remaining_trials(campaign, workers, manifest, request.cluster_plan)
     return folder
 
 
@@ -486,21 +514,24 @@ def server_size_warnings(
     """Yield a warning if a target's name promises larger servers than it gets."""
     if not allowance.method and any(spec.size > 1 for spec in specs):
         yield "-size-N has no effect, because no server's CPU is limited"
-    if allowance.method and any(spec.text == VERTICAL_TOPOLOGY for spec in specs):
+    if allowance.method and any(
+        spec.text == VERTICAL_SCALING_TOPOLOGY for spec in specs
+    ):
         yield (
-            f"{VERTICAL_TOPOLOGY} gets the same CPU allowance as the other targets; "
-            f"for larger servers, use {VERTICAL_TOPOLOGY}-size-2"
+            f"{VERTICAL_SCALING_TOPOLOGY} gets the same CPU allowance as the other "
+            f"targets; for larger servers, use {VERTICAL_SCALING_TOPOLOGY}-size-2"
         )
 
 
 def _largest_server_count(specs: Sequence[TargetSpec]) -> int:
     """Return the number of standard-size servers in the largest target."""
     return max(
-        len(components_of(spec).keys() - {PRIMARY}) * spec.size for spec in specs
+        len(target_roles_by_component(spec).keys() - {PRIMARY}) * spec.size
+        for spec in specs
     )
 
 
-def cpu_allowance_for(
+def choose_run_cpu_allowance(
     scenario: Scenario, specs: Sequence[TargetSpec], is_cluster: bool
 ) -> CpuAllowance:
     """Choose the CPU allowance that every server of a run gets in the load sweep."""
@@ -515,19 +546,22 @@ def cpu_allowance_for(
         return CpuAllowance(reason="the scenario lets the servers share the machine")
     if any(load.of_knee for load in scenario.loads):
         return CpuAllowance(reason="a load with of_knee needs a sweep without a limit")
-    return plan_allowance(_largest_server_count(specs), cores)
+    return plan_cpu_allowance(_largest_server_count(specs), cores)
 
 
-def check_allowance(begun: CpuAllowance, specs: Sequence[TargetSpec]) -> None:
+def check_same_cpu_allowance(
+    original: CpuAllowance, specs: Sequence[TargetSpec]
+) -> None:
     """Raise BenchError if a resumed run cannot give its servers the same allowance."""
-    if not begun.method:
+    if not original.method:
         return
-    now = plan_allowance(_largest_server_count(specs), begun.cores)
-    if now.method != begun.method:
+    current = plan_cpu_allowance(_largest_server_count(specs), original.cores)
+    if current.method != original.method:
         raise BenchError(
-            f"this run gave each server {begun.cores:g} cores by {begun.method}, which "
-            f"is not possible now ({now.reason or 'the machine has changed'}): resume "
-            "as the same user on the same machine, or begin a new run"
+            f"this run gave each server {original.cores:g} cores by {original.method}, "
+            "which is not possible now "
+            f"({current.reason or 'the machine has changed'}): resume as the same user "
+            "on the same machine, or begin a new run"
         )
 
 
@@ -542,22 +576,22 @@ async def resume(
     their current address. If its faults have shell commands, `named` supplies them.
     """
     folder, stored, manifest = reopen_run(path)
-    scenario = with_commands(stored, named)
-    specs = stored_target_specs(path, Fields(manifest, MANIFEST_FILE))
-    specs = with_accounts(specs, manifest.get("accounts", ""))
+    scenario = restore_fault_commands(stored, named)
+    specs = stored_target_specs(path, BenchFieldReader(manifest, MANIFEST_FILE))
+    specs = targets_with_accounts_file(specs, manifest.get("accounts", ""))
     workload = load_stored_workload(
         stored.workload, manifest, path, options, terminal.print_line
     )
-    specs = with_workload(specs, workload)
-    settings = settings_for_resume(manifest.get("generators"), crew)
+    specs = targets_with_workload(specs, workload)
+    settings = worker_settings_for_resume(manifest.get("generators"), crew)
     plan = None
     if settings is not None and settings.is_cluster:
         plan = await preflight(settings, scenario, specs, terminal)
         plan.check_matches_manifest(manifest["cluster"])
-    check_allowance(stored_allowance(manifest), specs)
+    check_same_cpu_allowance(cpu_allowance_from_manifest(manifest), specs)
     terminal.print_line("reading what was measured")
     campaign = Campaign(scenario, specs, folder, manifest, terminal)
-    campaign.workload = workload.file if workload else None
+    campaign.workload = workload.loaded_file if workload else None
     async with serve_live_page(folder.path, terminal):
         await _run_remaining_trials(campaign, settings, manifest, plan)
     return folder
@@ -573,14 +607,14 @@ async def _run_remaining_trials(
     async with AsyncExitStack() as stack:
         if settings is not None:
             if plan is None:
-                pool = await stack.enter_async_context(open_pool(settings))
+                pool = await stack.enter_async_context(open_worker_pool(settings))
             else:
-                opening = open_cluster(plan, settings.count)
-                campaign.cluster = await stack.enter_async_context(opening)
-                pool = campaign.cluster.pool
+                cluster_context = open_cluster(plan, settings.count)
+                campaign.cluster = await stack.enter_async_context(cluster_context)
+                pool = campaign.cluster.load_worker_pool
                 manifest.setdefault("cluster", plan.as_manifest_entry())
             manifest["generators"] = settings.as_manifest_entry(len(pool))
-            campaign.pool = pool
+            campaign.worker_pool = pool
         campaign.save_manifest()
         await campaign.run()
 
@@ -594,7 +628,7 @@ def new_manifest(
     """Return the manifest of a new run. It includes the scenario's text, so that the
     manifest alone is enough to repeat the run.
     """
-    scenario = without_secrets(scenario, specs)
+    scenario = scenario_without_secrets(scenario, specs)
     data = dataclasses.asdict(scenario)
     source = data.pop("source")
     return {
@@ -614,14 +648,14 @@ def new_manifest(
     }
 
 
-def without_secrets(scenario: Scenario, specs: list[TargetSpec]) -> Scenario:
+def scenario_without_secrets(scenario: Scenario, specs: list[TargetSpec]) -> Scenario:
     """Return the scenario without its commands and its URLs' secrets, for storage."""
-    scenario = without_commands(scenario)
+    scenario = redact_fault_commands(scenario)
     source = scenario.source
     for spec in specs:
         source = source.replace(spec.text, spec.redacted_text)
-    safe = {spec.text: spec.redacted_text for spec in specs}
-    targets = tuple(safe.get(text, text) for text in scenario.targets)
+    redacted = {spec.text: spec.redacted_text for spec in specs}
+    targets = tuple(redacted.get(text, text) for text in scenario.targets)
     return dataclasses.replace(scenario, source=source, targets=targets)
 
 
@@ -634,13 +668,13 @@ def save_target_secrets(folder: RunFolder, specs: list[TargetSpec]) -> None:
         write_json(folder.path / SECRETS_FILE, texts, private=True)
 
 
-def stored_target_arguments(path: Path, manifest: Fields) -> tuple[str, ...]:
+def stored_target_arguments(path: Path, manifest: BenchFieldReader) -> tuple[str, ...]:
     """Return the targets of the run in `path` exactly as the user typed them, including
     any secrets in their URLs.
     """
     secrets_path = path / SECRETS_FILE
     if secrets_path.is_file():
-        manifest = Fields(read_json(secrets_path), str(secrets_path))
+        manifest = BenchFieldReader(read_json(secrets_path), str(secrets_path))
     texts = manifest.read_strings("target_texts")
     for text in texts:
         if REDACTED in text:
@@ -651,7 +685,7 @@ def stored_target_arguments(path: Path, manifest: Fields) -> tuple[str, ...]:
     return texts
 
 
-def stored_target_specs(path: Path, manifest: Fields) -> list[TargetSpec]:
+def stored_target_specs(path: Path, manifest: BenchFieldReader) -> list[TargetSpec]:
     """Return the targets of a resumed run, with the names stored in its manifest. The
     stored names are used because a newer release might derive different names from
     URLs.
@@ -678,22 +712,22 @@ def reopen_run(path: Path) -> tuple[RunFolder, Scenario, dict[str, Any]]:
     manifest = read_json(path / MANIFEST_FILE)
     if "target_texts" not in manifest:
         raise BenchError(f"{path} was made before runs could be resumed; run it again")
-    now = package_versions()
+    versions = package_versions()
     changed = sorted(
         name
-        for name in {*now, *manifest["packages"]}
-        if now.get(name) != manifest["packages"].get(name)
+        for name in {*versions, *manifest["packages"]}
+        if versions.get(name) != manifest["packages"].get(name)
     )
     if "chandlery" in changed:
-        later = manifest.setdefault("resumed_with", [])
-        later += [] if now in later else [now]
+        resumed_with = manifest.setdefault("resumed_with", [])
+        resumed_with += [] if versions in resumed_with else [versions]
     elif changed:
         raise BenchError(
             f"{path} was started with other versions of {', '.join(changed)}; results "
             "of two versions cannot be mixed: start a new run, or install the "
             "manifest's versions"
         )
-    with converting_read_errors(ExitCode.STORAGE):
+    with converting_read_errors(ExitCode.STORAGE_ERROR):
         text = read_text(path / SCENARIO_FILE)
     manifest["resumed"].append(time.time())
     # Trials were skipped for lack of time, so give the resumed run a new time budget.
@@ -706,24 +740,30 @@ def reopen_run(path: Path) -> tuple[RunFolder, Scenario, dict[str, Any]]:
 # Checks for unknown targets and for faults that match no component
 
 
-def target_errors(scenario: Scenario, texts: Sequence[str], where: str) -> list[str]:
+def target_and_fault_errors(
+    scenario: Scenario, texts: Sequence[str], where: str
+) -> list[str]:
     """Return error messages for invalid target names and for invalid faults."""
     problems, specs = ScenarioErrors(), []
     for text in texts:
         with problems.collecting_errors("targets"):
             specs.append(parse_target(text))
-    if is_whole := not problems.messages:
+    if has_all_targets := not problems.messages:
         external = [spec.name for spec in specs if spec.is_remote]
-        problems.messages += command_errors(scenario, external, where)
-    faults = _fault_problems(scenario, specs, where, is_whole).messages
-    placed = [*placement.host_table_errors(scenario.hosts or (), where)]
-    if is_whole and not placed:
-        placed += _unmatched_placement_errors(scenario, specs, where)
-    return [*problems.messages, *faults, *placed]
+        problems.messages += command_and_external_target_errors(
+            scenario, external, where
+        )
+    fault_errors = _scenario_fault_errors(
+        scenario, specs, where, has_all_targets
+    ).messages
+    host_errors = [*placement.host_assignment_errors(scenario.hosts or (), where)]
+    if has_all_targets and not host_errors:
+        host_errors += _unmatched_placement_errors(scenario, specs, where)
+    return [*problems.messages, *fault_errors, *host_errors]
 
 
 def _unmatched_placement_errors(
-    scenario: Scenario, specs: Sequence[TargetSpec], where: str
+    scenario: Scenario, specs: Sequence[TargetSpec], file_name: str
 ) -> Iterator[str]:
     """Yield an error for each name in a `holds` list that is no component or role. The
     scenario's own targets count too, so that `--target` can select some of them.
@@ -731,33 +771,40 @@ def _unmatched_placement_errors(
     default_specs = [
         parse_target(text) for text in scenario.targets if is_local_target(text)
     ]
-    parts = [
-        part
+    components = [
+        component
         for spec in (*specs, *default_specs)
-        for part in components_of(spec).items()
+        for component in target_roles_by_component(spec).items()
     ]
-    known_names = {name for part in parts for name in part} - {PRIMARY}
-    tables = [("site", number, one.holds) for number, one in enumerate(scenario.sites)]
-    tables += [("host", n, one.holds) for n, one in enumerate(scenario.hosts or ())]
+    known_names = {name for component in components for name in component} - {PRIMARY}
+    tables = [
+        ("site", number, site.holds) for number, site in enumerate(scenario.sites)
+    ]
+    tables += [("host", n, host.holds) for n, host in enumerate(scenario.hosts or ())]
     for table, number, holds in tables:
         for name in holds:
-            if name not in known_names and (table, name) != ("host", GENERATOR_ROLE):
+            if name not in known_names and (table, name) != (
+                "host",
+                LOAD_GENERATOR_ROLE,
+            ):
                 yield (
-                    f"{where}.{table}[{number}].holds: no target has a component or "
-                    f"role {format_redacted_value(name)}; there are "
+                    f"{file_name}.{table}[{number}].holds: no target has a component "
+                    f"or role {format_redacted_value(name)}; there are "
                     f"{', '.join(sorted(known_names))}"
                     f"{suggest_closest_name(name, known_names)}"
                 )
 
 
-def check_faults(scenario: Scenario, specs: Sequence[TargetSpec], where: str) -> None:
+def validate_scenario_faults(
+    scenario: Scenario, specs: Sequence[TargetSpec], where: str
+) -> None:
     """Raise BenchError for faults that apply to none of the targets; `where` names the
     scenario's file."""
-    _fault_problems(scenario, specs, where, is_whole=True).raise_all()
+    _scenario_fault_errors(scenario, specs, where, is_whole=True).raise_all()
 
 
-def _fault_problems(
-    scenario: Scenario, specs: Sequence[TargetSpec], where: str, is_whole: bool
+def _scenario_fault_errors(
+    scenario: Scenario, specs: Sequence[TargetSpec], file_name: str, is_whole: bool
 ) -> ScenarioErrors:
     """Collect the errors in a scenario's faults.
 
@@ -767,51 +814,55 @@ def _fault_problems(
     problems = ScenarioErrors()
     if not scenario.faults:
         return problems
-    parts = {spec.name: components_of(spec) for spec in specs}
+    target_roles = {spec.name: target_roles_by_component(spec) for spec in specs}
     for number, fault in enumerate(scenario.faults):
         if fault.inject:
             continue  # A command needs no component.
-        location = f"{where}.fault[{number}]"
+        location = f"{file_name}.fault[{number}]"
         with problems.collecting_errors("fault"):
             for spec in specs:
-                is_hit = fault.site or {*fault.roles} & {
-                    *distinct_roles([parts[spec.name]])
+                is_affected = fault.site or {*fault.roles} & {
+                    *distinct_component_roles([target_roles[spec.name]])
                 }
-                if is_hit and fault in faults_for(scenario, spec.name, fault.trial):
-                    with_detection_timeout(spec, fault.detection_s)
+                if is_affected and fault in faults_for_target(
+                    scenario, spec.name, fault.trial
+                ):
+                    spec_with_detection_timeout(spec, fault.detection_s)
             # Two kinds of fault need not match a component. A fault with `site` set
             # always affects that site. A fault with `trial` set is skipped if nothing
             # matches, so that --target works with any shipped scenario.
             if not fault.site:
-                _check_fault_role_names(fault, parts, location)
+                _check_fault_targets_and_roles(fault, target_roles, location)
             if is_whole and not fault.site and not fault.trial:
-                _check_fault_matches(scenario, fault, parts, location)
-    if problems.messages or not is_whole or not any(parts.values()):
+                _check_fault_matches_component(scenario, fault, target_roles, location)
+    if problems.messages or not is_whole or not any(target_roles.values()):
         return problems
-    is_shared = any(faults_for(scenario, name) for name in parts)
+    is_shared = any(faults_for_target(scenario, name) for name in target_roles)
     if not is_shared and not plan_fault_trials(scenario, specs, 0):
         fault_targets = dict.fromkeys(
             n for f in scenario.faults for n in f.targets or f.roles
         )
         problems.add(
             "fault",
-            f"{where}: nothing would be broken: its faults are for "
-            f"{', '.join(fault_targets)}, and this run has {', '.join(parts)}",
+            f"{file_name}: nothing would be broken: its faults are for "
+            f"{', '.join(fault_targets)}, and this run has {', '.join(target_roles)}",
         )
     return problems
 
 
-def _check_fault_role_names(
-    fault: Fault, parts: Mapping[str, ComponentRoles], location: str
+def _check_fault_targets_and_roles(
+    fault: Fault, target_roles: Mapping[str, RoleByComponent], location: str
 ) -> None:
     for name in fault.targets:
-        if name not in parts and not is_local_target(name):
-            known_names = [*parts, *CENTRAL_RUNGS]
+        if name not in target_roles and not is_local_target(name):
+            known_names = [*target_roles, *CENTRAL_RUNGS]
             raise BenchError(
                 f"{location}.targets: there is no target '{name}'; this run has "
-                f"{', '.join(parts)}{suggest_closest_name(name, known_names)}"
+                f"{', '.join(target_roles)}{suggest_closest_name(name, known_names)}"
             )
-    roles = ROLES.union([STANDBY], distinct_roles(parts.values()))
+    roles = COMPONENT_ROLES_AND_PRIMARY.union(
+        [STANDBY], distinct_component_roles(target_roles.values())
+    )
     for role in fault.roles:
         if role not in roles:
             raise BenchError(
@@ -820,14 +871,19 @@ def _check_fault_role_names(
             )
 
 
-def _check_fault_matches(
-    scenario: Scenario, fault: Fault, parts: Mapping[str, ComponentRoles], location: str
+def _check_fault_matches_component(
+    scenario: Scenario,
+    fault: Fault,
+    target_roles: Mapping[str, RoleByComponent],
+    location: str,
 ) -> None:
     """Raise BenchError if a fault matches no component of the targets it is for."""
     affected = {
-        name: parts[name] for name in parts if fault in faults_for(scenario, name)
+        name: target_roles[name]
+        for name in target_roles
+        if fault in faults_for_target(scenario, name)
     }
-    available_roles = distinct_roles(affected.values())
+    available_roles = distinct_component_roles(affected.values())
     if (
         affected
         and fault.kind in VALIDATOR_ONLY_FAULTS

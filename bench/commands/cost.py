@@ -15,11 +15,11 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from chandlery.bench.analysis.cost import (
+    CAPACITY_PROJECTION_HINT,
     COST_FILE,
-    PROJECTION_HINT,
     CostResult,
     ResourceUsage,
-    compute_demand,
+    compute_resource_demand,
     cost_as_json,
     format_costs,
     load_prices,
@@ -35,35 +35,35 @@ from chandlery.bench.faults.cgroups import (
     why_no_fsync_counter,
 )
 from chandlery.bench.progress import Terminal
-from chandlery.bench.results.folder import command_results_folder
+from chandlery.bench.results.folder import open_or_create_results_folder
 from chandlery.bench.results.samples import NS_PER_S
 from chandlery.bench.running.session import (
     RECOVERY_TIMEOUT_S,
-    SteadyLoad,
-    SteadySession,
+    SteadyLoadPlan,
+    SteadyLoadSession,
+    open_steady_load_session,
     run_event_loop,
-    steady_load,
 )
 from chandlery.bench.targets.spec import parse_local_targets
-from chandlery.bench.workload.shop import SHOP
+from chandlery.bench.workload.shop import SHOP_WORKLOAD
 
-DURATION_S_MAX, SESSIONS_PER_S_MAX = 3600.0, 100_000.0
+LOAD_DURATION_S_MAX, SESSIONS_PER_S_MAX = 3600.0, 100_000.0
 WARMUP_S = 3.0
-SETTLE_DURATION_S = 2.0
+PAUSE_BEFORE_IDLE_MEASUREMENT_S = 2.0
 # Duration of the idle measurement, as a fraction of the measurement under load.
-IDLE_MEASUREMENT_FRACTION = 0.5
+IDLE_TO_LOAD_DURATION_RATIO = 0.5
 
 
 def run(arguments: argparse.Namespace) -> int:
     """Run the command. Return 0 if every target was measured, and 5 otherwise."""
-    check_range("--seconds", arguments.seconds, 0.1, DURATION_S_MAX)
+    check_range("--seconds", arguments.seconds, 0.1, LOAD_DURATION_S_MAX)
     check_range("--rate", arguments.rate, 0.001, SESSIONS_PER_S_MAX)
     prices = load_prices(arguments.prices)
     specs = parse_local_targets(tuple(arguments.targets))
-    folder = command_results_folder("cost", arguments.into, Path(arguments.out))
+    folder = open_or_create_results_folder("cost", arguments.into, Path(arguments.out))
     terminal, results = Terminal(), []
     for spec in specs:
-        terminal.prefix = f"{spec.name}: "
+        terminal.activity_prefix = f"{spec.name}: "
         target_folder, load_s = folder / "cost" / spec.name, arguments.seconds
         costs = measure_target_cost(
             spec.text, target_folder, terminal, load_s, arguments.rate
@@ -78,7 +78,9 @@ def run(arguments: argparse.Namespace) -> int:
     else:
         for result in results:
             print("\n".join(["", *format_costs(result, prices)]))
-        print(f"\n{PROJECTION_HINT}\nwritten to {(folder / COST_FILE).resolve()}")
+        print(
+            f"\n{CAPACITY_PROJECTION_HINT}\nwritten to {(folder / COST_FILE).resolve()}"
+        )
     is_complete = all(result.demand is not None for result in results)
     return ExitCode.OK if is_complete else ExitCode.INVALID_MEASUREMENT
 
@@ -88,9 +90,9 @@ async def measure_target_cost(
 ) -> CostResult:
     """Start a target, measure it under load and then idle, and stop it."""
     load_s = WARMUP_S + seconds + 2 * RECOVERY_TIMEOUT_S
-    load = SteadyLoad(target, folder, load_s, sessions_per_s, has_cgroups=True)
+    load = SteadyLoadPlan(target, folder, load_s, sessions_per_s, has_cgroups=True)
     try:
-        async with steady_load(load, terminal) as session:
+        async with open_steady_load_session(load, terminal) as session:
             with ExitStack() as stack:
                 return await _measure_load_and_idle(
                     session, stack, seconds, terminal.print_line
@@ -101,11 +103,14 @@ async def measure_target_cost(
 
 
 async def _measure_load_and_idle(
-    session: SteadySession, stack: ExitStack, seconds: float, progress: ProgressCallback
+    session: SteadyLoadSession,
+    stack: ExitStack,
+    seconds: float,
+    progress: ProgressCallback,
 ) -> CostResult:
     counters, not_measured = _kernel_counters(session, stack)
 
-    async def usage(seconds: float) -> dict[str, ResourceUsage]:
+    async def measure_usage(seconds: float) -> dict[str, ResourceUsage]:
         before = await sample_resources(session.supervisor, **counters)
         await asyncio.sleep(seconds)
         return usage_between(
@@ -117,30 +122,34 @@ async def _measure_load_and_idle(
     await session.wait(WARMUP_S)
     progress(f"measuring {seconds:g} s under load")
     from_s = session.now_s
-    loaded = await usage(seconds)
+    load_usage = await measure_usage(seconds)
     to_s = session.now_s
     await session.stop_arrivals()
-    await asyncio.sleep(SETTLE_DURATION_S)
-    progress(f"measuring {seconds * IDLE_MEASUREMENT_FRACTION:g} s at rest")
-    rest = await usage(seconds * IDLE_MEASUREMENT_FRACTION)
-    measured = [r for r in session.records if from_s <= r.final_ns / NS_PER_S < to_s]
-    served = Counter(record.operation for record in measured if record.outcome == "ok")
+    await asyncio.sleep(PAUSE_BEFORE_IDLE_MEASUREMENT_S)
+    progress(f"measuring {seconds * IDLE_TO_LOAD_DURATION_RATIO:g} s at rest")
+    idle_usage = await measure_usage(seconds * IDLE_TO_LOAD_DURATION_RATIO)
+    records = [r for r in session.records if from_s <= r.final_ns / NS_PER_S < to_s]
+    ok_counts = Counter(
+        record.operation for record in records if record.outcome == "ok"
+    )
     return CostResult(
-        session.running.name,
+        session.running_target.name,
         None,
         session.descriptor.durability,
-        compute_demand(loaded, rest, served[SHOP.counted[0]]),
+        compute_resource_demand(
+            load_usage, idle_usage, ok_counts[SHOP_WORKLOAD.counted[0]]
+        ),
         not_measured,
-        dict(sorted(served.items())),
-        len(measured) - served.total(),
+        dict(sorted(ok_counts.items())),
+        len(records) - ok_counts.total(),
     )
 
 
 def _kernel_counters(
-    session: SteadySession, stack: ExitStack
+    session: SteadyLoadSession, stack: ExitStack
 ) -> tuple[dict[str, Callable[[], dict[str, int]]], dict[str, str]]:
     """Return the available kernel counters, and the reason for each missing one."""
-    cgroups = session.running.fault_tools.cgroups
+    cgroups = session.running_target.fault_tools.cgroups
     if cgroups is None:
         unavailable = "components lack cgroups"
         return {}, {
@@ -148,9 +157,9 @@ def _kernel_counters(
             "fsyncs": why_no_fsync_counter() or unavailable,
         }
     names = [component.name for component in session.descriptor.components]
-    cgroups.count(names)
+    cgroups.start_counting_sent_bytes(names)
     if (reason := why_no_fsync_counter()) is not None:
         return {"sent_bytes": cgroups.sent_bytes}, {"fsyncs": reason}
-    fsyncs = FsyncCounter({name: cgroups.path(name) for name in names})
+    fsyncs = FsyncCounter({name: cgroups.component_cgroup_path(name) for name in names})
     stack.callback(fsyncs.close)
     return {"sent_bytes": cgroups.sent_bytes, "fsyncs": fsyncs.read}, {}

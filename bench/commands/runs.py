@@ -13,8 +13,8 @@ from chandlery.bench.analysis.run import RunResult, analyse_run
 from chandlery.bench.errors import BenchError, ExitCode, StorageError
 from chandlery.bench.report.difference import manifest_differences, metric_differences
 from chandlery.bench.report.figures import run_as_json
-from chandlery.bench.report.gate import evaluate_gate, gate_exit_code
-from chandlery.bench.report.page import publish as publish_page
+from chandlery.bench.report.gate import evaluate_gate_conditions, gate_exit_code
+from chandlery.bench.report.page import publish_report as publish_page
 from chandlery.bench.report.page import summary_lines, write_html_report
 from chandlery.bench.results.folder import RunFolder, write_json
 
@@ -34,46 +34,49 @@ def write_report(path: Path, as_json: bool) -> int:
     """Write a run's report, print its summary, and return the exit code."""
     result = analyse_run(RunFolder.open(path))
     figures = run_as_json(result)
-    page, code = path / "report.html", _exit_code(result)
-    where = f"report: {page.resolve()}"
+    page, code = path / "report.html", _exit_code_for_run(result)
+    report_line = f"report: {page.resolve()}"
     try:
         write_json(path / "figures.json", figures)
         write_html_report(result, page)
     except OSError as error:
-        where, code = f"no report.html: {StorageError(page, error)}", ExitCode.STORAGE
+        report_line, code = (
+            f"no report.html: {StorageError(page, error)}",
+            ExitCode.STORAGE_ERROR,
+        )
     except StorageError as error:
-        where, code = f"no report.html: {error}", ExitCode.STORAGE
+        report_line, code = f"no report.html: {error}", ExitCode.STORAGE_ERROR
     if as_json:
-        report = None if code is ExitCode.STORAGE else str(page.resolve())
+        report = None if code is ExitCode.STORAGE_ERROR else str(page.resolve())
         json.dump({"report": report, **figures}, sys.stdout, indent=2)
         print()
     else:
-        print("\n".join(["", *summary_lines(result), "", where]))
+        print("\n".join(["", *summary_lines(result), "", report_line]))
     return int(code)
 
 
-def _exit_code(result: RunResult) -> ExitCode:
+def _exit_code_for_run(result: RunResult) -> ExitCode:
     disqualifications = {
         disqualification_of(result, target) for target in result.targets
     }
-    if not result.passes_all_checks or Disqualification.MISSED in disqualifications:
+    if not result.passes_all_checks or Disqualification.MISSED_SLO in disqualifications:
         return ExitCode.CHECK_FAILED
     return ExitCode.OK if result.is_valid else ExitCode.INVALID_MEASUREMENT
 
 
 def diff(arguments: argparse.Namespace) -> int:
     """Print the differences between two runs; the exit code is always 0."""
-    a, b = read_result(arguments.a), read_result(arguments.b)
+    a, b = read_run_result(arguments.a), read_run_result(arguments.b)
     run_changes = manifest_differences(a.manifest, b.manifest)
     metric_changes = metric_differences(a, b)
-    only = sorted({t.name for t in a.targets} ^ {t.name for t in b.targets})
+    unshared = sorted({t.name for t in a.targets} ^ {t.name for t in b.targets})
     runs = {"first": a, "second": b}
     unaudited = [name for name, run in runs.items() if not run.workload.audited]
     if arguments.json:
         lines: list[dict[str, Any]] = [
             {
                 "target": d.target,
-                "load": d.load,
+                "load": d.load_name,
                 "metric": d.metric.name,
                 "finding": d.verdict.outcome.value,
                 "ratio": d.verdict.ratio,
@@ -83,21 +86,25 @@ def diff(arguments: argparse.Namespace) -> int:
             }
             for d in metric_changes
         ]
-        document = {"conditions": run_changes, "only_in_one": only, "figures": lines}
+        document = {
+            "conditions": run_changes,
+            "only_in_one": unshared,
+            "figures": lines,
+        }
         notes = {"not_audited": unaudited} if unaudited else {}
         print(json.dumps(document | notes, indent=2))
         return ExitCode.OK
     print(
-        format_headed_list(
+        format_list_with_heading(
             "The runs differ in", run_changes, "nothing that is recorded"
         )
     )
-    if only:
-        print(f"Only one of them has: {', '.join(only)}\n")
+    if unshared:
+        print(f"Only one of them has: {', '.join(unshared)}\n")
     for name in unaudited:
         print(f"The {name} run was not audited.\n")
     print(
-        format_headed_list(
+        format_list_with_heading(
             "Second over first",
             [d.summary_sentence for d in metric_changes],
             "nothing in both",
@@ -110,10 +117,10 @@ def gate(arguments: argparse.Namespace) -> int:
     """Run `chandlery bench gate`: print each pass/fail condition of a run, and return
     exit code 0 only if all conditions hold.
     """
-    result = read_result(arguments.folder)
-    earlier = None if arguments.against is None else read_result(arguments.against)
-    gate_conditions = evaluate_gate(
-        result, earlier, getattr(arguments, "allow_unaudited", False)
+    result = read_run_result(arguments.folder)
+    baseline = None if arguments.against is None else read_run_result(arguments.against)
+    gate_conditions = evaluate_gate_conditions(
+        result, baseline, getattr(arguments, "allow_unaudited", False)
     )
     code = gate_exit_code(gate_conditions)
     if arguments.json:
@@ -124,10 +131,10 @@ def gate(arguments: argparse.Namespace) -> int:
         print(json.dumps({"passes": code is ExitCode.OK, "conditions": rows}, indent=2))
         return int(code)
     for condition in gate_conditions:
-        labels = {True: "holds ", False: "FAILS ", None: "UNDECIDED"}[condition.holds]
-        print(f"{labels} {condition.name}: {condition.detail}")
-    is_open = code is ExitCode.OK
-    print("the gate is open" if is_open else f"the gate is shut ({int(code)})")
+        label = {True: "holds ", False: "FAILS ", None: "UNDECIDED"}[condition.holds]
+        print(f"{label} {condition.name}: {condition.detail}")
+    has_passed = code is ExitCode.OK
+    print("the gate is open" if has_passed else f"the gate is shut ({int(code)})")
     if any(condition.needs_more_trials for condition in gate_conditions):
         print("more trials: 'count' below [trials] in the scenario, in both runs")
     return int(code)
@@ -135,16 +142,16 @@ def gate(arguments: argparse.Namespace) -> int:
 
 def publish(arguments: argparse.Namespace) -> int:
     """Write a run as a page of documentation."""
-    print(publish_page(read_result(arguments.folder), arguments.to))
+    print(publish_page(read_run_result(arguments.folder), arguments.to))
     return ExitCode.OK
 
 
-def read_result(path: Path) -> RunResult:
+def read_run_result(path: Path) -> RunResult:
     """Return a run's results, from its samples or its published files."""
     return read_run(RunFolder.open(path))
 
 
-def format_headed_list(head: str, lines: list[str], none: str) -> str:
+def format_list_with_heading(head: str, lines: list[str], none: str) -> str:
     """Format a heading and a bulleted list. If `lines` is empty, the text in `none` is
     the only bullet.
     """

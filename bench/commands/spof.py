@@ -29,13 +29,13 @@ from chandlery.bench.analysis.spof import (
     baseline_action_times_s,
     baseline_p99s_ms,
     browser_impact,
-    matrix_as_json,
     operation_verdict,
     recovery_time_s,
-    save_matrices,
+    save_spof_matrices,
+    spof_matrix_as_json,
     with_data_loss_verdict,
 )
-from chandlery.bench.analysis.spof import format_matrix as table_of
+from chandlery.bench.analysis.spof import format_spof_matrix as table_of
 from chandlery.bench.errors import (
     BenchError,
     ExitCode,
@@ -45,25 +45,25 @@ from chandlery.bench.errors import (
 from chandlery.bench.faults.injector import KINDS, FaultUnavailable
 from chandlery.bench.progress import Terminal
 from chandlery.bench.results.descriptor import PRIMARY
-from chandlery.bench.results.folder import command_results_folder
-from chandlery.bench.results.samples import BrowserAction, Record
+from chandlery.bench.results.folder import open_or_create_results_folder
+from chandlery.bench.results.samples import BrowserAction, OperationRecord
 from chandlery.bench.running.session import (
-    AUDIT_READS_MAX,
+    LOST_ORDER_AUDIT_ATTEMPTS_MAX,
     PAUSE_BETWEEN_FAULTS_S,
     RECOVERY_TIMEOUT_S,
-    OrderSource,
-    SteadyLoad,
-    SteadySession,
+    AuditableSession,
+    SteadyLoadPlan,
+    SteadyLoadSession,
+    open_steady_load_session,
     run_event_loop,
-    steady_load,
 )
 from chandlery.bench.targets.spec import (
     TargetSpec,
-    components_of,
-    describe_placements,
+    describe_site_placements,
     parse_local_targets,
+    target_roles_by_component,
 )
-from chandlery.bench.workload.fault_kinds import MACHINE_LOSS
+from chandlery.bench.workload.fault_kinds import MACHINE_LOSS_FAULT
 from chandlery.common.install_info import extras_install_hint
 
 if TYPE_CHECKING:
@@ -72,10 +72,10 @@ if TYPE_CHECKING:
 # Seconds of load before the first fault, used to measure normal latency.
 BASELINE_DURATION_S = 4.0
 TARGET_LIFETIME_S_MAX = 1500.0
-FAULT_DURATION_S_MIN, FAULT_DURATION_S_LIMIT = 5.0, 600.0
-DEFAULT_FAULTS = (MACHINE_LOSS, "pause", "partition")
+FAULT_DURATION_S_MIN, FAULT_DURATION_S_MAX = 5.0, 600.0
+DEFAULT_FAULTS = (MACHINE_LOSS_FAULT, "pause", "partition")
 # Faults for a whole site: all its machines fail, or it is partitioned from the rest.
-DEFAULT_SITE_FAULTS = (MACHINE_LOSS, "partition")
+DEFAULT_SITE_FAULTS = (MACHINE_LOSS_FAULT, "partition")
 
 
 def run(arguments: argparse.Namespace) -> int:
@@ -86,25 +86,18 @@ def run(arguments: argparse.Namespace) -> int:
     cities = getattr(arguments, "sites", "")
     default_faults = DEFAULT_SITE_FAULTS if cities else DEFAULT_FAULTS
     faults = tuple(dict.fromkeys(arguments.fault or default_faults))
-    _check_known_names("there is no fault", faults, KINDS)
+    _reject_unknown_option_values("there is no fault", faults, KINDS)
     names = _parse_site_names(cities, specs)
     for spec in specs:
-        known_names = [*components_of(spec), *names]
-        _check_known_names(f"{spec.name} has no", arguments.component, known_names)
-    check_range("--hold", arguments.hold, FAULT_DURATION_S_MIN, FAULT_DURATION_S_LIMIT)
+        known_names = [*target_roles_by_component(spec), *names]
+        _reject_unknown_option_values(
+            f"{spec.name} has no", arguments.component, known_names
+        )
+    check_range("--hold", arguments.hold, FAULT_DURATION_S_MIN, FAULT_DURATION_S_MAX)
     is_browser = arguments.shopper == "browser"
     if is_browser:
-        if find_spec("selenium") is None:
-            raise BenchError(
-                f"driving a browser needs selenium: {extras_install_hint('browser')}"
-            )
-        from chandlery.bench.running.browser import browser_paths
-
-        browser_paths()
-        for spec in specs:
-            if spec.kind == "synthetic":
-                raise BenchError(f"--shopper browser: {spec.name} has no page")
-    folder = command_results_folder("spof", arguments.into, Path(arguments.out))
+        _check_browser_support(specs)
+    folder = open_or_create_results_folder("spof", arguments.into, Path(arguments.out))
     terminal = Terminal()
     plans = [
         SpofPlan(
@@ -121,22 +114,40 @@ def run(arguments: argparse.Namespace) -> int:
     ]
     matrices = []
     for plan in plans:
-        terminal.prefix = f"{plan.target}: "
+        terminal.activity_prefix = f"{plan.target}: "
         matrices.append(run_event_loop(run_fault_matrix(plan, terminal)))
-        save_matrices(folder / SPOF_FILE, matrices)
-    terminal.prefix = ""
+        save_spof_matrices(folder / SPOF_FILE, matrices)
+    terminal.activity_prefix = ""
     if arguments.json:
-        json.dump([matrix_as_json(matrix) for matrix in matrices], sys.stdout, indent=2)
+        json.dump(
+            [spof_matrix_as_json(matrix) for matrix in matrices], sys.stdout, indent=2
+        )
         print()
     else:
         for matrix in matrices:
             print("\n".join(["", *table_of(matrix)]))
         print(f"\nwritten to {(folder / SPOF_FILE).resolve()}")
-    if any(cell.has_lost_or_duplicated_orders for m in matrices for cell in m.cells):
+    if any(
+        result.has_lost_or_duplicated_orders for m in matrices for result in m.cells
+    ):
         return ExitCode.CHECK_FAILED
     if any(matrix.missing is not None for matrix in matrices):
         return ExitCode.INVALID_MEASUREMENT
     return ExitCode.OK
+
+
+def _check_browser_support(specs: Sequence[TargetSpec]) -> None:
+    """Raise BenchError unless a browser can be driven and every target has a page."""
+    if find_spec("selenium") is None:
+        raise BenchError(
+            f"driving a browser needs selenium: {extras_install_hint('browser')}"
+        )
+    from chandlery.bench.running.browser import browser_paths
+
+    browser_paths()
+    for spec in specs:
+        if spec.kind == "synthetic":
+            raise BenchError(f"--shopper browser: {spec.name} has no page")
 
 
 def _parse_site_names(cities: str, specs: Sequence[TargetSpec]) -> list[str]:
@@ -147,11 +158,11 @@ def _parse_site_names(cities: str, specs: Sequence[TargetSpec]) -> list[str]:
         return []
     from chandlery.bench.workload.sites import parse_sites_option
 
-    describe_placements(parse_sites_option(cities), specs)
+    describe_site_placements(parse_sites_option(cities), specs)
     return [site.name for site in parse_sites_option(cities)]
 
 
-def _check_known_names(
+def _reject_unknown_option_values(
     problem: str, names: Iterable[str], known_names: Iterable[str]
 ) -> None:
     known_names = list(known_names)
@@ -186,9 +197,9 @@ class TargetInstanceResults:
 
     fault_results: list[FaultResult] = field(default_factory=list)
     fault_free_spans: list[TimeSpan] = field(default_factory=list)
-    lost_orders: set[str] = field(default_factory=set)
-    duplicated_orders: set[str] = field(default_factory=set)
-    browser_load: "BrowserLoad | None" = None
+    lost_order_references: set[str] = field(default_factory=set)
+    duplicated_order_references: set[str] = field(default_factory=set)
+    browser_load_generator: "BrowserLoad | None" = None
 
 
 async def run_fault_matrix(plan: SpofPlan, terminal: Terminal) -> SpofMatrix:
@@ -202,7 +213,7 @@ async def run_fault_matrix(plan: SpofPlan, terminal: Terminal) -> SpofMatrix:
         is_complete = False
         while not is_complete:
             number += 1
-            before = len(results)
+            count_before = len(results)
             matrix, is_complete = await _run_faults_on_instance(
                 plan, number, results, terminal
             )
@@ -210,7 +221,7 @@ async def run_fault_matrix(plan: SpofPlan, terminal: Terminal) -> SpofMatrix:
                 terminal.print_line(
                     "did not recover; the next fault gets a fresh target"
                 )
-            if len(results) == before:
+            if len(results) == count_before:
                 break
     except (BenchError, OSError) as error:
         terminal.print_line(f"could not be measured: {error}")
@@ -227,58 +238,59 @@ async def _run_faults_on_instance(
     """
     stage_name = f"stage-{number}"
     folder, rate = plan.folder / stage_name, plan.sessions_per_s
-    load = SteadyLoad(
+    load = SteadyLoadPlan(
         plan.target, folder, TARGET_LIFETIME_S_MAX, rate, plan.faults, sites=plan.sites
     )
-    stage = TargetInstanceResults()
+    instance = TargetInstanceResults()
     async with AsyncExitStack() as stack:
-        session = await stack.enter_async_context(steady_load(load, terminal))
+        session = await stack.enter_async_context(
+            open_steady_load_session(load, terminal)
+        )
         if await session.wait_until_healthy(RECOVERY_TIMEOUT_S) is None:
             raise BenchError("not every operation worked before the first fault")
         if plan.uses_browser:
             from chandlery.bench.running.browser import open_browser_load
 
             terminal("opening the shop's page")
-            opened = open_browser_load(session, load.folder)
-            stage.browser_load = await stack.enter_async_context(opened)
-        quiet_s = session.now_s
+            browser_context = open_browser_load(session, load.folder)
+            instance.browser_load_generator = await stack.enter_async_context(
+                browser_context
+            )
+        baseline_start_s = session.now_s
         await session.wait(BASELINE_DURATION_S)
-        stage.fault_free_spans.append(TimeSpan(quiet_s, session.now_s))
+        instance.fault_free_spans.append(TimeSpan(baseline_start_s, session.now_s))
         has_primary = await session.component_with_role(PRIMARY) is not None
         for component, fault in _untested_faults(plan, session, tested, has_primary):
             terminal(f"{fault} {component}")
-            cell = await _run_one_fault(plan, session, component, fault, stage)
-            stage.fault_results.append(dataclasses.replace(cell, stage=stage_name))
-            if cell.not_run is None and cell.well_again_s is None:
+            result = await _run_one_fault(plan, session, component, fault, instance)
+            instance.fault_results.append(dataclasses.replace(result, stage=stage_name))
+            if result.not_run is None and result.well_again_s is None:
                 break
     # Evaluate the faults only after the load has ended, because operations in progress
     # have no record yet.
     baseline_p99s = baseline_p99s_ms(
-        session.records, session.operations, stage.fault_free_spans
+        session.records, session.operation_names, instance.fault_free_spans
     )
-    with_verdicts = [
-        add_operation_verdicts(cell, session.records, session.operations, baseline_p99s)
-        for cell in stage.fault_results
-    ]
-    with_verdicts, page_usual_s = _evaluate_browser_load(stage, with_verdicts)
+    with_verdicts = _evaluate_operations(session, instance, baseline_p99s)
+    with_verdicts, page_baseline_s = _evaluate_browser_load(instance, with_verdicts)
     tested += with_verdicts
-    for cell in with_verdicts:
-        terminal.print_line(_progress_line(cell))
+    for result in with_verdicts:
+        terminal.print_line(_fault_progress_line(result))
     matrix = SpofMatrix(
         plan.target,
         session.descriptor.durability,
-        session.operations,
+        session.operation_names,
         tuple(tested),
         None,
         baseline_p99s,
-        page_usual_s,
+        page_baseline_s,
     )
     return matrix, not list(_untested_faults(plan, session, tested, has_primary))
 
 
 def _untested_faults(
     plan: SpofPlan,
-    session: SteadySession,
+    session: SteadyLoadSession,
     tested: Sequence[FaultResult],
     has_primary: bool,
 ) -> Iterator[tuple[str, str]]:
@@ -287,7 +299,7 @@ def _untested_faults(
     "primary" is tested as an extra entry after the named components. It stands for
     whichever database is the primary at that time, which changes with each failover.
     """
-    tested_pairs = {(cell.asked, cell.fault) for cell in tested}
+    tested_pairs = {(result.asked, result.fault) for result in tested}
     names = [component.name for component in session.descriptor.components]
     names += [PRIMARY] if has_primary else []
     names += [site.name for site in session.scenario.sites]
@@ -302,34 +314,36 @@ def _untested_faults(
 
 async def _run_one_fault(
     plan: SpofPlan,
-    session: SteadySession,
+    session: SteadyLoadSession,
     component_or_role: str,
     fault: str,
-    stage: TargetInstanceResults,
+    instance: TargetInstanceResults,
 ) -> FaultResult:
     """Inject one fault, undo it, and check for lost or duplicated orders. The effect on
     each operation is added to the result later, by `add_operation_verdicts`.
     """
     browser_load, limits_s = (
-        stage.browser_load,
+        instance.browser_load_generator,
         (plan.fault_duration_s_min, plan.fault_duration_s_max),
     )
-    until = None if browser_load is None else browser_load.wait_for_success
-    cell = await inject_and_recover(session, component_or_role, fault, limits_s, until)
-    if cell.not_run is not None:
-        return cell
-    lost, duplicated = await new_lost_and_duplicated_orders(session, stage)
+    until = None if browser_load is None else browser_load.wait_for_browse_and_purchase
+    result = await inject_and_recover(
+        session, component_or_role, fault, limits_s, until
+    )
+    if result.not_run is not None:
+        return result
+    lost, duplicated = await find_new_order_anomalies(session, instance)
     browser = None
     if browser_load is not None:
         browser = BrowserImpact(
             {}, 0, *await browser_load.count_order_anomalies(session)
         )
     await session.wait(PAUSE_BETWEEN_FAULTS_S)
-    return dataclasses.replace(cell, lost=lost, duplicated=duplicated, seen=browser)
+    return dataclasses.replace(result, lost=lost, duplicated=duplicated, seen=browser)
 
 
 async def inject_and_recover(
-    session: SteadySession,
+    session: SteadyLoadSession,
     asked: str,
     fault: str,
     limits_s: tuple[float, float],
@@ -343,62 +357,62 @@ async def inject_and_recover(
     undone. The callback receives the fault's start time and the seconds left of the
     maximum duration.
     """
-    holder = await session.component_with_role(PRIMARY)
-    component = (holder or asked) if asked == PRIMARY else asked
-    roles = {part.name: part.role for part in session.descriptor.components}
-    held_role = PRIMARY if holder == component else ""
-    cell = FaultResult(component, roles.get(component, ""), held_role, fault, asked)
+    primary = await session.component_with_role(PRIMARY)
+    component = (primary or asked) if asked == PRIMARY else asked
+    roles = {c.name: c.role for c in session.descriptor.components}
+    held_role = PRIMARY if primary == component else ""
+    result = FaultResult(component, roles.get(component, ""), held_role, fault, asked)
     if component == PRIMARY:
-        return dataclasses.replace(cell, not_run="nobody was the primary then")
+        return dataclasses.replace(result, not_run="nobody was the primary then")
     try:
         begun_s, method = await session.begin_fault(fault, component)
     except FaultUnavailable as reason:
-        return dataclasses.replace(cell, not_run=str(reason))
-    at_least_s, at_most_s = limits_s
-    await session.wait(at_least_s)
-    if at_most_s > at_least_s:
+        return dataclasses.replace(result, not_run=str(reason))
+    min_s, max_s = limits_s
+    await session.wait(min_s)
+    if max_s > min_s:
         session.report_progress("held until everything works again")
-        await session.wait_until_healthy(begun_s + at_most_s - session.now_s)
+        await session.wait_until_healthy(begun_s + max_s - session.now_s)
     if until is not None:
-        await until(begun_s, max(0.0, begun_s + at_most_s - session.now_s))
+        await until(begun_s, max(0.0, begun_s + max_s - session.now_s))
     ended_s = await session.end_fault()
     session.report_progress("undone; waiting until everything works")
-    is_well = await session.wait_until_healthy(RECOVERY_TIMEOUT_S) is not None
+    is_healthy = await session.wait_until_healthy(RECOVERY_TIMEOUT_S) is not None
     return dataclasses.replace(
-        cell,
+        result,
         method=method,
         begun_s=begun_s,
         ended_s=ended_s,
         watched_to_s=session.now_s,
-        well_again_s=0.0 if is_well else None,
+        well_again_s=0.0 if is_healthy else None,
     )
 
 
-async def new_lost_and_duplicated_orders(
-    source: OrderSource, shown: TargetInstanceResults
+async def find_new_order_anomalies(
+    source: AuditableSession, shown: TargetInstanceResults
 ) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Return the orders that were lost, and those duplicated, since the last call. If
     orders seem lost, the stored orders are read again, because a node may only be
     lagging.
     """
-    settled = list(source.records)
-    lost, twice = set[str](), set[str]()
-    for attempt in range(AUDIT_READS_MAX):
+    records = list(source.records)
+    lost, duplicated = set[str](), set[str]()
+    for attempt in range(LOST_ORDER_AUDIT_ATTEMPTS_MAX):
         if attempt:
             await source.wait(PAUSE_BETWEEN_FAULTS_S)
-        verdict = check_orders(settled, (await source.audit()).orders)
-        lost = {*verdict.lost, *verdict.altered} - shown.lost_orders
-        twice = set(verdict.duplicated) - shown.duplicated_orders
+        verdict = check_orders(records, (await source.audit()).orders)
+        lost = {*verdict.lost, *verdict.altered} - shown.lost_order_references
+        duplicated = set(verdict.duplicated) - shown.duplicated_order_references
         if not lost:
             break
-    shown.lost_orders |= lost
-    shown.duplicated_orders |= twice
-    return tuple(sorted(lost)), tuple(sorted(twice))
+    shown.lost_order_references |= lost
+    shown.duplicated_order_references |= duplicated
+    return tuple(sorted(lost)), tuple(sorted(duplicated))
 
 
 def add_operation_verdicts(
     cell: FaultResult,
-    records: Sequence[Record],
+    records: Sequence[OperationRecord],
     operations: Sequence[str],
     usual: dict[str, float | None],
 ) -> FaultResult:
@@ -412,46 +426,64 @@ def add_operation_verdicts(
         name: operation_verdict(records, name, span, usual[name], cell.watched_to_s)
         for name in operations
     }
-    again_s = cell.well_again_s
-    if again_s is not None:
-        again_s = recovery_time_s(records, span, cell.watched_to_s)
+    recovery_s = cell.well_again_s
+    if recovery_s is not None:
+        recovery_s = recovery_time_s(records, span, cell.watched_to_s)
     return dataclasses.replace(
         cell,
         operations=with_data_loss_verdict(verdicts, cell.lost),
-        well_again_s=again_s,
+        well_again_s=recovery_s,
     )
 
 
+def _evaluate_operations(
+    session: SteadyLoadSession,
+    instance: TargetInstanceResults,
+    baseline_p99s: dict[str, float | None],
+) -> list[FaultResult]:
+    """Return the instance's fault results with a verdict on each kind of operation."""
+    return [
+        add_operation_verdicts(
+            result, session.records, session.operation_names, baseline_p99s
+        )
+        for result in instance.fault_results
+    ]
+
+
 def _evaluate_browser_load(
-    stage: TargetInstanceResults, results: list[FaultResult]
+    instance: TargetInstanceResults, results: list[FaultResult]
 ) -> tuple[list[FaultResult], dict[str, float]]:
     """Return the results with each fault's impact on browser users, if there were any,
     and the baseline seconds of each browser action.
     """
-    if stage.browser_load is None:
+    if instance.browser_load_generator is None:
         return results, {}
-    actions = stage.browser_load.actions
-    baseline_s = baseline_action_times_s(actions, stage.fault_free_spans[0])
-    with_impact = [_add_browser_impact(cell, actions, baseline_s) for cell in results]
+    actions = instance.browser_load_generator.recorded_actions
+    baseline_s = baseline_action_times_s(actions, instance.fault_free_spans[0])
+    with_impact = [
+        _add_browser_impact(result, actions, baseline_s) for result in results
+    ]
     return with_impact, baseline_s
 
 
 def _add_browser_impact(
-    cell: FaultResult, acts: Sequence[BrowserAction], baseline_s: dict[str, float]
+    result: FaultResult, actions: Sequence[BrowserAction], baseline_s: dict[str, float]
 ) -> FaultResult:
     """Add the delays that browser users experienced to the result of one fault."""
-    if cell.seen is None:
-        return cell
-    span = TimeSpan(cell.begun_s, cell.ended_s)
-    browser = browser_impact(acts, span, baseline_s, cell.watched_to_s)
-    counts = cell.seen.orders_doubled, cell.seen.orders_lost
+    if result.seen is None:
+        return result
+    span = TimeSpan(result.begun_s, result.ended_s)
+    browser = browser_impact(actions, span, baseline_s, result.watched_to_s)
+    counts = result.seen.orders_doubled, result.seen.orders_lost
     return dataclasses.replace(
-        cell, seen=BrowserImpact(browser.without_s, browser.pages_lost, *counts)
+        result, seen=BrowserImpact(browser.without_s, browser.pages_lost, *counts)
     )
 
 
-def _progress_line(cell: FaultResult) -> str:
-    label = f"{cell.fault} {cell.component}" + (f" ({cell.office})" * bool(cell.office))
-    if cell.not_run is not None:
-        return f"{label}: not run, {cell.not_run}"
-    return f"{label}: {cell.worst_impact.value}"
+def _fault_progress_line(result: FaultResult) -> str:
+    label = f"{result.fault} {result.component}" + (
+        f" ({result.office})" * bool(result.office)
+    )
+    if result.not_run is not None:
+        return f"{label}: not run, {result.not_run}"
+    return f"{label}: {result.worst_impact.value}"

@@ -14,9 +14,17 @@ from typing import Any
 
 from chandlery.bench.clients.interface import ProgressCallback
 from chandlery.bench.errors import BenchError
-from chandlery.bench.harness.loading import WorkloadFile, changed_files, load_workload
-from chandlery.bench.targets.spec import TargetSpec, application_errors, parse_target
-from chandlery.bench.workload.profile import Application, WorkloadProfile
+from chandlery.bench.harness.loading import (
+    WorkloadFile,
+    load_workload,
+    workload_files_changed_since_run,
+)
+from chandlery.bench.targets.spec import (
+    TargetSpec,
+    parse_target,
+    unrunnable_application_errors,
+)
+from chandlery.bench.workload.profile import UserApplication, WorkloadProfile
 
 SERVICE_DIGEST_KEY = "service_sha256"
 """The manifest's key for the digest of `--service`, which may contain a secret."""
@@ -27,13 +35,15 @@ class WorkloadOptions:
     """The values of `--workload` and `--service`."""
 
     path: Path | None = None
-    service: str = ""
+    service_command: str = ""
 
     @property
     def service_digest(self) -> str | None:
         """The SHA-256 of `--service`, or None without that option."""
         return (
-            hashlib.sha256(self.service.encode()).hexdigest() if self.service else None
+            hashlib.sha256(self.service_command.encode()).hexdigest()
+            if self.service_command
+            else None
         )
 
 
@@ -44,13 +54,13 @@ NO_WORKLOAD_OPTIONS = WorkloadOptions()
 class ChosenWorkload:
     """A user's workload, with what the targets need to run its application."""
 
-    file: WorkloadFile
-    application: Application
+    loaded_file: WorkloadFile
+    application: UserApplication
     service_digest: str | None = None
 
-    def supports(self, spec: TargetSpec) -> bool:
+    def supports_target_backend(self, spec: TargetSpec) -> bool:
         """Return whether the file has a class for the target's backend."""
-        classes = {"chain": self.file.chain, "central": self.file.service}
+        classes = {"chain": self.loaded_file.chain, "central": self.loaded_file.service}
         return not spec.backend or classes[spec.backend] is not None
 
     def supported_targets(self, texts: Sequence[str]) -> tuple[str, ...]:
@@ -61,31 +71,39 @@ class ChosenWorkload:
         return tuple(usable or texts)
 
     def _target_errors(self, spec: TargetSpec) -> list[str]:
-        if not self.supports(spec):
-            needed = "ChainWorkload" if spec.backend == "chain" else "ServiceWorkload"
-            name = self.file.source.path.name
-            return [f"the target {spec.name} needs a {needed}, and {name} has none"]
-        return application_errors([replace(spec, application=self.application)])
+        if not self.supports_target_backend(spec):
+            class_name = (
+                "ChainWorkload" if spec.backend == "chain" else "ServiceWorkload"
+            )
+            name = self.loaded_file.source.path.name
+            return [f"the target {spec.name} needs a {class_name}, and {name} has none"]
+        return unrunnable_application_errors(
+            [replace(spec, application=self.application)]
+        )
 
     def compatibility_errors(self, specs: Sequence[TargetSpec]) -> list[str]:
         """Return a message for each target that cannot run the workload."""
         return [error for spec in specs for error in self._target_errors(spec)]
 
 
-def with_workload(
+def targets_with_workload(
     specs: Sequence[TargetSpec], workload: ChosenWorkload | None
 ) -> list[TargetSpec]:
     """Return the targets with the workload's application. Raises BenchError if one of
     them cannot run the workload, or needs one and there is none.
     """
     errors = (
-        workload.compatibility_errors(specs) if workload else application_errors(specs)
+        workload.compatibility_errors(specs)
+        if workload
+        else unrunnable_application_errors(specs)
     )
     if errors:
         raise BenchError("; ".join(errors))
     if workload is None:
         return list(specs)
-    key_files = tuple({Path(spec.accounts) for spec in specs if spec.accounts})
+    key_files = tuple(
+        {Path(spec.accounts_file) for spec in specs if spec.accounts_file}
+    )
     application = replace(workload.application, private_files=key_files)
     return [replace(spec, application=application) for spec in specs]
 
@@ -93,19 +111,21 @@ def with_workload(
 def load_chosen_workload(options: WorkloadOptions) -> ChosenWorkload | None:
     """Execute the file that `--workload` names. Return None for the built-in shop."""
     if options.path is None:
-        if options.service:
+        if options.service_command:
             raise BenchError("--service needs --workload")
         return None
     file = load_workload(options.path)
-    application = Application(file.source.path.parent)
+    application = UserApplication(file.source.path.parent)
     if file.service is not None:
         try:
-            command = tuple(shlex.split(options.service or file.service.command))
+            command = tuple(
+                shlex.split(options.service_command or file.service.command)
+            )
         except ValueError as error:
             raise BenchError(f"the service's command is incomplete: {error}") from None
         health_path = file.service.health_path
         application = replace(application, command=command, health_path=health_path)
-    elif options.service:
+    elif options.service_command:
         raise BenchError(f"--service: {options.path} defines no ServiceWorkload")
     return ChosenWorkload(file, application, options.service_digest)
 
@@ -115,7 +135,7 @@ def load_stored_workload(
     manifest: Mapping[str, Any],
     run: Path,
     options: WorkloadOptions,
-    say: ProgressCallback,
+    progress: ProgressCallback,
 ) -> ChosenWorkload | None:
     """Execute the workload of the stored run in the folder `run`, if it is unchanged.
     `options` may say where the file is now.
@@ -133,12 +153,12 @@ def load_stored_workload(
             f"{run} used the workload {path}, which is missing or came with the run; "
             "name the file to execute with --workload"
         )
-    if changed := changed_files(profile, path):
+    if changed := workload_files_changed_since_run(profile, path):
         raise BenchError(
             f"{', '.join(map(str, changed))} changed after {run} was begun, so it is "
             "not executed: restore it, or begin a new run"
         )
     if manifest.get(SERVICE_DIGEST_KEY) != options.service_digest:
         raise BenchError(f"{run} was begun with another --service; repeat that option")
-    say(f"executing the workload {path}, which is unchanged")
+    progress(f"executing the workload {path}, which is unchanged")
     return load_chosen_workload(replace(options, path=path))

@@ -1,8 +1,8 @@
 """Drops and counts a component's packets, and counts its fsyncs, in the kernel.
 
     with Cgroups.with_unique_folder() as cgroups:  # around the target's start and stop
-        cgroups.isolate("node1")
-        cgroups.heal()
+        cgroups.drop_all_packets("node1")
+        cgroups.remove_packet_filters()
 
 Supervisors put each component in its own cgroup if CHANDLERY_CGROUP names a cgroup2
 folder. All components of a local target communicate over loopback, so a small eBPF
@@ -51,7 +51,7 @@ MAP_TYPE_ARRAY, PROG_TYPE_CGROUP_SKB = 2, 8
 BPF_ALLOW_MULTI_FLAG = 2
 BPF_ATTRIBUTE_BYTES = 128
 BPF_PROGRAM_LICENCE = b"Apache-2.0"
-PORTS_MAX = 64
+PORTS_PER_FILTER_MAX = 64
 
 # Byte offsets of the ports in an IPv4 packet without IP options, as used on loopback.
 SOURCE_PORT_OFFSET, DESTINATION_PORT_OFFSET = 20, 22
@@ -59,7 +59,7 @@ BPF_HELPER_MAP_LOOKUP, BPF_HELPER_RANDOM, BPF_HELPER_LOAD_BYTES = 1, 7, 26
 R0, R1, R2, R3, R4, R6, R7, FRAME_POINTER = 0, 1, 2, 3, 4, 6, 7, 10
 
 CGROUP_EMPTY_TIMEOUT_S = 5.0
-POLL_INTERVAL_S = 0.05
+CGROUP_EMPTY_POLL_INTERVAL_S = 0.05
 
 SYS_PERF_EVENT_OPEN = {"x86_64": 298, "aarch64": 241}.get(platform.machine())
 PERF_EVENT_TYPE_TRACEPOINT = 2
@@ -127,29 +127,29 @@ def packet_drop_program(
     """Return an eBPF program that drops a fraction of the packets. With `ports`, it
     affects only packets that have one of those ports at byte offset `at`.
     """
-    if len(ports) > PORTS_MAX:
-        raise ValueError(f"at most {PORTS_MAX} ports in one filter")
-    chance = DROP_PACKET
+    if len(ports) > PORTS_PER_FILTER_MAX:
+        raise ValueError(f"at most {PORTS_PER_FILTER_MAX} ports in one filter")
+    drop_code = DROP_PACKET
     if share < 1.0:
         limit = int(share * 2**32)
         limit = limit - 2**32 if limit >= 2**31 else limit
         # Drop the packet if a random 32-bit number is below `limit`; otherwise let it
         # pass.
-        chance = _bpf_call_helper(BPF_HELPER_RANDOM) + _encode_bpf_instruction(
+        drop_code = _bpf_call_helper(BPF_HELPER_RANDOM) + _encode_bpf_instruction(
             0xA6, R0, offset=2, value=limit
         )
-        chance += PASS_PACKET + DROP_PACKET
+        drop_code += PASS_PACKET + DROP_PACKET
     if not ports:
-        return chance
-    return _port_match_instructions(ports, at) + PASS_PACKET + chance
+        return drop_code
+    return _port_match_instructions(ports, at) + PASS_PACKET + drop_code
 
 
-def _port_match_instructions(ports: Sequence[int], at: int) -> bytes:
+def _port_match_instructions(ports: Sequence[int], port_offset: int) -> bytes:
     """Return eBPF code that compares a packet's port with `ports`. On a match, the
     program jumps over the two instructions that follow this code.
     """
     load = (
-        _bpf_move_immediate(R2, at)
+        _bpf_move_immediate(R2, port_offset)
         + _bpf_move_register(R3, FRAME_POINTER)
         + _bpf_add_immediate(R3, -8)
         + _bpf_move_immediate(R4, 2)
@@ -216,8 +216,8 @@ def read_bpf_counter(counter: int) -> int:
     """Return the value of a counter that `make_bpf_counter` created."""
     key = ctypes.create_string_buffer(4)
     value = ctypes.create_string_buffer(8)
-    where = (ctypes.addressof(key), ctypes.addressof(value))
-    _bpf_syscall(MAP_LOOKUP, struct.pack("<IIQQQ", counter, 0, *where, 0))
+    pointers = (ctypes.addressof(key), ctypes.addressof(value))
+    _bpf_syscall(MAP_LOOKUP, struct.pack("<IIQQQ", counter, 0, *pointers, 0))
     return int(struct.unpack("<Q", value.raw)[0])
 
 
@@ -242,12 +242,14 @@ def _bpf_syscall(
         raise BpfError(errno.ENOSYS, f"no bpf(2) known for {platform.machine()}")
     padded = attributes.ljust(BPF_ATTRIBUTE_BYTES, b"\0")
     buffer = ctypes.create_string_buffer(padded, BPF_ATTRIBUTE_BYTES)
-    result, number = _syscall(SYS_BPF, command, buffer, BPF_ATTRIBUTE_BYTES)
+    result, error_code = _syscall(SYS_BPF, command, buffer, BPF_ATTRIBUTE_BYTES)
     if result < 0:
         verifier_log = (
             log.value.decode(errors="replace").strip() if log is not None else ""
         )
-        raise BpfError(number, f"bpf: {os.strerror(number)}. {verifier_log}".strip())
+        raise BpfError(
+            error_code, f"bpf: {os.strerror(error_code)}. {verifier_log}".strip()
+        )
     return result
 
 
@@ -287,7 +289,7 @@ class Cgroups:
     supervisor.
     """
 
-    method = "kernel"
+    injection_method = "kernel"
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -295,7 +297,7 @@ class Cgroups:
         self._packet_filters: list[_AttachedProgram] = []
         self._sent_byte_counters: dict[str, tuple[int, _AttachedProgram]] = {}
         self._previous_cgroup_env_value: str | None = None
-        self._views_with_own_filters: list[Cgroups] = []
+        self._packet_filter_scopes: list[Cgroups] = []
 
     @classmethod
     def with_unique_folder(cls) -> "Cgroups":
@@ -323,18 +325,18 @@ class Cgroups:
         self.close()
         _remove_cgroups(self.folder)
 
-    def view_with_own_filters(self) -> "Cgroups":
+    def new_packet_filter_scope(self) -> "Cgroups":
         """Return a view of the same cgroups whose filters can be removed separately.
         It is closed together with this object at the latest.
         """
-        self._views_with_own_filters.append(Cgroups(self.folder))
-        return self._views_with_own_filters[-1]
+        self._packet_filter_scopes.append(Cgroups(self.folder))
+        return self._packet_filter_scopes[-1]
 
     def close(self) -> None:
         """Undo every partition, stop counting, close all descriptors."""
-        while self._views_with_own_filters:
-            self._views_with_own_filters.pop().close()
-        self.heal()
+        while self._packet_filter_scopes:
+            self._packet_filter_scopes.pop().close()
+        self.remove_packet_filters()
         for counter, attached in self._sent_byte_counters.values():
             attached.remove()
             os.close(counter)
@@ -343,7 +345,7 @@ class Cgroups:
             os.close(descriptor)
         self._cgroup_fds.clear()
 
-    def path(self, component: str) -> Path:
+    def component_cgroup_path(self, component: str) -> Path:
         """Return a component's cgroup, or raise BenchError if it has none."""
         path = self.folder / component
         if not path.is_dir():
@@ -353,7 +355,7 @@ class Cgroups:
             )
         return path
 
-    def isolate(
+    def drop_all_packets(
         self, component: str, ways: Iterable[PacketDirection] = BOTH_DIRECTIONS
     ) -> None:
         """Drop all packets of a component in the directions `ways`, by default both."""
@@ -377,12 +379,12 @@ class Cgroups:
             packet_drop_program(1.0, ports, SOURCE_PORT_OFFSET),
         )
 
-    def heal(self) -> None:
+    def remove_packet_filters(self) -> None:
         """Remove all filters."""
         while self._packet_filters:
             self._packet_filters.pop().remove()
 
-    def count(self, components: Iterable[str]) -> None:
+    def start_counting_sent_bytes(self, components: Iterable[str]) -> None:
         """Start counting the bytes that these components send."""
         for component in components:
             if component not in self._sent_byte_counters:
@@ -394,7 +396,7 @@ class Cgroups:
 
     def sent_bytes(self) -> dict[str, int]:
         """Return the bytes, including headers, that each component has sent since the
-        `count` method was called.
+        `start_counting_sent_bytes` method was called.
         """
         return {
             name: read_bpf_counter(counter)
@@ -412,11 +414,11 @@ class Cgroups:
         self, component: str, direction: PacketDirection, program: bytes
     ) -> _AttachedProgram:
         if component not in self._cgroup_fds:
-            path = self.path(component)
+            path = self.component_cgroup_path(component)
             self._cgroup_fds[component] = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-        loaded = load_bpf_program(program)
-        attach_program(self._cgroup_fds[component], loaded, direction)
-        return _AttachedProgram(self._cgroup_fds[component], loaded, direction)
+        program_fd = load_bpf_program(program)
+        attach_program(self._cgroup_fds[component], program_fd, direction)
+        return _AttachedProgram(self._cgroup_fds[component], program_fd, direction)
 
 
 def why_no_cgroups() -> str | None:
@@ -462,7 +464,7 @@ def _remove_cgroups(folder: Path) -> None:
             # Leave the cgroup in place. Removing it would require killing processes
             # that this module did not start.
             return
-        time.sleep(POLL_INTERVAL_S)
+        time.sleep(CGROUP_EMPTY_POLL_INTERVAL_S)
 
 
 # Counting fsyncs
@@ -504,11 +506,11 @@ class FsyncCounter:
     def _open_perf_counters(self, name: str, path: Path) -> None:
         cgroup = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
         try:
-            for number in _fsync_tracepoint_ids():
+            for tracepoint in _fsync_tracepoint_ids():
                 # A perf counter for a cgroup covers one CPU, so open one for each CPU.
                 for cpu in range(os.cpu_count() or 1):
                     self._perf_counter_fds[name].append(
-                        _open_counter(number, cgroup, cpu)
+                        _open_tracepoint_counter(tracepoint, cgroup, cpu)
                     )
         finally:
             os.close(cgroup)
@@ -522,12 +524,12 @@ def why_no_fsync_counter() -> str | None:
     if SYS_PERF_EVENT_OPEN is None:
         return f"no perf_event_open(2) known for {platform.machine()}"
     try:
-        numbers = _fsync_tracepoint_ids()
+        tracepoints = _fsync_tracepoint_ids()
     except (OSError, ValueError, subprocess.SubprocessError) as error:
         return f"the kernel's tracepoints cannot be read: {error}"
     return (
         None
-        if len(numbers) == len(FSYNC_SYSCALLS)
+        if len(tracepoints) == len(FSYNC_SYSCALLS)
         else "the kernel traces no system calls"
     )
 
@@ -551,7 +553,7 @@ def _fsync_tracepoint_ids() -> tuple[int, ...]:
     return tuple(int(word) for word in completed.stdout.split())
 
 
-def _open_counter(tracepoint: int, cgroup: int, cpu: int) -> int:
+def _open_tracepoint_counter(tracepoint: int, cgroup: int, cpu: int) -> int:
     attributes = struct.pack(
         "<IIQQQQQ",
         PERF_EVENT_TYPE_TRACEPOINT,
@@ -564,7 +566,7 @@ def _open_counter(tracepoint: int, cgroup: int, cpu: int) -> int:
     ).ljust(PERF_ATTRIBUTE_BYTES, b"\0")
     buffer = ctypes.create_string_buffer(attributes, PERF_ATTRIBUTE_BYTES)
     flags = FLAG_PID_CGROUP | FLAG_CLOEXEC
-    opened, number = _syscall(SYS_PERF_EVENT_OPEN, buffer, cgroup, cpu, -1, flags)
-    if opened < 0:
-        raise OSError(number, f"perf_event_open: {os.strerror(number)}")
-    return opened
+    fd, error_code = _syscall(SYS_PERF_EVENT_OPEN, buffer, cgroup, cpu, -1, flags)
+    if fd < 0:
+        raise OSError(error_code, f"perf_event_open: {os.strerror(error_code)}")
+    return fd

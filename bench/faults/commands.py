@@ -1,6 +1,6 @@
 """Injects and heals a fault with a scenario's shell commands.
 
-    async with injecting_command_fault(fault, log, on_unhealed):
+    async with injecting_fault_via_shell(fault, log, on_unhealed):
         await asyncio.sleep(10)
 
 The shell for `heal` starts before `inject`, in its own session, and waits for its
@@ -29,12 +29,12 @@ from chandlery.bench.workload.scenario import Fault, Scenario
 from chandlery.common.redaction import REDACTED, redact_arguments
 
 LOG_FILE = "commands.log"
-OUTPUT_BYTES_MAX = 1 << 20
-POLL_INTERVAL_S = 0.02
+COMMAND_OUTPUT_BYTES_MAX = 1 << 20
+COMMAND_EXIT_POLL_INTERVAL_S = 0.02
 COMMAND_ENV_VAR = "CHANDLERY_FAULT_COMMAND"
 # The command runs in a subshell and writes to standard error. Only the outer shell
 # holds standard output, so servers that the command leaves running do not inherit it.
-SHELL_SCRIPT = (
+DEFERRED_COMMAND_SCRIPT = (
     f"read -r _; _c=${COMMAND_ENV_VAR}; unset {COMMAND_ENV_VAR}; "
     '(eval "$_c") </dev/null >&2; exit $?'
 )
@@ -60,11 +60,11 @@ class PrestartedShell:
     def __init__(
         self, name: str, command: str, before: "PrestartedShell | None" = None
     ) -> None:
-        self._name, self._command = name, command
+        self._command_name, self._command = name, command
         # A pipe would stay open in a server that the command leaves running.
         self._output = tempfile.TemporaryFile()  # noqa: SIM115
         self._process: subprocess.Popen[bytes] = subprocess.Popen(
-            ["/bin/sh", "-c", SHELL_SCRIPT],
+            ["/bin/sh", "-c", DEFERRED_COMMAND_SCRIPT],
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL if before is None else before._process.stdin,
             stderr=self._output,
@@ -80,7 +80,7 @@ class PrestartedShell:
     async def wait_for_exit(self, end_s: float) -> None:
         """Wait until the command has ended, or until the monotonic time `end_s`."""
         while self._process.poll() is None and time.monotonic() < end_s:  # noqa: ASYNC110
-            await asyncio.sleep(POLL_INTERVAL_S)
+            await asyncio.sleep(COMMAND_EXIT_POLL_INTERVAL_S)
 
     def close(self, log: Path) -> str | None:
         """Kill the command if it still runs, and append its output to `log`. Return
@@ -94,14 +94,18 @@ class PrestartedShell:
                 os.killpg(self._process.pid, signal.SIGKILL)
             self._process.wait()
         with self._output as output:
-            data = os.pread(output.fileno(), OUTPUT_BYTES_MAX, 0)
+            data = os.pread(output.fileno(), COMMAND_OUTPUT_BYTES_MAX, 0)
         text = redact_output(self._command, data.decode(errors="replace"))
         with open(log, "a", encoding="utf-8", opener=_open_owner_only_file) as file:
-            file.write(f"== {self._name} {problem}\n{text.rstrip()}\n")
+            file.write(f"== {self._command_name} {problem}\n{text.rstrip()}\n")
         if code is None:
             problem = "exceeded command_timeout_s"
-        where = "/".join(log.parts[-3:])
-        return None if code == 0 else f"the {self._name} command {problem}; see {where}"
+        log_name = "/".join(log.parts[-3:])
+        return (
+            None
+            if code == 0
+            else f"the {self._command_name} command {problem}; see {log_name}"
+        )
 
 
 def _open_owner_only_file(path: str, flags: int) -> int:
@@ -112,7 +116,7 @@ def redact_output(command: str, output: str) -> str:
     """Return a command's output without the command's likely secrets, and without the
     values of the environment variables that it names.
     """
-    secrets = [found.strip("'\"") for found in _NAMED_SECRET_PATTERN.findall(command)]
+    secrets = [m.strip("'\"") for m in _NAMED_SECRET_PATTERN.findall(command)]
     secrets += [secret.partition(":")[2] for secret in secrets]
     secrets += [os.environ.get(name, "") for name in re.findall(r"\$\{?(\w+)", command)]
     for secret in sorted(secrets, key=len, reverse=True):
@@ -121,7 +125,7 @@ def redact_output(command: str, output: str) -> str:
 
 
 @asynccontextmanager
-async def injecting_command_fault(
+async def injecting_fault_via_shell(
     fault: Fault, log: Path, on_unhealed: Callable[[str], None]
 ) -> AsyncIterator[None]:
     """Run the fault's `inject` command, then the block, then its `heal` command.
@@ -142,28 +146,28 @@ async def injecting_command_fault(
         yield
     finally:
         heal.start_command()
-        end_s = time.monotonic() + fault.command_timeout_s
+        deadline_s = time.monotonic() + fault.command_timeout_s
         try:
-            await heal.wait_for_exit(end_s)
+            await heal.wait_for_exit(deadline_s)
         finally:
             # If Ctrl-C arrives while the command runs, keep waiting for it.
-            await heal.wait_for_exit(end_s)
+            await heal.wait_for_exit(deadline_s)
             if (problem := heal.close(log)) is not None:
                 on_unhealed(problem)
 
 
-def without_commands(scenario: Scenario) -> Scenario:
+def redact_fault_commands(scenario: Scenario) -> Scenario:
     """Return the scenario with a placeholder instead of each command, for storage."""
     if not any(fault.inject for fault in scenario.faults):
         return scenario
     import tomlkit
 
     # Writing the text anew also drops its comments, which may hold older commands.
-    tables, hidden = (
+    tables, redacted = (
         tomlkit.parse(scenario.source).unwrap(),
         {"inject": REDACTED, "heal": REDACTED},
     )
-    tables["fault"] = [t | hidden if t.get("inject") else t for t in tables["fault"]]
+    tables["fault"] = [t | redacted if t.get("inject") else t for t in tables["fault"]]
     faults = tuple(
         replace(fault, inject=REDACTED, heal=REDACTED) if fault.inject else fault
         for fault in scenario.faults
@@ -171,7 +175,7 @@ def without_commands(scenario: Scenario) -> Scenario:
     return replace(scenario, faults=faults, source=tomlkit.dumps(tables))
 
 
-def with_commands(stored: Scenario, named: Scenario | None) -> Scenario:
+def restore_fault_commands(stored: Scenario, named: Scenario | None) -> Scenario:
     """Return a stored run's scenario with the commands of the scenario that the user
     named. Commands in a stored run never run, because somebody else may have put them
     there. Raises BenchError if the run needs commands and `named` lacks them.
@@ -183,35 +187,37 @@ def with_commands(stored: Scenario, named: Scenario | None) -> Scenario:
             "this run injected faults with shell commands, which runs do not store; "
             "allow them by naming your scenario file with --scenario FILE"
         )
-    if without_commands(named).faults != without_commands(stored).faults:
+    if redact_fault_commands(named).faults != redact_fault_commands(stored).faults:
         raise BenchError("--scenario: its faults differ from those of the run")
     return replace(stored, faults=named.faults)
 
 
-def command_errors(scenario: Scenario, external: list[str], where: str) -> list[str]:
+def command_and_external_target_errors(
+    scenario: Scenario, external: list[str], where: str
+) -> list[str]:
     """Return the errors in a scenario's commands and `[[external]]` tables. `external`
     names the run's targets that the benchmark does not start.
     """
-    lines, hint = (
+    errors, hint = (
         [],
         f"this run's external targets are: {', '.join(external) or 'none'}",
     )
     for number, fault in enumerate(scenario.faults):
         if REDACTED in (fault.inject, fault.heal):
-            lines.append(
+            errors.append(
                 f"{where}.fault[{number}]: runs store no commands; replace {REDACTED} "
                 "with your own"
             )
         elif fault.inject and not set(fault.targets) <= set(external):
-            lines.append(
+            errors.append(
                 f"{where}.fault[{number}].targets: commands are for external targets; "
                 f"{hint}"
             )
-    declared_targets = [one.target for one in scenario.externals or () if one.target]
+    declared_targets = [e.target for e in scenario.externals or () if e.target]
     for number, name in enumerate(declared_targets):
         if name not in external or name in declared_targets[:number]:
-            lines.append(
+            errors.append(
                 f"{where}.external[{number}].target: name one external target, once; "
                 f"{hint}"
             )
-    return lines
+    return errors

@@ -4,9 +4,9 @@
 stay in the page cache, so a program that trusts a later successful fsync loses data, as
 on a real disk (PostgreSQL's "fsyncgate", 2018).
 
-`SmallDisk` moves a node's folder onto a small tmpfs before the node starts. A ballast
-file can then take the remaining space, so that the node gets ENOSPC. Mounting needs
-root. The data survives kill -9 of the node, but not a reboot.
+`FillableTmpfsDisk` moves a node's folder onto a small tmpfs before the node starts. A
+ballast file can then take the remaining space, so that the node gets ENOSPC. Mounting
+needs root. The data survives kill -9 of the node, but not a reboot.
 
 `ClockShifter` preloads a small library (`preload.c`, compiled here) that overrides the
 C library's wall clock. Time namespaces cannot shift that clock, and reading it makes no
@@ -35,17 +35,17 @@ import psutil
 from chandlery.bench.errors import BenchError
 
 FSYNC_SYSCALLS = "fsync,fdatasync,sync_file_range"
-ATTACH_TIMEOUT_S = 20.0
-DETACH_TIMEOUT_S = 10.0
+STRACE_ATTACH_TIMEOUT_S = 20.0
+STRACE_DETACH_TIMEOUT_S = 10.0
 STRACE_ATTACHED_PATTERN = re.compile(rb"Process (\d+) attached|PTRACE_SEIZE, (\d+)\)")
 PTRACE_SCOPE_PATH = Path("/proc/sys/kernel/yama/ptrace_scope")
 
-DISK_SIZE_MB = 192
+TMPFS_DISK_SIZE_MB = 192
 BALLAST_FILE = "ballast"
 BALLAST_CHUNK = bytes(1 << 20)
 
-PRELOAD_SOURCE = Path(__file__).with_name("preload.c")
-CLOCK_OFFSET_ROW = struct.Struct("=qq")
+CLOCK_LIBRARY_SOURCE_PATH = Path(__file__).with_name("preload.c")
+PID_CLOCK_OFFSET_STRUCT = struct.Struct("=qq")
 CLOCK_OFFSET_ROWS_MAX = 256
 COMPILE_TIMEOUT_S = 60
 
@@ -65,7 +65,7 @@ class FsyncErrorInjector:
         pids = process_tree_pids(roots)
         argv = ["strace", "-f", "-e", f"trace={FSYNC_SYSCALLS}", "-e", "signal=none"]
         argv += ["-e", f"inject={FSYNC_SYSCALLS}:error=EIO", "-o", os.devnull]
-        argv += [word for one in pids for word in ("-p", str(one))]
+        argv += [arg for pid in pids for arg in ("-p", str(pid))]
         strace = await asyncio.create_subprocess_exec(
             *argv,
             stdin=asyncio.subprocess.DEVNULL,
@@ -73,19 +73,19 @@ class FsyncErrorInjector:
             stderr=asyncio.subprocess.PIPE,
             start_new_session=True,
         )
-        disk = cls(strace)
+        injector = cls(strace)
         try:
-            async with asyncio.timeout(ATTACH_TIMEOUT_S):
-                await disk._wait_until_attached(set(pids))
+            async with asyncio.timeout(STRACE_ATTACH_TIMEOUT_S):
+                await injector._wait_until_attached(set(pids))
         except TimeoutError:
-            await disk.detach()
+            await injector.detach()
             raise BenchError(
-                f"strace did not attach within {ATTACH_TIMEOUT_S:g} s"
+                f"strace did not attach within {STRACE_ATTACH_TIMEOUT_S:g} s"
             ) from None
         except BaseException:
-            await disk.detach()
+            await injector.detach()
             raise
-        return disk
+        return injector
 
     async def detach(self) -> None:
         """Stop injecting fsync errors by detaching strace from the processes."""
@@ -93,7 +93,7 @@ class FsyncErrorInjector:
             with suppress(ProcessLookupError):
                 self._strace.terminate()
             try:
-                async with asyncio.timeout(DETACH_TIMEOUT_S):
+                async with asyncio.timeout(STRACE_DETACH_TIMEOUT_S):
                     await self._strace.wait()
             except TimeoutError:
                 with suppress(ProcessLookupError):
@@ -107,17 +107,17 @@ class FsyncErrorInjector:
         """Read strace's output until it has reported on attaching to each of `pids`."""
         stderr = self._strace.stderr
         assert stderr is not None, "asked for above"
-        reported_pids, last, attached_count = set[int](), b"", 0
+        reported_pids, last_line, attached_count = set[int](), b"", 0
         while not pids <= reported_pids:
             line = await stderr.readline()
             if not line:
                 break
-            last = line
+            last_line = line
             if match := STRACE_ATTACHED_PATTERN.search(line):
                 reported_pids.add(int(match[1] or match[2]))
                 attached_count += match[1] is not None
         if not attached_count:
-            message = last.decode(errors="replace").strip()
+            message = last_line.decode(errors="replace").strip()
             raise BenchError(f"strace cannot attach: {message}")
         self._output_drain_task = asyncio.create_task(stderr.read())
 
@@ -149,21 +149,28 @@ def why_no_strace() -> str | None:
     return None
 
 
-class SmallDisk:
+class FillableTmpfsDisk:
     """A folder on a small tmpfs that can be filled on demand."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
 
     @classmethod
-    def mount_at(cls, folder: Path) -> "SmallDisk":
+    def mount_at(cls, folder: Path) -> "FillableTmpfsDisk":
         """Mount a small tmpfs at `folder`, keeping the folder's content. Raises
         BenchError on failure.
         """
         backup = folder.with_name(folder.name + ".aside")
         folder.rename(backup)
         folder.mkdir(mode=0o700)
-        argv = ["mount", "-t", "tmpfs", "-o", f"size={DISK_SIZE_MB}m,mode=700", "tmpfs"]
+        argv = [
+            "mount",
+            "-t",
+            "tmpfs",
+            "-o",
+            f"size={TMPFS_DISK_SIZE_MB}m,mode=700",
+            "tmpfs",
+        ]
         completed = subprocess.run(
             [*argv, str(folder)], capture_output=True, text=True, check=False
         )
@@ -224,9 +231,9 @@ class ClockShifter:
 
     def __init__(self, folder: Path) -> None:
         """Compile the clock library into a folder that the processes can read."""
-        library = compile_preload_library(PRELOAD_SOURCE, folder)
+        library = compile_preload_library(CLOCK_LIBRARY_SOURCE_PATH, folder)
         self._offset_table_path = folder / "clocks"
-        self._offset_rows_by_owner: dict[str, list[bytes]] = {}
+        self._packed_offsets_by_component: dict[str, list[bytes]] = {}
         self.reset()
         self._offset_table_path.chmod(0o755)
         self.environment = {
@@ -238,15 +245,17 @@ class ClockShifter:
         """Set the clocks of `pids` ahead by `by_s` seconds, and reset the other clocks
         that `owner` has set.
         """
-        self._offset_rows_by_owner[owner] = [
-            CLOCK_OFFSET_ROW.pack(pid, int(by_s * 1e9)) for pid in pids
+        self._packed_offsets_by_component[owner] = [
+            PID_CLOCK_OFFSET_STRUCT.pack(pid, int(by_s * 1e9)) for pid in pids
         ]
-        rows = [row for owned in self._offset_rows_by_owner.values() for row in owned]
+        rows = [
+            row for group in self._packed_offsets_by_component.values() for row in group
+        ]
         self._write_offset_table(b"".join(rows[:CLOCK_OFFSET_ROWS_MAX]))
 
     def reset(self) -> None:
         """Reset all clocks."""
-        self._offset_rows_by_owner.clear()
+        self._packed_offsets_by_component.clear()
         self._write_offset_table(b"")
 
     def _write_offset_table(self, rows: bytes) -> None:
@@ -256,14 +265,14 @@ class ClockShifter:
         try:
             os.pwrite(
                 table,
-                rows.ljust(CLOCK_OFFSET_ROWS_MAX * CLOCK_OFFSET_ROW.size, b"\0"),
+                rows.ljust(CLOCK_OFFSET_ROWS_MAX * PID_CLOCK_OFFSET_STRUCT.size, b"\0"),
                 0,
             )
         finally:
             os.close(table)
 
 
-def why_no_clock_shift() -> str | None:
+def why_no_preload_library() -> str | None:
     """Return why an LD_PRELOAD library cannot be built and used here, or None if it
     can. Clock offsets and emulated geographic sites both need such a library.
     """

@@ -1,9 +1,9 @@
 """Emulates the network delay between the sites of a target and its customers.
 
-    distances = await SiteNetwork.open(folder, sites, placement.site_of)
-    ...                                   # start the target with distances.environment
+    distances = await SiteNetwork.open(folder, sites, placement.site_by_component)
+    ...  # start the target with distances.environment
     away = await distances.descriptor_for_site(descriptor, site)
-    distances.enable_delays()                    # turn the delays on
+    distances.enable_delays()
 
 Everything runs on this machine without privileges. A preloaded library (`distances.c`)
 redirects each connection between two sites through a relay, a TCP proxy that adds the
@@ -31,22 +31,25 @@ from pathlib import Path
 from urllib.parse import urlsplit, urlunsplit
 
 from chandlery.bench.errors import BenchError
-from chandlery.bench.faults.devices import compile_preload_library, why_no_clock_shift
+from chandlery.bench.faults.devices import (
+    compile_preload_library,
+    why_no_preload_library,
+)
 from chandlery.bench.faults.equipment import LinkRelays, Sites
-from chandlery.bench.results.descriptor import Descriptor, Endpoint
+from chandlery.bench.results.descriptor import Endpoint, TargetDescriptor
 from chandlery.bench.workload.sites import SITES_MAX, Site, sites_by_distance
 from chandlery.common.emulated_network import EmulatedNetwork
-from chandlery.common.ports import LOOPBACK
+from chandlery.common.ports import LOOPBACK_HOST
 
-BALANCER_NAME, EDGE_NAME_PREFIX = "balancer", "edge-"
-PRELOAD_SOURCE = Path(__file__).with_name("distances.c")
+BALANCER_NAME, EDGE_SERVER_NAME_PREFIX = "balancer", "edge-"
+REDIRECT_LIBRARY_SOURCE_PATH = Path(__file__).with_name("distances.c")
 
 
-class _ComponentEntry(Structure):
+class _ComponentSiteEntry(Structure):
     _fields_ = (("name", c_char * 64), ("site", c_uint64))
 
 
-class _AddressEntry(Structure):
+class _SocketAddressEntry(Structure):
     _fields_ = (("host", c_uint32), ("port", c_uint16), ("site", c_uint16))
 
 
@@ -54,11 +57,11 @@ class _RoutingTable(Structure):
     """The shared-memory table, with the same layout as in `distances.c`."""
 
     _fields_ = (
-        ("components", _ComponentEntry * 128),
+        ("components", _ComponentSiteEntry * 128),
         ("relays", c_uint16 * SITES_MAX * SITES_MAX),
         ("listening", c_uint32),
-        ("listeners", _AddressEntry * 1024),
-        ("wanted", _AddressEntry * 65536),
+        ("listeners", _SocketAddressEntry * 1024),
+        ("wanted", _SocketAddressEntry * 65536),
     )
 
 
@@ -75,10 +78,10 @@ class SiteNetwork:
         self.site_by_component = site_of
         self.environment: dict[str, str] = {}
         self.relays = LinkRelays(wires)
-        self.method = self.relays.method
-        self.origin_address: tuple[str, int] | None = None
+        self.delay_method = self.relays.delay_method
+        self.load_balancer_address: tuple[str, int] | None = None
         """The address of the load balancer to which the edge servers forward."""
-        self._descriptor_by_site: dict[int, Descriptor] = {}
+        self._descriptor_by_site: dict[int, TargetDescriptor] = {}
         self._routing_table: _RoutingTable
 
     @classmethod
@@ -94,48 +97,50 @@ class SiteNetwork:
         table into `folder`, which the target must be able to read. Raises BenchError on
         failure.
         """
-        if (reason := why_no_clock_shift()) is not None:
+        if (reason := why_no_preload_library()) is not None:
             raise BenchError(f"sites cannot be emulated here: {reason}")
-        wires = None
+        packet_links = None
         # If packet-level emulation is unavailable, delay the byte stream instead. The
         # report states which method was used.
         with suppress(OSError):
-            wires = await EmulatedNetwork.open() if tries_wires else None
-        network = cls(sites, site_of, wires)
+            packet_links = await EmulatedNetwork.open() if tries_wires else None
+        network = cls(sites, site_of, packet_links)
         try:
-            await network._prepare(folder)
+            await network._set_up_routing_and_relays(folder)
         except BaseException:
             await network.stop()
             raise
         return network
 
-    async def _prepare(self, folder: Path) -> None:
+    async def _set_up_routing_and_relays(self, folder: Path) -> None:
         path = folder / "distances"
         path.write_bytes(bytes(sizeof(_RoutingTable)))
         # Some servers run as another user and must be able to write to this table.
         path.chmod(0o666)
-        file = os.open(path, os.O_RDWR)
+        fd = os.open(path, os.O_RDWR)
         try:
             self._routing_table = _RoutingTable.from_buffer(
-                mmap.mmap(file, sizeof(_RoutingTable))
+                mmap.mmap(fd, sizeof(_RoutingTable))
             )
         finally:
-            os.close(file)
+            os.close(fd)
         for row, (name, site) in zip(
             self._routing_table.components, self.site_by_component.items(), strict=False
         ):
             row.name, row.site = name.encode(), site
-        for (here, one), (there, other) in permutations(enumerate(self.sites), 2):
-            self._routing_table.relays[here][there] = await self.relays.add_relay(
-                one.name, other.name, "", 0, self._original_destination
+        for (i, source), (j, target) in permutations(enumerate(self.sites), 2):
+            self._routing_table.relays[i][j] = await self.relays.add_relay(
+                source.name, target.name, "", 0, self._original_destination
             )
         self.environment = {
-            "LD_PRELOAD": str(compile_preload_library(PRELOAD_SOURCE, folder)),
+            "LD_PRELOAD": str(
+                compile_preload_library(REDIRECT_LIBRARY_SOURCE_PATH, folder)
+            ),
             "CHANDLERY_DISTANCES": str(path),
-            "CHANDLERY_EDGE_UPSTREAMS": ",".join(self._edge_origins()),
+            "CHANDLERY_EDGE_UPSTREAMS": ",".join(self._edge_upstream_addresses()),
         }
 
-    def _edge_origins(self) -> Iterator[str]:
+    def _edge_upstream_addresses(self) -> Iterator[str]:
         """Yield "name=address" for each edge server at a different site from the load
         balancer.
 
@@ -143,9 +148,10 @@ class SiteNetwork:
         The edge server connects to the load balancer through that proxy.
         """
         for name, site in self.site_by_component.items():
-            centre = self.site_by_component.get(BALANCER_NAME, site)
-            if name.startswith(EDGE_NAME_PREFIX) and site != centre:
-                yield f"{name}={LOOPBACK}:{self._routing_table.relays[site][centre]}"
+            origin_site = self.site_by_component.get(BALANCER_NAME, site)
+            if name.startswith(EDGE_SERVER_NAME_PREFIX) and site != origin_site:
+                relay_port = self._routing_table.relays[site][origin_site]
+                yield f"{name}={LOOPBACK_HOST}:{relay_port}"
 
     def _original_destination(self, port: int) -> tuple[str, int] | None:
         """Return the original destination of a connection that was redirected to a
@@ -156,15 +162,15 @@ class SiteNetwork:
         """
         destination = self._routing_table.wanted[port]
         if not destination.port:
-            return self.origin_address
+            return self.load_balancer_address
         host = socket.inet_ntoa(int(destination.host).to_bytes(4, "little"))
         address = host, socket.ntohs(destination.port)
         destination.port = 0
         return address
 
     async def descriptor_for_site(
-        self, descriptor: Descriptor, site: int
-    ) -> Descriptor:
+        self, descriptor: TargetDescriptor, site: int
+    ) -> TargetDescriptor:
         """Return the target's descriptor as customers at `site` see it. Its endpoints
         go through delaying proxies and are sorted nearest first.
         """
@@ -178,17 +184,17 @@ class SiteNetwork:
             port = await self.relays.add_relay(
                 f"{_customer_link_name(self.sites[site])} at {endpoint.component}",
                 self.sites[endpoint_site].name,
-                url_parts.hostname or LOOPBACK,
+                url_parts.hostname or LOOPBACK_HOST,
                 url_parts.port or 80,
                 is_far=endpoint_site != site,
             )
-            url = urlunsplit(url_parts._replace(netloc=f"{LOOPBACK}:{port}"))
+            url = urlunsplit(url_parts._replace(netloc=f"{LOOPBACK_HOST}:{port}"))
             site_endpoints.append(
                 (order.index(endpoint_site), replace(endpoint, url=url))
             )
         site_endpoints.sort(key=lambda item: item[0])
-        ends = tuple(end for _, end in site_endpoints)
-        self._descriptor_by_site[site] = replace(descriptor, endpoints=ends)
+        endpoints = tuple(endpoint for _, endpoint in site_endpoints)
+        self._descriptor_by_site[site] = replace(descriptor, endpoints=endpoints)
         return self._descriptor_by_site[site]
 
     def disable_delays(self) -> None:
@@ -198,17 +204,17 @@ class SiteNetwork:
     def enable_delays(self) -> None:
         """Give every link the one-way delay between its two sites."""
         delays_s = {
-            (here, there.name): ms / 2000
-            for one in self.sites
-            for there, ms in zip(self.sites, one.round_trips_ms, strict=True)
-            for here in (one.name, _customer_link_name(one))
+            (source, target.name): ms / 2000
+            for site in self.sites
+            for target, ms in zip(self.sites, site.round_trips_ms, strict=True)
+            for source in (site.name, _customer_link_name(site))
         }
         self.relays.set_base_delays(
             lambda source, target: delays_s[source.partition(" at ")[0], target]
         )
 
     @property
-    def sites_for_fault_injection(self) -> Sites:
+    def site_fault_tools(self) -> Sites:
         """The geographic sites with their components, for injecting site faults."""
         names_by_site = {site.name: list[str]() for site in self.sites}
         for name, site in self.site_by_component.items():

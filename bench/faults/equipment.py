@@ -12,18 +12,26 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Protocol
 
 from chandlery.bench.faults.cgroups import Cgroups
-from chandlery.bench.faults.devices import ClockShifter, SmallDisk
-from chandlery.bench.faults.processes import ProcessHolds
-from chandlery.bench.results.descriptor import Link
-from chandlery.bench.results.folder import PACKET_DELAY_METHOD, RELAY_DELAY_METHOD
-from chandlery.common.ports import LOOPBACK
-from chandlery.common.relay import HEALTHY_LINK, LinkConditions, ServerLookup, TcpRelay
+from chandlery.bench.faults.devices import ClockShifter, FillableTmpfsDisk
+from chandlery.bench.faults.processes import ProcessFaultTracker
+from chandlery.bench.results.descriptor import ComponentLink
+from chandlery.bench.results.folder import (
+    LINK_DELAY_METHOD_PACKETS,
+    LINK_DELAY_METHOD_RELAY,
+)
+from chandlery.common.ports import LOOPBACK_HOST
+from chandlery.common.relay import (
+    HEALTHY_LINK,
+    LinkConditions,
+    ServerAddressLookup,
+    TcpRelay,
+)
 
 if TYPE_CHECKING:
     from chandlery.common.emulated_network import EmulatedNetwork
 
-PARTITIONED_LINK_CONDITIONS = LinkConditions(cut=True)
-LinkFault = Callable[[str, str], tuple[LinkConditions, LinkConditions] | None]
+PARTITIONED_LINK_CONDITIONS = LinkConditions(is_partitioned=True)
+LinkFaultFunction = Callable[[str, str], tuple[LinkConditions, LinkConditions] | None]
 """A function that returns a link's conditions in each direction under a fault, or None
 if the fault does not affect the link.
 """
@@ -34,14 +42,14 @@ class LinkRelays:
     `wires` is given, links between sites delay real packets instead of the byte stream.
     """
 
-    method = RELAY_DELAY_METHOD
+    delay_method = LINK_DELAY_METHOD_RELAY
 
     def __init__(self, wires: "EmulatedNetwork | None" = None) -> None:
         self._emulated_packet_links = wires
         if wires is not None:
-            self.method = PACKET_DELAY_METHOD
+            self.delay_method = LINK_DELAY_METHOD_PACKETS
         self._relay_by_link: dict[tuple[str, str], TcpRelay] = {}
-        self._faults: list[tuple[object, LinkFault]] = []
+        self._active_link_faults: list[tuple[object, LinkFaultFunction]] = []
 
     async def add_relay(
         self,
@@ -49,7 +57,7 @@ class LinkRelays:
         target: str,
         host: str,
         port: int,
-        find: ServerLookup | None = None,
+        find: ServerAddressLookup | None = None,
         *,
         is_far: bool = True,
     ) -> int:
@@ -60,7 +68,7 @@ class LinkRelays:
         sites. Only such links may use packet-level emulation.
         """
         make_relay = (
-            self._emulated_packet_links.create_relay
+            self._emulated_packet_links.create_relay_over_new_link
             if self._emulated_packet_links is not None and is_far
             else TcpRelay
         )
@@ -69,11 +77,13 @@ class LinkRelays:
         self._relay_by_link[source, target] = relay
         return relay.port
 
-    def proxied_links(self, links: Sequence[Link]) -> tuple[Link, ...]:
+    def proxied_links(
+        self, links: Sequence[ComponentLink]
+    ) -> tuple[ComponentLink, ...]:
         """Return the links with each address replaced by that of its TCP proxy."""
         relays = (self._relay_by_link[link.source, link.target] for link in links)
         return tuple(
-            replace(link, address=f"{LOOPBACK}:{relay.port}")
+            replace(link, address=f"{LOOPBACK_HOST}:{relay.port}")
             for link, relay in zip(links, relays, strict=True)
         )
 
@@ -104,7 +114,7 @@ class LinkRelays:
             ),
         )
 
-    def drop_outgoing(self, component: str, by: object = None) -> int:
+    def drop_outgoing_traffic(self, component: str, by: object = None) -> int:
         """Drop everything that a component sends, but nothing that it receives."""
         conditions = {
             True: (PARTITIONED_LINK_CONDITIONS, HEALTHY_LINK),
@@ -128,43 +138,49 @@ class LinkRelays:
     def set_base_delays(self, way_s: Callable[[str, str], float]) -> None:
         """Set each link's base one-way delay, which is independent of faults."""
         for link, relay in self._relay_by_link.items():
-            relay.upstream.one_way_delay_s = relay.downstream.one_way_delay_s = way_s(
-                *link
-            )
+            relay.link_to_server.one_way_delay_s = (
+                relay.link_to_client.one_way_delay_s
+            ) = way_s(*link)
 
     def heal(self, by: object = None) -> None:
         """Undo the link faults that carry the tag `by`, or all link faults if `by` is
         None.
         """
-        self._faults = [one for one in self._faults if by not in (None, one[0])]
-        self._update_conditions()
+        self._active_link_faults = [
+            f for f in self._active_link_faults if by not in (None, f[0])
+        ]
+        self._update_link_conditions()
 
     async def stop(self) -> None:
         """Close all TCP proxies and emulated packet links."""
         await asyncio.gather(*(relay.stop() for relay in self._relay_by_link.values()))
-        if (wires := self._emulated_packet_links) is not None:
+        if (packet_links := self._emulated_packet_links) is not None:
             self._emulated_packet_links = None
-            await wires.close()
+            await packet_links.close()
 
-    def _apply_link_fault(self, by: object, fault: LinkFault) -> int:
-        self._faults.append((by, fault))
-        self._update_conditions()
+    def _apply_link_fault(self, tag: object, fault: LinkFaultFunction) -> int:
+        self._active_link_faults.append((tag, fault))
+        self._update_link_conditions()
         return sum(fault(*link) is not None for link in self._relay_by_link)
 
-    def _update_conditions(self) -> None:
+    def _update_link_conditions(self) -> None:
         """Update each link's conditions from all of its active faults."""
         for link, relay in self._relay_by_link.items():
-            active = [both for _, fault in self._faults if (both := fault(*link))]
-            forth, back = zip((HEALTHY_LINK, HEALTHY_LINK), *active, strict=True)
-            relay.upstream.conditions, relay.downstream.conditions = (
-                _combine_conditions(forth),
-                _combine_conditions(back),
+            active = [
+                pair for _, fault in self._active_link_faults if (pair := fault(*link))
+            ]
+            upstream, downstream = zip(
+                (HEALTHY_LINK, HEALTHY_LINK), *active, strict=True
+            )
+            relay.link_to_server.conditions, relay.link_to_client.conditions = (
+                _combine_link_conditions(upstream),
+                _combine_link_conditions(downstream),
             )
 
 
-def _combine_conditions(faults: Sequence[LinkConditions]) -> LinkConditions:
+def _combine_link_conditions(faults: Sequence[LinkConditions]) -> LinkConditions:
     return LinkConditions(
-        any(fault.cut for fault in faults),
+        any(fault.is_partitioned for fault in faults),
         max(fault.delay_s for fault in faults),
         max(fault.packet_loss_rate for fault in faults),
     )
@@ -177,18 +193,18 @@ class Sites:
     """
 
     relays: LinkRelays
-    components: Mapping[str, Sequence[str]]
-    faults: list[tuple[str, str]] = field(default_factory=list)
+    components_by_site: Mapping[str, Sequence[str]]
+    active_faults: list[tuple[str, str]] = field(default_factory=list)
     """The active site faults, as pairs of fault kind and site name."""
 
 
-class ClusterFaults(Protocol):
+class ClusterFaultInjector(Protocol):
     """Injects network faults into components on other hosts. `fault` is a number
     that identifies the fault.
     """
 
     host_of: Mapping[str, str]
-    can_filter: bool
+    can_filter_packets: bool
     """Whether every host of the target can drop packets."""
 
     async def drop(self, kind: str, component: str, fault: int) -> None:
@@ -198,22 +214,22 @@ class ClusterFaults(Protocol):
         """Stop dropping packets."""
 
 
-class SharedEffect:
+class RefCountedFaultEffect:
     """An effect that the first of several faults applies, and the last one undoes."""
 
     def __init__(self) -> None:
         self._holder_count = 0
         self._lock = asyncio.Lock()
-        self._cleanup = AsyncExitStack()
+        self._cleanup_stack = AsyncExitStack()
 
     async def acquire(self, apply: Callable[[AsyncExitStack], Awaitable[None]]) -> None:
         """Add a holder. For the first one, call `apply` with the cleanup stack."""
         async with self._lock:
             if not self._holder_count:
                 try:
-                    await apply(self._cleanup)
+                    await apply(self._cleanup_stack)
                 except BaseException:
-                    await self._cleanup.aclose()
+                    await self._cleanup_stack.aclose()
                     raise
             self._holder_count += 1
 
@@ -222,7 +238,7 @@ class SharedEffect:
         async with self._lock:
             self._holder_count -= 1
             if not self._holder_count:
-                await self._cleanup.aclose()
+                await self._cleanup_stack.aclose()
 
 
 @dataclass(slots=True)
@@ -230,20 +246,24 @@ class FaultTools:
     """The fault-injection tools that were set up before the target started.
 
     Network faults need `cgroups` (kernel packet filters) or `relays` (TCP proxies).
-    `sites` is set if the target spans several geographic sites, and `cluster_faults` is
-    set if its components run on other hosts.
+    `sites` is set if the target spans several geographic sites, and
+    `cluster_fault_injector` is set if its components run on other hosts.
     """
 
     relays: LinkRelays | None = None
-    disks: dict[str, SmallDisk] = field(default_factory=dict)
+    fillable_disk_by_component: dict[str, FillableTmpfsDisk] = field(
+        default_factory=dict
+    )
     clock_shifter: ClockShifter | None = None
     cgroups: Cgroups | None = None
     sites: Sites | None = None
-    cluster_faults: ClusterFaults | None = None
-    process_holds: ProcessHolds = field(default_factory=ProcessHolds)
-    shared_effects: defaultdict[tuple[str, str], SharedEffect] = field(
-        default_factory=lambda: defaultdict(SharedEffect)
+    cluster_fault_injector: ClusterFaultInjector | None = None
+    process_fault_tracker: ProcessFaultTracker = field(
+        default_factory=ProcessFaultTracker
     )
+    disk_and_clock_fault_effects: defaultdict[
+        tuple[str, str], RefCountedFaultEffect
+    ] = field(default_factory=lambda: defaultdict(RefCountedFaultEffect))
     """The disk and clock faults, by kind and component."""
     active_faults: list[tuple[str, tuple[str, ...]]] = field(default_factory=list)
     """The kind and the components of each fault that is in force."""

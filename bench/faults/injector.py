@@ -1,6 +1,6 @@
 """Injects one fault at a time into a component, and undoes it on request.
 
-    injector = FaultInjector(control, descriptor, running.equipment)
+    injector = FaultInjector(control, descriptor, running.fault_tools)
     method = await injector.begin("partition", "node1")
     await injector.end()
 
@@ -18,24 +18,24 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from chandlery.bench.clients.control import Control, ControlError
+from chandlery.bench.clients.control import ControlError, SupervisorClient
 from chandlery.bench.errors import BenchError, ExitCode
 from chandlery.bench.faults.cgroups import why_no_cgroups, why_no_fsync_counter
 from chandlery.bench.faults.devices import (
-    why_no_clock_shift,
+    why_no_preload_library,
     why_no_strace,
     why_no_tmpfs,
 )
-from chandlery.bench.faults.effects import Injection
+from chandlery.bench.faults.effects import FaultInjection
 from chandlery.bench.faults.equipment import FaultTools as FaultTools
 from chandlery.bench.faults.equipment import LinkRelays as LinkRelays
 from chandlery.bench.faults.equipment import Sites as Sites
 from chandlery.bench.faults.processes import (
-    POLL_INTERVAL_S,
+    COMPONENT_STATE_POLL_INTERVAL_S,
     RESTART_TIMEOUT_S,
     RestartFailed,
 )
-from chandlery.bench.results.descriptor import Descriptor
+from chandlery.bench.results.descriptor import TargetDescriptor
 from chandlery.bench.workload.fault_kinds import (
     KIND_BY_NAME,
     VALIDATOR_ONLY_TOOLS,
@@ -60,22 +60,22 @@ class FaultInjector:
 
     def __init__(
         self,
-        control: Control,
-        descriptor: Descriptor,
+        control: SupervisorClient,
+        descriptor: TargetDescriptor,
         equipment: FaultTools,
         no_links: str = "nothing was put into the links",
     ) -> None:
-        self._control = control
-        self._descriptor = descriptor
+        self._supervisor_client = control
+        self._target_descriptor = descriptor
         self._fault_tools = equipment
-        self._no_links_message = no_links
-        self._fault: Injection | None = None
+        self._no_network_faults_reason = no_links
+        self._active_fault: FaultInjection | None = None
 
-    def method(self, kind: str) -> str:
+    def injection_method_for(self, kind: str) -> str:
         """Return the injection method for a kind of fault, or raise
         FaultUnavailable.
         """
-        return self._select_tool(kind).value
+        return self._select_injection_tool(kind).value
 
     async def begin(self, kind: str, component: str | Sequence[str]) -> str:
         """Inject a fault, and return the name of the injection method. Raises
@@ -84,49 +84,57 @@ class FaultInjector:
         `component` names a component or a site. Several components are given as a
         sequence, or joined by "+".
         """
-        assert self._fault is None, "one fault at a time"
+        assert self._active_fault is None, "one fault at a time"
         names = tuple(component.split("+") if isinstance(component, str) else component)
         sites, site = self._fault_tools.sites, ""
-        if sites and isinstance(component, str) and component in sites.components:
-            site, names = component, tuple(sites.components[component])
-        tool = self._select_tool(kind, site)
-        links = self._descriptor.links if tool is InjectionTool.FILTER else ()
-        fault = Injection(
-            kind, names, tool, self._control, self._fault_tools, site, links
+        if (
+            sites
+            and isinstance(component, str)
+            and component in sites.components_by_site
+        ):
+            site, names = component, tuple(sites.components_by_site[component])
+        tool = self._select_injection_tool(kind, site)
+        links = (
+            self._target_descriptor.links if tool is InjectionTool.PACKET_FILTER else ()
+        )
+        fault = FaultInjection(
+            kind, names, tool, self._supervisor_client, self._fault_tools, site, links
         )
         try:
             await fault.apply()
         except BenchError as error:
             raise FaultUnavailable(str(error)) from None
-        self._fault = fault
+        self._active_fault = fault
         if sites is None or not site:
             return tool.value
-        sites.faults.append((kind, site))
-        fault.cleanup.callback(sites.faults.remove, (kind, site))
-        return sites.relays.method if tool is InjectionTool.RELAY else tool.value
+        sites.active_faults.append((kind, site))
+        fault.cleanup_stack.callback(sites.active_faults.remove, (kind, site))
+        return (
+            sites.relays.delay_method if tool is InjectionTool.TCP_PROXY else tool.value
+        )
 
     async def end(self) -> None:
         """Undo the fault and wait until the components are running."""
-        if self._fault is not None:
+        if self._active_fault is not None:
             await self.undo()
-            await self.running()
+            await self.wait_until_running()
 
     async def undo(self) -> None:
         """Undo the current fault, without waiting for the components to recover."""
-        fault, self._fault = self._fault, None
+        fault, self._active_fault = self._active_fault, None
         if fault is not None:
-            # A restart may succeed despite a timeout, so `running` decides.
+            # A restart may succeed despite a timeout, so `wait_until_running` decides.
             with suppress(RestartFailed):
                 await fault.undo()
 
-    async def running(self, names: Collection[str] | None = None) -> None:
+    async def wait_until_running(self, names: Collection[str] | None = None) -> None:
         """Wait until the named components run, by default all of them. Components that
         another fault holds are left out. Raises BenchError after a time limit.
         """
         try:
             async with asyncio.timeout(RESTART_TIMEOUT_S):
                 while not await self._are_components_running(names):  # noqa: ASYNC110
-                    await asyncio.sleep(POLL_INTERVAL_S)
+                    await asyncio.sleep(COMPONENT_STATE_POLL_INTERVAL_S)
         except TimeoutError:
             raise BenchError(
                 f"some components are still down {RESTART_TIMEOUT_S:g} s after the "
@@ -135,19 +143,19 @@ class FaultInjector:
 
     async def _are_components_running(self, names: Collection[str] | None) -> bool:
         try:
-            states = await self._control.components(sampled=False)
+            states = await self._supervisor_client.components(sampled=False)
         except ControlError:
-            if self._control.path.exists():
+            if self._supervisor_client.socket_path.exists():
                 return False  # The supervisor is busy, and is asked again.
             raise
         return all(
             state.state == "running"
-            or self._fault_tools.process_holds.is_held(state.name)
+            or self._fault_tools.process_fault_tracker.has_active_fault(state.name)
             for state in states
             if names is None or state.name in names
         )
 
-    def _select_tool(self, name: str, site: str = "") -> InjectionTool:
+    def _select_injection_tool(self, name: str, site: str = "") -> InjectionTool:
         """Return the first available tool for a kind of fault, or raise
         FaultUnavailable.
         """
@@ -155,10 +163,10 @@ class FaultInjector:
             raise FaultUnavailable(
                 f"there is no fault '{name}'; there are {', '.join(KINDS)}"
             )
-        if self._fault_tools.cluster_faults and not kind.works_on_cluster:
+        if self._fault_tools.cluster_fault_injector and not kind.works_on_cluster:
             raise FaultUnavailable(f"'{name}' cannot be injected on a cluster")
-        if site and InjectionTool.RELAY in kind.injection_tools:
-            return InjectionTool.RELAY
+        if site and InjectionTool.TCP_PROXY in kind.injection_tools:
+            return InjectionTool.TCP_PROXY
         if (
             site
             and FaultScope.SITE not in kind.scopes
@@ -175,35 +183,38 @@ class FaultInjector:
         raise FaultUnavailable(reasons[-1])
 
     def _why_tool_unavailable(self, tool: InjectionTool) -> str | None:
-        equipment = self._fault_tools
+        tools = self._fault_tools
         match tool:
-            case InjectionTool.FREEZE_AND_FILTER if equipment.relays or equipment.sites:
+            case InjectionTool.FREEZE_AND_FILTER if tools.relays or tools.sites:
                 return "a relay would close the connections that it cannot forward"
             case InjectionTool.FREEZE_AND_FILTER if (
-                equipment.cluster_faults and not equipment.cluster_faults.can_filter
+                tools.cluster_fault_injector
+                and not tools.cluster_fault_injector.can_filter_packets
             ):
                 return "a host cannot filter packets"
-            case InjectionTool.FILTER | InjectionTool.FREEZE_AND_FILTER if not (
-                equipment.cgroups or equipment.cluster_faults
+            case InjectionTool.PACKET_FILTER | InjectionTool.FREEZE_AND_FILTER if not (
+                tools.cgroups or tools.cluster_fault_injector
             ):
-                return self._no_links_message
-            case InjectionTool.RELAY if equipment.relays is None:
+                return self._no_network_faults_reason
+            case InjectionTool.TCP_PROXY if tools.relays is None:
                 no_relay = "delay takes a relay, and none was put into this target"
-                return no_relay if equipment.cgroups else self._no_links_message
-            case InjectionTool.DISK if not equipment.disks:
+                return no_relay if tools.cgroups else self._no_network_faults_reason
+            case InjectionTool.DISK if not tools.fillable_disk_by_component:
                 return "only validators can be put on small disks, and only by root"
             case InjectionTool.STRACE:
                 return why_no_strace()
-            case InjectionTool.CLOCK if equipment.clock_shifter is None:
-                return why_no_clock_shift() or "its processes have no clocks to be set"
+            case InjectionTool.CLOCK if tools.clock_shifter is None:
+                return (
+                    why_no_preload_library() or "its processes have no clocks to be set"
+                )
         return None
 
 
-SIMULATOR_ONLY_PREFIX = "only in `chandlery simulate`: "
+SIMULATOR_ONLY_REASON_PREFIX = "only in `chandlery simulate`: "
 
 
 @dataclass(frozen=True, slots=True)
-class Capability:
+class FaultCapability:
     """One kind of fault or measurement, for `chandlery bench faults`.
 
     `on` says which components it applies to, and `means` says how it is implemented. If
@@ -220,37 +231,42 @@ class Capability:
         return asdict(self)
 
 
-def capabilities() -> list[Capability]:
+def capabilities() -> list[FaultCapability]:
     """Return each kind of fault and machine-dependent measurement, with whether this
     machine supports it.
     """
-    kernel = why_no_cgroups()
-    missing = {
-        InjectionTool.FILTER: kernel,
-        InjectionTool.FREEZE_AND_FILTER: kernel,
+    cgroup_problem = why_no_cgroups()
+    problems = {
+        InjectionTool.PACKET_FILTER: cgroup_problem,
+        InjectionTool.FREEZE_AND_FILTER: cgroup_problem,
         InjectionTool.DISK: why_no_tmpfs(),
         InjectionTool.STRACE: why_no_strace(),
-        InjectionTool.CLOCK: why_no_clock_shift(),
+        InjectionTool.CLOCK: why_no_preload_library(),
     }
     faults = [
-        Capability(
+        FaultCapability(
             kind.name,
             "validators" if tool in VALIDATOR_ONLY_TOOLS else "any component",
             f"{tool.value}: {kind.effect_description}",
-            missing.get(tool),
+            problems.get(tool),
         )
         for kind in KIND_BY_NAME.values()
         for tool in kind.injection_tools
     ]
     return [
         *faults,
-        Capability("restart", "any component", InjectionTool.SUPERVISOR.value),
-        Capability("delay", "central components", "", "their links have no relay"),
-        Capability(
-            "lies", "a validator", "", SIMULATOR_ONLY_PREFIX + "Byzantine validators"
+        FaultCapability("restart", "any component", InjectionTool.SUPERVISOR.value),
+        FaultCapability("delay", "central components", "", "their links have no relay"),
+        FaultCapability(
+            "lies",
+            "a validator",
+            "",
+            SIMULATOR_ONLY_REASON_PREFIX + "Byzantine validators",
         ),
-        Capability("count of bytes", "any component", "kernel: cgroup", kernel),
-        Capability(
+        FaultCapability(
+            "count of bytes", "any component", "kernel: cgroup", cgroup_problem
+        ),
+        FaultCapability(
             "count of fsyncs", "any component", "kernel: perf", why_no_fsync_counter()
         ),
     ]
@@ -262,7 +278,7 @@ def format_capabilities() -> list[str]:
     for item in capabilities():
         available = "no" if item.why_not is not None else "yes"
         rows.append([item.name, item.on, available, item.why_not or item.means])
-    widths = [max(len(row[at]) for row in rows) for at in range(3)]
+    widths = [max(len(row[column]) for row in rows) for column in range(3)]
     return [
         "  ".join([*(w.ljust(n) for w, n in zip(row, widths, strict=False)), row[3]])
         for row in rows

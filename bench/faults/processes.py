@@ -11,70 +11,85 @@ from collections.abc import Iterable
 from contextlib import suppress
 from enum import Flag, auto
 
-from chandlery.bench.clients.control import ComponentState, Control, ControlError
+from chandlery.bench.clients.control import (
+    ComponentState,
+    ControlError,
+    SupervisorClient,
+)
 from chandlery.bench.errors import BenchError
 
-POLL_INTERVAL_S = 0.1
+COMPONENT_STATE_POLL_INTERVAL_S = 0.1
 RESTART_TIMEOUT_S = 90.0
 CRASH_RESTART_DELAY_S = 1.0
 """Seconds before a crashed process is restarted, as a service manager would do."""
-NO_RESTART = -1
+RESTART_DELAY_NEVER = -1
 
 
 class RestartFailed(BenchError):
     """A restart request failed or timed out. The component may still come up."""
 
 
-class ProcessHoldKind(Flag):
+class ProcessFaultKind(Flag):
     """What a fault does to the processes of a component."""
 
     FREEZE = auto()
     KILL = auto()
 
 
-class ProcessHolds:
+class ProcessFaultTracker:
     """The faults that currently keep each component of one target from running."""
 
     def __init__(self) -> None:
-        self._holds = defaultdict[str, list[ProcessHoldKind]](list)
+        self._faults_by_component = defaultdict[str, list[ProcessFaultKind]](list)
         self._locks = defaultdict[str, asyncio.Lock](asyncio.Lock)
-        self._components_to_kill: set[str] = set()
+        self._components_to_kill_after_freeze: set[str] = set()
         self._crashed_components: set[str] = set()
 
-    def is_held(self, name: str) -> bool:
+    def has_active_fault(self, name: str) -> bool:
         """Return whether a fault keeps the component from running."""
-        return bool(self._holds[name])
+        return bool(self._faults_by_component[name])
 
-    async def acquire(self, control: Control, name: str, hold: ProcessHoldKind) -> None:
-        """Freeze or kill a component until `release`. Raises BenchError."""
+    async def begin_fault(
+        self, control: SupervisorClient, name: str, hold: ProcessFaultKind
+    ) -> None:
+        """Freeze or kill a component until `end_fault`. Raises BenchError."""
         async with self._locks[name]:
-            state = await self._state_after_start(control, name)
-            if state == "running" or not self.is_held(name):
-                self._components_to_kill.discard(name)
-                if ProcessHoldKind.FREEZE not in hold:
-                    await control.kill(name, NO_RESTART)
+            state = await self._wait_for_stable_component_state(control, name)
+            if state == "running" or not self.has_active_fault(name):
+                self._components_to_kill_after_freeze.discard(name)
+                if ProcessFaultKind.FREEZE not in hold:
+                    await control.kill(name, RESTART_DELAY_NEVER)
                 elif state in ("running", "paused"):
                     await control.pause(name)
                 else:
                     raise BenchError(f"'{name}' is not running")
-            self._holds[name].append(hold)
-            if ProcessHoldKind.KILL in hold:
-                self._components_to_kill.add(name)
+            self._faults_by_component[name].append(hold)
+            if ProcessFaultKind.KILL in hold:
+                self._components_to_kill_after_freeze.add(name)
 
-    async def release(self, control: Control, name: str, hold: ProcessHoldKind) -> None:
-        """End one hold. A killed component stays dead until `restart_dead`."""
+    async def end_fault(
+        self, control: SupervisorClient, name: str, hold: ProcessFaultKind
+    ) -> None:
+        """End one hold. A killed component stays dead until
+        `restart_dead_components` is called.
+        """
         async with self._locks[name]:
-            self._holds[name].remove(hold)
-            if any(ProcessHoldKind.FREEZE in other for other in self._holds[name]):
+            self._faults_by_component[name].remove(hold)
+            if any(
+                ProcessFaultKind.FREEZE in other
+                for other in self._faults_by_component[name]
+            ):
                 return
             if (await component_state(control, name)).state == "paused":
-                if name in self._components_to_kill:
-                    await control.kill(name, NO_RESTART)
+                if name in self._components_to_kill_after_freeze:
+                    await control.kill(name, RESTART_DELAY_NEVER)
                 else:
                     await control.resume(name)
-            self._components_to_kill.discard(name)
+            self._components_to_kill_after_freeze.discard(name)
 
-    async def restart_dead(self, control: Control, names: Iterable[str]) -> None:
+    async def restart_dead_components(
+        self, control: SupervisorClient, names: Iterable[str]
+    ) -> None:
         """Restart those of the components that are dead and that no fault holds.
         Raises RestartFailed after trying all of them.
         """
@@ -83,24 +98,26 @@ class ProcessHolds:
             async with self._locks[name]:
                 try:
                     is_dead = (await component_state(control, name)).state == "dead"
-                    if is_dead and not self.is_held(name):
+                    if is_dead and not self.has_active_fault(name):
                         await control.restart(name)
                 except ControlError as error:
                     errors.append(str(error))
         if errors:
             raise RestartFailed("; ".join(errors))
 
-    async def crash(self, control: Control, name: str) -> None:
+    async def crash(self, control: SupervisorClient, name: str) -> None:
         """Crash a component. If a fault holds it, it restarts when that fault ends."""
         async with self._locks[name]:
-            if self.is_held(name):
-                self._components_to_kill.add(name)
+            if self.has_active_fault(name):
+                self._components_to_kill_after_freeze.add(name)
                 return
-            await self._state_after_start(control, name)
+            await self._wait_for_stable_component_state(control, name)
             await crash(control, name)
             self._crashed_components.add(name)
 
-    async def _state_after_start(self, control: Control, name: str) -> str:
+    async def _wait_for_stable_component_state(
+        self, control: SupervisorClient, name: str
+    ) -> str:
         """Return a component's state once a restart in progress has finished. The
         supervisor would ignore a pause until then.
         """
@@ -112,13 +129,13 @@ class ProcessHolds:
         with suppress(TimeoutError):
             async with asyncio.timeout(RESTART_TIMEOUT_S):
                 while state in transient:
-                    await asyncio.sleep(POLL_INTERVAL_S)
+                    await asyncio.sleep(COMPONENT_STATE_POLL_INTERVAL_S)
                     state = (await component_state(control, name)).state
         return state
 
 
 async def component_state(
-    control: Control, name: str, sampled: bool = False
+    control: SupervisorClient, name: str, sampled: bool = False
 ) -> ComponentState:
     """Return the state of one component, or raise BenchError."""
     for state in await control.components(sampled):
@@ -127,7 +144,7 @@ async def component_state(
     raise BenchError(f"the target has no component '{name[:40]}'")
 
 
-async def crash(control: Control, component: str) -> str:
+async def crash(control: SupervisorClient, component: str) -> str:
     """Kill a component's server process, and let it be restarted automatically.
 
     A database is restarted by its cluster agent, and any other component by the

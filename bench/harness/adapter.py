@@ -2,7 +2,8 @@
 
 `WorkloadAdapter` implements `clients.interface.Adapter`. One attempt at an operation is
 one call of the workload's method, whose requests decide the outcome. A workload with
-special needs, such as the shop, overrides `setup`, `join`, `provision` and `audit`.
+special needs, such as the shop, overrides `setup`, `adopt_setup_result`, `provision`
+and `audit`.
 """
 
 import asyncio
@@ -17,30 +18,42 @@ from random import Random
 from typing import Any
 
 from chandlery.bench.clients.interface import (
-    EMPTY_SUCCESS,
-    WHOLE_LOAD_SHARD,
+    ALL_CUSTOMERS_SHARD,
+    EMPTY_SUCCESS_RESULT,
     AttemptResult,
+    CustomerShard,
     Operation,
     ProgressCallback,
     RequestError,
     SetupResult,
-    Shard,
 )
 from chandlery.bench.errors import BenchError
 from chandlery.bench.harness.definition import (
     Function,
     Workload,
-    operations_of,
     overrides_hook,
+    workload_operations,
 )
-from chandlery.bench.harness.keys import KEY_DIGITS, BaselineKeys, normalize_keys
+from chandlery.bench.harness.keys import (
+    IDEMPOTENCY_KEY_HEX_DIGITS,
+    BaselineIdempotencyKeys,
+    normalize_idempotency_keys,
+)
 from chandlery.bench.harness.mistakes import UserCode, WorkloadError
-from chandlery.bench.harness.state import pickle_state, restore_state
-from chandlery.bench.results.samples import WORKLOAD_ERROR_PREFIX, Audit, Outcome
-from chandlery.bench.workload.profile import WRITE
-from chandlery.bench.workload.schedule import Session, Step, global_customer_number
+from chandlery.bench.harness.state import pickle_workload_state, restore_workload_state
+from chandlery.bench.results.samples import (
+    WORKLOAD_ERROR_PREFIX,
+    AuditSnapshot,
+    RequestOutcome,
+)
+from chandlery.bench.workload.profile import WRITE_OPERATION_KIND
+from chandlery.bench.workload.schedule import (
+    Session,
+    SessionStep,
+    global_customer_number,
+)
 
-KEY_PREFIX_DIGITS = 16
+IDEMPOTENCY_KEY_PREFIX_DIGITS = 16
 """The leading hex digits of a key that are random for each setup. The other digits come
 from the seed, and alone would repeat on a target that outlives a trial.
 """
@@ -49,7 +62,7 @@ SETUP_CONCURRENCY = 50
 READ_BACK_ATTEMPTS = 10
 READ_BACK_PAUSE_S = 0.5
 ERROR_TEXT_LENGTH_MAX = 240
-NO_USER_CODE = UserCode()
+EMPTY_USER_CODE = UserCode()
 
 
 class User:
@@ -57,7 +70,7 @@ class User:
 
     def __init__(self, adapter: Any, operation: Operation, is_write: bool) -> None:
         self._adapter = adapter
-        self._is_write = is_write
+        self._is_write_operation = is_write
         self.operation = operation
         """The scheduled step, for workloads whose sessions have several steps."""
         self.requests = 0
@@ -78,7 +91,9 @@ class User:
             yield
         except RequestError as error:
             self._failed_write = error.answer
-            self._has_unknown_write_outcome |= error.answer.outcome is Outcome.UNKNOWN
+            self._has_unknown_write_outcome |= (
+                error.answer.outcome is RequestOutcome.UNKNOWN
+            )
             raise
         except asyncio.CancelledError:
             self._has_unknown_write_outcome = True
@@ -95,7 +110,7 @@ class User:
     @property
     def number(self) -> int:
         """The user's index in the workload's `users`."""
-        shard: Shard = self._adapter.shard
+        shard: CustomerShard = self._adapter.shard
         return global_customer_number(
             self.operation.session.customer, shard.index, shard.count
         )
@@ -109,7 +124,7 @@ class User:
     @property
     def key(self) -> str:
         """The operation's idempotency key: 32 bytes as `0x` hex. Retries keep it."""
-        return "0x" + self.operation.key
+        return "0x" + self.operation.idempotency_key
 
     @property
     def state(self) -> dict[str, Any]:
@@ -122,7 +137,7 @@ class User:
         """A random generator that gives the same values on retries and on every
         target.
         """
-        return Random(self.operation.step.reference)
+        return Random(self.operation.step.idempotency_key)
 
 
 class WorkloadAdapter(ABC):
@@ -134,23 +149,23 @@ class WorkloadAdapter(ABC):
     """Whether other clients may write to the target, even if none has done so yet."""
 
     def __init__(
-        self, workload: Workload[Any, Any], code: UserCode = NO_USER_CODE
+        self, workload: Workload[Any, Any], code: UserCode = EMPTY_USER_CODE
     ) -> None:
         self.workload = workload
         self.code = code
-        self.operations = operations_of(type(workload))
-        self.shard = WHOLE_LOAD_SHARD
+        self.operations = workload_operations(type(workload))
+        self.shard = ALL_CUSTOMERS_SHARD
         self.user_ids: Sequence[str] = ()
         self.user_states: dict[int, dict[str, Any]] = {}
         self.keys: list[str] = []
         """The keys that the next read-back is about, as `0x` hex."""
         self._key_prefix = ""
-        self._setup_keys: set[str] = set()
-        self._baseline_keys = BaselineKeys()
+        self._setup_idempotency_keys: set[str] = set()
+        self._baseline_idempotency_keys = BaselineIdempotencyKeys()
         self._must_write: set[str] = set()
         """The audited operations whose writes the target acknowledged in the setup."""
-        self._unscheduled_session_count = 0
-        self._accounts: dict[str, int] = {}
+        self._setup_session_count = 0
+        self._customer_by_account: dict[str, int] = {}
 
     @abstractmethod
     async def open(self) -> None:
@@ -180,7 +195,7 @@ class WorkloadAdapter(ABC):
         Raises WorkloadError if any of them fails.
         """
         if earlier is not None:
-            await self.join(earlier, WHOLE_LOAD_SHARD)
+            await self.adopt_setup_result(earlier, ALL_CUSTOMERS_SHARD)
             return earlier
         workload = self.workload
         self.user_ids = await self.create_users(users, progress)
@@ -189,74 +204,83 @@ class WorkloadAdapter(ABC):
         with self.code.adding_location_to_errors(workload.setup):
             await workload.setup(self.target())
         if overrides_hook(type(workload), "setup_user"):
-            await self._setup_users(progress)
+            await self._run_setup_for_each_user(progress)
             await self.wait_for_replication()
-        await self._check_operations(progress)
-        self._key_prefix = secrets.token_hex(KEY_PREFIX_DIGITS // 2)
+        await self._try_operations_and_read_back(progress)
+        self._key_prefix = secrets.token_hex(IDEMPOTENCY_KEY_PREFIX_DIGITS // 2)
         with self.code.adding_location_to_errors(workload.setup):
-            return SetupResult(state=pickle_state(workload, self.shared_state()))
+            return SetupResult(
+                adapter_state=pickle_workload_state(
+                    workload, self.state_for_load_generators()
+                )
+            )
 
-    async def _setup_users(self, progress: ProgressCallback) -> None:
+    async def _run_setup_for_each_user(self, progress: ProgressCallback) -> None:
         function, count = type(self.workload).setup_user, len(self.user_ids)
         # The first user goes alone, so that a mistake is made only once.
-        await self.run_once(function, 0, is_write=True)
+        await self.run_workload_method_once(function, 0, is_write=True)
         for first in range(1, count, SETUP_CONCURRENCY):
             progress(f"setting up user {first} of {count}")
             numbers = range(first, min(first + SETUP_CONCURRENCY, count))
-            calls = [self.run_once(function, n, is_write=True) for n in numbers]
+            calls = [
+                self.run_workload_method_once(function, n, is_write=True)
+                for n in numbers
+            ]
             for result in await asyncio.gather(*calls, return_exceptions=True):
                 if isinstance(result, BaseException):
                     raise result
 
-    async def _check_operations(self, progress: ProgressCallback) -> None:
+    async def _try_operations_and_read_back(self, progress: ProgressCallback) -> None:
         written: dict[str, str] = {}
         for name, definition in self.operations.items():
             progress(f"trying the operation {name}")
             function = definition.function
             with self.code.refusing_blocking_calls():
-                user = await self.run_once(function, 0, definition.kind == WRITE, name)
+                user = await self.run_workload_method_once(
+                    function, 0, definition.kind == WRITE_OPERATION_KIND, name
+                )
             if not user.requests:
                 raise WorkloadError(
-                    f"{self.code.location_of(function)}: {name} sent no request "
-                    "through `user`; is an `await` missing?"
+                    f"{self.code.location_of_definition(function)}: {name} sent no "
+                    "request through `user`; is an `await` missing?"
                 )
             await self.wait_for_replication()
             if definition.is_audited:
-                written[user.operation.key] = name
+                written[user.operation.idempotency_key] = name
                 self._must_write.update([name] * user.writes)
         if overrides_hook(type(self.workload), "read_back"):
             progress("trying the read-back")
-            await self._check_read_back(written)
+            await self._validate_read_back_hook(written)
         else:
             self._must_write.clear()
 
-    async def run_once(
+    async def run_workload_method_once(
         self, function: Function, number: int, is_write: bool, name: str = ""
     ) -> User:
         """Call one of the workload's methods outside the load, without retries."""
-        self._unscheduled_session_count += 1
+        self._setup_session_count += 1
         seed = hashlib.sha256(f"setup/{number}/{name}".encode()).hexdigest()
-        step = Step(name, 0.0, 0, 1, seed)
-        session = Session(
-            -self._unscheduled_session_count, 0.0, number, "setup", (step,)
-        )
-        key = secrets.token_hex(KEY_DIGITS // 2)
+        step = SessionStep(name, 0.0, 0, 1, seed)
+        session = Session(-self._setup_session_count, 0.0, number, "setup", (step,))
+        key = secrets.token_hex(IDEMPOTENCY_KEY_HEX_DIGITS // 2)
         if is_write:
-            self._setup_keys.add(key)
-        operation = Operation(session, 0, step, None, attempt=1, key=key)
+            self._setup_idempotency_keys.add(key)
+        operation = Operation(
+            session, 0, step, None, attempt_number=1, idempotency_key=key
+        )
         user = self.user_type(self, operation, is_write)
         with self.code.adding_location_to_errors(function):
             async with asyncio.timeout(SETUP_TIMEOUT_S):
                 await function(self.workload, user)
         return user
 
-    async def _check_read_back(self, written: Mapping[str, str]) -> None:
+    async def _validate_read_back_hook(self, written: Mapping[str, str]) -> None:
         """Raise WorkloadError unless the read-back finds each of the given writes
         once, and copes with a key that was never written. Otherwise the audit would
         blame the target for a mistake in the workload, or miss every loss.
         """
         stored_keys = await self._wait_for_written_keys(written)
-        location = self.code.location_of(self.workload.read_back)
+        location = self.code.location_of_definition(self.workload.read_back)
         for key, name in written.items():
             if (count := stored_keys.count(key)) > 1:
                 raise WorkloadError(
@@ -264,10 +288,10 @@ class WorkloadAdapter(ABC):
                     "times, although it was not retried. Either the target applied it "
                     f"{count} times, or read_back must return one key per {name}"
                 )
-        unwritten = secrets.token_hex(KEY_DIGITS // 2)
+        unwritten = secrets.token_hex(IDEMPOTENCY_KEY_HEX_DIGITS // 2)
         self.keys.append("0x" + unwritten)
         try:
-            is_invented = unwritten in await self._read_keys()
+            is_invented = unwritten in await self._read_back_idempotency_keys()
         except WorkloadError as error:
             raise WorkloadError(
                 f"{error}. `keys` also lists writes that failed, so catch RequestError "
@@ -278,41 +302,53 @@ class WorkloadAdapter(ABC):
                 f"{location}: read_back returned a key that was never written; return "
                 "only those of `keys` that the target has stored"
             )
-        writes = [one for one in self.operations.values() if one.kind == WRITE]
+        writes = [
+            op for op in self.operations.values() if op.kind == WRITE_OPERATION_KIND
+        ]
         may_be_exclusive = not self.is_shared and all(w.is_audited for w in writes)
-        self._baseline_keys = BaselineKeys.learn_from_setup_keys(
-            stored_keys, self._setup_keys, may_be_exclusive
+        self._baseline_idempotency_keys = BaselineIdempotencyKeys.from_setup_read_back(
+            stored_keys, self._setup_idempotency_keys, may_be_exclusive
         )
 
     async def _wait_for_written_keys(self, written: Mapping[str, str]) -> list[str]:
         self.keys = ["0x" + key for key in written]
         for _ in range(READ_BACK_ATTEMPTS):
-            stored_keys = await self._read_keys()
+            stored_keys = await self._read_back_idempotency_keys()
             if not (missing := written.keys() - stored_keys):
                 return stored_keys
             await asyncio.sleep(READ_BACK_PAUSE_S)
         key = min(missing)
-        example = f", such as {stored_keys[-1][:KEY_DIGITS]!r}" if stored_keys else ""
+        example = (
+            f", such as {stored_keys[-1][:IDEMPOTENCY_KEY_HEX_DIGITS]!r}"
+            if stored_keys
+            else ""
+        )
         raise WorkloadError(
-            f"{self.code.location_of(self.workload.read_back)}: read_back did not "
-            f"return the key 0x{key} of an acknowledged {written[key]}; it returned "
-            f"{len(stored_keys)} key(s){example}. Either the target lost the write, or "
-            f"{written[key]} does not store `user.key`; such a write needs "
+            f"{self.code.location_of_definition(self.workload.read_back)}: read_back "
+            f"did not return the key 0x{key} of an acknowledged {written[key]}; it "
+            f"returned {len(stored_keys)} key(s){example}. Either the target lost the "
+            f"write, or {written[key]} does not store `user.key`; such a write needs "
             "@write(audit=False)"
         )
 
-    def shared_state(self) -> dict[str, Any]:
-        """Return the adapter's attributes that `join` sets in other load generators."""
+    def state_for_load_generators(self) -> dict[str, Any]:
+        """Return the adapter's attributes that `adopt_setup_result` sets in other load
+        generators.
+        """
         names = "user_ids", "user_states", "_key_prefix", "_must_write"
         return {name: getattr(self, name) for name in names}
 
-    async def join(self, setup: SetupResult, shard: Shard) -> None:
+    async def adopt_setup_result(
+        self, setup: SetupResult, shard: CustomerShard
+    ) -> None:
         """Take over the result of another adapter's `setup`."""
         self.shard = shard
         with self.code.adding_location_to_errors(self.workload.setup):
-            vars(self).update(restore_state(self.workload, setup.state))
+            vars(self).update(
+                restore_workload_state(self.workload, setup.adapter_state)
+            )
 
-    async def announce(
+    async def prepare_for_sessions(
         self, plan: Sequence[Session], progress: ProgressCallback
     ) -> None:
         """Note the keys of the planned writes, which the audit is about."""
@@ -332,43 +368,43 @@ class WorkloadAdapter(ABC):
 
     def accounts(self) -> dict[str, int]:
         """Map the accounts that `provision` created to their customer numbers."""
-        return dict(self._accounts)
+        return dict(self._customer_by_account)
 
     def adopt(self, accounts: dict[str, int]) -> None:
         """Use the accounts that other adapters created, so that `audit` knows them."""
-        self._accounts = dict(accounts)
+        self._customer_by_account = dict(accounts)
 
     # The load
 
-    def _idempotency_key(self, step: Step) -> str:
-        return self._key_prefix + step.reference[len(self._key_prefix) :]
+    def _idempotency_key(self, step: SessionStep) -> str:
+        return self._key_prefix + step.idempotency_key[len(self._key_prefix) :]
 
     async def perform(self, operation: Operation) -> AttemptResult:
         """Make one attempt at an operation."""
         definition = self.operations[operation.step.operation]
-        operation.key = self._idempotency_key(operation.step)
-        user = self.user_type(self, operation, definition.kind == WRITE)
+        operation.idempotency_key = self._idempotency_key(operation.step)
+        user = self.user_type(self, operation, definition.kind == WRITE_OPERATION_KIND)
         try:
             result = await definition.function(self.workload, user)
         except RequestError as error:
-            answer = error.answer
+            failure = error.answer
         except Exception as error:
             if not self.code.files:
                 raise
-            answer = self._result_of_exception(error, definition.function)
+            failure = self._result_of_exception(error, definition.function)
         else:
             if isinstance(result, AttemptResult):
                 return result
             if (unacknowledged := self._unacknowledged_result(user)) is None:
                 if user.acknowledged_at_ns is None:
-                    return EMPTY_SUCCESS
+                    return EMPTY_SUCCESS_RESULT
                 return AttemptResult(
-                    Outcome.OK, acknowledged_at_ns=user.acknowledged_at_ns
+                    RequestOutcome.OK, acknowledged_at_ns=user.acknowledged_at_ns
                 )
-            answer = unacknowledged
+            failure = unacknowledged
         if user._may_have_written:
-            return replace(answer, outcome=Outcome.UNKNOWN)
-        return answer
+            return replace(failure, outcome=RequestOutcome.UNKNOWN)
+        return failure
 
     def _result_of_exception(
         self, error: Exception, function: Function
@@ -376,43 +412,49 @@ class WorkloadAdapter(ABC):
         """Return the result of an attempt whose code raised an exception. Only a failed
         `assert`, which checks a response, counts against the target.
         """
-        text = self.code.with_file_names_only().describe(error, function)
+        text = self.code.without_directories_in_errors().describe(error, function)
         prefix = "" if isinstance(error, AssertionError) else WORKLOAD_ERROR_PREFIX
         return AttemptResult(
-            Outcome.FAILED, error=(prefix + text)[:ERROR_TEXT_LENGTH_MAX]
+            RequestOutcome.FAILED, error=(prefix + text)[:ERROR_TEXT_LENGTH_MAX]
         )
 
     def _unacknowledged_result(self, user: User) -> AttemptResult | None:
         """Return the result of an audited write that returned although the target
         acknowledged nothing. As a success, the audit would report it as lost.
         """
-        name, failed = user.operation.step.operation, user._failed_write
+        name, failure = user.operation.step.operation, user._failed_write
         if user.writes or name not in self._must_write:
             return None
-        if user.operation.attempt > 1 and not (failed and failed.retryable):
+        if user.operation.attempt_number > 1 and not (failure and failure.retryable):
             return None  # A retry may find that an earlier attempt was applied.
         function = self.operations[name].function
         error = BenchError("an audited @write returned without an acknowledged write")
-        return failed or self._result_of_exception(error, function)
+        return failure or self._result_of_exception(error, function)
 
     # After the load
 
-    async def audit(self) -> Audit:
+    async def audit(self) -> AuditSnapshot:
         """Read back the keys of this trial's writes."""
-        return Audit.from_idempotency_keys(await self.stored_keys())
+        return AuditSnapshot.from_idempotency_keys(
+            await self.read_trial_idempotency_keys()
+        )
 
-    async def stored_keys(self) -> list[str]:
+    async def read_trial_idempotency_keys(self) -> list[str]:
         """Return the read-back's keys, without those that are not this trial's."""
         planned = {key[2:] for key in self.keys}
         try:
-            return self._baseline_keys.trial_keys(await self._read_keys(), planned)
+            return self._baseline_idempotency_keys.keys_written_in_trial(
+                await self._read_back_idempotency_keys(), planned
+            )
         except WorkloadError as error:
             # The read-back worked before the load, so the target is the likely cause.
             raise BenchError(str(error)) from None
 
-    async def _read_keys(self) -> list[str]:
+    async def _read_back_idempotency_keys(self) -> list[str]:
         with self.code.adding_location_to_errors(self.workload.read_back):
-            return normalize_keys(await self.workload.read_back(self.target()))
+            return normalize_idempotency_keys(
+                await self.workload.read_back(self.target())
+            )
 
     def observations(self) -> list[dict[str, Any]]:
         """Return extra data collected during the load."""

@@ -22,33 +22,37 @@ from chandlery.bench.clients.interface import (
     RequestError,
     SetupResult,
 )
-from chandlery.bench.clients.nodes import RpcRefusal, newest_height, wait_for_all_nodes
+from chandlery.bench.clients.nodes import (
+    RpcRefusal,
+    newest_height,
+    wait_for_height_on_all_nodes,
+)
 from chandlery.bench.clients.state import (
-    largest_agreeing_group,
+    largest_agreeing_node_group,
     read_block_hashes,
     read_logs,
 )
 from chandlery.bench.clients.transactions import (
     USER_BALANCE_WEI,
     estimate_gas,
-    nonces_of,
     read_fees,
+    read_next_nonces,
     send_transactions,
 )
 from chandlery.bench.clients.wallets import (
     Account,
-    CallFactory,
     Fees,
     TransactionCall,
+    TransactionCallFactory,
     Wallets,
 )
 from chandlery.bench.clients.watcher import FinalTransaction
 from chandlery.bench.errors import BenchError
-from chandlery.bench.harness.adapter import NO_USER_CODE, User, WorkloadAdapter
+from chandlery.bench.harness.adapter import EMPTY_USER_CODE, User, WorkloadAdapter
 from chandlery.bench.harness.definition import Workload
 from chandlery.bench.harness.mistakes import UserCode
 from chandlery.bench.progress import Terminal
-from chandlery.bench.results.samples import Audit, Outcome
+from chandlery.bench.results.samples import AuditSnapshot, RequestOutcome
 from chandlery.bench.workload.contracts import (
     Contract,
     ContractCall,
@@ -62,17 +66,17 @@ from chandlery.bench.workload.schedule import Session
 from chandlery.common.ethereum import rlp
 from chandlery.common.ethereum.keccak import keccak256
 
-GAS_LIMIT_MARGIN_FACTOR, GAS_LIMIT_RESERVE = 1.5, 60_000
+GAS_LIMIT_MARGIN_FACTOR, GAS_LIMIT_FIXED_MARGIN = 1.5, 60_000
 """A gas limit is this multiple of the estimate, plus the reserve. Later calls can cost
 more than the estimated one, such as when they write a storage slot for the first time.
 """
-REESTIMATE_CALLDATA_GROWTH_RATIO = 1.25
+GAS_REESTIMATE_CALLDATA_RATIO = 1.25
 """A call is estimated again if its data is this much longer than any before."""
 OUT_OF_GAS_USED_FRACTION = 0.9
 """A failed transaction that used this share of its limit ran out of gas. Each level of
 nested calls keeps 1/64 of the remaining gas (EIP-150).
 """
-STEP_SLOTS_PER_SESSION = 1 << 20  # more than any session has steps
+STEPS_PER_SESSION_MAX = 1 << 20  # more than any session has steps
 ERROR_TEXT_LENGTH_MAX = 120
 
 
@@ -104,7 +108,7 @@ class Chain:
     def __init__(self, adapter: "ChainWorkloadAdapter", owner: Account) -> None:
         self._adapter = adapter
         self._client = adapter.client
-        self._owner = owner
+        self._owner_account = owner
         self._send_lock = asyncio.Lock()
         self.owner = owner.address
 
@@ -117,8 +121,13 @@ class Chain:
         """Deploy a contract by its name or path, as the pytest plugin names it."""
         artifact = await asyncio.to_thread(find_artifact, name, self._workload_folder)
         call = TransactionCall(b"", value, artifact.encode_deployment(*arguments), 0)
-        nonce, _ = await self._send(call, f"deploying {artifact.name}", artifact.abi)
-        creation = [rlp.encode(self._owner.address_bytes), rlp.encode_int(nonce)]
+        nonce, _ = await self._send_owner_transaction(
+            call, f"deploying {artifact.name}", artifact.abi
+        )
+        creation = [
+            rlp.encode(self._owner_account.address_bytes),
+            rlp.encode_int(nonce),
+        ]
         address = keccak256(rlp.encode_list(creation))[-20:]
         return Contract("0x" + address.hex(), artifact.abi, artifact.name)
 
@@ -132,19 +141,19 @@ class Chain:
         self, call: ContractCall, *, value: int = 0, gas: int | None = None
     ) -> Receipt:
         """Send a transaction from `owner`, and wait until it is final."""
-        _check_is_call(call)
+        _require_contract_call(call)
         transaction = TransactionCall(call.to, value, call.data, gas or 0)
-        _, final = await self._send(transaction, call.name, call.abi)
-        return Receipt(final.block, final.logs)
+        _, final = await self._send_owner_transaction(transaction, call.name, call.abi)
+        return Receipt(final.block_number, final.logs)
 
     async def call(self, call: ContractCall) -> Any:
         """Return the result of a read-only contract function."""
-        method, params = _view_request(self.owner, call)
+        method, params = _build_eth_call_request(self.owner, call)
         try:
             result = await self._adapter.trusted_nodes.call_any_node(method, *params)
         except RpcRefusal as refusal:
             raise _refusal_error(refusal, call.name, call.abi) from None
-        return _decode_result(call, result)
+        return _decode_contract_call_result(call, result)
 
     async def events(self, contract: Contract, name: str) -> list[dict[str, Any]]:
         """Return the fields of each event `name` that the contract has emitted since
@@ -156,33 +165,35 @@ class Chain:
         }
         nodes = self._adapter.trusted_nodes
         height = int(await nodes.call_any_node("eth_blockNumber"), 16)
-        logs = await read_logs(nodes, log_filter, self._adapter.first_block, height)
+        logs = await read_logs(
+            nodes, log_filter, self._adapter.setup_start_height, height
+        )
         return [decode_event(contract, name, log) for log in logs]
 
     @property
     def _workload_folder(self) -> Path:
         return self._adapter.code.files[0].parent
 
-    async def _send(
+    async def _send_owner_transaction(
         self, call: TransactionCall, name: str, abi: Sequence[Any]
     ) -> tuple[int, FinalTransaction]:
         """Send one of the owner's transactions. Return its nonce and its receipt."""
-        nodes, watcher = self._client.all_nodes, self._client.watcher
+        nodes, watcher = self._client.direct_node_client, self._client.watcher
         async with self._send_lock:
             if not call.gas:
                 try:
-                    used = await estimate_gas(nodes, self._owner, call)
+                    estimate = await estimate_gas(nodes, self._owner_account, call)
                 except RpcRefusal as refusal:
                     raise _refusal_error(refusal, name, abi) from None
                 # Nothing runs between the estimate and this transaction.
-                call = replace(call, gas=used + used // 10)
-            [nonce] = await nonces_of(nodes, [self._owner])
+                call = replace(call, gas=estimate + estimate // 10)
+            [nonce] = await read_next_nonces(nodes, [self._owner_account])
             # The check of the user's funds assumes this fee limit for the setup.
             fees = low_priority_fees(await read_fees(nodes))
-            signed = self._owner.sign(fees, nonce, call)
-            final = watcher.expect_receipt(signed.digest)
+            signed = self._owner_account.sign(fees, nonce, call)
+            receipt_future = watcher.expect_receipt(signed.tx_hash)
             await send_transactions(nodes, watcher, [signed], name, lambda text: None)
-            return nonce, await final
+            return nonce, await receipt_future
 
 
 class ChainUser(User):
@@ -204,8 +215,10 @@ class ChainUser(User):
         """Send a transaction with `value` wei, and wait until it is final. Raises
         RequestError if it is refused or reverts. A retry sends the same signed bytes.
         """
-        _check_is_call(call)
-        transaction = await self._adapter.with_gas_limit(self, call, value, gas)
+        _require_contract_call(call)
+        transaction = await self._adapter.build_call_with_gas_limit(
+            self, call, value, gas
+        )
         try:
             with self._tracking_write_outcome():
                 final = await self.send(lambda session, slot: transaction)
@@ -218,26 +231,26 @@ class ChainUser(User):
                     "gas= to transact()"
                 ) from None
             raise RequestError(error.answer, f"{call.name}: {error}") from None
-        return Receipt(final.block, final.logs)
+        return Receipt(final.block_number, final.logs)
 
     async def call(self, call: ContractCall) -> Any:
         """Return the result of a read-only contract function, from a node that has this
         user's writes. Raises RequestError if the function reverts.
         """
-        view = _view_request(self.id, call)
+        view = _build_eth_call_request(self.id, call)
         self.requests, self.acknowledged_at_ns = self.requests + 1, None
-        [result] = await self._adapter.client.read(self.operation, [view])
+        [result] = await self._adapter.client.send_read_calls(self.operation, [view])
         if isinstance(result, RpcRefusal):
             raise _refusal_error(result, call.name, call.abi)
-        return _decode_result(call, result)
+        return _decode_contract_call_result(call, result)
 
-    async def send(self, make_call: CallFactory) -> FinalTransaction:
+    async def send(self, make_call: TransactionCallFactory) -> FinalTransaction:
         """Send a transaction that may have been signed before the load."""
-        if not self._is_write:
+        if not self._is_write_operation:
             raise BenchError("a @read cannot send a transaction; mark it with @write")
         self.requests += 1
         slot = (
-            self.operation.step_index + self._transaction_count * STEP_SLOTS_PER_SESSION
+            self.operation.step_index + self._transaction_count * STEPS_PER_SESSION_MAX
         )
         self._transaction_count, self._last_revert_gas_used = (
             self._transaction_count + 1,
@@ -248,7 +261,9 @@ class ChainUser(User):
         if not final.succeeded:
             self._last_revert_gas_used = final.gas_used
             reverted = AttemptResult(
-                Outcome.FAILED, error="reverted", acknowledged_at_ns=final.final_at_ns
+                RequestOutcome.FAILED,
+                error="reverted",
+                acknowledged_at_ns=final.final_at_ns,
             )
             raise RequestError(reverted)
         self.writes += 1
@@ -261,12 +276,14 @@ class ChainUser(User):
         `is_own`, the node need not have this user's writes yet.
         """
         self.requests, self.acknowledged_at_ns = self.requests + 1, None
-        results = await self._adapter.client.read(self.operation, calls, is_own)
+        results = await self._adapter.client.send_read_calls(
+            self.operation, calls, is_own
+        )
         for result in results:
             if isinstance(result, RpcRefusal):
                 error = str(result)[:ERROR_TEXT_LENGTH_MAX]
                 raise RequestError(
-                    AttemptResult(Outcome.FAILED, retryable=True, error=error)
+                    AttemptResult(RequestOutcome.FAILED, retryable=True, error=error)
                 )
         return results
 
@@ -275,15 +292,15 @@ def _out_of_funds_error(call: ContractCall) -> BenchError:
     return BenchError(f"the user cannot pay for {call.name}; raise wei_per_write")
 
 
-def _check_is_call(call: object) -> None:
+def _require_contract_call(call: object) -> None:
     if not isinstance(call, ContractCall):
         raise TypeError(
             "pass a contract function with its arguments, such as token.balanceOf(id)"
         )
 
 
-def _view_request(sender: str, call: ContractCall) -> ViewFunctionCall:
-    _check_is_call(call)
+def _build_eth_call_request(sender: str, call: ContractCall) -> ViewFunctionCall:
+    _require_contract_call(call)
     request = {
         "from": sender,
         "to": "0x" + call.to.hex(),
@@ -292,7 +309,7 @@ def _view_request(sender: str, call: ContractCall) -> ViewFunctionCall:
     return "eth_call", (request, "latest")
 
 
-def _decode_result(call: ContractCall, result: Any) -> Any:
+def _decode_contract_call_result(call: ContractCall, result: Any) -> Any:
     return call.decode(bytes.fromhex(str(result).removeprefix("0x")))
 
 
@@ -303,10 +320,10 @@ def _refusal_error(refusal: RpcRefusal, name: str, abi: Sequence[Any]) -> Reques
     if is_revert and isinstance(data, str) and data.startswith("0x"):
         reason = revert_reason(bytes.fromhex(data[2:]), abi)
         text = f"reverted: {reason}" if reason else "reverted"
-    answer = AttemptResult(
-        Outcome.FAILED, not is_revert, error=text[:ERROR_TEXT_LENGTH_MAX]
+    result = AttemptResult(
+        RequestOutcome.FAILED, not is_revert, error=text[:ERROR_TEXT_LENGTH_MAX]
     )
-    return RequestError(answer, f"{name}: {text}")
+    return RequestError(result, f"{name}: {text}")
 
 
 class ChainWorkload(Workload[Chain, ChainUser]):
@@ -334,24 +351,24 @@ class ChainWorkloadAdapter(WorkloadAdapter):
         client: ChainClient,
         owner: Account | None = None,
         seed: str | None = None,
-        code: UserCode = NO_USER_CODE,
+        code: UserCode = EMPTY_USER_CODE,
     ) -> None:
         super().__init__(workload, code)
         self.client = client
-        self.reads = client.reads
+        self.reads = client.read_trust_mode
         self.seed = seed
         self.is_shared = seed is not None
         self.fees = Fees(0, 0, None)
-        self.first_block = 0
-        self.trusted_nodes = client.all_nodes
+        self.setup_start_height = 0
+        self.trusted_nodes = client.direct_node_client
         """The nodes that the setup and the read-back ask."""
-        self._owner = owner
-        self._balance_min_wei = USER_BALANCE_WEI if seed is None else 0
+        self._owner_account = owner
+        self._user_balance_min_wei = USER_BALANCE_WEI if seed is None else 0
         self._gas_limits: dict[bytes, int] = {}
         self._estimated_lengths: dict[bytes, int] = {}
         self._required_setup_wei: Counter[tuple[str, int]] = Counter()
         """The wei that each operation of each user has needed during the setup."""
-        self._paid_wei: Counter[str] = Counter()
+        self._paid_wei_by_operation: Counter[str] = Counter()
         """The wei that each operation sent to contracts during the setup."""
         self._funding_lock = asyncio.Lock()
         self._report_progress: ProgressCallback = lambda text: None
@@ -366,8 +383,10 @@ class ChainWorkloadAdapter(WorkloadAdapter):
 
     def target(self) -> Chain:
         """Return the argument of the workload's `setup` and `read_back`."""
-        assert self._owner is not None, "the adapter of a user's workload has an owner"
-        return Chain(self, self._owner)
+        assert self._owner_account is not None, (
+            "the adapter of a user's workload has an owner"
+        )
+        return Chain(self, self._owner_account)
 
     # Before the load
 
@@ -383,18 +402,18 @@ class ChainWorkloadAdapter(WorkloadAdapter):
     async def create_users(self, count: int, progress: ProgressCallback) -> list[str]:
         """Derive the users' accounts, and return their addresses."""
         self.seed = self.seed or secrets.token_hex(32)
-        self.first_block = await self.wait_for_common_height() + 1
-        self.fees = await read_fees(self.client.all_nodes)
+        self.setup_start_height = await self.wait_for_common_height() + 1
+        self.fees = await read_fees(self.client.direct_node_client)
         wallets = await self.open_wallets(self.seed, count)
         await self._fund_accounts(
-            dict.fromkeys(wallets.accounts, self._balance_min_wei)
+            dict.fromkeys(wallets.accounts, self._user_balance_min_wei)
         )
         return [account.address for account in wallets.accounts]
 
     async def wait_for_common_height(self) -> int:
         """Wait until every node has the newest block, and return its height."""
-        height = await newest_height(self.client.all_nodes)
-        await wait_for_all_nodes(self.client.all_nodes, height)
+        height = await newest_height(self.client.direct_node_client)
+        await wait_for_height_on_all_nodes(self.client.direct_node_client, height)
         return height
 
     async def open_wallets(self, seed: str, customers: int) -> Wallets:
@@ -404,14 +423,18 @@ class ChainWorkloadAdapter(WorkloadAdapter):
         )
         accounts = [Account.from_seed(seed, number) for number in numbers]
         wallets = self.client.wallets = Wallets(accounts, self.fees)
-        wallets.set_nonces(await nonces_of(self.client.all_nodes, accounts))
+        wallets.set_nonces(
+            await read_next_nonces(self.client.direct_node_client, accounts)
+        )
         return wallets
 
-    async def _fund_accounts(self, needs: dict[Account, int]) -> None:
+    async def _fund_accounts(self, required_wei: dict[Account, int]) -> None:
         async with self._funding_lock:
-            await self.client.funds.top_up(needs, self.fees, self._report_progress)
+            await self.client.funding_accounts.top_up(
+                required_wei, self.fees, self._report_progress
+            )
 
-    async def with_gas_limit(
+    async def build_call_with_gas_limit(
         self, user: ChainUser, call: ContractCall, value: int, gas: int | None
     ) -> TransactionCall:
         """Return a user's call with its gas limit. During the setup, also make sure
@@ -425,11 +448,12 @@ class ChainWorkloadAdapter(WorkloadAdapter):
         )
         is_setup = user.operation.session.number < 0
         if is_setup and value:
-            self._paid_wei[user.operation.step.operation] += value
-            await self._fund_setup(user, value)  # The estimate needs the value.
+            self._paid_wei_by_operation[user.operation.step.operation] += value
+            # The estimate needs the value.
+            await self._fund_user_for_setup(user, value)
         length = self._estimated_lengths.get(function, 0)
         if not gas and (
-            is_setup or len(call.data) > REESTIMATE_CALLDATA_GROWTH_RATIO * length
+            is_setup or len(call.data) > GAS_REESTIMATE_CALLDATA_RATIO * length
         ):
             try:
                 limit = await self._estimate_gas(user, call, transaction, is_setup)
@@ -445,7 +469,7 @@ class ChainWorkloadAdapter(WorkloadAdapter):
             call.to, value, call.data, gas or self._gas_limits[function]
         )
         if is_setup:
-            await self._fund_setup(user, transaction.gas * self.fees.max_fee)
+            await self._fund_user_for_setup(user, transaction.gas * self.fees.max_fee)
         return transaction
 
     async def _estimate_gas(
@@ -460,7 +484,9 @@ class ChainWorkloadAdapter(WorkloadAdapter):
             # The call may depend on the previous one.
             await self.wait_for_common_height()
         try:
-            used = await estimate_gas(self.client.all_nodes, account, transaction)
+            estimate = await estimate_gas(
+                self.client.direct_node_client, account, transaction
+            )
         except RpcRefusal as refusal:
             if "insufficient funds" in str(refusal).lower():
                 raise _out_of_funds_error(call) from None
@@ -468,67 +494,73 @@ class ChainWorkloadAdapter(WorkloadAdapter):
         except BenchError as error:  # No node responds.
             text = str(error)[:ERROR_TEXT_LENGTH_MAX]
             raise RequestError(
-                AttemptResult(Outcome.FAILED, True, error=text)
+                AttemptResult(RequestOutcome.FAILED, True, error=text)
             ) from None
-        return int(GAS_LIMIT_MARGIN_FACTOR * used) + GAS_LIMIT_RESERVE
+        return int(GAS_LIMIT_MARGIN_FACTOR * estimate) + GAS_LIMIT_FIXED_MARGIN
 
-    async def _fund_setup(self, user: ChainUser, wei: int) -> None:
+    async def _fund_user_for_setup(self, user: ChainUser, wei: int) -> None:
         """Add to what a user needs during the setup, and provide it."""
         name, number = user.operation.step.operation, user.number
         self._required_setup_wei[name, number] += wei
-        need, accounts = (
+        total_wei, accounts = (
             self._required_setup_wei[name, number],
             self.client.wallets.accounts,
         )
         if not name and not number:
             # All users will run the same `setup_user`, so one round funds them all.
-            await self._fund_accounts(dict.fromkeys(accounts, need))
-        elif name or need > self._required_setup_wei[name, 0]:
-            await self._fund_accounts({accounts[number]: need})
+            await self._fund_accounts(dict.fromkeys(accounts, total_wei))
+        elif name or total_wei > self._required_setup_wei[name, 0]:
+            await self._fund_accounts({accounts[number]: total_wei})
 
     async def wait_for_replication(self) -> None:
         """Wait until every node has the transactions of the setup."""
         await self.wait_for_common_height()
 
-    def shared_state(self) -> dict[str, Any]:
-        """Return the adapter's attributes that `join` sets in other load generators."""
+    def state_for_load_generators(self) -> dict[str, Any]:
+        """Return the attributes that `adopt_setup_result` sets in other load
+        generators.
+        """
         chain_state = {
             "seed": self.seed,
             "fees": self.fees,
             "_gas_limits": self._gas_limits,
             "_estimated_lengths": self._estimated_lengths,
         }
-        return super().shared_state() | chain_state
+        return super().state_for_load_generators() | chain_state
 
-    async def announce(
+    async def prepare_for_sessions(
         self, plan: Sequence[Session], progress: ProgressCallback
     ) -> None:
         """Note the keys of the planned writes, and fund the users for them."""
-        await super().announce(plan, progress)
+        await super().prepare_for_sessions(plan, progress)
         if not self._required_setup_wei:
             return
         costs = {
             name: wei + self.workload.wei_per_write
             for (name, _), wei in self._required_setup_wei.items()
         }
-        accounts, needs = self.client.wallets.accounts, Counter[Account]()
+        accounts, required_wei = self.client.wallets.accounts, Counter[Account]()
         for session in plan:
             for step in session.steps:
-                needs[accounts[session.customer]] += costs.get(step.operation, 0)
-        paid = sum(self._paid_wei[step.operation] for s in plan for step in s.steps)
-        if paid and self.is_shared:
-            say = progress.print_line if isinstance(progress, Terminal) else progress
-            say(
-                f"funds: the planned writes pay about {format_ether(paid)} into "
+                required_wei[accounts[session.customer]] += costs.get(step.operation, 0)
+        paid_wei = sum(
+            self._paid_wei_by_operation[step.operation]
+            for s in plan
+            for step in s.steps
+        )
+        if paid_wei and self.is_shared:
+            report = progress.print_line if isinstance(progress, Terminal) else progress
+            report(
+                f"funds: the planned writes pay about {format_ether(paid_wei)} into "
                 "contracts, which is not returned"
             )
-        await self._fund_accounts(dict(needs))
+        await self._fund_accounts(dict(required_wei))
 
     async def provision(
         self, plan: Sequence[Session], customers: int, progress: ProgressCallback
     ) -> dict[str, float]:
         """Read the nonces of this shard's users."""
-        assert self.seed is not None, "setup() or join() comes first"
+        assert self.seed is not None, "setup() or adopt_setup_result() comes first"
         await self.wait_for_common_height()
         await self.open_wallets(self.seed, customers)
         self.client.discard_setup_observations()
@@ -541,23 +573,27 @@ class ChainWorkloadAdapter(WorkloadAdapter):
 
     # After the load
 
-    async def audit(self) -> Audit:
+    async def audit(self) -> AuditSnapshot:
         """Compare all nodes at one block height, and then run the read-back on the
         largest group of nodes that agree.
         """
         client = self.client
-        client.load_limit_counts()
+        client.limit_hits_during_load()
         height = await newest_height(
-            client.all_nodes, client.watcher.highest_receipt_block
+            client.direct_node_client, client.watcher.highest_seen_height
         )
         node_states = await read_block_hashes(
-            client.all_nodes, client.components, height
+            client.direct_node_client, client.components, height
         )
-        self.trusted_nodes = largest_agreeing_group(client.all_nodes, node_states)
-        keys = await self.stored_keys()
-        counted = [replace(w, orders=len(keys)) if w.digest else w for w in node_states]
-        return Audit.from_idempotency_keys(keys, tuple(counted))
+        self.trusted_nodes = largest_agreeing_node_group(
+            client.direct_node_client, node_states
+        )
+        keys = await self.read_trial_idempotency_keys()
+        replicas = [
+            replace(w, orders=len(keys)) if w.digest else w for w in node_states
+        ]
+        return AuditSnapshot.from_idempotency_keys(keys, tuple(replicas))
 
     def observations(self) -> list[dict[str, Any]]:
         """Return the blocks seen during the load, and the limits that it hit."""
-        return self.client.observations()
+        return self.client.observations_during_load()

@@ -6,10 +6,10 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar, overload
 
-from chandlery.bench.workload.profile import READ, WRITE
+from chandlery.bench.workload.profile import READ_OPERATION_KIND, WRITE_OPERATION_KIND
 
-WEIGHT_MIN = 1e-6
-OPERATION_ATTRIBUTE = "_chandlery_operation"
+OPERATION_WEIGHT_MIN = 1e-6
+OPERATION_MARKER_ATTRIBUTE = "_chandlery_operation"
 Function = Callable[..., Awaitable[Any]]
 F = TypeVar("F", bound=Function)
 TargetT = TypeVar("TargetT")
@@ -61,7 +61,7 @@ def read(weight: Any = 1) -> Any:
     """Mark an `async` method as an operation that changes nothing. `weight` is how
     often the operation occurs, relative to the others.
     """
-    return _operation_decorator(READ, weight, is_audited=False)
+    return _operation_decorator(READ_OPERATION_KIND, weight, is_audited=False)
 
 
 @overload
@@ -74,38 +74,41 @@ def write(weight: Any = 1, *, audit: bool = True) -> Any:
     The write must pass `user.key` to the target, so that a retry is recognized and the
     read-back can find it. Set `audit=False` for a write that stores no key.
     """
-    return _operation_decorator(WRITE, weight, audit)
+    return _operation_decorator(WRITE_OPERATION_KIND, weight, audit)
 
 
 def _operation_decorator(kind: str, weight: Any, is_audited: bool) -> Any:
     if callable(weight):  # The decorator was used without parentheses.
         return _operation_decorator(kind, 1, is_audited)(weight)
-    if not isinstance(weight, int | float) or not WEIGHT_MIN <= weight < math.inf:
+    if (
+        not isinstance(weight, int | float)
+        or not OPERATION_WEIGHT_MIN <= weight < math.inf
+    ):
         raise ValueError(f"a weight must be a positive number, not {weight!r}")
 
-    def mark(function: Function) -> Function:
+    def decorate(function: Function) -> Function:
         if not inspect.iscoroutinefunction(function):
             raise TypeError(
                 f"@{kind} needs an `async def` method without `yield`, because all "
                 "users share one event loop"
             )
         definition = OperationDefinition(function, kind, float(weight), is_audited)
-        setattr(function, OPERATION_ATTRIBUTE, definition)
+        setattr(function, OPERATION_MARKER_ATTRIBUTE, definition)
         return function
 
-    return mark
+    return decorate
 
 
-def operations_of(workload: type[Any]) -> dict[str, OperationDefinition]:
+def workload_operations(workload: type[Any]) -> dict[str, OperationDefinition]:
     """Return the operations of a class and its bases, by name, in definition order."""
     members: dict[str, Any] = {}
     for base in reversed(workload.__mro__):
         members |= vars(base)
     return {
-        name: OperationDefinition(member, mark.kind, mark.weight, mark.is_audited)
+        name: OperationDefinition(member, op.kind, op.weight, op.is_audited)
         for name, member in members.items()
         if inspect.isfunction(member)
-        and (mark := getattr(member, OPERATION_ATTRIBUTE, None))
+        and (op := getattr(member, OPERATION_MARKER_ATTRIBUTE, None))
     }
 
 

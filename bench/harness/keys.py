@@ -12,55 +12,63 @@ from dataclasses import dataclass
 
 from chandlery.bench.errors import BenchError
 
-KEY_DIGITS = 64
-REQUEST_NUMBER_MARKER = "-part"
+IDEMPOTENCY_KEY_HEX_DIGITS = 64
+REQUEST_NUMBER_SEPARATOR = "-part"
 """Precedes the number of a write's second or later request in its idempotency key."""
-REQUEST_NUMBER_PATTERN = re.compile(REQUEST_NUMBER_MARKER + r"\d+")
+REQUEST_NUMBER_PATTERN = re.compile(REQUEST_NUMBER_SEPARATOR + r"\d+")
 
 
 @dataclass(frozen=True, slots=True)
-class BaselineKeys:
+class BaselineIdempotencyKeys:
     """What the read-back returned before the load."""
 
     earlier: frozenset[str] = frozenset()
-    suffixes: frozenset[str] = frozenset()
+    known_key_suffixes: frozenset[str] = frozenset()
     """The texts that were appended to the keys of writes that ran without a retry."""
     is_load_the_only_writer: bool = False
     """Whether every later key must come from the load."""
 
     @classmethod
-    def learn_from_setup_keys(
+    def from_setup_read_back(
         cls, stored: Collection[str], issued: Collection[str], may_be_exclusive: bool
-    ) -> "BaselineKeys":
+    ) -> "BaselineIdempotencyKeys":
         """Compare the stored keys with those that the setup gave to writes."""
-        own = [key for key in stored if key[:KEY_DIGITS] in issued]
-        suffixes = frozenset(key[KEY_DIGITS:] for key in own)
-        is_exclusive = may_be_exclusive and len(own) == len(stored)
+        setup_keys = [
+            key for key in stored if key[:IDEMPOTENCY_KEY_HEX_DIGITS] in issued
+        ]
+        suffixes = frozenset(key[IDEMPOTENCY_KEY_HEX_DIGITS:] for key in setup_keys)
+        is_exclusive = may_be_exclusive and len(setup_keys) == len(stored)
         return cls(frozenset({*stored, *issued}), suffixes, is_exclusive)
 
-    def trial_keys(self, stored: Iterable[str], planned: Collection[str]) -> list[str]:
+    def keys_written_in_trial(
+        self, stored: Iterable[str], planned: Collection[str]
+    ) -> list[str]:
         """Return a planned key for each application of its write, and the keys that
         nobody can have requested.
         """
-        keys, parts = [], Counter[str]()
+        keys, part_counts = [], Counter[str]()
         for key in stored:
-            base, suffix = key[:KEY_DIGITS], key[KEY_DIGITS:]
+            base, suffix = (
+                key[:IDEMPOTENCY_KEY_HEX_DIGITS],
+                key[IDEMPOTENCY_KEY_HEX_DIGITS:],
+            )
             if base not in planned:
                 keys += [key] * (
                     self.is_load_the_only_writer and key not in self.earlier
                 )
             elif suffix and (
-                suffix in self.suffixes or REQUEST_NUMBER_PATTERN.fullmatch(suffix)
+                suffix in self.known_key_suffixes
+                or REQUEST_NUMBER_PATTERN.fullmatch(suffix)
             ):
                 # This is another part of the write, so only its repetitions count.
-                parts[key] += 1
-                keys += [base] * (parts[key] > 1)
+                part_counts[key] += 1
+                keys += [base] * (part_counts[key] > 1)
             else:
                 keys.append(base)
         return keys
 
 
-def normalize_keys(keys: object) -> list[str]:
+def normalize_idempotency_keys(keys: object) -> list[str]:
     """Return a read-back's keys as lower-case hex without `0x`."""
     if isinstance(keys, set | frozenset | Mapping | str | bytes) or not isinstance(
         keys, Iterable
@@ -78,5 +86,5 @@ def _key_to_hex(key: object) -> str:
     if isinstance(key, bytes | bytearray | memoryview):
         return key.hex()
     if isinstance(key, int):
-        return f"{key:0{KEY_DIGITS}x}"
+        return f"{key:0{IDEMPOTENCY_KEY_HEX_DIGITS}x}"
     raise BenchError(f"a key is a str, bytes or int, not a {type(key).__name__}")

@@ -19,10 +19,10 @@ from typing import Any, TypeVar
 from chandlery.bench.errors import BenchError, converting_read_errors
 from chandlery.bench.harness.chain import ChainWorkload
 from chandlery.bench.harness.definition import (
-    OPERATION_ATTRIBUTE,
+    OPERATION_MARKER_ATTRIBUTE,
     Workload,
-    operations_of,
     overrides_hook,
+    workload_operations,
 )
 from chandlery.bench.harness.mistakes import UserCode, WorkloadError
 from chandlery.bench.harness.service import (
@@ -31,20 +31,20 @@ from chandlery.bench.harness.service import (
     are_valid_headers,
 )
 from chandlery.bench.workload.profile import (
-    READ,
-    WRITE,
+    READ_OPERATION_KIND,
+    WRITE_OPERATION_KIND,
     OperationProfile,
-    SourceDigest,
+    SourceFileDigest,
     WorkloadProfile,
 )
 from chandlery.common.documents import decode_text, read_bytes
 
-MODULE_NAME = "_chandlery_workload"
+WORKLOAD_MODULE_NAME = "_chandlery_workload"
 SOURCE_BYTES_MAX = 4 << 20
 CONTRACT_FOLDERS = ("", "contracts", "src")
 CONTRACT_SUFFIXES = (".json", ".abi", ".vy", ".sol")
 WORKLOAD_HOOK_NAMES = ("setup", "setup_user", "read_back")
-SETTING_VALIDATORS: dict[str, tuple[str, Callable[[Any], bool]]] = {
+WORKLOAD_ATTRIBUTE_VALIDATORS: dict[str, tuple[str, Callable[[Any], bool]]] = {
     "noun": ("a string", lambda value: isinstance(value, str)),
     "command": ("a string", lambda value: isinstance(value, str)),
     "health_path": ("a path such as /health", lambda value: str(value)[:1] == "/"),
@@ -57,7 +57,7 @@ SETTING_VALIDATORS: dict[str, tuple[str, Callable[[Any], bool]]] = {
 """What each class attribute of a workload must be, and the test for that."""
 W = TypeVar("W", bound=Workload[Any, Any])
 # The modules that the last workload imported from its folder.
-_sibling_modules: list[str] = []
+_workload_helper_modules: list[str] = []
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,14 +75,14 @@ class WorkloadFile:
     """A user's workload that has been executed and checked."""
 
     source: WorkloadSource
-    profile: WorkloadProfile
+    workload_profile: WorkloadProfile
     chain: type[ChainWorkload] | None
     service: type[ServiceWorkload] | None
 
     @property
     def code(self) -> UserCode:
         """The files whose lines error messages name."""
-        return _user_code_of(self.source)
+        return _user_code_from_source(self.source)
 
 
 def load_workload(path: Path) -> WorkloadFile:
@@ -98,13 +98,13 @@ def load_workload(path: Path) -> WorkloadFile:
     with converting_read_errors():
         files = {path.name: data} | {
             sibling.relative_to(path.parent).as_posix(): read_bytes(sibling)
-            for sibling in _sibling_files()
+            for sibling in _workload_helper_files()
         }
     source = WorkloadSource(path, files)
-    code = _user_code_of(source)
+    code = _user_code_from_source(source)
     chain = _find_workload_class(module, ChainWorkload, code)
     service = _find_workload_class(module, ServiceWorkload, code)
-    classes = [found for found in (chain, service) if found is not None]
+    classes = [cls for cls in (chain, service) if cls is not None]
     if not classes:
         raise WorkloadError(
             f"{code.format_location(str(path), None)} defines no workload: subclass "
@@ -113,30 +113,34 @@ def load_workload(path: Path) -> WorkloadFile:
     for workload_class in classes:
         _check_workload_class(workload_class, code)
     if chain is not None and service is not None:
-        _check_same_operations(chain, service, code)
-    profile = _build_profile(classes, source)
-    served = _service_files(service, path.parent) | _contract_files(text, path.parent)
-    profile = replace(profile, digests=_source_digests({**files, **served}))
+        _check_backend_operations_match(chain, service, code)
+    profile = _build_workload_profile(classes, source)
+    extra_files = _service_files(service, path.parent) | _contract_files(
+        text, path.parent
+    )
+    profile = replace(profile, digests=_source_digests({**files, **extra_files}))
     return WorkloadFile(source, profile, chain, service)
 
 
-def load_workload_copy(source: WorkloadSource, scratch: Path) -> WorkloadFile:
+def load_workload_from_source(source: WorkloadSource, temp_dir: Path) -> WorkloadFile:
     """Execute a workload in a load generator. The original files are used if this
-    machine has them unchanged. Otherwise copies are written to `scratch`.
+    machine has them unchanged. Otherwise copies are written to `temp_dir`.
     """
     folder = source.path.parent
     with suppress(OSError):
         if all((folder / n).read_bytes() == data for n, data in source.files.items()):
             return load_workload(source.path)
     for name, data in source.files.items():
-        if not (scratch / name).resolve().is_relative_to(scratch.resolve()):
+        if not (temp_dir / name).resolve().is_relative_to(temp_dir.resolve()):
             raise BenchError(f"'{name}' is not in the workload's folder")
-        (scratch / name).parent.mkdir(parents=True, exist_ok=True)
-        (scratch / name).write_bytes(data)
-    return load_workload(scratch / source.path.name)
+        (temp_dir / name).parent.mkdir(parents=True, exist_ok=True)
+        (temp_dir / name).write_bytes(data)
+    return load_workload(temp_dir / source.path.name)
 
 
-def changed_files(profile: WorkloadProfile, path: Path) -> list[Path]:
+def workload_files_changed_since_run(
+    profile: WorkloadProfile, path: Path
+) -> list[Path]:
     """Return the files of a stored run's workload that are missing or have changed.
     `path` is where its main file is now. No code is executed.
     """
@@ -152,11 +156,11 @@ def _sha256(data: bytes) -> str:
     return hashlib.sha256(data).hexdigest()
 
 
-def _source_digests(files: Mapping[str, bytes]) -> tuple[SourceDigest, ...]:
-    return tuple(SourceDigest(name, _sha256(data)) for name, data in files.items())
+def _source_digests(files: Mapping[str, bytes]) -> tuple[SourceFileDigest, ...]:
+    return tuple(SourceFileDigest(name, _sha256(data)) for name, data in files.items())
 
 
-def _user_code_of(source: WorkloadSource) -> UserCode:
+def _user_code_from_source(source: WorkloadSource) -> UserCode:
     return UserCode([source.path.parent / name for name in source.files])
 
 
@@ -166,9 +170,9 @@ def _service_files(
     """Return the Python files next to the workload that the service's command names."""
     with suppress(ValueError):  # The target reports a command with unbalanced quotes.
         return {
-            word: (folder / word).read_bytes()
-            for word in shlex.split(service.command if service else "")
-            if word.endswith(".py") and (folder / word).is_file()
+            arg: (folder / arg).read_bytes()
+            for arg in shlex.split(service.command if service else "")
+            if arg.endswith(".py") and (folder / arg).is_file()
         }
     return {}
 
@@ -186,10 +190,10 @@ def _contract_files(text: str, folder: Path) -> dict[str, bytes]:
         if isinstance(argument, ast.Constant) and isinstance(argument.value, str)
     ]
     candidates = [name for name in names if name.endswith(CONTRACT_SUFFIXES)] + [
-        Path(inside, name + suffix).as_posix()
+        Path(subfolder, name + suffix).as_posix()
         for name in names
         if name.isidentifier()
-        for inside in CONTRACT_FOLDERS
+        for subfolder in CONTRACT_FOLDERS
         for suffix in CONTRACT_SUFFIXES
     ]
     files = {}
@@ -204,24 +208,24 @@ def _contract_files(text: str, folder: Path) -> dict[str, bytes]:
 
 
 def _execute_module(path: Path, text: str) -> ModuleType:
-    while _sibling_modules:
-        sys.modules.pop(_sibling_modules.pop(), None)
-    module = sys.modules[MODULE_NAME] = ModuleType(MODULE_NAME)
+    while _workload_helper_modules:
+        sys.modules.pop(_workload_helper_modules.pop(), None)
+    module = sys.modules[WORKLOAD_MODULE_NAME] = ModuleType(WORKLOAD_MODULE_NAME)
     module.__file__ = str(path)
     try:
-        with _importing_from(path.parent):
+        with _importing_from_folder(path.parent):
             exec(compile(text, str(path), "exec", dont_inherit=True), vars(module))
     except (Exception, SystemExit) as error:
         # A sibling that failed is not among the imported modules.
-        code = UserCode([path, *_sibling_files(), *path.parent.glob("*.py")])
+        code = UserCode([path, *_workload_helper_files(), *path.parent.glob("*.py")])
         raise WorkloadError(code.describe(error)) from None
     return module
 
 
 @contextmanager
-def _importing_from(folder: Path) -> Iterator[None]:
+def _importing_from_folder(folder: Path) -> Iterator[None]:
     """Let the `with` block import modules from `folder`, and note which it imports."""
-    before, writes_no_bytecode = set(sys.modules), sys.dont_write_bytecode
+    old_modules, writes_no_bytecode = set(sys.modules), sys.dont_write_bytecode
     sys.path.insert(0, str(folder))
     sys.path_importer_cache.pop(str(folder), None)
     sys.dont_write_bytecode = True
@@ -234,14 +238,14 @@ def _importing_from(folder: Path) -> Iterator[None]:
         sys.path.remove(str(folder))
         if str(folder) not in sys.path:
             sys.path.append(str(folder))
-        _sibling_modules.extend(
+        _workload_helper_modules.extend(
             name
-            for name in sorted(sys.modules.keys() - before)
-            if _is_imported_from(folder, name)
+            for name in sorted(sys.modules.keys() - old_modules)
+            if _is_module_from_folder(folder, name)
         )
 
 
-def _is_imported_from(folder: Path, module: str) -> bool:
+def _is_module_from_folder(folder: Path, module: str) -> bool:
     """Return whether a module was found through `folder`, rather than in a virtual
     environment somewhere below it.
     """
@@ -250,8 +254,8 @@ def _is_imported_from(folder: Path, module: str) -> bool:
     return file in (f"{stem}.py", str(stem / "__init__.py"))
 
 
-def _sibling_files() -> list[Path]:
-    return [Path(str(sys.modules[name].__file__)) for name in _sibling_modules]
+def _workload_helper_files() -> list[Path]:
+    return [Path(str(sys.modules[name].__file__)) for name in _workload_helper_modules]
 
 
 # Checking the classes
@@ -267,21 +271,21 @@ def _find_workload_class(
         if inspect.isclass(value) and issubclass(value, base) and value is not base
     )
     leaves = [
-        one
-        for one in subclasses
-        if not any(one in other.__mro__[1:] for other in subclasses)
+        cls
+        for cls in subclasses
+        if not any(cls in other.__mro__[1:] for other in subclasses)
     ]
     if len(leaves) > 1:
-        names = " and ".join(sorted(one.__name__ for one in leaves))
+        names = " and ".join(sorted(cls.__name__ for cls in leaves))
         raise WorkloadError(
-            f"{code.location_of(leaves[-1])}: {names} are each a {base.__name__}; keep "
-            "one"
+            f"{code.location_of_definition(leaves[-1])}: {names} are each a "
+            f"{base.__name__}; keep one"
         )
     return leaves[0] if leaves else None
 
 
 def _check_workload_class(workload: type[Any], code: UserCode) -> None:
-    name, operations = workload.__name__, operations_of(workload)
+    name, operations = workload.__name__, workload_operations(workload)
     hooks = {
         hook: getattr(workload, hook)
         for hook in WORKLOAD_HOOK_NAMES
@@ -289,23 +293,27 @@ def _check_workload_class(workload: type[Any], code: UserCode) -> None:
     }
     methods = hooks | {n: operation.function for n, operation in operations.items()}
     for method, function in methods.items():
-        if problem := _method_problem(method, function, method in hooks):
-            raise WorkloadError(f"{code.location_of(function)}: {problem}")
+        if problem := _why_workload_method_is_invalid(
+            method, function, method in hooks
+        ):
+            raise WorkloadError(f"{code.location_of_definition(function)}: {problem}")
     if not operations:
         raise WorkloadError(
-            f"{code.location_of(workload)}: {name} has no operation; mark a method "
-            "with @read or @write"
+            f"{code.location_of_definition(workload)}: {name} has no operation; "
+            "mark a method with @read or @write"
         )
-    for attribute, (wanted, is_right) in SETTING_VALIDATORS.items():
-        if hasattr(workload, attribute) and not is_right(getattr(workload, attribute)):
-            place = code.location_of(workload)
-            raise WorkloadError(f"{place}: {name}.{attribute} must be {wanted}")
+    for attribute, (expected, is_valid) in WORKLOAD_ATTRIBUTE_VALIDATORS.items():
+        if hasattr(workload, attribute) and not is_valid(getattr(workload, attribute)):
+            location = code.location_of_definition(workload)
+            raise WorkloadError(f"{location}: {name}.{attribute} must be {expected}")
     with code.adding_location_to_errors(workload.__init__):
         workload()
 
 
-def _method_problem(name: str, function: Any, is_hook: bool) -> str | None:
-    if is_hook and hasattr(function, OPERATION_ATTRIBUTE):
+def _why_workload_method_is_invalid(
+    name: str, function: Any, is_hook: bool
+) -> str | None:
+    if is_hook and hasattr(function, OPERATION_MARKER_ATTRIBUTE):
         return f"an operation cannot be named {name}"
     if not inspect.iscoroutinefunction(function):
         return f"{name} must be an `async def` method without `yield`"
@@ -318,42 +326,48 @@ def _method_problem(name: str, function: Any, is_hook: bool) -> str | None:
     return None
 
 
-def _check_same_operations(first: type[Any], second: type[Any], code: UserCode) -> None:
+def _check_backend_operations_match(
+    first: type[Any], second: type[Any], code: UserCode
+) -> None:
     """Raise WorkloadError unless both backends would get the same load and audit."""
-    for one, other in ((first, second), (second, first)):
-        other_operations = operations_of(other)
-        for name, definition in operations_of(one).items():
+    for cls, other in ((first, second), (second, first)):
+        other_operations = workload_operations(other)
+        for name, definition in workload_operations(cls).items():
             if name not in other_operations or definition != replace(
                 other_operations[name], function=definition.function
             ):
                 raise WorkloadError(
-                    f"{code.location_of(definition.function)}: {other.__name__} needs "
-                    f"an operation {name} with the same decorator and weight, so that "
-                    "both backends get the same load"
+                    f"{code.location_of_definition(definition.function)}: "
+                    f"{other.__name__} needs an operation {name} with the same "
+                    "decorator and weight, so that both backends get the same load"
                 )
-        if overrides_hook(one, "read_back") and not overrides_hook(other, "read_back"):
+        if overrides_hook(cls, "read_back") and not overrides_hook(other, "read_back"):
             raise WorkloadError(
-                f"{code.location_of(one.read_back)}: {other.__name__} needs a "
-                "read_back too, so that both backends are audited alike"
+                f"{code.location_of_definition(cls.read_back)}: {other.__name__} needs "
+                "a read_back too, so that both backends are audited alike"
             )
 
 
-def _build_profile(
+def _build_workload_profile(
     classes: Sequence[type[Workload[Any, Any]]], source: WorkloadSource
 ) -> WorkloadProfile:
-    operations = operations_of(classes[0])
-    writes = tuple(name for name, one in operations.items() if one.kind == WRITE)
-    reads = tuple(name for name, one in operations.items() if one.kind == READ)
+    operations = workload_operations(classes[0])
+    writes = tuple(
+        name for name, op in operations.items() if op.kind == WRITE_OPERATION_KIND
+    )
+    reads = tuple(
+        name for name, op in operations.items() if op.kind == READ_OPERATION_KIND
+    )
     counted = writes or reads
     default_noun = counted[0].replace("_", " ") if len(counted) == 1 else ""
-    noun = next((one.noun for one in classes if one.noun), default_noun)
-    noun = noun or (WRITE if writes else READ)
+    noun = next((cls.noun for cls in classes if cls.noun), default_noun)
+    noun = noun or (WRITE_OPERATION_KIND if writes else READ_OPERATION_KIND)
     has_read_back = overrides_hook(classes[0], "read_back")
     return WorkloadProfile(
         name=source.path.stem,
         operations=tuple(
-            OperationProfile(name, one.kind, one.weight)
-            for name, one in operations.items()
+            OperationProfile(name, op.kind, op.weight)
+            for name, op in operations.items()
         ),
         counted=counted,
         audited=tuple(n for n in writes if has_read_back and operations[n].is_audited),

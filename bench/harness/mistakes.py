@@ -15,10 +15,10 @@ from types import FrameType
 from typing import Any
 
 from chandlery.bench.errors import BenchError
-from chandlery.bench.results.samples import Outcome, Record
+from chandlery.bench.results.samples import OperationRecord, RequestOutcome
 from chandlery.common.redaction import redact_urls_in_text
 
-MESSAGE_LENGTH_MAX = 600
+ERROR_MESSAGE_LENGTH_MAX = 600
 ERRORS_SHOWN_MAX = 3
 BLOCKING_SOCKET_METHODS = {"connect", "recv", "recv_into", "send", "sendall"}
 
@@ -36,11 +36,11 @@ class UserCode:
     files: Sequence[Path] = ()
     secrets: Sequence[str] = field(default=(), repr=False)
     """Texts that no message may contain."""
-    shows_folders_in_paths: bool = True
+    shows_directory_in_errors: bool = True
 
-    def with_file_names_only(self) -> "UserCode":
+    def without_directories_in_errors(self) -> "UserCode":
         """Return a copy that names only files, for messages that are published."""
-        return replace(self, shows_folders_in_paths=False)
+        return replace(self, shows_directory_in_errors=False)
 
     def redact(self, text: str) -> str:
         """Return the text without the secrets."""
@@ -60,10 +60,10 @@ class UserCode:
         display_path = (
             path.relative_to(working_dir) if path.is_relative_to(working_dir) else path
         )
-        shown = str(display_path) if self.shows_folders_in_paths else path.name
-        return f"{shown}:{line}" if line else shown
+        file_text = str(display_path) if self.shows_directory_in_errors else path.name
+        return f"{file_text}:{line}" if line else file_text
 
-    def location_of(self, definition: Any) -> str:
+    def location_of_definition(self, definition: Any) -> str:
         """Return the place at which a function or class is defined, or else the main
         file.
         """
@@ -92,11 +92,11 @@ class UserCode:
             name = frames[-1].name
         else:
             location, name = (
-                self.location_of(function),
+                self.location_of_definition(function),
                 getattr(function, "__name__", "<"),
             )
         function_text = "" if name.startswith("<") else f" in {name}:"
-        return f"{location}:{function_text} {_message_of(error, self.redact)}"
+        return f"{location}:{function_text} {_format_error_message(error, self.redact)}"
 
     def _user_frames(self, error: BaseException | None) -> list[traceback.FrameSummary]:
         frames = traceback.extract_tb(error.__traceback__) if error else []
@@ -124,16 +124,16 @@ class UserCode:
         """
         locations: list[str] = []
 
-        def watch(frame: FrameType, event: str, function: Any) -> None:
-            if event == "c_call" and not locations and _is_blocking(function):
+        def on_call(frame: FrameType, event: str, function: Any) -> None:
+            if event == "c_call" and not locations and _is_blocking_function(function):
                 locations.extend(self._blocking_call_location(frame, function))
 
-        before = sys.getprofile()
-        sys.setprofile(watch)
+        old_profiler = sys.getprofile()
+        sys.setprofile(on_call)
         try:
             yield
         finally:
-            sys.setprofile(before)
+            sys.setprofile(old_profiler)
         if locations:
             raise WorkloadError(locations[0])
 
@@ -153,14 +153,14 @@ class UserCode:
                 return
 
 
-def format_error_summary(records: Iterable[Record]) -> str:
+def format_error_summary(records: Iterable[OperationRecord]) -> str:
     """Name the most common errors of a trial's unsuccessful operations, because they
     may lie in the workload rather than in the target. Return "" if there are none.
     """
     errors = Counter(
         (record.operation, record.attempts[-1].error)
         for record in records
-        if record.outcome != Outcome.OK and not record.is_interrupted
+        if record.outcome != RequestOutcome.OK and not record.is_interrupted
     )
     return "; ".join(
         f"{count:,} of {name} ended with {error}"
@@ -168,15 +168,15 @@ def format_error_summary(records: Iterable[Record]) -> str:
     )
 
 
-def _is_blocking(function: Callable[..., Any]) -> bool:
+def _is_blocking_function(function: Callable[..., Any]) -> bool:
     owner = getattr(function, "__self__", None)
     if isinstance(owner, socket.socket):
         return function.__name__ in BLOCKING_SOCKET_METHODS and owner.getblocking()
     return function in (time.sleep, os.system, os.waitpid)
 
 
-def _message_of(error: BaseException, redact: Callable[[str], str]) -> str:
-    text = redact_urls_in_text(redact(str(error)))[:MESSAGE_LENGTH_MAX]
+def _format_error_message(error: BaseException, redact: Callable[[str], str]) -> str:
+    text = redact_urls_in_text(redact(str(error)))[:ERROR_MESSAGE_LENGTH_MAX]
     if isinstance(error, BenchError):
         return text
     if isinstance(error, TimeoutError) and not text:

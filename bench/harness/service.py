@@ -26,15 +26,15 @@ from chandlery.bench.clients.interface import (
 )
 from chandlery.bench.clients.service import HEALTH_PATH, ServiceClient
 from chandlery.bench.harness.adapter import (
-    NO_USER_CODE,
+    EMPTY_USER_CODE,
     SETUP_TIMEOUT_S,
     User,
     WorkloadAdapter,
 )
 from chandlery.bench.harness.definition import Workload
-from chandlery.bench.harness.keys import REQUEST_NUMBER_MARKER
+from chandlery.bench.harness.keys import REQUEST_NUMBER_SEPARATOR
 from chandlery.bench.harness.mistakes import UserCode
-from chandlery.bench.results.samples import Outcome
+from chandlery.bench.results.samples import RequestOutcome
 
 IDEMPOTENCY_HEADER = "Idempotency-Key"
 SAFE_METHODS = ("GET", "OPTIONS")
@@ -46,7 +46,7 @@ HEADER_VALUE_PATTERN = re.compile(r"[\t\x20-\x7e]*")
 SECRET_HEADER_PATTERN = re.compile(
     "auth|key|token|secret|cookie|password", re.IGNORECASE
 )
-SECRET_LENGTH_MIN = 8
+REDACTED_SECRET_LENGTH_MIN = 8
 VALID_HEADERS_DESCRIPTION = "a dictionary of ASCII strings without line breaks"
 Headers = Mapping[str, str] | None
 Params = Mapping[str, Any] | None
@@ -73,7 +73,7 @@ class Requests(ABC):
     """
 
     @abstractmethod
-    async def _exchange(
+    async def _send_request(
         self, method: str, path: str, json: object, headers: Headers
     ) -> Any:
         """Send one request whose path is already encoded."""
@@ -97,7 +97,7 @@ class Requests(ABC):
         path = quote(path, URL_SAFE_CHARACTERS)
         if params:
             path += ("&" if "?" in path else "?") + urlencode(params, doseq=True)
-        return await self._exchange(method.upper(), path, json, headers)
+        return await self._send_request(method.upper(), path, json, headers)
 
     async def get(self, path: str, **options: Any) -> Any:
         """Send a GET request."""
@@ -131,7 +131,7 @@ class Service(Requests):
         """The keys of all planned writes, for a read-back that looks each one up."""
         return self._adapter.keys
 
-    async def _exchange(
+    async def _send_request(
         self, method: str, path: str, json: object, headers: Headers
     ) -> Any:
         client = self._adapter.client
@@ -139,9 +139,13 @@ class Service(Requests):
             async with asyncio.timeout(SETUP_TIMEOUT_S):
                 reply = await client.request(0, 1, method, path, json, headers)
         except RequestFailed as failure:
-            raise RequestError(failure.answer(method not in SAFE_METHODS)) from None
+            raise RequestError(
+                failure.as_attempt_result(method not in SAFE_METHODS)
+            ) from None
         code = self._adapter.code
-        return _checked_body(reply, method, path, method not in SAFE_METHODS, code)
+        return _response_body_or_raise(
+            reply, method, path, method not in SAFE_METHODS, code
+        )
 
 
 class ServiceUser(User, Requests):
@@ -162,35 +166,41 @@ class ServiceUser(User, Requests):
         """Send a request as it is, and return the response whatever its status."""
         operation, adapter = self.operation, self._adapter
         self.requests += 1
-        home = await adapter.preferred_endpoint(operation.session.customer)
+        endpoint = await adapter.preferred_endpoint(operation.session.customer)
         try:
             return await adapter.client.request(
-                *(home, operation.attempt, method, path, body, headers),
-                is_write=self._is_write,
+                *(endpoint, operation.attempt_number, method, path, body, headers),
+                is_write=self._is_write_operation,
                 expected_key=expected_key,
             )
         except RequestFailed as failure:
-            raise RequestError(failure.answer(self._is_write)) from None
+            raise RequestError(
+                failure.as_attempt_result(self._is_write_operation)
+            ) from None
 
-    async def _exchange(
+    async def _send_request(
         self, method: str, path: str, json: object, headers: Headers
     ) -> Any:
-        if not self._is_write or method in SAFE_METHODS:
-            return await self._fetch(method, path, json, headers, is_change=False)
+        if not self._is_write_operation or method in SAFE_METHODS:
+            return await self._fetch_response_body(
+                method, path, json, headers, is_change=False
+            )
         if IDEMPOTENCY_HEADER.lower() not in map(str.lower, headers or ()):
-            earlier = self.writes + self._writes_in_flight
+            prior_writes = self.writes + self._writes_in_flight
             key = (
-                f"{self.key}{REQUEST_NUMBER_MARKER}{earlier + 1}"
-                if earlier
+                f"{self.key}{REQUEST_NUMBER_SEPARATOR}{prior_writes + 1}"
+                if prior_writes
                 else self.key
             )
             headers = {IDEMPOTENCY_HEADER: key, **(headers or {})}
         with self._tracking_write_outcome():
-            body = await self._fetch(method, path, json, headers, is_change=True)
+            body = await self._fetch_response_body(
+                method, path, json, headers, is_change=True
+            )
         self.writes += 1
         return body
 
-    async def _fetch(
+    async def _fetch_response_body(
         self, method: str, path: str, json: object, headers: Headers, is_change: bool
     ) -> Any:
         try:
@@ -199,15 +209,17 @@ class ServiceUser(User, Requests):
             if is_change and method in IDEMPOTENT_METHODS:
                 # The HTTP library resends such a request if a kept connection breaks,
                 # so a refused connection does not prove that nothing was sent.
-                error.answer = replace(error.answer, outcome=Outcome.UNKNOWN)
+                error.answer = replace(error.answer, outcome=RequestOutcome.UNKNOWN)
             raise
         if wait_s := reply.retry_after_s:
             # The jitter keeps users from retrying at the same moment.
             await asyncio.sleep(wait_s * random.uniform(1, 2))
-        return _checked_body(reply, method, path, self._is_write, self._adapter.code)
+        return _response_body_or_raise(
+            reply, method, path, self._is_write_operation, self._adapter.code
+        )
 
 
-def _checked_body(
+def _response_body_or_raise(
     reply: JsonResponse, method: str, path: str, is_write: bool, code: UserCode
 ) -> Any:
     status = reply.status
@@ -215,8 +227,10 @@ def _checked_body(
         return reply.body
     # A redirect may follow a write that was applied, as after a submitted form.
     is_refused = 400 <= status < 500
-    answer = AttemptResult(
-        Outcome.UNKNOWN if is_write and not is_refused else Outcome.FAILED,
+    result = AttemptResult(
+        RequestOutcome.UNKNOWN
+        if is_write and not is_refused
+        else RequestOutcome.FAILED,
         retryable=status >= 500 or status in RETRIED_STATUSES,
         error=f"http_{status}",
     )
@@ -225,7 +239,7 @@ def _checked_body(
         text += (
             f": {code.redact(orjson.dumps(reply.body).decode())[:BODY_TEXT_LENGTH_MAX]}"
         )
-    raise RequestError(answer, text, status)
+    raise RequestError(result, text, status)
 
 
 class ServiceWorkload(Workload[Service, ServiceUser]):
@@ -252,14 +266,14 @@ class ServiceWorkloadAdapter(WorkloadAdapter):
         self,
         workload: ServiceWorkload,
         client: ServiceClient,
-        code: UserCode = NO_USER_CODE,
+        code: UserCode = EMPTY_USER_CODE,
     ) -> None:
         credentials = [
             word
             for name, value in workload.headers.items()
             if SECRET_HEADER_PATTERN.search(name)
             for word in value.split()
-            if len(word) >= SECRET_LENGTH_MIN
+            if len(word) >= REDACTED_SECRET_LENGTH_MIN
         ]
         super().__init__(workload, replace(code, secrets=credentials))
         self.client = client
@@ -278,8 +292,8 @@ class ServiceWorkloadAdapter(WorkloadAdapter):
 
     async def create_users(self, count: int, progress: ProgressCallback) -> list[str]:
         """Return names that a service which outlives the trial has not seen before."""
-        unique = secrets.token_hex(4)
-        return [f"user-{unique}-{number}" for number in range(count)]
+        run_id = secrets.token_hex(4)
+        return [f"user-{run_id}-{number}" for number in range(count)]
 
     async def preferred_endpoint(self, customer: int) -> int:
         """Return the index of the entrance that a user prefers."""

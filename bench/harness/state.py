@@ -13,7 +13,7 @@ from typing import Any
 from chandlery.bench.errors import BenchError
 
 
-def pickle_state(workload: object, harness: Mapping[str, Any]) -> bytes:
+def pickle_workload_state(workload: object, harness: Mapping[str, Any]) -> bytes:
     """Return the workload's state, together with the harness's own. Raises BenchError
     if `self` or a user's state holds something that cannot be copied.
     """
@@ -24,14 +24,16 @@ def pickle_state(workload: object, harness: Mapping[str, Any]) -> bytes:
                 f"{name} cannot be copied to the load generators ({problem}); store "
                 "only plain data and contracts"
             )
-    shared = [_variables_of(owner) for owner in _workload_module_and_classes(workload)]
+    shared = [
+        _picklable_variables(owner) for owner in _workload_module_and_classes(workload)
+    ]
     return pickle.dumps((vars(workload), shared, harness))
 
 
-def restore_state(workload: object, state: bytes) -> Mapping[str, Any]:
+def restore_workload_state(workload: object, state: bytes) -> Mapping[str, Any]:
     """Give a new workload object the saved state, and return the harness's part."""
-    own, shared, harness = pickle.loads(state)
-    vars(workload).update(own)
+    attributes, shared, harness = pickle.loads(state)
+    vars(workload).update(attributes)
     for owner, variables in zip(
         _workload_module_and_classes(workload), shared, strict=True
     ):
@@ -47,7 +49,7 @@ def _workload_module_and_classes(workload: object) -> list[object]:
     return [sys.modules[module], *classes]
 
 
-def _variables_of(owner: object) -> dict[str, Any]:
+def _picklable_variables(owner: object) -> dict[str, Any]:
     """Return the data in a module or class. A lock or the like stays behind."""
     return {
         name: value

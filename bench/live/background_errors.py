@@ -4,7 +4,7 @@
     failures.watch_task(asyncio.create_task(count()), "Counting the orders")
     with failures.recording_errors("Reading the logs"):
         ...
-    failures.shown  # "Counting the orders failed: the shop does not answer."
+    failures.messages  # "Counting the orders failed: the shop does not answer."
 
 If `BackgroundErrors` is given a folder, it also writes the messages to a file there.
 Another process can read that file with `read_background_errors`.
@@ -17,7 +17,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-FAILURES_FILE = "failures.txt"
+BACKGROUND_ERRORS_FILE = "failures.txt"
 
 logger = logging.getLogger(__name__)
 
@@ -26,7 +26,7 @@ class BackgroundErrors:
     """The latest error message for each kind of background work."""
 
     def __init__(self, folder: Path | None = None) -> None:
-        self._folder = folder
+        self._error_file_folder = folder
         self._message_by_task: dict[str, str] = {}
 
     @property
@@ -34,7 +34,7 @@ class BackgroundErrors:
         """One sentence per failure; empty if nothing has failed."""
         return " ".join(self._message_by_task.values())
 
-    def report(self, work: str, error: BaseException) -> None:
+    def record_error(self, work: str, error: BaseException) -> None:
         """Record that a background task failed, and log the error with its traceback.
 
         The argument `work` is the task's name. If the task fails again with the same
@@ -47,8 +47,10 @@ class BackgroundErrors:
             return
         self._message_by_task[work] = sentence
         logger.error("%s", sentence, exc_info=error)
-        if self._folder is not None:
-            (self._folder / FAILURES_FILE).write_text(self.messages, encoding="utf-8")
+        if self._error_file_folder is not None:
+            (self._error_file_folder / BACKGROUND_ERRORS_FILE).write_text(
+                self.messages, encoding="utf-8"
+            )
 
     @contextmanager
     def recording_errors(self, work: str) -> Iterator[None]:
@@ -60,7 +62,7 @@ class BackgroundErrors:
         try:
             yield
         except Exception as error:
-            self.report(work, error)
+            self.record_error(work, error)
         else:
             self._message_by_task.pop(work, None)
 
@@ -71,12 +73,12 @@ class BackgroundErrors:
 
         def on_done(_: object) -> None:
             if not task.cancelled() and (error := task.exception()) is not None:
-                self.report(work, error)
+                self.record_error(work, error)
 
         task.add_done_callback(on_done)
 
 
 def read_background_errors(folder: Path) -> str:
     """Return the failure messages that another process wrote to this folder."""
-    path = folder / FAILURES_FILE
+    path = folder / BACKGROUND_ERRORS_FILE
     return path.read_text(encoding="utf-8") if path.exists() else ""

@@ -1,10 +1,10 @@
 """Summarizes what the simulated customers experience while a benchmark trial runs.
 
     shoppers = LiveCustomerStats(folder)
-    shoppers.read_new_samples()
+    shoppers.read_new_operation_records()
     shoppers.session_counts()  # {"came": 120, "served": 118, "waiting": 2, "left": 0}
     shoppers.describe_impact(broken_s=61.0)  # "Nobody could buy for 20 s, ..."
-    shoppers.outage_since(broken_s=61.0)  # the figures that a report would show
+    shoppers.measure_outage_since(fault_s=61.0)  # the figures that a report would show
     shoppers.customer_counts_for_diagram(broken_s=61.0)
 
 The data come from the trial's sample file, which grows during the trial. A failed
@@ -26,20 +26,20 @@ import orjson
 
 from chandlery.bench.analysis.outage import (
     OutageFigures,
-    RequestWait,
-    buyer_wait,
+    RequestTiming,
+    buyer_request_timing,
     measure_outage,
 )
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.folder import HISTORY_FILE, LIVE_STATE_FILE, read_json
-from chandlery.bench.results.samples import INTERRUPTED, NS_PER_S
+from chandlery.bench.results.samples import INTERRUPTED_ERROR_TEXT, NS_PER_S
 from chandlery.bench.workload.profile import WorkloadProfile
-from chandlery.bench.workload.shop import SHOP
+from chandlery.bench.workload.shop import SHOP_WORKLOAD
 
-ORDER_OPERATION = SHOP.counted[0]
+ORDER_OPERATION = SHOP_WORKLOAD.counted[0]
 # Two limits, in seconds, for requests that the load generator sends behind schedule. At
-# most `COUNTED_SEND_LAG_S_MAX` of the sending delay counts as latency. A failed request
-# is ignored if its sending delay exceeds `LATE_SEND_THRESHOLD_S`.
+# most `COUNTED_SEND_LAG_S_MAX` of the sending delay counts as latency. A failed
+# request is ignored if its sending delay exceeds `LATE_SEND_THRESHOLD_S`.
 COUNTED_SEND_LAG_S_MAX, LATE_SEND_THRESHOLD_S = 0.01, 0.25
 # Customers are assumed not to notice a wait of fewer seconds than this.
 NOTICEABLE_LATENCY_S = 1.0
@@ -48,7 +48,7 @@ NOTICEABLE_LATENCY_S = 1.0
 OUTAGE_THRESHOLD_S = 3.0
 # Seconds after which an injected fault is assumed to have taken effect. Only orders
 # sent after this delay can show that the shop works despite the fault.
-FAULT_IN_EFFECT_AFTER_S = 2.0
+FAULT_ONSET_DELAY_S = 2.0
 RECENT_WINDOW_S = 5.0
 
 
@@ -71,16 +71,16 @@ class OperationOutcome:
 class LiveCustomerStats:
     """Live statistics on the simulated customers of one benchmark trial."""
 
-    def __init__(self, folder: Path, workload: WorkloadProfile = SHOP) -> None:
-        self._folder = folder
+    def __init__(self, folder: Path, workload: WorkloadProfile = SHOP_WORKLOAD) -> None:
+        self._trial_folder = folder
         self._workload = workload
-        self._read_offset = 0
+        self._history_file_offset = 0
         # The Unix time at which the load started, or None while no load is running.
         self._load_began_at_s: float | None = None
-        self._waiting_count = self._arrival_count = 0
-        self._buyer_waiting_since_ns: int | None = None
-        self._outcomes: list[OperationOutcome] = []
-        self._request_waits: list[RequestWait] = []
+        self._waiting_session_count = self._arrival_count = 0
+        self._oldest_buyer_request_at_ns: int | None = None
+        self._operation_outcomes: list[OperationOutcome] = []
+        self._buyer_request_timings: list[RequestTiming] = []
         # The load generator publishes the SLO's limit and the steps of each session.
         self._latency_limit_s = NOTICEABLE_LATENCY_S
         self._steps_by_session_kind: dict[str, list[str]] = {}
@@ -88,67 +88,69 @@ class LiveCustomerStats:
         """The time of the scenario's latest fault."""
         self.lost_machines = frozenset[str]()
         """The components whose machines the scenario has currently taken away."""
-        self.gave_up_count = self.order_count = 0
+        self.abandoned_session_count = self.order_count = 0
         self.orders_by_second = Counter[int]()
-        self.gave_up_by_second = Counter[int]()
+        self.abandoned_sessions_by_second = Counter[int]()
 
-    def read_new_samples(self) -> None:
+    def read_new_operation_records(self) -> None:
         """Read the samples that were written since the last call."""
-        now = dict[str, Any]()
+        state = dict[str, Any]()
         # The file exists only while the load generator is running.
         with suppress(BenchError):
-            now = read_json(self._folder / LIVE_STATE_FILE)
-        self._load_began_at_s = now.get("began_at")
-        self._waiting_count = now.get("waiting", 0)
-        self._buyer_waiting_since_ns = now.get("buying_since_ns")
-        self._latency_limit_s = now.get("limit_s", self._latency_limit_s)
-        self._steps_by_session_kind = now.get("steps", self._steps_by_session_kind)
-        self.fault_at_s = now.get("fault_s", self.fault_at_s)
-        self.lost_machines = frozenset(now.get("lost_machines", ()))
-        path = self._folder / HISTORY_FILE
+            state = read_json(self._trial_folder / LIVE_STATE_FILE)
+        self._load_began_at_s = state.get("began_at")
+        self._waiting_session_count = state.get("waiting", 0)
+        self._oldest_buyer_request_at_ns = state.get("buying_since_ns")
+        self._latency_limit_s = state.get("limit_s", self._latency_limit_s)
+        self._steps_by_session_kind = state.get("steps", self._steps_by_session_kind)
+        self.fault_at_s = state.get("fault_s", self.fault_at_s)
+        self.lost_machines = frozenset(state.get("lost_machines", ()))
+        path = self._trial_folder / HISTORY_FILE
         if path.exists():
             with path.open("rb") as file:
-                file.seek(self._read_offset)
+                file.seek(self._history_file_offset)
                 data = file.read()
             complete_lines = data[: data.rfind(b"\n") + 1]
-            self._read_offset += len(complete_lines)
+            self._history_file_offset += len(complete_lines)
             for line in complete_lines.splitlines():
-                self._add_record(orjson.loads(line))
+                self._add_operation_record(orjson.loads(line))
 
-    def _add_record(self, record: dict[str, Any]) -> None:
+    def _add_operation_record(self, record: dict[str, Any]) -> None:
         sent_s, ended_s = record["sent_ns"] / NS_PER_S, record["final_ns"] / NS_PER_S
         intended_s = record["intended_ns"] / NS_PER_S
         is_late = sent_s - intended_s > LATE_SEND_THRESHOLD_S
         is_served, attempts = record["outcome"] == "ok", record["attempts"]
         if not is_served:
-            is_cut_short = attempts and attempts[-1]["error"] == INTERRUPTED
-            if is_late or is_cut_short:
+            is_interrupted = (
+                attempts and attempts[-1]["error"] == INTERRUPTED_ERROR_TEXT
+            )
+            if is_late or is_interrupted:
                 return
-            self.gave_up_count += 1
-            self.gave_up_by_second[int(ended_s)] += 1
+            self.abandoned_session_count += 1
+            self.abandoned_sessions_by_second[int(ended_s)] += 1
         operation, counted = record["operation"], self._workload.counted
         is_purchase = operation in counted
         self._arrival_count += record["step"] == 0
         if is_purchase and is_served:
             self.order_count += 1
             self.orders_by_second[int(ended_s)] += 1
-        asked_s, customer = (
+        started_s, customer = (
             max(intended_s, sent_s - COUNTED_SEND_LAG_S_MAX),
             record["customer"],
         )
-        self._outcomes.append(
-            OperationOutcome(asked_s, ended_s, is_served, is_purchase, customer)
+        self._operation_outcomes.append(
+            OperationOutcome(started_s, ended_s, is_served, is_purchase, customer)
         )
         steps_left = self._steps_by_session_kind.get(record.get("visit", ""), [])[
             record["step"] :
         ]
-        request_wait = RequestWait(
-            asked_s if is_late else intended_s, ended_s, is_served
+        request_wait = RequestTiming(
+            started_s if is_late else intended_s, ended_s, is_served
         )
-        if wait := buyer_wait(
+        if wait := buyer_request_timing(
             request_wait, operation, steps_left, self._latency_limit_s, counted
         ):
-            self._request_waits.append(wait)
+            self._buyer_request_timings.append(wait)
 
     @property
     def now_s(self) -> float:
@@ -158,7 +160,8 @@ class LiveCustomerStats:
         even when no request completes.
         """
         newest = max(
-            self.orders_by_second.keys() | self.gave_up_by_second.keys(), default=0
+            self.orders_by_second.keys() | self.abandoned_sessions_by_second.keys(),
+            default=0,
         )
         return (
             newest
@@ -172,13 +175,16 @@ class LiveCustomerStats:
         `served` counts the successful sessions, `waiting` those that have been waiting
         for over a second, and `left` those that gave up. `came` is the total.
         """
-        served, waiting = self._arrival_count - self.gave_up_count, self._waiting_count
+        served, waiting = (
+            self._arrival_count - self.abandoned_session_count,
+            self._waiting_session_count,
+        )
         arrived = self._arrival_count + waiting
         return {
             "came": arrived,
             "served": served,
             "waiting": waiting,
-            "left": self.gave_up_count,
+            "left": self.abandoned_session_count,
         }
 
     def customer_counts_for_diagram(
@@ -192,53 +198,58 @@ class LiveCustomerStats:
         except in the last few seconds.
         """
         recent_failures = sum(
-            not one.is_served for one in self._outcomes_to_describe(broken_s)
+            not op.is_served for op in self._recent_or_post_fault_outcomes(broken_s)
         )
         return {
             **self.session_counts(),
             "bought": self.order_count,
-            "earlier": self.gave_up_count - recent_failures,
+            "earlier": self.abandoned_session_count - recent_failures,
         }
 
-    def has_sold_since(self, broken_s: float) -> bool:
+    def has_completed_order_since(self, broken_s: float) -> bool:
         """Return whether the shop has completed an order since a fault.
 
         `broken_s` is the time of the fault. An order counts only if it was sent at
-        least `FAULT_IN_EFFECT_AFTER_S` seconds after that time.
+        least `FAULT_ONSET_DELAY_S` seconds after that time.
         """
         return any(
-            one.is_purchase and one.is_served
-            for one in self._outcomes_since(broken_s)
-            if one.started_at_s >= broken_s + FAULT_IN_EFFECT_AFTER_S
+            op.is_purchase and op.is_served
+            for op in self._outcomes_since(broken_s)
+            if op.started_at_s >= broken_s + FAULT_ONSET_DELAY_S
         )
 
-    def classify_impact(self, broken_s: float) -> str:
+    def classify_fault_impact(self, broken_s: float) -> str:
         """Classify how the fault at `broken_s` affected customers.
 
         The result is "closed" (an outage continues), "recovered" (an outage has ended),
         "harmed" (no outage, but some customers gave up), "unharmed", or "" if the
         effect is not yet known.
         """
-        answers, sells = self._outcomes_since(broken_s), self.has_sold_since(broken_s)
-        outage = self.outage_since(broken_s)
-        longest_s, lasting_s = outage.longest_stall_s, outage.ongoing_stall_s
+        outcomes, has_sold = (
+            self._outcomes_since(broken_s),
+            self.has_completed_order_since(broken_s),
+        )
+        outage = self.measure_outage_since(broken_s)
+        longest_s, ongoing_s = outage.longest_stall_s, outage.ongoing_stall_s
         if longest_s >= OUTAGE_THRESHOLD_S:
-            return "recovered" if sells and lasting_s < OUTAGE_THRESHOLD_S else "closed"
-        if not sells:
+            return (
+                "recovered" if has_sold and ongoing_s < OUTAGE_THRESHOLD_S else "closed"
+            )
+        if not has_sold:
             return ""
-        if not all(one.is_served for one in answers):
+        if not all(op.is_served for op in outcomes):
             return "harmed"
-        return "" if self._waiting_count else "unharmed"
+        return "" if self._waiting_session_count else "unharmed"
 
-    def orders_since(self, moment_s: float) -> list[OperationOutcome]:
+    def order_outcomes_since(self, moment_s: float) -> list[OperationOutcome]:
         """Return the orders that ended since `moment_s`, newest first."""
-        return [one for one in self._outcomes_since(moment_s) if one.is_purchase]
+        return [op for op in self._outcomes_since(moment_s) if op.is_purchase]
 
     def median_latency_s(self) -> float | None:
         """Return the median latency of recent orders, or None if there were none."""
         recent = self._outcomes_since(self.now_s - RECENT_WINDOW_S)
-        waits = [one.latency_s for one in recent if one.is_served and one.is_purchase]
-        return median(waits) if waits else None
+        latencies_s = [op.latency_s for op in recent if op.is_served and op.is_purchase]
+        return median(latencies_s) if latencies_s else None
 
     def describe_impact(self, broken_s: float | None = None) -> str:
         """Return a sentence that describes what customers have experienced since a
@@ -247,32 +258,32 @@ class LiveCustomerStats:
         `broken_s` is the time of the fault. If it is None, the sentence covers the last
         few seconds.
         """
-        if not self._arrival_count + self._waiting_count:
+        if not self._arrival_count + self._waiting_session_count:
             return "Nobody has come yet."
-        answers = self._outcomes_to_describe(broken_s)
-        gave_up_count = sum(not one.is_served for one in answers)
+        outcomes = self._recent_or_post_fault_outcomes(broken_s)
+        gave_up_count = sum(not op.is_served for op in outcomes)
         gave_up = f"{gave_up_count:,} gave up" if gave_up_count else "nobody gave up"
-        outage = self.outage_since(
+        outage = self.measure_outage_since(
             self._last_order_time_s() if broken_s is None else broken_s
         )
-        longest_s, lasting_s = outage.longest_stall_s, outage.ongoing_stall_s
-        now, before = "Nobody can buy", "Nobody could buy"
+        longest_s, ongoing_s = outage.longest_stall_s, outage.ongoing_stall_s
+        present_text, past_text = "Nobody can buy", "Nobody could buy"
         if not self._workload.is_builtin:
             noun = self._workload.noun
-            now, before = f"No {noun} succeeds", f"No {noun} succeeded"
-        if lasting_s >= OUTAGE_THRESHOLD_S:
-            return f"{now}: {lasting_s:.0f} s so far, and {gave_up}."
+            present_text, past_text = f"No {noun} succeeds", f"No {noun} succeeded"
+        if ongoing_s >= OUTAGE_THRESHOLD_S:
+            return f"{present_text}: {ongoing_s:.0f} s so far, and {gave_up}."
         if longest_s >= OUTAGE_THRESHOLD_S and broken_s is not None:
-            return f"{before} for {longest_s:.0f} s, and {gave_up}."
+            return f"{past_text} for {longest_s:.0f} s, and {gave_up}."
         if gave_up_count:
             return f"{gave_up.capitalize()}."
-        if self._waiting_count:
+        if self._waiting_session_count:
             return "Somebody is waiting."
         if broken_s is None:
             return "Everybody is being served."
-        slowest_s = max((one.latency_s for one in answers), default=0.0)
+        slowest_s = max((op.latency_s for op in outcomes), default=0.0)
         if slowest_s < NOTICEABLE_LATENCY_S:
-            is_known = self.has_sold_since(broken_s)
+            is_known = self.has_completed_order_since(broken_s)
             return "Nobody noticed." if is_known else "Who will notice?"
         return f"Somebody waited {slowest_s:.0f} s, but nobody gave up."
 
@@ -280,33 +291,35 @@ class LiveCustomerStats:
     def is_stalled(self) -> bool:
         """Whether there is an outage: a buyer is waiting and no order succeeds."""
         return (
-            self.outage_since(self._last_order_time_s()).ongoing_stall_s
+            self.measure_outage_since(self._last_order_time_s()).ongoing_stall_s
             >= OUTAGE_THRESHOLD_S
         )
 
     def _last_order_time_s(self) -> float:
         """Return the time of the latest completed order; no stall can be older."""
         return next(
-            (w.end_s for w in reversed(self._request_waits) if w.succeeded), 0.0
+            (w.end_s for w in reversed(self._buyer_request_timings) if w.succeeded), 0.0
         )
 
-    def _outcomes_to_describe(self, broken_s: float | None) -> list[OperationOutcome]:
+    def _recent_or_post_fault_outcomes(
+        self, fault_s: float | None
+    ) -> list[OperationOutcome]:
         return self._outcomes_since(
-            self.now_s - RECENT_WINDOW_S if broken_s is None else broken_s
+            self.now_s - RECENT_WINDOW_S if fault_s is None else fault_s
         )
 
-    def _outcomes_since(self, moment_s: float) -> list[OperationOutcome]:
-        """Return the operations that ended since `moment_s`, newest first."""
-        newest = reversed(self._outcomes)
-        return list(takewhile(lambda one: one.ended_at_s >= moment_s, newest))
+    def _outcomes_since(self, since_s: float) -> list[OperationOutcome]:
+        """Return the operations that ended since `since_s`, newest first."""
+        newest = reversed(self._operation_outcomes)
+        return list(takewhile(lambda op: op.ended_at_s >= since_s, newest))
 
-    def outage_since(self, broken_s: float) -> OutageFigures:
-        """Return the outage of buyers from `broken_s` until now."""
-        newest = reversed(self._request_waits)
-        waits = list(takewhile(lambda wait: wait.end_s >= broken_s, newest))
-        if self._buyer_waiting_since_ns is None:
-            return measure_outage(waits, broken_s, self._latency_limit_s)
+    def measure_outage_since(self, fault_s: float) -> OutageFigures:
+        """Return the outage of buyers from `fault_s` until now."""
+        newest = reversed(self._buyer_request_timings)
+        waits = list(takewhile(lambda wait: wait.end_s >= fault_s, newest))
+        if self._oldest_buyer_request_at_ns is None:
+            return measure_outage(waits, fault_s, self._latency_limit_s)
         waits.append(
-            RequestWait(self._buyer_waiting_since_ns / NS_PER_S, math.inf, False)
+            RequestTiming(self._oldest_buyer_request_at_ns / NS_PER_S, math.inf, False)
         )
-        return measure_outage(waits, broken_s, self._latency_limit_s, self.now_s)
+        return measure_outage(waits, fault_s, self._latency_limit_s, self.now_s)

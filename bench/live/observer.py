@@ -1,7 +1,8 @@
 """Collects the data for a running deployment's diagram, and injects faults on request.
 
-    async with Observer(descriptor) as observer:  # the content of `descriptor.json`
-        state = await observer.state()  # about once a second
+    # `descriptor` is the content of `descriptor.json`.
+    async with DeploymentObserver(descriptor) as observer:
+        state = await observer.read_diagram_state()  # about once a second
         state["shoppers"] = shoppers.customer_counts_for_diagram()
         await observer.apply_action("db1", "machine-loss")
 
@@ -23,43 +24,55 @@ from urllib.parse import urlsplit
 
 import aiohttp
 
-from chandlery.bench.clients.control import Control, ControlError, primary_locator
+from chandlery.bench.clients.control import (
+    ControlError,
+    SupervisorClient,
+    primary_locator,
+)
 from chandlery.bench.errors import BenchError
 from chandlery.bench.faults.cgroups import Cgroups
-from chandlery.bench.faults.effects import Injection
+from chandlery.bench.faults.effects import FaultInjection
 from chandlery.bench.faults.equipment import FaultTools
 from chandlery.bench.live.background_errors import BackgroundErrors
-from chandlery.bench.live.traffic import Address, TrafficMeter
+from chandlery.bench.live.traffic import SocketAddress, TrafficMeter
 from chandlery.bench.results.descriptor import (
-    CUSTOMERS_DIAGRAM_ID,
+    CUSTOMERS_DIAGRAM_NODE_ID,
     PRIMARY,
     component_diagram_entry,
     component_label,
     topology_diagram,
 )
-from chandlery.bench.workload.fault_kinds import MACHINE_LOSS, InjectionTool
-from chandlery.common.processes.control import ComponentState, data_directory_of
+from chandlery.bench.workload.fault_kinds import MACHINE_LOSS_FAULT, InjectionTool
+from chandlery.common.processes.control import ComponentState, data_directory_of_socket
 
-__all__ = ["Observer", "component_label"]
+__all__ = ["DeploymentObserver", "component_label"]
 
-QUERY_TIMEOUT_S = 1.0
-START_TIMEOUT_S = 60.0
-ACTION_REFUSAL_TIMEOUT_S = 0.3
+STATUS_QUERY_TIMEOUT_S = 1.0
+SUPERVISOR_REQUEST_TIMEOUT_S = 60.0
+ACTION_COMPLETION_WAIT_S = 0.3
 LEADER_POLL_INTERVAL_S = 1.0
 # A component counts as idle if its CPU time has not changed for this many seconds.
 CPU_IDLE_THRESHOLD_S = 2.5
 LAG_THRESHOLD_BLOCKS = 5
-DISPLAY_STATES = {"running": "up", "paused": "frozen", "starting": "starting"}
-ACTIONS_BY_STATE = {
-    "up": (MACHINE_LOSS, "kill", "pause"),
-    "behind": (MACHINE_LOSS, "kill", "pause"),
-    "frozen": ("resume", MACHINE_LOSS, "kill"),
-    "cut": ("join", MACHINE_LOSS, "kill"),
+DISPLAY_STATE_BY_PROCESS_STATE = {
+    "running": "up",
+    "paused": "frozen",
+    "starting": "starting",
+}
+ACTIONS_BY_COMPONENT_STATE = {
+    "up": (MACHINE_LOSS_FAULT, "kill", "pause"),
+    "behind": (MACHINE_LOSS_FAULT, "kill", "pause"),
+    "frozen": ("resume", MACHINE_LOSS_FAULT, "kill"),
+    "cut": ("join", MACHINE_LOSS_FAULT, "kill"),
     "down": ("restart",),
 }
-REPAIR_BY_FAULT = {MACHINE_LOSS: "restart", "kill": "restart", "pause": "resume"}
+REPAIR_ACTION_BY_FAULT = {
+    MACHINE_LOSS_FAULT: "restart",
+    "kill": "restart",
+    "pause": "resume",
+}
 """The process faults of the live pages, and the action that ends each of them."""
-ACTIONS = (*REPAIR_BY_FAULT, "resume", "restart", "cut", "join")
+ACTIONS = (*REPAIR_ACTION_BY_FAULT, "resume", "restart", "cut", "join")
 LATEST_BLOCK_REQUEST = {
     "jsonrpc": "2.0",
     "id": 1,
@@ -86,7 +99,7 @@ class LeaderStatus:
     lagging_nodes: frozenset[str] = frozenset()
 
 
-class Observer:
+class DeploymentObserver:
     """Watches the components of one running deployment, which may fail or restart at
     any time.
     """
@@ -109,18 +122,25 @@ class Observer:
         `failures`.
         """
         self._background_errors = failures or BackgroundErrors()
-        self._descriptor, self._diagram = descriptor, topology_diagram(descriptor)
-        self._control = Control(descriptor["control"], START_TIMEOUT_S)
-        self._locate_role = primary_locator(data_directory_of(self._control.path))
+        self._deployment_descriptor, self._diagram = (
+            descriptor,
+            topology_diagram(descriptor),
+        )
+        self._supervisor_client = SupervisorClient(
+            descriptor["control"], SUPERVISOR_REQUEST_TIMEOUT_S
+        )
+        self._locate_role = primary_locator(
+            data_directory_of_socket(self._supervisor_client.socket_path)
+        )
         self._cgroups = None if cgroups is None else Cgroups(cgroups)
         self._fault_tools = FaultTools(cgroups=self._cgroups)
-        self._process_faults: dict[str, Injection] = {}
-        self._partitions: dict[str, Injection] = {}
-        self._partition_network = split
+        self._process_faults: dict[str, FaultInjection] = {}
+        self._partition_fault_by_component: dict[str, FaultInjection] = {}
+        self._partition_callback = split
         self._isolated_components: set[str] = set()
-        self._component_by_address = listener_names(descriptor)
+        self._component_by_address = component_names_by_address(descriptor)
         self._traffic_meter = TrafficMeter(
-            self._component_by_address, CUSTOMERS_DIAGRAM_ID
+            self._component_by_address, CUSTOMERS_DIAGRAM_NODE_ID
         )
         self._cpu_samples: dict[str, tuple[float, float, float]] = {}
         self._http: aiohttp.ClientSession | None = None
@@ -131,7 +151,7 @@ class Observer:
         self.components: list[ComponentState] = []
         """The components' states, as the supervisor last reported them."""
 
-    async def __aenter__(self) -> "Observer":
+    async def __aenter__(self) -> "DeploymentObserver":
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -147,34 +167,38 @@ class Observer:
             task.cancel()
         if self._http is not None:
             await self._http.close()
-        await self._control.close()
+        await self._supervisor_client.close()
 
-    async def state(self) -> dict[str, Any]:
+    async def read_diagram_state(self) -> dict[str, Any]:
         """Return the diagram data: the deployment's components and links, but not the
         customer counts. The list of components is empty while the deployment starts or
         stops.
         """
         try:
-            async with asyncio.timeout(QUERY_TIMEOUT_S):
-                self.components = await self._control.components(sampled=False)
+            async with asyncio.timeout(STATUS_QUERY_TIMEOUT_S):
+                self.components = await self._supervisor_client.components(
+                    sampled=False
+                )
         except TimeoutError:
             # The supervisor is slow to respond. Keep the last known component states.
             pass
         except ControlError:
             self.components = []
         components = self.components
-        running = [one.name for one in components if one.state == "running"]
+        running = [c.name for c in components if c.state == "running"]
         if time.monotonic() - self._leader_checked_at_s > LEADER_POLL_INTERVAL_S:
             self._leader_checked_at_s = time.monotonic()
             self._leader_status = await self._query_leader_status(running)
-        parts = [self._diagram_entry(each) for each in components]
+        entries = [self._diagram_entry(c) for c in components]
         return {
             "title": self._diagram["title"],
             "parts": [
-                component_diagram_entry(CUSTOMERS_DIAGRAM_ID, CUSTOMERS_DIAGRAM_ID),
-                *parts,
+                component_diagram_entry(
+                    CUSTOMERS_DIAGRAM_NODE_ID, CUSTOMERS_DIAGRAM_NODE_ID
+                ),
+                *entries,
             ]
-            if parts
+            if entries
             else [],
             "links": self._component_links(components),
         }
@@ -196,7 +220,7 @@ class Observer:
         task = asyncio.create_task(self._apply_process_action(part, action))
         self._action_tasks.add(task)
         task.add_done_callback(self._action_tasks.discard)
-        finished, _ = await asyncio.wait({task}, timeout=ACTION_REFUSAL_TIMEOUT_S)
+        finished, _ = await asyncio.wait({task}, timeout=ACTION_COMPLETION_WAIT_S)
         if finished:
             task.result()
         else:
@@ -204,30 +228,34 @@ class Observer:
                 task, f"The {action} of {component_label(part)}"
             )
 
-    async def _apply_process_action(self, part: str, action: str) -> None:
+    async def _apply_process_action(self, name: str, action: str) -> None:
         """Inject or end a process fault. A component has one such fault at a time."""
-        earlier = self._process_faults.get(part)
-        async with AsyncExitStack() as closing:
+        earlier = self._process_faults.get(name)
+        async with AsyncExitStack() as stack:
             # Each action has its own connection, because a restart takes long.
-            control = Control(self._control.path, START_TIMEOUT_S)
-            closing.push_async_callback(control.close)
-            if action in REPAIR_BY_FAULT:
-                tool = self._select_tool(action)
-                fault = Injection(action, (part,), tool, control, self._fault_tools)
+            control = SupervisorClient(
+                self._supervisor_client.socket_path, SUPERVISOR_REQUEST_TIMEOUT_S
+            )
+            stack.push_async_callback(control.close)
+            if action in REPAIR_ACTION_BY_FAULT:
+                tool = self._select_injection_tool(action)
+                fault = FaultInjection(
+                    action, (name,), tool, control, self._fault_tools
+                )
                 await fault.apply()
-                self._process_faults[part] = fault
-            elif earlier and action == REPAIR_BY_FAULT[earlier.kind]:
-                del self._process_faults[part]
+                self._process_faults[name] = fault
+            elif earlier and action == REPAIR_ACTION_BY_FAULT[earlier.kind]:
+                del self._process_faults[name]
             else:
                 # The user may also repair what was broken from a terminal.
-                await control.request(action, component=part)
+                await control.request(action, component=name)
                 return
             if earlier is not None:
-                closing.push_async_callback(earlier.control.close)
+                stack.push_async_callback(earlier.supervisor_client.close)
                 await earlier.undo()
 
-    def _select_tool(self, kind: str) -> InjectionTool:
-        if kind != MACHINE_LOSS:
+    def _select_injection_tool(self, kind: str) -> InjectionTool:
+        if kind != MACHINE_LOSS_FAULT:
             return InjectionTool.SUPERVISOR
         return (
             InjectionTool.FREEZE
@@ -235,48 +263,48 @@ class Observer:
             else InjectionTool.FREEZE_AND_FILTER
         )
 
-    def is_machine_lost(self, part: str) -> bool:
+    def is_machine_lost(self, name: str) -> bool:
         """Return whether a component's machine is lost. The supervisor only knows that
         its processes are paused.
         """
-        injection = self._process_faults.get(part)
-        return part in self.machines_failed_by_scenario or bool(
-            injection and injection.kind == MACHINE_LOSS
+        injection = self._process_faults.get(name)
+        return name in self.machines_failed_by_scenario or bool(
+            injection and injection.kind == MACHINE_LOSS_FAULT
         )
 
-    async def _set_partitioned(self, part: str, is_cut: bool) -> None:
-        cut = (
-            self._isolated_components | {part}
-            if is_cut
-            else self._isolated_components - {part}
+    async def _set_partitioned(self, name: str, is_isolated: bool) -> None:
+        isolated = (
+            self._isolated_components | {name}
+            if is_isolated
+            else self._isolated_components - {name}
         )
-        if self._partition_network is not None:
-            await self._partition_network(cut)
+        if self._partition_callback is not None:
+            await self._partition_callback(isolated)
         elif self._cgroups is None:
             raise BenchError("links cannot be cut here: that requires root and cgroup2")
-        elif is_cut and part not in self._partitions:
-            fault = Injection(
+        elif is_isolated and name not in self._partition_fault_by_component:
+            fault = FaultInjection(
                 "partition",
-                (part,),
-                InjectionTool.FILTER,
-                self._control,
+                (name,),
+                InjectionTool.PACKET_FILTER,
+                self._supervisor_client,
                 self._fault_tools,
             )
             await fault.apply()
-            self._partitions[part] = fault
-        elif not is_cut and part in self._partitions:
-            await self._partitions.pop(part).undo()
-        self._isolated_components = cut
+            self._partition_fault_by_component[name] = fault
+        elif not is_isolated and name in self._partition_fault_by_component:
+            await self._partition_fault_by_component.pop(name).undo()
+        self._isolated_components = isolated
 
     def _is_link_partitioned(self, ends: tuple[str, str]) -> bool:
-        cut_off = self._isolated_components.intersection(ends)
-        if self._partition_network is None:
-            return bool(cut_off)
-        return len(cut_off) == 1 and CUSTOMERS_DIAGRAM_ID not in ends
+        isolated_ends = self._isolated_components.intersection(ends)
+        if self._partition_callback is None:
+            return bool(isolated_ends)
+        return len(isolated_ends) == 1 and CUSTOMERS_DIAGRAM_NODE_ID not in ends
 
     def _diagram_entry(self, component: ComponentState) -> dict[str, Any]:
         name = component.name
-        state = DISPLAY_STATES.get(component.state, "down")
+        state = DISPLAY_STATE_BY_PROCESS_STATE.get(component.state, "down")
         if state == "up":
             state = "behind" if name in self._leader_status.lagging_nodes else state
             state = "cut" if name in self._isolated_components else state
@@ -285,41 +313,45 @@ class Observer:
         actions = (
             ()
             if name in self.machines_failed_by_scenario
-            else ACTIONS_BY_STATE.get(state, ())
+            else ACTIONS_BY_COMPONENT_STATE.get(state, ())
         )
-        has_cables = self._cgroups is not None or self._partition_network is not None
-        if has_cables and "pause" in actions:
+        can_partition = (
+            self._cgroups is not None or self._partition_callback is not None
+        )
+        if can_partition and "pause" in actions:
             actions = (*actions, "cut")
         return {
-            **component_diagram_entry(name, component.role, self._descriptor["rung"]),
+            **component_diagram_entry(
+                name, component.role, self._deployment_descriptor["rung"]
+            ),
             "state": state,
             "leads": state == "up" and name == self._leader_status.leader,
-            "busy": self._recent_cpu_cores(component),
+            "busy": self._recent_cpu_cores_used(component),
             "can": actions,
         }
 
-    def _recent_cpu_cores(self, component: ComponentState) -> float:
+    def _recent_cpu_cores_used(self, component: ComponentState) -> float:
         """Return a component's recent CPU use in cores, capped at 1. The supervisor
         updates the underlying CPU time only every two seconds.
         """
-        now_s, used_s = time.monotonic(), component.cpu_seconds
-        then_s, before_s, busy = self._cpu_samples.get(
-            component.name, (now_s, used_s, 0.0)
+        now_s, cpu_s = time.monotonic(), component.cpu_seconds
+        sampled_at_s, last_cpu_s, cores = self._cpu_samples.get(
+            component.name, (now_s, cpu_s, 0.0)
         )
-        passed_s = now_s - then_s
-        if used_s != before_s or passed_s > CPU_IDLE_THRESHOLD_S:
-            busy = min(1.0, max(0.0, used_s - before_s) / max(passed_s, 1e-3))
-            then_s, before_s = now_s, used_s
-        self._cpu_samples[component.name] = (then_s, before_s, busy)
-        return round(busy, 3)
+        elapsed_s = now_s - sampled_at_s
+        if cpu_s != last_cpu_s or elapsed_s > CPU_IDLE_THRESHOLD_S:
+            cores = min(1.0, max(0.0, cpu_s - last_cpu_s) / max(elapsed_s, 1e-3))
+            sampled_at_s, last_cpu_s = now_s, cpu_s
+        self._cpu_samples[component.name] = (sampled_at_s, last_cpu_s, cores)
+        return round(cores, 3)
 
     async def _query_leader_status(self, running: Sequence[str]) -> LeaderStatus:
         if self._locate_role is not None:
             return LeaderStatus(await self._locate_role(PRIMARY))
-        if self._descriptor["world"] != "chain":
+        if self._deployment_descriptor["world"] != "chain":
             return LeaderStatus()
-        endpoints = self._descriptor["endpoints"]
-        urls = {each["component"]: each["url"] for each in endpoints}
+        endpoints = self._deployment_descriptor["endpoints"]
+        urls = {e["component"]: e["url"] for e in endpoints}
         names = [name for name in running if name in urls]
         latest_blocks = await asyncio.gather(
             *(self._newest_block(urls[n]) for n in names)
@@ -329,25 +361,25 @@ class Observer:
         if not heights:
             return LeaderStatus()
         newest = max(heights, key=lambda name: heights[name])
-        maker = blocks[newest]["miner"].lower()
-        parts = self._descriptor["components"]
+        proposer = blocks[newest]["miner"].lower()
+        components = self._deployment_descriptor["components"]
         leaders = (
-            part["name"]
-            for part in parts
-            if (part.get("address") or "").lower() == maker
+            c["name"]
+            for c in components
+            if (c.get("address") or "").lower() == proposer
         )
-        enough = heights[newest] - LAG_THRESHOLD_BLOCKS
-        behind = frozenset(name for name in heights if heights[name] < enough)
-        return LeaderStatus(next(leaders, None), behind)
+        min_height = heights[newest] - LAG_THRESHOLD_BLOCKS
+        lagging = frozenset(name for name in heights if heights[name] < min_height)
+        return LeaderStatus(next(leaders, None), lagging)
 
     async def _newest_block(self, url: str) -> dict[str, Any]:
         """Return a node's latest block, or an empty dictionary if the request fails."""
         if self._http is None:
-            timeout = aiohttp.ClientTimeout(total=QUERY_TIMEOUT_S)
+            timeout = aiohttp.ClientTimeout(total=STATUS_QUERY_TIMEOUT_S)
             self._http = aiohttp.ClientSession(timeout=timeout)
         try:
-            async with self._http.post(url, json=LATEST_BLOCK_REQUEST) as answer:
-                return dict((await answer.json())["result"])
+            async with self._http.post(url, json=LATEST_BLOCK_REQUEST) as response:
+                return dict((await response.json())["result"])
         except (aiohttp.ClientError, TimeoutError, ValueError, LookupError, TypeError):
             return {}
 
@@ -361,25 +393,27 @@ class Observer:
         Linux.
         """
         leader = self._leader_status.leader
-        databases = [one.name for one in components if one.role == "database"]
+        databases = [c.name for c in components if c.role == "database"]
         replication_links = [
             {"from": leader, "to": name} for name in databases if name != leader
         ]
-        flows = self._traffic_meter.sample_rates(
-            {one.name: one.pids for one in components}
+        rates = self._traffic_meter.measure_message_rates(
+            {c.name: c.pids for c in components}
         )
-        counted = self._component_by_address.values() if flows is not None else ()
+        metered = self._component_by_address.values() if rates is not None else ()
         links = [*self._diagram["links"], *(replication_links if leader else [])]
         for link in links:
             ends = link["from"], link["to"]
             link["cut"] = self._is_link_partitioned(ends)
             link["per_s"] = None
-            if flows is not None and link["to"] in counted:
-                link["per_s"] = round(flows.get(ends, 0.0), 1)
+            if rates is not None and link["to"] in metered:
+                link["per_s"] = round(rates.get(ends, 0.0), 1)
         return links
 
 
-def listener_names(descriptor: Mapping[str, Any]) -> dict[Address, str]:
+def component_names_by_address(
+    descriptor: Mapping[str, Any],
+) -> dict[SocketAddress, str]:
     """Map each (host, port) in a deployment's descriptor to the name of the component
     that listens there.
     """

@@ -1,7 +1,7 @@
 """Shows order latency by region on the live page, and partitions regions on request.
 
     region_states(trial, shoppers, picture)  # the data for `static/map.js`
-    async with applying_region_actions(trial, injector, show):  # in the benchmark
+    async with handling_partition_requests(trial, injector, show):  # in the benchmark
         ...
 
 The benchmark's process controls the network links between the emulated regions (sites),
@@ -28,15 +28,15 @@ from chandlery.bench.results.folder import (
     TRIAL_FILE,
     read_json,
 )
-from chandlery.bench.results.samples import NS_PER_S, read_lines
-from chandlery.bench.workload.schedule import shard_of
+from chandlery.bench.results.samples import NS_PER_S, read_json_lines
+from chandlery.bench.workload.schedule import shard_of_customer
 
-POLL_INTERVAL_S = 0.2
+REGION_ACTION_POLL_INTERVAL_S = 0.2
 LATENCY_WINDOW_S = 20.0
-RECENT_ORDER_COUNT = (
+ORDERS_PER_LATENCY_MEDIAN = (
     5  # A region's median latency is computed from this many of its latest orders.
 )
-PARTITION_KIND = "partition"
+PARTITION_FAULT_KIND = "partition"
 REGION_ACTIONS = ("cut", "join")
 
 
@@ -49,20 +49,20 @@ def region_states(
     region is partitioned, its components are marked there as disconnected.
     """
     regions: list[dict[str, Any]] = read_json(trial / SITES_FILE)
-    now: dict[str, Any] = {}
+    live_state: dict[str, Any] = {}
     # The file exists only while the load generator is running.
     with suppress(BenchError):
-        now = read_json(trial / LIVE_STATE_FILE)
-    faults = {place: kind for kind, place in now.get("faults", ())}
-    latencies = _region_latencies(shoppers, now.get("buying", ()), len(regions))
-    for region, wait in zip(regions, latencies, strict=True):
-        region |= {"fault": faults.get(region["name"]), **wait}
-    _mark_partitioned(picture, regions)
+        live_state = read_json(trial / LIVE_STATE_FILE)
+    faults = {region: kind for kind, region in live_state.get("faults", ())}
+    latencies = _region_latencies(shoppers, live_state.get("buying", ()), len(regions))
+    for region, latency in zip(regions, latencies, strict=True):
+        region |= {"fault": faults.get(region["name"]), **latency}
+    _mark_partitions_in_diagram(picture, regions)
     return regions
 
 
 def _region_latencies(
-    shoppers: LiveCustomerStats, buying: Sequence[tuple[int, int]], count: int
+    stats: LiveCustomerStats, pending_orders: Sequence[tuple[int, int]], count: int
 ) -> Iterator[dict[str, Any]]:
     """Yield the order latency to display for each region.
 
@@ -70,39 +70,46 @@ def _region_latencies(
     order may already have waited longer than that median. Its waiting time is then
     shown instead, provided that the wait is at least `NOTICEABLE_LATENCY_S` seconds.
     """
-    got_s: list[list[float]] = [[] for _ in range(count)]
-    for one in shoppers.orders_since(shoppers.now_s - LATENCY_WINDOW_S):
-        if one.is_served:
-            got_s[shard_of(one.customer, count)].append(one.latency_s)
+    latencies_s: list[list[float]] = [[] for _ in range(count)]
+    for order in stats.order_outcomes_since(stats.now_s - LATENCY_WINDOW_S):
+        if order.is_served:
+            latencies_s[shard_of_customer(order.customer, count)].append(
+                order.latency_s
+            )
     waits_s = [0.0] * count
-    for customer, since_ns in buying:
-        site = shard_of(customer, count)
-        waits_s[site] = max(waits_s[site], shoppers.now_s - since_ns / NS_PER_S)
-    for newest_s, wait_s in zip(got_s, waits_s, strict=True):
-        usual_s = median(newest_s[:RECENT_ORDER_COUNT]) if newest_s else None
-        is_late = wait_s >= max(NOTICEABLE_LATENCY_S, usual_s or 0.0)
-        shown_ms = 1_000 * round(wait_s) if is_late else usual_s and 1_000 * usual_s
-        label = "no order" if shown_ms is None else format_milliseconds(round(shown_ms))
+    for customer, since_ns in pending_orders:
+        site = shard_of_customer(customer, count)
+        waits_s[site] = max(waits_s[site], stats.now_s - since_ns / NS_PER_S)
+    for recent_s, wait_s in zip(latencies_s, waits_s, strict=True):
+        median_s = median(recent_s[:ORDERS_PER_LATENCY_MEDIAN]) if recent_s else None
+        is_late = wait_s >= max(NOTICEABLE_LATENCY_S, median_s or 0.0)
+        latency_ms = 1_000 * round(wait_s) if is_late else median_s and 1_000 * median_s
+        label = (
+            "no order" if latency_ms is None else format_milliseconds(round(latency_ms))
+        )
         yield {"said": label, "late": is_late}
 
 
-def _mark_partitioned(
-    picture: dict[str, Any], regions: Sequence[dict[str, Any]]
+def _mark_partitions_in_diagram(
+    diagram: dict[str, Any], regions: Sequence[dict[str, Any]]
 ) -> None:
     """Update the deployment's diagram to show the partitioned regions.
 
     Each component in a partitioned region is marked as disconnected. So is each link
     between that region and another region.
     """
-    at = {part["id"]: place["name"] for place in regions for part in place["holds"]}
+    region_of = {c["id"]: region["name"] for region in regions for c in region["holds"]}
     partitioned = {
-        place["name"] for place in regions if place["fault"] == PARTITION_KIND
+        region["name"] for region in regions if region["fault"] == PARTITION_FAULT_KIND
     }
-    for part in picture["parts"]:
-        if at.get(part["id"]) in partitioned and part["state"] in ("up", "behind"):
-            part |= {"state": "cut", "leads": False, "can": ()}
-    for link in picture["links"]:
-        ends = {at.get(link["from"]), at.get(link["to"])}
+    for component in diagram["parts"]:
+        if region_of.get(component["id"]) in partitioned and component["state"] in (
+            "up",
+            "behind",
+        ):
+            component |= {"state": "cut", "leads": False, "can": ()}
+    for link in diagram["links"]:
+        ends = {region_of.get(link["from"]), region_of.get(link["to"])}
         link["cut"] |= len(ends) > 1 and not partitioned.isdisjoint(ends)
 
 
@@ -116,22 +123,23 @@ def check_region_action(trial: Path, place: str, action: str) -> None:
         )
     if (trial / TRIAL_FILE).exists():
         raise BenchError(f"{place} has no load at the moment")
-    if action == "join" and place not in _manually_partitioned_names(trial):
+    if action == "join" and place not in _names_disconnected_by_user(trial):
         raise BenchError(f"the scenario has broken {place}, and will repair it")
 
 
-def _manually_partitioned_names(trial: Path) -> set[str]:
+def _names_disconnected_by_user(trial: Path) -> set[str]:
     """Return the components and regions that are currently disconnected because the
     user clicked on them in the live page.
     """
-    last = {
-        line["part"]: line["action"] for line in read_lines(trial / MANUAL_ACTIONS_FILE)
+    last_action = {
+        line["part"]: line["action"]
+        for line in read_json_lines(trial / MANUAL_ACTIONS_FILE)
     }
-    return {part for part, action in last.items() if action == "cut"}
+    return {name for name, action in last_action.items() if action == "cut"}
 
 
 @asynccontextmanager
-async def applying_region_actions(
+async def handling_partition_requests(
     trial: Path, injector: Callable[[], FaultInjector], show: Callable[[], None]
 ) -> AsyncIterator[None]:
     """Apply the user's requests from the live page to partition or reconnect regions.
@@ -149,23 +157,25 @@ async def applying_region_actions(
 
 
 async def _poll_region_actions(
-    trial: Path, injector: Callable[[], FaultInjector], show: Callable[[], None]
+    trial: Path,
+    make_injector: Callable[[], FaultInjector],
+    on_change: Callable[[], None],
 ) -> None:
-    regions = {place["name"] for place in read_json(trial / SITES_FILE)}
-    cut: dict[str, FaultInjector] = {}
+    regions = {region["name"] for region in read_json(trial / SITES_FILE)}
+    partitions: dict[str, FaultInjector] = {}
     shown_regions: set[str] = set()
     try:
         while True:
-            requested = _manually_partitioned_names(trial) & regions
-            for region in requested - cut.keys():
-                cut[region] = injector()
-                await cut[region].begin(PARTITION_KIND, region)
-            for region in cut.keys() - requested:
-                await cut.pop(region).undo()
-            if cut.keys() != shown_regions:
-                shown_regions = {*cut}
-                show()
-            await asyncio.sleep(POLL_INTERVAL_S)
+            requested = _names_disconnected_by_user(trial) & regions
+            for region in requested - partitions.keys():
+                partitions[region] = make_injector()
+                await partitions[region].begin(PARTITION_FAULT_KIND, region)
+            for region in partitions.keys() - requested:
+                await partitions.pop(region).undo()
+            if partitions.keys() != shown_regions:
+                shown_regions = {*partitions}
+                on_change()
+            await asyncio.sleep(REGION_ACTION_POLL_INTERVAL_S)
     finally:
-        for one in cut.values():
-            await one.undo()
+        for partition in partitions.values():
+            await partition.undo()

@@ -31,34 +31,36 @@ from chandlery.bench.live.background_errors import (
 )
 from chandlery.bench.live.customer_stats import LiveCustomerStats
 from chandlery.bench.live.observer import ACTIONS as ACTIONS
-from chandlery.bench.live.observer import Observer
+from chandlery.bench.live.observer import DeploymentObserver
 from chandlery.bench.progress import Terminal
 from chandlery.bench.results.descriptor import describe_target, topology_diagram
 from chandlery.bench.results.folder import (
     MANUAL_ACTIONS_FILE,
     SITES_FILE,
-    SWEEP_PROBE_PREFIX,
+    SWEEP_PROBE_FOLDER_PREFIX,
     TRIAL_FILE,
-    TRIAL_PREFIX,
+    TRIAL_FOLDER_PREFIX,
     RunFolder,
     read_json,
     write_json,
 )
 from chandlery.bench.workload.profile import WorkloadProfile
 from chandlery.bench.workload.reading import parse_scenario
-from chandlery.bench.workload.shop import SHOP
+from chandlery.bench.workload.shop import SHOP_WORKLOAD
 from chandlery.common.documents import read_text
-from chandlery.common.install_info import RUN_MODULE_COMMAND
+from chandlery.common.install_info import RUN_PYTHON_MODULE_ARGV
 
 CHART_WINDOW_S = 60
-STATUS_WITHOUT_LOAD = {"waiting": "Comes later.", "done": "Measured."}
-FAILED_STATES = ("down", "frozen", "cut")
-WATCH_INTERVAL_S = 1.0  # An open page polls the server at least this often.
-START_FAILED_MESSAGE = "the live page did not start; the run continues without it"
-RATE_FILE = "rate.json"
-HOST = "127.0.0.1"
-NICENESS = 5
-READY_TIMEOUT_S = 10.0
+STATUS_TEXT_BY_IDLE_PHASE = {"waiting": "Comes later.", "done": "Measured."}
+FAILED_COMPONENT_STATES = ("down", "frozen", "cut")
+PAGE_POLL_INTERVAL_S = 1.0  # An open page polls the server at least this often.
+SERVER_START_FAILED_MESSAGE = (
+    "the live page did not start; the run continues without it"
+)
+ARRIVAL_RATE_FILE = "rate.json"
+LISTEN_HOST = "127.0.0.1"
+SERVER_PROCESS_NICENESS = 5
+SERVER_START_TIMEOUT_S = 10.0
 SECURITY_HEADERS = {
     "Cache-Control": "no-store",
     "Content-Security-Policy": "default-src 'self'; frame-ancestors 'none'",
@@ -70,11 +72,11 @@ PAGE_FILES = {"": "index.html"} | {
 CONTENT_TYPES = {".html": "text/html", ".js": "text/javascript", ".css": "text/css"}
 
 
-def _workload_of(run: RunFolder) -> WorkloadProfile:
+def _read_run_workload(run: RunFolder) -> WorkloadProfile:
     """Return the workload of a run. The arena stores no scenario, and runs the shop."""
     path = run.path / "scenario.toml"
     if not path.is_file():
-        return SHOP
+        return SHOP_WORKLOAD
     with converting_read_errors():
         return parse_scenario(read_text(path), path.name).workload
 
@@ -86,11 +88,11 @@ class WatchedTarget:
 
     def __init__(self, run: RunFolder, name: str) -> None:
         self.name = name
-        self._run = run
+        self._run_folder = run
         self._trial_folder: Path | None = None
-        self._workload = _workload_of(run)
+        self._workload = _read_run_workload(run)
         self._customer_stats = LiveCustomerStats(Path())
-        self._observer: Observer | None = None
+        self._deployment_observer: DeploymentObserver | None = None
         self._control_socket_path: str | None = None
         self._state_by_component: dict[str, str] = {}
         self._state_changes: list[dict[str, Any]] = []
@@ -100,9 +102,9 @@ class WatchedTarget:
         self._target_metadata: dict[str, Any] = {}
         self._background_errors = BackgroundErrors()
         # The deployment's regions. Empty unless it spans several regions.
-        self._regions: list[dict[str, Any]] = []
+        self._region_states: list[dict[str, Any]] = []
 
-    async def refresh(self) -> None:
+    async def refresh_samples_and_connection(self) -> None:
         """Read new request samples, and reconnect if the deployment has a new
         supervisor process.
         """
@@ -117,8 +119,8 @@ class WatchedTarget:
                 None,
                 None,
             )
-        self._customer_stats.read_new_samples()
-        path = self._run.path / "targets" / self.name / "target.json"
+        self._customer_stats.read_new_operation_records()
+        path = self._run_folder.path / "targets" / self.name / "target.json"
         if path.exists():
             self._target_metadata = read_json(path)
         control = (self._target_metadata.get("descriptor") or {}).get("control")
@@ -126,34 +128,34 @@ class WatchedTarget:
         if control != self._control_socket_path:
             await self.close()
             self._control_socket_path = control
-        if control is not None and self._observer is None:
+        if control is not None and self._deployment_observer is None:
             cgroups = self._target_metadata.get("cgroups")
             folder = None if cgroups is None else Path(cgroups)
-            self._observer = Observer(
+            self._deployment_observer = DeploymentObserver(
                 self._target_metadata["descriptor"],
                 folder,
                 failures=self._background_errors,
             )
-        if self._observer is not None:
-            self._observer.machines_failed_by_scenario = (
+        if self._deployment_observer is not None:
+            self._deployment_observer.machines_failed_by_scenario = (
                 self._customer_stats.lost_machines
             )
 
     def _latest_trial_folder(self) -> Path | None:
         """Return the folder of the latest trial or load sweep measurement."""
         numbered = (
-            self._run.numbered_folders(self.name, kind)
-            for kind in (TRIAL_PREFIX, SWEEP_PROBE_PREFIX)
+            self._run_folder.numbered_folders(self.name, kind)
+            for kind in (TRIAL_FOLDER_PREFIX, SWEEP_PROBE_FOLDER_PREFIX)
         )
-        last = [some[-1][1] for some in numbered if some]
+        last = [folders[-1][1] for folders in numbered if folders]
         unfinished = [path for path in last if not (path / TRIAL_FILE).exists()]
         return max(unfinished or last, key=os.path.getmtime, default=None)
 
     async def close(self) -> None:
         """Disconnect from the running deployment."""
-        if self._observer is not None:
-            await self._observer.close()
-            self._observer = None
+        if self._deployment_observer is not None:
+            await self._deployment_observer.close()
+            self._deployment_observer = None
 
     @property
     def phase(self) -> str:
@@ -162,7 +164,7 @@ class WatchedTarget:
             return "waiting"
         # A sweep continues between its measurements for as long as the target is up.
         is_sweep = (
-            self._trial_folder.name.startswith(SWEEP_PROBE_PREFIX)
+            self._trial_folder.name.startswith(SWEEP_PROBE_FOLDER_PREFIX)
             and self._control_socket_path is not None
         )
         return (
@@ -171,67 +173,67 @@ class WatchedTarget:
             else "running"
         )
 
-    async def state(self) -> dict[str, Any]:
+    async def live_page_state(self) -> dict[str, Any]:
         """Return the data that the live page shows for this deployment."""
-        await self.refresh()
-        shoppers, descriptor = (
+        await self.refresh_samples_and_connection()
+        stats, descriptor = (
             self._customer_stats,
             self._target_metadata.get("descriptor") or {},
         )
-        now_s = shoppers.now_s
-        if self._observer is not None:
-            picture = await self._observer.state()
-            self._refresh_regions(picture)
-            self._record_state_changes(picture["parts"], now_s)
+        now_s = stats.now_s
+        if self._deployment_observer is not None:
+            diagram = await self._deployment_observer.read_diagram_state()
+            self._refresh_regions(diagram)
+            self._record_state_changes(diagram["parts"], now_s)
         elif descriptor:
-            picture = topology_diagram(descriptor)
+            diagram = topology_diagram(descriptor)
         else:
-            picture = {"parts": [], "links": []}
-        picture["title"] = describe_target(descriptor, self.name)
-        picture["shoppers"] = shoppers.customer_counts_for_diagram(
-            self._last_fault_at_s
-        )
+            diagram = {"parts": [], "links": []}
+        diagram["title"] = describe_target(descriptor, self.name)
+        diagram["shoppers"] = stats.customer_counts_for_diagram(self._last_fault_at_s)
         if not self._workload.is_builtin:
-            picture["shoppers"] = {
-                **picture["shoppers"],
+            diagram["shoppers"] = {
+                **diagram["shoppers"],
                 "plural": self._workload.plural,
             }
-        impact_text = shoppers.describe_impact(self._last_fault_at_s)
-        picture["said"] = STATUS_WITHOUT_LOAD.get(self.phase, impact_text)
-        picture["alarm"] = shoppers.is_stalled
-        wait_s, newest = shoppers.median_latency_s(), int(now_s)
+        impact_text = stats.describe_impact(self._last_fault_at_s)
+        diagram["said"] = STATUS_TEXT_BY_IDLE_PHASE.get(self.phase, impact_text)
+        diagram["alarm"] = stats.is_stalled
+        latency_s, newest = stats.median_latency_s(), int(now_s)
         seconds = range(max(0, newest - CHART_WINDOW_S + 1), newest + 1)
         return {
             "name": self.name,
-            "plain": picture["title"],
+            "plain": diagram["title"],
             "world": descriptor.get("world"),
             "phase": self.phase,
             "second": newest,
-            "orders": [shoppers.orders_by_second[second] for second in seconds],
-            "unserved": [shoppers.gave_up_by_second[second] for second in seconds],
-            "wait_ms": None if wait_s is None else 1_000 * wait_s,
-            "sold": shoppers.order_count,
-            "unserved_all": shoppers.gave_up_count,
+            "orders": [stats.orders_by_second[second] for second in seconds],
+            "unserved": [
+                stats.abandoned_sessions_by_second[second] for second in seconds
+            ],
+            "wait_ms": None if latency_s is None else 1_000 * latency_s,
+            "sold": stats.order_count,
+            "unserved_all": stats.abandoned_session_count,
             "outage": self._outage_since_last_fault(),
-            "changes": [one for one in self._state_changes if one["second"] in seconds],
-            "picture": picture,
-            "places": self._regions,
+            "changes": [c for c in self._state_changes if c["second"] in seconds],
+            "picture": diagram,
+            "places": self._region_states,
             "parts": self._component_states(),
-            "by_hand": self.manual_actions(),
+            "by_hand": self.read_manual_action_log(),
             "missing": self._target_metadata.get("missing"),
             "failure": self._background_error_text(),
         }
 
     def _outage_since_last_fault(self) -> dict[str, float] | None:
         """Return the outage since the latest fault, under the keys of a report."""
-        known_s = [
+        fault_times_s = [
             s
             for s in (self._customer_stats.fault_at_s, self._last_manual_fault_at_s)
             if s is not None
         ]
-        if (fault_s := max(known_s, default=self._last_fault_at_s)) is None:
+        if (fault_s := max(fault_times_s, default=self._last_fault_at_s)) is None:
             return None
-        outage = self._customer_stats.outage_since(fault_s)
+        outage = self._customer_stats.measure_outage_since(fault_s)
         return {
             "outage_s": outage.outside_slo_s,
             "last_affected_s": outage.last_affected_s,
@@ -249,7 +251,7 @@ class WatchedTarget:
         )
         return f"{self._background_errors.messages} {trial_errors}".strip()
 
-    def _refresh_regions(self, picture: dict[str, Any]) -> None:
+    def _refresh_regions(self, diagram: dict[str, Any]) -> None:
         """Refresh each region's latency and active fault, and mark partitioned regions
         in the deployment's diagram.
         """
@@ -259,38 +261,42 @@ class WatchedTarget:
         ):
             from chandlery.bench.live.regions import region_states
 
-            self._regions = region_states(
-                self._trial_folder, self._customer_stats, picture
+            self._region_states = region_states(
+                self._trial_folder, self._customer_stats, diagram
             )
 
     def _component_states(self) -> list[dict[str, str]]:
         """Return the components' names, roles and states from the supervisor."""
-        listed = [] if self._observer is None else self._observer.components
-        return [{"name": c.name, "role": c.role, "state": c.state} for c in listed]
+        components = (
+            []
+            if self._deployment_observer is None
+            else self._deployment_observer.components
+        )
+        return [{"name": c.name, "role": c.role, "state": c.state} for c in components]
 
     def _record_state_changes(
-        self, parts: Sequence[dict[str, Any]], now_s: float
+        self, components: Sequence[dict[str, Any]], now_s: float
     ) -> None:
         """Record the components that failed or recovered since the last poll."""
-        for part in parts:
+        for component in components:
             state, before = (
-                part["state"],
-                self._state_by_component.get(part["id"], part["state"]),
+                component["state"],
+                self._state_by_component.get(component["id"], component["state"]),
             )
-            is_broken = state in FAILED_STATES
-            if is_broken == (before in FAILED_STATES):
+            is_broken = state in FAILED_COMPONENT_STATES
+            if is_broken == (before in FAILED_COMPONENT_STATES):
                 continue
-            change = {"second": int(now_s), "part": part["label"], "state": state}
+            change = {"second": int(now_s), "part": component["label"], "state": state}
             self._state_changes.append(change)
             # If an outage is already in progress, keep its start time when another
             # component fails.
             if is_broken and not (
                 self._last_fault_at_s and self._customer_stats.is_stalled
             ):
-                self._last_fault_at_s = now_s - WATCH_INTERVAL_S
-        self._state_by_component |= {part["id"]: part["state"] for part in parts}
+                self._last_fault_at_s = now_s - PAGE_POLL_INTERVAL_S
+        self._state_by_component |= {c["id"]: c["state"] for c in components}
 
-    def manual_actions(self) -> list[str]:
+    def read_manual_action_log(self) -> list[str]:
         """Return the actions (such as "kill db1") that the user applied from the live
         page during this trial.
         """
@@ -304,15 +310,15 @@ class WatchedTarget:
 
     async def apply_action(self, part: str, action: str) -> None:
         """Record an action from the page and then apply it. Raises BenchError."""
-        if self._observer is None:
-            await self.state()
-        is_place = part in {place["name"] for place in self._regions}
-        is_known = is_place or part in {one["name"] for one in self._component_states()}
-        if self._observer is None or action not in ACTIONS or not is_known:
+        if self._deployment_observer is None:
+            await self.live_page_state()
+        is_region = part in {region["name"] for region in self._region_states}
+        is_known = is_region or part in {c["name"] for c in self._component_states()}
+        if self._deployment_observer is None or action not in ACTIONS or not is_known:
             raise BenchError(
                 f"{self.name} has no {part} that could be told to {action}"
             )
-        if is_place and self._trial_folder is not None:
+        if is_region and self._trial_folder is not None:
             from chandlery.bench.live.regions import check_region_action
 
             check_region_action(self._trial_folder, part, action)
@@ -324,42 +330,49 @@ class WatchedTarget:
             self._last_manual_fault_at_s = self._customer_stats.now_s
         # For a region, recording the action is enough. The benchmark's process reads
         # the record, and then partitions or reconnects the region.
-        if not is_place:
-            await self._observer.apply_action(part, action)
+        if not is_region:
+            await self._deployment_observer.apply_action(part, action)
 
 
 class WatchedRun:
     """Collects the live page's data for all deployments of a benchmark run."""
 
     def __init__(self, folder: Path) -> None:
-        self._run = RunFolder(folder)
+        self._run_folder = RunFolder(folder)
         self._targets: dict[str, WatchedTarget] = {}
 
-    async def state(self) -> dict[str, Any]:
+    async def live_page_state(self) -> dict[str, Any]:
         """Return the state of all benchmarked deployments as one JSON document."""
         self._find_targets()
-        target_states = [target.state() for target in self._targets.values()]
+        target_states = [target.live_page_state() for target in self._targets.values()]
         targets = await asyncio.gather(*target_states)
-        is_over = (self._run.path / "report.html").exists()
-        state = {"run": self._run.path.name, "is_over": is_over, "targets": targets}
-        if (self._run.path / RATE_FILE).exists():
-            rate = ArrivalRate.read(self._run.path)
-            state["rate"] = {"per_s": rate.per_s, "most": rate.max_per_s}
+        is_over = (self._run_folder.path / "report.html").exists()
+        state = {
+            "run": self._run_folder.path.name,
+            "is_over": is_over,
+            "targets": targets,
+        }
+        if (self._run_folder.path / ARRIVAL_RATE_FILE).exists():
+            rate = ArrivalRate.read(self._run_folder.path)
+            state["rate"] = {
+                "per_s": rate.sessions_per_s,
+                "most": rate.max_sessions_per_s,
+            }
         return state
 
     def set_arrival_rate(self, per_s: float) -> None:
         """Set the rate at which simulated customers arrive in `chandlery arena`, in
         sessions per second.
         """
-        if (self._run.path / RATE_FILE).exists():
-            ArrivalRate(min(ArrivalRate.max_per_s, max(0.0, per_s))).write(
-                self._run.path
+        if (self._run_folder.path / ARRIVAL_RATE_FILE).exists():
+            ArrivalRate(min(ArrivalRate.max_sessions_per_s, max(0.0, per_s))).write(
+                self._run_folder.path
             )
 
     def _find_targets(self) -> None:
-        names = [path.name for path in (self._run.path / "targets").iterdir()]
+        names = [path.name for path in (self._run_folder.path / "targets").iterdir()]
         for name in sorted(names):
-            self._targets.setdefault(name, WatchedTarget(self._run, name))
+            self._targets.setdefault(name, WatchedTarget(self._run_folder, name))
 
     async def apply_action(self, target: str, part: str, action: str) -> None:
         """Break or repair a target's component. Raises BenchError."""
@@ -386,27 +399,27 @@ class ArrivalRate:
     to get the requested rate.
     """
 
-    per_s: float
-    max_per_s: ClassVar[float] = 20.0
+    sessions_per_s: float
+    max_sessions_per_s: ClassVar[float] = 20.0
 
     @property
     def fraction_of_max(self) -> float:
         """The requested session rate as a fraction of the maximum rate."""
-        return min(1.0, max(0.0, self.per_s / self.max_per_s))
+        return min(1.0, max(0.0, self.sessions_per_s / self.max_sessions_per_s))
 
     def write(self, folder: Path) -> None:
         """Write the rate atomically, because another process reads it."""
-        write_json(folder / RATE_FILE, {"per_s": self.per_s})
+        write_json(folder / ARRIVAL_RATE_FILE, {"per_s": self.sessions_per_s})
 
     @classmethod
     def read(cls, folder: Path) -> "ArrivalRate":
         """Read the current rate from a run's folder."""
-        return cls(float(read_json(folder / RATE_FILE)["per_s"]))
+        return cls(float(read_json(folder / ARRIVAL_RATE_FILE)["per_s"]))
 
 
 def make_app(folder: Path) -> web.Application:
     """Return the application that serves the page, its state and its actions."""
-    watched, failures = WatchedRun(folder), BackgroundErrors()
+    run, failures = WatchedRun(folder), BackgroundErrors()
 
     async def page(request: web.Request) -> web.Response:
         if request.path == "/favicon.ico":
@@ -417,39 +430,39 @@ def make_app(folder: Path) -> web.Application:
         text = (files("chandlery.bench.live") / "static" / name).read_text(
             encoding="utf-8"
         )
-        kind = CONTENT_TYPES[Path(name).suffix]
-        return web.Response(text=text, content_type=kind, headers=SECURITY_HEADERS)
+        content_type = CONTENT_TYPES[Path(name).suffix]
+        return web.Response(
+            text=text, content_type=content_type, headers=SECURITY_HEADERS
+        )
 
     async def state(_: web.Request) -> web.Response:
         try:
-            return json_response(await watched.state())
+            return json_response(await run.live_page_state())
         except Exception as error:
-            failures.report("Reading the run", error)
+            failures.record_error("Reading the run", error)
             return json_response({"error": failures.messages}, 500)
 
-    async def act(request: web.Request) -> web.Response:
+    async def handle_action(request: web.Request) -> web.Response:
         try:
-            asked = orjson.loads(await request.read())
-            if "rate" in asked:
-                watched.set_arrival_rate(float(asked["rate"]))
+            body = orjson.loads(await request.read())
+            if "rate" in body:
+                run.set_arrival_rate(float(body["rate"]))
             else:
-                await watched.apply_action(
-                    asked["target"], asked["part"], asked["action"]
-                )
+                await run.apply_action(body["target"], body["part"], body["action"])
         except (ValueError, LookupError, TypeError):
             return json_response({"error": "that is not an action"}, 400)
         except BenchError as error:
             return json_response({"error": str(error)}, 409)
         return json_response({})
 
-    async def watching(_: web.Application) -> AsyncIterator[None]:
+    async def close_on_exit(_: web.Application) -> AsyncIterator[None]:
         yield
-        await watched.close()
+        await run.close()
 
     app = web.Application(middlewares=[require_local_origin], client_max_size=4_096)
-    app.cleanup_ctx.append(watching)
+    app.cleanup_ctx.append(close_on_exit)
     app.router.add_get("/state.json", state)
-    app.router.add_post("/act", act)
+    app.router.add_post("/act", handle_action)
     app.router.add_get("/{name:.*}", page)
     return app
 
@@ -462,7 +475,7 @@ async def require_local_origin(
     loopback name.
     """
     own_origin = f"http://{request.host}"
-    if not request.host.startswith((f"{HOST}:", "localhost:")):
+    if not request.host.startswith((f"{LISTEN_HOST}:", "localhost:")):
         raise web.HTTPForbidden
     if (
         request.method == "POST"
@@ -476,18 +489,18 @@ async def require_local_origin(
 def json_response(document: dict[str, Any], status: int = 200) -> web.Response:
     """Return a JSON response with the page's security headers."""
     body = orjson.dumps(document)
-    kind = "application/json"
+    content_type = "application/json"
     return web.Response(
-        body=body, status=status, content_type=kind, headers=SECURITY_HEADERS
+        body=body, status=status, content_type=content_type, headers=SECURITY_HEADERS
     )
 
 
-async def serve(folder: Path) -> None:
+async def serve_until_stdin_closes(folder: Path) -> None:
     """Serve until standard input ends."""
     runner = web.AppRunner(make_app(folder), access_log=None)
     await runner.setup()
-    await web.TCPSite(runner, HOST, 0).start()
-    print(f"http://{HOST}:{runner.addresses[0][1]}/", flush=True)
+    await web.TCPSite(runner, LISTEN_HOST, 0).start()
+    print(f"http://{LISTEN_HOST}:{runner.addresses[0][1]}/", flush=True)
     await asyncio.get_running_loop().run_in_executor(None, sys.stdin.buffer.read)
     await runner.cleanup()
 
@@ -496,8 +509,8 @@ def main() -> None:
     """Serve the page at a low CPU priority, so that it does not disturb the
     measurement.
     """
-    os.nice(NICENESS)
-    asyncio.run(serve(Path(sys.argv[1])))
+    os.nice(SERVER_PROCESS_NICENESS)
+    asyncio.run(serve_until_stdin_closes(Path(sys.argv[1])))
 
 
 @asynccontextmanager
@@ -506,7 +519,7 @@ async def serve_live_page(folder: Path, terminal: Terminal) -> AsyncIterator[Non
     does not start, the benchmark continues without the live page.
     """
     process = await asyncio.create_subprocess_exec(
-        *(*RUN_MODULE_COMMAND, "chandlery.bench.live.server", str(folder)),
+        *(*RUN_PYTHON_MODULE_ARGV, "chandlery.bench.live.server", str(folder)),
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
         start_new_session=True,
@@ -518,10 +531,12 @@ async def serve_live_page(folder: Path, terminal: Terminal) -> AsyncIterator[Non
         # with the benchmark for the CPU.
         line = b""
         with suppress(TimeoutError):
-            async with asyncio.timeout(READY_TIMEOUT_S):
+            async with asyncio.timeout(SERVER_START_TIMEOUT_S):
                 line = await process.stdout.readline()
         address = line.decode().strip()
-        terminal.print_line(f"watch it: {address}" if address else START_FAILED_MESSAGE)
+        terminal.print_line(
+            f"watch it: {address}" if address else SERVER_START_FAILED_MESSAGE
+        )
         yield
     finally:
         process.stdin.close()

@@ -1,7 +1,7 @@
 """Starts objects ("actors") on Dask workers, and notices when either side is lost.
 
     async with connect_scheduler("tls://host:8786") as actors:
-        remote = await actors.start(LoadWorker, worker_address, "host2")
+        remote = await actors.start_actor(LoadWorker, worker_address, "host2")
         async with actors.cancel_on_worker_loss():    # raises WorkerLost
             await remote.hello()
 
@@ -23,12 +23,12 @@ from chandlery.bench.errors import BenchError, ExitCode
 from chandlery.common.install_info import extras_install_hint
 from chandlery.common.redaction import redact_urls_in_text
 
-CONNECT_TIMEOUT_S = 30
+DASK_CONNECT_TIMEOUT_S = 30
 PING_TIMEOUT_S = 30.0
 """A worker that does not answer a ping for this many seconds counts as lost."""
-CLOSE_TIMEOUT_S = 60.0
-WATCH_PERIOD_S = 1.0
-POLL_INTERVAL_S = 0.25
+ACTOR_CLOSE_TIMEOUT_S = 60.0
+LIVENESS_CHECK_INTERVAL_S = 1.0
+PING_POLL_INTERVAL_S = 0.25
 
 
 class WorkerLost(BenchError):
@@ -51,7 +51,7 @@ class Actor:
 
         async def watch() -> None:
             while True:
-                await asyncio.sleep(WATCH_PERIOD_S)
+                await asyncio.sleep(LIVENESS_CHECK_INTERVAL_S)
                 if self not in worker.state.actors.values():
                     return await self.close()
 
@@ -70,11 +70,11 @@ class RemoteWorker:
         self._actor = actor
         self.name = name
         self.is_lost = False
-        self.longest_silence_s = 0.0
+        self.longest_ping_wait_s = 0.0
         """The longest wait for an answer to a ping, since this field was last reset."""
 
     def __getattr__(self, method: str) -> Any:
-        async def ask(*arguments: object) -> Any:
+        async def call(*arguments: object) -> Any:
             if self.is_lost:
                 raise ConnectionError("its worker is lost")
             try:
@@ -82,24 +82,24 @@ class RemoteWorker:
             except RuntimeError as error:
                 raise ConnectionError(str(error)) from None
 
-        return ask
+        return call
 
     async def ping(self) -> None:
         """Set `is_lost` unless the actor answers."""
-        answer = asyncio.ensure_future(self.now())
+        response = asyncio.ensure_future(self.now())
         try:
             # Count polls instead of using a deadline, so that a long computation in
             # this process is not mistaken for a silent worker.
-            for polls in range(int(PING_TIMEOUT_S / POLL_INTERVAL_S)):
-                self.longest_silence_s = max(
-                    self.longest_silence_s, polls * POLL_INTERVAL_S
+            for polls in range(int(PING_TIMEOUT_S / PING_POLL_INTERVAL_S)):
+                self.longest_ping_wait_s = max(
+                    self.longest_ping_wait_s, polls * PING_POLL_INTERVAL_S
                 )
-                await asyncio.wait([answer], timeout=POLL_INTERVAL_S)
-                if answer.done() or self._is_worker_reported_lost():
+                await asyncio.wait([response], timeout=PING_POLL_INTERVAL_S)
+                if response.done() or self._is_worker_reported_lost():
                     break
-            self.is_lost = not answer.done() or answer.exception() is not None
+            self.is_lost = not response.done() or response.exception() is not None
         finally:
-            answer.cancel()
+            response.cancel()
 
     def _is_worker_reported_lost(self) -> bool:
         """Return whether the scheduler has reported the loss of the actor's worker."""
@@ -114,7 +114,7 @@ class ActorGroup:
     """A connection to a scheduler, and the actors that were started through it."""
 
     def __init__(self, client: Any) -> None:
-        self.client = client
+        self.dask_client = client
         self._workers: list[RemoteWorker] = []
 
     async def wait_for_workers(self, count: int = 1) -> dict[str, dict[str, Any]]:
@@ -122,88 +122,90 @@ class ActorGroup:
         sorted by address.
         """
         try:
-            await self.client.wait_for_workers(count, timeout=CONNECT_TIMEOUT_S)
+            await self.dask_client.wait_for_workers(
+                count, timeout=DASK_CONNECT_TIMEOUT_S
+            )
         except (TimeoutError, OSError):
             raise BenchError(
                 f"the scheduler has fewer than {count} worker(s) after "
-                f"{CONNECT_TIMEOUT_S} s; start them with 'dask worker ADDRESS', or ask "
-                "for fewer generators"
+                f"{DASK_CONNECT_TIMEOUT_S} s; start them with 'dask worker ADDRESS', "
+                "or ask for fewer generators"
             ) from None
-        identity = await self.client.scheduler.identity(n_workers=-1)
+        identity = await self.dask_client.scheduler.identity(n_workers=-1)
         return dict(sorted(identity["workers"].items()))
 
-    async def start(self, kind: type[A], worker: str, name: str) -> A:
+    async def start_actor(self, kind: type[A], worker: str, name: str) -> A:
         """Create an actor on the worker with this address. Messages call it `name`."""
-        future = self.client.submit(
+        future = self.dask_client.submit(
             kind, actor=True, pure=False, workers=[worker], allow_other_workers=False
         )
         try:
-            async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                member = RemoteWorker(await future, name)
-                await member.close_when_released()
+            async with asyncio.timeout(DASK_CONNECT_TIMEOUT_S):
+                proxy = RemoteWorker(await future, name)
+                await proxy.close_when_released()
         except (OSError, ImportError, RuntimeError, AttributeError) as error:
             raise BenchError(
                 f"{name} did not start ({str(error) or 'no answer'}): check that its "
                 f"worker still runs, and that chandlery[bench] {version('chandlery')} "
                 "is installed where the scheduler and the workers run"
             ) from None
-        self._workers.append(member)
-        return cast("A", member)
+        self._workers.append(proxy)
+        return cast("A", proxy)
 
     @property
     def lost_worker_error(self) -> WorkerLost | None:
         """An error that names the workers known to be lost, or None."""
-        names = dict.fromkeys(one.name for one in self._workers if one.is_lost)
+        names = dict.fromkeys(w.name for w in self._workers if w.is_lost)
         if not names:
             return None
         text = f"lost the Dask worker of {', '.join(names)}"
-        if len(names) > 1 and all(one.is_lost for one in self._workers):
+        if len(names) > 1 and all(w.is_lost for w in self._workers):
             text = "lost the Dask scheduler, or all of its workers"
         return WorkerLost(text, ExitCode.INVALID_MEASUREMENT)
 
-    def take_longest_silence_s(self) -> float:
+    def pop_longest_ping_wait_s(self) -> float:
         """Return the longest time for which a worker was silent since the last call."""
-        longest_s = max((one.longest_silence_s for one in self._workers), default=0.0)
-        for member in self._workers:
-            member.longest_silence_s = 0.0
+        longest_s = max((w.longest_ping_wait_s for w in self._workers), default=0.0)
+        for worker in self._workers:
+            worker.longest_ping_wait_s = 0.0
         return longest_s
 
-    async def check_alive(self) -> None:
+    async def check_workers_alive(self) -> None:
         """Ping all actors, and raise WorkerLost unless all of them answer."""
-        await asyncio.gather(*(member.ping() for member in self._workers))
-        if (loss := self.lost_worker_error) is not None:
-            raise loss
+        await asyncio.gather(*(worker.ping() for worker in self._workers))
+        if (error := self.lost_worker_error) is not None:
+            raise error
 
     @asynccontextmanager
     async def cancel_on_worker_loss(self) -> AsyncIterator[None]:
         """Cancel the `with` block and raise WorkerLost if a worker is lost."""
-        body = asyncio.current_task()
-        assert body is not None
+        task = asyncio.current_task()
+        assert task is not None
 
         async def watch() -> None:
             try:
                 while True:
-                    await self.check_alive()
-                    await asyncio.sleep(WATCH_PERIOD_S)
+                    await self.check_workers_alive()
+                    await asyncio.sleep(LIVENESS_CHECK_INTERVAL_S)
             except WorkerLost:
-                body.cancel()
+                task.cancel()
 
         watcher = asyncio.create_task(watch())
         try:
             yield
         except asyncio.CancelledError:
-            if watcher.done() and (loss := self.lost_worker_error) is not None:
-                body.uncancel()
-                raise loss from None
+            if watcher.done() and (error := self.lost_worker_error) is not None:
+                task.uncancel()
+                raise error from None
             raise
         finally:
             watcher.cancel()
 
     async def close(self) -> None:
         """Close all actors. One that fails to respond closes itself when released."""
-        calls = [one.close() for one in self._workers]
+        calls = [w.close() for w in self._workers]
         with suppress(TimeoutError):
-            async with asyncio.timeout(CLOSE_TIMEOUT_S):
+            async with asyncio.timeout(ACTOR_CLOSE_TIMEOUT_S):
                 await asyncio.gather(*calls, return_exceptions=True)
 
 
@@ -221,7 +223,7 @@ async def connect_scheduler(
             client = await distributed.Client(
                 address,
                 asynchronous=True,
-                timeout=CONNECT_TIMEOUT_S,
+                timeout=DASK_CONNECT_TIMEOUT_S,
                 direct_to_workers=direct,
             )
         except (OSError, ValueError, TypeError, RuntimeError) as error:

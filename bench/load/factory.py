@@ -7,18 +7,18 @@ from chandlery.bench.clients.interface import Adapter
 from chandlery.bench.clients.service import ServiceClient
 from chandlery.bench.errors import BenchError, converting_read_errors
 from chandlery.bench.harness.service import ServiceWorkloadAdapter
-from chandlery.bench.results.descriptor import FOLLOWER, Descriptor
+from chandlery.bench.results.descriptor import FOLLOWER, TargetDescriptor
 from chandlery.bench.shop.factory import shop_adapter
 from chandlery.bench.workload.scenario import HTTP_CLIENT_LIBRARIES
 from chandlery.common.documents import read_json
-from chandlery.common.processes.placement import ACCESS_KEY_HEADER
+from chandlery.common.processes.placement import SHOP_ACCESS_KEY_HEADER
 
 if TYPE_CHECKING:
     from chandlery.bench.harness.loading import WorkloadFile
 
 
 def make_adapter(
-    descriptor: Descriptor,
+    descriptor: TargetDescriptor,
     folder: Path,
     client: str = HTTP_CLIENT_LIBRARIES[0],
     asks_first: bool = False,
@@ -37,7 +37,7 @@ def make_adapter(
     if workload.service is None:
         raise BenchError(f"{workload.source.path.name} defines no ServiceWorkload")
     service_workload = workload.service()
-    headers = {**service_workload.headers, **_access_headers(folder)}
+    headers = {**service_workload.headers, **_proxy_access_key_headers(folder)}
     # A redirect could take the headers to another host, and all users would share the
     # cookies of one.
     health_path = service_workload.health_path
@@ -48,14 +48,14 @@ def make_adapter(
 
 
 def _chain_adapter(
-    descriptor: Descriptor,
+    descriptor: TargetDescriptor,
     folder: Path,
     client: str,
-    asks_first: bool,
+    prefers_first: bool,
     workload: "WorkloadFile",
 ) -> Adapter:
     # These imports are deferred because the signing libraries load slowly.
-    from chandlery.bench.clients.chain import ChainClient, read_gateway
+    from chandlery.bench.clients.chain import ChainClient, read_gateway_file
     from chandlery.bench.clients.funds import account_seed
     from chandlery.bench.clients.transactions import read_funders
     from chandlery.bench.harness.chain import ChainWorkloadAdapter
@@ -68,19 +68,19 @@ def _chain_adapter(
         [endpoint.component for endpoint in descriptor.endpoints],
         funders,
         client,
-        read_gateway(folder),
-        asks_first,
+        read_gateway_file(folder),
+        prefers_first,
         descriptor.limits,
-        [part.name for part in descriptor.components if part.role == FOLLOWER],
+        [c.name for c in descriptor.components if c.role == FOLLOWER],
     )
     seed = account_seed(folder)
     return ChainWorkloadAdapter(workload.chain(), chain, owner, seed, workload.code)
 
 
-def _access_headers(folder: Path) -> dict[str, str]:
+def _proxy_access_key_headers(folder: Path) -> dict[str, str]:
     """Return the header without which the proxies of a cluster refuse requests."""
     if not (folder / "admin.json").is_file():
         return {}
     with converting_read_errors():
         key = read_json(folder / "admin.json").get("access_key")
-    return {ACCESS_KEY_HEADER: str(key)} if key else {}
+    return {SHOP_ACCESS_KEY_HEADER: str(key)} if key else {}

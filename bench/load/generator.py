@@ -20,10 +20,11 @@ available scheduling policy: real-time round robin (needs privileges), a short t
 slice (Linux 6.12 and later), or the default. A trial is invalid if the generator uses
 too much CPU time.
 
-`calibrate` measures the HTTP client's requests per CPU second and its minimum latency,
-against a server that responds immediately. Results near either limit reflect the
-client, not the target, so every run prints both. When run as a program, this module is
-that server: it prints a free loopback port and serves until standard input closes.
+`calibrate_http_client` measures the HTTP client's requests per CPU second and its
+minimum latency, against a server that responds immediately. Results near either limit
+reflect the client, not the target, so every run prints both. When run as a program,
+this module is that server: it prints a free loopback port and serves until standard
+input closes.
 """
 
 import asyncio
@@ -43,7 +44,7 @@ from itertools import count
 from random import Random
 from typing import Any
 
-from chandlery.bench.analysis.statistics import rank_quantile_ms
+from chandlery.bench.analysis.statistics import nearest_rank_quantile_ms
 from chandlery.bench.clients.http import HttpClient
 from chandlery.bench.clients.interface import (
     Adapter,
@@ -53,17 +54,17 @@ from chandlery.bench.clients.interface import (
 )
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.samples import (
-    INTERRUPTED,
+    INTERRUPTED_ERROR_TEXT,
     NS_PER_MS,
     NS_PER_S,
-    Attempt,
     LineWriter,
-    Outcome,
-    Record,
+    OperationRecord,
+    RequestAttempt,
+    RequestOutcome,
 )
-from chandlery.bench.workload.scenario import RetryRule, Scenario
+from chandlery.bench.workload.scenario import ClientRetryPolicy, Scenario
 from chandlery.bench.workload.schedule import Session
-from chandlery.common.install_info import RUN_MODULE_COMMAND
+from chandlery.common.install_info import RUN_PYTHON_MODULE_ARGV
 
 CLOCK_MONOTONIC = 1
 TFD_NONBLOCK = os.O_NONBLOCK
@@ -71,7 +72,7 @@ TFD_CLOEXEC = getattr(os, "O_CLOEXEC", 0)
 TFD_TIMER_ABSTIME = 1
 ITIMERSPEC_STRUCT = struct.Struct("@4l")  # struct itimerspec: interval and expiry
 # Minimum timer delay in seconds; uvloop rounds shorter delays down to zero.
-TIMER_STEP_S = 0.001
+TIMER_DELAY_S_MIN = 0.001
 
 GC_THRESHOLDS = 500, 1, 2_000
 """Garbage collector thresholds that collect young objects in small batches and run a
@@ -83,7 +84,7 @@ SYSCALL_SCHED_SETATTR = {"x86_64": 314, "aarch64": 274}
 SCHED_ATTR_STRUCT = struct.Struct("=IIQiIQQQ")  # the first version of struct sched_attr
 
 REAL_TIME_POLICY = "real-time round robin"
-SHORT_SLICE_POLICY = "short slice"
+SHORT_TIME_SLICE_POLICY = "short slice"
 DEFAULT_SCHEDULING_POLICY = "as any process"
 
 
@@ -92,7 +93,7 @@ class PreciseTimer:
 
     def __init__(self) -> None:
         self._sleepers: list[tuple[int, int, asyncio.Future[None]]] = []
-        self._sequence = count()
+        self._tie_break_counter = count()
         self._timer_fd: int | None = None
         self._libc = (
             ctypes.CDLL(None, use_errno=True) if sys.platform == "linux" else None
@@ -102,11 +103,11 @@ class PreciseTimer:
         """Create the kernel timer and register it with the running loop."""
         if self._libc is None:
             return
-        file = self._libc.timerfd_create(CLOCK_MONOTONIC, TFD_NONBLOCK | TFD_CLOEXEC)
-        if file < 0:
+        fd = self._libc.timerfd_create(CLOCK_MONOTONIC, TFD_NONBLOCK | TFD_CLOEXEC)
+        if fd < 0:
             return
-        self._timer_fd = file
-        asyncio.get_running_loop().add_reader(file, self._on_expired)
+        self._timer_fd = fd
+        asyncio.get_running_loop().add_reader(fd, self._wake_due_sleepers)
 
     def close(self) -> None:
         """Close the kernel timer. Call this only when no task is sleeping on it."""
@@ -117,17 +118,19 @@ class PreciseTimer:
 
     async def sleep_until(self, moment_ns: int) -> None:
         """Return at or just after this value of time.monotonic_ns()."""
-        while (ahead_ns := moment_ns - time.monotonic_ns()) > 0:
+        while (delay_ns := moment_ns - time.monotonic_ns()) > 0:
             if self._timer_fd is None:
-                await asyncio.sleep(ahead_ns / NS_PER_S)
+                await asyncio.sleep(delay_ns / NS_PER_S)
                 continue
             future = asyncio.get_running_loop().create_future()
-            heapq.heappush(self._sleepers, (moment_ns, next(self._sequence), future))
+            heapq.heappush(
+                self._sleepers, (moment_ns, next(self._tie_break_counter), future)
+            )
             if self._sleepers[0][2] is future:
                 self._arm_timer(moment_ns)
             await future
 
-    def _on_expired(self) -> None:
+    def _wake_due_sleepers(self) -> None:
         now_ns = time.monotonic_ns()
         while self._sleepers and self._sleepers[0][0] <= now_ns:
             _, _, future = heapq.heappop(self._sleepers)
@@ -135,13 +138,13 @@ class PreciseTimer:
                 future.set_result(None)
         self._arm_timer(self._sleepers[0][0] if self._sleepers else 0)
 
-    def _arm_timer(self, moment_ns: int) -> None:
-        """Set the timer to expire at `moment_ns`, or disarm it with 0. Setting the
+    def _arm_timer(self, due_ns: int) -> None:
+        """Set the timer to expire at `due_ns`, or disarm it with 0. Setting the
         timer also clears its pending expirations, so it never needs to be read
         (timerfd_create(2)).
         """
         assert self._libc is not None
-        spec = ITIMERSPEC_STRUCT.pack(0, 0, *divmod(moment_ns, NS_PER_S))
+        spec = ITIMERSPEC_STRUCT.pack(0, 0, *divmod(due_ns, NS_PER_S))
         self._libc.timerfd_settime(self._timer_fd, TFD_TIMER_ABSTIME, spec, None)
 
 
@@ -156,7 +159,7 @@ class DeadlineQueue:
 
     def __init__(self) -> None:
         self._deadlines: list[tuple[float, int, _Deadline]] = []
-        self._sequence = count()
+        self._tie_break_counter = count()
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due_at_s = math.inf
 
@@ -168,7 +171,9 @@ class DeadlineQueue:
         for _ in range(2):
             if self._deadlines and self._deadlines[0][2].task is None:
                 heapq.heappop(self._deadlines)
-        heapq.heappush(self._deadlines, (due_s, next(self._sequence), deadline))
+        heapq.heappush(
+            self._deadlines, (due_s, next(self._tie_break_counter), deadline)
+        )
         if due_s < self._timer_due_at_s:
             self._arm_timer(due_s)
         return deadline
@@ -181,11 +186,13 @@ class DeadlineQueue:
 
     def _arm_timer(self, due_s: float) -> None:
         self.close()
-        wait_s = max(TIMER_STEP_S, due_s - time.monotonic())
-        self._timer = asyncio.get_running_loop().call_later(wait_s, self._on_expired)
+        wait_s = max(TIMER_DELAY_S_MIN, due_s - time.monotonic())
+        self._timer = asyncio.get_running_loop().call_later(
+            wait_s, self._expire_due_deadlines
+        )
         self._timer_due_at_s = due_s
 
-    def _on_expired(self) -> None:
+    def _expire_due_deadlines(self) -> None:
         self.close()
         now_s = time.monotonic()
         while self._deadlines and self._deadlines[0][0] <= now_s:
@@ -213,8 +220,8 @@ class _Deadline:
         task, self.task = self.task, None
         # If the task was also cancelled from outside, let the cancellation propagate
         # instead of raising TimeoutError.
-        is_late = self._has_expired and task is not None and not task.uncancel()
-        if is_late and kind is asyncio.CancelledError:
+        timed_out = self._has_expired and task is not None and not task.uncancel()
+        if timed_out and kind is asyncio.CancelledError:
             raise TimeoutError
 
 
@@ -229,12 +236,12 @@ class LoadClock:
     timer: PreciseTimer
 
     @classmethod
-    def starting_in(cls, delay_s: float, timer: PreciseTimer) -> "LoadClock":
+    def with_start_delay(cls, delay_s: float, timer: PreciseTimer) -> "LoadClock":
         """Return a clock that starts `delay_s` seconds from now."""
         # Collect garbage now, so that it does not delay the start of the load.
         gc.collect()
-        ahead_ns = int(delay_s * NS_PER_S)
-        return cls(time.monotonic_ns() + ahead_ns, time.time() + delay_s, timer)
+        delay_ns = int(delay_s * NS_PER_S)
+        return cls(time.monotonic_ns() + delay_ns, time.time() + delay_s, timer)
 
     def now_ns(self) -> int:
         """Return the nanoseconds since the start of the load, negative before it."""
@@ -263,14 +270,14 @@ def low_latency_scheduling() -> Iterator[str]:
         name = REAL_TIME_POLICY
     except OSError:
         if set_time_slice(TIME_SLICE_NS):
-            name = SHORT_SLICE_POLICY
+            name = SHORT_TIME_SLICE_POLICY
     try:
         yield name
     finally:
         if name == REAL_TIME_POLICY:
             with suppress(OSError):
                 os.sched_setscheduler(0, previous_policy, parameters)
-        elif name == SHORT_SLICE_POLICY:
+        elif name == SHORT_TIME_SLICE_POLICY:
             set_time_slice(0)
 
 
@@ -316,7 +323,7 @@ def new_event_loop() -> asyncio.AbstractEventLoop:
 
 ACTIVE_SESSIONS_MAX = 20_000
 GENERATOR_CPU_FRACTION_MAX = 0.85
-GENERATOR_CPU_BURST_S = 0.05
+GENERATOR_CPU_BURST_S_MAX = 0.05
 """CPU seconds that the load generator may use in a burst, beyond its steady allowance
 of GENERATOR_CPU_FRACTION_MAX of a core.
 
@@ -327,7 +334,7 @@ The limit does not apply after a fault. Retries against a failed server can satu
 core, and dropping sessions would understate the fault's impact.
 """
 LAG_SAMPLE_INTERVAL_MS = 10.0  # the interval between samples of the event loop's lag
-INTERRUPTED_RESULT = AttemptResult(Outcome.UNKNOWN, error=INTERRUPTED)
+INTERRUPTED_RESULT = AttemptResult(RequestOutcome.UNKNOWN, error=INTERRUPTED_ERROR_TEXT)
 
 
 @dataclass(frozen=True, slots=True)
@@ -347,9 +354,9 @@ class OperationCounts:
     missed the SLO.
     """
 
-    done: int = 0
-    unsuccessful: int = 0
-    slo_misses: int = 0
+    completed_count: int = 0
+    unsuccessful_count: int = 0
+    slo_miss_count: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -358,9 +365,9 @@ class LoadReport:
     the trial, and extra data that the clients collected.
     """
 
-    load: GeneratorStats
-    metadata: dict[str, Any]
-    observations: list[dict[str, Any]] = field(default_factory=list)
+    generator_stats: GeneratorStats
+    trial_metadata: dict[str, Any]
+    client_observations: list[dict[str, Any]] = field(default_factory=list)
 
 
 class LoadGenerator:
@@ -381,16 +388,16 @@ class LoadGenerator:
         self._should_start_session = comes
         self._scenario = scenario
         self._adapter = adapter
-        self._sessions = visits
+        self._scheduled_sessions = visits
         self._clock: LoadClock
         self._history_writer: LineWriter
-        self._active_sessions: set[asyncio.Task[None]] = set()
+        self._active_session_tasks: set[asyncio.Task[None]] = set()
         self._arrivals_stopped = False
         self._step_start_deadline_ns = self._response_deadline_ns = sys.maxsize
         if scenario.ends_with_load:
-            self._set_end_time(int(scenario.phases.load_duration_s * NS_PER_S))
+            self._set_load_end_time(int(scenario.phases.load_duration_s * NS_PER_S))
         self._deadlines = DeadlineQueue()
-        self._lowest_cpu_over_budget_s = math.inf
+        self._cpu_burst_baseline_s = math.inf
         self.counts = OperationCounts()
         self.operations_in_flight: dict[int, tuple[Operation, int]] = {}
         """Each session's unanswered operation, with the time when it was first sent."""
@@ -398,15 +405,19 @@ class LoadGenerator:
     async def provision(self, progress: ProgressCallback) -> dict[str, float]:
         """Create the customers' accounts, and return statistics about that work."""
         customers = self._scenario.customers
-        return await self._adapter.provision(self._sessions, customers, progress)
+        return await self._adapter.provision(
+            self._scheduled_sessions, customers, progress
+        )
 
     def stop_arrivals(self) -> None:
         """Stop new arrivals, and let the sessions in progress finish."""
         self._arrivals_stopped = True
         if self._scenario.ends_with_load:
-            self._set_end_time(min(self._step_start_deadline_ns, self._clock.now_ns()))
+            self._set_load_end_time(
+                min(self._step_start_deadline_ns, self._clock.now_ns())
+            )
 
-    def _set_end_time(self, end_ns: int) -> None:
+    def _set_load_end_time(self, end_ns: int) -> None:
         """Stop starting new operations at `end_ns`.
 
         Operations in progress then get twice the SLO's latency limit to finish. A later
@@ -423,39 +434,39 @@ class LoadGenerator:
     ) -> LoadReport:
         """Run every session to its end, beginning at the clock's start."""
         self._clock, self._history_writer = clock, history
-        watch = asyncio.create_task(monitor_loop_lag(clock, lag))
+        lag_monitor = asyncio.create_task(monitor_loop_lag(clock, lag))
         try:
             with short_gc_pauses(), low_latency_scheduling() as scheduling:
-                facts = await self._run()
+                stats = await self._run_scheduled_sessions()
         finally:
             self._deadlines.close()
-            watch.cancel()
+            lag_monitor.cancel()
             with suppress(asyncio.CancelledError):
-                await watch
-        return LoadReport(facts, {"generator_scheduling": scheduling})
+                await lag_monitor
+        return LoadReport(stats, {"generator_scheduling": scheduling})
 
     async def finish(self) -> None:
         """Do nothing. The caller created the client adapter and must close it."""
 
-    async def _run(self) -> GeneratorStats:
+    async def _run_scheduled_sessions(self) -> GeneratorStats:
         started = dropped = 0
         await self._clock.sleep_until(0)
         cpu_ns, wall_ns = time.process_time_ns(), self._clock.now_ns()
         try:
             async with asyncio.TaskGroup() as group:
-                for session in self._sessions:
+                for session in self._scheduled_sessions:
                     await self._clock.sleep_until(int(session.start_s * NS_PER_S))
                     if self._arrivals_stopped:
                         break
                     if not self._should_start_session():
                         continue
                     started += 1
-                    if not self._has_capacity(session.start_s):
+                    if not self._has_capacity_for_session(session.start_s):
                         dropped += 1
                         continue
                     task = group.create_task(self._run_session(session))
-                    self._active_sessions.add(task)
-                    task.add_done_callback(self._active_sessions.discard)
+                    self._active_session_tasks.add(task)
+                    task.add_done_callback(self._active_session_tasks.discard)
         except BaseExceptionGroup as group_error:
             raise group_error.exceptions[0] from None
         return GeneratorStats(
@@ -465,14 +476,18 @@ class LoadGenerator:
             (self._clock.now_ns() - wall_ns) / NS_PER_S,
         )
 
-    def _has_capacity(self, at_s: float) -> bool:
+    def _has_capacity_for_session(self, at_s: float) -> bool:
         """Return whether this process has the capacity for one more session."""
         excess_s = time.thread_time() - GENERATOR_CPU_FRACTION_MAX * time.monotonic()
-        self._lowest_cpu_over_budget_s = min(self._lowest_cpu_over_budget_s, excess_s)
-        is_overdrawn = excess_s > self._lowest_cpu_over_budget_s + GENERATOR_CPU_BURST_S
+        self._cpu_burst_baseline_s = min(self._cpu_burst_baseline_s, excess_s)
+        is_over_budget = (
+            excess_s > self._cpu_burst_baseline_s + GENERATOR_CPU_BURST_S_MAX
+        )
         if self._scenario.faults and at_s >= self._scenario.phases.fault_at_s:
-            is_overdrawn = False
-        return not is_overdrawn and len(self._active_sessions) < ACTIVE_SESSIONS_MAX
+            is_over_budget = False
+        return (
+            not is_over_budget and len(self._active_session_tasks) < ACTIVE_SESSIONS_MAX
+        )
 
     async def _run_session(self, session: Session) -> None:
         """Run one client session, pausing for a think time between its steps."""
@@ -489,14 +504,14 @@ class LoadGenerator:
             record = await self._run_operation(operation, intended_ns)
             del self.operations_in_flight[session.number]
             self._history_writer.record(record)
-            self.counts.done += 1
-            self.counts.slo_misses += self._has_missed_slo(record)
+            self.counts.completed_count += 1
+            self.counts.slo_miss_count += self._is_slo_miss(record)
             order = record.order or order
-            if record.outcome != Outcome.OK:
-                self.counts.unsuccessful += 1
+            if record.outcome != RequestOutcome.OK:
+                self.counts.unsuccessful_count += 1
                 return
 
-    def _has_missed_slo(self, record: Record) -> bool:
+    def _is_slo_miss(self, record: OperationRecord) -> bool:
         """Return whether `record` is a counted operation that missed the SLO, ignoring
         the warm-up.
         """
@@ -505,93 +520,103 @@ class LoadGenerator:
             return False
         if record.intended_ns < scenario.phases.warmup_s * NS_PER_S:
             return False
-        is_served = record.outcome == Outcome.OK
+        is_served = record.outcome == RequestOutcome.OK
         return not scenario.objective.is_met(is_served, record.latency_ns)
 
-    async def _run_operation(self, operation: Operation, intended_ns: int) -> Record:
+    async def _run_operation(
+        self, operation: Operation, intended_ns: int
+    ) -> OperationRecord:
         """Attempt an operation until it succeeds or the customer gives up."""
-        patience_ns = intended_ns + int(self._scenario.patience_ms * NS_PER_MS)
-        patience_ns = min(patience_ns, self._response_deadline_ns)
-        attempts: list[Attempt] = []
-        sent_ns, answer = intended_ns, INTERRUPTED_RESULT
+        deadline_ns = intended_ns + int(self._scenario.patience_ms * NS_PER_MS)
+        deadline_ns = min(deadline_ns, self._response_deadline_ns)
+        attempts: list[RequestAttempt] = []
+        sent_ns, result = intended_ns, INTERRUPTED_RESULT
         try:
             while True:
-                sent_ns, answer = self._clock.now_ns(), INTERRUPTED_RESULT
-                answer = await self._attempt_operation(operation, patience_ns - sent_ns)
+                sent_ns, result = self._clock.now_ns(), INTERRUPTED_RESULT
+                result = await self._attempt_operation(operation, deadline_ns - sent_ns)
                 attempts.append(
-                    _attempt_record(sent_ns, self._attempt_ended_at_ns(answer), answer)
+                    _build_attempt_record(
+                        sent_ns, self._attempt_ended_at_ns(result), result
+                    )
                 )
-                if not await self._back_off_for_retry(operation, answer, patience_ns):
+                if not await self._back_off_for_retry(operation, result, deadline_ns):
                     break
         except asyncio.CancelledError:
             # The run is being stopped. Record the request in flight with an unknown
             # outcome, because it may have had an effect.
-            if answer is INTERRUPTED_RESULT:
-                attempts.append(_attempt_record(sent_ns, self._clock.now_ns(), answer))
+            if result is INTERRUPTED_RESULT:
+                attempts.append(
+                    _build_attempt_record(sent_ns, self._clock.now_ns(), result)
+                )
             self._history_writer.record(
-                self._build_record(operation, INTERRUPTED_RESULT, attempts, intended_ns)
+                self._build_operation_record(
+                    operation, INTERRUPTED_RESULT, attempts, intended_ns
+                )
             )
             raise
-        return self._build_record(operation, answer, attempts, intended_ns)
+        return self._build_operation_record(operation, result, attempts, intended_ns)
 
     async def _attempt_operation(
         self, operation: Operation, left_ns: int
     ) -> AttemptResult:
         """Make one attempt, limited by its timeout and the operation's deadline."""
-        operation.attempt += 1
+        operation.attempt_number += 1
         timeout_s = self._scenario.retry.attempt_timeout_ms / 1000
         try:
             with self._deadlines.timeout(min(timeout_s, left_ns / NS_PER_S)):
                 return await self._adapter.perform(operation)
         except TimeoutError:
-            return AttemptResult(Outcome.UNKNOWN, retryable=True, error="timeout")
+            return AttemptResult(
+                RequestOutcome.UNKNOWN, retryable=True, error="timeout"
+            )
 
     async def _back_off_for_retry(
-        self, operation: Operation, answer: AttemptResult, patience_ns: int
+        self, operation: Operation, result: AttemptResult, deadline_ns: int
     ) -> bool:
         """Return whether to retry an operation, after waiting for the backoff."""
-        if answer.outcome is Outcome.OK or not answer.retryable:
+        if result.outcome is RequestOutcome.OK or not result.retryable:
             return False
         rule = self._scenario.retry
-        if operation.attempt >= rule.attempts_max:
+        if operation.attempt_number >= rule.attempts_max:
             return False
-        again_ns = self._clock.now_ns() + int(_backoff_ms(rule, operation) * NS_PER_MS)
-        if again_ns >= patience_ns:
+        retry_ns = self._clock.now_ns() + int(_backoff_ms(rule, operation) * NS_PER_MS)
+        if retry_ns >= deadline_ns:
             # The next retry would start after the operation's deadline. Wait until that
             # deadline anyway, so that the recorded latency covers the client's whole
             # timeout.
-            await self._clock.sleep_until(patience_ns)
+            await self._clock.sleep_until(deadline_ns)
             return False
-        await self._clock.sleep_until(again_ns)
+        await self._clock.sleep_until(retry_ns)
         return True
 
-    def _attempt_ended_at_ns(self, answer: AttemptResult) -> int:
-        if answer.acknowledged_at_ns is not None:
-            return answer.acknowledged_at_ns - self._clock.start_ns
+    def _attempt_ended_at_ns(self, result: AttemptResult) -> int:
+        if result.acknowledged_at_ns is not None:
+            return result.acknowledged_at_ns - self._clock.start_ns
         return self._clock.now_ns()
 
-    def _build_record(
+    def _build_operation_record(
         self,
         operation: Operation,
-        answer: AttemptResult,
-        attempts: list[Attempt],
+        result: AttemptResult,
+        attempts: list[RequestAttempt],
         intended_ns: int,
-    ) -> Record:
-        outcome = answer.outcome
-        if outcome is Outcome.FAILED and any(
-            attempt.outcome == Outcome.UNKNOWN for attempt in attempts
+    ) -> OperationRecord:
+        outcome = result.outcome
+        if outcome is RequestOutcome.FAILED and any(
+            attempt.outcome == RequestOutcome.UNKNOWN for attempt in attempts
         ):
-            outcome = Outcome.UNKNOWN
+            outcome = RequestOutcome.UNKNOWN
         final_ns = attempts[-1].ended_ns
-        if outcome is not Outcome.OK and answer.retryable:
+        if outcome is not RequestOutcome.OK and result.retryable:
             final_ns = self._clock.now_ns()
         accepted_ns = operation.accepted_at_ns
-        return Record(
+        return OperationRecord(
             session=operation.session.number,
             step=operation.step_index,
             customer=operation.session.customer,
             operation=operation.step.operation,
-            reference=operation.key or operation.step.reference,
+            reference=operation.idempotency_key or operation.step.idempotency_key,
             quantity=operation.step.quantity,
             intended_ns=intended_ns,
             sent_ns=attempts[0].sent_ns,
@@ -600,24 +625,26 @@ class LoadGenerator:
             else accepted_ns - self._clock.start_ns,
             final_ns=final_ns,
             outcome=outcome.value,
-            order=answer.order,
-            amount=answer.amount,
+            order=result.order_id,
+            amount=result.order_amount,
             attempts=tuple(attempts),
             visit=operation.session.kind,
         )
 
 
-def _attempt_record(sent_ns: int, ended_ns: int, answer: AttemptResult) -> Attempt:
-    return Attempt(sent_ns, ended_ns, answer.outcome.value, answer.error)
+def _build_attempt_record(
+    sent_ns: int, ended_ns: int, result: AttemptResult
+) -> RequestAttempt:
+    return RequestAttempt(sent_ns, ended_ns, result.outcome.value, result.error)
 
 
-def _backoff_ms(rule: RetryRule, operation: Operation) -> float:
+def _backoff_ms(rule: ClientRetryPolicy, operation: Operation) -> float:
     """Return the delay before the next attempt. Its jitter is seeded by the operation,
     so every target gets the same delays.
     """
     if not rule.jitter:
         return rule.backoff_ms
-    random = Random(f"{operation.step.reference}/{operation.attempt}")
+    random = Random(f"{operation.step.idempotency_key}/{operation.attempt_number}")
     return rule.backoff_ms * (1 - rule.jitter * random.random())
 
 
@@ -659,22 +686,22 @@ async def monitor_loop_lag(clock: LoadClock, out: LineWriter) -> None:
         raise
 
 
-CALIBRATION_CLIENTS = 16
+CALIBRATION_CONCURRENCY = 16
 CALIBRATION_DURATION_S = 1.0
 CALIBRATION_SEQUENTIAL_REQUESTS = 400
-START_TIMEOUT_S = 20.0
-CALIBRATION_BODY = b'{"null":true}'
+CALIBRATION_START_TIMEOUT_S = 20.0
+CALIBRATION_RESPONSE_BODY = b'{"null":true}'
 CALIBRATION_RESPONSE = (
     b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Length: "
-    + str(len(CALIBRATION_BODY)).encode()
+    + str(len(CALIBRATION_RESPONSE_BODY)).encode()
     + b"\r\n\r\n"
-    + CALIBRATION_BODY
+    + CALIBRATION_RESPONSE_BODY
 )
 END_OF_HEADERS = b"\r\n\r\n"
 
 
 @dataclass(frozen=True, slots=True)
-class Calibration:
+class HttpClientCalibration:
     """The HTTP client's own limits: requests per CPU second, and minimum latency."""
 
     requests_per_cpu_s: float
@@ -682,12 +709,12 @@ class Calibration:
     floor_ms_p99: float
 
 
-async def calibrate(client: str) -> Calibration:
+async def calibrate_http_client(client: str) -> HttpClientCalibration:
     """Measure the overhead of the HTTP client named `client`, against a local server
     that responds immediately. This takes a second or two.
     """
     server = await asyncio.create_subprocess_exec(
-        *(*RUN_MODULE_COMMAND, "chandlery.bench.load.generator"),
+        *(*RUN_PYTHON_MODULE_ARGV, "chandlery.bench.load.generator"),
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
         # Keep Ctrl-C away from the server; this process stops the server itself.
@@ -696,9 +723,9 @@ async def calibrate(client: str) -> Calibration:
     assert server.stdin is not None, "asked for above"
     assert server.stdout is not None, "asked for above"
     try:
-        async with asyncio.timeout(START_TIMEOUT_S):
+        async with asyncio.timeout(CALIBRATION_START_TIMEOUT_S):
             port = int(await server.stdout.readline())
-        return await _measure_client(f"http://127.0.0.1:{port}", client)
+        return await _measure_http_client_overhead(f"http://127.0.0.1:{port}", client)
     except (ValueError, TimeoutError):
         raise BenchError("the null server for the calibration did not start") from None
     finally:
@@ -706,30 +733,33 @@ async def calibrate(client: str) -> Calibration:
         await server.wait()
 
 
-async def _measure_client(url: str, name: str) -> Calibration:
+async def _measure_http_client_overhead(url: str, name: str) -> HttpClientCalibration:
     client = HttpClient([url], name)
     await client.open()
     try:
-        alone_ns = []
+        latencies_ns = []
         for _ in range(CALIBRATION_SEQUENTIAL_REQUESTS):
             began_ns = time.monotonic_ns()
             await client.request("GET", "/")
-            alone_ns.append(time.monotonic_ns() - began_ns)
+            latencies_ns.append(time.monotonic_ns() - began_ns)
         cpu_ns = time.process_time_ns()
         counts = await asyncio.gather(
-            *(_send_continuously(client) for _ in range(CALIBRATION_CLIENTS))
+            *(
+                _send_calibration_requests(client)
+                for _ in range(CALIBRATION_CONCURRENCY)
+            )
         )
         cpu_s = (time.process_time_ns() - cpu_ns) / 1e9
     finally:
         await client.close()
-    return Calibration(
+    return HttpClientCalibration(
         sum(counts) / cpu_s,
-        rank_quantile_ms(alone_ns, 0.5) or 0.0,
-        rank_quantile_ms(alone_ns, 0.99) or 0.0,
+        nearest_rank_quantile_ms(latencies_ns, 0.5) or 0.0,
+        nearest_rank_quantile_ms(latencies_ns, 0.99) or 0.0,
     )
 
 
-async def _send_continuously(client: HttpClient) -> int:
+async def _send_calibration_requests(client: HttpClient) -> int:
     """Send requests one after another for CALIBRATION_DURATION_S seconds, and return
     their number.
     """

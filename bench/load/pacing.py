@@ -6,7 +6,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 
-async def send_paced(
+async def send_requests_at_fixed_rate(
     count: int,
     rate_per_s: float,
     send: Callable[[int, float], Coroutine[Any, Any, None]],

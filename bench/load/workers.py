@@ -3,7 +3,7 @@
     WorkerSettings(4)                        four processes on this machine
     WorkerSettings(None, "tcp://host:8786")  one generator on each worker of a scheduler
 
-    async with open_pool(settings) as pool:
+    async with open_worker_pool(settings) as pool:
         # This is used like a `LoadGenerator`.
         load = DistributedLoadGenerator(pool, assignment, adapter)
 
@@ -19,7 +19,7 @@ A generator stops its load by itself if the benchmark is killed (see actors.py).
 A `LoadWorker` runs its shard in an event loop on a separate thread, so that dask's
 heartbeats and transfers do not block the load. Any remaining interference is measured
 as event loop lag. The worker's methods are coroutines that any event loop may call.
-Samples are kept until they are fetched, in pieces of at most CHUNK_BYTES.
+Samples are kept until they are fetched, in pieces of at most SAMPLE_FILE_CHUNK_BYTES.
 
 A worker may run on another machine, so only plain values are exchanged. Files with
 credentials and funded accounts are sent as bytes, not as paths.
@@ -57,12 +57,12 @@ from chandlery.bench.clients.chain import GATEWAY_FILE
 from chandlery.bench.clients.funds import FUNDS_FILE
 from chandlery.bench.clients.interface import (
     Adapter,
+    CustomerShard,
     ProgressCallback,
     SetupResult,
-    Shard,
 )
 from chandlery.bench.errors import BenchError
-from chandlery.bench.harness.loading import WorkloadSource, load_workload_copy
+from chandlery.bench.harness.loading import WorkloadSource, load_workload_from_source
 from chandlery.bench.load.actors import (
     Actor,
     ActorGroup,
@@ -79,11 +79,11 @@ from chandlery.bench.load.generator import (
     PreciseTimer,
     new_event_loop,
 )
-from chandlery.bench.results.descriptor import Descriptor
+from chandlery.bench.results.descriptor import TargetDescriptor
 from chandlery.bench.results.folder import (
     CLUSTER_WORKERS_LABEL,
+    GENERATOR_LAG_FILE,
     HISTORY_FILE,
-    LAG_FILE,
     REMOTE_WORKERS_LABEL,
 )
 from chandlery.bench.results.machine import cpu_model, usable_cores
@@ -91,22 +91,28 @@ from chandlery.bench.results.samples import (
     NS_PER_MS,
     NS_PER_S,
     LineWriter,
-    Record,
+    OperationRecord,
     iterate_records,
-    read_lines,
+    read_json_lines,
 )
 from chandlery.bench.workload.scenario import Scenario
 from chandlery.bench.workload.schedule import (
+    count_customers_in_shard,
     global_customer_number,
     make_schedule,
     renumbered_sessions_of_shard,
-    shard_customer_count,
-    shard_of,
+    shard_of_customer,
 )
 
-CLIENT_FILES = ("admin.json", "accounts.json", "shop.json", FUNDS_FILE, GATEWAY_FILE)
+CLIENT_CONFIG_FILES = (
+    "admin.json",
+    "accounts.json",
+    "shop.json",
+    FUNDS_FILE,
+    GATEWAY_FILE,
+)
 WORKLOAD_COPY_FOLDER = "workload"
-CHUNK_BYTES = 4 << 20
+SAMPLE_FILE_CHUNK_BYTES = 4 << 20
 T = TypeVar("T")
 
 
@@ -116,38 +122,38 @@ class WorkerInfo:
     same chandlery version, or they could derive different schedules.
     """
 
-    version: str
-    python: str
+    chandlery_version: str
+    python_version: str
     cpu: str
     cores: int
 
 
 @dataclass(frozen=True, slots=True)
-class Assignment:
+class LoadAssignment:
     """One load generator's part of a trial.
 
-    The generator derives the full schedule from `scenario`, `seed` and `item_count`.
-    The customers are divided into `shard_count` groups, and the generator runs the
-    group with index `shard_index`. With geographic sites, `site_descriptors` holds the
-    target's descriptor for each site, and all customers of a group are at the same
-    site. `setup` is the result of the workload's setup, and `workload` is the code of a
-    user's workload.
+    The generator derives the full schedule from `scenario`, `seed` and
+    `workload_item_count`. The customers are divided into `shard_count` groups, and the
+    generator runs the group with index `shard_index`. With geographic sites,
+    `site_descriptors` holds the target's descriptor for each site, and all customers of
+    a group are at the same site. `setup_result` is the result of the workload's setup,
+    and `workload` is the code of a user's workload.
     """
 
     scenario: Scenario
     seed: int
-    item_count: int
-    descriptor: Descriptor
-    files: dict[str, bytes] = field(repr=False)
+    workload_item_count: int
+    target_descriptor: TargetDescriptor
+    client_config_files: dict[str, bytes] = field(repr=False)
     shard_index: int = 0
     shard_count: int = 1
-    site_descriptors: Sequence[Descriptor] = ()
-    setup: SetupResult | None = None
+    site_descriptors: Sequence[TargetDescriptor] = ()
+    setup_result: SetupResult | None = None
     workload: WorkloadSource | None = None
 
 
 @dataclass(frozen=True, slots=True)
-class ProvisionResult:
+class ProvisionedCustomers:
     """The result of creating one load generator's customers: statistics about the work,
     and the global customer number of each account.
     """
@@ -164,11 +170,11 @@ class WorkerResult:
     sample_file_sizes: dict[str, int]
 
 
-def client_files(folder: Path) -> dict[str, bytes]:
+def read_client_config_files(folder: Path) -> dict[str, bytes]:
     """Return the contents of the files that a target provides for its clients."""
     return {
         name: (folder / name).read_bytes()
-        for name in CLIENT_FILES
+        for name in CLIENT_CONFIG_FILES
         if (folder / name).is_file()
     }
 
@@ -195,7 +201,7 @@ class LoadWorker(Actor):
             version("chandlery"), platform.python_version(), cpu_model(), cores
         )
 
-    async def prepare(self, assignment: Assignment) -> ProvisionResult:
+    async def prepare(self, assignment: LoadAssignment) -> ProvisionedCustomers:
         """Connect to the target, and create this generator's customers."""
         await self.finish()
         return await self._run_in_own_loop(self._prepare(assignment))
@@ -220,12 +226,14 @@ class LoadWorker(Actor):
         return self._sample_file_sizes()
 
     async def read(self, name: str, offset: int) -> bytes:
-        """Return up to CHUNK_BYTES of the sample file `name`, starting at `offset`."""
+        """Return up to SAMPLE_FILE_CHUNK_BYTES of the sample file `name`, starting at
+        `offset`.
+        """
         if Path(name).name != name:
             raise BenchError(f"'{name}' is not a sample file")
         with (self._folder / name).open("rb") as file:
             file.seek(offset)
-            return file.read(CHUNK_BYTES)
+            return file.read(SAMPLE_FILE_CHUNK_BYTES)
 
     async def finish(self) -> None:
         """Disconnect from the target and delete the samples."""
@@ -272,43 +280,46 @@ class LoadWorker(Actor):
         return {
             path.name: path.stat().st_size
             for path in self._folder.iterdir()
-            if path.name.startswith((HISTORY_FILE, LAG_FILE))
+            if path.name.startswith((HISTORY_FILE, GENERATOR_LAG_FILE))
         }
 
-    async def _prepare(self, assignment: Assignment) -> ProvisionResult:
-        for name, content in assignment.files.items():
-            if name not in CLIENT_FILES:
+    async def _prepare(self, assignment: LoadAssignment) -> ProvisionedCustomers:
+        for name, content in assignment.client_config_files.items():
+            if name not in CLIENT_CONFIG_FILES:
                 raise BenchError(f"a target's clients know no file '{name}'")
             (self._folder / name).touch(mode=0o600)
             (self._folder / name).write_bytes(content)
-        scenario, share = (
+        scenario, shard = (
             assignment.scenario,
             (assignment.shard_index, assignment.shard_count),
         )
-        descriptors = assignment.site_descriptors or [assignment.descriptor]
-        source, scratch = assignment.workload, self._folder / WORKLOAD_COPY_FOLDER
+        descriptors = assignment.site_descriptors or [assignment.target_descriptor]
+        source, copy_dir = assignment.workload, self._folder / WORKLOAD_COPY_FOLDER
         adapter = self._adapter = make_adapter(
-            descriptors[shard_of(assignment.shard_index, len(descriptors))],
+            descriptors[shard_of_customer(assignment.shard_index, len(descriptors))],
             self._folder,
             scenario.client,
             asks_first=bool(assignment.site_descriptors),
-            workload=None if source is None else load_workload_copy(source, scratch),
+            workload=None
+            if source is None
+            else load_workload_from_source(source, copy_dir),
         )
         await adapter.open()
-        plan = make_schedule(scenario, assignment.seed, assignment.item_count)
-        sessions: Sequence[Any] = renumbered_sessions_of_shard(plan, *share)
+        plan = make_schedule(scenario, assignment.seed, assignment.workload_item_count)
+        sessions: Sequence[Any] = renumbered_sessions_of_shard(plan, *shard)
         self._generator = LoadGenerator(scenario, adapter, sessions)
         if not sessions[:1]:
-            return ProvisionResult({}, {})
-        await adapter.join(
-            assignment.setup or SetupResult(({},) * assignment.item_count),
-            Shard(*share),
+            return ProvisionedCustomers({}, {})
+        await adapter.adopt_setup_result(
+            assignment.setup_result
+            or SetupResult(({},) * assignment.workload_item_count),
+            CustomerShard(*shard),
         )
-        customers = shard_customer_count(scenario.customers, *share)
-        figures = await adapter.provision(sessions, customers, lambda text: None)
+        customers = count_customers_in_shard(scenario.customers, *shard)
+        stats = await adapter.provision(sessions, customers, lambda text: None)
         accounts = adapter.accounts().items()
-        return ProvisionResult(
-            figures, {name: global_customer_number(n, *share) for name, n in accounts}
+        return ProvisionedCustomers(
+            stats, {name: global_customer_number(n, *shard) for name, n in accounts}
         )
 
     async def _run(self, start_ns: int) -> WorkerResult:
@@ -319,10 +330,11 @@ class LoadWorker(Actor):
         gc.collect()
         timer = PreciseTimer()
         timer.open()
-        ahead_s = (start_ns - time.monotonic_ns()) / NS_PER_S
-        clock = LoadClock(start_ns, time.time() + ahead_s, timer)
+        delay_s = (start_ns - time.monotonic_ns()) / NS_PER_S
+        clock = LoadClock(start_ns, time.time() + delay_s, timer)
         history, lag = (
-            LineWriter(self._folder / name) for name in (HISTORY_FILE, LAG_FILE)
+            LineWriter(self._folder / name)
+            for name in (HISTORY_FILE, GENERATOR_LAG_FILE)
         )
         try:
             report = await self._generator.run(clock, history, lag)
@@ -332,10 +344,10 @@ class LoadWorker(Actor):
             lag.close()
         # Leave out the records that describe blocks. All load generators see the same
         # blocks, so only the coordinating process records them.
-        block_lines = [
+        observations = [
             line for line in self._adapter.observations() if "final_ns" not in line
         ]
-        report.observations.extend(block_lines)
+        report.client_observations.extend(observations)
         return WorkerResult(report, self._sample_file_sizes())
 
 
@@ -344,15 +356,15 @@ CORES_PER_GENERATOR = 3
 """Most cores are left to the target, for which a session costs more CPU time."""
 DEFAULT_GENERATORS_MAX = 16
 LOCAL_WORKERS_LABEL = "processes of this machine"
-RESPONSE_TIMEOUT_S = 30.0
-PREPARE_TIMEOUT_S = 600.0
+WORKER_RESPONSE_TIMEOUT_S = 30.0
+WORKER_PREPARE_TIMEOUT_S = 600.0
 # Seconds allowed for sending the start time to every load generator.
-START_DELAY_S = 2.0
+LOAD_START_DELAY_S = 2.0
 PROGRESS_POLL_INTERVAL_S = 0.25
 # Extra seconds in the timeout for a whole load, to allow for a late start or a slow
 # machine.
-TIMEOUT_MARGIN_S = 60.0
-NON_ADDITIVE_STATISTICS = ("gas_limit_of_an_order",)
+LOAD_TIMEOUT_MARGIN_S = 60.0
+NON_ADDITIVE_PROVISION_STATS = ("gas_limit_of_an_order",)
 CLOCK_PING_COUNT = 25
 OUT_OF_ORDER_RECORDS_MAX = 10_000
 RecordSortKey = tuple[int, int, int]
@@ -362,13 +374,14 @@ RecordSortKey = tuple[int, int, int]
 class WorkerSettings:
     """How many load generators to use, and where.
 
-    Without an `address`, `count` local processes are started. With the `address` of a
-    dask.distributed scheduler, `count` of its workers are used, or all if `count` is
-    None. With `is_cluster`, the targets run on that scheduler's workers too.
+    Without a `scheduler_address`, `count` local processes are started. With the
+    `scheduler_address` of a dask.distributed scheduler, `count` of its workers are
+    used, or all if `count` is None. With `is_cluster`, the targets run on that
+    scheduler's workers too.
     """
 
     count: int | None
-    address: str = ""
+    scheduler_address: str = ""
     is_cluster: bool = False
 
     def as_manifest_entry(self, count: int) -> dict[str, Any]:
@@ -379,7 +392,7 @@ class WorkerSettings:
         remote = CLUSTER_WORKERS_LABEL if self.is_cluster else REMOTE_WORKERS_LABEL
         return {
             "count": count,
-            "where": remote if self.address else LOCAL_WORKERS_LABEL,
+            "where": remote if self.scheduler_address else LOCAL_WORKERS_LABEL,
         }
 
 
@@ -408,7 +421,7 @@ def worker_settings(
     return WorkerSettings(count, address or cluster, bool(cluster))
 
 
-def settings_for_resume(
+def worker_settings_for_resume(
     recorded: dict[str, Any] | None, settings: WorkerSettings | None
 ) -> WorkerSettings | None:
     """Return the load generator settings for resuming or repeating a run. The number of
@@ -424,7 +437,7 @@ def settings_for_resume(
         return None
     count, address = (
         int(recorded["count"]),
-        "" if settings is None else settings.address,
+        "" if settings is None else settings.scheduler_address,
     )
     if settings is not None and settings.count not in (None, count):
         raise BenchError(
@@ -456,11 +469,11 @@ class WorkerPool:
         self, members: Sequence[LoadWorker], actors: ActorGroup | None = None
     ) -> None:
         self.actors = actors
-        self.members = list(members)
+        self.load_workers = list(members)
         self.worker_infos: list[WorkerInfo] = []
 
     def __len__(self) -> int:
-        return len(self.members)
+        return len(self.load_workers)
 
     @property
     def has_lost_a_worker(self) -> bool:
@@ -472,18 +485,18 @@ class WorkerPool:
         generator's chandlery version is not `own_version`.
         """
         self.worker_infos = await _call_all_workers(
-            [member.hello() for member in self.members]
+            [worker.hello() for worker in self.load_workers]
         )
-        for number, hello in enumerate(self.worker_infos, 1):
-            if hello.version != own_version:
+        for number, info in enumerate(self.worker_infos, 1):
+            if info.chandlery_version != own_version:
                 raise BenchError(
-                    f"generator {number} has chandlery {hello.version}, this is "
-                    f"{own_version}: install the same everywhere"
+                    f"generator {number} has chandlery {info.chandlery_version}, this "
+                    f"is {own_version}: install the same everywhere"
                 )
 
     async def close(self) -> None:
         """Shut down every load generator."""
-        await _clean_up_workers([member.close() for member in self.members])
+        await _clean_up_workers([worker.close() for worker in self.load_workers])
 
 
 class DistributedLoadGenerator:
@@ -493,10 +506,10 @@ class DistributedLoadGenerator:
     process's own client, which reads back the stored orders after the load.
     """
 
-    start_delay_s = START_DELAY_S
+    start_delay_s = LOAD_START_DELAY_S
 
     def __init__(
-        self, pool: WorkerPool, assignment: Assignment, adapter: Adapter
+        self, pool: WorkerPool, assignment: LoadAssignment, adapter: Adapter
     ) -> None:
         self._pool = pool
         self._assignment = assignment
@@ -513,69 +526,75 @@ class DistributedLoadGenerator:
         """Let each load generator create its customers. Then pass all accounts to this
         process's client, which needs them to check the stored orders.
         """
-        prepared, count = list[ProvisionResult](), len(self._pool)
-        for shard, member in enumerate(self._pool.members):
+        results, count = list[ProvisionedCustomers](), len(self._pool)
+        for shard, worker in enumerate(self._pool.load_workers):
             progress(f"generator {shard + 1} of {count} provisions its customers")
             assignment = replace(self._assignment, shard_index=shard, shard_count=count)
-            call = member.prepare(assignment)
-            prepared.append(await _call_worker(call, shard + 1, PREPARE_TIMEOUT_S))
-        accounts = [one.accounts for one in prepared]
-        self._adapter.adopt({name: n for own in accounts for name, n in own.items()})
-        members = enumerate(self._pool.members, 1)
+            call = worker.prepare(assignment)
+            results.append(
+                await _call_worker(call, shard + 1, WORKER_PREPARE_TIMEOUT_S)
+            )
+        accounts = [result.accounts for result in results]
+        self._adapter.adopt({name: n for ids in accounts for name, n in ids.items()})
+        workers = enumerate(self._pool.load_workers, 1)
         self._clock_offsets = [
-            await _call_worker(measure_clock_offset(m.now), n) for n, m in members
+            await _call_worker(measure_clock_offset(m.now), n) for n, m in workers
         ]
-        return sum_provision_stats(prepared)
+        return sum_provision_stats(results)
 
     async def run(
         self, clock: LoadClock, history: LineWriter, lag: LineWriter
     ) -> LoadReport:
         """Run the load and write the merged samples, even if it is interrupted."""
-        members = self._pool.members
+        workers = self._pool.load_workers
         starts_ns = [
             clock.start_ns + offset.monotonic_ns for offset in self._clock_offsets
         ]
-        follower = asyncio.create_task(self._poll_progress())
+        poller = asyncio.create_task(self._poll_progress())
         try:
             results = await _call_all_workers(
-                [m.run(at_ns) for m, at_ns in zip(members, starts_ns, strict=True)],
+                [m.run(at_ns) for m, at_ns in zip(workers, starts_ns, strict=True)],
                 max_load_duration_s(self._assignment.scenario),
             )
         except asyncio.CancelledError:
             with suppress(BenchError):
                 files = await _call_all_workers(
-                    [member.interrupt() for member in members]
+                    [worker.interrupt() for worker in workers]
                 )
                 await self._fetch_samples(files, history, lag)
             raise
         finally:
-            follower.cancel()
+            poller.cancel()
             # Ignore errors of the progress poller. It only feeds the progress display
             # and does not affect the samples.
-            await asyncio.gather(follower, return_exceptions=True)
+            await asyncio.gather(poller, return_exceptions=True)
         await self._fetch_samples(
-            [ended.sample_file_sizes for ended in results], history, lag
+            [result.sample_file_sizes for result in results], history, lag
         )
-        return self._merge_reports([ended.report for ended in results])
+        return self._merge_reports([result.report for result in results])
 
     async def finish(self) -> None:
         """Disconnect all load generators from the target."""
-        await _clean_up_workers([member.finish() for member in self._pool.members])
+        await _clean_up_workers([worker.finish() for worker in self._pool.load_workers])
 
     async def _poll_progress(self) -> None:
         """Poll the load generators for their operation counts until cancelled. Each
         poll also tells them whether `stop_arrivals` has been called.
         """
         while True:
-            members = self._pool.members
+            workers = self._pool.load_workers
             worker_counts = await _call_all_workers(
-                [m.progress(self._arrivals_stopped) for m in members]
+                [m.progress(self._arrivals_stopped) for m in workers]
             )
-            self.counts.done = sum(counts.done for counts in worker_counts)
-            self.counts.unsuccessful = sum(
-                counts.unsuccessful for counts in worker_counts
+            self.counts.completed_count = sum(
+                counts.completed_count for counts in worker_counts
             )
-            self.counts.slo_misses = sum(counts.slo_misses for counts in worker_counts)
+            self.counts.unsuccessful_count = sum(
+                counts.unsuccessful_count for counts in worker_counts
+            )
+            self.counts.slo_miss_count = sum(
+                counts.slo_miss_count for counts in worker_counts
+            )
             await asyncio.sleep(PROGRESS_POLL_INTERVAL_S)
 
     async def _fetch_samples(
@@ -587,12 +606,14 @@ class DistributedLoadGenerator:
         root = Path(tempfile.mkdtemp(prefix="chandlery-samples-"))
         folders = [root / f"generator-{number}" for number in range(1, len(files) + 1)]
         try:
-            members = enumerate(zip(self._pool.members, folders, files, strict=True), 1)
-            for number, (member, folder, sizes) in members:
+            workers = enumerate(
+                zip(self._pool.load_workers, folders, files, strict=True), 1
+            )
+            for number, (worker, folder, sizes) in workers:
                 folder.mkdir()
                 for name, size in sizes.items():
                     await _fetch_sample_file(
-                        member, number, folder / Path(name).name, size
+                        worker, number, folder / Path(name).name, size
                     )
             await asyncio.to_thread(merge_histories, folders, history)
             await asyncio.to_thread(merge_loop_lag_samples, folders, lag)
@@ -603,20 +624,26 @@ class DistributedLoadGenerator:
         """Combine the load generators' reports, and list each generator's hardware and
         clock offset.
         """
-        loads = [report.load for report in reports]
-        names = [str(report.metadata["generator_scheduling"]) for report in reports]
+        loads = [report.generator_stats for report in reports]
+        policies = [
+            str(report.trial_metadata["generator_scheduling"]) for report in reports
+        ]
         generators = [
             {
-                "cpu": hello.cpu,
-                "cores": hello.cores,
-                "python": hello.python,
+                "cpu": info.cpu,
+                "cores": info.cores,
+                "python": info.python_version,
                 "clock_offset_ms": offset.wall_ms,
                 "clock_known_to_ms": offset.uncertainty_ms,
                 "scheduling": scheduling,
                 "load": asdict(load),
             }
-            for hello, offset, scheduling, load in zip(
-                self._pool.worker_infos, self._clock_offsets, names, loads, strict=True
+            for info, offset, scheduling, load in zip(
+                self._pool.worker_infos,
+                self._clock_offsets,
+                policies,
+                loads,
+                strict=True,
             )
         ]
         return LoadReport(
@@ -627,42 +654,47 @@ class DistributedLoadGenerator:
                 max(load.wall_s for load in loads),
             ),
             {
-                "generator_scheduling": ", ".join(sorted({*names})),
+                "generator_scheduling": ", ".join(sorted({*policies})),
                 "generators": generators,
             },
-            [line for report in reports for line in report.observations],
+            [line for report in reports for line in report.client_observations],
         )
 
 
-def sum_provision_stats(prepared: Sequence[ProvisionResult]) -> dict[str, float]:
+def sum_provision_stats(prepared: Sequence[ProvisionedCustomers]) -> dict[str, float]:
     """Sum the load generators' statistics on creating customers. For the values named
-    in NON_ADDITIVE_STATISTICS, such as the gas limit, take the maximum instead.
+    in NON_ADDITIVE_PROVISION_STATS, such as the gas limit, take the maximum instead.
     """
-    figures: dict[str, float] = {}
-    for one in prepared:
-        for name, value in one.statistics.items():
-            before = figures.get(name, 0.0)
-            added = (
+    stats: dict[str, float] = {}
+    for result in prepared:
+        for name, value in result.statistics.items():
+            before = stats.get(name, 0.0)
+            merged = (
                 max(before, value)
-                if name in NON_ADDITIVE_STATISTICS
+                if name in NON_ADDITIVE_PROVISION_STATS
                 else before + value
             )
-            figures[name] = added
-    return figures
+            stats[name] = merged
+    return stats
 
 
 def max_load_duration_s(scenario: Scenario) -> float:
     """Return the maximum duration of the load, including its last session."""
     steps = max(len(kind.steps) for kind in scenario.sessions)
-    visit_s = steps * (scenario.patience_ms + scenario.think.max_ms) / 1000
-    return START_DELAY_S + scenario.phases.load_duration_s + visit_s + TIMEOUT_MARGIN_S
+    session_s = steps * (scenario.patience_ms + scenario.think.max_ms) / 1000
+    return (
+        LOAD_START_DELAY_S
+        + scenario.phases.load_duration_s
+        + session_s
+        + LOAD_TIMEOUT_MARGIN_S
+    )
 
 
 # Remote calls to the load generators
 
 
 async def _call_all_workers(
-    calls: Sequence[Awaitable[T]], timeout_s: float = RESPONSE_TIMEOUT_S
+    calls: Sequence[Awaitable[T]], timeout_s: float = WORKER_RESPONSE_TIMEOUT_S
 ) -> list[T]:
     """Await one call per load generator, and return the results in order. The first
     error is raised as a BenchError that names the generator.
@@ -686,7 +718,7 @@ async def _clean_up_workers(calls: Sequence[Awaitable[None]]) -> None:
 
 
 async def _call_worker(
-    call: Awaitable[T], number: int, timeout_s: float = RESPONSE_TIMEOUT_S
+    call: Awaitable[T], number: int, timeout_s: float = WORKER_RESPONSE_TIMEOUT_S
 ) -> T:
     """Await a call to a load generator. Raises BenchError on failure or timeout."""
     try:
@@ -702,17 +734,17 @@ async def _call_worker(
 
 
 async def _fetch_sample_file(
-    member: LoadWorker, number: int, path: Path, size: int
+    worker: LoadWorker, number: int, path: Path, size: int
 ) -> None:
     """Fetch one file of samples."""
     with path.open("wb") as file:
         while file.tell() < size:
-            piece = await _call_worker(member.read(path.name, file.tell()), number)
-            if not piece:
+            chunk = await _call_worker(worker.read(path.name, file.tell()), number)
+            if not chunk:
                 raise BenchError(
                     f"{path.name} ended after {file.tell()} of {size} bytes"
                 )
-            file.write(piece)
+            file.write(chunk)
 
 
 # Clocks
@@ -773,12 +805,12 @@ async def measure_clock_offset(
     """Measure another machine's clock offset, given the `now` method of an actor."""
     pings = []
     for _ in range(CLOCK_PING_COUNT):
-        asked_ns = time.monotonic_ns()
+        sent_ns = time.monotonic_ns()
         remote_times = await now()
         # Read the wall clock first. The monotonic reading below ends the round trip, so
         # any pause between the two readings counts towards the error bound.
         wall_ns = time.time_ns()
-        pings.append(ClockPing(asked_ns, time.monotonic_ns(), wall_ns, *remote_times))
+        pings.append(ClockPing(sent_ns, time.monotonic_ns(), wall_ns, *remote_times))
     return estimate_clock_offset(pings)
 
 
@@ -790,7 +822,9 @@ def merge_histories(folders: Sequence[Path], out: LineWriter) -> int:
     `folders` must be in generator order. Return the number of operations.
     """
     histories = (
-        _sorted_by_completion(_with_global_customers(folder, shard, len(folders)))
+        _sorted_by_completion(
+            _records_with_global_customer_ids(folder, shard, len(folders))
+        )
         for shard, folder in enumerate(folders)
     )
     count = 0
@@ -800,7 +834,9 @@ def merge_histories(folders: Sequence[Path], out: LineWriter) -> int:
     return count
 
 
-def _with_global_customers(folder: Path, shard: int, shards: int) -> Iterator[Record]:
+def _records_with_global_customer_ids(
+    folder: Path, shard: int, shards: int
+) -> Iterator[OperationRecord]:
     """Yield one load generator's records, with its local customer numbers converted to
     global ones.
     """
@@ -810,20 +846,20 @@ def _with_global_customers(folder: Path, shard: int, shards: int) -> Iterator[Re
 
 
 def _sorted_by_completion(
-    records: Iterable[Record],
-) -> Iterator[tuple[RecordSortKey, Record]]:
+    records: Iterable[OperationRecord],
+) -> Iterator[tuple[RecordSortKey, OperationRecord]]:
     """Yield records sorted by completion time. A bounded heap is enough, because the
     input is nearly sorted: only a chain's receipts can be recorded slightly late.
     """
-    waiting: list[tuple[RecordSortKey, Record]] = []
+    heap: list[tuple[RecordSortKey, OperationRecord]] = []
     for record in records:
-        moment = (record.final_ns, record.session, record.step)
-        if len(waiting) < OUT_OF_ORDER_RECORDS_MAX:
-            heapq.heappush(waiting, (moment, record))
+        key = (record.final_ns, record.session, record.step)
+        if len(heap) < OUT_OF_ORDER_RECORDS_MAX:
+            heapq.heappush(heap, (key, record))
         else:
-            yield heapq.heappushpop(waiting, (moment, record))
-    while waiting:
-        yield heapq.heappop(waiting)
+            yield heapq.heappushpop(heap, (key, record))
+    while heap:
+        yield heapq.heappop(heap)
 
 
 def merge_loop_lag_samples(folders: Sequence[Path], out: LineWriter) -> None:
@@ -831,7 +867,7 @@ def merge_loop_lag_samples(folders: Sequence[Path], out: LineWriter) -> None:
     lines = [
         {**line, "generator": shard}
         for shard, folder in enumerate(folders)
-        for line in read_lines(folder / LAG_FILE)
+        for line in read_json_lines(folder / GENERATOR_LAG_FILE)
     ]
     for line in sorted(lines, key=lambda line: (line["second"], line["generator"])):
         out.write_line(line)
@@ -841,13 +877,13 @@ def merge_loop_lag_samples(folders: Sequence[Path], out: LineWriter) -> None:
 
 
 @asynccontextmanager
-async def open_pool(settings: WorkerSettings) -> AsyncIterator[WorkerPool]:
+async def open_worker_pool(settings: WorkerSettings) -> AsyncIterator[WorkerPool]:
     """Start a pool of load generators, and shut it down on exit."""
-    if settings.address:
-        async with connect_scheduler(settings.address) as actors:
-            yield await _start_on_first_workers(actors, settings.count)
+    if settings.scheduler_address:
+        async with connect_scheduler(settings.scheduler_address) as actors:
+            yield await _wait_for_workers_and_start_pool(actors, settings.count)
         return
-    with tempfile.TemporaryDirectory(prefix="chandlery-load-") as scratch:
+    with tempfile.TemporaryDirectory(prefix="chandlery-load-") as temp_dir:
         cluster = import_distributed().LocalCluster(
             n_workers=settings.count,
             threads_per_worker=1,
@@ -858,7 +894,7 @@ async def open_pool(settings: WorkerSettings) -> AsyncIterator[WorkerPool]:
             # a free one.
             scheduler_kwargs={"dashboard_address": "127.0.0.1:0"},
             memory_limit=0,
-            local_directory=scratch,
+            local_directory=temp_dir,
             asynchronous=True,
         )
         async with AsyncExitStack() as stack:
@@ -867,20 +903,28 @@ async def open_pool(settings: WorkerSettings) -> AsyncIterator[WorkerPool]:
             async with connect_scheduler(
                 cluster.scheduler_address, direct=True
             ) as actors:
-                yield await _start_on_first_workers(actors, settings.count)
+                yield await _wait_for_workers_and_start_pool(actors, settings.count)
 
 
-async def _start_on_first_workers(actors: ActorGroup, count: int | None) -> WorkerPool:
+async def _wait_for_workers_and_start_pool(
+    actors: ActorGroup, count: int | None
+) -> WorkerPool:
     addresses = [*await actors.wait_for_workers(count or 1)][: count or GENERATORS_MAX]
-    names = {at: f"generator {number}" for number, at in enumerate(addresses, 1)}
-    return await start_pool(actors, names)
+    names = {
+        address: f"generator {number}" for number, address in enumerate(addresses, 1)
+    }
+    return await start_pool_on_workers(actors, names)
 
 
-async def start_pool(actors: ActorGroup, names: Mapping[str, str]) -> WorkerPool:
+async def start_pool_on_workers(
+    actors: ActorGroup, names: Mapping[str, str]
+) -> WorkerPool:
     """Start a load generator on each worker. `names` maps the workers' addresses to
     their names in messages. The generators are closed together with `actors`.
     """
-    starts = (actors.start(LoadWorker, at, name) for at, name in names.items())
+    starts = (
+        actors.start_actor(LoadWorker, address, name) for address, name in names.items()
+    )
     pool = WorkerPool(await asyncio.gather(*starts), actors)
     await pool.collect_worker_info(version("chandlery"))
     return pool
@@ -897,7 +941,7 @@ def _shield_children_from_sigint() -> Iterator[None]:
         yield
         return
     received_signals: list[int] = []
-    before = signal.signal(
+    old_handler = signal.signal(
         signal.SIGINT, lambda number, _: received_signals.append(number)
     )
     # Start multiprocessing's resource tracker before blocking SIGINT, because starting
@@ -908,6 +952,6 @@ def _shield_children_from_sigint() -> Iterator[None]:
         yield
     finally:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
-        signal.signal(signal.SIGINT, before)
+        signal.signal(signal.SIGINT, old_handler)
         if received_signals:
             signal.raise_signal(signal.SIGINT)

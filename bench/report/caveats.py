@@ -5,26 +5,30 @@ the report, and the rest further down.
 from collections.abc import Iterator
 
 from chandlery.bench.analysis.advice import (
+    has_unknown_validators,
     has_verified_responses,
-    is_trust_unknown,
     validator_count,
 )
 from chandlery.bench.analysis.failover import FaultExperiment, group_fault_experiments
-from chandlery.bench.analysis.run import EXTERNAL_DATABASE, RunResult, TargetResult
+from chandlery.bench.analysis.run import (
+    EXTERNAL_DATABASE_LABEL,
+    RunResult,
+    TargetResult,
+)
 from chandlery.bench.analysis.statistics import (
-    TRIALS_MIN,
+    TRIALS_FOR_INTERVAL_MIN,
+    corrected_confidence_bound_ranks,
     disjoint_intervals_probability,
-    multiple_comparison_ranks,
 )
 from chandlery.bench.analysis.terms import replace_control_characters
 from chandlery.bench.analysis.trial import TrialResult
 from chandlery.bench.analysis.validity import MachineLoad
-from chandlery.bench.report.hosts import cluster_caveats, cluster_description
+from chandlery.bench.report.hosts import cluster_caveats, cluster_manifest_entry
 from chandlery.bench.report.ratios import pairwise_comparisons
-from chandlery.bench.report.throughput import allowance_caveat
+from chandlery.bench.report.throughput import cpu_allowance_caveat
 from chandlery.bench.report.trust import describe_operator_risk
 from chandlery.bench.results.descriptor import (
-    FAILURE_DETECTION_KEY,
+    DETECTION_TIMEOUTS_KEY,
     HEALTH_CHECK_PERIOD_S,
 )
 from chandlery.bench.results.document import (
@@ -34,7 +38,7 @@ from chandlery.bench.results.document import (
     format_percent,
     join_with_and,
 )
-from chandlery.bench.results.folder import COMMAND_FAULT_LABEL, READ_CPU_MS_KEY
+from chandlery.bench.results.folder import COMMAND_FAULT_LABEL, CPU_MS_PER_READ_KEY
 
 MAIN_CAVEATS_MAX = 5
 EXECUTOR_LABELS = {"native": "native executor", "pyevm": "py-evm"}
@@ -64,7 +68,7 @@ def all_caveats(result: RunResult) -> list[str]:
 def _serious_caveats(result: RunResult) -> Iterator[str]:
     if not result.measured_targets:
         return
-    yield from _release_caveats(result)
+    yield from _mixed_version_caveats(result)
     yield from _external_target_caveats(result)
     if busy := [
         t.name for t in result.measured_targets if any(map(_was_machine_busy, t.trials))
@@ -76,28 +80,29 @@ def _serious_caveats(result: RunResult) -> Iterator[str]:
         t.name for t in result.measured_targets if PY_EVM_LABEL in executor_names(t)
     ]:
         yield f"{join_with_and(slow)} ran on py-evm, which is several times slower."
-    crowded = [*filter(result.is_machine_busy, result.equal_rate_load_names[:1])]
-    if crowded and len(result.measured_targets) > 1:
+    busy_loads = [*filter(result.is_machine_busy, result.equal_rate_load_names[:1])]
+    if busy_loads and len(result.measured_targets) > 1:
         yield (
             "Latencies are not ranked, because more than half of the machine's CPU "
-            f"was in use{f' at the {crowded[0]} load' * bool(result.scenario.loads)}."
+            "was in use"
+            f"{f' at the {busy_loads[0]} load' * bool(result.scenario.loads)}."
         )
-    if (cluster := cluster_description(result)) is not None:
+    if (cluster := cluster_manifest_entry(result)) is not None:
         yield from cluster_caveats(result, cluster)
     else:
         if any(target.probes for target in result.targets):
-            yield allowance_caveat(result.cpu_allowance)
-        yield _machine_caveats(result)
-    if caveat := precision_caveat(result):
+            yield cpu_allowance_caveat(result.cpu_allowance)
+        yield _shared_machine_caveat(result)
+    if caveat := measurement_precision_caveat(result):
         yield caveat
     experiments = group_fault_experiments(result)
     for experiment in experiments[:1]:
         worst_outages = (
             experiment.worst_outage(name) for name in experiment.outages_by_target
         )
-        if len({one.detection for one in worst_outages if one and one.detection}) > 1:
+        if len({o.detection for o in worst_outages if o and o.detection}) > 1:
             yield "Outages mostly reflect the detection timeouts, which differ."
-    if any(one.kind == "kill" and not _is_command_fault(one) for one in experiments):
+    if any(e.kind == "kill" and not _is_command_fault(e) for e in experiments):
         yield (
             "Killed processes refuse connections immediately. A lost machine is "
             "silent, and can cause a longer outage."
@@ -112,8 +117,8 @@ def _serious_caveats(result: RunResult) -> Iterator[str]:
         verified = any(map(has_verified_responses, chain.trials))
         risk = describe_operator_risk(chain.descriptor, verified, result.workload)
         yield f"On {chain.name}, {risk}."
-    if absent := _unmeasured_caveats(result):
-        yield f"Not measured: {join_with_and(absent)}."
+    if unmeasured := _omitted_measurement_labels(result):
+        yield f"Not measured: {join_with_and(unmeasured)}."
 
 
 def _external_target_caveats(result: RunResult) -> Iterator[str]:
@@ -134,19 +139,21 @@ def _external_target_caveats(result: RunResult) -> Iterator[str]:
                 f"{target.name} hit {join_with_and(hits)}; its figures include the "
                 "effect."
             )
-    if parts := [
+    if unmetered := [
         f"{t.name}'s external database"
-        if t.unmetered_scope == EXTERNAL_DATABASE
+        if t.unmetered_components_text == EXTERNAL_DATABASE_LABEL
         else t.name
         for t in external
-        if t.unmetered_scope
+        if t.unmetered_components_text
     ]:
         yield (
-            f"CPU and disk were not measured for {join_with_and(parts)}, so there are "
-            "no such totals or ratios."
+            f"CPU and disk were not measured for {join_with_and(unmetered)}, so there "
+            "are no such totals or ratios."
         )
     if names := [
-        t.name for t in external if t.descriptor and is_trust_unknown(t.descriptor)
+        t.name
+        for t in external
+        if t.descriptor and has_unknown_validators(t.descriptor)
     ]:
         yield (
             f"The validators of {join_with_and(names)} are unknown; a scenario can "
@@ -154,22 +161,22 @@ def _external_target_caveats(result: RunResult) -> Iterator[str]:
         )
 
 
-def _release_caveats(result: RunResult) -> Iterator[str]:
-    if later := [one.chandlery for one in result.typed_manifest.resumed_with]:
+def _mixed_version_caveats(result: RunResult) -> Iterator[str]:
+    if releases := [r.chandlery for r in result.typed_manifest.resumed_with]:
         yield (
             "The run began with chandlery "
             f"{result.typed_manifest.packages['chandlery']} and was resumed with "
-            f"{join_with_and(later)}, so it measured different releases."
+            f"{join_with_and(releases)}, so it measured different releases."
         )
 
 
-def _machine_caveats(result: RunResult) -> str:
+def _shared_machine_caveat(result: RunResult) -> str:
     machine = (
         f"one machine with {format_count(result.typed_manifest.machine.cores, 'core')}"
     )
     remote, remote_generators = (
         result.typed_manifest.external_targets,
-        result.typed_manifest.remote_generators,
+        result.typed_manifest.remote_generator_pool,
     )
     if not remote and remote_generators is None:
         delay = "emulated" if result.scenario.sites else "no"
@@ -189,21 +196,21 @@ def _machine_caveats(result: RunResult) -> str:
     return f"{'; '.join(parts)}."
 
 
-def precision_caveat(result: RunResult) -> str:
+def measurement_precision_caveat(result: RunResult) -> str:
     """Return a caveat about the precision of the results, or "" if there is none.
 
     Two things can limit the precision: too few trials, and the step size of the search
     for the maximum throughput.
     """
-    first = (result.equal_rate_load_names or result.load_names)[0]
-    fewest = min(
-        (len(target.valid_trials_at(first)) for target in result.measured_targets),
+    load = (result.equal_rate_load_names or result.load_level_names)[0]
+    min_trials = min(
+        (len(target.valid_trials_at(load)) for target in result.measured_targets),
         default=0,
     )
     parts = []
-    if fewest < TRIALS_MIN:
+    if min_trials < TRIALS_FOR_INTERVAL_MIN:
         parts.append(
-            f"{format_count(fewest, 'valid trial')}, so no confidence intervals"
+            f"{format_count(min_trials, 'valid trial')}, so no confidence intervals"
         )
     if (sweep := result.scenario.knee) is not None:
         probes = (
@@ -217,12 +224,12 @@ def precision_caveat(result: RunResult) -> str:
 
 
 def _is_command_fault(experiment: FaultExperiment) -> bool:
-    outages = (one for some in experiment.outages_by_target.values() for one in some)
-    return all(one.fault.component.startswith(COMMAND_FAULT_LABEL) for one in outages)
+    outages = (o for group in experiment.outages_by_target.values() for o in group)
+    return all(o.fault.component.startswith(COMMAND_FAULT_LABEL) for o in outages)
 
 
-def _unmeasured_caveats(result: RunResult) -> list[str]:
-    hit = {
+def _omitted_measurement_labels(result: RunResult) -> list[str]:
+    faulted_roles = {
         fault.role
         for target in result.measured_targets
         for trial in target.trials
@@ -230,14 +237,14 @@ def _unmeasured_caveats(result: RunResult) -> list[str]:
         if fault.not_run is None
     }
     descriptors = [t.descriptor for t in result.measured_targets if t.descriptor]
-    absent = [] if any(t.probes for t in result.targets) else ["maximum throughput"]
-    if not hit:
-        absent.append("failures")
-    elif "balancer" not in hit and any(
+    unmeasured = [] if any(t.probes for t in result.targets) else ["maximum throughput"]
+    if not faulted_roles:
+        unmeasured.append("failures")
+    elif "balancer" not in faulted_roles and any(
         d.find_component_by_role(("balancer",)) for d in descriptors
     ):
-        absent.append("failure of a load balancer")
-    return absent
+        unmeasured.append("failure of a load balancer")
+    return unmeasured
 
 
 def executor_names(target: TargetResult) -> list[str]:
@@ -260,10 +267,10 @@ def _skipped_trial_caveats(result: RunResult) -> Iterator[str]:
     for trial in result.typed_manifest.left_out:
         label = f"{trial.target} {trial.load} {trial.repetition}"
         by_reason.setdefault(trial.reason, []).append(label)
-    for reason, cells in by_reason.items():
+    for reason, labels in by_reason.items():
         yield (
-            f"{format_count(len(cells), 'trial')} not run ({reason}): "
-            f"{join_with_and(cells)}."
+            f"{format_count(len(labels), 'trial')} not run ({reason}): "
+            f"{join_with_and(labels)}."
         )
 
 
@@ -279,13 +286,14 @@ def cpu_caveats(result: RunResult) -> list[str]:
             lines.append(
                 f"{target.name}: the machine was busy in {len(busy)} of "
                 f"{format_count(len(target.trials), 'trial')} "
-                f"({_overload_signs(busy[0])})."
+                f"({_describe_machine_overload(busy[0])})."
             )
         lines += [
             f"{target.name}, trial {trial.number}: the load generator was at its CPU "
-            f"limit for {full_s} s after the fault, which may have caused timeouts."
+            f"limit for {saturated_s} s after the fault, which may have caused "
+            "timeouts."
             for trial in target.trials
-            if (full_s := trial.busy.full_after_fault_s)
+            if (saturated_s := trial.busy.full_after_fault_s)
         ]
         blocks = target.representative_trial.blocks
         if blocks and blocks.verifying_cpu_s is not None and blocks.transactions:
@@ -295,7 +303,7 @@ def cpu_caveats(result: RunResult) -> list[str]:
                 f"takes {cost} ms of their CPU per transaction, including reads."
             )
         if read_ms := target.representative_trial.typed_metadata.provisioning.get(
-            READ_CPU_MS_KEY
+            CPU_MS_PER_READ_KEY
         ):
             reads.append(f"{target.name} {format_number(read_ms)} ms")
     if reads:
@@ -313,13 +321,13 @@ def _was_machine_busy(trial: TrialResult) -> bool:
     return trial.is_valid and trial.busy.is_busy
 
 
-def _overload_signs(busy: MachineLoad) -> str:
+def _describe_machine_overload(busy: MachineLoad) -> str:
     signs = [
         f"{gate.name} {format_number(gate.found, 2)} {gate.unit}" for gate in busy.late
     ]
     if busy.has_competing_load:
-        used = f"other programs used {format_number(busy.other_cores, 2)} cores"
-        signs.insert(0, used)
+        text = f"other programs used {format_number(busy.other_cores, 2)} cores"
+        signs.insert(0, text)
     return "; ".join(signs)
 
 
@@ -341,7 +349,7 @@ def _target_caveats(result: RunResult) -> list[str]:
             for fault in trial.faults
             if fault.not_run is not None
         ]
-        if took_s := [
+        if durations_s := [
             fault.dead_s - fault.asked_s
             for trial in target.trials
             for fault in trial.faults
@@ -351,7 +359,7 @@ def _target_caveats(result: RunResult) -> list[str]:
         ]:
             texts.append(
                 "an outage counts from the start of the inject command, which took up "
-                f"to {format_milliseconds(1000 * max(took_s))}"
+                f"to {format_milliseconds(1000 * max(durations_s))}"
             )
         if (
             shown_trial.cost is None
@@ -360,34 +368,32 @@ def _target_caveats(result: RunResult) -> list[str]:
             texts.append("CPU and disk were not measured")
         for text in texts:
             names.setdefault(text, {})[target.name] = None
-    return [f"{join_with_and([*who])}: {text}." for text, who in names.items()]
+    return [f"{join_with_and([*targets])}: {text}." for text, targets in names.items()]
 
 
 def _chain_caveats(result: RunResult) -> Iterator[str]:
     descriptors = {
         t.name: t.descriptor for t in result.measured_targets if t.descriptor
     }
-    chains = {name: one for name, one in descriptors.items() if one.world == "chain"}
+    chains = {name: d for name, d in descriptors.items() if d.world == "chain"}
     if not chains:
         return
-    used = [
+    executors = [
         (join_with_and(executor_names(target)), target.name)
         for target in result.measured_targets
     ]
-    if phrases := [f"{executor} on {name}" for executor, name in used if executor]:
+    if phrases := [f"{executor} on {name}" for executor, name in executors if executor]:
         yield f"Block executors: {'; '.join(phrases)}."
-    if forms := {
-        one.software["node"] for one in chains.values() if "node" in one.software
-    }:
+    if builds := {d.software["node"] for d in chains.values() if "node" in d.software}:
         yield (
             "Consensus was compiled from Python."
-            if forms == {"compiled"}
+            if builds == {"compiled"}
             else "The nodes were interpreted; `chandlery compile` reduces their CPU."
         )
     secure = [
         name
-        for name, one in descriptors.items()
-        if all(endpoint.url.startswith("https://") for endpoint in one.endpoints)
+        for name, d in descriptors.items()
+        if all(endpoint.url.startswith("https://") for endpoint in d.endpoints)
     ]
     yield (
         f"Clients used TLS to {join_with_and(secure) or 'no target'}. Validators use "
@@ -405,34 +411,36 @@ def _chain_caveats(result: RunResult) -> Iterator[str]:
 
 def _failure_detection_caveats(result: RunResult) -> Iterator[str]:
     timers = [
-        f"{target.name}: {target.descriptor.software[FAILURE_DETECTION_KEY]}"
+        f"{target.name}: {target.descriptor.software[DETECTION_TIMEOUTS_KEY]}"
         for target in result.measured_targets
         if target.fault_trials and target.descriptor
-        if FAILURE_DETECTION_KEY in target.descriptor.software
+        if DETECTION_TIMEOUTS_KEY in target.descriptor.software
     ]
     if timers:
         yield f"Failure detection timeouts were {'; '.join(timers)}."
 
 
 def _significance_caveats(result: RunResult) -> Iterator[str]:
-    compared = [
-        pair.trials for pair in pairwise_comparisons(result) if pair.verdict.interval
+    trial_counts = [
+        pair.trial_counts
+        for pair in pairwise_comparisons(result)
+        if pair.verdict.interval
     ]
     chance = sum(
         disjoint_intervals_probability(
-            *n, multiple_comparison_ranks(*n, result.comparison_count)
+            *n, corrected_confidence_bound_ranks(*n, result.comparison_count)
         )
-        for n in compared
+        for n in trial_counts
     )
-    if compared:
+    if trial_counts:
         yield (
-            f"Of {format_count(len(compared), 'ratio')}, at least one would be "
+            f"Of {format_count(len(trial_counts), 'ratio')}, at least one would be "
             "significant "
             f"by chance in at most {format_percent(min(1.0, chance))} of such runs."
         )
 
 
-def scheduling_sentence(result: RunResult) -> str:
+def describe_generator_scheduling(result: RunResult) -> str:
     """Describe the load generators' CPU scheduling policy. If the run used a pool of
     generators, also describe their clock offsets.
     """
@@ -441,24 +449,24 @@ def scheduling_sentence(result: RunResult) -> str:
     text = f"Scheduling policy of the load generator: {join_with_and(sorted(names))}."
     if (pool := result.typed_manifest.generators) is None:
         return text
-    each = [one for trial in trials for one in trial.typed_metadata.generators or ()]
-    offset_ms = max((abs(one.clock_offset_ms) for one in each), default=0.0)
-    known_ms = max((one.clock_known_to_ms for one in each), default=0.0)
+    generators = [g for trial in trials for g in trial.typed_metadata.generators or ()]
+    offset_ms = max((abs(g.clock_offset_ms) for g in generators), default=0.0)
+    uncertainty_ms = max((g.clock_known_to_ms for g in generators), default=0.0)
     return (
         f"The load came from {format_count(pool.count, 'generator')} ({pool.where}). "
         f"Clock offsets of up to {format_milliseconds(offset_ms)}, known to within "
-        f"{format_milliseconds(known_ms)}, were corrected. {text}"
+        f"{format_milliseconds(uncertainty_ms)}, were corrected. {text}"
     )
 
 
-def calibration_sentence(result: RunResult) -> str:
+def describe_generator_calibration(result: RunResult) -> str:
     """Return a sentence about the load generator's maximum request rate. The sentence
     also says how close the busiest trial came to that maximum.
     """
     calibration = result.typed_manifest.calibration
     if calibration is None:
         return "The load generator's client was not calibrated in this run."
-    busiest = max(
+    peak_rate = max(
         (
             trial.requests_per_s_max
             for t in result.measured_targets
@@ -467,13 +475,13 @@ def calibration_sentence(result: RunResult) -> str:
         default=0.0,
     )
     count = pool.count if (pool := result.typed_manifest.generators) else 1
-    where = " on the coordinating machine" if cluster_description(result) else ""
+    location = " on the coordinating machine" if cluster_manifest_entry(result) else ""
     return (
-        f"Against a null server{where}, the client ({result.scenario.client}) sends "
+        f"Against a null server{location}, the client ({result.scenario.client}) sends "
         f"{format_number(calibration.requests_per_cpu_s)} requests per CPU second, "
         f"with a latency of {format_milliseconds(calibration.floor_ms_p50)} (p99 "
         f"{format_milliseconds(calibration.floor_ms_p99)}). The busiest second of any "
-        f"trial had {format_number(busiest)} requests, "
-        f"{format_percent(busiest / (count * calibration.requests_per_cpu_s))} of that "
-        f"rate on {format_count(count, 'core')}."
+        f"trial had {format_number(peak_rate)} requests, "
+        f"{format_percent(peak_rate / (count * calibration.requests_per_cpu_s))} of "
+        f"that rate on {format_count(count, 'core')}."
     )

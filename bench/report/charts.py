@@ -10,37 +10,37 @@ from chandlery.bench.analysis.failover import (
     FaultExperiment,
     Outage,
     group_fault_experiments,
-    outages_of,
+    outages_in_trial,
 )
 from chandlery.bench.analysis.metrics import pooled_latency
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.statistics import QUANTILES
 from chandlery.bench.analysis.sweep import (
     ProbeResult,
-    passes_minus_failures,
+    passed_minus_failed_probes,
     probes_by_rate,
 )
 from chandlery.bench.analysis.terms import (
-    has_uncounted_reads,
+    throughput_excludes_reads,
 )
 from chandlery.bench.analysis.trial import TrialResult
-from chandlery.bench.report.headline import experiment_name, outage_cell
+from chandlery.bench.report.headline import fault_experiment_title, outage_cell
 from chandlery.bench.report.plot import (
     GREY,
     Axis,
     Plot,
-    legend,
+    legend_html,
     linear_axis,
     logarithmic_axis,
-    stacked_html,
-    stacked_svg,
+    stacked_plots_html,
+    stacked_plots_svg,
 )
-from chandlery.bench.report.throughput import latency_limits
+from chandlery.bench.report.throughput import latency_limits_ms
 from chandlery.bench.results.document import (
     NOT_MEASURED,
     Chart,
-    Row,
-    Table,
+    ReportRow,
+    ReportTable,
     format_milliseconds,
     format_number,
     quantile_name,
@@ -69,16 +69,19 @@ def target_colours(result: RunResult) -> dict[str, str]:
     }
 
 
-def published_chart(
+def chart_with_standalone_svg(
     file: str,
     title: str,
     caption: str,
     plots: Sequence[Plot],
     colours: Mapping[str, str],
-    data: Table,
+    data: ReportTable,
 ) -> Chart:
     """Return a chart of stacked plots that is also published as the image `file`."""
-    html, svg = stacked_html(plots, colours), stacked_svg(title, plots, colours)
+    html, svg = (
+        stacked_plots_html(plots, colours),
+        stacked_plots_svg(title, plots, colours),
+    )
     return Chart(title, caption, html, data, file, svg)
 
 
@@ -88,7 +91,10 @@ def load_sweep_chart(result: RunResult) -> Chart | None:
     """
     curves = {
         target.name: [
-            (*_probe_medians(probes), passes_minus_failures(probes) > 0)
+            (
+                *_median_throughput_and_latencies(probes),
+                passed_minus_failed_probes(probes) > 0,
+            )
             for _, probes in sorted(
                 probes_by_rate(_valid_probes(target.probes)).items()
             )
@@ -99,12 +105,12 @@ def load_sweep_chart(result: RunResult) -> Chart | None:
     if not curves:
         return None
     points = [point for curve in curves.values() for point in curve]
-    limits, terms = latency_limits(result), result.wording
+    limits, wording = latency_limits_ms(result), result.wording
     latencies = [ms for point in points for ms in point[1:3] if ms]
     plot = Plot(
-        linear_axis(f"throughput, {terms.rate_unit}", (point[0] for point in points)),
+        linear_axis(f"throughput, {wording.rate_unit}", (point[0] for point in points)),
         logarithmic_axis(
-            f"{terms.singular_noun} latency, ms",
+            f"{wording.singular_noun} latency, ms",
             [*latencies, *(1.5 * ms for ms in limits)],
         ),
         210,
@@ -114,22 +120,14 @@ def load_sweep_chart(result: RunResult) -> Chart | None:
         plot.draw_horizontal_line(limit, label)
     colours = {name: target_colours(result)[name] for name in curves}
     for name, curve in curves.items():
-        colour = colours[name]
-        plot.draw_line([(x, p50) for x, p50, _, _ in curve if p50], colour, dashed=True)
-        plot.draw_line([(x, tail) for x, _, tail, _ in curve if tail], colour)
-        plot.draw_dots(
-            [(x, tail) for x, _, tail, held in curve if tail and held], colour, 8
-        )
-        for x, p50, tail, is_sustained in curve:
-            if not is_sustained and (ms := tail or p50):
-                plot.draw_cross((x, ms), colour)
-    tail_name = quantile_name(result.scenario.sweep_objective.order_quantile)
-    rows: list[Row] = [
-        [name, *map(format_number, (x, p50, tail)), "yes" if held else "no"]
+        _draw_load_sweep_curve(plot, curve, colours[name])
+    tail_name = quantile_name(result.scenario.slo_for_load_sweep.order_quantile)
+    rows: list[ReportRow] = [
+        [name, *map(format_number, (x, p50, tail)), "yes" if ok else "no"]
         for name, curve in curves.items()
-        for x, p50, tail, held in curve
+        for x, p50, tail, ok in curve
     ]
-    return published_chart(
+    return chart_with_standalone_svg(
         THROUGHPUT_SVG,
         "Latency against throughput",
         f"Solid: {tail_name}. Dashed: p50. A cross marks a rate that was not "
@@ -137,8 +135,8 @@ def load_sweep_chart(result: RunResult) -> Chart | None:
         "backlog grew.",
         [plot],
         colours,
-        Table(
-            ("target", terms.rate_unit, "p50, ms", f"{tail_name}, ms", "sustained"),
+        ReportTable(
+            ("target", wording.rate_unit, "p50, ms", f"{tail_name}, ms", "sustained"),
             rows,
         ),
     )
@@ -146,7 +144,7 @@ def load_sweep_chart(result: RunResult) -> Chart | None:
 
 def slo_operation_names(result: RunResult, conjunction: str) -> str:
     """Name the operations to which the SLO applies, as in "orders and reads"."""
-    has_others = has_uncounted_reads(result.workload)
+    has_others = throughput_excludes_reads(result.workload)
     return result.wording.plural_noun + f" {conjunction} reads" * has_others
 
 
@@ -154,7 +152,23 @@ def _valid_probes(probes: Sequence[ProbeResult]) -> list[ProbeResult]:
     return [probe for probe in probes if probe.is_valid]
 
 
-def _probe_medians(
+def _draw_load_sweep_curve(
+    plot: Plot,
+    curve: Sequence[tuple[float, float | None, float | None, bool]],
+    colour: str,
+) -> None:
+    """Draw one target's curve. Each point holds the throughput, the p50 latency, the
+    tail latency, and whether the rate was sustained.
+    """
+    plot.draw_line([(x, p50) for x, p50, _, _ in curve if p50], colour, dashed=True)
+    plot.draw_line([(x, tail) for x, _, tail, _ in curve if tail], colour)
+    plot.draw_dots([(x, tail) for x, _, tail, ok in curve if tail and ok], colour, 8)
+    for x, p50, tail, is_sustained in curve:
+        if not is_sustained and (ms := tail or p50):
+            plot.draw_cross((x, ms), colour)
+
+
+def _median_throughput_and_latencies(
     probes: Sequence[ProbeResult],
 ) -> tuple[float, float | None, float | None]:
     """Return the median throughput, p50 latency and tail latency of repeated
@@ -175,8 +189,8 @@ def latency_chart(result: RunResult) -> Chart | None:
     """
     curves: dict[str, list[tuple[float, float]]] = {}
     for target in result.measured_targets:
-        trials = target.valid_trials_at(result.load_names[0])
-        orders = [o for trial in trials if (o := trial.counted_operations_result)]
+        trials = target.valid_trials_at(result.load_level_names[0])
+        orders = [o for trial in trials if (o := trial.throughput_operations_result)]
         for quantile in QUANTILES:
             latencies_ms = [
                 ms for o in orders if (ms := o.latency.quantiles_ms[quantile])
@@ -192,7 +206,7 @@ def latency_chart(result: RunResult) -> Chart | None:
     latency = f"{result.wording.latency_label_prefix} latency"
     caption = f"{latency} without faults, as the median over the valid trials."
     title = f"{latency} by percentile"
-    return published_chart(LATENCY_SVG, title, caption, [plot], colours, data)
+    return chart_with_standalone_svg(LATENCY_SVG, title, caption, [plot], colours, data)
 
 
 def daily_load_chart(result: RunResult) -> Chart | None:
@@ -202,46 +216,48 @@ def daily_load_chart(result: RunResult) -> Chart | None:
     periods = {
         target.name: trial.periods
         for target in result.measured_targets
-        for trial in target.valid_trials_at(result.load_names[0])[:1]
+        for trial in target.valid_trials_at(result.load_level_names[0])[:1]
         if trial.periods
     }
     if not periods:
         return None
-    terms = result.wording
-    every = [(name, one) for name, some in periods.items() for one in some]
-    x = linear_axis("seconds since the start of the load", (p.at_s for _, p in every))
-    latencies = (ms for _, p in every for ms in (p.p50_ms, p.p95_ms) if ms)
-    above = Plot(
-        x, logarithmic_axis(f"{terms.singular_noun} latency, ms", latencies), 170
+    wording = result.wording
+    points = [(name, p) for name, series in periods.items() for p in series]
+    x = linear_axis("seconds since the start of the load", (p.at_s for _, p in points))
+    latencies = (ms for _, p in points for ms in (p.p50_ms, p.p95_ms) if ms)
+    latency_plot = Plot(
+        x, logarithmic_axis(f"{wording.singular_noun} latency, ms", latencies), 170
     )
-    below = Plot(
-        x, linear_axis(terms.rate_unit, (p.orders_per_s for _, p in every)), 80
+    rate_plot = Plot(
+        x, linear_axis(wording.rate_unit, (p.orders_per_s for _, p in points)), 80
     )
     colours = {name: target_colours(result)[name] for name in periods}
     for name, target_periods in periods.items():
         colour = colours[name]
-        above.draw_line(
+        latency_plot.draw_line(
             [(p.at_s, p.p50_ms) for p in target_periods if p.p50_ms],
             colour,
             dashed=True,
         )
-        above.draw_line(
+        latency_plot.draw_line(
             [(p.at_s, p.p95_ms) for p in target_periods if p.p95_ms], colour
         )
-        below.draw_line([(p.at_s, p.orders_per_s) for p in target_periods], colour)
-    rows: list[Row] = [
+        rate_plot.draw_line([(p.at_s, p.orders_per_s) for p in target_periods], colour)
+    rows: list[ReportRow] = [
         [name, *map(format_number, (p.at_s, p.orders_per_s, p.p50_ms, p.p95_ms))]
-        for name, p in every
+        for name, p in points
     ]
-    return published_chart(
+    return chart_with_standalone_svg(
         DAILY_LOAD_SVG,
         "Latency and throughput over time",
         "Solid: p95. Dashed: p50. A line leaves out the periods with too few "
-        f"{terms.plural_noun}. The throughput lines coincide while all targets keep "
+        f"{wording.plural_noun}. The throughput lines coincide while all targets keep "
         "up with the load.",
-        [above, below],
+        [latency_plot, rate_plot],
         colours,
-        Table(("target", "second", terms.rate_unit, "p50, ms", "p95, ms"), rows),
+        ReportTable(
+            ("target", "second", wording.rate_unit, "p50, ms", "p95, ms"), rows
+        ),
     )
 
 
@@ -255,18 +271,18 @@ def fault_chart(
     if experiment is None:
         return None
     outages = [
-        one
+        worst
         for name in experiment.outages_by_target
-        if (one := experiment.worst_outage(name))
+        if (worst := experiment.worst_outage(name))
     ]
     if not outages:
         return None
-    end_s, terms = max(one.observed_s for one in outages), result.wording
+    end_s, wording = max(o.observed_s for o in outages), result.wording
     x = linear_axis("seconds since the fault", [end_s], -TIMELINE_BEFORE_FAULT_S)
     # Scale the y axis to twice the normal order rate. The burst of orders after a
     # recovery is clipped, because it would dwarf the other bars.
-    offered_rate = max(1, round(max(one.trial.offered_orders_per_s for one in outages)))
-    has_series = any(one.trial.goodput_per_second for one in outages)
+    offered_rate = max(1, round(max(o.trial.offered_orders_per_s for o in outages)))
+    has_series = any(o.trial.goodput_per_second for o in outages)
     ticks = (
         [(0.0, "0"), (offered_rate, f"{offered_rate:,}")]
         if has_series
@@ -285,23 +301,23 @@ def fault_chart(
         for second, count in outage.trial.goodput_per_second:
             at_s = second - outage.impact.at_s
             if -TIMELINE_BEFORE_FAULT_S <= at_s <= outage.observed_s - 0.9:
-                ends = (at_s + 0.08, 0), (at_s + 0.92, min(count, plot.y_max))
+                corners = (at_s + 0.08, 0), (at_s + 0.92, min(count, plot.y_max))
                 colour = target_colours(result)[name]
-                plot.draw_box(*ends, colour, words=f"{count} {terms.plural_noun}")
+                plot.draw_box(*corners, colour, words=f"{count} {wording.plural_noun}")
                 rows.append([name, f"{at_s:.0f}", str(count)])
     bars = (
-        f"Bars: {terms.plural_noun} completed per second, cut off at "
+        f"Bars: {wording.plural_noun} completed per second, cut off at "
         f"{2 * offered_rate:,}. "
     )
-    return published_chart(
+    return chart_with_standalone_svg(
         FAILURE_SVG,
-        experiment_name(result, experiment),
-        f"{bars * has_series}Shaded: the outage, in which {terms.client}s failed or "
-        "missed the SLO.",
+        fault_experiment_title(result, experiment),
+        f"{bars * has_series}Shaded: the outage, in which {wording.client_noun}s "
+        "failed or missed the SLO.",
         plots,
         {},
-        Table(
-            ("target", "seconds since the fault", f"{terms.plural_noun} completed"),
+        ReportTable(
+            ("target", "seconds since the fault", f"{wording.plural_noun} completed"),
             rows,
         ),
     )
@@ -312,7 +328,7 @@ def _shade_outage(plot: Plot, outage: Outage, at_s: float) -> None:
     followed.
     """
     label = f"{outage.fault.kind} {outage.fault.component}"
-    for from_s, to_s in outage.periods_s:
+    for from_s, to_s in outage.periods_outside_slo_s:
         left, right = (at_s + min(s, outage.observed_s) for s in (from_s, to_s))
         plot.draw_box((left, plot.y_min), (right, plot.y_max), FAULT_COLOUR, 0.2, label)
     plot.draw_vertical_line(at_s, plot.y_min, plot.y_max, FAULT_COLOUR)
@@ -333,7 +349,7 @@ def percentile_chart(result: RunResult, operation: str, load: str, title: str) -
         title,
         "From the intended start to the acknowledgement, over the baselines of all "
         "trials. A line ends where fewer than ten samples lie beyond it.",
-        legend(colours) + plot.html(),
+        legend_html(colours) + plot.html(),
         data,
     )
 
@@ -342,16 +358,18 @@ def _percentile_plot(
     curves: Mapping[str, Sequence[tuple[float, float]]],
     colours: Mapping[str, str],
     height_px: int,
-) -> tuple[Plot, Table]:
+) -> tuple[Plot, ReportTable]:
     """Plot each target's (quantile, milliseconds) pairs, and list them in a table."""
     points = [(name, q, ms) for name, curve in curves.items() for q, ms in curve]
-    max_nines = max((_count_nines(q) for _, q, _ in points), default=1.0) * 1.03
+    max_nines = max((_quantile_to_nines(q) for _, q, _ in points), default=1.0) * 1.03
     # The label of p95 has room only on an axis that ends before p99.
-    labelled = QUANTILE_TICKS if max_nines >= _count_nines(0.99) else (0.5, 0.9, 0.95)
+    labelled = (
+        QUANTILE_TICKS if max_nines >= _quantile_to_nines(0.99) else (0.5, 0.9, 0.95)
+    )
     ticks = [
-        (_count_nines(q), f"{q * 100:g} %")
+        (_quantile_to_nines(q), f"{q * 100:g} %")
         for q in labelled
-        if _count_nines(q) <= max_nines
+        if _quantile_to_nines(q) <= max_nines
     ]
     plot = Plot(
         Axis("percentile", 0, max_nines, ticks),
@@ -360,25 +378,27 @@ def _percentile_plot(
     )
     for name, curve in curves.items():
         plot.draw_line(
-            [(_count_nines(q), ms) for q, ms in curve], colours[name], dots=6
+            [(_quantile_to_nines(q), ms) for q, ms in curve], colours[name], dots=6
         )
     rows = [[name, f"{q * 100:g} %", format_number(ms)] for name, q, ms in points]
-    return plot, Table(("target", "percentile", "latency, ms"), rows)
+    return plot, ReportTable(("target", "percentile", "latency, ms"), rows)
 
 
-def _count_nines(quantile: float) -> float:
+def _quantile_to_nines(quantile: float) -> float:
     return -math.log10(1 - quantile)
 
 
 def cost_chart(result: RunResult) -> Chart:
     """Return a chart of the CPU milliseconds per order, by component."""
-    first, terms = result.load_names[0], result.wording
+    load, wording = result.load_level_names[0], result.wording
     costs = {
-        t.name: (t.valid_trials_at(first) or [t.representative_trial])[0].cost
+        t.name: (t.valid_trials_at(load) or [t.representative_trial])[0].cost
         for t in result.measured_targets
     }
     unmetered = {
-        t.name: t.unmetered_scope for t in result.measured_targets if t.unmetered_scope
+        t.name: t.unmetered_components_text
+        for t in result.measured_targets
+        if t.unmetered_components_text
     }
     components = {
         name: cost.components if cost else ()
@@ -386,40 +406,40 @@ def cost_chart(result: RunResult) -> Chart:
         if cost or name in unmetered
     }
     sums = [
-        sum(p.cpu_ms_per_order or 0.0 for p in parts) for parts in components.values()
+        sum(p.cpu_ms_per_order or 0.0 for p in usages) for usages in components.values()
     ]
     plot = Plot(
-        linear_axis(f"CPU ms per {terms.singular_noun}", sums),
+        linear_axis(f"CPU ms per {wording.singular_noun}", sums),
         Axis("", 0, max(1, len(components)), ()),
         56 * max(1, len(components)),
     )
     roles: dict[str, str] = {}
     rows = []
-    for index, (name, parts) in enumerate(components.items()):
-        top, reached = len(components) - index, 0.0
-        for part in parts:
-            colour = roles.setdefault(part.role, PALETTE[len(roles) % len(PALETTE)])
-            value = part.cpu_ms_per_order or 0.0
-            ends = (reached, top - 0.45), (reached + value, top - 0.95)
+    for index, (name, usages) in enumerate(components.items()):
+        top, total_ms = len(components) - index, 0.0
+        for usage in usages:
+            colour = roles.setdefault(usage.role, PALETTE[len(roles) % len(PALETTE)])
+            value = usage.cpu_ms_per_order or 0.0
+            corners = (total_ms, top - 0.45), (total_ms + value, top - 0.95)
             plot.draw_box(
-                *ends, colour, words=f"{part.name}: {format_number(value)} ms"
+                *corners, colour, words=f"{usage.name}: {format_number(value)} ms"
             )
-            reached += value
-            figures = part.cpu_s, part.cpu_ms_per_order, part.written_bytes_per_order
-            texts = [*map(format_number, figures), format_number(part.rss_bytes / 1e6)]
-            rows.append([name, part.name, part.role, *texts])
+            total_ms += value
+            values = usage.cpu_s, usage.cpu_ms_per_order, usage.written_bytes_per_order
+            texts = [*map(format_number, values), format_number(usage.rss_bytes / 1e6)]
+            rows.append([name, usage.name, usage.role, *texts])
         label = name
         if name in unmetered:
             rows.append([name, unmetered[name], "", *[NOT_MEASURED] * 4])
             label += f" ({NOT_MEASURED}: {unmetered[name]})"
         plot.draw_text_label((0, top - 0.45), label, dy=-5)
     return Chart(
-        f"CPU per {terms.singular_noun}, by component",
+        f"CPU per {wording.singular_noun}, by component",
         "CPU time in the baseline of the first trial, including idle CPU"
-        f"{' and reads' * has_uncounted_reads(result.workload)}, divided by the "
-        f"{terms.plural_noun} completed in it.",
-        legend(roles) + plot.html(),
-        Table(_cost_column_names(terms.singular_noun), rows),
+        f"{' and reads' * throughput_excludes_reads(result.workload)}, divided by the "
+        f"{wording.plural_noun} completed in it.",
+        legend_html(roles) + plot.html(),
+        ReportTable(_cost_column_names(wording.singular_noun), rows),
     )
 
 
@@ -432,58 +452,58 @@ def timeline_chart(
     result: RunResult, target: TargetResult, trial: TrialResult
 ) -> Chart:
     """Return a chart of order latency and throughput over time, with faults marked."""
-    colour, terms = target_colours(result)[target.name], result.wording
-    ends = Axis("", 0, trial.load_s, ())
+    colour, wording = target_colours(result)[target.name], result.wording
+    time_axis = Axis("", 0, trial.load_s, ())
     counts = [count for _, count in trial.goodput_per_second]
     x = linear_axis("seconds since the start of the load", [trial.load_s / 1.05])
-    above = Plot(
-        ends,
+    latency_plot = Plot(
+        time_axis,
         logarithmic_axis(
-            f"{terms.singular_noun} latency, ms (log)",
+            f"{wording.singular_noun} latency, ms (log)",
             (ms for _, ms, _ in trial.order_points),
         ),
         150,
     )
-    below = Plot(x, linear_axis(terms.rate_unit, counts), 70)
-    for outage in outages_of(target, trial):
-        _shade_outage(above, outage, outage.impact.at_s)
-    fault_keys = {}
-    for outcome, its_colour in {"ok": colour, **OUTCOME_COLOURS}.items():
-        points = [(at, ms) for at, ms, how in trial.order_points if how == outcome]
+    rate_plot = Plot(x, linear_axis(wording.rate_unit, counts), 70)
+    for outage in outages_in_trial(target, trial):
+        _shade_outage(latency_plot, outage, outage.impact.at_s)
+    legend_colours = {}
+    for outcome, dot_colour in {"ok": colour, **OUTCOME_COLOURS}.items():
+        points = [(t, ms) for t, ms, status in trial.order_points if status == outcome]
         if points:
-            fault_keys["acknowledged" if outcome == "ok" else outcome] = its_colour
+            legend_colours["acknowledged" if outcome == "ok" else outcome] = dot_colour
             size = 4 if outcome == "ok" else 7
-            above.draw_dots(points, its_colour, size, 0.7)
+            latency_plot.draw_dots(points, dot_colour, size, 0.7)
     for second, count in trial.goodput_per_second:
-        below.draw_box((second + 0.05, 0), (second + 0.95, count), colour, 0.55)
+        rate_plot.draw_box((second + 0.05, 0), (second + 0.95, count), colour, 0.55)
     if trial.blocks is not None:
-        fault_keys["final blocks"] = GREY
+        legend_colours["final blocks"] = GREY
         high = max(counts, default=1) * 0.08
         for at_s in trial.blocks.final_s:
-            below.draw_vertical_line(at_s, 0, high, GREY)
+            rate_plot.draw_vertical_line(at_s, 0, high, GREY)
     return Chart(
         f"{target.name}, trial {trial.number}",
-        f"Each point is one {terms.singular_noun} at its intended start. Bars: "
-        f"{terms.plural_noun} completed per second. Shaded: the outage.",
-        legend(fault_keys) + above.html(has_x=False) + below.html(),
-        Table(
+        f"Each point is one {wording.singular_noun} at its intended start. Bars: "
+        f"{wording.plural_noun} completed per second. Shaded: the outage.",
+        legend_html(legend_colours) + latency_plot.html(has_x=False) + rate_plot.html(),
+        ReportTable(
             (
                 *(
                     "second",
-                    f"{terms.plural_noun} completed",
-                    f"{terms.plural_noun} started",
+                    f"{wording.plural_noun} completed",
+                    f"{wording.plural_noun} started",
                 ),
                 *("of these not served", "slowest, ms"),
             ),
             [
-                [str(s), str(n), *_timeline_second_cells(trial, s)]
+                [str(s), str(n), *_timeline_cells_for_second(trial, s)]
                 for s, n in trial.goodput_per_second
             ],
         ),
     )
 
 
-def _timeline_second_cells(trial: TrialResult, second: int) -> list[str]:
+def _timeline_cells_for_second(trial: TrialResult, second: int) -> list[str]:
     points = [p for p in trial.order_points if second <= p[0] < second + 1]
     slowest = max((ms for _, ms, _ in points), default=None)
     unserved = sum(outcome != "ok" for _, _, outcome in points)

@@ -16,31 +16,31 @@ from chandlery.bench.analysis.statistics import (
     MedianComparison,
     compare_medians,
 )
-from chandlery.bench.report.ratios import OUTCOME_LABELS
-from chandlery.bench.results.allowance import ALLOWANCE_KEY
+from chandlery.bench.report.ratios import COMPARISON_OUTCOME_LABELS
+from chandlery.bench.results.allowance import CPU_ALLOWANCE_KEY
 from chandlery.bench.results.document import (
     format_number,
 )
 from chandlery.bench.results.folder import from_json_data
 from chandlery.bench.workload.profile import WorkloadProfile
-from chandlery.bench.workload.shop import SHOP
+from chandlery.bench.workload.shop import SHOP_WORKLOAD
 
 # Machine facts that change from minute to minute; not reported as differences.
 VOLATILE_MACHINE_KEYS = ("disk_free_bytes", "load_average_1min", "fsync_ms")
 
 
 @dataclass(frozen=True, slots=True)
-class RunDifference:
+class MetricDifference:
     """The comparison of two runs, a and b, for one metric, target and load. The ratio
     in `verdict` is b divided by a.
     """
 
     target: str
-    load: str
+    load_name: str
     metric: Metric
     verdict: MedianComparison
-    trials: int = 0  # the smaller of the two runs' trial counts
-    label: str = ""
+    min_trial_count: int = 0  # the smaller of the two runs' trial counts
+    metric_label: str = ""
     """The metric's label in a user's workload. The shop's metrics go by their names."""
 
     @property
@@ -56,25 +56,24 @@ class RunDifference:
     @property
     def summary_sentence(self) -> str:
         """A one-line description of the comparison."""
-        label = self.label or self.metric.name.replace("_", " ")
-        subject = f"{self.target}, {self.load} load, {label}"
+        label = self.metric_label or self.metric.name.replace("_", " ")
+        subject = f"{self.target}, {self.load_name} load, {label}"
         ratio, interval = format_number(self.verdict.ratio), self.verdict.interval
         if interval is None:
             return f"{subject}: {ratio} times; too few trials for a confidence interval"
-        where = f"[{format_number(interval.low)}, {format_number(interval.high)}]"
+        bounds = f"[{format_number(interval.low)}, {format_number(interval.high)}]"
         if not self.verdict.is_significant:
-            return (
-                f"{subject}: {OUTCOME_LABELS[self.verdict.outcome]}; ratio in {where}"
-            )
-        good = "worse" if self.is_worse else "better"
-        return f"{subject}: {ratio} times, {good}; ratio in {where}"
+            outcome_label = COMPARISON_OUTCOME_LABELS[self.verdict.outcome]
+            return f"{subject}: {outcome_label}; ratio in {bounds}"
+        direction = "worse" if self.is_worse else "better"
+        return f"{subject}: {ratio} times, {direction}; ratio in {bounds}"
 
 
-def metric_differences(a: RunResult, b: RunResult) -> list[RunDifference]:
+def metric_differences(a: RunResult, b: RunResult) -> list[MetricDifference]:
     """Compute the ratio b/a of each metric that both runs have at the same load. Runs
     that measured different operations have no metric in common.
     """
-    if _counted_operations_key(a.workload) != _counted_operations_key(b.workload):
+    if _workload_comparison_key(a.workload) != _workload_comparison_key(b.workload):
         return []
     results = []
     margin = a.scenario.trials.equivalence_ratio
@@ -83,26 +82,28 @@ def metric_differences(a: RunResult, b: RunResult) -> list[RunDifference]:
         other = later_targets.get(target.name)
         if other is None:
             continue
-        for load in a.load_names:
+        for load in a.load_level_names:
             # A load defined as a fraction of the maximum throughput is comparable only
             # if both runs found the same maximum.
-            knees = target.knee_sessions_per_s, other.knee_sessions_per_s
-            if load not in a.equal_rate_load_names and knees[0] != knees[1]:
+            max_rates = target.knee_sessions_per_s, other.knee_sessions_per_s
+            if load not in a.equal_rate_load_names and max_rates[0] != max_rates[1]:
                 continue
             for metric in a.compared_metrics:
                 before = metric_values(target.valid_trials_at(load), metric)
                 after = metric_values(other.valid_trials_at(load), metric)
                 if before and after:
                     verdict = compare_medians(after, before, margin)
-                    fewer = min(len(before), len(after))
+                    trials = min(len(before), len(after))
                     label = "" if a.workload.is_builtin else metric.label
                     results.append(
-                        RunDifference(target.name, load, metric, verdict, fewer, label)
+                        MetricDifference(
+                            target.name, load, metric, verdict, trials, label
+                        )
                     )
     return results
 
 
-def _counted_operations_key(workload: WorkloadProfile) -> tuple[bool, set[str]]:
+def _workload_comparison_key(workload: WorkloadProfile) -> tuple[bool, set[str]]:
     return workload.is_builtin, {*workload.counted}
 
 
@@ -111,12 +112,12 @@ def manifest_differences(a: Mapping[str, Any], b: Mapping[str, Any]) -> list[str
     lines = []
     if a.get("scenario_source") != b.get("scenario_source"):
         settings = [dict(manifest.get("scenario", {})) for manifest in (a, b)]
-        workloads = [_workload_identity(one.pop("workload", None)) for one in settings]
+        workloads = [_workload_identity(s.pop("workload", None)) for s in settings]
         lines += _field_differences("workload", *workloads) + _field_differences(
             "scenario", *settings
         )
         lines = lines or ["scenario: the same settings in another text"]
-    for name in ("seed", "targets", ALLOWANCE_KEY):
+    for name in ("seed", "targets", CPU_ALLOWANCE_KEY):
         if a.get(name) != b.get(name):
             lines.append(f"{name}: {a.get(name)} and {b.get(name)}")
     lines += _field_differences("package", a.get("packages", {}), b.get("packages", {}))
@@ -127,7 +128,7 @@ def manifest_differences(a: Mapping[str, Any], b: Mapping[str, Any]) -> list[str
 def _workload_identity(stored: Mapping[str, Any] | None) -> dict[str, str]:
     """Return what identifies the workload of a manifest's scenario, as text."""
     workload: WorkloadProfile = (
-        from_json_data(WorkloadProfile, stored) if stored else SHOP
+        from_json_data(WorkloadProfile, stored) if stored else SHOP_WORKLOAD
     )
     if workload.is_builtin:
         return {"name": workload.name}
@@ -135,10 +136,10 @@ def _workload_identity(stored: Mapping[str, Any] | None) -> dict[str, str]:
         "name": workload.name,
         "audited writes": ", ".join(workload.audited) or "none",
         **{
-            f"{one.kind} {one.name}, weight": f"{one.weight:g}"
-            for one in workload.operations
+            f"{op.kind} {op.name}, weight": f"{op.weight:g}"
+            for op in workload.operations
         },
-        **{f"file {one.path}, SHA-256": one.sha256[:12] for one in workload.digests},
+        **{f"file {d.path}, SHA-256": d.sha256[:12] for d in workload.digests},
     }
 
 

@@ -11,25 +11,25 @@ from chandlery.bench.analysis.terms import (
     operation_label,
 )
 from chandlery.bench.report import charts
-from chandlery.bench.report.cells import percent_cell, time_cell
+from chandlery.bench.report.cells import milliseconds_cell, percent_cell
 from chandlery.bench.report.headline import (
-    component_name,
-    experiment_name,
-    last_affected_buyer_cell,
+    fault_experiment_title,
+    faulted_component_label,
+    last_affected_client_cell,
+    longest_stall_cell,
     lost_orders_cell,
     outage_cell,
-    stall_cell,
 )
 from chandlery.bench.results.document import (
     NOT_AVAILABLE,
-    Block,
-    Cell,
     CollapsedDetails,
     GroupHeading,
     Paragraph,
-    Row,
+    ReportBlock,
+    ReportCell,
+    ReportRow,
+    ReportTable,
     Section,
-    Table,
     format_milliseconds,
     format_seconds,
     number_cell,
@@ -54,7 +54,7 @@ def total_failures(target: TargetResult) -> list[FailureCount]:
 
 def failed_operations_section(result: RunResult) -> Section:
     """Return the section that lists failed operations by reason."""
-    rows: list[Row] = [
+    rows: list[ReportRow] = [
         [
             *(
                 target.name,
@@ -70,91 +70,101 @@ def failed_operations_section(result: RunResult) -> Section:
         *("target", "operation", "reason"),
         *("before any fault", "after a fault"),
     )
-    meaning = Paragraph(
+    note = Paragraph(
         "The reason is that of the last attempt. Operations that the load generator "
         "could not send are not counted against a target.",
         "soft",
     )
-    blocks: list[Block] = [Table(header, rows), meaning] if rows else []
-    return Section("Failed operations", blocks, is_published=True)
+    blocks: list[ReportBlock] = [ReportTable(header, rows), note] if rows else []
+    return Section("Failed operations", blocks, appears_in_markdown=True)
 
 
 def _failure_reason_text(failure: FailureCount) -> str:
-    is_named = failure.reason.startswith(WORKLOAD_ERROR_PREFIX)
-    return GENERATOR_ERROR_PREFIX * (failure.is_own and not is_named) + failure.reason
+    has_prefix = failure.reason.startswith(WORKLOAD_ERROR_PREFIX)
+    return GENERATOR_ERROR_PREFIX * (failure.is_own and not has_prefix) + failure.reason
 
 
 def failures_section(result: RunResult) -> Section:
-    experiments, rows = group_fault_experiments(result), list[Row]()
+    experiments, rows = group_fault_experiments(result), list[ReportRow]()
     has_writes = bool(result.workload.write_operation_names)
     for experiment in experiments:
-        rows.append(GroupHeading(experiment_name(result, experiment)))
+        rows.append(GroupHeading(fault_experiment_title(result, experiment)))
         rows += [
             [
-                name if one.trial.is_valid else f"{name} (INVALID)",
-                *(component_name(one), f"{one.observed_s:.0f} s", outage_cell(one)),
-                last_affected_buyer_cell(one) or NOT_AVAILABLE,
-                stall_cell(one) or NOT_AVAILABLE,
-                one.detection or NOT_AVAILABLE,
-                *[lost_orders_cell(one)] * has_writes,
-                *(f"{one.impact.buyers:,}", f"{one.impact.left:,}"),
-                f"{one.impact.blocked - one.impact.left:,}",
-                format_milliseconds(one.impact.longest_wait_ms),
+                name if outage.trial.is_valid else f"{name} (INVALID)",
+                *(
+                    faulted_component_label(outage),
+                    f"{outage.observed_s:.0f} s",
+                    outage_cell(outage),
+                ),
+                last_affected_client_cell(outage) or NOT_AVAILABLE,
+                longest_stall_cell(outage) or NOT_AVAILABLE,
+                outage.detection or NOT_AVAILABLE,
+                *[lost_orders_cell(outage)] * has_writes,
+                *(f"{outage.impact.buyers:,}", f"{outage.impact.left:,}"),
+                f"{outage.impact.blocked - outage.impact.left:,}",
+                format_milliseconds(outage.impact.longest_wait_ms),
             ]
             for name, outages in experiment.outages_by_target.items()
-            for one in outages
+            for outage in outages
         ]
-    others = (charts.fault_chart(result, one) for one in experiments[1:])
+    other_charts = (charts.fault_chart(result, e) for e in experiments[1:])
     timelines = [
         charts.timeline_chart(result, target, trial)
         for target in result.measured_targets
         for trial in target.fault_trials or [target.representative_trial]
     ]
-    blocks: list[Block] = [
-        Table(_fault_header(result), rows, is_sortable=False),
-        Paragraph(_fault_table_note(result) if rows else "", "soft"),
-        *(replace(chart, file="") for chart in others if chart is not None),
-        CollapsedDetails("Availability by request", [_fault_table(result)]),
+    blocks: list[ReportBlock] = [
+        ReportTable(_outage_table_header(result), rows, is_sortable=False),
+        Paragraph(_outage_table_note(result) if rows else "", "soft"),
+        *(
+            replace(chart, svg_file_name="")
+            for chart in other_charts
+            if chart is not None
+        ),
+        CollapsedDetails("Availability by request", [_availability_table(result)]),
         CollapsedDetails(f"Every {result.wording.singular_noun} over time", timelines),
-        CollapsedDetails("Blocks", [_block_table(result)]),
+        CollapsedDetails("Blocks", [_chain_block_stats_table(result)]),
     ]
-    return Section("Failures" if rows else "Timelines", blocks, is_published=True)
+    return Section(
+        "Failures" if rows else "Timelines", blocks, appears_in_markdown=True
+    )
 
 
-def _fault_header(result: RunResult) -> Sequence[str]:
-    terms, counts = result.wording, (result.wording.plural_noun, "not served")
+def _outage_table_header(result: RunResult) -> Sequence[str]:
+    wording, counts = result.wording, (result.wording.plural_noun, "not served")
     if result.workload.is_builtin:
         counts = "buyers", "without an order"
     return (
         *("target", "component", "observed for", "outage (RTO)"),
-        *(f"last affected {terms.client}", "longest stall", "detection timeout"),
-        *[f"{terms.plural_noun} lost (RPO)"]
+        *(f"last affected {wording.client_noun}", "longest stall", "detection timeout"),
+        *[f"{wording.plural_noun} lost (RPO)"]
         * bool(result.workload.write_operation_names),
-        *(*counts, "delayed", f"slowest {terms.singular_noun}"),
+        *(*counts, "delayed", f"slowest {wording.singular_noun}"),
     )
 
 
-def _fault_table_note(result: RunResult) -> str:
-    slo, terms = (
+def _outage_table_note(result: RunResult) -> str:
+    slo, wording = (
         format_milliseconds(result.scenario.objective.order_latency_ms),
         result.wording,
     )
-    missed = f"{terms.plural_noun} failed or took over {slo}"
+    missed = f"{wording.plural_noun} failed or took over {slo}"
     if result.workload.is_builtin:
         missed = f"buyers got no order or waited over {slo}"
     return (
         "A fault is observed until the next one or the end of the load. The outage "
-        f"is the total time in which {missed}. In a stall, {terms.client}s wait and no "
-        f"{terms.singular_noun} completes. A lost machine is silent, whereas a killed "
-        "process refuses connections, which clients notice sooner. Both stay down "
-        "unless the scenario restarts them; a crashed process restarts."
+        f"is the total time in which {missed}. In a stall, {wording.client_noun}s wait "
+        f"and no {wording.singular_noun} completes. A lost machine is silent, whereas "
+        "a killed process refuses connections, which clients notice sooner. Both stay "
+        "down unless the scenario restarts them; a crashed process restarts."
     )
 
 
-def _fault_table(result: RunResult) -> Table:
+def _availability_table(result: RunResult) -> ReportTable:
     """Return a table of each fault's effect on requests and sessions."""
-    rows: list[Row] = [
-        _fault_row(f"{target.name}, trial {trial.number}", fault)
+    rows: list[ReportRow] = [
+        _availability_row(f"{target.name}, trial {trial.number}", fault)
         for target in result.measured_targets
         for trial in target.fault_trials
         for fault in trial.faults
@@ -164,42 +174,44 @@ def _fault_table(result: RunResult) -> Table:
         *("99 % succeed", "p99 is normal", f"slowest {result.wording.singular_noun}"),
         *("sessions served", "worst second", "worst 10 s", "worst 60 s"),
     )
-    return Table(header, rows)
+    return ReportTable(header, rows)
 
 
-def _fault_row(name: str, fault: FaultTimeline) -> Row:
+def _availability_row(name: str, fault: FaultTimeline) -> ReportRow:
     if fault.not_run is not None:
         return [name, f"{fault.kind}: not run", fault.not_run, *[NOT_AVAILABLE] * 10]
-    asked_s, recovery = fault.asked_s or 0.0, fault.recovery
-    down_s = None if fault.running_s is None else fault.running_s - asked_s
-    last_s = None if fault.last_failure_s is None else fault.last_failure_s - asked_s
+    fault_s, recovery = fault.asked_s or 0.0, fault.recovery
+    down_s = None if fault.running_s is None else fault.running_s - fault_s
+    last_s = None if fault.last_failure_s is None else fault.last_failure_s - fault_s
     return [
         *(name, f"{fault.kind} {fault.component}", fault.role),
-        Cell(format_seconds(down_s), down_s),
-        Cell(f"{fault.requests_failed:,}", fault.requests_failed),
-        Cell(
+        ReportCell(format_seconds(down_s), down_s),
+        ReportCell(f"{fault.requests_failed:,}", fault.requests_failed),
+        ReportCell(
             "none" if last_s is None else f"after {format_seconds(last_s)}",
             last_s or 0.0,
         ),
         _recovery_cell(recovery.availability_rto_s if recovery else None),
         _recovery_cell(recovery.performance_rto_s if recovery else None),
-        time_cell(fault.slowest_order_ms),
-        Cell(f"{fault.shoppers_served:,} of {fault.shoppers:,}", fault.shoppers_served),
+        milliseconds_cell(fault.slowest_order_ms),
+        ReportCell(
+            f"{fault.shoppers_served:,} of {fault.shoppers:,}", fault.shoppers_served
+        ),
         percent_cell(fault.worst_second_share),
         percent_cell(fault.worst_10_s_share),
         percent_cell(fault.worst_60_s_share),
     ]
 
 
-def _recovery_cell(value: float | None) -> Cell:
+def _recovery_cell(value: float | None) -> ReportCell:
     if value is None:
-        return Cell("not observed", float("1e9"), "bad")
-    return Cell(
+        return ReportCell("not observed", float("1e9"), "bad")
+    return ReportCell(
         "immediately" if value == 0 else f"after {format_seconds(value)}", value
     )
 
 
-def _block_table(result: RunResult) -> Table:
+def _chain_block_stats_table(result: RunResult) -> ReportTable:
     """Return a table of each chain's block statistics."""
     block_statistics = [
         (target.name, target.representative_trial.blocks)
@@ -209,7 +221,7 @@ def _block_table(result: RunResult) -> Table:
         *("chain", "blocks", "median interval", "longest gap", "began"),
         *("transactions", "most in a block"),
     )
-    rows: list[Row] = [
+    rows: list[ReportRow] = [
         [
             *(name, number_cell(len(blocks.final_s))),
             *(
@@ -222,4 +234,4 @@ def _block_table(result: RunResult) -> Table:
         for name, blocks in block_statistics
         if blocks is not None
     ]
-    return Table(header, rows)
+    return ReportTable(header, rows)

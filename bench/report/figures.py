@@ -4,8 +4,11 @@ from dataclasses import asdict
 from statistics import median
 from typing import Any
 
-from chandlery.bench.analysis.advice import byzantine_faults_tolerated, is_trust_unknown
-from chandlery.bench.analysis.failover import Outage, outages_of
+from chandlery.bench.analysis.advice import (
+    byzantine_faults_tolerated,
+    has_unknown_validators,
+)
+from chandlery.bench.analysis.failover import Outage, outages_in_trial
 from chandlery.bench.analysis.faults import FaultTimeline
 from chandlery.bench.analysis.metrics import (
     RESOURCE_TOTAL_METRIC_NAMES,
@@ -13,7 +16,7 @@ from chandlery.bench.analysis.metrics import (
     metric_median_interval,
     metric_values,
 )
-from chandlery.bench.analysis.resources import ComponentCost
+from chandlery.bench.analysis.resources import ComponentResourceUsage
 from chandlery.bench.analysis.run import RunResult, TargetResult, target_capacity
 from chandlery.bench.analysis.statistics import LatencySummary
 from chandlery.bench.analysis.sweep import ProbeResult
@@ -21,13 +24,13 @@ from chandlery.bench.analysis.terms import workload_wording
 from chandlery.bench.analysis.trial import OperationResult, TrialResult
 from chandlery.bench.report.caveats import executor_names
 from chandlery.bench.report.ratios import TargetComparison, pairwise_comparisons
-from chandlery.bench.report.scaling import projection_figures
+from chandlery.bench.report.scaling import capacity_projection_as_json
 from chandlery.bench.report.summary import opening_summary
-from chandlery.bench.report.throughput import cpu_limited_servers, latency_limits
+from chandlery.bench.report.throughput import cpu_limited_servers, latency_limits_ms
 from chandlery.bench.results.document import quantile_name
 
-CLUSTER_KEYS = ("cluster", "lost_workers")
-TRIAL_KEYS = ("trial", "load", "repetition", "seed", "valid")
+CLUSTER_MANIFEST_KEYS = ("cluster", "lost_workers")
+TRIAL_SUMMARY_JSON_KEYS = ("trial", "load", "repetition", "seed", "valid")
 
 
 def run_as_json(result: RunResult) -> dict[str, Any]:
@@ -44,10 +47,16 @@ def run_as_json(result: RunResult) -> dict[str, Any]:
         "left_out": [asdict(trial) for trial in result.typed_manifest.left_out],
         "targets": [_target_json(result, target) for target in result.targets],
         "allowance": asdict(result.cpu_allowance),
-        "projection": projection_figures(result),
+        "projection": capacity_projection_as_json(result),
         "answer": _recommendation_json(result),
-        "ratios": [_ratio_json(pair) for pair in pairwise_comparisons(result)],
-        **{key: result.manifest[key] for key in CLUSTER_KEYS if key in result.manifest},
+        "ratios": [
+            _target_comparison_json(pair) for pair in pairwise_comparisons(result)
+        ],
+        **{
+            key: result.manifest[key]
+            for key in CLUSTER_MANIFEST_KEYS
+            if key in result.manifest
+        },
     }
 
 
@@ -62,8 +71,8 @@ def _workload_json(result: RunResult) -> dict[str, Any]:
         "workload": {
             **_pick_attributes(workload, "name noun counted audited"),
             "operations": {
-                one.name: _pick_attributes(one, "kind weight")
-                for one in workload.operations
+                op.name: _pick_attributes(op, "kind weight")
+                for op in workload.operations
             },
         },
         "audited": result.is_audited,
@@ -75,7 +84,8 @@ def medians_as_json(result: RunResult) -> dict[str, Any]:
     figures = run_as_json(result)
     for target in figures["targets"]:
         target["trials"] = [
-            {name: trial[name] for name in TRIAL_KEYS} for trial in target["trials"]
+            {name: trial[name] for name in TRIAL_SUMMARY_JSON_KEYS}
+            for trial in target["trials"]
         ]
     return figures
 
@@ -97,16 +107,16 @@ def _target_json(result: RunResult, target: TargetResult) -> dict[str, Any]:
         "knee_sessions_per_s": target.knee_sessions_per_s,
         "is_sweep_aborted": target.is_sweep_aborted,
         "server_cores": {
-            one.name: one.allowance for one in cpu_limited_servers(target)
+            server.name: server.allowance for server in cpu_limited_servers(target)
         },
         "throughput": [
             _throughput_json(result, target, latency_ms)
-            for latency_ms in (latency_limits(result) if target.probes else ())
+            for latency_ms in (latency_limits_ms(result) if target.probes else ())
         ],
         "outages": [
             _outage_json(outage)
             for trial in target.trials
-            for outage in outages_of(target, trial)
+            for outage in outages_in_trial(target, trial)
         ],
         "probes": [_probe_json(probe) for probe in target.probes],
         "medians": {
@@ -114,7 +124,7 @@ def _target_json(result: RunResult, target: TargetResult) -> dict[str, Any]:
                 name: _median_json(target, load, metric)
                 for name, metric in result.metrics.items()
             }
-            for load in result.load_names
+            for load in result.load_level_names
         },
         "trials": [_trial_json(trial) for trial in target.trials],
         **_external_target_json(result, target),
@@ -126,11 +136,11 @@ def _external_target_json(result: RunResult, target: TargetResult) -> dict[str, 
     descriptor = target.descriptor
     if descriptor is None or target.name not in result.typed_manifest.external_targets:
         return {}
-    is_unknown = is_trust_unknown(descriptor)
+    is_unknown = has_unknown_validators(descriptor)
     return {
         "not_measured": dict.fromkeys(
-            RESOURCE_TOTAL_METRIC_NAMES if target.unmetered_scope else (),
-            target.unmetered_scope,
+            RESOURCE_TOTAL_METRIC_NAMES if target.unmetered_components_text else (),
+            target.unmetered_components_text,
         ),
         "limits_hit": [asdict(hit) for hit in target.limits_hit],
         "consensus": descriptor.consensus and asdict(descriptor.consensus),
@@ -145,7 +155,7 @@ def _throughput_json(
 ) -> dict[str, Any]:
     capacity = target_capacity(result, target, latency_ms)
     return {
-        "quantile": result.scenario.sweep_objective.order_quantile,
+        "quantile": result.scenario.slo_for_load_sweep.order_quantile,
         "within_ms": latency_ms,
         "orders_per_s": capacity and capacity.orders_per_s,
         "missed_at_orders_per_s": capacity and capacity.refused_per_s,
@@ -198,13 +208,13 @@ def _median_json(target: TargetResult, load: str, metric: Metric) -> dict[str, A
     }
 
 
-def _ratio_json(pair: TargetComparison) -> dict[str, Any]:
+def _target_comparison_json(pair: TargetComparison) -> dict[str, Any]:
     interval = pair.verdict.interval
     return {
-        "load": pair.load,
+        "load": pair.load_name,
         "metric": pair.metric.name,
-        "of": pair.left.name,
-        "to": pair.right.name,
+        "of": pair.numerator_target.name,
+        "to": pair.denominator_target.name,
         "ratio": pair.verdict.ratio,
         "interval": None if interval is None else [interval.low, interval.high],
         "finding": pair.verdict.outcome.value,
@@ -246,13 +256,13 @@ def _trial_json(trial: TrialResult) -> dict[str, Any]:
 
 
 def _audit_json(trial: TrialResult) -> dict[str, Any]:
-    counts = None if trial.orders is None else trial.orders.counts
+    counts = None if trial.orders is None else trial.orders.counts_by_category
     if trial.workload.is_builtin:
         return {"orders": counts}
     if counts is None:
         return {
             "orders": None,
-            "audit": workload_wording(trial.workload).unaudited_placeholder,
+            "audit": workload_wording(trial.workload).not_audited_text,
         }
     # The read-back has only keys, so it cannot show that a write was altered.
     return {"orders": {**counts, "altered": None}, "audit": "audited"}
@@ -289,7 +299,7 @@ def _cost_json(trial: TrialResult) -> dict[str, Any] | None:
     }
 
 
-def _traffic_json(component: ComponentCost) -> dict[str, float]:
+def _traffic_json(component: ComponentResourceUsage) -> dict[str, float]:
     sent = component.sent_bytes_per_order
     return {} if sent is None else {"sent_bytes_per_order": sent}
 
@@ -298,9 +308,9 @@ def _blocks_json(trial: TrialResult) -> dict[str, Any] | None:
     blocks = trial.blocks
     if blocks is None:
         return None
-    spent = blocks.verifying_cpu_s
+    cpu_s = blocks.verifying_cpu_s
     return {
-        **({} if spent is None else {"verifying_cpu_s": spent}),
+        **({} if cpu_s is None else {"verifying_cpu_s": cpu_s}),
         "count": len(blocks.final_s),
         **_pick_attributes(
             blocks, "median_interval_s longest_gap_s longest_gap_from_s"

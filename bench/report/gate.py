@@ -18,19 +18,19 @@ import dataclasses
 from dataclasses import dataclass
 
 from chandlery.bench.analysis.advice import fixed_rate_trials
-from chandlery.bench.analysis.objective import ServiceTotals
+from chandlery.bench.analysis.objective import SuccessAndLatencyStats
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.statistics import (
     ComparisonOutcome,
     estimate_trials_needed,
 )
 from chandlery.bench.analysis.terms import (
-    unaudited_writes,
+    unaudited_write_names,
     why_not_audited,
 )
 from chandlery.bench.analysis.trial import TrialResult
 from chandlery.bench.errors import BenchError, ExitCode
-from chandlery.bench.report.difference import RunDifference, metric_differences
+from chandlery.bench.report.difference import MetricDifference, metric_differences
 from chandlery.bench.results.document import (
     format_count,
     format_milliseconds,
@@ -38,12 +38,12 @@ from chandlery.bench.results.document import (
     join_with_and,
 )
 from chandlery.bench.workload.profile import WorkloadProfile
-from chandlery.bench.workload.shop import SHOP
+from chandlery.bench.workload.shop import SHOP_WORKLOAD
 
 TOO_FEW_TRIALS_PHRASE = "cannot be decided with"
 
 
-METRIC_BY_PRIMARY_NAME = {
+METRIC_NAME_BY_SCENARIO_ALIAS = {
     "place_order_latency_ms": "order_latency_ms_p50",
     "browse_latency_ms": "browse_latency_ms_p50",
     "goodput_orders_per_s": "goodput_orders_per_s",
@@ -70,14 +70,14 @@ class GateCondition:
         return self.holds is None and TOO_FEW_TRIALS_PHRASE in self.detail
 
 
-def evaluate_gate(
+def evaluate_gate_conditions(
     result: RunResult, earlier: RunResult | None, allow_unaudited: bool = False
 ) -> list[GateCondition]:
     """Evaluate the pass/fail conditions of `chandlery bench gate` for a run."""
     conditions = []
     for target in result.targets:
-        conditions.append(_measurement_condition(result, target))
-        unaudited = _unaudited_condition(result, target, allow_unaudited)
+        conditions.append(_fully_measured_condition(result, target))
+        unaudited = _missing_audit_condition(result, target, allow_unaudited)
         if result.workload.audited:
             conditions.append(_correctness_condition(target))
         conditions += filter(None, [unaudited])
@@ -102,8 +102,10 @@ def gate_exit_code(conditions: list[GateCondition]) -> ExitCode:
     return ExitCode.INVALID_MEASUREMENT
 
 
-def _measurement_condition(result: RunResult, target: TargetResult) -> GateCondition:
-    names = dict.fromkeys([*result.load_names, *(t.load_name for t in target.trials)])
+def _fully_measured_condition(result: RunResult, target: TargetResult) -> GateCondition:
+    names = dict.fromkeys(
+        [*result.load_level_names, *(t.load_name for t in target.trials)]
+    )
     missing_loads = [name for name in names if not target.valid_trials_at(name)]
     detail = "a valid trial at every load"
     if target.missing is not None:
@@ -132,14 +134,14 @@ def _correctness_condition(target: TargetResult) -> GateCondition:
     )
 
 
-def _unaudited_condition(
+def _missing_audit_condition(
     result: RunResult, target: TargetResult, is_allowed: bool
 ) -> GateCondition | None:
     """Return the condition for a target that was not audited, or None if it was. It is
     undecided, unless that is allowed or there are no writes to lose.
     """
     reason = why_not_audited(result.workload)
-    if names := not reason and unaudited_writes(result.workload):
+    if names := not reason and unaudited_write_names(result.workload):
         # The workload excludes these writes from its audit on purpose.
         reason, is_allowed = join_with_and(names), True
     if not reason:
@@ -159,8 +161,8 @@ def _slo_condition(result: RunResult, name: str, trial: TrialResult) -> GateCond
     orders = result.wording.count(slo_result.orders.count)
     sessions = format_count(slo_result.visits.count, "session")
     detail = (
-        f"{_describe_totals(slo_result.orders, orders, quantile)}; "
-        f"{_describe_totals(slo_result.visits, sessions, quantile)}; SLO: "
+        f"{_describe_success_and_latency(slo_result.orders, orders, quantile)}; "
+        f"{_describe_success_and_latency(slo_result.visits, sessions, quantile)}; SLO: "
         f"{format_percent(slo.success_share)}, {quantile} within "
         f"{format_milliseconds(slo.order_latency_ms)}"
     )
@@ -170,43 +172,51 @@ def _slo_condition(result: RunResult, name: str, trial: TrialResult) -> GateCond
     return GateCondition(name, slo_result.held, detail, ExitCode.CHECK_FAILED)
 
 
-def _describe_totals(served: ServiceTotals, total: str, quantile: str) -> str:
-    text = f"{format_percent(served.success_fraction)} of {total} served"
-    waited = served.quantile_ms
+def _describe_success_and_latency(
+    totals: SuccessAndLatencyStats, total: str, quantile: str
+) -> str:
+    text = f"{format_percent(totals.success_fraction)} of {total} served"
+    latency_ms = totals.quantile_ms
     return (
-        text if waited is None else f"{text}, {quantile} {format_milliseconds(waited)}"
+        text
+        if latency_ms is None
+        else f"{text}, {quantile} {format_milliseconds(latency_ms)}"
     )
 
 
-def _comparable_settings(result: RunResult) -> object:
+def _settings_that_must_match(result: RunResult) -> object:
     """Return what must be equal in two runs for `gate` to compare them. The code of a
     user's workload may differ, because its changes are what the gate tests.
     """
     if result.workload.is_builtin:
         return result.scenario.source
-    return dataclasses.replace(result.scenario, source="", workload=SHOP)
+    return dataclasses.replace(result.scenario, source="", workload=SHOP_WORKLOAD)
 
 
 def _regression_conditions(
-    result: RunResult, earlier: RunResult
+    result: RunResult, baseline: RunResult
 ) -> list[GateCondition]:
-    if _operation_mix(result.workload) != _operation_mix(earlier.workload):
+    if _operation_mix(result.workload) != _operation_mix(baseline.workload):
         raise BenchError(
             "the two runs are of different workloads: their operations or weights "
             "differ; compare them with: chandlery bench diff"
         )
-    if _comparable_settings(result) != _comparable_settings(earlier):
+    if _settings_that_must_match(result) != _settings_that_must_match(baseline):
         raise BenchError(
             "the two runs are of different scenarios: their figures are not "
             "comparable; compare them with: chandlery bench diff"
         )
-    changes = metric_differences(earlier, result)
-    declared = {METRIC_BY_PRIMARY_NAME.get(name) for name in result.scenario.primary}
-    if METRIC_BY_PRIMARY_NAME["browse_latency_ms"] in declared:
+    changes = metric_differences(baseline, result)
+    declared = {
+        METRIC_NAME_BY_SCENARIO_ALIAS.get(name) for name in result.scenario.primary
+    }
+    if METRIC_NAME_BY_SCENARIO_ALIAS["browse_latency_ms"] in declared:
         reads = {*result.workload.operation_names} - {
             *result.workload.write_operation_names
         }
-        declared |= {m.name for m in result.compared_metrics if m.operation in reads}
+        declared |= {
+            m.name for m in result.compared_metrics if m.operation_name in reads
+        }
     primary = declared & {d.metric.name for d in changes} or {
         d.metric.name for d in changes
     }
@@ -217,7 +227,7 @@ def _regression_conditions(
         if condition.holds is not None or difference.metric.name in primary
     ]
     for target in result.targets:
-        if target.unmetered_scope and "cpu_ms_per_order" in declared:
+        if target.unmetered_components_text and "cpu_ms_per_order" in declared:
             cpu = result.metrics["cpu_ms_per_order"]
             label = cpu.name if result.workload.is_builtin else cpu.label
             name, detail = f"{target.name} no worse: {label}", "not measured"
@@ -239,11 +249,11 @@ def _regression_conditions(
 def _operation_mix(workload: WorkloadProfile) -> tuple[object, ...]:
     if workload.is_builtin:
         return ()
-    return tuple(sorted(workload.operations, key=lambda one: one.name))
+    return tuple(sorted(workload.operations, key=lambda op: op.name))
 
 
 def _regression_condition(
-    result: RunResult, difference: RunDifference
+    result: RunResult, difference: MetricDifference
 ) -> GateCondition:
     """Return the condition that one metric did not get worse between two runs.
 
@@ -253,8 +263,9 @@ def _regression_condition(
     """
     verdict, margin = difference.verdict, result.scenario.trials.equivalence_ratio
     name = (
-        f"{difference.target} no worse: {difference.label or difference.metric.name}, "
-        f"{difference.load} load"
+        f"{difference.target} no worse: "
+        f"{difference.metric_label or difference.metric.name}, "
+        f"{difference.load_name} load"
     )
     detail, holds = difference.summary_sentence, None
     if difference.is_worse:
@@ -263,12 +274,15 @@ def _regression_condition(
         worst = verdict.interval.high
         if difference.metric.more_is_better:
             worst = 1 / verdict.interval.low if verdict.interval.low else margin + 1
-        if worst <= margin or verdict.outcome is not ComparisonOutcome.UNDISTINGUISHED:
+        if worst <= margin or verdict.outcome is not ComparisonOutcome.NOT_SIGNIFICANT:
             holds = True
     if holds is None:
-        needed = estimate_trials_needed(verdict, difference.trials, margin)
+        trials_needed = estimate_trials_needed(
+            verdict, difference.min_trial_count, margin
+        )
         detail += (
-            f"; {TOO_FEW_TRIALS_PHRASE} {format_count(difference.trials, 'trial')}, it "
-            f"takes {'about ' * (verdict.interval is not None)}{needed} in both runs"
+            f"; {TOO_FEW_TRIALS_PHRASE} "
+            f"{format_count(difference.min_trial_count, 'trial')}, it takes "
+            f"{'about ' * (verdict.interval is not None)}{trials_needed} in both runs"
         )
     return GateCondition(name, holds, detail, ExitCode.CHECK_FAILED)

@@ -6,26 +6,26 @@ from typing import Any
 
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.results.document import (
-    Block,
     BulletList,
     GroupHeading,
     Paragraph,
-    Row,
+    ReportBlock,
+    ReportRow,
+    ReportTable,
     Section,
-    Table,
     format_count,
     format_milliseconds,
     format_number,
     join_with_and,
 )
 
-TITLE = "Hosts"
+HOSTS_SECTION_TITLE = "Hosts"
 NOT_MEASURED = "not measured"
 GIB = 2**30
-Hosts = Mapping[str, Mapping[str, Any]]
+HostInfoByName = Mapping[str, Mapping[str, Any]]
 
 
-def cluster_description(result: RunResult) -> dict[str, Any] | None:
+def cluster_manifest_entry(result: RunResult) -> dict[str, Any] | None:
     """Return the manifest's description of the cluster, or None if there was none."""
     return result.typed_manifest.cluster
 
@@ -44,15 +44,19 @@ def cluster_caveats(result: RunResult, cluster: Mapping[str, Any]) -> Iterator[s
     """Yield what a reader must know about the cluster to interpret the results."""
     placements = cluster["placements"]
     parts = [f"The run used {hardware_summary(cluster)}"]
-    if shared := [n for n, at in placements.items() if len({*at.values()}) < len(at)]:
+    if shared := [
+        n
+        for n, host_of in placements.items()
+        if len({*host_of.values()}) < len(host_of)
+    ]:
         parts.append(f"components of {join_with_and(shared)} shared hosts")
-    used = {host for at in placements.values() for host in at.values()}
-    if used.intersection(cluster["generators"]):
+    used_hosts = {host for host_of in placements.values() for host in host_of.values()}
+    if used_hosts.intersection(cluster["generators"]):
         parts.append("the load generator shared a host with the targets")
     if external_names := [t.name for t in result.targets if t.name not in placements]:
         parts.append(f"{join_with_and(external_names)} ran on unknown hardware")
     yield f"{'; '.join(parts)}."
-    hosts = [cluster["hosts"][name] for name in used]
+    hosts = [cluster["hosts"][name] for name in used_hosts]
     if len({(host["cpu"], host["cores"]) for host in hosts}) > 1:
         yield "The hosts' hardware differs, so the placement affects the comparison."
     if any(host["filesystem"] in ("tmpfs", "ramfs") for host in hosts):
@@ -61,9 +65,9 @@ def cluster_caveats(result: RunResult, cluster: Mapping[str, Any]) -> Iterator[s
 
 def hosts_section(result: RunResult) -> Section:
     """Return the section on placement, hardware, round trips and resource use."""
-    if (cluster := cluster_description(result)) is None:
-        return Section(TITLE, [])
-    blocks: list[Block] = [
+    if (cluster := cluster_manifest_entry(result)) is None:
+        return Section(HOSTS_SECTION_TITLE, [])
+    blocks: list[ReportBlock] = [
         BulletList(cluster["why"]),
         _hardware_table(cluster["hosts"]),
         _round_trip_table(cluster["hosts"]),
@@ -73,7 +77,7 @@ def hosts_section(result: RunResult) -> Section:
             "latencies, which each load generator measures on its own clock.",
             "soft",
         ),
-        _component_table(result, cluster["placements"]),
+        _component_resource_use_table(result, cluster["placements"]),
         Paragraph(
             f"Per-{result.wording.singular_noun} figures are medians over the valid "
             "trials at the first load. Network traffic is the TCP payload that a "
@@ -81,11 +85,11 @@ def hosts_section(result: RunResult) -> Section:
             "soft",
         ),
     ]
-    return Section(TITLE, blocks, is_published=True)
+    return Section(HOSTS_SECTION_TITLE, blocks, appears_in_markdown=True)
 
 
-def _hardware_table(hosts: Hosts) -> Table:
-    rows: list[Row] = [
+def _hardware_table(hosts: HostInfoByName) -> ReportTable:
+    rows: list[ReportRow] = [
         [
             *(name, host["cpu"], str(host["cores"])),
             f"{format_number(host['memory_bytes'] / GIB)} GiB",
@@ -96,11 +100,11 @@ def _hardware_table(hosts: Hosts) -> Table:
         for name, host in hosts.items()
     ]
     header = ("host", "CPU", "cores", "memory", "kernel", "fsync", "clock offset")
-    return Table(header, rows, is_sortable=False)
+    return ReportTable(header, rows, is_sortable=False)
 
 
-def _round_trip_table(hosts: Hosts) -> Table:
-    rows: list[Row] = [
+def _round_trip_table(hosts: HostInfoByName) -> ReportTable:
+    rows: list[ReportRow] = [
         [
             source,
             *(
@@ -112,20 +116,20 @@ def _round_trip_table(hosts: Hosts) -> Table:
         ]
         for source in hosts
     ]
-    return Table(
+    return ReportTable(
         ["round trip", *hosts], rows if len(hosts) > 1 else [], is_sortable=False
     )
 
 
-def _component_table(
+def _component_resource_use_table(
     result: RunResult, placements: Mapping[str, Mapping[str, str]]
-) -> Table:
-    rows: list[Row] = []
+) -> ReportTable:
+    rows: list[ReportRow] = []
     for target in result.measured_targets:
         if target.name in placements:
             rows.append(GroupHeading(target.name))
             rows += [
-                [name, host, *_per_order_cells(result, target, name)]
+                [name, host, *_resource_use_per_order_cells(result, target, name)]
                 for name, host in placements[target.name].items()
             ]
     per = f"per {result.wording.singular_noun}"
@@ -133,22 +137,22 @@ def _component_table(
         *("component", "host", f"CPU {per}, ms"),
         *(f"disk {per}, kB", f"network {per}, kB"),
     )
-    return Table(header, rows, is_sortable=False)
+    return ReportTable(header, rows, is_sortable=False)
 
 
-def _per_order_cells(
+def _resource_use_per_order_cells(
     result: RunResult, target: TargetResult, name: str
 ) -> Iterator[str]:
     costs = [
         trial.cost
-        for trial in target.valid_trials_at(result.load_names[0])
+        for trial in target.valid_trials_at(result.load_level_names[0])
         if trial.cost
     ]
-    parts = [part for cost in costs for part in cost.components if part.name == name]
+    usages = [c for cost in costs for c in cost.components if c.name == name]
     for values, unit in (
-        ([part.cpu_ms_per_order for part in parts], 1),
-        ([part.written_bytes_per_order for part in parts], 1000),
-        ([part.sent_bytes_per_order for part in parts], 1000),
+        ([c.cpu_ms_per_order for c in usages], 1),
+        ([c.written_bytes_per_order for c in usages], 1000),
+        ([c.sent_bytes_per_order for c in usages], 1000),
     ):
         known_values = [value / unit for value in values if value is not None]
         yield (

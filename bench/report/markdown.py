@@ -5,15 +5,15 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 
 from chandlery.bench.results.document import (
-    Block,
     BulletList,
-    Cell,
     Chart,
     GroupHeading,
     Heading,
     Paragraph,
-    Row,
-    Table,
+    ReportBlock,
+    ReportCell,
+    ReportRow,
+    ReportTable,
 )
 
 MARKUP_PATTERN = re.compile(r"[\\`*~<>&#$\[\]]|(?<![^\W_])_|_(?![^\W_])")
@@ -29,26 +29,32 @@ def escape_markdown(text: str) -> str:
     return "".join(parts).replace("|", "&#124;")
 
 
-def map_text(blocks: Iterable[Block], change: Callable[[str], str]) -> list[Block]:
-    """Apply `change` to all text of the blocks that appears in Markdown."""
-    return [_map_block_text(block, change) for block in blocks]
+def transform_report_text(
+    blocks: Iterable[ReportBlock], transform: Callable[[str], str]
+) -> list[ReportBlock]:
+    """Apply `transform` to all text of the blocks that appears in Markdown."""
+    return [_transform_block_text(block, transform) for block in blocks]
 
 
-def _map_block_text(block: Block, change: Callable[[str], str]) -> Block:
+def _transform_block_text(
+    block: ReportBlock, transform: Callable[[str], str]
+) -> ReportBlock:
     match block:
         case Heading(text) | Paragraph(text):
-            return replace(block, text=change(text))
+            return replace(block, text=transform(text))
         case BulletList(lines):
-            return BulletList([*map(change, lines)])
+            return BulletList([*map(transform, lines)])
         case Chart(title, caption):
-            return replace(block, title=change(title), caption=change(caption))
-        case Table(header, rows):
-            rows = [_map_row_text(row, change) for row in rows]
-            return replace(block, header=[*map(change, header)], rows=rows)
+            return replace(block, title=transform(title), caption=transform(caption))
+        case ReportTable(header, rows):
+            rows = [_transform_row_text(row, transform) for row in rows]
+            return replace(block, header=[*map(transform, header)], rows=rows)
     return block
 
 
-def _map_row_text(row: Row, change: Callable[[str], str]) -> Row:
+def _transform_row_text(row: ReportRow, transform: Callable[[str], str]) -> ReportRow:
     if isinstance(row, GroupHeading):
-        return GroupHeading(change(row[0]))
-    return [change(cell.text if isinstance(cell, Cell) else cell) for cell in row]
+        return GroupHeading(transform(row[0]))
+    return [
+        transform(cell.text if isinstance(cell, ReportCell) else cell) for cell in row
+    ]

@@ -4,140 +4,145 @@ from collections.abc import Sequence
 
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.terms import (
-    has_uncounted_reads,
+    throughput_excludes_reads,
 )
 from chandlery.bench.analysis.trial import TrialResult
 from chandlery.bench.report.caveats import (
-    calibration_sentence,
-    scheduling_sentence,
+    describe_generator_calibration,
+    describe_generator_scheduling,
 )
-from chandlery.bench.report.hosts import cluster_description
+from chandlery.bench.report.hosts import cluster_manifest_entry
 from chandlery.bench.results.document import (
     METRIC_LABELS,
     NOT_AVAILABLE,
-    Cell,
-    Code,
+    CodeBlock,
     CollapsedDetails,
     Paragraph,
-    Row,
+    ReportCell,
+    ReportRow,
+    ReportTable,
     Section,
-    Table,
     format_number,
     number_cell,
 )
-from chandlery.bench.results.folder import READ_CPU_MS_KEY
+from chandlery.bench.results.folder import CPU_MS_PER_READ_KEY
 
 
-def rerun_of(target: TargetResult, trial: TrialResult) -> TrialResult | None:
+def find_rerun_of_trial(target: TargetResult, trial: TrialResult) -> TrialResult | None:
     """Return the trial that repeated an invalid trial, or None if there was none."""
     key = trial.load_name, trial.repetition
-    later = (one for one in target.trials if one.number > trial.number)
-    return next((one for one in later if (one.load_name, one.repetition) == key), None)
+    later = (t for t in target.trials if t.number > trial.number)
+    return next((t for t in later if (t.load_name, t.repetition) == key), None)
 
 
-def rejected_trials_table(result: RunResult) -> Table:
-    rows: list[Row] = []
+def rejected_trials_table(result: RunResult) -> ReportTable:
+    rows: list[ReportRow] = []
     for target in result.measured_targets:
         for trial in (trial for trial in target.trials if not trial.is_valid):
             reasons = "; ".join(
                 gate.result_sentence for gate in trial.gates if not gate.passes
             )
-            rerun = rerun_of(target, trial)
-            then = "no" if rerun is None else f"as trial {rerun.number}"
+            rerun = find_rerun_of_trial(target, trial)
+            rerun_text = "no" if rerun is None else f"as trial {rerun.number}"
             rows.append(
-                [target.name, str(trial.number), trial.load_name, reasons, then]
+                [target.name, str(trial.number), trial.load_name, reasons, rerun_text]
             )
     resumed = "yes" if result.typed_manifest.resumed else "no"
     rows += [
         [lost.target, lost.trial, NOT_AVAILABLE, lost.reason, resumed]
         for lost in result.typed_manifest.lost_workers
     ]
-    return Table(("target", "trial", "load", "reason", "repeated"), rows)
+    return ReportTable(("target", "trial", "load", "reason", "repeated"), rows)
 
 
 def method_section(result: RunResult) -> Section:
     primary = ", ".join(_primary_metric_names(result))
-    machine = "Coordinating machine" if cluster_description(result) else "Machine"
+    machine = "Coordinating machine" if cluster_manifest_entry(result) else "Machine"
     return Section(
         "Method",
         [
             Paragraph(f"Primary metrics, declared before the run: {primary}."),
-            Paragraph(f"{calibration_sentence(result)} {scheduling_sentence(result)}"),
+            Paragraph(
+                f"{describe_generator_calibration(result)} "
+                f"{describe_generator_scheduling(result)}"
+            ),
             CollapsedDetails("Trials", [_trial_table(result)]),
             CollapsedDetails("Validity gates", [_validity_table(result)]),
             CollapsedDetails(f"{machine} and versions", [_machine_table(result)]),
             CollapsedDetails("Provisioning", [_provisioning_table(result)]),
-            CollapsedDetails("Scenario", [Code(result.scenario.source)]),
+            CollapsedDetails("Scenario", [CodeBlock(result.scenario.source)]),
         ],
-        is_published=True,
+        appears_in_markdown=True,
     )
 
 
 def _primary_metric_names(result: RunResult) -> list[str]:
     """Name the scenario's primary metrics that apply to the workload."""
-    workload, terms, names = result.workload, result.wording, METRIC_LABELS
+    workload, wording, names = result.workload, result.wording, METRIC_LABELS
     if not workload.is_builtin:
         names = names | {
-            "place_order_latency_ms": f"{terms.singular_noun} latency",
-            "browse_latency_ms": "read latency" * has_uncounted_reads(workload),
-            "cpu_ms_per_order": f"CPU per {terms.singular_noun}",
-            "orders_lost": f"{terms.plural_noun} lost"
+            "place_order_latency_ms": f"{wording.singular_noun} latency",
+            "browse_latency_ms": "read latency" * throughput_excludes_reads(workload),
+            "cpu_ms_per_order": f"CPU per {wording.singular_noun}",
+            "orders_lost": f"{wording.plural_noun} lost"
             * bool(workload.write_operation_names),
         }
     return [names[name] for name in result.scenario.primary if names[name]]
 
 
-def _trial_table(result: RunResult) -> Table:
+def _trial_table(result: RunResult) -> ReportTable:
     """Return a table of all trials, with the reasons for rejecting invalid ones."""
-    rows: list[Row] = []
+    rows: list[ReportRow] = []
     for target in result.measured_targets:
         for trial in target.trials:
-            bad = [gate.result_sentence for gate in trial.gates if not gate.passes]
+            reasons = [gate.result_sentence for gate in trial.gates if not gate.passes]
             failed = [check.name for check in trial.checks if check.passed is False]
             rows.append(
                 [
                     *(target.name, number_cell(trial.number), trial.load_name),
                     *(number_cell(trial.repetition), str(trial.seed)),
-                    _verdict_cell("INVALID", bad, "valid"),
-                    Cell(result.wording.unaudited_placeholder, None, "note")
+                    _pass_or_fail_cell("INVALID", reasons, "valid"),
+                    ReportCell(result.wording.not_audited_text, None, "note")
                     if trial.unaudited_reason
-                    else _verdict_cell("FAILED", failed, "pass"),
+                    else _pass_or_fail_cell("FAILED", failed, "pass"),
                 ]
             )
     header = ("target", "trial", "load", "repetition", "seed", "measurement", "checks")
-    return Table(header, rows)
+    return ReportTable(header, rows)
 
 
-def _verdict_cell(bad: str, reasons: Sequence[str], good: str) -> Cell:
+def _pass_or_fail_cell(
+    fail_label: str, reasons: Sequence[str], pass_label: str
+) -> ReportCell:
     if reasons:
-        return Cell(f"{bad}: {'; '.join(reasons)}", None, "bad")
-    return Cell(good, None, "good")
+        return ReportCell(f"{fail_label}: {'; '.join(reasons)}", None, "bad")
+    return ReportCell(pass_label, None, "good")
 
 
-def _validity_table(result: RunResult) -> Table:
-    rows: list[Row] = [
+def _validity_table(result: RunResult) -> ReportTable:
+    rows: list[ReportRow] = [
         [
             *(target.name, str(trial.number), gate.name),
             *(
                 f"{format_number(value)} {gate.unit}"
                 for value in (gate.found, gate.allowed)
             ),
-            Cell("holds", None, "good")
+            ReportCell("holds", None, "good")
             if gate.passes
-            else Cell("INVALID", None, "bad"),
+            else ReportCell("INVALID", None, "bad"),
         ]
         for target in result.measured_targets
         for trial in target.trials
         for gate in trial.gates
     ]
-    return Table(("target", "trial", "gate", "found", "allowed", "verdict"), rows)
+    return ReportTable(("target", "trial", "gate", "found", "allowed", "verdict"), rows)
 
 
-def _machine_table(result: RunResult) -> Table:
+def _machine_table(result: RunResult) -> ReportTable:
     machine = dict(result.manifest["machine"])
     fsync = machine.pop("fsync_ms")
     worst = f"worst of 40 {format_number(fsync['worst'])} ms"
-    rows: list[Row] = [
+    rows: list[ReportRow] = [
         *([name.replace("_", " "), str(value)] for name, value in machine.items()),
         ["fsync of 4 KiB", f"median {format_number(fsync['median'])} ms, {worst}"],
         *([f"package {name}", v] for name, v in result.typed_manifest.packages.items()),
@@ -148,13 +153,13 @@ def _machine_table(result: RunResult) -> Table:
             for name, version in target.descriptor.software.items()
         ),
     ]
-    return Table(("what", "value"), rows, is_sortable=False)
+    return ReportTable(("what", "value"), rows, is_sortable=False)
 
 
-def _provisioning_table(result: RunResult) -> Table:
+def _provisioning_table(result: RunResult) -> ReportTable:
     """Return a table of each target's startup time and provisioning statistics."""
-    labels = {} if result.workload.is_builtin else {READ_CPU_MS_KEY: "read_cpu_ms"}
-    rows: list[Row] = [
+    labels = {} if result.workload.is_builtin else {CPU_MS_PER_READ_KEY: "read_cpu_ms"}
+    rows: list[ReportRow] = [
         [target.name, labels.get(name, name), format_number(value)]
         for target in result.measured_targets
         for name, value in {
@@ -162,4 +167,4 @@ def _provisioning_table(result: RunResult) -> Table:
             **target.representative_trial.typed_metadata.provisioning,
         }.items()
     ]
-    return Table(("target", "figure", "value"), rows)
+    return ReportTable(("target", "figure", "value"), rows)

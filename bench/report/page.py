@@ -1,7 +1,7 @@
 """Writes a run's report for a browser, as a Markdown page, and for a terminal.
 
     write_html_report(result, run.path / "report.html")
-    publish(result, Path("results"))
+    publish_report(result, Path("results"))
     print("\\n".join(summary_lines(result)))
 
 All three formats open with the same sentence, table and caveats. The HTML page loads
@@ -39,26 +39,26 @@ from chandlery.bench.report.charts import (
 )
 from chandlery.bench.report.figures import medians_as_json
 from chandlery.bench.report.headline import headline_table
-from chandlery.bench.report.hosts import cluster_description, hardware_summary
-from chandlery.bench.report.markdown import escape_markdown, map_text
+from chandlery.bench.report.hosts import cluster_manifest_entry, hardware_summary
+from chandlery.bench.report.markdown import escape_markdown, transform_report_text
 from chandlery.bench.report.regions import region_lines
 from chandlery.bench.report.scaling import is_scaling_run, scaling_chart, scaling_table
 from chandlery.bench.report.sections import detail_sections
 from chandlery.bench.report.summary import (
-    advice_for_run,
+    describe_run_problems,
     is_smoke_run,
     opening_summary,
-    run_problems,
+    recommend_targets,
 )
 from chandlery.bench.results.descriptor import topology_diagram
 from chandlery.bench.results.document import (
-    Block,
     BulletList,
     Chart,
     Heading,
     Paragraph,
+    ReportBlock,
+    ReportTable,
     Section,
-    Table,
     as_html,
     as_markdown,
     as_terminal_lines,
@@ -100,14 +100,14 @@ def report_title(result: RunResult) -> str:
 
 def headline_charts(result: RunResult) -> list[Chart]:
     """Return the charts at the top of the report. Each is also available as a
-    standalone image, through its `svg` and `file` attributes.
+    standalone image, through its `svg` and `svg_file_name` attributes.
     """
     first = scaling_chart(result) if is_scaling_run(result) else None
     first = first or load_sweep_chart(result) or latency_chart(result)
     return [c for c in (first, daily_load_chart(result), fault_chart(result)) if c]
 
 
-def summary_table(result: RunResult) -> Table:
+def summary_table(result: RunResult) -> ReportTable:
     """Return the table at the top of the report."""
     return scaling_table(result) if is_scaling_run(result) else headline_table(result)
 
@@ -126,7 +126,7 @@ def machine_label(manifest: Mapping[str, Any]) -> str:
 
 
 def _run_conditions_text(result: RunResult) -> str:
-    manifest, cluster = result.manifest, cluster_description(result)
+    manifest, cluster = result.manifest, cluster_manifest_entry(result)
     workload = result.workload
     name = workload.digests[0].path if workload.digests else workload.name
     local = machine_label(manifest), result.typed_manifest.machine.kernel
@@ -142,12 +142,14 @@ def _run_conditions_text(result: RunResult) -> str:
     )
 
 
-def _with_interval_note(table: Table) -> list[Block]:
+def _table_with_confidence_note(table: ReportTable) -> list[ReportBlock]:
     has_intervals = any("[" in str(cell) for row in table.rows for cell in row[1:])
     return [table, Paragraph(CONFIDENCE_INTERVAL_NOTE if has_intervals else "", "soft")]
 
 
-def _caveat_blocks(result: RunResult, shared: Collection[str] = ()) -> list[Block]:
+def _caveat_blocks(
+    result: RunResult, shared: Collection[str] = ()
+) -> list[ReportBlock]:
     lines = [line for line in main_caveats(result) if line not in shared]
     lines += [SHARED_CAVEATS_NOTE] * bool(shared)
     return [Heading("Limits"), BulletList(lines)] if lines else []
@@ -156,7 +158,7 @@ def _caveat_blocks(result: RunResult, shared: Collection[str] = ()) -> list[Bloc
 def write_html_report(result: RunResult, path: Path) -> Path:
     """Write the report for a browser and return its path."""
     title, (headline, reason) = escape(report_title(result)), opening_summary(result)
-    problems = as_html([BulletList(run_problems(result))])
+    problems = as_html([BulletList(describe_run_problems(result))])
     sections = "\n".join(
         f"<section><h2>{escape(section.title)}</h2>{content}</section>"
         for section in detail_sections(result)
@@ -171,13 +173,13 @@ def write_html_report(result: RunResult, path: Path) -> Path:
         '<!doctype html>\n<html lang="en"><head><meta charset="utf-8">'
         '<meta name="viewport" content="width=device-width, initial-scale=1">'
         f"<title>{title}</title><style>{style}</style></head><body><main>\n"
-        f"<h1{_advice_attributes(result)}>{title}</h1>"
+        f"<h1{_recommendation_html_attributes(result)}>{title}</h1>"
         f'<p class="soft">{escape(_run_conditions_text(result))} '
         f"{_status_badges(result)}</p>"
         f'<p class="lead"><b>{escape(headline)}</b> {escape(reason)}</p>'
         + (problems and f'<div class="box bad">{problems}</div>')
         + '<div class="first"><div>'
-        + f"{as_html(_with_interval_note(summary_table(result)))}</div>"
+        + f"{as_html(_table_with_confidence_note(summary_table(result)))}</div>"
         f"<div>{as_html(headline_charts(result))}</div></div>{as_html(_caveat_blocks(result))}"
         f'<p class="soft">Reproduce: <code>{REPRODUCE_COMMAND}</code></p>\n'
         f"{sections}{_topology_section(result)}</main><script>{script}</script></body></html>\n"
@@ -186,17 +188,17 @@ def write_html_report(result: RunResult, path: Path) -> Path:
     return path
 
 
-def _advice_attributes(result: RunResult) -> str:
+def _recommendation_html_attributes(result: RunResult) -> str:
     """Return the recommendation as HTML `data-` attributes, so that programs can read
     it without parsing the report's text.
     """
-    if result.is_abridged or is_smoke_run(result):
+    if result.has_only_medians or is_smoke_run(result):
         return ""
-    advice = advice_for_run(result)
+    advice = recommend_targets(result)
     fields = {
         "case": advice.kind.name.lower(),
-        "trusting": " ".join(advice.for_trusted_operator.winner_names),
-        "shared": " ".join(advice.for_shared_control.winner_names),
+        "trusting": " ".join(advice.best_if_operator_trusted.winner_names),
+        "shared": " ".join(advice.best_if_operator_untrusted.winner_names),
     }
     return "".join(f' data-{name}="{escape(value)}"' for name, value in fields.items())
 
@@ -206,21 +208,20 @@ def _topology_section(result: RunResult) -> str:
     descriptors = [
         target.descriptor for target in result.measured_targets if target.descriptor
     ]
-    drawings = [
-        topology_diagram(one.as_json()) for one in descriptors if one.components
-    ]
-    for each in () if result.workload.is_builtin else drawings:
-        each["parts"][0]["label"] = "Clients"
-    if not drawings:
+    diagrams = [topology_diagram(d.as_json()) for d in descriptors if d.components]
+    for diagram in () if result.workload.is_builtin else diagrams:
+        diagram["parts"][0]["label"] = "Clients"
+    if not diagrams:
         return ""
-    drawing = files("chandlery.bench.live") / "static" / "picture.js"
+    script = files("chandlery.bench.live") / "static" / "picture.js"
     boxes = [
-        f'<div data-picture="{escape(json.dumps(each))}"></div>' for each in drawings
+        f'<div data-picture="{escape(json.dumps(diagram))}"></div>'
+        for diagram in diagrams
     ]
     return (
         f"<section><h2>{TOPOLOGIES_TITLE}</h2>"
         f'<div class="pictures">{"".join(boxes)}</div></section>\n'
-        f'<script type="module">{drawing.read_text(encoding="utf-8")}'
+        f'<script type="module">{script.read_text(encoding="utf-8")}'
         f"{DRAW_TOPOLOGIES_SCRIPT}</script>\n"
     )
 
@@ -239,7 +240,9 @@ def _status_badges(result: RunResult) -> str:
     elif result.workload.is_builtin or result.is_audited:
         badges["passed"] = ("all checks pass", "good")
     else:
-        is_partly = any(t.orders for one in result.measured_targets for t in one.trials)
+        is_partly = any(
+            t.orders for target in result.measured_targets for t in target.trials
+        )
         badges["unaudited"] = (f"{'in part ' * is_partly}not audited", "note")
     spans = (
         f'<span class="badge {tone}" data-badge="{name}">{escape(text)}</span>'
@@ -248,7 +251,7 @@ def _status_badges(result: RunResult) -> str:
     return " ".join(spans)
 
 
-def publish(result: RunResult, folder: Path) -> Path:
+def publish_report(result: RunResult, folder: Path) -> Path:
     """Publish a benchmark run in `folder`, and return the path of its Markdown page.
 
     The data files are written first. The page and its charts are then generated from
@@ -273,21 +276,21 @@ def publish(result: RunResult, folder: Path) -> Path:
                 shutil.copyfile(result.folder / name, folder / name)
     if not is_published(result.folder):
         save_results(result, folder)
-    if not result.is_abridged:
+    if not result.has_only_medians:
         write_json(folder / FIGURES_FILE, medians_as_json(result))
     if folder.resolve() != result.folder.resolve():
-        _remove_workload_path(folder, result.workload.file)
+        _redact_published_workload_path(folder, result.workload.file)
     published = read_run(RunFolder.open(folder))
     for name in PUBLISHED_SVGS if had_page else ():
         (folder / name).unlink(missing_ok=True)
     for chart in headline_charts(published):
-        (folder / chart.file).write_text(chart.svg, encoding="utf-8")
+        (folder / chart.svg_file_name).write_text(chart.svg, encoding="utf-8")
     page = folder / "README.md"
     page.write_text(markdown_report(published), encoding="utf-8")
     return page
 
 
-def _remove_workload_path(folder: Path, file: str) -> None:
+def _redact_published_workload_path(folder: Path, file: str) -> None:
     """Shorten the workload's path in the published data files to the file's name."""
     if not file:
         return
@@ -313,33 +316,33 @@ def markdown_report(result: RunResult, shared: Collection[str] = ()) -> str:
     """
     headline, reason = opening_summary(result)
     names = [MANIFEST_FILE, "scenario.toml", FIGURES_FILE] + [RESULTS_FILE] * (
-        not result.is_abridged
+        not result.has_only_medians
     )
     names += [COST_FILE] * (result.folder / COST_FILE).is_file()
     # The shop's text holds no names that a user chose, and may contain Markdown.
-    safe = str if result.workload.is_builtin else escape_markdown
-    first: list[Block] = [
-        BulletList(run_problems(result)),
-        *_with_interval_note(summary_table(result)),
+    escape_text = str if result.workload.is_builtin else escape_markdown
+    intro: list[ReportBlock] = [
+        BulletList(describe_run_problems(result)),
+        *_table_with_confidence_note(summary_table(result)),
         *headline_charts(result),
         *_caveat_blocks(result, shared),
     ]
-    first = [
-        Paragraph(safe(_run_conditions_text(result))),
-        Paragraph(f"**{safe(headline)}** {safe(reason)}".strip()),
-        *map_text(first, safe),
+    intro = [
+        Paragraph(escape_text(_run_conditions_text(result))),
+        Paragraph(f"**{escape_text(headline)}** {escape_text(reason)}".strip()),
+        *transform_report_text(intro, escape_text),
         Paragraph(
             f"Reproduce: `{REPRODUCE_COMMAND}`. "
             f"Data: {', '.join(f'[{name}]({name})' for name in names)}."
         ),
     ]
     published = [
-        Section(one.title, map_text(one.blocks, safe))
-        for one in detail_sections(result, shared)
-        if one.is_published
+        Section(section.title, transform_report_text(section.blocks, escape_text))
+        for section in detail_sections(result, shared)
+        if section.appears_in_markdown
     ]
     return (
-        f"# {report_title(result)}\n\n{as_markdown([Section('', first), *published])}"
+        f"# {report_title(result)}\n\n{as_markdown([Section('', intro), *published])}"
     )
 
 
@@ -350,7 +353,7 @@ def summary_lines(result: RunResult) -> list[str]:
     )
     paragraphs = [
         [report_title(result), *sentence],
-        run_problems(result),
+        describe_run_problems(result),
         region_lines(result),
         as_terminal_lines([summary_table(result)]),
         [f"- {line}" for line in main_caveats(result)[:TERMINAL_CAVEATS_MAX]],

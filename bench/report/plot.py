@@ -48,12 +48,12 @@ def linear_axis(title: str, values: Iterable[float], low: float | None = 0.0) ->
     low = min(all_values) if low is None else low
     high = max(all_values)
     high = high + (high - low or 1.0) * 0.05
-    rough = (high - low) / TICK_COUNT
-    power = 10 ** math.floor(math.log10(rough))
-    step = next(size * power for size in (1, 2, 5, 10) if size * power >= rough)
+    raw_step = (high - low) / TICK_COUNT
+    power = 10 ** math.floor(math.log10(raw_step))
+    step = next(size * power for size in (1, 2, 5, 10) if size * power >= raw_step)
     first, last = math.ceil(low / step), math.floor(high / step)
     tick_values = [step * count for count in range(first, last + 1)]
-    return Axis(title, low, high, [(at, f"{at:,.6g}") for at in tick_values])
+    return Axis(title, low, high, [(tick, f"{tick:,.6g}") for tick in tick_values])
 
 
 def logarithmic_axis(title: str, values: Iterable[float]) -> Axis:
@@ -65,7 +65,7 @@ def logarithmic_axis(title: str, values: Iterable[float]) -> Axis:
     digits = (1, 2, 5) if high / low < 500 else (1,)
     powers = range(math.floor(math.log10(low)), math.ceil(math.log10(high)) + 1)
     tick_values = [digit * 10.0**power for power in powers for digit in digits]
-    ticks = [(at, f"{at:,g}") for at in tick_values if low <= at <= high]
+    ticks = [(tick, f"{tick:,g}") for tick in tick_values if low <= tick <= high]
     return Axis(title, low, high, ticks, is_log=True)
 
 
@@ -89,7 +89,7 @@ class Plot:
         """Connect the points with a line. If `dots` is not 0, also draw a dot of that
         size at each point.
         """
-        path = "L".join(map(self._coordinates, points))
+        path = "L".join(map(self._svg_coordinates, points))
         style = (
             'stroke-width="1.5" stroke-dasharray="5 4"'
             if dashed
@@ -104,7 +104,7 @@ class Plot:
         self, points: Sequence[Point], colour: str, size: float, opacity: float = 1
     ) -> None:
         """Draw a dot at each point, all in one SVG path."""
-        path = "".join(f"M{self._coordinates(point)}h0" for point in points)
+        path = "".join(f"M{self._svg_coordinates(point)}h0" for point in points)
         style = f'stroke="{colour}" stroke-width="{size}" stroke-linecap="round"'
         if path:
             self._add_path(path, f'{style} opacity="{opacity}"')
@@ -134,7 +134,7 @@ class Plot:
         self, at: float, low: float, high: float, colour: str
     ) -> None:
         """Draw a vertical line."""
-        ends = [self._coordinates((at, low)), self._coordinates((at, high))]
+        ends = [self._svg_coordinates((at, low)), self._svg_coordinates((at, high))]
         self._add_path(f"M{ends[0]}L{ends[1]}", f'stroke="{colour}" stroke-width="1.5"')
 
     def draw_horizontal_line(self, value: float, label: str = "") -> None:
@@ -194,7 +194,7 @@ class Plot:
             f"{grid}{''.join(self._shapes)}</svg>{''.join(labels)}"
         )
 
-    def _coordinates(self, point: Point) -> str:
+    def _svg_coordinates(self, point: Point) -> str:
         return (
             f"{self._x_axis.position_percent(point[0]):.2f} "
             f"{100 - self._y_axis.position_percent(point[1]):.2f}"
@@ -211,14 +211,16 @@ def _svg_text(
     return text and f'<text {position} text-anchor="{anchor}">{escape(text)}</text>'
 
 
-def stacked_html(plots: Sequence[Plot], colours: Mapping[str, str]) -> str:
+def stacked_plots_html(plots: Sequence[Plot], colours: Mapping[str, str]) -> str:
     """Return HTML for plots stacked vertically. Only the bottom plot shows the x
     axis.
     """
-    return legend(colours) + "".join(p.html(has_x=p is plots[-1]) for p in plots)
+    return legend_html(colours) + "".join(p.html(has_x=p is plots[-1]) for p in plots)
 
 
-def stacked_svg(title: str, plots: Sequence[Plot], colours: Mapping[str, str]) -> str:
+def stacked_plots_svg(
+    title: str, plots: Sequence[Plot], colours: Mapping[str, str]
+) -> str:
     """Return a standalone SVG file with plots stacked vertically. Only the bottom plot
     shows the x axis.
     """
@@ -249,7 +251,7 @@ def stacked_svg(title: str, plots: Sequence[Plot], colours: Mapping[str, str]) -
     )
 
 
-def legend(colours: Mapping[str, str]) -> str:
+def legend_html(colours: Mapping[str, str]) -> str:
     """Return the HTML legend for a mapping of names to colours."""
     parts = (
         f'<span><i style="background:{colour}"></i>{escape(name)}</span>'

@@ -16,14 +16,16 @@ from chandlery.bench.analysis.statistics import (
 )
 from chandlery.bench.results.document import (
     NOT_AVAILABLE,
-    Cell,
-    Row,
-    Table,
+    ReportCell,
+    ReportRow,
+    ReportTable,
     format_number,
 )
 
-OUTCOME_LABELS = {finding: finding.value for finding in ComparisonOutcome} | {
-    ComparisonOutcome.UNDISTINGUISHED: "not significant",
+COMPARISON_OUTCOME_LABELS = {
+    outcome: outcome.value for outcome in ComparisonOutcome
+} | {
+    ComparisonOutcome.NOT_SIGNIFICANT: "not significant",
     ComparisonOutcome.TOO_FEW_TRIALS: "too few trials",
 }
 """The text that the report shows for each outcome of a statistical comparison."""
@@ -32,15 +34,15 @@ OUTCOME_LABELS = {finding: finding.value for finding in ComparisonOutcome} | {
 @dataclass(frozen=True, slots=True)
 class TargetComparison:
     """A comparison of one metric between two deployments at one load level. The ratio
-    is the value of `left` divided by the value of `right`.
+    is the value of `numerator_target` divided by the value of `denominator_target`.
     """
 
-    load: str
+    load_name: str
     metric: Metric
-    left: TargetResult
-    right: TargetResult
+    numerator_target: TargetResult
+    denominator_target: TargetResult
     verdict: MedianComparison
-    trials: tuple[int, int]
+    trial_counts: tuple[int, int]
 
 
 def compare_targets(
@@ -64,9 +66,9 @@ def compare_targets(
 
 def comparable_metrics(result: RunResult, load: str) -> list[Metric]:
     """Return the metrics by which targets can be compared at a load."""
-    is_crowded = result.is_machine_busy(load)
+    is_busy = result.is_machine_busy(load)
     metrics = result.compared_metrics
-    return [one for one in metrics if not (is_crowded and "latency" in one.name)]
+    return [m for m in metrics if not (is_busy and "latency" in m.name)]
 
 
 def pairwise_comparisons(result: RunResult) -> Iterator[TargetComparison]:
@@ -82,26 +84,31 @@ def pairwise_comparisons(result: RunResult) -> Iterator[TargetComparison]:
                     yield pair
 
 
-def format_interval(interval: MedianInterval | None) -> str:
+def format_confidence_interval(interval: MedianInterval | None) -> str:
     """Format a confidence interval as [low, high]."""
     if interval is None:
         return NOT_AVAILABLE
     return f"[{format_number(interval.low)}, {format_number(interval.high)}]"
 
 
-def ratio_table(result: RunResult) -> Table:
+def target_comparison_table(result: RunResult) -> ReportTable:
     """Return every ratio that has a confidence interval."""
-    rows: list[Row] = [
+    rows: list[ReportRow] = [
         [
-            *(pair.load, pair.metric.label, pair.left.name, pair.right.name),
-            Cell(format_number(pair.verdict.ratio), pair.verdict.ratio),
             *(
-                format_interval(pair.verdict.interval),
-                OUTCOME_LABELS[pair.verdict.outcome],
+                pair.load_name,
+                pair.metric.label,
+                pair.numerator_target.name,
+                pair.denominator_target.name,
+            ),
+            ReportCell(format_number(pair.verdict.ratio), pair.verdict.ratio),
+            *(
+                format_confidence_interval(pair.verdict.interval),
+                COMPARISON_OUTCOME_LABELS[pair.verdict.outcome],
             ),
         ]
         for pair in pairwise_comparisons(result)
         if pair.verdict.interval is not None
     ]
     header = ("load", "metric", "of", "to", "ratio", "confidence interval", "finding")
-    return Table(header, rows)
+    return ReportTable(header, rows)

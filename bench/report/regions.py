@@ -9,38 +9,41 @@ from typing import TYPE_CHECKING
 
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.terms import (
-    has_uncounted_reads,
+    throughput_excludes_reads,
 )
-from chandlery.bench.report.summary import plain_description
-from chandlery.bench.results.descriptor import Descriptor, site_diagram_entries
+from chandlery.bench.report.summary import plain_target_description
+from chandlery.bench.results.descriptor import TargetDescriptor, site_diagram_entries
 from chandlery.bench.results.document import (
     NOT_AVAILABLE,
-    Block,
     BulletList,
-    Cell,
     Chart,
     Paragraph,
-    Row,
+    ReportBlock,
+    ReportCell,
+    ReportRow,
+    ReportTable,
     Section,
-    Table,
     format_milliseconds,
 )
-from chandlery.bench.results.folder import PACKET_DELAY_METHOD, RELAY_DELAY_METHOD
+from chandlery.bench.results.folder import (
+    LINK_DELAY_METHOD_PACKETS,
+    LINK_DELAY_METHOD_RELAY,
+)
 
 if TYPE_CHECKING:
-    from chandlery.bench.workload.sites import Placement
+    from chandlery.bench.workload.sites import ComponentSitePlacement
 
 
 REGIONS_TITLE = "Latency by region"
 REGIONS_NOTE = "Median latency in the baseline, by the region of the client. "
-LINK_METHOD_NOTES = {
-    PACKET_DELAY_METHOD: (
+NOTE_BY_LINK_DELAY_METHOD = {
+    LINK_DELAY_METHOD_PACKETS: (
         "Every link between two regions, including those within a target, carried "
         "real packets through a network namespace, each delayed by half the "
         "round-trip time. Bandwidth limits, application keepalives and DNS latency "
         "are not modelled."
     ),
-    RELAY_DELAY_METHOD: (
+    LINK_DELAY_METHOD_RELAY: (
         "Every link between two regions, including those within a target, went "
         "through a relay that delays bytes by half the round-trip time. Slow start, "
         "loss recovery, bandwidth limits and DNS latency are not modelled."
@@ -60,18 +63,22 @@ def regions_section(result: RunResult) -> Section:
         return Section(REGIONS_TITLE, [])
     table = regions_table(result)
     trials = (trial for target in result.measured_targets for trial in target.trials)
-    is_real = all(trial.typed_metadata.links == PACKET_DELAY_METHOD for trial in trials)
-    meaning = (
-        REGIONS_NOTE
-        + LINK_METHOD_NOTES[PACKET_DELAY_METHOD if is_real else RELAY_DELAY_METHOD]
+    uses_packets = all(
+        trial.typed_metadata.links == LINK_DELAY_METHOD_PACKETS for trial in trials
     )
-    blocks: list[Block] = [
+    note = (
+        REGIONS_NOTE
+        + NOTE_BY_LINK_DELAY_METHOD[
+            LINK_DELAY_METHOD_PACKETS if uses_packets else LINK_DELAY_METHOD_RELAY
+        ]
+    )
+    blocks: list[ReportBlock] = [
         table,
-        Paragraph(meaning, "soft"),
+        Paragraph(note, "soft"),
         _region_maps(result, table),
     ]
     blocks += [BulletList(placement_lines(result)), _round_trip_table(result)]
-    return Section(REGIONS_TITLE, blocks, is_published=True)
+    return Section(REGIONS_TITLE, blocks, appears_in_markdown=True)
 
 
 def placement_lines(result: RunResult) -> list[str]:
@@ -86,61 +93,61 @@ def placement_lines(result: RunResult) -> list[str]:
 
 def _target_placements(
     result: RunResult,
-) -> Iterator[tuple[TargetResult, Descriptor, "Placement"]]:
+) -> Iterator[tuple[TargetResult, TargetDescriptor, "ComponentSitePlacement"]]:
     from chandlery.bench.workload.sites import assign_components_to_sites
 
     for target in result.measured_targets:
         if target.descriptor is not None and target.descriptor.components:
-            roles = {part.name: part.role for part in target.descriptor.components}
+            roles = {c.name: c.role for c in target.descriptor.components}
             plan = assign_components_to_sites(result.scenario.sites, roles)
             yield target, target.descriptor, plan
 
 
-def regions_table(result: RunResult) -> Table:
+def regions_table(result: RunResult) -> ReportTable:
     """Return a table of each target's latencies in each region."""
-    header, has_reads = ["region"], has_uncounted_reads(result.workload)
+    header, has_reads = ["region"], throughput_excludes_reads(result.workload)
     for target in result.measured_targets:
         first, *others = ["read"] * has_reads + [result.wording.singular_noun]
         header += [f"{target.name}: {first}", *others]
         header += ["sessions served after the fault"] * _has_faults(target)
-    rows: list[Row] = []
-    for at, site in enumerate(result.scenario.sites):
-        row: list[Cell | str] = [site.name]
+    rows: list[ReportRow] = []
+    for index, site in enumerate(result.scenario.sites):
+        row: list[ReportCell | str] = [site.name]
         for target in result.measured_targets:
-            for wait in ["look_ms"] * has_reads + ["order_ms"]:
-                ms = _median_latency_ms(result, target, at, wait)
-                row.append(Cell(format_milliseconds(ms), ms))
+            for field in ["look_ms"] * has_reads + ["order_ms"]:
+                ms = _median_latency_ms(result, target, index, field)
+                row.append(ReportCell(format_milliseconds(ms), ms))
             if _has_faults(target):
-                row.append(_served_sessions_cell(target, at))
+                row.append(_served_sessions_cell(target, index))
         rows.append(row)
-    return Table(header, rows)
+    return ReportTable(header, rows)
 
 
 def region_lines(result: RunResult) -> list[str]:
     """Return one terminal line per region with each target's median order latency."""
     lines = []
-    for at, site in enumerate(result.scenario.sites):
-        waits = (
+    for index, site in enumerate(result.scenario.sites):
+        latencies = (
             f"{target.name} "
-            f"{format_milliseconds(_median_latency_ms(result, target, at))}"
+            f"{format_milliseconds(_median_latency_ms(result, target, index))}"
             for target in result.measured_targets
         )
         latency = f"{result.wording.latency_label_prefix} latency"
-        lines.append(f"{latency} p50 from {site.name}: {', '.join(waits)}")
+        lines.append(f"{latency} p50 from {site.name}: {', '.join(latencies)}")
     return lines
 
 
 def _median_latency_ms(
-    result: RunResult, target: TargetResult, site: int, wait: str = "order_ms"
+    result: RunResult, target: TargetResult, site: int, field: str = "order_ms"
 ) -> float | None:
     """Return the median latency of clients in one region, over the valid trials at the
     first load level.
     """
-    trials = target.valid_trials_at(result.load_names[0]) or [
+    trials = target.valid_trials_at(result.load_level_names[0]) or [
         target.representative_trial
     ]
-    waits = [getattr(trial.places[site], wait) for trial in trials if trial.places]
-    latencies_ms = [ms for ms in waits if ms is not None]
+    values = [getattr(trial.places[site], field) for trial in trials if trial.places]
+    latencies_ms = [ms for ms in values if ms is not None]
     return median(latencies_ms) if latencies_ms else None
 
 
@@ -148,16 +155,16 @@ def _has_faults(target: TargetResult) -> bool:
     return any(trial.places and trial.faults for trial in target.trials)
 
 
-def _served_sessions_cell(target: TargetResult, site: int) -> Cell:
+def _served_sessions_cell(target: TargetResult, site: int) -> ReportCell:
     site_results = [trial.places[site] for trial in target.fault_trials if trial.places]
-    session_count = sum(place.after_fault for place in site_results)
-    served = sum(place.served_after for place in site_results)
-    return Cell(
+    session_count = sum(r.after_fault for r in site_results)
+    served = sum(r.served_after for r in site_results)
+    return ReportCell(
         f"{served:,} of {session_count:,}" if session_count else NOT_AVAILABLE, served
     )
 
 
-def _region_maps(result: RunResult, table: Table) -> Chart:
+def _region_maps(result: RunResult, table: ReportTable) -> Chart:
     """Return a map for each deployment that shows its regions and their order
     latency.
     """
@@ -173,9 +180,9 @@ def _region_maps(result: RunResult, table: Table) -> Chart:
             site_entry["said"] = format_milliseconds(
                 _median_latency_ms(result, target, site)
             )
-        drawn = escape(json.dumps(sites))
-        name = escape(plain_description(target))
-        maps += f'<div><h4>{name}</h4><div data-map="{drawn}"></div></div>'
+        map_json = escape(json.dumps(sites))
+        name = escape(plain_target_description(target))
+        maps += f'<div><h4>{name}</h4><div data-map="{map_json}"></div></div>'
     return Chart(
         f"{result.wording.latency_label_prefix} latency by region",
         f"Median {result.wording.singular_noun} latency, and the components in each "
@@ -186,12 +193,12 @@ def _region_maps(result: RunResult, table: Table) -> Chart:
     )
 
 
-def _round_trip_table(result: RunResult) -> Table:
+def _round_trip_table(result: RunResult) -> ReportTable:
     sites = result.scenario.sites
-    rows: list[Row] = [
+    rows: list[ReportRow] = [
         [site.name, *(f"{ms:g} ms" if ms else "" for ms in site.round_trips_ms)]
         for site in sites
     ]
-    return Table(
+    return ReportTable(
         ["round trips", *(site.name for site in sites)], rows, is_sortable=False
     )

@@ -9,12 +9,12 @@ from typing import Any
 
 from chandlery.bench.analysis.metrics import METRICS_BY_NAME, metric_values
 from chandlery.bench.analysis.projection import (
-    DAILY_VISITS,
-    VALIDATOR,
-    Projection,
-    ProjectionCheck,
-    check_projections,
-    fit_models,
+    PROJECTED_DAILY_VISITS,
+    VALIDATOR_ROLE,
+    CapacityProjection,
+    ProjectionAccuracy,
+    check_projection_accuracy,
+    fit_capacity_models,
     project_architectures,
 )
 from chandlery.bench.analysis.run import RunResult, TargetResult, target_capacity
@@ -22,29 +22,29 @@ from chandlery.bench.analysis.sweep import probes_by_rate
 from chandlery.bench.report.charts import (
     PALETTE,
     SCALING_SVG,
-    published_chart,
+    chart_with_standalone_svg,
     target_colours,
 )
-from chandlery.bench.report.plot import GREY, Plot, Point, legend, linear_axis
+from chandlery.bench.report.plot import GREY, Plot, Point, legend_html, linear_axis
 from chandlery.bench.report.throughput import (
     bottleneck_cell,
     bottleneck_name,
-    cores_text,
+    format_core_count,
     per_server_throughput_cell,
-    servers_cell,
-    standard_server_count,
+    server_count_and_size_cell,
+    size_weighted_server_count,
     throughput_cell,
 )
 from chandlery.bench.results.document import (
     NOT_AVAILABLE,
-    Block,
     Chart,
     GroupHeading,
     Heading,
     Paragraph,
-    Row,
+    ReportBlock,
+    ReportRow,
+    ReportTable,
     Section,
-    Table,
     format_count,
     format_number,
 )
@@ -60,12 +60,12 @@ def is_scaling_run(result: RunResult) -> bool:
     return is_ranked and len(result.targets) > SIDE_BY_SIDE_TARGETS_MAX
 
 
-def scaling_table(result: RunResult) -> Table:
+def scaling_table(result: RunResult) -> ReportTable:
     """Return each target's servers, throughput and bottleneck, in the run's order."""
-    rows: list[Row] = []
+    rows: list[ReportRow] = []
     for step, target in enumerate(result.targets, 1):
         cells = (
-            *(servers_cell(target), throughput_cell(result, target)),
+            *(server_count_and_size_cell(target), throughput_cell(result, target)),
             *(
                 per_server_throughput_cell(result, target),
                 bottleneck_cell(result, target),
@@ -73,7 +73,7 @@ def scaling_table(result: RunResult) -> Table:
         )
         rows.append([f"{step}. {target.name}", *(c or NOT_AVAILABLE for c in cells)])
     header = ("step", "servers", result.wording.rate_unit, "per server", "bottleneck")
-    return Table(header, rows, is_sortable=False, is_numeric=True)
+    return ReportTable(header, rows, is_sortable=False, has_numeric_columns=True)
 
 
 def scaling_chart(result: RunResult) -> Chart | None:
@@ -83,12 +83,12 @@ def scaling_chart(result: RunResult) -> Chart | None:
     steps = [
         (step, servers, capacity)
         for step, target in enumerate(result.targets, 1)
-        if (servers := standard_server_count(result, target))
+        if (servers := size_weighted_server_count(result, target))
         if (capacity := target_capacity(result, target))
     ]
     if len(steps) < 2:
         return None
-    size = cores_text(result.cpu_allowance.cores)
+    size = format_core_count(result.cpu_allowance.cores)
     plot = Plot(
         linear_axis(f"servers of {size}", (servers + 0.5 for _, servers, _ in steps)),
         linear_axis(
@@ -110,7 +110,7 @@ def scaling_chart(result: RunResult) -> Chart | None:
         plot.draw_vertical_line(x, low, high or low, colour)
         plot.draw_dots([(x, low)], colour, 9)
         plot.draw_text_label((x, low), str(step), "middle", dy=17)
-    return published_chart(
+    return chart_with_standalone_svg(
         SCALING_SVG,
         "Throughput against servers",
         "Dots: the highest sustained rate of each step, coloured by its bottleneck. "
@@ -121,17 +121,20 @@ def scaling_chart(result: RunResult) -> Chart | None:
     )
 
 
-def cpu_chart(result: RunResult) -> Chart | None:
+def cpu_versus_load_chart(result: RunResult) -> Chart | None:
     """Return a chart of each target's CPU use against its load."""
     curves = {
-        target.name: (sorted(_trial_points(result, target)), [*_probe_points(target)])
+        target.name: (
+            sorted(_cpu_chart_points_from_trials(result, target)),
+            [*_cpu_chart_points_from_sweep(target)],
+        )
         for target in result.measured_targets
-        if not target.unmetered_scope
+        if not target.unmetered_components_text
     }
     rows = [
         (name, source, point)
-        for name, both in curves.items()
-        for source, points in zip(("trial", "load sweep"), both, strict=True)
+        for name, series in curves.items()
+        for source, points in zip(("trial", "load sweep"), series, strict=True)
         for point in points
     ]
     if not rows:
@@ -150,8 +153,8 @@ def cpu_chart(result: RunResult) -> Chart | None:
         "Solid: idle, and the trials. Dashed: the sustained rates of the load sweep. A "
         "chain that is short of CPU makes fewer blocks, and so needs less per "
         f"{result.wording.singular_noun}.",
-        legend(colours) + plot.html(),
-        Table(
+        legend_html(colours) + plot.html(),
+        ReportTable(
             ("target", "measured in", result.wording.rate_unit, "cores"),
             [
                 [name, source, *map(format_number, point)]
@@ -161,7 +164,9 @@ def cpu_chart(result: RunResult) -> Chart | None:
     )
 
 
-def _trial_points(result: RunResult, target: TargetResult) -> Iterator[Point]:
+def _cpu_chart_points_from_trials(
+    result: RunResult, target: TargetResult
+) -> Iterator[Point]:
     if idle := metric_values(target.trials, METRICS_BY_NAME["idle_cores"]):
         yield 0.0, median(idle)
     for load in (load for load in load_levels(result.scenario) if not load.steps):
@@ -170,7 +175,7 @@ def _trial_points(result: RunResult, target: TargetResult) -> Iterator[Point]:
             yield median(t.goodput_orders_per_s for t in trials), median(cores)
 
 
-def _probe_points(target: TargetResult) -> Iterator[Point]:
+def _cpu_chart_points_from_sweep(target: TargetResult) -> Iterator[Point]:
     sustained = [probe for probe in target.probes if probe.sustained and probe.servers]
     for _, probes in sorted(probes_by_rate(sustained).items()):
         cores = (sum(server.cores for server in probe.servers) for probe in probes)
@@ -187,38 +192,38 @@ def _projected_server_sizes(result: RunResult) -> list[float]:
     return sorted({1.0, result.cpu_allowance.cores}, reverse=True)
 
 
-def projection_section(result: RunResult) -> Section:
+def capacity_projection_section(result: RunResult) -> Section:
     """Return the section that projects the run to larger shops, with its error."""
-    rows: list[Row] = []
+    rows: list[ReportRow] = []
     for cores in _projected_server_sizes(result):
         if projections := [*project_architectures(result, cores)]:
-            rows.append(GroupHeading(f"Servers of {cores_text(cores)}"))
-            rows += map(_projection_row, projections)
+            rows.append(GroupHeading(f"Servers of {format_core_count(cores)}"))
+            rows += map(_capacity_projection_row, projections)
     if not rows:
         return Section("Projection", [])
     header = (
         "architecture of",
-        *(f"{visits:,} visits a day" for visits in DAILY_VISITS),
+        *(f"{visits:,} visits a day" for visits in PROJECTED_DAILY_VISITS),
         *("stops scaling at", "bottleneck"),
     )
-    validations = [*check_projections(result)]
-    blocks: list[Block] = [
+    validations = [*check_projection_accuracy(result)]
+    blocks: list[ReportBlock] = [
         Paragraph(
             "This is a projection, not a measurement. It gives the servers that the "
             "peak of the holiday curve needs, with no reserve for failures. Only web "
             "servers and followers are added. It is computed from CPU demand, and "
             "ignores disk, network and locks."
         ),
-        Table(header, rows, is_sortable=False, is_numeric=True),
+        ReportTable(header, rows, is_sortable=False, has_numeric_columns=True),
         Paragraph(_projection_error_sentence(result, validations)),
-        _validation_table(validations),
+        _projection_accuracy_table(validations),
         Heading("Measured CPU demand"),
         _cpu_demand_table(result),
     ]
-    return Section("Projection", blocks, is_published=True)
+    return Section("Projection", blocks, appears_in_markdown=True)
 
 
-def _projection_row(projection: Projection) -> Row:
+def _capacity_projection_row(projection: CapacityProjection) -> ReportRow:
     return [
         projection.target,
         *(
@@ -231,38 +236,45 @@ def _projection_row(projection: Projection) -> Row:
 
 
 def _projection_error_sentence(
-    result: RunResult, validations: list[ProjectionCheck]
+    result: RunResult, validations: list[ProjectionAccuracy]
 ) -> str:
     if not validations:
         return (
             "Its error was not measured, because this run found the limit of no two "
             "setups of one architecture. The scenario scaling measures it."
         )
-    largest = max(abs(one.error) for one in validations)
-    largest_cores = max(model.cores for model in fit_models(result))
+    max_error = max(abs(check.relative_error) for check in validations)
+    largest_cores = max(model.cores for model in fit_capacity_models(result))
     return (
         f"For {format_count(len(validations), 'setup')} that it was not fitted on, its "
-        f"error was at most {largest * 100:.0f} %. No server had more than "
-        f"{cores_text(largest_cores)}, so larger ones are untested."
+        f"error was at most {max_error * 100:.0f} %. No server had more than "
+        f"{format_core_count(largest_cores)}, so larger ones are untested."
     )
 
 
-def _validation_table(validations: list[ProjectionCheck]) -> Table:
-    rows: list[Row] = [
+def _projection_accuracy_table(validations: list[ProjectionAccuracy]) -> ReportTable:
+    rows: list[ReportRow] = [
         [
-            *(one.target, one.fitted_on, format_number(one.projected_orders_per_s)),
-            *(format_number(one.measured_orders_per_s), f"{one.error * 100:+.0f} %"),
+            *(
+                check.target,
+                check.fitted_on,
+                format_number(check.projected_orders_per_s),
+            ),
+            *(
+                format_number(check.measured_orders_per_s),
+                f"{check.relative_error * 100:+.0f} %",
+            ),
         ]
-        for one in validations
+        for check in validations
     ]
     header = ("setup", "fitted on", "projected orders/s", "measured", "error")
-    return Table(header, rows, is_sortable=False, is_numeric=True)
+    return ReportTable(header, rows, is_sortable=False, has_numeric_columns=True)
 
 
-def _cpu_demand_table(result: RunResult) -> Table:
-    rows: list[Row] = []
-    for model in fit_models(result):
-        event = "block" if VALIDATOR in model.server_counts else "second"
+def _cpu_demand_table(result: RunResult) -> ReportTable:
+    rows: list[ReportRow] = []
+    for model in fit_capacity_models(result):
+        event = "block" if VALIDATOR_ROLE in model.server_counts else "second"
         rows += [
             [
                 *(
@@ -282,18 +294,19 @@ def _cpu_demand_table(result: RunResult) -> Table:
         *("target", "role", "fixed, ms"),
         *("per order on each server, ms", "per order, shared by the servers, ms"),
     )
-    return Table(header, rows, is_sortable=False, is_numeric=True)
+    return ReportTable(header, rows, is_sortable=False, has_numeric_columns=True)
 
 
-def projection_figures(result: RunResult) -> dict[str, Any]:
+def capacity_projection_as_json(result: RunResult) -> dict[str, Any]:
     """Return the projection and its measured errors as JSON data."""
     return {
         "setups": [
-            asdict(one) | {"servers": {str(v): n for v, n in one.servers.items()}}
+            asdict(p) | {"servers": {str(v): n for v, n in p.servers.items()}}
             for cores in _projected_server_sizes(result)
-            for one in project_architectures(result, cores)
+            for p in project_architectures(result, cores)
         ],
         "errors": [
-            asdict(one) | {"error": one.error} for one in check_projections(result)
+            asdict(check) | {"error": check.relative_error}
+            for check in check_projection_accuracy(result)
         ],
     }

@@ -9,7 +9,7 @@ from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.statistics import QUANTILES
 from chandlery.bench.analysis.sweep import ProbeResult, find_bottleneck
 from chandlery.bench.analysis.terms import (
-    has_counted_operation,
+    includes_throughput_operation,
     operation_label,
 )
 from chandlery.bench.analysis.trial import OperationResult, TrialResult
@@ -19,35 +19,39 @@ from chandlery.bench.report.caveats import (
     all_caveats,
     main_caveats,
 )
-from chandlery.bench.report.cells import error_count_cell, percent_cell, time_cell
+from chandlery.bench.report.cells import (
+    error_count_cell,
+    milliseconds_cell,
+    percent_cell,
+)
 from chandlery.bench.report.failures import failed_operations_section, failures_section
 from chandlery.bench.report.headline import (
     metric_cell,
 )
 from chandlery.bench.report.hosts import hosts_section
 from chandlery.bench.report.method import method_section, rejected_trials_table
-from chandlery.bench.report.ratios import ratio_table
+from chandlery.bench.report.ratios import target_comparison_table
 from chandlery.bench.report.regions import regions_section
 from chandlery.bench.report.scaling import (
-    cpu_chart,
+    capacity_projection_section,
+    cpu_versus_load_chart,
     is_scaling_run,
-    projection_section,
     scaling_chart,
 )
 from chandlery.bench.report.trust import trust_table
 from chandlery.bench.results.document import (
     NOT_AVAILABLE,
     NOT_MEASURED,
-    Block,
     BulletList,
-    Cell,
     Chart,
     GroupHeading,
     Heading,
     Paragraph,
-    Row,
+    ReportBlock,
+    ReportCell,
+    ReportRow,
+    ReportTable,
     Section,
-    Table,
     format_number,
     format_percent,
     format_seconds,
@@ -56,19 +60,22 @@ from chandlery.bench.results.document import (
 )
 from chandlery.bench.workload.scenario import load_levels
 
-TRUST_NOTE = (
+SHOP_TRUST_TABLE_NOTE = (
     "A chain is needed only if no single operator may be able to change, forge or drop "
     "an order, and it gives that only if its validators have independent operators."
 )
-TRUST_SCOPE_NOTE = (
+CUSTOM_WORKLOAD_TRUST_TABLE_NOTE = (
     "This table describes the servers and validators. The workload's own code may "
     "promise less: a contract can have a privileged owner, and a service can respond "
     "before it commits."
 )
-# A key of the dictionary `Descriptor.software`. Its value is the number of CPU cores
-# that a deployment may use.
-CORES = "cores"
-SMALL_TARGET_CORES = {"single": "1", "database": "1 each for web and database"}
+# A key of the dictionary `TargetDescriptor.software`. Its value is the number of CPU
+# cores that a deployment may use.
+AVAILABLE_CPU_CORES_KEY = "cores"
+DEFAULT_CORES_TEXT_BY_TOPOLOGY = {
+    "single": "1",
+    "database": "1 each for web and database",
+}
 """The number of CPU cores available to each of the smallest deployments. The report
 uses these values if a run did not record its core counts.
 """
@@ -78,17 +85,25 @@ def detail_sections(result: RunResult, shared: Collection[str] = ()) -> list[Sec
     """Return the report's detail sections, in reading order. `page.markdown_report`
     explains `shared`.
     """
-    if result.is_abridged:
-        return [_sweep_section(result), _medians_section(result), _cost_section(result)]
-    further = all_caveats(result)[len(main_caveats(result)) :]
-    further = [line for line in further if line not in shared]
-    trust = TRUST_NOTE if result.workload.is_builtin else TRUST_SCOPE_NOTE
+    if result.has_only_medians:
+        return [
+            _sweep_section(result),
+            _metric_medians_by_load_section(result),
+            _cost_section(result),
+        ]
+    extra_caveats = all_caveats(result)[len(main_caveats(result)) :]
+    extra_caveats = [line for line in extra_caveats if line not in shared]
+    trust_note = (
+        SHOP_TRUST_TABLE_NOTE
+        if result.workload.is_builtin
+        else CUSTOM_WORKLOAD_TRUST_TABLE_NOTE
+    )
     return [
         regions_section(result),
         hosts_section(result),
-        projection_section(result),
+        capacity_projection_section(result),
         _sweep_section(result),
-        _medians_section(result),
+        _metric_medians_by_load_section(result),
         failures_section(result),
         Section("Single points of failure", spof.spof_report_blocks(result.folder)),
         _latency_section(result),
@@ -96,21 +111,27 @@ def detail_sections(result: RunResult, shared: Collection[str] = ()) -> list[Sec
         failed_operations_section(result),
         audit_section(result),
         Section(
-            "Trust", [Paragraph(trust), trust_table(result)], is_published=not shared
+            "Trust",
+            [Paragraph(trust_note), trust_table(result)],
+            appears_in_markdown=not shared,
         ),
-        Section("Further limits", [BulletList(further)], is_published=True),
-        Section("Rejected trials", [rejected_trials_table(result)], is_published=True),
+        Section(
+            "Further limits", [BulletList(extra_caveats)], appears_in_markdown=True
+        ),
+        Section(
+            "Rejected trials", [rejected_trials_table(result)], appears_in_markdown=True
+        ),
         method_section(result),
     ]
 
 
-def _cpu_cores_table(result: RunResult) -> Table:
+def _cpu_cores_table(result: RunResult) -> ReportTable:
     """Return a table of the CPU cores available to and used by each deployment. Usage
     is the median over the trials at the first load level.
     """
-    rows: list[Row] = []
+    rows: list[ReportRow] = []
     for target in result.measured_targets:
-        trials = target.valid_trials_at(result.load_names[0]) or [
+        trials = target.valid_trials_at(result.load_level_names[0]) or [
             target.representative_trial
         ]
         descriptor, cores = (
@@ -119,22 +140,24 @@ def _cpu_cores_table(result: RunResult) -> Table:
         )
         if descriptor is not None:
             is_remote = target.name in result.typed_manifest.external_targets
-            fewer = (
+            default_cores = (
                 "unknown"
                 if is_remote
-                else SMALL_TARGET_CORES.get(descriptor.rung, cores)
+                else DEFAULT_CORES_TEXT_BY_TOPOLOGY.get(descriptor.rung, cores)
             )
-            cores = descriptor.software.get(CORES, fewer)
+            cores = descriptor.software.get(AVAILABLE_CPU_CORES_KEY, default_cores)
         roles = {c.role for c in descriptor.components} if descriptor else set()
-        gaps = [t.blocks.median_interval_s for t in trials if t.blocks is not None]
-        known_gaps = [gap for gap in gaps if gap is not None]
+        intervals = [t.blocks.median_interval_s for t in trials if t.blocks is not None]
+        known_intervals = [gap for gap in intervals if gap is not None]
         rows.append(
             [
                 *(target.name, cores),
-                _cores_used(target, trials),
-                _format_median(trial.busy.generator_cores for trial in trials),
-                _format_median(trial.busy.other_cores for trial in trials),
-                format_seconds(median(known_gaps)) if known_gaps else "no blocks",
+                _cores_used_text(target, trials),
+                _format_median_cores(trial.busy.generator_cores for trial in trials),
+                _format_median_cores(trial.busy.other_cores for trial in trials),
+                format_seconds(median(known_intervals))
+                if known_intervals
+                else "no blocks",
                 "yes" if "cache" in roles else "no",
             ]
         )
@@ -142,63 +165,64 @@ def _cpu_cores_table(result: RunResult) -> Table:
         *("target", "cores available", "used by it", "by the load generator"),
         *("by other programs", "block interval", "cache"),
     )
-    return Table(header, rows, is_sortable=False)
+    return ReportTable(header, rows, is_sortable=False)
 
 
-def _cores_used(target: TargetResult, trials: Sequence[TrialResult]) -> str:
-    if target.unmetered_scope:
+def _cores_used_text(target: TargetResult, trials: Sequence[TrialResult]) -> str:
+    if target.unmetered_components_text:
         return NOT_MEASURED
-    return _format_median(trial.busy.target_cores for trial in trials)
+    return _format_median_cores(trial.busy.target_cores for trial in trials)
 
 
-def _format_median(values: Iterable[float | None]) -> str:
+def _format_median_cores(values: Iterable[float | None]) -> str:
     known_values = [value for value in values if value is not None]
     return format_number(median(known_values), 2) if known_values else NOT_AVAILABLE
 
 
 def _sweep_section(result: RunResult) -> Section:
-    name = quantile_name(result.scenario.sweep_objective.order_quantile)
-    rows: list[Row] = []
+    percentile = quantile_name(result.scenario.slo_for_load_sweep.order_quantile)
+    rows: list[ReportRow] = []
     for target in result.targets:
         for probe in target.probes:
-            outcome_cell = Cell("sustained", None, "good")
+            outcome_cell = ReportCell("sustained", None, "good")
             if not probe.sustained:
-                outcome_cell = Cell("; ".join(probe.reasons), None, "bad")
+                outcome_cell = ReportCell("; ".join(probe.reasons), None, "bad")
             if not probe.is_valid:
                 reasons = "; ".join(
                     [f"invalid: {probe.disturbance_reason}", *probe.reasons]
                 )
-                outcome_cell = Cell(reasons, None, "note")
+                outcome_cell = ReportCell(reasons, None, "note")
             rates = probe.sessions_per_s, probe.goodput_orders_per_s
             latencies = probe.order_p50_ms, probe.order_quantile_ms
-            share = probe.generator_cpu_share
+            cpu_share = probe.generator_cpu_share
             rows.append(
                 [
                     target.name,
                     *map(number_cell, rates),
-                    *map(time_cell, latencies),
-                    percent_cell(share and round(share, 2)),
+                    *map(milliseconds_cell, latencies),
+                    percent_cell(cpu_share and round(cpu_share, 2)),
                     _busiest_server_text(probe),
                     outcome_cell,
                 ]
             )
-    terms = result.wording
+    wording = result.wording
     header = (
-        *("target", "sessions/s", terms.rate_unit),
-        *(f"{terms.singular_noun} p50", f"{terms.singular_noun} {name}"),
+        *("target", "sessions/s", wording.rate_unit),
+        *(f"{wording.singular_noun} p50", f"{wording.singular_noun} {percentile}"),
         *("generator CPU", "busiest server", "result"),
     )
-    meaning = (
-        f"A probe is sustained if 99.9 % of its {terms.plural_noun} are acknowledged, "
-        f"{charts.slo_operation_names(result, 'and')} meet the latency SLO, and the "
-        "backlog does not grow. A rate is sustained if most of its valid probes are."
+    explanation = (
+        f"A probe is sustained if 99.9 % of its {wording.plural_noun} are "
+        f"acknowledged, {charts.slo_operation_names(result, 'and')} meet the latency "
+        "SLO, and the backlog does not grow. A rate is sustained if most of its valid "
+        "probes are."
     )
-    blocks: list[Block] = (
-        [Table(header, rows), Paragraph(meaning, "soft")] if rows else []
+    blocks: list[ReportBlock] = (
+        [ReportTable(header, rows), Paragraph(explanation, "soft")] if rows else []
     )
     if not is_scaling_run(result) and (chart := scaling_chart(result)) is not None:
-        blocks.insert(0, replace(chart, file=""))
-    return Section("Load sweep", blocks, is_published=True)
+        blocks.insert(0, replace(chart, svg_file_name=""))
+    return Section("Load sweep", blocks, appears_in_markdown=True)
 
 
 def _busiest_server_text(probe: ProbeResult) -> str:
@@ -210,11 +234,11 @@ def _busiest_server_text(probe: ProbeResult) -> str:
     )
 
 
-def _medians_section(result: RunResult) -> Section:
+def _metric_medians_by_load_section(result: RunResult) -> Section:
     """Return the section with every metric at every load level, and the ratios between
     the deployments.
     """
-    rows: list[Row] = []
+    rows: list[ReportRow] = []
     for load in load_levels(result.scenario):
         trials = [
             target.valid_trials_at(load.name) for target in result.measured_targets
@@ -225,7 +249,7 @@ def _medians_section(result: RunResult) -> Section:
         title = f"{load.name}: {rate}" if result.scenario.loads else "Baseline"
         rows += [
             GroupHeading(title),
-            ["Valid trials", *(str(len(some)) for some in trials)],
+            ["Valid trials", *(str(len(valid_trials)) for valid_trials in trials)],
         ]
         for name, metric in result.metrics.items():
             if name == "cpu_ms_per_additional_order":
@@ -237,83 +261,87 @@ def _medians_section(result: RunResult) -> Section:
             ):
                 label = f"{metric.label}, {metric.unit}"
                 rows.append([label, *(cell or NOT_AVAILABLE for cell in cells)])
-        if not has_counted_operation(
+        if not includes_throughput_operation(
             result.workload, load.steps or result.scenario.operations
         ):
             cores = (
-                _cores_used(t, t.valid_trials_at(load.name))
+                _cores_used_text(t, t.valid_trials_at(load.name))
                 for t in result.measured_targets
             )
             rows.append(["CPU, cores", *cores])
     header = ["", *(target.name for target in result.measured_targets)]
-    blocks: list[Block] = [Table(header, rows, is_sortable=False, is_numeric=True)]
-    if (ratios := ratio_table(result)).rows:
+    blocks: list[ReportBlock] = [
+        ReportTable(header, rows, is_sortable=False, has_numeric_columns=True)
+    ]
+    if (ratios := target_comparison_table(result)).rows:
         blocks += [Heading("Ratios at equal offered load"), ratios]
     return Section(
-        "Medians by load", blocks if result.measured_targets else [], is_published=True
+        "Medians by load",
+        blocks if result.measured_targets else [],
+        appears_in_markdown=True,
     )
 
 
 def _latency_section(result: RunResult) -> Section:
     workload = result.workload
     has_steps = workload.is_builtin or result.scenario.requests_per_session > 1
-    rows: list[Row] = [
+    rows: list[ReportRow] = [
         _latency_row(
             target.name, operation_label(workload, operation.operation), operation
         )
         for target in result.measured_targets
-        for shown in [target.representative_trial]
-        for operation in (*shown.operations.values(), *[shown.journey] * has_steps)
+        for trial in [target.representative_trial]
+        for operation in (*trial.operations.values(), *[trial.journey] * has_steps)
     ]
-    written = (
+    write_noun = (
         result.wording.singular_noun
         if workload.write_operation_names
         else "transaction"
     )
-    sessions = " A session's latency is the sum of its steps, without think time."
+    session_note = " A session's latency is the sum of its steps, without think time."
     header = (
         *("target", "operation", "count", "not ok", "retried"),
         *(*map(quantile_name, QUANTILES), "max", "service p50", "accepted p50"),
     )
-    meaning = Paragraph(
+    explanation = Paragraph(
         "Latency runs from the intended start to the acknowledgement; on a chain, to "
         "the final block. n/a means too few samples. Service time runs from the first "
-        f"request, and 'accepted' until a node admitted the {written}."
-        + sessions
+        f"request, and 'accepted' until a node admitted the {write_noun}."
+        + session_note
         * has_steps,
         "soft",
     )
     return Section(
         "Latency",
-        [Table(header, rows), meaning, *_percentile_charts(result)],
+        [ReportTable(header, rows), explanation, *_percentile_charts(result)],
     )
 
 
-def _latency_row(name: str, label: str, operation: OperationResult) -> Row:
+def _latency_row(name: str, label: str, operation: OperationResult) -> ReportRow:
     accepted = operation.accepted
     return [
         *(name, label, number_cell(operation.count)),
         error_count_cell(operation.failed + operation.unknown),
         number_cell(operation.retried),
-        *[time_cell(operation.latency.quantiles_ms[q]) for q in QUANTILES],
-        time_cell(operation.latency.max_ms),
-        time_cell(operation.service.quantiles_ms[0.5]),
-        time_cell(accepted.quantiles_ms[0.5] if accepted else None),
+        *[milliseconds_cell(operation.latency.quantiles_ms[q]) for q in QUANTILES],
+        milliseconds_cell(operation.latency.max_ms),
+        milliseconds_cell(operation.service.quantiles_ms[0.5]),
+        milliseconds_cell(accepted.quantiles_ms[0.5] if accepted else None),
     ]
 
 
 def _percentile_charts(result: RunResult) -> list[Chart]:
-    metrics = [metric for metric in result.metrics.values() if metric.operation]
-    titles = {m.operation: m.label.removesuffix(" p50") for m in metrics}
-    if len(measured := result.workload.counted) == 1:
+    metrics = [metric for metric in result.metrics.values() if metric.operation_name]
+    titles = {m.operation_name: m.label.removesuffix(" p50") for m in metrics}
+    if len(operations := result.workload.counted) == 1:
         titles = {
-            measured[0]: f"{result.wording.latency_label_prefix} latency",
+            operations[0]: f"{result.wording.latency_label_prefix} latency",
             **titles,
         }
-    several = len(result.load_names) > 1
+    is_multi_load = len(result.load_level_names) > 1
     return [
         charts.percentile_chart(
-            result, name, load.name, title + f", {load.name}" * several
+            result, name, load.name, title + f", {load.name}" * is_multi_load
         )
         for load in (load_levels(result.scenario) if result.measured_targets else ())
         for name, title in titles.items()
@@ -322,12 +350,16 @@ def _percentile_charts(result: RunResult) -> list[Chart]:
 
 
 def _cost_section(result: RunResult) -> Section:
-    priced = cost.price_report_blocks(result.folder)
-    drawn = (
-        [cpu_chart(result), charts.cost_chart(result)]
+    price_blocks = cost.price_report_blocks(result.folder)
+    cost_charts = (
+        [cpu_versus_load_chart(result), charts.cost_chart(result)]
         if result.measured_targets
         else []
     )
-    blocks: list[Block] = [_cpu_cores_table(result), *filter(None, drawn), *priced]
+    blocks: list[ReportBlock] = [
+        _cpu_cores_table(result),
+        *filter(None, cost_charts),
+        *price_blocks,
+    ]
     blocks += cost.cost_report_blocks(result.folder)
-    return Section("Resources", blocks, is_published=True)
+    return Section("Resources", blocks, appears_in_markdown=True)

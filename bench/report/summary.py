@@ -13,7 +13,7 @@ from chandlery.bench.analysis.advice import (
     Advice,
     AdviceKind,
     Disqualification,
-    Selection,
+    TargetSelection,
     advise,
     disqualification_of,
     fixed_rate_trials,
@@ -23,20 +23,20 @@ from chandlery.bench.analysis.failover import group_fault_experiments
 from chandlery.bench.analysis.orders import OrderVerdict
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.terms import (
-    unaudited_writes,
+    unaudited_write_names,
     why_not_audited,
 )
 from chandlery.bench.report.headline import (
-    experiment_name,
+    fault_experiment_title,
+    longest_stall_text,
     median_offered_orders_per_s,
-    stall_text,
 )
 from chandlery.bench.report.ratios import (
     comparable_metrics,
     compare_targets,
-    format_interval,
+    format_confidence_interval,
 )
-from chandlery.bench.report.throughput import ranking_sentence
+from chandlery.bench.report.throughput import highest_throughput_sentence
 from chandlery.bench.results.descriptor import describe_target
 from chandlery.bench.results.document import format_count, format_number, join_with_and
 
@@ -45,7 +45,7 @@ COMPARED_METRIC_PHRASES = {
     "cpu_ms_per_order": "the CPU per {}",
 }
 ANOMALY_PHRASES = {"duplicated": "applied more than once", "unexpected": "unexpected"}
-LISTED_NAMES_MAX = 4
+LISTED_TARGET_NAMES_MAX = 4
 MEDIANS_ONLY_NOTE = "Only the medians of this run were kept, so it recommends nothing."
 
 
@@ -54,11 +54,13 @@ def is_smoke_run(result: RunResult) -> bool:
     level.
     """
     return all(
-        len(t.valid_trials_at(n)) < 2 for t in result.targets for n in result.load_names
+        len(t.valid_trials_at(n)) < 2
+        for t in result.targets
+        for n in result.load_level_names
     )
 
 
-def advice_for_run(result: RunResult) -> Advice:
+def recommend_targets(result: RunResult) -> Advice:
     """Decide which of the benchmarked deployments to recommend."""
     targets = sorted(result.targets, key=lambda target: target.name)
     summaries = [summarize_target(result, target) for target in targets]
@@ -69,15 +71,15 @@ def opening_summary(result: RunResult) -> tuple[str, str]:
     """Return the report's first sentence, and the figures that support it."""
     if not result.measured_targets:
         return "Nothing was measured: no trial was completed.", ""
-    if result.is_abridged:
+    if result.has_only_medians:
         return MEDIANS_ONLY_NOTE, ""
-    advice = advice_for_run(result)
+    advice = recommend_targets(result)
     if is_smoke_run(result) and advice.kind is not AdviceKind.UNTOLD:
-        support = [ranking_sentence(result), audit_summary(result)]
+        support = [highest_throughput_sentence(result), audit_summary(result)]
         return _smoke_run_summary(result), " ".join(filter(None, support))
     support = [
-        _ratio_sentence(result, advice),
-        ranking_sentence(result),
+        _latency_and_cpu_ratio_sentence(result, advice),
+        highest_throughput_sentence(result),
         audit_summary(result),
     ]
     return _recommendation_sentence(result, advice), " ".join(filter(None, support))
@@ -92,14 +94,16 @@ def _smoke_run_summary(result: RunResult) -> str:
             continue
         outcome = f"did not recover within {format_number(outage.observed_s, 2)} s"
         if outage.ends_slow_without_failures:
-            outcome = f"served every {result.wording.client} but kept missing the SLO"
+            outcome = (
+                f"served every {result.wording.client_noun} but kept missing the SLO"
+            )
         elif outage.seconds is not None:
             outcome = f"had an outage of {format_number(outage.seconds)} s"
             if not outage.seconds:
-                outcome = f"kept serving within the SLO ({stall_text(outage)})"
+                outcome = f"kept serving within the SLO ({longest_stall_text(outage)})"
         outcomes.setdefault(outcome, []).append(target.name)
     if outcomes:
-        name = experiment_name(result, experiments[0]).lower()
+        name = fault_experiment_title(result, experiments[0]).lower()
         parts = [
             f"{join_with_and(names)} {outcome}" for outcome, names in outcomes.items()
         ]
@@ -109,7 +113,7 @@ def _smoke_run_summary(result: RunResult) -> str:
         for t in result.measured_targets
         if disqualification_of(result, t) is None
     )
-    if len(met_slo) == len(result.targets) > LISTED_NAMES_MAX:
+    if len(met_slo) == len(result.targets) > LISTED_TARGET_NAMES_MAX:
         met_slo = ["every target"]
     return (
         f"In this run, {join_with_and(met_slo) or 'no target'} met the SLO in a valid "
@@ -118,9 +122,9 @@ def _smoke_run_summary(result: RunResult) -> str:
 
 
 def _recommendation_sentence(result: RunResult, advice: Advice) -> str:
-    one, shared = (
-        _format_selection(result, advice.for_trusted_operator),
-        _format_selection(result, advice.for_shared_control),
+    trusted_pick, trustless_pick = (
+        _format_recommended_targets(result, advice.best_if_operator_trusted),
+        _format_recommended_targets(result, advice.best_if_operator_untrusted),
     )
     match advice.kind:
         case AdviceKind.NONE_HELD:
@@ -131,55 +135,60 @@ def _recommendation_sentence(result: RunResult, advice: Advice) -> str:
             unmeasured = join_with_and([*advice.unmeasured_targets])
             return f"No recommendation: valid trials of {unmeasured} are missing."
         case _ if len(result.targets) == 1:
-            return f"The only target, {one}, met the SLO."
+            return f"The only target, {trusted_pick}, met the SLO."
         case AdviceKind.NO_CHAIN:
             return (
-                f"With one trusted operator, use {one}; no target that tolerates a "
-                "Byzantine operator qualified in this run."
+                f"With one trusted operator, use {trusted_pick}; no target that "
+                "tolerates a Byzantine operator qualified in this run."
             )
         case AdviceKind.TRUST_UNKNOWN:
             return (
-                f"With one trusted operator, use {one}; it is unknown whether "
+                f"With one trusted operator, use {trusted_pick}; it is unknown whether "
                 f"{' or '.join(advice.unmeasured_targets)} tolerates a Byzantine "
                 "operator."
             )
         case AdviceKind.ONE:
-            return f"With or without a trusted operator, use {shared}."
+            return f"With or without a trusted operator, use {trustless_pick}."
         case AdviceKind.BY_TRUST:
-            return f"With one trusted operator, use {one}; without one, use {shared}."
+            return (
+                f"With one trusted operator, use {trusted_pick}; "
+                f"without one, use {trustless_pick}."
+            )
 
 
-def _format_selection(result: RunResult, choice: Selection) -> str:
-    descriptions = {target.name: plain_description(target) for target in result.targets}
+def _format_recommended_targets(result: RunResult, selection: TargetSelection) -> str:
+    descriptions = {
+        target.name: plain_target_description(target) for target in result.targets
+    }
     return " or ".join(
         name if descriptions[name] == name else f"{descriptions[name]} ({name})"
-        for name in choice.winner_names
+        for name in selection.winner_names
     )
 
 
-def _ratio_sentence(result: RunResult, advice: Advice) -> str:
+def _latency_and_cpu_ratio_sentence(result: RunResult, advice: Advice) -> str:
     """Return a sentence that compares the latency and CPU use of the two recommended
     deployments. Only statistically significant ratios are mentioned.
     """
     if advice.kind is not AdviceKind.BY_TRUST or not result.equal_rate_load_names:
         return ""
     load = result.equal_rate_load_names[0]
-    sides = (
-        advice.for_shared_control.winner_names[0],
-        advice.for_trusted_operator.winner_names[0],
+    winners = (
+        advice.best_if_operator_untrusted.winner_names[0],
+        advice.best_if_operator_trusted.winner_names[0],
     )
     comparisons = {
-        words.format(result.wording.singular_noun): compare_targets(
-            result, load, result.metrics[name], sides
+        phrase.format(result.wording.singular_noun): compare_targets(
+            result, load, result.metrics[name], winners
         )
-        for name, words in COMPARED_METRIC_PHRASES.items()
+        for name, phrase in COMPARED_METRIC_PHRASES.items()
     }
     parts = [
-        f"{format_number(pair.verdict.ratio)} times {words} "
-        f"{format_interval(pair.verdict.interval)}"
-        for words, pair in comparisons.items()
-        if pair.verdict.is_significant
-        and pair.metric in comparable_metrics(result, load)
+        f"{format_number(comparison.verdict.ratio)} times {phrase} "
+        f"{format_confidence_interval(comparison.verdict.interval)}"
+        for phrase, comparison in comparisons.items()
+        if comparison.verdict.is_significant
+        and comparison.metric in comparable_metrics(result, load)
     ]
     if not parts:
         return ""
@@ -190,13 +199,13 @@ def _ratio_sentence(result: RunResult, advice: Advice) -> str:
     ]
     rate = format_number(median_offered_orders_per_s(trials))
     text = (
-        f"At {rate} {result.wording.rate_unit}, {sides[0]} has {join_with_and(parts)} "
-        f"of {sides[1]}."
+        f"At {rate} {result.wording.rate_unit}, {winners[0]} has "
+        f"{join_with_and(parts)} of {winners[1]}."
     )
     if any(
-        target.unmetered_scope
+        target.unmetered_components_text
         for target in result.measured_targets
-        if target.name in sides
+        if target.name in winners
     ):
         text += " Their CPU ratio was not measured."
     return text
@@ -204,59 +213,63 @@ def _ratio_sentence(result: RunResult, advice: Advice) -> str:
 
 def audit_summary(result: RunResult) -> str:
     """Return the sentences that state the result of the audit."""
-    terms = result.wording
+    wording = result.wording
     trials = [trial for target in result.measured_targets for trial in target.trials]
-    read = [trial.orders for trial in trials if trial.orders is not None]
+    audits = [trial.orders for trial in trials if trial.orders is not None]
     sentences = (
-        [_data_loss_sentence(read, result)]
-        if read or result.workload.is_builtin
+        [_data_loss_sentence(audits, result)]
+        if audits or result.workload.is_builtin
         else []
     )
-    invalid = sum(t.orders is not None and not t.is_valid for t in trials)
-    if invalid and not result.workload.is_builtin:
-        sentences.append(f"This includes {format_count(invalid, 'invalid trial')}.")
-    if unread := sum(t.orders is None and not t.unaudited_reason for t in trials):
+    invalid_count = sum(t.orders is not None and not t.is_valid for t in trials)
+    if invalid_count and not result.workload.is_builtin:
+        sentences.append(
+            f"This includes {format_count(invalid_count, 'invalid trial')}."
+        )
+    if unread_count := sum(t.orders is None and not t.unaudited_reason for t in trials):
         text = (
-            f"The {terms.plural_noun} of {format_count(unread, 'trial')} could not be "
-            "read back"
+            f"The {wording.plural_noun} of {format_count(unread_count, 'trial')} could "
+            "not be read back"
         )
         sentences.append(
             text + ("." if result.workload.is_builtin else ": not audited.")
         )
     if reason := why_not_audited(result.workload):
         sentences.append(f"The run was not audited: {reason}.")
-    elif names := unaudited_writes(result.workload):
+    elif names := unaudited_write_names(result.workload):
         sentences.append(f"Writes of {join_with_and(names)} were not audited.")
     return " ".join(sentences)
 
 
 def _data_loss_sentence(audits: Sequence[OrderVerdict], result: RunResult) -> str:
-    lost = sum(len(audit.lost) for audit in audits)
+    lost_count = sum(len(audit.lost) for audit in audits)
     total = result.wording.count(sum(a.acknowledged for a in audits), "acknowledged")
-    text = f"{f'{lost:,}' if lost else 'None'} of {total} "
-    text += "were lost" if lost > 1 else "was lost"
-    audited = [
+    text = f"{f'{lost_count:,}' if lost_count else 'None'} of {total} "
+    text += "were lost" if lost_count > 1 else "was lost"
+    audited_targets = [
         t.name for t in result.measured_targets if any(x.orders for x in t.trials)
     ]
-    if not result.workload.is_builtin and len(audited) < len(result.measured_targets):
-        text += f" on {join_with_and(audited)}"
+    if not result.workload.is_builtin and len(audited_targets) < len(
+        result.measured_targets
+    ):
+        text += f" on {join_with_and(audited_targets)}"
     for kind, phrase in () if result.workload.is_builtin else ANOMALY_PHRASES.items():
         if count := sum(len(getattr(audit, kind)) for audit in audits):
             text += f"; {count:,} {'was' if count == 1 else 'were'} {phrase}"
     return f"{text}."
 
 
-def run_problems(result: RunResult) -> list[str]:
+def describe_run_problems(result: RunResult) -> list[str]:
     """Return one line for each problem that makes the benchmark run failed or
     incomplete.
     """
     lines = [
-        f"{lost.target}, {lost.trial} is INVALID and is not counted: the "
-        f"benchmark {lost.reason}."
-        for lost in result.typed_manifest.lost_workers
+        f"{loss.target}, {loss.trial} is INVALID and is not counted: the "
+        f"benchmark {loss.reason}."
+        for loss in result.typed_manifest.lost_workers
         if not result.is_valid
     ]
-    for target in () if result.is_abridged else result.targets:
+    for target in () if result.has_only_medians else result.targets:
         if target.missing is not None:
             state = "was abandoned" if target.trials else "was not measured"
             lines.append(f"{target.name} {state}: {target.missing}")
@@ -265,38 +278,40 @@ def run_problems(result: RunResult) -> list[str]:
         elif target.probes and not target.has_valid_sweep:
             reason = "was aborted" if target.is_sweep_aborted else "had no valid probe"
             lines.append(f"{target.name}: the load sweep is INVALID: it {reason}.")
-        if disqualification_of(result, target) is Disqualification.MISSED:
-            lines.append(f"{target.name} {_slo_miss_lines(result, target)}.")
+        if disqualification_of(result, target) is Disqualification.MISSED_SLO:
+            lines.append(f"{target.name} {_slo_miss_text(result, target)}.")
         for trial in target.trials:
-            which = f"{target.name}, trial {trial.number}"
+            trial_label = f"{target.name}, trial {trial.number}"
             lines += [
-                f"{which} FAILED the check '{check.name}': {check.detail}."
+                f"{trial_label} FAILED the check '{check.name}': {check.detail}."
                 for check in trial.checks
                 if check.passed is False
             ]
             if trial.interrupted_at_s is not None:
-                lines.append(f"{which} was interrupted and is incomplete.")
+                lines.append(f"{trial_label} was interrupted and is incomplete.")
             elif not target.valid_trials_at(trial.load_name):
                 reason = "; ".join(
-                    gate.result_sentence for gate in trial.gates if not gate.passes
+                    criterion.result_sentence
+                    for criterion in trial.gates
+                    if not criterion.passes
                 )
-                lines.append(f"{which} is INVALID: {reason}.")
+                lines.append(f"{trial_label} is INVALID: {reason}.")
     return lines
 
 
-def _slo_miss_lines(result: RunResult, target: TargetResult) -> str:
+def _slo_miss_text(result: RunResult, target: TargetResult) -> str:
     trials = fixed_rate_trials(result, target)
-    missed = [trial for trial in trials if trial.objective.held is False]
-    reasons = [f.reason for f in missed[0].failures if f.quiet and not f.is_own]
+    missed_trials = [trial for trial in trials if trial.objective.held is False]
+    reasons = [f.reason for f in missed_trials[0].failures if f.quiet and not f.is_own]
     return (
-        f"missed the SLO before any fault in {len(missed)} of "
+        f"missed the SLO before any fault in {len(missed_trials)} of "
         f"{format_count(len(trials), 'trial')}: "
-        f"{join_with_and([*missed[0].objective.misses])}"
+        f"{join_with_and([*missed_trials[0].objective.misses])}"
         + (f" ({reasons[0]})" if reasons else "")
     )
 
 
-def plain_description(target: TargetResult) -> str:
+def plain_target_description(target: TargetResult) -> str:
     """Return a plain-language description of a benchmarked deployment, or its name if
     no description is available.
     """
@@ -306,6 +321,6 @@ def plain_description(target: TargetResult) -> str:
     # deployment's name. This case occurs if the deployment never started, or if its
     # results were published without the descriptor.
     match = re.match(r"validators-(\d{1,3})\b", target.name)
-    parts = [{"role": "validator"}] * int(match[1] if match else 0)
-    descriptor_json = {"world": "chain", "components": parts} if parts else {}
+    components = [{"role": "validator"}] * int(match[1] if match else 0)
+    descriptor_json = {"world": "chain", "components": components} if components else {}
     return describe_target(descriptor_json, target.name)

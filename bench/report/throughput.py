@@ -12,27 +12,27 @@ from chandlery.bench.analysis.sweep import (
     ServerLoad,
     capacity_from_probes,
     probes_by_rate,
-    undecided_reason,
+    why_rate_is_inconclusive,
 )
 from chandlery.bench.analysis.terms import (
     workload_wording,
 )
-from chandlery.bench.results.allowance import QUOTA_METHOD, CpuAllowance
+from chandlery.bench.results.allowance import CPU_LIMIT_METHOD_QUOTA, CpuAllowance
 from chandlery.bench.results.document import NOT_MEASURED, format_count, format_number
 from chandlery.bench.workload.scenario import Scenario
 
-QUOTA_CAVEAT = (
+CPU_QUOTA_CAVEAT = (
     "A CPU quota does not emulate separate disks or networks, and fixed overheads such "
     "as health checks weigh more on a small allowance."
 )
 
 
-def cores_text(cores: float) -> str:
+def format_core_count(cores: float) -> str:
     """Format a number of cores, as in "0.2 core" or "2 cores"."""
     return f"{format_number(cores)} core{'s' * (cores > 1)}"
 
 
-def allowance_sentence(allowance: CpuAllowance) -> str:
+def cpu_allowance_sentence(allowance: CpuAllowance) -> str:
     """Say how much CPU each server has in the load sweep, or why it is not limited."""
     if not allowance.method:
         return (
@@ -40,18 +40,18 @@ def allowance_sentence(allowance: CpuAllowance) -> str:
             f"allowance: {allowance.reason}."
         )
     return (
-        f"In the load sweep, each server has {cores_text(allowance.cores)}, by "
+        f"In the load sweep, each server has {format_core_count(allowance.cores)}, by "
         f"{allowance.method}."
     )
 
 
-def allowance_caveat(allowance: CpuAllowance) -> str:
+def cpu_allowance_caveat(allowance: CpuAllowance) -> str:
     """Return what limits the meaning of a run's throughput figures."""
-    caveat = f" {QUOTA_CAVEAT}" * (allowance.method == QUOTA_METHOD)
-    return allowance_sentence(allowance) + caveat
+    caveat = f" {CPU_QUOTA_CAVEAT}" * (allowance.method == CPU_LIMIT_METHOD_QUOTA)
+    return cpu_allowance_sentence(allowance) + caveat
 
 
-def latency_limits(result: RunResult) -> list[float]:
+def latency_limits_ms(result: RunResult) -> list[float]:
     """Return the latency limits in ms. The results give the maximum throughput within
     each limit. The last limit is the scenario's latency SLO.
     """
@@ -74,7 +74,7 @@ def _sweep_result_text(
     if capacity is not None:
         return throughput_range_text(capacity)
     for rate, rate_probes in sorted(probes_by_rate(probes).items()):
-        if not undecided_reason(rate_probes, latency_ms):
+        if not why_rate_is_inconclusive(rate_probes, latency_ms):
             return f"below {format_number(rate * scenario.orders_per_session)}"
     return NOT_MEASURED
 
@@ -100,8 +100,8 @@ def sweep_progress_line(scenario: Scenario, probes: Sequence[ProbeResult]) -> st
         if text == NOT_MEASURED
         else f"{text} {workload_wording(scenario.workload).rate_unit}"
     )
-    limit = _bottleneck_text(scenario, probes)
-    return f"{line}; limited by: {limit}" if limit else line
+    bottleneck = _bottleneck_text(scenario, probes)
+    return f"{line}; limited by: {bottleneck}" if bottleneck else line
 
 
 def bottleneck_cell(result: RunResult, target: TargetResult) -> str | None:
@@ -114,15 +114,19 @@ def bottleneck_cell(result: RunResult, target: TargetResult) -> str | None:
 def _bottleneck_text(scenario: Scenario, probes: Sequence[ProbeResult]) -> str:
     capacity = capacity_from_probes(probes, scenario.orders_per_session)
     if capacity is None:
-        return undecided_reason(min(probes_by_rate(probes).items())[1], math.inf)
+        return why_rate_is_inconclusive(
+            min(probes_by_rate(probes).items())[1], math.inf
+        )
     if capacity.undecided or capacity.bottleneck is None:
         return capacity.undecided
-    if (share := capacity.bottleneck.utilization) is not None:
+    if (utilization := capacity.bottleneck.utilization) is not None:
         name = bottleneck_name(capacity.bottleneck)
-        return f"{name}, {min(share, 1) * 100:.0f} % CPU"
-    at_limit = probes_by_rate(probes)[capacity.refused_sessions_per_s or 0.0]
-    is_full = any((p.machine_share or 0) >= SATURATED_CPU_FRACTION for p in at_limit)
-    return "shared machine's CPU" if is_full else ""
+        return f"{name}, {min(utilization, 1) * 100:.0f} % CPU"
+    limit_probes = probes_by_rate(probes)[capacity.refused_sessions_per_s or 0.0]
+    is_saturated = any(
+        (p.machine_share or 0) >= SATURATED_CPU_FRACTION for p in limit_probes
+    )
+    return "shared machine's CPU" if is_saturated else ""
 
 
 def bottleneck_name(server: ServerLoad) -> str:
@@ -137,29 +141,29 @@ def cpu_limited_servers(target: TargetResult) -> Sequence[ServerLoad]:
     return [server for server in servers if server.allowance]
 
 
-def standard_server_count(result: RunResult, target: TargetResult) -> float:
+def size_weighted_server_count(result: RunResult, target: TargetResult) -> float:
     """Return the number of a target's servers, counting larger ones by their size."""
     cores = sum(server.allowance or 0.0 for server in cpu_limited_servers(target))
     return round(cores / (result.cpu_allowance.cores or math.inf), 6)
 
 
-def servers_cell(target: TargetResult) -> str | None:
+def server_count_and_size_cell(target: TargetResult) -> str | None:
     """Format the number and size of a target's servers."""
     if not (servers := cpu_limited_servers(target)):
         return None
-    return f"{len(servers)} of {cores_text(servers[0].allowance or 0.0)}"
+    return f"{len(servers)} of {format_core_count(servers[0].allowance or 0.0)}"
 
 
 def per_server_throughput_cell(result: RunResult, target: TargetResult) -> str | None:
     """Format a target's throughput per server of the standard size."""
     capacity, servers = (
         target_capacity(result, target),
-        standard_server_count(result, target),
+        size_weighted_server_count(result, target),
     )
     return throughput_range_text(capacity, servers) if capacity and servers else None
 
 
-def ranking_sentence(result: RunResult) -> str:
+def highest_throughput_sentence(result: RunResult) -> str:
     """Name the target with the highest throughput. Return "" unless the servers had an
     equal allowance, and that target's range lies above those of all others.
     """
@@ -172,12 +176,14 @@ def ranking_sentence(result: RunResult) -> str:
     if not result.cpu_allowance.method or len(ranges) < max(2, len(capacities)):
         return ""
     best, target = max(ranges, key=lambda pair: pair[0].orders_per_s)
-    others = (c.refused_per_s or math.inf for c, one in ranges if one is not target)
-    if max(others) > best.orders_per_s:
+    upper_bounds = (
+        c.refused_per_s or math.inf for c, other in ranges if other is not target
+    )
+    if max(upper_bounds) > best.orders_per_s:
         return ""
     rate = f"{throughput_range_text(best)} {result.wording.rate_unit}"
     sentence = f"{target.name} had the highest throughput: {rate}"
     if servers := cpu_limited_servers(target):
-        size = cores_text(servers[0].allowance or 0.0)
+        size = format_core_count(servers[0].allowance or 0.0)
         sentence += f", on {format_count(len(servers), 'server')} of {size}"
     return f"In the load sweep, {sentence}."

@@ -15,20 +15,20 @@ from dataclasses import dataclass
 
 from chandlery.bench.analysis.advice import (
     byzantine_faults_tolerated,
-    is_bft,
+    has_bft_consensus,
     validator_count,
 )
 from chandlery.bench.analysis.run import RunResult
 from chandlery.bench.analysis.terms import workload_wording
-from chandlery.bench.results.descriptor import Descriptor
-from chandlery.bench.results.document import Table, join_with_and
+from chandlery.bench.results.descriptor import TargetDescriptor
+from chandlery.bench.results.document import ReportTable, join_with_and
 from chandlery.bench.workload.profile import WorkloadProfile
-from chandlery.bench.workload.shop import SHOP
+from chandlery.bench.workload.shop import SHOP_WORKLOAD
 
 # Roles that are not a single point of failure even with one instance. If the cache
 # fails, reads go to the database and are only slower.
-OPTIONAL_ROLES = ("cache",)
-UNKNOWN = "unknown"
+NON_CRITICAL_COMPONENT_ROLES = ("cache",)
+UNKNOWN_CELL_TEXT = "unknown"
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,32 +37,40 @@ class TrustAssumptions:
     deployment tolerates.
     """
 
-    operators: str
+    trusted_operators: str
     crash_tolerance: str
     byzantine_tolerance: str
     durability: str
 
 
-def trust_assumptions(descriptor: Descriptor) -> TrustAssumptions:
+def trust_assumptions(descriptor: TargetDescriptor) -> TrustAssumptions:
     """Return whom a deployment's users must trust, and which failures it tolerates."""
     durability = descriptor.durability
     if descriptor.world == "central":
-        crashes = _crashes_tolerated(descriptor)
+        crashes = _crash_tolerance_text(descriptor)
         if descriptor.has_external_database:
-            crashes += f"; {UNKNOWN} for the external database"
+            crashes += f"; {UNKNOWN_CELL_TEXT} for the external database"
         return TrustAssumptions("the operator", crashes, "0", durability)
-    count, faulty = validator_count(descriptor), byzantine_faults_tolerated(descriptor)
+    count, max_faulty = (
+        validator_count(descriptor),
+        byzantine_faults_tolerated(descriptor),
+    )
     if not count:
-        return TrustAssumptions(UNKNOWN, UNKNOWN, UNKNOWN, durability)
-    source = f" ({descriptor.consensus.source})" if descriptor.consensus else ""
-    spare = faulty if is_bft(descriptor) else (count - 1) // 2
-    crash = f"any {spare} of {count} validators" if spare else "none"
-    if not faulty:
         return TrustAssumptions(
-            f"every validator's operator{source}", crash, "0", durability
+            UNKNOWN_CELL_TEXT, UNKNOWN_CELL_TEXT, UNKNOWN_CELL_TEXT, durability
+        )
+    source = f" ({descriptor.consensus.source})" if descriptor.consensus else ""
+    max_crashes = max_faulty if has_bft_consensus(descriptor) else (count - 1) // 2
+    crash_text = f"any {max_crashes} of {count} validators" if max_crashes else "none"
+    if not max_faulty:
+        return TrustAssumptions(
+            f"every validator's operator{source}", crash_text, "0", durability
         )
     return TrustAssumptions(
-        f"no single operator{source}", crash, f"{faulty} of {count}", durability
+        f"no single operator{source}",
+        crash_text,
+        f"{max_faulty} of {count}",
+        durability,
     )
 
 
@@ -71,7 +79,7 @@ def quorum_size(validators: int) -> int:
     return -(-2 * validators // 3)
 
 
-def colluders_needed(validators: int) -> tuple[int, int]:
+def colluders_to_halt_and_fork(validators: int) -> tuple[int, int]:
     """Return the number of colluding validators needed to halt the chain, and the
     number needed to fork it.
     """
@@ -81,40 +89,50 @@ def colluders_needed(validators: int) -> tuple[int, int]:
 
 
 def describe_operator_risk(
-    descriptor: Descriptor, is_verified: bool, workload: WorkloadProfile = SHOP
+    descriptor: TargetDescriptor,
+    is_verified: bool,
+    workload: WorkloadProfile = SHOP_WORKLOAD,
 ) -> str:
     """Describe the harm that dishonest operators of a deployment can do."""
-    count, terms = validator_count(descriptor), workload_wording(workload)
+    count, wording = validator_count(descriptor), workload_wording(workload)
     if descriptor.world == "central" or count == 1:
-        stored = terms.singular_noun if workload.write_operation_names else "data"
-        return f"the operator can rewrite or drop any {stored}"
+        stored_noun = (
+            wording.singular_noun if workload.write_operation_names else "data"
+        )
+        return f"the operator can rewrite or drop any {stored_noun}"
     if not count:
         return "its operators are unknown"
-    if not is_bft(descriptor):
+    if not has_bft_consensus(descriptor):
         return f"any one of {count} validators can replace an acknowledged block"
-    halt, fork = colluders_needed(count)
-    also = "" if halt == fork else f"{fork} can "
-    censored = terms.plural_noun if workload.write_operation_names else "transactions"
+    halt_count, fork_count = colluders_to_halt_and_fork(count)
+    fork_prefix = "" if halt_count == fork_count else f"{fork_count} can "
+    censored_noun = (
+        wording.plural_noun if workload.write_operation_names else "transactions"
+    )
     text = (
-        f"{halt} of {count} validators can halt the chain or censor {censored}, and "
-        f"{also}finalize conflicting blocks"
+        f"{halt_count} of {count} validators can halt the chain or censor "
+        f"{censored_noun}, and {fork_prefix}finalize conflicting blocks"
     )
     return text if is_verified else f"{text}; clients did not verify RPC responses"
 
 
-def _crashes_tolerated(descriptor: Descriptor) -> str:
+def _crash_tolerance_text(descriptor: TargetDescriptor) -> str:
     roles = Counter(component.role for component in descriptor.components)
-    spare = [
-        role for role, count in roles.items() if count > 1 or role in OPTIONAL_ROLES
+    redundant_roles = [
+        role
+        for role, count in roles.items()
+        if count > 1 or role in NON_CRITICAL_COMPONENT_ROLES
     ]
-    single = [role for role in roles if role not in spare]
-    text = f"one {', one '.join(spare)}" if spare else "none"
+    spof_roles = [role for role in roles if role not in redundant_roles]
+    text = f"one {', one '.join(redundant_roles)}" if redundant_roles else "none"
     return (
-        f"{text} (single point of failure: {join_with_and(single)})" if single else text
+        f"{text} (single point of failure: {join_with_and(spof_roles)})"
+        if spof_roles
+        else text
     )
 
 
-def trust_table(result: RunResult) -> Table:
+def trust_table(result: RunResult) -> ReportTable:
     """Return a table of the trust assumptions of every benchmarked deployment."""
     trust_by_target = [
         (t.name, trust_assumptions(t.descriptor))
@@ -131,7 +149,13 @@ def trust_table(result: RunResult) -> Table:
         *("Byzantine operators tolerated", f"durability of an acknowledged {noun}"),
     )
     rows = [
-        [name, t.operators, t.crash_tolerance, t.byzantine_tolerance, t.durability]
+        [
+            name,
+            t.trusted_operators,
+            t.crash_tolerance,
+            t.byzantine_tolerance,
+            t.durability,
+        ]
         for name, t in trust_by_target
     ]
-    return Table(header, rows, is_sortable=False)
+    return ReportTable(header, rows, is_sortable=False)

@@ -6,19 +6,20 @@ from typing import Any
 
 from chandlery.bench.results.folder import from_json_data
 
-ALLOWANCE_KEY = "allowance"
+CPU_ALLOWANCE_KEY = "allowance"
 """The key of the allowance in a run's manifest."""
 SERVER_CORES_KEY = "server_cores"
 """The key under which a probe stores the allowance of each of its target's servers."""
-AFFINITY_METHOD, QUOTA_METHOD = "CPU affinity", "CPU quota"
+CPU_LIMIT_METHOD_AFFINITY, CPU_LIMIT_METHOD_QUOTA = "CPU affinity", "CPU quota"
 
 
 @dataclass(frozen=True, slots=True)
 class CpuAllowance:
     """The CPU that each server of the standard size may use during a load sweep.
 
-    `method` is AFFINITY_METHOD or QUOTA_METHOD. It is empty if the servers are not
-    limited, and `reason` then says why. `spare_cores` are left to the load generator.
+    `method` is CPU_LIMIT_METHOD_AFFINITY or CPU_LIMIT_METHOD_QUOTA. It is empty if the
+    servers are not limited, and `reason` then says why. `spare_cores` are left to the
+    load generator.
     """
 
     method: str = ""
@@ -27,9 +28,9 @@ class CpuAllowance:
     reason: str = "they all shared the machine"
 
 
-def stored_allowance(manifest: Mapping[str, Any]) -> CpuAllowance:
+def cpu_allowance_from_manifest(manifest: Mapping[str, Any]) -> CpuAllowance:
     """Return the allowance of a run. Runs of earlier releases had none."""
     allowance: CpuAllowance = from_json_data(
-        CpuAllowance, manifest.get(ALLOWANCE_KEY, {})
+        CpuAllowance, manifest.get(CPU_ALLOWANCE_KEY, {})
     )
     return allowance

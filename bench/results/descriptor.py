@@ -16,11 +16,14 @@ from urllib.parse import urlsplit
 
 from chandlery.bench.errors import (
     BenchError,
-    Fields,
+    BenchFieldReader,
     converting_read_errors,
     format_redacted_value,
 )
-from chandlery.bench.workload.chain_settings import Consensus, Limits
+from chandlery.bench.workload.chain_settings import (
+    ConsensusSettings,
+    DeclaredNodeLimits,
+)
 from chandlery.common.documents import read_json
 from chandlery.common.redaction import redact_url
 from chandlery.common.settings import NumberRange
@@ -29,12 +32,12 @@ if TYPE_CHECKING:
     from chandlery.bench.workload.sites import Site
 
 SCHEMA_VERSION = 1
-# The key in `Descriptor.software` that describes the target's failure detection
+# The key in `TargetDescriptor.software` that describes the target's failure detection
 # timeouts.
-FAILURE_DETECTION_KEY = "failure detection"
+DETECTION_TIMEOUTS_KEY = "failure detection"
 HEALTH_CHECK_PERIOD_S = 0.5  # the interval of the clients' health checks
 BACKENDS = ("chain", "central")
-PROTOCOLS = ("jsonrpc", "http")
+ENDPOINT_PROTOCOLS = ("jsonrpc", "http")
 # Limit on the length of a Unix socket path; `sun_path` holds 108 bytes including the
 # NUL.
 SOCKET_PATH_BYTES_MAX = 100
@@ -52,7 +55,7 @@ TOPOLOGY_DESCRIPTIONS = {
 """Plain-language descriptions of the topologies, for lay readers."""
 
 
-OPTION_PHRASES = {
+PHRASE_BY_TARGET_NAME_PATTERN = {
     r"(?!horizontal).*-web-1\b": ", 1 web server",
     r"(?!horizontal).*-web-([2-9])\b": r", \1 web servers",
     r".*-replicas-(\d+)\b": r", \1 standbys",
@@ -71,18 +74,21 @@ target's description.
 
 def describe_target(descriptor: Mapping[str, Any], name: str) -> str:
     """Return a plain-language description of a target, or its name if there is none."""
-    kind = _describe_architecture(descriptor, name)
-    if kind == name:
+    architecture = _describe_architecture(descriptor, name)
+    if architecture == name:
         return name
     matches = [
-        (re.match(pattern, name), words) for pattern, words in OPTION_PHRASES.items()
+        (re.match(pattern, name), phrase)
+        for pattern, phrase in PHRASE_BY_TARGET_NAME_PATTERN.items()
     ]
-    return kind + "".join(match.expand(words) for match, words in matches if match)
+    return architecture + "".join(
+        match.expand(phrase) for match, phrase in matches if match
+    )
 
 
 def _describe_architecture(descriptor: Mapping[str, Any], name: str) -> str:
     if descriptor.get("world") == "chain":
-        roles = [part["role"] for part in descriptor["components"]]
+        roles = [component["role"] for component in descriptor["components"]]
         consensus = descriptor.get("consensus")
         count = consensus["validators"] if consensus else roles.count("validator")
         return (
@@ -123,7 +129,7 @@ class Component:
 
 
 @dataclass(frozen=True, slots=True)
-class Link:
+class ComponentLink:
     """A network connection between two components."""
 
     source: str
@@ -149,7 +155,7 @@ class ChainIdentity:
 
 
 @dataclass(frozen=True, slots=True)
-class Descriptor:
+class TargetDescriptor:
     """A running target, as its `descriptor.json` describes it.
 
     `chandlery network up`, `chandlery central up` and both `manifests` commands write
@@ -170,7 +176,7 @@ class Descriptor:
     """
     components: tuple[Component, ...]
     """The components of the target. The list may be empty."""
-    links: tuple[Link, ...]
+    links: tuple[ComponentLink, ...]
     """The connections between components, which network faults can affect. Optional."""
     chain: ChainIdentity | None
     """The identity of the chain, present only if `world` is `chain`."""
@@ -180,9 +186,9 @@ class Descriptor:
     """The versions of the target's programs, by program name. Reports show them.
     Optional.
     """
-    consensus: Consensus | None = None
+    consensus: ConsensusSettings | None = None
     """A chain's validator set. By default, it is read from the chain."""
-    limits: Limits | None = None
+    limits: DeclaredNodeLimits | None = None
     """The limits of a chain's nodes. By default, they are detected."""
 
     def as_json(self) -> dict[str, Any]:
@@ -194,16 +200,16 @@ class Descriptor:
             {"from": link.source, "to": link.target, "address": link.address}
             for link in self.links
         ]
-        for optional in ("chain", "consensus", "limits"):
-            if data[optional] is None:
-                del data[optional]
+        for key in ("chain", "consensus", "limits"):
+            if data[key] is None:
+                del data[key]
         return data
 
     @property
     def has_external_database(self) -> bool:
         """Whether the shop uses a database server that is none of its components."""
-        has_own = self.find_component_by_role(("database", "server")) is not None
-        return self.find_component_by_role(("web",)) is not None and not has_own
+        has_database = self.find_component_by_role(("database", "server")) is not None
+        return self.find_component_by_role(("web",)) is not None and not has_database
 
     def find_component_by_role(self, roles: tuple[str, ...]) -> Component | None:
         """Return the first component with a role in `roles`, trying the roles in the
@@ -216,7 +222,7 @@ class Descriptor:
         return None
 
 
-def load_descriptor(path: Path) -> Descriptor:
+def load_descriptor(path: Path) -> TargetDescriptor:
     """Read and validate a descriptor file; BenchError says what is wrong."""
     if not path.exists():
         raise BenchError(
@@ -227,10 +233,10 @@ def load_descriptor(path: Path) -> Descriptor:
     return parse_descriptor(data, str(path))
 
 
-def parse_descriptor(data: object, where: str = "descriptor") -> Descriptor:
+def parse_descriptor(data: object, where: str = "descriptor") -> TargetDescriptor:
     """Build a descriptor from decoded JSON. Raises BenchError for an invalid field."""
-    fields = Fields(data, where)
-    fields.declare_field_names(Descriptor.__slots__)
+    fields = BenchFieldReader(data, where)
+    fields.declare_field_names(TargetDescriptor.__slots__)
     schema = fields.read_integer("schema")
     if schema != SCHEMA_VERSION:
         raise BenchError(
@@ -240,22 +246,22 @@ def parse_descriptor(data: object, where: str = "descriptor") -> Descriptor:
     chain = None
     if backend == "chain":
         chain = fields.read_table("chain").read_dataclass(ChainIdentity, genesis="")
-    descriptor = Descriptor(
+    descriptor = TargetDescriptor(
         world=backend,
-        rung=fields.text("rung"),
+        rung=fields.read_string("rung"),
         endpoints=tuple(
             _parse_endpoint(item) for item in fields.read_tables("endpoints")
         ),
-        control=_parse_control_path(fields),
+        control=_parse_control_socket_path(fields),
         components=tuple(
             item.read_dataclass(Component) for item in fields.read_tables("components")
         ),
         links=tuple(_parse_link(item) for item in fields.read_tables("links", [])),
         chain=chain,
-        durability=fields.text("durability"),
-        software=_parse_software(fields),
-        consensus=_optional_record(fields, "consensus", Consensus),
-        limits=_optional_record(fields, "limits", Limits),
+        durability=fields.read_string("durability"),
+        software=_parse_software_versions(fields),
+        consensus=_parse_optional_dataclass(fields, "consensus", ConsensusSettings),
+        limits=_parse_optional_dataclass(fields, "limits", DeclaredNodeLimits),
     )
     fields.reject_unknown()
     if backend == "central" and not descriptor.find_component_by_role(("database",)):
@@ -264,15 +270,17 @@ def parse_descriptor(data: object, where: str = "descriptor") -> Descriptor:
         # injected there.
         links = tuple(link for link in descriptor.links if link.target != "database")
         descriptor = replace(descriptor, links=links)
-    _validate_names(descriptor, where)
+    _validate_component_references(descriptor, where)
     return descriptor
 
 
-def _optional_record(fields: Fields, name: str, kind: type) -> Any:
+def _parse_optional_dataclass(
+    fields: BenchFieldReader, name: str, record_type: type
+) -> Any:
     return (
         None
-        if fields.read_raw(name, None) is None
-        else fields.read_table(name).read_dataclass(kind)
+        if fields.read_raw_value(name, None) is None
+        else fields.read_table(name).read_dataclass(record_type)
     )
 
 
@@ -283,29 +291,33 @@ def normalize_node_url(url: str) -> str:
     return url.removesuffix("/") if urlsplit(url).path == "/" else url
 
 
-def _parse_endpoint(fields: Fields) -> Endpoint:
-    url = fields.text("url")
+def _parse_endpoint(fields: BenchFieldReader) -> Endpoint:
+    url = fields.read_string("url")
     if not url.startswith(("http://", "https://")):
         raise BenchError(
             f"{fields.table_name}.url: http:// or https:// is needed, not "
             f"{format_redacted_value(url)}"
         )
-    protocol = fields.read_choice("protocol", PROTOCOLS)
+    protocol = fields.read_choice("protocol", ENDPOINT_PROTOCOLS)
     # Request paths are appended to a web API's URL, so it must not end in a slash.
     url = normalize_node_url(url) if protocol == "jsonrpc" else url.rstrip("/")
-    endpoint = Endpoint(url, protocol, fields.text("component"))
+    endpoint = Endpoint(url, protocol, fields.read_string("component"))
     fields.reject_unknown()
     return endpoint
 
 
-def _parse_link(fields: Fields) -> Link:
-    link = Link(fields.text("from"), fields.text("to"), fields.text("address"))
+def _parse_link(fields: BenchFieldReader) -> ComponentLink:
+    link = ComponentLink(
+        fields.read_string("from"),
+        fields.read_string("to"),
+        fields.read_string("address"),
+    )
     fields.reject_unknown()
     return link
 
 
-def _parse_control_path(fields: Fields) -> str | None:
-    path = fields.read_raw("control", None)
+def _parse_control_socket_path(fields: BenchFieldReader) -> str | None:
+    path = fields.read_raw_value("control", None)
     if path is None:
         return None
     if not isinstance(path, str) or not path.startswith("/"):
@@ -318,24 +330,26 @@ def _parse_control_path(fields: Fields) -> str | None:
     return path
 
 
-def _parse_software(fields: Fields) -> dict[str, str]:
-    table = fields.read_raw("software", {})
+def _parse_software_versions(fields: BenchFieldReader) -> dict[str, str]:
+    table = fields.read_raw_value("software", {})
     if not isinstance(table, dict):
         raise BenchError(f"{fields.table_name}.software: a table of versions is needed")
     return {str(name): str(version) for name, version in table.items()}
 
 
-def _validate_names(descriptor: Descriptor, where: str) -> None:
+def _validate_component_references(descriptor: TargetDescriptor, source: str) -> None:
     names = [component.name for component in descriptor.components]
     if len(set(names)) != len(names):
-        raise BenchError(f"{where}: two components have the same name")
+        raise BenchError(f"{source}: two components have the same name")
     if not descriptor.endpoints:
-        raise BenchError(f"{where}: a target without an endpoint cannot be measured")
-    used = {endpoint.component for endpoint in descriptor.endpoints}
-    used |= {name for link in descriptor.links for name in (link.source, link.target)}
-    unknown = sorted(used - set(names))
+        raise BenchError(f"{source}: a target without an endpoint cannot be measured")
+    used_names = {endpoint.component for endpoint in descriptor.endpoints}
+    used_names |= {
+        name for link in descriptor.links for name in (link.source, link.target)
+    }
+    unknown = sorted(used_names - set(names))
     if unknown and names:
-        raise BenchError(f"{where}: component '{unknown[0]}' is not in components")
+        raise BenchError(f"{source}: component '{unknown[0]}' is not in components")
 
 
 # The following constants list the components and roles of each centralized topology.
@@ -346,50 +360,61 @@ STANDBY = "standby"  # any database of a cluster that is not the primary
 FOLLOWER = "follower"  # a node of a chain that does not vote
 WEB_SERVERS_MAX = 8
 STANDBYS_MAX = 4
-SITE_ROLE = "place"  # The role recorded for a fault that hits a whole geographic site.
+WHOLE_SITE_FAULT_ROLE = (
+    "place"  # The role recorded for a fault that hits a whole geographic site.
+)
 # Maps component names to roles. The current primary database appears as an extra entry
 # named "primary".
-ComponentRoles = Mapping[str, str]
+RoleByComponent = Mapping[str, str]
 
-_DATABASE_COMPONENTS = {
+_DATABASE_TIER_COMPONENTS = {
     **dict.fromkeys(("db1", "db2", "db3"), "database"),
     PRIMARY: PRIMARY,
 }
-_WEB_COMPONENTS = {"app1": "web", "app2": "web", "balancer": "balancer"}
-_CACHED_COMPONENTS = {**_DATABASE_COMPONENTS, **_WEB_COMPONENTS, "cache": "cache"}
-_REDUNDANT_COMPONENTS = {
-    **_DATABASE_COMPONENTS,
-    **_WEB_COMPONENTS,
+_WEB_TIER_COMPONENTS = {"app1": "web", "app2": "web", "balancer": "balancer"}
+_CACHED_TOPOLOGY_COMPONENTS = {
+    **_DATABASE_TIER_COMPONENTS,
+    **_WEB_TIER_COMPONENTS,
+    "cache": "cache",
+}
+_REDUNDANT_TOPOLOGY_COMPONENTS = {
+    **_DATABASE_TIER_COMPONENTS,
+    **_WEB_TIER_COMPONENTS,
     "balancer2": "balancer",
 }
-_EDGE_COMPONENTS = dict.fromkeys(("edge-eu", "edge-us", "edge-ap"), "edge")
-COMPONENTS_BY_TOPOLOGY: dict[str, ComponentRoles] = {
+_EDGE_TIER_COMPONENTS = dict.fromkeys(("edge-eu", "edge-us", "edge-ap"), "edge")
+COMPONENTS_BY_TOPOLOGY: dict[str, RoleByComponent] = {
     "single": {"server": "server"},
     "database": {"database": "database", "app1": "web"},
     "vertical": {"database": "database", "app1": "web"},
-    "horizontal": {"database": "database", **_WEB_COMPONENTS},
-    "replicated": {**_DATABASE_COMPONENTS, **_WEB_COMPONENTS},
-    "cached": _CACHED_COMPONENTS,
-    "cdn": {**_CACHED_COMPONENTS, **_EDGE_COMPONENTS, "dns1": "dns", "dns2": "dns"},
-    "redundant": _REDUNDANT_COMPONENTS,
-    "multi-region": {**_REDUNDANT_COMPONENTS, "dns1": "dns", "dns2": "dns"},
+    "horizontal": {"database": "database", **_WEB_TIER_COMPONENTS},
+    "replicated": {**_DATABASE_TIER_COMPONENTS, **_WEB_TIER_COMPONENTS},
+    "cached": _CACHED_TOPOLOGY_COMPONENTS,
+    "cdn": {
+        **_CACHED_TOPOLOGY_COMPONENTS,
+        **_EDGE_TIER_COMPONENTS,
+        "dns1": "dns",
+        "dns2": "dns",
+    },
+    "redundant": _REDUNDANT_TOPOLOGY_COMPONENTS,
+    "multi-region": {**_REDUNDANT_TOPOLOGY_COMPONENTS, "dns1": "dns", "dns2": "dns"},
 }
 """The components of each centralized topology, with their roles."""
-ROLES = frozenset(
+COMPONENT_ROLES_AND_PRIMARY = frozenset(
     {"validator", FOLLOWER}
-    | {role for parts in COMPONENTS_BY_TOPOLOGY.values() for role in parts.values()}
+    | {role for roles in COMPONENTS_BY_TOPOLOGY.values() for role in roles.values()}
 )
-COMPONENT_ROLES = ROLES - {PRIMARY}
+COMPONENT_ROLES = COMPONENT_ROLES_AND_PRIMARY - {PRIMARY}
 
 
 # The data from which `bench/live/static/picture.js` draws a target
-VERTICAL_TOPOLOGY = "vertical"
-CUSTOMERS_DIAGRAM_ID = "people"
-LABEL_BY_PREFIX = {
+VERTICAL_SCALING_TOPOLOGY = "vertical"
+CUSTOMERS_DIAGRAM_NODE_ID = "people"
+COMPONENT_LABEL_BY_NAME_PREFIX = {
     "app": "Server",
     "db": "Database",
     "dns": "Name server",
-    CUSTOMERS_DIAGRAM_ID: "Shoppers",
+    CUSTOMERS_DIAGRAM_NODE_ID: "Shoppers",
 }
 REGION_LABELS = {"eu": "Europe", "us": "America", "ap": "Asia"}
 
@@ -397,25 +422,28 @@ REGION_LABELS = {"eu": "Europe", "us": "America", "ap": "Asia"}
 def topology_diagram(descriptor: Mapping[str, Any]) -> dict[str, Any]:
     """Return the diagram of a healthy target. Links point from client to server."""
     names_by_role = defaultdict[str, list[str]](list)
-    for part in descriptor["components"]:
-        names_by_role[part["role"]].append(part["name"])
-    entry_components = [each["component"] for each in descriptor["endpoints"]]
-    dialled = [(link["from"], link["to"]) for link in descriptor["links"]]
+    for component in descriptor["components"]:
+        names_by_role[component["role"]].append(component["name"])
+    entry_components = [endpoint["component"] for endpoint in descriptor["endpoints"]]
+    links = [(link["from"], link["to"]) for link in descriptor["links"]]
     pairs = [
         *product(
-            [CUSTOMERS_DIAGRAM_ID],
+            [CUSTOMERS_DIAGRAM_NODE_ID],
             names_by_role["dns"] + (names_by_role["edge"] or entry_components),
         ),
-        *(pair for pair in dialled if pair[0] not in names_by_role["dns"]),
+        *(pair for pair in links if pair[0] not in names_by_role["dns"]),
         *product(names_by_role["web"], names_by_role["cache"]),
     ]
     title = describe_target(descriptor, descriptor["rung"])
-    parts = [(part["name"], part["role"]) for part in descriptor["components"]]
+    components = [(c["name"], c["role"]) for c in descriptor["components"]]
     return {
         "title": title[:1].upper() + title[1:],
         "parts": [
             component_diagram_entry(name, role, descriptor["rung"])
-            for name, role in [(CUSTOMERS_DIAGRAM_ID, CUSTOMERS_DIAGRAM_ID), *parts]
+            for name, role in [
+                (CUSTOMERS_DIAGRAM_NODE_ID, CUSTOMERS_DIAGRAM_NODE_ID),
+                *components,
+            ]
         ],
         "links": [{"from": source, "to": target} for source, target in pairs],
     }
@@ -427,24 +455,24 @@ def site_diagram_entries(
     """Return each site's coordinates, if known, and its components, for
     `bench/live/static/map.js`.
     """
-    from chandlery.bench.workload.sites import cities
+    from chandlery.bench.workload.sites import load_known_cities
 
     def position(name: str) -> list[float] | None:
-        city = cities().get(name)
+        city = load_known_cities().get(name)
         return None if city is None else [city["longitude"], city["latitude"]]
 
-    parts = [(part["name"], part["role"]) for part in descriptor["components"]]
+    components = [(c["name"], c["role"]) for c in descriptor["components"]]
     return [
         {
             "name": site.name,
             "at": position(site.name),
             "holds": [
-                component_diagram_entry(*part)
-                for part in parts
-                if site_of[part[0]] == here
+                component_diagram_entry(*component)
+                for component in components
+                if site_of[component[0]] == site_index
             ],
         }
-        for here, site in enumerate(sites)
+        for site_index, site in enumerate(sites)
     ]
 
 
@@ -453,13 +481,16 @@ def component_diagram_entry(name: str, role: str, rung: str = "") -> dict[str, A
     which uses bigger machines, the entry is marked as big.
     """
     kind = (
-        role if role in (CUSTOMERS_DIAGRAM_ID, *ROLES - {"web", FOLLOWER}) else "server"
+        role
+        if role
+        in (CUSTOMERS_DIAGRAM_NODE_ID, *COMPONENT_ROLES_AND_PRIMARY - {"web", FOLLOWER})
+        else "server"
     )
-    part = {"id": name, "kind": kind, "label": component_label(name), "state": "up"}
+    entry = {"id": name, "kind": kind, "label": component_label(name), "state": "up"}
     return (
-        {**part, "big": True}
-        if rung == VERTICAL_TOPOLOGY and role != CUSTOMERS_DIAGRAM_ID
-        else part
+        {**entry, "big": True}
+        if rung == VERTICAL_SCALING_TOPOLOGY and role != CUSTOMERS_DIAGRAM_NODE_ID
+        else entry
     )
 
 
@@ -469,5 +500,5 @@ def component_label(name: str) -> str:
         region = name.removeprefix("edge-")
         return f"Edge {REGION_LABELS.get(region, region)}"
     stem = name.rstrip("0123456789")
-    label = LABEL_BY_PREFIX.get(stem, stem.capitalize())
+    label = COMPONENT_LABEL_BY_NAME_PREFIX.get(stem, stem.capitalize())
     return f"{label} {name.removeprefix(stem)}".strip()

@@ -1,6 +1,7 @@
 """A report as plain data, with renderers for HTML, Markdown and the terminal.
 
-    section = Section("Results", [Paragraph("Two shops."), Table(("shop",), [["a"]])])
+    table = ReportTable(("shop",), [["a"]])
+    section = Section("Results", [Paragraph("Two shops."), table])
     as_html(section.blocks)
     as_markdown([section])
     as_terminal_lines(section.blocks)
@@ -18,11 +19,11 @@ from typing import TypeAlias
 
 from chandlery.common.commands import format_table_lines
 
-NUMBER_WITH_UNIT = re.compile(r"[\d.,]*\d (?:m?s\b|%)")
+NUMBER_WITH_UNIT_PATTERN = re.compile(r"[\d.,]*\d (?:m?s\b|%)")
 
 
 @dataclass(frozen=True, slots=True)
-class Cell:
+class ReportCell:
     """One table cell. `sort_value` is the number to sort by, if the cell is numeric.
     `highlight_style` selects a highlight style: "good", "note" or "bad".
     """
@@ -32,7 +33,7 @@ class Cell:
     highlight_style: str = ""
 
 
-Row: TypeAlias = Sequence[Cell | str]
+ReportRow: TypeAlias = Sequence[ReportCell | str]
 
 
 class GroupHeading(tuple[str]):
@@ -67,36 +68,37 @@ class BulletList:
 
 
 @dataclass(frozen=True, slots=True)
-class Table:
-    """A table, which is omitted if it has no rows. If `is_numeric` is set, every column
-    but the first is right-aligned. `labelled` is ignored and exists for compatibility.
+class ReportTable:
+    """A table, which is omitted if it has no rows. If `has_numeric_columns` is set,
+    every column but the first is right-aligned. `labelled` is ignored and exists for
+    compatibility.
     """
 
     header: Sequence[str]
-    rows: Sequence[Row]
+    rows: Sequence[ReportRow]
     is_sortable: bool = True
     labelled: bool = False
-    is_numeric: bool = False
+    has_numeric_columns: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Chart:
     """A chart. `html` is its HTML, and `data_table` is its data as a table.
 
-    The Markdown output includes the chart only if `file` is set. The image in `svg` is
-    then published under that file name.
+    The Markdown output includes the chart only if `svg_file_name` is set. The image in
+    `svg` is then published under that file name.
     """
 
     title: str
     caption: str
     html: str
-    data_table: Table
-    file: str = ""
+    data_table: ReportTable
+    svg_file_name: str = ""
     svg: str = ""
 
 
 @dataclass(frozen=True, slots=True)
-class Code:
+class CodeBlock:
     """Preformatted text."""
 
     text: str
@@ -107,61 +109,74 @@ class CollapsedDetails:
     """A collapsed group of details that appears only in HTML."""
 
     summary: str
-    blocks: "Sequence[Block]"
+    blocks: "Sequence[ReportBlock]"
 
 
-Block: TypeAlias = (
-    Heading | Paragraph | BulletList | Table | Chart | Code | CollapsedDetails
+ReportBlock: TypeAlias = (
+    Heading
+    | Paragraph
+    | BulletList
+    | ReportTable
+    | Chart
+    | CodeBlock
+    | CollapsedDetails
 )
 
 
 @dataclass(frozen=True, slots=True)
 class Section:
-    """A report section. Only `is_published` sections appear in the Markdown page."""
+    """A report section. Only `appears_in_markdown` sections appear in the Markdown
+    page.
+    """
 
     title: str
-    blocks: Sequence[Block]
-    is_published: bool = False
+    blocks: Sequence[ReportBlock]
+    appears_in_markdown: bool = False
 
 
-def as_html(blocks: Iterable[Block]) -> str:
+def as_html(blocks: Iterable[ReportBlock]) -> str:
     """Render blocks as HTML."""
     return "".join(map(_block_as_html, blocks))
 
 
-def _block_as_html(block: Block) -> str:
+def _block_as_html(block: ReportBlock) -> str:
     match block:
         case Heading(text):
             return f"<h3>{escape(text)}</h3>"
-        case Paragraph(text, tone):
-            return f"<p{_class_attribute(tone)}>{escape(text)}</p>" if text else ""
+        case Paragraph(text, style):
+            return (
+                f"<p{_html_class_attribute(style)}>{escape(text)}</p>" if text else ""
+            )
         case BulletList(lines):
             items = "".join(f"<li>{escape(line)}</li>" for line in lines)
             return f"<ul>{items}</ul>" if lines else ""
-        case Code(text):
+        case CodeBlock(text):
             return f"<pre>{escape(text)}</pre>"
         case CollapsedDetails(summary, blocks):
             inner = as_html(blocks)
             head = f"<details><summary>{escape(summary)}</summary>"
             return f"{head}{inner}</details>" if inner else ""
-        case Chart(title, caption, drawing, figures):
-            folded = CollapsedDetails("Chart data", [figures])
+        case Chart(title, caption, chart_html, data_table):
+            details = CollapsedDetails("Chart data", [data_table])
             return (
-                f"<figure><h3>{escape(title)}</h3>{drawing}"
-                f"<figcaption>{escape(caption)}</figcaption>{_block_as_html(folded)}</figure>"
+                f"<figure><h3>{escape(title)}</h3>{chart_html}"
+                f"<figcaption>{escape(caption)}</figcaption>{_block_as_html(details)}</figure>"
             )
-        case Table():
+        case ReportTable():
             return _html_table(block) if block.rows else ""
 
 
-def _html_table(table: Table) -> str:
+def _html_table(table: ReportTable) -> str:
     """Render a table, right-aligning the columns whose first cell is a number."""
-    first = next(row for row in table.rows if not isinstance(row, GroupHeading))
-    numeric = [isinstance(c, Cell) and c.sort_value is not None for c in first]
-    if table.is_numeric:
+    first_row = next(row for row in table.rows if not isinstance(row, GroupHeading))
+    numeric = [
+        isinstance(c, ReportCell) and c.sort_value is not None for c in first_row
+    ]
+    if table.has_numeric_columns:
         numeric = [column > 0 for column in range(len(table.header))]
     head = "".join(
-        f'<th scope="col"{_class_attribute("number" * is_number)}>{escape(name)}</th>'
+        f'<th scope="col"{_html_class_attribute("number" * is_number)}>'
+        f"{escape(name)}</th>"
         for name, is_number in zip(table.header, numeric, strict=True)
     )
     body = ""
@@ -170,32 +185,34 @@ def _html_table(table: Table) -> str:
             cells = f'<th colspan="{len(numeric)}">{escape(row[0])}</th>'
         else:
             cells = "".join(_html_cell(*c) for c in zip(row, numeric, strict=True))
-            if table.is_numeric:  # Its cells may wrap, but not before a unit.
+            if table.has_numeric_columns:  # Its cells may wrap, but not before a unit.
                 cells = re.sub(
-                    NUMBER_WITH_UNIT, r'<span class="unit">\g<0></span>', cells
+                    NUMBER_WITH_UNIT_PATTERN, r'<span class="unit">\g<0></span>', cells
                 )
         body += f"<tr>{cells}</tr>"
-    kind = " ".join(["sortable"] * table.is_sortable + ["numeric"] * table.is_numeric)
+    css_classes = " ".join(
+        ["sortable"] * table.is_sortable + ["numeric"] * table.has_numeric_columns
+    )
     return (
-        f'<div class="wide"><table{_class_attribute(kind)}>'
+        f'<div class="wide"><table{_html_class_attribute(css_classes)}>'
         f"<thead><tr>{head}</tr></thead>"
         f"<tbody>{body}</tbody></table></div>"
     )
 
 
-def _html_cell(cell: Cell | str, is_number: bool) -> str:
-    cell = Cell(cell) if isinstance(cell, str) else cell
-    names = " ".join(
+def _html_cell(cell: ReportCell | str, is_number: bool) -> str:
+    cell = ReportCell(cell) if isinstance(cell, str) else cell
+    css_classes = " ".join(
         name for name in ("number" * is_number, cell.highlight_style) if name
     )
-    sort = "" if cell.sort_value is None else f' data-sort="{cell.sort_value!r}"'
+    sort_attr = "" if cell.sort_value is None else f' data-sort="{cell.sort_value!r}"'
     # Wrap a trailing confidence interval in <small>, so that a line break cannot split
     # it.
     text = re.sub(r" (\[[\d., ]+\])$", r" <small>\1</small>", escape(cell.text))
-    return f"<td{_class_attribute(names)}{sort}>{text}</td>"
+    return f"<td{_html_class_attribute(css_classes)}{sort_attr}>{text}</td>"
 
 
-def _class_attribute(names: str) -> str:
+def _html_class_attribute(names: str) -> str:
     return f' class="{names}"' if names else ""
 
 
@@ -211,7 +228,7 @@ def as_markdown(sections: Iterable[Section]) -> str:
     return "\n\n".join(parts) + "\n"
 
 
-def _block_as_markdown(block: Block) -> str:
+def _block_as_markdown(block: ReportBlock) -> str:
     match block:
         case Heading(text):
             return f"### {text}"
@@ -219,13 +236,19 @@ def _block_as_markdown(block: Block) -> str:
             return text
         case BulletList(lines):
             return "\n".join(f"- {line}" for line in lines)
-        case Chart(title, caption, file=file) if file:
+        case Chart(title, caption, svg_file_name=file) if file:
             return f"![{title}]({file})\n\n{caption}"
-        case Table(header, rows) if rows:
-            others = len(header) - 1
-            cells = [header, ["---", *["--:" if block.is_numeric else "---"] * others]]
+        case ReportTable(header, rows) if rows:
+            value_columns = len(header) - 1
+            cells = [
+                header,
+                [
+                    "---",
+                    *["--:" if block.has_numeric_columns else "---"] * value_columns,
+                ],
+            ]
             cells += [
-                [f"**{row[0]}**", *[""] * others]
+                [f"**{row[0]}**", *[""] * value_columns]
                 if isinstance(row, GroupHeading)
                 else [
                     " ".join(text.replace("|", r"\|").split())
@@ -237,7 +260,7 @@ def _block_as_markdown(block: Block) -> str:
     return ""
 
 
-def as_terminal_lines(blocks: Iterable[Block]) -> list[str]:
+def as_terminal_lines(blocks: Iterable[ReportBlock]) -> list[str]:
     """Render blocks as terminal lines, without charts and collapsed details."""
     lines: list[str] = []
     for block in blocks:
@@ -246,29 +269,33 @@ def as_terminal_lines(blocks: Iterable[Block]) -> list[str]:
                 lines.append(text)
             case BulletList(items):
                 lines += items
-            case Table(rows=rows, is_numeric=True) if rows:
+            case ReportTable(rows=rows, has_numeric_columns=True) if rows:
                 lines += _numeric_table_lines(block)
-            case Table(header, rows) if rows:
+            case ReportTable(header, rows) if rows:
                 lines += format_table_lines([header, *map(_cell_texts, rows)])
     return lines
 
 
-def _numeric_table_lines(table: Table) -> list[str]:
+def _numeric_table_lines(table: ReportTable) -> list[str]:
     rows = [table.header, *table.rows]
     cells = [_cell_texts(row) for row in rows if not isinstance(row, GroupHeading)]
-    first, *widths = (max(map(len, column)) for column in zip(*cells, strict=True))
+    label_width, *widths = (
+        max(map(len, column)) for column in zip(*cells, strict=True)
+    )
 
-    def line(label: str, *figures: str) -> str:
-        return "  ".join(["", label.ljust(first), *map(str.rjust, figures, widths)])
+    def format_row(label: str, *values: str) -> str:
+        return "  ".join(
+            ["", label.ljust(label_width), *map(str.rjust, values, widths)]
+        )
 
     return [
-        row[0] if isinstance(row, GroupHeading) else line(*_cell_texts(row))
+        row[0] if isinstance(row, GroupHeading) else format_row(*_cell_texts(row))
         for row in rows
     ]
 
 
-def _cell_texts(row: Row) -> list[str]:
-    return [cell.text if isinstance(cell, Cell) else cell for cell in row]
+def _cell_texts(row: ReportRow) -> list[str]:
+    return [cell.text if isinstance(cell, ReportCell) else cell for cell in row]
 
 
 NOT_AVAILABLE = "n/a"
@@ -295,9 +322,9 @@ def format_number(value: float | None, digits: int = 3) -> str:
     return f"{float(text):.10f}".rstrip("0").rstrip(".") if "e" in text else text
 
 
-def number_cell(value: float | None) -> Cell:
+def number_cell(value: float | None) -> ReportCell:
     """Return a table cell that shows a number and sorts by its value."""
-    return Cell(format_number(value), -1.0 if value is None else float(value))
+    return ReportCell(format_number(value), -1.0 if value is None else float(value))
 
 
 def format_milliseconds(value: float | None) -> str:

@@ -63,17 +63,17 @@ from chandlery.common.redaction import format_redacted_error
 MANIFEST_FILE = "manifest.json"
 # The files of one trial:
 HISTORY_FILE = "history.jsonl"
-LAG_FILE = "lag.jsonl"
-COMPONENTS_FILE = "components.jsonl"
+GENERATOR_LAG_FILE = "lag.jsonl"
+COMPONENT_SAMPLES_FILE = "components.jsonl"
 EVENTS_FILE = "events.jsonl"
-OBSERVATIONS_FILE = "observations.jsonl"
+BLOCK_OBSERVATIONS_FILE = "observations.jsonl"
 # The operations in progress, for the live web page. It exists only during the load.
 LIVE_STATE_FILE = "now.json"
 # The log of faults that a user injected manually from the live web page.
 MANUAL_ACTIONS_FILE = "by-hand.jsonl"
 SITES_FILE = "places.json"  # the components at each site, if there are sites
 # Names of the two ways to emulate network delay: per byte stream or per packet.
-RELAY_DELAY_METHOD, PACKET_DELAY_METHOD = "relay", "packets"
+LINK_DELAY_METHOD_RELAY, LINK_DELAY_METHOD_PACKETS = "relay", "packets"
 AUDIT_FILE = "audit.json"
 # Trial metadata written before the load. An interrupted trial has this file, but no
 # trial.json.
@@ -83,14 +83,14 @@ TRIAL_FILE = "trial.json"  # written last, so its presence marks a complete tria
 REMOTE_WORKERS_LABEL = "workers of a scheduler"
 # The same, if the targets ran on the cluster too.
 CLUSTER_WORKERS_LABEL = "hosts of the cluster"
-HOST_SILENCE_KEY = "host_silence_s"
-IDLE_CORES_KEY = "idle_cores"
+HOST_UNRESPONSIVE_TIME_KEY = "host_silence_s"
+CORES_USED_AT_IDLE_KEY = "idle_cores"
 # The key under which a trial stores the CPU time of one catalogue read.
-READ_CPU_MS_KEY = "shelf_cpu_ms"
-TRIAL_PREFIX = "trial"
-SWEEP_PROBE_PREFIX = "knee"
+CPU_MS_PER_READ_KEY = "shelf_cpu_ms"
+TRIAL_FOLDER_PREFIX = "trial"
+SWEEP_PROBE_FOLDER_PREFIX = "knee"
 # Size limit for reading a JSON file. It is large because audit.json holds every order.
-FILE_BYTES_MAX = 1024**3
+JSON_FILE_BYTES_MAX = 1024**3
 # The events that record the failure of a scenario's `inject` or `heal` command.
 INJECT_FAILED_EVENT, HEAL_FAILED_EVENT = "inject_failed", "heal_failed"
 # The name under which a fault that a command injected appears instead of a component.
@@ -113,7 +113,7 @@ class RunFolder:
         except OSError as error:
             raise BenchError(
                 f"{path}: {error.strerror}; name another folder with --out",
-                ExitCode.STORAGE,
+                ExitCode.STORAGE_ERROR,
             ) from None
         _update_latest_link(root, path.name)
         return cls(path)
@@ -128,28 +128,31 @@ class RunFolder:
             )
         return cls(path)
 
-    def target(self, name: str) -> Path:
+    def target_folder(self, name: str) -> Path:
         """Return a target's folder, creating it if necessary."""
         return _ensure_folder(self.path / "targets" / name)
 
     def trial_folder(self, target: str, number: int) -> Path:
         """Return a trial's folder, creating it if necessary."""
-        return self._numbered_folder(target, TRIAL_PREFIX, number)
+        return self._numbered_folder(target, TRIAL_FOLDER_PREFIX, number)
 
     def sweep_probe_folder(self, target: str, number: int) -> Path:
         """Return the folder of one load sweep measurement, creating it if necessary."""
-        return self._numbered_folder(target, SWEEP_PROBE_PREFIX, number)
+        return self._numbered_folder(target, SWEEP_PROBE_FOLDER_PREFIX, number)
 
-    def finished_folders(self, target: str, kind: str) -> list[tuple[int, Path]]:
+    def finished_measurement_folders(
+        self, target: str, kind: str
+    ) -> list[tuple[int, Path]]:
         """Return the numbers and folders of a target's completed measurements. `kind`
-        is TRIAL_PREFIX for trials, or SWEEP_PROBE_PREFIX for load sweep measurements.
+        is TRIAL_FOLDER_PREFIX for trials, or SWEEP_PROBE_FOLDER_PREFIX for load sweep
+        measurements.
         """
         folders = self.numbered_folders(target, kind)
         return [(n, path) for n, path in folders if (path / TRIAL_FILE).is_file()]
 
     def interrupted_trials(self, target: str) -> list[tuple[int, Path]]:
         """Return the trials that were interrupted under load and have partial data."""
-        folders = self.numbered_folders(target, TRIAL_PREFIX)
+        folders = self.numbered_folders(target, TRIAL_FOLDER_PREFIX)
         return [
             (n, path)
             for n, path in folders
@@ -164,8 +167,8 @@ class RunFolder:
         numbers = [(path.name.removeprefix(f"{kind}-"), path) for path in folders]
         return sorted((int(n), p) for n, p in numbers if n.isascii() and n.isdecimal())
 
-    def _numbered_folder(self, target: str, kind: str, number: int) -> Path:
-        return _ensure_folder(self.target(target) / f"{kind}-{number}")
+    def _numbered_folder(self, target: str, prefix: str, number: int) -> Path:
+        return _ensure_folder(self.target_folder(target) / f"{prefix}-{number}")
 
 
 def _ensure_folder(folder: Path) -> Path:
@@ -181,7 +184,7 @@ def _folder_name_timestamp() -> str:
     return time.strftime("%Y%m%d-%H%M%S")
 
 
-def command_results_folder(kind: str, run: Path | None, root: Path) -> Path:
+def open_or_create_results_folder(kind: str, run: Path | None, root: Path) -> Path:
     """Return the folder for the results of a command such as `cost` or `spof`.
 
     This is `run` if given, and otherwise a new folder in `root`. The `latest` symlink
@@ -195,7 +198,7 @@ def command_results_folder(kind: str, run: Path | None, root: Path) -> Path:
     except OSError as error:
         raise BenchError(
             f"{path}: {error.strerror}; name another folder with --out",
-            ExitCode.STORAGE,
+            ExitCode.STORAGE_ERROR,
         ) from None
     return path
 
@@ -204,15 +207,15 @@ def write_json(path: Path, data: Any, private: bool = False) -> None:
     """Write an indented JSON file atomically. If `private` is set, only the owner can
     read it. On failure, raises StorageError and leaves any existing file unchanged.
     """
-    partial = path.with_name(path.name + ".partial")
+    temp_path = path.with_name(path.name + ".partial")
     try:
-        partial.unlink(missing_ok=True)
-        partial.touch(mode=0o600 if private else 0o666)
-        partial.write_bytes(orjson.dumps(data, option=orjson.OPT_INDENT_2))
-        os.replace(partial, path)
+        temp_path.unlink(missing_ok=True)
+        temp_path.touch(mode=0o600 if private else 0o666)
+        temp_path.write_bytes(orjson.dumps(data, option=orjson.OPT_INDENT_2))
+        os.replace(temp_path, path)
     except OSError as error:
         with suppress(OSError):
-            partial.unlink(missing_ok=True)
+            temp_path.unlink(missing_ok=True)
         raise StorageError(path, error) from None
 
 
@@ -223,16 +226,16 @@ def read_json(path: Path) -> Any:
     except OSError as error:
         raise BenchError(
             f"{path}: {error.strerror}; the run's folder is incomplete",
-            ExitCode.STORAGE,
+            ExitCode.STORAGE_ERROR,
         ) from None
-    with converting_read_errors(ExitCode.STORAGE):
-        return documents.read_json(path, min(size, FILE_BYTES_MAX))
+    with converting_read_errors(ExitCode.STORAGE_ERROR):
+        return documents.read_json(path, min(size, JSON_FILE_BYTES_MAX))
 
 
 def _update_latest_link(root: Path, name: str) -> None:
-    partial = root / f".latest-{name}"
-    partial.symlink_to(name)
-    os.replace(partial, root / "latest")
+    temp_link = root / f".latest-{name}"
+    temp_link.symlink_to(name)
+    os.replace(temp_link, root / "latest")
 
 
 get_type_hints = cache(typing.get_type_hints)
@@ -252,29 +255,29 @@ def from_json_data(kind: Any, data: Any) -> Any:
     """
     if kind is Any:
         return data
-    inner = get_args(kind)
+    type_args = get_args(kind)
     origin = get_origin(kind)
     if origin in (Union, UnionType):
-        (inner_type,) = [one for one in inner if one is not NoneType]
+        (inner_type,) = [arg for arg in type_args if arg is not NoneType]
         return None if data is None else from_json_data(inner_type, data)
     if origin is dict:
         return {
-            from_json_data(inner[0], key): from_json_data(inner[1], value)
+            from_json_data(type_args[0], key): from_json_data(type_args[1], value)
             for key, value in data.items()
         }
     if origin is list:
-        return [from_json_data(inner[0], item) for item in data]
+        return [from_json_data(type_args[0], item) for item in data]
     if origin is tuple:
-        if inner[-1] is Ellipsis:
-            inner = (inner[0],) * len(data)
+        if type_args[-1] is Ellipsis:
+            type_args = (type_args[0],) * len(data)
         return tuple(
-            from_json_data(k, item) for k, item in zip(inner, data, strict=True)
+            from_json_data(k, item) for k, item in zip(type_args, data, strict=True)
         )
     if isinstance(kind, type) and is_dataclass(kind):
         hints = get_type_hints(kind)
-        present = [name for name in hints if name in data]
+        field_names = [name for name in hints if name in data]
         return kind(
-            **{name: from_json_data(hints[name], data[name]) for name in present}
+            **{name: from_json_data(hints[name], data[name]) for name in field_names}
         )
     if kind in (int, float) or (isinstance(kind, type) and issubclass(kind, Enum)):
         return kind(data)
@@ -286,20 +289,20 @@ def read_typed_json(path: Path, kind: Any, what: str) -> Any:
     """Read a JSON file as type `kind`. If the content does not fit, raise BenchError
     with `what` in its message.
     """
-    return json_as_type(read_json(path), kind, f"{path} {what}")
+    return convert_json_or_raise(read_json(path), kind, f"{path} {what}")
 
 
 T = TypeVar("T")
 
 
-def json_as_type(data: Any, kind: type[T], problem: str) -> T:
-    """Convert JSON data to type `kind`. If it does not fit, raise BenchError with a
-    message that begins with `problem`.
+def convert_json_or_raise(data: Any, value_type: type[T], problem: str) -> T:
+    """Convert JSON data to type `value_type`. If it does not fit, raise BenchError with
+    a message that begins with `problem`.
     """
     try:
-        value: T = from_json_data(kind, data)
+        value: T = from_json_data(value_type, data)
     except (AttributeError, KeyError, TypeError, ValueError) as error:
         raise BenchError(
-            f"{problem}: {format_redacted_error(error)}", ExitCode.STORAGE
+            f"{problem}: {format_redacted_error(error)}", ExitCode.STORAGE_ERROR
         ) from None
     return value

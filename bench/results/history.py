@@ -1,11 +1,11 @@
 """Reads a trial's samples back, and keeps long histories compactly in memory.
 
-    raw = read_trial(folder)  # raw.records: a Sequence[Record]
+    raw = read_trial(folder)  # raw.records: a Sequence[OperationRecord]
     served = filter_records(raw.records, lambda record: record.outcome == "ok")
 
 A day at 100 sessions/s has 22 million operations, which take a kilobyte each as
-objects. Histories longer than RECORD_OBJECTS_MAX are therefore stored in columns, at
-112 bytes per record, and a selection from them holds only row indexes.
+objects. Histories longer than COLUMNAR_STORAGE_ABOVE_RECORDS are therefore stored in
+columns, at 112 bytes per record, and a selection from them holds only row indexes.
 """
 
 from array import array
@@ -17,28 +17,28 @@ from typing import Any, overload
 
 from chandlery.bench.results.folder import (
     AUDIT_FILE,
-    COMPONENTS_FILE,
+    BLOCK_OBSERVATIONS_FILE,
+    COMPONENT_SAMPLES_FILE,
     EVENTS_FILE,
+    GENERATOR_LAG_FILE,
     HISTORY_FILE,
-    LAG_FILE,
     MANUAL_ACTIONS_FILE,
-    OBSERVATIONS_FILE,
     TRIAL_FILE,
     TRIAL_START_FILE,
     read_json,
     read_typed_json,
 )
-from chandlery.bench.results.records import TrialRecord
+from chandlery.bench.results.records import TrialMetadata
 from chandlery.bench.results.samples import (
     NS_PER_S,
-    Attempt,
-    Audit,
-    Record,
+    AuditSnapshot,
+    OperationRecord,
+    RequestAttempt,
     iterate_records,
-    read_lines,
+    read_json_lines,
 )
 
-RECORD_OBJECTS_MAX = 200_000
+COLUMNAR_STORAGE_ABOVE_RECORDS = 200_000
 NONE_SENTINEL = -1  # stands for None in a column of times or order numbers
 # Placeholder in the integer column of order ids. The real id is not an integer, and is
 # stored separately.
@@ -55,21 +55,21 @@ INTEGER_FIELDS = (
 INTERNED_FIELDS = ("step", "operation", "visit", "outcome", "quantity", "amount")
 
 
-def read_history(path: Path) -> Sequence[Record]:
-    """Read the operation records of a history.jsonl file. More than RECORD_OBJECTS_MAX
-    records are stored in columns, to save memory.
+def read_history(path: Path) -> Sequence[OperationRecord]:
+    """Read the operation records of a history.jsonl file. More than
+    COLUMNAR_STORAGE_ABOVE_RECORDS records are stored in columns, to save memory.
     """
-    records, first = iterate_records(path), list[Record]()
+    records, buffer = iterate_records(path), list[OperationRecord]()
     for record in records:
-        first.append(record)
-        if len(first) > RECORD_OBJECTS_MAX:
-            return History.from_records(chain(first, records))
-    return first
+        buffer.append(record)
+        if len(buffer) > COLUMNAR_STORAGE_ABOVE_RECORDS:
+            return History.from_records(chain(buffer, records))
+    return buffer
 
 
 def filter_records(
-    records: Sequence[Record], keep: Callable[[Record], bool]
-) -> Sequence[Record]:
+    records: Sequence[OperationRecord], keep: Callable[[OperationRecord], bool]
+) -> Sequence[OperationRecord]:
     """Return the records for which `keep` is true. If `records` is a `History`, the
     result shares its storage instead of copying it.
     """
@@ -106,25 +106,27 @@ class _RecordColumns:
         self.intern_tables = {name: _InternTable() for name in INTERNED_FIELDS}
         self.overflow_order_ids: dict[int, str] = {}
         self.overflow_idempotency_keys: dict[int, str] = {}
-        self.attempts_by_row: dict[int, tuple[Attempt, ...]] = {}
+        self.attempts_by_row: dict[int, tuple[RequestAttempt, ...]] = {}
         """The attempts of operations that had retries or errors, by row."""
 
     def __len__(self) -> int:
         return len(self.orders)
 
-    def append(self, record: Record) -> None:
+    def append(self, record: OperationRecord) -> None:
         """Append a record as a new row."""
         row_index = len(self)
-        order, reference = (
+        order, packed_key = (
             _encode_order_id(record.order),
             _pack_idempotency_key(record.reference),
         )
         if order == OVERFLOW_SENTINEL:
             self.overflow_order_ids[row_index] = str(record.order)
-        if reference is None:
+        if packed_key is None:
             self.overflow_idempotency_keys[row_index] = record.reference
-        at_once = Attempt(record.sent_ns, record.final_ns, record.outcome, None)
-        if record.attempts != (at_once,):
+        sole_attempt = RequestAttempt(
+            record.sent_ns, record.final_ns, record.outcome, None
+        )
+        if record.attempts != (sole_attempt,):
             self.attempts_by_row[row_index] = record.attempts
         for name, column in self.integer_columns.items():
             number = getattr(record, name)
@@ -132,16 +134,16 @@ class _RecordColumns:
         for name, column in self.interned_columns.items():
             column.append(self.intern_tables[name](getattr(record, name)))
         self.orders.append(order)
-        self.packed_idempotency_keys += reference or bytes(IDEMPOTENCY_KEY_BYTES)
+        self.packed_idempotency_keys += packed_key or bytes(IDEMPOTENCY_KEY_BYTES)
 
-    def order(self, place: int) -> str | None:
+    def order_id_at(self, place: int) -> str | None:
         """Return the original order id of a row."""
         order = self.orders[place]
         if order == OVERFLOW_SENTINEL:
             return self.overflow_order_ids[place]
         return None if order == NONE_SENTINEL else str(order)
 
-    def reference(self, place: int) -> str:
+    def idempotency_key_at(self, place: int) -> str:
         """Return the order reference (idempotency key) of the row at index `place`."""
         if place in self.overflow_idempotency_keys:
             return self.overflow_idempotency_keys[place]
@@ -149,56 +151,60 @@ class _RecordColumns:
         return self.packed_idempotency_keys[start : start + IDEMPOTENCY_KEY_BYTES].hex()
 
 
-def _integer_property(name: str) -> property:
+def _make_integer_column_property(name: str) -> property:
     return property(lambda row: row.columns.integer_columns[name][row.place])
 
 
-def _interned_property(name: str) -> property:
-    def value(row: Any) -> Any:
+def _make_interned_column_property(name: str) -> property:
+    def get_value(row: Any) -> Any:
         columns = row.columns
         return columns.intern_tables[name].values[
             columns.interned_columns[name][row.place]
         ]
 
-    return property(value)
+    return property(get_value)
 
 
-def _row_accepted_at_ns(row: Any) -> int | None:
+def _accepted_ns_from_columns(row: Any) -> int | None:
     accepted_ns: int = row.columns.integer_columns["accepted_ns"][row.place]
     return None if accepted_ns == NONE_SENTINEL else accepted_ns
 
 
-def _row_attempts(row: Any) -> tuple[Attempt, ...]:
-    attempts: tuple[Attempt, ...] | None = row.columns.attempts_by_row.get(row.place)
+def _attempts_from_columns(row: Any) -> tuple[RequestAttempt, ...]:
+    attempts: tuple[RequestAttempt, ...] | None = row.columns.attempts_by_row.get(
+        row.place
+    )
     if attempts is not None:
         return attempts
-    return (Attempt(row.sent_ns, row.final_ns, row.outcome, None),)
+    return (RequestAttempt(row.sent_ns, row.final_ns, row.outcome, None),)
 
 
-def _init_row(row: Any, columns: _RecordColumns, row_index: int) -> None:
+def _init_column_backed_record(
+    row: Any, columns: _RecordColumns, row_index: int
+) -> None:
     object.__setattr__(row, "columns", columns)
     object.__setattr__(row, "place", row_index)
 
 
-# A `Record` subclass that reads its fields from one row of the columns. Fields are
-# decoded on access, because most are never read.
-_Row: Callable[[_RecordColumns, int], Record] = type(
-    "_Row",
-    (Record,),
+# An `OperationRecord` subclass that reads its fields from one row of the columns.
+# Fields are decoded on access, because most are never read.
+_ColumnBackedRecord: Callable[[_RecordColumns, int], OperationRecord] = type(
+    "_ColumnBackedRecord",
+    (OperationRecord,),
     {
         "__slots__": ("columns", "place"),
-        "__init__": _init_row,
-        **{name: _integer_property(name) for name in INTEGER_FIELDS},
-        **{name: _interned_property(name) for name in INTERNED_FIELDS},
-        "accepted_ns": property(_row_accepted_at_ns),
-        "attempts": property(_row_attempts),
-        "order": property(lambda row: row.columns.order(row.place)),
-        "reference": property(lambda row: row.columns.reference(row.place)),
+        "__init__": _init_column_backed_record,
+        **{name: _make_integer_column_property(name) for name in INTEGER_FIELDS},
+        **{name: _make_interned_column_property(name) for name in INTERNED_FIELDS},
+        "accepted_ns": property(_accepted_ns_from_columns),
+        "attempts": property(_attempts_from_columns),
+        "order": property(lambda row: row.columns.order_id_at(row.place)),
+        "reference": property(lambda row: row.columns.idempotency_key_at(row.place)),
     },
 )
 
 
-class History(Sequence[Record]):
+class History(Sequence[OperationRecord]):
     """A sequence of operation records, stored in columns to save memory."""
 
     def __init__(self, columns: _RecordColumns, places: Sequence[int]) -> None:
@@ -206,43 +212,47 @@ class History(Sequence[Record]):
         self._row_indices = places
 
     @classmethod
-    def from_records(cls, records: Iterator[Record]) -> "History":
+    def from_records(cls, records: Iterator[OperationRecord]) -> "History":
         """Store the records in columns, in their given order."""
         columns = _RecordColumns()
         for record in records:
             columns.append(record)
         return cls(columns, range(len(columns)))
 
-    def where(self, keep: Callable[[Record], bool]) -> "History":
+    def where(self, keep: Callable[[OperationRecord], bool]) -> "History":
         """Return a view of the records that satisfy `keep`."""
         columns = self._columns
-        matching = (place for place in self._row_indices if keep(_Row(columns, place)))
-        return History(columns, array("I", matching))
+        indices = (
+            index
+            for index in self._row_indices
+            if keep(_ColumnBackedRecord(columns, index))
+        )
+        return History(columns, array("I", indices))
 
     def __len__(self) -> int:
         return len(self._row_indices)
 
-    def __iter__(self) -> Iterator[Record]:
+    def __iter__(self) -> Iterator[OperationRecord]:
         columns = self._columns
-        return (_Row(columns, place) for place in self._row_indices)
+        return (_ColumnBackedRecord(columns, index) for index in self._row_indices)
 
     @overload
-    def __getitem__(self, at: int) -> Record: ...
+    def __getitem__(self, at: int) -> OperationRecord: ...
 
     @overload
     def __getitem__(self, at: slice) -> "History": ...
 
-    def __getitem__(self, at: int | slice) -> "Record | History":
+    def __getitem__(self, at: int | slice) -> "OperationRecord | History":
         if isinstance(at, slice):
             return History(self._columns, self._row_indices[at])
-        return _Row(self._columns, self._row_indices[at])
+        return _ColumnBackedRecord(self._columns, self._row_indices[at])
 
 
 def _encode_order_id(order: str | None) -> int:
     if order is None:
         return NONE_SENTINEL
-    is_plain = order.isascii() and order.isdecimal() and len(order) < 19
-    return int(order) if is_plain and str(int(order)) == order else OVERFLOW_SENTINEL
+    fits_int64 = order.isascii() and order.isdecimal() and len(order) < 19
+    return int(order) if fits_int64 and str(int(order)) == order else OVERFLOW_SENTINEL
 
 
 def _pack_idempotency_key(reference: str) -> bytes | None:
@@ -253,56 +263,59 @@ def _pack_idempotency_key(reference: str) -> bytes | None:
         packed = bytes.fromhex(reference)
     except ValueError:
         return None
-    is_plain = len(packed) == IDEMPOTENCY_KEY_BYTES and packed.hex() == reference
-    return packed if is_plain else None
+    is_lossless = len(packed) == IDEMPOTENCY_KEY_BYTES and packed.hex() == reference
+    return packed if is_lossless else None
 
 
 @dataclass(frozen=True, slots=True)
 class RawTrial:
     """All samples of one trial, as they were written."""
 
-    records: Sequence[Record]
-    lag_samples: list[dict[str, Any]]
-    components: list[dict[str, Any]]
+    records: Sequence[OperationRecord]
+    generator_lag_samples: list[dict[str, Any]]
+    component_samples: list[dict[str, Any]]
     events: list[dict[str, Any]]
-    observations: list[dict[str, Any]]
-    audit: Audit | None
+    client_observations: list[dict[str, Any]]
+    audit: AuditSnapshot | None
     metadata: dict[str, Any]
     manual_action_count: int = 0
     """Number of times that a user manually injected or undid a fault in the trial."""
 
     @property
-    def typed_metadata(self) -> TrialRecord:
+    def typed_metadata(self) -> TrialMetadata:
         """`metadata`, typed and with the defaults of earlier releases."""
-        return TrialRecord.from_json(self.metadata)
+        return TrialMetadata.from_json(self.metadata)
 
-    def event_reasons(self, event: str) -> list[str]:
+    def reasons_of_events_named(self, event: str) -> list[str]:
         """Return the reason of each event with this name."""
         return [line["reason"] for line in self.events if line["event"] == event]
 
 
 def read_trial(folder: Path) -> RawTrial:
     """Read one trial's samples. Raises BenchError if a file is missing or invalid."""
-    records, lag = read_history(folder / HISTORY_FILE), read_lines(folder / LAG_FILE)
-    is_torn = (
+    records, lag = (
+        read_history(folder / HISTORY_FILE),
+        read_json_lines(folder / GENERATOR_LAG_FILE),
+    )
+    is_interrupted = (
         not (folder / TRIAL_FILE).exists() and (folder / TRIAL_START_FILE).exists()
     )
     return RawTrial(
         records=records,
-        lag_samples=lag,
-        components=read_lines(folder / COMPONENTS_FILE),
-        events=read_lines(folder / EVENTS_FILE),
-        observations=read_lines(folder / OBSERVATIONS_FILE),
+        generator_lag_samples=lag,
+        component_samples=read_json_lines(folder / COMPONENT_SAMPLES_FILE),
+        events=read_json_lines(folder / EVENTS_FILE),
+        client_observations=read_json_lines(folder / BLOCK_OBSERVATIONS_FILE),
         audit=read_audit(folder / AUDIT_FILE),
         metadata=_interrupted_trial_metadata(folder, records, lag)
-        if is_torn
+        if is_interrupted
         else read_json(folder / TRIAL_FILE),
-        manual_action_count=len(read_lines(folder / MANUAL_ACTIONS_FILE)),
+        manual_action_count=len(read_json_lines(folder / MANUAL_ACTIONS_FILE)),
     )
 
 
 def _interrupted_trial_metadata(
-    folder: Path, records: Sequence[Record], lag: list[dict[str, Any]]
+    folder: Path, records: Sequence[OperationRecord], lag: list[dict[str, Any]]
 ) -> dict[str, Any]:
     """Reconstruct the metadata of an interrupted trial, which has no trial.json.
     `interrupted_s` is set to the time of the trial's last record.
@@ -323,11 +336,11 @@ def _interrupted_trial_metadata(
     }
 
 
-def read_audit(path: Path) -> Audit | None:
+def read_audit(path: Path) -> AuditSnapshot | None:
     """Read the target's final orders, money and stock from a file; None if it is
     absent.
     """
     if not path.exists():
         return None
-    audit: Audit = read_typed_json(path, Audit, "is not an audit")
+    audit: AuditSnapshot = read_typed_json(path, AuditSnapshot, "is not an audit")
     return audit

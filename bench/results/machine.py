@@ -63,12 +63,12 @@ def package_versions() -> dict[str, str]:
 def measure_fsync_latency(folder: Path) -> dict[str, float]:
     """Measure the median and maximum milliseconds to write and fsync 4 KiB."""
     times_ms = []
-    with tempfile.NamedTemporaryFile(dir=folder) as probe:
+    with tempfile.NamedTemporaryFile(dir=folder) as file:
         for _ in range(FSYNC_SAMPLE_COUNT):
             start_s = time.perf_counter()
-            probe.write(b"\0" * 4096)
-            probe.flush()
-            os.fsync(probe.fileno())
+            file.write(b"\0" * 4096)
+            file.flush()
+            os.fsync(file.fileno())
             times_ms.append((time.perf_counter() - start_s) * 1000)
     times_ms.sort()
     return {"median": times_ms[len(times_ms) // 2], "worst": times_ms[-1]}

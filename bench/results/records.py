@@ -1,7 +1,7 @@
 """The typed contents of a run's manifest.json, target.json and trial.json.
 
     manifest = read_typed_json(run / MANIFEST_FILE, Manifest, "is not a run's manifest")
-    TrialRecord.from_json(raw.metadata).repetition
+    TrialMetadata.from_json(raw.metadata).repetition
 
 A field's default is what it means that an earlier release did not store the key. Keys
 that no reader needs are ignored.
@@ -13,11 +13,11 @@ from dataclasses import dataclass, field
 from typing import Any, Self
 
 from chandlery.bench.results.allowance import CpuAllowance
-from chandlery.bench.results.folder import REMOTE_WORKERS_LABEL, json_as_type
+from chandlery.bench.results.folder import REMOTE_WORKERS_LABEL, convert_json_or_raise
 
 
 @dataclass(frozen=True, slots=True)
-class Machine:
+class MachineInfo:
     """The machine on which the benchmark ran."""
 
     cpu: str
@@ -26,7 +26,7 @@ class Machine:
 
 
 @dataclass(frozen=True, slots=True)
-class Calibration:
+class HttpClientCalibration:
     """The speed of the load generator's client against a server that does nothing."""
 
     requests_per_cpu_s: float
@@ -35,7 +35,7 @@ class Calibration:
 
 
 @dataclass(frozen=True, slots=True)
-class GeneratorPool:
+class LoadGeneratorPoolInfo:
     """The number of load generator processes, and where they ran."""
 
     count: int
@@ -62,7 +62,7 @@ class LostWorker:
 
 
 @dataclass(frozen=True, slots=True)
-class Resumption:
+class RunResumption:
     """The release with which a run was resumed, if it began with another."""
 
     chandlery: str
@@ -76,23 +76,23 @@ class Manifest:
     started_at: float
     seed: int
     targets: tuple[str, ...]
-    machine: Machine
+    machine: MachineInfo
     packages: dict[str, str] = field(default_factory=dict)
     target_texts: tuple[str, ...] = ()
     """The targets as they were requested, without secrets."""
     allowance: CpuAllowance = field(default_factory=CpuAllowance)
-    calibration: Calibration | None = None
-    generators: GeneratorPool | None = None
+    calibration: HttpClientCalibration | None = None
+    generators: LoadGeneratorPoolInfo | None = None
     cluster: dict[str, Any] | None = None
     left_out: tuple[SkippedTrial, ...] = ()
     lost_workers: tuple[LostWorker, ...] = ()
     resumed: tuple[float, ...] = ()
-    resumed_with: tuple[Resumption, ...] = ()
+    resumed_with: tuple[RunResumption, ...] = ()
 
     @classmethod
     def from_json(cls, data: Mapping[str, Any], where: str = "manifest.json") -> Self:
         """Return the record of decoded JSON, or raise BenchError."""
-        return json_as_type(data, cls, f"{where} is not a run's manifest")
+        return convert_json_or_raise(data, cls, f"{where} is not a run's manifest")
 
     def requested_target_text(self, target: str) -> str:
         """Return a target as it was requested, or its name if that was not stored."""
@@ -107,14 +107,14 @@ class Manifest:
         ]
 
     @property
-    def remote_generators(self) -> GeneratorPool | None:
+    def remote_generator_pool(self) -> LoadGeneratorPoolInfo | None:
         """The load generators, if they ran on other machines than the targets."""
         pool = self.generators
         return pool if pool is not None and pool.where == REMOTE_WORKERS_LABEL else None
 
 
 @dataclass(frozen=True, slots=True)
-class TargetRecord:
+class TargetMetadata:
     """A target's target.json. `missing` says why it was not measured completely."""
 
     descriptor: dict[str, Any] | None = None
@@ -136,18 +136,18 @@ class DetectionTimeout:
     text: str
 
 
-TIMEOUT_PATTERN = re.compile(r"(.+?) (?:(\d+) x )?(\d+(?:\.\d+)?) s")
+DETECTION_TIMEOUT_PATTERN = re.compile(r"(.+?) (?:(\d+) x )?(\d+(?:\.\d+)?) s")
 
 
-def parse_timeouts(text: str) -> tuple[DetectionTimeout, ...]:
+def parse_detection_timeouts(text: str) -> tuple[DetectionTimeout, ...]:
     """Parse the failure detection timeouts that a target's descriptor lists."""
     timeouts = []
-    for part in filter(None, text.split(", ")):
-        if match := TIMEOUT_PATTERN.fullmatch(part):
+    for entry in filter(None, text.split(", ")):
+        if match := DETECTION_TIMEOUT_PATTERN.fullmatch(entry):
             seconds = int(match[2] or 1) * float(match[3])
-            timeouts.append(DetectionTimeout(match[1], seconds, part))
+            timeouts.append(DetectionTimeout(match[1], seconds, entry))
         else:
-            timeouts.append(DetectionTimeout(part, None, part))
+            timeouts.append(DetectionTimeout(entry, None, entry))
     return tuple(timeouts)
 
 
@@ -159,14 +159,14 @@ class LoadTotals:
     dropped: int = 0
 
     @property
-    def dropped_share(self) -> float:
+    def dropped_session_fraction(self) -> float:
         """The fraction of all arrivals that was dropped."""
         arrivals = self.sessions + self.dropped
         return self.dropped / arrivals if arrivals else 0.0
 
 
 @dataclass(frozen=True, slots=True)
-class GeneratorRecord:
+class LoadGeneratorMetadata:
     """One load generator's share of a trial, and the offset of its clock."""
 
     load: LoadTotals = LoadTotals()
@@ -175,7 +175,7 @@ class GeneratorRecord:
 
 
 @dataclass(frozen=True, slots=True)
-class TrialRecord:
+class TrialMetadata:
     """The trial.json of a trial or of a load sweep's probe. Published results keep only
     some of its keys.
     """
@@ -185,7 +185,7 @@ class TrialRecord:
     repetition: int = 1
     sessions_per_s: float | None = None
     load: LoadTotals = LoadTotals()
-    generators: tuple[GeneratorRecord, ...] | None = None
+    generators: tuple[LoadGeneratorMetadata, ...] | None = None
     generator_scheduling: str = "unknown"
     provisioning: dict[str, Any] = field(default_factory=dict)
     reads: str = ""
@@ -205,15 +205,15 @@ class TrialRecord:
     @classmethod
     def from_json(cls, data: Mapping[str, Any], where: str = "trial.json") -> Self:
         """Return the record of decoded JSON, or raise BenchError."""
-        return json_as_type(data, cls, f"{where} is not a trial's record")
+        return convert_json_or_raise(data, cls, f"{where} is not a trial's record")
 
     @property
     def totals_per_generator(self) -> list[LoadTotals]:
         """The totals of each load generator."""
-        return [one.load for one in self.generators or ()] or [self.load]
+        return [generator.load for generator in self.generators or ()] or [self.load]
 
     def detection_timeouts(self, described: str) -> tuple[DetectionTimeout, ...]:
         """Return the trial's detection timeouts. `described` is the descriptor's text,
         which is all that the earliest releases stored.
         """
-        return self.timeouts or parse_timeouts(self.detection or described)
+        return self.timeouts or parse_detection_timeouts(self.detection or described)

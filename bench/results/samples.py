@@ -15,13 +15,13 @@ from chandlery.bench.errors import BenchError, ExitCode, StorageError
 NS_PER_S = 1_000_000_000
 NS_PER_MS = 1_000_000
 # The error text of a request that was cancelled because the run was stopped.
-INTERRUPTED = "interrupted"
+INTERRUPTED_ERROR_TEXT = "interrupted"
 WORKLOAD_ERROR_PREFIX = "workload: "
 """Starts the error text of an attempt that failed because of the workload's code."""
 
 
 @dataclass(frozen=True, slots=True)
-class Attempt:
+class RequestAttempt:
     """One request of an operation: when it was sent, when it ended, and its outcome."""
 
     sent_ns: int
@@ -31,7 +31,7 @@ class Attempt:
 
 
 @dataclass(frozen=True, slots=True)
-class Record:
+class OperationRecord:
     """One operation of one client session, stored as a line of `history.jsonl`.
 
     Times are nanoseconds since the start of the load, on the load generator's monotonic
@@ -56,7 +56,7 @@ class Record:
     outcome: str
     order: str | None
     amount: int | None
-    attempts: tuple[Attempt, ...]
+    attempts: tuple[RequestAttempt, ...]
     visit: str = ""
 
     @property
@@ -77,18 +77,18 @@ class Record:
     @property
     def is_interrupted(self) -> bool:
         """Whether stopping the run interrupted this operation."""
-        return bool(self.attempts) and self.attempts[-1].error == INTERRUPTED
+        return bool(self.attempts) and self.attempts[-1].error == INTERRUPTED_ERROR_TEXT
 
 
-RECORD_FIELD_NAMES = tuple(field.name for field in fields(Record))
-_get_field_values = attrgetter(*RECORD_FIELD_NAMES)
+RECORD_FIELD_NAMES = tuple(field.name for field in fields(OperationRecord))
+_get_record_field_values = attrgetter(*RECORD_FIELD_NAMES)
 
 
-def encode_record(record: Record) -> bytes:
+def encode_record(record: OperationRecord) -> bytes:
     """Encode a record as a JSON line. Amounts are strings, because JSON readers lose
     digits beyond 2**53.
     """
-    data = dict(zip(RECORD_FIELD_NAMES, _get_field_values(record), strict=True))
+    data = dict(zip(RECORD_FIELD_NAMES, _get_record_field_values(record), strict=True))
     # Build the dictionaries by hand, because orjson is slow with slotted dataclasses.
     data["attempts"] = [
         {
@@ -103,23 +103,23 @@ def encode_record(record: Record) -> bytes:
     return orjson.dumps(data, option=orjson.OPT_APPEND_NEWLINE)
 
 
-def decode_record(line: bytes, where: str) -> Record:
+def decode_record(line: bytes, where: str) -> OperationRecord:
     """Decode one JSON line. Raises BenchError, quoting `where`, if it is invalid."""
     try:
         data: dict[str, Any] = orjson.loads(line)
         amount = data.pop("amount")
-        attempts = tuple(Attempt(**attempt) for attempt in data.pop("attempts"))
-        return Record(
+        attempts = tuple(RequestAttempt(**attempt) for attempt in data.pop("attempts"))
+        return OperationRecord(
             **data, amount=None if amount is None else int(amount), attempts=attempts
         )
     except (ValueError, TypeError, KeyError, AttributeError) as error:
         raise BenchError(
             f"{where} is not a sample ({error}); restore the run's folder from a copy",
-            ExitCode.STORAGE,
+            ExitCode.STORAGE_ERROR,
         ) from None
 
 
-BUFFER_BYTES = 1 << 16
+WRITE_BUFFER_BYTES = 1 << 16
 COMPRESS_ABOVE_BYTES = 16 << 20
 
 
@@ -128,17 +128,17 @@ class LineWriter:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._file = path.open("ab", buffering=BUFFER_BYTES)
+        self._file = path.open("ab", buffering=WRITE_BUFFER_BYTES)
 
-    def record(self, record: Record) -> None:
+    def record(self, record: OperationRecord) -> None:
         """Append one operation."""
-        self._write(encode_record(record))
+        self._write_encoded_line(encode_record(record))
 
     def write_line(self, data: dict[str, Any]) -> None:
         """Append one object."""
-        self._write(orjson.dumps(data, option=orjson.OPT_APPEND_NEWLINE))
+        self._write_encoded_line(orjson.dumps(data, option=orjson.OPT_APPEND_NEWLINE))
 
-    def _write(self, line: bytes) -> None:
+    def _write_encoded_line(self, line: bytes) -> None:
         try:
             self._file.write(line)
         except OSError as error:
@@ -161,46 +161,46 @@ class LineWriter:
             self._compress()
 
     def _compress(self) -> None:
-        packed = self._path.with_name(self._path.name + ".gz")
+        gzip_path = self._path.with_name(self._path.name + ".gz")
         try:
-            with self._path.open("rb") as source, gzip.open(packed, "wb", 6) as out:
+            with self._path.open("rb") as source, gzip.open(gzip_path, "wb", 6) as out:
                 while block := source.read(1 << 20):
                     out.write(block)
         except OSError:
             # Compression failed; keep the uncompressed file, which is complete.
-            packed.unlink(missing_ok=True)
+            gzip_path.unlink(missing_ok=True)
         else:
             self._path.unlink()
 
 
-def iterate_records(path: Path) -> Iterator[Record]:
+def iterate_records(path: Path) -> Iterator[OperationRecord]:
     """Yield the complete records of a history file, which may be compressed."""
-    for number, line in enumerate(_complete_lines(path), 1):
+    for number, line in enumerate(_iterate_complete_lines(path), 1):
         yield decode_record(line, f"{path.name}, line {number}")
 
 
-def read_lines(path: Path) -> list[dict[str, Any]]:
+def read_json_lines(path: Path) -> list[dict[str, Any]]:
     """Return the complete JSON lines of a file, or none if it does not exist."""
-    return [orjson.loads(line) for line in _complete_lines(path)]
+    return [orjson.loads(line) for line in _iterate_complete_lines(path)]
 
 
-def _complete_lines(path: Path) -> Iterator[bytes]:
-    packed = path.with_name(path.name + ".gz")
-    if not path.exists() and not packed.exists():
+def _iterate_complete_lines(path: Path) -> Iterator[bytes]:
+    gzip_path = path.with_name(path.name + ".gz")
+    if not path.exists() and not gzip_path.exists():
         return
-    with _open_plain_or_gzip(path, packed) as source:
+    with _open_plain_or_gzip(path, gzip_path) as source:
         for line in source:
             if line.endswith(b"\n"):
                 yield line
 
 
-def _open_plain_or_gzip(path: Path, packed: Path) -> IO[bytes]:
+def _open_plain_or_gzip(path: Path, gzip_path: Path) -> IO[bytes]:
     if path.exists():
         return path.open("rb")
-    return cast("IO[bytes]", gzip.open(packed, "rb"))
+    return cast("IO[bytes]", gzip.open(gzip_path, "rb"))
 
 
-class Outcome(StrEnum):
+class RequestOutcome(StrEnum):
     """The outcome of an operation or of one attempt."""
 
     OK = "ok"
@@ -237,7 +237,7 @@ class ReplicaState:
 
 
 @dataclass(frozen=True, slots=True)
-class Audit:
+class AuditSnapshot:
     """The target's state after the run, read through its own interface.
 
     `held` is the money that the target reports for all orders together; `stock_taken`
@@ -252,17 +252,17 @@ class Audit:
 
     @classmethod
     def from_idempotency_keys(
-        cls, keys: Iterable[str], witnesses: Iterable[ReplicaState] = ()
-    ) -> "Audit":
+        cls, keys: Iterable[str], replica_states: Iterable[ReplicaState] = ()
+    ) -> "AuditSnapshot":
         """Return the audit of a read-back that gave one idempotency key for each time
         that a write was applied.
         """
-        applied = tuple(StoredOrder(key, key, -1, "applied", 0, 0) for key in keys)
-        return cls(applied, None, None, None, tuple(witnesses))
+        orders = tuple(StoredOrder(key, key, -1, "applied", 0, 0) for key in keys)
+        return cls(orders, None, None, None, tuple(replica_states))
 
 
-def audit_json(audit: Audit) -> dict[str, Any]:
-    """Return an `Audit` as JSON data for storage, with amounts as strings."""
+def audit_json(audit: AuditSnapshot) -> dict[str, Any]:
+    """Return an `AuditSnapshot` as JSON data for storage, with amounts as strings."""
     data = asdict(audit)
     data["held"] = None if audit.held is None else str(audit.held)
     for order in data["orders"]:

@@ -1,7 +1,7 @@
 """Drives the storefront in real browsers while faults are injected into the target.
 
     async with open_browser_load(session, folder) as visits:
-        await visits.wait_for_success(since_s, within_s)
+        await visits.wait_for_browse_and_purchase(since_s, within_s)
 
 There are two simulated users, each with a browser, so that one can browse while the
 other waits for an order. Each user knows one URL and follows the page's instructions.
@@ -29,7 +29,7 @@ from selenium.webdriver import Chrome, ChromeOptions
 from selenium.webdriver.chrome.service import Service
 from urllib3.exceptions import HTTPError
 
-from chandlery.bench.analysis.spof import count_duplicated_and_lost
+from chandlery.bench.analysis.spof import count_duplicated_and_lost_orders
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.samples import (
     BROWSER_ACTION_KINDS,
@@ -38,29 +38,29 @@ from chandlery.bench.results.samples import (
     LineWriter,
 )
 from chandlery.bench.running.session import (
-    AUDIT_READS_MAX,
+    LOST_ORDER_AUDIT_ATTEMPTS_MAX,
     PAUSE_BETWEEN_FAULTS_S,
-    OrderSource,
-    SteadySession,
+    AuditableSession,
+    SteadyLoadSession,
 )
-from chandlery.bench.targets.launch import open_storefront
+from chandlery.bench.targets.launch import prepare_storefront
 
 BROWSER_EXECUTABLES = (
     "chromium-headless-shell",  # preferred, because it uses less CPU
     *("chromium", "chromium-browser", "google-chrome", "chrome"),
 )
-DRIVER_EXECUTABLE = "chromedriver"
+CHROMEDRIVER_EXECUTABLE = "chromedriver"
 DISABLED_CHROMIUM_FEATURES = (
     "WebUIOmniboxPopup,WebUIOmniboxAimPopup,WebUIOmniboxFullPopup"
 )
-CLOSE_TIMEOUT_S = 5.0
+BROWSER_EXIT_TIMEOUT_S = 5.0
 # Exceptions raised when the page or the connection to chromedriver fails.
 DRIVER_ERRORS = (WebDriverException, HTTPError)
 PAGE_POLL_INTERVAL_S = 0.05
-RETRY_PAUSE_S = 0.5  # the delay before a retry
+USER_RETRY_PAUSE_S = 0.5  # the delay before a retry
 # Seconds before a hung page is reloaded. This is longer than the page's own request
 # timeout. The wait doubles after each reload.
-HANG_TIMEOUT_S = 20.0
+PAGE_HANG_TIMEOUT_S = 20.0
 DELIVERY_ADDRESS = "12 Tallow Lane"
 READ_PAGE_SCRIPT = """
 const at = (css) => document.querySelector(css);
@@ -96,15 +96,15 @@ for (const [css, value] of Object.entries(arguments[0])) {
 document.querySelector(arguments[1]).click();
 """
 THINK_TIME_S = 0.5
-OPEN_TIMEOUT_S = 120.0
+BROWSER_ACTION_WAIT_TIMEOUT_S = 120.0
 
 
 def browser_paths() -> tuple[str, str]:
     """Return the paths of the browser and its driver, or raise BenchError."""
     browser = next(filter(None, map(shutil.which, BROWSER_EXECUTABLES)), None)
-    driver = shutil.which(DRIVER_EXECUTABLE)
+    driver = shutil.which(CHROMEDRIVER_EXECUTABLE)
     if browser is None or driver is None:
-        missing = "Chromium" if browser is None else DRIVER_EXECUTABLE
+        missing = "Chromium" if browser is None else CHROMEDRIVER_EXECUTABLE
         raise BenchError(
             f"there is no {missing} here. Debian: apt-get install chromium "
             "chromium-driver; macOS: brew install --cask chromium chromedriver"
@@ -145,12 +145,12 @@ def close_chromium(opened: Chrome) -> None:
     wrapper script, so the browser's own processes could survive.
     """
     driver = psutil.Process(opened.service.process.pid)
-    family = driver.children(recursive=True)
+    descendants = driver.children(recursive=True)
     opened.quit()
-    for process in family:
+    for process in descendants:
         with suppress(psutil.NoSuchProcess):
             process.kill()
-    psutil.wait_procs(family, CLOSE_TIMEOUT_S)
+    psutil.wait_procs(descendants, BROWSER_EXIT_TIMEOUT_S)
     profile = opened.capabilities["chrome"]["userDataDir"]
     shutil.rmtree(profile, ignore_errors=True)
 
@@ -212,10 +212,10 @@ class BrowserUser:
         self._is_driver_borrowed = driver is not None
         self.stop_requested = Event()
         self.order_numbers: list[int] = []
-        self._was_page_lost = False
-        self._attempt_count = 0
-        self._hang_timeout_s = HANG_TIMEOUT_S
-        self._busy_since_s: float | None = None
+        self._has_page_load_failed = False
+        self._action_attempt_count = 0
+        self._page_hang_timeout_s = PAGE_HANG_TIMEOUT_S
+        self._page_busy_since_s: float | None = None
         self._step_by_action_kind = {
             "look": self._advance_browsing,
             "buy": self._advance_purchase,
@@ -230,8 +230,16 @@ class BrowserUser:
         """View the catalogue (`kind` "look") or place an order (`kind` "buy"). Retry
         until the action succeeds or the `stop_requested` event is set.
         """
-        self._was_page_lost, self._attempt_count, self._busy_since_s = False, 0, None
-        self._hang_timeout_s = HANG_TIMEOUT_S
+        (
+            self._has_page_load_failed,
+            self._action_attempt_count,
+            self._page_busy_since_s,
+        ) = (
+            False,
+            0,
+            None,
+        )
+        self._page_hang_timeout_s = PAGE_HANG_TIMEOUT_S
         began_s, ended_s = self._clock(), None
         if kind == "look" or not self.read_page().is_there:
             self.reload_page()
@@ -241,7 +249,7 @@ class BrowserUser:
                 ended_s = self._clock()
                 break
         order = 0 if kind == "look" or ended_s is None else self.order_numbers[-1]
-        return BrowserAction(kind, began_s, ended_s, self._was_page_lost, order)
+        return BrowserAction(kind, began_s, ended_s, self._has_page_load_failed, order)
 
     def read_page(self) -> PageState:
         """Return the page's current state. A page that cannot be read, for example
@@ -256,7 +264,7 @@ class BrowserUser:
         """Reload the page, ignoring errors. The next `read_page` reveals a
         failed load.
         """
-        self._busy_since_s = None
+        self._page_busy_since_s = None
         with suppress(*DRIVER_ERRORS):
             self.driver.get("about:blank")
             self.driver.get(self.url + fragment)
@@ -286,14 +294,14 @@ class BrowserUser:
         """Perform the next step of ordering. Return True once the page confirms a new
         order.
         """
-        if number := self.new_order_number(page):
+        if number := self.new_order_number_on_page(page):
             self.order_numbers.append(number)
             return True
         if not self._handle_unready_page(page):
             self.advance_checkout(page)
         return False
 
-    def new_order_number(self, page: PageState) -> int:
+    def new_order_number_on_page(self, page: PageState) -> int:
         """Return the number of a new order that the page shows, or 0."""
         return 0 if page.order in self.order_numbers else page.order
 
@@ -319,15 +327,15 @@ class BrowserUser:
         """
         now_s = time.monotonic()
         if page.is_there and (page.is_busy or not page.is_shop_open):
-            self._busy_since_s = self._busy_since_s or now_s
-            if now_s - self._busy_since_s > self._hang_timeout_s:
-                self._was_page_lost |= not page.is_shop
-                self._hang_timeout_s *= 2
+            self._page_busy_since_s = self._page_busy_since_s or now_s
+            if now_s - self._page_busy_since_s > self._page_hang_timeout_s:
+                self._has_page_load_failed |= not page.is_shop
+                self._page_hang_timeout_s *= 2
                 self.reload_page()
             return True
-        self._busy_since_s = None
+        self._page_busy_since_s = None
         if not page.is_there:
-            self._was_page_lost = True
+            self._has_page_load_failed = True
             self._pause_before_retry()
             self.reload_page()
         elif page.can_retry:
@@ -337,14 +345,14 @@ class BrowserUser:
 
     def _pause_before_retry(self) -> None:
         """Wait before each attempt except the first."""
-        if self._attempt_count:
-            self.stop_requested.wait(RETRY_PAUSE_S)
-        self._attempt_count += 1
+        if self._action_attempt_count:
+            self.stop_requested.wait(USER_RETRY_PAUSE_S)
+        self._action_attempt_count += 1
 
 
 def sign_in_with_key(key: str) -> SignInFunction:
     """Return a sign-in function that passes a demo key to the chain's page."""
-    return lambda shopper: shopper.reload_page(f"#key={key}")
+    return lambda user: user.reload_page(f"#key={key}")
 
 
 def sign_in_with_account(name: str = "") -> SignInFunction:
@@ -356,12 +364,12 @@ def sign_in_with_account(name: str = "") -> SignInFunction:
     # may already exist.
     buttons = cycle(("#register", "#sign-in"))
 
-    def enter(shopper: BrowserUser) -> None:
-        shopper.navigate("account")
-        shopper.stop_requested.wait(RETRY_PAUSE_S)
-        shopper.submit_form({"#name": name, "#password": password}, next(buttons))
+    def sign_in(user: BrowserUser) -> None:
+        user.navigate("account")
+        user.stop_requested.wait(USER_RETRY_PAUSE_S)
+        user.submit_form({"#name": name, "#password": password}, next(buttons))
 
-    return enter
+    return sign_in
 
 
 class BrowserLoad:
@@ -370,65 +378,72 @@ class BrowserLoad:
     def __init__(self, people: Sequence[BrowserUser], writer: LineWriter) -> None:
         self._users = dict(zip(BROWSER_ACTION_KINDS, people, strict=True))
         self._action_locks = {kind: asyncio.Lock() for kind in BROWSER_ACTION_KINDS}
-        self._writer = writer
-        self._action_finished = asyncio.Event()
-        self._reported_anomalies = (0, 0)
-        self.actions: list[BrowserAction] = []
+        self._action_log_writer = writer
+        self._action_finished_event = asyncio.Event()
+        self._reported_anomaly_counts = (0, 0)
+        self.recorded_actions: list[BrowserAction] = []
 
-    async def repeat_action(self, kind: str) -> None:
+    async def repeat_action_until_stopped(self, kind: str) -> None:
         """Repeat the action `kind` ("look" or "buy") until `stop_users` is called."""
         user = self._users[kind]
         while not user.stop_requested.is_set():
             async with self._action_locks[kind]:
-                act = await asyncio.to_thread(user.perform_action, kind)
-                self.actions.append(act)
-            self._action_finished.set()
-            self._writer.write_line(asdict(act))
+                action = await asyncio.to_thread(user.perform_action, kind)
+                self.recorded_actions.append(action)
+            self._action_finished_event.set()
+            self._action_log_writer.write_line(asdict(action))
             await asyncio.sleep(THINK_TIME_S)
 
-    async def wait_for_success(self, since_s: float, within_s: float) -> bool:
+    async def wait_for_browse_and_purchase(
+        self, since_s: float, within_s: float
+    ) -> bool:
         """Wait until each user has finished an action that began after `since_s`.
         Return False on timeout.
         """
         try:
             async with asyncio.timeout(within_s):
-                while {a.kind for a in self.actions if a.began_s > since_s} != {
-                    *BROWSER_ACTION_KINDS
-                }:
-                    self._action_finished.clear()
-                    await self._action_finished.wait()
+                while {
+                    a.kind for a in self.recorded_actions if a.began_s > since_s
+                } != {*BROWSER_ACTION_KINDS}:
+                    self._action_finished_event.clear()
+                    await self._action_finished_event.wait()
         except TimeoutError:
             return False
         return True
 
-    async def count_order_anomalies(self, source: OrderSource) -> tuple[int, int]:
+    async def count_order_anomalies(self, source: AuditableSession) -> tuple[int, int]:
         """Return the numbers of duplicated and lost browser orders since the last call.
 
         The simulated buyer is paused while the stored orders are read. If the buyer's
         current purchase hangs, the orders are read without waiting for that purchase.
         """
-        lock, is_open = self._action_locks["buy"], False
+        lock, is_buying = self._action_locks["buy"], False
         try:
-            async with asyncio.timeout(OPEN_TIMEOUT_S):
+            async with asyncio.timeout(BROWSER_ACTION_WAIT_TIMEOUT_S):
                 await lock.acquire()
         except TimeoutError:
-            is_open = True
+            is_buying = True
         try:
             anomalies = (0, 0)
-            for attempt in range(AUDIT_READS_MAX):
+            for attempt in range(LOST_ORDER_AUDIT_ATTEMPTS_MAX):
                 if attempt:
                     await source.wait(PAUSE_BETWEEN_FAULTS_S)
                 orders = (await source.audit()).orders
-                stored = {order.order for order in orders if order.customer == -1}
-                confirmed = {str(act.order) for act in self.actions if act.order}
-                anomalies = count_duplicated_and_lost(confirmed, stored, is_open)
+                stored_ids = {order.order for order in orders if order.customer == -1}
+                confirmed_ids = {str(a.order) for a in self.recorded_actions if a.order}
+                anomalies = count_duplicated_and_lost_orders(
+                    confirmed_ids, stored_ids, is_buying
+                )
                 if not any(anomalies):
                     break
         finally:
-            if not is_open:
+            if not is_buying:
                 lock.release()
-        before, self._reported_anomalies = self._reported_anomalies, anomalies
-        return max(0, anomalies[0] - before[0]), max(0, anomalies[1] - before[1])
+        previous, self._reported_anomaly_counts = (
+            self._reported_anomaly_counts,
+            anomalies,
+        )
+        return max(0, anomalies[0] - previous[0]), max(0, anomalies[1] - previous[1])
 
     def stop_users(self) -> None:
         """Make both users stop."""
@@ -438,12 +453,12 @@ class BrowserLoad:
 
 @asynccontextmanager
 async def open_browser_load(
-    session: SteadySession, folder: Path
+    session: SteadyLoadSession, folder: Path
 ) -> AsyncIterator[BrowserLoad]:
     """Start two simulated browser users, one who browses and one who buys. Raises
     BenchError if they cannot use the storefront before any fault is injected.
     """
-    url, enter = await asyncio.to_thread(storefront_url_and_sign_in, session)
+    url, sign_in = await asyncio.to_thread(storefront_url_and_sign_in_function, session)
 
     def clock() -> float:
         return session.now_s
@@ -451,18 +466,20 @@ async def open_browser_load(
     async with AsyncExitStack() as stack:
         users = []
         for _ in BROWSER_ACTION_KINDS:
-            user = await asyncio.to_thread(BrowserUser, url, enter, clock)
+            user = await asyncio.to_thread(BrowserUser, url, sign_in, clock)
             users.append(user)
             stack.push_async_callback(asyncio.to_thread, user.close)
         writer = LineWriter(folder / BROWSER_ACTIONS_FILE)
         stack.callback(writer.close)
         browser_load = BrowserLoad(users, writer)
         tasks = [
-            asyncio.create_task(browser_load.repeat_action(kind))
+            asyncio.create_task(browser_load.repeat_action_until_stopped(kind))
             for kind in BROWSER_ACTION_KINDS
         ]
         try:
-            if not await browser_load.wait_for_success(0.0, OPEN_TIMEOUT_S):
+            if not await browser_load.wait_for_browse_and_purchase(
+                0.0, BROWSER_ACTION_WAIT_TIMEOUT_S
+            ):
                 raise BenchError("no browser order succeeded before the first fault")
             yield browser_load
         finally:
@@ -470,10 +487,14 @@ async def open_browser_load(
             await asyncio.gather(*tasks)
 
 
-def storefront_url_and_sign_in(session: SteadySession) -> tuple[str, SignInFunction]:
+def storefront_url_and_sign_in_function(
+    session: SteadyLoadSession,
+) -> tuple[str, SignInFunction]:
     """Return the storefront's URL and the function that signs a user in."""
-    storefront = open_storefront(session.running)
-    enter = (
-        sign_in_with_key(storefront.key) if storefront.key else sign_in_with_account()
+    storefront = prepare_storefront(session.running_target)
+    sign_in = (
+        sign_in_with_key(storefront.demo_private_key)
+        if storefront.demo_private_key
+        else sign_in_with_account()
     )
-    return storefront.url, enter
+    return storefront.url, sign_in

@@ -55,15 +55,18 @@ from chandlery.bench.load.actors import WorkerLost
 from chandlery.bench.progress import Terminal
 from chandlery.bench.report.headline import trial_progress_line
 from chandlery.bench.report.throughput import sweep_progress_line
-from chandlery.bench.results.allowance import SERVER_CORES_KEY, stored_allowance
-from chandlery.bench.results.descriptor import FAILURE_DETECTION_KEY
+from chandlery.bench.results.allowance import (
+    SERVER_CORES_KEY,
+    cpu_allowance_from_manifest,
+)
+from chandlery.bench.results.descriptor import DETECTION_TIMEOUTS_KEY
 from chandlery.bench.results.folder import (
     CLUSTER_WORKERS_LABEL,
     HEAL_FAILED_EVENT,
     MANIFEST_FILE,
     REMOTE_WORKERS_LABEL,
-    SWEEP_PROBE_PREFIX,
-    TRIAL_PREFIX,
+    SWEEP_PROBE_FOLDER_PREFIX,
+    TRIAL_FOLDER_PREFIX,
     RunFolder,
     read_json,
     to_json_data,
@@ -71,35 +74,35 @@ from chandlery.bench.results.folder import (
 )
 from chandlery.bench.results.history import read_trial
 from chandlery.bench.results.machine import package_versions
-from chandlery.bench.results.records import parse_timeouts
+from chandlery.bench.results.records import parse_detection_timeouts
 from chandlery.bench.running.preload import preload_orders
 from chandlery.bench.running.trial import TrialPlan, check_workload, run_trial
 from chandlery.bench.targets.launch import RunningTarget
 from chandlery.bench.targets.remote import (
     RemoteTarget,
     make_launcher,
-    with_external_settings,
+    spec_with_external_chain_settings,
 )
 from chandlery.bench.targets.spec import (
     TargetSpec,
-    components_of,
-    distinct_roles,
+    distinct_component_roles,
     parse_target,
-    with_detection_timeout,
+    spec_with_detection_timeout,
+    target_roles_by_component,
 )
-from chandlery.bench.workload.fault_kinds import CGROUP_KINDS
+from chandlery.bench.workload.fault_kinds import FAULT_KINDS_USING_CGROUPS
 from chandlery.bench.workload.scenario import (
-    SWEEP_LOAD_NAME,
+    SWEEP_LOAD_LEVEL_NAME,
     Fault,
     LoadLevel,
     Scenario,
-    faults_for,
+    faults_for_target,
     load_levels,
     scenario_for_sweep_probe,
     session_rate_for_load,
     trial_scenario,
 )
-from chandlery.common.processes.meter import is_alive
+from chandlery.common.processes.meter import is_process_alive
 from chandlery.common.redaction import redact_urls_in_text
 
 if TYPE_CHECKING:
@@ -110,18 +113,18 @@ if TYPE_CHECKING:
 TARGET_FAILURES_MAX = (
     2  # Number of failed starts or trials after which a target is abandoned.
 )
-SEEDS_PER_LOAD = 10_000
+SEED_STRIDE_PER_LOAD_LEVEL = 10_000
 SWEEP_SEED_OFFSET = 1_000_000
 # Initial estimate of the seconds that a trial needs in addition to its load: starting
 # the target, creating customers, checking the orders and stopping the target.
-TRIAL_OVERHEAD_S = 16.0
+EXPECTED_TRIAL_OVERHEAD_S = 16.0
 # Estimated seconds to prepare one measurement of a load sweep and await its last
 # responses.
 EXPECTED_DRAIN_DURATION_S = 2.0
 # Typical number of rates that a load sweep tries; used for time estimates.
-EXPECTED_SWEEP_PROBES = 5
-INSTALL_POLL_INTERVAL_S = 0.5
-INSTALL_TIMEOUT_S = 150.0
+EXPECTED_PROBES_PER_SWEEP = 5
+PACKAGE_INSTALL_POLL_INTERVAL_S = 0.5
+PACKAGE_INSTALL_TIMEOUT_S = 150.0
 TrialKey = tuple[str, int]  # A trial's load name and repetition number.
 
 
@@ -133,7 +136,7 @@ class PlannedTrial:
     """One planned trial: a target, a load, and which repetition."""
 
     target: str
-    load: LoadLevel
+    load_level: LoadLevel
     repetition: int
     has_fault: bool
     seed: int
@@ -141,11 +144,13 @@ class PlannedTrial:
     @property
     def key(self) -> TrialKey:
         """The load name and repetition, which identify the trial on its target."""
-        return self.load.name, self.repetition
+        return self.load_level.name, self.repetition
 
     def scenario(self, whole: Scenario, rate: float | None = None) -> Scenario:
         """Return the scenario of this trial."""
-        return trial_scenario(whole, self.target, rate, self.has_fault, self.load.name)
+        return trial_scenario(
+            whole, self.target, rate, self.has_fault, self.load_level.name
+        )
 
 
 def plan_trials(
@@ -157,22 +162,22 @@ def plan_trials(
     affects all targets alike. Each repetition starts with a different target. Each
     repetition of a load has its own random seed, which all targets share.
     """
-    cells, loads, trials = [], load_levels(scenario), scenario.trials
-    counts = [load.trials or trials.count for load in loads]
+    plan, loads, settings = [], load_levels(scenario), scenario.trials
+    counts = [load.trials or settings.count for load in loads]
     are_all_separate = scenario.faults and all(f.trial for f in scenario.faults)
     for repetition in range(1, max(counts) + 1):
         for number, load in enumerate(loads):
             if repetition > counts[number]:
                 continue
-            with_fault = load.with_fault and repetition <= trials.with_fault
+            with_fault = load.with_fault and repetition <= settings.with_fault
             with_fault = with_fault and not are_all_separate
-            cell_seed = seed + number * SEEDS_PER_LOAD + repetition - 1
+            trial_seed = seed + number * SEED_STRIDE_PER_LOAD_LEVEL + repetition - 1
             shift = (repetition - 1) % len(targets)
             for target in [*targets[shift:], *targets[:shift]]:
-                cells.append(
-                    PlannedTrial(target, load, repetition, with_fault, cell_seed)
+                plan.append(
+                    PlannedTrial(target, load, repetition, with_fault, trial_seed)
                 )
-    return cells
+    return plan
 
 
 def plan_fault_trials(
@@ -182,46 +187,50 @@ def plan_fault_trials(
 
     A target gets such a trial only if the trial's faults apply to that target.
     """
-    cells = []
+    trials = []
     for number, name in enumerate(
         scenario.fault_trial_names, len(load_levels(scenario))
     ):
-        load, cell_seed = (
+        load, trial_seed = (
             LoadLevel(name, None, None, True),
-            seed + number * SEEDS_PER_LOAD,
+            seed + number * SEED_STRIDE_PER_LOAD_LEVEL,
         )
         for spec in specs:
-            faults = faults_for(scenario, spec.name, name)
-            roles = set(distinct_roles([components_of(spec)]))
-            is_hit = any(f.site or f.inject or roles & set(f.roles) for f in faults)
-            if is_hit and _target_spec_for_faults(spec, faults) is not None:
-                cells += [
-                    PlannedTrial(spec.name, load, turn + 1, True, cell_seed + turn)
-                    for turn in range(max(fault.repeats for fault in faults))
+            faults = faults_for_target(scenario, spec.name, name)
+            roles = set(distinct_component_roles([target_roles_by_component(spec)]))
+            is_affected = any(
+                f.site or f.inject or roles & set(f.roles) for f in faults
+            )
+            if is_affected and _target_spec_for_faults(spec, faults) is not None:
+                trials += [
+                    PlannedTrial(spec.name, load, index + 1, True, trial_seed + index)
+                    for index in range(max(fault.repeats for fault in faults))
                 ]
-    return sorted(cells, key=lambda cell: cell.repetition)
+    return sorted(trials, key=lambda trial: trial.repetition)
 
 
 def _target_spec_for_faults(
     spec: TargetSpec, faults: Sequence[Fault]
 ) -> TargetSpec | None:
-    return with_detection_timeout(spec, max((f.detection_s for f in faults), default=0))
+    return spec_with_detection_timeout(
+        spec, max((f.detection_s for f in faults), default=0)
+    )
 
 
-def reorder_both_backends_first(
+def frontload_one_trial_per_backend(
     cells: list[PlannedTrial], is_chain: Mapping[str, bool]
 ) -> list[PlannedTrial]:
     """Reorder the trials so that the first two cover both a chain and a centralized
     shop. This makes a comparison available early in the run.
     """
-    for cell in cells:
-        if is_chain[cell.target] != is_chain[cells[0].target]:
-            rest = [other for other in cells[1:] if other is not cell]
-            return [cells[0], cell, *rest]
+    for trial in cells:
+        if is_chain[trial.target] != is_chain[cells[0].target]:
+            rest = [other for other in cells[1:] if other is not trial]
+            return [cells[0], trial, *rest]
     return cells
 
 
-def probe_seed(seed: int, number: int) -> int:
+def seed_for_sweep_probe(seed: int, number: int) -> int:
     """Return the random seed for measurement `number` of a load sweep. Each measurement
     needs its own seed, or it would reuse the order references of earlier ones.
     """
@@ -232,17 +241,17 @@ async def run_probe(whole: TrialPlan, rate: float, number: int) -> ProbeResult:
     """Run one measurement of the load sweep at `rate`, and judge whether the rate was
     sustained. `whole` supplies the run's scenario and seed.
     """
-    facts = {"load_name": SWEEP_LOAD_NAME, "sessions_per_s": rate}
+    metadata = {"load_name": SWEEP_LOAD_LEVEL_NAME, "sessions_per_s": rate}
     if whole.cpu_limiter is not None:
-        facts[SERVER_CORES_KEY] = whole.cpu_limiter.cores
-    probe = replace(
+        metadata[SERVER_CORES_KEY] = whole.cpu_limiter.cores
+    probe_plan = replace(
         whole,
         scenario=scenario_for_sweep_probe(whole.scenario, rate),
-        seed=probe_seed(whole.seed, number),
-        metadata=facts,
+        seed=seed_for_sweep_probe(whole.seed, number),
+        metadata=metadata,
         is_sweep_probe=True,
     )
-    await run_trial(probe)
+    await run_trial(probe_plan)
     return judge_probe(read_trial(whole.folder), whole.scenario, number)
 
 
@@ -265,47 +274,51 @@ class RunTimeEstimator:
         if overheads := self.trial_overheads_s.get(target):
             return load_s + mean(overheads)
         # A slow start of any target shows that the machine is slow.
-        start_s = self.startup_durations_s.get(
+        startup_s = self.startup_durations_s.get(
             target, max(self.startup_durations_s.values(), default=0.0)
         )
-        return load_s + max(TRIAL_OVERHEAD_S, start_s + TRIAL_OVERHEAD_S / 2)
+        return load_s + max(
+            EXPECTED_TRIAL_OVERHEAD_S, startup_s + EXPECTED_TRIAL_OVERHEAD_S / 2
+        )
 
     def remaining_sweep_duration_s(self, scenario: Scenario, target: str = "") -> float:
         """Estimate the remaining seconds of a target's load sweep, or return 0."""
         if (sweep := scenario.knee) is None:
             return 0.0
         probe = scenario_for_sweep_probe(scenario, sweep.start_sessions_per_s)
-        probes = min(EXPECTED_SWEEP_PROBES, sweep.probes_max) + sweep.repeats // 2
+        probe_count = (
+            min(EXPECTED_PROBES_PER_SWEEP, sweep.probes_max) + sweep.repeats // 2
+        )
         if measured_s := self.probe_durations_s.get(target):
-            return max(1, probes - len(measured_s)) * mean(measured_s)
-        start_s = 0.0 if sweep.after_trial else TRIAL_OVERHEAD_S / 2
-        return start_s + probes * (
+            return max(1, probe_count - len(measured_s)) * mean(measured_s)
+        startup_s = 0.0 if sweep.after_trial else EXPECTED_TRIAL_OVERHEAD_S / 2
+        return startup_s + probe_count * (
             probe.phases.load_duration_s + EXPECTED_DRAIN_DURATION_S
         )
 
 
 def expected_run_minutes(scenario: Scenario, targets: Sequence[str]) -> int:
     """Return the expected duration of a new run in minutes, at least 1."""
-    pace, specs = RunTimeEstimator(), [parse_target(text) for text in targets]
-    cells = plan_trials(scenario, targets, 0) + plan_fault_trials(scenario, specs, 0)
-    seconds = len(targets) * pace.remaining_sweep_duration_s(scenario) + sum(
-        pace.expected_trial_duration_s(
-            cell.target, cell.scenario(scenario).phases.load_duration_s
+    estimator, specs = RunTimeEstimator(), [parse_target(text) for text in targets]
+    trials = plan_trials(scenario, targets, 0) + plan_fault_trials(scenario, specs, 0)
+    seconds = len(targets) * estimator.remaining_sweep_duration_s(scenario) + sum(
+        estimator.expected_trial_duration_s(
+            trial.target, trial.scenario(scenario).phases.load_duration_s
         )
-        for cell in cells
+        for trial in trials
     )
     return max(1, round(seconds / 60))
 
 
-class BackgroundInstall:
+class BackgroundPackageInstall:
     """A package installation that runs in the background during a benchmark.
 
     The installation is identified by its process group; 0 means that there is none.
     `make compare` starts measuring the centralized shops while the native EVM executor
     is still being compiled. On a machine with few cores, compiling would distort the
     results. The installation is therefore paused during trials, and the benchmark waits
-    for it before starting a chain. After INSTALL_TIMEOUT_S the chain starts without the
-    native executor. The report names the executor that was used.
+    for it before starting a chain. After PACKAGE_INSTALL_TIMEOUT_S the chain starts
+    without the native executor. The report names the executor that was used.
     """
 
     def __init__(self, group: int = 0) -> None:
@@ -320,12 +333,12 @@ class BackgroundInstall:
             return False
         for pid in psutil.pids():
             with suppress(ProcessLookupError, PermissionError):
-                if os.getpgid(pid) == self._process_group and is_alive(pid):
+                if os.getpgid(pid) == self._process_group and is_process_alive(pid):
                     return True
         return False
 
     @contextmanager
-    def paused(self) -> Iterator[None]:
+    def pausing_processes(self) -> Iterator[None]:
         """Pause the installation with SIGSTOP while the `with` block runs."""
         self._send_signal(signal.SIGSTOP)
         try:
@@ -333,19 +346,19 @@ class BackgroundInstall:
         finally:
             self._send_signal(signal.SIGCONT)
 
-    async def wait_for_exit(self, within_s: float = INSTALL_TIMEOUT_S) -> bool:
+    async def wait_for_exit(self, within_s: float = PACKAGE_INSTALL_TIMEOUT_S) -> bool:
         """Wait for the installation to end, and return False on timeout."""
-        end_s = time.monotonic() + within_s
+        deadline_s = time.monotonic() + within_s
         while self.is_running:
-            if time.monotonic() >= end_s:
+            if time.monotonic() >= deadline_s:
                 return False
-            await asyncio.sleep(INSTALL_POLL_INTERVAL_S)
+            await asyncio.sleep(PACKAGE_INSTALL_POLL_INTERVAL_S)
         return True
 
-    def _send_signal(self, number: int) -> None:
+    def _send_signal(self, signum: int) -> None:
         if self._process_group:
             with suppress(ProcessLookupError, PermissionError):
-                os.killpg(self._process_group, number)
+                os.killpg(self._process_group, signum)
 
 
 # The state of each target
@@ -355,24 +368,24 @@ class BackgroundInstall:
 class TargetState:
     """The progress of the run on one target.
 
-    `attempts_by_trial` counts the completed attempts at each trial, valid or not.
-    `done` holds the trials that have a valid result.
+    `attempt_count_by_trial` counts the completed attempts at each trial, valid or not.
+    `valid_trial_keys` holds the trials that have a valid result.
     """
 
     spec: TargetSpec
     metadata: dict[str, Any]
     sweep_probes: list[ProbeResult] = field(default_factory=list)
-    attempts_by_trial: dict[TrialKey, int] = field(default_factory=dict)
-    done: set[TrialKey] = field(default_factory=set)
+    attempt_count_by_trial: dict[TrialKey, int] = field(default_factory=dict)
+    valid_trial_keys: set[TrialKey] = field(default_factory=set)
     last_trial_number: int = 0
     last_probe_number: int = 0
 
     def record_attempt(self, trial: TrialResult) -> None:
         """Count a completed attempt at a trial, and mark the trial done if valid."""
         key = (trial.load_name, trial.repetition)
-        self.attempts_by_trial[key] = self.attempts_by_trial.get(key, 0) + 1
+        self.attempt_count_by_trial[key] = self.attempt_count_by_trial.get(key, 0) + 1
         if trial.is_valid:
-            self.done.add(key)
+            self.valid_trial_keys.add(key)
 
     @property
     def is_abandoned(self) -> bool:
@@ -384,12 +397,17 @@ def read_target_state(
     folder: RunFolder, spec: TargetSpec, scenario: Scenario
 ) -> TargetState:
     """Read a target's state from the run's folder. Partial trials do not count."""
-    path = folder.target(spec.name) / "target.json"
-    facts = read_json(path) if path.exists() else {}
-    facts = {"name": spec.name, "text": spec.redacted_text, "descriptor": None, **facts}
+    path = folder.target_folder(spec.name) / "target.json"
+    metadata = read_json(path) if path.exists() else {}
+    metadata = {
+        "name": spec.name,
+        "text": spec.redacted_text,
+        "descriptor": None,
+        **metadata,
+    }
     # Clear earlier failures, so that a resumed run retries a target that did not start.
-    state = TargetState(spec, {**facts, "missing": None, "failures": []})
-    _mark_interrupted_folders(folder, spec.name)
+    state = TargetState(spec, {**metadata, "missing": None, "failures": []})
+    _rename_interrupted_folders(folder, spec.name)
     result = analyse_target(folder, spec.name, scenario)
     state.sweep_probes = result.probes
     for trial in result.trials:
@@ -397,27 +415,29 @@ def read_target_state(
             state.record_attempt(trial)
     state.last_trial_number, state.last_probe_number = (
         max(
-            (number for number, _ in folder.numbered_folders(spec.name, kind)),
+            (number for number, _ in folder.numbered_folders(spec.name, prefix)),
             default=0,
         )
-        for kind in (TRIAL_PREFIX, SWEEP_PROBE_PREFIX)
+        for prefix in (TRIAL_FOLDER_PREFIX, SWEEP_PROBE_FOLDER_PREFIX)
     )
     return state
 
 
-def _mark_interrupted_folders(folder: RunFolder, target: str) -> None:
+def _rename_interrupted_folders(folder: RunFolder, target: str) -> None:
     """Add the prefix "interrupted-" to the folders of measurements that were
     interrupted before they produced usable data.
     """
-    readable = {path for _, path in folder.interrupted_trials(target)}
-    for kind in (TRIAL_PREFIX, SWEEP_PROBE_PREFIX):
-        readable.update(path for _, path in folder.finished_folders(target, kind))
-        for _, path in folder.numbered_folders(target, kind):
-            if path not in readable:
-                _mark_interrupted(path)
+    usable_folders = {path for _, path in folder.interrupted_trials(target)}
+    for prefix in (TRIAL_FOLDER_PREFIX, SWEEP_PROBE_FOLDER_PREFIX):
+        usable_folders.update(
+            path for _, path in folder.finished_measurement_folders(target, prefix)
+        )
+        for _, path in folder.numbered_folders(target, prefix):
+            if path not in usable_folders:
+                _rename_folder_as_interrupted(path)
 
 
-def _mark_interrupted(path: Path) -> None:
+def _rename_folder_as_interrupted(path: Path) -> None:
     new_path = path.with_name(f"interrupted-{path.name}")
     shutil.rmtree(new_path, ignore_errors=True)
     path.rename(new_path)
@@ -425,7 +445,7 @@ def _mark_interrupted(path: Path) -> None:
 
 def save_target_state(folder: RunFolder, state: TargetState) -> None:
     """Write the target's state to its target.json file."""
-    write_json(folder.target(state.spec.name) / "target.json", state.metadata)
+    write_json(folder.target_folder(state.spec.name) / "target.json", state.metadata)
 
 
 # Running the trials
@@ -452,10 +472,10 @@ def resume_hint(run: Path) -> str:
 class Campaign:
     """A benchmark run in progress.
 
-    If `pool` is set, its worker processes generate the load. If `cluster` is set, the
-    targets run on its hosts. `background_install` is a background installation, which
-    is paused while a target is measured. `workload` is the user's workload, if there is
-    one.
+    If `worker_pool` is set, its worker processes generate the load. If `cluster` is
+    set, the targets run on its hosts. `background_install` is a background
+    installation, which is paused while a target is measured. `workload` is the user's
+    workload, if there is one.
     """
 
     def __init__(
@@ -466,17 +486,17 @@ class Campaign:
         manifest: dict[str, Any],
         terminal: Terminal,
     ) -> None:
-        self.background_install = BackgroundInstall()
-        self.pool: WorkerPool | None = None
+        self.background_install = BackgroundPackageInstall()
+        self.worker_pool: WorkerPool | None = None
         self.cluster: Cluster | None = None
         self.workload: WorkloadFile | None = None
         # The workload's setup on the running target.
         self._setup_results: list[SetupResult] = []
         # The backends on which the workload has run.
-        self._checked_backends: set[str] = set()
+        self._backends_that_ran_workload: set[str] = set()
         self._last_started_target = ""  # The name of the target that was started last.
         # The folder of the unfinished measurement.
-        self._measurement_folder: Path | None = None
+        self._unfinished_measurement_folder: Path | None = None
         self._scenario = scenario
         self._folder = folder
         self._manifest = manifest
@@ -484,18 +504,20 @@ class Campaign:
         self._began_at_s = time.monotonic()
         self._elapsed_before_resume_s = float(manifest["spent_s"])
         self._time_estimator = RunTimeEstimator()
-        self._cpu_allowance = stored_allowance(manifest)
-        self._swept_targets: set[str] = set()
-        self._targets = {s.name: read_target_state(folder, s, scenario) for s in specs}
+        self._cpu_allowance = cpu_allowance_from_manifest(manifest)
+        self._targets_with_finished_sweep: set[str] = set()
+        self._target_states = {
+            s.name: read_target_state(folder, s, scenario) for s in specs
+        }
         self._planned_trials = plan_trials(
-            scenario, list(self._targets), int(manifest["seed"])
+            scenario, list(self._target_states), int(manifest["seed"])
         )
         self._planned_trials += plan_fault_trials(
             scenario, specs, int(manifest["seed"])
         )
         if all(
-            self._targets[cell.target].attempts_by_trial.get(cell.key)
-            for cell in self._planned_trials
+            self._target_states[trial.target].attempt_count_by_trial.get(trial.key)
+            for trial in self._planned_trials
         ):
             # This run is being resumed, and every trial has been attempted. Only
             # invalid trials are left to repeat, so restart the time budget.
@@ -503,16 +525,18 @@ class Campaign:
 
     async def run(self) -> None:
         """Run all trials and load sweeps that have not been completed yet."""
-        is_short = len(self._planned_trials) == len(self._targets)
+        is_single_pass = len(self._planned_trials) == len(self._target_states)
         # Keep the planned order while the native EVM executor is being installed in the
         # background. An early blockchain trial would have to wait for that
         # installation.
-        if is_short and not self.background_install.is_running:
-            kinds = {n: s.spec.kind == "validators" for n, s in self._targets.items()}
-            self._planned_trials = reorder_both_backends_first(
-                self._planned_trials, kinds
+        if is_single_pass and not self.background_install.is_running:
+            is_chain = {
+                n: s.spec.kind == "validators" for n, s in self._target_states.items()
+            }
+            self._planned_trials = frontload_one_trial_per_backend(
+                self._planned_trials, is_chain
             )
-        actors = self.pool.actors if self.pool is not None else None
+        actors = self.worker_pool.actors if self.worker_pool is not None else None
         try:
             async with actors.cancel_on_worker_loss() if actors else nullcontext():
                 await self._check_workload()
@@ -520,22 +544,22 @@ class Campaign:
                     load.of_knee is not None for load in load_levels(self._scenario)
                 ):
                     await self._run_all_load_sweeps()
-                for number, cell in enumerate(self._planned_trials, 1):
-                    await self._repeat_trial_until_valid(cell, number)
+                for number, trial in enumerate(self._planned_trials, 1):
+                    await self._repeat_trial_until_valid(trial, number)
                     self.save_manifest()
                 await self._run_all_load_sweeps()
-        except WorkerLost as lost:
-            self._record_worker_loss(lost)
+        except WorkerLost as error:
+            self._record_worker_loss(error)
             raise
         except asyncio.CancelledError:
-            self._terminal.prefix = ""
+            self._terminal.activity_prefix = ""
             hint = resume_hint(self._folder.path)
             self._terminal.print_line(
                 f"interrupted; the results so far are kept. {hint}"
             )
             raise
         finally:
-            self._terminal.prefix = ""
+            self._terminal.activity_prefix = ""
             # Ignore a failed save, such as on a full disk. The manifest was already
             # saved after the last trial.
             with suppress(StorageError):
@@ -547,50 +571,53 @@ class Campaign:
         """
         if self.workload is None:
             return
-        first, *others = self._targets.values()
+        first, *others = self._target_states.values()
         backends = {first.spec.backend}
         for state in others:
-            if state.spec.backend in backends or state.done:
+            if state.spec.backend in backends or state.valid_trial_keys:
                 continue
             backends.add(state.spec.backend)
             self._show_time_estimate(
-                f"{state.spec.name}, trying the workload", self._remaining_duration_s()
+                f"{state.spec.name}, trying the workload",
+                self._estimate_remaining_run_s(),
             )
             try:
-                async with self._running_target(state, self._scenario) as running:
-                    folder = self._folder.target(state.spec.name)
+                async with self._start_and_stop_target(state, self._scenario) as target:
+                    folder = self._folder.target_folder(state.spec.name)
                     await check_workload(
-                        self._trial_plan(self._scenario, 0, running, folder)
+                        self._trial_plan(self._scenario, 0, target, folder)
                     )
-                self._checked_backends.add(state.spec.backend)
+                self._backends_that_ran_workload.add(state.spec.backend)
             except (BenchError, OSError) as error:
-                await self._handle_failure(state, error)
+                await self._handle_target_failure(state, error)
 
     def _trial_plan(
-        self, scenario: Scenario, seed: int, running: RunningTarget, folder: Path
+        self, scenario: Scenario, seed: int, target: RunningTarget, folder: Path
     ) -> TrialPlan:
         return TrialPlan(
-            *(scenario, seed, running, folder, self._terminal),
-            pool=self.pool,
+            *(scenario, seed, target, folder, self._terminal),
+            worker_pool=self.worker_pool,
             workload=self.workload,
             setup_results=self._setup_results,
         )
 
-    async def _handle_failure(self, state: TargetState, error: Exception) -> None:
+    async def _handle_target_failure(
+        self, state: TargetState, error: Exception
+    ) -> None:
         """Record an error as the target's failure, or raise it again if later trials
         would fail in the same way.
         """
         has_worked = (
-            state.spec.backend in self._checked_backends
-            or state.attempts_by_trial
+            state.spec.backend in self._backends_that_ran_workload
+            or state.attempt_count_by_trial
             or state.sweep_probes
         )
         if isinstance(error, WorkloadError) and not has_worked:
             raise WorkloadError(f"{error} (on {state.spec.name})") from None
         if isinstance(error, StorageError | WorkerLost):
             raise error
-        await self._check_workers()
-        self._record_failure(state, str(error))
+        await self._check_workers_alive()
+        self._record_target_failure(state, str(error))
 
     def save_manifest(self) -> None:
         """Update the elapsed time in the run's manifest, and write the manifest."""
@@ -599,27 +626,29 @@ class Campaign:
         write_json(self._folder.path / MANIFEST_FILE, self._manifest)
 
     @asynccontextmanager
-    async def _discard_on_worker_loss(self, folder: Path) -> AsyncIterator[None]:
+    async def _discard_samples_on_worker_loss(
+        self, folder: Path
+    ) -> AsyncIterator[None]:
         """Accept the samples in `folder` only if all workers answer after the block."""
-        self._measurement_folder = folder
+        self._unfinished_measurement_folder = folder
         yield
-        await self._check_workers()
+        await self._check_workers_alive()
 
-    async def _check_workers(self) -> None:
+    async def _check_workers_alive(self) -> None:
         """Raise WorkerLost if a worker is lost. Call this before blaming a target."""
-        if self.pool is not None and self.pool.actors is not None:
-            await self.pool.actors.check_alive()
-        self._measurement_folder = None
+        if self.worker_pool is not None and self.worker_pool.actors is not None:
+            await self.worker_pool.actors.check_workers_alive()
+        self._unfinished_measurement_folder = None
 
-    def _record_worker_loss(self, lost: WorkerLost) -> None:
+    def _record_worker_loss(self, error: WorkerLost) -> None:
         """Record the loss of a worker, and set the unfinished measurement aside."""
-        if (folder := self._measurement_folder) is not None:
-            _mark_interrupted(folder)
+        if (folder := self._unfinished_measurement_folder) is not None:
+            _rename_folder_as_interrupted(folder)
         trial = "the next trial" if folder is None else folder.name
         entry = {
             "target": self._last_started_target,
             "trial": trial,
-            "reason": str(lost),
+            "reason": str(error),
         }
         if self._last_started_target:
             self._manifest.setdefault("lost_workers", []).append(entry)
@@ -630,15 +659,18 @@ class Campaign:
     # The load sweep
 
     async def _run_all_load_sweeps(self) -> None:
-        for state in self._targets.values() if self._scenario.knee else ():
-            if not state.is_abandoned and state.spec.name not in self._swept_targets:
-                await self._start_and_sweep(state)
-                self._swept_targets.add(state.spec.name)
+        for state in self._target_states.values() if self._scenario.knee else ():
+            if (
+                not state.is_abandoned
+                and state.spec.name not in self._targets_with_finished_sweep
+            ):
+                await self._start_target_and_run_sweep(state)
+                self._targets_with_finished_sweep.add(state.spec.name)
 
-    async def _start_and_sweep(self, state: TargetState) -> None:
+    async def _start_target_and_run_sweep(self, state: TargetState) -> None:
         """Start a target once, and search for its maximum sustained rate."""
-        shares = {load.name for load in self._scenario.loads if load.of_knee}
-        if any(name in shares for name, _ in state.attempts_by_trial):
+        relative_loads = {load.name for load in self._scenario.loads if load.of_knee}
+        if any(name in relative_loads for name, _ in state.attempt_count_by_trial):
             # Do not search again. Earlier trials derived their rates from the maximum
             # throughput, so that value must not change.
             return
@@ -647,19 +679,19 @@ class Campaign:
             return
         # Wait for any background package installation to finish. It would otherwise
         # keep running and distort the throughput measurements.
-        await self._wait_for_install()
+        await self._wait_for_package_install()
         self._show_time_estimate(
-            f"{state.spec.name}, load sweep", self._remaining_duration_s()
+            f"{state.spec.name}, load sweep", self._estimate_remaining_run_s()
         )
         try:
-            async with self._running_target(
+            async with self._start_and_stop_target(
                 state, scenario_for_sweep_probe(self._scenario, rate)
-            ) as running:
-                await self._run_sweep(state, running)
+            ) as target:
+                await self._run_sweep(state, target)
         except (BenchError, OSError) as error:
-            await self._handle_failure(state, error)
+            await self._handle_target_failure(state, error)
 
-    async def _run_sweep(self, state: TargetState, running: RunningTarget) -> None:
+    async def _run_sweep(self, state: TargetState, target: RunningTarget) -> None:
         state.metadata[SWEEP_FINISHED_KEY] = False
         save_target_state(self._folder, state)
         with ExitStack() as stack:
@@ -670,7 +702,7 @@ class Campaign:
             while (
                 rate := next_probe_rate(self._scenario, state.sweep_probes)
             ) is not None:
-                await self._run_probe(state, running, rate, limiter)
+                await self._run_probe(state, target, rate, limiter)
         self._finish_sweep(state)
         self._terminal.print_line(
             sweep_progress_line(self._scenario, state.sweep_probes)
@@ -684,22 +716,26 @@ class Campaign:
         save_target_state(self._folder, state)
 
     def _should_sweep_after_trial(
-        self, cell: PlannedTrial, result: TrialResult
+        self, trial: PlannedTrial, result: TrialResult
     ) -> bool:
         """Return whether to run the load sweep right after this trial, without
         restarting the target. The trial must be valid and pass its checks, which shows
         that every component has recovered and caught up.
         """
         sweep = self._scenario.knee
-        if sweep is None or not sweep.after_trial or cell.target in self._swept_targets:
+        if (
+            sweep is None
+            or not sweep.after_trial
+            or trial.target in self._targets_with_finished_sweep
+        ):
             return False
-        is_separate = cell.load.name in self._scenario.fault_trial_names
+        is_separate = trial.load_level.name in self._scenario.fault_trial_names
         return result.is_valid and result.passes_all_checks and not is_separate
 
     async def _run_probe(
         self,
         state: TargetState,
-        running: RunningTarget,
+        target: RunningTarget,
         rate: float,
         limiter: CpuLimiter | None,
     ) -> None:
@@ -708,84 +744,92 @@ class Campaign:
             state.spec.name, state.last_probe_number
         )
         base_plan = self._trial_plan(
-            self._scenario, int(self._manifest["seed"]), running, folder
+            self._scenario, int(self._manifest["seed"]), target, folder
         )
         base_plan = replace(base_plan, cpu_limiter=limiter)
         name, began_s = state.spec.name, time.monotonic()
-        async with self._discard_on_worker_loss(base_plan.folder):
+        async with self._discard_samples_on_worker_loss(base_plan.folder):
             probe = await run_probe(base_plan, rate, state.last_probe_number)
         state.sweep_probes.append(probe)
         seconds = time.monotonic() - began_s
         self._time_estimator.probe_durations_s.setdefault(name, []).append(seconds)
-        self._show_time_estimate(f"{name}, load sweep", self._remaining_duration_s())
+        self._show_time_estimate(
+            f"{name}, load sweep", self._estimate_remaining_run_s()
+        )
         self._terminal.show_status(probe.outcome_text)
 
     # The trials
 
-    async def _repeat_trial_until_valid(self, cell: PlannedTrial, number: int) -> None:
+    async def _repeat_trial_until_valid(self, trial: PlannedTrial, number: int) -> None:
         """Run one trial, and repeat it while it is invalid and time allows."""
-        state, key = self._targets[cell.target], cell.key
-        tries_max = 1 + self._scenario.validity.reruns_max
-        while key not in state.done and state.attempts_by_trial.get(key, 0) < tries_max:
+        state, key = self._target_states[trial.target], trial.key
+        max_attempts = 1 + self._scenario.validity.reruns_max
+        while (
+            key not in state.valid_trial_keys
+            and state.attempt_count_by_trial.get(key, 0) < max_attempts
+        ):
             if state.is_abandoned or not self._has_time_for_trial(
-                cell, state.attempts_by_trial.get(key, 0)
+                trial, state.attempt_count_by_trial.get(key, 0)
             ):
                 return
-            where = f"{number}/{len(self._planned_trials)} {cell.target}"
-            if len(self._planned_trials) > len(self._targets):
-                where += f" {cell.load.name} {cell.repetition}"
-            again_s = (
-                self._expected_trial_duration_s(cell)
-                if state.attempts_by_trial.get(key)
+            label = f"{number}/{len(self._planned_trials)} {trial.target}"
+            if len(self._planned_trials) > len(self._target_states):
+                label += f" {trial.load_level.name} {trial.repetition}"
+            retry_s = (
+                self._expected_trial_duration_s(trial)
+                if state.attempt_count_by_trial.get(key)
                 else 0.0
             )
-            self._show_time_estimate(where, self._remaining_duration_s() + again_s)
+            self._show_time_estimate(label, self._estimate_remaining_run_s() + retry_s)
             try:
-                await self._run_trial(cell, state)
+                await self._run_trial(trial, state)
             except (BenchError, OSError) as error:
-                await self._handle_failure(state, error)
+                await self._handle_target_failure(state, error)
                 if state.metadata["missing"] is None:
                     continue
                 return
 
-    async def _run_trial(self, cell: PlannedTrial, state: TargetState) -> None:
+    async def _run_trial(self, trial: PlannedTrial, state: TargetState) -> None:
         rate = session_rate_for_load(
-            cell.load, state.metadata.get("knee_sessions_per_s")
+            trial.load_level, state.metadata.get("knee_sessions_per_s")
         )
-        scenario = cell.scenario(self._scenario, rate)
+        scenario = trial.scenario(self._scenario, rate)
         if state.spec.kind == "validators" and "pyevm" not in state.spec.options:
-            await self._wait_for_install()
+            await self._wait_for_package_install()
         began_s = time.monotonic()
-        async with self._running_target(state, scenario, scenario.faults) as running:
+        async with self._start_and_stop_target(
+            state, scenario, scenario.faults
+        ) as target:
             if scenario.past_orders and not state.spec.is_remote:
-                await preload_orders(running, scenario, self._terminal)
+                await preload_orders(target, scenario, self._terminal)
             state.last_trial_number += 1
-            folder = self._folder.trial_folder(cell.target, state.last_trial_number)
-            detection = running.descriptor.software.get(FAILURE_DETECTION_KEY)
-            facts = {
-                "load_name": cell.load.name,
-                "repetition": cell.repetition,
+            folder = self._folder.trial_folder(trial.target, state.last_trial_number)
+            detection = target.descriptor.software.get(DETECTION_TIMEOUTS_KEY)
+            metadata = {
+                "load_name": trial.load_level.name,
+                "repetition": trial.repetition,
                 "sessions_per_s": rate,
-                "with_fault": cell.has_fault,
+                "with_fault": trial.has_fault,
                 "detection": detection,
-                "timeouts": to_json_data(parse_timeouts(detection or "")),
+                "timeouts": to_json_data(parse_detection_timeouts(detection or "")),
             }
             plan = replace(
-                self._trial_plan(scenario, cell.seed, running, folder), metadata=facts
+                self._trial_plan(scenario, trial.seed, target, folder),
+                metadata=metadata,
             )
-            async with self._discard_on_worker_loss(folder):
-                with self.background_install.paused():
+            async with self._discard_samples_on_worker_loss(folder):
+                with self.background_install.pausing_processes():
                     await run_trial(plan)
             seconds = time.monotonic() - began_s
             self._time_estimator.record_trial(
-                cell.target, scenario.phases.load_duration_s, seconds
+                trial.target, scenario.phases.load_duration_s, seconds
             )
             raw = read_trial(folder)
             result = analyse_trial(raw, scenario, state.last_trial_number)
             state.record_attempt(result)
-            self._checked_backends.add(state.spec.backend)
+            self._backends_that_ran_workload.add(state.spec.backend)
             reasons = "; ".join(
-                gate.result_sentence for gate in result.gates if not gate.passes
+                check.result_sentence for check in result.gates if not check.passes
             )
             self._terminal.print_line(
                 f"INVALID: {reasons}" if reasons else trial_progress_line(result)
@@ -794,24 +838,24 @@ class Campaign:
                 line := format_error_summary(raw.records)
             ):
                 self._terminal.print_line(line)
-            if raw.event_reasons(HEAL_FAILED_EVENT):
+            if raw.reasons_of_events_named(HEAL_FAILED_EVENT):
                 state.metadata["missing"] = "its fault may not be healed"
                 save_target_state(self._folder, state)
-            if self._should_sweep_after_trial(cell, result):
+            if self._should_sweep_after_trial(trial, result):
                 self._show_time_estimate(
-                    f"{cell.target}, load sweep", self._remaining_duration_s()
+                    f"{trial.target}, load sweep", self._estimate_remaining_run_s()
                 )
-                with self.background_install.paused():
-                    await self._run_sweep(state, running)
-                self._swept_targets.add(cell.target)
+                with self.background_install.pausing_processes():
+                    await self._run_sweep(state, target)
+                self._targets_with_finished_sweep.add(trial.target)
 
-    async def _wait_for_install(self) -> None:
+    async def _wait_for_package_install(self) -> None:
         """Wait for an installation in the background."""
         if not self.background_install.is_running:
             return
         self._terminal(
             "waiting for the native executor, without which the chain is several times "
-            f"slower (at most {INSTALL_TIMEOUT_S / 60:.1f} minutes)"
+            f"slower (at most {PACKAGE_INSTALL_TIMEOUT_S / 60:.1f} minutes)"
         )
         if not await self.background_install.wait_for_exit():
             self._terminal.print_line(
@@ -820,46 +864,49 @@ class Campaign:
         self._manifest["packages"] = package_versions()
 
     @asynccontextmanager
-    async def _running_target(
-        self, state: TargetState, load: Scenario, faults: Sequence[Fault] = ()
+    async def _start_and_stop_target(
+        self, state: TargetState, scenario: Scenario, faults: Sequence[Fault] = ()
     ) -> AsyncIterator[RunningTarget]:
-        """Start a target for `load` and for injecting `faults`; stop it on exit."""
-        log_folder: Path = self._folder.target(state.spec.name)
+        """Start a target for `scenario` and for injecting `faults`; stop it on exit."""
+        log_folder: Path = self._folder.target_folder(state.spec.name)
         kinds = {fault.kind for fault in faults}
         # Decide from the whole scenario whether network faults are needed. All trials
         # then use the same cgroup setup, even those without network faults.
-        cuts_links = any(
-            f.kind in CGROUP_KINDS and not f.inject for f in self._scenario.faults
+        has_cgroups = any(
+            f.kind in FAULT_KINDS_USING_CGROUPS and not f.inject
+            for f in self._scenario.faults
         )
         sites, cores = self._scenario.sites, self._cpu_allowance.cores or None
         spec = _target_spec_for_faults(state.spec, faults) or state.spec
-        declared = with_external_settings(spec, self._scenario.externals)
+        full_spec = spec_with_external_chain_settings(spec, self._scenario.externals)
         launcher = (
-            ClusterLauncher(self.cluster, spec, state.spec.name, log_folder, cuts_links)
+            ClusterLauncher(
+                self.cluster, spec, state.spec.name, log_folder, has_cgroups
+            )
             if self.cluster is not None and not spec.is_remote
-            else make_launcher(declared, log_folder, kinds, cuts_links, sites, cores)
+            else make_launcher(full_spec, log_folder, kinds, has_cgroups, sites, cores)
         )
         if isinstance(launcher, RemoteTarget):
-            launcher.set_first_scenario(load, self._terminal)
+            launcher.configure_funds_check(scenario, self._terminal)
         self._terminal("starting")
         self._setup_results.clear()
         self._last_started_target = state.spec.name
         began_s = time.monotonic()
         try:
-            running = await launcher.start()
-            start_s = time.monotonic() - began_s
-            descriptor_json = running.descriptor.as_json()
+            target = await launcher.start()
+            startup_s = time.monotonic() - began_s
+            descriptor_json = target.descriptor.as_json()
             if spec is not state.spec and state.metadata["descriptor"]:
                 # This trial overrides the target's failure detection timeouts, which
                 # are listed under "software". Save the default timeouts instead of the
                 # overrides.
                 descriptor_json["software"] = state.metadata["descriptor"]["software"]
             state.metadata["descriptor"] = descriptor_json
-            state.metadata.setdefault("start_s", start_s)
+            state.metadata.setdefault("start_s", startup_s)
             save_target_state(self._folder, state)
-            self._time_estimator.startup_durations_s[state.spec.name] = start_s
-            self._terminal.show_status(f"ready after {start_s:.1f} s")
-            yield running
+            self._time_estimator.startup_durations_s[state.spec.name] = startup_s
+            self._terminal.show_status(f"ready after {startup_s:.1f} s")
+            yield target
         except asyncio.CancelledError:
             if not spec.is_remote:
                 self._terminal.print_line(
@@ -870,7 +917,7 @@ class Campaign:
             self._terminal("stopping")
             await launcher.stop()
 
-    def _record_failure(self, state: TargetState, error: str) -> None:
+    def _record_target_failure(self, state: TargetState, error: str) -> None:
         """Record that a target failed to start or to finish a trial.
 
         A target that has never worked is abandoned immediately. Any other target is
@@ -878,65 +925,67 @@ class Campaign:
         """
         error = redact_urls_in_text(error)
         state.metadata["failures"].append(error)
-        worked = state.attempts_by_trial or state.sweep_probes
-        if not worked or len(state.metadata["failures"]) >= TARGET_FAILURES_MAX:
+        has_worked = state.attempt_count_by_trial or state.sweep_probes
+        if not has_worked or len(state.metadata["failures"]) >= TARGET_FAILURES_MAX:
             state.metadata["missing"] = error
         save_target_state(self._folder, state)
         self._terminal.print_line(f"could not be measured: {error}")
 
     # The time budget
 
-    def _has_time_for_trial(self, cell: PlannedTrial, tries: int) -> bool:
+    def _has_time_for_trial(self, trial: PlannedTrial, attempts: int) -> bool:
         """Return whether a trial may run within the time budget.
 
         The first trial of each load and target ignores the budget, so that no target is
         skipped. Some trials derive their rate from the target's maximum throughput.
         Those trials cannot run if no maximum was found.
         """
-        state = self._targets[cell.target]
-        if cell.load.of_knee and not state.metadata.get("knee_sessions_per_s"):
-            self._skip_trial(cell, "the sweep found no sustained rate")
+        state = self._target_states[trial.target]
+        if trial.load_level.of_knee and not state.metadata.get("knee_sessions_per_s"):
+            self._skip_trial(trial, "the sweep found no sustained rate")
             return False
-        if tries == 0 and cell.repetition == 1:
+        if attempts == 0 and trial.repetition == 1:
             return True
-        needed_s = self._expected_trial_duration_s(cell)
-        if tries:
+        needed_s = self._expected_trial_duration_s(trial)
+        if attempts:
             # Retry a trial only if that leaves time for all trials that have not run
             # yet.
-            needed_s += self._remaining_duration_s()
+            needed_s += self._estimate_remaining_run_s()
         if self._elapsed_run_s() + needed_s <= self._scenario.time_budget_s:
             return True
-        if tries == 0:
-            self._skip_trial(cell, "the time budget was used up")
+        if attempts == 0:
+            self._skip_trial(trial, "the time budget was used up")
         return False
 
-    def _skip_trial(self, cell: PlannedTrial, reason: str) -> None:
-        left_out = {
-            "target": cell.target,
-            "load": cell.load.name,
-            "repetition": cell.repetition,
+    def _skip_trial(self, trial: PlannedTrial, reason: str) -> None:
+        entry = {
+            "target": trial.target,
+            "load": trial.load_level.name,
+            "repetition": trial.repetition,
             "reason": reason,
         }
-        self._manifest["left_out"].append(left_out)
+        self._manifest["left_out"].append(entry)
 
-    def _remaining_duration_s(self) -> float:
+    def _estimate_remaining_run_s(self) -> float:
         """Estimate the seconds needed for the remaining trials and sweeps."""
-        left_s = sum(
-            self._expected_trial_duration_s(cell)
-            for cell in self._planned_trials
-            if not self._targets[cell.target].attempts_by_trial.get(cell.key)
-            and not self._targets[cell.target].is_abandoned
+        trials_s = sum(
+            self._expected_trial_duration_s(trial)
+            for trial in self._planned_trials
+            if not self._target_states[trial.target].attempt_count_by_trial.get(
+                trial.key
+            )
+            and not self._target_states[trial.target].is_abandoned
         )
-        return left_s + sum(
+        return trials_s + sum(
             self._time_estimator.remaining_sweep_duration_s(self._scenario, name)
-            for name, state in self._targets.items()
-            if name not in self._swept_targets and not state.is_abandoned
+            for name, state in self._target_states.items()
+            if name not in self._targets_with_finished_sweep and not state.is_abandoned
         )
 
-    def _expected_trial_duration_s(self, cell: PlannedTrial) -> float:
-        load_s = cell.scenario(self._scenario).phases.load_duration_s
-        return self._time_estimator.expected_trial_duration_s(cell.target, load_s)
+    def _expected_trial_duration_s(self, trial: PlannedTrial) -> float:
+        load_s = trial.scenario(self._scenario).phases.load_duration_s
+        return self._time_estimator.expected_trial_duration_s(trial.target, load_s)
 
-    def _show_time_estimate(self, where: str, left_s: float) -> None:
-        self._terminal.expected_end_at_s = time.monotonic() + left_s
-        self._terminal.prefix = f"{where}: "
+    def _show_time_estimate(self, label: str, remaining_s: float) -> None:
+        self._terminal.expected_end_at_s = time.monotonic() + remaining_s
+        self._terminal.activity_prefix = f"{label}: "

@@ -7,13 +7,13 @@ from dataclasses import dataclass
 from random import Random
 from signal import SIGKILL
 
-from chandlery.bench.clients.control import Control
+from chandlery.bench.clients.control import SupervisorClient
 from chandlery.bench.errors import BenchError
 from chandlery.bench.faults import commands
 from chandlery.bench.faults.cgroups import why_no_cgroups
 from chandlery.bench.faults.injector import FaultInjector, FaultUnavailable
 from chandlery.bench.faults.processes import RESTART_TIMEOUT_S
-from chandlery.bench.results.descriptor import PRIMARY, SITE_ROLE, STANDBY
+from chandlery.bench.results.descriptor import PRIMARY, STANDBY, WHOLE_SITE_FAULT_ROLE
 from chandlery.bench.results.folder import (
     COMMAND_FAULT_LABEL,
     HEAL_FAILED_EVENT,
@@ -21,8 +21,8 @@ from chandlery.bench.results.folder import (
 )
 from chandlery.bench.results.samples import NS_PER_S
 from chandlery.bench.running.session import LoadSession
-from chandlery.bench.workload.fault_kinds import KIND_BY_NAME, MACHINE_LOSS
-from chandlery.bench.workload.scenario import Fault, Phases
+from chandlery.bench.workload.fault_kinds import KIND_BY_NAME, MACHINE_LOSS_FAULT
+from chandlery.bench.workload.scenario import Fault, PhaseDurations
 from chandlery.bench.workload.schedule import fault_times_s
 from chandlery.common.processes.children import describe_exit
 
@@ -56,28 +56,30 @@ class FaultSchedule:
         self._session = session
         self._clock = session.clock
         self._active_faults: list[_ActiveFault] = []
-        self._load_ended = asyncio.Event()
+        self._load_ended_event = asyncio.Event()
         self._command_fault_count = (
             0  # the number of faults that commands have injected so far
         )
 
-    async def run(self, faults: Sequence[Fault], phases: Phases, seed: int = 0) -> None:
+    async def run(
+        self, faults: Sequence[Fault], phases: PhaseDurations, seed: int = 0
+    ) -> None:
         """Inject all faults at their times; returns when the last one is over."""
         async with asyncio.TaskGroup() as group:
             for number, fault in enumerate(faults):
-                for repetition, at_s in enumerate(
+                for repetition, offset_s in enumerate(
                     fault_times_s(fault, f"{seed}/{number}")
                 ):
                     # A repeated fault picks a random matching component each time. A
                     # fault that happens once picks the first matching component.
-                    draw = (
+                    rng = (
                         Random(f"{seed}/{number}/{repetition}")
                         if fault.times > 1
                         else None
                     )
                     group.create_task(
                         self._inject_scheduled_fault(
-                            fault, phases.fault_at_s + at_s, draw
+                            fault, phases.fault_at_s + offset_s, rng
                         )
                     )
 
@@ -86,36 +88,36 @@ class FaultSchedule:
         components have restarted. The final check of the orders needs every replica to
         be running.
         """
-        self._load_ended.set()
+        self._load_ended_event.set()
         await asyncio.gather(
-            *(self._end_fault(one) for one in self._active_faults if one.is_injected)
+            *(self._end_fault(f) for f in self._active_faults if f.is_injected)
         )
 
     @property
     def _down_components(self) -> set[str]:
         """The components that a fault has taken down."""
-        down = (
+        down_faults = (
             a
             for a in self._active_faults
             if KIND_BY_NAME[a.fault.kind].takes_component_down
         )
-        return {name for active in down for name in active.components}
+        return {name for active in down_faults for name in active.components}
 
     async def _inject_scheduled_fault(
-        self, fault: Fault, at_s: float, draw: Random | None
+        self, fault: Fault, start_s: float, rng: Random | None
     ) -> None:
-        await self._clock.sleep_until(int(at_s * NS_PER_S))
+        await self._clock.sleep_until(int(start_s * NS_PER_S))
         if fault.inject:
-            await self._run_fault_commands(fault, at_s)
+            await self._run_fault_commands(fault, start_s)
             return
         # Each fault has its own connection, so that a slow restart delays no other.
         if (control := self._session.open_supervisor_client()) is None:
             reason = "the target has no control socket, and the fault no inject command"
             self._record_event("not_run", "", fault, reason=reason)
             return
-        name, role = fault.site, SITE_ROLE
+        name, role = fault.site, WHOLE_SITE_FAULT_ROLE
         if not name:
-            name, role = await self._find_live_component(fault.roles, draw)
+            name, role = await self._find_live_component(fault.roles, rng)
         if not name:
             reason = f"the target has no component with role {', '.join(fault.roles)}"
             reason += " that still runs" * bool(self._down_components)
@@ -125,11 +127,11 @@ class FaultSchedule:
                 self._active_faults.remove(active)
                 await active.injector.undo()
             else:
-                await self._wait_for_fault_end(fault, at_s)
+                await self._wait_for_fault_end(fault, start_s)
                 await self._end_fault(active)
 
     async def _begin_fault(
-        self, control: Control, fault: Fault, name: str, role: str
+        self, control: SupervisorClient, fault: Fault, name: str, role: str
     ) -> _ActiveFault | None:
         """Inject a fault into a component or site. Return None if that fails."""
         reason = why_no_cgroups() or "the target was started without cgroups"
@@ -146,20 +148,22 @@ class FaultSchedule:
         active.is_injected = True
         self._record_event("done", active.name, fault, method=method)
         if KIND_BY_NAME[fault.kind].takes_component_down:
-            method_text = (
-                "silent" if fault.kind == MACHINE_LOSS else describe_exit(-SIGKILL)
+            exit_text = (
+                "silent"
+                if fault.kind == MACHINE_LOSS_FAULT
+                else describe_exit(-SIGKILL)
             )
-            self._record_event("dead", active.name, fault, exit=method_text)
+            self._record_event("dead", active.name, fault, exit=exit_text)
         return active
 
     def _affected_components(self, fault: Fault, name: str) -> tuple[str, ...]:
         """Return all components that a fault on the component or site `name` hits."""
-        equipment = self._session.running.fault_tools
-        if fault.site and equipment.sites is not None:
-            return tuple(equipment.sites.components[name])
-        if not fault.whole_host or equipment.cluster_faults is None:
+        tools = self._session.running_target.fault_tools
+        if fault.site and tools.sites is not None:
+            return tuple(tools.sites.components_by_site[name])
+        if not fault.whole_host or tools.cluster_fault_injector is None:
             return (name,)
-        host_of = equipment.cluster_faults.host_of
+        host_of = tools.cluster_fault_injector.host_of
         return name, *(n for n in host_of if host_of[n] == host_of[name] and n != name)
 
     async def _end_fault(self, active: _ActiveFault) -> None:
@@ -174,10 +178,10 @@ class FaultSchedule:
         fault, name = active.fault, active.name
         try:
             await active.injector.undo()
-            await active.injector.running(active.components)
+            await active.injector.wait_until_running(active.components)
         except BenchError as error:
-            facts = {"watched_s": RESTART_TIMEOUT_S, "reason": str(error)}
-            self._record_event("not_recovered", name, fault, **facts)
+            details = {"watched_s": RESTART_TIMEOUT_S, "reason": str(error)}
+            self._record_event("not_recovered", name, fault, **details)
         else:
             self._record_event("running" if fault.duration_s else "mended", name, fault)
         self._active_faults.remove(active)
@@ -188,38 +192,38 @@ class FaultSchedule:
             if active.recovery_task is not None:
                 active.recovery_task.cancel()
 
-    async def _run_fault_commands(self, fault: Fault, at_s: float) -> None:
+    async def _run_fault_commands(self, fault: Fault, start_s: float) -> None:
         """Inject a fault with its shell command, keep it for its duration, heal it."""
         self._command_fault_count += 1
         name = COMMAND_FAULT_LABEL + f" {self._command_fault_count}" * (
             self._command_fault_count > 1
         )
 
-        def unhealed(reason: str) -> None:
+        def on_heal_error(reason: str) -> None:
             self._record_event(HEAL_FAILED_EVENT, name, fault, reason=reason)
             print(f"\nchandlery: heal the target yourself: {reason}", file=sys.stderr)
 
         self._record_event("asked", name, fault, role=next(iter(fault.roles), ""))
         log = self._session.folder / commands.LOG_FILE
         try:
-            async with commands.injecting_command_fault(fault, log, unhealed):
+            async with commands.injecting_fault_via_shell(fault, log, on_heal_error):
                 self._record_event("dead", name, fault)
-                await self._wait_for_fault_end(fault, at_s)
+                await self._wait_for_fault_end(fault, start_s)
         except commands.CommandFailed as error:
             self._record_event("not_run", name, fault, reason=str(error))
             self._record_event(INJECT_FAILED_EVENT, name, fault, reason=str(error))
         else:
             self._record_event("running" if fault.duration_s else "mended", name, fault)
 
-    async def _wait_for_fault_end(self, fault: Fault, at_s: float) -> None:
-        """Wait until it is time to undo a fault that began at `at_s`."""
+    async def _wait_for_fault_end(self, fault: Fault, start_s: float) -> None:
+        """Wait until it is time to undo a fault that began at `start_s`."""
         if fault.duration_s is None:
-            await self._load_ended.wait()
+            await self._load_ended_event.wait()
         else:
-            await self._clock.sleep_until(int((at_s + fault.duration_s) * NS_PER_S))
+            await self._clock.sleep_until(int((start_s + fault.duration_s) * NS_PER_S))
 
     async def _find_live_component(
-        self, roles: Sequence[str], draw: Random | None
+        self, roles: Sequence[str], rng: Random | None
     ) -> tuple[str, str]:
         """Return the name and role of a live component that has one of `roles`.
 
@@ -245,12 +249,10 @@ class FaultSchedule:
                 databases = (c.name for c in alive if c.role == "database")
                 candidates = [name for name in databases if name != primary]
             if candidates:
-                return (
-                    candidates[0] if draw is None else draw.choice(candidates)
-                ), role
+                return (candidates[0] if rng is None else rng.choice(candidates)), role
         return "", ""
 
     def _record_event(
-        self, event: str, component: str, fault: Fault, **facts: object
+        self, event: str, component: str, fault: Fault, **details: object
     ) -> None:
-        self._session.event(event, component, fault=fault.kind, **facts)
+        self._session.record_event(event, component, fault=fault.kind, **details)

@@ -10,19 +10,19 @@ from urllib.parse import urlsplit
 
 from chandlery.bench.clients.interface import Adapter, Operation, ProgressCallback
 from chandlery.bench.errors import BenchError
-from chandlery.bench.results.samples import Outcome
+from chandlery.bench.results.samples import RequestOutcome
 from chandlery.bench.running.session import LoadSession
 from chandlery.bench.targets.launch import RunningTarget
 from chandlery.bench.workload.scenario import Scenario
 from chandlery.bench.workload.schedule import Session as Visit
-from chandlery.bench.workload.schedule import Step
+from chandlery.bench.workload.schedule import SessionStep
 from chandlery.common.documents import UnreadableInputError, read_json
 
 PRELOAD_BUYER_COUNT = 50
 PRELOAD_ATTEMPTS = 5
 PRELOAD_ATTEMPT_TIMEOUT_S = 20.0
-MAINTENANCE_STATEMENTS = ("VACUUM (ANALYZE)", "CHECKPOINT")
-DATABASE, SUPERUSER = "shop", "chandlery"
+VACUUM_AND_CHECKPOINT_STATEMENTS = ("VACUUM (ANALYZE)", "CHECKPOINT")
+DATABASE_NAME, SUPERUSER = "shop", "chandlery"
 
 
 async def preload_orders(
@@ -35,48 +35,52 @@ async def preload_orders(
     A PostgreSQL database is then vacuumed and checkpointed. The measurement therefore
     includes the full-page writes that follow every checkpoint in a long-running shop.
     """
-    orders = scenario.past_orders
-    progress(f"preloading {orders} orders")
+    order_count = scenario.past_orders
+    progress(f"preloading {order_count} orders")
     scenario = replace(scenario, sites=())  # preload without the delays between sites
     session = LoadSession(running, scenario, running.folder, progress)
-    async with session.connected():
+    async with session.connect_to_target():
         adapter = session.adapter
         setup = await adapter.setup(PRELOAD_BUYER_COUNT, progress)
         sessions = _make_preload_sessions(
-            scenario.workload.counted[0], orders, setup.item_count
+            scenario.workload.counted[0], order_count, setup.catalogue_size
         )
         await adapter.provision(
-            sessions, min(PRELOAD_BUYER_COUNT, orders), lambda text: None
+            sessions, min(PRELOAD_BUYER_COUNT, order_count), lambda text: None
         )
         try:
             async with asyncio.TaskGroup() as group:
-                for shopper in range(PRELOAD_BUYER_COUNT):
+                for buyer in range(PRELOAD_BUYER_COUNT):
                     group.create_task(
-                        _place_orders(adapter, sessions[shopper::PRELOAD_BUYER_COUNT])
+                        _place_orders(adapter, sessions[buyer::PRELOAD_BUYER_COUNT])
                     )
-        except BaseExceptionGroup as problems:
-            raise problems.exceptions[0] from None
+        except BaseExceptionGroup as errors:
+            raise errors.exceptions[0] from None
     await _vacuum(running.folder)
 
 
-def _make_preload_sessions(operation: str, orders: int, designs: int) -> list[Visit]:
+def _make_preload_sessions(
+    operation: str, order_count: int, design_count: int
+) -> list[Visit]:
     # A random prefix makes the orders' idempotency keys unique.
-    name = secrets.token_hex(8)
+    key_prefix = secrets.token_hex(8)
     return [
         Visit(
             number,
             0.0,
             number % PRELOAD_BUYER_COUNT,
             "past",
-            (_make_preload_step(operation, name, number, designs),),
+            (_make_preload_step(operation, key_prefix, number, design_count),),
         )
-        for number in range(orders)
+        for number in range(order_count)
     ]
 
 
-def _make_preload_step(operation: str, name: str, number: int, designs: int) -> Step:
-    reference = hashlib.sha256(f"{name}/{number}".encode()).hexdigest()
-    return Step(operation, 0.0, number % designs, 1, reference)
+def _make_preload_step(
+    operation: str, key_prefix: str, number: int, design_count: int
+) -> SessionStep:
+    reference = hashlib.sha256(f"{key_prefix}/{number}".encode()).hexdigest()
+    return SessionStep(operation, 0.0, number % design_count, 1, reference)
 
 
 async def _place_orders(adapter: Adapter, sessions: Sequence[Visit]) -> None:
@@ -85,16 +89,16 @@ async def _place_orders(adapter: Adapter, sessions: Sequence[Visit]) -> None:
         operation = Operation(session, 0, session.steps[0], None)
         error: str | None = None
         for attempt in range(1, PRELOAD_ATTEMPTS + 1):
-            operation.attempt = attempt
+            operation.attempt_number = attempt
             try:
                 async with asyncio.timeout(PRELOAD_ATTEMPT_TIMEOUT_S):
-                    answer = await adapter.perform(operation)
+                    result = await adapter.perform(operation)
             except TimeoutError:
                 error = f"no answer within {PRELOAD_ATTEMPT_TIMEOUT_S:g} s"
                 continue
-            if answer.outcome is Outcome.OK:
+            if result.outcome is RequestOutcome.OK:
                 break
-            error = answer.error
+            error = result.error
         else:
             raise BenchError(f"it rejected the preloaded orders: {error}")
 
@@ -111,13 +115,13 @@ async def _vacuum(folder: Path) -> None:
         return  # the target is a chain or uses an external database
     import asyncpg
 
-    url = f"postgresql://{host_list}/{DATABASE}"
+    url = f"postgresql://{host_list}/{DATABASE_NAME}"
     try:
         connection = await asyncpg.connect(
             url, user=SUPERUSER, password=password, target_session_attrs="primary"
         )
         try:
-            for statement in MAINTENANCE_STATEMENTS:
+            for statement in VACUUM_AND_CHECKPOINT_STATEMENTS:
                 await connection.execute(statement)
         finally:
             await connection.close()

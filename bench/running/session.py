@@ -1,16 +1,18 @@
 """A target under load, with its client, clock, fault injectors and sample files.
 
-    async with steady_load(SteadyLoad("replicated", folder, 60.0), progress) as session:
+    plan = SteadyLoadPlan("replicated", folder, 60.0)
+    async with open_steady_load_session(plan, progress) as session:
         await session.begin_fault("kill", "db1")
         await session.wait(5)
         await session.end_fault()
         audit = await session.audit()
 
-The `trial` module uses a `Session` to run a scenario's load and faults. `steady_load`
-starts a target and keeps it under a light, constant load while the caller injects
-faults one at a time. Leaving the `async with` block lets all customers finish and stops
-the target. Operations are recorded in `history.jsonl` and events in `events.jsonl`.
-Other modules compute the results from these files and from the target's stored orders.
+The `trial` module uses a `LoadSession` to run a scenario's load and faults.
+`open_steady_load_session` starts a target and keeps it under a light, constant load
+while the caller injects faults one at a time. Leaving the `async with` block lets all
+customers finish and stops the target. Operations are recorded in `history.jsonl` and
+events in `events.jsonl`. Other modules compute the results from these files
+and from the target's stored orders.
 """
 
 import asyncio
@@ -37,7 +39,11 @@ from importlib.resources import files
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
-from chandlery.bench.clients.control import Control, ControlError, primary_locator
+from chandlery.bench.clients.control import (
+    ControlError,
+    SupervisorClient,
+    primary_locator,
+)
 from chandlery.bench.clients.interface import Adapter, Operation, ProgressCallback
 from chandlery.bench.clients.sites import MultiSiteClient
 from chandlery.bench.errors import BenchError
@@ -53,17 +59,22 @@ from chandlery.bench.load.generator import (
 from chandlery.bench.results.descriptor import PRIMARY, site_diagram_entries
 from chandlery.bench.results.folder import (
     EVENTS_FILE,
+    GENERATOR_LAG_FILE,
     HISTORY_FILE,
-    LAG_FILE,
     LIVE_STATE_FILE,
     SITES_FILE,
     write_json,
 )
-from chandlery.bench.results.samples import NS_PER_S, Audit, LineWriter, Record
+from chandlery.bench.results.samples import (
+    NS_PER_S,
+    AuditSnapshot,
+    LineWriter,
+    OperationRecord,
+)
 from chandlery.bench.targets.launch import Launcher, RunningTarget
-from chandlery.bench.workload.fault_kinds import MACHINE_LOSS
+from chandlery.bench.workload.fault_kinds import MACHINE_LOSS_FAULT
 from chandlery.bench.workload.reading import parse_scenario
-from chandlery.bench.workload.scenario import RatePoint, Scenario
+from chandlery.bench.workload.scenario import ArrivalRatePoint, Scenario
 from chandlery.bench.workload.schedule import Session as Visit
 from chandlery.bench.workload.schedule import make_schedule
 
@@ -71,11 +82,10 @@ if TYPE_CHECKING:
     from chandlery.bench.faults.distances import SiteNetwork
     from chandlery.bench.harness.loading import WorkloadFile
 
-POLL_INTERVAL_S = 0.1
-STATE_POLL_INTERVAL_S = 0.2
-CUSTOMER_WAITING_AFTER_S = (
-    1  # The live web page counts a customer as waiting after this many seconds.
-)
+HEALTH_POLL_INTERVAL_S = 0.1
+COMPONENT_STATE_POLL_INTERVAL_S = 0.2
+# The live web page counts a customer as waiting after this many seconds.
+CUSTOMER_SHOWN_WAITING_AFTER_S = 1
 # A target counts as healthy once no operation has failed for this many seconds.
 HEALTHY_DURATION_S_MIN = 2.0
 # A target counts as healthy only if every kind of operation has succeeded within this
@@ -83,13 +93,14 @@ HEALTHY_DURATION_S_MIN = 2.0
 RECENT_SUCCESS_WINDOW_S = 3.0
 RECOVERY_TIMEOUT_S = 60.0  # the time allowed for recovery after a fault
 PAUSE_BETWEEN_FAULTS_S = 1.5
-# Seconds from the start signal (`SteadyLoad.start_signal`) to the start of the load.
-START_DELAY_S = 0.1
+# Seconds from the start signal (`SteadyLoadPlan.load_start_event`) to the start of the
+# load.
+LOAD_START_DELAY_S = 0.1
 # The stored orders are read up to this many times before a missing order counts as
 # lost.
-AUDIT_READS_MAX = 4
+LOST_ORDER_AUDIT_ATTEMPTS_MAX = 4
 AUDIT_ATTEMPTS = 20
-AUDIT_PAUSE_S = 1.0
+AUDIT_RETRY_PAUSE_S = 1.0
 T = TypeVar("T")
 
 
@@ -98,22 +109,22 @@ class BufferedHistory(LineWriter):
 
     def __init__(self, path: Path) -> None:
         super().__init__(path)
-        self.records: list[Record] = []
+        self.records: list[OperationRecord] = []
 
-    def record(self, record: Record) -> None:
+    def record(self, record: OperationRecord) -> None:
         """Append one operation."""
         self.records.append(record)
         super().record(record)
 
 
-class OrderSource(Protocol):
+class AuditableSession(Protocol):
     """Access to the orders that clients placed and to those that the target stores."""
 
     @property
-    def records(self) -> Sequence[Record]:
+    def records(self) -> Sequence[OperationRecord]:
         """Every completed operation."""
 
-    async def audit(self) -> Audit:
+    async def audit(self) -> AuditSnapshot:
         """Read the orders that the target holds now."""
 
     async def wait(self, seconds: float) -> None:
@@ -135,146 +146,155 @@ class LoadSession:
     ) -> None:
         """`workload` is the user's workload; the default is the built-in shop."""
         self._workload = workload
-        self.running = running
+        self.running_target = running
         self.descriptor = running.descriptor
         self.scenario = scenario
-        self.operations = scenario.operations
+        self.operation_names = scenario.operations
         self.folder = folder
         self.report_progress = progress
         client, target_folder = scenario.client, running.folder
         self.adapter = make_adapter(
             running.descriptor, target_folder, client, workload=workload
         )
-        self.events: list[dict[str, Any]] = []
+        self.recorded_events: list[dict[str, Any]] = []
         # Client operations in progress, with their start times; see
-        # `LoadGenerator.waiting`.
+        # `LoadGenerator.operations_in_flight`.
         self.pending_operations: Mapping[int, tuple[Operation, int]] = {}
         self.sample_writers: dict[str, LineWriter] = {}
         self.clock: LoadClock
-        self._locate_role = primary_locator(target_folder)
-        self._cleanup = AsyncExitStack()
+        self._find_role_holder = primary_locator(target_folder)
+        self._exit_stack = AsyncExitStack()
 
     @asynccontextmanager
-    async def connected(self) -> AsyncIterator[None]:
+    async def connect_to_target(self) -> AsyncIterator[None]:
         """Stay connected to the target while the `async with` block runs."""
-        if self.running.site_network is not None and self.scenario.sites:
-            self.adapter = await _multi_site_client(
-                self.adapter, self.running, self.scenario, self._workload
+        if self.running_target.site_network is not None and self.scenario.sites:
+            self.adapter = await _make_multi_site_adapter(
+                self.adapter, self.running_target, self.scenario, self._workload
             )
         try:
             await self.adapter.open()
             yield
         finally:
-            await self._cleanup.aclose()
+            await self._exit_stack.aclose()
             await self.adapter.close()
 
-    def open_supervisor_client(self) -> Control | None:
+    def open_supervisor_client(self) -> SupervisorClient | None:
         """Return a new connection to the target's process supervisor, or None if there
         is no supervisor. Each caller gets its own connection, so that one slow request
         does not delay other callers.
         """
         if self.descriptor.control is None:
             return None
-        control = Control(self.descriptor.control)
-        self._cleanup.push_async_callback(control.close)
+        control = SupervisorClient(self.descriptor.control)
+        self._exit_stack.push_async_callback(control.close)
         return control
 
-    def make_fault_injector(self, control: Control, no_links: str) -> FaultInjector:
+    def make_fault_injector(
+        self, control: SupervisorClient, no_links: str
+    ) -> FaultInjector:
         """Return a new fault injector. `no_links` is the error message to report if a
         network fault is requested and cannot be injected.
         """
-        equipment = self.running.fault_tools
+        tools = self.running_target.fault_tools
         # Remove any remaining packet filters when the session ends, so that the target
         # can shut down cleanly.
-        if equipment.cgroups is not None:
-            cgroups = equipment.cgroups.view_with_own_filters()
-            self._cleanup.callback(cgroups.close)
-            equipment = dataclasses.replace(equipment, cgroups=cgroups)
-        return FaultInjector(control, self.descriptor, equipment, no_links)
+        if tools.cgroups is not None:
+            cgroups = tools.cgroups.new_packet_filter_scope()
+            self._exit_stack.callback(cgroups.close)
+            tools = dataclasses.replace(tools, cgroups=cgroups)
+        return FaultInjector(control, self.descriptor, tools, no_links)
 
     @asynccontextmanager
     async def recording_samples(
-        self, delay_s: float, *more: str, keeps_records: bool = False
+        self, delay_s: float, *extra_files: str, keeps_records: bool = False
     ) -> AsyncIterator[None]:
         """Start the clock and open the sample files. The load begins in `delay_s`
         seconds. On exit all files are closed, even if closing one of them fails.
         """
-        async with AsyncExitStack() as closing:
+        async with AsyncExitStack() as stack:
             timer = PreciseTimer()
             timer.open()
-            closing.callback(timer.close)
-            for name in (HISTORY_FILE, LAG_FILE, EVENTS_FILE, *more):
-                has_memory = keeps_records and name == HISTORY_FILE
-                history_class = BufferedHistory if has_memory else LineWriter
-                self.sample_writers[name] = history_class(self.folder / name)
-                closing.callback(self.sample_writers[name].close)
-            closing.callback((self.folder / LIVE_STATE_FILE).unlink, missing_ok=True)
-            self.clock = LoadClock.starting_in(delay_s, timer)
-            if self.running.site_network is not None:
-                await closing.enter_async_context(
-                    self._publish_site_map(self.running.site_network)
+            stack.callback(timer.close)
+            for name in (HISTORY_FILE, GENERATOR_LAG_FILE, EVENTS_FILE, *extra_files):
+                is_buffered = keeps_records and name == HISTORY_FILE
+                writer_class = BufferedHistory if is_buffered else LineWriter
+                self.sample_writers[name] = writer_class(self.folder / name)
+                stack.callback(self.sample_writers[name].close)
+            stack.callback((self.folder / LIVE_STATE_FILE).unlink, missing_ok=True)
+            self.clock = LoadClock.with_start_delay(delay_s, timer)
+            if self.running_target.site_network is not None:
+                await stack.enter_async_context(
+                    self._expose_sites_on_live_page(self.running_target.site_network)
                 )
             yield
 
-    def _publish_site_map(
-        self, distances: "SiteNetwork"
+    def _expose_sites_on_live_page(
+        self, network: "SiteNetwork"
     ) -> AbstractAsyncContextManager[None]:
         """Tell the live web page which geographic site each component is at, and inject
         the site outages that the user requests on that page.
         """
-        from chandlery.bench.live.regions import applying_region_actions
+        from chandlery.bench.live.regions import handling_partition_requests
 
         control = self.open_supervisor_client()
         assert control is not None, "what stands in several places was started here"
-        where = self.descriptor.as_json(), distances.sites, distances.site_by_component
-        write_json(self.folder / SITES_FILE, site_diagram_entries(*where))
-        injector = partial(self.make_fault_injector, control, "")
-        return applying_region_actions(self.folder, injector, self.update_live_files)
+        layout = self.descriptor.as_json(), network.sites, network.site_by_component
+        write_json(self.folder / SITES_FILE, site_diagram_entries(*layout))
+        make_injector = partial(self.make_fault_injector, control, "")
+        return handling_partition_requests(
+            self.folder, make_injector, self.update_live_page_files
+        )
 
-    def event(self, event: str, component: str = "", **facts: object) -> float:
+    def record_event(self, event: str, component: str = "", **details: object) -> float:
         """Record an event, and return its time in seconds since the load began."""
         now_ns = self.clock.now_ns()
-        line = {"at_ns": now_ns, "event": event, "component": component, **facts}
+        line = {"at_ns": now_ns, "event": event, "component": component, **details}
         self.sample_writers[EVENTS_FILE].write_line(line)
-        self.events.append(line)
+        self.recorded_events.append(line)
         return now_ns / NS_PER_S
 
-    def update_live_files(self) -> None:
+    def update_live_page_files(self) -> None:
         """Update the files that the live web page reads: the log of operations and the
         customers who are currently waiting.
         """
         self.sample_writers[HISTORY_FILE].flush()
-        waiting = (
-            self.pending_operations.values()
-        )  # ordered from the longest wait to the shortest
-        counted = self.scenario.workload.counted
-        buying = [
-            (at.session.customer, ns)
-            for at, ns in waiting
-            if at.step.operation in counted
+        # The operations are ordered from the longest wait to the shortest.
+        waiting = self.pending_operations.values()
+        counted_ops = self.scenario.workload.counted
+        buyers = [
+            (op.session.customer, ns)
+            for op, ns in waiting
+            if op.step.operation in counted_ops
         ]
-        long_ns = self.clock.now_ns() - CUSTOMER_WAITING_AFTER_S * NS_PER_S
-        asked_ns = [one["at_ns"] for one in self.events if one["event"] == "asked"]
-        now: dict[str, Any] = {
+        cutoff_ns = self.clock.now_ns() - CUSTOMER_SHOWN_WAITING_AFTER_S * NS_PER_S
+        fault_times_ns = [
+            e["at_ns"] for e in self.recorded_events if e["event"] == "asked"
+        ]
+        live_state: dict[str, Any] = {
             "began_at": self.clock.start_unix_time_s,
-            "waiting": sum(ns < long_ns for _, ns in waiting),
+            "waiting": sum(ns < cutoff_ns for _, ns in waiting),
             "buying_since_ns": next(
-                (ns for at, ns in waiting if _session_reaches_operation(at, counted)),
+                (
+                    ns
+                    for op, ns in waiting
+                    if _session_has_remaining_operation(op, counted_ops)
+                ),
                 None,
             ),
-            "fault_s": max(asked_ns) / NS_PER_S if asked_ns else None,
+            "fault_s": max(fault_times_ns) / NS_PER_S if fault_times_ns else None,
             "limit_s": self.scenario.objective.order_latency_ms / 1000,
             "steps": {kind.name: kind.steps for kind in self.scenario.sessions},
             "lost_machines": [
                 name
-                for kind, names in self.running.fault_tools.active_faults
-                if kind == MACHINE_LOSS
+                for kind, names in self.running_target.fault_tools.active_faults
+                if kind == MACHINE_LOSS_FAULT
                 for name in names
             ],
         }
-        if (sites := self.running.fault_tools.sites) is not None:
-            now |= {"buying": buying, "faults": sites.faults}
-        write_json(self.folder / LIVE_STATE_FILE, now)
+        if (sites := self.running_target.fault_tools.sites) is not None:
+            live_state |= {"buying": buyers, "faults": sites.active_faults}
+        write_json(self.folder / LIVE_STATE_FILE, live_state)
 
     @property
     def now_s(self) -> float:
@@ -287,9 +307,13 @@ class LoadSession:
 
     async def component_with_role(self, role: str) -> str | None:
         """Return the component that currently holds a role such as "primary"."""
-        return None if self._locate_role is None else await self._locate_role(role)
+        return (
+            None
+            if self._find_role_holder is None
+            else await self._find_role_holder(role)
+        )
 
-    async def audit(self) -> Audit:
+    async def audit(self) -> AuditSnapshot:
         """Read all stored orders from the target. Failed reads are retried, because the
         target may still be recovering from a fault.
         """
@@ -299,29 +323,31 @@ class LoadSession:
             except (BenchError, OSError):
                 if attempt == AUDIT_ATTEMPTS - 1:
                     raise
-                await asyncio.sleep(AUDIT_PAUSE_S)
+                await asyncio.sleep(AUDIT_RETRY_PAUSE_S)
         raise AssertionError("the loop returns or raises")
 
 
-def _session_reaches_operation(operation: Operation, names: Collection[str]) -> bool:
+def _session_has_remaining_operation(
+    operation: Operation, names: Collection[str]
+) -> bool:
     """Return whether an operation, or a later one of its session, is among `names`."""
     steps = operation.session.steps[operation.step_index :]
     return any(step.operation in names for step in steps)
 
 
-async def _multi_site_client(
+async def _make_multi_site_adapter(
     auditor: Adapter,
-    running: RunningTarget,
+    target: RunningTarget,
     scenario: Scenario,
     workload: "WorkloadFile | None",
 ) -> Adapter:
     """Return a client that sends each customer's requests from that customer's site."""
-    assert running.site_network is not None, "the target stands in several places"
-    running.site_network.disable_delays()
+    assert target.site_network is not None, "the target stands in several places"
+    target.site_network.disable_delays()
     site_adapters = [
         make_adapter(
-            await running.site_network.descriptor_for_site(running.descriptor, site),
-            running.folder,
+            await target.site_network.descriptor_for_site(target.descriptor, site),
+            target.folder,
             scenario.client,
             asks_first=True,
             workload=workload,
@@ -332,47 +358,48 @@ async def _multi_site_client(
 
 
 @dataclass(frozen=True, slots=True)
-class SteadyLoad:
-    """The parameters of `steady_load`.
+class SteadyLoadPlan:
+    """The parameters of `open_steady_load_session`.
 
     - `max_duration_s` is the maximum duration of the load.
-    - `faults` lists the kinds of fault that the target must support.
+    - `fault_kinds` lists the kinds of fault that the target must support.
     - `has_cgroups` is passed to `Launcher`.
-    - `filter_sessions` filters the planned client sessions before the load starts.
+    - `filter_planned_sessions` filters the planned client sessions before the load
+      starts.
     - `should_start_session` is called when a session is due, and returns False to skip
       it.
     - `sites` is a comma-separated list of cities for the target and its customers.
-    - `start_signal` is an optional event; the load does not start until it is set.
-    - `on_started` is awaited once the target runs, before any client connects.
+    - `load_start_event` is an optional event; the load does not start until it is set.
+    - `on_target_started` is awaited once the target runs, before any client connects.
     - `presigned_session_count` is the number of sessions whose orders are signed in
       advance (None: all).
     - `scenario_text` is the text of a scenario that replaces `steady.toml`.
-    - `on_component_change` is called whenever a component's state changes.
+    - `on_component_state_change` is called whenever a component's state changes.
     """
 
     target: str
     folder: Path
     max_duration_s: float
     sessions_per_s: float = 8.0
-    faults: Collection[str] = ()
+    fault_kinds: Collection[str] = ()
     has_cgroups: bool | None = None
-    filter_sessions: Callable[[Sequence[Visit]], Sequence[Visit]] = lambda visits: (
-        visits
+    filter_planned_sessions: Callable[[Sequence[Visit]], Sequence[Visit]] = (
+        lambda sessions: sessions
     )
     sites: str = ""
     should_start_session: Callable[[], bool] = lambda: True
-    start_signal: asyncio.Event | None = None
-    on_started: Callable[[RunningTarget], Awaitable[None]] | None = None
+    load_start_event: asyncio.Event | None = None
+    on_target_started: Callable[[RunningTarget], Awaitable[None]] | None = None
     presigned_session_count: int | None = None
     scenario_text: str = ""
-    on_component_change: Callable[[], None] = lambda: None
+    on_component_state_change: Callable[[], None] = lambda: None
 
 
-class SteadySession(LoadSession):
+class SteadyLoadSession(LoadSession):
     """A target under a light, constant load, with one fault injected at a time."""
 
     def __init__(
-        self, running: RunningTarget, plan: SteadyLoad, progress: ProgressCallback
+        self, running: RunningTarget, plan: SteadyLoadPlan, progress: ProgressCallback
     ) -> None:
         super().__init__(running, _steady_scenario(plan), plan.folder, progress)
         control = self.open_supervisor_client()
@@ -385,21 +412,25 @@ class SteadySession(LoadSession):
         reason = f"there are no relays in this target's links, and {no_links_reason}"
         self._injector = self.make_fault_injector(control, reason)
         self._plan = plan
-        self._tasks: list[asyncio.Task[Any]] = []
+        self._load_and_monitor_tasks: list[asyncio.Task[Any]] = []
         self._generator: LoadGenerator
 
     @property
-    def records(self) -> Sequence[Record]:
+    def records(self) -> Sequence[OperationRecord]:
         """Every completed operation so far."""
         history = self.sample_writers[HISTORY_FILE]
-        assert isinstance(history, BufferedHistory), "asked for in `under_load`"
+        assert isinstance(history, BufferedHistory), "asked for in `running_load`"
         return history.records
 
     @property
     def background_error(self) -> BaseException | None:
         """The exception that ended the load task or the monitoring task, if any."""
-        ended = (t.exception() for t in self._tasks if t.done() and not t.cancelled())
-        return next(filter(None, ended), None)
+        errors = (
+            t.exception()
+            for t in self._load_and_monitor_tasks
+            if t.done() and not t.cancelled()
+        )
+        return next(filter(None, errors), None)
 
     @asynccontextmanager
     async def running_load(self) -> AsyncIterator[None]:
@@ -408,63 +439,74 @@ class SteadySession(LoadSession):
         """
         scenario, adapter = self.scenario, self.adapter
         setup = await adapter.setup(scenario.customers, self.report_progress)
-        sessions = make_schedule(scenario, scenario.seed, setup.item_count, kept_max=0)
+        sessions = make_schedule(
+            scenario, scenario.seed, setup.catalogue_size, kept_max=0
+        )
         self.report_progress("provisioning customers")
-        signed = sessions[: self._plan.presigned_session_count]
-        await adapter.provision(signed, scenario.customers, self.report_progress)
-        if self.running.site_network is not None:
-            self.running.site_network.enable_delays()
-        sessions = self._plan.filter_sessions(sessions)
-        load = LoadGenerator(
+        to_presign = sessions[: self._plan.presigned_session_count]
+        await adapter.provision(to_presign, scenario.customers, self.report_progress)
+        if self.running_target.site_network is not None:
+            self.running_target.site_network.enable_delays()
+        sessions = self._plan.filter_planned_sessions(sessions)
+        generator = LoadGenerator(
             scenario, adapter, sessions, self._plan.should_start_session
         )
-        self._generator, self.pending_operations = load, load.operations_in_flight
-        async with self.recording_samples(load.start_delay_s, keeps_records=True):
-            work = self._generate_load(load)
-            self._tasks = [
-                asyncio.create_task(w) for w in (work, self._watch_components())
+        self._generator, self.pending_operations = (
+            generator,
+            generator.operations_in_flight,
+        )
+        async with self.recording_samples(generator.start_delay_s, keeps_records=True):
+            load_coro = self._generate_load(generator)
+            self._load_and_monitor_tasks = [
+                asyncio.create_task(w) for w in (load_coro, self._watch_components())
             ]
             try:
                 yield
                 await self.stop_arrivals()
             finally:
-                for task in self._tasks:
+                for task in self._load_and_monitor_tasks:
                     task.cancel()
-                await asyncio.gather(*self._tasks, return_exceptions=True)
+                await asyncio.gather(
+                    *self._load_and_monitor_tasks, return_exceptions=True
+                )
 
-    async def _generate_load(self, load: LoadGenerator) -> None:
-        if self._plan.start_signal is not None:
-            await self._plan.start_signal.wait()
-            self.clock = LoadClock.starting_in(START_DELAY_S, self.clock.timer)
-        await load.run(
-            self.clock, self.sample_writers[HISTORY_FILE], self.sample_writers[LAG_FILE]
+    async def _generate_load(self, generator: LoadGenerator) -> None:
+        if self._plan.load_start_event is not None:
+            await self._plan.load_start_event.wait()
+            self.clock = LoadClock.with_start_delay(
+                LOAD_START_DELAY_S, self.clock.timer
+            )
+        await generator.run(
+            self.clock,
+            self.sample_writers[HISTORY_FILE],
+            self.sample_writers[GENERATOR_LAG_FILE],
         )
 
     async def stop_arrivals(self) -> None:
         """Stop new arrivals and wait for the sessions in progress."""
         self._generator.stop_arrivals()
-        await self._tasks[0]
+        await self._load_and_monitor_tasks[0]
 
     async def cancel_load(self) -> None:
         """Cancel the load immediately, including the sessions in progress."""
-        self._tasks[0].cancel()
-        await asyncio.wait(self._tasks[:1])
+        self._load_and_monitor_tasks[0].cancel()
+        await asyncio.wait(self._load_and_monitor_tasks[:1])
 
     async def begin_fault(self, kind: str, component: str) -> tuple[float, str]:
         """Inject a fault and return its time and method, or raise FaultUnavailable."""
-        moment_s = self.event("asked", component, fault=kind)
+        time_s = self.record_event("asked", component, fault=kind)
         method = await self._injector.begin(kind, component)
-        self.event("begun", component, fault=kind, method=method)
-        return moment_s, method
+        self.record_event("begun", component, fault=kind, method=method)
+        return time_s, method
 
     async def end_fault(self) -> float:
         """Undo the current fault, and return the time at which undoing began."""
-        moment_s = self.event("healing")
+        time_s = self.record_event("healing")
         await self._injector.end()
-        self.event("healed")
-        return moment_s
+        self.record_event("healed")
+        return time_s
 
-    async def partition(self, side: Collection[str]) -> None:
+    async def partition_components(self, side: Collection[str]) -> None:
         """Undo the current fault, then partition the components in `side` from all
         other components. Raises FaultUnavailable if the partition cannot be injected.
         """
@@ -472,7 +514,7 @@ class SteadySession(LoadSession):
         if side:
             await self.begin_fault("split", "+".join(sorted(side)))
         else:
-            self.event("healed")
+            self.record_event("healed")
 
     async def wait_until_healthy(self, within_s: float) -> float | None:
         """Wait until every kind of operation has worked for HEALTHY_DURATION_S_MIN
@@ -481,10 +523,12 @@ class SteadySession(LoadSession):
         """
         deadline_s = self.now_s + within_s
         while self.now_s < deadline_s:
-            since_s = healthy_since_s(self.records, self.operations, self.now_s)
+            since_s = target_healthy_since_s(
+                self.records, self.operation_names, self.now_s
+            )
             if since_s is not None and self.now_s - since_s >= HEALTHY_DURATION_S_MIN:
                 return since_s
-            await asyncio.sleep(POLL_INTERVAL_S)
+            await asyncio.sleep(HEALTH_POLL_INTERVAL_S)
         return None
 
     async def _watch_components(self) -> None:
@@ -494,23 +538,23 @@ class SteadySession(LoadSession):
         control = self.open_supervisor_client()
         assert control is not None, "checked before"
         states: dict[str, str] = {}
-        holder: str | None = None
+        last_primary: str | None = None
         while True:
             with suppress(ControlError):
-                for now in await control.components(sampled=False):
-                    if states.get(now.name, "running") != now.state:
-                        self.event(now.state, now.name, exit=now.exit)
-                        self._plan.on_component_change()
-                    states[now.name] = now.state
+                for status in await control.components(sampled=False):
+                    if states.get(status.name, "running") != status.state:
+                        self.record_event(status.state, status.name, exit=status.exit)
+                        self._plan.on_component_state_change()
+                    states[status.name] = status.state
             current_primary = await self.component_with_role(PRIMARY)
-            if current_primary is not None and current_primary != holder:
-                self.event("primary", current_primary, before=holder)
-                holder = current_primary
-            await asyncio.sleep(STATE_POLL_INTERVAL_S)
+            if current_primary is not None and current_primary != last_primary:
+                self.record_event("primary", current_primary, before=last_primary)
+                last_primary = current_primary
+            await asyncio.sleep(COMPONENT_STATE_POLL_INTERVAL_S)
 
 
-def healthy_since_s(
-    records: Sequence[Record], operations: Sequence[str], now_s: float
+def target_healthy_since_s(
+    records: Sequence[OperationRecord], operations: Sequence[str], now_s: float
 ) -> float | None:
     """Return the time of the target's last recent failure, or 0 if it had none.
 
@@ -518,48 +562,52 @@ def healthy_since_s(
     The target is healthy only if every kind of operation has succeeded recently. The
     absence of failures is not enough, because a hanging request has not failed yet.
     """
-    failed_s, served = 0.0, dict.fromkeys(operations, 0.0)
+    last_failure_s, last_ok_s = 0.0, dict.fromkeys(operations, 0.0)
     for record in reversed(records):
         if now_s - record.final_ns / NS_PER_S > 20 * HEALTHY_DURATION_S_MIN:
             break
         for attempt in record.attempts:
             ended_s = attempt.ended_ns / NS_PER_S
             if attempt.outcome != "ok":
-                failed_s = max(failed_s, ended_s)
-            elif record.operation in served:
-                served[record.operation] = max(served[record.operation], ended_s)
-    lately_s = max(failed_s, now_s - RECENT_SUCCESS_WINDOW_S)
-    return failed_s if all(at_s > lately_s for at_s in served.values()) else None
+                last_failure_s = max(last_failure_s, ended_s)
+            elif record.operation in last_ok_s:
+                last_ok_s[record.operation] = max(last_ok_s[record.operation], ended_s)
+    cutoff_s = max(last_failure_s, now_s - RECENT_SUCCESS_WINDOW_S)
+    return (
+        last_failure_s
+        if all(time_s > cutoff_s for time_s in last_ok_s.values())
+        else None
+    )
 
 
 @asynccontextmanager
-async def steady_load(
-    plan: SteadyLoad, progress: ProgressCallback
-) -> AsyncIterator[SteadySession]:
+async def open_steady_load_session(
+    plan: SteadyLoadPlan, progress: ProgressCallback
+) -> AsyncIterator[SteadyLoadSession]:
     """Start the target and its load; stop both afterwards."""
     plan.folder.mkdir(parents=True, exist_ok=True)
     launcher = Launcher(
         plan.target,
         plan.folder,
-        faults=plan.faults,
+        faults=plan.fault_kinds,
         has_cgroups=plan.has_cgroups,
         sites=_steady_scenario(plan).sites,
     )
     try:
         progress("starting")
-        running = await launcher.start()
-        if plan.on_started is not None:
-            await plan.on_started(running)
-        session = SteadySession(running, plan, progress)
-        async with session.connected(), session.running_load():
+        target = await launcher.start()
+        if plan.on_target_started is not None:
+            await plan.on_target_started(target)
+        session = SteadyLoadSession(target, plan, progress)
+        async with session.connect_to_target(), session.running_load():
             yield session
     finally:
         await launcher.stop()
 
 
-def _steady_scenario(plan: SteadyLoad) -> Scenario:
-    shipped = files("chandlery.bench.running") / "steady.toml"
-    text = plan.scenario_text or shipped.read_text(encoding="utf-8")
+def _steady_scenario(plan: SteadyLoadPlan) -> Scenario:
+    default_file = files("chandlery.bench.running") / "steady.toml"
+    text = plan.scenario_text or default_file.read_text(encoding="utf-8")
     if plan.sites:
         from chandlery.bench.workload.sites import site_toml_for_cities
 
@@ -568,7 +616,7 @@ def _steady_scenario(plan: SteadyLoad) -> Scenario:
     return dataclasses.replace(
         scenario,
         phases=scenario.phases.with_after_fault_duration(plan.max_duration_s),
-        arrivals=(RatePoint(0.0, plan.sessions_per_s),),
+        arrivals=(ArrivalRatePoint(0.0, plan.sessions_per_s),),
     )
 
 
@@ -592,14 +640,14 @@ async def _run_until_signal(main: Coroutine[Any, Any, T], signals: list[int]) ->
     task = asyncio.current_task()
     assert task is not None
 
-    def stop(number: int) -> None:
-        signals.append(number)
+    def stop(signum: int) -> None:
+        signals.append(signum)
         task.cancel()
 
-    for number in (signal.SIGTERM, signal.SIGHUP):
+    for signum in (signal.SIGTERM, signal.SIGHUP):
         # Leave an ignored signal alone, such as SIGHUP under nohup.
-        if signal.getsignal(number) is signal.SIG_DFL:
+        if signal.getsignal(signum) is signal.SIG_DFL:
             # Signal handlers can be installed only in the main thread.
             with suppress(ValueError, RuntimeError):
-                asyncio.get_running_loop().add_signal_handler(number, stop, number)
+                asyncio.get_running_loop().add_signal_handler(signum, stop, signum)
     return await main

@@ -18,9 +18,9 @@ from typing import Any
 
 from chandlery.bench.capacity.allowance import CpuLimiter
 from chandlery.bench.clients.control import (
-    Control,
     ControlError,
-    machine_cpu_use,
+    SupervisorClient,
+    machine_cores_and_cpu_time,
     sample_resources,
 )
 from chandlery.bench.clients.interface import (
@@ -34,50 +34,55 @@ from chandlery.bench.faults import commands
 from chandlery.bench.harness.loading import WorkloadFile
 from chandlery.bench.load.generator import LoadGenerator, LoadReport
 from chandlery.bench.load.workers import (
-    Assignment,
     DistributedLoadGenerator,
+    LoadAssignment,
     WorkerPool,
-    client_files,
+    read_client_config_files,
 )
 from chandlery.bench.results.folder import (
     AUDIT_FILE,
-    COMPONENTS_FILE,
+    BLOCK_OBSERVATIONS_FILE,
+    COMPONENT_SAMPLES_FILE,
+    CORES_USED_AT_IDLE_KEY,
+    CPU_MS_PER_READ_KEY,
+    GENERATOR_LAG_FILE,
     HEAL_FAILED_EVENT,
     HISTORY_FILE,
-    HOST_SILENCE_KEY,
-    IDLE_CORES_KEY,
-    LAG_FILE,
-    OBSERVATIONS_FILE,
-    READ_CPU_MS_KEY,
+    HOST_UNRESPONSIVE_TIME_KEY,
     TRIAL_FILE,
     TRIAL_START_FILE,
     write_json,
 )
-from chandlery.bench.results.samples import NS_PER_S, LineWriter, Outcome, audit_json
+from chandlery.bench.results.samples import (
+    NS_PER_S,
+    LineWriter,
+    RequestOutcome,
+    audit_json,
+)
 from chandlery.bench.running.fault_schedule import FaultSchedule
 from chandlery.bench.running.session import LoadSession
 from chandlery.bench.targets.launch import RunningTarget
-from chandlery.bench.workload.profile import NO_READ_BACK_MESSAGE
+from chandlery.bench.workload.profile import AUDIT_UNSUPPORTED_MESSAGE
 from chandlery.bench.workload.scenario import Scenario
 from chandlery.bench.workload.schedule import Session as Visit
 from chandlery.bench.workload.schedule import make_schedule
-from chandlery.bench.workload.shop import SHOP
+from chandlery.bench.workload.shop import SHOP_WORKLOAD
 
 # After Ctrl-C, the time limit for undoing faults, and also for reading the stored
 # orders.
-CLEANUP_TIMEOUT_S = 30.0
-SAMPLE_INTERVAL_S = 1.0  # the interval of progress lines and resource samples
+ABORTED_TRIAL_CLEANUP_TIMEOUT_S = 30.0
+PROGRESS_UPDATE_INTERVAL_S = 1.0  # the interval of progress lines and resource samples
 SLO_CHECK_INTERVAL_S = 0.25
 # Seconds to wait after latency is added between sites, so that adaptive timeouts can
 # adjust.
 SITE_DELAY_SETTLE_TIME_S = 3.0
-CONCURRENT_READERS = 4
-READ_TIMEOUT_S = 30.0
-IDLE_DURATION_S_MIN, READ_MEASUREMENT_DURATION_S = 0.5, 1.0
-IDLE_FRACTION_OF_BASELINE, IDLE_DURATION_S_MAX = 0.2, 5.0
-"""The duration of the idle CPU measurement is IDLE_FRACTION_OF_BASELINE times the
-duration of the fault-free phase. The result is clamped between IDLE_DURATION_S_MIN and
-IDLE_DURATION_S_MAX seconds.
+CONCURRENT_READER_COUNT = 4
+READ_OPERATION_TIMEOUT_S = 30.0
+IDLE_CPU_WINDOW_S_MIN, READ_CPU_WINDOW_S = 0.5, 1.0
+IDLE_CPU_WINDOW_TO_BASELINE_RATIO, IDLE_CPU_WINDOW_S_MAX = 0.2, 5.0
+"""The duration of the idle CPU measurement is IDLE_CPU_WINDOW_TO_BASELINE_RATIO times
+the duration of the fault-free phase. The result is clamped between
+IDLE_CPU_WINDOW_S_MIN and IDLE_CPU_WINDOW_S_MAX seconds.
 """
 LoadSource = LoadGenerator | DistributedLoadGenerator
 
@@ -86,24 +91,24 @@ LoadSource = LoadGenerator | DistributedLoadGenerator
 class TrialPlan:
     """The inputs of a trial.
 
-    Raw samples are written to `folder`, and `metadata` identify the trial within its
+    Raw samples are written to `folder`, and `metadata` identifies the trial within its
     run. `is_sweep_probe` marks a short measurement of the search for the maximum
     throughput. Such a measurement stops once it has missed the SLO, and its stored
-    orders are not checked. The workers in `pool` generate the load; without a pool,
-    this process does. `cpu_limiter` holds the target's servers to their CPU allowance
-    during the load. `workload` is the user's workload; the default is the built-in
-    shop. `setup_results` holds the result of an earlier setup on the same running
-    target, and receives this one.
+    orders are not checked. The workers in `worker_pool` generate the load; without a
+    pool, this process does. `cpu_limiter` holds the target's servers to their CPU
+    allowance during the load. `workload` is the user's workload; the default is the
+    built-in shop. `setup_results` holds the result of an earlier setup on the same
+    running target, and receives this one.
     """
 
     scenario: Scenario
     seed: int
-    running: RunningTarget
+    running_target: RunningTarget
     folder: Path
     report_progress: ProgressCallback
     metadata: Mapping[str, Any] = field(default_factory=dict)
     is_sweep_probe: bool = False
-    pool: WorkerPool | None = None
+    worker_pool: WorkerPool | None = None
     cpu_limiter: CpuLimiter | None = None
     workload: WorkloadFile | None = None
     setup_results: list[SetupResult] = field(default_factory=list)
@@ -111,7 +116,7 @@ class TrialPlan:
     @property
     def has_lost_a_worker(self) -> bool:
         """Whether a Dask worker is lost, so that the trial will be discarded."""
-        return self.pool is not None and self.pool.has_lost_a_worker
+        return self.worker_pool is not None and self.worker_pool.has_lost_a_worker
 
 
 async def run_trial(plan: TrialPlan) -> None:
@@ -119,14 +124,21 @@ async def run_trial(plan: TrialPlan) -> None:
     orders. All samples are written to `plan.folder`.
     """
     session = LoadSession(
-        plan.running, plan.scenario, plan.folder, plan.report_progress, plan.workload
+        plan.running_target,
+        plan.scenario,
+        plan.folder,
+        plan.report_progress,
+        plan.workload,
     )
-    async with plan.running.trial_context(plan.scenario), session.connected():
+    async with (
+        plan.running_target.make_trial_funding_context(plan.scenario),
+        session.connect_to_target(),
+    ):
         try:
             await _measure_trial(plan, session)
         except asyncio.CancelledError:
-            is_kept = not plan.is_sweep_probe and not plan.has_lost_a_worker
-            if is_kept and (plan.folder / TRIAL_START_FILE).exists():
+            needs_audit = not plan.is_sweep_probe and not plan.has_lost_a_worker
+            if needs_audit and (plan.folder / TRIAL_START_FILE).exists():
                 await _audit_after_interrupt(session)
             raise
 
@@ -134,9 +146,13 @@ async def run_trial(plan: TrialPlan) -> None:
 async def check_workload(plan: TrialPlan) -> None:
     """Run the workload's setup and each of its operations once, without any load."""
     session = LoadSession(
-        plan.running, plan.scenario, plan.folder, plan.report_progress, plan.workload
+        plan.running_target,
+        plan.scenario,
+        plan.folder,
+        plan.report_progress,
+        plan.workload,
     )
-    async with session.connected():
+    async with session.connect_to_target():
         await session.adapter.setup(plan.scenario.customers, plan.report_progress)
 
 
@@ -144,11 +160,13 @@ async def _set_up_workload(
     plan: TrialPlan, adapter: Adapter
 ) -> tuple[SetupResult, Sequence[Visit]]:
     """Run the workload's setup, and return its result and the trial's sessions."""
-    earlier = next(iter(plan.setup_results), None)
-    setup = await adapter.setup(plan.scenario.customers, plan.report_progress, earlier)
+    prior_setup = next(iter(plan.setup_results), None)
+    setup = await adapter.setup(
+        plan.scenario.customers, plan.report_progress, prior_setup
+    )
     plan.setup_results[:] = [setup]
-    sessions = make_schedule(plan.scenario, plan.seed, setup.item_count)
-    await adapter.announce(sessions, plan.report_progress)
+    sessions = make_schedule(plan.scenario, plan.seed, setup.catalogue_size)
+    await adapter.prepare_for_sessions(sessions, plan.report_progress)
     return setup, sessions
 
 
@@ -162,27 +180,27 @@ async def _measure_trial(plan: TrialPlan, session: LoadSession) -> None:
         provisioning = await load.provision(plan.report_progress)
         provisioning["provisioning_s"] = monotonic() - began_s
         if not plan.is_sweep_probe:
-            provisioning |= await _measure_idle_and_read_cpu(session, sessions)
-        initial_facts = {
+            provisioning |= await _measure_idle_and_per_read_cpu(session, sessions)
+        start_metadata = {
             **plan.metadata,
             "seed": plan.seed,
-            "designs": list(setup.items),
+            "designs": list(setup.catalogue_items),
             "provisioning": provisioning,
             "reads": adapter.reads,
         }
-        if plan.running.site_network is not None:
-            initial_facts["links"] = plan.running.site_network.method
-        write_json(folder / TRIAL_START_FILE, initial_facts)
-        if plan.running.site_network is not None:
+        if plan.running_target.site_network is not None:
+            start_metadata["links"] = plan.running_target.site_network.delay_method
+        write_json(folder / TRIAL_START_FILE, start_metadata)
+        if plan.running_target.site_network is not None:
             plan.report_progress("applying the delays between sites")
-            plan.running.site_network.enable_delays()
+            plan.running_target.site_network.enable_delays()
             await asyncio.sleep(SITE_DELAY_SETTLE_TIME_S)
-        _longest_host_silence_s(plan)  # Only silence during the load matters.
-        with await _cpu_limits(plan, session):
-            report, given_up_s = await _run_load_and_faults(
+        _pop_host_downtime_metadata(plan)  # Only silence during the load matters.
+        with await _make_cpu_limit_context(plan, session):
+            report, aborted_at_s = await _run_load_and_faults(
                 plan, session, sessions, load
             )
-        silence = _longest_host_silence_s(plan)
+        host_downtime = _pop_host_downtime_metadata(plan)
     finally:
         await load.finish()
     audit_error: str | None = "a probe is not audited"
@@ -190,27 +208,27 @@ async def _measure_trial(plan: TrialPlan, session: LoadSession) -> None:
         plan.report_progress(f"reading the {plan.scenario.workload.plural} back")
         audit_error = await _store_audit(session)
     start_ns = session.clock.start_ns
-    observations = LineWriter(folder / OBSERVATIONS_FILE)
-    for line in [*adapter.observations(), *report.observations]:
-        observations.write_line(_with_times_since_start(start_ns, line))
+    observations = LineWriter(folder / BLOCK_OBSERVATIONS_FILE)
+    for line in [*adapter.observations(), *report.client_observations]:
+        observations.write_line(_with_relative_timestamps(start_ns, line))
     observations.close()
-    facts = {
+    load_metadata = {
         "started_at": session.clock.start_unix_time_s,
         "started_ns": start_ns,
-        "load": asdict(report.load),
-        "given_up_s": given_up_s,
-        **silence,
+        "load": asdict(report.generator_stats),
+        "given_up_s": aborted_at_s,
+        **host_downtime,
     }
-    final_facts = {
-        **initial_facts,
+    metadata = {
+        **start_metadata,
         "audit_error": audit_error,
-        **report.metadata,
-        **facts,
+        **report.trial_metadata,
+        **load_metadata,
     }
-    write_json(folder / TRIAL_FILE, final_facts)
+    write_json(folder / TRIAL_FILE, metadata)
 
 
-async def _measure_idle_and_read_cpu(
+async def _measure_idle_and_per_read_cpu(
     session: LoadSession, sessions: Sequence[Visit]
 ) -> dict[str, float]:
     """Measure the target's idle CPU use, and the CPU time of the main read."""
@@ -218,17 +236,19 @@ async def _measure_idle_and_read_cpu(
         return {}
     session.report_progress("measuring idle CPU")
     idle_s = min(
-        IDLE_FRACTION_OF_BASELINE * session.scenario.phases.baseline_s,
-        IDLE_DURATION_S_MAX,
+        IDLE_CPU_WINDOW_TO_BASELINE_RATIO * session.scenario.phases.baseline_s,
+        IDLE_CPU_WINDOW_S_MAX,
     )
-    idle = await measure_idle_cores(control, max(IDLE_DURATION_S_MIN, idle_s))
-    read = session.scenario.workload.main_read
-    read_ms = await measure_read_cpu_ms(session.adapter, control, sessions, idle, read)
-    measurements = {IDLE_CORES_KEY: idle, READ_CPU_MS_KEY: read_ms}
+    idle_cores = await measure_idle_cores(control, max(IDLE_CPU_WINDOW_S_MIN, idle_s))
+    main_read = session.scenario.workload.main_read
+    read_ms = await measure_read_cpu_ms(
+        session.adapter, control, sessions, idle_cores, main_read
+    )
+    measurements = {CORES_USED_AT_IDLE_KEY: idle_cores, CPU_MS_PER_READ_KEY: read_ms}
     return {name: value for name, value in measurements.items() if value is not None}
 
 
-async def _cpu_limits(
+async def _make_cpu_limit_context(
     plan: TrialPlan, session: LoadSession
 ) -> AbstractContextManager[None]:
     """Return the context in which the servers are held to their CPU allowance."""
@@ -237,47 +257,49 @@ async def _cpu_limits(
         or (control := session.open_supervisor_client()) is None
     ):
         return nullcontext()
-    return plan.cpu_limiter.limiting_servers(
+    return plan.cpu_limiter.limiting_server_cpu(
         {c.name: c.pids for c in await control.components()}
     )
 
 
-def _longest_host_silence_s(plan: TrialPlan) -> dict[str, float]:
+def _pop_host_downtime_metadata(plan: TrialPlan) -> dict[str, float]:
     """On a cluster, return the longest time for which a host has not answered since the
     last call. An outage of a host is not the target's fault, and invalidates a trial.
     """
-    actors = plan.pool.actors if plan.pool is not None else None
-    if actors is None or plan.running.fault_tools.cluster_faults is None:
+    actors = plan.worker_pool.actors if plan.worker_pool is not None else None
+    if actors is None or plan.running_target.fault_tools.cluster_fault_injector is None:
         return {}
-    return {HOST_SILENCE_KEY: actors.take_longest_silence_s()}
+    return {HOST_UNRESPONSIVE_TIME_KEY: actors.pop_longest_ping_wait_s()}
 
 
 async def _make_load_source(
     plan: TrialPlan, adapter: Adapter, sessions: Sequence[Visit], setup: SetupResult
 ) -> LoadSource:
-    if plan.pool is None:
+    if plan.worker_pool is None:
         return LoadGenerator(plan.scenario, adapter, sessions)
-    files = client_files(plan.running.folder)
-    descriptor, distances = plan.running.descriptor, plan.running.site_network
-    scenario = commands.without_commands(plan.scenario)
+    files = read_client_config_files(plan.running_target.folder)
+    descriptor, network = (
+        plan.running_target.descriptor,
+        plan.running_target.site_network,
+    )
+    scenario = commands.redact_fault_commands(plan.scenario)
     source = None if plan.workload is None else plan.workload.source
-    share = Assignment(
+    assignment = LoadAssignment(
         scenario,
         plan.seed,
-        setup.item_count,
+        setup.catalogue_size,
         descriptor,
         files,
-        setup=setup,
+        setup_result=setup,
         workload=source,
     )
-    if distances is not None:
-        site_numbers = range(len(distances.sites))
+    if network is not None:
+        site_numbers = range(len(network.sites))
         site_descriptors = [
-            await distances.descriptor_for_site(descriptor, site)
-            for site in site_numbers
+            await network.descriptor_for_site(descriptor, site) for site in site_numbers
         ]
-        share = replace(share, site_descriptors=site_descriptors)
-    return DistributedLoadGenerator(plan.pool, share, adapter)
+        assignment = replace(assignment, site_descriptors=site_descriptors)
+    return DistributedLoadGenerator(plan.worker_pool, assignment, adapter)
 
 
 async def _run_load_and_faults(
@@ -288,40 +310,44 @@ async def _run_load_and_faults(
     SLO (None if it was not).
     """
     scenario = plan.scenario
-    async with session.recording_samples(load.start_delay_s, COMPONENTS_FILE):
-        faults, meter = FaultSchedule(session), session.open_supervisor_client()
+    async with session.recording_samples(load.start_delay_s, COMPONENT_SAMPLES_FILE):
+        faults, control = FaultSchedule(session), session.open_supervisor_client()
         history, lag = (
             session.sample_writers[HISTORY_FILE],
-            session.sample_writers[LAG_FILE],
+            session.sample_writers[GENERATOR_LAG_FILE],
         )
         if isinstance(load, LoadGenerator):
             session.pending_operations = load.operations_in_flight
         watchers: list[asyncio.Task[Any]] = [
             asyncio.create_task(_show_progress(session, load))
         ]
-        late: asyncio.Task[float] | None = None
+        slo_task: asyncio.Task[float] | None = None
         if plan.is_sweep_probe:
-            late = asyncio.create_task(_stop_when_slo_missed(session, load, sessions))
-            watchers.append(late)
+            slo_task = asyncio.create_task(
+                _stop_load_when_slo_missed(session, load, sessions)
+            )
+            watchers.append(slo_task)
         try:
             async with asyncio.TaskGroup() as group:
-                work = group.create_task(load.run(session.clock, history, lag))
+                load_task = group.create_task(load.run(session.clock, history, lag))
                 group.create_task(
                     faults.run(scenario.faults, scenario.phases, plan.seed)
                 )
-                if meter is not None:
-                    metering = group.create_task(
-                        _sample_resources_periodically(session, meter)
+                if control is not None:
+                    sampling_task = group.create_task(
+                        _sample_resources_periodically(session, control)
                     )
-                await asyncio.wait({work})
-                given_up_s = late.result() if late and late.done() else None
-                if meter is not None and given_up_s is not None:
+                await asyncio.wait({load_task})
+                aborted_at_s = (
+                    slo_task.result() if slo_task and slo_task.done() else None
+                )
+                if control is not None and aborted_at_s is not None:
                     # The load was stopped early, so stop sampling resource use too.
-                    metering.cancel()
+                    sampling_task.cancel()
                 await faults.heal_all()
-        except BaseExceptionGroup as problems:
+        except BaseExceptionGroup as errors:
             await _undo_remaining_faults(plan, faults)
-            raise problems.exceptions[0] from None
+            raise errors.exceptions[0] from None
         except asyncio.CancelledError:
             await _undo_remaining_faults(plan, faults)
             raise
@@ -330,13 +356,13 @@ async def _run_load_and_faults(
             for watcher in watchers:
                 watcher.cancel()
             await asyncio.gather(*watchers, return_exceptions=True)
-    return work.result(), given_up_s
+    return load_task.result(), aborted_at_s
 
 
 async def _undo_remaining_faults(plan: TrialPlan, faults: FaultSchedule) -> None:
     """Undo the faults of a trial that ends early, because the target may outlive it."""
     with suppress(BenchError, TimeoutError):
-        async with asyncio.timeout(CLEANUP_TIMEOUT_S):
+        async with asyncio.timeout(ABORTED_TRIAL_CLEANUP_TIMEOUT_S):
             if not plan.has_lost_a_worker:
                 await faults.heal_all()
 
@@ -350,15 +376,15 @@ async def _audit_after_interrupt(session: LoadSession) -> None:
         f"interrupted: reading the {plural} back (Ctrl-C again: leave now)"
     )
     with suppress(TimeoutError, BenchError):
-        async with asyncio.timeout(CLEANUP_TIMEOUT_S):
+        async with asyncio.timeout(ABORTED_TRIAL_CLEANUP_TIMEOUT_S):
             await _store_audit(session)
 
 
 async def _store_audit(session: LoadSession) -> str | None:
     """Read back the target's orders and save them. Return the error text on failure."""
     if not session.scenario.workload.audited:
-        return NO_READ_BACK_MESSAGE
-    if any(line["event"] == HEAL_FAILED_EVENT for line in session.events):
+        return AUDIT_UNSUPPORTED_MESSAGE
+    if any(line["event"] == HEAL_FAILED_EVENT for line in session.recorded_events):
         return "the fault was not healed"
     try:
         audit = await session.audit()
@@ -368,7 +394,7 @@ async def _store_audit(session: LoadSession) -> str | None:
     return None
 
 
-def _with_times_since_start(start_ns: int, line: dict[str, Any]) -> dict[str, Any]:
+def _with_relative_timestamps(start_ns: int, line: dict[str, Any]) -> dict[str, Any]:
     """Convert times of the monotonic clock to times since the start of the load."""
     return {
         name: value - start_ns if name.endswith("_ns") else value
@@ -384,13 +410,14 @@ async def _show_progress(session: LoadSession, load: LoadSource) -> None:
         phase = phases.phase_at(now_s) if now_s < phases.load_duration_s else "draining"
         session.report_progress(
             f"{phase.replace('_', ' ')} {now_s:.0f}/{phases.load_duration_s:.0f} s, "
-            f"{load.counts.done} done, {load.counts.unsuccessful} unserved"
+            f"{load.counts.completed_count} done, "
+            f"{load.counts.unsuccessful_count} unserved"
         )
-        session.update_live_files()
-        await asyncio.sleep(SAMPLE_INTERVAL_S)
+        session.update_live_page_files()
+        await asyncio.sleep(PROGRESS_UPDATE_INTERVAL_S)
 
 
-async def _stop_when_slo_missed(
+async def _stop_load_when_slo_missed(
     session: LoadSession, load: LoadSource, sessions: Sequence[Visit]
 ) -> float:
     """Stop the load once the SLO can no longer be met, and return the time of the stop.
@@ -400,16 +427,16 @@ async def _stop_when_slo_missed(
     the target's queues. The SLO verdict itself is computed later, from the samples.
     """
     scenario = session.scenario
-    planned = sum(
+    order_count = sum(
         step.operation in scenario.workload.counted
-        for visit in sessions
-        if visit.start_s >= scenario.phases.warmup_s
-        for step in visit.steps
+        for s in sessions
+        if s.start_s >= scenario.phases.warmup_s
+        for step in s.steps
     )
-    late_max = (1 - scenario.objective.order_quantile) * planned
+    max_misses = (1 - scenario.objective.order_quantile) * order_count
     while True:
         await asyncio.sleep(SLO_CHECK_INTERVAL_S)
-        if load.counts.slo_misses > late_max:
+        if load.counts.slo_miss_count > max_misses:
             break
     load.stop_arrivals()
     return session.now_s
@@ -419,7 +446,7 @@ async def _stop_when_slo_missed(
 
 
 async def _sample_resources_periodically(
-    session: LoadSession, control: Control
+    session: LoadSession, control: SupervisorClient
 ) -> None:
     """Sample the target's resource use every second, and also at the exact start and
     end of the baseline (the measured phase before any fault).
@@ -427,42 +454,48 @@ async def _sample_resources_periodically(
     phases = session.scenario.phases
     # Maps the time of each phase boundary to a label for the resource sample taken
     # then. If two boundaries coincide, "baseline_end" replaces "load_end".
-    marks = {
+    label_by_time = {
         phases.load_duration_s: "load_end",
         phases.warmup_s: "baseline_start",
         phases.warmup_s + phases.baseline_s: "baseline_end",
     }
     seconds = (float(second) for second in range(int(phases.load_duration_s) + 1))
-    for at_s in sorted({*marks, *seconds}):
-        await session.clock.sleep_until(int(at_s * NS_PER_S))
+    for time_s in sorted({*label_by_time, *seconds}):
+        await session.clock.sleep_until(int(time_s * NS_PER_S))
         try:
             line = await sample_resources(control)
         except ControlError as error:  # record the gap in the samples
-            line = {"components": [], "error": str(error), "machine": machine_cpu_use()}
+            line = {
+                "components": [],
+                "error": str(error),
+                "machine": machine_cores_and_cpu_time(),
+            }
         line["at_ns"] = session.clock.now_ns()
-        session.sample_writers[COMPONENTS_FILE].write_line(
-            {"label": marks.get(at_s, ""), **line}
+        session.sample_writers[COMPONENT_SAMPLES_FILE].write_line(
+            {"label": label_by_time.get(time_s, ""), **line}
         )
 
 
-async def measure_idle_cores(control: Control, seconds: float) -> float | None:
+async def measure_idle_cores(control: SupervisorClient, seconds: float) -> float | None:
     """Measure how many CPU cores the whole target uses without load. Return None if the
     target's process supervisor does not respond.
     """
     try:
-        before, start_s = await _total_cpu_s(control), monotonic()
+        cpu_before, start_s = await _total_cpu_s(control), monotonic()
         await asyncio.sleep(seconds)
-        return max(0.0, await _total_cpu_s(control) - before) / (monotonic() - start_s)
+        return max(0.0, await _total_cpu_s(control) - cpu_before) / (
+            monotonic() - start_s
+        )
     except ControlError:
         return None
 
 
 async def measure_read_cpu_ms(
     adapter: Adapter,
-    control: Control,
+    control: SupervisorClient,
     plan: Sequence[Visit],
     idle: float | None = None,
-    read: str = SHOP.main_read,
+    read: str = SHOP_WORKLOAD.main_read,
 ) -> float | None:
     """Measure the CPU milliseconds of the operation `read`, excluding idle CPU use.
 
@@ -470,7 +503,7 @@ async def measure_read_cpu_ms(
     `plan` does not contain the operation, or if it fails.
     """
     reads = [
-        Operation(session, position, step, None, attempt=1)
+        Operation(session, position, step, None, attempt_number=1)
         for session in plan[:100]
         for position, step in enumerate(session.steps)
         if step.operation == read
@@ -478,41 +511,43 @@ async def measure_read_cpu_ms(
     if not reads:
         return None
     if idle is None:
-        idle = await measure_idle_cores(control, IDLE_DURATION_S_MIN) or 0.0
+        idle = await measure_idle_cores(control, IDLE_CPU_WINDOW_S_MIN) or 0.0
     try:
-        between, middle = await _total_cpu_s(control), monotonic()
-        until = middle + READ_MEASUREMENT_DURATION_S
+        cpu_before, start_s = await _total_cpu_s(control), monotonic()
+        deadline_s = start_s + READ_CPU_WINDOW_S
         read_counts = await asyncio.gather(
             *(
-                _repeat_read(adapter, reads[n % len(reads)], until)
-                for n in range(CONCURRENT_READERS)
+                _repeat_read_until_deadline(adapter, reads[n % len(reads)], deadline_s)
+                for n in range(CONCURRENT_READER_COUNT)
             )
         )
-        after, end = await _total_cpu_s(control), monotonic()
+        cpu_after, end_s = await _total_cpu_s(control), monotonic()
     except ControlError:
         return None
     if not all(read_counts):
         return None
-    idle_s = idle * (end - middle)
-    return max(0.0, after - between - idle_s) / sum(read_counts) * 1000
+    idle_cpu_s = idle * (end_s - start_s)
+    return max(0.0, cpu_after - cpu_before - idle_cpu_s) / sum(read_counts) * 1000
 
 
-async def _repeat_read(adapter: Adapter, operation: Operation, until: float) -> int:
-    """Repeat a read until the monotonic time `until`. Return the number
+async def _repeat_read_until_deadline(
+    adapter: Adapter, operation: Operation, deadline_s: float
+) -> int:
+    """Repeat a read until the monotonic time `deadline_s`. Return the number
     of reads, or 0 if one failed.
     """
     count = 0
-    while monotonic() < until:
+    while monotonic() < deadline_s:
         try:
-            async with asyncio.timeout(READ_TIMEOUT_S):
-                answer = await adapter.perform(operation)
+            async with asyncio.timeout(READ_OPERATION_TIMEOUT_S):
+                result = await adapter.perform(operation)
         except TimeoutError:
             return 0
-        if answer.outcome is not Outcome.OK:
+        if result.outcome is not RequestOutcome.OK:
             return 0
         count += 1
     return count
 
 
-async def _total_cpu_s(control: Control) -> float:
+async def _total_cpu_s(control: SupervisorClient) -> float:
     return sum(c.cpu_seconds for c in await control.components())

@@ -31,14 +31,14 @@ from chandlery.bench.clients.failover import RECONNECT_TIMEOUT_S
 from chandlery.bench.clients.http import JsonResponse, RequestFailed
 from chandlery.bench.clients.interface import (
     AttemptResult,
+    CustomerShard,
     ProgressCallback,
     RequestError,
     SetupResult,
-    Shard,
 )
 from chandlery.bench.clients.nodes import (
-    BUSY_RETRIES_MAX,
-    STALL_TIMEOUT_S,
+    BUSY_NODE_ATTEMPTS_MAX,
+    NODE_STALL_TIMEOUT_S,
     CatchUpDeadline,
 )
 from chandlery.bench.clients.service import ServiceClient
@@ -49,28 +49,33 @@ from chandlery.bench.harness.service import (
     ServiceWorkload,
     ServiceWorkloadAdapter,
 )
-from chandlery.bench.results.descriptor import Descriptor
-from chandlery.bench.results.samples import Audit, Outcome, ReplicaState, StoredOrder
+from chandlery.bench.results.descriptor import TargetDescriptor
+from chandlery.bench.results.samples import (
+    AuditSnapshot,
+    ReplicaState,
+    RequestOutcome,
+    StoredOrder,
+)
 from chandlery.bench.shop.data import (
-    Design,
+    CandleDesign,
     check_same_catalogue,
     fake_encrypted_address,
-    setup_result,
+    setup_result_from_designs,
 )
 from chandlery.bench.workload.schedule import Session
-from chandlery.common.dns import QUERY_TIMEOUT_S, resolve
+from chandlery.common.dns import QUERY_TIMEOUT_S, resolve_ipv4_addresses
 from chandlery.common.documents import UnreadableInputError, read_json
-from chandlery.common.processes.placement import ACCESS_KEY_HEADER
+from chandlery.common.processes.placement import SHOP_ACCESS_KEY_HEADER
 
 PROVISION_PAGE_SIZE = 1_000  # Number of accounts to create or sign in with one request.
 LOGIN_RENEWAL_INTERVAL_S = 6 * 3600.0
-RENEWAL_RETRY_INTERVAL_S = 60.0
+LOGIN_RENEWAL_RETRY_INTERVAL_S = 60.0
 
-ProvisionRequest = Callable[[dict[str, Any]], Awaitable[Any]]
-CATCH_UP_TIMEOUT_S = STALL_TIMEOUT_S
-ADMIN_TIMEOUT_S = 30.0
+AccountProvisioner = Callable[[dict[str, Any]], Awaitable[Any]]
+DATABASE_CATCH_UP_TIMEOUT_S = NODE_STALL_TIMEOUT_S
+ADMIN_REQUEST_TIMEOUT_S = 30.0
 """Seconds before an admin request moves on to another app server, if one is left."""
-RETRY_PAUSE_S = 0.5
+CATCH_UP_POLL_INTERVAL_S = 0.5
 AUDIT_PAGE_SIZE = 5_000
 # Seconds to wait for a cached catalogue to expire; the shop caches it for at most 2 s.
 CATALOGUE_EXPIRY_WAIT_S = 2.5
@@ -95,8 +100,8 @@ class CustomerLogins:
     the background every 6 hours. A customer who is signed out earlier signs in again.
     """
 
-    def __init__(self, ask: ProvisionRequest) -> None:
-        self._request_accounts = ask
+    def __init__(self, ask: AccountProvisioner) -> None:
+        self._provision_accounts = ask
         self._account_name_prefix = f"shopper-{secrets.token_hex(4)}-"
         self._auth_headers: list[Mapping[str, str]] = []
         self._renewal_lock = asyncio.Lock()
@@ -113,7 +118,7 @@ class CustomerLogins:
             progress(f"provisioned {len(self._auth_headers)} of {customers} accounts")
         self._renewal_task = asyncio.create_task(self._renew_periodically())
 
-    def headers(self, customer: int) -> Mapping[str, str]:
+    def auth_headers(self, customer: int) -> Mapping[str, str]:
         """Return the authorization headers for this customer's requests."""
         return self._auth_headers[customer]
 
@@ -148,7 +153,7 @@ class CustomerLogins:
                         await self._renew_login_batch(first)
             except BenchError:
                 # Retry soon, because a component of the shop may be down only briefly.
-                wait_s = RENEWAL_RETRY_INTERVAL_S
+                wait_s = LOGIN_RENEWAL_RETRY_INTERVAL_S
 
     async def _renew_login_batch(self, first: int) -> None:
         await self._sign_in(
@@ -164,7 +169,7 @@ class CustomerLogins:
             "count": count,
             **fields,
         }
-        accounts = (await self._request_accounts(body))["accounts"]
+        accounts = (await self._provision_accounts(body))["accounts"]
         self.customer_by_account.update(
             {account["account"]: first + n for n, account in enumerate(accounts)}
         )
@@ -198,30 +203,32 @@ class EdgeResolver:
         self._region_source_ips = [
             str(ipaddress.ip_network(net)[1]) for net in networks
         ]
-        self._cache: list[_CachedAddress | None] = [None] * len(networks)
-        self._locks = [asyncio.Lock() for _ in networks]
+        self._cached_address_by_region: list[_CachedAddress | None] = [None] * len(
+            networks
+        )
+        self._lookup_lock_by_region = [asyncio.Lock() for _ in networks]
         self._port = port
 
     async def base_url(self, customer: int) -> str | None:
         """Return the URL of a customer's edge server, or None if DNS never answered."""
-        address = await self.address(customer % len(self._region_source_ips))
+        address = await self.resolve_for_region(customer % len(self._region_source_ips))
         return None if address is None else f"http://{address}:{self._port}"
 
-    async def address(self, region: int) -> str | None:
+    async def resolve_for_region(self, region: int) -> str | None:
         """Return the address to which the shop's name resolves in a region."""
-        cached = self._cache[region]
+        cached = self._cached_address_by_region[region]
         if cached is None or time.monotonic() >= cached.expires_at_s:
-            async with self._locks[region]:
-                cached = self._cache[region]
+            async with self._lookup_lock_by_region[region]:
+                cached = self._cached_address_by_region[region]
                 if cached is None or time.monotonic() >= cached.expires_at_s:
                     cached = await self._query_name_servers(region) or cached
-                    self._cache[region] = cached
+                    self._cached_address_by_region[region] = cached
         return None if cached is None else cached.address
 
     async def _query_name_servers(self, region: int) -> _CachedAddress | None:
         source = self._region_source_ips[region]
         for server in list(self._name_servers):
-            if answers := await resolve(
+            if answers := await resolve_ipv4_addresses(
                 self._domain, [server], source, QUERY_TIMEOUT_S
             ):
                 return _CachedAddress(
@@ -238,13 +245,13 @@ def _split_host_port(text: str) -> tuple[str, int]:
     return host, int(port)
 
 
-ReplicaQuery = Callable[[], Awaitable[Any]]
+ReplicaStatusFetcher = Callable[[], Awaitable[Any]]
 
 
 async def read_replica_states(
-    ask: ReplicaQuery,
+    ask: ReplicaStatusFetcher,
     names: Sequence[str],
-    catch_up_s: float = CATCH_UP_TIMEOUT_S,
+    catch_up_s: float = DATABASE_CATCH_UP_TIMEOUT_S,
     is_rejoining: Callable[[str], Awaitable[bool]] | None = None,
 ) -> tuple[ReplicaState, ...]:
     """Return the state of every database replica. For a replica that is stale or
@@ -256,7 +263,7 @@ async def read_replica_states(
     A replica that is being rewound or cloned reports no position, so it counts as
     making progress while `is_rejoining(name)` is true.
     """
-    wait = CatchUpDeadline(catch_up_s)
+    deadline = CatchUpDeadline(catch_up_s)
     required_position: int | None = None
     while (body := await ask()) is not None and body["copies"]:
         if body["primary"] is not None:
@@ -268,37 +275,37 @@ async def read_replica_states(
                 else min(required_position, position)
             )
         states = []
-        for number, copy in enumerate(body["copies"]):
+        for number, replica in enumerate(body["copies"]):
             name = names[number] if number < len(names) else f"replica {number + 1}"
-            states.append(_replica_state(name, copy, required_position))
-            if copy is not None and states[-1].orders < 0:
-                wait.record_position(number, int(copy["position"]))
-            elif copy is None and is_rejoining and await is_rejoining(name):
-                wait.extend()
-        agree = len({(one.orders, one.digest) for one in states}) == 1
-        if (agree and states[0].orders >= 0) or wait.has_expired:
+            states.append(_replica_state(name, replica, required_position))
+            if replica is not None and states[-1].orders < 0:
+                deadline.record_replica_position(number, int(replica["position"]))
+            elif replica is None and is_rejoining and await is_rejoining(name):
+                deadline.extend()
+        all_agree = len({(state.orders, state.digest) for state in states}) == 1
+        if (all_agree and states[0].orders >= 0) or deadline.has_expired:
             return tuple(states)
-        await asyncio.sleep(RETRY_PAUSE_S)
+        await asyncio.sleep(CATCH_UP_POLL_INTERVAL_S)
     return ()
 
 
 def _replica_state(
-    name: str, copy: dict[str, Any] | None, required_position: int | None
+    name: str, replica: dict[str, Any] | None, required_position: int | None
 ) -> ReplicaState:
     """Return a replica's order count and digest, for comparison with other replicas.
     The log position is left out, because PostgreSQL's internal writes advance it too.
     """
-    if copy is None:
+    if replica is None:
         problem = "does not answer"
     elif required_position is None:
         problem = "has no primary to be compared with"
-    elif int(copy["position"]) < required_position:
+    elif int(replica["position"]) < required_position:
         problem = (
-            f"is behind, at WAL position {copy['position']} of {required_position}"
+            f"is behind, at WAL position {replica['position']} of {required_position}"
         )
     else:
         return ReplicaState(
-            name, copy["orders"], "the end of the log", str(copy["digest"])
+            name, replica["orders"], "the end of the log", str(replica["digest"])
         )
     return ReplicaState(name, -1, problem, "")
 
@@ -306,21 +313,21 @@ def _replica_state(
 class CentralShopWorkload(ServiceWorkload):
     """The shop's operations, as requests to its HTTP API."""
 
-    def __init__(self, shoppers: CustomerLogins) -> None:
-        self.logins = shoppers
-        self.designs: list[Design] = []
+    def __init__(self, logins: CustomerLogins) -> None:
+        self.logins = logins
+        self.candle_designs: list[CandleDesign] = []
 
     @read
     async def browse(self, user: ServiceUser) -> None:
         """Read the whole catalogue, without decoding it."""
         send = partial(user.send, "GET", "/api/catalogue", expected_key=b'"skus"')
-        await _successful_body(send, is_write=False)
+        await _send_with_overload_retries(send, is_write=False)
 
     @write
     async def place_order(self, user: ServiceUser) -> AttemptResult:
         """Order and pay with one request."""
         step = user.operation.step
-        design = self.designs[step.design]
+        design = self.candle_designs[step.catalogue_index]
         purchase = {
             "reference": user.key,
             "design": {
@@ -332,22 +339,26 @@ class CentralShopWorkload(ServiceWorkload):
             "maximum_price": str(design.price),
             "payment": str(design.price * step.quantity),
         }
-        order = await self._signed_in_request(user, "POST", "/api/orders", purchase)
+        order = await self._fetch_json_as_customer(
+            user, "POST", "/api/orders", purchase
+        )
         return AttemptResult(
-            Outcome.OK, order=str(order["id"]), amount=int(order["total"])
+            RequestOutcome.OK,
+            order_id=str(order["id"]),
+            order_amount=int(order["total"]),
         )
 
     @read
     async def track(self, user: ServiceUser) -> None:
         """Read the order that the session has placed."""
-        await self._signed_in_request(
-            user, "GET", f"/api/orders/{user.operation.order}"
+        await self._fetch_json_as_customer(
+            user, "GET", f"/api/orders/{user.operation.order_id}"
         )
 
     @read
     async def read_profile(self, user: ServiceUser) -> None:
         """Read the customer's delivery address."""
-        await self._signed_in_request(user, "GET", "/api/profile")
+        await self._fetch_json_as_customer(user, "GET", "/api/profile")
 
     @write(audit=False)
     async def change_address(self, user: ServiceUser) -> None:
@@ -357,39 +368,39 @@ class CentralShopWorkload(ServiceWorkload):
             operation.session.number, operation.step_index + 1
         )
         body = {"delivery": "0x" + delivery.hex()}
-        await self._signed_in_request(user, "PUT", "/api/profile/delivery", body)
+        await self._fetch_json_as_customer(user, "PUT", "/api/profile/delivery", body)
 
-    def _signed_in_request(
+    def _fetch_json_as_customer(
         self, user: ServiceUser, method: str, path: str, body: object = None
     ) -> Awaitable[Any]:
         send = partial(self._send_as_customer, user, method, path, body)
-        return _successful_body(send, is_write=body is not None)
+        return _send_with_overload_retries(send, is_write=body is not None)
 
     async def _send_as_customer(
         self, user: ServiceUser, method: str, path: str, body: object
     ) -> JsonResponse:
         """Send a customer's request, and sign in again if the shop asks for that."""
         customer = user.operation.session.customer
-        auth_headers = self.logins.headers(customer)
+        auth_headers = self.logins.auth_headers(customer)
         reply = await user.send(method, path, body, auth_headers)
-        if reply.status != 401 or reply.reason != SIGNED_OUT_REASON:
+        if reply.status != 401 or reply.error_reason != SIGNED_OUT_REASON:
             return reply
         try:
             await self.logins.renew(customer, auth_headers)
         except BenchError:
             return reply
-        return await user.send(method, path, body, self.logins.headers(customer))
+        return await user.send(method, path, body, self.logins.auth_headers(customer))
 
 
-async def _successful_body(
+async def _send_with_overload_retries(
     send: Callable[[], Awaitable[JsonResponse]], is_write: bool
 ) -> Any:
     """Return the body of a successful response, or raise RequestError. A request that
     the shop sheds is sent again after its `Retry-After` delay.
     """
-    for _ in range(BUSY_RETRIES_MAX):
+    for _ in range(BUSY_NODE_ATTEMPTS_MAX):
         reply = await send()
-        if reply.retry_after_s is None or reply.reason != OVERLOADED_REASON:
+        if reply.retry_after_s is None or reply.error_reason != OVERLOADED_REASON:
             break
         # Add random jitter, so that clients do not all retry at the same moment.
         await asyncio.sleep(reply.retry_after_s * random.uniform(1, 2))
@@ -407,18 +418,18 @@ class CentralAdapter(ServiceWorkloadAdapter):
 
     def __init__(
         self,
-        descriptor: Descriptor,
+        descriptor: TargetDescriptor,
         folder: Path,
         client: str,
         asks_first: bool = False,
     ) -> None:
-        self._admin_config = _read_admin_file(folder)
-        self._logins = CustomerLogins(self._provision)
+        self._admin_config = _read_shop_admin_config(folder)
+        self._logins = CustomerLogins(self._provision_accounts)
         service = ServiceClient(
             descriptor, client, self._admin_config["headers"], asks_first
         )
         super().__init__(CentralShopWorkload(self._logins), service)
-        self._http, self._endpoints = service.http, service.endpoints
+        self._http, self._endpoints = service.http_client, service.endpoints
         self._has_cache = descriptor.find_component_by_role(("cache",)) is not None
         self._resolver = _make_resolver(self._admin_config, descriptor)
         self._database_names = [
@@ -428,7 +439,7 @@ class CentralAdapter(ServiceWorkloadAdapter):
         ]
         self._initial_stock = 0
         self._last_preexisting_order_id = 0
-        self._initial_escrow = 0
+        self._initial_escrow_balance = 0
 
     async def open(self) -> None:
         """Connect, and record the shop's existing orders and escrow balance, so that
@@ -437,8 +448,10 @@ class CentralAdapter(ServiceWorkloadAdapter):
         await super().open()
         async for page in self._order_pages_after_id(0):
             self._last_preexisting_order_id = int(page[-1]["id"])
-        ledger = _require_body(await self._admin_request("GET", "/admin/ledger"))
-        self._initial_escrow = int(ledger["escrow"])
+        ledger = _response_body_or_raise(
+            await self._admin_request("GET", "/admin/ledger")
+        )
+        self._initial_escrow_balance = int(ledger["escrow"])
 
     async def close(self) -> None:
         """Close connections."""
@@ -449,59 +462,63 @@ class CentralAdapter(ServiceWorkloadAdapter):
         self, users: int, progress: ProgressCallback, earlier: SetupResult | None = None
     ) -> SetupResult:
         """Read the catalogue."""
-        return setup_result(await self.catalogue())
+        return setup_result_from_designs(await self.catalogue())
 
-    async def join(self, setup: SetupResult, shard: Shard) -> None:
+    async def adopt_setup_result(
+        self, setup: SetupResult, shard: CustomerShard
+    ) -> None:
         """Read the catalogue in another load generator."""
         self.shard = shard
         check_same_catalogue(await self.catalogue(), setup)
 
-    async def catalogue(self) -> Sequence[Design]:
+    async def catalogue(self) -> Sequence[CandleDesign]:
         """Return the designs on sale, and record the initial stock for `audit`."""
-        body = await self._wait_for_catalogue()
-        self.workload.designs = sorted(
+        body = await self._wait_for_fresh_catalogue()
+        self.workload.candle_designs = sorted(
             (
-                Design(**sku["design"], price=int(sku["price"]))
+                CandleDesign(**sku["design"], price=int(sku["price"]))
                 for sku in body["skus"]
                 if int(sku["price"]) > 0
             ),
             key=lambda design: (design.shape, design.size, design.scent),
         )
         self._initial_stock, _ = _total_and_min_stock(body)
-        return self.workload.designs
+        return self.workload.candle_designs
 
     async def provision(
         self, plan: Sequence[Session], customers: int, progress: ProgressCallback
     ) -> dict[str, float]:
         """Create accounts with a delivery address, and sign them in."""
         await self._logins.create(customers, progress)
-        self._accounts = self._logins.customer_by_account
+        self._customer_by_account = self._logins.customer_by_account
         return {"accounts": float(customers)}
 
-    async def _provision(self, accounts: dict[str, Any]) -> Any:
-        return _require_body(
-            await self._admin_request("POST", "/admin/provision", accounts)
+    async def _provision_accounts(self, body: dict[str, Any]) -> Any:
+        return _response_body_or_raise(
+            await self._admin_request("POST", "/admin/provision", body)
         )
 
     async def preferred_endpoint(self, customer: int) -> int:
         """Return the index of the entrance that a customer prefers."""
         urls, components = self._endpoints.urls, self._endpoints.components
-        home = self.client.preferred_endpoint(customer)
+        default_index = self.client.preferred_endpoint(customer)
         if self._resolver is None:
-            return home
+            return default_index
         hosts: dict[str, str] = self._admin_config["dns"].get("balancers") or {}
         if len(hosts) > 1:
-            address = await self._resolver.address(list(hosts).index(components[home]))
+            address = await self._resolver.resolve_for_region(
+                list(hosts).index(components[default_index])
+            )
             addresses = [hosts[name] for name in components]
-            return addresses.index(address) if address in addresses else home
+            return addresses.index(address) if address in addresses else default_index
         url = (
             None
             if self.client.prefers_first_endpoint
             else await self._resolver.base_url(customer)
         )
-        return urls.index(url) if url in urls else home
+        return urls.index(url) if url in urls else default_index
 
-    async def audit(self) -> Audit:
+    async def audit(self) -> AuditSnapshot:
         """Read all new orders, the escrow balance and the stock from the shop.
 
         An overloaded shop may still be committing orders whose clients have timed out.
@@ -518,53 +535,57 @@ class CentralAdapter(ServiceWorkloadAdapter):
         )
         escrow = await self._escrow_balance()
         orders = [
-            self._stored_order(order)
+            self._parse_stored_order(order)
             async for page in self._order_pages_after_id(
                 self._last_preexisting_order_id
             )
             for order in page
         ]
-        stock, lowest = _total_and_min_stock(await self._read_fresh_catalogue())
+        stock, min_stock = _total_and_min_stock(await self._read_fresh_catalogue())
         if await self._escrow_balance() != escrow:
             raise BenchError("the shop still commits orders after the load has ended")
-        return Audit(
+        return AuditSnapshot(
             tuple(orders),
-            held=escrow - self._initial_escrow,
+            held=escrow - self._initial_escrow_balance,
             stock_taken=self._initial_stock - stock,
-            stock_lowest=lowest,
+            stock_lowest=min_stock,
             witnesses=replica_states,
         )
 
     async def _escrow_balance(self) -> int:
         return int(
-            _require_body(await self._admin_request("GET", "/admin/ledger"))["escrow"]
+            _response_body_or_raise(await self._admin_request("GET", "/admin/ledger"))[
+                "escrow"
+            ]
         )
 
     async def _query_replicas(self) -> Any:
         reply = await self._admin_request("GET", "/admin/copies")
-        return None if reply.status == 404 else _require_body(reply)
+        return None if reply.status == 404 else _response_body_or_raise(reply)
 
     async def _is_database_rejoining(self, database: str) -> bool:
         """Return whether a node's Patroni responds while its PostgreSQL is not up."""
-        if (agent := self._admin_config["agents"].get(database)) is None:
+        if (patroni_url := self._admin_config["agents"].get(database)) is None:
             return False
         try:
             async with asyncio.timeout(RECONNECT_TIMEOUT_S):
                 return (
-                    await self.client.health_http.request("GET", f"{agent}/health")
+                    await self.client.health_check_http_client.request(
+                        "GET", f"{patroni_url}/health"
+                    )
                 ).status == 503
         except (RequestFailed, TimeoutError):
             return False
 
-    async def _wait_for_catalogue(self) -> Any:
+    async def _wait_for_fresh_catalogue(self) -> Any:
         """Return the current catalogue. After a switchover, this waits until the app
         server has found the new primary.
         """
-        wait = CatchUpDeadline(CATCH_UP_TIMEOUT_S)
-        while not wait.has_expired:
+        deadline = CatchUpDeadline(DATABASE_CATCH_UP_TIMEOUT_S)
+        while not deadline.has_expired:
             with suppress(StaleCatalogue):
                 return await self._read_fresh_catalogue()
-            await asyncio.sleep(RETRY_PAUSE_S)
+            await asyncio.sleep(CATCH_UP_POLL_INTERVAL_S)
         return await self._read_fresh_catalogue()
 
     async def _read_fresh_catalogue(self) -> Any:
@@ -575,34 +596,34 @@ class CentralAdapter(ServiceWorkloadAdapter):
         """
         if self._has_cache:
             await asyncio.sleep(CATALOGUE_EXPIRY_WAIT_S)
-        just_now = {"X-Written": str(int(time.time() * 1000))}
+        headers = {"X-Written": str(int(time.time() * 1000))}
         urls = [f"{url}/api/catalogue" for url in self._endpoints.urls]
         reply = await self._endpoints.send_with_failover(
-            0, 1, lambda at: self._http.request("GET", urls[at], headers=just_now)
+            0, 1, lambda index: self._http.request("GET", urls[index], headers=headers)
         )
         if "age" in map(str.lower, reply.headers):
             raise StaleCatalogue(
                 "the shop reports a stale stock: no primary answers yet"
             )
-        return _require_body(reply)
+        return _response_body_or_raise(reply)
 
     async def _order_pages_after_id(
-        self, number: int
+        self, order_id: int
     ) -> AsyncIterator[list[dict[str, Any]]]:
-        """Yield non-empty pages of the orders with ids above `number`, oldest first."""
-        after: int | None = number
-        while after is not None:
-            path = f"/admin/orders?after={after}&limit={AUDIT_PAGE_SIZE}"
-            page = _require_body(await self._admin_request("GET", path))
+        """Yield non-empty pages of orders with ids above `order_id`, oldest first."""
+        cursor: int | None = order_id
+        while cursor is not None:
+            path = f"/admin/orders?after={cursor}&limit={AUDIT_PAGE_SIZE}"
+            page = _response_body_or_raise(await self._admin_request("GET", path))
             if page["orders"]:
                 yield page["orders"]
-            after = page["next_after"]
+            cursor = page["next_after"]
 
-    def _stored_order(self, order: dict[str, Any]) -> StoredOrder:
+    def _parse_stored_order(self, order: dict[str, Any]) -> StoredOrder:
         return StoredOrder(
             order=str(order["id"]),
             reference=str(order["reference"]).removeprefix("0x"),
-            customer=self._accounts.get(str(order["buyer"]), -1),
+            customer=self._customer_by_account.get(str(order["buyer"]), -1),
             status=order["status"],
             amount=int(order["total"]),
             quantity=order["quantity"],
@@ -613,20 +634,20 @@ class CentralAdapter(ServiceWorkloadAdapter):
     ) -> JsonResponse:
         """Send an admin request to the first private address that responds."""
         headers = {"Authorization": f"Bearer {self._admin_config['token']}"}
-        urls, broken = list(self._admin_config["urls"]), ""
+        urls, last_error = list(self._admin_config["urls"]), ""
         for url in urls:
             try:
                 async with asyncio.timeout(
-                    None if url == urls[-1] else ADMIN_TIMEOUT_S
+                    None if url == urls[-1] else ADMIN_REQUEST_TIMEOUT_S
                 ):
                     return await self._http.request(method, url + path, body, headers)
-            except (RequestFailed, TimeoutError) as problem:
-                broken = str(problem)
+            except (RequestFailed, TimeoutError) as error:
+                last_error = str(error)
                 self._admin_config["urls"].remove(url)
                 self._admin_config["urls"].append(url)
         raise BenchError(
-            f"no private address of the shop answers: {broken}. The addresses are the "
-            "'urls' in admin.json; for manifests, see `central manifests --host`"
+            f"no private address of the shop answers: {last_error}. The addresses are "
+            "the 'urls' in admin.json; for manifests, see `central manifests --host`"
         )
 
 
@@ -634,22 +655,24 @@ def _classify_error_response(reply: JsonResponse, is_write: bool) -> AttemptResu
     """Classify an error response by whether the request may have had an effect, and
     whether it may be retried. The result describes this attempt only.
     """
-    reason = reply.reason
+    reason = reply.error_reason
     if reason == "outcome_unknown" or reply.status in GATEWAY_ERROR_STATUSES:
-        outcome = Outcome.UNKNOWN if is_write else Outcome.FAILED
+        outcome = RequestOutcome.UNKNOWN if is_write else RequestOutcome.FAILED
         return AttemptResult(outcome, retryable=True, error=reason)
     # A 503 whose reason is not in NO_EFFECT_ERROR_REASONS comes from a load balancer
     # without a healthy server. Such a request also had no effect, and may be retried.
     is_retryable = reason in NO_EFFECT_ERROR_REASONS or reply.status == 503
     # A success status without a valid body leaves the outcome unknown.
-    unclear = (reply.status >= 500 or reply.status < 300) and not is_retryable
-    outcome = Outcome.UNKNOWN if is_write and unclear else Outcome.FAILED
-    return AttemptResult(outcome, retryable=is_retryable or unclear, error=reason)
+    is_ambiguous = (reply.status >= 500 or reply.status < 300) and not is_retryable
+    outcome = (
+        RequestOutcome.UNKNOWN if is_write and is_ambiguous else RequestOutcome.FAILED
+    )
+    return AttemptResult(outcome, retryable=is_retryable or is_ambiguous, error=reason)
 
 
-def _require_body(reply: JsonResponse) -> Any:
+def _response_body_or_raise(reply: JsonResponse) -> Any:
     if reply.status >= 300 or reply.body is None:
-        raise BenchError(f"the shop refused: {reply.reason}")
+        raise BenchError(f"the shop refused: {reply.error_reason}")
     return reply.body
 
 
@@ -660,7 +683,7 @@ def _total_and_min_stock(catalogue: dict[str, Any]) -> tuple[int, int]:
 
 
 def _make_resolver(
-    admin: dict[str, Any], descriptor: Descriptor
+    admin: dict[str, Any], descriptor: TargetDescriptor
 ) -> EdgeResolver | None:
     """Return the topology's DNS resolver, or None if it has no name servers."""
     if not admin["dns"]:
@@ -669,7 +692,7 @@ def _make_resolver(
     return EdgeResolver(admin["dns"], port or 80)
 
 
-def _read_admin_file(folder: Path) -> dict[str, Any]:
+def _read_shop_admin_config(folder: Path) -> dict[str, Any]:
     path = folder / "admin.json"
     try:
         data = read_json(path)
@@ -679,7 +702,7 @@ def _read_admin_file(folder: Path) -> dict[str, Any]:
             "urls": list(data["urls"]),
             "dns": data.get("dns"),
             "agents": data.get("agents") or {},
-            "headers": {ACCESS_KEY_HEADER: str(key)} if key else {},
+            "headers": {SHOP_ACCESS_KEY_HEADER: str(key)} if key else {},
         }
     except UnreadableInputError as error:
         raise BenchError(str(error)) from None

@@ -12,12 +12,12 @@ from chandlery.bench.clients.chain import ChainClient, Gateway
 from chandlery.bench.clients.funds import FundingAccounts
 from chandlery.bench.clients.interface import (
     AttemptResult,
+    CustomerShard,
     ProgressCallback,
     SetupResult,
-    Shard,
 )
 from chandlery.bench.clients.nodes import NodeClient
-from chandlery.bench.clients.state import largest_agreeing_group
+from chandlery.bench.clients.state import largest_agreeing_node_group
 from chandlery.bench.clients.transactions import (
     GAS_LIMIT_MARGIN_FACTOR,
     USER_BALANCE_WEI,
@@ -35,19 +35,19 @@ from chandlery.bench.clients.wallets import (
 from chandlery.bench.clients.watcher import BlockWatcher
 from chandlery.bench.harness.chain import ChainUser, ChainWorkload, ChainWorkloadAdapter
 from chandlery.bench.harness.definition import read, write
-from chandlery.bench.results.samples import Audit, Outcome
+from chandlery.bench.results.samples import AuditSnapshot, RequestOutcome
 from chandlery.bench.shop import contract as audit
 from chandlery.bench.shop.contract import ShopContract, order_from_logs
 from chandlery.bench.shop.data import (
-    Design,
+    CandleDesign,
     check_same_catalogue,
     fake_encrypted_address,
-    setup_result,
+    setup_result_from_designs,
 )
 from chandlery.bench.shop.funds import PLACE_ORDER_GAS, customer_budgets_wei
-from chandlery.bench.workload.chain_settings import Limits
+from chandlery.bench.workload.chain_settings import DeclaredNodeLimits
 from chandlery.bench.workload.schedule import Session
-from chandlery.bench.workload.shop import SHOP
+from chandlery.bench.workload.shop import SHOP_WORKLOAD
 
 
 class ChainShopWorkload(ChainWorkload):
@@ -64,18 +64,20 @@ class ChainShopWorkload(ChainWorkload):
     @write
     async def place_order(self, user: ChainUser) -> AttemptResult:
         """Order and pay with one transaction."""
-        final = await user.send(self.shop.build_call_for_step)
-        if (placed := order_from_logs(final.logs)) is None:
+        receipt = await user.send(self.shop.build_call_for_step)
+        if (order_info := order_from_logs(receipt.logs)) is None:
             error = "no OrderPlaced"
             return AttemptResult(
-                Outcome.FAILED, error=error, acknowledged_at_ns=final.final_at_ns
+                RequestOutcome.FAILED,
+                error=error,
+                acknowledged_at_ns=receipt.final_at_ns,
             )
-        order, total = placed
+        order_id, total = order_info
         return AttemptResult(
-            Outcome.OK,
-            order=str(order),
-            amount=total,
-            acknowledged_at_ns=final.final_at_ns,
+            RequestOutcome.OK,
+            order_id=str(order_id),
+            order_amount=total,
+            acknowledged_at_ns=receipt.final_at_ns,
         )
 
     @read
@@ -84,7 +86,7 @@ class ChainShopWorkload(ChainWorkload):
         await user.batch(
             [
                 self.shop.build_one_argument_view_call(
-                    "order", int(user.operation.order or 0)
+                    "order", int(user.operation.order_id or 0)
                 )
             ]
         )
@@ -114,7 +116,7 @@ class ChainAdapter(ChainWorkloadAdapter):
         client: str,
         gateway: Gateway | None = None,
         asks_first: bool = False,
-        limits: Limits | None = None,
+        limits: DeclaredNodeLimits | None = None,
         followers: Collection[str] = (),
         seed: str | None = None,
     ) -> None:
@@ -133,28 +135,33 @@ class ChainAdapter(ChainWorkloadAdapter):
         self, users: int, progress: ProgressCallback, earlier: SetupResult | None = None
     ) -> SetupResult:
         """Read the catalogue of the shop, which was deployed with the target."""
-        return setup_result(await self.catalogue())
+        return setup_result_from_designs(await self.catalogue())
 
-    async def join(self, setup: SetupResult, shard: Shard) -> None:
+    async def adopt_setup_result(
+        self, setup: SetupResult, shard: CustomerShard
+    ) -> None:
         """Read the catalogue in another load generator."""
         self.shard = shard
         check_same_catalogue(await self.catalogue(), setup)
 
-    async def catalogue(self) -> Sequence[Design]:
+    async def catalogue(self) -> Sequence[CandleDesign]:
         """Return the candle designs on sale.
 
         Also record the contract's current order count, money and stock. `audit` later
         uses these as its starting values.
         """
-        nodes, height = self.client.all_nodes, await self.wait_for_common_height()
+        nodes, height = (
+            self.client.direct_node_client,
+            await self.wait_for_common_height(),
+        )
         self._first_audited_block = height + 1
         self._initial_order_count = await audit.count_orders(nodes, self._shop, height)
         self._initial_escrow_wei = await audit.read_escrow_balance(
             nodes, self._shop, height
         )
         await audit.read_catalogue(nodes, self._shop, height)
-        self._initial_stock = self._shop.stock
-        return self._shop.designs
+        self._initial_stock = self._shop.total_stock
+        return self._shop.candle_designs
 
     async def provision(
         self, plan: Sequence[Session], customers: int, progress: ProgressCallback
@@ -164,35 +171,40 @@ class ChainAdapter(ChainWorkloadAdapter):
         # every node.
         await self.wait_for_common_height()
         client = self.client
-        self.fees = await read_fees(client.all_nodes)
-        seed = self.seed or self._shop.address + plan[0].steps[0].reference
+        self.fees = await read_fees(client.direct_node_client)
+        seed = self.seed or self._shop.address + plan[0].steps[0].idempotency_key
         wallets = await self.open_wallets(seed, customers)
-        self._accounts = wallets.customer_by_address
-        chain = SetupContext(client.all_nodes, client.watcher, self._shop)
+        self._customer_by_account = wallets.customer_by_address
+        context = CustomerSetupContext(
+            client.direct_node_client, client.watcher, self._shop
+        )
         # An order can only be estimated once its customer has money and an address.
-        self._shop.gas["place"] = PLACE_ORDER_GAS
-        profile = self._shop.build_set_profile_call(fake_encrypted_address(0, 0))
-        await _estimate_gas_limit(chain, "set_profile", wallets.accounts[0], profile)
+        self._shop.gas_limit_by_function["place"] = PLACE_ORDER_GAS
+        call = self._shop.build_set_profile_call(fake_encrypted_address(0, 0))
+        await _estimate_gas_limit(context, "set_profile", wallets.accounts[0], call)
         await self._fund_customers(plan, progress)
-        await set_profiles(chain, wallets, progress)
-        order = find_first_order_step(plan)
-        if order is not None:
-            buyer = wallets.accounts[order[0].customer]
+        await set_customer_delivery_addresses(context, wallets, progress)
+        first_order = find_first_order_step(plan)
+        if first_order is not None:
+            buyer = wallets.accounts[first_order[0].customer]
             await estimate_order_gas(
-                chain, buyer, self._shop.build_call_for_step(*order)
+                context, buyer, self._shop.build_call_for_step(*first_order)
             )
-        if self.seed is not None and self._shop.gas["place"] > PLACE_ORDER_GAS:
+        if (
+            self.seed is not None
+            and self._shop.gas_limit_by_function["place"] > PLACE_ORDER_GAS
+        ):
             await self._fund_customers(plan, progress)
         progress("signing the planned orders")
         wallets.presign_plan(
-            plan, SHOP.write_operation_names, self._shop.build_call_for_step
+            plan, SHOP_WORKLOAD.write_operation_names, self._shop.build_call_for_step
         )
         client.discard_setup_observations()
         return {
             "accounts": float(customers),
-            "transactions_signed": float(wallets.signed_count),
+            "transactions_signed": float(wallets.signed_transaction_count),
             "signing_cpu_s": wallets.signing_cpu_s,
-            "gas_limit_of_an_order": float(self._shop.gas["place"]),
+            "gas_limit_of_an_order": float(self._shop.gas_limit_by_function["place"]),
         }
 
     async def _fund_customers(
@@ -200,112 +212,117 @@ class ChainAdapter(ChainWorkloadAdapter):
     ) -> None:
         """Fund the customers. On the user's chain, they get only what they can need."""
         accounts = self.client.wallets.accounts
-        needs = [USER_BALANCE_WEI] * len(accounts)
+        budgets = [USER_BALANCE_WEI] * len(accounts)
         if self.seed is not None:
-            needs = customer_budgets_wei(self._shop, plan, len(accounts), self.fees)
-        by_account = dict(zip(accounts, needs, strict=True))
-        await self.client.funds.top_up(by_account, self.fees, progress)
+            budgets = customer_budgets_wei(self._shop, plan, len(accounts), self.fees)
+        by_account = dict(zip(accounts, budgets, strict=True))
+        await self.client.funding_accounts.top_up(by_account, self.fees, progress)
 
-    async def audit(self) -> Audit:
+    async def audit(self) -> AuditSnapshot:
         """Compare all nodes at one block height. Then read the orders, money and stock
         from the largest group of nodes that agree.
         """
         client = self.client
-        client.load_limit_counts()
-        height = await audit.read_height(
-            client.all_nodes, client.watcher.highest_receipt_block
+        client.limit_hits_during_load()
+        height = await audit.read_highest_block_number(
+            client.direct_node_client, client.watcher.highest_seen_height
         )
         node_states = await audit.read_node_states(
-            client.all_nodes, self._shop, client.components, height
+            client.direct_node_client, self._shop, client.components, height
         )
-        nodes = largest_agreeing_group(client.all_nodes, node_states)
+        nodes = largest_agreeing_node_group(client.direct_node_client, node_states)
         orders = await audit.read_orders(
             nodes,
             self._shop,
-            self._accounts,
+            self._customer_by_account,
             (self._first_audited_block, height),
             self._initial_order_count,
         )
         escrow_wei = await audit.read_escrow_balance(nodes, self._shop, height)
-        lowest = await audit.read_catalogue(nodes, self._shop, height)
-        return Audit(
+        min_stock = await audit.read_catalogue(nodes, self._shop, height)
+        return AuditSnapshot(
             orders,
             held=escrow_wei - self._initial_escrow_wei,
-            stock_taken=self._initial_stock - self._shop.stock,
-            stock_lowest=lowest,
+            stock_taken=self._initial_stock - self._shop.total_stock,
+            stock_lowest=min_stock,
             witnesses=node_states,
         )
 
 
 @dataclass(frozen=True, slots=True)
-class SetupContext:
+class CustomerSetupContext:
     """The nodes, block watcher and contract needed to set up customers."""
 
-    nodes: NodeClient
+    node_client: NodeClient
     block_watcher: BlockWatcher
     shop: ShopContract
 
 
 async def fund_customers(
-    chain: SetupContext,
+    chain: CustomerSetupContext,
     funders: list[Account],
     wallets: Wallets,
     fees: Fees,
     progress: ProgressCallback,
 ) -> None:
     """Send money to every customer, from the funded accounts in turn."""
-    needs = dict.fromkeys(wallets.accounts, USER_BALANCE_WEI)
-    await FundingAccounts(chain.nodes, chain.block_watcher, funders).top_up(
-        needs, fees, progress
+    budgets = dict.fromkeys(wallets.accounts, USER_BALANCE_WEI)
+    await FundingAccounts(chain.node_client, chain.block_watcher, funders).top_up(
+        budgets, fees, progress
     )
 
 
-async def set_profiles(
-    chain: SetupContext, wallets: Wallets, progress: ProgressCallback
+async def set_customer_delivery_addresses(
+    chain: CustomerSetupContext, wallets: Wallets, progress: ProgressCallback
 ) -> None:
     """Set a delivery address for every customer."""
     account = wallets.accounts[0]
     call = chain.shop.build_set_profile_call(fake_encrypted_address(0, 0))
     await _estimate_gas_limit(chain, "set_profile", account, call)
-    signed = [
-        wallets.sign_next(
+    transactions = [
+        wallets.sign_with_next_nonce(
             number, chain.shop.build_set_profile_call(fake_encrypted_address(number, 0))
         )
         for number in range(len(wallets.accounts))
     ]
-    await send_all_transactions(chain, signed, "addresses set", progress)
+    await send_all_transactions(chain, transactions, "addresses set", progress)
 
 
 def find_first_order_step(plan: Sequence[Session]) -> tuple[Session, int] | None:
     """Return the session and step index of a plan's first order, or None."""
     for session in plan:
-        for position, step in enumerate(session.steps):
+        for step_index, step in enumerate(session.steps):
             if step.operation == "place_order":
-                return session, position
+                return session, step_index
     return None
 
 
 async def estimate_order_gas(
-    chain: SetupContext, account: Account, call: TransactionCall
+    chain: CustomerSetupContext, account: Account, call: TransactionCall
 ) -> None:
     """Estimate the gas limit of an order on this chain."""
     await _estimate_gas_limit(chain, "place", account, call)
 
 
 async def _estimate_gas_limit(
-    chain: SetupContext, function: str, account: Account, call: TransactionCall
+    context: CustomerSetupContext,
+    function: str,
+    account: Account,
+    call: TransactionCall,
 ) -> None:
-    used = await estimate_gas(chain.nodes, account, call)
-    chain.shop.gas[function] = int(used * GAS_LIMIT_MARGIN_FACTOR)
+    gas_used = await estimate_gas(context.node_client, account, call)
+    context.shop.gas_limit_by_function[function] = int(
+        gas_used * GAS_LIMIT_MARGIN_FACTOR
+    )
 
 
 async def send_all_transactions(
-    chain: SetupContext,
+    chain: CustomerSetupContext,
     transactions: Sequence[SignedTransaction],
     what: str,
     progress: ProgressCallback,
 ) -> None:
     """Send transactions and wait until every node has them in a final block."""
     await send_transactions(
-        chain.nodes, chain.block_watcher, transactions, what, progress
+        chain.node_client, chain.block_watcher, transactions, what, progress
     )

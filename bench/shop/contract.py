@@ -23,12 +23,12 @@ from chandlery.bench.clients.state import read_block_hashes, read_logs
 from chandlery.bench.clients.wallets import TransactionCall
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.samples import ReplicaState, StoredOrder
-from chandlery.bench.shop.data import Design, fake_encrypted_address
+from chandlery.bench.shop.data import CandleDesign, fake_encrypted_address
 from chandlery.bench.workload.schedule import Session
 from chandlery.shop_contract.artifact import (
-    STATUS_BY_INDEX,
+    ORDER_STATUS_BY_INDEX,
     decode_event,
-    decode_result,
+    decode_return_value,
     encode_call,
     event_topic,
 )
@@ -51,13 +51,15 @@ ORDER_TOTAL_HEX_SLICE = slice(2 + 4 * 64, 2 + 5 * 64)
 
 
 class ShopContract:
-    """The deployed shop contract. `gas` maps function names to their gas limits."""
+    """The deployed shop contract. `gas_limit_by_function` maps function names to their
+    gas limits.
+    """
 
     def __init__(self, address: str) -> None:
         self.address = address
         self._address_bytes = to_canonical_address(address)
-        self.designs: list[Design] = []
-        self.catalogue_view_call = self.view(
+        self.candle_designs: list[CandleDesign] = []
+        self.catalogue_view_call = self.build_view_call(
             "catalogue"
         )  # the call that reads the product options
         self.stock_view_calls: list[
@@ -65,10 +67,10 @@ class ShopContract:
         ] = []  # the calls that read all prices and stock
         # The batch of all calls needed to display the catalogue.
         self.catalogue_request_batch = PreparedBatch([self.catalogue_view_call])
-        self.stock = 0
-        self.gas = {"place": 1_000_000, "set_profile": 300_000}
+        self.total_stock = 0
+        self.gas_limit_by_function = {"place": 1_000_000, "set_profile": 300_000}
 
-    def view(self, function: str, *arguments: object) -> ViewFunctionCall:
+    def build_view_call(self, function: str, *arguments: object) -> ViewFunctionCall:
         """Build the eth_call request for a read-only contract function."""
         data = "0x" + encode_call(function, *arguments).hex()
         return "eth_call", ({"to": self.address, "data": data}, "latest")
@@ -89,7 +91,7 @@ class ShopContract:
                 f"the contract at {self.address} does not answer {function}: {result}; "
                 "is the shop deployed there?"
             )
-        return decode_result(function, bytes.fromhex(result[2:]))
+        return decode_return_value(function, bytes.fromhex(result[2:]))
 
     def update_catalogue(
         self, shelves: Sequence[list[dict[str, int]]], scents: int
@@ -100,20 +102,20 @@ class ShopContract:
         `shelves` holds one result of the contract function `shelf` for each candle
         shape.
         """
-        self.designs = [
-            Design(shape, index // scents, index % scents, sku["price"])
-            for shape, shelf in enumerate(shelves)
-            for index, sku in enumerate(shelf)
+        self.candle_designs = [
+            CandleDesign(shape, index // scents, index % scents, sku["price"])
+            for shape, skus in enumerate(shelves)
+            for index, sku in enumerate(skus)
             if sku["price"] > 0
         ]
         self.stock_view_calls = [
-            self.view("shelf", shape) for shape in range(len(shelves))
+            self.build_view_call("shelf", shape) for shape in range(len(shelves))
         ]
         self.catalogue_request_batch = PreparedBatch(
             [self.catalogue_view_call, *self.stock_view_calls]
         )
-        stocks = [sku["stock"] for shelf in shelves for sku in shelf]
-        self.stock = sum(stocks)
+        stocks = [sku["stock"] for skus in shelves for sku in skus]
+        self.total_stock = sum(stocks)
         return min(stocks, default=0)
 
     def build_call_for_step(self, session: Session, position: int) -> TransactionCall:
@@ -123,22 +125,26 @@ class ShopContract:
             return self.build_set_profile_call(
                 fake_encrypted_address(session.number, position + 1)
             )
-        design = self.designs[step.design]
+        design = self.candle_designs[step.catalogue_index]
         words = design.shape, design.size, design.scent, step.quantity, design.price
-        chosen = b"".join([word.to_bytes(32) for word in words])
+        encoded_args = b"".join([word.to_bytes(32) for word in words])
         data = (
             PLACE_ORDER_CALL_TEMPLATE[:4]
-            + chosen
-            + bytes.fromhex(step.reference)
+            + encoded_args
+            + bytes.fromhex(step.idempotency_key)
             + PLACE_ORDER_CALL_TEMPLATE[-64:]
         )
         value = design.price * step.quantity
-        return TransactionCall(self._address_bytes, value, data, self.gas["place"])
+        return TransactionCall(
+            self._address_bytes, value, data, self.gas_limit_by_function["place"]
+        )
 
     def build_set_profile_call(self, envelope: bytes) -> TransactionCall:
         """Return the contract call that sets the caller's delivery address."""
         data = encode_call("set_profile", envelope)
-        return TransactionCall(self._address_bytes, 0, data, self.gas["set_profile"])
+        return TransactionCall(
+            self._address_bytes, 0, data, self.gas_limit_by_function["set_profile"]
+        )
 
     def order_placed_filter(self, first: int, last: int) -> dict[str, Any]:
         """Return the log filter for OrderPlaced events in a range of blocks."""
@@ -173,11 +179,11 @@ def order_from_logs(logs: Sequence[dict[str, Any]]) -> tuple[int, int] | None:
 
 def order_status_name(number: int) -> str:
     """Return the name of an order status."""
-    status = STATUS_BY_INDEX[number]
+    status = ORDER_STATUS_BY_INDEX[number]
     return "none" if status is None else status.value
 
 
-async def read_height(nodes: NodeClient, seen: int = 0) -> int:
+async def read_highest_block_number(nodes: NodeClient, seen: int = 0) -> int:
     """Return the highest height that any node reports, and at least `seen`."""
     return await newest_height(nodes, seen)
 
@@ -194,47 +200,51 @@ async def read_orders(
     `before` is the number of orders that precede the range. Raises BenchError if the
     events disagree with the contract's own count.
     """
-    since, height = blocks
+    first_block, height = blocks
     logs = await read_logs(
-        nodes, shop.order_placed_filter(since, height), since, height
+        nodes, shop.order_placed_filter(first_block, height), first_block, height
     )
-    placed = [event for log in logs if (event := decode_order_placed(log)) is not None]
-    at = hex(height)
+    events = [event for log in logs if (event := decode_order_placed(log)) is not None]
+    block_tag = hex(height)
     count = await count_orders(nodes, shop, height)
-    if count - before != len(placed):
+    if count - before != len(events):
         raise BenchError(
-            f"the contract counts {count - before} orders, its log {len(placed)}"
+            f"the contract counts {count - before} orders, its log {len(events)}"
         )
-    stored = []
-    for first in range(before + 1, count + 1, ORDERS_PER_PAGE):
-        result = await _call_view(nodes, shop, "orders", first, ORDERS_PER_PAGE, at=at)
-        stored += shop.decode_result("orders", result)
+    orders = []
+    for first_id in range(before + 1, count + 1, ORDERS_PER_PAGE):
+        result = await _call_view(
+            nodes, shop, "orders", first_id, ORDERS_PER_PAGE, at=block_tag
+        )
+        orders += shop.decode_result("orders", result)
     return tuple(
-        _stored_order(event, order, customers)
-        for event, order in zip(placed, stored, strict=True)
+        _order_from_event_and_storage(event, order, customers)
+        for event, order in zip(events, orders, strict=True)
     )
 
 
 async def count_orders(nodes: NodeClient, shop: ShopContract, height: int) -> int:
     """Return the contract's total number of orders at a height."""
-    view = await _call_view(nodes, shop, "order_count", at=hex(height))
-    count: int = shop.decode_result("order_count", view)
+    result = await _call_view(nodes, shop, "order_count", at=hex(height))
+    count: int = shop.decode_result("order_count", result)
     return count
 
 
-def _stored_order(
+def _order_from_event_and_storage(
     event: dict[str, Any], order: dict[str, Any], customers: dict[str, int]
 ) -> StoredOrder:
     """Combine an order's OrderPlaced event with its record in contract storage. If the
     two disagree, the amount is set to -1, so that the later check of amounts fails.
     """
-    agree = event["total"] == order["total"] and event["buyer"] == order["buyer"]
+    is_consistent = (
+        event["total"] == order["total"] and event["buyer"] == order["buyer"]
+    )
     return StoredOrder(
         order=str(event["order_id"]),
         reference=event["reference"].hex(),
         customer=customers.get(event["buyer"].lower(), -1),
         status=order_status_name(order["status"]),
-        amount=event["total"] if agree else -1,
+        amount=event["total"] if is_consistent else -1,
         quantity=order["quantity"],
     )
 
@@ -243,13 +253,15 @@ async def read_escrow_balance(
     nodes: NodeClient, shop: ShopContract, height: int
 ) -> int:
     """Return the contract's balance minus its pending refunds and payouts."""
-    at = hex(height)
-    balance = int(await nodes.call_any_node("eth_getBalance", shop.address, at), 16)
+    block_tag = hex(height)
+    balance = int(
+        await nodes.call_any_node("eth_getBalance", shop.address, block_tag), 16
+    )
     owed: int = shop.decode_result(
-        "owed_total", await _call_view(nodes, shop, "owed_total", at=at)
+        "owed_total", await _call_view(nodes, shop, "owed_total", at=block_tag)
     )
     escrowed: int = shop.decode_result(
-        "escrowed", await _call_view(nodes, shop, "escrowed", at=at)
+        "escrowed", await _call_view(nodes, shop, "escrowed", at=block_tag)
     )
     if escrowed > balance - owed:
         raise BenchError(f"escrow {escrowed} exceeds balance {balance} less {owed}")
@@ -262,17 +274,17 @@ async def read_catalogue(
     """Refresh the designs and stock at a height (by default the latest), and return the
     lowest stock.
     """
-    at = "latest" if height is None else hex(height)
-    names = shop.decode_result(
-        "catalogue", await _call_view(nodes, shop, "catalogue", at=at)
+    block_tag = "latest" if height is None else hex(height)
+    catalogue = shop.decode_result(
+        "catalogue", await _call_view(nodes, shop, "catalogue", at=block_tag)
     )
-    shelves = [
+    skus_by_shape = [
         shop.decode_result(
-            "shelf", await _call_view(nodes, shop, "shelf", shape, at=at)
+            "shelf", await _call_view(nodes, shop, "shelf", shape, at=block_tag)
         )
-        for shape in range(len(names["shapes"]))
+        for shape in range(len(catalogue["shapes"]))
     ]
-    return shop.update_catalogue(shelves, len(names["scents"]))
+    return shop.update_catalogue(skus_by_shape, len(catalogue["scents"]))
 
 
 async def read_node_states(
@@ -280,12 +292,12 @@ async def read_node_states(
 ) -> tuple[ReplicaState, ...]:
     """Return each node's block hash and order count at one height."""
 
-    async def count(node: int) -> int:
-        method, (call, _) = shop.view("order_count")
+    async def count_on_node(node: int) -> int:
+        method, (call, _) = shop.build_view_call("order_count")
         result = await nodes.call(node, method, call, hex(height))
         return int(shop.decode_result("order_count", result))
 
-    return await read_block_hashes(nodes, components, height, count)
+    return await read_block_hashes(nodes, components, height, count_on_node)
 
 
 async def _call_view(
@@ -295,5 +307,5 @@ async def _call_view(
     *arguments: object,
     at: str = "latest",
 ) -> Any:
-    method, (call, _) = shop.view(function, *arguments)
+    method, (call, _) = shop.build_view_call(function, *arguments)
     return await nodes.call_any_node(method, call, at)

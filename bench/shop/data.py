@@ -22,7 +22,7 @@ def fake_encrypted_address(session: int, version: int) -> bytes:
 
 
 @dataclass(frozen=True, slots=True)
-class Design:
+class CandleDesign:
     """A candle design on sale: its shape, size and scent, and its unit price."""
 
     shape: int
@@ -31,15 +31,15 @@ class Design:
     price: int
 
 
-def setup_result(designs: Sequence[Design]) -> SetupResult:
+def setup_result_from_designs(designs: Sequence[CandleDesign]) -> SetupResult:
     """Return the result of the shop's setup: the designs that sessions choose from."""
     return SetupResult(tuple(asdict(design) for design in designs))
 
 
-def check_same_catalogue(designs: Sequence[Design], setup: SetupResult) -> None:
+def check_same_catalogue(designs: Sequence[CandleDesign], setup: SetupResult) -> None:
     """Raise BenchError if a generator sees another catalogue than the setup did."""
-    if len(designs) != setup.item_count:
+    if len(designs) != setup.catalogue_size:
         raise BenchError(
-            f"the catalogue has {len(designs)} designs here and {setup.item_count} "
+            f"the catalogue has {len(designs)} designs here and {setup.catalogue_size} "
             "there: is this the same target?"
         )

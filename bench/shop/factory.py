@@ -4,14 +4,14 @@ from pathlib import Path
 
 from chandlery.bench.clients.interface import Adapter
 from chandlery.bench.errors import BenchError
-from chandlery.bench.results.descriptor import FOLLOWER, Descriptor
+from chandlery.bench.results.descriptor import FOLLOWER, TargetDescriptor
 from chandlery.bench.shop.central import CentralAdapter
 from chandlery.bench.shop.synthetic import SyntheticAdapter
 from chandlery.common.documents import read_json
 
 
 def shop_adapter(
-    descriptor: Descriptor, folder: Path, client: str, asks_first: bool
+    descriptor: TargetDescriptor, folder: Path, client: str, asks_first: bool
 ) -> Adapter:
     """Return the shop's adapter for the kind of target that the descriptor names."""
     if descriptor.rung == "synthetic":
@@ -19,7 +19,7 @@ def shop_adapter(
     if descriptor.world == "central":
         return CentralAdapter(descriptor, folder, client, asks_first)
     # These imports are deferred because the signing libraries load slowly.
-    from chandlery.bench.clients.chain import read_gateway
+    from chandlery.bench.clients.chain import read_gateway_file
     from chandlery.bench.clients.funds import account_seed
     from chandlery.bench.clients.transactions import read_funders
     from chandlery.bench.shop.chain import ChainAdapter
@@ -33,10 +33,10 @@ def shop_adapter(
         # from that account could cause nonce conflicts with the owner's transactions.
         read_funders(folder / "accounts.json")[1:],
         client,
-        read_gateway(folder),
+        read_gateway_file(folder),
         asks_first,
         descriptor.limits,
-        [part.name for part in descriptor.components if part.role == FOLLOWER],
+        [c.name for c in descriptor.components if c.role == FOLLOWER],
         account_seed(folder),
     )
 

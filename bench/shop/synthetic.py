@@ -6,10 +6,10 @@ from typing import Any
 
 from chandlery.bench.clients.interface import (
     AttemptResult,
+    CustomerShard,
     ProgressCallback,
     RequestError,
     SetupResult,
-    Shard,
 )
 from chandlery.bench.clients.service import ServiceClient
 from chandlery.bench.harness.definition import read, write
@@ -18,9 +18,13 @@ from chandlery.bench.harness.service import (
     ServiceWorkload,
     ServiceWorkloadAdapter,
 )
-from chandlery.bench.results.descriptor import Descriptor
-from chandlery.bench.results.samples import Audit, Outcome, StoredOrder
-from chandlery.bench.shop.data import Design, check_same_catalogue, setup_result
+from chandlery.bench.results.descriptor import TargetDescriptor
+from chandlery.bench.results.samples import AuditSnapshot, RequestOutcome, StoredOrder
+from chandlery.bench.shop.data import (
+    CandleDesign,
+    check_same_catalogue,
+    setup_result_from_designs,
+)
 from chandlery.bench.workload.schedule import Session
 
 
@@ -33,42 +37,46 @@ class SyntheticShop(ServiceWorkload):
     @read
     async def browse(self, user: ServiceUser) -> None:
         """Read the catalogue."""
-        await _successful_body(user, "GET", "/catalogue")
+        await _fetch_json_or_raise(user, "GET", "/catalogue")
 
     @write
     async def place_order(self, user: ServiceUser) -> AttemptResult:
         """Place an order."""
         operation = user.operation
         body = {
-            "reference": operation.key,
+            "reference": operation.idempotency_key,
             "customer": f"{self.account_name_prefix}{operation.session.customer}",
             "quantity": operation.step.quantity,
         }
-        order = await _successful_body(user, "POST", "/orders", body)
-        return AttemptResult(Outcome.OK, order=order["id"], amount=order["amount"])
+        order = await _fetch_json_or_raise(user, "POST", "/orders", body)
+        return AttemptResult(
+            RequestOutcome.OK, order_id=order["id"], order_amount=order["amount"]
+        )
 
     @read
     async def track(self, user: ServiceUser) -> None:
         """Read the order that the session has placed."""
-        await _successful_body(user, "GET", f"/orders/{user.operation.order}")
+        await _fetch_json_or_raise(user, "GET", f"/orders/{user.operation.order_id}")
 
     @read
     async def read_profile(self, user: ServiceUser) -> None:
         """Read a profile."""
-        await _successful_body(user, "GET", "/profile")
+        await _fetch_json_or_raise(user, "GET", "/profile")
 
     @write(audit=False)
     async def change_address(self, user: ServiceUser) -> None:
         """Store a profile."""
-        await _successful_body(user, "PUT", "/profile", {})
+        await _fetch_json_or_raise(user, "PUT", "/profile", {})
 
 
-async def _successful_body(
+async def _fetch_json_or_raise(
     user: ServiceUser, method: str, path: str, body: object = None
 ) -> Any:
     reply = await user.send(method, path, body)
     if reply.status >= 300:
-        raise RequestError(AttemptResult(Outcome.FAILED, error=reply.reason))
+        raise RequestError(
+            AttemptResult(RequestOutcome.FAILED, error=reply.error_reason)
+        )
     return reply.body
 
 
@@ -77,9 +85,9 @@ class SyntheticAdapter(ServiceWorkloadAdapter):
 
     workload: SyntheticShop
 
-    def __init__(self, descriptor: Descriptor, client: str) -> None:
+    def __init__(self, descriptor: TargetDescriptor, client: str) -> None:
         super().__init__(SyntheticShop(), ServiceClient(descriptor, client, {}))
-        self._http = self.client.http
+        self._http = self.client.http_client
         self._initial_order_count = 0
 
     async def open(self) -> None:
@@ -92,39 +100,41 @@ class SyntheticAdapter(ServiceWorkloadAdapter):
         self, users: int, progress: ProgressCallback, earlier: SetupResult | None = None
     ) -> SetupResult:
         """Read the catalogue."""
-        return setup_result(await self.catalogue())
+        return setup_result_from_designs(await self.catalogue())
 
-    async def join(self, setup: SetupResult, shard: Shard) -> None:
+    async def adopt_setup_result(
+        self, setup: SetupResult, shard: CustomerShard
+    ) -> None:
         """Read the catalogue in another load generator."""
         self.shard = shard
         check_same_catalogue(await self.catalogue(), setup)
 
-    async def catalogue(self) -> Sequence[Design]:
+    async def catalogue(self) -> Sequence[CandleDesign]:
         """Return the synthetic designs, which all have the same price."""
         body = (await self._http.request("GET", "/catalogue")).body
-        return [Design(0, 0, n, body["price"]) for n in range(body["designs"])]
+        return [CandleDesign(0, 0, n, body["price"]) for n in range(body["designs"])]
 
     async def provision(
         self, plan: Sequence[Session], customers: int, progress: ProgressCallback
     ) -> dict[str, float]:
         """Give each customer an account name, which `audit` uses to match orders."""
-        self._accounts = {
+        self._customer_by_account = {
             f"{self.workload.account_name_prefix}{n}": n for n in range(customers)
         }
         return {}
 
-    async def audit(self) -> Audit:
+    async def audit(self) -> AuditSnapshot:
         """Read every order back."""
         body = (await self._http.request("GET", "/audit")).body
         orders = tuple(
             StoredOrder(
                 order=order["id"],
                 reference=order["reference"],
-                customer=self._accounts.get(order["customer"], -1),
+                customer=self._customer_by_account.get(order["customer"], -1),
                 status=order["status"],
                 amount=order["amount"],
                 quantity=order["quantity"],
             )
             for order in body["orders"][self._initial_order_count :]
         )
-        return Audit(orders, held=None, stock_taken=None, stock_lowest=None)
+        return AuditSnapshot(orders, held=None, stock_taken=None, stock_lowest=None)

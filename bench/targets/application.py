@@ -14,86 +14,89 @@ from contextlib import suppress
 from pathlib import Path
 
 from chandlery.bench.errors import BenchError
-from chandlery.bench.workload.profile import Application
+from chandlery.bench.workload.profile import UserApplication
 from chandlery.common.documents import UnreadableInputError, read_json
 from chandlery.common.redaction import REDACTED
 
-SERVICE_OPTION = "--service="
+SERVICE_COMMAND_OPTION_PREFIX = "--service="
 SERVICE_START_TIMEOUT_S = 60.0
 """Seconds that a topology allows each copy of a service for its start."""
 WEB_ROLES = ("web", "server")
-LOG_BYTES_MAX = 4 << 20  # Only this much of the end of each log is kept.
-FOLDER_MB_MAX = 200
-FOLDER_FILES_MAX = 100_000
+SAVED_SERVICE_LOG_BYTES_MAX = 4 << 20  # Only this much of the end of each log is kept.
+SERVICE_FOLDER_MB_MAX = 200
+SERVICE_FOLDER_FILES_MAX = 100_000
 SKIPPED_PATH_NAMES = (
     *(".git", "__pycache__", ".mypy_cache", ".ruff_cache"),
     *(".ssh", ".gnupg", ".aws", ".kube"),
 )
-SKIP_MARKER_FILES = (
+SKIPPED_FOLDER_MARKER_FILES = (
     ("pyvenv.cfg",),  # a virtual environment
     ("rung.json",),  # a topology, with its passwords
     ("descriptor.json", "genesis.json"),  # a network, with its keys
     ("manifest.json", "scenario.toml"),  # a run, with its targets' credentials
 )
 """A folder that contains all files of one group is not copied to a cluster."""
-START_ERROR_PATTERN = re.compile(
+SERVICE_START_ERROR_PATTERN = re.compile(
     r"(\w+: the service at [^\n;]*); log [^\n]*:\n(.*)", re.DOTALL
 )
 
 
-def service_options(application: Application, folder: str = "") -> list[str]:
+def service_options(application: UserApplication, folder: str = "") -> list[str]:
     """Return the options of `central up` that run the service, by default in the
     application's own folder.
     """
     return [
-        SERVICE_OPTION + shlex.join(application.command),
+        SERVICE_COMMAND_OPTION_PREFIX + shlex.join(application.command),
         f"--service-dir={folder or application.folder.absolute()}",
         f"--service-health={application.health_path}",
     ]
 
 
-def parse_start_error(output: str) -> str | None:
+def parse_service_start_error(output: str) -> str | None:
     """Return why the service did not start, given the output of `central up`. Return
     None if the service is not the cause.
     """
-    match = START_ERROR_PATTERN.search(output)
+    match = SERVICE_START_ERROR_PATTERN.search(output)
     return match and f"{match[1]}. Its last output:\n{match[2].strip()}"
 
 
-def save_service_logs(home: Path, names: list[str], log_folder: Path) -> None:
+def save_service_logs(target_dir: Path, names: list[str], log_folder: Path) -> None:
     """Append the logs of these app servers to files in `log_folder`, without the
-    topology's passwords. `home` is the topology's directory.
+    topology's passwords. `target_dir` is the topology's directory.
     """
     try:
-        secrets = read_json(home / "secrets.json").values()
+        secrets = read_json(target_dir / "secrets.json").values()
     except UnreadableInputError:
         return  # The topology failed before it started anything.
     for name in names:
         with suppress(FileNotFoundError):
-            content = (home / "logs" / f"{name}.log").read_bytes()
+            content = (target_dir / "logs" / f"{name}.log").read_bytes()
             for secret in secrets:
                 content = content.replace(secret.encode(), REDACTED.encode())
             with (log_folder / f"service-{name}.log").open("ab") as log:
-                log.write(content[-LOG_BYTES_MAX:])
+                log.write(content[-SAVED_SERVICE_LOG_BYTES_MAX:])
 
 
 def service_files(folder: Path, private_files: Collection[Path] = ()) -> list[Path]:
     """List the files that a cluster's hosts receive. Raises BenchError if they exceed
     a limit, or if a link leaves the folder.
     """
-    private = {os.path.realpath(path) for path in private_files}
+    private_paths = {os.path.realpath(path) for path in private_files}
     paths: list[Path] = []
     size = 0
     for path in _walk_service_folder(folder):
-        if private and os.path.realpath(path) in private:
+        if private_paths and os.path.realpath(path) in private_paths:
             continue
         paths.append(path)
         size += path.lstat().st_size
-        if size > FOLDER_MB_MAX * 10**6 or len(paths) > FOLDER_FILES_MAX:
+        if (
+            size > SERVICE_FOLDER_MB_MAX * 10**6
+            or len(paths) > SERVICE_FOLDER_FILES_MAX
+        ):
             raise BenchError(
                 f"{folder} is copied to the cluster's hosts, but has more than "
-                f"{FOLDER_MB_MAX} MB or {FOLDER_FILES_MAX:,} files; move the workload "
-                "and the service to a folder of their own"
+                f"{SERVICE_FOLDER_MB_MAX} MB or {SERVICE_FOLDER_FILES_MAX:,} files; "
+                "move the workload and the service to a folder of their own"
             )
         if path.is_symlink() and (
             path.readlink().is_absolute()
@@ -122,7 +125,10 @@ def _is_path_skipped(path: Path) -> bool:
         return True  # Any other folder of that name may be part of the service.
     return path.name in SKIPPED_PATH_NAMES or (
         path.is_dir()
-        and any(all((path / n).exists() for n in names) for names in SKIP_MARKER_FILES)
+        and any(
+            all((path / n).exists() for n in names)
+            for names in SKIPPED_FOLDER_MARKER_FILES
+        )
     )
 
 
@@ -147,11 +153,11 @@ def unpack_service(content: bytes, folder: Path) -> None:
         archive.extractall(folder)
 
 
-def required_executable(application: Application) -> str | None:
+def executable_required_by_service(application: UserApplication) -> str | None:
     """Return the program that a host must have in order to run the service. Return None
     if the program is Python, or comes with the service's folder.
     """
-    arguments = (word for word in application.command if not re.match(r"\w+=", word))
+    arguments = (arg for arg in application.command if not re.match(r"\w+=", arg))
     program = next(arguments, "python")
     if program in ("python", "python3"):
         return None

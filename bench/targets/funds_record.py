@@ -16,7 +16,7 @@ from typing import IO, Any
 
 from chandlery.common.documents import UnreadableInputError, read_json, write_json
 
-VERSION = 1
+RECORD_FORMAT_VERSION = 1
 
 
 @dataclass(slots=True)
@@ -37,20 +37,20 @@ class FundsRecord:
     accounts: int
     funders: dict[str, str]
     shop: str = ""
-    version: int = VERSION
+    version: int = RECORD_FORMAT_VERSION
 
 
-def records_folder() -> Path:
+def funds_records_folder() -> Path:
     """Return the per-user folder of the records, which may not exist yet."""
     base = os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state"
     return Path(base) / "chandlery" / "funds"
 
 
-class RecordFile:
+class FundsRecordFile:
     """The file of one record. Creating this object locks it, or raises OSError."""
 
     def __init__(self, salt: str) -> None:
-        self.path = records_folder() / f"{salt}.json"
+        self.path = funds_records_folder() / f"{salt}.json"
         self.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         # The record itself is replaced on every save, so another file holds the lock.
         self._lock: IO[Any] = self.path.with_suffix(".lock").open("w")
@@ -64,11 +64,11 @@ class RecordFile:
         """Write the record atomically and durably."""
         write_json(self.path, asdict(record))
         for path in (self.path, self.path.parent):
-            descriptor = os.open(path, os.O_RDONLY)
+            fd = os.open(path, os.O_RDONLY)
             try:
-                os.fsync(descriptor)
+                os.fsync(fd)
             finally:
-                os.close(descriptor)
+                os.close(fd)
 
     def close(self, is_settled: bool) -> None:
         """Release the lock, and delete the record if its funds are back."""
@@ -79,16 +79,16 @@ class RecordFile:
         self._lock.close()
 
 
-def abandoned_records() -> Iterator[tuple[RecordFile, FundsRecord | str]]:
+def abandoned_funds_records() -> Iterator[tuple[FundsRecordFile, FundsRecord | str]]:
     """Yield the locked file of each record whose run has ended, with the record or the
     reason why it is unreadable. The caller closes the file.
     """
     paths: list[Path] = []
     with suppress(OSError):
-        paths = sorted(records_folder().glob("[0-9a-f]*.json"))
+        paths = sorted(funds_records_folder().glob("[0-9a-f]*.json"))
     for path in paths:
         try:
-            file = RecordFile(path.stem)
+            file = FundsRecordFile(path.stem)
         except OSError:
             continue  # Its run is alive.
         if not path.exists():

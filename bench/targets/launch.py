@@ -34,73 +34,77 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
-from chandlery.bench.clients.control import Control, ControlError, primary_locator
+from chandlery.bench.clients.control import (
+    ControlError,
+    SupervisorClient,
+    primary_locator,
+)
 from chandlery.bench.clients.http import HttpClient, RequestFailed
 from chandlery.bench.clients.nodes import NodeClient, RpcRefusal
 from chandlery.bench.errors import BenchError
 from chandlery.bench.faults.cgroups import Cgroups, why_no_cgroups
 from chandlery.bench.faults.devices import (
     ClockShifter,
-    SmallDisk,
-    why_no_clock_shift,
+    FillableTmpfsDisk,
+    why_no_preload_library,
     why_no_tmpfs,
 )
 from chandlery.bench.faults.equipment import FaultTools, LinkRelays
 from chandlery.bench.results.descriptor import (
-    FAILURE_DETECTION_KEY,
+    DETECTION_TIMEOUTS_KEY,
     PRIMARY,
-    Descriptor,
+    TargetDescriptor,
     load_descriptor,
 )
 from chandlery.bench.targets.application import (
-    SERVICE_OPTION,
+    SERVICE_COMMAND_OPTION_PREFIX,
     SERVICE_START_TIMEOUT_S,
     WEB_ROLES,
-    parse_start_error,
+    parse_service_start_error,
     save_service_logs,
     service_options,
 )
 from chandlery.bench.targets.spec import (
     PROVEN_READS_OPTION,
     TargetSpec,
-    components_of,
     parse_target,
+    target_roles_by_component,
 )
 from chandlery.bench.workload.fault_kinds import (
-    CGROUP_KINDS,
+    FAULT_KINDS_USING_CGROUPS,
     InjectionTool,
-    fault_kinds_requiring_tools,
-    fault_kinds_using_tools,
+    fault_kinds_injectable_by,
+    fault_kinds_injectable_only_by,
 )
 from chandlery.bench.workload.scenario import Scenario
 from chandlery.common.documents import UnreadableInputError, parse_json, read_json
-from chandlery.common.endpoints import ENDPOINT_ENV_VAR
-from chandlery.common.install_info import RUN_MODULE_COMMAND
-from chandlery.common.ports import LOOPBACK, free_ports
+from chandlery.common.endpoints import NODE_URL_ENV_VAR
+from chandlery.common.install_info import RUN_PYTHON_MODULE_ARGV
+from chandlery.common.ports import LOOPBACK_HOST, find_free_ports
 
 if TYPE_CHECKING:
     from chandlery.bench.faults.distances import SiteNetwork
     from chandlery.bench.workload.sites import Site
 
-START_TIMEOUT_S = 120.0
-PROBE_TIMEOUT_S = 2.0
-POLL_INTERVAL_S = 0.1
+TARGET_START_TIMEOUT_S = 120.0
+TCP_CONNECT_TIMEOUT_S = 2.0
+READINESS_POLL_INTERVAL_S = 0.1
 LISTENING_URL_PATTERN = re.compile(r"^(http://127\.0\.0\.1:[0-9]+)$", re.MULTILINE)
 # Maximum length of the temporary folder's path. A Unix socket path may have 107 bytes,
 # and the path of HAProxy's socket adds up to 66 bytes to the folder's path.
-TEMP_PATH_BYTES_MAX = 40
-INIT_TIMEOUT_S = 90.0
+TEMP_ROOT_PATH_BYTES_MAX = 40
+NETWORK_INIT_TIMEOUT_S = 90.0
 # Matches a peer in the [p2p] section of node.toml: "0x<address>@host:port".
-PEER_PATTERN = re.compile(r'"(0x[0-9a-fA-F]{40})@([^:"]+):(\d+)"')
+PEER_ADDRESS_PATTERN = re.compile(r'"(0x[0-9a-fA-F]{40})@([^:"]+):(\d+)"')
 DEPLOY_TIMEOUT_S = 90.0
 COPY_ORDERS_TIMEOUT_S = 90.0
-STOREFRONT_TIMEOUT_S = 120.0
+STOREFRONT_SETUP_TIMEOUT_S = 120.0
 ACCOUNTS_FILE = "accounts.json"
-SHOP_FILE = "shop.json"
-STOP_TIMEOUT_S = 30.0
+SHOP_DEPLOYMENT_FILE = "shop.json"
+SIGTERM_GRACE_PERIOD_S = 30.0
 PR_SET_PDEATHSIG = 1
-OUTPUT_LINES_SHOWN = 12
-OUTPUT_CHARS_MAX = 400
+LOG_TAIL_LINES_MAX = 12
+LOG_TAIL_CHARS_MAX = 400
 _LIBC = ctypes.CDLL(None, use_errno=True) if sys.platform == "linux" else None
 
 
@@ -110,18 +114,18 @@ class RunningTarget:
 
     `folder` holds the files that its clients need, such as credentials. `fault_tools`
     holds the fault-injection tools. `site_network` emulates the delays between its
-    geographic sites. Each trial runs within `trial_context`, which checks and returns
-    the funds on a chain that belongs to the user.
+    geographic sites. Each trial runs within `make_trial_funding_context`, which checks
+    and returns the funds on a chain that belongs to the user.
     """
 
     name: str
-    descriptor: Descriptor
+    descriptor: TargetDescriptor
     folder: Path
     fault_tools: FaultTools = field(default_factory=FaultTools)
     site_network: "SiteNetwork | None" = None
-    trial_context: Callable[[Scenario], AbstractAsyncContextManager[None]] = (
-        lambda scenario: nullcontext()
-    )
+    make_trial_funding_context: Callable[
+        [Scenario], AbstractAsyncContextManager[None]
+    ] = lambda scenario: nullcontext()
 
 
 class Launcher:
@@ -150,71 +154,87 @@ class Launcher:
         self._site_network: SiteNetwork | None = None
         # The configuration of a synthetic target, as JSON.
         self._synthetic_settings = truth
-        self._folder = short_temp_folder(f"chandlery-{self.spec.text[:12]}-")
+        self._temp_folder = short_temp_folder(f"chandlery-{self.spec.text[:12]}-")
         # Let other users enter the folder. Servers that refuse to run as root are
         # started as another user.
-        self._folder.chmod(0o711)
+        self._temp_folder.chmod(0o711)
         self._log_folder = log_folder
         self._fault_kinds = faults
-        cuts_links = not {*CGROUP_KINDS}.isdisjoint(faults)
-        self._has_cgroups = cuts_links if has_cgroups is None else has_cgroups
+        needs_cgroups = not {*FAULT_KINDS_USING_CGROUPS}.isdisjoint(faults)
+        self._has_cgroups = needs_cgroups if has_cgroups is None else has_cgroups
         self._target_process: ChildProcess | None = None
-        self._gateway: ChildProcess | None = None
+        self._verifying_gateway_process: ChildProcess | None = None
         self._environment: dict[str, str] = {}
         self._fault_tools = FaultTools()
-        self._fault_resources = ExitStack()
+        self._fault_tools_exit_stack = ExitStack()
 
     async def start(self) -> RunningTarget:
         """Start the target and wait until it is ready, or raise TargetError."""
-        home = self._folder / "t"
+        target_dir = self._temp_folder / "t"
         if self.spec.kind == "synthetic":
-            home.mkdir()
-        await self._prepare_fault_tools(home)
-        argv = up_command(self.spec, home, self._cpu_allowance_cores)
+            target_dir.mkdir()
+        await self._prepare_fault_tools(target_dir)
+        argv = up_command(self.spec, target_dir, self._cpu_allowance_cores)
         if self._site_network is not None and self.spec.kind == "central":
-            self._site_network.origin_address = LOOPBACK, free_ports(1)[0]
-            argv += ["--port", str(self._site_network.origin_address[1])]
+            self._site_network.load_balancer_address = (
+                LOOPBACK_HOST,
+                find_free_ports(1)[0],
+            )
+            argv += ["--port", str(self._site_network.load_balancer_address[1])]
         if self._synthetic_settings is not None:
             argv.append(self._synthetic_settings)
         log = self._log_folder / "up.log"
         child = self._target_process = ChildProcess(argv, log, self._environment)
         await child.start()
-        timeout_s = start_timeout_s(self.spec)
+        await self._wait_until_serving(child, target_dir)
+        descriptor = load_descriptor(target_dir / "descriptor.json")
+        if (relays := self._fault_tools.relays) is not None:
+            links = relays.proxied_links(descriptor.links)
+            descriptor = replace(descriptor, links=links)
+        if descriptor.world == "chain":
+            descriptor = await descriptor_with_node_versions(descriptor)
+        if descriptor.world == "chain" and self.spec.application is None:
+            url = descriptor.endpoints[0].url
+            await deploy_shop(
+                url,
+                target_dir / ACCOUNTS_FILE,
+                target_dir / SHOP_DEPLOYMENT_FILE,
+                self._log_folder,
+            )
+        if PROVEN_READS_OPTION in self.spec.options:
+            await self._start_verifying_gateway(descriptor, target_dir)
+        if self._site_network is not None:
+            await self._ensure_first_db_is_primary(
+                target_dir, self._site_network.site_by_component
+            )
+        return RunningTarget(
+            self.spec.name,
+            descriptor,
+            target_dir,
+            self._fault_tools,
+            self._site_network,
+        )
+
+    async def _wait_until_serving(
+        self, child: "ChildProcess", target_dir: Path
+    ) -> None:
+        """Wait until the target serves. Raises TargetError if it exits or times out."""
+        timeout_s = target_start_timeout_s(self.spec)
         try:
             async with asyncio.timeout(timeout_s):
-                while not await _is_serving(home / "descriptor.json"):
+                while not await _is_target_serving(target_dir / "descriptor.json"):
                     if child.exit_code is not None:
-                        reason = parse_start_error(child.output()) or (
+                        reason = parse_service_start_error(child.read_output()) or (
                             f"'{child.command_line}' ended with exit code "
                             f"{child.exit_code}; output: {child.log_tail()}"
                         )
                         raise TargetError(reason)
-                    await asyncio.sleep(POLL_INTERVAL_S)
+                    await asyncio.sleep(READINESS_POLL_INTERVAL_S)
         except TimeoutError:
             raise TargetError(
                 f"'{child.command_line}' was not ready within {timeout_s:g} s; "
                 f"output: {child.log_tail()}"
             ) from None
-        descriptor = load_descriptor(home / "descriptor.json")
-        if (relays := self._fault_tools.relays) is not None:
-            links = relays.proxied_links(descriptor.links)
-            descriptor = replace(descriptor, links=links)
-        if descriptor.world == "chain":
-            descriptor = await with_client_versions(descriptor)
-        if descriptor.world == "chain" and self.spec.application is None:
-            url = descriptor.endpoints[0].url
-            await deploy_shop(
-                url, home / ACCOUNTS_FILE, home / SHOP_FILE, self._log_folder
-            )
-        if PROVEN_READS_OPTION in self.spec.options:
-            await self._open_gateway(descriptor, home)
-        if self._site_network is not None:
-            await self._ensure_first_db_is_primary(
-                home, self._site_network.site_by_component
-            )
-        return RunningTarget(
-            self.spec.name, descriptor, home, self._fault_tools, self._site_network
-        )
 
     async def _set_up_sites(self) -> None:
         """Assign the components to sites, and set up the proxies that delay traffic
@@ -224,28 +244,26 @@ class Launcher:
         from chandlery.bench.workload.sites import assign_components_to_sites
 
         site_of = assign_components_to_sites(
-            self._sites, components_of(self.spec)
+            self._sites, target_roles_by_component(self.spec)
         ).site_by_component
-        distances = await SiteNetwork.open(self._folder, self._sites, site_of)
+        network = await SiteNetwork.open(self._temp_folder, self._sites, site_of)
         self._site_network, self._fault_tools.sites = (
-            distances,
-            distances.sites_for_fault_injection,
+            network,
+            network.site_fault_tools,
         )
-        preloaded = [
-            told["LD_PRELOAD"]
-            for told in (self._environment, distances.environment)
-            if told
+        libraries = [
+            env["LD_PRELOAD"] for env in (self._environment, network.environment) if env
         ]
-        self._environment |= distances.environment
-        self._environment["LD_PRELOAD"] = ":".join(preloaded)
+        self._environment |= network.environment
+        self._environment["LD_PRELOAD"] = ":".join(libraries)
 
     async def _ensure_first_db_is_primary(
-        self, home: Path, site_of: Mapping[str, int]
+        self, target_dir: Path, site_of: Mapping[str, int]
     ) -> None:
         """Make sure that the first database is the primary, switching over if
         necessary. The placement of components on sites assumes this.
         """
-        locate = primary_locator(home)
+        locate = primary_locator(target_dir)
         first_database = next((name for name in site_of if name.startswith("db")), "")
         if locate is None or await locate(PRIMARY) in (first_database, None):
             return
@@ -253,44 +271,44 @@ class Launcher:
             "central",
             "switchover",
             "--dir",
-            str(home),
+            str(target_dir),
             "--to",
             first_database,
         ]
         await run_command(
-            arguments, self._log_folder / "switchover.log", START_TIMEOUT_S
+            arguments, self._log_folder / "switchover.log", TARGET_START_TIMEOUT_S
         )
         if self.spec.application is not None:
             # A service has no known write to wait for, so give it new connections.
-            restart = ["central", "restart", "--dir", str(home)]
-            restart += [f"--component={name}" for name in web_servers(self.spec)]
+            restart = ["central", "restart", "--dir", str(target_dir)]
+            restart += [f"--component={name}" for name in web_server_names(self.spec)]
             log = self._log_folder / "switchover.log"
-            await run_command(restart, log, start_timeout_s(self.spec))
+            await run_command(restart, log, target_start_timeout_s(self.spec))
             return
-        async with asyncio.timeout(START_TIMEOUT_S):
+        async with asyncio.timeout(TARGET_START_TIMEOUT_S):
             while True:
-                if await _accepts_writes(home):
+                if await _accepts_writes(target_dir):
                     return
-                await asyncio.sleep(POLL_INTERVAL_S)
+                await asyncio.sleep(READINESS_POLL_INTERVAL_S)
 
-    async def _prepare_fault_tools(self, home: Path) -> None:
+    async def _prepare_fault_tools(self, target_dir: Path) -> None:
         """Set up the cgroups, TCP proxies, small disks and adjustable clocks that the
         planned faults need. Tools that this machine or the target does not support are
         skipped.
         """
-        equipment, faults = self._fault_tools, set(self._fault_kinds)
+        tools, faults = self._fault_tools, set(self._fault_kinds)
         if self._has_cgroups and why_no_cgroups() is None:
-            equipment.cgroups = self._fault_resources.enter_context(
+            tools.cgroups = self._fault_tools_exit_stack.enter_context(
                 Cgroups.with_unique_folder()
             )
         if (
-            faults.intersection(fault_kinds_using_tools(InjectionTool.CLOCK))
-            and why_no_clock_shift() is None
+            faults.intersection(fault_kinds_injectable_by(InjectionTool.CLOCK))
+            and why_no_preload_library() is None
         ):
-            equipment.clock_shifter = await asyncio.to_thread(
-                ClockShifter, self._folder
+            tools.clock_shifter = await asyncio.to_thread(
+                ClockShifter, self._temp_folder
             )
-            self._environment = equipment.clock_shifter.environment
+            self._environment = tools.clock_shifter.environment
         if self._sites:
             await self._set_up_sites()
         if self._cpu_allowance_cores is not None and self.spec.kind == "validators":
@@ -298,31 +316,37 @@ class Launcher:
                 "CHANDLERY_EXECUTOR_THREADS": str(math.ceil(self._cpu_allowance_cores))
             }
             self._environment = self._environment | threads
-        relayed = (
-            fault_kinds_requiring_tools
-            if equipment.cgroups
-            else fault_kinds_using_tools
+        kinds_for_tool = (
+            fault_kinds_injectable_only_by
+            if tools.cgroups
+            else fault_kinds_injectable_by
         )
-        has_relays = not faults.isdisjoint(relayed(InjectionTool.RELAY))
+        has_relays = not faults.isdisjoint(kinds_for_tool(InjectionTool.TCP_PROXY))
         # A target with several geographic sites needs no extra TCP proxies. The links
         # between its sites already have them.
         has_relays = has_relays and not self._sites
         has_disks = (
-            faults.intersection(fault_kinds_using_tools(InjectionTool.DISK))
+            faults.intersection(fault_kinds_injectable_by(InjectionTool.DISK))
             and why_no_tmpfs() is None
         )
         if self.spec.kind != "validators" or not (has_relays or has_disks):
             return
-        arguments = ["init", str(home), *network_options(self.spec)]
-        await run_command(arguments, self._log_folder / "init.log", INIT_TIMEOUT_S)
+        arguments = ["init", str(target_dir), *chain_network_cli_options(self.spec)]
+        await run_command(
+            arguments, self._log_folder / "init.log", NETWORK_INIT_TIMEOUT_S
+        )
         if has_relays:
-            equipment.relays = await proxy_peer_connections(home)
+            tools.relays = await proxy_peer_connections(target_dir)
         if has_disks:
-            for part in load_descriptor(home / "descriptor.json").components:
-                disk = await asyncio.to_thread(SmallDisk.mount_at, home / part.name)
-                equipment.disks[part.name] = disk
+            for node in load_descriptor(target_dir / "descriptor.json").components:
+                disk = await asyncio.to_thread(
+                    FillableTmpfsDisk.mount_at, target_dir / node.name
+                )
+                tools.fillable_disk_by_component[node.name] = disk
 
-    async def _open_gateway(self, descriptor: Descriptor, home: Path) -> None:
+    async def _start_verifying_gateway(
+        self, descriptor: TargetDescriptor, target_dir: Path
+    ) -> None:
         """Start `chandlery gateway`, the client-side proxy that verifies the nodes'
         responses, and write its address to a file.
         """
@@ -335,35 +359,35 @@ class Launcher:
             arguments += ["--node", endpoint.url]
         log = self._log_folder / "gateway.log"
         log.unlink(missing_ok=True)
-        child = self._gateway = ChildProcess(
+        child = self._verifying_gateway_process = ChildProcess(
             [*find_chandlery_executable(), *arguments], log
         )
         await child.start()
-        async with asyncio.timeout(START_TIMEOUT_S):
+        async with asyncio.timeout(TARGET_START_TIMEOUT_S):
             while not (match := LISTENING_URL_PATTERN.search(log.read_text())):
                 if child.exit_code is not None:
                     raise TargetError(f"no gateway; output: {child.log_tail()}")
-                await asyncio.sleep(POLL_INTERVAL_S)
+                await asyncio.sleep(READINESS_POLL_INTERVAL_S)
         gateway_info = {"url": match[1], "pid": child.pid}
-        (home / GATEWAY_FILE).write_text(json.dumps(gateway_info))
+        (target_dir / GATEWAY_FILE).write_text(json.dumps(gateway_info))
 
     async def stop(self) -> None:
         """Stop the target, remove its folder and release the fault-injection tools."""
-        for child in (self._gateway, self._target_process):
+        for child in (self._verifying_gateway_process, self._target_process):
             if child is not None:
                 await child.stop()
-        equipment = self._fault_tools
-        for disk in equipment.disks.values():
+        tools = self._fault_tools
+        for disk in tools.fillable_disk_by_component.values():
             disk.unmount()
         if self.spec.application is not None and self.spec.kind == "central":
             save_service_logs(
-                self._folder / "t", web_servers(self.spec), self._log_folder
+                self._temp_folder / "t", web_server_names(self.spec), self._log_folder
             )
-        await asyncio.to_thread(shutil.rmtree, self._folder, ignore_errors=True)
-        for relays in (equipment.relays, self._site_network):
+        await asyncio.to_thread(shutil.rmtree, self._temp_folder, ignore_errors=True)
+        for relays in (tools.relays, self._site_network):
             if relays is not None:
                 await relays.stop()
-        self._fault_resources.close()
+        self._fault_tools_exit_stack.close()
 
 
 def short_temp_folder(prefix: str) -> Path:
@@ -371,20 +395,24 @@ def short_temp_folder(prefix: str) -> Path:
     put in /tmp if the user's temporary folder has too long a path.
     """
     temp_root = Path(tempfile.gettempdir()).absolute()
-    is_deep = len(os.fsencode(temp_root)) > TEMP_PATH_BYTES_MAX
-    where = Path("/tmp") if is_deep and Path("/tmp").is_dir() else temp_root
-    return Path(tempfile.mkdtemp(prefix=prefix, dir=where))
+    is_too_long = len(os.fsencode(temp_root)) > TEMP_ROOT_PATH_BYTES_MAX
+    parent = Path("/tmp") if is_too_long and Path("/tmp").is_dir() else temp_root
+    return Path(tempfile.mkdtemp(prefix=prefix, dir=parent))
 
 
-def web_servers(spec: TargetSpec) -> list[str]:
+def web_server_names(spec: TargetSpec) -> list[str]:
     """Return the names of a target's components that run the shop or the service."""
-    return [name for name, role in components_of(spec).items() if role in WEB_ROLES]
+    return [
+        name
+        for name, role in target_roles_by_component(spec).items()
+        if role in WEB_ROLES
+    ]
 
 
-def start_timeout_s(spec: TargetSpec) -> float:
+def target_start_timeout_s(spec: TargetSpec) -> float:
     """Return the seconds that a target may take to start."""
-    server_count = 0 if spec.application is None else len(web_servers(spec))
-    return START_TIMEOUT_S + server_count * SERVICE_START_TIMEOUT_S
+    server_count = 0 if spec.application is None else len(web_server_names(spec))
+    return TARGET_START_TIMEOUT_S + server_count * SERVICE_START_TIMEOUT_S
 
 
 def up_command(
@@ -396,7 +424,7 @@ def up_command(
     """
     if spec.kind == "synthetic":
         return [
-            *RUN_MODULE_COMMAND,
+            *RUN_PYTHON_MODULE_ARGV,
             "chandlery.bench.targets.synthetic_target",
             str(home),
         ]
@@ -406,22 +434,28 @@ def up_command(
             ("--servers", spec.web),
             ("--replicas", spec.replicas),
             ("--cores", cores),
-            ("--detection-s", spec.detection_s),
+            ("--detection-s", spec.detection_timeout_s),
         ):
             if value:
                 arguments += [flag, str(value)]
         if spec.application is not None:
             arguments += service_options(spec.application, service_folder)
         return [*find_chandlery_executable(), *arguments]
-    arguments = ["network", "up", str(home), *network_options(spec), "--foreground"]
+    arguments = [
+        "network",
+        "up",
+        str(home),
+        *chain_network_cli_options(spec),
+        "--foreground",
+    ]
     return [*find_chandlery_executable(), *arguments]
 
 
-def network_options(spec: TargetSpec) -> list[str]:
+def chain_network_cli_options(spec: TargetSpec) -> list[str]:
     """Return the target's configuration as options of `network up` and `init`."""
     options = [
         "--validators",
-        str(spec.validators),
+        str(spec.validator_count),
         "--rpc-port",
         "0",
         "--p2p-port",
@@ -437,18 +471,18 @@ def network_options(spec: TargetSpec) -> list[str]:
             continue
         is_plain = option == "plain"
         options += ["--no-peer-tls"] if is_plain else ["--executor", option]
-    if spec.detection_s:
-        options += ["--round-timeout-ms", str(1000 * spec.detection_s)]
+    if spec.detection_timeout_s:
+        options += ["--round-timeout-ms", str(1000 * spec.detection_timeout_s)]
     return options
 
 
-async def _is_serving(descriptor_path: Path) -> bool:
+async def _is_target_serving(descriptor_path: Path) -> bool:
     """Return whether all components run and all endpoints accept connections."""
     if not descriptor_path.exists():
         return False
     descriptor = load_descriptor(descriptor_path)
     if descriptor.control is not None:
-        control = Control(descriptor.control)
+        control = SupervisorClient(descriptor.control)
         try:
             states = await control.components()
         except ControlError:
@@ -462,9 +496,9 @@ async def _is_serving(descriptor_path: Path) -> bool:
     )
 
 
-async def _accepts_writes(home: Path) -> bool:
+async def _accepts_writes(target_dir: Path) -> bool:
     """Return whether every web server can commit a write, by creating an account."""
-    admin = read_json(home / "admin.json")
+    admin = read_json(target_dir / "admin.json")
     headers = {"Authorization": f"Bearer {admin['token']}"}
     account = {"prefix": "nobody-", "count": 1}
     http = HttpClient(admin["urls"])
@@ -486,7 +520,7 @@ async def accepts_connection(url: str) -> bool:
     parts = urlsplit(url)
     port = parts.port or (443 if parts.scheme == "https" else 80)
     try:
-        async with asyncio.timeout(PROBE_TIMEOUT_S):
+        async with asyncio.timeout(TCP_CONNECT_TIMEOUT_S):
             _, writer = await asyncio.open_connection(parts.hostname, port)
     except (OSError, TimeoutError):
         return False
@@ -518,7 +552,7 @@ async def _redirect_peers(
     relays: LinkRelays, source: str, path: Path, names: dict[str, str]
 ) -> None:
     text = path.read_text(encoding="utf-8")
-    peer_matches = list(PEER_PATTERN.finditer(text))
+    peer_matches = list(PEER_ADDRESS_PATTERN.finditer(text))
     if not peer_matches and len(names) > 1:
         raise BenchError(f"{path} lists no peers, so no relay can be inserted")
     for peer in peer_matches:
@@ -548,11 +582,11 @@ async def deploy_shop(
     log.unlink(missing_ok=True)
     # Pass the URL in an environment variable. It may contain a secret, and command
     # lines are visible to every user of the machine.
-    child = await run_command(arguments, log, timeout_s, {ENDPOINT_ENV_VAR: url})
-    shop_file.write_text(child.output_json())
+    child = await run_command(arguments, log, timeout_s, {NODE_URL_ENV_VAR: url})
+    shop_file.write_text(child.read_json_output())
 
 
-async def copy_orders(
+async def copy_orders_between_shops(
     source: RunningTarget, target: RunningTarget, log_folder: Path
 ) -> int:
     """Copy orders and customers into a new centralized shop, and return its number of
@@ -564,40 +598,41 @@ async def copy_orders(
         log_folder / "copy.log",
     )
     child = await run_command(arguments, log, COPY_ORDERS_TIMEOUT_S)
-    return int(json.loads(child.output_json())["orders"])
+    return int(json.loads(child.read_json_output())["orders"])
 
 
 @dataclass(frozen=True, slots=True)
-class Storefront:
-    """The URL of the storefront. On a chain, `key` is the private key of a funded demo
-    account. It is empty for the centralized shop, where customers register on the page.
+class StorefrontAccess:
+    """The URL of the storefront. On a chain, `demo_private_key` is the private key of a
+    funded demo account. It is empty for the centralized shop, where customers register
+    on the page.
     """
 
     url: str
-    key: str = ""
+    demo_private_key: str = ""
 
     @property
     def sign_in_url_fragment(self) -> str:
         """The URL fragment that signs the customer in."""
-        return f"#key={self.key}" if self.key else ""
+        return f"#key={self.demo_private_key}" if self.demo_private_key else ""
 
 
-def open_storefront(running: RunningTarget) -> Storefront:
+def prepare_storefront(running: RunningTarget) -> StorefrontAccess:
     """Return the storefront's URL and demo key. On a chain, first set the public key
     for encrypting delivery addresses, and tell the storefront the contract's address.
     Raises BenchError on failure.
     """
     url = running.descriptor.endpoints[0].url.rstrip("/")
     if running.descriptor.world == "central":
-        return Storefront(f"{url}/")
+        return StorefrontAccess(f"{url}/")
     # Only chains need the signing libraries, which load slowly.
     from cryptography.hazmat.primitives.asymmetric import ec
 
-    from chandlery.common.keystore import public_key_bytes
+    from chandlery.common.keystore import uncompressed_public_key
     from chandlery.shop_contract.artifact import encode_call
     from chandlery.shop_contract.deploy import (
-        CALL_GAS,
-        Deployment,
+        SETUP_CALL_GAS_LIMIT,
+        ShopDeployment,
         TransactionSender,
         write_shop_json,
     )
@@ -608,18 +643,28 @@ def open_storefront(running: RunningTarget) -> Storefront:
     try:
         owner, *others = load_demo_accounts(running.folder / ACCOUNTS_FILE)
         # The page needs the shop's address and a key to encrypt delivery addresses.
-        key = public_key_bytes(ec.generate_private_key(ec.SECP256R1()).public_key())
-        sender = TransactionSender(JsonRpcClient(url), owner, STOREFRONT_TIMEOUT_S)
-        shop = read_json(running.folder / SHOP_FILE)
+        key = uncompressed_public_key(
+            ec.generate_private_key(ec.SECP256R1()).public_key()
+        )
+        sender = TransactionSender(
+            JsonRpcClient(url), owner, STOREFRONT_SETUP_TIMEOUT_S
+        )
+        shop = read_json(running.folder / SHOP_DEPLOYMENT_FILE)
         call, to = encode_call("set_delivery_key", key), shop["address"]
-        sender.wait_for_receipt(sender.send(bytes.fromhex(to[2:]), call, CALL_GAS))
-        write_shop_json(running.folder, Deployment(**shop), DEFAULT_STOREFRONT_INFO)
+        sender.wait_for_receipt(
+            sender.send(bytes.fromhex(to[2:]), call, SETUP_CALL_GAS_LIMIT)
+        )
+        write_shop_json(running.folder, ShopDeployment(**shop), DEFAULT_STOREFRONT_INFO)
     except ShopError as error:
         raise BenchError(f"the shop's page cannot be opened: {error}") from None
-    return Storefront(f"{url}/shop/", "0x" + others[-1].key.hex().removeprefix("0x"))
+    return StorefrontAccess(
+        f"{url}/shop/", "0x" + others[-1].key.hex().removeprefix("0x")
+    )
 
 
-async def with_client_versions(descriptor: Descriptor) -> Descriptor:
+async def descriptor_with_node_versions(
+    descriptor: TargetDescriptor,
+) -> TargetDescriptor:
     """Return the descriptor with more entries in `software`: the nodes' versions,
     whether they are compiled, and the consensus round timeout.
     """
@@ -627,7 +672,7 @@ async def with_client_versions(descriptor: Descriptor) -> Descriptor:
     nodes = NodeClient(urls, limits=descriptor.limits).with_retry_on_limits()
     await nodes.open()
     versions: dict[str, None] = {}
-    forms: set[str] = set()
+    build_modes: set[str] = set()
     try:
         for node in range(len(nodes.urls)):
             try:
@@ -638,19 +683,19 @@ async def with_client_versions(descriptor: Descriptor) -> Descriptor:
             if str(client_version).startswith("chandlery/"):
                 with suppress(RequestFailed, RpcRefusal, KeyError, TypeError):
                     status = await nodes.call(node, "qbft_status")
-                    forms.add("compiled" if status["compiled"] else "interpreted")
+                    build_modes.add("compiled" if status["compiled"] else "interpreted")
     finally:
         await nodes.close()
     software = {**descriptor.software, "client": ", ".join(versions)}
-    if forms:
-        software["node"] = " or ".join(sorted(forms))
-    timer_s = read_round_timeout_s(descriptor)
-    if timer_s is not None:
-        software[FAILURE_DETECTION_KEY] = f"round timer {timer_s:g} s"
+    if build_modes:
+        software["node"] = " or ".join(sorted(build_modes))
+    timeout_s = read_round_timeout_s(descriptor)
+    if timeout_s is not None:
+        software[DETECTION_TIMEOUTS_KEY] = f"round timer {timeout_s:g} s"
     return replace(descriptor, software=software)
 
 
-def read_round_timeout_s(descriptor: Descriptor) -> float | None:
+def read_round_timeout_s(descriptor: TargetDescriptor) -> float | None:
     """Return the round timeout from the genesis file, or None if it is unavailable."""
     if descriptor.chain is None or not descriptor.chain.genesis:
         return None
@@ -690,12 +735,12 @@ class ChildProcess:
         self._log_path = log
         self._environment = environment or {}
         self._process: asyncio.subprocess.Process | None = None
-        self._log_offset = 0
+        self._log_size_at_start = 0
 
     async def start(self) -> None:
         """Start the process."""
         with self._log_path.open("ab") as log:
-            self._log_offset = log.tell()
+            self._log_size_at_start = log.tell()
             self._process = await asyncio.create_subprocess_exec(
                 *self._argv,
                 stdin=asyncio.subprocess.DEVNULL,
@@ -740,7 +785,7 @@ class ChildProcess:
         with suppress(ProcessLookupError):
             process.send_signal(signal.SIGTERM)
         try:
-            async with asyncio.timeout(STOP_TIMEOUT_S):
+            async with asyncio.timeout(SIGTERM_GRACE_PERIOD_S):
                 await process.wait()
         except TimeoutError:
             with suppress(ProcessLookupError):
@@ -753,15 +798,19 @@ class ChildProcess:
         which may contain a secret.
         """
         arguments = (
-            word for word in self._argv[1:] if not word.startswith(SERVICE_OPTION)
+            arg
+            for arg in self._argv[1:]
+            if not arg.startswith(SERVICE_COMMAND_OPTION_PREFIX)
         )
         return " ".join([Path(self._argv[0]).name, *arguments])
 
-    def output(self) -> str:
+    def read_output(self) -> str:
         """Return what this process has written to the log."""
-        return self._log_path.read_bytes()[self._log_offset :].decode(errors="replace")
+        return self._log_path.read_bytes()[self._log_size_at_start :].decode(
+            errors="replace"
+        )
 
-    def output_json(self) -> str:
+    def read_json_output(self) -> str:
         """Return the JSON object that the process printed, or raise TargetError."""
         text = self._log_path.read_text(errors="replace")
         start = text.find("{")
@@ -780,9 +829,11 @@ class ChildProcess:
             else ""
         )
         lines = [line.strip() for line in text.splitlines() if line.strip(" ^~")]
-        tail = " | ".join(lines[-OUTPUT_LINES_SHOWN:]) or "(nothing)"
+        tail = " | ".join(lines[-LOG_TAIL_LINES_MAX:]) or "(nothing)"
         return (
-            tail if len(tail) <= OUTPUT_CHARS_MAX else "... " + tail[-OUTPUT_CHARS_MAX:]
+            tail
+            if len(tail) <= LOG_TAIL_CHARS_MAX
+            else "... " + tail[-LOG_TAIL_CHARS_MAX:]
         )
 
 

@@ -21,34 +21,39 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from chandlery.bench.clients.budget import assumed_costs
+from chandlery.bench.clients.budget import assumed_workload_costs
 from chandlery.bench.clients.http import RequestFailed
-from chandlery.bench.clients.nodes import NodeClient, RpcRefusal, connect_nodes
+from chandlery.bench.clients.nodes import NodeClient, RpcRefusal, open_node_client
 from chandlery.bench.clients.transactions import read_funders
 from chandlery.bench.clients.wallets import Account
 from chandlery.bench.errors import BenchError
 from chandlery.bench.progress import Terminal
 from chandlery.bench.results.descriptor import (
     ChainIdentity,
-    Descriptor,
     Endpoint,
+    TargetDescriptor,
     load_descriptor,
 )
 from chandlery.bench.shop.factory import shop_address
-from chandlery.bench.shop.funds import shop_costs
-from chandlery.bench.targets.funds import UserFunds
+from chandlery.bench.shop.funds import shop_workload_costs
+from chandlery.bench.targets.funds import ExternalChainFunds
 from chandlery.bench.targets.launch import (
     ACCOUNTS_FILE,
-    SHOP_FILE,
+    SHOP_DEPLOYMENT_FILE,
     Launcher,
     RunningTarget,
     TargetError,
     deploy_shop,
-    with_client_versions,
+    descriptor_with_node_versions,
 )
 from chandlery.bench.targets.service import RemoteService
 from chandlery.bench.targets.spec import TargetSpec
-from chandlery.bench.workload.chain_settings import BFT, NO_LIMITS, Consensus, Limits
+from chandlery.bench.workload.chain_settings import (
+    BFT_PROTOCOL,
+    NO_NODE_LIMITS,
+    ConsensusSettings,
+    DeclaredNodeLimits,
+)
 from chandlery.bench.workload.scenario import ExternalChain, Scenario
 from chandlery.common.redaction import redact_url
 
@@ -62,12 +67,17 @@ REMOTE_CHAIN_DURABILITY_TEXT = (
 DEVELOPMENT_MNEMONIC = "test test test test test test test test test test test junk"
 DEVELOPMENT_ACCOUNT_COUNT = 10
 DEPLOY_TIMEOUT_S = 600.0  # allows for slow blocks and rate limits
-VALIDATOR_QUERIES = (
-    ("qbft_getValidatorsByBlockNumber", ("latest",), BFT),  # chandlery and Besu
-    ("ibft_getValidatorsByBlockNumber", ("latest",), BFT),  # Besu
-    ("istanbul_getValidators", ("latest",), BFT),  # GoQuorum
-    ("clique_getSigners", ("latest",), "clique"),  # Besu, and geth before 1.14
-    ("clique_getSigners", (), "clique"),  # Nethermind
+VALIDATOR_SET_RPC_QUERIES = (
+    # chandlery and Besu
+    ("qbft_getValidatorsByBlockNumber", ("latest",), BFT_PROTOCOL),
+    # Besu
+    ("ibft_getValidatorsByBlockNumber", ("latest",), BFT_PROTOCOL),
+    # GoQuorum
+    ("istanbul_getValidators", ("latest",), BFT_PROTOCOL),
+    # Besu, and geth before 1.14
+    ("clique_getSigners", ("latest",), "clique"),
+    # Nethermind
+    ("clique_getSigners", (), "clique"),
 )
 """The method, the parameters and the consensus protocol of each known way to ask a
 chain for its validators.
@@ -83,9 +93,9 @@ class RemoteTarget:
         self._folder = Path(tempfile.mkdtemp(prefix="chandlery-remote-"))
         self._scenario: Scenario | None = None
         self._terminal = Terminal()
-        self._funds: UserFunds | None = None
+        self._funds: ExternalChainFunds | None = None
 
-    def set_first_scenario(self, scenario: Scenario, terminal: Terminal) -> None:
+    def configure_funds_check(self, scenario: Scenario, terminal: Terminal) -> None:
         """Name the first load, so that `start` can check the funds for it, and the
         terminal that shows what is spent.
         """
@@ -94,66 +104,69 @@ class RemoteTarget:
     async def start(self) -> RunningTarget:
         """Check the target and, on a chain, deploy a shop. Raises TargetError."""
         spec = self._spec
-        declared = spec.declared or ExternalChain(spec.name)
+        settings = spec.external_chain_settings or ExternalChain(spec.name)
         if spec.kind == "url":
             descriptor = await describe_endpoints(
-                spec.where.split(","), declared.limits
+                spec.remote_location.split(","), settings.limits
             )
-            return await self._prepare_chain(descriptor, declared, None)
-        path = Path(spec.where)
+            return await self._prepare_chain(descriptor, settings, None)
+        path = Path(spec.remote_location)
         descriptor = load_descriptor(path)
         if descriptor.control is not None and not os.path.exists(descriptor.control):
             # The descriptor was copied from the machine on which the supervisor runs.
             descriptor = replace(descriptor, control=None)
         if descriptor.world == "chain":
             return await self._prepare_chain(
-                descriptor, declared, path.parent / ACCOUNTS_FILE
+                descriptor, settings, path.parent / ACCOUNTS_FILE
             )
-        if spec.declared is not None:
+        if spec.external_chain_settings is not None:
             raise TargetError(f"[[external]] is for chains, and {spec.name} is not one")
-        admin = path.parent / "admin.json"
-        if not admin.is_file():
+        admin_file = path.parent / "admin.json"
+        if not admin_file.is_file():
             raise TargetError(
-                f"{admin} is missing: provisioning and audits need it; copy it "
+                f"{admin_file} is missing: provisioning and audits need it; copy it "
                 "from the shop's folder to the descriptor's"
             )
         return RunningTarget(spec.name, descriptor, path.parent)
 
     async def _prepare_chain(
         self,
-        descriptor: Descriptor,
-        declared: ExternalChain,
-        descriptor_folder: Path | None,
+        descriptor: TargetDescriptor,
+        settings: ExternalChain,
+        accounts_file: Path | None,
     ) -> RunningTarget:
-        url, limits = descriptor.endpoints[0].url, declared.limits or descriptor.limits
-        consensus = declared.consensus or descriptor.consensus
+        url, limits = descriptor.endpoints[0].url, settings.limits or descriptor.limits
+        consensus = settings.consensus or descriptor.consensus
         consensus = consensus or await read_validator_set(url, limits)
         descriptor = replace(descriptor, consensus=consensus, limits=limits)
-        with_versions = await with_client_versions(descriptor)
-        funds = self._funds = self._user_funds(descriptor, descriptor_folder)
-        await funds.open(self._scenario, self._folder)
+        with_versions = await descriptor_with_node_versions(descriptor)
+        funds = self._funds = self._make_external_chain_funds(descriptor, accounts_file)
+        await funds.prepare_funding(self._scenario, self._folder)
         if self._spec.application is None:
             options = (
-                f"--calls-per-s={(limits or NO_LIMITS).calls_per_s or 0}",
-                f"--pending-max={(limits or NO_LIMITS).pending_per_account or 0}",
+                f"--calls-per-s={(limits or NO_NODE_LIMITS).calls_per_s or 0}",
+                f"--pending-max={(limits or NO_NODE_LIMITS).pending_per_account or 0}",
             )
             files = (
                 self._folder / ACCOUNTS_FILE,
-                self._folder / SHOP_FILE,
+                self._folder / SHOP_DEPLOYMENT_FILE,
                 self._log_folder,
             )
             await deploy_shop(url, *files, options, DEPLOY_TIMEOUT_S)
             funds.record_shop_address(shop_address(self._folder))
         name = self._spec.name
         return RunningTarget(
-            name, with_versions, self._folder, trial_context=funds.funded_trial
+            name,
+            with_versions,
+            self._folder,
+            make_trial_funding_context=funds.trial_funding_context,
         )
 
-    def _user_funds(
-        self, descriptor: Descriptor, descriptor_folder: Path | None
-    ) -> UserFunds:
+    def _make_external_chain_funds(
+        self, descriptor: TargetDescriptor, accounts_file: Path | None
+    ) -> ExternalChainFunds:
         user_accounts, scenario = (
-            find_accounts(self._spec.accounts, descriptor_folder),
+            load_funded_accounts(self._spec.accounts_file, accounts_file),
             self._scenario,
         )
         accounts = user_accounts or [
@@ -161,11 +174,11 @@ class RemoteTarget:
             for row in development_accounts()
         ]
         if self._spec.application is None:
-            costs = shop_costs(scenario.quantity_max if scenario else 1)
+            costs = shop_workload_costs(scenario.quantity_max if scenario else 1)
         else:
-            costs = assumed_costs(scenario)
+            costs = assumed_workload_costs(scenario)
         urls = [endpoint.url for endpoint in descriptor.endpoints]
-        return UserFunds(
+        return ExternalChainFunds(
             urls,
             descriptor.limits,
             accounts,
@@ -180,44 +193,44 @@ class RemoteTarget:
         """
         try:
             if self._funds is not None:
-                await self._funds.close()
+                await self._funds.refund_and_close()
         finally:
             shutil.rmtree(self._folder, ignore_errors=True)
 
 
 async def read_validator_set(
-    url: str, limits: Limits | None = None
-) -> Consensus | None:
+    url: str, limits: DeclaredNodeLimits | None = None
+) -> ConsensusSettings | None:
     """Ask a node for the chain's validators. Return None if it does not name any."""
-    async with connect_nodes([url], limits) as nodes:
-        for method, params, protocol in VALIDATOR_QUERIES:
+    async with open_node_client([url], limits) as nodes:
+        for method, params, protocol in VALIDATOR_SET_RPC_QUERIES:
             # Proxies refuse an unknown method in many ways, including HTTP errors.
             with suppress(RpcRefusal, RequestFailed):
                 validator_list = await nodes.call(0, method, *params)
                 if isinstance(validator_list, list) and validator_list:
-                    return Consensus(
+                    return ConsensusSettings(
                         len(validator_list), protocol, f"read with {method}"
                     )
     return None
 
 
 async def describe_endpoints(
-    urls: Sequence[str], limits: Limits | None = None
-) -> Descriptor:
+    urls: Sequence[str], limits: DeclaredNodeLimits | None = None
+) -> TargetDescriptor:
     """Build a descriptor from a chain's URLs. Raises TargetError if a node does not
     respond or belongs to another chain.
     """
-    async with connect_nodes(urls, limits) as nodes:
-        facts = [
+    async with open_node_client(urls, limits) as nodes:
+        identities = [
             await _read_chain_identity(nodes, number) for number in range(len(urls))
         ]
-    for url, identity in zip(urls, facts, strict=True):
-        if identity != facts[0]:
+    for url, identity in zip(urls, identities, strict=True):
+        if identity != identities[0]:
             raise TargetError(
                 f"{redact_url(url)} is a node of another chain than "
                 f"{redact_url(urls[0])}"
             )
-    return Descriptor(
+    return TargetDescriptor(
         world="chain",
         rung="by URL",
         endpoints=tuple(
@@ -227,7 +240,7 @@ async def describe_endpoints(
         control=None,
         components=(),
         links=(),
-        chain=facts[0],
+        chain=identities[0],
         durability=REMOTE_CHAIN_DURABILITY_TEXT,
         software={},
     )
@@ -246,26 +259,28 @@ async def _read_chain_identity(nodes: NodeClient, node: int) -> ChainIdentity:
         raise TargetError(
             f"{url} does not answer as an Ethereum node: {error}"
         ) from None
-    return ChainIdentity(chain_id, _block_hash_of(genesis), "")
+    return ChainIdentity(chain_id, _block_hash_or_unknown(genesis), "")
 
 
-def _block_hash_of(block: Any) -> str:
+def _block_hash_or_unknown(block: Any) -> str:
     return str(block.get("hash", "unknown")) if isinstance(block, dict) else "unknown"
 
 
-def with_accounts(specs: list[TargetSpec], accounts: str) -> list[TargetSpec]:
+def targets_with_accounts_file(
+    specs: list[TargetSpec], accounts: str
+) -> list[TargetSpec]:
     """Return the targets, with `accounts` (the path of a file of funded accounts) set
     on each remote target.
     """
-    return [replace(s, accounts=accounts) if s.is_remote else s for s in specs]
+    return [replace(s, accounts_file=accounts) if s.is_remote else s for s in specs]
 
 
-def with_external_settings(
+def spec_with_external_chain_settings(
     spec: TargetSpec, externals: Sequence[ExternalChain]
 ) -> TargetSpec:
     """Return the target with the scenario's `[[external]]` table for it, if any."""
     matching = (external for external in externals if external.target == spec.name)
-    return replace(spec, declared=next(matching, None))
+    return replace(spec, external_chain_settings=next(matching, None))
 
 
 def make_launcher(
@@ -284,13 +299,19 @@ def make_launcher(
     return Launcher(spec, log_folder, None, faults, has_cgroups, sites, cores)
 
 
-def find_accounts(named: str, beside: Path | None) -> list[Account] | None:
+def load_funded_accounts(
+    user_path: str, default_path: Path | None
+) -> list[Account] | None:
     """Return the accounts in the file that the user named, or else in the file next to
     the target's descriptor. Return None if there is neither.
     """
-    if named:
-        return read_funders(Path(named))
-    return read_funders(beside) if beside is not None and beside.is_file() else None
+    if user_path:
+        return read_funders(Path(user_path))
+    return (
+        read_funders(default_path)
+        if default_path is not None and default_path.is_file()
+        else None
+    )
 
 
 def development_accounts() -> list[dict[str, str]]:

@@ -4,13 +4,13 @@ from pathlib import Path
 from shutil import rmtree
 from tempfile import mkdtemp
 
-from chandlery.bench.results.descriptor import Descriptor, Endpoint
+from chandlery.bench.results.descriptor import Endpoint, TargetDescriptor
 from chandlery.bench.targets.launch import (
     RunningTarget,
     TargetError,
     accepts_connection,
 )
-from chandlery.bench.targets.spec import TargetSpec, application_errors
+from chandlery.bench.targets.spec import TargetSpec, unrunnable_application_errors
 from chandlery.common.redaction import redact_url
 
 SERVICE_DURABILITY_TEXT = (
@@ -28,15 +28,15 @@ class RemoteService:
 
     async def start(self) -> RunningTarget:
         """Check that every URL accepts connections. Raises TargetError."""
-        for error in application_errors([self._spec]):
+        for error in unrunnable_application_errors([self._spec]):
             raise TargetError(error)
-        urls = [url.rstrip("/") for url in self._spec.where.split(",")]
+        urls = [url.rstrip("/") for url in self._spec.remote_location.split(",")]
         for url in urls:
             if not await accepts_connection(url):
                 raise TargetError(
                     f"{redact_url(url)} accepts no connection; is the service running?"
                 )
-        descriptor = Descriptor(
+        descriptor = TargetDescriptor(
             world="central",
             rung="by URL",
             endpoints=tuple(

@@ -42,15 +42,15 @@ from chandlery.bench.results.descriptor import (
     STANDBY,
     STANDBYS_MAX,
     WEB_SERVERS_MAX,
-    ComponentRoles,
+    RoleByComponent,
     load_descriptor,
     normalize_node_url,
 )
-from chandlery.bench.workload.profile import Application
+from chandlery.bench.workload.profile import UserApplication
 from chandlery.bench.workload.scenario import ExternalChain
 from chandlery.common.documents import UnreadableInputError
 from chandlery.common.endpoints import parse_endpoint_url
-from chandlery.common.processes.children import shell_required_reason
+from chandlery.common.processes.children import why_command_needs_shell
 from chandlery.common.redaction import redact_url, redact_urls_in_text
 
 if TYPE_CHECKING:
@@ -68,29 +68,31 @@ CENTRAL_RUNGS = (
     "multi-region",
 )
 """The names of the centralized topologies that can be benchmark targets."""
-COUNT_SUFFIX = re.compile(r"-(web|replicas|followers|size)-([0-9]{1,9})(?=-|$)")
-SERVER_SIZE_MAX = 64
-BLOCK_TIME_SUFFIX = re.compile(r"-blocks-([0-9]{1,9})ms(?=-|$)")
+SCALING_SUFFIX_PATTERN = re.compile(
+    r"-(web|replicas|followers|size)-([0-9]{1,9})(?=-|$)"
+)
+SERVER_CPU_MULTIPLIER_MAX = 64
+BLOCK_TIME_SUFFIX_PATTERN = re.compile(r"-blocks-([0-9]{1,9})ms(?=-|$)")
 BLOCK_TIME_MS_MIN, BLOCK_TIME_MS_MAX = 200, 3_600_000  # the limits of `network up`
-VALIDATORS_PATTERN = re.compile(
+LOCAL_CHAIN_TARGET_PATTERN = re.compile(
     r"validators-([1-9][0-9]*)((?:-(?:pyevm|native|plain|proven))*)"
 )
 PROVEN_READS_OPTION = "proven"
 VALIDATORS_MAX = 64  # the same limit as in `chandlery init`
-DETECTION_SUFFIX = re.compile(r"(.+)-detect-([1-9][0-9]{0,3})s")
+DETECTION_TIMEOUT_SUFFIX_PATTERN = re.compile(r"(.+)-detect-([1-9][0-9]{0,3})s")
 # The shortest failure detection timeout, in seconds, that each topology supports.
 # Topologies without health checks are not listed.
-DETECTION_TIMEOUTS_S_MIN = {
+MIN_DETECTION_TIMEOUT_S_BY_TOPOLOGY = {
     "horizontal": 1,
     **dict.fromkeys(("replicated", "cached", "cdn", "redundant", "multi-region"), 20),
 }
 DETECTION_TIMEOUT_S_MAX = 600
-REMOTE_PATTERN = re.compile(
+REMOTE_TARGET_PATTERN = re.compile(
     r"(?:([a-zA-Z0-9][a-zA-Z0-9.-]{0,39}):)?(chain|central|service)=(.+)"
 )
 # Matches HOST:PORT, which is a URL that lacks its http:// prefix.
-ADDRESS_PATTERN = re.compile(r"[\w.-]+:[0-9]+(,.*)?")
-_COUNT_SUFFIX_HINT = (
+HOST_PORT_PATTERN = re.compile(r"[\w.-]+:[0-9]+(,.*)?")
+_TARGET_NAME_SUFFIXES_HINT = (
     " (a name may end in -web-N, -replicas-N, -followers-N, -size-N, -blocks-Nms and "
     "-detect-Ns)"
 )
@@ -102,36 +104,36 @@ class TargetSpec:
 
     `text` is the argument as given, and `name` is the target's name in reports. `kind`
     is "synthetic", "central" or "validators" for a local target. It is "url" or
-    "descriptor" for a remote one, whose file or comma-separated URLs are in `where`.
-    `detection_s` is the failure detection timeout, or 0 for the default. `declared`
-    holds what the scenario says about a remote chain. `web` and `replicas` are the
-    numbers of web servers and standby databases, or 0 for the topology's default.
-    `size` multiplies each server's CPU allowance, in runs that set allowances.
-    `block_time_ms` is a chain's block time, or 0 for blocks on demand. `application`
-    is the user's application that runs instead of the shop.
+    "descriptor" for a remote one, whose file or comma-separated URLs are in
+    `remote_location`. `detection_timeout_s` is the failure detection timeout, or 0 for
+    the default. `external_chain_settings` holds what the scenario says about a remote
+    chain. `web` and `replicas` are the numbers of web servers and standby databases, or
+    0 for the topology's default. `size` multiplies each server's CPU allowance, in runs
+    that set allowances. `block_time_ms` is a chain's block time, or 0 for blocks on
+    demand. `application` is the user's application that runs instead of the shop.
     """
 
     text: str
     name: str
     kind: str
-    where: str = ""
-    validators: int = 0
+    remote_location: str = ""
+    validator_count: int = 0
     options: tuple[str, ...] = ()
-    accounts: str = ""
-    detection_s: int = 0
-    declared: ExternalChain | None = None
+    accounts_file: str = ""
+    detection_timeout_s: int = 0
+    external_chain_settings: ExternalChain | None = None
     web: int = 0
     replicas: int = 0
     followers: int = 0
     size: int = 1
     block_time_ms: int = 0
-    application: Application | None = field(default=None, repr=False)
+    application: UserApplication | None = field(default=None, repr=False)
 
     @property
     def backend(self) -> str:
         """The backend, "chain" or "central". It is "" for the synthetic target."""
         if self.is_remote:
-            match = REMOTE_PATTERN.fullmatch(self.text)
+            match = REMOTE_TARGET_PATTERN.fullmatch(self.text)
             return "chain" if match is None or match[2] == "chain" else "central"
         return {"validators": "chain", "central": "central"}.get(self.kind, "")
 
@@ -143,15 +145,15 @@ class TargetSpec:
     @property
     def topology(self) -> str:
         """The name of a local centralized topology, without counts or a timeout."""
-        return COUNT_SUFFIX.sub("", self.text.partition("-detect-")[0])
+        return SCALING_SUFFIX_PATTERN.sub("", self.text.partition("-detect-")[0])
 
     @property
     def redacted_text(self) -> str:
         """The `--target` argument with URL secrets hidden, safe to store or print."""
-        where = ",".join(map(redact_url, self.where.split(",")))
-        if self.kind != "url" or where == self.where:
+        redacted_urls = ",".join(map(redact_url, self.remote_location.split(",")))
+        if self.kind != "url" or redacted_urls == self.remote_location:
             return self.text
-        return f"{self.text.partition('=')[0]}={where}"
+        return f"{self.text.partition('=')[0]}={redacted_urls}"
 
     @property
     def is_remote(self) -> bool:
@@ -163,53 +165,61 @@ def parse_target(text: str) -> TargetSpec:
     """Parse a `--target` value. Raises BenchError, listing valid ones, if it is
     unknown.
     """
-    if (match := DETECTION_SUFFIX.fullmatch(text)) and not REMOTE_PATTERN.fullmatch(
+    if (
+        match := DETECTION_TIMEOUT_SUFFIX_PATTERN.fullmatch(text)
+    ) and not REMOTE_TARGET_PATTERN.fullmatch(text):
+        return _apply_detection_timeout_suffix(
+            text, parse_target(match[1]), int(match[2])
+        )
+    if SCALING_SUFFIX_PATTERN.search(text) and not REMOTE_TARGET_PATTERN.fullmatch(
         text
     ):
-        return _with_detection_timeout(text, parse_target(match[1]), int(match[2]))
-    if COUNT_SUFFIX.search(text) and not REMOTE_PATTERN.fullmatch(text):
-        return _parse_with_count_suffixes(text)
-    if (match := BLOCK_TIME_SUFFIX.search(text)) and not REMOTE_PATTERN.fullmatch(text):
-        return _with_block_time(text, int(match[1]))
+        return _parse_with_scaling_suffixes(text)
+    if (
+        match := BLOCK_TIME_SUFFIX_PATTERN.search(text)
+    ) and not REMOTE_TARGET_PATTERN.fullmatch(text):
+        return _parse_with_block_time_suffix(text, int(match[1]))
     if text == "synthetic":
         return TargetSpec(text, text, "synthetic")
     if text in CENTRAL_RUNGS:
         return TargetSpec(text, text, "central")
-    if match := VALIDATORS_PATTERN.fullmatch(text):
-        return _parse_chain(text, int(match[1]), tuple(match[2].split("-")[1:]))
-    if match := REMOTE_PATTERN.fullmatch(text):
-        return _parse_remote(text, match[1], match[2], match[3])
+    if match := LOCAL_CHAIN_TARGET_PATTERN.fullmatch(text):
+        return _make_local_chain_spec(
+            text, int(match[1]), tuple(match[2].split("-")[1:])
+        )
+    if match := REMOTE_TARGET_PATTERN.fullmatch(text):
+        return _parse_remote_target(text, match[1], match[2], match[3])
     known_names = [*CENTRAL_RUNGS, "validators-N", "synthetic"]
     raise BenchError(
         f"there is no target {format_redacted_value(text)}; there are: "
         f"{', '.join(known_names)}, "
         f"chain=URL, service=URL, chain=DESCRIPTOR and central=DESCRIPTOR"
         f"{suggest_closest_name(text, known_names)}"
-        f"{_COUNT_SUFFIX_HINT if re.search('-[a-z]+-?[0-9]', text) else ''}"
+        f"{_TARGET_NAME_SUFFIXES_HINT if re.search('-[a-z]+-?[0-9]', text) else ''}"
     )
 
 
-def application_errors(specs: Iterable[TargetSpec]) -> list[str]:
+def unrunnable_application_errors(specs: Iterable[TargetSpec]) -> list[str]:
     """Return one message for each target that cannot run its application."""
-    reasons = {spec.name: _why_not_runnable(spec) for spec in specs}
+    reasons = {spec.name: _why_cannot_run_application(spec) for spec in specs}
     return [f"{name}: {reason}" for name, reason in reasons.items() if reason]
 
 
-def _why_not_runnable(spec: TargetSpec) -> str:
+def _why_cannot_run_application(spec: TargetSpec) -> str:
     if spec.application is None:
         return "service=URL needs --workload FILE" if spec.is_service_url else ""
     if spec.kind == "synthetic":
         return "this target only imitates the shop, so it cannot run a workload"
     if spec.kind != "central":
         return ""
-    if "cache" in components_of(spec).values():
+    if "cache" in target_roles_by_component(spec).values():
         return "only the shop uses this topology's caches; use replicated or redundant"
     if not spec.application.command:
         return (
             "the workload has no command that starts its service; set `command` in "
             "its ServiceWorkload class, or use --target service=URL"
         )
-    if reason := shell_required_reason(spec.application.command):
+    if reason := why_command_needs_shell(spec.application.command):
         return f"the service's command {reason}"
     return ""
 
@@ -218,10 +228,10 @@ def with_multi_region(texts: Iterable[str]) -> tuple[str, ...]:
     """Replace `redundant` with `multi-region` in a list of target names. This is used
     with `--sites`, so that the centralized shop spans several sites as the chain does.
     """
-    spread = (
+    names = (
         re.sub(r"^redundant(?=$|-[a-z]+-[0-9][^:]*$)", "multi-region", t) for t in texts
     )
-    return tuple(dict.fromkeys(spread))
+    return tuple(dict.fromkeys(names))
 
 
 def is_local_target(text: str) -> bool:
@@ -232,23 +242,28 @@ def is_local_target(text: str) -> bool:
         return False
 
 
-def _with_detection_timeout(text: str, spec: TargetSpec, seconds: int) -> TargetSpec:
+def _apply_detection_timeout_suffix(
+    text: str, spec: TargetSpec, seconds: int
+) -> TargetSpec:
     """Return the target with its failure detection timeout set."""
-    shortest_s = DETECTION_TIMEOUTS_S_MIN.get(spec.topology, 1)
-    is_timed = spec.kind == "validators" or spec.topology in DETECTION_TIMEOUTS_S_MIN
-    if not is_timed or spec.detection_s:
+    shortest_s = MIN_DETECTION_TIMEOUT_S_BY_TOPOLOGY.get(spec.topology, 1)
+    has_timeout = (
+        spec.kind == "validators"
+        or spec.topology in MIN_DETECTION_TIMEOUT_S_BY_TOPOLOGY
+    )
+    if not has_timeout or spec.detection_timeout_s:
         raise BenchError(f"'{text}': {spec.text} has no detection timer to set")
     if spec.kind == "central" and not shortest_s <= seconds <= DETECTION_TIMEOUT_S_MAX:
         raise BenchError(
             f"'{text}': {spec.text} supports detection timeouts from {shortest_s} to "
             f"{DETECTION_TIMEOUT_S_MAX} s"
         )
-    return replace(spec, text=text, name=text, detection_s=seconds)
+    return replace(spec, text=text, name=text, detection_timeout_s=seconds)
 
 
-def _with_block_time(text: str, block_time_ms: int) -> TargetSpec:
+def _parse_with_block_time_suffix(text: str, block_time_ms: int) -> TargetSpec:
     """Parse a name such as `validators-4-blocks-250ms`."""
-    spec = parse_target(BLOCK_TIME_SUFFIX.sub("", text, count=1))
+    spec = parse_target(BLOCK_TIME_SUFFIX_PATTERN.sub("", text, count=1))
     if spec.kind != "validators" or spec.block_time_ms:
         raise BenchError(f"'{text}': only a chain takes -blocks-Nms, and only once")
     if not BLOCK_TIME_MS_MIN <= block_time_ms <= BLOCK_TIME_MS_MAX:
@@ -259,22 +274,24 @@ def _with_block_time(text: str, block_time_ms: int) -> TargetSpec:
     return replace(spec, text=text, name=text, block_time_ms=block_time_ms)
 
 
-def _parse_with_count_suffixes(text: str) -> TargetSpec:
+def _parse_with_scaling_suffixes(text: str) -> TargetSpec:
     """Parse a name with counts, such as `replicated-web-4-replicas-3`."""
-    spec = parse_target(COUNT_SUFFIX.sub("", text))
-    if spec.detection_s:
-        raise BenchError(f"'{text}': -detect-{spec.detection_s}s must come last")
+    spec = parse_target(SCALING_SUFFIX_PATTERN.sub("", text))
+    if spec.detection_timeout_s:
+        raise BenchError(
+            f"'{text}': -detect-{spec.detection_timeout_s}s must come last"
+        )
     counts: dict[str, Any] = {}
-    for count_name, digits in COUNT_SUFFIX.findall(text):
+    for count_name, digits in SCALING_SUFFIX_PATTERN.findall(text):
         if count_name in counts:
             raise BenchError(f"'{text}' has -{count_name}-N twice")
-        if reason := _why_count_unsupported(spec, count_name):
+        if reason := _why_scaling_suffix_unsupported(spec, count_name):
             raise BenchError(f"'{text}': {reason}")
         low, high = {
             "web": (1, WEB_SERVERS_MAX),
             "replicas": (2, STANDBYS_MAX),
-            "followers": (1, VALIDATORS_MAX - spec.validators),
-            "size": (1, SERVER_SIZE_MAX),
+            "followers": (1, VALIDATORS_MAX - spec.validator_count),
+            "size": (1, SERVER_CPU_MULTIPLIER_MAX),
         }[count_name]
         counts[count_name] = int(digits)
         if not low <= counts[count_name] <= high:
@@ -284,9 +301,9 @@ def _parse_with_count_suffixes(text: str) -> TargetSpec:
     return replace(spec, text=text, name=text, **counts)
 
 
-def _why_count_unsupported(spec: TargetSpec, count_name: str) -> str:
+def _why_scaling_suffix_unsupported(spec: TargetSpec, count_name: str) -> str:
     """Return why a target cannot take the count `count_name`, or "" if it can."""
-    roles = components_of(spec).values()
+    roles = target_roles_by_component(spec).values()
     if count_name == "web" and "balancer" not in roles:
         return f"{spec.text} has no load balancer; try horizontal-web-N"
     if count_name == "replicas" and PRIMARY not in roles:
@@ -295,26 +312,32 @@ def _why_count_unsupported(spec: TargetSpec, count_name: str) -> str:
         return "only a chain has followers; try validators-4-followers-N"
     if count_name == "followers" and PROVEN_READS_OPTION in spec.options:
         return "the gateway chooses its own nodes, so followers cannot take the reads"
-    if count_name == "followers" and spec.validators == VALIDATORS_MAX:
+    if count_name == "followers" and spec.validator_count == VALIDATORS_MAX:
         return f"at most {VALIDATORS_MAX} nodes run here"
     return ""
 
 
-def _parse_chain(text: str, validators: int, options: tuple[str, ...]) -> TargetSpec:
+def _make_local_chain_spec(
+    text: str, validators: int, options: tuple[str, ...]
+) -> TargetSpec:
     if validators > VALIDATORS_MAX:
         raise BenchError(f"'{text}': at most {VALIDATORS_MAX} validators run here")
     if len({*options} - {"plain", PROVEN_READS_OPTION}) > 1:
         raise BenchError(f"'{text}' names two executors: it can have one")
-    return TargetSpec(text, text, "validators", validators=validators, options=options)
+    return TargetSpec(
+        text, text, "validators", validator_count=validators, options=options
+    )
 
 
-def _parse_remote(text: str, name: str | None, backend: str, where: str) -> TargetSpec:
-    path = Path(where)
+def _parse_remote_target(
+    text: str, name: str | None, backend: str, location: str
+) -> TargetSpec:
+    path = Path(location)
     if backend == "service":
-        return _parse_urls(text, name, backend, where)
+        return _parse_url_target(text, name, backend, location)
     if not path.is_file():
-        if "://" in where or ADDRESS_PATTERN.fullmatch(where):
-            return _parse_urls(text, name, backend, where)
+        if "://" in location or HOST_PORT_PATTERN.fullmatch(location):
+            return _parse_url_target(text, name, backend, location)
         raise BenchError(
             f"'{text}': {path} is not a file; name a descriptor.json or URL"
         )
@@ -324,10 +347,14 @@ def _parse_remote(text: str, name: str | None, backend: str, where: str) -> Targ
     )
 
 
-def _parse_urls(text: str, name: str | None, backend: str, where: str) -> TargetSpec:
+def _parse_url_target(
+    text: str, name: str | None, backend: str, url_list: str
+) -> TargetSpec:
     """Parse a target that is given as comma-separated node URLs."""
     try:
-        urls = [normalize_node_url(parse_endpoint_url(url)) for url in where.split(",")]
+        urls = [
+            normalize_node_url(parse_endpoint_url(url)) for url in url_list.split(",")
+        ]
     except UnreadableInputError as error:
         raise BenchError(f"{backend}=URL: {error}") from None
     if backend == "central":
@@ -366,49 +393,55 @@ def parse_local_targets(texts: tuple[str, ...]) -> list[TargetSpec]:
     return specs
 
 
-def components_of(spec: TargetSpec) -> ComponentRoles:
+def target_roles_by_component(spec: TargetSpec) -> RoleByComponent:
     """Map a target's component names to their roles. The result is empty for a target
     given by URL. Raises BenchError if the target's descriptor file cannot be read.
     """
     match spec.kind:
         case "central":
-            parts = COMPONENTS_BY_TOPOLOGY[spec.topology]
+            components = COMPONENTS_BY_TOPOLOGY[spec.topology]
             if spec.replicas:
-                parts = _with_role_count(parts, "database", "db", spec.replicas + 1)
+                components = _scale_components_of_role(
+                    components, "database", "db", spec.replicas + 1
+                )
             return (
-                _with_role_count(parts, "web", "app", spec.web) if spec.web else parts
+                _scale_components_of_role(components, "web", "app", spec.web)
+                if spec.web
+                else components
             )
         case "validators":
-            roles = ["validator"] * spec.validators + [FOLLOWER] * spec.followers
+            roles = ["validator"] * spec.validator_count + [FOLLOWER] * spec.followers
             return {f"node{n}": role for n, role in enumerate(roles, start=1)}
         case "synthetic":
             return {"server": "server"}
         case "descriptor":
-            return _descriptor_components(Path(spec.where))
+            return _descriptor_components(Path(spec.remote_location))
     return {}
 
 
-def _with_role_count(
-    parts: ComponentRoles, role: str, stem: str, count: int
-) -> ComponentRoles:
+def _scale_components_of_role(
+    components: RoleByComponent, role: str, prefix: str, count: int
+) -> RoleByComponent:
     """Replace the components of one role with `count` numbered ones, in their place."""
     updated: dict[str, str] = {}
-    for name, own_role in parts.items():
-        names = [f"{stem}{n + 1}" for n in range(count)] if own_role == role else [name]
-        updated |= dict.fromkeys(names, own_role)
+    for name, old_role in components.items():
+        names = (
+            [f"{prefix}{n + 1}" for n in range(count)] if old_role == role else [name]
+        )
+        updated |= dict.fromkeys(names, old_role)
     return updated
 
 
-def describe_placements(
+def describe_site_placements(
     sites: "Sequence[Site]", specs: Iterable[TargetSpec]
 ) -> list[str]:
     """Return one line per target that explains its placement over the sites. Raises
     BenchError if a target cannot span several sites.
     """
-    from chandlery.bench.faults.devices import why_no_clock_shift
+    from chandlery.bench.faults.devices import why_no_preload_library
     from chandlery.bench.workload.sites import assign_components_to_sites
 
-    if (reason := why_no_clock_shift()) is not None:
+    if (reason := why_no_preload_library()) is not None:
         raise BenchError(f"sites cannot be emulated here: {reason}")
     lines = []
     for spec in specs:
@@ -418,30 +451,28 @@ def describe_placements(
             )
         if PROVEN_READS_OPTION in spec.options:
             raise BenchError(f"{spec.name}: its one gateway cannot serve several sites")
-        lines.append(
-            f"{spec.name}: "
-            f"{assign_components_to_sites(sites, components_of(spec)).explanation}"
-        )
+        placement = assign_components_to_sites(sites, target_roles_by_component(spec))
+        lines.append(f"{spec.name}: {placement.explanation}")
     return lines
 
 
-def _descriptor_components(path: Path) -> ComponentRoles:
+def _descriptor_components(path: Path) -> RoleByComponent:
     descriptor = load_descriptor(path)
     if descriptor.control is None:
         return {}
-    parts = {component.name: component.role for component in descriptor.components}
+    roles = {component.name: component.role for component in descriptor.components}
     return (
-        parts if primary_locator(path.parent) is None else {**parts, PRIMARY: PRIMARY}
+        roles if primary_locator(path.parent) is None else {**roles, PRIMARY: PRIMARY}
     )
 
 
-def distinct_roles(all_parts: Iterable[ComponentRoles]) -> list[str]:
+def distinct_component_roles(all_parts: Iterable[RoleByComponent]) -> list[str]:
     """Return the distinct component roles of several targets, sorted."""
-    roles = {role for parts in all_parts for role in parts.values()}
+    roles = {role for role_map in all_parts for role in role_map.values()}
     return sorted(roles | {STANDBY} if PRIMARY in roles else roles)
 
 
-def with_detection_timeout(spec: TargetSpec, seconds: int) -> TargetSpec | None:
+def spec_with_detection_timeout(spec: TargetSpec, seconds: int) -> TargetSpec | None:
     """Return the target with its failure detection timeout set to `seconds`.
 
     0 leaves the target unchanged. Returns None if the target has no adjustable timeout.
@@ -454,8 +485,8 @@ def with_detection_timeout(spec: TargetSpec, seconds: int) -> TargetSpec | None:
     base_spec = parse_target(spec.text.partition("-detect-")[0])
     if (
         base_spec.kind != "validators"
-        and base_spec.topology not in DETECTION_TIMEOUTS_S_MIN
+        and base_spec.topology not in MIN_DETECTION_TIMEOUT_S_BY_TOPOLOGY
     ):
         return None
-    timed = parse_target(f"{base_spec.text}-detect-{seconds}s")
-    return replace(timed, application=spec.application)
+    new_spec = parse_target(f"{base_spec.text}-detect-{seconds}s")
+    return replace(new_spec, application=spec.application)

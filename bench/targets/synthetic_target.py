@@ -23,18 +23,18 @@ from typing import IO, Any
 
 from aiohttp import web
 
-from chandlery.common.install_info import RUN_MODULE_COMMAND
-from chandlery.common.ports import free_ports
+from chandlery.common.install_info import RUN_PYTHON_MODULE_ARGV
+from chandlery.common.ports import find_free_ports
 from chandlery.common.processes.children import Command, ProcessManager
-from chandlery.common.processes.component import Component, SimpleServer
+from chandlery.common.processes.component import Component, ImmediatelyReadyServer
 from chandlery.common.processes.control import CONTROL_SOCKET_FILE
 from chandlery.common.processes.descriptor import write_deployment_descriptor
 from chandlery.common.processes.meter import ResourceMeter
 from chandlery.common.processes.supervisor import AlwaysRestart, ComponentSupervisor
 
 SERVE_FLAG = "--serve"
-PRICE = 100
-DESIGN_COUNT = 12
+CANDLE_UNIT_PRICE = 100
+CANDLE_DESIGN_COUNT = 12
 
 # Errors are injected in a cycle of this many orders. For example, the n-th new order is
 # lost if n % ORDERS_PER_ANOMALY_CYCLE equals LOST_ORDER_CYCLE_INDEX.
@@ -69,7 +69,7 @@ class SyntheticSettings:
     stall_every_s: float = 0.0
     stall_ms: float = 0.0
 
-    def anomaly_for(self, arrival: int) -> str:
+    def anomaly_for_nth_order(self, arrival: int) -> str:
         """Return the error to inject into the n-th new order (n = `arrival`), or ""."""
         if not self.plants:
             return ""
@@ -101,16 +101,16 @@ class OrderQueue:
     It works off the orders that it was due to serve during a stall when the stall ends.
     """
 
-    def __init__(self, truth: SyntheticSettings) -> None:
-        self._settings = truth
-        self._random = Random(f"{truth.seed}/stalls")
-        self._free_at_s = 0.0
+    def __init__(self, settings: SyntheticSettings) -> None:
+        self._settings = settings
+        self._random = Random(f"{settings.seed}/stalls")
+        self._busy_until_s = 0.0
         self._stall_window_s: tuple[float, float] | None = None
 
-    def served_at_s(self, now_s: float) -> float:
+    def reserve_next_slot_start_s(self, now_s: float) -> float:
         """Return when an order that arrives at `now_s` is served."""
-        settings, start_s = self._settings, max(self._free_at_s, now_s)
-        self._free_at_s = start_s + 1 / settings.orders_per_s_max
+        settings, start_s = self._settings, max(self._busy_until_s, now_s)
+        self._busy_until_s = start_s + 1 / settings.orders_per_s_max
         if not settings.stall_every_s:
             return start_s
         begin_s, end_s = self._stall_window_s or (now_s, now_s)
@@ -126,15 +126,15 @@ class FakeShop:
 
     def __init__(self, folder: Path, truth: SyntheticSettings) -> None:
         self._settings = truth
-        self._delays = LatencySequence(truth)
+        self._latency_sequence = LatencySequence(truth)
         self._orders_path = folder / "orders.jsonl"
         self.orders: list[dict[str, Any]] = []
         if self._orders_path.exists():
             lines = self._orders_path.read_text().splitlines()
             self.orders = [json.loads(line) for line in lines]
-        self._response_by_reference = {o["reference"]: o for o in self.orders}
-        self._anomaly_by_reference: dict[str, str] = {}
-        self._arrival_count = 0
+        self._response_by_idempotency_key = {o["reference"]: o for o in self.orders}
+        self._anomaly_by_idempotency_key: dict[str, str] = {}
+        self._distinct_order_count = 0
         self._queue = OrderQueue(truth)
         self._orders_file: IO[str] = self._orders_path.open("a")
         self._ground_truth_log: IO[str] = (folder / "truth.jsonl").open("a")
@@ -143,15 +143,18 @@ class FakeShop:
         """Sleep for the next random latency, and log both the intended and the actual
         duration. `reference` is set only for orders.
         """
-        began_ns, ms = time.monotonic_ns(), self._delays.next_ms()
+        began_ns, delay_ms = time.monotonic_ns(), self._latency_sequence.next_ms()
         if reference and self._settings.orders_per_s_max:
-            ms += self._queue.served_at_s(began_ns / 1e9) * 1000 - began_ns / 1e6
-        if ms:
-            await asyncio.sleep(ms / 1000)
+            delay_ms += (
+                self._queue.reserve_next_slot_start_s(began_ns / 1e9) * 1000
+                - began_ns / 1e6
+            )
+        if delay_ms:
+            await asyncio.sleep(delay_ms / 1000)
         waited_ms = (time.monotonic_ns() - began_ns) / 1e6
-        self.log(
+        self.log_ground_truth(
             {
-                "delay_ms": ms,
+                "delay_ms": delay_ms,
                 "waited_ms": waited_ms,
                 "kind": kind,
                 "reference": reference,
@@ -159,34 +162,34 @@ class FakeShop:
             }
         )
 
-    def log(self, data: dict[str, Any]) -> None:
+    def log_ground_truth(self, data: dict[str, Any]) -> None:
         """Append to the log of what really happened, which tests compare against."""
         self._ground_truth_log.write(json.dumps(data) + "\n")
         self._ground_truth_log.flush()
 
-    def anomaly_for_reference(self, reference: str) -> str:
+    def anomaly_for_order(self, reference: str) -> str:
         """Return the error to inject into the order with this reference, or "". Every
         retry of the order gets the same error.
         """
-        if reference not in self._anomaly_by_reference:
-            self._anomaly_by_reference[reference] = self._settings.anomaly_for(
-                self._arrival_count
+        if reference not in self._anomaly_by_idempotency_key:
+            self._anomaly_by_idempotency_key[reference] = (
+                self._settings.anomaly_for_nth_order(self._distinct_order_count)
             )
-            self._arrival_count += 1
-            if self._anomaly_by_reference[reference]:
-                self.log(
+            self._distinct_order_count += 1
+            if self._anomaly_by_idempotency_key[reference]:
+                self.log_ground_truth(
                     {
-                        "plant": self._anomaly_by_reference[reference],
+                        "plant": self._anomaly_by_idempotency_key[reference],
                         "reference": reference,
                     }
                 )
-        return self._anomaly_by_reference[reference]
+        return self._anomaly_by_idempotency_key[reference]
 
     def place_order(self, body: dict[str, Any], plant: str) -> dict[str, Any]:
         """Store an order and return the response body. `plant` names the error to
         inject, if any.
         """
-        previous_response = self._response_by_reference.get(body["reference"])
+        previous_response = self._response_by_idempotency_key.get(body["reference"])
         if previous_response is not None:
             return previous_response
         copies = {"lost": 0, "vanished": 0, "duplicated": 2}.get(plant, 1)
@@ -195,16 +198,16 @@ class FakeShop:
             "reference": body["reference"],
             "customer": body["customer"],
             "quantity": body["quantity"],
-            "amount": PRICE * body["quantity"],
+            "amount": CANDLE_UNIT_PRICE * body["quantity"],
             "status": "paid",
         }
         for copy in range(copies):
-            stored = {**order, "id": f"{order['id']}{'-again' * copy}"}
-            self.orders.append(stored)
-            self._orders_file.write(json.dumps(stored) + "\n")
+            row = {**order, "id": f"{order['id']}{'-again' * copy}"}
+            self.orders.append(row)
+            self._orders_file.write(json.dumps(row) + "\n")
         self._orders_file.flush()
         if plant != "vanished":
-            self._response_by_reference[body["reference"]] = order
+            self._response_by_idempotency_key[body["reference"]] = order
         return order
 
 
@@ -214,14 +217,16 @@ def make_app(shop: FakeShop) -> web.Application:
 
     async def catalogue(request: web.Request) -> web.Response:
         await shop.simulate_latency("browse")
-        return web.json_response({"designs": DESIGN_COUNT, "price": PRICE})
+        return web.json_response(
+            {"designs": CANDLE_DESIGN_COUNT, "price": CANDLE_UNIT_PRICE}
+        )
 
     async def place_order(request: web.Request) -> web.Response:
         body = await request.json()
-        plant = shop.anomaly_for_reference(body["reference"])
+        anomaly = shop.anomaly_for_order(body["reference"])
         await shop.simulate_latency("place_order", body["reference"])
-        order = shop.place_order(body, plant)
-        if plant in ("orphaned", "vanished"):
+        order = shop.place_order(body, anomaly)
+        if anomaly in ("orphaned", "vanished"):
             if request.transport is not None:
                 request.transport.abort()
             return web.Response()
@@ -251,11 +256,11 @@ def serve_shop(folder: Path, port: int, truth: SyntheticSettings) -> None:
     """Serve until killed."""
     shop = FakeShop(folder, truth)
 
-    async def tell_ready(app: web.Application) -> None:
-        shop.log({"serving": True, "at": time.monotonic_ns()})
+    async def log_ready(app: web.Application) -> None:
+        shop.log_ground_truth({"serving": True, "at": time.monotonic_ns()})
 
     app = make_app(shop)
-    app.on_startup.append(tell_ready)
+    app.on_startup.append(log_ready)
     web.run_app(
         app,
         host="127.0.0.1",
@@ -267,19 +272,19 @@ def serve_shop(folder: Path, port: int, truth: SyntheticSettings) -> None:
     )
 
 
-class _Server(SimpleServer):
+class _SyntheticServerProcess(ImmediatelyReadyServer):
     """The synthetic server's process, which is ready once it accepts connections."""
 
-    def __init__(self, folder: Path, truth: SyntheticSettings) -> None:
-        self.port = free_ports(1)[0]
-        settings_json = json.dumps(asdict(truth))
+    def __init__(self, folder: Path, settings: SyntheticSettings) -> None:
+        self.port = find_free_ports(1)[0]
+        settings_json = json.dumps(asdict(settings))
         arguments = (SERVE_FLAG, str(folder), str(self.port), settings_json)
         argv = (
-            *RUN_MODULE_COMMAND,
+            *RUN_PYTHON_MODULE_ARGV,
             "chandlery.bench.targets.synthetic_target",
             *arguments,
         )
-        command = Command(argv, log=folder / "server.log")
+        command = Command(argv, log_path=folder / "server.log")
         super().__init__("server", command, f"127.0.0.1:{self.port}")
 
     async def is_ready(self) -> bool:
@@ -297,9 +302,9 @@ async def _accepts_connection(port: int) -> bool:
     return True
 
 
-async def supervise(folder: Path, truth: SyntheticSettings) -> None:
+async def supervise_synthetic_server(folder: Path, truth: SyntheticSettings) -> None:
     """Run the target until it is told to stop."""
-    server = _Server(folder, truth)
+    server = _SyntheticServerProcess(folder, truth)
     meter = ResourceMeter(str(folder))
     supervisor = ComponentSupervisor(
         ProcessManager(meter.on_process_exit), meter, AlwaysRestart()
@@ -326,9 +331,11 @@ def _publish_descriptor(folder: Path, port: int) -> None:
 
 if __name__ == "__main__":
     if sys.argv[1] == SERVE_FLAG:
-        folder_argument, port, planted = sys.argv[2:]
+        folder_argument, port_argument, settings_argument = sys.argv[2:]
         serve_shop(
-            Path(folder_argument), int(port), SyntheticSettings(**json.loads(planted))
+            Path(folder_argument),
+            int(port_argument),
+            SyntheticSettings(**json.loads(settings_argument)),
         )
     else:
         cli_settings = (
@@ -336,4 +343,6 @@ if __name__ == "__main__":
             if len(sys.argv) > 2
             else SyntheticSettings()
         )
-        asyncio.run(supervise(Path(sys.argv[1]).resolve(), cli_settings))
+        asyncio.run(
+            supervise_synthetic_server(Path(sys.argv[1]).resolve(), cli_settings)
+        )

@@ -14,45 +14,55 @@ from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
 
-from chandlery.bench.cli import ARENA_TARGETS
+from chandlery.bench.cli import DEFAULT_ARENA_TARGETS
 from chandlery.bench.errors import BenchError, ExitCode
 from chandlery.bench.live.background_errors import BackgroundErrors
 from chandlery.bench.live.server import ArrivalRate, serve_live_page
 from chandlery.bench.progress import Terminal
-from chandlery.bench.results.folder import RunFolder, command_results_folder, write_json
-from chandlery.bench.running.session import (
-    SteadyLoad,
-    SteadySession,
-    run_event_loop,
-    steady_load,
+from chandlery.bench.results.folder import (
+    RunFolder,
+    open_or_create_results_folder,
+    write_json,
 )
-from chandlery.bench.targets.spec import describe_placements, parse_targets
+from chandlery.bench.running.session import (
+    SteadyLoadPlan,
+    SteadyLoadSession,
+    open_steady_load_session,
+    run_event_loop,
+)
+from chandlery.bench.targets.spec import describe_site_placements, parse_targets
 
-DURATION_MINUTES_MAX = 600
-POLL_INTERVAL_S = 0.5
+ARENA_DURATION_MINUTES_MAX = 600
+LIVE_PAGE_SYNC_INTERVAL_S = 0.5
 
 
 def run(arguments: argparse.Namespace) -> int:
     """Run the arena until Ctrl-C or the time limit."""
-    targets = tuple(arguments.target or ARENA_TARGETS)
+    targets = tuple(arguments.target or DEFAULT_ARENA_TARGETS)
     specs = parse_targets(targets)
     if any(spec.is_remote for spec in specs):
         raise BenchError(
             "the arena injects faults, so it needs targets that it starts itself"
         )
-    if not 0 < arguments.visits <= ArrivalRate.max_per_s:
+    if not 0 < arguments.visits <= ArrivalRate.max_sessions_per_s:
         raise BenchError(
-            f"--visits must be at most {ArrivalRate.max_per_s:g} per second"
+            f"--visits must be at most {ArrivalRate.max_sessions_per_s:g} per second"
         )
-    if not 0 < arguments.minutes <= DURATION_MINUTES_MAX:
-        raise BenchError(f"--minutes must be between 1 and {DURATION_MINUTES_MAX}")
+    if not 0 < arguments.minutes <= ARENA_DURATION_MINUTES_MAX:
+        raise BenchError(
+            f"--minutes must be between 1 and {ARENA_DURATION_MINUTES_MAX}"
+        )
     terminal = Terminal()
     if arguments.sites:
         from chandlery.bench.workload.sites import parse_sites_option
 
-        for line in describe_placements(parse_sites_option(arguments.sites), specs):
+        for line in describe_site_placements(
+            parse_sites_option(arguments.sites), specs
+        ):
             terminal.print_line(line)
-    folder = RunFolder(command_results_folder("arena", None, Path(arguments.out)))
+    folder = RunFolder(
+        open_or_create_results_folder("arena", None, Path(arguments.out))
+    )
     ArrivalRate(arguments.visits).write(folder.path)
     run_event_loop(
         run_arena(targets, folder, arguments.minutes, terminal, sites=arguments.sites)
@@ -60,7 +70,7 @@ def run(arguments: argparse.Namespace) -> int:
     return ExitCode.OK
 
 
-class AdmissionFilter:
+class RandomSessionFilter:
     """A filter that admits a random fraction of the planned client sessions. All
     instances use the same random seed, so every target gets the same sessions.
     """
@@ -84,44 +94,51 @@ async def run_arena(
     follows the arrival rate that the user sets on the live web page.
     """
     admission_filters = [
-        AdmissionFilter(ArrivalRate.read(folder.path).fraction_of_max) for _ in targets
+        RandomSessionFilter(ArrivalRate.read(folder.path).fraction_of_max)
+        for _ in targets
     ]
-    are_open = asyncio.Event()
+    start_signal = asyncio.Event()
     async with AsyncExitStack() as stack:
-        page = await stack.enter_async_context(AsyncExitStack())
-        await page.enter_async_context(serve_live_page(folder.path, terminal))
-        sessions: list[SteadySession] = []
-        for name, door in zip(targets, admission_filters, strict=True):
-            terminal.prefix = f"{name}: "
-            samples, load_s = folder.trial_folder(name, 1), minutes * 60.0
-            load = SteadyLoad(
-                *(name, samples, load_s, ArrivalRate.max_per_s),
+        page_stack = await stack.enter_async_context(AsyncExitStack())
+        await page_stack.enter_async_context(serve_live_page(folder.path, terminal))
+        sessions: list[SteadyLoadSession] = []
+        for name, admission in zip(targets, admission_filters, strict=True):
+            terminal.activity_prefix = f"{name}: "
+            sample_dir, load_s = folder.trial_folder(name, 1), minutes * 60.0
+            load = SteadyLoadPlan(
+                *(name, sample_dir, load_s, ArrivalRate.max_sessions_per_s),
                 has_cgroups=True,
                 sites=sites,
-                should_start_session=door,
-                start_signal=are_open,
+                should_start_session=admission,
+                load_start_event=start_signal,
             )
-            session = await stack.enter_async_context(steady_load(load, terminal))
-            cgroups = session.running.fault_tools.cgroups
-            facts = {
+            session = await stack.enter_async_context(
+                open_steady_load_session(load, terminal)
+            )
+            cgroups = session.running_target.fault_tools.cgroups
+            metadata = {
                 "descriptor": session.descriptor.as_json(),
                 "missing": None,
                 "cgroups": None if cgroups is None else str(cgroups.folder),
             }
-            write_json(folder.target(name) / "target.json", facts)
+            write_json(folder.target_folder(name) / "target.json", metadata)
             sessions.append(session)
         # Close the page before the shops, because its packet filters would delay their
         # shutdown.
-        stack.push_async_callback(page.aclose)
-        terminal.prefix = ""
-        are_open.set()
+        stack.push_async_callback(page_stack.aclose)
+        terminal.activity_prefix = ""
+        start_signal.set()
         terminal.print_line("all are selling; Ctrl-C ends it")
-        failures = [BackgroundErrors(session.folder) for session in sessions]
-        for _ in range(int(minutes * 60 / POLL_INTERVAL_S)):
-            for door in admission_filters:
-                door.admitted_fraction = ArrivalRate.read(folder.path).fraction_of_max
-            for session, failed in zip(sessions, failures, strict=True):
-                session.update_live_files()
+        error_logs = [BackgroundErrors(session.folder) for session in sessions]
+        for _ in range(int(minutes * 60 / LIVE_PAGE_SYNC_INTERVAL_S)):
+            for admission in admission_filters:
+                admission.admitted_fraction = ArrivalRate.read(
+                    folder.path
+                ).fraction_of_max
+            for session, errors in zip(sessions, error_logs, strict=True):
+                session.update_live_page_files()
                 if session.background_error is not None:
-                    failed.report("Simulating the shoppers", session.background_error)
-            await asyncio.sleep(POLL_INTERVAL_S)
+                    errors.record_error(
+                        "Simulating the shoppers", session.background_error
+                    )
+            await asyncio.sleep(LIVE_PAGE_SYNC_INTERVAL_S)

@@ -11,49 +11,51 @@ from dataclasses import asdict
 
 from chandlery.bench.errors import BenchError
 from chandlery.bench.workload.profile import WorkloadProfile
-from chandlery.bench.workload.settings import TomlTables, with_defaults
-from chandlery.bench.workload.shop import SHOP
+from chandlery.bench.workload.settings import TomlTables, fill_in_scenario_defaults
+from chandlery.bench.workload.shop import SHOP_WORKLOAD
 
 
-def with_workload(
+def adapt_scenario_to_workload(
     own: TomlTables, where: str, is_shipped: bool, workload: WorkloadProfile
 ) -> TomlTables:
     """Return a scenario file's completed tables, with the table `workload`."""
-    written = {} if is_shipped else own
-    if written.get("past_orders"):
+    user_tables = {} if is_shipped else own
+    if user_tables.get("past_orders"):
         raise BenchError(
             f"{where}.past_orders: no effect with --workload; fill the target in the "
             "workload's setup"
         )
-    tables = with_defaults(own, where) | {"past_orders": 0}
-    if "session" not in written:
-        tables["session"] = _adapt_sessions(tables["session"], workload)
-    if "load" in tables and "load" not in written:
-        loads = [_adapt_load(load, workload) for load in tables["load"]]
+    tables = fill_in_scenario_defaults(own, where) | {"past_orders": 0}
+    if "session" not in user_tables:
+        tables["session"] = _adapt_sessions_to_workload(tables["session"], workload)
+    if "load" in tables and "load" not in user_tables:
+        loads = [_adapt_load_to_workload(load, workload) for load in tables["load"]]
         tables["load"] = [load for load in loads if load.get("steps") != []]
     # The round trip through JSON converts tuples to lists, which TOML needs.
     return tables | {"workload": json.loads(json.dumps(asdict(workload)))}
 
 
-def _adapt_sessions(
-    shipped: Sequence[TomlTables], workload: WorkloadProfile
+def _adapt_sessions_to_workload(
+    sessions: Sequence[TomlTables], workload: WorkloadProfile
 ) -> list[TomlTables]:
     """Return one kind of session per operation. If the shipped sessions only write, so
     do these.
     """
-    only_write = all({*kind["steps"]} <= {*SHOP.counted} for kind in shipped)
+    is_write_only = all(
+        {*kind["steps"]} <= {*SHOP_WORKLOAD.counted} for kind in sessions
+    )
     return [
-        {"name": one.name, "weight": one.weight, "steps": [one.name]}
-        for one in workload.operations
-        if not only_write or one.name in workload.counted
+        {"name": op.name, "weight": op.weight, "steps": [op.name]}
+        for op in workload.operations
+        if not is_write_only or op.name in workload.counted
     ]
 
 
-def _adapt_load(shipped: TomlTables, workload: WorkloadProfile) -> TomlTables:
+def _adapt_load_to_workload(load: TomlTables, workload: WorkloadProfile) -> TomlTables:
     """Translate a shipped load that only writes, or only reads."""
-    if "steps" not in shipped:
-        return shipped
-    if {*shipped["steps"]} <= {*SHOP.counted}:
-        name = shipped["name"].replace(SHOP.plural, workload.plural)
-        return shipped | {"name": name, "steps": [*workload.write_operation_names[:1]]}
-    return shipped | {"steps": [workload.main_read] if workload.main_read else []}
+    if "steps" not in load:
+        return load
+    if {*load["steps"]} <= {*SHOP_WORKLOAD.counted}:
+        name = load["name"].replace(SHOP_WORKLOAD.plural, workload.plural)
+        return load | {"name": name, "steps": [*workload.write_operation_names[:1]]}
+    return load | {"steps": [workload.main_read] if workload.main_read else []}

@@ -5,16 +5,16 @@ from typing import Annotated
 
 from chandlery.common.settings import NumberRange, OneOf
 
-BFT = "bft"
+BFT_PROTOCOL = "bft"
 
 
 @dataclass(frozen=True, slots=True)
-class Consensus:
+class ConsensusSettings:
     """A chain's validator set, from which reports derive whom its users must trust."""
 
     validators: Annotated[int, NumberRange(1, 10**7)]
     """Number of validators. Required."""
-    protocol: Annotated[str, OneOf(BFT, "clique", "raft")] = BFT
+    protocol: Annotated[str, OneOf(BFT_PROTOCOL, "clique", "raft")] = BFT_PROTOCOL
     """The consensus protocol. `bft` covers QBFT, IBFT and Tendermint, which tolerate
     fewer than a third of Byzantine validators. `clique` and `raft` tolerate only
     crashes, of fewer than half.
@@ -24,7 +24,7 @@ class Consensus:
 
 
 @dataclass(frozen=True, slots=True)
-class Limits:
+class DeclaredNodeLimits:
     """The limits of a chain's nodes. The benchmark detects the limits that a node
     reports in its errors, so declare only those that it enforces in another way.
     """
@@ -41,4 +41,4 @@ class Limits:
     """Maximum number of pending transactions per account during the setup."""
 
 
-NO_LIMITS = Limits()
+NO_NODE_LIMITS = DeclaredNodeLimits()

@@ -15,17 +15,17 @@ from pathlib import Path
 from typing import Any
 
 from chandlery.bench.errors import BenchError, converting_read_errors
-from chandlery.common.documents import did_you_mean, parse_json, read_json
+from chandlery.common.documents import did_you_mean_hint, parse_json, read_json
 from chandlery.common.ethereum.keccak import keccak256
 from chandlery.node.devchain.sources.interfaces import (
     AbiDecoder,
     AbiEntry,
     escape_control_characters,
-    format_value,
+    format_scalar_value,
 )
 from chandlery.node.devchain.sources.project import (
     ContractNotFound,
-    Project,
+    SmartContractProject,
     project_root,
 )
 from chandlery.node.devchain.sources.source_map import CompiledContract, SourcesError
@@ -37,20 +37,20 @@ from chandlery.node.testing.events import decode_declared_event
 Abi = list[Mapping[str, Any]]
 AbiWordEncoder = Callable[[Any], bytes | None]
 """Encodes an argument as one word, or returns None if the general encoder is needed."""
-NO_CONSTRUCTOR = {"type": "constructor", "inputs": []}
-HEX_KEY_LENGTH = 66  # "0x" and 64 hex digits
+DEFAULT_CONSTRUCTOR_ABI = {"type": "constructor", "inputs": []}
+IDEMPOTENCY_KEY_HEX_LENGTH = 66  # "0x" and 64 hex digits
 CACHED_ADDRESSES_MAX = 100_000
 
 
 @dataclass(frozen=True, slots=True)
-class Artifact:
+class ContractArtifact:
     """A compiled contract. `creation_code` is its creation code in hex."""
 
     name: str
     abi: Abi = field(repr=False)
     creation_code: str = field(repr=False)
 
-    def encode_deployment(self, *arguments: Any, **named: Any) -> bytes:
+    def encode_deployment(self, *arguments: Any, **keywords: Any) -> bytes:
         """Return the data of the transaction that deploys the contract. Raises
         BenchError if it has no deployable code, and TypeError for wrong arguments.
         """
@@ -64,32 +64,34 @@ class Artifact:
                 "and use chain.contract(address, abi)"
             )
         constructors = [item for item in self.abi if item.get("type") == "constructor"]
-        overloads = constructors[:1] or [NO_CONSTRUCTOR]
-        _, encoded = _bind_arguments(self.name, overloads, arguments, named)
+        overloads = constructors[:1] or [DEFAULT_CONSTRUCTOR_ABI]
+        _, encoded = _bind_arguments(self.name, overloads, arguments, keywords)
         return bytes.fromhex(self.creation_code) + encoded
 
 
-def find_artifact(name: str, folder: Path) -> Artifact:
+def find_artifact(name: str, folder: Path) -> ContractArtifact:
     """Return a contract by its name or path, and compile it if necessary. `folder` is
     searched first, and then the project that contains it. Raises BenchError.
     """
     try:
-        artifact = _find_in_project(str(name), folder.absolute())
+        artifact = _find_contract_in_project(str(name), folder.absolute())
     except SourcesError as error:
         raise BenchError(str(error)) from None
-    return Artifact(artifact.name, list(artifact.abi), artifact.creation_code_hex)
+    return ContractArtifact(
+        artifact.name, list(artifact.abi), artifact.creation_code_hex
+    )
 
 
-def _find_in_project(name: str, folder: Path) -> CompiledContract:
+def _find_contract_in_project(name: str, folder: Path) -> CompiledContract:
     root, path = project_root(folder), name.partition(":")[0]
     if not (folder / path).is_file() and (root / path).is_file():
-        return Project(root).find(name)
+        return SmartContractProject(root).find_contract(name)
     try:
-        return Project(folder).find(name)
+        return SmartContractProject(folder).find_contract(name)
     except ContractNotFound:
         if root == folder:
             raise
-    return Project(root).find(name)
+    return SmartContractProject(root).find_contract(name)
 
 
 def read_abi(abi: Sequence[Any] | str | Path, folder: Path) -> Abi:
@@ -157,7 +159,7 @@ class Contract:
         self.address = str(codec.to_address(address))
         self._abi: Abi = list(abi)
         self._name = name or "the contract"
-        self._functions: dict[str, _Function] = {}
+        self._functions: dict[str, _ContractFunction] = {}
 
     def __reduce__(self) -> tuple[Any, ...]:
         return Contract, (self.address, self._abi, self._name)
@@ -172,27 +174,31 @@ class Contract:
 
     def __getitem__(self, name: str) -> Callable[..., ContractCall]:
         if (function := self._functions.get(name)) is None:
-            overloads = _matching_abi_entries(self, "function", name, AttributeError)
-            function = self._functions[name] = _Function(self, overloads)
+            overloads = _find_abi_entries_by_name(
+                self, "function", name, AttributeError
+            )
+            function = self._functions[name] = _ContractFunction(self, overloads)
         return function
 
 
-def _matching_abi_entries(
+def _find_abi_entries_by_name(
     contract: Contract, kind: str, name: str, error: type[Exception]
 ) -> Abi:
     """Return the ABI entries that have this name or signature, or raise `error`."""
     items = [item for item in contract._abi if item.get("type", "function") == kind]
     entries = [
-        at for at in items if name in (at.get("name"), AbiEntry.from_json(at).signature)
+        e for e in items if name in (e.get("name"), AbiEntry.from_json(e).signature)
     ]
     if not entries:
         names = {str(item.get("name")) for item in items}
-        hint = did_you_mean(name, names) if names else f"its ABI declares no {kind}s"
+        hint = (
+            did_you_mean_hint(name, names) if names else f"its ABI declares no {kind}s"
+        )
         raise error(f"{contract._name} has no {kind} {name}; {hint}")
     return entries
 
 
-class _Function:
+class _ContractFunction:
     """A contract function with its overloads."""
 
     def __init__(self, contract: Contract, overloads: Abi) -> None:
@@ -202,20 +208,26 @@ class _Function:
         self._abi_entry = AbiEntry.from_json(overloads[0])
         self._selector = _signature_hash(self._abi_entry)[:4]
         # The general encoder takes longer than signing, so common types bypass it.
-        encoders = [_word_encoder(value.kind) for value in self._abi_entry.inputs]
+        encoders = [
+            _fast_encoder_for_abi_type(value.kind) for value in self._abi_entry.inputs
+        ]
         is_simple = len(overloads) == 1 and all(encoders)
         self._argument_encoders = [*filter(None, encoders)] if is_simple else None
 
-    def __call__(self, *arguments: Any, **named: Any) -> ContractCall:
+    def __call__(self, *arguments: Any, **keywords: Any) -> ContractCall:
         entry, encoders = self._abi_entry, self._argument_encoders
-        if encoders is not None and len(arguments) == len(encoders) and not named:
-            words = [encode(at) for encode, at in zip(encoders, arguments, strict=True)]
+        if encoders is not None and len(arguments) == len(encoders) and not keywords:
+            words = [
+                encode(arg) for encode, arg in zip(encoders, arguments, strict=True)
+            ]
             if None not in words:
                 data = self._selector + b"".join(filter(None, words))
                 return ContractCall(
                     self._contract_address, data, entry.name, self._abi, entry
                 )
-        entry, encoded = _bind_arguments(entry.name, self._overloads, arguments, named)
+        entry, encoded = _bind_arguments(
+            entry.name, self._overloads, arguments, keywords
+        )
         data = _signature_hash(entry)[:4] + encoded
         return ContractCall(self._contract_address, data, entry.name, self._abi, entry)
 
@@ -238,10 +250,12 @@ def _bind_arguments(
             kinds.setdefault(position, set()).add(value.kind)
             kinds.setdefault(value.name, set()).add(value.kind)
     # An idempotency key is hex text, and also fits a parameter of type uint256.
-    given: list[tuple[Any, Any]] = [(arguments, at) for at in range(len(arguments))]
-    for values, at in [*given, *((keywords, name) for name in keywords)]:
-        if kinds.get(at) == {"uint256"} and (key := _encode_key_word(values[at])):
-            values[at] = int.from_bytes(key)
+    positional: list[tuple[Any, Any]] = [(arguments, i) for i in range(len(arguments))]
+    for values, slot in [*positional, *((keywords, name) for name in keywords)]:
+        if kinds.get(slot) == {"uint256"} and (
+            key := _encode_hex_as_bytes32(values[slot])
+        ):
+            values[slot] = int.from_bytes(key)
     bound = bind_arguments(title, overloads, arguments, keywords)
     if option := next(iter(bound.options), None):
         raise TypeError(
@@ -251,20 +265,20 @@ def _bind_arguments(
     return AbiEntry.from_json(bound.item), bound.arguments
 
 
-def _word_encoder(kind: str) -> AbiWordEncoder | None:
+def _fast_encoder_for_abi_type(kind: str) -> AbiWordEncoder | None:
     if kind == "address":
-        return _encode_address_word
+        return _abi_encode_address
     if kind == "bytes32":
-        return _encode_key_word
+        return _encode_hex_as_bytes32
     if not (kind.startswith("uint") and kind[4:].isdecimal()):
         return None
-    end = 1 << int(kind[4:])
+    limit = 1 << int(kind[4:])
 
     def encode(value: Any) -> bytes | None:
-        if type(value) is int and 0 <= value < end:
+        if type(value) is int and 0 <= value < limit:
             return value.to_bytes(32)
         return (
-            _encode_key_word(value)
+            _encode_hex_as_bytes32(value)
             if kind == "uint256" and type(value) is str
             else None
         )
@@ -272,37 +286,39 @@ def _word_encoder(kind: str) -> AbiWordEncoder | None:
     return encode
 
 
-def _encode_key_word(value: Any) -> bytes | None:
+def _encode_hex_as_bytes32(value: Any) -> bytes | None:
     if (
         type(value) is str
-        and len(value) == HEX_KEY_LENGTH
+        and len(value) == IDEMPOTENCY_KEY_HEX_LENGTH
         and codec.HEX_PATTERN.fullmatch(value)
     ):
         return bytes.fromhex(value[2:])
     return None
 
 
-_address_word_cache: dict[str, bytes] = {}
+_encoded_address_cache: dict[str, bytes] = {}
 
 
-def _encode_address_word(value: Any) -> bytes | None:
+def _abi_encode_address(value: Any) -> bytes | None:
     if type(value) is not str:
         return None
-    if (word := _address_word_cache.get(value)) is None:
+    if (word := _encoded_address_cache.get(value)) is None:
         try:
-            word = codec.encode(_ADDRESS_ABI_INPUTS, [value])
+            word = codec.encode(_SINGLE_ADDRESS_ABI_INPUTS, [value])
         except codec.ArgumentError:
             return None
-        if len(_address_word_cache) < CACHED_ADDRESSES_MAX:
-            _address_word_cache[value] = word
+        if len(_encoded_address_cache) < CACHED_ADDRESSES_MAX:
+            _encoded_address_cache[value] = word
     return word
 
 
-_ADDRESS_ABI_INPUTS = AbiEntry.from_json({"inputs": [{"type": "address"}]}).inputs
+_SINGLE_ADDRESS_ABI_INPUTS = AbiEntry.from_json(
+    {"inputs": [{"type": "address"}]}
+).inputs
 
 
 def _find_event(contract: Contract, name: str) -> Mapping[str, Any]:
-    first, *others = _matching_abi_entries(contract, "event", name, ValueError)
+    first, *others = _find_abi_entries_by_name(contract, "event", name, ValueError)
     signatures = sorted(
         {AbiEntry.from_json(item).signature for item in (first, *others)}
     )
@@ -332,6 +348,6 @@ def revert_reason(data: bytes, abi: Sequence[Any]) -> str:
     """Return the message, panic or custom error in revert data, or else ""."""
     if reason := evm.revert_reason(data):
         return escape_control_characters(reason)
-    if not data or data.startswith(evm.ERROR_SELECTOR):
+    if not data or data.startswith(evm.ERROR_STRING_SELECTOR):
         return ""
-    return AbiDecoder(abi).error(data) or f"unknown error {format_value(data)}"
+    return AbiDecoder(abi).error(data) or f"unknown error {format_scalar_value(data)}"

@@ -7,7 +7,7 @@ from this table. A new kind needs one row here and one function in `faults.effec
 from dataclasses import dataclass
 from enum import Enum, Flag, auto
 
-MACHINE_LOSS = "machine-loss"
+MACHINE_LOSS_FAULT = "machine-loss"
 
 
 class FaultScope(Flag):
@@ -17,7 +17,7 @@ class FaultScope(Flag):
     SITE = auto()
     HOST = auto()
     """All components on one host of a cluster."""
-    GROUP = auto()
+    COMPONENT_GROUP = auto()
     """Components that stay connected to each other. Scenarios cannot name a group."""
     ANY = COMPONENT | SITE | HOST
 
@@ -28,8 +28,8 @@ class InjectionTool(Enum):
     SUPERVISOR = "supervisor"
     FREEZE_AND_FILTER = "freeze and kernel"
     FREEZE = "freeze"
-    FILTER = "kernel"
-    RELAY = "relay"
+    PACKET_FILTER = "kernel"
+    TCP_PROXY = "relay"
     DISK = "small disk"
     STRACE = "strace"
     CLOCK = "preloaded clock"
@@ -57,10 +57,10 @@ class FaultKind:
         )
 
 
-_NETWORK_TOOLS = (InjectionTool.FILTER, InjectionTool.RELAY)
-_ALL_KINDS = (
+_NETWORK_TOOLS = (InjectionTool.PACKET_FILTER, InjectionTool.TCP_PROXY)
+_ALL_FAULT_KINDS = (
     FaultKind(
-        MACHINE_LOSS,
+        MACHINE_LOSS_FAULT,
         "machine loss",
         "nothing is answered or refused, and the processes later restart from disk",
         FaultScope.ANY,
@@ -100,7 +100,7 @@ _ALL_KINDS = (
         "split",
         "network split",
         "packets between two groups of components are dropped",
-        FaultScope.GROUP,
+        FaultScope.COMPONENT_GROUP,
         _NETWORK_TOOLS,
     ),
     FaultKind(
@@ -122,7 +122,7 @@ _ALL_KINDS = (
         "network delay",
         "all packets are delayed",
         FaultScope.COMPONENT | FaultScope.SITE,
-        (InjectionTool.RELAY,),
+        (InjectionTool.TCP_PROXY,),
     ),
     FaultKind(
         "disk-full",
@@ -146,28 +146,32 @@ _ALL_KINDS = (
         (InjectionTool.CLOCK,),
     ),
 )
-KIND_BY_NAME = {kind.name: kind for kind in _ALL_KINDS}
+KIND_BY_NAME = {kind.name: kind for kind in _ALL_FAULT_KINDS}
 """The table of fault kinds, from which `FAULT_KINDS` and `KINDS` are derived."""
-VALIDATOR_ONLY_TOOLS = (InjectionTool.RELAY, InjectionTool.DISK)
+VALIDATOR_ONLY_TOOLS = (InjectionTool.TCP_PROXY, InjectionTool.DISK)
 """The tools that cannot be set up for the components of the centralized shop."""
 
 
 def fault_kinds_for_scope(scope: FaultScope) -> tuple[str, ...]:
     """Return the names of the kinds that can hit `scope`."""
-    return tuple(kind.name for kind in _ALL_KINDS if scope in kind.scopes)
+    return tuple(kind.name for kind in _ALL_FAULT_KINDS if scope in kind.scopes)
 
 
-def fault_kinds_using_tools(*tools: InjectionTool) -> tuple[str, ...]:
+def fault_kinds_injectable_by(*tools: InjectionTool) -> tuple[str, ...]:
     """Return the names of the kinds that one of `tools` can inject."""
-    return tuple(kind.name for kind in _ALL_KINDS if {*kind.injection_tools} & {*tools})
-
-
-def fault_kinds_requiring_tools(*tools: InjectionTool) -> tuple[str, ...]:
-    """Return the names of the kinds that nothing but `tools` can inject."""
     return tuple(
-        kind.name for kind in _ALL_KINDS if {*kind.injection_tools} <= {*tools}
+        kind.name for kind in _ALL_FAULT_KINDS if {*kind.injection_tools} & {*tools}
     )
 
 
-CGROUP_KINDS = fault_kinds_using_tools(InjectionTool.FREEZE_AND_FILTER, *_NETWORK_TOOLS)
+def fault_kinds_injectable_only_by(*tools: InjectionTool) -> tuple[str, ...]:
+    """Return the names of the kinds that nothing but `tools` can inject."""
+    return tuple(
+        kind.name for kind in _ALL_FAULT_KINDS if {*kind.injection_tools} <= {*tools}
+    )
+
+
+FAULT_KINDS_USING_CGROUPS = fault_kinds_injectable_by(
+    InjectionTool.FREEZE_AND_FILTER, *_NETWORK_TOOLS
+)
 """The kinds for which components are put into cgroups, if the machine allows it."""

@@ -10,8 +10,8 @@ from typing import Annotated
 
 from chandlery.common.settings import FieldValidator, OneOf
 
-READ, WRITE = "read", "write"
-NO_READ_BACK_MESSAGE = "the workload has no read-back"
+READ_OPERATION_KIND, WRITE_OPERATION_KIND = "read", "write"
+AUDIT_UNSUPPORTED_MESSAGE = "the workload has no read-back"
 """The reason that a trial stores instead of an audit."""
 STRING_VALIDATOR = FieldValidator(
     is_valid=lambda value: isinstance(value, str), valid_value_description="a string"
@@ -30,7 +30,7 @@ class OperationProfile:
     """One named operation of a workload."""
 
     name: str
-    kind: Annotated[str, OneOf(READ, WRITE)]
+    kind: Annotated[str, OneOf(READ_OPERATION_KIND, WRITE_OPERATION_KIND)]
     weight: float = 1.0
     """How often the operation occurs, relative to the others."""
     needs: str = ""
@@ -38,7 +38,7 @@ class OperationProfile:
 
 
 @dataclass(frozen=True, slots=True)
-class SourceDigest:
+class SourceFileDigest:
     """The SHA-256 of a source file, whose path is relative to the workload's folder."""
 
     path: str
@@ -64,7 +64,7 @@ class WorkloadProfile:
     """Whether the audit also holds each write's user, amount and quantity."""
     file: str = ""
     """The absolute path of the workload's file, or "" for the built-in workload."""
-    digests: tuple[SourceDigest, ...] = ()
+    digests: tuple[SourceFileDigest, ...] = ()
     """The workload's file, followed by the files next to it that it uses."""
 
     @property
@@ -75,7 +75,9 @@ class WorkloadProfile:
     @property
     def write_operation_names(self) -> tuple[str, ...]:
         """The names of the operations that change the target's state."""
-        return tuple(one.name for one in self.operations if one.kind == WRITE)
+        return tuple(
+            op.name for op in self.operations if op.kind == WRITE_OPERATION_KIND
+        )
 
     @property
     def is_builtin(self) -> bool:
@@ -84,7 +86,7 @@ class WorkloadProfile:
 
 
 @dataclass(frozen=True, slots=True)
-class Application:
+class UserApplication:
     """What a target needs in order to run a user's application.
 
     `command` starts one server of the user's service in `folder`, and is empty if the

@@ -7,56 +7,56 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeAlias
 
 from chandlery.bench.errors import (
     BenchError,
-    Fields,
+    BenchFieldReader,
     converting_read_errors,
     format_redacted_value,
     suggest_closest_name,
 )
-from chandlery.bench.workload.adapting import with_workload
+from chandlery.bench.workload.adapting import adapt_scenario_to_workload
 from chandlery.bench.workload.profile import WorkloadProfile
 from chandlery.bench.workload.scenario import (
     ARRIVAL_CURVES_BY_NAME,
+    DEFAULT_CLUSTER_BASE_PORT,
     DEFAULT_FAULT_ROLES,
-    FIRST_PORT,
     HOST_FAULTS,
     HTTP_CLIENT_LIBRARIES,
     LOAD_DURATION_S_MAX,
-    NAME_LENGTH_MAX,
     PRELOADED_ORDERS_MAX,
     PRIMARY_METRICS,
-    RATE_MAX,
     SCENARIO_FILE_BYTES_MAX,
+    SCENARIO_NAME_LENGTH_MAX,
     SCENARIO_SIZES,
     SEED_MAX,
     SERVER_CORES_MIN,
+    SESSIONS_PER_S_MAX,
     SITE_FAULTS,
     TOP_LEVEL_KEYS,
+    ArrivalRatePoint,
+    ClientRetryPolicy,
     ExternalChain,
     Fault,
     HostAssignment,
     LoadLevel,
-    Objective,
-    Phases,
-    RatePoint,
-    RetryRule,
+    PhaseDurations,
     Scenario,
+    ServiceLevelObjective,
     SessionKind,
     SweepSettings,
     ThinkTime,
     TrialSettings,
-    ValidityLimits,
+    TrialValidityLimits,
     daily_arrival_curve,
     load_levels,
     trial_scenario,
 )
 from chandlery.bench.workload.settings import (
     SHIPPED_SCENARIOS_DIR,
-    ErrorCollectingFields,
+    ErrorCollectingReader,
     ScenarioErrors,
     TomlTables,
-    with_defaults,
+    fill_in_scenario_defaults,
 )
-from chandlery.bench.workload.shop import SHOP
+from chandlery.bench.workload.shop import SHOP_WORKLOAD
 from chandlery.common.documents import parse_toml, read_text
 from chandlery.common.settings import NumberRange, OneOf
 
@@ -66,9 +66,9 @@ if TYPE_CHECKING:
 
 def find_scenario(name: str) -> Path:
     """Return the path of a shipped scenario or a file, or raise BenchError."""
-    shipped = SHIPPED_SCENARIOS_DIR / f"{name}.toml"
-    if shipped.is_file():
-        return shipped
+    shipped_path = SHIPPED_SCENARIOS_DIR / f"{name}.toml"
+    if shipped_path.is_file():
+        return shipped_path
     path = Path(name)
     if path.is_file():
         return path
@@ -86,7 +86,7 @@ def load_scenario(
     path: Path,
     cities: str = "",
     check: ScenarioCheck | None = None,
-    workload: WorkloadProfile = SHOP,
+    workload: WorkloadProfile = SHOP_WORKLOAD,
 ) -> Scenario:
     """Read and validate the scenario file of a new run.
 
@@ -115,17 +115,19 @@ def load_scenario(
             parse_toml(text, path.name),
             path.parent == SHIPPED_SCENARIOS_DIR,
         )
-        text = tomlkit.dumps(with_workload(tables, path.name, is_shipped, workload))
-    scenario, problems = _parse_with_errors(text, path.name)
-    _run_checks(scenario, path.name, problems, NEW_RUN_CHECKS)
-    problems.messages += _conflicting_setting_errors(
-        file_tables, scenario, problems.invalid_settings, path.name
+        text = tomlkit.dumps(
+            adapt_scenario_to_workload(tables, path.name, is_shipped, workload)
+        )
+    scenario, errors = _parse_and_collect_errors(text, path.name)
+    _run_scenario_checks(scenario, path.name, errors, CHECKS_FOR_NEW_RUNS)
+    errors.messages += _conflicting_setting_errors(
+        file_tables, scenario, errors.invalid_settings, path.name
     )
-    if check is not None and problems.invalid_settings.isdisjoint(
+    if check is not None and errors.invalid_settings.isdisjoint(
         ("targets", "fault", "site")
     ):
-        problems.messages += check(scenario)
-    problems.raise_all()
+        errors.messages += check(scenario)
+    errors.raise_all()
     return scenario
 
 
@@ -134,13 +136,13 @@ def parse_scenario(text: str, where: str) -> Scenario:
     this allows settings that have no effect. Raises one BenchError that lists all
     errors.
     """
-    scenario, problems = _parse_with_errors(text, where)
-    problems.raise_all()
+    scenario, errors = _parse_and_collect_errors(text, where)
+    errors.raise_all()
     return scenario
 
 
 @dataclass(frozen=True, slots=True)
-class GeneralSettings:
+class TopLevelScenarioSettings:
     """The top-level settings of a scenario file, outside any TOML table."""
 
     name: str
@@ -181,14 +183,14 @@ class GeneralSettings:
     """Number of orders that are placed before the load starts, to give the shop a
     history.
     """
-    first_port: Annotated[int, NumberRange(1024, 65_000)] = FIRST_PORT
+    first_port: Annotated[int, NumberRange(1024, 65_000)] = DEFAULT_CLUSTER_BASE_PORT
     """With `--cluster`: the first TCP port that components listen on. Each component of
     a target takes the next three ports.
     """
 
 
 @dataclass(frozen=True, slots=True)
-class ProductChoice:
+class ProductSelectionSettings:
     """How clients choose products from the catalogue."""
 
     zipf_exponent: Annotated[float, NumberRange(0, 5)]
@@ -201,67 +203,91 @@ class ProductChoice:
     """
 
 
-def _parse_with_errors(text: str, where: str) -> tuple[Scenario, ScenarioErrors]:
+def _parse_and_collect_errors(
+    text: str, source: str
+) -> tuple[Scenario, ScenarioErrors]:
     """Parse a scenario, and return it with its errors. Invalid settings become None."""
-    with converting_read_errors():
-        file_tables = parse_toml(text, where)
-    tables, problems = with_defaults(file_tables, where), ScenarioErrors()
-    if tables != file_tables:
-        import tomlkit
-
-        text = tomlkit.dumps(tables)
-    fields = ErrorCollectingFields.for_table(tables, where, problems, "")
+    text, tables, has_workload = _parse_toml_and_fill_defaults(text, source)
+    errors = ScenarioErrors()
+    fields = ErrorCollectingReader.for_table(tables, source, errors, "")
     fields.declare_field_names((*TOP_LEVEL_KEYS, "extends", "workload"))
-    general = fields.read_dataclass(GeneralSettings)
+    general = fields.read_dataclass(TopLevelScenarioSettings)
 
-    def table(name: str, kind: type, **defaults: object) -> Any:
+    def read_table(name: str, kind: type, **defaults: object) -> Any:
         return fields.read(
             name, lambda: fields.read_table(name).read_dataclass(kind, **defaults)
         )
 
-    def each(name: str, read: Callable[[ErrorCollectingFields], object]) -> Any:
+    def read_list(name: str, read: Callable[[ErrorCollectingReader], object]) -> Any:
         return fields.read(name, lambda: tuple(map(read, fields.read_tables(name, []))))
 
-    sessions = each("session", lambda item: item.read_dataclass(SessionKind))
+    sessions = read_list("session", lambda item: item.read_dataclass(SessionKind))
     if sessions == ():
-        problems.add("session", f"{where}: at least one [[session]] is needed")
-    steps = 1.0
-    if "session" not in problems.invalid_settings:
-        weight = sum(kind.weight for kind in sessions)
-        steps = sum(kind.weight * len(kind.steps) for kind in sessions) / weight
-    sites = fields.read("site", lambda: _read_sites(Fields(tables, where))) or ()
+        errors.add("session", f"{source}: at least one [[session]] is needed")
+    has_valid_sessions = "session" not in errors.invalid_settings
+    mean_steps = _mean_steps_per_session(sessions) if has_valid_sessions else 1.0
+    sites = fields.read("site", lambda: _read_sites(tables, source)) or ()
     arrivals = fields.read(
-        "arrivals", lambda: _read_arrivals(fields.read_table("arrivals"), steps, sites)
+        "arrivals",
+        lambda: _read_arrivals(fields.read_table("arrivals"), mean_steps, sites),
     ) or ((), ())
-    repeats, has = 1 if general.size == "quick" else 3, fields.has_field
+    repeats, has_field = 1 if general.size == "quick" else 3, fields.has_field
+    designs = read_table("designs", ProductSelectionSettings)
     scenario = Scenario(
         **asdict(general),
-        **asdict(table("designs", ProductChoice) or ProductChoice(0, 1)),
-        phases=table("phases", Phases),
+        **asdict(designs or ProductSelectionSettings(0, 1)),
+        phases=read_table("phases", PhaseDurations),
         arrivals=arrivals[0],
-        think=table("think", ThinkTime),
-        retry=table("retry", RetryRule),
+        think=read_table("think", ThinkTime),
+        retry=read_table("retry", ClientRetryPolicy),
         sessions=sessions,
-        faults=each("fault", lambda item: _read_fault(item, bool(sites))),
-        objective=table("objective", Objective),
-        validity=table("validity", ValidityLimits),
-        trials=table("trials", TrialSettings) if has("trials") else TrialSettings(),
-        loads=each("load", _read_load),
-        knee=table("knee", SweepSettings, repeats=repeats) if has("knee") else None,
+        faults=read_list("fault", lambda item: _read_fault(item, bool(sites))),
+        objective=read_table("objective", ServiceLevelObjective),
+        validity=read_table("validity", TrialValidityLimits),
+        trials=read_table("trials", TrialSettings)
+        if has_field("trials")
+        else TrialSettings(),
+        loads=read_list("load", _read_load_level),
+        knee=read_table("knee", SweepSettings, repeats=repeats)
+        if has_field("knee")
+        else None,
         source=text,
         sites=sites,
         site_arrivals=arrivals[1],
-        hosts=each("host", lambda item: item.read_dataclass(HostAssignment)),
-        externals=each("external", lambda item: item.read_dataclass(ExternalChain)),
-        workload=table("workload", WorkloadProfile)
-        if "workload" in file_tables
-        else SHOP,
+        hosts=read_list("host", lambda item: item.read_dataclass(HostAssignment)),
+        externals=read_list("external", _read_external_chain),
+        workload=read_table("workload", WorkloadProfile)
+        if has_workload
+        else SHOP_WORKLOAD,
     )
-    _run_checks(scenario, where, problems, CONSTRAINT_CHECKS)
-    return scenario, problems
+    _run_scenario_checks(scenario, source, errors, CHECKS_FOR_ALL_RUNS)
+    return scenario, errors
 
 
-def _read_sites(fields: Fields) -> "tuple[Site, ...]":
+def _parse_toml_and_fill_defaults(
+    text: str, source: str
+) -> tuple[str, dict[str, Any], bool]:
+    """Return a scenario's text and tables with the omitted settings filled in, and
+    whether the original text has a `[workload]` table.
+    """
+    with converting_read_errors():
+        file_tables = parse_toml(text, source)
+    tables = fill_in_scenario_defaults(file_tables, source)
+    if tables != file_tables:
+        import tomlkit
+
+        text = tomlkit.dumps(tables)
+    return text, tables, "workload" in file_tables
+
+
+def _mean_steps_per_session(sessions: Sequence[SessionKind]) -> float:
+    """Return the weighted mean of the number of steps in a session."""
+    total_weight = sum(kind.weight for kind in sessions)
+    return sum(kind.weight * len(kind.steps) for kind in sessions) / total_weight
+
+
+def _read_sites(tables: dict[str, Any], source: str) -> "tuple[Site, ...]":
+    fields = BenchFieldReader(tables, source)
     if not fields.has_field("site"):
         return ()
     from chandlery.bench.workload.sites import read_sites
@@ -269,9 +295,13 @@ def _read_sites(fields: Fields) -> "tuple[Site, ...]":
     return read_sites(fields.read_tables("site"))
 
 
+def _read_external_chain(fields: ErrorCollectingReader) -> ExternalChain:
+    return fields.read_dataclass(ExternalChain)
+
+
 def _read_arrivals(
-    fields: Fields, requests_per_session: float, sites: "Sequence[Site]"
-) -> tuple[tuple[RatePoint, ...], tuple[tuple[RatePoint, ...], ...]]:
+    fields: BenchFieldReader, requests_per_session: float, sites: "Sequence[Site]"
+) -> tuple[tuple[ArrivalRatePoint, ...], tuple[tuple[ArrivalRatePoint, ...], ...]]:
     """Return the total arrival rate as points, and each site's rate if it follows a
     daily curve.
 
@@ -298,9 +328,9 @@ def _read_arrivals(
         fields.reject_unknown()
         raise BenchError(f"{fields.table_name}: set sessions_per_s, curve or points")
     if fields.has_field("sessions_per_s"):
-        rate = fields.read_number("sessions_per_s", low=0.001, high=RATE_MAX)
+        rate = fields.read_number("sessions_per_s", low=0.001, high=SESSIONS_PER_S_MAX)
         fields.reject_unknown()
-        return (RatePoint(0.0, rate),), ()
+        return (ArrivalRatePoint(0.0, rate),), ()
     if fields.has_field("curve"):
         curve = fields.read_choice("curve", tuple(ARRIVAL_CURVES_BY_NAME))
         per_day = fields.read_number("requests_per_day", low=1.0)
@@ -308,10 +338,15 @@ def _read_arrivals(
         fields.reject_unknown()
         if not sites:
             return daily_arrival_curve(curve, per_day, day_s, requests_per_session), ()
-        weight = sum(site.share for site in sites)
+        total_share = sum(site.share for site in sites)
         by_site = tuple(
             daily_arrival_curve(
-                *(curve, per_day * site.share / weight, day_s, requests_per_session),
+                *(
+                    curve,
+                    per_day * site.share / total_share,
+                    day_s,
+                    requests_per_session,
+                ),
                 utc_offset_h=site.utc_offset_h,
             )
             for site in sites
@@ -320,14 +355,16 @@ def _read_arrivals(
     return _read_rate_points(fields), ()
 
 
-def _read_rate_points(fields: Fields) -> tuple[RatePoint, ...]:
-    strict = Fields({"points": fields.read_raw("points")}, fields.table_name)
+def _read_rate_points(fields: BenchFieldReader) -> tuple[ArrivalRatePoint, ...]:
+    reader = BenchFieldReader(
+        {"points": fields.read_raw_value("points")}, fields.table_name
+    )
     points = tuple(
-        item.read_dataclass(RatePoint) for item in strict.read_tables("points")
+        item.read_dataclass(ArrivalRatePoint) for item in reader.read_tables("points")
     )
     fields.reject_unknown()
-    moments = [point.at_s for point in points]
-    if not points or moments != sorted(set(moments)):
+    times_s = [point.at_s for point in points]
+    if not points or times_s != sorted(set(times_s)):
         raise BenchError(
             f"{fields.table_name}.points: moments must rise from point to point"
         )
@@ -338,15 +375,17 @@ def _read_rate_points(fields: Fields) -> tuple[RatePoint, ...]:
     return points
 
 
-def _sum_rate_curves(curves: Sequence[Sequence[RatePoint]]) -> tuple[RatePoint, ...]:
+def _sum_rate_curves(
+    curves: Sequence[Sequence[ArrivalRatePoint]],
+) -> tuple[ArrivalRatePoint, ...]:
     """Sum rate curves that have their points at the same times."""
     return tuple(
-        RatePoint(points[0].at_s, sum(point.sessions_per_s for point in points))
+        ArrivalRatePoint(points[0].at_s, sum(point.sessions_per_s for point in points))
         for points in zip(*curves, strict=True)
     )
 
 
-def _read_fault(fields: ErrorCollectingFields, has_sites: bool) -> Fault:
+def _read_fault(fields: ErrorCollectingReader, has_sites: bool) -> Fault:
     roles = (
         ()
         if fields.has_field("site") or fields.has_field("inject")
@@ -359,7 +398,7 @@ def _read_fault(fields: ErrorCollectingFields, has_sites: bool) -> Fault:
     return replace(fault, at_s=fault.at_s + fault.later_with_sites_s, hold_s=hold_s)
 
 
-def _read_load(fields: Fields) -> LoadLevel:
+def _read_load_level(fields: BenchFieldReader) -> LoadLevel:
     """Read a `[[load]]` table. If it sets both `of_knee` and `sessions_per_s`, as an
     old stored run may, `of_knee` wins.
     """
@@ -378,15 +417,15 @@ def _read_load(fields: Fields) -> LoadLevel:
 # file name is prepended. A check runs only if the settings that it needs are valid.
 
 
-def _run_checks(
+def _run_scenario_checks(
     scenario: Scenario,
-    where: str,
-    problems: ScenarioErrors,
+    source: str,
+    errors: ScenarioErrors,
     checks: Mapping[ScenarioCheck, str],
 ) -> None:
-    for check, needs in checks.items():
-        if problems.invalid_settings.isdisjoint(needs.split()):
-            problems.messages += [f"{where}{line}" for line in check(scenario)]
+    for check, prerequisites in checks.items():
+        if errors.invalid_settings.isdisjoint(prerequisites.split()):
+            errors.messages += [f"{source}{line}" for line in check(scenario)]
 
 
 def _unknown_name_errors(
@@ -411,13 +450,13 @@ def _check_steps(
     yield from _unknown_name_errors(
         steps, workload.operation_names, f"{location}.steps"
     )
-    for one in workload.operations:
-        if not one.needs or one.name not in steps:
+    for op in workload.operations:
+        if not op.needs or op.name not in steps:
             continue
-        if one.needs not in steps[: steps.index(one.name)]:
+        if op.needs not in steps[: steps.index(op.name)]:
             yield (
-                f".{location}.steps: '{one.name}' needs an {workload.noun}; put "
-                f"'{one.needs}' before it"
+                f".{location}.steps: '{op.name}' needs an {workload.noun}; put "
+                f"'{op.needs}' before it"
             )
 
 
@@ -431,7 +470,7 @@ def _check_customers(scenario: Scenario) -> Iterator[str]:
         yield ".customers: at least one for each [[site]] is needed"
 
 
-def _check_loads(scenario: Scenario) -> Iterator[str]:
+def _check_load_levels(scenario: Scenario) -> Iterator[str]:
     if len({load.name for load in scenario.loads}) < len(scenario.loads):
         yield ": two [[load]] have the same name"
     if scenario.knee is None and any(load.of_knee for load in scenario.loads):
@@ -454,8 +493,8 @@ def _check_sweep(scenario: Scenario) -> Iterator[str]:
     if sweep.repeats % 2 == 0:
         yield ".knee.repeats: a majority needs an odd number"
     if scenario.orders_per_session <= 0:
-        counted = " or ".join(scenario.workload.counted)
-        yield f".knee: no session has a step to judge by; add {counted}"
+        step_names = " or ".join(scenario.workload.counted)
+        yield f".knee: no session has a step to judge by; add {step_names}"
 
 
 def _check_faults(scenario: Scenario) -> Iterator[str]:
@@ -479,15 +518,15 @@ def _check_faults(scenario: Scenario) -> Iterator[str]:
         target_scenario = trial_scenario(
             replace(scenario, loads=()), target, None, True, fault.trial
         )
-        held_s = target_scenario.phases.after_fault_s
+        after_fault_s = target_scenario.phases.after_fault_s
         needed_s = fault.latest_start_at_s + 4 * (fault.duration_s or 0.0)
-        if fault.latest_start_at_s >= held_s:
+        if fault.latest_start_at_s >= after_fault_s:
             yield (
                 f"{location}: a '{fault.kind}' may begin {fault.latest_start_at_s:g} s "
-                f"after the baseline, when the load of {held_s:g} s is over: raise "
-                "phases.after_fault_s, or the fault's hold_s"
+                f"after the baseline, when the load of {after_fault_s:g} s is over: "
+                "raise phases.after_fault_s, or the fault's hold_s"
             )
-        elif held_s < needed_s:
+        elif after_fault_s < needed_s:
             yield (
                 f"{location}: load must be held through a fault of "
                 f"{fault.duration_s:g} s "
@@ -509,11 +548,11 @@ def _check_fault_commands(scenario: Scenario) -> Iterator[str]:
             yield f"{location}: inject excludes site, detection_s and whole_host"
 
 
-def _check_names(scenario: Scenario) -> Iterator[str]:
-    if "/" in scenario.name or len(scenario.name) > NAME_LENGTH_MAX:
+def _check_scenario_and_session_names(scenario: Scenario) -> Iterator[str]:
+    if "/" in scenario.name or len(scenario.name) > SCENARIO_NAME_LENGTH_MAX:
         yield (
-            f".name: it names a folder: no slash, and at most {NAME_LENGTH_MAX} "
-            "characters"
+            ".name: it names a folder: no slash, and at most "
+            f"{SCENARIO_NAME_LENGTH_MAX} characters"
         )
     if len({kind.name for kind in scenario.sessions}) < len(scenario.sessions):
         yield ": two [[session]] have the same name"
@@ -550,25 +589,27 @@ def _check_arrivals(scenario: Scenario) -> Iterator[str]:
     if scenario.loads:
         yield ".arrivals: the curve has no effect, because each [[load]] sets a rate"
     phases = scenario.phases
-    held_s = max([phases.after_fault_s, *(f.hold_s or 0 for f in scenario.faults)])
-    if scenario.arrivals[-2].at_s >= (load_s := phases.fault_at_s + held_s):
+    after_fault_s = max(
+        [phases.after_fault_s, *(f.hold_s or 0 for f in scenario.faults)]
+    )
+    if scenario.arrivals[-2].at_s >= (load_s := phases.fault_at_s + after_fault_s):
         yield (
             f".arrivals: the curve lasts {scenario.arrivals[-1].at_s:g} s, but the "
             f"load ends after {load_s:g} s; raise phases.baseline_s"
         )
 
 
-CONSTRAINT_CHECKS: dict[ScenarioCheck, str] = {
+CHECKS_FOR_ALL_RUNS: dict[ScenarioCheck, str] = {
     _check_primary_metrics: "primary",
     _check_sessions: "session workload",
     _check_customers: "customers",
-    _check_loads: "load knee workload",
+    _check_load_levels: "load knee workload",
     _check_sweep: "knee session load workload",
     _check_faults: "fault phases site",
     _check_fault_commands: "fault",
 }
-NEW_RUN_CHECKS: dict[ScenarioCheck, str] = {
-    _check_names: "name session",
+CHECKS_FOR_NEW_RUNS: dict[ScenarioCheck, str] = {
+    _check_scenario_and_session_names: "name session",
     _check_faults_take_effect: "fault load trials",
     _check_arrivals: "arrivals load phases fault",
 }
@@ -576,28 +617,28 @@ NEW_RUN_CHECKS: dict[ScenarioCheck, str] = {
 
 
 def _conflicting_setting_errors(
-    file_tables: TomlTables, scenario: Scenario, broken: set[str], where: str
+    file_tables: TomlTables, scenario: Scenario, invalid_keys: set[str], source: str
 ) -> Iterator[str]:
     """Yield an error for each setting in the file that conflicts with another one."""
 
-    def written(name: str, empty: Any) -> Any:
-        return empty if name in broken else file_tables.get(name) or empty
+    def file_value(name: str, default: Any) -> Any:
+        return default if name in invalid_keys else file_tables.get(name) or default
 
-    for number, load in enumerate(written("load", [])):
+    for number, load in enumerate(file_value("load", [])):
         if "of_knee" in load and "sessions_per_s" in load:
-            yield f"{where}.load[{number}]: set sessions_per_s or of_knee, not both"
-    timeout_ms = written("retry", {}).get("attempt_timeout_ms", 0)
-    if "patience_ms" not in broken and timeout_ms > scenario.patience_ms:
-        yield f"{where}.retry.attempt_timeout_ms: no effect above patience_ms"
-    mean_ms = written("think", {}).get("mean_ms", 0)
+            yield f"{source}.load[{number}]: set sessions_per_s or of_knee, not both"
+    timeout_ms = file_value("retry", {}).get("attempt_timeout_ms", 0)
+    if "patience_ms" not in invalid_keys and timeout_ms > scenario.patience_ms:
+        yield f"{source}.retry.attempt_timeout_ms: no effect above patience_ms"
+    mean_ms = file_value("think", {}).get("mean_ms", 0)
     if mean_ms and mean_ms > scenario.think.max_ms:
-        yield f"{where}.think.mean_ms: it is above max_ms"
-    trips: dict[frozenset[str], float] = {}
-    for site in written("site", []):
+        yield f"{source}.think.mean_ms: it is above max_ms"
+    rtts_ms: dict[frozenset[str], float] = {}
+    for site in file_value("site", []):
         for other, ms in site.get("round_trips_ms", {}).items():
-            if trips.setdefault(frozenset((site["name"], other)), ms) != ms:
+            if rtts_ms.setdefault(frozenset((site["name"], other)), ms) != ms:
                 yield (
-                    f"{where}: two different round trips between "
+                    f"{source}: two different round trips between "
                     f"{format_redacted_value(site['name'])} "
                     f"and {format_redacted_value(other)}"
                 )

@@ -16,18 +16,21 @@ from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from typing import TYPE_CHECKING, Annotated, Any
 
-from chandlery.bench.workload.chain_settings import Consensus, Limits
+from chandlery.bench.workload.chain_settings import (
+    ConsensusSettings,
+    DeclaredNodeLimits,
+)
 from chandlery.bench.workload.fault_kinds import (
     VALIDATOR_ONLY_TOOLS,
     FaultScope,
     fault_kinds_for_scope,
-    fault_kinds_requiring_tools,
+    fault_kinds_injectable_only_by,
 )
 from chandlery.bench.workload.profile import WorkloadProfile
 from chandlery.bench.workload.settings import (
     SHIPPED_SCENARIOS_DIR as SHIPPED_SCENARIOS_DIR,
 )
-from chandlery.bench.workload.shop import SHOP
+from chandlery.bench.workload.shop import SHOP_WORKLOAD
 from chandlery.common.settings import NumberRange, OneOf
 
 if TYPE_CHECKING:
@@ -39,17 +42,19 @@ FAULT_KINDS = fault_kinds_for_scope(FaultScope.COMPONENT)
 """The kinds of faults that a scenario may inject."""
 SITE_FAULTS = fault_kinds_for_scope(FaultScope.SITE)
 HOST_FAULTS = fault_kinds_for_scope(FaultScope.HOST)
-GENERATOR_ROLE = "generator"  # The name of the load generator in `[[host]]` tables.
-FIRST_PORT = 7300
+LOAD_GENERATOR_ROLE = (
+    "generator"  # The name of the load generator in `[[host]]` tables.
+)
+DEFAULT_CLUSTER_BASE_PORT = 7300
 # Faults that can be injected into validators, but not into the centralized shop.
-VALIDATOR_ONLY_FAULTS = fault_kinds_requiring_tools(*VALIDATOR_ONLY_TOOLS)
+VALIDATOR_ONLY_FAULTS = fault_kinds_injectable_only_by(*VALIDATOR_ONLY_TOOLS)
 
 LOAD_DURATION_S_MAX = 24 * 3600.0
-RATE_MAX = 100_000.0
+SESSIONS_PER_S_MAX = 100_000.0
 FAULT_REPETITIONS_MAX = 100
 SERVER_CORES_MIN = 0.05  # The kernel accepts no quota below 1 ms per period.
 NS_PER_MS = 1_000_000
-SWEEP_LOAD_NAME = "knee"
+SWEEP_LOAD_LEVEL_NAME = "knee"
 DEFAULT_FAULT_ROLES = ("primary", "validator", "server", "database")
 """The roles that a fault hits by default, in order of preference. They select the most
 important component of each kind of target.
@@ -61,7 +66,7 @@ fault. It can be short, because no latency is reported from such a trial.
 
 Seconds = Annotated[float, NumberRange(0, LOAD_DURATION_S_MAX)]
 PositiveSeconds = Annotated[float, NumberRange(0.1, LOAD_DURATION_S_MAX)]
-Rate = Annotated[float, NumberRange(0.001, RATE_MAX)]
+SessionsPerSecond = Annotated[float, NumberRange(0.001, SESSIONS_PER_S_MAX)]
 PRIMARY_METRICS = (
     "place_order_latency_ms",
     "browse_latency_ms",
@@ -78,7 +83,7 @@ TOP_LEVEL_KEYS = (
     *("site", "host", "first_port", "external"),
 )
 SCENARIO_FILE_BYTES_MAX = 1024 * 1024
-NAME_LENGTH_MAX = 60
+SCENARIO_NAME_LENGTH_MAX = 60
 SEED_MAX = 2**63
 PRELOADED_ORDERS_MAX = 1_000_000
 
@@ -88,7 +93,7 @@ PRELOADED_ORDERS_MAX = 1_000_000
 HOURS_PER_DAY = 24
 # Relative requests per hour, from midnight on.
 _NIGHT_HOURLY_WEIGHTS = (3, 2, 1, 1, 1, 2)
-DAY_CURVE = (
+NORMAL_DAY_LOAD_CURVE = (
     *_NIGHT_HOURLY_WEIGHTS,
     4,
     8,
@@ -111,22 +116,34 @@ DAY_CURVE = (
 )
 # Hourly load weights for the last day to order before a holiday: high from the morning
 # on.
-HOLIDAY_CURVE = (*_NIGHT_HOURLY_WEIGHTS, 16, 40, 70, 90, *(100,) * 9, 90, 70, 40, 18, 8)
+HOLIDAY_LOAD_CURVE = (
+    *_NIGHT_HOURLY_WEIGHTS,
+    16,
+    40,
+    70,
+    90,
+    *(100,) * 9,
+    90,
+    70,
+    40,
+    18,
+    8,
+)
 # Hourly load weights for a normal day with a sudden burst at noon.
-BURST_CURVE = (*DAY_CURVE[:12], 150, 60, *DAY_CURVE[14:])
-RAMP_CURVE = tuple(range(1, HOURS_PER_DAY + 1))
-CONSTANT_CURVE = (1,) * HOURS_PER_DAY
+BURST_LOAD_CURVE = (*NORMAL_DAY_LOAD_CURVE[:12], 150, 60, *NORMAL_DAY_LOAD_CURVE[14:])
+RAMP_LOAD_CURVE = tuple(range(1, HOURS_PER_DAY + 1))
+CONSTANT_LOAD_CURVE = (1,) * HOURS_PER_DAY
 ARRIVAL_CURVES_BY_NAME = {
-    "constant": CONSTANT_CURVE,
-    "ramp": RAMP_CURVE,
-    "day": DAY_CURVE,
-    "holiday": HOLIDAY_CURVE,
-    "burst": BURST_CURVE,
+    "constant": CONSTANT_LOAD_CURVE,
+    "ramp": RAMP_LOAD_CURVE,
+    "day": NORMAL_DAY_LOAD_CURVE,
+    "holiday": HOLIDAY_LOAD_CURVE,
+    "burst": BURST_LOAD_CURVE,
 }
 
 
 @dataclass(frozen=True, slots=True)
-class Phases:
+class PhaseDurations:
     """The durations of a trial's phases. The load continues through all of them."""
 
     warmup_s: Seconds
@@ -157,22 +174,24 @@ class Phases:
         """The start of the fault phase, in seconds since the start of the load."""
         return self.warmup_s + self.baseline_s + self.guard_s
 
-    def with_after_fault_duration(self, after_fault_s: float) -> "Phases":
+    def with_after_fault_duration(self, after_fault_s: float) -> "PhaseDurations":
         """Return these phases with a different `after_fault_s`."""
-        return Phases(self.warmup_s, self.baseline_s, self.guard_s, after_fault_s)
+        return PhaseDurations(
+            self.warmup_s, self.baseline_s, self.guard_s, after_fault_s
+        )
 
-    def truncated_at(self, end_s: float) -> "Phases":
+    def truncated_at(self, end_s: float) -> "PhaseDurations":
         """Return these phases, shortened so that they end at second `end_s`."""
-        left_s, cut = end_s, []
+        remaining_s, durations = end_s, []
         for length_s in (
             self.warmup_s,
             self.baseline_s,
             self.guard_s,
             self.after_fault_s,
         ):
-            cut.append(min(length_s, max(0.0, left_s)))
-            left_s -= length_s
-        return Phases(*cut)
+            durations.append(min(length_s, max(0.0, remaining_s)))
+            remaining_s -= length_s
+        return PhaseDurations(*durations)
 
     def phase_at(self, at_s: float) -> str:
         """Return the name of the phase that contains the time `at_s`."""
@@ -184,12 +203,12 @@ class Phases:
 
 
 @dataclass(frozen=True, slots=True)
-class RatePoint:
+class ArrivalRatePoint:
     """One point of a piecewise linear arrival rate. Times must increase."""
 
     at_s: Seconds
     """The time since the start of the load. Required."""
-    sessions_per_s: Annotated[float, NumberRange(0, RATE_MAX)]
+    sessions_per_s: Annotated[float, NumberRange(0, SESSIONS_PER_S_MAX)]
     """The arrival rate at that time. Required."""
 
 
@@ -204,7 +223,7 @@ class ThinkTime:
 
 
 @dataclass(frozen=True, slots=True)
-class RetryRule:
+class ClientRetryPolicy:
     """How a client retries a failed operation. Retries use the same idempotency key,
     and stop when `patience_ms` has passed.
     """
@@ -337,16 +356,16 @@ class ExternalChain:
 
     target: str
     """The target's name, such as `besu` for `--target besu:chain=URL`. Required."""
-    consensus: Consensus | None = None
+    consensus: ConsensusSettings | None = None
     """The chain's validator set, with the keys listed under `consensus` below. By
     default, it is read from the chain, or else reported as unknown.
     """
-    limits: Limits | None = None
+    limits: DeclaredNodeLimits | None = None
     """The limits of the chain's nodes, with the keys listed under `limits` below."""
 
 
 @dataclass(frozen=True, slots=True)
-class Objective:
+class ServiceLevelObjective:
     """The service level objective (SLO). A load is sustainable if it meets the SLO."""
 
     success_share: Annotated[float, NumberRange(0.5, 1)]
@@ -362,7 +381,7 @@ class Objective:
 
 
 @dataclass(frozen=True, slots=True)
-class ValidityLimits:
+class TrialValidityLimits:
     """Limits on the load generator. A trial that exceeds any of them is invalid."""
 
     lag_p99_ms: Annotated[float, NumberRange(0.1)]
@@ -393,7 +412,7 @@ class LoadLevel:
 
     name: str
     """A unique name for the load. Required."""
-    sessions_per_s: Rate | None
+    sessions_per_s: SessionsPerSecond | None
     """The arrival rate, which is the same for every target."""
     of_knee: Annotated[float, NumberRange(0.01, 1)] | None
     """The arrival rate as a fraction of each target's maximum sustained rate. That
@@ -431,9 +450,9 @@ class SweepSettings:
     sweep lowers it. A scenario without this table has no sweep.
     """
 
-    start_sessions_per_s: Annotated[float, NumberRange(0.1, RATE_MAX)] = 100.0
+    start_sessions_per_s: Annotated[float, NumberRange(0.1, SESSIONS_PER_S_MAX)] = 100.0
     """The first arrival rate to try."""
-    sessions_per_s_max: Annotated[float, NumberRange(0.1, RATE_MAX)] = 3200.0
+    sessions_per_s_max: Annotated[float, NumberRange(0.1, SESSIONS_PER_S_MAX)] = 3200.0
     """The highest rate to try."""
     resolution: Annotated[float, NumberRange(1.01, 2)] = 1.25
     """The search ends when the lowest failed rate is at most this many times the
@@ -454,7 +473,7 @@ class SweepSettings:
     be odd. Their majority decides. The default is 3 unless `size` is `quick`. The
     missed end may always get 3.
     """
-    sessions_per_s_min: Rate | None = None
+    sessions_per_s_min: SessionsPerSecond | None = None
     """The lowest rate to try. The default is a sixteenth of the first rate."""
     order_quantile: Annotated[float, NumberRange(0.5, 0.99999)] | None = None
     """A replacement for `objective.order_quantile` during the sweep."""
@@ -484,19 +503,19 @@ class Scenario:
     size: str
     summary: str
     seed: int
-    phases: Phases
-    arrivals: tuple[RatePoint, ...]
+    phases: PhaseDurations
+    arrivals: tuple[ArrivalRatePoint, ...]
     time_budget_s: float
     customers: int
     zipf_exponent: float
     quantity_max: int
     patience_ms: float
     think: ThinkTime
-    retry: RetryRule
+    retry: ClientRetryPolicy
     sessions: tuple[SessionKind, ...]
     faults: tuple[Fault, ...]
-    objective: Objective
-    validity: ValidityLimits
+    objective: ServiceLevelObjective
+    validity: TrialValidityLimits
     primary: tuple[str, ...]
     targets: tuple[str, ...]
     trials: TrialSettings
@@ -506,7 +525,7 @@ class Scenario:
     source: str
     past_orders: int = 0
     sites: "tuple[Site, ...]" = ()
-    site_arrivals: tuple[tuple[RatePoint, ...], ...] = ()
+    site_arrivals: tuple[tuple[ArrivalRatePoint, ...], ...] = ()
     """Each site's arrival rate curve, shifted to the site's time zone. Empty unless the
     scenario uses a daily curve.
     """
@@ -515,12 +534,12 @@ class Scenario:
     remaining steps. The load sweep sets this.
     """
     hosts: tuple[HostAssignment, ...] = ()
-    first_port: int = FIRST_PORT
+    first_port: int = DEFAULT_CLUSTER_BASE_PORT
     externals: tuple[ExternalChain, ...] = ()
-    workload: WorkloadProfile = SHOP
+    workload: WorkloadProfile = SHOP_WORKLOAD
 
     @property
-    def sweep_objective(self) -> Objective:
+    def slo_for_load_sweep(self) -> ServiceLevelObjective:
         """The SLO by which the load sweep is judged."""
         if self.knee is None or self.knee.order_quantile is None:
             return self.objective
@@ -536,35 +555,39 @@ class Scenario:
     @property
     def requests_per_session(self) -> float:
         """Average number of steps per session."""
-        weight = sum(kind.weight for kind in self.sessions)
-        return sum(kind.weight * len(kind.steps) for kind in self.sessions) / weight
+        total = sum(kind.weight for kind in self.sessions)
+        return sum(kind.weight * len(kind.steps) for kind in self.sessions) / total
 
     @property
     def orders_per_session(self) -> float:
         """Average number of the workload's counted operations per session."""
-        weight = sum(kind.weight for kind in self.sessions)
-        counted = self.workload.counted
+        total = sum(kind.weight for kind in self.sessions)
+        counted_ops = self.workload.counted
         steps = ((k.weight, step) for k in self.sessions for step in k.steps)
-        return sum(share for share, step in steps if step in counted) / weight
+        return sum(share for share, step in steps if step in counted_ops) / total
 
     @property
     def operations(self) -> tuple[str, ...]:
         """The operations that any session performs, in the canonical order."""
-        used = {step for kind in self.sessions for step in kind.steps}
-        return tuple(name for name in self.workload.operation_names if name in used)
+        step_names = {step for kind in self.sessions for step in kind.steps}
+        return tuple(
+            name for name in self.workload.operation_names if name in step_names
+        )
 
 
-DEFAULT_LOAD = LoadLevel("declared", None, None, with_fault=True)
+DEFAULT_LOAD_LEVEL = LoadLevel("declared", None, None, with_fault=True)
 
 
 def load_levels(scenario: Scenario) -> tuple[LoadLevel, ...]:
     """Return the scenario's load levels. If it has none, return a single load that uses
     the rate in `[arrivals]`.
     """
-    return scenario.loads or (DEFAULT_LOAD,)
+    return scenario.loads or (DEFAULT_LOAD_LEVEL,)
 
 
-def faults_for(scenario: Scenario, target: str, trial: str = "") -> tuple[Fault, ...]:
+def faults_for_target(
+    scenario: Scenario, target: str, trial: str = ""
+) -> tuple[Fault, ...]:
     """Return the faults to inject into a target.
 
     Only faults whose `trial` field equals `trial` are considered. If some of these
@@ -588,17 +611,17 @@ def trial_scenario(
     If `sessions_per_s` is None, the rate in `[arrivals]` is kept. `load_name` is the
     name of a load level, or the `trial` name of a fault.
     """
-    separate = load_name if load_name in scenario.fault_trial_names else ""
-    faults = faults_for(scenario, target, separate) if with_fault else ()
+    fault_trial = load_name if load_name in scenario.fault_trial_names else ""
+    faults = faults_for_target(scenario, target, fault_trial) if with_fault else ()
     phases = scenario.phases
-    if separate:
+    if fault_trial:
         phases = replace(
             phases, baseline_s=min(phases.baseline_s, FAULT_BASELINE_DURATION_S)
         )
     if not with_fault:
-        phases = Phases(phases.warmup_s, phases.baseline_s, 0.0, 0.0)
-    elif holds := [fault.hold_s for fault in faults if fault.hold_s is not None]:
-        phases = phases.with_after_fault_duration(max(holds))
+        phases = PhaseDurations(phases.warmup_s, phases.baseline_s, 0.0, 0.0)
+    elif hold_times_s := [fault.hold_s for fault in faults if fault.hold_s is not None]:
+        phases = phases.with_after_fault_duration(max(hold_times_s))
     derived = replace(scenario, phases=phases, faults=faults)
     for load in scenario.loads:
         if load.name == load_name and load.steps:
@@ -608,7 +631,7 @@ def trial_scenario(
     if sessions_per_s is None:
         return derived
     return replace(
-        derived, arrivals=(RatePoint(0.0, sessions_per_s),), site_arrivals=()
+        derived, arrivals=(ArrivalRatePoint(0.0, sessions_per_s),), site_arrivals=()
     )
 
 
@@ -619,19 +642,19 @@ def scenario_for_sweep_probe(scenario: Scenario, sessions_per_s: float) -> Scena
     assert scenario.knee is not None, "a scenario without a sweep has no probes"
     # Estimating a latency quantile needs ten samples above that quantile. Add a 10 %
     # margin to the required number of orders, because arrivals are random.
-    needed = 1.1 * (10 / (1 - scenario.sweep_objective.order_quantile))
+    min_orders = 1.1 * (10 / (1 - scenario.slo_for_load_sweep.order_quantile))
     orders_per_s = sessions_per_s * scenario.orders_per_session
-    needed = scenario.knee.orders or needed
-    measured_s = max(scenario.knee.measured_s, needed / orders_per_s)
+    min_orders = scenario.knee.orders or min_orders
+    measured_s = max(scenario.knee.measured_s, min_orders / orders_per_s)
     return replace(
         trial_scenario(scenario, "", sessions_per_s, with_fault=False),
-        phases=Phases(scenario.knee.warmup_s, measured_s, 0.0, 0.0),
-        objective=scenario.sweep_objective,
+        phases=PhaseDurations(scenario.knee.warmup_s, measured_s, 0.0, 0.0),
+        objective=scenario.slo_for_load_sweep,
         ends_with_load=True,
     )
 
 
-def stored_trial_scenario(
+def scenario_of_stored_trial(
     scenario: Scenario, target: str, facts: Mapping[str, Any]
 ) -> Scenario:
     """Return the scenario of a stored trial, from the trial's saved metadata."""
@@ -659,17 +682,17 @@ def daily_arrival_curve(
     day_s: float,
     requests_per_session: float,
     utc_offset_h: float = 0.0,
-) -> tuple[RatePoint, ...]:
+) -> tuple[ArrivalRatePoint, ...]:
     """Return the arrival rate over one compressed UTC day as a piecewise linear curve.
 
     Each hourly weight applies at the middle of its hour, the curve is periodic, and
     `utc_offset_h` shifts it to local time.
     """
-    ahead, part = divmod(utc_offset_h, 1)
-    by_clock = ARRIVAL_CURVES_BY_NAME[curve]
+    whole_hours, fraction = divmod(utc_offset_h, 1)
+    hourly = ARRIVAL_CURVES_BY_NAME[curve]
     weights = [
-        by_clock[int(hour + ahead) % HOURS_PER_DAY] * (1 - part)
-        + by_clock[int(hour + ahead + 1) % HOURS_PER_DAY] * part
+        hourly[int(hour + whole_hours) % HOURS_PER_DAY] * (1 - fraction)
+        + hourly[int(hour + whole_hours + 1) % HOURS_PER_DAY] * fraction
         for hour in range(HOURS_PER_DAY)
     ]
     hour_s = day_s / HOURS_PER_DAY
@@ -681,7 +704,7 @@ def daily_arrival_curve(
     ]
     sessions = requests_per_day / requests_per_session
     scale = sessions / area_under_curve(shape)
-    return tuple(RatePoint(at_s, weight * scale) for at_s, weight in shape)
+    return tuple(ArrivalRatePoint(time_s, weight * scale) for time_s, weight in shape)
 
 
 def area_under_curve(points: list[tuple[float, float]]) -> float:

@@ -17,7 +17,12 @@ from itertools import accumulate, islice, pairwise
 from random import Random
 from typing import overload
 
-from chandlery.bench.workload.scenario import Fault, RatePoint, Scenario, SessionKind
+from chandlery.bench.workload.scenario import (
+    ArrivalRatePoint,
+    Fault,
+    Scenario,
+    SessionKind,
+)
 
 # Maximum number of sessions to keep in memory, at 800 bytes each. Longer schedules are
 # generated on demand.
@@ -25,18 +30,19 @@ IN_MEMORY_SESSIONS_MAX = 100_000
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class SessionStep:
     """One operation of a session.
 
-    `design` is an index into the catalogue, most popular first. `reference` is the
-    buyer's 32-byte idempotency key in hex, which is the same for both backends.
+    `catalogue_index` is an index into the catalogue, most popular first.
+    `idempotency_key` is the buyer's 32-byte idempotency key in hex, which is the same
+    for both backends.
     """
 
     operation: str
     think_ms: float
-    design: int
+    catalogue_index: int
     quantity: int
-    reference: str
+    idempotency_key: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +53,7 @@ class Session:
     start_s: float
     customer: int
     kind: str
-    steps: tuple[Step, ...]
+    steps: tuple[SessionStep, ...]
 
 
 class LazySchedule(Sequence[Session]):
@@ -89,8 +95,8 @@ def make_schedule(
     If more than `kept_max` sessions are expected, they are generated on demand instead
     of being kept in memory. Pass 0 to get the first session without any delay.
     """
-    most = IN_MEMORY_SESSIONS_MAX if kept_max is None else kept_max
-    if expected_session_count(scenario) <= most:
+    limit = IN_MEMORY_SESSIONS_MAX if kept_max is None else kept_max
+    if expected_session_count(scenario) <= limit:
         return generate_session_list(scenario, seed, designs)
     return LazySchedule(lambda: _generate_sessions(scenario, seed, designs))
 
@@ -98,10 +104,12 @@ def make_schedule(
 def expected_session_count(scenario: Scenario) -> float:
     """Return the expected number of sessions: the integral of the arrival rate."""
     points, end_s = scenario.arrivals, scenario.phases.load_duration_s
-    moments = [0.0, *(p.at_s for p in points if 0 < p.at_s < end_s), end_s]
+    times_s = [0.0, *(p.at_s for p in points if 0 < p.at_s < end_s), end_s]
     return sum(
-        (later - earlier) * (rate_at(points, earlier) + rate_at(points, later)) / 2
-        for earlier, later in pairwise(moments)
+        (later - earlier)
+        * (arrival_rate_at_time(points, earlier) + arrival_rate_at_time(points, later))
+        / 2
+        for earlier, later in pairwise(times_s)
     )
 
 
@@ -113,25 +121,23 @@ def generate_session_list(
 
 
 def _generate_sessions(
-    scenario: Scenario, seed: int, designs: int
+    scenario: Scenario, seed: int, item_count: int
 ) -> Iterator[Session]:
-    arrivals = Random(f"{seed}/arrivals")
-    choices = Random(f"{seed}/choices")
+    arrival_rng = Random(f"{seed}/arrivals")
+    choice_rng = Random(f"{seed}/choices")
     weights = tuple(accumulate(kind.weight for kind in scenario.sessions))
-    popularity = zipf_cumulative(designs, scenario.zipf_exponent)
-    visitors = CustomerPicker(scenario, seed)
+    popularity = cumulative_zipf_weights(item_count, scenario.zipf_exponent)
+    picker = CustomerPicker(scenario, seed)
     for number, start_s in enumerate(
-        arrival_times(arrivals, scenario.arrivals, scenario.phases.load_duration_s)
+        arrival_times(arrival_rng, scenario.arrivals, scenario.phases.load_duration_s)
     ):
-        kind = scenario.sessions[_weighted_choice(choices, weights)]
-        steps = _generate_steps(scenario, kind, choices, popularity)
+        kind = scenario.sessions[_weighted_choice(choice_rng, weights)]
+        steps = _generate_steps(scenario, kind, choice_rng, popularity)
         steps = tuple(
             _with_idempotency_key(step, seed, number, position)
             for position, step in enumerate(steps)
         )
-        yield Session(
-            number, start_s, visitors.next_customer(start_s), kind.name, steps
-        )
+        yield Session(number, start_s, picker.next_customer(start_s), kind.name, steps)
 
 
 class CustomerPicker:
@@ -144,7 +150,7 @@ class CustomerPicker:
     def __init__(self, scenario: Scenario, seed: int) -> None:
         self._scenario = scenario
         self._random = Random(f"{seed}/sites")
-        self._arrivals_by_site = [0] * max(1, len(scenario.sites))
+        self._arrival_count_by_site = [0] * max(1, len(scenario.sites))
 
     def next_customer(self, at_s: float) -> int:
         """Return the customer for a session that arrives at `at_s`."""
@@ -152,11 +158,19 @@ class CustomerPicker:
         if scenario.sites:
             shares = [site.share for site in scenario.sites]
             if scenario.site_arrivals:
-                shares = [rate_at(points, at_s) for points in scenario.site_arrivals]
+                shares = [
+                    arrival_rate_at_time(points, at_s)
+                    for points in scenario.site_arrivals
+                ]
             site = _weighted_choice(self._random, tuple(accumulate(shares)))
-        number, count = self._arrivals_by_site[site], len(self._arrivals_by_site)
-        self._arrivals_by_site[site] += 1
-        index_in_site = number % shard_customer_count(scenario.customers, site, count)
+        number, count = (
+            self._arrival_count_by_site[site],
+            len(self._arrival_count_by_site),
+        )
+        self._arrival_count_by_site[site] += 1
+        index_in_site = number % count_customers_in_shard(
+            scenario.customers, site, count
+        )
         return global_customer_number(index_in_site, site, count)
 
 
@@ -173,7 +187,7 @@ def fault_times_s(fault: Fault, seed: str) -> list[float]:
 
 
 def arrival_times(
-    random: Random, points: Sequence[RatePoint], until_s: float
+    random: Random, points: Sequence[ArrivalRatePoint], until_s: float
 ) -> Iterator[float]:
     """Yield the arrival times, in seconds, of a Poisson process in [0, until_s)."""
     rate_max = max(point.sessions_per_s for point in points)
@@ -182,23 +196,23 @@ def arrival_times(
         now_s += random.expovariate(rate_max)
         if now_s >= until_s:
             return
-        if random.random() * rate_max < rate_at(points, now_s):
+        if random.random() * rate_max < arrival_rate_at_time(points, now_s):
             yield now_s
 
 
-def rate_at(points: Sequence[RatePoint], at_s: float) -> float:
+def arrival_rate_at_time(points: Sequence[ArrivalRatePoint], at_s: float) -> float:
     """Return the arrival rate at a time: linear between points, constant outside."""
-    after = bisect_right([point.at_s for point in points], at_s)
-    if after == 0:
+    index = bisect_right([point.at_s for point in points], at_s)
+    if index == 0:
         return points[0].sessions_per_s
-    if after == len(points):
+    if index == len(points):
         return points[-1].sessions_per_s
-    left, right = points[after - 1], points[after]
-    share = (at_s - left.at_s) / (right.at_s - left.at_s)
-    return left.sessions_per_s + share * (right.sessions_per_s - left.sessions_per_s)
+    left, right = points[index - 1], points[index]
+    fraction = (at_s - left.at_s) / (right.at_s - left.at_s)
+    return left.sessions_per_s + fraction * (right.sessions_per_s - left.sessions_per_s)
 
 
-def zipf_cumulative(count: int, exponent: float) -> tuple[float, ...]:
+def cumulative_zipf_weights(count: int, exponent: float) -> tuple[float, ...]:
     """Return the cumulative sums of 1/rank**exponent for ranks 1 to `count`."""
     return tuple(
         accumulate(1.0 / math.pow(rank, exponent) for rank in range(1, count + 1))
@@ -207,14 +221,14 @@ def zipf_cumulative(count: int, exponent: float) -> tuple[float, ...]:
 
 def _generate_steps(
     scenario: Scenario, kind: SessionKind, random: Random, popularity: Sequence[float]
-) -> tuple[Step, ...]:
+) -> tuple[SessionStep, ...]:
     steps = []
     for position, operation in enumerate(kind.steps):
         think_ms = 0.0
         if position and scenario.think.mean_ms > 0:
             think_ms = random.expovariate(1.0 / scenario.think.mean_ms)
         steps.append(
-            Step(
+            SessionStep(
                 operation,
                 min(think_ms, scenario.think.max_ms),
                 _weighted_choice(random, popularity),
@@ -225,9 +239,13 @@ def _generate_steps(
     return tuple(steps)
 
 
-def _with_idempotency_key(step: Step, seed: int, session: int, position: int) -> Step:
+def _with_idempotency_key(
+    step: SessionStep, seed: int, session: int, position: int
+) -> SessionStep:
     digest = hashlib.sha256(f"{seed}/{session}/{position}".encode()).hexdigest()
-    return Step(step.operation, step.think_ms, step.design, step.quantity, digest)
+    return SessionStep(
+        step.operation, step.think_ms, step.catalogue_index, step.quantity, digest
+    )
 
 
 def _weighted_choice(random: Random, cumulative: Sequence[float]) -> int:
@@ -243,7 +261,7 @@ def _weighted_choice(random: Random, cumulative: Sequence[float]) -> int:
 # customers.
 
 
-def shard_of(customer: int, shards: int) -> int:
+def shard_of_customer(customer: int, shards: int) -> int:
     """Return the index of the load generator or site that a customer belongs to."""
     return customer % shards
 
@@ -256,7 +274,7 @@ def sessions_of_shard(
     """
 
     def shard_sessions() -> Iterator[Session]:
-        return (s for s in plan if shard_of(s.customer, shards) == shard)
+        return (s for s in plan if shard_of_customer(s.customer, shards) == shard)
 
     return (
         LazySchedule(shard_sessions)
@@ -275,7 +293,8 @@ def renumbered_sessions_of_shard(
 
     def renumbered() -> Iterator[Session]:
         return (
-            with_shard_local_customer(session, shards) for session in shard_sessions
+            renumber_customer_within_shard(session, shards)
+            for session in shard_sessions
         )
 
     return (
@@ -285,12 +304,12 @@ def renumbered_sessions_of_shard(
     )
 
 
-def shard_customer_count(customers: int, shard: int, shards: int) -> int:
+def count_customers_in_shard(customers: int, shard: int, shards: int) -> int:
     """Return how many of the customers are assigned to the shard `shard`."""
     return len(range(shard, customers, shards))
 
 
-def with_shard_local_customer(session: Session, shards: int) -> Session:
+def renumber_customer_within_shard(session: Session, shards: int) -> Session:
     """Return the session with its customer renumbered from 0 within the customer's
     shard.
     """

@@ -15,17 +15,20 @@ from typing import Any, Self, TypeAlias
 
 from chandlery.bench.errors import (
     BenchError,
-    Fields,
+    BenchFieldReader,
     converting_read_errors,
     format_redacted_value,
     suggest_closest_name,
 )
-from chandlery.common.documents import did_you_mean, parse_toml
+from chandlery.common.documents import did_you_mean_hint, parse_toml
 
 TomlTables: TypeAlias = dict[str, Any]
 SHIPPED_SCENARIOS_DIR = Path(__file__).parent / "scenarios"
 DEFAULTS_PATH = Path(__file__).with_name("defaults.toml")
-PREFERRED_DEFAULTS: TomlTables = {"client": "httptools", "retry": {"jitter": 0.5}}
+PARTIAL_SCENARIO_DEFAULTS: TomlTables = {
+    "client": "httptools",
+    "retry": {"jitter": 0.5},
+}
 """Preferred defaults for the HTTP library and the retry jitter.
 
 They apply only to scenario files that use `extends` or rely on some other default. A
@@ -33,7 +36,7 @@ fully specified file gets aiohttp and no retry jitter instead.
 """
 
 
-def with_defaults(own: TomlTables, where: str) -> TomlTables:
+def fill_in_scenario_defaults(own: TomlTables, where: str) -> TomlTables:
     """Return the tables with inherited and default settings filled in."""
     tables = _with_inherited_settings(own, where)
     defaults = _read_tables(DEFAULTS_PATH) | {"name": Path(where).stem}
@@ -43,10 +46,10 @@ def with_defaults(own: TomlTables, where: str) -> TomlTables:
     if isinstance(arrivals, dict) and type(arrivals.get("day_s")) in (int, float):
         defaults["phases"] |= {"warmup_s": 0, "baseline_s": arrivals["day_s"]}
     tables = _merge_tables(defaults, tables)
-    return own if tables == own else _merge_tables(PREFERRED_DEFAULTS, tables)
+    return own if tables == own else _merge_tables(PARTIAL_SCENARIO_DEFAULTS, tables)
 
 
-def _with_inherited_settings(file_tables: TomlTables, where: str) -> TomlTables:
+def _with_inherited_settings(file_tables: TomlTables, source: str) -> TomlTables:
     if "extends" not in file_tables:
         return file_tables
     file_tables = dict(file_tables)
@@ -56,7 +59,7 @@ def _with_inherited_settings(file_tables: TomlTables, where: str) -> TomlTables:
     )
     if name not in names:
         raise BenchError(
-            f"{where}.extends: {format_redacted_value(name)} is not a shipped "
+            f"{source}.extends: {format_redacted_value(name)} is not a shipped "
             "scenario; choose from "
             f"{', '.join(names)}{suggest_closest_name(str(name), names)}"
         )
@@ -76,15 +79,15 @@ def _read_tables(path: Path) -> TomlTables:
 def _merge_tables(base: TomlTables, overrides: TomlTables) -> TomlTables:
     merged = base | overrides
     for key, value in overrides.items():
-        below = base.get(key)
-        if isinstance(below, dict) and value is False:
+        base_value = base.get(key)
+        if isinstance(base_value, dict) and value is False:
             del merged[key]
-        elif isinstance(below, dict) and isinstance(value, dict):
+        elif isinstance(base_value, dict) and isinstance(value, dict):
             # The [arrivals] table has three forms: a constant rate, a daily curve or a
             # list of points. Different forms cannot be merged, so a table in a
             # different form replaces the inherited table.
-            is_other_form = key == "arrivals" and below.keys().isdisjoint(value)
-            merged[key] = value if is_other_form else below | value
+            is_other_form = key == "arrivals" and base_value.keys().isdisjoint(value)
+            merged[key] = value if is_other_form else base_value | value
     return merged
 
 
@@ -121,7 +124,7 @@ class ScenarioErrors:
             raise BenchError(lines[0])
 
 
-class ErrorCollectingFields(Fields):
+class ErrorCollectingReader(BenchFieldReader):
     """A reader for a TOML table that collects errors instead of raising them.
 
     An invalid field is read as None, so check `errors.invalid_settings` before using
@@ -142,9 +145,12 @@ class ErrorCollectingFields(Fields):
 
     def read_table(self, name: str) -> Self:
         """Return a reader for the nested table `name`."""
-        where = f"{self.table_name}.{name}"
+        table_name = f"{self.table_name}.{name}"
         return self.for_table(
-            self.read_raw(name), where, self.errors, self.setting_name or name
+            self.read_raw_value(name),
+            table_name,
+            self.errors,
+            self.setting_name or name,
         )
 
     def read_tables(self, name: str, default: object = ...) -> Iterator[Self]:
@@ -166,13 +172,13 @@ class ErrorCollectingFields(Fields):
     def reject_unknown(self) -> None:
         """Record an "unknown field" error for every field that was never read."""
         known_fields = self._consumed_field_names | self._expected_field_names
-        for name in sorted(self._table.keys() - known_fields):
+        for name in sorted(self._raw_value_by_field.keys() - known_fields):
             line = (
                 f"unknown field {format_redacted_value(name)}; "
-                f"{did_you_mean(name, known_fields)}"
+                f"{did_you_mean_hint(name, known_fields)}"
             )
             self.errors.add(self.setting_name or name, f"{self.table_name}: {line}")
 
-    def _read_typed(self, name: str, hint: Any, default: object) -> Any:
-        reader = partial(super()._read_typed, name, hint, default)
+    def _read_annotated_field(self, name: str, hint: Any, default: object) -> Any:
+        reader = partial(super()._read_annotated_field, name, hint, default)
         return self.read(self.setting_name or name, reader)

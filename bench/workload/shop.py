@@ -4,20 +4,20 @@ The package `bench.shop` holds the code of its operations.
 """
 
 from chandlery.bench.workload.profile import (
-    READ,
-    WRITE,
+    READ_OPERATION_KIND,
+    WRITE_OPERATION_KIND,
     OperationProfile,
     WorkloadProfile,
 )
 
-SHOP = WorkloadProfile(
+SHOP_WORKLOAD = WorkloadProfile(
     name="candle shop",
     operations=(
-        OperationProfile("browse", READ),
-        OperationProfile("place_order", WRITE),
-        OperationProfile("track", READ, needs="place_order"),
-        OperationProfile("read_profile", READ),
-        OperationProfile("change_address", WRITE),
+        OperationProfile("browse", READ_OPERATION_KIND),
+        OperationProfile("place_order", WRITE_OPERATION_KIND),
+        OperationProfile("track", READ_OPERATION_KIND, needs="place_order"),
+        OperationProfile("read_profile", READ_OPERATION_KIND),
+        OperationProfile("change_address", WRITE_OPERATION_KIND),
     ),
     counted=("place_order",),
     audited=("place_order",),
@@ -26,4 +26,7 @@ SHOP = WorkloadProfile(
     plural="orders",
     compares_values=True,
 )
-OPERATIONS, WRITE_OPERATIONS = SHOP.operation_names, SHOP.write_operation_names
+SHOP_OPERATION_NAMES, SHOP_WRITE_OPERATION_NAMES = (
+    SHOP_WORKLOAD.operation_names,
+    SHOP_WORKLOAD.write_operation_names,
+)

@@ -1,8 +1,8 @@
 """Geographic sites, their round-trip times, and the placement of components on them.
 
     sites = read_sites(fields.read_tables("site"))
-    plan = assign_components_to_sites(sites, components_of(spec))
-    plan.site_of["db2"], plan.explanation
+    plan = assign_components_to_sites(sites, target_roles_by_component(spec))
+    plan.site_by_component["db2"], plan.explanation
 
 `cities.toml` lists round-trip times between well-known cities, with their source. A
 scenario may also give its own times. By default, components are placed as a good
@@ -20,7 +20,7 @@ from typing import Any
 
 from chandlery.bench.errors import (
     BenchError,
-    Fields,
+    BenchFieldReader,
     format_redacted_value,
     suggest_closest_name,
 )
@@ -60,7 +60,7 @@ class Site:
 
 
 @dataclass(frozen=True, slots=True)
-class Placement:
+class ComponentSitePlacement:
     """The index of each component's site, and an explanation of the placement."""
 
     site_by_component: dict[str, int]
@@ -68,7 +68,7 @@ class Placement:
 
 
 @cache
-def cities() -> Mapping[str, Mapping[str, Any]]:
+def load_known_cities() -> Mapping[str, Mapping[str, Any]]:
     """Return the shipped cities, with time zones, coordinates and round-trip times."""
     path = files("chandlery.bench.workload") / CITIES_FILE
     return parse_toml(path.read_text(encoding="utf-8"), CITIES_FILE)
@@ -80,11 +80,12 @@ def site_toml_for_cities(names: str) -> str:
     """
     city_names = [name.strip().lower() for name in names.split(",")]
     for name in city_names:
-        if name not in cities():
+        if name not in load_known_cities():
             raise BenchError(
                 f"--sites: there is no city {format_redacted_value(name)}; define it "
-                f"as a [[site]] in a scenario, or choose from: {', '.join(cities())}"
-                f"{suggest_closest_name(name, cities())}"
+                "as a [[site]] in a scenario, or choose from: "
+                f"{', '.join(load_known_cities())}"
+                f"{suggest_closest_name(name, load_known_cities())}"
             )
     return "".join(f'\n[[site]]\nname = "{name}"\n' for name in city_names)
 
@@ -92,22 +93,22 @@ def site_toml_for_cities(names: str) -> str:
 def parse_sites_option(names: str) -> tuple[Site, ...]:
     """Parse a `--sites` value."""
     document = parse_toml(site_toml_for_cities(names), "--sites")
-    return read_sites(Fields(document, "--sites").read_tables("site"))
+    return read_sites(BenchFieldReader(document, "--sites").read_tables("site"))
 
 
-def read_sites(tables: Iterable[Fields]) -> tuple[Site, ...]:
+def read_sites(tables: Iterable[BenchFieldReader]) -> tuple[Site, ...]:
     """Read a scenario's sites. Raises BenchError if a round-trip time is unknown."""
-    sites, declared = [], []
+    sites, rtt_tables = [], []
     for table in tables:
         table.declare_field_names(SITE_FIELD_NAMES)
-        name = table.text("name")
-        city = cities().get(name, {})
+        name = table.read_string("name")
+        city = load_known_cities().get(name, {})
         offset_h = table.read_number(
             "utc_offset_h", city.get("utc_offset_h", 0.0), low=-12.0, high=14.0
         )
         share = table.read_number("share", 1.0, low=0.0, high=1e6)
         sites.append(Site(name, share, offset_h, (), table.read_strings("holds", ())))
-        declared.append(_read_round_trips(table))
+        rtt_tables.append(_read_round_trips(table))
         table.reject_unknown()
     names = [site.name for site in sites]
     if not 2 <= len(names) <= SITES_MAX or len({*names}) < len(names):
@@ -118,8 +119,8 @@ def read_sites(tables: Iterable[Fields]) -> tuple[Site, ...]:
         raise BenchError("[[site]]: at least one site needs a share above 0")
     declared_rtts = {
         frozenset((name, other)): ms
-        for name, distances in zip(names, declared, strict=True)
-        for other, ms in distances.items()
+        for name, rtts in zip(names, rtt_tables, strict=True)
+        for other, ms in rtts.items()
     }
     for pair in declared_rtts:
         if unknown := pair - {*names}:
@@ -138,29 +139,29 @@ def read_sites(tables: Iterable[Fields]) -> tuple[Site, ...]:
     )
 
 
-def _read_round_trips(table: Fields) -> dict[str, float]:
+def _read_round_trips(table: BenchFieldReader) -> dict[str, float]:
     if not table.has_field("round_trips_ms"):
         return {}
-    inner = table.read_table("round_trips_ms")
-    names = table.read_raw("round_trips_ms")
-    return {name: inner.read_number(name, high=ROUND_TRIP_MS_MAX) for name in names}
+    rtt_table = table.read_table("round_trips_ms")
+    names = table.read_raw_value("round_trips_ms")
+    return {name: rtt_table.read_number(name, high=ROUND_TRIP_MS_MAX) for name in names}
 
 
 def _round_trip_ms(
-    one: str, other: str, declared_rtts: Mapping[frozenset[str], float]
+    site: str, other: str, declared_rtts: Mapping[frozenset[str], float]
 ) -> float:
-    if one == other:
+    if site == other:
         return 0.0
-    if (ms := declared_rtts.get(frozenset((one, other)))) is not None:
+    if (ms := declared_rtts.get(frozenset((site, other)))) is not None:
         return ms
-    for source, destination in ((one, other), (other, one)):
-        shipped = cities().get(source, {}).get("round_trips_ms", {})
-        if destination in shipped:
-            return float(shipped[destination])
+    for source, destination in ((site, other), (other, site)):
+        known_rtts = load_known_cities().get(source, {}).get("round_trips_ms", {})
+        if destination in known_rtts:
+            return float(known_rtts[destination])
     raise BenchError(
-        f"[[site]]: the round-trip time between {format_redacted_value(one)} and "
+        f"[[site]]: the round-trip time between {format_redacted_value(site)} and "
         f"{format_redacted_value(other)} is unknown; set it in round_trips_ms of "
-        f"either site. The known cities are: {', '.join(cities())}"
+        f"either site. The known cities are: {', '.join(load_known_cities())}"
     )
 
 
@@ -174,13 +175,15 @@ def choose_lowest_latency_sites(sites: Sequence[Site], count: int) -> list[int]:
     nearest chosen site is low. Sites are added greedily, so the result for a smaller
     `count` is a prefix of the result for a larger one.
     """
-    chosen: list[int] = []
+    site_indices: list[int] = []
     for _ in range(min(count, len(sites))):
-        remaining = [number for number in range(len(sites)) if number not in chosen]
-        chosen.append(
-            min(remaining, key=lambda n: _mean_round_trip_ms(sites, [*chosen, n]))
+        remaining = [
+            number for number in range(len(sites)) if number not in site_indices
+        ]
+        site_indices.append(
+            min(remaining, key=lambda n: _mean_round_trip_ms(sites, [*site_indices, n]))
         )
-    return chosen
+    return site_indices
 
 
 def _mean_round_trip_ms(sites: Sequence[Site], entry_sites: Sequence[int]) -> float:
@@ -194,17 +197,17 @@ def sites_by_distance(sites: Sequence[Site], site: int) -> list[int]:
 
 def assign_components_to_sites(
     sites: Sequence[Site], roles: Mapping[str, str]
-) -> Placement:
+) -> ComponentSitePlacement:
     """Assign a target's components to sites. `roles` maps components to roles."""
     centre = lowest_latency_site(sites)
     other_sites = sites_by_distance(sites, centre)[1:]
-    of_role: dict[str, list[str]] = {}
+    by_role: dict[str, list[str]] = {}
     for name, role in roles.items():
         if role != PRIMARY_ROLE:
-            of_role.setdefault(role, []).append(name)
+            by_role.setdefault(role, []).append(name)
     site_of: dict[str, int] = {}
-    is_regional = len(of_role.get(BALANCER_ROLE, ())) > 1 and DNS_ROLE in of_role
-    for role, names in of_role.items():
+    is_regional = len(by_role.get(BALANCER_ROLE, ())) > 1 and DNS_ROLE in by_role
+    for role, names in by_role.items():
         site_numbers: Iterable[int] = cycle([centre])
         if role == DATABASE_ROLE:
             site_numbers = [centre, *islice(cycle(other_sites), len(names) - 1)]
@@ -213,7 +216,7 @@ def assign_components_to_sites(
         # Followers go first to the sites that have no validator.
         elif role == FOLLOWER_ROLE:
             ranked = cycle(choose_lowest_latency_sites(sites, len(sites)))
-            site_numbers = islice(ranked, len(of_role.get(VALIDATOR_ROLE, ())), None)
+            site_numbers = islice(ranked, len(by_role.get(VALIDATOR_ROLE, ())), None)
         # Put edge servers at sites other than the load balancer's site.
         elif role == EDGE_ROLE:
             site_numbers = cycle(choose_lowest_latency_sites(sites, 1 + len(names))[1:])
@@ -222,10 +225,10 @@ def assign_components_to_sites(
         elif is_regional:
             site_numbers = cycle([centre, other_sites[0]])
         site_of |= dict(zip(names, site_numbers, strict=False))
-    explicit = _explicit_placements(sites, roles)
-    return Placement(
-        site_of | explicit,
-        _explain_placement(sites, of_role, site_of | explicit, explicit),
+    overrides = _explicit_placements(sites, roles)
+    return ComponentSitePlacement(
+        site_of | overrides,
+        _explain_placement(sites, by_role, site_of | overrides, overrides),
     )
 
 
@@ -235,7 +238,7 @@ def roles_only_at_site(
     """Return the roles whose components are all at the site `place`."""
     site_of = assign_components_to_sites(sites, roles).site_by_component
     roles_elsewhere = {
-        roles[name] for name, at in site_of.items() if sites[at].name != place
+        roles[name] for name, index in site_of.items() if sites[index].name != place
     }
     return {roles[name] for name in site_of} - roles_elsewhere
 
@@ -257,27 +260,29 @@ def _explicit_placements(
 
 def _explain_placement(
     sites: Sequence[Site],
-    of_role: Mapping[str, Sequence[str]],
+    by_role: Mapping[str, Sequence[str]],
     site_of: Mapping[str, int],
-    explicit: Mapping[str, int],
+    overrides: Mapping[str, int],
 ) -> str:
-    def where(names: Iterable[str]) -> str:
-        *most, last = dict.fromkeys(sites[site_of[name]].name for name in names)
-        return f"{', '.join(most)} and {last}" if most else last
+    def sites_of(names: Iterable[str]) -> str:
+        *others, last = dict.fromkeys(sites[site_of[name]].name for name in names)
+        return f"{', '.join(others)} and {last}" if others else last
 
-    if explicit:
-        stand = (f"{name} in {sites[at].name}" for name, at in site_of.items())
-        return f"The scenario places {', '.join(stand)}."
-    if validators := of_role.get(VALIDATOR_ROLE):
-        followers = of_role.get(FOLLOWER_ROLE)
-        reads = f" Followers in {where(followers)} serve reads." if followers else ""
+    if overrides:
+        placements = (
+            f"{name} in {sites[index].name}" for name, index in site_of.items()
+        )
+        return f"The scenario places {', '.join(placements)}."
+    if validators := by_role.get(VALIDATOR_ROLE):
+        followers = by_role.get(FOLLOWER_ROLE)
+        reads = f" Followers in {sites_of(followers)} serve reads." if followers else ""
         if len(validators) == 1:
-            return f"The only validator is in {where(validators)}.{reads}"
+            return f"The only validator is in {sites_of(validators)}.{reads}"
         return (
-            f"The validators are spread over {where(validators)}, so that a site "
+            f"The validators are spread over {sites_of(validators)}, so that a site "
             f"outage hits as few as possible. Clients use the nearest validator.{reads}"
         )
-    balancers = of_role.get(BALANCER_ROLE, ())
+    balancers = by_role.get(BALANCER_ROLE, ())
     if len({site_of[name] for name in balancers}) > 1:
         quorum = (
             "so the shop survives the loss of any one site"
@@ -285,23 +290,23 @@ def _explain_placement(
             else "so orders stop without the second site: a quorum needs a third one"
         )
         return (
-            f"Load balancers and web servers are in {where(balancers)}, with DNS "
-            f"failover. The database nodes are in {where(of_role[DATABASE_ROLE])}, "
+            f"Load balancers and web servers are in {sites_of(balancers)}, with DNS "
+            f"failover. The database nodes are in {sites_of(by_role[DATABASE_ROLE])}, "
             f"{quorum}."
         )
     centre = sites[lowest_latency_site(sites)].name
-    first, *copies = of_role.get(DATABASE_ROLE, [""])
-    parts = "The web servers and the database are" if first else "The server is"
-    if copies:
-        parts = "The web servers and the primary database are"
-    explanation = f"{parts} in {centre}, the site nearest to the clients on average. "
-    if copies:
+    primary, *standbys = by_role.get(DATABASE_ROLE, [""])
+    subject = "The web servers and the database are" if primary else "The server is"
+    if standbys:
+        subject = "The web servers and the primary database are"
+    explanation = f"{subject} in {centre}, the site nearest to the clients on average. "
+    if standbys:
         explanation += (
-            f"The standbys are in {where(copies)}, so an acknowledged order survives "
-            "the loss of any one site"
+            f"The standbys are in {sites_of(standbys)}, so an acknowledged order "
+            "survives the loss of any one site"
         )
     else:
         explanation += "Losing that site loses the orders"
-    if edges := of_role.get(EDGE_ROLE):
-        explanation += f". Edge caches in {where(edges)} serve pages, but not prices"
+    if edges := by_role.get(EDGE_ROLE):
+        explanation += f". Edge caches in {sites_of(edges)} serve pages, but not prices"
     return f"{explanation}."

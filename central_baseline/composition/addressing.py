@@ -13,8 +13,8 @@ import psutil
 
 from chandlery.central_baseline.addresses import choose_free_port
 from chandlery.central_baseline.rungs import Topology
-from chandlery.common.ports import LOOPBACK, WILDCARD_HOSTS, free_ports
-from chandlery.common.processes.placement import Placement
+from chandlery.common.ports import LOOPBACK_HOST, WILDCARD_HOSTS, find_free_ports
+from chandlery.common.processes.placement import MultiHostPlacement
 
 
 @dataclass(frozen=True)
@@ -23,15 +23,15 @@ class ListenAddresses:
     cluster.
     """
 
-    host: str = LOOPBACK
-    cluster_placement: Placement | None = None
+    host: str = LOOPBACK_HOST
+    cluster_placement: MultiHostPlacement | None = None
 
     def private_address(self, component: str) -> str:
         """Return the address at which other components reach a component."""
         return (
             self.cluster_placement.hosts[component]
             if self.cluster_placement
-            else LOOPBACK
+            else LOOPBACK_HOST
         )
 
     def public_address(self, component: str) -> str:
@@ -46,16 +46,16 @@ class ListenAddresses:
         """Return ports for a component to listen on at its private address."""
         if self.cluster_placement:
             return list(self.cluster_placement.reserved_ports(component)[:count])
-        return free_ports(count)
+        return find_free_ports(count)
 
-    def is_local(self, component: str) -> bool:
+    def is_component_local(self, component: str) -> bool:
         """Return whether a component runs on this machine."""
         return (
             not self.cluster_placement
             or self.cluster_placement.hosts[component] == self.cluster_placement.here
         )
 
-    def multi_host_password(self, purpose: str) -> str:
+    def password_if_multi_host(self, purpose: str) -> str:
         """Return a password that only a shop on several hosts needs, or else ""."""
         return (
             self.cluster_placement.derive_password(purpose)
@@ -82,13 +82,13 @@ class ListenAddresses:
                 name: (self.public_address(name), self.allocate_ports(name, 1)[0])
                 for name in names
             }
-        if self.host != LOOPBACK:
+        if self.host != LOOPBACK_HOST:
             return {
                 name: (self.host, choose_free_port(port and port + number, self.host))
                 for number, name in enumerate(names)
             }
         port = choose_free_port(port)
-        hosts = balancer_hosts(rung) or {names[0]: LOOPBACK}
+        hosts = balancer_hosts(rung) or {names[0]: LOOPBACK_HOST}
         return {
             name: (host, choose_free_port(port, host)) for name, host in hosts.items()
         }
@@ -102,7 +102,7 @@ def balancer_hosts(rung: Topology) -> dict[str, str]:
 
     All balancers use the same port, so that one DNS name can resolve to any of them.
     """
-    return dict(zip(rung.balancer_names, (LOOPBACK, "127.0.2.1"), strict=False))
+    return dict(zip(rung.balancer_names, (LOOPBACK_HOST, "127.0.2.1"), strict=False))
 
 
 def listen_url(host: str, port: int) -> str:
@@ -110,11 +110,11 @@ def listen_url(host: str, port: int) -> str:
     first IPv4 address that is not on loopback.
     """
     if host in WILDCARD_HOSTS:
-        outer = (
-            one.address
+        addresses = (
+            entry.address
             for interface in psutil.net_if_addrs().values()
-            for one in interface
-            if one.family == socket.AF_INET and not one.address.startswith("127.")
+            for entry in interface
+            if entry.family == socket.AF_INET and not entry.address.startswith("127.")
         )
-        host = next(outer, LOOPBACK)
+        host = next(addresses, LOOPBACK_HOST)
     return f"http://{host}:{port}"

@@ -18,15 +18,15 @@ from chandlery.central_baseline.composition.databases import (
     DatabaseTier,
     build_patroni_cluster,
     build_single_database,
-    existing_database,
+    build_tier_for_existing_database,
     install_shop,
 )
-from chandlery.central_baseline.composition.detection import detection_timeouts_for
-from chandlery.central_baseline.composition.service import HEALTH_PATH, ServiceTier
+from chandlery.central_baseline.composition.detection import derive_detection_timeouts
+from chandlery.central_baseline.composition.service import HEALTH_PATH, CustomAppTier
 from chandlery.central_baseline.composition.web_tier import (
     Autoscaler,
-    BalancedTier,
     EdgeTier,
+    LoadBalancedWebTier,
     ScalingRule,
     WebTier,
     build_balanced_tier,
@@ -40,11 +40,11 @@ from chandlery.central_baseline.config import (
     DirectoryLayout,
     split_service_command,
 )
-from chandlery.central_baseline.db.database import STATEMENT_FAILURES
-from chandlery.central_baseline.errors import StartError
+from chandlery.central_baseline.db.database import STATEMENT_ERROR_TYPES
+from chandlery.central_baseline.errors import ProcessStartError
 from chandlery.central_baseline.rungs import (
     Topology,
-    check_has_one_database,
+    check_can_use_existing_database,
     find_topology,
 )
 from chandlery.central_baseline.servers.binaries import (
@@ -54,83 +54,93 @@ from chandlery.central_baseline.servers.binaries import (
     VALKEY,
     find_executable,
     postgres_data_folders,
-    version_of,
+    read_executable_version,
 )
 from chandlery.central_baseline.servers.caches import ValkeyServer
 from chandlery.central_baseline.supervisor import (
     ComponentRegistry,
     DeploymentPlan,
-    Endpoint,
-    Scaler,
-    ServerLink,
+    PublicEndpoint,
+    ServerCountScaler,
+    ServerNetworkLink,
 )
 from chandlery.common.processes.component import Component
-from chandlery.common.processes.placement import load_placement
+from chandlery.common.processes.placement import load_multi_host_placement
 from chandlery.common.redaction import format_redacted_error
 
 PeriodicTask = Callable[[ComponentRegistry], Awaitable[None]]
 PublicListeners = Mapping[str, tuple[str, int]]
 
 
-def build_plan(settings: DeploymentSettings, layout: DirectoryLayout) -> DeploymentPlan:
+def build_deployment_plan(
+    settings: DeploymentSettings, layout: DirectoryLayout
+) -> DeploymentPlan:
     """Build the `DeploymentPlan` that lists the servers for `chandlery central up` to
     start. This function does not start them.
     """
     settings.validate()
-    addressing = ListenAddresses(settings.host, load_placement())
+    addressing = ListenAddresses(settings.host, load_multi_host_placement())
     topology = find_topology(settings.rung).with_balancers(settings.balancers)
     secrets = layout.secrets(addressing.cluster_placement)
     entry_points = addressing.public_listeners(topology, settings.port)
     _, port = next(iter(entry_points.values()))
     topology = _scale_topology_to_cores(topology, settings, addressing)
     software = _software_info(settings, topology)
-    detection = detection_timeouts_for(topology, settings.detection_s)
+    detection = derive_detection_timeouts(topology, settings.detection_s)
     if summary := detection.describe(topology):
         software["failure detection"] = summary
     database = _build_database(settings, topology, layout, secrets, addressing)
     web_cores = _single_core_affinity(0) if topology.is_cpu_pinned else None
     cache = _build_cache_server(layout, addressing) if topology.has_cache else None
     cache_address = cache.client_address if cache is not None else None
-    parts = topology, layout, secrets, database, web_cores, cache_address, detection
-    tier = WebTier(*parts)
+    tier_args = topology, layout, secrets, database, web_cores, cache_address, detection
+    tier = WebTier(*tier_args)
     if settings.service is not None:
-        tier = ServiceTier(
-            *parts,
+        tier = CustomAppTier(
+            *tier_args,
             command_args=split_service_command(settings.service),
             folder=Path(settings.service_dir or "").absolute(),
             service_health_path=settings.service_health or HEALTH_PATH,
         )
-    tier.public_origins, tier.listen_addresses = (
-        _public_origins(topology, entry_points, port),
-        addressing,
-    )
-    shape = _build_server_graph(settings, topology, tier, entry_points)
+    tier.public_origins = _public_origins(topology, entry_points, port)
+    tier.listen_addresses = addressing
+    graph = _build_server_graph(settings, topology, tier, entry_points)
     if cache is not None:
-        shape.start_groups.append([[Component("cache", "cache", [cache])]])
-    endpoints = [Endpoint(listen_url(*at), name) for name, at in entry_points.items()]
-    edges = _add_edges_and_name_servers(shape, tier, port)
+        graph.parallel_startup_groups.append([[Component("cache", "cache", [cache])]])
+    endpoints = [
+        PublicEndpoint(listen_url(*addr), name) for name, addr in entry_points.items()
+    ]
+    edges = _add_edges_and_name_servers(graph, tier, port)
     plan = DeploymentPlan(
         rung=topology.name,
-        start_groups=[
-            [
-                [part for part in stage if addressing.is_local(part.name)]
-                for stage in group
-            ]
-            for group in shape.start_groups
-        ],
+        parallel_startup_groups=_local_startup_groups(
+            graph.parallel_startup_groups, addressing
+        ),
         endpoints=endpoints + edges.endpoints,
-        links=shape.links + edges.links,
+        network_links=graph.network_links + edges.network_links,
         durability_description=database.durability_text,
         software_versions=software,
-        scalers=shape.scalers,
-        periodic_tasks=shape.background_tasks,
-        admin=_build_admin_config(tier, edges),
+        scaler_by_role=graph.scalers,
+        periodic_tasks=graph.periodic_tasks,
+        admin_config=_build_admin_config(tier, edges),
     )
     # If the shop has several hosts, the benchmark waits until it serves.
     if not addressing.cluster_placement:
-        plan.is_serving = tier.is_serving
-    plan.before = partial(_install_on_existing_server, plan, settings, secrets)
+        plan.readiness_check = tier.is_serving
+    plan.pre_start_hook = partial(
+        _install_shop_on_existing_server, plan, settings, secrets
+    )
     return plan
+
+
+def _local_startup_groups(
+    groups: list[list[list[Component]]], addressing: ListenAddresses
+) -> list[list[list[Component]]]:
+    """Return the startup groups with only the components that run on this host."""
+    return [
+        [[c for c in stage if addressing.is_component_local(c.name)] for stage in group]
+        for group in groups
+    ]
 
 
 def _build_admin_config(tier: WebTier, edges: EdgeTier) -> dict[str, object]:
@@ -140,11 +150,11 @@ def _build_admin_config(tier: WebTier, edges: EdgeTier) -> dict[str, object]:
         "token": tier.secrets.admin_token,
         "urls": tier.admin_urls,
         "dsn": database.audit_dsn,
-        **({"service": True} if tier.rung.runs_user_service else {}),
+        **({"service": True} if tier.topology.runs_custom_app else {}),
         **({"agents": database.patroni_urls} if database.patroni_urls else {}),
         **({"dns": edges.dns_admin_config} if edges.dns_admin_config else {}),
         **(
-            {"access_key": addressing.multi_host_password("access")}
+            {"access_key": addressing.password_if_multi_host("access")}
             if addressing.cluster_placement
             else {}
         ),
@@ -152,18 +162,18 @@ def _build_admin_config(tier: WebTier, edges: EdgeTier) -> dict[str, object]:
 
 
 def _add_edges_and_name_servers(
-    shape: "_ServerGraph", tier: WebTier, port: int
+    graph: "_ServerGraph", tier: WebTier, port: int
 ) -> EdgeTier:
     """Add the topology's edge caches and name servers, if any, to the start order."""
-    topology, edges = tier.rung, EdgeTier()
+    topology, edges = tier.topology, EdgeTier()
     if topology.edge_regions:
         edges = build_edge_tier(
             tier.layout, topology.edge_regions, port, tier.detection_timeouts
         )
-        shape.start_groups.append([edges.edges, edges.name_servers])
+        graph.parallel_startup_groups.append([edges.edges, edges.name_servers])
     elif topology.web_regions:
         edges = build_regional_dns(tier.layout, topology, port, tier.detection_timeouts)
-        shape.start_groups.append([edges.name_servers])
+        graph.parallel_startup_groups.append([edges.name_servers])
     return edges
 
 
@@ -174,11 +184,13 @@ def _scale_topology_to_cores(
     max_servers = settings.autoscale or settings.servers or topology.app_server_count
     largest = replace(topology, app_server_count=max_servers)
     if settings.cores is not None:
-        largest = largest.with_cpu_quota(settings.cores)
-        web = largest.web.scaled_to_cores(settings.cores)
-        largest = replace(largest, web=web, proxy_threads=web.workers)
+        largest = largest.sized_for_cpu_quota(settings.cores)
+        web = largest.web_sizing.scaled_to_cores(settings.cores)
+        largest = replace(
+            largest, web_sizing=web, haproxy_thread_count=web.worker_count
+        )
     elif not addressing.cluster_placement:
-        largest = largest.with_cores(len(os.sched_getaffinity(0)))
+        largest = largest.sized_for_machine_cores(len(os.sched_getaffinity(0)))
     elif topology.has_load_balancer:
         # Every host must compute the same size, because it sets `max_connections`.
         hosts = [addressing.private_address(f"app{n + 1}") for n in range(max_servers)]
@@ -186,14 +198,16 @@ def _scale_topology_to_cores(
             addressing.cluster_placement.cores[host] / hosts.count(host)
             for host in hosts
         )
-        largest = largest.with_cpu_quota(min(shares))
+        largest = largest.sized_for_cpu_quota(min(shares))
     else:
         host = addressing.private_address(
             "server" if topology.is_single_machine else "app1"
         )
-        largest = largest.with_cores(addressing.cluster_placement.cores[host])
+        largest = largest.sized_for_machine_cores(
+            addressing.cluster_placement.cores[host]
+        )
     if settings.service is not None:
-        largest = largest.for_user_service(max_servers)
+        largest = largest.sized_for_custom_app(max_servers)
     return replace(largest, app_server_count=topology.app_server_count)
 
 
@@ -205,12 +219,12 @@ def _build_database(
     addressing: ListenAddresses,
 ) -> DatabaseTier:
     if settings.database_dsn is not None:
-        check_has_one_database(topology)
-        return existing_database(
+        check_can_use_existing_database(topology)
+        return build_tier_for_existing_database(
             settings.database_dsn, secrets, settings.database_names
         )
     if topology.replica_count:
-        detection = detection_timeouts_for(topology, settings.detection_s)
+        detection = derive_detection_timeouts(topology, settings.detection_s)
         return build_patroni_cluster(
             topology, layout, secrets, settings, detection, addressing
         )
@@ -231,7 +245,7 @@ def _public_origins(
     The result is empty if the shop has only one public URL.
     """
     edges = ((host, port) for host in edge_hosts(topology.edge_regions).values())
-    urls = tuple(listen_url(*at) for at in (*entry_points.values(), *edges))
+    urls = tuple(listen_url(*addr) for addr in (*entry_points.values(), *edges))
     return urls if len(urls) > 1 else ()
 
 
@@ -241,10 +255,10 @@ class _ServerGraph:
     between them.
     """
 
-    start_groups: list[list[list[Component]]]
-    links: list[ServerLink]
-    scalers: dict[str, Scaler]
-    background_tasks: list[PeriodicTask] = field(default_factory=list)
+    parallel_startup_groups: list[list[list[Component]]]
+    network_links: list[ServerNetworkLink]
+    scalers: dict[str, ServerCountScaler]
+    periodic_tasks: list[PeriodicTask] = field(default_factory=list)
 
 
 def _build_server_graph(
@@ -258,29 +272,29 @@ def _build_server_graph(
     if topology.is_single_machine:
         servers = [*database.servers, *tier.build_processes("server", port)]
         return _ServerGraph(
-            [[[tier.assemble_component("server", "server", servers)]]], [], {}
+            [[[tier.component_from_processes("server", "server", servers)]]], [], {}
         )
     if not topology.has_load_balancer:
-        app = tier.build_component("app1", port)
-        links = _database_links([app], database)
+        app = tier.build_app_server("app1", port)
+        links = _app_to_database_links([app], database)
         return _ServerGraph([[database.components], [[app]]], links, {})
     count = (
         settings.servers if settings.servers is not None else topology.app_server_count
     )
     balanced = build_balanced_tier(tier, count, port, entry_points)
     links = [
-        ServerLink(balancer.name, name, at)
+        ServerNetworkLink(balancer.name, name, address)
         for balancer in balanced.balancers
-        for name, at in balanced.app_addresses.items()
+        for name, address in balanced.app_addresses.items()
     ]
     return _ServerGraph(
         [
             [database.components],
-            [*tier.start_stages(balanced.app_servers), balanced.balancers],
+            [*tier.split_into_startup_stages(balanced.app_servers), balanced.balancers],
         ],
-        links + _database_links(balanced.app_servers, database),
+        links + _app_to_database_links(balanced.app_servers, database),
         {"web": balanced.scaler},
-        _background_tasks(settings, count, balanced, tier.layout),
+        _autoscaler_tasks(settings, count, balanced, tier.layout),
     )
 
 
@@ -293,36 +307,40 @@ def _build_cache_server(
             addressing.private_address("cache"),
             addressing.allocate_ports("cache", 1)[0],
         )
-    password = addressing.multi_host_password("cache")
-    return ValkeyServer(layout.run / "cache", layout.log("cache"), listen, password)
+    password = addressing.password_if_multi_host("cache")
+    return ValkeyServer(
+        layout.runtime_dir / "cache", layout.log_file("cache"), listen, password
+    )
 
 
-def _background_tasks(
+def _autoscaler_tasks(
     settings: DeploymentSettings,
     count: int,
-    balanced: BalancedTier,
+    balanced: LoadBalancedWebTier,
     layout: DirectoryLayout,
 ) -> list[PeriodicTask]:
     if settings.autoscale is None:
         return []
     rule = ScalingRule(count, settings.autoscale)
-    billing_log = layout.log("server-hours")
+    usage_log = layout.log_file("server-hours")
     return [
         Autoscaler(
-            rule, balanced.balancer_client, balanced.scaler, billing_log
+            rule, balanced.balancer_client, balanced.scaler, usage_log
         ).adjust_to_load
     ]
 
 
-def _database_links(apps: list[Component], database: DatabaseTier) -> list[ServerLink]:
+def _app_to_database_links(
+    apps: list[Component], database: DatabaseTier
+) -> list[ServerNetworkLink]:
     return [
-        ServerLink(app.name, name, at)
+        ServerNetworkLink(app.name, name, address)
         for app in apps
-        for name, at in database.addresses.items()
+        for name, address in database.address_by_component.items()
     ]
 
 
-async def _install_on_existing_server(
+async def _install_shop_on_existing_server(
     plan: DeploymentPlan, settings: DeploymentSettings, secrets: DeploymentSecrets
 ) -> None:
     """Install the shop on the user's existing PostgreSQL server, if there is one.
@@ -332,13 +350,15 @@ async def _install_on_existing_server(
     if settings.database_dsn is None:
         return
     try:
-        installed = await install_shop(
+        result = await install_shop(
             settings.database_dsn, secrets, settings.database_names
         )
-    except STATEMENT_FAILURES as error:
+    except STATEMENT_ERROR_TYPES as error:
         reason = format_redacted_error(error)
-        raise StartError(f"the existing database cannot be used: {reason}") from None
-    server = installed.server
+        raise ProcessStartError(
+            f"the existing database cannot be used: {reason}"
+        ) from None
+    server = result.postgres_server_info
     values = (f"{name} = {value}" for name, value in server.settings.items() if value)
     plan.durability_description += f", with {', '.join(values)}"
     plan.software_versions = {
@@ -346,7 +366,7 @@ async def _install_on_existing_server(
         "postgresql": server.version,
         "database": "an existing server, whose CPU time is not measured",
     }
-    plan.admin = {**plan.admin, "pooled": server.is_behind_pooler}
+    plan.admin_config = {**plan.admin_config, "pooled": server.is_behind_pooler}
 
 
 def _software_info(settings: DeploymentSettings, topology: Topology) -> dict[str, str]:
@@ -357,17 +377,17 @@ def _software_info(settings: DeploymentSettings, topology: Topology) -> dict[str
     elif topology.is_cpu_pinned:
         software["cores"] = "1 each for web and database"
     if settings.database_dsn is None:
-        software["postgresql"] = version_of(
+        software["postgresql"] = read_executable_version(
             find_executable(POSTGRES, postgres_data_folders(settings.folder))
         )
     if topology.replica_count:
         software["patroni"] = version("patroni")
     if topology.has_cache:
-        software["valkey"] = version_of(find_executable(VALKEY))
+        software["valkey"] = read_executable_version(find_executable(VALKEY))
     if topology.edge_regions:
-        software["nginx"] = version_of(find_executable(NGINX))
+        software["nginx"] = read_executable_version(find_executable(NGINX))
     if topology.has_load_balancer:
-        software["haproxy"] = version_of(find_executable(HAPROXY))
+        software["haproxy"] = read_executable_version(find_executable(HAPROXY))
     return software
 
 

@@ -31,35 +31,35 @@ from chandlery.central_baseline.config import (
 from chandlery.central_baseline.db.database import admin_connection
 from chandlery.central_baseline.db.installation import (
     DURABILITY_SETTINGS,
-    InstallResult,
+    ShopInstallResult,
     inspect_server,
-    install,
+    install_shop_database,
 )
 from chandlery.central_baseline.dsn import (
     DEFAULT_DATABASE_NAMES,
-    DatabaseNames,
+    DatabaseAndRoleNames,
     Dsn,
     InvalidDsn,
 )
-from chandlery.central_baseline.errors import StartError, UsageError
+from chandlery.central_baseline.errors import ProcessStartError, UsageError
 from chandlery.central_baseline.rungs import Topology
 from chandlery.central_baseline.servers.haproxy import DatabaseProxy
 from chandlery.central_baseline.servers.patroni import (
-    ClusterConfig,
-    NodeLocation,
+    DatabaseNodeConfig,
+    PatroniClusterConfig,
     PatroniServer,
     find_primary,
-    update_settings,
+    update_patroni_dynamic_config,
 )
 from chandlery.central_baseline.servers.postgres import (
-    SERVICE_DATABASE_NAME,
+    CUSTOM_APP_DATABASE_NAME,
     SHOP_DATABASE_NAME,
     SUPERUSER,
-    PostgresLocation,
+    PostgresInstanceConfig,
     PostgresServer,
-    set_up_database,
+    set_up_application_database,
 )
-from chandlery.common.ports import LOOPBACK, free_ports
+from chandlery.common.ports import LOOPBACK_HOST, find_free_ports
 from chandlery.common.processes.component import Component, ServerProcess
 from chandlery.common.redaction import format_redacted_error
 
@@ -73,8 +73,8 @@ REPLICATED_DURABILITY_TEXT = (
     "standbys (PostgreSQL synchronous quorum under Patroni, strict): it survives a "
     "crash of every process and the loss of any one node"
 )
-SETUP_TIMEOUT_S = 60.0
-SETUP_POLL_INTERVAL_S = 0.2
+CLUSTER_SETUP_TIMEOUT_S = 60.0
+CLUSTER_SETUP_RETRY_INTERVAL_S = 0.2
 ETCD_HOSTS_ENV_VAR = "CHANDLERY_ETCD_HOSTS"
 
 
@@ -99,7 +99,8 @@ class DatabaseTier:
     # Database servers for the process supervisor to run. The list is empty if the user
     # provides an existing PostgreSQL server.
     components: list[Component]
-    addresses: dict[str, str]  # Maps each database component's name to its host:port.
+    # Maps each database component's name to its host:port.
+    address_by_component: dict[str, str]
     audit_dsn: str
     durability_text: str
     # A function that takes an app server's name and returns the database connection
@@ -112,15 +113,15 @@ class DatabaseTier:
 
 def _database_name(topology: Topology) -> str:
     """Return the name of the database, which is also the app servers' role."""
-    return SERVICE_DATABASE_NAME if topology.runs_user_service else SHOP_DATABASE_NAME
+    return CUSTOM_APP_DATABASE_NAME if topology.runs_custom_app else SHOP_DATABASE_NAME
 
 
 def _auditor_credentials(
     topology: Topology, secrets: DeploymentSecrets
 ) -> tuple[str, str]:
     """Return the role and password that can read the application's tables."""
-    if topology.runs_user_service:
-        return SERVICE_DATABASE_NAME, secrets.shop
+    if topology.runs_custom_app:
+        return CUSTOM_APP_DATABASE_NAME, secrets.shop
     return "auditor", secrets.auditor
 
 
@@ -134,21 +135,21 @@ def build_single_database(
     """Build a database that consists of one PostgreSQL server."""
     # A component's first two ports are for its web server, if it has one.
     name = "server" if rung.is_single_machine else "database"
-    location = PostgresLocation(
+    location = PostgresInstanceConfig(
         layout.folder / "database",
-        layout.log("database"),
+        layout.log_file("database"),
         where.private_address(name),
         where.allocate_ports(name, 3)[2],
         allowed_client_cidr=where.allowed_database_clients,
     )
     database, auditor = _database_name(rung), _auditor_credentials(rung, secrets)
-    server = PostgresServer(location, secrets, rung.database, cores, database)
+    server = PostgresServer(location, secrets, rung.database_sizing, cores, database)
     access = DatabaseAccess(location.dsn(database, secrets.shop, database))
     component = Component("database", "database", [server])
     return DatabaseTier(
         servers=[server],
         components=[component],
-        addresses={"database": f"{location.host}:{location.port}"},
+        address_by_component={"database": f"{location.host}:{location.port}"},
         audit_dsn=location.dsn(*auditor, database),
         durability_text=SINGLE_COPY_DURABILITY_TEXT,
         access_for_app_server=lambda app: access,
@@ -166,32 +167,35 @@ def build_patroni_cluster(
     """Build a Patroni cluster with standbys, and a proxy for each app server."""
     replicas = rung.replica_count if settings.replicas is None else settings.replicas
     nodes = _node_locations(layout, replicas + 1, where)
-    cluster = ClusterConfig(
+    cluster = PatroniClusterConfig(
         nodes,
         secrets,
-        rung.database,
+        rung.database_sizing,
         _etcd_hosts(settings.dcs),
-        raft_password=where.multi_host_password("raft"),
+        raft_password=where.password_if_multi_host("raft"),
         allowed_client_cidr=where.allowed_database_clients,
         leader_lease_s=detection.leader_lease_duration_s,
-        unresponsive_timeout_s=detection.replication_timeout_s,
+        replication_timeout_s=detection.replication_timeout_s,
         web_region_count=len(rung.web_regions),
     )
     # If the nodes have several hosts, only the first node's host runs the setup.
     database = _database_name(rung)
-    setup = ClusterSetup(cluster, not where.is_local(nodes[0].name), database)
+    setup = PatroniClusterInitializer(
+        cluster, not where.is_component_local(nodes[0].name), database
+    )
 
-    def access(app: str) -> DatabaseAccess:
-        port, health_port = free_ports(2)
+    def make_access(app: str) -> DatabaseAccess:
+        port, health_port = find_free_ports(2)
         proxy = DatabaseProxy(
-            layout.run / f"{app}-proxy",
-            layout.log(f"{app}-proxy"),
+            layout.runtime_dir / f"{app}-proxy",
+            layout.log_file(f"{app}-proxy"),
             (port, health_port),
             nodes,
-            detection.proxy_health_checks,
-            rung.proxy_threads,
+            detection.proxy_health_check_timing,
+            rung.haproxy_thread_count,
         )
-        dsn = f"postgresql://{database}:{secrets.shop}@{LOOPBACK}:{port}/{database}"
+        credentials = f"{database}:{secrets.shop}"
+        dsn = f"postgresql://{credentials}@{LOOPBACK_HOST}:{port}/{database}"
         return DatabaseAccess(dsn, [proxy])
 
     return DatabaseTier(
@@ -202,21 +206,23 @@ def build_patroni_cluster(
             )
             for node in nodes
         ],
-        addresses={node.name: node.postgres_address for node in nodes},
+        address_by_component={node.name: node.postgres_address for node in nodes},
         audit_dsn=_multi_host_dsn(nodes, *_auditor_credentials(rung, secrets), database)
         + "?target_session_attrs=read-write",
         durability_text=REPLICATED_DURABILITY_TEXT.format(n=replicas),
-        access_for_app_server=access,
+        access_for_app_server=make_access,
         replica_dsns=tuple(
             _multi_host_dsn([node], "shop", secrets.shop) for node in nodes
         ),
-        patroni_urls={
-            node.name: f"http://{node.host}:{node.rest_port}" for node in nodes
-        },
+        patroni_urls=_patroni_urls(nodes),
     )
 
 
-class ClusterSetup:
+def _patroni_urls(nodes: Sequence[DatabaseNodeConfig]) -> dict[str, str]:
+    return {node.name: f"http://{node.host}:{node.rest_port}" for node in nodes}
+
+
+class PatroniClusterInitializer:
     """Initializes a Patroni cluster by connecting to its current primary.
 
     The setup creates the roles, the database and the schema. It also updates Patroni's
@@ -226,7 +232,7 @@ class ClusterSetup:
 
     def __init__(
         self,
-        cluster: ClusterConfig,
+        cluster: PatroniClusterConfig,
         is_done: bool = False,
         database: str = SHOP_DATABASE_NAME,
     ) -> None:
@@ -236,9 +242,11 @@ class ClusterSetup:
         self._is_done = is_done
 
     async def run_once(self) -> None:
-        """Run the setup once. Raises StartError if no primary is available in time."""
+        """Run the setup once. Raises ProcessStartError if no primary is available in
+        time.
+        """
         async with self._lock:
-            deadline = time.monotonic() + SETUP_TIMEOUT_S
+            deadline = time.monotonic() + CLUSTER_SETUP_TIMEOUT_S
             while not self._is_done:
                 try:
                     await self._set_up_on_primary()
@@ -246,24 +254,24 @@ class ClusterSetup:
                     # Retry until the deadline, because the cluster may be in the middle
                     # of changing its primary.
                     if time.monotonic() > deadline:
-                        raise StartError(
+                        raise ProcessStartError(
                             f"the cluster has no primary: {error}"
                         ) from error
-                    await asyncio.sleep(SETUP_POLL_INTERVAL_S)
+                    await asyncio.sleep(CLUSTER_SETUP_RETRY_INTERVAL_S)
 
     async def _set_up_on_primary(self) -> None:
         node, secrets = await find_primary(self._cluster.nodes), self._cluster.secrets
         if node is None:
             raise ConnectionRefusedError("no node says that it is the primary")
         superuser_dsn = partial(_multi_host_dsn, [node], SUPERUSER, secrets.superuser)
-        await set_up_database(superuser_dsn, secrets, self._database)
-        await update_settings(node, self._cluster)
+        await set_up_application_database(superuser_dsn, secrets, self._database)
+        await update_patroni_dynamic_config(node, self._cluster)
         self._is_done = True
 
 
 def _node_locations(
     layout: DirectoryLayout, count: int, addressing: ListenAddresses
-) -> list[NodeLocation]:
+) -> list[DatabaseNodeConfig]:
     locations = []
     for number in range(1, count + 1):
         name = f"db{number}"
@@ -277,10 +285,12 @@ def _node_locations(
         postgres, rest, raft = ports
         folder, log, host = (
             layout.folder / name,
-            layout.log(name),
+            layout.log_file(name),
             addressing.private_address(name),
         )
-        locations.append(NodeLocation(name, folder, log, host, postgres, rest, raft))
+        locations.append(
+            DatabaseNodeConfig(name, folder, log, host, postgres, rest, raft)
+        )
     return locations
 
 
@@ -298,7 +308,7 @@ def _etcd_hosts(dcs: str) -> tuple[str, ...]:
 
 
 def _multi_host_dsn(
-    nodes: Sequence[NodeLocation],
+    nodes: Sequence[DatabaseNodeConfig],
     role: str,
     password: str,
     database: str = SHOP_DATABASE_NAME,
@@ -307,12 +317,12 @@ def _multi_host_dsn(
     return f"postgresql://{role}:{password}@{hosts}/{database}"
 
 
-PRIMARY_TIMEOUT_S = 300.0
+WAIT_FOR_PRIMARY_TIMEOUT_S = 300.0
 PRIMARY_POLL_INTERVAL_S = 0.5
 EXISTING_SERVER_DURABILITY_TEXT = (
     "acknowledged means committed by the existing PostgreSQL at {place}"
 )
-_NOT_READY_ERRORS = (
+_PRIMARY_NOT_READY_ERRORS = (
     OSError,
     TimeoutError,
     asyncpg.ConnectionDoesNotExistError,
@@ -323,8 +333,10 @@ _NOT_READY_ERRORS = (
 )
 
 
-def existing_database(
-    dsn: str, secrets: DeploymentSecrets, names: DatabaseNames = DEFAULT_DATABASE_NAMES
+def build_tier_for_existing_database(
+    dsn: str,
+    secrets: DeploymentSecrets,
+    names: DatabaseAndRoleNames = DEFAULT_DATABASE_NAMES,
 ) -> DatabaseTier:
     """Return a `DatabaseTier` for an existing PostgreSQL server.
 
@@ -336,9 +348,11 @@ def existing_database(
     return DatabaseTier(
         servers=[],
         components=[],
-        addresses={"database": server.address},
+        address_by_component={"database": server.display_address},
         audit_dsn=names.login_dsn(server, names.auditor_role, secrets.auditor).url,
-        durability_text=EXISTING_SERVER_DURABILITY_TEXT.format(place=server.address),
+        durability_text=EXISTING_SERVER_DURABILITY_TEXT.format(
+            place=server.display_address
+        ),
         access_for_app_server=lambda app: access,
     )
 
@@ -351,9 +365,9 @@ def _parse_server_dsn(dsn: str) -> Dsn:
         raise UsageError(f"the PG environment variables: {error}") from None
 
 
-async def check_server(dsn: str) -> str:
-    """Return the server's version. Raises RefusedError if the server is too old or a
-    durability setting is off.
+async def check_version_and_durability(dsn: str) -> str:
+    """Return the server's version. Raises UnsafeOperationError if the server is too old
+    or a durability setting is off.
     """
     async with admin_connection(_parse_server_dsn(dsn)) as connection:
         return (await inspect_server(connection, DURABILITY_SETTINGS)).version
@@ -362,30 +376,32 @@ async def check_server(dsn: str) -> str:
 async def install_shop(
     dsn: str,
     passwords: DatabasePasswords,
-    names: DatabaseNames = DEFAULT_DATABASE_NAMES,
-) -> InstallResult:
+    names: DatabaseAndRoleNames = DEFAULT_DATABASE_NAMES,
+) -> ShopInstallResult:
     """Create the shop's database and roles on a PostgreSQL server. `dsn` is an
     administrator's URL for that server. See db/installation.py for details.
     """
     by_role = {names.web_role: passwords.shop, names.auditor_role: passwords.auditor}
-    return await install(_parse_server_dsn(dsn), names, by_role)
+    return await install_shop_database(_parse_server_dsn(dsn), names, by_role)
 
 
-async def install_when_primary_ready(
+async def install_shop_when_primary_ready(
     dsn: str,
     passwords: DatabasePasswords,
-    patience_s: float = PRIMARY_TIMEOUT_S,
-    names: DatabaseNames = DEFAULT_DATABASE_NAMES,
+    patience_s: float = WAIT_FOR_PRIMARY_TIMEOUT_S,
+    names: DatabaseAndRoleNames = DEFAULT_DATABASE_NAMES,
 ) -> int:
     """Wait for a primary, install the shop, and return the number of migrations
-    applied. Raises StartError if no server accepts writes in time.
+    applied. Raises ProcessStartError if no server accepts writes in time.
     """
     deadline = time.monotonic() + patience_s
     while True:
         try:
             return (await install_shop(dsn, passwords, names)).applied_migration_count
-        except _NOT_READY_ERRORS as error:
+        except _PRIMARY_NOT_READY_ERRORS as error:
             if time.monotonic() > deadline:
                 reason = format_redacted_error(error)
-                raise StartError(f"no database accepted writes: {reason}") from None
+                raise ProcessStartError(
+                    f"no database accepted writes: {reason}"
+                ) from None
         await asyncio.sleep(PRIMARY_POLL_INTERVAL_S)

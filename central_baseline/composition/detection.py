@@ -13,20 +13,20 @@ from dataclasses import dataclass
 from chandlery.central_baseline.errors import UsageError
 from chandlery.central_baseline.rungs import Topology
 from chandlery.central_baseline.servers.haproxy import (
-    APP_HEALTH_CHECKS,
-    PRIMARY_HEALTH_CHECKS,
+    APP_HEALTH_CHECK_TIMING,
+    PRIMARY_HEALTH_CHECK_TIMING,
     HealthCheckTiming,
 )
 from chandlery.central_baseline.servers.patroni import (
     LEADER_LEASE_S,
-    UNRESPONSIVE_TIMEOUT_S,
+    REPLICATION_TIMEOUT_S,
 )
 
 MIN_DETECTION_TIMEOUT_S, MAX_DETECTION_TIMEOUT_S = 1.0, 600.0
 # The failure detection timeout is divided into four equal parts. A server counts as
 # failed after two failed health checks. Each check takes two parts: one for the pause
 # before the check, and one for waiting for the response.
-DETECTION_TIME_DIVISOR = 4
+DETECTION_TO_CHECK_TIME_RATIO = 4
 
 
 @dataclass(frozen=True)
@@ -39,10 +39,10 @@ class DetectionTimeouts:
     leader_lease_duration_s: int = LEADER_LEASE_S
     # Seconds of silence before a replication connection between the primary and a
     # standby is considered dead.
-    replication_timeout_s: float = UNRESPONSIVE_TIMEOUT_S
-    balancer: HealthCheckTiming = APP_HEALTH_CHECKS
+    replication_timeout_s: float = REPLICATION_TIMEOUT_S
+    balancer_health_check_timing: HealthCheckTiming = APP_HEALTH_CHECK_TIMING
     # Health check timing of the proxy that routes connections to the primary database.
-    proxy_health_checks: HealthCheckTiming = PRIMARY_HEALTH_CHECKS
+    proxy_health_check_timing: HealthCheckTiming = PRIMARY_HEALTH_CHECK_TIMING
     # Seconds between health checks. The DNS servers run these checks against each
     # region's edge cache or load balancer.
     dns_health_check_interval_s: float = 0.5
@@ -60,12 +60,12 @@ class DetectionTimeouts:
                 f"{self.replication_timeout_s:g} s"
             )
         if rung.has_load_balancer:
-            timeout_s = self.balancer.response_timeout_ms / 1000
-            phrases.append(f"balancer {_format_consecutive_timeouts(timeout_s)}")
+            timeout_s = self.balancer_health_check_timing.response_timeout_ms / 1000
+            phrases.append(f"balancer {_format_two_check_timeouts(timeout_s)}")
         if rung.dns_regions:
             phrases.append(
                 "name servers "
-                f"{_format_consecutive_timeouts(self.dns_health_check_timeout_s)}"
+                f"{_format_two_check_timeouts(self.dns_health_check_timeout_s)}"
             )
         return ", ".join(phrases)
 
@@ -73,7 +73,9 @@ class DetectionTimeouts:
 DEFAULT_DETECTION_TIMEOUTS = DetectionTimeouts()
 
 
-def detection_timeouts_for(rung: Topology, seconds: float | None) -> DetectionTimeouts:
+def derive_detection_timeouts(
+    rung: Topology, seconds: float | None
+) -> DetectionTimeouts:
     """Return timeouts that detect a failure within the given number of seconds.
 
     If `seconds` is None, return the default timeouts. Raises UsageError if the topology
@@ -98,11 +100,13 @@ def detection_timeouts_for(rung: Topology, seconds: float | None) -> DetectionTi
             f"use --detection-s {LEADER_LEASE_S} for both {rung.name} and the system "
             "that you compare it with"
         )
-    checks = HealthCheckTiming.for_detection_time(seconds, DETECTION_TIME_DIVISOR)
-    part_s = seconds / DETECTION_TIME_DIVISOR
-    return DetectionTimeouts(int(seconds), seconds, checks, checks, part_s, part_s)
+    checks = HealthCheckTiming.from_failure_detection_time(
+        seconds, DETECTION_TO_CHECK_TIME_RATIO
+    )
+    check_s = seconds / DETECTION_TO_CHECK_TIME_RATIO
+    return DetectionTimeouts(int(seconds), seconds, checks, checks, check_s, check_s)
 
 
-def _format_consecutive_timeouts(seconds: float) -> str:
+def _format_two_check_timeouts(seconds: float) -> str:
     """Format the duration of two consecutive health check timeouts, as in "2 x 1 s"."""
     return f"2 x {seconds:g} s"

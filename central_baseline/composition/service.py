@@ -28,22 +28,22 @@ import asyncpg
 
 from chandlery.central_baseline.addresses import is_service_healthy
 from chandlery.central_baseline.composition.web_tier import WebTier
-from chandlery.central_baseline.db.database import STATEMENT_FAILURES
-from chandlery.central_baseline.errors import StartError
+from chandlery.central_baseline.db.database import STATEMENT_ERROR_TYPES
+from chandlery.central_baseline.errors import ProcessStartError
 from chandlery.central_baseline.servers.haproxy import DatabaseProxy
-from chandlery.common.ports import LOOPBACK, WILDCARD_HOSTS
+from chandlery.common.ports import LOOPBACK_HOST, WILDCARD_HOSTS
 from chandlery.common.processes.children import Command
 from chandlery.common.processes.component import CommandRunner, Component, ServerProcess
 from chandlery.common.redaction import REDACTED, format_redacted_error
 
-START_TIMEOUT_S = 60.0
+CUSTOM_APP_READY_TIMEOUT_S = 60.0
 """Seconds that a service has to respond to its first request."""
-DATABASE_TIMEOUT_S = 120.0
+WAIT_FOR_DATABASE_TIMEOUT_S = 120.0
 """Seconds that the first start waits for the database to be created."""
-PROXY_TIMEOUT_S = 5.0
+WAIT_FOR_PROXY_TIMEOUT_S = 5.0
 """Seconds that a start waits for the database proxy to find the primary."""
-CONNECT_TIMEOUT_S = 5.0
-POLL_INTERVAL_S = 0.1
+DATABASE_CONNECT_TIMEOUT_S = 5.0
+DATABASE_POLL_INTERVAL_S = 0.1
 STARTUP_ADVISORY_LOCK_ID = int.from_bytes(b"chandler")
 HEALTH_PATH = "/health"
 PLACEHOLDER_PATTERN = re.compile(r"(?<!\$)\{(host|port|database_url)\}")
@@ -54,31 +54,27 @@ ENV_ASSIGNMENT_PATTERN = re.compile(r"\w+=")
 
 
 def expand_service_command(
-    words: Sequence[str], environment: Mapping[str, str]
+    argv: Sequence[str], environment: Mapping[str, str]
 ) -> list[str]:
     """Return a command with `{port}`, `$PORT` and the like replaced by their values,
     and with chandlery's own Python in place of the program `python`.
     """
 
-    def value(match: re.Match[str]) -> str:
+    def substitute(match: re.Match[str]) -> str:
         return environment[match[1].upper()]
 
-    arguments = [PLACEHOLDER_PATTERN.sub(value, word) for word in words]
+    arguments = [PLACEHOLDER_PATTERN.sub(substitute, arg) for arg in argv]
     # A word with spaces is a script for `sh -c`, which expands variables itself.
     arguments = [
-        word if " " in word else ENV_VARIABLE_PATTERN.sub(value, word)
-        for word in arguments
+        arg if " " in arg else ENV_VARIABLE_PATTERN.sub(substitute, arg)
+        for arg in arguments
     ]
-    first = next(
-        (
-            n
-            for n, word in enumerate(arguments)
-            if not ENV_ASSIGNMENT_PATTERN.match(word)
-        ),
+    program_index = next(
+        (n for n, arg in enumerate(arguments) if not ENV_ASSIGNMENT_PATTERN.match(arg)),
         0,
     )
-    if arguments[first] in ("python", "python3"):
-        arguments[first] = sys.executable
+    if arguments[program_index] in ("python", "python3"):
+        arguments[program_index] = sys.executable
     return arguments
 
 
@@ -104,18 +100,18 @@ def service_environment(host: str, port: int, dsn: str, workers: int) -> dict[st
 
 
 @dataclass(repr=False)
-class ServiceProcess:
+class CustomAppProcess:
     """One copy of the user's service. `on_ready` is awaited after each start."""
 
     command_args: Sequence[str]
     folder: Path
     environment: dict[str, str]
-    log: Path
+    log_file: Path
     cores: frozenset[int] | None = None
     database_proxies: Sequence[DatabaseProxy] = ()
     on_ready: Callable[[], Awaitable[None]] | None = None
     health_path: str = HEALTH_PATH
-    start_timeout_s: float = START_TIMEOUT_S
+    start_timeout_s: float = CUSTOM_APP_READY_TIMEOUT_S
 
     name = "the service"
     stop_signal = signal.SIGTERM
@@ -127,26 +123,32 @@ class ServiceProcess:
     async def prepare(self, run: CommandRunner) -> None:
         """Wait briefly for the proxy, which at first also forwards to the standbys."""
         with suppress(TimeoutError):
-            async with asyncio.timeout(PROXY_TIMEOUT_S):
+            async with asyncio.timeout(WAIT_FOR_PROXY_TIMEOUT_S):
                 for proxy in self.database_proxies:
                     await proxy.wait_until_primary_found()
 
     def command(self) -> Command:
         # The user's PG variables, such as PGSERVICE, describe some other database.
-        inherited = (name for name in os.environ if re.fullmatch(r"PG[A-Z]+", name))
-        unset = [f"-u{name}" for name in inherited if name not in self.environment]
+        pg_variables = (name for name in os.environ if re.fullmatch(r"PG[A-Z]+", name))
+        unset_flags = [
+            f"-u{name}" for name in pg_variables if name not in self.environment
+        ]
         argv = (
             "env",
-            *unset,
+            *unset_flags,
             *expand_service_command(self.command_args, self.environment),
         )
         return Command(
-            argv, self.environment, self.folder, cores=self.cores, log=self.log
+            argv,
+            self.environment,
+            self.folder,
+            cpu_affinity=self.cores,
+            log_path=self.log_file,
         )
 
     async def is_ready(self) -> bool:
         host = self.environment["HOST"]
-        host = LOOPBACK if host in WILDCARD_HOSTS else host
+        host = LOOPBACK_HOST if host in WILDCARD_HOSTS else host
         return await is_service_healthy(
             host, int(self.environment["PORT"]), self.health_path
         )
@@ -156,7 +158,7 @@ class ServiceProcess:
             await self.on_ready()
 
 
-class ServiceComponent(Component):
+class CustomAppComponent(Component):
     """An app server that runs the user's service.
 
     Its first start holds the startup lock of the database at `lock_dsn`, if one is
@@ -172,24 +174,24 @@ class ServiceComponent(Component):
         password: str,
     ) -> None:
         super().__init__(name, role, servers)
-        self._lock_dsn, self._password = lock_dsn, password
+        self._startup_lock_dsn, self._password = lock_dsn, password
 
     async def start(self) -> None:
-        dsn, self._lock_dsn = self._lock_dsn, None
+        dsn, self._startup_lock_dsn = self._startup_lock_dsn, None
         try:
             if dsn is None:
                 await super().start()
             else:
                 async with startup_lock(dsn):
                     await super().start()
-        except StartError as error:
+        except ProcessStartError as error:
             text = str(error).replace(self._password, REDACTED)
-            if text.startswith(f"{self.name}: {ServiceProcess.name}"):
+            if text.startswith(f"{self.name}: {CustomAppProcess.name}"):
                 text += (
                     "\nA service must stay in the foreground, serve HTTP on "
                     "$HOST:$PORT and answer its health check with a status below 500."
                 )
-            raise StartError(text) from None
+            raise ProcessStartError(text) from None
 
 
 @asynccontextmanager
@@ -203,30 +205,39 @@ async def startup_lock(dsn: str) -> AsyncIterator[None]:
         while True:
             if await connection.fetchval(query, STARTUP_ADVISORY_LOCK_ID):
                 break
-            await asyncio.sleep(POLL_INTERVAL_S)
+            await asyncio.sleep(DATABASE_POLL_INTERVAL_S)
         yield
-    except STATEMENT_FAILURES as error:
+    except STATEMENT_ERROR_TYPES as error:
         reason = format_redacted_error(error)
-        raise StartError(f"the database failed during the start: {reason}") from None
+        raise ProcessStartError(
+            f"the database failed during the start: {reason}"
+        ) from None
     finally:
         connection.terminate()
 
 
 async def _connect_when_database_exists(dsn: str) -> asyncpg.Connection:
     clock = asyncio.get_running_loop().time
-    deadline = clock() + DATABASE_TIMEOUT_S
+    deadline = clock() + WAIT_FOR_DATABASE_TIMEOUT_S
     while True:
         try:
-            return await asyncpg.connect(dsn, ssl=False, timeout=CONNECT_TIMEOUT_S)
-        except (*STATEMENT_FAILURES, asyncpg.TargetServerAttributeNotMatched) as error:
+            return await asyncpg.connect(
+                dsn, ssl=False, timeout=DATABASE_CONNECT_TIMEOUT_S
+            )
+        except (
+            *STATEMENT_ERROR_TYPES,
+            asyncpg.TargetServerAttributeNotMatched,
+        ) as error:
             if clock() > deadline:
                 reason = format_redacted_error(error)
-                raise StartError(f"the database is not ready: {reason}") from None
-        await asyncio.sleep(POLL_INTERVAL_S)
+                raise ProcessStartError(
+                    f"the database is not ready: {reason}"
+                ) from None
+        await asyncio.sleep(DATABASE_POLL_INTERVAL_S)
 
 
 @dataclass
-class ServiceTier(WebTier):
+class CustomAppTier(WebTier):
     """Creates app servers that run the command `command_args` in `folder`."""
 
     command_args: Sequence[str] = field(default=(), repr=False)
@@ -240,30 +251,32 @@ class ServiceTier(WebTier):
         )
         host = (
             addressing.private_address(name)
-            if self.rung.has_load_balancer
+            if self.topology.has_load_balancer
             else addressing.public_address(name)
         )
-        service = ServiceProcess(
+        service = CustomAppProcess(
             self.command_args,
             self.folder,
-            service_environment(host, port, access.primary_dsn, self.rung.web.workers),
-            self.layout.log(name),
+            service_environment(
+                host, port, access.primary_dsn, self.topology.web_sizing.worker_count
+            ),
+            self.layout.log_file(name),
             self.cores,
             [proxy for proxy in access.sidecars if isinstance(proxy, DatabaseProxy)],
-            partial(self.join_balancer, name)
-            if self.join_balancer is not None
+            partial(self.wait_until_in_rotation, name)
+            if self.wait_until_in_rotation is not None
             else None,
             self.service_health_path or HEALTH_PATH,
         )
         return [*access.sidecars, service]
 
-    def assemble_component(
+    def component_from_processes(
         self, name: str, role: str, servers: list[ServerProcess]
     ) -> Component:
         # A server that includes its database has no other copy to wait for.
-        lock_dsn = None if self.rung.is_single_machine else self.database.audit_dsn
-        return ServiceComponent(name, role, servers, lock_dsn, self.secrets.shop)
+        lock_dsn = None if self.topology.is_single_machine else self.database.audit_dsn
+        return CustomAppComponent(name, role, servers, lock_dsn, self.secrets.shop)
 
-    def start_stages(self, apps: list[Component]) -> list[list[Component]]:
+    def split_into_startup_stages(self, apps: list[Component]) -> list[list[Component]]:
         """Start the first copy alone, so that a broken service fails only once."""
         return [apps[:1], apps[1:]]

@@ -38,7 +38,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 from urllib.parse import urlsplit
 
-from chandlery.central_baseline.addresses import http_status
+from chandlery.central_baseline.addresses import fetch_http_status
 from chandlery.central_baseline.composition.addressing import (
     LOOPBACK_ADDRESSES,
     ListenAddresses,
@@ -51,16 +51,16 @@ from chandlery.central_baseline.composition.detection import (
     DetectionTimeouts,
 )
 from chandlery.central_baseline.config import (
-    MAX_SERVERS,
+    MAX_APP_SERVERS,
     DeploymentSecrets,
     DirectoryLayout,
 )
 from chandlery.central_baseline.dns import EdgeAddress, ZoneSettings
 from chandlery.central_baseline.errors import StorageError, UsageError
 from chandlery.central_baseline.rungs import Topology
-from chandlery.central_baseline.servers.caches import EdgeLocation, EdgeServer
+from chandlery.central_baseline.servers.caches import EdgeServer, EdgeServerSettings
 from chandlery.central_baseline.servers.haproxy import (
-    BACKEND_NAME,
+    APP_SERVER_BACKEND_NAME,
     BalancerDown,
     BalancerServer,
     BalancerSettings,
@@ -68,16 +68,16 @@ from chandlery.central_baseline.servers.haproxy import (
 )
 from chandlery.central_baseline.supervisor import (
     ComponentRegistry,
-    Endpoint,
-    Scaler,
-    ServerLink,
+    PublicEndpoint,
+    ServerCountScaler,
+    ServerNetworkLink,
 )
 from chandlery.central_baseline.web.settings import WebSettings
-from chandlery.common.dns import resolve
+from chandlery.common.dns import resolve_ipv4_addresses
 from chandlery.common.documents import UnreadableInputError, write_json
-from chandlery.common.install_info import RUN_MODULE_COMMAND
-from chandlery.common.keystore import load_delivery_key, public_key_bytes
-from chandlery.common.ports import LOOPBACK, free_ports
+from chandlery.common.install_info import RUN_PYTHON_MODULE_ARGV
+from chandlery.common.keystore import load_delivery_key, uncompressed_public_key
+from chandlery.common.ports import LOOPBACK_HOST, find_free_ports
 from chandlery.common.processes.children import Command
 from chandlery.common.processes.component import CommandRunner, Component, ServerProcess
 from chandlery.shop_contract.rules.catalogue import DEFAULT_STOREFRONT_INFO
@@ -112,7 +112,7 @@ def public_delivery_key(folder: Path) -> str:
         ) from None
     except OSError as error:
         raise StorageError(f"{path} cannot be written: {error.strerror}") from error
-    return "0x" + public_key_bytes(key.public_key()).hex()
+    return "0x" + uncompressed_public_key(key.public_key()).hex()
 
 
 class PythonServer:
@@ -138,8 +138,8 @@ class PythonServer:
 
     def command(self) -> Command:
         module = f"chandlery.central_baseline.{self.module}"
-        argv = (*RUN_MODULE_COMMAND, module, str(self._settings_file))
-        return Command(argv, cores=self.cores, log=self._log_file)
+        argv = (*RUN_PYTHON_MODULE_ARGV, module, str(self._settings_file))
+        return Command(argv, cpu_affinity=self.cores, log_path=self._log_file)
 
     async def after_ready(self) -> None:
         """Hook that runs once the server is ready. Subclasses may override it."""
@@ -181,7 +181,9 @@ class WebServer(PythonServer):
         # port may be shared by several workers, so a different worker could respond
         # there.
         settings = self.settings
-        status = await http_status(settings.admin_host, settings.admin_port, "/health")
+        status = await fetch_http_status(
+            settings.admin_host, settings.admin_port, "/health"
+        )
         return status == 200
 
     async def after_ready(self) -> None:
@@ -203,11 +205,13 @@ class NameServer(PythonServer):
         edge caches that it points to.
         """
         settings = self._settings
-        addresses = await resolve(settings.name, [(settings.host, settings.port)])
+        addresses = await resolve_ipv4_addresses(
+            settings.name, [(settings.host, settings.port)]
+        )
         return addresses is not None
 
 
-JoinBalancerCallback = Callable[[str], Awaitable[None]]
+WaitUntilInRotationCallback = Callable[[str], Awaitable[None]]
 
 # Seconds for which a stopping app server keeps serving requests. The load balancer
 # checks its health every half second, and needs two failed checks to stop routing to
@@ -219,7 +223,7 @@ DRAIN_DURATION_S = 1.5
 class WebTier:
     """Creates the app servers of one topology."""
 
-    rung: Topology
+    topology: Topology
     layout: DirectoryLayout
     secrets: DeploymentSecrets
     database: DatabaseTier
@@ -229,7 +233,7 @@ class WebTier:
     admin_urls: list[str] = field(default_factory=list)
     # Optional callback, awaited after an app server starts. It waits until the load
     # balancer routes to that server.
-    join_balancer: JoinBalancerCallback | None = None
+    wait_until_in_rotation: WaitUntilInRotationCallback | None = None
     # The shop's public base URLs. Empty if the shop has only one.
     public_origins: tuple[str, ...] = ()
     listen_addresses: ListenAddresses = LOOPBACK_ADDRESSES
@@ -243,10 +247,10 @@ class WebTier:
         proxy if there is one.
         """
         access = self.database.access_for_app_server(name)
-        size = self.rung.web
+        size = self.topology.web_sizing
         durability, folder = self.database.durability_text, self.layout.folder
-        page = storefront_config(
-            self.rung.name, durability, folder, self.public_origins
+        page_config = storefront_config(
+            self.topology.name, durability, folder, self.public_origins
         )
         processes: list[ServerProcess] = list(access.sidecars)
         addressing = self.listen_addresses
@@ -256,7 +260,7 @@ class WebTier:
             settings = WebSettings(
                 name=name,
                 host=addressing.private_address(name)
-                if self.rung.has_load_balancer
+                if self.topology.has_load_balancer
                 else addressing.public_address(name),
                 port=port,
                 admin_host=admin_host,
@@ -265,23 +269,30 @@ class WebTier:
                 primary_dsn=access.primary_dsn,
                 connections=size.db_pool_size,
                 reading_connections=size.primary_read_pool_size,
-                drain_s=DRAIN_DURATION_S if self.rung.has_load_balancer else 0.0,
-                share_port=size.workers > 1,
+                drain_s=DRAIN_DURATION_S if self.topology.has_load_balancer else 0.0,
+                share_port=size.worker_count > 1,
                 replica_dsns=self.database.replica_dsns,
                 cache_address=self.cache_address,
-                page=page,
-                metrics_need_token=addressing.host != LOOPBACK,
-                access_key=addressing.multi_host_password("access") or None,
+                page=page_config,
+                metrics_need_token=addressing.host != LOOPBACK_HOST,
+                access_key=addressing.password_if_multi_host("access") or None,
             )
-            log = self.layout.log(name)
-            process = f"web{worker}"
-            joined = (
-                partial(self.join_balancer, name)
-                if self.join_balancer is not None
+            log = self.layout.log_file(name)
+            worker_name = f"web{worker}"
+            on_ready = (
+                partial(self.wait_until_in_rotation, name)
+                if self.wait_until_in_rotation is not None
                 else None
             )
             processes.append(
-                WebServer(settings, self.layout.run, log, process, self.cores, joined)
+                WebServer(
+                    settings,
+                    self.layout.runtime_dir,
+                    log,
+                    worker_name,
+                    self.cores,
+                    on_ready,
+                )
             )
         return processes
 
@@ -291,47 +302,50 @@ class WebTier:
         """
         host, workers = (
             self.listen_addresses.public_address(name),
-            self.rung.web.workers,
+            self.topology.web_sizing.worker_count,
         )
         if self.listen_addresses.cluster_placement:
             admin_addresses = [(host, self.listen_addresses.allocate_ports(name, 2)[1])]
         else:
-            admin_addresses = [(host, port) for port in free_ports(workers, host)]
-        self.admin_urls += [listen_url(*at) for at in admin_addresses]
+            admin_addresses = [(host, port) for port in find_free_ports(workers, host)]
+        self.admin_urls += [listen_url(*address) for address in admin_addresses]
         return admin_addresses + [
-            (LOOPBACK, port) for port in free_ports(workers - len(admin_addresses))
+            (LOOPBACK_HOST, port)
+            for port in find_free_ports(workers - len(admin_addresses))
         ]
 
     async def is_serving(self) -> bool:
         """Return True if every app server can reach its database."""
         for url in self.admin_urls:
             url_parts = urlsplit(url)
-            status = await http_status(
+            status = await fetch_http_status(
                 str(url_parts.hostname), url_parts.port or 0, "/ready"
             )
             if status != 200:
                 return False
         return True
 
-    def build_component(self, name: str, port: int) -> Component:
+    def build_app_server(self, name: str, port: int) -> Component:
         """Build one app server as a `Component`, a group of processes that start, stop
         and fail together.
         """
-        return self.assemble_component(name, "web", self.build_processes(name, port))
+        return self.component_from_processes(
+            name, "web", self.build_processes(name, port)
+        )
 
-    def assemble_component(
+    def component_from_processes(
         self, name: str, role: str, servers: list[ServerProcess]
     ) -> Component:
         """Return a component that includes an app server's processes."""
         return Component(name, role, servers)
 
-    def start_stages(self, apps: list[Component]) -> list[list[Component]]:
+    def split_into_startup_stages(self, apps: list[Component]) -> list[list[Component]]:
         """Group the app servers into stages that start one after another."""
         return [apps]
 
 
 APP_NAME_PATTERN = re.compile(r"app(\d+)")
-T = TypeVar("T")
+ResultT = TypeVar("ResultT")
 
 AppServerFactory = Callable[[str, int], Component]
 
@@ -355,28 +369,26 @@ class BalancerGroupClient:
         ]
 
     async def add_server(self, name: str, address: str) -> None:
-        await self._call_each_balancer(
-            lambda runtime: runtime.add_server(name, address)
-        )
+        await self._call_each_balancer(lambda client: client.add_server(name, address))
 
     async def wait_until_in_rotation(self, name: str) -> None:
         await self._call_each_balancer(
-            lambda runtime: runtime.wait_until_in_rotation(name)
+            lambda client: client.wait_until_in_rotation(name)
         )
 
     async def remove_server(self, name: str) -> None:
-        await self._call_each_balancer(lambda runtime: runtime.remove_server(name))
+        await self._call_each_balancer(lambda client: client.remove_server(name))
 
     async def _call_each_balancer(
-        self, call: Callable[[HaproxyRuntimeClient], Awaitable[T]]
-    ) -> list[T]:
+        self, call: Callable[[HaproxyRuntimeClient], Awaitable[ResultT]]
+    ) -> list[ResultT]:
         """Call every balancer and return the results of those that respond. Raises
         BalancerDown if none does.
         """
         results = await asyncio.gather(
             *map(call, self._clients), return_exceptions=True
         )
-        successes = [each for each in results if not isinstance(each, BaseException)]
+        successes = [r for r in results if not isinstance(r, BaseException)]
         for outcome in results:
             is_skipped = successes and isinstance(outcome, BalancerDown)
             if isinstance(outcome, BaseException) and not is_skipped:
@@ -384,7 +396,7 @@ class BalancerGroupClient:
         return successes
 
 
-class WebScaler:
+class AppServerScaler:
     """Adds and removes app servers, one at a time."""
 
     def __init__(
@@ -405,9 +417,10 @@ class WebScaler:
 
     async def scale(self, fleet: ComponentRegistry, count: int) -> None:
         """Add or remove app servers until `count` of them receive traffic."""
-        if not 1 <= count <= MAX_SERVERS:
+        if not 1 <= count <= MAX_APP_SERVERS:
             raise UsageError(
-                f"there must be between 1 and {MAX_SERVERS} app servers, not {count}"
+                f"there must be between 1 and {MAX_APP_SERVERS} app servers, "
+                f"not {count}"
             )
         async with self._lock:
             while len(self._app_addresses) < count:
@@ -415,28 +428,28 @@ class WebScaler:
             while len(self._app_addresses) > count:
                 await self._remove_server(fleet)
 
-    async def _add_server(self, fleet: ComponentRegistry) -> None:
+    async def _add_server(self, registry: ComponentRegistry) -> None:
         used_numbers = {app_server_number(name) for name in self._app_addresses}
-        name = f"app{min(set(range(1, MAX_SERVERS + 2)) - used_numbers)}"
-        port = free_ports(1)[0]
+        name = f"app{min(set(range(1, MAX_APP_SERVERS + 2)) - used_numbers)}"
+        port = find_free_ports(1)[0]
         component = self._make_server(name, port)
-        fleet.register(component)
+        registry.register(component)
         try:
             await component.start()
-            await self._balancer.add_server(name, f"{LOOPBACK}:{port}")
+            await self._balancer.add_server(name, f"{LOOPBACK_HOST}:{port}")
             await self._balancer.wait_until_in_rotation(name)
         except Exception:
             # The new app server failed to start or to join the load balancer. Stop it,
             # so that it does not keep running unused.
-            await fleet.stop_and_remove(name)
+            await registry.stop_and_remove(name)
             raise
-        self._app_addresses[name] = f"{LOOPBACK}:{port}"
+        self._app_addresses[name] = f"{LOOPBACK_HOST}:{port}"
 
-    async def _remove_server(self, fleet: ComponentRegistry) -> None:
+    async def _remove_server(self, registry: ComponentRegistry) -> None:
         name = max(self._app_addresses, key=app_server_number)
         await self._balancer.remove_server(name)
         del self._app_addresses[name]
-        await fleet.stop_and_remove(name)
+        await registry.stop_and_remove(name)
 
 
 def app_server_number(name: str) -> int:
@@ -457,7 +470,7 @@ class ScalingRule:
     min_servers: int
     max_servers: int
     target: float = 3.0
-    tolerance: float = 0.1
+    tolerated_load_deviation: float = 0.1
     averaging_window_s: float = 3.0  # The load is averaged over this many seconds.
     # The load must stay low this long before servers are removed.
     stabilization_window_s: float = 30.0
@@ -469,7 +482,7 @@ class ScalingAlgorithm:
     def __init__(self, rule: ScalingRule) -> None:
         self._rule = rule
         self._load_samples: deque[tuple[float, float]] = deque()
-        self._recommendations: deque[tuple[float, int]] = deque()
+        self._recent_desired_server_counts: deque[tuple[float, int]] = deque()
 
     def desired_servers(self, now_s: float, servers: int, load: float) -> int:
         """Return the number of servers to run. `load` is the total number of active
@@ -477,23 +490,27 @@ class ScalingAlgorithm:
         """
         rule = self._rule
         self._load_samples.append((now_s, load))
-        _drop_entries_before(self._load_samples, now_s - rule.averaging_window_s)
+        _drop_samples_older_than(self._load_samples, now_s - rule.averaging_window_s)
         average = sum(value for _, value in self._load_samples) / len(
             self._load_samples
         )
         ratio = average / servers / rule.target
         desired_count = servers
-        if abs(ratio - 1.0) > rule.tolerance:
+        if abs(ratio - 1.0) > rule.tolerated_load_deviation:
             desired_count = math.ceil(servers * ratio)
         desired_count = min(max(desired_count, rule.min_servers), rule.max_servers)
-        self._recommendations.append((now_s, desired_count))
-        _drop_entries_before(self._recommendations, now_s - rule.stabilization_window_s)
+        self._recent_desired_server_counts.append((now_s, desired_count))
+        _drop_samples_older_than(
+            self._recent_desired_server_counts, now_s - rule.stabilization_window_s
+        )
         if desired_count > servers:
             return min(desired_count, servers * 2)
-        return min(servers, max(count for _, count in self._recommendations))
+        return min(
+            servers, max(count for _, count in self._recent_desired_server_counts)
+        )
 
 
-def _drop_entries_before(
+def _drop_samples_older_than(
     entries: deque[tuple[float, float]] | deque[tuple[float, int]], start_s: float
 ) -> None:
     while entries and entries[0][0] < start_s:
@@ -504,12 +521,12 @@ def count_servers_and_requests(stats: Sequence[Mapping[str, str]]) -> tuple[int,
     """Return the number of healthy app servers and the number of active or queued
     requests, given the output rows of HAProxy's `show stat` command.
     """
-    rows = [row for row in stats if row["pxname"] == BACKEND_NAME]
+    rows = [row for row in stats if row["pxname"] == APP_SERVER_BACKEND_NAME]
     servers = [row for row in rows if row["svname"] != "BACKEND"]
-    up = {row["svname"] for row in servers if row["status"].startswith("UP")}
+    healthy_names = {row["svname"] for row in servers if row["status"].startswith("UP")}
     queued = sum(int(row["qcur"] or 0) for row in rows if row["svname"] == "BACKEND")
     in_flight = sum(int(row["scur"] or 0) for row in servers)
-    return len(up), in_flight + queued
+    return len(healthy_names), in_flight + queued
 
 
 class Autoscaler:
@@ -524,26 +541,26 @@ class Autoscaler:
         self,
         rule: ScalingRule,
         balancer: HaproxyRuntimeClient | BalancerGroupClient,
-        scaler: Scaler,
+        scaler: ServerCountScaler,
         bill: Path,
     ) -> None:
         self._algorithm = ScalingAlgorithm(rule)
         self._balancer = balancer
         self._scaler = scaler
-        self._usage_log = bill
-        self._server_seconds = 0.0
-        self._last_check_at: float | None = None
+        self._scaling_log_path = bill
+        self._total_server_uptime_s = 0.0
+        self._last_load_check_at_s: float | None = None
 
     async def adjust_to_load(self, fleet: ComponentRegistry) -> None:
         """Measure the current load, and add or remove app servers to match it.
 
-        Raises StartError if no load balancer responds.
+        Raises ProcessStartError if no load balancer responds.
         """
         now_s = time.monotonic()
         count = sum(c.role == WEB_ROLE for c in fleet.components.values())
-        if self._last_check_at is not None:
-            self._server_seconds += count * (now_s - self._last_check_at)
-        self._last_check_at = now_s
+        if self._last_load_check_at_s is not None:
+            self._total_server_uptime_s += count * (now_s - self._last_load_check_at_s)
+        self._last_load_check_at_s = now_s
         _, load = count_servers_and_requests(await self._balancer.stats())
         desired_count = self._algorithm.desired_servers(now_s, count, load)
         if desired_count != count:
@@ -556,24 +573,24 @@ class Autoscaler:
             "servers": count,
             "wanted": desired_count,
             "load": load,
-            "server_seconds": round(self._server_seconds, 3),
+            "server_seconds": round(self._total_server_uptime_s, 3),
         }
-        with self._usage_log.open("a") as file:
+        with self._scaling_log_path.open("a") as file:
             file.write(json.dumps(line) + "\n")
 
 
 @dataclass
-class BalancedTier:
+class LoadBalancedWebTier:
     """App servers and the load balancers in front of them."""
 
     app_servers: list[Component]
     balancers: list[Component]
     app_addresses: dict[str, str]
-    scaler: WebScaler
+    scaler: AppServerScaler
     balancer_client: BalancerGroupClient
 
     @property
-    def balancer(self) -> Component:
+    def first_balancer(self) -> Component:
         """The first load balancer."""
         return self.balancers[0]
 
@@ -583,42 +600,42 @@ def build_balanced_tier(
     count: int,
     public_port: int,
     entrances: Mapping[str, tuple[str, int]] | None = None,
-) -> BalancedTier:
+) -> LoadBalancedWebTier:
     """Build `count` app servers and their load balancers. The balancers listen on
     `public_port`, unless `entrances` gives the address and port of each.
     """
-    members: dict[str, str] = {}
+    app_addresses: dict[str, str] = {}
     haproxies, addressing = {}, tier.listen_addresses
-    entrances = entrances or addressing.public_listeners(tier.rung, public_port)
+    entrances = entrances or addressing.public_listeners(tier.topology, public_port)
     for name, (host, port) in entrances.items():
-        folder = tier.layout.run / name.replace("balancer", "lb")
+        folder = tier.layout.runtime_dir / name.replace("balancer", "lb")
         folder.mkdir(exist_ok=True)
-        location = BalancerSettings(
+        settings = BalancerSettings(
             host,
             port,
             folder,
-            tier.layout.log(name),
-            tier.detection_timeouts.balancer,
-            partial(tier.rung.is_cross_region, balancer=name),
-            tier.rung.proxy_threads,
+            tier.layout.log_file(name),
+            tier.detection_timeouts.balancer_health_check_timing,
+            partial(tier.topology.is_cross_region, balancer=name),
+            tier.topology.haproxy_thread_count,
             tier.service_health_path,
         )
-        haproxies[name] = BalancerServer(location, members)
-    runtime = BalancerGroupClient(
+        haproxies[name] = BalancerServer(settings, app_addresses)
+    client = BalancerGroupClient(
         [haproxy.runtime_api for haproxy in haproxies.values()]
     )
-    tier.join_balancer = runtime.wait_until_in_rotation
+    tier.wait_until_in_rotation = client.wait_until_in_rotation
     apps = []
     for name in (f"app{number}" for number in range(1, count + 1)):
         (port,) = addressing.allocate_ports(name, 1)
-        apps.append(tier.build_component(name, port))
-        members[name] = f"{addressing.private_address(name)}:{port}"
-    return BalancedTier(
+        apps.append(tier.build_app_server(name, port))
+        app_addresses[name] = f"{addressing.private_address(name)}:{port}"
+    return LoadBalancedWebTier(
         apps,
-        [Component(name, "balancer", [each]) for name, each in haproxies.items()],
-        members,
-        WebScaler(members, runtime, tier.build_component),
-        runtime,
+        [Component(name, "balancer", [server]) for name, server in haproxies.items()],
+        app_addresses,
+        AppServerScaler(app_addresses, client, tier.build_app_server),
+        client,
     )
 
 
@@ -627,9 +644,9 @@ NAME_SERVER_COUNT = 2
 # Each edge cache forwards requests to the origin server. This environment variable
 # overrides the origin's address, per edge cache. Its format is
 # "edge-eu=host:port,edge-us=host:port".
-UPSTREAMS_ENV_VAR = "CHANDLERY_EDGE_UPSTREAMS"
+EDGE_UPSTREAMS_ENV_VAR = "CHANDLERY_EDGE_UPSTREAMS"
 # Maps each region to all regions sorted by distance, starting with the region itself.
-REGIONS_BY_DISTANCE = {
+NEAREST_REGIONS_BY_REGION = {
     "eu": ("eu", "us", "ap"),
     "us": ("us", "eu", "ap"),
     "ap": ("ap", "us", "eu"),
@@ -644,8 +661,8 @@ class EdgeTier:
 
     edges: list[Component] = field(default_factory=list)
     name_servers: list[Component] = field(default_factory=list)
-    endpoints: list[Endpoint] = field(default_factory=list)
-    links: list[ServerLink] = field(default_factory=list)
+    endpoints: list[PublicEndpoint] = field(default_factory=list)
+    network_links: list[ServerNetworkLink] = field(default_factory=list)
     # The shop's domain name, the name server addresses and the client networks. These
     # values are written to the deployment's admin.json file.
     dns_admin_config: dict[str, object] = field(default_factory=dict)
@@ -667,27 +684,29 @@ def build_edge_tier(
     The edge caches listen on the same port number as the origin server. DNS can direct
     a client to any of these servers, but cannot tell the client which port to use.
     """
-    part = EdgeTier()
+    tier = EdgeTier()
     edges = {}
-    setting = os.environ.get(UPSTREAMS_ENV_VAR, "")
-    upstreams = dict(way.split("=", 1) for way in setting.split(",") if "=" in way)
+    setting = os.environ.get(EDGE_UPSTREAMS_ENV_VAR, "")
+    upstreams = dict(item.split("=", 1) for item in setting.split(",") if "=" in item)
     for region, host in edge_hosts(regions).items():
         name = f"edge-{region}"
-        folder = layout.run / name
-        location = EdgeLocation(
+        folder = layout.runtime_dir / name
+        location = EdgeServerSettings(
             region,
             host,
             origin_port,
-            upstreams.get(name, f"{LOOPBACK}:{origin_port}"),
+            upstreams.get(name, f"{LOOPBACK_HOST}:{origin_port}"),
             folder,
-            layout.log(name),
+            layout.log_file(name),
         )
         edges[name] = EdgeAddress(region, host, origin_port)
-        part.edges.append(Component(name, "edge", [EdgeServer(location)]))
-        part.endpoints.append(Endpoint(f"http://{host}:{origin_port}", name))
-        part.links.append(ServerLink(name, "balancer", f"{LOOPBACK}:{origin_port}"))
-    _add_name_servers(part, layout, edges, detection)
-    return part
+        tier.edges.append(Component(name, "edge", [EdgeServer(location)]))
+        tier.endpoints.append(PublicEndpoint(f"http://{host}:{origin_port}", name))
+        tier.network_links.append(
+            ServerNetworkLink(name, "balancer", f"{LOOPBACK_HOST}:{origin_port}")
+        )
+    _add_name_servers(tier, layout, edges, detection)
+    return tier
 
 
 def build_regional_dns(
@@ -704,22 +723,22 @@ def build_regional_dns(
         name: EdgeAddress(region, hosts[name], port)
         for name, region in zip(hosts, rung.web_regions, strict=True)
     }
-    part = EdgeTier()
-    _add_name_servers(part, layout, entry_points, detection)
-    part.dns_admin_config["balancers"] = hosts
-    return part
+    tier = EdgeTier()
+    _add_name_servers(tier, layout, entry_points, detection)
+    tier.dns_admin_config["balancers"] = hosts
+    return tier
 
 
 def rank_regions_by_distance(regions: Sequence[str]) -> dict[str, tuple[str, ...]]:
     """For each of the given regions, list those regions from nearest to farthest."""
     return {
-        region: tuple(near for near in REGIONS_BY_DISTANCE[region] if near in regions)
+        region: tuple(r for r in NEAREST_REGIONS_BY_REGION[region] if r in regions)
         for region in regions
     }
 
 
 def _add_name_servers(
-    part: EdgeTier,
+    tier: EdgeTier,
     layout: DirectoryLayout,
     edges: Mapping[str, EdgeAddress],
     detection: DetectionTimeouts,
@@ -731,33 +750,35 @@ def _add_name_servers(
     """
     regions = [edge.region for edge in edges.values()]
     networks = {f"127.{n}.0.0/16": r for n, r in enumerate(regions, start=1)}
-    ports = free_ports(NAME_SERVER_COUNT)
+    ports = find_free_ports(NAME_SERVER_COUNT)
     for number, port in enumerate(ports, start=1):
         settings = ZoneSettings(
             SHOP_DOMAIN,
-            LOOPBACK,
+            LOOPBACK_HOST,
             port,
             tuple(edges.values()),
             networks,
             rank_regions_by_distance(regions),
             regions[0],
-            LOOPBACK,
+            LOOPBACK_HOST,
             detection.dns_health_check_interval_s,
             detection.dns_health_check_timeout_s,
         )
         name = f"dns{number}"
-        server = NameServer(settings, _settings_path(layout, name), layout.log(name))
-        part.name_servers.append(Component(name, "dns", [server]))
-        part.links += [
-            ServerLink(name, target, f"{edge.host}:{edge.port}")
+        server = NameServer(
+            settings, _name_server_settings_path(layout, name), layout.log_file(name)
+        )
+        tier.name_servers.append(Component(name, "dns", [server]))
+        tier.network_links += [
+            ServerNetworkLink(name, target, f"{edge.host}:{edge.port}")
             for target, edge in edges.items()
         ]
-    part.dns_admin_config = {
+    tier.dns_admin_config = {
         "name": SHOP_DOMAIN,
-        "name_servers": [f"{LOOPBACK}:{port}" for port in ports],
+        "name_servers": [f"{LOOPBACK_HOST}:{port}" for port in ports],
         "networks": networks,
     }
 
 
-def _settings_path(layout: DirectoryLayout, name: str) -> Path:
-    return layout.run / f"{name}.json"
+def _name_server_settings_path(layout: DirectoryLayout, name: str) -> Path:
+    return layout.runtime_dir / f"{name}.json"

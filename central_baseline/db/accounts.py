@@ -25,10 +25,10 @@ from chandlery.central_baseline.db.database import (
     Database,
     DatabaseReader,
     Row,
-    lock_timeout_as_in_progress,
+    lock_timeout_as_unknown_outcome,
     retry_on_conflict,
 )
-from chandlery.shop_contract.rules import Party, Reason, Rejected
+from chandlery.shop_contract.rules import Rejection, RejectionReason, ShopRole
 from chandlery.shop_contract.rules.orders import (
     FINAL_STATUSES,
     Ownership,
@@ -37,10 +37,10 @@ from chandlery.shop_contract.rules.orders import (
 )
 
 SESSION_LIFETIME_HOURS = 12
-TOKEN_BYTES = 24
+SESSION_TOKEN_BYTES = 24
 SALES_PROCEEDS_ACCOUNT_NAME = "till"
 # This query finds an account that has not been closed, by name. $1 is the name as
-# typed, and $2 is its case-folded form from `normalize_login`.
+# typed, and $2 is its case-folded form from `normalize_login_name`.
 ACCOUNT_ID_BY_NAME_SQL = """
 SELECT id FROM accounts WHERE (name = $1 OR login = $2) AND closed_at_s IS NULL
     AND name <> 'till' ORDER BY name = $1 DESC LIMIT 1
@@ -54,7 +54,7 @@ swept AS (
         ORDER BY expires_at LIMIT 10000 FOR UPDATE SKIP LOCKED)
 )
 """
-_REGISTER_SQL = f"""
+_REGISTER_ACCOUNT_SQL = f"""
 WITH {DELETE_EXPIRED_SESSIONS_SQL}, made AS (
     INSERT INTO accounts (name, login, password_hash) VALUES ($1, $2, $3) RETURNING id
 ), opened AS (
@@ -66,7 +66,7 @@ SELECT id FROM made
 # This statement creates or updates accounts in bulk. The `login` column holds the
 # case-folded account name. The column is left NULL if another account already has the
 # same case-folded name.
-_PROVISION_SQL = """
+_PROVISION_ACCOUNTS_SQL = """
 INSERT INTO accounts (name, login, roles, delivery)
 SELECT name, CASE WHEN NOT EXISTS (SELECT FROM accounts a WHERE a.login = new.login)
     THEN login END, $3, $4
@@ -87,18 +87,18 @@ class Account:
 
     id: int
     name: str
-    roles: frozenset[Party]
+    roles: frozenset[ShopRole]
 
 
 @dataclass(frozen=True)
-class Profile:
+class AccountProfile:
     """An account's delivery address. `version` increases with each change."""
 
-    delivery: bytes | None
+    delivery_address: bytes | None
     version: int
 
 
-def normalize_login(name: str) -> str:
+def normalize_login_name(name: str) -> str:
     """Return the case-folded, NFKC-normalized form by which names are compared."""
     folded = unicodedata.normalize("NFKC", name).casefold()
     return unicodedata.normalize("NFKC", folded).strip()
@@ -109,29 +109,29 @@ def token_digest(token: str) -> bytes:
     return hashlib.sha256(token.encode()).digest()
 
 
-async def register(
+async def register_account(
     database: Database, name: str, password_hash: str
 ) -> tuple[Account, str]:
     """Create a customer account and its first session atomically, and return the
     account and the session token. Raises NameTakenError.
     """
-    token = secrets.token_urlsafe(TOKEN_BYTES)
+    token = secrets.token_urlsafe(SESSION_TOKEN_BYTES)
     values = (
         name,
-        normalize_login(name),
+        normalize_login_name(name),
         password_hash,
         token_digest(token),
         SESSION_LIFETIME_HOURS,
     )
     try:
-        with lock_timeout_as_in_progress():
-            rows = await database.write(_REGISTER_SQL, *values)
+        with lock_timeout_as_unknown_outcome():
+            rows = await database.write(_REGISTER_ACCOUNT_SQL, *values)
     except asyncpg.UniqueViolationError as error:
         raise NameTakenError(name) from error
     return Account(rows[0]["id"], name, frozenset()), token
 
 
-async def find_by_name(
+async def find_account_by_name(
     database: DatabaseReader, name: str
 ) -> tuple[Account, str | None] | None:
     """Return the account named `name` and its password hash, or None."""
@@ -139,13 +139,13 @@ async def find_by_name(
         "SELECT id, name, roles, password_hash FROM accounts WHERE id = "
         f"({ACCOUNT_ID_BY_NAME_SQL})",
         name,
-        normalize_login(name),
+        normalize_login_name(name),
     )
     return (account_from_row(row), row["password_hash"]) if row else None
 
 
 async def change_role(
-    database: Database, name: str, role: Party, enabled: bool
+    database: Database, name: str, role: ShopRole, enabled: bool
 ) -> Account | None:
     """Grant or revoke one role. Return the account, or None if it does not exist."""
     rows = await database.write(
@@ -155,7 +155,7 @@ async def change_role(
         f"WHERE id = ({ACCOUNT_ID_BY_NAME_SQL}) RETURNING id, name, roles) "
         "SELECT changed.* FROM changed, note_change(id)",
         name,
-        normalize_login(name),
+        normalize_login_name(name),
         role.value,
         enabled,
     )
@@ -166,7 +166,7 @@ async def open_session(database: Database, account: Account) -> str:
     """Create a session that is valid for `SESSION_LIFETIME_HOURS`, and return its
     token.
     """
-    token = secrets.token_urlsafe(TOKEN_BYTES)
+    token = secrets.token_urlsafe(SESSION_TOKEN_BYTES)
     await database.write(
         f"WITH {DELETE_EXPIRED_SESSIONS_SQL} INSERT INTO sessions (token_hash, "
         "account_id, expires_at) VALUES ($1, $2, now() + make_interval(hours => $3))",
@@ -177,7 +177,9 @@ async def open_session(database: Database, account: Account) -> str:
     return token
 
 
-async def session_account(database: DatabaseReader, token: str) -> Account | None:
+async def find_account_by_session_token(
+    database: DatabaseReader, token: str
+) -> Account | None:
     """Return a session's account, or None if the token is unknown or expired."""
     row = await database.read_row(
         "SELECT a.id, a.name, a.roles FROM sessions s "
@@ -188,7 +190,9 @@ async def session_account(database: DatabaseReader, token: str) -> Account | Non
     return account_from_row(row) if row else None
 
 
-async def read_auth_changes(database: DatabaseReader) -> tuple[int, list[int]]:
+async def read_recent_account_changes(
+    database: DatabaseReader,
+) -> tuple[int, list[int]]:
     """Return the total number of session and role changes so far, and the ids of the
     most recently changed accounts.
     """
@@ -208,7 +212,7 @@ async def close_session(database: Database, token: str) -> None:
     )
 
 
-async def read_profile(database: DatabaseReader, account_id: int) -> Profile:
+async def read_profile(database: DatabaseReader, account_id: int) -> AccountProfile:
     """Return an account's profile. When reading from a standby to which the account has
     not been replicated yet, return an empty profile.
     """
@@ -216,8 +220,8 @@ async def read_profile(database: DatabaseReader, account_id: int) -> Profile:
         "SELECT delivery, profile_version FROM accounts WHERE id = $1", account_id
     )
     if not rows:
-        return Profile(None, 0)
-    return Profile(rows[0]["delivery"], rows[0]["profile_version"])
+        return AccountProfile(None, 0)
+    return AccountProfile(rows[0]["delivery"], rows[0]["profile_version"])
 
 
 async def change_delivery_address(
@@ -235,14 +239,14 @@ async def change_delivery_address(
     return rows[0]["profile_version"] if rows else None
 
 
-async def read_amount_owed(database: DatabaseReader, account: Account) -> int:
+async def read_withdrawable_balance(database: DatabaseReader, account: Account) -> int:
     """Return the amount that the shop owes an account. For the shop's owner, the amount
     includes the shop's revenue.
     """
     rows = await database.read(
         "SELECT sum(owed) AS owed FROM accounts WHERE id = $1 OR ($2 AND name = $3)",
         account.id,
-        Party.OWNER in account.roles,
+        ShopRole.OWNER in account.roles,
         SALES_PROCEEDS_ACCOUNT_NAME,
     )
     # The query returns NULL if it runs on a standby database that has not received this
@@ -251,13 +255,13 @@ async def read_amount_owed(database: DatabaseReader, account: Account) -> int:
     return amount_owed
 
 
-async def withdraw(database: Database, account: Account) -> int:
+async def withdraw_balance(database: Database, account: Account) -> int:
     """Pay out the account's whole balance and return the amount, which may be 0."""
-    with lock_timeout_as_in_progress():
+    with lock_timeout_as_unknown_outcome():
         rows = await database.write(
             "SELECT withdraw_owed($1, $2) AS amount",
             account.id,
-            Party.OWNER in account.roles,
+            ShopRole.OWNER in account.roles,
         )
     amount: int = rows[0]["amount"]
     return amount
@@ -273,7 +277,7 @@ async def provision_accounts(
     token) for each account.
 
     If an account already exists, it keeps its id. Its roles and delivery address are
-    set to the given values.
+    set to the given values, but it keeps its address if `delivery` is None.
     """
     try:
         return await _insert_accounts(database, names, roles, delivery)
@@ -289,10 +293,12 @@ async def _insert_accounts(
     roles: Sequence[str],
     delivery: bytes | None,
 ) -> list[tuple[int, str, str]]:
-    tokens = [secrets.token_urlsafe(TOKEN_BYTES) for _ in names]
+    tokens = [secrets.token_urlsafe(SESSION_TOKEN_BYTES) for _ in names]
     async with database.transaction() as connection:
-        logins = [normalize_login(name) for name in names]
-        rows = await connection.fetch(_PROVISION_SQL, names, logins, roles, delivery)
+        logins = [normalize_login_name(name) for name in names]
+        rows = await connection.fetch(
+            _PROVISION_ACCOUNTS_SQL, names, logins, roles, delivery
+        )
         ids = {row["name"]: row["id"] for row in rows}
         await connection.execute(
             f"WITH {DELETE_EXPIRED_SESSIONS_SQL} INSERT INTO sessions (token_hash, "
@@ -307,7 +313,7 @@ async def _insert_accounts(
 
 def account_from_row(row: Row) -> Account:
     """Convert a row of the `accounts` table to an Account."""
-    return Account(row["id"], row["name"], frozenset(Party(r) for r in row["roles"]))
+    return Account(row["id"], row["name"], frozenset(ShopRole(r) for r in row["roles"]))
 
 
 RESET_CODE_LIFETIME_HOURS = 24
@@ -331,7 +337,7 @@ WHERE id = $1
 """
 
 
-class AccountInUseError(Exception):
+class AccountNotClosableError(Exception):
     """The account cannot be closed yet. The message says what must happen first."""
 
 
@@ -349,21 +355,21 @@ async def issue_reset_code(database: Database, name: str) -> ResetCode | None:
     account does not exist.
     """
     groups = ("".join(map(secrets.choice, [RESET_CODE_ALPHABET] * 4)) for _ in range(4))
-    text = "-".join(groups)
+    code = "-".join(groups)
     rows = await database.write(
         "UPDATE accounts SET code_hash = $3, "
         "code_expires_at = now() + make_interval(hours => $4) "
         f"WHERE id = ({ACCOUNT_ID_BY_NAME_SQL}) "
         "RETURNING name, extract(epoch FROM code_expires_at)::bigint AS expires_at_s",
         name,
-        normalize_login(name),
-        _reset_code_digest(text),
+        normalize_login_name(name),
+        _reset_code_digest(code),
         RESET_CODE_LIFETIME_HOURS,
     )
-    return ResetCode(rows[0]["name"], text, rows[0]["expires_at_s"]) if rows else None
+    return ResetCode(rows[0]["name"], code, rows[0]["expires_at_s"]) if rows else None
 
 
-async def find_by_reset_code(
+async def find_account_by_reset_code(
     database: DatabaseReader, name: str, text: str
 ) -> Account | None:
     """Return the account called `name` if `text` is a valid password reset code for
@@ -373,7 +379,7 @@ async def find_by_reset_code(
         f"SELECT id, name, roles FROM accounts WHERE id = ({ACCOUNT_ID_BY_NAME_SQL}) "
         "AND code_hash = $3 AND code_expires_at > now()",
         name,
-        normalize_login(name),
+        normalize_login_name(name),
         _reset_code_digest(text),
     )
     return account_from_row(row) if row else None
@@ -383,7 +389,7 @@ async def change_password(
     database: Database, account_id: int, password_hash: str
 ) -> str:
     """Set the password, end all sessions, and return the token of a new session."""
-    token = secrets.token_urlsafe(TOKEN_BYTES)
+    token = secrets.token_urlsafe(SESSION_TOKEN_BYTES)
     await database.write(
         _CHANGE_PASSWORD_SQL,
         account_id,
@@ -396,8 +402,8 @@ async def change_password(
 
 @retry_on_conflict
 async def close_account(database: Database, account_id: int) -> None:
-    """Close an account permanently. Raises AccountInUseError if it has open orders or a
-    balance, or owns the shop.
+    """Close an account permanently. Raises AccountNotClosableError if it has open
+    orders or a balance, or owns the shop.
     """
     async with database.transaction() as connection:
         # Lock the `shop_state` row before the account's row (the SQL function
@@ -414,21 +420,23 @@ async def close_account(database: Database, account_id: int) -> None:
         )
         # Count the account's open orders. The account's row is locked, so the account
         # cannot place a new order after this count.
-        waiting = await connection.fetchval(
+        open_orders = await connection.fetchval(
             "SELECT count(*) FROM orders WHERE account_id = $1 AND status <> ALL($2)",
             account_id,
             FINAL_STATUSES,
         )
-        if waiting:
-            raise AccountInUseError(
-                f"{waiting} of its orders are still open: cancel them, or wait"
+        if open_orders:
+            raise AccountNotClosableError(
+                f"{open_orders} of its orders are still open: cancel them, or wait"
             )
         if account["owed"]:
-            raise AccountInUseError(
+            raise AccountNotClosableError(
                 f"the shop owes it {account['owed']}: withdraw that first"
             )
-        if Party.OWNER in account["roles"]:
-            raise AccountInUseError("it owns the shop: transfer the ownership first")
+        if ShopRole.OWNER in account["roles"]:
+            raise AccountNotClosableError(
+                "it owns the shop: transfer the ownership first"
+            )
         await connection.execute(_CLOSE_ACCOUNT_SQL, account_id)
         await connection.execute(
             "UPDATE orders SET delivery = NULL "
@@ -440,10 +448,10 @@ async def close_account(database: Database, account_id: int) -> None:
         )
 
 
-def _reset_code_digest(text: str) -> bytes:
+def _reset_code_digest(code: str) -> bytes:
     """Hash a reset code, ignoring dashes and case."""
-    signs = "".join(filter(str.isalnum, normalize_login(text)))
-    return hashlib.sha256(signs.encode()).digest()
+    characters = "".join(filter(str.isalnum, normalize_login_name(code)))
+    return hashlib.sha256(characters.encode()).digest()
 
 
 _LOCK_SHOP_STATE_SQL = "SELECT FROM shop_state FOR UPDATE"
@@ -468,7 +476,7 @@ WHERE id = $1 RETURNING id, name, roles
 @retry_on_conflict
 async def offer_ownership(
     database: Database, account: Account, to: str | None
-) -> Rejected | None:
+) -> Rejection | None:
     """Offer to transfer the shop's ownership to another account.
 
     The parameter `to` is the recipient's account name. Pass None to withdraw the
@@ -476,20 +484,20 @@ async def offer_ownership(
     """
     async with database.transaction() as connection:
         await connection.execute(_LOCK_SHOP_STATE_SQL)
-        owns = await connection.fetchval(_IS_OWNER_SQL, account.id)
+        is_owner = await connection.fetchval(_IS_OWNER_SQL, account.id)
         account_id = str(account.id)
         ownership = apply_ownership_offer(
-            Ownership(account_id if owns else ""), account_id, to
+            Ownership(account_id if is_owner else ""), account_id, to
         )
-        if isinstance(ownership, Rejected):
+        if isinstance(ownership, Rejection):
             return ownership
         new_owner = None
         if to is not None:
             new_owner = await connection.fetchval(
-                ACCOUNT_ID_BY_NAME_SQL, to, normalize_login(to)
+                ACCOUNT_ID_BY_NAME_SQL, to, normalize_login_name(to)
             )
             if new_owner is None:
-                return Rejected(Reason.INVALID_ACCOUNT)
+                return Rejection(RejectionReason.INVALID_ACCOUNT)
         await connection.execute(
             "UPDATE shop_state SET offered_by = $1, offered_to = $2",
             None if new_owner is None else account.id,
@@ -501,16 +509,16 @@ async def offer_ownership(
 @retry_on_conflict
 async def accept_ownership(
     database: Database, account: Account
-) -> tuple[Account, int] | Rejected:
+) -> tuple[Account, int] | Rejection:
     """Accept an ownership offer. Return the new owner and the old owner's id."""
     async with database.transaction() as connection:
         await connection.execute(_LOCK_SHOP_STATE_SQL)
         row = await connection.fetchrow(_OWNERSHIP_OFFER_SQL)
         if row is None:
-            return Rejected(Reason.NOT_AUTHORIZED)
-        offered = Ownership(str(row["offered_by"]), str(row["offered_to"]))
-        ownership = apply_ownership_acceptance(offered, str(account.id))
-        if isinstance(ownership, Rejected):
+            return Rejection(RejectionReason.NOT_AUTHORIZED)
+        offer = Ownership(str(row["offered_by"]), str(row["offered_to"]))
+        ownership = apply_ownership_acceptance(offer, str(account.id))
+        if isinstance(ownership, Rejection):
             return ownership
         owner = await _transfer_ownership(connection, row["offered_by"], account.id)
         return owner, row["offered_by"]
@@ -535,5 +543,5 @@ async def _transfer_ownership(
     )
     await connection.execute("SELECT note_change($1), note_change($2)", old_id, new_id)
     row = await connection.fetchrow(_GRANT_OWNER_SQL, new_id)
-    roles = frozenset(Party(role) for role in row["roles"])
+    roles = frozenset(ShopRole(role) for role in row["roles"])
     return Account(row["id"], row["name"], roles)

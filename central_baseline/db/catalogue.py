@@ -17,7 +17,7 @@ from chandlery.central_baseline.db.database import (
     Row,
     retry_on_conflict,
 )
-from chandlery.shop_contract.rules import Catalogue, Design, Rejected, Sku
+from chandlery.shop_contract.rules import Catalogue, Design, Rejection, Sku
 from chandlery.shop_contract.rules.catalogue import (
     OptionKind,
     add_option,
@@ -35,12 +35,12 @@ SELECT catalogue_version, paused,
         ORDER BY shape, size, scent) FROM skus) AS skus
 FROM shop_state
 """
-NEWEST_ORDER_COUNT = 64
+MAX_RECENT_ORDER_IDS = 64
 # asyncpg knows text[], but looks up other array types with a slow query on each new
 # connection.
 _CATALOGUE_WITH_ORDERS_SQL = f"""
 SELECT *,
-    ARRAY(SELECT id FROM orders ORDER BY id DESC LIMIT {NEWEST_ORDER_COUNT})::text[]
+    ARRAY(SELECT id FROM orders ORDER BY id DESC LIMIT {MAX_RECENT_ORDER_IDS})::text[]
     AS newest
 FROM ({_CATALOGUE_SQL}) AS catalogue
 """
@@ -54,27 +54,27 @@ class IdempotencyKey:
     """
 
     account_id: int
-    reference: bytes
+    key_bytes: bytes
 
     async def is_used(self, connection: asyncpg.Connection) -> bool:
         """Return True if a change with this idempotency key has already been applied.
 
         Another transaction with the same key may still be in progress. In that case,
-        the caller's transaction fails with the exception StillInProgressError.
+        the caller's transaction fails with the exception EarlierRequestInProgressError.
         """
-        idempotency_key = (self.account_id, self.reference)
+        idempotency_key = (self.account_id, self.key_bytes)
         await connection.execute(
             "SELECT take_turns($1, ARRAY[$2::bytea])", *idempotency_key
         )
-        is_spent: bool | None = await connection.fetchval(
+        is_used: bool | None = await connection.fetchval(
             "SELECT $2 = ANY(spent) FROM accounts WHERE id = $1", *idempotency_key
         )
-        return bool(is_spent)
+        return bool(is_used)
 
     async def mark_used(self, connection: asyncpg.Connection) -> None:
         """Mark this idempotency key as used, as part of the caller's transaction."""
         await connection.execute(
-            "SELECT spend($1, $2)", self.account_id, self.reference
+            "SELECT spend($1, $2)", self.account_id, self.key_bytes
         )
 
 
@@ -84,12 +84,12 @@ async def read_catalogue(database: DatabaseReader) -> tuple[Catalogue, bool]:
     return catalogue_from_row(row), row["paused"]
 
 
-async def read_catalogue_with_orders(
+async def read_catalogue_and_last_order_ids(
     database: DatabaseReader,
 ) -> tuple[Catalogue, bool, list[int]]:
     """Return the catalogue, whether the shop is paused, and the latest order ids.
 
-    The list has up to `NEWEST_ORDER_COUNT` order ids, highest first. The ids and the
+    The list has up to `MAX_RECENT_ORDER_IDS` order ids, highest first. The ids and the
     catalogue come from the same database snapshot. The catalogue's stock levels
     therefore already reflect the listed orders.
     """
@@ -100,13 +100,13 @@ async def read_catalogue_with_orders(
 @retry_on_conflict
 async def change_prices(
     database: Database, prices: Sequence[tuple[Design, int]]
-) -> int | Rejected:
+) -> int | Rejection:
     """Set several prices atomically, and return the catalogue's new version."""
     async with database.transaction() as connection:
         await connection.execute("SELECT FROM shop_state FOR UPDATE")
         before = catalogue_from_row(await connection.fetchrow(_CATALOGUE_SQL))
         after = set_prices(before, prices)
-        if isinstance(after, Rejected):
+        if isinstance(after, Rejection):
             return after
         await connection.executemany(
             "INSERT INTO skus (shape, size, scent, price, stock) "
@@ -130,13 +130,15 @@ async def change_stock(
     database: Database,
     changes: Sequence[tuple[Design, int]],
     once: IdempotencyKey | None = None,
-) -> list[Sku] | Rejected:
+) -> list[Sku] | Rejection:
     """Adjust several stock levels atomically, and return the updated SKUs."""
     designs = sorted({design for design, _ in changes})
     async with database.transaction() as connection:
         if once is not None and await once.is_used(connection):
-            now = catalogue_from_row(await connection.fetchrow(_CATALOGUE_SQL))
-            return [now.skus[design] for design in designs if design in now.skus]
+            catalogue = catalogue_from_row(await connection.fetchrow(_CATALOGUE_SQL))
+            return [
+                catalogue.skus[design] for design in designs if design in catalogue.skus
+            ]
         # Rows are always locked in the order of their key, to avoid deadlocks.
         for design in designs:
             await connection.execute(
@@ -146,7 +148,7 @@ async def change_stock(
             )
         before = catalogue_from_row(await connection.fetchrow(_CATALOGUE_SQL))
         after = adjust_stock(before, changes)
-        if isinstance(after, Rejected):
+        if isinstance(after, Rejection):
             return after
         skus = [after.skus[design] for design in designs]
         await connection.executemany(
@@ -163,16 +165,16 @@ async def change_stock(
 @retry_on_conflict
 async def add_catalogue_option(
     database: Database, kind: OptionKind, name: str, once: IdempotencyKey | None = None
-) -> int | Rejected:
+) -> int | Rejection:
     """Add a candle shape, size or scent, and return the catalogue's new version."""
     async with database.transaction() as connection:
-        repeated = once is not None and await once.is_used(connection)
+        is_replay = once is not None and await once.is_used(connection)
         await connection.execute("SELECT FROM shop_state FOR UPDATE")
         before = catalogue_from_row(await connection.fetchrow(_CATALOGUE_SQL))
-        if repeated:
+        if is_replay:
             return before.version
         after = add_option(before, kind, name)
-        if isinstance(after, Rejected):
+        if isinstance(after, Rejection):
             return after
         await connection.execute(
             "INSERT INTO options (kind, id, name) VALUES ($1, $2, $3)",
@@ -188,7 +190,7 @@ async def add_catalogue_option(
     return after.version
 
 
-async def set_paused(database: Database, paused: bool) -> None:
+async def set_shop_paused(database: Database, paused: bool) -> None:
     """Stop or resume accepting new orders. Existing orders are not affected."""
     await database.write("UPDATE shop_state SET paused = $1", paused)
 
@@ -225,7 +227,7 @@ def design_primary_key(design: Design) -> tuple[int, int, int]:
     matches no row.
     """
     shape, size, scent = (
-        part if 0 <= part <= MAX_SMALLINT else -1
-        for part in (design.shape, design.size, design.scent)
+        option_id if 0 <= option_id <= MAX_SMALLINT else -1
+        for option_id in (design.shape, design.size, design.scent)
     )
     return shape, size, scent

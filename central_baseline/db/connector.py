@@ -32,32 +32,32 @@ class MultiHostConnector:
 
     def __init__(self, timeout_s: float) -> None:
         """`timeout_s` is the timeout per host for URLs without `connect_timeout`."""
-        self._timeout_s = timeout_s
+        self._connect_timeout_s = timeout_s
         self._failed_hosts: set[tuple[str | None, int]] = set()
 
     async def connect(self, dsn: Dsn, statement_cache: int = 0) -> asyncpg.Connection:
         """Return a new connection, or raise the error of the last host."""
-        arguments = {"timeout": self._timeout_s, **dsn.asyncpg_arguments()}
+        arguments = {"timeout": self._connect_timeout_s, **dsn.asyncpg_arguments()}
         arguments["statement_cache_size"] = statement_cache
         default = os.environ.get("PGTARGETSESSIONATTRS")
         if dsn.options.get("target_session_attrs", default) == "prefer-standby":
             with suppress(*_HOST_UNUSABLE_ERRORS):
-                return await self._connect_to_first_usable(
+                return await self._connect_to_first_usable_host(
                     **arguments, target_session_attrs="standby"
                 )
-        return await self._connect_to_first_usable(**arguments)
+        return await self._connect_to_first_usable_host(**arguments)
 
-    async def _connect_to_first_usable(
+    async def _connect_to_first_usable_host(
         self, host: list[str] | None, port: list[int], **arguments: Any
     ) -> asyncpg.Connection:
         servers = [(host[n] if host else None, number) for n, number in enumerate(port)]
         *others, last = sorted(servers, key=lambda server: server in self._failed_hosts)
         for server in others:
             with suppress(*_HOST_UNUSABLE_ERRORS):
-                return await self._connect_to(server, arguments)
-        return await self._connect_to(last, arguments)
+                return await self._connect_to_host(server, arguments)
+        return await self._connect_to_host(last, arguments)
 
-    async def _connect_to(
+    async def _connect_to_host(
         self, server: tuple[str | None, int], arguments: dict[str, Any]
     ) -> asyncpg.Connection:
         host, port = server

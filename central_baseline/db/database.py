@@ -5,26 +5,26 @@ replicas.
 waiting to commit is never cancelled. After `STATEMENT_TIMEOUT_S` its outcome is
 reported as unknown, and its connection stays in use until the server ends the
 statement. The outcome is also unknown if PostgreSQL warns that it stopped waiting for a
-synchronous standby. If no connection is free within `ACQUIRE_TIMEOUT_S`, the request is
-rejected and has no effect.
+synchronous standby. If no connection is free within `CONNECTION_ACQUIRE_TIMEOUT_S`, the
+request is rejected and has no effect.
 
 The type of each exception says whether the write may have happened. If the request had
 no effect, the client may retry on another server. If it may have committed, the client
 must retry with the same idempotency key (called the "reference"). An exception
 describes only the current request, not earlier requests with the same key.
 
-A read from a replica is at most `MAX_STALENESS_S` seconds behind the primary. To ensure
-this, the primary's WAL position is recorded twice a second. A replica is used only if
-it has replayed the position recorded by the previous check. An account that wrote
-within the last `MAX_STALENESS_S` seconds reads from the primary. Replicas that fail or
-stall are skipped, and replicas in another region are used only when the primary does
-not respond.
+A read from a replica is at most `MAX_REPLICA_STALENESS_S` seconds behind the primary.
+To ensure this, the primary's WAL position is recorded twice a second. A replica is used
+only if it has replayed the position recorded by the previous check. An account that
+wrote within the last `MAX_REPLICA_STALENESS_S` seconds reads from the primary. Replicas
+that fail or stall are skipped, and replicas in another region are used only when the
+primary does not respond.
 
 While the cluster elects a new primary, replicas keep serving reads for at most
 `ELECTION_TIMEOUT_S` seconds. Only the replicas with the highest WAL position are used,
 because they hold the last acknowledged writes. The public catalogue stays readable for
-longer, up to `MAX_FALLBACK_AGE_S` seconds, from any node that has reached the primary's
-last recorded position (see shop/catalogue_view.py).
+longer, up to `MAX_FALLBACK_STALENESS_S` seconds, from any node that has reached the
+primary's last recorded position (see shop/catalogue_view.py).
 
 Source: PostgreSQL manual, 26.2.8 (a cancelled wait returns success with a warning), and
 syncrep.c, SyncRepWaitForLSN (the wait ends when a standby confirms, the statement is
@@ -69,13 +69,13 @@ class ClosableConnection(Protocol):
     async def close(self) -> None: ...
 
 
-C = TypeVar("C", bound=ClosableConnection)
+ConnectionT = TypeVar("ConnectionT", bound=ClosableConnection)
 
-_HAS_POOL_PRIORITY = ContextVar("is_urgent", default=False)
+_TASK_SKIPS_POOL_QUEUE = ContextVar("is_urgent", default=False)
 
 
 @contextmanager
-def pool_priority() -> Iterator[None]:
+def skipping_connection_pool_queue() -> Iterator[None]:
     """Give the SQL statements inside this `with` block priority when they wait for a
     pooled connection.
 
@@ -84,14 +84,14 @@ def pool_priority() -> Iterator[None]:
     database appear dead. A delayed catalogue refresh would hold up every catalogue
     request.
     """
-    token = _HAS_POOL_PRIORITY.set(True)
+    token = _TASK_SKIPS_POOL_QUEUE.set(True)
     try:
         yield
     finally:
-        _HAS_POOL_PRIORITY.reset(token)
+        _TASK_SKIPS_POOL_QUEUE.reset(token)
 
 
-class ConnectionPool(Generic[C]):
+class ConnectionPool(Generic[ConnectionT]):
     """A bounded connection pool that reuses the most recently returned connection
     first.
 
@@ -102,31 +102,33 @@ class ConnectionPool(Generic[C]):
     reduce the pool's capacity.
     """
 
-    def __init__(self, connect: Callable[[], Awaitable[C]], most: int) -> None:
+    def __init__(
+        self, connect: Callable[[], Awaitable[ConnectionT]], most: int
+    ) -> None:
         """Create the pool. `most` is the maximum number of connections, and the
         callback `connect` opens a new connection when one is needed.
         """
-        self._connect = connect
+        self._connection_factory = connect
         self._max_size = most
-        self._free_slots = most
+        self._free_connection_slot_count = most
         self._waiters: deque[asyncio.Future[None]] = deque()
-        self._idle_connections: list[C] = []
-        self._in_use_connections: set[C] = set()
+        self._idle_connections: list[ConnectionT] = []
+        self._in_use_connections: set[ConnectionT] = set()
 
-    async def acquire(self, patience_s: float) -> C:
+    async def acquire(self, patience_s: float) -> ConnectionT:
         """Return an open connection. Raises TimeoutError if none becomes free within
         `patience_s`, and propagates errors from `connect`.
         """
         await self._acquire_connection_slot(patience_s)
         try:
-            connection = self._pop_idle_connection() or await self._connect()
+            connection = self._pop_idle_connection() or await self._connection_factory()
         except BaseException:
             self._release_connection_slot()
             raise
         self._in_use_connections.add(connection)
         return connection
 
-    def release(self, connection: C) -> None:
+    def release(self, connection: ConnectionT) -> None:
         """Return a connection to the pool, or discard it if it is closed."""
         self._in_use_connections.discard(connection)
         if not connection.is_closed():
@@ -147,12 +149,12 @@ class ConnectionPool(Generic[C]):
             connection.terminate()
 
     async def _acquire_connection_slot(self, timeout_s: float | None) -> None:
-        if self._free_slots:
-            self._free_slots -= 1
+        if self._free_connection_slot_count:
+            self._free_connection_slot_count -= 1
             return
         slot: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiters.insert(
-            0 if _HAS_POOL_PRIORITY.get() else len(self._waiters), slot
+            0 if _TASK_SKIPS_POOL_QUEUE.get() else len(self._waiters), slot
         )
         try:
             async with asyncio.timeout(timeout_s):
@@ -171,9 +173,9 @@ class ConnectionPool(Generic[C]):
             if not (slot := self._waiters.popleft()).done():
                 slot.set_result(None)
                 return
-        self._free_slots += 1
+        self._free_connection_slot_count += 1
 
-    def _pop_idle_connection(self) -> C | None:
+    def _pop_idle_connection(self) -> ConnectionT | None:
         while self._idle_connections:
             connection = self._idle_connections.pop()
             if not connection.is_closed():
@@ -185,17 +187,17 @@ class DatabaseUnavailable(Exception):
     """The database could not execute the statement, so this request had no effect."""
 
 
-class Overloaded(Exception):
+class DatabaseOverloaded(Exception):
     """The request timed out while waiting for a database connection or a lock. The
     request had no effect.
     """
 
 
-class OutcomeUnknown(Exception):
+class WriteOutcomeUnknown(Exception):
     """A write was sent but not reliably confirmed, so it may have committed."""
 
 
-class StillInProgressError(OutcomeUnknown):
+class EarlierRequestInProgressError(WriteOutcomeUnknown):
     """This request had no effect, but an earlier request for the same change is still
     in progress and may commit.
     """
@@ -217,13 +219,13 @@ STALE_READ_SQLSTATE = "SH001"
 # This maps the SQLSTATE codes raised by the schema's functions to exceptions.
 _ERROR_BY_SQLSTATE: dict[str, type[Exception]] = {
     STALE_READ_SQLSTATE: StaleReadError,
-    "SH002": StillInProgressError,
+    "SH002": EarlierRequestInProgressError,
     "SH003": ClosedIdempotencyKeyError,
 }
 # These errors guarantee that the statement did not commit. They occur when the server
 # is starting, stopping, read-only or out of disk space, for example. (If the WAL disk
 # is full, PostgreSQL crashes instead of returning an error.)
-_NO_EFFECT_ERRORS = (
+_NOT_COMMITTED_ERRORS = (
     asyncpg.DiskFullError,
     asyncpg.OutOfMemoryError,
     asyncpg.CannotConnectNowError,
@@ -248,8 +250,12 @@ _CONNECTION_LOST_ERRORS = (
     OSError,
     TimeoutError,
 )
-CONNECT_FAILURES = (*_NO_EFFECT_ERRORS, *_CONNECTION_LOST_ERRORS, asyncpg.PostgresError)
-STATEMENT_FAILURES = (asyncpg.PostgresError, *_CONNECTION_LOST_ERRORS)
+CONNECT_ERROR_TYPES = (
+    *_NOT_COMMITTED_ERRORS,
+    *_CONNECTION_LOST_ERRORS,
+    asyncpg.PostgresError,
+)
+STATEMENT_ERROR_TYPES = (asyncpg.PostgresError, *_CONNECTION_LOST_ERRORS)
 
 
 def translate_database_error(error: BaseException) -> Exception | None:
@@ -258,15 +264,15 @@ def translate_database_error(error: BaseException) -> Exception | None:
 
     Return None for an unexpected error, which the caller must re-raise.
     """
-    mapped_outcome = _ERROR_BY_SQLSTATE.get(getattr(error, "sqlstate", None) or "")
-    if mapped_outcome is not None:
-        return mapped_outcome(str(error))
-    if isinstance(error, _NO_EFFECT_ERRORS):
+    error_type = _ERROR_BY_SQLSTATE.get(getattr(error, "sqlstate", None) or "")
+    if error_type is not None:
+        return error_type(str(error))
+    if isinstance(error, _NOT_COMMITTED_ERRORS):
         return DatabaseUnavailable(str(error))
     if isinstance(error, _LOCK_ERRORS):
-        return Overloaded(str(error))
+        return DatabaseOverloaded(str(error))
     if isinstance(error, _CONNECTION_LOST_ERRORS):
-        return OutcomeUnknown(f"{type(error).__name__}: {error}")
+        return WriteOutcomeUnknown(f"{type(error).__name__}: {error}")
     return None
 
 
@@ -274,33 +280,36 @@ def is_statement_rejected(error: BaseException) -> bool:
     """Return True if the error means that the database rejected one statement and
     rolled it back. Other statements may still succeed.
     """
-    refusals = (
+    rejections = (
         StaleReadError,
         ClosedIdempotencyKeyError,
-        StillInProgressError,
+        EarlierRequestInProgressError,
         asyncpg.PostgresError,
     )
-    return isinstance(error, refusals) or isinstance(error.__cause__, _LOCK_ERRORS)
+    return isinstance(error, rejections) or isinstance(error.__cause__, _LOCK_ERRORS)
 
 
 @contextmanager
-def lock_timeout_as_in_progress() -> Iterator[None]:
-    """Raise StillInProgressError if a database lock times out inside this `with` block.
+def lock_timeout_as_unknown_outcome() -> Iterator[None]:
+    """Raise EarlierRequestInProgressError if a database lock times out inside this
+    `with` block.
 
     That exception tells the client that the outcome is unknown. An earlier attempt at
     the same write may be holding the lock, and may still commit.
     """
     try:
         yield
-    except Overloaded as outcome:
-        if isinstance(outcome.__cause__, asyncpg.LockNotAvailableError):
-            raise StillInProgressError(
+    except DatabaseOverloaded as error:
+        if isinstance(error.__cause__, asyncpg.LockNotAvailableError):
+            raise EarlierRequestInProgressError(
                 "an earlier request may hold the lock"
-            ) from outcome
+            ) from error
         raise
 
 
-ACQUIRE_TIMEOUT_S = 2.0  # A request waits at most this long for a free connection.
+CONNECTION_ACQUIRE_TIMEOUT_S = (
+    2.0  # A request waits at most this long for a free connection.
+)
 CONNECT_TIMEOUT_S = 2.0
 # Maximum seconds to wait for a statement. A commit can take this long when it is
 # waiting for a synchronous standby that is down.
@@ -316,28 +325,31 @@ STATEMENT_CACHE_SIZE = 200
 TCP_KEEPALIVE_OPTIONS = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 3, "TCP_KEEPCNT": 3}
 
 Row: TypeAlias = Any  # This is asyncpg.Record, which has no type annotations.
-T = TypeVar("T")
+ResultT = TypeVar("ResultT")
 P = ParamSpec("P")
 
-MAX_CONFLICT_ATTEMPTS = 5
+MAX_TRANSACTION_ATTEMPTS = 5
 """Maximum number of attempts at a transaction that conflicts with concurrent ones."""
-_CONFLICT_ERRORS = (asyncpg.SerializationError, asyncpg.DeadlockDetectedError)
+_TRANSACTION_CONFLICT_ERRORS = (
+    asyncpg.SerializationError,
+    asyncpg.DeadlockDetectedError,
+)
 
 
 def retry_on_conflict(
-    transact: Callable[P, Awaitable[T]],
-) -> Callable[P, Coroutine[Any, Any, T]]:
+    transact: Callable[P, Awaitable[ResultT]],
+) -> Callable[P, Coroutine[Any, Any, ResultT]]:
     """Decorate a transaction so that it is retried after a serialization failure or a
     deadlock. The server has rolled it back in both cases.
     """
 
     @wraps(transact)
-    async def retrying(*arguments: P.args, **kwargs: P.kwargs) -> T:
-        for _ in range(MAX_CONFLICT_ATTEMPTS - 1):
+    async def retrying(*arguments: P.args, **kwargs: P.kwargs) -> ResultT:
+        for _ in range(MAX_TRANSACTION_ATTEMPTS - 1):
             try:
                 return await transact(*arguments, **kwargs)
-            except Overloaded as outcome:
-                if not isinstance(outcome.__cause__, _CONFLICT_ERRORS):
+            except DatabaseOverloaded as error:
+                if not isinstance(error.__cause__, _TRANSACTION_CONFLICT_ERRORS):
                     raise
         return await transact(*arguments, **kwargs)
 
@@ -403,20 +415,20 @@ class Database:
         may lack recently acknowledged writes.
         """
         self._dsn = dsn
-        self._options = {"application_name": name}
+        self._dsn_options = {"application_name": name}
         if is_primary:
-            self._options["target_session_attrs"] = "read-write"
+            self._dsn_options["target_session_attrs"] = "read-write"
         self._connector = MultiHostConnector(CONNECT_TIMEOUT_S)
         self._statement_cache_size = STATEMENT_CACHE_SIZE
         # Text of the last connection error, kept to avoid logging the same error
         # repeatedly.
-        self._last_connect_error = ""
+        self._last_connect_error_text = ""
         self._read_timeout_s = patience_s
         self._pool = ConnectionPool(self._connect, connections)
         # Synchronous replication warnings from PostgreSQL, by connection. After such a
         # warning, it is unknown whether the commit reached a standby.
-        self._warning_by_connection: dict[asyncpg.Connection, str] = {}
-        self._abandoned_tasks: set[asyncio.Task[Any]] = set()
+        self._replication_warning_by_connection: dict[asyncpg.Connection, str] = {}
+        self._abandoned_commit_tasks: set[asyncio.Task[Any]] = set()
 
     async def close(self) -> None:
         """Close the pool after running statements end, or after a timeout."""
@@ -431,15 +443,15 @@ class Database:
         unless the pool was created with a read timeout (`patience_s`).
         """
         try:
-            return await self._read_once(sql, *values)
-        except STATEMENT_FAILURES as error:
+            return await self._read_without_retry(sql, *values)
+        except STATEMENT_ERROR_TYPES as error:
             if translate_database_error(error) is None:
                 raise
             if self._read_timeout_s is not None:
                 raise DatabaseUnavailable(str(error)) from error
         try:
-            return await self._read_once(sql, *values)
-        except STATEMENT_FAILURES as error:
+            return await self._read_without_retry(sql, *values)
+        except STATEMENT_ERROR_TYPES as error:
             if translate_database_error(error) is None:
                 raise
             raise DatabaseUnavailable(str(error)) from error
@@ -449,11 +461,11 @@ class Database:
         rows = await self.read(sql, *values)
         return rows[0] if rows else None
 
-    async def read_slow_query(self, sql: str) -> list[Row]:
+    async def read_with_long_timeout(self, sql: str) -> list[Row]:
         """Run a slow read-only statement, to which `patience_s` does not apply."""
         try:
-            return await self._read_once(sql, timeout_s=STATEMENT_TIMEOUT_S)
-        except STATEMENT_FAILURES as error:
+            return await self._read_without_retry(sql, timeout_s=STATEMENT_TIMEOUT_S)
+        except STATEMENT_ERROR_TYPES as error:
             if translate_database_error(error) is None:
                 raise
             raise DatabaseUnavailable(str(error)) from error
@@ -461,20 +473,22 @@ class Database:
     @retry_on_conflict
     async def write(self, sql: str, *values: Any) -> list[Row]:
         """Run one statement as a transaction, and return once it is durable."""
-        connection = await self._acquire()
-        rows: list[Row] = await self._commit(connection, connection.fetch(sql, *values))
+        connection = await self._acquire_connection()
+        rows: list[Row] = await self._commit_with_timeout(
+            connection, connection.fetch(sql, *values)
+        )
         return rows
 
     @asynccontextmanager
     async def transaction(self) -> AsyncIterator[asyncpg.Connection]:
         """Run the block as one transaction, with the same guarantees as `write`."""
-        connection = await self._acquire()
+        connection = await self._acquire_connection()
         transaction = connection.transaction()
         watchdog = asyncio.get_running_loop().call_later(
             STATEMENT_TIMEOUT_S, connection.terminate
         )
         try:
-            with _translated_errors(connection):
+            with _translating_database_errors(connection):
                 await transaction.start()
                 try:
                     yield connection
@@ -483,64 +497,66 @@ class Database:
                         await transaction.rollback()
                     raise
         except BaseException:
-            self._release(connection)
+            self._release_connection(connection)
             raise
         finally:
             watchdog.cancel()
-        await self._commit(connection, transaction.commit())
+        await self._commit_with_timeout(connection, transaction.commit())
 
-    async def _commit(
-        self, connection: asyncpg.Connection, statement: Coroutine[Any, Any, T]
-    ) -> T:
-        """Wait for a commit. Raises OutcomeUnknown after `STATEMENT_TIMEOUT_S` seconds.
+    async def _commit_with_timeout(
+        self, connection: asyncpg.Connection, statement: Coroutine[Any, Any, ResultT]
+    ) -> ResultT:
+        """Wait for a commit. Raises WriteOutcomeUnknown after `STATEMENT_TIMEOUT_S`
+        seconds.
 
         After a timeout, the connection stays in use until the statement ends. Closing
         it would not free it on the server, because PostgreSQL does not notice a
         disconnect while it waits for a standby. Opening replacement connections would
         then exhaust the server's connection limit.
         """
-        running = asyncio.create_task(self._run_statement(connection, statement))
+        task = asyncio.create_task(self._run_statement(connection, statement))
         try:
-            await asyncio.wait([running], timeout=STATEMENT_TIMEOUT_S)
+            await asyncio.wait([task], timeout=STATEMENT_TIMEOUT_S)
         finally:
-            if not running.done():
-                self._abandoned_tasks.add(running)
-                running.add_done_callback(self._discard_abandoned_task)
-        if not running.done():
-            raise OutcomeUnknown("the commit timed out")
-        return running.result()
+            if not task.done():
+                self._abandoned_commit_tasks.add(task)
+                task.add_done_callback(self._discard_abandoned_commit_task)
+        if not task.done():
+            raise WriteOutcomeUnknown("the commit timed out")
+        return task.result()
 
     async def _run_statement(
-        self, connection: asyncpg.Connection, statement: Coroutine[Any, Any, T]
-    ) -> T:
+        self, connection: asyncpg.Connection, statement: Coroutine[Any, Any, ResultT]
+    ) -> ResultT:
         try:
-            with _translated_errors(connection):
+            with _translating_database_errors(connection):
                 result = await statement
         finally:
-            warning = self._release(connection)
+            warning = self._release_connection(connection)
         if warning is not None:
-            raise OutcomeUnknown(warning)
+            raise WriteOutcomeUnknown(warning)
         return result
 
-    def _discard_abandoned_task(self, finished: asyncio.Task[Any]) -> None:
-        self._abandoned_tasks.discard(finished)
-        if not finished.cancelled():
+    def _discard_abandoned_commit_task(self, task: asyncio.Task[Any]) -> None:
+        self._abandoned_commit_tasks.discard(task)
+        if not task.cancelled():
             # Retrieve the exception so that asyncio does not log it as unhandled.
-            finished.exception()
+            task.exception()
 
-    async def _read_once(
+    async def _read_without_retry(
         self, sql: str, *values: Any, timeout_s: float | None = None
     ) -> list[Row]:
-        connection = await self._acquire()
+        connection = await self._acquire_connection()
         watchdog = asyncio.get_running_loop().call_later(
             timeout_s or self._read_timeout_s or STATEMENT_TIMEOUT_S,
             connection.terminate,
         )
         try:
             rows: list[Row] = await connection.fetch(sql, *values)
-        except STATEMENT_FAILURES as error:
+        except STATEMENT_ERROR_TYPES as error:
             if isinstance(
-                translate_database_error(error), DatabaseUnavailable | OutcomeUnknown
+                translate_database_error(error),
+                DatabaseUnavailable | WriteOutcomeUnknown,
             ):
                 connection.terminate()
             raise
@@ -549,46 +565,48 @@ class Database:
             raise
         finally:
             watchdog.cancel()
-            self._release(connection)
+            self._release_connection(connection)
         return rows
 
-    async def _acquire(self) -> asyncpg.Connection:
+    async def _acquire_connection(self) -> asyncpg.Connection:
         try:
-            return await self._pool.acquire(ACQUIRE_TIMEOUT_S)
+            return await self._pool.acquire(CONNECTION_ACQUIRE_TIMEOUT_S)
         except TimeoutError as error:
-            raise Overloaded("every database connection is in use") from error
-        except CONNECT_FAILURES as error:
-            if (refusal := format_redacted_error(error)) != self._last_connect_error:
-                self._last_connect_error = refusal
-                LOG.warning("cannot connect to the database: %s", refusal)
+            raise DatabaseOverloaded("every database connection is in use") from error
+        except CONNECT_ERROR_TYPES as error:
+            if (
+                message := format_redacted_error(error)
+            ) != self._last_connect_error_text:
+                self._last_connect_error_text = message
+                LOG.warning("cannot connect to the database: %s", message)
             raise DatabaseUnavailable(str(error)) from error
 
-    def _release(self, connection: asyncpg.Connection) -> str | None:
+    def _release_connection(self, connection: asyncpg.Connection) -> str | None:
         """Return a connection to the pool. If PostgreSQL sent a synchronous replication
         warning on it, close the connection and return the warning's text.
         """
-        warning = self._warning_by_connection.pop(connection, None)
+        warning = self._replication_warning_by_connection.pop(connection, None)
         if warning is not None:
             connection.terminate()
         self._pool.release(connection)
         return warning
 
     async def _connect(self) -> asyncpg.Connection:
-        dsn = Dsn.parse(self._dsn).with_options(**self._options)
-        statement_cache = self._statement_cache_size
+        dsn = Dsn.parse(self._dsn).with_options(**self._dsn_options)
+        cache_size = self._statement_cache_size
         try:
-            connection = await self._connector.connect(dsn, statement_cache)
+            connection = await self._connector.connect(dsn, cache_size)
             has_pooler = await self._configure_connection(connection)
         except TimeoutError as error:
             raise ConnectionError("the connection attempt timed out") from error
-        if has_pooler and statement_cache:
+        if has_pooler and cache_size:
             # Reconnect with prepared statements disabled. A prepared statement exists
             # on only one server connection, but a connection pooler may use a different
             # server connection for each transaction.
             connection.terminate()
             self._statement_cache_size = 0
             return await self._connect()
-        self._last_connect_error = ""
+        self._last_connect_error_text = ""
         return connection
 
     async def _configure_connection(self, connection: asyncpg.Connection) -> bool:
@@ -621,26 +639,28 @@ class Database:
             getattr(notice, "server_source_filename", None) == "syncrep.c"
             or "synchronous replication" in notice.message
         ):
-            self._warning_by_connection[connection] = notice.message
+            self._replication_warning_by_connection[connection] = notice.message
 
 
 @contextmanager
-def _translated_errors(connection: asyncpg.Connection) -> Iterator[None]:
+def _translating_database_errors(connection: asyncpg.Connection) -> Iterator[None]:
     """Convert database errors in this block to exceptions that say whether the write
     may have committed (see `translate_database_error`).
     """
     try:
         yield
-    except STATEMENT_FAILURES as error:
-        outcome = translate_database_error(error)
-        if outcome is None:
+    except STATEMENT_ERROR_TYPES as error:
+        translated_error = translate_database_error(error)
+        if translated_error is None:
             raise
-        lost = isinstance(outcome, DatabaseUnavailable | OutcomeUnknown)
-        if lost and not isinstance(outcome, StillInProgressError):
+        is_lost = isinstance(
+            translated_error, DatabaseUnavailable | WriteOutcomeUnknown
+        )
+        if is_lost and not isinstance(translated_error, EarlierRequestInProgressError):
             # Close the connection, because its server may no longer be the primary. The
             # next connection will be opened to the current primary.
             connection.terminate()
-        raise outcome from error
+        raise translated_error from error
     except asyncio.CancelledError:
         # A statement may still be running on the connection, so it cannot be reused.
         connection.terminate()
@@ -649,29 +669,29 @@ def _translated_errors(connection: asyncpg.Connection) -> Iterator[None]:
 
 def _enable_keepalive(connection: asyncpg.Connection) -> None:
     """Enable TCP keepalives, so that the connection fails if the server's host dies."""
-    kernel = connection._transport.get_extra_info("socket")
-    if kernel.family != socket.AF_UNIX:
-        kernel.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    sock = connection._transport.get_extra_info("socket")
+    if sock.family != socket.AF_UNIX:
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for name, value in TCP_KEEPALIVE_OPTIONS.items():
             if hasattr(socket, name):  # Not every platform has all of these options.
-                kernel.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+                sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 
 
-MAX_STALENESS_S = 3.0
-WAL_CHECK_INTERVAL_S = 0.5
+MAX_REPLICA_STALENESS_S = 3.0
+WAL_POSITION_CHECK_INTERVAL_S = 0.5
 # After a successful replication lag check, a replica may serve reads for this many
 # seconds.
-REPLICA_FRESHNESS_TTL_S = 1.0
-WAL_CHECK_TIMEOUT_S = 0.5  # Timeout for querying a database's WAL position.
+REPLICA_LAG_CHECK_VALID_FOR_S = 1.0
+WAL_POSITION_CHECK_TIMEOUT_S = 0.5  # Timeout for querying a database's WAL position.
 # A database's latency is estimated as the minimum of this many recent measurements.
-LATENCY_SAMPLE_COUNT = 8
+LATENCY_SAMPLES_PER_DATABASE = 8
 # A replica is assumed to be in another region if its latency exceeds the primary's by
 # more than this many seconds.
-REMOTE_LATENCY_THRESHOLD_S = 0.01
+REMOTE_REPLICA_EXTRA_LATENCY_S = 0.01
 ELECTION_TIMEOUT_S = 30.0
-MAX_FALLBACK_AGE_S = 3600.0
-REPLICA_TIMEOUT_S = 1.0
-MAX_TRACKED_WRITERS = 50_000
+MAX_FALLBACK_STALENESS_S = 3600.0
+REPLICA_READ_TIMEOUT_S = 1.0
+MAX_TRACKED_WRITER_ACCOUNTS = 50_000
 ANONYMOUS_ACCOUNT_ID = (
     0  # Placeholder account id for requests from visitors who are not logged in.
 )
@@ -701,14 +721,14 @@ class FallbackReader:
     """Reads from one database, and from another if that fails."""
 
     def __init__(self, first: Database, second: Database) -> None:
-        self.preferred = first
-        self.fallback = second
+        self.preferred_database = first
+        self.fallback_database = second
 
     async def read(self, sql: str, *values: Any) -> list[Row]:
         try:
-            return await self.preferred.read(sql, *values)
-        except (DatabaseUnavailable, Overloaded):
-            return await self.fallback.read(sql, *values)
+            return await self.preferred_database.read(sql, *values)
+        except (DatabaseUnavailable, DatabaseOverloaded):
+            return await self.fallback_database.read(sql, *values)
 
     async def read_row(self, sql: str, *values: Any) -> Row | None:
         rows = await self.read(sql, *values)
@@ -723,18 +743,19 @@ class ReadRouter:
         self._replicas = list(replicas)
         self._replica_fresh_until_s = [0.0] * len(self._replicas)
         self._latency_samples_s = {
-            d: deque([0.0], LATENCY_SAMPLE_COUNT) for d in (primary, *self._replicas)
+            d: deque([0.0], LATENCY_SAMPLES_PER_DATABASE)
+            for d in (primary, *self._replicas)
         }
         # This is the primary's WAL position at the last successful check.
         self._primary_wal_position: int | None = None
-        self._primary_seen_at = -math.inf
+        self._primary_last_seen_at_s = -math.inf
         # One flag per database node. A flag is True if the node was a standby at the
         # time of the primary's last successful health check.
-        self._was_standby = [False] * len(self._replicas)
+        self._was_standby_when_primary_seen = [False] * len(self._replicas)
         self._has_primary = True  # Assume that there is a primary until a check fails.
         self._fallback_nodes: list[Database] = []
         self._round_robin_index = 0
-        self._recent_writers: OrderedDict[int, float] = OrderedDict()
+        self._last_write_time_by_account: OrderedDict[int, float] = OrderedDict()
 
     @property
     def has_replicas(self) -> bool:
@@ -746,7 +767,7 @@ class ReadRouter:
         return self._primary
 
     @property
-    def node_pools(self) -> Sequence[Database]:
+    def per_node_connection_pools(self) -> Sequence[Database]:
         """One connection pool for each database node, in the configured order.
 
         These pools connect to the nodes directly, not through the database proxy. The
@@ -766,9 +787,9 @@ class ReadRouter:
         """Seconds since a primary last responded to a health check, or infinity if no
         primary has ever responded.
         """
-        return time.monotonic() - self._primary_seen_at
+        return time.monotonic() - self._primary_last_seen_at_s
 
-    def fallback_nodes(self) -> list[Database]:
+    def fallback_nodes_for_catalogue(self) -> list[Database]:
         """Return the database nodes that can serve the catalogue while there is no
         primary.
 
@@ -778,7 +799,7 @@ class ReadRouter:
         """
         return (
             self._fallback_nodes
-            if self.seconds_since_primary_seen <= MAX_FALLBACK_AGE_S
+            if self.seconds_since_primary_seen <= MAX_FALLBACK_STALENESS_S
             else []
         )
 
@@ -790,10 +811,10 @@ class ReadRouter:
         """Record that an account has just written, so that its next reads go to the
         primary and see the write.
         """
-        self._recent_writers[account_id] = time.monotonic()
-        self._recent_writers.move_to_end(account_id)
-        while len(self._recent_writers) > MAX_TRACKED_WRITERS:
-            self._recent_writers.popitem(last=False)
+        self._last_write_time_by_account[account_id] = time.monotonic()
+        self._last_write_time_by_account.move_to_end(account_id)
+        while len(self._last_write_time_by_account) > MAX_TRACKED_WRITER_ACCOUNTS:
+            self._last_write_time_by_account.popitem(last=False)
 
     def choose_reader(
         self, account_id: int, written_ago_s: float | None = None
@@ -805,15 +826,21 @@ class ReadRouter:
         handled the write.
         """
         now = time.monotonic()
-        ago_s = now - self._recent_writers.get(account_id, -MAX_STALENESS_S)
+        since_write_s = now - self._last_write_time_by_account.get(
+            account_id, -MAX_REPLICA_STALENESS_S
+        )
         if written_ago_s is not None:
-            ago_s = min(ago_s, written_ago_s)
+            since_write_s = min(since_write_s, written_ago_s)
         fresh = self._fresh_replicas(now)
-        if not fresh or ago_s < MAX_STALENESS_S:
+        if not fresh or since_write_s < MAX_REPLICA_STALENESS_S:
             return self._primary
         # Use a nearby replica. An account always reads from the same replica, because
         # another replica may lag more and lack data that the account has already seen.
-        fresh = [replica for replica in fresh if not self._is_remote(replica)]
+        fresh = [
+            replica
+            for replica in fresh
+            if not self._is_replica_in_other_region(replica)
+        ]
         if not fresh:
             return self.freshest_reader()
         self._round_robin_index += 1
@@ -836,31 +863,32 @@ class ReadRouter:
             self._primary, fresh[self._round_robin_index % len(fresh)]
         )
 
-    def _is_remote(self, replica: Database) -> bool:
+    def _is_replica_in_other_region(self, replica: Database) -> bool:
         """Return True if the replica's latency shows that it is in a remote region."""
         return (
             min(self._latency_samples_s[replica])
-            > min(self._latency_samples_s[self._primary]) + REMOTE_LATENCY_THRESHOLD_S
+            > min(self._latency_samples_s[self._primary])
+            + REMOTE_REPLICA_EXTRA_LATENCY_S
         )
 
     def _fresh_replicas(self, now: float) -> list[Database]:
         return [
             replica
-            for replica, until in zip(
+            for replica, fresh_until_s in zip(
                 self._replicas, self._replica_fresh_until_s, strict=True
             )
-            if now < until
+            if now < fresh_until_s
         ]
 
     async def monitor_replicas(self) -> None:
         """Check the WAL position of every database node once per
-        `WAL_CHECK_INTERVAL_S`, until the task is cancelled.
+        `WAL_POSITION_CHECK_INTERVAL_S`, until the task is cancelled.
         """
         while self._replicas:
             started_s = time.monotonic()
             await self.check_replicas()
             await asyncio.sleep(
-                max(0.0, WAL_CHECK_INTERVAL_S - (time.monotonic() - started_s))
+                max(0.0, WAL_POSITION_CHECK_INTERVAL_S - (time.monotonic() - started_s))
             )
 
     async def check_replicas(self) -> None:
@@ -870,7 +898,7 @@ class ReadRouter:
         Each call records the primary's WAL position. A replica may serve reads if it
         has reached the position recorded by the previous call.
         """
-        primary, *seen = await asyncio.gather(
+        primary, *replica_rows = await asyncio.gather(
             self._query_wal_position(self._primary, _PRIMARY_WAL_POSITION_SQL),
             *(
                 self._query_wal_position(r, _REPLICA_WAL_POSITION_SQL)
@@ -880,64 +908,67 @@ class ReadRouter:
         now = time.monotonic()
         min_position = (
             self._primary_wal_position
-            if now - self._primary_seen_at <= ELECTION_TIMEOUT_S
+            if now - self._primary_last_seen_at_s <= ELECTION_TIMEOUT_S
             else None
         )
-        replayed = [
+        positions = [
             row["position"] if row is not None and row["standby"] else None
-            for row in seen
+            for row in replica_rows
         ]
         self._has_primary = primary is not None
         if primary is not None:
-            self._primary_wal_position, self._primary_seen_at = primary["position"], now
-            self._was_standby = [at is not None for at in replayed]
+            self._primary_wal_position, self._primary_last_seen_at_s = (
+                primary["position"],
+                now,
+            )
+            self._was_standby_when_primary_seen = [lsn is not None for lsn in positions]
             self._fallback_nodes = []
         else:
-            self._fallback_nodes = self._replicas_caught_up_to(
-                self._primary_wal_position, replayed
+            self._fallback_nodes = self._replicas_caught_up_to_lsn(
+                self._primary_wal_position, positions
             )
             # Ignore nodes that were not standbys when the primary last responded. Such
             # a node may be a restarted former primary, whose WAL may have diverged.
-            replayed = [
-                at if followed else None
-                for at, followed in zip(replayed, self._was_standby, strict=True)
+            positions = [
+                lsn if was_standby else None
+                for lsn, was_standby in zip(
+                    positions, self._was_standby_when_primary_seen, strict=True
+                )
             ]
             if min_position is not None:
                 min_position = max(
-                    [min_position, *(at for at in replayed if at is not None)]
+                    [min_position, *(lsn for lsn in positions if lsn is not None)]
                 )
-        for number, position in enumerate(replayed):
+        for index, position in enumerate(positions):
             is_caught_up = (
                 position is not None
                 and min_position is not None
                 and position >= min_position
             )
-            self._replica_fresh_until_s[number] = (
-                now + REPLICA_FRESHNESS_TTL_S if is_caught_up else 0.0
+            self._replica_fresh_until_s[index] = (
+                now + REPLICA_LAG_CHECK_VALID_FOR_S if is_caught_up else 0.0
             )
 
-    def _replicas_caught_up_to(
-        self, min_position: int | None, replayed: list[int | None]
+    def _replicas_caught_up_to_lsn(
+        self, min_position: int | None, positions: list[int | None]
     ) -> list[Database]:
         """Return the replicas that have replayed the WAL up to the position
         `min_position`, sorted by position, highest first.
         """
         candidates = [
-            (at, number)
-            for number, at in enumerate(replayed)
-            if at is not None and min_position is not None and at >= min_position
+            (lsn, index)
+            for index, lsn in enumerate(positions)
+            if lsn is not None and min_position is not None and lsn >= min_position
         ]
-        return [
-            self._replicas[number] for _, number in sorted(candidates, reverse=True)
-        ]
+        return [self._replicas[index] for _, index in sorted(candidates, reverse=True)]
 
     async def _query_wal_position(self, database: Database, sql: str) -> Row | None:
         started_s = time.monotonic()
         try:
-            async with asyncio.timeout(WAL_CHECK_TIMEOUT_S):
-                with pool_priority():
+            async with asyncio.timeout(WAL_POSITION_CHECK_TIMEOUT_S):
+                with skipping_connection_pool_queue():
                     row = await database.read_row(sql)
             self._latency_samples_s[database].append(time.monotonic() - started_s)
             return row
-        except (DatabaseUnavailable, Overloaded, TimeoutError):
+        except (DatabaseUnavailable, DatabaseOverloaded, TimeoutError):
             return None

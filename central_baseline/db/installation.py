@@ -1,6 +1,7 @@
 """Installs the shop on a PostgreSQL server that may be shared with other applications.
 
-    installed = await install(Dsn.parse(url), DatabaseNames("candles"), passwords)
+    names = DatabaseAndRoleNames("candles")
+    installed = await install_shop_database(Dsn.parse(url), names, passwords)
 
 A shop consists of one database and two login roles. Each of the three gets an SQL
 COMMENT saying that chandlery created it. The installer first checks whether the three
@@ -23,14 +24,14 @@ from dataclasses import dataclass
 import asyncpg
 
 from chandlery.central_baseline.db.database import (
-    STATEMENT_FAILURES,
+    STATEMENT_ERROR_TYPES,
     admin_connection,
     is_behind_pooler,
     required_session_settings,
 )
 from chandlery.central_baseline.db.migrations import is_shop_installed, migrate
-from chandlery.central_baseline.dsn import DatabaseNames, Dsn
-from chandlery.central_baseline.errors import RefusedError, StartError
+from chandlery.central_baseline.dsn import DatabaseAndRoleNames, Dsn
+from chandlery.central_baseline.errors import ProcessStartError, UnsafeOperationError
 from chandlery.common.redaction import format_redacted_error
 
 MIN_POSTGRES_VERSION = 14
@@ -48,7 +49,7 @@ _DATABASE_COMMENTS_SQL = """
 SELECT datname, shobj_description(oid, 'pg_database') FROM pg_database
 WHERE datname = $1
 """
-_PRIVILEGES_SQL = """
+_CURRENT_USER_PRIVILEGES_SQL = """
 SELECT rolsuper OR rolcreaterole AS "CREATEROLE", rolsuper OR rolcreatedb AS "CREATEDB"
 FROM pg_roles WHERE rolname = current_user
 """
@@ -65,23 +66,23 @@ class PostgresServerInfo:
 
 
 @dataclass(frozen=True)
-class InstallResult:
+class ShopInstallResult:
     """The result of installing the shop: the number of migrations applied, and the
     PostgreSQL server's version and settings.
     """
 
     applied_migration_count: int
-    server: PostgresServerInfo
+    postgres_server_info: PostgresServerInfo
 
 
-async def install(
-    admin: Dsn, names: DatabaseNames, passwords: Mapping[str, str]
-) -> InstallResult:
+async def install_shop_database(
+    admin: Dsn, names: DatabaseAndRoleNames, passwords: Mapping[str, str]
+) -> ShopInstallResult:
     """Create or update the shop's database and roles.
 
-    `passwords` maps each role name to its password. Raises RefusedError if the database
-    or a role belongs to another application, or if the server is unsuitable. Raises
-    StartError if the role that the app servers use cannot log in.
+    `passwords` maps each role name to its password. Raises UnsafeOperationError if the
+    database or a role belongs to another application, or if the server is unsuitable.
+    Raises ProcessStartError if the role that the app servers use cannot log in.
     """
     if "target_session_attrs" not in admin.options:
         admin = admin.with_options(target_session_attrs="read-write")
@@ -90,14 +91,18 @@ async def install(
         # setting per role and per database. The setting is checked below, after logging
         # in with the app servers' role.
         await inspect_server(connection, required=("fsync", "full_page_writes"))
-        await _Installer(connection, admin, names, passwords).run()
-    applied = await migrate(admin.with_options(dbname=names.database).url, names=names)
-    web = names.login_dsn(admin, names.web_role, passwords[names.web_role])
+        await _ShopDatabaseInstaller(
+            connection, admin, names, passwords
+        ).create_database_and_roles()
+    applied_count = await migrate(
+        admin.with_options(dbname=names.database).url, names=names
+    )
+    web_dsn = names.login_dsn(admin, names.web_role, passwords[names.web_role])
     try:
-        async with admin_connection(web) as connection:
-            return InstallResult(applied, await inspect_server(connection))
-    except STATEMENT_FAILURES as error:
-        raise StartError(
+        async with admin_connection(web_dsn) as connection:
+            return ShopInstallResult(applied_count, await inspect_server(connection))
+    except STATEMENT_ERROR_TYPES as error:
+        raise ProcessStartError(
             f"the server refuses the shop's role {names.web_role}: "
             f"{format_redacted_error(error)}. "
             "The server and any connection pooler must admit this role to the "
@@ -111,12 +116,12 @@ async def inspect_server(
 ) -> PostgresServerInfo:
     """Return the server's version and durability settings.
 
-    Raises RefusedError if the server is too old or a `required` setting is off.
+    Raises UnsafeOperationError if the server is too old or a `required` setting is off.
     """
-    number = int(await connection.fetchval("SHOW server_version_num"))
-    version = f"{number // 10000}.{number % 10000}"
-    if number // 10000 < MIN_POSTGRES_VERSION:
-        raise RefusedError(
+    version_num = int(await connection.fetchval("SHOW server_version_num"))
+    version = f"{version_num // 10000}.{version_num % 10000}"
+    if version_num // 10000 < MIN_POSTGRES_VERSION:
+        raise UnsafeOperationError(
             f"the server runs PostgreSQL version {version}; the shop needs "
             f"SQL-standard function bodies, which version {MIN_POSTGRES_VERSION} "
             "introduced"
@@ -126,45 +131,47 @@ async def inspect_server(
         for name in (*DURABILITY_SETTINGS, "synchronous_standby_names")
     }
     if unsafe := [name for name in required if settings[name] == "off"]:
-        raise RefusedError(
+        raise UnsafeOperationError(
             f"the shop's connections have {' and '.join(unsafe)} off, so a crash could "
             "lose acknowledged orders; switch it on"
         )
     return PostgresServerInfo(version, settings, await is_behind_pooler(connection))
 
 
-class _Installer:
+class _ShopDatabaseInstaller:
     """Creates the database and the roles of one shop, unless the names are taken."""
 
     def __init__(
         self,
         connection: asyncpg.Connection,
-        admin: Dsn,
-        names: DatabaseNames,
+        admin_dsn: Dsn,
+        names: DatabaseAndRoleNames,
         passwords: Mapping[str, str],
     ) -> None:
         self._connection = connection
-        self._admin_dsn = admin
+        self._admin_dsn = admin_dsn
         self._database_names = names
         self._passwords = passwords
         self._ownership_comment = f"Created by chandlery for the shop {names.database}"
 
-    async def run(self) -> None:
+    async def create_database_and_roles(self) -> None:
         names = self._database_names
-        database = await self._read_comments(_DATABASE_COMMENTS_SQL, names.database)
-        roles = await self._read_comments(_ROLE_COMMENTS_SQL, *names.roles)
-        await self._reject_foreign_objects(database, roles)
-        missing = [role for role in names.roles if role not in roles]
-        await self._require_privileges(
-            {"CREATEROLE": bool(missing), "CREATEDB": not database}
+        database = await self._read_ownership_comments(
+            _DATABASE_COMMENTS_SQL, names.database
         )
-        marked = [role for role in roles if roles[role] == self._ownership_comment]
+        roles = await self._read_ownership_comments(_ROLE_COMMENTS_SQL, *names.roles)
+        await self._reject_name_conflicts(database, roles)
+        missing_roles = [role for role in names.roles if role not in roles]
+        await self._require_privileges(
+            {"CREATEROLE": bool(missing_roles), "CREATEDB": not database}
+        )
+        owned_roles = [role for role in roles if roles[role] == self._ownership_comment]
         if names.web_role in roles and not (database and await self._can_log_in()):
-            await self._renew_passwords(marked)
+            await self._renew_passwords(owned_roles)
         async with self._connection.transaction():
-            for role in missing:
+            for role in missing_roles:
                 await self._set_password("CREATE", role)
-                await self._set_ownership_comment("ROLE", role)
+                await self._mark_as_created_by_chandlery("ROLE", role)
         if not database:
             # Use template0, because template1 may contain the user's own objects or
             # have another encoding.
@@ -172,16 +179,20 @@ class _Installer:
                 f'CREATE DATABASE "{names.database}" TEMPLATE template0 '
                 "ENCODING 'UTF8' LC_COLLATE 'C' LC_CTYPE 'C'"
             )
-            await self._set_ownership_comment("DATABASE", names.database)
-        if names.web_role in missing or (names.web_role in marked and not database):
-            await self._store_session_settings()
+            await self._mark_as_created_by_chandlery("DATABASE", names.database)
+        if names.web_role in missing_roles or (
+            names.web_role in owned_roles and not database
+        ):
+            await self._set_web_role_session_defaults()
 
-    async def _read_comments(self, query: str, *names: str) -> dict[str, str | None]:
+    async def _read_ownership_comments(
+        self, query: str, *names: str
+    ) -> dict[str, str | None]:
         """Return the COMMENT of each named object that exists."""
         rows = [await self._connection.fetchrow(query, name) for name in names]
         return {row[0]: row[1] for row in rows if row is not None}
 
-    async def _reject_foreign_objects(
+    async def _reject_name_conflicts(
         self, database: Mapping[str, str | None], roles: Mapping[str, str | None]
     ) -> None:
         foreign = [
@@ -195,7 +206,7 @@ class _Installer:
         # COMMENT, and restoring a dump can lose it. So look for the shop's tables
         # before refusing to install.
         if foreign and not (database and await self._has_shop_tables()):
-            raise RefusedError(
+            raise UnsafeOperationError(
                 f"the server already has {' and '.join(foreign)}, which the shop did "
                 f"not create; nothing was changed: {_NAME_CONFLICT_HINT}"
             )
@@ -211,46 +222,46 @@ class _Installer:
             return False
 
     async def _require_privileges(self, needed: Mapping[str, bool]) -> None:
-        privileges = await self._connection.fetchrow(_PRIVILEGES_SQL)
+        privileges = await self._connection.fetchrow(_CURRENT_USER_PRIVILEGES_SQL)
         if missing := [
             name for name in needed if needed[name] and not privileges[name]
         ]:
-            raise RefusedError(
+            raise UnsafeOperationError(
                 f"the user of --database-dsn lacks {' and '.join(missing)}, which is "
                 "needed to create the shop's own database and roles"
             )
 
     async def _can_log_in(self) -> bool:
-        web = self._database_names.web_role
+        role = self._database_names.web_role
         try:
             async with admin_connection(
                 self._database_names.login_dsn(
-                    self._admin_dsn, web, self._passwords[web]
+                    self._admin_dsn, role, self._passwords[role]
                 )
             ):
                 return True
-        except STATEMENT_FAILURES:
+        except STATEMENT_ERROR_TYPES:
             # The login failed, so the caller will try to reset the role's password. If
-            # the login fails again after the reset, the function `install` reports the
-            # error.
+            # the login fails again after the reset, the function
+            # `install_shop_database` reports the error.
             return False
 
-    async def _renew_passwords(self, marked: list[str]) -> None:
+    async def _renew_passwords(self, owned_roles: list[str]) -> None:
         """Set new passwords for the roles of an existing shop that is not running.
 
-        `marked` lists the roles whose SQL COMMENT shows that chandlery created them.
-        Other roles keep their passwords.
+        `owned_roles` lists the roles whose SQL COMMENT shows that chandlery created
+        them. Other roles keep their passwords.
         """
         names = self._database_names
         if await self._connection.fetchval(
             "SELECT count(*) FROM pg_stat_activity WHERE usename = $1", names.web_role
         ):
-            raise RefusedError(
+            raise UnsafeOperationError(
                 f"the shop {names.database} on this server is in use with other "
                 "passwords; nothing was changed. To continue it here, stop it first. "
                 f"For a second shop, {_NAME_CONFLICT_HINT}"
             )
-        for role in marked:
+        for role in owned_roles:
             await self._set_password("ALTER", role)
 
     async def _set_password(self, verb: str, role: str) -> None:
@@ -259,12 +270,12 @@ class _Installer:
             f"{verb} ROLE \"{role}\" LOGIN PASSWORD '{verifier}'"
         )
 
-    async def _set_ownership_comment(self, kind: str, name: str) -> None:
+    async def _mark_as_created_by_chandlery(self, kind: str, name: str) -> None:
         await self._connection.execute(
             f"COMMENT ON {kind} \"{name}\" IS '{self._ownership_comment}'"
         )
 
-    async def _store_session_settings(self) -> None:
+    async def _set_web_role_session_defaults(self) -> None:
         """Store the shop's session settings as defaults of the app servers' PostgreSQL
         role.
 
@@ -286,10 +297,11 @@ def scram_verifier(password: str) -> str:
     server logs.
     """
     salt, rounds = secrets.token_bytes(16), SCRAM_ITERATIONS
-    salted = hashlib.pbkdf2_hmac("sha256", password.encode(), salt, rounds)
-    client, server = (
-        hmac.digest(salted, name, "sha256") for name in (b"Client Key", b"Server Key")
+    salted_password = hashlib.pbkdf2_hmac("sha256", password.encode(), salt, rounds)
+    client_key, server_key = (
+        hmac.digest(salted_password, name, "sha256")
+        for name in (b"Client Key", b"Server Key")
     )
-    stored = hashlib.sha256(client).digest()
-    parts = [base64.b64encode(part).decode() for part in (salt, stored, server)]
+    stored_key = hashlib.sha256(client_key).digest()
+    parts = [base64.b64encode(part).decode() for part in (salt, stored_key, server_key)]
     return f"SCRAM-SHA-256${rounds}:{parts[0]}${parts[1]}:{parts[2]}"

@@ -16,17 +16,21 @@ from importlib.resources import files
 import asyncpg
 
 from chandlery.central_baseline.db.database import (
+    DatabaseOverloaded,
     DatabaseReader,
     DatabaseUnavailable,
-    Overloaded,
     admin_connection,
 )
-from chandlery.central_baseline.dsn import DEFAULT_DATABASE_NAMES, DatabaseNames, Dsn
-from chandlery.central_baseline.errors import RefusedError
+from chandlery.central_baseline.dsn import (
+    DEFAULT_DATABASE_NAMES,
+    DatabaseAndRoleNames,
+    Dsn,
+)
+from chandlery.central_baseline.errors import UnsafeOperationError
 from chandlery.shop_contract.rules import Catalogue, default_catalogue
 
 # This lock id is "candle" in ASCII. The lock is held while migrating.
-ADVISORY_LOCK_ID = 0x63616E646C65
+MIGRATION_ADVISORY_LOCK_ID = 0x63616E646C65
 MIGRATION_FILE_PATTERN = re.compile(r"(\d{4})_\w+\.sql")
 
 _CREATE_VERSIONS_TABLE_SQL = """
@@ -84,7 +88,7 @@ class Migration:
         return self.sql.replace(_BYTEA_TO_BIGINT_CAST_SQL, _PORTABLE_BIGINT_CAST_SQL)
 
 
-def known_migrations() -> list[Migration]:
+def load_migration_files() -> list[Migration]:
     """Return the migrations in schema/, sorted by version."""
     migrations = []
     for entry in files("chandlery.central_baseline.db").joinpath("schema").iterdir():
@@ -97,7 +101,7 @@ def known_migrations() -> list[Migration]:
 async def migrate(
     dsn: str,
     catalogue: Catalogue | None = None,
-    names: DatabaseNames = DEFAULT_DATABASE_NAMES,
+    names: DatabaseAndRoleNames = DEFAULT_DATABASE_NAMES,
 ) -> int:
     """Apply the missing migrations as the schema's owner, and return their number.
 
@@ -108,10 +112,12 @@ async def migrate(
         connection.transaction(isolation="read_committed"),
     ):
         await connection.execute("SET LOCAL search_path = public")
-        await connection.execute("SELECT pg_advisory_xact_lock($1)", ADVISORY_LOCK_ID)
+        await connection.execute(
+            "SELECT pg_advisory_xact_lock($1)", MIGRATION_ADVISORY_LOCK_ID
+        )
         await connection.execute(_CREATE_VERSIONS_TABLE_SQL)
-        applied = await connection.fetch("SELECT * FROM schema_versions")
-        missing = pending_migrations(known_migrations(), applied)
+        applied_rows = await connection.fetch("SELECT * FROM schema_versions")
+        missing = pending_migrations(load_migration_files(), applied_rows)
         major_version = connection.get_server_version().major
         for migration in missing:
             await connection.execute(migration.sql_for_server_version(major_version))
@@ -130,7 +136,7 @@ async def migrate(
 
 
 async def is_shop_installed(
-    connection: asyncpg.Connection, names: DatabaseNames
+    connection: asyncpg.Connection, names: DatabaseAndRoleNames
 ) -> bool:
     """Return True if any release of chandlery has installed a shop in this database.
 
@@ -143,7 +149,7 @@ async def is_shop_installed(
                 "SELECT EXISTS (SELECT FROM public.schema_versions WHERE sha256 = $1) "
                 "AND NOT EXISTS (SELECT FROM pg_roles WHERE rolname IN ($2, $3) "
                 "AND NOT has_table_privilege(oid, 'public.schema_versions', 'SELECT'))",
-                known_migrations()[0].sha256,
+                load_migration_files()[0].sha256,
                 *names.roles,
             )
         )
@@ -164,9 +170,9 @@ async def has_pending_migrations(database: DatabaseReader) -> bool:
         [row] = await database.read(
             "SELECT max(version) AS newest FROM schema_versions"
         )
-    except (DatabaseUnavailable, Overloaded) as error:
+    except (DatabaseUnavailable, DatabaseOverloaded) as error:
         return isinstance(error.__cause__, _SCHEMA_MISSING_ERRORS)
-    return (row["newest"] or 0) < known_migrations()[-1].version
+    return (row["newest"] or 0) < load_migration_files()[-1].version
 
 
 def pending_migrations(
@@ -174,18 +180,19 @@ def pending_migrations(
 ) -> list[Migration]:
     """Return the migrations that have not been applied yet.
 
-    Raises RefusedError if an applied migration is unknown or differs from its file.
+    Raises UnsafeOperationError if an applied migration is unknown or differs from its
+    file.
     """
     files_by_version = {migration.version: migration for migration in known}
     for row in applied:
         migration = files_by_version.pop(row["version"], None)
         if migration is None:
-            raise RefusedError(
+            raise UnsafeOperationError(
                 f"the database has migration {row['name']}, which this program does "
                 "not know: start it with the newer program that made it"
             )
         if migration.sha256 != row["sha256"]:
-            raise RefusedError(
+            raise UnsafeOperationError(
                 f"migration {migration.name} differs from the version that was "
                 "applied: restore the file, and put changes into a new migration"
             )
@@ -209,8 +216,8 @@ async def _seed_catalogue(connection: asyncpg.Connection, catalogue: Catalogue) 
         "INSERT INTO options (kind, id, name) VALUES ($1, $2, $3)",
         [
             (kind, position, name)
-            for kind, listed in names.items()
-            for position, name in enumerate(listed)
+            for kind, option_names in names.items()
+            for position, name in enumerate(option_names)
         ],
     )
     await connection.executemany(

@@ -1,9 +1,9 @@
 """SQL for placing, updating and auditing orders, with optimistic concurrency control.
 
-The caller first reads the relevant data: a `PurchaseSnapshot` for a new order, or a
-`StoredOrder` for an existing one. It then applies the shop's business rules in Python,
-without holding a lock. The statement that writes the result checks that the data has
-not changed since it was read, and fails if it has.
+The caller first reads the relevant data: a `PurchaseValidationData` for a new order, or
+a `StoredOrder` for an existing one. It then applies the shop's business rules in
+Python, without holding a lock. The statement that writes the result checks that the
+data has not changed since it was read, and fails if it has.
 """
 
 from collections.abc import Sequence
@@ -16,26 +16,26 @@ from chandlery.central_baseline.db.catalogue import (
 )
 from chandlery.central_baseline.db.database import (
     Database,
+    DatabaseOverloaded,
     DatabaseReader,
     DatabaseUnavailable,
-    Overloaded,
     Row,
-    lock_timeout_as_in_progress,
+    lock_timeout_as_unknown_outcome,
 )
 from chandlery.shop_contract.rules import (
-    Action,
     Design,
     Order,
+    OrderAction,
     OrderRequest,
+    OrderStatus,
     PlacedOrder,
     PurchaseContext,
     Sku,
-    Status,
     TransitionResult,
 )
 from chandlery.shop_contract.rules.orders import FINAL_STATUSES
 
-_PURCHASE_SNAPSHOT_SQL = """
+_PURCHASE_VALIDATION_DATA_SQL = """
 SELECT s.catalogue_version, s.paused, k.price, k.stock,
     EXISTS (SELECT FROM orders WHERE account_id = $1 AND reference = $2) AS placed,
     EXISTS (SELECT FROM accounts WHERE id = $1 AND delivery IS NOT NULL) AS profile,
@@ -55,7 +55,7 @@ _TRANSITION_ORDER_SQL = (
     "SELECT * FROM move_order($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12)"
 )
 _ORDER_BY_ID_SQL = "SELECT * FROM orders WHERE id = $1"
-_ORDER_WITH_TIME_SQL = "SELECT *, shop_now() AS now_s FROM orders WHERE id = $1"
+_ORDER_AND_CURRENT_TIME_SQL = "SELECT *, shop_now() AS now_s FROM orders WHERE id = $1"
 _STATUS_HISTORY_SQL = (
     "SELECT status, min(at_s) AS at_s FROM events WHERE order_id = $1 "
     "GROUP BY status ORDER BY min(id)"
@@ -64,13 +64,13 @@ _DELIVERY_ADDRESS_SQL = (
     "SELECT coalesce(o.delivery, a.delivery) AS delivery FROM orders o "
     "JOIN accounts a ON a.id = o.account_id WHERE o.id = $1"
 )
-_SETTLED_ORDERS_SQL = "SELECT * FROM settled_orders($1, $2)"
+_ORDERS_BY_IDEMPOTENCY_KEYS_SQL = "SELECT * FROM settled_orders($1, $2)"
 _CLOSE_IDEMPOTENCY_KEY_SQL = "SELECT * FROM close_reference($1, $2)"
-REPLAY_ORDERS_SQL = "SELECT * FROM replay_orders($1, $2)"
+RECORD_PURCHASE_RETRIES_SQL = "SELECT * FROM replay_orders($1, $2)"
 # This query reads one order. FOR UPDATE makes the query wait until any concurrent
 # update of the order has finished. The row lock also makes the query a write
 # transaction.
-_ORDER_FOR_UPDATE_SQL = f"{_ORDER_WITH_TIME_SQL} FOR UPDATE"
+_ORDER_FOR_UPDATE_SQL = f"{_ORDER_AND_CURRENT_TIME_SQL} FOR UPDATE"
 _ACCOUNT_ORDERS_PAGE_SQL = (
     "SELECT * FROM orders WHERE account_id = $1 AND id > $2 ORDER BY id LIMIT $3"
 )
@@ -86,15 +86,15 @@ _ORDERS_BY_STATUS_PAGE_SQL = (
 
 
 @dataclass(frozen=True)
-class PurchaseSnapshot:
+class PurchaseValidationData:
     """The database state needed to validate one purchase, such as the candle's price
     and stock. All values are read at the same point in time.
     """
 
     catalogue_version: int
-    paused: bool
-    is_already_placed: bool
-    has_profile: bool
+    is_shop_paused: bool
+    is_order_already_placed: bool
+    has_saved_delivery_address: bool
     sku: Sku | None
 
 
@@ -109,9 +109,9 @@ class StoredOrder:
 
     id: int
     order: Order
-    initial_status: Status
+    initial_status: OrderStatus
     initial_deadline_s: int
-    replay_count: int
+    purchase_retry_count: int
 
 
 @dataclass(frozen=True)
@@ -123,25 +123,27 @@ class Purchase:
     """
 
     account_id: int
-    placed_order: PlacedOrder
-    delivery: bytes | None
+    validated_order: PlacedOrder
+    delivery_address: bytes | None
 
     @property
     def idempotency_key(self) -> tuple[int, bytes]:
         """The buyer's account id and the order's idempotency key (`reference`), which
         together identify the order.
         """
-        return self.account_id, self.placed_order.order.reference
+        return self.account_id, self.validated_order.order.reference
 
 
-async def read_purchase_snapshot(
+async def read_purchase_validation_data(
     database: DatabaseReader, account_id: int, reference: bytes, design: Design
-) -> PurchaseSnapshot:
+) -> PurchaseValidationData:
     """Read the data needed to validate a purchase, from a single database snapshot."""
     key = design_primary_key(design)
-    row = (await database.read(_PURCHASE_SNAPSHOT_SQL, account_id, reference, *key))[0]
+    row = (
+        await database.read(_PURCHASE_VALIDATION_DATA_SQL, account_id, reference, *key)
+    )[0]
     sku = Sku(design, row["price"] or 0, row["stock"] or 0) if row["known"] else None
-    return PurchaseSnapshot(
+    return PurchaseValidationData(
         row["catalogue_version"], row["paused"], row["placed"], row["profile"], sku
     )
 
@@ -150,7 +152,9 @@ async def insert_purchase(database: Database, purchase: Purchase) -> StoredOrder
     """Insert a purchase and return the new order. If the buyer already has an order
     with the same idempotency key (`reference`), return that order instead.
     """
-    rows = await database.write(_PLACE_ORDER_SQL, *_place_order_arguments(purchase))
+    rows = await database.write(
+        _PLACE_ORDER_SQL, *_sql_arguments_for_purchase(purchase)
+    )
     return order_from_row(rows[0])
 
 
@@ -164,12 +168,12 @@ async def insert_purchases(
     any purchase is based on stale data, nothing is written and StaleReadError is
     raised.
     """
-    once: dict[tuple[int, bytes], Purchase] = {}
+    by_key: dict[tuple[int, bytes], Purchase] = {}
     for purchase in purchases:
         # Purchases with the same buyer and idempotency key are retries of one request,
         # so keep only the first.
-        once.setdefault(purchase.idempotency_key, purchase)
-    columns = zip(*map(_place_order_arguments, once.values()), strict=True)
+        by_key.setdefault(purchase.idempotency_key, purchase)
+    columns = zip(*map(_sql_arguments_for_purchase, by_key.values()), strict=True)
     [row] = await database.write(_PLACE_ORDERS_SQL, *columns)
     keys = zip(row["placed_buyers"] or (), row["placed_references"] or (), strict=True)
     ids = dict(zip(keys, row["placed_ids"] or (), strict=True))
@@ -185,27 +189,29 @@ def _new_stored_order(purchase: Purchase, order_id: int, now_s: int) -> StoredOr
     """Build a `StoredOrder` for a newly inserted purchase, without querying the
     database.
     """
-    decided = purchase.placed_order.order
-    deadline_s = now_s + decided.deadline_s
+    draft = purchase.validated_order.order
+    deadline_s = now_s + draft.deadline_s
     # Call the constructor directly, because `dataclasses.replace` is three times
     # slower.
     order = Order(
-        buyer=decided.buyer,
-        reference=decided.reference,
-        design=decided.design,
-        quantity=decided.quantity,
-        unit_price=decided.unit_price,
-        catalogue_version=decided.catalogue_version,
+        buyer=draft.buyer,
+        reference=draft.reference,
+        design=draft.design,
+        quantity=draft.quantity,
+        unit_price=draft.unit_price,
+        catalogue_version=draft.catalogue_version,
         placed_at_s=now_s,
-        status=decided.status,
+        status=draft.status,
         deadline_s=deadline_s,
     )
-    return StoredOrder(order_id, order, order.status, deadline_s, replay_count=0)
+    return StoredOrder(
+        order_id, order, order.status, deadline_s, purchase_retry_count=0
+    )
 
 
-def _place_order_arguments(purchase: Purchase) -> tuple[Any, ...]:
+def _sql_arguments_for_purchase(purchase: Purchase) -> tuple[Any, ...]:
     """Return the arguments of the SQL function `place_order`."""
-    order = purchase.placed_order.order
+    order = purchase.validated_order.order
     return (
         purchase.account_id,
         order.reference,
@@ -215,13 +221,13 @@ def _place_order_arguments(purchase: Purchase) -> tuple[Any, ...]:
         order.quantity,
         str(order.unit_price),
         order.catalogue_version,
-        purchase.delivery,
-        order.status is Status.PAID,
+        purchase.delivery_address,
+        order.status is OrderStatus.PAID,
         order.deadline_s,
     )
 
 
-async def replay_purchase(
+async def record_purchase_retry(
     database: Database, account_id: int, reference: bytes
 ) -> StoredOrder | None:
     """Return the existing order for a retried purchase, and increment the order's retry
@@ -231,11 +237,11 @@ async def replay_purchase(
     The increment is a write, so it waits for a durable commit. A retry is therefore
     acknowledged with the same durability guarantee as the original request.
     """
-    rows = await database.write(REPLAY_ORDERS_SQL, account_id, [reference])
+    rows = await database.write(RECORD_PURCHASE_RETRIES_SQL, account_id, [reference])
     return order_from_row(rows[0]) if rows else None
 
 
-async def read_settled_orders(
+async def read_orders_by_idempotency_keys(
     database: Database, account_id: int, references: Sequence[bytes]
 ) -> list[StoredOrder]:
     """Return the buyer's orders that have the given idempotency keys (`references`).
@@ -243,10 +249,10 @@ async def read_settled_orders(
     This function first waits until all in-progress purchases with these keys have
     finished. A missing order therefore cannot appear later, unless another request
     reaches the database. The returned orders are as durable as a newly placed order.
-    Raises StillInProgressError if the wait times out.
+    Raises EarlierRequestInProgressError if the wait times out.
     """
     return _orders_from_rows(
-        await database.write(_SETTLED_ORDERS_SQL, account_id, references)
+        await database.write(_ORDERS_BY_IDEMPOTENCY_KEYS_SQL, account_id, references)
     )
 
 
@@ -270,11 +276,11 @@ async def read_order(database: DatabaseReader, order_id: int) -> StoredOrder | N
     return order_from_row(row) if row else None
 
 
-async def read_order_with_time(
+async def read_order_and_current_time(
     database: DatabaseReader, order_id: int
 ) -> tuple[StoredOrder, int] | None:
     """Return an order and the database's current time, or None if it does not exist."""
-    row = await database.read_row(_ORDER_WITH_TIME_SQL, order_id)
+    row = await database.read_row(_ORDER_AND_CURRENT_TIME_SQL, order_id)
     return (order_from_row(row), row["now_s"]) if row else None
 
 
@@ -284,16 +290,16 @@ async def read_order_for_update(
     """Wait for any concurrent update of an order to finish. Then return the order and
     the database's current time, or None if the order does not exist.
     """
-    with lock_timeout_as_in_progress():
+    with lock_timeout_as_unknown_outcome():
         rows = await database.write(_ORDER_FOR_UPDATE_SQL, order_id)
     return (order_from_row(rows[0]), rows[0]["now_s"]) if rows else None
 
 
-async def store_transition(
+async def store_order_transition(
     database: Database,
     before: StoredOrder,
     moved: TransitionResult,
-    action: Action,
+    action: OrderAction,
     actor_id: int,
     delivery: bytes | None = None,
 ) -> StoredOrder:
@@ -302,12 +308,12 @@ async def store_transition(
     Raises StaleReadError if another request has changed the order since it was read.
     """
     after = moved.order
-    escrow = (
+    escrow_change = (
         after.total
-        if action is Action.PAY
+        if action is OrderAction.PAY
         else -(moved.refund_amount + moved.owner_proceeds)
     )
-    with lock_timeout_as_in_progress():
+    with lock_timeout_as_unknown_outcome():
         rows = await database.write(
             _TRANSITION_ORDER_SQL,
             before.id,
@@ -317,7 +323,7 @@ async def store_transition(
             before.order.deadline_s,
             after.status.value,
             after.deadline_s,
-            escrow,
+            escrow_change,
             moved.refund_amount,
             moved.owner_proceeds,
             moved.restock_quantity,
@@ -344,10 +350,10 @@ async def read_status_history(
     If the order was paid when it was placed, "placed" and "paid" have the same time.
     """
     rows = await database.read(_STATUS_HISTORY_SQL, order_id)
-    steps = [(str(row["status"]), int(row["at_s"])) for row in rows]
-    if steps and steps[0][0] != Status.PLACED.value:
-        steps.insert(0, (Status.PLACED.value, steps[0][1]))
-    return steps
+    history = [(str(row["status"]), int(row["at_s"])) for row in rows]
+    if history and history[0][0] != OrderStatus.PLACED.value:
+        history.insert(0, (OrderStatus.PLACED.value, history[0][1]))
+    return history
 
 
 async def read_account_orders_page(
@@ -369,7 +375,7 @@ async def read_account_orders_page_desc(
 
 
 async def read_orders_page_by_status(
-    database: DatabaseReader, status: Status, after: int, limit: int
+    database: DatabaseReader, status: OrderStatus, after: int, limit: int
 ) -> list[StoredOrder]:
     """Return one page of the orders that have the given status, oldest first. The page
     starts at the first order id greater than `after`.
@@ -399,13 +405,13 @@ def order_from_row(row: Row) -> StoredOrder:
         unit_price=row["unit_price"],
         catalogue_version=row["catalogue_version"],
         placed_at_s=row["placed_at_s"],
-        status=Status(row["status"]),
+        status=OrderStatus(row["status"]),
         deadline_s=row["deadline_s"],
     )
     return StoredOrder(
         row["id"],
         order,
-        Status(row["first_status"]),
+        OrderStatus(row["first_status"]),
         row["first_deadline_s"],
         row["replays"],
     )
@@ -416,7 +422,7 @@ def _orders_from_rows(rows: Sequence[Row]) -> list[StoredOrder]:
 
 
 # This is a single statement so that all values come from one snapshot.
-_BATCH_CONTEXT_SQL = """
+_ORDER_BATCH_VALIDATION_DATA_SQL = """
 SELECT catalogue_version, paused,
     EXISTS (SELECT FROM accounts WHERE id = $1 AND delivery IS NOT NULL) AS profile,
     ARRAY(SELECT reference FROM orders
@@ -428,10 +434,12 @@ SELECT catalogue_version, paused,
     ) AS skus
 FROM shop_state
 """
-_PLACE_BATCH_SQL = "SELECT * FROM place_batch($1, $2, $3, $4, $5, $6, $7, $8, $9, $10)"
+_PLACE_ORDER_BATCH_SQL = (
+    "SELECT * FROM place_batch($1, $2, $3, $4, $5, $6, $7, $8, $9, $10)"
+)
 
 
-async def read_batch_context(
+async def read_order_batch_validation_data(
     database: Database, account_id: int, requests: Sequence[OrderRequest]
 ) -> PurchaseContext:
     """Read the data needed to validate a batch of purchases, from a single database
@@ -440,7 +448,7 @@ async def read_batch_context(
     designs = [request.design for request in requests]
     keys = [design_primary_key(design) for design in designs]
     rows = await database.read(
-        _BATCH_CONTEXT_SQL,
+        _ORDER_BATCH_VALIDATION_DATA_SQL,
         account_id,
         [request.reference for request in requests],
         *([key[axis] for key in keys] for axis in range(3)),
@@ -470,7 +478,7 @@ async def place_order_batch(
     """
     orders = [placed.order for placed in bought]
     rows = await database.write(
-        _PLACE_BATCH_SQL,
+        _PLACE_ORDER_BATCH_SQL,
         account_id,
         [order.reference for order in orders],
         [order.design.shape for order in orders],
@@ -485,13 +493,13 @@ async def place_order_batch(
     return [order_from_row(row) for row in rows]
 
 
-async def replay_order_batch(
+async def record_order_batch_retry(
     database: Database, account_id: int, references: Sequence[bytes]
 ) -> list[StoredOrder]:
     """Return the existing orders for a retried batch of purchases, and increment their
     retry counts. `references` holds the purchases' idempotency keys.
     """
-    rows = await database.write(REPLAY_ORDERS_SQL, account_id, references)
+    rows = await database.write(RECORD_PURCHASE_RETRIES_SQL, account_id, references)
     return [order_from_row(row) for row in rows]
 
 
@@ -516,7 +524,7 @@ SELECT
 # This query computes a checksum of the `orders` table, for comparing database nodes.
 # Nodes at the same WAL position must return the same checksum. It is a sum of row
 # hashes, which needs no sorting and little memory.
-_NODE_DIGEST_SQL = """
+_ORDERS_TABLE_DIGEST_SQL = """
 SELECT
     CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn()
         ELSE pg_current_wal_lsn() END AS position,
@@ -526,13 +534,13 @@ SELECT
 """
 
 
-async def read_node_digest(database: Database) -> dict[str, object] | None:
+async def read_orders_table_digest(database: Database) -> dict[str, object] | None:
     """Return one node's WAL position and the count and digest of its orders, or None if
     the node does not respond.
     """
     try:
-        row = (await database.read_slow_query(_NODE_DIGEST_SQL))[0]
-    except (DatabaseUnavailable, Overloaded):
+        row = (await database.read_with_long_timeout(_ORDERS_TABLE_DIGEST_SQL))[0]
+    except (DatabaseUnavailable, DatabaseOverloaded):
         return None
     return {
         "position": str(row["position"]),
@@ -560,11 +568,11 @@ async def read_ledger(database: Database) -> dict[str, object]:
     row = (await database.read(_LEDGER_SQL))[0]
     counts = dict(entry.split(":") for entry in row["orders"])
     amounts = ("received", "escrow", "owed", "paid_out")
-    adds_up = row["received"] == row["escrow"] + row["owed"] + row["paid_out"]
+    is_balanced = row["received"] == row["escrow"] + row["owed"] + row["paid_out"]
     return {
         **{name: str(row[name]) for name in amounts},
         "orders": {status: int(count) for status, count in counts.items()},
         "events": row["events"],
         "stock_negative": row["stock_negative"],
-        "conserved": adds_up and row["escrow"] == row["escrow_by_events"],
+        "conserved": is_balanced and row["escrow"] == row["escrow_by_events"],
     }

@@ -34,24 +34,32 @@ from chandlery.central_baseline.composition.web_tier import (
     rank_regions_by_distance,
 )
 from chandlery.central_baseline.config import (
-    MAX_REPLICAS,
-    MAX_SERVERS,
+    MAX_APP_SERVERS,
+    MAX_DATABASE_REPLICAS,
     DeploymentSecrets,
 )
-from chandlery.central_baseline.dns import EdgeAddress, ZoneSettings, settings_to_json
-from chandlery.central_baseline.dsn import DEFAULT_DATABASE_NAMES, DatabaseNames, Dsn
+from chandlery.central_baseline.dns import (
+    EdgeAddress,
+    ZoneSettings,
+    zone_settings_to_json,
+)
+from chandlery.central_baseline.dsn import (
+    DEFAULT_DATABASE_NAMES,
+    DatabaseAndRoleNames,
+    Dsn,
+)
 from chandlery.central_baseline.errors import UsageError
 from chandlery.central_baseline.rungs import (
     HORIZONTAL_TOPOLOGY,
-    DatabaseSize,
+    DatabaseServerSizing,
     Topology,
-    check_has_one_database,
+    check_can_use_existing_database,
     find_topology,
 )
 from chandlery.central_baseline.servers.caches import (
     VALKEY_MAX_MEMORY,
-    EdgeLocation,
     EdgeServer,
+    EdgeServerSettings,
     edge_config,
     static_cache_config,
 )
@@ -59,13 +67,13 @@ from chandlery.central_baseline.servers.haproxy import (
     BalancerServer,
     BalancerSettings,
     balancer_config,
-    proxy_config,
+    database_proxy_config,
 )
 from chandlery.central_baseline.servers.patroni import (
-    ClusterConfig,
-    NodeLocation,
-    cluster_settings,
+    DatabaseNodeConfig,
+    PatroniClusterConfig,
     patroni_config,
+    patroni_dynamic_config,
 )
 from chandlery.central_baseline.servers.postgres import (
     SHOP_DATABASE_NAME,
@@ -79,18 +87,22 @@ CONFIG_DIR = "/etc/chandlery"  # A container's configuration files are mounted h
 # Directory for a container's temporary files. It is held in memory, so its contents are
 # lost when the container stops.
 SCRATCH_DIR = "/run/chandlery"
-HELPER_COMMAND = ("python", "-m", "chandlery.central_baseline.manifests.container")
+CONTAINER_HELPER_COMMAND = (
+    "python",
+    "-m",
+    "chandlery.central_baseline.manifests.container",
+)
 
 
 @dataclass(frozen=True)
 class ContainerPort:
     """A port that a container listens on. If the port is exposed to the internet,
-    `public` is the port number that external clients use.
+    `public_number` is the port number that external clients use.
     """
 
     name: str
     number: int
-    public: int | None = None
+    public_number: int | None = None
     protocol: str = "TCP"
 
 
@@ -108,14 +120,14 @@ class HealthProbe:
     def command(self) -> list[str]:
         """The command that runs this check inside the container."""
         if self.kind == "postgres":
-            server = [
+            server_args = [
                 f"--host={LOOPBACK_HOST}",
                 f"--port={self.port}",
                 f"--username={SUPERUSER}",
             ]
-            return [f"{POSTGRES_BIN_DIR}/pg_isready", *server]
+            return [f"{POSTGRES_BIN_DIR}/pg_isready", *server_args]
         probe_args = ["127.0.0.1", str(self.port), self.subject]
-        return [*HELPER_COMMAND, self.kind, *filter(None, probe_args)]
+        return [*CONTAINER_HELPER_COMMAND, self.kind, *filter(None, probe_args)]
 
 
 @dataclass(frozen=True)
@@ -146,11 +158,11 @@ class Container:
     readiness: HealthProbe | None = None
 
     @property
-    def configs(self) -> list[ConfigFile]:
+    def non_secret_files(self) -> list[ConfigFile]:
         return [file for file in self.files if not file.secret]
 
     @property
-    def secrets(self) -> list[ConfigFile]:
+    def secret_files(self) -> list[ConfigFile]:
         return [file for file in self.files if file.secret]
 
 
@@ -166,24 +178,24 @@ class DeploymentUnit:
     ports: tuple[ContainerPort, ...] = ()
     # Fixed IP address of this group of containers. The address is None if clients can
     # use the group's host name instead.
-    address: str | None = None
+    fixed_ip: str | None = None
     region: str | None = None
-    once: bool = False  # True for a job that runs once.
+    is_one_shot_job: bool = False
 
     @property
     def public_ports(self) -> list[ContainerPort]:
-        return [port for port in self.ports if port.public is not None]
+        return [port for port in self.ports if port.public_number is not None]
 
     @property
     def is_public(self) -> bool:
         return bool(self.public_ports)
 
     @property
-    def keeps(self) -> bool:
+    def has_persistent_volume(self) -> bool:
         return any(container.keeps for container in self.containers)
 
     @property
-    def digest(self) -> str:
+    def config_digest(self) -> str:
         """A hash of all configuration files in this group of containers."""
         texts = [file.text for container in self.containers for file in container.files]
         return hashlib.sha256("\0".join(texts).encode()).hexdigest()[:16]
@@ -202,15 +214,15 @@ class FirewallRule:
 class DeploymentModel:
     """The complete deployment model of a topology."""
 
-    rung: str
+    topology_name: str
     topology_description: str
     units: list[DeploymentUnit]
     firewall_rules: list[FirewallRule] = field(default_factory=list)
     # Firewall exceptions for connections to external servers. The dict maps the name of
     # a container group (`DeploymentUnit`) to the destination ports that the group may
     # connect to.
-    outside: dict[str, tuple[int, ...]] = field(default_factory=dict)
-    durability_text: str = ""
+    egress_ports_by_unit: dict[str, tuple[int, ...]] = field(default_factory=dict)
+    durability_description: str = ""
     # The host on which a Compose file publishes the admin API, or None if it does not.
     admin_host: str | None = None
 
@@ -223,23 +235,23 @@ class DeploymentModel:
         members = [unit for unit in self.units if unit.role in ("database", "etcd")]
         return members if len(members) > 1 else []
 
-    def targets_of(self, name: str) -> Sequence[FirewallRule]:
+    def egress_rules_of(self, name: str) -> Sequence[FirewallRule]:
         return [rule for rule in self.firewall_rules if rule.source == name]
 
-    def sources_of(self, name: str) -> Sequence[FirewallRule]:
+    def ingress_rules_of(self, name: str) -> Sequence[FirewallRule]:
         return [rule for rule in self.firewall_rules if rule.target == name]
 
 
 SHOP_DOMAIN = "shop.test"
 ETCD_HOST_PATTERN = re.compile(r"(?:[\w.-]+|\[[0-9a-fA-F:.]+\]):([0-9]{1,5})")
-ORIGIN_NAME = "origin"
+ORIGIN_SERVER_NAME = "origin"
 
 
 @dataclass(frozen=True)
 class ManifestOptions:
     """The options of one `manifests` command: topology, sizes and public addresses."""
 
-    rung: Topology
+    topology: Topology
     app_server_count: int
     replica_count: int
     etcd_hosts: tuple[str, ...] = ()
@@ -259,10 +271,10 @@ class ManifestOptions:
     # search domains.
     has_dynamic_ips: bool = True
     # Names of the database and roles to create on an existing PostgreSQL server.
-    database_names: DatabaseNames = DEFAULT_DATABASE_NAMES
+    database_names: DatabaseAndRoleNames = DEFAULT_DATABASE_NAMES
     includes_etcd: bool = False  # True if the manifests include their own etcd cluster.
     # The addresses at which the benchmark reaches the deployment.
-    benchmark_hosts: tuple[str, ...] = ()
+    benchmark_target_hosts: tuple[str, ...] = ()
 
 
 def build_manifest_options(
@@ -279,27 +291,27 @@ def build_manifest_options(
     topology = find_topology(name).with_balancers(balancers)
     servers = topology.app_server_count if servers is None else servers
     replicas = topology.replica_count if replicas is None else replicas
-    if not 1 <= servers <= MAX_SERVERS or (
+    if not 1 <= servers <= MAX_APP_SERVERS or (
         servers > 1 and not topology.has_load_balancer
     ):
-        max_servers = MAX_SERVERS if topology.has_load_balancer else 1
+        max_servers = MAX_APP_SERVERS if topology.has_load_balancer else 1
         raise UsageError(
             f"{name} must have between 1 and {max_servers} app servers, not {servers}"
         )
-    if topology.replica_count and not 2 <= replicas <= MAX_REPLICAS:
-        raise UsageError(f"--replicas must be between 2 and {MAX_REPLICAS}")
+    if topology.replica_count and not 2 <= replicas <= MAX_DATABASE_REPLICAS:
+        raise UsageError(f"--replicas must be between 2 and {MAX_DATABASE_REPLICAS}")
     if not topology.replica_count and replicas != topology.replica_count:
         raise UsageError(f"--replicas: {name} has one database and no standby")
     if database_dsn is not None:
-        check_has_one_database(topology)
+        check_can_use_existing_database(topology)
         check_dsn(database_dsn)
     return ManifestOptions(topology, servers, replicas, database_dsn=database_dsn)
 
 
-def reject_unused_options(options: ManifestOptions) -> None:
+def reject_inapplicable_options(options: ManifestOptions) -> None:
     """Raise UsageError for an option that this topology would ignore."""
-    topology = options.rung
-    for flag, is_set, used_by, description in (
+    topology = options.topology
+    for flag, is_set, is_used, description in (
         ("--etcd", options.etcd_hosts, topology.replica_count, "database cluster"),
         ("--dcs", options.includes_etcd, topology.replica_count, "database cluster"),
         (
@@ -315,7 +327,7 @@ def reject_unused_options(options: ManifestOptions) -> None:
             "name servers",
         ),
     ):
-        if is_set and not used_by:
+        if is_set and not is_used:
             raise UsageError(f"{flag} is unused: {topology.name} has no {description}")
 
 
@@ -370,7 +382,7 @@ def parse_region_addresses(given: list[str]) -> dict[str, str]:
 
 WILDCARD_HOST = "0.0.0.0"
 LOOPBACK_HOST = "127.0.0.1"
-WEB_PORT, ADMIN_PORT, PRIMARY_PROXY_PORT, PROXY_HEALTH_PORT = 8080, 8081, 6432, 6433
+WEB_PORT, ADMIN_PORT, DATABASE_PROXY_PORT, PROXY_HEALTH_PORT = 8080, 8081, 6432, 6433
 POSTGRES_PORT, PATRONI_API_PORT, RAFT_PORT, CACHE_PORT, DNS_PORT = (
     5432,
     8008,
@@ -408,10 +420,12 @@ def web_container(settings: WebSettings, cores: float | None) -> Container:
     )
 
 
-def proxy_container(nodes: list[NodeLocation], names_move: bool) -> Container:
+def database_proxy_container(
+    nodes: list[DatabaseNodeConfig], names_move: bool
+) -> Container:
     """Return the sidecar that proxies an app server's connections to the primary."""
-    text = proxy_config(
-        (PRIMARY_PROXY_PORT, PROXY_HEALTH_PORT),
+    text = database_proxy_config(
+        (DATABASE_PROXY_PORT, PROXY_HEALTH_PORT),
         nodes,
         names_move=names_move,
         # Kubernetes probes a pod at its IP address, not on loopback.
@@ -429,7 +443,7 @@ def proxy_container(nodes: list[NodeLocation], names_move: bool) -> Container:
     )
 
 
-def balancer_unit(
+def balancer_deployment_unit(
     members: list[str],
     names_move: bool,
     name: str = "balancer",
@@ -438,15 +452,15 @@ def balancer_unit(
     """Return the deployment unit for a public load balancer. `members` names the app
     servers to which it routes requests.
     """
-    location = BalancerSettings(
+    settings = BalancerSettings(
         WILDCARD_HOST,
         WEB_PORT,
         Path(SCRATCH_DIR),
         Path("/dev/stdout"),
-        is_backup=partial(rung.is_cross_region, balancer=name),
+        backup_server_predicate=partial(rung.is_cross_region, balancer=name),
     )
     text = balancer_config(
-        location, {app: f"{app}:{WEB_PORT}" for app in members}, names_move
+        settings, {app: f"{app}:{WEB_PORT}" for app in members}, names_move
     )
     haproxy = Container(
         "haproxy",
@@ -459,17 +473,17 @@ def balancer_unit(
         name,
         "balancer",
         (haproxy,),
-        (ContainerPort("http", WEB_PORT, public=PUBLIC_WEB_PORT),),
+        (ContainerPort("http", WEB_PORT, public_number=PUBLIC_WEB_PORT),),
     )
 
 
 def database_container(
-    size: DatabaseSize, settings: dict[str, object], cores: float | None = None
+    size: DatabaseServerSizing, settings: dict[str, object], cores: float | None = None
 ) -> Container:
     """Return a PostgreSQL container that initializes its data on first use."""
     return Container(
         "postgres",
-        (*HELPER_COMMAND, f"{CONFIG_DIR}/place.json"),
+        (*CONTAINER_HELPER_COMMAND, f"{CONFIG_DIR}/place.json"),
         HealthProbe("tcp", POSTGRES_PORT),
         (ConfigFile("place.json", json.dumps(settings, indent=2), secret=True),),
         keeps=True,
@@ -481,15 +495,15 @@ def database_container(
     )
 
 
-def database_memory_mb(size: DatabaseSize) -> int:
+def database_memory_mb(size: DatabaseServerSizing) -> int:
     """Estimate the memory that PostgreSQL needs, in MB, for its shared buffers, its
     sort memory and its backend processes.
     """
     return 2 * size.shared_buffers_mb + size.max_connections * (size.work_mem_mb + 4)
 
 
-def database_node_unit(
-    place: NodeLocation, cluster: ClusterConfig, size: DatabaseSize
+def database_node_deployment_unit(
+    place: DatabaseNodeConfig, cluster: PatroniClusterConfig, size: DatabaseServerSizing
 ) -> DeploymentUnit:
     """Return the deployment unit for one database cluster node. Its container runs
     Patroni, which in turn starts PostgreSQL.
@@ -522,10 +536,10 @@ def database_node_unit(
     return DeploymentUnit(place.name, "database", (patroni,), ports)
 
 
-def node_locations(count: int) -> list[NodeLocation]:
+def database_node_configs(count: int) -> list[DatabaseNodeConfig]:
     """Return the addresses of `count` cluster nodes, each with its own host name."""
     return [
-        NodeLocation(
+        DatabaseNodeConfig(
             name,
             Path(STATE_DIR),
             Path("/dev/stdout"),
@@ -540,17 +554,19 @@ def node_locations(count: int) -> list[NodeLocation]:
 
 
 ETCD_CLIENT_PORT, ETCD_PEER_PORT = 2379, 2380
-ETCD_MEMBERS = ("etcd1", "etcd2", "etcd3")
+ETCD_MEMBER_NAMES = ("etcd1", "etcd2", "etcd3")
 # A two-region deployment places one database node and one etcd member in this third
 # region. A majority then survives the loss of any one region.
 TIEBREAKER_REGION = "ap"
 
 
-def etcd_unit(name: str) -> DeploymentUnit:
+def etcd_deployment_unit(name: str) -> DeploymentUnit:
     """Return the deployment unit for one member of the etcd cluster in which Patroni
     stores its leader lease.
     """
-    peers = ",".join(f"{peer}=http://{peer}:{ETCD_PEER_PORT}" for peer in ETCD_MEMBERS)
+    peers = ",".join(
+        f"{peer}=http://{peer}:{ETCD_PEER_PORT}" for peer in ETCD_MEMBER_NAMES
+    )
     command = (
         "etcd",
         f"--name={name}",
@@ -574,7 +590,7 @@ def etcd_unit(name: str) -> DeploymentUnit:
     )
 
 
-def cache_unit(password: str) -> DeploymentUnit:
+def cache_deployment_unit(password: str) -> DeploymentUnit:
     """Return the deployment unit for a password-protected Valkey cache."""
     text = f"""\
 port {CACHE_PORT}
@@ -600,9 +616,9 @@ dir {SCRATCH_DIR}
     )
 
 
-def edge_unit(region: str, address: str) -> DeploymentUnit:
+def edge_cache_deployment_unit(region: str, address: str) -> DeploymentUnit:
     """Return the deployment unit for one region's nginx edge cache."""
-    location = EdgeLocation(
+    settings = EdgeServerSettings(
         region,
         WILDCARD_HOST,
         WEB_PORT,
@@ -620,19 +636,21 @@ def edge_unit(region: str, address: str) -> DeploymentUnit:
         ),
         HealthProbe("http", WEB_PORT, EDGE_HEALTH_PATH),
         (
-            ConfigFile("nginx.conf", edge_config(location)),
-            ConfigFile("static.conf", static_cache_config(location)),
+            ConfigFile("nginx.conf", edge_config(settings)),
+            ConfigFile("static.conf", static_cache_config(settings)),
         ),
         memory_mb=EDGE_MEMORY_MB,
         stop_signal=EdgeServer.stop_signal,
     )
-    ports = (ContainerPort("http", WEB_PORT, public=PUBLIC_WEB_PORT),)
+    ports = (ContainerPort("http", WEB_PORT, public_number=PUBLIC_WEB_PORT),)
     return DeploymentUnit(f"edge-{region}", "edge", (nginx,), ports, address, region)
 
 
-def name_server_unit(number: int, options: ManifestOptions) -> DeploymentUnit:
+def name_server_deployment_unit(
+    number: int, options: ManifestOptions
+) -> DeploymentUnit:
     """Return the deployment unit for one of the shop's two DNS servers."""
-    regions, addresses = options.rung.dns_regions, options.public_ip_by_region
+    regions, addresses = options.topology.dns_regions, options.public_ip_by_region
     settings = ZoneSettings(
         options.domain,
         WILDCARD_HOST,
@@ -644,9 +662,9 @@ def name_server_unit(number: int, options: ManifestOptions) -> DeploymentUnit:
         {},
         rank_regions_by_distance(regions),
         regions[0],
-        addresses.get(ORIGIN_NAME, addresses[regions[0]]),
+        addresses.get(ORIGIN_SERVER_NAME, addresses[regions[0]]),
     )
-    text = json.dumps(settings_to_json(settings), indent=2)
+    text = json.dumps(zone_settings_to_json(settings), indent=2)
     dns = Container(
         "dns",
         ("python", "-m", "chandlery.central_baseline.dns", f"{CONFIG_DIR}/zone.json"),
@@ -654,8 +672,8 @@ def name_server_unit(number: int, options: ManifestOptions) -> DeploymentUnit:
         (ConfigFile("zone.json", text),),
     )
     ports = (
-        ContainerPort("dns", DNS_PORT, public=PUBLIC_DNS_PORT, protocol="UDP"),
-        ContainerPort("dns-tcp", DNS_PORT, public=PUBLIC_DNS_PORT),
+        ContainerPort("dns", DNS_PORT, public_number=PUBLIC_DNS_PORT, protocol="UDP"),
+        ContainerPort("dns-tcp", DNS_PORT, public_number=PUBLIC_DNS_PORT),
     )
     return DeploymentUnit(f"dns{number}", "dns", (dns,), ports)
 
@@ -663,19 +681,25 @@ def name_server_unit(number: int, options: ManifestOptions) -> DeploymentUnit:
 # First three octets of a Docker Compose subnet. The shop's public-facing servers get
 # fixed IP addresses in this subnet.
 COMPOSE_SUBNET_PREFIX = "172.28.7."
-FIRST_EDGE_OCTET, ORIGIN_ADDRESS = 11, f"{COMPOSE_SUBNET_PREFIX}10"
+FIRST_EDGE_IP_HOST_OCTET, COMPOSE_ORIGIN_SERVER_IP = 11, f"{COMPOSE_SUBNET_PREFIX}10"
 
 
-def compose_addresses(options: ManifestOptions) -> dict[str, str]:
+def docker_compose_ip_by_region(options: ManifestOptions) -> dict[str, str]:
     """Assign fixed IP addresses in the Docker Compose network to the public-facing
     servers.
 
     The result has one address per region. If there are edge caches, the result also has
     an address for the origin server.
     """
-    addresses = {ORIGIN_NAME: ORIGIN_ADDRESS} if options.rung.edge_regions else {}
-    for number, region in enumerate(options.rung.dns_regions, start=FIRST_EDGE_OCTET):
-        addresses[region] = f"{COMPOSE_SUBNET_PREFIX}{number}"
+    addresses = (
+        {ORIGIN_SERVER_NAME: COMPOSE_ORIGIN_SERVER_IP}
+        if options.topology.edge_regions
+        else {}
+    )
+    for octet, region in enumerate(
+        options.topology.dns_regions, start=FIRST_EDGE_IP_HOST_OCTET
+    ):
+        addresses[region] = f"{COMPOSE_SUBNET_PREFIX}{octet}"
     return addresses
 
 
@@ -693,11 +717,11 @@ class _DeploymentModelBuilder:
         self, options: ManifestOptions, secrets: ManifestSecrets, delivery_key: str
     ) -> None:
         self._options = options
-        self._topology = options.rung
+        self._topology = options.topology
         self._secrets = secrets
-        self._delivery_key = delivery_key
+        self._public_delivery_address_key = delivery_key
         self._database_nodes = (
-            node_locations(options.replica_count + 1)
+            database_node_configs(options.replica_count + 1)
             if self._topology.replica_count
             else []
         )
@@ -708,24 +732,24 @@ class _DeploymentModelBuilder:
         self._add_databases()
         self._add_web_servers()
         if self._topology.has_cache:
-            self._units.append(cache_unit(self._secrets.cache))
-            self._allow_traffic(
+            self._units.append(cache_deployment_unit(self._secrets.cache))
+            self._add_firewall_allow_rules(
                 self._unit_names_with_role("web"), ["cache"], CACHE_PORT
             )
         self._add_balancers()
         self._add_edges()
         if self._topology.web_regions:
-            self._spread_over_regions()
+            self._assign_units_to_regions()
         topology = self._topology
-        outside = self._external_connections()
+        egress_ports = self._egress_ports_by_unit()
         return DeploymentModel(
             topology.name,
             topology.description,
             self._units,
             self._firewall_rules,
-            outside,
-            self._durability_text(),
-            next(iter(self._options.benchmark_hosts), None),
+            egress_ports,
+            self._describe_durability(),
+            next(iter(self._options.benchmark_target_hosts), None),
         )
 
     def _add_balancers(self) -> None:
@@ -734,34 +758,42 @@ class _DeploymentModelBuilder:
             self._options,
             self._unit_names_with_role("web"),
         )
-        for number, name in enumerate(topology.balancer_names):
-            unit = balancer_unit(apps, options.has_dynamic_ips, name, topology)
-            site = topology.web_regions[number] if topology.web_regions else ORIGIN_NAME
-            self._units.append(
-                replace(unit, address=options.public_ip_by_region.get(site))
+        for index, name in enumerate(topology.balancer_names):
+            unit = balancer_deployment_unit(
+                apps, options.has_dynamic_ips, name, topology
             )
-            self._allow_traffic([name], apps, WEB_PORT)
+            site = (
+                topology.web_regions[index]
+                if topology.web_regions
+                else ORIGIN_SERVER_NAME
+            )
+            self._units.append(
+                replace(unit, fixed_ip=options.public_ip_by_region.get(site))
+            )
+            self._add_firewall_allow_rules([name], apps, WEB_PORT)
 
-    def _spread_over_regions(self) -> None:
+    def _assign_units_to_regions(self) -> None:
         """Assign the servers of each kind to the regions in round-robin order.
 
         Database nodes and etcd members also use an extra, third region. They need a
         majority to operate, and a majority must survive the loss of any one region.
         """
         regions = self._topology.web_regions
-        addresses: dict[str, str] = {}
+        unit_regions: dict[str, str] = {}
         for role in ("balancer", "web", "dns", "database", "etcd"):
-            third = (TIEBREAKER_REGION,) if role in ("database", "etcd") else ()
-            addresses |= zip(
-                self._unit_names_with_role(role), cycle((*regions, *third))
+            tiebreaker = (TIEBREAKER_REGION,) if role in ("database", "etcd") else ()
+            unit_regions |= zip(
+                self._unit_names_with_role(role), cycle((*regions, *tiebreaker))
             )
-        self._units = [replace(u, region=addresses.get(u.name)) for u in self._units]
+        self._units = [replace(u, region=unit_regions.get(u.name)) for u in self._units]
 
-    def _external_connections(self) -> dict[str, tuple[int, ...]]:
+    def _egress_ports_by_unit(self) -> dict[str, tuple[int, ...]]:
         if self._options.database_dsn is not None:
-            servers = Dsn.parse(self._options.database_dsn).servers
-            used = tuple(sorted({port for _, port in servers}))
-            return dict.fromkeys((*self._unit_names_with_role("web"), "setup"), used)
+            servers = Dsn.parse(self._options.database_dsn).host_port_pairs
+            db_ports = tuple(sorted({port for _, port in servers}))
+            return dict.fromkeys(
+                (*self._unit_names_with_role("web"), "setup"), db_ports
+            )
         ports = tuple(
             sorted({int(host.rpartition(":")[2]) for host in self._options.etcd_hosts})
         )
@@ -770,7 +802,7 @@ class _DeploymentModelBuilder:
     def _unit_names_with_role(self, role: str) -> list[str]:
         return [unit.name for unit in self._units if unit.role == role]
 
-    def _allow_traffic(
+    def _add_firewall_allow_rules(
         self, sources: list[str], targets: list[str], *ports: int
     ) -> None:
         self._firewall_rules += [
@@ -781,11 +813,12 @@ class _DeploymentModelBuilder:
         ]
 
     def _add_databases(self) -> None:
-        size = self._topology.database
+        size = self._topology.database_sizing
         if self._database_nodes:
             cluster = self._cluster_config()
             self._units += [
-                database_node_unit(node, cluster, size) for node in self._database_nodes
+                database_node_deployment_unit(node, cluster, size)
+                for node in self._database_nodes
             ]
             names = self._unit_names_with_role("database")
             peer_ports = (
@@ -793,12 +826,12 @@ class _DeploymentModelBuilder:
                 if cluster.etcd_hosts
                 else (POSTGRES_PORT, PATRONI_API_PORT, RAFT_PORT)
             )
-            self._allow_traffic(names, names, *peer_ports)
+            self._add_firewall_allow_rules(names, names, *peer_ports)
             if self._options.includes_etcd:
-                members = list(ETCD_MEMBERS)
-                self._units += map(etcd_unit, members)
-                self._allow_traffic(members, members, ETCD_PEER_PORT)
-                self._allow_traffic(names, members, ETCD_CLIENT_PORT)
+                members = list(ETCD_MEMBER_NAMES)
+                self._units += map(etcd_deployment_unit, members)
+                self._add_firewall_allow_rules(members, members, ETCD_PEER_PORT)
+                self._add_firewall_allow_rules(names, members, ETCD_CLIENT_PORT)
         elif (
             not self._topology.is_single_machine and self._options.database_dsn is None
         ):
@@ -809,49 +842,53 @@ class _DeploymentModelBuilder:
                 DeploymentUnit("database", "database", (postgres,), ports)
             )
         self._units.append(self._build_setup_job())
-        needed = (
+        setup_ports = (
             (POSTGRES_PORT, PATRONI_API_PORT)
             if self._database_nodes
             else (POSTGRES_PORT,)
         )
-        self._allow_traffic(["setup"], self._unit_names_with_role("database"), *needed)
+        self._add_firewall_allow_rules(
+            ["setup"], self._unit_names_with_role("database"), *setup_ports
+        )
 
     def _add_web_servers(self) -> None:
         cores = 1.0 if self._topology.is_cpu_pinned else None
         if self._topology.is_single_machine:
             containers = (
-                database_container(self._topology.database, self._database_settings()),
+                database_container(
+                    self._topology.database_sizing, self._database_settings()
+                ),
                 *self._web_containers("server", cores),
             )
             ports = (
-                ContainerPort("http", WEB_PORT, public=PUBLIC_WEB_PORT),
+                ContainerPort("http", WEB_PORT, public_number=PUBLIC_WEB_PORT),
                 ContainerPort("postgres", POSTGRES_PORT),
                 ContainerPort("admin", ADMIN_PORT),
             )
             self._units.append(DeploymentUnit("server", "server", containers, ports))
-            self._allow_traffic(["setup"], ["server"], POSTGRES_PORT)
+            self._add_firewall_allow_rules(["setup"], ["server"], POSTGRES_PORT)
             return
-        public = None if self._topology.has_load_balancer else PUBLIC_WEB_PORT
+        public_port = None if self._topology.has_load_balancer else PUBLIC_WEB_PORT
         for number in range(1, self._options.app_server_count + 1):
             name = f"app{number}"
             containers = self._web_containers(name, cores)
             if self._database_nodes:
-                proxy = proxy_container(
+                proxy = database_proxy_container(
                     self._database_nodes, self._options.has_dynamic_ips
                 )
                 containers = (*containers, proxy)
-            exposed = (
-                ContainerPort("http", WEB_PORT, public=public),
+            app_ports = (
+                ContainerPort("http", WEB_PORT, public_number=public_port),
                 ContainerPort("admin", ADMIN_PORT),
             )
-            self._units.append(DeploymentUnit(name, "web", containers, exposed))
-        self._allow_traffic(
+            self._units.append(DeploymentUnit(name, "web", containers, app_ports))
+        self._add_firewall_allow_rules(
             self._unit_names_with_role("web"),
             self._unit_names_with_role("database"),
             POSTGRES_PORT,
         )
         if self._database_nodes:
-            self._allow_traffic(
+            self._add_firewall_allow_rules(
                 self._unit_names_with_role("web"),
                 self._unit_names_with_role("database"),
                 PATRONI_API_PORT,
@@ -861,27 +898,29 @@ class _DeploymentModelBuilder:
         topology = self._topology
         for region in topology.edge_regions:
             self._units.append(
-                edge_unit(region, self._options.public_ip_by_region[region])
+                edge_cache_deployment_unit(
+                    region, self._options.public_ip_by_region[region]
+                )
             )
         edges = self._unit_names_with_role("edge")
-        self._allow_traffic(edges, ["balancer"] if edges else [], WEB_PORT)
+        self._add_firewall_allow_rules(edges, ["balancer"] if edges else [], WEB_PORT)
         if topology.dns_regions:
             for number in range(1, NAME_SERVER_COUNT + 1):
-                self._units.append(name_server_unit(number, self._options))
-            self._allow_traffic(
+                self._units.append(name_server_deployment_unit(number, self._options))
+            self._add_firewall_allow_rules(
                 self._unit_names_with_role("dns"),
                 edges or self._unit_names_with_role("balancer"),
                 WEB_PORT,
             )
 
     def _web_containers(self, app: str, cores: float | None) -> tuple[Container, ...]:
-        workers = self._topology.web.workers
+        workers = self._topology.web_sizing.worker_count
         return tuple(
             web_container(self._web_settings(app, number, workers), cores)
             for number in range(workers)
         )
 
-    def _web_settings(self, app: str, number: int, workers: int) -> WebSettings:
+    def _web_settings(self, app: str, index: int, workers: int) -> WebSettings:
         topology, secrets = self._topology, self._secrets
         cache = (
             f"valkey://:{secrets.cache}@cache:{CACHE_PORT}"
@@ -893,31 +932,31 @@ class _DeploymentModelBuilder:
             host=WILDCARD_HOST,
             port=WEB_PORT,
             admin_host=WILDCARD_HOST,
-            admin_port=ADMIN_PORT + number,
+            admin_port=ADMIN_PORT + index,
             admin_token=secrets.rung.admin_token,
-            primary_dsn=self._primary_dsn(),
-            connections=topology.web.db_pool_size,
-            reading_connections=topology.web.primary_read_pool_size,
+            primary_dsn=self._primary_database_dsn(),
+            connections=topology.web_sizing.db_pool_size,
+            reading_connections=topology.web_sizing.primary_read_pool_size,
             drain_s=DRAIN_DURATION_S if topology.has_load_balancer else 0.0,
             share_port=workers > 1,
             replica_dsns=tuple(
-                self._dsn("shop", secrets.rung.shop, node.postgres_address)
+                self._format_shop_dsn("shop", secrets.rung.shop, node.postgres_address)
                 for node in self._database_nodes
             ),
             cache_address=cache,
-            metrics_need_token=bool(self._options.benchmark_hosts),
+            metrics_need_token=bool(self._options.benchmark_target_hosts),
             page={
                 "world": "central",
                 "rung": topology.name,
-                "durability": self._durability_text(),
-                "delivery_key": self._delivery_key,
+                "durability": self._describe_durability(),
+                "delivery_key": self._public_delivery_address_key,
             },
         )
 
-    def _durability_text(self) -> str:
+    def _describe_durability(self) -> str:
         if self._options.database_dsn is not None:
             return EXISTING_SERVER_DURABILITY_TEXT.format(
-                place=Dsn.parse(self._options.database_dsn).address
+                place=Dsn.parse(self._options.database_dsn).display_address
             )
         return (
             REPLICATED_DURABILITY_TEXT.format(n=self._options.replica_count)
@@ -925,7 +964,7 @@ class _DeploymentModelBuilder:
             else SINGLE_COPY_DURABILITY_TEXT
         )
 
-    def _primary_dsn(self) -> str:
+    def _primary_database_dsn(self) -> str:
         options, password = self._options, self._secrets.rung.shop
         if options.database_dsn is not None:
             server = Dsn.parse(options.database_dsn)
@@ -933,23 +972,25 @@ class _DeploymentModelBuilder:
                 server, options.database_names.web_role, password
             ).url
         if self._database_nodes:
-            return self._dsn("shop", password, f"{LOOPBACK_HOST}:{PRIMARY_PROXY_PORT}")
+            return self._format_shop_dsn(
+                "shop", password, f"{LOOPBACK_HOST}:{DATABASE_PROXY_PORT}"
+            )
         host = LOOPBACK_HOST if self._topology.is_single_machine else "database"
-        return self._dsn("shop", password, f"{host}:{POSTGRES_PORT}")
+        return self._format_shop_dsn("shop", password, f"{host}:{POSTGRES_PORT}")
 
-    def _dsn(self, role: str, password: str, host_port: str) -> str:
+    def _format_shop_dsn(self, role: str, password: str, host_port: str) -> str:
         return (
             f"postgresql://{role}:{quote(password, safe='')}"
             f"@{host_port}/{SHOP_DATABASE_NAME}"
         )
 
-    def _cluster_config(self) -> ClusterConfig:
-        own_etcd = tuple(f"{name}:{ETCD_CLIENT_PORT}" for name in ETCD_MEMBERS)
-        return ClusterConfig(
+    def _cluster_config(self) -> PatroniClusterConfig:
+        bundled_etcd = tuple(f"{name}:{ETCD_CLIENT_PORT}" for name in ETCD_MEMBER_NAMES)
+        return PatroniClusterConfig(
             self._database_nodes,
             self._secrets.rung,
-            self._topology.database,
-            own_etcd if self._options.includes_etcd else self._options.etcd_hosts,
+            self._topology.database_sizing,
+            bundled_etcd if self._options.includes_etcd else self._options.etcd_hosts,
             self._secrets.raft,
             allowed_client_cidr="all",
             web_region_count=len(self._topology.web_regions),
@@ -960,12 +1001,12 @@ class _DeploymentModelBuilder:
             "folder": STATE_DIR,
             "listen": WILDCARD_HOST,
             "port": POSTGRES_PORT,
-            "size": asdict(self._topology.database),
-            "passwords": self._passwords,
+            "size": asdict(self._topology.database_sizing),
+            "passwords": self._database_password_by_role,
         }
 
     @property
-    def _passwords(self) -> dict[str, str]:
+    def _database_password_by_role(self) -> dict[str, str]:
         db_secrets = self._secrets.rung
         return {
             role: getattr(db_secrets, role) for role in ("superuser", "shop", "auditor")
@@ -979,27 +1020,27 @@ class _DeploymentModelBuilder:
                 f"{'server' if self._topology.is_single_machine else 'database'}"
                 f":{POSTGRES_PORT}"
             ]
-            rest = "?target_session_attrs=read-write" if self._database_nodes else ""
+            query = "?target_session_attrs=read-write" if self._database_nodes else ""
             login = f"{SUPERUSER}:{self._secrets.rung.superuser}"
-            dsn = f"postgresql://{login}@{','.join(db_hosts)}/postgres{rest}"
+            dsn = f"postgresql://{login}@{','.join(db_hosts)}/postgres{query}"
         settings: dict[str, object] = {
             "dsn": dsn,
             "name": self._options.database_names.database,
-            "passwords": self._passwords,
+            "passwords": self._database_password_by_role,
         }
         if self._database_nodes:
             settings["patroni"] = {
                 "nodes": [(node.host, node.rest_port) for node in self._database_nodes],
                 "token": self._secrets.rung.admin_token,
-                "settings": cluster_settings(self._cluster_config()),
+                "settings": patroni_dynamic_config(self._cluster_config()),
             }
         text = json.dumps(settings, indent=2)
         container = Container(
             "setup",
-            (*HELPER_COMMAND, f"{CONFIG_DIR}/setup.json"),
+            (*CONTAINER_HELPER_COMMAND, f"{CONFIG_DIR}/setup.json"),
             files=(ConfigFile("setup.json", text, secret=True),),
             # Stop this container with SIGINT. A container's PID 1 ignores signals that
             # have no handler, and Python installs a handler only for SIGINT.
             stop_signal=SIGINT,
         )
-        return DeploymentUnit("setup", "setup", (container,), once=True)
+        return DeploymentUnit("setup", "setup", (container,), is_one_shot_job=True)

@@ -25,7 +25,10 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from chandlery.central_baseline.addresses import PROBE_TIMEOUT_S, http_status
+from chandlery.central_baseline.addresses import (
+    HEALTH_PROBE_TIMEOUT_S,
+    fetch_http_status,
+)
 from chandlery.common.documents import UnreadableInputError, read_json
 
 if TYPE_CHECKING:
@@ -46,23 +49,25 @@ def main(path: Path) -> int:
         sys.exit(f"database: {error}")
     except (LookupError, TypeError) as error:
         sys.exit(f"database: {path} has missing or invalid settings: {error}")
-    argv = [*command.account.command_prefix, *command.argv]
+    argv = [*command.os_account.switch_user_argv, *command.argv]
     os.execvpe(argv[0], argv, {**os.environ, **command.env})
 
 
 def load_postgres_server(path: Path) -> "PostgresServer":
     """Build the PostgreSQL server that a settings file describes."""
     from chandlery.central_baseline.config import DatabasePasswords
-    from chandlery.central_baseline.rungs import DatabaseSize
+    from chandlery.central_baseline.rungs import DatabaseServerSizing
     from chandlery.central_baseline.servers.postgres import (
-        PostgresLocation,
+        PostgresInstanceConfig,
         PostgresServer,
     )
 
     config, log = read_json(path), Path("/dev/stdout")
     folder, host, port = Path(config["folder"]), config["listen"], config["port"]
-    location = PostgresLocation(folder, log, host, port, allowed_client_cidr="all")
-    size = DatabaseSize(**config["size"])
+    location = PostgresInstanceConfig(
+        folder, log, host, port, allowed_client_cidr="all"
+    )
+    size = DatabaseServerSizing(**config["size"])
     return PostgresServer(location, DatabasePasswords(**config["passwords"]), size)
 
 
@@ -71,7 +76,7 @@ async def prepare_data_directory(server: "PostgresServer") -> "Command":
     from chandlery.common.processes.children import ProcessManager
 
     with ProcessManager() as processes:
-        await server.prepare(processes.run)
+        await server.prepare(processes.run_to_completion)
     return server.command()
 
 
@@ -82,30 +87,32 @@ def create_database(known: dict[str, Any]) -> int:
     """
     from chandlery.central_baseline.addresses import parse_database_names
     from chandlery.central_baseline.composition.databases import (
-        install_when_primary_ready,
+        install_shop_when_primary_ready,
     )
     from chandlery.central_baseline.config import DatabasePasswords
-    from chandlery.central_baseline.db.database import STATEMENT_FAILURES
+    from chandlery.central_baseline.db.database import STATEMENT_ERROR_TYPES
     from chandlery.central_baseline.errors import CentralError
     from chandlery.common.redaction import format_redacted_error
 
     dsn, passwords = known["dsn"], DatabasePasswords(**known["passwords"])
     try:
         names = parse_database_names(known.get("name"), dsn)
-        applied = asyncio.run(install_when_primary_ready(dsn, passwords, names=names))
+        applied_count = asyncio.run(
+            install_shop_when_primary_ready(dsn, passwords, names=names)
+        )
         if "patroni" in known:
-            update_cluster_settings(**known["patroni"])
+            update_patroni_settings(**known["patroni"])
     except CentralError as error:
         print(f"setup: {error}", file=sys.stderr)
         return error.exit_code
-    except STATEMENT_FAILURES as error:
+    except STATEMENT_ERROR_TYPES as error:
         print(f"setup: {format_redacted_error(error)}", file=sys.stderr)
         return 1
-    print(f"the shop's database is ready ({applied} migrations applied)")
+    print(f"the shop's database is ready ({applied_count} migrations applied)")
     return 0
 
 
-def update_cluster_settings(
+def update_patroni_settings(
     nodes: list[tuple[str, int]], token: str, settings: dict[str, Any]
 ) -> None:
     """Store Patroni's settings through the first node that responds. Raises OSError."""
@@ -123,13 +130,13 @@ def update_cluster_settings(
 def run_health_check(kind: str, host: str, port: int, subject: str = "") -> bool:
     """Run one health check, and return True if it succeeds."""
     if kind == "http":
-        return asyncio.run(http_status(host, port, subject)) == 200
+        return asyncio.run(fetch_http_status(host, port, subject)) == 200
     if kind == "dns":
-        from chandlery.common.dns import resolve
+        from chandlery.common.dns import resolve_ipv4_addresses
 
-        return asyncio.run(resolve(subject, [(host, port)])) is not None
+        return asyncio.run(resolve_ipv4_addresses(subject, [(host, port)])) is not None
     try:
-        socket.create_connection((host, port), PROBE_TIMEOUT_S).close()
+        socket.create_connection((host, port), HEALTH_PROBE_TIMEOUT_S).close()
     except OSError:
         return False
     return True
@@ -138,5 +145,11 @@ def run_health_check(kind: str, host: str, port: int, subject: str = "") -> bool
 if __name__ == "__main__":
     if len(sys.argv) == 2:
         sys.exit(main(Path(sys.argv[1])))
-    kind, host, port, *extra_arguments = sys.argv[1:]
-    sys.exit(0 if run_health_check(kind, host, int(port), *extra_arguments) else 1)
+    probe_kind, probe_host, probe_port, *extra_probe_arguments = sys.argv[1:]
+    sys.exit(
+        0
+        if run_health_check(
+            probe_kind, probe_host, int(probe_port), *extra_probe_arguments
+        )
+        else 1
+    )

@@ -5,7 +5,7 @@ same versions. HAProxy and nginx come from Debian. PostgreSQL and Valkey come fr
 wheels, because Debian 12 has no Valkey, and its PostgreSQL 15 cannot open the volumes
 of existing shops.
 
-`python -m chandlery.central_baseline.manifests.image_tag PROGRAMS FOLDERS` runs during
+`python -m chandlery.central_baseline.manifests.image PROGRAMS FOLDERS` runs during
 the image build and links the server programs into PATH. Without arguments, it prints
 the licences of the installed packages in the table format of docs/licences.md.
 """
@@ -85,7 +85,7 @@ SPDX_ID_BY_LICENCE = {
 """Maps licence names found in package metadata to SPDX identifiers."""
 
 
-def licence_of(package: str) -> str:
+def licence_of_package(package: str) -> str:
     """Return an installed package's licence. Raises PackageNotFoundError."""
     metadata = distribution(package).metadata
     licence_name = (
@@ -94,9 +94,9 @@ def licence_of(package: str) -> str:
     # Fall back to the package's classifiers if the licence field is empty or contains
     # the full licence text instead of a name.
     if not licence_name or "\n" in licence_name:
-        classes = [c.split(" :: ") for c in metadata.get_all("Classifier") or ()]
+        classifiers = [c.split(" :: ") for c in metadata.get_all("Classifier") or ()]
         licence_name = " or ".join(
-            found[-1] for found in classes if found[0] == "License"
+            parts[-1] for parts in classifiers if parts[0] == "License"
         )
     return SPDX_ID_BY_LICENCE.get(licence_name, licence_name or "not named")
 
@@ -126,7 +126,7 @@ if __name__ == "__main__":
         print(
             "\n".join(
                 licence_table_rows(
-                    {name: licence_of(name) for name in installed_packages()}
+                    {name: licence_of_package(name) for name in installed_packages()}
                 )
             )
         )

@@ -28,8 +28,8 @@ from chandlery.common.endpoints import format_host_port
 from chandlery.common.processes.descriptor import write_deployment_descriptor
 
 FIRST_ADMIN_PORT = 18_081
-FIRST_FORWARDED_PORT = 18_001
-HostPortLookup = Callable[[DeploymentUnit, ContainerPort], int]
+FIRST_KUBECTL_FORWARDED_PORT = 18_001
+PublishedHostPortLookup = Callable[[DeploymentUnit, ContainerPort], int]
 
 
 def admin_ports(blueprint: DeploymentModel) -> dict[str, int]:
@@ -44,8 +44,10 @@ def customer_facing_units(blueprint: DeploymentModel) -> list[DeploymentUnit]:
     return [unit for unit in public if unit.role == "edge"] or public
 
 
-def compose_urls(
-    blueprint: DeploymentModel, hosts: tuple[str, ...], published: HostPortLookup
+def shop_urls_for_compose(
+    blueprint: DeploymentModel,
+    hosts: tuple[str, ...],
+    published: PublishedHostPortLookup,
 ) -> dict[str, str]:
     """Return the URL of each entrance on the machine that runs the Compose file."""
     if len(hosts) > 1:
@@ -58,7 +60,7 @@ def compose_urls(
     }
 
 
-def kubernetes_urls(
+def shop_urls_for_kubernetes(
     blueprint: DeploymentModel, hosts: tuple[str, ...]
 ) -> dict[str, str]:
     """Return the URL of each entrance in Kubernetes. An entrance without a known
@@ -69,14 +71,14 @@ def kubernetes_urls(
         names = ", ".join(f"{unit.name}-public" for unit in units)
         raise UsageError(f"--host: give one address for each of the services {names}")
     urls = {}
-    for number, unit in enumerate(units):
-        host = hosts[number] if hosts else unit.address
-        port = PUBLIC_WEB_PORT if host else FIRST_FORWARDED_PORT + number
+    for index, unit in enumerate(units):
+        host = hosts[index] if hosts else unit.fixed_ip
+        port = PUBLIC_WEB_PORT if host else FIRST_KUBECTL_FORWARDED_PORT + index
         urls[unit.name] = f"http://{format_host_port(host or LOOPBACK_HOST, port)}"
     return urls
 
 
-def write_descriptor_files(
+def write_benchmark_target_files(
     folder: Path,
     blueprint: DeploymentModel,
     urls: dict[str, str],
@@ -90,7 +92,7 @@ def write_descriptor_files(
     write_deployment_descriptor(
         folder,
         "central",
-        blueprint.rung,
+        blueprint.topology_name,
         protocol="http",
         urls=urls.items(),
         components=[
@@ -98,7 +100,7 @@ def write_descriptor_files(
             for unit in blueprint.units
             if unit.role not in ("setup", "etcd")
         ],
-        durability=blueprint.durability_text,
+        durability=blueprint.durability_description,
         software={"chandlery": version("chandlery")},
         control=None,
     )
@@ -111,13 +113,15 @@ def benchmark_instructions(
     """Return the instructions for benchmarking the deployment."""
     lines = ["To benchmark this deployment:"]
     if form == "kubernetes":
-        forward = f"  kubectl -n chandlery-{options.rung.name} port-forward service/"
-        app = "server" if options.rung.is_single_machine else "app1"
+        forward = (
+            f"  kubectl -n chandlery-{options.topology.name} port-forward service/"
+        )
+        app = "server" if options.topology.is_single_machine else "app1"
         lines.append(f"{forward}{app} {FIRST_ADMIN_PORT}:{ADMIN_PORT} &")
         for endpoint in read_json(descriptor)["endpoints"]:
             if (port := urlsplit(endpoint["url"]).port) != PUBLIC_WEB_PORT:
                 lines.append(f"{forward}{endpoint['component']} {port}:{WEB_PORT} &")
-    elif not options.benchmark_hosts:
+    elif not options.benchmark_target_hosts:
         lines.append("  write it with --host HOST, which publishes its admin port")
     target = quote(f"central={descriptor}")
     return "\n".join([*lines, f"  chandlery compare --target {target}"])

@@ -16,7 +16,7 @@ from jinja2 import Environment, FileSystemLoader, StrictUndefined
 
 from chandlery.central_baseline.composition.web_tier import public_delivery_key
 from chandlery.central_baseline.config import DeploymentSecrets, read_json_object
-from chandlery.central_baseline.errors import RefusedError, UsageError
+from chandlery.central_baseline.errors import UnsafeOperationError, UsageError
 from chandlery.central_baseline.manifests.blueprint import (
     ADMIN_PORT,
     COMPOSE_SUBNET_PREFIX,
@@ -35,8 +35,8 @@ from chandlery.central_baseline.manifests.blueprint import (
     ManifestOptions,
     ManifestSecrets,
     build_deployment_model,
-    compose_addresses,
-    reject_unused_options,
+    docker_compose_ip_by_region,
+    reject_inapplicable_options,
 )
 from chandlery.central_baseline.manifests.image import (
     CONTAINER_UID,
@@ -45,21 +45,27 @@ from chandlery.central_baseline.manifests.image import (
 )
 from chandlery.central_baseline.manifests.target import (
     admin_ports,
-    compose_urls,
-    kubernetes_urls,
-    write_descriptor_files,
+    shop_urls_for_compose,
+    shop_urls_for_kubernetes,
+    write_benchmark_target_files,
 )
-from chandlery.common.documents import write_file, write_json
+from chandlery.common.documents import write_file_atomically, write_json
 
-ADDRESS_HOLDER_CONTAINER = Container(
+NETWORK_NAMESPACE_CONTAINER = Container(
     "address", ("sleep", "infinity"), memory_mb=16, grace_s=1
 )
-IDLE_CONTAINER = Container("done", ("sleep", "infinity"), memory_mb=16, grace_s=1)
+SLEEP_FOREVER_CONTAINER = Container(
+    "done", ("sleep", "infinity"), memory_mb=16, grace_s=1
+)
 # Port offset that avoids conflicts when several containers publish the same port on one
 # host. The first container keeps the port number, and the others get higher numbers
 # based on this offset.
-SHARED_PORT_OFFSET = 8000
-LOOPBACK_IPS = {LOOPBACK_HOST: LOOPBACK_HOST, "localhost": LOOPBACK_HOST, "::1": "::1"}
+FALLBACK_HOST_PORT_OFFSET = 8000
+LOOPBACK_IP_BY_HOST = {
+    LOOPBACK_HOST: LOOPBACK_HOST,
+    "localhost": LOOPBACK_HOST,
+    "::1": "::1",
+}
 NETWORKS_BY_ROLE = {
     "setup": ("data",),
     "database": ("data",),
@@ -86,8 +92,8 @@ JINJA_ENVIRONMENT.globals |= {
     "ADDRESSES": COMPOSE_SUBNET_PREFIX,
     "ADMIN": ADMIN_PORT,
     "FILES": CONFIG_DIR,
-    "HOLDER": ADDRESS_HOLDER_CONTAINER,
-    "IDLE": IDLE_CONTAINER,
+    "HOLDER": NETWORK_NAMESPACE_CONTAINER,
+    "IDLE": SLEEP_FOREVER_CONTAINER,
     "IS_PRIMARY": HealthProbe("http", PATRONI_API_PORT, "/primary"),
     "SCRATCH": SCRATCH_DIR,
     "STATE": STATE_DIR,
@@ -124,44 +130,50 @@ def write_manifests(options: ManifestOptions, form: str, folder: Path) -> list[P
     """Write the manifests, and return the paths of the main files. The last one is the
     descriptor for the benchmark.
     """
-    reject_unused_options(options)
+    reject_inapplicable_options(options)
     options = replace(
-        _with_region_addresses(options, form), has_dynamic_ips=form == "compose"
+        _resolve_region_ip_options(options, form), has_dynamic_ips=form == "compose"
     )
     folder.mkdir(parents=True, exist_ok=True)
     secrets = _load_or_create_secrets(folder)
-    blueprint = build_deployment_model(options, secrets, public_delivery_key(folder))
-    _write_with_mode(folder / ".gitignore", GITIGNORE_TEXT)
+    model = build_deployment_model(options, secrets, public_delivery_key(folder))
+    _write_file_ignoring_umask(folder / ".gitignore", GITIGNORE_TEXT)
     if form == "compose":
-        published = ComposeNetworks(blueprint).published
-        urls = compose_urls(blueprint, options.benchmark_hosts, published)
-        admin_host = blueprint.admin_host or LOOPBACK_HOST
+        host_port_of = ComposeNetworks(model).published_host_port
+        urls = shop_urls_for_compose(
+            model, options.benchmark_target_hosts, host_port_of
+        )
+        admin_host = model.admin_host or LOOPBACK_HOST
     else:
         urls, admin_host = (
-            kubernetes_urls(blueprint, options.benchmark_hosts),
+            shop_urls_for_kubernetes(model, options.benchmark_target_hosts),
             LOOPBACK_HOST,
         )
-    target = write_descriptor_files(
-        folder, blueprint, urls, admin_host, secrets.rung.admin_token
+    descriptor = write_benchmark_target_files(
+        folder, model, urls, admin_host, secrets.rung.admin_token
     )
-    _write_with_mode(
+    _write_file_ignoring_umask(
         folder / "Dockerfile",
         dockerfile() + ETCD_DOCKERFILE_LAYER * options.includes_etcd,
     )
     if form == "compose":
-        return [folder / "Dockerfile", _write_compose(blueprint, folder), target]
-    _write_with_mode(
-        folder / "kubernetes.yaml", render_template("kubernetes", blueprint)
+        return [
+            folder / "Dockerfile",
+            _write_docker_compose_files(model, folder),
+            descriptor,
+        ]
+    _write_file_ignoring_umask(
+        folder / "kubernetes.yaml", render_template("kubernetes", model)
     )
-    _write_with_mode(
-        folder / "secrets.yaml", render_template("secrets", blueprint), 0o600
+    _write_file_ignoring_umask(
+        folder / "secrets.yaml", render_template("secrets", model), 0o600
     )
-    if blueprint.cluster_members:
-        _write_with_mode(
-            folder / "upgrade.sh", render_template("upgrade", blueprint, "sh"), 0o755
+    if model.cluster_members:
+        _write_file_ignoring_umask(
+            folder / "upgrade.sh", render_template("upgrade", model, "sh"), 0o755
         )
     names = ("Dockerfile", "kubernetes.yaml", "secrets.yaml")
-    return [*(folder / name for name in names), target]
+    return [*(folder / name for name in names), descriptor]
 
 
 def render_template(
@@ -170,7 +182,7 @@ def render_template(
     """Render one of the Jinja templates in this directory."""
     return JINJA_ENVIRONMENT.get_template(f"{template}.{suffix}.j2").render(
         blueprint=blueprint,
-        name=f"chandlery-{blueprint.rung}",
+        name=f"chandlery-{blueprint.topology_name}",
         units=blueprint.units,
         net=ComposeNetworks(blueprint),
         image=image_tag(),
@@ -199,18 +211,20 @@ class ComposeNetworks:
         self.has_fixed_addresses = any(map(self.has_fixed_address, self._units))
         self.admin_ports = admin_ports(blueprint) if blueprint.admin_host else {}
         # The address to which Docker binds the admin ports; None means every address.
-        self.admin_ip = LOOPBACK_IPS.get(blueprint.admin_host or "")
+        self.admin_ip = LOOPBACK_IP_BY_HOST.get(blueprint.admin_host or "")
 
-    def all(self) -> list[str]:
-        return sorted({name for unit in self._units for name in self.of(unit)})
+    def all_network_names(self) -> list[str]:
+        return sorted(
+            {name for unit in self._units for name in self.networks_of_unit(unit)}
+        )
 
-    def of(self, unit: DeploymentUnit) -> list[str]:
+    def networks_of_unit(self, unit: DeploymentUnit) -> list[str]:
         names = list(NETWORKS_BY_ROLE[unit.role])
         if unit.is_public and "public" not in names:
             names.insert(0, "public")
         if unit.role == "database" and any(u.role == "etcd" for u in self._units):
             names.append("lease")
-        if unit.name in self._model.outside:
+        if unit.name in self._model.egress_ports_by_unit:
             names.append("outside")
         # Docker publishes no port of a container that is only in internal networks.
         if unit.name in self.admin_ports and not unit.is_public:
@@ -222,21 +236,21 @@ class ComposeNetworks:
         """Return True if this group of containers has a fixed IP address in the local
         Docker Compose network.
         """
-        return unit.address is not None and unit.address.startswith(
+        return unit.fixed_ip is not None and unit.fixed_ip.startswith(
             COMPOSE_SUBNET_PREFIX
         )
 
-    def published(self, unit: DeploymentUnit, port: ContainerPort) -> int:
+    def published_host_port(self, unit: DeploymentUnit, port: ContainerPort) -> int:
         """Return the host port to which Docker maps a container's public port.
 
         If several containers want the same host port, the first container gets that
         port and the others get higher port numbers.
         """
-        assert port.public is not None
+        assert port.public_number is not None
         names = [
             other.name
             for other in sorted(self._units, key=lambda unit: unit.role != "balancer")
-            if any(p.public == port.public for p in other.ports)
+            if any(p.public_number == port.public_number for p in other.ports)
         ]
         unit_index = names.index(unit.name)
         # If all containers run on one machine, do not publish the DNS server on port
@@ -244,57 +258,63 @@ class ComposeNetworks:
         # would contain local addresses, which external clients cannot reach.
         is_taken = unit.role == "dns" and self.has_fixed_addresses
         return (
-            SHARED_PORT_OFFSET + port.public + unit_index
+            FALLBACK_HOST_PORT_OFFSET + port.public_number + unit_index
             if unit_index or is_taken
-            else port.public
+            else port.public_number
         )
 
-    def needs(self, unit: DeploymentUnit, container: Container) -> dict[str, str]:
+    def service_dependencies(
+        self, unit: DeploymentUnit, container: Container
+    ) -> dict[str, str]:
         """Return a container's `depends_on` services, each with its condition."""
         dependencies = {}
         if len(unit.containers) > 1:
             dependencies[unit.name] = "service_started"
         if unit.role == "setup":
-            targets = {rule.target for rule in self._model.targets_of(unit.name)}
+            targets = {rule.target for rule in self._model.egress_rules_of(unit.name)}
             dependencies |= dict.fromkeys(sorted(targets), "service_started")
         if unit.role in {"web", "server"} and container.name.startswith("web"):
             dependencies["setup"] = "service_completed_successfully"
         return dependencies
 
 
-def _write_compose(blueprint: DeploymentModel, folder: Path) -> Path:
-    for unit in blueprint.units:
+def _write_docker_compose_files(model: DeploymentModel, folder: Path) -> Path:
+    for unit in model.units:
         for container in unit.containers:
             for file in container.files:
                 path = folder / config_file_path(unit, container, file)
                 path.parent.mkdir(parents=True, exist_ok=True)
-                _write_with_mode(path, file.text)
+                _write_file_ignoring_umask(path, file.text)
     # The secret files must be world-readable, because the containers run as another
     # user. Protect them by restricting access to their directory instead.
     (folder / "secrets").chmod(0o700)
-    _write_with_mode(folder / "compose.yaml", render_template("compose", blueprint))
-    name = f"chandlery-{blueprint.rung}.service"
+    _write_file_ignoring_umask(
+        folder / "compose.yaml", render_template("compose", model)
+    )
+    name = f"chandlery-{model.topology_name}.service"
     escaped_dir = str(folder.resolve()).replace("%", "%%")
     text = SYSTEMD_UNIT_TEMPLATE.format(
-        folder=escaped_dir, name=name, rung=blueprint.rung
+        folder=escaped_dir, name=name, rung=model.topology_name
     )
-    _write_with_mode(folder / name, text)
+    _write_file_ignoring_umask(folder / name, text)
     return folder / "compose.yaml"
 
 
-def _with_region_addresses(options: ManifestOptions, form: str) -> ManifestOptions:
-    if not options.rung.dns_regions:
+def _resolve_region_ip_options(
+    options: ManifestOptions, platform: str
+) -> ManifestOptions:
+    if not options.topology.dns_regions:
         return options
-    needed = set(compose_addresses(options))
-    unknown = sorted(set(options.public_ip_by_region) - needed)
+    regions = set(docker_compose_ip_by_region(options))
+    unknown = sorted(set(options.public_ip_by_region) - regions)
     if unknown:
         raise UsageError(
-            f"--address accepts {', '.join(sorted(needed))}, not {unknown[0]}"
+            f"--address accepts {', '.join(sorted(regions))}, not {unknown[0]}"
         )
-    if set(options.public_ip_by_region) == needed:
+    if set(options.public_ip_by_region) == regions:
         return options
-    if options.public_ip_by_region or form != "compose":
-        missing = ", ".join(sorted(needed - set(options.public_ip_by_region)))
+    if options.public_ip_by_region or platform != "compose":
+        missing = ", ".join(sorted(regions - set(options.public_ip_by_region)))
         raise UsageError(
             f"the name servers need public addresses for {missing} (--address "
             "eu=203.0.113.7 ...)"
@@ -302,7 +322,9 @@ def _with_region_addresses(options: ManifestOptions, form: str) -> ManifestOptio
     # No `--address` option was given, so assume that all containers run on one machine.
     # Use their fixed IP addresses in the Docker Compose network.
     return replace(
-        options, public_ip_by_region=compose_addresses(options), edge_port=WEB_PORT
+        options,
+        public_ip_by_region=docker_compose_ip_by_region(options),
+        edge_port=WEB_PORT,
     )
 
 
@@ -310,20 +332,20 @@ def _load_or_create_secrets(folder: Path) -> ManifestSecrets:
     path = folder / SECRETS_FILE
     if not path.exists():
         if any(folder.iterdir()):
-            raise RefusedError(
+            raise UnsafeOperationError(
                 f"{folder} is not empty and holds no manifests; choose another --out"
             )
-        generated = ManifestSecrets.generate()
-        write_json(path, asdict(generated))
-        return generated
-    stored = read_json_object(path)
+        secrets = ManifestSecrets.generate()
+        write_json(path, asdict(secrets))
+        return secrets
+    document = read_json_object(path)
     return ManifestSecrets(
-        DeploymentSecrets(**stored["rung"]), stored["raft"], stored["cache"]
+        DeploymentSecrets(**document["rung"]), document["raft"], document["cache"]
     )
 
 
-def _write_with_mode(path: Path, text: str, mode: int = 0o644) -> None:
-    write_file(path, text, mode)
+def _write_file_ignoring_umask(path: Path, text: str, mode: int = 0o644) -> None:
+    write_file_atomically(path, text, mode)
     # Set the mode regardless of the umask. The containers run as another user and must
     # be able to read their files.
     path.chmod(mode)

@@ -33,12 +33,12 @@ from functools import cache
 from pathlib import Path
 
 from chandlery.central_baseline.errors import UsageError
-from chandlery.common.documents import write_file
+from chandlery.common.documents import write_file_atomically
 from chandlery.common.install_info import extras_install_hint
 from chandlery.common.processes.children import Command, SystemAccount
 from chandlery.common.processes.component import CommandRunner
 
-VERSION_TIMEOUT_S = 10
+VERSION_COMMAND_TIMEOUT_S = 10
 
 
 @dataclass(frozen=True)
@@ -110,25 +110,25 @@ def find_executable(program: ServerProgram, data: Iterable[Path] = ()) -> Path:
     major version as any existing data. If no executable is suitable, the UsageError
     explains why each candidate was rejected.
     """
-    major = _data_major_version(data)
+    major = _data_dir_postgres_major_version(data)
     if configured_path := os.environ.get(program.path_env_var):
         path = _path_from_env_var(program, configured_path)
-        if reason := _unsuitability_reason(program, path, major):
+        if reason := _why_executable_is_unsuitable(program, path, major):
             raise UsageError(
                 f"{reason}; set {program.path_env_var} to another, or unset it"
             )
         return path
     reasons = []
-    for path in _candidate_paths(program):
-        if not (reason := _unsuitability_reason(program, path, major)):
+    for path in _candidate_executable_paths(program):
+        if not (reason := _why_executable_is_unsuitable(program, path, major)):
             return path
         reasons.append(reason)
-    rejected = f" ({'; '.join(reasons)})" if reasons else ""
+    details = f" ({'; '.join(reasons)})" if reasons else ""
     has_wheel = _path_in_wheel(program) is not None
-    install = "" if has_wheel else f", or {extras_install_hint('central')}"
+    install_hint = "" if has_wheel else f", or {extras_install_hint('central')}"
     raise UsageError(
-        f"no suitable {program.name} was found{rejected}: put one on PATH, set "
-        f"{program.path_env_var}{install}"
+        f"no suitable {program.name} was found{details}: put one on PATH, set "
+        f"{program.path_env_var}{install_hint}"
     )
 
 
@@ -153,34 +153,36 @@ def postgres_data_folders(shop: Path) -> list[Path]:
 
 
 @cache
-def version_of(path: Path) -> str:
+def read_executable_version(path: Path) -> str:
     """Run a program to get its version, such as '18.6'. Raises UsageError."""
     flag = "-v" if path.name in {"haproxy", "nginx"} else "--version"
     try:
-        answer = subprocess.run(
+        result = subprocess.run(
             [path, flag],
             capture_output=True,
             text=True,
-            timeout=VERSION_TIMEOUT_S,
+            timeout=VERSION_COMMAND_TIMEOUT_S,
             check=False,
         )
     except OSError as error:
         raise UsageError(f"{path} cannot be run: {error.strerror}") from error
     except subprocess.TimeoutExpired:
         raise UsageError(f"{path} {flag} did not report a version in time") from None
-    output = answer.stdout + answer.stderr
+    output = result.stdout + result.stderr
     match = re.search(r"\d+(\.\d+)+", output) or re.search(r"\d+", output)
-    if answer.returncode != 0 or match is None:
+    if result.returncode != 0 or match is None:
         raise UsageError(
             f"{path} {flag} did not report a version: {output.strip()[:200]}"
         )
     return match.group(0)
 
 
-def _unsuitability_reason(program: ServerProgram, path: Path, major: int | None) -> str:
+def _why_executable_is_unsuitable(
+    program: ServerProgram, path: Path, major: int | None
+) -> str:
     """Return why the program at `path` is unsuitable, or "" if it is suitable."""
     try:
-        version = version_of(path)
+        version = read_executable_version(path)
     except UsageError as error:
         return str(error)
     numbers = tuple(map(int, version.split(".")))
@@ -197,11 +199,11 @@ def _unsuitability_reason(program: ServerProgram, path: Path, major: int | None)
     return ""
 
 
-def _data_major_version(data: Iterable[Path]) -> int | None:
+def _data_dir_postgres_major_version(data_dirs: Iterable[Path]) -> int | None:
     """Return the PostgreSQL major version that created the given data directories, or
     None if none of them is initialized yet.
     """
-    for folder in data:
+    for folder in data_dirs:
         file = folder / "PG_VERSION"
         try:
             text = file.read_text().strip()
@@ -222,7 +224,7 @@ def _companion_tool_path(path: Path, tool: str) -> Path:
     return path.resolve().parent / tool
 
 
-def _candidate_paths(program: ServerProgram) -> Iterator[Path]:
+def _candidate_executable_paths(program: ServerProgram) -> Iterator[Path]:
     """Yield the possible locations of a server executable: first the matches on PATH,
     and then the copy bundled in a Python package.
     """
@@ -231,8 +233,8 @@ def _candidate_paths(program: ServerProgram) -> Iterator[Path]:
     folders = filter(os.path.isabs, os.get_exec_path())
     paths = (shutil.which(program.name, path=folder) for folder in folders)
     yield from {Path(path).resolve(): Path(path) for path in paths if path}.values()
-    if (in_wheel := _path_in_wheel(program)) is not None:
-        yield in_wheel
+    if (wheel_path := _path_in_wheel(program)) is not None:
+        yield wheel_path
 
 
 def _path_from_env_var(program: ServerProgram, configured_path: str) -> Path:
@@ -257,7 +259,7 @@ def _path_in_wheel(program: ServerProgram) -> Path | None:
 
 
 NOBODY_UID = 65534
-PROBE_TIMEOUT_S = 10
+PERMISSION_PROBE_TIMEOUT_S = 10
 
 
 @cache
@@ -270,9 +272,9 @@ def find_non_root_account(program: Path) -> SystemAccount:
         return SystemAccount()
     for candidate in (
         _user_namespace_account(),
-        SystemAccount(user=NOBODY_UID, gid=NOBODY_UID),
+        SystemAccount(uid=NOBODY_UID, gid=NOBODY_UID),
     ):
-        if candidate is not None and _can_run(candidate, program):
+        if candidate is not None and _can_account_run_program(candidate, program):
             return candidate
     raise UsageError(
         f"root cannot start {program.name} safely here: user namespaces are forbidden "
@@ -286,24 +288,24 @@ def _user_namespace_account() -> SystemAccount | None:
     if unshare is None:
         return None
     ids = (f"--map-user={NOBODY_UID}", f"--map-group={NOBODY_UID}")
-    return SystemAccount(command_prefix=(unshare, "--user", *ids))
+    return SystemAccount(switch_user_argv=(unshare, "--user", *ids))
 
 
-def _can_run(account: SystemAccount, program: Path) -> bool:
+def _can_account_run_program(account: SystemAccount, program: Path) -> bool:
     try:
         probe = subprocess.run(
             [
-                *account.command_prefix,
+                *account.switch_user_argv,
                 "/bin/sh",
                 "-c",
                 'test -r "$0" -a -x "$0"',
                 program,
             ],
-            user=account.user,
+            user=account.uid,
             group=account.gid,
-            extra_groups=[] if account.user is not None else None,
+            extra_groups=[] if account.uid is not None else None,
             capture_output=True,
-            timeout=PROBE_TIMEOUT_S,
+            timeout=PERMISSION_PROBE_TIMEOUT_S,
             check=False,
             cwd="/",
         )
@@ -326,16 +328,16 @@ class ThirdPartyServer:
         """Locate the server's executable. For PostgreSQL, `data` lists the data
         directories whose version the executable must match.
         """
-        self.folder = folder
-        self.log = log
+        self.state_dir = folder
+        self.log_path = log
         self.address = address
         self.executable = find_executable(self.program, data)
-        self.account = find_non_root_account(self.executable)
+        self.os_account = find_non_root_account(self.executable)
 
     async def prepare(self, run: CommandRunner) -> None:
         """Write the configuration files, readable only by the server's user."""
-        self.folder.mkdir(parents=True, exist_ok=True)
-        self.account.take_ownership(self.folder)
+        self.state_dir.mkdir(parents=True, exist_ok=True)
+        self.os_account.take_ownership_of_path(self.state_dir)
         for name, text in self.config_files().items():
             self.write_config_file(name, text)
 
@@ -344,29 +346,29 @@ class ThirdPartyServer:
         return {}
 
     def write_config_file(self, name: str, text: str) -> Path:
-        path = self.folder / name
-        write_file(path, text)
-        self.account.take_ownership(path)
+        path = self.state_dir / name
+        write_file_atomically(path, text)
+        self.os_account.take_ownership_of_path(path)
         return path
 
-    def build_command(
-        self, *words: str, cores: frozenset[int] | None = None
-    ) -> Command:
+    def build_command(self, *args: str, cores: frozenset[int] | None = None) -> Command:
         """Return the command that runs the program with these arguments."""
-        argv = (str(self.executable), *words)
-        return Command(argv, account=self.account, log=self.log, cores=cores)
+        argv = (str(self.executable), *args)
+        return Command(
+            argv, os_account=self.os_account, log_path=self.log_path, cpu_affinity=cores
+        )
 
     async def after_ready(self) -> None:
         """Hook that runs once the server is ready. Subclasses may override it."""
 
 
-def survey_server_versions() -> dict[str, dict[str, str]]:
+def detect_server_versions() -> dict[str, dict[str, str]]:
     """Return the version of each server program, or the reason why it cannot run."""
     programs = {}
     for program in (POSTGRES, HAPROXY, VALKEY):
         try:
             find_non_root_account(path := find_executable(program))
-            programs[program.name] = {"version": version_of(path)}
+            programs[program.name] = {"version": read_executable_version(path)}
         except UsageError as error:
             programs[program.name] = {"problem": str(error)}
     return programs
@@ -374,4 +376,4 @@ def survey_server_versions() -> dict[str, dict[str, str]]:
 
 # The benchmark runs this module on each host of a cluster before it starts anything.
 if __name__ == "__main__":
-    print(json.dumps(survey_server_versions()))
+    print(json.dumps(detect_server_versions()))

@@ -17,10 +17,10 @@ import signal
 from dataclasses import dataclass
 from pathlib import Path
 
-from chandlery.central_baseline.addresses import EDGE_HEALTH_PATH, http_status
+from chandlery.central_baseline.addresses import EDGE_HEALTH_PATH, fetch_http_status
 from chandlery.central_baseline.servers.binaries import NGINX, VALKEY, ThirdPartyServer
 from chandlery.central_baseline.shop.catalogue_view import ReadThroughCache
-from chandlery.common.ports import LOOPBACK
+from chandlery.common.ports import LOOPBACK_HOST
 from chandlery.common.processes.children import Command
 
 # Seconds for which nginx keeps a cached file that nobody requests. This must be at
@@ -29,7 +29,7 @@ CACHE_RETENTION_S = 86400
 
 
 @dataclass(frozen=True)
-class EdgeLocation:
+class EdgeServerSettings:
     """The region, address and file paths of an nginx edge cache, and the address of the
     origin server behind it.
     """
@@ -38,8 +38,8 @@ class EdgeLocation:
     host: str
     port: int
     origin_address: str  # The origin's address has the form host:port.
-    folder: Path
-    log: Path
+    state_dir: Path
+    log_path: Path
 
 
 class EdgeServer(ThirdPartyServer):
@@ -49,34 +49,34 @@ class EdgeServer(ThirdPartyServer):
     program = NGINX
     stop_signal = signal.SIGQUIT  # SIGQUIT shuts nginx down gracefully.
 
-    def __init__(self, place: EdgeLocation) -> None:
-        super().__init__(place.folder, place.log, f"{place.host}:{place.port}")
-        self._location = place
+    def __init__(self, place: EdgeServerSettings) -> None:
+        super().__init__(place.state_dir, place.log_path, f"{place.host}:{place.port}")
+        self._settings = place
 
     def config_files(self) -> dict[str, str]:
         for name in ("cache", "temp"):
-            (self.folder / name).mkdir(exist_ok=True)
-            self.account.take_ownership(self.folder / name)
+            (self.state_dir / name).mkdir(exist_ok=True)
+            self.os_account.take_ownership_of_path(self.state_dir / name)
         return {
-            "nginx.conf": edge_config(self._location),
-            "static.conf": static_cache_config(self._location),
+            "nginx.conf": edge_config(self._settings),
+            "static.conf": static_cache_config(self._settings),
         }
 
     def command(self) -> Command:
-        config = str(self.folder / "nginx.conf")
+        config = str(self.state_dir / "nginx.conf")
         options = ("-c", config, "-e", "stderr", "-g", "daemon off;")
-        return self.build_command("-p", str(self.folder), *options)
+        return self.build_command("-p", str(self.state_dir), *options)
 
     async def is_ready(self) -> bool:
         return (
-            await http_status(
-                self._location.host, self._location.port, EDGE_HEALTH_PATH
+            await fetch_http_status(
+                self._settings.host, self._settings.port, EDGE_HEALTH_PATH
             )
             == 200
         )
 
 
-def edge_config(place: EdgeLocation) -> str:
+def edge_config(place: EdgeServerSettings) -> str:
     """Return the content of nginx.conf for an edge cache."""
     temp = "".join(
         f"    {kind}_temp_path temp/{kind};\n"
@@ -117,7 +117,7 @@ http {{
 """
 
 
-def static_cache_config(place: EdgeLocation) -> str:
+def static_cache_config(place: EdgeServerSettings) -> str:
     """Return the nginx directives for the `location` blocks that serve cached files.
 
     The directives repeat the `add_header` line for the X-Edge response header. The
@@ -158,10 +158,10 @@ class ValkeyServer(ThirdPartyServer):
         listen: tuple[str, int] | None = None,
         password: str = "",
     ) -> None:
-        self.socket = folder / "valkey.sock"
-        self._host, self._port = listen or (LOOPBACK, 0)
+        self.socket_path = folder / "valkey.sock"
+        self._host, self._port = listen or (LOOPBACK_HOST, 0)
         self._password = password
-        address = f"{self._host}:{self._port}" if listen else str(self.socket)
+        address = f"{self._host}:{self._port}" if listen else str(self.socket_path)
         self.client_address = f"valkey://:{password}@{address}" if listen else address
         super().__init__(folder, log, address)
 
@@ -173,18 +173,18 @@ class ValkeyServer(ThirdPartyServer):
         options = {
             "port": str(self._port),
             "bind": self._host,
-            "unixsocket": str(self.socket),
+            "unixsocket": str(self.socket_path),
             "unixsocketperm": "700",
             "maxmemory": VALKEY_MAX_MEMORY,
             "maxmemory-policy": "allkeys-lru",
             "save": "",
             "appendonly": "no",
-            "dir": str(self.folder),
+            "dir": str(self.state_dir),
         }
         option_args = (
-            word for name, value in options.items() for word in (f"--{name}", value)
+            arg for name, value in options.items() for arg in (f"--{name}", value)
         )
-        return self.build_command(str(self.folder / "valkey.conf"), *option_args)
+        return self.build_command(str(self.state_dir / "valkey.conf"), *option_args)
 
     async def is_ready(self) -> bool:
         cache = ReadThroughCache(self.client_address)

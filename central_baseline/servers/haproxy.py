@@ -29,15 +29,15 @@ from dataclasses import dataclass
 from pathlib import Path
 from shlex import quote
 
-from chandlery.central_baseline.addresses import EDGE_HEALTH_PATH, http_status
-from chandlery.central_baseline.errors import StartError
+from chandlery.central_baseline.addresses import EDGE_HEALTH_PATH, fetch_http_status
+from chandlery.central_baseline.errors import ProcessStartError
 from chandlery.central_baseline.servers.binaries import HAPROXY, ThirdPartyServer
-from chandlery.central_baseline.servers.patroni import NodeLocation
-from chandlery.common.ports import LOOPBACK
+from chandlery.central_baseline.servers.patroni import DatabaseNodeConfig
+from chandlery.common.ports import LOOPBACK_HOST
 from chandlery.common.processes.children import Command
 
-BACKEND_NAME = "app"
-MAX_CONNECTIONS = 4000
+APP_SERVER_BACKEND_NAME = "app"
+MAX_BALANCER_CONNECTIONS = 4000
 MAX_PROXY_CONNECTIONS = 1000
 MAX_THREADS = 64
 RESERVED_FILE_DESCRIPTORS = 200
@@ -49,13 +49,13 @@ MAX_QUEUED_READS = 128
 """Queue length at which the load balancer starts to reject reads."""
 MAX_QUEUED_REQUESTS = 512
 """Queue length at which the load balancer rejects all requests."""
-ADMIN_TIMEOUT_S = 2.0
-POLL_INTERVAL_S = 0.05
+ADMIN_SOCKET_TIMEOUT_S = 2.0
+SERVER_STATE_POLL_INTERVAL_S = 0.05
 DRAIN_TIMEOUT_S = 10.0
-JOIN_TIMEOUT_S = 15.0
+ENTER_ROTATION_TIMEOUT_S = 15.0
 
 
-class BalancerDown(StartError):
+class BalancerDown(ProcessStartError):
     """HAProxy does not respond on its admin socket."""
 
 
@@ -80,7 +80,9 @@ class HealthCheckTiming:
     connect_timeout_ms: int = 1000
 
     @classmethod
-    def for_detection_time(cls, seconds: float, parts: int) -> "HealthCheckTiming":
+    def from_failure_detection_time(
+        cls, seconds: float, parts: int
+    ) -> "HealthCheckTiming":
         """Return health check timings that detect an unresponsive server after the
         given number of seconds.
 
@@ -89,8 +91,8 @@ class HealthCheckTiming:
         server as down when client requests fail, so a shorter connect timeout would
         cause detection too early.
         """
-        part_ms = max(1, int(seconds * 1000 / parts))
-        return cls(part_ms, part_ms, part_ms, part_ms * parts)
+        interval_ms = max(1, int(seconds * 1000 / parts))
+        return cls(interval_ms, interval_ms, interval_ms, interval_ms * parts)
 
     @property
     def haproxy_options(self) -> str:
@@ -101,10 +103,10 @@ class HealthCheckTiming:
         )
 
 
-APP_HEALTH_CHECKS = HealthCheckTiming()
+APP_HEALTH_CHECK_TIMING = HealthCheckTiming()
 
 
-def server_options(checks: HealthCheckTiming) -> str:
+def haproxy_options_for_app_server(checks: HealthCheckTiming) -> str:
     """Return the options for an app server's `server` line in haproxy.cfg.
 
     With these options, HAProxy marks the server as down after failed health checks, and
@@ -117,7 +119,7 @@ def server_options(checks: HealthCheckTiming) -> str:
     )
 
 
-def _error_503_arguments(reason: str, message: str) -> str:
+def _format_503_response_config(reason: str, message: str) -> str:
     """Return the haproxy.cfg arguments that make HAProxy send a 503 response. The
     response body has the same JSON format as the shop's own errors.
     """
@@ -125,15 +127,15 @@ def _error_503_arguments(reason: str, message: str) -> str:
     return f"status 503 content-type application/json string '{body}' hdr Retry-After 1"
 
 
-OVERLOADED_RESPONSE = _error_503_arguments(
+OVERLOADED_RESPONSE = _format_503_response_config(
     "overloaded", "too many requests; this one had no effect"
 )
-UNAVAILABLE_RESPONSE = _error_503_arguments(
+UNAVAILABLE_RESPONSE = _format_503_response_config(
     "unavailable", "no app server answered in time; try again"
 )
 
 
-def _always_false(_: str) -> bool:
+def _is_never_backup_server(_: str) -> bool:
     return False
 
 
@@ -154,22 +156,22 @@ class BalancerSettings:
 
     host: str
     port: int
-    folder: Path
-    log: Path
-    health_checks: HealthCheckTiming = APP_HEALTH_CHECKS
+    state_dir: Path
+    log_path: Path
+    health_check_timing: HealthCheckTiming = APP_HEALTH_CHECK_TIMING
     # Given an app server's name, returns True if that server is in another region.
     # HAProxy uses such backup servers only when no server in its own region is healthy.
-    is_backup: Callable[[str], bool] = _always_false
-    threads: int = 0  # With 0, HAProxy runs one thread per core.
+    backup_server_predicate: Callable[[str], bool] = _is_never_backup_server
+    thread_count: int = 0  # With 0, HAProxy runs one thread per core.
     # The path of the health check, if the app servers run a user's service.
-    service_health_path: str | None = None
+    custom_app_health_path: str | None = None
 
     @property
-    def socket(self) -> Path:
+    def admin_socket_path(self) -> Path:
         # Keep the socket's file name short, because Unix socket paths are limited in
         # length. HAProxy temporarily appends a suffix to the path, which leaves at most
         # 97 bytes.
-        return self.folder / "ha.sock"
+        return self.state_dir / "ha.sock"
 
 
 class BalancerServer(ThirdPartyServer):
@@ -189,26 +191,28 @@ class BalancerServer(ThirdPartyServer):
         """
         # HAProxy needs a log file of its own. HAProxy clears the O_APPEND flag on its
         # output, so in a shared file it would overwrite the lines of other processes.
-        super().__init__(place.folder, place.log, f"{place.host}:{place.port}")
+        super().__init__(place.state_dir, place.log_path, f"{place.host}:{place.port}")
         self._settings = place
         self._app_addresses = members
         self.runtime_api = HaproxyRuntimeClient(
-            place.socket, place.health_checks, place.is_backup
+            place.admin_socket_path,
+            place.health_check_timing,
+            place.backup_server_predicate,
         )
 
     def config_files(self) -> dict[str, str]:
         return {"haproxy.cfg": balancer_config(self._settings, self._app_addresses)}
 
     def command(self) -> Command:
-        return self.build_command("-db", "-f", str(self.folder / "haproxy.cfg"))
+        return self.build_command("-db", "-f", str(self.state_dir / "haproxy.cfg"))
 
     async def is_ready(self) -> bool:
         """Return True once an app server responds through the balancer."""
         host, port = self._settings.host, self._settings.port
-        if self._settings.service_health_path is not None:
+        if self._settings.custom_app_health_path is not None:
             # Do not wait for a service, which may still be starting on another host.
-            return await http_status(host, port, EDGE_HEALTH_PATH) is not None
-        return await http_status(host, port, "/health") == 200
+            return await fetch_http_status(host, port, EDGE_HEALTH_PATH) is not None
+        return await fetch_http_status(host, port, "/health") == 200
 
 
 def _connection_limit_line(connections: int) -> str:
@@ -237,7 +241,7 @@ SHOP_BACKEND_CONFIG = """\
     http-check disable-on-404
     http-check expect status 200
 """
-SERVICE_BACKEND_CONFIG = """\
+CUSTOM_APP_BACKEND_CONFIG = """\
     # The service may close idle connections, and any of its routes may be a write.
     http-reuse safe
     retries 3
@@ -248,15 +252,15 @@ SERVICE_BACKEND_CONFIG = """\
 """
 
 
-def _application_rules(location: BalancerSettings) -> str:
-    if location.service_health_path is None:
+def _app_backend_config(settings: BalancerSettings) -> str:
+    if settings.custom_app_health_path is None:
         return (
             "    acl is_read path /api/quote\n"
             + _load_shedding_rules()
             + SHOP_BACKEND_CONFIG
         )
-    return _load_shedding_rules() + SERVICE_BACKEND_CONFIG.format(
-        path=location.service_health_path
+    return _load_shedding_rules() + CUSTOM_APP_BACKEND_CONFIG.format(
+        path=settings.custom_app_health_path
     )
 
 
@@ -282,41 +286,42 @@ def balancer_config(
         (RESOLVERS_SECTION, RESOLVER_OPTIONS) if names_move else ("", "")
     )
     servers = "".join(
-        f"    server {name} {address}{' backup' if place.is_backup(name) else ''}\n"
+        f"    server {name} {address}"
+        f"{' backup' if place.backup_server_predicate(name) else ''}\n"
         for name, address in members.items()
     )
     return f"""\
 global
     log stdout format raw local0 notice
-    stats socket {quote(str(place.socket))} mode 600 level admin
-    {_connection_limit_line(MAX_CONNECTIONS)}
-{_thread_limit_line(place.threads)}    hard-stop-after 5s
+    stats socket {quote(str(place.admin_socket_path))} mode 600 level admin
+    {_connection_limit_line(MAX_BALANCER_CONNECTIONS)}
+{_thread_limit_line(place.thread_count)}    hard-stop-after 5s
 
 {resolvers}defaults
     mode http
     log global
     option redispatch 1
     option dontlognull
-    timeout connect {place.health_checks.connect_timeout_ms}ms
+    timeout connect {place.health_check_timing.connect_timeout_ms}ms
     timeout client 75s
     timeout server 15s
     timeout queue 1s
     timeout http-request 10s
     timeout http-keep-alive 75s
-    timeout check {place.health_checks.response_timeout_ms}ms
+    timeout check {place.health_check_timing.response_timeout_ms}ms
     http-error {UNAVAILABLE_RESPONSE}
 
 frontend public
     bind {place.host}:{place.port}
     monitor-uri {EDGE_HEALTH_PATH}
-    monitor fail if {{ nbsrv({BACKEND_NAME}) eq 0 }}
-    default_backend {BACKEND_NAME}
+    monitor fail if {{ nbsrv({APP_SERVER_BACKEND_NAME}) eq 0 }}
+    default_backend {APP_SERVER_BACKEND_NAME}
 
-backend {BACKEND_NAME}
+backend {APP_SERVER_BACKEND_NAME}
     balance leastconn
     option allbackups
-{_application_rules(place)}\
-    default-server {server_options(place.health_checks)}{options}
+{_app_backend_config(place)}\
+    default-server {haproxy_options_for_app_server(place.health_check_timing)}{options}
 {servers}"""
 
 
@@ -326,8 +331,8 @@ class HaproxyRuntimeClient:
     def __init__(
         self,
         socket: Path,
-        checks: HealthCheckTiming = APP_HEALTH_CHECKS,
-        is_backup: Callable[[str], bool] = _always_false,
+        checks: HealthCheckTiming = APP_HEALTH_CHECK_TIMING,
+        is_backup: Callable[[str], bool] = _is_never_backup_server,
     ) -> None:
         """Create a client for the HAProxy admin socket at the given path.
 
@@ -335,14 +340,14 @@ class HaproxyRuntimeClient:
         sets their health check timing. The function `is_backup` decides which of them
         are backup servers.
         """
-        self._is_backup = is_backup
+        self._backup_server_predicate = is_backup
         self._socket_path = socket
-        self._health_checks = checks
+        self._health_check_timing = checks
 
     async def send_command(self, command: str) -> str:
         """Send one command and return the response. Raises BalancerDown."""
         try:
-            async with asyncio.timeout(ADMIN_TIMEOUT_S):
+            async with asyncio.timeout(ADMIN_SOCKET_TIMEOUT_S):
                 reader, writer = await asyncio.open_unix_connection(
                     str(self._socket_path)
                 )
@@ -361,32 +366,34 @@ class HaproxyRuntimeClient:
         lines = (await self.send_command("show stat")).lstrip("# ").strip().splitlines()
         if not lines:
             raise BalancerDown(f"HAProxy closed the connection at {self._socket_path}")
-        names = lines[0].split(",")
-        return [dict(zip(names, line.split(","), strict=False)) for line in lines[1:]]
+        columns = lines[0].split(",")
+        return [dict(zip(columns, line.split(","), strict=False)) for line in lines[1:]]
 
     async def add_server(self, name: str, address: str) -> None:
         """Add a server, which receives requests once its health check passes."""
-        server = f"{BACKEND_NAME}/{name}"
-        options = server_options(self._health_checks) + " backup" * self._is_backup(
-            name
-        )
+        server = f"{APP_SERVER_BACKEND_NAME}/{name}"
+        options = haproxy_options_for_app_server(
+            self._health_check_timing
+        ) + " backup" * self._backup_server_predicate(name)
         response = await self.send_command(f"add server {server} {address} {options}")
         if "registered" not in response:
-            raise StartError(f"HAProxy refused {name}: {response.strip()}")
+            raise ProcessStartError(f"HAProxy refused {name}: {response.strip()}")
         await self.send_command(f"enable health {server}")
         await self.send_command(f"enable server {server}")
 
     async def wait_until_in_rotation(self, name: str) -> None:
         """Wait until HAProxy routes requests to the named server, for at most
-        `JOIN_TIMEOUT_S` seconds.
+        `ENTER_ROTATION_TIMEOUT_S` seconds.
 
         Return immediately if HAProxy does not know the server or does not respond.
         """
-        with contextlib.suppress(StartError):
-            for _ in range(int(JOIN_TIMEOUT_S / POLL_INTERVAL_S)):
+        with contextlib.suppress(ProcessStartError):
+            for _ in range(
+                int(ENTER_ROTATION_TIMEOUT_S / SERVER_STATE_POLL_INTERVAL_S)
+            ):
                 if await self._is_in_rotation(name):
                     return
-                await asyncio.sleep(POLL_INTERVAL_S)
+                await asyncio.sleep(SERVER_STATE_POLL_INTERVAL_S)
 
     async def remove_server(self, name: str) -> None:
         """Let an app server finish its requests, and then remove it from HAProxy.
@@ -395,25 +402,27 @@ class HaproxyRuntimeClient:
         is retried. HAProxy closes those connections asynchronously, and version 2.8 has
         no command that waits for them (github.com/haproxy/haproxy/issues/2323).
         """
-        server = f"{BACKEND_NAME}/{name}"
+        server = f"{APP_SERVER_BACKEND_NAME}/{name}"
         await self.send_command(f"set server {server} state drain")
         await self._wait_until_idle(name)
         await self.send_command(f"set server {server} state maint")
-        for _ in range(int(DRAIN_TIMEOUT_S / POLL_INTERVAL_S)):
+        for _ in range(int(DRAIN_TIMEOUT_S / SERVER_STATE_POLL_INTERVAL_S)):
             response = await self.send_command(f"del server {server}")
             if "still has connections" not in response:
                 break
-            await asyncio.sleep(POLL_INTERVAL_S)
+            await asyncio.sleep(SERVER_STATE_POLL_INTERVAL_S)
         if "deleted" not in response:
-            raise StartError(f"HAProxy did not remove {name}: {response.strip()}")
+            raise ProcessStartError(
+                f"HAProxy did not remove {name}: {response.strip()}"
+            )
 
     async def _wait_until_idle(self, name: str) -> None:
         """Wait up to `DRAIN_TIMEOUT_S` until the server has no active sessions."""
-        for _ in range(int(DRAIN_TIMEOUT_S / POLL_INTERVAL_S)):
+        for _ in range(int(DRAIN_TIMEOUT_S / SERVER_STATE_POLL_INTERVAL_S)):
             row = await self._server_stats_row(name)
             if row is None or int(row["scur"] or 0) == 0:
                 return
-            await asyncio.sleep(POLL_INTERVAL_S)
+            await asyncio.sleep(SERVER_STATE_POLL_INTERVAL_S)
 
     async def _is_in_rotation(self, name: str) -> bool:
         row = await self._server_stats_row(name)
@@ -421,12 +430,12 @@ class HaproxyRuntimeClient:
 
     async def _server_stats_row(self, name: str) -> dict[str, str] | None:
         for row in await self.stats():
-            if row["pxname"] == BACKEND_NAME and row["svname"] == name:
+            if row["pxname"] == APP_SERVER_BACKEND_NAME and row["svname"] == name:
                 return row
         return None
 
 
-PRIMARY_HEALTH_CHECKS = HealthCheckTiming(
+PRIMARY_HEALTH_CHECK_TIMING = HealthCheckTiming(
     response_timeout_ms=1000, connect_timeout_ms=300
 )
 
@@ -447,47 +456,60 @@ class DatabaseProxy(ThirdPartyServer):
         folder: Path,
         log: Path,
         ports: tuple[int, int],
-        nodes: Sequence[NodeLocation],
-        checks: HealthCheckTiming = PRIMARY_HEALTH_CHECKS,
+        nodes: Sequence[DatabaseNodeConfig],
+        checks: HealthCheckTiming = PRIMARY_HEALTH_CHECK_TIMING,
         threads: int = 0,
     ) -> None:
         """Create the proxy. `ports` is (database port, health check port)."""
-        super().__init__(folder, log, f"{LOOPBACK}:{ports[0]}")
-        self._ports = ports
-        self._nodes = nodes
-        self._threads = threads
-        self._health_checks = checks
+        super().__init__(folder, log, f"{LOOPBACK_HOST}:{ports[0]}")
+        self._database_and_health_ports = ports
+        self._database_nodes = nodes
+        self._thread_count = threads
+        self._health_check_timing = checks
 
     def config_files(self) -> dict[str, str]:
         return {
-            "haproxy.cfg": proxy_config(
-                self._ports, self._nodes, self._health_checks, threads=self._threads
+            "haproxy.cfg": database_proxy_config(
+                self._database_and_health_ports,
+                self._database_nodes,
+                self._health_check_timing,
+                threads=self._thread_count,
             )
         }
 
     def command(self) -> Command:
-        return self.build_command("-db", "-f", str(self.folder / "haproxy.cfg"))
+        return self.build_command("-db", "-f", str(self.state_dir / "haproxy.cfg"))
 
     async def is_ready(self) -> bool:
         """Return True if the proxy is running, even if there is no primary."""
-        return await http_status(LOOPBACK, self._ports[1], "/health") == 200
+        return (
+            await fetch_http_status(
+                LOOPBACK_HOST, self._database_and_health_ports[1], "/health"
+            )
+            == 200
+        )
 
     async def wait_until_primary_found(self) -> None:
         """Wait until the proxy forwards to exactly one node. HAProxy assumes that all
         nodes are up until it has checked them.
         """
         while True:
-            if await http_status(LOOPBACK, self._ports[1], "/primary") == 200:
+            if (
+                await fetch_http_status(
+                    LOOPBACK_HOST, self._database_and_health_ports[1], "/primary"
+                )
+                == 200
+            ):
                 return
-            await asyncio.sleep(POLL_INTERVAL_S)
+            await asyncio.sleep(SERVER_STATE_POLL_INTERVAL_S)
 
 
-def proxy_config(
+def database_proxy_config(
     ports: tuple[int, int],
-    nodes: Sequence[NodeLocation],
-    checks: HealthCheckTiming = PRIMARY_HEALTH_CHECKS,
+    nodes: Sequence[DatabaseNodeConfig],
+    checks: HealthCheckTiming = PRIMARY_HEALTH_CHECK_TIMING,
     names_move: bool = False,
-    health_host: str = LOOPBACK,
+    health_host: str = LOOPBACK_HOST,
     threads: int = 0,
 ) -> str:
     """Return the content of haproxy.cfg for a proxy to the primary database.
@@ -524,7 +546,7 @@ frontend health
 
 listen primary
     mode tcp
-    bind {LOOPBACK}:{port}
+    bind {LOOPBACK_HOST}:{port}
     retries 0
     option clitcpka
     option srvtcpka

@@ -27,9 +27,9 @@ from typing import Any
 
 import aiohttp
 
-from chandlery.central_baseline.addresses import http_status
+from chandlery.central_baseline.addresses import fetch_http_status
 from chandlery.central_baseline.config import DeploymentSecrets
-from chandlery.central_baseline.rungs import DatabaseSize
+from chandlery.central_baseline.rungs import DatabaseServerSizing
 from chandlery.central_baseline.servers.binaries import (
     POSTGRES,
     ThirdPartyServer,
@@ -38,10 +38,10 @@ from chandlery.central_baseline.servers.binaries import (
 from chandlery.central_baseline.servers.postgres import (
     INITDB_SYNC_METHOD,
     SUPERUSER,
-    common_settings,
+    base_postgres_settings,
 )
 from chandlery.common.documents import UnreadableInputError, parse_json
-from chandlery.common.install_info import RUN_MODULE_COMMAND
+from chandlery.common.install_info import RUN_PYTHON_MODULE_ARGV
 from chandlery.common.processes.children import Command
 
 CLUSTER_NAME = "shop"
@@ -50,9 +50,9 @@ CLUSTER_NAME = "shop"
 LEADER_LEASE_S = 20
 # Seconds of silence before a replication connection between the primary and a standby
 # is considered dead.
-UNRESPONSIVE_TIMEOUT_S = 5.0
-LOOP_WAIT_S = 1
-RETRY_TIMEOUT_S = 3
+REPLICATION_TIMEOUT_S = 5.0
+PATRONI_LOOP_WAIT_S = 1
+PATRONI_RETRY_TIMEOUT_S = 3
 CONFIG_PATCH_TIMEOUT_S = 5.0
 MAX_SLOT_WAL_KEEP_SIZE = "2GB"
 """Maximum WAL that a node keeps for an absent standby. By default, PostgreSQL keeps it
@@ -67,16 +67,19 @@ REPLICATION_USER = "replicator"
 REWIND_USER = "rewinder"
 PGPASS_FILE = "pgpass"
 REST_API_USER = "operator"
-PATRONI_COMMAND = (*RUN_MODULE_COMMAND, "chandlery.central_baseline.servers.watchdog")
+PATRONI_COMMAND = (
+    *RUN_PYTHON_MODULE_ARGV,
+    "chandlery.central_baseline.servers.watchdog",
+)
 
 
 @dataclass(frozen=True)
-class NodeLocation:
+class DatabaseNodeConfig:
     """The addresses and directory of one cluster node."""
 
     name: str
-    folder: Path
-    log: Path
+    state_dir: Path
+    log_path: Path
     host: str
     postgres_port: int
     rest_port: int
@@ -99,12 +102,12 @@ class NodeLocation:
 
 
 @dataclass(frozen=True)
-class ClusterConfig:
+class PatroniClusterConfig:
     """Settings shared by all nodes of a cluster."""
 
-    nodes: Sequence[NodeLocation]
+    nodes: Sequence[DatabaseNodeConfig]
     secrets: DeploymentSecrets
-    size: DatabaseSize
+    database_sizing: DatabaseServerSizing
     # Without etcd hosts, the nodes use Patroni's built-in Raft.
     etcd_hosts: tuple[str, ...] = ()
     # Password that encrypts Patroni's Raft traffic. It is empty if all nodes run on one
@@ -115,12 +118,12 @@ class ClusterConfig:
         "127.0.0.0/8"
     )
     leader_lease_s: int = LEADER_LEASE_S
-    unresponsive_timeout_s: float = UNRESPONSIVE_TIMEOUT_S
+    replication_timeout_s: float = REPLICATION_TIMEOUT_S
     # Number of regions with app servers, or 0 without regions. The nodes are assigned
     # in turn to these regions and to one more, which only completes the majority.
     web_region_count: int = 0
 
-    def is_in_tiebreaker_region(self, node: NodeLocation) -> bool:
+    def is_in_tiebreaker_region(self, node: DatabaseNodeConfig) -> bool:
         """Return True if the node is in the region that has no app servers."""
         return bool(self.web_region_count) and (
             node in self.nodes[self.web_region_count :: self.web_region_count + 1]
@@ -133,25 +136,29 @@ class ClusterConfig:
         The existing data determines the PostgreSQL version for the whole cluster. A new
         standby must run that version too, although it has no data yet.
         """
-        return [node.folder / "data" for node in self.nodes]
+        return [node.state_dir / "data" for node in self.nodes]
 
 
 ClusterReadyCallback = Callable[[], Awaitable[None]]
 
 
-async def find_primary(nodes: Sequence[NodeLocation]) -> NodeLocation | None:
+async def find_primary(
+    nodes: Sequence[DatabaseNodeConfig],
+) -> DatabaseNodeConfig | None:
     """Return the node that Patroni reports as the primary, or None."""
     for node in nodes:
-        if await http_status(node.host, node.rest_port, "/primary") == 200:
+        if await fetch_http_status(node.host, node.rest_port, "/primary") == 200:
             return node
     return None
 
 
-async def update_settings(node: NodeLocation, cluster: ClusterConfig) -> None:
+async def update_patroni_dynamic_config(
+    node: DatabaseNodeConfig, cluster: PatroniClusterConfig
+) -> None:
     """Update the cluster's stored Patroni settings to match `cluster`. Raises OSError
     if Patroni rejects them.
     """
-    token, settings = cluster.secrets.admin_token, cluster_settings(cluster)
+    token, settings = cluster.secrets.admin_token, patroni_dynamic_config(cluster)
     await asyncio.to_thread(
         patch_dynamic_config, node.host, node.rest_port, token, settings
     )
@@ -161,21 +168,21 @@ def patch_dynamic_config(
     host: str, port: int, token: str, settings: Mapping[str, Any]
 ) -> None:
     """Change the dynamic configuration through one node's REST API. Raises OSError."""
-    word = f"{REST_API_USER}:{token}".encode()
-    headers = {"Authorization": f"Basic {base64.b64encode(word).decode()}"}
+    credentials = f"{REST_API_USER}:{token}".encode()
+    headers = {"Authorization": f"Basic {base64.b64encode(credentials).decode()}"}
     connection = HTTPConnection(host, port, timeout=CONFIG_PATCH_TIMEOUT_S)
     try:
-        text = json.dumps(settings)
-        connection.request("PATCH", "/config", text, headers)
+        body = json.dumps(settings)
+        connection.request("PATCH", "/config", body, headers)
         reply = connection.getresponse()
-        response = reply.read().decode(errors="replace")
+        reply_text = reply.read().decode(errors="replace")
     except HTTPException as error:
         raise OSError(f"Patroni at {host}:{port} does not answer: {error}") from error
     finally:
         connection.close()
     if reply.status != HTTPStatus.OK:
         raise OSError(
-            f"Patroni at {host}:{port} refused its settings: {response[:200]}"
+            f"Patroni at {host}:{port} refused its settings: {reply_text[:200]}"
         )
 
 
@@ -192,30 +199,33 @@ class PatroniServer(ThirdPartyServer):
 
     def __init__(
         self,
-        place: NodeLocation,
-        cluster: ClusterConfig,
+        place: DatabaseNodeConfig,
+        cluster: PatroniClusterConfig,
         on_formed: ClusterReadyCallback,
     ):
         """Create the server. `on_formed` is awaited each time the node has started."""
         super().__init__(
-            place.folder, place.log, place.postgres_address, cluster.data_folders
+            place.state_dir,
+            place.log_path,
+            place.postgres_address,
+            cluster.data_folders,
         )
-        self._location = place
-        self._cluster = cluster
+        self._node_config = place
+        self._cluster_config = cluster
         self._on_cluster_ready = on_formed
         self._has_joined_cluster = False
 
     def config_files(self) -> dict[str, str]:
-        config = patroni_config(self._location, self._cluster)
+        config = patroni_config(self._node_config, self._cluster_config)
         return {"patroni.json": json.dumps(config, indent=2)}
 
     def command(self) -> Command:
         return Command(
-            (*PATRONI_COMMAND, str(self.folder / "patroni.json")),
-            cwd=self.folder,
-            env={"HOME": str(self.folder)},
-            account=self.account,
-            log=self.log,
+            (*PATRONI_COMMAND, str(self.state_dir / "patroni.json")),
+            cwd=self.state_dir,
+            env={"HOME": str(self.state_dir)},
+            os_account=self.os_account,
+            log_path=self.log_path,
         )
 
     async def is_ready(self) -> bool:
@@ -236,18 +246,18 @@ class PatroniServer(ThirdPartyServer):
         await self._on_cluster_ready()
 
     async def _endpoint_returns_200(self, path: str) -> bool:
-        location = self._location
-        return await http_status(location.host, location.rest_port, path) == 200
+        node = self._node_config
+        return await fetch_http_status(node.host, node.rest_port, path) == 200
 
 
-def _postgres_parameters(cluster: ClusterConfig) -> dict[str, Any]:
+def _postgres_parameters(cluster: PatroniClusterConfig) -> dict[str, Any]:
     """Return the PostgreSQL settings in each node's Patroni configuration."""
     return {
-        **common_settings(cluster.size),
+        **base_postgres_settings(cluster.database_sizing),
         "unix_socket_directories": "",
         "wal_retrieve_retry_interval": "100ms",
-        "wal_sender_timeout": f"{cluster.unresponsive_timeout_s * 1000:.0f}ms",
-        "wal_receiver_timeout": f"{cluster.unresponsive_timeout_s * 1000:.0f}ms",
+        "wal_sender_timeout": f"{cluster.replication_timeout_s * 1000:.0f}ms",
+        "wal_receiver_timeout": f"{cluster.replication_timeout_s * 1000:.0f}ms",
         # Make standbys report their status every second. After the synchronous
         # standby changes, a commit on the primary may have to wait for the next
         # status report.
@@ -256,7 +266,9 @@ def _postgres_parameters(cluster: ClusterConfig) -> dict[str, Any]:
     }
 
 
-def patroni_config(place: NodeLocation, cluster: ClusterConfig) -> dict[str, Any]:
+def patroni_config(
+    place: DatabaseNodeConfig, cluster: PatroniClusterConfig
+) -> dict[str, Any]:
     """Return one node's Patroni configuration. It is saved as JSON, which is valid
     YAML.
     """
@@ -280,21 +292,25 @@ def patroni_config(place: NodeLocation, cluster: ClusterConfig) -> dict[str, Any
             "failover_priority": 1 if cluster.is_in_tiebreaker_region(place) else 2
         },
         "bootstrap": {
-            "dcs": cluster_settings(cluster),
+            "dcs": patroni_dynamic_config(cluster),
             "initdb": _initdb_options(cluster),
         },
         "postgresql": {
             "listen": f"{place.bind_host}:{place.postgres_port}",
             "connect_address": place.postgres_address,
-            "data_dir": str(place.folder / "data"),
+            "data_dir": str(place.state_dir / "data"),
             "bin_dir": str(
                 find_executable(POSTGRES, cluster.data_folders).resolve().parent
             ),
-            "pgpass": str(place.folder / PGPASS_FILE),
+            "pgpass": str(place.state_dir / PGPASS_FILE),
             "authentication": {
-                "superuser": _credentials(SUPERUSER, secrets.superuser),
-                "replication": _credentials(REPLICATION_USER, secrets.replication),
-                "rewind": _credentials(REWIND_USER, secrets.rewind),
+                "superuser": _username_and_password_config(
+                    SUPERUSER, secrets.superuser
+                ),
+                "replication": _username_and_password_config(
+                    REPLICATION_USER, secrets.replication
+                ),
+                "rewind": _username_and_password_config(REWIND_USER, secrets.rewind),
             },
             "pg_hba": [
                 f"host all all {cluster.allowed_client_cidr} scram-sha-256",
@@ -308,7 +324,7 @@ def patroni_config(place: NodeLocation, cluster: ClusterConfig) -> dict[str, Any
     }
 
 
-def _initdb_options(cluster: ClusterConfig) -> list[str | dict[str, str]]:
+def _initdb_options(cluster: PatroniClusterConfig) -> list[str | dict[str, str]]:
     return [
         {"encoding": "UTF8"},
         {"locale": "C"},
@@ -318,30 +334,32 @@ def _initdb_options(cluster: ClusterConfig) -> list[str | dict[str, str]]:
     ]
 
 
-def _dcs_config(location: NodeLocation, cluster: ClusterConfig) -> dict[str, Any]:
+def _dcs_config(
+    local_node: DatabaseNodeConfig, cluster: PatroniClusterConfig
+) -> dict[str, Any]:
     if cluster.etcd_hosts:
         return {"etcd3": {"hosts": list(cluster.etcd_hosts)}}
     partners = [
-        node.raft_address for node in cluster.nodes if node.name != location.name
+        node.raft_address for node in cluster.nodes if node.name != local_node.name
     ]
     raft: dict[str, Any] = {
-        "self_addr": location.raft_address,
+        "self_addr": local_node.raft_address,
         "partner_addrs": partners,
-        "data_dir": str(location.folder / "raft"),
+        "data_dir": str(local_node.state_dir / "raft"),
     }
-    if location.listen_host:
-        raft["bind_addr"] = f"{location.listen_host}:{location.raft_port}"
+    if local_node.listen_host:
+        raft["bind_addr"] = f"{local_node.listen_host}:{local_node.raft_port}"
     if cluster.raft_password:
         raft["password"] = cluster.raft_password
     return {"raft": raft}
 
 
-def cluster_settings(cluster: ClusterConfig) -> Mapping[str, Any]:
+def patroni_dynamic_config(cluster: PatroniClusterConfig) -> Mapping[str, Any]:
     """Return Patroni's dynamic configuration, which is shared by all nodes."""
     return {
         "ttl": cluster.leader_lease_s,
-        "loop_wait": LOOP_WAIT_S,
-        "retry_timeout": RETRY_TIMEOUT_S,
+        "loop_wait": PATRONI_LOOP_WAIT_S,
+        "retry_timeout": PATRONI_RETRY_TIMEOUT_S,
         "maximum_lag_on_failover": 16 * 2**20,
         # Never elect a node that is on an older PostgreSQL timeline, even if its WAL is
         # longer. Such a node is a former primary, and lacks the writes that a later
@@ -360,7 +378,7 @@ def cluster_settings(cluster: ClusterConfig) -> Mapping[str, Any]:
             "use_pg_rewind": True,
             "use_slots": True,
             "parameters": {
-                "max_connections": cluster.size.max_connections,
+                "max_connections": cluster.database_sizing.max_connections,
                 "wal_log_hints": "on",
                 "wal_keep_size": "128MB",
                 "max_slot_wal_keep_size": MAX_SLOT_WAL_KEEP_SIZE,
@@ -370,14 +388,14 @@ def cluster_settings(cluster: ClusterConfig) -> Mapping[str, Any]:
     }
 
 
-def _credentials(name: str, password: str) -> dict[str, str]:
+def _username_and_password_config(name: str, password: str) -> dict[str, str]:
     return {"username": name, "password": password}
 
 
-STATUS_TIMEOUT_S = 3.0
+CLUSTER_STATUS_TIMEOUT_S = 3.0
 MAX_RESPONSE_BYTES = 1024 * 1024
 SYNC_STANDBY_ROLES = {"quorum_standby", "sync_standby"}
-RUNNING_STATES = {"running", "streaming"}
+RUNNING_MEMBER_STATES = {"running", "streaming"}
 
 ClusterMember = dict[str, Any]
 
@@ -400,19 +418,19 @@ async def fetch_replication_status(
     `agents` maps node names to Patroni API URLs. The first response that names a
     primary is used. Return None if no response does.
     """
-    timeout = aiohttp.ClientTimeout(total=STATUS_TIMEOUT_S)
+    timeout = aiohttp.ClientTimeout(total=CLUSTER_STATUS_TIMEOUT_S)
     async with aiohttp.ClientSession(timeout=timeout) as http:
-        for agent in agents.values():
+        for url in agents.values():
             try:
-                members = await fetch_running_members(http, agent)
+                members = await fetch_running_members(http, url)
             except (aiohttp.ClientError, TimeoutError, UnreadableInputError):
                 continue
-            copies = tuple(
+            standbys = tuple(
                 str(m["name"]) for m in members if m["role"] in SYNC_STANDBY_ROLES
             )
             for member in members:
                 if member["role"] == "leader":
-                    return ReplicationStatus(str(member["name"]), copies)
+                    return ReplicationStatus(str(member["name"]), standbys)
     return None
 
 
@@ -423,12 +441,14 @@ async def fetch_running_members(
     `agent`.
     """
     async with http.get(f"{agent}/cluster") as reply:
-        text = bytearray()
-        async for part in reply.content.iter_any():
-            text += part
-            if len(text) > MAX_RESPONSE_BYTES:
+        body = bytearray()
+        async for chunk in reply.content.iter_any():
+            body += chunk
+            if len(body) > MAX_RESPONSE_BYTES:
                 raise UnreadableInputError(
                     f"{agent} answers more than {MAX_RESPONSE_BYTES} bytes"
                 )
-        members: list[ClusterMember] = parse_json(bytes(text), agent)["members"]
-        return [member for member in members if member.get("state") in RUNNING_STATES]
+        members: list[ClusterMember] = parse_json(bytes(body), agent)["members"]
+        return [
+            member for member in members if member.get("state") in RUNNING_MEMBER_STATES
+        ]

@@ -56,14 +56,16 @@ from patroni.postgresql.sync import SyncHandler
 # version.
 socket.inet_ntop = _socket.inet_ntop
 
-Rewind = patroni.postgresql.rewind.Rewind
-CLOCK_TOLERANCE_S = 0.05  # File timestamps may lag the system clock by up to this much.
+PatroniRewind = patroni.postgresql.rewind.Rewind
+FILE_TIMESTAMP_TOLERANCE_S = (
+    0.05  # File timestamps may lag the system clock by up to this much.
+)
 
-_ORIGINAL_PG_REWIND = Rewind.pg_rewind
+_ORIGINAL_PG_REWIND = PatroniRewind.pg_rewind
 _ORIGINAL_FETCH_STATUSES = Ha.fetch_nodes_statuses
 _ORIGINAL_SET_STANDBY_NAMES = SyncHandler.set_synchronous_standby_names
-_ORIGINAL_ON_TICK = KVStoreTTL._onTick
-PRIMARY_ROLES = {"primary", "promoted"}
+_ORIGINAL_ON_RAFT_TICK = KVStoreTTL._onTick
+PRIMARY_NODE_ROLE_NAMES = {"primary", "promoted"}
 # Artificial WAL positions that sort below and above all real ones. The low value is not
 # 0, because Patroni takes 0 to mean that the node is not running.
 MIN_WAL_POSITION, MAX_WAL_POSITION = 1, 2**63
@@ -76,16 +78,16 @@ def run_pg_rewind(patronis: Any, connection: Any) -> bool:
     changed, delete PostgreSQL's `pg_control` file so that Patroni treats the data as
     damaged.
     """
-    began_s = time.time() - CLOCK_TOLERANCE_S
+    started_s = time.time() - FILE_TIMESTAMP_TOLERANCE_S
     if _ORIGINAL_PG_REWIND(patronis, connection):
         return True
-    data = Path(patronis._postgresql.data_dir)
-    if has_changed_since(data, began_s):
-        (data / "global" / "pg_control").unlink(missing_ok=True)
+    data_dir = Path(patronis._postgresql.data_dir)
+    if has_folder_changed_since(data_dir, started_s):
+        (data_dir / "global" / "pg_control").unlink(missing_ok=True)
     return False
 
 
-def has_changed_since(folder: Path, since_s: float) -> bool:
+def has_folder_changed_since(folder: Path, since_s: float) -> bool:
     """Return True if anything in `folder` was written or removed since `since_s`."""
     return any(
         path.lstat().st_ctime >= since_s for path in (folder, *folder.rglob("*"))
@@ -99,13 +101,16 @@ def fetch_node_statuses(ha: Any, members: Any) -> list[Any]:
     timeline always ranks above a node on an older one.
     """
     member_statuses = _ORIGINAL_FETCH_STATUSES(ha, members)
-    if str(ha.state_handler.role) in PRIMARY_ROLES:
+    if str(ha.state_handler.role) in PRIMARY_NODE_ROLE_NAMES:
         return list(member_statuses)
     own_timeline = ha.state_handler.get_replica_timeline()
-    return [rank_by_timeline(status, own_timeline) for status in member_statuses]
+    return [
+        adjust_wal_position_for_timeline(status, own_timeline)
+        for status in member_statuses
+    ]
 
 
-def rank_by_timeline(status: Any, own: int | None) -> Any:
+def adjust_wal_position_for_timeline(status: Any, own: int | None) -> Any:
     """Adjust a standby's reported WAL position, so that leader elections prefer newer
     PostgreSQL timelines.
 
@@ -146,19 +151,21 @@ def shutdown_without_failover(ha: Any) -> None:
     ha.state_handler.stop(checkpoint=False, stop_timeout=ha.primary_stop_timeout())
 
 
-RaftValue = dict[str, Any]
+RaftStoreValue = dict[str, Any]
 
 
-class LocalTtlTracker:
+class RaftKeyTtlTracker:
     """Records when this node first saw each value in Patroni's Raft key-value store.
 
     The times come from this node's own monotonic clock, and are used to expire leases.
     """
 
     def __init__(self) -> None:
-        self._first_seen_by_key: dict[str, tuple[RaftValue, float]] = {}
+        self._value_and_arrival_time_by_key: dict[
+            str, tuple[RaftStoreValue, float]
+        ] = {}
 
-    def record_new_values(self, data: dict[str, RaftValue]) -> None:
+    def record_value_arrival_times(self, data: dict[str, RaftStoreValue]) -> None:
         """Record the current time for each new value in the Raft store's contents,
         `data`.
 
@@ -166,26 +173,26 @@ class LocalTtlTracker:
         equal to the old lease.
         """
         now = time.monotonic()
-        for key in self._first_seen_by_key.keys() - data.keys():
-            del self._first_seen_by_key[key]
+        for key in self._value_and_arrival_time_by_key.keys() - data.keys():
+            del self._value_and_arrival_time_by_key[key]
         for key, value in data.items():
             if (
-                key not in self._first_seen_by_key
-                or self._first_seen_by_key[key][0] is not value
+                key not in self._value_and_arrival_time_by_key
+                or self._value_and_arrival_time_by_key[key][0] is not value
             ):
-                self._first_seen_by_key[key] = (value, now)
+                self._value_and_arrival_time_by_key[key] = (value, now)
 
-    def expired_items(self) -> list[tuple[str, RaftValue]]:
+    def expired_items(self) -> list[tuple[str, RaftStoreValue]]:
         """Return the keys and values whose TTL has elapsed."""
         now = time.monotonic()
         return [
             (key, value)
-            for key, (value, since) in self._first_seen_by_key.items()
-            if "expire" in value and now - since >= value["expire"] - value["updated"]
+            for key, (value, seen_s) in self._value_and_arrival_time_by_key.items()
+            if "expire" in value and now - seen_s >= value["expire"] - value["updated"]
         ]
 
 
-TTL_TRACKER = LocalTtlTracker()
+RAFT_KEY_TTL_TRACKER = RaftKeyTtlTracker()
 
 
 def on_raft_tick(store: Any, time_to_wait: float = 0.0) -> None:
@@ -195,11 +202,11 @@ def on_raft_tick(store: Any, time_to_wait: float = 0.0) -> None:
     The Raft leader uses these times to expire leases. Followers record the times too,
     because any follower may become the leader.
     """
-    TTL_TRACKER.record_new_values(store._KVStoreTTL__data)
-    _ORIGINAL_ON_TICK(store, time_to_wait)
+    RAFT_KEY_TTL_TRACKER.record_value_arrival_times(store._KVStoreTTL__data)
+    _ORIGINAL_ON_RAFT_TICK(store, time_to_wait)
 
 
-def expire_keys(store: Any) -> None:
+def remove_expired_raft_keys(store: Any) -> None:
     """Remove expired keys from the Raft store, using only this node's clock.
 
     This replaces a Patroni method that compares timestamps from two different machines.
@@ -208,32 +215,32 @@ def expire_keys(store: Any) -> None:
     # is not committed yet.
     pending_expiry = store._KVStoreTTL__limb
 
-    def agreed(key: str, value: RaftValue, *_: object) -> None:
+    def on_committed(key: str, value: RaftStoreValue, *_: object) -> None:
         if pending_expiry.get(key) is value:
             del pending_expiry[key]
 
-    for key, value in TTL_TRACKER.expired_items():
+    for key, value in RAFT_KEY_TTL_TRACKER.expired_items():
         if pending_expiry.get(key) is not value:
             pending_expiry[key] = value
-            store._expire(key, value, callback=partial(agreed, key, value))
+            store._expire(key, value, callback=partial(on_committed, key, value))
 
 
-def patch_leases() -> None:
+def patch_raft_lease_expiry() -> None:
     """Patch Patroni so that lease expiry is unaffected by clock skew between nodes.
 
     The patch assumes that this process has only one Raft store.
     """
     KVStoreTTL._onTick = on_raft_tick
-    KVStoreTTL._KVStoreTTL__expire_keys = expire_keys
+    KVStoreTTL._KVStoreTTL__expire_keys = remove_expired_raft_keys
 
 
 def apply_patches() -> None:
     """Apply all patches to Patroni in this process."""
     signal.signal(signal.SIGQUIT, on_sigquit)
-    Rewind.pg_rewind = run_pg_rewind
+    PatroniRewind.pg_rewind = run_pg_rewind
     Ha.fetch_nodes_statuses = fetch_node_statuses
     SyncHandler.set_synchronous_standby_names = set_synchronous_standbys
-    patch_leases()
+    patch_raft_lease_expiry()
 
 
 if __name__ == "__main__":

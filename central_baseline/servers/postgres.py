@@ -13,10 +13,10 @@ from pathlib import Path
 import asyncpg
 
 from chandlery.central_baseline.config import DatabasePasswords
-from chandlery.central_baseline.db.database import STATEMENT_FAILURES
+from chandlery.central_baseline.db.database import STATEMENT_ERROR_TYPES
 from chandlery.central_baseline.db.installation import SCRAM_ITERATIONS, scram_verifier
 from chandlery.central_baseline.db.migrations import migrate
-from chandlery.central_baseline.rungs import DatabaseSize
+from chandlery.central_baseline.rungs import DatabaseServerSizing
 from chandlery.central_baseline.servers.binaries import (
     POSTGRES,
     ThirdPartyServer,
@@ -28,9 +28,9 @@ from chandlery.common.processes.component import CommandRunner
 SUPERUSER = "chandlery"
 SHOP_DATABASE_NAME = "shop"
 # The database and the role of a user's service have this name.
-SERVICE_DATABASE_NAME = "service"
-ROLES = ("shop", "auditor")
-PROBE_TIMEOUT_S = 2.0
+CUSTOM_APP_DATABASE_NAME = "service"
+SHOP_DATABASE_ROLES = ("shop", "auditor")
+READINESS_PROBE_TIMEOUT_S = 2.0
 # How PostgreSQL flushes a whole data directory after initdb, a base backup or a crash.
 # One syncfs call is faster than one fsync per file. Linux has reported syncfs errors
 # since version 5.8.
@@ -38,11 +38,11 @@ INITDB_SYNC_METHOD = "syncfs"
 
 
 @dataclass(frozen=True)
-class PostgresLocation:
+class PostgresInstanceConfig:
     """The folder, log and address of a server."""
 
-    folder: Path
-    log: Path
+    state_dir: Path
+    log_path: Path
     host: str
     port: int
     # IP address to listen on. If it is empty, the server listens on the field `host`,
@@ -68,19 +68,19 @@ class PostgresServer(ThirdPartyServer):
 
     def __init__(
         self,
-        place: PostgresLocation,
+        place: PostgresInstanceConfig,
         passwords: DatabasePasswords,
-        size: DatabaseSize,
+        size: DatabaseServerSizing,
         cores: frozenset[int] | None = None,
         database: str = SHOP_DATABASE_NAME,
     ) -> None:
         self._database_name = database
-        self._data_dir = place.folder / "data"
+        self._data_dir = place.state_dir / "data"
         address = f"{place.host}:{place.port}"
-        super().__init__(place.folder, place.log, address, [self._data_dir])
-        self._location = place
+        super().__init__(place.state_dir, place.log_path, address, [self._data_dir])
+        self._instance_config = place
         self._passwords = passwords
-        self._database_size = size
+        self._database_sizing = size
         self._cpu_affinity = cores
 
     async def prepare(self, run: CommandRunner) -> None:
@@ -92,35 +92,37 @@ class PostgresServer(ThirdPartyServer):
     def config_files(self) -> dict[str, str]:
         return {
             "postgresql.conf": postgresql_conf_text(
-                self._location, self._database_size
+                self._instance_config, self._database_sizing
             ),
-            "pg_hba.conf": pg_hba_config(self._location),
+            "pg_hba.conf": pg_hba_config(self._instance_config),
         }
 
     def command(self) -> Command:
-        config = f"--config-file={self.folder / 'postgresql.conf'}"
+        config = f"--config-file={self.state_dir / 'postgresql.conf'}"
         command = self.build_command(
             "-D", str(self._data_dir), config, cores=self._cpu_affinity
         )
-        return replace(command, cwd=self.folder, env={"HOME": str(self.folder)})
+        return replace(command, cwd=self.state_dir, env={"HOME": str(self.state_dir)})
 
     async def is_ready(self) -> bool:
         """Return True once recovery has ended and the server accepts connections."""
         try:
             connection = await asyncpg.connect(
-                self._superuser_dsn("postgres"), timeout=PROBE_TIMEOUT_S
+                self._superuser_dsn("postgres"), timeout=READINESS_PROBE_TIMEOUT_S
             )
             await connection.close()
-        except STATEMENT_FAILURES:
+        except STATEMENT_ERROR_TYPES:
             return False
         return True
 
     async def after_ready(self) -> None:
         """Create or update roles, database and schema."""
-        await set_up_database(self._superuser_dsn, self._passwords, self._database_name)
+        await set_up_application_database(
+            self._superuser_dsn, self._passwords, self._database_name
+        )
 
     def _superuser_dsn(self, database: str) -> str:
-        return self._location.dsn(SUPERUSER, self._passwords.superuser, database)
+        return self._instance_config.dsn(SUPERUSER, self._passwords.superuser, database)
 
     async def _run_initdb(self, run: CommandRunner) -> None:
         password_file = self.write_config_file(
@@ -138,12 +140,12 @@ class PostgresServer(ThirdPartyServer):
             f"--sync-method={INITDB_SYNC_METHOD}",
         )
         try:
-            await run(Command(argv, cwd=self.folder, account=self.account))
+            await run(Command(argv, cwd=self.state_dir, os_account=self.os_account))
         finally:
             password_file.unlink()
 
 
-def pg_hba_config(place: PostgresLocation) -> str:
+def pg_hba_config(place: PostgresInstanceConfig) -> str:
     """Return a pg_hba.conf that admits only the allowed addresses, with a password."""
     return f"""\
 # TYPE DATABASE USER ADDRESS METHOD
@@ -152,27 +154,31 @@ host replication all {place.allowed_client_cidr} scram-sha-256
 """
 
 
-def postgresql_conf_text(place: PostgresLocation, size: DatabaseSize) -> str:
+def postgresql_conf_text(
+    place: PostgresInstanceConfig, size: DatabaseServerSizing
+) -> str:
     """Return the content of postgresql.conf."""
     return "".join(
         f"{name} = '{value}'\n"
-        for name, value in standalone_settings(place, size).items()
+        for name, value in standalone_postgres_settings(place, size).items()
     )
 
 
-def standalone_settings(place: PostgresLocation, size: DatabaseSize) -> dict[str, str]:
+def standalone_postgres_settings(
+    place: PostgresInstanceConfig, size: DatabaseServerSizing
+) -> dict[str, str]:
     """Return all settings that the shop sets explicitly on a standalone server."""
     return {
         "listen_addresses": place.listen_host or place.host,
         "port": str(place.port),
         "unix_socket_directories": "",
-        "hba_file": str(place.folder / "pg_hba.conf"),
+        "hba_file": str(place.state_dir / "pg_hba.conf"),
         "max_connections": str(size.max_connections),
-        **common_settings(size),
+        **base_postgres_settings(size),
     }
 
 
-def common_settings(size: DatabaseSize) -> dict[str, str]:
+def base_postgres_settings(size: DatabaseServerSizing) -> dict[str, str]:
     """Return the PostgreSQL settings that every topology uses, whether it runs as local
     processes or in containers.
     """
@@ -203,26 +209,28 @@ def common_settings(size: DatabaseSize) -> dict[str, str]:
     }
 
 
-async def set_up_database(
+async def set_up_application_database(
     superuser_dsn: Callable[[str], str], passwords: DatabasePasswords, database: str
 ) -> None:
     """Create the shop's database and schema, or the empty database of a user's service.
     `superuser_dsn` returns the superuser's URL for a database name.
     """
-    if database == SERVICE_DATABASE_NAME:
-        roles = {SERVICE_DATABASE_NAME: passwords.shop}
+    if database == CUSTOM_APP_DATABASE_NAME:
+        roles = {CUSTOM_APP_DATABASE_NAME: passwords.shop}
         await _create_roles_and_database(
             superuser_dsn("postgres"),
             roles,
-            SERVICE_DATABASE_NAME,
-            owner=SERVICE_DATABASE_NAME,
+            CUSTOM_APP_DATABASE_NAME,
+            owner=CUSTOM_APP_DATABASE_NAME,
         )
     else:
-        await create_database(superuser_dsn("postgres"), passwords)
+        await create_shop_database_and_roles(superuser_dsn("postgres"), passwords)
         await migrate(superuser_dsn(SHOP_DATABASE_NAME))
 
 
-async def create_database(dsn: str, passwords: DatabasePasswords) -> None:
+async def create_shop_database_and_roles(
+    dsn: str, passwords: DatabasePasswords
+) -> None:
     """Create the shop's database and roles on a PostgreSQL server that chandlery
     started.
 
@@ -230,7 +238,9 @@ async def create_database(dsn: str, passwords: DatabasePasswords) -> None:
     provides, use the module `db.installation` instead.
     """
     await _create_roles_and_database(
-        dsn, {role: passwords.for_role(role) for role in ROLES}, SHOP_DATABASE_NAME
+        dsn,
+        {role: passwords.for_role(role) for role in SHOP_DATABASE_ROLES},
+        SHOP_DATABASE_NAME,
     )
 
 

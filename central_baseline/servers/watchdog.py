@@ -28,9 +28,9 @@ from chandlery.central_baseline.servers.patroni_patches import apply_patches
 from chandlery.common.documents import read_json
 
 LOG = logging.getLogger("chandlery.watchdog")
-CHECK_INTERVAL_S = 2.0
+HANG_CHECK_INTERVAL_S = 2.0
 """The interval between checks, and the timeout of each."""
-SSL_REQUEST = struct.pack("!II", 8, 80877103)
+POSTGRES_SSL_REQUEST_MESSAGE = struct.pack("!II", 8, 80877103)
 """A message that PostgreSQL answers without a login, even while it recovers or has no
 free connections.
 """
@@ -44,9 +44,9 @@ def is_unresponsive(address: tuple[str, int], was_silent: bool) -> bool:
     """
     is_connected = False
     try:
-        with socket.create_connection(address, CHECK_INTERVAL_S) as connection:
+        with socket.create_connection(address, HANG_CHECK_INTERVAL_S) as connection:
             is_connected = True
-            connection.sendall(SSL_REQUEST)
+            connection.sendall(POSTGRES_SSL_REQUEST_MESSAGE)
             connection.recv(1)
     except OSError as error:
         # Any error but a timeout means that the server is down, which Patroni detects.
@@ -54,25 +54,25 @@ def is_unresponsive(address: tuple[str, int], was_silent: bool) -> bool:
     return False
 
 
-def wait_for_hang(check: Callable[[bool], bool], timeout_s: float) -> None:
+def wait_until_postgres_hangs(check: Callable[[bool], bool], timeout_s: float) -> None:
     """Return once `check` has found the server silent for `timeout_s` seconds.
 
     This counts checks instead of reading a clock, so that a pause of the whole machine
     does not look like a hang.
     """
     misses = 0
-    while misses * CHECK_INTERVAL_S < timeout_s:
+    while misses * HANG_CHECK_INTERVAL_S < timeout_s:
         if not misses:
-            time.sleep(CHECK_INTERVAL_S)
+            time.sleep(HANG_CHECK_INTERVAL_S)
         misses = misses + 1 if check(misses > 0) else 0
 
 
-def kill_on_hang(listen: str, data_dir: str, timeout_s: float) -> None:
+def kill_postgres_on_hang(listen: str, data_dir: str, timeout_s: float) -> None:
     """Kill the server that listens at this host:port whenever it hangs."""
     host, _, port = listen.rpartition(":")
     address = "127.0.0.1" if host == "0.0.0.0" else host, int(port)
     while True:
-        wait_for_hang(partial(is_unresponsive, address), timeout_s)
+        wait_until_postgres_hangs(partial(is_unresponsive, address), timeout_s)
         if postmaster := PostmasterProcess.from_pidfile(data_dir):
             LOG.error("PostgreSQL has not responded for %g s; killing it", timeout_s)
             postmaster.signal_kill()
@@ -83,7 +83,7 @@ def main(path: Path) -> None:
     config = read_json(path)
     server, lease_s = config["postgresql"], config["bootstrap"]["dcs"]["ttl"]
     arguments = server["listen"], server["data_dir"], lease_s
-    threading.Thread(target=kill_on_hang, args=arguments, daemon=True).start()
+    threading.Thread(target=kill_postgres_on_hang, args=arguments, daemon=True).start()
     apply_patches()
     run_patroni()
 

@@ -2,25 +2,25 @@
 
 During a failover, the catalogue is read from any database node that has reached the
 primary's last known WAL position. If there is no such node, the web server uses an
-in-memory fallback copy, which it refreshes every `FALLBACK_REFRESH_INTERVAL_S` seconds.
-In both cases the response states its maximum age, which is at most
-`MAX_FALLBACK_AGE_S`. A customer never gets an in-memory copy that predates their own
-last write. The request instead waits up to `FAILOVER_WAIT_S` seconds for a database
-node. These fallbacks exist only in topologies with standbys. They are never used for
-orders, because unreplicated writes may be rolled back.
+in-memory fallback copy, which it refreshes every `FALLBACK_COPY_REFRESH_INTERVAL_S`
+seconds. In both cases the response states its maximum age, which is at most
+`MAX_FALLBACK_STALENESS_S`. A customer never gets an in-memory copy that predates their
+own last write. The request instead waits up to `MAX_WAIT_FOR_FAILOVER_S` seconds for a
+database node. These fallbacks exist only in topologies with standbys. They are never
+used for orders, because unreplicated writes may be rolled back.
 
-`CatalogueView.read_coalesced` reuses one database read for all requests that arrive
-within `COALESCED_READ_TTL_S` seconds. Customers still see their own writes. Without
-standbys, they also see every write that this web server has acknowledged. A purchase
-does not force a new read, because its quantity is subtracted from the stock in the
-cached JSON.
+`CachingCatalogueReader.read_catalogue_coalesced` reuses one database read for all
+requests that arrive within `COALESCED_READ_TTL_S` seconds. Customers still see their
+own writes. Without standbys, they also see every write that this web server has
+acknowledged. A purchase does not force a new read, because its quantity is subtracted
+from the stock in the cached JSON.
 
-`ReadThroughCache` stores the catalogue in Valkey. A value from `ReadThroughCache.fetch`
-is at most `ttl_s` seconds old, because its TTL counts from the start of the database
-read. Writers also delete the cache entry, so stale results are rare. Concurrent cache
-misses on one web server share one database read. If Valkey is down or stalls, it delays
-requests by at most `CACHE_TIMEOUT_S` seconds and is then bypassed for
-`CACHE_BYPASS_DURATION_S` seconds.
+`ReadThroughCache` stores the catalogue in Valkey. A value from
+`ReadThroughCache.get_or_load` is at most `ttl_s` seconds old, because its TTL counts
+from the start of the database read. Writers also delete the cache entry, so stale
+results are rare. Concurrent cache misses on one web server share one database read. If
+Valkey is down or stalls, it delays requests by at most `CACHE_TIMEOUT_S` seconds and is
+then bypassed for `CACHE_BYPASS_DURATION_S` seconds.
 
 Source: RFC 5861 (stale-if-error), RFC 9111 section 5.1 (Age).
 """
@@ -39,27 +39,27 @@ from valkey.asyncio import Valkey
 from valkey.exceptions import ValkeyError
 
 from chandlery.central_baseline.db.catalogue import (
-    NEWEST_ORDER_COUNT,
+    MAX_RECENT_ORDER_IDS,
     read_catalogue,
-    read_catalogue_with_orders,
+    read_catalogue_and_last_order_ids,
 )
 from chandlery.central_baseline.db.database import (
-    MAX_FALLBACK_AGE_S,
+    MAX_FALLBACK_STALENESS_S,
+    DatabaseOverloaded,
     DatabaseReader,
     DatabaseUnavailable,
-    Overloaded,
     ReadRouter,
-    pool_priority,
+    skipping_connection_pool_queue,
 )
 from chandlery.shop_contract.rules import Catalogue, Design
 
-T = TypeVar("T")
+ResultT = TypeVar("ResultT")
 CACHE_TIMEOUT_S = 0.1
 CACHE_BYPASS_DURATION_S = 1.0
 CACHE_KEY_PREFIX = "shop:"
 MAX_CACHE_CONNECTIONS = 64
 LOG = logging.getLogger("chandlery.cache")
-ValueLoader = Callable[[], Awaitable[bytes]]
+AsyncBytesLoader = Callable[[], Awaitable[bytes]]
 
 
 class ReadThroughCache:
@@ -79,7 +79,7 @@ class ReadThroughCache:
             )
         self._connection_slots = asyncio.Semaphore(MAX_CACHE_CONNECTIONS)
         self._bypass_until_s = 0.0
-        self._pending_loads: dict[str, asyncio.Future[bytes]] = {}
+        self._in_flight_load_by_key: dict[str, asyncio.Future[bytes]] = {}
         self.hits = 0
         self.misses = 0
 
@@ -101,32 +101,34 @@ class ReadThroughCache:
             with suppress(ValkeyError):
                 await self._client.aclose()
 
-    async def fetch(self, name: str, ttl_s: float, fill: ValueLoader) -> bytes:
+    async def get_or_load(
+        self, name: str, ttl_s: float, fill: AsyncBytesLoader
+    ) -> bytes:
         """Return the cached value, or call `fill` and cache its result for `ttl_s`."""
         if self._client is None:
             return await fill()
-        if name in self._pending_loads:
-            return await asyncio.shield(self._pending_loads[name])
-        cached = await self._get(name)
+        if name in self._in_flight_load_by_key:
+            return await asyncio.shield(self._in_flight_load_by_key[name])
+        cached = await self._get_from_valkey(name)
         if cached is not None:
             self.hits += 1
             return cached
-        if name in self._pending_loads:
-            return await asyncio.shield(self._pending_loads[name])
-        return await self._load_and_store(name, ttl_s, fill)
+        if name in self._in_flight_load_by_key:
+            return await asyncio.shield(self._in_flight_load_by_key[name])
+        return await self._load_and_cache_value(name, ttl_s, fill)
 
     async def invalidate(self, name: str) -> None:
         """Delete a cache entry because the underlying data has changed."""
         await self._run_command(lambda client: client.delete(CACHE_KEY_PREFIX + name))
 
-    async def _load_and_store(
-        self, name: str, ttl_s: float, fill: ValueLoader
+    async def _load_and_cache_value(
+        self, key: str, ttl_s: float, load: AsyncBytesLoader
     ) -> bytes:
         pending_read: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
-        self._pending_loads[name] = pending_read
+        self._in_flight_load_by_key[key] = pending_read
         started_s = time.monotonic()
         try:
-            value = await fill()
+            value = await load()
         except BaseException as error:
             pending_read.set_exception(error)
             # Retrieve the exception so that asyncio does not log it if nobody is
@@ -136,22 +138,22 @@ class ReadThroughCache:
         else:
             pending_read.set_result(value)
         finally:
-            del self._pending_loads[name]
+            del self._in_flight_load_by_key[key]
         self.misses += 1
-        await self._set(name, value, ttl_s - (time.monotonic() - started_s))
+        await self._store_in_valkey(key, value, ttl_s - (time.monotonic() - started_s))
         return value
 
-    async def _get(self, name: str) -> bytes | None:
+    async def _get_from_valkey(self, key: str) -> bytes | None:
         cached: bytes | None = await self._run_command(
-            lambda client: client.get(CACHE_KEY_PREFIX + name)
+            lambda client: client.get(CACHE_KEY_PREFIX + key)
         )
         return cached
 
-    async def _set(self, name: str, value: bytes, ttl_s: float) -> None:
+    async def _store_in_valkey(self, key: str, value: bytes, ttl_s: float) -> None:
         ttl_ms = int(ttl_s * 1000)
         if ttl_ms >= 1:
             await self._run_command(
-                lambda client: client.set(CACHE_KEY_PREFIX + name, value, px=ttl_ms)
+                lambda client: client.set(CACHE_KEY_PREFIX + key, value, px=ttl_ms)
             )
 
     async def _run_command(self, command: Callable[[Valkey], Awaitable[Any]]) -> Any:
@@ -172,19 +174,19 @@ class ReadThroughCache:
             try:
                 return await command(self._client)
             except (ValkeyError, OSError, TimeoutError) as error:
-                self._start_bypass(error)
+                self._bypass_cache_after_error(error)
                 return None
 
     def _is_bypassed(self) -> bool:
         return time.monotonic() < self._bypass_until_s
 
-    def _start_bypass(self, error: Exception) -> None:
+    def _bypass_cache_after_error(self, error: Exception) -> None:
         """Stop using the cache for `CACHE_BYPASS_DURATION_S` seconds after an error."""
         self._bypass_until_s = time.monotonic() + CACHE_BYPASS_DURATION_S
         LOG.warning("cache bypassed for %s s: %s", CACHE_BYPASS_DURATION_S, error)
 
 
-class CoalescedRead(Generic[T]):
+class CoalescedRead(Generic[ResultT]):
     """Lets concurrent callers share one read operation, and caches its result briefly.
 
     At most one read runs at a time. Its result is reused for `length_s` seconds. A
@@ -197,13 +199,16 @@ class CoalescedRead(Generic[T]):
 
     def __init__(self, length_s: float) -> None:
         self._ttl_s = length_s
-        self._cached_results: list[T] = []  # The list holds the newest result, if any.
+        # The list holds the newest result, if any.
+        self._cached_results: list[ResultT] = []
         # Start time of the last successful read, on the monotonic clock.
-        self._result_read_at_s = -math.inf
-        self._read_task: asyncio.Task[T] | None = None
-        self._read_started_at_s = -math.inf
+        self._cached_read_started_at_s = -math.inf
+        self._read_task: asyncio.Task[ResultT] | None = None
+        self._running_read_started_at_s = -math.inf
 
-    async def get(self, read: Callable[[], Awaitable[T]], since: float) -> T:
+    async def get(
+        self, read: Callable[[], Awaitable[ResultT]], since: float
+    ) -> ResultT:
         """Return the result of calling `read`, reusing a recent or running call if
         possible.
 
@@ -211,25 +216,29 @@ class CoalescedRead(Generic[T]):
         monotonic clock.
         """
         while True:
-            if self._result_read_at_s > max(since, time.monotonic() - self._ttl_s):
+            if self._cached_read_started_at_s > max(
+                since, time.monotonic() - self._ttl_s
+            ):
                 return self._cached_results[0]
             if self._read_task is None:
-                self._read_started_at_s = time.monotonic()
-                self._read_task = asyncio.create_task(self._read(read))
-            elif self._read_started_at_s <= since:
+                self._running_read_started_at_s = time.monotonic()
+                self._read_task = asyncio.create_task(self._read_and_cache_result(read))
+            elif self._running_read_started_at_s <= since:
                 # The running read started too early, so its result may be too old for
                 # this caller. Wait for that read to finish, and then start a new one.
                 await asyncio.wait([self._read_task])
                 continue
             return await asyncio.shield(self._read_task)
 
-    async def _read(self, read: Callable[[], Awaitable[T]]) -> T:
-        began_at = self._read_started_at_s
+    async def _read_and_cache_result(
+        self, read: Callable[[], Awaitable[ResultT]]
+    ) -> ResultT:
+        started_s = self._running_read_started_at_s
         try:
             result = await read()
         finally:
             self._read_task = None
-        self._cached_results, self._result_read_at_s = [result], began_at
+        self._cached_results, self._cached_read_started_at_s = [result], started_s
         return result
 
 
@@ -240,22 +249,22 @@ COALESCED_READ_TTL_S = 0.1
 CATALOGUE_TTL_S = 2.0
 # Margin for comparing timestamps, because clients report the time of their last write
 # in whole milliseconds.
-CLOCK_RESOLUTION_S = 0.001
+LAST_WRITE_TIME_RESOLUTION_S = 0.001
 # Timeout for reading the catalogue from a database cluster. After the timeout, an older
 # copy of the catalogue is served.
-READ_TIMEOUT_S = 2.0
-FALLBACK_REFRESH_INTERVAL_S = 1.0
+CATALOGUE_READ_TIMEOUT_S = 2.0
+FALLBACK_COPY_REFRESH_INTERVAL_S = 1.0
 # Maximum seconds that a catalogue request waits for a database node during a failover.
 # A demoted primary normally restarts as a read-only node within this time.
-FAILOVER_WAIT_S = 8.0
-RETRY_INTERVAL_S = 0.2
+MAX_WAIT_FOR_FAILOVER_S = 8.0
+CATALOGUE_READ_RETRY_INTERVAL_S = 0.2
 
 # Type of a function that serializes a catalogue to bytes. Its second argument says
 # whether the shop is paused.
 CatalogueSerializer = Callable[[Catalogue, bool], bytes]
 # Type of a function that subtracts a sold quantity from one design's stock in a
 # serialized catalogue.
-StockSubtractor = Callable[[bytes, Design, int], bytes]
+SubtractStockCallback = Callable[[bytes, Design, int], bytes]
 MAX_RECENT_SALES = 1024
 """Maximum number of recent sales to keep in memory. The web server uses these sales to
 update the stock levels in its cached catalogue.
@@ -279,19 +288,19 @@ class _CachedCatalogue:
     serialized_json: bytes
     # Number of sales that the cached stock levels already reflect. Only sales made
     # through this web server are counted.
-    applied_sale_count: int
+    sales_reflected_in_stock: int
     # Ids of the latest orders at the time when the catalogue was read, highest first.
     newest_order_ids: Sequence[int]
 
-    def may_include_order(self, order_id: int) -> bool:
+    def is_order_too_old_to_check(self, order_id: int) -> bool:
         """Return True if it is unknown whether the cached stock levels reflect the
         given order.
 
         The field `newest_order_ids` lists the reflected orders, but the list has a
         maximum length. If the list is full, an older order may have been left out.
         """
-        newest = self.newest_order_ids
-        return len(newest) == NEWEST_ORDER_COUNT and order_id < newest[-1]
+        order_ids = self.newest_order_ids
+        return len(order_ids) == MAX_RECENT_ORDER_IDS and order_id < order_ids[-1]
 
 
 @dataclass(frozen=True)
@@ -306,7 +315,7 @@ class CatalogueResponse:
     age_s: float | None = None
 
 
-class CatalogueView:
+class CachingCatalogueReader:
     """Reads, serializes and caches the catalogue for one web server."""
 
     def __init__(
@@ -314,7 +323,7 @@ class CatalogueView:
         reads: ReadRouter,
         cache: ReadThroughCache,
         draw: CatalogueSerializer,
-        take_stock: StockSubtractor | None = None,
+        take_stock: SubtractStockCallback | None = None,
     ) -> None:
         """Create the catalogue reader.
 
@@ -323,13 +332,13 @@ class CatalogueView:
         """
         self._subtract_stock = take_stock
         is_direct = not (reads.has_replicas or cache.is_enabled)
-        self._should_subtract_sales = is_direct and take_stock is not None
+        self._should_update_cached_stock = is_direct and take_stock is not None
         self._recent_sales: deque[Sale] = deque(maxlen=MAX_RECENT_SALES)
-        self._sales_count = 0
+        self._total_recorded_sale_count = 0
         self._read_router = reads
         self._cache = cache
-        self._serialize = draw
-        self._fallback_copy: bytes | None = None
+        self._serialize_catalogue = draw
+        self._fallback_catalogue_json: bytes | None = None
         self._fallback_copied_at_s = 0.0
         # Time when this web server last invalidated its cached catalogue. Database
         # reads that started before this time are not reused.
@@ -343,59 +352,69 @@ class CatalogueView:
             COALESCED_READ_TTL_S
         )
 
-    async def read_with_fallback(
+    async def read_catalogue_with_fallback(
         self, reader: DatabaseReader, written_ago_s: float | None
     ) -> CatalogueResponse:
         """Read the catalogue from the database `reader`. If that fails, fall back to
         another database node or to an older in-memory copy.
 
         `written_ago_s` is the number of seconds since the customer's last
-        write, or None. Raises DatabaseUnavailable or Overloaded if no source is
+        write, or None. Raises DatabaseUnavailable or DatabaseOverloaded if no source is
         available.
         """
-        return await self._read_or_fall_back(
-            lambda: self._read_through_cache(reader), _last_write_time(written_ago_s)
+        return await self._read_fresh_or_fall_back_to_stale(
+            lambda: self._read_through_cache(reader),
+            _last_write_monotonic_time_s(written_ago_s),
         )
 
-    async def read_coalesced(
+    async def read_catalogue_coalesced(
         self, reader: DatabaseReader, written_ago_s: float | None
     ) -> CatalogueResponse:
         """Return the catalogue, reusing a recent database read where possible.
 
         One read serves all requests for `COALESCED_READ_TTL_S` seconds. The arguments
-        and fallbacks are the same as for the method `read_with_fallback`.
+        and fallbacks are the same as for the method `read_catalogue_with_fallback`.
         """
-        wrote_at = _last_write_time(written_ago_s)
-        return await self._read_or_fall_back(
-            lambda: self._read_coalesced(reader, wrote_at), wrote_at
+        last_write_s = _last_write_monotonic_time_s(written_ago_s)
+        return await self._read_fresh_or_fall_back_to_stale(
+            lambda: self._read_coalesced_without_fallback(reader, last_write_s),
+            last_write_s,
         )
 
-    async def _read_coalesced(self, reader: DatabaseReader, wrote_at: float) -> bytes:
+    async def _read_coalesced_without_fallback(
+        self, reader: DatabaseReader, last_write_s: float
+    ) -> bytes:
         while True:
             self._require_readable_node()
-            snapshot, since = self._coalesced_replica_read, self._invalidated_at_s
+            shared_read, since = self._coalesced_replica_read, self._invalidated_at_s
             if reader is self._read_router.primary:
-                snapshot, since = (
+                shared_read, since = (
                     self._coalesced_primary_read,
-                    max(since, wrote_at + CLOCK_RESOLUTION_S),
+                    max(since, last_write_s + LAST_WRITE_TIME_RESOLUTION_S),
                 )
-            copy = await snapshot.get(lambda: self._load_catalogue(reader), since)
-            if (document := self._subtract_recent_sales(copy)) is not None:
+            cached = await shared_read.get(
+                lambda: self._load_cacheable_catalogue(reader), since
+            )
+            if (document := self._subtract_recent_sales(cached)) is not None:
                 return document
 
-    async def _load_catalogue(self, reader: DatabaseReader) -> _CachedCatalogue:
-        sales = self._sales_count
-        with pool_priority():
-            if not self._should_subtract_sales:
+    async def _load_cacheable_catalogue(
+        self, reader: DatabaseReader
+    ) -> _CachedCatalogue:
+        sale_count = self._total_recorded_sale_count
+        with skipping_connection_pool_queue():
+            if not self._should_update_cached_stock:
                 return _CachedCatalogue(
-                    await self._read_through_cache(reader), sales, ()
+                    await self._read_through_cache(reader), sale_count, ()
                 )
-            catalogue, paused, newest_orders = await read_catalogue_with_orders(reader)
+            catalogue, paused, newest_orders = await read_catalogue_and_last_order_ids(
+                reader
+            )
         return _CachedCatalogue(
-            self._serialize(catalogue, paused), sales, newest_orders
+            self._serialize_catalogue(catalogue, paused), sale_count, newest_orders
         )
 
-    def _subtract_recent_sales(self, copy: _CachedCatalogue) -> bytes | None:
+    def _subtract_recent_sales(self, cached: _CachedCatalogue) -> bytes | None:
         """Subtract recent sales from the stock levels of a cached catalogue, and return
         the serialized catalogue.
 
@@ -403,50 +422,50 @@ class CatalogueView:
         case, invalidate the cached catalogue and return None.
         """
         while (
-            behind := self._sales_count - copy.applied_sale_count
+            backlog := self._total_recorded_sale_count - cached.sales_reflected_in_stock
         ) and self._subtract_stock:
             sale = (
-                self._recent_sales[-behind]
-                if behind <= len(self._recent_sales)
+                self._recent_sales[-backlog]
+                if backlog <= len(self._recent_sales)
                 else None
             )
-            if sale is None or copy.may_include_order(sale.order_id):
+            if sale is None or cached.is_order_too_old_to_check(sale.order_id):
                 self._invalidated_at_s = time.monotonic()
                 return None
-            if sale.order_id not in copy.newest_order_ids:
-                copy.serialized_json = self._subtract_stock(
-                    copy.serialized_json, sale.design, sale.quantity
+            if sale.order_id not in cached.newest_order_ids:
+                cached.serialized_json = self._subtract_stock(
+                    cached.serialized_json, sale.design, sale.quantity
                 )
-            copy.applied_sale_count += 1
-        return copy.serialized_json
+            cached.sales_reflected_in_stock += 1
+        return cached.serialized_json
 
-    async def _read_or_fall_back(
-        self, fresh: ValueLoader, wrote_at: float
+    async def _read_fresh_or_fall_back_to_stale(
+        self, read_fresh: AsyncBytesLoader, last_write_s: float
     ) -> CatalogueResponse:
-        until = time.monotonic() + FAILOVER_WAIT_S
+        deadline = time.monotonic() + MAX_WAIT_FOR_FAILOVER_S
         while True:
             try:
-                return CatalogueResponse(await fresh())
-            except (DatabaseUnavailable, Overloaded):
+                return CatalogueResponse(await read_fresh())
+            except (DatabaseUnavailable, DatabaseOverloaded):
                 if not self._read_router.has_replicas:
                     raise
-                old = (
+                fallback = (
                     await self._read_from_fallback_node()
-                    or self._read_from_fallback_copy(wrote_at)
+                    or self._read_from_fallback_copy(last_write_s)
                 )
-                if old is not None:
-                    return old
-                if time.monotonic() > until:
+                if fallback is not None:
+                    return fallback
+                if time.monotonic() > deadline:
                     raise
-            await asyncio.sleep(RETRY_INTERVAL_S)
+            await asyncio.sleep(CATALOGUE_READ_RETRY_INTERVAL_S)
 
     def record_sale(self, sale: Sale) -> None:
         """Record a sale, so that it can be subtracted from the cached stock levels
         without another database read.
         """
-        if self._should_subtract_sales:
+        if self._should_update_cached_stock:
             self._recent_sales.append(sale)
-            self._sales_count += 1
+            self._total_recorded_sale_count += 1
         else:
             self.on_stock_changed()
 
@@ -464,21 +483,21 @@ class CatalogueView:
         await self._cache.invalidate(CATALOGUE_CACHE_KEY)
         self._invalidated_at_s = time.monotonic()
 
-    async def refresh_fallback_loop(self) -> None:
+    async def keep_fallback_copy_refreshed(self) -> None:
         """Periodically refresh the in-memory copy of the catalogue that is served when
         no database is reachable.
         """
         while self._read_router.has_replicas:
             await self.refresh_fallback_copy()
-            await asyncio.sleep(FALLBACK_REFRESH_INTERVAL_S)
+            await asyncio.sleep(FALLBACK_COPY_REFRESH_INTERVAL_S)
 
     async def refresh_fallback_copy(self) -> None:
         """Read the catalogue from the primary, and keep it in memory as a fallback for
         database outages. Do nothing if the primary does not respond.
         """
         started_s = time.monotonic()
-        with suppress(DatabaseUnavailable, Overloaded):
-            self._fallback_copy = await self._read_from_database(
+        with suppress(DatabaseUnavailable, DatabaseOverloaded):
+            self._fallback_catalogue_json = await self._read_from_database(
                 self._read_router.primary
             )
             self._fallback_copied_at_s = started_s
@@ -486,7 +505,7 @@ class CatalogueView:
     async def _read_through_cache(self, reader: DatabaseReader) -> bytes:
         self._require_readable_node()
         ttl_s = CATALOGUE_TTL_S - COALESCED_READ_TTL_S
-        return await self._cache.fetch(
+        return await self._cache.get_or_load(
             CATALOGUE_CACHE_KEY, ttl_s, lambda: self._read_from_database(reader)
         )
 
@@ -496,30 +515,30 @@ class CatalogueView:
 
     async def _read_from_fallback_node(self) -> CatalogueResponse | None:
         age_s = self._read_router.seconds_since_primary_seen
-        for node in self._read_router.fallback_nodes():
-            with suppress(DatabaseUnavailable, Overloaded):
+        for node in self._read_router.fallback_nodes_for_catalogue():
+            with suppress(DatabaseUnavailable, DatabaseOverloaded):
                 return CatalogueResponse(await self._read_from_database(node), age_s)
         return None
 
-    def _read_from_fallback_copy(self, wrote_at: float) -> CatalogueResponse | None:
+    def _read_from_fallback_copy(self, last_write_s: float) -> CatalogueResponse | None:
         age_s = time.monotonic() - self._fallback_copied_at_s
         if (
-            self._fallback_copy is None
-            or wrote_at >= self._fallback_copied_at_s
-            or age_s > MAX_FALLBACK_AGE_S
+            self._fallback_catalogue_json is None
+            or last_write_s >= self._fallback_copied_at_s
+            or age_s > MAX_FALLBACK_STALENESS_S
         ):
             return None
-        return CatalogueResponse(self._fallback_copy, age_s)
+        return CatalogueResponse(self._fallback_catalogue_json, age_s)
 
     async def _read_from_database(self, reader: DatabaseReader) -> bytes:
-        timeout_s = READ_TIMEOUT_S if self._read_router.has_replicas else None
+        timeout_s = CATALOGUE_READ_TIMEOUT_S if self._read_router.has_replicas else None
         try:
             async with asyncio.timeout(timeout_s):
                 catalogue, paused = await read_catalogue(reader)
         except TimeoutError as error:
             raise DatabaseUnavailable("the read timed out") from error
-        return self._serialize(catalogue, paused)
+        return self._serialize_catalogue(catalogue, paused)
 
 
-def _last_write_time(written_ago_s: float | None) -> float:
+def _last_write_monotonic_time_s(written_ago_s: float | None) -> float:
     return -math.inf if written_ago_s is None else time.monotonic() - written_ago_s

@@ -19,28 +19,32 @@ from chandlery.central_baseline.db import orders
 from chandlery.central_baseline.db.accounts import Account
 from chandlery.central_baseline.db.database import (
     Database,
-    Overloaded,
+    DatabaseOverloaded,
     StaleReadError,
     is_statement_rejected,
 )
-from chandlery.central_baseline.db.orders import Purchase, PurchaseSnapshot, StoredOrder
+from chandlery.central_baseline.db.orders import (
+    Purchase,
+    PurchaseValidationData,
+    StoredOrder,
+)
 from chandlery.shop_contract.rules import (
-    Action,
     Actor,
     Design,
     Order,
+    OrderAction,
     OrderRequest,
-    Party,
     PlacedOrder,
     PlacementContext,
     PurchaseContext,
-    Reason,
-    Rejected,
+    Rejection,
+    RejectionReason,
+    ShopRole,
     Sku,
     TransitionResult,
     apply_order_action,
     pay,
-    place,
+    place_unpaid_order,
     purchase,
     redirect_delivery,
 )
@@ -52,32 +56,32 @@ SLOW_COMMIT_THRESHOLD_S = 0.1
 MAX_COMMIT_GROUP_SIZE = 16  # Maximum number of purchases in one commit.
 # When this many purchases are queued, their commit starts immediately, even if the
 # previous commit is still running.
-IMMEDIATE_COMMIT_GROUP_SIZE = MAX_COMMIT_GROUP_SIZE
-BATCH_WAIT_MIN_WRITES = 4
+QUEUED_WRITES_TO_FORCE_COMMIT = MAX_COMMIT_GROUP_SIZE
+MIN_WRITES_TO_DELAY_COMMIT = 4
 GROUP_COMMIT_LINGER_S = 0.01
 # Maximum seconds that a purchase may be queued before its commit starts. This equals
 # the timeout for getting a database connection.
-QUEUE_TIMEOUT_S = 2.0
+COMMIT_QUEUE_TIMEOUT_S = 2.0
 
-Entry = TypeVar("Entry")
-Result = TypeVar("Result")
+WriteT = TypeVar("WriteT")
+ResultT = TypeVar("ResultT")
 
 
-class GroupCommit(Generic[Entry, Result]):
+class GroupCommit(Generic[WriteT, ResultT]):
     """Batches the writes that arrive during one commit into the next commit.
 
     A commit costs more than inserting an order, because the commit flushes to disk and
     waits for a standby. Batching therefore raises throughput under load.
 
     The next batch starts when the current commit ends, or when
-    `IMMEDIATE_COMMIT_GROUP_SIZE` writes are queued. It also starts after
+    `QUEUED_WRITES_TO_FORCE_COMMIT` writes are queued. It also starts after
     `SLOW_COMMIT_THRESHOLD_S` seconds, so that a stuck commit does not hold up other
     writes.
 
     Under load, the next batch is delayed by up to `GROUP_COMMIT_LINGER_S` seconds to
-    collect more writes. The delay applies if at least `BATCH_WAIT_MIN_WRITES` writes
-    were pending when the last commit ended. The delay ends as soon as the same number
-    of writes is queued again.
+    collect more writes. The delay applies if at least `MIN_WRITES_TO_DELAY_COMMIT`
+    writes were pending when the last commit ended. The delay ends as soon as the same
+    number of writes is queued again.
 
     Source: PostgreSQL manual, "WAL Configuration". PostgreSQL's settings commit_delay
     and commit_siblings have the same purpose, but they batch only the disk flush.
@@ -86,7 +90,7 @@ class GroupCommit(Generic[Entry, Result]):
     def __init__(
         self,
         send_all: Callable[
-            [Sequence[Entry]], Awaitable[Sequence[Result | BaseException]]
+            [Sequence[WriteT]], Awaitable[Sequence[ResultT | BaseException]]
         ],
     ) -> None:
         """Create the batcher.
@@ -95,10 +99,10 @@ class GroupCommit(Generic[Entry, Result]):
         for each entry in the batch. If the callback raises, every entry in the batch
         fails.
         """
-        self._commit_batch = send_all
+        self._commit_batch_callback = send_all
         # Writes that are queued for the next commit, in arrival order, each with its
         # arrival time.
-        self._queued_writes: dict[asyncio.Future[Result], tuple[Entry, float]] = {}
+        self._queued_writes: dict[asyncio.Future[ResultT], tuple[WriteT, float]] = {}
         self._commit_tasks: set[asyncio.Task[None]] = set()
         # If no commit is running, the next commit starts as soon as this many writes
         # are queued.
@@ -108,44 +112,45 @@ class GroupCommit(Generic[Entry, Result]):
         # This timer starts a commit even if too few writes are queued to fill a batch.
         self._batch_timer: asyncio.TimerHandle | None = None
 
-    async def submit(self, entry: Entry) -> Result:
+    async def submit(self, entry: WriteT) -> ResultT:
         """Queue a write for the next batch, and return its result after the batch
         commits.
 
-        Raises Overloaded if the write is still queued after `QUEUE_TIMEOUT_S` seconds.
+        Raises DatabaseOverloaded if the write is still queued after
+        `COMMIT_QUEUE_TIMEOUT_S` seconds.
         """
         loop = asyncio.get_running_loop()
-        future: asyncio.Future[Result] = loop.create_future()
+        future: asyncio.Future[ResultT] = loop.create_future()
         self._queued_writes[future] = entry, loop.time()
         self._schedule_commit(
-            IMMEDIATE_COMMIT_GROUP_SIZE
+            QUEUED_WRITES_TO_FORCE_COMMIT
             if self._commit_tasks
             else self._expected_batch_size
         )
         return await future
 
-    def _schedule_commit(self, max_size: int) -> None:
+    def _schedule_commit(self, min_writes: int) -> None:
         """Schedule a commit if the queue is long enough, or else set a timer for it.
 
-        The parameter `max_size` is the required number of queued writes.
+        The parameter `min_writes` is the required number of queued writes.
         """
         if not self._queued_writes or self._is_commit_scheduled:
             return
         loop = asyncio.get_running_loop()
         if (
-            len(self._queued_writes) >= max_size
+            len(self._queued_writes) >= min_writes
             and len(self._commit_tasks) < MAX_CONCURRENT_COMMITS
         ):
             self._is_commit_scheduled = True
-            self._stop_timer()
+            self._cancel_batch_timer()
             loop.call_soon(self._start_commit)
         elif self._batch_timer is None:
             wait_s = (
                 SLOW_COMMIT_THRESHOLD_S if self._commit_tasks else GROUP_COMMIT_LINGER_S
             )
-            self._batch_timer = loop.call_later(wait_s, self._on_timer)
+            self._batch_timer = loop.call_later(wait_s, self._on_batch_timer_expired)
 
-    def _on_timer(self) -> None:
+    def _on_batch_timer_expired(self) -> None:
         """Commit the queued writes when the batching timer fires.
 
         If too many commits are already running, instead reject the writes that have
@@ -156,50 +161,54 @@ class GroupCommit(Generic[Entry, Result]):
             self._start_commit()
         else:
             self._fail_expired_writes(
-                asyncio.get_running_loop().time() - QUEUE_TIMEOUT_S
+                asyncio.get_running_loop().time() - COMMIT_QUEUE_TIMEOUT_S
             )
-            self._schedule_commit(IMMEDIATE_COMMIT_GROUP_SIZE)
+            self._schedule_commit(QUEUED_WRITES_TO_FORCE_COMMIT)
 
-    def _fail_expired_writes(self, before: float) -> None:
-        """Fail queued writes with the exception Overloaded if they arrived no later
-        than the timestamp `before`.
+    def _fail_expired_writes(self, cutoff_s: float) -> None:
+        """Fail queued writes with the exception DatabaseOverloaded if they arrived no
+        later than the timestamp `cutoff_s`.
         """
-        late = [
-            future for future, (_, at) in self._queued_writes.items() if at <= before
+        expired_futures = [
+            future
+            for future, (_, queued_s) in self._queued_writes.items()
+            if queued_s <= cutoff_s
         ]
-        for future in late:
+        for future in expired_futures:
             del self._queued_writes[future]
             if not future.done():
-                future.set_exception(Overloaded("too many concurrent purchases"))
+                future.set_exception(
+                    DatabaseOverloaded("too many concurrent purchases")
+                )
 
     def _start_commit(self) -> None:
         self._is_commit_scheduled = False
         futures = list(self._queued_writes)[:MAX_COMMIT_GROUP_SIZE]
         group = [(future, self._queued_writes.pop(future)[0]) for future in futures]
-        task = asyncio.create_task(self._commit_group(group))
+        task = asyncio.create_task(self._commit_and_deliver_results(group))
         self._commit_tasks.add(task)
         task.add_done_callback(self._on_commit_done)
-        self._schedule_commit(IMMEDIATE_COMMIT_GROUP_SIZE)
+        self._schedule_commit(QUEUED_WRITES_TO_FORCE_COMMIT)
 
     def _on_commit_done(self, task: asyncio.Task[None]) -> None:
         self._commit_tasks.discard(task)
         if not self._commit_tasks:
             # No commit is running any more. Cancel the timer, which only limited how
             # long queued writes wait behind a running commit.
-            self._stop_timer()
+            self._cancel_batch_timer()
         self._schedule_commit(1 if self._commit_tasks else self._expected_batch_size)
 
-    def _stop_timer(self) -> None:
+    def _cancel_batch_timer(self) -> None:
         if self._batch_timer is not None:
             self._batch_timer.cancel()
             self._batch_timer = None
 
-    async def _commit_group(
-        self, group: list[tuple[asyncio.Future[Result], Entry]]
+    async def _commit_and_deliver_results(
+        self, group: list[tuple[asyncio.Future[ResultT], WriteT]]
     ) -> None:
-        results: Sequence[Result | BaseException]
+        results: Sequence[ResultT | BaseException]
         try:
-            results = await self._commit_batch([entry for _, entry in group])
+            results = await self._commit_batch_callback([entry for _, entry in group])
         except BaseException as error:
             results = [error] * len(group)
         for (future, _), result in zip(group, results, strict=True):
@@ -214,20 +223,24 @@ class GroupCommit(Generic[Entry, Result]):
         in_flight = len(group) + len(self._queued_writes)
         self._expected_batch_size = (
             min(in_flight, MAX_COMMIT_GROUP_SIZE)
-            if in_flight >= BATCH_WAIT_MIN_WRITES
+            if in_flight >= MIN_WRITES_TO_DELAY_COMMIT
             else 1
         )
 
 
 # Maximum number of attempts at a write that keeps conflicting with concurrent changes.
-MAX_ATTEMPTS = 4
+MAX_ORDER_WRITE_ATTEMPTS = 4
 # Maximum number of cached prices. This is enough for every candle design: 16 shapes x
 # 16 sizes x 16 scents.
 MAX_CACHED_PRICES = 4096
 # Rejection reasons that may be temporary for an action on an order, such as shipping
 # it. An earlier request for the same action may still be committing. The server
 # therefore checks the order a second time before it returns one of these reasons.
-_REJECTIONS_TO_RECHECK = {Reason.WRONG_STATUS, Reason.DEADLINE_PASSED, Reason.TOO_EARLY}
+_REJECTIONS_TO_RECHECK_UNDER_LOCK = {
+    RejectionReason.WRONG_STATUS,
+    RejectionReason.DEADLINE_PASSED,
+    RejectionReason.TOO_EARLY,
+}
 
 
 @dataclass(frozen=True)
@@ -243,14 +256,14 @@ class PurchaseResult:
 
     @property
     def order(self) -> Order:
-        now, first = self.stored_order.order, self.stored_order.initial_status
-        if (now.status, now.deadline_s) == (
-            first,
+        current, status = self.stored_order.order, self.stored_order.initial_status
+        if (current.status, current.deadline_s) == (
+            status,
             self.stored_order.initial_deadline_s,
         ):
-            return now
+            return current
         return replace(
-            now, status=first, deadline_s=self.stored_order.initial_deadline_s
+            current, status=status, deadline_s=self.stored_order.initial_deadline_s
         )
 
 
@@ -271,106 +284,116 @@ class OrderService:
         self._primary_database = primary
         self._group_commit = GroupCommit(self._insert_purchases)
         self._catalogue_version = -1
-        self._price_cache: dict[Design, PurchaseSnapshot] = {}
+        self._price_cache: dict[Design, PurchaseValidationData] = {}
 
     async def place_order(
         self, account: Account, request: OrderRequest, payment: int | None
-    ) -> PurchaseResult | Rejected:
+    ) -> PurchaseResult | Rejection:
         """Place an order and, if a payment is given, pay it in the same transaction."""
-        attempt = self._price_cache.get(request.design)
-        for _ in range(MAX_ATTEMPTS):
-            if attempt is not None:
-                decided = validate_purchase(account, request, payment, attempt)
-                if not isinstance(decided, Rejected):
+        snapshot = self._price_cache.get(request.design)
+        for _ in range(MAX_ORDER_WRITE_ATTEMPTS):
+            if snapshot is not None:
+                outcome = validate_purchase(account, request, payment, snapshot)
+                if not isinstance(outcome, Rejection):
                     try:
-                        stored = await self._group_commit.submit(decided)
+                        stored = await self._group_commit.submit(outcome)
                     except StaleReadError:
                         # The price, stock or other data changed since it was read. Read
                         # it again below.
                         pass
                     else:
                         return _to_purchase_result(request, stored)
-            attempt = await orders.read_purchase_snapshot(
+            snapshot = await orders.read_purchase_validation_data(
                 self._primary_database, account.id, request.reference, request.design
             )
-            self._cache_price(request.design, attempt)
-            decided = validate_purchase(account, request, payment, attempt)
-            if isinstance(decided, Rejected):
-                answer = await self._resolve_rejection(account, request, decided)
-                if answer is not None:
-                    return answer
-        raise Overloaded("prices or stock kept changing; try again")
+            self._cache_price(request.design, snapshot)
+            outcome = validate_purchase(account, request, payment, snapshot)
+            if isinstance(outcome, Rejection):
+                result = await self._existing_order_or_rejection(
+                    account, request, outcome
+                )
+                if result is not None:
+                    return result
+        raise DatabaseOverloaded("prices or stock kept changing; try again")
 
-    async def place_batch(
+    async def place_order_batch(
         self, account: Account, requests: Sequence[OrderRequest], payment: int
-    ) -> list[PurchaseResult] | Rejected:
+    ) -> list[PurchaseResult] | Rejection:
         """Place and pay for several orders atomically.
 
         The results are in the same sequence as `requests`.
         """
-        for _ in range(MAX_ATTEMPTS):
-            seen = await orders.read_batch_context(
+        for _ in range(MAX_ORDER_WRITE_ATTEMPTS):
+            context = await orders.read_order_batch_validation_data(
                 self._primary_database, account.id, requests
             )
-            decided = purchase(requests, str(account.id), seen, payment, now_s=0)
-            if isinstance(decided, Rejected):
-                answer = await self._resolve_batch_rejection(
-                    account, requests, decided, seen
+            outcome = purchase(requests, str(account.id), context, payment, now_s=0)
+            if isinstance(outcome, Rejection):
+                result = await self._existing_orders_or_rejection(
+                    account, requests, outcome, context
                 )
-                if answer is not None:
-                    return answer
+                if result is not None:
+                    return result
                 continue
-            envelopes = [request.delivery or None for request in requests]
+            deliveries = [request.delivery or None for request in requests]
             try:
                 stored = await orders.place_order_batch(
-                    self._primary_database, account.id, decided, envelopes
+                    self._primary_database, account.id, outcome, deliveries
                 )
             except StaleReadError:
                 # The prices, stock or other data changed since they were read, so try
                 # again.
                 continue
             return _to_purchase_results(requests, stored)
-        raise Overloaded("prices or stock kept changing; try again")
+        raise DatabaseOverloaded("prices or stock kept changing; try again")
 
     async def apply_action(
         self,
         account: Account,
         order_id: int,
-        action: Action,
+        action: OrderAction,
         brought: OrderActionArguments | None = None,
-    ) -> StoredOrder | Rejected:
+    ) -> StoredOrder | Rejection:
         """Apply an action to an order. Return the updated order or the rejection."""
-        step_data = brought or OrderActionArguments()
+        args = brought or OrderActionArguments()
         actor = account_to_actor(account)
-        is_settled = False
-        for _ in range(MAX_ATTEMPTS):
+        should_lock = False
+        for _ in range(MAX_ORDER_WRITE_ATTEMPTS):
             read = (
                 orders.read_order_for_update
-                if is_settled
-                else orders.read_order_with_time
+                if should_lock
+                else orders.read_order_and_current_time
             )
-            stored_order = await read(self._primary_database, order_id)
-            before, now_s = stored_order if stored_order else (None, 0)
+            order_and_time = await read(self._primary_database, order_id)
+            before, now_s = order_and_time if order_and_time else (None, 0)
             order = before.order if before else None
-            moved = _compute_transition(order, action, actor, step_data, now_s)
-            if isinstance(moved, Rejected):
-                if is_settled or moved.reason not in _REJECTIONS_TO_RECHECK:
-                    return moved
+            transition = _compute_order_transition(order, action, actor, args, now_s)
+            if isinstance(transition, Rejection):
+                if (
+                    should_lock
+                    or transition.reason not in _REJECTIONS_TO_RECHECK_UNDER_LOCK
+                ):
+                    return transition
                 # Before rejecting the action, wait for any concurrent update of the
                 # order to finish, and check again.
-                is_settled = True
+                should_lock = True
                 continue
             assert before is not None, "the rules reject an order that is not there"
-            envelope = step_data.delivery or None
+            delivery = args.delivery or None
             try:
-                return await orders.store_transition(
-                    self._primary_database, before, moved, action, account.id, envelope
+                return await orders.store_order_transition(
+                    self._primary_database,
+                    before,
+                    transition,
+                    action,
+                    account.id,
+                    delivery,
                 )
             except StaleReadError:
                 # Another request changed the order first. Read the order again and
                 # retry.
                 continue
-        raise Overloaded("the order kept changing; try again")
+        raise DatabaseOverloaded("the order kept changing; try again")
 
     async def _insert_purchases(
         self, purchases: Sequence[Purchase]
@@ -381,25 +404,30 @@ class OrderService:
         if len(purchases) == 1:
             return [await orders.insert_purchase(self._primary_database, purchases[0])]
         try:
-            placed = await orders.insert_purchases(self._primary_database, purchases)
+            new_orders = await orders.insert_purchases(
+                self._primary_database, purchases
+            )
         except Exception as error:
             if not is_statement_rejected(error):
                 raise
-            placed = [None] * len(purchases)
-        results: list[StoredOrder | BaseException | None] = [*placed]
-        left = [at for at, stored in enumerate(placed) if stored is None]
+            new_orders = [None] * len(purchases)
+        results: list[StoredOrder | BaseException | None] = [*new_orders]
+        retry_indexes = [i for i, stored in enumerate(new_orders) if stored is None]
         inserts = (
-            orders.insert_purchase(self._primary_database, purchases[at]) for at in left
+            orders.insert_purchase(self._primary_database, purchases[i])
+            for i in retry_indexes
         )
         for index, result in zip(
-            left, await asyncio.gather(*inserts, return_exceptions=True), strict=True
+            retry_indexes,
+            await asyncio.gather(*inserts, return_exceptions=True),
+            strict=True,
         ):
             results[index] = result
         return [result for result in results if result is not None]
 
-    async def _resolve_rejection(
-        self, account: Account, request: OrderRequest, refusal: Rejected
-    ) -> PurchaseResult | Rejected | None:
+    async def _existing_order_or_rejection(
+        self, account: Account, request: OrderRequest, rejection: Rejection
+    ) -> PurchaseResult | Rejection | None:
         """Decide how to respond to a purchase that the business rules rejected.
 
         If the request is a retry of a successful purchase, return the existing order.
@@ -407,32 +435,34 @@ class OrderService:
         failover has changed the data, return None. The caller must then validate the
         purchase again.
         """
-        if refusal.reason is Reason.ALREADY_PLACED:
-            stored = await orders.replay_purchase(
+        if rejection.reason is RejectionReason.ALREADY_PLACED:
+            stored = await orders.record_purchase_retry(
                 self._primary_database, account.id, request.reference
             )
             return _to_purchase_result(request, stored) if stored else None
-        return await self._confirm_rejection(account, [request], refusal)
+        return await self._rejection_unless_order_exists(account, [request], rejection)
 
-    async def _resolve_batch_rejection(
+    async def _existing_orders_or_rejection(
         self,
         account: Account,
         requests: Sequence[OrderRequest],
-        refusal: Rejected,
-        seen: PurchaseContext,
-    ) -> list[PurchaseResult] | Rejected | None:
+        rejection: Rejection,
+        context: PurchaseContext,
+    ) -> list[PurchaseResult] | Rejection | None:
         """Decide how to respond to a batch of purchases that the business rules
         rejected.
 
         Return the existing orders if the request is a retry, the rejection if it is
         final, or None if the caller must validate the batch again.
         """
-        if refusal.reason is not Reason.ALREADY_PLACED:
-            return await self._confirm_rejection(account, requests, refusal)
+        if rejection.reason is not RejectionReason.ALREADY_PLACED:
+            return await self._rejection_unless_order_exists(
+                account, requests, rejection
+            )
         references = [request.reference for request in requests]
-        if len(seen.used_order_references) != len(references):
-            return refusal
-        stored = await orders.replay_order_batch(
+        if len(context.used_order_references) != len(references):
+            return rejection
+        stored = await orders.record_order_batch_retry(
             self._primary_database, account.id, references
         )
         return (
@@ -441,16 +471,16 @@ class OrderService:
             else None
         )
 
-    async def _confirm_rejection(
-        self, account: Account, requests: Sequence[OrderRequest], refusal: Rejected
-    ) -> Rejected | None:
+    async def _rejection_unless_order_exists(
+        self, account: Account, requests: Sequence[OrderRequest], rejection: Rejection
+    ) -> Rejection | None:
         references = [request.reference for request in requests]
-        placed = await orders.read_settled_orders(
+        existing_orders = await orders.read_orders_by_idempotency_keys(
             self._primary_database, account.id, references
         )
-        return None if placed else refusal
+        return None if existing_orders else rejection
 
-    def _cache_price(self, design: Design, seen: PurchaseSnapshot) -> None:
+    def _cache_price(self, design: Design, snapshot: PurchaseValidationData) -> None:
         """Cache a candle design's price, so that later purchases can skip a database
         read.
 
@@ -458,18 +488,21 @@ class OrderService:
         the buyer may order. The SQL statement that inserts the order verifies both
         assumptions. If an assumption is wrong, the purchase is retried.
         """
-        if seen.catalogue_version != self._catalogue_version or seen.paused:
+        if (
+            snapshot.catalogue_version != self._catalogue_version
+            or snapshot.is_shop_paused
+        ):
             self._price_cache.clear()
-            self._catalogue_version = seen.catalogue_version
-        if seen.paused or seen.sku is None or not seen.sku.stock:
+            self._catalogue_version = snapshot.catalogue_version
+        if snapshot.is_shop_paused or snapshot.sku is None or not snapshot.sku.stock:
             # Remove the candle design from the price cache, because it cannot be bought
             # now. With a cached price, a purchase would pass validation and then fail
             # in the database. All other purchases in the same commit would have to be
             # retried.
             self._price_cache.pop(design, None)
         elif len(self._price_cache) < MAX_CACHED_PRICES:
-            sku = Sku(design, seen.sku.price, MAX_STOCK)
-            self._price_cache[design] = PurchaseSnapshot(
+            sku = Sku(design, snapshot.sku.price, MAX_STOCK)
+            self._price_cache[design] = PurchaseValidationData(
                 self._catalogue_version, False, False, True, sku
             )
 
@@ -482,48 +515,56 @@ def account_to_actor(account: Account) -> Actor:
 def can_read_order(account: Account, order: Order) -> bool:
     """Return True if the account is the order's buyer or a member of staff."""
     actor = account_to_actor(account)
-    return any(actor.is_party(party, order) for party in Party)
+    return any(actor.has_role(party, order) for party in ShopRole)
 
 
 def validate_purchase(
-    account: Account, request: OrderRequest, payment: int | None, seen: PurchaseSnapshot
-) -> Purchase | Rejected:
+    account: Account,
+    request: OrderRequest,
+    payment: int | None,
+    seen: PurchaseValidationData,
+) -> Purchase | Rejection:
     """Validate a purchase against the database state `seen`, using the business rules.
 
     Return the purchase to write, or a rejection. If `payment` is None, the order is
     placed unpaid.
     """
-    situation = PlacementContext(
-        seen.catalogue_version, seen.paused, seen.is_already_placed, seen.has_profile
+    context = PlacementContext(
+        seen.catalogue_version,
+        seen.is_shop_paused,
+        seen.is_order_already_placed,
+        seen.has_saved_delivery_address,
     )
-    placed = place(request, str(account.id), seen.sku, situation, now_s=0)
-    if isinstance(placed, Rejected):
-        return placed
+    placement = place_unpaid_order(request, str(account.id), seen.sku, context, now_s=0)
+    if isinstance(placement, Rejection):
+        return placement
     if payment is not None:
-        paid = pay(placed.order, payment, Actor(placed.order.buyer), now_s=0)
-        if isinstance(paid, Rejected):
-            return paid
-        placed = PlacedOrder(paid.order, placed.stock_decrement)
-    return Purchase(account.id, placed, request.delivery or None)
+        transition = pay(
+            placement.order, payment, Actor(placement.order.buyer), now_s=0
+        )
+        if isinstance(transition, Rejection):
+            return transition
+        placement = PlacedOrder(transition.order, placement.stock_decrement)
+    return Purchase(account.id, placement, request.delivery or None)
 
 
-def _compute_transition(
+def _compute_order_transition(
     order: Order | None,
-    action: Action,
+    action: OrderAction,
     actor: Actor,
-    step_data: OrderActionArguments,
+    args: OrderActionArguments,
     now_s: int,
-) -> TransitionResult | Rejected:
-    if action is Action.PAY:
-        return pay(order, step_data.amount, actor, now_s)
-    if action is Action.REDIRECT:
-        return redirect_delivery(order, step_data.delivery, actor, now_s)
+) -> TransitionResult | Rejection:
+    if action is OrderAction.PAY:
+        return pay(order, args.amount, actor, now_s)
+    if action is OrderAction.REDIRECT:
+        return redirect_delivery(order, args.delivery, actor, now_s)
     return apply_order_action(order, action, actor, now_s)
 
 
 def _to_purchase_result(
     request: OrderRequest, stored: StoredOrder
-) -> PurchaseResult | Rejected:
+) -> PurchaseResult | Rejection:
     """Convert a stored order into the result of a purchase request.
 
     Return a rejection if the order's candle design or quantity differs from the
@@ -535,18 +576,18 @@ def _to_purchase_result(
         and stored.order.quantity == request.quantity
     )
     if not is_same_order:
-        return Rejected(Reason.ALREADY_PLACED)
-    return PurchaseResult(stored, is_idempotent_replay=stored.replay_count > 0)
+        return Rejection(RejectionReason.ALREADY_PLACED)
+    return PurchaseResult(stored, is_idempotent_replay=stored.purchase_retry_count > 0)
 
 
 def _to_purchase_results(
     requests: Sequence[OrderRequest], stored: Sequence[StoredOrder]
-) -> list[PurchaseResult] | Rejected:
-    by_reference = {each.order.reference: each for each in stored}
+) -> list[PurchaseResult] | Rejection:
+    by_reference = {row.order.reference: row for row in stored}
     results = []
     for request in requests:
-        sold = _to_purchase_result(request, by_reference[request.reference])
-        if isinstance(sold, Rejected):
-            return sold
-        results.append(sold)
+        result = _to_purchase_result(request, by_reference[request.reference])
+        if isinstance(result, Rejection):
+            return result
+        results.append(result)
     return results

@@ -11,9 +11,9 @@ from aiohttp import web
 from chandlery.central_baseline.db import accounts
 from chandlery.central_baseline.db.accounts import (
     Account,
-    AccountInUseError,
+    AccountNotClosableError,
     NameTakenError,
-    normalize_login,
+    normalize_login_name,
 )
 from chandlery.central_baseline.web import sessions
 from chandlery.central_baseline.web.messages import (
@@ -22,11 +22,11 @@ from chandlery.central_baseline.web.messages import (
     TEXT_FIELD,
     ApiError,
     account_to_json,
+    api_error_for_rejection,
     bad_request_error,
     json_response,
     read_body,
-    rule_rejection_error,
-    text,
+    text_field,
     to_hex,
 )
 from chandlery.central_baseline.web.services import (
@@ -41,37 +41,39 @@ from chandlery.central_baseline.web.sessions import (
     not_signed_in_error,
     set_session_cookie,
 )
-from chandlery.shop_contract.rules import Party, Reason, Rejected
+from chandlery.shop_contract.rules import Rejection, RejectionReason, ShopRole
 from chandlery.shop_contract.rules.orders import delivery_address_rejection
 
 # Account names may be email addresses, which have at most 254 characters.
-MAX_NAME_LENGTH = 254
+MAX_ACCOUNT_NAME_LENGTH = 254
 # A name may contain letters and digits of any script, and the punctuation used in
 # personal names and email addresses.
-NAME_PATTERN = re.compile(r"[^\W_][^\s!-&(-*,/:-?\[-^`{-~]{2,253}")
+ACCOUNT_NAME_PATTERN = re.compile(r"[^\W_][^\s!-&(-*,/:-?\[-^`{-~]{2,253}")
 # Accept input of twice the maximum name length. Before Unicode normalization, an
 # accented letter may consist of two code points.
-RAW_NAME_FIELD = text(2 * MAX_NAME_LENGTH)
-PASSWORD_FIELD = text(sessions.MAX_PASSWORD_CODE_POINTS)
-CREDENTIALS_BODY_SPEC = {"name": RAW_NAME_FIELD, "password": PASSWORD_FIELD}
+ACCOUNT_NAME_FIELD = text_field(2 * MAX_ACCOUNT_NAME_LENGTH)
+PASSWORD_FIELD = text_field(sessions.MAX_PASSWORD_CODE_POINTS)
+CREDENTIALS_BODY_SPEC = {"name": ACCOUNT_NAME_FIELD, "password": PASSWORD_FIELD}
 NEW_PASSWORD_BODY_SPEC = {**CREDENTIALS_BODY_SPEC, "new_password": PASSWORD_FIELD}
-DELIVERY_BODY_SPEC = {"delivery": DELIVERY_ADDRESS_FIELD}
+DELIVERY_ADDRESS_BODY_SPEC = {"delivery": DELIVERY_ADDRESS_FIELD}
 ROLE_BODY_SPEC = {"name": TEXT_FIELD, "role": TEXT_FIELD, "enabled": BOOLEAN_FIELD}
 OWNERSHIP_OFFER_BODY_SPEC = {
     "name": replace(TEXT_FIELD, schema={"type": ["string", "null"]}).optional()
 }
 
 
-async def register(request: web.Request) -> web.Response:
+async def register_account(request: web.Request) -> web.Response:
     """Create a customer account and sign it in."""
     services = get_shared_services(request)
     body = await read_body(request, CREDENTIALS_BODY_SPEC)
-    name = _validate_new_name(body["name"])
-    encoded = await services.password_verifier.hash(
+    name = _validate_new_account_name(body["name"])
+    password_hash = await services.password_verifier.hash(
         _validate_new_password(body, "password")
     )
     try:
-        account, token = await accounts.register(services.primary, name, encoded)
+        account, token = await accounts.register_account(
+            services.primary_database, name, password_hash
+        )
     except NameTakenError as error:
         # The error message also suggests signing in. The client may have registered
         # this name successfully in an earlier request, but never received the response.
@@ -83,18 +85,18 @@ async def register(request: web.Request) -> web.Response:
 async def log_in(request: web.Request) -> web.Response:
     """Open a session. A failure does not reveal whether the name exists."""
     services = get_shared_services(request)
-    account = await _authenticate(
+    account = await _authenticate_with_password(
         services, **await read_body(request, CREDENTIALS_BODY_SPEC)
     )
     if account is None:
         raise not_signed_in_error("name or password is wrong")
-    return _login_response(account, await services.sessions.open(account), 200)
+    return _login_response(account, await services.sessions.open_session(account), 200)
 
 
 async def log_out(request: web.Request) -> web.Response:
     services, account = await authenticate_request(request)
-    await services.sessions.close(request)
-    await services.sessions.evict_and_wait(account.id)
+    await services.sessions.close_session(request)
+    await services.sessions.evict_account_and_wait_for_peers(account.id)
     return _logout_response()
 
 
@@ -106,15 +108,17 @@ async def change_password(request: web.Request) -> web.Response:
     body = await read_body(request, NEW_PASSWORD_BODY_SPEC)
     new_password = _validate_new_password(body, "new_password")
     name, password = body["name"], body["password"]
-    account = await accounts.find_by_reset_code(
+    account = await accounts.find_account_by_reset_code(
         services.read_router.primary, name, password
     )
-    account = account or await _authenticate(services, name, password)
+    account = account or await _authenticate_with_password(services, name, password)
     if account is None:
         raise _wrong_password_error()
-    encoded = await services.password_verifier.hash(new_password)
-    token = await accounts.change_password(services.primary, account.id, encoded)
-    await services.sessions.evict_and_wait(account.id)
+    password_hash = await services.password_verifier.hash(new_password)
+    token = await accounts.change_password(
+        services.primary_database, account.id, password_hash
+    )
+    await services.sessions.evict_account_and_wait_for_peers(account.id)
     return _login_response(account, token, 200)
 
 
@@ -122,15 +126,18 @@ async def close_account(request: web.Request) -> web.Response:
     """Close the caller's account permanently."""
     services, caller = await authenticate_request(request)
     body = await read_body(request, {"password": PASSWORD_FIELD})
-    if await _authenticate(services, caller.name, body["password"]) is None:
+    if (
+        await _authenticate_with_password(services, caller.name, body["password"])
+        is None
+    ):
         raise _wrong_password_error()
     try:
-        await accounts.close_account(services.primary, caller.id)
-    except AccountInUseError as error:
+        await accounts.close_account(services.primary_database, caller.id)
+    except AccountNotClosableError as error:
         raise ApiError(
             409, "account_in_use", f"the account cannot be closed yet: {error}"
         ) from error
-    await services.sessions.evict_and_wait(caller.id)
+    await services.sessions.evict_account_and_wait_for_peers(caller.id)
     return _logout_response()
 
 
@@ -140,79 +147,83 @@ async def read_profile(request: web.Request) -> web.Response:
         choose_read_database(request, account.id), account.id
     )
     document = account_to_json(account)
-    document["delivery"] = to_hex(profile.delivery) if profile.delivery else None
+    document["delivery"] = (
+        to_hex(profile.delivery_address) if profile.delivery_address else None
+    )
     document["version"] = profile.version
     return json_response(document)
 
 
-async def change_delivery(request: web.Request) -> web.Response:
+async def change_delivery_address(request: web.Request) -> web.Response:
     services, account = await authenticate_request(request)
-    delivery = (await read_body(request, DELIVERY_BODY_SPEC))["delivery"]
-    refusal = delivery_address_rejection(delivery)
-    if refusal is not None:
-        raise rule_rejection_error(refusal)
+    delivery = (await read_body(request, DELIVERY_ADDRESS_BODY_SPEC))["delivery"]
+    reason = delivery_address_rejection(delivery)
+    if reason is not None:
+        raise api_error_for_rejection(reason)
     version = await accounts.change_delivery_address(
-        services.primary, account.id, delivery
+        services.primary_database, account.id, delivery
     )
     if version is None:
         raise not_signed_in_error("this account has been closed")
     return json_response({"version": version})
 
 
-async def read_amount_owed(request: web.Request) -> web.Response:
+async def read_withdrawable_balance(request: web.Request) -> web.Response:
     _, account = await authenticate_request(request)
-    amount_owed = await accounts.read_amount_owed(
+    amount_owed = await accounts.read_withdrawable_balance(
         choose_read_database(request, account.id), account
     )
     return json_response({"amount": str(amount_owed)})
 
 
-async def withdraw(request: web.Request) -> web.Response:
+async def withdraw_balance(request: web.Request) -> web.Response:
     """Pay out what the shop owes the caller."""
     services, account = await authenticate_request(request)
-    amount = await accounts.withdraw(services.primary, account)
+    amount = await accounts.withdraw_balance(services.primary_database, account)
     if amount == 0:
-        raise rule_rejection_error(Reason.NOTHING_OWED)
+        raise api_error_for_rejection(RejectionReason.NOTHING_OWED)
     return json_response({"amount": str(amount)})
 
 
-async def _authenticate(
+async def _authenticate_with_password(
     services: SharedServices, name: str, password: str
 ) -> Account | None:
     """Return the account if both name and password are correct, or else None."""
-    credentials = await accounts.find_by_name(services.read_router.primary, name)
-    account, encoded = credentials or (None, None)
-    right = await services.password_verifier.matches(
-        normalize_login(name), password, encoded
+    credentials = await accounts.find_account_by_name(
+        services.read_router.primary, name
     )
-    return account if right else None
+    account, password_hash = credentials or (None, None)
+    is_match = await services.password_verifier.is_password_correct(
+        normalize_login_name(name), password, password_hash
+    )
+    return account if is_match else None
 
 
 def _wrong_password_error() -> ApiError:
     return ApiError(403, "wrong_password", "name, password or code is wrong")
 
 
-def _validate_new_name(typed: str) -> str:
+def _validate_new_account_name(raw_name: str) -> str:
     """Normalize and validate the name of a new account.
 
     Normalization is needed because keyboards may add a trailing space, or encode the
     same letter in different ways.
     """
-    name = unicodedata.normalize("NFKC", typed).strip()
-    if not NAME_PATTERN.fullmatch(name) or not name.isprintable():
+    name = unicodedata.normalize("NFKC", raw_name).strip()
+    if not ACCOUNT_NAME_PATTERN.fullmatch(name) or not name.isprintable():
         raise bad_request_error(
-            f"'name' must be 3 to {MAX_NAME_LENGTH} letters, digits or . _ - + @ ' "
-            "without spaces, such as an email address"
+            f"'name' must be 3 to {MAX_ACCOUNT_NAME_LENGTH} letters, digits or "
+            ". _ - + @ ' without spaces, such as an email address"
         )
     return name
 
 
 def _validate_new_password(body: dict[str, str], field: str) -> str:
     password = body[field]
-    shortest, longest = sessions.MIN_PASSWORD_LENGTH, sessions.MAX_PASSWORD_LENGTH
-    if not shortest <= len(unicodedata.normalize("NFC", password)) <= longest:
+    min_length, max_length = sessions.MIN_PASSWORD_LENGTH, sessions.MAX_PASSWORD_LENGTH
+    if not min_length <= len(unicodedata.normalize("NFC", password)) <= max_length:
         raise bad_request_error(
-            f"'{field}' must have {shortest} to {longest} characters"
+            f"'{field}' must have {min_length} to {max_length} characters"
         )
     return password
 
@@ -235,11 +246,13 @@ async def set_role(request: web.Request) -> web.Response:
     """Grant or revoke an account's staff role: moulder (candle maker) or courier."""
     services = await require_owner(request)
     name, role, enabled = (await read_body(request, ROLE_BODY_SPEC)).values()
-    if role not in {Party.MOULDER, Party.COURIER}:
+    if role not in {ShopRole.MOULDER, ShopRole.COURIER}:
         raise bad_request_error("'role' must be moulder or courier")
-    account = await accounts.change_role(services.primary, name, Party(role), enabled)
+    account = await accounts.change_role(
+        services.primary_database, name, ShopRole(role), enabled
+    )
     if account is None:
-        raise rule_rejection_error(Reason.INVALID_ACCOUNT)
+        raise api_error_for_rejection(RejectionReason.INVALID_ACCOUNT)
     services.sessions.evict_account(account.id)
     return json_response(account_to_json(account))
 
@@ -250,21 +263,21 @@ async def offer_ownership(request: web.Request) -> web.Response:
     """
     services, account = await authenticate_request(request)
     name = (await read_body(request, OWNERSHIP_OFFER_BODY_SPEC))["name"]
-    refused = await accounts.offer_ownership(services.primary, account, name)
-    if refused is not None:
-        raise rule_rejection_error(refused.reason)
+    rejection = await accounts.offer_ownership(services.primary_database, account, name)
+    if rejection is not None:
+        raise api_error_for_rejection(rejection.reason)
     return json_response({"offered_to": name})
 
 
 async def accept_ownership(request: web.Request) -> web.Response:
     """Accept an offer of the shop's ownership."""
     services, account = await authenticate_request(request)
-    accepted = await accounts.accept_ownership(services.primary, account)
-    if isinstance(accepted, Rejected):
-        raise rule_rejection_error(accepted.reason)
-    owner, former = accepted
-    for number in (owner.id, former):
-        services.sessions.evict_account(number)
+    result = await accounts.accept_ownership(services.primary_database, account)
+    if isinstance(result, Rejection):
+        raise api_error_for_rejection(result.reason)
+    owner, old_owner_id = result
+    for account_id in (owner.id, old_owner_id):
+        services.sessions.evict_account(account_id)
     return json_response(account_to_json(owner))
 
 
@@ -275,6 +288,6 @@ async def require_owner(request: web.Request) -> SharedServices:
     Raises an ApiError (an HTTP error response) if the caller is not an owner.
     """
     services, account = await authenticate_request(request)
-    if Party.OWNER not in account.roles:
-        raise rule_rejection_error(Reason.NOT_AUTHORIZED)
+    if ShopRole.OWNER not in account.roles:
+        raise api_error_for_rejection(RejectionReason.NOT_AUTHORIZED)
     return services

@@ -12,34 +12,37 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from chandlery.central_baseline.db import accounts, orders
-from chandlery.central_baseline.db.database import DatabaseUnavailable, Overloaded
+from chandlery.central_baseline.db.database import (
+    DatabaseOverloaded,
+    DatabaseUnavailable,
+)
 from chandlery.central_baseline.web.messages import (
     DELIVERY_ADDRESS_FIELD,
     INTEGER_FIELD,
     TEXT_FIELD,
     ApiError,
+    api_error_for_rejection,
     bad_request_error,
     json_response,
     order_to_json,
     read_body,
-    read_query_integer,
-    rule_rejection_error,
-    text,
+    read_integer_query_parameter,
+    text_field,
     text_list_field,
 )
 from chandlery.central_baseline.web.orders import MAX_ORDER_ID
 from chandlery.central_baseline.web.services import SharedServices, get_shared_services
-from chandlery.common.processes.placement import ACCESS_KEY_HEADER
-from chandlery.shop_contract.rules import Party, Reason
+from chandlery.common.processes.placement import SHOP_ACCESS_KEY_HEADER
+from chandlery.shop_contract.rules import RejectionReason, ShopRole
 
 # One request can provision at most this many accounts.
 MAX_PROVISIONED_ACCOUNTS = 5_000
 AUDIT_PAGE_SIZE = 10_000
-MAX_BODY_BYTES = 1024 * 1024
-PROVISION_BODY_SPEC = {
-    "prefix": text(48),
+MAX_ADMIN_REQUEST_BODY_BYTES = 1024 * 1024
+PROVISION_ACCOUNTS_BODY_SPEC = {
+    "prefix": text_field(48),
     "count": INTEGER_FIELD,
-    "roles": text_list_field(len(Party)).optional(()),
+    "roles": text_list_field(len(ShopRole)).optional(()),
     "delivery": DELIVERY_ADDRESS_FIELD.optional(),
 }
 HEALTH_CHECK_PATHS = ("/health", "/ready")
@@ -47,10 +50,10 @@ HEALTH_CHECK_PATHS = ("/health", "/ready")
 
 def add_admin_routes(router: web.UrlDispatcher) -> None:
     router.add_post("/admin/provision", provision_accounts)
-    router.add_post("/admin/codes", issue_reset_code)
+    router.add_post("/admin/codes", issue_password_reset_code)
     router.add_get("/admin/orders", list_all_orders)
     router.add_get("/admin/ledger", read_ledger)
-    router.add_get("/admin/copies", read_node_digests)
+    router.add_get("/admin/copies", read_orders_digest_per_node)
     router.add_get("/metrics", serve_metrics)
 
 
@@ -59,36 +62,38 @@ async def provision_accounts(request: web.Request) -> web.Response:
     passwords, because password hashing is slow.
     """
     services = _require_admin_token(request)
-    body = await read_body(request, PROVISION_BODY_SPEC, MAX_BODY_BYTES)
+    body = await read_body(
+        request, PROVISION_ACCOUNTS_BODY_SPEC, MAX_ADMIN_REQUEST_BODY_BYTES
+    )
     prefix, count, roles, delivery = body.values()
     if not 1 <= count <= MAX_PROVISIONED_ACCOUNTS:
         raise bad_request_error(
             f"'count' must be between 1 and {MAX_PROVISIONED_ACCOUNTS}"
         )
     for role in roles:
-        if role not in {Party.OWNER, Party.MOULDER, Party.COURIER}:
+        if role not in {ShopRole.OWNER, ShopRole.MOULDER, ShopRole.COURIER}:
             raise bad_request_error(f"there is no role '{role[:40]}'")
     names = [f"{prefix}{number}" for number in range(count)]
-    provisioned = await accounts.provision_accounts(
-        services.primary, names, roles, delivery
+    new_accounts = await accounts.provision_accounts(
+        services.primary_database, names, roles, delivery
     )
     return json_response(
         {
             "accounts": [
-                {"account": str(number), "name": name, "token": token}
-                for number, name, token in provisioned
+                {"account": str(account_id), "name": name, "token": token}
+                for account_id, name, token in new_accounts
             ]
         }
     )
 
 
-async def issue_reset_code(request: web.Request) -> web.Response:
+async def issue_password_reset_code(request: web.Request) -> web.Response:
     """Issue a password reset code for a customer."""
     services = _require_admin_token(request)
     name = (await read_body(request, {"name": TEXT_FIELD}))["name"]
-    code = await accounts.issue_reset_code(services.primary, name)
+    code = await accounts.issue_reset_code(services.primary_database, name)
     if code is None:
-        raise rule_rejection_error(Reason.INVALID_ACCOUNT)
+        raise api_error_for_rejection(RejectionReason.INVALID_ACCOUNT)
     return json_response(
         {"name": code.name, "code": code.text, "expires_at_s": code.expires_at_s}
     )
@@ -97,15 +102,18 @@ async def issue_reset_code(request: web.Request) -> web.Response:
 async def list_all_orders(request: web.Request) -> web.Response:
     """Return a page of all buyers' orders, sorted by id, each with its retry count."""
     services = _require_admin_token(request)
-    after = read_query_integer(request, "after", 0, MAX_ORDER_ID)
+    after = read_integer_query_parameter(request, "after", 0, MAX_ORDER_ID)
     limit = max(
-        1, read_query_integer(request, "limit", AUDIT_PAGE_SIZE, AUDIT_PAGE_SIZE)
+        1,
+        read_integer_query_parameter(
+            request, "limit", AUDIT_PAGE_SIZE, AUDIT_PAGE_SIZE
+        ),
     )
     page = await orders.read_orders_page(services.read_router.primary, after, limit)
     return json_response(
         {
             "orders": [
-                {**order_to_json(stored), "replays": stored.replay_count}
+                {**order_to_json(stored), "replays": stored.purchase_retry_count}
                 for stored in page
             ],
             "next_after": page[-1].id if len(page) == limit else None,
@@ -119,16 +127,18 @@ async def read_ledger(request: web.Request) -> web.Response:
     )
 
 
-async def read_node_digests(request: web.Request) -> web.Response:
+async def read_orders_digest_per_node(request: web.Request) -> web.Response:
     """Return each database node's WAL position and a checksum of its orders, for
     comparing the replicas with the primary.
 
     The entry of a node that does not respond is null. The primary is read first.
     """
-    reads = _require_admin_token(request).read_router
-    primary = await orders.read_node_digest(reads.primary)
-    order_copies = await asyncio.gather(*map(orders.read_node_digest, reads.node_pools))
-    return json_response({"primary": primary, "copies": order_copies})
+    router = _require_admin_token(request).read_router
+    primary = await orders.read_orders_table_digest(router.primary)
+    digests = await asyncio.gather(
+        *map(orders.read_orders_table_digest, router.per_node_connection_pools)
+    )
+    return json_response({"primary": primary, "copies": digests})
 
 
 async def serve_metrics(request: web.Request) -> web.Response:
@@ -140,9 +150,9 @@ async def serve_metrics(request: web.Request) -> web.Response:
 
 def _require_admin_token(request: web.Request) -> SharedServices:
     services = get_shared_services(request)
-    sent = request.headers.get("Authorization", "")
+    header = request.headers.get("Authorization", "")
     expected = f"Bearer {services.settings.admin_token}"
-    if not hmac.compare_digest(sent.encode(), expected.encode()):
+    if not hmac.compare_digest(header.encode(), expected.encode()):
         raise ApiError(401, "not_signed_in", "send the admin token from admin.json")
     return services
 
@@ -152,12 +162,14 @@ async def require_access_key(
     request: web.Request, handler: Handler
 ) -> web.StreamResponse:
     """Refuse a request that lacks the shop's access key, except for a health check."""
-    sent = request.headers.get(ACCESS_KEY_HEADER, "").encode(errors="replace")
+    header = request.headers.get(SHOP_ACCESS_KEY_HEADER, "").encode(errors="replace")
     expected = str(get_shared_services(request).settings.access_key).encode()
     if request.path not in HEALTH_CHECK_PATHS and not hmac.compare_digest(
-        sent, expected
+        header, expected
     ):
-        raise ApiError(401, "not_signed_in", f"send the header {ACCESS_KEY_HEADER}")
+        raise ApiError(
+            401, "not_signed_in", f"send the header {SHOP_ACCESS_KEY_HEADER}"
+        )
     return await handler(request)
 
 
@@ -172,12 +184,12 @@ async def check_readiness(request: web.Request) -> web.Response:
         await get_shared_services(request).read_router.primary.read(
             "SELECT FROM shop_state"
         )
-    except (DatabaseUnavailable, Overloaded) as error:
+    except (DatabaseUnavailable, DatabaseOverloaded) as error:
         return json_response({"ready": False, "because": str(error)}, 503)
     return json_response({"ready": True})
 
 
-async def check_health(request: web.Request) -> web.Response:
+async def answer_balancer_health_check(request: web.Request) -> web.Response:
     """Respond to the load balancer's health check.
 
     A server that is shutting down, or is waiting for a schema migration, returns 404.

@@ -32,13 +32,13 @@ import uvloop
 from aiohttp import web
 
 from chandlery.central_baseline.db.database import (
-    REPLICA_TIMEOUT_S,
+    REPLICA_READ_TIMEOUT_S,
     Database,
     ReadRouter,
 )
 from chandlery.central_baseline.db.migrations import has_pending_migrations
 from chandlery.central_baseline.shop.catalogue_view import (
-    CatalogueView,
+    CachingCatalogueReader,
     ReadThroughCache,
 )
 from chandlery.central_baseline.shop.order_service import OrderService
@@ -47,11 +47,11 @@ from chandlery.central_baseline.web.listener import TcpListener
 from chandlery.central_baseline.web.messages import (
     MAX_BATCH_BODY_BYTES,
     serialize_catalogue,
-    subtract_stock,
+    subtract_stock_in_catalogue_json,
 )
 from chandlery.central_baseline.web.services import (
-    LAST_WRITE_HEADER,
-    SERVICES_KEY,
+    LAST_WRITE_TIME_HEADER,
+    SHARED_SERVICES_APP_KEY,
     AccessLog,
     SharedServices,
     get_shared_services,
@@ -60,7 +60,7 @@ from chandlery.central_baseline.web.services import (
 from chandlery.central_baseline.web.sessions import PasswordVerifier, SessionStore
 from chandlery.central_baseline.web.settings import WebSettings
 from chandlery.common.pages import (
-    SECURITY,
+    BASE_SECURITY_HEADERS,
     StaticFile,
     file_response,
     load_static_files,
@@ -75,7 +75,7 @@ SCHEMA_POLL_INTERVAL_S = 0.5
 def public_app(services: SharedServices) -> web.Application:
     """Build the application with the public routes."""
     app = _base_application(services, MAX_BATCH_BODY_BYTES)
-    openapi.add_routes(app.router)
+    openapi.add_api_and_health_routes(app.router)
     if origins := services.settings.page.get("entrances"):
         enable_cors(app, origins)
     add_storefront_routes(app)
@@ -84,8 +84,8 @@ def public_app(services: SharedServices) -> web.Application:
 
 def admin_app(services: SharedServices) -> web.Application:
     """Build the application with the operator's private routes."""
-    app = _base_application(services, admin_routes.MAX_BODY_BYTES)
-    openapi.add_routes(app.router, api=False)
+    app = _base_application(services, admin_routes.MAX_ADMIN_REQUEST_BODY_BYTES)
+    openapi.add_api_and_health_routes(app.router, api=False)
     admin_routes.add_admin_routes(app.router)
     return app
 
@@ -94,11 +94,11 @@ def _base_application(services: SharedServices, max_body: int) -> web.Applicatio
     app = web.Application(middlewares=[request_middleware], client_max_size=max_body)
     if services.settings.access_key is not None:
         app.middlewares.append(admin_routes.require_access_key)
-    app[SERVICES_KEY] = services
+    app[SHARED_SERVICES_APP_KEY] = services
     return app
 
 
-def make_services(settings: WebSettings) -> SharedServices:
+def make_shared_services(settings: WebSettings) -> SharedServices:
     """Create the objects that a web server's requests share, such as database pools and
     caches. No connection is opened until it is first used.
     """
@@ -106,35 +106,37 @@ def make_services(settings: WebSettings) -> SharedServices:
     primary = Database(dsn, settings.connections, name, is_primary=True)
     # Reads get their own connection pool. Otherwise, commits that are waiting for a
     # standby could occupy every connection and block the reads.
-    reading = Database(dsn, settings.reading_connections, name, is_primary=True)
+    read_pool = Database(dsn, settings.reading_connections, name, is_primary=True)
     replicas = [
-        Database(replica, settings.connections, name, REPLICA_TIMEOUT_S)
+        Database(replica, settings.connections, name, REPLICA_READ_TIMEOUT_S)
         for replica in settings.replica_dsns
     ]
-    reads = ReadRouter(reading, replicas)
+    router = ReadRouter(read_pool, replicas)
     cache = ReadThroughCache(settings.cache_address)
     return SharedServices(
         settings,
         primary,
-        reads,
+        router,
         OrderService(primary),
-        SessionStore(primary, reads),
+        SessionStore(primary, router),
         PasswordVerifier(),
         cache,
-        CatalogueView(reads, cache, serialize_catalogue, subtract_stock),
+        CachingCatalogueReader(
+            router, cache, serialize_catalogue, subtract_stock_in_catalogue_json
+        ),
         AccessLog(sys.stderr.buffer),
     )
 
 
-async def serve(settings: WebSettings) -> None:
+async def serve_http_until_shutdown(settings: WebSettings) -> None:
     """Serve HTTP requests until SIGTERM or SIGINT, and then shut down gracefully."""
-    services = make_services(settings)
+    services = make_shared_services(settings)
     services.metrics.export_cache_counters(services.cache)
     services.is_schema_outdated = True
     background = asyncio.gather(
         services.read_router.monitor_replicas(),
-        services.catalogue.refresh_fallback_loop(),
-        _monitor_after_migration(services),
+        services.catalogue_view.keep_fallback_copy_refreshed(),
+        _poll_account_changes_once_migrated(services),
     )
     async with (
         serve_app(
@@ -150,7 +152,7 @@ async def serve(settings: WebSettings) -> None:
         await asyncio.sleep(drain_s)
     background.cancel()
     await services.read_router.close()
-    await services.primary.close()
+    await services.primary_database.close()
     await services.cache.close()
     services.password_verifier.close()
     services.access_log.flush()
@@ -158,7 +160,7 @@ async def serve(settings: WebSettings) -> None:
         await background
 
 
-async def _monitor_after_migration(services: SharedServices) -> None:
+async def _poll_account_changes_once_migrated(services: SharedServices) -> None:
     await wait_for_current_schema(services)
     await services.sessions.poll_account_changes_loop()
 
@@ -192,8 +194,8 @@ async def _wait_for_shutdown_signal(
     loop = asyncio.get_running_loop()
     stop_requests: asyncio.Queue[float] = asyncio.Queue()
 
-    def on_done(finished: asyncio.Future[Any]) -> None:
-        if not finished.cancelled() and finished.exception() is not None:
+    def on_done(future: asyncio.Future[Any]) -> None:
+        if not future.cancelled() and future.exception() is not None:
             stop_requests.put_nowait(drain_s)
 
     background.add_done_callback(on_done)
@@ -226,7 +228,7 @@ async def serve_app(
 def run(settings: WebSettings) -> None:
     """Run a web server in this process until it shuts down."""
     logging.basicConfig(stream=sys.stderr, level=logging.WARNING, format="%(message)s")
-    uvloop.run(serve(settings))
+    uvloop.run(serve_http_until_shutdown(settings))
 
 
 STATIC_FILE_HEADERS = {
@@ -234,17 +236,17 @@ STATIC_FILE_HEADERS = {
         "public, max-age=60, stale-while-revalidate=600, stale-if-error=86400"
     ),
     "Referrer-Policy": "same-origin",
-    **SECURITY,
+    **BASE_SECURITY_HEADERS,
 }
 CSP_HEADER = "Content-Security-Policy"
-STATIC_FILES_KEY = web.AppKey("pages", Mapping[str, StaticFile])
+STATIC_FILES_APP_KEY = web.AppKey("pages", Mapping[str, StaticFile])
 
 
 def add_storefront_routes(app: web.Application) -> None:
     """Add the storefront's routes: `/`, `/worker.js` and `/static/PATH`."""
-    app[STATIC_FILES_KEY] = load_static_files("shop")
+    app[STATIC_FILES_APP_KEY] = load_static_files("shop")
     app.router.add_get("/", serve_index)
-    app.router.add_get("/worker.js", serve_worker_script)
+    app.router.add_get("/worker.js", serve_service_worker_script)
     app.router.add_get("/static/config.json", serve_storefront_config)
     app.router.add_get("/static/{path:.+}", serve_static_file)
 
@@ -253,7 +255,7 @@ async def serve_index(request: web.Request) -> web.Response:
     return _static_response(request, "index.html")
 
 
-async def serve_worker_script(request: web.Request) -> web.Response:
+async def serve_service_worker_script(request: web.Request) -> web.Response:
     return _static_response(request, "worker.js")
 
 
@@ -273,7 +275,7 @@ async def serve_storefront_config(request: web.Request) -> web.Response:
 
 
 def _static_response(request: web.Request, name: str) -> web.Response:
-    file = request.app[STATIC_FILES_KEY].get(name)
+    file = request.app[STATIC_FILES_APP_KEY].get(name)
     if file is None:
         raise web.HTTPNotFound
     return file_response(request, file, static_file_headers(request, file))
@@ -288,7 +290,10 @@ def static_file_headers(request: web.Request, file: StaticFile) -> Mapping[str, 
     entry_points = get_shared_services(request).settings.page.get("entrances")
     connect_src = f"connect-src 'self' {' '.join(entry_points)}" if entry_points else ""
     policy = "; ".join(
-        filter(None, (SECURITY[CSP_HEADER], file.extra_csp_directives, connect_src))
+        filter(
+            None,
+            (BASE_SECURITY_HEADERS[CSP_HEADER], file.extra_csp_directives, connect_src),
+        )
     )
     return {**STATIC_FILE_HEADERS, CSP_HEADER: policy}
 
@@ -296,7 +301,9 @@ def static_file_headers(request: web.Request, file: StaticFile) -> Mapping[str, 
 API_PREFIX = "/api/"
 CORS_PREFLIGHT_HEADERS = {
     "Access-Control-Allow-Methods": "GET, POST, PUT, DELETE",
-    "Access-Control-Allow-Headers": f"Authorization, Content-Type, {LAST_WRITE_HEADER}",
+    "Access-Control-Allow-Headers": (
+        f"Authorization, Content-Type, {LAST_WRITE_TIME_HEADER}"
+    ),
     "Access-Control-Max-Age": "600",
 }
 
@@ -308,11 +315,11 @@ def enable_cors(app: web.Application, origins: Iterable[str]) -> None:
     async def preflight(request: web.Request) -> web.Response:
         return web.Response(status=204, headers=CORS_PREFLIGHT_HEADERS)
 
-    async def allow_origin(request: web.Request, answer: web.StreamResponse) -> None:
+    async def allow_origin(request: web.Request, response: web.StreamResponse) -> None:
         origin = request.headers.get("Origin")
         if origin in allowed_origins and request.path.startswith(API_PREFIX):
-            answer.headers["Access-Control-Allow-Origin"] = str(origin)
-            answer.headers["Access-Control-Expose-Headers"] = LAST_WRITE_HEADER
+            response.headers["Access-Control-Allow-Origin"] = str(origin)
+            response.headers["Access-Control-Expose-Headers"] = LAST_WRITE_TIME_HEADER
 
     for resource in app.router.resources():
         if resource.canonical.startswith(API_PREFIX):

@@ -21,12 +21,12 @@ from chandlery.central_baseline.web.messages import (
     IDEMPOTENCY_KEY_FIELD,
     INTEGER_FIELD,
     TEXT_FIELD,
+    api_error_for_rejection,
     bad_request_error,
     catalogue_from_json,
     json_response,
     object_list_field,
     read_body,
-    rule_rejection_error,
     sku_to_json,
 )
 from chandlery.central_baseline.web.services import (
@@ -34,8 +34,8 @@ from chandlery.central_baseline.web.services import (
     get_shared_services,
     seconds_since_last_write,
 )
-from chandlery.central_baseline.web.sessions import ACCOUNT_ID_KEY
-from chandlery.shop_contract.rules import Catalogue, Rejected, quote
+from chandlery.central_baseline.web.sessions import ACCOUNT_ID_REQUEST_KEY
+from chandlery.shop_contract.rules import Catalogue, Rejection, quote
 from chandlery.shop_contract.rules.catalogue import OptionKind
 from chandlery.shop_contract.rules.reasons import MAX_CHANGES_PER_CALL
 
@@ -46,11 +46,11 @@ QUOTE_BODY_SPEC = {
 }
 # Maximum number of price or stock changes that are parsed from one request. The
 # business rules later enforce a lower limit, `MAX_CHANGES_PER_CALL`.
-MAX_CHANGES_PER_REQUEST = 200
+MAX_SKU_CHANGES_PER_REQUEST = 200
 STOCK_BODY_SPEC = {
     "changes": object_list_field(
         {"design": CANDLE_DESIGN_FIELD, "change": INTEGER_FIELD},
-        MAX_CHANGES_PER_REQUEST,
+        MAX_SKU_CHANGES_PER_REQUEST,
         MAX_CHANGES_PER_CALL,
     ),
     "reference": IDEMPOTENCY_KEY_FIELD.optional(),
@@ -58,11 +58,11 @@ STOCK_BODY_SPEC = {
 PRICES_BODY_SPEC = {
     "prices": object_list_field(
         {"design": CANDLE_DESIGN_FIELD, "price": AMOUNT_FIELD},
-        MAX_CHANGES_PER_REQUEST,
+        MAX_SKU_CHANGES_PER_REQUEST,
         MAX_CHANGES_PER_CALL,
     )
 }
-ADD_OPTION_BODY_SPEC = {
+ADD_CATALOGUE_OPTION_BODY_SPEC = {
     "kind": TEXT_FIELD,
     "name": TEXT_FIELD,
     "reference": IDEMPOTENCY_KEY_FIELD.optional(),
@@ -78,26 +78,26 @@ async def read_catalogue(request: web.Request) -> web.Response:
     """Return the catalogue: the available shapes, sizes and scents, and each design's
     price and stock. Return status 304 if the client's ETag is current.
     """
-    shown = await _fetch_catalogue(request)
-    headers = catalogue_headers(shown.serialized_json)
+    snapshot = await _read_catalogue_for_request(request)
+    headers = catalogue_headers(snapshot.serialized_json)
     etags = request.if_none_match or ()
     if any(f'"{tag.value}"' == headers["ETag"] or tag.value == "*" for tag in etags):
-        return _add_age_header(web.Response(status=304, headers=headers), shown)
+        return _add_age_header(web.Response(status=304, headers=headers), snapshot)
     return _add_age_header(
-        web.Response(body=shown.serialized_json, headers=headers), shown
+        web.Response(body=snapshot.serialized_json, headers=headers), snapshot
     )
 
 
-async def quote_design(request: web.Request) -> web.Response:
+async def quote_price_for_design(request: web.Request) -> web.Response:
     """Return the current price of a design, without reserving stock."""
     body = await read_body(request, QUOTE_BODY_SPEC)
-    shown = await _fetch_catalogue(request)
-    sku = _parse_catalogue_json(shown.serialized_json).sku(body.pop("design"))
-    quoted = quote(sku, **body)
-    if isinstance(quoted, Rejected):
-        raise rule_rejection_error(quoted.reason)
-    quote_fields = {"unit_price": str(quoted.unit_price), "total": str(quoted.total)}
-    return _add_age_header(json_response(quote_fields), shown)
+    snapshot = await _read_catalogue_for_request(request)
+    sku = _parse_catalogue_json(snapshot.serialized_json).sku(body.pop("design"))
+    result = quote(sku, **body)
+    if isinstance(result, Rejection):
+        raise api_error_for_rejection(result.reason)
+    quote_fields = {"unit_price": str(result.unit_price), "total": str(result.total)}
+    return _add_age_header(json_response(quote_fields), snapshot)
 
 
 @lru_cache(CATALOGUE_JSON_CACHE_SIZE)
@@ -132,17 +132,22 @@ def choose_catalogue_reader(
     return services.read_router.choose_reader(ANONYMOUS_ACCOUNT_ID, written_ago_s)
 
 
-async def _fetch_catalogue(request: web.Request) -> CatalogueResponse:
-    services, ago_s = get_shared_services(request), seconds_since_last_write(request)
-    return await services.catalogue.read_coalesced(
-        choose_catalogue_reader(services, ago_s), ago_s
+async def _read_catalogue_for_request(request: web.Request) -> CatalogueResponse:
+    services, since_write_s = (
+        get_shared_services(request),
+        seconds_since_last_write(request),
+    )
+    return await services.catalogue_view.read_catalogue_coalesced(
+        choose_catalogue_reader(services, since_write_s), since_write_s
     )
 
 
-def _add_age_header(response: web.Response, shown: CatalogueResponse) -> web.Response:
+def _add_age_header(
+    response: web.Response, snapshot: CatalogueResponse
+) -> web.Response:
     """Add an Age header if the catalogue may be stale because of a database outage."""
-    if shown.age_s is not None:
-        response.headers["Age"] = str(math.ceil(shown.age_s))
+    if snapshot.age_s is not None:
+        response.headers["Age"] = str(math.ceil(snapshot.age_s))
     return response
 
 
@@ -151,47 +156,49 @@ async def change_stock(request: web.Request) -> web.Response:
     services = await require_owner(request)
     body = await read_body(request, STOCK_BODY_SPEC)
     changes = [(entry["design"], entry["change"]) for entry in body["changes"]]
-    once = _idempotency_key(request, body["reference"])
-    changed = await catalogue.change_stock(services.primary, changes, once)
-    if isinstance(changed, Rejected):
-        raise rule_rejection_error(changed.reason)
-    await services.catalogue.invalidate()
-    return json_response({"skus": [sku_to_json(sku) for sku in changed]})
+    key = _idempotency_key(request, body["reference"])
+    result = await catalogue.change_stock(services.primary_database, changes, key)
+    if isinstance(result, Rejection):
+        raise api_error_for_rejection(result.reason)
+    await services.catalogue_view.invalidate()
+    return json_response({"skus": [sku_to_json(sku) for sku in result]})
 
 
 async def change_prices(request: web.Request) -> web.Response:
     services = await require_owner(request)
     body = await read_body(request, PRICES_BODY_SPEC)
     prices = [(entry["design"], entry["price"]) for entry in body["prices"]]
-    version = await catalogue.change_prices(services.primary, prices)
-    if isinstance(version, Rejected):
-        raise rule_rejection_error(version.reason)
-    await services.catalogue.invalidate()
+    version = await catalogue.change_prices(services.primary_database, prices)
+    if isinstance(version, Rejection):
+        raise api_error_for_rejection(version.reason)
+    await services.catalogue_view.invalidate()
     return json_response({"version": version})
 
 
-async def add_option(request: web.Request) -> web.Response:
+async def add_catalogue_option(request: web.Request) -> web.Response:
     services = await require_owner(request)
-    body = await read_body(request, ADD_OPTION_BODY_SPEC)
+    body = await read_body(request, ADD_CATALOGUE_OPTION_BODY_SPEC)
     try:
         kind = OptionKind(body["kind"])
     except ValueError as error:
         raise bad_request_error(
             f"'kind' must be one of {', '.join(OptionKind)}"
         ) from error
-    name, once = body["name"], _idempotency_key(request, body["reference"])
-    version = await catalogue.add_catalogue_option(services.primary, kind, name, once)
-    if isinstance(version, Rejected):
-        raise rule_rejection_error(version.reason)
-    await services.catalogue.invalidate()
+    name, key = body["name"], _idempotency_key(request, body["reference"])
+    version = await catalogue.add_catalogue_option(
+        services.primary_database, kind, name, key
+    )
+    if isinstance(version, Rejection):
+        raise api_error_for_rejection(version.reason)
+    await services.catalogue_view.invalidate()
     return json_response({"version": version})
 
 
-async def set_paused(request: web.Request) -> web.Response:
+async def set_shop_paused(request: web.Request) -> web.Response:
     services = await require_owner(request)
     paused = (await read_body(request, SET_PAUSED_BODY_SPEC))["paused"]
-    await catalogue.set_paused(services.primary, paused)
-    await services.catalogue.invalidate()
+    await catalogue.set_shop_paused(services.primary_database, paused)
+    await services.catalogue_view.invalidate()
     return json_response({"paused": paused})
 
 
@@ -199,4 +206,8 @@ def _idempotency_key(
     request: web.Request, reference: bytes | None
 ) -> IdempotencyKey | None:
     """Return the idempotency key of a change, or None if the request has none."""
-    return IdempotencyKey(request[ACCOUNT_ID_KEY], reference) if reference else None
+    return (
+        IdempotencyKey(request[ACCOUNT_ID_REQUEST_KEY], reference)
+        if reference
+        else None
+    )

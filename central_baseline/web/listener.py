@@ -42,34 +42,32 @@ class TcpListener:
             )
             for family, _, _, _, address in dict.fromkeys(addrinfos)
         ]
-        for listening in self._sockets:
-            listening.setblocking(False)
-            self._start_accepting(listening)
+        for sock in self._sockets:
+            sock.setblocking(False)
+            self._start_accepting(sock)
 
     async def close(self) -> None:
         """Stop listening; accepted connections stay open."""
-        for listening in self._sockets:
-            self._loop.remove_reader(listening)
-            listening.close()
+        for sock in self._sockets:
+            self._loop.remove_reader(sock)
+            sock.close()
         self._sockets = []
         await asyncio.gather(*self._connection_setup_tasks)
 
-    def _start_accepting(self, listening: socket.socket) -> None:
-        if listening in self._sockets:
-            self._loop.add_reader(listening, self._accept, listening)
+    def _start_accepting(self, sock: socket.socket) -> None:
+        if sock in self._sockets:
+            self._loop.add_reader(sock, self._accept, sock)
 
-    def _accept(self, listening: socket.socket) -> None:
+    def _accept(self, sock: socket.socket) -> None:
         for _ in range(self._backlog):
             try:
-                client, _ = listening.accept()
+                client, _ = sock.accept()
             except (BlockingIOError, ConnectionAbortedError):
                 return
             except OSError as error:
                 LOG.warning("cannot accept connections: %s", error.strerror)
-                self._loop.remove_reader(listening)
-                self._loop.call_later(
-                    ACCEPT_RETRY_DELAY_S, self._start_accepting, listening
-                )
+                self._loop.remove_reader(sock)
+                self._loop.call_later(ACCEPT_RETRY_DELAY_S, self._start_accepting, sock)
                 return
             task = self._loop.create_task(self._set_up_connection(client))
             self._connection_setup_tasks.add(task)

@@ -24,12 +24,12 @@ from aiohttp import web
 
 from chandlery.central_baseline.db.accounts import Account
 from chandlery.central_baseline.db.database import (
+    DatabaseOverloaded,
     DatabaseUnavailable,
-    OutcomeUnknown,
-    Overloaded,
+    WriteOutcomeUnknown,
 )
 from chandlery.central_baseline.db.orders import StoredOrder
-from chandlery.shop_contract.rules import Catalogue, Design, Order, Reason, Sku
+from chandlery.shop_contract.rules import Catalogue, Design, Order, RejectionReason, Sku
 from chandlery.shop_contract.rules.reasons import (
     MAX_ENCRYPTED_ADDRESS_BYTES,
     ORDER_REFERENCE_BYTES,
@@ -41,23 +41,23 @@ IDEMPOTENCY_KEY_CLOSED_REASON = "reference_closed"
 # request nor in an earlier request with the same idempotency key.
 ORDER_NOT_PLACED_REASONS: frozenset[str] = frozenset(
     {
-        Reason.MISSING_REFERENCE,
-        Reason.PAUSED,
-        Reason.UNKNOWN_OPTION,
-        Reason.NOT_FOR_SALE,
-        Reason.ZERO_QUANTITY,
-        Reason.QUANTITY_TOO_LARGE,
-        Reason.PRICE_ABOVE_MAXIMUM,
-        Reason.OUT_OF_STOCK,
-        Reason.MISSING_DELIVERY,
-        Reason.DELIVERY_TOO_LONG,
-        Reason.WRONG_PAYMENT,
-        Reason.EMPTY_BATCH,
-        Reason.BATCH_TOO_LARGE,
+        RejectionReason.MISSING_REFERENCE,
+        RejectionReason.PAUSED,
+        RejectionReason.UNKNOWN_OPTION,
+        RejectionReason.NOT_FOR_SALE,
+        RejectionReason.ZERO_QUANTITY,
+        RejectionReason.QUANTITY_TOO_LARGE,
+        RejectionReason.PRICE_ABOVE_MAXIMUM,
+        RejectionReason.OUT_OF_STOCK,
+        RejectionReason.MISSING_DELIVERY,
+        RejectionReason.DELIVERY_TOO_LONG,
+        RejectionReason.WRONG_PAYMENT,
+        RejectionReason.EMPTY_BATCH,
+        RejectionReason.BATCH_TOO_LARGE,
         IDEMPOTENCY_KEY_CLOSED_REASON,
     }
 )
-_RETRY_HINT = (
+_SAFE_TO_RETRY_HINT = (
     "this request had no effect; try again (for a purchase, with the same reference)"
 )
 _NO_HEADERS: Mapping[str, str] = MappingProxyType({})
@@ -94,22 +94,22 @@ class ApiError(Exception):
 # HTTP status for each reason why the business rules can reject a request. Any reason
 # that is not listed gets status 422.
 _HTTP_STATUS_BY_REASON = {
-    Reason.UNKNOWN_ORDER: 404,
-    Reason.NOT_YOUR_ORDER: 403,
-    Reason.NOT_AUTHORIZED: 403,
-    Reason.ALREADY_PLACED: 409,
-    Reason.PAUSED: 409,
-    Reason.PRICE_ABOVE_MAXIMUM: 409,
-    Reason.OUT_OF_STOCK: 409,
-    Reason.WRONG_STATUS: 409,
-    Reason.DEADLINE_PASSED: 409,
-    Reason.TOO_EARLY: 409,
-    Reason.NOTHING_OWED: 409,
-    Reason.TOO_MANY_OPTIONS: 409,
+    RejectionReason.UNKNOWN_ORDER: 404,
+    RejectionReason.NOT_YOUR_ORDER: 403,
+    RejectionReason.NOT_AUTHORIZED: 403,
+    RejectionReason.ALREADY_PLACED: 409,
+    RejectionReason.PAUSED: 409,
+    RejectionReason.PRICE_ABOVE_MAXIMUM: 409,
+    RejectionReason.OUT_OF_STOCK: 409,
+    RejectionReason.WRONG_STATUS: 409,
+    RejectionReason.DEADLINE_PASSED: 409,
+    RejectionReason.TOO_EARLY: 409,
+    RejectionReason.NOTHING_OWED: 409,
+    RejectionReason.TOO_MANY_OPTIONS: 409,
 }
 
 
-def rule_rejection_error(reason: Reason) -> ApiError:
+def api_error_for_rejection(reason: RejectionReason) -> ApiError:
     """Return the error response for a rejection by the shop's rules."""
     message = reason.value.replace("_", " ")
     return ApiError(
@@ -119,20 +119,20 @@ def rule_rejection_error(reason: Reason) -> ApiError:
     )
 
 
-def purchase_rejection_error(reason: Reason) -> ApiError:
+def purchase_rejection_error(reason: RejectionReason) -> ApiError:
     """Return the error response for a rejected purchase.
 
     If it is known whether an order with the same idempotency key exists, the response
     says so in its field `placed`.
     """
-    refusal = rule_rejection_error(reason)
+    error = api_error_for_rejection(reason)
     if reason in ORDER_NOT_PLACED_REASONS:
-        refusal.was_order_placed = False
-    elif reason is Reason.ALREADY_PLACED:
+        error.was_order_placed = False
+    elif reason is RejectionReason.ALREADY_PLACED:
         # An order with this idempotency key exists, but it belongs to a different
         # purchase.
-        refusal.was_order_placed = True
-    return refusal
+        error.was_order_placed = True
+    return error
 
 
 def closed_idempotency_key_error() -> ApiError:
@@ -140,9 +140,9 @@ def closed_idempotency_key_error() -> ApiError:
     because the key was cancelled or was used for something other than an order.
     """
     message = "nothing can be placed under this reference any more"
-    refusal = ApiError(409, IDEMPOTENCY_KEY_CLOSED_REASON, message)
-    refusal.was_order_placed = False
-    return refusal
+    error = ApiError(409, IDEMPOTENCY_KEY_CLOSED_REASON, message)
+    error.was_order_placed = False
+    return error
 
 
 def bad_request_error(message: str) -> ApiError:
@@ -151,24 +151,29 @@ def bad_request_error(message: str) -> ApiError:
 
 
 def database_failure_error(
-    outcome: OutcomeUnknown | DatabaseUnavailable | Overloaded,
+    outcome: WriteOutcomeUnknown | DatabaseUnavailable | DatabaseOverloaded,
 ) -> ApiError:
     """Return the 503 response for a request that failed because the database is down or
     overloaded, or because a commit could not be confirmed.
     """
-    retry = {"Retry-After": RETRY_AFTER_S}
-    if isinstance(outcome, OutcomeUnknown):
+    headers = {"Retry-After": RETRY_AFTER_S}
+    if isinstance(outcome, WriteOutcomeUnknown):
         return ApiError(
             503,
             "outcome_unknown",
             "it may or may not have been done: send it again with the same reference",
-            retry,
+            headers,
         )
     if isinstance(outcome, DatabaseUnavailable):
         return ApiError(
-            503, "database_unavailable", f"no database answers; {_RETRY_HINT}", retry
+            503,
+            "database_unavailable",
+            f"no database answers; {_SAFE_TO_RETRY_HINT}",
+            headers,
         )
-    return ApiError(503, "overloaded", f"the shop is overloaded; {_RETRY_HINT}", retry)
+    return ApiError(
+        503, "overloaded", f"the shop is overloaded; {_SAFE_TO_RETRY_HINT}", headers
+    )
 
 
 # An amount may have up to 78 decimal digits, enough for any 256-bit number. The
@@ -206,11 +211,11 @@ class FieldType:
         return replace(self, is_optional=True, default=default)
 
 
-BodySpec = Mapping[str, FieldType]
+RequestBodySpec = Mapping[str, FieldType]
 
 
-def read_fields(
-    fields: Mapping[str, Any], body: BodySpec, where: str = "the body"
+def parse_json_object_fields(
+    fields: Mapping[str, Any], body: RequestBodySpec, where: str = "the body"
 ) -> dict[str, Any]:
     """Parse the fields of a JSON object. Raises a 400 ApiError that names the invalid
     field.
@@ -219,24 +224,24 @@ def read_fields(
         if name not in body:
             raise bad_request_error(f"{where} has an unknown field '{name[:40]}'")
     return {
-        name: kind.default
-        if kind.is_optional and fields.get(name) is None
-        else kind.read(name, fields.get(name))
-        for name, kind in body.items()
+        name: field.default
+        if field.is_optional and fields.get(name) is None
+        else field.read(name, fields.get(name))
+        for name, field in body.items()
     }
 
 
-def body_schema(body: BodySpec) -> JsonSchema:
+def body_schema(body: RequestBodySpec) -> JsonSchema:
     """Return the JSON Schema of a request body."""
     return {
         "type": "object",
-        "properties": {name: kind.schema for name, kind in body.items()},
-        "required": [name for name, kind in body.items() if not kind.is_optional],
+        "properties": {name: field.schema for name, field in body.items()},
+        "required": [name for name, field in body.items() if not field.is_optional],
         "additionalProperties": False,
     }
 
 
-def text(longest: int = MAX_TEXT_LENGTH) -> FieldType:
+def text_field(longest: int = MAX_TEXT_LENGTH) -> FieldType:
     def read(name: str, value: Any) -> str:
         # PostgreSQL's text type cannot store NUL.
         if not isinstance(value, str) or len(value) > longest or "\0" in value:
@@ -249,7 +254,7 @@ def text(longest: int = MAX_TEXT_LENGTH) -> FieldType:
 
 
 def object_list_field(
-    body: BodySpec, most: int, described: int | None = None
+    body: RequestBodySpec, most: int, described: int | None = None
 ) -> FieldType:
     """Return a request field type for a list of JSON objects.
 
@@ -265,10 +270,17 @@ def object_list_field(
             )
         if not all(isinstance(entry, dict) for entry in value):
             raise bad_request_error(f"'{name}' must hold objects")
-        return [read_fields(entry, body, f"an entry of '{name}'") for entry in value]
+        return [
+            parse_json_object_fields(entry, body, f"an entry of '{name}'")
+            for entry in value
+        ]
 
-    items = {"type": "array", "items": body_schema(body), "maxItems": described or most}
-    return FieldType(read, items)
+    schema = {
+        "type": "array",
+        "items": body_schema(body),
+        "maxItems": described or most,
+    }
+    return FieldType(read, schema)
 
 
 def text_list_field(most: int) -> FieldType:
@@ -320,19 +332,21 @@ def parse_hex_bytes(name: str, value: Any) -> bytes:
 
 
 def _parse_idempotency_key(name: str, value: Any) -> bytes:
-    decoded = parse_hex_bytes(name, value)
-    if len(decoded) != ORDER_REFERENCE_BYTES:
+    key = parse_hex_bytes(name, value)
+    if len(key) != ORDER_REFERENCE_BYTES:
         raise bad_request_error(f"'{name}' must have {ORDER_REFERENCE_BYTES} bytes")
-    return decoded
+    return key
 
 
 def _parse_candle_design(name: str, value: Any) -> Design:
     if not isinstance(value, dict):
         raise bad_request_error(f"'{name}' must be an object of shape, size and scent")
-    return Design(**read_fields(value, CANDLE_DESIGN_BODY_SPEC, f"'{name}'"))
+    return Design(
+        **parse_json_object_fields(value, CANDLE_DESIGN_BODY_SPEC, f"'{name}'")
+    )
 
 
-TEXT_FIELD = text()
+TEXT_FIELD = text_field()
 BOOLEAN_FIELD = FieldType(_parse_boolean, {"type": "boolean"})
 INTEGER_FIELD = FieldType(
     _parse_integer, {"type": ["integer", "string"], "pattern": "^-?[0-9]{1,78}$"}
@@ -363,7 +377,7 @@ CANDLE_DESIGN_FIELD = FieldType(
 
 
 async def read_body(
-    request: web.Request, body: BodySpec, most: int = MAX_BODY_BYTES
+    request: web.Request, body: RequestBodySpec, most: int = MAX_BODY_BYTES
 ) -> dict[str, Any]:
     """Read and parse a JSON request body of at most `most` bytes.
 
@@ -390,7 +404,7 @@ async def read_body(
         raise bad_request_error(f"the body is not JSON: {error}") from error
     if not isinstance(fields, dict):
         raise bad_request_error("the body must be a JSON object")
-    return read_fields(fields, body)
+    return parse_json_object_fields(fields, body)
 
 
 async def _read_body_bytes(request: web.Request) -> bytes:
@@ -403,7 +417,9 @@ async def _read_body_bytes(request: web.Request) -> bytes:
         return await request.read()
 
 
-def read_query_integer(request: web.Request, name: str, default: int, most: int) -> int:
+def read_integer_query_parameter(
+    request: web.Request, name: str, default: int, most: int
+) -> int:
     """Read a non-negative integer from the query string, capped at `most`."""
     text = request.query.get(name)
     if text is None:
@@ -473,20 +489,22 @@ def serialize_catalogue(catalogue: Catalogue, paused: bool) -> bytes:
     return orjson.dumps(_catalogue_to_json(catalogue, paused))
 
 
-def subtract_stock(document: bytes, design: Design, quantity: int) -> bytes:
+def subtract_stock_in_catalogue_json(
+    document: bytes, design: Design, quantity: int
+) -> bytes:
     """Subtract `quantity` from one candle design's stock in a JSON-serialized
     catalogue.
 
     The stock never goes below zero. A sale can exceed the serialized stock if the
     design was restocked after the catalogue was serialized.
     """
-    entry = document.find(orjson.dumps(design_to_json(design)))
-    if entry < 0:
+    offset = document.find(orjson.dumps(design_to_json(design)))
+    if offset < 0:
         return document
-    start = document.index(b'"stock":', entry) + len(b'"stock":')
+    start = document.index(b'"stock":', offset) + len(b'"stock":')
     end = document.index(b"}", start)
-    left = max(0, int(document[start:end]) - quantity)
-    return b"%b%d%b" % (document[:start], left, document[end:])
+    stock = max(0, int(document[start:end]) - quantity)
+    return b"%b%d%b" % (document[:start], stock, document[end:])
 
 
 def _catalogue_to_json(catalogue: Catalogue, paused: bool) -> dict[str, Any]:

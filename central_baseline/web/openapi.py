@@ -19,18 +19,18 @@ from chandlery.central_baseline.web import (
 )
 from chandlery.central_baseline.web.messages import (
     ORDER_NOT_PLACED_REASONS,
-    BodySpec,
     JsonSchema,
+    RequestBodySpec,
+    api_error_for_rejection,
     body_schema,
     json_response,
-    rule_rejection_error,
 )
 from chandlery.central_baseline.web.sessions import (
     CSRF_HEADER,
     SAFE_METHODS,
     SESSION_COOKIE,
 )
-from chandlery.shop_contract.rules import Reason, Status
+from chandlery.shop_contract.rules import OrderStatus, RejectionReason
 
 INTEGER_SCHEMA, AMOUNT_SCHEMA, TEXT_SCHEMA = (
     messages.INTEGER_FIELD.schema,
@@ -74,7 +74,7 @@ _ORDER_PLACED_FLAG_SCHEMA: JsonSchema = {
 }
 _ORDER_STATUS_SCHEMA: JsonSchema = {
     "type": "string",
-    "enum": [status.value for status in Status],
+    "enum": [status.value for status in OrderStatus],
 }
 _COMPONENT_SCHEMAS: dict[str, JsonSchema] = {
     "Design": body_schema(messages.CANDLE_DESIGN_BODY_SPEC),
@@ -125,13 +125,13 @@ _COMPONENT_SCHEMAS: dict[str, JsonSchema] = {
 }
 
 _ORDER_SCHEMA = _schema_ref("Order")
-_VERSION_RESPONSE = _object_schema({"version": INTEGER_SCHEMA})
-_AMOUNT_RESPONSE = _object_schema({"amount": AMOUNT_SCHEMA})
-_ACCOUNT_RESPONSE = _object_schema(
+_NEW_VERSION_RESPONSE_SCHEMA = _object_schema({"version": INTEGER_SCHEMA})
+_MONEY_AMOUNT_RESPONSE_SCHEMA = _object_schema({"amount": AMOUNT_SCHEMA})
+_ACCOUNT_RESPONSE_SCHEMA = _object_schema(
     {"account": TEXT_SCHEMA, "name": TEXT_SCHEMA, "roles": _array_schema(TEXT_SCHEMA)}
 )
 _OWNERSHIP_OFFER_SCHEMA = {"type": ["string", "null"]}
-_CATALOGUE_RESPONSE = _object_schema(
+_CATALOGUE_RESPONSE_SCHEMA = _object_schema(
     {
         "version": INTEGER_SCHEMA,
         "paused": {"type": "boolean"},
@@ -141,7 +141,7 @@ _CATALOGUE_RESPONSE = _object_schema(
         "skus": _array_schema(_schema_ref("Sku")),
     }
 )
-_PROFILE_RESPONSE = _object_schema(
+_PROFILE_RESPONSE_SCHEMA = _object_schema(
     {
         "account": TEXT_SCHEMA,
         "name": TEXT_SCHEMA,
@@ -150,7 +150,7 @@ _PROFILE_RESPONSE = _object_schema(
     },
     delivery={"type": ["string", "null"]},
 )
-_PAUSED_RESPONSE = _object_schema({"paused": {"type": "boolean"}})
+_PAUSED_RESPONSE_SCHEMA = _object_schema({"paused": {"type": "boolean"}})
 
 
 async def serve_openapi(_: web.Request) -> web.Response:
@@ -159,12 +159,12 @@ async def serve_openapi(_: web.Request) -> web.Response:
 
 # A route is (method, path, handler, summary, request body, response schema, whether a
 # session is required).
-Route = tuple[str, str, Handler, str, BodySpec | None, JsonSchema | None, bool]
+Route = tuple[str, str, Handler, str, RequestBodySpec | None, JsonSchema | None, bool]
 _ROUTES: tuple[Route, ...] = (
     ("get", "/api/catalogue", catalogue.read_catalogue,
      "Get options, prices and stock (with an ETag, and an Age during a failover)",
-     None, _CATALOGUE_RESPONSE, False),
-    ("post", "/api/accounts", accounts.register,
+     None, _CATALOGUE_RESPONSE_SCHEMA, False),
+    ("post", "/api/accounts", accounts.register_account,
      "Register",
      accounts.CREDENTIALS_BODY_SPEC, _schema_ref("SignedIn"), False),
     ("post", "/api/session", accounts.log_in,
@@ -174,25 +174,25 @@ _ROUTES: tuple[Route, ...] = (
     ("put", "/api/password", accounts.change_password,
      "Change the password and end other sessions; `password` may be a reset code",
      accounts.NEW_PASSWORD_BODY_SPEC, _schema_ref("SignedIn"), False),
-    ("post", "/api/quote", catalogue.quote_design,
+    ("post", "/api/quote", catalogue.quote_price_for_design,
      "Price a design", catalogue.QUOTE_BODY_SPEC,
      _object_schema({"unit_price": AMOUNT_SCHEMA, "total": AMOUNT_SCHEMA}), False),
     ("post", "/api/orders", orders.place_order,
      "Place an order, and pay if `payment` is given; `maximum_price` is per candle",
      orders.PURCHASE_BODY_SPEC, _ORDER_SCHEMA, True),
-    ("post", "/api/batches", orders.place_batch,
+    ("post", "/api/batches", orders.place_order_batch,
      "Place and pay for several orders atomically",
-     orders.BATCH_BODY_SPEC,
+     orders.ORDER_BATCH_BODY_SPEC,
      _object_schema({"orders": _array_schema(_schema_ref("Order"))}), True),
     ("get", "/api/orders", orders.list_own_orders,
      "List the caller's orders", None, _schema_ref("Page"), True),
-    ("post", "/api/references/close", orders.close_reference,
+    ("post", "/api/references/close", orders.close_idempotency_key,
      "Get the order with a reference, or guarantee that no order will ever use it",
      orders.IDEMPOTENCY_KEY_BODY_SPEC,
      _object_schema({"orders": _array_schema(_schema_ref("Order"))}), True),
     ("get", "/api/orders/{id}", orders.read_order,
      "Get an order", None, _ORDER_SCHEMA, True),
-    ("get", "/api/orders/{id}/delivery", orders.read_delivery,
+    ("get", "/api/orders/{id}/delivery", orders.read_delivery_address,
      "Get an order's encrypted delivery address (buyer, staff)", None,
      _object_schema({"delivery": DELIVERY_ADDRESS_SCHEMA}), True),
     ("get", "/api/orders/{id}/steps", orders.read_status_history,
@@ -203,9 +203,9 @@ _ROUTES: tuple[Route, ...] = (
     ("post", "/api/orders/{id}/pay", orders.pay_order,
      "Pay a placed order",
      orders.PAYMENT_BODY_SPEC, _ORDER_SCHEMA, True),
-    ("post", "/api/orders/{id}/redirect", orders.change_order_delivery,
+    ("post", "/api/orders/{id}/redirect", orders.change_order_delivery_address,
      "Change an order's delivery address",
-     orders.DELIVERY_BODY_SPEC, _ORDER_SCHEMA, True),
+     orders.DELIVERY_ADDRESS_BODY_SPEC, _ORDER_SCHEMA, True),
     ("post", "/api/orders/{id}/{action}", orders.apply_order_action,
      "cancel, mould, ship, deliver, release, refund or "
      "expire", None, _ORDER_SCHEMA, True),
@@ -213,32 +213,32 @@ _ROUTES: tuple[Route, ...] = (
      "List orders in one status (staff)", None,
      _schema_ref("Page"), True),
     ("get", "/api/profile", accounts.read_profile,
-     "Get the caller's profile", None, _PROFILE_RESPONSE, True),
-    ("put", "/api/profile/delivery", accounts.change_delivery,
+     "Get the caller's profile", None, _PROFILE_RESPONSE_SCHEMA, True),
+    ("put", "/api/profile/delivery", accounts.change_delivery_address,
      "Set the default encrypted address, and increment the profile's `version`",
-     accounts.DELIVERY_BODY_SPEC, _VERSION_RESPONSE, True),
+     accounts.DELIVERY_ADDRESS_BODY_SPEC, _NEW_VERSION_RESPONSE_SCHEMA, True),
     ("post", "/api/profile/close", accounts.close_account,
      "Close an account that has no open orders and no balance, and does not own the "
      "shop",
      {"password": accounts.PASSWORD_FIELD}, None, True),
-    ("get", "/api/owed", accounts.read_amount_owed,
-     "Get the caller's balance", None, _AMOUNT_RESPONSE, True),
-    ("post", "/api/withdraw", accounts.withdraw,
-     "Withdraw the balance", None, _AMOUNT_RESPONSE, True),
+    ("get", "/api/owed", accounts.read_withdrawable_balance,
+     "Get the caller's balance", None, _MONEY_AMOUNT_RESPONSE_SCHEMA, True),
+    ("post", "/api/withdraw", accounts.withdraw_balance,
+     "Withdraw the balance", None, _MONEY_AMOUNT_RESPONSE_SCHEMA, True),
     ("post", "/api/stock", catalogue.change_stock,
      "Add a signed `change` to stock levels (owner); idempotent with a reference",
      catalogue.STOCK_BODY_SPEC,
      _object_schema({"skus": _array_schema(_schema_ref("Sku"))}), True),
     ("put", "/api/prices", catalogue.change_prices,
      "Set prices (owner)",
-     catalogue.PRICES_BODY_SPEC, _VERSION_RESPONSE, True),
-    ("post", "/api/options", catalogue.add_option,
+     catalogue.PRICES_BODY_SPEC, _NEW_VERSION_RESPONSE_SCHEMA, True),
+    ("post", "/api/options", catalogue.add_catalogue_option,
      "Add an option of a `kind` such as scent (owner); idempotent with a reference",
-     catalogue.ADD_OPTION_BODY_SPEC, _VERSION_RESPONSE, True),
+     catalogue.ADD_CATALOGUE_OPTION_BODY_SPEC, _NEW_VERSION_RESPONSE_SCHEMA, True),
     ("put", "/api/roles", accounts.set_role,
      "Grant or revoke the role `moulder` or `courier` (owner)",
      accounts.ROLE_BODY_SPEC,
-     _ACCOUNT_RESPONSE, True),
+     _ACCOUNT_RESPONSE_SCHEMA, True),
     ("put", "/api/ownership", accounts.offer_ownership,
      "Offer ownership of the shop, replacing any earlier offer; a null name withdraws "
      "the offer (owner)",
@@ -246,15 +246,15 @@ _ROUTES: tuple[Route, ...] = (
      _object_schema({"offered_to": _OWNERSHIP_OFFER_SCHEMA}), True),
     ("post", "/api/ownership/accept", accounts.accept_ownership,
      "Accept an offer of ownership; the previous owner keeps the revenue earned so far",
-     None, _ACCOUNT_RESPONSE, True),
-    ("put", "/api/paused", catalogue.set_paused,
+     None, _ACCOUNT_RESPONSE_SCHEMA, True),
+    ("put", "/api/paused", catalogue.set_shop_paused,
      "Pause or resume sales (owner)",
-     catalogue.SET_PAUSED_BODY_SPEC, _PAUSED_RESPONSE, True),
+     catalogue.SET_PAUSED_BODY_SPEC, _PAUSED_RESPONSE_SCHEMA, True),
     ("get", "/live", admin_routes.check_liveness,
      "Liveness check", None, None, False),
     ("get", "/ready", admin_routes.check_readiness,
      "Readiness check, including the database", None, None, False),
-    ("get", "/health", admin_routes.check_health,
+    ("get", "/health", admin_routes.answer_balancer_health_check,
      "Load balancer health check (404 while draining)", None, None, False),
     ("get", "/openapi.json", serve_openapi,
      "This document", None, None, False),
@@ -267,7 +267,7 @@ _QUERY_PARAMETERS = {
 }
 
 
-def add_routes(router: web.UrlDispatcher, api: bool = True) -> None:
+def add_api_and_health_routes(router: web.UrlDispatcher, api: bool = True) -> None:
     """Register the API's routes. With `api=False`, leave out those under /api."""
     for method, path, handler, *_ in _ROUTES:
         if api or not path.startswith("/api"):
@@ -309,21 +309,21 @@ def build_openapi_document() -> dict[str, Any]:
 def _operation_spec(
     route: Route,
 ) -> dict[str, Any]:
-    method, path, _, summary, body, result, signed_in = route
-    success = "201" if path == "/api/accounts" else "200" if result else "204"
+    method, path, _, summary, body, result, needs_session = route
+    status = "201" if path == "/api/accounts" else "200" if result else "204"
     if not path.startswith("/api"):
-        success = "200"
-    done: dict[str, Any] = {"description": "done"}
+        status = "200"
+    response: dict[str, Any] = {"description": "done"}
     if result is not None:
-        done["content"] = {"application/json": {"schema": result}}
+        response["content"] = {"application/json": {"schema": result}}
     operation: dict[str, Any] = {
         "summary": summary,
         "parameters": _parameter_specs(method, path),
-        "responses": {success: done, "default": _ERROR_RESPONSE},
+        "responses": {status: response, "default": _ERROR_RESPONSE},
     }
     if (method, path) in _IDEMPOTENT_ROUTES:
-        operation["responses"]["201"] = {**done, "description": "newly placed"}
-        done["description"] = "the original response for this reference"
+        operation["responses"]["201"] = {**response, "description": "newly placed"}
+        response["description"] = "the original response for this reference"
     if body is not None:
         content = {"application/json": {"schema": body_schema(body)}}
         operation["requestBody"] = {"required": True, "content": content}
@@ -331,11 +331,11 @@ def _operation_spec(
         operation["responses"]["304"] = {
             "description": "the ETag in If-None-Match is current"
         }
-    if signed_in:
-        changes: dict[str, list[str]] = {}
+    if needs_session:
+        csrf_scheme: dict[str, list[str]] = {}
         if method.upper() not in SAFE_METHODS:
-            changes = {"csrf": []}
-        operation["security"] = [{"bearer": []}, {"cookie": [], **changes}]
+            csrf_scheme = {"csrf": []}
+        operation["security"] = [{"bearer": []}, {"cookie": [], **csrf_scheme}]
     return operation
 
 
@@ -354,7 +354,8 @@ def _parameter_specs(method: str, path: str) -> list[dict[str, Any]]:
 _ERROR_RESPONSE: dict[str, Any] = {
     "description": "refused; reasons of the shop: "
     + ", ".join(
-        f"{reason.value} ({rule_rejection_error(reason).status})" for reason in Reason
+        f"{reason.value} ({api_error_for_rejection(reason).status})"
+        for reason in RejectionReason
     ),
     "content": {"application/json": {"schema": _schema_ref("Error")}},
 }

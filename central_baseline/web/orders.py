@@ -22,6 +22,7 @@ from chandlery.central_baseline.web.messages import (
     MAX_BATCH_BODY_BYTES,
     PURCHASE_IDEMPOTENCY_KEY_FIELD,
     ApiError,
+    api_error_for_rejection,
     bad_request_error,
     json_response,
     object_list_field,
@@ -30,27 +31,26 @@ from chandlery.central_baseline.web.messages import (
     parse_hex_bytes,
     purchase_rejection_error,
     read_body,
-    read_query_integer,
-    rule_rejection_error,
+    read_integer_query_parameter,
     to_hex,
 )
 from chandlery.central_baseline.web.services import (
-    DATABASE_DURATION_MS_KEY,
+    DATABASE_TIME_MS_REQUEST_KEY,
     authenticate_request,
     choose_read_database,
     get_shared_services,
 )
 from chandlery.shop_contract.rules import (
-    Action,
+    OrderAction,
     OrderRequest,
-    Party,
-    Reason,
-    Rejected,
-    Status,
+    OrderStatus,
+    Rejection,
+    RejectionReason,
+    ShopRole,
 )
 from chandlery.shop_contract.rules.reasons import MAX_BATCH_ORDERS
 
-PAGE_SIZE = 100
+MAX_ORDERS_PER_PAGE = 100
 FINISHED_STATUS_FILTER = "finished"
 """Staff can filter the order list at /api/board with the query parameter `status`. This
 special value selects all orders that have reached a final status.
@@ -68,19 +68,19 @@ ORDER_BODY_SPEC = {
 PURCHASE_BODY_SPEC = {**ORDER_BODY_SPEC, "payment": AMOUNT_FIELD.optional()}
 # The parser accepts up to twice the maximum batch size. This leeway lets the business
 # rules reject an oversized batch, and their error is more specific than a parse error.
-BATCH_BODY_SPEC = {
+ORDER_BATCH_BODY_SPEC = {
     "orders": object_list_field(
         ORDER_BODY_SPEC, 2 * MAX_BATCH_ORDERS, MAX_BATCH_ORDERS
     ),
     "payment": AMOUNT_FIELD,
 }
 PAYMENT_BODY_SPEC = {"amount": AMOUNT_FIELD}
-DELIVERY_BODY_SPEC = {"delivery": DELIVERY_ADDRESS_FIELD}
+DELIVERY_ADDRESS_BODY_SPEC = {"delivery": DELIVERY_ADDRESS_FIELD}
 IDEMPOTENCY_KEY_BODY_SPEC = {"reference": IDEMPOTENCY_KEY_FIELD}
-ACTIONS_BY_NAME = {
+BODYLESS_ORDER_ACTIONS_BY_NAME = {
     action.value: action
-    for action in Action
-    if action not in {Action.PAY, Action.REDIRECT}
+    for action in OrderAction
+    if action not in {OrderAction.PAY, OrderAction.REDIRECT}
 }
 
 
@@ -90,45 +90,47 @@ async def place_order(request: web.Request) -> web.Response:
     purchase = await read_body(request, PURCHASE_BODY_SPEC)
     payment = purchase.pop("payment")
     started_s = time.perf_counter()
-    sold = await services.order_service.place_order(
+    result = await services.order_service.place_order(
         account, OrderRequest(**purchase), payment
     )
-    request[DATABASE_DURATION_MS_KEY] = round(
+    request[DATABASE_TIME_MS_REQUEST_KEY] = round(
         (time.perf_counter() - started_s) * 1000, 3
     )
-    if isinstance(sold, Rejected):
-        raise purchase_rejection_error(sold.reason)
-    order = sold.order
-    services.metrics.count_orders(1, sold.is_idempotent_replay)
+    if isinstance(result, Rejection):
+        raise purchase_rejection_error(result.reason)
+    order = result.order
+    services.metrics.count_orders(1, result.is_idempotent_replay)
     response = json_response(
-        order_to_json(sold.stored_order, order),
-        200 if sold.is_idempotent_replay else 201,
+        order_to_json(result.stored_order, order),
+        200 if result.is_idempotent_replay else 201,
     )
-    if sold.is_idempotent_replay:
-        services.catalogue.on_stock_changed()
+    if result.is_idempotent_replay:
+        services.catalogue_view.on_stock_changed()
         response.headers[IDEMPOTENCY_REPLAYED_HEADER] = "true"
     else:
-        services.catalogue.record_sale(
-            Sale(sold.stored_order.id, order.design, order.quantity)
+        services.catalogue_view.record_sale(
+            Sale(result.stored_order.id, order.design, order.quantity)
         )
-        response.headers["Location"] = f"/api/orders/{sold.stored_order.id}"
+        response.headers["Location"] = f"/api/orders/{result.stored_order.id}"
     return response
 
 
-async def place_batch(request: web.Request) -> web.Response:
+async def place_order_batch(request: web.Request) -> web.Response:
     """Place and pay for several orders in one transaction."""
     services, account = await authenticate_request(request)
-    body = await read_body(request, BATCH_BODY_SPEC, MAX_BATCH_BODY_BYTES)
+    body = await read_body(request, ORDER_BATCH_BODY_SPEC, MAX_BATCH_BODY_BYTES)
     purchases = [OrderRequest(**order) for order in body["orders"]]
-    sold = await services.order_service.place_batch(account, purchases, body["payment"])
-    if isinstance(sold, Rejected):
-        raise purchase_rejection_error(sold.reason)
-    services.catalogue.on_stock_changed()
-    replayed = any(each.is_idempotent_replay for each in sold)
-    services.metrics.count_orders(len(sold), replayed)
-    documents = [order_to_json(each.stored_order, each.order) for each in sold]
-    response = json_response({"orders": documents}, 200 if replayed else 201)
-    if replayed:
+    results = await services.order_service.place_order_batch(
+        account, purchases, body["payment"]
+    )
+    if isinstance(results, Rejection):
+        raise purchase_rejection_error(results.reason)
+    services.catalogue_view.on_stock_changed()
+    is_replay = any(result.is_idempotent_replay for result in results)
+    services.metrics.count_orders(len(results), is_replay)
+    documents = [order_to_json(result.stored_order, result.order) for result in results]
+    response = json_response({"orders": documents}, 200 if is_replay else 201)
+    if is_replay:
         response.headers[IDEMPOTENCY_REPLAYED_HEADER] = "true"
     return response
 
@@ -140,24 +142,31 @@ async def list_own_orders(request: web.Request) -> web.Response:
     services, account = await authenticate_request(request)
     if "reference" in request.query:
         reference = parse_hex_bytes("reference", request.query["reference"])
-        settled = await orders.read_settled_orders(
-            services.primary, account.id, [reference]
+        matches = await orders.read_orders_by_idempotency_keys(
+            services.primary_database, account.id, [reference]
         )
-        return json_response({"orders": [order_to_json(stored) for stored in settled]})
+        return json_response({"orders": [order_to_json(stored) for stored in matches]})
     reader = choose_read_database(request, account.id)
-    limit = max(1, read_query_integer(request, "limit", PAGE_SIZE, PAGE_SIZE))
+    limit = max(
+        1,
+        read_integer_query_parameter(
+            request, "limit", MAX_ORDERS_PER_PAGE, MAX_ORDERS_PER_PAGE
+        ),
+    )
     if "before" in request.query:
-        before = read_query_integer(request, "before", MAX_ORDER_ID, MAX_ORDER_ID)
+        before = read_integer_query_parameter(
+            request, "before", MAX_ORDER_ID, MAX_ORDER_ID
+        )
         page = await orders.read_account_orders_page_desc(
             reader, account.id, before, limit
         )
         return json_response(order_page_to_json(page, limit, "next_before"))
-    after = read_query_integer(request, "after", 0, MAX_ORDER_ID)
+    after = read_integer_query_parameter(request, "after", 0, MAX_ORDER_ID)
     page = await orders.read_account_orders_page(reader, account.id, after, limit)
     return json_response(order_page_to_json(page, limit))
 
 
-async def close_reference(request: web.Request) -> web.Response:
+async def close_idempotency_key(request: web.Request) -> web.Response:
     """Return the caller's order that has the given idempotency key (`reference`).
 
     If there is no such order, block the key so that a delayed request cannot create
@@ -165,10 +174,10 @@ async def close_reference(request: web.Request) -> web.Response:
     """
     services, account = await authenticate_request(request)
     body = await read_body(request, IDEMPOTENCY_KEY_BODY_SPEC)
-    settled = await orders.close_idempotency_key(
-        services.primary, account.id, body["reference"]
+    matches = await orders.close_idempotency_key(
+        services.primary_database, account.id, body["reference"]
     )
-    return json_response({"orders": [order_to_json(stored) for stored in settled]})
+    return json_response({"orders": [order_to_json(stored) for stored in matches]})
 
 
 async def read_order(request: web.Request) -> web.Response:
@@ -177,13 +186,13 @@ async def read_order(request: web.Request) -> web.Response:
     return json_response(order_to_json(stored))
 
 
-async def read_delivery(request: web.Request) -> web.Response:
+async def read_delivery_address(request: web.Request) -> web.Response:
     """Return an order's encrypted delivery address. If the order has none, return the
     buyer's default address.
     """
     stored, reader = await _load_authorized_order(request)
-    envelope = await orders.read_delivery_address(reader, stored.id)
-    return json_response({"delivery": to_hex(envelope)})
+    delivery = await orders.read_delivery_address(reader, stored.id)
+    return json_response({"delivery": to_hex(delivery)})
 
 
 async def read_status_history(request: web.Request) -> web.Response:
@@ -204,31 +213,35 @@ async def _load_authorized_order(
     reader = choose_read_database(request, account.id)
     stored = await orders.read_order(reader, _parse_order_id(request))
     if stored is None:
-        raise rule_rejection_error(Reason.UNKNOWN_ORDER)
+        raise api_error_for_rejection(RejectionReason.UNKNOWN_ORDER)
     if not can_read_order(account, stored.order):
-        raise rule_rejection_error(Reason.NOT_YOUR_ORDER)
+        raise api_error_for_rejection(RejectionReason.NOT_YOUR_ORDER)
     return stored, reader
 
 
 async def pay_order(request: web.Request) -> web.Response:
     _, account = await authenticate_request(request)
-    step_data = OrderActionArguments(**await read_body(request, PAYMENT_BODY_SPEC))
-    return await _apply_action(request, account, Action.PAY, step_data)
+    args = OrderActionArguments(**await read_body(request, PAYMENT_BODY_SPEC))
+    return await _apply_order_action_and_respond(
+        request, account, OrderAction.PAY, args
+    )
 
 
-async def change_order_delivery(request: web.Request) -> web.Response:
+async def change_order_delivery_address(request: web.Request) -> web.Response:
     _, account = await authenticate_request(request)
-    step_data = OrderActionArguments(**await read_body(request, DELIVERY_BODY_SPEC))
-    return await _apply_action(request, account, Action.REDIRECT, step_data)
+    args = OrderActionArguments(**await read_body(request, DELIVERY_ADDRESS_BODY_SPEC))
+    return await _apply_order_action_and_respond(
+        request, account, OrderAction.REDIRECT, args
+    )
 
 
 async def apply_order_action(request: web.Request) -> web.Response:
     _, account = await authenticate_request(request)
-    action = ACTIONS_BY_NAME.get(request.match_info["action"])
+    action = BODYLESS_ORDER_ACTIONS_BY_NAME.get(request.match_info["action"])
     if action is None:
-        step_names = ", ".join(sorted(ACTIONS_BY_NAME))
-        raise ApiError(404, "no_such_page", f"no such step; there are {step_names}")
-    return await _apply_action(request, account, action)
+        action_names = ", ".join(sorted(BODYLESS_ORDER_ACTIONS_BY_NAME))
+        raise ApiError(404, "no_such_page", f"no such step; there are {action_names}")
+    return await _apply_order_action_and_respond(request, account, action)
 
 
 async def list_orders_by_status(request: web.Request) -> web.Response:
@@ -237,36 +250,43 @@ async def list_orders_by_status(request: web.Request) -> web.Response:
     """
     _, account = await authenticate_request(request)
     reader = choose_read_database(request, account.id)
-    if not account.roles & {Party.OWNER, Party.MOULDER, Party.COURIER}:
-        raise rule_rejection_error(Reason.NOT_AUTHORIZED)
-    limit = max(1, read_query_integer(request, "limit", PAGE_SIZE, PAGE_SIZE))
+    if not account.roles & {ShopRole.OWNER, ShopRole.MOULDER, ShopRole.COURIER}:
+        raise api_error_for_rejection(RejectionReason.NOT_AUTHORIZED)
+    limit = max(
+        1,
+        read_integer_query_parameter(
+            request, "limit", MAX_ORDERS_PER_PAGE, MAX_ORDERS_PER_PAGE
+        ),
+    )
     if request.query.get("status") == FINISHED_STATUS_FILTER:
-        before = read_query_integer(request, "before", MAX_ORDER_ID, MAX_ORDER_ID)
+        before = read_integer_query_parameter(
+            request, "before", MAX_ORDER_ID, MAX_ORDER_ID
+        )
         page = await orders.read_finished_orders_page(reader, before, limit)
         return json_response(order_page_to_json(page, limit, "next_before"))
     try:
-        status = Status(request.query.get("status", Status.PAID))
+        status = OrderStatus(request.query.get("status", OrderStatus.PAID))
     except ValueError as error:
-        status_names = ", ".join((*Status, FINISHED_STATUS_FILTER))
+        status_names = ", ".join((*OrderStatus, FINISHED_STATUS_FILTER))
         raise bad_request_error(f"'status' must be one of {status_names}") from error
-    after = read_query_integer(request, "after", 0, MAX_ORDER_ID)
+    after = read_integer_query_parameter(request, "after", 0, MAX_ORDER_ID)
     page = await orders.read_orders_page_by_status(reader, status, after, limit)
     return json_response(order_page_to_json(page, limit))
 
 
-async def _apply_action(
+async def _apply_order_action_and_respond(
     request: web.Request,
     account: Account,
-    action: Action,
-    step_data: OrderActionArguments | None = None,
+    action: OrderAction,
+    args: OrderActionArguments | None = None,
 ) -> web.Response:
     services = get_shared_services(request)
     stored = await services.order_service.apply_action(
-        account, _parse_order_id(request), action, step_data
+        account, _parse_order_id(request), action, args
     )
-    if isinstance(stored, Rejected):
-        raise rule_rejection_error(stored.reason)
-    services.catalogue.on_stock_changed()
+    if isinstance(stored, Rejection):
+        raise api_error_for_rejection(stored.reason)
+    services.catalogue_view.on_stock_changed()
     return json_response(order_to_json(stored))
 
 

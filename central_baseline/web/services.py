@@ -31,14 +31,14 @@ from chandlery.central_baseline.db.database import (
     ANONYMOUS_ACCOUNT_ID,
     ClosedIdempotencyKeyError,
     Database,
+    DatabaseOverloaded,
     DatabaseReader,
     DatabaseUnavailable,
-    OutcomeUnknown,
-    Overloaded,
     ReadRouter,
+    WriteOutcomeUnknown,
 )
 from chandlery.central_baseline.shop.catalogue_view import (
-    CatalogueView,
+    CachingCatalogueReader,
     ReadThroughCache,
 )
 from chandlery.central_baseline.shop.order_service import OrderService
@@ -50,7 +50,7 @@ from chandlery.central_baseline.web.messages import (
     json_response,
 )
 from chandlery.central_baseline.web.sessions import (
-    ACCOUNT_ID_KEY,
+    ACCOUNT_ID_REQUEST_KEY,
     SAFE_METHODS,
     SESSION_COOKIE,
     PasswordVerifier,
@@ -97,22 +97,22 @@ class Metrics:
             buckets=LATENCY_BUCKETS_S,
             registry=self._registry,
         )
-        self._labelled_metrics: dict[
+        self._request_metrics_by_labels: dict[
             tuple[str, str, int], tuple[Counter, Histogram]
         ] = {}
         self.in_flight_requests_gauge = Gauge(
             "shop_requests_in_flight", "Requests in progress", registry=self._registry
         )
-        self.order_counter = Counter(
+        self.acknowledged_order_counter = Counter(
             "shop_orders_total",
             "Acknowledged orders, either new or retried (again)",
             ("answer",),
             registry=self._registry,
         )
         self._new_order_counter, self._replayed_order_counter = map(
-            self.order_counter.labels, ("new", "again")
+            self.acknowledged_order_counter.labels, ("new", "again")
         )
-        self._cache_gauge = Gauge(
+        self._cache_hits_and_misses_gauge = Gauge(
             "shop_cache_total",
             "Catalogue reads served by the cache (hit) or by the database (miss)",
             ("result",),
@@ -121,25 +121,29 @@ class Metrics:
 
     def export_cache_counters(self, cache: ReadThroughCache) -> None:
         """Export the cache's hit and miss counters."""
-        self._cache_gauge.labels("hit").set_function(lambda: float(cache.hits))
-        self._cache_gauge.labels("miss").set_function(lambda: float(cache.misses))
+        self._cache_hits_and_misses_gauge.labels("hit").set_function(
+            lambda: float(cache.hits)
+        )
+        self._cache_hits_and_misses_gauge.labels("miss").set_function(
+            lambda: float(cache.misses)
+        )
 
     def record_request(
         self, method: str, route: str, status: int, seconds: float
     ) -> None:
         """Record a completed request and its latency."""
         key = (method, route, status)
-        if key not in self._labelled_metrics:
+        if key not in self._request_metrics_by_labels:
             # Cache the result of `labels()` for each method, route and status. Calling
             # `labels()` costs more than updating the metric, and there are few
             # combinations.
-            self._labelled_metrics[key] = (
+            self._request_metrics_by_labels[key] = (
                 self._request_counter.labels(method, route, str(status)),
                 self._latency_histogram.labels(route),
             )
-        requests, timings = self._labelled_metrics[key]
-        requests.inc()
-        timings.observe(seconds)
+        counter, histogram = self._request_metrics_by_labels[key]
+        counter.inc()
+        histogram.observe(seconds)
 
     def count_orders(self, number: int, replayed: bool) -> None:
         """Count acknowledged orders."""
@@ -170,7 +174,7 @@ class AccessLog:
         self._file = file
         self._buffered_lines: list[bytes] = []
 
-    def add(self, fields: Mapping[str, object]) -> None:
+    def log_request(self, fields: Mapping[str, object]) -> None:
         """Log one request."""
         if not self._buffered_lines:
             asyncio.get_running_loop().call_later(
@@ -195,34 +199,34 @@ class SharedServices:
     """The objects shared by all requests, created once when the server starts."""
 
     settings: WebSettings
-    primary: Database
+    primary_database: Database
     read_router: ReadRouter
     order_service: OrderService
     sessions: SessionStore
     password_verifier: PasswordVerifier
     cache: ReadThroughCache
-    catalogue: CatalogueView
+    catalogue_view: CachingCatalogueReader
     access_log: AccessLog
     metrics: Metrics = field(default_factory=Metrics)
     is_draining: bool = False
     # True while the database's schema is older than this program's.
     is_schema_outdated: bool = False
-    requests_in_flight: int = 0
-    reads_in_flight: int = 0
+    in_flight_request_count: int = 0
+    in_flight_read_count: int = 0
 
     def __post_init__(self) -> None:
         self.metrics.in_flight_requests_gauge.set_function(
-            lambda: self.requests_in_flight
+            lambda: self.in_flight_request_count
         )
 
 
-SERVICES_KEY = web.AppKey("services", SharedServices)
+SHARED_SERVICES_APP_KEY = web.AppKey("services", SharedServices)
 
 
 # This header carries the time of the client's last write, in milliseconds since the
 # epoch.
-LAST_WRITE_HEADER = "X-Written"
-LAST_WRITE_COOKIE = "written"
+LAST_WRITE_TIME_HEADER = "X-Written"
+LAST_WRITE_TIME_COOKIE = "written"
 
 
 def choose_read_database(
@@ -238,21 +242,21 @@ def seconds_since_last_write(request: web.Request) -> float | None:
     """Return the seconds since the client's last write, or None if the request does not
     report one.
     """
-    written_stamp = request.headers.get(LAST_WRITE_HEADER) or request.cookies.get(
-        LAST_WRITE_COOKIE
+    timestamp = request.headers.get(LAST_WRITE_TIME_HEADER) or request.cookies.get(
+        LAST_WRITE_TIME_COOKIE
     )
     if (
-        written_stamp is not None
-        and written_stamp.isascii()
-        and written_stamp.isdigit()
-        and len(written_stamp) < 16
+        timestamp is not None
+        and timestamp.isascii()
+        and timestamp.isdigit()
+        and len(timestamp) < 16
     ):
-        return max(0.0, time.time() - int(written_stamp) / 1000)
+        return max(0.0, time.time() - int(timestamp) / 1000)
     return None
 
 
 def get_shared_services(request: web.Request) -> SharedServices:
-    return request.app[SERVICES_KEY]
+    return request.app[SHARED_SERVICES_APP_KEY]
 
 
 async def authenticate_request(request: web.Request) -> tuple[SharedServices, Account]:
@@ -274,11 +278,11 @@ The limit can be high because catalogue requests share one database query. Servi
 a request is as cheap as rejecting it.
 """
 # Every 401 response must include a challenge (RFC 9110, 15.5.2).
-AUTH_CHALLENGE = 'Bearer realm="shop"'
+WWW_AUTHENTICATE_CHALLENGE = 'Bearer realm="shop"'
 REQUEST_ID_HEADER = "X-Request-Id"
 # Key for storing a purchase's database time, in milliseconds, on the aiohttp request.
 # The access log reports this value.
-DATABASE_DURATION_MS_KEY = web.RequestKey("database_ms", float)
+DATABASE_TIME_MS_REQUEST_KEY = web.RequestKey("database_ms", float)
 MAX_REQUEST_ID_LENGTH = 64
 # Requests to these health check paths are never rejected because of overload, and never
 # logged.
@@ -289,7 +293,11 @@ QUOTE_PATH = "/api/quote"
 
 ERROR_LOG = logging.getLogger("chandlery.web")
 
-_HTTP_REASONS = {404: "no_such_page", 405: "method_not_allowed", 413: "body_too_large"}
+_ERROR_REASON_BY_HTTP_STATUS = {
+    404: "no_such_page",
+    405: "method_not_allowed",
+    413: "body_too_large",
+}
 
 
 @web.middleware
@@ -304,8 +312,8 @@ async def request_middleware(
     started_s = time.perf_counter()
     request_id = _request_id(request)
     is_read = request.method in SAFE_METHODS or request.path == QUOTE_PATH
-    services.requests_in_flight += 1
-    services.reads_in_flight += is_read
+    services.in_flight_request_count += 1
+    services.in_flight_read_count += is_read
     is_shed = (
         _is_overloaded(services, is_read) and request.path not in HEALTH_CHECK_PATHS
     )
@@ -314,16 +322,16 @@ async def request_middleware(
             message = "too many concurrent requests; this one had no effect"
             raise ApiError(503, "overloaded", message, {"Retry-After": RETRY_AFTER_S})
         response = await handler(request)
-    except ApiError as refusal:
-        response = _error_response(refusal)
+    except ApiError as rejection:
+        response = _error_response(rejection)
     except ClosedIdempotencyKeyError:
         response = _error_response(closed_idempotency_key_error())
-    except (DatabaseUnavailable, OutcomeUnknown, Overloaded) as outcome:
-        unsure = database_failure_error(outcome)
-        ERROR_LOG.warning("%s: %s", unsure.reason, outcome)
-        response = _error_response(unsure)
+    except (DatabaseUnavailable, WriteOutcomeUnknown, DatabaseOverloaded) as db_error:
+        api_error = database_failure_error(db_error)
+        ERROR_LOG.warning("%s: %s", api_error.reason, db_error)
+        response = _error_response(api_error)
     except web.HTTPException as error:
-        reason = _HTTP_REASONS.get(error.status, "refused")
+        reason = _ERROR_REASON_BY_HTTP_STATUS.get(error.status, "refused")
         # Keep headers such as Allow on a 405, but replace the body with the API's error
         # format.
         error_headers = {
@@ -341,32 +349,34 @@ async def request_middleware(
             ApiError(500, "internal_error", "internal error; see the log")
         )
     finally:
-        services.requests_in_flight -= 1
-        services.reads_in_flight -= is_read
+        services.in_flight_request_count -= 1
+        services.in_flight_read_count -= is_read
     response.headers[REQUEST_ID_HEADER] = request_id
-    _record_write(services, request, response)
+    _record_client_last_write_time(services, request, response)
     if services.is_draining:
         response.force_close()
     is_routine = is_read and response.status < 400 and not services.settings.log_reads
-    seconds = time.perf_counter() - started_s
-    _record_request(services, request, response, seconds, not (is_routine or is_shed))
+    elapsed_s = time.perf_counter() - started_s
+    _record_metrics_and_access_log(
+        services, request, response, elapsed_s, not (is_routine or is_shed)
+    )
     return response
 
 
 def _is_overloaded(services: SharedServices, is_read: bool) -> bool:
-    too_many_reads = is_read and services.reads_in_flight > MAX_READS_IN_FLIGHT
-    return too_many_reads or services.requests_in_flight > MAX_REQUESTS_IN_FLIGHT
+    too_many_reads = is_read and services.in_flight_read_count > MAX_READS_IN_FLIGHT
+    return too_many_reads or services.in_flight_request_count > MAX_REQUESTS_IN_FLIGHT
 
 
-def _error_response(refusal: ApiError) -> web.Response:
-    response = json_response(refusal.json_body, refusal.status)
-    response.headers.update(refusal.headers)
-    if refusal.status == 401:
-        response.headers["WWW-Authenticate"] = AUTH_CHALLENGE
+def _error_response(error: ApiError) -> web.Response:
+    response = json_response(error.json_body, error.status)
+    response.headers.update(error.headers)
+    if error.status == 401:
+        response.headers["WWW-Authenticate"] = WWW_AUTHENTICATE_CHALLENGE
     return response
 
 
-def _record_write(
+def _record_client_last_write_time(
     services: SharedServices, request: web.Request, response: web.StreamResponse
 ) -> None:
     """Record that a request may have written to the database.
@@ -377,32 +387,34 @@ def _record_write(
     """
     if request.method in SAFE_METHODS:
         return
-    reads = services.read_router
+    router = services.read_router
     # Record the write even if the request failed, because a failed request may still
     # have committed.
-    if ACCOUNT_ID_KEY in request:
-        reads.record_write(request[ACCOUNT_ID_KEY])
-    elif not reads.has_replicas:
+    if ACCOUNT_ID_REQUEST_KEY in request:
+        router.record_write(request[ACCOUNT_ID_REQUEST_KEY])
+    elif not router.has_replicas:
         # Skip the last-write timestamp for this unauthenticated request (a login or a
         # price quote, for example). There are no replicas, so all reads go to the
         # primary anyway.
         return
     now_ms = str(int(time.time() * 1000))
-    response.headers[LAST_WRITE_HEADER] = now_ms
+    response.headers[LAST_WRITE_TIME_HEADER] = now_ms
     if SESSION_COOKIE in request.cookies and isinstance(response, web.Response):
-        response.set_cookie(LAST_WRITE_COOKIE, now_ms, httponly=True, samesite="Lax")
+        response.set_cookie(
+            LAST_WRITE_TIME_COOKIE, now_ms, httponly=True, samesite="Lax"
+        )
 
 
-def _record_request(
+def _record_metrics_and_access_log(
     services: SharedServices,
     request: web.Request,
     response: web.StreamResponse,
-    seconds: float,
+    elapsed_s: float,
     is_logged: bool,
 ) -> None:
     resource = request.match_info.route.resource
     route = resource.canonical if resource is not None else "unknown"
-    services.metrics.record_request(request.method, route, response.status, seconds)
+    services.metrics.record_request(request.method, route, response.status, elapsed_s)
     if is_logged and route not in HEALTH_CHECK_PATHS:
         line = {
             "at": time.time(),
@@ -411,11 +423,11 @@ def _record_request(
             "method": request.method,
             "route": route,
             "status": response.status,
-            "ms": round(seconds * 1000, 3),
+            "ms": round(elapsed_s * 1000, 3),
         }
-        if DATABASE_DURATION_MS_KEY in request:
-            line["database_ms"] = request[DATABASE_DURATION_MS_KEY]
-        services.access_log.add(line)
+        if DATABASE_TIME_MS_REQUEST_KEY in request:
+            line["database_ms"] = request[DATABASE_TIME_MS_REQUEST_KEY]
+        services.access_log.log_request(line)
 
 
 def _request_id(request: web.Request) -> str:

@@ -1,17 +1,17 @@
 """Authentication: bearer tokens, session cookies with CSRF tokens, and passwords.
 
 A session token identifies an account until the session ends or expires. Token lookups
-are cached for `CACHE_TTL_S` seconds. Every `POLL_INTERVAL_S` seconds, each web server
-polls the database for logouts and role changes made on other servers. A write that is
-authenticated by cookie also needs a CSRF token, because browsers send cookies
-automatically.
+are cached for `SESSION_CACHE_TTL_S` seconds. Every `ACCOUNT_CHANGE_POLL_INTERVAL_S`
+seconds, each web server polls the database for logouts and role changes made on other
+servers. A write that is authenticated by cookie also needs a CSRF token, because
+browsers send cookies automatically.
 
 Passwords are normalized to NFKC before hashing, so that they work from any keyboard.
 Earlier releases hashed them as typed, so that form is tried as well. The hash is
 argon2id with OWASP's minimum parameters, and each check deliberately costs tens of
 milliseconds and 19 MiB. At most `HASHING_THREADS` checks run concurrently and at most
-`MAX_QUEUED_HASHES` are pending. Further logins are rejected, so that a flood of logins
-cannot starve other requests.
+`MAX_PENDING_PASSWORD_HASHES` are pending. Further logins are rejected, so that a flood
+of logins cannot starve other requests.
 """
 
 import asyncio
@@ -34,23 +34,23 @@ from chandlery.central_baseline.db.accounts import Account
 from chandlery.central_baseline.db.database import (
     ANONYMOUS_ACCOUNT_ID,
     Database,
+    DatabaseOverloaded,
     DatabaseUnavailable,
-    Overloaded,
     ReadRouter,
-    pool_priority,
+    skipping_connection_pool_queue,
 )
 from chandlery.central_baseline.web.messages import RETRY_AFTER_S, ApiError
-from chandlery.common.passwords import candidate_encodings
+from chandlery.common.passwords import candidate_password_encodings
 
 SESSION_COOKIE = "session"
 # This request key holds the caller's account id.
-ACCOUNT_ID_KEY = web.RequestKey("account_id", int)
+ACCOUNT_ID_REQUEST_KEY = web.RequestKey("account_id", int)
 CSRF_HEADER = "X-CSRF-Token"
-CACHE_TTL_S = 10.0
-POLL_INTERVAL_S = 0.2
+SESSION_CACHE_TTL_S = 10.0
+ACCOUNT_CHANGE_POLL_INTERVAL_S = 0.2
 # After a logout or a role change, sessions are looked up on the primary database for
 # this many seconds. That is longer than the maximum lag of a replica that serves reads.
-PRIMARY_READ_WINDOW_S = 5.0
+READ_PRIMARY_AFTER_AUTH_CHANGE_S = 5.0
 MAX_CACHED_SESSIONS = 20_000
 MAX_TOKEN_LENGTH = 64
 SAFE_METHODS = frozenset({"GET", "HEAD", "OPTIONS"})
@@ -62,43 +62,47 @@ class SessionStore:
     def __init__(self, database: Database, reads: ReadRouter) -> None:
         self._database = database
         self._read_router = reads
-        self._cache: OrderedDict[str, tuple[Account, float]] = OrderedDict()
+        self._account_and_expiry_by_token: OrderedDict[str, tuple[Account, float]] = (
+            OrderedDict()
+        )
         # The database counts all changes to sessions and roles. This attribute holds
         # the count from the last poll, or None before the first poll.
-        self._account_change_count: int | None = None
-        self._account_changed_at_s = -PRIMARY_READ_WINDOW_S
+        self._last_seen_account_change_count: int | None = None
+        self._account_changed_at_s = -READ_PRIMARY_AFTER_AUTH_CHANGE_S
 
     async def poll_account_changes_loop(self) -> None:
         """Poll for sessions ended and roles changed on other servers."""
         while True:
             await self.evict_changed_accounts()
-            await asyncio.sleep(POLL_INTERVAL_S)
+            await asyncio.sleep(ACCOUNT_CHANGE_POLL_INTERVAL_S)
 
     async def evict_changed_accounts(self) -> None:
         """Poll the database for accounts whose sessions or roles have changed, and
         remove those accounts from the session cache.
         """
         try:
-            with pool_priority():
-                changes, latest = await accounts.read_auth_changes(
+            with skipping_connection_pool_queue():
+                change_count, recent_ids = await accounts.read_recent_account_changes(
                     self._read_router.primary
                 )
-        except (DatabaseUnavailable, Overloaded):
+        except (DatabaseUnavailable, DatabaseOverloaded):
             # Skip this poll. Sessions and roles cannot change while the primary
             # database is unavailable.
             return
-        new = (
+        new_count = (
             0
-            if self._account_change_count is None
-            else changes - self._account_change_count
+            if self._last_seen_account_change_count is None
+            else change_count - self._last_seen_account_change_count
         )
-        self._account_change_count = changes
-        # The list `latest` holds only the most recently changed accounts. If there were
-        # more changes than that, or if the database was replaced, the changed accounts
-        # are unknown. Clear the whole session cache in that case.
-        if not 0 <= new <= len(latest):
-            self._cache.clear()
-        for account_id in latest[len(latest) - new :] if new > 0 else ():
+        self._last_seen_account_change_count = change_count
+        # The list `recent_ids` holds only the most recently changed accounts. If there
+        # were more changes than that, or if the database was replaced, the changed
+        # accounts are unknown. Clear the whole session cache in that case.
+        if not 0 <= new_count <= len(recent_ids):
+            self._account_and_expiry_by_token.clear()
+        for account_id in (
+            recent_ids[len(recent_ids) - new_count :] if new_count > 0 else ()
+        ):
             self.evict_account(account_id)
 
     async def authenticate(self, request: web.Request) -> Account:
@@ -112,60 +116,74 @@ class SessionStore:
         if account is None:
             # Shortly after a logout or a role change, look up the session on the
             # primary database. A replica may still have the old data.
-            may_use_cache = (
-                time.monotonic() >= self._account_changed_at_s + PRIMARY_READ_WINDOW_S
+            may_use_replica = (
+                time.monotonic()
+                >= self._account_changed_at_s + READ_PRIMARY_AFTER_AUTH_CHANGE_S
             )
             primary = self._read_router.primary
             reader = (
                 self._read_router.choose_reader(ANONYMOUS_ACCOUNT_ID)
-                if may_use_cache
+                if may_use_replica
                 else primary
             )
             # For write requests such as purchases, give the session lookup priority in
             # the connection pool, so that it does not wait behind queued reads.
-            with nullcontext() if request.method in SAFE_METHODS else pool_priority():
-                account = await accounts.session_account(reader, token)
+            with (
+                nullcontext()
+                if request.method in SAFE_METHODS
+                else skipping_connection_pool_queue()
+            ):
+                account = await accounts.find_account_by_session_token(reader, token)
                 if account is None and reader is not primary:
-                    account = await accounts.session_account(primary, token)
+                    account = await accounts.find_account_by_session_token(
+                        primary, token
+                    )
             if account is None:
                 raise not_signed_in_error("this session has ended or is unknown")
             self._cache_account(token, account)
-        request[ACCOUNT_ID_KEY] = account.id
+        request[ACCOUNT_ID_REQUEST_KEY] = account.id
         return account
 
-    async def open(self, account: Account) -> str:
+    async def open_session(self, account: Account) -> str:
         """Create a session and return its token."""
         return await accounts.open_session(self._database, account)
 
-    async def close(self, request: web.Request) -> None:
+    async def close_session(self, request: web.Request) -> None:
         """End the caller's session."""
         await accounts.close_session(self._database, _session_token(request))
 
-    async def evict_and_wait(self, account_id: int) -> None:
+    async def evict_account_and_wait_for_peers(self, account_id: int) -> None:
         """Remove an account's ended sessions from this web server's session cache.
 
         Then sleep for two polling intervals. The delay gives the other web servers time
         to poll the database and update their own caches.
         """
         self.evict_account(account_id)
-        await asyncio.sleep(2 * POLL_INTERVAL_S)
+        await asyncio.sleep(2 * ACCOUNT_CHANGE_POLL_INTERVAL_S)
 
     def evict_account(self, account_id: int) -> None:
         """Drop cached data of an account whose sessions or roles have changed."""
-        stale = [t for t, (a, _) in self._cache.items() if a.id == account_id]
-        for token in stale:
-            del self._cache[token]
+        tokens = [
+            t
+            for t, (a, _) in self._account_and_expiry_by_token.items()
+            if a.id == account_id
+        ]
+        for token in tokens:
+            del self._account_and_expiry_by_token[token]
         self._account_changed_at_s = time.monotonic()
 
     def _cached_account(self, token: str) -> Account | None:
-        account, until = self._cache.get(token, (None, 0.0))
-        return account if time.monotonic() < until else None
+        account, expires_s = self._account_and_expiry_by_token.get(token, (None, 0.0))
+        return account if time.monotonic() < expires_s else None
 
     def _cache_account(self, token: str, account: Account) -> None:
-        self._cache[token] = (account, time.monotonic() + CACHE_TTL_S)
-        self._cache.move_to_end(token)
-        while len(self._cache) > MAX_CACHED_SESSIONS:
-            self._cache.popitem(last=False)
+        self._account_and_expiry_by_token[token] = (
+            account,
+            time.monotonic() + SESSION_CACHE_TTL_S,
+        )
+        self._account_and_expiry_by_token.move_to_end(token)
+        while len(self._account_and_expiry_by_token) > MAX_CACHED_SESSIONS:
+            self._account_and_expiry_by_token.popitem(last=False)
 
 
 def csrf_token(token: str) -> str:
@@ -200,8 +218,8 @@ def _session_token(request: web.Request) -> str:
     if not 1 <= len(token) <= MAX_TOKEN_LENGTH:
         raise not_signed_in_error("log in first: POST /api/session")
     if request.method not in SAFE_METHODS:
-        sent = request.headers.get(CSRF_HEADER, "")
-        if not hmac.compare_digest(sent.encode(), csrf_token(token).encode()):
+        csrf_header = request.headers.get(CSRF_HEADER, "")
+        if not hmac.compare_digest(csrf_header.encode(), csrf_token(token).encode()):
             raise ApiError(
                 403,
                 "csrf_token_missing",
@@ -215,7 +233,7 @@ def not_signed_in_error(message: str) -> ApiError:
 
 
 HASHING_THREADS = 2
-MAX_QUEUED_HASHES = 32
+MAX_PENDING_PASSWORD_HASHES = 32
 # Maximum number of failed logins per account name within `LOGIN_FAILURE_WINDOW_S`
 # seconds.
 MAX_LOGIN_FAILURES = 5
@@ -227,7 +245,7 @@ MAX_PASSWORD_LENGTH = 128
 # consist of several code points.
 MAX_PASSWORD_CODE_POINTS = 4 * MAX_PASSWORD_LENGTH
 
-T = TypeVar("T")
+ResultT = TypeVar("ResultT")
 
 
 def normalize_password(password: str) -> str:
@@ -243,7 +261,7 @@ class PasswordVerifier:
         self._hashing_pool = ThreadPoolExecutor(
             HASHING_THREADS, thread_name_prefix="argon2"
         )
-        self._queued_hash_count = 0
+        self._pending_hash_count = 0
         self._login_failures_by_name: OrderedDict[str, tuple[float, int]] = (
             OrderedDict()
         )
@@ -257,57 +275,61 @@ class PasswordVerifier:
             self._hasher.hash, normalize_password(password)
         )
 
-    async def matches(self, name: str, password: str, encoded: str | None) -> bool:
+    async def is_password_correct(
+        self, name: str, password: str, encoded: str | None
+    ) -> bool:
         """Return True if the password matches the hash `encoded`.
 
         Raises a 429 ApiError after too many failed attempts for `name`.
         """
-        self._enforce_failure_limit(name)
-        right = await self._run_in_thread(
-            self._verify, encoded or self._dummy_hash, password
+        self._enforce_login_failure_limit(name)
+        is_match = await self._run_in_thread(
+            self._any_encoding_matches_hash, encoded or self._dummy_hash, password
         )
-        if right and encoded is not None:
+        if is_match and encoded is not None:
             self._login_failures_by_name.pop(name, None)
             return True
-        self._count_failure(name)
+        self._record_login_failure(name)
         return False
 
     def close(self) -> None:
         self._hashing_pool.shutdown(wait=False, cancel_futures=True)
 
-    async def _run_in_thread(self, function: Callable[..., T], *values: str) -> T:
-        if self._queued_hash_count >= MAX_QUEUED_HASHES:
+    async def _run_in_thread(
+        self, function: Callable[..., ResultT], *values: str
+    ) -> ResultT:
+        if self._pending_hash_count >= MAX_PENDING_PASSWORD_HASHES:
             raise ApiError(
                 503,
                 "overloaded",
                 "too many concurrent logins; try again",
                 {"Retry-After": RETRY_AFTER_S},
             )
-        self._queued_hash_count += 1
+        self._pending_hash_count += 1
         try:
             loop = asyncio.get_running_loop()
             return await loop.run_in_executor(self._hashing_pool, function, *values)
         finally:
-            self._queued_hash_count -= 1
+            self._pending_hash_count -= 1
 
-    def _verify(self, encoded: str, password: str) -> bool:
+    def _any_encoding_matches_hash(self, password_hash: str, password: str) -> bool:
         normalised_bytes = normalize_password(password).encode()
         return any(
-            self._matches_hash(encoded, spelling)
-            for spelling in dict.fromkeys(
-                [normalised_bytes, *candidate_encodings(password)]
+            self._password_bytes_match_hash(password_hash, candidate)
+            for candidate in dict.fromkeys(
+                [normalised_bytes, *candidate_password_encodings(password)]
             )
         )
 
-    def _matches_hash(self, encoded: str, password: bytes) -> bool:
+    def _password_bytes_match_hash(self, password_hash: str, password: bytes) -> bool:
         try:
-            return self._hasher.verify(encoded, password)
+            return self._hasher.verify(password_hash, password)
         except (VerificationError, InvalidHashError):
             return False
 
-    def _enforce_failure_limit(self, name: str) -> None:
-        since, count = self._login_failures_by_name.get(name, (0.0, 0))
-        if time.monotonic() - since > LOGIN_FAILURE_WINDOW_S:
+    def _enforce_login_failure_limit(self, name: str) -> None:
+        start_s, count = self._login_failures_by_name.get(name, (0.0, 0))
+        if time.monotonic() - start_s > LOGIN_FAILURE_WINDOW_S:
             self._login_failures_by_name.pop(name, None)
         elif count >= MAX_LOGIN_FAILURES:
             raise ApiError(
@@ -317,8 +339,8 @@ class PasswordVerifier:
                 {"Retry-After": str(int(LOGIN_FAILURE_WINDOW_S))},
             )
 
-    def _count_failure(self, name: str) -> None:
-        since, count = self._login_failures_by_name.get(name, (time.monotonic(), 0))
-        self._login_failures_by_name[name] = (since, count + 1)
+    def _record_login_failure(self, name: str) -> None:
+        start_s, count = self._login_failures_by_name.get(name, (time.monotonic(), 0))
+        self._login_failures_by_name[name] = (start_s, count + 1)
         while len(self._login_failures_by_name) > MAX_TRACKED_LOGIN_NAMES:
             self._login_failures_by_name.popitem(last=False)

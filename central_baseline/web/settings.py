@@ -20,12 +20,12 @@ from chandlery.central_baseline.errors import UsageError
 from chandlery.common.documents import read_json
 from chandlery.common.settings import FieldValidator
 
-MAX_CONNECTIONS = 1000
+MAX_DB_POOL_SIZE = 1000
 _ORIGIN_PATTERN = re.compile(r"https?://(\[[0-9a-f:.]+\]|[a-z0-9_.-]+)(:[0-9]{1,5})?")
 
 
-def _is_connection_count(value: object) -> bool:
-    return type(value) is int and 1 <= value <= MAX_CONNECTIONS
+def _is_valid_db_pool_size(value: object) -> bool:
+    return type(value) is int and 1 <= value <= MAX_DB_POOL_SIZE
 
 
 def _is_valid_duration(value: object) -> bool:
@@ -56,8 +56,8 @@ DSN_LIST_VALIDATOR = FieldValidator(
     lambda value: isinstance(value, list | tuple) and all(map(_is_dsn, value)),
     f"a list of {_DSN_EXAMPLE}",
 )
-CONNECTION_COUNT_VALIDATOR = FieldValidator(
-    _is_connection_count, f"a number from 1 to {MAX_CONNECTIONS}"
+DB_POOL_SIZE_VALIDATOR = FieldValidator(
+    _is_valid_db_pool_size, f"a number from 1 to {MAX_DB_POOL_SIZE}"
 )
 DURATION_VALIDATOR = FieldValidator(_is_valid_duration, "0 to 3600 seconds")
 SECRET_VALIDATOR = FieldValidator(
@@ -67,7 +67,7 @@ CACHE_ADDRESS_VALIDATOR = FieldValidator(
     lambda value: isinstance(value, str),
     "a socket's path, valkey://:PASSWORD@HOST:PORT or null",
 )
-STOREFRONT_VALIDATOR = FieldValidator(
+STOREFRONT_CONFIG_VALIDATOR = FieldValidator(
     _is_storefront_config, "an object; its entrances are a list of https://HOST"
 )
 
@@ -85,9 +85,9 @@ class WebSettings:
     primary_dsn: Annotated[str, DSN_VALIDATOR]
     # Size of the connection pool for writes to the primary database. The pool for each
     # replica has the same size.
-    connections: Annotated[int, CONNECTION_COUNT_VALIDATOR] = 16
+    connections: Annotated[int, DB_POOL_SIZE_VALIDATOR] = 16
     # Size of the connection pool for reads from the primary database.
-    reading_connections: Annotated[int, CONNECTION_COUNT_VALIDATOR] = 8
+    reading_connections: Annotated[int, DB_POOL_SIZE_VALIDATOR] = 8
     # Seconds for which a stopping server keeps serving while it returns 404 on /health.
     # This gives the load balancer time to stop routing to it. Use 0 if there is no load
     # balancer.
@@ -97,7 +97,9 @@ class WebSettings:
     cache_address: Annotated[str, CACHE_ADDRESS_VALIDATOR] | None = None
     log_reads: bool = False  # True if successful reads are logged too.
     # This is the content of the storefront's config.json.
-    page: Annotated[dict[str, Any], STOREFRONT_VALIDATOR] = field(default_factory=dict)
+    page: Annotated[dict[str, Any], STOREFRONT_CONFIG_VALIDATOR] = field(
+        default_factory=dict
+    )
     metrics_need_token: bool = False  # True if the admin port is open to other hosts.
     # If this is set, every request except a health check must send it in the header
     # X-Access-Key. The benchmark sets it for a temporary shop on several hosts.
@@ -113,7 +115,7 @@ class _WebSettingsReader(ServerSettingsReader):
         """
         is_quoted = isinstance(value, str) and expected in (
             PORT_VALIDATOR.valid_value_description,
-            CONNECTION_COUNT_VALIDATOR.valid_value_description,
+            DB_POOL_SIZE_VALIDATOR.valid_value_description,
         )
         hint = ", without quotes" if is_quoted else ""
         return UsageError(f"{self.table_name}: {name}: {expected} is needed{hint}")

@@ -1,9 +1,9 @@
 """An eth_keys backend that makes web3.py and py-evm use libsecp256k1.
 
 The only fast library that eth_keys supports is coincurve. Without it, eth_keys falls
-back to pure Python, which takes 8 ms instead of 0.1 ms per ECRECOVER. `install` makes
-this backend the default for the process. The environment variable ECC_BACKEND_CLASS
-still takes precedence.
+back to pure Python, which takes 8 ms instead of 0.1 ms per ECRECOVER.
+`install_as_default_backend` makes this backend the default for the process. The
+environment variable ECC_BACKEND_CLASS still takes precedence.
 """
 
 from eth_keys import backends
@@ -32,7 +32,7 @@ class Libsecp256k1Backend(NativeECCBackend):
     def ecdsa_recover(self, msg_hash: bytes, signature: Signature) -> PublicKey:
         """Recover the signer's public key. Raises BadSignature."""
         try:
-            point = self._secp256k1.recover(msg_hash, signature.to_bytes())
+            point = self._secp256k1.recover_public_key(msg_hash, signature.to_bytes())
         except ValueError as error:
             raise BadSignature(str(error)) from error
         return PublicKey(point[1:], backend=self)
@@ -43,7 +43,7 @@ class Libsecp256k1Backend(NativeECCBackend):
         return PublicKey(point[1:], backend=self)
 
 
-def install() -> None:
+def install_as_default_backend() -> None:
     """Make `Libsecp256k1Backend` the default eth_keys backend in this process."""
     name = f"{__name__}.{Libsecp256k1Backend.__name__}"
     backends.get_default_backend_class = lambda: name

@@ -13,8 +13,8 @@ from collections.abc import Iterable, Sequence
 from typing import TypeAlias
 
 MAX_NESTING_DEPTH = 16
-_SINGLE_BYTES = tuple(bytes((number,)) for number in range(256))
-_SMALL_INT_ENCODINGS = (b"\x80", *_SINGLE_BYTES[1:0x80])
+_ONE_BYTE_STRINGS = tuple(bytes((number,)) for number in range(256))
+_SMALL_INT_ENCODINGS = (b"\x80", *_ONE_BYTE_STRINGS[1:0x80])
 """Precomputed encodings of the integers 0 to 127."""
 _STRING_PREFIXES, _LIST_PREFIXES = (
     tuple(
@@ -41,7 +41,7 @@ def encode(item: RlpItem) -> bytes:
         return (
             _STRING_PREFIXES[size] if size < 256 else _long_length_prefix(size, 0x80)
         ) + item
-    return encode_list([encode(part) for part in item])
+    return encode_list([encode(child) for child in item])
 
 
 def encode_int(number: int) -> bytes:
@@ -49,7 +49,7 @@ def encode_int(number: int) -> bytes:
     if number < 0x80:
         return _SMALL_INT_ENCODINGS[number]
     raw = from_int(number)
-    return _SINGLE_BYTES[0x80 + len(raw)] + raw
+    return _ONE_BYTE_STRINGS[0x80 + len(raw)] + raw
 
 
 def encode_list(encoded_items: Iterable[bytes]) -> bytes:
@@ -106,13 +106,13 @@ def from_int(number: int) -> bytes:
 
 def to_int(raw: DecodedItem, max_bytes: int = 32) -> int:
     """Convert minimal big-endian bytes to an integer. Raises RlpError."""
-    data = raw if type(raw) is bytes else to_bytes(raw)
+    data = raw if type(raw) is bytes else require_bytes(raw)
     if len(data) > max_bytes or data[:1] == b"\0":
         raise RlpError("not a minimal integer of the expected size")
     return int.from_bytes(data, "big")
 
 
-def to_bytes(raw: DecodedItem, length: int | None = None) -> bytes:
+def require_bytes(raw: DecodedItem, length: int | None = None) -> bytes:
     """Return a decoded item if it is bytes of the given length, or raise RlpError."""
     if isinstance(raw, list):
         raise RlpError("expected bytes, got a list")
@@ -121,7 +121,7 @@ def to_bytes(raw: DecodedItem, length: int | None = None) -> bytes:
     return raw
 
 
-def to_list(raw: DecodedItem, length: int | None = None) -> list[DecodedItem]:
+def require_list(raw: DecodedItem, length: int | None = None) -> list[DecodedItem]:
     """Return a decoded item if it is a list of the given length, or raise RlpError."""
     if not isinstance(raw, list):
         raise RlpError("expected a list, got bytes")
@@ -136,8 +136,8 @@ def _long_length_prefix(length: int, offset: int) -> bytes:
     # receipts.
     if length < 0x10000:
         return ((offset + 57) << 16 | length).to_bytes(3, "big")
-    size = from_int(length)
-    return _SINGLE_BYTES[offset + 55 + len(size)] + size
+    length_bytes = from_int(length)
+    return _ONE_BYTE_STRINGS[offset + 55 + len(length_bytes)] + length_bytes
 
 
 def _list_payload_start(data: bytes) -> int:
@@ -175,11 +175,11 @@ def _item_bounds(data: bytes, offset: int, limit: int) -> tuple[bool, int, int]:
     """Return (is_list, payload start, payload end) for the item at offset `offset`."""
     if offset >= limit:
         raise RlpError("ends too early")
-    first = data[offset]
-    if first < 0x80:
+    prefix = data[offset]
+    if prefix < 0x80:
         return False, offset, offset + 1
-    is_list = first >= 0xC0
-    size = first - (0xC0 if is_list else 0x80)
+    is_list = prefix >= 0xC0
+    size = prefix - (0xC0 if is_list else 0x80)
     start = offset + 1
     if size > 55:
         width = size - 55

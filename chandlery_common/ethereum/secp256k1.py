@@ -1,7 +1,7 @@
 """Recoverable ECDSA signatures on secp256k1, using libsecp256k1.
 
     signature = sign(digest, secret)  # 65 bytes: r, s, recovery id
-    assert recover(digest, signature) == public_key(secret)
+    assert recover_public_key(digest, signature) == public_key(secret)
 
 Signing is deterministic (RFC 6979) and produces low-s signatures. The C interface is
 called directly, because it is more stable than the Python packages that wrap it. The
@@ -31,7 +31,7 @@ def _load_library() -> tuple[Any, Any, Any]:
 
 ffi, lib, _context = _load_library()
 CURVE_ORDER = 0xFFFFFFFFFFFFFFFFFFFFFFFFFFFFFFFEBAAEDCE6AF48A03BBFD25E8CD0364141
-_FORMAT_FLAG_BY_LENGTH = {33: 0x102, 65: 0x002}
+_FORMAT_FLAG_BY_KEY_LENGTH = {33: 0x102, 65: 0x002}
 """Maps the length of a serialized public key to the library's flag for that format
 (SECP256K1_EC_COMPRESSED or SECP256K1_EC_UNCOMPRESSED).
 """
@@ -73,31 +73,31 @@ def sign(digest: bytes, secret: bytes) -> bytes:
     return bytes(ffi.buffer(signature))
 
 
-def recover(digest: bytes, signature: bytes) -> bytes:
+def recover_public_key(digest: bytes, signature: bytes) -> bytes:
     """Return the signer's 65-byte public key, or raise ValueError if there is none.
 
     Like the ECRECOVER precompile, this accepts both low-s and high-s signatures.
     """
     _check_length(digest, 32, "a digest")
     _check_length(signature, 65, "a signature")
-    parsed, point = ffi.new(_SIGNATURE_CTYPE), ffi.new(_PUBLIC_KEY_CTYPE)
+    signature_buffer, point = ffi.new(_SIGNATURE_CTYPE), ffi.new(_PUBLIC_KEY_CTYPE)
     if (
         signature[64] > 3
         or not lib.secp256k1_ecdsa_recoverable_signature_parse_compact(
-            _context, parsed, signature, signature[64]
+            _context, signature_buffer, signature, signature[64]
         )
-        or not lib.secp256k1_ecdsa_recover(_context, point, parsed, digest)
+        or not lib.secp256k1_ecdsa_recover(_context, point, signature_buffer, digest)
     ):
         raise ValueError("no public key can be recovered from the signature")
     return _serialize_public_key(point, 65)
 
 
 def _serialize_public_key(point: object, length: int) -> bytes:
-    written, size = ffi.new(_BYTE_ARRAY_CTYPE, length), ffi.new("size_t *", length)
+    output, size = ffi.new(_BYTE_ARRAY_CTYPE, length), ffi.new("size_t *", length)
     lib.secp256k1_ec_pubkey_serialize(
-        _context, written, size, point, _FORMAT_FLAG_BY_LENGTH[length]
+        _context, output, size, point, _FORMAT_FLAG_BY_KEY_LENGTH[length]
     )
-    return bytes(ffi.buffer(written))
+    return bytes(ffi.buffer(output))
 
 
 def _check_length(value: bytes, length: int, name: str) -> None:

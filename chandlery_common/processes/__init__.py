@@ -12,4 +12,4 @@ import sys
 if sys.version_info < (3, 11, 3):
     from chandlery.common.processes import timeout_backport
 
-    timeout_backport.install()
+    timeout_backport.patch_asyncio_timeout()

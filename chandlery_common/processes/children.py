@@ -1,7 +1,7 @@
 """Starts a supervisor's child processes, and reaps them and their descendants.
 
-    with ProcessManager(on_process_exit) as processes:
-        child = processes.start(Command((program, argument), log=path))
+    with ProcessManager(on_death) as processes:
+        child = processes.start_child(Command((program, argument), log_path=path))
         code = await child.exit_code_future
 
 A killed server can leave orphans behind, such as PostgreSQL's backend processes. An
@@ -32,7 +32,7 @@ IS_LINUX = sys.platform == "linux"
 PR_SET_PDEATHSIG = 1
 PR_SET_CHILD_SUBREAPER = 36
 # Errors show at most this many characters of a failed command's output.
-MAX_OUTPUT_CHARS = 4000
+MAX_ERROR_OUTPUT_CHARS = 4000
 COMMAND_TIMEOUT_S = 60.0
 CGROUP_ENV_VAR = "CHANDLERY_CGROUP"
 SHELL_OPERATORS = ("&&", "||", "|", ";", "&", ">", ">>", "<", "2>&1")
@@ -46,11 +46,11 @@ class SupervisionError(Exception):
     exit_code = 1
 
 
-class ControlError(SupervisionError):
+class ControlRequestError(SupervisionError):
     """A supervisor rejected a request or did not respond."""
 
 
-class StartError(SupervisionError):
+class ProcessStartError(SupervisionError):
     """A process did not start; the message includes the end of its log."""
 
 
@@ -58,20 +58,20 @@ class StartError(SupervisionError):
 class SystemAccount:
     """The OS user that a child process runs as.
 
-    There are two ways to select the user. `command_prefix` holds a wrapper command such
-    as `unshare`. Alternatively, `user` and `gid` hold numeric ids.
+    There are two ways to select the user. `switch_user_argv` holds a wrapper command
+    such as `unshare`. Alternatively, `uid` and `gid` hold numeric ids.
     """
 
-    command_prefix: tuple[str, ...] = ()
-    user: int | None = None
+    switch_user_argv: tuple[str, ...] = ()
+    uid: int | None = None
     gid: int | None = None
 
-    def take_ownership(self, path: Path) -> None:
+    def take_ownership_of_path(self, path: Path) -> None:
         """Make this OS user the owner of `path`, so that a server that runs as this
         user can write there.
         """
-        if self.user is not None and self.gid is not None:
-            os.chown(path, self.user, self.gid)
+        if self.uid is not None and self.gid is not None:
+            os.chown(path, self.uid, self.gid)
 
 
 @dataclass(frozen=True)
@@ -83,10 +83,10 @@ class Command:
     # inherits.
     env: Mapping[str, str] = field(default_factory=dict)
     cwd: Path | None = None
-    account: SystemAccount = field(default_factory=SystemAccount)
+    os_account: SystemAccount = field(default_factory=SystemAccount)
     # CPU cores on which the process may run. None means all cores.
-    cores: frozenset[int] | None = None
-    log: Path | None = None  # stdout and stderr are appended to this file.
+    cpu_affinity: frozenset[int] | None = None
+    log_path: Path | None = None  # stdout and stderr are appended to this file.
     # The process joins this cgroup v2 directory before it executes the program.
     cgroup: Path | None = None
     # The process receives this signal if its supervisor dies.
@@ -101,7 +101,7 @@ class ChildProcess:
 
     pid: int
     exit_code_future: asyncio.Future[int]
-    log: Path | None = None
+    log_path: Path | None = None
 
 
 ExitCallback = Callable[[int, resource.struct_rusage], None]
@@ -116,58 +116,66 @@ class ProcessManager:
     def __init__(self, on_death: ExitCallback | None = None) -> None:
         """Create the process manager.
 
-        The optional callback `on_process_exit(pid, usage)` is called for each reaped
+        The optional callback `on_death(pid, usage)` is called for each reaped
         process, including adopted orphans.
         """
         self._children: dict[int, ChildProcess] = {}
-        self._on_exit = on_death
+        self._on_child_exit = on_death
 
     def __enter__(self) -> "ProcessManager":
         if IS_LINUX:
             _LIBC.prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
-        asyncio.get_running_loop().add_signal_handler(signal.SIGCHLD, self.reap)
+        asyncio.get_running_loop().add_signal_handler(
+            signal.SIGCHLD, self.reap_exited_children
+        )
         return self
 
     def __exit__(self, *_: object) -> None:
         asyncio.get_running_loop().remove_signal_handler(signal.SIGCHLD)
 
-    def logs(self) -> set[Path]:
+    def child_log_paths(self) -> set[Path]:
         """Return the log files of the running children."""
-        return {child.log for child in self._children.values() if child.log}
+        return {child.log_path for child in self._children.values() if child.log_path}
 
-    def start(self, command: Command) -> ChildProcess:
+    def start_child(self, command: Command) -> ChildProcess:
         """Start a command without waiting. Raises OSError if it cannot be run."""
-        with open(command.log or os.devnull, "ab") as log:
+        with open(command.log_path or os.devnull, "ab") as log:
             popen = subprocess.Popen(
-                [*command.account.command_prefix, *command.argv],
+                [*command.os_account.switch_user_argv, *command.argv],
                 env={**os.environ, **command.env},
                 cwd=command.cwd,
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=subprocess.STDOUT,
-                user=command.account.user,
-                group=command.account.gid,
-                extra_groups=None if command.account.user is None else [],
+                user=command.os_account.uid,
+                group=command.os_account.gid,
+                extra_groups=None if command.os_account.uid is None else [],
                 start_new_session=True,
                 preexec_fn=_make_preexec_hook(command),
             )
-        exited = asyncio.get_running_loop().create_future()
-        child = ChildProcess(popen.pid, exited, command.log)
+        exit_future = asyncio.get_running_loop().create_future()
+        child = ChildProcess(popen.pid, exit_future, command.log_path)
         self._children[popen.pid] = child
         # This class reaps the child itself, with wait4. Setting a return code stops
         # Popen from also trying to wait for it.
         popen.returncode = 0
         return child
 
-    async def run(self, command: Command, timeout_s: float = COMMAND_TIMEOUT_S) -> str:
-        """Run a command to completion and return its output. Raises StartError if it
-        fails or times out.
+    async def run_to_completion(
+        self, command: Command, timeout_s: float = COMMAND_TIMEOUT_S
+    ) -> str:
+        """Run a command to completion and return its output. Raises ProcessStartError
+        if it fails or times out.
         """
         with tempfile.TemporaryDirectory(prefix="chandlery-job-") as folder:
             log = Path(folder) / "output"
-            child = self.start(
+            child = self.start_child(
                 Command(
-                    command.argv, command.env, command.cwd, command.account, log=log
+                    command.argv,
+                    command.env,
+                    command.cwd,
+                    command.os_account,
+                    log_path=log,
                 )
             )
             try:
@@ -182,11 +190,11 @@ class ProcessManager:
             output = log.read_text(errors="replace")
         if code != 0:
             name = Path(command.argv[0]).name
-            tail = output[-MAX_OUTPUT_CHARS:].strip()
-            raise StartError(f"{name} failed ({describe_exit(code)}): {tail}")
+            tail = output[-MAX_ERROR_OUTPUT_CHARS:].strip()
+            raise ProcessStartError(f"{name} failed ({describe_exit(code)}): {tail}")
         return output
 
-    def reap(self) -> None:
+    def reap_exited_children(self) -> None:
         """Reap all children that have exited, including adopted orphans."""
         while True:
             try:
@@ -195,18 +203,18 @@ class ProcessManager:
                 return
             if pid == 0:
                 return
-            if self._on_exit is not None:
-                self._on_exit(pid, usage)
+            if self._on_child_exit is not None:
+                self._on_child_exit(pid, usage)
             child = self._children.pop(pid, None)
             if child is not None and not child.exit_code_future.done():
                 child.exit_code_future.set_result(os.waitstatus_to_exitcode(status))
 
 
-def shell_required_reason(words: Iterable[str]) -> str:
+def why_command_needs_shell(args: Iterable[str]) -> str:
     """Return why a user's command cannot run without a shell, or "" if it can."""
-    for word in words:
-        if word in SHELL_OPERATORS:
-            return f"has '{word}', but runs without a shell; write it as sh -c '...'"
+    for arg in args:
+        if arg in SHELL_OPERATORS:
+            return f"has '{arg}', but runs without a shell; write it as sh -c '...'"
     return ""
 
 
@@ -231,18 +239,18 @@ def component_cgroup(name: str) -> Path | None:
 
 
 def _make_preexec_hook(command: Command) -> Callable[[], None]:
-    parent = os.getpid()
+    parent_pid = os.getpid()
 
     def prepare() -> None:
         if IS_LINUX:
             _LIBC.prctl(PR_SET_PDEATHSIG, command.parent_death_signal, 0, 0, 0)
         # If the parent died before PR_SET_PDEATHSIG took effect, no signal will arrive,
         # so exit now.
-        if os.getppid() != parent:
+        if os.getppid() != parent_pid:
             os._exit(1)
         if command.cgroup is not None:
             (command.cgroup / "cgroup.procs").write_text("0")
-        if command.cores is not None:
-            os.sched_setaffinity(0, command.cores)
+        if command.cpu_affinity is not None:
+            os.sched_setaffinity(0, command.cpu_affinity)
 
     return prepare

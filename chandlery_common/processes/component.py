@@ -27,18 +27,18 @@ from typing import Protocol
 from chandlery.common.processes.children import (
     ChildProcess,
     Command,
-    ControlError,
+    ControlRequestError,
     ProcessManager,
-    StartError,
+    ProcessStartError,
     SupervisionError,
     component_cgroup,
     describe_exit,
 )
 from chandlery.common.processes.meter import (
-    COMPONENT_ENV_VAR,
+    COMPONENT_TAG_ENV_VAR,
     ResourceMeter,
     executable_name,
-    is_stopped,
+    is_process_paused_or_exited,
     read_process_table,
 )
 
@@ -51,12 +51,12 @@ MAX_READY_POLL_INTERVAL_S = 0.25
 POLL_BACKOFF_FACTOR = 1.2
 EXIT_POLL_INTERVAL_S = 0.01
 PAUSE_POLL_INTERVAL_S = 0.005
-MAX_PAUSE_POLLS = 400
-EXIT_TIMEOUT_S = 20.0
+MAX_POLLS_UNTIL_PAUSED = 400
+EXIT_AFTER_SIGKILL_TIMEOUT_S = 20.0
 # A start error shows this many characters from the end of the server's log.
 LOG_TAIL_CHARS = 1500
-POSIX_SHM_PREFIX = "/dev/shm/PostgreSQL."
-SYSV_SHM_PREFIX = "/SYSV"
+POSTGRES_SHM_PATH_PREFIX = "/dev/shm/PostgreSQL."
+SYSV_SHM_PATH_PREFIX = "/SYSV"
 IPC_RMID = 0
 _LIBC = ctypes.CDLL(None, use_errno=True)
 
@@ -97,7 +97,7 @@ class ServerProcess(Protocol):
         """Finish any setup that needs a running server. Called after every start."""
 
 
-class SimpleServer:
+class ImmediatelyReadyServer:
     """A server that needs no preparation and is ready as soon as it has started."""
 
     stop_signal = signal.SIGTERM
@@ -140,25 +140,27 @@ class SharedMemorySegments:
         """Record the shared memory segments that the given processes have mapped."""
         for pid in pids:
             with contextlib.suppress(OSError):
-                self._record_from_proc_maps(Path(f"/proc/{pid}/maps").read_text())
+                self._record_segments_in_proc_maps(
+                    Path(f"/proc/{pid}/maps").read_text()
+                )
 
-    def _record_from_proc_maps(self, text: str) -> None:
+    def _record_segments_in_proc_maps(self, text: str) -> None:
         for line in text.splitlines():
             # The columns are address, permissions, offset, device, inode and name.
             columns = line.split(maxsplit=5)
             name = columns[5].removesuffix(" (deleted)") if len(columns) == 6 else ""
-            if name.startswith(POSIX_SHM_PREFIX):
+            if name.startswith(POSTGRES_SHM_PATH_PREFIX):
                 self.posix_files.add(Path(name))
-            elif name.startswith(SYSV_SHM_PREFIX):
+            elif name.startswith(SYSV_SHM_PATH_PREFIX):
                 self.sysv_ids.add(int(columns[4]))
 
-    def remove(self) -> None:
+    def remove_recorded_segments(self) -> None:
         """Remove all recorded segments, ignoring any that no longer exist."""
         for file in self.posix_files:
             with contextlib.suppress(OSError):
                 os.unlink(file)
-        for number in self.sysv_ids:
-            _LIBC.shmctl(number, IPC_RMID, None)
+        for shm_id in self.sysv_ids:
+            _LIBC.shmctl(shm_id, IPC_RMID, None)
         self.posix_files.clear()
         self.sysv_ids.clear()
 
@@ -181,7 +183,7 @@ class Component:
     def __init__(self, name: str, role: str, servers: list[ServerProcess]) -> None:
         self.name = name
         self.role = role
-        self.servers = servers
+        self.server_processes = servers
         self.state = RunState.STOPPED
         self.restart_count = 0
         self.exit_description: str | None = None
@@ -209,7 +211,7 @@ class Component:
     @property
     def pid(self) -> int | None:
         """The pid of the first server, or None if the component is not running."""
-        for server in self.servers:
+        for server in self.server_processes:
             child = self._children.get(server.name)
             if child is not None:
                 return child.pid
@@ -217,19 +219,19 @@ class Component:
 
     @property
     def uptime_s(self) -> float:
-        running = self.state in {RunState.RUNNING, RunState.PAUSED}
-        return time.monotonic() - self._started_at_s if running else 0.0
+        is_running = self.state in {RunState.RUNNING, RunState.PAUSED}
+        return time.monotonic() - self._started_at_s if is_running else 0.0
 
     async def start(self) -> None:
         """Start the servers in order, waiting until each is ready before starting the
-        next. Raises StartError.
+        next. Raises ProcessStartError.
         """
         async with self._state_lock:
             if self.state in {RunState.RUNNING, RunState.PAUSED}:
                 return
             self.state = RunState.STARTING
             try:
-                for server in self.servers:
+                for server in self.server_processes:
                     await self._start_server(server)
             except Exception as error:
                 # On any error, stop the servers that were already started.
@@ -238,12 +240,12 @@ class Component:
                 self._mark_dead(f"did not start: {error}".splitlines()[0][:200])
                 if isinstance(error, SupervisionError):
                     raise
-                raise StartError(f"{self.name}: {error}") from error
+                raise ProcessStartError(f"{self.name}: {error}") from error
             # A server that started earlier may have exited in the meantime.
             if any(child.exit_code_future.done() for child in self._children.values()):
                 self.consecutive_failed_starts += 1
                 await self._clean_up_after_exit()
-                raise StartError(f"{self.name}: a server died while starting")
+                raise ProcessStartError(f"{self.name}: a server died while starting")
             self.state = RunState.RUNNING
             self.consecutive_failed_starts = 0
             self._started_at_s = time.monotonic()
@@ -261,13 +263,13 @@ class Component:
             self.state = RunState.STOPPED
             if was_paused:
                 self._signal_process_tree(signal.SIGCONT)
-            for server in reversed(self.servers):
+            for server in reversed(self.server_processes):
                 child = self._children.get(server.name)
                 if child is not None:
-                    number = server.stop_signal
+                    signum = server.stop_signal
                     if not hand_over:
-                        number = getattr(server, "quit_signal", number)
-                    await self._stop_child(child, number)
+                        signum = getattr(server, "quit_signal", signum)
+                    await self._stop_child(child, signum)
             await self._kill_process_tree()
 
     async def kill(self) -> None:
@@ -278,25 +280,25 @@ class Component:
             await self._kill_process_tree()
             self._mark_dead(code=-signal.SIGKILL)
 
-    def kill_process(self, program: str) -> int:
+    def kill_process_by_name(self, program: str) -> int:
         """Send SIGKILL to the main process of the executable named `program`, and
         return its pid.
 
         For example, this can kill `postgres` while Patroni, which manages it, keeps
-        running. Raises ControlError if the component has no such process.
+        running. Raises ControlRequestError if the component has no such process.
         """
-        pids = self._resource_meter.scan_pids(self.name)
+        pids = self._resource_meter.scan_component_pids(self.name)
         table = read_process_table()
         matching_pids = [
             pid for pid in pids if pid in table and executable_name(pid) == program
         ]
-        tops = [
+        root_pids = [
             pid for pid in matching_pids if table[pid].parent_pid not in matching_pids
         ]
-        if not tops:
-            raise ControlError(f"{self.name} runs no process '{program[:40]}'")
-        os.kill(tops[0], signal.SIGKILL)
-        return tops[0]
+        if not root_pids:
+            raise ControlRequestError(f"{self.name} runs no process '{program[:40]}'")
+        os.kill(root_pids[0], signal.SIGKILL)
+        return root_pids[0]
 
     async def pause(self) -> None:
         """Send SIGSTOP to all processes. Their connections stay open.
@@ -305,11 +307,11 @@ class Component:
         busy machine. A process that is blocked on disk I/O may stop later.
         """
         if self.state is RunState.RUNNING:
-            tree = self._resource_meter.scan_pids(self.name)
-            _signal_all(tree, signal.SIGSTOP)
+            pids = self._resource_meter.scan_component_pids(self.name)
+            _signal_processes(pids, signal.SIGSTOP)
             self.state = RunState.PAUSED
-            for _ in range(MAX_PAUSE_POLLS):
-                if all(map(is_stopped, tree)):
+            for _ in range(MAX_POLLS_UNTIL_PAUSED):
+                if all(map(is_process_paused_or_exited, pids)):
                     break
                 await asyncio.sleep(PAUSE_POLL_INTERVAL_S)
 
@@ -320,22 +322,24 @@ class Component:
             self.state = RunState.RUNNING
 
     async def _start_server(self, server: ServerProcess) -> None:
-        await server.prepare(self._process_manager.run)
+        await server.prepare(self._process_manager.run_to_completion)
         command = server.command()
         env = {
             **command.env,
-            COMPONENT_ENV_VAR: self._resource_meter.component_tag(self.name),
+            COMPONENT_TAG_ENV_VAR: self._resource_meter.component_tag(self.name),
         }
         cgroup = component_cgroup(self.name)
-        child = self._process_manager.start(replace(command, env=env, cgroup=cgroup))
+        child = self._process_manager.start_child(
+            replace(command, env=env, cgroup=cgroup)
+        )
         self._resource_meter.track_child(self.name, child.pid)
         self._children[server.name] = child
-        child.exit_code_future.add_done_callback(lambda _: self._on_exit(child))
+        child.exit_code_future.add_done_callback(lambda _: self._on_server_exit(child))
         # Some servers set a longer timeout to allow for crash recovery or a leader
         # election.
         timeout_s = getattr(server, "start_timeout_s", START_TIMEOUT_S)
         deadline = time.monotonic() + timeout_s
-        pause_s = READY_POLL_INTERVAL_S
+        interval_s = READY_POLL_INTERVAL_S
         while not await server.is_ready():
             if child.exit_code_future.done() or time.monotonic() > deadline:
                 cause = (
@@ -344,17 +348,21 @@ class Component:
                     else f"was not ready after {timeout_s:.0f} s"
                 )
                 tail = ""
-                if command.log is not None and command.log.exists():
-                    tail = command.log.read_text(errors="replace")[-LOG_TAIL_CHARS:]
-                raise StartError(
+                if command.log_path is not None and command.log_path.exists():
+                    tail = command.log_path.read_text(errors="replace")[
+                        -LOG_TAIL_CHARS:
+                    ]
+                raise ProcessStartError(
                     f"{self.name}: {server.name} at {server.address} {cause}; "
-                    f"log {command.log}:\n{tail.strip()}"
+                    f"log {command.log_path}:\n{tail.strip()}"
                 )
-            await asyncio.sleep(pause_s)
-            pause_s = min(pause_s * POLL_BACKOFF_FACTOR, MAX_READY_POLL_INTERVAL_S)
+            await asyncio.sleep(interval_s)
+            interval_s = min(
+                interval_s * POLL_BACKOFF_FACTOR, MAX_READY_POLL_INTERVAL_S
+            )
         await server.after_ready()
 
-    def _on_exit(self, child: ChildProcess) -> None:
+    def _on_server_exit(self, child: ChildProcess) -> None:
         """Handle the unexpected exit of a server process.
 
         Kill all other processes in the same group of servers, and mark the group as
@@ -390,38 +398,38 @@ class Component:
         self.state = RunState.DEAD
         self.on_failure(self)
 
-    async def _stop_child(self, child: ChildProcess, number: signal.Signals) -> None:
+    async def _stop_child(self, child: ChildProcess, signum: signal.Signals) -> None:
         if child.exit_code_future.done():
             return
         with contextlib.suppress(ProcessLookupError):
-            os.kill(child.pid, number)
+            os.kill(child.pid, signum)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(STOP_TIMEOUT_S):
                 await asyncio.shield(child.exit_code_future)
 
     async def _kill_process_tree(self) -> None:
         """Kill the component's processes, including orphans, until none is left."""
-        deadline = time.monotonic() + EXIT_TIMEOUT_S
-        memory = SharedMemorySegments()
-        while pids := self._resource_meter.scan_pids(self.name):
-            memory.record_mapped_segments(pids)
-            _signal_all(pids, signal.SIGKILL)
-            self._process_manager.reap()
+        deadline = time.monotonic() + EXIT_AFTER_SIGKILL_TIMEOUT_S
+        segments = SharedMemorySegments()
+        while pids := self._resource_meter.scan_component_pids(self.name):
+            segments.record_mapped_segments(pids)
+            _signal_processes(pids, signal.SIGKILL)
+            self._process_manager.reap_exited_children()
             if time.monotonic() > deadline:
-                raise StartError(f"{self.name}: processes survive SIGKILL")
+                raise ProcessStartError(f"{self.name}: processes survive SIGKILL")
             await asyncio.sleep(EXIT_POLL_INTERVAL_S)
         # All of the component's processes have exited. Reap the remaining zombies,
         # which also records their CPU time.
-        self._process_manager.reap()
+        self._process_manager.reap_exited_children()
         self._children.clear()
-        memory.remove()
+        segments.remove_recorded_segments()
 
-    def _signal_process_tree(self, number: signal.Signals) -> None:
+    def _signal_process_tree(self, signum: signal.Signals) -> None:
         """Signal every live process of the component."""
-        _signal_all(self._resource_meter.scan_pids(self.name), number)
+        _signal_processes(self._resource_meter.scan_component_pids(self.name), signum)
 
 
-def _signal_all(pids: list[int], number: signal.Signals) -> None:
+def _signal_processes(pids: list[int], signum: signal.Signals) -> None:
     for pid in pids:
         with contextlib.suppress(ProcessLookupError):
-            os.kill(pid, number)
+            os.kill(pid, signum)

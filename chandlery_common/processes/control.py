@@ -2,7 +2,9 @@
 faults by name, without knowing pids.
 
     rows = send_blocking_request(DIR / "control.sock", "list")["components"]
-    await request_once(path, "kill", component="node1", restart_after_s=5)
+    await request_over_new_connection(
+        path, "kill", component="node1", restart_after_s=5
+    )
 
 Each request and each response is one line of JSON:
 
@@ -25,7 +27,7 @@ from shlex import quote
 from typing import Any, cast
 
 from chandlery.common.documents import UnreadableInputError, parse_json, read_json
-from chandlery.common.processes.children import ControlError, SupervisionError
+from chandlery.common.processes.children import ControlRequestError, SupervisionError
 
 CONTROL_SOCKET_FILE = "control.sock"
 MAX_REQUEST_BYTES = 64 * 1024
@@ -33,7 +35,9 @@ MAX_RESPONSE_BYTES = 4 * 1024 * 1024
 MAX_CLIENTS = 32
 MAX_SOCKET_PATH_BYTES = 100
 RESPONSE_TIMEOUT_S = 30.0
-CLOSE_TIMEOUT_S = 1.0  # On shutdown, responses in progress get this long to finish.
+SHUTDOWN_DRAIN_TIMEOUT_S = (
+    1.0  # On shutdown, responses in progress get this long to finish.
+)
 
 RequestHandler = Callable[[str, dict[str, Any]], Awaitable[dict[str, Any]]]
 
@@ -44,36 +48,37 @@ class ControlServer:
     """
 
     def __init__(self, path: Path, handle: RequestHandler) -> None:
-        self._path = path
-        self._handler = handle
+        self._socket_path = path
+        self._request_handler = handle
         self._clients: dict[asyncio.StreamWriter, asyncio.Task[None]] = {}
         self._server: asyncio.Server | None = None
 
     async def open(self) -> asyncio.Server:
-        """Start listening, replacing any stale socket file. Raises ControlError if
-        another supervisor is still listening on it.
+        """Start listening, replacing any stale socket file. Raises ControlRequestError
+        if another supervisor is still listening on it.
         """
-        if len(os.fsencode(self._path)) > MAX_SOCKET_PATH_BYTES:
-            raise ControlError(
-                f"{self._path} is too long for a Unix socket: use a directory with a "
-                "shorter path"
+        if len(os.fsencode(self._socket_path)) > MAX_SOCKET_PATH_BYTES:
+            raise ControlRequestError(
+                f"{self._socket_path} is too long for a Unix socket: use a directory "
+                "with a shorter path"
             )
-        if _is_listening(self._path):
-            raise ControlError(
-                f"another supervisor runs on {data_directory_of(self._path)}: stop it "
-                f"first with `{_cli_command_hint(self._path, 'down')}`"
+        if _is_socket_listening(self._socket_path):
+            raise ControlRequestError(
+                "another supervisor runs on "
+                f"{data_directory_of_socket(self._socket_path)}: stop it "
+                f"first with `{_up_or_down_command_line(self._socket_path, 'down')}`"
             )
-        self._path.unlink(missing_ok=True)
-        with ExitStack() as unserved:
-            bound = unserved.enter_context(socket.socket(socket.AF_UNIX))
-            bound.bind(os.fspath(self._path))
+        self._socket_path.unlink(missing_ok=True)
+        with ExitStack() as cleanup:
+            sock = cleanup.enter_context(socket.socket(socket.AF_UNIX))
+            sock.bind(os.fspath(self._socket_path))
             # Restrict the socket file to its owner. There is no race, because clients
             # cannot connect until the socket starts listening below.
-            self._path.chmod(0o600)
+            self._socket_path.chmod(0o600)
             self._server = await asyncio.start_unix_server(
-                self._serve_client, sock=bound, limit=MAX_REQUEST_BYTES
+                self._serve_client, sock=sock, limit=MAX_REQUEST_BYTES
             )
-            unserved.pop_all()
+            cleanup.pop_all()
         return self._server
 
     async def close(self) -> None:
@@ -86,8 +91,8 @@ class ControlServer:
         for writer in self._clients:
             writer.close()
         if self._clients:
-            await asyncio.wait(self._clients.values(), timeout=CLOSE_TIMEOUT_S)
-        self._path.unlink(missing_ok=True)
+            await asyncio.wait(self._clients.values(), timeout=SHUTDOWN_DRAIN_TIMEOUT_S)
+        self._socket_path.unlink(missing_ok=True)
 
     async def _serve_client(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
@@ -98,7 +103,9 @@ class ControlServer:
         self._clients[writer] = cast("asyncio.Task[None]", asyncio.current_task())
         try:
             while line := await reader.readline():
-                writer.write(json.dumps(await self.handle_line(line)).encode() + b"\n")
+                writer.write(
+                    json.dumps(await self.handle_request_line(line)).encode() + b"\n"
+                )
                 await writer.drain()
         except (ValueError, ConnectionError):
             pass  # The request was too long or the client disconnected.
@@ -106,31 +113,35 @@ class ControlServer:
             del self._clients[writer]
             writer.close()
 
-    async def handle_line(self, line: bytes) -> dict[str, Any]:
+    async def handle_request_line(self, line: bytes) -> dict[str, Any]:
         """Handle one request line. A failure is returned in the `error` field."""
-        number: Any = None
+        request_id: Any = None
         try:
             request = parse_json(line, "the request")
             if not isinstance(request, dict):
-                raise ControlError("a request must be a JSON object with `id` and `op`")
-            number = request.get("id")
-            done = await self._handler(str(request.get("op")), request)
-            return {"id": number, "ok": True, **done}
+                raise ControlRequestError(
+                    "a request must be a JSON object with `id` and `op`"
+                )
+            request_id = request.get("id")
+            result = await self._request_handler(str(request.get("op")), request)
+            return {"id": request_id, "ok": True, **result}
         except (SupervisionError, LookupError, TypeError, ValueError, OSError) as error:
-            return {"id": number, "ok": False, "error": str(error)}
+            return {"id": request_id, "ok": False, "error": str(error)}
 
 
 def send_blocking_request(
     path: Path, op: str, timeout_s: float = RESPONSE_TIMEOUT_S, **fields: Any
 ) -> dict[str, Any]:
-    """Send one request and block until its response arrives. Raises ControlError."""
+    """Send one request and block until its response arrives. Raises
+    ControlRequestError.
+    """
     try:
         with socket.socket(socket.AF_UNIX) as client:
             client.settimeout(timeout_s)
             client.connect(os.fspath(path))
             client.sendall(_encode_request(1, op, fields))
-            with client.makefile("rb") as lines:
-                return _parse_response(lines.readline(MAX_RESPONSE_BYTES), 1)
+            with client.makefile("rb") as stream:
+                return _parse_response(stream.readline(MAX_RESPONSE_BYTES), 1)
     except OSError as error:
         raise _no_response_error(path, op, error) from None
 
@@ -168,7 +179,7 @@ class ControlClient:
     """
 
     def __init__(self, path: Path | str, timeout_s: float = RESPONSE_TIMEOUT_S) -> None:
-        self.path = Path(path)
+        self.socket_path = Path(path)
         self._timeout_s = timeout_s
         self._streams: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
         self._lock = asyncio.Lock()
@@ -181,8 +192,8 @@ class ControlClient:
         usage, which takes 10 ms of CPU time. Otherwise the reported usage may be up to
         two seconds old.
         """
-        answer = await self.request("list", sampled=sampled)
-        return [parse_component_state(item) for item in answer.get("components", [])]
+        response = await self.request("list", sampled=sampled)
+        return [parse_component_state(item) for item in response.get("components", [])]
 
     async def kill(self, component: str, restart_after_s: float | None = None) -> None:
         """Send SIGKILL to the component's whole process tree.
@@ -209,14 +220,14 @@ class ControlClient:
         await self.request("shutdown")
 
     async def request(self, op: str, **fields: object) -> dict[str, Any]:
-        """Send one request and return the response. Raises ControlError."""
+        """Send one request and return the response. Raises ControlRequestError."""
         async with self._lock:
             try:
                 async with asyncio.timeout(self._timeout_s):
                     return await self._send_and_receive(op, fields)
             except (OSError, ValueError) as error:
                 await self.close()
-                raise _no_response_error(self.path, op, error) from None
+                raise _no_response_error(self.socket_path, op, error) from None
             except asyncio.CancelledError:
                 # Disconnect, so that a late response is not matched to the next
                 # request.
@@ -237,7 +248,7 @@ class ControlClient:
     ) -> dict[str, Any]:
         if self._streams is None:
             self._streams = await asyncio.open_unix_connection(
-                self.path, limit=MAX_RESPONSE_BYTES
+                self.socket_path, limit=MAX_RESPONSE_BYTES
             )
         reader, writer = self._streams
         self._request_id += 1
@@ -246,10 +257,10 @@ class ControlClient:
         return _parse_response(await reader.readline(), self._request_id)
 
 
-async def request_once(
+async def request_over_new_connection(
     path: Path, op: str, timeout_s: float = 60.0, **fields: Any
 ) -> dict[str, Any]:
-    """Send one request over a new connection. Raises ControlError."""
+    """Send one request over a new connection. Raises ControlRequestError."""
     control = ControlClient(path, timeout_s)
     try:
         return await control.request(op, **fields)
@@ -266,53 +277,59 @@ def control_socket_path(folder: Path) -> Path:
     ) / CONTROL_SOCKET_FILE
 
 
-def data_directory_of(path: Path) -> Path:
+def data_directory_of_socket(path: Path) -> Path:
     """Return the data directory (of a blockchain network or a centralized shop) that
     contains the given control socket.
     """
     return path.parent.parent if path.parent.name == "run" else path.parent
 
 
-def _encode_request(number: int, op: str, fields: dict[str, Any]) -> bytes:
-    return json.dumps({"id": number, "op": op, **fields}).encode() + b"\n"
+def _encode_request(request_id: int, op: str, fields: dict[str, Any]) -> bytes:
+    return json.dumps({"id": request_id, "op": op, **fields}).encode() + b"\n"
 
 
-def _parse_response(line: bytes, number: int) -> dict[str, Any]:
-    """Parse the response to request `number`.
+def _parse_response(line: bytes, request_id: int) -> dict[str, Any]:
+    """Parse the response to request `request_id`.
 
-    Raises ConnectionError if it is incomplete, and ControlError if it reports an error.
+    Raises ConnectionError if it is incomplete, and ControlRequestError if it reports an
+    error.
     """
     if not line.endswith(b"\n"):
         raise ConnectionResetError("it closed the connection")
     try:
-        answer = parse_json(line, "the supervisor's answer")
+        response = parse_json(line, "the supervisor's answer")
     except UnreadableInputError as error:
-        raise ControlError(str(error)) from None
-    if not isinstance(answer, dict) or answer.get("id") != number:
-        raise ControlError("the supervisor's response does not match the request")
-    if not answer.get("ok"):
-        raise ControlError(str(answer.get("error", "the supervisor gives no reason")))
-    return answer
+        raise ControlRequestError(str(error)) from None
+    if not isinstance(response, dict) or response.get("id") != request_id:
+        raise ControlRequestError(
+            "the supervisor's response does not match the request"
+        )
+    if not response.get("ok"):
+        raise ControlRequestError(
+            str(response.get("error", "the supervisor gives no reason"))
+        )
+    return response
 
 
-def _no_response_error(path: Path, op: str, error: Exception) -> ControlError:
+def _no_response_error(path: Path, op: str, error: Exception) -> ControlRequestError:
     if isinstance(error, FileNotFoundError | ConnectionRefusedError):
-        return ControlError(
-            f"no supervisor runs on {data_directory_of(path)}: is the target still up? "
-            f"`{_cli_command_hint(path, 'up')}` starts it"
+        return ControlRequestError(
+            f"no supervisor runs on {data_directory_of_socket(path)}: is the target "
+            f"still up? `{_up_or_down_command_line(path, 'up')}` starts it"
         )
     reason = str(error) or type(error).__name__
-    return ControlError(
-        f"the supervisor of {data_directory_of(path)} does not answer '{op}': {reason}"
+    return ControlRequestError(
+        f"the supervisor of {data_directory_of_socket(path)} does not answer "
+        f"'{op}': {reason}"
     )
 
 
-def _cli_command_hint(path: Path, verb: str) -> str:
+def _up_or_down_command_line(path: Path, verb: str) -> str:
     """Return a `chandlery` command line that starts or stops a supervisor.
 
     `path` is the supervisor's control socket. `verb` is "up" or "down".
     """
-    folder = data_directory_of(path)
+    folder = data_directory_of_socket(path)
     if folder == path.parent:
         return f"chandlery network {verb} {quote(str(folder))}"
     topology_name = "RUNG"
@@ -325,7 +342,7 @@ def _cli_command_hint(path: Path, verb: str) -> str:
     return f"chandlery central {verb} {topology_name} --dir {quote(str(folder))}"
 
 
-def _is_listening(path: Path) -> bool:
+def _is_socket_listening(path: Path) -> bool:
     with socket.socket(socket.AF_UNIX) as probe:
         return probe.connect_ex(os.fspath(path)) == 0
 

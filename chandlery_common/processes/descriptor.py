@@ -25,7 +25,7 @@ def write_deployment_descriptor(
     links: Iterable[tuple[str, str, str]] = (),
     durability: str,
     software: Mapping[str, str],
-    **more: Any,
+    **extra_fields: Any,
 ) -> None:
     """Write `descriptor.json`, which describes a running deployment, into `folder`.
 
@@ -33,7 +33,7 @@ def write_deployment_descriptor(
     (source, target, address) for each connection between components, where network
     faults can be injected. Each entry of `components` has a name and a role.
     """
-    described = {
+    descriptor = {
         "schema": SCHEMA_VERSION,
         "world": world,
         "rung": rung,
@@ -48,6 +48,6 @@ def write_deployment_descriptor(
         ],
         "durability": durability,
         "software": dict(software),
-        **more,
+        **extra_fields,
     }
-    write_json(folder / "descriptor.json", described, 0o644)
+    write_json(folder / "descriptor.json", descriptor, 0o644)

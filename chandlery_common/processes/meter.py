@@ -2,7 +2,7 @@
 
     meter = ResourceMeter()
     with ProcessManager(meter.on_process_exit): ...
-    meter.sample()
+    meter.sample_processes()
     meter.usage("db1").cpu_seconds
 
 The kernel's counters for a process disappear when it exits, and PostgreSQL forks a
@@ -35,10 +35,10 @@ import psutil
 IS_LINUX = sys.platform == "linux"
 CLOCK_TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 PAGE_BYTES = os.sysconf("SC_PAGESIZE")
-SAMPLE_INTERVAL_S = 2.0
+USAGE_SAMPLE_INTERVAL_S = 2.0
 # The supervisor sets this environment variable in every process that it starts, to
 # identify the process later. The value is "DATA_DIRECTORY:COMPONENT_NAME".
-COMPONENT_ENV_VAR = "CHANDLERY_COMPONENT"
+COMPONENT_TAG_ENV_VAR = "CHANDLERY_COMPONENT"
 
 
 @dataclass(frozen=True)
@@ -80,94 +80,98 @@ class ResourceMeter:
         `folder` is the supervisor's data directory. The meter uses this path to
         distinguish this supervisor's processes from those of other supervisors.
         """
-        self._folder = folder
-        self._root_pids: dict[str, set[int]] = defaultdict(set)
+        self._supervisor_data_dir = folder
+        self._child_pids_by_component: dict[str, set[int]] = defaultdict(set)
         self._component_by_pid: dict[int, str] = {}
         self._usage_by_pid: dict[int, ResourceUsage] = {}
-        self._shared_bytes_by_pid: dict[int, int] = {}
+        self._shared_memory_bytes_by_pid: dict[int, int] = {}
         self._exited_usage_by_component: dict[str, ResourceUsage] = defaultdict(
             ResourceUsage
         )
 
     def track_child(self, name: str, pid: int) -> None:
         """Assign a new direct child process to the component `name`."""
-        self._root_pids[name].add(pid)
+        self._child_pids_by_component[name].add(pid)
         self._component_by_pid[pid] = name
 
     def on_process_exit(self, pid: int, usage: resource.struct_rusage) -> None:
         """Add a reaped process's counters to the totals of its component."""
         name = self._component_by_pid.pop(pid, None)
         last = self._usage_by_pid.pop(pid, ResourceUsage())
-        self._shared_bytes_by_pid.pop(pid, None)
+        self._shared_memory_bytes_by_pid.pop(pid, None)
         if name is None:
             return
-        self._root_pids[name].discard(pid)
+        self._child_pids_by_component[name].discard(pid)
         self._exited_usage_by_component[name] += ResourceUsage(
             usage.ru_utime + usage.ru_stime, 0, last.read_bytes, last.write_bytes
         )
 
-    def sample(self) -> dict[int, "ProcStat"]:
+    def sample_processes(self) -> dict[int, "ProcStat"]:
         """Read /proc once, to discover new descendants and update all counters."""
         table = read_process_table()
         children: dict[int, list[int]] = defaultdict(list)
         for pid, stat in table.items():
             children[stat.parent_pid].append(pid)
-        self._claim_orphans(table)
-        for name in list(self._root_pids):
+        self._assign_orphans_to_components(table)
+        for name in list(self._child_pids_by_component):
             for pid in self._component_pids(name, table, children):
                 self._component_by_pid[pid] = name
                 last = self._usage_by_pid.get(pid, ResourceUsage())
-                self._usage_by_pid[pid], self._shared_bytes_by_pid[pid] = (
+                self._usage_by_pid[pid], self._shared_memory_bytes_by_pid[pid] = (
                     _read_process_usage(pid, table[pid], last)
                 )
         for pid in [pid for pid in self._usage_by_pid if pid not in table]:
             # This process has exited and was reaped by its parent. Drop its entry,
             # because its usage is now included in the parent's counters.
             self._usage_by_pid.pop(pid)
-            self._shared_bytes_by_pid.pop(pid, None)
-            if self._component_by_pid.get(pid) and pid not in self._all_root_pids():
+            self._shared_memory_bytes_by_pid.pop(pid, None)
+            if (
+                self._component_by_pid.get(pid)
+                and pid not in self._all_direct_child_pids()
+            ):
                 self._component_by_pid.pop(pid)
         return table
 
-    def scan_pids(self, name: str) -> list[int]:
+    def scan_component_pids(self, name: str) -> list[int]:
         """Scan the process table and return the pids of a component's live processes,
         including orphans.
         """
-        table = self.sample()
+        table = self.sample_processes()
         return [
             pid
             for pid, owner in self._component_by_pid.items()
             if owner == name and pid in table and not table[pid].has_exited
         ]
 
-    def sampled_pids(self, name: str) -> list[int]:
+    def last_sampled_pids(self, name: str) -> list[int]:
         """Return a component's pids from the last sample, including orphans."""
         return [
             pid for pid in self._usage_by_pid if self._component_by_pid.get(pid) == name
         ]
 
-    def usage(self, name: str) -> ResourceUsage:
+    def component_usage(self, name: str) -> ResourceUsage:
         """Return a component's resource totals as of the last sample."""
-        component_usage = self.sampled_pids(name)
+        pids = self.last_sampled_pids(name)
         # Count shared memory only once, because all PostgreSQL backend processes map
         # the same shared buffers.
-        shared = max(
-            (self._shared_bytes_by_pid.get(pid, 0) for pid in component_usage),
+        shared_bytes = max(
+            (self._shared_memory_bytes_by_pid.get(pid, 0) for pid in pids),
             default=0,
         )
-        live = (self._usage_by_pid[pid] for pid in component_usage)
+        live_usages = (self._usage_by_pid[pid] for pid in pids)
         return sum(
-            live,
-            self._exited_usage_by_component[name] + ResourceUsage(rss_bytes=shared),
+            live_usages,
+            self._exited_usage_by_component[name]
+            + ResourceUsage(rss_bytes=shared_bytes),
         )
 
     def component_tag(self, name: str) -> str:
         """Return the value of the environment variable CHANDLERY_COMPONENT, which
         identifies a component's processes.
         """
-        return f"{self._folder}:{name}"
+        return f"{self._supervisor_data_dir}:{name}"
 
-    def _claim_orphans(self, table: Mapping[int, ProcStat]) -> None:
+    def _assign_orphans_to_components(self, table: Mapping[int, ProcStat]) -> None:
         """Assign adopted orphan processes to their components (groups of servers).
 
         Each orphan's environment variable CHANDLERY_COMPONENT names its component.
@@ -179,11 +183,18 @@ class ResourceMeter:
                 and not stat.has_exited
             ):
                 folder, _, name = read_component_tag(pid).rpartition(":")
-                if folder == self._folder and name in self._root_pids:
+                if (
+                    folder == self._supervisor_data_dir
+                    and name in self._child_pids_by_component
+                ):
                     self._component_by_pid[pid] = name
 
-    def _all_root_pids(self) -> set[int]:
-        return set().union(*self._root_pids.values()) if self._root_pids else set()
+    def _all_direct_child_pids(self) -> set[int]:
+        return (
+            set().union(*self._child_pids_by_component.values())
+            if self._child_pids_by_component
+            else set()
+        )
 
     def _component_pids(
         self,
@@ -194,17 +205,19 @@ class ResourceMeter:
         owned_pids = [
             pid for pid, owner in self._component_by_pid.items() if owner == name
         ]
-        todo = [pid for pid in owned_pids if pid in table and not table[pid].has_exited]
+        queue = [
+            pid for pid in owned_pids if pid in table and not table[pid].has_exited
+        ]
         seen = set(owned_pids)
-        for pid in todo:  # The list grows during the iteration (breadth-first search).
-            fresh = [
+        for pid in queue:  # The list grows during the iteration (breadth-first search).
+            new_pids = [
                 child
                 for child in children.get(pid, ())
                 if child not in seen and not table[child].has_exited
             ]
-            seen.update(fresh)
-            todo.extend(fresh)
-        return todo
+            seen.update(new_pids)
+            queue.extend(new_pids)
+        return queue
 
 
 def read_process_table() -> dict[int, ProcStat]:
@@ -222,24 +235,24 @@ def read_process_table() -> dict[int, ProcStat]:
         return table
     for entry in os.listdir("/proc"):
         if entry.isdigit():
-            stat = _read_stat(entry)
+            stat = _read_proc_stat(entry)
             if stat is not None:
                 table[int(entry)] = stat
     return table
 
 
-def is_alive(pid: int) -> bool:
+def is_process_alive(pid: int) -> bool:
     """Return True if any thread of the process is still running."""
     try:
         process = psutil.Process(pid)
         return not _have_all_threads_exited(
-            process.status() in _EXITED_STATUSES, process.num_threads()
+            process.status() in _EXITED_PROCESS_STATUSES, process.num_threads()
         )
     except psutil.NoSuchProcess:
         return False
     # Outside Linux, the threads of another user's process cannot be counted.
     except psutil.AccessDenied:
-        return _process_status(pid) not in _EXITED_STATUSES
+        return _process_status(pid) not in _EXITED_PROCESS_STATUSES
 
 
 def _have_all_threads_exited(is_zombie: bool, threads: int) -> bool:
@@ -251,16 +264,16 @@ def _have_all_threads_exited(is_zombie: bool, threads: int) -> bool:
     return is_zombie and threads <= 1
 
 
-def is_stopped(pid: int) -> bool:
+def is_process_paused_or_exited(pid: int) -> bool:
     """Return True if the process is stopped (as by SIGSTOP) or has exited."""
     return _process_status(pid) in {
         psutil.STATUS_STOPPED,
         psutil.STATUS_TRACING_STOP,
-        *_EXITED_STATUSES,
+        *_EXITED_PROCESS_STATUSES,
     }
 
 
-_EXITED_STATUSES = (psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD)
+_EXITED_PROCESS_STATUSES = (psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD)
 
 
 def _process_status(pid: int) -> str:
@@ -287,12 +300,12 @@ def read_component_tag(pid: int) -> str:
             entries = file.read().split(b"\0")
     except OSError:
         return ""
-    start = COMPONENT_ENV_VAR.encode() + b"="
-    marks = [entry[len(start) :] for entry in entries if entry.startswith(start)]
-    return os.fsdecode(marks[0]) if marks else ""
+    prefix = COMPONENT_TAG_ENV_VAR.encode() + b"="
+    values = [entry[len(prefix) :] for entry in entries if entry.startswith(prefix)]
+    return os.fsdecode(values[0]) if values else ""
 
 
-def _read_stat(pid: str) -> ProcStat | None:
+def _read_proc_stat(pid: str) -> ProcStat | None:
     try:
         with open(f"/proc/{pid}/stat", "rb") as file:
             line = file.read()
@@ -313,7 +326,7 @@ def _read_process_usage(
 ) -> tuple[ResourceUsage, int]:
     """Return a live process's usage and, separately, its shared memory in bytes."""
     resident = shared = 0
-    read, written = last.read_bytes, last.write_bytes
+    read_bytes, write_bytes = last.read_bytes, last.write_bytes
     if not IS_LINUX:
         with suppress(psutil.Error):
             resident = psutil.Process(pid).memory_info().rss
@@ -325,6 +338,8 @@ def _read_process_usage(
             resident, shared = (int(n) * PAGE_BYTES for n in file.read().split()[1:3])
         with open(f"/proc/{pid}/io", "rb") as file:
             counters = dict(line.split(b": ") for line in file.read().splitlines())
-        read = int(counters[b"read_bytes"])
-        written = min(int(counters[b"write_bytes"]), int(counters[b"wchar"]))
-    return ResourceUsage(stat.cpu_seconds, resident - shared, read, written), shared
+        read_bytes = int(counters[b"read_bytes"])
+        write_bytes = min(int(counters[b"write_bytes"]), int(counters[b"wchar"]))
+    return ResourceUsage(
+        stat.cpu_seconds, resident - shared, read_bytes, write_bytes
+    ), shared

@@ -15,12 +15,12 @@ from chandlery.common.documents import read_json
 
 PLACEMENT_ENV_VAR = "CHANDLERY_PLACEMENT"
 PORTS_PER_COMPONENT = 3
-ACCESS_KEY_HEADER = "X-Access-Key"
+SHOP_ACCESS_KEY_HEADER = "X-Access-Key"
 """The request header that carries the password of a shop that is spread over hosts."""
 
 
 @dataclass(frozen=True)
-class Placement:
+class MultiHostPlacement:
     """The IPv4 address of each component's host, and the settings that all hosts share.
 
     `cores` is the number of cores of each host, by address. `here` is the address of
@@ -45,7 +45,7 @@ class Placement:
         return hmac.digest(self.secret.encode(), purpose.encode(), "sha256").hex()[:40]
 
 
-def load_placement() -> Placement | None:
+def load_multi_host_placement() -> MultiHostPlacement | None:
     """Read the file that CHANDLERY_PLACEMENT names, or return None if it is unset."""
     path = os.environ.get(PLACEMENT_ENV_VAR)
-    return Placement(**read_json(Path(path))) if path else None
+    return MultiHostPlacement(**read_json(Path(path))) if path else None

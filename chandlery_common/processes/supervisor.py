@@ -22,22 +22,22 @@ from typing import Any, Protocol
 
 from chandlery.common import log_files
 from chandlery.common.processes.children import (
-    ControlError,
+    ControlRequestError,
     ProcessManager,
-    StartError,
+    ProcessStartError,
     SupervisionError,
 )
 from chandlery.common.processes.component import (
+    EXIT_AFTER_SIGKILL_TIMEOUT_S,
     EXIT_POLL_INTERVAL_S,
-    EXIT_TIMEOUT_S,
     Component,
     RunState,
 )
 from chandlery.common.processes.control import ControlServer
 from chandlery.common.processes.meter import (
-    SAMPLE_INTERVAL_S,
+    USAGE_SAMPLE_INTERVAL_S,
     ResourceMeter,
-    is_alive,
+    is_process_alive,
     read_component_tag,
     read_process_table,
 )
@@ -45,9 +45,9 @@ from chandlery.common.processes.meter import (
 LogCallback = Callable[[str], None]
 
 RESTART_DELAY_S = 1.0
-MAX_BACKOFF_S = 30.0
+MAX_RESTART_DELAY_S = 30.0
 MAX_CONSECUTIVE_CRASHES = 5
-STABLE_UPTIME_S = 30.0
+UPTIME_TO_RESET_CRASH_COUNT_S = 30.0
 NO_RESTART_EXIT_CODES = (2, 3, 4)
 
 
@@ -66,7 +66,8 @@ class AlwaysRestart:
 
     def restart_delay_s(self, component: Component) -> float | None:
         return min(
-            RESTART_DELAY_S * 2.0**component.consecutive_failed_starts, MAX_BACKOFF_S
+            RESTART_DELAY_S * 2.0**component.consecutive_failed_starts,
+            MAX_RESTART_DELAY_S,
         )
 
 
@@ -83,11 +84,11 @@ class RestartOnCrash:
     """
 
     def __init__(self, killed_too: bool = False) -> None:
-        self._should_restart_killed = killed_too
+        self._restarts_on_intentional_exit = killed_too
         self._crash_counts: Counter[str] = Counter()
 
     def restart_delay_s(self, component: Component) -> float | None:
-        if component.last_uptime_s > STABLE_UPTIME_S:
+        if component.last_uptime_s > UPTIME_TO_RESET_CRASH_COUNT_S:
             del self._crash_counts[component.name]
         self._crash_counts[component.name] += 1
         code = component.exit_code
@@ -96,7 +97,7 @@ class RestartOnCrash:
             or self._crash_counts[component.name] > MAX_CONSECUTIVE_CRASHES
         ):
             return None
-        if code in (0, -signal.SIGKILL) and not self._should_restart_killed:
+        if code in (0, -signal.SIGKILL) and not self._restarts_on_intentional_exit:
             return None
         return RESTART_DELAY_S
 
@@ -132,14 +133,14 @@ class ComponentSupervisor:
     ) -> None:
         self.components: dict[str, Component] = {}
         self.restart_policy = policy
-        self.log_line = say
+        self.log_callback = say
         self._process_manager = processes
         self._resource_meter = meter
         self._restart_tasks: dict[str, asyncio.Task[None]] = {}
         self._requested_restart_delays_s: dict[str, float] = {}
-        self._stop_requested = asyncio.Event()
-        self._start_task: asyncio.Task[None] | None = None
-        self._stop_task: asyncio.Task[list[str]] | None = None
+        self._stop_requested_event = asyncio.Event()
+        self._startup_task: asyncio.Task[None] | None = None
+        self._shutdown_task: asyncio.Task[list[str]] | None = None
 
     def register(self, component: Component) -> None:
         """Register a component without starting it."""
@@ -159,44 +160,46 @@ class ComponentSupervisor:
         SIGINT or SIGTERM. Return the names of the components that were stopped.
         """
         loop = asyncio.get_running_loop()
-        for number in (signal.SIGINT, signal.SIGTERM):
-            loop.add_signal_handler(number, self._stop_requested.set)
+        for signum in (signal.SIGINT, signal.SIGTERM):
+            loop.add_signal_handler(signum, self._stop_requested_event.set)
         control = ControlServer(socket, self.handle_request)
         await control.open()
         try:
             with self._process_manager:
                 try:
-                    if await self._wait_until_started():
+                    if await self._start_all_unless_interrupted():
                         on_ready()
-                        sampling = loop.create_task(self._sample_usage_periodically())
-                        await self._stop_requested.wait()
-                        sampling.cancel()
+                        sampler = loop.create_task(self._sample_usage_periodically())
+                        await self._stop_requested_event.wait()
+                        sampler.cancel()
                 finally:
-                    stopped = await self.stop()
+                    stopped_names = await self.stop()
         finally:
             await control.close()
-        return stopped
+        return stopped_names
 
-    async def _wait_until_started(self) -> bool:
+    async def _start_all_unless_interrupted(self) -> bool:
         """Start all components. Return True once they are up, or False if a stop was
         requested first. Start errors propagate.
         """
-        stop_requested = asyncio.ensure_future(self._stop_requested.wait())
-        self._start_task = asyncio.ensure_future(self.start())
+        stop_requested = asyncio.ensure_future(self._stop_requested_event.wait())
+        self._startup_task = asyncio.ensure_future(self.start())
         await asyncio.wait(
-            (stop_requested, self._start_task), return_when=asyncio.FIRST_COMPLETED
+            (stop_requested, self._startup_task), return_when=asyncio.FIRST_COMPLETED
         )
         stop_requested.cancel()
-        if self._stop_requested.is_set():
+        if self._stop_requested_event.is_set():
             return False
-        self._start_task.result()
+        self._startup_task.result()
         return True
 
     async def start(self) -> None:
         """Start all components concurrently."""
-        await self.start_concurrently(self.components.values())
+        await self.start_components_concurrently(self.components.values())
 
-    async def start_concurrently(self, components: Iterable[Component]) -> None:
+    async def start_components_concurrently(
+        self, components: Iterable[Component]
+    ) -> None:
         """Start components concurrently, wait for all, and raise the first error."""
         starts = [self._start_and_log_component(component) for component in components]
         for result in await asyncio.gather(*starts, return_exceptions=True):
@@ -206,31 +209,31 @@ class ComponentSupervisor:
     async def _start_and_log_component(self, component: Component) -> None:
         started_s = time.monotonic()
         await component.start()
-        self.log_line(self.start_message(component, time.monotonic() - started_s))
+        self.log_callback(self.start_message(component, time.monotonic() - started_s))
 
     def stop(self) -> "asyncio.Future[list[str]]":
         """Begin stopping all components, unless a stop is already in progress. The
         returned future resolves to their names.
         """
-        self._stop_requested.set()
-        if self._stop_task is None:
-            self._stop_task = asyncio.ensure_future(self._stop_all())
-        return asyncio.shield(self._stop_task)
+        self._stop_requested_event.set()
+        if self._shutdown_task is None:
+            self._shutdown_task = asyncio.ensure_future(self._stop_all_components())
+        return asyncio.shield(self._shutdown_task)
 
-    async def _stop_all(self) -> list[str]:
-        if self._start_task is not None:
-            self._start_task.cancel()
-            await asyncio.gather(self._start_task, return_exceptions=True)
+    async def _stop_all_components(self) -> list[str]:
+        if self._startup_task is not None:
+            self._startup_task.cancel()
+            await asyncio.gather(self._startup_task, return_exceptions=True)
         for name in list(self._restart_tasks):
             self._cancel_restart(name)
-        done: list[str] = []
+        stopped_names: list[str] = []
         for group in self.stop_order():
             running = [c for c in group if c.state is not RunState.STOPPED]
             await asyncio.gather(
                 *(self.stop_component(component) for component in running)
             )
-            done += [component.name for component in running]
-        return done
+            stopped_names += [component.name for component in running]
+        return stopped_names
 
     def stop_order(self) -> list[list[Component]]:
         """Return groups of components to stop in order, each group concurrently."""
@@ -244,12 +247,14 @@ class ComponentSupervisor:
         """Handle one request from the control socket."""
         if op not in self.operations:
             operation_names = ", ".join(self.operations)
-            raise ControlError(f"unknown op '{op[:40]}'; there are {operation_names}")
+            raise ControlRequestError(
+                f"unknown op '{op[:40]}'; there are {operation_names}"
+            )
         if op == "list":
             # Measure current resource usage unless the client opts out. Opting out
             # saves CPU time, but the reported usage is then slightly stale.
             if request.get("sampled", True):
-                self._resource_meter.sample()
+                self._resource_meter.sample_processes()
             return {"components": [self.describe(c) for c in self.components.values()]}
         if op == "shutdown":
             # The pid lets the client wait for the supervisor itself to exit.
@@ -259,7 +264,9 @@ class ComponentSupervisor:
             case "kill" if request.get("process") is not None:
                 # Kill only the named process, such as `postgres`. The supervisor or
                 # Patroni then handles the exit like a real crash.
-                return {"killed": component.kill_process(str(request["process"]))}
+                return {
+                    "killed": component.kill_process_by_name(str(request["process"]))
+                }
             case "kill":
                 await self._kill_component(component, request.get("restart_after_s"))
             case "pause":
@@ -271,11 +278,11 @@ class ComponentSupervisor:
         return {"component": component.name, "state": component.state}
 
     def find_component(self, request: dict[str, Any]) -> Component:
-        """Return the component that a request names. Raises ControlError."""
+        """Return the component that a request names. Raises ControlRequestError."""
         name = str(request.get("component"))
         if name not in self.components:
             component_names = ", ".join(self.components)
-            raise ControlError(
+            raise ControlRequestError(
                 self.unknown_component_message.format(
                     name=name[:40], known=component_names
                 )
@@ -284,13 +291,13 @@ class ComponentSupervisor:
 
     def describe(self, component: Component) -> dict[str, Any]:
         """Return a component's entry in the response to a `list` request."""
-        usage = self._resource_meter.usage(component.name)
+        usage = self._resource_meter.component_usage(component.name)
         return {
             "name": component.name,
             "role": component.role,
             "state": component.state.value,
             "pid": component.pid,
-            "pids": self._resource_meter.sampled_pids(component.name),
+            "pids": self._resource_meter.last_sampled_pids(component.name),
             "restarts": component.restart_count,
             "cpu_seconds": round(usage.cpu_seconds, 3),
             "rss_bytes": usage.rss_bytes,
@@ -312,13 +319,13 @@ class ComponentSupervisor:
         """
         return f"{component.name} is dead ({component.exit_description})"
 
-    async def _kill_component(self, component: Component, after_s: object) -> None:
-        if after_s is not None and not isinstance(after_s, int | float):
-            raise ControlError(
+    async def _kill_component(self, component: Component, delay_s: object) -> None:
+        if delay_s is not None and not isinstance(delay_s, int | float):
+            raise ControlRequestError(
                 "restart_after_s must be a number of seconds, -1, or null"
             )
-        if after_s is not None:
-            self._requested_restart_delays_s[component.name] = float(after_s)
+        if delay_s is not None:
+            self._requested_restart_delays_s[component.name] = float(delay_s)
         self._cancel_restart(component.name)
         if component.state is RunState.DEAD:
             self._on_component_failure(component)
@@ -329,24 +336,24 @@ class ComponentSupervisor:
         await component.stop()
         component.restart_count += 1
         await component.start()
-        self.log_line(self.start_message(component, component.uptime_s))
+        self.log_callback(self.start_message(component, component.uptime_s))
 
     def _on_component_failure(self, component: Component) -> None:
-        after_s = self._requested_restart_delays_s.pop(component.name, None)
-        if after_s is None:
-            after_s = self.restart_policy.restart_delay_s(component)
-        elif after_s < 0:
-            after_s = None
-        self.log_line(self.exit_message(component, after_s))
-        if after_s is None or self._stop_requested.is_set():
+        delay_s = self._requested_restart_delays_s.pop(component.name, None)
+        if delay_s is None:
+            delay_s = self.restart_policy.restart_delay_s(component)
+        elif delay_s < 0:
+            delay_s = None
+        self.log_callback(self.exit_message(component, delay_s))
+        if delay_s is None or self._stop_requested_event.is_set():
             return
         self._cancel_restart(component.name)
         self._restart_tasks[component.name] = asyncio.get_running_loop().create_task(
-            self._restart_after_delay(component, after_s)
+            self._restart_after_delay(component, delay_s)
         )
 
-    async def _restart_after_delay(self, component: Component, after_s: float) -> None:
-        await asyncio.sleep(after_s)
+    async def _restart_after_delay(self, component: Component, delay_s: float) -> None:
+        await asyncio.sleep(delay_s)
         component.restart_count += 1
         self._restart_tasks.pop(component.name, None)
         try:
@@ -355,7 +362,7 @@ class ComponentSupervisor:
             # Logging the error is enough. The failed start has already called
             # `_on_component_failure`, and that method schedules the next restart
             # attempt if there is one.
-            self.log_line(f"{component.name} failed to restart: {error}")
+            self.log_callback(f"{component.name} failed to restart: {error}")
 
     def _cancel_restart(self, name: str) -> None:
         task = self._restart_tasks.pop(name, None)
@@ -368,11 +375,11 @@ class ComponentSupervisor:
         Sampling is needed because a process's disk counters are lost when it crashes.
         """
         while True:
-            await asyncio.sleep(SAMPLE_INTERVAL_S)
-            self._resource_meter.sample()
-            for log in self._process_manager.logs():
+            await asyncio.sleep(USAGE_SAMPLE_INTERVAL_S)
+            self._resource_meter.sample_processes()
+            for log in self._process_manager.child_log_paths():
                 await asyncio.to_thread(
-                    log_files.rotate_if_too_large, log, log_files.MAX_LOG_BYTES
+                    log_files.rotate_log_if_too_large, log, log_files.MAX_LOG_BYTES
                 )
 
 
@@ -384,20 +391,20 @@ def kill_leftover_processes(folder: Path) -> int:
     Patroni is not a direct child, and may survive. The caller must hold the directory's
     lock.
     """
-    deadline = time.monotonic() + EXIT_TIMEOUT_S
-    first = left = find_leftover_pids(folder)
-    while left:
-        for pid in left:
+    deadline = time.monotonic() + EXIT_AFTER_SIGKILL_TIMEOUT_S
+    initial_pids = pids = find_leftover_pids(folder)
+    while pids:
+        for pid in pids:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
         if time.monotonic() > deadline:
-            raise StartError(f"processes {left} of {folder} survive SIGKILL")
+            raise ProcessStartError(f"processes {pids} of {folder} survive SIGKILL")
         time.sleep(EXIT_POLL_INTERVAL_S)
         # Also keep waiting for killed processes that are still exiting, because they
         # may still hold their ports. The function `find_leftover_pids` cannot find
         # these processes, because their environment variables are no longer readable.
-        left = sorted({*find_leftover_pids(folder), *filter(is_alive, left)})
-    return len(first)
+        pids = sorted({*find_leftover_pids(folder), *filter(is_process_alive, pids)})
+    return len(initial_pids)
 
 
 def find_leftover_pids(folder: Path) -> list[int]:
@@ -407,11 +414,13 @@ def find_leftover_pids(folder: Path) -> list[int]:
     The result includes the children of those processes.
     """
     table = read_process_table()
-    marked = {
+    tagged_pids = {
         pid
         for pid, stat in table.items()
         if not stat.has_exited
         and read_component_tag(pid).rpartition(":")[0] == str(folder)
     }
-    children = [pid for pid, stat in table.items() if stat.parent_pid in marked]
-    return sorted(marked.union(pid for pid in children if not table[pid].has_exited))
+    children = [pid for pid, stat in table.items() if stat.parent_pid in tagged_pids]
+    return sorted(
+        tagged_pids.union(pid for pid in children if not table[pid].has_exited)
+    )

@@ -25,11 +25,11 @@ class Timeout(asyncio.Timeout):  # type: ignore[misc]
         traceback: TracebackType | None,
     ) -> None:
         await super().__aexit__(kind, error, traceback)
-        is_own = (
+        is_timeout = (
             self.expired()
             and _task_cancellation_count() <= self._prior_cancellation_count
         )
-        if is_own and kind is asyncio.CancelledError:
+        if is_timeout and kind is asyncio.CancelledError:
             raise TimeoutError from error
 
 
@@ -38,6 +38,6 @@ def _task_cancellation_count() -> int:
     return task.cancelling() if task else 0
 
 
-def install() -> None:
+def patch_asyncio_timeout() -> None:
     """Make `asyncio.timeout` and `asyncio.timeout_at` use the corrected class."""
     asyncio.timeouts.Timeout = Timeout  # type: ignore[misc]

@@ -12,7 +12,7 @@ from aiohttp import web
 from chandlery.common.ports import bind_error_advice, describe_bind_error
 from chandlery.node.config import MetricsConfig
 from chandlery.node.metrics import NodeCollector, render_metrics
-from chandlery.node.rpc.access import HostAllowlist, is_ip_literal, is_loopback
+from chandlery.node.rpc.access import HostAllowlist, is_ip_literal, is_loopback_host
 
 PROMETHEUS_CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
@@ -36,27 +36,31 @@ class AdminServer:
         """`allowed_hosts` lists the names that are accepted in a request's Host header,
         in addition to localhost and IP addresses.
         """
-        self._config = config
+        self._metrics_config = config
         self._get_node_status = status
         self._metrics_collector = collector
         self._host_allowlist = HostAllowlist((*allowed_hosts, "localhost"))
-        self._runner: web.AppRunner | None = None
+        self._app_runner: web.AppRunner | None = None
         self.port = config.port
 
     async def start(self) -> None:
         """Start listening. Raises AdminAddressTaken."""
-        guards = [self._check_host] if is_loopback(self._config.host) else []
-        app = web.Application(middlewares=guards)
+        middlewares = (
+            [self._check_host_header]
+            if is_loopback_host(self._metrics_config.host)
+            else []
+        )
+        app = web.Application(middlewares=middlewares)
         app.router.add_get("/live", self._serve_liveness)
         app.router.add_get("/ready", self._serve_readiness)
         app.router.add_get("/metrics", self._serve_metrics)
-        self._runner = web.AppRunner(app, access_log=None, auto_decompress=False)
-        await self._runner.setup()
-        host, port = self._config.host, self._config.port
+        self._app_runner = web.AppRunner(app, access_log=None, auto_decompress=False)
+        await self._app_runner.setup()
+        host, port = self._metrics_config.host, self._metrics_config.port
         try:
-            await web.TCPSite(self._runner, host, port).start()
+            await web.TCPSite(self._app_runner, host, port).start()
         except OSError as error:
-            await self._runner.cleanup()
+            await self._app_runner.cleanup()
             raise AdminAddressTaken(
                 f"the admin port cannot listen on {host}:{port} "
                 f"({describe_bind_error(error)}): "
@@ -64,15 +68,15 @@ class AdminServer:
                     error, "choose another with --metrics-port, or 0 for a free one"
                 )
             ) from None
-        self.port = self._runner.addresses[0][1]
+        self.port = self._app_runner.addresses[0][1]
 
     async def stop(self) -> None:
         """Stop listening and close all connections."""
-        if self._runner is not None:
-            await self._runner.cleanup()
+        if self._app_runner is not None:
+            await self._app_runner.cleanup()
 
     @web.middleware
-    async def _check_host(
+    async def _check_host_header(
         self, request: web.Request, handler: Any
     ) -> web.StreamResponse:
         if not (

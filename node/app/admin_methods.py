@@ -8,13 +8,13 @@ from typing import Any
 
 from chandlery.node.primitives.types import hex_data
 from chandlery.node.rpc.chain import Chain
-from chandlery.node.rpc.dispatch import Methods
+from chandlery.node.rpc.dispatch import HandlersByMethod
 from chandlery.node.rpc.methods.snapshots import SnapshotMethods
 from chandlery.node.rpc.params import Params
 from chandlery.node.transport.mesh import Mesh
 
 
-def private_rpc_methods(chain: Chain, mesh: Mesh) -> Methods:
+def private_port_rpc_methods(chain: Chain, mesh: Mesh) -> HandlersByMethod:
     """Return the methods that a node serves in addition to those of RpcService."""
     return {
         **SnapshotMethods(chain).method_table(),
@@ -29,7 +29,7 @@ class AdminMethods:
         self._chain = chain
         self._peer_mesh = mesh
 
-    def method_table(self) -> Methods:
+    def method_table(self) -> HandlersByMethod:
         """Return the handlers by method name."""
         return {"admin_nodeInfo": self.node_info, "admin_peers": self.peers}
 

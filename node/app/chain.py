@@ -12,7 +12,7 @@ from threading import Lock
 from typing import Any, TypeVar
 
 from chandlery.common.interpreter import is_optimized
-from chandlery.node.app.gas_cap import submit_with_gas_cap
+from chandlery.node.app.gas_cap import submit_txs_within_gas_cap
 from chandlery.node.app.monitors import DiskSpaceMonitor
 from chandlery.node.app.status import Role, status_json
 from chandlery.node.chain.block import Block, Header, HeaderRules
@@ -20,7 +20,7 @@ from chandlery.node.chain.changes import SettingsSchedule, read_settings_changes
 from chandlery.node.chain.genesis import Genesis
 from chandlery.node.chain.hardforks import ForkActivation
 from chandlery.node.chain.validators import validators_after_chain_restart
-from chandlery.node.compiled.loading import is_compiled
+from chandlery.node.compiled.loading import is_running_compiled_modules
 from chandlery.node.consensus.codec import encode_evidence
 from chandlery.node.driver.driver import Driver
 from chandlery.node.driver.heads import BlockAndReceipts
@@ -63,7 +63,7 @@ TX_OR_RECEIPT_OVERHEAD_BYTES = 48
 """Memory overhead of each transaction or receipt, in addition to its bytes."""
 
 
-class RecentBlocks:
+class BlockCache:
     """A thread-safe cache of recently committed or read blocks, with their receipts.
 
     The cache is limited by total size, because blocks vary widely in size. It is also
@@ -79,15 +79,15 @@ class RecentBlocks:
 
     def get(self, number: int) -> BlockAndReceipts | None:
         """Return a cached block with its receipts, or None."""
-        cached = self._blocks.get(number)
-        return cached[0] if cached else None
+        entry = self._blocks.get(number)
+        return entry[0] if entry else None
 
     def put(self, head: BlockAndReceipts) -> None:
         """Add a block to the cache. A block that alone exceeds the size limit is still
         cached, and evicts all others.
         """
         number = head.block.header.number
-        size = _estimated_size(head)
+        size = _estimate_block_memory_bytes(head)
         with self._lock:
             if number in self._blocks:
                 return
@@ -99,16 +99,19 @@ class RecentBlocks:
                 self._total_size_bytes > self._max_bytes
                 or len(self._blocks) > MAX_RECENT_BLOCKS
             ):
-                _, evicted = self._blocks.pop(next(iter(self._blocks)))
-                self._total_size_bytes -= evicted
+                _, evicted_size = self._blocks.pop(next(iter(self._blocks)))
+                self._total_size_bytes -= evicted_size
 
 
-def _estimated_size(head: BlockAndReceipts) -> int:
+def _estimate_block_memory_bytes(entry: BlockAndReceipts) -> int:
     """Estimate the memory that a block and its receipts take."""
-    raw_txs, receipts = head.block.transactions, head.receipts
-    items = TX_OR_RECEIPT_OVERHEAD_BYTES * (len(raw_txs) + len(receipts))
+    raw_txs, receipts = entry.block.transactions, entry.receipts
+    overhead = TX_OR_RECEIPT_OVERHEAD_BYTES * (len(raw_txs) + len(receipts))
     return (
-        BLOCK_OVERHEAD_BYTES + items + sum(map(len, raw_txs)) + sum(map(len, receipts))
+        BLOCK_OVERHEAD_BYTES
+        + overhead
+        + sum(map(len, raw_txs))
+        + sum(map(len, receipts))
     )
 
 
@@ -122,17 +125,17 @@ MAX_PENDING_BLOCK_BYTES = 1_000_000
 complete.
 """
 
-MAX_PUBLIC_NODES = 256
+MAX_LISTED_PUBLIC_RPC_NODES = 256
 
-READER_THREADS = 4
+RPC_READ_THREADS = 4
 """Number of threads for blocking JSON-RPC work, such as `eth_call` and reading a single
 old block or state.
 """
-SCAN_THREADS = 2
+HISTORY_SCAN_THREADS = 2
 """Number of threads for long-running JSON-RPC work: log searches, traces, and proofs of
 old states.
 """
-MAX_SCAN_WAIT_S = 20.0
+MAX_HISTORY_SCAN_QUEUE_WAIT_S = 20.0
 """Maximum time for which a long-running request, such as a log search or trace, may
 wait for a free thread. After that, the request is refused.
 """
@@ -157,12 +160,12 @@ class NodeChain(Chain):
         )
         self._genesis = genesis
         self._genesis_block = BlockAndReceipts(Block(genesis.header, ()), ())
-        self._driver = driver
-        self._own_address = own
+        self._consensus_driver = driver
+        self._local_node_address = own
         self._clock = clock
         self._disk_monitor = disk
         self._get_peer_details = peer_details
-        self.certificate_days_left: Callable[[], float | None] = lambda: None
+        self.get_tls_certificate_days_left: Callable[[], float | None] = lambda: None
         self.not_signing_reason = ""
         """An explanation of why this validator is not signing, or "". A non-empty value
         overrides the consensus engine's explanation in the node's status.
@@ -171,21 +174,24 @@ class NodeChain(Chain):
         """The reason why the configured public JSON-RPC port could not be opened, or ""
         if there is no such problem.
         """
-        self._is_python_optimized = is_optimized()
+        self._is_python_pgo_build = is_optimized()
         self._store: BlockStore = driver.store
-        self._reader_thread_pool = ThreadPoolExecutor(
-            READER_THREADS, "reader", set_os_thread_name, ("reader",)
+        self._rpc_read_pool = ThreadPoolExecutor(
+            RPC_READ_THREADS, "reader", set_os_thread_name, ("reader",)
         )
-        self._scan_thread_pool = ThreadPoolExecutor(
-            SCAN_THREADS, "scan", set_os_thread_name, ("scan",)
+        self._history_scan_pool = ThreadPoolExecutor(
+            HISTORY_SCAN_THREADS, "scan", set_os_thread_name, ("scan",)
         )
         self._log_index = log_index
         self._recent_block_cache, self._old_block_cache = (
-            RecentBlocks(),
-            RecentBlocks(MAX_OLD_BLOCK_CACHE_BYTES),
+            BlockCache(),
+            BlockCache(MAX_OLD_BLOCK_CACHE_BYTES),
         )
-        driver.heads.subscribe(self._recent_block_cache.put)
-        self.heads, self.admitted_transactions = driver.heads, driver.admitted
+        driver.new_head_topic.subscribe(self._recent_block_cache.put)
+        self.new_heads_topic, self.admitted_txs_topic = (
+            driver.new_head_topic,
+            driver.admitted_transactions_topic,
+        )
         self._pending_block_lock = asyncio.Lock()
         self._pending_block_cache: tuple[object, PendingBlock] | None = None
         """The cached result for the JSON-RPC block tag "pending", as (cache key,
@@ -195,8 +201,8 @@ class NodeChain(Chain):
 
     def stop(self) -> None:
         """Cancel queued reads, and wait for the running ones."""
-        for threads in (self._reader_thread_pool, self._scan_thread_pool):
-            threads.shutdown(wait=True, cancel_futures=True)
+        for pool in (self._rpc_read_pool, self._history_scan_pool):
+            pool.shutdown(wait=True, cancel_futures=True)
 
     @property
     def chain_id(self) -> int:
@@ -204,25 +210,25 @@ class NodeChain(Chain):
 
     @property
     def executor(self) -> Executor:
-        return self._driver.executor
+        return self._consensus_driver.executor
 
     @property
     def pool(self) -> TxPool:
-        return self._driver.pool
+        return self._consensus_driver.pool
 
     @property
     def rules(self) -> HeaderRules:
-        return self._driver.rules
+        return self._consensus_driver.header_rules
 
     @property
     def forks(self) -> tuple[ForkActivation, ...]:
         """Return the hard forks that the validators have scheduled."""
         changes = read_settings_changes(self.view(self.head.digest))
-        return SettingsSchedule(self._genesis.consensus, changes).forks
+        return SettingsSchedule(self._genesis.consensus, changes).hardfork_activations
 
     @property
     def head(self) -> Header:
-        return self._driver.head.header
+        return self._consensus_driver.head.header
 
     def next_env(self) -> BlockEnv:
         """Return the execution environment of the next block (timestamp, base fee,
@@ -231,7 +237,7 @@ class NodeChain(Chain):
         head = self.head
         timestamp = max(head.timestamp, self._clock.wall_s())
         return BlockEnv.for_next_block(
-            head, self.rules, timestamp=timestamp, coinbase=self._own_address
+            head, self.rules, timestamp=timestamp, coinbase=self._local_node_address
         )
 
     @property
@@ -256,7 +262,7 @@ class NodeChain(Chain):
     def _cached_block(self, number: int) -> BlockAndReceipts | None:
         if number == 0:
             return self._genesis_block
-        head = self._driver.head
+        head = self._consensus_driver.head
         if number == head.header.number:
             return head
         if number < self._store.oldest:
@@ -274,28 +280,28 @@ class NodeChain(Chain):
         if number is None:
             return await super().find_block(block_id)
         # Light clients need the few blocks that pruning keeps below `oldest`.
-        loaded = await self._load_block(number)
-        if loaded is None:
-            self.check_not_pruned(number)
-        return loaded
+        block = await self._load_block(number)
+        if block is None:
+            self.check_block_not_pruned(number)
+        return block
 
     async def block_containing(
         self, transaction_hash: Hash32
     ) -> tuple[BlockAndReceipts, int] | None:
         location = self.locate_transaction(transaction_hash)
-        loaded = await self._load_block(location[0]) if location else None
-        return None if location is None or loaded is None else (loaded, location[1])
+        block = await self._load_block(location[0]) if location else None
+        return None if location is None or block is None else (block, location[1])
 
-    def _is_historical(self, block_id: BlockId) -> bool:
+    def _is_historical_block(self, block_id: BlockId) -> bool:
         return self.resolve_height(block_id) not in (None, self.head.number)
 
     async def state_at(self, block_id: BlockId) -> tuple[Header, StateView]:
-        if self._is_historical(block_id):
+        if self._is_historical_block(block_id):
             return await self.run_blocking(lambda: self.require_state(block_id))
         return await super().state_at(block_id)
 
     async def read_state(self, block_id: BlockId, work: Callable[[StateView], T]) -> T:
-        if self._is_historical(block_id):
+        if self._is_historical_block(block_id):
             return await self.run_blocking(
                 lambda: work(self.require_state(block_id)[1])
             )
@@ -333,30 +339,30 @@ class NodeChain(Chain):
         stored = self._store.block_at(number)
         return None if stored is None else stored.certificate
 
-    def preimage(self, digest: Hash32) -> bytes | None:
+    def preimage_of_hash(self, digest: Hash32) -> bytes | None:
         store = self._store
         return store.preimage(digest) if isinstance(store, SqliteBlockStore) else None
 
     def run_blocking(self, work: Callable[[], T]) -> Awaitable[T]:
         return asyncio.get_running_loop().run_in_executor(
-            self._reader_thread_pool, _read_translating_errors, work
+            self._rpc_read_pool, _run_translating_state_errors, work
         )
 
     def read_history(self, work: Callable[[], T]) -> Awaitable[T]:
         return self.run_blocking(work)
 
     def run_scan(self, work: Callable[[], T]) -> Awaitable[T]:
-        deadline = time.monotonic() + MAX_SCAN_WAIT_S
+        deadline = time.monotonic() + MAX_HISTORY_SCAN_QUEUE_WAIT_S
 
         def run() -> T:
             if time.monotonic() > deadline:
                 raise RpcError(LIMIT_EXCEEDED, "too many scans are queued; retry later")
-            return _read_translating_errors(work)
+            return _run_translating_state_errors(work)
 
-        return asyncio.get_running_loop().run_in_executor(self._scan_thread_pool, run)
+        return asyncio.get_running_loop().run_in_executor(self._history_scan_pool, run)
 
     async def submit(self, raws: Sequence[bytes]) -> list[Hash32 | TxError]:
-        return await submit_with_gas_cap(self, self._driver, raws)
+        return await submit_txs_within_gas_cap(self, self._consensus_driver, raws)
 
     async def pending(self) -> PendingBlock:
         async with self._pending_block_lock:
@@ -370,18 +376,18 @@ class NodeChain(Chain):
                 limits = BuildLimits(
                     env.gas_limit, MAX_PENDING_BLOCK_BYTES, CALL_TIME_LIMIT_MS
                 )
-                built = await self.run_blocking(
+                result = await self.run_blocking(
                     lambda: view.build(head, env, selection.raw_transactions, limits)
                 )
-                self._pending_block_cache = key, PendingBlock.from_built_block(*built)
+                self._pending_block_cache = key, PendingBlock.from_built_block(*result)
             return self._pending_block_cache[1]
 
     def status(self) -> dict[str, Any]:
         clock = self._clock
         status = status_json(
-            self._driver.status(),
+            self._consensus_driver.status(),
             self._genesis,
-            self._own_address,
+            self._local_node_address,
             clock.monotonic_ms(),
             clock.wall_s(),
             self._get_peer_details(),
@@ -398,13 +404,15 @@ class NodeChain(Chain):
                 "signing": self.not_signing_reason,
                 "can_sign": False,
             }
-        own_record = self._driver.address_book.get(self._own_address, RecordKind.PEERS)
+        local_record = self._consensus_driver.address_book.get_record(
+            self._local_node_address, RecordKind.PEER_ENDPOINTS
+        )
         node_fields = {
-            "endpoint": own_record.location if own_record else "",
-            "certificate_days_left": self.certificate_days_left(),
+            "endpoint": local_record.location if local_record else "",
+            "certificate_days_left": self.get_tls_certificate_days_left(),
             "why_not_public": self.public_port_error,
-            "compiled": is_compiled(),
-            "python_optimized": self._is_python_optimized,
+            "compiled": is_running_compiled_modules(),
+            "python_optimized": self._is_python_pgo_build,
         }
         return {
             **status,
@@ -426,8 +434,10 @@ class NodeChain(Chain):
         ]
 
     def public_nodes(self) -> list[dict[str, Any]]:
-        validators = self._driver.head.validators
-        records = self._driver.address_book.all_records(self._clock.wall_s() * 1000)
+        validators = self._consensus_driver.head.validators
+        records = self._consensus_driver.address_book.all_records(
+            self._clock.wall_s() * 1000
+        )
         return [
             {
                 "address": f"0x{record.address.hex()}",
@@ -439,8 +449,8 @@ class NodeChain(Chain):
                 else Role.FOLLOWER,
             }
             for record in records
-            if record.kind is RecordKind.PUBLIC and record.location
-        ][:MAX_PUBLIC_NODES]
+            if record.kind is RecordKind.PUBLIC_RPC_URL and record.location
+        ][:MAX_LISTED_PUBLIC_RPC_NODES]
 
     def validators(self, number: int) -> tuple[Address, ...]:
         if number > self.head.number:
@@ -454,7 +464,7 @@ class NodeChain(Chain):
         if header is None:
             return ()
         if successor_set := validators_after_chain_restart(
-            self._genesis.continued, header.number, header.digest
+            self._genesis.chain_restarts, header.number, header.digest
         ):
             return successor_set.addresses
         if header.extra_data == self._genesis.validators.digest:
@@ -465,7 +475,7 @@ class NodeChain(Chain):
         return super().validators(number)
 
 
-def _read_translating_errors(work: Callable[[], T]) -> T:
+def _run_translating_state_errors(work: Callable[[], T]) -> T:
     try:
         return work()
     except StateTooOldToRebuild as error:

@@ -14,12 +14,12 @@ from chandlery.node.chain.genesis import Genesis
 from chandlery.node.chain.validators import (
     CommitCertificate,
     Secp256k1Verifier,
+    SignatureVerifier,
     SigningDomain,
     ValidatorSet,
-    Verifier,
-    signers_considering_restarts,
     validate_certificate,
     validators_after_chain_restart,
+    validators_considering_restarts,
 )
 from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.execution.chunks import ANCESTOR_HASH_COUNT
@@ -35,12 +35,14 @@ class ChainVerifier:
     Heights may be skipped, because a snapshot need not contain every block.
     """
 
-    def __init__(self, genesis: Genesis, verifier: Verifier | None = None) -> None:
+    def __init__(
+        self, genesis: Genesis, verifier: SignatureVerifier | None = None
+    ) -> None:
         self.genesis = genesis
         self._signature_verifier = verifier or Secp256k1Verifier()
         self._signing_domain = SigningDomain(genesis.chain_id, genesis.digest)
         self._next_block_validators = genesis.validators
-        self.head: Header = genesis.header
+        self.last_verified_header: Header = genesis.header
         self.recent_block_hashes: deque[Hash32] = deque(
             [genesis.digest], ANCESTOR_HASH_COUNT
         )
@@ -54,52 +56,57 @@ class ChainVerifier:
 
     def independent_copy(self) -> "ChainVerifier":
         """Return an independent verifier that continues from the same block."""
-        other = ChainVerifier(self.genesis, self._signature_verifier)
-        other.head, other._next_block_validators = (
-            self.head,
+        clone = ChainVerifier(self.genesis, self._signature_verifier)
+        clone.last_verified_header, clone._next_block_validators = (
+            self.last_verified_header,
             self._next_block_validators,
         )
-        other.recent_block_hashes = self.recent_block_hashes.copy()
-        return other
+        clone.recent_block_hashes = self.recent_block_hashes.copy()
+        return clone
 
-    def verify(self, record: BlockRecord) -> FinalBlock:
+    def verify_next_block(self, record: BlockRecord) -> FinalBlock:
         """Check the next block. Raises SnapshotInvalid."""
-        label = f"the block after block {self.head.number}"
+        label = f"the block after block {self.last_verified_header.number}"
         try:
             block = Block.decode(record.block)
             label = f"block {block.header.number}"
             self._check_parent_link(block.header)
-            self._check_certificate(block.header, record.certificate)
+            self._check_commit_certificate(block.header, record.certificate)
             validate_body(block, encoded=record.block, receipts=record.receipts)
-            signers = self._next_signers(block.header, record.validators)
+            signers = self._validator_set_after_block(block.header, record.validators)
         except ValueError as error:
             raise SnapshotInvalid(f"{label} is invalid: {error}") from error
-        if block.header.number > self.head.number + 1:
+        if block.header.number > self.last_verified_header.number + 1:
             self.skipped_height_ranges.append(
                 (self.independent_copy(), block.header.number)
             )
             self.recent_block_hashes.clear()
         self.recent_block_hashes.appendleft(block.digest)
-        self.head, self._next_block_validators = block.header, signers
+        self.last_verified_header, self._next_block_validators = block.header, signers
         receipts = tuple(record.receipts)
         return FinalBlock(
             block, receipts, signers, (), record.block, record.certificate
         )
 
     def _check_parent_link(self, header: Header) -> None:
-        before = self.head
-        if header.number <= before.number or (not before.number and header.number > 1):
+        previous = self.last_verified_header
+        if header.number <= previous.number or (
+            not previous.number and header.number > 1
+        ):
             raise ValueError("it is out of order")
-        if header.number == before.number + 1 and header.parent_hash != before.digest:
+        if (
+            header.number == previous.number + 1
+            and header.parent_hash != previous.digest
+        ):
             raise ValueError("it does not follow its parent")
 
-    def _check_certificate(self, header: Header, encoded: bytes) -> None:
+    def _check_commit_certificate(self, header: Header, encoded: bytes) -> None:
         certificate = CommitCertificate.decode(encoded)
         if (certificate.height, certificate.digest) != (header.number, header.digest):
             raise ValueError("the certificate is of another block")
-        signers = signers_considering_restarts(
-            self.genesis.continued,
-            self.head.number,
+        signers = validators_considering_restarts(
+            self.genesis.chain_restarts,
+            self.last_verified_header.number,
             header.number,
             self._next_block_validators,
         )
@@ -107,15 +114,19 @@ class ChainVerifier:
             certificate, signers, self._signing_domain, self._signature_verifier
         )
 
-    def _next_signers(self, header: Header, joined: bytes) -> ValidatorSet:
+    def _validator_set_after_block(
+        self, header: Header, raw_addresses: bytes
+    ) -> ValidatorSet:
         if successor_set := validators_after_chain_restart(
-            self.genesis.continued, header.number, header.digest
+            self.genesis.chain_restarts, header.number, header.digest
         ):
             return successor_set
         if header.extra_data == self._next_block_validators.digest:
             return self._next_block_validators
-        starts = range(0, len(joined), 20)
-        signers = ValidatorSet(tuple(Address(joined[at : at + 20]) for at in starts))
+        starts = range(0, len(raw_addresses), 20)
+        signers = ValidatorSet(
+            tuple(Address(raw_addresses[i : i + 20]) for i in starts)
+        )
         if signers.digest != header.extra_data:
             raise ValueError("the validator set is not the one in its header")
         return signers

@@ -1,7 +1,7 @@
 """Diagnoses a node and its network from `qbft_status`, for `doctor` and the log.
 
-    for sentence in diagnose(status): ...   # faults
-    for sentence in notices(status): ...    # information that is not a fault
+    for sentence in describe_faults(status): ...  # faults
+    for sentence in informational_messages(status): ...  # not faults
 
 Each sentence states the problem, its duration or size, and the remedy. Statuses from
 earlier releases lack some fields; a missing field counts as healthy.
@@ -13,20 +13,20 @@ from math import inf
 from statistics import median_low
 from typing import NamedTuple
 
-from chandlery.node.app.reachability import unreachable_reason
+from chandlery.node.app.reachability import why_peers_cannot_dial_node
 from chandlery.node.app.status_types import (
-    Settings,
-    Status,
+    ChainSettingsJson,
+    NodeStatusJson,
     ValidatorStatus,
 )
-from chandlery.node.chain.changes import SettingsChange
+from chandlery.node.chain.changes import ChainSettingsChange
 
 # Each of the following constants identifies a diagnosed problem, or is the prefix of an
 # identifier. `monitors.py` uses the identifiers to detect that a problem has ended.
 MISSING_VALIDATOR_FINDING_PREFIX = "missing: "
 CLOCK_SKEW_FINDING_PREFIX = "the clock of "
 UPGRADE_NEEDED_FINDING_PREFIX = "left behind at block "
-MISSING_LINKS_FINDING_ID = "links are missing"
+MISSING_PEER_LINKS_FINDING_ID = "links are missing"
 NO_PEERS_FINDING_ID = "connected to nobody"
 NOT_DIALLABLE_FINDING_ID = "nobody can dial this node"
 CATCHING_UP_FINDING_ID = "catching up"
@@ -47,44 +47,51 @@ harmless, but clock drift tends to grow.
 """
 
 
-def clock_offset_s(status: Status) -> float:
+def local_clock_offset_s(status: NodeStatusJson) -> float:
     """Return how many seconds this machine's clock is ahead of the median of the
     validators' clocks.
     """
-    return -median_low([0.0, *_clock_offsets_s(status).values()])
+    return -median_low([0.0, *_clock_offset_s_by_validator(status).values()])
 
 
 def clock_skew_findings(
-    status: Status, least_s: float = CLOCK_SKEW_FAULT_THRESHOLD_S, most_s: float = inf
+    status: NodeStatusJson,
+    least_s: float = CLOCK_SKEW_FAULT_THRESHOLD_S,
+    most_s: float = inf,
 ) -> Iterator[tuple[str, str]]:
     """Yield a (problem identifier, message) pair for each inaccurate validator clock.
 
     A clock is reported if its error in seconds is above `least_s` and at most
     `most_s`.
     """
-    others, right_s = _clock_offsets_s(status), -clock_offset_s(status)
+    peer_offsets, median_s = (
+        _clock_offset_s_by_validator(status),
+        -local_clock_offset_s(status),
+    )
     # Only two clocks are known: this node's and one peer's. There is no majority to
     # show which clock is wrong.
-    if len(others) == 1:
+    if len(peer_offsets) == 1:
         remedy = "this machine's: set both by NTP"
         offsets = [
-            (CLOCK_SKEW_FINDING_PREFIX + a, s, remedy) for a, s in others.items()
+            (CLOCK_SKEW_FINDING_PREFIX + a, s, remedy) for a, s in peer_offsets.items()
         ]
     else:
         remedy = "most validators': set it by NTP"
-        offsets = [(f"{CLOCK_SKEW_FINDING_PREFIX}this machine", -right_s, remedy)]
+        offsets = [(f"{CLOCK_SKEW_FINDING_PREFIX}this machine", -median_s, remedy)]
         offsets += [
-            (CLOCK_SKEW_FINDING_PREFIX + a, s - right_s, f"{remedy} there")
-            for a, s in others.items()
+            (CLOCK_SKEW_FINDING_PREFIX + a, s - median_s, f"{remedy} there")
+            for a, s in peer_offsets.items()
         ]
-    size = f"{least_s:.0f} to {most_s:.0f}" if most_s < inf else f"over {least_s:.0f}"
+    range_text = (
+        f"{least_s:.0f} to {most_s:.0f}" if most_s < inf else f"over {least_s:.0f}"
+    )
     limit_s = status.get("max_clock_drift_s", 15)
-    for clock, off_s, remedy in offsets:
-        if least_s < abs(off_s) <= most_s:
-            side = "ahead of" if off_s > 0 else "behind"
+    for clock, offset_s, remedy in offsets:
+        if least_s < abs(offset_s) <= most_s:
+            side = "ahead of" if offset_s > 0 else "behind"
             yield (
-                f"{clock} differs by {size} s",
-                f"{clock} is {format_duration(abs(off_s))} {side} {remedy}; blocks "
+                f"{clock} differs by {range_text} s",
+                f"{clock} is {format_duration(abs(offset_s))} {side} {remedy}; blocks "
                 f"dated more than {limit_s} s ahead are refused",
             )
 
@@ -95,14 +102,14 @@ dominates transaction latency, and the operator is told about the delay.
 """
 
 
-def round_trips_ms(status: Status) -> dict[tuple[str, str], float]:
+def rtt_ms_by_validator_pair(status: NodeStatusJson) -> dict[tuple[str, str], float]:
     """Return the known round-trip times between pairs of validators."""
     rtts = dict[tuple[str, str], float]()
-    own_address = status.get("node", "")
+    local_address = status.get("node", "")
     for row in status["validators"]:
         reported_rtts = dict(row.get("round_trips_ms") or {})
-        if not row.get("self") and (own_ms := row.get("round_trip_ms")) is not None:
-            reported_rtts[own_address] = own_ms
+        if not row.get("self") and (rtt_ms := row.get("round_trip_ms")) is not None:
+            reported_rtts[local_address] = rtt_ms
         for other, ms in reported_rtts.items():
             if other != row["address"]:
                 pair = min(other, row["address"]), max(other, row["address"])
@@ -110,7 +117,7 @@ def round_trips_ms(status: Status) -> dict[tuple[str, str], float]:
     return rtts
 
 
-def min_network_latency_ms(status: Status) -> float | None:
+def min_network_latency_ms(status: NodeStatusJson) -> float | None:
     """Return the minimum latency that network delays impose on a transaction sent to
     this node, averaged over the proposers. Return None if a round-trip time is unknown.
 
@@ -118,15 +125,17 @@ def min_network_latency_ms(status: Status) -> float | None:
     PREPARE and COMMIT phases follow, and each ends as soon as the necessary messages
     can have arrived.
     """
-    rtts, quorum = round_trips_ms(status), int(status["quorum"])
-    own_address = status.get("node", "")
+    rtts, quorum = rtt_ms_by_validator_pair(status), int(status["quorum"])
+    local_address = status.get("node", "")
     members = [row["address"] for row in status["validators"] if row["connected"]]
     if len(members) < quorum:
         return None
 
-    def one_way_delay_ms(source: str, other: str) -> float:
+    def one_way_delay_ms(source: str, target: str) -> float:
         return (
-            0.0 if source == other else rtts[min(source, other), max(source, other)] / 2
+            0.0
+            if source == target
+            else rtts[min(source, target), max(source, target)] / 2
         )
 
     def quorum_arrival_ms(sent_ms: dict[str, float], receiver: str) -> float:
@@ -134,36 +143,38 @@ def min_network_latency_ms(status: Status) -> float | None:
         a quorum. `sent_ms` gives the time at which each validator sent its message.
         """
         return sorted(
-            ms + one_way_delay_ms(who, receiver) for who, ms in sent_ms.items()
+            ms + one_way_delay_ms(sender, receiver) for sender, ms in sent_ms.items()
         )[quorum - 1]
 
-    waits_ms = []
+    latencies_ms = []
     try:
         for proposer in members:
-            began_ms = one_way_delay_ms(own_address, proposer)
+            proposed_ms = one_way_delay_ms(local_address, proposer)
             prepared_ms = {
-                who: began_ms + one_way_delay_ms(proposer, who) for who in members
+                node: proposed_ms + one_way_delay_ms(proposer, node) for node in members
             }
-            committed_ms = {who: quorum_arrival_ms(prepared_ms, who) for who in members}
-            waits_ms.append(quorum_arrival_ms(committed_ms, own_address))
+            committed_ms = {
+                node: quorum_arrival_ms(prepared_ms, node) for node in members
+            }
+            latencies_ms.append(quorum_arrival_ms(committed_ms, local_address))
     except KeyError:
         return None
-    return sum(waits_ms) / len(waits_ms)
+    return sum(latencies_ms) / len(latencies_ms)
 
 
-def describe_latency(status: Status) -> str:
+def describe_latency(status: NodeStatusJson) -> str:
     """Describe the largest round-trip time between validators and its effect on
     latency.
     """
-    rtts = round_trips_ms(status)
+    rtts = rtt_ms_by_validator_pair(status)
     if not rtts or max(rtts.values()) < HIGH_RTT_MS:
         return ""
-    (first, other), farthest_ms = min(
+    (first, second), max_rtt_ms = min(
         rtts.items(), key=lambda item: (-item[1], item[0])
     )
     message = (
-        f"{first} and {other} are farthest apart, with a round-trip time of "
-        f"{farthest_ms:.0f} ms"
+        f"{first} and {second} are farthest apart, with a round-trip time of "
+        f"{max_rtt_ms:.0f} ms"
     )
     min_latency_ms = min_network_latency_ms(status)
     if min_latency_ms is None:
@@ -190,14 +201,16 @@ def format_duration(seconds: float) -> str:
     return f"{seconds / 86_400:.0f} days"
 
 
-def _clock_offsets_s(status: Status) -> dict[str, float]:
+def _clock_offset_s_by_validator(status: NodeStatusJson) -> dict[str, float]:
     """Return how far each other validator's clock is ahead of this one, if known."""
     others = [row for row in status["validators"] if not row.get("self")]
     clock_offsets = {row["address"]: row.get("clock_ahead_s") for row in others}
     return {address: s for address, s in clock_offsets.items() if s is not None}
 
 
-def outdated_validators(status: Status, change: SettingsChange) -> list[str]:
+def validators_not_ready_for_change(
+    status: NodeStatusJson, change: ChainSettingsChange
+) -> list[str]:
     """Return the validators that might not support a scheduled change to the chain's
     settings. Either their software is too old, or their version is unknown because they
     are not connected to this node.
@@ -205,71 +218,76 @@ def outdated_validators(status: Status, change: SettingsChange) -> list[str]:
     return [
         row["address"]
         for row in status["validators"]
-        if not change.is_supported_by(row.get("wire_version"))
+        if not change.is_supported_by_wire_version(row.get("wire_version"))
     ]
 
 
-def describe_quorum_loss(status: Status, behind: list[str]) -> str:
+def describe_quorum_loss(status: NodeStatusJson, behind: list[str]) -> str:
     """Describe whether a quorum would remain if the validators listed in `behind`
     stopped.
     """
-    left, quorum = len(status["validators"]) - len(behind), status["quorum"]
-    if left < quorum:
-        return f"{left} would be left, {quorum} are needed: the chain would halt"
+    remaining, quorum = len(status["validators"]) - len(behind), status["quorum"]
+    if remaining < quorum:
+        return f"{remaining} would be left, {quorum} are needed: the chain would halt"
     return "the others would continue without them"
 
 
-def outdated_validator_findings(status: Status) -> Iterator[tuple[str, str]]:
+def outdated_validator_findings(status: NodeStatusJson) -> Iterator[tuple[str, str]]:
     """Yield a (problem identifier, message) pair if some validators might not support
     the next scheduled change to the chain's settings.
     """
     next_settings = status.get("next_settings")
     if not next_settings or not (
-        behind := outdated_validators(status, SettingsChange.from_json(next_settings))
+        outdated := validators_not_ready_for_change(
+            status, ChainSettingsChange.from_json(next_settings)
+        )
     ):
         return
     height = next_settings["height"]
     yield (
         f"{UPGRADE_NEEDED_FINDING_PREFIX}{height}",
-        f"the settings change at block {height}, where {', '.join(behind)} would stop "
-        f"(earlier release, or not connected); {describe_quorum_loss(status, behind)}. "
+        f"the settings change at block {height}, where {', '.join(outdated)} "
+        "would stop (earlier release, or not connected); "
+        f"{describe_quorum_loss(status, outdated)}. "
         "Upgrade them first, or withdraw the change with `chandlery changes withdraw`",
     )
 
 
-def scheduled_change_notices(status: Status) -> Iterator[tuple[str, str]]:
+def next_settings_change_notices(status: NodeStatusJson) -> Iterator[tuple[str, str]]:
     """Yield an (identifier, message) pair that describes the next scheduled change to
     the chain's settings, if there is one.
     """
     next_settings = status.get("next_settings")
     if next_settings:
-        height, ahead = (
+        height, blocks_left = (
             next_settings["height"],
             next_settings["height"] - status["head"]["height"],
         )
         yield (
             f"settings of block {height}",
-            f"from block {height} on, {ahead} blocks from now: "
+            f"from block {height} on, {blocks_left} blocks from now: "
             f"{describe_settings_change(status['settings'], next_settings)}",
         )
 
 
 def describe_settings_change(
-    now: Settings, later: Settings, nothing: str = "the settings stay as they are"
+    now: ChainSettingsJson,
+    later: ChainSettingsJson,
+    nothing: str = "the settings stay as they are",
 ) -> str:
     """Describe the differences between the current and the future chain settings.
 
     If there are no differences, return the text in the argument `nothing`.
     """
-    changed = [
-        f"{name} {later[name]} instead of {was}"
-        for name, was in now.items()
-        if name != "height" and later[name] != was
+    changes = [
+        f"{name} {later[name]} instead of {old_value}"
+        for name, old_value in now.items()
+        if name != "height" and later[name] != old_value
     ]
-    return ", ".join(changed) or nothing
+    return ", ".join(changes) or nothing
 
 
-def describe_genesis_countdown(status: Status) -> str:
+def describe_genesis_countdown(status: NodeStatusJson) -> str:
     """Describe when the chain starts, or return "" once the genesis time has passed."""
     left_s = status.get("starts_in_s")
     if not left_s:
@@ -293,7 +311,7 @@ class GenesisCountdownMonitor:
     def __init__(self) -> None:
         self._last_logged_time_left_s = 0.0
 
-    def next_message(self, status: Status) -> str | None:
+    def due_log_message(self, status: NodeStatusJson) -> str | None:
         """Return the message to log now, if any."""
         left_s = status.get("starts_in_s") or 0.0
         if not left_s:
@@ -310,11 +328,11 @@ class GenesisCountdownMonitor:
         return describe_genesis_countdown(status)
 
 
-DISK_WARNING_DAYS = 7.0
+DISK_FULL_WARNING_DAYS = 7.0
 """A warning is given if the node's disk is expected to be full within this number of
 days.
 """
-CERTIFICATE_WARNING_DAYS = 14.0
+TLS_EXPIRY_WARNING_DAYS = 14.0
 """A warning is given when the public port's TLS certificate expires within this number
 of days. Automatic renewal normally happens a month before expiry, so it has probably
 failed by then.
@@ -329,7 +347,7 @@ BEFORE_GENESIS_FINDING_ID = "genesis time"
 """Identifier of the notice that the chain has not started yet."""
 CHAIN_STALL_FINDING_ID = "no block"
 """Identifier of the warning that the chain has stopped producing blocks."""
-NETWORK_STATUS_HINT = "`chandlery network status DIR` shows which nodes run"
+NETWORK_STATUS_COMMAND_HINT = "`chandlery network status DIR` shows which nodes run"
 
 
 class Finding(NamedTuple):
@@ -343,81 +361,83 @@ class Finding(NamedTuple):
     sentence: str
 
 
-def diagnose(status: Status) -> list[str]:
+def describe_faults(status: NodeStatusJson) -> list[str]:
     """Return a message for each problem that the node's status reveals, the most
     serious first.
     """
-    return [finding.sentence for finding in findings(status)]
+    return [finding.sentence for finding in network_and_node_faults(status)]
 
 
-def findings(status: Status) -> list[Finding]:
+def network_and_node_faults(status: NodeStatusJson) -> list[Finding]:
     """Return all problems that the node's status reveals: first those of the whole
     network, then those of this node alone.
     """
-    return [*network_findings(status), *node_findings(status)]
+    return [*network_wide_faults(status), *local_node_faults(status)]
 
 
-def network_findings(status: Status) -> list[Finding]:
+def network_wide_faults(status: NodeStatusJson) -> list[Finding]:
     """Return the faults that concern the whole network."""
-    found = [*_duplicate_key_findings(status)]
+    faults = [*_shared_validator_key_findings(status)]
     # A node that is stuck in the past cannot judge today's chain and validators.
     if not status.get("needs_snapshot"):
-        found += [*_stall_findings(status), *_missing_validator_findings(status)]
+        faults += [*_stall_findings(status), *_missing_validator_findings(status)]
     others = (*clock_skew_findings(status), *outdated_validator_findings(status))
-    return found + [Finding(*told) for told in others]
+    return faults + [Finding(*pair) for pair in others]
 
 
-def node_findings(status: Status) -> list[Finding]:
+def local_node_faults(status: NodeStatusJson) -> list[Finding]:
     """Return the faults that concern only this node."""
     if status.get("needs_snapshot"):
         return [
-            _needs_snapshot_finding(status),
-            *_machine_findings(status),
+            _make_needs_snapshot_finding(status),
+            *_disk_and_public_port_findings(status),
             *_double_signing_findings(status),
         ]
     return [
-        *_connection_findings(status),
-        *_signing_findings(status),
-        *_machine_findings(status),
+        *_peer_and_sync_findings(status),
+        *_own_signing_problem_findings(status),
+        *_disk_and_public_port_findings(status),
         *_double_signing_findings(status),
     ]
 
 
-def notices(status: Status) -> list[str]:
+def informational_messages(status: NodeStatusJson) -> list[str]:
     """Return informational messages about the node's status that do not indicate a
     problem.
     """
-    return [remark.sentence for remark in notices_with_ids(status)]
+    return [notice.sentence for notice in informational_findings(status)]
 
 
-def notices_with_ids(status: Status) -> list[Finding]:
+def informational_findings(status: NodeStatusJson) -> list[Finding]:
     """Return the informational messages about the node's status. Each has a stable
     identifier, so that it can be logged only once.
     """
-    found = [
+    results = [
         *_before_genesis_findings(status),
-        *_role_findings(status),
-        *_version_notices(status),
+        *_non_validator_notices(status),
+        *_version_mismatch_notices(status),
     ]
-    found += [*_future_timestamp_findings(status), *_chain_restart_notices(status)]
-    found += [Finding("distance", told) for told in [describe_latency(status)] if told]
-    drifting = clock_skew_findings(
+    results += [*_future_timestamp_findings(status), *_chain_restart_notices(status)]
+    results += [
+        Finding("distance", text) for text in [describe_latency(status)] if text
+    ]
+    clock_skews = clock_skew_findings(
         status, CLOCK_SKEW_NOTICE_THRESHOLD_S, CLOCK_SKEW_FAULT_THRESHOLD_S
     )
-    return found + [
-        Finding(*told) for told in (*drifting, *scheduled_change_notices(status))
+    return results + [
+        Finding(*pair) for pair in (*clock_skews, *next_settings_change_notices(status))
     ]
 
 
-def unoptimized_python_notices(statuses: Mapping[str, Status]) -> list[str]:
+def unoptimized_python_notices(statuses: Mapping[str, NodeStatusJson]) -> list[str]:
     """Return one remark about all nodes whose Python is unoptimized, or an empty list.
     `statuses` maps the name of each node to its status.
     """
-    slow = [name for name, s in statuses.items() if s.get("python_optimized") is False]
-    if not slow:
+    names = [name for name, s in statuses.items() if s.get("python_optimized") is False]
+    if not names:
         return []
     return [
-        f"the Python of {', '.join(slow)} is an unoptimized build, which needs more "
+        f"the Python of {', '.join(names)} is an unoptimized build, which needs more "
         "CPU time: reinstall chandlery with an optimized one, such as that of Debian "
         "or conda-forge"
     ]
@@ -426,9 +446,9 @@ def unoptimized_python_notices(statuses: Mapping[str, Status]) -> list[str]:
 # Findings about the network
 
 
-def _stall_findings(status: Status) -> Iterator[Finding]:
+def _stall_findings(status: NodeStatusJson) -> Iterator[Finding]:
     head = status["head"]
-    if not head["overdue"] or _is_isolated(status):
+    if not head["overdue"] or _is_isolated_follower(status):
         return
     since = time.strftime("%H:%M:%S UTC", time.gmtime(time.time() - head["age_s"]))
     yield Finding(
@@ -438,7 +458,7 @@ def _stall_findings(status: Status) -> Iterator[Finding]:
     )
 
 
-def _stall_reason(status: Status) -> str:
+def _stall_reason(status: NodeStatusJson) -> str:
     """Return why no blocks are produced, as far as this node knows."""
     absent = _absent_validators(status)
     if len(status["validators"]) - len(absent) < status["quorum"]:
@@ -452,14 +472,14 @@ def _stall_reason(status: Status) -> str:
     return f"round {status['consensus']['round']}, a quorum of validators is responding"
 
 
-def _missing_validator_findings(status: Status) -> Iterator[Finding]:
+def _missing_validator_findings(status: NodeStatusJson) -> Iterator[Finding]:
     """Report the validators that are missing, and the consequence for the quorum."""
     absent, rows = _absent_validators(status), status["validators"]
     present, quorum = len(rows) - len(absent), status["quorum"]
     if (
         not absent
-        or _is_isolated(status)
-        or _has_duplicate_key(status)
+        or _is_isolated_follower(status)
+        or _is_own_key_used_elsewhere(status)
         or describe_genesis_countdown(status)
     ):
         return
@@ -471,21 +491,21 @@ def _missing_validator_findings(status: Status) -> Iterator[Finding]:
         sentence = (
             f"no quorum: {present} of {len(rows)} validators are present, {quorum} "
             f"are needed; missing: {missing}; {_describe_consensus_progress(status)}; "
-            "start the missing "
-            f"ones: {NETWORK_STATUS_HINT}. If their keys are permanently lost, the "
-            "others can resume with `chandlery genesis continue`"
+            f"start the missing ones: {NETWORK_STATUS_COMMAND_HINT}. If their keys are "
+            "permanently lost, the others can resume with `chandlery genesis continue`"
         )
     else:
         remedy = "start it, or read its log" if len(absent) == 1 else "start them"
         sentence = (
             f"{len(absent)} of {len(rows)} validators missing: {missing}; "
             f"{_describe_quorum_margin(status, present - quorum)}; "
-            f"{_describe_consensus_progress(status)}; {remedy}: {NETWORK_STATUS_HINT}"
+            f"{_describe_consensus_progress(status)}; "
+            f"{remedy}: {NETWORK_STATUS_COMMAND_HINT}"
         )
     yield Finding(subject, sentence)
 
 
-def _describe_quorum_margin(status: Status, margin: int) -> str:
+def _describe_quorum_margin(status: NodeStatusJson, margin: int) -> str:
     """Describe whether the chain is still producing blocks while some validators are
     down. `margin` is the number of further validators that may fail before the quorum
     is lost.
@@ -503,7 +523,7 @@ def _describe_quorum_margin(status: Status, margin: int) -> str:
     return f"blocks are still produced, {margin_text}"
 
 
-def is_participating(address: str, status: Status) -> bool:
+def is_validator_back_or_removed(address: str, status: NodeStatusJson) -> bool:
     """Return whether a previously missing validator no longer counts as missing.
 
     That is the case if the validator signs blocks again, or if it has been removed from
@@ -512,23 +532,27 @@ def is_participating(address: str, status: Status) -> bool:
     row = next((r for r in status["validators"] if r["address"] == address), None)
     if row is None:
         return True
-    if _is_absent(row, status, _is_validator(status)):
+    if _is_validator_absent(row, status, _is_validator(status)):
         return False
     # Require a recent signature, because being connected does not show that a validator
     # is voting.
-    signed = row.get("signed_height")
-    return bool(row.get("self") or (signed or 0) >= status["head"]["height"] - 1)
+    signed_height = row.get("signed_height")
+    return bool(row.get("self") or (signed_height or 0) >= status["head"]["height"] - 1)
 
 
-def _absent_validators(status: Status) -> list[ValidatorStatus]:
+def _absent_validators(status: NodeStatusJson) -> list[ValidatorStatus]:
     """Return the status rows of the validators that do not take part in consensus."""
     is_validator = _is_validator(status)
     return [
-        row for row in status["validators"] if _is_absent(row, status, is_validator)
+        row
+        for row in status["validators"]
+        if _is_validator_absent(row, status, is_validator)
     ]
 
 
-def _is_absent(row: ValidatorStatus, status: Status, is_validator: bool) -> bool:
+def _is_validator_absent(
+    row: ValidatorStatus, status: NodeStatusJson, is_validator: bool
+) -> bool:
     """Return whether the validator described by `row` is absent from consensus.
 
     `is_validator` says whether `status` comes from a validator. A validator can detect
@@ -548,7 +572,7 @@ def _is_absent(row: ValidatorStatus, status: Status, is_validator: bool) -> bool
     return is_validator and not row["connected"] and "signs" not in row
 
 
-def _describe_absence(row: ValidatorStatus, status: Status) -> str:
+def _describe_absence(row: ValidatorStatus, status: NodeStatusJson) -> str:
     """Return a missing validator's address and what is known about its absence."""
     address, evidence = row["address"], []
     if not row.get("has_log", True):
@@ -565,7 +589,7 @@ def _describe_absence(row: ValidatorStatus, status: Status) -> str:
     return f"{address} ({'; '.join(evidence)})" if evidence else str(address)
 
 
-def _duplicate_key_findings(status: Status) -> Iterator[Finding]:
+def _shared_validator_key_findings(status: NodeStatusJson) -> Iterator[Finding]:
     """Report validator keys that are in use on two machines."""
     for row in status["validators"]:
         if row.get("is_doubled"):
@@ -577,7 +601,7 @@ def _duplicate_key_findings(status: Status) -> Iterator[Finding]:
             )
 
 
-def _double_signing_findings(status: Status) -> Iterator[Finding]:
+def _double_signing_findings(status: NodeStatusJson) -> Iterator[Finding]:
     if status.get("evidence"):
         yield Finding(
             "evidence",
@@ -587,7 +611,7 @@ def _double_signing_findings(status: Status) -> Iterator[Finding]:
         )
 
 
-def _before_genesis_findings(status: Status) -> Iterator[Finding]:
+def _before_genesis_findings(status: NodeStatusJson) -> Iterator[Finding]:
     """Before the genesis time, report how long it is until the chain starts and which
     validators are not running yet.
     """
@@ -606,50 +630,56 @@ def _before_genesis_findings(status: Status) -> Iterator[Finding]:
 # Findings about the node itself
 
 
-def _connection_findings(status: Status) -> Iterator[Finding]:
+def _peer_and_sync_findings(status: NodeStatusJson) -> Iterator[Finding]:
     """Report problems with this node's peer connections, and whether the node is still
     downloading old blocks.
     """
-    if _is_validator(status) and (reason := unreachable_reason(status)):
+    if _is_validator(status) and (reason := why_peers_cannot_dial_node(status)):
         yield Finding(NOT_DIALLABLE_FINDING_ID, reason)
-    if _is_isolated(status):
-        yield Finding(NO_PEERS_FINDING_ID, _explain_isolation(status))
+    if _is_isolated_follower(status):
+        yield Finding(NO_PEERS_FINDING_ID, _explain_why_no_peers(status))
     elif _is_validator(status):
         reasons = status.get("unreachable") or {}
         unlinked = [
-            r["address"] for r in status["validators"] if _is_active_but_disconnected(r)
+            r["address"]
+            for r in status["validators"]
+            if _is_signing_but_disconnected(r)
         ]
         if unlinked:
             labels = [f"{a} ({reasons[a]})" if a in reasons else a for a in unlinked]
             yield Finding(
-                MISSING_LINKS_FINDING_ID,
+                MISSING_PEER_LINKS_FINDING_ID,
                 f"this node has no link to {', '.join(labels)}, though blocks show "
                 "that "
                 "it signs: check the network between them; other validators relay "
                 "their messages meanwhile",
             )
     if syncing := status.get("syncing"):
-        now, goal = (int(syncing[k], 16) for k in ("currentBlock", "highestBlock"))
-        yield Finding(CATCHING_UP_FINDING_ID, f"catching up: block {now} of {goal}")
+        current, highest = (
+            int(syncing[k], 16) for k in ("currentBlock", "highestBlock")
+        )
+        yield Finding(
+            CATCHING_UP_FINDING_ID, f"catching up: block {current} of {highest}"
+        )
 
 
-def _needs_snapshot_finding(status: Status) -> Finding:
+def _make_needs_snapshot_finding(status: NodeStatusJson) -> Finding:
     height, syncing = status["head"]["height"], status["syncing"]
-    goal = int(syncing["highestBlock"], 16) if syncing else height
+    highest = int(syncing["highestBlock"], 16) if syncing else height
     return Finding(
         NEEDS_SNAPSHOT_FINDING_ID,
-        f"this node is at block {height} of {goal} and cannot catch up, because its "
+        f"this node is at block {height} of {highest} and cannot catch up, because its "
         f"peers have pruned block {height + 1}: run `chandlery snapshot NODE_DIR FILE` "
         "on one of them, stop this node, and run `chandlery restore NODE_DIR FILE`; or "
         "add an unpruned node to [p2p] peers",
     )
 
 
-def _is_active_but_disconnected(row: ValidatorStatus) -> bool:
+def _is_signing_but_disconnected(row: ValidatorStatus) -> bool:
     return bool(not row["connected"] and not row.get("self") and row.get("signs"))
 
 
-def _explain_isolation(status: Status) -> str:
+def _explain_why_no_peers(status: NodeStatusJson) -> str:
     """Explain why this non-validator node has no peers, and how to fix that."""
     message = "this node is connected to nobody"
     reasons: dict[str, str] = status.get("unreachable") or {}
@@ -659,13 +689,15 @@ def _explain_isolation(status: Status) -> str:
             f"{message}: the other nodes do not admit it. The operator of one of them "
             f"can invite it with `chandlery peers allow NODE_DIR {node}`"
         )
-    details = "; ".join(f"{who} at {why}" for who, why in list(reasons.items())[:3])
+    details = "; ".join(
+        f"{peer} at {reason}" for peer, reason in list(reasons.items())[:3]
+    )
     age = format_duration(status["head"]["age_s"])
     no_peers = "[p2p] peers in its node.toml is empty, and no node dials it"
     return f"{message}, and has received no block for {age}: {details or no_peers}"
 
 
-def _signing_findings(status: Status) -> Iterator[Finding]:
+def _own_signing_problem_findings(status: NodeStatusJson) -> Iterator[Finding]:
     signing = status["consensus"]["signing"]
     age_s = status.get("foreign_signature_age_s")
     if (
@@ -685,7 +717,7 @@ def _signing_findings(status: Status) -> Iterator[Finding]:
         yield Finding(NOT_SIGNING_FINDING_ID, f"this node does not sign: {signing}")
 
 
-def _machine_findings(status: Status) -> Iterator[Finding]:
+def _disk_and_public_port_findings(status: NodeStatusJson) -> Iterator[Finding]:
     yield from _public_port_findings(status)
     if not (disk := status.get("disk")):
         return
@@ -698,7 +730,7 @@ def _machine_findings(status: Status) -> Iterator[Finding]:
             "disk of this node: make room, because it stops signing when the disk is "
             "full",
         )
-    elif (days := disk.get("days_left")) is not None and days < DISK_WARNING_DAYS:
+    elif (days := disk.get("days_left")) is not None and days < DISK_FULL_WARNING_DAYS:
         yield Finding(
             DISK_NEARLY_FULL_FINDING_ID,
             f"the disk of this node ({free / 1e9:.0f} GB free) will be full in "
@@ -707,7 +739,7 @@ def _machine_findings(status: Status) -> Iterator[Finding]:
         )
 
 
-def _public_port_findings(status: Status) -> Iterator[Finding]:
+def _public_port_findings(status: NodeStatusJson) -> Iterator[Finding]:
     """Report that the public port is closed, or that its certificate expires soon."""
     if reason := status.get("why_not_public"):
         yield Finding(
@@ -716,7 +748,7 @@ def _public_port_findings(status: Status) -> Iterator[Finding]:
             "minute once that is fixed",
         )
     days = status.get("certificate_days_left")
-    if days is None or days > CERTIFICATE_WARNING_DAYS:
+    if days is None or days > TLS_EXPIRY_WARNING_DAYS:
         return
     expiry_text = (
         f"expires in {days:.0f} days" if days > 0 else "has expired: browsers refuse it"
@@ -728,7 +760,7 @@ def _public_port_findings(status: Status) -> Iterator[Finding]:
     )
 
 
-def _role_findings(status: Status) -> Iterator[Finding]:
+def _non_validator_notices(status: NodeStatusJson) -> Iterator[Finding]:
     if status.get("role") == "removed":
         yield Finding(
             "removed",
@@ -740,7 +772,7 @@ def _role_findings(status: Status) -> Iterator[Finding]:
         yield Finding("follower", "this node follows the chain; it is not a validator")
 
 
-def _chain_restart_notices(status: Status) -> Iterator[Finding]:
+def _chain_restart_notices(status: NodeStatusJson) -> Iterator[Finding]:
     """Report each time that the chain was resumed with `chandlery genesis continue`.
     Operators run that command after too many validator keys were lost for a quorum.
     """
@@ -753,25 +785,25 @@ def _chain_restart_notices(status: Status) -> Iterator[Finding]:
         )
 
 
-def _version_notices(status: Status) -> Iterator[Finding]:
-    own_version = status.get("version")
+def _version_mismatch_notices(status: NodeStatusJson) -> Iterator[Finding]:
+    local_version = status.get("version")
     versions = {row["address"]: row.get("version") for row in status["validators"]}
     versions |= {
         peer["address"]: peer.get("version") for peer in status.get("peers", ())
     }
     for address, version in versions.items():
-        if own_version and version and version != own_version:
+        if local_version and version and version != local_version:
             version_label = (
                 "an earlier version" if version == "earlier" else f"version {version}"
             )
             yield Finding(
                 f"version of {address}",
-                f"{address} runs {version_label} and this node runs {own_version}: "
+                f"{address} runs {version_label} and this node runs {local_version}: "
                 "upgrade the nodes one at a time",
             )
 
 
-def _future_timestamp_findings(status: Status) -> Iterator[Finding]:
+def _future_timestamp_findings(status: NodeStatusJson) -> Iterator[Finding]:
     ahead_s = status["head"].get("ahead_s") or 0
     if ahead_s > CLOCK_SKEW_FAULT_THRESHOLD_S and not describe_genesis_countdown(
         status
@@ -788,7 +820,7 @@ def _future_timestamp_findings(status: Status) -> Iterator[Finding]:
 # Helpers
 
 
-def _is_validator(status: Status) -> bool:
+def _is_validator(status: NodeStatusJson) -> bool:
     """Return whether the node is a validator.
 
     Older releases do not report the `role` field, so for them the answer is inferred
@@ -801,7 +833,7 @@ def _is_validator(status: Status) -> bool:
     )
 
 
-def _has_duplicate_key(status: Status) -> bool:
+def _is_own_key_used_elsewhere(status: NodeStatusJson) -> bool:
     """Return whether another node appears to be using this node's key.
 
     Peers then keep dropping the connection of one node in favour of the other. This
@@ -810,7 +842,7 @@ def _has_duplicate_key(status: Status) -> bool:
     return any(r.get("self") and r.get("is_doubled") for r in status["validators"])
 
 
-def _is_isolated(status: Status) -> bool:
+def _is_isolated_follower(status: NodeStatusJson) -> bool:
     """Return whether this node is a non-validator that has no peers and cannot reach
     any.
     """
@@ -820,7 +852,7 @@ def _is_isolated(status: Status) -> bool:
     )
 
 
-def _describe_consensus_progress(status: Status) -> str:
+def _describe_consensus_progress(status: NodeStatusJson) -> str:
     consensus = status["consensus"]
     position = f"height {consensus['height']}, round {consensus['round']}"
     timer_s = consensus.get("next_timer_s")

@@ -32,49 +32,58 @@ SIMULATION_TIMEOUT_MS = 30_000
 """Time limit for simulating a transaction to measure its gas use. The simulation
 normally runs out of gas long before this limit.
 """
-MAX_OVER_GAS_CAP_SIMULATIONS = 4
+MAX_GAS_CAP_REFUSALS_PER_REQUEST = 4
 """Maximum number of simulated transactions per request that may exceed the gas cap. At
 this count, the node stops simulating the request's transactions. It refuses any
 remaining transaction whose gas limit is above the cap.
 """
 
-SubmitResult = Hash32 | TxError
+TxHashOrError = Hash32 | TxError
 
 
-def gas_cap(executor_name: str, round_timeout_ms: int) -> int:
+def per_transaction_gas_cap(executor_name: str, round_timeout_ms: int) -> int:
     """Return the most gas that a submitted transaction may use."""
-    per_ms = PYEVM_GAS_PER_MS if "pyevm" in executor_name else NATIVE_GAS_PER_MS
-    return max(MIN_GAS_CAP, per_ms * round_timeout_ms)
+    gas_per_ms = PYEVM_GAS_PER_MS if "pyevm" in executor_name else NATIVE_GAS_PER_MS
+    return max(MIN_GAS_CAP, gas_per_ms * round_timeout_ms)
 
 
-async def submit_with_gas_cap(
+async def submit_txs_within_gas_cap(
     chain: Chain, driver: Driver, raws: Sequence[bytes]
-) -> list[SubmitResult]:
+) -> list[TxHashOrError]:
     """Submit a client's transactions to the pool, refusing those whose execution would
-    use more gas than `gas_cap` allows.
+    use more gas than `per_transaction_gas_cap` allows.
     """
-    cap = gas_cap(driver.executor.name, driver.consensus.round_timeout_ms)
-    answers = await driver.submit(raws, cap)
-    passed: list[int] = []
-    refused = 0
-    for index, answer in enumerate(answers):
-        if not isinstance(answer, TxError) or answer.kind is not RefusalReason.GAS_CAP:
+    cap = per_transaction_gas_cap(
+        driver.executor.name, driver.consensus_config.round_timeout_ms
+    )
+    results = await driver.submit_transactions(raws, cap)
+    passed_indexes: list[int] = []
+    refusal_count = 0
+    for index, result in enumerate(results):
+        if (
+            not isinstance(result, TxError)
+            or result.kind is not RefusalReason.EXCEEDS_TX_GAS_CAP
+        ):
             continue
-        if refused >= MAX_OVER_GAS_CAP_SIMULATIONS:
+        if refusal_count >= MAX_GAS_CAP_REFUSALS_PER_REQUEST:
             reason = (
                 f"{RefusalReason.POOL_FULL}: too many heavy transactions in one request"
             )
-            answers[index] = TxError(answer.hash, RefusalReason.POOL_FULL, reason)
+            results[index] = TxError(result.hash, RefusalReason.POOL_FULL, reason)
         elif await _simulate_gas_used(chain, raws[index], cap) <= cap:
-            passed.append(index)
+            passed_indexes.append(index)
         else:
-            refused += 1
-            driver.metrics.refused_transaction_counts[str(RefusalReason.GAS_CAP)] += 1
-    if passed:
-        admitted = await driver.submit([raws[at] for at in passed])
-        for index, answer in zip(passed, admitted, strict=True):
-            answers[index] = answer
-    return answers
+            refusal_count += 1
+            driver.metrics.refused_transaction_counts[
+                str(RefusalReason.EXCEEDS_TX_GAS_CAP)
+            ] += 1
+    if passed_indexes:
+        retry_results = await driver.submit_transactions(
+            [raws[index] for index in passed_indexes]
+        )
+        for index, result in zip(passed_indexes, retry_results, strict=True):
+            results[index] = result
+    return results
 
 
 async def _simulate_gas_used(chain: Chain, raw: bytes, cap: int) -> int:

@@ -9,13 +9,13 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from chandlery.common.documents import UnreadableInputError, read_text
-from chandlery.node.chain.validators import SigningDomain, Verifier
+from chandlery.node.chain.validators import SignatureVerifier, SigningDomain
 from chandlery.node.gossip.records import NodeRecord, decode_record
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Hash32
 
 POOL_JOURNAL_FILE = "pool.journal"
-MAX_OBSOLETE_BYTES = 1_000_000
+COMPACTION_THRESHOLD_BYTES = 1_000_000
 TX_ACCEPTED_RECORD_TAG, TX_REMOVED_RECORD_TAG = b"+", b"-"
 _RECORD_HEADER = struct.Struct(">II")
 _CHECKSUM_SEEDS_BY_RECORD_KIND = {
@@ -35,7 +35,7 @@ class FilePoolJournal:
     is a raw transaction, or the hash of one that left the pool. Reading stops at the
     first damaged record, which a crash may have left half-written. The file is
     rewritten when most of it is obsolete. Its size therefore stays within
-    MAX_OBSOLETE_BYTES plus twice the size of the pending transactions.
+    COMPACTION_THRESHOLD_BYTES plus twice the size of the pending transactions.
 
     Writes are not fsynced, because that would delay the fsyncs that consensus waits
     for. A killed process loses nothing, but a power failure may lose the last seconds.
@@ -45,7 +45,7 @@ class FilePoolJournal:
         self._path = path
         self._pending_transactions: dict[Hash32, bytes] = {}
         """Accepted transactions that are still in the pool."""
-        self._pending_size_bytes = 0
+        self._pending_tx_record_bytes = 0
         self._write_buffer: deque[bytes] = deque()
         # The journal's file descriptor, or None. If it is None, the next write replaces
         # the whole file instead of appending.
@@ -60,7 +60,7 @@ class FilePoolJournal:
         except OSError as error:
             log.error(
                 "%s cannot be read, so its pending transactions are lost: %s",
-                *_error_details(error),
+                *_error_filename_and_reason(error),
             )
             return []
         for kind, content in _decode_records(data):
@@ -102,64 +102,67 @@ class FilePoolJournal:
         data = b"".join(parts)
         try:
             if self._file_descriptor is None or self._needs_compaction(len(data)):
-                self._rewrite()
+                self._rewrite_journal_file()
             else:
                 _write_all(self._file_descriptor, data)
                 self._file_size_bytes += len(data)
         except OSError as error:
-            self._close()
+            self._close_file_descriptor()
             log.error(
                 "%s: accepted transactions may not survive a restart: %s",
-                *_error_details(error),
+                *_error_filename_and_reason(error),
             )
 
     def close(self) -> None:
         """Write the remaining records and close the file."""
         if self._write_buffer:
             self.write()
-        self._close()
+        self._close_file_descriptor()
 
-    def _needs_compaction(self, more_bytes: int) -> bool:
+    def _needs_compaction(self, added_bytes: int) -> bool:
         """Return whether the file should be rewritten instead of appended to."""
-        obsolete = self._file_size_bytes + more_bytes - self._pending_size_bytes
+        obsolete_bytes = (
+            self._file_size_bytes + added_bytes - self._pending_tx_record_bytes
+        )
         return (
             self._file_descriptor is None
-            or obsolete > MAX_OBSOLETE_BYTES + self._pending_size_bytes
+            or obsolete_bytes
+            > COMPACTION_THRESHOLD_BYTES + self._pending_tx_record_bytes
         )
 
     def _track_transaction(self, tx_hash: Hash32, raw: bytes) -> None:
         self._pending_transactions[tx_hash] = raw
-        self._pending_size_bytes += _RECORD_HEADER.size + 1 + len(raw)
+        self._pending_tx_record_bytes += _RECORD_HEADER.size + 1 + len(raw)
 
     def _untrack_transaction(self, tx_hash: Hash32) -> None:
         raw = self._pending_transactions.pop(tx_hash, None)
         if raw is not None:
-            self._pending_size_bytes -= _RECORD_HEADER.size + 1 + len(raw)
+            self._pending_tx_record_bytes -= _RECORD_HEADER.size + 1 + len(raw)
 
-    def _rewrite(self) -> None:
+    def _rewrite_journal_file(self) -> None:
         """Replace the file atomically with one that holds only the pending
         transactions.
         """
-        self._close()
-        waiting = list(self._pending_transactions.values())
+        self._close_file_descriptor()
+        pending_txs = list(self._pending_transactions.values())
         data = b"".join(
             part
-            for raw in waiting
+            for raw in pending_txs
             for part in _encode_record(TX_ACCEPTED_RECORD_TAG, raw)
         )
-        fresh = self._path.with_name(self._path.name + ".new")
-        file = os.open(
-            fresh, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_APPEND, 0o600
+        temp_path = self._path.with_name(self._path.name + ".new")
+        fd = os.open(
+            temp_path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_APPEND, 0o600
         )
         try:
-            _write_all(file, data)
-            os.replace(fresh, self._path)
+            _write_all(fd, data)
+            os.replace(temp_path, self._path)
         except OSError:
-            os.close(file)
+            os.close(fd)
             raise
-        self._file_descriptor, self._file_size_bytes = file, len(data)
+        self._file_descriptor, self._file_size_bytes = fd, len(data)
 
-    def _close(self) -> None:
+    def _close_file_descriptor(self) -> None:
         if self._file_descriptor is not None:
             os.close(self._file_descriptor)
             self._file_descriptor = None
@@ -186,13 +189,13 @@ def _decode_records(data: bytes) -> Iterator[tuple[bytes, bytes]]:
         offset += length
 
 
-def _write_all(file: int, data: bytes) -> None:
+def _write_all(fd: int, data: bytes) -> None:
     rest = memoryview(data)
     while rest:
-        rest = rest[os.write(file, rest) :]
+        rest = rest[os.write(fd, rest) :]
 
 
-def _error_details(error: OSError) -> tuple[object, object]:
+def _error_filename_and_reason(error: OSError) -> tuple[object, object]:
     return error.filename or POOL_JOURNAL_FILE, error.strerror or error
 
 
@@ -212,7 +215,9 @@ class KnownNodesFile:
     def __init__(self, directory: Path) -> None:
         self._path = directory / KNOWN_NODES_FILE
 
-    def load(self, domain: SigningDomain, verifier: Verifier) -> list[NodeRecord]:
+    def load(
+        self, domain: SigningDomain, verifier: SignatureVerifier
+    ) -> list[NodeRecord]:
         """Return the saved records that are validly signed for this chain."""
         if not self._path.exists():
             return []
@@ -221,24 +226,26 @@ class KnownNodesFile:
         except UnreadableInputError as error:
             log.warning("%s; the file will be rewritten", error)
             return []
-        entries = []
+        records = []
         for line in lines:
             try:
                 record = decode_record(bytes.fromhex(line.partition("#")[0]))
             except ValueError:
                 continue
             if record.has_valid_signature(domain, verifier):
-                entries.append(record)
-        return entries
+                records.append(record)
+        return records
 
     def save(self, records: Sequence[NodeRecord]) -> None:
         """Replace the file atomically."""
-        fresh = self._path.with_name(f"{KNOWN_NODES_FILE}.new")
+        temp_path = self._path.with_name(f"{KNOWN_NODES_FILE}.new")
         lines = (
             f"{r.encode().hex()} # 0x{r.address.hex()} {r.location}" for r in records
         )
         try:
-            fresh.write_text("".join(f"{line}\n" for line in lines), encoding="ascii")
-            fresh.replace(self._path)
+            temp_path.write_text(
+                "".join(f"{line}\n" for line in lines), encoding="ascii"
+            )
+            temp_path.replace(self._path)
         except OSError as error:
             log.warning("%s cannot be written: %s", self._path, error.strerror)

@@ -16,15 +16,15 @@ import orjson
 
 from chandlery.node.config import LogConfig
 
-EXTRA_FIELDS = ("height", "round", "peer")
-PLAIN_FORMAT = "%(asctime)s %(levelname)-7s %(message)s"
+EXTRA_LOG_RECORD_FIELDS = ("height", "round", "peer")
+PLAIN_TEXT_LOG_FORMAT = "%(asctime)s %(levelname)-7s %(message)s"
 REPEATS_BEFORE_THROTTLING = 10
 """Number of times that a message is logged before it is rate-limited."""
-REPEAT_INTERVAL_S = 60.0
-MAX_TRACKED_MESSAGES = 1_000
+REPEATED_MESSAGE_INTERVAL_S = 60.0
+MAX_MESSAGES_TRACKED_FOR_REPEATS = 1_000
 
 
-class RepeatFilter(logging.Filter):
+class RepeatedMessageFilter(logging.Filter):
     """A logging filter that limits a frequently repeated message to once a minute.
 
     The next message that is logged says how many were suppressed. Messages count as
@@ -34,23 +34,26 @@ class RepeatFilter(logging.Filter):
 
     def __init__(self) -> None:
         super().__init__()
-        self._repeat_state_by_message: dict[object, _RepeatState] = {}
+        self._repeat_state_by_message: dict[object, _RepeatedMessageState] = {}
 
     def filter(self, record: logging.LogRecord) -> bool:
         """Return whether to log the record."""
         key = record.name, str(record.msg), getattr(record, "peer", None)
-        log_state = self._repeat_state_by_message.pop(key, None) or _RepeatState()
+        log_state = (
+            self._repeat_state_by_message.pop(key, None) or _RepeatedMessageState()
+        )
         # Reinserting keeps the most recent key last.
         self._repeat_state_by_message[key] = log_state
-        if record.created - log_state.last_seen_at_s >= REPEAT_INTERVAL_S:
-            log_state.count = 0
-        if len(self._repeat_state_by_message) > MAX_TRACKED_MESSAGES:
+        if record.created - log_state.last_seen_at_s >= REPEATED_MESSAGE_INTERVAL_S:
+            log_state.occurrence_count = 0
+        if len(self._repeat_state_by_message) > MAX_MESSAGES_TRACKED_FOR_REPEATS:
             del self._repeat_state_by_message[next(iter(self._repeat_state_by_message))]
         log_state.last_seen_at_s = record.created
-        log_state.count += 1
+        log_state.occurrence_count += 1
         if (
-            log_state.count > REPEATS_BEFORE_THROTTLING
-            and record.created - log_state.last_logged_at_s < REPEAT_INTERVAL_S
+            log_state.occurrence_count > REPEATS_BEFORE_THROTTLING
+            and record.created - log_state.last_logged_at_s
+            < REPEATED_MESSAGE_INTERVAL_S
         ):
             log_state.suppressed_count += 1
             return False
@@ -65,10 +68,10 @@ class RepeatFilter(logging.Filter):
 
 
 @dataclass(slots=True)
-class _RepeatState:
+class _RepeatedMessageState:
     last_seen_at_s: float = 0.0
     last_logged_at_s: float = 0.0
-    count: int = 0
+    occurrence_count: int = 0
     suppressed_count: int = 0
 
 
@@ -84,7 +87,7 @@ class JsonFormatter(logging.Formatter):
             "logger": record.name,
             "message": record.getMessage(),
         }
-        for name in EXTRA_FIELDS:
+        for name in EXTRA_LOG_RECORD_FIELDS:
             value = getattr(record, name, None)
             if value is not None:
                 line[name] = "0x" + value.hex() if isinstance(value, bytes) else value
@@ -99,19 +102,19 @@ def configure_logging(config: LogConfig) -> None:
         config.format == "auto" and sys.stderr.isatty()
     )
     handler = logging.StreamHandler()
-    handler.addFilter(RepeatFilter())
+    handler.addFilter(RepeatedMessageFilter())
     handler.setFormatter(
-        logging.Formatter(PLAIN_FORMAT, "%H:%M:%S")
+        logging.Formatter(PLAIN_TEXT_LOG_FORMAT, "%H:%M:%S")
         if is_plain_format
         else JsonFormatter()
     )
     logging.basicConfig(level=config.level.upper(), handlers=[handler], force=True)
     # py-evm and web libraries log every opcode and request at debug level.
-    for noisy in ("eth", "aiohttp", "asyncio", "parso", "web3"):
-        logging.getLogger(noisy).setLevel(logging.WARNING)
+    for logger_name in ("eth", "aiohttp", "asyncio", "parso", "web3"):
+        logging.getLogger(logger_name).setLevel(logging.WARNING)
 
 
-class EventLog:
+class ConsensusEventLog:
     """A file with one JSON line for each input and output of the consensus engine,
     which `chandlery replay` reads.
     """

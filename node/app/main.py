@@ -24,36 +24,40 @@ from typing import TYPE_CHECKING, Any, cast
 
 import uvloop
 
-from chandlery.common.log_files import reopen_on_sighup
+from chandlery.common.log_files import reopen_logs_on_sighup
 from chandlery.node.app.admin import AdminServer
-from chandlery.node.app.admin_methods import private_rpc_methods
+from chandlery.node.app.admin_methods import private_port_rpc_methods
 from chandlery.node.app.chain import NodeChain
 from chandlery.node.app.diagnosis import (
     GenesisCountdownMonitor,
-    clock_offset_s,
-    findings,
+    local_clock_offset_s,
     min_network_latency_ms,
+    network_and_node_faults,
 )
 from chandlery.node.app.journals import (
     POOL_JOURNAL_FILE,
     FilePoolJournal,
     KnownNodesFile,
 )
-from chandlery.node.app.logs import EventLog, configure_logging
-from chandlery.node.app.maintenance import Maintenance
-from chandlery.node.app.monitors import DiskSpaceMonitor, ProblemMonitor, StallMonitor
+from chandlery.node.app.logs import ConsensusEventLog, configure_logging
+from chandlery.node.app.maintenance import BlockHistoryMaintenance
+from chandlery.node.app.monitors import (
+    DiskSpaceMonitor,
+    PersistentFaultMonitor,
+    StallMonitor,
+)
 from chandlery.node.app.reachability import (
     make_public_endpoint_finder,
     wait_for_listen_addresses,
 )
 from chandlery.node.app.restarts import (
     LOST_SAFETY_LOG_REASON,
-    certificate_days_left,
     public_port_bind_problem,
     resume_signing,
+    tls_certificate_days_left,
     tls_certificate_problem,
-    wait_for_certificate,
-    wait_for_port,
+    wait_for_usable_tls_certificate,
+    wait_until_public_port_bindable,
     wait_until_safe_to_sign,
 )
 from chandlery.node.chain.genesis import Genesis, load_genesis
@@ -63,17 +67,17 @@ from chandlery.node.config import (
     ConfigError,
     ExecutorConfig,
     NodeConfig,
-    PublicConfig,
+    PublicRpcConfig,
 )
 from chandlery.node.driver.context import DriverPorts, DriverSettings
 from chandlery.node.driver.driver import Driver
 from chandlery.node.driver.loop import ConsensusSafetyHalt
 from chandlery.node.driver.ports import BlockStore
 from chandlery.node.execution.executor import Executor, StateSettings
-from chandlery.node.execution.select import open_executor, select_crypto
-from chandlery.node.gossip.gossip import Gossip
+from chandlery.node.execution.select import open_executor, select_crypto_backend
+from chandlery.node.gossip.gossip import TransactionGossip
 from chandlery.node.gossip.records import RecordKind, is_valid_network_address
-from chandlery.node.metrics import Counters, NodeCollector
+from chandlery.node.metrics import CountersByFamily, NodeCollector
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import Address
 from chandlery.node.rpc.cache import ResponseCache
@@ -84,7 +88,7 @@ from chandlery.node.storage.data_folders import move_data_aside
 from chandlery.node.storage.directory import (
     StateDirectory,
     check_file_access,
-    check_not_halted,
+    check_no_halt_marker,
     chown_to_directory_owner,
     has_lost_safety_log_marker,
     write_halt_marker,
@@ -92,18 +96,18 @@ from chandlery.node.storage.directory import (
 from chandlery.node.storage.keystore import load_node_key
 from chandlery.node.storage.log_index import LogIndex
 from chandlery.node.storage.system import SystemClock, start_worker_threads
-from chandlery.node.transport.certificates import renew_if_damaged
+from chandlery.node.transport.certificates import renew_certificate_if_damaged
 from chandlery.node.transport.handshake import (
     USER_AGENT_FORMAT,
     advertised_wire_version,
 )
 from chandlery.node.transport.mesh import Mesh
-from chandlery.node.transport.settings import PeerInvitations
+from chandlery.node.transport.settings import PeerAllowlist
 from chandlery.node.txpool.pool import TxPool
 from chandlery.node.txpool.queues import PoolLimits
 
 if TYPE_CHECKING:
-    from chandlery.node.app.status_types import Status
+    from chandlery.node.app.status_types import NodeStatusJson
 
 GC_THRESHOLDS = 50_000, 20, 20
 MEMORY_RELEASE_INTERVAL_S = 60.0
@@ -177,45 +181,47 @@ def open_executor_state(
 
     executor = open_configured_executor()
     height, digest = executor.head
-    stored = store.block_at(height) if height else None
-    if digest == (stored.digest if stored else genesis.digest):
+    stored_block = store.block_at(height) if height else None
+    if digest == (stored_block.digest if stored_block else genesis.digest):
         return executor
     executor.close()
     damaged_dir = move_data_aside(folder, "damaged")
-    newest = store.head()
+    head_block = store.head()
     log.warning(
         "the state of block %d does not belong to the block log, which ends at block "
         "%d, and is being rebuilt from the blocks; the old state stays in %s until "
         "you remove it",
         height,
-        newest.height if newest else 0,
+        head_block.height if head_block else 0,
         damaged_dir,
     )
     return open_configured_executor()
 
 
-STALL_POLL_INTERVAL_S = 5.0
+HEALTH_POLL_INTERVAL_S = 5.0
 MAX_FILE_DESCRIPTORS = 65_536
 
 
 def run_node(config: NodeConfig) -> int:
     """Run the node until a signal or a failure, and return the exit code."""
     configure_logging(config.log)
-    reopen_on_sighup()
-    _raise_descriptor_limit()
+    reopen_logs_on_sighup()
+    _raise_open_file_limit()
     tune_malloc()
-    select_crypto(config.executor.crypto)
+    select_crypto_backend(config.executor.crypto)
     try:
         check_file_access(config.directory)
-        check_not_halted(config.directory)
+        check_no_halt_marker(config.directory)
         genesis = load_genesis(config.directory)
         key = load_node_key(config.directory)
-        signalled = threading.Event()
-        while not signalled.is_set():
-            prepare = uvloop.run(_run(config, genesis, key, signalled))
-            if prepare is None:
+        exit_signal = threading.Event()
+        while not exit_signal.is_set():
+            before_restart = uvloop.run(
+                _run_node_until_stopped(config, genesis, key, exit_signal)
+            )
+            if before_restart is None:
                 break
-            prepare()
+            before_restart()
     # Exceptions with an exit code are expected errors; any other exception is a bug and
     # is shown with its traceback.
     except Exception as error:
@@ -236,21 +242,21 @@ class Node:
     """The components of a running node."""
 
     chain: NodeChain
-    driver: Driver
-    mesh: Mesh
-    rpc: RpcService
-    admin: AdminServer
+    consensus_driver: Driver
+    peer_mesh: Mesh
+    rpc_service: RpcService
+    admin_server: AdminServer
 
 
-async def _run(
-    config: NodeConfig, genesis: Genesis, key: PrivateKey, signalled: threading.Event
+async def _run_node_until_stopped(
+    config: NodeConfig, genesis: Genesis, key: PrivateKey, exit_signal: threading.Event
 ) -> Callable[[], None] | None:
     """Run the node until it stops.
 
     Return None if the process should exit. If the node should restart, return a
     callback instead. The caller must run the callback before the restart.
 
-    SIGINT and SIGTERM set `signalled`. They can arrive while the node is already
+    SIGINT and SIGTERM set `exit_signal`. They can arrive while the node is already
     stopping for a restart, and the caller must then exit instead.
     """
     await wait_for_listen_addresses(_listen_hosts(config))
@@ -264,19 +270,21 @@ async def _run(
     async with open_node(config, genesis, key) as node:
 
         def on_signal() -> None:
-            signalled.set()
-            node.driver.stop()
+            exit_signal.set()
+            node.consensus_driver.stop()
 
         loop = asyncio.get_running_loop()
-        for number in (signal.SIGINT, signal.SIGTERM):
-            loop.add_signal_handler(number, on_signal)
+        for signum in (signal.SIGINT, signal.SIGTERM):
+            loop.add_signal_handler(signum, on_signal)
         tune_garbage_collector()
-        if remark := _unused_cores_warning(config):
-            log.warning(remark)
-        log.info("ready", extra={"height": node.driver.head.header.number})
+        if warning := _unused_cores_warning(config):
+            log.warning(warning)
+        log.info("ready", extra={"height": node.consensus_driver.head.header.number})
         if has_lost_safety_log_marker(config.directory):
             retry_tasks.append(
-                asyncio.create_task(_recover_signing(node, config, genesis, key))
+                asyncio.create_task(
+                    _recover_from_lost_safety_log(node, config, genesis, key)
+                )
             )
         if problem:
             node.chain.public_port_error = problem
@@ -286,16 +294,16 @@ async def _run(
                 )
             )
         try:
-            await node.driver.run()
+            await node.consensus_driver.run()
         finally:
-            done = [task.result() for task in retry_tasks if task.done()]
+            callbacks = [task.result() for task in retry_tasks if task.done()]
             for task in retry_tasks:
                 task.cancel()
-    log.info("stopped at height %d", node.driver.head.header.number)
-    return done[0] if done else None
+    log.info("stopped at height %d", node.consensus_driver.head.header.number)
+    return callbacks[0] if callbacks else None
 
 
-async def _recover_signing(
+async def _recover_from_lost_safety_log(
     node: Node, config: NodeConfig, genesis: Genesis, key: PrivateKey
 ) -> Callable[[], None]:
     """Recover a validator that has lost its log of signed messages.
@@ -303,20 +311,20 @@ async def _recover_signing(
     Wait until signing is safe again, and then stop the node. Return a callback that
     creates a new log. The caller runs the callback and restarts the node.
     """
-    safe_height = await wait_until_safe_to_sign(node.driver, key.address)
+    safe_height = await wait_until_safe_to_sign(node.consensus_driver, key.address)
     return partial(resume_signing, config.directory, genesis, key.address, safe_height)
 
 
 async def _wait_for_public_port(
-    node: Node, directory: Path, public: PublicConfig
+    node: Node, directory: Path, public: PublicRpcConfig
 ) -> Callable[[], None]:
     """Wait until the public JSON-RPC port and its TLS certificate are usable, and then
     stop the node so that it restarts with that port open.
     """
-    await wait_for_certificate(directory, public)
-    await wait_for_port(public)
+    await wait_for_usable_tls_certificate(directory, public)
+    await wait_until_public_port_bindable(public)
     log.info("restarting the node to open its public port")
-    node.driver.stop()
+    node.consensus_driver.stop()
     return lambda: None
 
 
@@ -328,13 +336,10 @@ async def open_node(
     then start the main loop with `node.driver.run()`.
     """
     async with contextlib.AsyncExitStack() as stack:
-        ports, mesh, maintenance = _open_driver_dependencies(
+        ports, mesh, maintenance = _open_stores_executor_and_mesh(
             stack, config, genesis, key
         )
-        pool = TxPool(
-            _pool_limits(config, genesis), zero_base_fee=_has_zero_base_fee(genesis)
-        )
-        driver = Driver(genesis, ports, pool, Gossip(pool), _driver_settings(config))
+        driver = _create_driver(config, genesis, ports)
         await driver.start()
         await stack.enter_async_context(maintenance.run_in_background(driver.fail))
         disk = DiskSpaceMonitor(config.directory)
@@ -347,25 +352,20 @@ async def open_node(
             mesh.peer_details,
             maintenance.log_index,
         )
-        chain.certificate_days_left = partial(
-            certificate_days_left, config.directory, config.public
+        chain.get_tls_certificate_days_left = partial(
+            tls_certificate_days_left, config.directory, config.public
         )
         if has_lost_safety_log_marker(config.directory):
             chain.not_signing_reason = LOST_SAFETY_LOG_REASON
-        scheduler = partial(RequestScheduler, True, driver.metrics.loop_lag_s.observe)
-        private = private_rpc_methods(chain, mesh)
-        rpc = RpcService(
-            chain, config.rpc, config.directory, config.public, scheduler, private
-        )
-        rpc.dispatcher.cache = ResponseCache(chain, rpc.call_inline)
+        rpc = _create_rpc_service(config, chain, driver, mesh)
         collector = _metrics_collector(chain, driver, rpc, mesh)
-        names = config.rpc.allowed_hosts
-        admin = AdminServer(config.metrics, chain.status, collector, names)
+        allowed_hosts = config.rpc.allowed_hosts
+        admin = AdminServer(config.metrics, chain.status, collector, allowed_hosts)
         stack.callback(chain.stop)
-        watch = _log_warnings(chain, disk, config.directory)
-        for job in (watch, release_free_memory()):
+        monitor_job = _log_health_periodically(chain, disk, config.directory)
+        for job in (monitor_job, release_free_memory()):
             stack.callback(asyncio.create_task(job).cancel)
-        await mesh.start(driver.inbox)
+        await mesh.start(driver.peer_dispatcher)
         stack.push_async_callback(mesh.stop)
         await rpc.start()
         stack.push_async_callback(rpc.stop)
@@ -383,23 +383,50 @@ async def open_node(
         yield Node(chain, driver, mesh, rpc, admin)
 
 
-def _raise_descriptor_limit() -> None:
+def _create_driver(config: NodeConfig, genesis: Genesis, ports: DriverPorts) -> Driver:
+    """Create the driver with an empty transaction pool, but do not start it."""
+    pool = TxPool(
+        _pool_limits(config, genesis), zero_base_fee=_has_zero_base_fee(genesis)
+    )
+    return Driver(
+        genesis,
+        ports,
+        pool,
+        TransactionGossip(pool),
+        _consensus_driver_settings(config),
+    )
+
+
+def _create_rpc_service(
+    config: NodeConfig, chain: NodeChain, driver: Driver, mesh: Mesh
+) -> RpcService:
+    """Create the JSON-RPC service with its response cache, but do not start it."""
+    scheduler = partial(RequestScheduler, True, driver.metrics.event_loop_lag_s.observe)
+    private_methods = private_port_rpc_methods(chain, mesh)
+    rpc = RpcService(
+        chain, config.rpc, config.directory, config.public, scheduler, private_methods
+    )
+    rpc.dispatcher.response_cache = ResponseCache(chain, rpc.try_eth_call_inline)
+    return rpc
+
+
+def _raise_open_file_limit() -> None:
     """Raise the limit on open files, since each client and peer needs a descriptor."""
-    soft, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    soft_limit, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     target_limit = (
         MAX_FILE_DESCRIPTORS
         if hard_limit < 0
         else min(hard_limit, MAX_FILE_DESCRIPTORS)
     )
-    if 0 <= soft < target_limit:
+    if 0 <= soft_limit < target_limit:
         with contextlib.suppress(OSError, ValueError):
             resource.setrlimit(resource.RLIMIT_NOFILE, (target_limit, hard_limit))
 
 
 def _listen_hosts(config: NodeConfig) -> list[str]:
     """Return the hosts on which the node listens."""
-    public = [config.public.host] if config.public.port else []
-    return [config.p2p.host, config.rpc.host, config.metrics.host, *public]
+    public_hosts = [config.public.host] if config.public.port else []
+    return [config.p2p.host, config.rpc.host, config.metrics.host, *public_hosts]
 
 
 def _unused_cores_warning(config: NodeConfig) -> str:
@@ -418,12 +445,12 @@ def _unused_cores_warning(config: NodeConfig) -> str:
     )
 
 
-def _open_driver_dependencies(
+def _open_stores_executor_and_mesh(
     stack: contextlib.AsyncExitStack,
     config: NodeConfig,
     genesis: Genesis,
     key: PrivateKey,
-) -> tuple[DriverPorts, Mesh, Maintenance]:
+) -> tuple[DriverPorts, Mesh, BlockHistoryMaintenance]:
     """Open the node's stores, executor and peer network; `stack` will close them."""
     directory = StateDirectory.open(config.directory)
     stack.callback(directory.close)
@@ -435,55 +462,59 @@ def _open_driver_dependencies(
     if config.p2p.peers:
         directory.reset_for_genesis(genesis.digest, key.address)
     # The stores come before the executor, as they verify the directory's network.
-    store, safety = directory.open_stores(genesis.digest, key.address)
+    store, safety_log = directory.open_stores(genesis.digest, key.address)
     stack.callback(store.close)
-    stack.callback(safety.close)
+    stack.callback(safety_log.close)
     index = LogIndex(directory.path / "blocks", store)
     stack.callback(index.close)
     settings = executor_settings(config)
     executor = open_executor_state(
-        directory.state, genesis, config.executor, settings, store
+        directory.account_state_path, genesis, config.executor, settings, store
     )
     stack.callback(executor.close)
-    tls = config.directory / "tls"
-    if config.p2p.tls and renew_if_damaged(tls):
+    tls_dir = config.directory / "tls"
+    if config.p2p.tls and renew_certificate_if_damaged(tls_dir):
         log.warning("the TLS certificate was damaged, so the node created a new one")
-    invitations = PeerInvitations(config.directory)
+    invitations = PeerAllowlist(config.directory)
     known_nodes = KnownNodesFile(config.directory)
     verifier = Secp256k1Verifier()
     domain = SigningDomain(genesis.chain_id, genesis.digest)
-    mesh = _create_mesh(config, key, genesis, tls, invitations, store)
+    mesh = _create_peer_mesh(config, key, genesis, tls_dir, invitations, store)
     agent = USER_AGENT_FORMAT.format(advertised_wire_version(executor.newest_fork))
     mesh.settings = replace(mesh.settings, user_agent=agent)
-    mesh.address_book.restore(known_nodes.load(domain, verifier))
+    mesh.address_book.restore_saved_records(known_nodes.load(domain, verifier))
     on_event = None
     if config.log.events:
-        events = EventLog(directory.logs / "events.jsonl")
-        stack.callback(events.close)
-        on_event = events.write
+        event_log = ConsensusEventLog(directory.log_files_path / "events.jsonl")
+        stack.callback(event_log.close)
+        on_event = event_log.write
     journal = FilePoolJournal(config.directory / POOL_JOURNAL_FILE)
     stack.callback(journal.close)
     ports = DriverPorts(
-        *(SystemClock(), workers, store, safety, executor, mesh),
+        *(SystemClock(), workers, store, safety_log, executor, mesh),
         *(key, verifier, on_event, journal, mesh.address_book, known_nodes),
         on_consensus_settings_changed=mesh.slots.apply_settings,
         on_rejected_transactions=mesh.on_rejected_transactions,
     )
-    kept = config.storage.keep_blocks
-    return ports, mesh, Maintenance(genesis, store, index, executor, workers, kept)
+    keep_blocks = config.storage.keep_blocks
+    return (
+        ports,
+        mesh,
+        BlockHistoryMaintenance(genesis, store, index, executor, workers, keep_blocks),
+    )
 
 
-def _create_mesh(
+def _create_peer_mesh(
     config: NodeConfig,
     key: PrivateKey,
     genesis: Genesis,
-    tls: Path,
-    invitations: PeerInvitations,
+    tls_dir: Path,
+    invitations: PeerAllowlist,
     store: SqliteBlockStore,
 ) -> Mesh:
-    """Create the peer connection manager. `tls` is the TLS certificate's folder."""
+    """Create the peer connection manager. `tls_dir` is the TLS certificate's folder."""
 
-    def invited() -> set[Address]:
+    def invited_peers() -> set[Address]:
         """Return who else may connect: invited nodes and all former validators."""
         return {
             *invitations(),
@@ -495,59 +526,65 @@ def _create_mesh(
         config.p2p,
         key,
         genesis,
-        tls,
-        invited=invited,
+        tls_dir,
+        invited=invited_peers,
         revoked=invitations.revoked_peers,
     )
 
 
-async def _log_warnings(chain: NodeChain, disk: DiskSpaceMonitor, folder: Path) -> None:
+async def _log_health_periodically(
+    chain: NodeChain, disk: DiskSpaceMonitor, folder: Path
+) -> None:
     """Log stalls, faults and low disk space periodically, until cancelled."""
-    starts, stalls, others = GenesisCountdownMonitor(), StallMonitor(), ProblemMonitor()
+    countdown, stalls, problems = (
+        GenesisCountdownMonitor(),
+        StallMonitor(),
+        PersistentFaultMonitor(),
+    )
     while True:
-        status = cast("Status", chain.status())
-        if warning := starts.next_message(status):
+        status = cast("NodeStatusJson", chain.status())
+        if warning := countdown.due_log_message(status):
             log.info(warning)
-        sentences = [
-            disk.next_message(),
-            stalls.next_message(status),
-            *others.next_messages(status),
+        messages = [
+            disk.due_log_message(),
+            stalls.due_log_message(status),
+            *problems.due_log_messages(status),
         ]
-        for sentence in filter(None, sentences):
-            log.warning(sentence)
+        for message in filter(None, messages):
+            log.warning(message)
         chown_to_directory_owner(folder)
-        await asyncio.sleep(STALL_POLL_INTERVAL_S)
+        await asyncio.sleep(HEALTH_POLL_INTERVAL_S)
 
 
 def executor_settings(config: NodeConfig) -> StateSettings:
     """Return the executor's settings from node.toml."""
     return StateSettings(
-        archive=config.storage.archive,
-        window_blocks=config.storage.state_window,
-        checkpoint_blocks=config.executor.checkpoint_blocks,
-        memory_bytes=config.executor.memory_mib << 20,
-        threads=config.executor.threads,
+        is_archive_node=config.storage.archive,
+        state_retention_blocks=config.storage.state_window,
+        checkpoint_interval_blocks=config.executor.checkpoint_blocks,
+        memory_budget_bytes=config.executor.memory_mib << 20,
+        thread_count=config.executor.threads,
     )
 
 
-def _driver_settings(config: NodeConfig) -> DriverSettings:
+def _consensus_driver_settings(config: NodeConfig) -> DriverSettings:
     """Return the main loop's settings, which hold the endpoint and public URL that this
     node announces to peers. Raises ConfigError.
     """
     endpoint, url = config.p2p.address, config.public.url
-    if not is_valid_network_address(RecordKind.PUBLIC, url):
+    if not is_valid_network_address(RecordKind.PUBLIC_RPC_URL, url):
         raise ConfigError(
             f"[public] url is '{url}': expected a URL such as https://anna.example"
         )
     if endpoint == AUTO_DETECT_P2P_ADDRESS:
         endpoint = ""
-    if not is_valid_network_address(RecordKind.PEERS, endpoint):
+    if not is_valid_network_address(RecordKind.PEER_ENDPOINTS, endpoint):
         log.warning(
             "[p2p] address is not of the form HOST:PORT, so it is not announced"
         )
         endpoint = ""
     return DriverSettings(
-        endpoint=endpoint,
+        advertised_endpoint=endpoint,
         endpoint_for_observed_ip=make_public_endpoint_finder(config.p2p),
         public_url=url,
     )
@@ -559,10 +596,10 @@ def _has_zero_base_fee(genesis: Genesis) -> bool:
 
 def _pool_limits(config: NodeConfig, genesis: Genesis) -> PoolLimits:
     return PoolLimits(
-        transactions=config.txpool.max_transactions,
-        bytes=config.txpool.max_bytes,
+        max_transactions=config.txpool.max_transactions,
+        max_total_bytes=config.txpool.max_bytes,
         max_transactions_per_sender=config.txpool.max_per_sender,
-        lifetime_ms=config.txpool.lifetime_s * 1000,
+        transaction_lifetime_ms=config.txpool.lifetime_s * 1000,
         max_transaction_gas=genesis.consensus.gas_limit,
         max_transaction_bytes=genesis.consensus.max_block_bytes,
         min_priority_fee=config.txpool.min_priority_fee_wei,
@@ -572,7 +609,7 @@ def _pool_limits(config: NodeConfig, genesis: Genesis) -> PoolLimits:
 def _metrics_collector(
     chain: NodeChain, driver: Driver, rpc: RpcService, mesh: Mesh
 ) -> NodeCollector:
-    def counters() -> Counters:
+    def counters() -> CountersByFamily:
         return {
             "rpc_requests": rpc.dispatcher.request_counts,
             "rpc_refusals": rpc.refusal_counts,
@@ -583,11 +620,11 @@ def _metrics_collector(
         }
 
     def status() -> dict[str, Any]:
-        chain_status = cast("Status", chain.status())
+        chain_status = cast("NodeStatusJson", chain.status())
         return {
             **chain_status,
-            "faults": len(findings(chain_status)),
-            "clock_offset_s": clock_offset_s(chain_status),
+            "faults": len(network_and_node_faults(chain_status)),
+            "clock_offset_s": local_clock_offset_s(chain_status),
             "least_wait_ms": min_network_latency_ms(chain_status),
         }
 

@@ -31,8 +31,8 @@ LOG_INDEXING_INTERVAL_S = 5.0
 """Interval between updates of the event log index. Updates are batched because each
 write touches pages all over the index.
 """
-PROGRESS_INTERVAL_S = 10.0
-PRUNE_STEP_BLOCKS = 256
+INDEXING_PROGRESS_INTERVAL_S = 10.0
+MAX_BLOCKS_PER_PRUNE_STEP = 256
 MAX_TRANSACTIONS_PER_PRUNE_STEP = 2_000
 """Approximate maximum numbers of blocks and transactions that one pruning step deletes.
 Steps are kept short, because a new block cannot be written while a step is running.
@@ -42,19 +42,19 @@ Steps are kept short, because a new block cannot be written while a step is runn
 @dataclass(slots=True)
 class _PruneBatch:
     """The old blocks and index entries that one pruning step deletes. All of them lie
-    below the block height `end_height`. The `preimages_to_keep` that the blocks logged
-    are kept.
+    below the block height `end_height`. The `hash_preimages_to_keep` that the blocks
+    logged are kept.
     """
 
     end_height: int
     heights: list[int] = field(default_factory=list)
-    transactions: list[Hash32] = field(default_factory=list)
+    transaction_hashes: list[Hash32] = field(default_factory=list)
     log_index_entries: list[int] = field(default_factory=list)
-    preimages_to_keep: list[bytes] = field(default_factory=list)
+    hash_preimages_to_keep: list[bytes] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True)
-class Maintenance:
+class BlockHistoryMaintenance:
     """The task that indexes logs and prunes blocks. A `retained_block_count` of 0
     disables pruning.
     """
@@ -63,7 +63,7 @@ class Maintenance:
     store: SqliteBlockStore
     log_index: LogIndex
     executor: Executor
-    workers: WorkerThreads
+    worker_threads: WorkerThreads
     retained_block_count: int
 
     @contextlib.asynccontextmanager
@@ -76,18 +76,22 @@ class Maintenance:
         exits, no write is in progress any more.
         """
         thread = BlockingWorkThread("maintenance")
-        task = asyncio.create_task(self._run(thread, fail))
+        task = asyncio.create_task(self._prune_and_index_periodically(thread, fail))
         try:
             yield
         finally:
             task.cancel()
             await asyncio.wait([task])
-            for worker in (thread, self.workers.disk, self.workers.background):
+            for worker in (
+                thread,
+                self.worker_threads.run_on_disk_thread,
+                self.worker_threads.run_on_background_thread,
+            ):
                 await worker(lambda: None)
             thread.close()
 
-    async def _run(
-        self, thread: BlockingWorkThread, fail: Callable[[Exception], None]
+    async def _prune_and_index_periodically(
+        self, thread: BlockingWorkThread, on_error: Callable[[Exception], None]
     ) -> None:
         while True:
             try:
@@ -96,16 +100,18 @@ class Maintenance:
             except DiskFull as error:
                 log.warning("indexing and pruning are paused: %s", error)
             except Exception as error:
-                fail(error)
+                on_error(error)
                 return
             await asyncio.sleep(LOG_INDEXING_INTERVAL_S)
 
     async def _index_logs(self, thread: BlockingWorkThread) -> None:
-        reported_s = time.monotonic()
+        logged_at_s = time.monotonic()
         while await thread(self.log_index.index_next_batch):
-            if time.monotonic() - reported_s > PROGRESS_INTERVAL_S:
-                reported_s = time.monotonic()
-                log.info("the log index has reached block %d", self.log_index.height)
+            if time.monotonic() - logged_at_s > INDEXING_PROGRESS_INTERVAL_S:
+                logged_at_s = time.monotonic()
+                log.info(
+                    "the log index has reached block %d", self.log_index.indexed_height
+                )
 
     async def prune(self, thread: BlockingWorkThread) -> None:
         """Delete old blocks, keeping at least the newest `retained_block_count` blocks.
@@ -114,23 +120,29 @@ class Maintenance:
         are always kept, because a restart must execute them again. They do not count
         towards `retained_block_count`.
         """
-        store, workers = self.store, self.workers
+        store, workers = self.store, self.worker_threads
         oldest = store.oldest
         if self.retained_block_count:
-            durable, _ = await thread(lambda: self.executor.head)
-            newest = min(durable, store.indexed_height())
+            durable_height, _ = await thread(lambda: self.executor.head)
+            newest = min(durable_height, store.indexed_height())
             oldest = max(oldest, newest - self.retained_block_count + 1)
-        while store.deleted_below_height < oldest:
-            expired = await thread(partial(self._next_prune_batch, oldest))
-            await workers.disk(partial(store.add_preimages, expired.preimages_to_keep))
-            if expired.end_height > store.oldest:
-                await workers.disk(partial(store.set_oldest_height, expired.end_height))
-            await thread(partial(self.log_index.remove, expired.log_index_entries))
-            await workers.background(
-                partial(store.unindex_transactions, expired.transactions)
+        while store.blocks_deleted_below_height < oldest:
+            batch = await thread(partial(self._next_prune_batch, oldest))
+            await workers.run_on_disk_thread(
+                partial(store.add_preimages, batch.hash_preimages_to_keep)
             )
-            await workers.disk(
-                partial(store.delete_pruned_blocks, expired.heights, expired.end_height)
+            if batch.end_height > store.oldest:
+                await workers.run_on_disk_thread(
+                    partial(store.set_oldest_height, batch.end_height)
+                )
+            await thread(
+                partial(self.log_index.remove_pruned_entries, batch.log_index_entries)
+            )
+            await workers.run_on_background_thread(
+                partial(store.unindex_transactions, batch.transaction_hashes)
+            )
+            await workers.run_on_disk_thread(
+                partial(store.delete_pruned_blocks, batch.heights, batch.end_height)
             )
 
     def _next_prune_batch(self, oldest: int) -> _PruneBatch:
@@ -141,27 +153,26 @@ class Maintenance:
         proofs need them.
         """
         store = self.store
-        expired = _PruneBatch(store.deleted_below_height)
-        needed = {1, *(record.height for record in self.genesis.continued)}
+        batch = _PruneBatch(store.blocks_deleted_below_height)
+        pinned_heights = {1, *(record.height for record in self.genesis.chain_restarts)}
         parent = (
-            store.newest_header_at_or_below(expired.end_height - 1)
-            or self.genesis.header
+            store.newest_header_at_or_below(batch.end_height - 1) or self.genesis.header
         )
-        end = min(oldest, expired.end_height + PRUNE_STEP_BLOCKS)
+        end = min(oldest, batch.end_height + MAX_BLOCKS_PER_PRUNE_STEP)
         while (
-            expired.end_height < end
-            and len(expired.transactions) < MAX_TRANSACTIONS_PER_PRUNE_STEP
+            batch.end_height < end
+            and len(batch.transaction_hashes) < MAX_TRANSACTIONS_PER_PRUNE_STEP
         ):
-            height = expired.end_height
-            expired.end_height += 1
+            height = batch.end_height
+            batch.end_height += 1
             if stored := store.block_at(height):
                 block = Block.decode(stored.block)
-                expired.transactions += block.transaction_hashes()
+                batch.transaction_hashes += block.transaction_hashes()
                 receipts = store.receipts(height) or ()
-                expired.log_index_entries += build_index_entries(height, receipts)
-                expired.preimages_to_keep += extract_preimages(receipts)
-                is_change = block.header.extra_data != parent.extra_data
-                if not is_change and height not in needed:
-                    expired.heights.append(height)
+                batch.log_index_entries += build_index_entries(height, receipts)
+                batch.hash_preimages_to_keep += extract_preimages(receipts)
+                changes_validators = block.header.extra_data != parent.extra_data
+                if not changes_validators and height not in pinned_heights:
+                    batch.heights.append(height)
                 parent = block.header
-        return expired
+        return batch

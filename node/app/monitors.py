@@ -1,7 +1,7 @@
 """Decides which warnings a node logs, how often, and when it clears them.
 
-    StallMonitor().next_message(status)      # while no blocks are produced
-    ProblemMonitor().next_messages(status)   # all other faults
+    StallMonitor().due_log_message(status)      # while no blocks are produced
+    PersistentFaultMonitor().due_log_messages(status)   # all other faults
 
 Call them every few seconds with the result of qbft_status.
 """
@@ -19,7 +19,7 @@ from chandlery.node.app.diagnosis import (
     CHAIN_STALL_FINDING_ID,
     CLOCK_SKEW_FINDING_PREFIX,
     DISK_NEARLY_FULL_FINDING_ID,
-    MISSING_LINKS_FINDING_ID,
+    MISSING_PEER_LINKS_FINDING_ID,
     MISSING_VALIDATOR_FINDING_PREFIX,
     NEEDS_SNAPSHOT_FINDING_ID,
     NO_PEERS_FINDING_ID,
@@ -28,18 +28,18 @@ from chandlery.node.app.diagnosis import (
     TLS_CERTIFICATE_FINDING_ID,
     UPGRADE_NEEDED_FINDING_PREFIX,
     clock_skew_findings,
-    findings,
     format_bytes,
-    is_participating,
-    notices_with_ids,
+    informational_findings,
+    is_validator_back_or_removed,
+    network_and_node_faults,
 )
 from chandlery.node.app.status_types import (
-    Status,
+    NodeStatusJson,
 )
 
 INITIAL_WARNING_INTERVAL_S = 60.0
 MAX_WARNING_INTERVAL_S = 3_600.0
-POLLS_BEFORE_WARNING = 2
+STATUS_POLLS_BEFORE_WARNING = 2
 """Number of consecutive status polls in which a problem must appear before it is logged
 as a warning.
 """
@@ -53,10 +53,10 @@ class StallMonitor:
     """
 
     def __init__(self) -> None:
-        self._next_warning_head_age_s = 0.0
-        self._stall_duration_s = 0.0
+        self._stall_warning_threshold_s = 0.0
+        self._current_stall_duration_s = 0.0
 
-    def next_message(self, status: Status) -> str | None:
+    def due_log_message(self, status: NodeStatusJson) -> str | None:
         """Return the message to log now, if any."""
         age_s = status["head"]["age_s"]
         if not status["head"]["overdue"]:
@@ -64,8 +64,12 @@ class StallMonitor:
             # They do not show that the chain has resumed.
             if not status.get("ready", True):
                 return None
-            stalled_s, self._stall_duration_s, self._next_warning_head_age_s = (
-                self._stall_duration_s,
+            (
+                stalled_s,
+                self._current_stall_duration_s,
+                self._stall_warning_threshold_s,
+            ) = (
+                self._current_stall_duration_s,
                 0.0,
                 0.0,
             )
@@ -74,14 +78,16 @@ class StallMonitor:
                 if stalled_s
                 else None
             )
-        self._stall_duration_s = age_s
-        if age_s < self._next_warning_head_age_s:
+        self._current_stall_duration_s = age_s
+        if age_s < self._stall_warning_threshold_s:
             return None
-        self._next_warning_head_age_s = age_s + min(
+        self._stall_warning_threshold_s = age_s + min(
             max(age_s, INITIAL_WARNING_INTERVAL_S), MAX_WARNING_INTERVAL_S
         )
         reasons = [
-            f.sentence for f in findings(status) if f.subject != CHAIN_STALL_FINDING_ID
+            f.sentence
+            for f in network_and_node_faults(status)
+            if f.subject != CHAIN_STALL_FINDING_ID
         ]
         reasons = reasons or [
             f"round {status['consensus']['round']}, all validators are responding"
@@ -89,7 +95,7 @@ class StallMonitor:
         return f"no block for {age_s:.0f} s: " + "; ".join(reasons)
 
 
-class ProblemMonitor:
+class PersistentFaultMonitor:
     """Produces log messages about persistent problems of a node.
 
     A warning is repeated at growing intervals, and a final message says that the
@@ -98,76 +104,78 @@ class ProblemMonitor:
     """
 
     def __init__(self) -> None:
-        self._poll_count_by_problem: dict[str, int] = {}
+        self._consecutive_polls_by_problem: dict[str, int] = {}
         self._reported_problems: dict[str, None] = {}
         """Identifiers of the problems that were logged as warnings and are not yet
         known to be resolved.
         """
 
-    def next_messages(self, status: Status) -> list[str]:
+    def due_log_messages(self, status: NodeStatusJson) -> list[str]:
         """Return the messages to log for this status poll.
 
-        A problem is logged once it has lasted POLLS_BEFORE_WARNING polls, and again
-        each time its duration doubles. An informational notice is logged only once.
+        A problem is logged once it has lasted STATUS_POLLS_BEFORE_WARNING polls, and
+        again each time its duration doubles. An informational notice is logged only
+        once.
         """
         if status["head"]["overdue"]:
             return []
-        faults, notes = (
+        faults, notices = (
             dict(_diagnosed_problems(status)),
-            dict(notices_with_ids(status)),
+            dict(informational_findings(status)),
         )
         # Low disk space is logged by `DiskSpaceMonitor` instead.
         faults.pop("disk", None)
         # Do not log that this node is a non-validator; the operator configured it that
         # way.
-        notes.pop("follower", None)
+        notices.pop("follower", None)
         # The countdown to the genesis time is logged by `GenesisCountdownMonitor`
         # instead.
-        notes.pop(BEFORE_GENESIS_FINDING_ID, None)
-        polls = {
-            s: self._poll_count_by_problem.get(s, 0) + 1 for s in (*faults, *notes)
+        notices.pop(BEFORE_GENESIS_FINDING_ID, None)
+        poll_counts = {
+            s: self._consecutive_polls_by_problem.get(s, 0) + 1
+            for s in (*faults, *notices)
         }
-        self._poll_count_by_problem = polls
+        self._consecutive_polls_by_problem = poll_counts
         resolved = [
             s
             for s in self._reported_problems
-            if s not in faults and _is_resolved(s, status)
+            if s not in faults and _is_problem_resolved(s, status)
         ]
         for subject in resolved:
             del self._reported_problems[subject]
-        due = {
-            at: sentence
-            for at, sentence in faults.items()
-            if _is_warning_due(polls[at])
+        due_warnings = {
+            problem_id: message
+            for problem_id, message in faults.items()
+            if _is_warning_due(poll_counts[problem_id])
         }
-        self._reported_problems |= dict.fromkeys(due)
+        self._reported_problems |= dict.fromkeys(due_warnings)
         return [
             *(f"no longer: {subject}" for subject in resolved),
-            *dict.fromkeys(due.values()),
+            *dict.fromkeys(due_warnings.values()),
             *(
-                sentence
-                for at, sentence in notes.items()
-                if polls[at] == POLLS_BEFORE_WARNING
+                message
+                for notice_id, message in notices.items()
+                if poll_counts[notice_id] == STATUS_POLLS_BEFORE_WARNING
             ),
         ]
 
 
-def _diagnosed_problems(status: Status) -> Iterator[tuple[str, str]]:
+def _diagnosed_problems(status: NodeStatusJson) -> Iterator[tuple[str, str]]:
     """Yield (identifier, message) for each diagnosed problem. A problem that lists
     several missing validators is split up, so that each validator is tracked
     separately.
     """
-    for subject, sentence in findings(status):
+    for subject, message in network_and_node_faults(status):
         if subject.startswith(MISSING_VALIDATOR_FINDING_PREFIX):
             for address in subject.removeprefix(MISSING_VALIDATOR_FINDING_PREFIX).split(
                 ", "
             ):
-                yield MISSING_VALIDATOR_FINDING_PREFIX + address, sentence
+                yield MISSING_VALIDATOR_FINDING_PREFIX + address, message
         else:
-            yield subject, sentence
+            yield subject, message
 
 
-def _is_resolved(subject: str, status: Status) -> bool:
+def _is_problem_resolved(subject: str, status: NodeStatusJson) -> bool:
     """Return whether the status shows that the problem `subject` is really resolved.
 
     A problem can vanish from the diagnosis without being resolved. A worse problem may
@@ -176,23 +184,23 @@ def _is_resolved(subject: str, status: Status) -> bool:
     others = [row for row in status["validators"] if not row.get("self")]
     subject_rows = [row for row in others if row["address"] in subject]
     if subject.startswith(MISSING_VALIDATOR_FINDING_PREFIX):
-        return is_participating(
+        return is_validator_back_or_removed(
             subject.removeprefix(MISSING_VALIDATOR_FINDING_PREFIX), status
         )
     if subject.startswith(CLOCK_SKEW_FINDING_PREFIX):
         unknown = [
             row for row in subject_rows or others if row.get("clock_ahead_s") is None
         ]
-        is_seen = not unknown or (not subject_rows and len(unknown) < len(others))
-        return is_seen and not any(clock_skew_findings(status))
+        is_skew_known = not unknown or (not subject_rows and len(unknown) < len(others))
+        return is_skew_known and not any(clock_skew_findings(status))
     # The warning says that outdated validators will stop at the block height of a
     # scheduled settings change. The warning also vanishes when the chain reaches that
     # height. So count the problem as resolved only before that height.
     if subject.startswith(UPGRADE_NEEDED_FINDING_PREFIX):
         return bool(status["head"]["height"] + 1 < int(subject.rpartition(" ")[2]))
     signing, disk = status["consensus"]["signing"], status.get("disk")
-    is_over = {
-        MISSING_LINKS_FINDING_ID: all(row["connected"] for row in others),
+    resolved_by_id = {
+        MISSING_PEER_LINKS_FINDING_ID: all(row["connected"] for row in others),
         NO_PEERS_FINDING_ID: bool(status["peers"]),
         NOT_DIALLABLE_FINDING_ID: bool(status.get("endpoint")),
         CATCHING_UP_FINDING_ID: status.get("ready", True),
@@ -201,11 +209,11 @@ def _is_resolved(subject: str, status: Status) -> bool:
         DISK_NEARLY_FULL_FINDING_ID: bool(disk and not disk["is_low"]),
         TLS_CERTIFICATE_FINDING_ID: status.get("certificate_days_left") is not None,
     }
-    return bool(is_over.get(subject, True))
+    return bool(resolved_by_id.get(subject, True))
 
 
-def _is_warning_due(polls: int) -> bool:
-    return polls >= POLLS_BEFORE_WARNING and polls.bit_count() == 1
+def _is_warning_due(poll_count: int) -> bool:
+    return poll_count >= STATUS_POLLS_BEFORE_WARNING and poll_count.bit_count() == 1
 
 
 LOW_FREE_DISK_BYTES = 5 << 30
@@ -242,7 +250,7 @@ class DiskSpaceMonitor:
         usage: DiskUsageReader = shutil.disk_usage,
         now_s: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._folder = folder
+        self._node_directory = folder
         self._read_disk_usage = usage
         self._clock = now_s
         self._free_space_samples: deque[tuple[float, int]] = deque(
@@ -256,7 +264,7 @@ class DiskSpaceMonitor:
         system does not report them.
         """
         try:
-            total, _, free = self._read_disk_usage(self._folder)
+            total, _, free = self._read_disk_usage(self._node_directory)
         except OSError:
             return None
         self._sample_free_space(free)
@@ -273,12 +281,14 @@ class DiskSpaceMonitor:
         if samples and now_s - samples[-1][0] < DISK_SAMPLE_INTERVAL_S:
             return
         samples.append((now_s, free))
-        since_s, before = samples[0]
-        is_filling = now_s - since_s >= MIN_DISK_SAMPLE_SPAN_S and free < before
-        pace = (before - free) / (now_s - since_s) if is_filling else 0.0
-        self._days_until_full = free / pace / SECONDS_PER_DAY if pace else None
+        since_s, free_before = samples[0]
+        is_filling = now_s - since_s >= MIN_DISK_SAMPLE_SPAN_S and free < free_before
+        fill_rate = (free_before - free) / (now_s - since_s) if is_filling else 0.0
+        self._days_until_full = (
+            free / fill_rate / SECONDS_PER_DAY if fill_rate else None
+        )
 
-    def next_message(self) -> str | None:
+    def due_log_message(self) -> str | None:
         """Return a message to log if disk space has become low, has halved again, or is
         no longer low. Otherwise return None.
         """
@@ -297,6 +307,7 @@ class DiskSpaceMonitor:
             return None
         self._last_logged_free_bytes = free
         return (
-            f"only {format_bytes(free)} are free on the disk of {self._folder}: make "
-            "room, because this node stops signing when the disk is full"
+            f"only {format_bytes(free)} are free on the disk of "
+            f"{self._node_directory}: make room, because this node stops signing "
+            "when the disk is full"
         )

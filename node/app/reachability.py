@@ -13,13 +13,13 @@ from ipaddress import ip_address
 
 from chandlery.common.endpoints import format_host_port
 from chandlery.node.app.status_types import (
+    NodeStatusJson,
     PeerStatus,
-    Status,
 )
 from chandlery.node.config import AUTO_DETECT_P2P_ADDRESS, P2pConfig
 from chandlery.node.gossip.records import is_local_host
 
-LISTEN_ADDRESS_TIMEOUT_S = 60.0
+MAX_WAIT_FOR_LISTEN_ADDRESS_S = 60.0
 POLL_INTERVAL_S = 1.0
 
 log = logging.getLogger("chandlery")
@@ -34,7 +34,7 @@ class ListenAddressMissing(Exception):
 
 
 async def wait_for_listen_addresses(
-    hosts: Iterable[str], longest_s: float = LISTEN_ADDRESS_TIMEOUT_S
+    hosts: Iterable[str], longest_s: float = MAX_WAIT_FOR_LISTEN_ADDRESS_S
 ) -> None:
     """Wait until this machine has all the IP addresses on which the node should listen.
     Raises ListenAddressMissing after `longest_s`.
@@ -43,11 +43,11 @@ async def wait_for_listen_addresses(
     node has started. This function does not check whether the ports are free.
     """
     loop = asyncio.get_running_loop()
-    end_s = loop.time() + longest_s
+    deadline_s = loop.time() + longest_s
     for host in dict.fromkeys(hosts):
         is_logged = False
         while not is_local_address(host):
-            if loop.time() >= end_s:
+            if loop.time() >= deadline_s:
                 raise ListenAddressMissing(
                     f"{host} is not an address of this machine: correct `host` in "
                     "node.toml (0.0.0.0 means all addresses), or start the node once "
@@ -71,8 +71,8 @@ def is_local_address(host: str) -> bool:
         return False  # The host name does not resolve. The failure may be temporary.
     for family, kind, protocol, _, address in addrinfos:
         try:
-            with socket.socket(family, kind, protocol) as holder:
-                holder.bind(address)
+            with socket.socket(family, kind, protocol) as probe:
+                probe.bind(address)
         except OSError as error:
             if error.errno != errno.EADDRNOTAVAIL:
                 return True
@@ -81,7 +81,7 @@ def is_local_address(host: str) -> bool:
     return False
 
 
-PROBE_TIMEOUT_S = 3.0
+REACHABILITY_PROBE_TIMEOUT_S = 3.0
 
 
 def make_public_endpoint_finder(config: P2pConfig) -> Callable[[str], str]:
@@ -92,15 +92,15 @@ def make_public_endpoint_finder(config: P2pConfig) -> Callable[[str], str]:
     IP address is local-only or belongs to another device, such as a router.
     """
 
-    def find_endpoint(seen: str) -> str:
-        is_wanted = (
+    def find_endpoint(observed_ip: str) -> str:
+        is_eligible = (
             config.address == AUTO_DETECT_P2P_ADDRESS
-            and not is_local_host(seen)
-            and _is_dialable(seen)
+            and not is_local_host(observed_ip)
+            and _is_dialable(observed_ip)
         )
         return (
-            format_host_port(seen, config.port)
-            if is_wanted and is_local_address(seen)
+            format_host_port(observed_ip, config.port)
+            if is_eligible and is_local_address(observed_ip)
             else ""
         )
 
@@ -117,14 +117,14 @@ def _is_dialable(ip: str) -> bool:
     return not (address.is_multicast or needs_scope or ip == "255.255.255.255")
 
 
-def unreachable_reason(status: Status) -> str:
+def why_peers_cannot_dial_node(status: NodeStatusJson) -> str:
     """Return a message that explains why other machines cannot dial this node, and how
     to fix that.
 
     Return "" if the node announces an endpoint, if all its peers are on the same
     machine, or if the node's release is too old to report its endpoint.
     """
-    if status.get("endpoint") != "" or not _remote_peers(status):
+    if status.get("endpoint") != "" or not _peers_on_other_machines(status):
         return ""
     return (
         "no other machine can dial this node, so the chain can stop when the nodes "
@@ -135,7 +135,7 @@ def unreachable_reason(status: Status) -> str:
     )
 
 
-def is_reachable(status: Status) -> bool:
+def is_node_endpoint_reachable(status: NodeStatusJson) -> bool:
     """Return whether other machines appear able to connect to this node.
 
     An inbound connection from another machine counts as proof. Otherwise this function
@@ -143,17 +143,21 @@ def is_reachable(status: Status) -> bool:
     a router without NAT hairpinning.
     """
     endpoint = str(status.get("endpoint") or "").partition(" ")[0]
-    if not endpoint or any(peer["inbound"] for peer in _remote_peers(status)):
+    if not endpoint or any(
+        peer["inbound"] for peer in _peers_on_other_machines(status)
+    ):
         return True
     host, _, port = endpoint.rpartition(":")
     try:
-        socket.create_connection((host.strip("[]"), int(port)), PROBE_TIMEOUT_S).close()
+        socket.create_connection(
+            (host.strip("[]"), int(port)), REACHABILITY_PROBE_TIMEOUT_S
+        ).close()
     except OSError:
         return False
     return True
 
 
-def _remote_peers(status: Status) -> list[PeerStatus]:
+def _peers_on_other_machines(status: NodeStatusJson) -> list[PeerStatus]:
     """Return the peers on other machines."""
     return [
         peer for peer in status.get("peers", ()) if not is_local_host(_peer_host(peer))

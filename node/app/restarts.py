@@ -14,10 +14,10 @@ from typing import Protocol
 
 from cryptography import x509
 
-from chandlery.common.ports import probe_bind_error
+from chandlery.common.ports import find_bind_error
 from chandlery.node.chain.genesis import Genesis
 from chandlery.node.chain.validators import quorum
-from chandlery.node.config import PublicConfig
+from chandlery.node.config import PublicRpcConfig
 from chandlery.node.driver.driver import Driver
 from chandlery.node.driver.ports import PeerInfo
 from chandlery.node.primitives.types import Address
@@ -29,8 +29,8 @@ from chandlery.node.storage.directory import StateDirectory
 
 log = logging.getLogger("chandlery")
 
-NEW_BLOCKS_BEFORE_SIGNING = 2
-STABLE_CONNECTION_POLLS = 5
+BLOCKS_TO_WAIT_BEFORE_SIGNING = 2
+POLLS_BEFORE_TRUSTING_PEER_HEIGHT = 5
 """Number of consecutive status polls for which a validator must stay connected.
 Only then is its reported block height trusted to be current.
 Polls are one second apart, and peers report their height every two seconds.
@@ -39,15 +39,15 @@ MAX_POLLS_AWAITING_PEER_BLOCKS = 10
 """Number of status polls that a validator has to deliver the blocks that it claims.
 Only polls at which this node has caught up with a quorum are counted.
 """
-POLL_INTERVAL_S = 1.0
+SAFE_TO_SIGN_POLL_INTERVAL_S = 1.0
 LOST_SAFETY_LOG_REASON = (
     "its safety log was lost: it resumes signing automatically once the other "
-    f"validators have made {NEW_BLOCKS_BEFORE_SIGNING} blocks without it; if they "
+    f"validators have made {BLOCKS_TO_WAIT_BEFORE_SIGNING} blocks without it; if they "
     "cannot, see `chandlery recover --help`"
 )
 
 
-class RecoveryStatusView(Protocol):
+class DriverStatusForRecovery(Protocol):
     """The fields of `DriverStatus` that `LostSafetyLogRecovery` reads."""
 
     @property
@@ -65,7 +65,7 @@ class RecoveryStatusView(Protocol):
 
 class LostSafetyLogRecovery:
     """Determines when a validator that lost its log of signed messages can safely sign
-    again. `safe_sign_above_height` is called once a second.
+    again. `last_height_unsafe_to_sign` is called once a second.
     """
 
     def __init__(self, own: Address) -> None:
@@ -76,47 +76,48 @@ class LostSafetyLogRecovery:
         """This node's own height when the first claim was recorded."""
         self._claimed_height_by_peer: dict[Address, int] = {}
         """The lowest height that each other validator has reported after staying
-        connected for STABLE_CONNECTION_POLLS status polls.
+        connected for POLLS_BEFORE_TRUSTING_PEER_HEIGHT status polls.
         """
         self._polls_awaiting_peer_blocks = 0
 
-    def safe_sign_above_height(self, status: RecoveryStatusView) -> int | None:
+    def last_height_unsafe_to_sign(self, status: DriverStatusForRecovery) -> int | None:
         """Return the block height above which this validator can safely sign, or None
         if that height is not known yet.
 
         The validator has lost its log of signed messages, so it must avoid every height
         at which it may have signed before.
         """
-        claims = self._stable_validator_heights(status)
+        claims = self._track_validator_heights(status)
         if not claims or status.is_syncing:
             return None
-        passed = sum(
-            claim + NEW_BLOCKS_BEFORE_SIGNING <= status.height for claim in claims
+        passed_count = sum(
+            claim + BLOCKS_TO_WAIT_BEFORE_SIGNING <= status.height for claim in claims
         )
-        if not passed or passed + 1 < quorum(len(status.validators)):
+        if not passed_count or passed_count + 1 < quorum(len(status.validators)):
             self._polls_awaiting_peer_blocks = 0
             return None
         self._polls_awaiting_peer_blocks += 1
         if (
-            passed < len(claims)
+            passed_count < len(claims)
             and self._polls_awaiting_peer_blocks <= MAX_POLLS_AWAITING_PEER_BLOCKS
         ):
             return None
         return status.height + 1
 
-    def _stable_validator_heights(self, status: RecoveryStatusView) -> list[int]:
+    def _track_validator_heights(self, status: DriverStatusForRecovery) -> list[int]:
         """Record the validators' heights, and return those that count so far."""
         others = set(status.validators) - {self._own_address}
         heights = {p.address: p.height for p in status.peers if p.address in others}
-        is_enough = len(heights) + 1 >= quorum(len(status.validators))
+        has_quorum = len(heights) + 1 >= quorum(len(status.validators))
         self._connected_poll_count_by_peer = {
             peer: self._connected_poll_count_by_peer.get(peer, 0) + 1
             for peer in heights
         }
         for peer, height in heights.items():
             if (
-                is_enough
-                and self._connected_poll_count_by_peer[peer] >= STABLE_CONNECTION_POLLS
+                has_quorum
+                and self._connected_poll_count_by_peer[peer]
+                >= POLLS_BEFORE_TRUSTING_PEER_HEIGHT
             ):
                 self._initial_local_height = (
                     status.height
@@ -152,13 +153,13 @@ async def wait_until_safe_to_sign(driver: Driver, own: Address) -> int:
     If the others cannot produce blocks without this validator, the wait never ends. An
     operator must then choose the height (`chandlery recover --above`).
     """
-    returning = LostSafetyLogRecovery(own)
+    recovery = LostSafetyLogRecovery(own)
     while True:
-        safe_height = returning.safe_sign_above_height(driver.status())
+        safe_height = recovery.last_height_unsafe_to_sign(driver.status())
         if safe_height is not None:
             driver.stop()
             return safe_height
-        await asyncio.sleep(POLL_INTERVAL_S)
+        await asyncio.sleep(SAFE_TO_SIGN_POLL_INTERVAL_S)
 
 
 def resume_signing(directory: Path, genesis: Genesis, own: Address, above: int) -> None:
@@ -167,18 +168,18 @@ def resume_signing(directory: Path, genesis: Genesis, own: Address, above: int) 
     """
     state_dir = StateDirectory.open(directory)
     try:
-        stamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
-        above, _ = state_dir.recover_safety_log(genesis.digest, own, above, stamp)
+        timestamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
+        above, _ = state_dir.recover_safety_log(genesis.digest, own, above, timestamp)
     finally:
         state_dir.close()
     log.info("this validator signs again, above height %d", above)
 
 
-CERTIFICATE_POLL_INTERVAL_S = 30.0
+PUBLIC_PORT_RETRY_INTERVAL_S = 30.0
 SECONDS_PER_DAY = 86_400.0
 
 
-def tls_certificate_problem(directory: Path, public: PublicConfig) -> str:
+def tls_certificate_problem(directory: Path, public: PublicRpcConfig) -> str:
     """Return why the public port's certificate is unusable, or "" if it is usable or
     none is configured.
     """
@@ -191,11 +192,11 @@ def tls_certificate_problem(directory: Path, public: PublicConfig) -> str:
     return ""
 
 
-def public_port_bind_problem(public: PublicConfig) -> str:
+def public_port_bind_problem(public: PublicRpcConfig) -> str:
     """Return why the public port cannot be bound, or "" if it can or none is
     configured.
     """
-    error = probe_bind_error(public.host, public.port) if public.port else None
+    error = find_bind_error(public.host, public.port) if public.port else None
     if isinstance(error, PermissionError):
         return (
             f"port {public.port} needs a privilege that this process lacks: install "
@@ -207,15 +208,17 @@ def public_port_bind_problem(public: PublicConfig) -> str:
     return ""
 
 
-async def wait_for_port(public: PublicConfig) -> None:
+async def wait_until_public_port_bindable(public: PublicRpcConfig) -> None:
     """Log why the public port cannot be bound, and wait until it can."""
     if reason := public_port_bind_problem(public):
         log.error("the node runs without its public port: %s", reason)
     while public_port_bind_problem(public):  # noqa: ASYNC110
-        await asyncio.sleep(CERTIFICATE_POLL_INTERVAL_S)
+        await asyncio.sleep(PUBLIC_PORT_RETRY_INTERVAL_S)
 
 
-async def wait_for_certificate(directory: Path, public: PublicConfig) -> None:
+async def wait_for_usable_tls_certificate(
+    directory: Path, public: PublicRpcConfig
+) -> None:
     """Log why the public port's certificate is unusable, and wait until it is usable.
 
     A bad certificate must not keep a validator down, so the node runs without its
@@ -226,10 +229,10 @@ async def wait_for_certificate(directory: Path, public: PublicConfig) -> None:
             "%s: the node runs without its public port until this is fixed", reason
         )
     while tls_certificate_problem(directory, public):  # noqa: ASYNC110
-        await asyncio.sleep(CERTIFICATE_POLL_INTERVAL_S)
+        await asyncio.sleep(PUBLIC_PORT_RETRY_INTERVAL_S)
 
 
-def certificate_days_left(directory: Path, public: PublicConfig) -> float | None:
+def tls_certificate_days_left(directory: Path, public: PublicRpcConfig) -> float | None:
     """Return the days until the certificate expires, which are negative afterwards.
     Return None if there is no readable certificate.
     """

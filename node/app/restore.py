@@ -1,6 +1,6 @@
 """Verifies a snapshot file and installs it as a node's blocks and state.
 
-    with staged_snapshot(path, directory, genesis, executor_config) as staged:
+    with verify_and_stage_snapshot(path, directory, genesis, executor_config) as staged:
         staged.install(distrust_log=True)
 
 The blocks are verified against the genesis file (`node.app.chain_verifier`), and the
@@ -19,9 +19,9 @@ from pathlib import Path
 
 from chandlery.node.app.chain_verifier import ChainVerifier as ChainVerifier
 from chandlery.node.app.salvage import (
-    DISCARD_BLOCKS_HINT,
+    DISCARD_OWN_BLOCKS_HINT,
     RestoreRefused,
-    intact_state_height,
+    own_state_height_if_intact,
     salvage_blocks,
 )
 from chandlery.node.app.salvage import MAX_HEIGHT as MAX_HEIGHT
@@ -37,38 +37,38 @@ from chandlery.node.storage.block_store import (
 )
 from chandlery.node.storage.directory import (
     StateDirectory,
-    delete_staged_data,
-    staging_folder,
+    delete_staged_restore_data,
+    restore_staging_folder,
 )
 from chandlery.node.storage.snapshot_file import (
-    Manifest,
-    PreimagePart,
+    AccountStateChunk,
+    PreimageChunk,
     SnapshotInvalid,
+    SnapshotManifest,
     SnapshotReader,
-    StatePart,
 )
 
 
 @dataclass(frozen=True, slots=True)
 class RestorePlan:
-    """The outcome of a restore. The node has every block from `oldest_height` to
-    `height`, and `changes` describes the restore to the operator.
+    """The outcome of a restore. The node has every block from `oldest_block_height` to
+    `newest_block_height`, and `summary_lines` describes the restore to the operator.
     """
 
-    oldest_height: int
-    height: int
-    changes: list[str]
+    oldest_block_height: int
+    newest_block_height: int
+    summary_lines: list[str]
 
 
 @dataclass(frozen=True, slots=True)
 class StagedSnapshot:
     """A verified snapshot in the staging folder of a node."""
 
-    manifest: Manifest
-    directory: Path
-    folder: Path
+    manifest: SnapshotManifest
+    node_directory: Path
+    staging_directory: Path
     genesis: Genesis
-    verifier: ChainVerifier
+    chain_verifier: ChainVerifier
 
     def install(self, distrust_log: bool) -> int:
         """Add the snapshot's blocks to the node's, replace the node's state, and return
@@ -79,18 +79,22 @@ class StagedSnapshot:
         then lack recent signatures. Raises DirectoryInUse, RestoreRefused and
         StorageFailed.
         """
-        with closing(StateDirectory.open(self.directory)) as state_dir:
-            plan = self.prepare()
+        with closing(StateDirectory.open(self.node_directory)) as state_dir:
+            plan = self.merge_with_node_data()
             if not distrust_log:
                 with (
-                    closing(SqliteBlockStore(self.folder / "blocks")) as store,
-                    closing(SqliteBlockStore(self.directory / "blocks")) as old,
+                    closing(
+                        SqliteBlockStore(self.staging_directory / "blocks")
+                    ) as store,
+                    closing(
+                        SqliteBlockStore(self.node_directory / "blocks")
+                    ) as old_store,
                 ):
-                    store.set_store_id(old.identity)
-            state_dir.install_restored_data(self.folder, distrust_log)
-        return plan.height
+                    store.set_store_id(old_store.identity)
+            state_dir.install_restored_data(self.staging_directory, distrust_log)
+        return plan.newest_block_height
 
-    def prepare(
+    def merge_with_node_data(
         self,
         config: NodeConfig | None = None,
         discard: bool = False,
@@ -102,17 +106,19 @@ class StagedSnapshot:
         Call this once, with the node's directory locked, before
         `StateDirectory.install_restored_data`. Raises RestoreRefused and StorageFailed.
         """
-        with closing(SqliteBlockStore(self.folder / "blocks")) as store:
+        with closing(SqliteBlockStore(self.staging_directory / "blocks")) as store:
             changes = [
                 f"the snapshot has blocks {store.oldest} to {self.manifest.height}"
             ]
             if discard:
                 changes.append("the node's own blocks and state are discarded")
             else:
-                blocks_dir = self.directory / "blocks"
-                changes += salvage_blocks(blocks_dir, store, self.verifier, progress)
+                blocks_dir = self.node_directory / "blocks"
+                changes += salvage_blocks(
+                    blocks_dir, store, self.chain_verifier, progress
+                )
                 changes.append(
-                    self._choose_node_or_snapshot_state(store, config, progress)
+                    self._choose_own_or_snapshot_state(store, config, progress)
                 )
             if config and config.storage.keep_blocks:
                 # Pruning must revisit old heights.
@@ -125,7 +131,7 @@ class StagedSnapshot:
             head = store.head()
             return RestorePlan(store.oldest, head.height if head else 0, changes)
 
-    def _choose_node_or_snapshot_state(
+    def _choose_own_or_snapshot_state(
         self,
         store: SqliteBlockStore,
         config: NodeConfig | None,
@@ -134,14 +140,17 @@ class StagedSnapshot:
         """Keep the node's state if it holds more than the snapshot's and can be brought
         up to date. Return a description of the choice.
         """
-        height, scratch = self.manifest.height, self.folder / "state" / "check"
+        height, temp_dir = (
+            self.manifest.height,
+            self.staging_directory / "state" / "check",
+        )
         if config is not None:
-            lowest = max(store.oldest, 1 if config.storage.archive else height + 1)
-            local_height = intact_state_height(
-                config, self.genesis, store, lowest, scratch, progress
+            min_height = max(store.oldest, 1 if config.storage.archive else height + 1)
+            local_height = own_state_height_if_intact(
+                config, self.genesis, store, min_height, temp_dir, progress
             )
             if local_height is not None:
-                delete_staged_data(self.folder, "state")
+                delete_staged_restore_data(self.staging_directory, "state")
                 return (
                     "the node keeps its own state, which is intact at block "
                     f"{local_height}, and executes any later blocks when it starts"
@@ -151,7 +160,7 @@ class StagedSnapshot:
                 f"the snapshot is too old: it ends at block {height}, and the node has "
                 f"later blocks, but lacks block {store.oldest - 1} and a usable state. "
                 f"Restore a snapshot of block {store.oldest - 1} or later. "
-                f"{DISCARD_BLOCKS_HINT}"
+                f"{DISCARD_OWN_BLOCKS_HINT}"
             )
         choice = (
             f"the state comes from the snapshot, and has no history before {height}"
@@ -163,7 +172,7 @@ class StagedSnapshot:
         return choice
 
 
-def has_blocks(directory: Path, genesis: Genesis) -> bool:
+def has_stored_blocks(directory: Path, genesis: Genesis) -> bool:
     """Return whether a folder has a non-empty block log. Raises StorageFailed."""
     if not (directory / "blocks" / BLOCKS_FILE).exists():
         return False
@@ -172,7 +181,7 @@ def has_blocks(directory: Path, genesis: Genesis) -> bool:
 
 
 @contextmanager
-def staged_snapshot(
+def verify_and_stage_snapshot(
     path: Path,
     directory: Path,
     genesis: Genesis,
@@ -190,7 +199,7 @@ def staged_snapshot(
             with path.open("rb") as file:
                 reader = SnapshotReader(file)
                 _check_same_genesis(reader.manifest, genesis)
-                folder = stack.enter_context(staging_folder(directory))
+                folder = stack.enter_context(restore_staging_folder(directory))
                 verifier = _import_snapshot(
                     reader, folder, genesis, executors, progress
                 )
@@ -199,7 +208,7 @@ def staged_snapshot(
         yield StagedSnapshot(reader.manifest, directory, folder, genesis, verifier)
 
 
-def _check_same_genesis(manifest: Manifest, genesis: Genesis) -> None:
+def _check_same_genesis(manifest: SnapshotManifest, genesis: Genesis) -> None:
     if manifest.genesis_hash != genesis.digest:
         raise SnapshotInvalid(
             f"it is of another chain (genesis 0x{manifest.genesis_hash.hex()}); this "
@@ -211,15 +220,15 @@ def _import_snapshot(
     reader: SnapshotReader,
     folder: Path,
     genesis: Genesis,
-    executors: ExecutorConfig,
+    executor_config: ExecutorConfig,
     progress: Callable[[str], None],
 ) -> ChainVerifier:
     verifier = ChainVerifier(genesis)
-    identity = secrets.token_bytes(STORE_ID_BYTES)
-    SqliteBlockStore.create(folder / "blocks", genesis.digest, identity)
+    store_id = secrets.token_bytes(STORE_ID_BYTES)
+    SqliteBlockStore.create(folder / "blocks", genesis.digest, store_id)
     kinds = {
         choose_executor(kind)
-        for kind in (executors.kind, executors.verify_with)
+        for kind in (executor_config.kind, executor_config.verify_with)
         if kind
     }
     with ExitStack() as stack:
@@ -230,18 +239,21 @@ def _import_snapshot(
             )
             for kind in sorted(kinds)
         ]
-        for part in reader.parts():
-            if isinstance(part, StatePart):
+        for part in reader.read_chunks():
+            if isinstance(part, AccountStateChunk):
                 for importer in importers:
                     importer.add(*part)
-            elif isinstance(part, PreimagePart):
-                store.add_preimages(part.values)
+            elif isinstance(part, PreimageChunk):
+                store.add_preimages(part.preimages)
             else:
-                store.append_verified_blocks(map(verifier.verify, part))
+                store.append_verified_blocks(map(verifier.verify_next_block, part))
             progress(f"verified {reader.percent_read} %")
-        head, manifest = verifier.head, reader.manifest
-        is_named = (head.number, head.digest) == (manifest.height, manifest.digest)
-        if not is_named or len(verifier.recent_block_hashes) < min(
+        head, manifest = verifier.last_verified_header, reader.manifest
+        head_matches = (head.number, head.digest) == (
+            manifest.height,
+            manifest.block_hash,
+        )
+        if not head_matches or len(verifier.recent_block_hashes) < min(
             ANCESTOR_HASH_COUNT, head.number + 1
         ):
             raise SnapshotInvalid(f"blocks up to {manifest.height} are missing")

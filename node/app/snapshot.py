@@ -20,24 +20,24 @@ from chandlery.common.jsonrpc import RpcResponseError, call
 from chandlery.node.app.main import executor_settings, open_executor_state
 from chandlery.node.chain.genesis import Genesis, load_genesis
 from chandlery.node.config import NodeConfig
-from chandlery.node.driver.recovery import check_replayable
+from chandlery.node.driver.recovery import check_state_can_be_rebuilt
 from chandlery.node.execution.chunks import (
     ANCESTOR_HASH_COUNT,
-    START_CURSOR,
+    EXPORT_START_CURSOR,
     TRIE_LEAVES_PER_CHUNK,
     ExportableState,
     StateChunk,
 )
 from chandlery.node.primitives.types import Hash32
 from chandlery.node.rpc.errors import LIMIT_EXCEEDED
-from chandlery.node.storage.block_export import BlockExport, open_block_export
+from chandlery.node.storage.block_export import BlockExportReader, open_block_export
 from chandlery.node.storage.block_store import SqliteBlockStore
 from chandlery.node.storage.directory import DirectoryInUse, StateDirectory
 from chandlery.node.storage.snapshot_file import (
-    Manifest,
-    PreimagePart,
-    SnapshotPart,
-    StatePart,
+    AccountStateChunk,
+    PreimageChunk,
+    SnapshotChunk,
+    SnapshotManifest,
     write_snapshot,
 )
 
@@ -60,7 +60,7 @@ def take_snapshot(
     progress: ProgressCallback = lambda _: None,
     files: bytes = b"",
     is_secret: bool = False,
-) -> tuple[Manifest, int]:
+) -> tuple[SnapshotManifest, int]:
     """Write a snapshot file of the node's state, blocks and files.
 
     The argument `blocks` limits the snapshot to that number of newest blocks. The
@@ -78,59 +78,67 @@ def take_snapshot(
                 closing(StateDirectory.open(config.directory))
             )
         except DirectoryInUse:
-            manifest, read = _running_node_state(config, genesis, endpoint)
+            manifest, read_chunk = _open_running_node_state_export(
+                config, genesis, endpoint
+            )
         else:
-            manifest, read = _stopped_node_state(stack, directory, config, genesis)
+            manifest, read_chunk = _open_stopped_node_state_export(
+                stack, directory, config, genesis
+            )
         if not manifest.height:
             raise CommandError("the node has no blocks yet", ExitCode.CHECK_FAILED)
-        log = stack.enter_context(
+        block_export = stack.enter_context(
             open_block_export(config.directory / "blocks", genesis)
         )
-        if not log.has_block(manifest.height, manifest.digest):
+        if not block_export.has_block(manifest.height, manifest.block_hash):
             raise CommandError(
                 f"the node that answered does not belong to {config.directory}: name "
                 "its JSON-RPC address with --rpc"
             )
         count = max(blocks or manifest.height, ANCESTOR_HASH_COUNT)
-        first = max(log.oldest_height, manifest.height - count + 1)
+        first = max(block_export.oldest_height, manifest.height - count + 1)
         if first > max(1, manifest.height - ANCESTOR_HASH_COUNT + 1):
             raise CommandError("the node has just pruned needed blocks; try again")
         heights = range(first, manifest.height + 1)
         # A full backup also has the blocks that a restore kept below a gap.
         start = first if blocks else 1
         parts = stack.enter_context(
-            closing(_snapshot_parts(read, log, start, heights, progress))
+            closing(
+                _generate_snapshot_contents(
+                    read_chunk, block_export, start, heights, progress
+                )
+            )
         )
         manifest = replace(manifest, packed_node_files=files)
         write_snapshot(path, manifest, parts, is_secret)
     return manifest, first
 
 
-def _snapshot_parts(
-    read: StateChunkReader,
-    log: BlockExport,
+def _generate_snapshot_contents(
+    read_chunk: StateChunkReader,
+    block_export: BlockExportReader,
     start: int,
     heights: range,
     progress: ProgressCallback,
-) -> Generator[SnapshotPart, None, None]:
-    cursor: bytes | None = START_CURSOR
+) -> Generator[SnapshotChunk, None, None]:
+    cursor: bytes | None = EXPORT_START_CURSOR
     size = 0
     while cursor is not None:
-        accounts, codes, cursor = read(cursor)
-        yield StatePart(accounts, codes)
+        accounts, codes, cursor = read_chunk(cursor)
+        yield AccountStateChunk(accounts, codes)
         size += len(accounts)
         progress(f"state: {size / 1e6:,.0f} MB")
-    written = 0
-    for batch in log.block_batches(start, heights[-1]):
+    block_count = 0
+    for batch in block_export.block_batches(start, heights[-1]):
         yield batch
-        written += len(batch)
-        progress(f"blocks: {written:,} of about {len(heights):,}")
-    yield from map(PreimagePart, log.preimages(below=heights[0]))
+        block_count += len(batch)
+        progress(f"blocks: {block_count:,} of about {len(heights):,}")
+    yield from map(PreimageChunk, block_export.preimages(below=heights[0]))
 
 
-def _stopped_node_state(
+def _open_stopped_node_state_export(
     stack: ExitStack, directory: StateDirectory, config: NodeConfig, genesis: Genesis
-) -> tuple[Manifest, StateChunkReader]:
+) -> tuple[SnapshotManifest, StateChunkReader]:
     """Open a stopped node's state for export. First execute any stored blocks that the
     state does not include yet, as the node would at startup.
     """
@@ -138,37 +146,39 @@ def _stopped_node_state(
     stack.callback(store.close)
     settings = executor_settings(config)
     executor = open_executor_state(
-        directory.state, genesis, config.executor, settings, store
+        directory.account_state_path, genesis, config.executor, settings, store
     )
     stack.callback(executor.close)
     height, digest = executor.head
-    check_replayable(store, height)
+    check_state_can_be_rebuilt(store, height)
     while stored := store.block_at(height + 1):
         executor.execute(stored.block)
         executor.commit(stored.digest)
         height, digest = stored.height, stored.digest
     view = executor.view(digest)
     assert isinstance(view, ExportableState)
-    return Manifest(genesis.digest, height, digest), lambda cursor: view.export(
+    return SnapshotManifest(genesis.digest, height, digest), lambda cursor: view.export(
         cursor, TRIE_LEAVES_PER_CHUNK
     )
 
 
-def _running_node_state(
+def _open_running_node_state_export(
     config: NodeConfig, genesis: Genesis, endpoint: str | None
-) -> tuple[Manifest, StateChunkReader]:
+) -> tuple[SnapshotManifest, StateChunkReader]:
     url = endpoint or local_url(config.rpc.host, config.rpc.port)
     request = partial(_call_rpc_with_retries, url, config.rpc.token or None)
     export = request("admin_beginStateExport")
 
-    def read(cursor: bytes) -> StateChunk:
+    def read_chunk(cursor: bytes) -> StateChunk:
         chunk = request("admin_readStateExport", export["id"], f"0x{cursor.hex()}")
         codes = [b64decode(code) for code in chunk["codes"]]
-        following = chunk["next"] and bytes.fromhex(chunk["next"][2:])
-        return StateChunk(b64decode(chunk["accounts"]), codes, following)
+        next_cursor = chunk["next"] and bytes.fromhex(chunk["next"][2:])
+        return StateChunk(b64decode(chunk["accounts"]), codes, next_cursor)
 
     digest = Hash32(bytes.fromhex(export["hash"][2:]))
-    return Manifest(genesis.digest, int(export["number"], 16), digest), read
+    return SnapshotManifest(
+        genesis.digest, int(export["number"], 16), digest
+    ), read_chunk
 
 
 def _call_rpc_with_retries(

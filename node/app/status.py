@@ -11,11 +11,11 @@ from types import MappingProxyType
 from chandlery.node.app.status_types import (
     ChainRestartStatus,
     ConsensusStatus,
+    NodeStatusJson,
     PeerStatus,
-    Status,
     ValidatorStatus,
 )
-from chandlery.node.chain.changes import SettingsChange
+from chandlery.node.chain.changes import ChainSettingsChange
 from chandlery.node.chain.genesis import Genesis
 from chandlery.node.chain.validators import ChainRestartRecord, quorum
 from chandlery.node.consensus.engine import EngineStatus
@@ -25,9 +25,9 @@ from chandlery.node.primitives.types import Address, hex_data
 from chandlery.node.transport.handshake import LATEST_WIRE_VERSION
 from chandlery.node.transport.mesh import PeerDetails
 
-VERSION = version("chandlery")
-NO_PEER_DETAILS = PeerDetails()
-BLOCK_OVERDUE_FACTOR = 3
+CHANDLERY_VERSION = version("chandlery")
+EMPTY_PEER_DETAILS = PeerDetails()
+BLOCK_PERIODS_UNTIL_OVERDUE = 3
 """An idle chain produces an empty block at a fixed interval. After this number of
 intervals without a block, the status reports the next block as overdue.
 """
@@ -49,38 +49,38 @@ def status_json(
     now_ms: int,
     wall_s: int | None = None,
     peers: Mapping[Address, PeerDetails] = MappingProxyType({}),
-) -> Status:
+) -> NodeStatusJson:
     """Return a node's status as a JSON-serializable dict.
 
     `now_ms` is the current time on the node's monotonic clock. `peers` holds connection
     details for each peer, such as its version and round-trip time.
     """
-    engine = status.engine
-    expected_s = status.consensus.empty_block_period_ms / 1000
+    engine = status.engine_status
+    expected_s = status.consensus_config.empty_block_period_ms / 1000
     age_s = status.last_commit_age_ms / 1000
-    is_overdue = age_s > BLOCK_OVERDUE_FACTOR * expected_s
+    is_overdue = age_s > BLOCK_PERIODS_UNTIL_OVERDUE * expected_s
     return {
         "node": hex_data(own),
         "role": _node_role(status, own),
-        "version": VERSION,
+        "version": CHANDLERY_VERSION,
         "chain_id": genesis.chain_id,
         "genesis_hash": hex_data(genesis.digest),
-        "executor": status.executor,
+        "executor": status.executor_name,
         "head": {
             "height": status.height,
-            "hash": hex_data(status.digest),
+            "hash": hex_data(status.head_block_hash),
             "age_s": age_s,
             "expected_s": expected_s,
             "overdue": is_overdue,
             "restored": not status.has_committed_since_start,
-            "timestamp": status.timestamp,
-            "ahead_s": None if wall_s is None else status.timestamp - wall_s,
+            "timestamp": status.head_timestamp,
+            "ahead_s": None if wall_s is None else status.head_timestamp - wall_s,
         },
-        "continued": list(map(_chain_restart_json, genesis.continued)),
+        "continued": list(map(_chain_restart_json, genesis.chain_restarts)),
         "starts_in_s": status.time_until_genesis_s or None,
         "max_clock_drift_s": genesis.consensus.max_clock_drift_s,
-        "settings": SettingsChange.from_consensus(
-            status.consensus, status.height + 1
+        "settings": ChainSettingsChange.from_consensus_config(
+            status.consensus_config, status.height + 1
         ).to_json(),
         "next_settings": status.next_settings_change.to_json()
         if status.next_settings_change
@@ -92,7 +92,7 @@ def status_json(
         "unreachable": _unreachable_peers_json(peers),
         "syncing": _syncing_json(status),
         "needs_snapshot": status.needs_snapshot,
-        "ready": status.is_at_head and not is_overdue,
+        "ready": status.is_at_network_head and not is_overdue,
         "pool": {
             "executable": status.executable_transaction_count,
             "gapped": status.nonce_gapped_transaction_count,
@@ -100,15 +100,15 @@ def status_json(
         "disk_full": status.is_disk_full,
         "dropped_events": status.dropped_event_count,
         "evidence": status.equivocation_proof_count,
-        "foreign_signature_age_s": _to_seconds(status.foreign_signature_age_ms),
+        "foreign_signature_age_s": _ms_to_seconds(status.unlogged_signature_age_ms),
     }
 
 
 def _unreachable_peers_json(peers: Mapping[Address, PeerDetails]) -> dict[str, str]:
     return {
-        hex_data(address): known.unreachable
-        for address, known in peers.items()
-        if known.unreachable
+        hex_data(address): details.unreachable_reason
+        for address, details in peers.items()
+        if details.unreachable_reason
     }
 
 
@@ -119,7 +119,7 @@ def _peer_json(peer: PeerInfo, details: Mapping[Address, PeerDetails]) -> PeerSt
         "inbound": peer.inbound,
         "height": peer.height,
         "oldest": peer.oldest_block_height,
-        "version": details.get(peer.address, NO_PEER_DETAILS).version,
+        "version": details.get(peer.address, EMPTY_PEER_DETAILS).version,
     }
 
 
@@ -134,10 +134,10 @@ def _chain_restart_json(record: ChainRestartRecord) -> ChainRestartStatus:
 def _node_role(status: DriverStatus, own_address: Address) -> Role:
     if own_address in status.validators:
         return Role.VALIDATOR
-    return Role.REMOVED if status.was_validator else Role.FOLLOWER
+    return Role.REMOVED if status.was_ever_validator else Role.FOLLOWER
 
 
-def _to_seconds(age_ms: int | None) -> float | None:
+def _ms_to_seconds(age_ms: int | None) -> float | None:
     return None if age_ms is None else age_ms / 1000
 
 
@@ -198,35 +198,37 @@ def _validators_json(
     own_address: Address,
     peer_details: Mapping[Address, PeerDetails],
 ) -> list[ValidatorStatus]:
-    wires = {peer.address: peer.wire_version for peer in status.peers}
-    wires[own_address] = LATEST_WIRE_VERSION
+    wire_versions = {peer.address: peer.wire_version for peer in status.peers}
+    wire_versions[own_address] = LATEST_WIRE_VERSION
     members = engine.validators if engine else status.validators
-    last_heard = _received_message_kinds(engine) if engine else {}
-    present = engine.live_validators if engine else ()
+    message_kinds = _received_message_kinds(engine) if engine else {}
+    live_validators = engine.live_validators if engine else ()
     silent = (
-        *status.participation.silent_validators,
+        *status.validator_signing_report.silent_validators,
         *status.validators_without_safety_log,
     )
     rows: list[ValidatorStatus] = []
     for member in members:
-        height, age_ms = status.participation.last_signature_by_validator.get(
-            member, (None, None)
+        height, age_ms = (
+            status.validator_signing_report.last_signature_by_validator.get(
+                member, (None, None)
+            )
         )
-        peer = peer_details.get(member, NO_PEER_DETAILS)
+        peer = peer_details.get(member, EMPTY_PEER_DETAILS)
         rows.append(
             {
                 "address": hex_data(member),
                 "self": member == own_address,
-                "connected": member in wires,
-                "present": member == own_address or member in present,
-                "heard": last_heard.get(member, []),
+                "connected": member in wire_versions,
+                "present": member == own_address or member in live_validators,
+                "heard": message_kinds.get(member, []),
                 "signs": member not in silent,
                 "signed_height": height,
-                "signed_age_s": _to_seconds(age_ms),
+                "signed_age_s": _ms_to_seconds(age_ms),
                 "has_log": member not in status.validators_without_safety_log
                 and (member != own_address or status.can_sign),
-                "version": VERSION if member == own_address else peer.version,
-                "wire_version": wires.get(member),
+                "version": CHANDLERY_VERSION if member == own_address else peer.version,
+                "wire_version": wire_versions.get(member),
                 "clock_ahead_s": 0.0 if member == own_address else peer.clock_ahead_s,
                 "round_trip_ms": 0 if member == own_address else peer.round_trip_ms,
                 "round_trips_ms": {
@@ -240,15 +242,15 @@ def _validators_json(
 
 def _received_message_kinds(engine: EngineStatus) -> dict[Address, list[str]]:
     """Return the kinds of messages received from each validator in this round."""
-    answer: dict[Address, list[str]] = {}
+    kinds_by_sender: dict[Address, list[str]] = {}
     for kind, members in (
         ("round-change", engine.round_change_senders),
-        ("prepare", engine.prepared_by),
-        ("commit", engine.committed_by),
+        ("prepare", engine.prepare_senders),
+        ("commit", engine.commit_senders),
     ):
         for member in members:
-            answer.setdefault(member, []).append(kind)
-    return answer
+            kinds_by_sender.setdefault(member, []).append(kind)
+    return kinds_by_sender
 
 
 def _syncing_json(status: DriverStatus) -> dict[str, str] | None:

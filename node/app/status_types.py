@@ -6,8 +6,10 @@ so code that reads another node's status uses `get` for all but the oldest ones.
 
 from typing import Any, NotRequired, TypedDict
 
-Settings = dict[str, Any]
-"""A chain's settings from some height on, as `SettingsChange.to_json` returns them."""
+ChainSettingsJson = dict[str, Any]
+"""A chain's settings from some height on, as `ChainSettingsChange.to_json` returns
+them.
+"""
 
 
 class HeadStatus(TypedDict):
@@ -91,7 +93,7 @@ class DiskStatus(TypedDict):
     days_left: float | None
 
 
-class Status(TypedDict):
+class NodeStatusJson(TypedDict):
     """The status of a validator or follower."""
 
     node: str
@@ -104,8 +106,8 @@ class Status(TypedDict):
     continued: list[ChainRestartStatus]
     starts_in_s: float | None
     max_clock_drift_s: int
-    settings: NotRequired[Settings]
-    next_settings: Settings | None
+    settings: NotRequired[ChainSettingsJson]
+    next_settings: ChainSettingsJson | None
     consensus: ConsensusStatus
     quorum: int
     validators: list[ValidatorStatus]

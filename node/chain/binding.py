@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 
 from chandlery.common.ethereum import rlp
 from chandlery.node.chain.block import EMPTY_RLP_LIST, Block
-from chandlery.node.primitives.trie import list_root
+from chandlery.node.primitives.trie import ordered_trie_root
 from chandlery.node.primitives.types import Hash32
 
 
@@ -22,12 +22,12 @@ def validate_body(
     block: Block,
     encoded: bytes | None = None,
     receipts: Sequence[bytes] | None = None,
-    root_of: Callable[[Sequence[bytes]], Hash32] = list_root,
+    root_of: Callable[[Sequence[bytes]], Hash32] = ordered_trie_root,
 ) -> None:
     """Raise BodyMismatch unless the header determines every byte of the given data.
 
     Pass `encoded` if `block` was decoded from those bytes, and `receipts` if they came
-    with the block. `root_of` may be a faster implementation of `list_root`.
+    with the block. `root_of` may be a faster implementation of `ordered_trie_root`.
     """
     # A trie omits empty values, so an appended empty item does not change its root.
     if not all(block.transactions) or not all(receipts or ()):

@@ -63,7 +63,12 @@ class Header:
 
     def __post_init__(self) -> None:
         self._cache_encoding(
-            rlp.encode([_to_rlp(getattr(self, name)) for name in HEADER_FIELD_NAMES])
+            rlp.encode(
+                [
+                    _header_field_to_bytes(getattr(self, name))
+                    for name in HEADER_FIELD_NAMES
+                ]
+            )
         )
 
     def _cache_encoding(self, encoded: bytes) -> None:
@@ -75,18 +80,18 @@ class Header:
         """Decode a header from canonical RLP with 21 fields. Raises RlpError."""
         if len(data) > MAX_HEADER_BYTES:
             raise rlp.RlpError(f"a header of more than {MAX_HEADER_BYTES} bytes")
-        raw = rlp.to_list(rlp.decode(data), len(HEADER_FIELD_NAMES))
+        raw = rlp.require_list(rlp.decode(data), len(HEADER_FIELD_NAMES))
         # Give `cls` the type Any. Otherwise the mypyc compiler cannot compile the
         # `__new__` call below.
-        kind: Any = cls
-        header: Header = kind.__new__(cls)
+        header_class: Any = cls
+        header: Header = header_class.__new__(cls)
         for name, item, size in zip(
             HEADER_FIELD_NAMES, raw, HEADER_FIELD_SIZES, strict=True
         ):
             # Fast path: most fields are fixed-size byte strings, which need no
             # conversion.
-            is_valid = type(item) is bytes and len(item) == size
-            value = item if is_valid else _from_rlp(item, size)
+            is_fixed_bytes = type(item) is bytes and len(item) == size
+            value = item if is_fixed_bytes else _header_field_from_rlp(item, size)
             object.__setattr__(header, name, value)
         # The RLP decoder accepts only canonical input, so `data` can be stored as the
         # header's encoding without re-encoding the fields.
@@ -108,14 +113,14 @@ rejected without being parsed.
 """
 
 
-def _to_rlp(value: bytes | int) -> bytes:
+def _header_field_to_bytes(value: bytes | int) -> bytes:
     return rlp.from_int(value) if isinstance(value, int) else value
 
 
-def _from_rlp(item: rlp.DecodedItem, size: int | None) -> bytes | int:
+def _header_field_from_rlp(item: rlp.DecodedItem, size: int | None) -> bytes | int:
     if size is None:
         return rlp.to_int(item)
-    raw = rlp.to_bytes(item, None if size < 0 else size)
+    raw = rlp.require_bytes(item, None if size < 0 else size)
     if size < 0 and len(raw) > MAX_EXTRA_DATA_BYTES:
         raise rlp.RlpError(f"extra data is longer than {MAX_EXTRA_DATA_BYTES} bytes")
     return raw
@@ -132,7 +137,7 @@ def derive_prev_randao(parent_hash: Hash32, number: int) -> Hash32:
 
 ELASTICITY_MULTIPLIER = 2
 BASE_FEE_CHANGE_DENOMINATOR = 8
-LOWEST_BASE_FEE = BASE_FEE_CHANGE_DENOMINATOR - 1
+MIN_BASE_FEE_WEI = BASE_FEE_CHANGE_DENOMINATOR - 1
 """The lowest value to which the EIP-1559 base fee can fall, in wei per gas. The fee
 drops by at most an eighth per block, rounded down, and an eighth of 7 rounds down to
 zero.
@@ -199,7 +204,7 @@ class HeaderRules:
         if header.timestamp < parent.timestamp:
             raise HeaderInvalid("timestamp is below the parent's")
         if now_s is not None:
-            self.validate_time(header, parent, now_s)
+            self.validate_timestamp_drift(header, parent, now_s)
         if header.gas_limit != self.gas_limit:
             raise HeaderInvalid(f"gas limit is not {self.gas_limit}")
         if header.gas_used > header.gas_limit:
@@ -210,16 +215,18 @@ class HeaderRules:
             raise HeaderInvalid("prevRandao does not follow the parent's")
         _validate_fixed_header_fields(header)
 
-    def validate_time(self, header: Header, parent: Header, now_s: int) -> None:
+    def validate_timestamp_drift(
+        self, header: Header, parent: Header, now_s: int
+    ) -> None:
         """Raise HeaderInvalid if the header's timestamp is too far ahead of the local
         time `now_s`.
 
         The check is skipped if the timestamp is not later than the parent's. Block 1 is
         always checked.
         """
-        moves_time = header.timestamp > parent.timestamp or parent.number == 0
+        advances_time = header.timestamp > parent.timestamp or parent.number == 0
         ahead_s = header.timestamp - now_s
-        if moves_time and ahead_s > self.max_clock_drift_s:
+        if advances_time and ahead_s > self.max_clock_drift_s:
             raise HeaderInvalid(f"timestamp is too far ahead: by {ahead_s} s")
 
 
@@ -242,9 +249,9 @@ def _validate_fixed_header_fields(header: Header) -> None:
 
 
 EMPTY_RLP_LIST = b"\xc0"
-MAX_TRANSACTIONS = 131_072
+MAX_TRANSACTIONS_PER_BLOCK = 131_072
 """Maximum number of transactions in any block, which bounds the time to decode it."""
-BLOCK_RLP_ITEMS = 4
+BLOCK_RLP_ITEM_COUNT = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -276,12 +283,12 @@ class Block:
     @classmethod
     def decode(cls, data: bytes) -> "Block":
         """Decode a block from its RLP encoding. Raises RlpError."""
-        parts = rlp.split_list(data, BLOCK_RLP_ITEMS + 1)
-        header, transactions, ommers, withdrawals = _require_four_rlp_items(parts)
+        parts = rlp.split_list(data, BLOCK_RLP_ITEM_COUNT + 1)
+        header, transactions, ommers, withdrawals = _require_block_rlp_item_count(parts)
         if ommers != EMPTY_RLP_LIST or withdrawals != EMPTY_RLP_LIST:
             raise rlp.RlpError("ommers and withdrawals must be empty")
-        items = rlp.split_list(transactions, MAX_TRANSACTIONS)
-        raw_txs = tuple(_extract_transaction(item) for item in items)
+        items = rlp.split_list(transactions, MAX_TRANSACTIONS_PER_BLOCK)
+        raw_txs = tuple(_raw_transaction_from_rlp_item(item) for item in items)
         return cls(Header.decode(header), raw_txs)
 
     def transaction_hashes(self) -> list[Hash32]:
@@ -289,14 +296,16 @@ class Block:
         return [keccak256(raw) for raw in self.transactions]
 
 
-def _require_four_rlp_items(parts: list[bytes]) -> list[bytes]:
-    if len(parts) != BLOCK_RLP_ITEMS:
-        raise rlp.RlpError(f"a block has {BLOCK_RLP_ITEMS} parts, not {len(parts)}")
+def _require_block_rlp_item_count(parts: list[bytes]) -> list[bytes]:
+    if len(parts) != BLOCK_RLP_ITEM_COUNT:
+        raise rlp.RlpError(
+            f"a block has {BLOCK_RLP_ITEM_COUNT} parts, not {len(parts)}"
+        )
     return parts
 
 
-def _extract_transaction(item: bytes) -> bytes:
-    return item if item[:1] >= b"\xc0" else rlp.to_bytes(rlp.decode(item))
+def _raw_transaction_from_rlp_item(item: bytes) -> bytes:
+    return item if item[:1] >= b"\xc0" else rlp.require_bytes(rlp.decode(item))
 
 
 BLOOM_BYTES = 256
@@ -330,23 +339,23 @@ def decode_receipt(raw: bytes) -> Receipt:
     """Decode a receipt from its consensus encoding. Raises RlpError."""
     if not raw:
         raise rlp.RlpError("a receipt is empty")
-    kind, body = (0, raw) if raw[:1] >= b"\xc0" else (raw[0], raw[1:])
-    status, gas, bloom, logs = rlp.to_list(rlp.decode(body), 4)
+    tx_type, body = (0, raw) if raw[:1] >= b"\xc0" else (raw[0], raw[1:])
+    status, gas, bloom, logs = rlp.require_list(rlp.decode(body), 4)
     return Receipt(
-        type=kind,
+        type=tx_type,
         succeeded=rlp.to_int(status) == 1,
         cumulative_gas=rlp.to_int(gas, 8),
-        bloom=rlp.to_bytes(bloom, 256),
-        logs=tuple(_decode_log(entry) for entry in rlp.to_list(logs)),
+        bloom=rlp.require_bytes(bloom, 256),
+        logs=tuple(_decode_log(entry) for entry in rlp.require_list(logs)),
     )
 
 
-def cumulative_gas(raw: bytes) -> int:
+def receipt_cumulative_gas(raw: bytes) -> int:
     """Return the cumulative gas of an encoded receipt. Raises RlpError."""
     return rlp.to_int(rlp.decode(_receipt_fields(raw)[1]), 8)
 
 
-def log_count(raw: bytes) -> int:
+def count_receipt_logs(raw: bytes) -> int:
     """Return the number of logs in an encoded receipt. Raises RlpError."""
     return len(rlp.split_list(_receipt_fields(raw)[3]))
 
@@ -370,14 +379,14 @@ def bloom_bits(logs: Sequence[Log]) -> int:
     """Return the logs' bloom filter as a 2,048-bit integer (yellow paper, 4.4.1)."""
     bloom = 0
     for log in logs:
-        bloom |= bloom_mask(log.address)
+        bloom |= address_or_topic_bloom_mask(log.address)
         for topic in log.topics:
-            bloom |= bloom_mask(topic)
+            bloom |= address_or_topic_bloom_mask(topic)
     return bloom
 
 
 @lru_cache(BLOOM_CACHE_SIZE)
-def bloom_mask(value: bytes) -> int:
+def address_or_topic_bloom_mask(value: bytes) -> int:
     """Return the three bloom filter bits of an address or topic, as a mask."""
     digest = keccak256(value)
     bits = 0
@@ -388,18 +397,20 @@ def bloom_mask(value: bytes) -> int:
 
 def gas_used_per_transaction(receipts: Sequence[Receipt]) -> list[int]:
     """Return the gas used by each transaction, given all receipts of a block."""
-    before = 0
-    used = []
+    previous_total = 0
+    gas_used = []
     for receipt in receipts:
-        used.append(receipt.cumulative_gas - before)
-        before = receipt.cumulative_gas
-    return used
+        gas_used.append(receipt.cumulative_gas - previous_total)
+        previous_total = receipt.cumulative_gas
+    return gas_used
 
 
 def _decode_log(raw: rlp.DecodedItem) -> Log:
-    address, topics, data = rlp.to_list(raw, 3)
+    address, topics, data = rlp.require_list(raw, 3)
     return Log(
-        Address(rlp.to_bytes(address, 20)),
-        tuple(Hash32(rlp.to_bytes(topic, 32)) for topic in rlp.to_list(topics)),
-        rlp.to_bytes(data),
+        Address(rlp.require_bytes(address, 20)),
+        tuple(
+            Hash32(rlp.require_bytes(topic, 32)) for topic in rlp.require_list(topics)
+        ),
+        rlp.require_bytes(data),
     )

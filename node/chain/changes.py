@@ -1,6 +1,6 @@
 """Changes to a running chain's settings that take effect at a scheduled block height.
 
-Validators vote on a change in the contract `contract/FixtureChanges.vy`, which stores
+Validators vote on a change in the contract `contract/Changes.vy`, which stores
 the schedule. The settings for block h + 1 are read from the contract's storage after
 block h, so all nodes agree on them. `read_settings_changes` reads the approved changes,
 and `SettingsSchedule.settings_at` returns the settings for a given height.
@@ -31,11 +31,11 @@ SETTINGS_CONTRACT_CODE_HASH = bytes.fromhex(
     "8a2fd5b3ff5dfc307b19539b515b124f76df4738ae106c3e884d85fb62f2fac8"
 )
 MAX_SETTINGS_CHANGES = 1_024
-MIN_CHANGE_NOTICE_BLOCKS = 20
+MIN_ACTIVATION_DELAY_BLOCKS = 20
 """A settings change takes effect at least this many blocks after the validators approve
 it.
 """
-CHANGE_FIELD_BITS = 40
+BITS_PER_PACKED_SETTING = 40
 """Number of bits that each setting occupies when a settings change is packed into one
 storage word.
 """
@@ -73,7 +73,7 @@ class StateReader(Protocol):
     def slot(self, account: Address, slot: int) -> int: ...
 
 
-class SettingsChange(NamedTuple):
+class ChainSettingsChange(NamedTuple):
     """A scheduled settings change: the values of all changeable settings from block
     `height` on.
 
@@ -92,11 +92,11 @@ class SettingsChange(NamedTuple):
     height: int
 
     @classmethod
-    def from_consensus(
+    def from_consensus_config(
         cls, consensus: ConsensusConfig, height: int
-    ) -> "SettingsChange":
-        """Return a `SettingsChange` that takes effect at block `height`. Its values are
-        copied from the settings in `consensus`.
+    ) -> "ChainSettingsChange":
+        """Return a `ChainSettingsChange` that takes effect at block `height`. Its
+        values are copied from the settings in `consensus`.
         """
         return cls(
             round_timeout_ms=consensus.round_timeout_ms,
@@ -108,21 +108,21 @@ class SettingsChange(NamedTuple):
         )
 
     @classmethod
-    def decode(cls, word: int) -> "SettingsChange":
+    def decode(cls, word: int) -> "ChainSettingsChange":
         """Unpack a change from the contract's storage word."""
         return cls(
             *(
-                word >> CHANGE_FIELD_BITS * at & (1 << CHANGE_FIELD_BITS) - 1
-                for at in range(6)
+                word >> BITS_PER_PACKED_SETTING * i & (1 << BITS_PER_PACKED_SETTING) - 1
+                for i in range(6)
             )
         )
 
     @classmethod
-    def from_json(cls, told: Mapping[str, Any]) -> "SettingsChange":
+    def from_json(cls, told: Mapping[str, Any]) -> "ChainSettingsChange":
         """Parse the output of `to_json`."""
-        names = {fork.label: int(fork) for fork in Hardfork}
+        fork_numbers = {fork.lowercase_name: int(fork) for fork in Hardfork}
         name = str(told["fork"])
-        number = names[name] if name in names else int(name.split()[-1])
+        number = fork_numbers[name] if name in fork_numbers else int(name.split()[-1])
         return cls(**{**{field: told[field] for field in cls._fields}, "fork": number})
 
     def to_json(self) -> dict[str, Any]:
@@ -134,25 +134,25 @@ class SettingsChange(NamedTuple):
         """This settings change packed into one storage word. Raises ValueError if a
         value does not fit.
         """
-        if not all(0 <= value < 1 << CHANGE_FIELD_BITS for value in self):
+        if not all(0 <= value < 1 << BITS_PER_PACKED_SETTING for value in self):
             raise ValueError(
                 "each setting must be an unsigned number of at most "
-                f"{CHANGE_FIELD_BITS} bits"
+                f"{BITS_PER_PACKED_SETTING} bits"
             )
-        return sum(value << CHANGE_FIELD_BITS * at for at, value in enumerate(self))
+        return sum(value << BITS_PER_PACKED_SETTING * i for i, value in enumerate(self))
 
     @property
     def fork_name(self) -> str:
         """The fork's name as in genesis files, or "fork N" if it is unknown."""
-        fork_labels = {int(fork): fork.label for fork in Hardfork}
+        fork_labels = {int(fork): fork.lowercase_name for fork in Hardfork}
         return fork_labels.get(self.fork, f"fork {self.fork}")
 
-    def is_supported_by(self, wire_version: int | None) -> bool:
+    def is_supported_by_wire_version(self, wire_version: int | None) -> bool:
         """Return whether a peer supports this change's hard fork. `wire_version` is the
         peer's protocol version.
         """
-        since = MIN_WIRE_VERSION_BY_FORK.get(self.fork_name)
-        return since is not None and (wire_version or 0) >= since
+        min_version = MIN_WIRE_VERSION_BY_FORK.get(self.fork_name)
+        return min_version is not None and (wire_version or 0) >= min_version
 
     @property
     def hardfork(self) -> Hardfork:
@@ -163,7 +163,7 @@ class SettingsChange(NamedTuple):
             activation = ForkActivation(self.height, self.fork_name)
             raise ReleaseTooOld.for_fork(activation, "this release") from None
 
-    def applied_to(self, genesis: ConsensusConfig) -> ConsensusConfig:
+    def apply_to_config(self, genesis: ConsensusConfig) -> ConsensusConfig:
         """Return the genesis consensus settings with this change's values applied.
         Raises ReleaseTooOld.
         """
@@ -191,20 +191,22 @@ class SettingsSchedule:
     """
 
     genesis: ConsensusConfig
-    changes: tuple[SettingsChange, ...] = ()
+    changes: tuple[ChainSettingsChange, ...] = ()
     """The approved settings changes, in ascending order of activation height."""
 
     def settings_at(self, height: int) -> ConsensusConfig:
         """Return the settings for the block at `height`. Raises ReleaseTooOld."""
         activated = [change for change in self.changes if change.height <= height]
-        return activated[-1].applied_to(self.genesis) if activated else self.genesis
+        return (
+            activated[-1].apply_to_config(self.genesis) if activated else self.genesis
+        )
 
-    def next_change_after(self, height: int) -> SettingsChange | None:
+    def next_change_after(self, height: int) -> ChainSettingsChange | None:
         """Return the first change that takes effect after `height`, if any."""
         return next((c for c in self.changes if c.height > height), None)
 
     @property
-    def forks(self) -> tuple[ForkActivation, ...]:
+    def hardfork_activations(self) -> tuple[ForkActivation, ...]:
         """The past and scheduled hard forks, each with its activation height."""
         schedule = [self.genesis.fork_schedule[0]]
         for change in self.changes:
@@ -213,7 +215,7 @@ class SettingsSchedule:
         return tuple(schedule)
 
 
-def read_settings_changes(state: StateReader) -> tuple[SettingsChange, ...]:
+def read_settings_changes(state: StateReader) -> tuple[ChainSettingsChange, ...]:
     """Return the approved settings changes from the voting contract in `state`. Return
     an empty tuple if the contract is not deployed yet.
     """
@@ -226,7 +228,7 @@ def read_settings_changes(state: StateReader) -> tuple[SettingsChange, ...]:
 
 def settings_changes_from_storage(
     slot: Callable[[int], int],
-) -> tuple[SettingsChange, ...]:
+) -> tuple[ChainSettingsChange, ...]:
     """Read the approved settings changes from the voting contract's storage. `slot`
     returns the value of a storage slot.
 
@@ -234,10 +236,12 @@ def settings_changes_from_storage(
     length in slot 0 and its elements in the following slots.
     """
     count = min(slot(0), MAX_SETTINGS_CHANGES)
-    return tuple(SettingsChange.decode(slot(at)) for at in range(1, count + 1))
+    return tuple(ChainSettingsChange.decode(slot(i)) for i in range(1, count + 1))
 
 
-def fork_from_storage(slot: Callable[[int], int], height: int) -> Hardfork | None:
+def active_hardfork_from_storage(
+    slot: Callable[[int], int], height: int
+) -> Hardfork | None:
     """Return the hard fork of block `height`, or None if the genesis fork still
     applies. Raises ReleaseTooOld.
 
@@ -247,7 +251,7 @@ def fork_from_storage(slot: Callable[[int], int], height: int) -> Hardfork | Non
     can lie in the future.
     """
     for index in range(min(slot(0), MAX_SETTINGS_CHANGES), 0, -1):
-        change = SettingsChange.decode(slot(index))
+        change = ChainSettingsChange.decode(slot(index))
         if change.height <= height:
             return change.hardfork
     return None

@@ -13,7 +13,7 @@ from importlib.resources import files
 from itertools import pairwise
 from typing import Any, NamedTuple
 
-from chandlery.node.primitives.types import Address, address
+from chandlery.node.primitives.types import Address, address_from_bytes
 
 
 class Predeploy(NamedTuple):
@@ -29,7 +29,7 @@ def predeploys() -> tuple[Predeploy, ...]:
     """Return the contracts of EIP-4788, 2935, 7002, 7251 and the CREATE2 deployer."""
     return tuple(
         Predeploy(
-            address(_hex_to_bytes(entry["address"])),
+            address_from_bytes(_hex_to_bytes(entry["address"])),
             entry["nonce"],
             _hex_to_bytes(entry["code"]),
         )
@@ -38,7 +38,7 @@ def predeploys() -> tuple[Predeploy, ...]:
 
 
 @cache
-def validators_artifact() -> dict[str, Any]:
+def validator_contract_artifact() -> dict[str, Any]:
     """Return the artifact of Validators.vy: its ABI, bytecode and storage layout."""
     artifact: dict[str, Any] = json.loads(_read_resource("Validators.json"))
     return artifact
@@ -46,7 +46,7 @@ def validators_artifact() -> dict[str, Any]:
 
 def validator_contract_code() -> bytes:
     """Return the runtime code of the validator contract."""
-    return _hex_to_bytes(validators_artifact()["deployed_bytecode"])
+    return _hex_to_bytes(validator_contract_artifact()["deployed_bytecode"])
 
 
 def settings_contract_initcode() -> bytes:
@@ -70,7 +70,9 @@ def _hex_to_bytes(text: str) -> bytes:
     return bytes.fromhex(text.removeprefix("0x"))
 
 
-VALIDATOR_CONTRACT = Address(bytes.fromhex("0000000000000000000000000000000000007101"))
+VALIDATOR_CONTRACT_ADDRESS = Address(
+    bytes.fromhex("0000000000000000000000000000000000007101")
+)
 MAX_VALIDATORS = 64
 CANDIDATES_SLOT = 67
 """The first storage slot of the validator contract's array `candidates`. The array

@@ -18,7 +18,7 @@ from typing import Any
 
 from chandlery.common.documents import (
     UnreadableInputError,
-    did_you_mean,
+    did_you_mean_hint,
     parse_json,
     read_bytes,
 )
@@ -26,16 +26,16 @@ from chandlery.common.ethereum import rlp
 from chandlery.node.chain.block import Header, HeaderRules
 from chandlery.node.chain.contracts import (
     MAX_VALIDATORS,
-    VALIDATOR_CONTRACT,
+    VALIDATOR_CONTRACT_ADDRESS,
     predeploys,
     read_validators,
     validator_contract_code,
 )
 from chandlery.node.chain.hardforks import (
-    NETWORK_SUPPORTED_FORKS,
+    NETWORK_GENESIS_HARDFORKS,
     EvmRules,
     ForkActivation,
-    initial_rules,
+    genesis_evm_rules,
 )
 from chandlery.node.chain.validators import ChainRestartRecord, ValidatorSet
 from chandlery.node.primitives.keccak import (
@@ -52,7 +52,7 @@ MAX_BLOCK_BYTES = 7_000_000
 """The highest allowed value of the `max_block_bytes` setting. A block and its commit
 certificate must fit into one peer-to-peer message.
 """
-MAX_FILE_BYTES = 64 * 1024 * 1024
+MAX_GENESIS_FILE_BYTES = 64 * 1024 * 1024
 MAX_EXACT_FLOAT_INTEGER = 2**53
 """A JSON floating-point number represents every integer up to this value exactly."""
 _NUMBER_PATTERN = re.compile(r"\s*(?:[0-9]{1,78}|0[xX][0-9a-fA-F]{1,64})\s*")
@@ -135,8 +135,8 @@ class ConsensusConfig:
         without those fields keep their genesis hash.
         """
         table = asdict(self)
-        newer = ("allow_unprotected_txs", "open_to_followers", "chain_id")
-        for name in (*newer, "max_code_bytes"):
+        optional_fields = ("allow_unprotected_txs", "open_to_followers", "chain_id")
+        for name in (*optional_fields, "max_code_bytes"):
             if not table[name]:
                 del table[name]
         return table
@@ -144,7 +144,7 @@ class ConsensusConfig:
     @property
     def initial_evm_rules(self) -> EvmRules:
         """The EVM rules of the first entry in the fork schedule."""
-        return initial_rules(self.fork_schedule, self.max_code_bytes)
+        return genesis_evm_rules(self.fork_schedule, self.max_code_bytes)
 
     @property
     def header_rules(self) -> HeaderRules:
@@ -182,8 +182,8 @@ class Genesis:
     alloc: Mapping[Address, GenesisAccount]
     timestamp: int
     base_fee_per_gas: int
-    continued: tuple[ChainRestartRecord, ...] = ()
-    accepted: frozenset[Hash32] = frozenset()
+    chain_restarts: tuple[ChainRestartRecord, ...] = ()
+    trusted_chain_restart_hashes: frozenset[Hash32] = frozenset()
     """The hashes of additional chain restarts that the user has chosen to trust.
 
     After too many validator keys are lost, the remaining validators can restart the
@@ -194,7 +194,7 @@ class Genesis:
     validators: ValidatorSet = field(init=False, repr=False)
 
     def __post_init__(self) -> None:
-        contract = self.alloc.get(VALIDATOR_CONTRACT)
+        contract = self.alloc.get(VALIDATOR_CONTRACT_ADDRESS)
         storage = contract.storage if contract else {}
         stored_members = read_validators(lambda slot: storage.get(slot, 0))
         if not stored_members:
@@ -257,13 +257,13 @@ class Genesis:
             "mixHash": "0x" + self.header.prev_randao.hex(),
             "extraData": "0x" + self.header.extra_data.hex(),
             "alloc": {
-                to_checksum_address(at): _account_json(account)
-                for at, account in sorted(self.alloc.items())
+                to_checksum_address(address): _account_json(account)
+                for address, account in sorted(self.alloc.items())
             },
         }
 
     def _config_json(self) -> dict[str, Any]:
-        records = [record.to_json() for record in self.continued]
+        records = [record.to_json() for record in self.chain_restarts]
         config: dict[str, Any] = {
             "chainId": self.chain_id,
             "qbft": self.consensus.to_json(),
@@ -274,7 +274,7 @@ class Genesis:
 def parse_genesis(
     text: str | bytes,
     name: str = "genesis file",
-    forks: Iterable[str] = NETWORK_SUPPORTED_FORKS,
+    forks: Iterable[str] = NETWORK_GENESIS_HARDFORKS,
 ) -> Genesis:
     """Parse and validate a genesis file. Raises GenesisError.
 
@@ -285,7 +285,7 @@ def parse_genesis(
     except UnreadableInputError as error:
         raise GenesisError(str(error)) from None
     try:
-        config = _config_section(_require_object(data, "the file"))
+        config = _require_config_with_qbft(_require_object(data, "the file"))
         genesis = Genesis(
             chain_id=_parse_int(_require_field(config, "chainId"), "config.chainId"),
             consensus=_parse_consensus(_require_object(config["qbft"], "config.qbft")),
@@ -297,7 +297,7 @@ def parse_genesis(
         )
         _validate_genesis(genesis, data, forks)
         genesis = replace(
-            genesis, continued=_parse_chain_restarts(config, genesis.digest)
+            genesis, chain_restarts=_parse_chain_restarts(config, genesis.digest)
         )
     except ValueError as error:
         raise GenesisError(f"{name}: {error}") from None
@@ -311,10 +311,10 @@ def _parse_chain_restarts(
 
     Each entry records one restart of the chain after too many validator keys were lost.
     """
-    continuations = []
+    restarts = []
     for record in config.get("continued", ()):
         try:
-            continuation = ChainRestartRecord(
+            restart = ChainRestartRecord(
                 genesis_hash,
                 int(record["block"]),
                 Hash32(bytes.fromhex(record["hash"].removeprefix("0x"))),
@@ -323,10 +323,10 @@ def _parse_chain_restarts(
             )
         except (LookupError, TypeError, AttributeError, ValueError) as error:
             raise ValueError(f"config.continued: {error!r}") from None
-        if continuation.to_json() != record:
+        if restart.to_json() != record:
             raise ValueError("config.continued: the file was edited")
-        continuations.append(continuation)
-    return tuple(continuations)
+        restarts.append(restart)
+    return tuple(restarts)
 
 
 def _parse_addresses(texts: Sequence[str]) -> list[Address]:
@@ -341,7 +341,7 @@ def load_genesis(directory: Path) -> Genesis:
             f"{path} is missing: copy it from another node of the network"
         )
     try:
-        return parse_genesis(read_bytes(path, MAX_FILE_BYTES), str(path))
+        return parse_genesis(read_bytes(path, MAX_GENESIS_FILE_BYTES), str(path))
     except UnreadableInputError as error:
         raise GenesisError(str(error)) from None
 
@@ -384,7 +384,7 @@ def _validate_genesis(
         raise ValueError(f"max_block_bytes is above {MAX_BLOCK_BYTES}")
 
 
-def _config_section(data: Mapping[str, Any]) -> Mapping[str, Any]:
+def _require_config_with_qbft(data: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return the genesis file's `config` object. Raise ValueError if it lacks
     chandlery's consensus settings, as another client's file would.
     """
@@ -475,8 +475,8 @@ def parse_alloc(table: Mapping[str, Any]) -> dict[Address, GenesisAccount]:
 def _parse_account(data: Mapping[str, Any], key_path: str) -> GenesisAccount:
     # Genesis files of other clients annotate accounts with these fields. They are
     # accepted and ignored.
-    notes = ("comment", "privateKey", "secretKey")
-    _reject_unknown_fields(data, (*GenesisAccount.__slots__, *notes), key_path)
+    ignored_fields = ("comment", "privateKey", "secretKey")
+    _reject_unknown_fields(data, (*GenesisAccount.__slots__, *ignored_fields), key_path)
     storage = _require_object(data.get("storage", {}), f"{key_path}.storage")
     return GenesisAccount(
         balance=_parse_int(data.get("balance", 0), f"{key_path}.balance"),
@@ -513,7 +513,7 @@ def _require_object(value: object, key_path: str) -> Mapping[str, Any]:
 
 def _require_field(table: Mapping[str, Any], name: str) -> Any:
     if name not in table:
-        suggestion = did_you_mean(name, table)
+        suggestion = did_you_mean_hint(name, table)
         hint = (
             f"; is it {suggestion.split()[-1]}" if suggestion.startswith("did") else ""
         )
@@ -528,7 +528,7 @@ def _reject_unknown_fields(
         if name not in allowed_names:
             raise ValueError(
                 f"{key_path}: unknown '{name[:40]}'; "
-                f"{did_you_mean(name, allowed_names)}"
+                f"{did_you_mean_hint(name, allowed_names)}"
             )
 
 
@@ -570,17 +570,19 @@ def make_genesis(
     Balances are in wei and the timestamp is in seconds. Equal arguments give the same
     genesis hash. Use `Genesis.to_json` to save the result. Raises GenesisError.
     """
-    alloc = {at: GenesisAccount(balance=wei) for at, wei in balances.items()}
-    placed = {
+    alloc = {address: GenesisAccount(balance=wei) for address, wei in balances.items()}
+    system_accounts = {
         entry.address: GenesisAccount(nonce=entry.nonce, code=entry.code)
         for entry in predeploys()
     }
-    placed[VALIDATOR_CONTRACT] = GenesisAccount(
+    system_accounts[VALIDATOR_CONTRACT_ADDRESS] = GenesisAccount(
         nonce=1,
         code=validator_contract_code(),
-        storage=validator_storage(validators, consensus.min_validators),
+        storage=initial_validator_contract_storage(
+            validators, consensus.min_validators
+        ),
     )
-    for address, account in placed.items():
+    for address, account in system_accounts.items():
         if address in alloc:
             raise GenesisError(
                 f"0x{address.hex()} is a system contract and cannot be given a balance"
@@ -595,7 +597,7 @@ def make_genesis(
     )
 
 
-def validator_storage(
+def initial_validator_contract_storage(
     validators: Iterable[Address], minimum_size: int
 ) -> dict[int, int]:
     """Return the validator contract's initial storage. Raises GenesisError."""

@@ -33,7 +33,7 @@ class Hardfork(IntEnum):
     OSAKA = 5
 
     @property
-    def label(self) -> str:
+    def lowercase_name(self) -> str:
         """The fork's name in genesis files and command-line options."""
         return self.name.lower()
 
@@ -54,7 +54,7 @@ class BlobRules(NamedTuple):
             return cls(3, 6, 3_338_477)
         return cls(6, 9, 5_007_716)
 
-    def base_fee(self, excess_gas: int) -> int:
+    def base_fee_per_blob_gas(self, excess_gas: int) -> int:
         """Return the blob base fee in wei per blob gas.
 
         It approximates e ** (excess_gas / fraction) in integer arithmetic.
@@ -67,9 +67,12 @@ class BlobRules(NamedTuple):
         return total // self.fraction
 
 
-NETWORK_SUPPORTED_FORKS = (Hardfork.PRAGUE.label, Hardfork.OSAKA.label)
+NETWORK_GENESIS_HARDFORKS = (
+    Hardfork.PRAGUE.lowercase_name,
+    Hardfork.OSAKA.lowercase_name,
+)
 """The forks that a network may start with."""
-HARDFORKS = tuple(fork.label for fork in Hardfork)
+HARDFORKS = tuple(fork.lowercase_name for fork in Hardfork)
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,7 +110,9 @@ class ForkActivation:
     fork: str
 
 
-def initial_rules(schedule: Sequence[ForkActivation], max_code_bytes: int) -> EvmRules:
+def genesis_evm_rules(
+    schedule: Sequence[ForkActivation], max_code_bytes: int
+) -> EvmRules:
     """Return the rules of the first fork in `schedule`.
 
     A `max_code_bytes` of 0 selects the limit of EIP-170.
@@ -116,7 +121,7 @@ def initial_rules(schedule: Sequence[ForkActivation], max_code_bytes: int) -> Ev
     return EvmRules(fork, max_code_bytes or MAX_CODE_BYTES)
 
 
-def fork_at(schedule: Sequence[ForkActivation], height: int) -> Hardfork:
+def hardfork_at_height(schedule: Sequence[ForkActivation], height: int) -> Hardfork:
     """Return the hard fork that is active at block `height`. The height must be at most
     one above the latest block.
     """

@@ -19,9 +19,9 @@ from chandlery.node.chain.validators import (
     SigningDomain,
     ValidatorSet,
     reconstruct_chain_restart,
-    signers_considering_restarts,
     validate_certificate,
     validators_after_chain_restart,
+    validators_considering_restarts,
 )
 from chandlery.node.primitives import trie
 from chandlery.node.primitives.keccak import keccak256
@@ -41,12 +41,13 @@ class UntrustedChainRestart(ProofInvalid):
     """
 
     def __init__(self, record: ChainRestartRecord) -> None:
-        left, lost = len(record.validators), len(record.lost)
+        remaining, lost = len(record.validators), len(record.lost)
         super().__init__(
-            f"after block {record.height} this chain was continued by {left} of "
-            f"{left + lost} validators, fewer than a quorum, so later blocks are not "
-            "proven. Ask its operators whether the other keys are permanently lost. "
-            "If they confirm the same record hash, accept it with --continued "
+            f"after block {record.height} this chain was continued by {remaining} of "
+            f"{remaining + lost} validators, fewer than a quorum, so later blocks "
+            "are not proven. Ask its operators whether the other keys are "
+            "permanently lost. If they confirm the same record hash, accept it with "
+            "--continued "
             f"0x{record.digest.hex()}"
         )
 
@@ -63,7 +64,7 @@ class CertifiedHeader:
 class ValidatorSetChange:
     """A block after which the validator set changes, and the new set."""
 
-    block: CertifiedHeader
+    certified_header: CertifiedHeader
     validators: tuple[Address, ...]
 
 
@@ -90,22 +91,24 @@ def verify_finality(
     signers = genesis.validators
     height = 0
     for change in changes:
-        header = change.block.header
+        header = change.certified_header.header
         label = f"the change of validators at block {header.number}"
-        before = signers
+        old_set = signers
         if header.number <= height:
             raise ProofInvalid(f"{label} does not follow the one before it")
-        signers = signers_considering_restarts(
-            genesis.continued, height, header.number, signers
+        signers = validators_considering_restarts(
+            genesis.chain_restarts, height, header.number, signers
         )
-        _verify_block(change.block, signers, domain, label)
-        signers = _verify_validator_set_change(change, before, genesis, label)
+        _verify_block(change.certified_header, signers, domain, label)
+        signers = _verify_validator_set_change(change, old_set, genesis, label)
         height = header.number
     label = f"block {block.header.number}"
     if block.header.number <= height:
         raise ProofInvalid(f"{label} is not after the last change of validators")
     number = block.header.number
-    signers = signers_considering_restarts(genesis.continued, height, number, signers)
+    signers = validators_considering_restarts(
+        genesis.chain_restarts, height, number, signers
+    )
     _verify_block(block, signers, domain, label)
     return signers
 
@@ -124,42 +127,42 @@ def validator_set_changes(
     height = 0
     while digest_after(height) != digest_after(number - 1):
         current = digest_after(height)
-        last_unchanged, other = height, number - 1
-        while other - last_unchanged > 1:
-            middle = (last_unchanged + other) // 2
+        last_unchanged, first_changed = height, number - 1
+        while first_changed - last_unchanged > 1:
+            middle = (last_unchanged + first_changed) // 2
             if digest_after(middle) == current:
                 last_unchanged = middle
             else:
-                other = middle
-        changes.append(other)
-        height = other
+                first_changed = middle
+        changes.append(first_changed)
+        height = first_changed
     return changes
 
 
 def _verify_validator_set_change(
-    change: ValidatorSetChange, before: ValidatorSet, genesis: Genesis, label: str
+    change: ValidatorSetChange, old_set: ValidatorSet, genesis: Genesis, label: str
 ) -> ValidatorSet:
     try:
-        after = ValidatorSet(change.validators)
+        new_set = ValidatorSet(change.validators)
     except ValueError as error:
         raise ProofInvalid(f"{label}: {error}") from error
-    header = change.block.header
+    header = change.certified_header.header
     successor_set = validators_after_chain_restart(
-        genesis.continued, header.number, header.digest
+        genesis.chain_restarts, header.number, header.digest
     )
-    if after.digest != header.extra_data and after != successor_set:
-        record = reconstruct_chain_restart(genesis.digest, header, before, after)
+    if new_set.digest != header.extra_data and new_set != successor_set:
+        record = reconstruct_chain_restart(genesis.digest, header, old_set, new_set)
         if record is None:
             raise ProofInvalid(
                 f"{label} names validators that do not match its header; if the chain "
                 "was continued there, use the new genesis.json of the remaining "
                 "validators"
             )
-        if record.digest not in genesis.accepted:
+        if record.digest not in genesis.trusted_chain_restart_hashes:
             raise UntrustedChainRestart(record)
-    if after == before:
+    if new_set == old_set:
         raise ProofInvalid(f"{label} changes nothing")
-    return after
+    return new_set
 
 
 def _verify_block(
@@ -180,10 +183,10 @@ def prove_receipt(receipts: Sequence[bytes], position: int) -> tuple[bytes, ...]
     """Return the Merkle proof of the receipt at `position`: the encoded trie nodes on
     the path from the receipts root to that receipt.
     """
-    nodes: dict[bytes, trie.Node] = {}
-    leaves = {_receipt_trie_key(at): receipt for at, receipt in enumerate(receipts)}
-    root = trie.update(nodes.__getitem__, trie.EMPTY_TRIE_ROOT, leaves, nodes)
-    return trie.prove(nodes.__getitem__, root, _receipt_trie_key(position))
+    nodes: dict[bytes, trie.TrieNode] = {}
+    leaves = {_receipt_trie_key(i): receipt for i, receipt in enumerate(receipts)}
+    root = trie.apply_changes(nodes.__getitem__, trie.EMPTY_TRIE_ROOT, leaves, nodes)
+    return trie.build_merkle_proof(nodes.__getitem__, root, _receipt_trie_key(position))
 
 
 def verify_receipt(header: Header, position: int, proof: Sequence[bytes]) -> Receipt:
@@ -193,14 +196,14 @@ def verify_receipt(header: Header, position: int, proof: Sequence[bytes]) -> Rec
     """
     label = f"block {header.number}, transaction {position}"
     nodes = {bytes(keccak256(encoded)): encoded for encoded in proof}
-    used: list[bytes] = []
+    visited_hashes: list[bytes] = []
 
-    def load(digest: bytes) -> trie.Node:
-        used.append(digest)
-        return trie.split_node(nodes[digest])
+    def load(digest: bytes) -> trie.TrieNode:
+        visited_hashes.append(digest)
+        return trie.split_encoded_node(nodes[digest])
 
     try:
-        raw = trie.get(load, header.receipts_root, _receipt_trie_key(position))
+        raw = trie.get_value(load, header.receipts_root, _receipt_trie_key(position))
         if not raw:
             raise ProofInvalid(
                 f"{label}: the proof shows that there is no such receipt"
@@ -214,7 +217,7 @@ def verify_receipt(header: Header, position: int, proof: Sequence[bytes]) -> Rec
         if isinstance(error, ProofInvalid):
             raise
         raise ProofInvalid(f"{label}: the proof is malformed: {error}") from error
-    if used != [keccak256(encoded) for encoded in proof]:
+    if visited_hashes != [keccak256(encoded) for encoded in proof]:
         raise ProofInvalid(f"{label}: the proof has nodes that are not on the path")
     return receipt
 
@@ -233,34 +236,46 @@ ORDER_STATUSES = (
     *("delivered", "cancelled", "refunded", "expired"),
 )
 
-ORDER_PLACED_SIGNATURE = (
+ORDER_PLACED_EVENT_SIGNATURE = (
     "OrderPlaced(uint256,address,bytes32,uint256,uint256,uint256,uint256,uint256,"
     "uint256,uint256)"
 )
-ORDER_MOVED_SIGNATURE = "OrderMoved(uint256,uint256,address,uint256)"
+ORDER_STATUS_EVENT_SIGNATURE = "OrderMoved(uint256,uint256,address,uint256)"
 ORDER_PLACED_FIELDS = (
     *("shape", "size", "scent", "quantity", "total", "catalogue_version"),
     "deadline",
 )
-_ORDER_PLACED_TOPIC = keccak256(ORDER_PLACED_SIGNATURE.encode())
-_ORDER_MOVED_TOPIC = keccak256(ORDER_MOVED_SIGNATURE.encode())
-_RECEIPT_KEYS = ("format", "chain_id", "genesis_hash", "shop", "order_id")
-_PROOF_KEYS = ("header", "certificate", "changes", "transactionIndex", "proof")
+_ORDER_PLACED_EVENT_TOPIC = keccak256(ORDER_PLACED_EVENT_SIGNATURE.encode())
+_ORDER_STATUS_EVENT_TOPIC = keccak256(ORDER_STATUS_EVENT_SIGNATURE.encode())
+_ORDER_RECEIPT_METADATA_KEYS = (
+    "format",
+    "chain_id",
+    "genesis_hash",
+    "shop",
+    "order_id",
+)
+_TRANSACTION_PROOF_KEYS = (
+    "header",
+    "certificate",
+    "changes",
+    "transactionIndex",
+    "proof",
+)
 
 
 @dataclass(frozen=True, slots=True)
 class ProvenOrder:
     """The content of a verified receipt for a shop order.
 
-    `events` are the order's events, oldest first. `signatures` describes the block of
-    the latest event as (number of validators that signed it, total number of
-    validators).
+    `events` are the order's events, oldest first. `signer_and_validator_counts`
+    describes the block of the latest event as (number of validators that signed it,
+    total number of validators).
     """
 
-    shop: Address
+    shop_address: Address
     order_id: int
     events: tuple[dict[str, Any], ...]
-    signatures: tuple[int, int]
+    signer_and_validator_counts: tuple[int, int]
 
 
 def verify_order_receipt(document: Any, genesis: Genesis) -> ProvenOrder:
@@ -279,32 +294,36 @@ def verify_order_receipt(document: Any, genesis: Genesis) -> ProvenOrder:
     This module has its own copy of the shop contract's event signatures. A test checks
     that they match the contract.
     """
-    top = _require_fields(document, (*_RECEIPT_KEYS, "events", "proofs"), "the receipt")
-    if top["format"] != ORDER_RECEIPT_FORMAT:
+    receipt = _require_fields(
+        document, (*_ORDER_RECEIPT_METADATA_KEYS, "events", "proofs"), "the receipt"
+    )
+    if receipt["format"] != ORDER_RECEIPT_FORMAT:
         raise ProofInvalid(f"format: expected '{ORDER_RECEIPT_FORMAT}'")
-    if type(top["chain_id"]) is not int or top["chain_id"] != genesis.chain_id:
+    if type(receipt["chain_id"]) is not int or receipt["chain_id"] != genesis.chain_id:
         raise ProofInvalid(f"chain_id: the trusted chain is {genesis.chain_id}")
-    if _parse_hex(top["genesis_hash"], "genesis_hash") != genesis.digest:
+    if _parse_hex(receipt["genesis_hash"], "genesis_hash") != genesis.digest:
         raise ProofInvalid("genesis_hash: does not match the trusted genesis file")
-    shop = Address(_parse_hex(top["shop"], "shop", 20))
-    order_id = top["order_id"]
+    shop = Address(_parse_hex(receipt["shop"], "shop", 20))
+    order_id = receipt["order_id"]
     if type(order_id) is not int or not 0 < order_id < 1 << 64:
         raise ProofInvalid("order_id: expected a positive whole number")
     events: list[dict[str, Any]] = []
     last_position = (0, -1)
-    signatures = (0, 0)
-    for proof in _require_list(top["proofs"], "proofs", MAX_PROOFS_PER_ORDER):
-        proven_event, position, signatures = _verify_proof(
+    signer_counts = (0, 0)
+    for proof in _require_list(receipt["proofs"], "proofs", MAX_PROOFS_PER_ORDER):
+        proven_events, position, signer_counts = _verify_order_transaction_proof(
             proof, (shop, order_id), genesis
         )
         if position <= last_position:
             raise ProofInvalid("proofs: not in the order of the chain")
         last_position = position
-        events += proven_event
-    _check_event_sequence(events, order_id)
-    if top["events"] != events:
-        raise ProofInvalid(f"events: {_describe_difference(top['events'], events)}")
-    return ProvenOrder(shop, order_id, tuple(events), signatures)
+        events += proven_events
+    _check_order_placed_first_and_once(events, order_id)
+    if receipt["events"] != events:
+        raise ProofInvalid(
+            f"events: {_describe_event_mismatch(receipt['events'], events)}"
+        )
+    return ProvenOrder(shop, order_id, tuple(events), signer_counts)
 
 
 def decode_order_event(log: Log, header: Header) -> dict[str, Any] | None:
@@ -315,7 +334,10 @@ def decode_order_event(log: Log, header: Header) -> dict[str, Any] | None:
     data_words = [
         int.from_bytes(log.data[i : i + 32], "big") for i in _log_data_word_offsets(log)
     ]
-    if log.topics[0] == _ORDER_PLACED_TOPIC and (len(log.topics), len(data_words)) == (
+    if log.topics[0] == _ORDER_PLACED_EVENT_TOPIC and (
+        len(log.topics),
+        len(data_words),
+    ) == (
         4,
         7,
     ):
@@ -328,28 +350,31 @@ def decode_order_event(log: Log, header: Header) -> dict[str, Any] | None:
             "reference": hex_data(log.topics[3]),
         }
         return {"event": "OrderPlaced", **block_fields, **parties, **data_fields}
-    if log.topics[0] == _ORDER_MOVED_TOPIC and (len(log.topics), len(data_words)) == (
+    if log.topics[0] == _ORDER_STATUS_EVENT_TOPIC and (
+        len(log.topics),
+        len(data_words),
+    ) == (
         4,
         1,
     ):
         status = int.from_bytes(log.topics[2], "big")
         if not 0 < status < len(ORDER_STATUSES):
             return None
-        moved = {
+        status_fields = {
             "status": ORDER_STATUSES[status],
             "actor": hex_data(log.topics[3][12:]),
         }
         return {
             "event": "OrderMoved",
             **block_fields,
-            **moved,
+            **status_fields,
             "deadline": data_words[0],
         }
     return None
 
 
-def _verify_proof(
-    raw: Any, subject: tuple[Address, int], genesis: Genesis
+def _verify_order_transaction_proof(
+    raw: Any, order_key: tuple[Address, int], genesis: Genesis
 ) -> tuple[list[dict[str, Any]], tuple[int, int], tuple[int, int]]:
     """Verify the proof of one transaction in an order receipt.
 
@@ -357,7 +382,7 @@ def _verify_proof(
     transaction index), and the pair (number of validators that signed the block, total
     number of validators).
     """
-    fields = _require_fields(raw, _PROOF_KEYS, "a proof")
+    fields = _require_fields(raw, _TRANSACTION_PROOF_KEYS, "a proof")
     block = _parse_certified_header(fields)
     changes = [
         _parse_validator_set_change(c)
@@ -370,26 +395,28 @@ def _verify_proof(
         for n in _require_list(fields["proof"], "proof", MAX_PROOF_NODES)
     ]
     receipt = verify_receipt(block.header, position, nodes)
-    shop, order_id = subject
+    shop, order_id = order_key
     topic = order_id.to_bytes(32, "big")
     logs = [
         log
         for log in receipt.logs
         if log.address == shop and len(log.topics) > 1 and log.topics[1] == topic
     ]
-    described = [decode_order_event(log, block.header) for log in logs]
-    events = [event for event in described if event is not None]
+    decoded_events = [decode_order_event(log, block.header) for log in logs]
+    events = [event for event in decoded_events if event is not None]
     number = block.header.number
     if not events:
         raise ProofInvalid(
             f"block {number}, transaction {position}: the contract {hex_data(shop)} "
             f"emitted no event for order {order_id}"
         )
-    signed = (len(block.certificate.seals), len(signers))
-    return events, (number, position), signed
+    signer_counts = (len(block.certificate.seals), len(signers))
+    return events, (number, position), signer_counts
 
 
-def _check_event_sequence(events: list[dict[str, Any]], order_id: int) -> None:
+def _check_order_placed_first_and_once(
+    events: list[dict[str, Any]], order_id: int
+) -> None:
     kinds = [event["event"] for event in events]
     if kinds[:1] != ["OrderPlaced"]:
         raise ProofInvalid(f"proofs: none shows that order {order_id} was placed")
@@ -413,7 +440,7 @@ def _parse_validator_set_change(raw: Any) -> ValidatorSetChange:
     raw_members = _require_list(
         fields["validators"], "validators", MAX_VALIDATOR_SET_CHANGES
     )
-    members = tuple(Address(_parse_hex(one, "validators", 20)) for one in raw_members)
+    members = tuple(Address(_parse_hex(text, "validators", 20)) for text in raw_members)
     return ValidatorSetChange(_parse_certified_header(fields), members)
 
 
@@ -461,7 +488,7 @@ def _parse_hex(text: Any, name: str, length: int | None = None) -> bytes:
     return raw
 
 
-def _describe_difference(claimed: Any, proven: list[dict[str, Any]]) -> str:
+def _describe_event_mismatch(claimed: Any, proven: list[dict[str, Any]]) -> str:
     if not isinstance(claimed, list) or len(claimed) != len(proven):
         return (
             f"the proofs show {len(proven)} events, but the receipt lists different "

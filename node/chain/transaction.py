@@ -13,17 +13,23 @@ from chandlery.node.chain.hardforks import GAS_PER_BLOB
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address, Hash32
 
-LEGACY, ACCESS_LIST, DYNAMIC_FEE, BLOB, SET_CODE = range(5)
+(
+    LEGACY_TX_TYPE,
+    ACCESS_LIST_TX_TYPE,
+    DYNAMIC_FEE_TX_TYPE,
+    BLOB_TX_TYPE,
+    SET_CODE_TX_TYPE,
+) = range(5)
 FIELD_COUNTS_BY_TYPE = {
-    LEGACY: 9,
-    ACCESS_LIST: 11,
-    DYNAMIC_FEE: 12,
-    BLOB: 14,
-    SET_CODE: 13,
+    LEGACY_TX_TYPE: 9,
+    ACCESS_LIST_TX_TYPE: 11,
+    DYNAMIC_FEE_TX_TYPE: 12,
+    BLOB_TX_TYPE: 14,
+    SET_CODE_TX_TYPE: 13,
 }
 
 
-class UnsupportedType(ValueError):
+class UnsupportedTransactionType(ValueError):
     """The transaction's type byte (EIP-2718) is not supported by this chain."""
 
 
@@ -72,14 +78,14 @@ class Transaction:
     @property
     def y_parity(self) -> int:
         """The signature's recovery id, which is 0 or 1 if `v` is valid."""
-        if self.type != LEGACY:
+        if self.type != LEGACY_TX_TYPE:
             return self.v
         return (self.v - 27 if self.chain_id is None else self.v - 35) & 1
 
     @property
-    def has_gas_price(self) -> bool:
+    def uses_legacy_gas_price(self) -> bool:
         """Whether the transaction has a gas price instead of EIP-1559 fees."""
-        return self.type in (LEGACY, ACCESS_LIST)
+        return self.type in (LEGACY_TX_TYPE, ACCESS_LIST_TX_TYPE)
 
     @property
     def blob_gas(self) -> int:
@@ -91,7 +97,7 @@ class Transaction:
         return min(self.max_fee, base_fee + self.priority_fee)
 
 
-class TxInfo(NamedTuple):
+class TxSummary(NamedTuple):
     """A summary of a transaction, which the transaction pool stores next to the raw
     bytes.
 
@@ -109,26 +115,30 @@ class TxInfo(NamedTuple):
 
 
 def decode_transaction(raw: bytes) -> Transaction:
-    """Parse a raw transaction. Raises RlpError or UnsupportedType."""
+    """Parse a raw transaction. Raises RlpError or UnsupportedTransactionType."""
     if not raw:
         raise rlp.RlpError("an empty transaction")
     if raw[0] >= 0xC0:
-        return _decode_legacy(
-            rlp.to_list(rlp.decode(raw), FIELD_COUNTS_BY_TYPE[LEGACY]), raw
+        return _decode_legacy_transaction(
+            rlp.require_list(rlp.decode(raw), FIELD_COUNTS_BY_TYPE[LEGACY_TX_TYPE]), raw
         )
-    kind = raw[0]
-    if kind not in FIELD_COUNTS_BY_TYPE or kind == LEGACY:
-        raise UnsupportedType(f"transaction type {kind} is not supported")
-    return _decode_typed(
-        kind, rlp.to_list(rlp.decode(raw[1:]), FIELD_COUNTS_BY_TYPE[kind]), raw
+    tx_type = raw[0]
+    if tx_type not in FIELD_COUNTS_BY_TYPE or tx_type == LEGACY_TX_TYPE:
+        raise UnsupportedTransactionType(f"transaction type {tx_type} is not supported")
+    return _decode_typed_transaction(
+        tx_type,
+        rlp.require_list(rlp.decode(raw[1:]), FIELD_COUNTS_BY_TYPE[tx_type]),
+        raw,
     )
 
 
-def _decode_legacy(fields: list[rlp.DecodedItem], raw: bytes) -> Transaction:
+def _decode_legacy_transaction(
+    fields: list[rlp.DecodedItem], raw: bytes
+) -> Transaction:
     nonce, price, gas, to, value, data, v, r, s = fields
     v_number = rlp.to_int(v, 8)
     return Transaction(
-        type=LEGACY,
+        type=LEGACY_TX_TYPE,
         chain_id=(v_number - 35) // 2 if v_number >= 35 else None,
         nonce=rlp.to_int(nonce, 8),
         priority_fee=rlp.to_int(price),
@@ -136,7 +146,7 @@ def _decode_legacy(fields: list[rlp.DecodedItem], raw: bytes) -> Transaction:
         gas_limit=rlp.to_int(gas, 8),
         to=_decode_recipient(to),
         value=rlp.to_int(value),
-        data=rlp.to_bytes(data),
+        data=rlp.require_bytes(data),
         access_list=(),
         authorizations=(),
         v=v_number,
@@ -146,16 +156,20 @@ def _decode_legacy(fields: list[rlp.DecodedItem], raw: bytes) -> Transaction:
     )
 
 
-def _decode_typed(kind: int, fields: list[rlp.DecodedItem], raw: bytes) -> Transaction:
+def _decode_typed_transaction(
+    tx_type: int, fields: list[rlp.DecodedItem], raw: bytes
+) -> Transaction:
     chain_id, nonce, *rest = fields
-    fees = 1 if kind == ACCESS_LIST else 2
-    priority_fee, max_fee = rlp.to_int(rest[0]), rlp.to_int(rest[fees - 1])
-    gas, to, value, data, access_list, *tail = rest[fees:]
-    authorizations = tail.pop(0) if kind == SET_CODE else []
-    blob_fee, blob_hashes = (tail.pop(0), tail.pop(0)) if kind == BLOB else (b"", [])
+    fee_count = 1 if tx_type == ACCESS_LIST_TX_TYPE else 2
+    priority_fee, max_fee = rlp.to_int(rest[0]), rlp.to_int(rest[fee_count - 1])
+    gas, to, value, data, access_list, *tail = rest[fee_count:]
+    authorizations = tail.pop(0) if tx_type == SET_CODE_TX_TYPE else []
+    blob_fee, blob_hashes = (
+        (tail.pop(0), tail.pop(0)) if tx_type == BLOB_TX_TYPE else (b"", [])
+    )
     parity, r, s = tail
     return Transaction(
-        type=kind,
+        type=tx_type,
         chain_id=rlp.to_int(chain_id, 8),
         nonce=rlp.to_int(nonce, 8),
         priority_fee=priority_fee,
@@ -163,12 +177,12 @@ def _decode_typed(kind: int, fields: list[rlp.DecodedItem], raw: bytes) -> Trans
         gas_limit=rlp.to_int(gas, 8),
         to=_decode_recipient(to),
         value=rlp.to_int(value),
-        data=rlp.to_bytes(data),
+        data=rlp.require_bytes(data),
         access_list=tuple(
-            _decode_access_entry(entry) for entry in rlp.to_list(access_list)
+            _decode_access_list_entry(entry) for entry in rlp.require_list(access_list)
         ),
         authorizations=tuple(
-            decode_authorization(a) for a in rlp.to_list(authorizations)
+            decode_authorization(a) for a in rlp.require_list(authorizations)
         ),
         v=rlp.to_int(parity, 1),
         r=rlp.to_int(r),
@@ -176,27 +190,32 @@ def _decode_typed(kind: int, fields: list[rlp.DecodedItem], raw: bytes) -> Trans
         hash=keccak256(raw),
         blob_fee=rlp.to_int(blob_fee),
         blob_hashes=tuple(
-            Hash32(rlp.to_bytes(each, 32)) for each in rlp.to_list(blob_hashes)
+            Hash32(rlp.require_bytes(item, 32))
+            for item in rlp.require_list(blob_hashes)
         ),
     )
 
 
 def _decode_recipient(raw: rlp.DecodedItem) -> Address | None:
-    return Address(rlp.to_bytes(raw, 20)) if raw else None
+    return Address(rlp.require_bytes(raw, 20)) if raw else None
 
 
-def _decode_access_entry(raw: rlp.DecodedItem) -> tuple[Address, tuple[Hash32, ...]]:
-    address, slots = rlp.to_list(raw, 2)
-    keys = tuple(Hash32(rlp.to_bytes(slot, 32)) for slot in rlp.to_list(slots))
-    return Address(rlp.to_bytes(address, 20)), keys
+def _decode_access_list_entry(
+    raw: rlp.DecodedItem,
+) -> tuple[Address, tuple[Hash32, ...]]:
+    address, slots = rlp.require_list(raw, 2)
+    keys = tuple(
+        Hash32(rlp.require_bytes(slot, 32)) for slot in rlp.require_list(slots)
+    )
+    return Address(rlp.require_bytes(address, 20)), keys
 
 
 def decode_authorization(raw: rlp.DecodedItem) -> Authorization:
     """Decode an EIP-7702 authorization from its six RLP items. Raises RlpError."""
-    chain_id, address, nonce, parity, r, s = rlp.to_list(raw, 6)
+    chain_id, address, nonce, parity, r, s = rlp.require_list(raw, 6)
     return Authorization(
         rlp.to_int(chain_id),
-        Address(rlp.to_bytes(address, 20)),
+        Address(rlp.require_bytes(address, 20)),
         rlp.to_int(nonce, 8),
         rlp.to_int(parity, 1),
         rlp.to_int(r),

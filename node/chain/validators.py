@@ -13,8 +13,17 @@ from typing import Any, Protocol
 from chandlery.common.ethereum import rlp
 from chandlery.node.chain.block import Header
 from chandlery.node.primitives.keccak import keccak256
-from chandlery.node.primitives.secp256k1 import PrivateKey, SignatureError, recover
-from chandlery.node.primitives.types import Address, Hash32, Signature, hash32
+from chandlery.node.primitives.secp256k1 import (
+    PrivateKey,
+    SignatureError,
+    recover_signer_address,
+)
+from chandlery.node.primitives.types import (
+    Address,
+    Hash32,
+    Signature,
+    hash32_from_bytes,
+)
 
 
 def max_faulty(n: int) -> int:
@@ -99,7 +108,7 @@ class ValidatorSet:
         return missed
 
 
-SIGNING_DOMAIN = b"chandlery/qbft/1"
+SIGNING_DOMAIN_TAG = b"chandlery/qbft/1"
 
 
 class MessageCode(IntEnum):
@@ -117,7 +126,7 @@ class MessageCode(IntEnum):
 class SigningDomain:
     """Binds consensus signatures to one chain and one message type.
 
-    A validator signs keccak(rlp([SIGNING_DOMAIN, chain id, genesis hash, code,
+    A validator signs keccak(rlp([SIGNING_DOMAIN_TAG, chain id, genesis hash, code,
     payload])). Its signature therefore cannot be reused on another chain, for another
     type of message, or for a transaction. A validator's signature of a COMMIT message
     is called its seal of the block.
@@ -129,10 +138,10 @@ class SigningDomain:
     """The encoded prefix that every signed message on this chain shares."""
 
     def __post_init__(self) -> None:
-        parts = [SIGNING_DOMAIN, rlp.from_int(self.chain_id), self.genesis_hash]
+        parts = [SIGNING_DOMAIN_TAG, rlp.from_int(self.chain_id), self.genesis_hash]
         object.__setattr__(self, "_head", b"".join(map(rlp.encode, parts)))
 
-    def digest(self, code: MessageCode, payload: bytes) -> Hash32:
+    def hash_to_sign(self, code: MessageCode, payload: bytes) -> Hash32:
         """Return the hash to sign for an RLP-encoded payload of type `code`."""
         items = self._head, rlp.encode_int(code), payload
         return keccak256(rlp.encode_list(items))
@@ -153,7 +162,7 @@ class Signer(Protocol):
         ...
 
 
-class Verifier(Protocol):
+class SignatureVerifier(Protocol):
     """Recovers the address that made a signature."""
 
     def recover_signer(self, digest: Hash32, signature: bytes) -> Address:
@@ -173,10 +182,10 @@ class Secp256k1Verifier:
 
     def recover_signer(self, digest: Hash32, signature: bytes) -> Address:
         """Return the address that signed `digest`. Raises SignatureError."""
-        return recover(digest, signature, self._expected_signer)
+        return recover_signer_address(digest, signature, self._expected_signer)
 
 
-def signer_from_secret(secret: bytes) -> Signer:
+def signer_from_private_key(secret: bytes) -> Signer:
     """Return a secp256k1 signer for `secret`. Raises ValueError for an invalid key."""
     return PrivateKey(secret)
 
@@ -220,15 +229,15 @@ class CommitCertificate:
         """Decode a certificate without verifying its signatures. Raises RlpError."""
         if len(data) > MAX_CERTIFICATE_BYTES:
             raise rlp.RlpError(f"longer than {MAX_CERTIFICATE_BYTES} bytes")
-        height, round_, digest, seals = rlp.to_list(rlp.decode(data), 4)
-        raw_seals = rlp.to_list(seals)
+        height, round_, digest, seals = rlp.require_list(rlp.decode(data), 4)
+        raw_seals = rlp.require_list(seals)
         if len(raw_seals) > MAX_COMMIT_SEALS:
             raise rlp.RlpError(f"more than {MAX_COMMIT_SEALS} seals")
         return cls(
             rlp.to_int(height, 8),
             rlp.to_int(round_, 8),
-            hash32(rlp.to_bytes(digest, 32)),
-            tuple(Signature(rlp.to_bytes(raw, 65)) for raw in raw_seals),
+            hash32_from_bytes(rlp.require_bytes(digest, 32)),
+            tuple(Signature(rlp.require_bytes(raw, 65)) for raw in raw_seals),
         )
 
 
@@ -238,15 +247,17 @@ def commit_payload(height: int, round_: int, digest: Hash32) -> bytes:
 
 
 def recover_signers(
-    certificate: CommitCertificate, domain: SigningDomain, verifier: Verifier
+    certificate: CommitCertificate, domain: SigningDomain, verifier: SignatureVerifier
 ) -> list[Address]:
     """Return the address behind each signature in the certificate, in order. Raises
     CertificateError.
     """
     payload = commit_payload(certificate.height, certificate.round, certificate.digest)
-    signed = domain.digest(MessageCode.COMMIT, payload)
+    signed_hash = domain.hash_to_sign(MessageCode.COMMIT, payload)
     try:
-        return [verifier.recover_signer(signed, seal) for seal in certificate.seals]
+        return [
+            verifier.recover_signer(signed_hash, seal) for seal in certificate.seals
+        ]
     except SignatureError as error:
         raise CertificateError(f"a seal is not a valid signature: {error}") from error
 
@@ -255,7 +266,7 @@ def validate_certificate(
     certificate: CommitCertificate,
     validators: ValidatorSet,
     domain: SigningDomain,
-    verifier: Verifier,
+    verifier: SignatureVerifier,
 ) -> list[Address]:
     """Return the certificate's signers if they are a quorum of `validators`.
 
@@ -266,7 +277,7 @@ def validate_certificate(
     signers = recover_signers(certificate, domain, verifier)
     if len(set(signers)) != len(signers):
         raise CertificateError("a validator sealed twice")
-    non_validators = _non_validators(signers, validators)
+    non_validators = _non_validator_signers(signers, validators)
     if non_validators:
         raise CertificateError(
             f"sealed by 0x{non_validators[0].hex()}, not a validator"
@@ -278,7 +289,7 @@ def validate_certificate(
     return signers
 
 
-def _non_validators(
+def _non_validator_signers(
     signers: Iterable[Address], validators: ValidatorSet
 ) -> list[Address]:
     return [signer for signer in signers if signer not in validators]
@@ -289,7 +300,7 @@ MIN_VALIDATORS_SLOT = 65
 """The validator contract's storage slot for the minimum number of validators. A restart
 of the chain after a loss of validator keys resets this minimum to 1.
 """
-CHAIN_RESTART_STORAGE_SLOT = int.from_bytes(keccak256(CHAIN_RESTART_HASH_DOMAIN), "big")
+CHAIN_RESTART_HASH_SLOT = int.from_bytes(keccak256(CHAIN_RESTART_HASH_DOMAIN), "big")
 """The validator contract's storage slot for the hash of the latest
 `ChainRestartRecord`. A `ChainRestartRecord` records a restart of the chain after a loss
 of validator keys.
@@ -309,8 +320,9 @@ class ChainRestartRecord:
         "config": {"continued": [{"block": 7, "hash": "0x...", "validators": ["0x..."],
                                   "lost": ["0x..."], "storage": {"0x0": "0x2", ...}}]}
 
-    `storage` is derived from the other fields, and is included for the Rust executor to
-    read (`continuation.rs`). `genesis_hash` binds the record to its chain.
+    `validator_contract_storage` is derived from the other fields, and is included for
+    the Rust executor to read (`continuation.rs`). `genesis_hash` binds the record to
+    its chain.
     """
 
     genesis_hash: Hash32
@@ -332,17 +344,19 @@ class ChainRestartRecord:
         return keccak256(rlp.encode([CHAIN_RESTART_HASH_DOMAIN, *block, *members]))
 
     @property
-    def storage(self) -> dict[int, int]:
+    def validator_contract_storage(self) -> dict[int, int]:
         """The validator contract's storage slots and values that install the remaining
         validators. The first block after the chain's restart writes these values.
         """
-        members = [int.from_bytes(who, "big") for who in self.validators.addresses]
+        members = [
+            int.from_bytes(member, "big") for member in self.validators.addresses
+        ]
         slot_values = [len(members), *members, *(0 for _ in self.lost)]
-        record = int.from_bytes(self.digest, "big")
+        record_hash = int.from_bytes(self.digest, "big")
         return {
             **dict(enumerate(slot_values)),
             MIN_VALIDATORS_SLOT: 1,
-            CHAIN_RESTART_STORAGE_SLOT: record,
+            CHAIN_RESTART_HASH_SLOT: record_hash,
         }
 
     def to_json(self) -> dict[str, Any]:
@@ -350,9 +364,12 @@ class ChainRestartRecord:
         return {
             "block": self.height,
             "hash": f"0x{self.parent.hex()}",
-            "validators": [f"0x{who.hex()}" for who in self.validators.addresses],
-            "lost": [f"0x{who.hex()}" for who in self.lost],
-            "storage": {hex(slot): hex(word) for slot, word in self.storage.items()},
+            "validators": [f"0x{member.hex()}" for member in self.validators.addresses],
+            "lost": [f"0x{member.hex()}" for member in self.lost],
+            "storage": {
+                hex(slot): hex(word)
+                for slot, word in self.validator_contract_storage.items()
+            },
         }
 
 
@@ -372,7 +389,7 @@ def reconstruct_chain_restart(
     The shop's web page implements the same rule in
     storefront/pages/static/chain/finality.js.
     """
-    lost = tuple(who for who in members.addresses if who not in left)
+    lost = tuple(member for member in members.addresses if member not in left)
     is_valid_split = (
         len(left) + len(lost) == len(members) and len(left) < members.quorum
     )
@@ -390,13 +407,13 @@ def validators_after_chain_restart(
     `continued` lists the chain's restarts. `height` and `digest` are the block's number
     and hash.
     """
-    for continuation in continued:
-        if (continuation.height, continuation.parent) == (height, digest):
-            return continuation.validators
+    for restart in continued:
+        if (restart.height, restart.parent) == (height, digest):
+            return restart.validators
     return None
 
 
-def signers_considering_restarts(
+def validators_considering_restarts(
     continued: Sequence[ChainRestartRecord],
     above: int,
     number: int,
@@ -410,7 +427,7 @@ def signers_considering_restarts(
     two blocks, return the validators of the last such restart. Otherwise return
     `signers`.
     """
-    for continuation in continued:
-        if above <= continuation.height < number:
-            signers = continuation.validators
+    for restart in continued:
+        if above <= restart.height < number:
+            signers = restart.validators
     return signers

@@ -27,7 +27,7 @@ def add_node_argument(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def read_node_argument(arguments: argparse.Namespace) -> str | None:
+def node_url_or_directory_argument(arguments: argparse.Namespace) -> str | None:
     """Return the value of the argument that `add_node_argument` added."""
     text: str | None = arguments.rpc if arguments.url is None else arguments.url
     return text
@@ -39,7 +39,7 @@ def parse_node_name(text: str) -> str:
     return f"node{name}" if name.isdecimal() else name
 
 
-def add_trust_arguments(parser: argparse.ArgumentParser) -> None:
+def add_trusted_genesis_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options that tell a command what to trust when it verifies proofs.
 
     `--trust` names the genesis file. `--continued` gives a hash printed by `chandlery
@@ -70,12 +70,12 @@ def load_trusted_genesis(arguments: argparse.Namespace) -> "Genesis":
     GenesisError or UnreadableInputError.
     """
     from chandlery.common.documents import read_bytes
-    from chandlery.node.chain.genesis import MAX_FILE_BYTES, parse_genesis
+    from chandlery.node.chain.genesis import MAX_GENESIS_FILE_BYTES, parse_genesis
 
-    accepted = frozenset(map(_parse_chain_restart_hash, arguments.continued))
+    trusted_hashes = frozenset(map(_parse_chain_restart_hash, arguments.continued))
     path = arguments.trust
-    genesis = parse_genesis(read_bytes(path, MAX_FILE_BYTES), str(path))
-    return replace(genesis, accepted=accepted)
+    genesis = parse_genesis(read_bytes(path, MAX_GENESIS_FILE_BYTES), str(path))
+    return replace(genesis, trusted_chain_restart_hashes=trusted_hashes)
 
 
 def _parse_chain_restart_hash(text: str) -> "Hash32":
@@ -90,7 +90,7 @@ def _parse_chain_restart_hash(text: str) -> "Hash32":
     return Hash32(bytes.fromhex(digits))
 
 
-def account(text: str) -> "Address":
+def parse_account_address(text: str) -> "Address":
     """Parse an account address that a user typed. Raises CommandError if the address is
     malformed or has a wrong checksum.
     """
@@ -110,20 +110,20 @@ def flag_name(name: str) -> str:
     return "--" + name.replace("_", "-")
 
 
-def check_bounds(flag: str, value: int | None, least: int, most: int) -> None:
+def check_option_in_range(flag: str, value: int | None, least: int, most: int) -> None:
     """Raise CommandError if an option was given and its value is out of bounds."""
     if value is not None and not least <= value <= most:
         raise CommandError(f"{flag} must be between {least} and {most}, not {value}")
 
 
-def given_arguments(
+def truthy_arguments_by_name(
     arguments: argparse.Namespace, names: Iterable[str]
 ) -> dict[str, Any]:
     """Return the named arguments that have a non-empty, non-zero value."""
     return {name: value for name in names if (value := getattr(arguments, name))}
 
 
-def first_changed_setting(
+def first_conflicting_setting(
     asked: Mapping[str, Any], there: Mapping[str, Any]
 ) -> str | None:
     """Return the name of the first setting whose value in `asked` differs from its

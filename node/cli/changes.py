@@ -20,47 +20,47 @@ from chandlery.common.commands import (
     print_table,
 )
 from chandlery.common.jsonrpc import RpcResponseError, call
-from chandlery.common.node_urls import rpc_url
+from chandlery.common.node_urls import resolve_node_rpc_url
 from chandlery.node.app.diagnosis import (
     describe_quorum_loss,
     describe_settings_change,
-    outdated_validators,
+    validators_not_ready_for_change,
 )
 from chandlery.node.app.status_types import (
-    Status,
+    NodeStatusJson,
 )
 from chandlery.node.chain.changes import (
     CREATE2_DEPLOYER,
     CREATE2_SALT,
-    MIN_CHANGE_NOTICE_BLOCKS,
+    MIN_ACTIVATION_DELAY_BLOCKS,
     MIN_WIRE_VERSION_BY_FORK,
     SETTINGS_CONTRACT_ADDRESS,
-    SettingsChange,
+    ChainSettingsChange,
 )
 from chandlery.node.cli.arguments import (
     add_node_argument,
     flag_name,
-    read_node_argument,
+    node_url_or_directory_argument,
 )
-from chandlery.node.cli.status import require_network_node_status
-from chandlery.node.cli.validators import add_sender_arguments
+from chandlery.node.cli.status import validate_node_status
+from chandlery.node.cli.validators import add_vote_sender_arguments
 from chandlery.node.networks.voting import (
     encode_call_data,
-    send_as_node,
+    send_tx_with_node_key,
     split_abi_words,
 )
 
 if TYPE_CHECKING:
-    from chandlery.node.networks.calibration import Calibration
+    from chandlery.node.networks.calibration import ExecutorCalibration
 
 
-DEPLOYMENT_GAS = 2_000_000
+VOTING_CONTRACT_DEPLOY_GAS = 2_000_000
 VOTE_GAS = 2_000_000
 """The gas limit of a vote transaction. It is enough for the contract to count the votes
 of 64 validators.
 """
-NO_CHANGE_VOTE_VALUE = 0
-NO_VOTE_SENTINEL = 2**256 - 1
+KEEP_CURRENT_SETTINGS_VOTE = 0
+NOT_VOTED_SENTINEL = 2**256 - 1
 CHANGEABLE_SETTING_HELP = {
     "gas_limit": ("GAS", "the new block gas limit"),
     "empty_block_period_ms": (
@@ -89,7 +89,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
     )
     add_node_argument(listing)
     add_json_flag(listing)
-    listing.set_defaults(run=run_list)
+    listing.set_defaults(run=run_list_changes)
     propose = actions.add_parser(
         "propose",
         help="propose new settings; those that you do not give stay unchanged",
@@ -100,18 +100,19 @@ def configure(parser: argparse.ArgumentParser) -> None:
         type=_check_height_argument,
         metavar="HEIGHT",
         help="the first block with the new settings, or +BLOCKS from now; the "
-        f"deciding vote must come at least {MIN_CHANGE_NOTICE_BLOCKS} blocks earlier",
+        f"deciding vote must come at least {MIN_ACTIVATION_DELAY_BLOCKS} blocks "
+        "earlier",
     )
-    for name, (unit, text) in CHANGEABLE_SETTING_HELP.items():
+    for name, (metavar, text) in CHANGEABLE_SETTING_HELP.items():
         flag = flag_name(name)
-        propose.add_argument(flag, type=int, metavar=unit, help=text)
+        propose.add_argument(flag, type=int, metavar=metavar, help=text)
     propose.add_argument(
         "--hardfork",
         dest="fork",
         choices=tuple(MIN_WIRE_VERSION_BY_FORK),
         help="the hard fork to upgrade to; this cannot be undone",
     )
-    propose.set_defaults(run=run_propose)
+    propose.set_defaults(run=run_propose_change)
     vote = actions.add_parser("vote", help="vote for another validator's proposal")
     vote.add_argument(
         "height",
@@ -119,14 +120,14 @@ def configure(parser: argparse.ArgumentParser) -> None:
         type=int,
         help="the proposal's block height, if several proposals are open",
     )
-    vote.set_defaults(run=run_vote)
+    vote.set_defaults(run=run_vote_for_change)
     withdraw = actions.add_parser(
         "withdraw",
         help="vote to keep the current settings; a quorum cancels a scheduled change",
     )
-    withdraw.set_defaults(run=run_withdraw)
+    withdraw.set_defaults(run=run_withdraw_change)
     for action in (propose, vote, withdraw):
-        add_sender_arguments(action)
+        add_vote_sender_arguments(action)
     for action in (propose, vote):
         action.add_argument(
             "--anyway",
@@ -136,13 +137,13 @@ def configure(parser: argparse.ArgumentParser) -> None:
         )
 
 
-def run_list(arguments: argparse.Namespace) -> int:
+def run_list_changes(arguments: argparse.Namespace) -> int:
     """Print the current settings, the scheduled change and the open proposals."""
-    arguments.url = rpc_url(read_node_argument(arguments))
+    arguments.url = resolve_node_rpc_url(node_url_or_directory_argument(arguments))
     status = _fetch_node_status(arguments.url)
     next_settings = status["next_settings"]
     proposals = [
-        _describe_proposal(word, voters, status)
+        _settings_proposal_json(word, voters, status)
         for word, voters in _votes_by_proposal(arguments.url).items()
         if _is_proposal_open(word, status)
     ]
@@ -175,10 +176,10 @@ def run_list(arguments: argparse.Namespace) -> int:
         count = f"{len(row['voted'])} of {status['quorum']} votes"
         print(f"\n{description}, {count}: {row['change']}")
         print("  voted: " + ", ".join(row["voted"]))
-        if behind := row["left_behind"]:
+        if outdated := row["left_behind"]:
             print(
-                f"  would stop: {', '.join(behind)}; "
-                f"{describe_quorum_loss(status, behind)}"
+                f"  would stop: {', '.join(outdated)}; "
+                f"{describe_quorum_loss(status, outdated)}"
             )
     print()
     _print_validator_releases(status, next_settings)
@@ -186,7 +187,7 @@ def run_list(arguments: argparse.Namespace) -> int:
 
 
 def _print_validator_releases(
-    status: Status, next_settings: dict[str, Any] | None
+    status: NodeStatusJson, next_settings: dict[str, Any] | None
 ) -> None:
     """Print each validator's software release, and whether the release supports the
     next scheduled change to the chain's settings.
@@ -194,25 +195,25 @@ def _print_validator_releases(
     If no change is scheduled, show whether the release supports settings changes in
     general.
     """
-    change = SettingsChange.from_json(next_settings or status["settings"])
-    behind = outdated_validators(status, change)
+    change = ChainSettingsChange.from_json(next_settings or status["settings"])
+    outdated = validators_not_ready_for_change(status, change)
     rows = [
         (
             row["address"],
             row["version"] or "not connected",
-            "no" if row["address"] in behind else "yes",
+            "no" if row["address"] in outdated else "yes",
         )
         for row in status["validators"]
     ]
     print_table(("validator", "release", "can follow"), rows)
-    if behind:
-        print(f"\nOf {len(rows)} validators {len(behind)} would stop: ", end="")
-        print(describe_quorum_loss(status, behind))
+    if outdated:
+        print(f"\nOf {len(rows)} validators {len(outdated)} would stop: ", end="")
+        print(describe_quorum_loss(status, outdated))
 
 
-def run_propose(arguments: argparse.Namespace) -> int:
+def run_propose_change(arguments: argparse.Namespace) -> int:
     """Propose new settings by voting for them."""
-    arguments.rpc = rpc_url(arguments.rpc, arguments.node)
+    arguments.rpc = resolve_node_rpc_url(arguments.rpc, arguments.node)
     status = _fetch_node_status(arguments.rpc)
     option_values = {
         name: getattr(arguments, name) for name in (*CHANGEABLE_SETTING_HELP, "fork")
@@ -220,37 +221,42 @@ def run_propose(arguments: argparse.Namespace) -> int:
     new_settings = {
         name: value for name, value in option_values.items() if value is not None
     }
-    height = _resolve_height(arguments.at, status["head"]["height"])
-    change = SettingsChange.from_json(
+    height = _resolve_activation_height(arguments.at, status["head"]["height"])
+    change = ChainSettingsChange.from_json(
         {**status["settings"], **new_settings, "height": height}
     )
     if not describe_settings_change(status["settings"], change.to_json(), nothing=""):
         raise CommandError(
             "give at least one setting that changes, such as --gas-limit; see --help"
         )
-    if change.fork < (now := SettingsChange.from_json(status["settings"])).fork:
+    if (
+        change.fork
+        < (current := ChainSettingsChange.from_json(status["settings"])).fork
+    ):
         raise CommandError(
-            f"the chain already runs {now.fork_name}, and cannot go back to an "
+            f"the chain already runs {current.fork_name}, and cannot go back to an "
             "earlier hard fork"
         )
     _deploy_voting_contract(arguments)
-    return _vote(arguments, change, status)
+    return _vote_for_settings_change(arguments, change, status)
 
 
-def run_vote(arguments: argparse.Namespace) -> int:
+def run_vote_for_change(arguments: argparse.Namespace) -> int:
     """Vote for another validator's open proposal."""
-    arguments.rpc = rpc_url(arguments.rpc, arguments.node)
+    arguments.rpc = resolve_node_rpc_url(arguments.rpc, arguments.node)
     status = _fetch_node_status(arguments.rpc)
     height, head = arguments.height, status["head"]["height"]
     proposals = [
-        SettingsChange.decode(word)
+        ChainSettingsChange.decode(word)
         for word in _votes_by_proposal(arguments.rpc)
-        if word != NO_CHANGE_VOTE_VALUE
+        if word != KEEP_CURRENT_SETTINGS_VOTE
     ]
-    open_ones = [c for c in proposals if c.height > head and height in (None, c.height)]
-    if len(open_ones) != 1:
+    candidates = [
+        c for c in proposals if c.height > head and height in (None, c.height)
+    ]
+    if len(candidates) != 1:
         open_heights = (
-            ", ".join(f"block {change.height}" for change in open_ones) or "none"
+            ", ".join(f"block {change.height}" for change in candidates) or "none"
         )
         raise CommandError(
             f"cannot tell which proposal to vote for (open: {open_heights}); "
@@ -259,21 +265,25 @@ def run_vote(arguments: argparse.Namespace) -> int:
             "the one you want with the same settings",
             ExitCode.CHECK_FAILED,
         )
-    _check_voting_deadline(open_ones[0].height, head, ExitCode.CHECK_FAILED)
-    return _vote(arguments, open_ones[0], status)
+    _check_voting_deadline(candidates[0].height, head, ExitCode.CHECK_FAILED)
+    return _vote_for_settings_change(arguments, candidates[0], status)
 
 
-def run_withdraw(arguments: argparse.Namespace) -> int:
+def run_withdraw_change(arguments: argparse.Namespace) -> int:
     """Vote to keep the current settings."""
-    arguments.rpc = rpc_url(arguments.rpc, arguments.node)
-    if not _is_deployed(arguments.rpc):
+    arguments.rpc = resolve_node_rpc_url(arguments.rpc, arguments.node)
+    if not _is_voting_contract_deployed(arguments.rpc):
         raise CommandError("nobody has proposed a change", ExitCode.CHECK_FAILED)
-    return _send_vote(arguments, NO_CHANGE_VOTE_VALUE, "keep the current settings")
+    return _send_vote(
+        arguments, KEEP_CURRENT_SETTINGS_VOTE, "keep the current settings"
+    )
 
 
-def _vote(arguments: argparse.Namespace, change: SettingsChange, status: Status) -> int:
+def _vote_for_settings_change(
+    arguments: argparse.Namespace, change: ChainSettingsChange, status: NodeStatusJson
+) -> int:
     if not arguments.anyway:
-        _check_validator_support(change, status)
+        _check_validators_support_change(change, status)
         _check_machine_speed(arguments.node, change, status)
     try:
         word = change.storage_word
@@ -293,7 +303,7 @@ def _send_vote(arguments: argparse.Namespace, word: int, description: str) -> in
     data = bytes.fromhex(encode_call_data("want(uint256)")[2:]) + word.to_bytes(
         32, "big"
     )
-    receipt = send_as_node(
+    receipt = send_tx_with_node_key(
         arguments.rpc, arguments.node, SETTINGS_CONTRACT_ADDRESS, data, gas=VOTE_GAS
     )
     status = _fetch_node_status(arguments.rpc)
@@ -303,61 +313,65 @@ def _send_vote(arguments: argparse.Namespace, word: int, description: str) -> in
         print_json({"receipt": receipt, "next": next_settings, "votes": len(voters)})
         return int(ExitCode.OK)
     print(f"voted in block {int(receipt['blockNumber'], 16)}: {description}")
-    decided = len(voters) >= status["quorum"]
+    is_decided = len(voters) >= status["quorum"]
     print(
         "decided: `chandlery changes list` shows the result"
-        if decided
+        if is_decided
         else f"{len(voters)} of {status['quorum']} votes; the others run: chandlery "
         f"changes {'vote' if word else 'withdraw'} --node DIR"
     )
     return int(ExitCode.OK)
 
 
-def _check_validator_support(change: SettingsChange, status: Status) -> None:
+def _check_validators_support_change(
+    change: ChainSettingsChange, status: NodeStatusJson
+) -> None:
     """Check that the validators' software supports a change to the chain's settings.
 
     A hard fork needs the support of all validators, and any other change needs a
     quorum. Raises CommandError if there is too little support. Otherwise, print a
     warning about any validators that would stop.
     """
-    behind = outdated_validators(status, change)
-    if not behind:
+    outdated = validators_not_ready_for_change(status, change)
+    if not outdated:
         return
     warning = (
-        f"{', '.join(behind)} would stop at block {change.height}: they run an "
+        f"{', '.join(outdated)} would stop at block {change.height}: they run an "
         "earlier release, or are not connected to this node; "
-        f"{describe_quorum_loss(status, behind)}. Upgrade them first"
+        f"{describe_quorum_loss(status, outdated)}. Upgrade them first"
     )
     is_fork = change.fork_name != status["settings"]["fork"]
-    if is_fork or len(status["validators"]) - len(behind) < status["quorum"]:
+    if is_fork or len(status["validators"]) - len(outdated) < status["quorum"]:
         raise CommandError(f"{warning}, or add --anyway", ExitCode.CHECK_FAILED)
     print(warning, file=sys.stderr)
 
 
-def _check_machine_speed(node: Path, change: SettingsChange, status: Status) -> None:
+def _check_machine_speed(
+    node_dir: Path, change: ChainSettingsChange, status: NodeStatusJson
+) -> None:
     """Raise CommandError if this machine is too slow for the proposed chain settings.
 
     The speed is checked only if the proposal raises the ratio of block gas limit to
     round timeout.
     """
-    now = status["settings"]
+    current = status["settings"]
     if (
-        change.gas_limit * now["round_timeout_ms"]
-        <= now["gas_limit"] * change.round_timeout_ms
+        change.gas_limit * current["round_timeout_ms"]
+        <= current["gas_limit"] * change.round_timeout_ms
     ):
         return
     from chandlery.node.chain.genesis import load_genesis
     from chandlery.node.config import load_config
-    from chandlery.node.networks.calibration import calibrate
+    from chandlery.node.networks.calibration import benchmark_executor
 
-    factor = load_genesis(node).consensus.round_timeout_cap_factor
-    speed = calibrate(load_config(node).executor.kind)
+    factor = load_genesis(node_dir).consensus.round_timeout_cap_factor
+    speed = benchmark_executor(load_config(node_dir).executor.kind)
     if problem := machine_too_slow_message(change, factor, speed):
         raise CommandError(problem, ExitCode.CHECK_FAILED)
 
 
 def machine_too_slow_message(
-    change: SettingsChange, factor: int, speed: "Calibration"
+    change: ChainSettingsChange, factor: int, speed: "ExecutorCalibration"
 ) -> str:
     """Return an error message if this machine is too slow for the new chain settings,
     or "" if it is fast enough.
@@ -378,24 +392,28 @@ def machine_too_slow_message(
 
 def _deploy_voting_contract(arguments: argparse.Namespace) -> None:
     """Deploy the voting contract unless the chain already has it."""
-    if not _is_deployed(arguments.rpc):
+    if not _is_voting_contract_deployed(arguments.rpc):
         from chandlery.node.chain.contracts import settings_contract_initcode
 
         data = CREATE2_SALT + settings_contract_initcode()
-        send_as_node(
-            arguments.rpc, arguments.node, CREATE2_DEPLOYER, data, gas=DEPLOYMENT_GAS
+        send_tx_with_node_key(
+            arguments.rpc,
+            arguments.node,
+            CREATE2_DEPLOYER,
+            data,
+            gas=VOTING_CONTRACT_DEPLOY_GAS,
         )
 
 
-def _is_deployed(url: str) -> bool:
+def _is_voting_contract_deployed(url: str) -> bool:
     return (
         str(call(url, "eth_getCode", "0x" + SETTINGS_CONTRACT_ADDRESS.hex(), "latest"))
         != "0x"
     )
 
 
-def _fetch_node_status(url: str) -> Status:
-    status = require_network_node_status(call(url, "qbft_status"), url)
+def _fetch_node_status(url: str) -> NodeStatusJson:
+    status = validate_node_status(call(url, "qbft_status"), url)
     if "settings" not in status:
         raise CommandError(
             f"{url} runs an earlier release, which cannot change settings: upgrade it",
@@ -408,7 +426,7 @@ def _votes_by_proposal(url: str) -> dict[int, list[str]]:
     """Return the addresses of the validators that voted for each proposal. The keys are
     the proposals, each encoded as a 256-bit integer.
     """
-    if not _is_deployed(url):
+    if not _is_voting_contract_deployed(url):
         return {}
     members = call(url, "qbft_getValidatorsByBlockNumber", "latest")
     call_object = {
@@ -418,42 +436,48 @@ def _votes_by_proposal(url: str) -> dict[int, list[str]]:
     voters: dict[int, list[str]] = {}
     vote_words = split_abi_words(call(url, "eth_call", call_object, "latest"))[2:]
     for member, word in zip(members, vote_words, strict=False):
-        if int(word, 16) != NO_VOTE_SENTINEL:
+        if int(word, 16) != NOT_VOTED_SENTINEL:
             voters.setdefault(int(word, 16), []).append(member)
     return voters
 
 
-def _is_proposal_open(word: int, status: Status) -> bool:
+def _is_proposal_open(word: int, status: NodeStatusJson) -> bool:
     """Return whether a proposal is still open for votes. A proposal is closed once it
     has been accepted, or once the chain has reached the height at which it would apply.
     """
     next_settings = status["next_settings"]
-    if word == NO_CHANGE_VOTE_VALUE:
+    if word == KEEP_CURRENT_SETTINGS_VOTE:
         return next_settings is not None
     is_decided = (
         next_settings is not None
-        and word == SettingsChange.from_json(next_settings).storage_word
+        and word == ChainSettingsChange.from_json(next_settings).storage_word
     )
     return (
-        SettingsChange.decode(word).height > status["head"]["height"] and not is_decided
+        ChainSettingsChange.decode(word).height > status["head"]["height"]
+        and not is_decided
     )
 
 
-def _describe_proposal(word: int, voters: list[str], status: Status) -> dict[str, Any]:
-    change = SettingsChange.decode(word)
-    settings_json, behind = change.to_json(), outdated_validators(status, change)
+def _settings_proposal_json(
+    word: int, voters: list[str], status: NodeStatusJson
+) -> dict[str, Any]:
+    change = ChainSettingsChange.decode(word)
+    settings_json, outdated = (
+        change.to_json(),
+        validators_not_ready_for_change(status, change),
+    )
     description = _describe_settings(settings_json, status)
-    if word == NO_CHANGE_VOTE_VALUE:
-        description, behind = "no change", []
+    if word == KEEP_CURRENT_SETTINGS_VOTE:
+        description, outdated = "no change", []
     return {
         **settings_json,
         "change": description,
         "voted": voters,
-        "left_behind": behind,
+        "left_behind": outdated,
     }
 
 
-def _describe_settings(settings: dict[str, Any], status: Status) -> str:
+def _describe_settings(settings: dict[str, Any], status: NodeStatusJson) -> str:
     return describe_settings_change(status["settings"], settings)
 
 
@@ -466,24 +490,24 @@ def _check_height_argument(text: str) -> str:
     return text.strip()
 
 
-def _resolve_height(text: str, head: int) -> int:
+def _resolve_activation_height(text: str, head: int) -> int:
     """Convert the value of `--at` to a block height. Raises CommandError if that height
     is too close to the newest block to leave time for voting.
     """
     height = int(text) + (head if text.startswith("+") else 0)
-    _check_voting_deadline(height, head, ExitCode.USAGE)
+    _check_voting_deadline(height, head, ExitCode.USAGE_ERROR)
     return height
 
 
 def _check_voting_deadline(height: int, head: int, code: ExitCode) -> None:
     """Raise CommandError if it is too late to vote for a change at block `height`. The
-    deciding vote must come at least `MIN_CHANGE_NOTICE_BLOCKS` blocks before the
+    deciding vote must come at least `MIN_ACTIVATION_DELAY_BLOCKS` blocks before the
     change.
     """
-    if height <= head + MIN_CHANGE_NOTICE_BLOCKS:
+    if height <= head + MIN_ACTIVATION_DELAY_BLOCKS:
         raise CommandError(
             f"block {height} is too soon: the chain is at {head}, and the deciding "
-            f"vote must come {MIN_CHANGE_NOTICE_BLOCKS} blocks before the change; use "
-            "`chandlery changes propose` with a later block",
+            f"vote must come {MIN_ACTIVATION_DELAY_BLOCKS} blocks before the change; "
+            "use `chandlery changes propose` with a later block",
             code,
         )

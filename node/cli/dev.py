@@ -13,17 +13,17 @@ from typing import Any
 from chandlery.common.commands import CommandError
 from chandlery.node.chain.hardforks import HARDFORKS, MAX_CODE_BYTES, Hardfork
 from chandlery.node.cli.arguments import (
-    check_bounds,
-    first_changed_setting,
+    check_option_in_range,
+    first_conflicting_setting,
     flag_name,
-    given_arguments,
+    truthy_arguments_by_name,
 )
 from chandlery.node.devchain.fork_settings import ForkSettings, split_url_and_block
 from chandlery.node.networks.mnemonic import normalize_mnemonic
 
 ETHER = 10**18
 MAX_INT64 = 2**63 - 1
-NO_GAS_LIMIT = 2**53 - 1
+UNLIMITED_BLOCK_GAS = 2**53 - 1
 """The largest block gas limit that JavaScript clients can hold in a number."""
 NUMERIC_OPTIONS = {
     "accounts": (
@@ -121,14 +121,14 @@ FORK_BOOLEAN_OPTIONS = {
     "no_rate_limit": "do not pace retries by the provider's rate limit",
     "no_storage_caching": "do not cache upstream responses on disk",
 }
-FORK_HEADER_FLAG = "--fork-header"
+FORK_HTTP_HEADER_FLAG = "--fork-header"
 FORK_TRANSACTION_FLAG = "--fork-transaction-hash"
 RPC_TOKEN_BYTES = 24
 RPC_TOKEN_ENV_VAR = "CHANDLERY_RPC_TOKEN"
 CHAIN_ID_MAX = 2**63 - 37  # EIP-2294 sets this maximum chain id.
 # Duplicates the executor's constant, because importing the executor is slow.
 MAX_TRANSACTION_BYTES = 131_072
-SETTINGS_FIXED_AT_CREATION = (
+IMMUTABLE_CHAIN_SETTINGS = (
     "chain_id",
     "gas_limit",
     "hardfork",
@@ -248,20 +248,20 @@ def _normalize_hardfork_name(text: str) -> str:
     """Normalise a hard fork's name, accepting spellings such as Cancun, merge and
     latest.
     """
-    aliases = {"merge": Hardfork.PARIS.label, "latest": HARDFORKS[-1]}
+    aliases = {"merge": Hardfork.PARIS.lowercase_name, "latest": HARDFORKS[-1]}
     return aliases.get(text.lower(), text.lower())
 
 
 def _add_hardfork_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments for the hard fork and for the gas and code size limits."""
-    gas = parser.add_mutually_exclusive_group()
-    gas.add_argument(
+    gas_group = parser.add_mutually_exclusive_group()
+    gas_group.add_argument(
         "--gas-limit", type=int, help="the block gas limit (default: 30000000)"
     )
-    gas.add_argument(
+    gas_group.add_argument(
         "--disable-block-gas-limit",
         action="store_const",
-        const=NO_GAS_LIMIT,
+        const=UNLIMITED_BLOCK_GAS,
         dest="gas_limit",
         help="let a transaction ask for any amount of gas",
     )
@@ -272,15 +272,15 @@ def _add_hardfork_arguments(parser: argparse.ArgumentParser) -> None:
         help="the EVM rules (default: osaka); giving osaka explicitly implies "
         "--enable-tx-gas-limit",
     )
-    size = parser.add_mutually_exclusive_group()
-    size.add_argument(
+    size_group = parser.add_mutually_exclusive_group()
+    size_group.add_argument(
         "--code-size-limit",
         type=int,
         metavar="BYTES",
         help="maximum size of a contract's code; creation code may be twice as large "
         "(default: 24576)",
     )
-    size.add_argument(
+    size_group.add_argument(
         "--disable-code-size-limit",
         action="store_const",
         const=MAX_TRANSACTION_BYTES,
@@ -291,15 +291,15 @@ def _add_hardfork_arguments(parser: argparse.ArgumentParser) -> None:
 
 def _add_mining_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments for mining and timestamps."""
-    sealing = parser.add_mutually_exclusive_group()
-    sealing.add_argument(
+    mining_group = parser.add_mutually_exclusive_group()
+    mining_group.add_argument(
         "-b",
         "--block-time",
         type=float,
         metavar="S",
         help="mine a block every S seconds instead of one per transaction",
     )
-    sealing.add_argument(
+    mining_group.add_argument(
         "--no-mining",
         "--no-mine",
         action="store_true",
@@ -326,37 +326,37 @@ def run(arguments: argparse.Namespace) -> int:
     from chandlery.node.config import RpcConfig
     from chandlery.node.devchain.accounts import DEFAULT_MNEMONIC
     from chandlery.node.devchain.node import (
-        CHAIN_ID,
-        GAS_LIMIT,
-        RISING_TIMESTAMPS,
+        DEFAULT_BLOCK_GAS_LIMIT,
+        DEFAULT_CHAIN_ID,
+        TIMESTAMP_MODE_INCREASING,
         DevSettings,
         dev_rpc_config,
     )
     from chandlery.node.devchain.serving import run_dev_chain
-    from chandlery.node.devchain.sources.project import Sources
+    from chandlery.node.devchain.sources.project import ContractRegistry
 
     if arguments.block_time is not None and arguments.block_time <= 0:
         raise CommandError("--block-time must be a number of seconds above 0")
     _validate_arguments(arguments)
     mnemonic = normalize_mnemonic(arguments.mnemonic) or DEFAULT_MNEMONIC
-    _check_matches_saved_chain(arguments, mnemonic)
+    _check_options_match_saved_chain(arguments, mnemonic)
     settings = DevSettings(
-        chain_id=arguments.chain_id or CHAIN_ID,
+        chain_id=arguments.chain_id or DEFAULT_CHAIN_ID,
         executor=arguments.executor or "auto",
         block_time_s=arguments.block_time or 0.0,
         automine=not arguments.no_mining,
-        timestamps=arguments.timestamps or RISING_TIMESTAMPS,
+        timestamps=arguments.timestamps or TIMESTAMP_MODE_INCREASING,
         clock=arguments.clock or "wall",
-        gas_limit=arguments.gas_limit or GAS_LIMIT,
+        gas_limit=arguments.gas_limit or DEFAULT_BLOCK_GAS_LIMIT,
         hardfork=arguments.hardfork,
         derivation_path=arguments.derivation_path or "",
         code_size_limit=arguments.code_size_limit or MAX_CODE_BYTES,
         compat=arguments.compat or "",
         mnemonic=mnemonic,
         directory=arguments.dir,
-        fork=fork_settings(arguments),
-        sources=Sources.read(arguments.sources),
-        **anvil_settings(arguments),
+        fork=fork_settings_from_arguments(arguments),
+        sources=ContractRegistry.from_artifact_paths(arguments.sources),
+        **anvil_settings_from_arguments(arguments),
         rpc=dev_rpc_config(
             host=arguments.host,
             port=arguments.port,
@@ -369,22 +369,24 @@ def run(arguments: argparse.Namespace) -> int:
             cors_origins=_cors_origins(arguments.cors),
         ),
     )
-    return run_dev_chain(settings, arguments.quiet, *state_files(arguments))
+    return run_dev_chain(
+        settings, arguments.quiet, *state_files_to_load_and_dump(arguments)
+    )
 
 
-def _cors_origins(configured: list[str]) -> tuple[str, ...]:
+def _cors_origins(values: list[str]) -> tuple[str, ...]:
     """Return the CORS origins, splitting any comma-separated lists."""
-    parts = [part.strip() for text in configured for part in text.split(",")]
+    parts = [part.strip() for text in values for part in text.split(",")]
     return tuple(part for part in parts if part)
 
 
 def _validate_arguments(arguments: argparse.Namespace) -> None:
     """Raise CommandError for a number out of range or an invalid derivation path."""
-    check_bounds("--port", arguments.port, 0, 65_535)
-    check_bounds("--chain-id", arguments.chain_id, 1, CHAIN_ID_MAX)
-    check_bounds("--gas-limit", arguments.gas_limit, 21_000, MAX_INT64)
+    check_option_in_range("--port", arguments.port, 0, 65_535)
+    check_option_in_range("--chain-id", arguments.chain_id, 1, CHAIN_ID_MAX)
+    check_option_in_range("--gas-limit", arguments.gas_limit, 21_000, MAX_INT64)
     size = arguments.code_size_limit
-    check_bounds("--code-size-limit", size, 1, MAX_TRANSACTION_BYTES)
+    check_option_in_range("--code-size-limit", size, 1, MAX_TRANSACTION_BYTES)
     _derivation_path(arguments)
 
 
@@ -397,29 +399,31 @@ def _derivation_path(arguments: argparse.Namespace) -> tuple[int, ...]:
         raise CommandError(f"--derivation-path: {error}") from None
 
 
-def _check_matches_saved_chain(arguments: argparse.Namespace, mnemonic: str) -> None:
+def _check_options_match_saved_chain(
+    arguments: argparse.Namespace, mnemonic: str
+) -> None:
     """Raise CommandError for an option that conflicts with the chain in --dir."""
     from chandlery.node.devchain.accounts import derive_accounts
-    from chandlery.node.devchain.journal import Journal
+    from chandlery.node.devchain.journal import ChainJournal
 
-    requested = given_arguments(arguments, SETTINGS_FIXED_AT_CREATION)
+    requested = truthy_arguments_by_name(arguments, IMMUTABLE_CHAIN_SETTINGS)
     if arguments.enable_tx_gas_limit:
         requested["enable_tx_gas_limit"] = True
-    journal = Journal.open(arguments.dir) if requested and arguments.dir else None
+    journal = ChainJournal.open(arguments.dir) if requested and arguments.dir else None
     if journal is None or (genesis := journal.genesis) is None:
         return
-    [first] = derive_accounts(mnemonic, 1, _derivation_path(arguments))
-    is_known = first.address in genesis.alloc
+    [first_account] = derive_accounts(mnemonic, 1, _derivation_path(arguments))
+    is_funded = first_account.address in genesis.alloc
     existing = {
         "chain_id": genesis.chain_id,
         "gas_limit": genesis.consensus.gas_limit,
-        "mnemonic": arguments.mnemonic if is_known else None,
-        "derivation_path": arguments.derivation_path if is_known else None,
+        "mnemonic": arguments.mnemonic if is_funded else None,
+        "derivation_path": arguments.derivation_path if is_funded else None,
         "enable_tx_gas_limit": journal.has_gas_cap,
-        "hardfork": genesis.consensus.initial_evm_rules.fork.label,
+        "hardfork": genesis.consensus.initial_evm_rules.fork.lowercase_name,
         "code_size_limit": genesis.consensus.initial_evm_rules.max_code_bytes,
     }
-    if name := first_changed_setting(requested, existing):
+    if name := first_conflicting_setting(requested, existing):
         raise CommandError(
             f"the chain in {arguments.dir} was created with another {flag_name(name)}, "
             f"which cannot be changed: leave out {flag_name(name)}, or use a new "
@@ -433,20 +437,20 @@ def _bearer_token(host: str) -> str:
     The token comes from the environment. If it is not set there and `host` is not a
     loopback address, a random token is generated.
     """
-    from chandlery.node.rpc.access import is_loopback
+    from chandlery.node.rpc.access import is_loopback_host
 
     env_token = os.environ.get(RPC_TOKEN_ENV_VAR, "")
     return env_token or (
-        "" if is_loopback(host) else secrets.token_urlsafe(RPC_TOKEN_BYTES)
+        "" if is_loopback_host(host) else secrets.token_urlsafe(RPC_TOKEN_BYTES)
     )
 
 
 def _run_validator_network(arguments: argparse.Namespace) -> int:
-    from chandlery.node.chain.hardforks import NETWORK_SUPPORTED_FORKS
+    from chandlery.node.chain.hardforks import NETWORK_GENESIS_HARDFORKS
     from chandlery.node.devchain.accounts import DEFAULT_MNEMONIC
-    from chandlery.node.devchain.node import CHAIN_ID
+    from chandlery.node.devchain.node import DEFAULT_CHAIN_ID
     from chandlery.node.devchain.validators import (
-        network_plan,
+        plan_validator_network,
         plan_with_listen_host,
         run_network,
     )
@@ -454,7 +458,7 @@ def _run_validator_network(arguments: argparse.Namespace) -> int:
         check_matches_existing_network,
         plan_network,
     )
-    from chandlery.node.networks.settings import read_settings
+    from chandlery.node.networks.settings import read_network_settings
 
     _validate_arguments(arguments)
     for name in DEV_CHAIN_ONLY_OPTIONS:
@@ -463,21 +467,23 @@ def _run_validator_network(arguments: argparse.Namespace) -> int:
             raise CommandError(
                 f"{flag} is for the dev chain; --validators runs a real network"
             )
-    if arguments.hardfork not in (None, *NETWORK_SUPPORTED_FORKS):
+    if arguments.hardfork not in (None, *NETWORK_GENESIS_HARDFORKS):
         raise CommandError(
-            f"a network must start with {' or '.join(NETWORK_SUPPORTED_FORKS)}, "
+            f"a network must start with {' or '.join(NETWORK_GENESIS_HARDFORKS)}, "
             "because it needs their "
             f"system contracts: --hardfork {arguments.hardfork} is for the dev chain"
         )
-    plan = network_plan(
+    plan = plan_validator_network(
         arguments.validators,
-        arguments.chain_id or CHAIN_ID,
+        arguments.chain_id or DEFAULT_CHAIN_ID,
         arguments.port,
         arguments.executor or "auto",
         normalize_mnemonic(arguments.mnemonic) or DEFAULT_MNEMONIC,
     )
     names = ("validators", "chain_id", "hardfork", "executor")
-    settings = read_settings(None, given_arguments(arguments, names), flag_name)
+    settings = read_network_settings(
+        None, truthy_arguments_by_name(arguments, names), flag_name
+    )
     if arguments.dir is not None and (arguments.dir / "descriptor.json").exists():
         check_matches_existing_network(arguments.dir, settings)
     plan = plan_network(settings, plan)
@@ -487,8 +493,8 @@ def _run_validator_network(arguments: argparse.Namespace) -> int:
 def add_anvil_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options that anvil has for the initial state, mining and state dumps."""
     group = parser.add_argument_group("other anvil options")
-    for name, (flags, unit, *_, text) in NUMERIC_OPTIONS.items():
-        group.add_argument(*flags, type=int, dest=name, metavar=unit, help=text)
+    for name, (flags, metavar, *_, text) in NUMERIC_OPTIONS.items():
+        group.add_argument(*flags, type=int, dest=name, metavar=metavar, help=text)
     for name, text in BOOLEAN_OPTIONS.items():
         flag = flag_name(name)
         group.add_argument(flag, action="store_true", help=text)
@@ -517,7 +523,7 @@ class _VersionAction(argparse.Action):
         parser.exit()
 
 
-def anvil_settings(arguments: argparse.Namespace) -> dict[str, Any]:
+def anvil_settings_from_arguments(arguments: argparse.Namespace) -> dict[str, Any]:
     """Return the anvil options that were given, as fields of DevSettings.
 
     Raises CommandError for invalid or conflicting options.
@@ -526,7 +532,7 @@ def anvil_settings(arguments: argparse.Namespace) -> dict[str, Any]:
     for name, (flags, _, minimum, maximum, _) in NUMERIC_OPTIONS.items():
         value = getattr(arguments, name)
         flag = flags[-1] if name == "accounts" else flags[0]
-        check_bounds(flag, value, minimum, maximum)
+        check_option_in_range(flag, value, minimum, maximum)
         if value is not None:
             settings[name] = value
     if "balance" in settings:
@@ -547,7 +553,9 @@ def anvil_settings(arguments: argparse.Namespace) -> dict[str, Any]:
     return settings
 
 
-def state_files(arguments: argparse.Namespace) -> tuple[Path | None, Path | None]:
+def state_files_to_load_and_dump(
+    arguments: argparse.Namespace,
+) -> tuple[Path | None, Path | None]:
     """Return the state files to load at startup and to write at shutdown.
 
     Raises CommandError if the file of --load-state does not exist.
@@ -572,11 +580,11 @@ def add_fork_arguments(parser: argparse.ArgumentParser) -> None:
         help="fork the chain of this node; URL@N also selects the block",
     )
     defaults = {f.name: f.default for f in fields(ForkSettings)}
-    for name, (flag, unit, text) in FORK_NUMERIC_OPTIONS.items():
-        flags = _flag_with_alias(name, flag)
+    for name, (flag, metavar, text) in FORK_NUMERIC_OPTIONS.items():
+        flags = _fork_option_flags(name, flag)
         note = f" (default: {defaults[name]})" if defaults[name] else ""
         group.add_argument(
-            *flags, type=int, dest=f"fork_{name}", metavar=unit, help=text + note
+            *flags, type=int, dest=f"fork_{name}", metavar=metavar, help=text + note
         )
     group.add_argument(
         FORK_TRANSACTION_FLAG,
@@ -584,22 +592,22 @@ def add_fork_arguments(parser: argparse.ArgumentParser) -> None:
         help="fork right after this transaction, by re-executing its block up to it",
     )
     group.add_argument(
-        FORK_HEADER_FLAG,
+        FORK_HTTP_HEADER_FLAG,
         action="append",
         dest="fork_headers",
         metavar="HEADER",
         help='send this "Name: value" header with each upstream request (repeatable)',
     )
     for name, text in FORK_BOOLEAN_OPTIONS.items():
-        flags = _flag_with_alias(name, flag_name(name))
+        flags = _fork_option_flags(name, flag_name(name))
         group.add_argument(*flags, action="store_true", help=text)
 
 
-def _flag_with_alias(name: str, flag: str) -> list[str]:
+def _fork_option_flags(name: str, flag: str) -> list[str]:
     return [flag, FORK_OPTION_ALIASES[name]] if name in FORK_OPTION_ALIASES else [flag]
 
 
-def fork_settings(arguments: argparse.Namespace) -> ForkSettings | None:
+def fork_settings_from_arguments(arguments: argparse.Namespace) -> ForkSettings | None:
     """Return the settings for forking another chain, or None without --fork-url.
 
     Raises CommandError or InvalidForkSettings.
@@ -620,7 +628,7 @@ def fork_settings(arguments: argparse.Namespace) -> ForkSettings | None:
             else FORK_TRANSACTION_FLAG
             for name in settings
         ]
-        flags += [FORK_HEADER_FLAG] if arguments.fork_headers else []
+        flags += [FORK_HTTP_HEADER_FLAG] if arguments.fork_headers else []
         flags += [flag_name(n) for n in FORK_BOOLEAN_OPTIONS if getattr(arguments, n)]
         if flags:
             raise CommandError(f"{flags[0]} needs --fork-url")

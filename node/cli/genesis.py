@@ -16,7 +16,7 @@ from shlex import quote
 from typing import TYPE_CHECKING, Any
 
 from chandlery.common.commands import CommandError, ExitCode, add_json_flag, print_json
-from chandlery.node.cli.arguments import account, flag_name
+from chandlery.node.cli.arguments import flag_name, parse_account_address
 
 if TYPE_CHECKING:
     from chandlery.node.chain.genesis import Genesis
@@ -24,8 +24,15 @@ if TYPE_CHECKING:
     from chandlery.node.primitives.types import Address
 
 
-TIMER_SETTINGS = ("empty_block_period_ms", "min_block_interval_ms", "round_timeout_ms")
-OPTION_MINIMUMS = {"gas_limit": 21_000, **dict.fromkeys(TIMER_SETTINGS, 1)}
+CONSENSUS_TIMER_SETTING_NAMES = (
+    "empty_block_period_ms",
+    "min_block_interval_ms",
+    "round_timeout_ms",
+)
+CONSENSUS_OPTION_MINIMUMS = {
+    "gas_limit": 21_000,
+    **dict.fromkeys(CONSENSUS_TIMER_SETTING_NAMES, 1),
+}
 """The minimum value of each integer option."""
 CONSENSUS_OPTION_HELP = {
     "gas_limit": "the block gas limit",
@@ -34,7 +41,7 @@ CONSENSUS_OPTION_HELP = {
     "production",
     "round_timeout_ms": "timeout of the first consensus round",
 }
-MAX_START_DELAY_S = 366 * 24 * 3600
+MAX_CHAIN_START_DELAY_S = 366 * 24 * 3600
 WEI_PER_ETHER = 10**18
 
 
@@ -86,35 +93,35 @@ def configure(parser: argparse.ArgumentParser) -> None:
     )
     _add_consensus_arguments(agree)
     add_json_flag(agree)
-    agree.set_defaults(run=run_agree)
-    add_continue_command(actions)
+    agree.set_defaults(run=run_derive_shared_genesis)
+    add_chain_restart_subcommand(actions)
 
 
-def _add_consensus_arguments(agree: argparse.ArgumentParser) -> None:
+def _add_consensus_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options of `genesis agree` for the consensus settings."""
     from chandlery.node.chain.genesis import ConsensusConfig
 
     defaults = ConsensusConfig()
-    agree.add_argument(
+    parser.add_argument(
         "--open",
         action="store_true",
         help="let anyone connect a follower node (default: only invited nodes)",
     )
-    agree.add_argument(
+    parser.add_argument(
         "--zero-base-fee", action="store_true", help="make transactions free"
     )
-    for name in OPTION_MINIMUMS:
-        unit = "GAS" if name == "gas_limit" else "MS"
+    for name in CONSENSUS_OPTION_MINIMUMS:
+        metavar = "GAS" if name == "gas_limit" else "MS"
         flag = flag_name(name)
-        agree.add_argument(
+        parser.add_argument(
             flag,
             type=int,
-            metavar=unit,
+            metavar=metavar,
             help=f"{CONSENSUS_OPTION_HELP[name]} (default: {getattr(defaults, name)})",
         )
 
 
-def run_agree(arguments: argparse.Namespace) -> int:
+def run_derive_shared_genesis(arguments: argparse.Namespace) -> int:
     """Derive the genesis, install it in the user's node, and print its hash."""
     from chandlery.node.networks.founding import (
         build_founding_genesis,
@@ -130,16 +137,19 @@ def run_agree(arguments: argparse.Namespace) -> int:
         founders,
         parse_timestamp(arguments.time),
         arguments.chain_id,
-        dict(map(_parse_funding, arguments.fund)),
-        _consensus_from_arguments(arguments),
+        dict(map(_parse_fund_argument, arguments.fund)),
+        _consensus_config_from_arguments(arguments),
     )
-    node = arguments.node or _find_own_node(founders)
-    if node is not None:
-        _check_is_founder(node, founders)
+    node_dir = arguments.node or _find_local_node_directory(founders)
+    if node_dir is not None:
+        _check_node_is_genesis_validator(node_dir, founders)
         # No key can have signed on a chain that has not begun.
         has_begun = genesis.timestamp <= time.time()
         install_genesis(
-            node, genesis, founders, has_begun and may_have_unlogged_signatures(node)
+            node_dir,
+            genesis,
+            founders,
+            has_begun and may_have_unlogged_signatures(node_dir),
         )
     if arguments.out is not None:
         _write_genesis_file(arguments.out, genesis)
@@ -150,27 +160,30 @@ def run_agree(arguments: argparse.Namespace) -> int:
                 "genesis_hash": digest,
                 "validators": [founder.peer_line for founder in founders],
                 "time": genesis.timestamp,
-                "node": None if node is None else str(node),
+                "node": None if node_dir is None else str(node_dir),
             }
         )
         return 0
-    _print_genesis_summary(genesis, founders, node, arguments.out)
+    _print_genesis_summary(genesis, founders, node_dir, arguments.out)
     return 0
 
 
 def _print_genesis_summary(
-    genesis: "Genesis", founders: "list[Founder]", node: Path | None, out: Path | None
+    genesis: "Genesis",
+    founders: "list[Founder]",
+    node_dir: Path | None,
+    out_path: Path | None,
 ) -> None:
     digits = genesis.digest.hex()
-    groups = " ".join(digits[at : at + 4] for at in range(0, len(digits), 4))
+    groups = " ".join(digits[i : i + 4] for i in range(0, len(digits), 4))
     start = datetime.fromtimestamp(genesis.timestamp).astimezone()
     print(f"genesis 0x{digits}")
     print(f"\nEvery operator must get the same hash. To read aloud:\n  {groups}\n")
     print(f"Chain {genesis.chain_id} has {len(founders)} validators and starts on")
     print(f"{start:%A, %d %B %Y, %H:%M:%S} ({start:%Z}), this machine's local time.")
-    if node is not None:
-        print(f"\nThen run `chandlery start {quote(str(node))}`.")
-    elif out is None:
+    if node_dir is not None:
+        print(f"\nThen run `chandlery start {quote(str(node_dir))}`.")
+    elif out_path is None:
         print(
             "\nNo node here matches any of the lines, so nothing was written: give "
             "your node with --node DIR, or a file with --out FILE.",
@@ -196,19 +209,19 @@ def parse_timestamp(text: str) -> int:
                 f"ones: {text}Z is UTC, and {text}+01:00 is an hour ahead of UTC"
             )
         seconds = int(parsed.timestamp())
-    if not 0 < seconds < time.time() + MAX_START_DELAY_S:
+    if not 0 < seconds < time.time() + MAX_CHAIN_START_DELAY_S:
         raise CommandError("--time is more than a year ahead; are these milliseconds?")
     return seconds
 
 
-def _consensus_from_arguments(arguments: argparse.Namespace) -> Any:
+def _consensus_config_from_arguments(arguments: argparse.Namespace) -> Any:
     """Return the consensus settings. Their defaults must never change, because founders
     who run different releases compare the resulting genesis hash.
     """
     from chandlery.node.chain.genesis import ConsensusConfig
 
     settings: dict[str, Any] = {}
-    for name, minimum in OPTION_MINIMUMS.items():
+    for name, minimum in CONSENSUS_OPTION_MINIMUMS.items():
         value = getattr(arguments, name)
         if value is not None:
             if not minimum <= value < 2**53:
@@ -222,29 +235,33 @@ def _consensus_from_arguments(arguments: argparse.Namespace) -> Any:
     )
 
 
-def _parse_funding(text: str) -> "tuple[Address, int]":
+def _parse_fund_argument(text: str) -> "tuple[Address, int]":
     address, _, ether = text.partition("=")
     match = re.fullmatch(r"([0-9]{1,15})(?:\.([0-9]{1,18}))?", ether.strip())
     if match is None:
         raise CommandError(f"--fund takes ADDRESS=ETHER, such as {address[:42]}=100")
     fraction = (match[2] or "").ljust(18, "0")
-    return account(address), int(match[1]) * WEI_PER_ETHER + int(fraction)
+    return parse_account_address(address), int(match[1]) * WEI_PER_ETHER + int(fraction)
 
 
-def _find_own_node(founders: "list[Founder]") -> Path | None:
+def _find_local_node_directory(founders: "list[Founder]") -> Path | None:
     """Find the user's node: a directory that holds the key of one of `founders`.
 
     The working directory and its direct subdirectories are searched. Return None if
     there is no such node. Raises CommandError if there are several.
     """
-    from chandlery.node.storage.keystore import KEY_FILE, KeyFileError, node_address
+    from chandlery.node.storage.keystore import (
+        KEY_FILE,
+        KeyFileError,
+        read_node_key_address,
+    )
 
     members = {founder.address for founder in founders}
     node_dirs = []
-    for key in (Path(KEY_FILE), *sorted(Path().glob(f"*/{KEY_FILE}"))):
+    for key_path in (Path(KEY_FILE), *sorted(Path().glob(f"*/{KEY_FILE}"))):
         try:
-            if key.exists() and node_address(key.parent) in members:
-                node_dirs.append(key.parent)
+            if key_path.exists() and read_node_key_address(key_path.parent) in members:
+                node_dirs.append(key_path.parent)
         except KeyFileError:
             continue  # This file is not a chandlery key file.
     if len(node_dirs) > 1:
@@ -253,14 +270,14 @@ def _find_own_node(founders: "list[Founder]") -> Path | None:
     return node_dirs[0] if node_dirs else None
 
 
-def _check_is_founder(node: Path, founders: "list[Founder]") -> None:
-    from chandlery.node.storage.keystore import node_address
+def _check_node_is_genesis_validator(node_dir: Path, founders: "list[Founder]") -> None:
+    from chandlery.node.storage.keystore import read_node_key_address
 
-    own_address = node_address(node)
+    own_address = read_node_key_address(node_dir)
     if own_address not in {founder.address for founder in founders}:
         raise CommandError(
-            f"the node in {node} (0x{own_address.hex()}) is not among the lines: add "
-            f"its line, which `chandlery node line {quote(str(node))}` prints"
+            f"the node in {node_dir} (0x{own_address.hex()}) is not among the lines: "
+            f"add its line, which `chandlery node line {quote(str(node_dir))}` prints"
         )
 
 
@@ -284,7 +301,7 @@ Stop this node, make sure that all remaining nodes have the same newest block, a
 this command with --i-understand."""
 
 
-def add_continue_command(actions: Any) -> None:
+def add_chain_restart_subcommand(actions: Any) -> None:
     """Add the subcommand `chandlery genesis continue`."""
     action = actions.add_parser(
         "continue",
@@ -317,16 +334,16 @@ def run(arguments: argparse.Namespace) -> int:
     """
     from chandlery.node.networks.founding import resume_without_lost_validators
 
-    lost = [account(text) for text in arguments.without]
+    lost = [parse_account_address(text) for text in arguments.without]
     if not arguments.i_understand:
-        raise CommandError(CHAIN_RESTART_WARNING, ExitCode.REFUSED_FOR_SAFETY)
+        raise CommandError(CHAIN_RESTART_WARNING, ExitCode.UNSAFE_OPERATION_REFUSED)
     record = resume_without_lost_validators(arguments.node, lost)
     if arguments.json:
         print_json({**record.to_json(), "record": f"0x{record.digest.hex()}"})
         return 0
     digits = record.digest.hex()
-    groups = " ".join(digits[at : at + 4] for at in range(0, len(digits), 4))
-    members = ", ".join(f"0x{who.hex()}" for who in record.validators.addresses)
+    groups = " ".join(digits[i : i + 4] for i in range(0, len(digits), 4))
+    members = ", ".join(f"0x{member.hex()}" for member in record.validators.addresses)
     quoted_dir = quote(str(arguments.node))
     print(f"record 0x{digits}\n")
     print(f"Every operator must get the same hash. To read aloud:\n  {groups}\n")

@@ -15,20 +15,20 @@ from typing import TYPE_CHECKING, Any
 
 from chandlery.common.commands import CommandError
 from chandlery.common.endpoints import local_url
-from chandlery.node.cli.node import add_rpc_arguments, rpc_settings
+from chandlery.node.cli.node import add_rpc_arguments, rpc_settings_from_arguments
 
 if TYPE_CHECKING:
     from chandlery.node.chain.genesis import Genesis
     from chandlery.node.networks.founding import Founder
     from chandlery.node.networks.node_files import FileRestorePlan
-    from chandlery.node.networks.repair import NodeAddresses
+    from chandlery.node.networks.repair import JoiningNodeAddresses
     from chandlery.node.primitives.secp256k1 import PrivateKey
 
 
 REQUEST_TIMEOUT_S = 10.0
 DEFAULT_RPC_PORT = 8545
-DEFAULT_DIRECTORY = "my-node"
-LEGACY_DIRECTORY = "node"
+DEFAULT_NODE_DIRECTORY = "my-node"
+LEGACY_NODE_DIRECTORY = "node"
 """The default node directory of earlier releases. `join` still uses this directory if
 it contains a node key.
 """
@@ -47,7 +47,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
         dest="directory",
         type=Path,
         metavar="DIR",
-        help=f"the new node's directory (default: {DEFAULT_DIRECTORY})",
+        help=f"the new node's directory (default: {DEFAULT_NODE_DIRECTORY})",
     )
     parser.add_argument(
         "--peer",
@@ -96,24 +96,26 @@ def run(arguments: argparse.Namespace) -> int:
     from chandlery.node.networks.founding import parse_founders
     from chandlery.node.networks.repair import (
         addresses_for_new_node,
-        genesis_with_continuations,
+        genesis_with_restart_records,
     )
-    from chandlery.node.storage.keystore import node_address
+    from chandlery.node.storage.keystore import read_node_key_address
 
-    directory: Path = arguments.directory or _default_directory()
+    directory: Path = arguments.directory or _default_node_directory()
     addresses = addresses_for_new_node(Path(arguments.genesis), directory)
     if addresses is None and not arguments.peer:
         raise CommandError("give a node to follow with --peer 0x...@HOST:PORT")
-    peers = parse_founders(arguments.peer or (addresses.peers if addresses else ()))
-    genesis, shop = _load_genesis_source(arguments.genesis)
-    genesis = genesis_with_continuations(genesis, directory, Path(arguments.genesis))
+    peers = parse_founders(
+        arguments.peer or (addresses.peer_lines if addresses else ())
+    )
+    genesis, shop_config = _load_genesis_and_shop_config(arguments.genesis)
+    genesis = genesis_with_restart_records(genesis, directory, Path(arguments.genesis))
     _confirm_genesis(genesis, arguments.hash, is_file="://" not in arguments.genesis)
     _set_up_node_directory(arguments, directory, addresses, peers, genesis)
-    if shop is not None:
-        (directory / "shop.json").write_text(json.dumps(shop) + "\n")
+    if shop_config is not None:
+        (directory / "shop.json").write_text(json.dumps(shop_config) + "\n")
     config = load_config(directory)
     url = local_url(config.rpc.host, config.rpc.port)
-    address = f"0x{node_address(directory).hex()}"
+    address = f"0x{read_node_key_address(directory).hex()}"
     print(
         f"Your node {address} follows chain {genesis.chain_id}.\n"
         f"  JSON-RPC  {url}\n  explorer  {url}/explorer/\n  shop      {url}/shop/",
@@ -127,7 +129,7 @@ def run(arguments: argparse.Namespace) -> int:
         )
     if arguments.no_start:
         return 0
-    if addresses is not None and _is_in_local_network(
+    if addresses is not None and _try_leave_node_to_supervisor(
         Path(arguments.genesis), directory
     ):
         return 0
@@ -142,39 +144,39 @@ def run(arguments: argparse.Namespace) -> int:
 def _set_up_node_directory(
     arguments: argparse.Namespace,
     directory: Path,
-    addresses: "NodeAddresses | None",
+    addresses: "JoiningNodeAddresses | None",
     peers: "list[Founder]",
     genesis: "Genesis",
 ) -> None:
     """Create whatever the node's directory lacks."""
-    from chandlery.node.app.restore import has_blocks, staged_snapshot
+    from chandlery.node.app.restore import has_stored_blocks, verify_and_stage_snapshot
     from chandlery.node.cli.snapshots import progress_printer
     from chandlery.node.networks.founding import install_genesis
     from chandlery.node.storage.directory import may_have_unlogged_signatures
     from chandlery.node.storage.keystore import KEY_FILE
 
-    key, snapshot = _load_key_option(arguments.key, directory), arguments.snapshot
-    if snapshot and has_blocks(directory, genesis):
+    key, snapshot = _load_backup_key(arguments.key, directory), arguments.snapshot
+    if snapshot and has_stored_blocks(directory, genesis):
         print(
             "the node has blocks, so the snapshot is not used; see `chandlery restore`"
         )
         snapshot = None
-    files = _select_snapshot_files(snapshot, directory, key, peers)
+    file_plan = _plan_file_restore_from_snapshot(snapshot, directory, key, peers)
     with ExitStack() as stack:
         # Verify the snapshot before creating the node, so that an invalid snapshot does
         # not leave a half-created node directory.
         staged = snapshot and stack.enter_context(
-            staged_snapshot(
+            verify_and_stage_snapshot(
                 snapshot,
                 directory,
                 genesis,
-                files.config(may_be_new=True).executor,
+                file_plan.config(may_be_new=True).executor,
                 progress_printer(),
             )
         )
         if not (directory / KEY_FILE).exists():
             _create_node(arguments, directory, addresses, peers, key)
-        files.write()
+        file_plan.write()
         install_genesis(
             directory, genesis, peers, may_have_unlogged_signatures(directory)
         )
@@ -182,28 +184,32 @@ def _set_up_node_directory(
             height = staged.install(distrust_log=False)
             print(
                 f"verified the snapshot; the node starts at block {height}",
-                *files.changes,
+                *file_plan.change_descriptions,
                 sep="\n",
             )
-    shop = Path(arguments.genesis, "shop.json")
-    if addresses and shop.exists() and not (directory / shop.name).exists():
-        (directory / shop.name).write_bytes(shop.read_bytes())
+    shop_file = Path(arguments.genesis, "shop.json")
+    if addresses and shop_file.exists() and not (directory / shop_file.name).exists():
+        (directory / shop_file.name).write_bytes(shop_file.read_bytes())
 
 
-def _load_key_option(path: Path | None, directory: Path) -> "PrivateKey | None":
+def _load_backup_key(path: Path | None, directory: Path) -> "PrivateKey | None":
     """Load the key of `--key`, and refuse it if the directory has a different one."""
-    from chandlery.node.storage.keystore import KEY_FILE, load_key, node_address
+    from chandlery.node.storage.keystore import (
+        KEY_FILE,
+        load_key,
+        read_node_key_address,
+    )
 
     has_key = (directory / KEY_FILE).exists()
     if path is None or (has_key and not path.exists()):
         return None  # Users repeat the command after they have put the backup away.
     key = load_key(path, path.parent / "password")
-    if has_key and node_address(directory) != key.address:
+    if has_key and read_node_key_address(directory) != key.address:
         raise CommandError(f"{directory} has another key: name a new folder with --dir")
     return key
 
 
-def _select_snapshot_files(
+def _plan_file_restore_from_snapshot(
     snapshot: Path | None,
     directory: Path,
     key: "PrivateKey | None",
@@ -215,69 +221,72 @@ def _select_snapshot_files(
     from chandlery.node.networks import node_files
     from chandlery.node.storage.snapshot_file import read_manifest
 
-    backup = node_files.unpack_files(
+    backup = node_files.unpack_node_files(
         read_manifest(snapshot).packed_node_files if snapshot else b""
     )
     names: set[str] = set()
-    if backup.owner == (
+    if backup.signer_address == (
         key.address if key else node_files.read_node_address(directory)
     ):
         names = set(backup.contents_by_path) - {*node_files.KEY_FILES, "genesis.json"}
-    elif any(peer.address == backup.owner for peer in peers):
+    elif any(peer.address == backup.signer_address for peer in peers):
         names = {"shop.json"}
     selected_files = {
         name: data for name, data in backup.contents_by_path.items() if name in names
     }
-    return node_files.missing_files(selected_files, directory)
+    return node_files.plan_missing_file_restore(selected_files, directory)
 
 
-def _is_in_local_network(network: Path, directory: Path) -> bool:
-    """Return whether the node belongs to the local network in the directory `network`.
+def _try_leave_node_to_supervisor(network_dir: Path, directory: Path) -> bool:
+    """Return whether the node belongs to the local network in the directory
+    `network_dir`.
 
     The network's supervisor process runs all of the network's nodes, so `chandlery
     join` must not run this node itself. If the supervisor is running, ask the
     supervisor to start the node now.
     """
-    from chandlery.node.networks.repair import register_and_start
+    from chandlery.node.networks.repair import register_and_start_node
 
-    if directory.parent.resolve() != network.resolve():
+    if directory.parent.resolve() != network_dir.resolve():
         return False
-    if not register_and_start(network, directory):
-        quoted_dir = quote(str(network))
+    if not register_and_start_node(network_dir, directory):
+        quoted_dir = quote(str(network_dir))
         print(f"To start it with the other nodes: chandlery network up {quoted_dir}")
     return True
 
 
-def _default_directory() -> Path:
+def _default_node_directory() -> Path:
     from chandlery.node.storage.keystore import KEY_FILE
 
-    former = Path(LEGACY_DIRECTORY)
-    return former if (former / KEY_FILE).exists() else Path(DEFAULT_DIRECTORY)
+    legacy_dir = Path(LEGACY_NODE_DIRECTORY)
+    return (
+        legacy_dir if (legacy_dir / KEY_FILE).exists() else Path(DEFAULT_NODE_DIRECTORY)
+    )
 
 
 def _create_node(
     arguments: argparse.Namespace,
     directory: Path,
-    addresses: "NodeAddresses | None",
+    addresses: "JoiningNodeAddresses | None",
     peers: "list[Founder]",
     key: "PrivateKey | None",
 ) -> None:
     """Create the node, choosing free ports where the default ones are unavailable."""
-    from chandlery.common.ports import free_ports, is_port_in_use
+    from chandlery.common.ports import find_free_ports, is_port_in_use
     from chandlery.node.networks.founding import create_node
 
-    settings = rpc_settings(arguments)
+    settings = rpc_settings_from_arguments(arguments)
     if addresses is not None and addresses.rpc_port:
         settings.setdefault("rpc.port", addresses.rpc_port)
     host = settings.get("rpc.host", "127.0.0.1")
     if "rpc.port" not in settings and is_port_in_use(host, DEFAULT_RPC_PORT):
-        settings["rpc.port"] = free_ports(1, host)[0]
+        settings["rpc.port"] = find_free_ports(1, host)[0]
     endpoint = arguments.address or (
-        addresses.endpoint if addresses else _default_p2p_endpoint(peers)
+        addresses.p2p_endpoint if addresses else _default_p2p_endpoint(peers)
     )
     if endpoint.endswith(":0"):
         host = endpoint.removesuffix(":0")
-        endpoint = f"{host}:{free_ports(1, host.strip('[]'))[0]}"
+        endpoint = f"{host}:{find_free_ports(1, host.strip('[]'))[0]}"
     create_node(directory, endpoint, settings, key)
 
 
@@ -293,36 +302,44 @@ def _default_p2p_endpoint(peers: "list[Founder]") -> str:
     return "127.0.0.1:0" if all(map(is_local_host, hosts)) else AUTO_DETECT_P2P_ADDRESS
 
 
-def _load_genesis_source(source: str) -> "tuple[Genesis, dict[str, Any] | None]":
+def _load_genesis_and_shop_config(
+    source: str,
+) -> "tuple[Genesis, dict[str, Any] | None]":
     """Load the genesis from a file or from a node's URL, and return (genesis, shop).
 
     `shop` holds the shop contract's address and deployment block. It is None if the
     source is a file, or if the node serves no shop.
     """
     from chandlery.common.documents import read_bytes
-    from chandlery.node.chain.genesis import MAX_FILE_BYTES, parse_genesis
+    from chandlery.node.chain.genesis import MAX_GENESIS_FILE_BYTES, parse_genesis
 
     if "://" not in source:
         path = Path(source)
         path = path / "genesis.json" if path.is_dir() else path
-        return parse_genesis(read_bytes(path, MAX_FILE_BYTES), str(path)), None
-    node = source.rstrip("/").removesuffix("/genesis.json")
-    genesis = parse_genesis(_download(f"{node}/genesis.json", MAX_FILE_BYTES), source)
-    return genesis, _fetch_shop_config(node)
+        return parse_genesis(read_bytes(path, MAX_GENESIS_FILE_BYTES), str(path)), None
+    node_url = source.rstrip("/").removesuffix("/genesis.json")
+    genesis = parse_genesis(
+        _download_with_size_limit(f"{node_url}/genesis.json", MAX_GENESIS_FILE_BYTES),
+        source,
+    )
+    return genesis, _fetch_shop_config(node_url)
 
 
-def _fetch_shop_config(node: str) -> dict[str, Any] | None:
+def _fetch_shop_config(node_url: str) -> dict[str, Any] | None:
     from chandlery.common.documents import parse_json
 
     try:
-        config = parse_json(_download(f"{node}/shop/static/config.json", 65_536), node)
+        config = parse_json(
+            _download_with_size_limit(f"{node_url}/shop/static/config.json", 65_536),
+            node_url,
+        )
         shop = config.get("shop")
         return {"address": str(shop["address"]), "block": int(shop["block"])}
     except (CommandError, ValueError, LookupError, TypeError, AttributeError):
         return None  # The network has no shop.
 
 
-def _download(url: str, max_bytes: int) -> bytes:
+def _download_with_size_limit(url: str, max_bytes: int) -> bytes:
     from chandlery.common.endpoints import (
         build_json_request,
         open_url,

@@ -18,21 +18,25 @@ def configure(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `chandlery keys`."""
     parser.description = "Create, import and inspect encrypted key files."
     actions = parser.add_subparsers(metavar="ACTION", required=True)
-    new = actions.add_parser(
+    new_parser = actions.add_parser(
         "new", help="generate a key and write it to an encrypted key file"
     )
-    importing = actions.add_parser(
+    import_parser = actions.add_parser(
         "import", help="encrypt an existing private key into a key file"
     )
-    importing.add_argument(
+    import_parser.add_argument(
         "--from",
         dest="source",
         type=Path,
         required=True,
         help="a file with the private key as 64 hex digits",
     )
-    show = actions.add_parser("show", help="print the address of a key file")
-    for action, run in ((new, run_new), (importing, run_import), (show, run_show)):
+    show_parser = actions.add_parser("show", help="print the address of a key file")
+    for action, run in (
+        (new_parser, run_generate_key),
+        (import_parser, run_import_key),
+        (show_parser, run_show_key_address),
+    ):
         action.add_argument(
             "file",
             type=Path,
@@ -43,7 +47,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
         action.set_defaults(run=run)
 
 
-def run_new(arguments: argparse.Namespace) -> int:
+def run_generate_key(arguments: argparse.Namespace) -> int:
     """Generate a key and save it in a key file, encrypted with the standard scrypt
     parameters.
     """
@@ -52,7 +56,7 @@ def run_new(arguments: argparse.Namespace) -> int:
     return _save_key_file(arguments, PrivateKey.generate())
 
 
-def run_import(arguments: argparse.Namespace) -> int:
+def run_import_key(arguments: argparse.Namespace) -> int:
     """Read a hex-encoded private key from a file, and save it in an encrypted key
     file.
     """
@@ -66,14 +70,14 @@ def run_import(arguments: argparse.Namespace) -> int:
     )
 
 
-def run_show(arguments: argparse.Namespace) -> int:
+def run_show_key_address(arguments: argparse.Namespace) -> int:
     """Decrypt the key file to check it, and print its address.
 
     If other users can read the file, this command only warns instead of failing,
     because it signs nothing with the key.
     """
     from chandlery.common.documents import ExposedSecretError, read_bytes
-    from chandlery.common.keystore import read_key
+    from chandlery.common.keystore import read_private_key
     from chandlery.node.primitives.secp256k1 import PrivateKey
 
     path: Path = arguments.file
@@ -82,20 +86,21 @@ def run_show(arguments: argparse.Namespace) -> int:
     except ExposedSecretError as error:
         print(f"chandlery: {error}", file=sys.stderr)
     return _print_key_address(
-        arguments, PrivateKey(read_key(path, _read_password, private=False)).address
+        arguments,
+        PrivateKey(read_private_key(path, _read_password, private=False)).address,
     )
 
 
 def _read_password() -> Sequence[bytes]:
     from chandlery.common.passwords import (
-        candidate_encodings,
+        candidate_password_encodings,
         password_from_environment,
         prompt_password,
     )
 
     env_password = password_from_environment()
     return (
-        candidate_encodings(prompt_password("password: "))
+        candidate_password_encodings(prompt_password("password: "))
         if env_password is None
         else env_password
     )

@@ -61,7 +61,7 @@ def run(arguments: argparse.Namespace) -> int:
         send_blocking_request,
     )
     from chandlery.node.networks.link_faults import LinkFaults
-    from chandlery.node.networks.supervisor import active_faults
+    from chandlery.node.networks.supervisor import active_link_faults
 
     directory: Path = arguments.directory
     request, socket = _build_fault_request(arguments), control_socket_path(directory)
@@ -72,24 +72,26 @@ def run(arguments: argparse.Namespace) -> int:
         )
     rows = send_blocking_request(socket, "list", sampled=False)["components"]
     # Trying the request here first makes a mistake in it a usage error.
-    active_faults(directory).apply_request(
+    active_link_faults(directory).apply_fault_request(
         arguments.op, request, [row["name"] for row in rows]
     )
-    answer = send_blocking_request(socket, arguments.op, **request)
-    faults = LinkFaults(**answer["faults"])
+    response = send_blocking_request(socket, arguments.op, **request)
+    faults = LinkFaults(**response["faults"])
     stopped = {r["name"]: r["state"] for r in rows if r["state"] in ("paused", "dead")}
-    _wait_for_links(directory, faults, answer["routes"], set(stopped))
+    _wait_until_links_reflect_faults(
+        directory, faults, response["routes"], set(stopped)
+    )
     if arguments.json:
         print_json({"op": arguments.op, "faults": faults.as_json()})
         return int(ExitCode.OK)
-    fault = f"chandlery fault {quote(str(directory))}"
+    command = f"chandlery fault {quote(str(directory))}"
     lines = faults.describe()
     print("\n".join(lines) or "no partition or delay is active")
     if lines:
-        print(f"run `{fault} heal` to end {'them' if lines[1:] else 'it'}")
+        print(f"run `{command} heal` to end {'them' if lines[1:] else 'it'}")
     for name, state in stopped.items():
         remedy = "resume" if state == "paused" else "restart"
-        print(f"{name} is {state} until you run `{fault} {remedy} {name}`")
+        print(f"{name} is {state} until you run `{command} {remedy} {name}`")
     return int(ExitCode.OK)
 
 
@@ -104,11 +106,11 @@ def _build_fault_request(arguments: argparse.Namespace) -> dict[str, Any]:
     return {}
 
 
-def parse_partition_groups(words: list[str]) -> list[list[str]]:
+def parse_partition_groups(args: list[str]) -> list[list[str]]:
     """Split the words into groups of names. A space next to a comma is ignored, and
     `|` separates groups as it does in the output of `network status`.
     """
-    text = re.sub(r"\s*,\s*", ",", " ".join(words).replace("|", " "))
+    text = re.sub(r"\s*,\s*", ",", " ".join(args).replace("|", " "))
     return [
         [parse_node_name(n) for n in group.split(",") if n] for group in text.split()
     ]
@@ -123,7 +125,7 @@ def parse_delay_ms(text: str) -> int:
     raise CommandError("the delay must be whole milliseconds, such as 200ms or 0.2s")
 
 
-def _wait_for_links(
+def _wait_until_links_reflect_faults(
     directory: Path,
     faults: "LinkFaults",
     routes: dict[str, list[str]],
@@ -137,7 +139,7 @@ def _wait_for_links(
     from chandlery.node.networks.membership import node_status
 
     nodes = [p for p in read_network(directory) if p.name in routes.keys() - stopped]
-    names = {f"0x{place.address.hex()}": place.name for place in nodes}
+    names = {f"0x{node.address.hex()}": node.name for node in nodes}
 
     def is_settled(name: str, status: dict[str, Any] | None) -> bool:
         if status is None:
@@ -148,16 +150,16 @@ def _wait_for_links(
         for address, other in names.items():
             if (peer := peers.get(address)) is None:
                 is_expected = other != name and {address, status["node"]} <= members
-                if is_expected and not faults.is_partitioned(name, other):
+                if is_expected and not faults.is_link_cut(name, other):
                     return False
-            elif faults.is_partitioned(name, other) or not (
+            elif faults.is_link_cut(name, other) or not (
                 peer["inbound"] or relays.get(address) in (None, peer["endpoint"])
             ):
                 return False
         return True
 
     def are_settled() -> bool:
-        return all(is_settled(place.name, node_status(place)) for place in nodes)
+        return all(is_settled(node.name, node_status(node)) for node in nodes)
 
     try:
         wait_until(are_settled, "the links", RECONNECT_TIMEOUT_S, POLL_INTERVAL_S)

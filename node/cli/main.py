@@ -15,16 +15,16 @@ from collections.abc import Callable, Sequence
 from importlib.metadata import EntryPoint, entry_points, version
 from importlib.util import find_spec
 
-from chandlery.common.commands import CommandError, ExitCode, Parser
+from chandlery.common.commands import CommandError, ExitCode, RedactingArgumentParser
 from chandlery.common.redaction import (
     format_redacted_error,
     format_redacted_traceback,
     redact_arguments,
 )
 
-ENTRY_POINT_GROUP = "chandlery.commands"
+COMMAND_ENTRY_POINT_GROUP = "chandlery.commands"
 ENV_PREFIX = "CHANDLERY_"
-SUGGESTED_COMMANDS = {
+GETTING_STARTED_COMMANDS = {
     "shop demo": "start a candle shop on four validators, to click through",
     "story": "take a guided tour in the browser, on real servers",
     "compare": "benchmark PostgreSQL against the chain, with failures",
@@ -47,7 +47,7 @@ COMMANDS_USING_COMPILED_CODE = ("start", "simulate")
 """The commands that use the mypyc-compiled build of the node. The compiled build is
 loaded only if the command is run from the command line, not if a program calls `main`.
 """
-THIRD_PARTY_GROUP_TITLE = "commands from other packages"
+THIRD_PARTY_COMMANDS_HEADING = "commands from other packages"
 
 CommandHandler = Callable[[argparse.Namespace], int]
 
@@ -84,7 +84,7 @@ def _report_error(error: Exception, cli_args: list[str]) -> int:
     if isinstance(error, OSError):
         file_note = f" ({error.filename})" if error.filename else ""
         print(f"chandlery: {error.strerror or error}{file_note}", file=sys.stderr)
-        return int(ExitCode.STORAGE)
+        return int(ExitCode.STORAGE_ERROR)
     print(
         f"chandlery: internal error: {format_redacted_error(error, cli_args)}\n"
         "Please report it with the output of the same command and CHANDLERY_DEBUG=1.",
@@ -94,10 +94,12 @@ def _report_error(error: Exception, cli_args: list[str]) -> int:
 
 
 def _dispatch_command(cli_args: list[str]) -> int:
-    commands = {entry.name: entry for entry in entry_points(group=ENTRY_POINT_GROUP)}
+    commands = {
+        entry.name: entry for entry in entry_points(group=COMMAND_ENTRY_POINT_GROUP)
+    }
     if not cli_args or cli_args[0] in {"-h", "--help", "help"}:
         _print_overview(commands)
-        return int(ExitCode.OK if cli_args else ExitCode.USAGE)
+        return int(ExitCode.OK if cli_args else ExitCode.USAGE_ERROR)
     if cli_args[0] == "--version":
         print(f"chandlery {version('chandlery')}")
         return int(ExitCode.OK)
@@ -119,7 +121,7 @@ def _dispatch_command(cli_args: list[str]) -> int:
     run: CommandHandler | None = getattr(arguments, "run", None)
     if run is None:
         parser.print_help(sys.stderr)
-        return int(ExitCode.USAGE)
+        return int(ExitCode.USAGE_ERROR)
     try:
         return run(arguments)
     except ModuleNotFoundError as error:
@@ -150,13 +152,13 @@ def _import_failure_error(
 
 
 def _suggest_command(name: str, commands: dict[str, EntryPoint]) -> str:
-    from chandlery.common.documents import did_you_mean
+    from chandlery.common.documents import did_you_mean_hint
 
-    return did_you_mean(name, commands)
+    return did_you_mean_hint(name, commands)
 
 
 def _build_parser(name: str, entry: EntryPoint) -> argparse.ArgumentParser:
-    parser = Parser(prog=f"chandlery {name}")
+    parser = RedactingArgumentParser(prog=f"chandlery {name}")
     configure: Callable[[argparse.ArgumentParser], None] = entry.load()
     configure(parser)
     return parser
@@ -167,16 +169,16 @@ def _print_overview(commands: dict[str, EntryPoint]) -> None:
     grouped_names = {name for names in COMMAND_GROUPS.values() for name in names}
     groups = {
         **COMMAND_GROUPS,
-        THIRD_PARTY_GROUP_TITLE: sorted(commands.keys() - grouped_names),
+        THIRD_PARTY_COMMANDS_HEADING: sorted(commands.keys() - grouped_names),
     }
     print("usage: chandlery COMMAND [ARGUMENTS]\n\ngetting started:")
-    for command_line, purpose in SUGGESTED_COMMANDS.items():
+    for command_line, purpose in GETTING_STARTED_COMMANDS.items():
         if command_line.split()[0] in commands:
             print(f"  chandlery {command_line:<16}{purpose}")
     for title, names in groups.items():
-        if present := [name for name in names if name in commands]:
+        if installed := [name for name in names if name in commands]:
             print(f"\n{title}:")
-        for name in present:
+        for name in installed:
             description = _build_parser(name, commands[name]).description or " "
             line = description.splitlines()[0].rstrip(".")
             print(f"  {name:<12}{line[:1].lower()}{line[1:]}")

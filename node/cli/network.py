@@ -25,8 +25,8 @@ from chandlery.node.cli.link_faults import add_link_fault_subcommands
 from chandlery.node.cli.network_nodes import add_node_subcommands
 from chandlery.node.cli.network_options import (
     add_network_arguments,
-    plan_from_arguments,
-    settings_from_arguments,
+    network_plan_from_arguments,
+    network_settings_from_arguments,
 )
 
 if TYPE_CHECKING:
@@ -51,12 +51,12 @@ def run_init(arguments: argparse.Namespace) -> int:
     """Create the network's directories and list its nodes."""
     from chandlery.node.networks.layout import create_network
 
-    nodes = create_network(arguments.directory, plan_from_arguments(arguments))
+    nodes = create_network(arguments.directory, network_plan_from_arguments(arguments))
     if arguments.json:
         print_json(
             [
-                {key: _to_json_value(value) for key, value in asdict(place).items()}
-                for place in nodes
+                {key: _to_json_value(value) for key, value in asdict(node).items()}
+                for node in nodes
             ]
         )
         return 0
@@ -115,57 +115,66 @@ def run_up(arguments: argparse.Namespace) -> int:
 
     With --foreground, run until Ctrl-C instead.
     """
-    from chandlery.node.config import ConfigError
     from chandlery.node.networks.layout import (
-        NetworkError,
         create_network,
-        first_readable_node,
+        first_node_with_readable_config,
         read_network,
-        update_moved_descriptor,
+        rewrite_descriptor_if_moved,
     )
     from chandlery.node.networks.planning import check_matches_existing_network
-    from chandlery.node.networks.repair import (
-        lost_node_messages,
-        reassign_busy_ports,
-        repair_network,
-    )
     from chandlery.node.networks.supervisor import (
-        is_running,
-        run_foreground,
-        start_background,
+        is_supervisor_running,
+        run_network_in_foreground,
+        start_background_network,
     )
 
     directory: Path = arguments.directory
     if not directory.exists() or not any(directory.iterdir()):
-        create_network(directory, plan_from_arguments(arguments))
-    elif is_running(directory):
-        check_matches_existing_network(directory, settings_from_arguments(arguments))
+        create_network(directory, network_plan_from_arguments(arguments))
+    elif is_supervisor_running(directory):
+        check_matches_existing_network(
+            directory, network_settings_from_arguments(arguments)
+        )
     else:
-        for sentence in (*repair_network(directory), *lost_node_messages(directory)):
-            print(sentence, file=sys.stderr)
-        settings = settings_from_arguments(arguments)
-        check_matches_existing_network(directory, settings)
-        for section in ("rpc", "p2p"):
-            if getattr(settings.values, f"{section}_port") == 0:
-                reassign_busy_ports(directory, section)
-        # If a node's metrics port is in use, give the node a free port. Ignore errors
-        # here, because they are reported again when the nodes start.
-        with suppress(NetworkError, ConfigError):
-            reassign_busy_ports(directory, "metrics")
+        _prepare_stopped_network(directory, arguments)
     nodes = read_network(directory)
-    update_moved_descriptor(directory, nodes)
-    _warn_if_slow_executor(first_readable_node(nodes))
+    rewrite_descriptor_if_moved(directory, nodes)
+    _warn_if_slow_executor(first_node_with_readable_config(nodes))
     if arguments.foreground:
-        run_foreground(directory, nodes, arguments.keep_alive)
+        run_network_in_foreground(directory, nodes, arguments.keep_alive)
         return 0
-    missing = start_background(directory, nodes, arguments.keep_alive)
+    start_errors = start_background_network(directory, nodes, arguments.keep_alive)
     rows, faults = _fetch_network_status(directory)
-    for sentence in (*missing, *_quorum_messages(directory, rows)):
-        print(sentence, file=sys.stderr)
+    for message in (*start_errors, *_quorum_status_lines(directory, rows)):
+        print(message, file=sys.stderr)
     code = _print_network_status(directory, rows, faults, arguments.json)
     if not arguments.json:
         _print_next_steps(directory, rows)
     return code
+
+
+def _prepare_stopped_network(directory: Path, arguments: argparse.Namespace) -> None:
+    """Repair the network, check it against the options, and replace busy ports."""
+    from chandlery.node.config import ConfigError
+    from chandlery.node.networks.layout import NetworkError
+    from chandlery.node.networks.planning import check_matches_existing_network
+    from chandlery.node.networks.repair import (
+        lost_node_recovery_hints,
+        reassign_busy_ports,
+        repair_network,
+    )
+
+    for message in (*repair_network(directory), *lost_node_recovery_hints(directory)):
+        print(message, file=sys.stderr)
+    settings = network_settings_from_arguments(arguments)
+    check_matches_existing_network(directory, settings)
+    for section in ("rpc", "p2p"):
+        if getattr(settings.values, f"{section}_port") == 0:
+            reassign_busy_ports(directory, section)
+    # If a node's metrics port is in use, give the node a free port. Ignore errors
+    # here, because they are reported again when the nodes start.
+    with suppress(NetworkError, ConfigError):
+        reassign_busy_ports(directory, "metrics")
 
 
 def _print_next_steps(directory: Path, rows: list[dict[str, Any]]) -> None:
@@ -182,7 +191,9 @@ def _print_next_steps(directory: Path, rows: list[dict[str, Any]]) -> None:
     )
 
 
-def _quorum_messages(directory: Path, rows: list[dict[str, Any]]) -> "Iterator[str]":
+def _quorum_status_lines(
+    directory: Path, rows: list[dict[str, Any]]
+) -> "Iterator[str]":
     """Yield messages about whether the running validators form a quorum.
 
     A running validator does not count if it cannot sign, for example because it lost
@@ -191,18 +202,18 @@ def _quorum_messages(directory: Path, rows: list[dict[str, Any]]) -> "Iterator[s
     from chandlery.node.chain.validators import quorum
 
     rows = _validator_rows(rows)
-    silent = [row for row in rows if row["silent"]]
-    for row in silent:
+    non_signing = [row for row in rows if row["silent"]]
+    for row in non_signing:
         yield f"{row['name']} is running, but does not sign: {row['silent']}"
     running = [row for row in rows if row["height"] is not None]
-    signing, needed = len(running) - len(silent), quorum(len(rows))
-    if signing < needed:
+    signer_count, needed = len(running) - len(non_signing), quorum(len(rows))
+    if signer_count < needed:
         yield (
-            f"No quorum: {signing} of {len(rows)} validators sign and {needed} are "
-            "needed, so no blocks are produced; run `chandlery doctor "
+            f"No quorum: {signer_count} of {len(rows)} validators sign and {needed} "
+            "are needed, so no blocks are produced; run `chandlery doctor "
             f"{quote(str(directory))}`"
         )
-    elif signing < len(rows):
+    elif signer_count < len(rows):
         yield "The other validators form a quorum, so the chain continues."
 
 
@@ -214,18 +225,16 @@ def _warn_if_slow_executor(node: "LocalNode") -> None:
     from chandlery.node.config import load_config
     from chandlery.node.execution.select import slow_executor_hint
 
-    remark = slow_executor_hint(
-        load_config(node.directory, environment={}).executor.kind
-    )
-    if remark:
-        print(f"The nodes use py-evm, but {remark}.", file=sys.stderr)
+    hint = slow_executor_hint(load_config(node.directory, environment={}).executor.kind)
+    if hint:
+        print(f"The nodes use py-evm, but {hint}.", file=sys.stderr)
 
 
 def run_down(arguments: argparse.Namespace) -> int:
     """Stop all nodes, and print which were stopped."""
-    from chandlery.node.networks.supervisor import stop_background
+    from chandlery.node.networks.supervisor import stop_background_network
 
-    stopped = stop_background(arguments.directory)
+    stopped = stop_background_network(arguments.directory)
     if arguments.json:
         print_json({"stopped": stopped})
     else:
@@ -248,8 +257,8 @@ def _print_network_status(
 ) -> int:
     from chandlery.node.networks.roster import partially_added_node_roles
 
-    halt = _describe_partition_halt(rows, faults)
-    healthy = not halt and all(row["height"] is not None for row in rows)
+    halt_message = _describe_halt_by_partition(rows, faults)
+    healthy = not halt_message and all(row["height"] is not None for row in rows)
     if as_json:
         print_json({"nodes": rows, "healthy": healthy, "faults": faults.as_json()})
         return int(ExitCode.OK if healthy else ExitCode.CHECK_FAILED)
@@ -269,25 +278,29 @@ def _print_network_status(
             for name, role in partially_added_node_roles(directory).items()
         ),
         *faults.describe(),
-        halt,
+        halt_message,
     ]
     for note in filter(None, notes):
         print(note)
     return int(ExitCode.OK if healthy else ExitCode.CHECK_FAILED)
 
 
-def _describe_partition_halt(rows: list[dict[str, Any]], faults: "LinkFaults") -> str:
+def _describe_halt_by_partition(
+    rows: list[dict[str, Any]], faults: "LinkFaults"
+) -> str:
     """Return a message if a partition leaves no group with a quorum, or else ""."""
     from chandlery.node.chain.validators import quorum
 
     validators = _validator_rows(rows)
-    signing = [
+    signers = [
         r["name"] for r in validators if not (r["height"] is None or r["silent"])
     ]
     # The chain may have validators whose directory is lost or elsewhere.
-    newest = max(rows, key=lambda row: -1 if row["height"] is None else row["height"])
-    count = newest["validators"] or max(1, len(validators))
-    largest_group, needed = len(faults.largest_connected_group(signing)), quorum(count)
+    highest_row = max(
+        rows, key=lambda row: -1 if row["height"] is None else row["height"]
+    )
+    count = highest_row["validators"] or max(1, len(validators))
+    largest_group, needed = len(faults.largest_connected_group(signers)), quorum(count)
     if not faults.partition or largest_group >= needed:
         return ""
     return (
@@ -299,7 +312,7 @@ def _describe_partition_halt(rows: list[dict[str, Any]], faults: "LinkFaults") -
 def _fetch_network_status(directory: Path) -> "tuple[list[dict[str, Any]], LinkFaults]":
     """Return a row for each node, and the faults in the links between them."""
     from chandlery.common.jsonrpc import call
-    from chandlery.common.processes.children import ControlError
+    from chandlery.common.processes.children import ControlRequestError
     from chandlery.common.processes.control import (
         CONTROL_SOCKET_FILE,
         send_blocking_request,
@@ -315,7 +328,7 @@ def _fetch_network_status(directory: Path) -> "tuple[list[dict[str, Any]], LinkF
     nodes = read_network(directory)
     try:
         listing = send_blocking_request(directory / CONTROL_SOCKET_FILE, "list")
-    except ControlError:
+    except ControlRequestError:
         listing = {}  # Nodes run by `chandlery start` have no supervisor.
     processes = {row["name"]: row for row in listing.get("components", ())}
     rows = []
@@ -370,7 +383,7 @@ FAULT_RESULT_MESSAGES = {
     "resume": "resumed {name}",
     "restart": "restarted {name}; it may need a few seconds to catch up",
 }
-RESPONSE_TIMEOUT_S = 120.0
+SUPERVISOR_RESPONSE_TIMEOUT_S = 120.0
 """Seconds to wait for the supervisor's response. The timeout is long because a
 restarted database may have to run crash recovery first.
 """
@@ -396,13 +409,13 @@ def configure_fault(parser: argparse.ArgumentParser) -> None:
             "db1",
         )
         add_json_flag(action)
-        action.set_defaults(run=run_fault, op=name)
+        action.set_defaults(run=run_component_fault_command, op=name)
     add_link_fault_subcommands(actions)
 
 
-def run_fault(arguments: argparse.Namespace) -> int:
+def run_component_fault_command(arguments: argparse.Namespace) -> int:
     """Ask the supervisor to kill, pause, resume or restart a component."""
-    from chandlery.common.documents import did_you_mean
+    from chandlery.common.documents import did_you_mean_hint
     from chandlery.common.processes.control import (
         control_socket_path,
         send_blocking_request,
@@ -417,17 +430,19 @@ def run_fault(arguments: argparse.Namespace) -> int:
     if name not in states:
         target_kind = "node" if socket.parent == arguments.directory else "component"
         raise CommandError(
-            f"there is no {target_kind} '{name}'; {did_you_mean(name, states)}"
+            f"there is no {target_kind} '{name}'; {did_you_mean_hint(name, states)}"
         )
     if states[name] == "dead" and op in {"pause", "resume"}:
         raise CommandError(
             f"{name} is not running; restart it first", ExitCode.CHECK_FAILED
         )
     extra = {"restart_after_s": -1} if op == "kill" else {}
-    send_blocking_request(socket, op, RESPONSE_TIMEOUT_S, component=name, **extra)
+    send_blocking_request(
+        socket, op, SUPERVISOR_RESPONSE_TIMEOUT_S, component=name, **extra
+    )
     if arguments.json:
         print_json({"op": op, "component": name})
     else:
-        fault = f"chandlery fault {quote(str(arguments.directory))}"
-        print(FAULT_RESULT_MESSAGES[op].format(name=name, fault=fault))
+        command = f"chandlery fault {quote(str(arguments.directory))}"
+        print(FAULT_RESULT_MESSAGES[op].format(name=name, fault=command))
     return 0

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from chandlery.common.commands import CommandError, ExitCode, add_json_flag, print_json
-from chandlery.node.cli.arguments import check_bounds, parse_node_name
+from chandlery.node.cli.arguments import check_option_in_range, parse_node_name
 
 if TYPE_CHECKING:
     from chandlery.node.networks.logs import LogEntry
@@ -38,12 +38,12 @@ def add_node_subcommands(actions: Any) -> None:
         "--follower", action="store_true", help="add a node that does not vote"
     )
     add_json_flag(add)
-    add.set_defaults(run=run_add)
+    add.set_defaults(run=run_add_node)
 
     remove = add_action("remove", "vote a node out of the running network, and stop it")
     remove.add_argument("name", metavar="NAME", help="the node, such as node2")
     add_json_flag(remove)
-    remove.set_defaults(run=run_remove)
+    remove.set_defaults(run=run_remove_node)
 
     logs = add_action(
         "logs", "print the logs of all nodes, and follow them until Ctrl-C"
@@ -67,10 +67,10 @@ def add_node_subcommands(actions: Any) -> None:
         help="whether to wait for new lines (default: wait)",
     )
     logs.add_argument("--json", action="store_true", help="print one object per line")
-    logs.set_defaults(run=run_logs)
+    logs.set_defaults(run=run_print_node_logs)
 
 
-def run_add(arguments: argparse.Namespace) -> int:
+def run_add_node(arguments: argparse.Namespace) -> int:
     """Add a node, and return once it has the chain's blocks and its role."""
     from chandlery.node.networks.layout import FOLLOWER_ROLE, VALIDATOR_ROLE
     from chandlery.node.networks.membership import lock_membership
@@ -78,8 +78,8 @@ def run_add(arguments: argparse.Namespace) -> int:
     role = FOLLOWER_ROLE if arguments.follower else VALIDATOR_ROLE
     name = arguments.name and parse_node_name(arguments.name)
     with lock_membership(arguments.directory, _print_progress) as network:
-        new_node = network.add(name, role)
-    address, count = f"0x{new_node.address.hex()}", network.validators
+        new_node = network.add_node(name, role)
+    address, count = f"0x{new_node.address.hex()}", network.validator_count
     if arguments.json:
         node = {"name": new_node.name, "address": address, "url": new_node.rpc_url}
         print_json({**node, "role": role, "validators": count})
@@ -91,7 +91,7 @@ def run_add(arguments: argparse.Namespace) -> int:
     return int(ExitCode.OK)
 
 
-def run_remove(arguments: argparse.Namespace) -> int:
+def run_remove_node(arguments: argparse.Namespace) -> int:
     """Remove a node, and say where its directory is kept."""
     from chandlery.node.networks.layout import REMOVED_NODES_FOLDER
     from chandlery.node.networks.membership import lock_membership
@@ -103,13 +103,20 @@ def run_remove(arguments: argparse.Namespace) -> int:
     if arguments.json:
         directory = str(removed_dir) if removed_dir.exists() else None
         print_json(
-            {"name": name, "directory": directory, "validators": network.validators}
+            {
+                "name": name,
+                "directory": directory,
+                "validators": network.validator_count,
+            }
         )
     else:
         files_note = (
             f", and its files are in {removed_dir}" if removed_dir.exists() else ""
         )
-        print(f"{name} is removed{files_note}; {_describe_quorum(network.validators)}")
+        print(
+            f"{name} is removed{files_note}; "
+            f"{_describe_quorum(network.validator_count)}"
+        )
     return int(ExitCode.OK)
 
 
@@ -123,15 +130,17 @@ def _print_progress(line: str) -> None:
     print(line, file=sys.stderr, flush=True)
 
 
-def run_logs(arguments: argparse.Namespace) -> int:
+def run_print_node_logs(arguments: argparse.Namespace) -> int:
     """Print the nodes' recent log lines, and then new ones as they are written."""
     from chandlery.node.networks.layout import read_network
-    from chandlery.node.networks.link_faults import check_node_names
+    from chandlery.node.networks.link_faults import require_known_node_names
     from chandlery.node.networks.logs import NetworkLogs
 
-    check_bounds("--lines", arguments.lines, 0, MAX_LOG_LINES)
+    check_option_in_range("--lines", arguments.lines, 0, MAX_LOG_LINES)
     names = list(dict.fromkeys(map(parse_node_name, arguments.names)))
-    check_node_names(names, [place.name for place in read_network(arguments.directory)])
+    require_known_node_names(
+        names, [node.name for node in read_network(arguments.directory)]
+    )
     logs = NetworkLogs(arguments.directory, names)
     with suppress(KeyboardInterrupt):
         _print_log_entries(logs.recent_entries(arguments.lines), arguments.json)
@@ -139,7 +148,7 @@ def run_logs(arguments: argparse.Namespace) -> int:
             time.sleep(LOG_POLL_INTERVAL_S)
             if not arguments.directory.exists():
                 raise CommandError(
-                    f"{arguments.directory} was deleted", ExitCode.STORAGE
+                    f"{arguments.directory} was deleted", ExitCode.STORAGE_ERROR
                 )
             _print_log_entries(logs.read_new_entries(), arguments.json)
     return int(ExitCode.OK)

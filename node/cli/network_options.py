@@ -5,12 +5,12 @@ from dataclasses import fields, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from chandlery.node.chain.hardforks import NETWORK_SUPPORTED_FORKS
+from chandlery.node.chain.hardforks import NETWORK_GENESIS_HARDFORKS
 from chandlery.node.cli.arguments import flag_name
 
 if TYPE_CHECKING:
     from chandlery.node.networks.layout import NetworkPlan
-    from chandlery.node.networks.settings import GivenSettings
+    from chandlery.node.networks.settings import NetworkSettingsWithSources
 
 
 def add_network_arguments(parser: argparse.ArgumentParser) -> None:
@@ -51,7 +51,7 @@ def add_network_arguments(parser: argparse.ArgumentParser) -> None:
         help="peer port of node1; the other nodes use the next ports, and 0 selects "
         "free ports (default: 30301)",
     )
-    _add_state_arguments(parser)
+    _add_genesis_account_arguments(parser)
     _add_chain_arguments(parser)
     parser.add_argument(
         "--executor",
@@ -66,7 +66,7 @@ def add_network_arguments(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def _add_state_arguments(parser: argparse.ArgumentParser) -> None:
+def _add_genesis_account_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options for a new network's initial accounts."""
     parser.add_argument(
         "--accounts",
@@ -108,8 +108,8 @@ def _add_chain_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--hardfork",
         metavar="FORK",
-        help=f"the EVM rules: {' or '.join(NETWORK_SUPPORTED_FORKS)} (default: "
-        f"{NETWORK_SUPPORTED_FORKS[0]})",
+        help=f"the EVM rules: {' or '.join(NETWORK_GENESIS_HARDFORKS)} (default: "
+        f"{NETWORK_GENESIS_HARDFORKS[0]})",
     )
     parser.add_argument(
         "--zero-base-fee", action="store_true", help="make transactions free"
@@ -135,27 +135,37 @@ def _add_chain_arguments(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def settings_from_arguments(arguments: argparse.Namespace) -> "GivenSettings":
+def network_settings_from_arguments(
+    arguments: argparse.Namespace,
+) -> "NetworkSettingsWithSources":
     """Read the network file, if one was given, and apply the flags."""
-    from chandlery.node.networks.settings import NetworkSettings, read_settings
+    from chandlery.node.networks.settings import NetworkSettings, read_network_settings
 
     flags = {f.name: getattr(arguments, f.name, None) for f in fields(NetworkSettings)}
     # A switch that was not given is False, and must not override the file.
     overrides = {name: value for name, value in flags.items() if value is not False}
-    return read_settings(getattr(arguments, "config", None), overrides, flag_name)
+    return read_network_settings(
+        getattr(arguments, "config", None), overrides, flag_name
+    )
 
 
-def plan_from_arguments(arguments: argparse.Namespace) -> "NetworkPlan":
+def network_plan_from_arguments(arguments: argparse.Namespace) -> "NetworkPlan":
     """Return the plan of a new network. Unless they were given, its gas limit and round
     timeout suit the speed of its slowest executor on this machine.
     """
-    from chandlery.node.networks.calibration import calibrate
+    from chandlery.node.networks.calibration import benchmark_executor
     from chandlery.node.networks.layout import NetworkPlan
     from chandlery.node.networks.planning import apply_consensus_settings, plan_network
 
-    settings = settings_from_arguments(arguments)
+    settings = network_settings_from_arguments(arguments)
     plan = plan_network(settings, NetworkPlan())
-    kinds = {own.get("executor.kind", "auto") for own in plan.node_settings.values()}
-    slowest = min(map(calibrate, kinds), key=lambda speed: speed.gas_per_s)
-    fitted = slowest.tune_consensus(plan.consensus, len(plan.node_names))
-    return replace(plan, consensus=apply_consensus_settings(settings.values, fitted))
+    kinds = {
+        config.get("executor.kind", "auto") for config in plan.node_settings.values()
+    }
+    slowest = min(map(benchmark_executor, kinds), key=lambda speed: speed.gas_per_s)
+    tuned_config = slowest.tune_gas_limit_and_timeouts(
+        plan.consensus, len(plan.node_names)
+    )
+    return replace(
+        plan, consensus=apply_consensus_settings(settings.values, tuned_config)
+    )

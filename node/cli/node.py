@@ -16,21 +16,21 @@ def configure(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `chandlery node`."""
     parser.description = "Create a node for a network with other operators."
     actions = parser.add_subparsers(metavar="ACTION", required=True)
-    new = actions.add_parser(
+    new_parser = actions.add_parser(
         "new", help="create a node with a new key, and print its peer line"
     )
-    new.add_argument(
+    new_parser.add_argument(
         "directory", type=Path, help="the directory in which to create the node"
     )
-    new.add_argument(
+    new_parser.add_argument(
         "--address",
         required=True,
         metavar="HOST:PORT",
         help="the address at which other nodes reach this one (default port: 30301)",
     )
-    add_rpc_arguments(new)
-    add_json_flag(new)
-    new.set_defaults(run=run_new)
+    add_rpc_arguments(new_parser)
+    add_json_flag(new_parser)
+    new_parser.set_defaults(run=run_create_node)
     manifests = actions.add_parser(
         "manifests",
         help="print a systemd unit, Compose file or Kubernetes manifests for a node",
@@ -54,11 +54,13 @@ def configure(parser: argparse.ArgumentParser) -> None:
         help="with --out: the address at which the benchmark reaches the node "
         "(default: the node's public URL, or else 127.0.0.1)",
     )
-    manifests.set_defaults(run=run_manifests)
-    line = actions.add_parser("line", help="print a node's peer line, 0x...@HOST:PORT")
-    line.add_argument("directory", type=Path, help="the node's directory")
-    add_json_flag(line)
-    line.set_defaults(run=run_print_peer_line)
+    manifests.set_defaults(run=run_generate_manifests)
+    line_parser = actions.add_parser(
+        "line", help="print a node's peer line, 0x...@HOST:PORT"
+    )
+    line_parser.add_argument("directory", type=Path, help="the node's directory")
+    add_json_flag(line_parser)
+    line_parser.set_defaults(run=run_print_connection_string)
 
 
 def add_rpc_arguments(parser: argparse.ArgumentParser) -> None:
@@ -76,7 +78,7 @@ def add_rpc_arguments(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def rpc_settings(arguments: argparse.Namespace) -> dict[str, Any]:
+def rpc_settings_from_arguments(arguments: argparse.Namespace) -> dict[str, Any]:
     """Return the values of --rpc-port and --rpc-host, if given, as node.toml
     settings.
     """
@@ -84,15 +86,17 @@ def rpc_settings(arguments: argparse.Namespace) -> dict[str, Any]:
     return {key: value for key, value in overrides.items() if value is not None}
 
 
-def run_new(arguments: argparse.Namespace) -> int:
+def run_create_node(arguments: argparse.Namespace) -> int:
     """Create a node. Only its peer line (`0x<address>@HOST:PORT`) is printed to stdout,
     so that the output can be piped.
     """
     from chandlery.node.networks.founding import create_node
 
     directory: Path = arguments.directory
-    founder = create_node(directory, arguments.address, rpc_settings(arguments))
-    _print_peer_line(arguments, founder.peer_line)
+    founder = create_node(
+        directory, arguments.address, rpc_settings_from_arguments(arguments)
+    )
+    _print_connection_string(arguments, founder.peer_line)
     print(
         "Send this line to the other founders; the key stays here. Once you have all "
         "lines:\n"
@@ -102,35 +106,39 @@ def run_new(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def run_manifests(arguments: argparse.Namespace) -> int:
+def run_generate_manifests(arguments: argparse.Namespace) -> int:
     """Print the node's deployment manifests, or write them and print their paths."""
     from chandlery.common.commands import CommandError
-    from chandlery.common.endpoints import parse_client_host
-    from chandlery.node.networks.manifests import manifest
-    from chandlery.node.networks.target import add_node
+    from chandlery.common.endpoints import parse_advertised_host
+    from chandlery.node.networks.manifests import render_manifest
+    from chandlery.node.networks.target import add_node_to_deployment
 
-    host = None if arguments.host is None else parse_client_host(arguments.host)
+    host = None if arguments.host is None else parse_advertised_host(arguments.host)
     if arguments.out is not None:
-        paths = add_node(arguments.directory, arguments.format, arguments.out, host)
+        paths = add_node_to_deployment(
+            arguments.directory, arguments.format, arguments.out, host
+        )
         print(*paths, sep="\n")
     elif host is not None:
         raise CommandError("--host is for the descriptor, so it needs --out DIR")
     else:
-        print(manifest(arguments.directory, arguments.format), end="")
+        print(render_manifest(arguments.directory, arguments.format), end="")
     return 0
 
 
-def run_print_peer_line(arguments: argparse.Namespace) -> int:
+def run_print_connection_string(arguments: argparse.Namespace) -> int:
     """Print the line with which other nodes connect to this one:
     `0x<address>@HOST:PORT`.
     """
-    from chandlery.node.networks.founding import read_own_founder_entry
+    from chandlery.node.networks.founding import read_address_and_endpoint
 
-    _print_peer_line(arguments, read_own_founder_entry(arguments.directory).peer_line)
+    _print_connection_string(
+        arguments, read_address_and_endpoint(arguments.directory).peer_line
+    )
     return 0
 
 
-def _print_peer_line(arguments: argparse.Namespace, line: str) -> None:
+def _print_connection_string(arguments: argparse.Namespace, line: str) -> None:
     if arguments.json:
         print_json({"line": line, "directory": str(arguments.directory)})
     else:
@@ -252,18 +260,18 @@ def configure_peers(parser: argparse.ArgumentParser) -> None:
         "directory", type=Path, metavar="NODE_DIR", help="your node's directory"
     )
     add_json_flag(listing)
-    listing.set_defaults(run=run_list_invited_peers)
+    listing.set_defaults(run=run_list_allowed_peers)
 
 
 def run_allow_peer(arguments: argparse.Namespace) -> int:
     """Add another node's address to the list of nodes that may connect to this node."""
-    from chandlery.node.cli.arguments import account
+    from chandlery.node.cli.arguments import parse_account_address
     from chandlery.node.storage.directory import chown_to_directory_owner
-    from chandlery.node.transport.settings import PeerInvitations
+    from chandlery.node.transport.settings import PeerAllowlist
 
     _require_node_directory(arguments.directory)
-    address = account(arguments.line.partition("@")[0])
-    is_new = PeerInvitations(arguments.directory).allow(address)
+    address = parse_account_address(arguments.line.partition("@")[0])
+    is_new = PeerAllowlist(arguments.directory).invite_peer(address)
     chown_to_directory_owner(arguments.directory)
     if arguments.json:
         print_json({"address": f"0x{address.hex()}", "new": is_new})
@@ -278,13 +286,13 @@ def run_remove_peer(arguments: argparse.Namespace) -> int:
     """Withdraw another node's permission to connect to this node. If this node is
     running, the change takes effect within a second.
     """
-    from chandlery.node.cli.arguments import account
+    from chandlery.node.cli.arguments import parse_account_address
     from chandlery.node.storage.directory import chown_to_directory_owner
-    from chandlery.node.transport.settings import PeerInvitations
+    from chandlery.node.transport.settings import PeerAllowlist
 
     _require_node_directory(arguments.directory)
-    address = account(arguments.line.partition("@")[0])
-    is_new = PeerInvitations(arguments.directory).revoke(address)
+    address = parse_account_address(arguments.line.partition("@")[0])
+    is_new = PeerAllowlist(arguments.directory).revoke_invitation(address)
     chown_to_directory_owner(arguments.directory)
     if arguments.json:
         print_json({"address": f"0x{address.hex()}", "new": is_new})
@@ -296,14 +304,12 @@ def run_remove_peer(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def run_list_invited_peers(arguments: argparse.Namespace) -> int:
+def run_list_allowed_peers(arguments: argparse.Namespace) -> int:
     """Print the addresses of the nodes that are invited to connect, one per line."""
-    from chandlery.node.transport.settings import PeerInvitations
+    from chandlery.node.transport.settings import PeerAllowlist
 
     _require_node_directory(arguments.directory)
-    invited = sorted(
-        f"0x{a.hex()}" for a in PeerInvitations(arguments.directory).read()
-    )
+    invited = sorted(f"0x{a.hex()}" for a in PeerAllowlist(arguments.directory).read())
     if arguments.json:
         print_json({"invited": invited})
     else:
@@ -331,17 +337,22 @@ def configure_compile(parser: argparse.ArgumentParser) -> None:
 
 def run_compile(arguments: argparse.Namespace) -> int:
     """Compile the node. Only nodes that start afterwards use the compiled code."""
-    from chandlery.node.compiled.building import CompilationFailed, build
+    from chandlery.node.compiled.building import (
+        CompilationFailed,
+        build_compiled_modules,
+    )
 
     files = loading.read_build_sources()
-    build_dir = loading.build_directory(files)
+    build_dir = loading.build_directory_for_sources(files)
     try:
-        was_built = build(files, build_dir, partial(print, flush=True))
+        already_built = build_compiled_modules(
+            files, build_dir, partial(print, flush=True)
+        )
     except (CompilationFailed, OSError) as error:
         raise CommandError(
             f"the node is not compiled: {error}. It runs from source instead, with "
             "the same results but more CPU time"
         ) from error
-    if not (was_built and arguments.quiet):
+    if not (already_built and arguments.quiet):
         print(f"the node is compiled, in {build_dir}")
     return 0

@@ -83,11 +83,11 @@ def run(arguments: argparse.Namespace) -> int:
             "every copy of this node, then run again with --i-understand. If a third "
             "or more of the validators lost their logs, stop all nodes first and add "
             "--above HEIGHT, the height of the newest block that any of them holds",
-            ExitCode.REFUSED_FOR_SAFETY,
+            ExitCode.UNSAFE_OPERATION_REFUSED,
         )
     if arguments.above is not None and arguments.above < 0:
         raise CommandError("--above must be a height of 0 or more")
-    height, backup_path, silent = _replace_safety_log(
+    height, backup_path, non_signing = _replace_safety_log(
         arguments.directory, arguments.above, arguments.discard
     )
     if arguments.json:
@@ -101,8 +101,10 @@ def run(arguments: argparse.Namespace) -> int:
     print(f"the node can sign again, but only above height {height}")
     if backup_path:
         print(f"the old log is kept as {backup_path}")
-    if silent:
-        print(f"next, run this command for {', '.join(silent)}, and start the nodes")
+    if non_signing:
+        print(
+            f"next, run this command for {', '.join(non_signing)}, and start the nodes"
+        )
     elif arguments.above is None:
         print(
             f"the other validators must produce block {height} without it; if they "
@@ -135,23 +137,26 @@ def _replace_safety_log(
         with closing(
             SqliteBlockStore.open(directory / "blocks", genesis.digest)
         ) as store:
-            validators, identity = (
+            validators, store_id = (
                 _next_block_validators(store, genesis),
                 store.identity,
             )
-        node = _read_recovery_info(directory.resolve(), genesis)
-        binding = SafetyLogOwner(identity, node.address, genesis.digest)
+        node = _read_node_height_and_safety_state(directory.resolve(), genesis)
+        log_owner = SafetyLogOwner(store_id, node.address, genesis.digest)
         node = replace(
-            node, votes=log_recovery.surviving_safety_state(directory, binding)
+            node,
+            safety_state=log_recovery.read_merged_safety_state(directory, log_owner),
         )
         others = [
-            o for o in _sibling_nodes(directory, genesis) if o.address != node.address
+            o
+            for o in _nodes_in_sibling_directories(directory, genesis)
+            if o.address != node.address
         ]
-        state = log_recovery.plan_recovery(
+        state = log_recovery.plan_safety_log_recovery(
             node, validators, sign_above, others, discard
         )
-        stamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
-        backup_path = state_dir.replace_safety_log(binding, state, stamp)
+        timestamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
+        backup_path = state_dir.replace_safety_log(log_owner, state, timestamp)
     height = max([state.sign_above_height, *(other.height for other in others)]) + 1
     return (
         state.sign_above_height,
@@ -172,20 +177,20 @@ def _move_stored_blocks_aside(arguments: argparse.Namespace) -> int:
         StateDirectory,
         has_lost_safety_log_marker,
     )
-    from chandlery.node.storage.keystore import node_address
+    from chandlery.node.storage.keystore import read_node_key_address
 
     directory: Path = arguments.directory
     if not load_config(directory).p2p.peers:
         raise CommandError(
             f"{directory} has no peers to fetch the chain from ([p2p] peers in "
             "node.toml): restore it from a backup with `chandlery restore`",
-            ExitCode.STORAGE,
+            ExitCode.STORAGE_ERROR,
         )
     genesis = load_genesis(directory)
     state_dir = StateDirectory.open(directory)
     try:
         backup_path = state_dir.reset_block_store(
-            genesis.digest, node_address(directory)
+            genesis.digest, read_node_key_address(directory)
         )
     finally:
         state_dir.close()
@@ -218,13 +223,15 @@ def _next_block_validators(
     if header is None:
         return genesis.validators.addresses
     successor_set = validators_after_chain_restart(
-        genesis.continued, header.number, header.digest
+        genesis.chain_restarts, header.number, header.digest
     )
     successor_set = successor_set or store.validators_by_hash(Hash32(header.extra_data))
     return (successor_set or genesis.validators).addresses
 
 
-def _sibling_nodes(directory: Path, genesis: "Genesis") -> "list[NodeRecoveryInfo]":
+def _nodes_in_sibling_directories(
+    directory: Path, genesis: "Genesis"
+) -> "list[NodeRecoveryInfo]":
     """Return the nodes of this chain that have the same parent directory."""
     from chandlery.node.chain.genesis import GenesisError, load_genesis
     from chandlery.node.storage.keystore import KeyFileError
@@ -234,31 +241,43 @@ def _sibling_nodes(directory: Path, genesis: "Genesis") -> "list[NodeRecoveryInf
         try:
             is_node = file.with_name("VERSION").exists()
             if is_node and load_genesis(file.parent).digest == genesis.digest:
-                siblings.append(_read_recovery_info(file.parent, genesis))
+                siblings.append(
+                    _read_node_height_and_safety_state(file.parent, genesis)
+                )
         except (GenesisError, KeyFileError, OSError) as error:
             print(f"{file.parent} is not taken into account: {error}", file=sys.stderr)
     return siblings
 
 
-def _read_recovery_info(directory: Path, genesis: "Genesis") -> "NodeRecoveryInfo":
+def _read_node_height_and_safety_state(
+    directory: Path, genesis: "Genesis"
+) -> "NodeRecoveryInfo":
     """Read the directory of a node, which may be running."""
-    from chandlery.node.consensus.safety import SafetyState
+    from chandlery.node.consensus.safety import SafetyLogContents
     from chandlery.node.driver.ports import StorageFailed
     from chandlery.node.storage.block_export import open_block_export
-    from chandlery.node.storage.keystore import node_address
+    from chandlery.node.storage.keystore import read_node_key_address
     from chandlery.node.storage.log_recovery import (
         SAFETY_LOG_FILE,
         NodeRecoveryInfo,
         read_safety_state,
     )
 
-    address = node_address(directory)
-    votes = read_safety_state(directory / SAFETY_LOG_FILE, genesis.digest, address)
+    address = read_node_key_address(directory)
+    safety_state = read_safety_state(
+        directory / SAFETY_LOG_FILE, genesis.digest, address
+    )
     try:
         with open_block_export(directory / "blocks", genesis) as blocks:
-            bodies = frozenset(digest for _, digest, _ in blocks.prepared_bodies())
+            body_hashes = frozenset(digest for _, digest, _ in blocks.prepared_bodies())
             return NodeRecoveryInfo(
-                directory.name, address, blocks.newest_height(), votes, bodies
+                directory.name,
+                address,
+                blocks.newest_height(),
+                safety_state,
+                body_hashes,
             )
     except StorageFailed:  # A node without readable blocks cannot start or sign.
-        return NodeRecoveryInfo(directory.name, address, 0, SafetyState(can_sign=False))
+        return NodeRecoveryInfo(
+            directory.name, address, 0, SafetyLogContents(can_sign=False)
+        )

@@ -9,11 +9,11 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from chandlery.common.commands import CommandError, ExitCode, add_json_flag, print_json
-from chandlery.common.documents import MAX_FILE_BYTES, did_you_mean, parse_json
+from chandlery.common.documents import MAX_FILE_BYTES, did_you_mean_hint, parse_json
 
 if TYPE_CHECKING:
-    from chandlery.node.simulation.plan import Plan
-    from chandlery.node.simulation.run import Outcome
+    from chandlery.node.simulation.plan import SimulationPlan
+    from chandlery.node.simulation.run import SimulationResult
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
@@ -63,31 +63,35 @@ def run(arguments: argparse.Namespace) -> int:
     """Simulate each seed. The exit code is 1 if any seed fails its checks."""
     if arguments.count < 1 or (arguments.log and arguments.count > 1):
         raise CommandError("--count must be 1 or more, and exactly 1 with --log")
-    outcomes, failed = list["Outcome"](), False
+    outcomes, has_failed = list["SimulationResult"](), False
     for seed in range(arguments.seed, arguments.seed + arguments.count):
-        outcome = _simulate_plan(_build_simulation_plan(arguments, seed), arguments.log)
+        outcome = _simulate_with_optional_log(
+            _build_simulation_plan(arguments, seed), arguments.log
+        )
         outcomes.append(outcome)
-        failed = failed or not outcome.verdict.is_clean
+        has_failed = has_failed or not outcome.verdict.is_clean
         if not arguments.json:
-            _print_outcome(outcome, is_single_run=arguments.count == 1)
+            _print_simulation_result(outcome, is_single_run=arguments.count == 1)
             if arguments.shrink and not outcome.verdict.is_clean:
                 _print_minimized_plan(outcome)
-        if failed and arguments.until_failure:
+        if has_failed and arguments.until_failure:
             break
-    bad = [o for o in outcomes if not o.verdict.is_clean]
+    failures = [o for o in outcomes if not o.verdict.is_clean]
     if arguments.json:
-        print_json([_outcome_to_json(outcome) for outcome in outcomes])
+        print_json([_simulation_result_json(outcome) for outcome in outcomes])
     elif arguments.count > 1:
         simulated_s = sum(o.simulated_duration_s for o in outcomes)
         rate = simulated_s / sum(o.cpu_time_s for o in outcomes)
         print(
-            f"{len(outcomes) - len(bad)} of {len(outcomes)} seeds clean; "
+            f"{len(outcomes) - len(failures)} of {len(outcomes)} seeds clean; "
             f"{simulated_s:.0f} simulated seconds, {rate:.0f} per CPU second"
         )
-    return int(ExitCode.CHECK_FAILED if bad else ExitCode.OK)
+    return int(ExitCode.CHECK_FAILED if failures else ExitCode.OK)
 
 
-def _build_simulation_plan(arguments: argparse.Namespace, seed: int) -> "Plan":
+def _build_simulation_plan(
+    arguments: argparse.Namespace, seed: int
+) -> "SimulationPlan":
     from chandlery.node.simulation.plan import plan_from_seed
 
     if arguments.size is not None and not 1 <= arguments.size <= 13:
@@ -106,26 +110,28 @@ def _build_simulation_plan(arguments: argparse.Namespace, seed: int) -> "Plan":
     return plan.with_faults(kept_indexes)
 
 
-def _simulate_plan(plan: "Plan", log: str | None) -> "Outcome":
+def _simulate_with_optional_log(
+    plan: "SimulationPlan", log_path: str | None
+) -> "SimulationResult":
     from chandlery.node.simulation.run import TraceWriter, simulate
 
-    if log is None:
+    if log_path is None:
         return simulate(plan)
-    with open(log, "w", encoding="utf-8") as file:
+    with open(log_path, "w", encoding="utf-8") as file:
         trace = TraceWriter(file)
-        outcome = simulate(plan, trace.record)
+        outcome = simulate(plan, trace.write_entry)
         trace.finish(outcome.log_lines)
     return outcome
 
 
-def _print_outcome(outcome: "Outcome", is_single_run: bool) -> None:
+def _print_simulation_result(outcome: "SimulationResult", is_single_run: bool) -> None:
     verdict = "clean" if outcome.verdict.is_clean else "FAILS"
     plan = outcome.plan
     print(
-        f"seed {plan.seed}: {verdict}; {plan.size} validators, height "
+        f"seed {plan.seed}: {verdict}; {plan.validator_count} validators, height "
         f"{outcome.height}, {outcome.acknowledged_transaction_count} transactions "
         f"acknowledged, {outcome.simulated_duration_s:.1f} s in "
-        f"{outcome.cpu_time_s:.2f} s, log {outcome.digest}"
+        f"{outcome.cpu_time_s:.2f} s, log {outcome.event_log_digest}"
     )
     if is_single_run or not outcome.verdict.is_clean:
         for position, line in enumerate(plan.fault_descriptions()):
@@ -134,35 +140,35 @@ def _print_outcome(outcome: "Outcome", is_single_run: bool) -> None:
             print(f"  !   {finding}")
 
 
-def _print_minimized_plan(outcome: "Outcome") -> None:
-    from chandlery.node.simulation.run import shrink
+def _print_minimized_plan(outcome: "SimulationResult") -> None:
+    from chandlery.node.simulation.run import find_minimal_failing_faults
 
-    kept_indexes = shrink(outcome.plan)
+    kept_indexes = find_minimal_failing_faults(outcome.plan)
     keep_option = ",".join(map(str, kept_indexes))
     print(
         f"  it still fails with --seed {outcome.plan.seed} --keep {keep_option or ','}"
     )
 
 
-def _outcome_to_json(outcome: "Outcome") -> dict[str, Any]:
+def _simulation_result_json(outcome: "SimulationResult") -> dict[str, Any]:
     plan = outcome.plan
     return {
         "seed": plan.seed,
         "clean": outcome.verdict.is_clean,
         "findings": list(outcome.verdict.findings),
-        "validators": plan.size,
+        "validators": plan.validator_count,
         "schedule": plan.fault_descriptions(),
         "height": outcome.height,
         "acknowledged": outcome.acknowledged_transaction_count,
         "recovery_s": outcome.recovery_duration_s,
         "simulated_s": outcome.simulated_duration_s,
         "cpu_s": outcome.cpu_time_s,
-        "log_digest": outcome.digest,
+        "log_digest": outcome.event_log_digest,
     }
 
 
 STEPS_PER_PAGE = 20
-SHORT_HEX_DIGITS = 16
+MAX_PRINTED_VALUE_CHARS = 16
 
 
 def configure_replay(parser: argparse.ArgumentParser) -> None:
@@ -190,9 +196,9 @@ def run_replay(arguments: argparse.Namespace) -> int:
     """Print the log's steps. On a terminal, pause after each page."""
     if arguments.first < 1 or (arguments.steps is not None and arguments.steps < 1):
         raise CommandError("--from and --steps must be 1 or more")
-    pauses = sys.stdin.isatty() and sys.stdout.isatty() and arguments.steps is None
+    is_paged = sys.stdin.isatty() and sys.stdout.isatty() and arguments.steps is None
     printed_count = 0
-    for number, text in format_steps(arguments.log, arguments.host):
+    for number, text in format_event_log_steps(arguments.log, arguments.host):
         if number < arguments.first:
             continue
         if arguments.steps is not None and printed_count >= arguments.steps:
@@ -200,7 +206,7 @@ def run_replay(arguments: argparse.Namespace) -> int:
         print(f"{number:>6}  {text}")
         printed_count += 1
         if (
-            pauses
+            is_paged
             and printed_count % STEPS_PER_PAGE == 0
             and input("-- Enter continues, q quits: ") == "q"
         ):
@@ -210,7 +216,7 @@ def run_replay(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def format_steps(path: str, host: str | None) -> Iterator[tuple[int, str]]:
+def format_event_log_steps(path: str, host: str | None) -> Iterator[tuple[int, str]]:
     """Yield the number and text of every step in a log.
 
     Raises CommandError for an invalid log or an unknown host.
@@ -238,7 +244,9 @@ def format_steps(path: str, host: str | None) -> Iterator[tuple[int, str]]:
                     "`chandlery simulate --seed N --log FILE` writes such a log"
                 ) from error
     if host is not None and host not in hosts:
-        raise CommandError(f"{path} has no host '{host}'; {did_you_mean(host, hosts)}")
+        raise CommandError(
+            f"{path} has no host '{host}'; {did_you_mean_hint(host, hosts)}"
+        )
 
 
 def format_log_entry(entry: dict[str, Any]) -> str:
@@ -246,21 +254,25 @@ def format_log_entry(entry: dict[str, Any]) -> str:
     long values truncated.
     """
     field_texts = [
-        f"{name}={_abbreviate_hex(v)}" for name, v in entry.items() if name != "type"
+        f"{name}={_abbreviate_value(v)}" for name, v in entry.items() if name != "type"
     ]
     return " ".join([entry["type"], *field_texts])
 
 
-def _abbreviate_hex(value: Any) -> str:
+def _abbreviate_value(value: Any) -> str:
     if isinstance(value, dict):
         inner = [
-            f"{name}={_abbreviate_hex(v)}"
+            f"{name}={_abbreviate_value(v)}"
             for name, v in value.items()
             if name != "type"
         ]
         return f"{value.get('type', '')}({' '.join(inner)})"
     if isinstance(value, list):
-        preview = ",".join(_abbreviate_hex(item) for item in value[:4])
+        preview = ",".join(_abbreviate_value(item) for item in value[:4])
         return f"[{preview}{',...' if len(value) > 4 else ''}]"
     text = str(value)
-    return text if len(text) <= SHORT_HEX_DIGITS else text[:SHORT_HEX_DIGITS] + ".."
+    return (
+        text
+        if len(text) <= MAX_PRINTED_VALUE_CHARS
+        else text[:MAX_PRINTED_VALUE_CHARS] + ".."
+    )

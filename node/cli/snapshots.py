@@ -61,10 +61,10 @@ def configure_snapshot(parser: argparse.ArgumentParser) -> None:
 
 def run_snapshot(arguments: argparse.Namespace) -> int:
     """Write the snapshot, and print its block range and size."""
-    from chandlery.common.node_urls import rpc_url
+    from chandlery.common.node_urls import resolve_node_rpc_url
     from chandlery.node.app.snapshot import take_snapshot
     from chandlery.node.config import load_config
-    from chandlery.node.networks.node_files import pack_files, unpack_files
+    from chandlery.node.networks.node_files import pack_node_files, unpack_node_files
 
     path: Path = arguments.file
     if arguments.blocks is not None and arguments.blocks < 1:
@@ -73,30 +73,32 @@ def run_snapshot(arguments: argparse.Namespace) -> int:
     _check_output_path(path)
     if not arguments.keys:
         _refuse_overwriting_key_backup(path)
-    manifest, first = take_snapshot(
+    manifest, first_height = take_snapshot(
         config,
         path,
         arguments.blocks,
-        arguments.endpoint and rpc_url(arguments.endpoint),
+        arguments.endpoint and resolve_node_rpc_url(arguments.endpoint),
         progress_printer(),
-        pack_files(config, arguments.keys),
+        pack_node_files(config, arguments.keys),
         arguments.keys,
     )
     height, size = manifest.height, path.stat().st_size
-    names = list(unpack_files(manifest.packed_node_files).contents_by_path)
+    names = list(unpack_node_files(manifest.packed_node_files).contents_by_path)
     if arguments.json:
-        block = {"height": height, "hash": f"0x{manifest.digest.hex()}"}
+        block = {"height": height, "hash": f"0x{manifest.block_hash.hex()}"}
         print_json(
             {
                 "file": str(path),
                 "bytes": size,
-                "first_block": first,
+                "first_block": first_height,
                 "files": names,
                 **block,
             }
         )
     else:
-        print(f"wrote {path}: state and blocks {first} to {height}, {size:,} bytes")
+        print(
+            f"wrote {path}: state and blocks {first_height} to {height}, {size:,} bytes"
+        )
         print(f"files: {', '.join(names) or 'none'}")
         print(
             "it has keys: keep it secret"
@@ -125,12 +127,12 @@ def _check_output_path(path: Path) -> None:
 
 def _refuse_overwriting_key_backup(path: Path) -> None:
     """Raise CommandError if `path` is a backup with what may be the only keys."""
-    from chandlery.node.networks.node_files import unpack_files
+    from chandlery.node.networks.node_files import unpack_node_files
     from chandlery.node.storage.keystore import KEY_FILE
     from chandlery.node.storage.snapshot_file import SnapshotInvalid, read_manifest
 
     try:
-        files = unpack_files(read_manifest(path).packed_node_files)
+        files = unpack_node_files(read_manifest(path).packed_node_files)
     except (FileNotFoundError, SnapshotInvalid):
         return
     if KEY_FILE in files.contents_by_path:
@@ -206,46 +208,50 @@ def run_restore(arguments: argparse.Namespace) -> int:
 
 def _restore_snapshot(arguments: argparse.Namespace) -> dict[str, Any]:
     """Print the changes that the snapshot brings, make them, and return a summary."""
-    from chandlery.node.app.restore import staged_snapshot
-    from chandlery.node.networks.node_files import plan_file_restore, unpack_files
+    from chandlery.node.app.restore import verify_and_stage_snapshot
+    from chandlery.node.networks.node_files import plan_file_restore, unpack_node_files
     from chandlery.node.storage.directory import (
         StateDirectory,
+        check_directory_not_in_use,
         check_file_access,
-        check_not_in_use,
         directory_lock,
     )
     from chandlery.node.storage.snapshot_file import read_manifest
 
     directory, path, progress = arguments.directory, arguments.file, progress_printer()
     check_file_access(directory)  # Data that this user cannot open would seem damaged.
-    check_not_in_use(directory)
-    files = plan_file_restore(
-        unpack_files(read_manifest(path).packed_node_files), directory
+    check_directory_not_in_use(directory)
+    file_plan = plan_file_restore(
+        unpack_node_files(read_manifest(path).packed_node_files), directory
     )
-    config, genesis = files.config(), files.genesis()
-    replaced: list[Path] = []
+    config, genesis = file_plan.config(), file_plan.genesis()
+    backup_dirs: list[Path] = []
     with ExitStack() as stack:
         staged = stack.enter_context(
-            staged_snapshot(path, directory, genesis, config.executor, progress)
+            verify_and_stage_snapshot(
+                path, directory, genesis, config.executor, progress
+            )
         )
         # Opening a directory creates or migrates files, which a dry run must not do.
         if not arguments.dry_run:
             state_dir = stack.enter_context(closing(StateDirectory.open(directory)))
         elif (directory / "VERSION").exists():
             stack.enter_context(directory_lock(directory))
-        plan = staged.prepare(config, arguments.discard, progress)
-        changes = [*plan.changes, *files.changes]
+        plan = staged.merge_with_node_data(config, arguments.discard, progress)
+        changes = [*plan.summary_lines, *file_plan.change_descriptions]
         if not arguments.json:
             print("\n".join(changes), flush=True)
         if not arguments.dry_run:
-            replaced = state_dir.install_restored_data(staged.folder, distrust_log=True)
-            state_dir.logs.mkdir(exist_ok=True)
-            files.write()
+            backup_dirs = state_dir.install_restored_data(
+                staged.staging_directory, distrust_log=True
+            )
+            state_dir.log_files_path.mkdir(exist_ok=True)
+            file_plan.write()
     return {
-        "height": plan.height,
-        "first_block": plan.oldest_height,
+        "height": plan.newest_block_height,
+        "first_block": plan.oldest_block_height,
         "changes": changes,
-        "replaced": [str(folder) for folder in replaced],
+        "replaced": [str(folder) for folder in backup_dirs],
     }
 
 
@@ -253,12 +259,12 @@ def progress_printer() -> Callable[[str], None]:
     """Return a function that prints a progress message to stderr, at most once every
     `PROGRESS_INTERVAL_S` seconds.
     """
-    due_s = time.monotonic() + PROGRESS_INTERVAL_S
+    next_print_s = time.monotonic() + PROGRESS_INTERVAL_S
 
-    def show(text: str) -> None:
-        nonlocal due_s
-        if time.monotonic() >= due_s:
-            due_s = time.monotonic() + PROGRESS_INTERVAL_S
+    def print_progress(text: str) -> None:
+        nonlocal next_print_s
+        if time.monotonic() >= next_print_s:
+            next_print_s = time.monotonic() + PROGRESS_INTERVAL_S
             print(text, file=sys.stderr, flush=True)
 
-    return show
+    return print_progress

@@ -17,24 +17,27 @@ from chandlery.common.commands import (
 from chandlery.common.jsonrpc import NoResponseError, call
 from chandlery.common.node_urls import (
     is_node_directory,
+    node_argument_or_default,
     parse_directory_argument,
-    select_node,
 )
 from chandlery.node.app.diagnosis import (
-    NETWORK_STATUS_HINT,
+    NETWORK_STATUS_COMMAND_HINT,
+    describe_faults,
     describe_genesis_countdown,
-    diagnose,
+    informational_messages,
+    local_node_faults,
     min_network_latency_ms,
-    network_findings,
-    node_findings,
-    notices,
+    network_wide_faults,
     unoptimized_python_notices,
 )
 from chandlery.node.app.status_types import (
-    Status,
+    NodeStatusJson,
     ValidatorStatus,
 )
-from chandlery.node.cli.arguments import add_node_argument, read_node_argument
+from chandlery.node.cli.arguments import (
+    add_node_argument,
+    node_url_or_directory_argument,
+)
 
 if TYPE_CHECKING:
     from chandlery.node.networks.layout import LocalNode
@@ -53,19 +56,19 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     """Print the status of a node, or a table of a local network's nodes."""
-    arguments.url = select_node(read_node_argument(arguments))
+    arguments.url = node_argument_or_default(node_url_or_directory_argument(arguments))
     folder = parse_directory_argument(arguments.url)
     if folder is not None:
         if not is_node_directory(folder):
             from chandlery.node.cli.network import run_status
 
             return run_status(argparse.Namespace(directory=folder, json=arguments.json))
-        arguments.url = nodes_in_folder(folder)[0].rpc_url
-    status = fetch_status(arguments.url, folder)
+        arguments.url = read_nodes_in_directory(folder)[0].rpc_url
+    status = fetch_node_status(arguments.url, folder)
     if arguments.json:
         print_json(status)
         return 0
-    status = require_network_node_status(status, arguments.url)
+    status = validate_node_status(status, arguments.url)
     for name, value in status_summary_rows(status):
         print(f"{name:<12}{value}")
     print()
@@ -85,16 +88,20 @@ def run(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def nodes_in_folder(folder: Path) -> "list[LocalNode]":
+def read_nodes_in_directory(folder: Path) -> "list[LocalNode]":
     """Return the nodes in `folder`, which holds either a local network or a single
     node.
     """
-    from chandlery.node.networks.layout import read_network, read_node
+    from chandlery.node.networks.layout import read_network, read_node_directory
 
-    return [read_node(folder)] if is_node_directory(folder) else read_network(folder)
+    return (
+        [read_node_directory(folder)]
+        if is_node_directory(folder)
+        else read_network(folder)
+    )
 
 
-def fetch_status(url: str, node: Path | None = None) -> Any:
+def fetch_node_status(url: str, node: Path | None = None) -> Any:
     """Call `qbft_status` at `url`. If a node directory is given, authenticate with the
     RPC token from its node.toml.
     """
@@ -106,7 +113,7 @@ def fetch_status(url: str, node: Path | None = None) -> Any:
     return call(url, "qbft_status", token=token)
 
 
-def require_network_node_status(status: Any, url: str) -> Status:
+def validate_node_status(status: Any, url: str) -> NodeStatusJson:
     """Return `status` if it comes from a validator or follower. Raises CommandError for
     a dev chain or any other server.
     """
@@ -119,15 +126,18 @@ def require_network_node_status(status: Any, url: str) -> Status:
             isinstance(status.get(name), kind)
             for name, kind in STATUS_FIELD_TYPES.items()
         ):
-            return cast("Status", status)
+            return cast("NodeStatusJson", status)
     raise CommandError(f"{url} returned a status that this version does not understand")
 
 
-def status_summary_rows(status: Status) -> list[tuple[str, str]]:
+def status_summary_rows(status: NodeStatusJson) -> list[tuple[str, str]]:
     """Return the labels and values that `status` prints above the validator table."""
     consensus = status["consensus"]
     head = status["head"]
-    time_left, ms = describe_genesis_countdown(status), min_network_latency_ms(status)
+    time_left, latency_ms = (
+        describe_genesis_countdown(status),
+        min_network_latency_ms(status),
+    )
     return [
         *([("not started", time_left)] if time_left else []),
         ("chain", str(status["chain_id"])),
@@ -140,7 +150,11 @@ def status_summary_rows(status: Status) -> list[tuple[str, str]]:
         ("hard fork", status.get("settings", {}).get("fork", "-")),
         ("pool", f"{status['pool']['executable']} executable"),
         ("peers", str(len(status["peers"]))),
-        *([("min latency", f"{ms:.0f} ms per order (network delay)")] if ms else []),
+        *(
+            [("min latency", f"{latency_ms:.0f} ms per order (network delay)")]
+            if latency_ms
+            else []
+        ),
     ]
 
 
@@ -167,20 +181,23 @@ def configure_doctor(parser: argparse.ArgumentParser) -> None:
 
 def run_doctor(arguments: argparse.Namespace) -> int:
     """Print the diagnosis. The exit code is 1 if there is a problem."""
-    arguments.url = select_node(read_node_argument(arguments))
+    arguments.url = node_argument_or_default(node_url_or_directory_argument(arguments))
     folder = parse_directory_argument(arguments.url)
     if folder is not None:
         faults, notes = _diagnose_nodes(folder)
     else:
-        status = require_network_node_status(fetch_status(arguments.url), arguments.url)
-        faults = diagnose(status)
-        notes = [*notices(status), *unoptimized_python_notices({"this node": status})]
+        status = validate_node_status(fetch_node_status(arguments.url), arguments.url)
+        faults = describe_faults(status)
+        notes = [
+            *informational_messages(status),
+            *unoptimized_python_notices({"this node": status}),
+        ]
     if arguments.json:
         document = {"healthy": not faults, "findings": faults, "remarks": notes}
         print_json(document)
     else:
-        for sentence in [*(faults or ["all is well"]), *notes]:
-            print(sentence)
+        for message in [*(faults or ["all is well"]), *notes]:
+            print(message)
     return int(ExitCode.CHECK_FAILED if faults else ExitCode.OK)
 
 
@@ -192,43 +209,48 @@ def _diagnose_nodes(directory: Path) -> tuple[list[str], list[str]]:
     are taken from the status of the node with the highest block.
     """
     faults, notes = [], []
-    statuses: list[tuple[LocalNode, Status]] = []
-    nodes = nodes_in_folder(directory)
+    statuses: list[tuple[LocalNode, NodeStatusJson]] = []
+    nodes = read_nodes_in_directory(directory)
     for node in nodes:
         try:
-            status = fetch_status(node.rpc_url, node.directory)
+            status = fetch_node_status(node.rpc_url, node.directory)
         except NoResponseError:
             remedy = _unresponsive_node_advice(node)
             faults.append(f"{node.name} does not answer at {node.rpc_url}: {remedy}")
         else:
-            statuses.append((node, require_network_node_status(status, node.rpc_url)))
+            statuses.append((node, validate_node_status(status, node.rpc_url)))
     if statuses:
-        _, witness = max(statuses, key=lambda item: int(item[1]["head"]["height"]))
+        _, newest_status = max(
+            statuses, key=lambda item: int(item[1]["head"]["height"])
+        )
         faults += [
-            _with_node_names(f.sentence, nodes) for f in network_findings(witness)
+            _prefix_addresses_with_names(f.sentence, nodes)
+            for f in network_wide_faults(newest_status)
         ]
     for node, status in statuses:
-        faults += [f"{node.name}: {f.sentence}" for f in node_findings(status)]
-        notes += [f"{node.name}: {sentence}" for sentence in notices(status)]
+        faults += [f"{node.name}: {f.sentence}" for f in local_node_faults(status)]
+        notes += [f"{node.name}: {notice}" for notice in informational_messages(status)]
     notes += unoptimized_python_notices(
-        {place.name: status for place, status in statuses}
+        {node.name: status for node, status in statuses}
     )
     advice = _stopped_validators_advice(directory)
     notes += _describe_injected_faults(directory)
-    return [fault.replace(NETWORK_STATUS_HINT, advice) for fault in faults], notes
+    return [
+        fault.replace(NETWORK_STATUS_COMMAND_HINT, advice) for fault in faults
+    ], notes
 
 
 def _describe_injected_faults(directory: Path) -> list[str]:
     """Describe the faults that `chandlery fault` has put into a network's links."""
-    from chandlery.common.processes.children import ControlError
-    from chandlery.node.networks.supervisor import active_faults
+    from chandlery.common.processes.children import ControlRequestError
+    from chandlery.node.networks.supervisor import active_link_faults
 
     try:
-        lines = active_faults(directory).describe()
-    except ControlError:  # No supervisor runs these nodes.
+        lines = active_link_faults(directory).describe()
+    except ControlRequestError:  # No supervisor runs these nodes.
         return []
-    heal = f"`chandlery fault {quote(str(directory))} heal` ends it"
-    return [f"{line}; {heal}" for line in lines]
+    heal_hint = f"`chandlery fault {quote(str(directory))} heal` ends it"
+    return [f"{line}; {heal_hint}" for line in lines]
 
 
 def _stopped_validators_advice(directory: Path) -> str:
@@ -244,21 +266,21 @@ def _stopped_validators_advice(directory: Path) -> str:
 
 def _unresponsive_node_advice(node: "LocalNode") -> str:
     """Return advice for a node of a local network that does not respond."""
-    from chandlery.common.processes.children import ControlError
+    from chandlery.common.processes.children import ControlRequestError
     from chandlery.common.processes.control import (
         CONTROL_SOCKET_FILE,
         send_blocking_request,
     )
 
-    network, log = node.directory.parent, node.directory / "logs/node.log"
-    quoted_dir = quote(str(network))
+    network_dir, log_path = node.directory.parent, node.directory / "logs/node.log"
+    quoted_dir = quote(str(network_dir))
     try:
-        rows = send_blocking_request(network / CONTROL_SOCKET_FILE, "list")[
+        rows = send_blocking_request(network_dir / CONTROL_SOCKET_FILE, "list")[
             "components"
         ]
-    except ControlError:
+    except ControlRequestError:
         command = f"chandlery start {quote(str(node.directory))}"
-        if (network / "descriptor.json").exists():
+        if (network_dir / "descriptor.json").exists():
             command = f"chandlery network up {quoted_dir}"
     else:
         state = next((row["state"] for row in rows if row["name"] == node.name), "")
@@ -267,14 +289,14 @@ def _unresponsive_node_advice(node: "LocalNode") -> str:
                 f"it is paused; run `chandlery fault {quoted_dir} resume {node.name}`"
             )
         if state in {"starting", "running"}:
-            return f"its process runs and may still be starting; see {log}"
+            return f"its process runs and may still be starting; see {log_path}"
         command = f"chandlery fault {quoted_dir} restart {node.name}"
-    return f"start it with `{command}`, and see {log} for why it stopped"
+    return f"start it with `{command}`, and see {log_path} for why it stopped"
 
 
-def _with_node_names(sentence: str, nodes: "list[LocalNode]") -> str:
+def _prefix_addresses_with_names(message: str, nodes: "list[LocalNode]") -> str:
     """Insert each node's name before its address in a sentence."""
     for node in nodes:
         address = "0x" + node.address.hex()
-        sentence = sentence.replace(address, f"{node.name} {address}")
-    return sentence
+        message = message.replace(address, f"{node.name} {address}")
+    return message

@@ -17,7 +17,7 @@ from typing import Any
 
 from chandlery.common.commands import CommandError, ExitCode, add_json_flag, print_json
 from chandlery.common.jsonrpc import RpcResponseError, call
-from chandlery.common.node_urls import URL_ARGUMENT_HELP, rpc_url
+from chandlery.common.node_urls import URL_ARGUMENT_HELP, resolve_node_rpc_url
 from chandlery.common.redaction import redact_url
 
 HASH_PATTERN = re.compile(r"(?:0[xX])?([0-9a-fA-F]{64})")
@@ -31,7 +31,7 @@ compiler output.
 """
 CALL_TRACER = {"tracer": "callTracer", "tracerConfig": {"withLog": True}}
 OPCODE_TRACE_OPTIONS = {"disableStack": True, "disableStorage": True}
-DELEGATION_PREFIX = "0xef0100"
+EIP7702_DELEGATION_PREFIX = "0xef0100"
 METHOD_NOT_FOUND = -32601
 UNKNOWN_METHOD_PATTERN = re.compile(
     "not exist|not available|not supported|not found|disabled"
@@ -61,15 +61,18 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     """Print the transaction's call tree."""
-    from chandlery.node.devchain.sources.project import Sources
+    from chandlery.node.devchain.sources.project import ContractRegistry
 
-    url, sources = rpc_url(arguments.url), Sources.read(arguments.sources)
+    url, sources = (
+        resolve_node_rpc_url(arguments.url),
+        ContractRegistry.from_artifact_paths(arguments.sources),
+    )
     match = HASH_PATTERN.fullmatch(arguments.hash.strip())
     if match is None:
         raise CommandError("a transaction hash must be 0x and 64 hexadecimal digits")
-    transaction = f"0x{match[1].lower()}"
-    receipt = _fetch_receipt(url, transaction)
-    trace = _fetch_trace(url, transaction, CALL_TRACER)
+    tx_hash = f"0x{match[1].lower()}"
+    receipt = _fetch_receipt(url, tx_hash)
+    trace = _fetch_trace(url, tx_hash, CALL_TRACER)
     if arguments.json:
         print_json(trace)
         return int(ExitCode.OK)
@@ -82,23 +85,23 @@ def run(arguments: argparse.Namespace) -> int:
     return int(ExitCode.OK)
 
 
-def _fetch_receipt(url: str, transaction: str) -> Mapping[str, Any]:
+def _fetch_receipt(url: str, tx_hash: str) -> Mapping[str, Any]:
     """Return a transaction's receipt. If it has no receipt, raise CommandError saying
     whether the transaction is pending, dropped or unknown.
     """
     from chandlery.node.devchain.sources.interfaces import escape_control_characters
 
-    receipt = call(url, "eth_getTransactionReceipt", transaction)
+    receipt = call(url, "eth_getTransactionReceipt", tx_hash)
     if isinstance(receipt, dict):
         return receipt
-    status = _fetch_transaction_status(url, transaction)
+    status = _fetch_transaction_status(url, tx_hash)
     reason = escape_control_characters(str(status.get("message") or ""))
     if status.get("status") == "dropped":
         raise CommandError(
             f"the transaction was dropped ({reason}); it can be sent again",
             ExitCode.CHECK_FAILED,
         )
-    if call(url, "eth_getTransactionByHash", transaction):
+    if call(url, "eth_getTransactionByHash", tx_hash):
         raise CommandError(
             "the transaction waits for a block: "
             f"{reason or 'trace it when it is in one'}",
@@ -112,23 +115,23 @@ def _fetch_receipt(url: str, transaction: str) -> Mapping[str, Any]:
     )
 
 
-def _fetch_transaction_status(url: str, transaction: str) -> Mapping[str, Any]:
+def _fetch_transaction_status(url: str, tx_hash: str) -> Mapping[str, Any]:
     """Return the node's explanation of why a transaction is not in a block, or {} if
     the node does not support that query.
     """
     try:
-        status = call(url, "chandlery_getTransactionStatus", transaction)
+        status = call(url, "chandlery_getTransactionStatus", tx_hash)
     except RpcResponseError:
         return {}
     return status if isinstance(status, dict) else {}
 
 
-def _fetch_trace(url: str, transaction: str, tracer: Mapping[str, Any]) -> Any:
+def _fetch_trace(url: str, tx_hash: str, tracer: Mapping[str, Any]) -> Any:
     try:
         return call(
             url,
             "debug_traceTransaction",
-            *(transaction, tracer),
+            *(tx_hash, tracer),
             timeout_s=TRACE_TIMEOUT_S,
             most_bytes=MAX_TRACE_RESPONSE_BYTES,
             depth=MAX_JSON_DEPTH,
@@ -149,18 +152,18 @@ def _fetch_trace(url: str, transaction: str, tracer: Mapping[str, Any]) -> Any:
 def _call_tree_lines(
     url: str, sources: Any, receipt: Mapping[str, Any], trace: Mapping[str, Any]
 ) -> Iterator[str]:
-    from chandlery.node.devchain.output import failing_line
+    from chandlery.node.devchain.output import describe_failing_source_line
     from chandlery.node.devchain.sources.interfaces import parse_address
-    from chandlery.node.devchain.traces import TraceContracts, call_tree_lines
+    from chandlery.node.devchain.traces import TraceContractResolver, call_tree_lines
     from chandlery.node.primitives.keccak import to_checksum_address
 
     block = receipt["blockNumber"]
     codes = _fetch_contract_bytecodes(url, block, trace) if sources else {}
-    published = {
+    package_abis = {
         entry.name: entry.load()()
         for entry in entry_points(group="chandlery.interfaces")
     }
-    contracts = TraceContracts(sources, codes, published)
+    contracts = TraceContractResolver(sources, codes, package_abis)
     state = _colorize("error", "failed") if trace.get("error") else "ok"
     gas = int(receipt["gasUsed"], 16)
     sender = to_checksum_address(parse_address(receipt["from"]))
@@ -171,12 +174,14 @@ def _call_tree_lines(
         steps = _fetch_trace(url, receipt["transactionHash"], OPCODE_TRACE_OPTIONS)[
             "structLogs"
         ]
-        line = failing_line(sources, trace, steps, lambda at: codes.get(at, b""))
+        line = describe_failing_source_line(
+            sources, trace, steps, lambda address: codes.get(address, b"")
+        )
         if line:
             yield f"\n{_colorize('error', 'failed at')} {line}"
-    if contracts.names:
+    if contracts.names_by_address:
         yield ""
-    for address, name in contracts.names.items():
+    for address, name in contracts.names_by_address.items():
         yield f"{name}  {to_checksum_address(address)}"
 
 
@@ -186,25 +191,25 @@ def _fetch_contract_bytecodes(
     """Return the code of each called address, following EIP-7702 delegations."""
     from chandlery.node.devchain.sources.interfaces import parse_address
 
-    called = dict.fromkeys(_called_addresses(trace))
+    addresses = dict.fromkeys(_called_addresses(trace))
     codes = {}
-    for address in list(called)[:MAX_FETCHED_CONTRACTS]:
+    for address in list(addresses)[:MAX_FETCHED_CONTRACTS]:
         code = call(url, "eth_getCode", address, block)
-        if code.startswith(DELEGATION_PREFIX):
+        if code.startswith(EIP7702_DELEGATION_PREFIX):
             code = call(
-                url, "eth_getCode", "0x" + code[len(DELEGATION_PREFIX) :], block
+                url, "eth_getCode", "0x" + code[len(EIP7702_DELEGATION_PREFIX) :], block
             )
         codes[parse_address(address)] = bytes.fromhex(code[2:])
     return codes
 
 
 def _called_addresses(trace: Mapping[str, Any]) -> Iterator[str]:
-    waiting = [trace]
-    while waiting:
-        call_ = waiting.pop()
-        if call_.get("to"):
-            yield call_["to"]
-        waiting += reversed(call_.get("calls") or ())
+    stack = [trace]
+    while stack:
+        frame = stack.pop()
+        if frame.get("to"):
+            yield frame["to"]
+        stack += reversed(frame.get("calls") or ())
 
 
 def _colorize(label: str, text: str) -> str:

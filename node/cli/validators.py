@@ -20,24 +20,31 @@ from chandlery.common.commands import (
     print_json,
     print_table,
 )
-from chandlery.common.documents import did_you_mean
-from chandlery.common.endpoints import ENDPOINT_ENV_VAR, local_url
+from chandlery.common.documents import did_you_mean_hint
+from chandlery.common.endpoints import NODE_URL_ENV_VAR, local_url
 from chandlery.common.jsonrpc import NoResponseError, RpcResponseError, call
-from chandlery.common.node_urls import NODE_ARGUMENT_HELP, rpc_url
-from chandlery.node.app.reachability import is_reachable, unreachable_reason
-from chandlery.node.chain.contracts import VALIDATOR_CONTRACT
-from chandlery.node.cli.arguments import account, add_node_argument, read_node_argument
+from chandlery.common.node_urls import NODE_ARGUMENT_HELP, resolve_node_rpc_url
+from chandlery.node.app.reachability import (
+    is_node_endpoint_reachable,
+    why_peers_cannot_dial_node,
+)
+from chandlery.node.chain.contracts import VALIDATOR_CONTRACT_ADDRESS
+from chandlery.node.cli.arguments import (
+    add_node_argument,
+    node_url_or_directory_argument,
+    parse_account_address,
+)
 from chandlery.node.networks.voting import (
-    MAX_LAG_BLOCKS,
+    MAX_SYNCED_NODE_LAG_BLOCKS,
     VoteReader,
     candidate_funding_wei,
     encode_call_data,
-    send_as_node,
+    send_tx_with_node_key,
 )
 from chandlery.node.primitives.types import Address
 
 POLL_INTERVAL_S = 0.2
-READY_TIMEOUT_S = 30.0
+CANDIDATE_READY_TIMEOUT_S = 30.0
 OPEN_PROPOSAL_REVERT_REASON = "your last candidate still waits"
 """The contract's revert reason when a validator already has an open proposal."""
 BLOCK_TAGS = ("latest", "earliest", "pending", "safe", "finalized")
@@ -68,25 +75,25 @@ def configure(parser: argparse.ArgumentParser) -> None:
     for name, (signature, text) in VOTE_COMMANDS.items():
         action = actions.add_parser(name, help=text)
         action.add_argument("address", help="the address of the candidate or validator")
-        add_sender_arguments(action)
+        add_vote_sender_arguments(action)
         action.set_defaults(run=run_vote, signature=signature)
     accept = actions.add_parser(
         "accept", help="become a validator after a quorum has voted for you"
     )
-    add_sender_arguments(accept)
+    add_vote_sender_arguments(accept)
     accept.add_argument(
         "--anyway",
         action="store_true",
         help="accept even if the node is behind or poorly connected, which can halt "
         "the chain",
     )
-    accept.set_defaults(run=run_accept)
+    accept.set_defaults(run=run_accept_validator_role)
     leave_parser = actions.add_parser("leave", help="vote to remove your own validator")
-    add_sender_arguments(leave_parser)
-    leave_parser.set_defaults(run=run_leave)
+    add_vote_sender_arguments(leave_parser)
+    leave_parser.set_defaults(run=run_leave_validator_set)
 
 
-def add_sender_arguments(action: argparse.ArgumentParser) -> None:
+def add_vote_sender_arguments(action: argparse.ArgumentParser) -> None:
     """Add the options that select the key that signs a vote, and the JSON-RPC URL to
     which the vote is sent.
     """
@@ -99,7 +106,7 @@ def add_sender_arguments(action: argparse.ArgumentParser) -> None:
     action.add_argument(
         "--rpc",
         metavar="URL|DIR",
-        help=f"{NODE_ARGUMENT_HELP} (default: {ENDPOINT_ENV_VAR}, "
+        help=f"{NODE_ARGUMENT_HELP} (default: {NODE_URL_ENV_VAR}, "
         "or the node of --node)",
     )
     add_json_flag(action)
@@ -107,7 +114,7 @@ def add_sender_arguments(action: argparse.ArgumentParser) -> None:
 
 def run_list(arguments: argparse.Namespace) -> int:
     """Print the validators and the candidates, with their votes."""
-    arguments.url = rpc_url(read_node_argument(arguments))
+    arguments.url = resolve_node_rpc_url(node_url_or_directory_argument(arguments))
     members = call(
         arguments.url,
         "qbft_getValidatorsByBlockNumber",
@@ -117,21 +124,25 @@ def run_list(arguments: argparse.Namespace) -> int:
     rows_by_address: dict[str, Any] = {
         row["address"]: row for row in status["validators"]
     }
-    ballots = VoteReader(arguments.url, _parse_block_argument(arguments.block))
+    vote_reader = VoteReader(arguments.url, _parse_block_argument(arguments.block))
     rows = [
         {
             "address": member,
             "connected": rows_by_address.get(member, {}).get("connected"),
-            "removal": ballots.voters(member, members),
+            "removal": vote_reader.validators_who_voted(member, members),
         }
         for member in members
     ]
     peers = {peer["address"]: peer for peer in status["peers"]}
     candidates = [
         _describe_candidate(
-            one, ballots.voters(one, members), members, status, peers.get(one)
+            address,
+            vote_reader.validators_who_voted(address, members),
+            members,
+            status,
+            peers.get(address),
         )
-        for one in ballots.candidates()
+        for address in vote_reader.candidates()
     ]
     if arguments.json:
         print_json(
@@ -147,7 +158,7 @@ def run_list(arguments: argparse.Namespace) -> int:
     )
     print(f"\nquorum: {status['quorum']} of {len(rows)}")
     for row in candidates:
-        _print_candidate(row, ballots.quorum())
+        _print_candidate(row, vote_reader.quorum())
     return 0
 
 
@@ -176,32 +187,32 @@ def _describe_candidate(
     }
 
 
-def _print_candidate(row: dict[str, Any], needed: int) -> None:
+def _print_candidate(row: dict[str, Any], quorum: int) -> None:
     count = len(row["voted"])
-    print(f"\ncandidate {row['address']}: {count} of {needed} votes")
-    if count < needed:
+    print(f"\ncandidate {row['address']}: {count} of {quorum} votes")
+    if count < quorum:
         print("  not yet voted: " + ", ".join(row["missing"]))
     else:
         print("  may accept: `chandlery validators accept --node DIR` on its machine")
     if not row["connected"]:
         print("  its node is not connected to this one")
-    elif row["behind"] > MAX_LAG_BLOCKS:
+    elif row["behind"] > MAX_SYNCED_NODE_LAG_BLOCKS:
         print(f"  its node is {row['behind']} blocks behind")
     else:
         print("  its node has all blocks")
 
 
-def run_accept(arguments: argparse.Namespace) -> int:
+def run_accept_validator_role(arguments: argparse.Namespace) -> int:
     """Make a candidate a validator by sending its `accept()` transaction.
 
     The command first waits until the candidate's node is ready to sign. A new validator
     that cannot sign could leave the chain without a quorum.
     """
-    arguments.rpc = rpc_url(arguments.rpc, arguments.node)
+    arguments.rpc = resolve_node_rpc_url(arguments.rpc, arguments.node)
     arguments.signature, arguments.address = "accept()", None
-    deadline = time.monotonic() + READY_TIMEOUT_S
+    deadline = time.monotonic() + CANDIDATE_READY_TIMEOUT_S
     last_reason = ""
-    while not arguments.anyway and (reason := _not_ready_reason(arguments)):
+    while not arguments.anyway and (reason := _why_candidate_is_not_ready(arguments)):
         if time.monotonic() > deadline:
             raise CommandError(
                 f"{reason}: as a validator it could stop the chain. Fix that first, or "
@@ -212,24 +223,24 @@ def run_accept(arguments: argparse.Namespace) -> int:
             print(f"waiting: {reason}", file=sys.stderr)
             last_reason = reason
         time.sleep(POLL_INTERVAL_S)
-    _warn_if_unreachable(arguments)
+    _warn_if_candidate_unreachable(arguments)
     return run_vote(arguments)
 
 
-def _warn_if_unreachable(arguments: argparse.Namespace) -> None:
+def _warn_if_candidate_unreachable(arguments: argparse.Namespace) -> None:
     """Warn if this node's peer-to-peer port seems unreachable from other machines.
 
     As a test, this command connects to the node's public address. Some routers block
     such connections from inside their own network, so a failed test is only a warning.
     """
     try:
-        own_status = _fetch_candidate_status(arguments)
+        status = _fetch_candidate_status(arguments)
     except NoResponseError:
         return
-    if not is_reachable(own_status):
+    if not is_node_endpoint_reachable(status):
         print(
             "No peer has dialled this node yet, and it cannot reach itself at "
-            f"{own_status['endpoint']}: is the port open, and forwarded by your "
+            f"{status['endpoint']}: is the port open, and forwarded by your "
             "router? Some "
             "routers do not let a machine reach its own public address; in that "
             "case, ask a validator's operator to run `chandlery doctor`. The chain "
@@ -246,48 +257,49 @@ def _fetch_candidate_status(arguments: argparse.Namespace) -> Any:
     return call(local_url(rpc.host, rpc.port), "qbft_status", token=rpc.token)
 
 
-def _not_ready_reason(arguments: argparse.Namespace) -> str:
+def _why_candidate_is_not_ready(arguments: argparse.Namespace) -> str:
     """Return why the candidate's node is not ready to sign, or "" if it is ready."""
     from chandlery.node.chain.validators import quorum
 
     try:
-        own_status = _fetch_candidate_status(arguments)
+        status = _fetch_candidate_status(arguments)
     except NoResponseError as error:
         return f"the node in {arguments.node} does not answer ({error})"
-    if not own_status.get("consensus", {}).get("can_sign", True):
-        return f"the node cannot sign yet, because {own_status['consensus']['signing']}"
+    if not status.get("consensus", {}).get("can_sign", True):
+        return f"the node cannot sign yet, because {status['consensus']['signing']}"
     # `--rpc` may be the candidate's own node, so its peers' heights count too.
     height = call(arguments.rpc, "qbft_status")["head"]["height"]
-    members = {row.get("address") for row in own_status["validators"]}
-    peers = [peer for peer in own_status.get("peers", ()) if peer["address"] in members]
+    members = {row.get("address") for row in status["validators"]}
+    peers = [peer for peer in status.get("peers", ()) if peer["address"] in members]
     height = max([height, *(peer["height"] for peer in peers)])
-    if own_status["head"]["height"] < height - MAX_LAG_BLOCKS:
-        return f"the node has {own_status['head']['height']} of {height} blocks"
-    others = [row for row in own_status["validators"] if not row["self"]]
-    reached = sum(row["connected"] for row in others)
+    if status["head"]["height"] < height - MAX_SYNCED_NODE_LAG_BLOCKS:
+        return f"the node has {status['head']['height']} of {height} blocks"
+    others = [row for row in status["validators"] if not row["self"]]
+    connected_count = sum(row["connected"] for row in others)
     needed = quorum(len(others) + 1) - 1
-    if reached < needed:
+    if connected_count < needed:
         return (
-            f"the node reaches {reached} of {len(others)} validators, but needs "
-            f"{needed}"
+            f"the node reaches {connected_count} of {len(others)} validators, but "
+            f"needs {needed}"
         )
-    return unreachable_reason(own_status)
+    return why_peers_cannot_dial_node(status)
 
 
-def run_leave(arguments: argparse.Namespace) -> int:
+def run_leave_validator_set(arguments: argparse.Namespace) -> int:
     """Vote to remove this validator, and print how many more votes are needed."""
-    from chandlery.node.storage.keystore import node_address
+    from chandlery.node.storage.keystore import read_node_key_address
 
-    own_address = "0x" + node_address(arguments.node).hex()
+    own_address = "0x" + read_node_key_address(arguments.node).hex()
     arguments.signature, arguments.address = VOTE_COMMANDS["remove"][0], own_address
     code = run_vote(arguments)
-    ballots = VoteReader(arguments.rpc, "latest")
+    vote_reader = VoteReader(arguments.rpc, "latest")
     members = call(arguments.rpc, "qbft_getValidatorsByBlockNumber", "latest")
     if own_address in members and not arguments.json:
-        left = ballots.quorum() - ballots.vote_count(own_address)
+        votes_needed = vote_reader.quorum() - vote_reader.vote_count(own_address)
         print(
-            f"{left} more votes are needed; until then keep this node running. The "
-            f"others run: chandlery validators remove {own_address} --node DIR"
+            f"{votes_needed} more votes are needed; until then keep this node "
+            "running. The others run: "
+            f"chandlery validators remove {own_address} --node DIR"
         )
     return code
 
@@ -296,13 +308,17 @@ def run_vote(arguments: argparse.Namespace) -> int:
     """Send a vote to the validator contract, and wait until the transaction is
     final.
     """
-    arguments.rpc = rpc_url(arguments.rpc, arguments.node)
-    address = arguments.address and "0x" + account(arguments.address).hex()
+    arguments.rpc = resolve_node_rpc_url(arguments.rpc, arguments.node)
+    address = (
+        arguments.address and "0x" + parse_account_address(arguments.address).hex()
+    )
     if arguments.signature == VOTE_COMMANDS["drop"][0]:
         _retract_own_vote(arguments, address)
     data = bytes.fromhex(encode_call_data(arguments.signature, address)[2:])
     try:
-        receipt = send_as_node(arguments.rpc, arguments.node, VALIDATOR_CONTRACT, data)
+        receipt = send_tx_with_node_key(
+            arguments.rpc, arguments.node, VALIDATOR_CONTRACT_ADDRESS, data
+        )
     except RpcResponseError as error:
         if OPEN_PROPOSAL_REVERT_REASON not in str(error):
             raise
@@ -327,11 +343,13 @@ def _retract_own_vote(arguments: argparse.Namespace, candidate: str) -> None:
 
     Raises CommandError if other validators still vote for the candidate.
     """
-    from chandlery.node.storage.keystore import node_address
+    from chandlery.node.storage.keystore import read_node_key_address
 
     members = call(arguments.rpc, "qbft_getValidatorsByBlockNumber", "latest")
-    voters = VoteReader(arguments.rpc, "latest").voters(candidate, members)
-    own_address = "0x" + node_address(arguments.node).hex()
+    voters = VoteReader(arguments.rpc, "latest").validators_who_voted(
+        candidate, members
+    )
+    own_address = "0x" + read_node_key_address(arguments.node).hex()
     if others := [voter for voter in voters if voter != own_address]:
         raise CommandError(
             f"{', '.join(others)} voted for {candidate}: it is dropped once each of "
@@ -341,7 +359,9 @@ def _retract_own_vote(arguments: argparse.Namespace, candidate: str) -> None:
         data = bytes.fromhex(
             encode_call_data(VOTE_COMMANDS["retract"][0], candidate)[2:]
         )
-        send_as_node(arguments.rpc, arguments.node, VALIDATOR_CONTRACT, data)
+        send_tx_with_node_key(
+            arguments.rpc, arguments.node, VALIDATOR_CONTRACT_ADDRESS, data
+        )
 
 
 def _fund_candidate(arguments: argparse.Namespace, candidate: str) -> None:
@@ -356,7 +376,7 @@ def _fund_candidate(arguments: argparse.Namespace, candidate: str) -> None:
             file=sys.stderr,
         )
         to = Address(bytes.fromhex(candidate[2:]))
-        send_as_node(arguments.rpc, arguments.node, to, b"", wei)
+        send_tx_with_node_key(arguments.rpc, arguments.node, to, b"", wei)
 
 
 def _parse_block_argument(text: str) -> str:
@@ -368,5 +388,5 @@ def _parse_block_argument(text: str) -> str:
         return text
     raise CommandError(
         f"--block must be a height or one of {', '.join(BLOCK_TAGS)}; "
-        f"{did_you_mean(text, BLOCK_TAGS)}"
+        f"{did_you_mean_hint(text, BLOCK_TAGS)}"
     )

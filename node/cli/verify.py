@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any
 
 from chandlery.common.commands import CommandError, ExitCode, add_json_flag, print_json
 from chandlery.node.cli.arguments import (
-    account,
-    add_trust_arguments,
+    add_trusted_genesis_arguments,
     load_trusted_genesis,
+    parse_account_address,
 )
 
 if TYPE_CHECKING:
@@ -35,7 +35,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
         metavar="ORDER.json",
         help="a receipt from `chandlery shop receipt` or the storefront",
     )
-    add_trust_arguments(parser)
+    add_trusted_genesis_arguments(parser)
     parser.add_argument(
         "--shop",
         metavar="ADDRESS",
@@ -50,7 +50,7 @@ def run(arguments: argparse.Namespace) -> int:
     from chandlery.common.documents import UnreadableInputError, parse_json, read_bytes
     from chandlery.node.chain.proofs import ProofInvalid, verify_order_receipt
 
-    shop = None if arguments.shop is None else account(arguments.shop)
+    shop = None if arguments.shop is None else parse_account_address(arguments.shop)
     genesis = load_trusted_genesis(arguments)
     receipt = read_bytes(arguments.receipt)
     try:
@@ -58,10 +58,10 @@ def run(arguments: argparse.Namespace) -> int:
     except UnreadableInputError as error:
         raise CommandError(f"the receipt is not JSON: {error}") from None
     try:
-        proven = verify_order_receipt(document, genesis)
-        if shop not in (None, proven.shop):
+        order = verify_order_receipt(document, genesis)
+        if shop not in (None, order.shop_address):
             raise ProofInvalid(
-                f"shop: the receipt belongs to the shop at 0x{proven.shop.hex()}"
+                f"shop: the receipt belongs to the shop at 0x{order.shop_address.hex()}"
             )
     except ProofInvalid as error:
         if arguments.json:
@@ -70,52 +70,55 @@ def run(arguments: argparse.Namespace) -> int:
             print(f"INVALID  {error}")
         return int(ExitCode.CHECK_FAILED)
     if arguments.json:
-        print_json({"valid": True, **_result_json(proven)})
+        print_json({"valid": True, **_proven_order_json(order)})
     else:
-        _print_verdict(proven, genesis.digest)
+        _print_proven_order(order, genesis.digest)
     return int(ExitCode.OK)
 
 
-def _result_json(proven: "ProvenOrder") -> dict[str, Any]:
-    signed, validators = proven.signatures
+def _proven_order_json(order: "ProvenOrder") -> dict[str, Any]:
+    signer_count, validators = order.signer_and_validator_counts
     return {
-        "shop": "0x" + proven.shop.hex(),
-        "order_id": proven.order_id,
-        "status": proven.events[-1].get("status", "paid"),
-        "events": list(proven.events),
-        "signatures": signed,
+        "shop": "0x" + order.shop_address.hex(),
+        "order_id": order.order_id,
+        "status": order.events[-1].get("status", "paid"),
+        "events": list(order.events),
+        "signatures": signer_count,
         "validators": validators,
         "note": RECEIPT_CAVEAT,
     }
 
 
-def _print_verdict(proven: "ProvenOrder", genesis_hash: bytes) -> None:
-    signed, validators = proven.signatures
-    placed = proven.events[0]
-    print(f"VALID    order {proven.order_id} of the shop at 0x{proven.shop.hex()}")
-    print(f"buyer    {placed['buyer']}")
+def _print_proven_order(order: "ProvenOrder", genesis_hash: bytes) -> None:
+    signers, validators = order.signer_and_validator_counts
+    placed_event = order.events[0]
     print(
-        f"candles  {placed['quantity']} of shape {placed['shape']}, size "
-        f"{placed['size']}, scent {placed['scent']}; {placed['total']} wei in all"
+        f"VALID    order {order.order_id} of the shop at 0x{order.shop_address.hex()}"
     )
-    for event in proven.events:
+    print(f"buyer    {placed_event['buyer']}")
+    print(
+        f"candles  {placed_event['quantity']} of shape {placed_event['shape']}, size "
+        f"{placed_event['size']}, scent {placed_event['scent']}; "
+        f"{placed_event['total']} wei in all"
+    )
+    for event in order.events:
         timestamp = datetime.fromtimestamp(event["time"], UTC).isoformat(" ")
         status = event.get("status", "placed and paid")
         print(f"         {timestamp}  block {event['block']}: {status}")
     print(
-        f"final    {signed} of {validators} validators signed the last of these blocks;"
-        f" trusted: genesis 0x{genesis_hash.hex()}"
+        f"final    {signers} of {validators} validators signed the last of these "
+        f"blocks; trusted: genesis 0x{genesis_hash.hex()}"
     )
     print(f"note     {RECEIPT_CAVEAT}")
 
 
-DEFAULT_PORT = 8555
+DEFAULT_GATEWAY_PORT = 8555
 
 
 def configure_gateway(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `chandlery gateway`."""
     parser.description = "Run a local JSON-RPC endpoint that verifies nodes' responses."
-    add_trust_arguments(parser)
+    add_trusted_genesis_arguments(parser)
     parser.add_argument(
         "--rpc",
         "--node",
@@ -128,7 +131,7 @@ def configure_gateway(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--port",
         type=int,
-        default=DEFAULT_PORT,
+        default=DEFAULT_GATEWAY_PORT,
         help="local port to listen on (default: 8555)",
     )
     parser.set_defaults(run=run_gateway)
@@ -136,12 +139,12 @@ def configure_gateway(parser: argparse.ArgumentParser) -> None:
 
 def run_gateway(arguments: argparse.Namespace) -> int:
     """Run the gateway until Ctrl-C."""
-    from chandlery.common.node_urls import rpc_url
+    from chandlery.common.node_urls import resolve_node_rpc_url
     from chandlery.node.app.logs import configure_logging
     from chandlery.node.config import LogConfig
 
     genesis = load_trusted_genesis(arguments)
-    urls = [rpc_url(url) for url in arguments.node]
+    urls = [resolve_node_rpc_url(url) for url in arguments.node]
     configure_logging(LogConfig())
     asyncio.run(_serve_gateway(genesis, urls, arguments.port))
     return 0
@@ -151,11 +154,11 @@ async def _serve_gateway(genesis: "Genesis", urls: list[str], port: int) -> None
     from chandlery.node.config import RpcConfig
     from chandlery.node.gateway.gateway import Gateway
 
-    stopped = asyncio.Event()
+    stop_event = asyncio.Event()
     loop = asyncio.get_running_loop()
-    for number in (signal.SIGINT, signal.SIGTERM):
-        loop.add_signal_handler(number, stopped.set)
+    for signum in (signal.SIGINT, signal.SIGTERM):
+        loop.add_signal_handler(signum, stop_event.set)
     gateway = await Gateway.open(genesis, urls, RpcConfig(port=port))
-    print(f"http://127.0.0.1:{gateway.rpc.port}", flush=True)
-    await stopped.wait()
+    print(f"http://127.0.0.1:{gateway.rpc_service.port}", flush=True)
+    await stop_event.wait()
     await gateway.close()

@@ -22,8 +22,8 @@ from chandlery.common.install_info import extras_install_hint
 from chandlery.node.compiled.loading import (
     CHECKSUM_FILE,
     MODULES,
-    MYPYC_GROUP,
-    build_checksum,
+    MYPYC_COMPILATION_GROUP_NAME,
+    compute_build_checksum,
     extension_path,
 )
 from chandlery.node.compiled.preparing import rewrite_for_mypyc
@@ -39,7 +39,8 @@ MYPY_FLAGS = (
 MYPYC_TRANSLATION_SCRIPT = f"""
 import json, sys
 from mypyc.build import mypycify
-made = mypycify(sys.argv[1:], multi_file=True, group_name={MYPYC_GROUP!r})
+made = mypycify(sys.argv[1:], multi_file=True, \
+group_name={MYPYC_COMPILATION_GROUP_NAME!r})
 print(json.dumps([made[0].include_dirs, {{m.name: m.sources for m in made}}]))
 """
 SMOKE_TEST_SCRIPT = """
@@ -61,14 +62,16 @@ COMPILER_FLAGS = (
 LINKER_FLAGS = {"darwin": ("-bundle", "-undefined", "dynamic_lookup")}
 MAX_PARALLEL_COMPILERS = 8
 """Maximum number of parallel C compilers. Each needs a few hundred megabytes."""
-PROGRESS_STEPS = 4
+COMPILE_PROGRESS_STEPS = 4
 
 
 class CompilationFailed(Exception):
     """Compilation failed. The message gives the cause and, if known, the fix."""
 
 
-def build(files: dict[str, bytes], place: Path, say: Callable[[str], None]) -> bool:
+def build_compiled_modules(
+    files: dict[str, bytes], place: Path, say: Callable[[str], None]
+) -> bool:
     """Compile the sources `files` into the directory `place`, and delete older builds.
 
     Return True if a working build already existed. Raises CompilationFailed or OSError.
@@ -76,38 +79,41 @@ def build(files: dict[str, bytes], place: Path, say: Callable[[str], None]) -> b
     if place.is_dir():
         # If the existing build fails to load, rebuild it.
         with suppress(CompilationFailed):
-            _smoke_test(place)
+            _check_build_is_importable(place)
             return True
     compiler = _find_c_compiler()
     place.parent.mkdir(exist_ok=True)
     say("compiling the node to reduce its CPU use (about a minute, only once)")
     with (
-        tempfile.TemporaryDirectory() as work,
+        tempfile.TemporaryDirectory() as work_dir,
         tempfile.TemporaryDirectory(dir=place.parent, prefix=".") as temp_dir,
     ):
         staging_dir = Path(temp_dir, place.name)
         staging_dir.mkdir()
-        includes, parts = _translate_to_c(files, Path(work))
+        includes, c_sources = _translate_to_c(files, Path(work_dir))
         command = [*compiler, *COMPILER_FLAGS, *(f"-I{folder}" for folder in includes)]
         _compile_c_files(
-            command, [c for own in parts.values() for c in own], Path(work), say
+            command,
+            [c for paths in c_sources.values() for c in paths],
+            Path(work_dir),
+            say,
         )
-        linking = [*compiler, *LINKER_FLAGS.get(sys.platform, ["-shared"])]
-        for name, part_files in parts.items():
-            objects = [f"{c}.o" for c in part_files]
+        link_command = [*compiler, *LINKER_FLAGS.get(sys.platform, ["-shared"])]
+        for name, c_files in c_sources.items():
+            objects = [f"{c}.o" for c in c_files]
             _run_command(
-                [*linking, *objects, "-o", str(extension_path(name, staging_dir))],
-                Path(work),
+                [*link_command, *objects, "-o", str(extension_path(name, staging_dir))],
+                Path(work_dir),
             )
-        (staging_dir / CHECKSUM_FILE).write_bytes(build_checksum(staging_dir))
-        _smoke_test(staging_dir)
-        for other in place.parent.glob("[0-9a-f]" * len(place.name)):
-            shutil.rmtree(other)
+        (staging_dir / CHECKSUM_FILE).write_bytes(compute_build_checksum(staging_dir))
+        _check_build_is_importable(staging_dir)
+        for old_build in place.parent.glob("[0-9a-f]" * len(place.name)):
+            shutil.rmtree(old_build)
         staging_dir.rename(place)
     return False
 
 
-def _smoke_test(build_dir: Path) -> None:
+def _check_build_is_importable(build_dir: Path) -> None:
     _run_command(
         [sys.executable, "-P", "-c", SMOKE_TEST_SCRIPT, str(build_dir)], build_dir
     )
@@ -137,47 +143,51 @@ def _find_c_compiler() -> list[str]:
 
 
 def _translate_to_c(
-    files: dict[str, bytes], work: Path
+    files: dict[str, bytes], work_dir: Path
 ) -> tuple[list[str], dict[str, list[str]]]:
     """Run mypyc, and return the include directories and each module's C files."""
     for name, content in {**files, "__init__.py": b""}.items():
-        file = work / "chandlery" / name
+        file = work_dir / "chandlery" / name
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_bytes(content)
     paths = [f"{module.replace('.', '/')}.py" for module in MODULES]
     for path in paths:
         try:
-            text = rewrite_for_mypyc((work / path).read_text("utf-8"), path)
+            text = rewrite_for_mypyc((work_dir / path).read_text("utf-8"), path)
         except (SyntaxError, ValueError) as error:
             raise CompilationFailed(f"{path}: {error}") from error
-        (work / path).write_text(text, "utf-8")
+        (work_dir / path).write_text(text, "utf-8")
     output = _run_command(
         [sys.executable, "-P", "-c", MYPYC_TRANSLATION_SCRIPT, *MYPY_FLAGS, *paths],
-        work,
+        work_dir,
     )
-    includes, parts = json.loads(output.splitlines()[-1])
-    return includes, parts
+    includes, c_sources = json.loads(output.splitlines()[-1])
+    return includes, c_sources
 
 
 def _compile_c_files(
-    command: list[str], files: list[str], work: Path, report: Callable[[str], None]
+    command: list[str], files: list[str], work_dir: Path, report: Callable[[str], None]
 ) -> None:
-    sizes = {file: (work / file).stat().st_size for file in files}
+    sizes = {file: (work_dir / file).stat().st_size for file in files}
     files = sorted(files, key=sizes.__getitem__, reverse=True)
-    total, done, reported = sum(sizes.values()), 0, 0
+    total, done_bytes, last_step = sum(sizes.values()), 0, 0
 
     def compile_file(file: str) -> int:
-        _run_command([*command, file, "-o", f"{file}.o"], work)
+        _run_command([*command, file, "-o", f"{file}.o"], work_dir)
         return sizes[file]
 
     with ThreadPoolExecutor(
         min(MAX_PARALLEL_COMPILERS, os.cpu_count() or 1)
     ) as threads:
         for size in threads.map(compile_file, files):
-            done += size
-            if reported < (reached := PROGRESS_STEPS * done // total) < PROGRESS_STEPS:
-                reported = reached
-                report(f"the node is {100 * done // total} % compiled")
+            done_bytes += size
+            if (
+                last_step
+                < (step := COMPILE_PROGRESS_STEPS * done_bytes // total)
+                < COMPILE_PROGRESS_STEPS
+            ):
+                last_step = step
+                report(f"the node is {100 * done_bytes // total} % compiled")
 
 
 def _run_command(command: Sequence[str], folder: Path) -> str:
@@ -192,6 +202,6 @@ def _run_command(command: Sequence[str], folder: Path) -> str:
     if completed.returncode:
         lines = (completed.stdout + completed.stderr).splitlines()
         errors = [line for line in lines if "error:" in line] or lines[-1:]
-        silent = f"{command[0]} ended with code {completed.returncode}"
-        raise CompilationFailed(errors[0] if errors else silent)
+        fallback = f"{command[0]} ended with code {completed.returncode}"
+        raise CompilationFailed(errors[0] if errors else fallback)
     return completed.stdout

@@ -22,14 +22,14 @@ from types import ModuleType
 import chandlery
 
 PACKAGE_DIRECTORY = Path(chandlery.__file__).parent
-FOLDER = Path(sys.prefix) / "compiled"
-INTERPRETED_ENV_VAR = "CHANDLERY_INTERPRETED"
+COMPILED_BUILDS_DIRECTORY = Path(sys.prefix) / "compiled"
+FORCE_INTERPRETED_ENV_VAR = "CHANDLERY_INTERPRETED"
 """The environment variable that, if set and not empty, disables compiled modules."""
-MYPYC_GROUP = "chandlery_node"
-SHARED_LIBRARY_MODULE = f"{MYPYC_GROUP}__mypyc"
+MYPYC_COMPILATION_GROUP_NAME = "chandlery_node"
+SHARED_LIBRARY_MODULE = f"{MYPYC_COMPILATION_GROUP_NAME}__mypyc"
 """The shared library with all compiled code. The per-module files are only shims."""
 CHECKSUM_FILE = "crc32"
-MODULES_BY_PACKAGE = {
+COMPILED_MODULES_BY_PACKAGE = {
     "common": "timing",
     "common.ethereum": "rlp",
     "node.chain": "block validators",
@@ -50,9 +50,9 @@ On-disk storage is not compiled. Request handling is not compiled either. Benchm
 compare the node with a centralized shop, whose request handling is interpreted too.
 """
 MODULES = tuple(
-    f"chandlery.{room}.{name}"
-    for room in MODULES_BY_PACKAGE
-    for name in MODULES_BY_PACKAGE[room].split()
+    f"chandlery.{package}.{name}"
+    for package in COMPILED_MODULES_BY_PACKAGE
+    for name in COMPILED_MODULES_BY_PACKAGE[package].split()
 )
 
 
@@ -73,12 +73,12 @@ def read_build_sources(package: Path = PACKAGE_DIRECTORY) -> dict[str, bytes]:
     return source_files
 
 
-def build_directory(files: dict[str, bytes]) -> Path:
+def build_directory_for_sources(files: dict[str, bytes]) -> Path:
     """Return the build directory for these sources and this interpreter."""
     digest = hashlib.sha256(sys.version.encode())
     for name, content in sorted(files.items()):
         digest.update(f"\0{name}\0".encode() + content)
-    return FOLDER / digest.hexdigest()[:32]
+    return COMPILED_BUILDS_DIRECTORY / digest.hexdigest()[:32]
 
 
 def extension_path(module: str, place: Path) -> Path:
@@ -88,7 +88,7 @@ def extension_path(module: str, place: Path) -> Path:
     return place / f"{module}{EXTENSION_SUFFIXES[0]}"
 
 
-def build_checksum(place: Path) -> bytes:
+def compute_build_checksum(place: Path) -> bytes:
     """Return the CRC-32 of all extension files in a build. Raises OSError."""
     crc = 0
     for name in (SHARED_LIBRARY_MODULE, *MODULES):
@@ -102,7 +102,7 @@ def is_build_intact(place: Path) -> bool:
     Loading a truncated extension file would crash the process.
     """
     try:
-        return (place / CHECKSUM_FILE).read_bytes() == build_checksum(place)
+        return (place / CHECKSUM_FILE).read_bytes() == compute_build_checksum(place)
     except OSError:
         return False
 
@@ -133,17 +133,17 @@ def enable_compiled_modules() -> bool:
     If any module in MODULES has already been imported from source, the build is not
     loaded. That avoids mixing compiled and interpreted versions of these modules.
     """
-    if os.environ.get(INTERPRETED_ENV_VAR) or any(
+    if os.environ.get(FORCE_INTERPRETED_ENV_VAR) or any(
         name in sys.modules for name in MODULES
     ):
-        return is_compiled()
+        return is_running_compiled_modules()
     try:
-        if FOLDER.is_dir():
-            load(build_directory(read_build_sources()))
+        if COMPILED_BUILDS_DIRECTORY.is_dir():
+            load(build_directory_for_sources(read_build_sources()))
     # The build is missing, unreadable or for another machine.
     except (OSError, ImportError):
         return False
-    return is_compiled()
+    return is_running_compiled_modules()
 
 
 def load(place: Path) -> None:
@@ -165,6 +165,6 @@ def load(place: Path) -> None:
         raise
 
 
-def is_compiled() -> bool:
+def is_running_compiled_modules() -> bool:
     """Return whether this process runs the compiled modules."""
     return SHARED_LIBRARY_MODULE in sys.modules

@@ -1,4 +1,4 @@
-"""QBFT consensus as a pure state machine: `Engine.step(event)` returns effects.
+"""QBFT consensus as a pure state machine: `QbftEngine.step(event)` returns effects.
 
 The reference is the QBFT specification of the Enterprise Ethereum Alliance (its Dafny
 model). This implementation differs from it as follows:
@@ -18,13 +18,14 @@ model). This implementation differs from it as follows:
 4. A round cannot get a quorum if too many validators are already in later rounds. The
    f+1 rule does not always help, because a single validator may be far ahead. Such a
    round times out early if it has no PROPOSAL. On the timeout, the node jumps a bounded
-   number of rounds toward the validators that are ahead (`RoundManager._next_round`).
-   A Byzantine validator could abuse these jumps: it lures one validator ahead, and then
-   joins the other validators' rounds without voting. So nobody jumps from round 0, and
-   a node broadcasts the messages that made it jump. Also, after two failed proposer
-   rotations, validators jump to the highest round of any live validator. With capped
-   timeouts, they would otherwise never catch up. For the same reason, a round that
-   cannot get a quorum lasts at most three quarters of the cap, even with a PROPOSAL.
+   number of rounds toward the validators that are ahead
+   (`RoundManager._choose_round_after_timeout`). A Byzantine validator could abuse these
+   jumps: it lures one validator ahead, and then joins the other validators' rounds
+   without voting. So nobody jumps from round 0, and a node broadcasts the messages that
+   made it jump. Also, after two failed proposer rotations, validators jump to the
+   highest round of any live validator. With capped timeouts, they would otherwise never
+   catch up. For the same reason, a round that cannot get a quorum lasts at most three
+   quarters of the cap, even with a PROPOSAL.
 5. A block is identified by its hash alone, which covers neither the round nor the
    seals, so a block that is proposed again keeps its hash and coinbase. The coinbase
    rule replaces the model's check of the proposer field in the block.
@@ -40,11 +41,11 @@ model). This implementation differs from it as follows:
 10. Message storage is bounded (`round_state`). If a validator sends two conflicting
     messages, the first counts and both are kept as evidence.
 11. The network need not be a full mesh. Each message is relayed once to the peers that
-    have no link to its author (`round_state.Relay`), even by a node that has already
-    left the message's round.
+    have no link to its author (`round_state.MessageRelayRouter`), even by a node that
+    has already left the message's round.
 """
 
-from chandlery.node.consensus.engine import Engine, EngineStatus
+from chandlery.node.consensus.engine import EngineStatus, QbftEngine
 from chandlery.node.consensus.timers import EngineConfig
 
-__all__ = ["Engine", "EngineConfig", "EngineStatus"]
+__all__ = ["EngineConfig", "EngineStatus", "QbftEngine"]

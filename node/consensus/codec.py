@@ -11,10 +11,9 @@ The pairs are the signed ROUND_CHANGEs and PREPAREs of a justification. The payl
 defined in `node.consensus.messages`. `decode_message` recovers the author of every
 signature and rejects non-canonical encodings.
 
-Records that a node writes to its own disk (`*_safety_record`,
-`*_decode_prepared_certificate`, `*_evidence`) store the author with each signature, so
-reading them needs no signature recovery. A third party checks evidence with
-`verify_evidence`.
+Records that a node writes to its own disk (`*_safety_record`, `*_certificate`,
+`*_evidence`) store the author with each signature, so reading them needs no signature
+recovery. A third party checks evidence with `verify_evidence`.
 """
 
 import struct
@@ -23,17 +22,22 @@ from collections.abc import Callable, Iterable, Sequence
 from chandlery.common.ethereum import rlp
 from chandlery.node.chain.block import Header
 from chandlery.node.chain.contracts import MAX_VALIDATORS
-from chandlery.node.chain.validators import MessageCode, Signer, SigningDomain, Verifier
+from chandlery.node.chain.validators import (
+    MessageCode,
+    SignatureVerifier,
+    Signer,
+    SigningDomain,
+)
 from chandlery.node.consensus.messages import (
     AnySigned,
     BlockReference,
     Commit,
     CommitDraft,
     CommitMessage,
-    Draft,
+    ConsensusPayload,
     Evidence,
     Message,
-    Payload,
+    MessageDraft,
     PayloadT,
     Prepare,
     PreparedCertificate,
@@ -55,7 +59,7 @@ WIRE_VERSION = 2
 """Version of the consensus message encodings. Increase it whenever an encoding changes.
 Peers with a different version are rejected.
 """
-MAX_NUMBER_BYTES = 8
+MAX_HEIGHT_OR_ROUND_BYTES = 8
 """Maximum size of an encoded height or round number."""
 MAX_PROPOSAL_TRANSACTIONS = 32_768
 """Maximum number of transaction hashes in a PROPOSAL, and so in a proposed block."""
@@ -81,7 +85,7 @@ class EvidenceInvalid(ValueError):
     """The evidence does not prove that a validator signed conflicting messages."""
 
 
-def encode_payload(payload: Payload) -> bytes:
+def encode_payload(payload: ConsensusPayload) -> bytes:
     """Return the RLP encoding of `payload`, which its signature covers."""
     height, round_ = rlp.encode_int(payload.height), rlp.encode_int(payload.round)
     if not isinstance(payload, RoundChange):
@@ -113,7 +117,9 @@ def encode_message(message: Message) -> bytes:
     return rlp.encode_list(parts)
 
 
-def decode_message(data: bytes, domain: SigningDomain, verifier: Verifier) -> Message:
+def decode_message(
+    data: bytes, domain: SigningDomain, verifier: SignatureVerifier
+) -> Message:
     """Decode a message, check its size limits and recover its signers.
 
     Raises MessageInvalid.
@@ -122,7 +128,7 @@ def decode_message(data: bytes, domain: SigningDomain, verifier: Verifier) -> Me
         raise MessageInvalid(f"longer than {MAX_MESSAGE_BYTES} bytes")
     try:
         parts = rlp.split_list(data, MAX_MESSAGE_FIELDS)
-        message = _Decoder(domain, verifier).decode_message(parts)
+        message = _MessageDecoder(domain, verifier).decode_message(parts)
     except (rlp.RlpError, SignatureError) as error:
         raise MessageInvalid(str(error)) from error
     if encode_message(message) != data:
@@ -138,20 +144,20 @@ class VoteDecoder:
     votes are looked up by the bytes before the signature instead of being parsed.
     """
 
-    def __init__(self, domain: SigningDomain, verifier: Verifier) -> None:
+    def __init__(self, domain: SigningDomain, verifier: SignatureVerifier) -> None:
         self._signing_domain = domain
-        self._verifier = verifier
+        self._signature_verifier = verifier
         self._vote_cache: dict[bytes, tuple[Prepare | Commit, Hash32]] = {}
         """A cache of decoded votes. The key is an encoded vote without its signature.
         The value is the vote's payload and the hash that validators sign.
         """
 
-    def decode(self, data: bytes, verifier: Verifier | None = None) -> Message:
+    def decode(self, data: bytes, verifier: SignatureVerifier | None = None) -> Message:
         """Decode a message and recover its signers, with `verifier` if one is given.
 
         Raises MessageInvalid.
         """
-        verifier = verifier or self._verifier
+        verifier = verifier or self._signature_verifier
         cached = self._vote_cache.get(data[:-65])
         if cached is None:
             message = decode_message(data, self._signing_domain, verifier)
@@ -182,27 +188,29 @@ class VoteDecoder:
         vote = rlp.encode_list(
             (rlp.encode_int(payload.code), encoded, ENCODED_EMPTY_SIGNATURE)
         )
-        signed_digest = self._signing_domain.digest(payload.code, encoded)
+        signed_digest = self._signing_domain.hash_to_sign(payload.code, encoded)
         self._vote_cache[vote[:-65]] = payload, signed_digest
         if len(self._vote_cache) > MAX_CACHED_VOTES:
             del self._vote_cache[next(iter(self._vote_cache))]
 
 
-def sign_draft(draft: Draft, domain: SigningDomain, signer: Signer) -> Message:
+def sign_draft_message(
+    draft: MessageDraft, domain: SigningDomain, signer: Signer
+) -> Message:
     """Sign `draft` and return the resulting message."""
     match draft:
         case ProposalDraft(payload, block, round_changes, prepares):
-            signed = _sign(payload, domain, signer)
+            signed = _sign_payload(payload, domain, signer)
             return ProposalMessage(signed, block, round_changes, prepares)
         case PrepareDraft(payload):
-            return PrepareMessage(_sign(payload, domain, signer))
+            return PrepareMessage(_sign_payload(payload, domain, signer))
         case CommitDraft(payload):
-            return CommitMessage(_sign(payload, domain, signer))
+            return CommitMessage(_sign_payload(payload, domain, signer))
         case RoundChangeDraft(payload, prepares):
-            return RoundChangeMessage(_sign(payload, domain, signer), prepares)
+            return RoundChangeMessage(_sign_payload(payload, domain, signer), prepares)
 
 
-def encode_certificate(certificate: PreparedCertificate) -> bytes:
+def encode_prepared_certificate(certificate: PreparedCertificate) -> bytes:
     """Return the RLP of [height, round, digest, [[author, signature], ...]]."""
     prepares = [[signed.author, signed.signature] for signed in certificate.prepares]
     return rlp.encode(
@@ -215,9 +223,9 @@ def encode_certificate(certificate: PreparedCertificate) -> bytes:
     )
 
 
-def decode_certificate(data: bytes) -> PreparedCertificate:
+def decode_prepared_certificate(data: bytes) -> PreparedCertificate:
     """Decode a stored prepared certificate without checking it. Raises RlpError."""
-    return _decode_prepared_certificate(rlp.decode(data))
+    return _prepared_certificate_from_item(rlp.decode(data))
 
 
 def encode_safety_record(record: SafetyRecord) -> bytes:
@@ -232,20 +240,22 @@ def encode_safety_record(record: SafetyRecord) -> bytes:
             rlp.encode_int(record.round),
             rlp.encode_int(record.code),
             rlp.encode(b"" if record.digest is None else record.digest),
-            rlp.encode(b"") if prepared is None else encode_certificate(prepared),
+            rlp.encode(b"")
+            if prepared is None
+            else encode_prepared_certificate(prepared),
         ]
     )
 
 
 def decode_safety_record(data: bytes) -> SafetyRecord:
     """Decode a record from this node's safety log. Raises RlpError."""
-    height, round_, code, digest, prepared = rlp.to_list(rlp.decode(data), 5)
+    height, round_, code, digest, prepared = rlp.require_list(rlp.decode(data), 5)
     return SafetyRecord(
-        height=_decode_number(height),
-        round=_decode_number(round_),
+        height=_decode_height_or_round(height),
+        round=_decode_height_or_round(round_),
         code=_decode_message_code(code),
         digest=None if digest == b"" else _decode_hash(digest),
-        prepared=None if prepared == b"" else _decode_prepared_certificate(prepared),
+        prepared=None if prepared == b"" else _prepared_certificate_from_item(prepared),
     )
 
 
@@ -269,12 +279,14 @@ def decode_evidence(data: bytes) -> Evidence:
 
     Raises RlpError.
     """
-    code, author, *pairs = rlp.to_list(rlp.decode(data), 6)
-    author_address = Address(rlp.to_bytes(author, 20))
-    payload_of = PAYLOAD_DECODERS[_decode_message_code(code)]
+    code, author, *pairs = rlp.require_list(rlp.decode(data), 6)
+    author_address = Address(rlp.require_bytes(author, 20))
+    decode_payload = PAYLOAD_DECODERS[_decode_message_code(code)]
     first, second = (
         _wrap_signed_payload(
-            payload_of(payload), author_address, Signature(rlp.to_bytes(signature, 65))
+            decode_payload(payload),
+            author_address,
+            Signature(rlp.require_bytes(signature, 65)),
         )
         for payload, signature in (pairs[:2], pairs[2:])
     )
@@ -282,7 +294,7 @@ def decode_evidence(data: bytes) -> Evidence:
 
 
 def verify_evidence(
-    evidence: Evidence, domain: SigningDomain, verifier: Verifier
+    evidence: Evidence, domain: SigningDomain, verifier: SignatureVerifier
 ) -> None:
     """Check a proof of double signing, and raise EvidenceInvalid if the proof is wrong.
 
@@ -297,7 +309,7 @@ def verify_evidence(
     if first == second:
         raise EvidenceInvalid("the payloads are equal")
     for signed in (evidence.first, evidence.second):
-        signed_digest = domain.digest(first.code, encode_payload(signed.payload))
+        signed_digest = domain.hash_to_sign(first.code, encode_payload(signed.payload))
         try:
             author = verifier.recover_signer(signed_digest, signed.signature)
         except SignatureError as error:
@@ -306,13 +318,15 @@ def verify_evidence(
             raise EvidenceInvalid(f"signed by 0x{author.hex()}, not by the accused")
 
 
-def _sign(payload: PayloadT, domain: SigningDomain, signer: Signer) -> Signed[PayloadT]:
-    digest = domain.digest(payload.code, encode_payload(payload))
+def _sign_payload(
+    payload: PayloadT, domain: SigningDomain, signer: Signer
+) -> Signed[PayloadT]:
+    digest = domain.hash_to_sign(payload.code, encode_payload(payload))
     return Signed(payload, signer.address, signer.sign(digest))
 
 
 def _wrap_signed_payload(
-    payload: Payload, author: Address, signature: Signature
+    payload: ConsensusPayload, author: Address, signature: Signature
 ) -> AnySigned:
     match payload:
         case Proposal():
@@ -339,71 +353,80 @@ def _encode_hashes(hashes: Sequence[Hash32]) -> bytes:
 def _decode_hashes(data: bytes) -> tuple[Hash32, ...]:
     """Decode an RLP list of hashes by slicing it, since all items have one length."""
     items = rlp.payload_of_list(data)
-    count, rest = divmod(len(items), ENCODED_HASH_BYTES)
+    count, remainder = divmod(len(items), ENCODED_HASH_BYTES)
     if count > MAX_PROPOSAL_TRANSACTIONS:
         raise MessageInvalid(f"more than {MAX_PROPOSAL_TRANSACTIONS} transactions")
-    if rest or items[::ENCODED_HASH_BYTES] != ENCODED_HASH_PREFIX * count:
+    if remainder or items[::ENCODED_HASH_BYTES] != ENCODED_HASH_PREFIX * count:
         raise MessageInvalid("expected 32 bytes for each transaction")
     return tuple([digest for (digest,) in struct.iter_unpack("x32s", items)])
 
 
-class _Decoder:
+class _MessageDecoder:
     """A message decoder for one chain that recovers the author of every signature."""
 
-    def __init__(self, domain: SigningDomain, verifier: Verifier) -> None:
+    def __init__(self, domain: SigningDomain, verifier: SignatureVerifier) -> None:
         self._signing_domain = domain
-        self._verifier = verifier
+        self._signature_verifier = verifier
 
     def decode_message(self, parts: Sequence[bytes]) -> Message:
         if len(parts) < 3:
             raise MessageInvalid("a message needs a code, a payload and a signature")
         code = _decode_message_code(rlp.decode(parts[0]))
-        rest = parts[3:]
-        if len(rest) != ATTACHMENT_COUNTS_BY_MESSAGE_CODE[code]:
+        extra_fields = parts[3:]
+        if len(extra_fields) != FIELD_COUNT_AFTER_SIGNATURE[code]:
             raise MessageInvalid(
-                f"{code.name} has {ATTACHMENT_COUNTS_BY_MESSAGE_CODE[code]} attachments"
+                f"{code.name} has {FIELD_COUNT_AFTER_SIGNATURE[code]} attachments"
             )
         if code is MessageCode.PROPOSAL:
             return self._decode_proposal_message(parts)
         if code is MessageCode.PREPARE:
             return PrepareMessage(
-                self._decode_signed(_decode_prepare, parts[1], parts[2])
+                self._decode_signed_payload(_decode_prepare_payload, parts[1], parts[2])
             )
         if code is MessageCode.COMMIT:
             return CommitMessage(
-                self._decode_signed(_decode_commit, parts[1], parts[2])
+                self._decode_signed_payload(_decode_commit_payload, parts[1], parts[2])
             )
-        signed = self._decode_signed(_decode_round_change, parts[1], parts[2])
+        signed = self._decode_signed_payload(
+            _decode_round_change_payload, parts[1], parts[2]
+        )
         return RoundChangeMessage(
-            signed, self._decode_signed_payloads(_decode_prepare, rest[0])
+            signed,
+            self._decode_signed_payloads(_decode_prepare_payload, extra_fields[0]),
         )
 
     def _decode_proposal_message(self, parts: Sequence[bytes]) -> ProposalMessage:
         hashes = _decode_hashes(parts[4])
         block = BlockReference(Header.decode(parts[3]), hashes)
-        signed = self._decode_signed(_decode_proposal, parts[1], parts[2])
+        signed = self._decode_signed_payload(
+            _decode_proposal_payload, parts[1], parts[2]
+        )
         if block.digest != signed.payload.digest:
             raise MessageInvalid("the block does not match the proposed digest")
-        round_changes = self._decode_signed_payloads(_decode_round_change, parts[5])
-        prepares = self._decode_signed_payloads(_decode_prepare, parts[6])
+        round_changes = self._decode_signed_payloads(
+            _decode_round_change_payload, parts[5]
+        )
+        prepares = self._decode_signed_payloads(_decode_prepare_payload, parts[6])
         return ProposalMessage(signed, block, round_changes, prepares)
 
-    def _decode_signed(
+    def _decode_signed_payload(
         self,
-        payload_of: Callable[[rlp.DecodedItem], PayloadT],
+        decode_payload: Callable[[rlp.DecodedItem], PayloadT],
         payload: bytes,
         signature: bytes,
     ) -> Signed[PayloadT]:
         # Check the lengths first, because decoding takes time for every RLP item.
         if len(payload) > MAX_PAYLOAD_BYTES or len(signature) > ENCODED_SIGNATURE_BYTES:
             raise MessageInvalid("a payload or signature is too long")
-        parsed = payload_of(rlp.decode(payload))
-        seal = Signature(rlp.to_bytes(rlp.decode(signature), 65))
-        signed_digest = self._signing_domain.digest(parsed.code, payload)
-        return Signed(parsed, self._verifier.recover_signer(signed_digest, seal), seal)
+        parsed = decode_payload(rlp.decode(payload))
+        seal = Signature(rlp.require_bytes(rlp.decode(signature), 65))
+        signed_digest = self._signing_domain.hash_to_sign(parsed.code, payload)
+        return Signed(
+            parsed, self._signature_verifier.recover_signer(signed_digest, seal), seal
+        )
 
     def _decode_signed_payloads(
-        self, payload_of: Callable[[rlp.DecodedItem], PayloadT], data: bytes
+        self, decode_payload: Callable[[rlp.DecodedItem], PayloadT], data: bytes
     ) -> tuple[Signed[PayloadT], ...]:
         encoded = rlp.split_list(data, MAX_JUSTIFICATION_MESSAGES + 1)
         if len(encoded) > MAX_JUSTIFICATION_MESSAGES:
@@ -415,78 +438,88 @@ class _Decoder:
             raise MessageInvalid(
                 "a justification must consist of (payload, signature) pairs"
             )
-        return tuple(self._decode_signed(payload_of, *pair) for pair in pairs)
+        return tuple(
+            self._decode_signed_payload(decode_payload, *pair) for pair in pairs
+        )
 
 
-def _decode_number(raw: rlp.DecodedItem) -> int:
-    return rlp.to_int(raw, MAX_NUMBER_BYTES)
+def _decode_height_or_round(raw: rlp.DecodedItem) -> int:
+    return rlp.to_int(raw, MAX_HEIGHT_OR_ROUND_BYTES)
 
 
 def _decode_hash(raw: rlp.DecodedItem) -> Hash32:
-    return Hash32(rlp.to_bytes(raw, 32))
+    return Hash32(rlp.require_bytes(raw, 32))
 
 
 def _decode_message_code(raw: rlp.DecodedItem) -> MessageCode:
     number = rlp.to_int(raw, 1)
-    if number not in ATTACHMENT_COUNTS_BY_MESSAGE_CODE:
+    if number not in FIELD_COUNT_AFTER_SIGNATURE:
         raise rlp.RlpError(f"unknown message code {number}")
     return MessageCode(number)
 
 
 def _decode_vote_fields(raw: rlp.DecodedItem) -> tuple[int, int, Hash32]:
-    height, round_, digest = rlp.to_list(raw, 3)
-    return _decode_number(height), _decode_number(round_), _decode_hash(digest)
-
-
-def _decode_proposal(raw: rlp.DecodedItem) -> Proposal:
-    return Proposal(*_decode_vote_fields(raw))
-
-
-def _decode_prepare(raw: rlp.DecodedItem) -> Prepare:
-    return Prepare(*_decode_vote_fields(raw))
-
-
-def _decode_commit(raw: rlp.DecodedItem) -> Commit:
-    return Commit(*_decode_vote_fields(raw))
-
-
-def _decode_round_change(raw: rlp.DecodedItem) -> RoundChange:
-    height, round_, prepared = rlp.to_list(raw, 3)
-    if prepared == []:
-        return RoundChange(_decode_number(height), _decode_number(round_))
-    prepared_round, digest = rlp.to_list(prepared, 2)
-    return RoundChange(
-        _decode_number(height),
-        _decode_number(round_),
-        _decode_number(prepared_round),
+    height, round_, digest = rlp.require_list(raw, 3)
+    return (
+        _decode_height_or_round(height),
+        _decode_height_or_round(round_),
         _decode_hash(digest),
     )
 
 
-def _decode_prepared_certificate(raw: rlp.DecodedItem) -> PreparedCertificate:
-    height, round_, digest, prepares = rlp.to_list(raw, 4)
-    payload = Prepare(
-        _decode_number(height), _decode_number(round_), _decode_hash(digest)
+def _decode_proposal_payload(raw: rlp.DecodedItem) -> Proposal:
+    return Proposal(*_decode_vote_fields(raw))
+
+
+def _decode_prepare_payload(raw: rlp.DecodedItem) -> Prepare:
+    return Prepare(*_decode_vote_fields(raw))
+
+
+def _decode_commit_payload(raw: rlp.DecodedItem) -> Commit:
+    return Commit(*_decode_vote_fields(raw))
+
+
+def _decode_round_change_payload(raw: rlp.DecodedItem) -> RoundChange:
+    height, round_, prepared = rlp.require_list(raw, 3)
+    if prepared == []:
+        return RoundChange(
+            _decode_height_or_round(height), _decode_height_or_round(round_)
+        )
+    prepared_round, digest = rlp.require_list(prepared, 2)
+    return RoundChange(
+        _decode_height_or_round(height),
+        _decode_height_or_round(round_),
+        _decode_height_or_round(prepared_round),
+        _decode_hash(digest),
     )
-    signed = []
-    for pair in rlp.to_list(prepares):
-        author, signature = rlp.to_list(pair, 2)
-        author_address = Address(rlp.to_bytes(author, 20))
-        signed.append(
-            Signed(payload, author_address, Signature(rlp.to_bytes(signature, 65)))
+
+
+def _prepared_certificate_from_item(raw: rlp.DecodedItem) -> PreparedCertificate:
+    height, round_, digest, prepares = rlp.require_list(raw, 4)
+    payload = Prepare(
+        _decode_height_or_round(height),
+        _decode_height_or_round(round_),
+        _decode_hash(digest),
+    )
+    votes = []
+    for pair in rlp.require_list(prepares):
+        author, signature = rlp.require_list(pair, 2)
+        author_address = Address(rlp.require_bytes(author, 20))
+        votes.append(
+            Signed(payload, author_address, Signature(rlp.require_bytes(signature, 65)))
         )
     return PreparedCertificate(
-        payload.height, payload.round, payload.digest, tuple(signed)
+        payload.height, payload.round, payload.digest, tuple(votes)
     )
 
 
-PAYLOAD_DECODERS: dict[MessageCode, Callable[[rlp.DecodedItem], Payload]] = {
-    MessageCode.PROPOSAL: _decode_proposal,
-    MessageCode.PREPARE: _decode_prepare,
-    MessageCode.COMMIT: _decode_commit,
-    MessageCode.ROUND_CHANGE: _decode_round_change,
+PAYLOAD_DECODERS: dict[MessageCode, Callable[[rlp.DecodedItem], ConsensusPayload]] = {
+    MessageCode.PROPOSAL: _decode_proposal_payload,
+    MessageCode.PREPARE: _decode_prepare_payload,
+    MessageCode.COMMIT: _decode_commit_payload,
+    MessageCode.ROUND_CHANGE: _decode_round_change_payload,
 }
-ATTACHMENT_COUNTS_BY_MESSAGE_CODE = {
+FIELD_COUNT_AFTER_SIGNATURE = {
     MessageCode.PROPOSAL: 4,
     MessageCode.PREPARE: 0,
     MessageCode.COMMIT: 0,

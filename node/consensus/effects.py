@@ -11,7 +11,12 @@ from typing import TypeAlias
 
 from chandlery.node.chain.validators import CommitCertificate
 from chandlery.node.consensus.events import TimerKind
-from chandlery.node.consensus.messages import BlockReference, Draft, Evidence, Message
+from chandlery.node.consensus.messages import (
+    BlockReference,
+    Evidence,
+    Message,
+    MessageDraft,
+)
 from chandlery.node.consensus.safety import SafetyRecord
 from chandlery.node.primitives.types import Address, Hash32
 
@@ -39,7 +44,7 @@ class SignAndBroadcast:
     engine, and send it to all validators.
     """
 
-    draft: Draft
+    draft: MessageDraft
 
 
 @dataclass(frozen=True, slots=True)

@@ -37,7 +37,7 @@ from chandlery.node.consensus.round_state import (
     MessageLog,
     RoundPhase,
 )
-from chandlery.node.consensus.safety import SafetyState, SigningGuard
+from chandlery.node.consensus.safety import SafetyLogContents, SigningGuard
 from chandlery.node.consensus.timers import (
     EngineConfig,
     ProposerTimeouts,
@@ -64,8 +64,8 @@ class EngineStatus:
     quorum: int
     has_accepted_proposal: bool
     """Whether a justified PROPOSAL was accepted in this round."""
-    prepared_by: tuple[Address, ...]
-    committed_by: tuple[Address, ...]
+    prepare_senders: tuple[Address, ...]
+    commit_senders: tuple[Address, ...]
     round_change_senders: tuple[Address, ...]
     """The validators whose latest ROUND_CHANGE is for exactly this round."""
     highest_round_by_validator: tuple[tuple[Address, int], ...]
@@ -83,13 +83,13 @@ class EngineStatus:
     """The reason why this node may not sign at this height; empty if it may."""
 
 
-class Engine:
+class QbftEngine:
     """The QBFT state machine of one validator or observer.
 
     It is idle until the first NewHeight event.
     """
 
-    def __init__(self, config: EngineConfig, safety: SafetyState) -> None:
+    def __init__(self, config: EngineConfig, safety: SafetyLogContents) -> None:
         """Create the engine. `safety` is the durable record of what this validator
         signed before the restart.
         """
@@ -97,8 +97,10 @@ class Engine:
         self._signing_guard = SigningGuard(safety)
         self._outbox = EffectCollector(self._signing_guard)
         self._future_messages = FutureMessageBuffer()
-        self._proposer_timeouts = ProposerTimeouts()
-        self._recent_final_hashes: deque[Hash32] = deque(maxlen=MAX_VALIDATORS)
+        self._proposer_timeout_tracker = ProposerTimeouts()
+        self._recent_finalized_block_hashes: deque[Hash32] = deque(
+            maxlen=MAX_VALIDATORS
+        )
         """Hashes of the latest final blocks, newest first. Enough are kept to cover one
         block from every validator.
         """
@@ -116,31 +118,31 @@ class Engine:
                 self._on_relay_routes_changed(dict(event.routes))
             case SigningForbidden():
                 self._signing_guard.forbid_signing(event.height)
-                self._stop_signing()
+                self._stop_signing_if_forbidden()
             case _:
                 if self._height_consensus is not None:
                     self._on_height_event(event, self._height_consensus)
         return self._outbox.drain()
 
-    def _on_height_event(self, event: Event, height: HeightConsensus) -> None:
+    def _on_height_event(self, event: Event, consensus: HeightConsensus) -> None:
         match event:
             case TransactionsPending():
-                height.round_manager.on_transactions_pending()
+                consensus.round_manager.on_transactions_pending()
             case PeerConnected():
-                for message in height.state.own_messages.values():
+                for message in consensus.state.own_messages.values():
                     self._outbox.emit(SendTo(event.peer, message))
             case TimerFired() | BlockBuilt() | BlockValidated() | BlockObtained() if (
-                event.height != height.state.height
+                event.height != consensus.state.height
             ):
                 pass  # The event belongs to an earlier height.
             case TimerFired():
-                height.round_manager.on_timer(event)
+                consensus.round_manager.on_timer(event)
             case BlockBuilt():
-                height.round_manager.on_block_built(event)
+                consensus.round_manager.on_block_built(event)
             case BlockValidated():
-                height.on_block_validated(event)
+                consensus.on_block_validated(event)
             case BlockObtained():
-                height.on_block_obtained(event)
+                consensus.on_block_obtained(event)
 
     def _on_new_height(self, event: NewHeight) -> None:
         """Start the height after the new chain head (QBFT's UponNewBlock)."""
@@ -152,19 +154,19 @@ class Engine:
             return
         self._config = event.config or self._config
         self._outbox.cancel_all_timers()
-        self._outbox.relay.begin_height()
+        self._outbox.relay_router.begin_height()
         validators = event.validators
         proposer = validators.proposer(event.parent.coinbase, 0)
         refusal = self._signing_refusal_reason(number, event)
-        missed = count_missed_proposer_turns(
+        missed_turns = count_missed_proposer_turns(
             event.recent_coinbases, validators, proposer
         )
-        backoff_exponent = self._backoff_exponent(event)
-        self._recent_final_hashes.appendleft(event.parent.digest)
-        self._record_proposer_turn(event.parent)
-        self._proposer_timeouts.retain_validators(validators)
-        wait_ms = self._proposer_timeouts.proposal_wait_ms(
-            self._config, proposer, missed, backoff_exponent
+        backoff_exponent = self._round_timeout_backoff_exponent(event)
+        self._recent_finalized_block_hashes.appendleft(event.parent.digest)
+        self._record_whether_turn_was_missed(event.parent)
+        self._proposer_timeout_tracker.forget_former_validators(validators)
+        wait_ms = self._proposer_timeout_tracker.proposal_wait_ms(
+            self._config, proposer, missed_turns, backoff_exponent
         )
         state = HeightState(
             parent=event.parent,
@@ -172,17 +174,17 @@ class Engine:
             started_at_ms=event.at_ms,
             may_sign=not refusal,
             signing_refusal_reason=refusal,
-            proposer_missed_turns=missed,
-            backoff_exponent=backoff_exponent,
-            log=MessageLog(validators),
+            proposer_missed_turn_count=missed_turns,
+            timeout_backoff_exponent=backoff_exponent,
+            message_log=MessageLog(validators),
             proposal_timeout_ms=wait_ms,
         )
         self._height_consensus = HeightConsensus(self._config, state, self._outbox)
-        self._height_consensus.round_manager.begin(event.pending)
-        for peer, message in self._future_messages.pop_height(number):
+        self._height_consensus.round_manager.begin_or_resume_height(event.pending)
+        for peer, message in self._future_messages.pop_messages_for_height(number):
             self._height_consensus.on_message(peer, message)
 
-    def _backoff_exponent(self, event: NewHeight) -> int:
+    def _round_timeout_backoff_exponent(self, event: NewHeight) -> int:
         """Return how many times to double the round timeouts at the new height.
 
         Timeouts grow after a slow block, because otherwise every round would time out
@@ -190,38 +192,42 @@ class Engine:
         block may be slow only because validators were offline, and that should not
         raise the timeouts to their maximum.
         """
-        last = (
+        previous = (
             self._height_consensus.state if self._height_consensus is not None else None
         )
-        if last is None or last.accepted_proposal is None:
+        if previous is None or previous.accepted_proposal is None:
             return 0
-        if last.accepted_proposal.block.digest != event.parent.digest:
+        if previous.accepted_proposal.block.digest != event.parent.digest:
             return 0
-        needed = self._config.backoff_exponent_for_duration(
-            event.at_ms - last.proposal_accepted_at_ms
+        exponent = self._config.backoff_exponent_for_block_time(
+            event.at_ms - previous.proposal_accepted_at_ms
         )
-        return min(needed, last.backoff_exponent + 1)
+        return min(exponent, previous.timeout_backoff_exponent + 1)
 
-    def _record_proposer_turn(self, parent: Header) -> None:
+    def _record_whether_turn_was_missed(self, parent: Header) -> None:
         """Record whether the new final block `parent` came from the validator that was
         first in line to propose it. If not, that validator missed its turn.
         """
-        last = (
+        previous = (
             self._height_consensus.state if self._height_consensus is not None else None
         )
-        if last is None or last.height != parent.number:
+        if previous is None or previous.height != parent.number:
             return
-        proposer, accepted = last.proposer(0), last.accepted_proposal
+        proposer, proposal = previous.proposer(0), previous.accepted_proposal
         if parent.coinbase != proposer:
-            self._proposer_timeouts.on_turn_missed(proposer, last.height)
-        elif accepted is not None and accepted.signed.payload.round == 0:
-            started_ms = last.round_zero_started_at_ms
-            took_ms = (
+            self._proposer_timeout_tracker.on_proposer_turn_missed(
+                proposer, previous.height
+            )
+        elif proposal is not None and proposal.signed.payload.round == 0:
+            started_ms = previous.round_zero_started_at_ms
+            delay_ms = (
                 None
                 if started_ms is None
-                else last.proposal_accepted_at_ms - started_ms
+                else previous.proposal_accepted_at_ms - started_ms
             )
-            self._proposer_timeouts.on_turn_completed(proposer, took_ms)
+            self._proposer_timeout_tracker.on_proposer_turn_completed(
+                proposer, delay_ms
+            )
 
     def _on_relay_routes_changed(
         self, routes: dict[Address, tuple[Address, ...]]
@@ -231,7 +237,10 @@ class Engine:
         If a peer has just lost its connection to a validator, send the peer that
         validator's latest messages.
         """
-        old_routes, self._outbox.relay.routes = self._outbox.relay.routes, routes
+        old_routes, self._outbox.relay_router.target_peers_by_author = (
+            self._outbox.relay_router.target_peers_by_author,
+            routes,
+        )
         new_routes = {
             author: [peer for peer in peers if peer not in old_routes.get(author, ())]
             for author, peers in routes.items()
@@ -245,29 +254,34 @@ class Engine:
             return "an observer has no validator key"
         if self._config.own not in event.validators:
             return "not one of the validators of this height"
-        return self._signing_guard.refusal_reason(number)
+        return self._signing_guard.signing_refusal_reason(number)
 
     def _on_message(self, peer: Address | None, message: Message) -> None:
         signed = message.signed
         if peer is not None and signed.author == self._config.own:
-            self._on_own_message_from_peer(signed)
-        current = (
+            self._check_own_signature_in_safety_log(signed)
+        current_height = (
             self._height_consensus.state.height
             if self._height_consensus is not None
             else 0
         )
-        if self._height_consensus and self._proves_author_is_active(
+        if self._height_consensus and self._message_shows_author_is_active(
             signed, self._height_consensus.state
         ):
-            self._proposer_timeouts.on_validator_signed(
-                signed.author, min(signed.payload.height, current)
+            self._proposer_timeout_tracker.on_validator_signed(
+                signed.author, min(signed.payload.height, current_height)
             )
-        if self._height_consensus is not None and signed.payload.height == current:
+        if (
+            self._height_consensus is not None
+            and signed.payload.height == current_height
+        ):
             self._height_consensus.on_message(peer, message)
-        elif peer is not None and signed.payload.height > current:
+        elif peer is not None and signed.payload.height > current_height:
             self._future_messages.add(peer, message)
 
-    def _proves_author_is_active(self, signed: AnySigned, state: HeightState) -> bool:
+    def _message_shows_author_is_active(
+        self, signed: AnySigned, state: HeightState
+    ) -> bool:
         """Return whether the message `signed` shows that its author is an active
         validator.
 
@@ -276,32 +290,34 @@ class Engine:
         payload = signed.payload
         return signed.author in state.validators.members and (
             not isinstance(payload, Prepare | Commit)
-            or payload.digest in state.blocks
-            or payload.digest in self._recent_final_hashes
+            or payload.digest in state.proposed_blocks_by_hash
+            or payload.digest in self._recent_finalized_block_hashes
         )
 
-    def _on_own_message_from_peer(self, signed: AnySigned) -> None:
+    def _check_own_signature_in_safety_log(self, signed: AnySigned) -> None:
         """Check a message that came from a peer but has this node's own signature.
 
         Stop signing if the message is missing from the local log of signed messages. In
         that case, either another node uses the same key or the log is outdated.
         """
-        forbidden = signed.payload.height + 1
-        if self._signing_guard.is_missing_from_log(
+        until_height = signed.payload.height + 1
+        if self._signing_guard.is_missing_from_safety_log(
             signed.payload
-        ) and self._signing_guard.forbid_signing(forbidden):
+        ) and self._signing_guard.forbid_signing(until_height):
             reason = "a peer delivered a signature of this validator that its log lacks"
-            self._outbox.emit(ForbidSigning(forbidden, reason))
-            self._stop_signing()
+            self._outbox.emit(ForbidSigning(until_height, reason))
+            self._stop_signing_if_forbidden()
 
-    def _stop_signing(self) -> None:
+    def _stop_signing_if_forbidden(self) -> None:
         """Stop voting and cancel all timers if this node may no longer sign at the
         current height.
         """
         if self._height_consensus is None or not self._height_consensus.state.may_sign:
             return
         state = self._height_consensus.state
-        state.signing_refusal_reason = self._signing_guard.refusal_reason(state.height)
+        state.signing_refusal_reason = self._signing_guard.signing_refusal_reason(
+            state.height
+        )
         if state.signing_refusal_reason:
             state.may_sign = False
             self._outbox.cancel_all_timers()
@@ -311,28 +327,28 @@ class Engine:
         if self._height_consensus is None:
             return None
         state, deadlines = self._height_consensus.state, self._outbox.timer_deadlines_ms
-        order, log = state.validators.addresses, state.log
+        addresses, log = state.validators.addresses, state.message_log
         _, prepares, commits, round_changes = log.senders_in_round(state.round)
-        since_ms = self._outbox.now_ms - self._config.liveness_window_ms
-        starts_ms = deadlines.get(TimerKind.START)
+        since_ms = self._outbox.now_ms - self._config.validator_liveness_window_ms
+        starts_ms = deadlines.get(TimerKind.FIRST_ROUND_START)
         return EngineStatus(
             height=state.height,
             round=state.round,
             phase=state.phase,
             proposer=state.proposer(state.round),
-            validators=order,
+            validators=addresses,
             quorum=state.validators.quorum,
             has_accepted_proposal=state.accepted_proposal is not None,
-            prepared_by=prepares,
-            committed_by=commits,
+            prepare_senders=prepares,
+            commit_senders=commits,
             round_change_senders=round_changes,
             highest_round_by_validator=tuple(
-                (w, log.round_by_validator[w])
-                for w in order
-                if w in log.round_by_validator
+                (w, log.highest_round_by_validator[w])
+                for w in addresses
+                if w in log.highest_round_by_validator
             ),
             live_validators=tuple(
-                w for w in order if log.has_message_since(since_ms, w)
+                w for w in addresses if log.has_message_since(since_ms, w)
             ),
             prepared_round=state.prepared_certificate.round
             if state.prepared_certificate

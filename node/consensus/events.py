@@ -13,7 +13,7 @@ from chandlery.node.consensus.messages import BlockReference, Message
 from chandlery.node.consensus.timers import EngineConfig
 from chandlery.node.primitives.types import Address, Hash32
 
-RECENT_PROPOSER_COUNT = 64
+PROPOSER_HISTORY_BLOCKS = 64
 """Maximum number of recent blocks whose coinbase (proposer address) is listed in a
 NewHeight event.
 """
@@ -22,7 +22,7 @@ NewHeight event.
 class TimerKind(StrEnum):
     """The engine's timers. At most one timer of each kind is set at a time."""
 
-    START = "start"  # Round 0 of a height may begin.
+    FIRST_ROUND_START = "start"  # Round 0 of a height may begin.
     ROUND = "round"  # The round has timed out.
     RESEND = "resend"  # This round's messages are due for retransmission.
 

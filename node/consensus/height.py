@@ -63,15 +63,15 @@ from chandlery.node.consensus.messages import (
 from chandlery.node.consensus.round_state import (
     EffectCollector,
     HeightState,
-    Justification,
+    ProposalJustification,
     RoundPhase,
 )
 from chandlery.node.consensus.timers import (
     ABANDONED_ROUND_TIMEOUT_DIVISOR,
-    FAILED_ROTATIONS_BEFORE_JUMP,
-    MAX_ROUND_JUMP,
+    MAX_ROUNDS_SKIPPED_PER_TIMEOUT,
+    PROPOSER_CYCLES_BEFORE_ROUND_JUMP,
     EngineConfig,
-    block_limit_halvings,
+    block_size_halving_count,
 )
 from chandlery.node.primitives.types import Address, Hash32
 
@@ -94,7 +94,7 @@ def is_prepare_quorum(
     return all_match and is_quorum(prepares, validators)
 
 
-def claimed_prepare_payload(claim: RoundChange) -> Prepare | None:
+def prepare_claimed_by_round_change(claim: RoundChange) -> Prepare | None:
     """Return the PREPARE payload for the block that the ROUND_CHANGE `claim` reports as
     prepared, or None if it reports no prepared block.
     """
@@ -112,7 +112,7 @@ def is_justified_round_change(
     claim = message.signed.payload
     if claim.round == 0:
         return False
-    expected = claimed_prepare_payload(claim)
+    expected = prepare_claimed_by_round_change(claim)
     if expected is None:
         return claim.prepared_digest is None and not message.prepares
     if expected.round >= claim.round:
@@ -133,19 +133,21 @@ def highest_prepared_round_change(
     return highest
 
 
-def _prepared_round(change: RoundChangeMessage) -> int:
+def _claimed_prepared_round(change: RoundChangeMessage) -> int:
     """Return the round of the reported prepared block, or -1 if there is none."""
     prepared_round = change.signed.payload.prepared_round
     return -1 if prepared_round is None else prepared_round
 
 
-def proposal_hash_matches_block(message: ProposalMessage, parent: Header) -> bool:
+def proposal_has_valid_hash_and_parent(
+    message: ProposalMessage, parent: Header
+) -> bool:
     """Return whether the proposed block's hash equals the hash that the proposer
     signed, and the block is a child of `parent`.
     """
     payload, header = message.signed.payload, message.block.header
-    follows = header.parent_hash == parent.digest and header.number == payload.height
-    return follows and header.digest == payload.digest
+    is_child = header.parent_hash == parent.digest and header.number == payload.height
+    return is_child and header.digest == payload.digest
 
 
 def is_justified_proposal(
@@ -158,28 +160,30 @@ def is_justified_proposal(
     """
     proposal = message.signed.payload
     proposer = validators.proposer(parent.coinbase, proposal.round)
-    fresh = message.block.header.coinbase == proposer and not message.prepares
+    is_new_block = message.block.header.coinbase == proposer and not message.prepares
     if proposal.round == 0:
-        return fresh and not message.round_changes
-    if not _is_quorum_for_round(message, validators):
+        return is_new_block and not message.round_changes
+    if not _has_round_change_quorum(message, validators):
         return False
     highest = highest_prepared_round_change(message.round_changes)
     if highest is None:
-        return fresh
+        return is_new_block
     # A Byzantine validator may lie about which block was prepared, so the ROUND_CHANGEs
     # may name different blocks for the same round. Trust only the block that has a
     # quorum of PREPAREs.
     expected = Prepare(
         proposal.height, highest.payload.prepared_round or 0, proposal.digest
     )
-    claimed = any(
-        claimed_prepare_payload(signed.payload) == expected
+    is_claimed = any(
+        prepare_claimed_by_round_change(signed.payload) == expected
         for signed in message.round_changes
     )
-    return claimed and is_prepare_quorum(message.prepares, expected, validators)
+    return is_claimed and is_prepare_quorum(message.prepares, expected, validators)
 
 
-def _is_quorum_for_round(message: ProposalMessage, validators: ValidatorSet) -> bool:
+def _has_round_change_quorum(
+    message: ProposalMessage, validators: ValidatorSet
+) -> bool:
     """Return whether the PROPOSAL includes a quorum of valid ROUND_CHANGEs.
 
     Each ROUND_CHANGE must have the PROPOSAL's height and round. If it reports a
@@ -207,17 +211,17 @@ class RoundManager:
 
     # --- round 0 ---
 
-    def begin(self, pending: bool) -> None:
+    def begin_or_resume_height(self, pending: bool) -> None:
         """Schedule the start of round 0. If this node already signed at this height
         before a restart, resume the round in which it last signed instead.
         """
         state, guard = self._state, self._outbox.signing_guard
         if not state.may_sign:
             return
-        if guard.has_signed_at(state.height):
+        if guard.is_latest_signed_height(state.height):
             state.prepared_certificate = guard.prepared_certificate
             self.enter_round(guard.round)
-            for draft in guard.latest_round_drafts():
+            for draft in guard.messages_to_resend_after_restart():
                 self._outbox.emit(SignAndBroadcast(draft))
             return
         idle_ms = 0 if pending else self._config.empty_block_period_ms
@@ -227,20 +231,20 @@ class RoundManager:
         """Start round 0 after a short delay in which more transactions can arrive. Do
         nothing if round 0 is already scheduled to start sooner.
         """
-        deadline_ms = self._outbox.timer_deadlines_ms.get(TimerKind.START)
+        deadline_ms = self._outbox.timer_deadlines_ms.get(TimerKind.FIRST_ROUND_START)
         if deadline_ms is None:
             return
-        passed_ms = self._outbox.now_ms - self._state.started_at_ms
-        interval_ms = self._config.min_block_interval_ms - passed_ms
+        elapsed_ms = self._outbox.now_ms - self._state.started_at_ms
+        interval_ms = self._config.min_block_interval_ms - elapsed_ms
         wait_ms = max(self._config.gathering_ms, interval_ms)
         if self._outbox.now_ms + wait_ms < deadline_ms:
             self._schedule_first_round(wait_ms)
 
     def _schedule_first_round(self, wait_ms: int) -> None:
         if wait_ms > 0:
-            self._outbox.set_timer(TimerKind.START, wait_ms, self._state)
+            self._outbox.set_timer(TimerKind.FIRST_ROUND_START, wait_ms, self._state)
         else:
-            self._outbox.cancel_timer(TimerKind.START)
+            self._outbox.cancel_timer(TimerKind.FIRST_ROUND_START)
             self._start_first_round()
 
     def _start_first_round(self) -> None:
@@ -252,7 +256,7 @@ class RoundManager:
         state.round_zero_started_at_ms = self._outbox.now_ms
         self._outbox.set_timer(TimerKind.ROUND, state.proposal_timeout_ms, state)
         if self._is_proposer():
-            self._request_block_build(Justification(None))
+            self._request_block_build(ProposalJustification(None))
 
     # --- timers ---
 
@@ -267,22 +271,24 @@ class RoundManager:
             self._outbox.rearm_timer(kind, state)
             return
         del self._outbox.timer_deadlines_ms[kind]
-        if kind is TimerKind.START:
+        if kind is TimerKind.FIRST_ROUND_START:
             self._start_first_round()
         elif kind is TimerKind.ROUND:
-            was_live = state.has_round_quorum or state.accepted_proposal is not None
-            state.round_timeouts_with_quorum = (
-                state.round_timeouts_with_quorum + 1 if was_live else 0
+            was_live = (
+                state.has_quorum_reached_round or state.accepted_proposal is not None
             )
-            round_ = self._next_round()
+            state.active_round_timeout_count = (
+                state.active_round_timeout_count + 1 if was_live else 0
+            )
+            round_ = self._choose_round_after_timeout()
             if round_ > state.round + 1:
-                state.unconfirmed_jump_round = round_
+                state.unconfirmed_round_skip_target = round_
             self._send_round_change(round_)
-            self._broadcast_round_skip_proof()
+            self._broadcast_round_skip_evidence()
         else:
             self._resend_round_messages()
 
-    def _next_round(self) -> int:
+    def _choose_round_after_timeout(self) -> int:
         """Return the round to enter after a timeout.
 
         Normally this is the next round. But validators never return to an earlier
@@ -298,64 +304,66 @@ class RoundManager:
             r for r in self._live_validator_rounds() if r >= state.round - 1
         ]
         rounds = sorted([state.round, *upcoming_rounds])
-        following = state.round + 1
+        next_round = state.round + 1
         if len(rounds) < state.validators.quorum:
             state.stalled_round_count = 0
-            return following
+            return next_round
         state.stalled_round_count += 1
         if state.round == 0:
             # A validator that is online may send nothing in round 0, so it is too early
             # to conclude that those in later rounds are needed for a quorum.
-            return following
-        is_stuck = state.stalled_round_count >= self._max_stalled_rounds
-        common = rounds[-1 if is_stuck else state.validators.quorum - 1]
-        return max(following, min(common, state.round + MAX_ROUND_JUMP))
+            return next_round
+        is_stuck = state.stalled_round_count >= self._failed_rounds_before_jump
+        target_round = rounds[-1 if is_stuck else state.validators.quorum - 1]
+        return max(
+            next_round, min(target_round, state.round + MAX_ROUNDS_SKIPPED_PER_TIMEOUT)
+        )
 
-    def _broadcast_round_skip_proof(self) -> None:
+    def _broadcast_round_skip_evidence(self) -> None:
         """Broadcast the messages that made this node skip rounds.
 
         A Byzantine validator may have shown its round to this node alone. The others
         must count it too, or they would not follow under the f+1 rule.
         """
-        log, round_ = self._state.log, self._state.unconfirmed_jump_round
+        log, round_ = self._state.message_log, self._state.unconfirmed_round_skip_target
         if round_ is None:
             return
         justification = []
         for validator in self._state.validators.addresses:
-            ahead = [
+            later_messages = [
                 m
-                for m in log.latest_messages(validator)
+                for m in log.latest_messages_from_author(validator)
                 if m.signed.payload.round >= round_
             ]
-            if ahead and validator != self._config.own:
-                justification.append(ahead[-1])
-        for claim in justification[: self._state.validators.max_faulty]:
-            self._outbox.emit(Broadcast(claim))
+            if later_messages and validator != self._config.own:
+                justification.append(later_messages[-1])
+        for message in justification[: self._state.validators.max_faulty]:
+            self._outbox.emit(Broadcast(message))
 
     @property
-    def _max_stalled_rounds(self) -> int:
-        return FAILED_ROTATIONS_BEFORE_JUMP * len(self._state.validators)
+    def _failed_rounds_before_jump(self) -> int:
+        return PROPOSER_CYCLES_BEFORE_ROUND_JUMP * len(self._state.validators)
 
     def _resend_round_messages(self) -> None:
         """Retransmit this round's messages, in case they were lost."""
         for message in self._state.own_messages.values():
             if message.signed.payload.round == self._state.round:
                 self._outbox.emit(Broadcast(message))
-        self._broadcast_round_skip_proof()
-        self._outbox.relay.begin_resend_interval()
-        self.relay_latest_messages(self._outbox.relay.routes)
+        self._broadcast_round_skip_evidence()
+        self._outbox.relay_router.begin_resend_interval()
+        self.relay_latest_messages(self._outbox.relay_router.target_peers_by_author)
         self._outbox.set_timer(
-            TimerKind.RESEND, self._config.resend_interval_ms, self._state
+            TimerKind.RESEND, self._config.message_resend_interval_ms, self._state
         )
 
     def _live_validator_rounds(self) -> list[int]:
-        return self._state.log.live_validator_rounds(
+        return self._state.message_log.rounds_of_online_validators(
             self._liveness_cutoff_ms, self._config.own
         )
 
     @property
     def _liveness_cutoff_ms(self) -> int:
-        return self._outbox.now_ms - self._config.liveness_window_ms
+        return self._outbox.now_ms - self._config.validator_liveness_window_ms
 
     def relay_latest_messages(
         self, routes: Mapping[Address, Sequence[Address]]
@@ -363,11 +371,11 @@ class RoundManager:
         """Relay validators' latest messages again. `routes` maps each validator to the
         peers that should receive its messages.
         """
-        justified = self._state.latest_justified_proposal
+        proposal = self._state.latest_justified_proposal
         for author, peers in routes.items():
-            messages = self._state.log.latest_messages(author)
-            if justified is not None and justified.signed.author == author:
-                messages.insert(0, justified)
+            messages = self._state.message_log.latest_messages_from_author(author)
+            if proposal is not None and proposal.signed.author == author:
+                messages.insert(0, proposal)
             for message in messages:
                 for peer in peers:
                     self._outbox.emit(SendTo(peer, message))
@@ -377,10 +385,10 @@ class RoundManager:
     def enter_round(self, round_: int) -> None:
         """Enter `round_` and start its timers."""
         self._state.enter_round(round_)
-        self._outbox.cancel_timer(TimerKind.START)
+        self._outbox.cancel_timer(TimerKind.FIRST_ROUND_START)
         if self._state.may_sign and round_ > 0:
             self._outbox.set_timer(
-                TimerKind.RESEND, self._config.resend_interval_ms, self._state
+                TimerKind.RESEND, self._config.message_resend_interval_ms, self._state
             )
         self._restart_round_timer(round_)
 
@@ -398,7 +406,9 @@ class RoundManager:
         state.round_timeout_doublings = doublings
         if not state.may_sign:
             return
-        wait_ms = config.timeout_ms(state.backoff_exponent + doublings)
+        wait_ms = config.round_timeout_with_backoff_ms(
+            state.timeout_backoff_exponent + doublings
+        )
         self._outbox.set_timer(TimerKind.ROUND, wait_ms, state)
         # Round 0 normally has no retransmission timer. Start one if the round's timeout
         # has been raised above the base timeout.
@@ -412,10 +422,12 @@ class RoundManager:
         At most f validators are Byzantine, so at least one of the f+1 is honest
         (`UponRoundChange` in the QBFT specification).
         """
-        if self._state.log.highest_round <= self._state.round:
+        if self._state.message_log.highest_round <= self._state.round:
             return  # No validator is in a later round.
         needed = self._state.validators.max_faulty + 1
-        target = self._state.log.highest_round_reached_by(needed, self._config.own)
+        target = self._state.message_log.nth_highest_validator_round(
+            needed, self._config.own
+        )
         if target > self._state.round:
             self._send_round_change(target)
 
@@ -423,21 +435,25 @@ class RoundManager:
         """Enter `round_` and broadcast a ROUND_CHANGE. If this node has prepared a
         block, the message includes the PREPAREs that prove it.
         """
-        state, prepared = self._state, self._state.prepared_certificate
-        if round_ - state.round >= self._max_stalled_rounds:
+        state, certificate = self._state, self._state.prepared_certificate
+        if round_ - state.round >= self._failed_rounds_before_jump:
             # This node is skipping many rounds to catch up with other validators, so
             # reset its count of failed rounds.
             state.stalled_round_count = 0
         self.enter_round(round_)
-        if prepared is None:
-            self._outbox.sign(
+        if certificate is None:
+            self._outbox.request_sign_and_broadcast(
                 RoundChangeDraft(RoundChange(state.height, round_)), state
             )
             return
-        change = RoundChange(state.height, round_, prepared.round, prepared.digest)
-        self._outbox.sign(RoundChangeDraft(change, prepared.prepares), state)
+        change = RoundChange(
+            state.height, round_, certificate.round, certificate.digest
+        )
+        self._outbox.request_sign_and_broadcast(
+            RoundChangeDraft(change, certificate.prepares), state
+        )
 
-    def adjust_round_timer(self) -> None:
+    def adjust_timer_to_validator_rounds(self) -> None:
         """Adjust the round timer after learning which rounds the other validators are
         in.
 
@@ -450,20 +466,22 @@ class RoundManager:
             return
         rounds = [state.round, *self._live_validator_rounds()]
         if rounds.count(state.round) >= quorum:
-            if not state.has_round_quorum:
-                self._on_round_quorum()
+            if not state.has_quorum_reached_round:
+                self._on_quorum_in_current_round()
         elif sum(r >= state.round for r in rounds) >= quorum:
-            full_ms = self._config.timeout_ms(
-                state.backoff_exponent + state.round_timeout_doublings
+            timeout_ms = self._config.round_timeout_with_backoff_ms(
+                state.timeout_backoff_exponent + state.round_timeout_doublings
             )
             if not state.accepted_proposal:
                 # Shorten the round, but do not end it immediately. Messages from slow,
                 # honest validators may still arrive, and the validator that claims to
                 # be in a later round may be lying.
                 self._outbox.shorten_timer(
-                    TimerKind.ROUND, full_ms // ABANDONED_ROUND_TIMEOUT_DIVISOR, state
+                    TimerKind.ROUND,
+                    timeout_ms // ABANDONED_ROUND_TIMEOUT_DIVISOR,
+                    state,
                 )
-            elif full_ms == self._config.timeout_cap_ms:
+            elif timeout_ms == self._config.max_round_timeout_ms:
                 # The round timeout is at its maximum, so every validator's rounds are
                 # equally long. This node could then never catch up with a validator
                 # that is one round ahead, so shorten this round by a quarter. The block
@@ -471,11 +489,11 @@ class RoundManager:
                 # maximum timeout.
                 self._outbox.shorten_timer(
                     TimerKind.ROUND,
-                    full_ms - full_ms // ABANDONED_ROUND_TIMEOUT_DIVISOR,
+                    timeout_ms - timeout_ms // ABANDONED_ROUND_TIMEOUT_DIVISOR,
                     state,
                 )
 
-    def _on_round_quorum(self) -> None:
+    def _on_quorum_in_current_round(self) -> None:
         """Restart the round timer now that a quorum of validators has reached this
         round.
 
@@ -483,16 +501,19 @@ class RoundManager:
         These doublings are skipped if this round's proposer appears to be offline.
         """
         state, config = self._state, self._config
-        state.has_round_quorum = True
-        state.unconfirmed_jump_round = None
-        self._restart_round_timer(state.round_timeouts_with_quorum)
+        state.has_quorum_reached_round = True
+        state.unconfirmed_round_skip_target = None
+        self._restart_round_timer(state.active_round_timeout_count)
         proposer, since_ms = state.proposer(state.round), self._liveness_cutoff_ms
-        is_proposer_live = proposer == config.own or state.log.has_message_since(
-            since_ms, proposer
+        is_proposer_live = (
+            proposer == config.own
+            or state.message_log.has_message_since(since_ms, proposer)
         )
         if not is_proposer_live and not state.accepted_proposal:
             self._outbox.shorten_timer(
-                TimerKind.ROUND, config.timeout_ms(state.backoff_exponent), state
+                TimerKind.ROUND,
+                config.round_timeout_with_backoff_ms(state.timeout_backoff_exponent),
+                state,
             )
 
     # --- proposing ---
@@ -507,27 +528,31 @@ class RoundManager:
     def propose_if_justified(self) -> None:
         """Propose once the round has a quorum of ROUND_CHANGEs (UponRoundChange)."""
         state = self._state
-        if state.round == 0 or state.justification is not None:
+        if state.round == 0 or state.own_proposal_justification is not None:
             return
         if not self._is_proposer():
             return
-        changes = state.log.round_changes(state.round)
+        changes = state.message_log.round_changes(state.round)
         if len(changes) < state.validators.quorum:
             return
-        usable = self._usable_round_changes(changes)
-        if len(usable) < state.validators.quorum:
+        usable_changes = self._round_changes_usable_in_proposal(changes)
+        if len(usable_changes) < state.validators.quorum:
             self._request_prepared_blocks(changes)
             return
-        signed = tuple(message.signed for message in usable)
-        highest = max(usable, key=_prepared_round)
+        signed = tuple(message.signed for message in usable_changes)
+        highest = max(usable_changes, key=_claimed_prepared_round)
         digest = highest.signed.payload.prepared_digest
         if digest is None:
-            self._request_block_build(Justification(None, signed))
+            self._request_block_build(ProposalJustification(None, signed))
         else:
-            state.justification = Justification(digest, signed, highest.prepares)
-            self._propose(state.blocks[digest], state.justification)
+            state.own_proposal_justification = ProposalJustification(
+                digest, signed, highest.prepares
+            )
+            self._propose(
+                state.proposed_blocks_by_hash[digest], state.own_proposal_justification
+            )
 
-    def _usable_round_changes(
+    def _round_changes_usable_in_proposal(
         self, changes: list[RoundChangeMessage]
     ) -> list[RoundChangeMessage]:
         """Return the ROUND_CHANGEs that do not require a block that this node lacks.
@@ -538,42 +563,52 @@ class RoundManager:
         with_block = [
             m for m in changes if self._missing_prepared_block_hash(m) is None
         ]
-        highest = max(map(_prepared_round, with_block), default=-1)
-        return [m for m in changes if m in with_block or _prepared_round(m) < highest]
+        highest = max(map(_claimed_prepared_round, with_block), default=-1)
+        return [
+            m
+            for m in changes
+            if m in with_block or _claimed_prepared_round(m) < highest
+        ]
 
     def _missing_prepared_block_hash(self, change: RoundChangeMessage) -> Hash32 | None:
         digest = change.signed.payload.prepared_digest
-        return None if digest is None or self._state.has_body(digest) else digest
+        return None if digest is None or self._state.has_block_body(digest) else digest
 
     def _request_prepared_blocks(self, changes: list[RoundChangeMessage]) -> None:
         """Request each missing block that would complete a quorum, once per round."""
         state = self._state
-        quorum_round = sorted(map(_prepared_round, changes))[
+        quorum_round = sorted(map(_claimed_prepared_round, changes))[
             state.validators.quorum - 1
         ]
-        useful = [
-            change for change in changes if _prepared_round(change) >= quorum_round
+        useful_changes = [
+            change
+            for change in changes
+            if _claimed_prepared_round(change) >= quorum_round
         ]
-        for digest in map(self._missing_prepared_block_hash, useful):
+        for digest in map(self._missing_prepared_block_hash, useful_changes):
             if digest is not None and digest not in state.requested_block_hashes:
                 state.requested_block_hashes[digest] = None
                 self._outbox.emit(ObtainBlock(state.height, digest))
 
-    def _request_block_build(self, justification: Justification) -> None:
+    def _request_block_build(self, justification: ProposalJustification) -> None:
         state = self._state
-        state.justification = justification
-        halvings = block_limit_halvings(state.round, state.proposer_missed_turns)
-        effect = BuildBlock(state.height, state.round, halvings, state.backoff_exponent)
+        state.own_proposal_justification = justification
+        halvings = block_size_halving_count(
+            state.round, state.proposer_missed_turn_count
+        )
+        effect = BuildBlock(
+            state.height, state.round, halvings, state.timeout_backoff_exponent
+        )
         self._outbox.emit(effect)
 
     def on_block_built(self, event: BlockBuilt) -> None:
         """Propose the block that was just built. If building failed, or the round has
         already ended, propose nothing.
         """
-        justification = self._expected_justification()
+        justification = self._justification_if_proposing()
         if event.block is None or event.round != self._state.round:
             return
-        if justification is not None and justification.digest is None:
+        if justification is not None and justification.reproposed_block_hash is None:
             self._propose(event.block, justification)
 
     def on_block_obtained(self, block: BlockReference) -> None:
@@ -586,26 +621,34 @@ class RoundManager:
         del state.requested_block_hashes[block.digest]
         state.remember_block(block)
         # Replace the unverified transaction hashes of any earlier PROPOSAL.
-        state.blocks[block.digest] = block
+        state.proposed_blocks_by_hash[block.digest] = block
         state.fetched_block_hashes[block.digest] = None
         if state.phase is RoundPhase.PROPOSAL:
             self.propose_if_justified()
 
-    def _expected_justification(self) -> Justification | None:
+    def _justification_if_proposing(self) -> ProposalJustification | None:
         """Return the ROUND_CHANGEs and PREPAREs to include in this node's upcoming
         PROPOSAL. Return None if this node is not about to propose.
         """
         state = self._state
-        return state.justification if state.phase is RoundPhase.PROPOSAL else None
+        return (
+            state.own_proposal_justification
+            if state.phase is RoundPhase.PROPOSAL
+            else None
+        )
 
-    def _propose(self, block: BlockReference, justification: Justification) -> None:
+    def _propose(
+        self, block: BlockReference, justification: ProposalJustification
+    ) -> None:
         """Sign and send a PROPOSAL. This node then receives and validates its own
         PROPOSAL in the same way as one from a peer.
         """
         state = self._state
         proposal = Proposal(state.height, state.round, block.digest)
         changes, prepares = justification.round_changes, justification.prepares
-        self._outbox.sign(ProposalDraft(proposal, block, changes, prepares), state)
+        self._outbox.request_sign_and_broadcast(
+            ProposalDraft(proposal, block, changes, prepares), state
+        )
 
 
 class HeightConsensus:
@@ -631,10 +674,10 @@ class HeightConsensus:
             self._remember_own_message(message)
         if state.phase is RoundPhase.FINAL or not self._store_message(peer, message):
             return
-        state.log.record_activity(
+        state.message_log.record_validator_activity(
             signed.author, signed.payload.round, self._outbox.now_ms
         )
-        if self._outbox.relay.routes:
+        if self._outbox.relay_router.target_peers_by_author:
             self._relay_message(peer, message)
         self._advance_protocol()
 
@@ -648,17 +691,14 @@ class HeightConsensus:
             and message is not self.state.latest_justified_proposal
         ):
             return
-        for peer in self._outbox.relay.relay_targets(source, message):
+        for peer in self._outbox.relay_router.relay_targets(source, message):
             self._outbox.emit(SendTo(peer, message))
 
     def _remember_own_message(self, message: Message) -> None:
         """Keep this node's latest message of each type for retransmission."""
         payload = message.signed.payload
-        already_signed = self.state.own_messages.get(payload.code)
-        if (
-            already_signed is None
-            or payload.round >= already_signed.signed.payload.round
-        ):
+        previous = self.state.own_messages.get(payload.code)
+        if previous is None or payload.round >= previous.signed.payload.round:
             self.state.own_messages[payload.code] = message
 
     def _store_message(self, peer: Address | None, message: Message) -> bool:
@@ -668,7 +708,7 @@ class HeightConsensus:
         If a validator sends two conflicting messages, only the first is used, and both
         are recorded as evidence of double signing.
         """
-        log = self.state.log
+        log = self.state.message_log
         existing: AnySigned | None
         match message:
             case ProposalMessage():
@@ -683,7 +723,9 @@ class HeightConsensus:
                     self._on_commit(message.signed.payload)
             case RoundChangeMessage():
                 if not is_justified_round_change(message, self.state.validators):
-                    self._outbox.report(peer, "its ROUND_CHANGE is not justified")
+                    self._outbox.report_peer_violation(
+                        peer, "its ROUND_CHANGE is not justified"
+                    )
                     return False
                 existing = log.add_round_change(message)
         if existing is None:
@@ -707,9 +749,9 @@ class HeightConsensus:
         if state.phase is RoundPhase.FINAL:
             return
         # Most heights finish in round 0 and can skip these round change checks.
-        if state.round or state.log.highest_round:
+        if state.round or state.message_log.highest_round:
             self.round_manager.skip_to_later_round()
-            self.round_manager.adjust_round_timer()
+            self.round_manager.adjust_timer_to_validator_rounds()
         if state.phase is RoundPhase.PROPOSAL:
             self.round_manager.propose_if_justified()
         elif state.phase is RoundPhase.PREPARE and state.may_sign:
@@ -724,32 +766,33 @@ class HeightConsensus:
         """
         state, proposal = self.state, message.signed.payload
         if message.signed.author != state.proposer(proposal.round):
-            self._outbox.report(peer, "it proposed out of its turn")
+            self._outbox.report_peer_violation(peer, "it proposed out of its turn")
             return False
-        if not proposal_hash_matches_block(message, state.parent):
-            self._outbox.report(peer, "its block does not follow the head")
+        if not proposal_has_valid_hash_and_parent(message, state.parent):
+            self._outbox.report_peer_violation(
+                peer, "its block does not follow the head"
+            )
             return False
         is_first = proposal.round == state.round and state.accepted_proposal is None
         if proposal.round <= state.round and not is_first:
-            self._on_late_proposal(message)
+            self._on_proposal_too_late_to_vote(message)
             return True
         if not is_justified_proposal(message, state.validators, state.parent):
-            self._outbox.report(peer, "its PROPOSAL is not justified")
+            self._outbox.report_peer_violation(peer, "its PROPOSAL is not justified")
             return False
         self._accept_proposal(peer, message)
         return True
 
-    def _on_late_proposal(self, message: ProposalMessage) -> None:
+    def _on_proposal_too_late_to_vote(self, message: ProposalMessage) -> None:
         """Keep a PROPOSAL that arrived too late for this node to vote on.
 
         Other validators may still commit the proposed block. They may also depend on
         this node to relay the PROPOSAL to them.
         """
-        state, justified = self.state, self.state.latest_justified_proposal
+        state, latest = self.state, self.state.latest_justified_proposal
         state.remember_block(message.block)
         is_newer = (
-            not justified
-            or justified.signed.payload.round < message.signed.payload.round
+            not latest or latest.signed.payload.round < message.signed.payload.round
         )
         if is_newer and is_justified_proposal(message, state.validators, state.parent):
             state.latest_justified_proposal = message
@@ -757,7 +800,7 @@ class HeightConsensus:
     def _accept_proposal(self, peer: Address | None, message: ProposalMessage) -> None:
         """Accept the PROPOSAL for its round and request validation of its block."""
         state, round_ = self.state, message.signed.payload.round
-        if round_ > state.round or state.phase is RoundPhase.WAITING:
+        if round_ > state.round or state.phase is RoundPhase.NOT_STARTED:
             self.round_manager.enter_round(round_)
         else:
             self.round_manager.on_proposal_accepted()
@@ -775,22 +818,22 @@ class HeightConsensus:
 
     def on_block_validated(self, event: BlockValidated) -> None:
         """Handle the validation result for a proposed or committed block."""
-        state, accepted = self.state, self.state.accepted_proposal
+        state, proposal = self.state, self.state.accepted_proposal
         if not event.valid:
             self._on_block_invalid(event)
             return
-        if event.digest in state.blocks:
+        if event.digest in state.proposed_blocks_by_hash:
             state.valid_block_hashes[event.digest] = None
         if state.commit_certificate is not None:
             if state.commit_certificate.digest == event.digest:
                 self._finalize_block(state.commit_certificate)
             return
-        if state.phase is not RoundPhase.VALIDATING or accepted is None:
+        if state.phase is not RoundPhase.VALIDATING or proposal is None:
             return
-        if accepted.block.digest == event.digest:
+        if proposal.block.digest == event.digest:
             state.phase = RoundPhase.PREPARE
             payload = Prepare(state.height, state.round, event.digest)
-            self._outbox.sign(PrepareDraft(payload), state)
+            self._outbox.request_sign_and_broadcast(PrepareDraft(payload), state)
             self._advance_protocol()
 
     def _on_block_invalid(self, event: BlockValidated) -> None:
@@ -802,12 +845,12 @@ class HeightConsensus:
             reason = f"a quorum committed {block}, invalid here: {event.reason}"
             self._outbox.emit(Halt(reason))
             return
-        accepted = self.state.accepted_proposal
-        if accepted is None or accepted.block.digest != event.digest:
+        proposal = self.state.accepted_proposal
+        if proposal is None or proposal.block.digest != event.digest:
             return
-        if not event.depends_on_clock and accepted.signed.author != self._own_address:
+        if not event.depends_on_clock and proposal.signed.author != self._own_address:
             reason = f"it proposed an invalid block: {event.reason}"
-            self._outbox.report(accepted.signed.author, reason)
+            self._outbox.report_peer_violation(proposal.signed.author, reason)
 
     # --- PREPARE ---
 
@@ -817,7 +860,7 @@ class HeightConsensus:
         if state.accepted_proposal is None:
             return
         digest = state.accepted_proposal.block.digest
-        prepares = state.log.prepares(state.round, digest)
+        prepares = state.message_log.prepares(state.round, digest)
         quorum = state.validators.quorum
         if len(prepares) < quorum:
             return
@@ -828,7 +871,9 @@ class HeightConsensus:
             state.height, state.round, digest, tuple(prepares[:quorum])
         )
         self._outbox.emit(PersistBody(state.height, digest))
-        self._outbox.sign(CommitDraft(Commit(state.height, state.round, digest)), state)
+        self._outbox.request_sign_and_broadcast(
+            CommitDraft(Commit(state.height, state.round, digest)), state
+        )
 
     # --- COMMIT ---
 
@@ -838,7 +883,7 @@ class HeightConsensus:
         This applies whether or not this node voted for the block.
         """
         state = self.state
-        commits = state.log.commits(commit.round, commit.digest)
+        commits = state.message_log.commits(commit.round, commit.digest)
         if len(commits) < state.validators.quorum:
             return
         seals = tuple(signed.signature for signed in commits)
@@ -859,7 +904,7 @@ class HeightConsensus:
             state.is_block_commit_requested = True
             self._outbox.emit(CommitBlock(certificate))
             return
-        block = state.blocks.get(digest)
+        block = state.proposed_blocks_by_hash.get(digest)
         if block is None:
             self._outbox.emit(ObtainBlock(state.height, digest))
             return

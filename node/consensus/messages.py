@@ -69,7 +69,7 @@ class RoundChange:
     code: ClassVar[MessageCode] = MessageCode.ROUND_CHANGE
 
 
-Payload: TypeAlias = Proposal | Prepare | Commit | RoundChange
+ConsensusPayload: TypeAlias = Proposal | Prepare | Commit | RoundChange
 PayloadT = TypeVar("PayloadT", Proposal, Prepare, Commit, RoundChange)
 
 
@@ -171,7 +171,7 @@ class RoundChangeDraft:
     prepares: tuple[Signed[Prepare], ...] = ()
 
 
-Draft: TypeAlias = ProposalDraft | PrepareDraft | CommitDraft | RoundChangeDraft
+MessageDraft: TypeAlias = ProposalDraft | PrepareDraft | CommitDraft | RoundChangeDraft
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,9 +7,9 @@ second, different message of the same type and round is recorded as evidence of 
 signing and otherwise ignored. Messages for later heights are buffered per authenticated
 peer, so a flooding peer fills only its own buffer.
 
-Every signature is requested through `EffectCollector.sign`. That method refuses to sign
-a message that conflicts with an earlier one, and has each message logged to disk before
-it is signed.
+Every signature is requested through `EffectCollector.request_sign_and_broadcast`. That
+method refuses to sign a message that conflicts with an earlier one, and has each
+message logged to disk before it is signed.
 """
 
 from collections import deque
@@ -33,9 +33,9 @@ from chandlery.node.consensus.messages import (
     BlockReference,
     Commit,
     CommitMessage,
-    Draft,
     Evidence,
     Message,
+    MessageDraft,
     PayloadT,
     Prepare,
     PreparedCertificate,
@@ -46,15 +46,19 @@ from chandlery.node.consensus.messages import (
     RoundChangeMessage,
     Signed,
 )
-from chandlery.node.consensus.safety import ORDER, SigningDecision, SigningGuard
+from chandlery.node.consensus.safety import (
+    MESSAGE_SIGNING_ORDER,
+    SigningDecision,
+    SigningGuard,
+)
 from chandlery.node.primitives.types import Address, Hash32
 
 MAX_RETAINED_ROUNDS = 8
-FUTURE_MESSAGES_PER_PEER = 64
-FUTURE_PROPOSALS_PER_PEER = 4
-MAX_FUTURE_MESSAGE_PEERS = 256
+MAX_FUTURE_MESSAGES_PER_PEER = 64
+MAX_FUTURE_PROPOSALS_PER_PEER = 4
+MAX_PEERS_WITH_BUFFERED_MESSAGES = 256
 
-B = TypeVar("B", Prepare, Commit)
+VoteT = TypeVar("VoteT", Prepare, Commit)
 
 
 class MessageLog:
@@ -67,16 +71,18 @@ class MessageLog:
         self._commits: dict[Address, dict[int, Signed[Commit]]] = {}
         self._round_changes: dict[Address, RoundChangeMessage] = {}
         self._reported_equivocations: dict[tuple[Address, int], None] = {}
-        self.round_by_validator: dict[Address, int] = {}
+        self.highest_round_by_validator: dict[Address, int] = {}
         """The highest round in which each validator has sent a message."""
         self.highest_round = 0
         """The highest round in which any validator has sent a message."""
         self._last_seen_at_ms_by_validator: dict[Address, int] = {}
 
-    def record_activity(self, author: Address, round_: int, at_ms: int) -> None:
+    def record_validator_activity(
+        self, author: Address, round_: int, at_ms: int
+    ) -> None:
         """Record that `author` is live and has reached at least `round_`."""
-        if round_ >= self.round_by_validator.get(author, 0):
-            self.round_by_validator[author] = round_
+        if round_ >= self.highest_round_by_validator.get(author, 0):
+            self.highest_round_by_validator[author] = round_
         if round_ > self.highest_round:
             self.highest_round = round_
         self._last_seen_at_ms_by_validator[author] = at_ms
@@ -85,19 +91,25 @@ class MessageLog:
         """Store a PROPOSAL and return None. If its author already sent a different
         PROPOSAL in the same round, return that earlier one instead.
         """
-        return _store_by_round(self._proposals.setdefault(signed.author, {}), signed)
+        return _store_message_or_get_conflict(
+            self._proposals.setdefault(signed.author, {}), signed
+        )
 
     def add_prepare(self, signed: Signed[Prepare]) -> AnySigned | None:
         """Store a PREPARE and return None. If its author already sent a different
         PREPARE in the same round, return that earlier one instead.
         """
-        return _store_by_round(self._prepares.setdefault(signed.author, {}), signed)
+        return _store_message_or_get_conflict(
+            self._prepares.setdefault(signed.author, {}), signed
+        )
 
     def add_commit(self, signed: Signed[Commit]) -> AnySigned | None:
         """Store a COMMIT and return None. If its author already sent a different COMMIT
         in the same round, return that earlier one instead.
         """
-        return _store_by_round(self._commits.setdefault(signed.author, {}), signed)
+        return _store_message_or_get_conflict(
+            self._commits.setdefault(signed.author, {}), signed
+        )
 
     def add_round_change(self, message: RoundChangeMessage) -> AnySigned | None:
         """Store a ROUND_CHANGE and return None. Only the one with the highest round is
@@ -131,53 +143,67 @@ class MessageLog:
 
     def prepares(self, round_: int, digest: Hash32) -> list[Signed[Prepare]]:
         """Return the PREPAREs for this round and block, in validator order."""
-        return _matching_votes(self._prepares, self._validators, round_, digest)
+        return _votes_for_round_and_block(
+            self._prepares, self._validators, round_, digest
+        )
 
     def commits(self, round_: int, digest: Hash32) -> list[Signed[Commit]]:
         """Return the COMMITs for this round and block, in validator order."""
-        return _matching_votes(self._commits, self._validators, round_, digest)
+        return _votes_for_round_and_block(
+            self._commits, self._validators, round_, digest
+        )
 
     def round_changes(self, round_: int) -> list[RoundChangeMessage]:
         """Return the stored ROUND_CHANGEs for exactly `round_`, in validator order."""
-        latest = (self._round_changes.get(who) for who in self._validators.addresses)
+        latest = (
+            self._round_changes.get(address) for address in self._validators.addresses
+        )
         return [m for m in latest if m and m.signed.payload.round == round_]
 
-    def latest_messages(self, author: Address) -> list[Message]:
+    def latest_messages_from_author(self, author: Address) -> list[Message]:
         """Return the author's latest ROUND_CHANGE, PREPARE and COMMIT, in order."""
-        newest: list[Message] = []
+        messages: list[Message] = []
         if author in self._round_changes:
-            newest.append(self._round_changes[author])
+            messages.append(self._round_changes[author])
         if prepares := self._prepares.get(author):
-            newest.append(PrepareMessage(prepares[max(prepares)]))
+            messages.append(PrepareMessage(prepares[max(prepares)]))
         if commits := self._commits.get(author):
-            newest.append(CommitMessage(commits[max(commits)]))
-        return newest
+            messages.append(CommitMessage(commits[max(commits)]))
+        return messages
 
     def senders_in_round(self, round_: int) -> tuple[tuple[Address, ...], ...]:
         """Return the senders of each message type in `round_`.
 
         The four tuples are for PROPOSAL, PREPARE, COMMIT and ROUND_CHANGE.
         """
-        kinds = (self._proposals, self._prepares, self._commits)
-        order = self._validators.addresses
-        authors = [tuple(w for w in order if round_ in k.get(w, {})) for k in kinds]
-        changed = tuple(m.signed.author for m in self.round_changes(round_))
-        return (*authors, changed)
+        tables = (self._proposals, self._prepares, self._commits)
+        addresses = self._validators.addresses
+        authors = [
+            tuple(w for w in addresses if round_ in k.get(w, {})) for k in tables
+        ]
+        change_senders = tuple(m.signed.author for m in self.round_changes(round_))
+        return (*authors, change_senders)
 
     def has_message_since(self, since_ms: int, who: Address) -> bool:
         """Return whether a message from validator `who` arrived since `since_ms`."""
         last_heard_ms = self._last_seen_at_ms_by_validator.get(who)
         return last_heard_ms is not None and last_heard_ms >= since_ms
 
-    def highest_round_reached_by(self, count: int, apart_from: Address | None) -> int:
+    def nth_highest_validator_round(
+        self, count: int, apart_from: Address | None
+    ) -> int:
         """Return the highest round that at least `count` validators have reached, or 0.
         The validator `apart_from` is not counted.
         """
-        others = [r for who, r in self.round_by_validator.items() if who != apart_from]
-        others.sort(reverse=True)
-        return others[count - 1] if len(others) >= count else 0
+        rounds = [
+            r
+            for author, r in self.highest_round_by_validator.items()
+            if author != apart_from
+        ]
+        rounds.sort(reverse=True)
+        return rounds[count - 1] if len(rounds) >= count else 0
 
-    def live_validator_rounds(
+    def rounds_of_online_validators(
         self, since_ms: int, apart_from: Address | None
     ) -> list[int]:
         """Return, sorted, the highest round of each validator that has sent a message
@@ -185,12 +211,12 @@ class MessageLog:
         """
         return sorted(
             round_
-            for who, round_ in self.round_by_validator.items()
-            if who != apart_from and self.has_message_since(since_ms, who)
+            for author, round_ in self.highest_round_by_validator.items()
+            if author != apart_from and self.has_message_since(since_ms, author)
         )
 
 
-def _store_by_round(
+def _store_message_or_get_conflict(
     rounds: dict[int, Signed[PayloadT]], signed: Signed[PayloadT]
 ) -> Signed[PayloadT] | None:
     """Store the message `signed` under its round and return None. If a different
@@ -208,17 +234,17 @@ def _store_by_round(
     return None
 
 
-def _matching_votes(
-    by_author: dict[Address, dict[int, Signed[B]]],
+def _votes_for_round_and_block(
+    by_author: dict[Address, dict[int, Signed[VoteT]]],
     validators: ValidatorSet,
     round_: int,
     digest: Hash32,
-) -> list[Signed[B]]:
+) -> list[Signed[VoteT]]:
     return [
         signed
-        for who in validators.addresses
-        if who in by_author
-        and (signed := by_author[who].get(round_)) is not None
+        for author in validators.addresses
+        if author in by_author
+        and (signed := by_author[author].get(round_)) is not None
         and signed.payload.digest == digest
     ]
 
@@ -239,39 +265,41 @@ class FutureMessageBuffer:
         is_proposal = isinstance(message, ProposalMessage)
         buffer = self._proposals if is_proposal else self._messages
         if peer not in buffer:
-            if len(buffer) >= MAX_FUTURE_MESSAGE_PEERS:
+            if len(buffer) >= MAX_PEERS_WITH_BUFFERED_MESSAGES:
                 return
             limit = (
-                FUTURE_PROPOSALS_PER_PEER if is_proposal else FUTURE_MESSAGES_PER_PEER
+                MAX_FUTURE_PROPOSALS_PER_PEER
+                if is_proposal
+                else MAX_FUTURE_MESSAGES_PER_PEER
             )
             buffer[peer] = deque(maxlen=limit)
         buffer[peer].append(message)
 
-    def pop_height(self, height: int) -> list[tuple[Address, Message]]:
+    def pop_messages_for_height(self, height: int) -> list[tuple[Address, Message]]:
         """Remove and return the messages for `height`, PROPOSALs first.
 
         Messages for earlier heights are discarded.
         """
-        released: list[tuple[Address, Message]] = []
+        due_messages: list[tuple[Address, Message]] = []
         for buffer in (self._proposals, self._messages):
             for peer in list(buffer):
                 messages = buffer.pop(peer)
                 later = [m for m in messages if m.signed.payload.height > height]
-                released += [
+                due_messages += [
                     (peer, m) for m in messages if m.signed.payload.height == height
                 ]
                 if later:
                     buffer[peer] = deque(later, maxlen=messages.maxlen)
-        return released
+        return due_messages
 
     def __len__(self) -> int:
         buffers = (*self._proposals.values(), *self._messages.values())
         return sum(len(messages) for messages in buffers)
 
 
-MAX_KNOWN_BLOCKS = 8
+MAX_PROPOSED_BLOCKS_PER_HEIGHT = 8
 """Maximum number of proposed blocks remembered per height. The oldest are evicted."""
-MAX_RELAYS_PER_AUTHOR = 16
+MAX_RELAYED_MESSAGES_PER_AUTHOR = 16
 """Maximum number of messages relayed per validator and retransmission interval.
 
 An honest validator sends at most four messages per round. The limit stops a Byzantine
@@ -282,7 +310,7 @@ validator from flooding peers with messages for ever higher rounds.
 class RoundPhase(StrEnum):
     """The progress of the current round on this node."""
 
-    WAITING = "waiting"  # Round 0 has not begun; there is nothing to propose yet.
+    NOT_STARTED = "waiting"  # Round 0 has not begun; there is nothing to propose yet.
     PROPOSAL = "proposal"  # The round's PROPOSAL has not arrived yet.
     VALIDATING = "validating"  # The block is being fetched and executed.
     PREPARE = "prepare"  # The node is waiting for a quorum of PREPAREs.
@@ -291,7 +319,7 @@ class RoundPhase(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Justification:
+class ProposalJustification:
     """The messages that entitle this node to propose a block in a round.
 
     The set of messages is fixed when the node starts to build its block. A ROUND_CHANGE
@@ -299,7 +327,7 @@ class Justification:
     block.
     """
 
-    digest: Hash32 | None
+    reproposed_block_hash: Hash32 | None
     """The digest of the block to propose again, or None for a new block."""
     round_changes: tuple[Signed[RoundChange], ...] = ()
     prepares: tuple[Signed[Prepare], ...] = ()
@@ -318,14 +346,14 @@ class HeightState:
     """
     signing_refusal_reason: str
     """The reason why this node may not sign at this height; empty if it may."""
-    proposer_missed_turns: int
+    proposer_missed_turn_count: int
     """Number of consecutive recent turns that the proposer of round 0 has missed. A
     validator misses its turn when it is first in line to propose but another
     validator's block becomes final.
     """
-    backoff_exponent: int
+    timeout_backoff_exponent: int
     """Number of times that every timeout is doubled because the last block was slow."""
-    log: MessageLog
+    message_log: MessageLog
     proposal_timeout_ms: int
     """Milliseconds to wait for a PROPOSAL in round 0 before the round times out."""
     round_zero_started_at_ms: int | None = None
@@ -334,43 +362,45 @@ class HeightState:
     """
     height: int = field(init=False)
     round: int = 0
-    phase: RoundPhase = RoundPhase.WAITING
+    phase: RoundPhase = RoundPhase.NOT_STARTED
     accepted_proposal: ProposalMessage | None = None
     proposal_accepted_at_ms: int = 0
-    justification: Justification | None = None
+    own_proposal_justification: ProposalJustification | None = None
     prepared_certificate: PreparedCertificate | None = None
     commit_certificate: CommitCertificate | None = None
     is_block_commit_requested: bool = False
     """Whether the engine has already requested (with CommitBlock) that this height's
     final block be stored.
     """
-    blocks: dict[Hash32, BlockReference] = field(default_factory=dict)
+    proposed_blocks_by_hash: dict[Hash32, BlockReference] = field(default_factory=dict)
     valid_block_hashes: dict[Hash32, None] = field(default_factory=dict)
     fetched_block_hashes: dict[Hash32, None] = field(default_factory=dict)
-    """The blocks in `blocks` whose bodies were fetched with ObtainBlock."""
+    """The blocks in `proposed_blocks_by_hash` whose bodies were fetched with
+    ObtainBlock.
+    """
     requested_block_hashes: dict[Hash32, None] = field(default_factory=dict)
     """The prepared blocks that were requested in this round and have not arrived."""
     own_messages: dict[MessageCode, Message] = field(default_factory=dict)
     """This node's latest message of each type, kept for retransmission."""
-    has_round_quorum: bool = False
+    has_quorum_reached_round: bool = False
     """Whether a quorum of validators has reached the current round (see
-    `RoundManager.adjust_round_timer`).
+    `RoundManager.adjust_timer_to_validator_rounds`).
     """
-    round_timeouts_with_quorum: int = 0
+    active_round_timeout_count: int = 0
     """Number of consecutive rounds that timed out despite being active. A round is
     active once a quorum of validators has reached it or its PROPOSAL has been accepted.
     """
     round_timeout_doublings: int = 0
     """Number of times that the current round's timeout is doubled. These doublings are
-    in addition to those in `backoff_exponent`, which apply to every round of the
-    height.
+    in addition to those in `timeout_backoff_exponent`, which apply to every round of
+    the height.
     """
     stalled_round_count: int = 0
     """Number of consecutive rounds that timed out although a quorum of validators was
     online. Validators that are two or more rounds behind this node do not count as
     online.
     """
-    unconfirmed_jump_round: int | None = None
+    unconfirmed_round_skip_target: int | None = None
     """The round to which this node skipped on the word of fewer than f+1 validators.
     None once a quorum has joined this node.
     """
@@ -391,33 +421,37 @@ class HeightState:
         self.round = round_
         self.phase = RoundPhase.PROPOSAL
         self.accepted_proposal = None
-        self.justification = None
-        self.has_round_quorum = False
+        self.own_proposal_justification = None
+        self.has_quorum_reached_round = False
         self.requested_block_hashes.clear()
 
-    def has_body(self, digest: Hash32) -> bool:
+    def has_block_body(self, digest: Hash32) -> bool:
         """Return whether this node has the whole block, and not only its header."""
         return digest in self.valid_block_hashes or digest in self.fetched_block_hashes
 
     def remember_block(self, block: BlockReference) -> None:
-        """Remember a proposed block. Above MAX_KNOWN_BLOCKS, evict the oldest block
-        other than the prepared block and the current round's proposal.
+        """Remember a proposed block. Above MAX_PROPOSED_BLOCKS_PER_HEIGHT, evict the
+        oldest block other than the prepared block and the current round's proposal.
         """
-        self.blocks.setdefault(block.digest, block)
-        if len(self.blocks) <= MAX_KNOWN_BLOCKS:
+        self.proposed_blocks_by_hash.setdefault(block.digest, block)
+        if len(self.proposed_blocks_by_hash) <= MAX_PROPOSED_BLOCKS_PER_HEIGHT:
             return
-        needed = [block.digest]
+        pinned_hashes = [block.digest]
         if self.prepared_certificate:
-            needed.append(self.prepared_certificate.digest)
+            pinned_hashes.append(self.prepared_certificate.digest)
         if self.accepted_proposal:
-            needed.append(self.accepted_proposal.block.digest)
-        oldest = next(digest for digest in self.blocks if digest not in needed)
-        del self.blocks[oldest]
+            pinned_hashes.append(self.accepted_proposal.block.digest)
+        oldest = next(
+            digest
+            for digest in self.proposed_blocks_by_hash
+            if digest not in pinned_hashes
+        )
+        del self.proposed_blocks_by_hash[oldest]
         self.valid_block_hashes.pop(oldest, None)
         self.fetched_block_hashes.pop(oldest, None)
 
 
-class Relay:
+class MessageRelayRouter:
     """Chooses the peers to which a consensus message is relayed: those with no direct
     connection to the message's author.
 
@@ -427,45 +461,45 @@ class Relay:
     """
 
     def __init__(self) -> None:
-        self.routes: dict[Address, tuple[Address, ...]] = {}
+        self.target_peers_by_author: dict[Address, tuple[Address, ...]] = {}
         """Maps each validator to the peers that have no direct connection to that
         validator.
         """
-        self._relayed_progress_by_author: dict[Address, tuple[int, int]] = {}
-        self._relay_counts: dict[Address, int] = {}
+        self._last_round_and_phase_by_author: dict[Address, tuple[int, int]] = {}
+        self._relay_count_by_author: dict[Address, int] = {}
 
     def begin_height(self) -> None:
         """Forget which messages were relayed at the previous height."""
-        self._relayed_progress_by_author.clear()
-        self._relay_counts.clear()
+        self._last_round_and_phase_by_author.clear()
+        self._relay_count_by_author.clear()
 
     def begin_resend_interval(self) -> None:
-        """Start a new retransmission interval, in which up to MAX_RELAYS_PER_AUTHOR
-        messages of each validator may be relayed.
+        """Start a new retransmission interval, in which up to
+        MAX_RELAYED_MESSAGES_PER_AUTHOR messages of each validator may be relayed.
         """
-        self._relay_counts.clear()
+        self._relay_count_by_author.clear()
 
     def relay_targets(self, source: Address | None, message: Message) -> list[Address]:
         """Return the peers to which `message` should be relayed. The message came from
         the peer `source`, which is left out.
 
         The list is empty if the message was relayed before. It is also empty once the
-        message's author has used up its MAX_RELAYS_PER_AUTHOR for this retransmission
-        interval.
+        message's author has used up its MAX_RELAYED_MESSAGES_PER_AUTHOR for this
+        retransmission interval.
         """
         author, payload = message.signed.author, message.signed.payload
-        peers = self.routes.get(author)
+        peers = self.target_peers_by_author.get(author)
         if not peers:
             return []
-        progress = payload.round, ORDER.index(payload.code)
-        count = self._relay_counts.get(author, 0)
+        progress = payload.round, MESSAGE_SIGNING_ORDER.index(payload.code)
+        count = self._relay_count_by_author.get(author, 0)
         if (
-            progress <= self._relayed_progress_by_author.get(author, (-1, 0))
-            or count >= MAX_RELAYS_PER_AUTHOR
+            progress <= self._last_round_and_phase_by_author.get(author, (-1, 0))
+            or count >= MAX_RELAYED_MESSAGES_PER_AUTHOR
         ):
             return []
-        self._relayed_progress_by_author[author] = progress
-        self._relay_counts[author] = count + 1
+        self._last_round_and_phase_by_author[author] = progress
+        self._relay_count_by_author[author] = count + 1
         return [peer for peer in peers if peer != source]
 
 
@@ -476,7 +510,7 @@ class EffectCollector:
 
     def __init__(self, guard: SigningGuard) -> None:
         self.signing_guard = guard
-        self.relay = Relay()
+        self.relay_router = MessageRelayRouter()
         self.now_ms = 0
         self.timer_deadlines_ms: dict[TimerKind, int] = {}
         """When each timer that is set expires, in monotonic milliseconds."""
@@ -488,10 +522,14 @@ class EffectCollector:
         return effects
 
     def emit(self, effect: Effect) -> None:
-        """Add an action to the list that the current `Engine.step` call will return."""
+        """Add an action to the list that the current `QbftEngine.step` call will
+        return.
+        """
         self._effects.append(effect)
 
-    def sign(self, draft: Draft, state: HeightState) -> None:
+    def request_sign_and_broadcast(
+        self, draft: MessageDraft, state: HeightState
+    ) -> None:
         """Request three steps for the unsigned message `draft`: log it to disk, sign it
         and broadcast it.
 
@@ -499,11 +537,11 @@ class EffectCollector:
         """
         if not state.may_sign:
             return
-        permit = self.signing_guard.check_payload(draft.payload)
-        if permit is SigningDecision.NEVER:
+        decision = self.signing_guard.decide_whether_to_sign(draft.payload)
+        if decision is SigningDecision.REFUSE:
             return
-        if permit is SigningDecision.NEW:
-            record = self.signing_guard.record_payload(
+        if decision is SigningDecision.LOG_THEN_SIGN:
+            record = self.signing_guard.record_payload_to_sign(
                 draft.payload, state.prepared_certificate
             )
             self.emit(PersistSafetyRecord(record))
@@ -534,7 +572,7 @@ class EffectCollector:
         for kind in TimerKind:
             self.cancel_timer(kind)
 
-    def report(self, peer: Address | None, reason: str) -> None:
+    def report_peer_violation(self, peer: Address | None, reason: str) -> None:
         """Report a protocol violation by `peer`. Do nothing if `peer` is None, which
         stands for this node itself.
         """

@@ -1,8 +1,8 @@
 """Ensures that a validator never signs conflicting messages, even after a crash.
 
 Before each signature, a `SafetyRecord` is made durable in an append-only file, the
-safety log (`node.storage`). Reading the log yields a `SafetyState`. Only the latest
-height matters, because a validator never signs for an earlier height again.
+safety log (`node.storage`). Reading the log yields a `SafetyLogContents`. Only the
+latest height matters, because a validator never signs for an earlier height again.
 
 `SigningGuard` decides what may be signed. Within a height, rounds only increase. Within
 a round, messages are signed in the order ROUND_CHANGE, PROPOSAL, PREPARE, COMMIT, each
@@ -19,8 +19,8 @@ from chandlery.node.chain.validators import MessageCode
 from chandlery.node.consensus.messages import (
     Commit,
     CommitDraft,
-    Draft,
-    Payload,
+    ConsensusPayload,
+    MessageDraft,
     Prepare,
     PreparedCertificate,
     PrepareDraft,
@@ -30,7 +30,7 @@ from chandlery.node.consensus.messages import (
 )
 from chandlery.node.primitives.types import Hash32
 
-ORDER = (
+MESSAGE_SIGNING_ORDER = (
     MessageCode.ROUND_CHANGE,
     MessageCode.PROPOSAL,
     MessageCode.PREPARE,
@@ -55,7 +55,7 @@ class SafetyRecord:
 
 
 @dataclass(frozen=True, slots=True)
-class SafetyState:
+class SafetyLogContents:
     """The content of the safety log, the file that lists what this validator has
     signed.
 
@@ -90,17 +90,17 @@ class SafetyState:
             r.prepared for r in reversed(self.records) if r.height == self.height
         ]
         return max(
-            filter(None, certificates), key=lambda found: found.round, default=None
+            filter(None, certificates), key=lambda cert: cert.round, default=None
         )
 
 
 class SigningDecision(Enum):
     """The decision whether a payload may be signed."""
 
-    NEW = "new"  # The message may be signed once it has been logged to disk.
+    LOG_THEN_SIGN = "new"  # The message may be signed once it has been logged to disk.
     # The identical message is already logged, so it may be signed again.
-    AGAIN = "again"
-    NEVER = "never"
+    SIGN_ALREADY_LOGGED = "again"
+    REFUSE = "never"
 
 
 class SigningGuard:
@@ -108,27 +108,27 @@ class SigningGuard:
     validator signed in its latest round.
     """
 
-    def __init__(self, safety: SafetyState) -> None:
+    def __init__(self, safety: SafetyLogContents) -> None:
         self._can_sign = safety.can_sign
-        self._sign_above_height = safety.sign_above_height
+        self._signing_banned_through_height = safety.sign_above_height
         self.height = safety.height
         self.prepared_certificate = safety.prepared_certificate
-        newest = [r for r in safety.records if r.height == self.height]
-        self.round = max((record.round for record in newest), default=0)
+        records = [r for r in safety.records if r.height == self.height]
+        self.round = max((record.round for record in records), default=0)
         self._signed_payloads_in_round = {
             record.code: _payload_from_record(record)
-            for record in newest
+            for record in records
             if record.round == self.round
         }
 
-    def refusal_reason(self, height: int) -> str:
+    def signing_refusal_reason(self, height: int) -> str:
         """Return why signing is forbidden at `height`, or "" if it is allowed."""
         if not self._can_sign:
             return "the safety log is missing or foreign: run `chandlery recover`"
-        if height <= self._sign_above_height:
+        if height <= self._signing_banned_through_height:
             return (
                 "peers hold signatures of this validator that its safety log lacks: "
-                f"it signs again above height {self._sign_above_height}"
+                f"it signs again above height {self._signing_banned_through_height}"
             )
         if height < self.height:
             return f"the safety log is at height {self.height} already"
@@ -138,33 +138,43 @@ class SigningGuard:
         """Forbid signing up to and including `height`. Return False if an existing ban
         already covers that height.
         """
-        is_higher = height > self._sign_above_height
-        self._sign_above_height = max(self._sign_above_height, height)
+        is_higher = height > self._signing_banned_through_height
+        self._signing_banned_through_height = max(
+            self._signing_banned_through_height, height
+        )
         return is_higher
 
-    def check_payload(self, payload: Payload) -> SigningDecision:
+    def decide_whether_to_sign(self, payload: ConsensusPayload) -> SigningDecision:
         """Decide whether `payload` may be signed, given the earlier signatures."""
-        if self.refusal_reason(payload.height):
-            return SigningDecision.NEVER
+        if self.signing_refusal_reason(payload.height):
+            return SigningDecision.REFUSE
         if payload.height > self.height or payload.round > self.round:
-            return SigningDecision.NEW
+            return SigningDecision.LOG_THEN_SIGN
         if payload.round < self.round:
-            return SigningDecision.NEVER
+            return SigningDecision.REFUSE
         if payload.code in self._signed_payloads_in_round:
             is_same_payload = self._signed_payloads_in_round[payload.code] == payload
-            return SigningDecision.AGAIN if is_same_payload else SigningDecision.NEVER
-        newest = max(
-            (ORDER.index(code) for code in self._signed_payloads_in_round), default=-1
+            return (
+                SigningDecision.SIGN_ALREADY_LOGGED
+                if is_same_payload
+                else SigningDecision.REFUSE
+            )
+        last_index = max(
+            (
+                MESSAGE_SIGNING_ORDER.index(code)
+                for code in self._signed_payloads_in_round
+            ),
+            default=-1,
         )
-        later = ORDER.index(payload.code) > newest
+        is_later = MESSAGE_SIGNING_ORDER.index(payload.code) > last_index
         return (
-            SigningDecision.NEW
-            if later and self._agrees_with_round_votes(payload)
-            else SigningDecision.NEVER
+            SigningDecision.LOG_THEN_SIGN
+            if is_later and self._matches_block_signed_in_round(payload)
+            else SigningDecision.REFUSE
         )
 
-    def record_payload(
-        self, payload: Payload, prepared: PreparedCertificate | None
+    def record_payload_to_sign(
+        self, payload: ConsensusPayload, prepared: PreparedCertificate | None
     ) -> SafetyRecord:
         """Register a new payload, and return the record to persist before signing."""
         if payload.height > self.height:
@@ -187,7 +197,7 @@ class SigningGuard:
             payload.height, payload.round, payload.code, digest, prepared
         )
 
-    def has_signed_at(self, height: int) -> bool:
+    def is_latest_signed_height(self, height: int) -> bool:
         """Return whether `height` is the latest height at which this validator signed a
         message.
         """
@@ -195,18 +205,18 @@ class SigningGuard:
 
     def may_propose(self, height: int, round_: int) -> bool:
         """Return whether a PROPOSAL for a new block may be signed in this round."""
-        if self.refusal_reason(height) or height < self.height:
+        if self.signing_refusal_reason(height) or height < self.height:
             return False
         if height > self.height or round_ > self.round:
             return True
-        blocking = [
+        blocking_codes = [
             c
             for c in self._signed_payloads_in_round
             if c is not MessageCode.ROUND_CHANGE
         ]
-        return round_ == self.round and not blocking
+        return round_ == self.round and not blocking_codes
 
-    def is_missing_from_log(self, payload: Payload) -> bool:
+    def is_missing_from_safety_log(self, payload: ConsensusPayload) -> bool:
         """Return whether the local log of signed messages is missing `payload`.
 
         `payload` must come from a message with this node's signature. Only the latest
@@ -222,14 +232,14 @@ class SigningGuard:
             return other_position > own_position
         return self._signed_payloads_in_round.get(payload.code) != payload
 
-    def latest_round_drafts(self) -> Iterator[Draft]:
+    def messages_to_resend_after_restart(self) -> Iterator[MessageDraft]:
         """Yield the messages that this validator signed in its latest round, so that
         they can be sent again after a restart.
 
         A PROPOSAL is omitted, because its block was not stored on disk. A ROUND_CHANGE
         is omitted if the PREPAREs that belong in it are no longer stored.
         """
-        for code in ORDER:
+        for code in MESSAGE_SIGNING_ORDER:
             payload = self._signed_payloads_in_round.get(code)
             if isinstance(payload, RoundChange):
                 if payload.prepared_round is None:
@@ -244,7 +254,7 @@ class SigningGuard:
             elif isinstance(payload, Commit):
                 yield CommitDraft(payload)
 
-    def _agrees_with_round_votes(self, payload: Payload) -> bool:
+    def _matches_block_signed_in_round(self, payload: ConsensusPayload) -> bool:
         """Return whether `payload` names the same block as this round's other votes."""
         if isinstance(payload, RoundChange):
             return True
@@ -256,7 +266,7 @@ class SigningGuard:
         return all(other.digest == payload.digest for other in others)
 
 
-def _payload_from_record(record: SafetyRecord) -> Payload:
+def _payload_from_record(record: SafetyRecord) -> ConsensusPayload:
     """Rebuild the payload that a safety record describes."""
     height_round = (record.height, record.round)
     if record.code is MessageCode.ROUND_CHANGE:

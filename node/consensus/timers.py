@@ -23,29 +23,29 @@ MAX_MISSED_PROPOSER_TURNS = 3
 """Maximum number of times that the timeout for a PROPOSAL is halved. It is halved once
 for each turn that the proposer has recently missed.
 """
-OFFLINE_PROPOSER_MARGIN_MS = 25
+OFFLINE_PROPOSER_WAIT_MARGIN_MS = 25
 """Safety margin in the timeout for a PROPOSAL from a validator that seems to be
 offline. The timeout is this margin plus 1.5 times the longest observed wait for a
 PROPOSAL.
 """
-MAX_BLOCK_LIMIT_HALVINGS = 4
+MAX_BLOCK_SIZE_HALVINGS = 4
 """Maximum number of times that a new block's gas, size and build time limits are
 halved. The smallest limits are therefore a sixteenth of the normal ones.
 """
-LIVENESS_WINDOW_IN_TIMEOUTS = 2
+LIVENESS_WINDOW_IN_ROUND_TIMEOUTS = 2
 """A validator is considered live for this number of round timeouts after its last
 message.
 """
-RESENDS_PER_TIMEOUT = 2
+RESENDS_PER_ROUND_TIMEOUT = 2
 ABANDONED_ROUND_TIMEOUT_DIVISOR = 4
 """Divisor that shortens the timeout of a round that can no longer get a quorum. That
 happens when too many validators have moved on to later rounds.
 """
-MAX_ROUND_JUMP = 1_000
+MAX_ROUNDS_SKIPPED_PER_TIMEOUT = 1_000
 """Maximum number of rounds that a validator skips after one timeout. The limit stops a
 Byzantine validator from leading the others to the largest possible round number.
 """
-FAILED_ROTATIONS_BEFORE_JUMP = 2
+PROPOSER_CYCLES_BEFORE_ROUND_JUMP = 2
 """A validator jumps to the highest round of any live validator after this number of
 failed proposer rotations. A rotation is one round per validator. Only rounds that
 failed although a quorum was live are counted.
@@ -71,7 +71,7 @@ class EngineConfig:
     """
 
     @classmethod
-    def from_consensus(
+    def from_consensus_config(
         cls, own: Address | None, consensus: ConsensusConfig
     ) -> "EngineConfig":
         """Return the engine settings for a chain's consensus configuration."""
@@ -97,7 +97,7 @@ class EngineConfig:
         transactions are pending and the minimum block interval has passed. Batching is
         left to `node.driver.pacing`, which delays telling the engine.
         """
-        config = cls.from_consensus(own, consensus)
+        config = cls.from_consensus_config(own, consensus)
         if not produces_blocks_on_demand(consensus):
             return config
         if not consensus.gathering_ms:
@@ -109,7 +109,7 @@ class EngineConfig:
             proposal_floor_ms=config.gathering_ms + config.min_block_interval_ms,
         )
 
-    def timeout_ms(self, doublings: int) -> int:
+    def round_timeout_with_backoff_ms(self, doublings: int) -> int:
         """Return the base round timeout doubled `doublings` times, up to the cap."""
         factor = self.round_timeout_cap_factor
         if doublings >= factor.bit_length():
@@ -123,11 +123,11 @@ class EngineConfig:
         """
         linger_ms = self.gathering_ms + self.min_block_interval_ms
         floor_ms = max(self.proposal_floor_ms, linger_ms)
-        full_ms = self.timeout_ms(patience)
+        full_ms = self.round_timeout_with_backoff_ms(patience)
         short_ms = full_ms >> min(missed_turns, MAX_MISSED_PROPOSER_TURNS)
         return min(full_ms, max(short_ms, floor_ms))
 
-    def backoff_exponent_for_duration(self, needed_ms: int) -> int:
+    def backoff_exponent_for_block_time(self, needed_ms: int) -> int:
         """Return how many times to double the round timeouts after a slow block.
 
         `needed_ms` is the time that the last block took from its PROPOSAL to finality.
@@ -135,24 +135,26 @@ class EngineConfig:
         maximum round timeout.
         """
         doublings = 0
-        while self.timeout_ms(doublings) < min(2 * needed_ms, self.timeout_cap_ms):
+        while self.round_timeout_with_backoff_ms(doublings) < min(
+            2 * needed_ms, self.max_round_timeout_ms
+        ):
             doublings += 1
         return doublings
 
     @property
-    def timeout_cap_ms(self) -> int:
+    def max_round_timeout_ms(self) -> int:
         """The maximum round timeout."""
         return self.round_timeout_ms * self.round_timeout_cap_factor
 
     @property
-    def resend_interval_ms(self) -> int:
+    def message_resend_interval_ms(self) -> int:
         """The interval between retransmissions of a stalled round's messages."""
-        return max(1, self.round_timeout_ms // RESENDS_PER_TIMEOUT)
+        return max(1, self.round_timeout_ms // RESENDS_PER_ROUND_TIMEOUT)
 
     @property
-    def liveness_window_ms(self) -> int:
+    def validator_liveness_window_ms(self) -> int:
         """The time for which a validator is considered live after its last message."""
-        return self.round_timeout_ms * LIVENESS_WINDOW_IN_TIMEOUTS
+        return self.round_timeout_ms * LIVENESS_WINDOW_IN_ROUND_TIMEOUTS
 
 
 def produces_blocks_on_demand(consensus: ConsensusConfig) -> bool:
@@ -173,16 +175,16 @@ def count_missed_proposer_turns(
     MAX_MISSED_PROPOSER_TURNS. `recent_coinbases` lists the proposers of recent blocks,
     oldest first.
     """
-    missed = 0
+    missed_turns = 0
     for position in range(len(recent_coinbases) - 1, 0, -1):
-        if missed == MAX_MISSED_PROPOSER_TURNS:
+        if missed_turns == MAX_MISSED_PROPOSER_TURNS:
             break
         if validators.proposer(recent_coinbases[position - 1], 0) != proposer:
             continue
         if recent_coinbases[position] == proposer:
             break
-        missed += 1
-    return missed
+        missed_turns += 1
+    return missed_turns
 
 
 class ProposerTimeouts:
@@ -199,9 +201,9 @@ class ProposerTimeouts:
     def __init__(self) -> None:
         self._proposal_delays_ms: dict[Address, int] = {}
         """The delay from the start of round 0 to the PROPOSAL, by proposer."""
-        self._last_signed_height: dict[Address, int] = {}
+        self._last_signed_height_by_validator: dict[Address, int] = {}
         """The latest height at which each validator signed a message."""
-        self._last_missed_height: dict[Address, int] = {}
+        self._last_missed_height_by_proposer: dict[Address, int] = {}
         """The latest height at which each validator missed its turn to propose a block.
         """
         self._turns_missed_while_online: dict[Address, int] = {}
@@ -213,11 +215,13 @@ class ProposerTimeouts:
         """Record that the validator `author` signed a message at `height`. Votes that
         arrived too late to be counted are recorded too.
         """
-        self._last_signed_height[author] = max(
-            height, self._last_signed_height.get(author, 0)
+        self._last_signed_height_by_validator[author] = max(
+            height, self._last_signed_height_by_validator.get(author, 0)
         )
 
-    def on_turn_completed(self, proposer: Address, took_ms: int | None) -> None:
+    def on_proposer_turn_completed(
+        self, proposer: Address, took_ms: int | None
+    ) -> None:
         """Record that the round 0 block of `proposer` became final.
 
         `took_ms` is the time from the start of round 0 on this node to the arrival of
@@ -228,23 +232,23 @@ class ProposerTimeouts:
             floor_ms = self._proposal_delays_ms.get(proposer, 0) * 7 // 8
             self._proposal_delays_ms[proposer] = max(floor_ms, took_ms)
 
-    def on_turn_missed(self, proposer: Address, height: int) -> None:
+    def on_proposer_turn_missed(self, proposer: Address, height: int) -> None:
         """Record that `proposer` missed its turn at `height`."""
-        self._last_missed_height[proposer] = height
+        self._last_missed_height_by_proposer[proposer] = height
         self._proposal_delays_ms[proposer] = (
             self._proposal_delays_ms.get(proposer, 0) // 2
         )
-        if self._last_signed_height.get(proposer, 0) >= height:
+        if self._last_signed_height_by_validator.get(proposer, 0) >= height:
             self._turns_missed_while_online[proposer] = (
                 self._turns_missed_while_online.get(proposer, 0) + 1
             )
 
-    def retain_validators(self, validators: ValidatorSet) -> None:
+    def forget_former_validators(self, validators: ValidatorSet) -> None:
         """Forget every address that is not in `validators`."""
         for table in (
             self._proposal_delays_ms,
-            self._last_signed_height,
-            self._last_missed_height,
+            self._last_signed_height_by_validator,
+            self._last_missed_height_by_proposer,
             self._turns_missed_while_online,
         ):
             for address in [a for a in table if a not in validators.members]:
@@ -260,19 +264,21 @@ class ProposerTimeouts:
         """
         full_ms = config.proposal_timeout_ms(0, patience)
         longest_ms = max(self._proposal_delays_ms.values(), default=0)
-        shortened_ms = min(full_ms, 3 * longest_ms // 2 + OFFLINE_PROPOSER_MARGIN_MS)
+        shortened_ms = min(
+            full_ms, 3 * longest_ms // 2 + OFFLINE_PROPOSER_WAIT_MARGIN_MS
+        )
         if not missed:
             return full_ms
-        if self._last_signed_height.get(proposer, 0) > self._last_missed_height.get(
+        if self._last_signed_height_by_validator.get(
             proposer, 0
-        ):
+        ) > self._last_missed_height_by_proposer.get(proposer, 0):
             missed = self._turns_missed_while_online.get(proposer, 0)
         elif longest_ms:
             return shortened_ms
         return max(shortened_ms, config.proposal_timeout_ms(missed, patience))
 
 
-def block_limit_halvings(round_: int, missed: int) -> int:
+def block_size_halving_count(round_: int, missed: int) -> int:
     """Return how many times to halve the gas, size and build time limits of a new
     block.
 
@@ -281,4 +287,4 @@ def block_limit_halvings(round_: int, missed: int) -> int:
     From round 2 on, the limits are halved in every round, in case the earlier blocks
     were too large.
     """
-    return min(missed if round_ == 0 else round_ - 1, MAX_BLOCK_LIMIT_HALVINGS)
+    return min(missed if round_ == 0 else round_ - 1, MAX_BLOCK_SIZE_HALVINGS)

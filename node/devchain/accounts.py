@@ -11,7 +11,7 @@ import unicodedata
 from dataclasses import dataclass
 
 from chandlery.common.ethereum import secp256k1
-from chandlery.node.primitives.secp256k1 import ORDER, PrivateKey
+from chandlery.node.primitives.secp256k1 import CURVE_ORDER, PrivateKey
 from chandlery.node.primitives.types import Address
 
 DEFAULT_MNEMONIC = "test test test test test test test test test test test junk"
@@ -19,7 +19,7 @@ DEFAULT_BALANCE_WEI = 10_000 * 10**18
 DEFAULT_ACCOUNT_COUNT = 10
 SEED_PBKDF2_ROUNDS = 2_048
 HARDENED_INDEX_OFFSET = 1 << 31
-DERIVATION_PATH = (
+DEFAULT_DERIVATION_PATH = (
     HARDENED_INDEX_OFFSET + 44,
     HARDENED_INDEX_OFFSET + 60,
     HARDENED_INDEX_OFFSET,
@@ -39,15 +39,15 @@ class _ExtendedKey:
             data = b"\0" + self.secret
         else:
             data = secp256k1.public_key(self.secret, compressed=True)
-        mixed = hmac.digest(self.chain_code, data + index.to_bytes(4, "big"), "sha512")
-        number = int.from_bytes(mixed[:32], "big") + int.from_bytes(self.secret, "big")
-        return _ExtendedKey((number % ORDER).to_bytes(32, "big"), mixed[32:])
+        digest = hmac.digest(self.chain_code, data + index.to_bytes(4, "big"), "sha512")
+        number = int.from_bytes(digest[:32], "big") + int.from_bytes(self.secret, "big")
+        return _ExtendedKey((number % CURVE_ORDER).to_bytes(32, "big"), digest[32:])
 
 
 def derive_accounts(
     mnemonic: str = DEFAULT_MNEMONIC,
     count: int = DEFAULT_ACCOUNT_COUNT,
-    path: tuple[int, ...] = DERIVATION_PATH,
+    path: tuple[int, ...] = DEFAULT_DERIVATION_PATH,
 ) -> list[PrivateKey]:
     """Return the first `count` keys of a mnemonic, as wallets derive them."""
     mnemonic_bytes = unicodedata.normalize("NFKD", mnemonic).encode()
@@ -67,7 +67,7 @@ def parse_derivation_path(text: str) -> tuple[int, ...]:
     An empty string selects that default path. Raises ValueError.
     """
     if not text:
-        return DERIVATION_PATH
+        return DEFAULT_DERIVATION_PATH
     root, *parts = text.strip().removesuffix("{}").rstrip("/").split("/")
     matches = [re.fullmatch(r"([0-9]{1,10})(['hH]?)", part) for part in parts]
     steps = [

@@ -12,30 +12,30 @@ from functools import cache
 from typing import Any, NamedTuple
 
 from chandlery.common.ethereum import rlp
-from chandlery.common.install_info import install_hint
+from chandlery.common.install_info import pip_install_hint
 from chandlery.node.chain.transaction import (
-    BLOB,
+    BLOB_TX_TYPE,
     FIELD_COUNTS_BY_TYPE,
     decode_transaction,
 )
 from chandlery.node.execution.executor import ErrorKind, TxError
-from chandlery.node.execution.validation import BLOB_VERSION
+from chandlery.node.execution.validation import BLOB_HASH_VERSION
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Hash32
 from chandlery.node.rpc.call_arguments import BLOB_HASHES_FIELD
 from chandlery.node.rpc.errors import invalid_params
-from chandlery.node.rpc.params import parse_data
+from chandlery.node.rpc.params import parse_hex_bytes
 
 BLOB_BYTES = 131_072
 KZG_POINT_BYTES = 48
 CELLS_PER_BLOB = 128
-MAX_BLOBS = 32
+MAX_BLOBS_PER_REQUEST = 32
 """Maximum number of blobs in one JSON-RPC request.
 
 The limit is higher than the number of blobs that fit in a block. It serves to reject
 oversized requests before their proofs are verified, which is slow.
 """
-BLOB_TYPE_PREFIX = bytes((BLOB,))
+BLOB_TRANSACTION_TYPE_PREFIX = bytes((BLOB_TX_TYPE,))
 SIDECAR_FIELD_COUNT = 3
 SIDECAR_VERSION = b"\x01"
 """The sidecar version byte, which marks blobs with cell proofs (EIP-7594)."""
@@ -49,7 +49,7 @@ class BlobsRefused(ValueError):
 
 def has_blobs(raw: bytes) -> bool:
     """Return whether `raw` is a blob transaction (type 3)."""
-    return raw.startswith(BLOB_TYPE_PREFIX)
+    return raw.startswith(BLOB_TRANSACTION_TYPE_PREFIX)
 
 
 def verify_and_strip_sidecar(raw: bytes) -> bytes | TxError:
@@ -58,21 +58,23 @@ def verify_and_strip_sidecar(raw: bytes) -> bytes | TxError:
     The first call takes seconds, because ckzg loads its trusted setup.
     """
     try:
-        signed, *rest = rlp.split_list(raw[1:], FIELD_COUNTS_BY_TYPE[BLOB])
-        if signed[0] < MIN_RLP_LIST_PREFIX:
+        signed_tx, *fields = rlp.split_list(raw[1:], FIELD_COUNTS_BY_TYPE[BLOB_TX_TYPE])
+        if signed_tx[0] < MIN_RLP_LIST_PREFIX:
             raise BlobsRefused("blob transaction without its blobs")
-        if len(rest) == SIDECAR_FIELD_COUNT + 1 and rest[0] == SIDECAR_VERSION:
-            del rest[0]
-        if len(rest) != SIDECAR_FIELD_COUNT:
+        if len(fields) == SIDECAR_FIELD_COUNT + 1 and fields[0] == SIDECAR_VERSION:
+            del fields[0]
+        if len(fields) != SIDECAR_FIELD_COUNT:
             raise rlp.RlpError("expected blobs, commitments and proofs")
-        parts = (rlp.to_list(rlp.decode(each)) for each in rest)
-        sidecar = Sidecar(*(list(map(rlp.to_bytes, each)) for each in parts))
-        sidecar.check(decode_transaction(BLOB_TYPE_PREFIX + signed).blob_hashes)
+        parts = (rlp.require_list(rlp.decode(field)) for field in fields)
+        sidecar = Sidecar(*(list(map(rlp.require_bytes, items)) for items in parts))
+        sidecar.verify_against_hashes(
+            decode_transaction(BLOB_TRANSACTION_TYPE_PREFIX + signed_tx).blob_hashes
+        )
     except rlp.RlpError as error:
         return TxError(keccak256(raw), ErrorKind.MALFORMED, f"not decodable: {error}")
     except BlobsRefused as error:
-        return TxError(keccak256(raw), ErrorKind.BLOBS, str(error))
-    return BLOB_TYPE_PREFIX + signed
+        return TxError(keccak256(raw), ErrorKind.INVALID_BLOBS, str(error))
+    return BLOB_TRANSACTION_TYPE_PREFIX + signed_tx
 
 
 class Sidecar(NamedTuple):
@@ -89,19 +91,19 @@ class Sidecar(NamedTuple):
         Commitments and proofs are computed if the request omits them, as viem does.
         """
         blobs, commitments, proofs = (
-            _parse_data_list(request, name)
+            _parse_hex_bytes_list(request, name)
             for name in ("blobs", "commitments", "proofs")
         )
-        proofs = proofs or _parse_data_list(request, "cellProofs")
+        proofs = proofs or _parse_hex_bytes_list(request, "cellProofs")
         try:
             if not commitments and not proofs:
                 sidecar = cls.from_blobs(blobs)
             else:
                 sidecar = cls(blobs, commitments, proofs)
-                sidecar.check(sidecar.versioned_hashes)
+                sidecar.verify_against_hashes(sidecar.versioned_hashes)
         except BlobsRefused as error:
             raise invalid_params(str(error)) from None
-        listed_hashes = _parse_data_list(request, BLOB_HASHES_FIELD)
+        listed_hashes = _parse_hex_bytes_list(request, BLOB_HASHES_FIELD)
         if listed_hashes and listed_hashes != list(sidecar.versioned_hashes):
             raise invalid_params("blobVersionedHashes do not match the blobs")
         return sidecar
@@ -123,11 +125,13 @@ class Sidecar(NamedTuple):
     def versioned_hashes(self) -> tuple[Hash32, ...]:
         """The versioned hashes by which a transaction refers to the blobs."""
         return tuple(
-            Hash32(bytes((BLOB_VERSION,)) + hashlib.sha256(each).digest()[1:])
-            for each in self.commitments
+            Hash32(
+                bytes((BLOB_HASH_VERSION,)) + hashlib.sha256(commitment).digest()[1:]
+            )
+            for commitment in self.commitments
         )
 
-    def check(self, hashes: Sequence[Hash32]) -> None:
+    def verify_against_hashes(self, hashes: Sequence[Hash32]) -> None:
         """Raise BlobsRefused unless the sidecar is valid and matches `hashes`."""
         count = len(self.blobs)
         if not count == len(self.commitments) == len(hashes):
@@ -152,14 +156,14 @@ class Sidecar(NamedTuple):
         blobs, commitments, proofs = self
         try:
             if len(proofs) == len(blobs):
-                joined = (b"".join(each) for each in (blobs, commitments, proofs))
+                joined = (b"".join(items) for items in (blobs, commitments, proofs))
                 return bool(ckzg.verify_blob_kzg_proof_batch(*joined, setup))
             cells = [cell for blob in blobs for cell in ckzg.compute_cells(blob, setup)]
-            owners = [each for each in commitments for _ in range(CELLS_PER_BLOB)]
+            cell_commitments = [c for c in commitments for _ in range(CELLS_PER_BLOB)]
             cell_indexes = list(range(CELLS_PER_BLOB)) * len(blobs)
             return bool(
                 ckzg.verify_cell_kzg_proof_batch(
-                    owners, cell_indexes, cells, proofs, setup
+                    cell_commitments, cell_indexes, cells, proofs, setup
                 )
             )
         except (ValueError, RuntimeError) as error:
@@ -167,24 +171,26 @@ class Sidecar(NamedTuple):
 
     def network_encoding(self, signed: bytes) -> bytes:
         """Return the network encoding of a signed transaction with this sidecar."""
-        lists = (rlp.encode(list(each)) for each in self)
+        lists = (rlp.encode(list(items)) for items in self)
         version = () if len(self.proofs) == len(self.blobs) else (SIDECAR_VERSION,)
-        return BLOB_TYPE_PREFIX + rlp.encode_list((signed[1:], *version, *lists))
+        return BLOB_TRANSACTION_TYPE_PREFIX + rlp.encode_list(
+            (signed[1:], *version, *lists)
+        )
 
 
-def _parse_data_list(request: Mapping[str, Any], name: str) -> list[bytes]:
+def _parse_hex_bytes_list(request: Mapping[str, Any], name: str) -> list[bytes]:
     values = request.get(name) or []
     if not isinstance(values, list):
         raise invalid_params(f"invalid {name}: expected a list")
-    return [parse_data(each, name) for each in values]
+    return [parse_hex_bytes(value, name) for value in values]
 
 
 def _check_sidecar_part_sizes(label: str, parts: Sequence[bytes], size: int) -> None:
-    if len(parts) > MAX_BLOBS * CELLS_PER_BLOB or (
-        label == "blob" and len(parts) > MAX_BLOBS
+    if len(parts) > MAX_BLOBS_PER_REQUEST * CELLS_PER_BLOB or (
+        label == "blob" and len(parts) > MAX_BLOBS_PER_REQUEST
     ):
         raise BlobsRefused(
-            f"{len(parts)} {label}s: at most {MAX_BLOBS} blobs are accepted"
+            f"{len(parts)} {label}s: at most {MAX_BLOBS_PER_REQUEST} blobs are accepted"
         )
     for index, part in enumerate(parts):
         if len(part) != size:
@@ -199,6 +205,7 @@ def _load_kzg() -> tuple[Any, Any]:
         from eth_account.typed_transactions.base import TRUSTED_SETUP
     except ImportError as error:
         raise BlobsRefused(
-            f"blobs cannot be checked without ckzg ({error}): {install_hint('ckzg')}"
+            f"blobs cannot be checked without ckzg ({error}): "
+            f"{pip_install_hint('ckzg')}"
         ) from None
     return ckzg, ckzg.load_trusted_setup(TRUSTED_SETUP, 0)

@@ -15,7 +15,7 @@ from chandlery.node.driver.heads import BlockAndReceipts
 from chandlery.node.execution.dev import DevExecutor
 from chandlery.node.execution.executor import BuiltBlock, TxError
 from chandlery.node.primitives.types import Address, Hash32
-from chandlery.node.txpool.queues import TransactionSelection
+from chandlery.node.txpool.queues import BlockTransactionSelection
 
 BLOB_BASE_COST = 2**13
 """The reserve price of one blob, in units of execution gas (EIP-7918)."""
@@ -28,7 +28,7 @@ ChainChange = tuple[str, Any]
     "edit"       the account overrides by address
     "chain_id"   the new chain id
     "rewind"     (height, state snapshot id) to go back to
-    "base"       (old ForkBase, new ForkBase), when the starting block changes
+    "base"       the (old, new) ChainStartingPoint, when the starting block changes
 """
 
 
@@ -43,13 +43,13 @@ class SealedBlock(BlockAndReceipts):
     transaction_hashes: tuple[Hash32, ...]
     senders: tuple[Address, ...]
     pre_state_snapshot_id: int
-    skipped_range: SkippedBlocks | None = None
+    skipped_block_range: SkippedBlocks | None = None
     """The series of skipped blocks to which this block belongs, or None. Skipped blocks
     are empty blocks that the chain added without executing them.
     """
 
     @classmethod
-    def from_executed(
+    def from_executed_block(
         cls,
         executor: DevExecutor,
         block: Block,
@@ -62,7 +62,7 @@ class SealedBlock(BlockAndReceipts):
         """
         infos = executor.recover_senders(block.transactions)
         hashes = tuple(info.hash for info in infos)
-        senders = tuple(at.sender for at in infos if not isinstance(at, TxError))
+        senders = tuple(tx.sender for tx in infos if not isinstance(tx, TxError))
         return cls(block, receipts, hashes, senders, mark)
 
 
@@ -71,26 +71,30 @@ class MinedBlocks(list[SealedBlock]):
 
     The first block is the genesis or the forked block. Change the list only through
     `add` and `truncate`. For a long series of empty blocks (`SkippedBlocks`), the list
-    stores only the last block. The methods `at` and `block_number_by_hash` still find
-    every block of such a series.
+    stores only the last block. The methods `block_at` and `block_number_by_hash` still
+    find every block of such a series.
     """
 
     def __init__(self, first: Iterable[SealedBlock]) -> None:
         super().__init__()
-        self.first = 0
+        self.first_height = 0
         """The height of the first block."""
         self._heights_by_hash: dict[Hash32, int] = {}
         self._transaction_locations: dict[Hash32, tuple[int, int]] = {}
         self._skipped_ranges: list[SkippedBlocks] = []
         for sealed in first:
-            self.first = self.first if self else sealed.block.header.number
+            self.first_height = (
+                self.first_height if self else sealed.block.header.number
+            )
             self.add(sealed)
 
     def block_number_by_hash(self, digest: Hash32) -> int | None:
         """Return the height of the block with this hash, or None."""
         number = self._heights_by_hash.get(digest)
-        run = self.skipped_range_containing(digest) if number is None else None
-        return number if run is None else run.block_number_by_hash(digest)
+        block_range = self.skipped_range_containing(digest) if number is None else None
+        return (
+            number if block_range is None else block_range.block_number_by_hash(digest)
+        )
 
     def skipped_range_containing(self, digest: Hash32) -> SkippedBlocks | None:
         """Find the series of skipped empty blocks that contains the block `digest`.
@@ -98,24 +102,24 @@ class MinedBlocks(list[SealedBlock]):
         Return None if no series contains the block. Also return None for the last block
         of a series.
         """
-        runs = (
-            run
-            for run in self._skipped_ranges
-            if run.block_number_by_hash(digest) is not None
+        ranges = (
+            block_range
+            for block_range in self._skipped_ranges
+            if block_range.block_number_by_hash(digest) is not None
         )
-        return next(runs, None)
+        return next(ranges, None)
 
     def block_at(self, height: int) -> SealedBlock | None:
         """Return the block at `height`, or None if there is none."""
-        position = height - self.first
+        position = height - self.first_height
         if self._skipped_ranges and position > 0:
             position = bisect_left(self, height, key=_block_height)
         if not 0 <= position < len(self):
             return None
         block = self[position]
-        if block.skipped_range is None or block.header.number == height:
+        if block.skipped_block_range is None or block.header.number == height:
             return block
-        return replace(block, block=Block(block.skipped_range.header(height), ()))
+        return replace(block, block=Block(block.skipped_block_range.header(height), ()))
 
     def blocks_above(self, height: int) -> list[SealedBlock]:
         """Return the stored blocks above `height`."""
@@ -134,22 +138,22 @@ class MinedBlocks(list[SealedBlock]):
         """Append the next block."""
         number = sealed.header.number
         self.append(sealed)
-        if sealed.skipped_range is not None:
-            self._skipped_ranges.append(sealed.skipped_range)
+        if sealed.skipped_block_range is not None:
+            self._skipped_ranges.append(sealed.skipped_block_range)
         self._heights_by_hash[sealed.block.digest] = number
-        for position, transaction in enumerate(sealed.transaction_hashes):
-            self._transaction_locations[transaction] = number, position
+        for position, tx_hash in enumerate(sealed.transaction_hashes):
+            self._transaction_locations[tx_hash] = number, position
 
     def truncate(self, height: int) -> list[SealedBlock]:
         """Remove and return the blocks above `height`."""
         removed = self.blocks_above(height)
         del self[len(self) - len(removed) :]
         for sealed in removed:
-            if sealed.skipped_range is not None:
+            if sealed.skipped_block_range is not None:
                 self._skipped_ranges.pop()
             del self._heights_by_hash[sealed.block.digest]
-            for transaction in sealed.transaction_hashes:
-                self._transaction_locations.pop(transaction, None)
+            for tx_hash in sealed.transaction_hashes:
+                self._transaction_locations.pop(tx_hash, None)
         return removed
 
 
@@ -167,12 +171,12 @@ class BlockDraft:
 
     pre_state_snapshot_id: int
     timestamp: int
-    selected_transactions: TransactionSelection
+    selected_transactions: BlockTransactionSelection
     senders: tuple[Address, ...]
-    build: partial[BuiltBlock]
+    build_block: partial[BuiltBlock]
     """A function that executes the selected transactions and returns the new block."""
 
-    def block(self, built: BuiltBlock) -> Block:
+    def assemble_block(self, built: BuiltBlock) -> Block:
         """Return the built block, without decoding its transactions again."""
         header, *_ = rlp.split_list(built.block)
         raw_txs = tuple(
@@ -207,7 +211,7 @@ class DevHeaderRules(HeaderRules):
     """
 
     next_base_fee: int | None = None
-    fork: Hardfork = Hardfork.PRAGUE
+    hardfork: Hardfork = Hardfork.PRAGUE
     keeps_zero_base_fee: bool = True
 
     def base_fee_after(self, parent: Header) -> int:
@@ -228,20 +232,20 @@ class DevHeaderRules(HeaderRules):
         From the Osaka hard fork on, the excess does not decrease while the blob fee is
         below the reserve price of EIP-7918.
         """
-        blobs = BlobRules.for_fork(self.fork)
-        used, target = parent.blob_gas_used, blobs.target * GAS_PER_BLOB
+        rules = BlobRules.for_fork(self.hardfork)
+        used, target = parent.blob_gas_used, rules.target * GAS_PER_BLOB
         excess = parent.excess_blob_gas + used - target
         if excess < 0:
             return 0
-        price = blobs.base_fee(parent.excess_blob_gas)
+        price = rules.base_fee_per_blob_gas(parent.excess_blob_gas)
         reserve = parent.base_fee_per_gas * BLOB_BASE_COST
-        if self.fork >= Hardfork.OSAKA and reserve > GAS_PER_BLOB * price:
-            spared = used * (blobs.most - blobs.target) // blobs.most
-            return parent.excess_blob_gas + spared
+        if self.hardfork >= Hardfork.OSAKA and reserve > GAS_PER_BLOB * price:
+            increase = used * (rules.most - rules.target) // rules.most
+            return parent.excess_blob_gas + increase
         return excess
 
 
-class ChainPosition(NamedTuple):
+class ChainRestorePoint(NamedTuple):
     """A point in the chain's history: block height, state snapshot id and chain id."""
 
     height: int
@@ -249,11 +253,11 @@ class ChainPosition(NamedTuple):
     chain_id: int
 
 
-class ForkBase(NamedTuple):
+class ChainStartingPoint(NamedTuple):
     """A dev chain's starting block, with the executor and the blocks built on it.
 
     The starting block is a genesis block or a block forked from another chain.
-    `anvil_reset` can replace the chain's ForkBase with a new one.
+    `anvil_reset` can replace the chain's ChainStartingPoint with a new one.
     """
 
     genesis: Genesis
@@ -263,7 +267,7 @@ class ForkBase(NamedTuple):
     starts from its own genesis.
     """
     sealed: MinedBlocks
-    first: ChainPosition
+    first: ChainRestorePoint
     first_environment: BlockSettings
 
     @classmethod
@@ -273,29 +277,30 @@ class ForkBase(NamedTuple):
         executor: DevExecutor,
         forked: Header | None = None,
         replayed: SealedBlock | None = None,
-    ) -> "ForkBase":
-        """Create a ForkBase that starts at the `forked` block, or else at the genesis.
+    ) -> "ChainStartingPoint":
+        """Create a ChainStartingPoint that starts at the `forked` block, or else at the
+        genesis.
 
         If the fork starts in the middle of a block, `replayed` holds that block's
         transactions up to the fork point.
         """
         block = Block(forked or genesis.header, ())
-        sealed = MinedBlocks([SealedBlock(block, (), (), (), executor.mark())])
+        blocks = MinedBlocks([SealedBlock(block, (), (), (), executor.mark())])
         if replayed is not None:
-            sealed.add(replayed)
-        environment = BlockSettings(
+            blocks.add(replayed)
+        settings = BlockSettings(
             coinbase=genesis.validators.addresses[0],
             gas_limit=genesis.consensus.gas_limit,
             chain_id=genesis.chain_id,
         )
-        height = sealed[-1].block.header.number
-        first = ChainPosition(height, executor.mark(), genesis.chain_id)
-        return cls(genesis, executor, forked, sealed, first, environment)
+        height = blocks[-1].block.header.number
+        start = ChainRestorePoint(height, executor.mark(), genesis.chain_id)
+        return cls(genesis, executor, forked, blocks, start, settings)
 
 
-def with_genesis_number(genesis: Genesis, number: int) -> Genesis:
+def genesis_with_block_number(genesis: Genesis, number: int) -> Genesis:
     """Return a copy of `genesis` whose block has `number` instead of 0."""
-    changed = replace(genesis)
+    new_genesis = replace(genesis)
     header = replace(genesis.header, number=number)
-    object.__setattr__(changed, "header", header)
-    return changed
+    object.__setattr__(new_genesis, "header", header)
+    return new_genesis

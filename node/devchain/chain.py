@@ -18,7 +18,7 @@ from typing import Any, Protocol, TypeVar, cast
 
 from chandlery.node.chain.block import Block, Header, HeaderRules
 from chandlery.node.chain.hardforks import ForkActivation, Hardfork
-from chandlery.node.chain.transaction import TxInfo, decode_transaction
+from chandlery.node.chain.transaction import TxSummary, decode_transaction
 from chandlery.node.chain.validators import (
     CommitCertificate,
     MessageCode,
@@ -31,16 +31,16 @@ from chandlery.node.devchain.blocks import (
     BlockDraft,
     BlockSettings,
     ChainChange,
-    ChainPosition,
+    ChainRestorePoint,
+    ChainStartingPoint,
     DevHeaderRules,
-    ForkBase,
     MinedBlocks,  # noqa: F401
     SealedBlock,
-    with_genesis_number,  # noqa: F401
+    genesis_with_block_number,  # noqa: F401
 )
 from chandlery.node.devchain.clock import DevClock
 from chandlery.node.devchain.skipped import BLOCKHASH_WINDOW, SkippedBlocks
-from chandlery.node.driver.heads import Topic
+from chandlery.node.driver.heads import PubSubTopic
 from chandlery.node.driver.transactions import build_submit_results
 from chandlery.node.execution.dev import DevExecutor, RemoteChainError, is_impersonated
 from chandlery.node.execution.executor import (
@@ -100,13 +100,13 @@ BLOCK_BUILD_TIME_LIMIT_MS = 120_000
 huge gas limit can run this long.
 """
 MAX_BUILT_BLOCK_BYTES = 7_000_000
-MAX_INLINE_GAS = {"pyevm": 300_000, "native": 3_000_000}
-MAX_INLINE_TRANSACTIONS = 8
-"""MAX_INLINE_GAS and MAX_INLINE_TRANSACTIONS are the size limits of a small block. A
-small block is built directly on the event loop instead of on a worker thread. Building
-one usually takes a few milliseconds, and 0.2 s at worst.
+SMALL_BLOCK_MAX_GAS_BY_EXECUTOR = {"pyevm": 300_000, "native": 3_000_000}
+SMALL_BLOCK_MAX_TRANSACTIONS = 8
+"""SMALL_BLOCK_MAX_GAS_BY_EXECUTOR and SMALL_BLOCK_MAX_TRANSACTIONS are the size limits
+of a small block. A small block is built directly on the event loop instead of on a
+worker thread. Building one usually takes a few milliseconds, and 0.2 s at worst.
 """
-COMPAT_CLIENT_NAMES = {"hardhat": "HardhatNetwork"}
+CLIENT_NAMES_BY_COMPAT_MODE = {"hardhat": "HardhatNetwork"}
 """The client name to report in `web3_clientVersion` when imitating another dev chain.
 The keys are values of the `compat` setting.
 """
@@ -117,7 +117,7 @@ signatures on blocks prove nothing.
 
 
 class InlineExecutor(Protocol):
-    """The methods of `fork.FetchingExecutor` that run work without network I/O."""
+    """The methods of `fork.LazyForkExecutor` that run work without network I/O."""
 
     def try_without_fetch(self, work: Callable[[], T]) -> tuple[T] | None: ...
 
@@ -134,7 +134,7 @@ class MiningChain(Chain):
 
     def __init__(
         self,
-        base: ForkBase,
+        base: ChainStartingPoint,
         clock: DevClock | None = None,
         automine: bool = True,
         compat: str = "",
@@ -149,18 +149,18 @@ class MiningChain(Chain):
         self.automine = automine
         self.compat_mode = compat
         client_version = f"chandlery/v{version('chandlery')}/dev/{base.executor.name}"
-        name = COMPAT_CLIENT_NAMES.get(compat, compat)
+        name = CLIENT_NAMES_BY_COMPAT_MODE.get(compat, compat)
         self.client_version = f"{name}/{client_version}" if compat else client_version
-        self.auto_impersonate_default = False
-        self.on_transaction_refused = Topic[TxError]()
-        self.on_chain_change = Topic[ChainChange]()
+        self.impersonates_all_by_default = False
+        self.refused_transaction_topic = PubSubTopic[TxError]()
+        self.chain_change_topic = PubSubTopic[ChainChange]()
         self.before_close_callbacks: list[Callable[[], None]] = []
         """Callbacks that `close` runs before it waits for the worker thread."""
         self.after_close_callbacks: list[Callable[[], None]] = []
         self.lock = asyncio.Lock()
         """The lock that must be held while changing the chain's state."""
         self._worker_thread = ThreadPoolExecutor(1, "devchain")
-        self.skips_worker_thread = False
+        self.runs_blocking_work_inline = False
         """Whether to skip the worker thread, because the only client waits anyway. A
         fork still uses the thread, as it may wait for the network.
         """
@@ -172,52 +172,52 @@ class MiningChain(Chain):
         """The reasons why transactions were recently dropped. They are stored outside
         the transaction pool so that they survive when the pool is rebuilt.
         """
-        self._set_starting_block(base)
-        self.reset_base: ForkBase | None = None
-        """The chain's `ForkBase` (starting block and executor) at the time of the
-        latest checkpoint. A reset to another fork does not close this executor, because
-        restoring the checkpoint needs it.
+        self._apply_starting_point(base)
+        self.starting_point_at_checkpoint: ChainStartingPoint | None = None
+        """The chain's `ChainStartingPoint` (starting block and executor) at the time of
+        the latest checkpoint. A reset to another fork does not close this executor,
+        because restoring the checkpoint needs it.
         """
-        self.intake = TransactionIntake(self)
+        self.transaction_intake = TransactionIntake(self)
 
-    def _set_starting_block(self, base: ForkBase) -> None:
+    def _apply_starting_point(self, base: ChainStartingPoint) -> None:
         self.genesis, self._executor, self.forked_block_header, self.mined_blocks = (
             base[:4]
         )
-        self.first, self.initial_block_settings = base[4:]
-        self.reset_to_first_block()
+        self.initial_restore_point, self.initial_block_settings = base[4:]
+        self.reset_settings_clock_and_pool()
 
-    def reset_to_first_block(self) -> None:
+    def reset_settings_clock_and_pool(self) -> None:
         """Reset the settings, clock and pool to their values at the first block."""
-        self.environment = self.initial_block_settings
-        first_block = self.mined_blocks.block_at(self.first.height)
+        self.block_settings = self.initial_block_settings
+        first_block = self.mined_blocks.block_at(self.initial_restore_point.height)
         self.clock.reset((first_block.header if first_block else self.head).timestamp)
         if self.forked_block_header is not None and first_block is not None:
-            self.clock.resume_from(first_block.block.header.timestamp)
+            self.clock.resume_from_timestamp(first_block.block.header.timestamp)
         self.impersonated_accounts: frozenset[Address] = frozenset()
-        self.impersonates_all = self.auto_impersonate_default
+        self.impersonates_all_accounts = self.impersonates_all_by_default
         self.rebuild_pool(())
 
     def close(self) -> None:
         """Stop mining, stop the worker thread and close the EVM executor."""
-        self.intake.stop()
-        for call in self.before_close_callbacks:
-            call()
+        self.transaction_intake.stop()
+        for callback in self.before_close_callbacks:
+            callback()
         self._worker_thread.shutdown(wait=True, cancel_futures=True)
         self.executor.close()
         if (
-            self.reset_base is not None
-            and self.reset_base.executor is not self.executor
+            self.starting_point_at_checkpoint is not None
+            and self.starting_point_at_checkpoint.executor is not self.executor
         ):
-            self.reset_base.executor.close()
-        for call in self.after_close_callbacks:
-            call()
+            self.starting_point_at_checkpoint.executor.close()
+        for callback in self.after_close_callbacks:
+            callback()
 
     # -- reads
 
     @property
     def chain_id(self) -> int:
-        return self.environment.chain_id
+        return self.block_settings.chain_id
 
     @property
     def executor(self) -> DevExecutor:
@@ -242,12 +242,12 @@ class MiningChain(Chain):
         return self.mined_blocks[-1].block.header
 
     @property
-    def environment(self) -> BlockSettings:
+    def block_settings(self) -> BlockSettings:
         """The settings for future blocks. Assigning to it updates the header rules."""
         return self._block_settings
 
-    @environment.setter
-    def environment(self, environment: BlockSettings) -> None:
+    @block_settings.setter
+    def block_settings(self, environment: BlockSettings) -> None:
         self._block_settings = environment
         consensus = self.genesis.consensus
         self._header_rules = DevHeaderRules(
@@ -255,7 +255,7 @@ class MiningChain(Chain):
             zero_base_fee=consensus.zero_base_fee,
             max_clock_drift_s=consensus.max_clock_drift_s,
             next_base_fee=environment.next_base_fee,
-            fork=consensus.initial_evm_rules.fork,
+            hardfork=consensus.initial_evm_rules.fork,
         )
 
     @property
@@ -269,18 +269,20 @@ class MiningChain(Chain):
         return self.mined_blocks.block_number_by_hash(digest)
 
     def view(self, digest: Hash32) -> StateView:
-        run = self.mined_blocks.skipped_range_containing(digest)
-        view = self.executor.view(digest if run is None else run.parent.digest)
+        span = self.mined_blocks.skipped_range_containing(digest)
+        view = self.executor.view(digest if span is None else span.parent_header.digest)
         number = self.block_number_by_hash(digest)
         sealed_block = None if number is None else self.block_and_receipts(number)
-        if sealed_block is not None and sealed_block.skipped_range is not None:
+        if sealed_block is not None and sealed_block.skipped_block_range is not None:
             # The executor does not know the hashes of most skipped blocks.
             number = sealed_block.header.number
             blocks = map(
                 self.block_and_receipts,
                 range(number, number - BLOCKHASH_WINDOW - 1, -1),
             )
-            view.set_ancestors(number, [at.block.digest for at in blocks if at])
+            view.set_ancestor_block_hashes(
+                number, [b.block.digest for b in blocks if b]
+            )
         return view
 
     def heights_with_transactions(self, heights: range) -> list[int]:
@@ -290,7 +292,8 @@ class MiningChain(Chain):
 
     def resolve_height(self, block_id: BlockId) -> int | None:
         if block_id.tag == "earliest" and self.forked_block_header is None:
-            return self.mined_blocks.first  # `--number` sets the first block's number.
+            # `--number` sets the first block's number.
+            return self.mined_blocks.first_height
         return super().resolve_height(block_id)
 
     def locate_transaction(self, transaction_hash: Hash32) -> tuple[int, int] | None:
@@ -299,11 +302,11 @@ class MiningChain(Chain):
     def certificate(self, number: int) -> bytes | None:
         """Return a commit certificate for a block, signed on demand."""
         block = self.block(number)
-        if block is None or number == self.mined_blocks.first:
+        if block is None or number == self.mined_blocks.first_height:
             return None
         payload = commit_payload(number, 0, block.digest)
         domain = SigningDomain(self.chain_id, self.genesis.digest)
-        seal = VALIDATOR_KEY.sign(domain.digest(MessageCode.COMMIT, payload))
+        seal = VALIDATOR_KEY.sign(domain.hash_to_sign(MessageCode.COMMIT, payload))
         return CommitCertificate(number, 0, block.digest, (seal,)).encode()
 
     def recover_senders(self, raws: Sequence[bytes]) -> list[Address]:
@@ -335,9 +338,9 @@ class MiningChain(Chain):
         }
 
     @property
-    def position(self) -> ChainPosition:
+    def current_restore_point(self) -> ChainRestorePoint:
         """The current block height, state snapshot id and chain id."""
-        return ChainPosition(self.head.number, self.executor.mark(), self.chain_id)
+        return ChainRestorePoint(self.head.number, self.executor.mark(), self.chain_id)
 
     async def read(self, work: Callable[[], T]) -> T:
         if self.forked_block_header is None:
@@ -352,7 +355,7 @@ class MiningChain(Chain):
 
     async def run_on_worker(self, work: Callable[[], T]) -> T:
         """Run `work` on the worker thread. The caller must hold the state lock."""
-        if self.skips_worker_thread and self.forked_block_header is None:
+        if self.runs_blocking_work_inline and self.forked_block_header is None:
             return work()
         return await asyncio.get_running_loop().run_in_executor(
             self._worker_thread, work
@@ -364,11 +367,9 @@ class MiningChain(Chain):
         if not any(is_impersonated(raw) or has_blobs(raw) for raw in raws):
             return await self.submit_allowing_unsigned(raws)
         stripped_txs = [await _strip_blobs(raw) for raw in raws]
-        sent = [each for each in stripped_txs if isinstance(each, bytes)]
-        rest = iter(await self.submit_allowing_unsigned(sent))
-        return [
-            each if isinstance(each, TxError) else next(rest) for each in stripped_txs
-        ]
+        valid_txs = [tx for tx in stripped_txs if isinstance(tx, bytes)]
+        results = iter(await self.submit_allowing_unsigned(valid_txs))
+        return [tx if isinstance(tx, TxError) else next(results) for tx in stripped_txs]
 
     async def submit_allowing_unsigned(
         self, raws: Sequence[bytes]
@@ -380,9 +381,9 @@ class MiningChain(Chain):
             await self.read(
                 lambda: self._sender_accounts(self.executor.recover_senders(raws))
             )
-        return await self.intake.submit(raws)
+        return await self.transaction_intake.submit(raws)
 
-    async def submit_without_fee(self, raw: bytes) -> Hash32 | TxError:
+    async def submit_zero_fee_transaction(self, raw: bytes) -> Hash32 | TxError:
         """Submit a transaction that pays no fee.
 
         The block that includes the transaction gets a base fee of zero. The normal base
@@ -395,24 +396,24 @@ class MiningChain(Chain):
         # Wait for any block in progress, because finishing a block clears
         # `next_base_fee`.
         async with self.lock:
-            if self.environment.waived_base_fee is None:
+            if self.block_settings.waived_base_fee is None:
                 fee = self.rules.base_fee_after(self.head)
-                self.environment = replace(self.environment, waived_base_fee=fee)
-            self.environment = replace(self.environment, next_base_fee=0)
-            waiter = self.intake.submit([raw])
+                self.block_settings = replace(self.block_settings, waived_base_fee=fee)
+            self.block_settings = replace(self.block_settings, next_base_fee=0)
+            waiter = self.transaction_intake.submit([raw])
             # Restore the base fee if the transaction was rejected.
             self._update_base_fee_waiver()
-        [answer] = await waiter
-        return answer
+        [result] = await waiter
+        return result
 
     def _update_base_fee_waiver(self) -> None:
         """Keep the base fee at zero only while a zero-fee transaction is pending."""
-        fee = self.environment.waived_base_fee
+        fee = self.block_settings.waived_base_fee
         if fee is None:
             return
         is_needed = any(entry.info.max_fee == 0 for entry in self.pending_transactions)
-        self.environment = replace(
-            self.environment,
+        self.block_settings = replace(
+            self.block_settings,
             next_base_fee=0 if is_needed else fee,
             waived_base_fee=fee if is_needed else None,
         )
@@ -425,39 +426,41 @@ class MiningChain(Chain):
         demand, so the transaction could stay pending forever.
         """
         base_fee = self.rules.base_fee_after(self.head)
-        recovered = [
+        infos = [
             TxError(
                 info.hash,
                 ErrorKind.FEE_TOO_LOW,
                 f"maxFeePerGas: {info.max_fee}, baseFee: {base_fee}",
             )
-            if isinstance(info, TxInfo) and info.max_fee < base_fee
+            if isinstance(info, TxSummary) and info.max_fee < base_fee
             else info
             for info in self.executor.recover_senders(raws)
         ]
         if any(map(has_blobs, raws)):
-            pairs = zip(raws, recovered, strict=True)
-            recovered = [self._check_blob_fee(raw, info) for raw, info in pairs]
-        answers = self._admit_decoded_transactions(raws, recovered)
+            pairs = zip(raws, infos, strict=True)
+            infos = [self._check_blob_fee(raw, info) for raw, info in pairs]
+        results = self._admit_decoded_transactions(raws, infos)
         accepted = tuple(
-            answer for answer in answers if not isinstance(answer, TxError)
+            result for result in results if not isinstance(result, TxError)
         )
         if accepted:
-            self.admitted_transactions.publish(accepted)
-        return answers
+            self.admitted_txs_topic.publish(accepted)
+        return results
 
-    def _check_blob_fee(self, raw: bytes, info: TxInfo | TxError) -> TxInfo | TxError:
+    def _check_blob_fee(
+        self, raw: bytes, info: TxSummary | TxError
+    ) -> TxSummary | TxError:
         if isinstance(info, TxError) or not has_blobs(raw):
             return info
-        offered = decode_transaction(raw).blob_fee
+        max_fee = decode_transaction(raw).blob_fee
         price = self.blob_base_fee(self.rules.excess_blob_gas_after(self.head))
-        if offered >= price:
+        if max_fee >= price:
             return info
-        reason = f"maxFeePerBlobGas: {offered}, blobBaseFee: {price}"
+        reason = f"maxFeePerBlobGas: {max_fee}, blobBaseFee: {price}"
         return TxError(info.hash, ErrorKind.BLOB_FEE_TOO_LOW, reason)
 
     def _admit_decoded_transactions(
-        self, raw_txs: Sequence[bytes], infos: Sequence[TxInfo | TxError]
+        self, raw_txs: Sequence[bytes], infos: Sequence[TxSummary | TxError]
     ) -> list[Hash32 | TxError]:
         """Add decoded transactions to the pool; return a hash or an error for each."""
         entries = [
@@ -469,11 +472,13 @@ class MiningChain(Chain):
             self._sender_accounts(infos),
             self.rules.base_fee_after(self.head),
         )
-        admissions = self.pool.add(entries, accounts, fee, _now_ms()).admissions
+        admissions = self.pool.add_transactions(
+            entries, accounts, fee, _now_ms()
+        ).admission_results
         return build_submit_results(infos, admissions)
 
     def _sender_accounts(
-        self, infos: Sequence[TxInfo | TxError]
+        self, infos: Sequence[TxSummary | TxError]
     ) -> dict[Address, tuple[int, int]]:
         """Return the (nonce, balance) of each transaction's sender."""
         senders = dict.fromkeys(i.sender for i in infos if not isinstance(i, TxError))
@@ -501,17 +506,17 @@ class MiningChain(Chain):
         """The transactions in the pool, in the order of their admission."""
         if not len(self.pool):
             return []
-        content = self.pool.content()
+        content = self.pool.pending_and_queued_by_sender()
         groups = (*content.pending.values(), *content.queued.values())
         return sorted((e for group in groups for e in group), key=lambda e: e.seq)
 
     def remove_from_pool(self, transactions: Sequence[Hash32]) -> list[Hash32]:
         """Remove transactions from the pool, and return those that were in it."""
-        dropped = [at for at in transactions if at in self.pool]
+        dropped = [tx_hash for tx_hash in transactions if tx_hash in self.pool]
         if dropped:
             dropped_set = frozenset(dropped)
             self._recently_dropped_transactions.record(
-                DroppedTransaction(at, DropReason.REMOVED) for at in dropped
+                DroppedTransaction(tx_hash, DropReason.REMOVED) for tx_hash in dropped
             )
             self.rebuild_pool(
                 [e for e in self.pending_transactions if e.info.hash not in dropped_set]
@@ -528,15 +533,15 @@ class MiningChain(Chain):
         if entries:
             raw_txs = [entry.raw for entry in entries]
             self._recently_dropped_transactions.record(
-                DroppedTransaction(answer.hash, DropReason.INVALID, answer.message)
-                for answer in self._admit_decoded_transactions(
+                DroppedTransaction(result.hash, DropReason.INVALID, result.message)
+                for result in self._admit_decoded_transactions(
                     raw_txs, self.executor.recover_senders(raw_txs)
                 )
-                if isinstance(answer, TxError)
+                if isinstance(result, TxError)
             )
 
     def _create_empty_pool(self) -> TxPool:
-        limits = PoolLimits(max_transaction_gas=self.environment.gas_limit)
+        limits = PoolLimits(max_transaction_gas=self.block_settings.gas_limit)
         pool = TxPool(limits, zero_base_fee=self.genesis.consensus.zero_base_fee)
         pool.recent_drops = self._recently_dropped_transactions
         return pool
@@ -563,29 +568,29 @@ class MiningChain(Chain):
             )
         if self.head.timestamp + blocks * spacing_s > MAX_TIMESTAMP:
             raise server_error("the timestamps of these blocks would overflow")
-        at = 0
-        while at < blocks:
+        index = 0
+        while index < blocks:
             await asyncio.sleep(0)  # Let other tasks run between blocks.
             async with self.lock:
                 # Skip the execution of a long series of empty blocks, but still execute
                 # the first and the last block. The first block consumes one-time
                 # settings, such as a fixed timestamp. The last block advances the clock
                 # and is announced as the new head.
-                is_idle = at and (is_empty or not self.has_minable_transaction())
-                is_long = blocks - at > MAX_EXECUTED_EMPTY_BLOCKS
+                is_idle = index and (is_empty or not self.has_minable_transaction())
+                is_long = blocks - index > MAX_EXECUTED_EMPTY_BLOCKS
                 # Skipped blocks would raise a base fee of zero after a full block.
                 keeps_fee = self.head.base_fee_per_gas or not self.head.gas_used
                 if is_idle and is_long and keeps_fee and self.executor.can_skip:
                     self.apply_and_publish_change(
-                        ("skip", (self.head.number + blocks - at - 1, spacing_s))
+                        ("skip", (self.head.number + blocks - index - 1, spacing_s))
                     )
-                    at = blocks - 1
+                    index = blocks - 1
                 if before_each:
-                    before_each(at)
+                    before_each(index)
                 await self._mine_one_block(is_empty)
-            at += 1
+            index += 1
 
-    def try_seal_inline(self) -> bool:
+    def try_mine_block_synchronously(self) -> bool:
         """Try to mine one block synchronously, and return whether it was mined.
 
         Return False if the state is locked or the block would take too long to build.
@@ -593,7 +598,7 @@ class MiningChain(Chain):
         if self.lock.locked():
             return False
         draft = self.draft_block()
-        if (built := self._try_build_inline(draft)) is None:
+        if (built := self._try_build_block_synchronously(draft)) is None:
             return False
         self._commit_built_block(draft, built)
         return True
@@ -605,12 +610,12 @@ class MiningChain(Chain):
 
     async def _mine_one_block(self, is_empty: bool = False) -> None:
         draft = self.draft_block(is_empty)
-        built = self._try_build_inline(draft)
+        built = self._try_build_block_synchronously(draft)
         if built is None:
-            built = await self.run_on_worker(draft.build)
+            built = await self.run_on_worker(draft.build_block)
         self._commit_built_block(draft, built)
 
-    async def seal_all_pending(self) -> None:
+    async def mine_pending_transactions(self) -> None:
         """Mine until no executable transaction is pending."""
         while self.has_minable_transaction():
             await self.seal_block()
@@ -633,28 +638,31 @@ class MiningChain(Chain):
                 self.add_to_pool([entry.raw for entry in saved_pending])
             self.automine = automine
 
-    def _try_build_inline(self, draft: BlockDraft) -> BuiltBlock | None:
+    def _try_build_block_synchronously(self, draft: BlockDraft) -> BuiltBlock | None:
         """Build the block directly on the event loop, and return it.
 
         Return None if the block is too large, or if it needs state from the upstream
         node.
         """
-        if len(draft.selected_transactions.hashes) > MAX_INLINE_TRANSACTIONS:
+        if len(draft.selected_transactions.hashes) > SMALL_BLOCK_MAX_TRANSACTIONS:
             return None
-        entries = map(self.pool.get, draft.selected_transactions.hashes)
+        entries = map(self.pool.get_entry, draft.selected_transactions.hashes)
         gas = sum(entry.info.gas_limit for entry in entries if entry is not None)
-        if gas > MAX_INLINE_GAS[self.executor.name]:
+        if gas > SMALL_BLOCK_MAX_GAS_BY_EXECUTOR[self.executor.name]:
             return None
         if self.forked_block_header is None:
-            return draft.build()
+            return draft.build_block()
         executor = cast("InlineExecutor", self.executor)
         return executor.build_without_fetch(
-            self.head.number + 1, draft.timestamp, draft.build
+            self.head.number + 1, draft.timestamp, draft.build_block
         )
 
     def next_env(self) -> BlockEnv:
         timestamp = self.clock.next_timestamp(self.head.timestamp)
-        coinbase, randao = self.environment.coinbase, self.environment.next_prev_randao
+        coinbase, randao = (
+            self.block_settings.coinbase,
+            self.block_settings.next_prev_randao,
+        )
         env = BlockEnv.for_next_block(
             self.head, self.rules, timestamp=timestamp, coinbase=coinbase
         )
@@ -679,19 +687,19 @@ class MiningChain(Chain):
         )
         # Look up the senders now, because a transaction may be replaced in the pool
         # while the block is being built.
-        entries = map(self.pool.get, selection.hashes)
+        entries = map(self.pool.get_entry, selection.hashes)
         senders = tuple(entry.info.sender for entry in entries if entry is not None)
         return BlockDraft(
             self.executor.mark(), env.timestamp, selection, senders, build
         )
 
     def _commit_built_block(self, draft: BlockDraft, built: BuiltBlock) -> None:
-        executed, selected_hashes = (
+        result, selected_hashes = (
             built.execution_result,
             draft.selected_transactions.hashes,
         )
-        self.executor.commit(executed.digest)
-        block = draft.block(built)
+        self.executor.commit(result.digest)
+        block = draft.assemble_block(built)
         hashes = tuple(
             selected_hashes[position] for position in built.included_transaction_indexes
         )
@@ -699,32 +707,34 @@ class MiningChain(Chain):
             draft.senders[position] for position in built.included_transaction_indexes
         )
         sealed = SealedBlock(
-            block, executed.receipts, hashes, senders, draft.pre_state_snapshot_id
+            block, result.receipts, hashes, senders, draft.pre_state_snapshot_id
         )
         self.mined_blocks.add(sealed)
         self.publish_chain_change(("block", block))
         for position, error in built.refused_transactions:
             self.pool.drop(selected_hashes[position], DropReason.INVALID, error.message)
-            self.on_transaction_refused.publish(error)
-        self.pool.on_block(hashes, executed.touched, _now_ms())
+            self.refused_transaction_topic.publish(error)
+        self.pool.on_block_finalized(hashes, result.touched, _now_ms())
         if hashes and len(self.pool):
-            self._refresh_pool_accounts(executed.digest)
+            self._refresh_pool_nonces_and_balances(result.digest)
         self.clock.on_block_sealed(draft.timestamp)
-        env = self.environment
+        env = self.block_settings
         if env.next_base_fee is not None or env.next_prev_randao is not None:
-            self.environment = replace(env, next_base_fee=None, next_prev_randao=None)
+            self.block_settings = replace(
+                env, next_base_fee=None, next_prev_randao=None
+            )
         self._update_base_fee_waiver()
-        self.heads.publish(sealed)
+        self.new_heads_topic.publish(sealed)
 
-    def _refresh_pool_accounts(self, digest: Hash32) -> None:
+    def _refresh_pool_nonces_and_balances(self, digest: Hash32) -> None:
         """Update the pool's copy of every sender's nonce and balance.
 
         With EIP-7702, one sender's transaction can change another sender's account.
         """
-        senders = list(self.pool.accounts())
+        senders = list(self.pool.nonce_and_balance_by_sender())
         sender_states = zip(senders, self.view(digest).accounts(senders), strict=True)
-        self.pool.on_block(
-            (), [(at, *account) for at, account in sender_states], _now_ms()
+        self.pool.on_block_finalized(
+            (), [(sender, *account) for sender, account in sender_states], _now_ms()
         )
 
     async def pending(self) -> PendingBlock:
@@ -732,7 +742,9 @@ class MiningChain(Chain):
             draft = self.draft_block()
             key = self.next_env(), tuple(draft.selected_transactions.hashes)
             if self._pending_block_cache is None or self._pending_block_cache[0] != key:
-                build = partial(self.view(self.head.digest).build, *draft.build.args)
+                build = partial(
+                    self.view(self.head.digest).build, *draft.build_block.args
+                )
                 self._pending_block_cache = (
                     key,
                     PendingBlock.from_built_block(*await self.run_on_worker(build)),
@@ -752,7 +764,9 @@ class MiningChain(Chain):
                 await self.run_on_worker(partial(self.executor.edit, changes))
             self._on_state_edited(changes)
 
-    async def merge_accounts(self, accounts: Mapping[Address, AccountOverride]) -> None:
+    async def merge_dumped_accounts(
+        self, accounts: Mapping[Address, AccountOverride]
+    ) -> None:
         """Merge the accounts of a state dump into the latest state.
 
         Nonces are never lowered, so that transaction hashes and contract addresses stay
@@ -762,8 +776,8 @@ class MiningChain(Chain):
         def edit() -> dict[Address, AccountOverride]:
             account_states = self.view(self.head.digest).accounts(list(accounts))
             changes = {
-                at: replace(new, nonce=nonce) if nonce > (new.nonce or 0) else new
-                for (at, new), (nonce, _) in zip(
+                address: replace(new, nonce=nonce) if nonce > (new.nonce or 0) else new
+                for (address, new), (nonce, _) in zip(
                     accounts.items(), account_states, strict=True
                 )
             }
@@ -792,18 +806,18 @@ class MiningChain(Chain):
     async def set_gas_limit(self, gas_limit: int) -> None:
         """Set the gas limit of future blocks."""
         async with self.lock:
-            self.environment = replace(self.environment, gas_limit=gas_limit)
+            self.block_settings = replace(self.block_settings, gas_limit=gas_limit)
             self.rebuild_pool(self.pending_transactions)
 
     # -- recording and replaying changes to the chain (see journal.py and history.py)
 
     def publish_chain_change(self, step: ChainChange) -> None:
-        """Notify the `on_chain_change` subscribers of a change to the chain."""
+        """Notify the `chain_change_topic` subscribers of a change to the chain."""
         self._pending_block_cache = None
-        self.on_chain_change.publish(step)
+        self.chain_change_topic.publish(step)
 
     def apply_and_publish_change(self, step: ChainChange) -> None:
-        """Apply a change to the chain, and notify the `on_chain_change` subscribers.
+        """Apply a change to the chain, and notify the `chain_change_topic` subscribers.
 
         Raises BlockInvalid or ExecutorFailed.
         """
@@ -811,7 +825,7 @@ class MiningChain(Chain):
         self.publish_chain_change(step)
 
     def apply_chain_change(self, step: ChainChange) -> None:
-        """Apply a change to the chain without notifying the `on_chain_change`
+        """Apply a change to the chain without notifying the `chain_change_topic`
         subscribers.
 
         Raises BlockInvalid or ExecutorFailed.
@@ -820,67 +834,83 @@ class MiningChain(Chain):
         if kind == "block":
             self._import_block(content)
         elif kind == "skip":
-            self._skip_blocks(*content)
+            self._append_unexecuted_empty_blocks(*content)
         elif kind == "edit":
             self.executor.edit(content)
         elif kind == "chain_id":
             self.executor.set_chain_id(content)
-            self.environment = replace(self.environment, chain_id=content)
+            self.block_settings = replace(self.block_settings, chain_id=content)
         else:
             self._rewind_to(*content)
 
     def _import_block(self, block: Block) -> None:
         if block.header.parent_hash != self.head.digest:
             raise BlockInvalid(f"block {block.header.number} does not follow the head")
-        mark = self.executor.mark()
-        executed = self.executor.execute(block.encode())
-        self.executor.commit(executed.digest)
+        snapshot_id = self.executor.mark()
+        result = self.executor.execute(block.encode())
+        self.executor.commit(result.digest)
         self.mined_blocks.add(
-            SealedBlock.from_executed(self.executor, block, executed.receipts, mark)
+            SealedBlock.from_executed_block(
+                self.executor, block, result.receipts, snapshot_id
+            )
         )
 
-    def _skip_blocks(self, last: int, spacing_s: int) -> None:
-        if last <= self.head.number:
-            raise BlockInvalid(f"block {last} does not follow the head")
+    def _append_unexecuted_empty_blocks(self, last_height: int, spacing_s: int) -> None:
+        if last_height <= self.head.number:
+            raise BlockInvalid(f"block {last_height} does not follow the head")
         # A journal does not store these headers, so their rules must never change.
         rules = replace(
             self._header_rules, next_base_fee=None, keeps_zero_base_fee=False
         )
-        run = SkippedBlocks(self.head, last, spacing_s, rules)
-        mark = self.executor.mark()
-        self.executor.skip_to(last, run.recent_block_hashes())
+        block_range = SkippedBlocks(self.head, last_height, spacing_s, rules)
+        snapshot_id = self.executor.mark()
+        self.executor.skip_to(last_height, block_range.recent_block_hashes())
         self.mined_blocks.add(
-            SealedBlock(Block(run.header(last), ()), (), (), (), mark, run)
+            SealedBlock(
+                Block(block_range.header(last_height), ()),
+                (),
+                (),
+                (),
+                snapshot_id,
+                block_range,
+            )
         )
 
-    def _rewind_to(self, height: int, mark: int) -> None:
-        """Remove the blocks above `height`, and restore the state snapshot `mark`."""
+    def _rewind_to(self, height: int, snapshot_id: int) -> None:
+        """Remove the blocks above `height`, and restore the state snapshot
+        `snapshot_id`.
+        """
         removed = self.mined_blocks.truncate(height)
-        self.executor.rewind(mark)
+        self.executor.rewind(snapshot_id)
         if removed:
-            self.removed_blocks.publish(removed)
+            self.removed_blocks_topic.publish(removed)
 
     @property
-    def fork_base(self) -> ForkBase:
-        """The chain's starting block, executor and mined blocks, as a `ForkBase`."""
-        return ForkBase(
+    def starting_point(self) -> ChainStartingPoint:
+        """The chain's starting block, executor and mined blocks, as a
+        `ChainStartingPoint`.
+        """
+        return ChainStartingPoint(
             self.genesis,
             self.executor,
             self.forked_block_header,
             self.mined_blocks,
-            self.first,
+            self.initial_restore_point,
             self.initial_block_settings,
         )
 
-    def switch_base(self, base: ForkBase) -> None:
+    def replace_blocks_and_state(self, base: ChainStartingPoint) -> None:
         """Replace the chain's blocks and state with those of `base`, and empty the
         transaction pool.
         """
-        old = self.fork_base
-        self._set_starting_block(base)
+        old = self.starting_point
+        self._apply_starting_point(base)
         self.executor.set_chain_id(self.chain_id)
         self.publish_chain_change(("base", (old, base)))
-        if self.reset_base is None or old.executor is not self.reset_base.executor:
+        if (
+            self.starting_point_at_checkpoint is None
+            or old.executor is not self.starting_point_at_checkpoint.executor
+        ):
             old.executor.close()
 
 
@@ -897,10 +927,10 @@ class TransactionIntake:
     def __init__(self, chain: MiningChain) -> None:
         self._chain = chain
         self._incoming_batch = _SubmissionBatch()
-        self._mining_batches: list[_SubmissionBatch] = []
+        self._batches_being_mined: list[_SubmissionBatch] = []
         """The batches of submitted transactions that are currently being mined."""
         self._tasks: set[asyncio.Task[None]] = set()
-        chain.on_transaction_refused.subscribe(self._on_transaction_refused)
+        chain.refused_transaction_topic.subscribe(self._on_transaction_refused)
 
     def submit(self, raws: Sequence[bytes]) -> SubmitResultsFuture:
         """Add transactions to the pool, and return a future with a hash or an error for
@@ -908,10 +938,10 @@ class TransactionIntake:
         """
         loop = asyncio.get_running_loop()
         waiter: SubmitResultsFuture = loop.create_future()
-        answers = self._chain.add_to_pool(raws)
+        results = self._chain.add_to_pool(raws)
         if not self._incoming_batch.waiters:
             loop.call_soon(self._process_incoming_batches)
-        self._incoming_batch.add(answers, waiter)
+        self._incoming_batch.add(results, waiter)
         if len(self._incoming_batch.results) >= MAX_BATCH_TRANSACTIONS:
             self._process_incoming_batches()
         return waiter
@@ -922,66 +952,68 @@ class TransactionIntake:
             task.cancel()
 
     def _process_incoming_batches(self) -> None:
-        group, self._incoming_batch = self._incoming_batch, _SubmissionBatch()
-        if not group.waiters:
+        batch, self._incoming_batch = self._incoming_batch, _SubmissionBatch()
+        if not batch.waiters:
             return
-        self._mining_batches.append(group)
+        self._batches_being_mined.append(batch)
         try:
-            if self._chain.automine and not self._try_seal_inline(group):
-                task = asyncio.get_running_loop().create_task(self._mine_batch(group))
+            if self._chain.automine and not self._try_mine_batch_synchronously(batch):
+                task = asyncio.get_running_loop().create_task(self._mine_batch(batch))
                 self._tasks.add(task)
                 task.add_done_callback(self._tasks.discard)
             else:
-                self._finish_batch(group)
+                self._finish_batch(batch)
         except Exception as error:  # Pass the error to the batch's senders.
-            self._finish_batch(group, error)
+            self._finish_batch(batch, error)
 
-    def _try_seal_inline(self, group: "_SubmissionBatch") -> bool:
+    def _try_mine_batch_synchronously(self, batch: "_SubmissionBatch") -> bool:
         """Mine the batch synchronously; return False if it needs the worker thread."""
-        while self._can_mine_batch(group):
-            if not self._chain.try_seal_inline():
+        while self._can_mine_batch(batch):
+            if not self._chain.try_mine_block_synchronously():
                 return False
             if not self._chain.mined_blocks[-1].transaction_hashes:
                 break
         return True
 
-    async def _mine_batch(self, group: "_SubmissionBatch") -> None:
+    async def _mine_batch(self, batch: "_SubmissionBatch") -> None:
         try:
-            while self._can_mine_batch(group):
+            while self._can_mine_batch(batch):
                 await self._chain.seal_block()
                 if not self._chain.mined_blocks[-1].transaction_hashes:
                     break
-            self._finish_batch(group)
+            self._finish_batch(batch)
         except Exception as error:  # Pass the error to the batch's senders.
-            self._finish_batch(group, error)
+            self._finish_batch(batch, error)
 
-    def _can_mine_batch(self, group: "_SubmissionBatch") -> bool:
+    def _can_mine_batch(self, batch: "_SubmissionBatch") -> bool:
         # Mine only if one of this batch's transactions is still in the pool, and the
         # pool has an executable transaction. A nonce gap or a low fee can prevent that.
         pool = self._chain.pool
-        waits = any(not isinstance(at, TxError) and at in pool for at in group.results)
-        return waits and self._chain.has_minable_transaction()
+        is_pending = any(
+            not isinstance(r, TxError) and r in pool for r in batch.results
+        )
+        return is_pending and self._chain.has_minable_transaction()
 
     def _on_transaction_refused(self, error: TxError) -> None:
         # Look for the rejected transaction in every batch of submitted transactions. A
         # block can contain transactions from several batches.
-        for group in self._mining_batches:
-            group.results = [error if at == error.hash else at for at in group.results]
+        for batch in self._batches_being_mined:
+            batch.results = [error if r == error.hash else r for r in batch.results]
 
     def _finish_batch(
-        self, group: "_SubmissionBatch", error: Exception | None = None
+        self, batch: "_SubmissionBatch", error: Exception | None = None
     ) -> None:
-        self._mining_batches.remove(group)
-        group.results = list(map(self._transaction_hash_or_error, group.results))
-        group.resolve_waiters(error)
+        self._batches_being_mined.remove(batch)
+        batch.results = list(map(self._transaction_hash_or_error, batch.results))
+        batch.resolve_waiters(error)
 
-    def _transaction_hash_or_error(self, answer: SubmitResult) -> SubmitResult:
+    def _transaction_hash_or_error(self, result: SubmitResult) -> SubmitResult:
         """Return the hash of a mined or pending transaction, and otherwise an error."""
-        if isinstance(answer, TxError) or answer in self._chain.pool:
-            return answer
-        if self._chain.mined_blocks.locate_transaction(answer):
-            return answer
-        return TxError(answer, DropReason.NONCE_USED, TRANSACTION_DROPPED_MESSAGE)
+        if isinstance(result, TxError) or result in self._chain.pool:
+            return result
+        if self._chain.mined_blocks.locate_transaction(result):
+            return result
+        return TxError(result, DropReason.NONCE_USED, TRANSACTION_DROPPED_MESSAGE)
 
 
 class _SubmissionBatch:
@@ -990,7 +1022,7 @@ class _SubmissionBatch:
     def __init__(self) -> None:
         self.results: list[SubmitResult] = []
         self.waiters: list[tuple[SubmitResultsFuture, int]] = []
-        """Each caller's future, with the index of its first result in `answers`."""
+        """Each caller's future, with the index of its first result in `results`."""
 
     def add(self, answers: list[SubmitResult], waiter: SubmitResultsFuture) -> None:
         """Add a waiting caller."""
@@ -1031,7 +1063,7 @@ class IntervalMiner:
             self._task = None
 
     async def _run(self, interval_s: float) -> None:
-        def pass_interval(_: int) -> None:
+        def advance_clock(_: int) -> None:
             self._chain.clock.advance_by_mining_interval(
                 int(interval_s), self._chain.head.timestamp
             )
@@ -1039,7 +1071,7 @@ class IntervalMiner:
         while True:
             await asyncio.sleep(interval_s)
             try:
-                await self._chain.mine(1, pass_interval)
+                await self._chain.mine(1, advance_clock)
             except RemoteChainError as error:
                 # Keep going: the upstream node may recover.
                 log.warning("no block was mined: %s", error)

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
 from typing import Any
 
-from chandlery.node.devchain.blocks import ForkBase
+from chandlery.node.devchain.blocks import ChainStartingPoint
 from chandlery.node.devchain.chain import IntervalMiner
 from chandlery.node.devchain.clock import TimestampTooEarly
 from chandlery.node.devchain.dump import (
@@ -27,7 +27,7 @@ from chandlery.node.devchain.fork_settings import (
 )
 from chandlery.node.devchain.history import Snapshots
 from chandlery.node.devchain.wallet import WalletMethods
-from chandlery.node.driver.heads import Topic
+from chandlery.node.driver.heads import PubSubTopic
 from chandlery.node.execution.dev import RemoteChainError
 from chandlery.node.execution.executor import (
     AccountOverride,
@@ -36,7 +36,7 @@ from chandlery.node.execution.executor import (
     TxError,
 )
 from chandlery.node.primitives.types import ZERO_ADDRESS, Address, Hash32
-from chandlery.node.rpc.dispatch import Handler, Methods
+from chandlery.node.rpc.dispatch import HandlersByMethod, RpcMethodHandler
 from chandlery.node.rpc.errors import (
     invalid_params,
     server_error,
@@ -44,13 +44,13 @@ from chandlery.node.rpc.errors import (
 )
 from chandlery.node.rpc.formats import block_json, hex_data
 from chandlery.node.rpc.params import (
-    LATEST,
+    LATEST_BLOCK,
     MAX_UINT64,
     MAX_UINT256,
     Params,
-    parse_data,
+    parse_hex_bytes,
     parse_quantity,
-    parse_slot,
+    parse_storage_word,
 )
 
 MAX_TIMESTAMP = 2**43
@@ -60,15 +60,19 @@ send milliseconds instead of seconds. This limit is in the distant future in bot
 MAX_BLOCK_INTERVAL_S = 365 * 24 * 3600
 MAX_REORG_BLOCKS = 10_000
 MINE_DETAILED_MAX_BLOCKS = 100_000
-METHOD_PREFIXES = ("anvil_", "hardhat_", "evm_")
+CHEAT_METHOD_PREFIXES = ("anvil_", "hardhat_", "evm_")
 
 
-def with_all_method_prefixes(table: dict[str, Handler]) -> dict[str, Handler]:
+def with_cheat_method_prefixes(
+    table: dict[str, RpcMethodHandler],
+) -> dict[str, RpcMethodHandler]:
     """Return a copy of `table` with each method name prefixed in three ways: anvil_,
     hardhat_ and evm_.
     """
     return {
-        p + name: handler for name, handler in table.items() for p in METHOD_PREFIXES
+        p + name: handler
+        for name, handler in table.items()
+        for p in CHEAT_METHOD_PREFIXES
     }
 
 
@@ -81,11 +85,11 @@ class MiningMethods:
         self._chain, self._snapshots = snapshots.chain, snapshots
         self._wallet = wallet
         self._interval_miner = sealer
-        self._is_hardhat = snapshots.chain.compat_mode == "hardhat"
+        self._is_hardhat_compat_mode = snapshots.chain.compat_mode == "hardhat"
 
-    def method_table(self) -> Methods:
+    def method_table(self) -> HandlersByMethod:
         """Return the handlers by method name."""
-        common: dict[str, Handler] = {
+        common: dict[str, RpcMethodHandler] = {
             "getAutomine": self.get_automine,
             "setAutomine": self.set_automine,
             "getIntervalMining": self.get_mining_interval,
@@ -101,12 +105,12 @@ class MiningMethods:
             "reorg": self.reorg,
         }
         return {
-            **with_all_method_prefixes(common),
+            **with_cheat_method_prefixes(common),
             "anvil_mine": self.mine,
             "hardhat_mine": self.hardhat_mine,
             "evm_mine": self.evm_mine,
-            "evm_mine_detailed": self.mine_detailed,
-            "anvil_mine_detailed": self.mine_detailed,
+            "evm_mine_detailed": self.mine_and_return_blocks,
+            "anvil_mine_detailed": self.mine_and_return_blocks,
         }
 
     async def mine(self, raw: Any) -> None:
@@ -130,8 +134,8 @@ class MiningMethods:
         """
         blocks, interval_s = _parse_mine_params(raw)
 
-        def apply_block_spacing(at: int) -> None:
-            if at and interval_s is not None:
+        def apply_block_spacing(index: int) -> None:
+            if index and interval_s is not None:
                 parent_s = self._chain.head.timestamp
                 self._chain.clock.set_next_timestamp(
                     parent_s + max(1, interval_s), parent_s
@@ -145,22 +149,22 @@ class MiningMethods:
         await self._mine_with_options(Params(raw, 1))
         return "0x0"
 
-    async def mine_detailed(self, raw: Any) -> list[dict[str, Any]]:
+    async def mine_and_return_blocks(self, raw: Any) -> list[dict[str, Any]]:
         """Mine like evm_mine, and return the blocks with their transactions."""
         first = self._chain.head.number + 1
         await self._mine_with_options(Params(raw, 1), MINE_DETAILED_MAX_BLOCKS)
-        answer = []
+        blocks = []
         for number in range(first, self._chain.head.number + 1):
             block = self._chain.block(number)
             if block is not None:
                 senders = self._chain.recover_senders(block.transactions)
-                answer.append(block_json(block, senders))
-        return answer
+                blocks.append(block_json(block, senders))
+        return blocks
 
     async def _mine_with_options(
         self, params: Params, max_blocks: int = MAX_UINT64
     ) -> None:
-        options = params.raw(0)
+        options = params.raw_value(0)
         if not isinstance(options, dict):
             options = {"timestamp": options}
         blocks, timestamp = options.get("blocks"), options.get("timestamp")
@@ -182,9 +186,9 @@ class MiningMethods:
         params.required(0)
         self._chain.automine = params.flag(0)
         if self._chain.automine:
-            if not self._is_hardhat:
+            if not self._is_hardhat_compat_mode:
                 self._interval_miner.set_interval(0)
-            await self._chain.seal_all_pending()
+            await self._chain.mine_pending_transactions()
 
     async def get_mining_interval(self, raw: Any) -> int | None:
         """Return the mining interval in seconds, or null if there is none."""
@@ -195,12 +199,12 @@ class MiningMethods:
         """Set the mining interval. Params: [seconds], or milliseconds in Hardhat
         compatibility mode; 0 disables interval mining.
         """
-        per_second = 1_000 if self._is_hardhat else 1
+        per_second = 1_000 if self._is_hardhat_compat_mode else 1
         seconds = (
             Params(raw, 1).quantity(0, MAX_BLOCK_INTERVAL_S * per_second) / per_second
         )
         self._interval_miner.set_interval(seconds)
-        self._chain.automine &= self._is_hardhat
+        self._chain.automine &= self._is_hardhat_compat_mode
 
     async def snapshot(self, raw: Any) -> str:
         """Save the chain's state, and return the snapshot's id."""
@@ -258,7 +262,7 @@ class MiningMethods:
     async def rollback(self, raw: Any) -> None:
         """Remove the latest blocks. Params: [depth], which defaults to 1."""
         params = Params(raw, 1)
-        depth = 1 if params.raw(0) is None else params.quantity(0)
+        depth = 1 if params.raw_value(0) is None else params.quantity(0)
         await self._snapshots.rollback(depth)
 
     async def reorg(self, raw: Any) -> None:
@@ -270,43 +274,45 @@ class MiningMethods:
         dropped; pending transactions stay pending.
         """
         params = Params(raw, 2)
-        options, pairs = params.required(0), params.raw(1)
+        options, pairs = params.required(0), params.raw_value(1)
         if isinstance(options, dict):
             pairs = options.get("txBlockPairs", options.get("tx_block_pairs"))
             options = options.get("depth")
         depth = parse_quantity(options, "depth")
-        contents = _group_transactions_by_block(pairs, depth)
+        txs_by_block = _group_transactions_by_block(pairs, depth)
         await self._snapshots.rollback(depth)
         with self._chain.set_aside_pending_transactions():
-            for transactions in contents:
+            for transactions in txs_by_block:
                 for transaction in transactions:
                     await self._submit_reorg_transaction(transaction)
                 await self._chain.mine()
 
     async def _submit_reorg_transaction(self, transaction: Any) -> None:
         if isinstance(transaction, dict):
-            answer = await self._wallet.submit(transaction)
+            result = await self._wallet.submit_transaction_request(transaction)
         else:
-            raw = parse_data(transaction, "transaction")
-            [answer] = await self._chain.submit_allowing_unsigned([raw])
-        if isinstance(answer, TxError):
+            raw = parse_hex_bytes(transaction, "transaction")
+            [result] = await self._chain.submit_allowing_unsigned([raw])
+        if isinstance(result, TxError):
             raise transaction_rejection_error(
-                answer, "; the old blocks were already removed"
+                result, "; the old blocks were already removed"
             )
 
 
 def _parse_mine_params(raw: Any) -> tuple[int, int | None]:
     params = Params(raw, 2)
-    blocks = 1 if params.raw(0) is None else params.quantity(0)
+    blocks = 1 if params.raw_value(0) is None else params.quantity(0)
     interval = (
-        None if params.raw(1) is None else params.quantity(1, MAX_BLOCK_INTERVAL_S)
+        None
+        if params.raw_value(1) is None
+        else params.quantity(1, MAX_BLOCK_INTERVAL_S)
     )
     return blocks, interval
 
 
 def _group_transactions_by_block(pairs: Any, depth: int) -> list[list[Any]]:
     """Group [transaction, block] pairs by block index. Raises RpcError."""
-    contents: list[list[Any]] = [[] for _ in range(min(depth, MAX_REORG_BLOCKS))]
+    txs_by_block: list[list[Any]] = [[] for _ in range(min(depth, MAX_REORG_BLOCKS))]
     if depth > MAX_REORG_BLOCKS:
         raise invalid_params(f"at most {MAX_REORG_BLOCKS} blocks can be replaced")
     if not isinstance(pairs, list | None):
@@ -314,12 +320,14 @@ def _group_transactions_by_block(pairs: Any, depth: int) -> list[list[Any]]:
     for pair in pairs or ():
         if not isinstance(pair, list) or len(pair) != 2:
             raise invalid_params("invalid transactions: expected [transaction, block]")
-        at = parse_quantity(pair[1], "block")
-        if at >= depth:
-            message = f"block {at} is not one of the {depth} new blocks, counted from 0"
+        index = parse_quantity(pair[1], "block")
+        if index >= depth:
+            message = (
+                f"block {index} is not one of the {depth} new blocks, counted from 0"
+            )
             raise invalid_params(message)
-        contents[at].append(pair[0])
-    return contents
+        txs_by_block[index].append(pair[0])
+    return txs_by_block
 
 
 BALANCE_OF_SELECTOR, ALLOWANCE_SELECTOR = (
@@ -340,13 +348,13 @@ class CheatMethods:
 
     def __init__(self, snapshots: Snapshots) -> None:
         self._chain, self._snapshots = snapshots.chain, snapshots
-        self.is_logging = True
+        self.is_logging_enabled = True
         self.fork_url: str | None = None
         """The upstream node's URL, with its secrets removed."""
 
-    def method_table(self) -> Methods:
+    def method_table(self) -> HandlersByMethod:
         """Return the handlers by method name."""
-        handlers: dict[str, Handler] = {
+        handlers: dict[str, RpcMethodHandler] = {
             "setBalance": self.set_balance,
             "addBalance": self.add_balance,
             "setCode": self.set_code,
@@ -363,7 +371,7 @@ class CheatMethods:
             "setPrevRandao": self.set_prev_randao,
             "setNextBlockPrevRandao": self.set_prev_randao,
             "setMinGasPrice": self.set_min_gas_price,
-            "setLoggingEnabled": self.set_logging,
+            "setLoggingEnabled": self.set_logging_enabled,
             "impersonateAccount": self.impersonate,
             "stopImpersonatingAccount": self.stop_impersonating,
             "autoImpersonateAccount": self.auto_impersonate,
@@ -372,14 +380,14 @@ class CheatMethods:
             "removePoolTransactions": self.drop_sender_transactions,
             "dumpState": self.dump_state,
             "loadState": self.load_state,
-            "metadata": self.metadata,
+            "metadata": self.node_metadata,
             "nodeInfo": self.node_info,
             "getGenesisTime": self.genesis_time,
         }
-        as_hardhat: dict[str, Handler] = {
+        hardhat_only: dict[str, RpcMethodHandler] = {
             "hardhat_dropTransaction": self.hardhat_drop_transaction
         }
-        return {**with_all_method_prefixes(handlers), **as_hardhat}
+        return {**with_cheat_method_prefixes(handlers), **hardhat_only}
 
     # -- accounts
 
@@ -395,7 +403,7 @@ class CheatMethods:
         params = Params(raw, 2)
         address, amount = params.address(0), params.quantity(1)
         balance = await self._chain.read_state(
-            LATEST, lambda view: view.balance(address)
+            LATEST_BLOCK, lambda view: view.balance(address)
         )
         await self._apply_account_override(
             address, AccountOverride(balance=min(balance + amount, MAX_UINT256))
@@ -404,7 +412,7 @@ class CheatMethods:
     async def set_code(self, raw: Any) -> None:
         """Replace an account's code. Params: [address, code]."""
         params = Params(raw, 2)
-        code = params.data(1)
+        code = params.hex_bytes(1)
         if len(code) > MAX_DEV_CODE_BYTES:
             raise invalid_params(f"code may have at most {MAX_DEV_CODE_BYTES} bytes")
         await self._apply_account_override(
@@ -422,8 +430,8 @@ class CheatMethods:
     async def set_storage_at(self, raw: Any) -> bool:
         """Write a storage slot and return true. Params: [address, slot, value]."""
         params = Params(raw, 3)
-        slot = parse_slot(params.required(1), "slot")
-        value = parse_slot(params.required(2), "value")
+        slot = parse_storage_word(params.required(1), "slot")
+        value = parse_storage_word(params.required(2), "value")
         change = AccountOverride(state_diff={slot: value})
         await self._apply_account_override(params.address(0), change)
         return True
@@ -432,40 +440,46 @@ class CheatMethods:
         """Set an ERC-20 balance. Params: [account, token, balance]."""
         params = Params(raw, 3)
         data = BALANCE_OF_SELECTOR + params.address(0).rjust(32, b"\0")
-        await self._override_getter_result(params.address(1), data, params.quantity(2))
+        await self._find_and_set_token_storage_slot(
+            params.address(1), data, params.quantity(2)
+        )
 
     async def set_allowance(self, raw: Any) -> None:
         """Set an ERC-20 allowance. Params: [owner, spender, token, amount]."""
         params = Params(raw, 4)
-        address_words = (params.address(at).rjust(32, b"\0") for at in (0, 1))
+        address_words = (params.address(i).rjust(32, b"\0") for i in (0, 1))
         data = ALLOWANCE_SELECTOR + b"".join(address_words)
-        await self._override_getter_result(params.address(2), data, params.quantity(3))
+        await self._find_and_set_token_storage_slot(
+            params.address(2), data, params.quantity(3)
+        )
 
-    async def _override_getter_result(
-        self, token: Address, data: bytes, number: int
+    async def _find_and_set_token_storage_slot(
+        self, token: Address, data: bytes, value: int
     ) -> None:
-        """Make a token's getter, such as `balanceOf`, return `number`.
+        """Make a token's getter, such as `balanceOf`, return `value`.
 
         This method finds the storage slot behind the getter and overwrites it. `data`
         is the getter's call data. Raises RpcError if changing a single slot is not
         enough.
         """
-        header, view = await self._chain.state_at(LATEST)
+        header, view = await self._chain.state_at(LATEST_BLOCK)
         env, call = BlockEnv.from_header(header), Call(ZERO_ADDRESS, token, data)
-        expected = number.to_bytes(32, "big")
+        expected = value.to_bytes(32, "big")
 
-        def find() -> Mapping[Address, AccountOverride] | None:
+        def find_override() -> Mapping[Address, AccountOverride] | None:
             result, touched = view.access_list(call, env, {})
             if result.output == expected:
                 return {}
-            candidates = ((at, slot) for at, slots in touched for slot in slots)
+            candidates = (
+                (account, slot) for account, slots in touched for slot in slots
+            )
             for address, slot in candidates:
-                change = {address: AccountOverride(state_diff={slot: number})}
+                change = {address: AccountOverride(state_diff={slot: value})}
                 if view.call(call, env, change).output == expected:
                     return change
             return None
 
-        change = await self._chain.run_blocking(find)
+        change = await self._chain.run_blocking(find_override)
         if change is None:
             raise server_error(
                 f"0x{token.hex()} does not store this value in a single slot"
@@ -497,14 +511,14 @@ class CheatMethods:
     async def set_next_base_fee(self, raw: Any) -> None:
         """Set the next block's base fee. Params: [wei per gas]."""
         fee = Params(raw, 1).quantity(0, 2**128 - 1)
-        if self._chain.environment.waived_base_fee is None:
+        if self._chain.block_settings.waived_base_fee is None:
             self._update_block_settings(next_base_fee=fee)
         else:  # A pending zero-fee transaction keeps the next block's base fee at zero.
             self._update_block_settings(waived_base_fee=fee)
 
     async def set_prev_randao(self, raw: Any) -> None:
         """Set the next block's prevRandao. Params: [32 bytes]."""
-        number = parse_slot(Params(raw, 1).required(0), "prevRandao")
+        number = parse_storage_word(Params(raw, 1).required(0), "prevRandao")
         self._update_block_settings(next_prev_randao=Hash32(number.to_bytes(32, "big")))
 
     async def set_min_gas_price(self, raw: Any) -> None:
@@ -515,14 +529,14 @@ class CheatMethods:
             "anvil_setNextBlockBaseFeePerGas"
         )
 
-    async def set_logging(self, raw: Any) -> None:
+    async def set_logging_enabled(self, raw: Any) -> None:
         """Turn the logging of transactions on or off. Params: [enabled]."""
         params = Params(raw, 1)
         params.required(0)
-        self.is_logging = params.flag(0)
+        self.is_logging_enabled = params.flag(0)
 
     def _update_block_settings(self, **changes: Any) -> None:
-        self._chain.environment = replace(self._chain.environment, **changes)
+        self._chain.block_settings = replace(self._chain.block_settings, **changes)
 
     # -- impersonation and the pool
 
@@ -538,7 +552,7 @@ class CheatMethods:
         """Turn the impersonation of all accounts on or off. Params: [enabled]."""
         params = Params(raw, 1)
         params.required(0)
-        self._chain.impersonates_all = params.flag(0)
+        self._chain.impersonates_all_accounts = params.flag(0)
 
     async def drop_transaction(self, raw: Any) -> str | None:
         """Drop a pending transaction, and return its hash, or null if it is not
@@ -556,14 +570,16 @@ class CheatMethods:
     async def drop_all_transactions(self, raw: Any) -> None:
         """Drop all pending transactions."""
         Params(raw, 0)
-        self._chain.remove_from_pool([e.info.hash for e in self._chain.pool_content()])
+        self._chain.remove_from_pool(
+            [e.summary.hash for e in self._chain.pool_content()]
+        )
 
     async def drop_sender_transactions(self, raw: Any) -> None:
         """Drop one sender's pending transactions. Params: [address]."""
         sender = Params(raw, 1).address(0)
         content = self._chain.pool_content()
         self._chain.remove_from_pool(
-            [e.info.hash for e in content if e.info.sender == sender]
+            [e.summary.hash for e in content if e.summary.sender == sender]
         )
 
     # -- state dumps and metadata
@@ -582,7 +598,7 @@ class CheatMethods:
         """Merge the accounts of a state dump into the latest state, and return true.
         The dump may come from chandlery or from anvil. Params: [dump].
         """
-        data = Params(raw, 1).data(0)
+        data = Params(raw, 1).hex_bytes(0)
         try:
             dump = await asyncio.to_thread(parse_state_dump, data)
         except ValueError as error:
@@ -590,7 +606,7 @@ class CheatMethods:
         await merge_dump(self._chain, dump)
         return True
 
-    async def metadata(self, raw: Any) -> dict[str, Any]:
+    async def node_metadata(self, raw: Any) -> dict[str, Any]:
         """Return {clientVersion, chainId, instanceId, latestBlockNumber,
         latestBlockHash, forkedNetwork, snapshots}.
         """
@@ -602,21 +618,21 @@ class CheatMethods:
             "instanceId": hex_data(self._chain.genesis.digest),
             "latestBlockNumber": head.number,
             "latestBlockHash": hex_data(head.digest),
-            "forkedNetwork": self._forked_network(),
+            "forkedNetwork": self._forked_network_metadata(),
             "snapshots": {
-                hex(number): [kept.height, self._block_hash_at(kept.height)]
-                for number, kept in self._snapshots.by_number.items()
+                hex(number): [snapshot.height, self._block_hash_at(snapshot.height)]
+                for number, snapshot in self._snapshots.snapshots_by_number.items()
             },
         }
 
-    def _forked_network(self) -> dict[str, Any] | None:
-        forked, chain = self._chain.forked_block_header, self._chain
-        if forked is None:
+    def _forked_network_metadata(self) -> dict[str, Any] | None:
+        fork_header, chain = self._chain.forked_block_header, self._chain
+        if fork_header is None:
             return None
         return {
-            "chainId": chain.first.chain_id,
-            "forkBlockNumber": forked.number,
-            "forkBlockHash": hex_data(forked.digest),
+            "chainId": chain.initial_restore_point.chain_id,
+            "forkBlockNumber": fork_header.number,
+            "forkBlockHash": hex_data(fork_header.digest),
         }
 
     def _block_hash_at(self, height: int) -> str:
@@ -635,13 +651,13 @@ class CheatMethods:
             "currentBlockTimestamp": head.timestamp,
             "currentBlockHash": hex_data(head.digest),
             "hardFork": (
-                self._chain.genesis.consensus.initial_evm_rules.fork.label.title()
+                self._chain.genesis.consensus.initial_evm_rules.fork.lowercase_name.title()
             ),
             "transactionOrder": "fees",
             "environment": {
                 "baseFee": hex(base_fee),
                 "chainId": self._chain.chain_id,
-                "gasLimit": hex(self._chain.environment.gas_limit),
+                "gasLimit": hex(self._chain.block_settings.gas_limit),
                 "gasPrice": hex(base_fee),
             },
             "forkConfig": self._fork_config(),
@@ -653,16 +669,16 @@ class CheatMethods:
         return self._chain.mined_blocks[0].header.timestamp
 
     def _fork_config(self) -> dict[str, Any]:
-        forked = self._chain.forked_block_header
-        if forked is None:
+        fork_header = self._chain.forked_block_header
+        if fork_header is None:
             return {"forkUrl": None, "forkBlockNumber": None}
-        return {"forkUrl": self.fork_url, "forkBlockNumber": forked.number}
+        return {"forkUrl": self.fork_url, "forkBlockNumber": fork_header.number}
 
 
-ForkOpener = Callable[[ForkSettings], Awaitable[ForkBase]]
+ForkOpener = Callable[[ForkSettings], Awaitable[ChainStartingPoint]]
 
 
-class ResetMethod:
+class AnvilResetHandler:
     """Handles `anvil_reset`, which returns to the first block or starts a new fork.
 
         {"forking": {"jsonRpcUrl": URL, "blockNumber": N}}
@@ -679,14 +695,14 @@ class ResetMethod:
         open_fork: ForkOpener,
     ) -> None:
         self._chain, self._snapshots = snapshots.chain, snapshots
-        self._settings = settings
+        self._fork_settings = settings
         self._open_fork = open_fork
-        self.on_forked = Topic[ForkSettings]()
+        self.fork_opened_topic = PubSubTopic[ForkSettings]()
         self.is_chain_persistent = False
         """Whether the chain is saved on disk (`--dir`). A saved chain cannot be reset
         to a new fork.
         """
-        self.make_unforked_base: Callable[[], ForkBase] | None = None
+        self.unforked_chain_factory: Callable[[], ChainStartingPoint] | None = None
         """An optional function that creates a fresh chain that is not a fork.
 
         It is used when a forked chain gets a reset request without the `forking`
@@ -698,11 +714,13 @@ class ResetMethod:
         forking = Params(raw, 1).object(0, optional=True).get("forking")
         if not forking:
             if (
-                self.make_unforked_base
+                self.unforked_chain_factory
                 and self._chain.forked_block_header
                 and not self.is_chain_persistent
             ):
-                await self._snapshots.switch_base(self.make_unforked_base())
+                await self._snapshots.reset_chain_to_starting_point(
+                    self.unforked_chain_factory()
+                )
             else:
                 await self._snapshots.reset()
             return
@@ -715,27 +733,27 @@ class ResetMethod:
             base = await self._open_fork(new_settings)
         except (RemoteChainError, InvalidForkSettings) as error:
             raise server_error(str(error)) from None
-        await self._snapshots.switch_base(base)
-        self._settings = new_settings
-        self.on_forked.publish(new_settings)
+        await self._snapshots.reset_chain_to_starting_point(base)
+        self._fork_settings = new_settings
+        self.fork_opened_topic.publish(new_settings)
 
     def _requested_fork_settings(self, forking: dict[str, Any]) -> ForkSettings:
-        current, url = self._settings, forking.get("jsonRpcUrl")
-        number, transaction = forking.get("blockNumber"), forking.get("transactionHash")
-        start: dict[str, Any] = {}
+        current, url = self._fork_settings, forking.get("jsonRpcUrl")
+        number, tx_hash = forking.get("blockNumber"), forking.get("transactionHash")
+        fork_point: dict[str, Any] = {}
         if number is not None:
-            start["block"] = parse_quantity(number, "block", MAX_UINT64)
-        if transaction is not None:
-            start["transaction_hash"] = str(transaction)
+            fork_point["block"] = parse_quantity(number, "block", MAX_UINT64)
+        if tx_hash is not None:
+            fork_point["transaction_hash"] = str(tx_hash)
         if url is None and current is None:
             raise invalid_params("forking needs a jsonRpcUrl: this chain is not a fork")
         try:
             if url is None and current is not None:
-                return current.with_fork_point(start) if start else current
-            url, url_settings = parse_fork_url(str(url))
-            start = start or {"block": url_settings}
+                return current.with_fork_point(fork_point) if fork_point else current
+            url, url_block = parse_fork_url(str(url))
+            fork_point = fork_point or {"block": url_block}
             if current is not None and current.url == url:
-                return current.with_fork_point(start)
-            return ForkSettings(url, **start)
+                return current.with_fork_point(fork_point)
+            return ForkSettings(url, **fork_point)
         except InvalidForkSettings as error:
             raise invalid_params(str(error)) from None

@@ -12,8 +12,12 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
-WALL, VIRTUAL, AUTO = CLOCKS = "wall", "virtual", "auto"
-"""The kinds of clock. AUTO follows the wall clock until the user sets or advances the
+WALL_CLOCK_MODE, VIRTUAL_CLOCK_MODE, AUTO_CLOCK_MODE = CLOCK_MODES = (
+    "wall",
+    "virtual",
+    "auto",
+)
+"""The kinds of clock. "auto" follows the wall clock until the user sets or advances the
 time, and is virtual from then on.
 """
 VIRTUAL_START_TIMESTAMP_S = 1_767_225_600
@@ -29,7 +33,8 @@ class ClockState:
     timestamp_interval_s: int | None = None
     last_set_timestamp_s: int = 0
     """The Unix time to which the user last moved the clock. With a fixed interval,
-    the next block's timestamp is at least `last_set_timestamp_s + step_s`.
+    the next block's timestamp is at least
+    `last_set_timestamp_s + timestamp_interval_s`.
     """
     is_adjusted_since_last_block: bool = False
     """Whether the user has changed the clock since the latest block was mined."""
@@ -50,8 +55,8 @@ def clock_starting_at(start_s: int | None) -> Callable[[], int]:
     """Return a running clock that starts at `start_s`, or the wall clock for None."""
     if start_s is None:
         return unix_time_s
-    ahead = start_s - unix_time_s()
-    return lambda: unix_time_s() + ahead
+    offset_s = start_s - unix_time_s()
+    return lambda: unix_time_s() + offset_s
 
 
 class DevClock:
@@ -61,9 +66,9 @@ class DevClock:
         self,
         now: Callable[[], int] = unix_time_s,
         is_shared: bool = False,
-        kind: str = WALL,
+        kind: str = WALL_CLOCK_MODE,
     ) -> None:
-        self._wall_clock, self._kind = now, kind
+        self._wall_clock, self._mode = now, kind
         self._min_timestamp_interval_s = 0 if is_shared else 1
         """Minimum number of seconds between two blocks."""
         self.state = ClockState()
@@ -71,7 +76,7 @@ class DevClock:
     def reset(self, first_s: int) -> None:
         """Undo all adjustments. `first_s` is the timestamp of the first block."""
         self.state = ClockState(
-            virtual_now_s=first_s if self._kind == VIRTUAL else None
+            virtual_now_s=first_s if self._mode == VIRTUAL_CLOCK_MODE else None
         )
 
     def _now_s(self) -> int:
@@ -82,8 +87,8 @@ class DevClock:
         )
 
     def _switch_to_virtual_time(self, at_s: int) -> None:
-        """Turn an AUTO clock that is still running into a virtual one at `at_s`."""
-        if self._kind == AUTO and self.state.virtual_now_s is None:
+        """Turn an "auto" clock that is still running into a virtual one at `at_s`."""
+        if self._mode == AUTO_CLOCK_MODE and self.state.virtual_now_s is None:
             self.state = replace(self.state, virtual_now_s=at_s - self.state.offset_s)
 
     def advance_by_mining_interval(self, interval_s: int, parent_s: int) -> None:
@@ -135,7 +140,7 @@ class DevClock:
 
         `parent_s` is the latest block's timestamp. Mining many blocks in one second can
         push that timestamp ahead of the clock. The seconds are then added to `parent_s`
-        instead. An AUTO clock stops at `parent_s`, so that a pause since the latest
+        instead. An "auto" clock stops at `parent_s`, so that a pause since the latest
         block does not count.
         """
         self._switch_to_virtual_time(parent_s)
@@ -172,7 +177,7 @@ class DevClock:
         )
         return max(0, to_s - now - state.offset_s)
 
-    def resume_from(self, head_s: int) -> None:
+    def resume_from_timestamp(self, head_s: int) -> None:
         """Set the clock to `head_s`, and clear any timestamp set for the next block."""
         offset, state = head_s - self._now_s(), self.state
         self.state = ClockState(
@@ -197,6 +202,6 @@ class DevClock:
 
         Return whether a fixed interval was set before this call.
         """
-        had_step = self.state.timestamp_interval_s is not None
+        had_interval = self.state.timestamp_interval_s is not None
         self.state = replace(self.state, timestamp_interval_s=step_s)
-        return had_step
+        return had_interval

@@ -6,29 +6,29 @@ from typing import Any
 
 from chandlery.node.chain.hardforks import Hardfork
 from chandlery.node.devchain.chain import MiningChain
-from chandlery.node.devchain.cheats import METHOD_PREFIXES
-from chandlery.node.rpc.dispatch import Dispatcher, Handler, Methods
+from chandlery.node.devchain.cheats import CHEAT_METHOD_PREFIXES
+from chandlery.node.rpc.dispatch import Dispatcher, HandlersByMethod, RpcMethodHandler
 from chandlery.node.rpc.errors import invalid_params
 from chandlery.node.rpc.methods.transactions import (
+    parse_receipt_timeout_ms,
     receipt_timeout_error,
-    receipt_timeout_ms,
 )
 from chandlery.node.rpc.params import Params
 
 HARDHAT_COMPAT_MODE = "hardhat"
 PRIORITY_FEE_METHOD = "eth_maxPriorityFeePerGas"
 HEX_ZERO, EMPTY_HEX = "0x0", "0x"
-GAS_LIMIT, METADATA_METHOD = "setBlockGasLimit", "metadata"
+SET_GAS_LIMIT_METHOD, NODE_METADATA_METHOD = "setBlockGasLimit", "metadata"
 METHODS_WITH_NUMERIC_PARAMS = (
     *("setBalance", "setNonce", "setStorageAt", "mine", "setNextBlockBaseFeePerGas"),
-    *("setNextBlockTimestamp", "increaseTime", GAS_LIMIT),
+    *("setNextBlockTimestamp", "increaseTime", SET_GAS_LIMIT_METHOD),
 )
 """The JSON-RPC methods that have no byte-string parameter. For these methods, the value
 "0x" cannot mean empty bytes, so it can safely be read as the number zero.
 """
 
 
-def add_hardhat_compat(dispatcher: Dispatcher) -> None:
+def add_hardhat_compat_handlers(dispatcher: Dispatcher) -> None:
     """Make the JSON-RPC methods accept and return the same values as Hardhat Network.
 
     For example, Hardhat's network-helpers library sends "0x" for zero. Two further
@@ -36,31 +36,36 @@ def add_hardhat_compat(dispatcher: Dispatcher) -> None:
     that leaves a fork.
     """
 
-    async def with_numbers(name: str, handler: Handler, raw: Any) -> Any:
+    async def handle_numeric(name: str, handler: RpcMethodHandler, raw: Any) -> Any:
         if isinstance(raw, list):
             raw = [HEX_ZERO if value == EMPTY_HEX else value for value in raw]
-            if name == GAS_LIMIT and raw and raw[0] in (0, HEX_ZERO):
+            if name == SET_GAS_LIMIT_METHOD and raw and raw[0] in (0, HEX_ZERO):
                 raise invalid_params("block gas limit must be greater than 0")
         return await handler(raw)
 
-    async def metadata(handler: Handler, raw: Any) -> dict[str, Any]:
+    async def metadata(handler: RpcMethodHandler, raw: Any) -> dict[str, Any]:
         response = await handler(raw)
         return {name: value for name, value in response.items() if value is not None}
 
     for name in METHODS_WITH_NUMERIC_PARAMS:
-        every = dispatcher.handlers([prefix + name for prefix in METHOD_PREFIXES])
-        dispatcher.add_handlers(
-            {at: partial(with_numbers, name, handler) for at, handler in every.items()}
+        handlers = dispatcher.handlers(
+            [prefix + name for prefix in CHEAT_METHOD_PREFIXES]
         )
-    every = dispatcher.handlers(
-        [prefix + METADATA_METHOD for prefix in METHOD_PREFIXES]
+        dispatcher.add_handlers(
+            {
+                method: partial(handle_numeric, name, handler)
+                for method, handler in handlers.items()
+            }
+        )
+    handlers = dispatcher.handlers(
+        [prefix + NODE_METADATA_METHOD for prefix in CHEAT_METHOD_PREFIXES]
     )
     dispatcher.add_handlers(
-        {at: partial(metadata, handler) for at, handler in every.items()}
+        {method: partial(metadata, handler) for method, handler in handlers.items()}
     )
 
 
-class DevMethods:
+class DevChainRpcMethods:
     """JSON-RPC methods that are built on top of the dev chain's other methods."""
 
     def __init__(self, chain: MiningChain, dispatcher: Dispatcher) -> None:
@@ -75,7 +80,7 @@ class DevMethods:
             ).values()
         )
 
-    def method_table(self) -> Methods:
+    def method_table(self) -> HandlersByMethod:
         """Return the handlers by method name."""
         return {
             "eth_sendTransactionSync": self.send_transaction_sync,
@@ -86,25 +91,25 @@ class DevMethods:
     async def send_transaction_sync(self, raw: Any) -> Any:
         """Send like eth_sendTransaction, then wait for the receipt and return it."""
         params = Params(raw, 2)
-        timeout_ms = receipt_timeout_ms(params)
-        sent = await self._send_transaction([params.object(0)])
-        mined = asyncio.Event()
-        stop = self._chain.heads.subscribe(lambda _: mined.set())
+        timeout_ms = parse_receipt_timeout_ms(params)
+        tx_hash = await self._send_transaction([params.object(0)])
+        new_block = asyncio.Event()
+        unsubscribe = self._chain.new_heads_topic.subscribe(lambda _: new_block.set())
         try:
             async with asyncio.timeout(timeout_ms / 1000):
-                while (receipt := await self._get_receipt([sent])) is None:
-                    await mined.wait()
-                    mined.clear()
+                while (receipt := await self._get_receipt([tx_hash])) is None:
+                    await new_block.wait()
+                    new_block.clear()
         except TimeoutError:
-            raise receipt_timeout_error(sent, timeout_ms) from None
+            raise receipt_timeout_error(tx_hash, timeout_ms) from None
         finally:
-            stop()
+            unsubscribe()
         return receipt
 
     async def rpc_modules(self, raw: Any) -> dict[str, str]:
         """Return the namespaces of all methods, for `rpc_modules`."""
         Params(raw, 0)
-        names = sorted(name.partition("_")[0] for name in self._dispatcher.methods)
+        names = sorted(name.partition("_")[0] for name in self._dispatcher.method_names)
         return dict.fromkeys(names, "1.0")
 
     async def priority_fee(self, raw: Any) -> str:
@@ -120,7 +125,7 @@ class DevMethods:
         return hex(tip)
 
 
-BLOCK_TAG_METHOD_PREFIXES = ("eth_", "debug_", "trace_")
+RPC_PREFIXES_WITH_BLOCK_TAGS = ("eth_", "debug_", "trace_")
 EPOCHS_BEHIND_HEAD_BY_TAG = {"safe": 1, "finalized": 2}
 """Number of epochs by which each block tag lags the head."""
 EARLIEST_BLOCK_TAG = "earliest"
@@ -143,7 +148,7 @@ def add_block_tag_resolution(
             return {name: resolve_tags(item) for name, item in value.items()}
         # On a fork, leave "earliest" for the upstream node to resolve.
         if value == EARLIEST_BLOCK_TAG and chain.forked_block_header is None:
-            return hex(chain.mined_blocks.first)
+            return hex(chain.mined_blocks.first_height)
         if (
             not slots
             or not isinstance(value, str)
@@ -151,52 +156,58 @@ def add_block_tag_resolution(
         ):
             return value
         height = chain.head.number - EPOCHS_BEHIND_HEAD_BY_TAG[value] * slots
-        return hex(max(chain.mined_blocks.first, height))
+        return hex(max(chain.mined_blocks.first_height, height))
 
-    async def handle(handler: Handler, raw: Any) -> Any:
+    async def handle(handler: RpcMethodHandler, raw: Any) -> Any:
         return await handler(
             list(map(resolve_tags, raw)) if isinstance(raw, list) else raw
         )
 
     names = [
         name
-        for name in dispatcher.methods
-        if name.startswith(BLOCK_TAG_METHOD_PREFIXES)
+        for name in dispatcher.method_names
+        if name.startswith(RPC_PREFIXES_WITH_BLOCK_TAGS)
     ]
     handlers = dispatcher.handlers(names)
     dispatcher.add_handlers(
-        {name: partial(handle, each) for name, each in handlers.items()}
+        {name: partial(handle, handler) for name, handler in handlers.items()}
     )
 
 
 BEACON_ROOTS_CONFIG_KEY = "BEACON_ROOTS_ADDRESS"
-KZG_PRECOMPILE = 10
+KZG_PRECOMPILE_ADDRESS = 10
 """The address of the KZG precompile, from the Cancun hard fork. Precompiles at higher
 addresses come from later hard forks.
 """
 
 
-class HardforkMethods:
+class PrePragueEthConfigAdapter:
     """Adjusts the eth_config response (EIP-7910) for hard forks before Prague."""
 
-    def __init__(self, fork: Hardfork, config: Handler) -> None:
-        self._fork = fork
+    def __init__(self, fork: Hardfork, config: RpcMethodHandler) -> None:
+        self._hardfork = fork
         self._eth_config_handler = config
 
-    def method_table(self) -> Methods:
+    def method_table(self) -> HandlersByMethod:
         """Return the handlers by method name."""
-        return {} if self._fork >= Hardfork.PRAGUE else {"eth_config": self.config}
-
-    async def config(self, raw: Any) -> Any:
-        answer = await self._eth_config_handler(raw)
-        current = answer["current"]
-        precompiles, contracts = current["precompiles"], current["systemContracts"]
-        last = KZG_PRECOMPILE if self._fork == Hardfork.CANCUN else KZG_PRECOMPILE - 1
-        system_contracts = (
-            (BEACON_ROOTS_CONFIG_KEY,) if self._fork == Hardfork.CANCUN else ()
+        return (
+            {} if self._hardfork >= Hardfork.PRAGUE else {"eth_config": self.eth_config}
         )
-        changed = {
+
+    async def eth_config(self, raw: Any) -> Any:
+        response = await self._eth_config_handler(raw)
+        current = response["current"]
+        precompiles, contracts = current["precompiles"], current["systemContracts"]
+        last = (
+            KZG_PRECOMPILE_ADDRESS
+            if self._hardfork == Hardfork.CANCUN
+            else KZG_PRECOMPILE_ADDRESS - 1
+        )
+        system_contracts = (
+            (BEACON_ROOTS_CONFIG_KEY,) if self._hardfork == Hardfork.CANCUN else ()
+        )
+        overrides = {
             "precompiles": {n: a for n, a in precompiles.items() if int(a, 16) <= last},
             "systemContracts": {name: contracts[name] for name in system_contracts},
         }
-        return {**answer, "current": {**current, **changed}}
+        return {**response, "current": {**current, **overrides}}

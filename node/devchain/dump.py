@@ -21,7 +21,7 @@ from chandlery.common.redaction import format_redacted_error
 from chandlery.node.chain.genesis import GenesisAccount
 from chandlery.node.devchain.chain import MiningChain
 from chandlery.node.execution.executor import AccountOverride
-from chandlery.node.primitives.types import Address, address
+from chandlery.node.primitives.types import Address, address_from_bytes
 from chandlery.node.rpc.params import MAX_UINT64, MAX_UINT256
 
 GZIP_MAGIC = b"\x1f\x8b"
@@ -33,16 +33,16 @@ MAX_COMPRESSED_DUMP_BYTES = 125_000_000
 """Maximum size of a gzipped dump. In a JSON-RPC request the dump is hex-encoded, so it
 takes twice this size.
 """
-BASE_JSON_VALUE_COUNT_LIMIT = 1_000_000
+JSON_VALUE_COUNT_ALLOWANCE = 1_000_000
 MIN_BYTES_PER_JSON_VALUE = 16
 """Limits the number of JSON values in a state dump. The maximum is
-BASE_JSON_VALUE_COUNT_LIMIT plus the dump's size divided by MIN_BYTES_PER_JSON_VALUE.
+JSON_VALUE_COUNT_ALLOWANCE plus the dump's size divided by MIN_BYTES_PER_JSON_VALUE.
 
 The limit bounds the memory used for parsing. For example, an empty list takes two bytes
 in JSON but seventy bytes in memory.
 """
 MAX_TIMESTAMP = 2**43
-MAX_BLOCKS_TO_REACH_DUMP_HEIGHT = 10_000
+MAX_BLOCKS_MINED_ON_DUMP_LOAD = 10_000
 
 
 class DumpTooLarge(Exception):
@@ -60,21 +60,21 @@ def dump_state(chain: MiningChain) -> bytes:
     head, rules = chain.head, chain.rules
     # A genesis account may have been deleted since the chain started. Write it as an
     # empty account, so that loading the dump deletes the account again.
-    first = {} if chain.forked_block_header else chain.genesis.alloc
-    emptied = dict.fromkeys(first, GenesisAccount())
+    genesis_alloc = {} if chain.forked_block_header else chain.genesis.alloc
+    empty_accounts = dict.fromkeys(genesis_alloc, GenesisAccount())
     document = {
         "block": {
             "number": hex(head.number),
-            "beneficiary": "0x" + chain.environment.coinbase.hex(),
+            "beneficiary": "0x" + chain.block_settings.coinbase.hex(),
             "timestamp": hex(head.timestamp),
-            "gas_limit": chain.environment.gas_limit,
+            "gas_limit": chain.block_settings.gas_limit,
             "basefee": min(rules.base_fee_after(head), MAX_UINT64),
             "difficulty": "0x0",
             "prevrandao": "0x" + head.prev_randao.hex(),
             "blob_excess_gas_and_price": {"excess_blob_gas": 0, "blob_gasprice": 1},
         },
         "accounts": {
-            "0x" + at.hex(): {
+            "0x" + address.hex(): {
                 "nonce": account.nonce,
                 "balance": hex(account.balance),
                 "code": "0x" + account.code.hex(),
@@ -83,7 +83,7 @@ def dump_state(chain: MiningChain) -> bytes:
                     for slot, value in account.storage.items()
                 },
             }
-            for at, account in {**emptied, **chain.executor.dump()}.items()
+            for address, account in {**empty_accounts, **chain.executor.dump()}.items()
         },
         "best_block_number": head.number,
         "blocks": [],
@@ -91,13 +91,13 @@ def dump_state(chain: MiningChain) -> bytes:
         "historical_states": None,
     }
     text = orjson.dumps(document)
-    packed = gzip.compress(text, GZIP_LEVEL)
-    if len(text) > MAX_DUMP_BYTES or len(packed) > MAX_COMPRESSED_DUMP_BYTES:
+    compressed = gzip.compress(text, GZIP_LEVEL)
+    if len(text) > MAX_DUMP_BYTES or len(compressed) > MAX_COMPRESSED_DUMP_BYTES:
         raise DumpTooLarge(
             f"the state is too large for a dump ({len(text):,} bytes of JSON, at most "
             f"{MAX_DUMP_BYTES:,}): keep the chain with `chandlery dev --dir DIR`"
         )
-    return packed
+    return compressed
 
 
 class StateDump(NamedTuple):
@@ -111,14 +111,14 @@ class StateDump(NamedTuple):
 async def merge_dump(chain: MiningChain, dump: StateDump) -> None:
     """Merge a dump's accounts into the latest state.
 
-    If the chain is at most MAX_BLOCKS_TO_REACH_DUMP_HEIGHT blocks below the dump's
+    If the chain is at most MAX_BLOCKS_MINED_ON_DUMP_LOAD blocks below the dump's
     height, empty blocks are first mined up to that height. If the clock is behind the
     dump's timestamp, the clock is advanced.
     """
-    missing = dump.height - chain.head.number
-    if 0 < missing <= MAX_BLOCKS_TO_REACH_DUMP_HEIGHT:
-        await chain.mine(missing, is_empty=True)
-    await chain.merge_accounts(dump.accounts)
+    block_gap = dump.height - chain.head.number
+    if 0 < block_gap <= MAX_BLOCKS_MINED_ON_DUMP_LOAD:
+        await chain.mine(block_gap, is_empty=True)
+    await chain.merge_dumped_accounts(dump.accounts)
     if dump.timestamp_s >= chain.next_env().timestamp:
         chain.clock.set_time(dump.timestamp_s + 1)
 
@@ -139,8 +139,8 @@ async def write_dump_file(chain: MiningChain, path: Path) -> None:
     """
     temp_path = path.with_name(f"{path.name}.new")
     try:
-        packed = await chain.run_blocking(lambda: dump_state(chain))
-        temp_path.write_bytes(gzip.decompress(packed))
+        compressed = await chain.run_blocking(lambda: dump_state(chain))
+        temp_path.write_bytes(gzip.decompress(compressed))
         temp_path.replace(path)
     except (OSError, DumpTooLarge) as error:
         raise StateFileError(f"{path} cannot be written: {error}") from None
@@ -160,8 +160,10 @@ def parse_state_dump(data: bytes) -> StateDump:
     try:
         return StateDump(
             {
-                address(bytes.fromhex(at.removeprefix("0x"))): _parse_account(account)
-                for at, account in document["accounts"].items()
+                address_from_bytes(
+                    bytes.fromhex(key.removeprefix("0x"))
+                ): _parse_account(account)
+                for key, account in document["accounts"].items()
             },
             _parse_int(height),
             _parse_int(block.get("timestamp", 0), MAX_TIMESTAMP),
@@ -201,7 +203,9 @@ def _decompress_dump(data: bytes) -> bytes:
             raise ValueError(f"it cannot be unpacked: {error}") from None
     if len(text) > MAX_DUMP_BYTES:
         raise ValueError(f"it is larger than {MAX_DUMP_BYTES:,} bytes")
-    values = sum(map(text.count, (b",", b"[", b"{")))
-    if values > BASE_JSON_VALUE_COUNT_LIMIT + len(text) // MIN_BYTES_PER_JSON_VALUE:
-        raise ValueError(f"it has too many values ({values:,} in {len(text):,} bytes)")
+    value_count = sum(map(text.count, (b",", b"[", b"{")))
+    if value_count > JSON_VALUE_COUNT_ALLOWANCE + len(text) // MIN_BYTES_PER_JSON_VALUE:
+        raise ValueError(
+            f"it has too many values ({value_count:,} in {len(text):,} bytes)"
+        )
     return text

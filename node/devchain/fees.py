@@ -19,10 +19,10 @@ from chandlery.node.execution.executor import (
     BlockEnv,
     Call,
     CallResult,
-    Overrides,
-    ScratchState,
+    StateOverrides,
     StateView,
     TracerConfig,
+    WritableStateCopy,
 )
 from chandlery.node.rpc.call_arguments import (
     EIP1559_FEE_FIELDS,
@@ -35,9 +35,9 @@ from chandlery.node.rpc.params import MAX_UINT256, BlockId, Params
 from chandlery.node.rpc.signing import SUGGESTED_PRIORITY_FEE_WEI, fill_transaction
 
 
-def with_gas_price(
-    view: StateView, call: Call, overrides: Overrides, price: int
-) -> tuple[Call, Overrides]:
+def apply_gas_price_to_call(
+    view: StateView, call: Call, overrides: StateOverrides, price: int
+) -> tuple[Call, StateOverrides]:
     """Return `call` with a gas price in wei, and overrides that pay for its gas.
 
     A call whose sender lacks the value stays unchanged, so that its error shows the
@@ -53,56 +53,64 @@ def with_gas_price(
         call.gas * price
         + len(call.blob_hashes) * GAS_PER_BLOB * call.max_fee_per_blob_gas
     )
-    funded = replace(override, balance=min(balance + cost, MAX_UINT256))
-    return replace(call, gas_price=price), {**overrides, call.sender: funded}
+    funding = replace(override, balance=min(balance + cost, MAX_UINT256))
+    return replace(call, gas_price=price), {**overrides, call.sender: funding}
 
 
-class GasPricedStateView:
+class StateViewWithGasPrice:
     """The call methods of a `StateView`, for calls that see a given gas price."""
 
     def __init__(self, view: StateView, price: int) -> None:
-        self._view, self._gas_price = view, price
+        self._state_view, self._gas_price = view, price
 
-    def call(self, call: Call, env: BlockEnv, overrides: Overrides) -> CallResult:
+    def call(self, call: Call, env: BlockEnv, overrides: StateOverrides) -> CallResult:
         """Run a call and discard its changes."""
-        call, overrides = with_gas_price(self._view, call, overrides, self._gas_price)
-        return self._view.call(call, env, overrides)
+        call, overrides = apply_gas_price_to_call(
+            self._state_view, call, overrides, self._gas_price
+        )
+        return self._state_view.call(call, env, overrides)
 
     def trace_call(
-        self, call: Call, env: BlockEnv, overrides: Overrides, tracer: TracerConfig
+        self, call: Call, env: BlockEnv, overrides: StateOverrides, tracer: TracerConfig
     ) -> Any:
         """Return a call's trace in geth's format. Raises TraceError."""
-        call, overrides = with_gas_price(self._view, call, overrides, self._gas_price)
-        return self._view.trace_call(call, env, overrides, tracer)
+        call, overrides = apply_gas_price_to_call(
+            self._state_view, call, overrides, self._gas_price
+        )
+        return self._state_view.trace_call(call, env, overrides, tracer)
 
     def estimate_gas(
-        self, call: Call, env: BlockEnv, overrides: Overrides
+        self, call: Call, env: BlockEnv, overrides: StateOverrides
     ) -> int | CallResult:
         """Return the lowest sufficient gas limit, or else the failed result."""
-        trials = _GasEstimateScratchState(
-            self, env, overrides, self._view.scratch(env).max_gas
+        scratch = _GasEstimateScratchState(
+            self, env, overrides, self._state_view.scratch(env).max_gas
         )
-        return estimate_gas(cast("ScratchState", trials), replace(call, gas_price=0))
+        return estimate_gas(
+            cast("WritableStateCopy", scratch), replace(call, gas_price=0)
+        )
 
 
 class _GasEstimateScratchState:
-    """The part of `ScratchState` that a gas estimate uses. Every run starts afresh."""
+    """The part of `WritableStateCopy` that a gas estimate uses. Every run starts
+    afresh.
+    """
 
     def __init__(
         self,
-        view: GasPricedStateView,
+        view: StateViewWithGasPrice,
         env: BlockEnv,
-        overrides: Overrides,
+        overrides: StateOverrides,
         max_gas: int,
     ) -> None:
-        self._view, self._env, self._overrides = view, env, overrides
+        self._state_view, self._block_env, self._state_overrides = view, env, overrides
         self.max_gas = max_gas
 
     def copy(self) -> "_GasEstimateScratchState":
         return self
 
     def run(self, call: Call) -> CallResult:
-        return self._view.call(call, self._env, self._overrides)
+        return self._state_view.call(call, self._block_env, self._state_overrides)
 
 
 def simulation_gas_price(tx: Transaction, env: BlockEnv) -> int:
@@ -130,8 +138,8 @@ async def fill_transaction_with_fees(
             call = replace(
                 call, max_fee_per_blob_gas=chain.blob_base_fee(env.excess_blob_gas)
             )
-        priced = GasPricedStateView(view, simulation_gas_price(tx, env))
-        gas = await chain.run_blocking(lambda: priced.estimate_gas(call, env, {}))
+        priced_view = StateViewWithGasPrice(view, simulation_gas_price(tx, env))
+        gas = await chain.run_blocking(lambda: priced_view.estimate_gas(call, env, {}))
         if isinstance(gas, CallResult):
             raise_on_call_failure(gas)
             raise server_error("gas required exceeds allowance")
@@ -140,7 +148,7 @@ async def fill_transaction_with_fees(
     return tx
 
 
-class GasPricedCallMethods(StateMethods):
+class FeeAwareCallMethods(StateMethods):
     """A dev chain's eth_estimateGas and eth_call.
 
     An estimate without fee fields sees the default fees of eth_sendTransaction.
@@ -156,7 +164,7 @@ class GasPricedCallMethods(StateMethods):
             if self.applies_fees_to_eth_call
             else super()._prepare_call
         )
-        return await prepare(params, params.block(1))
+        return await prepare(params, params.block_id(1))
 
     async def _prepare_call(
         self, params: Params, block_id: BlockId | None
@@ -175,24 +183,28 @@ class GasPricedCallMethods(StateMethods):
         is_latest = block_id is not None and block_id.tag == "latest"
         if is_latest and overridden.isdisjoint(("baseFee", "baseFeePerGas")):
             env = replace(env, base_fee_per_gas=chain.rules.base_fee_after(chain.head))
-        view = GasPricedStateView(
+        view = StateViewWithGasPrice(
             prepared_call.view, env.base_fee_per_gas + SUGGESTED_PRIORITY_FEE_WEI
         )
         return prepared_call._replace(view=cast("StateView", view), env=env)
 
-    async def trace(self, raw: Any, is_estimate: bool, tracer: TracerConfig) -> Any:
+    async def trace_call_or_estimate(
+        self, raw: Any, is_estimate: bool, tracer: TracerConfig
+    ) -> Any:
         """Trace the call that eth_call or eth_estimateGas runs for the parameters
         `raw`. Raises RpcError.
         """
         if is_estimate:
             params = Params(raw, 4)
-            block_id = None if params.raw(1) is None else params.block(1)
+            block_id = None if params.raw_value(1) is None else params.block_id(1)
             prepared_call = await self._prepare_call(params, block_id)
         else:
             prepared_call = await self._prepare_call_from_params(raw)
         try:
             return await self._chain.run_blocking(
-                lambda: prepared_call.view.trace_call(*prepared_call.arguments, tracer)
+                lambda: prepared_call.view.trace_call(
+                    *prepared_call.state_view_call_args, tracer
+                )
             )
         except ValueError as error:
             raise server_error(str(error)) from None

@@ -22,14 +22,14 @@ from typing import Any, TypeVar, cast
 from chandlery.node.chain.block import Block, Header
 from chandlery.node.chain.genesis import Genesis
 from chandlery.node.chain.hardforks import Hardfork
-from chandlery.node.chain.transaction import TxInfo, decode_transaction
-from chandlery.node.devchain.blocks import ForkBase
+from chandlery.node.chain.transaction import TxSummary, decode_transaction
+from chandlery.node.devchain.blocks import ChainStartingPoint
 from chandlery.node.devchain.fork_client import (
     RpcFailure,
     RpcRequest,
     UpstreamRpcClient,
 )
-from chandlery.node.devchain.fork_origin import ForkOrigin
+from chandlery.node.devchain.fork_origin import UpstreamChain
 from chandlery.node.devchain.fork_settings import ForkSettings
 from chandlery.node.execution.dev import (
     DevExecutor,
@@ -41,8 +41,8 @@ from chandlery.node.execution.dev import (
 from chandlery.node.execution.executor import (
     BEACON_ROOTS_CONTRACT,
     BLOCK_HASH_HISTORY_CONTRACT,
-    CONSOLIDATIONS_CONTRACT,
-    WITHDRAWALS_CONTRACT,
+    CONSOLIDATION_REQUEST_CONTRACT,
+    WITHDRAWAL_REQUEST_CONTRACT,
     AccountOverride,
     AccountProof,
     BlockEnv,
@@ -50,46 +50,49 @@ from chandlery.node.execution.executor import (
     BuiltBlock,
     Call,
     ExecutionResult,
-    ScratchState,
     StateView,
+    WritableStateCopy,
 )
 from chandlery.node.execution.select import open_forked_executor
 from chandlery.node.primitives.types import Address, Hash32
 
 T = TypeVar("T")
 
-EIP7685_REQUEST_CONTRACTS = (WITHDRAWALS_CONTRACT, CONSOLIDATIONS_CONTRACT)
-REQUEST_CONTRACT_SLOTS = range(4)
-HISTORY_RING_BUFFER_SLOTS = 8_191
-PREFETCH_AFTER_ATTEMPT = 2
+EIP7685_REQUEST_CONTRACTS = (
+    WITHDRAWAL_REQUEST_CONTRACT,
+    CONSOLIDATION_REQUEST_CONTRACT,
+)
+EIP7685_CONTRACT_STORAGE_SLOTS = range(4)
+BLOCK_HISTORY_RING_BUFFER_SLOTS = 8_191
+RETRIES_BEFORE_STATE_PREFETCH = 2
 """The attempt, counted from 0, after which a call's state is prefetched.
 
 A call is retried for as long as it lacks upstream state. Most calls need only two
 fetches: one for code and one for storage slots. For a call that needs more, the
 upstream node is asked for the call's access list.
 """
-PREFETCH_METHOD = "eth_createAccessList"
+CREATE_ACCESS_LIST_METHOD = "eth_createAccessList"
 MAX_PREFETCH_FAILURES = 3
 """After this many consecutive failures of `eth_createAccessList`, the upstream node is
 no longer asked for access lists.
 """
-DRY_RUN_BALANCE = hex(2**128)
+DRY_RUN_SENDER_BALANCE_HEX = hex(2**128)
 """The balance that the sender gets in `eth_createAccessList` requests to the upstream
 node. The override is needed because the sender may have funds only on the local fork.
 """
 
 
-class FetchingExecutor:
+class LazyForkExecutor:
     """A `DevExecutor` that fetches missing state and retries.
 
     Attributes that are not defined here are delegated to the inner executor.
     """
 
-    def __init__(self, inner: ForkedExecutor, origin: ForkOrigin) -> None:
-        self._inner = inner
-        self.origin = origin
-        self._update_lock = threading.Lock()
-        self._state_version = 0
+    def __init__(self, inner: ForkedExecutor, origin: UpstreamChain) -> None:
+        self._wrapped_executor = inner
+        self.upstream_chain = origin
+        self._fetched_state_lock = threading.Lock()
+        self._fetched_state_version = 0
         """A version counter for the fetched state. It is incremented before and after
         each addition to that state. If the counter changes during an operation, the
         operation is retried.
@@ -97,16 +100,16 @@ class FetchingExecutor:
         self._fetched_accounts: set[Address] = set()
         self._fetched_slots: set[tuple[Address, int]] = set()
         self._access_list_prefetcher = AccessListPrefetcher(origin)
-        self._no_fetch_thread_id: int | None = None
+        self._thread_id_with_fetch_disabled: int | None = None
         """The id of the event loop's thread while the method `try_without_fetch` runs
         an operation without network I/O. None at all other times.
         """
         self._add_remote_state(origin.cached_state())
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._inner, name)
+        return getattr(self._wrapped_executor, name)
 
-    def prepare(self, accounts: Sequence[Address]) -> None:
+    def prefetch_accounts(self, accounts: Sequence[Address]) -> None:
         """Fetch `accounts` and the system contracts. Blocks on network I/O."""
         addresses = dict.fromkeys(
             (
@@ -117,16 +120,16 @@ class FetchingExecutor:
             )
         )
         slots = tuple(
-            (at, slot)
-            for at in EIP7685_REQUEST_CONTRACTS
-            for slot in REQUEST_CONTRACT_SLOTS
+            (contract, slot)
+            for contract in EIP7685_REQUEST_CONTRACTS
+            for slot in EIP7685_CONTRACT_STORAGE_SLOTS
         )
         self._fetch_missing_state(MissingRemoteState(tuple(addresses), slots))
 
     def _fetch_missing_state(self, missing: MissingRemoteState) -> None:
         fetched = FetchedRemoteState()
         try:
-            fetched = self.origin.fetch(missing)
+            fetched = self.upstream_chain.fetch_missing_state(missing)
         finally:
             # Call `_add_remote_state` even if the fetch failed, because it clears the
             # executor's list of missing state. A leftover list would make the next
@@ -134,14 +137,14 @@ class FetchingExecutor:
             self._add_remote_state(fetched)
 
     def _add_remote_state(self, fetched: FetchedRemoteState) -> None:
-        with self._update_lock:
-            self._state_version += 1
-            self._inner.add_remote_state(fetched)
+        with self._fetched_state_lock:
+            self._fetched_state_version += 1
+            self._wrapped_executor.add_remote_state(fetched)
             self._fetched_accounts.update(fetched.accounts)
             self._fetched_slots.update(fetched.slots)
-            self._state_version += 1
+            self._fetched_state_version += 1
 
-    def run_with_fetching(
+    def run_and_fetch_missing_state(
         self,
         run: Callable[[], T],
         calls: Callable[[], Sequence[Call]] = tuple,
@@ -154,16 +157,16 @@ class FetchingExecutor:
         prefetched. `undo` discards the result of an incomplete attempt. Blocks on
         network I/O. Raises RemoteChainError.
         """
-        if self._no_fetch_thread_id == threading.get_ident():
+        if self._thread_id_with_fetch_disabled == threading.get_ident():
             return run()
         for attempt in count():
-            learned, failure = self._state_version, None
+            version, failure = self._fetched_state_version, None
             try:
                 result = run()
             except Exception as error:  # Re-raised below, unless state was missing.
                 failure = error
-            missing = self._inner.missing_state()
-            if not missing and learned == self._state_version:
+            missing = self._wrapped_executor.missing_state()
+            if not missing and version == self._fetched_state_version:
                 if failure is not None:
                     raise failure
                 return result
@@ -171,8 +174,8 @@ class FetchingExecutor:
                 undo(result)
             if missing:
                 self._fetch_missing_state(missing)
-            if attempt == PREFETCH_AFTER_ATTEMPT:
-                self._fetch_touched_state(calls())
+            if attempt == RETRIES_BEFORE_STATE_PREFETCH:
+                self._prefetch_state_for_calls(calls())
         raise AssertionError("the loop has no end")
 
     def try_without_fetch(
@@ -182,15 +185,18 @@ class FetchingExecutor:
 
         If upstream state was missing, pass the result to `undo` and return None.
         """
-        learned, failure = self._state_version, None
-        self._no_fetch_thread_id = threading.get_ident()
+        version, failure = self._fetched_state_version, None
+        self._thread_id_with_fetch_disabled = threading.get_ident()
         try:
             result = work()
         except Exception as error:  # Re-raised below, unless state was missing.
             failure = error
         finally:
-            self._no_fetch_thread_id = None
-        if self._inner.missing_state() or learned != self._state_version:
+            self._thread_id_with_fetch_disabled = None
+        if (
+            self._wrapped_executor.missing_state()
+            or version != self._fetched_state_version
+        ):
             if failure is None and undo is not None:
                 undo(result)
             return None
@@ -198,87 +204,92 @@ class FetchingExecutor:
             raise failure
         return (result,)
 
-    def _fetch_touched_state(self, calls: Sequence[Call]) -> None:
+    def _prefetch_state_for_calls(self, calls: Sequence[Call]) -> None:
         touched = self._access_list_prefetcher.fetch_access_lists(calls)
         accounts = tuple(
-            at for at in touched.accounts if at not in self._fetched_accounts
+            address
+            for address in touched.accounts
+            if address not in self._fetched_accounts
         )
-        slots = tuple(
-            place for place in touched.slots if place not in self._fetched_slots
-        )
+        slots = tuple(slot for slot in touched.slots if slot not in self._fetched_slots)
         if accounts or slots:
             self._fetch_missing_state(MissingRemoteState(accounts, slots))
 
-    def top_level_calls(self, raws: Sequence[bytes]) -> list[Call]:
+    def transactions_to_calls(self, raws: Sequence[bytes]) -> list[Call]:
         """Return the top-level call of each valid transaction."""
         calls = []
-        for raw, info in zip(raws, self._inner.recover_senders(raws), strict=True):
-            if isinstance(info, TxInfo):
+        for raw, info in zip(
+            raws, self._wrapped_executor.recover_senders(raws), strict=True
+        ):
+            if isinstance(info, TxSummary):
                 tx = decode_transaction(raw)
                 calls.append(Call(info.sender, tx.to, tx.data, tx.value))
         return calls
 
-    def prefill_system_slots(self, number: int, timestamp: int) -> None:
+    def prefill_system_contract_slots(self, number: int, timestamp: int) -> None:
         """Avoid fetching the system contract slots that a new block overwrites.
 
         Two system contracts store recent block hashes and beacon roots. Each block
         overwrites some of their slots before any transaction runs. Nothing reads the
         old values, so this method records them as zero.
         """
-        ring_index = timestamp % HISTORY_RING_BUFFER_SLOTS
-        ring = {
+        ring_index = timestamp % BLOCK_HISTORY_RING_BUFFER_SLOTS
+        ring_slots = {
             (
                 BLOCK_HASH_HISTORY_CONTRACT,
-                (number + self._inner.number_ahead - 1) % HISTORY_RING_BUFFER_SLOTS,
+                (number + self._wrapped_executor.number_ahead - 1)
+                % BLOCK_HISTORY_RING_BUFFER_SLOTS,
             ): 0
         }
-        ring |= {
+        ring_slots |= {
             (BEACON_ROOTS_CONTRACT, ring_index): 0,
-            (BEACON_ROOTS_CONTRACT, ring_index + HISTORY_RING_BUFFER_SLOTS): 0,
+            (BEACON_ROOTS_CONTRACT, ring_index + BLOCK_HISTORY_RING_BUFFER_SLOTS): 0,
         }
-        if not ring.keys() <= self._fetched_slots:
-            self._add_remote_state(FetchedRemoteState(slots=ring))
+        if not ring_slots.keys() <= self._fetched_slots:
+            self._add_remote_state(FetchedRemoteState(slots=ring_slots))
 
     def build_without_fetch(
         self, number: int, timestamp: int, build: Callable[[], BuiltBlock]
     ) -> BuiltBlock | None:
         """Build a block without fetching; return None if state is missing."""
-        self.prefill_system_slots(number, timestamp)
+        self.prefill_system_contract_slots(number, timestamp)
         inline_result = self.try_without_fetch(build, self._discard_built_block)
         return inline_result[0] if inline_result else None
 
     def _discard_built_block(self, built: BuiltBlock) -> None:
-        self._inner.discard(built.execution_result.digest)
+        self._wrapped_executor.discard(built.execution_result.digest)
 
     def build(
         self, parent: Header, env: BlockEnv, raws: Sequence[bytes], limits: BuildLimits
     ) -> BuiltBlock:
-        self.prefill_system_slots(env.number, env.timestamp)
-        return self.run_with_fetching(
-            lambda: self._inner.build(parent, env, raws, limits),
-            lambda: self.top_level_calls(raws),
+        self.prefill_system_contract_slots(env.number, env.timestamp)
+        return self.run_and_fetch_missing_state(
+            lambda: self._wrapped_executor.build(parent, env, raws, limits),
+            lambda: self.transactions_to_calls(raws),
             undo=self._discard_built_block,
         )
 
     def execute(self, block: bytes, time_ms: int | None = None) -> ExecutionResult:
         decoded = Block.decode(block)
         header = decoded.header
-        self.prefill_system_slots(header.number, header.timestamp)
-        return self.run_with_fetching(
-            lambda: self._inner.execute(block, time_ms),
-            lambda: self.top_level_calls(decoded.transactions),
-            undo=lambda executed: self._inner.discard(executed.digest),
+        self.prefill_system_contract_slots(header.number, header.timestamp)
+        return self.run_and_fetch_missing_state(
+            lambda: self._wrapped_executor.execute(block, time_ms),
+            lambda: self.transactions_to_calls(decoded.transactions),
+            undo=lambda executed: self._wrapped_executor.discard(executed.digest),
         )
 
     def view(self, digest: Hash32) -> StateView:
-        return cast("StateView", FetchingView(self, self._inner.view(digest)))
+        return cast(
+            "StateView", LazyForkStateView(self, self._wrapped_executor.view(digest))
+        )
 
     def close(self) -> None:
-        self._inner.close()
-        self.origin.close()
+        self._wrapped_executor.close()
+        self.upstream_chain.close()
 
     def edit(self, changes: Mapping[Address, AccountOverride]) -> None:
-        view = self._inner.view(self._inner.head[1])
+        view = self._wrapped_executor.view(self._wrapped_executor.head[1])
 
         def fetch_old_values() -> None:
             """Fetch the old account values, which are needed to undo the edit."""
@@ -287,26 +298,26 @@ class FetchingExecutor:
                 for slot in change.state_diff:
                     view.slot(address, slot)
 
-        self.run_with_fetching(fetch_old_values)
-        self._inner.edit(changes)
+        self.run_and_fetch_missing_state(fetch_old_values)
+        self._wrapped_executor.edit(changes)
 
     def dump(self) -> Any:
         """Return the accounts that have changed since the fork."""
-        return self.run_with_fetching(self._inner.dump)
+        return self.run_and_fetch_missing_state(self._wrapped_executor.dump)
 
 
-class FetchingView:
+class LazyForkStateView:
     """A `StateView` whose reads and calls fetch missing state and retry."""
 
-    def __init__(self, executor: FetchingExecutor, inner: StateView) -> None:
-        self._executor, self._inner = executor, inner
+    def __init__(self, executor: LazyForkExecutor, inner: StateView) -> None:
+        self._executor, self._wrapped_view = executor, inner
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
-        method = getattr(self._inner, name)
+        method = getattr(self._wrapped_view, name)
 
         def call_with_fetching(*args: Any) -> Any:
-            return self._executor.run_with_fetching(
-                lambda: method(*args), lambda: _calls_among_arguments(args)
+            return self._executor.run_and_fetch_missing_state(
+                lambda: method(*args), lambda: _extract_contract_calls(args)
             )
 
         return call_with_fetching
@@ -319,105 +330,107 @@ class FetchingView:
             "a fork has no proofs of its own blocks, only of earlier ones"
         )
 
-    def scratch(self, env: BlockEnv) -> "FetchingScratchState":
-        return FetchingScratchState(self._executor, self._inner.scratch(env))
+    def scratch(self, env: BlockEnv) -> "LazyForkScratchState":
+        return LazyForkScratchState(self._executor, self._wrapped_view.scratch(env))
 
     def build(
         self, parent: Header, env: BlockEnv, raws: Sequence[bytes], limits: BuildLimits
     ) -> tuple[BuiltBlock, StateView]:
-        self._executor.prefill_system_slots(env.number, env.timestamp)
-        built, after = self._executor.run_with_fetching(
-            lambda: self._inner.build(parent, env, raws, limits),
-            lambda: self._executor.top_level_calls(raws),
+        self._executor.prefill_system_contract_slots(env.number, env.timestamp)
+        built, post_state = self._executor.run_and_fetch_missing_state(
+            lambda: self._wrapped_view.build(parent, env, raws, limits),
+            lambda: self._executor.transactions_to_calls(raws),
         )
-        return built, cast("StateView", FetchingView(self._executor, after))
+        return built, cast("StateView", LazyForkStateView(self._executor, post_state))
 
 
-class FetchingScratchState:
-    """A temporary, writable copy of the state (`ScratchState`) that fetches missing
-    state from the upstream node and retries.
+class LazyForkScratchState:
+    """A temporary, writable copy of the state (`WritableStateCopy`) that fetches
+    missing state from the upstream node and retries.
 
     Each attempt runs on its own copy, so an incomplete attempt leaves no changes.
     """
 
-    def __init__(self, executor: FetchingExecutor, inner: ScratchState) -> None:
-        self._executor, self._inner = executor, inner
+    def __init__(self, executor: LazyForkExecutor, inner: WritableStateCopy) -> None:
+        self._executor, self._wrapped_state = executor, inner
         self.max_gas = inner.max_gas
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
         def call_with_fetching(*args: Any) -> Any:
-            def run() -> tuple[Any, ScratchState]:
-                tried = self._inner.copy()
-                return getattr(tried, name)(*args), tried
+            def run() -> tuple[Any, WritableStateCopy]:
+                state_copy = self._wrapped_state.copy()
+                return getattr(state_copy, name)(*args), state_copy
 
-            result, self._inner = self._executor.run_with_fetching(
-                run, lambda: _calls_among_arguments(args)
+            result, self._wrapped_state = self._executor.run_and_fetch_missing_state(
+                run, lambda: _extract_contract_calls(args)
             )
             return result
 
         return call_with_fetching
 
     def begin_block(self, env: BlockEnv, *others: Hash32) -> None:
-        self._executor.prefill_system_slots(env.number, env.timestamp)
+        self._executor.prefill_system_contract_slots(env.number, env.timestamp)
         self.__getattr__("begin_block")(env, *others)
 
-    def copy(self) -> "FetchingScratchState":
-        return FetchingScratchState(self._executor, self._inner.copy())
+    def copy(self) -> "LazyForkScratchState":
+        return LazyForkScratchState(self._executor, self._wrapped_state.copy())
 
 
-def _calls_among_arguments(call_args: Sequence[Any]) -> list[Call]:
+def _extract_contract_calls(call_args: Sequence[Any]) -> list[Call]:
     return [value for value in call_args if isinstance(value, Call)]
 
 
 class AccessListPrefetcher:
     """Asks the upstream node for the access lists of calls."""
 
-    def __init__(self, origin: ForkOrigin) -> None:
-        self._origin = origin
-        self._failure_count = 0
-        self._supports_overrides = True
+    def __init__(self, origin: UpstreamChain) -> None:
+        self._upstream_chain = origin
+        self._consecutive_failure_count = 0
+        self._supports_state_overrides = True
 
     def fetch_access_lists(self, calls: Sequence[Call]) -> MissingRemoteState:
         """Return the accounts and storage slots that the calls would access upstream.
 
         Blocks on network I/O. Raises RemoteChainError.
         """
-        if not calls or self._failure_count >= MAX_PREFETCH_FAILURES:
+        if not calls or self._consecutive_failure_count >= MAX_PREFETCH_FAILURES:
             return MissingRemoteState()
-        answers = self._request_access_lists(calls)
-        if self._supports_overrides and all(isinstance(a, RpcFailure) for a in answers):
-            self._supports_overrides = False
-            answers = self._request_access_lists(calls)
+        responses = self._request_access_lists(calls)
+        if self._supports_state_overrides and all(
+            isinstance(a, RpcFailure) for a in responses
+        ):
+            self._supports_state_overrides = False
+            responses = self._request_access_lists(calls)
         accounts: dict[Address, None] = {}
         slots: dict[tuple[Address, int], None] = {}
-        for answer in answers:
+        for response in responses:
             try:
-                for item in answer["accessList"]:
+                for item in response["accessList"]:
                     address = Address(bytes.fromhex(item["address"][2:]))
                     accounts[address] = None
                     for key in item["storageKeys"]:
                         slots[address, int(key, 16)] = None
-                self._failure_count = 0
+                self._consecutive_failure_count = 0
             except (KeyError, TypeError, ValueError):
-                self._failure_count += 1
+                self._consecutive_failure_count += 1
         return MissingRemoteState(tuple(accounts), tuple(slots))
 
     def _request_access_lists(self, calls: Sequence[Call]) -> list[Any]:
-        return self._origin.request_cached(
-            [self._access_list_request(call) for call in calls]
+        return self._upstream_chain.request_batch_with_cache(
+            [self._make_access_list_request(call) for call in calls]
         )
 
-    def _access_list_request(self, call: Call) -> RpcRequest:
+    def _make_access_list_request(self, call: Call) -> RpcRequest:
         sender = "0x" + call.sender.hex()
         call_object: dict[str, Any] = {"from": sender, "data": "0x" + call.data.hex()}
         if call.to is not None:
             call_object["to"] = "0x" + call.to.hex()
         if call.value:
             call_object["value"] = hex(call.value)
-        params: list[Any] = [call_object, hex(self._origin.number)]
-        if self._supports_overrides:
-            params.append({sender: {"balance": DRY_RUN_BALANCE}})
-        return PREFETCH_METHOD, params
+        params: list[Any] = [call_object, hex(self._upstream_chain.fork_block_number)]
+        if self._supports_state_overrides:
+            params.append({sender: {"balance": DRY_RUN_SENDER_BALANCE_HEX}})
+        return CREATE_ACCESS_LIST_METHOD, params
 
 
 MIN_GAS_LIMIT = 21_000
@@ -436,7 +449,7 @@ async def open_fork(
     accounts: Mapping[Address, int],
     number_ahead: int | None = None,
     has_gas_cap: bool = True,
-) -> ForkBase:
+) -> ChainStartingPoint:
     """Open a fork of an upstream chain, and return its starting block and executor.
 
     `accounts` maps addresses to the balances in wei that they get on the fork. They
@@ -467,27 +480,32 @@ def _open_fork_with_client(
     kind: str,
     make_genesis: GenesisFactory,
     accounts: Mapping[Address, int],
-    number_ahead: int | None,
+    number_offset: int | None,
     has_gas_cap: bool,
-) -> ForkBase:
-    origin = ForkOrigin.open(client)
+) -> ChainStartingPoint:
+    upstream = UpstreamChain.open(client)
     try:
-        first = origin.header
-        chain_id = client.settings.own_chain_id or origin.chain_id
-        gas_limit = min(max(first.gas_limit, MIN_GAS_LIMIT), MAX_GAS_LIMIT)
-        genesis = make_genesis(chain_id, gas_limit, origin.detect_hardfork)
-        ahead = origin.number_ahead if number_ahead is None else number_ahead
-        inner = open_forked_executor(kind, genesis, first, ahead, has_gas_cap)
-        executor = FetchingExecutor(inner, origin)
-        executor.prepare((*accounts, genesis.validators.addresses[0]))
-        rich = {
-            at: AccountOverride(balance=wei, code=b"") for at, wei in accounts.items()
+        header = upstream.fork_block_header
+        chain_id = client.settings.own_chain_id or upstream.chain_id
+        gas_limit = min(max(header.gas_limit, MIN_GAS_LIMIT), MAX_GAS_LIMIT)
+        genesis = make_genesis(chain_id, gas_limit, upstream.detect_hardfork)
+        offset = (
+            upstream.l1_block_number_offset if number_offset is None else number_offset
+        )
+        inner = open_forked_executor(kind, genesis, header, offset, has_gas_cap)
+        executor = LazyForkExecutor(inner, upstream)
+        executor.prefetch_accounts((*accounts, genesis.validators.addresses[0]))
+        overrides = {
+            address: AccountOverride(balance=wei, code=b"")
+            for address, wei in accounts.items()
         }
-        executor.edit(rich)
-        replayed = origin.replay_partial_block(executor)
+        executor.edit(overrides)
+        replayed = upstream.replay_block_up_to_fork_point(executor)
         if replayed is not None:
             executor.set_chain_id(genesis.chain_id)
     except BaseException:
-        origin.close()
+        upstream.close()
         raise
-    return ForkBase.create(genesis, cast("DevExecutor", executor), first, replayed)
+    return ChainStartingPoint.create(
+        genesis, cast("DevExecutor", executor), header, replayed
+    )

@@ -55,17 +55,17 @@ RATE_LIMIT_PHRASES = (
     # geth returns this error if it runs out of time in the middle of a batch.
     "request timed out",
 )
-SIZE_LIMIT_PHRASES = ("results", "range", "more than")
+QUERY_TOO_LARGE_ERROR_PHRASES = ("results", "range", "more than")
 """Phrases that identify a "log query too large" error. The error code is not enough,
 because RPC providers use the same codes for rate limit errors.
 """
-HEADER_NOT_FOUND = "header not found"
+HEADER_NOT_FOUND_MESSAGE = "header not found"
 """An error message from RPC providers that use a load balancer. It means that the
 request reached a node that does not have the block yet.
 """
 BATCH_REFUSED_ERROR_CODE = -32600
-PROGRESS_INTERVAL_S = 2.0
-MIN_SECRET_LENGTH = 8
+PROGRESS_LOG_INTERVAL_S = 2.0
+MIN_SECRET_LENGTH_TO_MASK = 8
 """Minimum length of a secret, such as an API key. Error messages mask any part of the
 upstream URL or of a header value that is at least this long. Shorter parts, such as
 "v3", stay visible.
@@ -86,10 +86,10 @@ class RpcFailure:
     def is_rate_limit(self) -> bool:
         """Whether this is a rate limit error, so that a retry may succeed."""
         message = self.message.lower()
-        if any(word in message for word in SIZE_LIMIT_PHRASES):
+        if any(phrase in message for phrase in QUERY_TOO_LARGE_ERROR_PHRASES):
             return False
         return self.code in RATE_LIMIT_CODES or any(
-            word in message for word in RATE_LIMIT_PHRASES
+            phrase in message for phrase in RATE_LIMIT_PHRASES
         )
 
 
@@ -140,10 +140,10 @@ class UpstreamRpcClient:
             self._loop.close()
 
     async def _shut_down(self) -> None:
-        waiting = asyncio.all_tasks() - {asyncio.current_task()}
-        for task in waiting:
+        tasks = asyncio.all_tasks() - {asyncio.current_task()}
+        for task in tasks:
             task.cancel()
-        await asyncio.gather(*waiting, return_exceptions=True)
+        await asyncio.gather(*tasks, return_exceptions=True)
         if self._session is not None:
             await self._session.close()
 
@@ -169,19 +169,19 @@ class UpstreamRpcClient:
         return RemoteChainError(f"the fork of {self.masked_url} is closed")
 
     async def _request_in_batches(self, requests: Sequence[RpcRequest]) -> list[Any]:
-        answers: list[Any] = []
-        reported_s = time.monotonic()
-        while len(answers) < len(requests):
-            part = requests[len(answers) : len(answers) + self._batch_size]
+        results: list[Any] = []
+        logged_at_s = time.monotonic()
+        while len(results) < len(requests):
+            batch = requests[len(results) : len(results) + self._batch_size]
             try:
-                answers += await self._request_with_retries(part)
+                results += await self._request_with_retries(batch)
             except _BatchTooLarge:
-                self._batch_size = max(1, len(part) // 2)
-            if time.monotonic() - reported_s > PROGRESS_INTERVAL_S:
-                reported_s = time.monotonic()
-                count = f"{len(answers)} of {len(requests)}"
+                self._batch_size = max(1, len(batch) // 2)
+            if time.monotonic() - logged_at_s > PROGRESS_LOG_INTERVAL_S:
+                logged_at_s = time.monotonic()
+                count = f"{len(results)} of {len(requests)}"
                 log.info("fork: received %s responses from %s", count, self.masked_url)
-        return answers
+        return results
 
     async def _request_with_retries(self, requests: Sequence[RpcRequest]) -> list[Any]:
         settings = self.settings
@@ -215,8 +215,8 @@ class UpstreamRpcClient:
 
     async def _send_batch(self, rpc_requests: Sequence[RpcRequest]) -> list[Any]:
         requests = [
-            {"jsonrpc": "2.0", "id": at, "method": method, "params": params}
-            for at, (method, params) in enumerate(rpc_requests)
+            {"jsonrpc": "2.0", "id": index, "method": method, "params": params}
+            for index, (method, params) in enumerate(rpc_requests)
         ]
         is_batch = len(requests) > 1
         status, body, headers = await self._post(requests if is_batch else requests[0])
@@ -230,10 +230,10 @@ class UpstreamRpcClient:
             response = orjson.loads(body)
         except ValueError:
             response = None
-        if (limit := self._rate_limit_error(response)) is not None:
+        if (failure := self._rate_limit_error(response)) is not None:
             self._reduce_batch_size(429)
             raise _RetryableError(
-                limit.message, _parse_retry_after_s(headers), is_limit=True
+                failure.message, _parse_retry_after_s(headers), is_limit=True
             )
         if is_batch and (
             status in BATCH_REFUSED_STATUSES or _is_batch_refused(response)
@@ -244,13 +244,13 @@ class UpstreamRpcClient:
                 f"{self.masked_url} answers {status}: check the API key in --fork-url "
                 "or --fork-header"
             )
-        answers = response if is_batch else [response]
-        if not _is_complete_response(answers, len(requests)):
+        responses = response if is_batch else [response]
+        if not _is_complete_response(responses, len(requests)):
             raise RemoteChainError(
                 f"{self.masked_url} does not answer as an Ethereum node does (HTTP "
                 f"{status}): is it the address of a JSON-RPC server?"
             )
-        return self._ordered_results(answers)
+        return self._results_in_request_order(responses)
 
     def _rate_limit_error(self, response: Any) -> RpcFailure | None:
         """Return the error if the whole HTTP request was rate-limited, or else None.
@@ -268,26 +268,26 @@ class UpstreamRpcClient:
         if status == 429:
             self._batch_size = max(1, self._batch_size // 2)
 
-    def _ordered_results(self, answers: list[dict[str, Any]]) -> list[Any]:
+    def _results_in_request_order(self, responses: list[dict[str, Any]]) -> list[Any]:
         """Return the results in request order. Raises _RetryableError on a transient
         error.
         """
-        ordered: list[Any] = [None] * len(answers)
-        for answer in answers:
-            error = answer.get("error")
+        results: list[Any] = [None] * len(responses)
+        for response in responses:
+            error = response.get("error")
             if error is None:
-                ordered[answer["id"]] = answer.get("result")
+                results[response["id"]] = response.get("result")
                 continue
             failure = self._parse_failure(error)
             if failure.is_rate_limit:
                 self._reduce_batch_size(429)
                 raise _RetryableError(failure.message, is_limit=True)
-            if failure.message == HEADER_NOT_FOUND:
+            if failure.message == HEADER_NOT_FOUND_MESSAGE:
                 raise _RetryableError(
-                    f"does not have the block yet ({HEADER_NOT_FOUND})"
+                    f"does not have the block yet ({HEADER_NOT_FOUND_MESSAGE})"
                 )
-            ordered[answer["id"]] = failure
-        return ordered
+            results[response["id"]] = failure
+        return results
 
     def _parse_failure(self, error: Any) -> RpcFailure:
         table = error if isinstance(error, Mapping) else {"message": str(error)}
@@ -308,7 +308,7 @@ class UpstreamRpcClient:
             parts.password or "",
             *self._headers.values(),
         ]
-        return [word for word in url_parts if len(word) >= MIN_SECRET_LENGTH]
+        return [part for part in url_parts if len(part) >= MIN_SECRET_LENGTH_TO_MASK]
 
     async def _post(self, request: Any) -> tuple[int, bytes, Mapping[str, str]]:
         """Send a request and return the response's status, body and headers.
@@ -321,9 +321,9 @@ class UpstreamRpcClient:
                 timeout=aiohttp.ClientTimeout(self.settings.timeout_ms / 1000),
                 trust_env=not is_private_host(self.settings.url),
             )
-        sent = self._session.post(self.settings.url, data=orjson.dumps(request))
+        post = self._session.post(self.settings.url, data=orjson.dumps(request))
         try:
-            async with sent as response:
+            async with post as response:
                 body = await _read_response_body(response)
                 return response.status, body, dict(response.headers)
         except TimeoutError:
@@ -334,8 +334,8 @@ class UpstreamRpcClient:
                 f"{self.masked_url} has a TLS certificate that is not trusted"
             ) from None
         except aiohttp.ClientConnectorError as error:
-            number = error.os_error.errno
-            reason = os.strerror(number) if number else "no connection"
+            error_code = error.os_error.errno
+            reason = os.strerror(error_code) if error_code else "no connection"
             raise NodeUnreachable(
                 f"no node answers at {self.masked_url} ({reason}): is it running, and "
                 "is this its JSON-RPC address?"
@@ -345,15 +345,15 @@ class UpstreamRpcClient:
 
 
 async def _read_response_body(response: aiohttp.ClientResponse) -> bytes:
-    parts, size = [], 0
-    async for part in response.content.iter_any():
-        parts.append(part)
-        size += len(part)
+    chunks, size = [], 0
+    async for chunk in response.content.iter_any():
+        chunks.append(chunk)
+        size += len(chunk)
         if size > MAX_RESPONSE_BYTES:
             raise RemoteChainError(
                 f"a response has more than {MAX_RESPONSE_BYTES:,} bytes"
             )
-    return b"".join(parts)
+    return b"".join(chunks)
 
 
 def _is_batch_refused(response: Any) -> bool:
@@ -363,22 +363,22 @@ def _is_batch_refused(response: Any) -> bool:
     """
     if not isinstance(response, list):
         return isinstance(response, dict)
-    errors = [answer.get("error") for answer in response if isinstance(answer, dict)]
+    errors = [item.get("error") for item in response if isinstance(item, dict)]
     codes = {error.get("code") for error in errors if isinstance(error, dict)}
     return len(response) == 1 and codes == {BATCH_REFUSED_ERROR_CODE}
 
 
-def _is_complete_response(answers: Any, count: int) -> bool:
-    """Return whether `answers` holds one JSON-RPC response per request."""
-    if not isinstance(answers, list) or len(answers) != count:
+def _is_complete_response(responses: Any, count: int) -> bool:
+    """Return whether `responses` holds one JSON-RPC response per request."""
+    if not isinstance(responses, list) or len(responses) != count:
         return False
-    if not all(isinstance(answer, dict) for answer in answers):
+    if not all(isinstance(item, dict) for item in responses):
         return False
-    if count == 1 and answers[0].get("id", 0) is None:  # An error may have a null id.
-        answers[0]["id"] = 0
-    ids = {answer["id"] for answer in answers if type(answer.get("id")) is int}
+    if count == 1 and responses[0].get("id", 0) is None:  # An error may have a null id.
+        responses[0]["id"] = 0
+    ids = {item["id"] for item in responses if type(item.get("id")) is int}
     return ids == set(range(count)) and all(
-        "result" in answer or answer.get("error") for answer in answers
+        "result" in item or item.get("error") for item in responses
     )
 
 
@@ -393,7 +393,7 @@ def _parse_retry_after_s(headers: Mapping[str, str]) -> float:
 DEFAULT_PORTS = {"http": 80, "https": 443}
 
 
-def has_server_restarted(url: str, since_s: float) -> bool:
+def has_local_server_restarted(url: str, since_s: float) -> bool:
     """Return whether the local server at `url` started after the Unix time `since_s`.
 
     A restarted dev chain is a new chain on the same port, so responses cached before
@@ -408,14 +408,14 @@ def has_server_restarted(url: str, since_s: float) -> bool:
         return False
     port = parts.port or DEFAULT_PORTS[parts.scheme]
     try:
-        listening = [
+        listener_pids = [
             connection.pid
             for connection in psutil.net_connections("tcp")
             if connection.status == psutil.CONN_LISTEN and connection.laddr.port == port
         ]
         return any(
             pid is None or psutil.Process(pid).create_time() > since_s
-            for pid in listening
+            for pid in listener_pids
         )
     except psutil.Error:
         return True

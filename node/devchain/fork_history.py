@@ -11,20 +11,20 @@ from functools import partial
 from typing import Any
 
 from chandlery.node.devchain.chain import MiningChain
-from chandlery.node.devchain.fork import FetchingExecutor
+from chandlery.node.devchain.fork import LazyForkExecutor
 from chandlery.node.devchain.fork_client import RpcFailure
-from chandlery.node.devchain.fork_origin import ForkOrigin
+from chandlery.node.devchain.fork_origin import UpstreamChain
 from chandlery.node.execution.dev import RemoteChainError
-from chandlery.node.rpc.dispatch import Dispatcher, Handler
+from chandlery.node.rpc.dispatch import Dispatcher, RpcMethodHandler
 from chandlery.node.rpc.errors import LIMIT_EXCEEDED, RpcError, server_error
 from chandlery.node.rpc.methods.logs import MAX_FILTERS
 from chandlery.node.rpc.methods.tracing import pagination_slice
 from chandlery.node.rpc.params import BlockId, parse_block_id, parse_quantity
 
-UpstreamCall = Callable[[str, list[Any]], Awaitable[Any]]
+UpstreamRequestSender = Callable[[str, list[Any]], Awaitable[Any]]
 """A function that sends one request to the upstream node and returns its result."""
 
-RANGE_LIMIT_PHRASES = (
+LOG_RANGE_LIMIT_ERROR_PHRASES = (
     "range",
     "limit",
     "too many",
@@ -42,7 +42,7 @@ blocks. The extra entry describes the next block.
 
 
 async def fetch_pre_fork_logs(
-    ask: UpstreamCall, forked: int, request: Mapping[str, Any], head: int
+    ask: UpstreamRequestSender, forked: int, request: Mapping[str, Any], head: int
 ) -> tuple[list[Any], bool]:
     """Fetch logs from the upstream node, for blocks up to the fork point.
 
@@ -52,7 +52,8 @@ async def fetch_pre_fork_logs(
     if request.get("blockHash") is not None:
         return await ask("eth_getLogs", [dict(request)]), True
     first, last = (
-        _resolve_height(request.get(name), head) for name in ("fromBlock", "toBlock")
+        _resolve_block_number(request.get(name), head)
+        for name in ("fromBlock", "toBlock")
     )
     if first > forked or last < first:
         return [], False
@@ -60,7 +61,7 @@ async def fetch_pre_fork_logs(
     return await _fetch_logs(ask, criteria, first, min(last, forked)), last <= forked
 
 
-def _resolve_height(value: Any, head: int) -> int:
+def _resolve_block_number(value: Any, head: int) -> int:
     """Resolve a block number or tag to a height."""
     block_id = parse_block_id("latest" if value is None else value, "block")
     if block_id.number is not None:
@@ -71,79 +72,89 @@ def _resolve_height(value: Any, head: int) -> int:
 
 
 async def _fetch_logs(
-    ask: UpstreamCall, criteria: dict[str, Any], first: int, last: int
+    call_upstream: UpstreamRequestSender,
+    criteria: dict[str, Any],
+    first: int,
+    last: int,
 ) -> list[Any]:
     """Fetch logs upstream, splitting the range in half if the node rejects its size."""
     request = {**criteria, "fromBlock": hex(first), "toBlock": hex(last)}
     try:
-        logs: list[Any] = await ask("eth_getLogs", [request])
+        logs: list[Any] = await call_upstream("eth_getLogs", [request])
         return logs
     except RpcError as error:
         message = error.message.lower()
         is_too_wide = error.code == LIMIT_EXCEEDED or any(
-            w in message for w in RANGE_LIMIT_PHRASES
+            w in message for w in LOG_RANGE_LIMIT_ERROR_PHRASES
         )
         if not is_too_wide or first == last:
             raise
     middle = (first + last) // 2
-    lower = await _fetch_logs(ask, criteria, first, middle)
-    return lower + await _fetch_logs(ask, criteria, middle + 1, last)
+    lower = await _fetch_logs(call_upstream, criteria, first, middle)
+    return lower + await _fetch_logs(call_upstream, criteria, middle + 1, last)
 
 
-async def merged_fee_history(
-    ask: UpstreamCall, heights: tuple[int, int], params: list[Any], handler: Handler
+async def fetch_fee_history_across_fork(
+    ask: UpstreamRequestSender,
+    heights: tuple[int, int],
+    params: list[Any],
+    handler: RpcMethodHandler,
 ) -> Any:
     """Answer eth_feeHistory from both the upstream node and the fork.
 
     `heights` holds the numbers of the forked block and of the head.
     """
-    forked, head = heights
+    fork_height, head = heights
     count, newest, rest = parse_quantity(params[0], "argument 0"), params[1], params[2:]
-    last = _resolve_height(newest, head)
-    local_count = max(last - forked, 0)
+    last = _resolve_block_number(newest, head)
+    local_count = max(last - fork_height, 0)
     if count <= local_count or last > head + 1:
         return await handler(params)
-    before = await ask(
-        "eth_feeHistory", [hex(count - local_count), hex(min(last, forked)), *rest]
+    pre_fork = await ask(
+        "eth_feeHistory", [hex(count - local_count), hex(min(last, fork_height)), *rest]
     )
     if not local_count:
-        return before
+        return pre_fork
     local_history = await handler([hex(local_count), *params[1:]])
-    joined = {"oldestBlock": before["oldestBlock"]}
+    history = {"oldestBlock": pre_fork["oldestBlock"]}
     for name in local_history.keys() & {*PER_BLOCK_FEE_FIELDS}:
-        joined[name] = (before.get(name) or []) + local_history[name]
+        history[name] = (pre_fork.get(name) or []) + local_history[name]
     for name in local_history.keys() & {*BASE_FEE_FIELDS}:
-        joined[name] = (before.get(name) or [])[:-1] + local_history[name]
-    return joined
+        history[name] = (pre_fork.get(name) or [])[:-1] + local_history[name]
+    return history
 
 
-async def merged_trace_filter(
-    ask: UpstreamCall,
+async def fetch_traces_across_fork(
+    ask: UpstreamRequestSender,
     heights: tuple[int, int],
     request: Mapping[str, Any],
-    handler: Handler,
+    handler: RpcMethodHandler,
 ) -> Any:
     """Answer trace_filter from both the upstream node and the fork.
 
     `heights` holds the numbers of the forked block and of the head. Without
     `fromBlock`, only the fork's own blocks are searched.
     """
-    forked, head = heights
+    fork_height, head = heights
     from_block = request.get("fromBlock")
-    first = forked + 1 if from_block is None else _resolve_height(from_block, head)
-    last = _resolve_height(request.get("toBlock"), head)
-    if first > forked or last < first:
+    first = (
+        fork_height + 1
+        if from_block is None
+        else _resolve_block_number(from_block, head)
+    )
+    last = _resolve_block_number(request.get("toBlock"), head)
+    if first > fork_height or last < first:
         return await handler([request])
     unpaged_filter = {k: v for k, v in request.items() if k not in ("after", "count")}
-    before = {
+    upstream_filter = {
         **unpaged_filter,
         "fromBlock": hex(first),
-        "toBlock": hex(min(last, forked)),
+        "toBlock": hex(min(last, fork_height)),
     }
-    rows = await ask("trace_filter", [before])
-    if last > forked:
-        rows += await handler([{**unpaged_filter, "fromBlock": hex(forked + 1)}])
-    return rows[pagination_slice(request)]
+    traces = await ask("trace_filter", [upstream_filter])
+    if last > fork_height:
+        traces += await handler([{**unpaged_filter, "fromBlock": hex(fork_height + 1)}])
+    return traces[pagination_slice(request)]
 
 
 BLOCK_PARAM_INDEX_BY_METHOD = {
@@ -172,7 +183,7 @@ BLOCK_PARAM_INDEX_BY_METHOD = {
 """Maps each JSON-RPC method that reads a block to the position of its block parameter.
 Requests for the forked block or an earlier one go to the upstream node.
 """
-STATE_METHOD_BLOCK_PARAM_INDEX = {
+BLOCK_PARAM_INDEX_BY_STATE_METHOD = {
     "eth_getBalance": 1,
     "eth_getTransactionCount": 1,
     "eth_getCode": 1,
@@ -197,7 +208,7 @@ STATE_READ_METHODS = (
     "eth_getCode",
     "eth_getStorageAt",
 )
-TRANSACTION_METHODS = frozenset(
+TRANSACTION_LOOKUP_METHODS = frozenset(
     {
         "eth_getTransactionByHash",
         "eth_getTransactionReceipt",
@@ -209,20 +220,20 @@ TRANSACTION_METHODS = frozenset(
         "trace_replayTransaction",
     }
 )
-HANDLE_LOCALLY = object()
+HANDLE_LOCALLY_SENTINEL = object()
 """A sentinel for a request that the dev chain answers itself."""
 
 
-class ForkHistory:
+class PreForkRequestRouter:
     """Wraps a dev chain's JSON-RPC handlers to send requests about pre-fork blocks to
     the upstream node. If the chain is not a fork, the wrappers have no effect.
     """
 
     def __init__(self, chain: MiningChain, dispatcher: Dispatcher) -> None:
         self._chain = chain
-        self._log_filter_criteria: dict[str, Mapping[str, Any]] = {}
+        self._log_criteria_by_filter_id: dict[str, Mapping[str, Any]] = {}
         chain.before_close_callbacks.append(self._cancel_upstream_requests)
-        handlers = dispatcher.handlers(dispatcher.methods)
+        handlers = dispatcher.handlers(dispatcher.method_names)
         dispatcher.add_handlers(
             {
                 name: partial(self._route_request, name, handler)
@@ -232,99 +243,107 @@ class ForkHistory:
 
     def _cancel_upstream_requests(self) -> None:
         executor = self._chain.executor
-        if isinstance(executor, FetchingExecutor):
-            executor.origin.client.close()
+        if isinstance(executor, LazyForkExecutor):
+            executor.upstream_chain.client.close()
 
-    async def _route_request(self, name: str, handler: Handler, raw: Any) -> Any:
+    async def _route_request(
+        self, name: str, handler: RpcMethodHandler, raw: Any
+    ) -> Any:
         executor = self._chain.executor
-        if not isinstance(executor, FetchingExecutor):
+        if not isinstance(executor, LazyForkExecutor):
             return await handler(raw)
         try:
             params = list(raw) if isinstance(raw, list) else []
-            origin_result = await self._answer_from_upstream(
-                executor.origin, name, params, handler
+            result = await self._forward_upstream_if_needed(
+                executor.upstream_chain, name, params, handler
             )
-            if origin_result is HANDLE_LOCALLY:
-                origin_result = await handler(raw)
-                if (
-                    executor.number_ahead
-                    and name in GET_BLOCK_METHODS
-                    and origin_result
-                ):
-                    below = int(origin_result["number"], 16) + executor.number_ahead
-                    origin_result = {**origin_result, "l1BlockNumber": hex(below)}
+            if result is HANDLE_LOCALLY_SENTINEL:
+                result = await handler(raw)
+                if executor.number_ahead and name in GET_BLOCK_METHODS and result:
+                    l1_number = int(result["number"], 16) + executor.number_ahead
+                    result = {**result, "l1BlockNumber": hex(l1_number)}
             if name == "eth_newFilter":
-                self._remember_filter(origin_result, params[0])
-            return origin_result
+                self._remember_log_filter(result, params[0])
+            return result
         except RemoteChainError as error:
             raise server_error(str(error)) from None
 
-    def _remember_filter(self, name: str, request: Mapping[str, Any]) -> None:
+    def _remember_log_filter(self, filter_id: str, request: Mapping[str, Any]) -> None:
         """Store a log filter's criteria. They are needed later to fetch the matching
         logs from before the fork.
         """
-        self._log_filter_criteria[name] = request
-        if len(self._log_filter_criteria) > MAX_FILTERS:
-            del self._log_filter_criteria[next(iter(self._log_filter_criteria))]
+        self._log_criteria_by_filter_id[filter_id] = request
+        if len(self._log_criteria_by_filter_id) > MAX_FILTERS:
+            del self._log_criteria_by_filter_id[
+                next(iter(self._log_criteria_by_filter_id))
+            ]
 
     # -- requests about blocks from before the fork
 
-    async def _answer_from_upstream(
-        self, origin: ForkOrigin, name: str, params: list[Any], handler: Handler
+    async def _forward_upstream_if_needed(
+        self,
+        upstream: UpstreamChain,
+        name: str,
+        params: list[Any],
+        handler: RpcMethodHandler,
     ) -> Any:
         """Return the result if the request needs the upstream node, or else
-        HANDLE_LOCALLY.
+        HANDLE_LOCALLY_SENTINEL.
         """
-        if name in TRANSACTION_METHODS and params:
-            return await self._look_up_upstream_transaction(origin, name, params)
-        ask, head = partial(_call_upstream, origin), self._chain.head.number
+        if name in TRANSACTION_LOOKUP_METHODS and params:
+            return await self._look_up_upstream_transaction(upstream, name, params)
+        call_upstream, head = partial(_call_upstream, upstream), self._chain.head.number
         if name == "eth_getLogs" and len(params) == 1 and isinstance(params[0], dict):
-            if await self._is_local_block(origin, params[0].get("blockHash")):
-                return HANDLE_LOCALLY
-            origin_logs, is_complete = await fetch_pre_fork_logs(
-                ask, origin.number, params[0], head
+            if await self._is_local_block(upstream, params[0].get("blockHash")):
+                return HANDLE_LOCALLY_SENTINEL
+            upstream_logs, is_complete = await fetch_pre_fork_logs(
+                call_upstream, upstream.fork_block_number, params[0], head
             )
-            if is_complete or not origin_logs:
-                return origin_logs if is_complete else HANDLE_LOCALLY
+            if is_complete or not upstream_logs:
+                return upstream_logs if is_complete else HANDLE_LOCALLY_SENTINEL
             # The local query and the upstream query both include the forked block. No
             # log appears twice, because the local chain stores no logs for that block.
-            local_filter = {**params[0], "fromBlock": hex(origin.number)}
-            return origin_logs + await handler([local_filter])
+            local_filter = {**params[0], "fromBlock": hex(upstream.fork_block_number)}
+            return upstream_logs + await handler([local_filter])
         if (
             name == "eth_getFilterLogs"
             and params
-            and params[0] in self._log_filter_criteria
+            and params[0] in self._log_criteria_by_filter_id
         ):
-            own_logs = await handler(params)
-            request = self._log_filter_criteria[params[0]]
-            origin_logs, _ = await fetch_pre_fork_logs(
-                ask, origin.number, request, head
+            local_logs = await handler(params)
+            request = self._log_criteria_by_filter_id[params[0]]
+            upstream_logs, _ = await fetch_pre_fork_logs(
+                call_upstream, upstream.fork_block_number, request, head
             )
-            return origin_logs + own_logs
+            return upstream_logs + local_logs
         if name == "eth_feeHistory" and len(params) > 1:
-            heights = origin.number, head
-            return await merged_fee_history(ask, heights, params, handler)
-        if name == "trace_filter" and len(params) == 1 and isinstance(params[0], dict):
-            return await merged_trace_filter(
-                ask, (origin.number, head), params[0], handler
+            heights = upstream.fork_block_number, head
+            return await fetch_fee_history_across_fork(
+                call_upstream, heights, params, handler
             )
-        return await self._answer_for_upstream_block(origin, name, params)
+        if name == "trace_filter" and len(params) == 1 and isinstance(params[0], dict):
+            return await fetch_traces_across_fork(
+                call_upstream, (upstream.fork_block_number, head), params[0], handler
+            )
+        return await self._forward_if_pre_fork_block(upstream, name, params)
 
-    async def _answer_for_upstream_block(
-        self, origin: ForkOrigin, name: str, params: list[Any]
+    async def _forward_if_pre_fork_block(
+        self, upstream: UpstreamChain, name: str, params: list[Any]
     ) -> Any:
         """Return the result if the request's block parameter names a block that the
-        upstream node must serve, or else HANDLE_LOCALLY.
+        upstream node must serve, or else HANDLE_LOCALLY_SENTINEL.
         """
         is_block_method = name in BLOCK_PARAM_INDEX_BY_METHOD
         block_param_index = BLOCK_PARAM_INDEX_BY_METHOD.get(
-            name, STATE_METHOD_BLOCK_PARAM_INDEX.get(name)
+            name, BLOCK_PARAM_INDEX_BY_STATE_METHOD.get(name)
         )
         if block_param_index is None or len(params) <= block_param_index:
-            return HANDLE_LOCALLY
-        number = await self._resolve_height(origin, params[block_param_index])
-        if number is None or number > origin.number - (not is_block_method):
-            return HANDLE_LOCALLY
+            return HANDLE_LOCALLY_SENTINEL
+        number = await self._resolve_block_number(upstream, params[block_param_index])
+        if number is None or number > upstream.fork_block_number - (
+            not is_block_method
+        ):
+            return HANDLE_LOCALLY_SENTINEL
         if (
             not isinstance(params[block_param_index], dict)
             and len(str(params[block_param_index])) != 66
@@ -335,13 +354,17 @@ class ForkHistory:
                 *params[block_param_index + 1 :],
             ]
         if name not in STATE_READ_METHODS:
-            return await _call_upstream(origin, name, params)
-        [answer] = await asyncio.to_thread(origin.request_cached, [(name, params)])
-        if isinstance(answer, RpcFailure):
-            raise origin.missing_state_error(answer, number)
-        return answer
+            return await _call_upstream(upstream, name, params)
+        [result] = await asyncio.to_thread(
+            upstream.request_batch_with_cache, [(name, params)]
+        )
+        if isinstance(result, RpcFailure):
+            raise upstream.missing_state_error(result, number)
+        return result
 
-    async def _resolve_height(self, origin: ForkOrigin, value: Any) -> int | None:
+    async def _resolve_block_number(
+        self, upstream: UpstreamChain, value: Any
+    ) -> int | None:
         """Resolve a block parameter to a height; None if it is pending or unknown."""
         try:
             block_id: BlockId = parse_block_id(value, "block")
@@ -358,43 +381,53 @@ class ForkHistory:
         if local_number is not None:
             return local_number
         digest = "0x" + block_id.digest.hex()
-        block = await _call_upstream(origin, "eth_getBlockByHash", [digest, False])
+        block = await _call_upstream(upstream, "eth_getBlockByHash", [digest, False])
         return int(block["number"], 16) if isinstance(block, Mapping) else None
 
-    async def _is_local_block(self, origin: ForkOrigin, digest: Any) -> bool:
+    async def _is_local_block(self, upstream: UpstreamChain, digest: Any) -> bool:
         """Return whether `digest` is the hash of a block mined on the fork."""
-        number = None if digest is None else await self._resolve_height(origin, digest)
-        return number is not None and number > origin.number
+        number = (
+            None
+            if digest is None
+            else await self._resolve_block_number(upstream, digest)
+        )
+        return number is not None and number > upstream.fork_block_number
 
     async def _look_up_upstream_transaction(
-        self, origin: ForkOrigin, name: str, params: list[Any]
+        self, upstream: UpstreamChain, name: str, params: list[Any]
     ) -> Any:
         tx_hash = params[0]
         if not isinstance(tx_hash, str) or len(tx_hash) != 66:
-            return HANDLE_LOCALLY
+            return HANDLE_LOCALLY_SENTINEL
         try:
             digest = parse_block_id(tx_hash, "hash").digest
         except RpcError:
-            return HANDLE_LOCALLY
+            return HANDLE_LOCALLY_SENTINEL
         chain = self._chain
         if (
             digest is None
             or chain.locate_transaction(digest)
             or chain.pooled_transaction(digest)
         ):
-            return HANDLE_LOCALLY
-        tx_json = await _call_upstream(origin, "eth_getTransactionByHash", [tx_hash])
+            return HANDLE_LOCALLY_SENTINEL
+        tx_json = await _call_upstream(upstream, "eth_getTransactionByHash", [tx_hash])
         number = tx_json.get("blockNumber") if isinstance(tx_json, Mapping) else None
-        if number is None or int(number, 16) > origin.number:
-            return HANDLE_LOCALLY  # The transaction is not from before the fork.
+        if number is None or int(number, 16) > upstream.fork_block_number:
+            return (
+                HANDLE_LOCALLY_SENTINEL  # The transaction is not from before the fork.
+            )
         if name == "eth_getTransactionByHash":
             return tx_json
-        return await _call_upstream(origin, name, params)
+        return await _call_upstream(upstream, name, params)
 
 
-async def _call_upstream(origin: ForkOrigin, method: str, params: list[Any]) -> Any:
+async def _call_upstream(
+    upstream: UpstreamChain, method: str, params: list[Any]
+) -> Any:
     """Return the upstream node's result. Raises RpcError or RemoteChainError."""
-    [answer] = await asyncio.to_thread(origin.request_cached, [(method, params)])
-    if isinstance(answer, RpcFailure):
-        raise RpcError(answer.code, answer.message, answer.data)
-    return answer
+    [result] = await asyncio.to_thread(
+        upstream.request_batch_with_cache, [(method, params)]
+    )
+    if isinstance(result, RpcFailure):
+        raise RpcError(result.code, result.message, result.data)
+    return result

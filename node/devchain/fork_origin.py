@@ -1,8 +1,8 @@
 """The upstream (origin) chain of a fork: the forked block, its state and its history.
 
     settings = ForkSettings("http://127.0.0.1:8545", block=7)
-    origin = ForkOrigin.open(UpstreamRpcClient(settings))
-    known = origin.fetch(missing)
+    origin = UpstreamChain.open(UpstreamRpcClient(settings))
+    known = origin.fetch_missing_state(missing)
 
 Responses about the forked block and earlier blocks are cached on disk, so that the next
 run needs no network. Methods block on network I/O, so call them on a worker thread.
@@ -20,22 +20,27 @@ from typing import Any
 
 import orjson
 
-from chandlery.common.documents import cache_folder
+from chandlery.common.documents import user_cache_subfolder
 from chandlery.common.ethereum import rlp
 from chandlery.node.chain.block import Header
 from chandlery.node.chain.hardforks import Hardfork
-from chandlery.node.chain.transaction import ACCESS_LIST, DYNAMIC_FEE, LEGACY, SET_CODE
+from chandlery.node.chain.transaction import (
+    ACCESS_LIST_TX_TYPE,
+    DYNAMIC_FEE_TX_TYPE,
+    LEGACY_TX_TYPE,
+    SET_CODE_TX_TYPE,
+)
 from chandlery.node.devchain.blocks import SealedBlock
 from chandlery.node.devchain.fork_client import (
     NodeUnreachable,
     RpcFailure,
     RpcRequest,
     UpstreamRpcClient,
-    has_server_restarted,
+    has_local_server_restarted,
 )
 from chandlery.node.devchain.history import remine_block
 from chandlery.node.execution.dev import (
-    IMPERSONATION_MARKER,
+    IMPERSONATED_TX_SUFFIX,
     DevExecutor,
     FetchedRemoteState,
     MissingRemoteState,
@@ -47,19 +52,19 @@ from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.trie import EMPTY_TRIE_ROOT
 from chandlery.node.primitives.types import ZERO_HASH, Address, Hash32
 
-SCHEMA = """
+CACHE_SCHEMA_SQL = """
 CREATE TABLE IF NOT EXISTS answers (
   block INTEGER, question TEXT, answer TEXT NOT NULL, PRIMARY KEY (block, question)
 ) WITHOUT ROWID;
 """
-LOCK_TIMEOUT_S = 10.0
+SQLITE_LOCK_TIMEOUT_S = 10.0
 
 log = logging.getLogger("chandlery.dev")
 
 
 def fork_cache_folder() -> Path:
     """Return the directory that holds the cache files of all forks."""
-    return cache_folder("forks")
+    return user_cache_subfolder("forks")
 
 
 def cache_file_path(url: str) -> Path:
@@ -84,10 +89,10 @@ class ForkCache:
         """The file's modification time before it was opened; 0 if it did not exist."""
         if path is None:
             return
-        for name in (path, path.with_name(path.name + "-wal")):
-            if name.exists():
+        for file in (path, path.with_name(path.name + "-wal")):
+            if file.exists():
                 self.file_modified_at_s = max(
-                    self.file_modified_at_s, name.stat().st_mtime
+                    self.file_modified_at_s, file.stat().st_mtime
                 )
         try:
             self._db = _open_database(path)
@@ -107,7 +112,9 @@ class ForkCache:
                 self._db.close()
             self._db = None
 
-    def find(self, block: int, questions: Sequence[RpcRequest]) -> list[bytes | None]:
+    def get_results(
+        self, block: int, questions: Sequence[RpcRequest]
+    ) -> list[bytes | None]:
         """Return each request's cached result as JSON, or None if it is not cached."""
         query = "SELECT answer FROM answers WHERE block = ? AND question = ?"
         responses: list[bytes | None] = []
@@ -121,8 +128,8 @@ class ForkCache:
     ) -> None:
         """Cache pairs of a request and its result under `block`."""
         rows = [
-            (block, _cache_key(question), orjson.dumps(answer).decode())
-            for question, answer in answers
+            (block, _cache_key(request), orjson.dumps(result).decode())
+            for request, result in answers
         ]
         with self._lock:
             if self._db is None or not rows:
@@ -134,7 +141,7 @@ class ForkCache:
             except sqlite3.Error as error:
                 self._disable_cache(error)
 
-    def entries_for_block(
+    def cached_results_for_block(
         self, block: int, methods: Iterable[str]
     ) -> Iterator[tuple[RpcRequest, Any]]:
         """Yield the requests and results of `methods` that are cached for `block`."""
@@ -146,16 +153,16 @@ class ForkCache:
         # not read.
         for name in methods:
             start = f'["{name}"'
-            for request, answer in self._query_rows(query, (block, start, start + "~")):
+            for request, result in self._query_rows(query, (block, start, start + "~")):
                 method, params = orjson.loads(request)
-                yield (method, params), orjson.loads(answer)
+                yield (method, params), orjson.loads(result)
 
-    def has_state(self, block: int) -> bool:
+    def has_accounts_for_block(self, block: int) -> bool:
         """Return whether any account is cached for `block`."""
         query = "SELECT 1 FROM answers WHERE block = ? AND question LIKE ? LIMIT 1"
         return bool(self._query_rows(query, (block, '["eth_getBalance"%')))
 
-    def newest_block(self) -> int | None:
+    def highest_block_number(self) -> int | None:
         """Return the highest block number with a cache entry, or None."""
         [(block,)] = self._query_rows("SELECT max(block) FROM answers", ()) or [(None,)]
         return block if block is not None and block >= 0 else None
@@ -186,11 +193,11 @@ class ForkCache:
 
 def _open_database(path: Path) -> sqlite3.Connection:
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    db = sqlite3.connect(path, timeout=LOCK_TIMEOUT_S, check_same_thread=False)
+    db = sqlite3.connect(path, timeout=SQLITE_LOCK_TIMEOUT_S, check_same_thread=False)
     try:
         db.execute("PRAGMA journal_mode = WAL")
         db.execute("PRAGMA synchronous = NORMAL")
-        db.executescript(SCHEMA)
+        db.executescript(CACHE_SCHEMA_SQL)
     except sqlite3.Error:
         db.close()
         raise
@@ -202,11 +209,11 @@ def _cache_key(request: RpcRequest) -> str:
 
 
 BLOB_TRANSACTION_TYPE = 3
-FEE_FIELDS_BY_TYPE: dict[int, Sequence[str]] = {
-    LEGACY: ("gasPrice",),
-    ACCESS_LIST: ("gasPrice",),
-    DYNAMIC_FEE: ("maxPriorityFeePerGas", "maxFeePerGas"),
-    SET_CODE: ("maxPriorityFeePerGas", "maxFeePerGas"),
+FEE_FIELDS_BY_TRANSACTION_TYPE: dict[int, Sequence[str]] = {
+    LEGACY_TX_TYPE: ("gasPrice",),
+    ACCESS_LIST_TX_TYPE: ("gasPrice",),
+    DYNAMIC_FEE_TX_TYPE: ("maxPriorityFeePerGas", "maxFeePerGas"),
+    SET_CODE_TX_TYPE: ("maxPriorityFeePerGas", "maxFeePerGas"),
 }
 """The fee fields of each transaction type that can be replayed."""
 
@@ -243,31 +250,31 @@ def encode_transactions(transactions: Sequence[Mapping[str, Any]]) -> tuple[byte
     Raises RemoteChainError if the last transaction has an unsupported type, and
     KeyError, TypeError or ValueError for malformed JSON.
     """
-    *before, last = transactions
-    kind = _transaction_type(last)
-    if kind not in FEE_FIELDS_BY_TYPE:
+    *earlier_txs, last = transactions
+    tx_type = _transaction_type(last)
+    if tx_type not in FEE_FIELDS_BY_TRANSACTION_TYPE:
         raise RemoteChainError(
-            f"the transaction to fork at is of type {kind:#x}, which cannot be "
+            f"the transaction to fork at is of type {tx_type:#x}, which cannot be "
             "replayed: use the one before it, or fork its block with --fork-block"
         )
     raw_txs = []
-    for tx in (*before, last):
-        kind = _transaction_type(tx)
-        if kind in FEE_FIELDS_BY_TYPE:
-            raw_txs.append(encode_transaction(tx, kind))
+    for tx in (*earlier_txs, last):
+        tx_type = _transaction_type(tx)
+        if tx_type in FEE_FIELDS_BY_TRANSACTION_TYPE:
+            raw_txs.append(encode_transaction(tx, tx_type))
             if keccak256(raw_txs[-1]) != _hex_to_bytes(tx["hash"]):
                 raise ValueError(f"transaction {tx['hash']} does not match its hash")
-        elif kind == BLOB_TRANSACTION_TYPE:
+        elif tx_type == BLOB_TRANSACTION_TYPE:
             # Replay it as an EIP-1559 transaction, without blobs.
             log.warning("fork: %s runs without its blobs", tx["hash"])
             sender = _hex_to_bytes(tx["from"]).lstrip(b"\0")
             raw_txs.append(
                 _encode_typed_transaction(
-                    tx, DYNAMIC_FEE, [b"", sender, IMPERSONATION_MARKER]
+                    tx, DYNAMIC_FEE_TX_TYPE, [b"", sender, IMPERSONATED_TX_SUFFIX]
                 )
             )
         else:
-            log.warning("fork: %s of type %#x is left out", tx["hash"], kind)
+            log.warning("fork: %s of type %#x is left out", tx["hash"], tx_type)
     return tuple(raw_txs)
 
 
@@ -282,7 +289,7 @@ def encode_transaction(tx: Mapping[str, Any], kind: int) -> bytes:
     Raises KeyError, TypeError or ValueError.
     """
     signature = [_hex_to_rlp_int(tx["r"]), _hex_to_rlp_int(tx["s"])]
-    if kind == LEGACY:
+    if kind == LEGACY_TX_TYPE:
         return rlp.encode(
             [
                 *_common_transaction_fields(tx, kind),
@@ -296,9 +303,9 @@ def encode_transaction(tx: Mapping[str, Any], kind: int) -> bytes:
 
 
 def _encode_typed_transaction(
-    tx: Mapping[str, Any], kind: int, signature: list[rlp.RlpItem]
+    tx: Mapping[str, Any], tx_type: int, signature: list[rlp.RlpItem]
 ) -> bytes:
-    access: list[rlp.RlpItem] = [
+    access_list: list[rlp.RlpItem] = [
         [
             _hex_to_bytes(entry["address"]),
             [_hex_to_bytes(key) for key in entry["storageKeys"]],
@@ -307,19 +314,23 @@ def _encode_typed_transaction(
     ]
     fields: list[rlp.RlpItem] = [
         _hex_to_rlp_int(tx["chainId"]),
-        *_common_transaction_fields(tx, kind),
-        access,
+        *_common_transaction_fields(tx, tx_type),
+        access_list,
     ]
-    if kind == SET_CODE:
+    if tx_type == SET_CODE_TX_TYPE:
         fields.append(
-            [_authorization_rlp_fields(each) for each in tx["authorizationList"]]
+            [_authorization_rlp_fields(auth) for auth in tx["authorizationList"]]
         )
-    return bytes([kind]) + rlp.encode([*fields, *signature])
+    return bytes([tx_type]) + rlp.encode([*fields, *signature])
 
 
-def _common_transaction_fields(tx: Mapping[str, Any], kind: int) -> list[rlp.RlpItem]:
+def _common_transaction_fields(
+    tx: Mapping[str, Any], tx_type: int
+) -> list[rlp.RlpItem]:
     """Return the fields that all transaction types share, in encoding order."""
-    fees = [_hex_to_rlp_int(tx[name]) for name in FEE_FIELDS_BY_TYPE[kind]]
+    fees = [
+        _hex_to_rlp_int(tx[name]) for name in FEE_FIELDS_BY_TRANSACTION_TYPE[tx_type]
+    ]
     to = _hex_to_bytes(tx.get("to") or "0x")
     value, data = _hex_to_rlp_int(tx["value"]), _hex_to_bytes(tx["input"])
     return [
@@ -356,7 +367,7 @@ def _hex_to_bytes(text: str) -> bytes:
     return bytes.fromhex(text[2:])
 
 
-ANY_BLOCK_PLACEHOLDER = -1
+BLOCK_INDEPENDENT_CACHE_KEY = -1
 """A placeholder block number for the cache. It is used for responses that do not depend
 on a block, such as the chain id.
 """
@@ -364,13 +375,13 @@ DEFAULT_BASE_FEE = 10**9
 """The base fee assumed for an upstream block that has none."""
 MAX_UINT64 = 2**64 - 1
 LATEST_BLOCK_TAG = "latest"
-CLZ_PROBE_CODE = "0x60011e60005260206000f3"
+CLZ_OPCODE_PROBE_BYTECODE = "0x60011e60005260206000f3"
 """Contract creation code that runs the CLZ (count leading zeros) opcode on 1. It is
 used to test whether the upstream chain supports that opcode.
 """
 
 
-class ForkOrigin:
+class UpstreamChain:
     """The forked block with its state and history. Create it with `open`."""
 
     def __init__(self, client: UpstreamRpcClient, cache: ForkCache) -> None:
@@ -380,29 +391,31 @@ class ForkOrigin:
         """Whether the upstream node has confirmed the forked block's hash in this run.
         """
         self._partial_block_replay: PartialBlockReplay | None = None
-        self.chain_id = self.number_ahead = 0
-        self.header = header_from_json({"hash": "0x" + "00" * 32})
+        self.chain_id = self.l1_block_number_offset = 0
+        self.fork_block_header = header_from_json({"hash": "0x" + "00" * 32})
 
     @classmethod
-    def open(cls, client: UpstreamRpcClient) -> "ForkOrigin":
-        """Look up the block to fork and return its Origin. Raises RemoteChainError."""
+    def open(cls, client: UpstreamRpcClient) -> "UpstreamChain":
+        """Look up the block to fork and return its chain. Raises RemoteChainError."""
         settings = client.settings
         cache = ForkCache(cache_file_path(settings.url) if settings.caches else None)
-        origin = cls(client, cache)
+        upstream = cls(client, cache)
         try:
             number = settings.block
             if settings.transaction_hash is not None:
-                number = origin._prepare_partial_block_replay(settings.transaction_hash)
+                number = upstream._prepare_partial_block_replay(
+                    settings.transaction_hash
+                )
             elif number is None:
-                number = origin._latest_block_number()
-            elif origin._may_have_changed_chain():
-                origin._refetch_block(number)
-            origin.header = origin._load_fork_block(number)
-            origin.chain_id = settings.chain_id or origin._find_chain_id()
+                number = upstream._latest_block_number()
+            elif upstream._may_have_stale_cache():
+                upstream._refetch_block(number)
+            upstream.fork_block_header = upstream._load_fork_block(number)
+            upstream.chain_id = settings.chain_id or upstream._find_chain_id()
         except BaseException:
-            origin.close()
+            upstream.close()
             raise
-        return origin
+        return upstream
 
     def close(self) -> None:
         """Close the connection and the cache."""
@@ -410,9 +423,9 @@ class ForkOrigin:
         self._cache.close()
 
     @property
-    def number(self) -> int:
+    def fork_block_number(self) -> int:
         """The height of the forked block."""
-        return self.header.number
+        return self.fork_block_header.number
 
     def _latest_block_number(self) -> int:
         """Return the upstream head's number, or the latest cached one if offline."""
@@ -421,7 +434,7 @@ class ForkOrigin:
                 [("eth_getBlockByNumber", [LATEST_BLOCK_TAG, False])]
             )
         except NodeUnreachable as error:
-            cached_newest = self._cache.newest_block()
+            cached_newest = self._cache.highest_block_number()
             if cached_newest is None:
                 raise
             log.warning(
@@ -436,7 +449,7 @@ class ForkOrigin:
         self._cache_block(number, block)
         return number
 
-    def _may_have_changed_chain(self) -> bool:
+    def _may_have_stale_cache(self) -> bool:
         """Return whether the upstream node may now serve a different chain than the
         cached one.
 
@@ -444,12 +457,14 @@ class ForkOrigin:
         was written.
         """
         since_s = self._cache.file_modified_at_s
-        return since_s > 0 and has_server_restarted(self.client.settings.url, since_s)
+        return since_s > 0 and has_local_server_restarted(
+            self.client.settings.url, since_s
+        )
 
     def _refetch_block(self, number: int) -> None:
         """Fetch block `number` again, and clear the cache if the chain has changed."""
         with contextlib.suppress(NodeUnreachable):
-            [block] = self.client.request_batch([_block_request(number)])
+            [block] = self.client.request_batch([_make_block_request(number)])
             if isinstance(block, Mapping):
                 with self._translate_parse_errors("eth_getBlockByNumber", block):
                     self._cache_block(number, block)
@@ -461,15 +476,15 @@ class ForkOrigin:
         """Cache a block. If a different block is cached at the same height, the chain
         has changed, so clear the whole cache first.
         """
-        request = _block_request(number)
-        [cached] = self._cache.find(number, [request])
+        request = _make_block_request(number)
+        [cached] = self._cache.get_results(number, [request])
         if cached is not None and block["hash"].encode() not in cached:
             self._cache.clear()
         self._cache.put_results(number, [(request, block)])
 
     def _load_fork_block(self, number: int) -> Header:
-        request = _block_request(number)
-        [block] = self.request_cached([request], number)
+        request = _make_block_request(number)
+        [block] = self.request_batch_with_cache([request], number)
         if block is None:
             raise RemoteChainError(
                 f"the chain at {self.client.masked_url} has no block {number}: pass an "
@@ -479,19 +494,19 @@ class ForkOrigin:
             raise self.missing_state_error(block, number)
         with self._translate_parse_errors("eth_getBlockByNumber", block):
             if self._partial_block_replay is None:
-                self.number_ahead = _block_number_offset(block)
+                self.l1_block_number_offset = _l1_block_number_offset(block)
             return header_from_json(block)
 
-    def _prepare_partial_block_replay(self, transaction: str) -> int:
-        """Prepare a fork that starts right after `transaction`.
+    def _prepare_partial_block_replay(self, tx_hash: str) -> int:
+        """Prepare a fork that starts right after `tx_hash`.
 
         Fetch the transactions that must be replayed from its block. Return the number
         of that block's parent.
         """
-        if self._may_have_changed_chain():
+        if self._may_have_stale_cache():
             self._cache.clear()
-        request: RpcRequest = "eth_getTransactionByHash", [transaction]
-        [cached] = self._cache.find(ANY_BLOCK_PLACEHOLDER, [request])
+        request: RpcRequest = "eth_getTransactionByHash", [tx_hash]
+        [cached] = self._cache.get_results(BLOCK_INDEPENDENT_CACHE_KEY, [request])
         [tx_json] = (
             [orjson.loads(cached)] if cached else self.client.request_batch([request])
         )
@@ -500,24 +515,26 @@ class ForkOrigin:
         if tx_json is None or tx_json.get("blockHash") is None:
             raise RemoteChainError(
                 f"the chain at {self.client.masked_url} has no block with the "
-                f"transaction {transaction}: is it on another chain, or still pending?"
+                f"transaction {tx_hash}: is it on another chain, or still pending?"
             )
-        self._cache.put_results(ANY_BLOCK_PLACEHOLDER, [(request, tx_json)])
+        self._cache.put_results(BLOCK_INDEPENDENT_CACHE_KEY, [(request, tx_json)])
         request = "eth_getBlockByHash", [tx_json["blockHash"], True]
-        [block] = self.request_cached([request], ANY_BLOCK_PLACEHOLDER)
+        [block] = self.request_batch_with_cache([request], BLOCK_INDEPENDENT_CACHE_KEY)
         with self._translate_parse_errors(request[0], block):
             end = [tx["hash"] for tx in block["transactions"]].index(
                 tx_json["hash"]
             ) + 1
             fee = block.get("baseFeePerGas") or "0x0"
-            theirs = header_from_json({**block, "baseFeePerGas": fee})
-            self.number_ahead = _block_number_offset(block)
+            header = header_from_json({**block, "baseFeePerGas": fee})
+            self.l1_block_number_offset = _l1_block_number_offset(block)
             self._partial_block_replay = PartialBlockReplay(
-                theirs, encode_transactions(block["transactions"][:end])
+                header, encode_transactions(block["transactions"][:end])
             )
-        return theirs.number - 1
+        return header.number - 1
 
-    def replay_partial_block(self, executor: DevExecutor) -> SealedBlock | None:
+    def replay_block_up_to_fork_point(
+        self, executor: DevExecutor
+    ) -> SealedBlock | None:
         """Replay the upstream block up to the transaction at which the fork starts.
 
         Return the resulting block, or None if the fork does not start at a transaction.
@@ -526,14 +543,17 @@ class ForkOrigin:
         """
         if self._partial_block_replay is None:
             return None
-        if self._partial_block_replay.header.parent_hash != self.header.digest:
+        if (
+            self._partial_block_replay.header.parent_hash
+            != self.fork_block_header.digest
+        ):
             self._cache.clear()
             raise RemoteChainError(
                 f"the chain at {self.client.masked_url} has replaced the block of the "
                 "transaction to fork at: start the fork again"
             )
         executor.set_chain_id(self.chain_id)
-        return self._partial_block_replay.run(executor, self.header)
+        return self._partial_block_replay.run(executor, self.fork_block_header)
 
     def detect_hardfork(self) -> Hardfork:
         """Guess the upstream chain's hard fork by testing for Osaka's CLZ opcode.
@@ -544,19 +564,26 @@ class ForkOrigin:
         The cache may hold the forked block's state but no test result. In that case
         Prague is assumed, so that a cached run needs no network.
         """
-        request: RpcRequest = "eth_call", [{"data": CLZ_PROBE_CODE}, hex(self.number)]
-        [cached] = self._cache.find(self.number, [request])
-        answer = None if cached is None else orjson.loads(cached)
-        if cached is None and not self._cache.has_state(self.number):
-            [answer] = self.request_cached([request])
-        return Hardfork.OSAKA if answer == f"0x{255:064x}" else Hardfork.PRAGUE
+        request: RpcRequest = (
+            "eth_call",
+            [{"data": CLZ_OPCODE_PROBE_BYTECODE}, hex(self.fork_block_number)],
+        )
+        [cached] = self._cache.get_results(self.fork_block_number, [request])
+        result = None if cached is None else orjson.loads(cached)
+        if cached is None and not self._cache.has_accounts_for_block(
+            self.fork_block_number
+        ):
+            [result] = self.request_batch_with_cache([request])
+        return Hardfork.OSAKA if result == f"0x{255:064x}" else Hardfork.PRAGUE
 
     def _find_chain_id(self) -> int:
-        [answer] = self.request_cached([("eth_chainId", [])], ANY_BLOCK_PLACEHOLDER)
-        with self._translate_parse_errors("eth_chainId", answer):
-            return int(answer, 16)
+        [result] = self.request_batch_with_cache(
+            [("eth_chainId", [])], BLOCK_INDEPENDENT_CACHE_KEY
+        )
+        with self._translate_parse_errors("eth_chainId", result):
+            return int(result, 16)
 
-    def request_cached(
+    def request_batch_with_cache(
         self, questions: Sequence[RpcRequest], block: int | None = None
     ) -> list[Any]:
         """Return each request's result or RpcFailure, from the cache where possible.
@@ -564,97 +591,102 @@ class ForkOrigin:
         All requests must be about immutable blocks. Failures and null results are not
         cached. Raises RemoteChainError.
         """
-        block_number = self.number if block is None else block
+        block_number = self.fork_block_number if block is None else block
         # Treat a cached null as a cache miss. Cache files from earlier releases may
         # contain nulls, which only mean that the node had pruned the state.
-        cache_hits = self._cache.find(block_number, questions)
-        usable_hits = [None if answer == b"null" else answer for answer in cache_hits]
+        cache_hits = self._cache.get_results(block_number, questions)
+        usable_hits = [None if hit == b"null" else hit for hit in cache_hits]
         uncached = [
-            q for q, known in zip(questions, usable_hits, strict=True) if known is None
+            r for r, hit in zip(questions, usable_hits, strict=True) if hit is None
         ]
         if not uncached:
-            return [orjson.loads(known or b"") for known in usable_hits]
-        answers = self._request_upstream(uncached)
-        fresh = zip(uncached, answers, strict=True)
+            return [orjson.loads(hit or b"") for hit in usable_hits]
+        results = self._request_upstream(uncached)
+        new_entries = zip(uncached, results, strict=True)
         self._cache.put_results(
-            block_number, [pair for pair in fresh if _is_cacheable(pair[1])]
+            block_number, [pair for pair in new_entries if _is_cacheable(pair[1])]
         )
-        rest = iter(answers)
+        new_results = iter(results)
         return [
-            next(rest) if known is None else orjson.loads(known)
-            for known in usable_hits
+            next(new_results) if hit is None else orjson.loads(hit)
+            for hit in usable_hits
         ]
 
     def _request_upstream(self, requests: Sequence[RpcRequest]) -> list[Any]:
         """Send requests to the upstream node. The first batch also verifies that the
         node's hash of the forked block matches the cached one.
         """
-        if self._is_block_hash_confirmed or not self.number:
+        if self._is_block_hash_confirmed or not self.fork_block_number:
             return self.client.request_batch(requests)
-        block, *answers = self.client.request_batch(
-            [_block_request(self.number), *requests]
+        block, *results = self.client.request_batch(
+            [_make_block_request(self.fork_block_number), *requests]
         )
-        digest = "0x" + self.header.digest.hex()
+        digest = "0x" + self.fork_block_header.digest.hex()
         if isinstance(block, Mapping) and block.get("hash") != digest:
             self._cache.clear()
             raise RemoteChainError(
                 f"the chain at {self.client.masked_url} is not the one in the disk "
-                "cache: "
-                f"its block {self.number} has a different hash. The cache has been "
-                "cleared: start the fork again"
+                f"cache: its block {self.fork_block_number} has a different hash. The "
+                "cache has been cleared: start the fork again"
             )
         self._is_block_hash_confirmed = True
-        return answers
+        return results
 
     # -- state
 
-    def fetch(self, missing: MissingRemoteState) -> FetchedRemoteState:
+    def fetch_missing_state(self, missing: MissingRemoteState) -> FetchedRemoteState:
         """Fetch the state that an executor is missing. Raises RemoteChainError."""
-        at_block = hex(self.number)
+        at_block = hex(self.fork_block_number)
         requests: list[RpcRequest] = []
         for address in missing.accounts:
-            requests += _account_requests(address, at_block)
+            requests += _make_account_requests(address, at_block)
         for address, slot in missing.slots:
             params = ["0x" + address.hex(), f"0x{slot:064x}", at_block]
             requests.append(("eth_getStorageAt", params))
-        requests += [_block_request(number) for number in missing.block_hash_heights]
-        answers = self.request_cached(requests)
-        for answer in answers:
-            if isinstance(answer, RpcFailure):
-                raise self.missing_state_error(answer, self.number)
-            if answer is None:  # Besu reports pruned state as null.
+        requests += [
+            _make_block_request(number) for number in missing.block_hash_heights
+        ]
+        results = self.request_batch_with_cache(requests)
+        for result in results:
+            if isinstance(result, RpcFailure):
+                raise self.missing_state_error(result, self.fork_block_number)
+            if result is None:  # Besu reports pruned state as null.
                 raise self.missing_state_error(
-                    RpcFailure(0, "its answer is null"), self.number
+                    RpcFailure(0, "its answer is null"), self.fork_block_number
                 )
-        return self._to_remote_state(zip(requests, answers, strict=True))
+        return self._to_remote_state(zip(requests, results, strict=True))
 
     def cached_state(self) -> FetchedRemoteState:
         """Return the part of the forked block's state that is in the disk cache."""
         return self._to_remote_state(
-            self._cache.entries_for_block(self.number, STATE_METHODS)
+            self._cache.cached_results_for_block(
+                self.fork_block_number, STATE_FETCH_RPC_METHODS
+            )
         )
 
-    def _to_remote_state(self, answers: Any) -> FetchedRemoteState:
-        parts: dict[Address, dict[str, str]] = {}
+    def _to_remote_state(self, results: Any) -> FetchedRemoteState:
+        fields: dict[Address, dict[str, str]] = {}
         slots: dict[tuple[Address, int], int] = {}
         digests: dict[int, Hash32] = {}
-        at_block = hex(self.number)
-        for (method, params), answer in answers:
-            if answer is None:
+        at_block = hex(self.fork_block_number)
+        for (method, params), result in results:
+            if result is None:
                 continue
-            with self._translate_parse_errors(method, answer):
-                if method in ACCOUNT_METHODS and params[1] == at_block:
-                    parts.setdefault(_parse_address(params[0]), {})[method] = answer
+            with self._translate_parse_errors(method, result):
+                if method in ACCOUNT_FETCH_RPC_METHODS and params[1] == at_block:
+                    fields.setdefault(_parse_address(params[0]), {})[method] = result
                 elif method == "eth_getStorageAt" and params[2] == at_block:
                     slot_key = _parse_address(params[0]), int(params[1], 16)
-                    slots[slot_key] = _parse_quantity(answer)
+                    slots[slot_key] = _parse_quantity(result)
                 elif method == "eth_getBlockByNumber":
-                    digests[int(params[0], 16)] = _parse_hash(answer["hash"])
+                    digests[int(params[0], 16)] = _parse_hash(result["hash"])
         accounts = {}
-        for address, account_parts in parts.items():
-            if len(account_parts) == len(ACCOUNT_METHODS):
-                with self._translate_parse_errors(ACCOUNT_METHODS[0], account_parts):
-                    accounts[address] = _parse_remote_account(account_parts)
+        for address, account_fields in fields.items():
+            if len(account_fields) == len(ACCOUNT_FETCH_RPC_METHODS):
+                with self._translate_parse_errors(
+                    ACCOUNT_FETCH_RPC_METHODS[0], account_fields
+                ):
+                    accounts[address] = _parse_remote_account(account_fields)
         return FetchedRemoteState(accounts, slots, digests)
 
     # -- errors
@@ -666,42 +698,50 @@ class ForkOrigin:
             f"({failure.message}): use an archive node or a newer --fork-block"
         )
 
-    def _bad_response_error(self, method: str, answer: object) -> RemoteChainError:
-        detail = answer.message if isinstance(answer, RpcFailure) else repr(answer)
+    def _bad_response_error(self, method: str, result: object) -> RemoteChainError:
+        detail = result.message if isinstance(result, RpcFailure) else repr(result)
         return RemoteChainError(
             f"{self.client.masked_url} does not answer as an Ethereum node does: "
             f"{method} gave {detail:.80}"
         )
 
     @contextlib.contextmanager
-    def _translate_parse_errors(self, method: str, answer: object) -> Iterator[None]:
+    def _translate_parse_errors(self, method: str, result: object) -> Iterator[None]:
         try:
             yield
         except (KeyError, TypeError, ValueError, AttributeError, OverflowError):
-            raise self._bad_response_error(method, answer) from None
+            raise self._bad_response_error(method, result) from None
 
 
-def _is_cacheable(answer: Any) -> bool:
+def _is_cacheable(result: Any) -> bool:
     """Return whether a result can be cached. Errors and null may change later."""
-    return answer is not None and not isinstance(answer, RpcFailure)
+    return result is not None and not isinstance(result, RpcFailure)
 
 
-ACCOUNT_METHODS = ("eth_getBalance", "eth_getTransactionCount", "eth_getCode")
-STATE_METHODS = (*ACCOUNT_METHODS, "eth_getStorageAt", "eth_getBlockByNumber")
+ACCOUNT_FETCH_RPC_METHODS = ("eth_getBalance", "eth_getTransactionCount", "eth_getCode")
+STATE_FETCH_RPC_METHODS = (
+    *ACCOUNT_FETCH_RPC_METHODS,
+    "eth_getStorageAt",
+    "eth_getBlockByNumber",
+)
 
 
-def _account_requests(address: Address, block: str) -> list[RpcRequest]:
-    return [(method, ["0x" + address.hex(), block]) for method in ACCOUNT_METHODS]
+def _make_account_requests(address: Address, block: str) -> list[RpcRequest]:
+    return [
+        (method, ["0x" + address.hex(), block]) for method in ACCOUNT_FETCH_RPC_METHODS
+    ]
 
 
-def _parse_remote_account(account_parts: Mapping[str, str]) -> RemoteAccount:
-    balance, nonce, code = (account_parts[method] for method in ACCOUNT_METHODS)
+def _parse_remote_account(account_fields: Mapping[str, str]) -> RemoteAccount:
+    balance, nonce, code = (
+        account_fields[method] for method in ACCOUNT_FETCH_RPC_METHODS
+    )
     return RemoteAccount(
         _parse_quantity(nonce), _parse_quantity(balance), bytes.fromhex(code[2:])
     )
 
 
-def _block_request(number: int) -> RpcRequest:
+def _make_block_request(number: int) -> RpcRequest:
     return "eth_getBlockByNumber", [hex(number), False]
 
 
@@ -721,7 +761,7 @@ def _parse_hash(text: str) -> Hash32:
     return Hash32(raw)
 
 
-def _block_number_offset(block: Mapping[str, Any]) -> int:
+def _l1_block_number_offset(block: Mapping[str, Any]) -> int:
     """Return the offset from a block's real number to Solidity's `block.number`.
 
     The offset is 0 except on Arbitrum, where `block.number` is the L1 block number.
@@ -737,7 +777,7 @@ def header_from_json(block: Mapping[str, Any]) -> Header:
     have different fields. Raises KeyError, TypeError or ValueError.
     """
 
-    def number(name: str, default: int = 0) -> int:
+    def quantity(name: str, default: int = 0) -> int:
         value = block.get(name)
         return default if value is None else min(int(value, 16), MAX_UINT64)
 
@@ -748,13 +788,13 @@ def header_from_json(block: Mapping[str, Any]) -> Header:
         transactions_root=EMPTY_TRIE_ROOT,
         receipts_root=EMPTY_TRIE_ROOT,
         logs_bloom=bytes(256),
-        number=number("number"),
-        gas_limit=number("gasLimit"),
-        gas_used=number("gasUsed"),
-        timestamp=number("timestamp"),
+        number=quantity("number"),
+        gas_limit=quantity("gasLimit"),
+        gas_used=quantity("gasUsed"),
+        timestamp=quantity("timestamp"),
         extra_data=b"",
         prev_randao=_parse_hash(block.get("mixHash") or "0x" + "00" * 32),
-        base_fee_per_gas=number("baseFeePerGas", DEFAULT_BASE_FEE),
+        base_fee_per_gas=quantity("baseFeePerGas", DEFAULT_BASE_FEE),
     )
     object.__setattr__(header, "digest", _parse_hash(block["hash"]))
     return header

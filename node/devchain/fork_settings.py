@@ -8,11 +8,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, fields, replace
 from typing import Any
 
-from chandlery.common.documents import UnreadableInputError, did_you_mean
+from chandlery.common.documents import UnreadableInputError, did_you_mean_hint
 from chandlery.common.endpoints import parse_endpoint_url
 
 LATEST_BLOCK_TAG = "latest"
-HASH_PATTERN = re.compile("0x[0-9a-fA-F]{64}")
+TRANSACTION_HASH_PATTERN = re.compile("0x[0-9a-fA-F]{64}")
 
 
 class InvalidForkSettings(Exception):
@@ -60,7 +60,7 @@ class ForkSettings:
             raise InvalidForkSettings(
                 "a fork begins at a block or at a transaction: name only one of them"
             )
-        if not HASH_PATTERN.fullmatch(self.transaction_hash):
+        if not TRANSACTION_HASH_PATTERN.fullmatch(self.transaction_hash):
             raise InvalidForkSettings(
                 "the transaction to fork at must be given by its hash: 0x and 64 hex "
                 "digits"
@@ -78,13 +78,13 @@ class ForkSettings:
     @property
     def parsed_http_headers(self) -> dict[str, str]:
         """The headers by name. Raises InvalidForkSettings if one is malformed."""
-        overrides = {}
+        headers = {}
         for text in self.headers:
             name, colon, value = text.partition(":")
             if not colon or not name.strip() or not name.isprintable():
                 raise InvalidForkSettings('a fork\'s header has the form "Name: value"')
-            overrides[name.strip()] = value.strip()
-        return overrides
+            headers[name.strip()] = value.strip()
+        return headers
 
 
 def settings_from_keywords(
@@ -98,8 +98,8 @@ def settings_from_keywords(
     field_names = [f.name for f in fields(ForkSettings)]
     for name in named:
         if name not in field_names:
-            hint = did_you_mean(
-                f"fork_{name}", [f"fork_{each}" for each in field_names]
+            hint = did_you_mean_hint(
+                f"fork_{name}", [f"fork_{known_name}" for known_name in field_names]
             )
             raise TypeError(f"unknown setting fork_{name} of a dev chain; {hint}")
     if not isinstance(named.get("url"), str):
@@ -116,8 +116,8 @@ def split_url_and_block(named: Mapping[str, Any]) -> dict[str, Any]:
     An explicit block or transaction hash takes precedence over the URL's block.
     """
     url, block = parse_fork_url(named["url"])
-    is_named = named.get("transaction_hash") is not None
-    return {"block": None if is_named else block, **named, "url": url}
+    has_tx_hash = named.get("transaction_hash") is not None
+    return {"block": None if has_tx_hash else block, **named, "url": url}
 
 
 def parse_fork_url(text: str) -> tuple[str, int | None]:

@@ -4,11 +4,11 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, TypeAlias
 
 from chandlery.node.devchain.sources.interfaces import parse_address
-from chandlery.node.devchain.sources.registry import MAX_SEARCHED_TRACE_STEPS
+from chandlery.node.devchain.sources.registry import MAX_STEPS_TO_SEARCH_FOR_FAILURE
 from chandlery.node.devchain.sources.source_map import SourceMap
 from chandlery.node.primitives.types import Address
 
-Frame: TypeAlias = Mapping[str, Any]
+CallFrame: TypeAlias = Mapping[str, Any]
 """One call in the result of geth's callTracer."""
 OpcodeSteps: TypeAlias = Sequence[Mapping[str, Any]]
 """The `structLogs` of an opcode-level trace."""
@@ -23,59 +23,64 @@ DELEGATION_PREFIX = bytes.fromhex("ef0100")
 class FailedCall(NamedTuple):
     """The trace of a failure, which stays readable after the chain is reverted."""
 
-    calls: Frame
-    steps: OpcodeSteps
+    call_tree: CallFrame
+    opcode_steps: OpcodeSteps
     """The opcode-level trace; empty if it is unavailable."""
-    codes: Mapping[Address, bytes]
+    code_by_address: Mapping[Address, bytes]
     """The code that ran for each called address."""
 
     @classmethod
     def from_trace(
-        cls, calls: Frame, steps: OpcodeSteps, code_of: Callable[[Address], bytes]
+        cls,
+        call_tree: CallFrame,
+        steps: OpcodeSteps,
+        code_of: Callable[[Address], bytes],
     ) -> "FailedCall":
         """Read the code of the called contracts with `code_of`."""
         codes: dict[Address, bytes] = {}
-        for frame in walk_frames(calls):
+        for frame in walk_frames(call_tree):
             if not frame.get("to") or (address := called_address(frame)) in codes:
                 continue
             if not is_creation(frame):
-                codes[address] = resolve_executed_code(address, code_of)
+                codes[address] = code_following_delegation(address, code_of)
             elif not frame.get("error"):
                 # The failure has removed this contract from the state.
                 codes[address] = frame_output(frame)
-        return cls(calls, steps, codes)
+        return cls(call_tree, steps, codes)
 
 
-def resolve_executed_code(at: Address, code_of: Callable[[Address], bytes]) -> bytes:
-    """Return the code that a call to `at` runs, following an EIP-7702 delegation."""
-    code = code_of(at)
+def code_following_delegation(
+    address: Address, code_of: Callable[[Address], bytes]
+) -> bytes:
+    """Return the code that a call to `address` runs, following EIP-7702 delegation."""
+    code = code_of(address)
     return code_of(Address(code[3:])) if code.startswith(DELEGATION_PREFIX) else code
 
 
-def walk_frames(call: Frame) -> Iterator[Frame]:
+def walk_frames(call: CallFrame) -> Iterator[CallFrame]:
     """Yield a call and all its subcalls in the order in which they began."""
-    waiting = [call]
-    while waiting:
-        yield (frame := waiting.pop())
-        waiting += reversed(frame.get("calls") or ())
+    stack = [call]
+    while stack:
+        yield (frame := stack.pop())
+        stack += reversed(frame.get("calls") or ())
 
 
-def called_address(frame: Frame) -> Address:
+def called_address(frame: CallFrame) -> Address:
     """Return the address whose code a frame ran; empty for a failed creation."""
     return parse_address(frame.get("to") or "")
 
 
-def is_creation(frame: Frame) -> bool:
+def is_creation(frame: CallFrame) -> bool:
     """Return whether a frame ran creation code."""
     return str(frame["type"]).startswith("CREATE")
 
 
-def frame_output(frame: Frame) -> bytes:
+def frame_output(frame: CallFrame) -> bytes:
     """Return a frame's return data or revert data."""
     return bytes.fromhex(str(frame.get("output") or "0x")[2:])
 
 
-def reverting_subcall(frame: Frame) -> Frame | None:
+def reverting_subcall(frame: CallFrame) -> CallFrame | None:
     """Return the subcall whose revert data a failed frame has passed on, if any."""
     calls = frame.get("calls") or ()
     # Empty revert data identifies no subcall, so only the last one can be the cause.
@@ -85,7 +90,7 @@ def reverting_subcall(frame: Frame) -> Frame | None:
     return None
 
 
-def revert_origin(frame: Frame) -> Frame:
+def frame_that_caused_revert(frame: CallFrame) -> CallFrame:
     """Return the frame that produced a failed frame's revert data."""
     while (cause := reverting_subcall(frame)) is not None:
         frame = cause
@@ -95,46 +100,50 @@ def revert_origin(frame: Frame) -> Frame:
 class _FrameProgramCounters:
     """The program counters of one frame."""
 
-    def __init__(self, frame: Frame) -> None:
+    def __init__(self, frame: CallFrame) -> None:
         self.frame = frame
         self.program_counters: list[int] = []
         self.subcalls = iter(frame.get("calls") or ())
-        self.call_sites: dict[int, int] = {}
+        self.start_step_by_subcall_id: dict[int, int] = {}
         """Maps the `id` of each subcall to the length of `program_counters` when it
         began.
         """
 
-    def source_line(self, known: SourceMap) -> str | None:
+    def source_line(self, source_map: SourceMap) -> str | None:
         cause = reverting_subcall(self.frame) if self.frame.get("error") else None
-        end = self.call_sites.get(id(cause), len(self.program_counters))
-        last = self.program_counters[max(0, end - MAX_SEARCHED_TRACE_STEPS) : end][::-1]
+        end = self.start_step_by_subcall_id.get(id(cause), len(self.program_counters))
+        recent_pcs = self.program_counters[
+            max(0, end - MAX_STEPS_TO_SEARCH_FOR_FAILURE) : end
+        ][::-1]
         if self.frame.get("error") and cause is None:
-            return known.describe_failure(last, frame_output(self.frame))
-        return known.describe_last_statement(last)
+            return source_map.describe_failure(recent_pcs, frame_output(self.frame))
+        return source_map.describe_last_statement(recent_pcs)
 
 
-def source_lines(
-    failed: FailedCall, map_of: Callable[[Frame], SourceMap | None]
+def source_lines_by_frame_id(
+    failed_call: FailedCall, map_of: Callable[[CallFrame], SourceMap | None]
 ) -> dict[int, str]:
     """Return the source line of each frame that has one, by the frame's `id`.
 
     It is the line that failed or made the failing call, or else the last one that ran.
     """
-    runs = [_FrameProgramCounters(failed.calls)]
+    runs = [_FrameProgramCounters(failed_call.call_tree)]
     stack = runs[:]
-    called: Frame | None = None
-    for step in failed.steps:
+    subcall: CallFrame | None = None
+    for step in failed_call.opcode_steps:
         if step["depth"] > len(stack):
-            if called is None:  # The two traces disagree, so any line could be wrong.
+            if subcall is None:  # The two traces disagree, so any line could be wrong.
                 return {}
-            runs.append(_FrameProgramCounters(called))
+            runs.append(_FrameProgramCounters(subcall))
             stack.append(runs[-1])
         del stack[step["depth"] :]
         run = stack[-1]
         run.program_counters.append(step["pc"])
-        called = next(run.subcalls, None) if step["op"] in CALL_OPCODES else None
-        if called is not None:
-            run.call_sites[id(called)] = len(run.program_counters)
+        subcall = next(run.subcalls, None) if step["op"] in CALL_OPCODES else None
+        if subcall is not None:
+            run.start_step_by_subcall_id[id(subcall)] = len(run.program_counters)
     maps = ((run, map_of(run.frame)) for run in runs if run.program_counters)
-    lines = ((run, run.source_line(known)) for run, known in maps if known)
+    lines = (
+        (run, run.source_line(source_map)) for run, source_map in maps if source_map
+    )
     return {id(run.frame): line for run, line in lines if line}

@@ -22,8 +22,8 @@ from chandlery.node.chain.block import Block, Header
 from chandlery.node.devchain.blocks import (
     BlockSettings,
     ChainChange,
-    ChainPosition,
-    ForkBase,
+    ChainRestorePoint,
+    ChainStartingPoint,
     SealedBlock,
 )
 from chandlery.node.devchain.chain import MiningChain
@@ -42,10 +42,10 @@ from chandlery.node.rpc.errors import server_error
 from chandlery.node.txpool.queues import PoolEntry
 
 MAX_SNAPSHOTS = 10_000
-REPLAY_MAX_GAS = 2**53 - 1
-REPLAY_MAX_BYTES = 2**30
+MAX_REPLAYED_BLOCK_GAS = 2**53 - 1
+MAX_REPLAYED_BLOCK_BYTES = 2**30
 REPLAY_TIME_LIMIT_MS = 600_000
-MAX_FILLER_BLOCKS = 1_000
+MAX_FILLER_BLOCKS_BEFORE_REPLAY = 1_000
 """Maximum number of empty blocks to mine before a replayed block. The empty blocks fill
 the gap, so that the replayed block keeps its original number.
 """
@@ -58,7 +58,7 @@ class Snapshot:
     state_snapshot_id: int
     height: int
     block_settings: BlockSettings
-    clock: ClockState
+    clock_state: ClockState
     impersonated_accounts: frozenset[Address]
     pending_transactions: tuple[PoolEntry, ...]
 
@@ -68,7 +68,7 @@ class Snapshots:
 
     def __init__(self, chain: MiningChain) -> None:
         self.chain = chain
-        self.by_number: dict[int, Snapshot] = {}
+        self.snapshots_by_number: dict[int, Snapshot] = {}
         """The snapshots that can still be reverted to, by number."""
         self._next_snapshot_number = 0
 
@@ -77,27 +77,27 @@ class Snapshots:
 
         Raises RpcError if MAX_SNAPSHOTS snapshots are already stored.
         """
-        if len(self.by_number) >= MAX_SNAPSHOTS:
+        if len(self.snapshots_by_number) >= MAX_SNAPSHOTS:
             raise server_error(
                 f"the limit of {MAX_SNAPSHOTS} snapshots is reached; revert to one of "
                 "them first"
             )
-        saved = await self.capture()
+        snapshot = await self.capture_without_storing()
         number, self._next_snapshot_number = (
             self._next_snapshot_number,
             self._next_snapshot_number + 1,
         )
-        self.by_number[number] = saved
+        self.snapshots_by_number[number] = snapshot
         return number
 
-    async def capture(self) -> Snapshot:
+    async def capture_without_storing(self) -> Snapshot:
         """Return a snapshot of the current state without storing it."""
         chain = self.chain
         async with chain.lock:
             return Snapshot(
                 chain.executor.mark(),
                 chain.head.number,
-                chain.environment,
+                chain.block_settings,
                 chain.clock.state,
                 chain.impersonated_accounts,
                 tuple(chain.pending_transactions),
@@ -109,16 +109,18 @@ class Snapshots:
         Return False if there is no snapshot with this number.
         """
         async with self.chain.lock:
-            saved = self.by_number.get(number)
-            if saved is None:
+            snapshot = self.snapshots_by_number.get(number)
+            if snapshot is None:
                 return False
             self.chain.apply_and_publish_change(
-                ("rewind", (saved.height, saved.state_snapshot_id))
+                ("rewind", (snapshot.height, snapshot.state_snapshot_id))
             )
-            self.by_number = {
-                n: kept for n, kept in self.by_number.items() if n < number
+            self.snapshots_by_number = {
+                n: snapshot
+                for n, snapshot in self.snapshots_by_number.items()
+                if n < number
             }
-            self.restore_settings_and_pool(saved)
+            self.restore_settings_and_pool(snapshot)
             return True
 
     def restore_settings_and_pool(self, found: Snapshot) -> None:
@@ -128,8 +130,8 @@ class Snapshots:
         chain, chain_id = self.chain, found.block_settings.chain_id
         if chain_id != chain.chain_id:
             chain.apply_and_publish_change(("chain_id", chain_id))
-        chain.environment = found.block_settings
-        chain.clock.state = found.clock
+        chain.block_settings = found.block_settings
+        chain.clock.state = found.clock_state
         chain.impersonated_accounts = found.impersonated_accounts
         chain.rebuild_pool(found.pending_transactions)
 
@@ -142,50 +144,61 @@ class Snapshots:
         async with chain.lock:
             height = chain.head.number - depth
             first_removed = chain.mined_blocks.block_at(height + 1)
-            if depth <= 0 or first_removed is None or height < chain.mined_blocks.first:
+            if (
+                depth <= 0
+                or first_removed is None
+                or height < chain.mined_blocks.first_height
+            ):
                 raise server_error(
                     f"cannot roll back {depth} blocks at height {chain.head.number}"
                 )
-            run = first_removed.skipped_range
-            below = height if run is None else run.parent.number
-            chain.apply_and_publish_change(
-                ("rewind", (below, first_removed.pre_state_snapshot_id))
+            skipped_range = first_removed.skipped_block_range
+            rewind_height = (
+                height if skipped_range is None else skipped_range.parent_header.number
             )
-            if run is not None and height > below:
+            chain.apply_and_publish_change(
+                ("rewind", (rewind_height, first_removed.pre_state_snapshot_id))
+            )
+            if skipped_range is not None and height > rewind_height:
                 chain.apply_and_publish_change(
-                    ("skip", (height, run.timestamp_interval_s))
+                    ("skip", (height, skipped_range.timestamp_interval_s))
                 )
-            self.by_number = {
-                number: kept
-                for number, kept in self.by_number.items()
-                if kept.height <= height
-                and kept.state_snapshot_id <= first_removed.pre_state_snapshot_id
+            self.snapshots_by_number = {
+                number: snapshot
+                for number, snapshot in self.snapshots_by_number.items()
+                if snapshot.height <= height
+                and snapshot.state_snapshot_id <= first_removed.pre_state_snapshot_id
             }
-            left = chain.head
-            chain.clock.resume_from(left.timestamp)
-            chain.environment = replace(chain.environment, gas_limit=left.gas_limit)
-            if height == chain.first.height and chain.environment.next_base_fee is None:
+            new_head = chain.head
+            chain.clock.resume_from_timestamp(new_head.timestamp)
+            chain.block_settings = replace(
+                chain.block_settings, gas_limit=new_head.gas_limit
+            )
+            if (
+                height == chain.initial_restore_point.height
+                and chain.block_settings.next_base_fee is None
+            ):
                 fee = chain.initial_block_settings.next_base_fee
-                chain.environment = replace(chain.environment, next_base_fee=fee)
+                chain.block_settings = replace(chain.block_settings, next_base_fee=fee)
             chain.rebuild_pool(chain.pending_transactions)
 
     async def reset(self) -> None:
         """Return the chain to its first block and its initial settings."""
         chain = self.chain
         async with chain.lock:
-            first = chain.first
+            first = chain.initial_restore_point
             chain.apply_and_publish_change(("rewind", (first.height, first.mark)))
             chain.apply_and_publish_change(("chain_id", first.chain_id))
-            self.by_number = {}
-            chain.reset_to_first_block()
+            self.snapshots_by_number = {}
+            chain.reset_settings_clock_and_pool()
 
-    async def switch_base(self, base: ForkBase) -> None:
+    async def reset_chain_to_starting_point(self, base: ChainStartingPoint) -> None:
         """Restart the chain from the genesis or forked block in `base`, and delete all
         snapshots.
         """
         async with self.chain.lock:
-            self.chain.switch_base(base)
-            self.by_number = {}
+            self.chain.replace_blocks_and_state(base)
+            self.snapshots_by_number = {}
 
 
 class CheckpointRestoreError(Exception):
@@ -193,14 +206,15 @@ class CheckpointRestoreError(Exception):
 
 
 class _HistoryEntry(NamedTuple):
-    """One entry in the linked list of changes to the chain. `place` is the chain's
-    height, state snapshot id and chain id after the change.
+    """One entry in the linked list of changes to the chain.
+    `restore_point_after_change` is the chain's height, state snapshot id and chain id
+    after the change.
     """
 
-    before: "_HistoryEntry | None"
+    previous_entry: "_HistoryEntry | None"
     step: ChainChange
-    place: ChainPosition
-    depth: int
+    restore_point_after_change: ChainRestorePoint
+    history_length: int
 
 
 class Checkpoint(NamedTuple):
@@ -209,7 +223,7 @@ class Checkpoint(NamedTuple):
     now: Snapshot
     numbered: Mapping[int, Snapshot]
     newest: _HistoryEntry | None
-    base: ForkBase
+    base: ChainStartingPoint
 
 
 class Checkpoints:
@@ -217,61 +231,73 @@ class Checkpoints:
 
     def __init__(self, snapshots: Snapshots) -> None:
         self._snapshots, self._chain = snapshots, snapshots.chain
-        self._initial_position = self._chain.position
+        self._initial_restore_point = self._chain.current_restore_point
         self._newest_history_entry: _HistoryEntry | None = None
-        self._previous_history: tuple[ChainPosition, _HistoryEntry | None] = (
-            self._initial_position,
+        self._history_before_reset_to_fork: tuple[
+            ChainRestorePoint, _HistoryEntry | None
+        ] = (
+            self._initial_restore_point,
             None,
         )
-        """A backup of the change history (`_initial_position` and
+        """A backup of the change history (`_initial_restore_point` and
         `_newest_history_entry`). It is saved when a reset switches to another fork, and
         restored when the chain switches back.
         """
-        self._chain.on_chain_change.subscribe(self._record_chain_change)
+        self._chain.chain_change_topic.subscribe(self._record_chain_change)
 
-    def _record_chain_change(self, step: ChainChange) -> None:
-        kind, content = step
+    def _record_chain_change(self, change: ChainChange) -> None:
+        kind, content = change
         if kind == "base":
-            self._on_base_switched(*content)
+            self._on_starting_point_replaced(*content)
             return
-        position, newest = self._chain.position, self._newest_history_entry
-        while newest and newest.place.mark > position.mark:
-            newest = newest.before
+        position, newest = self._chain.current_restore_point, self._newest_history_entry
+        while newest and newest.restore_point_after_change.mark > position.mark:
+            newest = newest.previous_entry
         if kind == "chain_id" and newest and newest.step[0] == kind:
             # Of two consecutive chain id changes, keep only the later one.
-            newest = newest.before
+            newest = newest.previous_entry
         if kind != "rewind":
-            depth = newest.depth + 1 if newest else 1
-            newest = _HistoryEntry(newest, step, position, depth)
+            depth = newest.history_length + 1 if newest else 1
+            newest = _HistoryEntry(newest, change, position, depth)
         self._newest_history_entry = newest
 
-    def _on_base_switched(self, old: ForkBase, new: ForkBase) -> None:
-        base_position = self._chain.reset_base
-        if base_position is not None and old.executor is base_position.executor:
-            self._previous_history = self._initial_position, self._newest_history_entry
-        if base_position is not None and new.executor is base_position.executor:
-            self._initial_position, self._newest_history_entry = self._previous_history
+    def _on_starting_point_replaced(
+        self, old: ChainStartingPoint, new: ChainStartingPoint
+    ) -> None:
+        reset_base = self._chain.starting_point_at_checkpoint
+        if reset_base is not None and old.executor is reset_base.executor:
+            self._history_before_reset_to_fork = (
+                self._initial_restore_point,
+                self._newest_history_entry,
+            )
+        if reset_base is not None and new.executor is reset_base.executor:
+            self._initial_restore_point, self._newest_history_entry = (
+                self._history_before_reset_to_fork
+            )
         else:
-            self._initial_position, self._newest_history_entry = (
-                self._chain.position,
+            self._initial_restore_point, self._newest_history_entry = (
+                self._chain.current_restore_point,
                 None,
             )
 
     @property
     def chain_changes(self) -> list[ChainChange]:
         """The changes (blocks, edits and so on) that led to the current state."""
-        steps, newest = [], self._newest_history_entry
+        changes, newest = [], self._newest_history_entry
         while newest:
-            steps.append(newest.step)
-            newest = newest.before
-        return steps[::-1]
+            changes.append(newest.step)
+            newest = newest.previous_entry
+        return changes[::-1]
 
     async def capture(self) -> Checkpoint:
         """Return a checkpoint of the current state."""
-        now = await self._snapshots.capture()
-        base = self._chain.reset_base = self._chain.fork_base
+        snapshot = await self._snapshots.capture_without_storing()
+        base = self._chain.starting_point_at_checkpoint = self._chain.starting_point
         return Checkpoint(
-            now, dict(self._snapshots.by_number), self._newest_history_entry, base
+            snapshot,
+            dict(self._snapshots.snapshots_by_number),
+            self._newest_history_entry,
+            base,
         )
 
     async def restore(self, kept: Checkpoint) -> None:
@@ -282,11 +308,17 @@ class Checkpoints:
         chain = self._chain
         async with chain.lock:
             if chain.executor is not kept.base.executor:
-                chain.switch_base(kept.base)
-            common, lost = _divergence_point(self._newest_history_entry, kept.newest)
-            position = common.place if common else self._initial_position
+                chain.replace_blocks_and_state(kept.base)
+            common, undone_changes = _find_where_histories_diverge(
+                self._newest_history_entry, kept.newest
+            )
+            position = (
+                common.restore_point_after_change
+                if common
+                else self._initial_restore_point
+            )
             try:
-                await self._rewind_and_replay(position, lost)
+                await self._rewind_and_replay(position, undone_changes)
                 if chain.executor.mark() != kept.now.state_snapshot_id:
                     raise ExecutorFailed("replaying the steps gave a different state")
             except (BlockInvalid, ExecutorFailed) as error:
@@ -296,38 +328,40 @@ class Checkpoints:
                     "like devchain(chain_id=7)"
                 ) from error
             self._snapshots.restore_settings_and_pool(kept.now)
-            self._snapshots.by_number = dict(kept.numbered)
+            self._snapshots.snapshots_by_number = dict(kept.numbered)
         # The chain is back at the checkpoint, so adopt the checkpoint's change history.
         self._newest_history_entry = kept.newest
 
     async def _rewind_and_replay(
-        self, position: ChainPosition, steps: Sequence[ChainChange]
+        self, position: ChainRestorePoint, changes: Sequence[ChainChange]
     ) -> None:
-        """Rewind the chain to the position `position`, then apply `steps`."""
+        """Rewind the chain to `position`, then apply `changes`."""
         chain = self._chain
         chain.apply_and_publish_change(("rewind", (position.height, position.mark)))
-        if steps:
+        if changes:
             chain.apply_and_publish_change(("chain_id", position.chain_id))
-        for step in steps:
-            await chain.run_on_worker(partial(chain.apply_chain_change, step))
-            chain.publish_chain_change(step)
+        for change in changes:
+            await chain.run_on_worker(partial(chain.apply_chain_change, change))
+            chain.publish_chain_change(change)
 
 
-def _divergence_point(
-    now: _HistoryEntry | None, earlier: _HistoryEntry | None
+def _find_where_histories_diverge(
+    current: _HistoryEntry | None, earlier: _HistoryEntry | None
 ) -> tuple[_HistoryEntry | None, list[ChainChange]]:
-    """Find the point at which the change histories `now` and `earlier` diverge.
+    """Find the point at which the change histories `current` and `earlier` diverge.
 
     Return their last shared entry, and the later changes that only `earlier` contains.
     """
-    lost: list[ChainChange] = []
-    while now is not earlier:
-        if earlier and (not now or earlier.depth >= now.depth):
-            lost.append(earlier.step)
-            earlier = earlier.before
-        elif now:
-            now = now.before
-    return now, lost[::-1]
+    undone_changes: list[ChainChange] = []
+    while current is not earlier:
+        if earlier and (
+            not current or earlier.history_length >= current.history_length
+        ):
+            undone_changes.append(earlier.step)
+            earlier = earlier.previous_entry
+        elif current:
+            current = current.previous_entry
+    return current, undone_changes[::-1]
 
 
 # -- replaying blocks on a different state
@@ -340,24 +374,24 @@ class RecordedChainChange(NamedTuple):
     receipts: tuple[bytes, ...]
 
 
-def attach_receipts(
+def pair_changes_with_receipts(
     chain: MiningChain, steps: Sequence[ChainChange]
 ) -> list[RecordedChainChange]:
     """Pair each change in `steps` with its block's receipts, if it is a block.
 
     The blocks must still be on the chain.
     """
-    contents = []
+    records = []
     for kind, content in steps:
         sealed = (
             chain.mined_blocks.block_at(content.header.number)
             if kind == "block"
             else None
         )
-        contents.append(
+        records.append(
             RecordedChainChange((kind, content), sealed.receipts if sealed else ())
         )
-    return contents
+    return records
 
 
 def remine_block(
@@ -370,11 +404,12 @@ def remine_block(
     included.
     """
     env = replace(
-        BlockEnv.from_header(like), gas_limit=min(like.gas_limit, REPLAY_MAX_GAS)
+        BlockEnv.from_header(like),
+        gas_limit=min(like.gas_limit, MAX_REPLAYED_BLOCK_GAS),
     )
-    mark, limits = (
+    snapshot_id, limits = (
         executor.mark(),
-        BuildLimits(env.gas_limit, REPLAY_MAX_BYTES, REPLAY_TIME_LIMIT_MS),
+        BuildLimits(env.gas_limit, MAX_REPLAYED_BLOCK_BYTES, REPLAY_TIME_LIMIT_MS),
     )
     built = executor.build(parent, env, tuple(raws), limits)
     if len(built.included_transaction_indexes) < len(raws):
@@ -383,8 +418,8 @@ def remine_block(
         raise BlockInvalid(reasons[0] if reasons else "it takes too long")
     executor.commit(built.execution_result.digest)
     block = Block.decode(built.block)
-    return SealedBlock.from_executed(
-        executor, block, built.execution_result.receipts, mark
+    return SealedBlock.from_executed_block(
+        executor, block, built.execution_result.receipts, snapshot_id
     )
 
 
@@ -397,10 +432,10 @@ async def replay_chain_changes(
     happen if the transaction depended on state that no longer exists.
     """
     async with chain.lock:
-        start = chain.position
+        start = chain.current_restore_point
         try:
-            for sealed_block in made:
-                await _replay_chain_change(chain, sealed_block)
+            for record in made:
+                await _replay_chain_change(chain, record)
         except BlockInvalid:
             chain.apply_and_publish_change(("rewind", (start.height, start.mark)))
             return False
@@ -409,16 +444,14 @@ async def replay_chain_changes(
         return True
 
 
-async def _replay_chain_change(
-    chain: MiningChain, sealed_block: RecordedChainChange
-) -> None:
-    kind, content = sealed_block.step
+async def _replay_chain_change(chain: MiningChain, record: RecordedChainChange) -> None:
+    kind, content = record.step
     if kind != "block":
-        await chain.run_on_worker(partial(chain.apply_chain_change, sealed_block.step))
-        chain.publish_chain_change(sealed_block.step)
+        await chain.run_on_worker(partial(chain.apply_chain_change, record.step))
+        chain.publish_chain_change(record.step)
         return
     template, raw_txs = content.header, content.transactions
-    if not 0 < template.number - chain.head.number <= MAX_FILLER_BLOCKS:
+    if not 0 < template.number - chain.head.number <= MAX_FILLER_BLOCKS_BEFORE_REPLAY:
         raise BlockInvalid("the block would get a different number")
     while chain.head.number + 1 < template.number:
         number, time_s = chain.head.number + 1, chain.head.timestamp + 1
@@ -426,14 +459,13 @@ async def _replay_chain_change(
             template, number=number, timestamp=min(time_s, template.timestamp)
         )
         await _remine_and_append_block(chain, filler_header, ())
-    nonces = await chain.run_on_worker(partial(_nonce_overrides, chain, raw_txs))
+    nonces = await chain.run_on_worker(
+        partial(_nonce_overrides_for_replay, chain, raw_txs)
+    )
     if nonces:
         await chain.run_on_worker(partial(chain.executor.edit, nonces))
         chain.publish_chain_change(("edit", nonces))
-    if (
-        await _remine_and_append_block(chain, template, raw_txs)
-        != sealed_block.receipts
-    ):
+    if await _remine_and_append_block(chain, template, raw_txs) != record.receipts:
         raise BlockInvalid("the block has different receipts")
 
 
@@ -447,7 +479,7 @@ async def _remine_and_append_block(
     return sealed.receipts
 
 
-def _nonce_overrides(
+def _nonce_overrides_for_replay(
     chain: MiningChain, raw_txs: Sequence[bytes]
 ) -> dict[Address, AccountOverride]:
     """Return the nonce overrides that are needed to replay the transactions `raw_txs`.
@@ -455,13 +487,15 @@ def _nonce_overrides(
     A sender's nonce is too low if its earlier transactions were undone. The override
     raises the nonce to match the sender's first transaction in `raw_txs`.
     """
-    first: dict[Address, int] = {}
+    first_nonces: dict[Address, int] = {}
     for info in chain.executor.recover_senders(raw_txs):
         if not isinstance(info, TxError):
-            first.setdefault(info.sender, info.nonce)
-    account_states = chain.view(chain.head.digest).accounts(list(first))
+            first_nonces.setdefault(info.sender, info.nonce)
+    account_states = chain.view(chain.head.digest).accounts(list(first_nonces))
     return {
-        at: AccountOverride(nonce=nonce)
-        for (at, nonce), (now, _) in zip(first.items(), account_states, strict=True)
-        if now < nonce
+        sender: AccountOverride(nonce=nonce)
+        for (sender, nonce), (current, _) in zip(
+            first_nonces.items(), account_states, strict=True
+        )
+        if current < nonce
     }

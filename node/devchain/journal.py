@@ -17,7 +17,7 @@ from chandlery.common.redaction import format_redacted_error
 from chandlery.node.chain.block import Block
 from chandlery.node.chain.genesis import Genesis, GenesisError, parse_genesis
 from chandlery.node.chain.hardforks import HARDFORKS
-from chandlery.node.devchain.blocks import ChainChange, with_genesis_number
+from chandlery.node.devchain.blocks import ChainChange, genesis_with_block_number
 from chandlery.node.devchain.chain import MiningChain
 from chandlery.node.devchain.fork_settings import ForkSettings, InvalidForkSettings
 from chandlery.node.execution.executor import (
@@ -25,12 +25,12 @@ from chandlery.node.execution.executor import (
     BlockInvalid,
     ExecutorFailed,
 )
-from chandlery.node.primitives.types import Address, address
+from chandlery.node.primitives.types import Address, address_from_bytes
 from chandlery.node.rpc.params import MAX_UINT64
 
 JOURNAL_FILE_NAME = "devchain.jsonl"
-GAS_CAP_KEY = "tx_gas_cap"
-REPLAY_ERRORS = (
+TX_GAS_CAP_JSON_KEY = "tx_gas_cap"
+DAMAGED_JOURNAL_EXCEPTIONS = (
     BlockInvalid,
     ExecutorFailed,
     AttributeError,
@@ -50,10 +50,11 @@ class JournalError(Exception):
     exit_code = 4
 
 
-class Journal:
+class ChainJournal:
     """The file that records every change to a dev chain.
 
-    Call `open` and then `restore`. After that, each change is appended to the file.
+    Call `open` and then `replay_and_start_recording`. After that, each change is
+    appended to the file.
     """
 
     def __init__(self, path: Path, steps: list[dict[str, Any]]) -> None:
@@ -66,7 +67,7 @@ class Journal:
                     json.dumps(steps[0]["genesis"]), forks=HARDFORKS
                 )
                 if "number" in steps[0]:
-                    self.genesis = with_genesis_number(
+                    self.genesis = genesis_with_block_number(
                         self.genesis, _parse_uint64(steps[0]["number"])
                     )
             except (KeyError, ValueError, GenesisError) as error:
@@ -75,27 +76,28 @@ class Journal:
                 ) from None
 
     @classmethod
-    def open(cls, directory: Path) -> "Journal":
+    def open(cls, directory: Path) -> "ChainJournal":
         """Read the journal in `directory`, if there is one. Raises JournalError."""
         path = directory / JOURNAL_FILE_NAME
         try:
             directory.mkdir(parents=True, exist_ok=True)
             data = path.read_bytes() if path.exists() else b""
-            *complete, rest = data.split(b"\n")
-            if rest:
+            *lines, partial_line = data.split(b"\n")
+            if partial_line:
                 with path.open("r+b") as file:  # A crash left a partial last line.
-                    file.truncate(len(data) - len(rest))
+                    file.truncate(len(data) - len(partial_line))
         except OSError as error:
             raise JournalError(f"{directory} cannot be used: {error}") from None
         try:
-            steps = [
-                parse_json(line, f"line {at}") for at, line in enumerate(complete, 1)
+            entries = [
+                parse_json(line, f"line {number}")
+                for number, line in enumerate(lines, 1)
             ]
         except UnreadableInputError as error:
             raise _damaged_journal_error(path, str(error)) from None
-        if not all(isinstance(step, dict) for step in steps):
+        if not all(isinstance(entry, dict) for entry in entries):
             raise _damaged_journal_error(path, "a line is not a JSON object")
-        return cls(path, steps)
+        return cls(path, entries)
 
     def fork_settings(self, asked: ForkSettings | None) -> ForkSettings | None:
         """Return the fork settings of the saved chain, or None if it is not a fork.
@@ -106,20 +108,20 @@ class Journal:
         """
         if not self._entries:
             return asked
-        journal_dir, forked = self._path.parent, self._entries[0].get("forked")
-        if forked is None and asked is not None:
+        journal_dir, fork_block = self._path.parent, self._entries[0].get("forked")
+        if fork_block is None and asked is not None:
             raise InvalidForkSettings(
                 f"the chain in {journal_dir} is not a fork: use a new directory"
             )
-        if forked is None:
+        if fork_block is None:
             return None
-        number = forked["number"]
+        number = fork_block["number"]
         if asked is None:
             raise InvalidForkSettings(
                 f"the chain in {journal_dir} is a fork from block {number}: pass its "
                 "--fork-url"
             )
-        transaction = forked.get("transaction")
+        transaction = fork_block.get("transaction")
         pinned_settings = asked.with_fork_point(
             {"transaction_hash": transaction} if transaction else {"block": number}
         )
@@ -134,7 +136,7 @@ class Journal:
         return pinned_settings
 
     @property
-    def block_number_offset(self) -> int | None:
+    def l1_block_number_offset(self) -> int | None:
         """The saved offset from a block's real number to Solidity's `block.number`.
 
         Forks of Arbitrum need this offset. It is 0 if the journal records no offset,
@@ -149,39 +151,45 @@ class Journal:
         """Whether the saved chain caps the gas per transaction (EIP-7825); None if no
         chain is saved yet.
         """
-        return self._entries[0].get(GAS_CAP_KEY) is not False if self._entries else None
+        return (
+            self._entries[0].get(TX_GAS_CAP_JSON_KEY) is not False
+            if self._entries
+            else None
+        )
 
-    def restore(self, chain: MiningChain, has_gas_cap: bool = True) -> None:
+    def replay_and_start_recording(
+        self, chain: MiningChain, has_gas_cap: bool = True
+    ) -> None:
         """Replay the saved changes on `chain`, then start recording new changes.
 
         Raises JournalError.
         """
-        first = _journal_header_line(chain) | (
-            {} if has_gas_cap else {GAS_CAP_KEY: False}
+        header = _journal_header_line(chain) | (
+            {} if has_gas_cap else {TX_GAS_CAP_JSON_KEY: False}
         )
         if self._entries and _forked_block_hash(self._entries[0]) != _forked_block_hash(
-            first
+            header
         ):
             raise JournalError(
                 f"the chain in {self._path.parent} is a fork of another chain than the "
                 "one at --fork-url"
             )
-        for line_number, step in enumerate(self._entries[1:], 2):
+        for line_number, entry in enumerate(self._entries[1:], 2):
             try:
-                _replay_journal_entry(chain, step)
-            except REPLAY_ERRORS as error:
+                _replay_journal_entry(chain, entry)
+            except DAMAGED_JOURNAL_EXCEPTIONS as error:
                 raise _damaged_journal_error(
                     self._path, f"line {line_number}: {format_redacted_error(error)}"
                 ) from None
         self._entries = []
         file = self._path.open("a", buffering=1)
         if self.genesis is None:
-            file.write(json.dumps(first) + "\n")
+            file.write(json.dumps(header) + "\n")
 
-        def write(step: ChainChange) -> None:
-            file.write(json.dumps(_encode_journal_entry(step)) + "\n")
+        def write(change: ChainChange) -> None:
+            file.write(json.dumps(_encode_journal_entry(change)) + "\n")
 
-        chain.on_chain_change.subscribe(write)
+        chain.chain_change_topic.subscribe(write)
         chain.after_close_callbacks.append(file.close)
 
 
@@ -195,42 +203,42 @@ def _journal_header_line(chain: MiningChain) -> dict[str, Any]:
             "number": chain.forked_block_header.number,
             "hash": chain.forked_block_header.digest.hex(),
         }
-        first_block = chain.mined_blocks.block_at(chain.first.height)
+        first_block = chain.mined_blocks.block_at(chain.initial_restore_point.height)
         if first_block is not None and first_block.transaction_hashes:
             # The fork starts at a transaction.
             block["transaction"] = f"0x{first_block.transaction_hashes[-1].hex()}"
         # Only the executor of a forked chain has `number_ahead`.
-        ahead = getattr(chain.executor, "number_ahead", 0)
-        if ahead:
-            block["number_ahead"] = ahead
+        offset = getattr(chain.executor, "number_ahead", 0)
+        if offset:
+            block["number_ahead"] = offset
         line["forked"] = block
     return line
 
 
-def _forked_block_hash(first: Mapping[str, Any]) -> Any:
-    return first.get("forked", {}).get("hash")
+def _forked_block_hash(header: Mapping[str, Any]) -> Any:
+    return header.get("forked", {}).get("hash")
 
 
-def _replay_journal_entry(chain: MiningChain, step: Mapping[str, Any]) -> None:
-    if "block" in step:
-        chain.apply_chain_change(("block", Block.decode(bytes.fromhex(step["block"]))))
-    elif "skip" in step:
+def _replay_journal_entry(chain: MiningChain, entry: Mapping[str, Any]) -> None:
+    if "block" in entry:
+        chain.apply_chain_change(("block", Block.decode(bytes.fromhex(entry["block"]))))
+    elif "skip" in entry:
         chain.apply_chain_change(
-            ("skip", (_parse_uint64(step["skip"]), _parse_uint64(step["spacing_s"])))
+            ("skip", (_parse_uint64(entry["skip"]), _parse_uint64(entry["spacing_s"])))
         )
-    elif "edit" in step:
-        edit = {_parse_address(k): _parse_override(v) for k, v in step["edit"].items()}
+    elif "edit" in entry:
+        edit = {_parse_address(k): _parse_override(v) for k, v in entry["edit"].items()}
         chain.apply_chain_change(("edit", edit))
-    elif "chain_id" in step:
-        chain.apply_chain_change(("chain_id", _parse_uint64(step["chain_id"])))
+    elif "chain_id" in entry:
+        chain.apply_chain_change(("chain_id", _parse_uint64(entry["chain_id"])))
     else:
         chain.apply_chain_change(
-            ("rewind", (_parse_uint64(step["height"]), _parse_uint64(step["rewind"])))
+            ("rewind", (_parse_uint64(entry["height"]), _parse_uint64(entry["rewind"])))
         )
 
 
-def _encode_journal_entry(step: ChainChange) -> dict[str, Any]:
-    kind, content = step
+def _encode_journal_entry(change: ChainChange) -> dict[str, Any]:
+    kind, content = change
     if kind == "block":
         return {"block": content.encode().hex()}
     if kind == "skip":
@@ -238,26 +246,27 @@ def _encode_journal_entry(step: ChainChange) -> dict[str, Any]:
     if kind == "edit":
         return {
             "edit": {
-                at.hex(): _account_override_to_json(c) for at, c in content.items()
+                account.hex(): _account_override_to_json(c)
+                for account, c in content.items()
             }
         }
     if kind == "chain_id":
         return {"chain_id": content}
-    height, mark = content
-    return {"rewind": mark, "height": height}
+    height, snapshot_id = content
+    return {"rewind": snapshot_id, "height": height}
 
 
-def _account_override_to_json(change: AccountOverride) -> dict[str, Any]:
-    answer: dict[str, Any] = {}
-    if change.balance is not None:
-        answer["balance"] = hex(change.balance)
-    if change.nonce is not None:
-        answer["nonce"] = change.nonce
-    if change.code is not None:
-        answer["code"] = change.code.hex()
-    if change.state_diff:
-        answer["slots"] = {hex(k): hex(v) for k, v in change.state_diff.items()}
-    return answer
+def _account_override_to_json(override: AccountOverride) -> dict[str, Any]:
+    document: dict[str, Any] = {}
+    if override.balance is not None:
+        document["balance"] = hex(override.balance)
+    if override.nonce is not None:
+        document["nonce"] = override.nonce
+    if override.code is not None:
+        document["code"] = override.code.hex()
+    if override.state_diff:
+        document["slots"] = {hex(k): hex(v) for k, v in override.state_diff.items()}
+    return document
 
 
 def _parse_override(data: Mapping[str, Any]) -> AccountOverride:
@@ -271,7 +280,7 @@ def _parse_override(data: Mapping[str, Any]) -> AccountOverride:
 
 
 def _parse_address(text: str) -> Address:
-    return address(bytes.fromhex(text))
+    return address_from_bytes(bytes.fromhex(text))
 
 
 def _parse_uint64(number: object) -> int:

@@ -13,7 +13,7 @@ from chandlery.node.chain.hardforks import Hardfork
 from chandlery.node.rpc.methods.chain import P256_PRECOMPILE, PRECOMPILES
 
 INVALID_OPCODE_MESSAGE = "invalid opcode"
-LATER_FORK_OPCODES = {
+POST_MERGE_OPCODES = {
     "PUSH0": (0x5F, Hardfork.SHANGHAI),
     "BLOBHASH": (0x49, Hardfork.CANCUN),
     "BLOBBASEFEE": (0x4A, Hardfork.CANCUN),
@@ -22,22 +22,22 @@ LATER_FORK_OPCODES = {
     "MCOPY": (0x5E, Hardfork.CANCUN),
     "CLZ": (0x1E, Hardfork.OSAKA),
 }
-OPCODE_LABELS = {
+OPCODE_NAMES_BY_TRACE_LABEL = {
     spelling: name
-    for name, (code, _) in LATER_FORK_OPCODES.items()
+    for name, (code, _) in POST_MERGE_OPCODES.items()
     for spelling in (name, f"opcode {code:#x} not defined")
 }
-"""Maps an opcode's label in a trace to its key in OPCODES. The label is either the
-opcode's name or a text such as "opcode 0x1e not defined".
+"""Maps an opcode's label in a trace to its key in POST_MERGE_OPCODES. The label is
+either the opcode's name or a text such as "opcode 0x1e not defined".
 """
-LATER_FORK_PRECOMPILES = {
-    f"0x{at:040x}": (name, fork)
+POST_MERGE_PRECOMPILES = {
+    f"0x{address:040x}": (name, fork)
     for prefix, fork in (
         ("KZG", Hardfork.CANCUN),
         ("BLS12", Hardfork.PRAGUE),
         ("P256", Hardfork.OSAKA),
     )
-    for name, at in (PRECOMPILES | P256_PRECOMPILE).items()
+    for name, address in (PRECOMPILES | P256_PRECOMPILE).items()
     if name.startswith(prefix)
 }
 
@@ -57,28 +57,28 @@ def hardfork_upgrade_hints(
     chain's hard fork, and `call` is the callTracer result. `steps` is the opcode-level
     trace, and may be empty.
     """
-    used = {}
+    forks_by_feature = {}
     for step in steps:
-        if name := OPCODE_LABELS.get(step["op"]):
-            used[f"the opcode {name}"] = LATER_FORK_OPCODES[name][1]
+        if name := OPCODE_NAMES_BY_TRACE_LABEL.get(step["op"]):
+            forks_by_feature[f"the opcode {name}"] = POST_MERGE_OPCODES[name][1]
     for frame in _walk_call_frames(call):
-        is_unanswered = (
+        lacks_output = (
             frame.get("input", "0x") != "0x" and frame.get("output", "0x") == "0x"
         )
-        if is_unanswered and (
-            precompile := LATER_FORK_PRECOMPILES.get(frame.get("to", ""))
+        if lacks_output and (
+            precompile := POST_MERGE_PRECOMPILES.get(frame.get("to", ""))
         ):
-            used[f"the precompile {precompile[0]}"] = precompile[1]
+            forks_by_feature[f"the precompile {precompile[0]}"] = precompile[1]
     return tuple(
-        f"this chain runs {fork.label} and lacks {what}, which --hardfork "
-        f'{since.label} (in Python, hardfork="{since.label}") enables'
-        for what, since in used.items()
+        f"this chain runs {fork.lowercase_name} and lacks {feature}, which --hardfork "
+        f'{since.lowercase_name} (in Python, hardfork="{since.lowercase_name}") enables'
+        for feature, since in forks_by_feature.items()
         if since > fork
     )
 
 
 def _walk_call_frames(call: Mapping[str, Any]) -> Iterator[Mapping[str, Any]]:
-    unseen = [call]
-    while unseen:
-        yield (frame := unseen.pop())
-        unseen += frame.get("calls", ())
+    stack = [call]
+    while stack:
+        yield (frame := stack.pop())
+        stack += frame.get("calls", ())

@@ -28,67 +28,68 @@ from chandlery.node.devchain.accounts import (
     initial_balances,
     parse_derivation_path,
 )
-from chandlery.node.devchain.blocks import ForkBase, with_genesis_number
+from chandlery.node.devchain.blocks import ChainStartingPoint, genesis_with_block_number
 from chandlery.node.devchain.chain import VALIDATOR_KEY, IntervalMiner, MiningChain
 from chandlery.node.devchain.cheats import (
+    AnvilResetHandler,
     CheatMethods,
     MiningMethods,
-    ResetMethod,
-    with_all_method_prefixes,
+    with_cheat_method_prefixes,
 )
 from chandlery.node.devchain.clock import (
-    AUTO,
-    CLOCKS,
-    VIRTUAL,
+    AUTO_CLOCK_MODE,
+    CLOCK_MODES,
+    VIRTUAL_CLOCK_MODE,
     VIRTUAL_START_TIMESTAMP_S,
-    WALL,
+    WALL_CLOCK_MODE,
     DevClock,
     clock_starting_at,
     unix_time_s,
 )
 from chandlery.node.devchain.compat import (
     HARDHAT_COMPAT_MODE,
-    DevMethods,
-    HardforkMethods,
+    DevChainRpcMethods,
+    PrePragueEthConfigAdapter,
     add_block_tag_resolution,
-    add_hardhat_compat,
+    add_hardhat_compat_handlers,
 )
 from chandlery.node.devchain.dump import MAX_COMPRESSED_DUMP_BYTES
-from chandlery.node.devchain.fees import GasPricedCallMethods
+from chandlery.node.devchain.fees import FeeAwareCallMethods
 from chandlery.node.devchain.fork_settings import ForkSettings
 from chandlery.node.devchain.history import Snapshots
-from chandlery.node.devchain.journal import Journal
+from chandlery.node.devchain.journal import ChainJournal
 from chandlery.node.devchain.output import (
-    EXPLAINED_METHODS,
+    RPC_METHODS_TRACED_ON_FAILURE,
     CallLoggingMethods,
-    ChainLog,
+    ChainActivityLogger,
     print_traces,
 )
-from chandlery.node.devchain.sources.project import Sources
-from chandlery.node.devchain.transact import AnySenderMethods
+from chandlery.node.devchain.sources.project import ContractRegistry
+from chandlery.node.devchain.transact import TransactRpcMethods
 from chandlery.node.devchain.wallet import WalletMethods
 from chandlery.node.execution.executor import (
     BEACON_ROOTS_CONTRACT,
     BLOCK_HASH_HISTORY_CONTRACT,
-    CONSOLIDATIONS_CONTRACT,
-    WITHDRAWALS_CONTRACT,
+    CONSOLIDATION_REQUEST_CONTRACT,
+    WITHDRAWAL_REQUEST_CONTRACT,
 )
 from chandlery.node.execution.select import open_dev_executor
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.rpc.methods.tracing import TracingMethods
 from chandlery.node.rpc.service import RpcService
 
-CHAIN_ID = 31_337
-CONFIG_METHOD, GAS_PRICE_METHOD = "eth_config", "eth_gasPrice"
-RISING_TIMESTAMPS, SHARED_TIMESTAMPS = "rising", "shared"
-"""The two modes for block timestamps. RISING_TIMESTAMPS: each is greater than the
-parent block's. SHARED_TIMESTAMPS: a block may have the same timestamp as its parent.
+DEFAULT_CHAIN_ID = 31_337
+ETH_CONFIG_METHOD, ETH_GAS_PRICE_METHOD = "eth_config", "eth_gasPrice"
+TIMESTAMP_MODE_INCREASING, TIMESTAMP_MODE_ALLOW_EQUAL = "rising", "shared"
+"""The two modes for block timestamps. TIMESTAMP_MODE_INCREASING: each is greater than
+the parent block's. TIMESTAMP_MODE_ALLOW_EQUAL: a block may have the same timestamp as
+its parent.
 """
-GAS_LIMIT = 30_000_000
+DEFAULT_BLOCK_GAS_LIMIT = 30_000_000
 PRAGUE_SYSTEM_CONTRACTS = (
     BLOCK_HASH_HISTORY_CONTRACT,
-    WITHDRAWALS_CONTRACT,
-    CONSOLIDATIONS_CONTRACT,
+    WITHDRAWAL_REQUEST_CONTRACT,
+    CONSOLIDATION_REQUEST_CONTRACT,
 )
 MAX_RPC_BATCH_REQUESTS = 1_000
 """Maximum number of requests in one JSON-RPC batch."""
@@ -97,7 +98,7 @@ MAX_LOGS_PER_QUERY = 10_000_000
 chain serves only the developer who runs it.
 """
 UNLIMITED_BLOCK_RANGE = 2**63 - 1
-MAX_BODY_BYTES = 2 * MAX_COMPRESSED_DUMP_BYTES + 1_000
+MAX_REQUEST_BODY_BYTES = 2 * MAX_COMPRESSED_DUMP_BYTES + 1_000
 """Maximum size of a request body, large enough to pass any dump to `loadState`."""
 
 
@@ -105,7 +106,7 @@ def dev_rpc_config(**settings: Any) -> RpcConfig:
     """Return a dev chain's JSON-RPC settings, with limits for one trusted client."""
     limits = {
         "max_batch": MAX_RPC_BATCH_REQUESTS,
-        "max_body_bytes": MAX_BODY_BYTES,
+        "max_body_bytes": MAX_REQUEST_BODY_BYTES,
         "max_log_blocks": UNLIMITED_BLOCK_RANGE,
         "max_log_results": MAX_LOGS_PER_QUERY,
     }
@@ -116,7 +117,7 @@ def dev_rpc_config(**settings: Any) -> RpcConfig:
 class DevSettings:
     """The options of `chandlery dev`, `DevChain` and the pytest fixtures."""
 
-    chain_id: int = CHAIN_ID
+    chain_id: int = DEFAULT_CHAIN_ID
     """The chain id. A fork keeps the upstream's id unless this is set."""
     executor: str = "auto"
     """The EVM implementation: "native", "pyevm", or "auto" for native if it is
@@ -128,11 +129,11 @@ class DevSettings:
     """Whether each transaction is mined immediately. If it is False and there is no
     block time, blocks are mined only on request.
     """
-    timestamps: str = RISING_TIMESTAMPS
+    timestamps: str = TIMESTAMP_MODE_INCREASING
     """Either "rising" or "shared". With "shared", a block may have the same timestamp
     as its parent, as on a validator network.
     """
-    gas_limit: int = GAS_LIMIT
+    gas_limit: int = DEFAULT_BLOCK_GAS_LIMIT
     """The block gas limit. By default, a fork keeps the upstream's limit."""
     hardfork: str | None = None
     """The hard fork's name. None selects "osaka". On a forked chain, None selects the
@@ -177,7 +178,7 @@ class DevSettings:
     """The upstream chain to fork, which the `fork_*` keywords describe; None starts
     from a new genesis.
     """
-    sources: Sources = field(default_factory=Sources)
+    sources: ContractRegistry = field(default_factory=ContractRegistry)
     """The contracts whose failures are logged with their source line."""
     rpc: RpcConfig = field(default_factory=lambda: dev_rpc_config())
     """The settings of the JSON-RPC server, as an RpcConfig."""
@@ -187,7 +188,7 @@ class DevSettings:
     """
     derivation_path: str = ""
     """The derivation path of the accounts' keys; empty selects m/44'/60'/0'/0."""
-    clock: str = WALL
+    clock: str = WALL_CLOCK_MODE
     """With "virtual", time moves only with blocks and on request. With "wall", it also
     follows the wall clock. "auto", the default of `DevChain` and the fixtures, is
     "wall" until the time is set or advanced, and "virtual" from then on.
@@ -214,40 +215,47 @@ class DevNode:
         self, chain: MiningChain, keys: list[PrivateKey], settings: DevSettings
     ) -> None:
         self.chain = chain
-        self.keys = keys
+        self.account_private_keys = keys
         self._host = settings.rpc.host
         self._has_rpc_token = bool(settings.rpc.token)
         self.snapshots = Snapshots(chain)
         self.interval_miner = IntervalMiner(chain)
         self._cheat_methods = cheats = CheatMethods(self.snapshots)
-        self.report = ChainLog(self.chain, cheats, settings.sources)
-        self.rpc = RpcService(self.chain, settings.rpc)
-        self.dispatcher = self.rpc.dispatcher
+        self.activity_logger = ChainActivityLogger(self.chain, cheats, settings.sources)
+        self.rpc_service = RpcService(self.chain, settings.rpc)
+        self.dispatcher = self.rpc_service.dispatcher
         wallet = WalletMethods(self.chain, keys, settings.rpc.call_gas_cap)
         limits = settings.rpc.call_gas_cap, settings.rpc.call_timeout_ms
-        self.calls = GasPricedCallMethods(chain, *limits)
-        self.any_sender_methods = AnySenderMethods(chain, keys, wallet, limits[0])
+        self.eth_call_methods = FeeAwareCallMethods(chain, *limits)
+        self.transact_rpc_methods = TransactRpcMethods(chain, keys, wallet, limits[0])
         for table in (
-            {"eth_call": self.calls.call, "eth_estimateGas": self.calls.estimate_gas},
+            {
+                "eth_call": self.eth_call_methods.call,
+                "eth_estimateGas": self.eth_call_methods.estimate_gas,
+            },
             wallet.method_table(),
             MiningMethods(self.snapshots, self.interval_miner, wallet).method_table(),
             cheats.method_table(),
-            self.any_sender_methods.method_table(),
+            self.transact_rpc_methods.method_table(),
         ):
             self.dispatcher.add_handlers(table)
         fork = chain.genesis.consensus.initial_evm_rules.fork
         if fork < Hardfork.SHANGHAI:
             traces = TracingMethods(self.chain, *limits, fork)
             self.dispatcher.add_handlers(traces.method_table())
-        handlers = self.dispatcher.handlers((*EXPLAINED_METHODS, CONFIG_METHOD))
-        self.dispatcher.add_handlers(
-            HardforkMethods(fork, handlers[CONFIG_METHOD]).method_table()
+        handlers = self.dispatcher.handlers(
+            (*RPC_METHODS_TRACED_ON_FAILURE, ETH_CONFIG_METHOD)
         )
-        first = "0x" + keys[0].address.hex()
-        calls = CallLoggingMethods(self.report, handlers, first, self.calls)
+        self.dispatcher.add_handlers(
+            PrePragueEthConfigAdapter(fork, handlers[ETH_CONFIG_METHOD]).method_table()
+        )
+        sender = "0x" + keys[0].address.hex()
+        calls = CallLoggingMethods(
+            self.activity_logger, handlers, sender, self.eth_call_methods
+        )
         self.dispatcher.add_handlers(calls.method_table())
         self.dispatcher.add_handlers(
-            DevMethods(self.chain, self.dispatcher).method_table()
+            DevChainRpcMethods(self.chain, self.dispatcher).method_table()
         )
         self._register_reset_method(settings)
         self._apply_initial_settings(settings)
@@ -258,26 +266,26 @@ class DevNode:
     def _apply_initial_settings(self, settings: DevSettings) -> None:
         """Apply the initial chain settings and install the optional method wrappers."""
         chain, dispatcher = self.chain, self.dispatcher
-        chain.auto_impersonate_default = settings.auto_impersonate
-        chain.impersonates_all = settings.auto_impersonate
+        chain.impersonates_all_by_default = settings.auto_impersonate
+        chain.impersonates_all_accounts = settings.auto_impersonate
         if settings.base_fee is not None:
-            chain.environment = replace(
-                chain.environment, next_base_fee=settings.base_fee
+            chain.block_settings = replace(
+                chain.block_settings, next_base_fee=settings.base_fee
             )
-            chain.initial_block_settings = chain.environment
+            chain.initial_block_settings = chain.block_settings
         if settings.gas_price:
-            [price] = dispatcher.handlers([GAS_PRICE_METHOD]).values()
+            [handler] = dispatcher.handlers([ETH_GAS_PRICE_METHOD]).values()
 
-            async def suggest_gas_price(raw: Any) -> str:
-                return hex(max(settings.gas_price, int(await price(raw), 16)))
+            async def suggest_gas_price(params: Any) -> str:
+                return hex(max(settings.gas_price, int(await handler(params), 16)))
 
-            dispatcher.add_handlers({GAS_PRICE_METHOD: suggest_gas_price})
+            dispatcher.add_handlers({ETH_GAS_PRICE_METHOD: suggest_gas_price})
         if settings.slots_in_an_epoch or chain.genesis.header.number:
             add_block_tag_resolution(chain, dispatcher, settings.slots_in_an_epoch)
         if settings.compat == HARDHAT_COMPAT_MODE:
-            add_hardhat_compat(dispatcher)
+            add_hardhat_compat_handlers(dispatcher)
         if settings.print_traces:
-            print_traces(self.chain, self.report.explainer, settings.sources)
+            print_traces(self.chain, self.activity_logger.explainer, settings.sources)
 
     def _register_reset_method(self, settings: DevSettings) -> None:
         """Register the `anvil_reset` method, which can turn the chain into a fork.
@@ -286,29 +294,29 @@ class DevNode:
         slow down every request, so they are installed only when the chain becomes a
         fork.
         """
-        self._has_fork_history_handlers = False
+        self._has_upstream_rpc_handlers = False
 
-        def open_fork(fork: ForkSettings) -> Awaitable[ForkBase]:
-            return open_fork_base(settings, self.keys, fork)
+        def open_fork(fork: ForkSettings) -> Awaitable[ChainStartingPoint]:
+            return starting_point_from_fork(settings, self.account_private_keys, fork)
 
-        resetting = ResetMethod(self.snapshots, settings.fork, open_fork)
-        resetting.is_chain_persistent = settings.directory is not None
+        reset = AnvilResetHandler(self.snapshots, settings.fork, open_fork)
+        reset.is_chain_persistent = settings.directory is not None
         if settings.compat == HARDHAT_COMPAT_MODE:
-            resetting.make_unforked_base = partial(
-                create_genesis_base, settings, self.keys
+            reset.unforked_chain_factory = partial(
+                starting_point_from_genesis, settings, self.account_private_keys
             )
-        self.dispatcher.add_handlers(with_all_method_prefixes({"reset": resetting}))
-        resetting.on_forked.subscribe(self._on_forked)
+        self.dispatcher.add_handlers(with_cheat_method_prefixes({"reset": reset}))
+        reset.fork_opened_topic.subscribe(self._on_forked)
         if settings.fork is not None:
             self._on_forked(settings.fork)
 
     def _on_forked(self, fork: ForkSettings) -> None:
         self._cheat_methods.fork_url = redact_url(fork.url)
-        if not self._has_fork_history_handlers:
-            from chandlery.node.devchain.fork_history import ForkHistory
+        if not self._has_upstream_rpc_handlers:
+            from chandlery.node.devchain.fork_history import PreForkRequestRouter
 
-            ForkHistory(self.chain, self.dispatcher)
-            self._has_fork_history_handlers = True
+            PreForkRequestRouter(self.chain, self.dispatcher)
+            self._has_upstream_rpc_handlers = True
 
     @classmethod
     async def open(cls, settings: DevSettings) -> "DevNode":
@@ -316,91 +324,97 @@ class DevNode:
 
         Raises JournalError or ExecutorUnavailable.
         """
-        if settings.timestamps not in (RISING_TIMESTAMPS, SHARED_TIMESTAMPS):
+        if settings.timestamps not in (
+            TIMESTAMP_MODE_INCREASING,
+            TIMESTAMP_MODE_ALLOW_EQUAL,
+        ):
             raise ValueError(
-                f"timestamps must be {RISING_TIMESTAMPS!r} or {SHARED_TIMESTAMPS!r}"
+                f"timestamps must be {TIMESTAMP_MODE_INCREASING!r} or "
+                f"{TIMESTAMP_MODE_ALLOW_EQUAL!r}"
             )
         if settings.hardfork not in (None, *HARDFORKS):
             raise ValueError(f"hardfork must be one of {', '.join(HARDFORKS)}")
         path = parse_derivation_path(settings.derivation_path)
         keys = derive_accounts(settings.mnemonic, settings.accounts, path)
         settings = _resolve_clock_settings(settings)
-        is_shared = settings.timestamps == SHARED_TIMESTAMPS
+        is_shared = settings.timestamps == TIMESTAMP_MODE_ALLOW_EQUAL
         clock = DevClock(
             clock_starting_at(settings.timestamp), is_shared, settings.clock
         )
-        journal = Journal.open(settings.directory) if settings.directory else None
-        forks = journal.fork_settings(settings.fork) if journal else settings.fork
+        journal = ChainJournal.open(settings.directory) if settings.directory else None
+        fork = journal.fork_settings(settings.fork) if journal else settings.fork
         genesis = journal.genesis if journal else None
         if journal is not None and journal.has_gas_cap is not None:
             # A saved chain keeps the hard fork and gas cap that it was created with.
-            cap = journal.has_gas_cap
-            settings = replace(settings, hardfork=None, enable_tx_gas_limit=cap)
-        if forks is not None:
-            ahead = journal.block_number_offset if journal else None
-            base = await open_fork_base(settings, keys, forks, genesis, ahead)
+            has_cap = journal.has_gas_cap
+            settings = replace(settings, hardfork=None, enable_tx_gas_limit=has_cap)
+        if fork is not None:
+            offset = journal.l1_block_number_offset if journal else None
+            base = await starting_point_from_fork(settings, keys, fork, genesis, offset)
         else:
-            base = create_genesis_base(settings, keys, genesis)
+            base = starting_point_from_genesis(settings, keys, genesis)
         chain = MiningChain(base, clock, settings.automine, settings.compat)
         if journal is not None:
-            await asyncio.to_thread(journal.restore, chain, settings.has_gas_cap)
+            await asyncio.to_thread(
+                journal.replay_and_start_recording, chain, settings.has_gas_cap
+            )
         return cls(chain, keys, settings)
 
     async def serve(self) -> str:
         """Start the JSON-RPC server and return its URL.
 
-        Raises RpcAddressTaken, DevChainExposedError or TokenTooShort.
+        Raises RpcAddressTaken, DevChainExposedError or BearerTokenTooShort.
         """
         # Imported here, because in-process chains need no HTTP.
-        from chandlery.node.rpc.access import is_loopback
+        from chandlery.node.rpc.access import is_loopback_host
 
-        if not (is_loopback(self._host) or self._has_rpc_token):
+        if not (is_loopback_host(self._host) or self._has_rpc_token):
             raise DevChainExposedError(
                 f"anyone who can reach {self._host} could control this dev chain: set "
                 "[rpc] token"
             )
-        await self.rpc.start()
+        await self.rpc_service.start()
         host = f"[{self._host}]" if ":" in self._host else self._host
-        return f"http://{host}:{self.rpc.port}"
+        return f"http://{host}:{self.rpc_service.port}"
 
     async def close(self) -> None:
         """Stop mining, stop the server and close the chain."""
         self.interval_miner.stop()
-        self.report.stop()
-        await self.rpc.stop()
+        self.activity_logger.stop()
+        await self.rpc_service.stop()
         self.chain.close()
 
 
 def _resolve_clock_settings(settings: DevSettings) -> DevSettings:
     """Resolve the kind of clock and its start. Raises ValueError."""
-    if settings.clock not in CLOCKS:
-        raise ValueError(f"clock must be one of {', '.join(CLOCKS)}")
-    if settings.clock == AUTO and settings.timestamp is not None:
-        return replace(settings, clock=VIRTUAL)
-    if settings.clock == VIRTUAL and settings.timestamp is None:
+    if settings.clock not in CLOCK_MODES:
+        raise ValueError(f"clock must be one of {', '.join(CLOCK_MODES)}")
+    if settings.clock == AUTO_CLOCK_MODE and settings.timestamp is not None:
+        return replace(settings, clock=VIRTUAL_CLOCK_MODE)
+    if settings.clock == VIRTUAL_CLOCK_MODE and settings.timestamp is None:
         return replace(settings, timestamp=VIRTUAL_START_TIMESTAMP_S)
     return settings
 
 
-def create_genesis_base(
+def starting_point_from_genesis(
     settings: DevSettings, keys: list[PrivateKey], genesis: Genesis | None = None
-) -> ForkBase:
+) -> ChainStartingPoint:
     """Create the starting block and executor of a chain that is not a fork.
 
     Pass `genesis` to resume a saved chain. Raises ExecutorUnavailable.
     """
     genesis = genesis or dev_genesis(settings, keys)
     executor = open_dev_executor(settings.executor, genesis, settings.has_gas_cap)
-    return ForkBase.create(genesis, executor)
+    return ChainStartingPoint.create(genesis, executor)
 
 
-def open_fork_base(
+def starting_point_from_fork(
     settings: DevSettings,
     keys: list[PrivateKey],
     fork: ForkSettings,
     genesis: Genesis | None = None,
     number_ahead: int | None = None,
-) -> Awaitable[ForkBase]:
+) -> Awaitable[ChainStartingPoint]:
     """Open a fork with these settings. Raises RemoteChainError or InvalidForkSettings.
 
     Pass `genesis` and `number_ahead` to resume a stored fork.
@@ -412,18 +426,18 @@ def open_fork_base(
     ) -> Genesis:
         if genesis is not None:
             return genesis
-        if settings.gas_limit != GAS_LIMIT:
+        if settings.gas_limit != DEFAULT_BLOCK_GAS_LIMIT:
             gas_limit = settings.gas_limit
         resolved = replace(settings, chain_id=chain_id, gas_limit=gas_limit)
-        hardfork = settings.hardfork or remote_hardfork().label
+        hardfork = settings.hardfork or remote_hardfork().lowercase_name
         return dev_genesis(replace(resolved, hardfork=hardfork), keys)
 
-    rich = initial_balances(keys, settings.balance)
+    balances = initial_balances(keys, settings.balance)
     return open_fork(
         fork,
         settings.executor,
         make_fork_genesis,
-        rich,
+        balances,
         number_ahead,
         settings.has_gas_cap,
     )
@@ -437,7 +451,9 @@ def dev_genesis(settings: DevSettings, keys: list[PrivateKey]) -> Genesis:
     consensus = ConsensusConfig(
         gas_limit=settings.gas_limit,
         allow_unprotected_txs=True,
-        fork_schedule=(ForkActivation(0, settings.hardfork or Hardfork.OSAKA.label),),
+        fork_schedule=(
+            ForkActivation(0, settings.hardfork or Hardfork.OSAKA.lowercase_name),
+        ),
         max_code_bytes=0 if size == MAX_CODE_BYTES else size,
     )
     genesis = make_genesis(
@@ -461,9 +477,13 @@ def dev_genesis(settings: DevSettings, keys: list[PrivateKey]) -> Genesis:
     }
     if inactive_contracts:
         alloc = {
-            at: found
-            for at, found in genesis.alloc.items()
-            if at not in inactive_contracts
+            address: account
+            for address, account in genesis.alloc.items()
+            if address not in inactive_contracts
         }
         genesis = replace(genesis, alloc=alloc)
-    return with_genesis_number(genesis, settings.number) if settings.number else genesis
+    return (
+        genesis_with_block_number(genesis, settings.number)
+        if settings.number
+        else genesis
+    )

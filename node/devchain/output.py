@@ -21,12 +21,12 @@ from chandlery.node.chain.transaction import decode_transaction
 from chandlery.node.devchain.blocks import ChainChange
 from chandlery.node.devchain.chain import MiningChain
 from chandlery.node.devchain.cheats import CheatMethods
-from chandlery.node.devchain.fees import GasPricedCallMethods
+from chandlery.node.devchain.fees import FeeAwareCallMethods
 from chandlery.node.devchain.frames import (
     FailedCall,
     OpcodeSteps,
     called_address,
-    revert_origin,
+    frame_that_caused_revert,
 )
 from chandlery.node.devchain.later_forks import (
     INVALID_OPCODE_MESSAGE,
@@ -34,21 +34,28 @@ from chandlery.node.devchain.later_forks import (
     has_invalid_opcode,
 )
 from chandlery.node.devchain.sources.interfaces import AbiDecoder, parse_address
-from chandlery.node.devchain.sources.project import Sources, last_program_counters
+from chandlery.node.devchain.sources.project import (
+    ContractRegistry,
+    last_program_counters_at_depth,
+)
 from chandlery.node.devchain.traces import (
-    CONSOLE_MARKER,
-    TraceContracts,
+    CONSOLE_ADDRESS_SUFFIX,
+    TraceContractResolver,
     call_tree_lines,
-    console_lines,
+    extract_console_log_lines,
 )
 from chandlery.node.devchain.transact import TRANSACT_METHOD
-from chandlery.node.driver.heads import BlockAndReceipts, Topic
-from chandlery.node.execution.calls import ERROR_SELECTOR, PANIC_SELECTOR, revert_reason
+from chandlery.node.driver.heads import BlockAndReceipts, PubSubTopic
+from chandlery.node.execution.calls import (
+    ERROR_STRING_SELECTOR,
+    PANIC_SELECTOR,
+    revert_reason,
+)
 from chandlery.node.execution.executor import StateView, TracerConfig, UnknownState
 from chandlery.node.primitives.types import Address, Hash32
-from chandlery.node.rpc.dispatch import Handler, Methods
+from chandlery.node.rpc.dispatch import HandlersByMethod, RpcMethodHandler
 from chandlery.node.rpc.errors import EXECUTION_REVERTED, RpcError, server_error
-from chandlery.node.rpc.formats import contract_address
+from chandlery.node.rpc.formats import created_contract_address
 from chandlery.node.rpc.params import Params
 
 CALL_TRACER = TracerConfig("callTracer", {"onlyTopCall": False})
@@ -58,7 +65,7 @@ OPCODE_TRACER = TracerConfig("", {"disableStack": True, "disableStorage": True})
 MAX_OPCODE_TRACE_GAS = 3_000_000
 """A call that runs out of gas after more than this is not traced opcode by opcode."""
 
-TraceRunner = Callable[[TracerConfig], Awaitable[Any]]
+TraceCallFunction = Callable[[TracerConfig], Awaitable[Any]]
 """A function that runs a call with the given tracer and returns the trace."""
 
 
@@ -73,7 +80,7 @@ class ExecutionExplanation(NamedTuple):
     """A hint for each opcode or precompile that failed because it needs a later hard
     fork.
     """
-    failed: FailedCall | None = None
+    failed_call: FailedCall | None = None
     """The trace of the failure, from which the call tree is formatted."""
 
 
@@ -95,16 +102,16 @@ class ExecutionExplainer:
     `uses_console_log` is True once any contract on the chain may use console.log.
     """
 
-    def __init__(self, chain: MiningChain, sources: Sources) -> None:
+    def __init__(self, chain: MiningChain, sources: ContractRegistry) -> None:
         self._chain = chain
-        self._sources = sources
-        self._on_traced: Callable[[CapturedTrace], None] | None = None
+        self._contract_registry = sources
+        self._trace_subscriber: Callable[[CapturedTrace], None] | None = None
         self._subscriber_needs_opcode_trace = False
         codes = (account.code for account in chain.genesis.alloc.values())
-        self.uses_console_log = any(CONSOLE_MARKER in code for code in codes)
+        self.uses_console_log = any(CONSOLE_ADDRESS_SUFFIX in code for code in codes)
         for sealed in chain.mined_blocks:
             self._detect_console_log(("block", sealed.block))
-        chain.on_chain_change.subscribe(self._detect_console_log)
+        chain.chain_change_topic.subscribe(self._detect_console_log)
 
     def subscribe_to_traces(
         self, call: Callable[[CapturedTrace], None], with_steps: bool
@@ -112,15 +119,15 @@ class ExecutionExplainer:
         """Trace every transaction and call from now on, and pass each trace to the
         callback `call`.
         """
-        self._on_traced, self._subscriber_needs_opcode_trace = call, with_steps
+        self._trace_subscriber, self._subscriber_needs_opcode_trace = call, with_steps
 
     @property
     def traces_successful_calls(self) -> bool:
         """Whether successful transactions and calls must be traced as well."""
         return (
             self.uses_console_log
-            or self._on_traced is not None
-            or self._runs_older_hardfork
+            or self._trace_subscriber is not None
+            or self._is_behind_latest_hardfork
         )
 
     @property
@@ -128,39 +135,39 @@ class ExecutionExplainer:
         return self._chain.genesis.consensus.initial_evm_rules.fork
 
     @property
-    def _runs_older_hardfork(self) -> bool:
+    def _is_behind_latest_hardfork(self) -> bool:
         """Whether the chain runs an older hard fork than the latest supported one."""
         return self._hardfork < max(Hardfork)
 
     def _needs_opcode_trace(self, trace: Mapping[str, Any]) -> bool:
         if self._subscriber_needs_opcode_trace or (
-            self._sources and trace.get("error")
+            self._contract_registry and trace.get("error")
         ):
             return True
-        return self._runs_older_hardfork and has_invalid_opcode(trace)
+        return self._is_behind_latest_hardfork and has_invalid_opcode(trace)
 
     @property
     def has_source_maps(self) -> bool:
         """Whether any contract's source lines are known."""
-        return bool(self._sources)
+        return bool(self._contract_registry)
 
-    def _detect_console_log(self, step: ChainChange) -> None:
+    def _detect_console_log(self, change: ChainChange) -> None:
         """Set `self.uses_console_log` if new contract code may use console.log.
 
         Such code contains the console.log address, so this method searches new blocks
         and state edits for that address. Until it is found, successful transactions
         need not be traced for console output.
         """
-        kind, content = step
+        kind, content = change
         if self.uses_console_log:
             return
         if kind == "block":
             self.uses_console_log = any(
-                CONSOLE_MARKER in raw for raw in content.transactions
+                CONSOLE_ADDRESS_SUFFIX in raw for raw in content.transactions
             )
         elif kind == "edit":
             self.uses_console_log = any(
-                CONSOLE_MARKER in (c.code or b"") for c in content.values()
+                CONSOLE_ADDRESS_SUFFIX in (c.code or b"") for c in content.values()
             )
 
     async def explain_block(self, block: Block) -> list[ExecutionExplanation]:
@@ -182,17 +189,17 @@ class ExecutionExplainer:
         except (UnknownState, ValueError):
             return []
         return [
-            self._build_explanation(block.digest, trace, ran, is_transaction=True)
-            for trace, ran in zip(traces, steps, strict=True)
+            self._build_explanation(block.digest, trace, tx_steps, is_transaction=True)
+            for trace, tx_steps in zip(traces, steps, strict=True)
         ]
 
-    async def explain_call(self, trace: TraceRunner) -> ExecutionExplanation:
+    async def explain_call(self, trace: TraceCallFunction) -> ExecutionExplanation:
         """Return a call's console output and failure reason. Raises RpcError.
 
         `trace` is a function that re-executes the call with the given tracer.
         """
         tree, steps = await trace(CALL_TRACER), None
-        if self._needs_opcode_trace(tree) and not may_be_endless_loop(tree):
+        if self._needs_opcode_trace(tree) and not is_possible_infinite_loop(tree):
             with contextlib.suppress(RpcError):  # The opcode trace may be too long.
                 steps = await trace(OPCODE_TRACER)
         return self._build_explanation(self._chain.head.digest, tree, steps)
@@ -209,8 +216,10 @@ class ExecutionExplainer:
         Contract code is read from the state of the block with hash `digest`.
         """
         struct_logs = steps["structLogs"] if steps else None
-        if self._on_traced is not None:
-            self._on_traced(CapturedTrace(digest, trace, struct_logs, is_transaction))
+        if self._trace_subscriber is not None:
+            self._trace_subscriber(
+                CapturedTrace(digest, trace, struct_logs, is_transaction)
+            )
 
         def code_of(address: Address) -> bytes:
             try:
@@ -219,18 +228,18 @@ class ExecutionExplainer:
                 return b""
 
         return explain_trace(
-            self._sources, self._hardfork, trace, struct_logs or (), code_of
+            self._contract_registry, self._hardfork, trace, struct_logs or (), code_of
         )
 
 
-def may_be_endless_loop(trace: Mapping[str, Any]) -> bool:
+def is_possible_infinite_loop(trace: Mapping[str, Any]) -> bool:
     """Return whether a call ran out of so much gas that it may be an endless loop."""
     is_out_of_gas = str(trace.get("error")).startswith("out of gas")
     return is_out_of_gas and int(trace["gasUsed"], 16) > MAX_OPCODE_TRACE_GAS
 
 
 def explain_trace(
-    sources: Sources,
+    sources: ContractRegistry,
     fork: Hardfork,
     trace: Mapping[str, Any],
     steps: OpcodeSteps,
@@ -240,26 +249,34 @@ def explain_trace(
 
     `steps` is the opcode trace, which may be empty.
     """
-    lines = list(console_lines(trace))
+    lines = list(extract_console_log_lines(trace))
     fork_hints = (
         hardfork_upgrade_hints(fork, trace, steps) if fork < max(Hardfork) else ()
     )
     if not trace.get("error"):
         return ExecutionExplanation(lines, hints=fork_hints)
     output = bytes.fromhex(str(trace.get("output", "0x"))[2:])
-    failed = FailedCall.from_trace(trace, steps, code_of)
-    line = failing_line(sources, trace, steps, lambda at: failed.codes.get(at, b""))
-    source_map = sources.source_map_for(
-        failed.codes.get(called_address(revert_origin(trace)), b"")
+    failed_call = FailedCall.from_trace(trace, steps, code_of)
+    line = describe_failing_source_line(
+        sources, trace, steps, lambda to: failed_call.code_by_address.get(to, b"")
     )
-    errors = AbiDecoder(
+    source_map = sources.source_map_for_code(
+        failed_call.code_by_address.get(
+            called_address(frame_that_caused_revert(trace)), b""
+        )
+    )
+    decoder = AbiDecoder(
         source_map.abi
-        if source_map and output[:4] not in (ERROR_SELECTOR, PANIC_SELECTOR)
+        if source_map and output[:4] not in (ERROR_STRING_SELECTOR, PANIC_SELECTOR)
         else ()
     )
-    errors = errors if errors.error_entry(output) else sources.error_decoder_for(output)
+    decoder = (
+        decoder
+        if decoder.find_error_definition(output)
+        else sources.error_decoder_for(output)
+    )
     return ExecutionExplanation(
-        lines, describe_failure(trace, errors), line, fork_hints, failed
+        lines, describe_failure(trace, decoder), line, fork_hints, failed_call
     )
 
 
@@ -279,7 +296,7 @@ def _opcode_traces(view: StateView, block: bytes, count: int) -> list[Any]:
     return steps
 
 
-def failure_origin(trace: Mapping[str, Any]) -> tuple[Mapping[str, Any], int]:
+def failing_frame_and_depth(trace: Mapping[str, Any]) -> tuple[Mapping[str, Any], int]:
     """Return the call in which a failure began, and its depth below the top call.
 
     If a call reverts with the same data as its last subcall, the failure is attributed
@@ -294,29 +311,29 @@ def failure_origin(trace: Mapping[str, Any]) -> tuple[Mapping[str, Any], int]:
     return frame, depth
 
 
-def failing_line(
-    sources: Sources,
+def describe_failing_source_line(
+    sources: ContractRegistry,
     trace: Mapping[str, Any],
     steps: Sequence[Mapping[str, Any]],
     code_of: Callable[[Address], bytes],
 ) -> str | None:
     """Return the source line at which a traced call began to fail, if known."""
-    frame, depth = failure_origin(trace)
-    counters = last_program_counters(steps, depth)
-    if not counters:
+    frame, depth = failing_frame_and_depth(trace)
+    pcs = last_program_counters_at_depth(steps, depth)
+    if not pcs:
         return None
     output = bytes.fromhex(str(frame.get("output", "0x"))[2:])
     if frame["type"].startswith("CREATE"):
         creation_map = sources.creation_source_map(bytes.fromhex(frame["input"][2:]))
-        return creation_map.describe_failure(counters, output) if creation_map else None
+        return creation_map.describe_failure(pcs, output) if creation_map else None
     return sources.describe_failing_line(
-        code_of(parse_address(frame["to"])), counters, output
+        code_of(parse_address(frame["to"])), pcs, output
     )
 
 
 def describe_failure(trace: Mapping[str, Any], errors: AbiDecoder | None = None) -> str:
     """Return a failed call's decoded reason and the contract in which it arose."""
-    frame, _ = failure_origin(trace)
+    frame, _ = failing_frame_and_depth(trace)
     output = bytes.fromhex(str(trace.get("output", "0x"))[2:])
     decoded_error = errors.error(output) if errors else None
     reason = revert_reason(output) or decoded_error or _format_unknown_error(output)
@@ -333,20 +350,23 @@ log = logging.getLogger("chandlery.dev")
 
 
 def print_traces(
-    chain: MiningChain, explainer: ExecutionExplainer, sources: Sources
+    chain: MiningChain, explainer: ExecutionExplainer, sources: ContractRegistry
 ) -> None:
     """Log every transaction's call tree from now on, as `chandlery trace` shows it."""
 
-    def log_call_tree(traced: CapturedTrace) -> None:
-        if not traced.is_transaction:
+    def log_call_tree(trace: CapturedTrace) -> None:
+        if not trace.is_transaction:
             return
         try:
-            view = chain.view(traced.digest)
+            view = chain.view(trace.digest)
         except UnknownState:
             return
-        codes = {at: view.code(at) for at in set(_called_addresses(traced.calls))}
-        contracts = TraceContracts(sources, codes, {})
-        lines = call_tree_lines(traced.calls, contracts, lambda _, text: text)
+        codes = {
+            address: view.code(address)
+            for address in set(_called_addresses(trace.calls))
+        }
+        contracts = TraceContractResolver(sources, codes, {})
+        lines = call_tree_lines(trace.calls, contracts, lambda _, text: text)
         log.info("%s", "\n".join(f"  {line}" for line in lines))
 
     explainer.subscribe_to_traces(log_call_tree, with_steps=False)
@@ -355,30 +375,30 @@ def print_traces(
 def _called_addresses(call: Mapping[str, Any]) -> Iterator[Address]:
     if call.get("to"):
         yield parse_address(call["to"])
-    for inner in call.get("calls", ()):
-        yield from _called_addresses(inner)
+    for subcall in call.get("calls", ()):
+        yield from _called_addresses(subcall)
 
 
-FLUSH_INTERVAL_S = 0.02
+LOG_FLUSH_INTERVAL_S = 0.02
 """Seconds between writes of the buffered log lines. Logging each transaction separately
 would add about a sixth to its CPU time.
 """
 
 
-class ChainLog:
+class ChainActivityLogger:
     """Logs the chain's blocks, transactions and console output.
 
-    Subscribers of `on_execution_explained` receive the output even while logging is
+    Subscribers of `explanation_topic` receive the output even while logging is
     disabled.
     """
 
     def __init__(
-        self, chain: MiningChain, cheats: CheatMethods, sources: Sources
+        self, chain: MiningChain, cheats: CheatMethods, sources: ContractRegistry
     ) -> None:
         self._chain = chain
         self._cheat_methods = cheats
         self.explainer = ExecutionExplainer(chain, sources)
-        self.on_execution_explained = Topic[tuple[str, ExecutionExplanation]]()
+        self.explanation_topic = PubSubTopic[tuple[str, ExecutionExplanation]]()
         self._tasks: set[asyncio.Task[None]] = set()
         self._buffered_lines: list[str] = []
         self.should_log_hints = True
@@ -386,7 +406,7 @@ class ChainLog:
         that shows the hints itself sets this to False.
         """
         self._logged_hints: set[str] = set()
-        self._unsubscribe = chain.heads.subscribe(self._on_new_block)
+        self._unsubscribe = chain.new_heads_topic.subscribe(self._on_new_block)
 
     def stop(self) -> None:
         """Write buffered lines and stop."""
@@ -405,7 +425,7 @@ class ChainLog:
 
         `source` is the transaction's hash or the JSON-RPC method's name.
         """
-        self.on_execution_explained.publish((source, explained))
+        self.explanation_topic.publish((source, explained))
         for hint in explained.hints:
             if self.should_log_hints and hint not in self._logged_hints:
                 self._logged_hints.add(hint)
@@ -420,7 +440,7 @@ class ChainLog:
 
     @property
     def _is_logging_enabled(self) -> bool:
-        return self._cheat_methods.is_logging and log.isEnabledFor(logging.INFO)
+        return self._cheat_methods.is_logging_enabled and log.isEnabledFor(logging.INFO)
 
     def _on_new_block(self, head: BlockAndReceipts) -> None:
         if not self._is_logging_enabled:
@@ -440,7 +460,7 @@ class ChainLog:
                 decode_transaction(block.transactions[index]),
                 sealed.senders[index],
             )
-            target = tx.to or contract_address(sender, tx.nonce)
+            target = tx.to or created_contract_address(sender, tx.nonce)
             lines.append(
                 f"  0x{sealed.transaction_hashes[index].hex()} "
                 f"{'ok' if receipts[index].succeeded else 'FAILED'}: 0x{sender.hex()} "
@@ -464,13 +484,13 @@ class ChainLog:
         explanations: Iterable[
             ExecutionExplanation
         ] = await self.explainer.explain_block(head.block)
-        for transaction, explained in zip(hashes, explanations, strict=False):
-            self.log_explanation(f"0x{transaction.hex()}", explained)
+        for tx_hash, explanation in zip(hashes, explanations, strict=False):
+            self.log_explanation(f"0x{tx_hash.hex()}", explanation)
 
     def _buffer_lines(self, *lines: str) -> None:
         if lines and not self._buffered_lines:
             asyncio.get_running_loop().call_later(
-                FLUSH_INTERVAL_S, self._flush_buffered_lines
+                LOG_FLUSH_INTERVAL_S, self._flush_buffered_lines
             )
         self._buffered_lines += lines
 
@@ -480,7 +500,7 @@ class ChainLog:
             self._buffered_lines.clear()
 
 
-HALT_ERROR_PREFIXES = (
+EVM_HALT_ERROR_PREFIXES = (
     *("out of gas", "invalid opcode", "invalid jump destination", "stack underflow"),
     *("stack limit reached", "write protection", "return data out of bounds"),
     *("max code size exceeded", "invalid code", "contract address collision"),
@@ -488,12 +508,17 @@ HALT_ERROR_PREFIXES = (
 )
 """The prefixes of the error messages for EVM failures other than REVERT."""
 ESTIMATE_FAILED_MESSAGE = "gas required exceeds allowance"
-CALL_METHOD, SEND_METHOD, TRACE_METHOD = (
+ETH_CALL_METHOD, ETH_SEND_TRANSACTION_METHOD, TRACE_CALL_METHOD = (
     "eth_call",
     "eth_sendTransaction",
     "debug_traceCall",
 )
-EXPLAINED_METHODS = (CALL_METHOD, "eth_estimateGas", SEND_METHOD, TRANSACT_METHOD)
+RPC_METHODS_TRACED_ON_FAILURE = (
+    ETH_CALL_METHOD,
+    "eth_estimateGas",
+    ETH_SEND_TRANSACTION_METHOD,
+    TRANSACT_METHOD,
+)
 
 
 class CallLoggingMethods:
@@ -501,62 +526,71 @@ class CallLoggingMethods:
 
     def __init__(
         self,
-        report: ChainLog,
-        methods: Mapping[str, Handler],
+        report: ChainActivityLogger,
+        methods: Mapping[str, RpcMethodHandler],
         sender: str,
-        calls: GasPricedCallMethods,
+        calls: FeeAwareCallMethods,
     ) -> None:
-        """Wrap the JSON-RPC handlers that are listed in EXPLAINED_METHODS.
+        """Wrap the JSON-RPC handlers that are listed in RPC_METHODS_TRACED_ON_FAILURE.
 
         `methods` must contain those handlers. `sender` is the default sender of
         transactions, and `calls` traces the calls.
         """
-        self._chain_log = report
-        self._methods = methods
-        self._default_sender, self._call_methods = sender, calls
+        self._activity_logger = report
+        self._wrapped_handlers = methods
+        self._default_sender, self._eth_call_methods = sender, calls
 
-    def method_table(self) -> Methods:
+    def method_table(self) -> HandlersByMethod:
         """Return the handlers by method name."""
-        return {name: self._wrap_handler(name) for name in EXPLAINED_METHODS}
+        return {
+            name: self._wrap_handler(name) for name in RPC_METHODS_TRACED_ON_FAILURE
+        }
 
-    def _wrap_handler(self, name: str) -> Handler:
-        handler, explainer = self._methods[name], self._chain_log.explainer
+    def _wrap_handler(self, name: str) -> RpcMethodHandler:
+        handler, explainer = (
+            self._wrapped_handlers[name],
+            self._activity_logger.explainer,
+        )
 
         @wraps(handler)
         async def run(raw: Any) -> Any:
             try:
-                answer = await handler(raw)
+                result = await handler(raw)
             except RpcError as error:
                 can_explain = (
                     explainer.traces_successful_calls or explainer.has_source_maps
                 )
                 is_invalid = error.message.startswith(INVALID_OPCODE_MESSAGE)
                 is_halt = error.message.startswith(
-                    (*HALT_ERROR_PREFIXES, ESTIMATE_FAILED_MESSAGE)
+                    (*EVM_HALT_ERROR_PREFIXES, ESTIMATE_FAILED_MESSAGE)
                 )
                 if can_explain and (error.code == EXECUTION_REVERTED or is_halt):
-                    later = await self._trace_and_log(name, raw)
+                    hints = await self._trace_and_log_call(name, raw)
                     # Add the hint only to "invalid opcode" errors. Revert messages must
                     # stay unchanged, because clients parse them.
-                    if later and is_invalid:
-                        raise server_error(f"{error.message}: {later[0]}") from None
+                    if hints and is_invalid:
+                        raise server_error(f"{error.message}: {hints[0]}") from None
                 raise
-            if name == CALL_METHOD and explainer.traces_successful_calls:
-                await self._trace_and_log(name, raw)
-            return answer
+            if name == ETH_CALL_METHOD and explainer.traces_successful_calls:
+                await self._trace_and_log_call(name, raw)
+            return result
 
         return run
 
-    async def _trace_and_log(self, name: str, raw: Any) -> tuple[str, ...]:
+    async def _trace_and_log_call(self, name: str, params: Any) -> tuple[str, ...]:
         """Trace and log a call. Return a hint for each opcode or precompile in the call
         that needs a later hard fork.
         """
-        if name == SEND_METHOD:
-            raw = [{"from": self._default_sender, **Params(raw, 1).object(0)}]
+        if name == ETH_SEND_TRANSACTION_METHOD:
+            params = [{"from": self._default_sender, **Params(params, 1).object(0)}]
         with contextlib.suppress(RpcError):  # Tracing may time out.
-            explained = await self._chain_log.explainer.explain_call(
-                partial(self._call_methods.trace, raw, name != CALL_METHOD)
+            explanation = await self._activity_logger.explainer.explain_call(
+                partial(
+                    self._eth_call_methods.trace_call_or_estimate,
+                    params,
+                    name != ETH_CALL_METHOD,
+                )
             )
-            self._chain_log.log_explanation(name, explained)
-            return explained.hints
+            self._activity_logger.log_explanation(name, explanation)
+            return explanation.hints
         return ()

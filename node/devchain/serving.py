@@ -61,8 +61,8 @@ async def _serve_until_stopped(
         loop = asyncio.get_running_loop()
         # Install the signal handlers before printing the URL. A program that waits for
         # the URL may send a signal immediately afterwards.
-        for number in (signal.SIGINT, signal.SIGTERM):
-            loop.add_signal_handler(number, stopped.set)
+        for signum in (signal.SIGINT, signal.SIGTERM):
+            loop.add_signal_handler(signum, stopped.set)
         url = await node.serve()
         print(format_startup_banner(node, settings, url), flush=True)
         await stopped.wait()
@@ -78,22 +78,26 @@ def format_startup_banner(node: DevNode, settings: DevSettings, url: str) -> str
     The keys of a user's own mnemonic and a token from the environment are not shown.
     """
     lines = ["Accounts (everyone knows their keys: never send real value to them)"]
-    is_own = settings.mnemonic != DEFAULT_MNEMONIC
-    if is_own:
+    is_custom = settings.mnemonic != DEFAULT_MNEMONIC
+    if is_custom:
         lines = ["Accounts of your mnemonic"]
-    for index, key in enumerate(node.keys):
+    for index, key in enumerate(node.account_private_keys):
         address = to_checksum_address(key.address)
         lines.append(f"({index}) {address} ({settings.balance // 10**18} ETH)")
-    if is_own:
+    if is_custom:
         lines.append("")
     else:
         lines.append("\nPrivate keys")
-        lines += [f"({at}) 0x{key.secret.hex()}" for at, key in enumerate(node.keys)]
+        lines += [
+            f"({i}) 0x{key.secret.hex()}"
+            for i, key in enumerate(node.account_private_keys)
+        ]
         lines.append(f"\nMnemonic:  {DEFAULT_MNEMONIC}")
+    hardfork = node.chain.genesis.consensus.initial_evm_rules.fork
     lines += [
         f"Chain id:  {node.chain.chain_id}",
-        f"Executor:  {node.chain.executor.name}{_executor_hint_suffix(settings)}",
-        f"Hardfork:  {node.chain.genesis.consensus.initial_evm_rules.fork.label}",
+        f"Executor:  {node.chain.executor.name}{_format_slow_executor_hint(settings)}",
+        f"Hardfork:  {hardfork.lowercase_name}",
         f"Sealing:   {_describe_mining_mode(settings)}",
         f"Height:    {node.chain.head.number}",
         *_fork_banner_lines(settings),
@@ -116,9 +120,9 @@ def _token_banner_lines(settings: DevSettings) -> list[str]:
     return [f"Token:     {token} (Authorization: Bearer TOKEN)"] if token else []
 
 
-def _executor_hint_suffix(settings: DevSettings) -> str:
-    remark = slow_executor_hint(settings.executor)
-    return f" ({remark})" if remark else ""
+def _format_slow_executor_hint(settings: DevSettings) -> str:
+    hint = slow_executor_hint(settings.executor)
+    return f" ({hint})" if hint else ""
 
 
 def _describe_mining_mode(settings: DevSettings) -> str:

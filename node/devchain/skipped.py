@@ -20,12 +20,14 @@ BLOCKHASH_WINDOW = 256
 
 
 class SkippedBlocks:
-    """The empty blocks after `parent`, up to and including the height `last_height`."""
+    """The empty blocks after `parent_header`, up to and including the height
+    `last_height`.
+    """
 
     def __init__(
         self, parent: Header, last: int, spacing_s: int, rules: HeaderRules
     ) -> None:
-        self.parent, self.last_height, self.timestamp_interval_s = (
+        self.parent_header, self.last_height, self.timestamp_interval_s = (
             parent,
             last,
             spacing_s,
@@ -33,19 +35,20 @@ class SkippedBlocks:
         self._block_hash_prefix = keccak256(parent.digest + spacing_s.to_bytes(8))[
             :BLOCK_HASH_PREFIX_BYTES
         ]
-        self._header_templates = _headers_until_fees_settle(
+        self._header_templates = _empty_block_header_templates(
             parent, last - parent.number, rules
         )
 
     def header(self, number: int) -> Header:
         """Return the header of block `number`, which must be one of these blocks."""
-        distance = number - self.parent.number
+        distance = number - self.parent_header.number
         parent_hash = self._synthetic_block_hash(number - 1)
         header = replace(
             self._header_templates[min(distance, len(self._header_templates)) - 1],
             parent_hash=parent_hash,
             number=number,
-            timestamp=self.parent.timestamp + distance * self.timestamp_interval_s,
+            timestamp=self.parent_header.timestamp
+            + distance * self.timestamp_interval_s,
             prev_randao=derive_prev_randao(parent_hash, number),
         )
         if number != self.last_height:
@@ -58,7 +61,7 @@ class SkippedBlocks:
         Return None for any other hash, and for the hash of the last skipped block.
         """
         number = int.from_bytes(digest[BLOCK_HASH_PREFIX_BYTES:])
-        is_inside = self.parent.number < number < self.last_height
+        is_inside = self.parent_header.number < number < self.last_height
         return (
             number if is_inside and digest.startswith(self._block_hash_prefix) else None
         )
@@ -68,19 +71,19 @@ class SkippedBlocks:
 
         The BLOCKHASH opcode cannot read older hashes.
         """
-        first = max(self.parent.number, self.last_height - BLOCKHASH_WINDOW) + 1
+        first = max(self.parent_header.number, self.last_height - BLOCKHASH_WINDOW) + 1
         earlier = map(self._synthetic_block_hash, range(first, self.last_height))
         return [*earlier, self.header(self.last_height).digest]
 
     def _synthetic_block_hash(self, number: int) -> Hash32:
-        if number == self.parent.number:
-            return self.parent.digest
+        if number == self.parent_header.number:
+            return self.parent_header.digest
         return Hash32(
             self._block_hash_prefix + number.to_bytes(32 - BLOCK_HASH_PREFIX_BYTES)
         )
 
 
-def _headers_until_fees_settle(
+def _empty_block_header_templates(
     parent: Header, max_blocks: int, rules: HeaderRules
 ) -> list[Header]:
     """Return headers of consecutive empty blocks, until their base fees stop falling.

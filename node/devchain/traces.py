@@ -14,15 +14,15 @@ from functools import cache
 from itertools import chain, product
 from typing import Any, NamedTuple
 
-from chandlery.node.devchain.frames import called_address, revert_origin
+from chandlery.node.devchain.frames import called_address, frame_that_caused_revert
 from chandlery.node.devchain.sources.interfaces import (
     Abi,
     AbiDecoder,
     escape_control_characters,
-    format_value,
+    format_scalar_value,
     parse_address,
 )
-from chandlery.node.devchain.sources.project import Sources
+from chandlery.node.devchain.sources.project import ContractRegistry
 from chandlery.node.devchain.sources.source_map import SourceMap
 from chandlery.node.execution.calls import revert_reason
 from chandlery.node.primitives.keccak import keccak256, to_checksum_address
@@ -33,19 +33,23 @@ from chandlery.node.primitives.types import Address
 # Sources: Hardhat's console.sol (the signatures), vyper builtins/functions.py (Print).
 
 CONSOLE_ADDRESS = "0x000000000000000000636f6e736f6c652e6c6f67"
-CONSOLE_MARKER = b"console.log"
+CONSOLE_ADDRESS_SUFFIX = b"console.log"
 """The console.log address is this ASCII text, padded with zeros. The bytecode of any
 contract that prints therefore contains these bytes.
 """
-CONSOLE_LOG_TYPES = ("uint256", "string", "bool", "address")
-SINGLE_ARGUMENT_TYPES = ("int256", "bytes", *(f"bytes{size}" for size in range(1, 33)))
-MAX_LOG_ARGUMENTS = 4
+CONSOLE_LOG_MULTI_ARGUMENT_TYPES = ("uint256", "string", "bool", "address")
+CONSOLE_LOG_SINGLE_ARGUMENT_TYPES = (
+    "int256",
+    "bytes",
+    *(f"bytes{size}" for size in range(1, 33)),
+)
+MAX_CONSOLE_LOG_ARGUMENTS = 4
 MAX_CONSOLE_LINE_CHARACTERS = 10_000
 """Maximum length of a line of console output; longer lines are truncated."""
-_PLACEHOLDER_PATTERN = re.compile(r"%(?:[sdixoO%]|(?P<digits>\d{0,2})e)")
+_FORMAT_SPECIFIER_PATTERN = re.compile(r"%(?:[sdixoO%]|(?P<digits>\d{0,2})e)")
 
 
-def console_lines(trace: Mapping[str, Any]) -> Iterator[str]:
+def extract_console_log_lines(trace: Mapping[str, Any]) -> Iterator[str]:
     """Yield the console output lines in a callTracer result, in order."""
     for call in trace.get("calls", ()):
         if call.get("to") == CONSOLE_ADDRESS:
@@ -53,7 +57,7 @@ def console_lines(trace: Mapping[str, Any]) -> Iterator[str]:
                 :MAX_CONSOLE_LINE_CHARACTERS
             ]
         else:
-            yield from console_lines(call)
+            yield from extract_console_log_lines(call)
 
 
 def format_console_call(data: bytes) -> str:
@@ -69,9 +73,9 @@ def format_console_call(data: bytes) -> str:
             raise DecodingError
         values: Sequence[Any] = decode(types, data[4:])
         if types == ("string", "bytes"):
-            kinds, encoded = values
-            inner = parse(kinds).components
-            values = decode([kind.to_type_str() for kind in inner], encoded)
+            tuple_type, encoded = values
+            components = parse(tuple_type).components
+            values = decode([kind.to_type_str() for kind in components], encoded)
     except (DecodingError, ParseError, ValueError, UnicodeDecodeError, OverflowError):
         return "0x" + data.hex()
     return _format_arguments(values)
@@ -81,9 +85,9 @@ def format_console_call(data: bytes) -> str:
 def _console_log_types_by_selector() -> dict[bytes, tuple[str, ...]]:
     """Return the argument types of each console.log selector."""
     signatures: list[tuple[str, ...]] = [(), ("string", "bytes"), ("string", "int256")]
-    signatures += [(kind,) for kind in SINGLE_ARGUMENT_TYPES]
-    for count in range(1, MAX_LOG_ARGUMENTS + 1):
-        signatures += product(CONSOLE_LOG_TYPES, repeat=count)
+    signatures += [(kind,) for kind in CONSOLE_LOG_SINGLE_ARGUMENT_TYPES]
+    for count in range(1, MAX_CONSOLE_LOG_ARGUMENTS + 1):
+        signatures += product(CONSOLE_LOG_MULTI_ARGUMENT_TYPES, repeat=count)
     names = {"uint256": "uint", "int256": "int"}
     selectors = {}
     for types in signatures:
@@ -104,18 +108,18 @@ def _format_arguments(values: Sequence[Any]) -> str:
         def fill(match: re.Match[str]) -> str:
             if match[0] == "%%":
                 return "%"
-            return _format_placeholder(match, rest.pop(0)) if rest else match[0]
+            return _apply_format_specifier(match, rest.pop(0)) if rest else match[0]
 
         return " ".join(
             [
-                _PLACEHOLDER_PATTERN.sub(fill, values[0]),
+                _FORMAT_SPECIFIER_PATTERN.sub(fill, values[0]),
                 *map(_format_console_value, rest),
             ]
         )
     return " ".join(map(_format_console_value, values))
 
 
-def _format_placeholder(match: re.Match[str], value: Any) -> str:
+def _apply_format_specifier(match: re.Match[str], value: Any) -> str:
     """Format a value as Foundry does: %x is hex, %e scientific, %18e fixed-point."""
     if type(value) is not int:
         return _format_console_value(value)
@@ -124,14 +128,14 @@ def _format_placeholder(match: re.Match[str], value: Any) -> str:
     digits = match["digits"]
     if digits is None:
         return str(value)
-    size = int(digits) if digits else len(str(abs(value))) - 1
-    integer_part, part = divmod(abs(value), 10**size)
+    exponent = int(digits) if digits else len(str(abs(value))) - 1
+    integer_part, fraction = divmod(abs(value), 10**exponent)
     decimal_text = (
-        f"{integer_part}.{part:0{size}}".rstrip("0").rstrip(".")
-        if part
+        f"{integer_part}.{fraction:0{exponent}}".rstrip("0").rstrip(".")
+        if fraction
         else str(integer_part)
     )
-    return f"{'-' * (value < 0)}{decimal_text}{'' if digits else f'e{size}'}"
+    return f"{'-' * (value < 0)}{decimal_text}{'' if digits else f'e{exponent}'}"
 
 
 def _format_console_value(value: Any) -> str:
@@ -144,9 +148,13 @@ def _format_console_value(value: Any) -> str:
     return str(value)
 
 
-ETHER = 10**18
+WEI_PER_ETHER = 10**18
 MIN_WEI_SHOWN_AS_ETHER = 10**12
-KINDS = {"STATICCALL": " static", "DELEGATECALL": " delegate", "CALLCODE": " callcode"}
+CALL_TYPE_LABELS = {
+    "STATICCALL": " static",
+    "DELEGATECALL": " delegate",
+    "CALLCODE": " callcode",
+}
 PRECOMPILE_NAMES = (
     *("", "ecrecover", "sha256", "ripemd160", "identity", "modexp", "ecadd", "ecmul"),
     *("ecpairing", "blake2f", "point_evaluation", "bls12_g1add", "bls12_g1msm"),
@@ -163,16 +171,16 @@ Colorizer = Callable[[str, str], str]
 class _TreeLine(NamedTuple):
     """A line of the call tree: an event, or a call with its trace."""
 
-    line: str
-    calls: Mapping[str, Any] | None = None
+    text: str
+    call_frame: Mapping[str, Any] | None = None
 
 
-class TraceContracts:
+class TraceContractResolver:
     """Names and interfaces of the contracts in a trace, found by their code."""
 
     def __init__(
         self,
-        sources: Sources,
+        sources: ContractRegistry,
         codes: Mapping[Address, bytes],
         published: Mapping[str, Abi],
         identified: Mapping[Address, SourceMap] | None = None,
@@ -183,29 +191,32 @@ class TraceContracts:
         ABIs. The ABIs in `sources` take precedence over them. `identified` has the
         contracts that the caller already knows.
         """
-        self._sources = sources
-        self.names: dict[Address, str] = {}
+        self._contract_registry = sources
+        self.names_by_address: dict[Address, str] = {}
         maps = {
-            at: source_map
-            for at, code in codes.items()
-            if (source_map := sources.source_map_for(code))
+            account: source_map
+            for account, code in codes.items()
+            if (source_map := sources.source_map_for_code(code))
         }
         maps |= identified or {}
         for address, source_map in maps.items():
-            used_names = set(self.names.values())
+            used_names = set(self.names_by_address.values())
             numbered = (f"{source_map.name}#{n}" for n in range(2, len(maps) + 2))
             names = chain([source_map.name], numbered)
-            self.names[address] = next(name for name in names if name not in used_names)
+            self.names_by_address[address] = next(
+                name for name in names if name not in used_names
+            )
         self._decoders_by_address = {
-            at: AbiDecoder(found.abi, self.name) for at, found in maps.items()
+            account: AbiDecoder(code_map.abi, self.display_name)
+            for account, code_map in maps.items()
         }
-        abis = (found.abi for found in sources.source_maps)
+        abis = (code_map.abi for code_map in sources.source_maps)
         merged = [item for abi in (*abis, *published.values()) for item in abi]
-        self._merged_decoder = AbiDecoder(merged, self.name)
+        self._all_contracts_decoder = AbiDecoder(merged, self.display_name)
 
-    def name(self, at: Address) -> str:
+    def display_name(self, at: Address) -> str:
         """Return the contract's name, or its checksummed address if it is unknown."""
-        return self.names.get(at) or to_checksum_address(at)
+        return self.names_by_address.get(at) or to_checksum_address(at)
 
     def abi_decoders_for(self, at: Address | None) -> Iterator[AbiDecoder]:
         """Yield the ABI decoders to try for the contract at the address `at`.
@@ -215,19 +226,19 @@ class TraceContracts:
         """
         if at in self._decoders_by_address:
             yield self._decoders_by_address[at]
-        yield self._merged_decoder
+        yield self._all_contracts_decoder
 
     def creation_source_map(self, code: bytes) -> SourceMap | None:
         """Return the source map for the creation code `code`, or None if it is unknown.
 
         `code` may end with constructor arguments.
         """
-        return self._sources.creation_source_map(code)
+        return self._contract_registry.creation_source_map(code)
 
 
 def call_tree_lines(
     trace: Mapping[str, Any],
-    contracts: TraceContracts,
+    contracts: TraceContractResolver,
     paint: Colorizer,
     source_lines: Mapping[int, str] | None = None,
 ) -> Iterator[str]:
@@ -236,30 +247,34 @@ def call_tree_lines(
     `source_lines` maps the `id` of a call in `trace` to the source line to show for it.
     """
     printer = _CallTreePrinter(contracts, paint, source_lines or {})
-    yield printer.call(trace)
-    yield from printer.child_lines(trace, "")
+    yield printer.format_call(trace)
+    yield from printer.format_subtree_lines(trace, "")
 
 
 class _CallTreePrinter:
     def __init__(
         self,
-        contracts: TraceContracts,
-        paint: Colorizer,
+        contracts: TraceContractResolver,
+        colorize: Colorizer,
         source_lines: Mapping[int, str],
     ) -> None:
-        self._source_lines = source_lines
-        self._contracts = contracts
-        self._colorize = paint
+        self._source_lines_by_frame_id = source_lines
+        self._contract_resolver = contracts
+        self._colorize = colorize
 
-    def child_lines(self, call: Mapping[str, Any], indent: str) -> Iterator[str]:
+    def format_subtree_lines(
+        self, call: Mapping[str, Any], indent: str
+    ) -> Iterator[str]:
         """Yield the lines for a call's events and subcalls, recursively."""
         branches = list(self._events_and_subcalls(call))
         for index, branch in enumerate(branches, 1):
             is_last = index == len(branches)
-            lead, rest = ("└─ ", "   ") if is_last else ("├─ ", "│  ")
-            yield self._colorize("tree", indent + lead) + branch.line
-            if branch.calls is not None:
-                yield from self.child_lines(branch.calls, indent + rest)
+            connector, child_indent = ("└─ ", "   ") if is_last else ("├─ ", "│  ")
+            yield self._colorize("tree", indent + connector) + branch.text
+            if branch.call_frame is not None:
+                yield from self.format_subtree_lines(
+                    branch.call_frame, indent + child_indent
+                )
 
     def _events_and_subcalls(self, call: Mapping[str, Any]) -> Iterator[_TreeLine]:
         """Yield a call's events and subcalls in execution order."""
@@ -273,11 +288,11 @@ class _CallTreePrinter:
                 if position == index:
                     yield _TreeLine(self._format_event(log, called_address(call)))
             if index < len(calls):
-                yield _TreeLine(self.call(calls[index]), calls[index])
-        if line := self._source_lines.get(id(call)):
+                yield _TreeLine(self.format_call(calls[index]), calls[index])
+        if line := self._source_lines_by_frame_id.get(id(call)):
             yield _TreeLine(f"at {escape_control_characters(line)}")
 
-    def call(self, call: Mapping[str, Any]) -> str:
+    def format_call(self, call: Mapping[str, Any]) -> str:
         """Format one call on a line: gas, function, value and result."""
         data, output = (
             _hex_to_bytes(call.get("input")),
@@ -291,7 +306,7 @@ class _CallTreePrinter:
         gas = self._colorize("gas", f"[{_parse_quantity(call.get('gasUsed')):,}]")
         wei = _parse_quantity(call.get("value"))
         value = (
-            f" {{{format_amount(wei)}}}"
+            f" {{{format_wei_amount(wei)}}}"
             if wei and call["type"] != "DELEGATECALL"
             else ""
         )
@@ -306,7 +321,7 @@ class _CallTreePrinter:
                 self._format_function(call, address, data),
                 self._format_output(_implementation_address(call), data, output),
             )
-        line = f"{gas} {description}{KINDS.get(call['type'], '')}{value}"
+        line = f"{gas} {description}{CALL_TYPE_LABELS.get(call['type'], '')}{value}"
         if call.get("error"):
             return f"{line} {self._colorize('error', self.format_failure(call))}"
         return f"{line} → {result}" if result else line
@@ -314,13 +329,15 @@ class _CallTreePrinter:
     def format_failure(self, call: Mapping[str, Any]) -> str:
         """Format the reason why a call failed."""
         output = _hex_to_bytes(call.get("output"))
-        address = called_address(revert_origin(call))
+        address = called_address(frame_that_caused_revert(call))
         reason = revert_reason(output) or self._try_abi_decoders(
             address, "error", output
         )
         text = escape_control_characters(str(call["error"]))
         if reason or output:
-            text += f": {escape_control_characters(reason or format_value(output))}"
+            text += (
+                f": {escape_control_characters(reason or format_scalar_value(output))}"
+            )
         return f"✗ {text}"
 
     def _try_abi_decoders(
@@ -332,25 +349,25 @@ class _CallTreePrinter:
         `method` names the decoder method to call with `data`. Return None if no decoder
         succeeds.
         """
-        for interface in self._contracts.abi_decoders_for(address):
-            decoded: str | None = getattr(interface, method)(*data)
+        for decoder in self._contract_resolver.abi_decoders_for(address):
+            decoded: str | None = getattr(decoder, method)(*data)
             if decoded is not None:
                 return decoded
         return None
 
     def _format_creation(self, call: Mapping[str, Any], data: bytes) -> str:
-        creation_map = self._contracts.creation_source_map(data)
+        creation_map = self._contract_resolver.creation_source_map(data)
         address = parse_address(call["to"]) if call.get("to") else None
         name, values = "contract", None
-        if address in self._contracts.names:
+        if address in self._contract_resolver.names_by_address:
             # The deployed code matches a known contract.
-            name = self._contracts.names[address]
+            name = self._contract_resolver.names_by_address[address]
         if creation_map is not None:
-            interface = AbiDecoder(creation_map.abi, self._contracts.name)
-            rest = data[len(creation_map.bytecode) :]
+            decoder = AbiDecoder(creation_map.abi, self._contract_resolver.display_name)
+            encoded_args = data[len(creation_map.bytecode) :]
             name, values = (
                 creation_map.name,
-                interface.format_values(interface.constructor_parameters, rest),
+                decoder.format_values(decoder.constructor_parameters, encoded_args),
             )
         address_note = (
             f" at {to_checksum_address(address)}"
@@ -365,51 +382,54 @@ class _CallTreePrinter:
         self, call: Mapping[str, Any], address: Address, data: bytes
     ) -> str:
         if call["type"] == "SELFDESTRUCT":
-            return f"selfdestruct, balance to {self._contracts.name(address)}"
+            beneficiary = self._contract_resolver.display_name(address)
+            return f"selfdestruct, balance to {beneficiary}"
         number = int.from_bytes(address, "big")
         if 0 < number < len(PRECOMPILE_NAMES):
-            return f"{PRECOMPILE_NAMES[number]}({format_value(data)})"
+            return f"{PRECOMPILE_NAMES[number]}({format_scalar_value(data)})"
         function = self._try_abi_decoders(
             _implementation_address(call), "call", data
         ) or _format_undecoded_calldata(data)
-        name = self._contracts.name(address)
+        name = self._contract_resolver.display_name(address)
         return self._colorize("call", f"{name}.{function}" if function else name)
 
     def _format_output(self, address: Address, data: bytes, output: bytes) -> str:
         decoded = self._try_abi_decoders(address, "answer", data, output)
         if decoded is None:
-            return format_value(output) if output else ""
+            return format_scalar_value(output) if output else ""
         return decoded
 
-    def _format_event(self, log: Mapping[str, Any], code_at: Address) -> str:
+    def _format_event(self, log: Mapping[str, Any], code_address: Address) -> str:
         topics = [_hex_to_bytes(topic) for topic in log["topics"]]
         data = _hex_to_bytes(log.get("data"))
-        decoded = self._try_abi_decoders(code_at, "event", topics, data)
+        decoded = self._try_abi_decoders(code_address, "event", topics, data)
         if decoded is None:
-            decoded = f"({', '.join(map(format_value, [*topics, data]))})"
+            decoded = f"({', '.join(map(format_scalar_value, [*topics, data]))})"
         return self._colorize("event", f"emit {decoded}")
 
 
 def _implementation_address(call: Mapping[str, Any]) -> Address:
     """Return the address of the code that handles a call, behind any proxies."""
-    for inner in call.get("calls") or ():
-        if inner["type"] == "DELEGATECALL" and inner.get("input") == call.get("input"):
-            return _implementation_address(inner)
+    for subcall in call.get("calls") or ():
+        if subcall["type"] == "DELEGATECALL" and subcall.get("input") == call.get(
+            "input"
+        ):
+            return _implementation_address(subcall)
     return called_address(call)
 
 
-def format_amount(wei: int) -> str:
+def format_wei_amount(wei: int) -> str:
     """Format an amount in ether, or in wei if it is very small."""
     if wei < MIN_WEI_SHOWN_AS_ETHER:
         return f"{wei:,} wei"
-    whole_ether, rest = divmod(wei, ETHER)
+    whole_ether, rest = divmod(wei, WEI_PER_ETHER)
     return f"{whole_ether:,}.{rest:018}".rstrip("0").rstrip(".") + " ether"
 
 
 def _format_undecoded_calldata(data: bytes) -> str:
     if not data:
         return ""
-    return f"0x{data[:4].hex()}({format_value(data[4:]) if data[4:] else ''})"
+    return f"0x{data[:4].hex()}({format_scalar_value(data[4:]) if data[4:] else ''})"
 
 
 def _subcalls_before_event(log: Mapping[str, Any], default: int) -> int:

@@ -6,10 +6,10 @@ equivalent eth_call. Without a `gas` field, the transaction gets ample gas inste
 estimated minimum. With the minimum, an inner call could run out of gas unnoticed, if
 the contract catches that failure.
 
-Any address can be the sender, and its stored balance is never raised. The
-transaction pays no fee if the chain lacks the sender's key or the sender cannot afford
-the fee. It also pays no fee if paying would change its outcome. That can happen because
-the EVM deducts the cost of the whole gas limit from the sender's balance before
+Any address can be the sender, and it keeps no ether that the chain supplies for fees.
+The transaction pays no fee if the chain lacks the sender's key or the sender cannot
+afford the fee. It also pays no fee if paying would change its outcome. That can happen
+because the EVM deducts the cost of the whole gas limit from the sender's balance before
 execution.
 
 A transaction that pays no fee is mined at a base fee of zero. If that would change its
@@ -26,9 +26,9 @@ from chandlery.node.chain.block import decode_receipt, gas_used_per_transaction
 from chandlery.node.chain.transaction import Transaction
 from chandlery.node.devchain.chain import MiningChain, SubmitResult
 from chandlery.node.devchain.fees import (
-    GasPricedStateView,
+    StateViewWithGasPrice,
+    apply_gas_price_to_call,
     simulation_gas_price,
-    with_gas_price,
 )
 from chandlery.node.devchain.wallet import WalletMethods
 from chandlery.node.execution.executor import (
@@ -37,7 +37,7 @@ from chandlery.node.execution.executor import (
     BlockEnv,
     Call,
     CallResult,
-    Overrides,
+    StateOverrides,
     StateView,
     TracerConfig,
     TxError,
@@ -45,22 +45,26 @@ from chandlery.node.execution.executor import (
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import Address
 from chandlery.node.rpc.call_arguments import parse_call, raise_on_call_failure
-from chandlery.node.rpc.dispatch import Methods
+from chandlery.node.rpc.dispatch import HandlersByMethod
 from chandlery.node.rpc.errors import server_error, transaction_rejection_error
 from chandlery.node.rpc.formats import hex_data
-from chandlery.node.rpc.params import LATEST, MAX_UINT256, Params
+from chandlery.node.rpc.params import LATEST_BLOCK, MAX_UINT256, Params
 from chandlery.node.rpc.signing import fill_transaction
 
 TRANSACT_METHOD = "chandlery_transact"
-PAYER_SENDER, PAYER_CHAIN, PAYER_NOBODY = "sender", "chain", "nobody"
+FEE_PAYER_SENDER, FEE_PAYER_CHAIN_SPONSORED, FEE_PAYER_NONE = (
+    "sender",
+    "chain",
+    "nobody",
+)
 """The possible payers of a transaction's fee."""
-GAS_ESTIMATE_MARGIN = 50_000
+EXTRA_GAS_ADDED_TO_ESTIMATE = 50_000
 """Gas added to a transaction's estimate when automine is off. Other transactions in the
 same block may change the state and make this one more expensive.
 """
 
 
-class AnySenderMethods:
+class TransactRpcMethods:
     """Implements the method `chandlery_transact`."""
 
     def __init__(
@@ -75,7 +79,7 @@ class AnySenderMethods:
         self.sponsored_transaction_hashes: set[str] = set()
         """The hashes of the transactions whose fee the chain has paid."""
 
-    def method_table(self) -> Methods:
+    def method_table(self) -> HandlersByMethod:
         """Return the handlers by method name."""
         return {TRANSACT_METHOD: self.transact}
 
@@ -92,35 +96,35 @@ class AnySenderMethods:
         )
         if call.sender not in self._addresses_with_private_key:
             chain.impersonated_accounts |= {call.sender}
-        async with self._wallet.sender_locks.lock_for(call.sender):
+        async with self._wallet.sender_locks.lock_for_sender(call.sender):
             env, view = await chain.state_for_next_transaction(call.sender)
-            filled = {"gas": hex(call.gas), **_without_nulls(request)}
-            _, tx = await fill_transaction(chain, filled, self._gas_cap)
+            full_request = {"gas": hex(call.gas), **_without_nulls(request)}
+            _, tx = await fill_transaction(chain, full_request, self._gas_cap)
             tx, payer = await chain.run_blocking(
                 partial(self._plan_gas_and_payer, call, tx, env, view, has_gas)
             )
             if request.get("nonce") is None:  # It may have changed in the meantime.
                 nonce = await chain.read(lambda: chain.next_nonce(call.sender))
                 tx = replace(tx, nonce=nonce)
-            if payer == PAYER_SENDER:
-                answer = await self._submit_transaction(tx, call.sender)
-            elif payer == PAYER_CHAIN:
-                answer = await self._sponsor_gas_cost(
+            if payer == FEE_PAYER_SENDER:
+                result = await self._submit_transaction(tx, call.sender)
+            elif payer == FEE_PAYER_CHAIN_SPONSORED:
+                result = await self._sponsor_gas_cost(
                     tx, call.sender, simulation_gas_price(tx, env)
                 )
             else:
-                free = replace(tx, max_fee=0, priority_fee=0)
-                answer = await chain.submit_without_fee(
-                    self._wallet.encode(free, call.sender)
+                free_tx = replace(tx, max_fee=0, priority_fee=0)
+                result = await chain.submit_zero_fee_transaction(
+                    self._wallet.encode_raw_transaction(free_tx, call.sender)
                 )
-        if isinstance(answer, TxError):
-            raise transaction_rejection_error(answer)
+        if isinstance(result, TxError):
+            raise transaction_rejection_error(result)
         (
             self.sponsored_transaction_hashes.add
-            if payer == PAYER_CHAIN
+            if payer == FEE_PAYER_CHAIN_SPONSORED
             else self.sponsored_transaction_hashes.discard
-        )(hex_data(answer))
-        return hex_data(answer)
+        )(hex_data(result))
+        return hex_data(result)
 
     def _plan_gas_and_payer(
         self, call: Call, tx: Transaction, env: BlockEnv, view: StateView, has_gas: bool
@@ -137,27 +141,35 @@ class AnySenderMethods:
             tx = replace(tx, gas_limit=call.gas)
         can_pay = view.balance(call.sender) >= tx.gas_limit * tx.max_fee + tx.value
         if can_pay and call.sender in self._addresses_with_private_key:
-            paying = replace(call, gas_price=price)
-            if expected is None or _run_call(view, paying, env, {}) == expected:
-                return tx, PAYER_SENDER
-        free = _run_call(view, call, env, {})
+            paid_call = replace(call, gas_price=price)
+            if (
+                expected is None
+                or _run_call_with_storage_trace(view, paid_call, env, {}) == expected
+            ):
+                return tx, FEE_PAYER_SENDER
+        free_result = _run_call_with_storage_trace(view, call, env, {})
         if self._chain.automine and not len(self._chain.pool):
             expected = expected or _run_sponsored_call(view, call, env, price)
-            return tx, PAYER_NOBODY if free == expected else PAYER_CHAIN
-        if free.error and not has_gas:
+            return (
+                tx,
+                FEE_PAYER_NONE
+                if free_result == expected
+                else FEE_PAYER_CHAIN_SPONSORED,
+            )
+        if free_result.error and not has_gas:
             raise server_error(
                 "the transaction fails at a base fee of zero, and its sender pays no "
                 "fee: send it from a funded account, or turn automine on"
             )
-        return tx, PAYER_NOBODY
+        return tx, FEE_PAYER_NONE
 
     async def _submit_transaction(
         self, tx: Transaction, sender: Address
     ) -> SubmitResult:
-        [answer] = await self._chain.submit_allowing_unsigned(
-            [self._wallet.encode(tx, sender)]
+        [result] = await self._chain.submit_allowing_unsigned(
+            [self._wallet.encode_raw_transaction(tx, sender)]
         )
-        return answer
+        return result
 
     async def _sponsor_gas_cost(
         self, tx: Transaction, sender: Address, price: int
@@ -165,24 +177,24 @@ class AnySenderMethods:
         """Give the sender the cost of the gas limit, and take back what is left."""
         tx = replace(tx, max_fee=price, priority_fee=min(tx.priority_fee, price))
         await self._add_balance(sender, tx.gas_limit * price)
-        used = 0
+        gas_used = 0
         try:
-            answer = await self._submit_transaction(tx, sender)
+            result = await self._submit_transaction(tx, sender)
             location = (
                 None
-                if isinstance(answer, TxError)
-                else self._chain.locate_transaction(answer)
+                if isinstance(result, TxError)
+                else self._chain.locate_transaction(result)
             )
             if location and (sealed := self._chain.block_and_receipts(location[0])):
                 receipts = [decode_receipt(raw) for raw in sealed.receipts]
-                used = list(gas_used_per_transaction(receipts))[location[1]]
-            return answer
+                gas_used = list(gas_used_per_transaction(receipts))[location[1]]
+            return result
         finally:
-            await self._add_balance(sender, (used - tx.gas_limit) * price)
+            await self._add_balance(sender, (gas_used - tx.gas_limit) * price)
 
     async def _add_balance(self, account: Address, wei: int) -> None:
         current_balance = await self._chain.read_state(
-            LATEST, lambda view: view.balance(account)
+            LATEST_BLOCK, lambda view: view.balance(account)
         )
         balance = min(max(0, current_balance + wei), MAX_UINT256)
         await self._chain.apply_account_overrides(
@@ -203,12 +215,14 @@ class AnySenderMethods:
         max_gas_outcome = _run_sponsored_call(view, call, env, price)
         # Rerun the call without a tracer to get the standard error message.
         if max_gas_outcome.error:
-            raise_on_call_failure(GasPricedStateView(view, price).call(call, env, {}))
+            raise_on_call_failure(
+                StateViewWithGasPrice(view, price).call(call, env, {})
+            )
         gas = (
             max(max_gas_outcome.gas_used_before_refunds, max_gas_outcome.gas_used)
             * 3
             // 2
-            + GAS_ESTIMATE_MARGIN
+            + EXTRA_GAS_ADDED_TO_ESTIMATE
         )
         while gas < call.gas and not self._chain.automine:
             if (
@@ -228,12 +242,12 @@ def _run_sponsored_call(
     view: StateView, call: Call, env: BlockEnv, price: int
 ) -> CallResult:
     """Return a call's outcome at a gas price that the sender does not have to pay."""
-    call, overrides = with_gas_price(view, call, {}, price)
-    return _run_call(view, call, env, overrides)
+    call, overrides = apply_gas_price_to_call(view, call, {}, price)
+    return _run_call_with_storage_trace(view, call, env, overrides)
 
 
-def _run_call(
-    view: StateView, call: Call, env: BlockEnv, overrides: Overrides
+def _run_call_with_storage_trace(
+    view: StateView, call: Call, env: BlockEnv, overrides: StateOverrides
 ) -> CallResult:
     """Run a call and return its result. The result's `trace` field holds the storage
     slots that the call accessed.
@@ -243,4 +257,6 @@ def _run_call(
         scratch.edit(overrides)
     result = scratch.run(call, TracerConfig(TOUCHED_STATE_TRACER))
     accounts = result.trace["accounts"] if result.trace else {}
-    return replace(result, trace={at: each["slots"] for at, each in accounts.items()})
+    return replace(
+        result, trace={address: state["slots"] for address, state in accounts.items()}
+    )

@@ -16,9 +16,9 @@ from chandlery.node.devchain.accounts import (
     DEFAULT_MNEMONIC,
     derive_accounts,
 )
-from chandlery.node.networks.calibration import calibrate
+from chandlery.node.networks.calibration import benchmark_executor
 from chandlery.node.networks.layout import NetworkPlan, create_network, read_network
-from chandlery.node.networks.supervisor import run_foreground
+from chandlery.node.networks.supervisor import run_network_in_foreground
 
 
 def run_network(plan: NetworkPlan, directory: Path | None) -> int:
@@ -31,11 +31,11 @@ def run_network(plan: NetworkPlan, directory: Path | None) -> int:
             directory = Path(temp_dir) / "net"
         if not directory.exists() or not any(directory.iterdir()):
             create_network(directory, plan)
-        run_foreground(directory, read_network(directory), keep_alive=False)
+        run_network_in_foreground(directory, read_network(directory), keep_alive=False)
     return 0
 
 
-def network_plan(
+def plan_validator_network(
     validators: int,
     chain_id: int,
     rpc_port: int = 0,
@@ -46,7 +46,7 @@ def network_plan(
 
     The peer-to-peer ports are chosen automatically.
     """
-    consensus = calibrate(executor).tune_consensus(
+    consensus = benchmark_executor(executor).tune_gas_limit_and_timeouts(
         NEW_NETWORK_CONSENSUS_CONFIG, validators
     )
     return NetworkPlan(

@@ -38,22 +38,22 @@ from chandlery.node.gossip.messages import (
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address, Hash32
 
-POOL_ADMISSION_POLL_INTERVAL_S, EXPECTED_ADMISSIONS_PER_POLL = 0.005, 16
+POOL_ADMISSION_POLL_INTERVAL_S, EXPECTED_TXS_ADMITTED_PER_POLL = 0.005, 16
 """An estimate of the pool's speed: even a busy machine adds
-EXPECTED_ADMISSIONS_PER_POLL transactions in POOL_ADMISSION_POLL_INTERVAL_S seconds.
+EXPECTED_TXS_ADMITTED_PER_POLL transactions in POOL_ADMISSION_POLL_INTERVAL_S seconds.
 
 A proposed block's missing transactions may still be queued for the pool. The node uses
 this estimate to wait for that queue before asking peers.
 """
-MAX_POOL_ADMISSION_POLLS = 20
-TIMEOUTS_BEFORE_FULL_FETCH = 2
+MAX_POLLS_FOR_QUEUED_TRANSACTIONS = 20
+TIMEOUTS_BEFORE_FULL_BLOCK_FETCH = 2
 """Number of request timeouts to wait for a block's missing transactions. After that
 time, the node also requests the whole block.
 """
 
 BLOCK_RESPONSE_TIMEOUT_MS = 3_000
 """Maximum time to wait for a whole block before the next peer is asked."""
-LATE_RESPONSE_LIMIT_MS = 30_000
+BLOCK_REQUEST_EXPIRY_MS = 30_000
 """Time for which a requested block is still accepted, in case the link is slow."""
 MAX_FETCHED_BLOCKS = 4
 """Maximum number of fetched blocks that are kept until they are executed."""
@@ -66,31 +66,31 @@ class VerifiedBlock:
     block: Block
     reference: BlockReference
 
-    def exceeded_size_limit(self, context: DriverContext) -> str:
+    def size_limit_violation(self, context: DriverContext) -> str:
         """Return which of the chain's size limits the block exceeds, or ""."""
         raw_txs = self.block.transactions
         if len(raw_txs) > MAX_PROPOSAL_TRANSACTIONS:
             return "it has more transactions than a PROPOSAL can list"
         if _has_too_many_transactions(len(raw_txs), context):
             return "it has more transactions than its gas limit allows"
-        if sum(map(len, raw_txs)) > context.consensus.max_block_bytes:
+        if sum(map(len, raw_txs)) > context.consensus_config.max_block_bytes:
             return "its body exceeds max_block_bytes"
         return ""
 
 
 def _has_too_many_transactions(count: int, context: DriverContext) -> bool:
     """Return whether no valid block can have this number of transactions."""
-    return count * TRANSFER_GAS > context.consensus.gas_limit
+    return count * TRANSFER_GAS > context.consensus_config.gas_limit
 
 
 class _PendingBody:
     """The missing transactions of one block, as they arrive."""
 
     def __init__(self, reference: BlockReference, missing: Sequence[Hash32]) -> None:
-        self.reference = reference
+        self.block_reference = reference
         self.received_transactions: dict[Hash32, bytes] = {}
-        self.missing = dict.fromkeys(missing)
-        self.size = 0
+        self.missing_transaction_hashes = dict.fromkeys(missing)
+        self.received_size_bytes = 0
         self.fetch_ended_event = asyncio.Event()
         """Set when all transactions have arrived, or when they are given up."""
 
@@ -107,7 +107,7 @@ class BodyFetcher:
 
     def __init__(self, context: DriverContext) -> None:
         self._context = context
-        self.block_requests = PendingRequests[BlockByDigest](
+        self.pending_block_requests = PendingRequests[BlockByDigest](
             context.ports.network, context.settings.request_timeout_ms
         )
         self._transaction_fetcher = TransactionFetcher()
@@ -115,34 +115,34 @@ class BodyFetcher:
         self._fetched_blocks: dict[Hash32, VerifiedBlock] = {}
         self._active_fetches: dict[Hash32, asyncio.Event] = {}
         self._proposals_to_relay: dict[tuple[Address, Hash32], ProposalMessage] = {}
-        self._direct_proposals: dict[Address, BlockReference] = {}
+        self._proposed_blocks_by_author: dict[Address, BlockReference] = {}
         """The block in the latest PROPOSAL that each validator has sent for itself."""
         self._timer = context.create_timer(self._on_timer)
 
-    def local_block(self, digest: Hash32) -> VerifiedBlock | None:
+    def find_block_locally(self, digest: Hash32) -> VerifiedBlock | None:
         """Return a block that this node has executed, fetched or prepared."""
         if body := self._context.body_cache.get(digest):
             return VerifiedBlock(
                 Block(body.reference.header, body.raw_transactions), body.reference
             )
-        if stashed := self._fetched_blocks.get(digest):
-            return stashed
-        if prepared := self._context.ports.store.body(digest):
-            return _with_transaction_hashes(Block.decode(prepared))
+        if cached_block := self._fetched_blocks.get(digest):
+            return cached_block
+        if raw_block := self._context.ports.store.body(digest):
+            return _to_verified_block(Block.decode(raw_block))
         return None
 
-    def fetched_block_bytes(self, digest: Hash32) -> bytes:
+    def encode_fetched_block(self, digest: Hash32) -> bytes:
         """Return the encoding of a recently fetched block, or b"" if there is none."""
-        bound = self._fetched_blocks.get(digest)
-        return bound.block.encode() if bound else b""
+        verified = self._fetched_blocks.get(digest)
+        return verified.block.encode() if verified else b""
 
     def find_transactions(self, wanted: dict[Hash32, None]) -> dict[Hash32, bytes]:
         """Return the wanted transactions that are in executed or fetched blocks."""
         txs_by_hash = self._context.body_cache.find_transactions(wanted)
-        for bound in self._fetched_blocks.values():
+        for verified in self._fetched_blocks.values():
             hashes, raw_txs = (
-                bound.reference.transaction_hashes,
-                bound.block.transactions,
+                verified.reference.transaction_hashes,
+                verified.block.transactions,
             )
             txs_by_hash |= {
                 h: r for h, r in zip(hashes, raw_txs, strict=True) if h in wanted
@@ -154,9 +154,9 @@ class BodyFetcher:
         self._fetched_blocks.clear()
         self._proposals_to_relay.clear()
         head = self._context.head
-        self._direct_proposals = {
+        self._proposed_blocks_by_author = {
             peer: reference
-            for peer, reference in self._direct_proposals.items()
+            for peer, reference in self._proposed_blocks_by_author.items()
             if reference.header.number > head.header.number and peer in head.validators
         }
 
@@ -166,23 +166,24 @@ class BodyFetcher:
         The engine acts only on the first copy, which another peer may have altered.
         """
         if peer == message.signed.author and peer in self._context.head.validators:
-            self._direct_proposals[peer] = message.block
+            self._proposed_blocks_by_author[peer] = message.block
             pending_body = self._pending_bodies.get(message.block.digest)
             if (
                 pending_body is not None
-                and self._corrected_block_reference(pending_body.reference) is not None
+                and self._proposers_tx_list_if_different(pending_body.block_reference)
+                is not None
             ):
                 pending_body.fetch_ended_event.set()
 
-    def _corrected_block_reference(
+    def _proposers_tx_list_if_different(
         self, reference: BlockReference
     ) -> BlockReference | None:
         """Return the list of the block's builder, if it differs from `reference`."""
-        built = self._direct_proposals.get(reference.header.coinbase)
-        if built is None or built.digest != reference.digest:
+        builder_ref = self._proposed_blocks_by_author.get(reference.header.coinbase)
+        if builder_ref is None or builder_ref.digest != reference.digest:
             return None
-        is_same = built.transaction_hashes == reference.transaction_hashes
-        return None if is_same else built
+        is_same = builder_ref.transaction_hashes == reference.transaction_hashes
+        return None if is_same else builder_ref
 
     async def fetch_body(
         self, reference: BlockReference, first: Address, sender: Address | None = None
@@ -192,22 +193,24 @@ class BodyFetcher:
         The peer `first` is asked first. `sender` is the peer that sent `reference`, and
         is penalized if the transaction hashes in it are wrong.
         """
-        fetch = partial(self._fetch_by_hashes, reference, first)
-        bound = await self._fetch_deduplicated(reference.digest, fetch)
-        is_true = bound.reference.transaction_hashes == reference.transaction_hashes
+        fetch = partial(self._fetch_block_by_tx_hashes, reference, first)
+        verified = await self._get_or_fetch_block_once(reference.digest, fetch)
+        hashes_match = (
+            verified.reference.transaction_hashes == reference.transaction_hashes
+        )
         if (
-            not is_true
+            not hashes_match
             and sender
-            and self._sender_knows_transaction_hashes(sender, reference.header)
+            and self._should_peer_know_true_tx_hashes(sender, reference.header)
         ):
             reason = "its PROPOSAL lists transactions other than those of the block"
             self._context.ports.network.report(sender, reason)
-        return bound
+        return verified
 
     async def obtain_block(self, height: int, digest: Hash32) -> VerifiedBlock:
         """Return the block with this digest, from this node or from any peer."""
-        return await self._fetch_deduplicated(
-            digest, partial(self._fetch_by_digest, height, digest, None)
+        return await self._get_or_fetch_block_once(
+            digest, partial(self._fetch_block_by_hash, height, digest, None)
         )
 
     def on_send_consensus_message(self, effect: SendTo) -> None:
@@ -218,7 +221,7 @@ class BodyFetcher:
         is_relayed = message.signed.author not in (peer, ports.signer.address)
         if not (is_relayed and isinstance(message, ProposalMessage)):
             ports.network.send(peer, message)
-        elif message.signed.payload.height > self._context.height:
+        elif message.signed.payload.height > self._context.head_height:
             key = peer, message.block.digest
             if key not in self._proposals_to_relay:
                 work = self._relay_proposal(peer, message)
@@ -226,13 +229,13 @@ class BodyFetcher:
             self._proposals_to_relay[key] = message
 
     async def _relay_proposal(self, peer: Address, message: ProposalMessage) -> None:
-        bound = await self.fetch_body(message.block, message.signed.author)
+        verified = await self.fetch_body(message.block, message.signed.author)
         newest = self._proposals_to_relay.pop((peer, message.block.digest))
-        if not bound.exceeded_size_limit(self._context):
-            checked = replace(newest, block=bound.reference)
-            self._context.ports.network.send(peer, checked)
+        if not verified.size_limit_violation(self._context):
+            proposal = replace(newest, block=verified.reference)
+            self._context.ports.network.send(peer, proposal)
 
-    def _sender_knows_transaction_hashes(self, sender: Address, header: Header) -> bool:
+    def _should_peer_know_true_tx_hashes(self, sender: Address, header: Header) -> bool:
         """Return whether an honest `sender` knows the true hashes of this block."""
         return any(
             sender == header.coinbase
@@ -241,80 +244,85 @@ class BodyFetcher:
             if peer.address == sender
         )
 
-    async def _fetch_deduplicated(
+    async def _get_or_fetch_block_once(
         self, digest: Hash32, fetch: Callable[[], Awaitable[VerifiedBlock]]
     ) -> VerifiedBlock:
         """Return a block, and call `fetch` unless it is here or already on its way."""
         while digest in self._active_fetches:
             await self._active_fetches[digest].wait()
-        if (bound := self.local_block(digest)) is not None:
-            return bound
+        if (verified := self.find_block_locally(digest)) is not None:
+            return verified
         self._active_fetches[digest] = asyncio.Event()
         try:
-            bound = await fetch()
-            self._cache_fetched_block(bound)
-            return bound
+            verified = await fetch()
+            self._cache_fetched_block(verified)
+            return verified
         finally:
             self._active_fetches.pop(digest).set()
 
-    async def _fetch_by_digest(
-        self, height: int, digest: Hash32, first: Address | None
+    async def _fetch_block_by_hash(
+        self, height: int, digest: Hash32, first_peer: Address | None
     ) -> VerifiedBlock:
-        return _with_transaction_hashes(
-            await self.fetch_full_block(height, digest, first)
+        return _to_verified_block(
+            await self.fetch_full_block(height, digest, first_peer)
         )
 
-    async def _fetch_by_hashes(
-        self, reference: BlockReference, first: Address
+    async def _fetch_block_by_tx_hashes(
+        self, reference: BlockReference, first_peer: Address
     ) -> VerifiedBlock:
         """Assemble a block from the listed transactions. If that does not give the body
         of its header, try the list of the block's builder, and then the whole block.
         """
         header = reference.header
-        bound = await self._assemble_block(reference, first)
+        verified = await self._assemble_block(reference, first_peer)
         corrected = (
-            self._corrected_block_reference(reference) if bound is None else None
+            self._proposers_tx_list_if_different(reference)
+            if verified is None
+            else None
         )
         if corrected is not None:
-            first = header.coinbase
-            bound = await self._assemble_block(corrected, first)
-        if bound is not None:
-            return bound
-        return await self._fetch_by_digest(header.number, header.digest, first)
+            first_peer = header.coinbase
+            verified = await self._assemble_block(corrected, first_peer)
+        if verified is not None:
+            return verified
+        return await self._fetch_block_by_hash(header.number, header.digest, first_peer)
 
     async def _assemble_block(
-        self, reference: BlockReference, first: Address
+        self, reference: BlockReference, first_peer: Address
     ) -> VerifiedBlock | None:
         """Return the block, or None if the listed transactions do not give its body."""
         hashes = reference.transaction_hashes
         # Requests for so many hashes could exceed the rate limits of honest peers.
         if _has_too_many_transactions(len(hashes), self._context):
             return None
-        txs_by_hash, missing = self._local_transactions(hashes)
-        arrived = self._context.queued_transaction_count() if missing else 0
-        waits = min(
-            math.ceil(arrived / EXPECTED_ADMISSIONS_PER_POLL), MAX_POOL_ADMISSION_POLLS
+        txs_by_hash, missing = self._find_transactions_locally(hashes)
+        queued_count = self._context.queued_transaction_count() if missing else 0
+        polls_left = min(
+            math.ceil(queued_count / EXPECTED_TXS_ADMITTED_PER_POLL),
+            MAX_POLLS_FOR_QUEUED_TRANSACTIONS,
         )
-        while missing and waits:
+        while missing and polls_left:
             await asyncio.sleep(POOL_ADMISSION_POLL_INTERVAL_S)
-            admitted, missing = self._local_transactions(missing)
+            admitted, missing = self._find_transactions_locally(missing)
             txs_by_hash |= admitted
-            waits -= 1
-        if missing and self._corrected_block_reference(reference) is None:
-            fetched = await self._fetch_missing_transactions(reference, missing, first)
+            polls_left -= 1
+        if missing and self._proposers_tx_list_if_different(reference) is None:
+            fetched = await self._fetch_missing_transactions(
+                reference, missing, first_peer
+            )
             if isinstance(fetched, Block):
-                return _with_transaction_hashes(fetched)
+                return _to_verified_block(fetched)
             txs_by_hash |= fetched
         block = Block(reference.header, tuple([txs_by_hash[h] or b"" for h in hashes]))
-        bound_block = VerifiedBlock(block, reference)
+        candidate = VerifiedBlock(block, reference)
         # The size comes first, because a list may repeat one large transaction.
-        if not bound_block.exceeded_size_limit(
+        if not candidate.size_limit_violation(
             self._context
         ) and await self._body_matches_header(block):
-            return bound_block
+            return candidate
         return None
 
-    def _local_transactions(
+    def _find_transactions_locally(
         self, hashes: Sequence[Hash32]
     ) -> tuple[dict[Hash32, bytes | None], list[Hash32]]:
         """Return the locally available transactions and the missing hashes."""
@@ -336,7 +344,7 @@ class BodyFetcher:
         pause_ms = wait_ms = self._context.settings.request_timeout_ms
         attempt = 0
         while not block_future.done():
-            for peer in self._source_peers(first, attempt):
+            for peer in self._peers_to_ask_for_block(first, attempt):
                 work = self._request_block(peer, height, digest, block_future)
                 request_task = self._context.tasks.spawn(work, height)
                 await _wait_for_any_future((block_future, request_task), wait_ms)
@@ -357,29 +365,32 @@ class BodyFetcher:
         """Request a block from one peer, and set `block_future` if the peer
         sends it.
         """
-        answer = await self.block_requests.request(
+        response = await self.pending_block_requests.request(
             peer,
             lambda id_: GetBlockByDigest(id_, height, digest),
-            LATE_RESPONSE_LIMIT_MS,
+            BLOCK_REQUEST_EXPIRY_MS,
         )
-        if answer is None or not answer.block or block_future.done():
+        if response is None or not response.block or block_future.done():
             return
-        block = await self._decode_checked_block(answer.block, digest)
+        block = await self._decode_and_verify_block(response.block, digest)
         if block is None:
             reason = "it sent a block other than the requested one"
             self._context.ports.network.report(peer, reason)
         elif not block_future.done():
             block_future.set_result(block)
 
-    def _source_peers(self, first: Address | None, attempt: int) -> list[Address]:
-        """Return the peers to ask in one attempt: `first`, the validators, and one of
-        the followers in turn, so that silent followers cannot add up to a long delay.
+    def _peers_to_ask_for_block(
+        self, first_peer: Address | None, attempt: int
+    ) -> list[Address]:
+        """Return the peers to ask in one attempt: `first_peer`, the validators, and one
+        of the followers in turn, so that silent followers cannot add up to a long
+        delay.
         """
         peers, validators = (
-            self._peers_starting_with(first),
+            self._peers_with_preferred_first(first_peer),
             self._context.head.validators,
         )
-        preferred = [peer for peer in peers if peer == first or peer in validators]
+        preferred = [peer for peer in peers if peer == first_peer or peer in validators]
         followers = [peer for peer in peers if peer not in preferred]
         return (
             [*preferred, followers[attempt % len(followers)]]
@@ -394,11 +405,15 @@ class BodyFetcher:
         txs_by_hash = {keccak256(raw): raw for raw in answer.transactions}
         self._add_received_transactions(txs_by_hash)
         now_ms = self._context.now_ms
-        done, outgoing = self._transaction_fetcher.on_response(
-            peer, answer.request_id, list(txs_by_hash), now_ms, self._peers()
+        completed_digests, outgoing = self._transaction_fetcher.on_response(
+            peer,
+            answer.request_id,
+            list(txs_by_hash),
+            now_ms,
+            self._peers_with_validators_first(),
         )
-        self._send(outgoing)
-        self._finish_fetches(done)
+        self._send_transaction_requests(outgoing)
+        self._stop_waiting_for_transactions(completed_digests)
 
     def on_transactions_admitted(self, transactions: dict[Hash32, bytes]) -> None:
         """Handle transactions that just entered the pool. Blocks that are being fetched
@@ -406,7 +421,7 @@ class BodyFetcher:
         """
         if self._pending_bodies:
             self._add_received_transactions(transactions)
-            self._finish_fetches(
+            self._stop_waiting_for_transactions(
                 self._transaction_fetcher.on_transactions_available(transactions)
             )
 
@@ -419,44 +434,48 @@ class BodyFetcher:
         requests would exceed the peers' rate limits. An earlier call then returns the
         transactions that it has so far.
         """
-        self._finish_fetches(list(self._pending_bodies))
+        self._stop_waiting_for_transactions(list(self._pending_bodies))
         digest = reference.digest
         pending_body = self._pending_bodies[digest] = _PendingBody(reference, missing)
-        first = next(iter(self._peers_starting_with(proposer)), proposer)
+        first_peer = next(iter(self._peers_with_preferred_first(proposer)), proposer)
         now_ms = self._context.now_ms
-        self._send(
-            self._transaction_fetcher.start_fetch(digest, missing, first, now_ms)
+        self._send_transaction_requests(
+            self._transaction_fetcher.start_fetch(digest, missing, first_peer, now_ms)
         )
-        singly = asyncio.ensure_future(pending_body.fetch_ended_event.wait())
+        by_hash_task = asyncio.ensure_future(pending_body.fetch_ended_event.wait())
         full_block_task = asyncio.ensure_future(
             self._fetch_full_block_later(reference, proposer)
         )
         try:
             await asyncio.wait(
-                (singly, full_block_task), return_when=asyncio.FIRST_COMPLETED
+                (by_hash_task, full_block_task), return_when=asyncio.FIRST_COMPLETED
             )
             return (
                 pending_body.received_transactions
-                if singly.done()
+                if by_hash_task.done()
                 else full_block_task.result()
             )
         finally:
-            singly.cancel()
+            by_hash_task.cancel()
             full_block_task.cancel()
             self._pending_bodies.pop(digest, None)
             self._transaction_fetcher.cancel_fetch(digest)
-            self._timer.set(self._transaction_fetcher.deadline_ms())
+            self._timer.set(self._transaction_fetcher.next_tick_at_ms())
 
     async def _fetch_full_block_later(
         self, reference: BlockReference, proposer: Address
     ) -> Block:
-        wait_ms = TIMEOUTS_BEFORE_FULL_FETCH * self._context.settings.request_timeout_ms
+        wait_ms = (
+            TIMEOUTS_BEFORE_FULL_BLOCK_FETCH * self._context.settings.request_timeout_ms
+        )
         await asyncio.sleep(wait_ms / 1000)
         return await self.fetch_full_block(
             reference.header.number, reference.digest, proposer
         )
 
-    async def _decode_checked_block(self, raw: bytes, digest: Hash32) -> Block | None:
+    async def _decode_and_verify_block(
+        self, raw: bytes, digest: Hash32
+    ) -> Block | None:
         try:
             block = Block.decode(raw)
         except rlp.RlpError:
@@ -475,61 +494,68 @@ class BodyFetcher:
             return False
         return True
 
-    def _cache_fetched_block(self, bound: VerifiedBlock) -> None:
+    def _cache_fetched_block(self, verified: VerifiedBlock) -> None:
         """Cache a fetched block, to validate it and to serve it to peers."""
-        if bound.exceeded_size_limit(self._context):
+        if verified.size_limit_violation(self._context):
             return
         if len(self._fetched_blocks) >= MAX_FETCHED_BLOCKS:
             del self._fetched_blocks[next(iter(self._fetched_blocks))]
-        self._fetched_blocks[bound.block.digest] = bound
+        self._fetched_blocks[verified.block.digest] = verified
 
     def _add_received_transactions(self, transactions: dict[Hash32, bytes]) -> None:
         for pending_body in self._pending_bodies.values():
             for transaction_hash, raw in transactions.items():
-                if transaction_hash in pending_body.missing:
-                    del pending_body.missing[transaction_hash]
+                if transaction_hash in pending_body.missing_transaction_hashes:
+                    del pending_body.missing_transaction_hashes[transaction_hash]
                     pending_body.received_transactions[transaction_hash] = raw
-                    pending_body.size += len(raw)
-            if pending_body.size > self._context.consensus.max_block_bytes:
+                    pending_body.received_size_bytes += len(raw)
+            if (
+                pending_body.received_size_bytes
+                > self._context.consensus_config.max_block_bytes
+            ):
                 pending_body.fetch_ended_event.set()
 
-    def _finish_fetches(self, blocks: Sequence[Hash32]) -> None:
-        for digest in blocks:
+    def _stop_waiting_for_transactions(self, digests: Sequence[Hash32]) -> None:
+        for digest in digests:
             if digest in self._pending_bodies:
                 self._pending_bodies[digest].fetch_ended_event.set()
 
     def _on_timer(self) -> None:
-        self._send(self._transaction_fetcher.tick(self._context.now_ms, self._peers()))
+        self._send_transaction_requests(
+            self._transaction_fetcher.tick(
+                self._context.now_ms, self._peers_with_validators_first()
+            )
+        )
 
-    def _send(self, outgoing: Sequence[OutgoingMessage]) -> None:
+    def _send_transaction_requests(self, outgoing: Sequence[OutgoingMessage]) -> None:
         network = self._context.ports.network
         for item in outgoing:
             if item.peer is not None:
                 network.send(item.peer, item.message)
-        self._timer.set(self._transaction_fetcher.deadline_ms())
+        self._timer.set(self._transaction_fetcher.next_tick_at_ms())
 
-    def _peers(self) -> list[Address]:
+    def _peers_with_validators_first(self) -> list[Address]:
         """Return the connected peers, validators first."""
         validators = self._context.head.validators
         peers = [peer.address for peer in self._context.ports.network.peers()]
         return sorted(peers, key=lambda peer: peer not in validators)
 
-    def _peers_starting_with(self, first: Address | None) -> list[Address]:
+    def _peers_with_preferred_first(self, first: Address | None) -> list[Address]:
         """Return all connected peers, with the peer `first` at the front if it is
         connected.
         """
-        peers = self._peers()
+        peers = self._peers_with_validators_first()
         return [p for p in peers if p == first] + [p for p in peers if p != first]
 
 
-def _with_transaction_hashes(block: Block) -> VerifiedBlock:
+def _to_verified_block(block: Block) -> VerifiedBlock:
     return VerifiedBlock(block, block_reference(block))
 
 
 async def _wait_for_any_future(
-    futures: "Sequence[asyncio.Future[Any]]", wait_ms: int
+    futures: "Sequence[asyncio.Future[Any]]", timeout_ms: int
 ) -> None:
-    """Wait until one of the futures is done, but at most `wait_ms`."""
+    """Wait until one of the futures is done, but at most `timeout_ms`."""
     await asyncio.wait(
-        futures, timeout=wait_ms / 1000, return_when=asyncio.FIRST_COMPLETED
+        futures, timeout=timeout_ms / 1000, return_when=asyncio.FIRST_COMPLETED
     )

@@ -12,7 +12,7 @@ import logging
 from collections.abc import Callable
 from functools import partial
 
-from chandlery.node.chain.block import Block, bloom_mask
+from chandlery.node.chain.block import Block, address_or_topic_bloom_mask
 from chandlery.node.chain.changes import SETTINGS_CONTRACT_ADDRESS
 from chandlery.node.chain.validators import (
     CommitCertificate,
@@ -22,7 +22,7 @@ from chandlery.node.chain.validators import (
 from chandlery.node.consensus.effects import CommitBlock
 from chandlery.node.consensus.events import NewHeight
 from chandlery.node.consensus.timers import EngineConfig
-from chandlery.node.driver.context import DriverContext, ExecutedBody, block_reference
+from chandlery.node.driver.context import DriverContext, ExecutedBlock, block_reference
 from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.driver.loop import ConsensusSafetyHalt
 from chandlery.node.driver.pacing import BlockPacer
@@ -43,13 +43,13 @@ MAX_UNINDEXED_BLOCKS = 64
 """Maximum number of blocks whose transaction index entries are not yet on disk. At this
 limit, the next commit waits until the entries are written.
 """
-INDEX_FLUSH_DELAY_S = 10.0
-INDEX_BATCH_BLOCKS = MAX_UNINDEXED_BLOCKS // 2
+TX_INDEX_FLUSH_DELAY_S = 10.0
+BLOCKS_PER_TX_INDEX_FLUSH = MAX_UNINDEXED_BLOCKS // 2
 """Number of blocks whose transaction index entries are written to disk in one batch. A
-smaller batch is written after INDEX_FLUSH_DELAY_S. Batching helps because each write
+smaller batch is written after TX_INDEX_FLUSH_DELAY_S. Batching helps because each write
 touches pages all over the index.
 """
-SETTINGS_VOTE_BLOOM_BITS = bloom_mask(SETTINGS_CONTRACT_ADDRESS)
+SETTINGS_CONTRACT_BLOOM_MASK = address_or_topic_bloom_mask(SETTINGS_CONTRACT_ADDRESS)
 """The bits that are set in a block's logs bloom when the block contains a validator's
 vote to change the chain's settings.
 """
@@ -71,8 +71,8 @@ class BlockCommitter:
         self._block_pacer = pacing
         self._on_head = on_head
         self._lock = asyncio.Lock()
-        self._flush_timer = context.create_timer(self._begin_index_flush)
-        self._is_flush_planned = self._is_flushing = False
+        self._tx_index_flush_timer = context.create_timer(self._begin_tx_index_flush)
+        self._is_tx_index_flush_scheduled = self._is_flushing_tx_index = False
         self._is_waiting_for_genesis_time = False
         self.has_started_consensus = False
 
@@ -106,15 +106,15 @@ class BlockCommitter:
         if body is not None:
             await self._finalize_block(body, certificate)
             return
-        prepared = context.ports.store.body(digest)
-        if prepared is None:
+        raw_block = context.ports.store.body(digest)
+        if raw_block is None:
             # This node no longer has the block's body. Either block sync has already
             # committed the block, or the body was evicted from memory. An evicted block
             # is later downloaded from a peer by block sync.
             log.warning("block %d is committed without a body", certificate.height)
             return
-        block = Block.decode(prepared)
-        await self.commit_synced_block(CertifiedBlock(block, certificate, prepared))
+        block = Block.decode(raw_block)
+        await self.commit_synced_block(CertifiedBlock(block, certificate, raw_block))
 
     async def commit_synced_block(self, certified: CertifiedBlock) -> None:
         """Execute and commit a block that was downloaded and verified by block sync.
@@ -126,7 +126,7 @@ class BlockCommitter:
         body = self._context.body_cache.get(digest)
         if body is None:
             number = certified.block.header.number
-            if number != self._context.height + 1:
+            if number != self._context.head_height + 1:
                 return
             try:
                 body = await self._execute_block(certified)
@@ -134,19 +134,19 @@ class BlockCommitter:
                 # The block cannot be executed, because its parent's state has been
                 # pruned. This is harmless if consensus has meanwhile committed a block
                 # at this height.
-                if number <= self._context.height:
+                if number <= self._context.head_height:
                     return
                 raise
-        self._context.participation_tracker.record_final_signers(
+        self._context.participation_tracker.record_final_block_signers(
             certified.signers, body.height
         )
         await self._finalize_block(body, certified.certificate)
 
-    async def _execute_block(self, certified: CertifiedBlock) -> ExecutedBody:
+    async def _execute_block(self, certified: CertifiedBlock) -> ExecutedBlock:
         executor, block = self._context.ports.executor, certified.block
         await self._context.validate_body(block, certified.raw_block)
         try:
-            executed = await self._context.executor_lock(
+            result = await self._context.executor_lock(
                 lambda: executor.execute(certified.raw_block)
             )
         except BlockInvalid as error:
@@ -156,34 +156,34 @@ class BlockCommitter:
                 "node's executor or state is wrong, or more than f validators are "
                 "Byzantine"
             ) from error
-        return ExecutedBody(
-            block_reference(block), certified.raw_block, block.transactions, executed
+        return ExecutedBlock(
+            block_reference(block), certified.raw_block, block.transactions, result
         )
 
     async def _finalize_block(
-        self, body: ExecutedBody, certificate: CommitCertificate
+        self, body: ExecutedBlock, certificate: CommitCertificate
     ) -> None:
         async with self._lock:
             context, executor = self._context, self._context.ports.executor
-            if body.height != context.height + 1:
+            if body.height != context.head_height + 1:
                 return
             digest = body.reference.digest
-            final = FinalBlock(
+            final_block = FinalBlock(
                 block=Block(body.reference.header, body.raw_transactions),
                 receipts=body.execution_result.receipts,
                 validators=self._next_validators(body),
                 transaction_hashes=body.reference.transaction_hashes,
-                encoded=body.block,
+                encoded_block=body.encoded_block,
                 certificate=certificate.encode(),
             )
-            store, worker = context.ports.store, context.executor_lock
-            commit = partial(_commit_state, executor, digest, body.block)
+            store, executor_lock = context.ports.store, context.executor_lock
+            commit = partial(_commit_block_state, executor, digest, body.encoded_block)
             is_committed = False
 
             def store_and_commit() -> None:
                 nonlocal is_committed
-                store.append(final)
-                with worker.try_acquire() as is_free:
+                store.append(final_block)
+                with executor_lock.try_acquire() as is_free:
                     # If the block executor is idle, commit the block's state right
                     # here. That avoids a switch to the executor's thread.
                     if is_free:
@@ -192,20 +192,23 @@ class BlockCommitter:
 
             await context.write_durably(store_and_commit)
             if not is_committed:
-                await worker(commit)
+                await executor_lock(commit)
             context.metrics.record_commit(certificate.round)
             context.metrics.record_round_end(context.now_ms)
-            self._advance_head(final, body)
+            self._advance_head(final_block, body)
             while store.staged_block_count() >= MAX_UNINDEXED_BLOCKS:
                 await self._flush_transaction_index()
 
-    def _next_validators(self, body: ExecutedBody) -> ValidatorSet:
+    def _next_validators(self, body: ExecutedBlock) -> ValidatorSet:
         """Return the validator set that applies after this block. If the validator
         contract's storage is malformed, the set stays unchanged.
         """
-        continued, digest = self._context.genesis.continued, body.reference.digest
+        continuations, digest = (
+            self._context.genesis.chain_restarts,
+            body.reference.digest,
+        )
         if successor_set := validators_after_chain_restart(
-            continued, body.height, digest
+            continuations, body.height, digest
         ):
             return successor_set
         members = body.execution_result.validators
@@ -214,65 +217,65 @@ class BlockCommitter:
             return current
         return ValidatorSet(members)
 
-    def _advance_head(self, final: FinalBlock, body: ExecutedBody) -> None:
+    def _advance_head(self, final: FinalBlock, body: ExecutedBlock) -> None:
         """Update the chain head, the transaction pool and all other in-memory state for
         a new final block, without yielding to other tasks.
         """
         context, header = self._context, final.header
-        changed = final.validators != context.head.validators
+        validators_changed = final.validators != context.head.validators
         context.metrics.record_proposer(
             context.head.validators, context.head.header.coinbase, header.coinbase
         )
         context.head, context.has_committed_since_start = final, True
         if (
-            int.from_bytes(header.logs_bloom, "big") & SETTINGS_VOTE_BLOOM_BITS
-            == SETTINGS_VOTE_BLOOM_BITS
+            int.from_bytes(header.logs_bloom, "big") & SETTINGS_CONTRACT_BLOOM_MASK
+            == SETTINGS_CONTRACT_BLOOM_MASK
         ):
             context.read_settings_schedule()
         context.head_updated_at_ms = context.now_ms
         context.recent_coinbases.append(header.coinbase)
-        context.participation_tracker.record_final_signers(
+        context.participation_tracker.record_final_block_signers(
             (header.coinbase,), header.number
         )
-        if changed:
+        if validators_changed:
             context.participation_tracker.on_head(context.head)
         context.body_cache.evict_through_height(header.number)
         context.tasks.cancel_through_height(header.number)
         context.ports.store.stage(final)
         context.ports.pool_journal.remove(final.transaction_hashes)
         context.record_dropped_transactions(
-            context.pool.on_block(
+            context.pool.on_block_finalized(
                 final.transaction_hashes, body.execution_result.touched, context.now_ms
             )
         )
         context.apply_scheduled_settings()
-        self._on_head(changed)
+        self._on_head(validators_changed)
         if self.has_started_consensus:
             context.post_event(self._new_height_event(len(final.transaction_hashes)))
-        context.heads.publish_soon(final)
-        self._schedule_index_flush()
+        context.new_head_topic.publish_soon(final)
+        self._schedule_tx_index_flush()
 
-    def _schedule_index_flush(self) -> None:
-        staged = self._context.ports.store.staged_block_count()
-        if self._is_flushing or not staged:
+    def _schedule_tx_index_flush(self) -> None:
+        staged_count = self._context.ports.store.staged_block_count()
+        if self._is_flushing_tx_index or not staged_count:
             return
-        if staged >= INDEX_BATCH_BLOCKS:
-            self._begin_index_flush()
-        elif not self._is_flush_planned:
-            self._is_flush_planned = True
-            self._flush_timer.set(
-                self._context.now_ms + int(INDEX_FLUSH_DELAY_S * 1000)
+        if staged_count >= BLOCKS_PER_TX_INDEX_FLUSH:
+            self._begin_tx_index_flush()
+        elif not self._is_tx_index_flush_scheduled:
+            self._is_tx_index_flush_scheduled = True
+            self._tx_index_flush_timer.set(
+                self._context.now_ms + int(TX_INDEX_FLUSH_DELAY_S * 1000)
             )
 
-    def _begin_index_flush(self) -> None:
-        self._flush_timer.set(None)
-        self._is_flush_planned, self._is_flushing = False, True
-        self._context.tasks.spawn(self._flush_and_reschedule())
+    def _begin_tx_index_flush(self) -> None:
+        self._tx_index_flush_timer.set(None)
+        self._is_tx_index_flush_scheduled, self._is_flushing_tx_index = False, True
+        self._context.tasks.spawn(self._flush_tx_index_and_reschedule())
 
-    async def _flush_and_reschedule(self) -> None:
+    async def _flush_tx_index_and_reschedule(self) -> None:
         await self._flush_transaction_index()
-        self._is_flushing = False
-        self._schedule_index_flush()
+        self._is_flushing_tx_index = False
+        self._schedule_tx_index_flush()
 
     async def _flush_transaction_index(self) -> None:
         """Write the transaction index to disk. If the disk is full, pause and return,
@@ -280,25 +283,25 @@ class BlockCommitter:
         """
         context, store = self._context, self._context.ports.store
         try:
-            await context.ports.workers.background(store.flush)
+            await context.ports.workers.run_on_background_thread(store.flush)
         except DiskFull:
-            await asyncio.sleep(context.settings.disk_retry_ms / 1000)
+            await asyncio.sleep(context.settings.disk_full_retry_interval_ms / 1000)
 
-    def _new_height_event(self, included: int) -> NewHeight:
+    def _new_height_event(self, tx_count: int) -> NewHeight:
         context = self._context
         return NewHeight(
             at_ms=context.now_ms,
             parent=context.head.header,
             validators=context.head.validators,
             recent_coinbases=tuple(context.recent_coinbases),
-            pending=self._block_pacer.on_head(included),
+            pending=self._block_pacer.on_head(tx_count),
             config=EngineConfig.for_on_demand_blocks(
-                context.ports.signer.address, context.consensus
+                context.ports.signer.address, context.consensus_config
             ),
         )
 
 
-def _commit_state(executor: Executor, digest: Hash32, block: bytes) -> None:
+def _commit_block_state(executor: Executor, digest: Hash32, block: bytes) -> None:
     """Commit a block's state. If the executor has discarded the result of executing the
     block, execute the block again first.
     """

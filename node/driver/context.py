@@ -21,10 +21,10 @@ from chandlery.node.chain.changes import (
     read_settings_changes,
 )
 from chandlery.node.chain.genesis import ConsensusConfig, Genesis
-from chandlery.node.chain.validators import Signer, SigningDomain, Verifier
-from chandlery.node.consensus.events import RECENT_PROPOSER_COUNT, Event
+from chandlery.node.chain.validators import SignatureVerifier, Signer, SigningDomain
+from chandlery.node.consensus.events import PROPOSER_HISTORY_BLOCKS, Event
 from chandlery.node.consensus.messages import BlockReference
-from chandlery.node.driver.heads import BlockAndReceipts, FinalBlock, Topic
+from chandlery.node.driver.heads import BlockAndReceipts, FinalBlock, PubSubTopic
 from chandlery.node.driver.metrics import DriverMetrics
 from chandlery.node.driver.participation import ParticipationTracker
 from chandlery.node.driver.ports import (
@@ -34,14 +34,14 @@ from chandlery.node.driver.ports import (
     DiskFull,
     Network,
     NullAddressRecordStore,
-    NullJournal,
+    NullPoolJournal,
     PoolJournal,
     SafetyLog,
     WireMessage,
     WorkerThreads,
 )
 from chandlery.node.execution.executor import ExecutionResult, Executor
-from chandlery.node.execution.select import list_root
+from chandlery.node.execution.select import ordered_trie_root
 from chandlery.node.gossip.records import AddressBook
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.txpool.pool import TxPool
@@ -73,8 +73,8 @@ class DriverTasks:
 
     def cancel_through_height(self, height: int) -> None:
         """Cancel the tasks that were started for this block height or a lower one."""
-        for task, bound in list(self._tasks.items()):
-            if 0 <= bound <= height:
+        for task, task_height in list(self._tasks.items()):
+            if 0 <= task_height <= height:
                 task.cancel()
 
     def create_timer(self, clock: Clock, on_due: Callable[[], None]) -> "Timer":
@@ -157,9 +157,9 @@ T = TypeVar("T")
 
 TRANSFER_GAS = 21_000
 """The gas of a plain transfer, which is the least that a transaction uses."""
-SMALL_BLOCK_GAS = 500_000
+SMALL_BLOCK_GAS_THRESHOLD = 500_000
 """A block that uses less gas than this always executes within a few milliseconds."""
-MAX_INLINE_BODY_ITEMS, MAX_INLINE_BODY_BYTES = 128, 128_000
+MAX_TXS_TO_CHECK_ON_EVENT_LOOP, MAX_BYTES_TO_CHECK_ON_EVENT_LOOP = 128, 128_000
 """A body up to this size is checked against its header on the event loop."""
 
 
@@ -187,10 +187,10 @@ class ExecutorLock:
     async def __call__(self, work: Callable[[], T], gas: float = math.inf) -> T:
         """Call `work` while holding the lock, normally on the executor's thread.
 
-        If `gas` is below SMALL_BLOCK_GAS and the lock is free, `work` may run directly
-        on the event loop instead.
+        If `gas` is below SMALL_BLOCK_GAS_THRESHOLD and the lock is free, `work` may run
+        directly on the event loop instead.
         """
-        if gas < SMALL_BLOCK_GAS and self._workers.runs_small_work_inline:
+        if gas < SMALL_BLOCK_GAS_THRESHOLD and self._workers.runs_small_work_inline:
             with self.try_acquire() as is_free:
                 if is_free:
                     return work()
@@ -199,7 +199,7 @@ class ExecutorLock:
             with self._lock:
                 return work()
 
-        return await self._workers.executor(run_locked)
+        return await self._workers.run_on_executor_thread(run_locked)
 
     @contextmanager
     def try_acquire(self) -> Iterator[bool]:
@@ -226,10 +226,10 @@ class PeerResponse(Protocol):
     def request_id(self) -> int: ...
 
 
-A = TypeVar("A", bound=PeerResponse)
+ResponseT = TypeVar("ResponseT", bound=PeerResponse)
 
 
-class PendingRequests(Generic[A]):
+class PendingRequests(Generic[ResponseT]):
     """Up to MAX_PENDING_REQUESTS open requests to peers, matched with responses by peer
     and id.
 
@@ -241,53 +241,57 @@ class PendingRequests(Generic[A]):
         self._network = network
         self._timeout_s = timeout_ms / 1000
         self._next_id = 1
-        self._pending: dict[tuple[Address, int], asyncio.Future[A | None]] = {}
+        self._response_futures: dict[
+            tuple[Address, int], asyncio.Future[ResponseT | None]
+        ] = {}
 
     async def request(
         self,
         peer: Address,
         question_of: Callable[[int], WireMessage],
         timeout_ms: int | None = None,
-    ) -> A | None:
+    ) -> ResponseT | None:
         """Send a request to `peer` and return its response, or None if there is none.
 
         `question_of` builds the request message from a new request id.
         """
-        earlier = [
-            f for (p, _), f in self._pending.items() if p == peer and not f.done()
+        peer_futures = [
+            f
+            for (p, _), f in self._response_futures.items()
+            if p == peer and not f.done()
         ]
-        if len(earlier) >= MAX_PENDING_REQUESTS_PER_PEER:
-            _abandon_request(earlier[0])
-        if len(self._pending) >= MAX_PENDING_REQUESTS:
+        if len(peer_futures) >= MAX_PENDING_REQUESTS_PER_PEER:
+            _abandon_request(peer_futures[0])
+        if len(self._response_futures) >= MAX_PENDING_REQUESTS:
             return None
-        number = self._next_id
+        request_id = self._next_id
         self._next_id += 1
         loop = asyncio.get_running_loop()
-        future: asyncio.Future[A | None] = loop.create_future()
+        future: asyncio.Future[ResponseT | None] = loop.create_future()
         timeout_s = self._timeout_s if timeout_ms is None else timeout_ms / 1000
         timer = loop.call_later(timeout_s, _abandon_request, future)
-        self._pending[peer, number] = future
+        self._response_futures[peer, request_id] = future
         try:
-            self._network.send(peer, question_of(number))
+            self._network.send(peer, question_of(request_id))
             return await future
         finally:
             timer.cancel()
-            del self._pending[peer, number]
+            del self._response_futures[peer, request_id]
 
-    def on_response(self, peer: Address, answer: A) -> None:
+    def on_response(self, peer: Address, answer: ResponseT) -> None:
         """Deliver a response to the request that waits for it."""
-        future = self._pending.get((peer, answer.request_id))
+        future = self._response_futures.get((peer, answer.request_id))
         if future is not None and not future.done():
             future.set_result(answer)
 
     def on_disconnected(self, peer: Address) -> None:
         """Fail the peer's pending requests."""
-        for (asked_peer, _), future in list(self._pending.items()):
+        for (asked_peer, _), future in list(self._response_futures.items()):
             if asked_peer == peer:
                 _abandon_request(future)
 
 
-def _abandon_request(future: "asyncio.Future[A | None]") -> None:
+def _abandon_request(future: "asyncio.Future[ResponseT | None]") -> None:
     if not future.done():
         future.set_result(None)
 
@@ -295,17 +299,17 @@ def _abandon_request(future: "asyncio.Future[A | None]") -> None:
 MAX_CACHED_BODIES = 12
 """Maximum number of executed blocks that are kept in memory until one becomes final.
 
-The block executor can hold MAX_PENDING_BLOCKS such blocks. This limit is lower, to
+The block executor can hold MAX_UNCOMMITTED_BLOCKS such blocks. This limit is lower, to
 leave room for blocks that are downloaded by block sync.
 """
 
 
 @dataclass(frozen=True, slots=True)
-class ExecutedBody:
+class ExecutedBlock:
     """A block and the result of executing it."""
 
     reference: BlockReference
-    block: bytes
+    encoded_block: bytes
     raw_transactions: tuple[bytes, ...]
     execution_result: ExecutionResult
 
@@ -329,9 +333,9 @@ class BodyCache:
     """
 
     def __init__(self) -> None:
-        self._bodies: dict[Hash32, ExecutedBody] = {}
+        self._bodies: dict[Hash32, ExecutedBlock] = {}
 
-    def get(self, digest: Hash32) -> ExecutedBody | None:
+    def get(self, digest: Hash32) -> ExecutedBlock | None:
         """Return an executed block, or None."""
         return self._bodies.get(digest)
 
@@ -340,7 +344,7 @@ class BodyCache:
         if digest in self._bodies:
             self._bodies[digest] = self._bodies.pop(digest)
 
-    def add(self, body: ExecutedBody) -> list[Hash32]:
+    def add(self, body: ExecutedBlock) -> list[Hash32]:
         """Add a block, and return the digests of the blocks that it evicted."""
         self._bodies[body.reference.digest] = body
         evicted = list(self._bodies)[:-MAX_CACHED_BODIES]
@@ -370,7 +374,7 @@ class BodyCache:
 log = logging.getLogger(__name__)
 
 
-def _no_public_endpoint(_: str) -> str:
+def _return_empty_endpoint(_: str) -> str:
     """Return an empty endpoint. This is the default for a node that accepts no incoming
     connections.
     """
@@ -383,11 +387,11 @@ class DriverSettings:
 
     request_timeout_ms: int = 400
     """Timeout of a request to a peer, after which another peer is asked."""
-    link_grace_ms: int = 250
+    disconnect_grace_period_ms: int = 250
     """Grace period after losing the connection to a validator. When it ends, this node
     asks the other validators to relay the disconnected validator's messages.
     """
-    sync_grace_ms: int = 300
+    sync_start_delay_ms: int = 300
     """Delay between learning that a peer has newer blocks and requesting those blocks.
     """
     sync_timeout_ms: int = 3_000
@@ -396,17 +400,18 @@ class DriverSettings:
     """Maximum interval between the status messages that report this node's chain head
     to its peers. A status message is also sent after a block is committed.
     """
-    signature_check_ms: int = 5_000
+    signature_check_interval_ms: int = 5_000
     """Interval between checks that no other host signs with this node's key. Each check
     asks the peers for the latest messages signed with that key.
     """
-    disk_retry_ms: int = 1_000
+    disk_full_retry_interval_ms: int = 1_000
     """Interval between attempts to write to a full disk."""
-    endpoint: str = ""
+    advertised_endpoint: str = ""
     """The HOST:PORT at which other nodes can dial this node, or ""."""
-    endpoint_for_observed_ip: Callable[[str], str] = _no_public_endpoint
-    """A function that is used when `endpoint` is empty. It takes this node's IP address
-    as peers see it, and returns the HOST:PORT to announce, or "" to announce none.
+    endpoint_for_observed_ip: Callable[[str], str] = _return_empty_endpoint
+    """A function that is used when `advertised_endpoint` is empty. It takes this node's
+    IP address as peers see it, and returns the HOST:PORT to announce, or "" to announce
+    none.
     """
     public_url: str = ""
     """The URL of this node's public JSON-RPC port. If set, it is announced to peers."""
@@ -418,7 +423,7 @@ def _noop(*_: object) -> None:
     """Do nothing. This is the default for optional callbacks."""
 
 
-def _no_queued_transactions() -> int:
+def _default_queued_transaction_count() -> int:
     return 0
 
 
@@ -427,20 +432,20 @@ class DriverPorts:
     """The external dependencies of the node's main loop.
 
     `signer` is the node's key; a node whose address is not a validator's does not vote.
-    If `on_event` is set, it is called with a JSON-serializable dict for each input and
-    output of the consensus engine, in order, for the event log.
+    If `on_event_log_entry` is set, it is called with a JSON-serializable dict for each
+    input and output of the consensus engine, in order, for the event log.
     """
 
     clock: Clock
     workers: WorkerThreads
     store: BlockStore
-    safety: SafetyLog
+    safety_log: SafetyLog
     executor: Executor
     network: Network
     signer: Signer
-    verifier: Verifier
-    on_event: Callable[[dict[str, object]], None] | None = None
-    pool_journal: PoolJournal = field(default_factory=NullJournal)
+    signature_verifier: SignatureVerifier
+    on_event_log_entry: Callable[[dict[str, object]], None] | None = None
+    pool_journal: PoolJournal = field(default_factory=NullPoolJournal)
     address_book: AddressBook = field(default_factory=AddressBook)
     """The addresses of other nodes, which the transport reads to dial them."""
     address_record_store: AddressRecordStore = field(
@@ -475,13 +480,17 @@ class DriverContext:
     """
     body_cache: BodyCache = field(default_factory=BodyCache)
     recent_coinbases: deque[Address] = field(
-        default_factory=lambda: deque(maxlen=RECENT_PROPOSER_COUNT)
+        default_factory=lambda: deque(maxlen=PROPOSER_HISTORY_BLOCKS)
     )
-    heads: Topic[BlockAndReceipts] = field(default_factory=Topic)
+    new_head_topic: PubSubTopic[BlockAndReceipts] = field(default_factory=PubSubTopic)
     """Publishes every block that becomes final."""
-    on_transactions_admitted: Topic[tuple[Hash32, ...]] = field(default_factory=Topic)
+    admitted_transactions_topic: PubSubTopic[tuple[Hash32, ...]] = field(
+        default_factory=PubSubTopic
+    )
     """Publishes the hashes of transactions that enter the pool."""
-    on_transaction_dropped: Topic[DroppedTransaction] = field(default_factory=Topic)
+    dropped_transaction_topic: PubSubTopic[DroppedTransaction] = field(
+        default_factory=PubSubTopic
+    )
     """Publishes transactions that leave the pool without being included."""
     dropped_transaction_counts: Counter[DropReason] = field(default_factory=Counter)
     metrics: DriverMetrics = field(default_factory=DriverMetrics)
@@ -489,11 +498,11 @@ class DriverContext:
     has_committed_since_start: bool = False
     """Whether a block became final since this node started."""
     is_disk_full: bool = False
-    queued_transaction_count: Callable[[], int] = _no_queued_transactions
+    queued_transaction_count: Callable[[], int] = _default_queued_transaction_count
     """Returns the number of transactions that have arrived but are not in the pool yet.
     The default is replaced once the `TransactionIntake` queue has been created.
     """
-    foreign_signature_seen_at_ms: int | None = None
+    unlogged_signature_seen_at_ms: int | None = None
     """The last time that this node saw a signature by its own key that is not in its
     log of signed messages. Such a signature means that another host uses the key, or
     that the log is outdated.
@@ -506,7 +515,7 @@ class DriverContext:
     """The changes to the consensus settings that the validators have voted for, as
     recorded in the state of the newest block.
     """
-    consensus: ConsensusConfig = field(init=False)
+    consensus_config: ConsensusConfig = field(init=False)
     """The consensus settings that apply to the next block."""
     header_rules: HeaderRules = field(init=False)
     """The rules for validating the next block's header."""
@@ -516,8 +525,8 @@ class DriverContext:
         self.participation_tracker = ParticipationTracker(self.ports.clock.monotonic_ms)
         self.signing_domain = SigningDomain(self.genesis.chain_id, self.genesis.digest)
         self.settings_schedule = SettingsSchedule(self.genesis.consensus)
-        self.consensus = self.genesis.consensus
-        self.header_rules = self.consensus.header_rules
+        self.consensus_config = self.genesis.consensus
+        self.header_rules = self.consensus_config.header_rules
 
     def create_timer(self, on_due: Callable[[], None]) -> Timer:
         """Create a timer that is disabled when the driver stops."""
@@ -537,18 +546,18 @@ class DriverContext:
 
         Raises ReleaseTooOld if this release cannot run with those settings.
         """
-        consensus = self.settings_schedule.settings_at(self.height + 1)
-        if consensus == self.consensus:
+        consensus = self.settings_schedule.settings_at(self.head_height + 1)
+        if consensus == self.consensus_config:
             return
         executor = self.ports.executor
         if consensus.initial_evm_rules.fork > executor.newest_fork:
             label = f"this node's {executor.name} executor"
             raise ReleaseTooOld.for_fork(consensus.fork_schedule[0], label)
-        log.info("settings from block %d on: %s", self.height + 1, consensus)
-        self.consensus, self.header_rules = consensus, consensus.header_rules
+        log.info("settings from block %d on: %s", self.head_height + 1, consensus)
+        self.consensus_config, self.header_rules = consensus, consensus.header_rules
         self.ports.on_consensus_settings_changed(consensus)
         max_tx_gas = min(consensus.gas_limit, consensus.initial_evm_rules.max_gas)
-        self.record_dropped_transactions(self.pool.set_gas_limit(max_tx_gas))
+        self.record_dropped_transactions(self.pool.set_max_transaction_gas(max_tx_gas))
 
     @property
     def now_ms(self) -> int:
@@ -556,7 +565,7 @@ class DriverContext:
         return self.ports.clock.monotonic_ms()
 
     @property
-    def height(self) -> int:
+    def head_height(self) -> int:
         """Return the height of the head."""
         return self.head.header.number
 
@@ -568,15 +577,15 @@ class DriverContext:
         On a chain with no blocks yet, time before the genesis time is not counted.
         """
         age_ms = self.now_ms - self.head_updated_at_ms
-        if self.height:
+        if self.head_height:
             return age_ms
-        since_s = self.ports.clock.wall_s() - self.genesis.timestamp
-        return max(0, min(age_ms, since_s * 1000))
+        chain_age_s = self.ports.clock.wall_s() - self.genesis.timestamp
+        return max(0, min(age_ms, chain_age_s * 1000))
 
     @property
     def time_until_genesis_s(self) -> int:
         """Return the seconds until the genesis time, or 0 once it has passed."""
-        if self.height:
+        if self.head_height:
             return 0
         return max(0, self.genesis.timestamp - self.ports.clock.wall_s())
 
@@ -590,31 +599,31 @@ class DriverContext:
         """Return the base fee of the block after the head."""
         return self.header_rules.base_fee_after(self.head.header)
 
-    def total_gas_limit(self, transactions: Sequence[Hash32]) -> float:
+    def sum_transaction_gas_limits(self, transactions: Sequence[Hash32]) -> float:
         """Return the sum of the gas limits of the transactions with these hashes.
 
         Callers use the sum to recognize small blocks. Return infinity if a transaction
         is not in the pool. Also return infinity if the transaction count alone implies
-        at least SMALL_BLOCK_GAS.
+        at least SMALL_BLOCK_GAS_THRESHOLD.
         """
-        if len(transactions) * TRANSFER_GAS >= SMALL_BLOCK_GAS:
+        if len(transactions) * TRANSFER_GAS >= SMALL_BLOCK_GAS_THRESHOLD:
             return math.inf
-        entries = map(self.pool.get, transactions)
+        entries = map(self.pool.get_entry, transactions)
         return sum(entry.info.gas_limit if entry else math.inf for entry in entries)
 
     async def validate_body(self, block: Block, encoded: bytes | None = None) -> None:
         """Raise BodyMismatch unless a peer's block has the body of its header. A large
         block is checked on the executor's thread.
         """
-        work = partial(validate_body, block, encoded, root_of=list_root)
+        work = partial(validate_body, block, encoded, root_of=ordered_trie_root)
         raw_txs = block.transactions
         if (
-            len(raw_txs) <= MAX_INLINE_BODY_ITEMS
-            and sum(map(len, raw_txs)) <= MAX_INLINE_BODY_BYTES
+            len(raw_txs) <= MAX_TXS_TO_CHECK_ON_EVENT_LOOP
+            and sum(map(len, raw_txs)) <= MAX_BYTES_TO_CHECK_ON_EVENT_LOOP
         ):
             work()
         else:
-            await self.ports.workers.executor(work)
+            await self.ports.workers.run_on_executor_thread(work)
 
     @property
     def has_executable_transaction(self) -> bool:
@@ -635,7 +644,7 @@ class DriverContext:
                 level = logging.WARNING
             digest, reason, detail = item.hash.hex(), item.reason, item.detail
             log.log(level, "0x%s left the pool: %s; %s", digest, reason, detail)
-            self.on_transaction_dropped.publish_soon(item)
+            self.dropped_transaction_topic.publish_soon(item)
 
     async def write_durably(self, work: Callable[[], None]) -> None:
         """Run `work`, a durable write, on the disk thread. If the disk is full, wait
@@ -645,17 +654,17 @@ class DriverContext:
         """
         loop = asyncio.get_running_loop()
         while True:
-            began_s = loop.time()
+            start_s = loop.time()
             try:
-                await self.ports.workers.disk(work)
+                await self.ports.workers.run_on_disk_thread(work)
             except DiskFull as error:
                 if not self.is_disk_full:
                     log.error(
                         "%s: this node signs nothing until disk space is freed", error
                     )
                 self.is_disk_full = True
-                await asyncio.sleep(self.settings.disk_retry_ms / 1000)
+                await asyncio.sleep(self.settings.disk_full_retry_interval_ms / 1000)
             else:
-                self.metrics.disk_write_duration_s.observe(loop.time() - began_s)
+                self.metrics.disk_write_duration_s.observe(loop.time() - start_s)
                 self.is_disk_full = False
                 return

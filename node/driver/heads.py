@@ -39,7 +39,7 @@ class FinalBlock(BlockAndReceipts):
     """The validators of the next height."""
     transaction_hashes: tuple[Hash32, ...] = ()
     """The hashes of the block's transactions, in order."""
-    encoded: bytes = b""
+    encoded_block: bytes = b""
     """The encoded block, as it is stored and sent."""
     certificate: bytes = b""
     """The encoded commit certificate, which is empty for the genesis block."""
@@ -50,7 +50,7 @@ class FinalBlock(BlockAndReceipts):
         return cls(Block(genesis.header, ()), (), genesis.validators)
 
 
-class Topic(Generic[T]):
+class PubSubTopic(Generic[T]):
     """A stream of events of one kind. Its subscribers run on the event loop and must
     not block it.
     """
@@ -72,9 +72,9 @@ class Topic(Generic[T]):
         """Call every current subscriber, in the order of subscription. If one raises,
         the others are still called, and the error is raised afterwards."""
         errors: list[Exception] = []
-        for call in list(self._subscribers.values()):
+        for callback in list(self._subscribers.values()):
             try:
-                call(news)
+                callback(news)
             except Exception as error:
                 errors.append(error)
         if len(errors) > 1:

@@ -37,14 +37,14 @@ from chandlery.node.consensus.events import (
     TimerKind,
 )
 from chandlery.node.consensus.messages import (
-    Draft,
     Message,
+    MessageDraft,
     ProposalDraft,
     ProposalMessage,
 )
 from chandlery.node.consensus.safety import SafetyRecord
 from chandlery.node.driver.context import DriverContext, Timer, block_reference
-from chandlery.node.driver.metrics import to_log_entry
+from chandlery.node.driver.metrics import to_event_log_entry
 from chandlery.node.primitives.types import Address, Hash32
 
 MAX_QUEUED_EVENTS = 10_000
@@ -56,7 +56,7 @@ RESERVED_MESSAGES_PER_VALIDATOR = 8
 """Number of messages, including one PROPOSAL, that each validator may queue beyond
 these limits. A peer that fills the queue therefore cannot silence the others.
 """
-PERSISTENT_EFFECTS = (PersistSafetyRecord, PersistBody, ForbidSigning)
+DISK_WRITE_EFFECT_TYPES = (PersistSafetyRecord, PersistBody, ForbidSigning)
 
 
 class SteppableEngine(Protocol):
@@ -92,34 +92,34 @@ class EngineLoop:
         """
         self.engine = engine
         self._context = context
-        self._handlers: dict[type[Effect], Callable[[Any], None]] = {
-            Broadcast: self._broadcast,
-            SendTo: self._send,
+        self._handlers_by_effect_type: dict[type[Effect], Callable[[Any], None]] = {
+            Broadcast: self._broadcast_message,
+            SendTo: self._send_message_to_peer,
             SetTimer: self._set_timer,
             CancelTimer: self._cancel_timer,
-            ReportPeer: self._report_peer,
+            ReportPeer: self._report_misbehaving_peer,
             Halt: self._halt,
             **handlers,
         }
-        self._on_safety_records = on_records
-        self._before_send = before_send
+        self._before_safety_log_write = on_records
+        self._before_broadcast_callback = before_send
         self._queued_events: list[Event] = []
         self._queued_transaction_hash_count = 0
-        self._reserved_slots_by_validator: dict[Address, list[type[Message]]] = {}
+        self._used_queue_reserve_by_validator: dict[Address, list[type[Message]]] = {}
         self._wakeup_future: asyncio.Future[list[Effect]] | None = None
         self._now_s: Callable[[], float]
         self._timers: dict[TimerKind, Timer] = {}
-        self._timer_effects: dict[TimerKind, SetTimer] = {}
+        self._timer_requests_by_kind: dict[TimerKind, SetTimer] = {}
         self.dropped_event_count = 0
 
-    def post(self, event: Event) -> None:
+    def post_event(self, event: Event) -> None:
         """Pass an event to the consensus engine immediately, or queue it if the loop is
         still handling earlier events.
 
         Messages from peers are dropped if too many are queued.
         """
         if self._wakeup_future is not None and not self._wakeup_future.done():
-            self._step_inline(event, self._wakeup_future)
+            self._step_engine_in_calling_task(event, self._wakeup_future)
         elif (
             not isinstance(event, MessageReceived)
             or self._reserve_queue_space(event.message)
@@ -131,30 +131,30 @@ class EngineLoop:
 
     def _reserve_queue_space(self, message: Message) -> bool:
         """Reserve queue space for a peer's message, and return whether it fits."""
-        message_count = 0
+        hash_count = 0
         if isinstance(message, ProposalMessage):
-            message_count = len(message.block.transaction_hashes)
-        hashes = self._queued_transaction_hash_count + message_count
+            hash_count = len(message.block.transaction_hashes)
+        total_hashes = self._queued_transaction_hash_count + hash_count
         if (
             len(self._queued_events) >= MAX_QUEUED_EVENTS
-            or hashes > MAX_QUEUED_TRANSACTION_HASHES
+            or total_hashes > MAX_QUEUED_TRANSACTION_HASHES
         ):
             return False
-        self._queued_transaction_hash_count = hashes
+        self._queued_transaction_hash_count = total_hashes
         return True
 
     def _claim_reserved_slot(self, event: MessageReceived) -> bool:
         """Take one of the sender's reserved places, and return whether it had one."""
         if event.peer is None or event.peer not in self._context.head.validators:
             return False
-        reserved, kind = (
-            self._reserved_slots_by_validator.setdefault(event.peer, []),
+        used_slots, kind = (
+            self._used_queue_reserve_by_validator.setdefault(event.peer, []),
             type(event.message),
         )
-        is_second_proposal = kind is ProposalMessage and kind in reserved
-        if is_second_proposal or len(reserved) >= RESERVED_MESSAGES_PER_VALIDATOR:
+        is_second_proposal = kind is ProposalMessage and kind in used_slots
+        if is_second_proposal or len(used_slots) >= RESERVED_MESSAGES_PER_VALIDATOR:
             return False
-        reserved.append(kind)
+        used_slots.append(kind)
         return True
 
     async def run(self) -> None:
@@ -168,7 +168,7 @@ class EngineLoop:
                 effects = await self._wakeup_future
             batch, self._queued_events = self._queued_events, []
             self._queued_transaction_hash_count = 0
-            self._reserved_slots_by_validator.clear()
+            self._used_queue_reserve_by_validator.clear()
             effects += self._step_engine_for_events(batch)
             while effects:
                 effects = self._without_superseded_votes(effects)
@@ -176,7 +176,9 @@ class EngineLoop:
                 batch = self._perform_effects(effects)
                 effects = self._step_engine_for_events(batch)
 
-    def _step_inline(self, event: Event, waiter: asyncio.Future[list[Effect]]) -> None:
+    def _step_engine_in_calling_task(
+        self, event: Event, waiter: asyncio.Future[list[Effect]]
+    ) -> None:
         """Pass an event to the consensus engine directly in the caller's task. Most
         events require no action, so this usually avoids waking the `run` task.
         """
@@ -194,14 +196,14 @@ class EngineLoop:
         return [effect for event in events for effect in self._step_engine(event)]
 
     def _step_engine(self, event: Event) -> list[Effect]:
-        began_s = self._now_s()
+        start_s = self._now_s()
         effects = self.engine.step(event)
-        steps_s = self._context.metrics.engine_step_duration_s[type(event).__name__]
-        steps_s.observe(self._now_s() - began_s)
-        record = self._context.ports.on_event
-        if record is not None:
+        histogram = self._context.metrics.engine_step_duration_s[type(event).__name__]
+        histogram.observe(self._now_s() - start_s)
+        on_event = self._context.ports.on_event_log_entry
+        if on_event is not None:
             for item in (event, *effects):
-                record(to_log_entry(item))
+                on_event(to_event_log_entry(item))
         return effects
 
     def _without_superseded_votes(self, effects: list[Effect]) -> list[Effect]:
@@ -221,14 +223,14 @@ class EngineLoop:
         return [e for e in effects if _vote_height(e) not in superseded]
 
     def _is_vote_superseded(self, effect: PersistBody) -> bool:
-        final = self._context.ports.store.header_at(effect.height)
-        return final is not None and final.digest != effect.digest
+        header = self._context.ports.store.header_at(effect.height)
+        return header is not None and header.digest != effect.digest
 
     async def _persist_effects(self, effects: Sequence[Effect]) -> None:
         """Write to disk the block bodies and log records that must be durable before
         this batch of messages is signed. Raises StorageFailed.
         """
-        effects = [e for e in effects if isinstance(e, PERSISTENT_EFFECTS)]
+        effects = [e for e in effects if isinstance(e, DISK_WRITE_EFFECT_TYPES)]
         if not effects:
             return
         ports = self._context.ports
@@ -239,8 +241,8 @@ class EngineLoop:
         bodies = [body for body in to_persist if body is not None]
         bans = [e.height for e in effects if isinstance(e, ForbidSigning)]
         if bans:
-            self._context.foreign_signature_seen_at_ms = self._context.now_ms
-        if not ports.safety.load().can_sign:
+            self._context.unlogged_signature_seen_at_ms = self._context.now_ms
+        if not ports.safety_log.load().can_sign:
             # Skip recording the signing bans. They belong in the log of signed
             # messages, and this node has no usable log. Without a log, the node signs
             # nothing anyway.
@@ -249,15 +251,15 @@ class EngineLoop:
             return
         # Update the in-memory list of signed messages before writing to the log on
         # disk. A write can reach the disk even if it reports an error.
-        self._on_safety_records(records)
+        self._before_safety_log_write(records)
 
         def write_to_disk() -> None:
             for height, digest, block in bodies:
                 ports.store.put_body(height, digest, block)
             if bans:
-                ports.safety.forbid_signing(max(bans))
+                ports.safety_log.forbid_signing(max(bans))
             if records:
-                ports.safety.append(records)
+                ports.safety_log.append(records)
 
         await self._context.write_durably(write_to_disk)
 
@@ -267,7 +269,7 @@ class EngineLoop:
         """
         bodies, store = self._context.body_cache, self._context.ports.store
         body = bodies.get(effect.digest)
-        block = body.block if body else store.body(effect.digest)
+        block = body.encoded_block if body else store.body(effect.digest)
         if block is None and store.height_of(effect.digest) == effect.height:
             return None
         if block is None:
@@ -284,21 +286,23 @@ class EngineLoop:
         own_events: list[Event] = []
         for effect in effects:
             if isinstance(effect, SignAndBroadcast):
-                own_events.append(self._sign(effect.draft))
-            elif not isinstance(effect, PERSISTENT_EFFECTS):
-                self._handlers[type(effect)](effect)
+                own_events.append(self._sign_and_broadcast_message(effect.draft))
+            elif not isinstance(effect, DISK_WRITE_EFFECT_TYPES):
+                self._handlers_by_effect_type[type(effect)](effect)
         return own_events
 
-    def _sign(self, draft: Draft) -> MessageReceived:
+    def _sign_and_broadcast_message(self, draft: MessageDraft) -> MessageReceived:
         context = self._context
         if isinstance(draft, ProposalDraft):
-            draft = self._with_verified_hashes(draft)
-        message = codec.sign_draft(draft, context.signing_domain, context.ports.signer)
-        self._before_send()
+            draft = self._with_verified_tx_hashes(draft)
+        message = codec.sign_draft_message(
+            draft, context.signing_domain, context.ports.signer
+        )
+        self._before_broadcast_callback()
         context.ports.network.broadcast(message)
         return MessageReceived(context.now_ms, None, message)
 
-    def _with_verified_hashes(self, draft: ProposalDraft) -> ProposalDraft:
+    def _with_verified_tx_hashes(self, draft: ProposalDraft) -> ProposalDraft:
         """Return the PROPOSAL with its transaction hashes taken from the locally
         executed block.
 
@@ -308,17 +312,17 @@ class EngineLoop:
         digest = draft.payload.digest
         if body := self._context.body_cache.get(digest):
             return replace(draft, block=body.reference)
-        if prepared := self._context.ports.store.body(digest):
-            return replace(draft, block=block_reference(Block.decode(prepared)))
+        if raw_block := self._context.ports.store.body(digest):
+            return replace(draft, block=block_reference(Block.decode(raw_block)))
         return draft
 
-    def _broadcast(self, effect: Broadcast) -> None:
+    def _broadcast_message(self, effect: Broadcast) -> None:
         self._context.ports.network.broadcast(effect.message)
 
-    def _send(self, effect: SendTo) -> None:
+    def _send_message_to_peer(self, effect: SendTo) -> None:
         self._context.ports.network.send(effect.peer, effect.message)
 
-    def _report_peer(self, effect: ReportPeer) -> None:
+    def _report_misbehaving_peer(self, effect: ReportPeer) -> None:
         self._context.ports.network.report(effect.peer, effect.reason)
 
     def _halt(self, effect: Halt) -> None:
@@ -332,7 +336,7 @@ class EngineLoop:
         if kind not in self._timers:
             clock = self._context.ports.clock
             self._timers[kind] = Timer(clock, lambda: self._on_timer(kind))
-        self._timer_effects[kind] = effect
+        self._timer_requests_by_kind[kind] = effect
         self._timers[kind].set(effect.deadline_ms)
 
     def _cancel_timer(self, effect: CancelTimer) -> None:
@@ -340,8 +344,10 @@ class EngineLoop:
             self._timers[effect.kind].set(None)
 
     def _on_timer(self, kind: TimerKind) -> None:
-        due = self._timer_effects[kind]
-        self.post(TimerFired(self._context.now_ms, kind, due.height, due.round))
+        effect = self._timer_requests_by_kind[kind]
+        self.post_event(
+            TimerFired(self._context.now_ms, kind, effect.height, effect.round)
+        )
 
     def close(self) -> None:
         """Disable all timers."""

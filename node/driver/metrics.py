@@ -40,7 +40,7 @@ BUCKET_BOUNDS_S = (
 """Upper bounds, in seconds, of the histogram buckets. Every histogram has one more
 bucket for larger values.
 """
-ROUNDS_WITH_OWN_METRIC_LABEL = 4
+MAX_ROUND_METRIC_LABEL = 4
 """Number of rounds that have their own metric label; all later rounds share one."""
 
 
@@ -89,14 +89,14 @@ class DriverMetrics:
         """The number of times that a validator was caught signing two conflicting
         messages since this node started, by message type.
         """
-        self.proposed_blocks: Counter[Address] = Counter()
+        self.block_counts_by_proposer: Counter[Address] = Counter()
         """The number of final blocks, by proposer."""
         self.missed_proposal_counts: Counter[Address] = Counter()
         """For each validator, how many times it missed its turn to propose a block."""
         self.round_duration_s = Histogram()
         self.disk_write_duration_s = Histogram()
         """The durations of durable writes, including queueing and fsync."""
-        self.loop_lag_s = Histogram()
+        self.event_loop_lag_s = Histogram()
         """The durations of event loop iterations, measured while JSON-RPC is being
         served.
         """
@@ -112,8 +112,8 @@ class DriverMetrics:
         """Count a block that was committed in this round."""
         label = (
             str(round_)
-            if round_ < ROUNDS_WITH_OWN_METRIC_LABEL
-            else f"{ROUNDS_WITH_OWN_METRIC_LABEL}+"
+            if round_ < MAX_ROUND_METRIC_LABEL
+            else f"{MAX_ROUND_METRIC_LABEL}+"
         )
         self.commit_counts_by_round[label] += 1
 
@@ -123,7 +123,7 @@ class DriverMetrics:
         """Count a final block for its proposer. Also count a missed turn for each
         validator that was ahead of that proposer in the rotation.
         """
-        self.proposed_blocks[coinbase] += 1
+        self.block_counts_by_proposer[coinbase] += 1
         for validator in validators.skipped_proposers(parent_coinbase, coinbase):
             self.missed_proposal_counts[validator] += 1
 
@@ -133,10 +133,11 @@ class DriverMetrics:
         """
         return {
             family: {
-                f"0x{at.hex()}": counts[at] for at in (*validators.addresses, *counts)
+                f"0x{address.hex()}": counts[address]
+                for address in (*validators.addresses, *counts)
             }
             for family, counts in (
-                ("proposed_blocks", self.proposed_blocks),
+                ("proposed_blocks", self.block_counts_by_proposer),
                 ("missed_blocks", self.missed_proposal_counts),
             )
         }
@@ -175,7 +176,7 @@ class DriverMetrics:
         return {
             "round_seconds": {"": self.round_duration_s},
             "durable_write_seconds": {"": self.disk_write_duration_s},
-            "loop_lag_seconds": {"": self.loop_lag_s},
+            "loop_lag_seconds": {"": self.event_loop_lag_s},
             "step_seconds": dict(self.engine_step_duration_s),
         }
 
@@ -183,7 +184,7 @@ class DriverMetrics:
 MESSAGE_TYPES = (ProposalMessage, PrepareMessage, CommitMessage, RoundChangeMessage)
 
 
-def to_log_entry(item: object) -> dict[str, object]:
+def to_event_log_entry(item: object) -> dict[str, object]:
     """Convert an input (event) or output (effect) of the consensus engine to JSON, for
     `chandlery replay`.
 

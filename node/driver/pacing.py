@@ -1,7 +1,7 @@
 """Decides when pending transactions start the next block, like a group commit.
 
 A block costs every validator the same messages, signatures and fsyncs, whether it holds
-one transaction or a thousand. The rule is therefore: above BUSY_TRANSACTIONS_PER_S
+one transaction or a thousand. The rule is therefore: above BATCHING_THRESHOLD_TX_PER_S
 transactions per second, blocks start BATCHING_DELAY_MS apart, and otherwise a
 transaction starts a block immediately. The delay ends early once the pending
 transactions would fill TARGET_BLOCK_GAS_FRACTION of the EIP-1559 gas target.
@@ -26,11 +26,11 @@ from chandlery.node.driver.context import DriverContext
 
 BATCHING_DELAY_MS = 40
 """Time from the start of one block to the start of the next on a busy chain."""
-BUSY_TRANSACTIONS_PER_S = 50
+BATCHING_THRESHOLD_TX_PER_S = 50
 """Transaction rate above which blocks are delayed: two transactions per
 BATCHING_DELAY_MS.
 """
-RATE_WINDOW_MS = 200
+TRANSACTION_RATE_WINDOW_MS = 200
 """Time window over which the transaction rate is measured."""
 TARGET_BLOCK_GAS_FRACTION = 0.75
 """Share of a block's EIP-1559 gas target at which batching ends. The next block starts
@@ -39,7 +39,7 @@ transactions that arrive in the meantime.
 """
 
 
-def target_batch_size(header: Header, included: int) -> float:
+def target_transactions_per_block(header: Header, included: int) -> float:
     """Return the number of pending transactions at which the next block starts without
     further delay.
 
@@ -70,21 +70,24 @@ class BlockPacer:
         block.
         """
         self._context = context
-        self._on_block_start = on_begin
+        self._before_next_block_callback = on_begin
         self._timer = context.create_timer(self.on_transactions_admitted)
         self._recent_blocks: deque[tuple[int, int]] = deque()
         """The commit time and transaction count of each block in the last
-        RATE_WINDOW_MS.
+        TRANSACTION_RATE_WINDOW_MS.
         """
-        self._first_proposal_at_ms: int | None = None
-        self._is_block_start_signalled = False
-        self._target_batch_size = math.inf
+        self._next_block_proposed_at_ms: int | None = None
+        self._has_requested_next_block = False
+        self._target_transactions_per_block = math.inf
         self._next_block_due_at_ms = 0
 
     def on_block_proposed(self, height: int) -> None:
         """Record when the first proposal of the next height arrived."""
-        if self._first_proposal_at_ms is None and height == self._context.height + 1:
-            self._first_proposal_at_ms = self._context.now_ms
+        if (
+            self._next_block_proposed_at_ms is None
+            and height == self._context.head_height + 1
+        ):
+            self._next_block_proposed_at_ms = self._context.now_ms
 
     def on_head(self, included: int) -> bool:
         """Handle a new final block; `included` is its number of transactions.
@@ -92,26 +95,32 @@ class BlockPacer:
         Return True if the next block should start now. Otherwise a TransactionsPending
         event is sent to the consensus engine when the next block is due.
         """
-        context, began_ms, self._first_proposal_at_ms = (
+        context, proposed_at_ms, self._next_block_proposed_at_ms = (
             self._context,
-            self._first_proposal_at_ms,
+            self._next_block_proposed_at_ms,
             None,
         )
-        final_ms = context.head_updated_at_ms
-        self._recent_blocks.append((final_ms, included))
-        while self._recent_blocks[0][0] <= final_ms - RATE_WINDOW_MS:
+        commit_ms = context.head_updated_at_ms
+        self._recent_blocks.append((commit_ms, included))
+        while self._recent_blocks[0][0] <= commit_ms - TRANSACTION_RATE_WINDOW_MS:
             self._recent_blocks.popleft()
-        per_s = sum([size for _, size in self._recent_blocks]) * 1000 / RATE_WINDOW_MS
+        tx_rate = (
+            sum([size for _, size in self._recent_blocks])
+            * 1000
+            / TRANSACTION_RATE_WINDOW_MS
+        )
         self._next_block_due_at_ms = 0
         if (
-            began_ms is not None
-            and per_s > BUSY_TRANSACTIONS_PER_S
-            and self._may_delay_next_block()
+            proposed_at_ms is not None
+            and tx_rate > BATCHING_THRESHOLD_TX_PER_S
+            and self._is_batching_delay_allowed()
         ):
-            self._next_block_due_at_ms = began_ms + BATCHING_DELAY_MS
-            self._target_batch_size = target_batch_size(context.head.header, included)
-        self._is_block_start_signalled = self._is_block_due()
-        return self._is_block_start_signalled
+            self._next_block_due_at_ms = proposed_at_ms + BATCHING_DELAY_MS
+            self._target_transactions_per_block = target_transactions_per_block(
+                context.head.header, included
+            )
+        self._has_requested_next_block = self._is_block_due()
+        return self._has_requested_next_block
 
     def on_transactions_admitted(self) -> None:
         """Tell the consensus engine to start a block if one is due.
@@ -119,8 +128,8 @@ class BlockPacer:
         This is called when transactions enter the pool, and when the batching delay
         expires.
         """
-        if not self._is_block_start_signalled and self._is_block_due():
-            self._is_block_start_signalled = True
+        if not self._has_requested_next_block and self._is_block_due():
+            self._has_requested_next_block = True
             self._context.post_event(TransactionsPending(self._context.now_ms))
 
     def _is_block_due(self) -> bool:
@@ -132,22 +141,22 @@ class BlockPacer:
             executable, _ = self._context.pool.pending_and_queued_counts
             due_ms = (
                 0
-                if executable >= self._target_batch_size
+                if executable >= self._target_transactions_per_block
                 else self._next_block_due_at_ms
             )
         is_due = due_ms is not None and due_ms <= self._context.now_ms
         self._timer.set(None if is_due else due_ms)
         if is_due:
-            self._on_block_start()
+            self._before_next_block_callback()
         return is_due
 
-    def _may_delay_next_block(self) -> bool:
+    def _is_batching_delay_allowed(self) -> bool:
         """Return whether the next block may be delayed. It may not if its proposer
         missed its last turn, because the others then use a shorter timeout.
         """
         context, validators = self._context, self._context.head.validators
         proposer = validators.proposer(context.head.header.coinbase, 0)
-        missed = count_missed_proposer_turns(
+        missed_turns = count_missed_proposer_turns(
             tuple(context.recent_coinbases), validators, proposer
         )
-        return produces_blocks_on_demand(context.consensus) and not missed
+        return produces_blocks_on_demand(context.consensus_config) and not missed_turns

@@ -9,21 +9,21 @@ from dataclasses import dataclass
 from chandlery.node.chain.validators import (
     CertificateError,
     CommitCertificate,
+    SignatureVerifier,
     SigningDomain,
-    Verifier,
     recover_signers,
 )
 from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.driver.ports import BlockStore, PeerInfo
 from chandlery.node.primitives.types import Address
 
-SILENT_AFTER_BLOCKS = 3
-SILENT_AFTER_MS = 10_000
+INACTIVITY_THRESHOLD_BLOCKS = 3
+INACTIVITY_THRESHOLD_MS = 10_000
 """A validator is reported as silent once it has signed nothing for both
-SILENT_AFTER_BLOCKS blocks and SILENT_AFTER_MS milliseconds. The block count alone is
-not enough, because a busy machine may skip a few blocks.
+INACTIVITY_THRESHOLD_BLOCKS blocks and INACTIVITY_THRESHOLD_MS milliseconds. The block
+count alone is not enough, because a busy machine may skip a few blocks.
 """
-STARTUP_CERTIFICATE_COUNT = 8
+CERTIFICATES_TO_READ_AT_STARTUP = 8
 """Number of recent blocks whose commit certificates are read at startup, to learn which
 validators have been signing.
 """
@@ -40,7 +40,7 @@ class LastSignatureSeen:
 
 
 @dataclass(frozen=True, slots=True)
-class SigningReport:
+class ValidatorSigningReport:
     """The signing activity of the other validators."""
 
     last_signature_by_validator: dict[Address, tuple[int, int]]
@@ -55,37 +55,40 @@ class SigningReport:
 class ParticipationTracker:
     """Tracks which validators are signing, based on their messages and on final blocks.
 
-    A connected validator counts as silent after SILENT_AFTER_BLOCKS blocks and
-    SILENT_AFTER_MS milliseconds without a message. A validator that is not connected is
-    judged by the blocks that it proposes and by its signatures in commit certificates.
+    A connected validator counts as silent after INACTIVITY_THRESHOLD_BLOCKS blocks and
+    INACTIVITY_THRESHOLD_MS milliseconds without a message. A validator that is not
+    connected is judged by the blocks that it proposes and by its signatures in commit
+    certificates.
     """
 
     def __init__(self, now_ms: Callable[[], int]) -> None:
         self._now_ms = now_ms
         self._last_signature_by_validator: dict[Address, LastSignatureSeen] = {}
-        self.last_signed_final_heights: dict[Address, int] = {}
+        self.last_final_height_by_signer: dict[Address, int] = {}
         """Maps each validator to the height of the newest final block that it is known
         to have proposed or sealed.
         """
-        self._disconnected_at_height: dict[Address, int] = {}
+        self._disconnect_height_by_validator: dict[Address, int] = {}
         """Maps each disconnected validator to the height of the block that was being
         decided when it disconnected.
         """
 
     def record_stored_block_signers(
-        self, store: BlockStore, domain: SigningDomain, verifier: Verifier
+        self, store: BlockStore, domain: SigningDomain, verifier: SignatureVerifier
     ) -> None:
         """Record the signers of the newest stored certificates."""
         head = store.head()
         height = head.height if head else 0
-        newest = range(max(1, height - STARTUP_CERTIFICATE_COUNT + 1), height + 1)
-        for stored in filter(None, map(store.block_at, newest)):
+        heights = range(
+            max(1, height - CERTIFICATES_TO_READ_AT_STARTUP + 1), height + 1
+        )
+        for stored in filter(None, map(store.block_at, heights)):
             certificate = CommitCertificate.decode(stored.certificate)
             # Skip a damaged certificate. It is used only for statistics here, and the
             # code that really needs the certificate reports the damage.
             with suppress(CertificateError):
                 signers = recover_signers(certificate, domain, verifier)
-                self.record_final_signers(signers, certificate.height)
+                self.record_final_block_signers(signers, certificate.height)
 
     def initialize_from_chain(
         self, head: FinalBlock, coinbases: Sequence[Address], is_validator: bool
@@ -93,22 +96,22 @@ class ParticipationTracker:
         """Initialize the tracker at startup, before any peer is connected. `coinbases`
         lists the proposers of the newest blocks, oldest first.
         """
-        first = head.header.number - len(coinbases) + 1
-        for number, coinbase in enumerate(coinbases, first):
-            self.record_final_signers((coinbase,), number)
+        first_height = head.header.number - len(coinbases) + 1
+        for number, coinbase in enumerate(coinbases, first_height):
+            self.record_final_block_signers((coinbase,), number)
         self.on_head(head)
         if is_validator:
             for validator in head.validators.addresses:
                 self.on_disconnected(validator, head)
 
-    def report(
+    def build_signing_report(
         self, own: Address, head: FinalBlock, peers: Iterable[PeerInfo]
-    ) -> SigningReport:
+    ) -> ValidatorSigningReport:
         """Return the other validators' signing activity, for the node's status."""
         connected = {peer.address for peer in peers}
         others = [a for a in head.validators.addresses if a != own]
         now_ms, last = self._now_ms(), self._last_signature_by_validator
-        return SigningReport(
+        return ValidatorSigningReport(
             {
                 a: (last[a].height, now_ms - last[a].seen_at_ms)
                 for a in others
@@ -117,7 +120,9 @@ class ParticipationTracker:
             tuple(a for a in others if not self.is_signing(a, head, a in connected)),
         )
 
-    def record_signers(self, validators: Iterable[Address], height: int) -> None:
+    def record_signers_at_height(
+        self, validators: Iterable[Address], height: int
+    ) -> None:
         """Record that these validators signed a message or block of this height."""
         now_ms = self._now_ms()
         for validator in validators:
@@ -127,14 +132,14 @@ class ParticipationTracker:
                     height, now_ms
                 )
 
-    def record_final_signers(
+    def record_final_block_signers(
         self, validators: Collection[Address], height: int
     ) -> None:
         """Record that these validators proposed or sealed a final block."""
-        self.record_signers(validators, height)
+        self.record_signers_at_height(validators, height)
         for validator in validators:
-            self.last_signed_final_heights[validator] = max(
-                height, self.last_signed_final_heights.get(validator, 0)
+            self.last_final_height_by_signer[validator] = max(
+                height, self.last_final_height_by_signer.get(validator, 0)
             )
 
     def on_head(self, head: FinalBlock) -> None:
@@ -146,13 +151,13 @@ class ParticipationTracker:
             a for a in self._last_signature_by_validator if a not in head.validators
         ]:
             del self._last_signature_by_validator[address]
-        self.record_signers(
+        self.record_signers_at_height(
             [a for a in members if a not in self._last_signature_by_validator], height
         )
 
     def on_connected(self, peer: Address) -> None:
         """Record that a peer is connected, so that its messages are expected."""
-        self._disconnected_at_height.pop(peer, None)
+        self._disconnect_height_by_validator.pop(peer, None)
 
     def on_disconnected(self, peer: Address, head: FinalBlock) -> None:
         """Record that a validator disconnected.
@@ -161,7 +166,7 @@ class ParticipationTracker:
         sees its signature for a later block than the one now being decided.
         """
         if peer in self._last_signature_by_validator:
-            self._disconnected_at_height[peer] = head.header.number + 1
+            self._disconnect_height_by_validator[peer] = head.header.number + 1
 
     def is_signing(
         self, validator: Address, head: FinalBlock, is_connected: bool
@@ -174,11 +179,17 @@ class ParticipationTracker:
         last = self._last_signature_by_validator.get(validator)
         if last is None:
             return is_connected
-        left_at = None if is_connected else self._disconnected_at_height.get(validator)
-        if left_at is not None and last.height <= left_at:
+        disconnect_height = (
+            None
+            if is_connected
+            else self._disconnect_height_by_validator.get(validator)
+        )
+        if disconnect_height is not None and last.height <= disconnect_height:
             return False
         max_silent_blocks = (
-            SILENT_AFTER_BLOCKS if is_connected else 2 * len(head.validators) + 1
+            INACTIVITY_THRESHOLD_BLOCKS
+            if is_connected
+            else 2 * len(head.validators) + 1
         )
-        is_late = self._now_ms() - last.seen_at_ms >= SILENT_AFTER_MS
+        is_late = self._now_ms() - last.seen_at_ms >= INACTIVITY_THRESHOLD_MS
         return not (is_late and head.header.number - last.height >= max_silent_blocks)

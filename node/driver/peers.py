@@ -20,7 +20,7 @@ from chandlery.node.driver.context import DriverContext
 from chandlery.node.driver.discovery import PeerExchange, RelayRoutes
 from chandlery.node.driver.ports import WireMessage
 from chandlery.node.driver.signatures import (
-    MAX_SIGNED_HEIGHTS_AHEAD,
+    MAX_SIGNED_HEIGHT_ABOVE_HEAD,
     LostSafetyLogMonitor,
     ObservedSignatures,
     OwnSignatureChecker,
@@ -28,10 +28,10 @@ from chandlery.node.driver.signatures import (
 )
 from chandlery.node.driver.sync import SyncRunner
 from chandlery.node.driver.transactions import GossipRunner, TransactionIntake
-from chandlery.node.gossip.gossip import Gossip
+from chandlery.node.gossip.gossip import TransactionGossip
 from chandlery.node.gossip.messages import (
     MAX_BLOCKS_PER_RESPONSE,
-    MAX_RESPONSE_BYTES,
+    MAX_BLOCKS_RESPONSE_BYTES,
     BlockByDigest,
     Blocks,
     CollectedSignatures,
@@ -51,18 +51,20 @@ from chandlery.node.gossip.messages import (
 from chandlery.node.primitives.types import Address, Hash32
 
 MAX_CONCURRENT_BLOCK_REQUESTS = 2
-SERVE_BYTES_PER_S = 16_000_000
-MIN_CHARGED_BLOCK_BYTES = 16_000
+PEER_UPLOAD_LIMIT_BYTES_PER_S = 16_000_000
+RATE_LIMIT_MIN_BYTES_PER_BLOCK = 16_000
 """Minimum size that is charged to a peer's rate limit for each block sent to that peer.
 A small block is cheap to send, but it must still be read from disk.
 """
-SERVE_BURST_BYTES = SERVE_BYTES_PER_S // 2
+PEER_UPLOAD_BURST_BYTES = PEER_UPLOAD_LIMIT_BYTES_PER_S // 2
 """Burst allowance of the per-peer rate limit on sending blocks. An idle peer can
 download this number of bytes without delay.
 """
-BLOCKS_PER_CHUNK = 16
-CHUNK_BYTES = BLOCKS_PER_CHUNK * MIN_CHARGED_BLOCK_BYTES
-CHUNK_PAUSE_MS = CHUNK_BYTES * 1000 // SERVE_BYTES_PER_S
+MAX_BLOCKS_PER_DISK_READ = 16
+MAX_BYTES_PER_DISK_READ = MAX_BLOCKS_PER_DISK_READ * RATE_LIMIT_MIN_BYTES_PER_BLOCK
+PAUSE_BETWEEN_DISK_READS_MS = (
+    MAX_BYTES_PER_DISK_READ * 1000 // PEER_UPLOAD_LIMIT_BYTES_PER_S
+)
 """Pause between the chunks in which a requested range of blocks is read from disk. The
 pauses keep a large request from delaying consensus votes on the event loop.
 """
@@ -75,8 +77,8 @@ class BlockServer:
 
     At most MAX_CONCURRENT_BLOCK_REQUESTS block requests per peer are served
     concurrently. Further requests are ignored, and the peer then tries another node.
-    Block responses are limited to SERVE_BYTES_PER_S per peer, because sending them
-    delays consensus messages.
+    Block responses are limited to PEER_UPLOAD_LIMIT_BYTES_PER_S per peer, because
+    sending them delays consensus messages.
 
     Blocks are read on the event loop, a few at a time. A worker thread would delay the
     event loop more: it would take the GIL twice per block, and the OS could preempt it
@@ -86,7 +88,7 @@ class BlockServer:
     def __init__(
         self,
         context: DriverContext,
-        gossip: Gossip,
+        gossip: TransactionGossip,
         observed: ObservedSignatures,
         fetching: BodyFetcher | None = None,
     ) -> None:
@@ -97,10 +99,10 @@ class BlockServer:
         self._active_read_counts_by_peer: dict[Address, int] = {}
         self._rate_limiters: dict[Address, TokenBucket] = {}
 
-    def announce_oldest_height(self, peer: Address, wanted: int = 1) -> None:
-        """Send this node's oldest height to a peer if the block `wanted` is pruned."""
+    def announce_oldest_stored_height(self, peer: Address, height: int = 1) -> None:
+        """Send this node's oldest height to a peer if the block `height` is pruned."""
         ports = self._context.ports
-        if wanted < ports.store.oldest:
+        if height < ports.store.oldest:
             ports.network.send(peer, OldestBlock(ports.store.oldest))
 
     def on_disconnected(self, peer: Address) -> None:
@@ -110,15 +112,15 @@ class BlockServer:
     def on_get_transactions(self, peer: Address, request: GetTransactions) -> None:
         """Send the requested transactions from the pool and from proposed blocks."""
         unique_hashes = dict.fromkeys(request.hashes)
-        others = self._body_fetcher.find_transactions(unique_hashes)
+        block_txs = self._body_fetcher.find_transactions(unique_hashes)
         self._context.ports.network.send(
-            peer, self._gossip.response_for(request, others)
+            peer, self._gossip.serve_transaction_request(request, block_txs)
         )
 
     def on_get_signatures(self, peer: Address, request: GetSignatures) -> None:
         """Send the newest known messages of the requested validator."""
         self._context.ports.network.send(
-            peer, self._observed_signatures.response_for(request)
+            peer, self._observed_signatures.build_signatures_response(request)
         )
 
     def on_get_blocks(
@@ -134,39 +136,43 @@ class BlockServer:
             self._active_read_counts_by_peer[peer] = (
                 self._active_read_counts_by_peer.get(peer, 0) + 1
             )
-            self._context.tasks.spawn(self._serve(peer, request))
+            self._context.tasks.spawn(self._serve_block_request(peer, request))
 
-    async def _serve(
+    async def _serve_block_request(
         self, peer: Address, request: GetBlocks | GetBlockByDigest
     ) -> None:
-        answer: Blocks | BlockByDigest
+        response: Blocks | BlockByDigest
         try:
             if isinstance(request, GetBlocks):
-                answer = Blocks(
+                response = Blocks(
                     request.request_id, await self._read_block_range(peer, request)
                 )
             else:
-                answer = BlockByDigest(
+                response = BlockByDigest(
                     request.request_id, self._find_block(request.digest)
                 )
-            if wait_s := self._charge_rate_limit(peer, _response_size(answer)):
+            if wait_s := self._charge_peer_rate_limit(
+                peer, _rate_limit_cost_bytes(response)
+            ):
                 await asyncio.sleep(wait_s)
-            self._context.ports.network.send(peer, answer)
+            self._context.ports.network.send(peer, response)
         finally:
             self._active_read_counts_by_peer[peer] -= 1
             if not self._active_read_counts_by_peer[peer]:
                 del self._active_read_counts_by_peer[peer]
 
-    def _charge_rate_limit(self, peer: Address, size: int) -> float:
+    def _charge_peer_rate_limit(self, peer: Address, size: int) -> float:
         """Count a response of `size` bytes toward the peer's rate limit. Return the
         number of seconds to wait before sending the response.
         """
-        budget = self._rate_limiters.get(peer)
-        if budget is None:
-            budget = TokenBucket(SERVE_BYTES_PER_S, SERVE_BURST_BYTES, self._now_s)
-            self._rate_limiters[peer] = budget
-        wait_s = budget.take_with_overdraft(0)
-        budget.take_with_overdraft(size)
+        limiter = self._rate_limiters.get(peer)
+        if limiter is None:
+            limiter = TokenBucket(
+                PEER_UPLOAD_LIMIT_BYTES_PER_S, PEER_UPLOAD_BURST_BYTES, self._now_s
+            )
+            self._rate_limiters[peer] = limiter
+        wait_s = limiter.take_with_overdraft(0)
+        limiter.take_with_overdraft(size)
         return wait_s
 
     def _now_s(self) -> float:
@@ -187,46 +193,48 @@ class BlockServer:
                 # Pause between disk reads. The pause grows with the peer's number of
                 # concurrent requests, so a peer cannot get more reads by sending more
                 # requests.
-                ranges = self._active_read_counts_by_peer[peer]
-                await asyncio.sleep(ranges * CHUNK_PAUSE_MS / 1000)
-            part = store.blocks(
-                height, min(BLOCKS_PER_CHUNK, end - height), CHUNK_BYTES
+                active_reads = self._active_read_counts_by_peer[peer]
+                await asyncio.sleep(active_reads * PAUSE_BETWEEN_DISK_READS_MS / 1000)
+            chunk = store.blocks(
+                height,
+                min(MAX_BLOCKS_PER_DISK_READ, end - height),
+                MAX_BYTES_PER_DISK_READ,
             )
-            for stored in part:
+            for stored in chunk:
                 size += len(stored.block) + len(stored.certificate)
-                if blocks and size > MAX_RESPONSE_BYTES:
+                if blocks and size > MAX_BLOCKS_RESPONSE_BYTES:
                     return tuple(blocks)
                 blocks.append((stored.block, stored.certificate))
-            height = height + len(part) if part else end
+            height = height + len(chunk) if chunk else end
         return tuple(blocks)
 
     def _find_block(self, digest: Hash32) -> bytes:
         body = self._context.body_cache.get(digest)
         if body is not None:
-            return body.block
+            return body.encoded_block
         store = self._context.ports.store
-        prepared = store.body(digest)
-        if prepared is not None:
-            return prepared
+        raw_block = store.body(digest)
+        if raw_block is not None:
+            return raw_block
         height = store.height_of(digest)
         stored = store.block_at(height) if height is not None else None
         return (
             stored.block
             if stored is not None
-            else self._body_fetcher.fetched_block_bytes(digest)
+            else self._body_fetcher.encode_fetched_block(digest)
         )
 
 
-def _response_size(answer: Blocks | BlockByDigest) -> int:
-    if isinstance(answer, BlockByDigest):
-        return len(answer.block)
-    sizes = (len(block) + len(certificate) for block, certificate in answer.blocks)
-    return sum(max(size, MIN_CHARGED_BLOCK_BYTES) for size in sizes)
+def _rate_limit_cost_bytes(response: Blocks | BlockByDigest) -> int:
+    if isinstance(response, BlockByDigest):
+        return len(response.block)
+    sizes = (len(block) + len(certificate) for block, certificate in response.blocks)
+    return sum(max(size, RATE_LIMIT_MIN_BYTES_PER_BLOCK) for size in sizes)
 
 
 class PeerDispatcher:
     """Receives messages and connection changes from the network layer and dispatches
-    them (`node.driver.ports.Inbox`). Its methods never block.
+    them (`node.driver.ports.PeerEventHandler`). Its methods never block.
     """
 
     def __init__(
@@ -259,7 +267,9 @@ class PeerDispatcher:
         self.sync_runner = SyncRunner(context, commits)
         self.relay_routes = RelayRoutes(context, spreading.gossip)
         self.peer_exchange = PeerExchange(context)
-        self._handlers: Mapping[type, Callable[[Address, Any], None]] = {
+        self._handlers_by_message_type: Mapping[
+            type, Callable[[Address, Any], None]
+        ] = {
             PrepareMessage: self._on_consensus_message,
             CommitMessage: self._on_consensus_message,
             ProposalMessage: self._on_proposal,
@@ -267,16 +277,18 @@ class PeerDispatcher:
             TransactionBatch: self._on_transaction_batch,
             GetTransactions: self.block_server.on_get_transactions,
             Transactions: fetching.on_transactions,
-            Status: self._on_status,
+            Status: self._on_peer_status,
             GetBlocks: self._on_get_blocks,
             Blocks: self.sync_runner.on_blocks,
             GetBlockByDigest: self.block_server.on_get_blocks,
-            BlockByDigest: fetching.block_requests.on_response,
+            BlockByDigest: fetching.pending_block_requests.on_response,
             GetSignatures: self.block_server.on_get_signatures,
-            Signatures: self.own_signature_checker.on_signatures,
-            Unlinked: self.relay_routes.on_missing_links_report,
-            CollectSignatures: self.signature_collector.on_request,
-            CollectedSignatures: self.signature_collector.requests.on_response,
+            Signatures: self.own_signature_checker.on_signatures_response,
+            Unlinked: self.relay_routes.on_unreachable_validators_report,
+            CollectSignatures: self.signature_collector.on_collect_signatures_request,
+            CollectedSignatures: (
+                self.signature_collector.pending_signature_requests.on_response
+            ),
             NodeRecords: self.peer_exchange.on_address_records,
             OldestBlock: self.sync_runner.on_peer_oldest_height,
         }
@@ -291,10 +303,10 @@ class PeerDispatcher:
         self.peer_exchange.start()
 
     def on_message(self, peer: Address, message: WireMessage) -> None:
-        self._handlers[type(message)](peer, message)
+        self._handlers_by_message_type[type(message)](peer, message)
 
     def on_connected(self, peer: Address) -> None:
-        self.block_server.announce_oldest_height(peer)
+        self.block_server.announce_oldest_stored_height(peer)
         self.gossip.on_connected(peer)
         self.own_signature_checker.on_connected(peer)
         self.context.participation_tracker.on_connected(peer)
@@ -304,8 +316,8 @@ class PeerDispatcher:
 
     def on_disconnected(self, peer: Address) -> None:
         self.gossip.on_disconnected(peer)
-        self.body_fetcher.block_requests.on_disconnected(peer)
-        self.signature_collector.requests.on_disconnected(peer)
+        self.body_fetcher.pending_block_requests.on_disconnected(peer)
+        self.signature_collector.pending_signature_requests.on_disconnected(peer)
         self.block_server.on_disconnected(peer)
         self.own_signature_checker.on_disconnected(peer)
         if self.context.is_validator:
@@ -325,21 +337,25 @@ class PeerDispatcher:
         if message.signed.author in head.validators.members:
             self.observed_signatures.record_message(message)
             # A false height must not make its author look active for ever.
-            height = min(payload.height, head.header.number + MAX_SIGNED_HEIGHTS_AHEAD)
-            context.participation_tracker.record_signers(
+            height = min(
+                payload.height, head.header.number + MAX_SIGNED_HEIGHT_ABOVE_HEAD
+            )
+            context.participation_tracker.record_signers_at_height(
                 (message.signed.author,), height
             )
         context.post_event(MessageReceived(context.now_ms, peer, message))
 
     def _on_get_blocks(self, peer: Address, request: GetBlocks) -> None:
-        self.block_server.announce_oldest_height(peer, request.first)
+        self.block_server.announce_oldest_stored_height(peer, request.first)
         self.block_server.on_get_blocks(peer, request)
 
     def _on_transaction_batch(self, peer: Address, batch: TransactionBatch) -> None:
-        fresh = self.gossip.gossip.filter_unseen(peer, batch.transactions)
-        self.transaction_intake.enqueue_from_peer(fresh, peer)
+        unseen_txs = self.gossip.gossip.filter_unseen_transactions(
+            peer, batch.transactions
+        )
+        self.transaction_intake.enqueue_from_peer(unseen_txs, peer)
 
-    def _on_status(self, peer: Address, status: Status) -> None:
+    def _on_peer_status(self, peer: Address, status: Status) -> None:
         head = self.context.head.header
         if status.height == head.number and status.digest != head.digest:
             log.error(
@@ -349,7 +365,7 @@ class PeerDispatcher:
                 head.digest.hex(),
                 status.digest.hex(),
             )
-        self.own_signature_checker.on_status(peer, status)
-        self.lost_safety_log_monitor.on_status(peer, status)
+        self.own_signature_checker.on_peer_status(peer, status)
+        self.lost_safety_log_monitor.on_peer_status(peer, status)
         self.gossip.on_status(peer, status)
-        self.sync_runner.on_status(peer, status)
+        self.sync_runner.on_peer_status(peer, status)

@@ -20,7 +20,7 @@ from typing import Protocol, TypeAlias, TypeVar
 from chandlery.node.chain.block import Header
 from chandlery.node.chain.validators import ValidatorSet
 from chandlery.node.consensus.messages import Evidence, Message
-from chandlery.node.consensus.safety import SafetyRecord, SafetyState
+from chandlery.node.consensus.safety import SafetyLogContents, SafetyRecord
 from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.gossip.messages import (
     BlockByDigest,
@@ -93,18 +93,18 @@ class WorkerThreads:
     Simulations run all work inline instead.
     """
 
-    executor: BlockingWorkRunner
+    run_on_executor_thread: BlockingWorkRunner
     """The thread that builds, executes, commits and discards blocks."""
-    disk: BlockingWorkRunner
+    run_on_disk_thread: BlockingWorkRunner
     """The thread that writes the block store and the log of signed consensus messages.
     """
-    admission: BlockingWorkRunner
+    run_on_tx_admission_thread: BlockingWorkRunner
     """The thread that checks incoming transactions: it recovers their senders and reads
     the senders' accounts. It never changes the chain state.
     """
-    background: BlockingWorkRunner
+    run_on_background_thread: BlockingWorkRunner
     """The thread for work that is not urgent, such as writing the transaction index and
-    checking a block's transactions against its header.
+    saving peers' address records.
     """
     runs_small_work_inline: bool = field(default=False, kw_only=True)
     """Whether very short work runs directly on the event loop, because switching to a
@@ -239,7 +239,7 @@ class SafetyLog(Protocol):
     When `append` returns, the records are durable. If the write fails, the node stops.
     """
 
-    def load(self) -> SafetyState: ...
+    def load(self) -> SafetyLogContents: ...
 
     def append(self, records: Sequence[SafetyRecord]) -> None: ...
 
@@ -281,7 +281,7 @@ class PoolJournal(Protocol):
         ...
 
 
-class NullJournal:
+class NullPoolJournal:
     """A `PoolJournal` that keeps nothing."""
 
     has_unwritten_changes = False
@@ -336,7 +336,7 @@ class Network(Protocol):
 
     Sending never blocks. Each peer has a bounded send queue, and a peer that cannot
     keep up is disconnected; it later catches up through block sync. Incoming messages
-    and connection changes are reported to an `Inbox`.
+    and connection changes are reported to a `PeerEventHandler`.
     """
 
     def send(self, peer: Address, message: WireMessage) -> None:
@@ -360,7 +360,7 @@ class Network(Protocol):
         ...
 
 
-class Inbox(Protocol):
+class PeerEventHandler(Protocol):
     """The callbacks through which the network layer delivers peers' messages and
     connection changes. They are called on the event loop and never block.
     """

@@ -13,14 +13,14 @@ from chandlery.node.chain.block import (
     Header,
     HeaderInvalid,
 )
-from chandlery.node.chain.transaction import TxInfo
+from chandlery.node.chain.transaction import TxSummary
 from chandlery.node.consensus.codec import MAX_PROPOSAL_TRANSACTIONS
 from chandlery.node.consensus.effects import BuildBlock, ObtainBlock, ValidateBlock
 from chandlery.node.consensus.events import BlockBuilt, BlockObtained, BlockValidated
 from chandlery.node.consensus.messages import BlockReference
-from chandlery.node.consensus.timers import MAX_BLOCK_LIMIT_HALVINGS
+from chandlery.node.consensus.timers import MAX_BLOCK_SIZE_HALVINGS
 from chandlery.node.driver.body_fetcher import BodyFetcher, VerifiedBlock
-from chandlery.node.driver.context import DriverContext, ExecutedBody
+from chandlery.node.driver.context import DriverContext, ExecutedBlock
 from chandlery.node.execution.executor import (
     BlockEnv,
     BlockInvalid,
@@ -36,9 +36,9 @@ from chandlery.node.primitives.types import Hash32
 from chandlery.node.txpool.pool import TxPool
 from chandlery.node.txpool.queues import (
     MIN_TRANSACTION_GAS,
+    BlockTransactionSelection,
     DroppedTransaction,
     DropReason,
-    TransactionSelection,
 )
 
 MAX_ERROR_DETAIL_CHARACTERS = 300
@@ -56,12 +56,14 @@ def drop_refused_transaction(pool: TxPool, error: TxError) -> list[DroppedTransa
         return pool.drop(error.hash, DropReason.UNPAYABLE, detail)
     if error.kind is ErrorKind.NONCE_TOO_LOW:
         return pool.drop(error.hash, DropReason.NONCE_USED, detail)
-    if error.kind is ErrorKind.GAS_LIMIT:
+    if error.kind is ErrorKind.GAS_LIMIT_TOO_HIGH:
         return pool.drop(error.hash, DropReason.INVALID, detail)
     return pool.quarantine(error.hash, detail)
 
 
-def block_gas_budget(waiting: Sequence[TxInfo], base_fee: int, gas_limit: int) -> int:
+def block_gas_budget(
+    waiting: Sequence[TxSummary], base_fee: int, gas_limit: int
+) -> int:
     """Return how much gas the next block may use. `waiting` holds the candidate
     transactions.
 
@@ -84,7 +86,7 @@ def block_gas_budget(waiting: Sequence[TxInfo], base_fee: int, gas_limit: int) -
     )
 
 
-def _has_quorum(effect: ValidateBlock) -> bool:
+def _has_quorum_voted_for_block(effect: ValidateBlock) -> bool:
     """Return whether a quorum has voted for the block. No local limit may refuse such a
     block, because the validators may be unable to agree on any other.
     """
@@ -106,9 +108,9 @@ class ProposalHandler:
         self._context = context
         self._body_fetcher = fetching
         self._active_validations: dict[Hash32, ValidateBlock] = {}
-        self._current_validation: Hash32 | None = None
+        self._block_hash_awaiting_validation: Hash32 | None = None
         """The block of the latest ValidateBlock, for whose verdict the engine waits."""
-        self._current_build: BuildBlock | None = None
+        self._latest_build_request: BuildBlock | None = None
         self._execution_lock = asyncio.Lock()
         """Held while a block is built or executed. Work that is outdated when its turn
         comes is skipped, so it cannot pile up or evict the current round's block.
@@ -116,22 +118,26 @@ class ProposalHandler:
 
     def on_build_block(self, effect: BuildBlock) -> None:
         """Start building a block, and post BlockBuilt when it is done."""
-        self._current_build = effect
-        self._context.tasks.spawn(self._build_block_if_current(effect), effect.height)
+        self._latest_build_request = effect
+        self._context.tasks.spawn(
+            self._build_block_unless_superseded(effect), effect.height
+        )
 
     def on_validate_block(self, effect: ValidateBlock) -> None:
         """Start validating a block, and post BlockValidated when it is done."""
-        self._current_validation = effect.block.digest
+        self._block_hash_awaiting_validation = effect.block.digest
         self._context.body_cache.mark_recently_used(effect.block.digest)
         self._context.tasks.spawn(self._validate_block(effect), effect.height)
 
     def on_obtain_block(self, effect: ObtainBlock) -> None:
         """Start fetching a block, and post BlockObtained when it has arrived."""
-        self._context.tasks.spawn(self._obtain_block(effect), effect.height)
+        self._context.tasks.spawn(
+            self._fetch_block_and_notify_engine(effect), effect.height
+        )
 
-    async def _build_block_if_current(self, effect: BuildBlock) -> None:
+    async def _build_block_unless_superseded(self, effect: BuildBlock) -> None:
         async with self._execution_lock:
-            if effect is self._current_build:
+            if effect is self._latest_build_request:
                 await self._build_block(effect)
 
     async def _build_block(self, effect: BuildBlock) -> None:
@@ -140,10 +146,10 @@ class ProposalHandler:
         if effect.height != parent.number + 1:
             return
         env = self._block_env(parent)
-        selected, limits = self._select_transactions(effect, env)
-        built = await self._build_with_quarantine(parent, env, selected, limits)
-        built = await self._rebuild_with_longer_timeout(
-            parent, env, selected, limits, built
+        selection, limits = self._select_transactions(effect, env)
+        built = await self._build_excluding_crashing_txs(parent, env, selection, limits)
+        built = await self._rebuild_block_if_tx_timed_out(
+            parent, env, selection, limits, built
         )
         for _, error in built.refused_transactions:
             context.record_dropped_transactions(
@@ -151,46 +157,49 @@ class ProposalHandler:
             )
         header = Header.decode(rlp.split_list(built.block)[0])
         hashes = tuple(
-            selected.hashes[position] for position in built.included_transaction_indexes
+            selection.hashes[position]
+            for position in built.included_transaction_indexes
         )
         raw_txs = tuple(
-            selected.raw_transactions[position]
+            selection.raw_transactions[position]
             for position in built.included_transaction_indexes
         )
         reference = BlockReference(header, hashes)
         await self._cache_body(
-            ExecutedBody(reference, built.block, raw_txs, built.execution_result)
+            ExecutedBlock(reference, built.block, raw_txs, built.execution_result)
         )
         now_ms = context.now_ms
         context.post_event(BlockBuilt(now_ms, effect.height, effect.round, reference))
 
     def _select_transactions(
         self, effect: BuildBlock, env: BlockEnv
-    ) -> tuple[TransactionSelection, BuildLimits]:
+    ) -> tuple[BlockTransactionSelection, BuildLimits]:
         """Choose the candidate transactions for a new block, and the block's gas, size
         and time limits.
 
         The block's gas budget is halved `effect.halvings` times. A transaction with a
         gas limit above that budget is still tried, because it may use much less gas.
-        Such transactions are left out only after MAX_BLOCK_LIMIT_HALVINGS halvings.
+        Such transactions are left out only after MAX_BLOCK_SIZE_HALVINGS halvings.
         """
-        pool, limits = self._context.pool, self._build_limits(effect)
+        pool, limits = self._context.pool, self._limits_for_new_block(effect)
         gas = (
-            env.gas_limit if effect.halvings < MAX_BLOCK_LIMIT_HALVINGS else limits.gas
+            env.gas_limit
+            if effect.halvings < MAX_BLOCK_SIZE_HALVINGS
+            else limits.max_gas
         )
-        selected = pool.select_for_block(gas, limits.bytes, env.base_fee_per_gas)
-        infos = [entry.info for entry in map(pool.get, selected.hashes) if entry]
-        if limits.gas < gas and infos:
+        selection = pool.select_for_block(gas, limits.max_bytes, env.base_fee_per_gas)
+        infos = [entry.info for entry in map(pool.get_entry, selection.hashes) if entry]
+        if limits.max_gas < gas and infos:
             largest = max(info.gas_limit for info in infos)
-            gas = min(gas, limits.gas + largest - MIN_TRANSACTION_GAS)
+            gas = min(gas, limits.max_gas + largest - MIN_TRANSACTION_GAS)
         max_gas = block_gas_budget(infos, env.base_fee_per_gas, env.gas_limit)
-        return selected, replace(limits, gas=min(gas, max_gas))
+        return selection, replace(limits, max_gas=min(gas, max_gas))
 
-    async def _rebuild_with_longer_timeout(
+    async def _rebuild_block_if_tx_timed_out(
         self,
         parent: Header,
         env: BlockEnv,
-        selected: TransactionSelection,
+        selection: BlockTransactionSelection,
         limits: BuildLimits,
         built: BuiltBlock,
     ) -> BuiltBlock:
@@ -201,47 +210,48 @@ class ProposalHandler:
         that validators allow for executing a whole block. A transaction is dropped as
         too slow only if it exceeds the longer limit too.
         """
-        slow = [
-            at
-            for at, error in built.refused_transactions
-            if error.kind is ErrorKind.UNBUILDABLE
+        slow_indexes = [
+            index
+            for index, error in built.refused_transactions
+            if error.kind is ErrorKind.TIMED_OUT_OR_CRASHED
         ]
-        if not slow or limits.timeout_ms >= self._execution_timeout_ms:
+        if not slow_indexes or limits.timeout_ms >= self._execution_timeout_ms:
             return built
         if self._context.body_cache.get(built.execution_result.digest) is None:
             await self._discard_execution_results([built.execution_result.digest])
-        shorter = TransactionSelection(
-            selected.hashes[: slow[0] + 1], selected.raw_transactions[: slow[0] + 1]
+        prefix = BlockTransactionSelection(
+            selection.hashes[: slow_indexes[0] + 1],
+            selection.raw_transactions[: slow_indexes[0] + 1],
         )
         limits = replace(limits, timeout_ms=self._execution_timeout_ms)
-        return await self._build_with_quarantine(parent, env, shorter, limits)
+        return await self._build_excluding_crashing_txs(parent, env, prefix, limits)
 
     @property
     def _execution_timeout_ms(self) -> int:
         """Return the time limit for executing a proposed block, which is half of the
         maximum round timeout.
         """
-        consensus = self._context.consensus
+        consensus = self._context.consensus_config
         return consensus.round_timeout_ms * consensus.round_timeout_cap_factor // 2
 
-    async def _build_with_quarantine(
+    async def _build_excluding_crashing_txs(
         self,
         parent: Header,
         env: BlockEnv,
-        selected: TransactionSelection,
+        selection: BlockTransactionSelection,
         limits: BuildLimits,
     ) -> BuiltBlock:
         """Build a block. If a transaction crashes the executor, find it by bisection
         and quarantine it. An empty block is always possible.
         """
-        executor, worker = self._context.ports.executor, self._context.executor_lock
-        offered = list(selected.raw_transactions[:MAX_PROPOSAL_TRANSACTIONS])
-        gas = self._context.total_gas_limit(selected.hashes)
+        executor, lock = self._context.ports.executor, self._context.executor_lock
+        candidates = list(selection.raw_transactions[:MAX_PROPOSAL_TRANSACTIONS])
+        gas = self._context.sum_transaction_gas_limits(selection.hashes)
         while True:
-            raw_txs = tuple(offered)
+            raw_txs = tuple(candidates)
             try:
                 work = partial(executor.build, parent, env, raw_txs, limits)
-                return await worker(work, gas)
+                return await lock(work, gas)
             except ExecutorFailed:
                 raise
             # A hostile transaction may raise any exception, which must not stop
@@ -256,10 +266,12 @@ class ProposalHandler:
                     if is_slow and limits.timeout_ms < self._execution_timeout_ms:
                         limits = replace(limits, timeout_ms=self._execution_timeout_ms)
                         continue
-                    position = selected.raw_transactions.index(raw_txs[0])
+                    position = selection.raw_transactions.index(raw_txs[0])
                     reason = f"building failed: {error!r}"
                     refusal = TxError(
-                        selected.hashes[position], ErrorKind.UNBUILDABLE, reason
+                        selection.hashes[position],
+                        ErrorKind.TIMED_OUT_OR_CRASHED,
+                        reason,
                     )
                     self._context.record_dropped_transactions(
                         drop_refused_transaction(self._context.pool, refusal)
@@ -267,7 +279,7 @@ class ProposalHandler:
                     log.warning(
                         "the block builder crashed on a transaction", exc_info=error
                     )
-                offered = offered[: len(offered) // 2]
+                candidates = candidates[: len(candidates) // 2]
 
     def _block_env(self, parent: Header) -> BlockEnv:
         ports = self._context.ports
@@ -278,11 +290,11 @@ class ProposalHandler:
             coinbase=ports.signer.address,
         )
 
-    def _build_limits(self, effect: BuildBlock) -> BuildLimits:
-        consensus, halvings = self._context.consensus, effect.halvings
+    def _limits_for_new_block(self, effect: BuildBlock) -> BuildLimits:
+        consensus, halvings = self._context.consensus_config, effect.halvings
         return BuildLimits(
-            gas=consensus.gas_limit >> halvings,
-            bytes=consensus.max_block_bytes >> halvings,
+            max_gas=consensus.gas_limit >> halvings,
+            max_bytes=consensus.max_block_bytes >> halvings,
             timeout_ms=max(1, consensus.build_time_ms << effect.patience >> halvings),
         )
 
@@ -291,45 +303,47 @@ class ProposalHandler:
         block: either the header is invalid, or the block was executed before. Otherwise
         return None.
         """
-        refused = self._header_rejection_reason(effect)
-        if refused:
-            return self._validation_result_event(effect, *refused)
+        rejection = self._header_rejection_reason(effect)
+        if rejection:
+            return self._validation_result_event(effect, *rejection)
         is_executed = self._context.body_cache.get(effect.block.digest)
         return self._validation_result_event(effect) if is_executed else None
 
     async def _validate_block(self, effect: ValidateBlock) -> None:
         digest = effect.block.digest
-        if effect.height != self._context.height + 1:
+        if effect.height != self._context.head_height + 1:
             return
         if verdict := self._cached_validation_result(effect):
             self._context.post_event(verdict)
         elif digest in self._active_validations:
             # This block is already being validated, so do not start again. A quorum may
             # have voted for it meanwhile, which lifts the time limit.
-            if _has_quorum(effect):
+            if _has_quorum_voted_for_block(effect):
                 self._active_validations[digest] = effect
         else:
             self._active_validations[digest] = effect
             try:
-                await self._fetch_and_execute(effect)
+                await self._fetch_and_execute_block(effect)
             finally:
                 del self._active_validations[digest]
 
-    async def _fetch_and_execute(self, effect: ValidateBlock) -> None:
+    async def _fetch_and_execute_block(self, effect: ValidateBlock) -> None:
         """Post the block's verdict, unless the engine has moved on to another block."""
         digest = effect.block.digest
         # The engine does not record who sent the hashes of a committed block.
         sender = None if effect.certified else effect.proposer
-        bound = await self._body_fetcher.fetch_body(
+        verified = await self._body_fetcher.fetch_body(
             effect.block, effect.proposer, sender
         )
         async with self._execution_lock:
-            if digest != self._current_validation:
+            if digest != self._block_hash_awaiting_validation:
                 return
-            is_voted = _has_quorum(self._active_validations[digest])
-            excess = "" if is_voted else bound.exceeded_size_limit(self._context)
+            has_quorum = _has_quorum_voted_for_block(self._active_validations[digest])
+            violation = (
+                "" if has_quorum else verified.size_limit_violation(self._context)
+            )
             try:
-                reason = excess or await self._execute_block(bound)
+                reason = violation or await self._execute_block(verified)
                 self._post_validation_result(self._active_validations[digest], reason)
             except ExecutionTimeout as error:
                 # A timeout does not prove that the block is invalid, because other
@@ -338,13 +352,13 @@ class ProposalHandler:
                     self._active_validations[digest], str(error), True
                 )
 
-    async def _execute_block(self, bound: VerifiedBlock) -> str:
+    async def _execute_block(self, verified: VerifiedBlock) -> str:
         """Execute the block and keep the result. Return why it is invalid, or ""."""
-        block, reference = bound.block, bound.reference
+        block, reference = verified.block, verified.reference
         encoded = block.encode()
         try:
-            gas = self._context.total_gas_limit(reference.transaction_hashes)
-            executed = await self._execute_with_timeout(encoded, block.digest, gas)
+            gas = self._context.sum_transaction_gas_limits(reference.transaction_hashes)
+            result = await self._execute_with_timeout(encoded, block.digest, gas)
         except BlockInvalid as error:
             return str(error) or "its header does not match the result of executing it"
         except (ExecutorFailed, ExecutionTimeout):
@@ -356,7 +370,7 @@ class ProposalHandler:
             log.error("the executor crashed on a block", exc_info=error)
             return f"executing it failed: {error!r}"
         await self._cache_body(
-            ExecutedBody(reference, encoded, block.transactions, executed)
+            ExecutedBlock(reference, encoded, block.transactions, result)
         )
         return ""
 
@@ -368,15 +382,15 @@ class ProposalHandler:
         Execution has a time limit, so that a malicious proposer cannot keep the
         executor busy. The limit does not apply to a block that a quorum has voted for.
         """
-        executor, worker = self._context.ports.executor, self._context.executor_lock
-        if not _has_quorum(self._active_validations[digest]):
+        executor, lock = self._context.ports.executor, self._context.executor_lock
+        if not _has_quorum_voted_for_block(self._active_validations[digest]):
             try:
                 work = partial(executor.execute, block, self._execution_timeout_ms)
-                return await worker(work, gas)
+                return await lock(work, gas)
             except ExecutionTimeout:
-                if not _has_quorum(self._active_validations[digest]):
+                if not _has_quorum_voted_for_block(self._active_validations[digest]):
                     raise
-        return await worker(partial(executor.execute, block))
+        return await lock(partial(executor.execute, block))
 
     def _header_rejection_reason(
         self, effect: ValidateBlock
@@ -391,10 +405,12 @@ class ProposalHandler:
             rules.validate(header, parent, now_s=None)
         except HeaderInvalid as error:
             return str(error), False
-        if _has_quorum(effect):
+        if _has_quorum_voted_for_block(effect):
             return None
         try:
-            rules.validate_time(header, parent, self._context.ports.clock.wall_s())
+            rules.validate_timestamp_drift(
+                header, parent, self._context.ports.clock.wall_s()
+            )
         except HeaderInvalid as error:
             return str(error), True
         return None
@@ -406,7 +422,7 @@ class ProposalHandler:
         # the execution. A failure then says nothing about the block.
         if reason and self._context.ports.store.header_at(effect.height) is not None:
             return
-        if effect.height == self._context.height + 1:
+        if effect.height == self._context.head_height + 1:
             self._context.post_event(
                 self._validation_result_event(effect, reason, depends_on_clock)
             )
@@ -424,18 +440,20 @@ class ProposalHandler:
             depends_on_clock=depends_on_clock,
         )
 
-    async def _obtain_block(self, effect: ObtainBlock) -> None:
+    async def _fetch_block_and_notify_engine(self, effect: ObtainBlock) -> None:
         context = self._context
-        if effect.height == context.height + 1:
-            bound = await self._body_fetcher.obtain_block(effect.height, effect.digest)
+        if effect.height == context.head_height + 1:
+            verified = await self._body_fetcher.obtain_block(
+                effect.height, effect.digest
+            )
             context.post_event(
-                BlockObtained(context.now_ms, effect.height, bound.reference)
+                BlockObtained(context.now_ms, effect.height, verified.reference)
             )
 
-    async def _cache_body(self, body: ExecutedBody) -> None:
+    async def _cache_body(self, body: ExecutedBlock) -> None:
         await self._discard_execution_results(self._context.body_cache.add(body))
 
     async def _discard_execution_results(self, digests: Sequence[Hash32]) -> None:
-        executor, worker = self._context.ports.executor, self._context.executor_lock
+        executor, lock = self._context.ports.executor, self._context.executor_lock
         for digest in digests:
-            await worker(partial(executor.discard, digest))
+            await lock(partial(executor.discard, digest))

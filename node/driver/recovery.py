@@ -21,12 +21,12 @@ from chandlery.node.primitives.types import Hash32
 
 log = logging.getLogger(__name__)
 
-FLUSH_INTERVAL_BLOCKS = 64
-PROGRESS_INTERVAL_BLOCKS = 1_000
-HEIGHTS_PER_QUERY = 10_000
+BLOCKS_PER_TX_INDEX_FLUSH = 64
+PROGRESS_LOG_INTERVAL_BLOCKS = 1_000
+BLOCKS_PER_BLOOM_QUERY = 10_000
 
 
-async def recover(
+async def recover_state_from_block_log(
     genesis: Genesis, store: BlockStore, executor: Executor, lanes: WorkerThreads
 ) -> FinalBlock:
     """Bring the executor's state up to date with the stored blocks, and return the
@@ -39,28 +39,28 @@ async def recover(
     """
     head = _load_head(genesis, store)
     height, digest = executor.head
-    newest = head.header.number
-    check_replayable(store, height)
-    if height > newest or digest != _block_hash_at(genesis, store, height):
+    head_height = head.header.number
+    check_state_can_be_rebuilt(store, height)
+    if height > head_height or digest != _block_hash_at(genesis, store, height):
         raise StorageFailed(
             f"the state (block {height}, 0x{digest.hex()}) does not belong to the "
-            f"block log (up to block {newest}): one of the two was replaced or "
+            f"block log (up to block {head_height}): one of the two was replaced or "
             "restored; remove the folder `state`, it is rebuilt from the block log"
         )
-    for stored in _stored_blocks_from(store, height + 1):
-        await lanes.executor(partial(_replay_block, executor, stored))
-        if stored.height % PROGRESS_INTERVAL_BLOCKS == 0:
-            log.info("executed block %d of %d again", stored.height, newest)
-    for count, stored in enumerate(_unindexed_blocks(store), 1):
+    for stored in _stored_blocks_from_height(store, height + 1):
+        await lanes.run_on_executor_thread(partial(_replay_block, executor, stored))
+        if stored.height % PROGRESS_LOG_INTERVAL_BLOCKS == 0:
+            log.info("executed block %d of %d again", stored.height, head_height)
+    for count, stored in enumerate(_blocks_missing_from_tx_index(store), 1):
         store.stage(_to_final_block(stored, head.validators))
-        if count % FLUSH_INTERVAL_BLOCKS == 0 or stored.height == newest:
-            await lanes.background(store.flush)
-        if count % PROGRESS_INTERVAL_BLOCKS == 0:
-            log.info("indexed block %d of %d again", stored.height, newest)
+        if count % BLOCKS_PER_TX_INDEX_FLUSH == 0 or stored.height == head_height:
+            await lanes.run_on_background_thread(store.flush)
+        if count % PROGRESS_LOG_INTERVAL_BLOCKS == 0:
+            log.info("indexed block %d of %d again", stored.height, head_height)
     return head
 
 
-def check_replayable(store: BlockStore, height: int) -> None:
+def check_state_can_be_rebuilt(store: BlockStore, height: int) -> None:
     """Raise StorageFailed if a state at `height` cannot be brought up to date, because
     the blocks that follow that height have been pruned.
     """
@@ -77,7 +77,7 @@ def _load_head(genesis: Genesis, store: BlockStore) -> FinalBlock:
         return FinalBlock.from_genesis(genesis)
     header = Block.decode(stored.block).header
     validators = validators_after_chain_restart(
-        genesis.continued, header.number, header.digest
+        genesis.chain_restarts, header.number, header.digest
     )
     validators = validators or store.validators_by_hash(Hash32(header.extra_data))
     if validators is None:
@@ -95,22 +95,22 @@ def _block_hash_at(genesis: Genesis, store: BlockStore, height: int) -> Hash32 |
     return stored.digest if stored else None
 
 
-def _stored_blocks_from(store: BlockStore, height: int) -> Iterator[StoredBlock]:
+def _stored_blocks_from_height(store: BlockStore, height: int) -> Iterator[StoredBlock]:
     while (stored := store.block_at(height)) is not None:
         yield stored
         height += 1
 
 
-def _unindexed_blocks(store: BlockStore) -> Iterator[StoredBlock]:
+def _blocks_missing_from_tx_index(store: BlockStore) -> Iterator[StoredBlock]:
     """Yield the blocks that the transaction index lacks, in ascending order. That
     includes the blocks that pruning or a restore has kept below `store.oldest`.
     """
     first = store.indexed_height() + 1
-    for start in range(first, store.oldest, HEIGHTS_PER_QUERY):
-        last = min(start + HEIGHTS_PER_QUERY, store.oldest) - 1
+    for start in range(first, store.oldest, BLOCKS_PER_BLOOM_QUERY):
+        last = min(start + BLOCKS_PER_BLOOM_QUERY, store.oldest) - 1
         heights = sorted(height for height, _ in store.blooms(start, last))
         yield from filter(None, map(store.block_at, heights))
-    yield from _stored_blocks_from(store, max(first, store.oldest))
+    yield from _stored_blocks_from_height(store, max(first, store.oldest))
 
 
 def _replay_block(executor: Executor, stored: StoredBlock) -> None:
@@ -134,6 +134,6 @@ def _to_final_block(
         receipts=receipts,
         validators=validators,
         transaction_hashes=tuple(block.transaction_hashes()),
-        encoded=stored.block,
+        encoded_block=stored.block,
         certificate=stored.certificate,
     )

@@ -35,7 +35,7 @@ from chandlery.node.consensus.safety import SafetyRecord
 from chandlery.node.driver.context import DriverContext, PendingRequests
 from chandlery.node.driver.loop import ConsensusSafetyHalt
 from chandlery.node.gossip.messages import (
-    MAX_OBSERVED_SIGNATURES,
+    MAX_SIGNATURES_PER_RESPONSE,
     CollectedSignatures,
     CollectSignatures,
     GetSignatures,
@@ -44,28 +44,28 @@ from chandlery.node.gossip.messages import (
 )
 from chandlery.node.primitives.types import Address, Hash32
 
-MAX_OBSERVED_VALIDATORS = 128
-RETAINED_HEIGHTS = 16
-COLLECT_RETRY_INTERVAL_MS = 1_000
+MAX_VALIDATORS_TO_TRACK = 128
+SAFETY_LOG_HEIGHTS_KEPT_IN_MEMORY = 16
+SIGNATURE_COLLECTION_RETRY_MS = 1_000
 """Retry interval of a startup request (CollectSignatures) in which a validator asks the
 network for its own earlier signatures. The request is repeated until a quorum has
 answered.
 """
-MAX_SIGNED_HEIGHTS_AHEAD = 2
+MAX_SIGNED_HEIGHT_ABOVE_HEAD = 2
 """How far above a quorum's newest block a validator may have signed.
 
 To sign at height H, it needed block H - 1, whose sealers had all stored block H - 2.
 Any quorum includes one of those sealers.
 """
-MAX_CHECKED_MESSAGES = 64
+CHECKED_MESSAGE_CACHE_SIZE = 64
 """Maximum size of the cache of already checked messages.
 
 This node checks its log of signed messages against the copies that its peers hold.
 Every peer returns the same messages, so the cache avoids verifying each one repeatedly.
 """
 
-LARGE_MESSAGE_TYPES = (ProposalMessage, RoundChangeMessage)
-MessageKey = tuple[int, int, int]  # A key is (height, round, message code).
+MESSAGE_TYPES_WITH_UNSIGNED_FIELDS = (ProposalMessage, RoundChangeMessage)
+ConsensusMessageKey = tuple[int, int, int]  # A key is (height, round, message code).
 log = logging.getLogger(__name__)
 
 
@@ -73,7 +73,9 @@ class ObservedSignatures:
     """The newest messages of each validator, which are served to peers on request."""
 
     def __init__(self) -> None:
-        self._messages: dict[Address, dict[MessageKey, Message]] = {}
+        self._latest_messages_by_validator: dict[
+            Address, dict[ConsensusMessageKey, Message]
+        ] = {}
 
     def record_message(self, message: Message) -> None:
         """Store a validator's message, and discard that validator's messages from lower
@@ -81,31 +83,29 @@ class ObservedSignatures:
         """
         author, payload = message.signed.author, message.signed.payload
         key = payload.height, payload.round, int(payload.code)
-        by_author = self._messages.get(author)
-        if by_author is None:
-            if len(self._messages) >= MAX_OBSERVED_VALIDATORS:
+        author_messages = self._latest_messages_by_validator.get(author)
+        if author_messages is None:
+            if len(self._latest_messages_by_validator) >= MAX_VALIDATORS_TO_TRACK:
                 return
-            by_author = self._messages[author] = {}
+            author_messages = self._latest_messages_by_validator[author] = {}
         # All stored messages of a validator have the same height.
-        newest = next(iter(by_author))[0] if by_author else key[0]
-        if key[0] < newest:
+        newest_height = next(iter(author_messages))[0] if author_messages else key[0]
+        if key[0] < newest_height:
             return
-        if key[0] > newest:
-            by_author.clear()
-        by_author[key] = (
-            _without_attachments(message)
-            if isinstance(message, LARGE_MESSAGE_TYPES)
+        if key[0] > newest_height:
+            author_messages.clear()
+        author_messages[key] = (
+            _without_unsigned_fields(message)
+            if isinstance(message, MESSAGE_TYPES_WITH_UNSIGNED_FIELDS)
             else message
         )
-        if len(by_author) > MAX_OBSERVED_SIGNATURES:
-            del by_author[min(by_author)]
+        if len(author_messages) > MAX_SIGNATURES_PER_RESPONSE:
+            del author_messages[min(author_messages)]
 
-    def response_for(self, request: GetSignatures) -> Signatures:
+    def build_signatures_response(self, request: GetSignatures) -> Signatures:
         """Return the stored messages of the requested validator."""
-        by_author = self._messages.get(request.validator, {})
-        messages = tuple(
-            codec.encode_message(by_author[key]) for key in sorted(by_author)
-        )
+        by_key = self._latest_messages_by_validator.get(request.validator, {})
+        messages = tuple(codec.encode_message(by_key[key]) for key in sorted(by_key))
         return Signatures(request.request_id, messages)
 
 
@@ -129,20 +129,22 @@ class OwnSignatureChecker:
         self._context = context
         self._on_quorum_responded = on_enough
         self._collect_own_signatures = collect
-        self._logged_digests: dict[MessageKey, Hash32 | None] = {}
-        self._checked_messages: dict[bytes, None] = {}
+        self._safety_log_block_hashes: dict[ConsensusMessageKey, Hash32 | None] = {}
+        self._messages_checked_against_log: dict[bytes, None] = {}
         self._pending_requests: dict[Address, int] = {}
-        self._responded_peers: dict[Address, None] = {}
-        self._lowest_reported_heights: dict[Address, int] = {}
+        self._peers_that_returned_signatures: dict[Address, None] = {}
+        self._lowest_reported_height_by_peer: dict[Address, int] = {}
         """The lowest height that each peer has reported since this node started."""
-        self._sign_only_above_height = 0
+        self._signing_banned_through_height = 0
         self._max_unlogged_signature_height = (
-            context.ports.safety.load().sign_above_height
+            context.ports.safety_log.load().sign_above_height
         )
         """The height up to which the chain may hold signatures that the log lacks."""
         self._request_id = 0
         self._timer = context.create_timer(self._on_timer)
-        self._collect_timer = context.create_timer(self._on_collect_timer)
+        self._signature_collection_timer = context.create_timer(
+            self._on_signature_collection_timer
+        )
 
     @property
     def has_quorum_responded(self) -> bool:
@@ -155,39 +157,44 @@ class OwnSignatureChecker:
         if own_address not in validators:
             return True
         heights = {
-            p: h for p, h in self._lowest_reported_heights.items() if p in validators
+            p: h
+            for p, h in self._lowest_reported_height_by_peer.items()
+            if p in validators
         }
         # A validator that answered through a relay reports no height of its own.
-        lowest = min(heights.values(), default=self._context.height + 1)
-        reached = sum(
-            peer in validators and heights.get(peer, lowest) <= self._context.height
-            for peer in self._responded_peers
+        lowest = min(heights.values(), default=self._context.head_height + 1)
+        responder_count = sum(
+            peer in validators
+            and heights.get(peer, lowest) <= self._context.head_height
+            for peer in self._peers_that_returned_signatures
         )
-        return reached + 1 >= validators.quorum
+        return responder_count + 1 >= validators.quorum
 
-    def on_status(self, peer: Address, status: Status) -> None:
+    def on_peer_status(self, peer: Address, status: Status) -> None:
         """Record the lowest height that a peer reports, so a false one is not kept."""
         if (
-            peer not in self._lowest_reported_heights
-            or status.height < self._lowest_reported_heights[peer]
+            peer not in self._lowest_reported_height_by_peer
+            or status.height < self._lowest_reported_height_by_peer[peer]
         ):
-            self._lowest_reported_heights[peer] = status.height
-            self._on_peers_responded(())
+            self._lowest_reported_height_by_peer[peer] = status.height
+            self._record_responding_peers(())
 
-    def check_log_against_chain(self) -> None:
+    def check_safety_log_against_chain(self) -> None:
         """Forbid signing if this node proposed or sealed a final block above the newest
         height in its log of signed messages.
 
         A sole validator is exempt, because no other validator could continue the chain.
         """
-        context, state = self._context, self._context.ports.safety.load()
-        signed = context.participation_tracker.last_signed_final_heights.get(
+        context, state = self._context, self._context.ports.safety_log.load()
+        signed_height = context.participation_tracker.last_final_height_by_signer.get(
             context.ports.signer.address, 0
         )
-        is_outdated = signed > max(self._max_unlogged_signature_height, state.height)
+        is_outdated = signed_height > max(
+            self._max_unlogged_signature_height, state.height
+        )
         if is_outdated and state.can_sign and len(context.head.validators) > 1:
             self._max_unlogged_signature_height = (
-                context.height + MAX_SIGNED_HEIGHTS_AHEAD
+                context.head_height + MAX_SIGNED_HEIGHT_ABOVE_HEAD
             )
             self._forbid_signing(self._max_unlogged_signature_height)
 
@@ -195,36 +202,36 @@ class OwnSignatureChecker:
         """Load the local log of signed messages, and ask all peers for the messages
         that carry this node's signature.
         """
-        state = self._context.ports.safety.load()
-        self._sign_only_above_height = state.sign_above_height
+        state = self._context.ports.safety_log.load()
+        self._signing_banned_through_height = state.sign_above_height
         self.record_signed_messages(state.records)
         self._on_timer()
         if state.can_sign and not self.has_quorum_responded:
-            self._schedule_collection()
+            self._schedule_signature_collection()
 
     def record_signed_messages(self, records: Sequence[SafetyRecord]) -> None:
         """Record messages that this node is about to sign, or that its log contains."""
         for record in records:
             key = (record.height, record.round, int(record.code))
-            self._logged_digests[key] = record.digest
+            self._safety_log_block_hashes[key] = record.digest
         if records:
-            oldest = records[-1].height - RETAINED_HEIGHTS
-            while (first := next(iter(self._logged_digests)))[0] < oldest:
-                del self._logged_digests[first]
+            min_height = records[-1].height - SAFETY_LOG_HEIGHTS_KEPT_IN_MEMORY
+            while (first := next(iter(self._safety_log_block_hashes)))[0] < min_height:
+                del self._safety_log_block_hashes[first]
 
     def on_connected(self, peer: Address) -> None:
         """Ask a newly connected peer for messages signed with this node's key."""
-        if self._context.ports.safety.load().can_sign:
+        if self._context.ports.safety_log.load().can_sign:
             self._request_signatures(peer)
 
     def on_disconnected(self, peer: Address) -> None:
         """Forget the pending request to a disconnected peer."""
         self._pending_requests.pop(peer, None)
         if peer not in self._context.head.validators:
-            self._responded_peers.pop(peer, None)
-            self._lowest_reported_heights.pop(peer, None)
+            self._peers_that_returned_signatures.pop(peer, None)
+            self._lowest_reported_height_by_peer.pop(peer, None)
 
-    def on_signatures(self, peer: Address, answer: Signatures) -> None:
+    def on_signatures_response(self, peer: Address, answer: Signatures) -> None:
         """Handle a peer's response to the request for this node's earlier signatures.
         Check that each returned message is in the local log of signed messages.
         """
@@ -233,10 +240,10 @@ class OwnSignatureChecker:
             return
         del self._pending_requests[peer]
         if self._check_against_safety_log(peer, answer.messages):
-            self._on_peers_responded([peer])
+            self._record_responding_peers([peer])
 
-    def _on_peers_responded(self, peers: Sequence[Address]) -> None:
-        self._responded_peers.update(dict.fromkeys(peers))
+    def _record_responding_peers(self, peers: Sequence[Address]) -> None:
+        self._peers_that_returned_signatures.update(dict.fromkeys(peers))
         if self.has_quorum_responded:
             self._on_quorum_responded()
 
@@ -248,12 +255,12 @@ class OwnSignatureChecker:
         """
         context = self._context
         heights = []
-        for raw in messages[:MAX_OBSERVED_SIGNATURES]:
-            if raw in self._checked_messages:
+        for raw in messages[:MAX_SIGNATURES_PER_RESPONSE]:
+            if raw in self._messages_checked_against_log:
                 continue
             try:
                 message = codec.decode_message(
-                    raw, context.signing_domain, context.ports.verifier
+                    raw, context.signing_domain, context.ports.signature_verifier
                 )
             except codec.MessageInvalid as error:
                 context.ports.network.report(peer, f"Signatures: {error}")
@@ -267,30 +274,37 @@ class OwnSignatureChecker:
         return True
 
     def _remember_checked_message(self, raw: bytes) -> None:
-        if len(self._checked_messages) >= MAX_CHECKED_MESSAGES:
-            del self._checked_messages[next(iter(self._checked_messages))]
-        self._checked_messages[raw] = None
+        if len(self._messages_checked_against_log) >= CHECKED_MESSAGE_CACHE_SIZE:
+            del self._messages_checked_against_log[
+                next(iter(self._messages_checked_against_log))
+            ]
+        self._messages_checked_against_log[raw] = None
 
     def _is_missing_from_safety_log(self, message: Message) -> bool:
         if message.signed.author != self._context.ports.signer.address:
             return False
         key = _message_key(message)
-        oldest = min(self._logged_digests)[0] if self._logged_digests else 0
-        if key[0] < oldest:
+        min_height = (
+            min(self._safety_log_block_hashes)[0]
+            if self._safety_log_block_hashes
+            else 0
+        )
+        if key[0] < min_height:
             # The message is older than the log entries kept here, so it cannot be
             # checked.
             return False
-        return key not in self._logged_digests or self._logged_digests[
-            key
-        ] != _message_digest(message)
+        return (
+            key not in self._safety_log_block_hashes
+            or self._safety_log_block_hashes[key] != _message_digest(message)
+        )
 
     def _forbid_signing(self, height: int) -> None:
-        if height <= self._sign_only_above_height:
+        if height <= self._signing_banned_through_height:
             # Signing up to this height is already forbidden, either by an earlier check
             # or when a lost log was replaced.
             return
-        self._context.foreign_signature_seen_at_ms = self._context.now_ms
-        self._sign_only_above_height = height
+        self._context.unlogged_signature_seen_at_ms = self._context.now_ms
+        self._signing_banned_through_height = height
         log.error(
             "peers hold signatures of this validator that its safety log lacks (an "
             "older copy was restored, or the key is in use elsewhere): it will not "
@@ -301,35 +315,37 @@ class OwnSignatureChecker:
         self._context.tasks.spawn(self._persist_signing_ban(height))
 
     async def _persist_signing_ban(self, height: int) -> None:
-        safety = self._context.ports.safety
+        safety = self._context.ports.safety_log
         await self._context.write_durably(lambda: safety.forbid_signing(height))
 
     def _on_timer(self) -> None:
         context = self._context
-        if not context.ports.safety.load().can_sign:
+        if not context.ports.safety_log.load().can_sign:
             return
         for peer in context.ports.network.peers():
             self._request_signatures(peer.address)
-        self._timer.set(context.now_ms + context.settings.signature_check_ms)
+        self._timer.set(context.now_ms + context.settings.signature_check_interval_ms)
 
-    def _schedule_collection(self) -> None:
-        self._collect_timer.set(self._context.now_ms + COLLECT_RETRY_INTERVAL_MS)
+    def _schedule_signature_collection(self) -> None:
+        self._signature_collection_timer.set(
+            self._context.now_ms + SIGNATURE_COLLECTION_RETRY_MS
+        )
 
-    def _on_collect_timer(self) -> None:
+    def _on_signature_collection_timer(self) -> None:
         if self._collect_own_signatures is not None and not self.has_quorum_responded:
             self._context.tasks.spawn(
-                self._collect_from_network(self._collect_own_signatures)
+                self._collect_and_check_signatures(self._collect_own_signatures)
             )
 
-    async def _collect_from_network(
+    async def _collect_and_check_signatures(
         self, collect: Callable[[], Awaitable[CollectedSignatures]]
     ) -> None:
-        witnesses = await collect()
+        response = await collect()
         self._check_against_safety_log(
-            self._context.ports.signer.address, witnesses.messages
+            self._context.ports.signer.address, response.messages
         )
-        self._on_peers_responded(witnesses.witnesses)
-        self._schedule_collection()
+        self._record_responding_peers(response.witnesses)
+        self._schedule_signature_collection()
 
     def _request_signatures(self, peer: Address) -> None:
         self._request_id += 1
@@ -339,7 +355,7 @@ class OwnSignatureChecker:
         self._context.ports.network.send(peer, request)
 
 
-def _without_attachments(message: Message) -> Message:
+def _without_unsigned_fields(message: Message) -> Message:
     """Return a copy of the message without its transaction hashes and justification.
     The signature can still be verified, and a full PROPOSAL can take a megabyte.
     """
@@ -350,7 +366,7 @@ def _without_attachments(message: Message) -> Message:
     return message
 
 
-def _message_key(message: Message) -> MessageKey:
+def _message_key(message: Message) -> ConsensusMessageKey:
     payload = message.signed.payload
     return payload.height, payload.round, int(payload.code)
 
@@ -362,17 +378,17 @@ def _message_digest(message: Message) -> Hash32 | None:
     return payload.digest
 
 
-COLLECT_TIMEOUT_MS = 4_000
+SIGNATURE_COLLECTION_TIMEOUT_MS = 4_000
 """Time limit for collecting this node's earlier signatures from the network.
 
 The request is forwarded from peer to peer. Direct peers get half of this time to
 answer, and each further hop halves the time again.
 """
-MIN_COLLECT_TIMEOUT_MS = 50
+MIN_FORWARDED_REQUEST_TIMEOUT_MS = 50
 """Minimum time that a peer must be given to answer a CollectSignatures request. With
 less time left, the request is not forwarded.
 """
-FORWARDED_REQUESTS_PER_S, FORWARDED_REQUESTS_BURST = 2, 8
+MAX_FORWARDED_REQUESTS_PER_S, FORWARDED_REQUEST_BURST_LIMIT = 2, 8
 """Limit on the CollectSignatures requests that are forwarded for one validator. Without
 it, that validator could make this node exceed the rate limits of its other peers.
 """
@@ -397,29 +413,33 @@ class SignatureCollector:
         self._context = context
         self._observed_signatures = observed
         settings, network = context.settings, context.ports.network
-        self.requests = PendingRequests[CollectedSignatures](
+        self.pending_signature_requests = PendingRequests[CollectedSignatures](
             network, settings.request_timeout_ms
         )
-        self._requests_in_progress: dict[Address, None] = {}
-        self._forward_limiters: dict[Address, TokenBucket] = {}
+        self._peers_being_served: dict[Address, None] = {}
+        self._forwarding_rate_limiters: dict[Address, TokenBucket] = {}
 
-    def on_request(self, peer: Address, question: CollectSignatures) -> None:
+    def on_collect_signatures_request(
+        self, peer: Address, question: CollectSignatures
+    ) -> None:
         """Serve a peer's request to collect a validator's signatures. Only validators
         may ask, and a request is ignored while the same peer's previous one is still
         being served.
         """
         validators = self._context.head.validators
-        if peer in validators and peer not in self._requests_in_progress:
-            self._requests_in_progress[peer] = None
-            self._context.tasks.spawn(self._serve(peer, question))
+        if peer in validators and peer not in self._peers_being_served:
+            self._peers_being_served[peer] = None
+            self._context.tasks.spawn(self._serve_signatures_request(peer, question))
 
     async def collect_own_signatures(self) -> CollectedSignatures:
         """Collect this validator's signatures from all reachable validators."""
         own_address = self._context.ports.signer.address
         witnesses = await self._collect_signatures(
-            own_address, (own_address,), COLLECT_TIMEOUT_MS
+            own_address, (own_address,), SIGNATURE_COLLECTION_TIMEOUT_MS
         )
-        observed = self._observed_signatures.response_for(GetSignatures(0, own_address))
+        observed = self._observed_signatures.build_signatures_response(
+            GetSignatures(0, own_address)
+        )
         return CollectedSignatures(0, tuple(witnesses), observed.messages)
 
     async def _collect_signatures(
@@ -432,67 +452,73 @@ class SignatureCollector:
         network, validators = self._context.ports.network, self._context.head.validators
         connected = [peer.address for peer in network.peers()]
         peers = [p for p in connected if p in validators and p not in already_asked]
-        left_ms = wait_ms // 2
-        if not peers or left_ms < MIN_COLLECT_TIMEOUT_MS:
+        timeout_ms = wait_ms // 2
+        if not peers or timeout_ms < MIN_FORWARDED_REQUEST_TIMEOUT_MS:
             return []
-        # `asked` comes from a peer. Passed on as it is, it could exceed the frame's
-        # limit, for which the next receiver would penalize this node.
+        # `already_asked` comes from a peer. Passed on as it is, it could exceed the
+        # frame's limit, for which the next receiver would penalize this node.
         asked_validators = tuple(
             a for a in dict.fromkeys((*already_asked, *peers)) if a in validators
         )
-        answers = await asyncio.gather(
+        responses = await asyncio.gather(
             *(
-                self.requests.request(
+                self.pending_signature_requests.request(
                     peer,
-                    lambda number: CollectSignatures(
-                        number, validator, asked_validators, left_ms
+                    lambda request_id: CollectSignatures(
+                        request_id, validator, asked_validators, timeout_ms
                     ),
-                    left_ms,
+                    timeout_ms,
                 )
                 for peer in peers
             )
         )
         witnesses: dict[Address, None] = {}
-        for peer, answer in zip(peers, answers, strict=True):
-            if answer is not None and self._store_response(peer, answer):
-                witnesses.update(dict.fromkeys(answer.witnesses))
+        for peer, response in zip(peers, responses, strict=True):
+            if response is not None and self._store_collected_signatures(
+                peer, response
+            ):
+                witnesses.update(dict.fromkeys(response.witnesses))
         return [witness for witness in witnesses if witness in validators]
 
-    async def _serve(self, peer: Address, request: CollectSignatures) -> None:
+    async def _serve_signatures_request(
+        self, peer: Address, request: CollectSignatures
+    ) -> None:
         own_address, validator = self._context.ports.signer.address, request.validator
         try:
             already_asked = (*request.asked, own_address, validator)
-            wait_ms = request.wait_ms if self._may_forward(peer) else 0
+            wait_ms = request.wait_ms if self._try_take_forwarding_token(peer) else 0
             responders = await self._collect_signatures(
                 validator, already_asked, wait_ms
             )
             witnesses = [w for w in responders if w not in (own_address, peer)]
         finally:
-            del self._requests_in_progress[peer]
-        observed = self._observed_signatures.response_for(
+            del self._peers_being_served[peer]
+        observed = self._observed_signatures.build_signatures_response(
             GetSignatures(request.request_id, validator)
         )
-        answer = CollectedSignatures(
+        response = CollectedSignatures(
             request.request_id, (own_address, *witnesses), observed.messages
         )
-        self._context.ports.network.send(peer, answer)
+        self._context.ports.network.send(peer, response)
 
-    def _may_forward(self, peer: Address) -> bool:
-        if peer not in self._forward_limiters:
-            self._forward_limiters[peer] = TokenBucket(
-                FORWARDED_REQUESTS_PER_S,
-                FORWARDED_REQUESTS_BURST,
+    def _try_take_forwarding_token(self, peer: Address) -> bool:
+        if peer not in self._forwarding_rate_limiters:
+            self._forwarding_rate_limiters[peer] = TokenBucket(
+                MAX_FORWARDED_REQUESTS_PER_S,
+                FORWARDED_REQUEST_BURST_LIMIT,
                 lambda: self._context.now_ms / 1000,
             )
-        return self._forward_limiters[peer].try_take()
+        return self._forwarding_rate_limiters[peer].try_take()
 
-    def _store_response(self, peer: Address, answer: CollectedSignatures) -> bool:
+    def _store_collected_signatures(
+        self, peer: Address, response: CollectedSignatures
+    ) -> bool:
         """Store the messages of a response. Return False if one is invalid."""
         ports = self._context.ports
-        for raw in answer.messages:
+        for raw in response.messages:
             try:
                 message = codec.decode_message(
-                    raw, self._context.signing_domain, ports.verifier
+                    raw, self._context.signing_domain, ports.signature_verifier
                 )
             except codec.MessageInvalid as error:
                 ports.network.report(peer, f"CollectedSignatures: {error}")
@@ -502,7 +528,7 @@ class SignatureCollector:
         return True
 
 
-EXIT_DELAY_STATUS_INTERVALS = 2
+SHUTDOWN_DELAY_IN_STATUS_INTERVALS = 2
 """Delay before this node exits, in status message intervals.
 
 The node exits when too many validators, including itself, have lost their logs of
@@ -546,10 +572,10 @@ class LostSafetyLogMonitor:
 
     def start(self) -> None:
         """Begin the periodic check if this node has lost its safety log."""
-        if not self._context.ports.safety.load().can_sign:
+        if not self._context.ports.safety_log.load().can_sign:
             self._on_timer()
 
-    def on_status(self, peer: Address, status: Status) -> None:
+    def on_peer_status(self, peer: Address, status: Status) -> None:
         """Record from a peer's status message whether the peer still has its log of
         signed messages.
         """
@@ -572,7 +598,7 @@ class LostSafetyLogMonitor:
         """
         context = self._context
         own_address, validators = context.ports.signer.address, context.head.validators
-        if context.ports.safety.load().can_sign or own_address not in validators:
+        if context.ports.safety_log.load().can_sign or own_address not in validators:
             return 0
         return 1 + sum(
             peer in validators
@@ -592,7 +618,7 @@ class LostSafetyLogMonitor:
         sees_validator = bool(self.validators_without_safety_log) or any(
             p.address in validators for p in peers
         )
-        is_behind = any(peer.height > context.height for peer in peers)
+        is_behind = any(peer.height > context.head_height for peer in peers)
         return (sees_validator or len(validators) == 1) and not is_behind
 
     def _on_timer(self) -> None:
@@ -605,17 +631,17 @@ class LostSafetyLogMonitor:
             self._too_many_logs_lost_since_ms = context.now_ms
         elif (
             context.now_ms - self._too_many_logs_lost_since_ms
-            >= EXIT_DELAY_STATUS_INTERVALS * interval_ms
-            and self._is_stalled()
+            >= SHUTDOWN_DELAY_IN_STATUS_INTERVALS * interval_ms
+            and self._is_chain_stalled()
         ):
-            self._exit()
+            self._stop_node_with_error()
 
-    def _is_stalled(self) -> bool:
-        consensus = self._context.consensus
+    def _is_chain_stalled(self) -> bool:
+        consensus = self._context.consensus_config
         overdue_ms = self._context.head_age_ms - consensus.empty_block_period_ms
         return overdue_ms >= STALL_THRESHOLD_ROUNDS * consensus.round_timeout_ms
 
-    def _exit(self) -> None:
+    def _stop_node_with_error(self) -> None:
         validators = self._context.head.validators
         self._stop_node(
             TooManyLostSafetyLogs(

@@ -25,11 +25,11 @@ from chandlery.node.primitives.types import Address
 
 log = logging.getLogger(__name__)
 
-MAX_STATUS_AGE_INTERVALS = 5
+MAX_PEER_STATUS_AGE_IN_INTERVALS = 5
 """Maximum age of a peer's status message, in status intervals. Older messages are
 ignored when this node checks whether it has the network's newest block.
 """
-HEAD_OVERDUE_BLOCK_PERIODS = 3
+MAX_HEAD_AGE_IN_BLOCK_PERIODS = 3
 """If this node's newest block is older than this number of empty block periods, the
 network is assumed to have a newer block.
 """
@@ -48,17 +48,19 @@ class SyncRunner:
             context.head.header,
             context.head.validators,
             VerificationContext(
-                context.signing_domain, context.ports.verifier, context.header_rules
+                context.signing_domain,
+                context.ports.signature_verifier,
+                context.header_rules,
             ),
-            SyncLimits(settings.sync_grace_ms, settings.sync_timeout_ms),
+            SyncLimits(settings.sync_start_delay_ms, settings.sync_timeout_ms),
         )
         self._timer = context.create_timer(self._on_timer)
-        self._reported_heights: dict[Address, tuple[int, int]] = {}
+        self._last_height_report_by_peer: dict[Address, tuple[int, int]] = {}
         """For each connected peer, the block height in its last status message and the
         time at which that message arrived.
         """
 
-    def is_at_head(self) -> bool:
+    def is_at_network_head(self) -> bool:
         """Return whether this node has evidence that it holds the network's newest
         block.
 
@@ -72,7 +74,7 @@ class SyncRunner:
           block.
         """
         context = self._context
-        if self.is_syncing() or self.target() > self._in_sync_height:
+        if self.is_syncing() or self.target_height() > self._max_in_sync_peer_height:
             return False
         if self._is_in_sync_with_quorum():
             return True
@@ -84,30 +86,36 @@ class SyncRunner:
         )
         return gets_blocks and self._is_head_recent()
 
-    def target(self) -> int:
+    def target_height(self) -> int:
         """Return the highest plausible height of the network."""
-        proven = self._context.height + int(self.state_machine.is_applying_block)
-        return max([proven, *self._credible_heights_ahead().values()])
+        proven_height = self._context.head_height + int(
+            self.state_machine.is_applying_block
+        )
+        return max([proven_height, *self._credible_heights_of_peers_ahead().values()])
 
     def is_syncing(self) -> bool:
         """Return whether this node downloads missing blocks, or cannot get them."""
         is_downloading = (
-            self.state_machine.is_active and self.target() > self._context.height
+            self.state_machine.is_sync_in_progress
+            and self.target_height() > self._context.head_height
         )
         return is_downloading or self.needs_snapshot()
 
     def needs_snapshot(self) -> bool:
         """Return whether peers are ahead, but none of them has the next block."""
-        if self.state_machine.is_applying_block or not self._credible_heights_ahead():
+        if (
+            self.state_machine.is_applying_block
+            or not self._credible_heights_of_peers_ahead()
+        ):
             return False
-        ahead = [
+        peers_ahead = [
             p
             for p, h in self._recent_peer_heights().items()
-            if h > self._context.height
+            if h > self._context.head_height
         ]
-        return all(map(self.state_machine.lacks_next_block, ahead))
+        return all(map(self.state_machine.peer_lacks_next_block, peers_ahead))
 
-    def _credible_heights_ahead(self) -> dict[Address, int]:
+    def _credible_heights_of_peers_ahead(self) -> dict[Address, int]:
         """Return the heights above this node's that no better source contradicts.
 
         Blocks are requested from any peer that claims to have them. But the node's
@@ -128,7 +136,11 @@ class SyncRunner:
             if self._is_in_sync_with_quorum():
                 return {}
             heights = preferred or heights
-        return {peer: at for peer, at in heights.items() if at > context.height}
+        return {
+            peer: height
+            for peer, height in heights.items()
+            if height > context.head_height
+        }
 
     def _are_peer_heights_implausible(self, heights: dict[Address, int]) -> bool:
         """Return whether this node receives current blocks, and all peers that claim to
@@ -138,42 +150,54 @@ class SyncRunner:
         counts against another validator's.
         """
         validators = self._context.head.validators
-        level = [peer for peer, at in heights.items() if at <= self._in_sync_height]
-        ahead = sum(peer in validators and peer not in level for peer in heights)
-        is_contradicted = any(peer in validators or not ahead for peer in level)
+        in_sync = [
+            peer
+            for peer, height in heights.items()
+            if height <= self._max_in_sync_peer_height
+        ]
+        ahead_count = sum(
+            peer in validators and peer not in in_sync for peer in heights
+        )
+        is_contradicted = any(peer in validators or not ahead_count for peer in in_sync)
         gets_blocks = self._context.has_committed_since_start and self._is_head_recent()
-        return gets_blocks and is_contradicted and ahead <= max_faulty(len(validators))
+        return (
+            gets_blocks
+            and is_contradicted
+            and ahead_count <= max_faulty(len(validators))
+        )
 
     def _is_in_sync_with_quorum(self) -> bool:
         """Return whether a quorum of validators reports no newer block."""
         context, validators = self._context, self._context.head.validators
-        others = sum(peer in validators for peer in self._in_sync_peers())
+        peer_count = sum(peer in validators for peer in self._in_sync_peers())
         # A sole validator that has lost its data may not know of later validators.
-        is_confirmed = others > 0 or context.ports.safety.load().can_sign
-        return others + int(context.is_validator and is_confirmed) >= validators.quorum
+        is_confirmed = peer_count > 0 or context.ports.safety_log.load().can_sign
+        return (
+            peer_count + int(context.is_validator and is_confirmed) >= validators.quorum
+        )
 
     def _in_sync_peers(self) -> list[Address]:
         return [
             p
-            for p, at in self._recent_peer_heights().items()
-            if at <= self._in_sync_height
+            for p, height in self._recent_peer_heights().items()
+            if height <= self._max_in_sync_peer_height
         ]
 
     @property
-    def _in_sync_height(self) -> int:
+    def _max_in_sync_peer_height(self) -> int:
         # Allow peers to be one block ahead while the chain is growing, because some
         # peer always commits each block a moment before this node does.
-        return self._context.height + int(self._context.has_committed_since_start)
+        return self._context.head_height + int(self._context.has_committed_since_start)
 
     def _recent_peer_heights(self) -> dict[Address, int]:
         """Return the heights that the connected peers have reported recently."""
         max_age_ms = (
-            MAX_STATUS_AGE_INTERVALS * self._context.settings.status_interval_ms
+            MAX_PEER_STATUS_AGE_IN_INTERVALS * self._context.settings.status_interval_ms
         )
         since_ms = self._context.now_ms - max_age_ms
         return {
-            p: at
-            for p, (at, at_ms) in self._reported_heights.items()
+            p: height
+            for p, (height, at_ms) in self._last_height_report_by_peer.items()
             if at_ms >= since_ms
         }
 
@@ -183,28 +207,30 @@ class SyncRunner:
         The block's timestamp is used rather than its arrival time, because block sync
         may have just delivered an old block.
         """
-        context, consensus = self._context, self._context.consensus
+        context, consensus = self._context, self._context.consensus_config
         age_s = context.ports.clock.wall_s() - context.head.header.timestamp
-        periods_s = HEAD_OVERDUE_BLOCK_PERIODS * consensus.empty_block_period_ms / 1000
+        periods_s = (
+            MAX_HEAD_AGE_IN_BLOCK_PERIODS * consensus.empty_block_period_ms / 1000
+        )
         return age_s <= periods_s + consensus.max_clock_drift_s
 
-    def resume(self) -> None:
+    def resume_sync_from_head(self) -> None:
         """Continue block sync from the current chain head, using the validation rules
         that apply to the next block.
         """
         head, now_ms = self._context.head, self._context.now_ms
-        if self.state_machine.verification_context.rules is not (
+        if self.state_machine.verification_context.header_rules is not (
             rules := self._context.header_rules
         ):
             self.state_machine.verification_context = replace(
-                self.state_machine.verification_context, rules=rules
+                self.state_machine.verification_context, header_rules=rules
             )
-        self.state_machine.limits = self._sync_limits()
+        self.state_machine.limits = self._current_sync_timeouts()
         self._perform_effects(
             self.state_machine.on_head(head.header, head.validators, now_ms)
         )
 
-    def _sync_limits(self) -> SyncLimits:
+    def _current_sync_timeouts(self) -> SyncLimits:
         """Return the timeouts for block sync.
 
         A node that receives the validators' votes normally commits each block by
@@ -212,8 +238,10 @@ class SyncRunner:
         requesting a block. Any other node requests new blocks immediately.
         """
         settings = self._context.settings
-        hears_quorum = self._context.is_validator or self._is_linked_to_all_validators()
-        grace_ms = settings.sync_grace_ms if hears_quorum else 0
+        receives_votes = (
+            self._context.is_validator or self._is_linked_to_all_validators()
+        )
+        grace_ms = settings.sync_start_delay_ms if receives_votes else 0
         return SyncLimits(grace_ms, settings.sync_timeout_ms)
 
     def _is_linked_to_all_validators(self) -> bool:
@@ -226,11 +254,11 @@ class SyncRunner:
         peers = self._context.ports.network.peers()
         return sum(p.address in validators for p in peers) == len(validators)
 
-    def on_status(self, peer: Address, status: Status) -> None:
+    def on_peer_status(self, peer: Address, status: Status) -> None:
         """Handle the height that a peer reports."""
         now_ms = self._context.now_ms
-        self._reported_heights[peer] = status.height, now_ms
-        if self.state_machine.is_status_relevant(peer, status.height):
+        self._last_height_report_by_peer[peer] = status.height, now_ms
+        if self.state_machine.should_process_peer_status(peer, status.height):
             self._perform_effects(
                 self.state_machine.on_status(peer, status.height, now_ms)
             )
@@ -253,7 +281,7 @@ class SyncRunner:
         """Forget a disconnected peer, and send its unanswered block request to another
         peer.
         """
-        self._reported_heights.pop(peer, None)
+        self._last_height_report_by_peer.pop(peer, None)
         self._perform_effects(
             self.state_machine.on_disconnected(peer, self._context.now_ms)
         )
@@ -271,7 +299,7 @@ class SyncRunner:
             else:
                 log.warning("peer 0x%s: %s", effect.peer.hex(), effect.reason)
                 network.report(effect.peer, effect.reason)
-        self._timer.set(self.state_machine.deadline_ms())
+        self._timer.set(self.state_machine.next_tick_at_ms())
 
     async def _apply_block(self, certified: CertifiedBlock) -> None:
         try:
@@ -279,8 +307,8 @@ class SyncRunner:
         except BodyMismatch as error:
             # If the head has moved meanwhile, the machine is applying another block,
             # which may be from an honest peer.
-            if certified.block.header.number == self._context.height + 1:
+            if certified.block.header.number == self._context.head_height + 1:
                 now_ms = self._context.now_ms
                 self._perform_effects(
-                    self.state_machine.on_apply_failed(str(error), now_ms)
+                    self.state_machine.on_apply_block_failed(str(error), now_ms)
                 )

@@ -9,7 +9,7 @@ from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING
 
-from chandlery.node.chain.transaction import TxInfo
+from chandlery.node.chain.transaction import TxSummary
 from chandlery.node.execution.executor import (
     ErrorKind,
     Executor,
@@ -17,7 +17,7 @@ from chandlery.node.execution.executor import (
     TxError,
     UnknownState,
 )
-from chandlery.node.gossip.gossip import Gossip
+from chandlery.node.gossip.gossip import TransactionGossip
 from chandlery.node.gossip.messages import Status
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address, Hash32
@@ -35,14 +35,14 @@ if TYPE_CHECKING:
     from chandlery.node.driver.context import DriverContext
     from chandlery.node.driver.pacing import BlockPacer
 
-MAX_ANNOUNCE_DELAY_MS = 1_000
+MAX_BLOCK_ANNOUNCE_DELAY_MS = 1_000
 """Maximum delay between committing a block and announcing it to the validators in a
 status message. Waiting often lets the status message travel together with this node's
 next vote.
 """
 STATUS_MIN_INTERVAL_MS = 250
 """Minimum interval between status messages that are sent together with votes."""
-RESEND_PENDING_INTERVAL_MS = 10_000
+PENDING_TX_RESEND_INTERVAL_MS = 10_000
 """Interval at which still pending transactions from this node's own clients are sent to
 the peers again. The peers may have refused or dropped them the first time.
 """
@@ -55,34 +55,34 @@ class GossipRunner:
     immediately, because that is how they learn of a new block. Validators need it only
     if they have fallen behind, and a separate message would cost each of them a wakeup.
     So validators get the status together with the next vote, or after
-    MAX_ANNOUNCE_DELAY_MS.
+    MAX_BLOCK_ANNOUNCE_DELAY_MS.
     """
 
-    def __init__(self, context: "DriverContext", gossip: Gossip) -> None:
+    def __init__(self, context: "DriverContext", gossip: TransactionGossip) -> None:
         self.gossip = gossip
         self._context = context
-        self._timer = context.create_timer(self._on_timer)
+        self._gossip_timer = context.create_timer(self._on_gossip_timer)
         self._status_timer = context.create_timer(self.announce_status)
         self._status_due_at_ms = self._next_announce_allowed_at_ms = (
-            self._resend_at_ms
+            self._next_tx_resend_at_ms
         ) = 0
         self._has_unannounced_block = False
         """Whether a block was committed since the last status was sent."""
-        context.on_transaction_dropped.subscribe(
+        context.dropped_transaction_topic.subscribe(
             lambda dropped: gossip.on_transaction_evicted(dropped.raw_transaction)
         )
 
     @property
-    def status(self) -> Status:
+    def status_message(self) -> Status:
         """Return the status message for peers."""
         context, header = self._context, self._context.head.header
-        has_log = context.ports.safety.load().can_sign
+        has_log = context.ports.safety_log.load().can_sign
         return Status(header.number, header.digest, len(context.pool), has_log)
 
     def announce_status(self) -> None:
         """Send the status to all peers, and schedule the next periodic status."""
         self._has_unannounced_block = False
-        self._context.ports.network.broadcast(self.status)
+        self._context.ports.network.broadcast(self.status_message)
         now_ms = self._context.now_ms
         self._next_announce_allowed_at_ms = now_ms + STATUS_MIN_INTERVAL_MS
         self._schedule_status_announcement(
@@ -91,18 +91,18 @@ class GossipRunner:
 
     def on_head(self) -> None:
         """Announce a new block: immediately to non-validators, and within
-        MAX_ANNOUNCE_DELAY_MS to validators.
+        MAX_BLOCK_ANNOUNCE_DELAY_MS to validators.
         """
         network, validators = self._context.ports.network, self._context.head.validators
         followers = [p.address for p in network.peers() if p.address not in validators]
         if followers:
-            status = self.status
+            status = self.status_message
             for follower in followers:
                 network.send(follower, status)
         self._has_unannounced_block = True
-        soon_ms = self._context.now_ms + MAX_ANNOUNCE_DELAY_MS
-        if soon_ms < self._status_due_at_ms:
-            self._schedule_status_announcement(soon_ms)
+        deadline_ms = self._context.now_ms + MAX_BLOCK_ANNOUNCE_DELAY_MS
+        if deadline_ms < self._status_due_at_ms:
+            self._schedule_status_announcement(deadline_ms)
 
     def on_outgoing_vote(self) -> None:
         """Announce a newly committed block together with an outgoing vote.
@@ -124,9 +124,9 @@ class GossipRunner:
         """Send this node's status to a newly connected peer, and queue the pool's
         pending transactions for sending to that peer.
         """
-        self._context.ports.network.send(peer, self.status)
+        self._context.ports.network.send(peer, self.status_message)
         self.gossip.on_connected(peer, self._context.now_ms)
-        self._schedule_timer()
+        self._schedule_gossip_timer()
 
     def on_disconnected(self, peer: Address) -> None:
         """Stop gossiping to a disconnected peer."""
@@ -135,31 +135,33 @@ class GossipRunner:
     def on_status(self, peer: Address, theirs: Status) -> None:
         """Handle a peer's status message. Resend pending transactions if the peer's
         pool is much smaller than this node's, or if they have been pending for
-        RESEND_PENDING_INTERVAL_MS.
+        PENDING_TX_RESEND_INTERVAL_MS.
         """
         context, now_ms = self._context, self._context.now_ms
-        if self.gossip.on_status(peer, theirs, context.height, now_ms):
-            self._schedule_timer()
-        elif now_ms >= self._resend_at_ms:
-            self._resend_at_ms = now_ms + RESEND_PENDING_INTERVAL_MS
+        if self.gossip.on_status(peer, theirs, context.head_height, now_ms):
+            self._schedule_gossip_timer()
+        elif now_ms >= self._next_tx_resend_at_ms:
+            self._next_tx_resend_at_ms = now_ms + PENDING_TX_RESEND_INTERVAL_MS
             # Normally a node resends only its own clients' transactions. A
             # non-validator with inbound peers resends all overdue transactions, because
             # those peers may have no other path to the validators.
-            is_relay = bool(self.gossip.relay_routes) and not context.is_validator
+            is_relay = (
+                bool(self.gossip.relay_targets_by_origin) and not context.is_validator
+            )
             since_ms, base_fee = (
-                now_ms - RESEND_PENDING_INTERVAL_MS,
+                now_ms - PENDING_TX_RESEND_INTERVAL_MS,
                 context.next_base_fee,
             )
-            self.rebroadcast(
-                context.pool.overdue_hashes(since_ms, base_fee, not is_relay)
+            self.rebroadcast_transactions(
+                context.pool.long_pending_tx_hashes(since_ms, base_fee, not is_relay)
             )
 
-    def rebroadcast(self, hashes: Iterable[Hash32]) -> None:
+    def rebroadcast_transactions(self, hashes: Iterable[Hash32]) -> None:
         """Send these pending transactions to all peers again, in case the peers have
         dropped them.
         """
-        self.gossip.rebroadcast(hashes)
-        self._schedule_timer()
+        self.gossip.rebroadcast_transactions(hashes)
+        self._schedule_gossip_timer()
 
     def on_transactions_admitted(
         self, transactions: Sequence[tuple[Hash32, bytes]], origin: Address | None
@@ -168,42 +170,42 @@ class GossipRunner:
         None for a local client.
         """
         self.gossip.on_transactions_admitted(transactions, origin, self._context.now_ms)
-        self._schedule_timer()
+        self._schedule_gossip_timer()
 
-    def flush_now(self) -> None:
+    def flush_new_transactions(self) -> None:
         """Send new transactions now, so that peers have them before the next proposal
         arrives.
         """
-        self.gossip.flush_now()
-        self._on_timer()
+        self.gossip.make_local_batch_due()
+        self._on_gossip_timer()
 
-    def _on_timer(self) -> None:
+    def _on_gossip_timer(self) -> None:
         network = self._context.ports.network
         for outgoing in self.gossip.tick(self._context.now_ms):
             if outgoing.peer is None:
                 network.broadcast(outgoing.message)
             else:
                 network.send(outgoing.peer, outgoing.message)
-        self._schedule_timer()
+        self._schedule_gossip_timer()
 
-    def _schedule_timer(self) -> None:
-        self._timer.set(self.gossip.deadline_ms())
+    def _schedule_gossip_timer(self) -> None:
+        self._gossip_timer.set(self.gossip.next_tick_at_ms())
 
 
 MAX_QUEUED_TRANSACTIONS = 20_000
 MAX_QUEUED_BYTES = 64_000_000
-MAX_BATCH_SIZE = 2_048
-MAX_INLINE_TRANSACTIONS, MAX_INLINE_BYTES = 2, 4_096
+TARGET_BATCH_TRANSACTIONS = 2_048
+MAX_BATCH_TXS_ON_EVENT_LOOP, MAX_BATCH_BYTES_ON_EVENT_LOOP = 2, 4_096
 """A batch up to this count and total size is checked on the event loop, because that is
 faster than a thread switch.
 """
-MAX_FULL_POOL_CHECKS_PER_BLOCK = 256
-MAX_INVALID_PER_BATCH = 16
+MAX_SUBMITS_PER_BLOCK_WHEN_FULL = 256
+MAX_INVALID_TXS_PER_BATCH = 16
 """A peer is penalized if one batch from it contains more than this number of malformed
 transactions. A few are tolerated, because the peer may run a different executor
 implementation that decodes them differently.
 """
-INVALID_ERROR_KINDS = (
+PENALIZED_TX_ERROR_KINDS = (
     ErrorKind.MALFORMED,
     ErrorKind.BAD_SIGNATURE,
     ErrorKind.WRONG_CHAIN,
@@ -225,7 +227,7 @@ class _QueuedSubmission:
     raw_transactions: list[bytes]
     origin_peer: Address | None
     result_future: "asyncio.Future[list[SubmitResult]] | None"
-    gas_cap: int | None = None
+    tx_gas_cap: int | None = None
 
 
 class TransactionIntake:
@@ -238,7 +240,7 @@ class TransactionIntake:
     clients get an error. Peers' transactions are dropped then, and the peers resend
     them later.
 
-    While the pool is full, only MAX_FULL_POOL_CHECKS_PER_BLOCK client transactions are
+    While the pool is full, only MAX_SUBMITS_PER_BLOCK_WHEN_FULL client transactions are
     processed per block. This lets transactions with a higher tip enter, without
     spending CPU time on thousands that would be refused. Peers that send many malformed
     transactions are penalized, because honest peers never forward those.
@@ -260,7 +262,7 @@ class TransactionIntake:
         self._queued_transaction_count = self._queued_bytes = 0
         # Counts the client transactions that were submitted to a full pool since the
         # last block, as (block height, count).
-        self._height_and_full_pool_checks = (-1, 0)
+        self._full_pool_submissions_at_height = (-1, 0)
         self._is_running = False
 
     async def submit(
@@ -271,22 +273,20 @@ class TransactionIntake:
 
         Accepted transactions have been written to the on-disk journal when this
         returns. A transaction whose gas limit exceeds `gas_cap` is refused with
-        `RefusalReason.GAS_CAP`. The caller may then measure how much gas it really
-        uses, and submit it again without a cap.
+        `RefusalReason.EXCEEDS_TX_GAS_CAP`. The caller may then measure how much gas it
+        really uses, and submit it again without a cap.
         """
-        if not self._has_queue_room(raws) or self._exceeds_full_pool_check_limit(
-            len(raws)
-        ):
-            waiting = self._queued_transaction_count + len(self._context.pool)
-            busy = (
-                f"{RefusalReason.POOL_FULL}: {waiting} transactions are pending; "
+        if not self._has_queue_room(raws) or self._is_throttled_by_full_pool(len(raws)):
+            pending_count = self._queued_transaction_count + len(self._context.pool)
+            message = (
+                f"{RefusalReason.POOL_FULL}: {pending_count} transactions are pending; "
                 "try again"
             )
-            return _refuse_all(raws, busy)
+            return _refuse_transactions(raws, message)
         loop = asyncio.get_running_loop()
-        answer: asyncio.Future[list[SubmitResult]] = loop.create_future()
-        self._enqueue(_QueuedSubmission(list(raws), None, answer, gas_cap))
-        return await answer
+        future: asyncio.Future[list[SubmitResult]] = loop.create_future()
+        self._enqueue(_QueuedSubmission(list(raws), None, future, gas_cap))
+        return await future
 
     def _has_queue_room(self, raw_txs: Sequence[bytes]) -> bool:
         size = self._queued_bytes + sum(map(len, raw_txs))
@@ -295,37 +295,41 @@ class TransactionIntake:
             and size <= MAX_QUEUED_BYTES
         )
 
-    def _exceeds_full_pool_check_limit(self, count: int) -> bool:
+    def _is_throttled_by_full_pool(self, count: int) -> bool:
         context, pool = self._context, self._context.pool
-        transactions, size = pool.limits.capacity(is_local=True)
-        if len(pool) < transactions and pool.size_bytes < size:
+        max_count, max_bytes = pool.limits.max_count_and_bytes(is_local=True)
+        if len(pool) < max_count and pool.size_bytes < max_bytes:
             return False
-        height, checked_at = self._height_and_full_pool_checks
-        if height != context.height:
-            checked_at = 0
-        self._height_and_full_pool_checks = (context.height, checked_at + count)
-        return checked_at >= MAX_FULL_POOL_CHECKS_PER_BLOCK
+        height, prior_count = self._full_pool_submissions_at_height
+        if height != context.head_height:
+            prior_count = 0
+        self._full_pool_submissions_at_height = (
+            context.head_height,
+            prior_count + count,
+        )
+        return prior_count >= MAX_SUBMITS_PER_BLOCK_WHEN_FULL
 
-    async def restore(self, raws: Sequence[bytes]) -> None:
+    async def restore_pending_transactions(self, raws: Sequence[bytes]) -> None:
         """Put the transactions that were pending before a restart back into the pool.
         Any that the pool now refuses are recorded as dropped and removed from the
         on-disk journal.
         """
-        restored = 0
-        for first in range(0, len(raws), MAX_BATCH_SIZE):
-            answers = await self.submit(raws[first : first + MAX_BATCH_SIZE])
-            hashes = [a.hash if isinstance(a, TxError) else a for a in answers]
+        restored_count = 0
+        for start in range(0, len(raws), TARGET_BATCH_TRANSACTIONS):
+            results = await self.submit(raws[start : start + TARGET_BATCH_TRANSACTIONS])
+            hashes = [a.hash if isinstance(a, TxError) else a for a in results]
             missing = [digest for digest in hashes if digest not in self._context.pool]
             self._context.ports.pool_journal.remove(missing)
             self._context.pool.recent_drops.record(
-                DroppedTransaction(answer.hash, DropReason.INVALID, answer.message)
-                for answer in answers
-                if isinstance(answer, TxError)
+                DroppedTransaction(result.hash, DropReason.INVALID, result.message)
+                for result in results
+                if isinstance(result, TxError)
             )
-            restored += len(answers) - len(missing)
-        if restored:
+            restored_count += len(results) - len(missing)
+        if restored_count:
             log.info(
-                "restored %d pending transactions from before the restart", restored
+                "restored %d pending transactions from before the restart",
+                restored_count,
             )
 
     def enqueue_from_peer(self, raws: Sequence[bytes], peer: Address) -> None:
@@ -336,27 +340,32 @@ class TransactionIntake:
             return
         self._enqueue(_QueuedSubmission(list(raws), peer, None))
 
-    def queued_count(self) -> int:
+    def queued_transaction_count(self) -> int:
         """Count the transactions that have arrived and are not in the pool yet."""
         return self._queued_transaction_count
 
     def close(self) -> None:
         """Answer all waiting clients with an error."""
-        for waiting in [*self._current_batch, *self._queue]:
-            if waiting.result_future is not None and not waiting.result_future.done():
-                waiting.result_future.set_result(
-                    _refuse_all(waiting.raw_transactions, "the node is stopping")
+        for submission in [*self._current_batch, *self._queue]:
+            if (
+                submission.result_future is not None
+                and not submission.result_future.done()
+            ):
+                submission.result_future.set_result(
+                    _refuse_transactions(
+                        submission.raw_transactions, "the node is stopping"
+                    )
                 )
 
-    def _enqueue(self, waiting: _QueuedSubmission) -> None:
-        self._queue.append(waiting)
-        self._queued_transaction_count += len(waiting.raw_transactions)
-        self._queued_bytes += sum(map(len, waiting.raw_transactions))
+    def _enqueue(self, submission: _QueuedSubmission) -> None:
+        self._queue.append(submission)
+        self._queued_transaction_count += len(submission.raw_transactions)
+        self._queued_bytes += sum(map(len, submission.raw_transactions))
         if not self._is_running:
             self._is_running = True
-            self._context.tasks.spawn(self._run())
+            self._context.tasks.spawn(self._drain_queue())
 
-    async def _run(self) -> None:
+    async def _drain_queue(self) -> None:
         try:
             while self._queue:
                 self._current_batch = self._next_batch()
@@ -367,7 +376,7 @@ class TransactionIntake:
     def _next_batch(self) -> list[_QueuedSubmission]:
         batch: list[_QueuedSubmission] = []
         size = 0
-        while self._queue and (not batch or size < MAX_BATCH_SIZE):
+        while self._queue and (not batch or size < TARGET_BATCH_TRANSACTIONS):
             batch.append(self._queue.popleft())
             size += len(batch[-1].raw_transactions)
         return batch
@@ -377,24 +386,24 @@ class TransactionIntake:
         executor, digest = context.ports.executor, context.head.header.digest
         # Put the clients' transactions first, so that they can be added to the pool and
         # sent to peers in a single call.
-        clients = [waiting for waiting in batch if waiting.result_future is not None]
-        peers = [waiting for waiting in batch if waiting.result_future is None]
-        batch = clients + peers
-        raw_txs = [raw for waiting in batch for raw in waiting.raw_transactions]
+        from_clients = [item for item in batch if item.result_future is not None]
+        from_peers = [item for item in batch if item.result_future is None]
+        batch = from_clients + from_peers
+        raw_txs = [raw for item in batch for raw in item.raw_transactions]
 
         def recover_and_load_accounts() -> tuple[
-            list[TxInfo | TxError], NonceAndBalanceByAddress
+            list[TxSummary | TxError], NonceAndBalanceByAddress
         ]:
             recovered = _recover_senders(executor, raw_txs)
-            return recovered, _account_states_at(executor, digest, recovered)
+            return recovered, _read_sender_accounts(executor, digest, recovered)
 
         if (
-            len(raw_txs) <= MAX_INLINE_TRANSACTIONS
-            and sum(map(len, raw_txs)) <= MAX_INLINE_BYTES
+            len(raw_txs) <= MAX_BATCH_TXS_ON_EVENT_LOOP
+            and sum(map(len, raw_txs)) <= MAX_BATCH_BYTES_ON_EVENT_LOOP
         ):
             infos, accounts = recover_and_load_accounts()
         else:
-            infos, accounts = await context.ports.workers.admission(
+            infos, accounts = await context.ports.workers.run_on_tx_admission_thread(
                 recover_and_load_accounts
             )
         while digest != context.head.header.digest:
@@ -402,40 +411,41 @@ class TransactionIntake:
             # them again. With an outdated account nonce, the pool could hold a
             # transaction forever, waiting for a predecessor that is already in a block.
             digest = context.head.header.digest
-            accounts = await context.ports.workers.admission(
-                partial(_account_states_at, executor, digest, infos)
+            accounts = await context.ports.workers.run_on_tx_admission_thread(
+                partial(_read_sender_accounts, executor, digest, infos)
             )
         self._queued_transaction_count -= len(raw_txs)
         self._queued_bytes -= sum(map(len, raw_txs))
-        caps = [
-            waiting.gas_cap for waiting in clients for _ in waiting.raw_transactions
-        ]
+        caps = [item.tx_gas_cap for item in from_clients for _ in item.raw_transactions]
         offset = len(caps)
-        capped = list(map(self._apply_gas_cap, infos[:offset], caps))
-        answers = iter(self._add_to_pool(None, raw_txs[:offset], capped, accounts))
-        for waiting in peers:
-            end = offset + len(waiting.raw_transactions)
+        capped = list(map(self._refuse_if_over_gas_cap, infos[:offset], caps))
+        results = iter(self._add_to_pool(None, raw_txs[:offset], capped, accounts))
+        for submission in from_peers:
+            end = offset + len(submission.raw_transactions)
             admissions = self._add_to_pool(
-                waiting.origin_peer,
-                waiting.raw_transactions,
+                submission.origin_peer,
+                submission.raw_transactions,
                 infos[offset:end],
                 accounts,
             )
-            self._penalize_sending_peer(waiting.origin_peer, admissions)
+            self._penalize_sending_peer(submission.origin_peer, admissions)
             offset = end
         self._block_pacer.on_transactions_admitted()
-        if clients and context.ports.pool_journal.has_unwritten_changes:
-            await context.ports.workers.admission(context.ports.pool_journal.write)
-        for waiting in clients:
-            batch_answers = list(islice(answers, len(waiting.raw_transactions)))
-            if waiting.result_future is not None and not waiting.result_future.done():
-                waiting.result_future.set_result(batch_answers)
+        if from_clients and context.ports.pool_journal.has_unwritten_changes:
+            await context.ports.workers.run_on_tx_admission_thread(
+                context.ports.pool_journal.write
+            )
+        for submission in from_clients:
+            client_results = list(islice(results, len(submission.raw_transactions)))
+            future = submission.result_future
+            if future is not None and not future.done():
+                future.set_result(client_results)
 
-    def _apply_gas_cap(
-        self, info: TxInfo | TxError, cap: int | None
-    ) -> TxInfo | TxError:
-        """Return a GAS_CAP error if the transaction's gas limit exceeds `cap`.
-        Otherwise return `info` unchanged.
+    def _refuse_if_over_gas_cap(
+        self, info: TxSummary | TxError, cap: int | None
+    ) -> TxSummary | TxError:
+        """Return a EXCEEDS_TX_GAS_CAP error if the transaction's gas limit exceeds
+        `cap`. Otherwise return `info` unchanged.
 
         There are two exceptions: a duplicate, and a transaction above the pool's own
         gas limit. Both are returned unchanged, so that the client gets the pool's more
@@ -447,15 +457,16 @@ class TransactionIntake:
         if info.gas_limit > pool.limits.max_transaction_gas or info.hash in pool:
             return info
         reason = (
-            f"{RefusalReason.GAS_CAP}: it uses more than {cap} gas; split up its work"
+            f"{RefusalReason.EXCEEDS_TX_GAS_CAP}: it uses more than {cap} gas; "
+            "split up its work"
         )
-        return TxError(info.hash, RefusalReason.GAS_CAP, reason)
+        return TxError(info.hash, RefusalReason.EXCEEDS_TX_GAS_CAP, reason)
 
     def _add_to_pool(
         self,
         origin: Address | None,
         raw_txs: Sequence[bytes],
-        infos: Sequence[TxInfo | TxError],
+        infos: Sequence[TxSummary | TxError],
         accounts: NonceAndBalanceByAddress,
     ) -> list[SubmitResult]:
         if not raw_txs:
@@ -464,50 +475,53 @@ class TransactionIntake:
         valid_txs = [
             (info, raw)
             for info, raw in zip(infos, raw_txs, strict=True)
-            if isinstance(info, TxInfo)
+            if isinstance(info, TxSummary)
         ]
         fee, now_ms = context.next_base_fee, context.now_ms
-        result = context.pool.add(
+        result = context.pool.add_transactions(
             valid_txs, accounts, fee, now_ms, is_local=origin is None
         )
-        answers, new = (
-            build_submit_results(infos, result.admissions),
+        outcomes, new_txs = (
+            build_submit_results(infos, result.admission_results),
             dict[Hash32, bytes](),
         )
-        for answer, raw in zip(answers, raw_txs, strict=True):
-            if not isinstance(answer, TxError):
-                new[answer] = raw
-            # GAS_CAP errors are not counted as refusals, because the caller may submit
-            # the transaction again without a cap.
-            elif answer.kind is not RefusalReason.GAS_CAP:
-                context.metrics.refused_transaction_counts[str(answer.kind)] += 1
-                if origin is None and answer.kind is RefusalReason.ALREADY_KNOWN:
-                    self._gossip.rebroadcast([answer.hash])
-        if new:
-            self._gossip.on_transactions_admitted(list(new.items()), origin)
-            self._body_fetcher.on_transactions_admitted(new)
-            context.on_transactions_admitted.publish_soon(tuple(new))
+        for outcome, raw in zip(outcomes, raw_txs, strict=True):
+            if not isinstance(outcome, TxError):
+                new_txs[outcome] = raw
+            # EXCEEDS_TX_GAS_CAP errors are not counted as refusals, because the caller
+            # may submit the transaction again without a cap.
+            elif outcome.kind is not RefusalReason.EXCEEDS_TX_GAS_CAP:
+                context.metrics.refused_transaction_counts[str(outcome.kind)] += 1
+                if origin is None and outcome.kind is RefusalReason.ALREADY_KNOWN:
+                    self._gossip.rebroadcast_transactions([outcome.hash])
+        if new_txs:
+            self._gossip.on_transactions_admitted(list(new_txs.items()), origin)
+            self._body_fetcher.on_transactions_admitted(new_txs)
+            context.admitted_transactions_topic.publish_soon(tuple(new_txs))
             if origin is None:
-                context.ports.pool_journal.add(new)
+                context.ports.pool_journal.add(new_txs)
         # Publish the dropped transactions after the accepted ones, because one
         # transaction may have been accepted and then replaced within this call.
         context.record_dropped_transactions(result.dropped_transactions)
-        return answers
+        return outcomes
 
     def _penalize_sending_peer(
-        self, origin: Address | None, answers: list[SubmitResult]
+        self, origin: Address | None, results: list[SubmitResult]
     ) -> None:
-        refused = [answer.kind for answer in answers if isinstance(answer, TxError)]
-        if origin is None or not refused:
+        refusals = [result.kind for result in results if isinstance(result, TxError)]
+        if origin is None or not refusals:
             return
-        self._context.ports.on_rejected_transactions(origin, len(refused))
-        if sum(kind in INVALID_ERROR_KINDS for kind in refused) > MAX_INVALID_PER_BATCH:
+        self._context.ports.on_rejected_transactions(origin, len(refusals))
+        if (
+            sum(kind in PENALIZED_TX_ERROR_KINDS for kind in refusals)
+            > MAX_INVALID_TXS_PER_BATCH
+        ):
             reason = "it sent many malformed transactions"
             self._context.ports.network.report(origin, reason)
 
 
 def build_submit_results(
-    infos: Sequence[TxInfo | TxError], admissions: Sequence[AdmissionResult]
+    infos: Sequence[TxSummary | TxError], admissions: Sequence[AdmissionResult]
 ) -> list[SubmitResult]:
     """Return a hash or an error for each transaction in a batch.
 
@@ -516,31 +530,31 @@ def build_submit_results(
     order.
     """
     remaining = iter(admissions)
-    answers: list[SubmitResult] = []
+    results: list[SubmitResult] = []
     for info in infos:
         if isinstance(info, TxError):
-            answers.append(info)
+            results.append(info)
         elif refusal := (admission := next(remaining)).refusal:
-            answers.append(TxError(info.hash, refusal, admission.message))
+            results.append(TxError(info.hash, refusal, admission.message))
         else:
-            answers.append(info.hash)
-    return answers
+            results.append(info.hash)
+    return results
 
 
-def _refuse_all(raw_txs: Sequence[bytes], message: str) -> list[SubmitResult]:
+def _refuse_transactions(raw_txs: Sequence[bytes], message: str) -> list[SubmitResult]:
     return [
         TxError(keccak256(raw), RefusalReason.POOL_FULL, message) for raw in raw_txs
     ]
 
 
-def _account_states_at(
-    executor: Executor, digest: Hash32, infos: Sequence[TxInfo | TxError]
+def _read_sender_accounts(
+    executor: Executor, digest: Hash32, infos: Sequence[TxSummary | TxError]
 ) -> NonceAndBalanceByAddress:
     """Return each sender's (nonce, balance) after the block `digest`. If that block's
     state has been pruned, return an empty dict; the caller then retries with a newer
     block.
     """
-    senders = list(dict.fromkeys(i.sender for i in infos if isinstance(i, TxInfo)))
+    senders = list(dict.fromkeys(i.sender for i in infos if isinstance(i, TxSummary)))
     try:
         account_states = executor.view(digest).accounts(senders)
     except UnknownState:
@@ -550,7 +564,7 @@ def _account_states_at(
 
 def _recover_senders(
     executor: Executor, raw_txs: Sequence[bytes]
-) -> list[TxInfo | TxError]:
+) -> list[TxSummary | TxError]:
     """Recover the senders of all transactions in one executor call. If that call raises
     an exception, retry the transactions one by one, and return an error for each one
     that raises.
@@ -567,4 +581,4 @@ def _recover_senders(
             )
             reason = f"decoding failed: {error!r}"
             return [TxError(keccak256(raw_txs[0]), ErrorKind.MALFORMED, reason)]
-        return [found for raw in raw_txs for found in _recover_senders(executor, [raw])]
+        return [info for raw in raw_txs for info in _recover_senders(executor, [raw])]

@@ -1,7 +1,7 @@
 """Calls, gas estimates and access lists, run on a disposable copy of the state.
 
-The Python and Rust executors both inherit this code through `BaseView`, so they give
-the same results. This module also decodes revert reasons. Sources: the Solidity
+The Python and Rust executors both inherit this code through `BaseStateView`, so they
+give the same results. This module also decodes revert reasons. Sources: the Solidity
 documentation; go-ethereum accounts/abi/abi.go for the text of panic codes.
 """
 
@@ -18,27 +18,27 @@ from chandlery.node.execution.executor import (
     BlockEnv,
     Call,
     CallResult,
-    Overrides,
-    ScratchState,
+    StateOverrides,
     TraceError,
     TracerConfig,
+    WritableStateCopy,
 )
 from chandlery.node.execution.validation import GAS_TRANSACTION
 from chandlery.node.primitives.types import ZERO_ADDRESS, ZERO_HASH, Address, Hash32
 
 CALL_STIPEND = 2_300
 MAX_ACCESS_LIST_RUNS = 32
-TIMEOUT_MESSAGE = "execution timeout: the call ran longer than"
-ACCESS_TRACER_CONFIG = TracerConfig(ACCESS_LIST_TRACER)
+CALL_TIMEOUT_MESSAGE_PREFIX = "execution timeout: the call ran longer than"
+ACCESS_LIST_TRACER_CONFIG = TracerConfig(ACCESS_LIST_TRACER)
 EMPTY_BLOCK_ENV = BlockEnv(0, 0, ZERO_ADDRESS, 0, 0, ZERO_HASH)
 
 
-class BaseView:
+class BaseStateView:
     """Base class of `StateView` implementations. Each method works on a new, disposable
     copy of the state, so the viewed state never changes.
     """
 
-    def scratch(self, env: BlockEnv) -> ScratchState:
+    def scratch(self, env: BlockEnv) -> WritableStateCopy:
         raise NotImplementedError
 
     def proof(self, account: Address, slots: Sequence[int]) -> AccountProof:
@@ -48,17 +48,17 @@ class BaseView:
         """Return the root hash of the account's storage trie."""
         return self.proof(account, []).storage_root
 
-    def _scratch_with_overrides(
-        self, env: BlockEnv, overrides: Overrides
-    ) -> ScratchState:
+    def _state_copy_with_overrides(
+        self, env: BlockEnv, overrides: StateOverrides
+    ) -> WritableStateCopy:
         scratch = self.scratch(env)
         if overrides:
             scratch.edit(overrides)
         return scratch
 
-    def call(self, call: Call, env: BlockEnv, overrides: Overrides) -> CallResult:
+    def call(self, call: Call, env: BlockEnv, overrides: StateOverrides) -> CallResult:
         """Run a call on this state and discard its changes."""
-        return self._scratch_with_overrides(env, overrides).run(call)
+        return self._state_copy_with_overrides(env, overrides).run(call)
 
     def try_inline_call(self, call: Call, block: Header) -> bytes | None:
         """Try to run a call quickly with a low gas limit, as a fast path for eth_call.
@@ -70,33 +70,33 @@ class BaseView:
         return None
 
     def estimate_gas(
-        self, call: Call, env: BlockEnv, overrides: Overrides
+        self, call: Call, env: BlockEnv, overrides: StateOverrides
     ) -> int | CallResult:
         """Return the lowest gas limit with which the call succeeds. If no gas limit
         works, return the failed CallResult.
         """
-        return estimate_gas(self._scratch_with_overrides(env, overrides), call)
+        return estimate_gas(self._state_copy_with_overrides(env, overrides), call)
 
     def access_list(
-        self, call: Call, env: BlockEnv, overrides: Overrides
+        self, call: Call, env: BlockEnv, overrides: StateOverrides
     ) -> tuple[CallResult, AccessList]:
         """Return a call's result and the accounts and slots that it accesses."""
-        return access_list(self._scratch_with_overrides(env, overrides), call)
+        return create_access_list(self._state_copy_with_overrides(env, overrides), call)
 
     def trace_call(
-        self, call: Call, env: BlockEnv, overrides: Overrides, tracer: TracerConfig
+        self, call: Call, env: BlockEnv, overrides: StateOverrides, tracer: TracerConfig
     ) -> Any:
         """Return a call's trace in geth's format. Raises TraceError."""
-        return trace_call(self._scratch_with_overrides(env, overrides), call, tracer)
+        return trace_call(self._state_copy_with_overrides(env, overrides), call, tracer)
 
-    def root(self, overrides: Overrides) -> Hash32:
+    def root(self, overrides: StateOverrides) -> Hash32:
         """Return the state root after applying the account overrides. An overridden
         account is removed if it ends up with no nonce, balance, code or storage.
         """
-        return self._scratch_with_overrides(EMPTY_BLOCK_ENV, overrides).root()
+        return self._state_copy_with_overrides(EMPTY_BLOCK_ENV, overrides).root()
 
 
-def trace_call(scratch: ScratchState, call: Call, tracer: TracerConfig) -> Any:
+def trace_call(scratch: WritableStateCopy, call: Call, tracer: TracerConfig) -> Any:
     """Run a call and return its trace in geth's format. Raises TraceError."""
     result = scratch.run(call, tracer)
     if result.trace is None:
@@ -106,36 +106,38 @@ def trace_call(scratch: ScratchState, call: Call, tracer: TracerConfig) -> Any:
 
 def timeout_result(call: Call) -> CallResult:
     """Return the result of a call that exceeded its time limit."""
-    return CallResult(b"", call.gas, f"{TIMEOUT_MESSAGE} {call.timeout_ms / 1_000:g} s")
+    return CallResult(
+        b"", call.gas, f"{CALL_TIMEOUT_MESSAGE_PREFIX} {call.timeout_ms / 1_000:g} s"
+    )
 
 
-def estimate_gas(scratch: ScratchState, call: Call) -> int | CallResult:
+def estimate_gas(scratch: WritableStateCopy, call: Call) -> int | CallResult:
     """Return the lowest gas limit with which the call succeeds. If no gas limit works,
     return the failed CallResult.
 
     Most calls need exactly the gas that they use before refunds, so that amount is
     tried first. A binary search follows, as in geth.
     """
-    until = time.monotonic() + call.timeout_ms / 1_000
+    deadline = time.monotonic() + call.timeout_ms / 1_000
     high = _max_affordable_gas(scratch, call)
-    first = scratch.copy().run(replace(call, gas=high))
-    if first.error:
-        return _gas_too_low_result(first, high)
-    spent = max(first.gas_used_before_refunds, first.gas_used)
-    guesses = [(spent + CALL_STIPEND) * 64 // 63, spent - 1, spent]
-    low = first.gas_used - 1
+    first_run = scratch.copy().run(replace(call, gas=high))
+    if first_run.error:
+        return _gas_too_low_result(first_run, high)
+    gas_spent = max(first_run.gas_used_before_refunds, first_run.gas_used)
+    guesses = [(gas_spent + CALL_STIPEND) * 64 // 63, gas_spent - 1, gas_spent]
+    low = first_run.gas_used - 1
     while low + 1 < high:
         gas = guesses.pop() if guesses else min((low + high) // 2, low * 2)
         if not low < gas < high:
             continue
         error = scratch.copy().run(replace(call, gas=gas)).error
-        if error.startswith(TIMEOUT_MESSAGE) or time.monotonic() > until:
+        if error.startswith(CALL_TIMEOUT_MESSAGE_PREFIX) or time.monotonic() > deadline:
             return timeout_result(call)
         low, high = (gas, high) if error else (low, gas)
     return high
 
 
-def _max_affordable_gas(scratch: ScratchState, call: Call) -> int:
+def _max_affordable_gas(scratch: WritableStateCopy, call: Call) -> int:
     high = min(call.gas, scratch.max_gas)
     if not call.gas_price:
         return max(high, GAS_TRANSACTION)
@@ -149,17 +151,19 @@ def _gas_too_low_result(result: CallResult, gas: int) -> CallResult:
     return result
 
 
-def access_list(scratch: ScratchState, call: Call) -> tuple[CallResult, AccessList]:
+def create_access_list(
+    scratch: WritableStateCopy, call: Call
+) -> tuple[CallResult, AccessList]:
     """Return a call's result and its EIP-2930 access list.
 
     The call is repeated with the latest access list until the list stops changing. If
     the call cannot start or times out, the list found so far is returned.
     """
-    until = time.monotonic() + call.timeout_ms / 1_000
+    deadline = time.monotonic() + call.timeout_ms / 1_000
     entries = call.access_list
     for _ in range(MAX_ACCESS_LIST_RUNS):
         call_result = scratch.copy().run(
-            replace(call, access_list=entries), ACCESS_TRACER_CONFIG
+            replace(call, access_list=entries), ACCESS_LIST_TRACER_CONFIG
         )
         accessed = (
             entries
@@ -168,7 +172,7 @@ def access_list(scratch: ScratchState, call: Call) -> tuple[CallResult, AccessLi
         )
         if accessed == entries:
             return replace(call_result, trace=None), entries
-        if time.monotonic() > until:
+        if time.monotonic() > deadline:
             return timeout_result(call), entries
         entries = accessed
     error = (
@@ -180,15 +184,15 @@ def access_list(scratch: ScratchState, call: Call) -> tuple[CallResult, AccessLi
 
 def _parse_access_list(trace: dict[str, list[str]]) -> AccessList:
     slots_by_address = {
-        Address(bytes.fromhex(at[2:])): slots for at, slots in trace.items()
+        Address(bytes.fromhex(key[2:])): slots for key, slots in trace.items()
     }
     return tuple(
-        (at, tuple(sorted(int(slot, 16) for slot in slots_by_address[at])))
-        for at in sorted(slots_by_address)
+        (address, tuple(sorted(int(slot, 16) for slot in slots_by_address[address])))
+        for address in sorted(slots_by_address)
     )
 
 
-ERROR_SELECTOR = bytes.fromhex("08c379a0")
+ERROR_STRING_SELECTOR = bytes.fromhex("08c379a0")
 PANIC_SELECTOR = bytes.fromhex("4e487b71")
 WORD_BYTES = 32
 PANIC_REASONS = {
@@ -210,12 +214,12 @@ def revert_reason(output: bytes) -> str:
     selector, arguments = output[:4], output[4:]
     if len(arguments) < WORD_BYTES:
         return ""
-    first = _read_abi_word(arguments, 0)
+    first_word = _read_abi_word(arguments, 0)
     if selector == PANIC_SELECTOR:
-        return PANIC_REASONS.get(first, f"unknown panic code: {first:#x}")
-    if selector != ERROR_SELECTOR or first + WORD_BYTES > len(arguments):
+        return PANIC_REASONS.get(first_word, f"unknown panic code: {first_word:#x}")
+    if selector != ERROR_STRING_SELECTOR or first_word + WORD_BYTES > len(arguments):
         return ""
-    length, start = _read_abi_word(arguments, first), first + WORD_BYTES
+    length, start = _read_abi_word(arguments, first_word), first_word + WORD_BYTES
     if start + length > len(arguments):
         return ""
     text = arguments[start : start + length].decode(errors="replace")

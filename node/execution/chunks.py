@@ -1,7 +1,7 @@
 """The format in which an executor exports or imports the account state, in chunks.
 
-    chunk = view.export(START_CURSOR, TRIE_LEAVES_PER_CHUNK)  # continue at chunk.next
-    importer.add(chunk.accounts, chunk.codes)
+    chunk = view.export(EXPORT_START_CURSOR, TRIE_LEAVES_PER_CHUNK)
+    importer.add(chunk.accounts, chunk.codes)  # Continue at chunk.next.
     root = importer.finish(header, digests)
 
 A chunk's `accounts` field lists accounts in the order of their hashed addresses. An
@@ -20,7 +20,7 @@ from typing import NamedTuple, Protocol, runtime_checkable
 from chandlery.node.chain.block import Header
 from chandlery.node.primitives.types import Hash32
 
-START_CURSOR = bytes(64)
+EXPORT_START_CURSOR = bytes(64)
 """The cursor at which a state export begins. A cursor is a position in the state: a
 hashed address followed by a hashed storage slot.
 """
@@ -80,7 +80,7 @@ class ExportableState(Protocol):
         ...
 
 
-class Importer(Protocol):
+class StateImporter(Protocol):
     """Builds a new state directory from exported state chunks, which may
     be untrusted.
     """
@@ -110,12 +110,12 @@ def encode_accounts(records: Iterable[AccountRecord]) -> bytes:
         parts += [
             key,
             ACCOUNT_EXISTS_MARKER,
-            _encode_number(nonce),
-            _encode_number(balance),
+            _encode_length_prefixed_int(nonce),
+            _encode_length_prefixed_int(balance),
             code_hash,
         ]
         parts.append(len(slots).to_bytes(4, "big"))
-        parts += [slot + _encode_number(value) for slot, value in slots]
+        parts += [slot + _encode_length_prefixed_int(value) for slot, value in slots]
     return b"".join(parts)
 
 
@@ -130,19 +130,19 @@ def decode_accounts(data: bytes) -> Iterator[AccountRecord]:
             raise ChunkInvalid
         return data[offset - size : offset]
 
-    def number() -> int:
+    def read_int() -> int:
         return int.from_bytes(take(take(1)[0]), "big")
 
     while offset < len(data):
         key = take(32)
         if take(1) != ACCOUNT_EXISTS_MARKER:
             raise ChunkInvalid
-        nonce, balance, code_hash = number(), number(), take(32)
+        nonce, balance, code_hash = read_int(), read_int(), take(32)
         count = int.from_bytes(take(4), "big")
-        slots = [(take(32), number()) for _ in range(count)]
+        slots = [(take(32), read_int()) for _ in range(count)]
         yield AccountRecord(key, nonce, balance, code_hash, slots)
 
 
-def _encode_number(value: int) -> bytes:
+def _encode_length_prefixed_int(value: int) -> bytes:
     size = (value.bit_length() + 7) // 8
     return bytes((size,)) + value.to_bytes(size, "big")

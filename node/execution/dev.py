@@ -71,7 +71,7 @@ class FetchedRemoteState:
     block_hashes: Mapping[int, Hash32] = field(default_factory=dict)
 
 
-class RulesWithoutGasCap(EvmRules):
+class EvmRulesWithoutTxGasCap(EvmRules):
     """A hard fork's rules without the per-transaction gas cap (EIP-7825)."""
 
     @property
@@ -168,14 +168,14 @@ IMPERSONATION_SIGNATURE_S = (
 """The signature value `s` that marks an impersonated transaction. It is below half the
 curve order, so it passes the range check for signatures.
 """
-IMPERSONATION_MARKER = IMPERSONATION_SIGNATURE_S.to_bytes(32, "big")
+IMPERSONATED_TX_SUFFIX = IMPERSONATION_SIGNATURE_S.to_bytes(32, "big")
 
 
 def is_impersonated(raw: bytes) -> bool:
     """Return whether a raw transaction is impersonated, that is, has
     IMPERSONATION_SIGNATURE_S in place of a real signature's `s`.
     """
-    return raw.endswith(IMPERSONATION_MARKER)
+    return raw.endswith(IMPERSONATED_TX_SUFFIX)
 
 
 def decode_impersonated(raw: bytes) -> tuple[Transaction, Address]:

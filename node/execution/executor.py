@@ -6,7 +6,7 @@ bytes, with one call per block. The Python and Rust executors give the same root
 receipts and errors.
 
 An executor keeps the states of committed blocks. Separately, it keeps up to
-MAX_PENDING_BLOCKS executed blocks that may still be discarded, so `execute` never
+MAX_UNCOMMITTED_BLOCKS executed blocks that may still be discarded, so `execute` never
 changes committed state. Executor methods are blocking and may be slow, so the node
 calls them one at a time outside the event loop. Only `view` may be used concurrently,
 from any thread.
@@ -28,10 +28,10 @@ from typing import Any, Protocol
 
 from chandlery.node.chain.block import Header, HeaderRules, derive_prev_randao
 from chandlery.node.chain.hardforks import Hardfork
-from chandlery.node.chain.transaction import TxInfo
+from chandlery.node.chain.transaction import TxSummary
 from chandlery.node.primitives.types import Address, Hash32
 
-MAX_PENDING_BLOCKS = 16
+MAX_UNCOMMITTED_BLOCKS = 16
 MAX_TRANSACTION_BYTES = 131_072
 CALL_TIME_LIMIT_MS = 5_000
 TOUCHED_STATE_TRACER = "touchTracer"
@@ -45,10 +45,10 @@ BEACON_ROOTS_CONTRACT = Address(
 BLOCK_HASH_HISTORY_CONTRACT = Address(
     bytes.fromhex("0000f90827f1c53a10cb7a02335b175320002935")
 )
-WITHDRAWALS_CONTRACT = Address(
+WITHDRAWAL_REQUEST_CONTRACT = Address(
     bytes.fromhex("00000961ef480eb55e80d19ad83579a64c007002")
 )
-CONSOLIDATIONS_CONTRACT = Address(
+CONSOLIDATION_REQUEST_CONTRACT = Address(
     bytes.fromhex("0000bbddc7ce488642fb579f8b00f3a590007251")
 )
 
@@ -69,7 +69,7 @@ class ErrorKind(StrEnum):
     UNSUPPORTED_TYPE = "unsupported_type"
     NONCE_TOO_LOW = "nonce_too_low"
     NONCE_TOO_HIGH = "nonce_too_high"
-    NONCE_MAX = "nonce_max"
+    NONCE_AT_MAXIMUM = "nonce_max"
     INSUFFICIENT_FUNDS = "insufficient_funds"
     FEE_TOO_LOW = "fee_too_low"  # The maximum fee is below the block's base fee.
     PRIORITY_ABOVE_MAX = "priority_above_max"
@@ -77,20 +77,20 @@ class ErrorKind(StrEnum):
     # The gas limit is below the minimum cost of the calldata (EIP-7623).
     FLOOR_GAS = "floor_gas"
     # The gas limit exceeds the block's limit or the cap per transaction.
-    GAS_LIMIT = "gas_limit"
+    GAS_LIMIT_TOO_HIGH = "gas_limit"
     INITCODE_TOO_LARGE = "initcode_too_large"
     SENDER_HAS_CODE = "sender_has_code"  # The sender is a contract (EIP-3607).
     # An EIP-7702 transaction has an empty authorization list.
     EMPTY_AUTHORIZATIONS = "empty_authorizations"
     # A blob transaction (EIP-4844) has no blobs, too many blobs, or an unknown hash
     # version.
-    BLOBS = "blobs"
+    INVALID_BLOBS = "blobs"
     # The maximum blob fee is below the blob base fee (EIP-4844).
     BLOB_FEE_TOO_LOW = "blob_fee_too_low"
     TOO_LARGE = "too_large"
     OVERFLOW = "overflow"
     # The transaction timed out or crashed the EVM while a block was being built.
-    UNBUILDABLE = "unbuildable"
+    TIMED_OUT_OR_CRASHED = "unbuildable"
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,8 +157,8 @@ class BlockEnv:
 class BuildLimits:
     """Limits on the gas, size and build time of a new block."""
 
-    gas: int
-    bytes: int
+    max_gas: int
+    max_bytes: int
     timeout_ms: int
 
 
@@ -268,14 +268,14 @@ class AccountOverride:
     state: Mapping[int, int] | None = None
     """If set, these slots replace the account's whole storage."""
     state_diff: Mapping[int, int] = field(default_factory=dict)
-    precompile: Address | None = None
+    moved_precompile_address: Address | None = None
     """The address of a precompile to move to the overridden account. Calls to the
     account then run that precompile. If the account is itself a precompile, the zero
     address disables it.
     """
 
 
-Overrides = Mapping[Address, AccountOverride]
+StateOverrides = Mapping[Address, AccountOverride]
 AccessList = tuple[tuple[Address, tuple[int, ...]], ...]
 """An EIP-2930 access list of (address, slots) pairs."""
 
@@ -309,7 +309,7 @@ class AccountProof:
     """A (slot, value, proof nodes) tuple for each requested slot, in request order."""
 
 
-class ScratchState(Protocol):
+class WritableStateCopy(Protocol):
     """A disposable, writable copy of a state. The underlying state never changes.
 
         scratch = view.scratch(env)
@@ -368,7 +368,7 @@ class ScratchState(Protocol):
         """
         ...
 
-    def copy(self) -> "ScratchState":
+    def copy(self) -> "WritableStateCopy":
         """Return an independent, writable copy of this state."""
         ...
 
@@ -386,14 +386,14 @@ class StateView(Protocol):
 
     def proof(self, account: Address, slots: Sequence[int]) -> AccountProof: ...
 
-    def set_ancestors(self, number: int, digests: Sequence[Hash32]) -> None:
+    def set_ancestor_block_hashes(self, number: int, digests: Sequence[Hash32]) -> None:
         """Make this view stand for block `number`, an empty block that a development
         chain added without executing it. `digests` are the hashes of that block and of
         those before it, newest first, which the BLOCKHASH opcode then returns.
         """
         ...
 
-    def scratch(self, env: BlockEnv) -> ScratchState:
+    def scratch(self, env: BlockEnv) -> WritableStateCopy:
         """Return a writable copy of this state in the given block environment."""
         ...
 
@@ -405,20 +405,26 @@ class StateView(Protocol):
         """
         ...
 
-    # `node.execution.calls.BaseView` provides shared implementations of the next five
-    # methods.
+    # `node.execution.calls.BaseStateView` provides shared implementations of the next
+    # five methods.
 
-    def call(self, call: Call, env: BlockEnv, overrides: Overrides) -> CallResult: ...
+    def call(
+        self, call: Call, env: BlockEnv, overrides: StateOverrides
+    ) -> CallResult: ...
     def estimate_gas(
-        self, call: Call, env: BlockEnv, overrides: Overrides
+        self, call: Call, env: BlockEnv, overrides: StateOverrides
     ) -> int | CallResult: ...
     def access_list(
-        self, call: Call, env: BlockEnv, overrides: Overrides
+        self, call: Call, env: BlockEnv, overrides: StateOverrides
     ) -> tuple[CallResult, AccessList]: ...
     def trace_call(
-        self, call: Call, env: BlockEnv, overrides: Overrides, tracer: "TracerConfig"
+        self,
+        call: Call,
+        env: BlockEnv,
+        overrides: StateOverrides,
+        tracer: "TracerConfig",
     ) -> Any: ...
-    def root(self, overrides: Overrides) -> Hash32: ...
+    def root(self, overrides: StateOverrides) -> Hash32: ...
 
     def trace_block(
         self, block: bytes, tracer: "TracerConfig", only: int | None = None
@@ -463,7 +469,7 @@ class Executor(Protocol):
         """
         ...
 
-    def recover_senders(self, raws: Sequence[bytes]) -> list[TxInfo | TxError]:
+    def recover_senders(self, raws: Sequence[bytes]) -> list[TxSummary | TxError]:
         """Decode each transaction, run its stateless checks and recover its sender."""
         ...
 
@@ -514,24 +520,25 @@ class StateSettings:
 
     The Rust executor supports all of them. The py-evm executor uses one thread and has
     no memory limit. It also never prunes: it refuses to read states that are older than
-    `window_blocks` if `archive` is off, but keeps their data on disk.
+    `state_retention_blocks` if `is_archive_node` is off, but keeps their data on disk.
     """
 
-    archive: bool = True
+    is_archive_node: bool = True
     """Whether every historical state stays readable."""
-    window_blocks: int = 128
-    """Number of recent block states that stay readable when `archive` is off."""
-    checkpoint_blocks: int = 128
+    state_retention_blocks: int = 128
+    """Number of recent block states that stay readable when `is_archive_node` is off.
+    """
+    checkpoint_interval_blocks: int = 128
     """Number of blocks between writes of the state to disk. After a crash, roughly this
     many blocks must be re-executed.
     """
-    memory_bytes: int = 1 << 30
+    memory_budget_bytes: int = 1 << 30
     """The memory budget, above which the least recently used state is evicted."""
-    threads: int = 0
+    thread_count: int = 0
     """Number of threads for signature recovery and large trie updates. 0 means one
     thread per CPU core.
     """
 
     def is_state_available_at(self, height: int, newest: int) -> bool:
         """Return whether the state after block `height` can still be queried."""
-        return self.archive or newest - height < self.window_blocks
+        return self.is_archive_node or newest - height < self.state_retention_blocks

@@ -52,10 +52,10 @@ class Instruction(NamedTuple):
     """An opcode's name, constant gas cost and effect on the stack."""
 
     name: str
-    gas: int
-    pops: int
-    pushes: int
-    since: Hardfork = Hardfork.LONDON
+    constant_gas: int
+    pop_count: int
+    push_count: int
+    introduced_in_fork: Hardfork = Hardfork.LONDON
 
 
 _OPCODE_TABLE = (
@@ -121,7 +121,7 @@ _OPCODE_TABLE = (
     (0xFD, "REVERT", 0, 2, 0),
     (0xFF, "SELFDESTRUCT", 5_000, 1, 0),
 )
-_INTRODUCED_IN_FORK = {
+_FIRST_FORK_BY_OPCODE_NAME = {
     "PUSH0": Hardfork.SHANGHAI,
     **dict.fromkeys(
         ("BLOBHASH", "BLOBBASEFEE", "TLOAD", "TSTORE", "MCOPY"), Hardfork.CANCUN
@@ -130,7 +130,7 @@ _INTRODUCED_IN_FORK = {
 }
 INSTRUCTIONS = {
     opcode: Instruction(
-        name, gas, pops, pushes, _INTRODUCED_IN_FORK.get(name, Hardfork.LONDON)
+        name, gas, pops, pushes, _FIRST_FORK_BY_OPCODE_NAME.get(name, Hardfork.LONDON)
     )
     for first, names, gas, pops, pushes in _OPCODE_TABLE
     for opcode, name in enumerate(names.split(), first)
@@ -139,7 +139,7 @@ INVALID_OPCODE = 0xFE
 MAX_OPERANDS = 7
 STACK_LIMIT = 1_024
 
-MEMORY_OPERANDS = {
+MEMORY_RANGE_OPERAND_INDEXES = {
     **dict.fromkeys(("KECCAK256", "RETURN", "REVERT"), ((0, 1),)),
     **{f"LOG{n}": ((0, 1),) for n in range(5)},
     **dict.fromkeys(("CALLDATACOPY", "CODECOPY", "RETURNDATACOPY"), ((0, 2),)),
@@ -152,24 +152,34 @@ MEMORY_OPERANDS = {
 """The positions on the stack of the offset and the size of each memory range that an
 instruction accesses.
 """
-FIXED_MEMORY_BYTES = {"MLOAD": 32, "MSTORE": 32, "MSTORE8": 1}
+MEMORY_ACCESS_BYTES_BY_OPCODE = {"MLOAD": 32, "MSTORE": 32, "MSTORE8": 1}
 MAX_ADDRESSABLE_BYTES = 2**64 - 32
 MAX_PRICED_MEMORY_BYTES = 0x1FFFFFFFE0
 """The largest memory size whose gas cost geth can compute in 64 bits."""
 
 CALL_OPCODES = ("CALL", "CALLCODE", "DELEGATECALL", "STATICCALL")
 CREATE_OPCODES = ("CREATE", "CREATE2")
-GAS_WARM, GAS_COLD_SLOT, GAS_COLD_ACCOUNT, GAS_NEW_ACCOUNT = 100, 2_100, 2_600, 25_000
+GAS_WARM_ACCESS, GAS_COLD_SLOT, GAS_COLD_ACCOUNT, GAS_NEW_ACCOUNT = (
+    100,
+    2_100,
+    2_600,
+    25_000,
+)
 GAS_SSTORE_SENTRY, GAS_SET_SLOT, GAS_RESET_SLOT, REFUND_CLEAR_SLOT = (
     2_300,
     20_000,
     2_900,
     4_800,
 )
-GAS_COPY_WORD, GAS_HASH_WORD, GAS_INITCODE_WORD, GAS_CODE_BYTE = 3, 6, 2, 200
+GAS_COPY_WORD, GAS_KECCAK256_WORD, GAS_INITCODE_WORD, GAS_CODE_DEPOSIT_PER_BYTE = (
+    3,
+    6,
+    2,
+    200,
+)
 GAS_LOG, GAS_LOG_BYTE, GAS_EXP, GAS_EXP_BYTE = 375, 8, 10, 50
 
-OUT_OF_GAS = "out of gas"
+OUT_OF_GAS_ERROR = "out of gas"
 GAS_OVERFLOW_ERROR = "gas uint64 overflow"
 WRITE_PROTECTION_ERROR = "write protection"
 
@@ -177,7 +187,9 @@ WRITE_PROTECTION_ERROR = "write protection"
 def opcode_name(opcode: int, fork: Hardfork) -> str:
     """Return an opcode's name in traces. Prague's opcodes are named on every fork."""
     instruction = INSTRUCTIONS.get(opcode)
-    if instruction is not None and instruction.since <= max(fork, Hardfork.PRAGUE):
+    if instruction is not None and instruction.introduced_in_fork <= max(
+        fork, Hardfork.PRAGUE
+    ):
         return instruction.name
     return "INVALID" if opcode == INVALID_OPCODE else f"opcode {opcode:#x} not defined"
 
@@ -189,19 +201,19 @@ def failed_step_trace_fields(fault: InstructionFault, refund: int) -> dict[str, 
     geth logs a step once it has charged the gas, so it omits the error of a step that
     fails later, such as an invalid jump. Here every failed step has its error.
     """
-    cost, error = gas_cost_and_error(fault)
-    if error == OUT_OF_GAS and INSTRUCTIONS[fault.opcode].name == "SSTORE":
+    cost, error = instruction_gas_and_error(fault)
+    if error == OUT_OF_GAS_ERROR and INSTRUCTIONS[fault.opcode].name == "SSTORE":
         refund += _sstore_refund(fault)
-    fields = {"gasCost": cost, "error": frame_error(fault)}
+    fields = {"gasCost": cost, "error": frame_error_message(fault)}
     return fields | {"refund": refund} if refund else fields
 
 
-def frame_error(fault: InstructionFault) -> str:
+def frame_error_message(fault: InstructionFault) -> str:
     """Return the error of a call frame that failed at or after this instruction."""
     instruction = _look_up_instruction(fault)
     if instruction is None:
         return f"invalid opcode: {opcode_name(fault.opcode, fault.fork)}"
-    cost, error = gas_cost_and_error(fault)
+    cost, error = instruction_gas_and_error(fault)
     if error:
         return error
     if instruction.name == "RETURN":
@@ -218,7 +230,7 @@ def _code_deposit_error(fault: InstructionFault, gas: int) -> str:
     size, limit = fault.operands[1], fault.max_code_bytes
     if fault.returns_ef:
         return "invalid code: must not begin with 0xef"
-    if size * GAS_CODE_BYTE > gas:
+    if size * GAS_CODE_DEPOSIT_PER_BYTE > gas:
         return "contract creation code storage out of gas"
     return f"max code size exceeded: code size {size} limit {limit}"
 
@@ -227,12 +239,12 @@ def _look_up_instruction(fault: InstructionFault) -> Instruction | None:
     instruction = INSTRUCTIONS.get(fault.opcode)
     return (
         instruction
-        if instruction is not None and instruction.since <= fault.fork
+        if instruction is not None and instruction.introduced_in_fork <= fault.fork
         else None
     )
 
 
-def gas_cost_and_error(fault: InstructionFault) -> tuple[int, str]:
+def instruction_gas_and_error(fault: InstructionFault) -> tuple[int, str]:
     """Return an instruction's gas cost, and the error that keeps it from starting or
     "". Calls and SELFDESTRUCT must be known to have failed, because their full cost
     depends on accounts that an `InstructionFault` does not describe.
@@ -247,24 +259,24 @@ def gas_cost_and_error(fault: InstructionFault) -> tuple[int, str]:
     if size > limit:
         return cost, f"stack limit reached {size} ({limit})"
     if cost > fault.gas:
-        return cost, OUT_OF_GAS
+        return cost, OUT_OF_GAS_ERROR
     memory_bytes = max(_memory_access_end_offsets(name, fault.operands), default=0)
     if memory_bytes > MAX_ADDRESSABLE_BYTES:
         return cost, GAS_OVERFLOW_ERROR
     if reason := _dynamic_gas_error(name, fault, fault.gas - cost, memory_bytes):
-        return cost, f"{OUT_OF_GAS}: {reason}"
+        return cost, f"{OUT_OF_GAS_ERROR}: {reason}"
     if memory_bytes > fault.memory_bytes:
         cost += _memory_gas(memory_bytes) - _memory_gas(fault.memory_bytes)
     cost += _operand_dependent_gas(name, fault) + _state_dependent_gas(name, fault)
-    return cost, OUT_OF_GAS if cost > fault.gas else ""
+    return cost, OUT_OF_GAS_ERROR if cost > fault.gas else ""
 
 
 def _memory_access_end_offsets(name: str, operands: tuple[int, ...]) -> Iterator[int]:
-    if name in FIXED_MEMORY_BYTES:
-        yield operands[0] + FIXED_MEMORY_BYTES[name]
-    for offset, size in MEMORY_OPERANDS.get(name, ()):
-        if operands[size]:
-            yield operands[offset] + operands[size]
+    if name in MEMORY_ACCESS_BYTES_BY_OPCODE:
+        yield operands[0] + MEMORY_ACCESS_BYTES_BY_OPCODE[name]
+    for offset_index, size_index in MEMORY_RANGE_OPERAND_INDEXES.get(name, ()):
+        if operands[size_index]:
+            yield operands[offset_index] + operands[size_index]
 
 
 def _dynamic_gas_error(
@@ -281,24 +293,28 @@ def _dynamic_gas_error(
     if name == "SSTORE" and gas <= GAS_SSTORE_SENTRY:
         return "not enough gas for reentrancy sentry"
     if name == "SELFDESTRUCT" and fault.is_cold and gas < GAS_COLD_ACCOUNT:
-        return OUT_OF_GAS
-    if name in CALL_OPCODES and fault.is_cold and gas < GAS_COLD_ACCOUNT - GAS_WARM:
-        return OUT_OF_GAS
+        return OUT_OF_GAS_ERROR
+    if (
+        name in CALL_OPCODES
+        and fault.is_cold
+        and gas < GAS_COLD_ACCOUNT - GAS_WARM_ACCESS
+    ):
+        return OUT_OF_GAS_ERROR
     if memory_bytes > MAX_PRICED_MEMORY_BYTES:
         return GAS_OVERFLOW_ERROR
     if name in CREATE_OPCODES and fault.fork >= Hardfork.SHANGHAI:
         size, limit = fault.operands[2], fault.max_initcode_bytes
         if size > limit:
             return f"max initcode size exceeded: code size {size} limit {limit}"
-    return OUT_OF_GAS if name in CALL_OPCODES else ""
+    return OUT_OF_GAS_ERROR if name in CALL_OPCODES else ""
 
 
-def _word_count(size: int) -> int:
+def _size_in_words(size: int) -> int:
     return (size + 31) // 32
 
 
 def _memory_gas(size: int) -> int:
-    return 3 * _word_count(size) + _word_count(size) ** 2 // 512
+    return 3 * _size_in_words(size) + _size_in_words(size) ** 2 // 512
 
 
 def _operand_dependent_gas(name: str, fault: InstructionFault) -> int:
@@ -307,31 +323,33 @@ def _operand_dependent_gas(name: str, fault: InstructionFault) -> int:
     if name == "EXP":
         return GAS_EXP + GAS_EXP_BYTE * ((operands[1].bit_length() + 7) // 8)
     if name == "KECCAK256":
-        return GAS_HASH_WORD * _word_count(operands[1])
+        return GAS_KECCAK256_WORD * _size_in_words(operands[1])
     if name.endswith("COPY"):
-        return GAS_COPY_WORD * _word_count(operands[MEMORY_OPERANDS[name][0][1]])
+        return GAS_COPY_WORD * _size_in_words(
+            operands[MEMORY_RANGE_OPERAND_INDEXES[name][0][1]]
+        )
     if name.startswith("LOG"):
         return GAS_LOG * (1 + int(name[-1])) + GAS_LOG_BYTE * operands[1]
     if name in CREATE_OPCODES:
-        per_word = GAS_HASH_WORD if name == "CREATE2" else 0
+        per_word = GAS_KECCAK256_WORD if name == "CREATE2" else 0
         per_word += GAS_INITCODE_WORD if fault.fork >= Hardfork.SHANGHAI else 0
-        return per_word * _word_count(operands[2])
+        return per_word * _size_in_words(operands[2])
     return 0
 
 
 def _state_dependent_gas(name: str, fault: InstructionFault) -> int:
     """Return the part of the gas cost that depends on the state."""
     if name == "SLOAD":
-        return GAS_COLD_SLOT if fault.is_cold else GAS_WARM
+        return GAS_COLD_SLOT if fault.is_cold else GAS_WARM_ACCESS
     if name == "SSTORE":
         is_first_change = fault.original == fault.current != fault.operands[1]
-        change = GAS_RESET_SLOT if fault.original else GAS_SET_SLOT
-        cold = GAS_COLD_SLOT if fault.is_cold else 0
-        return cold + (change if is_first_change else GAS_WARM)
+        write_gas = GAS_RESET_SLOT if fault.original else GAS_SET_SLOT
+        cold_gas = GAS_COLD_SLOT if fault.is_cold else 0
+        return cold_gas + (write_gas if is_first_change else GAS_WARM_ACCESS)
     if name == "SELFDESTRUCT":
         # The instruction could pay for everything else, so the beneficiary is new.
         return GAS_NEW_ACCOUNT + (GAS_COLD_ACCOUNT if fault.is_cold else 0)
-    return GAS_COLD_ACCOUNT - GAS_WARM if fault.is_cold else 0
+    return GAS_COLD_ACCOUNT - GAS_WARM_ACCESS if fault.is_cold else 0
 
 
 def _sstore_refund(fault: InstructionFault) -> int:

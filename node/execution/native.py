@@ -16,12 +16,12 @@ from typing import Any, TypeVar
 
 import chandlery_native
 
-from chandlery.common.install_info import native_install_hint
+from chandlery.common.install_info import rust_extension_install_hint
 from chandlery.node.chain.block import Header
 from chandlery.node.chain.genesis import Genesis, GenesisAccount
 from chandlery.node.chain.hardforks import Hardfork
-from chandlery.node.chain.transaction import TxInfo
-from chandlery.node.execution.calls import BaseView
+from chandlery.node.chain.transaction import TxSummary
+from chandlery.node.execution.calls import BaseStateView
 from chandlery.node.execution.chunks import ChunkInvalid, StateChunk
 from chandlery.node.execution.dev import FetchedRemoteState, MissingRemoteState
 from chandlery.node.execution.executor import (
@@ -38,7 +38,7 @@ from chandlery.node.execution.executor import (
     ExecutionResult,
     ExecutionTimeout,
     ExecutorFailed,
-    Overrides,
+    StateOverrides,
     StateSettings,
     StateTooOldToRebuild,
     TraceError,
@@ -49,7 +49,7 @@ from chandlery.node.execution.executor import (
 from chandlery.node.execution.faults import (
     InstructionFault,
     failed_step_trace_fields,
-    frame_error,
+    frame_error_message,
 )
 from chandlery.node.primitives.types import ZERO_HASH, Address, Hash32
 
@@ -93,17 +93,19 @@ class NativeExecutor:
         """
         state_settings = settings or StateSettings()
         try:
-            self._native = chandlery_native.Executor(
+            self._native_executor = chandlery_native.Executor(
                 directory,
                 json.dumps(genesis.to_json()).encode(),
                 genesis.header.encoded,
-                window=state_settings.window_blocks,
-                archive=state_settings.archive,
-                checkpoint_blocks=state_settings.checkpoint_blocks,
-                memory_bytes=state_settings.memory_bytes,
-                threads=state_settings.threads,
+                window=state_settings.state_retention_blocks,
+                archive=state_settings.is_archive_node,
+                checkpoint_blocks=state_settings.checkpoint_interval_blocks,
+                memory_bytes=state_settings.memory_budget_bytes,
+                threads=state_settings.thread_count,
             )
-            if state_settings.archive and hasattr(self._native, "extend_index"):
+            if state_settings.is_archive_node and hasattr(
+                self._native_executor, "extend_index"
+            ):
                 self._index_history()
         except (chandlery_native.Usage, chandlery_native.Broken) as error:
             raise ExecutorFailed(str(error)) from error
@@ -114,36 +116,38 @@ class NativeExecutor:
         The index lacks the blocks that were stored by an earlier release or while
         archive mode was off. Progress is saved to disk, so an interrupted run resumes.
         """
-        newest, _ = self.head
-        reached = -1
-        while reached < (reached := self._native.extend_index()) < newest:
-            log.info("indexed the state history up to block %d of %d", reached, newest)
+        head_height, _ = self.head
+        height = -1
+        while height < (height := self._native_executor.extend_index()) < head_height:
+            log.info(
+                "indexed the state history up to block %d of %d", height, head_height
+            )
 
     @property
     def head(self) -> tuple[int, Hash32]:
         """The height and hash of the latest block whose state is on disk."""
-        height, digest = self._native.durable
+        height, digest = self._native_executor.durable
         return height, digest
 
     @property
-    def committed(self) -> tuple[int, Hash32]:
+    def committed_head(self) -> tuple[int, Hash32]:
         """The height and hash of the latest committed block."""
-        height, digest = self._native.committed
+        height, digest = self._native_executor.committed
         return height, digest
 
     @property
     def memory_stats(self) -> tuple[int, int]:
         """The bytes of state in memory and the number of pages loaded from disk."""
-        resident_bytes, loads = self._native.memory
+        resident_bytes, loads = self._native_executor.memory
         return resident_bytes, loads
 
-    def recover_senders(self, raws: Sequence[bytes]) -> list[TxInfo | TxError]:
-        recovered = self._native.recover(raws)
+    def recover_senders(self, raws: Sequence[bytes]) -> list[TxSummary | TxError]:
+        recovered = self._native_executor.recover(raws)
         # Constructing the named tuple this way is three times as fast as
-        # `TxInfo._create_node`.
-        make = tuple.__new__
+        # `TxSummary._make`.
+        new_tuple = tuple.__new__
         return [
-            make(TxInfo, item) if len(item) > 3 else _to_tx_error(item)
+            new_tuple(TxSummary, item) if len(item) > 3 else _to_tx_error(item)
             for item in recovered
         ]
 
@@ -154,14 +158,16 @@ class NativeExecutor:
         and add no more.
         """
         build_args = _native_build_arguments(parent, env, raws, limits)
-        return _to_built_block(_call_native(lambda: self._native.build(*build_args)))
+        return _to_built_block(
+            _call_native(lambda: self._native_executor.build(*build_args))
+        )
 
     def execute(self, block: bytes, time_ms: int | None = None) -> ExecutionResult:
         """Execute a block. The time limit is checked between transactions. It is also
         checked during a transaction that has a very high gas limit.
         """
         try:
-            return _to_execution_result(self._native.execute(block, time_ms))
+            return _to_execution_result(self._native_executor.execute(block, time_ms))
         except chandlery_native.Invalid as error:
             raise BlockInvalid(str(error)) from error
         except chandlery_native.Late as error:
@@ -174,16 +180,16 @@ class NativeExecutor:
     def commit(self, digest: Hash32) -> None:
         """Commit an executed block. Raises UnknownState for an unknown hash."""
         try:
-            self._native.commit(digest)
+            self._native_executor.commit(digest)
         except chandlery_native.Unknown as error:
             raise UnknownState(str(error)) from error
         except chandlery_native.Broken as error:
             raise ExecutorFailed(str(error)) from error
 
     def discard(self, digest: Hash32) -> None:
-        self._native.discard(digest)
+        self._native_executor.discard(digest)
 
-    def view(self, digest: Hash32) -> "NativeView":
+    def view(self, digest: Hash32) -> "NativeStateView":
         """Return a view of a committed block's state.
 
         An archive node reads old accounts and slots from an index. A proof must first
@@ -192,20 +198,24 @@ class NativeExecutor:
         """
         # Executors for development chains and older builds of the Rust package have no
         # index of historical state, so fall back to the plain `view` method.
-        opener = getattr(self._native, "indexed_view", self._native.view)
-        native_view = self._open_view(opener, digest)
+        opener = getattr(
+            self._native_executor, "indexed_view", self._native_executor.view
+        )
+        native_view = self._open_native_view(opener, digest)
         if getattr(native_view, "has_trie", True):
-            return NativeView(native_view)
-        nearby = cache(partial(self._recent_trie_view, digest))
-        return NativeView(
-            native_view, cache(partial(self._rewound_view, digest)), nearby
+            return NativeStateView(native_view)
+        open_recent = cache(partial(self._recent_trie_view, digest))
+        return NativeStateView(
+            native_view, cache(partial(self._rewound_view, digest)), open_recent
         )
 
     def _recent_trie_view(self, digest: Hash32) -> Any:
         """Return a Rust view with a trie, or None if the block is too old for one."""
-        opener = partial(self._native.view_within, changes=MAX_STATE_CHANGES_TO_REWIND)
+        opener = partial(
+            self._native_executor.view_within, changes=MAX_STATE_CHANGES_TO_REWIND
+        )
         try:
-            return self._open_view(opener, digest)
+            return self._open_native_view(opener, digest)
         except StateTooOldToRebuild:
             return None
 
@@ -215,11 +225,11 @@ class NativeExecutor:
                 "the node is busy with other old proofs; retry later"
             )
         try:
-            return self._open_view(self._native.view, digest)
+            return self._open_native_view(self._native_executor.view, digest)
         finally:
             _REWIND_LOCK.release()
 
-    def _open_view(self, opener: Callable[[Hash32], Any], digest: Hash32) -> Any:
+    def _open_native_view(self, opener: Callable[[Hash32], Any], digest: Hash32) -> Any:
         try:
             return opener(digest)
         except chandlery_native.Distant as error:
@@ -232,18 +242,18 @@ class NativeExecutor:
     def flush(self) -> None:
         """Write all committed state to disk. Raises ExecutorFailed."""
         try:
-            self._native.flush()
+            self._native_executor.flush()
         except chandlery_native.Broken as error:
             raise ExecutorFailed(str(error)) from error
 
     def close(self) -> None:
         try:
-            self._native.close()
+            self._native_executor.close()
         except chandlery_native.Broken as error:
             raise ExecutorFailed(str(error)) from error
 
 
-class NativeView(BaseView):
+class NativeStateView(BaseStateView):
     """The Rust executor's implementation of `StateView`.
 
     `native` is the Rust view object. For an old block, that object may read from an
@@ -265,7 +275,7 @@ class NativeView(BaseView):
     def _native_view_with_trie(self) -> Any:
         return self._open_rewound_view() if self._open_rewound_view else self._native
 
-    def set_ancestors(self, number: int, digests: Sequence[Hash32]) -> None:
+    def set_ancestor_block_hashes(self, number: int, digests: Sequence[Hash32]) -> None:
         # Older builds of the Rust package lack this method.
         if hasattr(self._native, "with_ancestors"):
             self._native = self._native.with_ancestors(number, list(digests))
@@ -305,24 +315,24 @@ class NativeView(BaseView):
         return AccountProof(balance, nonce, code_hash, root, tuple(nodes), proofs)
 
     def storage_root(self, account: Address) -> Hash32:
-        recorded = (
+        indexed_root = (
             self._native.storage_root(account) if self._open_rewound_view else None
         )
-        return recorded or super().storage_root(account)
+        return indexed_root or super().storage_root(account)
 
-    def scratch(self, env: BlockEnv) -> "NativeScratchState":
-        return NativeScratchState(
+    def scratch(self, env: BlockEnv) -> "NativeWritableStateCopy":
+        return NativeWritableStateCopy(
             self._native.scratch(_to_native_block_env(env)), self._open_recent_trie_view
         )
 
     def build(
         self, parent: Header, env: BlockEnv, raws: Sequence[bytes], limits: BuildLimits
-    ) -> tuple[BuiltBlock, "NativeView"]:
+    ) -> tuple[BuiltBlock, "NativeStateView"]:
         build_args = _native_build_arguments(parent, env, raws, limits)
-        native_result, after = _call_native(
+        native_result, post_view = _call_native(
             lambda: self._native_view_with_trie().build(*build_args)
         )
-        return _to_built_block(native_result), NativeView(after)
+        return _to_built_block(native_result), NativeStateView(post_view)
 
     def try_inline_call(self, call: Call, block: Header) -> bytes | None:
         # Older builds of the Rust package lack this method.
@@ -330,7 +340,7 @@ class NativeView(BaseView):
         return run(_to_native_call(call), _to_native_block_env(block)) if run else None
 
     def access_list(
-        self, call: Call, env: BlockEnv, overrides: Overrides
+        self, call: Call, env: BlockEnv, overrides: StateOverrides
     ) -> tuple[CallResult, AccessList]:
         scratch = self._native.scratch(_to_native_block_env(env))
         # Older builds of the Rust package lack `access_list`, so use the Python
@@ -345,7 +355,7 @@ class NativeView(BaseView):
         if entries is None:
             return _to_call_result(call_result), call.access_list
         return _to_call_result(call_result), tuple(
-            (at, tuple(slots)) for at, slots in entries
+            (address, tuple(slots)) for address, slots in entries
         )
 
     def trace_block(
@@ -361,39 +371,39 @@ class NativeView(BaseView):
         return [_parse_trace(text) for text in texts]
 
 
-class NativeScratchState:
-    """The Rust executor's implementation of `ScratchState`, a disposable, writable copy
-    of a state.
+class NativeWritableStateCopy:
+    """The Rust executor's implementation of `WritableStateCopy`, a disposable, writable
+    copy of a state.
     """
 
-    __slots__ = ("_native", "_open_recent_trie_view")
+    __slots__ = ("_native_state_copy", "_open_recent_trie_view")
 
     def __init__(self, native: Any, nearby: Callable[[], Any] | None = None) -> None:
-        self._native = native
+        self._native_state_copy = native
         self._open_recent_trie_view = nearby
 
     def balance(self, account: Address) -> int:
         """Return the account's balance in wei."""
-        return int(self._native.balance(account))
+        return int(self._native_state_copy.balance(account))
 
     def nonce(self, account: Address) -> int:
         """Return the account's next nonce."""
-        return int(self._native.nonce(account))
+        return int(self._native_state_copy.nonce(account))
 
     def code(self, account: Address) -> bytes:
         """Return the account's code, which may be empty."""
-        return bytes(self._native.code(account))
+        return bytes(self._native_state_copy.code(account))
 
     def slot(self, account: Address, slot: int) -> int:
         """Return the value of a storage slot."""
-        return int(self._native.slot(account, slot))
+        return int(self._native_state_copy.slot(account, slot))
 
     @property
     def max_gas(self) -> int:
-        return int(self._native.max_gas)
+        return int(self._native_state_copy.max_gas)
 
-    def edit(self, changes: Overrides) -> None:
-        self._native.edit(to_native_overrides(changes))
+    def edit(self, changes: StateOverrides) -> None:
+        self._native_state_copy.edit(to_native_overrides(changes))
 
     def run(self, call: Call, tracer: TracerConfig | None = None) -> CallResult:
         call_args = (
@@ -402,25 +412,31 @@ class NativeScratchState:
             *_native_blob_fields(call),
         )
         try:
-            return _to_call_result(self._native.run(*call_args))
+            return _to_call_result(self._native_state_copy.run(*call_args))
         except chandlery_native.Usage as error:
             raise TraceError(str(error)) from error
 
     def begin_block(self, env: BlockEnv, parent: Hash32, beacon_root: Hash32) -> None:
-        self._native.begin_block(_to_native_block_env(env), parent, beacon_root)
+        self._native_state_copy.begin_block(
+            _to_native_block_env(env), parent, beacon_root
+        )
 
     def end_block(self) -> None:
-        self._native.end_block()
+        self._native_state_copy.end_block()
 
     def root(self) -> Hash32:
         """Return the state root, or zero if the copied state is too old to have one."""
         if self._open_recent_trie_view is None:
-            return Hash32(self._native.root())
-        with_trie = self._open_recent_trie_view()
-        return Hash32(self._native.root(with_trie)) if with_trie else ZERO_HASH
+            return Hash32(self._native_state_copy.root())
+        trie_view = self._open_recent_trie_view()
+        return (
+            Hash32(self._native_state_copy.root(trie_view)) if trie_view else ZERO_HASH
+        )
 
-    def copy(self) -> "NativeScratchState":
-        return NativeScratchState(self._native.copy(), self._open_recent_trie_view)
+    def copy(self) -> "NativeWritableStateCopy":
+        return NativeWritableStateCopy(
+            self._native_state_copy.copy(), self._open_recent_trie_view
+        )
 
 
 class NativeImporter:
@@ -428,27 +444,30 @@ class NativeImporter:
 
     def __init__(self, directory: Path, genesis: Hash32) -> None:
         _require_snapshot_support()
-        self._native = _call_native(
+        self._native_importer = _call_native(
             lambda: chandlery_native.Importer(directory, genesis)
         )
 
     def add(self, accounts: bytes, codes: Sequence[bytes]) -> None:
         try:
-            _call_native(lambda: self._native.add(accounts, codes))
+            _call_native(lambda: self._native_importer.add(accounts, codes))
         except chandlery_native.Invalid as error:
             raise ChunkInvalid from error
 
     def finish(self, header: Header, digests: Sequence[Hash32]) -> Hash32:
-        return Hash32(_call_native(lambda: self._native.finish(header.number, digests)))
+        return Hash32(
+            _call_native(lambda: self._native_importer.finish(header.number, digests))
+        )
 
     def close(self) -> None:
-        self._native.close()
+        self._native_importer.close()
 
 
 def _require_snapshot_support() -> None:
     if not hasattr(chandlery_native, "Importer"):
         raise ExecutorFailed(
-            f"this native executor is too old for snapshots: {native_install_hint()}"
+            "this native executor is too old for snapshots: "
+            f"{rust_extension_install_hint()}"
         )
 
 
@@ -474,16 +493,16 @@ def _to_native_block_env(env: BlockEnv | Header) -> tuple[Any, ...]:
 def _native_build_arguments(
     parent: Header, env: BlockEnv, raw_txs: Sequence[bytes], limits: BuildLimits
 ) -> tuple[Any, ...]:
-    amounts = (limits.gas, limits.bytes, limits.timeout_ms)
-    return parent.encoded, _to_native_block_env(env), raw_txs, amounts
+    native_limits = (limits.max_gas, limits.max_bytes, limits.timeout_ms)
+    return parent.encoded, _to_native_block_env(env), raw_txs, native_limits
 
 
-def _call_native(build: Callable[[], T]) -> T:
+def _call_native(function: Callable[[], T]) -> T:
     """Call a function of the Rust package, and convert its exceptions to UnknownState
     or ExecutorFailed.
     """
     try:
-        return build()
+        return function()
     except chandlery_native.Unknown as error:
         raise UnknownState(str(error)) from error
     except (chandlery_native.Broken, chandlery_native.Usage) as error:
@@ -491,9 +510,9 @@ def _call_native(build: Callable[[], T]) -> T:
 
 
 def _to_built_block(item: tuple[Any, ...]) -> BuiltBlock:
-    block, executed, included, refused = item
-    refusals = tuple((position, _to_tx_error(why)) for position, why in refused)
-    return BuiltBlock(block, _to_execution_result(executed), tuple(included), refusals)
+    block, result, included, refused = item
+    refusals = tuple((position, _to_tx_error(error)) for position, error in refused)
+    return BuiltBlock(block, _to_execution_result(result), tuple(included), refusals)
 
 
 def _to_execution_result(item: tuple[Any, ...]) -> ExecutionResult:
@@ -519,7 +538,7 @@ def _to_native_call(call: Call) -> tuple[Any, ...]:
         call.value,
         call.gas,
         call.gas_price,
-        [(at, list(slots)) for at, slots in call.access_list],
+        [(address, list(slots)) for address, slots in call.access_list],
         list(call.authorizations),
         call.timeout_ms,
     )
@@ -535,7 +554,7 @@ def _to_call_result(item: tuple[Any, ...]) -> CallResult:
         output,
         gas_used,
         reason,
-        tuple((at, tuple(topics), data) for at, topics, data in logs),
+        tuple((address, tuple(topics), data) for address, topics, data in logs),
         gas_spent,
         None if trace is None else _parse_trace(trace),
     )
@@ -543,31 +562,33 @@ def _to_call_result(item: tuple[Any, ...]) -> CallResult:
 
 def _parse_trace(text: str) -> Any:
     """Parse a trace, and describe its failed steps and frames as geth does."""
-    return json.loads(text, object_hook=_describe_fault if '"fault"' in text else None)
+    return json.loads(
+        text, object_hook=_convert_fault_to_geth_fields if '"fault"' in text else None
+    )
 
 
-def _describe_fault(entry: dict[str, Any]) -> dict[str, Any]:
+def _convert_fault_to_geth_fields(entry: dict[str, Any]) -> dict[str, Any]:
     if "fault" not in entry:
         return entry
     fault = InstructionFault.from_json(entry.pop("fault"))
     if "op" in entry:
         return entry | failed_step_trace_fields(fault, entry.get("refund", 0))
-    return entry | {"error": frame_error(fault)}
+    return entry | {"error": frame_error_message(fault)}
 
 
-def to_native_overrides(overrides: Overrides) -> list[tuple[Any, ...]]:
+def to_native_overrides(overrides: StateOverrides) -> list[tuple[Any, ...]]:
     """Convert state overrides to the tuples that the native package expects."""
     return [
         (
-            at,
-            change.balance,
-            change.nonce,
-            change.code,
-            None if change.state is None else list(change.state.items()),
-            list(change.state_diff.items()),
-            change.precompile,
+            address,
+            override.balance,
+            override.nonce,
+            override.code,
+            None if override.state is None else list(override.state.items()),
+            list(override.state_diff.items()),
+            override.moved_precompile_address,
         )
-        for at, change in overrides.items()
+        for address, override in overrides.items()
     ]
 
 
@@ -585,28 +606,28 @@ class NativeDevExecutor(NativeExecutor):
         encoded = json.dumps({**genesis.to_json(), "txGasCap": has_gas_cap}).encode()
         header = genesis.header.encoded
         try:
-            self._native = chandlery_native.DevExecutor(encoded, header)
+            self._native_executor = chandlery_native.DevExecutor(encoded, header)
         except (chandlery_native.Usage, chandlery_native.Broken) as error:
             raise ExecutorFailed(str(error)) from error
 
     def edit(self, changes: Mapping[Address, AccountOverride]) -> None:
         try:
-            self._native.edit(to_native_overrides(changes))
+            self._native_executor.edit(to_native_overrides(changes))
         except chandlery_native.Broken as error:
             raise ExecutorFailed(str(error)) from error
 
     @property
     def can_skip(self) -> bool:
-        return hasattr(self._native, "skip_to")
+        return hasattr(self._native_executor, "skip_to")
 
     def skip_to(self, number: int, digests: Sequence[Hash32]) -> None:
         try:
-            self._native.skip_to(number, list(digests))
+            self._native_executor.skip_to(number, list(digests))
         except chandlery_native.Broken as error:
             raise ExecutorFailed(str(error)) from error
 
     def mark(self) -> int:
-        return int(self._native.mark())
+        return int(self._native_executor.mark())
 
     def rewind(self, mark: int) -> None:
         """Restore the state that had the snapshot id `mark`.
@@ -615,7 +636,7 @@ class NativeDevExecutor(NativeExecutor):
         state takes time in proportion to the changes since then.
         """
         try:
-            self._native.rewind(mark)
+            self._native_executor.rewind(mark)
         except chandlery_native.Broken as error:
             raise ExecutorFailed(str(error)) from error
 
@@ -624,21 +645,21 @@ class NativeDevExecutor(NativeExecutor):
         """The sizes of the in-memory history, as (state versions, hash preimages,
         bytecodes).
         """
-        layers, names, codes = self._native.held
-        return layers, names, codes
+        layers, preimages, codes = self._native_executor.held
+        return layers, preimages, codes
 
     def dump(self) -> dict[Address, GenesisAccount]:
         try:
-            native_dump = self._native.dump()
+            native_dump = self._native_executor.dump()
         except chandlery_native.Broken as error:
             raise ExecutorFailed(str(error)) from error
         return {
-            at: GenesisAccount(balance, nonce, code, dict(slots))
-            for at, nonce, balance, code, slots in native_dump
+            address: GenesisAccount(balance, nonce, code, dict(slots))
+            for address, nonce, balance, code, slots in native_dump
         }
 
     def set_chain_id(self, chain_id: int) -> None:
-        self._native.set_chain_id(chain_id)
+        self._native_executor.set_chain_id(chain_id)
 
 
 class ForkedNativeExecutor(NativeDevExecutor):
@@ -659,19 +680,19 @@ class ForkedNativeExecutor(NativeDevExecutor):
         document = {**genesis.to_json(), "alloc": {}, "txGasCap": has_gas_cap}
         encoded = json.dumps(document).encode()
         try:
-            self._native = chandlery_native.DevExecutor(
+            self._native_executor = chandlery_native.DevExecutor(
                 encoded, first.encoded, forked=first.digest, **extra_args
             )
         except (chandlery_native.Usage, chandlery_native.Broken) as error:
             raise ExecutorFailed(str(error)) from error
 
     def missing_state(self) -> MissingRemoteState:
-        accounts, slots, digests = self._native.missing()
-        return MissingRemoteState(tuple(accounts), tuple(slots), tuple(digests))
+        accounts, slots, heights = self._native_executor.missing()
+        return MissingRemoteState(tuple(accounts), tuple(slots), tuple(heights))
 
     def add_remote_state(self, known: FetchedRemoteState) -> None:
-        self._native.learn(
-            [(at, *account) for at, account in known.accounts.items()],
-            [(at, slot, word) for (at, slot), word in known.slots.items()],
+        self._native_executor.learn(
+            [(address, *account) for address, account in known.accounts.items()],
+            [(address, slot, word) for (address, slot), word in known.slots.items()],
             list(known.block_hashes.items()),
         )

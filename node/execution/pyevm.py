@@ -1,8 +1,8 @@
 """The reference executor, in pure Python, based on py-evm.
 
 Trie nodes are never deleted. On an archive node, every committed state stays readable.
-Otherwise, reads of states older than `window_blocks` are refused, although the data
-stays on disk. The state on disk lags behind the last commit by at most
+Otherwise, reads of states older than `state_retention_blocks` are refused, although the
+data stays on disk. The state on disk lags behind the last commit by at most
 FLUSH_THRESHOLD_BLOCKS blocks, which the node re-executes after a crash.
 
 The new trie nodes of a built or executed block stay in memory until the block is
@@ -24,19 +24,19 @@ from lru import LRU
 
 from chandlery.common.ethereum.rlp import RlpError
 from chandlery.node.chain.block import Block, Header
-from chandlery.node.chain.contracts import VALIDATOR_CONTRACT
+from chandlery.node.chain.contracts import VALIDATOR_CONTRACT_ADDRESS
 from chandlery.node.chain.genesis import Genesis, GenesisAccount
 from chandlery.node.chain.hardforks import EvmRules, Hardfork
-from chandlery.node.chain.transaction import TxInfo
+from chandlery.node.chain.transaction import TxSummary
 from chandlery.node.execution.dev import (
+    EvmRulesWithoutTxGasCap,
     FetchedRemoteState,
     MissingRemoteState,
-    RulesWithoutGasCap,
     decode_impersonated,
     is_impersonated,
 )
 from chandlery.node.execution.executor import (
-    MAX_PENDING_BLOCKS,
+    MAX_UNCOMMITTED_BLOCKS,
     AccountOverride,
     BlockEnv,
     BlockInvalid,
@@ -58,7 +58,7 @@ from chandlery.node.execution.reference.blocks import (
     to_execution_result,
 )
 from chandlery.node.execution.reference.store import (
-    MISSING_STATE_ROOT,
+    PLACEHOLDER_STATE_ROOT,
     StateStore,
     StoredBlockRecord,
 )
@@ -69,7 +69,7 @@ from chandlery.node.execution.reference.world import (
     Account,
     ForkedWorldState,
     RemoteStateCache,
-    StoreAdditions,
+    StateTrieUpdate,
     WorldState,
     remove_empty_accounts,
 )
@@ -77,11 +77,11 @@ from chandlery.node.execution.validation import (
     TRANSIENT_ERROR_KINDS,
     TransactionError,
     ValidatedTransaction,
-    decode_and_validate,
+    decode_and_validate_tx,
     to_tx_error,
-    validate_stateless,
+    validate_tx_stateless,
 )
-from chandlery.node.primitives.trie import EMPTY_TRIE_ROOT, Node
+from chandlery.node.primitives.trie import EMPTY_TRIE_ROOT, TrieNode
 from chandlery.node.primitives.types import Address, Hash32
 
 TRANSACTION_CACHE_SIZE = 20_000
@@ -108,7 +108,7 @@ class PyEvmExecutor:
         """Open or create the state in a directory. Raises ExecutorFailed."""
         self._settings = settings or StateSettings()
         self._chain_id = genesis.chain_id
-        self._chain_continuations = genesis.continued
+        self._chain_restart_records = genesis.chain_restarts
         self._allows_unprotected_txs = genesis.consensus.allow_unprotected_txs
         self._store = store or StateStore(directory, genesis.digest)
         self._store.rules = genesis.consensus.initial_evm_rules
@@ -124,21 +124,21 @@ class PyEvmExecutor:
         head = self._store.durable_head
         if head is None:
             raise ExecutorFailed("the state has no genesis")
-        return head.height, head.digest
+        return head.height, head.block_hash
 
-    def recover_senders(self, raws: Sequence[bytes]) -> list[TxInfo | TxError]:
-        return [self._recover_transaction_info(raw) for raw in raws]
+    def recover_senders(self, raws: Sequence[bytes]) -> list[TxSummary | TxError]:
+        return [self._summarize_transaction(raw) for raw in raws]
 
     def build(
         self, parent: Header, env: BlockEnv, raws: Sequence[bytes], limits: BuildLimits
     ) -> BuiltBlock:
-        """Build a block within about twice `limits.time_ms`. No transaction is started
-        after `limits.time_ms` has passed, and a single transaction that runs longer
-        than that is rejected.
+        """Build a block within about twice `limits.timeout_ms`. No transaction is
+        started after `limits.timeout_ms` has passed, and a single transaction that runs
+        longer than that is rejected.
         """
-        head = self._readable_block_record(parent.digest)
-        built, waiting = self._build_block(head, parent, env, raws, limits)
-        self._retain_uncommitted_block(waiting)
+        head = self._require_block_with_state(parent.digest)
+        built, uncommitted = self._build_block(head, parent, env, raws, limits)
+        self._retain_uncommitted_block(uncommitted)
         return built
 
     def _build_block(
@@ -156,36 +156,36 @@ class PyEvmExecutor:
         included: list[int] = []
         refused: list[tuple[int, TxError]] = []
         budget_s = limits.timeout_ms / 1000
-        stop = time.monotonic() + budget_s
-        bytes_left = limits.bytes
+        deadline = time.monotonic() + budget_s
+        bytes_left = limits.max_bytes
         for position, raw in enumerate(raw_txs):
-            if time.monotonic() >= stop:
+            if time.monotonic() >= deadline:
                 break
             try:
-                admitted = self._decode_for_block(execution, raw)
-                execution.validate_gas_limit_and_fees(admitted)
-                gas = execution.total_gas_used + admitted.tx.gas_limit
-                fits = gas <= limits.gas and execution.has_room_for_transaction(
-                    admitted
+                validated = self._decode_tx_under_block_rules(execution, raw)
+                execution.validate_gas_limit_and_fees(validated)
+                gas = execution.total_gas_used + validated.tx.gas_limit
+                fits = gas <= limits.max_gas and execution.has_room_for_transaction(
+                    validated
                 )
                 # Skip a transaction that does not fit into this block. Its nonce and
                 # balance are checked when a later block has room for it.
                 if fits and len(raw) <= bytes_left:
-                    execution.validate_transaction(admitted)
-                    execution.try_execute_transaction(raw, admitted, budget_s)
+                    execution.validate_transaction(validated)
+                    execution.try_execute_transaction(raw, validated, budget_s)
                     included.append(position)
                     bytes_left -= len(raw)
             except TransactionError as error:
                 if error.kind not in TRANSIENT_ERROR_KINDS:
                     refused.append((position, to_tx_error(raw, error)))
-        roots, sealed, finished = execution.finish(head.extra_data)
+        roots, additions, outcome = execution.finish(head.extra_data)
         header = _build_block_header(parent, env, roots, execution.blob_gas_used)
-        executed = to_execution_result(
-            header.digest, roots.state_root, execution, finished
+        result = to_execution_result(
+            header.digest, roots.state_root, execution, outcome
         )
         block = Block(header, tuple(execution.raw_transactions))
-        built = BuiltBlock(block.encode(), executed, tuple(included), tuple(refused))
-        return built, UncommittedBlock(block, sealed, execution.world_state, executed)
+        built = BuiltBlock(block.encode(), result, tuple(included), tuple(refused))
+        return built, UncommittedBlock(block, additions, execution.world_state, result)
 
     def execute(self, block: bytes, time_ms: int | None = None) -> ExecutionResult:
         try:
@@ -199,23 +199,23 @@ class PyEvmExecutor:
             if pending.block.transactions != decoded.transactions:
                 raise BlockInvalid("the transactions are not those of the header")
             return pending.executed
-        head = self._readable_block_record(header.parent_hash)
+        head = self._require_block_with_state(header.parent_hash)
         execution = self._begin_block(head, BlockEnv.from_header(header))
-        end = inf if time_ms is None else time.monotonic() + time_ms / 1000
-        with execution.time_limit(end):
+        deadline = inf if time_ms is None else time.monotonic() + time_ms / 1000
+        with execution.enforce_deadline(deadline):
             for position, raw in enumerate(decoded.transactions):
                 self._execute_transaction(execution, position, raw)
-        roots, sealed, finished = execution.finish(head.extra_data)
-        wrong = root_mismatches(roots, _roots_from_header(header))
-        if wrong:
-            raise BlockInvalid(f"block {header.number}: {wrong}")
-        executed = to_execution_result(
-            header.digest, roots.state_root, execution, finished
+        roots, additions, outcome = execution.finish(head.extra_data)
+        mismatches = root_mismatches(roots, _roots_from_header(header))
+        if mismatches:
+            raise BlockInvalid(f"block {header.number}: {mismatches}")
+        result = to_execution_result(
+            header.digest, roots.state_root, execution, outcome
         )
         self._retain_uncommitted_block(
-            UncommittedBlock(decoded, sealed, execution.world_state, executed)
+            UncommittedBlock(decoded, additions, execution.world_state, result)
         )
-        return executed
+        return result
 
     def commit(self, digest: Hash32) -> None:
         """Commit an executed block. Raises UnknownState for an unknown hash."""
@@ -225,27 +225,29 @@ class PyEvmExecutor:
             return
         newest = self._store.newest_head
         header = entry.block.header
-        if newest is None or header.parent_hash != newest.digest:
+        if newest is None or header.parent_hash != newest.block_hash:
             raise ExecutorFailed(
                 f"block {header.number} does not follow the committed head"
             )
-        self._add(entry)
+        self._store_block_state(entry)
         self._uncommitted_blocks.clear()
 
-    def _add(self, entry: UncommittedBlock) -> None:
+    def _store_block_state(self, entry: UncommittedBlock) -> None:
         """Add a block's state to the store."""
-        self._store.add(entry.head, entry.sealed.nodes, dict(entry.sealed.codes))
+        self._store.add(
+            entry.block_record, entry.sealed.nodes, dict(entry.sealed.codes)
+        )
 
     def discard(self, digest: Hash32) -> None:
         self._uncommitted_blocks.pop(digest, None)
 
     def view(self, digest: Hash32) -> ReferenceView:
-        head = self._readable_block_record(digest)
+        record = self._require_block_with_state(digest)
         return ReferenceView(
             self._store,
-            head,
+            record,
             self._chain_id,
-            self._decode_and_validate,
+            self._decode_and_validate_tx,
             self._build_block,
         )
 
@@ -253,12 +255,12 @@ class PyEvmExecutor:
         self._store.close()
 
     def _init_genesis(self, genesis: Genesis) -> None:
-        sealed = genesis_state(self._store, genesis.alloc)
+        additions = genesis_state(self._store, genesis.alloc)
         header = genesis.header
-        if sealed.root != header.state_root:
+        if additions.root != header.state_root:
             raise ExecutorFailed("the genesis state does not have its header's root")
-        head = StoredBlockRecord(0, header.digest, sealed.root, header.extra_data)
-        self._store.add(head, sealed.nodes, dict(sealed.codes))
+        head = StoredBlockRecord(0, header.digest, additions.root, header.extra_data)
+        self._store.add(head, additions.nodes, dict(additions.codes))
         self._store.flush()
 
     def _stored_block_record(self, digest: Hash32) -> StoredBlockRecord:
@@ -267,82 +269,86 @@ class PyEvmExecutor:
         except KeyError:
             raise UnknownState(f"no state of block 0x{digest.hex()}") from None
 
-    def _readable_block_record(self, digest: Hash32) -> StoredBlockRecord:
+    def _require_block_with_state(self, digest: Hash32) -> StoredBlockRecord:
         """Return the stored record of a committed block. Raise UnknownState if the
         block is unknown or its state is too old to be read.
         """
-        head = self._stored_block_record(digest)
-        newest = self._store.newest_head or head
-        is_in_window = self._settings.is_state_available_at(head.height, newest.height)
-        if not is_in_window or head.state_root == MISSING_STATE_ROOT:
+        record = self._stored_block_record(digest)
+        newest = self._store.newest_head or record
+        is_in_window = self._settings.is_state_available_at(
+            record.height, newest.height
+        )
+        if not is_in_window or record.state_root == PLACEHOLDER_STATE_ROOT:
             raise UnknownState(f"no state of block 0x{digest.hex()}")
-        return head
+        return record
 
-    def _recover_transaction_info(self, raw: bytes) -> TxInfo | TxError:
+    def _summarize_transaction(self, raw: bytes) -> TxSummary | TxError:
         try:
-            return self._decode_and_validate(raw).info
+            return self._decode_and_validate_tx(raw).tx_info
         except TransactionError as error:
             return to_tx_error(raw, error)
 
-    def _decode_and_validate(self, raw: bytes) -> ValidatedTransaction:
-        admitted = self._decoded_transaction_cache.get(raw)
-        if admitted is None:
-            allowed, rules = self._allows_unprotected_txs, self._store.rules
-            admitted = decode_and_validate(raw, self._chain_id, allowed, rules)
+    def _decode_and_validate_tx(self, raw: bytes) -> ValidatedTransaction:
+        validated = self._decoded_transaction_cache.get(raw)
+        if validated is None:
+            allow_unprotected, rules = self._allows_unprotected_txs, self._store.rules
+            validated = decode_and_validate_tx(
+                raw, self._chain_id, allow_unprotected, rules
+            )
             if len(raw) <= MAX_CACHEABLE_TRANSACTION_BYTES:
-                self._decoded_transaction_cache[raw] = admitted
-        return admitted
+                self._decoded_transaction_cache[raw] = validated
+        return validated
 
-    def _decode_for_block(
+    def _decode_tx_under_block_rules(
         self, execution: BlockExecution, raw: bytes
     ) -> ValidatedTransaction:
         """Decode a transaction, and run the checks that need no account state. Raises
         TransactionError.
 
-        Unlike `_decode_and_validate`, this method applies the rules of the current
+        Unlike `_decode_and_validate_tx`, this method applies the rules of the current
         block's hard fork. Those rules may be stricter than the genesis rules.
         """
-        admitted, rules = self._decode_and_validate(raw), execution.context.rules
+        validated, rules = self._decode_and_validate_tx(raw), execution.context.rules
         if rules != self._store.rules:
-            validate_stateless(admitted.tx, rules)
-        return admitted
+            validate_tx_stateless(validated.tx, rules)
+        return validated
 
-    def _begin_block(self, head: StoredBlockRecord, env: BlockEnv) -> BlockExecution:
-        world = self._store.world(head.state_root)
-        for record in self._chain_continuations:
-            if record.parent == head.digest:
-                for slot, word in record.storage.items():
-                    world.set_slot(VALIDATOR_CONTRACT, slot, word)
-                world.commit_changes()
-        context = block_context(env, self._chain_id, self._store, head.state_root)
-        return BlockExecution(world, context, head.digest)
+    def _begin_block(self, parent: StoredBlockRecord, env: BlockEnv) -> BlockExecution:
+        world = self._store.world(parent.state_root)
+        for record in self._chain_restart_records:
+            if record.parent == parent.block_hash:
+                for slot, word in record.validator_contract_storage.items():
+                    world.set_slot(VALIDATOR_CONTRACT_ADDRESS, slot, word)
+                world.clear_journal_and_tx_state()
+        context = block_context(env, self._chain_id, self._store, parent.state_root)
+        return BlockExecution(world, context, parent.block_hash)
 
     def _execute_transaction(
         self, execution: BlockExecution, position: int, raw: bytes
     ) -> None:
         try:
-            admitted = self._decode_for_block(execution, raw)
-            execution.validate_transaction(admitted)
+            validated = self._decode_tx_under_block_rules(execution, raw)
+            execution.validate_transaction(validated)
         except TransactionError as error:
             raise BlockInvalid(
                 f"transaction {position}: {error.kind}: {error}"
             ) from error
-        if not execution.has_room_for_transaction(admitted):
+        if not execution.has_room_for_transaction(validated):
             raise BlockInvalid(f"transaction {position} exceeds the block's gas limit")
-        execution.run(raw, admitted)
+        execution.execute_transaction(raw, validated)
 
     def _retain_uncommitted_block(self, entry: UncommittedBlock) -> None:
         newest = self._store.newest_head
-        if newest is not None and entry.head.height <= newest.height:
+        if newest is not None and entry.block_record.height <= newest.height:
             return  # A block at or below the head cannot be committed again.
-        while len(self._uncommitted_blocks) >= MAX_PENDING_BLOCKS:
+        while len(self._uncommitted_blocks) >= MAX_UNCOMMITTED_BLOCKS:
             del self._uncommitted_blocks[next(iter(self._uncommitted_blocks))]
-        self._uncommitted_blocks[entry.head.digest] = entry
+        self._uncommitted_blocks[entry.block_record.block_hash] = entry
 
 
 def genesis_state(
     store: StateStore, alloc: Mapping[Address, GenesisAccount]
-) -> StoreAdditions:
+) -> StateTrieUpdate:
     """Build the genesis state from its allocation."""
     world = WorldState(store, EMPTY_TRIE_ROOT)
     for address, account in alloc.items():
@@ -387,7 +393,7 @@ def _build_block_header(
     )
 
 
-StateKey = tuple[Address, int | None]
+AccountOrSlotKey = tuple[Address, int | None]
 """Identifies an account as (address, None), or a storage slot as (address, slot)."""
 
 
@@ -398,10 +404,10 @@ class _StateVersion:
     store.
     """
 
-    head: StoredBlockRecord
-    nodes: tuple[bytes, ...]
-    code_hashes: tuple[bytes, ...]
-    state_keys: tuple[StateKey, ...]
+    block_record: StoredBlockRecord
+    new_trie_node_hashes: tuple[bytes, ...]
+    new_code_hashes: tuple[bytes, ...]
+    new_state_keys: tuple[AccountOrSlotKey, ...]
 
 
 class MemoryStore(StateStore):
@@ -415,12 +421,12 @@ class MemoryStore(StateStore):
     """
 
     def __init__(self) -> None:
-        self._trie_nodes_by_hash: MutableMapping[bytes, Node] = {}
+        self._trie_nodes_by_hash: MutableMapping[bytes, TrieNode] = {}
         self._bytecode_by_hash: dict[bytes, bytes] = {}
         self._block_records_by_height: dict[int, StoredBlockRecord] = {}
         self._heights_by_block_hash: dict[Hash32, int] = {}
         self._state_versions: list[_StateVersion] = []
-        self.state_keys: dict[StateKey, None] = {}
+        self.state_keys: dict[AccountOrSlotKey, None] = {}
 
     @property
     def durable_head(self) -> StoredBlockRecord | None:
@@ -432,9 +438,9 @@ class MemoryStore(StateStore):
     @property
     def newest_head(self) -> StoredBlockRecord | None:
         """The record of the latest committed block, or None if there is none."""
-        return self._state_versions[-1].head if self._state_versions else None
+        return self._state_versions[-1].block_record if self._state_versions else None
 
-    def node(self, digest: bytes) -> Node:
+    def node(self, digest: bytes) -> TrieNode:
         """Return a trie node by hash. Raises UnknownState if it was rolled back."""
         try:
             return self._trie_nodes_by_hash[digest]
@@ -451,7 +457,7 @@ class MemoryStore(StateStore):
 
     def digest_at(self, height: int) -> Hash32:
         """Return the block hash at a height. Raises KeyError."""
-        return self._block_records_by_height[height].digest
+        return self._block_records_by_height[height].block_hash
 
     def rules_at(self, root: Hash32, height: int) -> EvmRules:
         """Return the genesis rules, since a dev chain never changes its hard fork."""
@@ -460,7 +466,7 @@ class MemoryStore(StateStore):
     def add(
         self,
         head: StoredBlockRecord,
-        nodes: dict[bytes, Node],
+        nodes: dict[bytes, TrieNode],
         codes: dict[bytes, bytes],
     ) -> None:
         """Commit the new trie nodes and bytecode of a block or of a direct
@@ -471,47 +477,47 @@ class MemoryStore(StateStore):
     def add_block_with_state_keys(
         self,
         head: StoredBlockRecord,
-        nodes: dict[bytes, Node],
+        nodes: dict[bytes, TrieNode],
         codes: Mapping[bytes, bytes],
-        names: Iterator[StateKey],
+        names: Iterator[AccountOrSlotKey],
     ) -> None:
         """Commit like `add`, and also record the changed addresses and slots."""
-        layer = _StateVersion(
+        version = _StateVersion(
             head,
-            tuple(at for at in nodes if at not in self._trie_nodes_by_hash),
-            tuple(at for at in codes if at not in self._bytecode_by_hash),
+            tuple(key for key in nodes if key not in self._trie_nodes_by_hash),
+            tuple(key for key in codes if key not in self._bytecode_by_hash),
             tuple(dict.fromkeys(n for n in names if n not in self.state_keys)),
         )
         self._trie_nodes_by_hash.update(nodes)
         self._bytecode_by_hash.update(codes)
-        self.state_keys.update(dict.fromkeys(layer.state_keys))
-        self._state_versions.append(layer)
+        self.state_keys.update(dict.fromkeys(version.new_state_keys))
+        self._state_versions.append(version)
         self._block_records_by_height[head.height] = head
-        self._heights_by_block_hash[head.digest] = head.height
+        self._heights_by_block_hash[head.block_hash] = head.height
 
-    def with_block(self, head: StoredBlockRecord, sealed: StoreAdditions) -> Self:
-        other = copy(self)
-        other._trie_nodes_by_hash = ChainMap(sealed.nodes, self._trie_nodes_by_hash)
-        other._bytecode_by_hash = {**self._bytecode_by_hash, **sealed.codes}
-        other._block_records_by_height = {
+    def with_block(self, head: StoredBlockRecord, sealed: StateTrieUpdate) -> Self:
+        clone = copy(self)
+        clone._trie_nodes_by_hash = ChainMap(sealed.nodes, self._trie_nodes_by_hash)
+        clone._bytecode_by_hash = {**self._bytecode_by_hash, **sealed.codes}
+        clone._block_records_by_height = {
             **self._block_records_by_height,
             head.height: head,
         }
-        return other
+        return clone
 
     @property
-    def retained_counts(self) -> tuple[int, int, int, int]:
+    def stored_object_counts(self) -> tuple[int, int, int, int]:
         """The sizes of the store's contents, as (state versions, changed addresses and
         slots, bytecodes, trie nodes).
         """
-        parts = (
+        containers = (
             self._state_versions,
             self.state_keys,
             self._bytecode_by_hash,
             self._trie_nodes_by_hash,
         )
-        layers, names, codes, nodes = map(len, parts)
-        return layers, names, codes, nodes
+        versions, keys, codes, nodes = map(len, containers)
+        return versions, keys, codes, nodes
 
     def state_version_count(self) -> int:
         """Return the number of stored state versions: one per committed block or state
@@ -525,19 +531,19 @@ class MemoryStore(StateStore):
         """
         if not 0 < depth <= len(self._state_versions):
             raise ExecutorFailed(f"no state {depth} to go back to")
-        for layer in reversed(self._state_versions[depth:]):
-            for node in layer.nodes:
-                del self._trie_nodes_by_hash[node]
-            for code in layer.code_hashes:
-                del self._bytecode_by_hash[code]
-            for name in layer.state_keys:
-                del self.state_keys[name]
-            self._heights_by_block_hash.pop(layer.head.digest, None)
-            self._block_records_by_height.pop(layer.head.height, None)
+        for version in reversed(self._state_versions[depth:]):
+            for node_hash in version.new_trie_node_hashes:
+                del self._trie_nodes_by_hash[node_hash]
+            for code_hash in version.new_code_hashes:
+                del self._bytecode_by_hash[code_hash]
+            for key in version.new_state_keys:
+                del self.state_keys[key]
+            self._heights_by_block_hash.pop(version.block_record.block_hash, None)
+            self._block_records_by_height.pop(version.block_record.height, None)
         del self._state_versions[depth:]
-        newest = self._state_versions[-1].head
+        newest = self._state_versions[-1].block_record
         self._block_records_by_height[newest.height] = newest
-        self._heights_by_block_hash[newest.digest] = newest.height
+        self._heights_by_block_hash[newest.block_hash] = newest.height
 
     def flush(self) -> None:
         """Do nothing, because this store has no disk."""
@@ -546,7 +552,7 @@ class MemoryStore(StateStore):
         """Do nothing, because this store has no open files."""
 
 
-class ForkedStore(MemoryStore):
+class ForkedChainStore(MemoryStore):
     """The in-memory state store of a chain that was forked from a remote chain. Values
     that have not changed locally are read from a cache of the remote state.
     """
@@ -560,7 +566,7 @@ class ForkedStore(MemoryStore):
         return ForkedWorldState(self, root)
 
     def account(self, root: Hash32, at: Address) -> Account | None:
-        return self.world(root).find(at)
+        return self.world(root).find_account(at)
 
     def code(self, digest: bytes) -> bytes:
         """Return bytecode by its hash, whether it was deployed locally or fetched from
@@ -574,7 +580,7 @@ class ForkedStore(MemoryStore):
         from the remote chain. Raises KeyError.
         """
         if height < min(self._block_records_by_height):
-            return Hash32(self.remote.digest(height))
+            return Hash32(self.remote.block_hash(height))
         return super().digest_at(height)
 
 
@@ -593,11 +599,11 @@ class PyEvmDevExecutor(PyEvmExecutor):
     ) -> None:
         self._memory_store = memory or MemoryStore()
         super().__init__(Path(), genesis, self._memory_store)
-        kind, rules = (
-            EvmRules if has_gas_cap else RulesWithoutGasCap,
+        rules_class, rules = (
+            EvmRules if has_gas_cap else EvmRulesWithoutTxGasCap,
             self._memory_store.rules,
         )
-        self._memory_store.rules = kind(
+        self._memory_store.rules = rules_class(
             rules.fork, rules.max_code_bytes, has_blobs=True
         )
 
@@ -606,10 +612,10 @@ class PyEvmDevExecutor(PyEvmExecutor):
         world = self._memory_store.world(newest.state_root)
         apply_overrides(world, changes)
         remove_empty_accounts(world, changes)
-        sealed = world.compute_root_and_new_nodes()
-        head = replace(newest, state_root=sealed.root)
+        additions = world.compute_root_and_new_nodes()
+        head = replace(newest, state_root=additions.root)
         self._memory_store.add_block_with_state_keys(
-            head, sealed.nodes, sealed.codes, _changed_state_keys(world)
+            head, additions.nodes, additions.codes, _changed_state_keys(world)
         )
         self._uncommitted_blocks.clear()
 
@@ -617,7 +623,7 @@ class PyEvmDevExecutor(PyEvmExecutor):
         newest = self._latest_block_record()
         for height, digest in enumerate(digests, number - len(digests) + 1):
             self._memory_store.add(
-                replace(newest, height=height, digest=digest), {}, {}
+                replace(newest, height=height, block_hash=digest), {}, {}
             )
         self._uncommitted_blocks.clear()
 
@@ -634,7 +640,7 @@ class PyEvmDevExecutor(PyEvmExecutor):
         """The sizes of the in-memory history, as (state versions, changed addresses and
         slots, bytecodes, trie nodes).
         """
-        return self._memory_store.retained_counts
+        return self._memory_store.stored_object_counts
 
     def dump(self) -> dict[Address, GenesisAccount]:
         root = self._latest_block_record().state_root
@@ -659,10 +665,10 @@ class PyEvmDevExecutor(PyEvmExecutor):
         self._chain_id = chain_id
         self._decoded_transaction_cache.clear()
 
-    def _add(self, entry: UncommittedBlock) -> None:
-        sealed, names = entry.sealed, _changed_state_keys(entry.world)
+    def _store_block_state(self, entry: UncommittedBlock) -> None:
+        additions, state_keys = entry.sealed, _changed_state_keys(entry.world)
         self._memory_store.add_block_with_state_keys(
-            entry.head, sealed.nodes, sealed.codes, names
+            entry.block_record, additions.nodes, additions.codes, state_keys
         )
 
     def _init_genesis(self, genesis: Genesis) -> None:
@@ -679,23 +685,26 @@ class PyEvmDevExecutor(PyEvmExecutor):
             raise ExecutorFailed("the state has no genesis")
         return newest
 
-    def _decode_and_validate(self, raw: bytes) -> ValidatedTransaction:
-        admitted = self._decoded_transaction_cache.get(raw)
-        if admitted is None:
-            admitted = self._decoded_transaction_cache[raw] = (
-                self._decode_signed_or_impersonated(raw)
+    def _decode_and_validate_tx(self, raw: bytes) -> ValidatedTransaction:
+        validated = self._decoded_transaction_cache.get(raw)
+        if validated is None:
+            validated = self._decoded_transaction_cache[raw] = (
+                self._decode_signed_or_impersonated_tx(raw)
             )
-        return admitted
+        return validated
 
-    def _decode_signed_or_impersonated(self, raw: bytes) -> ValidatedTransaction:
+    def _decode_signed_or_impersonated_tx(self, raw: bytes) -> ValidatedTransaction:
         if not is_impersonated(raw):
-            allowed, rules = self._allows_unprotected_txs, self._memory_store.rules
-            return decode_and_validate(raw, self._chain_id, allowed, rules)
+            allow_unprotected, rules = (
+                self._allows_unprotected_txs,
+                self._memory_store.rules,
+            )
+            return decode_and_validate_tx(raw, self._chain_id, allow_unprotected, rules)
         try:
             tx, sender = decode_impersonated(raw)
         except ValueError as error:
             raise TransactionError(ErrorKind.BAD_SIGNATURE, str(error)) from None
-        validate_stateless(tx, self._memory_store.rules)
+        validate_tx_stateless(tx, self._memory_store.rules)
         return ValidatedTransaction(tx, sender, is_impersonated=True)
 
 
@@ -712,8 +721,8 @@ class ForkedPyEvmExecutor(PyEvmDevExecutor):
         has_gas_cap: bool = True,
     ) -> None:
         self._fork_header = first
-        self._forked_store = ForkedStore()
-        self._forked_store.number_ahead = self.number_ahead = number_ahead
+        self._forked_store = ForkedChainStore()
+        self._forked_store.block_number_offset = self.number_ahead = number_ahead
         super().__init__(genesis, self._forked_store, has_gas_cap)
 
     def missing_state(self) -> MissingRemoteState:
@@ -723,14 +732,14 @@ class ForkedPyEvmExecutor(PyEvmDevExecutor):
         self._forked_store.remote.add_remote_state(known)
 
     def _init_genesis(self, genesis: Genesis) -> None:
-        first = self._fork_header
+        header = self._fork_header
         head = StoredBlockRecord(
-            first.number, first.digest, EMPTY_TRIE_ROOT, first.extra_data
+            header.number, header.digest, EMPTY_TRIE_ROOT, header.extra_data
         )
         self._forked_store.add(head, {}, {})
 
 
-def _changed_state_keys(world: WorldState) -> Iterator[StateKey]:
+def _changed_state_keys(world: WorldState) -> Iterator[AccountOrSlotKey]:
     """Yield (address, None) for each account and (address, slot) for each storage slot
     that was modified in `world`.
     """

@@ -10,10 +10,10 @@ from chandlery.node.execution.executor import (
     TOUCHED_STATE_TRACER,
     AccountOverride,
     BlockEnv,
-    Overrides,
-    ScratchState,
+    StateOverrides,
     StateView,
     TracerConfig,
+    WritableStateCopy,
 )
 from chandlery.node.primitives.types import Address
 
@@ -23,7 +23,7 @@ HISTORY_RING_BUFFER_SLOTS = 8_191
 
 def state_before_transaction(
     parent: StateView, block: Block, index: int, env: BlockEnv
-) -> ScratchState:
+) -> WritableStateCopy:
     """Return a writable copy of the state just before transaction `index` of `block`.
 
     `parent` is the state after the parent block. Calls on the copy see `env`, which may
@@ -31,39 +31,41 @@ def state_before_transaction(
     their real block, and only their changes are applied to the copy. Raises TraceError
     and BlockInvalid.
     """
-    earlier = Block(block.header, block.transactions[:index])
+    block_prefix = Block(block.header, block.transactions[:index])
     scratch = parent.scratch(env)
     scratch.edit(_system_call_state_changes(parent, block.header))
     for touched in parent.trace_block(
-        earlier.encode(), TracerConfig(TOUCHED_STATE_TRACER)
+        block_prefix.encode(), TracerConfig(TOUCHED_STATE_TRACER)
     ):
-        scratch.edit(_to_overrides(touched["accounts"]))
+        scratch.edit(_touched_state_to_overrides(touched["accounts"]))
     return scratch
 
 
-def _system_call_state_changes(parent: StateView, header: Header) -> Overrides:
+def _system_call_state_changes(parent: StateView, header: Header) -> StateOverrides:
     """Return the changes of the system calls that precede a block's transactions."""
     env = BlockEnv.from_header(header)
     scratch = parent.scratch(env)
     scratch.begin_block(env, header.parent_hash, PARENT_BEACON_BLOCK_ROOT)
-    ring = header.timestamp % HISTORY_RING_BUFFER_SLOTS
-    written = {
-        BEACON_ROOTS_CONTRACT: (ring, ring + HISTORY_RING_BUFFER_SLOTS),
+    ring_index = header.timestamp % HISTORY_RING_BUFFER_SLOTS
+    written_slots = {
+        BEACON_ROOTS_CONTRACT: (ring_index, ring_index + HISTORY_RING_BUFFER_SLOTS),
         BLOCK_HASH_HISTORY_CONTRACT: ((header.number - 1) % HISTORY_RING_BUFFER_SLOTS,),
     }
     return {
-        at: AccountOverride(state_diff={slot: scratch.slot(at, slot) for slot in slots})
-        for at, slots in written.items()
-        if scratch.code(at)
+        address: AccountOverride(
+            state_diff={slot: scratch.slot(address, slot) for slot in slots}
+        )
+        for address, slots in written_slots.items()
+        if scratch.code(address)
     }
 
 
-def _to_overrides(accounts: Mapping[str, Any]) -> Overrides:
+def _touched_state_to_overrides(accounts: Mapping[str, Any]) -> StateOverrides:
     """Convert one transaction's output of TOUCHED_STATE_TRACER to state overrides."""
     changes = {}
-    for name, entry in accounts.items():
+    for address_hex, entry in accounts.items():
         address, before, after = (
-            bytes.fromhex(name[2:]),
+            bytes.fromhex(address_hex[2:]),
             entry["before"],
             entry["after"],
         )

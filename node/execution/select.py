@@ -12,23 +12,23 @@ from collections.abc import Sequence
 from importlib.util import find_spec
 from pathlib import Path
 
-from chandlery.common.install_info import install_hint, native_install_hint
+from chandlery.common.install_info import pip_install_hint, rust_extension_install_hint
 from chandlery.node.chain.block import Block, Header
 from chandlery.node.chain.genesis import Genesis
-from chandlery.node.execution.chunks import Importer
+from chandlery.node.execution.chunks import StateImporter
 from chandlery.node.execution.dev import DevExecutor, ForkedExecutor
 from chandlery.node.execution.executor import Executor, ExecutorFailed, StateSettings
 from chandlery.node.primitives import trie
 from chandlery.node.primitives.types import Address, Hash32
 
-KINDS = ("auto", "native", "pyevm")
-NATIVE_DISTRIBUTION = "chandlery_native"
-CORRUPTION_MESSAGES = (
+EXECUTOR_KINDS = ("auto", "native", "pyevm")
+NATIVE_MODULE_NAME = "chandlery_native"
+STATE_CORRUPTION_MESSAGES = (
     *("corrupted", "malformed", "not a database", "not a redb database"),
     "failed to fill whole buffer",  # This error means that the file is truncated.
 )
 
-BLOCK_NUMBER_OFFSET_WARNING = (
+NO_BLOCK_NUMBER_OFFSET_WARNING = (
     "contracts see the rollup's own block numbers, not those of the chain below: for "
     "these take a newer build of the native executor, or the executor pyevm"
 )
@@ -52,31 +52,35 @@ def open_executor(
     """Open an executor. Its state is stored in the subdirectory "native" or "pyevm" of
     `directory`.
 
-    `kind` is one of KINDS. `verify_with` optionally names a second executor that
-    repeats every execution as a cross-check. Raises ExecutorUnavailable and
+    `kind` is one of EXECUTOR_KINDS. `verify_with` optionally names a second executor
+    that repeats every execution as a cross-check. Raises ExecutorUnavailable and
     ExecutorFailed.
     """
     resolved_kind = choose_executor(kind)
     settings = settings or StateSettings()
-    executor = _open_with_repair(
+    executor = _open_executor_with_repair(
         resolved_kind, directory / resolved_kind, genesis, settings
     )
     if not verify_with:
         return executor
     from chandlery.node.execution.verifying import VerifyingExecutor
 
-    second = choose_executor(verify_with)
-    if second == resolved_kind:
+    verifier_kind = choose_executor(verify_with)
+    if verifier_kind == resolved_kind:
         executor.close()
         raise ExecutorUnavailable(
             f"the executor {resolved_kind} cannot verify itself: name another to "
             "verify with"
         )
-    other = _open_with_repair(second, directory / second, genesis, settings)
-    return VerifyingExecutor(executor, other)
+    verifier = _open_executor_with_repair(
+        verifier_kind, directory / verifier_kind, genesis, settings
+    )
+    return VerifyingExecutor(executor, verifier)
 
 
-def open_snapshot_importer(kind: str, directory: Path, genesis: Genesis) -> Importer:
+def open_snapshot_importer(
+    kind: str, directory: Path, genesis: Genesis
+) -> StateImporter:
     """Return an importer that writes a state snapshot into `directory`, where
     `open_executor` can later open it. Raises ExecutorUnavailable and ExecutorFailed.
     """
@@ -130,7 +134,7 @@ def open_forked_executor(
             kind = "pyevm"
         else:
             logging.getLogger("chandlery.dev").warning(
-                "fork: %s", BLOCK_NUMBER_OFFSET_WARNING
+                "fork: %s", NO_BLOCK_NUMBER_OFFSET_WARNING
             )
             number_ahead = 0
     if choose_executor(kind) == "native":
@@ -150,28 +154,28 @@ def choose_executor(kind: str) -> str:
     "auto". Raises ExecutorUnavailable if the executor is unknown, not installed or
     outdated.
     """
-    if kind not in KINDS:
+    if kind not in EXECUTOR_KINDS:
         raise ExecutorUnavailable(
-            f"unknown executor {kind!r}: choose one of {', '.join(KINDS)}"
+            f"unknown executor {kind!r}: choose one of {', '.join(EXECUTOR_KINDS)}"
         )
     if kind == "auto":
         has_native = (
-            find_spec(NATIVE_DISTRIBUTION) and not _is_native_executor_outdated()
+            find_spec(NATIVE_MODULE_NAME) and not _is_native_executor_outdated()
         )
         return "native" if has_native else "pyevm"
-    if kind == "native" and find_spec(NATIVE_DISTRIBUTION) is None:
+    if kind == "native" and find_spec(NATIVE_MODULE_NAME) is None:
         raise ExecutorUnavailable(
-            f"the native executor is not installed: {native_install_hint()}, or choose "
-            "the executor pyevm"
+            f"the native executor is not installed: {rust_extension_install_hint()}, "
+            "or choose the executor pyevm"
         )
     if kind == "native" and _is_native_executor_outdated():
         raise ExecutorUnavailable(
-            f"the native executor here is an older build: {native_install_hint()}, or "
-            "choose the executor pyevm"
+            "the native executor here is an older build: "
+            f"{rust_extension_install_hint()}, or choose the executor pyevm"
         )
     if kind == "pyevm" and find_spec("eth") is None:
         raise ExecutorUnavailable(
-            f"py-evm is not installed: {install_hint('py-evm')}, or choose native"
+            f"py-evm is not installed: {pip_install_hint('py-evm')}, or choose native"
         )
     return kind
 
@@ -203,18 +207,18 @@ def slow_executor_hint(kind: str) -> str:
         return ""
     return (
         "the native executor is several times faster; to get it, "
-        f"{native_install_hint()}"
+        f"{rust_extension_install_hint()}"
     )
 
 
-def _open_with_repair(
+def _open_executor_with_repair(
     kind: str, directory: Path, genesis: Genesis, settings: StateSettings
 ) -> Executor:
     """Open an executor. If its state files are corrupt, move them aside and start from
     a fresh state. The node then rebuilds the state by re-executing its blocks.
     """
     try:
-        return _open_without_repair(kind, directory, genesis, settings)
+        return _open_executor_without_repair(kind, directory, genesis, settings)
     except BaseException as error:
         if not _is_corruption_error(error):
             raise
@@ -228,7 +232,7 @@ def _open_with_repair(
             error,
             damaged_dir,
         )
-    return _open_without_repair(kind, directory, genesis, settings)
+    return _open_executor_without_repair(kind, directory, genesis, settings)
 
 
 def _is_corruption_error(error: BaseException) -> bool:
@@ -239,11 +243,11 @@ def _is_corruption_error(error: BaseException) -> bool:
         return True
     message = str(error).lower()
     return isinstance(error, ExecutorFailed) and any(
-        word in message for word in CORRUPTION_MESSAGES
+        fragment in message for fragment in STATE_CORRUPTION_MESSAGES
     )
 
 
-def _open_without_repair(
+def _open_executor_without_repair(
     kind: str, directory: Path, genesis: Genesis, settings: StateSettings
 ) -> Executor:
     if kind == "native":
@@ -256,7 +260,7 @@ def _open_without_repair(
     return PyEvmExecutor(directory, genesis, settings=settings)
 
 
-def select_crypto(wanted: str) -> None:
+def select_crypto_backend(wanted: str) -> None:
     """Select the Rust package's cryptography implementation according to the setting
     `[executor] crypto`. A SIMD implementation that fails its self-test is not used.
     """
@@ -265,7 +269,7 @@ def select_crypto(wanted: str) -> None:
         return
     if not hasattr(native, "select_crypto"):
         if wanted == "library":
-            remedy = native_install_hint()
+            remedy = rust_extension_install_hint()
             log.warning("this native executor ignores [executor] crypto: %s", remedy)
         return
     selected, failed = native.select_crypto(wanted)
@@ -283,13 +287,13 @@ def native_cpu_seconds() -> dict[str, float]:
     return {phase: ns / 1e9 for phase, ns in native.phases().items()}
 
 
-def list_root(items: Sequence[bytes]) -> Hash32:
+def ordered_trie_root(items: Sequence[bytes]) -> Hash32:
     """Return the trie root of transactions or receipts, using Rust if it is loaded."""
     native = sys.modules.get("chandlery_native")
-    return Hash32(getattr(native, "list_root", trie.list_root)(items))
+    return Hash32(getattr(native, "list_root", trie.ordered_trie_root)(items))
 
 
-def encoded_receipts(
+def native_receipts_json(
     block: Block, receipts: Sequence[bytes], senders: Sequence[Address]
 ) -> bytes | None:
     """Encode a block's receipts as the JSON result of `eth_getBlockReceipts`.

@@ -20,12 +20,12 @@ from dataclasses import dataclass
 from chandlery.common.ethereum import rlp
 from chandlery.node.chain.hardforks import EvmRules, Hardfork
 from chandlery.node.chain.transaction import (
-    BLOB,
-    LEGACY,
-    SET_CODE,
+    BLOB_TX_TYPE,
+    LEGACY_TX_TYPE,
+    SET_CODE_TX_TYPE,
     Transaction,
-    TxInfo,
-    UnsupportedType,
+    TxSummary,
+    UnsupportedTransactionType,
     decode_transaction,
 )
 from chandlery.node.execution.executor import (
@@ -35,15 +35,15 @@ from chandlery.node.execution.executor import (
 )
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.secp256k1 import (
+    CURVE_ORDER,
     HALF_CURVE_ORDER,
-    ORDER,
     SignatureError,
-    recover,
+    recover_signer_address,
 )
 from chandlery.node.primitives.types import Address, Hash32
 
 MAX_NONCE = 2**64 - 1
-MAX_FEE = 2**128 - 1
+MAX_FEE_PER_GAS = 2**128 - 1
 MAX_WORD = 2**256 - 1
 EMPTY_RLP_ITEM = b"\x80"
 
@@ -51,17 +51,17 @@ GAS_TRANSACTION = 21_000
 GAS_CREATE = 32_000
 GAS_PER_CALLDATA_TOKEN = 4
 FLOOR_GAS_PER_CALLDATA_TOKEN = 10
-TOKENS_PER_NONZERO_BYTE = 4
+CALLDATA_TOKENS_PER_NONZERO_BYTE = 4
 GAS_INITCODE_WORD = 2
 GAS_ACCESS_ADDRESS = 2_400
 GAS_ACCESS_SLOT = 1_900
 GAS_AUTHORIZATION = 25_000
 
-BLOB_VERSION = 1
+BLOB_HASH_VERSION = 1
 """The first byte of a valid blob hash (EIP-4844). It denotes a KZG commitment."""
 
 DELEGATION_PREFIX = b"\xef\x01\x00"
-DELEGATION_BYTES = 23
+DELEGATION_CODE_LENGTH = 23
 
 PRAGUE_RULES = EvmRules()
 """The default EVM rules, those of the Prague hard fork, with which every network
@@ -96,21 +96,21 @@ class ValidatedTransaction:
     """
 
     @property
-    def info(self) -> TxInfo:
+    def tx_info(self) -> TxSummary:
         """The summary of this transaction that the pool stores."""
         tx = self.tx
-        return TxInfo(
+        return TxSummary(
             hash=tx.hash,
             sender=self.sender,
             nonce=tx.nonce,
             gas_limit=tx.gas_limit,
             max_fee=tx.max_fee,
             priority_fee=tx.priority_fee,
-            max_cost=max_cost(tx),
+            max_cost=max_transaction_cost(tx),
         )
 
 
-def decode_and_validate(
+def decode_and_validate_tx(
     raw: bytes,
     chain_id: int,
     allow_unprotected: bool = False,
@@ -119,27 +119,27 @@ def decode_and_validate(
     """Check a raw transaction and recover its sender. Raises TransactionError."""
     tx = _decode_transaction(raw, rules.has_blobs)
     _validate_signature(tx, chain_id, allow_unprotected)
-    validate_stateless(tx, rules)
+    validate_tx_stateless(tx, rules)
     return ValidatedTransaction(tx, _recover_sender(tx, raw))
 
 
-def validate_stateless(tx: Transaction, rules: EvmRules = PRAGUE_RULES) -> None:
+def validate_tx_stateless(tx: Transaction, rules: EvmRules = PRAGUE_RULES) -> None:
     """Run the transaction checks that need no account state, except the signature
     check. Raises TransactionError.
     """
-    if tx.type == SET_CODE and rules.fork < Hardfork.PRAGUE:
+    if tx.type == SET_CODE_TX_TYPE and rules.fork < Hardfork.PRAGUE:
         raise TransactionError(
             ErrorKind.UNSUPPORTED_TYPE,
             "set-code transactions (EIP-7702) came with prague",
         )
-    if tx.type == BLOB:
+    if tx.type == BLOB_TX_TYPE:
         _validate_blobs(tx, rules)
-    if tx.type == SET_CODE and not tx.authorizations:
+    if tx.type == SET_CODE_TX_TYPE and not tx.authorizations:
         raise TransactionError(
             ErrorKind.EMPTY_AUTHORIZATIONS, "the authorization list is empty"
         )
     if tx.nonce == MAX_NONCE:
-        raise TransactionError(ErrorKind.NONCE_MAX, "the nonce is the last one")
+        raise TransactionError(ErrorKind.NONCE_AT_MAXIMUM, "the nonce is the last one")
     if tx.priority_fee > tx.max_fee:
         raise TransactionError(
             ErrorKind.PRIORITY_ABOVE_MAX,
@@ -150,23 +150,23 @@ def validate_stateless(tx: Transaction, rules: EvmRules = PRAGUE_RULES) -> None:
             ErrorKind.INITCODE_TOO_LARGE,
             f"initcode of {len(tx.data)} bytes; at most {rules.max_initcode_bytes}",
         )
-    if max_cost(tx) > MAX_WORD:
+    if max_transaction_cost(tx) > MAX_WORD:
         raise TransactionError(ErrorKind.OVERFLOW, "value and gas exceed 256 bits")
     if tx.gas_limit > rules.max_gas:
         raise TransactionError(
-            ErrorKind.GAS_LIMIT,
+            ErrorKind.GAS_LIMIT_TOO_HIGH,
             f"gas limit {tx.gas_limit} is above a transaction's {rules.max_gas}",
         )
-    needed = intrinsic_gas(tx, rules.fork)
-    if tx.gas_limit < needed:
+    required_gas = intrinsic_gas(tx, rules.fork)
+    if tx.gas_limit < required_gas:
         raise TransactionError(
-            ErrorKind.INTRINSIC_GAS, f"gas limit {tx.gas_limit} is below {needed}"
+            ErrorKind.INTRINSIC_GAS, f"gas limit {tx.gas_limit} is below {required_gas}"
         )
-    needed = floor_gas(tx.data, rules.fork)
-    if tx.gas_limit < needed:
+    required_gas = calldata_floor_gas(tx.data, rules.fork)
+    if tx.gas_limit < required_gas:
         raise TransactionError(
             ErrorKind.FLOOR_GAS,
-            f"gas limit {tx.gas_limit} is below the data's floor of {needed}",
+            f"gas limit {tx.gas_limit} is below the data's floor of {required_gas}",
         )
 
 
@@ -175,19 +175,19 @@ def _validate_blobs(tx: Transaction, rules: EvmRules) -> None:
         raise TransactionError(
             ErrorKind.UNSUPPORTED_TYPE, "blob transactions (EIP-4844) came with cancun"
         )
-    if problem := blob_hash_error(tx.blob_hashes, rules):
-        raise TransactionError(ErrorKind.BLOBS, problem)
+    if problem := blob_hash_error_message(tx.blob_hashes, rules):
+        raise TransactionError(ErrorKind.INVALID_BLOBS, problem)
 
 
-def blob_hash_error(hashes: Sequence[Hash32], rules: EvmRules) -> str:
+def blob_hash_error_message(hashes: Sequence[Hash32], rules: EvmRules) -> str:
     """Return geth's error message for invalid blob hashes, or "" if valid."""
     count, max_blobs = len(hashes), rules.max_blobs_per_transaction
     if not count:
         return "blob transaction missing blob hashes"
     if count > max_blobs:
         return f"too many blobs in transaction (have {count}, permitted {max_blobs})"
-    for index, versioned in enumerate(hashes):
-        if versioned[0] != BLOB_VERSION:
+    for index, blob_hash in enumerate(hashes):
+        if blob_hash[0] != BLOB_HASH_VERSION:
             return f"blob {index} has invalid hash version"
     return ""
 
@@ -200,7 +200,7 @@ def validate_for_block(
     """
     if tx.gas_limit > gas_limit:
         raise TransactionError(
-            ErrorKind.GAS_LIMIT,
+            ErrorKind.GAS_LIMIT_TOO_HIGH,
             f"gas limit {tx.gas_limit} is above the block's {gas_limit}",
         )
     if tx.max_fee < base_fee:
@@ -208,14 +208,14 @@ def validate_for_block(
             ErrorKind.FEE_TOO_LOW,
             f"maximum fee {tx.max_fee} is below the base fee {base_fee}",
         )
-    if tx.type == BLOB and tx.blob_fee < blob_base_fee:
+    if tx.type == BLOB_TX_TYPE and tx.blob_fee < blob_base_fee:
         raise TransactionError(
             ErrorKind.BLOB_FEE_TOO_LOW,
             f"maximum fee {tx.blob_fee} is below the blob base fee {blob_base_fee}",
         )
 
 
-def validate_stateful(
+def validate_tx_stateful(
     tx: Transaction,
     account: tuple[int, int, bytes],
     base_fee: int,
@@ -227,7 +227,7 @@ def validate_stateful(
     """
     validate_for_block(tx, base_fee, gas_limit, blob_base_fee)
     nonce, balance, code = account
-    if code and not is_delegation(code):
+    if code and not is_delegation_code(code):
         raise TransactionError(
             ErrorKind.SENDER_HAS_CODE, "the sender is a contract (EIP-3607)"
         )
@@ -239,10 +239,10 @@ def validate_stateful(
         raise TransactionError(
             ErrorKind.NONCE_TOO_HIGH, f"nonce {tx.nonce}, the account is at {nonce}"
         )
-    if max_cost(tx) > balance:
+    if max_transaction_cost(tx) > balance:
         raise TransactionError(
             ErrorKind.INSUFFICIENT_FUNDS,
-            f"needs {max_cost(tx)} wei, the sender has {balance}",
+            f"needs {max_transaction_cost(tx)} wei, the sender has {balance}",
         )
 
 
@@ -258,7 +258,7 @@ def intrinsic_gas(tx: Transaction, fork: Hardfork = PRAGUE_RULES.fork) -> int:
     return gas + GAS_AUTHORIZATION * len(tx.authorizations)
 
 
-def floor_gas(data: bytes, fork: Hardfork = PRAGUE_RULES.fork) -> int:
+def calldata_floor_gas(data: bytes, fork: Hardfork = PRAGUE_RULES.fork) -> int:
     """Return the minimum gas that a transaction with this data pays (EIP-7623)."""
     return (
         0
@@ -267,14 +267,14 @@ def floor_gas(data: bytes, fork: Hardfork = PRAGUE_RULES.fork) -> int:
     )
 
 
-def is_delegation(code: bytes) -> bool:
+def is_delegation_code(code: bytes) -> bool:
     """Return whether an account's code is an EIP-7702 delegation. Unlike a contract, an
     account with such code may send transactions.
     """
-    return len(code) == DELEGATION_BYTES and code.startswith(DELEGATION_PREFIX)
+    return len(code) == DELEGATION_CODE_LENGTH and code.startswith(DELEGATION_PREFIX)
 
 
-def max_cost(tx: Transaction) -> int:
+def max_transaction_cost(tx: Transaction) -> int:
     """Return the balance in wei that the sender needs for this transaction."""
     return tx.value + tx.gas_limit * tx.max_fee + tx.blob_gas * tx.blob_fee
 
@@ -286,7 +286,7 @@ def to_tx_error(raw: bytes, error: TransactionError) -> TxError:
 
 def _calldata_tokens(data: bytes) -> int:
     zeros = data.count(0)
-    return zeros + TOKENS_PER_NONZERO_BYTE * (len(data) - zeros)
+    return zeros + CALLDATA_TOKENS_PER_NONZERO_BYTE * (len(data) - zeros)
 
 
 def _decode_transaction(raw: bytes, has_blobs: bool) -> Transaction:
@@ -295,19 +295,20 @@ def _decode_transaction(raw: bytes, has_blobs: bool) -> Transaction:
             ErrorKind.TOO_LARGE,
             f"{len(raw)} bytes; a transaction has at most {MAX_TRANSACTION_BYTES}",
         )
-    if raw[:1] == bytes((BLOB,)) and not has_blobs:
+    if raw[:1] == bytes((BLOB_TX_TYPE,)) and not has_blobs:
         raise TransactionError(
-            ErrorKind.UNSUPPORTED_TYPE, f"transaction type {BLOB} is not supported"
+            ErrorKind.UNSUPPORTED_TYPE,
+            f"transaction type {BLOB_TX_TYPE} is not supported",
         )
     try:
         tx = decode_transaction(raw)
-    except UnsupportedType as error:
+    except UnsupportedTransactionType as error:
         raise TransactionError(ErrorKind.UNSUPPORTED_TYPE, str(error)) from None
     except rlp.RlpError as error:
         raise TransactionError(ErrorKind.MALFORMED, f"not decodable: {error}") from None
-    if max(tx.max_fee, tx.priority_fee, tx.blob_fee) > MAX_FEE:
+    if max(tx.max_fee, tx.priority_fee, tx.blob_fee) > MAX_FEE_PER_GAS:
         raise TransactionError(ErrorKind.MALFORMED, "a fee is wider than 128 bits")
-    if tx.type in (BLOB, SET_CODE) and tx.to is None:
+    if tx.type in (BLOB_TX_TYPE, SET_CODE_TX_TYPE) and tx.to is None:
         raise TransactionError(
             ErrorKind.MALFORMED, f"a transaction of type {tx.type} creates no contract"
         )
@@ -317,7 +318,7 @@ def _decode_transaction(raw: bytes, has_blobs: bool) -> Transaction:
 def _validate_signature(
     tx: Transaction, chain_id: int, allow_unprotected: bool
 ) -> None:
-    is_unprotected = tx.type == LEGACY and tx.v in (27, 28)
+    is_unprotected = tx.type == LEGACY_TX_TYPE and tx.v in (27, 28)
     if is_unprotected and not allow_unprotected:
         raise TransactionError(
             ErrorKind.UNPROTECTED,
@@ -329,22 +330,24 @@ def _validate_signature(
         raise TransactionError(
             ErrorKind.WRONG_CHAIN, f"chain id {tx.chain_id}, this chain is {chain_id}"
         )
-    if tx.type != LEGACY and tx.v > 1:
+    if tx.type != LEGACY_TX_TYPE and tx.v > 1:
         raise TransactionError(ErrorKind.BAD_SIGNATURE, f"y parity is {tx.v}")
-    if not 0 < tx.r < ORDER or not 0 < tx.s <= HALF_CURVE_ORDER:
+    if not 0 < tx.r < CURVE_ORDER or not 0 < tx.s <= HALF_CURVE_ORDER:
         raise TransactionError(ErrorKind.BAD_SIGNATURE, "r or s is out of range")
 
 
 def _recover_sender(tx: Transaction, raw: bytes) -> Address:
     signature_bytes = tx.r.to_bytes(32, "big") + tx.s.to_bytes(32, "big")
     try:
-        return recover(_signing_hash(tx, raw), signature_bytes + bytes((tx.y_parity,)))
+        return recover_signer_address(
+            _signing_hash(tx, raw), signature_bytes + bytes((tx.y_parity,))
+        )
     except SignatureError as error:
         raise TransactionError(ErrorKind.BAD_SIGNATURE, str(error)) from None
 
 
 def _signing_hash(tx: Transaction, raw: bytes) -> Hash32:
-    if tx.type != LEGACY:
+    if tx.type != LEGACY_TX_TYPE:
         unsigned = rlp.split_list(raw[1:])[:-3]
         return keccak256(raw[:1] + rlp.encode_list(unsigned))
     fields = rlp.split_list(raw)[:-3]

@@ -14,7 +14,7 @@ from typing import TypeVar
 
 from chandlery.common.ethereum.rlp import RlpError
 from chandlery.node.chain.block import Block, Header
-from chandlery.node.chain.transaction import TxInfo
+from chandlery.node.chain.transaction import TxSummary
 from chandlery.node.execution.executor import (
     BlockEnv,
     BlockInvalid,
@@ -28,7 +28,7 @@ from chandlery.node.execution.executor import (
 )
 from chandlery.node.primitives.types import Hash32
 
-VERIFY_TIMEOUT_FACTOR = 2
+VERIFY_TO_BUILD_TIMEOUT_RATIO = 2
 """One executor builds a block, and a second executor verifies it. The time limit for
 verifying is this multiple of the time limit for building.
 """
@@ -61,14 +61,14 @@ class VerifyingExecutor:
         """
         return min(self._primary_executor.head, self._secondary_executor.head)
 
-    def recover_senders(self, raws: Sequence[bytes]) -> list[TxInfo | TxError]:
+    def recover_senders(self, raws: Sequence[bytes]) -> list[TxSummary | TxError]:
         """Check transactions with both executors. Raises ExecutorsDisagree."""
-        answers = self._primary_executor.recover_senders(raws)
-        others = self._secondary_executor.recover_senders(raws)
-        for raw, ours, theirs in zip(raws, answers, others, strict=True):
-            if _without_error_message(ours) != _without_error_message(theirs):
+        results = self._primary_executor.recover_senders(raws)
+        other_results = self._secondary_executor.recover_senders(raws)
+        for raw, ours, theirs in zip(raws, results, other_results, strict=True):
+            if _tx_result_comparison_key(ours) != _tx_result_comparison_key(theirs):
                 self._raise_disagreement(f"the transaction 0x{raw.hex()}", ours, theirs)
-        return answers
+        return results
 
     def build(
         self, parent: Header, env: BlockEnv, raws: Sequence[bytes], limits: BuildLimits
@@ -79,9 +79,9 @@ class VerifyingExecutor:
         which case the caller should retry with fewer transactions.
         """
         built = self._primary_executor.build(parent, env, raws, limits)
-        time_ms = VERIFY_TIMEOUT_FACTOR * limits.timeout_ms
-        theirs = _result_or_error(
-            lambda: self._secondary_executor.execute(built.block, time_ms)
+        timeout_ms = VERIFY_TO_BUILD_TIMEOUT_RATIO * limits.timeout_ms
+        theirs = _catch_block_invalid(
+            lambda: self._secondary_executor.execute(built.block, timeout_ms)
         )
         self._compare_results(
             f"the block built at {env.number}", built.execution_result, theirs
@@ -92,12 +92,14 @@ class VerifyingExecutor:
         """Execute a block with both executors, allowing each `time_ms`. Raises
         ExecutorsDisagree if their results differ.
         """
-        number = _block_number(block)
+        number = _decode_block_number(block)
         if number <= self._initial_head_heights[0]:
             return self._secondary_executor.execute(block, time_ms)
-        ours = _result_or_error(lambda: self._primary_executor.execute(block, time_ms))
+        ours = _catch_block_invalid(
+            lambda: self._primary_executor.execute(block, time_ms)
+        )
         if number > self._initial_head_heights[1]:
-            theirs = _result_or_error(
+            theirs = _catch_block_invalid(
                 lambda: self._secondary_executor.execute(block, time_ms)
             )
             self._compare_results(f"block {number}", ours, theirs)
@@ -147,7 +149,7 @@ class VerifyingExecutor:
         )
 
 
-def _result_or_error(run: Callable[[], T]) -> T | BlockInvalid:
+def _catch_block_invalid(run: Callable[[], T]) -> T | BlockInvalid:
     try:
         return run()
     except BlockInvalid as error:
@@ -160,8 +162,8 @@ def _describe_result(result: ExecutionResult | BlockInvalid) -> str:
     return f"invalid: {result}"
 
 
-def _without_error_message(answer: TxInfo | TxError) -> object:
-    return (answer.hash, answer.kind) if isinstance(answer, TxError) else answer
+def _tx_result_comparison_key(result: TxSummary | TxError) -> object:
+    return (result.hash, result.kind) if isinstance(result, TxError) else result
 
 
 def _first_difference(
@@ -179,18 +181,21 @@ def _first_difference(
                 i for i, pair in enumerate(zip(a, b, strict=True)) if pair[0] != pair[1]
             )
             return (
-                f"{item.name}[{index}] {_format_value(a[index])}",
-                f"{item.name}[{index}] {_format_value(b[index])}",
+                f"{item.name}[{index}] {_format_result_field(a[index])}",
+                f"{item.name}[{index}] {_format_result_field(b[index])}",
             )
-        return f"{item.name} {_format_value(a)}", f"{item.name} {_format_value(b)}"
+        return (
+            f"{item.name} {_format_result_field(a)}",
+            f"{item.name} {_format_result_field(b)}",
+        )
     return "", ""
 
 
-def _format_value(value: object) -> str:
+def _format_result_field(value: object) -> str:
     return "0x" + value.hex() if isinstance(value, bytes) else str(value)
 
 
-def _block_number(block: bytes) -> int:
+def _decode_block_number(block: bytes) -> int:
     try:
         return Block.decode(block).header.number
     except (RlpError, ValueError) as error:

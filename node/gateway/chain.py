@@ -35,19 +35,19 @@ from chandlery.node.chain.validators import (
 )
 from chandlery.node.devchain.fork_client import RpcRequest
 from chandlery.node.execution.dev import RemoteChainError
-from chandlery.node.gateway.nodes import BatchRequester, UpstreamNodes, log
+from chandlery.node.gateway.nodes import RpcBatchSender, UpstreamNodes, log
 from chandlery.node.primitives.keccak import keccak256
-from chandlery.node.primitives.trie import EMPTY_TRIE_ROOT, list_root
+from chandlery.node.primitives.trie import EMPTY_TRIE_ROOT, ordered_trie_root
 from chandlery.node.primitives.types import Address, Hash32
 
 K = TypeVar("K")
 V = TypeVar("V")
 
-TRANSACTION_GAS = 21_000
+MIN_TRANSACTION_GAS = 21_000
 """The gas that the cheapest transaction uses."""
-MAX_CACHE_ENTRIES = 1_024
+MAX_ENTRIES_PER_CACHE = 1_024
 """Maximum number of entries in each cache of headers, blocks and receipts."""
-HEADER_DATA_FIELDS = {
+HEADER_BYTES_FIELDS = {
     "parentHash": "parent_hash",
     "sha3Uncles": "ommers_hash",
     "miner": "coinbase",
@@ -76,13 +76,13 @@ HEADER_QUANTITY_FIELDS = {
 
 class BoundedCache(OrderedDict[K, V]):
     """A cache that holds only the most recently added entries, at most
-    MAX_CACHE_ENTRIES of them.
+    MAX_ENTRIES_PER_CACHE of them.
     """
 
     def put(self, key: K, value: V) -> V:
         """Store and return `value`, evicting the oldest entry at the limit."""
         self[key] = value
-        if len(self) > MAX_CACHE_ENTRIES:
+        if len(self) > MAX_ENTRIES_PER_CACHE:
             self.popitem(last=False)
         return value
 
@@ -95,18 +95,20 @@ class VerifiedChain:
 
     def __init__(self, genesis: Genesis, nodes: UpstreamNodes) -> None:
         self.genesis = genesis
-        self.nodes = nodes
-        self.head = genesis.header
-        self.continuation_error = ""
+        self.upstream_nodes = nodes
+        self.head_header = genesis.header
+        self.untrusted_chain_restart_error = ""
         """An error message about an unaccepted chain restart, or "" if there is none.
 
         A chain can be restarted without the signatures of a validator quorum. The
         gateway follows such a restart only if the user has accepted it.
         """
-        self.reported_height = 0
+        self.median_upstream_height = 0
         """The median of the nodes' unverified heights. A minority cannot inflate it."""
-        self.lag_reason = ""
-        """Why the block at `reported_height` cannot be verified, or "" if it can."""
+        self.head_lag_reason = ""
+        """Why the block at `median_upstream_height` cannot be verified, or "" if it
+        can.
+        """
         self._lock = threading.Lock()
         self._signing_domain = SigningDomain(genesis.chain_id, genesis.digest)
         self._validator_history: list[tuple[int, ValidatorSet]] = [
@@ -116,11 +118,11 @@ class VerifiedChain:
         that these validators sign the blocks after that height, up to the height of the
         next pair.
         """
-        self.headers = BoundedCache[int, Header]({0: genesis.header})
+        self.header_cache = BoundedCache[int, Header]({0: genesis.header})
         self.block_numbers_by_hash = BoundedCache[Hash32, int]({genesis.digest: 0})
-        self.blocks = BoundedCache[int, Block]({0: Block(genesis.header, ())})
-        self.receipts = BoundedCache[int, tuple[bytes, ...]]({0: ()})
-        self.certificates = BoundedCache[int, bytes]()
+        self.block_cache = BoundedCache[int, Block]({0: Block(genesis.header, ())})
+        self.receipt_cache = BoundedCache[int, tuple[bytes, ...]]({0: ()})
+        self.certificate_cache = BoundedCache[int, bytes]()
 
     def update_head(self) -> bool:
         """Ask all nodes for their latest block, and verify the highest one that has a
@@ -128,46 +130,53 @@ class VerifiedChain:
 
         Asking all nodes prevents a stalled or dishonest node from hiding new blocks.
         """
-        before = self.head.number
+        old_height = self.head_header.number
         requests: list[RpcRequest] = [("eth_blockNumber", [])]
-        heights = [_parse_height(found[0]) for found in self.nodes.query_all(requests)]
-        unaccepted = failure = ""
+        heights = [
+            _parse_height(results[0])
+            for results in self.upstream_nodes.query_all_nodes(requests)
+        ]
+        restart_error = failure = ""
         for number in sorted(set(heights) - {0}, reverse=True):
-            if number <= self.head.number:
+            if number <= self.head_header.number:
                 # This node's latest block is not beyond the verified head. Clear any
                 # error about an unaccepted chain restart.
-                unaccepted = ""
+                restart_error = ""
                 break
             try:
                 self.header(number)
-                unaccepted = ""
+                restart_error = ""
             except RemoteChainError as error:
                 # No node has a valid proof for this height.
                 failure = str(error)
                 if isinstance(error.__cause__, UntrustedChainRestart):
-                    unaccepted = str(error)
-        if unaccepted not in ("", self.continuation_error):
-            log.error(unaccepted)
-        self.continuation_error = unaccepted
+                    restart_error = str(error)
+        if restart_error not in ("", self.untrusted_chain_restart_error):
+            log.error(restart_error)
+        self.untrusted_chain_restart_error = restart_error
         if heights:
             self._record_head_lag(median_low(heights), failure)
-        return self.head.number > before
+        return self.head_header.number > old_height
 
     def _record_head_lag(self, reported_height: int, failure: str) -> None:
         reason = ""
-        if reported_height > self.head.number:
+        if reported_height > self.head_header.number:
             reason = (
                 f"the nodes report block {reported_height}, but no block after "
-                f"{self.head.number} can be verified: {failure}"
+                f"{self.head_header.number} can be verified: {failure}"
             )
-        if reason and not self.lag_reason and not self.continuation_error:
+        if (
+            reason
+            and not self.head_lag_reason
+            and not self.untrusted_chain_restart_error
+        ):
             log.warning(reason)
-        self.reported_height, self.lag_reason = reported_height, reason
+        self.median_upstream_height, self.head_lag_reason = reported_height, reason
 
-    def preimage(self, digest: Hash32) -> bytes | None:
+    def fetch_hash_preimage(self, digest: Hash32) -> bytes | None:
         """Return the value with this hash, or None if no node supplies it."""
         request: RpcRequest = ("chandlery_getPreimage", ["0x" + digest.hex()])
-        for [response] in self.nodes.query_all([request]):
+        for [response] in self.upstream_nodes.query_all_nodes([request]):
             with suppress(ValueError):  # Another node may have the value.
                 if keccak256(value := parse_hex_data(response)) == digest:
                     return value
@@ -177,168 +186,187 @@ class VerifiedChain:
         """Return whether any node has this chain's genesis block."""
         request: RpcRequest = ("eth_getBlockByNumber", ["0x0", False])
         expected_hash = "0x" + self.genesis.digest.hex()
-        responses = [found[0] for found in self.nodes.query_all([request])]
+        responses = [
+            results[0] for results in self.upstream_nodes.query_all_nodes([request])
+        ]
         return any(
             isinstance(b, Mapping) and b.get("hash") == expected_hash for b in responses
         )
 
     def header(self, number: int) -> Header:
         """Return the verified header at `number`. Raises RemoteChainError."""
-        cached = self.headers.get(number) if number else self.genesis.header
+        cached = self.header_cache.get(number) if number else self.genesis.header
         if cached is not None:
             return cached
         return self._cache_verified_header(
-            *self.nodes.first_success(partial(self._fetch_certified_header, number))
+            *self.upstream_nodes.try_each_node(
+                partial(self._fetch_certified_header, number)
+            )
         )
 
     def _cache_verified_header(
         self, header: Header, certificate: CommitCertificate
     ) -> Header:
         number = header.number
-        self.certificates.put(number, certificate.encode())
+        self.certificate_cache.put(number, certificate.encode())
         self.block_numbers_by_hash.put(header.digest, number)
         with self._lock:
-            if number > self.head.number:
+            if number > self.head_header.number:
                 # Advance the head immediately. A client may be about to get a receipt
                 # from this block, and its later reads must not return an older state.
-                self.head = header
-        return self.headers.put(number, header)
+                self.head_header = header
+        return self.header_cache.put(number, header)
 
-    def signers(self, number: int) -> ValidatorSet:
+    def validator_set_for_block(self, number: int) -> ValidatorSet:
         """Return the validators that sign block `number`, according to the validator
         set changes verified so far. This method does no network I/O.
         """
         return [
             members
-            for above, members in self._validator_history
-            if above < max(1, number)
+            for change_height, members in self._validator_history
+            if change_height < max(1, number)
         ][-1]
 
     def _fetch_certified_header(
-        self, number: int, ask: BatchRequester
+        self, number: int, send_batch: RpcBatchSender
     ) -> tuple[Header, CommitCertificate]:
         header, certificate = _parse_certified_header(
-            number, ask(_header_requests(number))
+            number, send_batch(_header_requests(number))
         )
-        self._check_signers(header, certificate, ask)
+        self._check_signers(header, certificate, send_batch)
         return header, certificate
 
     def _check_signers(
-        self, header: Header, certificate: CommitCertificate, ask: BatchRequester
+        self, header: Header, certificate: CommitCertificate, send_batch: RpcBatchSender
     ) -> None:
         try:
             verifier = Secp256k1Verifier()
-            signers = self.signers(header.number)
+            signers = self.validator_set_for_block(header.number)
             validate_certificate(certificate, signers, self._signing_domain, verifier)
         except CertificateError:
-            self._fetch_validator_changes(CertifiedHeader(header, certificate), ask)
+            self._fetch_validator_changes(
+                CertifiedHeader(header, certificate), send_batch
+            )
 
     def _fetch_validator_changes(
-        self, block: CertifiedHeader, ask: BatchRequester
+        self, block: CertifiedHeader, send_batch: RpcBatchSender
     ) -> None:
         """Fetch and verify the changes to the validator set up to `block`.
 
-        `ask` sends requests to the node that supplied the block. Raises ProofInvalid.
+        `send_batch` sends requests to the node that supplied the block. Raises
+        ProofInvalid.
         """
 
         def digest_after(height: int) -> bytes:
             if not height:
                 return self.genesis.header.extra_data
-            [validator_list] = ask([("qbft_getValidatorsByBlockNumber", [hex(height)])])
+            [validator_list] = send_batch(
+                [("qbft_getValidatorsByBlockNumber", [hex(height)])]
+            )
             return validator_set_hash(
                 Address(parse_hex_data(member)) for member in validator_list
             )
 
         changes = []
         for height in validator_set_changes(digest_after, block.header.number):
-            members = ("qbft_getValidatorsByBlockNumber", [hex(height)])
+            validators_request = ("qbft_getValidatorsByBlockNumber", [hex(height)])
             changes.append(
                 _parse_validator_set_change(
-                    height, ask([*_header_requests(height), members])
+                    height, send_batch([*_header_requests(height), validators_request])
                 )
             )
         verify_finality(block, changes, self.genesis)
         signer_sets = [
-            (c.block.header.number, ValidatorSet(c.validators)) for c in changes
+            (c.certified_header.header.number, ValidatorSet(c.validators))
+            for c in changes
         ]
         self._validator_history = [(0, self.genesis.validators), *signer_sets]
 
     def block(self, number: int) -> Block:
         """Return the verified block with its transactions. Raises RemoteChainError."""
-        cached = self.blocks.get(number)
+        cached = self.block_cache.get(number)
         if cached is not None:
             return cached
         header = self.header(number)
         if header.transactions_root == EMPTY_TRIE_ROOT:
-            return self.blocks.put(number, Block(header, ()))
+            return self.block_cache.put(number, Block(header, ()))
 
-        def prove(ask: BatchRequester) -> Block:
+        def fetch_verified(send_batch: RpcBatchSender) -> Block:
             block_tag = hex(number)
-            [tx_count] = ask([("eth_getBlockTransactionCountByNumber", [block_tag])])
+            [tx_count] = send_batch(
+                [("eth_getBlockTransactionCountByNumber", [block_tag])]
+            )
             if (
                 not 0
                 < (count := int(tx_count, 16))
-                <= header.gas_used // TRANSACTION_GAS
+                <= header.gas_used // MIN_TRANSACTION_GAS
             ):
                 raise ProofInvalid(f"block {number} cannot have {count} transactions")
-            return _verify_body(header, ask(_raw_transaction_requests(number, count)))
+            return _verify_block_body(
+                header, send_batch(_raw_transaction_requests(number, count))
+            )
 
-        return self.blocks.put(number, self.nodes.first_success(prove))
+        return self.block_cache.put(
+            number, self.upstream_nodes.try_each_node(fetch_verified)
+        )
 
     def verified_receipts(self, number: int) -> tuple[bytes, ...]:
         """Return a block's verified, RLP-encoded receipts. Raises RemoteChainError."""
-        cached = self.receipts.get(number)
+        cached = self.receipt_cache.get(number)
         if cached is not None:
             return cached
         header = self.header(number)
         if header.receipts_root == EMPTY_TRIE_ROOT:
-            return self.receipts.put(number, ())
+            return self.receipt_cache.put(number, ())
 
         request = ("eth_getBlockReceipts", [hex(number)])
-        receipts = self.nodes.query(
-            [request], lambda told: _verify_receipts(header, told[0])
+        receipts = self.upstream_nodes.query_until_valid(
+            [request], lambda results: _verify_receipts(header, results[0])
         )
-        return self.receipts.put(number, receipts)
+        return self.receipt_cache.put(number, receipts)
 
     def certificate(self, number: int) -> bytes:
         """Return a non-genesis block's encoded certificate. Raises RemoteChainError."""
-        if number not in self.certificates:
-            self.headers.pop(number, None)
+        if number not in self.certificate_cache:
+            self.header_cache.pop(number, None)
             self.header(number)
-        return self.certificates[number]
+        return self.certificate_cache[number]
 
-    def prefetch(self, numbers: Sequence[int]) -> None:
+    def prefetch_blocks_and_receipts(self, numbers: Sequence[int]) -> None:
         """Prefetch the given blocks and their receipts in two round trips.
 
         This speeds up clients that read consecutive blocks. Raises RemoteChainError.
         """
-        for block, receipts in self.nodes.first_success(
+        for block, receipts in self.upstream_nodes.try_each_node(
             partial(self._fetch_blocks_and_receipts, numbers)
         ):
-            self.blocks.put(block.header.number, block)
-            self.receipts.put(block.header.number, receipts)
+            self.block_cache.put(block.header.number, block)
+            self.receipt_cache.put(block.header.number, receipts)
 
     def _fetch_blocks_and_receipts(
-        self, numbers: Sequence[int], ask: BatchRequester
+        self, numbers: Sequence[int], send_batch: RpcBatchSender
     ) -> list[tuple[Block, tuple[bytes, ...]]]:
         requests: list[RpcRequest] = []
         for number in numbers:
             requests += _header_requests(number)
             requests.append(("eth_getBlockReceipts", [hex(number)]))
-        responses = iter(ask(requests))
+        responses = iter(send_batch(requests))
         headers, receipts, tx_requests = [], [], list[RpcRequest]()
         for number in numbers:
             header, certificate = _parse_certified_header(
                 number, (next(responses), next(responses))
             )
-            self._check_signers(header, certificate, ask)
+            self._check_signers(header, certificate, send_batch)
             headers.append(self._cache_verified_header(header, certificate))
             receipts.append(_verify_receipts(header, next(responses)))
             tx_requests += _raw_transaction_requests(number, len(receipts[-1]))
-        raw_txs = iter(ask(tx_requests) if tx_requests else ())
+        raw_txs = iter(send_batch(tx_requests) if tx_requests else ())
         return [
-            (_verify_body(header, list(islice(raw_txs, len(found)))), found)
-            for header, found in zip(headers, receipts, strict=True)
+            (
+                _verify_block_body(header, list(islice(raw_txs, len(block_receipts)))),
+                block_receipts,
+            )
+            for header, block_receipts in zip(headers, receipts, strict=True)
         ]
 
     def locate_transaction(self, transaction: Hash32) -> tuple[int, int] | None:
@@ -348,7 +376,7 @@ class VerifiedChain:
         still be in a block, because nodes can withhold the proof.
         """
         request: RpcRequest = ("eth_getTransactionReceipt", ["0x" + transaction.hex()])
-        for responses in self.nodes.query_all([request]):
+        for responses in self.upstream_nodes.query_all_nodes([request]):
             if not isinstance(responses[0], Mapping):
                 continue
             try:
@@ -366,7 +394,7 @@ class VerifiedChain:
         if cached is not None:
             return cached
         request: RpcRequest = ("eth_getBlockByHash", ["0x" + digest.hex(), False])
-        for responses in self.nodes.query_all([request]):
+        for responses in self.upstream_nodes.query_all_nodes([request]):
             if isinstance(responses[0], Mapping):
                 number = _parse_height(responses[0].get("number"))
                 with suppress(RemoteChainError):
@@ -393,12 +421,12 @@ def _header_requests(number: int) -> list[RpcRequest]:
 
 def _raw_transaction_requests(number: int, count: int) -> list[RpcRequest]:
     method = "eth_getRawTransactionByBlockNumberAndIndex"
-    return [(method, [hex(number), hex(place)]) for place in range(count)]
+    return [(method, [hex(number), hex(index)]) for index in range(count)]
 
 
-def _verify_body(header: Header, answers: Sequence[Any]) -> Block:
-    raw_txs = tuple(map(parse_hex_data, answers))
-    if list_root(raw_txs) != header.transactions_root:
+def _verify_block_body(header: Header, responses: Sequence[Any]) -> Block:
+    raw_txs = tuple(map(parse_hex_data, responses))
+    if ordered_trie_root(raw_txs) != header.transactions_root:
         raise ProofInvalid(
             f"the transactions of block {header.number} do not match its header"
         )
@@ -406,30 +434,32 @@ def _verify_body(header: Header, answers: Sequence[Any]) -> Block:
 
 
 def _verify_receipts(header: Header, rows: Sequence[Any]) -> tuple[bytes, ...]:
-    raw_txs = tuple(encode_receipt(_receipt_from_json(row)) for row in rows)
-    if list_root(raw_txs) != header.receipts_root:
+    raw_receipts = tuple(encode_receipt(_receipt_from_json(row)) for row in rows)
+    if ordered_trie_root(raw_receipts) != header.receipts_root:
         raise ProofInvalid(
             f"the receipts of block {header.number} do not match its header"
         )
-    return raw_txs
+    return raw_receipts
 
 
 def _parse_certified_header(
-    number: int, answers: Sequence[Any]
+    number: int, responses: Sequence[Any]
 ) -> tuple[Header, CommitCertificate]:
-    header = header_from_json(answers[0])
+    header = header_from_json(responses[0])
     if header.number != number:
         raise ProofInvalid(f"block {header.number} is not block {number}")
-    certificate = CommitCertificate.decode(parse_hex_data(answers[1]["raw"]))
+    certificate = CommitCertificate.decode(parse_hex_data(responses[1]["raw"]))
     if (certificate.height, certificate.digest) != (header.number, header.digest):
         raise ProofInvalid(f"the certificate is not for block {header.number}")
     return header, certificate
 
 
-def _parse_validator_set_change(height: int, answers: list[Any]) -> ValidatorSetChange:
-    members = tuple(Address(parse_hex_data(member)) for member in answers[2])
+def _parse_validator_set_change(
+    height: int, responses: list[Any]
+) -> ValidatorSetChange:
+    members = tuple(Address(parse_hex_data(member)) for member in responses[2])
     return ValidatorSetChange(
-        CertifiedHeader(*_parse_certified_header(height, answers)), members
+        CertifiedHeader(*_parse_certified_header(height, responses)), members
     )
 
 
@@ -439,10 +469,11 @@ def header_from_json(block: Mapping[str, Any]) -> Header:
     Raises KeyError or ValueError.
     """
     fields: dict[str, Any] = {
-        ours: parse_hex_data(block[name]) for name, ours in HEADER_DATA_FIELDS.items()
+        field: parse_hex_data(block[name])
+        for name, field in HEADER_BYTES_FIELDS.items()
     }
     fields |= {
-        ours: int(block[name], 16) for name, ours in HEADER_QUANTITY_FIELDS.items()
+        field: int(block[name], 16) for name, field in HEADER_QUANTITY_FIELDS.items()
     }
     return Header(**fields)
 

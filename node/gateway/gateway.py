@@ -24,18 +24,18 @@ from typing import Any, TypeVar, cast
 from chandlery.common.ethereum import rlp
 from chandlery.node.chain.block import Block, Header, HeaderRules
 from chandlery.node.chain.changes import (
-    MIN_CHANGE_NOTICE_BLOCKS,
+    MIN_ACTIVATION_DELAY_BLOCKS,
+    ChainSettingsChange,
     ReleaseTooOld,
-    SettingsChange,
     SettingsSchedule,
     read_settings_changes,
 )
 from chandlery.node.chain.genesis import ConsensusConfig, Genesis
 from chandlery.node.chain.hardforks import ForkActivation, Hardfork
 from chandlery.node.chain.proofs import ProofInvalid
-from chandlery.node.chain.transaction import TxInfo
+from chandlery.node.chain.transaction import TxSummary
 from chandlery.node.config import RpcConfig
-from chandlery.node.devchain.fork import FetchingExecutor
+from chandlery.node.devchain.fork import LazyForkExecutor
 from chandlery.node.devchain.fork_client import RpcFailure, RpcRequest
 from chandlery.node.driver.heads import BlockAndReceipts
 from chandlery.node.execution.dev import (
@@ -66,7 +66,7 @@ from chandlery.node.rpc.chain import (
     PooledTransaction,
     sync_progress,
 )
-from chandlery.node.rpc.dispatch import Handler
+from chandlery.node.rpc.dispatch import RpcMethodHandler
 from chandlery.node.rpc.errors import PRUNED_HISTORY_ERROR_CODE, RpcError, server_error
 from chandlery.node.rpc.service import RpcService
 from chandlery.node.txpool.pool import TxPool
@@ -74,16 +74,16 @@ from chandlery.node.txpool.queues import DroppedTransaction, DropReason, PoolLim
 
 T = TypeVar("T")
 
-POLL_INTERVAL_S = 0.5
-START_ATTEMPTS = 3
+NEW_BLOCK_POLL_INTERVAL_S = 0.5
+MAX_INITIAL_SYNC_ATTEMPTS = 3
 """Number of attempts to verify a first block, because a busy node may time out."""
 WORKER_THREAD_COUNT = 16
 MAX_CACHED_STATES = 8
 """Maximum number of blocks whose state is cached. The oldest is evicted first."""
-ALREADY_KNOWN = "already known"
+ALREADY_KNOWN_TX_MESSAGE = "already known"
 READ_AHEAD_BLOCKS = 32
 """Number of blocks to prefetch for a client that reads blocks in sequence."""
-MAX_HEAD_BACKLOG = 64
+MAX_PUBLISHED_BLOCKS_PER_POLL = 64
 """Approximate maximum number of new blocks to announce to subscribers after one poll.
 If the gateway is further behind, it skips the older blocks.
 """
@@ -104,10 +104,10 @@ class Gateway:
 
     def __init__(self, proven: VerifiedChain, config: RpcConfig) -> None:
         self.chain = proven
-        self._chain = GatewayChain(proven)
-        self.rpc = RpcService(self._chain, config)
-        dispatcher = self.rpc.dispatcher
-        handlers = dispatcher.handlers(dispatcher.methods)
+        self._chain_adapter = GatewayChainAdapter(proven)
+        self.rpc_service = RpcService(self._chain_adapter, config)
+        dispatcher = self.rpc_service.dispatcher
+        handlers = dispatcher.handlers(dispatcher.method_names)
         dispatcher.add_handlers(
             {
                 name: partial(self._call_handler, handler)
@@ -118,7 +118,7 @@ class Gateway:
             }
         )
         self._poll_task = asyncio.create_task(
-            self._chain.poll_new_blocks(POLL_INTERVAL_S)
+            self._chain_adapter.poll_new_blocks(NEW_BLOCK_POLL_INTERVAL_S)
         )
 
     @classmethod
@@ -131,32 +131,32 @@ class Gateway:
         """
         chain = VerifiedChain(genesis, UpstreamNodes(urls))
         try:
-            for _ in range(START_ATTEMPTS):
+            for _ in range(MAX_INITIAL_SYNC_ATTEMPTS):
                 if await asyncio.to_thread(chain.update_head):
                     break
-            if chain.continuation_error:
-                raise RemoteChainError(chain.continuation_error)
-            if not chain.head.number and not await asyncio.to_thread(
+            if chain.untrusted_chain_restart_error:
+                raise RemoteChainError(chain.untrusted_chain_restart_error)
+            if not chain.head_header.number and not await asyncio.to_thread(
                 chain.has_node_with_same_genesis
             ):
                 raise RemoteChainError(
                     "no node serves a block that the validators of this genesis "
                     "signed: is it the right genesis file, and are the nodes running?"
                 )
-            if chain.lag_reason and not chain.head.number:
-                raise RemoteChainError(chain.lag_reason)
+            if chain.head_lag_reason and not chain.head_header.number:
+                raise RemoteChainError(chain.head_lag_reason)
             gateway = cls(chain, config)
-            await gateway.rpc.start()
+            await gateway.rpc_service.start()
         except BaseException:
-            await asyncio.to_thread(chain.nodes.close)
+            await asyncio.to_thread(chain.upstream_nodes.close)
             raise
         return gateway
 
-    async def _call_handler(self, handler: Handler, raw: Any) -> Any:
-        if self.chain.continuation_error:
-            raise server_error(self.chain.continuation_error)
+    async def _call_handler(self, handler: RpcMethodHandler, params: Any) -> Any:
+        if self.chain.untrusted_chain_restart_error:
+            raise server_error(self.chain.untrusted_chain_restart_error)
         try:
-            return await handler(raw)
+            return await handler(params)
         except HistoryPruned as error:
             raise RpcError(PRUNED_HISTORY_ERROR_CODE, str(error)) from None
         except RemoteChainError as error:
@@ -167,12 +167,12 @@ class Gateway:
         self._poll_task.cancel()
         with suppress(asyncio.CancelledError):
             await self._poll_task
-        await self.rpc.stop()
-        await asyncio.to_thread(self._chain.close)
-        await asyncio.to_thread(self.chain.nodes.close)
+        await self.rpc_service.stop()
+        await asyncio.to_thread(self._chain_adapter.close)
+        await asyncio.to_thread(self.chain.upstream_nodes.close)
 
 
-class GatewayChain(Chain):
+class GatewayChainAdapter(Chain):
     """Adapts the verified chain to the JSON-RPC service.
 
     Reads run on worker threads, because they wait for the upstream nodes.
@@ -184,16 +184,21 @@ class GatewayChain(Chain):
         self._executor_kind = executor
         self.client_version = f"chandlery-gateway/v{version('chandlery')}"
         genesis = proven.genesis
-        self._genesis_by_fork = {genesis.consensus.initial_evm_rules.fork: genesis}
-        self._settings_schedule_cache: tuple[int, tuple[SettingsChange, ...]] = (0, ())
+        self._genesis_by_hardfork = {genesis.consensus.initial_evm_rules.fork: genesis}
+        self._settings_schedule_cache: tuple[int, tuple[ChainSettingsChange, ...]] = (
+            0,
+            (),
+        )
         """A cache of the scheduled changes to the chain's settings, as (expiry height,
         changes). From the expiry height on, the changes are read again.
         """
         self._executor = self.open_executor(genesis.header, genesis.consensus)
-        self._pool = TxPool(PoolLimits(), zero_base_fee=genesis.consensus.zero_base_fee)
+        self._empty_tx_pool = TxPool(
+            PoolLimits(), zero_base_fee=genesis.consensus.zero_base_fee
+        )
         """This pool stays empty, because pending transactions cannot be verified."""
-        self._threads = ThreadPoolExecutor(WORKER_THREAD_COUNT, "gateway")
-        self._states: dict[Hash32, VerifiedState] = {}
+        self._thread_pool = ThreadPoolExecutor(WORKER_THREAD_COUNT, "gateway")
+        self._states_by_block_hash: dict[Hash32, VerifiedState] = {}
 
     def open_executor(
         self, header: Header, consensus: ConsensusConfig
@@ -203,28 +208,28 @@ class GatewayChain(Chain):
         The executor gets a copy of the header. The copy has a zero state root but keeps
         the real block hash.
         """
-        genesis = self._genesis_by_fork.get(consensus.initial_evm_rules.fork)
+        genesis = self._genesis_by_hardfork.get(consensus.initial_evm_rules.fork)
         if genesis is None:
             genesis = replace(self._verified_chain.genesis, consensus=consensus)
-            self._genesis_by_fork[consensus.initial_evm_rules.fork] = genesis
-        first = replace(header, state_root=ZERO_HASH)
-        object.__setattr__(first, "digest", header.digest)
-        return open_forked_executor(self._executor_kind, genesis, first)
+            self._genesis_by_hardfork[consensus.initial_evm_rules.fork] = genesis
+        first_header = replace(header, state_root=ZERO_HASH)
+        object.__setattr__(first_header, "digest", header.digest)
+        return open_forked_executor(self._executor_kind, genesis, first_header)
 
     def close(self) -> None:
         """Cancel queued reads, wait for running ones and close the executors."""
-        self._threads.shutdown(wait=True, cancel_futures=True)
-        for state in self._states.values():
+        self._thread_pool.shutdown(wait=True, cancel_futures=True)
+        for state in self._states_by_block_hash.values():
             state.close()
         self._executor.close()
 
     async def poll_new_blocks(self, period_s: float) -> None:
         """Poll for new blocks forever, and publish each one to the subscribers."""
-        proven_height = self._verified_chain.head.number
+        published_height = self._verified_chain.head_header.number
         while True:
             await self.run_blocking(self._verified_chain.update_head)
-            newest = self._verified_chain.head.number
-            first = max(proven_height + 1, newest - MAX_HEAD_BACKLOG)
+            newest = self._verified_chain.head_header.number
+            first = max(published_height + 1, newest - MAX_PUBLISHED_BLOCKS_PER_POLL)
             # If no node responds, the remaining blocks are published after a later
             # poll.
             with suppress(RemoteChainError):
@@ -232,8 +237,8 @@ class GatewayChain(Chain):
                     full_block = await self.run_blocking(
                         partial(self._load_block_with_receipts, number)
                     )
-                    self.heads.publish(full_block)
-                    proven_height = number
+                    self.new_heads_topic.publish(full_block)
+                    published_height = number
             await asyncio.sleep(period_s)
 
     def _load_block_with_receipts(self, number: int) -> BlockAndReceipts:
@@ -246,7 +251,7 @@ class GatewayChain(Chain):
         return await self.run_blocking(work)
 
     async def run_blocking(self, work: Callable[[], T]) -> T:
-        return await asyncio.get_running_loop().run_in_executor(self._threads, work)
+        return await asyncio.get_running_loop().run_in_executor(self._thread_pool, work)
 
     # -- the chain
 
@@ -260,7 +265,7 @@ class GatewayChain(Chain):
 
     @property
     def pool(self) -> TxPool:
-        return self._pool
+        return self._empty_tx_pool
 
     @property
     def rules(self) -> HeaderRules:
@@ -274,26 +279,28 @@ class GatewayChain(Chain):
     def forks(self) -> Sequence[ForkActivation]:
         """The hard fork schedule, including upgrades that validators voted for."""
         changes = read_settings_changes(self.state_after(self.head))
-        return SettingsSchedule(self._verified_chain.genesis.consensus, changes).forks
+        return SettingsSchedule(
+            self._verified_chain.genesis.consensus, changes
+        ).hardfork_activations
 
-    def settings_at(
+    def consensus_config_at_height(
         self, state: StateView, number: int, height: int
     ) -> ConsensusConfig:
         """Return the consensus settings that apply at `height`.
 
         Validators can vote to schedule changes to the settings. The schedule is read
         from `state`, which is the state after block `number`. A change takes effect at
-        least MIN_CHANGE_NOTICE_BLOCKS blocks after the vote. A schedule without pending
-        changes can therefore be cached for MIN_CHANGE_NOTICE_BLOCKS blocks.
+        least MIN_ACTIVATION_DELAY_BLOCKS blocks after the vote. A schedule without
+        pending changes can therefore be cached for MIN_ACTIVATION_DELAY_BLOCKS blocks.
 
         Raises RemoteChainError if the settings need a later release of chandlery.
         """
-        until, changes = self._settings_schedule_cache
-        if number >= until:
+        expiry_height, changes = self._settings_schedule_cache
+        if number >= expiry_height:
             changes = read_settings_changes(state)
-            waits = any(change.height > number for change in changes)
+            has_pending = any(change.height > number for change in changes)
             self._settings_schedule_cache = (
-                number + (0 if waits else MIN_CHANGE_NOTICE_BLOCKS),
+                number + (0 if has_pending else MIN_ACTIVATION_DELAY_BLOCKS),
                 changes,
             )
         try:
@@ -305,7 +312,7 @@ class GatewayChain(Chain):
 
     @property
     def head(self) -> Header:
-        return self._verified_chain.head
+        return self._verified_chain.head_header
 
     def next_env(self) -> BlockEnv:
         head = self.head
@@ -315,13 +322,13 @@ class GatewayChain(Chain):
         )
 
     def block(self, number: int) -> Block | None:
-        head, blocks = self.head.number, self._verified_chain.blocks
+        head, blocks = self.head.number, self._verified_chain.block_cache
         if number > head:
             return None
         # The previous block is cached but this one is not. The client is probably
         # reading consecutive blocks, as in a log search, so prefetch the next ones.
         if number - 1 in blocks and number not in blocks:
-            self._verified_chain.prefetch(
+            self._verified_chain.prefetch_blocks_and_receipts(
                 range(number, min(number + READ_AHEAD_BLOCKS, head + 1))
             )
         return self._verified_chain.block(number)
@@ -343,8 +350,8 @@ class GatewayChain(Chain):
         block_exists = 0 < number <= self.head.number
         return self._verified_chain.certificate(number) if block_exists else None
 
-    def preimage(self, digest: Hash32) -> bytes | None:
-        return self._verified_chain.preimage(digest)
+    def preimage_of_hash(self, digest: Hash32) -> bytes | None:
+        return self._verified_chain.fetch_hash_preimage(digest)
 
     def view(self, digest: Hash32) -> StateView:
         number = self._verified_chain.block_number_by_hash(digest)
@@ -354,19 +361,19 @@ class GatewayChain(Chain):
 
     def state_after(self, header: Header) -> StateView:
         """Return a view of the state after `header`, which is fetched lazily."""
-        state = self._states.get(header.digest)
+        state = self._states_by_block_hash.get(header.digest)
         if state is None:
             state = VerifiedState(self, self._verified_chain, header)
-            self._states[header.digest] = state
-            if len(self._states) > MAX_CACHED_STATES:
-                del self._states[next(iter(self._states))]
+            self._states_by_block_hash[header.digest] = state
+            if len(self._states_by_block_hash) > MAX_CACHED_STATES:
+                del self._states_by_block_hash[next(iter(self._states_by_block_hash))]
         return cast("StateView", state)
 
     def validators(self, number: int) -> tuple[Address, ...]:
-        return self._verified_chain.signers(number + 1).addresses
+        return self._verified_chain.validator_set_for_block(number + 1).addresses
 
     def status(self) -> dict[str, Any]:
-        height, highest = self.head.number, self._verified_chain.reported_height
+        height, highest = self.head.number, self._verified_chain.median_upstream_height
         syncing = sync_progress(height, highest) if highest > height else None
         return {"syncing": syncing, "peers": [], "head": {"height": height}}
 
@@ -374,20 +381,26 @@ class GatewayChain(Chain):
 
     async def submit(self, raws: Sequence[bytes]) -> list[Hash32 | TxError]:
         """Send transactions to every node, so that no single node can censor them."""
-        if self._verified_chain.continuation_error:
+        if self._verified_chain.untrusted_chain_restart_error:
             return [
-                TxError(keccak256(r), None, self._verified_chain.continuation_error)
+                TxError(
+                    keccak256(r),
+                    None,
+                    self._verified_chain.untrusted_chain_restart_error,
+                )
                 for r in raws
             ]
         requests: list[RpcRequest] = [
             ("eth_sendRawTransaction", ["0x" + raw.hex()]) for raw in raws
         ]
         responses = await self.run_blocking(
-            lambda: list(self._verified_chain.nodes.query_all(requests))
+            lambda: list(self._verified_chain.upstream_nodes.query_all_nodes(requests))
         )
         return [
-            _combine_submit_results(keccak256(raw), [found[at] for found in responses])
-            for at, raw in enumerate(raws)
+            _combine_submit_results(
+                keccak256(raw), [results[index] for results in responses]
+            )
+            for index, raw in enumerate(raws)
         ]
 
     def pooled_transaction(self, transaction_hash: Hash32) -> PooledTransaction | None:
@@ -395,13 +408,13 @@ class GatewayChain(Chain):
             "eth_getRawTransactionByHash",
             ["0x" + transaction_hash.hex()],
         )
-        for response in self._verified_chain.nodes.query_all([request]):
+        for response in self._verified_chain.upstream_nodes.query_all_nodes([request]):
             raw = b""
             if isinstance(response[0], str):
                 raw = bytes.fromhex(response[0].removeprefix("0x"))
             if raw and keccak256(raw) == transaction_hash:
                 [info] = self.executor.recover_senders([raw])
-                if isinstance(info, TxInfo):
+                if isinstance(info, TxSummary):
                     return PooledTransaction(info, raw, is_executable=True)
         return None
 
@@ -411,7 +424,9 @@ class GatewayChain(Chain):
         """
         hash_hex = "0x" + transaction_hash.hex()
         request: RpcRequest = ("chandlery_getTransactionStatus", [hash_hex])
-        for [response] in self._verified_chain.nodes.query_all([request]):
+        for [response] in self._verified_chain.upstream_nodes.query_all_nodes(
+            [request]
+        ):
             code = str(response.get("reason")) if isinstance(response, dict) else ""
             if reason := DropReason.__members__.get(code.upper()):
                 return DroppedTransaction(
@@ -441,21 +456,28 @@ class GatewayChain(Chain):
             ["0x" + sender.hex(), "pending"],
         )
         reported_nonces = [
-            found[0] for found in self._verified_chain.nodes.query_all([request])
+            results[0]
+            for results in self._verified_chain.upstream_nodes.query_all_nodes(
+                [request]
+            )
         ]
         counts = [int(n, 16) for n in reported_nonces if isinstance(n, str)] or [0]
-        proven_nonce = self.state_after(self.head).nonce(sender)
-        return max(proven_nonce, median_low(counts))
+        verified_nonce = self.state_after(self.head).nonce(sender)
+        return max(verified_nonce, median_low(counts))
 
 
-def _combine_submit_results(digest: Hash32, answers: Sequence[Any]) -> Hash32 | TxError:
+def _combine_submit_results(
+    digest: Hash32, responses: Sequence[Any]
+) -> Hash32 | TxError:
     """Return the hash if any node accepted or already had the transaction, and a
     TxError otherwise.
     """
-    refusals = [answer for answer in answers if isinstance(answer, RpcFailure)]
-    if len(refusals) < len(answers) or not answers:
-        return digest if answers else TxError(digest, None, "no node answers")
-    already_known = next((r for r in refusals if ALREADY_KNOWN in r.message), None)
+    refusals = [response for response in responses if isinstance(response, RpcFailure)]
+    if len(refusals) < len(responses) or not responses:
+        return digest if responses else TxError(digest, None, "no node answers")
+    already_known = next(
+        (r for r in refusals if ALREADY_KNOWN_TX_MESSAGE in r.message), None
+    )
     return digest if already_known else TxError(digest, None, refusals[0].message)
 
 
@@ -463,27 +485,27 @@ class VerifiedState:
     """The `StateView` after a verified block. Its methods block on network I/O."""
 
     def __init__(
-        self, chain: GatewayChain, proven: VerifiedChain, header: Header
+        self, chain: GatewayChainAdapter, proven: VerifiedChain, header: Header
     ) -> None:
         self._chain, self._header = chain, header
-        self._genesis_consensus = proven.genesis.consensus
+        self._genesis_consensus_config = proven.genesis.consensus
         self._state_fetcher = VerifyingStateFetcher(proven, header)
-        self._executors: dict[Hardfork, FetchingExecutor] = {}
+        self._executors_by_hardfork: dict[Hardfork, LazyForkExecutor] = {}
         """The EVM executors for this state, by hard fork. A second executor is needed
         if a new hard fork starts with the next block.
         """
 
     def close(self) -> None:
         """Close the executors."""
-        for executor in self._executors.values():
+        for executor in self._executors_by_hardfork.values():
             executor.close()
 
-    def _view(self, consensus: ConsensusConfig) -> StateView:
-        executor = self._executors.get(consensus.initial_evm_rules.fork)
+    def _state_view_for_hardfork(self, consensus: ConsensusConfig) -> StateView:
+        executor = self._executors_by_hardfork.get(consensus.initial_evm_rules.fork)
         if executor is None:
             inner = self._chain.open_executor(self._header, consensus)
-            executor = FetchingExecutor(inner, self._state_fetcher)  # type: ignore[arg-type]
-            self._executors[consensus.initial_evm_rules.fork] = executor
+            executor = LazyForkExecutor(inner, self._state_fetcher)  # type: ignore[arg-type]
+            self._executors_by_hardfork[consensus.initial_evm_rules.fork] = executor
         return executor.view(self._header.digest)
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
@@ -495,7 +517,7 @@ class VerifiedState:
         """
         if name in ACCOUNT_READ_METHODS:
             method: Callable[..., Any] = getattr(
-                self._view(self._genesis_consensus), name
+                self._state_view_for_hardfork(self._genesis_consensus_config), name
             )
             return method
 
@@ -504,14 +526,16 @@ class VerifiedState:
             envs = (value for value in args if isinstance(value, BlockEnv))
             height = next((env.number for env in envs), number + 1)
             state = cast("StateView", self)
-            view = self._view(self._chain.settings_at(state, number, height))
+            view = self._state_view_for_hardfork(
+                self._chain.consensus_config_at_height(state, number, height)
+            )
             return getattr(view, name)(*args)
 
         return run
 
     def proof(self, account: Address, slots: Sequence[int]) -> AccountProof:
         """Fetch, verify and return the Merkle proof of an account and its slots."""
-        return self._state_fetcher.fetch_verified({account: slots})[account][0]
+        return self._state_fetcher.fetch_verified_accounts({account: slots})[account][0]
 
     def root(self, overrides: Mapping[Address, AccountOverride]) -> Hash32:
         """Return the block's state root. With `overrides`, return the zero hash,
@@ -531,10 +555,10 @@ def verify_account(
     raw = _verify_proof(header.state_root, keccak256(account), nodes)
     nonce, balance, root, code_hash = 0, 0, trie.EMPTY_TRIE_ROOT, EMPTY_CODE_HASH
     if raw:
-        fields = rlp.to_list(rlp.decode(raw), 4)
+        fields = rlp.require_list(rlp.decode(raw), 4)
         nonce, balance = rlp.to_int(fields[0]), rlp.to_int(fields[1])
-        root = Hash32(rlp.to_bytes(fields[2], 32))
-        code_hash = Hash32(rlp.to_bytes(fields[3], 32))
+        root = Hash32(rlp.require_bytes(fields[2], 32))
+        code_hash = Hash32(rlp.require_bytes(fields[3], 32))
     if keccak256(code) != code_hash:
         raise ProofInvalid(
             f"the code of 0x{account.hex()} does not match its code hash"
@@ -553,20 +577,22 @@ def verify_account(
 def _verify_proof(root: Hash32, key: Hash32, proof: Iterable[bytes]) -> bytes:
     nodes = {bytes(keccak256(encoded)): encoded for encoded in proof}
     try:
-        return trie.get(lambda digest: trie.split_node(nodes[digest]), root, key)
+        return trie.get_value(
+            lambda digest: trie.split_encoded_node(nodes[digest]), root, key
+        )
     except KeyError:
         raise ProofInvalid("the proof does not lead to the state root") from None
 
 
 class VerifyingStateFetcher:
-    """Fetches state from untrusted nodes for a `FetchingExecutor`, and verifies it with
+    """Fetches state from untrusted nodes for a `LazyForkExecutor`, and verifies it with
     Merkle proofs. Its methods block on network I/O.
     """
 
     def __init__(self, chain: VerifiedChain, header: Header) -> None:
         self._chain = chain
         self.header = header
-        self.number = header.number
+        self.fork_block_number = header.number
 
     def cached_state(self) -> FetchedRemoteState:
         """Return no cached state, because the gateway has no disk cache."""
@@ -575,29 +601,33 @@ class VerifyingStateFetcher:
     def close(self) -> None:
         """Do nothing; the gateway owns the connections to the nodes."""
 
-    def request_cached(self, questions: Sequence[RpcRequest]) -> list[Any]:
+    def request_batch_with_cache(self, questions: Sequence[RpcRequest]) -> list[Any]:
         """Send requests to a node and return the results without verifying them.
 
         The results are used only to decide which state to prefetch.
         """
-        return self._chain.nodes.query(questions, list)
+        return self._chain.upstream_nodes.query_until_valid(questions, list)
 
-    def fetch(self, missing: MissingRemoteState) -> FetchedRemoteState:
+    def fetch_missing_state(self, missing: MissingRemoteState) -> FetchedRemoteState:
         """Fetch and verify accounts, slots and block hashes. Raises
         RemoteChainError.
         """
-        slots_by_account: dict[Address, list[int]] = {at: [] for at in missing.accounts}
+        slots_by_account: dict[Address, list[int]] = {
+            address: [] for address in missing.accounts
+        }
         for address, slot in missing.slots:
             slots_by_account.setdefault(address, []).append(slot)
         accounts: dict[Address, RemoteAccount] = {}
         slots: dict[tuple[Address, int], int] = {}
-        for address, (proof, code) in self.fetch_verified(slots_by_account).items():
+        for address, (proof, code) in self.fetch_verified_accounts(
+            slots_by_account
+        ).items():
             accounts[address] = RemoteAccount(proof.nonce, proof.balance, code)
             slots |= {(address, slot): value for slot, value, _ in proof.storage_proofs}
         digests = {n: self._chain.header(n).digest for n in missing.block_hash_heights}
         return FetchedRemoteState(accounts, slots, digests)
 
-    def fetch_verified(
+    def fetch_verified_accounts(
         self, wanted: Mapping[Address, Sequence[int]]
     ) -> dict[Address, tuple[AccountProof, bytes]]:
         """Fetch and verify the accounts and storage slots in `wanted`.
@@ -606,7 +636,7 @@ class VerifyingStateFetcher:
         """
         if not wanted:
             return {}
-        block = hex(self.number)
+        block = hex(self.fork_block_number)
         requests: list[RpcRequest] = []
         for account_address, slots in wanted.items():
             address = "0x" + account_address.hex()
@@ -614,18 +644,21 @@ class VerifyingStateFetcher:
             requests.append(("eth_getProof", [address, keys, block]))
             requests.append(("eth_getCode", [address, block]))
 
-        def check(answers: list[Any]) -> dict[Address, tuple[AccountProof, bytes]]:
-            proven_accounts = {}
-            for at, proof, text in zip(
-                wanted, answers[::2], answers[1::2], strict=True
+        def check(responses: list[Any]) -> dict[Address, tuple[AccountProof, bytes]]:
+            verified_accounts = {}
+            for account, proof, code_hex in zip(
+                wanted, responses[::2], responses[1::2], strict=True
             ):
-                code = parse_hex_data(text)
-                proven = verify_account(self.header, at, proof, code)
-                if {slot for slot, _, _ in proven.storage_proofs} != set(wanted[at]):
+                code = parse_hex_data(code_hex)
+                account_proof = verify_account(self.header, account, proof, code)
+                if {slot for slot, _, _ in account_proof.storage_proofs} != set(
+                    wanted[account]
+                ):
                     raise ProofInvalid(
-                        f"0x{at.hex()}: the proof does not cover the requested slots"
+                        f"0x{account.hex()}: the proof does not cover the "
+                        "requested slots"
                     )
-                proven_accounts[at] = proven, code
-            return proven_accounts
+                verified_accounts[account] = account_proof, code
+            return verified_accounts
 
-        return self._chain.nodes.query(requests, check)
+        return self._chain.upstream_nodes.query_until_valid(requests, check)

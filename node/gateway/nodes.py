@@ -1,7 +1,8 @@
 """Queries several nodes, any of which may be offline, behind or dishonest.
 
-    header = nodes.query([("eth_getBlockByNumber", ["latest", False])], check)
-    block = nodes.first_success(lambda ask: proven_block(ask))    # for several requests
+    calls = [("eth_getBlockByNumber", ["latest", False])]
+    header = nodes.query_until_valid(calls, check)
+    block = nodes.try_each_node(lambda ask: proven_block(ask))    # for several requests
 
 All data for one proof comes from a single node, and the callback raises if the proof
 fails. The next node is then asked, and the failing node moves to the end of the list. A
@@ -28,7 +29,7 @@ from chandlery.node.execution.dev import RemoteChainError
 from chandlery.node.rpc.errors import PRUNED_HISTORY_ERROR_CODE
 
 T = TypeVar("T")
-BatchRequester = Callable[[Sequence[RpcRequest]], list[Any]]
+RpcBatchSender = Callable[[Sequence[RpcRequest]], list[Any]]
 """A function that sends a batch of requests to one node and returns the results. It
 raises DataUnavailable or HistoryPruned if any result is null or an error.
 """
@@ -57,7 +58,7 @@ class UpstreamNodes:
         settings = [
             ForkSettings(url, timeout_ms=REQUEST_TIMEOUT_MS, retries=0) for url in urls
         ]
-        self._clients = [UpstreamRpcClient(one) for one in settings]
+        self._clients = [UpstreamRpcClient(config) for config in settings]
         self._lock = threading.Lock()
         self._unresponsive_clients: set[UpstreamRpcClient] = set()
 
@@ -66,7 +67,7 @@ class UpstreamNodes:
         for client in self._clients:
             client.close()
 
-    def first_success(self, prove: Callable[[BatchRequester], T]) -> T:
+    def try_each_node(self, prove: Callable[[RpcBatchSender], T]) -> T:
         """Call `prove` for each node in turn, and return the first successful result.
 
         The callback `prove` fetches data from one node, and raises if the data is
@@ -76,31 +77,31 @@ class UpstreamNodes:
         that case the `__cause__` of RemoteChainError is a UntrustedChainRestart error.
         """
         reason = "no node gives an answer that can be verified"
-        unaccepted = pruned = None
+        restart_error = pruned_error = None
         failures: list[str] = []
         for client in tuple(self._clients):
             try:
-                return prove(partial(_request_or_raise, client))
+                return prove(partial(_send_rpc_batch_or_raise, client))
             except DataUnavailable as absent_error:
                 reason = str(absent_error)
             except HistoryPruned as error:
-                pruned = error
+                pruned_error = error
             except RemoteChainError as error:
                 failures.append(str(error))
                 self._demote_node(client, str(error))
             except UntrustedChainRestart as error:
-                unaccepted = error
+                restart_error = error
                 self._demote_node(client, "")
             except BAD_RESPONSE_ERRORS as error:
                 log.error("%s sent a false response: %s", client.masked_url, error)
                 self._demote_node(client, "")
         if len(failures) == len(self._clients):
             reason = f"{reason}: {failures[0]}"
-        if pruned and not unaccepted:
-            raise pruned
-        raise RemoteChainError(str(unaccepted or reason)) from unaccepted
+        if pruned_error and not restart_error:
+            raise pruned_error
+        raise RemoteChainError(str(restart_error or reason)) from restart_error
 
-    def query(
+    def query_until_valid(
         self, questions: Sequence[RpcRequest], check: Callable[[list[Any]], T]
     ) -> T:
         """Send `questions` to each node in turn, until `check` accepts a node's
@@ -108,9 +109,9 @@ class UpstreamNodes:
 
         Return the value of `check`. Raises RemoteChainError if no node succeeds.
         """
-        return self.first_success(lambda ask: check(ask(questions)))
+        return self.try_each_node(lambda send_batch: check(send_batch(questions)))
 
-    def query_all(self, questions: Sequence[RpcRequest]) -> Iterator[list[Any]]:
+    def query_all_nodes(self, questions: Sequence[RpcRequest]) -> Iterator[list[Any]]:
         """Send requests to all nodes, and yield each node's results as they arrive.
 
         The results may include RpcFailure objects. If a node did not respond last time,
@@ -121,24 +122,24 @@ class UpstreamNodes:
             client.start_batch(questions): client for client in tuple(self._clients)
         }
         for future, client in clients_by_future.items():
-            future.add_done_callback(partial(self._track_responsiveness, client))
-        awaited = {
+            future.add_done_callback(partial(self._record_node_responsiveness, client))
+        pending = {
             f
             for f, client in clients_by_future.items()
             if client not in self._unresponsive_clients
         }
-        awaited = awaited or set(clients_by_future)
+        pending = pending or set(clients_by_future)
         for future in as_completed(clients_by_future):
-            awaited.discard(future)
+            pending.discard(future)
             with suppress(RemoteChainError, CancelledError):
                 yield future.result()
-            if not awaited:
+            if not pending:
                 return
 
-    def _track_responsiveness(
-        self, client: UpstreamRpcClient, answer: "Future[list[Any]]"
+    def _record_node_responsiveness(
+        self, client: UpstreamRpcClient, future: "Future[list[Any]]"
     ) -> None:
-        if answer.cancelled() or answer.exception() is not None:
+        if future.cancelled() or future.exception() is not None:
             self._unresponsive_clients.add(client)
         else:
             self._unresponsive_clients.discard(client)
@@ -153,18 +154,18 @@ class UpstreamNodes:
                     )
 
 
-def _request_or_raise(
+def _send_rpc_batch_or_raise(
     client: UpstreamRpcClient, requests: Sequence[RpcRequest]
 ) -> list[Any]:
-    answers = client.request_batch(requests)
-    for (method, _), answer in zip(requests, answers, strict=True):
-        if isinstance(answer, RpcFailure):
-            kind = (
+    responses = client.request_batch(requests)
+    for (method, _), response in zip(requests, responses, strict=True):
+        if isinstance(response, RpcFailure):
+            error_class = (
                 HistoryPruned
-                if answer.code == PRUNED_HISTORY_ERROR_CODE
+                if response.code == PRUNED_HISTORY_ERROR_CODE
                 else DataUnavailable
             )
-            raise kind(answer.message)
-        if answer is None:
+            raise error_class(response.message)
+        if response is None:
             raise DataUnavailable(f"no node has the data requested by {method}")
-    return answers
+    return responses

@@ -22,9 +22,9 @@ from chandlery.node.chain.block import Block, Header, HeaderInvalid, HeaderRules
 from chandlery.node.chain.validators import (
     CertificateError,
     CommitCertificate,
+    SignatureVerifier,
     SigningDomain,
     ValidatorSet,
-    Verifier,
     validate_certificate,
 )
 from chandlery.node.gossip.messages import MAX_BLOCKS_PER_RESPONSE, Blocks, GetBlocks
@@ -41,9 +41,9 @@ class VerificationContext:
     parent.
     """
 
-    domain: SigningDomain
-    verifier: Verifier
-    rules: HeaderRules
+    signing_domain: SigningDomain
+    signature_verifier: SignatureVerifier
+    header_rules: HeaderRules
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,13 +76,13 @@ def verify_certified_block(
     try:
         block = Block.decode(raw_block)
         certificate = CommitCertificate.decode(raw_certificate)
-        checks.rules.validate(block.header, parent, now_s=None)
+        checks.header_rules.validate(block.header, parent, now_s=None)
         if certificate.height != block.header.number:
             raise BlockRefused("the certificate is for another height")
         if certificate.digest != block.digest:
             raise BlockRefused("the certificate is for another block")
         signers = validate_certificate(
-            certificate, validators, checks.domain, checks.verifier
+            certificate, validators, checks.signing_domain, checks.signature_verifier
         )
     except (rlp.RlpError, HeaderInvalid, CertificateError) as error:
         raise BlockRefused(str(error)) from error
@@ -98,7 +98,7 @@ def body_matches_header(block: Block) -> bool:
     return True
 
 
-MAX_PEERS = 128
+MAX_SYNC_PEERS = 128
 MAX_REQUESTS_IN_FLIGHT = 4
 MAX_BUFFERED_BLOCKS = 512
 MAX_BUFFERED_BYTES = 32_000_000
@@ -116,7 +116,7 @@ class SyncLimits:
     """
     request_timeout_ms: int = 3_000
     """Timeout of a block request."""
-    backoff_ms: int = 1_000
+    initial_backoff_ms: int = 1_000
     """Delay before a peer is asked for blocks again after a failed request. The delay
     doubles with each further failure.
     """
@@ -133,7 +133,7 @@ class RequestBlocks:
 @dataclass(frozen=True, slots=True)
 class ApplyBlock:
     """An instruction to the caller: commit a block, and then call `on_head` on success
-    or `on_apply_failed` on failure.
+    or `on_apply_block_failed` on failure.
     """
 
     certified_block: CertifiedBlock
@@ -152,115 +152,124 @@ SyncEffect: TypeAlias = RequestBlocks | ApplyBlock | PenalizePeer
 
 @dataclass(slots=True)
 class _PeerSyncState:
-    height: int = 0
-    request: GetBlocks | None = None
-    deadline_ms: int = 0
+    reported_head_height: int = 0
+    pending_request: GetBlocks | None = None
+    response_deadline_ms: int = 0
     failure_count: int = 0
     backoff_until_ms: int = 0
     last_request_id: int = 0
-    oldest_height: int = 1
-    missing_height: int = 0
+    oldest_block_height: int = 1
+    unavailable_block_height: int = 0
     """The first height of the latest request, if the response was empty."""
 
 
 @dataclass(slots=True)
 class _BufferedBlock:
-    peer: Address
+    source_peer: Address
     block: bytes
     certificate: bytes
 
     @property
-    def size(self) -> int:
+    def size_bytes(self) -> int:
         return len(self.block) + len(self.certificate)
 
 
 @dataclass(slots=True)
 class BlockSync:
-    """The block sync state machine. `head` is the header of this node's newest block,
-    and `validators` is the set that must have signed the next block.
+    """The block sync state machine. `head_header` is the header of this node's newest
+    block, and `next_block_validators` is the set that must have signed the next block.
     """
 
-    head: Header
-    validators: ValidatorSet
+    head_header: Header
+    next_block_validators: ValidatorSet
     verification_context: VerificationContext
     limits: SyncLimits = field(default_factory=SyncLimits)
     _peers: dict[Address, _PeerSyncState] = field(default_factory=dict)
-    _buffer: dict[int, _BufferedBlock] = field(default_factory=dict)
-    _applying_block: _BufferedBlock | None = None
-    _peer_ahead_since_ms: int | None = None
+    _buffered_blocks_by_height: dict[int, _BufferedBlock] = field(default_factory=dict)
+    _block_being_applied: _BufferedBlock | None = None
+    _behind_peers_since_ms: int | None = None
     _next_request_id: int = 1
     _now_ms: int = 0
 
     @property
-    def target(self) -> int:
+    def target_height(self) -> int:
         """Return the highest height that a peer claims, or the local height if none is
         ahead.
         """
-        heights = [peer.height for peer in self._peers.values()]
-        return max([self.head.number, *heights])
+        heights = [peer.reported_head_height for peer in self._peers.values()]
+        return max([self.head_header.number, *heights])
 
     @property
     def is_behind(self) -> bool:
         """Return whether a peer claims to be ahead."""
-        number = self.head.number
-        return any([peer.height > number for peer in self._peers.values()])
+        number = self.head_header.number
+        return any(
+            [peer.reported_head_height > number for peer in self._peers.values()]
+        )
 
     @property
-    def is_active(self) -> bool:
+    def is_sync_in_progress(self) -> bool:
         """Return whether blocks are being requested or applied."""
-        if self._buffer or self._applying_block is not None:
+        if self._buffered_blocks_by_height or self._block_being_applied is not None:
             return True
-        return any([peer.request for peer in self._peers.values()])
+        return any([peer.pending_request for peer in self._peers.values()])
 
     @property
     def is_applying_block(self) -> bool:
         """Return whether a block with a verified certificate is being applied."""
-        return self._applying_block is not None
+        return self._block_being_applied is not None
 
-    def oldest_height(self, peer: Address) -> int:
+    def peer_oldest_height(self, peer: Address) -> int:
         """Return the oldest block that the peer announced, or 1."""
-        return self._peers[peer].oldest_height if peer in self._peers else 1
+        return self._peers[peer].oldest_block_height if peer in self._peers else 1
 
-    def lacks_next_block(self, peer: Address) -> bool:
+    def peer_lacks_next_block(self, peer: Address) -> bool:
         """Return whether the peer says that it lacks the block after this node's head.
         Older releases announce no oldest block, and send an empty response instead.
         """
-        peer_state, next_height = self._peers.get(peer), self.head.number + 1
+        peer_state, next_height = self._peers.get(peer), self.head_header.number + 1
         return peer_state is not None and (
-            peer_state.oldest_height > next_height
-            or peer_state.missing_height == next_height
+            peer_state.oldest_block_height > next_height
+            or peer_state.unavailable_block_height == next_height
         )
 
-    def deadline_ms(self) -> int | None:
+    def next_tick_at_ms(self) -> int | None:
         """Return the time at which `on_tick` must be called next, or None if no timeout
         is pending.
         """
-        requests = [peer.deadline_ms for peer in self._peers.values() if peer.request]
-        waits: list[int] = []
+        deadlines_ms = [
+            peer.response_deadline_ms
+            for peer in self._peers.values()
+            if peer.pending_request
+        ]
+        wakeups_ms: list[int] = []
         if self.is_behind:
-            if self._peer_ahead_since_ms is not None:
-                waits.append(
-                    self._peer_ahead_since_ms + self.limits.sync_start_delay_ms
+            if self._behind_peers_since_ms is not None:
+                wakeups_ms.append(
+                    self._behind_peers_since_ms + self.limits.sync_start_delay_ms
                 )
-            waits += [
+            wakeups_ms += [
                 peer.backoff_until_ms
                 for peer in self._peers.values()
-                if not peer.request
+                if not peer.pending_request
             ]
         # Ignore grace periods and backoffs that have already ended, because they need
         # no further action. Overdue requests still count, because `on_tick` must run to
         # time them out.
-        waits = [wait for wait in waits if wait > self._now_ms]
-        return min([*requests, *waits], default=None)
+        wakeups_ms = [time_ms for time_ms in wakeups_ms if time_ms > self._now_ms]
+        return min([*deadlines_ms, *wakeups_ms], default=None)
 
-    def is_status_relevant(self, peer: Address, height: int) -> bool:
+    def should_process_peer_status(self, peer: Address, height: int) -> bool:
         """Return whether a peer's reported `height` needs to be passed to `on_status`.
 
         Return True for an unknown peer. For a known peer, return True if the peer is
         ahead of this node now or was ahead in its previous report.
         """
         peer_state = self._peers.get(peer)
-        return peer_state is None or max(height, peer_state.height) > self.head.number
+        return (
+            peer_state is None
+            or max(height, peer_state.reported_head_height) > self.head_header.number
+        )
 
     def on_status(self, peer: Address, height: int, at_ms: int) -> list[SyncEffect]:
         """Record the height that a peer reports."""
@@ -268,7 +277,7 @@ class BlockSync:
         if peer_state is None:
             return []
         if at_ms >= peer_state.backoff_until_ms:
-            peer_state.height = height
+            peer_state.reported_head_height = height
         return self._advance_sync(at_ms)
 
     def on_oldest_block(
@@ -276,12 +285,14 @@ class BlockSync:
     ) -> list[SyncEffect]:
         """Record the oldest block that a peer can serve."""
         if peer_state := self._peer_state(peer):
-            peer_state.oldest_height = height
+            peer_state.oldest_block_height = height
         return self._advance_sync(at_ms)
 
     def _peer_state(self, peer: Address) -> _PeerSyncState | None:
-        """Return a peer's entry. Only a validator gets a new one beyond MAX_PEERS."""
-        has_capacity = len(self._peers) < MAX_PEERS or peer in self.validators
+        """Return a peer's entry. Beyond MAX_SYNC_PEERS, only validators are added."""
+        has_capacity = (
+            len(self._peers) < MAX_SYNC_PEERS or peer in self.next_block_validators
+        )
         if peer not in self._peers and has_capacity:
             self._peers[peer] = _PeerSyncState()
         return self._peers.get(peer)
@@ -296,11 +307,11 @@ class BlockSync:
     def on_blocks(self, peer: Address, answer: Blocks, at_ms: int) -> list[SyncEffect]:
         """Buffer the blocks of a response. Unexpected responses are ignored."""
         peer_state = self._peers.get(peer)
-        request = peer_state.request if peer_state else None
+        request = peer_state.pending_request if peer_state else None
         if not peer_state or not request or request.request_id != answer.request_id:
             return []
-        peer_state.request = None
-        peer_state.missing_height = 0 if answer.blocks else request.first
+        peer_state.pending_request = None
+        peer_state.unavailable_block_height = 0 if answer.blocks else request.first
         if not answer.blocks:
             self._back_off_from_peer(peer, at_ms)
         for offset, (block, certificate) in enumerate(answer.blocks[: request.count]):
@@ -313,29 +324,36 @@ class BlockSync:
         self, head: Header, validators: ValidatorSet, at_ms: int
     ) -> list[SyncEffect]:
         """Continue from a new head, whether it came from consensus or from sync."""
-        self.head, self.validators = head, validators
-        if self._applying_block and self._applying_block.peer in self._peers:
-            self._peers[self._applying_block.peer].failure_count = 0
-        self._applying_block = None
-        self._peer_ahead_since_ms = at_ms if self.is_behind else None
-        self._buffer = {h: b for h, b in self._buffer.items() if h > head.number}
+        self.head_header, self.next_block_validators = head, validators
+        if (
+            self._block_being_applied
+            and self._block_being_applied.source_peer in self._peers
+        ):
+            self._peers[self._block_being_applied.source_peer].failure_count = 0
+        self._block_being_applied = None
+        self._behind_peers_since_ms = at_ms if self.is_behind else None
+        self._buffered_blocks_by_height = {
+            h: b for h, b in self._buffered_blocks_by_height.items() if h > head.number
+        }
         return self._advance_sync(at_ms)
 
-    def on_apply_failed(self, reason: str, at_ms: int) -> list[SyncEffect]:
+    def on_apply_block_failed(self, reason: str, at_ms: int) -> list[SyncEffect]:
         """Handle a downloaded block whose transactions do not match its header.
         Penalize the peer that sent the block, and request the block again.
         """
-        faulty_peer, self._applying_block = self._applying_block, None
+        bad_block, self._block_being_applied = self._block_being_applied, None
         effects = (
-            self._penalize_peer(faulty_peer.peer, reason, at_ms) if faulty_peer else []
+            self._penalize_peer(bad_block.source_peer, reason, at_ms)
+            if bad_block
+            else []
         )
         return [*effects, *self._advance_sync(at_ms)]
 
     def on_tick(self, at_ms: int) -> list[SyncEffect]:
         """Move timed-out requests to other peers."""
         for address, peer in list(self._peers.items()):
-            if peer.request and at_ms >= peer.deadline_ms:
-                peer.request = None
+            if peer.pending_request and at_ms >= peer.response_deadline_ms:
+                peer.pending_request = None
                 self._back_off_from_peer(address, at_ms)
         return self._advance_sync(at_ms)
 
@@ -344,30 +362,37 @@ class BlockSync:
         effects = self._apply_next_block(at_ms)
         is_behind = self.is_behind
         if not is_behind:
-            self._peer_ahead_since_ms = None
-        elif self._peer_ahead_since_ms is None:
-            self._peer_ahead_since_ms = at_ms
-        waited = at_ms - (at_ms if (s := self._peer_ahead_since_ms) is None else s)
-        if self.is_active or (is_behind and waited >= self.limits.sync_start_delay_ms):
+            self._behind_peers_since_ms = None
+        elif self._behind_peers_since_ms is None:
+            self._behind_peers_since_ms = at_ms
+        waited_ms = at_ms - (at_ms if (s := self._behind_peers_since_ms) is None else s)
+        if self.is_sync_in_progress or (
+            is_behind and waited_ms >= self.limits.sync_start_delay_ms
+        ):
             effects += self._request_missing_blocks(at_ms)
         return effects
 
     def _apply_next_block(self, at_ms: int) -> list[SyncEffect]:
         """Verify and apply the block after the head, if it is available."""
         effects: list[SyncEffect] = []
-        while self._applying_block is None:
-            buffered = self._buffer.pop(self.head.number + 1, None)
+        while self._block_being_applied is None:
+            buffered = self._buffered_blocks_by_height.pop(
+                self.head_header.number + 1, None
+            )
             if buffered is None:
                 break
             try:
                 encoded_pair = buffered.block, buffered.certificate
                 certified = verify_certified_block(
-                    *encoded_pair, self.head, self.validators, self.verification_context
+                    *encoded_pair,
+                    self.head_header,
+                    self.next_block_validators,
+                    self.verification_context,
                 )
             except BlockRefused as error:
-                effects += self._penalize_peer(buffered.peer, str(error), at_ms)
+                effects += self._penalize_peer(buffered.source_peer, str(error), at_ms)
                 continue
-            self._applying_block = buffered
+            self._block_being_applied = buffered
             effects.append(ApplyBlock(certified))
         return effects
 
@@ -375,33 +400,40 @@ class BlockSync:
         """Request missing blocks from idle peers, up to the limits."""
         effects: list[SyncEffect] = []
         while True:
-            in_flight = [p.request for p in self._peers.values() if p.request]
+            in_flight = [
+                p.pending_request for p in self._peers.values() if p.pending_request
+            ]
             first, count = self._next_missing_range(in_flight)
-            idle_peer = self._idle_peer(first, at_ms) if count else None
+            idle_peer = self._choose_idle_peer(first, at_ms) if count else None
             if idle_peer is None or len(in_flight) >= MAX_REQUESTS_IN_FLIGHT:
                 return effects
             address, peer = idle_peer
-            count = min(count, peer.height - first + 1, MAX_BLOCKS_PER_RESPONSE)
-            peer.request = GetBlocks(self._next_request_id, first, count)
-            peer.deadline_ms = at_ms + self.limits.request_timeout_ms
+            count = min(
+                count, peer.reported_head_height - first + 1, MAX_BLOCKS_PER_RESPONSE
+            )
+            peer.pending_request = GetBlocks(self._next_request_id, first, count)
+            peer.response_deadline_ms = at_ms + self.limits.request_timeout_ms
             peer.last_request_id = self._next_request_id
             self._next_request_id += 1
-            effects.append(RequestBlocks(address, peer.request))
+            effects.append(RequestBlocks(address, peer.pending_request))
 
     def _next_missing_range(self, in_flight: list[GetBlocks]) -> tuple[int, int]:
         """Return (first height, count) of the lowest range that is neither buffered nor
         requested.
         """
-        first = self.head.number + (2 if self._applying_block else 1)
-        last = min(self.target, self.head.number + MAX_BUFFERED_BLOCKS)
-        if sum(b.size for b in self._buffer.values()) > MAX_BUFFERED_BYTES:
+        first = self.head_header.number + (2 if self._block_being_applied else 1)
+        last = min(self.target_height, self.head_header.number + MAX_BUFFERED_BLOCKS)
+        if (
+            sum(b.size_bytes for b in self._buffered_blocks_by_height.values())
+            > MAX_BUFFERED_BYTES
+        ):
             # The buffer is full, so only the first missing block is requested.
             last = min(last, first)
         requested_ranges = [range(r.first, r.first + r.count) for r in in_flight]
 
         def is_missing(height: int) -> bool:
             is_requested = any(height in heights for heights in requested_ranges)
-            return height not in self._buffer and not is_requested
+            return height not in self._buffered_blocks_by_height and not is_requested
 
         while first <= last and not is_missing(first):
             first += 1
@@ -410,7 +442,7 @@ class BlockSync:
             end += 1
         return first, end - first
 
-    def _idle_peer(
+    def _choose_idle_peer(
         self, height: int, at_ms: int
     ) -> tuple[Address, _PeerSyncState] | None:
         """Choose an idle peer that has the block, preferring validators, then the
@@ -419,14 +451,14 @@ class BlockSync:
         """
         candidates = [
             (
-                address not in self.validators,
+                address not in self.next_block_validators,
                 peer.failure_count,
                 peer.last_request_id,
                 address,
             )
             for address, peer in self._peers.items()
-            if peer.oldest_height <= height <= peer.height
-            and not peer.request
+            if peer.oldest_block_height <= height <= peer.reported_head_height
+            and not peer.pending_request
             and at_ms >= peer.backoff_until_ms
         ]
         if not candidates:
@@ -435,8 +467,11 @@ class BlockSync:
         return address, self._peers[address]
 
     def _buffer_block(self, height: int, buffered: _BufferedBlock) -> None:
-        if height > self.head.number and height not in self._buffer:
-            self._buffer[height] = buffered
+        if (
+            height > self.head_header.number
+            and height not in self._buffered_blocks_by_height
+        ):
+            self._buffered_blocks_by_height[height] = buffered
 
     def _penalize_peer(
         self, peer: Address, reason: str, at_ms: int
@@ -444,14 +479,20 @@ class BlockSync:
         """Penalize a peer that sent invalid data, and discard the buffered blocks that
         came from that peer.
         """
-        self._buffer = {h: b for h, b in self._buffer.items() if b.peer != peer}
+        self._buffered_blocks_by_height = {
+            h: b
+            for h, b in self._buffered_blocks_by_height.items()
+            if b.source_peer != peer
+        }
         self._back_off_from_peer(peer, at_ms)
         return [PenalizePeer(peer, reason)]
 
     def _back_off_from_peer(self, peer: Address, at_ms: int) -> None:
         peer_state = self._peers.get(peer)
         if peer_state:
-            wait = self.limits.backoff_ms << min(peer_state.failure_count, 16)
+            backoff_ms = self.limits.initial_backoff_ms << min(
+                peer_state.failure_count, 16
+            )
             peer_state.failure_count += 1
-            peer_state.backoff_until_ms = at_ms + min(wait, MAX_BACKOFF_MS)
-            peer_state.height = 0
+            peer_state.backoff_until_ms = at_ms + min(backoff_ms, MAX_BACKOFF_MS)
+            peer_state.reported_head_height = 0

@@ -6,12 +6,12 @@ The protocol is designed for a full mesh of validators:
    all connected peers.
 2. No echo. A transaction from a peer is not relayed immediately, because that peer
    pushes it to everyone. It is forwarded at once only to nodes that have no connection
-   to that peer (`relay_routes`).
+   to that peer (`relay_targets_by_origin`).
 3. Repair. Transactions are sent to peers that may have missed them, at a limited rate
    per peer. There are three cases:
-   - A transaction from a peer is still pending after `relay_after_ms`. It is relayed
-     to the peers that are not known to have it. Relaying stops while the pool exceeds
-     `max_pool_size_for_relay`, because load then explains the delay.
+   - A transaction from a peer is still pending after `peer_tx_relay_delay_ms`. It is
+     relayed to the peers that are not known to have it. Relaying stops while the pool
+     exceeds `max_pool_size_for_relay`, because load then explains the delay.
    - A peer has just connected. It gets the oldest pending transactions.
    - A peer is at the same height, but its pool stays much smaller. It gets the recent
      transactions again, because it may have refused them while it was behind.
@@ -20,8 +20,8 @@ The protocol is designed for a full mesh of validators:
 
 A node does not request a transaction that its pool refused or dropped. Instead, the
 node that accepted the transaction from a client resends it periodically
-(`rebroadcast`). That node may be a non-validator, which cannot put the transaction into
-a block itself.
+(`rebroadcast_transactions`). That node may be a non-validator, which cannot put the
+transaction into a block itself.
 
 This module does no I/O. The driver passes in events and the time, and sends the
 returned messages.
@@ -49,7 +49,7 @@ MAX_REQUEST_HASHES = MAX_BATCH_TRANSACTIONS
 MAX_CONCURRENT_FETCHES = 16
 """Maximum number of blocks whose missing transactions are requested concurrently."""
 
-MAX_PENDING_RELAYS = 32_768
+MAX_RELAY_QUEUE_TRANSACTIONS = 32_768
 """Maximum length of the queue of peers' transactions that are waiting to be relayed.
 When the queue is full, the oldest entries are dropped.
 """
@@ -62,7 +62,7 @@ MAX_UNANSWERED_REQUESTS = 8
 late response to a remembered request is still accepted.
 """
 
-BACKLOG_CHUNK_SIZE = 16
+BACKLOG_TXS_PER_SIZE_CHECK = 16
 """Number of transactions between two checks of the byte limit
 (`max_backlog_batch_bytes`) while missed transactions are resent to a peer.
 """
@@ -76,11 +76,11 @@ class GossipLimits:
     """Maximum time for which a transaction from this node's own clients is held back,
     so that it can be sent to peers in a batch with others.
     """
-    flush_batch_size: int = 256
+    flush_threshold_transactions: int = 256
     """Batch size for transactions from this node's own clients. A full batch is sent to
     the peers immediately.
     """
-    relay_after_ms: int = 2_000
+    peer_tx_relay_delay_ms: int = 2_000
     """Time after which a transaction received from a peer is relayed to other peers, if
     it is still pending.
     """
@@ -97,10 +97,10 @@ class GossipLimits:
     """
     max_backlog_batch_bytes: int = 1_000_000
     """Maximum total size of the missed transactions that are sent to one peer per
-    `backlog_send_interval_ms`. The limit may be exceeded by up to BACKLOG_CHUNK_SIZE
-    transactions.
+    `backlog_send_interval_ms`. The limit may be exceeded by up to
+    BACKLOG_TXS_PER_SIZE_CHECK transactions.
     """
-    peer_pool_refill_delay_ms: int = 5_000
+    missed_tx_resend_delay_ms: int = 5_000
     """Delay before recent transactions are resent to a peer that seems to have lost
     them. Throughout the delay, the peer's pool must stay less than half the size of
     this node's pool.
@@ -126,8 +126,8 @@ class SeenTransactionCache:
     """
 
     def __init__(self, count: int, max_bytes: int) -> None:
-        self._max_count = count
-        self._max_bytes = max_bytes
+        self._max_entries_per_generation = count
+        self._max_bytes_per_generation = max_bytes
         self._young_generation: dict[bytes, int] = {}
         self._old_generation: dict[bytes, int] = {}
         self._young_generation_bytes = 0
@@ -135,7 +135,7 @@ class SeenTransactionCache:
     def __len__(self) -> int:
         return len(self._young_generation) + len(self._old_generation)
 
-    def peer_mask(self, raw: bytes) -> int:
+    def mask_of_peers_with_tx(self, raw: bytes) -> int:
         """Return the bit mask of the peers that are known to have this transaction, or
         0 if there are none.
         """
@@ -171,7 +171,7 @@ class SeenTransactionCache:
         if self._young_generation.pop(raw, None) is not None:
             self._young_generation_bytes -= len(raw)
 
-    def clear_peers(self, raws: Iterable[bytes], bits: int) -> None:
+    def mark_unseen_by_peers(self, raws: Iterable[bytes], bits: int) -> None:
         """Record that the peers in the bit mask `bits` lack these transactions."""
         for raw in raws:
             generation = (
@@ -183,8 +183,11 @@ class SeenTransactionCache:
                 generation[raw] &= ~bits
 
     def _insert(self, raw: bytes, bits: int) -> None:
-        full = len(self._young_generation) >= self._max_count
-        if full or self._young_generation_bytes + len(raw) > self._max_bytes:
+        is_full = len(self._young_generation) >= self._max_entries_per_generation
+        if (
+            is_full
+            or self._young_generation_bytes + len(raw) > self._max_bytes_per_generation
+        ):
             self._old_generation = self._young_generation
             self._young_generation = {}
             self._young_generation_bytes = 0
@@ -233,10 +236,10 @@ class _PeerGossipState:
     """Whether to send the transactions in `backlog` even if the peer is believed to
     have them already.
     """
-    missing_transactions_since_ms: int | None = None
+    pool_lagging_since_ms: int | None = None
 
 
-class Gossip:
+class TransactionGossip:
     """Decides which pending transactions this node sends to which peers, and when. The
     module's docstring describes the protocol.
     """
@@ -250,15 +253,15 @@ class Gossip:
         self._peers: dict[Address, _PeerGossipState] = {}
         # Transactions from this node's own clients that have not been sent to peers
         # yet. They are all in the pool, so the pool's limits also bound this list.
-        self._local_batch: list[bytes] = []
-        self._local_batch_since_ms = 0
+        self._unsent_local_txs: list[bytes] = []
+        self._local_batch_started_at_ms = 0
         self._relay_queue: deque[tuple[int, list[Hash32]]] = deque()
         self.pending_relay_count = 0
         """The number of transactions received from peers that are queued to be relayed
         to other peers.
         """
         self._next_backlog_send_at_ms = 0
-        self.relay_routes: Mapping[Address, Sequence[Address]] = {}
+        self.relay_targets_by_origin: Mapping[Address, Sequence[Address]] = {}
         """Relay routes for transactions. Each key is a peer, and its value lists the
         peers that depend on this node for that peer's transactions.
         """
@@ -267,17 +270,19 @@ class Gossip:
         """Register a new peer and queue the oldest pending transactions for it."""
         self.on_disconnected(peer)
         bit = 1
-        used = self._all_peers_mask()
-        while used & bit:
+        used_bits = self._all_peers_mask()
+        while used_bits & bit:
             bit <<= 1
         entry = _PeerGossipState(bit)
         # The `SeenTransactionCache` cache has one bit per peer to record who has each
         # transaction. The new peer may inherit its bit from a disconnected peer, so
         # clear that bit. Clear it only for pending transactions, because scanning the
         # whole cache would delay block production.
-        waiting = self._pool.oldest(len(self._pool))
-        self._seen_transactions.clear_peers([raw for _, raw in waiting], bit)
-        entry.backlog.extend(h for h, _ in waiting[:MAX_PEER_BACKLOG_TRANSACTIONS])
+        pending_txs = self._pool.oldest(len(self._pool))
+        self._seen_transactions.mark_unseen_by_peers(
+            [raw for _, raw in pending_txs], bit
+        )
+        entry.backlog.extend(h for h, _ in pending_txs[:MAX_PEER_BACKLOG_TRANSACTIONS])
         self._peers[peer] = entry
         self._next_backlog_send_at_ms = min(self._next_backlog_send_at_ms, at_ms)
 
@@ -287,7 +292,7 @@ class Gossip:
         """
         self._peers.pop(peer, None)
 
-    def filter_unseen(
+    def filter_unseen_transactions(
         self, peer: Address, transactions: Sequence[bytes]
     ) -> list[bytes]:
         """Return those of a peer's transactions that this node has not seen."""
@@ -307,18 +312,18 @@ class Gossip:
             return
         raw_txs = [raw for _, raw in admitted]
         if origin is None:
-            if not self._local_batch:
-                self._local_batch_since_ms = at_ms
-            self._local_batch += raw_txs
+            if not self._unsent_local_txs:
+                self._local_batch_started_at_ms = at_ms
+            self._unsent_local_txs += raw_txs
             return
         self._seen_transactions.mark_seen(raw_txs, self._peer_bit(origin))
-        for peer in self.relay_routes.get(origin, ()):
+        for peer in self.relay_targets_by_origin.get(origin, ()):
             if peer in self._peers:
                 self._peers[peer].backlog.extend(tx_hash for tx_hash, _ in admitted)
-        due_ms = at_ms + self._limits.relay_after_ms
+        due_ms = at_ms + self._limits.peer_tx_relay_delay_ms
         self._relay_queue.append((due_ms, [tx_hash for tx_hash, _ in admitted]))
         self.pending_relay_count += len(admitted)
-        while self.pending_relay_count > MAX_PENDING_RELAYS:
+        while self.pending_relay_count > MAX_RELAY_QUEUE_TRANSACTIONS:
             self.pending_relay_count -= len(self._relay_queue.popleft()[1])
 
     def on_status(self, peer: Address, theirs: Status, height: int, at_ms: int) -> bool:
@@ -326,7 +331,7 @@ class Gossip:
         that peer.
 
         Recent transactions are queued again if the peer seems to have lost them. Two
-        conditions must hold for `peer_pool_refill_delay_ms`: the peer is within one
+        conditions must hold for `missed_tx_resend_delay_ms`: the peer is within one
         block of this node's `height`, and the peer's pool is less than half the size of
         this node's pool.
         """
@@ -335,14 +340,14 @@ class Gossip:
             return False
         is_near_head = abs(theirs.height - height) <= 1
         if not is_near_head or theirs.pool_size * 2 >= len(self._pool):
-            entry.missing_transactions_since_ms = None
-        elif entry.missing_transactions_since_ms is None:
-            entry.missing_transactions_since_ms = at_ms
+            entry.pool_lagging_since_ms = None
+        elif entry.pool_lagging_since_ms is None:
+            entry.pool_lagging_since_ms = at_ms
         elif (
-            at_ms - entry.missing_transactions_since_ms
-            >= self._limits.peer_pool_refill_delay_ms
+            at_ms - entry.pool_lagging_since_ms
+            >= self._limits.missed_tx_resend_delay_ms
         ):
-            entry.missing_transactions_since_ms = at_ms
+            entry.pool_lagging_since_ms = at_ms
             entry.should_resend_backlog = True
             entry.backlog.clear()
             entry.backlog.extend(
@@ -356,10 +361,10 @@ class Gossip:
         a duplicate if a peer sends it again.
         """
         self._seen_transactions.forget(raw)
-        if raw in self._local_batch:
-            self._local_batch.remove(raw)
+        if raw in self._unsent_local_txs:
+            self._unsent_local_txs.remove(raw)
 
-    def rebroadcast(self, hashes: Iterable[Hash32]) -> None:
+    def rebroadcast_transactions(self, hashes: Iterable[Hash32]) -> None:
         """Queue transactions for all peers, including those that received them before.
         Do nothing while the pool exceeds `max_pool_size_for_relay`.
         """
@@ -371,21 +376,23 @@ class Gossip:
             entry.should_resend_backlog = True
             entry.backlog.extend(overdue)
 
-    def flush_now(self) -> None:
+    def make_local_batch_due(self) -> None:
         """Make the next `tick` send the current batch of local clients' transactions,
         even if the batch is not full.
 
         The node calls this method just before a block is proposed.
         """
-        self._local_batch_since_ms = -self._limits.max_batch_delay_ms
+        self._local_batch_started_at_ms = -self._limits.max_batch_delay_ms
 
-    def deadline_ms(self) -> int | None:
+    def next_tick_at_ms(self) -> int | None:
         """Return when `tick` must be called next, or None if nothing is scheduled."""
         deadlines = []
-        if self._local_batch:
-            full = len(self._local_batch) >= self._limits.flush_batch_size
-            wait_ms = 0 if full else self._limits.max_batch_delay_ms
-            deadlines.append(self._local_batch_since_ms + wait_ms)
+        if self._unsent_local_txs:
+            is_full = (
+                len(self._unsent_local_txs) >= self._limits.flush_threshold_transactions
+            )
+            wait_ms = 0 if is_full else self._limits.max_batch_delay_ms
+            deadlines.append(self._local_batch_started_at_ms + wait_ms)
         if self._relay_queue and self._peers:
             deadlines.append(
                 max(self._relay_queue[0][0], self._next_backlog_send_at_ms)
@@ -398,11 +405,11 @@ class Gossip:
         """Return the messages that are due."""
         outgoing = self._flush_local_batch(at_ms)
         if at_ms >= self._next_backlog_send_at_ms and self._peers:
-            self._queue_due_relays(at_ms)
-            outgoing += self._send_backlogs(at_ms)
+            self._move_due_relays_to_backlogs(at_ms)
+            outgoing += self._build_backlog_messages(at_ms)
         return outgoing
 
-    def response_for(
+    def serve_transaction_request(
         self, request: GetTransactions, others: Mapping[Hash32, bytes]
     ) -> Transactions:
         """Answer a peer's request for transactions by hash.
@@ -426,24 +433,27 @@ class Gossip:
         return Transactions(request.request_id, tuple(raw_txs))
 
     def _flush_local_batch(self, at_ms: int) -> list[OutgoingMessage]:
-        fresh = self._local_batch
-        if not fresh:
+        raw_txs = self._unsent_local_txs
+        if not raw_txs:
             return []
         is_flush_due = (
-            at_ms - self._local_batch_since_ms >= self._limits.max_batch_delay_ms
+            at_ms - self._local_batch_started_at_ms >= self._limits.max_batch_delay_ms
         )
-        if not is_flush_due and len(fresh) < self._limits.flush_batch_size:
+        if (
+            not is_flush_due
+            and len(raw_txs) < self._limits.flush_threshold_transactions
+        ):
             return []
-        self._local_batch = []
-        self._seen_transactions.mark_seen(fresh, self._all_peers_mask())
+        self._unsent_local_txs = []
+        self._seen_transactions.mark_seen(raw_txs, self._all_peers_mask())
         if not self._peers:
             return []
         return [
-            OutgoingMessage(None, TransactionBatch(part))
-            for part in _split_into_batches(fresh)
+            OutgoingMessage(None, TransactionBatch(batch))
+            for batch in _split_into_batches(raw_txs)
         ]
 
-    def _queue_due_relays(self, at_ms: int) -> None:
+    def _move_due_relays_to_backlogs(self, at_ms: int) -> None:
         """Take the transactions whose relay delay has expired, and queue each one for
         the peers that are not known to have it.
         """
@@ -467,7 +477,7 @@ class Gossip:
                 mask = (
                     all_peer_bits
                     if raw is None
-                    else self._seen_transactions.peer_mask(raw)
+                    else self._seen_transactions.mask_of_peers_with_tx(raw)
                 )
                 if mask & all_peer_bits == all_peer_bits:
                     continue
@@ -475,14 +485,14 @@ class Gossip:
                     if not mask & entry.peer_mask_bit:
                         entry.backlog.append(tx_hash)
 
-    def _send_backlogs(self, at_ms: int) -> list[OutgoingMessage]:
+    def _build_backlog_messages(self, at_ms: int) -> list[OutgoingMessage]:
         outgoing = []
         for peer, entry in self._peers.items():
             raw_txs = self._next_backlog_batch(entry)
             self._seen_transactions.mark_seen(raw_txs, entry.peer_mask_bit)
             outgoing += [
-                OutgoingMessage(peer, TransactionBatch(part))
-                for part in _split_into_batches(raw_txs)
+                OutgoingMessage(peer, TransactionBatch(batch))
+                for batch in _split_into_batches(raw_txs)
             ]
         if outgoing:
             self._next_backlog_send_at_ms = (
@@ -496,30 +506,32 @@ class Gossip:
         Transactions that have left the pool are skipped. So are those that the peer
         already has, unless `entry.should_resend_backlog` is set.
         """
-        repairs: list[bytes] = []
+        batch: list[bytes] = []
         size = 0
         backlog = entry.backlog
         while backlog and size < self._limits.max_backlog_batch_bytes:
             capacity_left = min(
-                len(backlog), self._limits.max_backlog_batch_transactions - len(repairs)
+                len(backlog), self._limits.max_backlog_batch_transactions - len(batch)
             )
             if not capacity_left:
                 break
             hashes = [
-                backlog.popleft() for _ in range(min(capacity_left, BACKLOG_CHUNK_SIZE))
+                backlog.popleft()
+                for _ in range(min(capacity_left, BACKLOG_TXS_PER_SIZE_CHECK))
             ]
             for raw in self._pool.get_many(hashes):
                 if raw is None:
                     continue
                 if (
                     entry.should_resend_backlog
-                    or not self._seen_transactions.peer_mask(raw) & entry.peer_mask_bit
+                    or not self._seen_transactions.mask_of_peers_with_tx(raw)
+                    & entry.peer_mask_bit
                 ):
-                    repairs.append(raw)
+                    batch.append(raw)
                     size += len(raw)
         if not backlog:
             entry.should_resend_backlog = False
-        return repairs
+        return batch
 
     def _peer_bit(self, peer: Address) -> int:
         entry = self._peers.get(peer)
@@ -540,28 +552,28 @@ def _split_into_batches(raw_txs: Sequence[bytes]) -> list[tuple[bytes, ...]]:
         and sum(map(len, raw_txs)) <= MAX_BATCH_BYTES
     ):
         return [tuple(raw_txs)]
-    parts: list[list[bytes]] = [[]]
+    batches: list[list[bytes]] = [[]]
     size = 0
     for raw in raw_txs:
         size += len(raw)
-        if parts[-1] and (
-            len(parts[-1]) >= MAX_BATCH_TRANSACTIONS or size > MAX_BATCH_BYTES
+        if batches[-1] and (
+            len(batches[-1]) >= MAX_BATCH_TRANSACTIONS or size > MAX_BATCH_BYTES
         ):
-            parts.append([])
+            batches.append([])
             size = len(raw)
-        parts[-1].append(raw)
-    return [tuple(part) for part in parts]
+        batches[-1].append(raw)
+    return [tuple(batch) for batch in batches]
 
 
 @dataclass(slots=True)
 class _PendingFetch:
-    missing: dict[Hash32, None]
+    missing_tx_hashes: dict[Hash32, None]
     asked_peer: Address
     peers_by_request_id: dict[int, Address] = field(default_factory=dict)
     """Maps the id of each unanswered request to the peer that was asked. Timed-out
     requests are kept too, because a distant peer may still answer.
     """
-    deadline_ms: int = 0
+    response_deadline_ms: int = 0
     tried_peers: list[Address] = field(default_factory=list)
 
 
@@ -579,11 +591,11 @@ class TransactionFetcher:
 
     def __init__(self, limits: GossipLimits | None = None) -> None:
         self._limits = limits or GossipLimits()
-        self._fetches: dict[Hash32, _PendingFetch] = {}
-        self._request_id = 0
+        self._fetches_by_block_hash: dict[Hash32, _PendingFetch] = {}
+        self._last_request_id = 0
 
     def __len__(self) -> int:
-        return len(self._fetches)
+        return len(self._fetches_by_block_hash)
 
     def start_fetch(
         self, block: Hash32, missing: Iterable[Hash32], proposer: Address, at_ms: int
@@ -591,19 +603,19 @@ class TransactionFetcher:
         """Request a block's missing transactions. If MAX_CONCURRENT_FETCHES blocks are
         being fetched already, the oldest is abandoned.
         """
-        if block in self._fetches:
+        if block in self._fetches_by_block_hash:
             return []
-        if len(self._fetches) >= MAX_CONCURRENT_FETCHES:
-            del self._fetches[next(iter(self._fetches))]
+        if len(self._fetches_by_block_hash) >= MAX_CONCURRENT_FETCHES:
+            del self._fetches_by_block_hash[next(iter(self._fetches_by_block_hash))]
         fetch = _PendingFetch(dict.fromkeys(missing), proposer)
-        if not fetch.missing:
+        if not fetch.missing_tx_hashes:
             return []
-        self._fetches[block] = fetch
+        self._fetches_by_block_hash[block] = fetch
         return [self._send_request(fetch, proposer, at_ms)]
 
     def is_response_expected(self, peer: Address, request_id: int) -> bool:
         """Return whether a request with this id to this peer is unanswered."""
-        return self._find_fetch(peer, request_id) is not None
+        return self._find_fetch_by_request(peer, request_id) is not None
 
     def on_response(
         self,
@@ -618,26 +630,26 @@ class TransactionFetcher:
         Return the hashes of the blocks that now have all their transactions, and any
         further requests to send.
         """
-        fetch = self._find_fetch(peer, request_id)
+        fetch = self._find_fetch_by_request(peer, request_id)
         if fetch is None:
             return [], []
         # A response that was cut at its size limit holds the first missing transaction.
         # Without this condition, a Byzantine proposer could list hashes so that this
         # node repeats a large request until it exceeds an honest peer's rate limit.
-        progress = next(iter(fetch.missing), None) in held
+        made_progress = next(iter(fetch.missing_tx_hashes), None) in held
         del fetch.peers_by_request_id[request_id]
-        complete = self.on_transactions_available(held)
-        if not fetch.missing:
-            return complete, []
-        if progress:
-            return complete, [self._send_request(fetch, peer, at_ms)]
+        ready_blocks = self.on_transactions_available(held)
+        if not fetch.missing_tx_hashes:
+            return ready_blocks, []
+        if made_progress:
+            return ready_blocks, [self._send_request(fetch, peer, at_ms)]
         if all(other in fetch.tried_peers for other in peers):
             # Every peer has been asked, and none has the transactions. Retry only after
             # the timeout, so that empty responses cannot cause a busy loop.
-            fetch.deadline_ms = at_ms + self._limits.request_timeout_ms
-            return complete, []
-        return complete, [
-            self._send_request(fetch, self._next_peer(fetch, peers), at_ms)
+            fetch.response_deadline_ms = at_ms + self._limits.request_timeout_ms
+            return ready_blocks, []
+        return ready_blocks, [
+            self._send_request(fetch, self._next_peer_to_ask(fetch, peers), at_ms)
         ]
 
     def on_transactions_available(self, hashes: Iterable[Hash32]) -> list[Hash32]:
@@ -645,63 +657,79 @@ class TransactionFetcher:
         Return the hashes of the blocks that no longer miss any transaction.
         """
         for tx_hash in hashes:
-            for fetch in self._fetches.values():
-                fetch.missing.pop(tx_hash, None)
-        complete = [block for block, want in self._fetches.items() if not want.missing]
-        for block in complete:
-            del self._fetches[block]
-        return complete
+            for fetch in self._fetches_by_block_hash.values():
+                fetch.missing_tx_hashes.pop(tx_hash, None)
+        ready_blocks = [
+            block
+            for block, fetch in self._fetches_by_block_hash.items()
+            if not fetch.missing_tx_hashes
+        ]
+        for block in ready_blocks:
+            del self._fetches_by_block_hash[block]
+        return ready_blocks
 
     def cancel_fetch(self, block: Hash32) -> None:
         """Stop fetching a block's transactions."""
-        self._fetches.pop(block, None)
+        self._fetches_by_block_hash.pop(block, None)
 
-    def clear(self) -> None:
+    def cancel_all_fetches(self) -> None:
         """Stop fetching transactions for all blocks, because consensus has moved to a
         new height.
         """
-        self._fetches.clear()
+        self._fetches_by_block_hash.clear()
 
-    def deadline_ms(self) -> int | None:
+    def next_tick_at_ms(self) -> int | None:
         """Return when the earliest request times out, or None."""
-        return min((want.deadline_ms for want in self._fetches.values()), default=None)
+        return min(
+            (
+                fetch.response_deadline_ms
+                for fetch in self._fetches_by_block_hash.values()
+            ),
+            default=None,
+        )
 
     def tick(self, at_ms: int, peers: Sequence[Address]) -> list[OutgoingMessage]:
         """Ask the next peer for each request that has timed out."""
         outgoing = []
-        for fetch in self._fetches.values():
-            if at_ms >= fetch.deadline_ms:
+        for fetch in self._fetches_by_block_hash.values():
+            if at_ms >= fetch.response_deadline_ms:
                 outgoing.append(
-                    self._send_request(fetch, self._next_peer(fetch, peers), at_ms)
+                    self._send_request(
+                        fetch, self._next_peer_to_ask(fetch, peers), at_ms
+                    )
                 )
         return outgoing
 
     def _send_request(
         self, fetch: _PendingFetch, peer: Address, at_ms: int
     ) -> OutgoingMessage:
-        self._request_id += 1
-        fetch.peers_by_request_id[self._request_id] = fetch.asked_peer = peer
+        self._last_request_id += 1
+        fetch.peers_by_request_id[self._last_request_id] = fetch.asked_peer = peer
         if len(fetch.peers_by_request_id) > MAX_UNANSWERED_REQUESTS:
             del fetch.peers_by_request_id[next(iter(fetch.peers_by_request_id))]
-        fetch.deadline_ms = at_ms + self._limits.request_timeout_ms
+        fetch.response_deadline_ms = at_ms + self._limits.request_timeout_ms
         if peer not in fetch.tried_peers:
             fetch.tried_peers.append(peer)
-        hashes = tuple(fetch.missing)[:MAX_REQUEST_HASHES]
-        return OutgoingMessage(peer, GetTransactions(self._request_id, hashes))
+        hashes = tuple(fetch.missing_tx_hashes)[:MAX_REQUEST_HASHES]
+        return OutgoingMessage(peer, GetTransactions(self._last_request_id, hashes))
 
-    def _next_peer(self, fetch: _PendingFetch, peers: Sequence[Address]) -> Address:
+    def _next_peer_to_ask(
+        self, fetch: _PendingFetch, peers: Sequence[Address]
+    ) -> Address:
         """Return the first connected peer that has not been asked for this block's
         transactions yet. If all have been asked, start again from the beginning.
         """
-        fresh = [peer for peer in peers if peer not in fetch.tried_peers]
-        if fresh:
-            return fresh[0]
+        untried_peers = [peer for peer in peers if peer not in fetch.tried_peers]
+        if untried_peers:
+            return untried_peers[0]
         fetch.tried_peers.clear()
         others = [peer for peer in peers if peer != fetch.asked_peer]
         return others[0] if others else fetch.asked_peer
 
-    def _find_fetch(self, peer: Address, request_id: int) -> _PendingFetch | None:
-        for fetch in self._fetches.values():
+    def _find_fetch_by_request(
+        self, peer: Address, request_id: int
+    ) -> _PendingFetch | None:
+        for fetch in self._fetches_by_block_hash.values():
             if fetch.peers_by_request_id.get(request_id) == peer:
                 return fetch
         return None

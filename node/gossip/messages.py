@@ -8,7 +8,7 @@ from chandlery.node.primitives.types import Address, Hash32
 MAX_BATCH_TRANSACTIONS = 4_096
 MAX_BATCH_BYTES = 1_000_000
 MAX_NODE_RECORDS_PER_MESSAGE = 1_024
-RECORDS_WIRE_VERSION = 4
+NODE_RECORDS_WIRE_VERSION = 4
 """The first version of the peer protocol that supports the NodeRecords message."""
 OLDEST_BLOCK_WIRE_VERSION = 6
 """The first version of the peer protocol that supports the OldestBlock message."""
@@ -90,9 +90,9 @@ class NodeRecords:
 
 
 MAX_BLOCKS_PER_RESPONSE = 128
-MAX_RESPONSE_BYTES = 4_000_000
-MAX_OBSERVED_SIGNATURES = 16
-MAX_STRIPPED_MESSAGE_BYTES = 2_000
+MAX_BLOCKS_RESPONSE_BYTES = 4_000_000
+MAX_SIGNATURES_PER_RESPONSE = 16
+MAX_STRIPPED_QBFT_MESSAGE_BYTES = 2_000
 """Maximum size of a stripped consensus message. A stripped message keeps its signature,
 but has no transaction hashes and no embedded ROUND_CHANGEs or PREPAREs.
 """

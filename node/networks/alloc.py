@@ -20,12 +20,16 @@ from chandlery.common.documents import (
 )
 from chandlery.node.chain.changes import SETTINGS_CONTRACT_ADDRESS
 from chandlery.node.chain.contracts import (
-    VALIDATOR_CONTRACT,
+    VALIDATOR_CONTRACT_ADDRESS,
     predeploys,
     settings_contract_code,
     validator_contract_code,
 )
-from chandlery.node.chain.genesis import MAX_FILE_BYTES, GenesisAccount, parse_alloc
+from chandlery.node.chain.genesis import (
+    MAX_GENESIS_FILE_BYTES,
+    GenesisAccount,
+    parse_alloc,
+)
 from chandlery.node.primitives.types import Address, hex_data
 
 GZIP_MAGIC = b"\x1f\x8b"
@@ -40,46 +44,48 @@ def read_alloc(path: Path) -> dict[Address, GenesisAccount]:
     storage describes the chain that the file came from. Raises UnreadableInputError.
     """
     document = parse_json(_decompressed_text(path), str(path))
-    system = {entry.address: entry.code for entry in predeploys()}
-    system |= {
-        VALIDATOR_CONTRACT: validator_contract_code(),
+    system_codes = {entry.address: entry.code for entry in predeploys()}
+    system_codes |= {
+        VALIDATOR_CONTRACT_ADDRESS: validator_contract_code(),
         SETTINGS_CONTRACT_ADDRESS: settings_contract_code(),
     }
     try:
         table = {
-            at: _normalize_account(row)
-            for at, row in _extract_accounts(document).items()
+            address: _normalize_account(row)
+            for address, row in _extract_accounts(document).items()
         }
         accounts = parse_alloc(table)
         for address, account in accounts.items():
             _validate_account(
-                f"alloc.{hex_data(address)}", account, system.get(address)
+                f"alloc.{hex_data(address)}", account, system_codes.get(address)
             )
     except ValueError as error:
         raise UnreadableInputError(f"{path}: {error}") from None
     return {
-        at: replace(account, storage={k: v for k, v in account.storage.items() if v})
-        for at, account in accounts.items()
-        if at not in system and not _is_empty_account(account)
+        address: replace(
+            account, storage={k: v for k, v in account.storage.items() if v}
+        )
+        for address, account in accounts.items()
+        if address not in system_codes and not _is_empty_account(account)
     }
 
 
 def _decompressed_text(path: Path) -> str:
-    data = read_bytes(path, MAX_FILE_BYTES)
-    in_hex = None
+    data = read_bytes(path, MAX_GENESIS_FILE_BYTES)
+    hex_match = None
     if not data.startswith(GZIP_MAGIC):
         text = decode_text(data, str(path))
-        if not (in_hex := _HEX_GZIP_DUMP_PATTERN.fullmatch(text)):
+        if not (hex_match := _HEX_GZIP_DUMP_PATTERN.fullmatch(text)):
             return text
     try:
-        packed = bytes.fromhex(in_hex[1]) if in_hex else data
-        with gzip.open(io.BytesIO(packed)) as file:
-            data = file.read(MAX_FILE_BYTES + 1)
+        compressed = bytes.fromhex(hex_match[1]) if hex_match else data
+        with gzip.open(io.BytesIO(compressed)) as file:
+            data = file.read(MAX_GENESIS_FILE_BYTES + 1)
     except (OSError, EOFError, ValueError, zlib.error) as error:
         raise UnreadableInputError(f"{path} cannot be unpacked: {error}") from None
-    if len(data) > MAX_FILE_BYTES:
+    if len(data) > MAX_GENESIS_FILE_BYTES:
         raise UnreadableInputError(
-            f"{path} unpacks to more than {MAX_FILE_BYTES:,} bytes"
+            f"{path} unpacks to more than {MAX_GENESIS_FILE_BYTES:,} bytes"
         )
     return decode_text(data, str(path))
 

@@ -20,7 +20,7 @@ from chandlery.node.execution.executor import BlockEnv, Call
 from chandlery.node.execution.select import choose_executor, open_executor
 from chandlery.node.primitives.types import Address
 
-GAS_LIMITS = (30_000_000, 60_000_000, 120_000_000, 240_000_000)
+CANDIDATE_BLOCK_GAS_LIMITS = (30_000_000, 60_000_000, 120_000_000, 240_000_000)
 MIN_ROUND_TIMEOUT_MS = 500
 MAX_ROUND_TIMEOUT_MS = 4_000
 BENCHMARK_GAS = 2_000_000
@@ -31,29 +31,31 @@ BENCHMARK_LOOP_ADDRESS = Address(bytes(19) + b"\xfe")
 
 
 @dataclass(frozen=True, slots=True)
-class Calibration:
+class ExecutorCalibration:
     """An EVM executor's measured speed, in gas per second for cheap opcodes on one
     core.
     """
 
-    executor: str
+    executor_name: str
     gas_per_s: float
 
-    def tune_consensus(
+    def tune_gas_limit_and_timeouts(
         self, consensus: ConsensusConfig, validators: int
     ) -> ConsensusConfig:
         """Return a copy of `consensus` whose gas limit and round timeout suit the
         measured speed.
         """
-        shared = max(1.0, validators / (os.cpu_count() or 1))
+        nodes_per_core = max(1.0, validators / (os.cpu_count() or 1))
         cap_s = MAX_ROUND_TIMEOUT_MS * consensus.round_timeout_cap_factor / 1000
         feasible_limits = [
             limit
-            for limit in GAS_LIMITS
-            if limit / self.gas_per_s * shared <= cap_s / 4
+            for limit in CANDIDATE_BLOCK_GAS_LIMITS
+            if limit / self.gas_per_s * nodes_per_core <= cap_s / 4
         ]
-        gas_limit = feasible_limits[-1] if feasible_limits else GAS_LIMITS[0]
-        worst_ms = gas_limit / self.gas_per_s * shared * 1000
+        gas_limit = (
+            feasible_limits[-1] if feasible_limits else CANDIDATE_BLOCK_GAS_LIMITS[0]
+        )
+        worst_ms = gas_limit / self.gas_per_s * nodes_per_core * 1000
         timeout_ms = round(2 * worst_ms / consensus.round_timeout_cap_factor)
         timeout_ms = min(max(timeout_ms, MIN_ROUND_TIMEOUT_MS), MAX_ROUND_TIMEOUT_MS)
         return replace(
@@ -64,7 +66,7 @@ class Calibration:
         )
 
 
-def calibrate(kind: str) -> Calibration:
+def benchmark_executor(kind: str) -> ExecutorCalibration:
     """Benchmark an executor ("auto", "native", "pyevm") briefly."""
     sender = Address(bytes(19) + b"\x01")
     genesis = make_genesis(1, [sender], {}, ConsensusConfig(), 0)
@@ -88,11 +90,11 @@ def calibrate(kind: str) -> Calibration:
         try:
             view = executor.view(genesis.digest)
             call = Call(sender, BENCHMARK_LOOP_ADDRESS, gas=BENCHMARK_GAS)
-            used, spent_s = 0, 0.0
+            gas_used, spent_s = 0, 0.0
             while spent_s < MIN_BENCHMARK_DURATION_S:
                 started_cpu_s = time.process_time()
-                used += view.call(call, env, {}).gas_used
+                gas_used += view.call(call, env, {}).gas_used
                 spent_s += time.process_time() - started_cpu_s
         finally:
             executor.close()
-    return Calibration(choose_executor(kind), used / spent_s)
+    return ExecutorCalibration(choose_executor(kind), gas_used / spent_s)

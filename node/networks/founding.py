@@ -22,7 +22,7 @@ from typing import Any
 
 from chandlery.common.documents import UnreadableInputError, decode_text, read_bytes
 from chandlery.common.endpoints import format_host_port
-from chandlery.common.ports import free_ports, is_port_in_use
+from chandlery.common.ports import find_free_ports, is_port_in_use
 from chandlery.node.chain.block import Block
 from chandlery.node.chain.genesis import (
     ConsensusConfig,
@@ -38,24 +38,28 @@ from chandlery.node.chain.validators import (
 from chandlery.node.config import AUTO_DETECT_P2P_ADDRESS, RpcConfig, load_config
 from chandlery.node.gossip.records import is_local_host
 from chandlery.node.networks.layout import (
-    VOTING_BALANCE_WEI,
+    INITIAL_NODE_BALANCE_WEI,
     NetworkError,
-    change_settings,
     metrics_ports,
     render_toml,
+    update_node_toml,
     write_gitignore,
 )
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.storage.block_store import SqliteBlockStore
-from chandlery.node.storage.data_folders import delete_data
+from chandlery.node.storage.data_folders import delete_blocks_and_state
 from chandlery.node.storage.directory import StateDirectory, chown_to_directory_owner
-from chandlery.node.storage.keystore import KEY_FILE, create_node_key, node_address
+from chandlery.node.storage.keystore import (
+    KEY_FILE,
+    create_node_key,
+    read_node_key_address,
+)
 from chandlery.node.transport.certificates import create_certificate
-from chandlery.node.transport.settings import DialTarget, MeshError, parse_peer
+from chandlery.node.transport.settings import DialTarget, MeshError, parse_dial_target
 
 DEFAULT_P2P_PORT = 30301
-NODE_FILES = {
+NODE_DIRECTORY_ENTRY_NAMES = {
     *("node.toml", "genesis.json", "accounts.json", "shop.json", "password", "tls"),
     *("safety.log", "returning", "blocks", "state", "logs", "pool.journal"),
     *("known_nodes", "VERSION", "LOCK", "HALTED", "lost+found"),
@@ -117,7 +121,9 @@ def create_node(
     is_explicit = endpoint != AUTO_DETECT_P2P_ADDRESS
     if not is_explicit:
         endpoint = f"localhost:{_default_or_free_port()}"
-    target = _parse_dial_target(f"0x{'00' * 20}@{_with_default_port(endpoint)}")
+    target = _parse_dial_target(
+        f"0x{'00' * 20}@{_endpoint_with_default_port(endpoint)}"
+    )
     if not _HOST_PATTERN.fullmatch(target.host):
         raise NetworkError("--address is HOST:PORT, such as node.example:30301")
     if target.host in WILDCARD_HOSTS:
@@ -148,7 +154,7 @@ def create_node(
 
 def _default_or_free_port() -> int:
     is_free = not is_port_in_use(ALL_INTERFACES, DEFAULT_P2P_PORT)
-    return DEFAULT_P2P_PORT if is_free else free_ports(1, ALL_INTERFACES)[0]
+    return DEFAULT_P2P_PORT if is_free else find_free_ports(1, ALL_INTERFACES)[0]
 
 
 def _require_unused_directory(directory: Path) -> None:
@@ -159,20 +165,20 @@ def _require_unused_directory(directory: Path) -> None:
     if not directory.exists():
         return
     names = sorted(path.name for path in directory.iterdir())
-    foreign = [
+    foreign_names = [
         name
         for name in names
-        if name.partition(".")[0] and name not in NODE_FILES
+        if name.partition(".")[0] and name not in NODE_DIRECTORY_ENTRY_NAMES
         if not name.startswith(("safety.log.", "blocks.", "state."))
     ]
-    if foreign:
+    if foreign_names:
         raise NetworkError(
-            f"{directory} holds something else ({', '.join(foreign[:3])}): name a new "
-            "folder for the node"
+            f"{directory} holds something else ({', '.join(foreign_names[:3])}): "
+            "name a new folder for the node"
         )
 
 
-def local_ip_towards(peers: Sequence[str]) -> str | None:
+def outbound_ip_for_peers(peers: Sequence[str]) -> str | None:
     """Return the local IP address from which this machine would reach the peers, or
     None if it has no route to any of them. No packet is sent to the peers.
     """
@@ -188,21 +194,23 @@ def local_ip_towards(peers: Sequence[str]) -> str | None:
     return None
 
 
-def read_own_founder_entry(directory: Path) -> Founder:
+def read_address_and_endpoint(directory: Path) -> Founder:
     """Return the address and endpoint of the node in `directory`. Raises NetworkError,
     KeyFileError or ConfigError.
     """
     config = load_config(directory, environment={}).p2p
     if config.address == AUTO_DETECT_P2P_ADDRESS:
-        host = local_ip_towards(config.peers) or HOST_PLACEHOLDER
-        return Founder(node_address(directory), format_host_port(host, config.port))
+        host = outbound_ip_for_peers(config.peers) or HOST_PLACEHOLDER
+        return Founder(
+            read_node_key_address(directory), format_host_port(host, config.port)
+        )
     endpoint = config.address or format_host_port(config.host, config.port)
     if _parse_dial_target(f"0x{'00' * 20}@{endpoint}").host in WILDCARD_HOSTS:
         raise NetworkError(
             f"{directory / 'node.toml'} does not say at which address others reach "
             'this node: add address = "HOST:PORT" below [p2p]'
         )
-    return Founder(node_address(directory), endpoint)
+    return Founder(read_node_key_address(directory), endpoint)
 
 
 def parse_founders(words: Iterable[str]) -> list[Founder]:
@@ -252,7 +260,7 @@ def build_founding_genesis(
     `funded` maps accounts to their initial balances in wei. Each founder also gets a
     balance, to pay the fees of votes on the validator set. Raises GenesisError.
     """
-    voters = {founder.address: VOTING_BALANCE_WEI for founder in founders}
+    voters = {founder.address: INITIAL_NODE_BALANCE_WEI for founder in founders}
     return make_genesis(
         chain_id=chain_id,
         validators=list(voters),
@@ -276,12 +284,12 @@ def install_genesis(
     Set `is_returning` if the node reuses a validator key whose log of signed
     messages is lost. Raises NetworkError.
     """
-    own_address = node_address(directory)
+    own_address = read_node_key_address(directory)
     _remove_stale_databases(directory, genesis)
     text = json.dumps(genesis.to_json(), indent=1) + "\n"
     (directory / "genesis.json").write_text(text)
-    others = [peer.peer_line for peer in peers if peer.address != own_address]
-    change_settings(directory / "node.toml", {"p2p.peers": others})
+    peer_lines = [peer.peer_line for peer in peers if peer.address != own_address]
+    update_node_toml(directory / "node.toml", {"p2p.peers": peer_lines})
     if not (directory / "VERSION").exists():
         StateDirectory.create(directory, genesis.digest, own_address, is_returning)
     chown_to_directory_owner(directory)
@@ -293,36 +301,40 @@ def _remove_stale_databases(directory: Path, genesis: Genesis) -> None:
     """
     if not (directory / "VERSION").exists():
         return
-    former = load_genesis(directory)
-    if former.digest == genesis.digest:
+    old_genesis = load_genesis(directory)
+    if old_genesis.digest == genesis.digest:
         return
     # Opening the directory takes its lock, which ensures that no running node is using
     # it.
     state_dir = StateDirectory.open(directory)
     try:
-        store, safety = state_dir.open_stores(former.digest, node_address(directory))
+        store, safety_log = state_dir.open_stores(
+            old_genesis.digest, read_node_key_address(directory)
+        )
         head = store.head()
-        safety.close()
+        safety_log.close()
         store.close()
         if head is not None:
             raise NetworkError(
                 f"{directory} has {head.height} blocks of the network "
-                f"0x{former.digest.hex()}: make another node for this one"
+                f"0x{old_genesis.digest.hex()}: make another node for this one"
             )
         (directory / "VERSION").unlink()
         (directory / "safety.log").unlink(missing_ok=True)
-        delete_data(directory)
+        delete_blocks_and_state(directory)
     finally:
         state_dir.close()
 
 
 def _collect_peer_lines(arguments: Iterable[str]) -> list[str]:
     lines: list[str] = []
-    for word in arguments:
-        text = word
-        if "@" not in word:
+    for argument in arguments:
+        text = argument
+        if "@" not in argument:
             try:
-                text = decode_text(read_bytes(Path(word), MAX_FOUNDER_FILE_BYTES), word)
+                text = decode_text(
+                    read_bytes(Path(argument), MAX_FOUNDER_FILE_BYTES), argument
+                )
             except UnreadableInputError as error:
                 raise NetworkError(f"{error} (a line is 0x...@HOST:PORT)") from None
         for line in text.splitlines():
@@ -333,7 +345,7 @@ def _collect_peer_lines(arguments: Iterable[str]) -> list[str]:
     return lines
 
 
-def _with_default_port(endpoint: str) -> str:
+def _endpoint_with_default_port(endpoint: str) -> str:
     endpoint = endpoint.strip()
     has_port = re.search(r"(?:^[^:]*|\]):\d+$", endpoint)
     return endpoint if has_port or not endpoint else f"{endpoint}:{DEFAULT_P2P_PORT}"
@@ -341,7 +353,7 @@ def _with_default_port(endpoint: str) -> str:
 
 def _parse_dial_target(line: str) -> DialTarget:
     try:
-        return parse_peer(line)
+        return parse_dial_target(line)
     except MeshError as error:
         # The line may be a secret pasted by mistake, so remove it from the error
         # message.
@@ -366,29 +378,31 @@ def resume_without_lost_validators(
     genesis = load_genesis(directory)
     state_dir = StateDirectory.open(directory)
     try:
-        own_address = node_address(directory)
-        store, safety = state_dir.open_stores(genesis.digest, own_address)
+        own_address = read_node_key_address(directory)
+        store, safety_log = state_dir.open_stores(genesis.digest, own_address)
         try:
-            record = _continuation_record(store, genesis, lost)
+            record = _build_chain_restart_record(store, genesis, lost)
             if own_address in lost:
                 raise NetworkError(
                     f"0x{own_address.hex()} is this node: name those that are lost"
                 )
-            if own_address in record.validators and safety.load().can_sign:
-                safety.clear_prepared_block(record.height + 1)
+            if own_address in record.validators and safety_log.load().can_sign:
+                safety_log.clear_prepared_block(record.height + 1)
         finally:
-            safety.close()
+            safety_log.close()
             store.close()
-        earlier = [c for c in genesis.continued if c.parent != record.parent]
-        continued = replace(genesis, continued=(*earlier, record))
-        text = json.dumps(continued.to_json(), indent=1) + "\n"
+        earlier_restarts = [
+            c for c in genesis.chain_restarts if c.parent != record.parent
+        ]
+        new_genesis = replace(genesis, chain_restarts=(*earlier_restarts, record))
+        text = json.dumps(new_genesis.to_json(), indent=1) + "\n"
         (directory / "genesis.json").write_text(text)
     finally:
         state_dir.close()
     return record
 
 
-def _continuation_record(
+def _build_chain_restart_record(
     store: SqliteBlockStore, genesis: Genesis, lost: Sequence[Address]
 ) -> ChainRestartRecord:
     head = store.head()
@@ -397,18 +411,20 @@ def _continuation_record(
             "the chain has no block yet: create it again with `chandlery genesis agree`"
         )
     header = Block.decode(head.block).header
-    earlier = [c for c in genesis.continued if c.parent != header.digest]
-    before = validators_after_chain_restart(earlier, header.number, header.digest)
-    members = before or store.validators_by_hash(Hash32(header.extra_data))
+    earlier_restarts = [c for c in genesis.chain_restarts if c.parent != header.digest]
+    restart_set = validators_after_chain_restart(
+        earlier_restarts, header.number, header.digest
+    )
+    members = restart_set or store.validators_by_hash(Hash32(header.extra_data))
     assert members is not None, "the store has the set of its newest block"
-    if non_validators := [who for who in lost if who not in members]:
+    if non_validators := [address for address in lost if address not in members]:
         raise NetworkError(f"0x{non_validators[0].hex()} is not a current validator")
-    left = [who for who in members.addresses if who not in lost]
-    if not left:
+    survivors = [address for address in members.addresses if address not in lost]
+    if not survivors:
         raise NetworkError("no validator would remain")
-    if len(left) >= members.quorum:
+    if len(survivors) >= members.quorum:
         raise NetworkError(
-            f"the other {len(left)} are a quorum: vote the lost ones out with "
+            f"the other {len(survivors)} are a quorum: vote the lost ones out with "
             "`chandlery validators remove`"
         )
     lost_sorted = tuple(sorted(set(lost)))
@@ -416,6 +432,6 @@ def _continuation_record(
         genesis.digest,
         header.number,
         header.digest,
-        ValidatorSet.from_addresses(left),
+        ValidatorSet.from_addresses(survivors),
         lost_sorted,
     )

@@ -26,14 +26,14 @@ from chandlery.common.documents import (
     UnreadableInputError,
     read_json,
     read_text,
-    write_file,
+    write_file_atomically,
 )
 from chandlery.common.endpoints import format_host_port, local_url
-from chandlery.common.ports import describe_bind_error, free_ports, is_port_in_use
+from chandlery.common.ports import describe_bind_error, find_free_ports, is_port_in_use
 from chandlery.common.processes.control import CONTROL_SOCKET_FILE
 from chandlery.common.processes.descriptor import write_deployment_descriptor
 from chandlery.node.chain.genesis import (
-    MAX_FILE_BYTES,
+    MAX_GENESIS_FILE_BYTES,
     NEW_NETWORK_CONSENSUS_CONFIG,
     ConsensusConfig,
     Genesis,
@@ -55,15 +55,15 @@ from chandlery.node.storage.directory import StateDirectory
 from chandlery.node.storage.keystore import (
     KeyFileError,
     create_node_key,
-    node_address,
+    read_node_key_address,
     write_private_file,
 )
 from chandlery.node.transport.certificates import create_certificate
-from chandlery.node.transport.settings import PeerInvitations
+from chandlery.node.transport.settings import PeerAllowlist
 
 MAX_NODES = 64
 DEMO_BALANCE_WEI = 1_000_000 * 10**18
-VOTING_BALANCE_WEI = 100 * 10**18
+INITIAL_NODE_BALANCE_WEI = 100 * 10**18
 """Each validator's initial balance, which pays the fees of its votes to add or remove
 validators.
 """
@@ -142,30 +142,36 @@ def create_network(directory: Path, plan: NetworkPlan) -> list[LocalNode]:
     _validate_network_plan(directory, plan)
     settings = _node_settings(plan)
     keys = {name: PrivateKey.generate() for name in plan.node_names}
-    demo = list(plan.account_keys)
-    demo = demo or [PrivateKey.generate() for _ in range(plan.accounts)]
-    genesis = _build_genesis(plan, [key.address for key in keys.values()], demo)
+    demo_keys = list(plan.account_keys)
+    demo_keys = demo_keys or [PrivateKey.generate() for _ in range(plan.accounts)]
+    genesis = _build_genesis(plan, [key.address for key in keys.values()], demo_keys)
     text = json.dumps(genesis.to_json(), indent=1) + "\n"
-    if len(text) > MAX_FILE_BYTES:
-        raise NetworkError(f"alloc: the genesis would exceed {MAX_FILE_BYTES:,} bytes")
-    lines = {
+    if len(text) > MAX_GENESIS_FILE_BYTES:
+        raise NetworkError(
+            f"alloc: the genesis would exceed {MAX_GENESIS_FILE_BYTES:,} bytes"
+        )
+    peer_lines = {
         name: f"0x{keys[name].address.hex()}@"
-        + format_host_port(own["p2p.host"], own["p2p.port"])
-        for name, own in settings.items()
+        + format_host_port(values["p2p.host"], values["p2p.port"])
+        for name, values in settings.items()
     }
     followers = plan.node_names[plan.validators :]
     with _create_directory_or_roll_back(directory):
         write_gitignore(directory)
         (directory / "genesis.json").write_text(text)
-        _write_accounts(directory / "accounts.json", demo, genesis)
+        _write_accounts(directory / "accounts.json", demo_keys, genesis)
         for name, key in keys.items():
-            peers = {"p2p.peers": [lines[other] for other in lines if other != name]}
+            peers = {
+                "p2p.peers": [
+                    peer_lines[other] for other in peer_lines if other != name
+                ]
+            }
             write_node_directory(directory / name, key, peers | settings[name], genesis)
             for follower in followers:
-                PeerInvitations(directory / name).allow(keys[follower].address)
+                PeerAllowlist(directory / name).invite_peer(keys[follower].address)
         nodes = [
-            replace(place, role=FOLLOWER_ROLE) if place.name in followers else place
-            for place in read_network(directory)
+            replace(node, role=FOLLOWER_ROLE) if node.name in followers else node
+            for node in read_network(directory)
         ]
         write_descriptor(directory, nodes, genesis)
     return nodes
@@ -190,43 +196,45 @@ def _create_directory_or_roll_back(directory: Path) -> Iterator[None]:
 
 
 def write_node_directory(
-    node: Path, key: PrivateKey, settings: dict[str, Any], genesis: Genesis
+    node_dir: Path, key: PrivateKey, settings: dict[str, Any], genesis: Genesis
 ) -> None:
     """Create the directory of one node."""
-    node.mkdir()
-    create_node_key(node, key=key)
-    write_settings(node, settings)
-    (node / "genesis.json").write_text(json.dumps(genesis.to_json(), indent=1) + "\n")
-    create_certificate(node / "tls")
-    StateDirectory.create(node, genesis.digest, key.address)
+    node_dir.mkdir()
+    create_node_key(node_dir, key=key)
+    write_node_toml(node_dir, settings)
+    (node_dir / "genesis.json").write_text(
+        json.dumps(genesis.to_json(), indent=1) + "\n"
+    )
+    create_certificate(node_dir / "tls")
+    StateDirectory.create(node_dir, genesis.digest, key.address)
 
 
-def write_settings(node: Path, settings: dict[str, Any]) -> None:
+def write_node_toml(node_dir: Path, settings: dict[str, Any]) -> None:
     """Write a whole node.toml. Only its owner can read one that holds a token."""
     mode = 0o600 if settings.get("rpc.token") else 0o666
-    write_file(node / "node.toml", render_toml(settings), mode)
+    write_file_atomically(node_dir / "node.toml", render_toml(settings), mode)
 
 
 def _build_genesis(
-    plan: NetworkPlan, nodes: Sequence[Address], demo: Sequence[PrivateKey]
+    plan: NetworkPlan, nodes: Sequence[Address], demo_keys: Sequence[PrivateKey]
 ) -> Genesis:
     balances = {
-        **{key.address: plan.balance_wei for key in demo},
-        **dict.fromkeys(nodes, VOTING_BALANCE_WEI),
-        **{at: account.balance for at, account in plan.alloc.items()},
+        **{key.address: plan.balance_wei for key in demo_keys},
+        **dict.fromkeys(nodes, INITIAL_NODE_BALANCE_WEI),
+        **{address: account.balance for address, account in plan.alloc.items()},
         **plan.balances,
     }
     genesis = make_genesis(
         chain_id=plan.chain_id,
         validators=nodes[: plan.validators],
-        balances={at: wei for at, wei in balances.items() if wei},
+        balances={address: wei for address, wei in balances.items() if wei},
         consensus=plan.consensus,
         timestamp=int(time.time()),
     )
     imported = {
-        at: replace(account, balance=balances[at])
-        for at, account in plan.alloc.items()
-        if balances[at] or account.nonce or account.code
+        address: replace(account, balance=balances[address])
+        for address, account in plan.alloc.items()
+        if balances[address] or account.nonce or account.code
     }
     return (
         replace(genesis, alloc={**genesis.alloc, **imported}) if imported else genesis
@@ -237,13 +245,13 @@ def _node_settings(plan: NetworkPlan) -> dict[str, dict[str, Any]]:
     """Return each node's settings, except for its peers. Raises NetworkError."""
     count = len(plan.node_names)
     try:
-        free = free_ports(2 * count, plan.host)
+        spare_ports = find_free_ports(2 * count, plan.host)
     except OSError as error:
         raise NetworkError(
             f"cannot listen on this host: {describe_bind_error(error)}"
         ) from None
-    rpc_ports = _consecutive_ports(plan.rpc_port, count) or free[:count]
-    p2p_ports = _consecutive_ports(plan.p2p_port, count) or free[count:]
+    rpc_ports = _consecutive_ports(plan.rpc_port, count) or spare_ports[:count]
+    p2p_ports = _consecutive_ports(plan.p2p_port, count) or spare_ports[count:]
     admin_ports = metrics_ports(rpc_ports, are_fixed=bool(plan.rpc_port))
     nodes = {}
     for index, name in enumerate(plan.node_names):
@@ -253,13 +261,15 @@ def _node_settings(plan: NetworkPlan) -> dict[str, dict[str, Any]]:
             "rpc.host": plan.host,
             "rpc.port": rpc_ports[index],
             "metrics.port": admin_ports[index],
-            "executor.threads": _threads_per_node(count),
+            "executor.threads": _executor_threads_per_node(count),
             **plan.settings,
             **plan.node_settings.get(name, {}),
         }
         # Peers and clients must know these ports before the node starts.
-        node_settings["rpc.port"] = node_settings["rpc.port"] or free[index]
-        node_settings["p2p.port"] = node_settings["p2p.port"] or free[count + index]
+        node_settings["rpc.port"] = node_settings["rpc.port"] or spare_ports[index]
+        node_settings["p2p.port"] = (
+            node_settings["p2p.port"] or spare_ports[count + index]
+        )
     _check_ports_differ(nodes)
     return nodes
 
@@ -277,12 +287,12 @@ def write_gitignore(directory: Path) -> None:
     (directory / ".gitignore").write_text("*\n")
 
 
-def _threads_per_node(validators: int) -> int:
+def _executor_threads_per_node(node_count: int) -> int:
     """Return the number of executor threads per node, dividing this machine's cores
     among the validators. A result of 0 means one thread per core.
     """
     cores = os.cpu_count() or 1
-    return 0 if validators == 1 else max(1, cores // validators)
+    return 0 if node_count == 1 else max(1, cores // node_count)
 
 
 def _validate_network_plan(directory: Path, plan: NetworkPlan) -> None:
@@ -319,7 +329,7 @@ def metrics_ports(rpc_ports: Sequence[int], are_fixed: bool) -> list[int]:
     if not are_fixed or any(
         p > MAX_PORT or is_port_in_use(host, p) for p in preferred_ports
     ):
-        return free_ports(len(preferred_ports), host)
+        return find_free_ports(len(preferred_ports), host)
     return preferred_ports
 
 
@@ -360,7 +370,7 @@ def _toml_value(value: Any) -> str:
     return json.dumps(value)
 
 
-def change_settings(path: Path, settings: Mapping[str, Any]) -> None:
+def update_node_toml(path: Path, settings: Mapping[str, Any]) -> None:
     """Update settings in a node.toml and preserve the rest of the file. Raises
     NetworkError.
     """
@@ -395,17 +405,20 @@ def read_network(directory: Path) -> list[LocalNode]:
         raise NetworkError(
             f"{directory} holds no network; make one with `chandlery init {directory}`"
         )
-    roles = {
-        name: place.role for name, place in nodes_from_descriptor(directory).items()
-    }
+    roles = {name: node.role for name, node in nodes_from_descriptor(directory).items()}
     return [
-        replace(read_node(node), role=roles.get(node.name) or _inferred_role(node))
+        replace(
+            read_node_directory(node),
+            role=roles.get(node.name) or _infer_node_role(node),
+        )
         for node in sorted(node_dirs, key=lambda path: node_number(path.name))
     ]
 
 
-def _inferred_role(node: Path) -> str:
-    return FOLLOWER_ROLE if (node / JOINING_MARKER_FILE).exists() else VALIDATOR_ROLE
+def _infer_node_role(node_dir: Path) -> str:
+    return (
+        FOLLOWER_ROLE if (node_dir / JOINING_MARKER_FILE).exists() else VALIDATOR_ROLE
+    )
 
 
 def node_number(name: str) -> int:
@@ -434,25 +447,25 @@ def nodes_from_descriptor(directory: Path) -> dict[str, LocalNode]:
         return {}
 
 
-def read_node(node: Path) -> LocalNode:
+def read_node_directory(node: Path) -> LocalNode:
     """Return a node's name and addresses from the files in its directory. If those
     files are damaged, use the network's descriptor.json instead.
     """
     try:
         return _node_from_config(node)
     except (ConfigError, KeyFileError) as error:
-        described = nodes_from_descriptor(node.parent).get(node.name)
-        if described is None:
+        listed_node = nodes_from_descriptor(node.parent).get(node.name)
+        if listed_node is None:
             raise
-        return replace(described, fault=str(error))
+        return replace(listed_node, fault=str(error))
 
 
-def _node_from_config(node: Path) -> LocalNode:
-    config = load_config(node, environment={})
+def _node_from_config(node_dir: Path) -> LocalNode:
+    config = load_config(node_dir, environment={})
     return LocalNode(
-        name=node.name,
-        directory=node,
-        address=node_address(node),
+        name=node_dir.name,
+        directory=node_dir,
+        address=read_node_key_address(node_dir),
         rpc_url=local_url(config.rpc.host, config.rpc.port),
         p2p_address=format_host_port(config.p2p.host, config.p2p.port),
     )
@@ -471,20 +484,20 @@ def write_descriptor(
     directory: Path, places: Sequence[LocalNode], genesis: Genesis
 ) -> None:
     """Write descriptor.json, which tells clients the network's endpoints."""
-    n = sum(place.role == VALIDATOR_ROLE for place in places)
+    n = sum(node.role == VALIDATOR_ROLE for node in places)
     write_deployment_descriptor(
         directory.resolve(),
         "chain",
         f"validators-{n}",
         protocol="jsonrpc",
-        urls=[(place.name, place.rpc_url) for place in places],
+        urls=[(node.name, node.rpc_url) for node in places],
         components=[
             {
-                "name": place.name,
-                "role": place.role,
-                "address": hex_data(place.address),
+                "name": node.name,
+                "role": node.role,
+                "address": hex_data(node.address),
             }
-            for place in places
+            for node in places
         ],
         links=[(a.name, b.name, b.p2p_address) for a, b in permutations(places, 2)],
         chain={
@@ -497,7 +510,7 @@ def write_descriptor(
     )
 
 
-def update_moved_descriptor(directory: Path, places: Sequence[LocalNode]) -> None:
+def rewrite_descriptor_if_moved(directory: Path, places: Sequence[LocalNode]) -> None:
     """Rewrite descriptor.json if the network directory has been moved."""
     try:
         control = read_json(directory / "descriptor.json")["control"]
@@ -505,10 +518,12 @@ def update_moved_descriptor(directory: Path, places: Sequence[LocalNode]) -> Non
         control = None
     if control != str((directory / CONTROL_SOCKET_FILE).resolve()):
         write_descriptor(
-            directory, places, load_genesis(first_readable_node(places).directory)
+            directory,
+            places,
+            load_genesis(first_node_with_readable_config(places).directory),
         )
 
 
-def first_readable_node(places: Sequence[LocalNode]) -> LocalNode:
+def first_node_with_readable_config(places: Sequence[LocalNode]) -> LocalNode:
     """Return a node with readable settings, or the first node if there is none."""
-    return next((place for place in places if not place.fault), places[0])
+    return next((node for node in places if not node.fault), places[0])

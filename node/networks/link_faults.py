@@ -2,7 +2,7 @@
 
     faults = LinkFaults().with_partition([["node1", "node2"]], names)
     faults = faults.with_delay(200, [])
-    await relays.apply(faults, places)
+    await relays.apply_faults(faults, places)
 
 Only the links that a fault affects pass through relays. The supervisor lists those
 relays in one file per node, which the node follows while it runs (`p2p.routes`).
@@ -16,19 +16,19 @@ from itertools import permutations
 from pathlib import Path
 from typing import Any
 
-from chandlery.common.documents import did_you_mean, write_file
+from chandlery.common.documents import did_you_mean_hint, write_file_atomically
 from chandlery.node.networks.layout import LocalNode, node_number
 from chandlery.node.networks.relays import RelayMesh
 
-ROUTES_FOLDER = "routes"
+RELAY_ROUTES_FOLDER = "routes"
 """The subdirectory of a network that holds each node's routes during a fault."""
-MAX_DELAY_MS = 1_000
+MAX_LINK_DELAY_MS = 1_000
 """Maximum one-way delay. With more, the handshake between two peers would time out, and
 the delay would act as a partition.
 """
 
 
-class InvalidRequest(ValueError):
+class InvalidNodeOrFault(ValueError):
     """A request names an unknown node, or a fault that cannot exist."""
 
     exit_code = 2
@@ -36,7 +36,7 @@ class InvalidRequest(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class LinkFaults:
-    """A description of the active faults. Its methods raise InvalidRequest."""
+    """A description of the active faults. Its methods raise InvalidNodeOrFault."""
 
     partition: Sequence[Sequence[str]] = ()
     """The groups of nodes that cannot reach each other. Each node is in one of them."""
@@ -49,19 +49,25 @@ class LinkFaults:
     ) -> "LinkFaults":
         """Replace the partition. The unlisted ones of `names` form one more group."""
         listed_names = [name for group in groups for name in group]
-        check_node_names(listed_names, names)
+        require_known_node_names(listed_names, names)
         if duplicates := [name for name in names if listed_names.count(name) > 1]:
-            raise InvalidRequest(f"{duplicates[0]} is listed twice")
-        rest = [name for name in names if name not in listed_names]
-        sides = [sorted(group, key=node_number) for group in (*groups, rest) if group]
-        if len(sides) < 2:
-            raise InvalidRequest("all nodes are in one group; leave at least one out")
-        return replace(self, partition=sides)
+            raise InvalidNodeOrFault(f"{duplicates[0]} is listed twice")
+        unlisted = [name for name in names if name not in listed_names]
+        partition = [
+            sorted(group, key=node_number) for group in (*groups, unlisted) if group
+        ]
+        if len(partition) < 2:
+            raise InvalidNodeOrFault(
+                "all nodes are in one group; leave at least one out"
+            )
+        return replace(self, partition=partition)
 
     def with_delay(self, ms: int, nodes: Sequence[str]) -> "LinkFaults":
         """Set the delay of `nodes`, or of all nodes if none is given."""
-        if not 0 <= ms <= MAX_DELAY_MS:
-            raise InvalidRequest(f"the delay must be between 0 and {MAX_DELAY_MS} ms")
+        if not 0 <= ms <= MAX_LINK_DELAY_MS:
+            raise InvalidNodeOrFault(
+                f"the delay must be between 0 and {MAX_LINK_DELAY_MS} ms"
+            )
         if not nodes:
             return replace(self, delay_ms=ms, node_delays_ms={})
         node_delays = {**self.node_delays_ms, **dict.fromkeys(nodes, ms)}
@@ -70,24 +76,24 @@ class LinkFaults:
             node_delays_ms={n: v for n, v in node_delays.items() if v != self.delay_ms},
         )
 
-    def apply_request(
+    def apply_fault_request(
         self, op: str, request: Mapping[str, Any], names: Sequence[str]
     ) -> "LinkFaults":
         """Return the faults after a `partition`, `delay` or `heal` request."""
         if op == "partition":
             return self.with_partition(request["groups"], names)
         if op == "delay":
-            check_node_names(request["nodes"], names)
+            require_known_node_names(request["nodes"], names)
             return self.with_delay(request["delay_ms"], request["nodes"])
         return LinkFaults()
 
-    def with_node(self, name: str, beside: str) -> "LinkFaults":
-        """Put a node that is in no group into the group of the node `beside`."""
+    def with_node_in_neighbor_group(self, name: str, neighbor: str) -> "LinkFaults":
+        """Put a node that is in no group into the group of the node `neighbor`."""
         if not self.partition or self._partition_group_index(name) is not None:
             return self
-        side = self._partition_group_index(beside) or 0
+        group_index = self._partition_group_index(neighbor) or 0
         groups = [list(group) for group in self.partition]
-        groups[side].append(name)
+        groups[group_index].append(name)
         return replace(self, partition=groups)
 
     def without_node(self, name: str) -> "LinkFaults":
@@ -97,13 +103,13 @@ class LinkFaults:
         delays = {n: ms for n, ms in self.node_delays_ms.items() if n != name}
         return LinkFaults(groups if len(groups) > 1 else (), self.delay_ms, delays)
 
-    def is_partitioned(self, one: str, other: str) -> bool:
+    def is_link_cut(self, node: str, other: str) -> bool:
         """Return whether the partition separates two nodes."""
-        return self._partition_group_index(one) != self._partition_group_index(other)
+        return self._partition_group_index(node) != self._partition_group_index(other)
 
-    def delay_between(self, one: str, other: str) -> int:
+    def delay_between(self, node: str, other: str) -> int:
         """Return a link's one-way delay in ms: the greater of its two nodes' delays."""
-        return max(self.node_delays_ms.get(n, self.delay_ms) for n in (one, other))
+        return max(self.node_delays_ms.get(n, self.delay_ms) for n in (node, other))
 
     def largest_connected_group(self, names: Sequence[str]) -> list[str]:
         """Return the most of the given nodes that can all reach each other."""
@@ -133,62 +139,65 @@ class LinkFaults:
         }
 
     def _partition_group_index(self, name: str) -> int | None:
-        sides = enumerate(self.partition)
-        return next((at for at, group in sides if name in group), None)
+        groups = enumerate(self.partition)
+        return next((index for index, group in groups if name in group), None)
 
 
-def check_node_names(given: Sequence[str], names: Sequence[str]) -> None:
-    """Raise InvalidRequest unless each given name is one of a network's `names`."""
-    for name in given:
+def require_known_node_names(requested: Sequence[str], names: Sequence[str]) -> None:
+    """Raise InvalidNodeOrFault unless each given name is one of a network's `names`."""
+    for name in requested:
         if name not in names:
             # Any other text could be a misplaced secret.
             name_note = (
                 f" '{name}'" if name.isalnum() and len(name) <= 12 else " so named"
             )
-            raise InvalidRequest(
-                f"there is no node{name_note}; {did_you_mean(name, names)}"
+            raise InvalidNodeOrFault(
+                f"there is no node{name_note}; {did_you_mean_hint(name, names)}"
             )
 
 
-class FaultRelays:
+class LinkFaultInjector:
     """Puts relays into the links that faults affect. Use it on one event loop."""
 
     def __init__(self, directory: Path) -> None:
-        self._folder = directory.absolute() / ROUTES_FOLDER
-        self._mesh = RelayMesh()
-        self.routes: dict[str, list[str]] = {}
+        self._routes_folder = directory.absolute() / RELAY_ROUTES_FOLDER
+        self._relay_mesh = RelayMesh()
+        self.relay_routes_by_node: dict[str, list[str]] = {}
         """The peer lines of the relays through which each node dials."""
 
     def routes_file_path(self, name: str) -> Path:
         """Return the value of a node's setting `p2p.routes`."""
-        return self._folder / name
+        return self._routes_folder / name
 
-    async def apply(self, faults: LinkFaults, places: Sequence[LocalNode]) -> None:
+    async def apply_faults(
+        self, faults: LinkFaults, places: Sequence[LocalNode]
+    ) -> None:
         """Open, set and close relays so that exactly these faults are in force."""
-        nodes = {node_number(place.name): place for place in places}
+        nodes = {node_number(node.name): node for node in places}
         pairs = {
             (node_number(a.name), node_number(b.name)): (a.name, b.name)
             for a, b in permutations(places, 2)
-            if faults.is_partitioned(a.name, b.name)
+            if faults.is_link_cut(a.name, b.name)
             or faults.delay_between(a.name, b.name)
         }
-        await self._mesh.connect(nodes, pairs)
-        for pair, link in self._mesh.links.items():
+        await self._relay_mesh.reconcile_relays(nodes, pairs)
+        for pair, link in self._relay_mesh.relays_by_node_pair.items():
             link.delay_s = faults.delay_between(*pairs[pair]) / 1000
-            if not faults.is_partitioned(*pairs[pair]):
+            if not faults.is_link_cut(*pairs[pair]):
                 link.heal()
             elif not link.is_cut:
                 # A direct link closes when it is cut, so a relayed one does the same.
                 link.cut()
                 link.abort_connections()
-        self.routes = {
-            p.name: self._mesh.relayed_peer_lines(at) for at, p in nodes.items()
+        self.relay_routes_by_node = {
+            p.name: self._relay_mesh.relayed_peer_lines(number)
+            for number, p in nodes.items()
         }
         if not pairs:
-            shutil.rmtree(self._folder, ignore_errors=True)
+            shutil.rmtree(self._routes_folder, ignore_errors=True)
             return
-        self._folder.mkdir(exist_ok=True)
-        for name, lines in self.routes.items():
-            write_file(
+        self._routes_folder.mkdir(exist_ok=True)
+        for name, lines in self.relay_routes_by_node.items():
+            write_file_atomically(
                 self.routes_file_path(name), "".join(f"{line}\n" for line in lines)
             )

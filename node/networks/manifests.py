@@ -1,6 +1,6 @@
 """Generates a systemd unit, a Compose file or Kubernetes manifests for a node.
 
-    print(manifest(directory, "systemd"))
+    print(render_manifest(directory, "systemd"))
 
 All are derived from the node's settings, and restart the node after a crash, reboot or
 update. A node stays down after a configuration error or a safety halt: systemd decides
@@ -19,13 +19,13 @@ from pathlib import Path
 from shlex import quote
 from string import Template
 
-from chandlery.common.install_info import RUN_MODULE_COMMAND
+from chandlery.common.install_info import RUN_PYTHON_MODULE_ARGV
 from chandlery.node.config import NodeConfig, load_config
 from chandlery.node.networks.layout import NetworkError
 
 METRICS_PORT = 9545
 STOP_TIMEOUT_S = 60
-SHARED_TMP_SETTING = "ReadWritePaths=/tmp"
+SYSTEMD_WRITABLE_TMP_SETTING = "ReadWritePaths=/tmp"
 """The systemd setting used instead of `PrivateTmp` when the node's files are under
 /tmp, because `PrivateTmp` would hide them.
 """
@@ -178,7 +178,7 @@ $public_container_port          startupProbe:
         accessModes: [ReadWriteOnce]
         resources: {requests: {storage: 20Gi}}
 """
-LOW_PORTS_SYSCTL = """\
+ALLOW_PRIVILEGED_PORTS_SYSCTL = """\
         sysctls: [{name: net.ipv4.ip_unprivileged_port_start, value: "0"}]
 """
 """The pod setting that lets an unprivileged process listen on ports below 1024.
@@ -191,7 +191,7 @@ LIVENESS_PROBE_SCRIPT = (
 )
 
 
-def manifest(directory: Path, form: str) -> str:
+def render_manifest(directory: Path, form: str) -> str:
     """Return a node's deployment manifest. `form` is "systemd", "compose" or
     "kubernetes". Raises NetworkError or ConfigError.
     """
@@ -229,18 +229,20 @@ def _has_privileged_port(config: NodeConfig) -> bool:
 
 
 def _systemd_unit(directory: Path, config: NodeConfig) -> str:
-    argv = (*RUN_MODULE_COMMAND, "chandlery", "start", str(directory))
-    is_in_tmp = any(word.startswith(("/tmp/", "/var/tmp/")) for word in argv)
-    low = _has_privileged_port(config)
+    argv = (*RUN_PYTHON_MODULE_ARGV, "chandlery", "start", str(directory))
+    is_in_tmp = any(arg.startswith(("/tmp/", "/var/tmp/")) for arg in argv)
+    has_low_port = _has_privileged_port(config)
     return Template(SYSTEMD_TEMPLATE).substitute(
         _template_values(directory, config),
         account=_systemd_user_settings(directory),
-        command=" ".join(_quote_for_systemd(word).replace("$", "$$") for word in argv),
+        command=" ".join(_quote_for_systemd(arg).replace("$", "$$") for arg in argv),
         folder_quoted=_quote_for_systemd(str(directory)),
         folder_plain=str(directory).replace("%", "%%"),
-        temporary=SHARED_TMP_SETTING if is_in_tmp else "PrivateTmp=yes",
+        temporary=SYSTEMD_WRITABLE_TMP_SETTING if is_in_tmp else "PrivateTmp=yes",
         stays_down=" ".join(map(str, NO_RESTART_EXIT_CODES)),
-        ports_below_1024="AmbientCapabilities=CAP_NET_BIND_SERVICE\n" if low else "",
+        ports_below_1024="AmbientCapabilities=CAP_NET_BIND_SERVICE\n"
+        if has_low_port
+        else "",
     )
 
 
@@ -296,22 +298,25 @@ def _certificate_folders(directory: Path, config: NodeConfig) -> list[Path]:
     """
     tls_files = filter(None, (config.public.certificate, config.public.key))
     files = [directory / name for name in tls_files]
-    folders = {each.parent for file in files for each in (file, file.resolve())}
+    folders = {path.parent for file in files for path in (file, file.resolve())}
     return sorted(f for f in folders if not f.is_relative_to(directory))
 
 
 def _kubernetes_manifests(directory: Path, config: NodeConfig) -> str:
-    if outside := _certificate_folders(directory, config):
+    if external_dirs := _certificate_folders(directory, config):
         raise NetworkError(
-            f"the certificate is in {outside[0]}, but a volume holds the node's folder "
-            "alone: copy certificate and key into that, and name them in node.toml"
+            f"the certificate is in {external_dirs[0]}, but a volume holds the "
+            "node's folder alone: copy certificate and key into that, and name them "
+            "in node.toml"
         )
     port = config.public.port
     return Template(KUBERNETES_TEMPLATE).substitute(
         _template_values(directory, config),
         folder_shell=quote(os.fspath(directory)),
         copied_shell=quote(f"/node/{directory.name}"),
-        ports_below_1024=LOW_PORTS_SYSCTL if _has_privileged_port(config) else "",
+        ports_below_1024=ALLOW_PRIVILEGED_PORTS_SYSCTL
+        if _has_privileged_port(config)
+        else "",
         public_port=f"    - {{name: public, port: {port}}}\n" if port else "",
         public_container_port=(
             f"            - {{name: public, containerPort: {port}}}\n" if port else ""

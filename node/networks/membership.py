@@ -1,8 +1,8 @@
 """Adds a node to a running local network, or removes one, through the real votes.
 
-    with lock_membership(DIR, say) as network:
-        place = network.add(None, VALIDATOR)
-        network.remove("node2")
+    with lock_membership(DIR, print) as network:
+        node = network.add_node(None, VALIDATOR_ROLE)
+        network.remove_node("node2")
 
 Every step first reads what the chain and the files say, and does only what is missing.
 A command that was interrupted can therefore be repeated.
@@ -21,13 +21,13 @@ from typing import Any
 from chandlery.common.commands import CommandError, ExitCode
 from chandlery.common.documents import UnreadableInputError
 from chandlery.common.jsonrpc import call
-from chandlery.common.node_urls import configured_url
+from chandlery.common.node_urls import rpc_url_from_node_config
 from chandlery.common.processes.control import (
     CONTROL_SOCKET_FILE,
     send_blocking_request,
 )
 from chandlery.common.timing import wait_until
-from chandlery.node.chain.contracts import VALIDATOR_CONTRACT
+from chandlery.node.chain.contracts import VALIDATOR_CONTRACT_ADDRESS
 from chandlery.node.chain.genesis import load_genesis
 from chandlery.node.chain.validators import quorum
 from chandlery.node.networks import roster
@@ -38,22 +38,22 @@ from chandlery.node.networks.layout import (
     VALIDATOR_ROLE,
     LocalNode,
     NetworkError,
-    first_readable_node,
+    first_node_with_readable_config,
     read_network,
 )
-from chandlery.node.networks.link_faults import check_node_names
-from chandlery.node.networks.supervisor import active_faults, exit_reason
+from chandlery.node.networks.link_faults import require_known_node_names
+from chandlery.node.networks.supervisor import active_link_faults, node_exit_reason
 from chandlery.node.networks.voting import (
-    MAX_LAG_BLOCKS,
+    MAX_SYNCED_NODE_LAG_BLOCKS,
     RECEIPT_TIMEOUT_S,
     VoteReader,
     candidate_funding_wei,
     encode_call_data,
-    send_as_node,
+    send_tx_with_node_key,
 )
 from chandlery.node.primitives.types import hex_data
 
-POLL_INTERVAL_S = 0.2
+NODE_POLL_INTERVAL_S = 0.2
 PROGRESS_REPORT_INTERVAL_S = 3.0
 STATUS_TIMEOUT_S = 5.0
 ProgressReporter = Callable[[str], None]
@@ -61,9 +61,11 @@ ProgressReporter = Callable[[str], None]
 
 @contextmanager
 def lock_membership(
-    directory: Path, say: ProgressReporter
+    directory: Path, report_progress: ProgressReporter
 ) -> Iterator["RunningNetwork"]:
-    """Lock a network against other changes of its nodes. `say` reports progress."""
+    """Lock a network against other changes of its nodes. `report_progress` reports
+    progress.
+    """
     read_network(directory)
     handle = os.open(directory, os.O_RDONLY)
     try:
@@ -74,18 +76,18 @@ def lock_membership(
                 f"another command is adding or removing a node of {directory}; wait "
                 "until it has finished"
             ) from None
-        yield RunningNetwork(directory, say)
+        yield RunningNetwork(directory, report_progress)
     finally:
         os.close(handle)
 
 
-def node_status(place: LocalNode) -> dict[str, Any] | None:
+def node_status(node: LocalNode) -> dict[str, Any] | None:
     """Return a node's `qbft_status`, or None if the node does not respond."""
     with suppress(CommandError, UnreadableInputError):
-        url = configured_url(place.directory)
+        url = rpc_url_from_node_config(node.directory)
         status: dict[str, Any] = call(url, "qbft_status", timeout_s=STATUS_TIMEOUT_S)
         # Another network may listen on the port of a node that is down.
-        return status if status.get("node") == hex_data(place.address) else None
+        return status if status.get("node") == hex_data(node.address) else None
     return None
 
 
@@ -98,89 +100,99 @@ def _is_validator_signing(status: dict[str, Any]) -> bool:
 
 
 class RunningNetwork:
-    """A local network with a supervisor. Its methods raise CommandError, ControlError
-    and NetworkError.
+    """A local network with a supervisor. Its methods raise CommandError,
+    ControlRequestError and NetworkError.
     """
 
     def __init__(self, directory: Path, say: ProgressReporter) -> None:
         self._directory, self._report_progress = directory, say
         self._quoted_directory = quote(str(directory))
-        self._faults = active_faults(directory)
-        self._nodes = {place.name: place for place in roster.known_nodes(directory)}
-        self._consensus = load_genesis(
-            first_readable_node(read_network(directory)).directory
+        self._link_faults = active_link_faults(directory)
+        self._nodes_by_name = {
+            node.name: node for node in roster.known_nodes(directory)
+        }
+        self._consensus_config = load_genesis(
+            first_node_with_readable_config(read_network(directory)).directory
         ).consensus
-        self._wait_timeout_s = (
-            RECEIPT_TIMEOUT_S + self._consensus.min_block_interval_ms / 500
+        self._sync_and_vote_timeout_s = (
+            RECEIPT_TIMEOUT_S + self._consensus_config.min_block_interval_ms / 500
         )
-        self._find_validators()
+        self._refresh_validators_and_voters()
 
-    def _find_validators(self) -> None:
+    def _refresh_validators_and_voters(self) -> None:
         """Find the validators, and the most of them that can agree on a block."""
         states = self._process_states()
-        self._statuses = {
+        self._statuses_by_node = {
             name: status
-            for name, place in self._nodes.items()
+            for name, node in self._nodes_by_name.items()
             if states.get(name, {}).get("state") == "running"
-            if (status := node_status(place)) is not None
+            if (status := node_status(node)) is not None
         }
-        if not self._statuses:
+        if not self._statuses_by_node:
             raise CommandError(
                 "no node responds; see `chandlery network status "
                 f"{self._quoted_directory}`",
                 ExitCode.CHECK_FAILED,
             )
-        newest = max(self._statuses, key=lambda n: self._statuses[n]["head"]["height"])
+        latest_node = max(
+            self._statuses_by_node,
+            key=lambda n: self._statuses_by_node[n]["head"]["height"],
+        )
         self._validator_addresses = [
-            row["address"] for row in self._statuses[newest]["validators"]
+            row["address"] for row in self._statuses_by_node[latest_node]["validators"]
         ]
-        signing = [
+        signer_names = [
             name
-            for name, status in self._statuses.items()
+            for name, status in self._statuses_by_node.items()
             if status["node"] in self._validator_addresses
             and _is_validator_signing(status)
         ]
-        self._voters = [
-            self._nodes[n] for n in self._faults.largest_connected_group(signing)
+        self._voting_nodes = [
+            self._nodes_by_name[n]
+            for n in self._link_faults.largest_connected_group(signer_names)
         ]
-        self._select_rpc_node(self._voters or [self._nodes[newest]])
+        self._select_rpc_node(self._voting_nodes or [self._nodes_by_name[latest_node]])
 
     def _select_rpc_node(self, nodes: Sequence[LocalNode]) -> None:
         """Send all further requests to the one of these nodes with the most blocks."""
-        self._rpc_node = max(
-            nodes, key=lambda place: self._statuses[place.name]["head"]["height"]
+        self._rpc_target_node = max(
+            nodes, key=lambda node: self._statuses_by_node[node.name]["head"]["height"]
         )
-        self._rpc_url = configured_url(self._rpc_node.directory)
+        self._rpc_url = rpc_url_from_node_config(self._rpc_target_node.directory)
         self._vote_reader = VoteReader(self._rpc_url, "latest")
 
     # Adding
 
-    def add(self, name: str | None, role: str) -> LocalNode:
+    def add_node(self, name: str | None, role: str) -> LocalNode:
         """Add a node, finish adding one, or make a follower a validator. Without a
         name, the node is the one whose addition was interrupted, or else a new one.
         """
         name = roster.resolve_new_node_name(self._directory, name, role)
-        node = self._nodes.get(name)
+        node = self._nodes_by_name.get(name)
         is_member = (
             node is not None and hex_data(node.address) in self._validator_addresses
         )
         if is_member and role == FOLLOWER_ROLE:
             raise NetworkError(f"{name} is a validator, and cannot become a follower")
         if role == VALIDATOR_ROLE and not is_member:
-            self._require_quorum(f"vote {name} in")
-            self._require_candidate_can_sign(self._statuses.get(name), name)
-        source_name = self._rpc_node.name
-        if self._faults.with_node(name, source_name).is_partitioned(name, source_name):
-            raise self._refusal_error(
+            self._require_voting_quorum(f"vote {name} in")
+            self._require_candidate_can_sign(self._statuses_by_node.get(name), name)
+        source_name = self._rpc_target_node.name
+        if self._link_faults.with_node_in_neighbor_group(name, source_name).is_link_cut(
+            name, source_name
+        ):
+            raise self._unsafe_membership_change_error(
                 f"a partition separates {name} from the validators"
             )
         if node is None:
             self._report_progress(f"creating {name}")
-            node = roster.create_node(self._rpc_node, name, role, self._report_progress)
-            self._nodes[name] = node
+            node = roster.create_node(
+                self._rpc_target_node, name, role, self._report_progress
+            )
+            self._nodes_by_name[name] = node
         elif not is_member:
             (node.directory / JOINING_MARKER_FILE).write_text(role)
-        roster.add_to_peer_lists(self._directory, node)
+        roster.add_node_to_peer_lists(self._directory, node)
         self._publish_node_list()
         self._call_supervisor("add", component=name, beside=source_name)
         self._wait_until_synced(node, role)
@@ -192,16 +204,17 @@ class RunningNetwork:
 
     def _vote_validator_in(self, node: LocalNode) -> None:
         address = hex_data(node.address)
-        self._wait_for_pending_votes([*self._voters, node])
+        self._wait_for_pending_votes([*self._voting_nodes, node])
         if address in self._read_validator_set():
             return
-        richest = sorted(self._voters, key=self._account_balance, reverse=True)
+        richest = sorted(self._voting_nodes, key=self._account_balance, reverse=True)
         if address not in (candidates := self._vote_reader.candidates()):
             # The contract allows each validator one open proposal.
             proposer = min(
                 richest,
                 key=lambda p: (
-                    self._vote_reader.proposal(hex_data(p.address)) in candidates
+                    self._vote_reader.candidate_proposed_by(hex_data(p.address))
+                    in candidates
                 ),
             )
             self._send_voting_transaction(
@@ -214,17 +227,25 @@ class RunningNetwork:
             self._report_progress(
                 f"{richest[0].name} sends {node.name} ether to pay for its votes"
             )
-            send_as_node(self._rpc_url, richest[0].directory, node.address, b"", wei)
-        voted = self._vote_reader.voters(address, self._validator_addresses)
-        missing = max(0, quorum(len(self._validator_addresses)) - len(voted))
-        for voter in [p for p in richest if hex_data(p.address) not in voted][:missing]:
+            send_tx_with_node_key(
+                self._rpc_url, richest[0].directory, node.address, b"", wei
+            )
+        voted = self._vote_reader.validators_who_voted(
+            address, self._validator_addresses
+        )
+        shortfall = max(0, quorum(len(self._validator_addresses)) - len(voted))
+        for voter in [p for p in richest if hex_data(p.address) not in voted][
+            :shortfall
+        ]:
             self._send_voting_transaction(voter, "vote_for(address)", node, "votes for")
         # A fault may have begun meanwhile, and accepting raises the quorum.
         self._wait_until_synced(node, VALIDATOR_ROLE)
         self._require_candidate_can_sign(node_status(node), node.name)
         self._report_progress(f"{node.name} accepts")
         data = bytes.fromhex(encode_call_data("accept()")[2:])
-        send_as_node(self._rpc_url, node.directory, VALIDATOR_CONTRACT, data)
+        send_tx_with_node_key(
+            self._rpc_url, node.directory, VALIDATOR_CONTRACT_ADDRESS, data
+        )
         self._read_validator_set()
         self._wait_until_synced(node, VALIDATOR_ROLE, behind_max=0)
 
@@ -236,23 +257,25 @@ class RunningNetwork:
             raise CommandError(
                 f"{name} stays a follower, because it cannot sign and could halt the "
                 f"chain: {status['consensus']['signing']}",
-                ExitCode.REFUSED_FOR_SAFETY,
+                ExitCode.UNSAFE_OPERATION_REFUSED,
             )
 
     def _wait_until_synced(
-        self, node: LocalNode, role: str, behind_max: int = MAX_LAG_BLOCKS
+        self, node: LocalNode, role: str, behind_max: int = MAX_SYNCED_NODE_LAG_BLOCKS
     ) -> None:
         """Wait until a node has the chain's present blocks and, to be a validator, is
         connected to a quorum. The time limit restarts with each block it gets.
         """
-        target = self._height()
-        best, progress_s, reported_s = -1, time.monotonic(), time.monotonic()
-        peers = (
+        target = self._fetch_chain_height()
+        best_height, progress_s, reported_s = -1, time.monotonic(), time.monotonic()
+        min_peers = (
             quorum(len(self._validator_addresses) + 1) - 1
             if role == VALIDATOR_ROLE
             else 0
         )
-        peers = min(peers, len([p for p in self._voters if p.name != node.name]))
+        min_peers = min(
+            min_peers, len([p for p in self._voting_nodes if p.name != node.name])
+        )
         while True:
             status, now_s = node_status(node), time.monotonic()
             if status is None:
@@ -260,16 +283,16 @@ class RunningNetwork:
                 reason = "does not respond"
             elif (height := status["head"]["height"]) < target - behind_max:
                 reason = f"has {height} of {target} blocks"
-                if height > best:
-                    best, progress_s = height, now_s
+                if height > best_height:
+                    best_height, progress_s = height, now_s
             elif (
                 sum(p["address"] in self._validator_addresses for p in status["peers"])
-                < peers
+                < min_peers
             ):
                 reason = "is not connected to a quorum of the validators"
             else:
                 return
-            if now_s > progress_s + self._wait_timeout_s:
+            if now_s > progress_s + self._sync_and_vote_timeout_s:
                 raise CommandError(
                     f"{node.name} {reason}; see `chandlery network logs "
                     f"{self._quoted_directory} "
@@ -279,12 +302,12 @@ class RunningNetwork:
             if now_s > reported_s + PROGRESS_REPORT_INTERVAL_S:
                 self._report_progress(f"waiting: {node.name} {reason}")
                 reported_s = now_s
-            time.sleep(POLL_INTERVAL_S)
+            time.sleep(NODE_POLL_INTERVAL_S)
 
     def _raise_if_node_not_running(self, node: LocalNode) -> None:
         state = self._process_states().get(node.name, {}).get("state")
         if state == "dead":
-            reason = exit_reason(node.directory / "logs" / "node.log")
+            reason = node_exit_reason(node.directory / "logs" / "node.log")
             raise CommandError(f"{node.name}: {reason}", ExitCode.CHECK_FAILED)
         if state == "paused":
             raise CommandError(
@@ -299,18 +322,20 @@ class RunningNetwork:
         """Vote a node out if it is a validator, stop it, and move its directory into
         the network's subdirectory `removed`.
         """
-        node = self._nodes.get(name)
+        node = self._nodes_by_name.get(name)
         if node is None:
-            removed = [
+            removed_names = [
                 path.name
                 for path in (self._directory / REMOVED_NODES_FOLDER).glob("node*")
             ]
-            if name not in removed:
-                check_node_names([name], list(self._nodes))
+            if name not in removed_names:
+                require_known_node_names([name], list(self._nodes_by_name))
             return
         address = hex_data(node.address)
-        if name not in self._statuses and self._runs_without_supervisor(node):
-            raise self._refusal_error(
+        if name not in self._statuses_by_node and self._is_node_running_unsupervised(
+            node
+        ):
+            raise self._unsafe_membership_change_error(
                 f"{name} was started outside the network's supervisor, so stop it first"
             )
         if address in self._validator_addresses:
@@ -320,35 +345,41 @@ class RunningNetwork:
         self._report_progress(f"stopping {name}")
         self._call_supervisor("remove", component=name)
         roster.retire_node(self._directory, node)
-        del self._nodes[name]
+        del self._nodes_by_name[name]
         self._publish_node_list()
 
-    def _runs_without_supervisor(self, node: LocalNode) -> bool:
+    def _is_node_running_unsupervised(self, node: LocalNode) -> bool:
         has_process = self._process_states().get(node.name, {}).get("pid") is not None
         return not has_process and node_status(node) is not None
 
     def _vote_validator_out(self, node: LocalNode) -> None:
-        address, left = hex_data(node.address), len(self._validator_addresses) - 1
-        if left < (min_validators := max(1, self._consensus.min_validators)):
+        address, remaining = hex_data(node.address), len(self._validator_addresses) - 1
+        if remaining < (
+            min_validators := max(1, self._consensus_config.min_validators)
+        ):
             raise CommandError(
                 f"{node.name} stays, because the network needs at least "
                 f"{min_validators} validator{'s' * (min_validators > 1)}",
-                ExitCode.REFUSED_FOR_SAFETY,
+                ExitCode.UNSAFE_OPERATION_REFUSED,
             )
-        self._require_quorum(f"vote {node.name} out")
-        others = [voter for voter in self._voters if voter.name != node.name]
-        if len(others) < quorum(left):
-            raise self._refusal_error(
-                f"without {node.name}, {len(others)} of {left} validators would sign "
-                f"and {quorum(left)} are needed, so the chain would halt"
+        self._require_voting_quorum(f"vote {node.name} out")
+        others = [voter for voter in self._voting_nodes if voter.name != node.name]
+        if len(others) < quorum(remaining):
+            raise self._unsafe_membership_change_error(
+                f"without {node.name}, {len(others)} of {remaining} validators would "
+                f"sign and {quorum(remaining)} are needed, so the chain would halt"
             )
         self._select_rpc_node(others)
-        self._wait_for_pending_votes(self._voters)
+        self._wait_for_pending_votes(self._voting_nodes)
         while address in self._read_validator_set():
-            voted = self._vote_reader.voters(address, self._validator_addresses)
-            fresh = [p for p in self._voters if hex_data(p.address) not in voted]
-            if fresh:
-                voter = max(fresh, key=self._account_balance)
+            voted = self._vote_reader.validators_who_voted(
+                address, self._validator_addresses
+            )
+            non_voters = [
+                p for p in self._voting_nodes if hex_data(p.address) not in voted
+            ]
+            if non_voters:
+                voter = max(non_voters, key=self._account_balance)
                 self._send_voting_transaction(
                     voter, "vote_against(address)", node, "votes to remove"
                 )
@@ -362,42 +393,44 @@ class RunningNetwork:
 
     def _withdraw_candidacy(self, node: LocalNode) -> None:
         """End the candidacy of a node whose addition was interrupted."""
-        self._require_quorum(f"drop the candidate {node.name}")
-        self._wait_for_pending_votes([*self._voters, node])
+        self._require_voting_quorum(f"drop the candidate {node.name}")
+        self._wait_for_pending_votes([*self._voting_nodes, node])
         address = hex_data(node.address)
         if address in self._read_validator_set():
-            self._find_validators()
+            self._refresh_validators_and_voters()
             self._vote_validator_out(node)
             return
-        voted = self._vote_reader.voters(address, self._validator_addresses)
-        for voter in self._nodes.values():
+        voted = self._vote_reader.validators_who_voted(
+            address, self._validator_addresses
+        )
+        for voter in self._nodes_by_name.values():
             if hex_data(voter.address) in voted:
                 self._send_voting_transaction(
                     voter, "retract(address)", node, "retracts its vote on"
                 )
         if address in self._vote_reader.candidates():
             self._send_voting_transaction(
-                self._rpc_node, "drop(address)", node, "drops the candidate"
+                self._rpc_target_node, "drop(address)", node, "drops the candidate"
             )
 
     # Shared steps
 
-    def _require_quorum(self, purpose: str) -> None:
+    def _require_voting_quorum(self, purpose: str) -> None:
         count, needed = (
             len(self._validator_addresses),
             quorum(len(self._validator_addresses)),
         )
-        if len(self._voters) < needed:
-            raise self._refusal_error(
-                f"{len(self._voters)} of {count} validators sign and reach each other, "
-                f"and {needed} are needed to {purpose}"
+        if len(self._voting_nodes) < needed:
+            raise self._unsafe_membership_change_error(
+                f"{len(self._voting_nodes)} of {count} validators sign and reach each "
+                f"other, and {needed} are needed to {purpose}"
             )
 
-    def _refusal_error(self, reason: str) -> CommandError:
+    def _unsafe_membership_change_error(self, reason: str) -> CommandError:
         return CommandError(
             f"{reason}; nothing was changed. `chandlery network status "
             f"{self._quoted_directory}` shows the nodes and faults",
-            ExitCode.REFUSED_FOR_SAFETY,
+            ExitCode.UNSAFE_OPERATION_REFUSED,
         )
 
     def _send_voting_transaction(
@@ -405,23 +438,25 @@ class RunningNetwork:
     ) -> None:
         self._report_progress(f"{voter.name} {verb} {subject.name}")
         data = bytes.fromhex(encode_call_data(signature, hex_data(subject.address))[2:])
-        send_as_node(self._rpc_url, voter.directory, VALIDATOR_CONTRACT, data)
+        send_tx_with_node_key(
+            self._rpc_url, voter.directory, VALIDATOR_CONTRACT_ADDRESS, data
+        )
 
     def _wait_for_pending_votes(self, nodes: Sequence[LocalNode]) -> None:
         """Wait until the votes that an interrupted command has sent are final."""
 
         def is_settled(node: LocalNode) -> bool:
-            count = partial(
+            nonce_at = partial(
                 call, self._rpc_url, "eth_getTransactionCount", hex_data(node.address)
             )
-            return bool(count("pending") == count("latest"))
+            return bool(nonce_at("pending") == nonce_at("latest"))
 
         try:
             wait_until(
                 lambda: all(map(is_settled, nodes)),
                 "",
-                self._wait_timeout_s,
-                POLL_INTERVAL_S,
+                self._sync_and_vote_timeout_s,
+                NODE_POLL_INTERVAL_S,
             )
         except TimeoutError:
             raise CommandError(
@@ -434,7 +469,7 @@ class RunningNetwork:
         self._validator_addresses = self._vote_reader.validators()
         return self._validator_addresses
 
-    def _height(self) -> int:
+    def _fetch_chain_height(self) -> int:
         return int(call(self._rpc_url, "eth_blockNumber"), 16)
 
     def _account_balance(self, node: LocalNode) -> int:
@@ -443,7 +478,9 @@ class RunningNetwork:
 
     def _publish_node_list(self) -> None:
         roster.publish_node_list(
-            self._directory, list(self._nodes.values()), self._validator_addresses
+            self._directory,
+            list(self._nodes_by_name.values()),
+            self._validator_addresses,
         )
 
     def _process_states(self) -> dict[str, dict[str, Any]]:
@@ -456,6 +493,6 @@ class RunningNetwork:
         )
 
     @property
-    def validators(self) -> int:
+    def validator_count(self) -> int:
         """The number of validators."""
         return len(self._validator_addresses)

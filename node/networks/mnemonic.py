@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from chandlery.common.commands import CommandError
 from chandlery.common.ethereum import secp256k1
-from chandlery.node.primitives.secp256k1 import ORDER, PrivateKey
+from chandlery.node.primitives.secp256k1 import CURVE_ORDER, PrivateKey
 
 DEFAULT_MNEMONIC = "test test test test test test test test test test test junk"
 MNEMONIC_WORD_COUNTS = (12, 15, 18, 21, 24)
@@ -37,9 +37,9 @@ class _ExtendedKey:
             data = b"\0" + self.secret
         else:
             data = secp256k1.public_key(self.secret, compressed=True)
-        mixed = hmac.digest(self.chain_code, data + index.to_bytes(4, "big"), "sha512")
-        number = int.from_bytes(mixed[:32], "big") + int.from_bytes(self.secret, "big")
-        return _ExtendedKey((number % ORDER).to_bytes(32, "big"), mixed[32:])
+        digest = hmac.digest(self.chain_code, data + index.to_bytes(4, "big"), "sha512")
+        number = int.from_bytes(digest[:32], "big") + int.from_bytes(self.secret, "big")
+        return _ExtendedKey((number % CURVE_ORDER).to_bytes(32, "big"), digest[32:])
 
 
 def derive_accounts(
@@ -73,7 +73,7 @@ def normalize_mnemonic(text: str | None, source: str = "--mnemonic") -> str | No
 
         wordlist = Mnemonic(Language.ENGLISH).wordlist
         unknown_positions = [
-            at for at, word in enumerate(words, 1) if word not in wordlist
+            position for position, word in enumerate(words, 1) if word not in wordlist
         ]
         # Report an unknown word only if at least three quarters of the words are in the
         # English word list. Otherwise the mnemonic is probably in another language.

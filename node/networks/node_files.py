@@ -1,7 +1,7 @@
 """Backs up and restores a node's settings, invitations, shop files and keys.
 
-    packed = pack_files(config, keys=True)
-    plan_file_restore(unpack_files(packed), directory).write()
+    packed = pack_node_files(config, with_keys=True)
+    plan_file_restore(unpack_node_files(packed), directory).write()
 
 Unlike blocks, these files cannot be verified against the genesis. The node therefore
 signs them, and only a node with the same key restores them. Existing files are kept.
@@ -29,19 +29,19 @@ from chandlery.node.chain.genesis import Genesis, load_genesis
 from chandlery.node.config import NodeConfig, load_config
 from chandlery.node.networks.layout import (
     NODE_NAME_PATTERN,
-    change_settings,
+    update_node_toml,
     write_gitignore,
 )
 from chandlery.node.primitives.keccak import keccak256
-from chandlery.node.primitives.secp256k1 import recover
+from chandlery.node.primitives.secp256k1 import recover_signer_address
 from chandlery.node.primitives.types import Address
-from chandlery.node.storage.directory import WRITABLE_PATHS
+from chandlery.node.storage.directory import REQUIRED_WRITABLE_PATHS
 from chandlery.node.storage.keystore import (
     KEY_FILE,
     PASSWORD_FILE,
     KeyFileError,
     load_node_key,
-    node_address,
+    read_node_key_address,
     write_private_file,
 )
 from chandlery.node.storage.log_recovery import (
@@ -76,35 +76,35 @@ token, because a port that needed one must not come back unprotected.
 
 
 @dataclass(frozen=True, slots=True)
-class NodeFiles:
+class NodeFilesBackup:
     """The files in a snapshot by relative path, and the node that signed them."""
 
-    owner: Address | None
+    signer_address: Address | None
     contents_by_path: dict[str, bytes] = field(repr=False)
 
 
-def pack_files(config: NodeConfig, keys: bool) -> bytes:
-    """Return the node's signed files, which include its secrets if `keys` is set."""
+def pack_node_files(config: NodeConfig, with_keys: bool) -> bytes:
+    """Return the node's signed files, including its secrets if `with_keys` is set."""
     directory = config.directory.resolve()
     try:
         key = load_node_key(directory)
     except KeyFileError as error:
-        if keys:
+        if with_keys:
             raise
         log.warning("the snapshot will lack the node's settings: %s", error)
         return b""
-    names = [*SETTINGS_FILES, *(SECRET_FILES if keys else ())]
+    names = [*SETTINGS_FILES, *(SECRET_FILES if with_keys else ())]
     if NODE_NAME_PATTERN.match(directory.name):
-        names += [*NETWORK_SETTINGS_FILES, *(NETWORK_SECRET_FILES if keys else ())]
-    if keys:  # A certificate file may contain its private key too.
+        names += [*NETWORK_SETTINGS_FILES, *(NETWORK_SECRET_FILES if with_keys else ())]
+    if with_keys:  # A certificate file may contain its private key too.
         names += filter(
-            _is_allowed_file_name, (config.public.certificate, config.public.key)
+            _is_file_allowed_in_backup, (config.public.certificate, config.public.key)
         )
     paths = {name: directory / name for name in names}
     contents = {
         name: path.read_bytes() for name, path in paths.items() if path.is_file()
     }
-    if not keys and CONFIG_FILE in contents:
+    if not with_keys and CONFIG_FILE in contents:
         contents[CONFIG_FILE] = _config_without_rpc_token(contents[CONFIG_FILE])
     body = rlp.encode([[name.encode(), data] for name, data in contents.items()])
     return rlp.encode([body, key.sign(keccak256(SIGNATURE_DOMAIN_PREFIX + body))])
@@ -120,23 +120,31 @@ def _config_without_rpc_token(content: bytes) -> bytes:
     return tomlkit.dumps(settings).encode()
 
 
-def unpack_files(packed: bytes) -> NodeFiles:
-    """Decode the result of `pack_files`. Raises SnapshotInvalid."""
+def unpack_node_files(packed: bytes) -> NodeFilesBackup:
+    """Decode the result of `pack_node_files`. Raises SnapshotInvalid."""
     if not packed:
-        return NodeFiles(None, {})
+        return NodeFilesBackup(None, {})
     try:
-        body, signature = map(rlp.to_bytes, rlp.to_list(rlp.decode(packed), 2))
-        owner = recover(keccak256(SIGNATURE_DOMAIN_PREFIX + body), signature)
-        pairs = (rlp.to_list(pair, 2) for pair in rlp.to_list(rlp.decode(body)))
-        contents = {rlp.to_bytes(a).decode(): rlp.to_bytes(b) for a, b in pairs}
+        body, signature = map(
+            rlp.require_bytes, rlp.require_list(rlp.decode(packed), 2)
+        )
+        owner = recover_signer_address(
+            keccak256(SIGNATURE_DOMAIN_PREFIX + body), signature
+        )
+        pairs = (
+            rlp.require_list(pair, 2) for pair in rlp.require_list(rlp.decode(body))
+        )
+        contents = {
+            rlp.require_bytes(a).decode(): rlp.require_bytes(b) for a, b in pairs
+        }
     except ValueError as error:
         raise SnapshotInvalid("the snapshot's files are malformed") from error
-    if not all(map(_is_allowed_file_name, contents)):
+    if not all(map(_is_file_allowed_in_backup, contents)):
         raise SnapshotInvalid("the snapshot has a file that is not a node's setting")
-    return NodeFiles(owner, contents)
+    return NodeFilesBackup(owner, contents)
 
 
-def _is_allowed_file_name(name: str) -> bool:
+def _is_file_allowed_in_backup(name: str) -> bool:
     """Return whether a name is a known file, or could be the public port's certificate
     or key inside the node's directory.
     """
@@ -149,7 +157,7 @@ def _is_allowed_file_name(name: str) -> bool:
         return True
     path = Path(name)
     is_inside = not any(
-        part.startswith((".", "/", *WRITABLE_PATHS)) for part in path.parts
+        part.startswith((".", "/", *REQUIRED_WRITABLE_PATHS)) for part in path.parts
     )
     return (
         is_inside
@@ -163,31 +171,31 @@ class FileRestorePlan:
     """The files that a restore adds to a node's directory, with a description."""
 
     directory: Path
-    missing: dict[str, bytes] = field(repr=False)
-    changes: list[str]
+    files_to_write: dict[str, bytes] = field(repr=False)
+    change_descriptions: list[str]
 
     def config(self, may_be_new: bool = False) -> NodeConfig:
         """Return the configuration that the node has after `write`."""
-        with self._temp_folder_with_file(CONFIG_FILE) as folder:
+        with self._folder_containing_file(CONFIG_FILE) as folder:
             config = load_config(folder, may_be_new=may_be_new)
         return replace(config, directory=self.directory)
 
     def genesis(self) -> Genesis:
         """Return the genesis that the node has after `write`."""
-        with self._temp_folder_with_file("genesis.json") as folder:
+        with self._folder_containing_file("genesis.json") as folder:
             return load_genesis(folder)
 
     def write(self) -> None:
         """Write the files. If `join` has created a node.toml in the meantime, its
         addresses and ports override those of the backup.
         """
-        config, addresses = self.directory / CONFIG_FILE, dict[str, object]()
-        if CONFIG_FILE in self.missing and config.exists():
-            for section, table in tomllib.loads(read_text(config)).items():
+        config_path, addresses = self.directory / CONFIG_FILE, dict[str, object]()
+        if CONFIG_FILE in self.files_to_write and config_path.exists():
+            for section, table in tomllib.loads(read_text(config_path)).items():
                 addresses |= {f"{section}.{key}": table[key] for key in table}
         # The key comes last, so that a node cannot start with only some of its files.
-        for name in sorted(self.missing, key=lambda name: name == KEY_FILE):
-            _write_file_durably(self.directory / name, self.missing[name])
+        for name in sorted(self.files_to_write, key=lambda name: name == KEY_FILE):
+            _write_file_durably(self.directory / name, self.files_to_write[name])
             folder = self.directory / Path(name).parent
             if (
                 name in (KEY_FILE, *NETWORK_SECRET_FILES)
@@ -195,36 +203,36 @@ class FileRestorePlan:
             ):
                 write_gitignore(folder)
         if addresses:
-            change_settings(config, addresses)
+            update_node_toml(config_path, addresses)
 
     @contextmanager
-    def _temp_folder_with_file(self, name: str) -> Iterator[Path]:
-        if name not in self.missing:
+    def _folder_containing_file(self, name: str) -> Iterator[Path]:
+        if name not in self.files_to_write:
             yield self.directory
             return
         with TemporaryDirectory() as folder:
-            Path(folder, name).write_bytes(self.missing[name])
+            Path(folder, name).write_bytes(self.files_to_write[name])
             yield Path(folder)
 
 
 def _write_file_durably(path: Path, content: bytes) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
-    fresh = path.with_name(f"{path.name}.new")
-    fresh.unlink(missing_ok=True)
-    write_private_file(fresh, content)
+    temp_path = path.with_name(f"{path.name}.new")
+    temp_path.unlink(missing_ok=True)
+    write_private_file(temp_path, content)
     if os.geteuid() == 0:
         owner = path.parent.stat()
-        os.chown(fresh, owner.st_uid, owner.st_gid, follow_symlinks=False)
-    fresh.replace(path)
+        os.chown(temp_path, owner.st_uid, owner.st_gid, follow_symlinks=False)
+    temp_path.replace(path)
     OS_FILE_SYSTEM.sync_folder(path.parent)
 
 
-def plan_file_restore(backup: NodeFiles, directory: Path) -> FileRestorePlan:
+def plan_file_restore(backup: NodeFilesBackup, directory: Path) -> FileRestorePlan:
     """Select the files that `chandlery restore` writes. Raises CommandError if the node
     would be left without a key.
     """
-    is_own = read_node_address(directory) in (None, backup.owner)
-    contents = dict(backup.contents_by_path) if is_own else {}
+    is_same_node = read_node_address(directory) in (None, backup.signer_address)
+    contents = dict(backup.contents_by_path) if is_same_node else {}
     key, password = (
         _read_file_if_present(directory / name) for name in (KEY_FILE, PASSWORD_FILE)
     )
@@ -242,36 +250,40 @@ def plan_file_restore(backup: NodeFiles, directory: Path) -> FileRestorePlan:
             f"{directory / PASSWORD_FILE} does not belong to the snapshot's key: move "
             "it away, and run the command again"
         )
-    if backup.contents_by_path and not is_own:
+    if backup.contents_by_path and not is_same_node:
         return FileRestorePlan(
             directory,
             {},
             ["the snapshot's settings are another node's, and are not used"],
         )
-    return missing_files(contents, directory)
+    return plan_missing_file_restore(contents, directory)
 
 
-def missing_files(contents: Mapping[str, bytes], directory: Path) -> FileRestorePlan:
+def plan_missing_file_restore(
+    contents: Mapping[str, bytes], directory: Path
+) -> FileRestorePlan:
     """Select those of the given files that the directory lacks."""
     if not NODE_NAME_PATTERN.match(directory.resolve().name):
         # The node has left its local network, and takes the shop's keys along.
-        shared = {
+        shared_files = {
             Path(n).name: contents[n] for n in NETWORK_SECRET_FILES if n in contents
         }
-        contents = shared | {n: data for n, data in contents.items() if ".." not in n}
-    present = {name: _read_file_if_present(directory / name) for name in contents}
-    missing = {name: data for name, data in contents.items() if present[name] is None}
+        contents = shared_files | {
+            n: data for n, data in contents.items() if ".." not in n
+        }
+    existing = {name: _read_file_if_present(directory / name) for name in contents}
+    missing = {name: data for name, data in contents.items() if existing[name] is None}
     changed = [
-        name for name, data in present.items() if data not in (None, contents[name])
+        name for name, data in existing.items() if data not in (None, contents[name])
     ]
     changes = [f"files from the snapshot: {', '.join(missing)}"] if missing else []
     if changed:
         changes.append(f"kept, but different in the snapshot: {', '.join(changed)}")
-    if (omitted := f'"{OMITTED_TOKEN_PLACEHOLDER}"'.encode()) in missing.get(
+    if (placeholder := f'"{OMITTED_TOKEN_PLACEHOLDER}"'.encode()) in missing.get(
         CONFIG_FILE, b""
     ):
         token = f'"{secrets.token_urlsafe(24)}"'.encode()
-        missing[CONFIG_FILE] = missing[CONFIG_FILE].replace(omitted, token)
+        missing[CONFIG_FILE] = missing[CONFIG_FILE].replace(placeholder, token)
         changes.append(f"{CONFIG_FILE} gets a new [rpc] token, which its clients need")
     return FileRestorePlan(directory, missing, changes)
 
@@ -279,12 +291,12 @@ def missing_files(contents: Mapping[str, bytes], directory: Path) -> FileRestore
 def read_node_address(directory: Path) -> Address | None:
     """Return the node's address from its key, or else from its safety log."""
     if _read_file_if_present(directory / KEY_FILE):
-        return node_address(directory)
+        return read_node_key_address(directory)
     for name in (SAFETY_LOG_FILE, PRE_RESTORE_SAFETY_LOG_FILE):
         with suppress(SafetyLogCorrupt):
             return scan_safety_log(
                 _read_file_if_present(directory / name) or b"", name
-            ).owner.validator
+            ).owner.validator_address
     return None
 
 

@@ -8,14 +8,14 @@ from typing import Any
 
 from chandlery.common.documents import read_json
 from chandlery.node.chain.genesis import (
-    MAX_FILE_BYTES,
+    MAX_GENESIS_FILE_BYTES,
     ConsensusConfig,
     Genesis,
     GenesisAccount,
     load_genesis,
 )
 from chandlery.node.chain.hardforks import ForkActivation
-from chandlery.node.config import SettingValuesWithSource, build_config, load_config
+from chandlery.node.config import ValueAndSourceBySetting, build_config, load_config
 from chandlery.node.networks.layout import (
     FOLLOWER_ROLE,
     MAX_NODES,
@@ -24,31 +24,39 @@ from chandlery.node.networks.layout import (
     LocalNode,
     NetworkError,
     NetworkPlan,
-    first_readable_node,
+    first_node_with_readable_config,
     node_number,
     read_network,
 )
 from chandlery.node.networks.mnemonic import derive_accounts
-from chandlery.node.networks.settings import ALL_NODES, GivenSettings, NetworkSettings
+from chandlery.node.networks.settings import (
+    ALL_NODES_KEY,
+    NetworkSettings,
+    NetworkSettingsWithSources,
+)
 from chandlery.node.primitives.types import hex_data
-from chandlery.node.storage.keystore import node_address
+from chandlery.node.storage.keystore import read_node_key_address
 
-PLAN_OPTIONS = (
+NETWORK_PLAN_OPTION_NAMES = (
     *("validators", "followers", "chain_id", "accounts"),
     *("host", "rpc_port", "p2p_port"),
 )
-CONSENSUS_OPTIONS = (
+CONSENSUS_OPTION_NAMES = (
     *("gas_limit", "round_timeout_ms"),
     *("zero_base_fee", "allow_unprotected_txs"),
 )
 
 
-def plan_network(settings: GivenSettings, defaults: NetworkPlan) -> NetworkPlan:
+def plan_network(
+    settings: NetworkSettingsWithSources, defaults: NetworkPlan
+) -> NetworkPlan:
     """Return `defaults` with the given settings applied. Raises NetworkError."""
     values = settings.values
-    plan = replace(defaults, **_explicitly_set_values(values, PLAN_OPTIONS))
+    plan = replace(
+        defaults, **_explicitly_set_values(values, NETWORK_PLAN_OPTION_NAMES)
+    )
     _check_network_size(plan, settings)
-    _check_node_names(settings, plan.node_names)
+    _check_configured_nodes_exist(settings, plan.node_names)
     if values.mnemonic is not None:
         keys = derive_accounts(values.mnemonic, plan.accounts)
         plan = replace(plan, account_keys=tuple(keys))
@@ -76,7 +84,7 @@ def apply_consensus_settings(
     values: NetworkSettings, base: ConsensusConfig
 ) -> ConsensusConfig:
     """Return `base` with the given consensus settings applied."""
-    changes = _explicitly_set_values(values, CONSENSUS_OPTIONS)
+    changes = _explicitly_set_values(values, CONSENSUS_OPTION_NAMES)
     if values.block_time is not None:
         ms = round(values.block_time * 1000)
         changes |= {"min_block_interval_ms": ms, "empty_block_period_ms": ms}
@@ -85,11 +93,13 @@ def apply_consensus_settings(
     return replace(base, **changes)
 
 
-def _node_settings(settings: GivenSettings, name: str) -> SettingValuesWithSource:
+def _node_settings(
+    settings: NetworkSettingsWithSources, name: str
+) -> ValueAndSourceBySetting:
     """Return what the settings put into one node's node.toml."""
     values, source = settings
     nodes = values.nodes or {}
-    shared = dict(nodes.get(ALL_NODES, {}))
+    shared = dict(nodes.get(ALL_NODES_KEY, {}))
     if values.executor is not None:
         shared["executor.kind"] = values.executor, source("executor")
     if values.no_peer_tls is not None:
@@ -97,17 +107,19 @@ def _node_settings(settings: GivenSettings, name: str) -> SettingValuesWithSourc
     return shared | nodes.get(name, {})
 
 
-def _check_network_size(plan: NetworkPlan, settings: GivenSettings) -> None:
-    count, source = len(plan.node_names), settings.source
+def _check_network_size(
+    plan: NetworkPlan, settings: NetworkSettingsWithSources
+) -> None:
+    count, source = len(plan.node_names), settings.describe_source
     if count > MAX_NODES:
         raise NetworkError(
             f"{source('followers')}: a local network has at most {MAX_NODES} nodes"
         )
-    last = MAX_PORT - count + 1
+    max_port = MAX_PORT - count + 1
     for key in ("rpc_port", "p2p_port"):
-        if (port := getattr(plan, key)) > last:
+        if (port := getattr(plan, key)) > max_port:
             raise NetworkError(
-                f"{source(key)} must be between 0 and {last}, not {port}"
+                f"{source(key)} must be between 0 and {max_port}, not {port}"
             )
     port_gap = abs(plan.rpc_port - plan.p2p_port)
     if plan.rpc_port and plan.p2p_port and port_gap < count:
@@ -117,31 +129,35 @@ def _check_network_size(plan: NetworkPlan, settings: GivenSettings) -> None:
         )
 
 
-def _check_node_names(settings: GivenSettings, names: Sequence[str]) -> None:
+def _check_configured_nodes_exist(
+    settings: NetworkSettingsWithSources, names: Sequence[str]
+) -> None:
     for name in settings.values.nodes or ():
-        if name not in (ALL_NODES, *names):
+        if name not in (ALL_NODES_KEY, *names):
             raise NetworkError(
-                f"{settings.source('nodes')}: the network has no {name}, only "
+                f"{settings.describe_source('nodes')}: the network has no {name}, only "
                 f"{', '.join(names)}"
             )
 
 
-def check_matches_existing_network(directory: Path, settings: GivenSettings) -> None:
+def check_matches_existing_network(
+    directory: Path, settings: NetworkSettingsWithSources
+) -> None:
     """Raise NetworkError for a setting that contradicts the network in `directory`."""
     values, source = settings
     if values == NetworkSettings(fund={}, alloc={}, nodes={}):
         return
     nodes = read_network(directory)
-    genesis = load_genesis(first_readable_node(nodes).directory)
-    removed = sorted((directory / REMOVED_NODES_FOLDER).glob("node*"))
-    _check_node_names(
-        settings, [p.name for p in nodes] + [path.name for path in removed]
+    genesis = load_genesis(first_node_with_readable_config(nodes).directory)
+    removed_dirs = sorted((directory / REMOVED_NODES_FOLDER).glob("node*"))
+    _check_configured_nodes_exist(
+        settings, [p.name for p in nodes] + [path.name for path in removed_dirs]
     )
     conflicts = (
-        *_node_count_conflicts(values, genesis, nodes, removed),
-        *_chain_conflicts(values, genesis),
-        *_account_conflicts(values, directory),
-        *_state_conflicts(values, genesis),
+        *_node_count_conflicts(values, genesis, nodes, removed_dirs),
+        *_chain_config_conflicts(values, genesis),
+        *_funded_account_conflicts(values, directory),
+        *_genesis_alloc_conflicts(values, genesis),
         *_listener_conflicts(settings, nodes),
     )
     for key, actual in conflicts:
@@ -160,14 +176,14 @@ def check_matches_existing_network(directory: Path, settings: GivenSettings) -> 
             values.nodes or ()
         )
         if is_described and not node.fault:
-            _check_node_settings_match(node, _node_settings(settings, node.name))
+            _check_settings_match_node_toml(node, _node_settings(settings, node.name))
 
 
 SettingConflicts = Iterator[tuple[str, object]]
 """The keys that contradict a network, each with what the network has instead."""
 
 
-def _conflicting_values(
+def _settings_differing_from_actual(
     values: NetworkSettings, actual: Mapping[str, object]
 ) -> SettingConflicts:
     for key, value in _explicitly_set_values(values, list(actual)).items():
@@ -179,12 +195,12 @@ def _node_count_conflicts(
     values: NetworkSettings,
     genesis: Genesis,
     existing_nodes: Sequence[LocalNode],
-    removed: Sequence[Path],
+    removed_dirs: Sequence[Path],
 ) -> SettingConflicts:
     """Accept the initial size as well as the current one, so that the command that
     created a network still starts it after nodes were added or removed.
     """
-    followers = sum(place.role == FOLLOWER_ROLE for place in existing_nodes)
+    followers = sum(node.role == FOLLOWER_ROLE for node in existing_nodes)
     if values.validators not in (
         None,
         len(genesis.validators),
@@ -194,21 +210,27 @@ def _node_count_conflicts(
     if values.followers not in (None, followers):
         # Only the nodes that a network began with have a balance in its genesis.
         nodes = {
-            *(place.address for place in existing_nodes),
-            *map(node_address, removed),
+            *(node.address for node in existing_nodes),
+            *map(read_node_key_address, removed_dirs),
         }
-        initial = (nodes & genesis.alloc.keys()) - set(genesis.validators.addresses)
-        yield from _conflicting_values(values, {"followers": len(initial)})
+        initial_followers = (nodes & genesis.alloc.keys()) - set(
+            genesis.validators.addresses
+        )
+        yield from _settings_differing_from_actual(
+            values, {"followers": len(initial_followers)}
+        )
 
 
-def _chain_conflicts(values: NetworkSettings, genesis: Genesis) -> SettingConflicts:
+def _chain_config_conflicts(
+    values: NetworkSettings, genesis: Genesis
+) -> SettingConflicts:
     consensus = genesis.consensus
-    actual = {key: getattr(consensus, key) for key in CONSENSUS_OPTIONS}
+    actual = {key: getattr(consensus, key) for key in CONSENSUS_OPTION_NAMES}
     actual |= {
         "chain_id": genesis.chain_id,
-        "hardfork": consensus.initial_evm_rules.fork.label,
+        "hardfork": consensus.initial_evm_rules.fork.lowercase_name,
     }
-    yield from _conflicting_values(values, actual)
+    yield from _settings_differing_from_actual(values, actual)
     if (
         apply_consensus_settings(
             NetworkSettings(block_time=values.block_time), consensus
@@ -220,18 +242,22 @@ def _chain_conflicts(values: NetworkSettings, genesis: Genesis) -> SettingConfli
         yield "block_time", f"{ms / 1000:g} s" if is_fixed else "blocks on demand"
 
 
-def _account_conflicts(values: NetworkSettings, directory: Path) -> SettingConflicts:
+def _funded_account_conflicts(
+    values: NetworkSettings, directory: Path
+) -> SettingConflicts:
     if values.accounts is None and values.mnemonic is None:
         return
-    rows = read_json(directory / "accounts.json", MAX_FILE_BYTES)
-    yield from _conflicting_values(values, {"accounts": len(rows)})
+    rows = read_json(directory / "accounts.json", MAX_GENESIS_FILE_BYTES)
+    yield from _settings_differing_from_actual(values, {"accounts": len(rows)})
     if values.mnemonic is not None and rows:
         (first,) = derive_accounts(values.mnemonic, 1)
         if rows[0]["address"].lower() != hex_data(first.address):
             yield "mnemonic", f"its first account is {rows[0]['address']}"
 
 
-def _state_conflicts(values: NetworkSettings, genesis: Genesis) -> SettingConflicts:
+def _genesis_alloc_conflicts(
+    values: NetworkSettings, genesis: Genesis
+) -> SettingConflicts:
     balances = values.fund or {}
     for address, wei in balances.items():
         if (actual := genesis.alloc.get(address, GenesisAccount()).balance) != wei:
@@ -243,9 +269,9 @@ def _state_conflicts(values: NetworkSettings, genesis: Genesis) -> SettingConfli
 
 
 def _listener_conflicts(
-    settings: GivenSettings, nodes: Sequence[LocalNode]
+    settings: NetworkSettingsWithSources, nodes: Sequence[LocalNode]
 ) -> SettingConflicts:
-    first = first_readable_node(nodes)
+    first = first_node_with_readable_config(nodes)
     config = load_config(first.directory, environment={})
     offset, node_settings = (
         node_number(first.name) - 1,
@@ -264,8 +290,8 @@ def _listener_conflicts(
             yield key, actual
 
 
-def _check_node_settings_match(
-    node: LocalNode, values: SettingValuesWithSource
+def _check_settings_match_node_toml(
+    node: LocalNode, values: ValueAndSourceBySetting
 ) -> None:
     expected_config = build_config(node.directory, values)
     actual = load_config(node.directory, environment={})

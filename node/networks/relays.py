@@ -8,13 +8,13 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from itertools import permutations
 
-from chandlery.common.ports import LOOPBACK
+from chandlery.common.ports import LOOPBACK_HOST
 from chandlery.common.relay import TcpRelay
 from chandlery.node.networks.layout import LocalNode
-from chandlery.node.transport.settings import parse_peer
+from chandlery.node.transport.settings import parse_dial_target
 
 
-class Link(TcpRelay):
+class PeerLinkRelay(TcpRelay):
     """A TCP relay for the connection that one node opens to another node.
 
     Each pair of nodes has two relays, because either node can open a connection. While
@@ -33,39 +33,41 @@ class Link(TcpRelay):
     @property
     def is_cut(self) -> bool:
         """Whether the link is blocking all traffic."""
-        return self.upstream.conditions.cut
+        return self.link_to_server.conditions.is_partitioned
 
     @property
     def delay_s(self) -> float:
         """The added delay in each direction, in seconds."""
-        return self.upstream.conditions.delay_s
+        return self.link_to_server.conditions.delay_s
 
     @delay_s.setter
     def delay_s(self, delay_s: float) -> None:
-        for way in (self.upstream, self.downstream):
-            way.conditions = replace(way.conditions, delay_s=delay_s)
+        for direction in (self.link_to_server, self.link_to_client):
+            direction.conditions = replace(direction.conditions, delay_s=delay_s)
 
     def cut(self) -> None:
         """Stop all traffic."""
-        for direction in (self.upstream, self.downstream):
-            direction.conditions = replace(direction.conditions, cut=True)
+        for direction in (self.link_to_server, self.link_to_client):
+            direction.conditions = replace(direction.conditions, is_partitioned=True)
 
     def heal(self) -> None:
         """Restore a cut link, closing its old connections."""
         if self.is_cut:
             self.abort_connections()
-            for direction in (self.upstream, self.downstream):
-                direction.conditions = replace(direction.conditions, cut=False)
+            for direction in (self.link_to_server, self.link_to_client):
+                direction.conditions = replace(
+                    direction.conditions, is_partitioned=False
+                )
 
 
 class RelayMesh:
     """A relay for each ordered pair of nodes. Use it on one event loop."""
 
     def __init__(self) -> None:
-        self.links: dict[tuple[int, int], Link] = {}
+        self.relays_by_node_pair: dict[tuple[int, int], PeerLinkRelay] = {}
         self._nodes: Mapping[int, LocalNode] = {}
 
-    async def connect(
+    async def reconcile_relays(
         self,
         places: Mapping[int, LocalNode],
         only: Iterable[tuple[int, int]] | None = None,
@@ -75,32 +77,32 @@ class RelayMesh:
         """
         pairs = list(permutations(places, 2) if only is None else only)
         self._nodes = places
-        for pair in self.links.keys() - pairs:
-            await self.links.pop(pair).close()
+        for pair in self.relays_by_node_pair.keys() - pairs:
+            await self.relays_by_node_pair.pop(pair).close()
         for dialler, target in pairs:
-            if (dialler, target) not in self.links:
-                peer = parse_peer(places[target].peer_line)
-                link = Link(dialler, target, peer.host, peer.port)
+            if (dialler, target) not in self.relays_by_node_pair:
+                peer = parse_dial_target(places[target].peer_line)
+                link = PeerLinkRelay(dialler, target, peer.host, peer.port)
                 await link.open()
-                self.links[dialler, target] = link
+                self.relays_by_node_pair[dialler, target] = link
 
     async def close(self) -> None:
         """Close all relays and their connections."""
-        await self.connect({})
+        await self.reconcile_relays({})
 
     def relayed_peer_lines(self, node: int) -> list[str]:
         """Return the peer lines with which a node dials the others through relays."""
         return [
-            f"0x{self._nodes[link.target].address.hex()}@{LOOPBACK}:{link.port}"
-            for link in self.links.values()
+            f"0x{self._nodes[link.target].address.hex()}@{LOOPBACK_HOST}:{link.port}"
+            for link in self.relays_by_node_pair.values()
             if link.dialler == node
         ]
 
-    def partition(self, groups: Iterable[Iterable[int]]) -> None:
+    def set_partition(self, groups: Iterable[Iterable[int]]) -> None:
         """Cut exactly the links between groups. Unlisted nodes form one more group."""
-        side = {node: at for at, group in enumerate(groups) for node in group}
-        for link in self.links.values():
-            if side.get(link.dialler) == side.get(link.target):
+        group_of = {node: index for index, group in enumerate(groups) for node in group}
+        for link in self.relays_by_node_pair.values():
+            if group_of.get(link.dialler) == group_of.get(link.target):
                 link.heal()
             else:
                 link.cut()
@@ -108,6 +110,6 @@ class RelayMesh:
     def set_delay(self, seconds: float, nodes: Iterable[int] | None = None) -> None:
         """Set a one-way delay on all links of `nodes` (default: all)."""
         selected = set(self._nodes if nodes is None else nodes)
-        for pair, link in self.links.items():
+        for pair, link in self.relays_by_node_pair.items():
             if selected.intersection(pair):
                 link.delay_s = seconds

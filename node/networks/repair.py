@@ -1,6 +1,6 @@
 """Repairs a local network's directory: lost files, lost nodes and port conflicts.
 
-    for sentence in (*repair_network(directory), *lost_node_messages(directory)):
+    for sentence in (*repair_network(directory), *lost_node_recovery_hints(directory)):
         print(sentence)
     reassign_busy_ports(directory, "rpc")
 
@@ -19,8 +19,8 @@ from typing import Any
 
 from chandlery.common.documents import read_toml
 from chandlery.common.endpoints import format_host_port
-from chandlery.common.ports import free_ports, is_port_in_use
-from chandlery.common.processes.children import ControlError
+from chandlery.common.ports import find_free_ports, is_port_in_use
+from chandlery.common.processes.children import ControlRequestError
 from chandlery.common.processes.control import (
     CONTROL_SOCKET_FILE,
     send_blocking_request,
@@ -30,14 +30,14 @@ from chandlery.node.config import ConfigError, NodeConfig, load_config
 from chandlery.node.networks.layout import (
     NODE_NAME_PATTERN,
     LocalNode,
-    change_settings,
     nodes_from_descriptor,
     read_network,
+    update_node_toml,
     write_descriptor,
-    write_settings,
+    write_node_toml,
 )
-from chandlery.node.networks.roster import common_settings
-from chandlery.node.storage.keystore import node_address
+from chandlery.node.networks.roster import majority_node_settings
+from chandlery.node.storage.keystore import read_node_key_address
 
 
 def repair_network(directory: Path) -> list[str]:
@@ -48,20 +48,20 @@ def repair_network(directory: Path) -> list[str]:
     return [*_repair_genesis([directory, *nodes]), *_repair_settings(directory, nodes)]
 
 
-def lost_node_messages(directory: Path) -> list[str]:
+def lost_node_recovery_hints(directory: Path) -> list[str]:
     """Return a message with recovery steps for each node whose folder is missing."""
     quoted_dir = quote(str(directory))
     return [
-        f"{name} (0x{place.address.hex()}) has no folder any more: `chandlery restore "
+        f"{name} (0x{node.address.hex()}) has no folder any more: `chandlery restore "
         f"{quoted_dir}/{name} BACKUP` brings it back from a snapshot with keys, and "
         f"`chandlery join {quoted_dir} --dir {quoted_dir}/{name} --key KEY_FILE` from "
         "the others' blocks; without its key leave out --key, and vote the new one in"
-        for name, place in nodes_from_descriptor(directory).items()
-        if not place.directory.exists()
+        for name, node in nodes_from_descriptor(directory).items()
+        if not node.directory.exists()
     ]
 
 
-def genesis_with_continuations(
+def genesis_with_restart_records(
     genesis: Genesis, directory: Path, network: Path
 ) -> Genesis:
     """Return the genesis with the continuation records that the node in `directory` or
@@ -77,7 +77,7 @@ def genesis_with_continuations(
         with suppress(GenesisError):
             copies.append(load_genesis(node))
     same_chain = [copy for copy in copies if copy.digest == genesis.digest]
-    return max(same_chain, key=lambda copy: len(copy.continued))
+    return max(same_chain, key=lambda copy: len(copy.chain_restarts))
 
 
 def _repair_genesis(folders: list[Path]) -> list[str]:
@@ -87,21 +87,21 @@ def _repair_genesis(folders: list[Path]) -> list[str]:
             digests[folder] = load_genesis(folder).digest
         except GenesisError:
             continue
-    lost = [folder for folder in folders if folder not in digests]
-    if not digests or not lost:
+    damaged_dirs = [folder for folder in folders if folder not in digests]
+    if not digests or not damaged_dirs:
         return []
     ((majority_digest, _),) = Counter(digests.values()).most_common(1)
     source_folder = max(
         (folder for folder, digest in digests.items() if digest == majority_digest),
-        key=lambda folder: len(load_genesis(folder).continued),
+        key=lambda folder: len(load_genesis(folder).chain_restarts),
     )
     text = (source_folder / "genesis.json").read_bytes()
-    for folder in lost:
+    for folder in damaged_dirs:
         (folder / "genesis.json").write_bytes(text)
     return [
         f"{folder / 'genesis.json'} was damaged, and is copied from "
         f"{source_folder.name}"
-        for folder in lost
+        for folder in damaged_dirs
     ]
 
 
@@ -112,10 +112,10 @@ def _repair_settings(directory: Path, nodes: list[Path]) -> list[str]:
     ]
     messages = []
     for node, config in configs.items():
-        described = nodes_from_descriptor(directory).get(node.name)
-        if config or not (intact_configs and described):
+        listed_node = nodes_from_descriptor(directory).get(node.name)
+        if config or not (intact_configs and listed_node):
             continue
-        write_settings(node, _settings_from_peers(intact_configs, described))
+        write_node_toml(node, _settings_from_peers(intact_configs, listed_node))
         messages.append(
             f"{node / 'node.toml'} was damaged, and was rebuilt from the settings of "
             "the other nodes: reapply any changes of your own"
@@ -141,10 +141,10 @@ def _settings_from_peers(others: list[NodeConfig], node: LocalNode) -> dict[str,
     """
     other = others[0]
     host_port = format_host_port(other.p2p.host, other.p2p.port)
-    peer_entry = f"0x{node_address(other.directory).hex()}@{host_port}"
+    peer_entry = f"0x{read_node_key_address(other.directory).hex()}@{host_port}"
     own_prefix = f"0x{node.address.hex()}@"
     peers = [peer for peer in other.p2p.peers if not peer.startswith(own_prefix)]
-    common = common_settings(others)
+    common = majority_node_settings(others)
     # A guess about pruning would delete the history of a node that kept it.
     inherited = {k: v for k, v in common.items() if not k.startswith("storage.")}
     return inherited | {
@@ -158,17 +158,19 @@ def _settings_from_peers(others: list[NodeConfig], node: LocalNode) -> dict[str,
 
 
 @dataclass(frozen=True, slots=True)
-class NodeAddresses:
+class JoiningNodeAddresses:
     """The peers and ports of a node that joins a local network."""
 
-    peers: tuple[str, ...]
+    peer_lines: tuple[str, ...]
     """The other nodes of the network, each as `0x<address>@HOST:PORT`."""
-    endpoint: str
+    p2p_endpoint: str
     """The node's peer endpoint as host:port. Port 0 selects a free port."""
     rpc_port: int
 
 
-def addresses_for_new_node(network: Path, directory: Path) -> NodeAddresses | None:
+def addresses_for_new_node(
+    network: Path, directory: Path
+) -> JoiningNodeAddresses | None:
     """Return the peers and ports for a node that joins a local network.
 
     `network` is the network's directory, and `directory` is the new node's directory.
@@ -180,14 +182,16 @@ def addresses_for_new_node(network: Path, directory: Path) -> NodeAddresses | No
     if not network.is_dir() or not any(map(_is_node_directory_name, network.iterdir())):
         return None
     others = [p for p in read_network(network) if p.directory != directory]
-    peers = tuple(f"0x{place.address.hex()}@{place.p2p_address}" for place in others)
-    lost = nodes_from_descriptor(network).get(directory.name)
-    if lost is None or directory.parent.resolve() != network.resolve():
-        return NodeAddresses(peers, "127.0.0.1:0", 0)
-    return NodeAddresses(peers, lost.p2p_address, int(lost.rpc_url.rpartition(":")[2]))
+    peers = tuple(f"0x{node.address.hex()}@{node.p2p_address}" for node in others)
+    lost_node = nodes_from_descriptor(network).get(directory.name)
+    if lost_node is None or directory.parent.resolve() != network.resolve():
+        return JoiningNodeAddresses(peers, "127.0.0.1:0", 0)
+    return JoiningNodeAddresses(
+        peers, lost_node.p2p_address, int(lost_node.rpc_url.rpartition(":")[2])
+    )
 
 
-def register_and_start(network: Path, directory: Path) -> bool:
+def register_and_start_node(network: Path, directory: Path) -> bool:
     """Add the node in `directory` to the network's descriptor.json, and ask the
     network's supervisor process to start the node.
 
@@ -199,7 +203,7 @@ def register_and_start(network: Path, directory: Path) -> bool:
         send_blocking_request(
             network / CONTROL_SOCKET_FILE, "restart", component=directory.name
         )
-    except ControlError:
+    except ControlRequestError:
         return False
     return True
 
@@ -212,34 +216,34 @@ def reassign_busy_ports(directory: Path, section: str) -> None:
     """Move each node to a free port if its configured port is in use. `section` selects
     the port: "rpc", "p2p" or "metrics". Raises NetworkError.
     """
-    nodes = [place.directory for place in read_network(directory)]
-    moved: dict[str, str] = {}
+    nodes = [node.directory for node in read_network(directory)]
+    replacements: dict[str, str] = {}
     for node in nodes:
         settings = getattr(load_config(node, environment={}), section)
         host, port = settings.host, settings.port
         if not is_port_in_use(host, port):
             continue
-        (new,) = free_ports(1, host)
-        change_settings(node / "node.toml", {f"{section}.port": new})
-        before = "@" if section == "p2p" else "//"
-        moved[f'{before}{format_host_port(host, port)}"'] = (
-            f'{before}{format_host_port(host, new)}"'
+        (new_port,) = find_free_ports(1, host)
+        update_node_toml(node / "node.toml", {f"{section}.port": new_port})
+        prefix = "@" if section == "p2p" else "//"
+        replacements[f'{prefix}{format_host_port(host, port)}"'] = (
+            f'{prefix}{format_host_port(host, new_port)}"'
         )
-    if not moved:
+    if not replacements:
         return
     for node in nodes:
         if section == "p2p":
-            _rewrite_addresses(node / "node.toml", moved)
+            _replace_endpoints_in_file(node / "node.toml", replacements)
         # shop.json lists the nodes' JSON-RPC URLs for the storefront, so update it as
         # well.
         elif (node / "shop.json").exists():
-            _rewrite_addresses(node / "shop.json", moved)
+            _replace_endpoints_in_file(node / "shop.json", replacements)
     write_descriptor(directory, read_network(directory), load_genesis(nodes[0]))
 
 
-def _rewrite_addresses(path: Path, moved: dict[str, str]) -> None:
-    """Replace each old node address in a file with its new address from `moved`."""
+def _replace_endpoints_in_file(path: Path, replacements: dict[str, str]) -> None:
+    """Replace each old node address in a file with its new one from `replacements`."""
     text = path.read_text(encoding="utf-8")
-    for before, after in moved.items():
-        text = text.replace(before, after)
+    for old, new in replacements.items():
+        text = text.replace(old, new)
     path.write_text(text, encoding="utf-8")

@@ -12,10 +12,10 @@ from pathlib import Path
 from shlex import quote
 from typing import Any
 
-from chandlery.common.documents import read_json, write_file, write_json
+from chandlery.common.documents import read_json, write_file_atomically, write_json
 from chandlery.common.jsonrpc import RpcResponseError, call
-from chandlery.common.node_urls import configured_url
-from chandlery.common.ports import free_ports, is_port_in_use
+from chandlery.common.node_urls import rpc_url_from_node_config
+from chandlery.common.ports import find_free_ports, is_port_in_use
 from chandlery.node.chain.genesis import load_genesis
 from chandlery.node.config import CONFIG_SECTION_CLASSES, NodeConfig, load_config
 from chandlery.node.networks.layout import (
@@ -28,23 +28,23 @@ from chandlery.node.networks.layout import (
     VALIDATOR_ROLE,
     LocalNode,
     NetworkError,
-    first_readable_node,
+    first_node_with_readable_config,
     node_number,
     nodes_from_descriptor,
     read_network,
-    read_node,
+    read_node_directory,
     toml_with_updated_settings,
     write_descriptor,
     write_node_directory,
 )
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import hex_data
-from chandlery.node.transport.settings import PeerInvitations
+from chandlery.node.transport.settings import PeerAllowlist
 
 NEW_NODE_STAGING_FOLDER = ".adding"
 """The subdirectory in which a new node is built, so that it appears whole."""
 LISTENER_SECTIONS = ("p2p", "rpc", "metrics")
-PER_NODE_SETTINGS = ("p2p.peers", "p2p.address", "p2p.routes", "public.")
+PER_NODE_SETTING_PREFIXES = ("p2p.peers", "p2p.address", "p2p.routes", "public.")
 
 
 def known_nodes(directory: Path) -> list[LocalNode]:
@@ -68,23 +68,23 @@ def partially_added_node_roles(directory: Path) -> dict[str, str]:
 def resolve_new_node_name(directory: Path, name: str | None, role: str) -> str:
     """Return the node that `network add` is about. Raises NetworkError."""
     quoted_dir, nodes = quote(str(directory)), known_nodes(directory)
-    used = [place.name for place in nodes]
+    used_names = [node.name for node in nodes]
     removed = [
         p.name
         for p in (directory / REMOVED_NODES_FOLDER).glob("*")
         if NODE_NAME_PATTERN.match(p.name)
     ]
     if name is None:
-        for other, intended in partially_added_node_roles(directory).items():
-            if intended == role:
+        for other, pending_role in partially_added_node_roles(directory).items():
+            if pending_role == role:
                 return other
-            flag = " --follower" if intended == FOLLOWER_ROLE else ""
+            flag = " --follower" if pending_role == FOLLOWER_ROLE else ""
             raise NetworkError(
-                f"adding {other} as a {intended} was interrupted; finish it with "
+                f"adding {other} as a {pending_role} was interrupted; finish it with "
                 f"`chandlery network add {quoted_dir}{flag}`, or undo it with "
                 f"`chandlery network remove {quoted_dir} {other}`"
             )
-        name = f"node{max(map(node_number, used + removed)) + 1}"
+        name = f"node{max(map(node_number, used_names + removed)) + 1}"
     if (
         not NODE_NAME_PATTERN.match(name)
         or name != f"node{node_number(name) % 1_000 or 1}"
@@ -92,12 +92,12 @@ def resolve_new_node_name(directory: Path, name: str | None, role: str) -> str:
         raise NetworkError("a node's name must be one of node1 to node999")
     if name in removed:
         raise NetworkError(f"{name} was removed; leave the name out to add a new node")
-    if name in used and not (directory / name).exists():
+    if name in used_names and not (directory / name).exists():
         raise NetworkError(
             f"{name} has lost its directory; `chandlery network remove {quoted_dir} "
             f"{name}` removes the node"
         )
-    if name not in used and len(used) >= MAX_NODES:
+    if name not in used_names and len(used_names) >= MAX_NODES:
         raise NetworkError(f"a local network has at most {MAX_NODES} nodes")
     return name
 
@@ -107,39 +107,42 @@ def create_node(
 ) -> LocalNode:
     """Create the directory of a new node beside the running node `source`."""
     directory = source.directory.parent
-    staging, others = directory / NEW_NODE_STAGING_FOLDER, _readable_nodes(directory)
+    staging, others = (
+        directory / NEW_NODE_STAGING_FOLDER,
+        _nodes_with_readable_config(directory),
+    )
     shutil.rmtree(staging, ignore_errors=True)
     staging.mkdir()
     try:
-        node = staging / name
+        node_dir = staging / name
         settings = _new_node_settings(others, name)
-        settings["p2p.peers"] = [place.peer_line for place in others]
+        settings["p2p.peers"] = [peer.peer_line for peer in others]
         write_node_directory(
-            node, PrivateKey.generate(), settings, load_genesis(source.directory)
+            node_dir, PrivateKey.generate(), settings, load_genesis(source.directory)
         )
         for other in others:
-            PeerInvitations(node).allow(other.address)
-        if _lacks_block_history(source):
+            PeerAllowlist(node_dir).invite_peer(other.address)
+        if _node_may_lack_old_blocks(source):
             say(f"copying the state of {source.name}, which does not keep all blocks")
-            _copy_state_via_snapshot(source, node)
+            _copy_state_via_snapshot(source, node_dir)
         if (shop := source.directory / "shop.json").exists():
-            shutil.copyfile(shop, node / shop.name)
-        (node / JOINING_MARKER_FILE).write_text(role)
-        node.rename(directory / name)
+            shutil.copyfile(shop, node_dir / shop.name)
+        (node_dir / JOINING_MARKER_FILE).write_text(role)
+        node_dir.rename(directory / name)
     finally:
         shutil.rmtree(staging)
-    return replace(read_node(directory / name), role=FOLLOWER_ROLE)
+    return replace(read_node_directory(directory / name), role=FOLLOWER_ROLE)
 
 
-def _readable_nodes(directory: Path) -> list[LocalNode]:
-    return [place for place in read_network(directory) if not place.fault]
+def _nodes_with_readable_config(directory: Path) -> list[LocalNode]:
+    return [node for node in read_network(directory) if not node.fault]
 
 
 def _load_node_config(node: LocalNode) -> NodeConfig:
     return load_config(node.directory, environment={})
 
 
-def common_settings(configs: Collection[NodeConfig]) -> dict[str, Any]:
+def majority_node_settings(configs: Collection[NodeConfig]) -> dict[str, Any]:
     """Return the settings that most of these nodes have. If at least half of them
     require a token but do not share one, the result has a new token.
     """
@@ -153,7 +156,7 @@ def common_settings(configs: Collection[NodeConfig]) -> dict[str, Any]:
     settings = {
         key: value
         for (key, value), count in counts.items()
-        if 2 * count > len(configs) and not key.startswith(PER_NODE_SETTINGS)
+        if 2 * count > len(configs) and not key.startswith(PER_NODE_SETTING_PREFIXES)
     }
     if 2 * sum(bool(config.rpc.token) for config in configs) >= len(configs):
         settings.setdefault("rpc.token", secrets.token_hex(16))
@@ -162,8 +165,8 @@ def common_settings(configs: Collection[NodeConfig]) -> dict[str, Any]:
 
 def _new_node_settings(others: Sequence[LocalNode], name: str) -> dict[str, Any]:
     """Return the settings that most nodes have, with ports of the new node's own."""
-    configs = {node_number(place.name): _load_node_config(place) for place in others}
-    settings = common_settings(configs.values())
+    configs = {node_number(node.name): _load_node_config(node) for node in others}
+    settings = majority_node_settings(configs.values())
     used_ports = {
         getattr(config, section).port
         for config in configs.values()
@@ -172,21 +175,23 @@ def _new_node_settings(others: Sequence[LocalNode], name: str) -> dict[str, Any]
     for section in LISTENER_SECTIONS:
         host = settings.get(f"{section}.host", CONFIG_SECTION_CLASSES[section]().host)
         # Consecutive ports are continued, so that node5 listens after node4.
-        base_ports = {getattr(c, section).port - at for at, c in configs.items()}
+        base_ports = {
+            getattr(c, section).port - number for number, c in configs.items()
+        }
         port = min(base_ports) + node_number(name)
-        is_next = len(base_ports) == 1 and 1_024 <= port <= MAX_PORT
-        if not is_next or port in used_ports or is_port_in_use(host, port):
+        is_consecutive = len(base_ports) == 1 and 1_024 <= port <= MAX_PORT
+        if not is_consecutive or port in used_ports or is_port_in_use(host, port):
             # A node that is down has left its ports free, so they are skipped.
-            while (port := free_ports(1, host)[0]) in used_ports:
+            while (port := find_free_ports(1, host)[0]) in used_ports:
                 pass
         settings[f"{section}.port"] = port
         used_ports.add(port)
     return settings
 
 
-def _lacks_block_history(source: LocalNode) -> bool:
+def _node_may_lack_old_blocks(source: LocalNode) -> bool:
     """Return whether a new node may be unable to get every block from this node."""
-    url = configured_url(source.directory)
+    url = rpc_url_from_node_config(source.directory)
     if not int(call(url, "eth_blockNumber"), 16):
         return False
     try:
@@ -197,77 +202,83 @@ def _lacks_block_history(source: LocalNode) -> bool:
     return _load_node_config(source).storage.keep_blocks > 0
 
 
-def _copy_state_via_snapshot(source: LocalNode, node: Path) -> None:
-    from chandlery.node.app.restore import staged_snapshot
+def _copy_state_via_snapshot(source: LocalNode, node_dir: Path) -> None:
+    from chandlery.node.app.restore import verify_and_stage_snapshot
     from chandlery.node.app.snapshot import take_snapshot
 
     file, executor = (
-        node.parent / "snapshot",
-        load_config(node, environment={}).executor,
+        node_dir.parent / "snapshot",
+        load_config(node_dir, environment={}).executor,
     )
     take_snapshot(
-        _load_node_config(source), file, endpoint=configured_url(source.directory)
+        _load_node_config(source),
+        file,
+        endpoint=rpc_url_from_node_config(source.directory),
     )
-    with staged_snapshot(file, node, load_genesis(node), executor) as staged:
+    with verify_and_stage_snapshot(
+        file, node_dir, load_genesis(node_dir), executor
+    ) as staged:
         staged.install(distrust_log=False)
 
 
-def add_to_peer_lists(directory: Path, new: LocalNode) -> None:
+def add_node_to_peer_lists(directory: Path, new_node: LocalNode) -> None:
     """Make every other node admit a node, and dial it after a restart."""
-    for node in _readable_nodes(directory):
-        if node.name != new.name:
-            PeerInvitations(node.directory).allow(new.address)
-            _update_peer_list(node, new, is_listed=True)
+    for node in _nodes_with_readable_config(directory):
+        if node.name != new_node.name:
+            PeerAllowlist(node.directory).invite_peer(new_node.address)
+            _update_peer_list(node, new_node, is_listed=True)
 
 
-def retire_node(directory: Path, old: LocalNode) -> None:
+def retire_node(directory: Path, old_node: LocalNode) -> None:
     """Make the other nodes forget a stopped node, and move its directory away."""
-    for node in _readable_nodes(directory):
-        if node.name != old.name:
-            PeerInvitations(node.directory).revoke(old.address)
-            _update_peer_list(node, old, is_listed=False)
-    if old.directory.exists():
+    for node in _nodes_with_readable_config(directory):
+        if node.name != old_node.name:
+            PeerAllowlist(node.directory).revoke_invitation(old_node.address)
+            _update_peer_list(node, old_node, is_listed=False)
+    if old_node.directory.exists():
         (directory / REMOVED_NODES_FOLDER).mkdir(exist_ok=True)
-        old.directory.rename(directory / REMOVED_NODES_FOLDER / old.name)
+        old_node.directory.rename(directory / REMOVED_NODES_FOLDER / old_node.name)
 
 
 def _update_peer_list(node: LocalNode, peer: LocalNode, is_listed: bool) -> None:
-    before, start = _load_node_config(node).p2p.peers, f"{hex_data(peer.address)}@"
-    others = [line for line in before if not line.lower().startswith(start)]
-    if (len(others) < len(before)) != is_listed:
+    old_peers, prefix = _load_node_config(node).p2p.peers, f"{hex_data(peer.address)}@"
+    others = [line for line in old_peers if not line.lower().startswith(prefix)]
+    if (len(others) < len(old_peers)) != is_listed:
         peers = [*others, peer.peer_line] if is_listed else others
         path = (node.directory / "node.toml").resolve()
         # Replacing the file keeps it whole after an interruption or on a full disk.
         text = toml_with_updated_settings(path, {"p2p.peers": peers})
-        write_file(path, text, path.stat().st_mode & 0o777)
+        write_file_atomically(path, text, path.stat().st_mode & 0o777)
 
 
 def publish_node_list(
-    directory: Path, places: Sequence[LocalNode], validators: Collection[str]
+    directory: Path, nodes: Sequence[LocalNode], validators: Collection[str]
 ) -> None:
     """List the nodes in descriptor.json and in the storefront's shop.json files.
     `validators` holds the addresses that the chain has as validators.
     """
-    places = [
+    nodes = [
         replace(
             p,
             role=VALIDATOR_ROLE if hex_data(p.address) in validators else FOLLOWER_ROLE,
         )
-        for p in sorted(places, key=lambda place: node_number(place.name))
+        for p in sorted(nodes, key=lambda node: node_number(node.name))
     ]
-    names = [place.name for place in places]
+    names = [node.name for node in nodes]
     removed = [path.name for path in (directory / REMOVED_NODES_FOLDER).glob("node*")]
-    absent = {*nodes_from_descriptor(directory), *removed} - set(names)
+    stale_names = {*nodes_from_descriptor(directory), *removed} - set(names)
     for path in (*directory.glob("shop.json"), *directory.glob("node*/shop.json")):
         shop = read_json(path)
         if isinstance(shop, dict) and shop.get("nodes"):
-            rows = [row for row in shop["nodes"] if row.get("name") not in absent]
+            rows = [row for row in shop["nodes"] if row.get("name") not in stale_names]
             listed_names = {row.get("name") for row in rows}
             rows += [
                 {"name": p.name, "url": p.rpc_url, "address": hex_data(p.address)}
-                for p in places
+                for p in nodes
                 if p.name not in listed_names
             ]
             write_json(path, shop | {"nodes": rows}, 0o644)
-    genesis = load_genesis(first_readable_node(read_network(directory)).directory)
-    write_descriptor(directory, places, genesis)
+    genesis = load_genesis(
+        first_node_with_readable_config(read_network(directory)).directory
+    )
+    write_descriptor(directory, nodes, genesis)

@@ -1,6 +1,6 @@
 """Reads the settings of a local network from a TOML file, flags or keyword arguments.
 
-    settings = read_settings(Path("network.toml"), {"validators": 7})
+    settings = read_network_settings(Path("network.toml"), {"validators": 7})
 
 `node.networks.planning` applies them to a new network, or compares them with an
 existing one.
@@ -17,15 +17,15 @@ from typing import Annotated, Any, NamedTuple
 from chandlery.common.documents import read_toml
 from chandlery.common.settings import NumberRange, OneOf
 from chandlery.node.chain.genesis import GenesisAccount
-from chandlery.node.chain.hardforks import NETWORK_SUPPORTED_FORKS
+from chandlery.node.chain.hardforks import NETWORK_GENESIS_HARDFORKS
 from chandlery.node.config import (
     ConfigError,
     ExecutorKind,
     Host,
     Port,
     Secret,
-    SettingValuesWithSource,
     ValidatedConfigSection,
+    ValueAndSourceBySetting,
     build_config,
     flatten_sections,
 )
@@ -40,8 +40,8 @@ from chandlery.node.primitives.keccak import parse_address
 from chandlery.node.primitives.types import Address, hex_data
 
 MAX_ACCOUNTS = 100_000
-ALL_NODES = "all"
-UNIT_DECIMALS = {"ether": 18, "eth": 18, "gwei": 9, "wei": 0}
+ALL_NODES_KEY = "all"
+DECIMALS_BY_ETHER_UNIT = {"ether": 18, "eth": 18, "gwei": 9, "wei": 0}
 MAX_UNITLESS_AMOUNT_DIGITS = 15
 """An amount with more digits and no unit is probably meant in wei, so it is refused."""
 _AMOUNT_PATTERN = re.compile(
@@ -87,7 +87,7 @@ class NetworkSettings:
     block_time: Annotated[float, NumberRange(0.2, 3_600)] | None = None
     """Seconds from one block to the proposal of the next, with or without transactions.
     """
-    hardfork: Annotated[str, OneOf(*NETWORK_SUPPORTED_FORKS)] | None = None
+    hardfork: Annotated[str, OneOf(*NETWORK_GENESIS_HARDFORKS)] | None = None
     """The EVM rules from block 0."""
     gas_limit: Annotated[int, NumberRange(21_000, 2**63 - 1)] | None = None
     """The block gas limit."""
@@ -101,28 +101,31 @@ class NetworkSettings:
     """The nodes' EVM implementation."""
     no_peer_tls: bool | None = None
     """Whether TLS between peers is disabled."""
-    nodes: Mapping[str, SettingValuesWithSource] | None = None
+    nodes: Mapping[str, ValueAndSourceBySetting] | None = None
     """Sections of node.toml for one node, such as `[nodes.node2.storage]`, or for every
     node, such as `[nodes.all.rpc]`.
     """
 
 
-class GivenSettings(NamedTuple):
+class NetworkSettingsWithSources(NamedTuple):
     """A network's settings, and the flag or key that gave each of them."""
 
     values: NetworkSettings
-    source: Callable[[str], str]
+    describe_source: Callable[[str], str]
 
 
-def read_settings(
-    path: Path | None, overrides: Mapping[str, Any], spell: Callable[[str], str] = str
-) -> GivenSettings:
+def read_network_settings(
+    path: Path | None,
+    overrides: Mapping[str, Any],
+    override_name: Callable[[str], str] = str,
+) -> NetworkSettingsWithSources:
     """Read the network file at `path`, if any, and apply the overrides that are not
-    None. `spell` returns the name of an override for messages, such as its flag.
+    None. `override_name` returns the name of an override for messages, such as its
+    flag.
 
     Raises ConfigError, CommandError or UnreadableInputError.
     """
-    stored = {} if path is None else read_toml(path)
+    file_values = {} if path is None else read_toml(path)
     set_overrides = {
         key: value for key, value in overrides.items() if value is not None
     }
@@ -130,11 +133,11 @@ def read_settings(
     def source(key: str) -> str:
         return (
             f"{key} in {path}"
-            if key in stored and key not in set_overrides
-            else spell(key)
+            if key in file_values and key not in set_overrides
+            else override_name(key)
         )
 
-    table = stored | set_overrides
+    table = file_values | set_overrides
     for key in ("hardfork", "executor"):
         if isinstance(table.get(key), str):
             table[key] = table[key].strip().lower()
@@ -146,12 +149,12 @@ def read_settings(
     values = replace(
         raw,
         mnemonic=_parse_mnemonic(raw.mnemonic, source("mnemonic")),
-        fund=read_balances(stored.get("fund", ()), f"fund in {path}")
-        | read_balances(set_overrides.get("fund", ()), spell("fund")),
+        fund=read_balances(file_values.get("fund", ()), f"fund in {path}")
+        | read_balances(set_overrides.get("fund", ()), override_name("fund")),
         alloc=_load_alloc(table.get("alloc"), folder, source("alloc")),
-        nodes=_parse_node_tables(table.get("nodes", {}), source("nodes")),
+        nodes=_parse_per_node_settings(table.get("nodes", {}), source("nodes")),
     )
-    return GivenSettings(values, source)
+    return NetworkSettingsWithSources(values, source)
 
 
 def _parse_mnemonic(text: str | None, source: str) -> str | None:
@@ -222,16 +225,16 @@ def _parse_wei(amount: object) -> int:
         raise ValueError(
             'a number is in ether; for wei, write a string such as "1 wei"'
         )
-    decimals = UNIT_DECIMALS[unit or "ether"]
+    decimals = DECIMALS_BY_ETHER_UNIT[unit or "ether"]
     wei = int(integer_part + fraction.ljust(decimals, "0"))
     if len(fraction) > decimals or wei >= 2**256:
         raise ValueError("the amount must be a whole number of wei below 2^256")
     return wei
 
 
-def _parse_node_tables(
+def _parse_per_node_settings(
     tables: object, source: str
-) -> dict[str, SettingValuesWithSource]:
+) -> dict[str, ValueAndSourceBySetting]:
     if not isinstance(tables, dict):
         raise ConfigError(f"{source}: tables such as [nodes.node2.rpc] are needed")
     nodes = {}
@@ -239,14 +242,14 @@ def _parse_node_tables(
         label = f"{source}: {name[:40]}"
         if not (
             isinstance(table, dict)
-            and (name == ALL_NODES or NODE_NAME_PATTERN.match(name))
+            and (name == ALL_NODES_KEY or NODE_NAME_PATTERN.match(name))
         ):
             raise ConfigError(f"{label}: write [nodes.all.rpc] or [nodes.node2.rpc]")
         nodes[name] = flatten_sections(table, label)
         for key in nodes[name].keys() & {"p2p.peers", "p2p.routes", "p2p.tls"}:
             raise ConfigError(f"{label}: {key} is set by the network for all its nodes")
     for values in nodes.values():
-        build_config(Path(), nodes.get(ALL_NODES, {}) | values)
+        build_config(Path(), nodes.get(ALL_NODES_KEY, {}) | values)
         if "rpc.token" in values:
             _check_rpc_token_length(*values["rpc.token"])
     return nodes

@@ -1,7 +1,7 @@
 """Runs the nodes of a local network, in the foreground or in the background.
 
-    missing = start_background(DIR, places, keep_alive=False)
-    stop_background(DIR)
+    missing = start_background_network(DIR, places, keep_alive=False)
+    stop_background_network(DIR)
 
 A node that crashes is restarted. A node that was killed, or that refused to start,
 stays down. `RestartOnCrash` implements and explains this policy.
@@ -19,22 +19,26 @@ from pathlib import Path
 from shlex import quote
 from typing import Any
 
-from chandlery.common.install_info import RUN_MODULE_COMMAND
+from chandlery.common.install_info import RUN_PYTHON_MODULE_ARGV
 from chandlery.common.jsonrpc import NoResponseError, call
-from chandlery.common.log_files import reopen_on_sighup
+from chandlery.common.log_files import reopen_logs_on_sighup
 from chandlery.common.ports import is_port_in_use
 from chandlery.common.processes.children import (
     Command,
-    ControlError,
+    ControlRequestError,
     ProcessManager,
-    StartError,
+    ProcessStartError,
 )
-from chandlery.common.processes.component import Component, RunState, SimpleServer
+from chandlery.common.processes.component import (
+    Component,
+    ImmediatelyReadyServer,
+    RunState,
+)
 from chandlery.common.processes.control import (
     CONTROL_SOCKET_FILE,
     send_blocking_request,
 )
-from chandlery.common.processes.meter import ResourceMeter, is_alive
+from chandlery.common.processes.meter import ResourceMeter, is_process_alive
 from chandlery.common.processes.supervisor import (
     ComponentSupervisor,
     LogCallback,
@@ -49,7 +53,7 @@ from chandlery.node.networks.layout import (
     nodes_from_descriptor,
     read_network,
 )
-from chandlery.node.networks.link_faults import FaultRelays, LinkFaults
+from chandlery.node.networks.link_faults import LinkFaultInjector, LinkFaults
 
 
 class ManagedProcess(Component):
@@ -68,11 +72,11 @@ class ManagedProcess(Component):
         node = Command(
             tuple(command),
             environment or {},
-            log=log_path,
+            log_path=log_path,
             # SIGTERM lets the node close its files.
             parent_death_signal=signal.SIGTERM,
         )
-        super().__init__(name, role, [SimpleServer(name, node)])
+        super().__init__(name, role, [ImmediatelyReadyServer(name, node)])
 
 
 class Supervisor(ComponentSupervisor):
@@ -97,11 +101,11 @@ class Supervisor(ComponentSupervisor):
         """
         self.restart_policy = RestartOnCrash(killed_too=keep_alive)
         stopped = await self.supervise(self._control_socket_path, ready)
-        self.log_line(f"stopped: {', '.join(stopped) or 'nothing was running'}")
+        self.log_callback(f"stopped: {', '.join(stopped) or 'nothing was running'}")
 
     async def start(self) -> None:
         """Start all nodes concurrently. If one exits early, the others keep running."""
-        with suppress(StartError):
+        with suppress(ProcessStartError):
             await super().start()
 
     async def handle_request(self, op: str, request: dict[str, Any]) -> dict[str, Any]:
@@ -111,7 +115,7 @@ class Supervisor(ComponentSupervisor):
             and self.find_component(request).pid is None
         ):
             name = request["component"]
-            raise ControlError(f"{name} is not running; restart it first")
+            raise ControlRequestError(f"{name} is not running; restart it first")
         return await super().handle_request(op, request)
 
     def describe(self, component: Component) -> dict[str, Any]:
@@ -135,30 +139,37 @@ class Supervisor(ComponentSupervisor):
 class NetworkSupervisor(Supervisor):
     """A supervisor that also adds and removes nodes, and injects faults into links."""
 
-    change_operations = ("add", "remove", "partition", "delay", "heal")
-    operations = (*Supervisor.operations, *change_operations)
+    network_change_operations = ("add", "remove", "partition", "delay", "heal")
+    operations = (*Supervisor.operations, *network_change_operations)
 
     def __init__(
-        self, directory: Path, places: Sequence[LocalNode], say: LogCallback
+        self, directory: Path, nodes: Sequence[LocalNode], log_line: LogCallback
     ) -> None:
         self._directory = directory
-        self._nodes = {place.name: place for place in places}
-        self._faults = LinkFaults()
-        self._relays = FaultRelays(directory)
+        self._nodes = {node.name: node for node in nodes}
+        self._link_faults = LinkFaults()
+        self._link_fault_injector = LinkFaultInjector(directory)
         self._change_lock = asyncio.Lock()
         super().__init__(
-            directory, [self._make_node_process(place) for place in places], say
+            directory, [self._make_node_process(node) for node in nodes], log_line
         )
 
     def _make_node_process(self, node: LocalNode) -> ManagedProcess:
         return ManagedProcess(
             name=node.name,
             role=node.role,
-            command=[*RUN_MODULE_COMMAND, "chandlery", "start", str(node.directory)],
+            command=[
+                *RUN_PYTHON_MODULE_ARGV,
+                "chandlery",
+                "start",
+                str(node.directory),
+            ],
             log_path=node.directory / "logs" / "node.log",
             environment={
                 "PYTHONUNBUFFERED": "1",
-                "CHANDLERY_P2P_ROUTES": str(self._relays.routes_file_path(node.name)),
+                "CHANDLERY_P2P_ROUTES": str(
+                    self._link_fault_injector.routes_file_path(node.name)
+                ),
             },
         )
 
@@ -167,9 +178,9 @@ class NetworkSupervisor(Supervisor):
         await self._apply_faults(LinkFaults())
         await super().start()
 
-    async def _stop_all(self) -> list[str]:
+    async def _stop_all_components(self) -> list[str]:
         async with self._change_lock:
-            stopped = await super()._stop_all()
+            stopped = await super()._stop_all_components()
             await self._apply_faults(LinkFaults())
         return stopped
 
@@ -178,15 +189,18 @@ class NetworkSupervisor(Supervisor):
         if op == "list":
             self._read_node_roles()
             return await super().handle_request(op, request) | {
-                "faults": self._faults.as_json()
+                "faults": self._link_faults.as_json()
             }
-        if op not in self.change_operations:
+        if op not in self.network_change_operations:
             return await super().handle_request(op, request)
         async with self._change_lock:
-            if self._stop_requested.is_set():
-                raise ControlError("the network is stopping")
+            if self._stop_requested_event.is_set():
+                raise ControlRequestError("the network is stopping")
             await self._handle_network_change(op, request)
-            return {"faults": self._faults.as_json(), "routes": self._relays.routes}
+            return {
+                "faults": self._link_faults.as_json(),
+                "routes": self._link_fault_injector.relay_routes_by_node,
+            }
 
     def _read_node_roles(self) -> None:
         """Take the roles from descriptor.json, which `network add` keeps current."""
@@ -196,27 +210,29 @@ class NetworkSupervisor(Supervisor):
                     self.components[name].role = node.role
 
     async def _handle_network_change(self, op: str, request: dict[str, Any]) -> None:
-        faults, names = self._faults, list(self._nodes)
+        faults, names = self._link_faults, list(self._nodes)
         match op:
             case "partition" | "delay" | "heal":
-                await self._apply_faults(faults.apply_request(op, request, names))
+                await self._apply_faults(faults.apply_fault_request(op, request, names))
             case "add":
                 await self._add_node(request["component"], request["beside"])
             case "remove" if (name := request["component"]) in self._nodes:
                 await self.stop_and_remove(name)
                 del self._nodes[name]
                 await self._apply_faults(faults.without_node(name))
-                self.log_line(f"{name}: removed")
+                self.log_callback(f"{name}: removed")
 
     async def _add_node(self, name: str, source_name: str) -> None:
         """Run a node of the network's directory, on the side of the node
         `source_name`.
         """
         if name not in self._nodes:
-            nodes = {place.name: place for place in read_network(self._directory)}
+            nodes = {node.name: node for node in read_network(self._directory)}
             self._nodes[name] = nodes[name]
             self.register(self._make_node_process(nodes[name]))
-        await self._apply_faults(self._faults.with_node(name, source_name))
+        await self._apply_faults(
+            self._link_faults.with_node_in_neighbor_group(name, source_name)
+        )
         if self.components[name].state in (RunState.STOPPED, RunState.DEAD):
             self._cancel_restart(name)
             await self._start_and_log_component(self.components[name])
@@ -225,45 +241,45 @@ class NetworkSupervisor(Supervisor):
         """Put faults into force. After an error, the earlier ones stay in force."""
         nodes = list(self._nodes.values())
         try:
-            await self._relays.apply(faults, nodes)
+            await self._link_fault_injector.apply_faults(faults, nodes)
         except OSError:
-            await self._relays.apply(self._faults, nodes)
+            await self._link_fault_injector.apply_faults(self._link_faults, nodes)
             raise
-        if faults != self._faults:
-            self.log_line("; ".join(faults.describe()) or "no partition or delay")
-        self._faults = faults
+        if faults != self._link_faults:
+            self.log_callback("; ".join(faults.describe()) or "no partition or delay")
+        self._link_faults = faults
 
 
-def active_faults(directory: Path) -> LinkFaults:
-    """Return the faults in a running network's links. Raises ControlError if no
+def active_link_faults(directory: Path) -> LinkFaults:
+    """Return the faults in a running network's links. Raises ControlRequestError if no
     supervisor runs, or if it is too old to change its network.
     """
-    answer = send_blocking_request(
+    response = send_blocking_request(
         directory / CONTROL_SOCKET_FILE, "list", sampled=False
     )
-    if "faults" not in answer:
+    if "faults" not in response:
         quoted_dir = quote(str(directory))
-        raise ControlError(
+        raise ControlRequestError(
             f"an earlier release runs this network; restart it with `chandlery network "
             f"down {quoted_dir}` and `chandlery network up {quoted_dir}`"
         )
-    return LinkFaults(**answer["faults"])
+    return LinkFaults(**response["faults"])
 
 
 START_TIMEOUT_S = 60.0
 STOP_TIMEOUT_S = 20.0
-POLL_INTERVAL_S = 0.1
+START_STOP_POLL_INTERVAL_S = 0.1
 LOG_TAIL_LINES = 12
 
 
-def run_foreground(
+def run_network_in_foreground(
     directory: Path, places: Sequence[LocalNode], keep_alive: bool
 ) -> None:
     """Run and supervise the nodes as child processes, until SIGINT or SIGTERM."""
-    reopen_on_sighup()
+    reopen_logs_on_sighup()
     supervisor = NetworkSupervisor(directory, places, _print_line)
 
-    def ready() -> None:
+    def on_ready() -> None:
         for node in places:
             _print_line(f"{node.name}: JSON-RPC at {node.rpc_url}")
         quoted_dir = quote(str(directory))
@@ -272,10 +288,10 @@ def run_foreground(
             "state"
         )
 
-    asyncio.run(supervisor.run(ready, keep_alive))
+    asyncio.run(supervisor.run(on_ready, keep_alive))
 
 
-def start_background(
+def start_background_network(
     directory: Path, places: Sequence[LocalNode], keep_alive: bool
 ) -> list[str]:
     """Start a background supervisor and wait until the nodes answer JSON-RPC.
@@ -283,13 +299,13 @@ def start_background(
     Return an error message for each node that failed to start. Raises NetworkError if
     the remaining nodes are not a quorum.
     """
-    if is_running(directory):
+    if is_supervisor_running(directory):
         raise NetworkError(
             f"the network in {directory} is running; stop it with "
             f"`chandlery network down {quote(str(directory))}`"
         )
     _raise_if_a_port_is_taken(directory, places)
-    command = [*RUN_MODULE_COMMAND, "chandlery", "network", "up", str(directory)]
+    command = [*RUN_PYTHON_MODULE_ARGV, "chandlery", "network", "up", str(directory)]
     command += ["--foreground"] + (["--keep-alive"] if keep_alive else [])
     log_path = directory / "supervisor.log"
     with log_path.open("ab") as log:
@@ -301,7 +317,7 @@ def start_background(
             start_new_session=True,
         )
     try:
-        missing = _wait_until_responding(directory, places, supervisor)
+        startup_errors = _wait_until_nodes_respond(directory, places, supervisor)
     except BaseException:
         supervisor.terminate()
         supervisor.wait(STOP_TIMEOUT_S)
@@ -309,12 +325,12 @@ def start_background(
     # The supervisor process is meant to outlive this one. Setting `returncode` stops
     # Popen from warning that the child is still running.
     supervisor.returncode = 0
-    return missing
+    return startup_errors
 
 
-def stop_background(directory: Path) -> list[str]:
+def stop_background_network(directory: Path) -> list[str]:
     """Stop all nodes and their supervisor, and wait until they have exited. Return the
-    names of the nodes that were running. Raises ControlError.
+    names of the nodes that were running. Raises ControlRequestError.
     """
     socket = directory / CONTROL_SOCKET_FILE
     rows = send_blocking_request(socket, "list")["components"]
@@ -323,22 +339,22 @@ def stop_background(directory: Path) -> list[str]:
     pid = send_blocking_request(socket, "shutdown").get("pid")
 
     def has_ended() -> bool:
-        return not (socket.exists() or (pid is not None and is_alive(pid)))
+        return not (socket.exists() or (pid is not None and is_process_alive(pid)))
 
     try:
-        wait_until(has_ended, "its end", STOP_TIMEOUT_S, POLL_INTERVAL_S)
+        wait_until(has_ended, "its end", STOP_TIMEOUT_S, START_STOP_POLL_INTERVAL_S)
     except TimeoutError:
-        raise ControlError(
+        raise ControlRequestError(
             f"the supervisor of {directory} does not end; see supervisor.log there"
         ) from None
     return running
 
 
-def is_running(directory: Path) -> bool:
+def is_supervisor_running(directory: Path) -> bool:
     """Return whether a supervisor responds on the directory's control socket."""
     try:
         send_blocking_request(directory / CONTROL_SOCKET_FILE, "list")
-    except ControlError:
+    except ControlRequestError:
         return False
     return True
 
@@ -359,48 +375,48 @@ def _raise_if_a_port_is_taken(directory: Path, nodes: Sequence[LocalNode]) -> No
             )
 
 
-def _wait_until_responding(
+def _wait_until_nodes_respond(
     directory: Path, nodes: Sequence[LocalNode], supervisor: "subprocess.Popen[bytes]"
 ) -> list[str]:
     deadline = time.monotonic() + START_TIMEOUT_S
-    waiting, refused = list(nodes), dict[str, str]()
-    validators = {place.name for place in nodes if place.role == VALIDATOR_ROLE}
-    while waiting:
-        waiting = [place for place in waiting if not _is_responding(place.rpc_url)]
+    pending, errors = list(nodes), dict[str, str]()
+    validators = {node.name for node in nodes if node.role == VALIDATOR_ROLE}
+    while pending:
+        pending = [node for node in pending if not _is_rpc_responding(node.rpc_url)]
         if supervisor.poll() is not None:
             tail = _log_tail(directory / "supervisor.log")
             raise NetworkError(f"the supervisor ended:\n{tail}")
-        refused |= _startup_errors(directory, waiting)
+        errors |= _startup_errors(directory, pending)
         if time.monotonic() > deadline:
-            for node in waiting:
+            for node in pending:
                 tail = _log_tail(node.directory / "logs" / "node.log")
-                refused.setdefault(node.name, f"{node.name} does not answer:\n{tail}")
-        if refused and len(validators - refused.keys()) < quorum(len(validators)):
-            raise NetworkError("\n".join(refused.values()))
-        waiting = [place for place in waiting if place.name not in refused]
-        time.sleep(POLL_INTERVAL_S)
-    return list(refused.values())
+                errors.setdefault(node.name, f"{node.name} does not answer:\n{tail}")
+        if errors and len(validators - errors.keys()) < quorum(len(validators)):
+            raise NetworkError("\n".join(errors.values()))
+        pending = [node for node in pending if node.name not in errors]
+        time.sleep(START_STOP_POLL_INTERVAL_S)
+    return list(errors.values())
 
 
-def _startup_errors(directory: Path, waiting: Sequence[LocalNode]) -> dict[str, str]:
+def _startup_errors(directory: Path, pending: Sequence[LocalNode]) -> dict[str, str]:
     """Return the logged error message of each node that exited during startup, by node
-    name. Only the nodes in `waiting` are checked.
+    name. Only the nodes in `pending` are checked.
     """
     try:
         rows = send_blocking_request(directory / CONTROL_SOCKET_FILE, "list")[
             "components"
         ]
-    except ControlError:
+    except ControlRequestError:
         return {}  # The supervisor is not listening yet.
     dead_names = {row["name"] for row in rows if row["state"] == "dead"}
     return {
-        place.name: f"{place.name}: {exit_reason(place.directory / 'logs/node.log')}"
-        for place in waiting
-        if place.name in dead_names
+        node.name: f"{node.name}: {node_exit_reason(node.directory / 'logs/node.log')}"
+        for node in pending
+        if node.name in dead_names
     }
 
 
-def _is_responding(url: str) -> bool:
+def _is_rpc_responding(url: str) -> bool:
     try:
         call(url, "eth_chainId", timeout_s=1)
     except NoResponseError as error:
@@ -409,13 +425,13 @@ def _is_responding(url: str) -> bool:
     return True
 
 
-def exit_reason(path: Path) -> str:
+def node_exit_reason(path: Path) -> str:
     """Return the error with which a node exited, or else the tail of its log."""
     tail = _log_tail(path)
     try:
-        last = json.loads(tail.rpartition("\n")[2])
-        if last["level"] == "error" and "traceback" not in last:
-            return str(last["message"])
+        last_entry = json.loads(tail.rpartition("\n")[2])
+        if last_entry["level"] == "error" and "traceback" not in last_entry:
+            return str(last_entry["message"])
     except (ValueError, LookupError, TypeError):
         pass
     return f"it ended:\n{tail}"

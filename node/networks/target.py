@@ -9,16 +9,16 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
-from chandlery.common.documents import read_bytes, read_json, write_file
+from chandlery.common.documents import read_bytes, read_json, write_file_atomically
 from chandlery.common.endpoints import format_host_port
 from chandlery.common.processes.descriptor import write_deployment_descriptor
 from chandlery.node.chain.genesis import load_genesis
 from chandlery.node.config import NodeConfig, load_config
 from chandlery.node.networks.layout import NetworkError, describe_durability
-from chandlery.node.networks.manifests import manifest, service_name
+from chandlery.node.networks.manifests import render_manifest, service_name
 from chandlery.node.primitives.types import hex_data
-from chandlery.node.rpc.access import HostAllowlist, is_ip_literal, is_loopback
-from chandlery.node.storage.keystore import node_address
+from chandlery.node.rpc.access import HostAllowlist, is_ip_literal, is_loopback_host
+from chandlery.node.storage.keystore import read_node_key_address
 
 DEPLOYMENT_TOPOLOGY_NAME = "from manifests"
 MANIFEST_SUFFIXES = {
@@ -28,29 +28,33 @@ MANIFEST_SUFFIXES = {
 }
 
 
-def add_node(directory: Path, form: str, folder: Path, host: str | None) -> list[Path]:
+def add_node_to_deployment(
+    directory: Path, form: str, folder: Path, host: str | None
+) -> list[Path]:
     """Write a node's manifest into `folder`, and add the node to the descriptor there.
 
     `host` is the address at which clients reach the node. Returns the paths of the
     written files. Raises NetworkError or ConfigError before anything is written.
     """
     directory = directory.resolve()
-    text, genesis = manifest(directory, form), load_genesis(directory)
-    url = client_url(load_config(directory, environment={}), form, host)
-    name, address = service_name(directory), node_address(directory)
+    text, genesis = render_manifest(directory, form), load_genesis(directory)
+    url = benchmark_rpc_url(load_config(directory, environment={}), form, host)
+    name, address = service_name(directory), read_node_key_address(directory)
     role = "validator" if address in genesis.validators else "node"
     node_entry = {"name": name, "role": role, "address": hex_data(address)}
     urls, components = _read_descriptor(folder, hex_data(genesis.digest))
     if components.get(name, node_entry)["address"] != node_entry["address"]:
         raise NetworkError(f"{folder} has another node {name}; rename {directory}")
-    if any(known == url and other != name for other, known in urls.items()):
+    if any(other_url == url and other != name for other, other_url in urls.items()):
         raise NetworkError(f"{folder} has another node at that address; set --host")
     # The directory is private, because the descriptor's URLs may hold tokens.
     folder.mkdir(parents=True, exist_ok=True)
     folder.chmod(0o700)
-    write_file(folder / ".gitignore", "accounts.json\ndescriptor.json\n", 0o644)
-    written = [folder / f"{name}{MANIFEST_SUFFIXES[form]}", folder / "descriptor.json"]
-    write_file(written[0], text, 0o644)
+    write_file_atomically(
+        folder / ".gitignore", "accounts.json\ndescriptor.json\n", 0o644
+    )
+    paths = [folder / f"{name}{MANIFEST_SUFFIXES[form]}", folder / "descriptor.json"]
+    write_file_atomically(paths[0], text, 0o644)
     write_deployment_descriptor(
         folder,
         "chain",
@@ -67,15 +71,15 @@ def add_node(directory: Path, form: str, folder: Path, host: str | None) -> list
             "genesis": str(directory / "genesis.json"),
         },
     )
-    written[1].chmod(0o600)
+    paths[1].chmod(0o600)
     # A network from `chandlery init` has funded accounts next to its nodes.
     if (accounts := directory.parent / "accounts.json").is_file():
-        write_file(folder / accounts.name, read_bytes(accounts))
-        written.append(folder / accounts.name)
-    return written
+        write_file_atomically(folder / accounts.name, read_bytes(accounts))
+        paths.append(folder / accounts.name)
+    return paths
 
 
-def client_url(config: NodeConfig, form: str, host: str | None) -> str:
+def benchmark_rpc_url(config: NodeConfig, form: str, host: str | None) -> str:
     """Return the URL at which the benchmark reaches a node that runs from a manifest.
     Raises NetworkError if no port of the node would accept its requests.
     """
@@ -83,16 +87,16 @@ def client_url(config: NodeConfig, form: str, host: str | None) -> str:
     if public.url and host is None:
         return public.url
     host = host or "127.0.0.1"
-    if public.port and (is_loopback(host) or not is_loopback(public.host)):
+    if public.port and (is_loopback_host(host) or not is_loopback_host(public.host)):
         scheme = "https" if public.certificate else "http"
         return f"{scheme}://{format_host_port(host, public.port)}"
     # Container manifests offer the private port only on loopback: Compose publishes it
     # there, and `kubectl port-forward` reaches it.
-    is_open = form == "systemd" and not is_loopback(rpc.host)
+    is_open = form == "systemd" and not is_loopback_host(rpc.host)
     is_allowed = is_ip_literal(host) or HostAllowlist(rpc.allowed_hosts).is_allowed(
         host
     )
-    if not (is_allowed and (is_open or is_loopback(host))):
+    if not (is_allowed and (is_open or is_loopback_host(host))):
         raise NetworkError(
             f"the benchmark cannot use this node's private JSON-RPC port at {host}; "
             "set `port` under [public] in its node.toml"

@@ -12,13 +12,13 @@ from chandlery.common.commands import (
     ExitCode,
 )
 from chandlery.common.jsonrpc import NoResponseError, RpcResponseError, call
-from chandlery.common.node_urls import check_genesis
+from chandlery.common.node_urls import check_node_genesis_hash
 from chandlery.common.timing import wait_until
-from chandlery.node.chain.contracts import VALIDATOR_CONTRACT
+from chandlery.node.chain.contracts import VALIDATOR_CONTRACT_ADDRESS
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address
 
-VALIDATOR_CONTRACT_HEX = "0x" + VALIDATOR_CONTRACT.hex()
+VALIDATOR_CONTRACT_HEX = "0x" + VALIDATOR_CONTRACT_ADDRESS.hex()
 WORD_HEX_DIGITS = 64
 
 
@@ -26,7 +26,7 @@ class VoteReader:
     """Reads the candidates and votes from the validator contract at one block."""
 
     def __init__(self, url: str, block: str) -> None:
-        self._url, self._block = url, block
+        self._url, self._block_tag = url, block
 
     def candidates(self) -> list[str]:
         """Return the proposed validators that still need votes, or that have not yet
@@ -44,7 +44,7 @@ class VoteReader:
         )
         return ["0x" + word[-40:] for word in abi_words[2:]]
 
-    def proposal(self, validator: str) -> str:
+    def candidate_proposed_by(self, validator: str) -> str:
         """Return the last candidate that a validator has proposed."""
         return (
             "0x"
@@ -66,7 +66,7 @@ class VoteReader:
         """Return the number of votes that a decision needs."""
         return int(self._call_validator_contract(encode_call_data("quorum()")), 16)
 
-    def voters(self, subject: str, members: Sequence[str]) -> list[str]:
+    def validators_who_voted(self, subject: str, members: Sequence[str]) -> list[str]:
         """Return the validators that have voted to add the candidate `subject`, or to
         remove `subject` if it is a validator.
         """
@@ -84,15 +84,15 @@ class VoteReader:
         """
         try:
             self._call_validator_contract(data, member)
-        except RpcResponseError as refusal:
-            return "already voted" in str(refusal)
+        except RpcResponseError as error:
+            return "already voted" in str(error)
         return False
 
     def _call_validator_contract(self, data: str, sender: str | None = None) -> str:
         transaction = {"to": VALIDATOR_CONTRACT_HEX, "data": data} | (
             {"from": sender} if sender else {}
         )
-        return str(call(self._url, "eth_call", transaction, self._block))
+        return str(call(self._url, "eth_call", transaction, self._block_tag))
 
 
 def encode_call_data(signature: str, address: str | None = None) -> str:
@@ -107,16 +107,16 @@ def split_abi_words(data: str) -> list[str]:
     """Split a call's result into 32-byte words, each as hex digits."""
     digits = data.removeprefix("0x")
     return [
-        digits[at : at + WORD_HEX_DIGITS]
-        for at in range(0, len(digits), WORD_HEX_DIGITS)
+        digits[offset : offset + WORD_HEX_DIGITS]
+        for offset in range(0, len(digits), WORD_HEX_DIGITS)
     ]
 
 
 VOTE_GAS_LIMIT = 500_000
 RECEIPT_TIMEOUT_S = 60.0
 RECEIPT_POLL_INTERVAL_S = 0.2
-PREFUNDED_VOTE_COUNT = 100
-MAX_LAG_BLOCKS = 3
+VOTES_FUNDED_PER_CANDIDATE = 100
+MAX_SYNCED_NODE_LAG_BLOCKS = 3
 """Number of blocks by which a node may lag and still count as synced, because the
 newest blocks may be in transit.
 """
@@ -124,10 +124,12 @@ newest blocks may be in transit.
 
 def candidate_funding_wei(url: str) -> int:
     """Return the wei with which a candidate can pay for accepting and for voting."""
-    return PREFUNDED_VOTE_COUNT * VOTE_GAS_LIMIT * int(call(url, "eth_gasPrice"), 16)
+    return (
+        VOTES_FUNDED_PER_CANDIDATE * VOTE_GAS_LIMIT * int(call(url, "eth_gasPrice"), 16)
+    )
 
 
-def send_as_node(
+def send_tx_with_node_key(
     url: str,
     node: Path,
     to: Address,
@@ -145,7 +147,7 @@ def send_as_node(
     from chandlery.node.storage.keystore import load_node_key
 
     key = load_node_key(node)
-    chain_id, block_time_s = _check_node_chain(url, node)
+    chain_id, block_time_s = _verify_and_read_chain_params(url, node)
     sender = to_checksum_address(key.address)
     tx_request = {
         "from": sender,
@@ -166,35 +168,38 @@ def send_as_node(
         "maxFeePerGas": 2 * int(call(url, "eth_gasPrice"), 16),
     }
     signed = Account.sign_transaction(transaction, key.secret)
-    sent = call(url, "eth_sendRawTransaction", signed.raw_transaction.to_0x_hex())
+    tx_hash = call(url, "eth_sendRawTransaction", signed.raw_transaction.to_0x_hex())
     return _wait_for_receipt(
-        url, sent, tx_request, RECEIPT_TIMEOUT_S + 2 * block_time_s
+        url, tx_hash, tx_request, RECEIPT_TIMEOUT_S + 2 * block_time_s
     )
 
 
-def _check_node_chain(url: str, node: Path) -> tuple[int, float]:
+def _verify_and_read_chain_params(url: str, node_dir: Path) -> tuple[int, float]:
     """Check that `url` serves the node's chain, and return that chain's id and minimum
     block interval in seconds.
     """
     from chandlery.node.chain.genesis import load_genesis
 
-    if not (node / "genesis.json").exists() and not (node / "node.toml").exists():
+    if (
+        not (node_dir / "genesis.json").exists()
+        and not (node_dir / "node.toml").exists()
+    ):
         print(
-            f"warning: {node} holds only a key; copy the network's genesis.json there "
-            "to have the chain checked before signing",
+            f"warning: {node_dir} holds only a key; copy the network's genesis.json "
+            "there to have the chain checked before signing",
             file=sys.stderr,
         )
         return int(call(url, "eth_chainId"), 16), 0.0
-    genesis = load_genesis(node)
-    check_genesis(url, "0x" + genesis.digest.hex(), node)
+    genesis = load_genesis(node_dir)
+    check_node_genesis_hash(url, "0x" + genesis.digest.hex(), node_dir)
     return genesis.chain_id, genesis.consensus.min_block_interval_ms / 1000
 
 
 def _wait_for_receipt(
     url: str,
-    transaction: str,
+    tx_hash: str,
     tx_request: dict[str, Any],
-    within_s: float = RECEIPT_TIMEOUT_S,
+    timeout_s: float = RECEIPT_TIMEOUT_S,
 ) -> dict[str, Any]:
     failure = ""
 
@@ -202,18 +207,18 @@ def _wait_for_receipt(
         nonlocal failure
         failure = ""
         try:
-            return call(url, "eth_getTransactionReceipt", transaction)
+            return call(url, "eth_getTransactionReceipt", tx_hash)
         except NoResponseError as error:  # A node that restarts keeps the transaction.
             failure = f" ({error})"
             return None
 
     try:
         receipt: dict[str, Any] = wait_until(
-            poll, "the receipt", within_s, RECEIPT_POLL_INTERVAL_S
+            poll, "the receipt", timeout_s, RECEIPT_POLL_INTERVAL_S
         )
     except TimeoutError:
         raise CommandError(
-            f"{transaction} is not final after {within_s:.0f} s{failure}: run "
+            f"{tx_hash} is not final after {timeout_s:.0f} s{failure}: run "
             "`chandlery doctor` to check that there is a quorum",
             ExitCode.CHECK_FAILED,
         ) from None

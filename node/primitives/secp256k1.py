@@ -1,8 +1,8 @@
 """Typed secp256k1 keys and recoverable signatures.
 
-Signing is deterministic (RFC 6979) and produces a low s value. `recover` rejects high s
-values, so signatures are not malleable. If the native executor's package is installed,
-it speeds up recovery for addresses that sign repeatedly.
+Signing is deterministic (RFC 6979) and produces a low s value. `recover_signer_address`
+rejects high s values, so signatures are not malleable. If the native executor's package
+is installed, it speeds up recovery for addresses that sign repeatedly.
 """
 
 import secrets
@@ -20,8 +20,8 @@ except ImportError:
         return None
 
 
-ORDER = secp256k1.CURVE_ORDER
-HALF_CURVE_ORDER = ORDER // 2
+CURVE_ORDER = secp256k1.CURVE_ORDER
+HALF_CURVE_ORDER = CURVE_ORDER // 2
 
 
 class SignatureError(ValueError):
@@ -41,7 +41,7 @@ class PrivateKey:
         """Return a new key from the operating system's random number generator."""
         while True:
             secret = secrets.token_bytes(32)
-            if 0 < int.from_bytes(secret, "big") < ORDER:
+            if 0 < int.from_bytes(secret, "big") < CURVE_ORDER:
                 return cls(secret)
 
     def sign(self, digest: Hash32) -> Signature:
@@ -66,7 +66,9 @@ def public_key_address(key: bytes | PublicKey) -> Address:
     return Address(keccak256(point[1:])[12:])
 
 
-def recover(digest: Hash32, signature: bytes, likely: Address | None = None) -> Address:
+def recover_signer_address(
+    digest: Hash32, signature: bytes, likely: Address | None = None
+) -> Address:
     """Return the address that signed `digest`. Raises SignatureError.
 
     The optional argument `likely` is a guess at the signer's address. A correct guess
@@ -79,6 +81,6 @@ def recover(digest: Hash32, signature: bytes, likely: Address | None = None) -> 
     if int.from_bytes(signature[32:64], "big") > HALF_CURVE_ORDER:
         raise SignatureError("s is in the upper half")
     try:
-        return public_key_address(secp256k1.recover(digest, signature))
+        return public_key_address(secp256k1.recover_public_key(digest, signature))
     except ValueError as error:
         raise SignatureError(str(error)) from error

@@ -1,9 +1,9 @@
 """Merkle-Patricia tries with batch updates, for roots and proofs.
 
-`update` applies all changes of a block in one pass and creates each new node only once,
-so its cost depends on the number of changes. It never deletes nodes, so older roots
-stay readable while their nodes are stored. Keys are bytes, which callers hash for
-"secure" tries. In memory, a node is the tuple of its encoded items.
+`apply_changes` applies all changes of a block in one pass and creates each new node
+only once, so its cost depends on the number of changes. It never deletes nodes, so
+older roots stay readable while their nodes are stored. Keys are bytes, which callers
+hash for "secure" tries. In memory, a node is the tuple of its encoded items.
 
 py-trie is not used because it sets one key at a time and re-encodes every node on the
 path (150 us per key, against 20 us here). The tests compare the results with py-trie.
@@ -19,10 +19,10 @@ from chandlery.common.ethereum import rlp
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Hash32
 
-Node: TypeAlias = tuple[bytes, ...]
+TrieNode: TypeAlias = tuple[bytes, ...]
 """A trie node as RLP-encoded items: 17 for a branch, 2 for a leaf or an extension."""
 
-NodeLoader: TypeAlias = Callable[[bytes], Node]
+TrieNodeLoader: TypeAlias = Callable[[bytes], TrieNode]
 """A function that returns the node with a given hash, or raises KeyError."""
 
 TrieChange: TypeAlias = tuple[str, bytes]
@@ -38,7 +38,7 @@ BRANCH_VALUE_INDEX = 16
 HEX_DIGITS = "0123456789abcdef"
 
 
-def split_node(encoded: bytes) -> Node:
+def split_encoded_node(encoded: bytes) -> TrieNode:
     """Split an encoded node into its items, which stay encoded. Raises RlpError."""
     if encoded[0] != 0xF9 and encoded[0] != 0xF8:
         return tuple(rlp.split_list(encoded))
@@ -63,12 +63,12 @@ def split_node(encoded: bytes) -> Node:
     return tuple(items)
 
 
-def join_node(node: Node) -> bytes:
+def encode_trie_node(node: TrieNode) -> bytes:
     """Return the RLP encoding of a node."""
     return rlp.encode_list(node)
 
 
-def get(load: NodeLoader, root: Hash32, key: bytes) -> bytes:
+def get_value(load: TrieNodeLoader, root: Hash32, key: bytes) -> bytes:
     """Return `key`'s value, or b"" if unset. Raises KeyError for a missing node."""
     path = key.hex()
     ref = _root_reference(root)
@@ -81,17 +81,19 @@ def get(load: NodeLoader, root: Hash32, key: bytes) -> bytes:
             ref = node[int(path[depth], 16)]
             depth += 1
             continue
-        part, is_leaf = _decode_hex_prefix(node[0])
+        nibbles, is_leaf = _decode_hex_prefix(node[0])
         if is_leaf:
-            return _decode_rlp_string(node[1]) if path[depth:] == part else b""
-        if not path.startswith(part, depth):
+            return _decode_rlp_string(node[1]) if path[depth:] == nibbles else b""
+        if not path.startswith(nibbles, depth):
             return b""
-        depth += len(part)
+        depth += len(nibbles)
         ref = node[1]
     return b""
 
 
-def prove(load: NodeLoader, root: Hash32, key: bytes) -> tuple[bytes, ...]:
+def build_merkle_proof(
+    load: TrieNodeLoader, root: Hash32, key: bytes
+) -> tuple[bytes, ...]:
     """Return the encoded nodes on the path to `key`, proving its value or absence.
 
     Nodes shorter than 32 bytes are embedded in their parents and are not listed.
@@ -103,52 +105,52 @@ def prove(load: NodeLoader, root: Hash32, key: bytes) -> tuple[bytes, ...]:
     while ref != EMPTY_NODE:
         node = _resolve_node_reference(load, ref)
         if ref[0] == RLP_HASH_PREFIX_BYTE:
-            proof_nodes.append(join_node(node))
+            proof_nodes.append(encode_trie_node(node))
         if len(node) == BRANCH_ITEM_COUNT:
             if depth == len(path):
                 break
             ref = node[int(path[depth], 16)]
             depth += 1
             continue
-        part, is_leaf = _decode_hex_prefix(node[0])
-        if is_leaf or not path.startswith(part, depth):
+        nibbles, is_leaf = _decode_hex_prefix(node[0])
+        if is_leaf or not path.startswith(nibbles, depth):
             break
-        depth += len(part)
+        depth += len(nibbles)
         ref = node[1]
     return tuple(proof_nodes)
 
 
 def leaves(
-    load: NodeLoader, root: Hash32, start: bytes
+    load: TrieNodeLoader, root: Hash32, start: bytes
 ) -> Iterator[tuple[bytes, bytes]]:
     """Yield the trie's (key, value) pairs in ascending key order, beginning at the key
     `start`. All keys must have the same length.
     """
-    first = start.hex()
+    start_path = start.hex()
     stack = [("", _root_reference(root))]
     while stack:
         path, ref = stack.pop()
-        if ref == EMPTY_NODE or path < first[: len(path)]:
+        if ref == EMPTY_NODE or path < start_path[: len(path)]:
             continue
         node = _resolve_node_reference(load, ref)
         if len(node) == BRANCH_ITEM_COUNT:
             stack += [
-                (path + HEX_DIGITS[at], node[at])
-                for at in reversed(range(BRANCH_VALUE_INDEX))
+                (path + HEX_DIGITS[index], node[index])
+                for index in reversed(range(BRANCH_VALUE_INDEX))
             ]
             continue
-        part, is_leaf = _decode_hex_prefix(node[0])
+        nibbles, is_leaf = _decode_hex_prefix(node[0])
         if not is_leaf:
-            stack.append((path + part, node[1]))
-        elif path + part >= first:
-            yield bytes.fromhex(path + part), _decode_rlp_string(node[1])
+            stack.append((path + nibbles, node[1]))
+        elif path + nibbles >= start_path:
+            yield bytes.fromhex(path + nibbles), _decode_rlp_string(node[1])
 
 
-def update(
-    load: NodeLoader,
+def apply_changes(
+    load: TrieNodeLoader,
     root: Hash32,
     changes: Mapping[bytes, bytes],
-    new: dict[bytes, Node],
+    new: dict[bytes, TrieNode],
 ) -> Hash32:
     """Apply `changes` and return the new root. An empty value deletes its key.
 
@@ -160,20 +162,22 @@ def update(
         (key.hex(), rlp.encode(value) if value else b"")
         for key, value in changes.items()
     )
-    writer = _TrieUpdater(load, new)
-    ref = writer.apply(_root_reference(root), pairs, 0)
-    return writer.root(ref)
+    updater = _TrieUpdater(load, new)
+    ref = updater.apply_changes(_root_reference(root), pairs, 0)
+    return updater.compute_root_hash(ref)
 
 
-def list_root(items: Sequence[bytes]) -> Hash32:
+def ordered_trie_root(items: Sequence[bytes]) -> Hash32:
     """Return the trie root of an ordered list, such as transactions or receipts."""
-    changes = {rlp.encode(rlp.from_int(at)): item for at, item in enumerate(items)}
-    return update(_raise_missing_node, EMPTY_TRIE_ROOT, changes, {})
+    changes = {
+        rlp.encode(rlp.from_int(index)): item for index, item in enumerate(items)
+    }
+    return apply_changes(_raise_missing_node, EMPTY_TRIE_ROOT, changes, {})
 
 
 def secure_trie_root(leaves: Mapping[bytes, bytes]) -> Hash32:
     """Return the trie root of `leaves`, whose keys are already hashed."""
-    return update(_raise_missing_node, EMPTY_TRIE_ROOT, leaves, {})
+    return apply_changes(_raise_missing_node, EMPTY_TRIE_ROOT, leaves, {})
 
 
 class _TrieUpdater:
@@ -184,11 +188,11 @@ class _TrieUpdater:
     shorter than 32 bytes.
     """
 
-    def __init__(self, load: NodeLoader, new: dict[bytes, Node]) -> None:
+    def __init__(self, load: TrieNodeLoader, new_nodes: dict[bytes, TrieNode]) -> None:
         self._load_stored_node = load
-        self._new_nodes = new
+        self._new_nodes = new_nodes
 
-    def apply(self, ref: bytes, pairs: list[TrieChange], depth: int) -> bytes:
+    def apply_changes(self, ref: bytes, pairs: list[TrieChange], depth: int) -> bytes:
         """Apply the changes in `pairs` to the subtrie that `ref` points to, and return
         a reference to the updated subtrie. All changed keys must belong in that
         subtrie.
@@ -198,12 +202,12 @@ class _TrieUpdater:
         node = _resolve_node_reference(self._load_node, ref)
         if len(node) == BRANCH_ITEM_COUNT:
             return self._apply_to_branch(node, pairs, depth)
-        part, is_leaf = _decode_hex_prefix(node[0])
+        nibbles, is_leaf = _decode_hex_prefix(node[0])
         if is_leaf:
-            return self._apply_to_leaf(part, node[1], pairs, depth)
-        return self._apply_to_extension(part, node[1], pairs, depth)
+            return self._apply_to_leaf(nibbles, node[1], pairs, depth)
+        return self._apply_to_extension(nibbles, node[1], pairs, depth)
 
-    def root(self, ref: bytes) -> Hash32:
+    def compute_root_hash(self, ref: bytes) -> Hash32:
         """Return the root hash of the trie whose top node is `ref`.
 
         A node shorter than 32 bytes is normally embedded in its parent, but a root node
@@ -214,15 +218,15 @@ class _TrieUpdater:
         if ref[0] == RLP_HASH_PREFIX_BYTE and len(ref) == 33:
             return Hash32(ref[1:])
         digest = keccak256(ref)
-        self._new_nodes[digest] = split_node(ref)
+        self._new_nodes[digest] = split_encoded_node(ref)
         return digest
 
-    def _load_node(self, digest: bytes) -> Node:
+    def _load_node(self, digest: bytes) -> TrieNode:
         node = self._new_nodes.get(digest)
         return self._load_stored_node(digest) if node is None else node
 
     def _apply_to_branch(
-        self, node: Node, pairs: list[TrieChange], depth: int
+        self, node: TrieNode, pairs: list[TrieChange], depth: int
     ) -> bytes:
         items = list(node)
         shrunk = False
@@ -230,35 +234,44 @@ class _TrieUpdater:
             if digit == BRANCH_VALUE_INDEX:
                 items[BRANCH_VALUE_INDEX] = group[0][1] or EMPTY_NODE
             else:
-                items[digit] = self.apply(items[digit], group, depth + 1)
+                items[digit] = self.apply_changes(items[digit], group, depth + 1)
             shrunk = shrunk or items[digit] == EMPTY_NODE
-        return self._collapse_branch(items) if shrunk else self._store(tuple(items))
+        return (
+            self._collapse_branch(items)
+            if shrunk
+            else self._store_or_embed_node(tuple(items))
+        )
 
     def _apply_to_leaf(
-        self, part: str, value: bytes, pairs: list[TrieChange], depth: int
+        self, nibbles: str, value: bytes, pairs: list[TrieChange], depth: int
     ) -> bytes:
-        path = pairs[0][0][:depth] + part
+        path = pairs[0][0][:depth] + nibbles
         live_pairs = [pair for pair in pairs if pair[1]]
         if all(pair[0] != path for pair in pairs):
             live_pairs = sorted([*live_pairs, (path, value)])
         return self._build_subtrie(live_pairs, depth)
 
     def _apply_to_extension(
-        self, part: str, child: bytes, pairs: list[TrieChange], depth: int
+        self, nibbles: str, child: bytes, pairs: list[TrieChange], depth: int
     ) -> bytes:
-        length = len(part)
-        relevant = [p for p in pairs if p[1] or p[0].startswith(part, depth)]
+        length = len(nibbles)
+        relevant = [p for p in pairs if p[1] or p[0].startswith(nibbles, depth)]
         if not relevant:
-            return self._prepend_path(part, child)
+            return self._prepend_path(nibbles, child)
         common = min(
-            _common_prefix_length(p[0][depth : depth + length], part) for p in relevant
+            _common_prefix_length(p[0][depth : depth + length], nibbles)
+            for p in relevant
         )
         if common == length:
-            return self._prepend_path(part, self.apply(child, relevant, depth + length))
+            return self._prepend_path(
+                nibbles, self.apply_changes(child, relevant, depth + length)
+            )
         items = [EMPTY_NODE] * BRANCH_ITEM_COUNT
-        items[int(part[common], 16)] = self._prepend_path(part[common + 1 :], child)
+        items[int(nibbles[common], 16)] = self._prepend_path(
+            nibbles[common + 1 :], child
+        )
         ref = self._apply_to_branch(tuple(items), relevant, depth + common)
-        return self._prepend_path(part[:common], ref)
+        return self._prepend_path(nibbles[:common], ref)
 
     def _build_subtrie(self, pairs: list[TrieChange], depth: int) -> bytes:
         """Build a new subtrie from the (path, value) entries in `pairs`, and return a
@@ -268,7 +281,9 @@ class _TrieUpdater:
             return EMPTY_NODE
         first = pairs[0][0]
         if len(pairs) == 1:
-            return self._store((_encode_hex_prefix(first[depth:], True), pairs[0][1]))
+            return self._store_or_embed_node(
+                (_encode_hex_prefix(first[depth:], True), pairs[0][1])
+            )
         common = _common_prefix_length(first[depth:], pairs[-1][0][depth:])
         items = [EMPTY_NODE] * BRANCH_ITEM_COUNT
         for digit, group in _group_by_nibble(pairs, depth + common):
@@ -276,41 +291,45 @@ class _TrieUpdater:
                 items[BRANCH_VALUE_INDEX] = group[0][1]
             else:
                 items[digit] = self._build_subtrie(group, depth + common + 1)
-        ref = self._store(tuple(items))
+        ref = self._store_or_embed_node(tuple(items))
         return self._prepend_path(first[depth : depth + common], ref)
 
     def _collapse_branch(self, items: list[bytes]) -> bytes:
         """Store a branch node from which an entry was deleted. If only one entry is
         left, replace the branch with a leaf or extension node.
         """
-        left = [at for at, item in enumerate(items) if item != EMPTY_NODE]
-        if not left:
+        occupied = [index for index, item in enumerate(items) if item != EMPTY_NODE]
+        if not occupied:
             return EMPTY_NODE
-        if len(left) > 1:
-            return self._store(tuple(items))
-        if left[0] == BRANCH_VALUE_INDEX:
-            return self._store(
+        if len(occupied) > 1:
+            return self._store_or_embed_node(tuple(items))
+        if occupied[0] == BRANCH_VALUE_INDEX:
+            return self._store_or_embed_node(
                 (_encode_hex_prefix("", True), items[BRANCH_VALUE_INDEX])
             )
-        return self._prepend_path(HEX_DIGITS[left[0]], items[left[0]])
+        return self._prepend_path(HEX_DIGITS[occupied[0]], items[occupied[0]])
 
-    def _prepend_path(self, part: str, child: bytes) -> bytes:
-        """Return a reference to a node that leads through the hex path `part` to
+    def _prepend_path(self, nibbles: str, child: bytes) -> bytes:
+        """Return a reference to a node that leads through the hex path `nibbles` to
         `child`.
 
         If `child` is a branch, a new extension node points to it. If it is a leaf or an
-        extension, `part` is prepended to its own path instead.
+        extension, `nibbles` is prepended to its own path instead.
         """
-        if not part or child == EMPTY_NODE:
+        if not nibbles or child == EMPTY_NODE:
             return child
         node = _resolve_node_reference(self._load_node, child)
         if len(node) == BRANCH_ITEM_COUNT:
-            return self._store((_encode_hex_prefix(part, False), child))
+            return self._store_or_embed_node(
+                (_encode_hex_prefix(nibbles, False), child)
+            )
         rest, is_leaf = _decode_hex_prefix(node[0])
-        return self._store((_encode_hex_prefix(part + rest, is_leaf), node[1]))
+        return self._store_or_embed_node(
+            (_encode_hex_prefix(nibbles + rest, is_leaf), node[1])
+        )
 
-    def _store(self, node: Node) -> bytes:
-        encoded = join_node(node)
+    def _store_or_embed_node(self, node: TrieNode) -> bytes:
+        encoded = encode_trie_node(node)
         if len(encoded) < 32:
             return encoded
         digest = keccak256(encoded)
@@ -338,19 +357,19 @@ def _root_reference(root: Hash32) -> bytes:
     return EMPTY_NODE if root == EMPTY_TRIE_ROOT else b"\xa0" + root
 
 
-def _resolve_node_reference(load: NodeLoader, ref: bytes) -> Node:
-    return load(ref[1:]) if ref[0] == RLP_HASH_PREFIX_BYTE else split_node(ref)
+def _resolve_node_reference(load: TrieNodeLoader, ref: bytes) -> TrieNode:
+    return load(ref[1:]) if ref[0] == RLP_HASH_PREFIX_BYTE else split_encoded_node(ref)
 
 
 def _decode_rlp_string(item: bytes) -> bytes:
-    return rlp.to_bytes(rlp.decode(item))
+    return rlp.require_bytes(rlp.decode(item))
 
 
-def _encode_hex_prefix(part: str, is_leaf: bool) -> bytes:
+def _encode_hex_prefix(nibbles: str, is_leaf: bool) -> bytes:
     """Return the hex-prefix encoding of a path, as an RLP item."""
     flag = 2 if is_leaf else 0
-    odd = len(part) % 2
-    return rlp.encode(bytes.fromhex(f"{flag + odd}{'' if odd else '0'}{part}"))
+    odd = len(nibbles) % 2
+    return rlp.encode(bytes.fromhex(f"{flag + odd}{'' if odd else '0'}{nibbles}"))
 
 
 def _decode_hex_prefix(item: bytes) -> tuple[str, bool]:
@@ -359,5 +378,5 @@ def _decode_hex_prefix(item: bytes) -> tuple[str, bool]:
     return text[1 if flag & 1 else 2 :], bool(flag & 2)
 
 
-def _raise_missing_node(digest: bytes) -> Node:
+def _raise_missing_node(digest: bytes) -> TrieNode:
     raise KeyError(digest)

@@ -1,7 +1,7 @@
 """Typed byte strings (hashes, addresses, signatures) and their hex form in JSON.
 
-The types have no cost at run time. `hash32` and `address` check the length of untrusted
-input.
+The types have no cost at run time. `hash32_from_bytes` and `address_from_bytes` check
+the length of untrusted input.
 """
 
 from typing import NewType
@@ -19,14 +19,14 @@ ZERO_HASH = Hash32(bytes(32))
 ZERO_ADDRESS = Address(bytes(20))
 
 
-def hash32(raw: bytes) -> Hash32:
+def hash32_from_bytes(raw: bytes) -> Hash32:
     """Return `raw` as a Hash32. Raises ValueError unless it has 32 bytes."""
     if len(raw) != 32:
         raise ValueError(f"expected 32 bytes, got {len(raw)}")
     return Hash32(raw)
 
 
-def address(raw: bytes) -> Address:
+def address_from_bytes(raw: bytes) -> Address:
     """Return `raw` as an Address. Raises ValueError unless it has 20 bytes."""
     if len(raw) != 20:
         raise ValueError(f"expected an address of 20 bytes, got {len(raw)}")

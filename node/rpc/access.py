@@ -19,7 +19,7 @@ from typing import Any
 from aiohttp import web
 
 from chandlery.common.documents import UnreadableInputError, read_json
-from chandlery.node.config import PublicConfig, RpcConfig
+from chandlery.node.config import PublicRpcConfig, RpcConfig
 from chandlery.node.rpc.errors import UNAUTHORIZED
 from chandlery.node.rpc.http import error_response
 from chandlery.node.rpc.params import truncate_for_error
@@ -36,7 +36,7 @@ CROSS_ORIGIN_FETCH_SITES = ("cross-site", "same-site")
 """The Sec-Fetch-Site values of cross-origin requests. A page on another port of this
 machine is "same-site", but has a different origin.
 """
-MAX_LOGGED_ORIGINS = 16
+MAX_REFUSED_ORIGIN_WARNINGS = 16
 """The server logs one warning for each web origin that it refuses (CORS). It stops
 logging after this many different origins.
 """
@@ -53,15 +53,18 @@ class HostAllowlist:
     """
 
     def __init__(self, allowed: Iterable[str]) -> None:
-        self._names = frozenset(map(host_name, allowed))
+        self._allowed_hosts = frozenset(map(normalize_host_name, allowed))
 
     def is_allowed(self, host: str) -> bool:
         """Return whether the Host header names an allowed host."""
-        return WILDCARD in self._names or host_name(host) in self._names
+        return (
+            WILDCARD in self._allowed_hosts
+            or normalize_host_name(host) in self._allowed_hosts
+        )
 
 
 @lru_cache(64)
-def host_name(host: str) -> str:
+def normalize_host_name(host: str) -> str:
     """Return the normalised host name of a Host header or setting, without the port."""
     name = host.strip().lower()
     if name.count(":") == 1 or name.startswith("["):
@@ -77,7 +80,7 @@ def is_ip_literal(host: str) -> bool:
     DNS rebinding attacks.
     """
     try:
-        ip_address(host_name(host))
+        ip_address(normalize_host_name(host))
     except ValueError:
         return False
     return True
@@ -93,29 +96,31 @@ class TrustedProxies:
 
     def __init__(self, networks: Iterable[str]) -> None:
         """`networks` lists the trusted proxies as IP addresses or CIDR ranges."""
-        self._networks = [ip_network(network, strict=False) for network in networks]
+        self._proxy_ip_ranges = [
+            ip_network(network, strict=False) for network in networks
+        ]
 
     def client_address(self, request: web.BaseRequest) -> str:
         """Return the client's address."""
         remote = request.remote or ""
-        client = _parse_address(remote) if self._networks else None
+        client = _parse_ip_address(remote) if self._proxy_ip_ranges else None
         if client is None:
             return remote
         hops = ",".join(request.headers.getall("X-Forwarded-For", ())).split(",")
         for hop in reversed(hops[-MAX_FORWARDED_FOR_ENTRIES:]):
-            is_trusted = any(client in network for network in self._networks)
-            if not is_trusted or (before := _parse_address(hop)) is None:
+            is_trusted = any(client in network for network in self._proxy_ip_ranges)
+            if not is_trusted or (hop_address := _parse_ip_address(hop)) is None:
                 break
-            client = before
+            client = hop_address
         return str(client)
 
 
-def _parse_address(text: str) -> IPv4Address | IPv6Address | None:
+def _parse_ip_address(text: str) -> IPv4Address | IPv6Address | None:
     """Parse an IP address, or return None. Some proxies append a port, and dual-stack
     sockets report IPv4-mapped IPv6 addresses; both are normalised.
     """
     try:
-        address = ip_address(host_name(text))
+        address = ip_address(normalize_host_name(text))
     except ValueError:
         return None
     return address.ipv4_mapped or address if address.version == 6 else address
@@ -141,20 +146,20 @@ class OriginPolicy:
         """`listed` holds the allowed origins from the settings. `also` is a predicate
         that can allow further origins.
         """
-        self._extra_origin_check = also
+        self._is_extra_origin_allowed = also
         self._allowed_origins = frozenset(
-            one for entry in listed for one in _origin_variants(entry)
+            origin for entry in listed for origin in _expand_cors_origin_entry(entry)
         )
         self._warned_origins: set[str] = set()
 
     def passes_csrf_check(self, request: web.BaseRequest) -> bool:
         """Return whether the request passes the CSRF check."""
-        if request.method in SAFE_HTTP_METHODS or self.is_trusted(request):
+        if request.method in SAFE_HTTP_METHODS or self.is_from_trusted_origin(request):
             return True
-        kind = request.headers.get("content-type", "").partition(";")[0]
-        return kind.strip().lower() in JSON_CONTENT_TYPES
+        content_type = request.headers.get("content-type", "").partition(";")[0]
+        return content_type.strip().lower() in JSON_CONTENT_TYPES
 
-    def is_trusted(self, request: web.BaseRequest) -> bool:
+    def is_from_trusted_origin(self, request: web.BaseRequest) -> bool:
         """Return whether the request's origin is trusted.
 
         Three kinds of client are trusted: programs other than browsers, this node's own
@@ -178,7 +183,7 @@ class OriginPolicy:
         is_listed = (
             WILDCARD in self._allowed_origins or origin.lower() in self._allowed_origins
         )
-        return is_listed or self._extra_origin_check(origin)
+        return is_listed or self._is_extra_origin_allowed(origin)
 
     def add_cors_headers(self, request: web.BaseRequest, answer: web.Response) -> None:
         """Add the CORS headers that let pages of an allowed origin read the response.
@@ -195,7 +200,7 @@ class OriginPolicy:
         """Return the response to a browser's CORS preflight request."""
         request_headers = request.headers
         origin = request_headers.get("origin", "")
-        if not self.is_trusted(request):
+        if not self.is_from_trusted_origin(request):
             self._warn_refused_origin(origin)
             return web.Response(status=204)
         requested_headers = request_headers.get("access-control-request-headers", "")
@@ -216,7 +221,7 @@ class OriginPolicy:
         """
         if (
             origin in self._warned_origins
-            or len(self._warned_origins) >= MAX_LOGGED_ORIGINS
+            or len(self._warned_origins) >= MAX_REFUSED_ORIGIN_WARNINGS
         ):
             return
         self._warned_origins.add(origin)
@@ -227,7 +232,7 @@ class OriginPolicy:
         )
 
 
-def _origin_variants(entry: str) -> tuple[str, ...]:
+def _expand_cors_origin_entry(entry: str) -> tuple[str, ...]:
     """Return the Origin header values that one `cors_origins` entry allows. A path in
     the entry is ignored, and an entry without a scheme allows both http and https.
     """
@@ -268,7 +273,7 @@ class CertificateUnusable(Exception):
     exit_code = 3
 
 
-def public_methods(methods: Iterable[str]) -> list[str]:
+def select_public_rpc_methods(methods: Iterable[str]) -> list[str]:
     """Select the methods that the public port serves: reading the chain and sending
     signed transactions.
 
@@ -286,7 +291,7 @@ def public_methods(methods: Iterable[str]) -> list[str]:
     ]
 
 
-def public_port_settings(rpc: RpcConfig, public: PublicConfig) -> RpcConfig:
+def public_port_settings(rpc: RpcConfig, public: PublicRpcConfig) -> RpcConfig:
     """Return the server settings for the public JSON-RPC port.
 
     The size limits are copied from the operator's private port. The public port accepts
@@ -307,40 +312,43 @@ def public_port_settings(rpc: RpcConfig, public: PublicConfig) -> RpcConfig:
 class ReloadingCertificate:
     """A TLS context that reloads its certificate when the files on disk change."""
 
-    def __init__(self, directory: Path, public: PublicConfig) -> None:
+    def __init__(self, directory: Path, public: PublicRpcConfig) -> None:
         """Load the certificate, resolving relative paths against `directory`. Raises
         CertificateUnusable.
         """
-        self._files = directory / public.certificate, directory / public.key
+        self._cert_and_key_paths = (
+            directory / public.certificate,
+            directory / public.key,
+        )
         self._file_mtimes = self._read_mtimes()
-        self._current_context = self._load()
-        self.context = self._load()
+        self._latest_tls_context = self._load_tls_context()
+        self.listener_tls_context = self._load_tls_context()
         """The TLS context to listen with. On each handshake, its SNI callback switches
         the connection to the newest certificate.
         """
-        self.context.sni_callback = self._on_sni
+        self.listener_tls_context.sni_callback = self._on_sni
 
     def _on_sni(self, connection: ssl.SSLObject, _: str | None, __: object) -> None:
-        stamp = self._read_mtimes()
-        if stamp != self._file_mtimes:
+        mtimes = self._read_mtimes()
+        if mtimes != self._file_mtimes:
             try:
-                self._current_context = self._load()
+                self._latest_tls_context = self._load_tls_context()
             # A certificate renewal may still be writing the files.
             except CertificateUnusable as error:
                 log.warning("%s; the former certificate is still used", error)
             else:
-                self._file_mtimes = stamp
+                self._file_mtimes = mtimes
                 log.info("the certificate was renewed")
-        connection.context = self._current_context
+        connection.context = self._latest_tls_context
 
     def _read_mtimes(self) -> tuple[int, ...]:
         try:
-            return tuple(path.stat().st_mtime_ns for path in self._files)
+            return tuple(path.stat().st_mtime_ns for path in self._cert_and_key_paths)
         except OSError:
             return ()
 
-    def _load(self) -> ssl.SSLContext:
-        certificate, key = self._files
+    def _load_tls_context(self) -> ssl.SSLContext:
+        certificate, key = self._cert_and_key_paths
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         try:
@@ -365,18 +373,18 @@ MIN_TOKEN_CHARACTERS = 16
 LOOPBACK_HOSTS = ("127.0.0.1", "localhost", "::1")
 
 
-class TokenTooShort(Exception):
+class BearerTokenTooShort(Exception):
     """The configured bearer token is so short that it could be guessed."""
 
     exit_code = 2
 
 
-def is_loopback(host: str) -> bool:
+def is_loopback_host(host: str) -> bool:
     """Return whether a listening address is reachable only from this machine."""
     return host in LOOPBACK_HOSTS
 
 
-class Token:
+class BearerTokenAuth:
     """The bearer token that protects a JSON-RPC port. If it is empty, no token is
     required.
 
@@ -388,9 +396,9 @@ class Token:
     """
 
     def __init__(self, token: str) -> None:
-        """Raise TokenTooShort if the token is set but too short."""
+        """Raise BearerTokenTooShort if the token is set but too short."""
         if token and len(token) < MIN_TOKEN_CHARACTERS:
-            raise TokenTooShort(
+            raise BearerTokenTooShort(
                 f"[rpc] token: at least {MIN_TOKEN_CHARACTERS} characters, "
                 f"not {len(token)}"
             )
@@ -406,18 +414,18 @@ class Token:
         if request.path not in RPC_PATHS:
             return None
         credentials = request.headers.get("authorization", "").encode(errors="replace")
-        forms = self._expected_bearer_auth, self._expected_basic_auth
-        if any(hmac.compare_digest(credentials, form) for form in forms):
+        valid_headers = self._expected_bearer_auth, self._expected_basic_auth
+        if any(hmac.compare_digest(credentials, header) for header in valid_headers):
             return None
         message = (
             "this node requires a token: send the header Authorization: Bearer TOKEN"
         )
-        refused = error_response(401, message, UNAUTHORIZED)
-        refused.headers["WWW-Authenticate"] = "Bearer"
-        return refused
+        response = error_response(401, message, UNAUTHORIZED)
+        response.headers["WWW-Authenticate"] = "Bearer"
+        return response
 
 
-FILE = "shop.json"
+SHOP_SETTINGS_FILE = "shop.json"
 MAX_SHOP_SETTINGS_BYTES = 64 * 1024
 MAX_FALLBACK_NODES = 64
 _ORIGIN_PATTERN = re.compile(
@@ -425,7 +433,7 @@ _ORIGIN_PATTERN = re.compile(
 )
 
 
-class FallbackNodes:
+class WebPageFallbackNodes:
     """The fallback nodes for this node's web pages. A page switches to one of them if
     this node fails.
 
@@ -437,7 +445,9 @@ class FallbackNodes:
     """
 
     def __init__(self, directory: Path | None) -> None:
-        self._path = None if directory is None else directory / FILE
+        self._shop_settings_path = (
+            None if directory is None else directory / SHOP_SETTINGS_FILE
+        )
         self._file_mtime = 0
         self.origins: tuple[str, ...] = ()
         """The web origins of the other nodes in `shop.json`, validated so that they are
@@ -445,20 +455,20 @@ class FallbackNodes:
         """
         self._local_origins: frozenset[str] = frozenset()
 
-    def refresh(self) -> None:
+    def reload_origins_if_changed(self) -> None:
         """Reload the node URLs from `shop.json` if that file has changed."""
-        if self._path is None:
+        if self._shop_settings_path is None:
             return
         try:
-            stamp = os.stat(self._path).st_mtime_ns
+            mtime_ns = os.stat(self._shop_settings_path).st_mtime_ns
         except OSError:
-            stamp = 0
-        if stamp != self._file_mtime:
-            self._file_mtime = stamp
-            matches = self._read() if stamp else []
+            mtime_ns = 0
+        if mtime_ns != self._file_mtime:
+            self._file_mtime = mtime_ns
+            matches = self._parse_fallback_node_urls() if mtime_ns else []
             self.origins = tuple(match[1] for match in matches)
             loopback_matches = (
-                match for match in matches if is_loopback(match[2].strip("[]"))
+                match for match in matches if is_loopback_host(match[2].strip("[]"))
             )
             self._local_origins = frozenset(match[1] for match in loopback_matches)
 
@@ -466,15 +476,15 @@ class FallbackNodes:
         """Return whether the web origin belongs to another node on this machine. Only
         the nodes listed in `shop.json` are considered.
         """
-        self.refresh()
+        self.reload_origins_if_changed()
         return origin.lower() in self._local_origins
 
-    def _read(self) -> list[re.Match[str]]:
-        assert self._path is not None
+    def _parse_fallback_node_urls(self) -> list[re.Match[str]]:
+        assert self._shop_settings_path is not None
         try:
-            nodes: Any = read_json(self._path, MAX_SHOP_SETTINGS_BYTES)["nodes"][
-                :MAX_FALLBACK_NODES
-            ]
+            nodes: Any = read_json(self._shop_settings_path, MAX_SHOP_SETTINGS_BYTES)[
+                "nodes"
+            ][:MAX_FALLBACK_NODES]
             matches = [
                 _ORIGIN_PATTERN.fullmatch(str(node["url"]).lower()) for node in nodes
             ]

@@ -14,7 +14,7 @@ import orjson
 from chandlery.node.primitives.types import Hash32
 from chandlery.node.rpc.chain import Chain
 from chandlery.node.rpc.errors import RpcError
-from chandlery.node.rpc.params import PENDING, parse_block_id
+from chandlery.node.rpc.params import PENDING_BLOCK, parse_block_id
 
 CACHEABLE_METHODS: dict[str, int | None] = {
     "eth_blockNumber": None,
@@ -40,7 +40,7 @@ the "pending" block must not be cached. None means that no check is needed.
 """
 MAX_CACHE_BYTES = 8 << 20
 """Maximum total size of keys and results. Results that do not fit are not cached."""
-MAX_INLINE_CALL_BYTES = 16_384
+MAX_CALL_BYTES_ON_EVENT_LOOP = 16_384
 """An eth_call whose encoded parameters exceed this size is never executed directly on
 the event loop.
 """
@@ -61,8 +61,8 @@ class ResponseCache:
         """
         self._chain = chain
         self._run_eth_call_inline = call
-        self._block_hash: Hash32 | None = None
-        self._results: dict[CacheKey, bytes] = {}
+        self._cached_head_hash: Hash32 | None = None
+        self._encoded_results_by_request: dict[CacheKey, bytes] = {}
         self._cached_bytes = 0
 
     def cache_key(self, name: str, params: Any) -> CacheKey | None:
@@ -71,32 +71,36 @@ class ResponseCache:
             return None
         return name, orjson.dumps(params)
 
-    def lookup(self, key: CacheKey) -> bytes | None:
+    def cached_or_fast_path_result(self, key: CacheKey) -> bytes | None:
         """Return the cached, encoded result for the key, or None. An eth_call that is
         not cached is executed immediately if it is cheap enough.
         """
-        block = self.current_block_hash()
-        result, (name, params) = self._results.get(key), key
+        block_hash = self.current_block_hash()
+        result, (name, params) = self._encoded_results_by_request.get(key), key
         if (
             result is None
             and name == "eth_call"
-            and len(params) <= MAX_INLINE_CALL_BYTES
+            and len(params) <= MAX_CALL_BYTES_ON_EVENT_LOOP
         ):
             result = self._run_eth_call_inline(params)
             if result is not None:
-                self.store(key, result, block)
+                self.store_result(key, result, block_hash)
         return result
 
     def current_block_hash(self) -> Hash32:
         """Return the hash of the latest block. Clear the cache if that block has
         changed.
         """
-        block = self._chain.head.digest
-        if block != self._block_hash:
-            self._block_hash, self._results, self._cached_bytes = block, {}, 0
-        return block
+        block_hash = self._chain.head.digest
+        if block_hash != self._cached_head_hash:
+            (
+                self._cached_head_hash,
+                self._encoded_results_by_request,
+                self._cached_bytes,
+            ) = block_hash, {}, 0
+        return block_hash
 
-    def store(self, key: CacheKey, result: bytes, block: Hash32) -> None:
+    def store_result(self, key: CacheKey, result: bytes, block: Hash32) -> None:
         """Cache a result. `block` is the hash of the block for which it was computed.
 
         The result is not cached if a newer block has arrived. A null result is not
@@ -109,9 +113,9 @@ class ResponseCache:
             and self._cached_bytes + size <= MAX_CACHE_BYTES
             and result != b"null"
         ):
-            if key not in self._results:
+            if key not in self._encoded_results_by_request:
                 self._cached_bytes += size
-            self._results[key] = result
+            self._encoded_results_by_request[key] = result
 
 
 def _may_use_pending_block(name: str, params: Any) -> bool:
@@ -125,7 +129,7 @@ def _may_use_pending_block(name: str, params: Any) -> bool:
     try:
         return (
             params[block_param_index] is not None
-            and parse_block_id(params[block_param_index], name) == PENDING
+            and parse_block_id(params[block_param_index], name) == PENDING_BLOCK
         )
     except RpcError:
         # Bypass the cache, so that the handler reports the invalid block id.

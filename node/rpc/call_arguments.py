@@ -2,7 +2,8 @@
 limits, and state and block overrides.
 
     asked = await prepare_call(chain, limits, request, block_id, overrides)
-    result = await chain.run_blocking(lambda: asked.view.call(*asked.arguments))
+    arguments = asked.state_view_call_args
+    result = await chain.run_blocking(lambda: asked.view.call(*arguments))
 
 Sources: go-ethereum internal/ethapi/transaction_args.go (CallDefaults, ToMessage) and
 internal/ethapi/override/override.go; execution-apis, the examples of eth_simulateV1.
@@ -42,17 +43,17 @@ from chandlery.node.rpc.params import (
     MAX_UINT256,
     BlockId,
     parse_address,
-    parse_data,
     parse_hash,
+    parse_hex_bytes,
     parse_quantity,
-    parse_slot,
+    parse_storage_word,
 )
 
-BLOB_TYPE_VALUES = (3, "0x3", "0x03")
+BLOB_TX_TYPE_JSON_VALUES = (3, "0x3", "0x03")
 BLOB_HASHES_FIELD = "blobVersionedHashes"
 BLOB_FEE_FIELD = "maxFeePerBlobGas"
 SIDECAR_FIELDS = ("blobs", "commitments", "proofs")
-OPCODE_TRACER = TracerConfig("", {"disableStack": True, "disableStorage": True})
+OPCODE_TRACER_CONFIG = TracerConfig("", {"disableStack": True, "disableStorage": True})
 
 
 def refuse_blob_transaction(request: Mapping[str, Any]) -> None:
@@ -60,13 +61,13 @@ def refuse_blob_transaction(request: Mapping[str, Any]) -> None:
     has_blobs = any(
         request.get(name) is not None for name in (BLOB_HASHES_FIELD, *SIDECAR_FIELDS)
     )
-    if has_blobs or request.get("type") in BLOB_TYPE_VALUES:
+    if has_blobs or request.get("type") in BLOB_TX_TYPE_JSON_VALUES:
         raise _unsupported_type_error(
             "it has blobs (EIP-4844), and this chain has none"
         )
 
 
-def with_blob_fields(call: Call, request: Mapping[str, Any]) -> Call:
+def apply_blob_fields_to_call(call: Call, request: Mapping[str, Any]) -> Call:
     """Return the call with the request's blob hashes and blob fee, for chains that
     support blobs. Raises RpcError.
     """
@@ -88,7 +89,7 @@ def with_blob_fields(call: Call, request: Mapping[str, Any]) -> Call:
 def _blob_hashes(value: Any) -> tuple[Hash32, ...]:
     if not isinstance(value, list):
         raise invalid_params(f"invalid {BLOB_HASHES_FIELD}: expected a list of hashes")
-    return tuple(parse_hash(each, BLOB_HASHES_FIELD) for each in value)
+    return tuple(parse_hash(item, BLOB_HASHES_FIELD) for item in value)
 
 
 def has_blob_hashes(request: Mapping[str, Any]) -> bool:
@@ -114,7 +115,9 @@ def refuse_if_uses_blobhash(
     in a request, which is only safe if the call never reads them.
     """
     try:
-        steps = view.trace_call(call, env, overrides, OPCODE_TRACER)["structLogs"]
+        steps = view.trace_call(call, env, overrides, OPCODE_TRACER_CONFIG)[
+            "structLogs"
+        ]
     except ValueError as error:
         raise server_error(str(error)) from None
     if any(step["op"] == "BLOBHASH" for step in steps):
@@ -128,13 +131,15 @@ def _unsupported_type_error(reason: str) -> RpcError:
 
 
 PRECOMPILE_SELF_MOVE_ERROR_CODE = -38022
-PRECOMPILES = frozenset(Address(bytes(19) + bytes((at,))) for at in range(1, 18))
-P256VERIFY = Address((0x100).to_bytes(20, "big"))
+PRAGUE_PRECOMPILE_ADDRESSES = frozenset(
+    Address(bytes(19) + bytes((number,))) for number in range(1, 18)
+)
+P256VERIFY_ADDRESS = Address((0x100).to_bytes(20, "big"))
 """The address of the P256VERIFY precompile, which exists from the Osaka hard fork on.
 """
 
 
-def parse_overrides(raw: Mapping[str, Any]) -> dict[Address, AccountOverride]:
+def parse_state_overrides(raw: Mapping[str, Any]) -> dict[Address, AccountOverride]:
     """Parse the state overrides of a call, keyed by account address. Overriding a
     precompile's code, or moving the precompile, disables it at its original address.
     Raises RpcError.
@@ -144,31 +149,34 @@ def parse_overrides(raw: Mapping[str, Any]) -> dict[Address, AccountOverride]:
             raise invalid_params("invalid state override: expected an object")
     moves = _parse_precompile_moves(raw)
     overrides = {
-        parse_address(at, "override address"): _parse_account_override(at, change)
-        for at, change in raw.items()
+        parse_address(address, "override address"): _parse_account_override(
+            address, change
+        )
+        for address, change in raw.items()
     }
     return overrides | {
-        at: AccountOverride(precompile=precompile) for at, precompile in moves.items()
+        address: AccountOverride(moved_precompile_address=precompile)
+        for address, precompile in moves.items()
     }
 
 
 def _parse_account_override(label: str, change: Mapping[str, Any]) -> AccountOverride:
-    state, difference = change.get("state"), change.get("stateDiff")
-    if state is not None and difference is not None:
+    state, state_diff = change.get("state"), change.get("stateDiff")
+    if state is not None and state_diff is not None:
         raise server_error(f"account {label} has both 'state' and 'stateDiff'")
-    code = _parse_optional(change, "code", parse_data)
+    code = _parse_optional_field(change, "code", parse_hex_bytes)
     is_replaced = code is not None or change.get("movePrecompileToAddress") is not None
     return AccountOverride(
-        balance=_parse_optional(change, "balance", parse_quantity),
-        nonce=_parse_optional(change, "nonce", _parse_uint64),
+        balance=_parse_optional_field(change, "balance", parse_quantity),
+        nonce=_parse_optional_field(change, "nonce", _parse_uint64),
         code=code,
-        state=None if state is None else _parse_slots(state),
-        state_diff={} if difference is None else _parse_slots(difference),
-        precompile=ZERO_ADDRESS if is_replaced else None,
+        state=None if state is None else _parse_storage_overrides(state),
+        state_diff={} if state_diff is None else _parse_storage_overrides(state_diff),
+        moved_precompile_address=ZERO_ADDRESS if is_replaced else None,
     )
 
 
-def _parse_optional(change: Mapping[str, Any], name: str, parse: Any) -> Any:
+def _parse_optional_field(change: Mapping[str, Any], name: str, parse: Any) -> Any:
     value = change.get(name)
     return None if value is None else parse(value, name)
 
@@ -177,11 +185,11 @@ def _parse_uint64(value: Any, name: str) -> int:
     return parse_quantity(value, name, MAX_UINT64)
 
 
-def _parse_slots(raw: Any) -> dict[int, int]:
+def _parse_storage_overrides(raw: Any) -> dict[int, int]:
     if not isinstance(raw, dict):
         raise invalid_params("invalid state override: storage is an object")
     return {
-        parse_slot(slot, "slot"): parse_slot(value, "slot value")
+        parse_storage_word(slot, "slot"): parse_storage_word(value, "slot value")
         for slot, value in raw.items()
     }
 
@@ -190,7 +198,7 @@ def _parse_precompile_moves(accounts: Mapping[str, Any]) -> dict[Address, Addres
     """Parse the `movePrecompileToAddress` overrides into {destination: precompile}. If
     two precompiles have the same destination, the last one wins. Raises RpcError.
     """
-    overridden = {parse_address(at, "override address") for at in accounts}
+    overridden = {parse_address(key, "override address") for key in accounts}
     moves: dict[Address, Address] = {}
     for address, change in accounts.items():
         destination = change.get("movePrecompileToAddress")
@@ -198,15 +206,15 @@ def _parse_precompile_moves(accounts: Mapping[str, Any]) -> dict[Address, Addres
             continue
         source = parse_address(address, "override address")
         target = parse_address(destination, "movePrecompileToAddress")
-        if source not in {*PRECOMPILES, P256VERIFY}:
-            source_text = to_checksum_address(source)
-            raise server_error(f"account {source_text} is not a precompile")
+        if source not in {*PRAGUE_PRECOMPILE_ADDRESSES, P256VERIFY_ADDRESS}:
+            address_text = to_checksum_address(source)
+            raise server_error(f"account {address_text} is not a precompile")
         if target == source:
             message = f"account 0x{source.hex()} is moved to itself"
             raise RpcError(PRECOMPILE_SELF_MOVE_ERROR_CODE, message)
         if target in overridden:
-            source_text = to_checksum_address(target)
-            raise server_error(f"account {source_text} is already overridden")
+            address_text = to_checksum_address(target)
+            raise server_error(f"account {address_text} is already overridden")
         moves[target] = source
     return moves
 
@@ -261,14 +269,16 @@ class PreparedCall(NamedTuple):
     overrides: Mapping[Address, AccountOverride]
 
     @property
-    def arguments(self) -> tuple[Call, BlockEnv, Mapping[Address, AccountOverride]]:
+    def state_view_call_args(
+        self,
+    ) -> tuple[Call, BlockEnv, Mapping[Address, AccountOverride]]:
         """The positional arguments for `StateView.call`, `estimate_gas` and similar
         methods.
         """
         return self.call, self.env, self.overrides
 
 
-MAX_INLINE_PARSE_BYTES = 16_384
+MAX_PARSE_BYTES_ON_EVENT_LOOP = 16_384
 """Calls whose JSON exceeds this size are parsed on a worker thread. Parsing the largest
 calls would block the event loop for almost a second.
 """
@@ -291,9 +301,11 @@ async def prepare_call(
 
     def parse() -> tuple[Call, dict[Address, AccountOverride]]:
         call = parse_call(request, limits.gas, limits.time_ms)
-        return call, parse_overrides(overrides[0])
+        return call, parse_state_overrides(overrides[0])
 
-    is_large = len(orjson.dumps((request, overrides[0]))) > MAX_INLINE_PARSE_BYTES
+    is_large = (
+        len(orjson.dumps((request, overrides[0]))) > MAX_PARSE_BYTES_ON_EVENT_LOOP
+    )
     call, changes = await chain.run_blocking(parse) if is_large else parse()
     if block_id is None:
         env, view = await chain.state_for_next_transaction(call.sender)
@@ -302,9 +314,9 @@ async def prepare_call(
         env = BlockEnv.from_header(header)
     env = apply_block_overrides(env, overrides[1])
     if chain.has_blobs:
-        call = with_blob_fields(call, request)
+        call = apply_blob_fields_to_call(call, request)
     prepared_call = PreparedCall(
-        view, with_effective_gas_price(call, request, env), env, changes
+        view, apply_effective_gas_price(call, request, env), env, changes
     )
     if not chain.has_blobs and has_blob_hashes(request):
         await chain.run_blocking(lambda: refuse_if_uses_blobhash(*prepared_call))
@@ -322,7 +334,7 @@ def check_chain_id(own_id: int, request: Mapping[str, Any]) -> None:
         )
 
 
-def with_effective_gas_price(
+def apply_effective_gas_price(
     call: Call, request: Mapping[str, Any], env: BlockEnv
 ) -> Call:
     """Return the call with its effective gas price: base fee plus tip, capped at
@@ -353,8 +365,8 @@ def parse_call(
     data_fields = [
         request[name] for name in ("input", "data") if request.get(name) is not None
     ]
-    data = parse_data(data_fields[0], "input") if data_fields else b""
-    if len(data_fields) == 2 and parse_data(data_fields[1], "data") != data:
+    data = parse_hex_bytes(data_fields[0], "input") if data_fields else b""
+    if len(data_fields) == 2 and parse_hex_bytes(data_fields[1], "data") != data:
         raise invalid_params('both "data" and "input" are set and not equal')
     price = request.get("gasPrice")
     if price is None:
@@ -395,7 +407,9 @@ def _parse_access_list(raw: Any) -> tuple[tuple[Address, tuple[int, ...]], ...]:
         return tuple(
             (
                 parse_address(entry["address"], "accessList address"),
-                tuple(parse_slot(k, "storage key") for k in entry["storageKeys"]),
+                tuple(
+                    parse_storage_word(k, "storage key") for k in entry["storageKeys"]
+                ),
             )
             for entry in raw
         )

@@ -16,10 +16,10 @@ from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from chandlery.node.chain.block import Block, Header, HeaderRules
-from chandlery.node.chain.contracts import VALIDATOR_CONTRACT, read_validators
-from chandlery.node.chain.hardforks import BlobRules, ForkActivation, fork_at
-from chandlery.node.chain.transaction import TxInfo
-from chandlery.node.driver.heads import BlockAndReceipts, Topic
+from chandlery.node.chain.contracts import VALIDATOR_CONTRACT_ADDRESS, read_validators
+from chandlery.node.chain.hardforks import BlobRules, ForkActivation, hardfork_at_height
+from chandlery.node.chain.transaction import TxSummary
+from chandlery.node.driver.heads import BlockAndReceipts, PubSubTopic
 from chandlery.node.execution.executor import (
     BlockEnv,
     BuiltBlock,
@@ -31,7 +31,7 @@ from chandlery.node.execution.executor import (
 )
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.rpc.errors import PRUNED_HISTORY_ERROR_CODE, RpcError, server_error
-from chandlery.node.rpc.params import PENDING, BlockId
+from chandlery.node.rpc.params import PENDING_BLOCK, BlockId
 from chandlery.node.txpool.pool import TxPool
 from chandlery.node.txpool.queues import DroppedTransaction, PoolEntry
 
@@ -50,8 +50,8 @@ class PendingBlock:
     state.
     """
 
-    head: BlockAndReceipts
-    view: StateView
+    block_and_receipts: BlockAndReceipts
+    state_view: StateView
 
     @classmethod
     def from_built_block(cls, built: BuiltBlock, view: StateView) -> "PendingBlock":
@@ -66,7 +66,7 @@ class PooledTransaction:
     node has not received an earlier transaction from the same sender.
     """
 
-    info: TxInfo
+    summary: TxSummary
     raw: bytes
     is_executable: bool
 
@@ -81,13 +81,13 @@ class Chain(ABC):
     """Whether transactions may have blobs (EIP-4844)."""
 
     def __init__(self) -> None:
-        self.heads = Topic[BlockAndReceipts]()
+        self.new_heads_topic = PubSubTopic[BlockAndReceipts]()
         """Publishes each new block on the event loop."""
-        self.removed_blocks = Topic[Sequence[BlockAndReceipts]]()
+        self.removed_blocks_topic = PubSubTopic[Sequence[BlockAndReceipts]]()
         """Publishes the blocks that a development chain removes when it is rolled back,
         oldest first. Other chains never remove blocks.
         """
-        self.admitted_transactions = Topic[tuple[Hash32, ...]]()
+        self.admitted_txs_topic = PubSubTopic[tuple[Hash32, ...]]()
         """Publishes the hashes of transactions admitted to the pool, in batches."""
 
     # -- Abstract methods that each kind of chain implements
@@ -178,7 +178,7 @@ class Chain(ABC):
         """
         return []
 
-    def preimage(self, digest: Hash32) -> bytes | None:
+    def preimage_of_hash(self, digest: Hash32) -> bytes | None:
         """Return the value with this hash if a pruned block logged it, or None."""
         return None
 
@@ -216,7 +216,7 @@ class Chain(ABC):
         """The height of the oldest block that has not been pruned."""
         return 0
 
-    def check_not_pruned(self, number: int) -> None:
+    def check_block_not_pruned(self, number: int) -> None:
         """Raise RpcError with geth's code and message if the block is pruned."""
         if number < self.oldest:
             raise RpcError(
@@ -253,7 +253,10 @@ class Chain(ABC):
         if block is None:
             return ()
         view = self.view(block.digest)
-        return read_validators(lambda slot: view.slot(VALIDATOR_CONTRACT, slot)) or ()
+        return (
+            read_validators(lambda slot: view.slot(VALIDATOR_CONTRACT_ADDRESS, slot))
+            or ()
+        )
 
     def blob_base_fee(self, excess_gas: int, number: int | None = None) -> int:
         """Return a block's blob base fee in wei. The default is the next block."""
@@ -262,7 +265,9 @@ class Chain(ABC):
         if not excess_gas:
             return 1
         height = self.head.number + 1 if number is None else number
-        return BlobRules.for_fork(fork_at(self.forks, height)).base_fee(excess_gas)
+        return BlobRules.for_fork(
+            hardfork_at_height(self.forks, height)
+        ).base_fee_per_blob_gas(excess_gas)
 
     # -- Finding blocks by tag, number or hash
 
@@ -288,7 +293,7 @@ class Chain(ABC):
         block = None if number is None else self.block(number)
         if block is None:
             if number is not None:
-                self.check_not_pruned(number)
+                self.check_block_not_pruned(number)
             raise _header_not_found_error(block_id)
         return block
 
@@ -312,7 +317,7 @@ class Chain(ABC):
         tag is supported. Raises RpcError.
         """
         if block_id.tag == "pending":
-            return (await self.pending()).head
+            return (await self.pending()).block_and_receipts
         return await self.read(lambda: self._lookup_block(block_id))
 
     def _lookup_block(self, block_id: BlockId) -> BlockAndReceipts | None:
@@ -338,10 +343,10 @@ class Chain(ABC):
 
     async def require_block_and_receipts(self, block_id: BlockId) -> BlockAndReceipts:
         """Return a block with its receipts, or raise RpcError if it does not exist."""
-        block_head = await self.find_block(block_id)
-        if block_head is None:
+        stored_block = await self.find_block(block_id)
+        if stored_block is None:
             raise _header_not_found_error(block_id)
-        return block_head
+        return stored_block
 
     async def state_at(self, block_id: BlockId) -> tuple[Header, StateView]:
         """Return a block's header and the state after that block. The `pending` tag is
@@ -349,7 +354,7 @@ class Chain(ABC):
         """
         if block_id.tag == "pending":
             pending = await self.pending()
-            return pending.head.block.header, pending.view
+            return pending.block_and_receipts.block.header, pending.state_view
         return await self.read(lambda: self.require_state(block_id))
 
     def require_state(self, block_id: BlockId) -> tuple[Header, StateView]:
@@ -367,7 +372,7 @@ class Chain(ABC):
         MAX_PENDING_TXS_FOR_GAS_ESTIMATE transactions.
         """
         if self.should_run_pending_first(sender):
-            header, view = await self.state_at(PENDING)
+            header, view = await self.state_at(PENDING_BLOCK)
             return BlockEnv.from_header(header), view
         return self.next_env(), self.state_after(self.head)
 
@@ -375,11 +380,11 @@ class Chain(ABC):
 
     def pooled_transaction(self, transaction_hash: Hash32) -> PooledTransaction | None:
         """Return the transaction from the pool, or None if it is not there."""
-        entry = self.pool.get(transaction_hash)
+        entry = self.pool.get_entry(transaction_hash)
         if entry is None:
             return None
-        ready_end = self.pool.next_nonce(entry.info.sender)
-        is_executable = ready_end is not None and entry.info.nonce < ready_end
+        next_nonce = self.pool.next_nonce(entry.info.sender)
+        is_executable = next_nonce is not None and entry.info.nonce < next_nonce
         return PooledTransaction(entry.info, entry.raw, is_executable)
 
     def drop_record(self, transaction_hash: Hash32) -> DroppedTransaction | None:
@@ -388,7 +393,7 @@ class Chain(ABC):
 
     def pool_content(self) -> list[PooledTransaction]:
         """Return all transactions in the pool, executable ones first."""
-        content = self.pool.content()
+        content = self.pool.pending_and_queued_by_sender()
         return _pooled_transactions(content.pending, True) + _pooled_transactions(
             content.queued, False
         )
@@ -400,8 +405,8 @@ class Chain(ABC):
         The result is True if the sender has a pending transaction and the pool holds at
         most MAX_PENDING_TXS_FOR_GAS_ESTIMATE transactions.
         """
-        is_waiting = self.pool.next_nonce(sender) is not None
-        return is_waiting and len(self.pool) <= MAX_PENDING_TXS_FOR_GAS_ESTIMATE
+        has_pending_tx = self.pool.next_nonce(sender) is not None
+        return has_pending_tx and len(self.pool) <= MAX_PENDING_TXS_FOR_GAS_ESTIMATE
 
     def next_nonce(self, sender: Address) -> int:
         """Return the sender's next nonce, counting its executable pending transactions.

@@ -12,21 +12,21 @@ from chandlery.node.chain.block import (
     BLOOM_BYTES,
     Block,
     Log,
-    bloom_mask,
+    address_or_topic_bloom_mask,
+    count_receipt_logs,
     decode_receipt,
-    log_count,
 )
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.rpc.errors import invalid_params
 from chandlery.node.rpc.formats import log_json, transaction_positions
 from chandlery.node.rpc.params import parse_address, parse_block_id, parse_hash
 
-MAX_ADDRESSES = 1_000
-MAX_TOPIC_CHOICES = 1_000
-MAX_TOPICS = 4
+MAX_ADDRESSES_PER_FILTER = 1_000
+MAX_TOPICS_PER_POSITION = 1_000
+MAX_TOPIC_POSITIONS = 4
 EMPTY_BLOOM = bytes(BLOOM_BYTES)
 CRITERIA_CACHE_SIZE = 64
-MAX_RAW_RECEIPT_SEARCH_TERMS = 8
+MAX_RECEIPT_PREFILTER_TERMS = 8
 """Before receipts are decoded, their raw bytes are searched for a log filter's
 addresses and topics. This shortcut is used only for a list of at most this many
 addresses or topics.
@@ -45,15 +45,15 @@ class LogCriteria:
         """Return the total number of addresses and topics in the filter."""
         return len(self.addresses) + sum(map(len, self.topics))
 
-    def is_match(self, log: Log) -> bool:
+    def matches_log(self, log: Log) -> bool:
         """Return whether the log matches the filter."""
         if self.addresses and log.address not in self.addresses:
             return False
         if len(self.topics) > len(log.topics):
             return False
         return all(
-            not wanted or topic in wanted
-            for wanted, topic in zip(self.topics, log.topics, strict=False)
+            not accepted or topic in accepted
+            for accepted, topic in zip(self.topics, log.topics, strict=False)
         )
 
     def may_match_bloom(self, bloom: bytes) -> bool:
@@ -62,7 +62,7 @@ class LogCriteria:
             return False
         bits = int.from_bytes(bloom, "big")
         return all(
-            any(bits & own == own for own in group) for group in _bloom_masks(self)
+            any(bits & mask == mask for mask in group) for group in _bloom_masks(self)
         )
 
 
@@ -73,7 +73,11 @@ def _bloom_masks(criteria: LogCriteria) -> list[list[int]]:
     every list.
     """
     groups = (criteria.addresses, *criteria.topics)
-    return [[bloom_mask(item) for item in group] for group in groups if group]
+    return [
+        [address_or_topic_bloom_mask(item) for item in group]
+        for group in groups
+        if group
+    ]
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +85,7 @@ class LogFilter:
     """The criteria and optional block range of a log filter or subscription."""
 
     criteria: LogCriteria
-    first: int | None = None
+    from_block: int | None = None
     to_block: int | None = None
 
     def __len__(self) -> int:
@@ -93,7 +97,7 @@ class LogFilter:
         `head` is the latest block number. It is the default for both numbers, and the
         upper limit for the last one.
         """
-        first = head if self.first is None else self.first
+        first = head if self.from_block is None else self.from_block
         return first, head if self.to_block is None else min(self.to_block, head)
 
     def matching_logs(
@@ -101,7 +105,7 @@ class LogFilter:
     ) -> list[dict[str, Any]]:
         """Return the matching logs of a block that was added or reverted."""
         number = block.header.number
-        is_early = self.first is not None and number < self.first
+        is_early = self.from_block is not None and number < self.from_block
         if is_early or (self.to_block is not None and number > self.to_block):
             return []
         matched_logs = matching_logs(block, receipts, self.criteria)
@@ -116,31 +120,31 @@ def parse_criteria(request: Mapping[str, Any]) -> LogCriteria:
     """Parse the addresses and topics of a filter object. Raises RpcError."""
     raw = request.get("address")
     items = raw if isinstance(raw, list) else [] if raw is None else [raw]
-    if len(items) > MAX_ADDRESSES:
-        raise invalid_params(f"at most {MAX_ADDRESSES} addresses")
+    if len(items) > MAX_ADDRESSES_PER_FILTER:
+        raise invalid_params(f"at most {MAX_ADDRESSES_PER_FILTER} addresses")
     topics = request.get("topics") or []
-    if not isinstance(topics, list) or len(topics) > MAX_TOPICS:
-        raise invalid_params(f"invalid topics: at most {MAX_TOPICS} positions")
+    if not isinstance(topics, list) or len(topics) > MAX_TOPIC_POSITIONS:
+        raise invalid_params(f"invalid topics: at most {MAX_TOPIC_POSITIONS} positions")
     return LogCriteria(
         frozenset(parse_address(item, "address") for item in items),
-        tuple(_parse_topic_choices(choice) for choice in topics),
+        tuple(_parse_topics_at_position(choice) for choice in topics),
     )
 
 
-def _parse_topic_choices(raw: Any) -> frozenset[Hash32]:
+def _parse_topics_at_position(raw: Any) -> frozenset[Hash32]:
     """Parse the topics that a log filter accepts at one topic position. The empty set
     stands for the wildcard null, which matches any topic.
     """
     items = raw if isinstance(raw, list) else [raw]
-    if len(items) > MAX_TOPIC_CHOICES:
-        raise invalid_params(f"at most {MAX_TOPIC_CHOICES} topics per position")
+    if len(items) > MAX_TOPICS_PER_POSITION:
+        raise invalid_params(f"at most {MAX_TOPICS_PER_POSITION} topics per position")
     topics = [parse_hash(item, "topic") for item in items if item is not None]
     return frozenset(topics if len(topics) == len(items) else ())
 
 
 def parse_log_filter(request: Mapping[str, Any], head: int) -> LogFilter:
     """Parse the filter object of eth_subscribe or eth_newFilter. Raises RpcError."""
-    is_ranged = check_range_or_hash(request)
+    is_ranged = is_block_range_filter(request)
     first = _parse_range_bound(request, "fromBlock") if is_ranged else None
     last = _parse_range_bound(request, "toBlock") if is_ranged else None
     if last is not None and last < (head if first is None else first):
@@ -148,7 +152,7 @@ def parse_log_filter(request: Mapping[str, Any], head: int) -> LogFilter:
     return LogFilter(parse_criteria(request), first, last)
 
 
-def check_range_or_hash(request: Mapping[str, Any]) -> bool:
+def is_block_range_filter(request: Mapping[str, Any]) -> bool:
     """Return True for a filter by block range, and False for one by block hash. Raises
     RpcError if it specifies both.
     """
@@ -184,23 +188,21 @@ def matching_logs(
     # First discard the receipts whose raw bytes lack the wanted addresses or topics. A
     # substring search is much faster than decoding every receipt.
     for group in reversed((criteria.addresses, *criteria.topics)):
-        if 0 < len(group) <= MAX_RAW_RECEIPT_SEARCH_TERMS:
-            candidates = {
-                at for item in group for at in positions if item in receipts[at]
-            }
+        if 0 < len(group) <= MAX_RECEIPT_PREFILTER_TERMS:
+            candidates = {i for item in group for i in positions if item in receipts[i]}
             positions = sorted(candidates)
     if not positions:
         return []
-    answer = []
+    logs = []
     hashes, tx_positions = block.transaction_hashes(), transaction_positions(block)
-    index = counted = 0
+    log_index = next_position = 0
     for position in positions:
-        index += sum(map(log_count, receipts[counted:position]))
-        counted = position + 1
+        log_index += sum(map(count_receipt_logs, receipts[next_position:position]))
+        next_position = position + 1
         for log in decode_receipt(receipts[position]).logs:
-            if criteria.is_match(log):
-                answer.append(
-                    log_json(log, hashes[position], tx_positions[position], index)
+            if criteria.matches_log(log):
+                logs.append(
+                    log_json(log, hashes[position], tx_positions[position], log_index)
                 )
-            index += 1
-    return answer
+            log_index += 1
+    return logs

@@ -1,6 +1,6 @@
 """Dispatches single JSON-RPC 2.0 requests and batches to their handlers.
 
-    answer = await Dispatcher(methods, max_batch).answer(body)
+    answer = await Dispatcher(methods, max_batch).handle_message(body)
 
 Every response is valid JSON-RPC. Unparseable input gives error -32700, and an invalid
 request gives -32600. An invalid request in a batch does not affect the others.
@@ -27,8 +27,8 @@ from chandlery.common.documents import MAX_NESTING_DEPTH, exceeds_nesting_depth
 from chandlery.node.primitives.types import Hash32
 from chandlery.node.rpc.cache import CACHEABLE_METHODS, ResponseCache
 from chandlery.node.rpc.errors import (
+    BATCH_RESPONSE_TOO_LARGE,
     BATCH_TIMED_OUT,
-    BATCH_TOO_LARGE,
     INTERNAL_ERROR,
     INVALID_REQUEST,
     PARSE_ERROR,
@@ -40,15 +40,15 @@ from chandlery.node.rpc.errors import (
 
 logger = logging.getLogger(__name__)
 
-Handler: TypeAlias = Callable[[Any], Awaitable[Any]]
-Methods: TypeAlias = Mapping[str, Handler]
+RpcMethodHandler: TypeAlias = Callable[[Any], Awaitable[Any]]
+HandlersByMethod: TypeAlias = Mapping[str, RpcMethodHandler]
 BulkHandler: TypeAlias = Callable[[list[Any]], Awaitable[list[Any]]]
 """A handler that serves many requests for one method together. It takes a list with
 each request's parameters, and returns a list with each request's result or RpcError.
 """
 EventLoopYieldCallback: TypeAlias = Callable[[], Awaitable[None]]
 
-MAX_ID_CHARACTERS = 256
+MAX_REQUEST_ID_CHARACTERS = 256
 BATCH_TIME_LIMIT_S = 30.0
 MAX_BATCH_RESPONSE_BYTES = 25_000_000
 """Maximum total size of the responses to one batch. This limit and the time limit
@@ -64,23 +64,23 @@ SLOW_METHODS = frozenset(
         "eth_simulateV1",
     }
 )
-SEQUENTIAL_BATCH_GROUP_KEY = "one by one"
+SLOW_REQUEST_GROUP_KEY = "one by one"
 MAX_JSON_VALUES = 100_000
 """Maximum number of JSON values in one request or batch. The limit bounds memory: a
 value that takes two bytes as text can take seventy bytes once it is parsed.
 """
-MAX_OVERSIZED_BATCH_ERRORS = 10_000
+MAX_ERRORS_PER_OVERSIZED_BATCH = 10_000
 """Maximum number of error responses to an oversized batch. Each request in the batch
 gets its own error, up to this number.
 """
-MAX_CALL_STARTS_PER_ITERATION = 32
+MAX_BATCH_TASKS_BEFORE_YIELD = 32
 """Maximum number of a batch's calls that start in one iteration of the event loop."""
-MAX_SLOW_BULK_CALLS = 32
+MAX_SLOW_REQUESTS_PER_CHUNK = 32
 """Maximum number of slow requests, such as eth_call, that are passed to a handler in
 one group. The group must be small, because the handler blocks the event loop while it
 parses the requests.
 """
-MAX_JSON_NESTING_DEPTH = 100
+MAX_JSON_FRAGMENT_DEPTH = 100
 """Deeply nested JSON is encoded in pieces of at most this many levels, because the
 orjson library cannot encode more than 254 levels.
 """
@@ -100,14 +100,16 @@ class RequestSummary(NamedTuple):
         """Return an encoded response that fails every request with `error`. Return None
         if all requests are notifications, which get no response.
         """
-        answers = [_error_response(request_id, error) for request_id in self.ids]
-        if not answers:
+        responses = [_error_response(request_id, error) for request_id in self.ids]
+        if not responses:
             return None
-        return _encode_response(answers if self.is_batch else answers[0])
+        return _encode_response(responses if self.is_batch else responses[0])
 
 
-async def _never_wait() -> None:
-    """Do nothing. This is the default `proceed` callback of `Dispatcher.handle`."""
+async def _noop_yield_callback() -> None:
+    """Do nothing. This is the default `proceed` callback of
+    `Dispatcher.handle_message`.
+    """
 
 
 class Dispatcher:
@@ -117,40 +119,40 @@ class Dispatcher:
 
     def __init__(
         self,
-        methods: Methods,
+        methods: HandlersByMethod,
         max_batch: int,
         bulk: Mapping[str, BulkHandler] | None = None,
     ) -> None:
-        self._methods = dict(methods)
+        self._handlers_by_method = dict(methods)
         self.max_batch_size = max_batch
         self._bulk_handlers = {
-            n: each for n, each in (bulk or {}).items() if n in methods
+            n: handler for n, handler in (bulk or {}).items() if n in methods
         }
         self.request_counts: dict[str, int] = {}
         """Requests answered, by method; a counter for the metrics."""
-        self.cache: ResponseCache | None = None
+        self.response_cache: ResponseCache | None = None
         """The cache of results for the latest block. Set it only if the chain's state
         cannot change between blocks.
         """
 
     @property
-    def methods(self) -> frozenset[str]:
+    def method_names(self) -> frozenset[str]:
         """The names of all methods, except the per-connection subscription methods."""
-        return frozenset(self._methods)
+        return frozenset(self._handlers_by_method)
 
-    def handlers(self, names: Iterable[str]) -> Methods:
+    def handlers(self, names: Iterable[str]) -> HandlersByMethod:
         """Return the handlers of the named methods."""
-        return {name: self._methods[name] for name in names}
+        return {name: self._handlers_by_method[name] for name in names}
 
-    def add_handlers(self, methods: Methods) -> None:
+    def add_handlers(self, methods: HandlersByMethod) -> None:
         """Add handlers by method name, replacing any existing handlers of the same
         names.
         """
-        self._methods.update(methods)
+        self._handlers_by_method.update(methods)
         for name in methods:
             self._bulk_handlers.pop(name, None)
 
-    def summarize(self, body: bytes) -> RequestSummary:
+    def summarize_message(self, body: bytes) -> RequestSummary:
         """Return the methods and ids of a message, even if it is invalid."""
         if _has_too_many_json_values(body):
             return _summarize_oversized_message(body)
@@ -162,15 +164,15 @@ class Dispatcher:
             return _summarize_requests([message], is_batch=False)
         if len(message) > self.max_batch_size:
             return _summarize_requests(
-                message[:MAX_OVERSIZED_BATCH_ERRORS], is_batch=True
+                message[:MAX_ERRORS_PER_OVERSIZED_BATCH], is_batch=True
             )
         return _summarize_requests(message, is_batch=True)
 
-    async def handle(
+    async def handle_message(
         self,
         body: bytes,
-        extra: Methods | None = None,
-        proceed: EventLoopYieldCallback = _never_wait,
+        extra: HandlersByMethod | None = None,
+        proceed: EventLoopYieldCallback = _noop_yield_callback,
     ) -> bytes | None:
         """Return the response to an HTTP body or WebSocket message, or None if it holds
         only notifications.
@@ -181,7 +183,7 @@ class Dispatcher:
         """
         if _has_too_many_json_values(body):
             message = f"more than {MAX_JSON_VALUES:,} values in {len(body):,} bytes"
-            return self.summarize(body).error_response(
+            return self.summarize_message(body).error_response(
                 RpcError(INVALID_REQUEST, message)
             )
         try:
@@ -189,37 +191,40 @@ class Dispatcher:
         except ValueError as error:
             return encode_error_response(PARSE_ERROR, f"parse error: {error}")
         if not isinstance(request, list):
-            answer = self._cached_response(request) or await self._handle_request(
+            response = self._cached_response(request) or await self._handle_request(
                 request, extra
             )
-            return None if answer is None else _encode_response(answer)
+            return None if response is None else _encode_response(response)
         if not request:
             return encode_error_response(INVALID_REQUEST, "empty batch")
         if len(request) > self.max_batch_size:
             message = f"batch too large: {len(request)}, at most {self.max_batch_size}"
             summary = _summarize_requests(
-                request[:MAX_OVERSIZED_BATCH_ERRORS], is_batch=True
+                request[:MAX_ERRORS_PER_OVERSIZED_BATCH], is_batch=True
             )
             return summary.error_response(RpcError(INVALID_REQUEST, message))
-        batch = _Batch(request, extra, proceed)
+        batch = _RequestBatch(request, extra, proceed)
         await self._handle_batch(batch)
-        return join_responses(batch.responses)
+        return join_batch_responses(batch.responses)
 
-    async def answer_calls(
+    async def handle_batch_subset(
         self,
         body: bytes,
-        calls: Sequence[int],
-        extra: Methods | None,
-        proceed: EventLoopYieldCallback,
+        indices: Sequence[int],
+        extra_handlers: HandlersByMethod | None,
+        yield_to_loop: EventLoopYieldCallback,
     ) -> list[bytes]:
-        """Answer only the requests at the indices `calls` of a batch that `summarize`
-        has parsed. Return one encoded response per index, empty for a notification.
+        """Answer only the requests at the indices `indices` of a batch that
+        `summarize_message` has parsed. Return one encoded response per index, empty for
+        a notification.
         """
-        batch = _Batch(_requests_at(body, calls), extra, proceed)
+        batch = _RequestBatch(
+            _parse_batch_subset(body, indices), extra_handlers, yield_to_loop
+        )
         await self._handle_batch(batch)
         return batch.responses
 
-    async def _handle_batch(self, batch: "_Batch") -> None:
+    async def _handle_batch(self, batch: "_RequestBatch") -> None:
         groups: dict[str | int, list[int]] = {}
         for index, request in enumerate(batch.requests):
             await batch.yield_to_event_loop()
@@ -231,12 +236,12 @@ class Dispatcher:
                 )
         # With only one group of requests, avoid the overhead of creating a task.
         if len(groups) == 1:
-            await self._handle_group(*groups.popitem(), batch)
+            await self._handle_request_group(*groups.popitem(), batch)
         elif groups:
             async with asyncio.TaskGroup() as tasks:
                 for number, (name, group) in enumerate(groups.items(), 1):
-                    tasks.create_task(self._handle_group(name, group, batch))
-                    if number % MAX_CALL_STARTS_PER_ITERATION == 0:
+                    tasks.create_task(self._handle_request_group(name, group, batch))
+                    if number % MAX_BATCH_TASKS_BEFORE_YIELD == 0:
                         await asyncio.sleep(0)
                         await batch.yield_to_event_loop()
 
@@ -244,17 +249,17 @@ class Dispatcher:
         """Return a key that says how to run a request within its batch.
 
         - The method name: all requests for this method go to its handler together.
-        - SEQUENTIAL_BATCH_GROUP_KEY: the request is slow, and runs in sequence with
+        - SLOW_REQUEST_GROUP_KEY: the request is slow, and runs in sequence with
           other slow requests.
         - "": the request runs independently.
         """
         name = _method_name(request)
         if name in self._bulk_handlers:
-            return _valid_method_name(request)
-        return SEQUENTIAL_BATCH_GROUP_KEY if _is_slow_method(name) else ""
+            return _method_name_if_valid(request)
+        return SLOW_REQUEST_GROUP_KEY if _is_slow_method(name) else ""
 
-    async def _handle_group(
-        self, name: str | int, group: list[int], batch: "_Batch"
+    async def _handle_request_group(
+        self, name: str | int, group: list[int], batch: "_RequestBatch"
     ) -> None:
         """Answer the batch's requests whose indices are in `group`, a few at a time.
         Once the batch exceeds its time or size limit, the remaining requests get
@@ -264,110 +269,139 @@ class Dispatcher:
         size = (
             1
             if not is_bulk
-            else MAX_SLOW_BULK_CALLS
+            else MAX_SLOW_REQUESTS_PER_CHUNK
             if name in SLOW_METHODS
             else len(group)
         )
-        until_s = time.monotonic() + BATCH_TIME_LIMIT_S
+        deadline_s = time.monotonic() + BATCH_TIME_LIMIT_S
         for first in range(0, len(group), size):
             await batch.yield_to_event_loop()
-            part = group[first : first + size]
-            if time.monotonic() >= until_s:
+            chunk = group[first : first + size]
+            if time.monotonic() >= deadline_s:
                 batch.fail_requests(
-                    part, RpcError(BATCH_TIMED_OUT, "request timed out")
+                    chunk, RpcError(BATCH_TIMED_OUT, "request timed out")
                 )
-            elif batch.is_full:
+            elif batch.exceeds_response_size_limit:
                 batch.fail_requests(
-                    part, RpcError(BATCH_TOO_LARGE, "response too large")
+                    chunk, RpcError(BATCH_RESPONSE_TOO_LARGE, "response too large")
                 )
             elif is_bulk:
-                await self._handle_bulk(str(name), part, batch)
+                await self._handle_requests_in_bulk(str(name), chunk, batch)
             else:
-                request = batch.requests[part[0]]
+                request = batch.requests[chunk[0]]
                 batch.set_response(
-                    part[0], await self._handle_request(request, batch.extra_handlers)
+                    chunk[0],
+                    await self._handle_request(request, batch.per_connection_handlers),
                 )
 
-    async def _handle_bulk(self, name: str, part: list[int], batch: "_Batch") -> None:
+    async def _handle_requests_in_bulk(
+        self, name: str, indices: list[int], batch: "_RequestBatch"
+    ) -> None:
         """Answer several valid requests for method `name` with a single call of its
-        handler. `part` holds the requests' indices in the batch.
+        handler. `indices` holds the requests' indices in the batch.
         """
-        self._count_requests(name, len(part))
-        requests = [batch.requests[at] for at in part]
-        block = self.cache.current_block_hash() if self.cache else None
+        self._count_requests(name, len(indices))
+        requests = [batch.requests[i] for i in indices]
+        block_hash = (
+            self.response_cache.current_block_hash() if self.response_cache else None
+        )
         try:
             results = await self._bulk_handlers[name](
-                [each.get("params") for each in requests]
+                [request.get("params") for request in requests]
             )
         except Exception:
             # A bug in a handler must not close the client's connection.
-            logger.exception("%s failed for %d requests", name, len(part))
-            bug = RpcError(INTERNAL_ERROR, "internal error; see the node's log")
-            results = [bug] * len(part)
-        for index, request, result in zip(part, requests, results, strict=True):
-            stored = self._cache_result(name, request.get("params"), result, block)
+            logger.exception("%s failed for %d requests", name, len(indices))
+            internal_error = RpcError(
+                INTERNAL_ERROR, "internal error; see the node's log"
+            )
+            results = [internal_error] * len(indices)
+        for index, request, result in zip(indices, requests, results, strict=True):
+            stored = self._cache_result(name, request.get("params"), result, block_hash)
             if "id" in request:
-                batch.set_response(index, _success_response(request["id"], stored))
+                batch.set_response(
+                    index, _result_or_error_response(request["id"], stored)
+                )
 
     async def _handle_request(
-        self, request: Any, extra: Methods | None
+        self, request: Any, extra_handlers: HandlersByMethod | None
     ) -> dict[str, Any] | None:
         try:
-            request_id, name, params = _parse_envelope(request)
+            request_id, name, params = _parse_request_object(request)
         except RpcError as error:
             return _error_response(_request_id(request), error)
-        handler = self._methods.get(name) or (extra or {}).get(name)
+        handler = self._handlers_by_method.get(name) or (extra_handlers or {}).get(name)
         self._count_requests(name if handler else "unknown")
         try:
             if handler is None:
                 raise method_not_found(name)
             # Note the latest block before the handler runs. The result is cached only
             # if no new block arrives in the meantime.
-            block = self.cache.current_block_hash() if self.cache else None
-            result = self._cache_result(name, params, await handler(params), block)
+            block_hash = (
+                self.response_cache.current_block_hash()
+                if self.response_cache
+                else None
+            )
+            result = self._cache_result(name, params, await handler(params), block_hash)
         except RpcError as error:
             return _error_response(request_id, error) if "id" in request else None
         except Exception:
             # A bug in a handler must not stop the node or close the connection.
             logger.exception("%s failed", name)
-            bug = RpcError(INTERNAL_ERROR, "internal error; see the node's log")
-            return _error_response(request_id, bug) if "id" in request else None
-        return _success_response(request_id, result) if "id" in request else None
+            internal_error = RpcError(
+                INTERNAL_ERROR, "internal error; see the node's log"
+            )
+            return (
+                _error_response(request_id, internal_error) if "id" in request else None
+            )
+        return (
+            _result_or_error_response(request_id, result) if "id" in request else None
+        )
 
     def _cached_response(self, request: Any) -> dict[str, Any] | None:
         """Return the response to a request from the cache, or None on a cache miss."""
         name = _method_name(request)
-        if self.cache is None or name not in CACHEABLE_METHODS or "id" not in request:
+        if (
+            self.response_cache is None
+            or name not in CACHEABLE_METHODS
+            or "id" not in request
+        ):
             return None
         try:
-            request_id, _, params = _parse_envelope(request)
+            request_id, _, params = _parse_request_object(request)
         except RpcError:
             return None
-        key = self.cache.cache_key(name, params) if name in self._methods else None
-        result = key and self.cache.lookup(key)
+        key = (
+            self.response_cache.cache_key(name, params)
+            if name in self._handlers_by_method
+            else None
+        )
+        result = key and self.response_cache.cached_or_fast_path_result(key)
         if not result:
             return None
         self._count_requests(name)
-        return _success_response(request_id, orjson.Fragment(result))
+        return _result_or_error_response(request_id, orjson.Fragment(result))
 
     def _cache_result(
-        self, name: str, params: Any, result: Any, block: Hash32 | None
+        self, name: str, params: Any, result: Any, block_hash: Hash32 | None
     ) -> Any:
         """Cache a method's result if it is cacheable, and return the result. A
         cacheable result is returned as encoded JSON, so that it is not encoded twice.
         """
-        key = self.cache and self.cache.cache_key(name, params)
-        if not (self.cache and key and block) or isinstance(result, RpcError):
+        key = self.response_cache and self.response_cache.cache_key(name, params)
+        if not (self.response_cache and key and block_hash) or isinstance(
+            result, RpcError
+        ):
             return result
         encoded = _encode_response(result)
-        self.cache.store(key, encoded, block)
+        self.response_cache.store_result(key, encoded, block_hash)
         return orjson.Fragment(encoded)
 
     def _count_requests(self, name: str, calls: int = 1) -> None:
         self.request_counts[name] = self.request_counts.get(name, 0) + calls
 
 
-class _Batch:
+class _RequestBatch:
     """The requests of a batch and their responses. Each response is encoded as soon as
     it is ready, so that the total size can be limited.
     """
@@ -375,65 +409,71 @@ class _Batch:
     def __init__(
         self,
         requests: list[Any],
-        extra: Methods | None,
-        proceed: EventLoopYieldCallback,
+        extra_handlers: HandlersByMethod | None,
+        yield_to_loop: EventLoopYieldCallback,
     ) -> None:
         self.requests = requests
-        self.extra_handlers = extra
-        self.yield_to_event_loop = proceed
+        self.per_connection_handlers = extra_handlers
+        self.yield_to_event_loop = yield_to_loop
         self.responses: list[bytes] = [b""] * len(requests)
-        self._total_bytes = 0
+        self._total_response_bytes = 0
 
     @property
-    def is_full(self) -> bool:
+    def exceeds_response_size_limit(self) -> bool:
         """Whether the responses have exceeded MAX_BATCH_RESPONSE_BYTES."""
-        return self._total_bytes > MAX_BATCH_RESPONSE_BYTES
+        return self._total_response_bytes > MAX_BATCH_RESPONSE_BYTES
 
-    def fail_requests(self, part: list[int], error: RpcError) -> None:
-        """Give an error response to the requests whose batch indices are in `part`."""
-        for index in part:
+    def fail_requests(self, indices: list[int], error: RpcError) -> None:
+        """Give an error response to the requests at `indices` in the batch."""
+        for index in indices:
             if _expects_response(self.requests[index]):
                 self.responses[index] = _encode_response(
                     _error_response(_request_id(self.requests[index]), error)
                 )
 
-    def set_response(self, at: int, answer: dict[str, Any] | None) -> None:
-        """Store the response to the request at index `at` of the batch. `answer` is
-        None for a notification, which gets no response.
+    def set_response(self, index: int, response: dict[str, Any] | None) -> None:
+        """Store the response to the request at index `index` of the batch. `response`
+        is None for a notification, which gets no response.
         """
-        if answer is None:
+        if response is None:
             return
-        part = _encode_response(answer)
-        self._total_bytes += len(part)
-        if self.is_full:
-            error = RpcError(BATCH_TOO_LARGE, "response too large")
-            part = _encode_response(
-                _error_response(_request_id(self.requests[at]), error)
+        encoded = _encode_response(response)
+        self._total_response_bytes += len(encoded)
+        if self.exceeds_response_size_limit:
+            error = RpcError(BATCH_RESPONSE_TOO_LARGE, "response too large")
+            encoded = _encode_response(
+                _error_response(_request_id(self.requests[index]), error)
             )
-        self.responses[at] = part
+        self.responses[index] = encoded
 
 
-def refuse_calls(body: bytes, calls: Sequence[int], error: RpcError) -> list[bytes]:
-    """Like `Dispatcher.answer_calls`, but fail each request without running it."""
-    batch = _Batch(_requests_at(body, calls), None, _never_wait)
-    batch.fail_requests(list(range(len(calls))), error)
+def refuse_batch_subset(
+    body: bytes, indices: Sequence[int], error: RpcError
+) -> list[bytes]:
+    """Like `Dispatcher.handle_batch_subset`, but fail the requests instead."""
+    batch = _RequestBatch(
+        _parse_batch_subset(body, indices), None, _noop_yield_callback
+    )
+    batch.fail_requests(list(range(len(indices))), error)
     return batch.responses
 
 
-def join_responses(responses: Iterable[bytes]) -> bytes | None:
+def join_batch_responses(responses: Iterable[bytes]) -> bytes | None:
     """Return the response to a batch, or None if it held only notifications."""
     non_empty = [response for response in responses if response]
     return b"[" + b",".join(non_empty) + b"]" if non_empty else None
 
 
-def _requests_at(body: bytes, calls: Sequence[int]) -> list[Any]:
+def _parse_batch_subset(body: bytes, indices: Sequence[int]) -> list[Any]:
     requests = orjson.loads(body)
-    return [requests[at] for at in calls]
+    return [requests[index] for index in indices]
 
 
-_SCALAR_PATTERN = rb'(?:"[^"\\]{0,256}"|-?[0-9]{1,18})'
-_JSON_MEMBER_PATTERN = rb'\s*"(?:jsonrpc|method)"\s*:\s*%b\s*' % _SCALAR_PATTERN
-_ID_PATTERN = rb'\s*"id"\s*:\s*(%b)\s*' % _SCALAR_PATTERN
+_JSON_STRING_OR_INT_PATTERN = rb'(?:"[^"\\]{0,256}"|-?[0-9]{1,18})'
+_JSON_MEMBER_PATTERN = (
+    rb'\s*"(?:jsonrpc|method)"\s*:\s*%b\s*' % _JSON_STRING_OR_INT_PATTERN
+)
+_ID_PATTERN = rb'\s*"id"\s*:\s*(%b)\s*' % _JSON_STRING_OR_INT_PATTERN
 _LEADING_ID_PATTERN = re.compile(
     rb"\s*\[?\s*\{(?:%b,)*%b," % (_JSON_MEMBER_PATTERN, _ID_PATTERN)
 )
@@ -461,10 +501,13 @@ def _summarize_oversized_message(body: bytes) -> RequestSummary:
 
 
 def _has_too_many_json_values(body: bytes) -> bool:
-    return len(body) > MAX_JSON_VALUES and _estimate_value_count(body) > MAX_JSON_VALUES
+    return (
+        len(body) > MAX_JSON_VALUES
+        and _estimate_json_value_count(body) > MAX_JSON_VALUES
+    )
 
 
-def _estimate_value_count(body: bytes) -> int:
+def _estimate_json_value_count(body: bytes) -> int:
     """Estimate the number of JSON values by counting commas and brackets."""
     return 1 + sum(map(body.count, (b",", b"[", b"{")))
 
@@ -489,21 +532,21 @@ def _method_name(request: Any) -> str:
     return name if isinstance(name, str) else ""
 
 
-def _valid_method_name(request: Any) -> str:
+def _method_name_if_valid(request: Any) -> str:
     """Return the method name of a valid request, or an empty string."""
     try:
-        return _parse_envelope(request)[1]
+        return _parse_request_object(request)[1]
     except RpcError:
         return ""
 
 
-def _success_response(request_id: Any, result: Any) -> dict[str, Any]:
+def _result_or_error_response(request_id: Any, result: Any) -> dict[str, Any]:
     if isinstance(result, RpcError):
         return _error_response(request_id, result)
     return {"jsonrpc": "2.0", "id": request_id, "result": result}
 
 
-def _parse_envelope(request: Any) -> tuple[Any, str, Any]:
+def _parse_request_object(request: Any) -> tuple[Any, str, Any]:
     if not isinstance(request, dict):
         raise RpcError(INVALID_REQUEST, "invalid request: expected an object")
     if request.get("jsonrpc") != "2.0":
@@ -540,7 +583,7 @@ def _request_id(request: Any) -> Any:
     """Return the request's id, or None if it is missing or invalid."""
     request_id = request.get("id") if isinstance(request, dict) else None
     if type(request_id) is str:
-        return request_id if len(request_id) <= MAX_ID_CHARACTERS else None
+        return request_id if len(request_id) <= MAX_REQUEST_ID_CHARACTERS else None
     return request_id if type(request_id) is int or type(request_id) is float else None
 
 
@@ -548,34 +591,34 @@ def _error_response(request_id: Any, error: RpcError) -> dict[str, Any]:
     return {"jsonrpc": "2.0", "id": request_id, "error": error.to_json()}
 
 
-def _encode_response(answer: Any) -> bytes:
+def _encode_response(response: Any) -> bytes:
     try:
-        return orjson.dumps(answer)
+        return orjson.dumps(response)
     except orjson.JSONEncodeError:  # The value is nested too deeply for orjson.
-        return orjson.dumps(_pre_encode_nested(answer))
+        return orjson.dumps(_pre_encode_deep_subtrees(response))
 
 
-def _pre_encode_nested(answer: Any) -> Any:
+def _pre_encode_deep_subtrees(value: Any) -> Any:
     """Make a deeply nested value encodable by orjson, which limits nesting depth. At
-    every MAX_JSON_NESTING_DEPTH levels, the subtrees are replaced in place by their
+    every MAX_JSON_FRAGMENT_DEPTH levels, the subtrees are replaced in place by their
     encoded JSON.
 
     Recursion is avoided, because a call trace can be two thousand levels deep.
     """
-    parts: list[tuple[Any, Any, Any]] = []
-    level: list[Any] = [answer]
+    subtrees: list[tuple[Any, Any, Any]] = []
+    level: list[Any] = [value]
     depth = 0
     while level:
         depth += 1
-        below = []
+        next_level = []
         for parent in level:
             members = parent.items() if isinstance(parent, dict) else enumerate(parent)
             for key, member in members:
                 if isinstance(member, dict | list):
-                    below.append(member)
-                    if depth % MAX_JSON_NESTING_DEPTH == 0:
-                        parts.append((parent, key, member))
-        level = below
-    for parent, key, member in reversed(parts):
+                    next_level.append(member)
+                    if depth % MAX_JSON_FRAGMENT_DEPTH == 0:
+                        subtrees.append((parent, key, member))
+        level = next_level
+    for parent, key, member in reversed(subtrees):
         parent[key] = orjson.Fragment(orjson.dumps(member))
-    return answer
+    return value

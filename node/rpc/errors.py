@@ -8,7 +8,12 @@ from typing import Any
 
 import orjson
 
-from chandlery.node.chain.transaction import ACCESS_LIST, BLOB, DYNAMIC_FEE, SET_CODE
+from chandlery.node.chain.transaction import (
+    ACCESS_LIST_TX_TYPE,
+    BLOB_TX_TYPE,
+    DYNAMIC_FEE_TX_TYPE,
+    SET_CODE_TX_TYPE,
+)
 from chandlery.node.execution.executor import ErrorKind, TxError
 
 PARSE_ERROR = -32700
@@ -27,7 +32,7 @@ pruned. The message gives the reason.
 """
 BATCH_TIMED_OUT = -32002
 """The batch ran out of time before this call was run."""
-BATCH_TOO_LARGE = -32003
+BATCH_RESPONSE_TOO_LARGE = -32003
 """The responses of the batch exceeded their total size limit."""
 LIMIT_EXCEEDED = -32005
 """The request exceeds a rate limit or another limit, or the node is overloaded."""
@@ -54,10 +59,10 @@ class RpcError(Exception):
 
     def to_json(self) -> dict[str, Any]:
         """Return the `error` member of the JSON-RPC response."""
-        answer: dict[str, Any] = {"code": self.code, "message": self.message}
+        error: dict[str, Any] = {"code": self.code, "message": self.message}
         if self.data is not None:
-            answer["data"] = self.data
-        return answer
+            error["data"] = self.data
+        return error
 
 
 def invalid_params(message: str) -> RpcError:
@@ -89,8 +94,12 @@ def encode_error_response(code: int, message: str) -> bytes:
 # messages therefore start with geth's text and append any details. Source:
 # core/error.go and core/txpool/errors.go of go-ethereum.
 
-SUPPORTED_TRANSACTION_TYPES = (ACCESS_LIST, DYNAMIC_FEE, SET_CODE)
-MIN_LEGACY_FIRST_BYTE = 0xC0
+SUPPORTED_TRANSACTION_TYPES = (
+    ACCESS_LIST_TX_TYPE,
+    DYNAMIC_FEE_TX_TYPE,
+    SET_CODE_TX_TYPE,
+)
+MIN_LEGACY_TX_FIRST_BYTE = 0xC0
 """A raw transaction whose first byte is at least this value is a legacy transaction (a
 plain RLP list). A lower first byte is a transaction type.
 """
@@ -105,7 +114,7 @@ GETH_ERROR_MESSAGES = {
     ErrorKind.UNSUPPORTED_TYPE: "transaction type not supported",
     ErrorKind.NONCE_TOO_LOW: "nonce too low",
     ErrorKind.NONCE_TOO_HIGH: "nonce too high",
-    ErrorKind.NONCE_MAX: "nonce has max value",
+    ErrorKind.NONCE_AT_MAXIMUM: "nonce has max value",
     ErrorKind.INSUFFICIENT_FUNDS: "insufficient funds for gas * price + value",
     ErrorKind.FEE_TOO_LOW: "max fee per gas less than block base fee",
     ErrorKind.PRIORITY_ABOVE_MAX: (
@@ -113,7 +122,7 @@ GETH_ERROR_MESSAGES = {
     ),
     ErrorKind.INTRINSIC_GAS: "intrinsic gas too low",
     ErrorKind.FLOOR_GAS: "insufficient gas for floor data gas cost",
-    ErrorKind.GAS_LIMIT: "exceeds block gas limit",
+    ErrorKind.GAS_LIMIT_TOO_HIGH: "exceeds block gas limit",
     ErrorKind.INITCODE_TOO_LARGE: "max initcode size exceeded",
     ErrorKind.SENDER_HAS_CODE: "sender not an eoa",
     ErrorKind.EMPTY_AUTHORIZATIONS: "EIP-7702 transaction with empty auth list",
@@ -131,16 +140,16 @@ def unsupported_type_message(raw: bytes, has_blobs: bool = False) -> str:
     """
     if (
         not raw
-        or raw[0] >= MIN_LEGACY_FIRST_BYTE
+        or raw[0] >= MIN_LEGACY_TX_FIRST_BYTE
         or raw[0] in SUPPORTED_TRANSACTION_TYPES
     ):
         return ""
-    kind = raw[0]
-    if kind == BLOB and has_blobs:
+    tx_type = raw[0]
+    if tx_type == BLOB_TX_TYPE and has_blobs:
         return ""
     message = GETH_ERROR_MESSAGES[ErrorKind.UNSUPPORTED_TYPE]
-    blobs = ": it has blobs (EIP-4844), and this chain has none"
-    return message + (blobs if kind == BLOB else f": type {kind}")
+    blob_note = ": it has blobs (EIP-4844), and this chain has none"
+    return message + (blob_note if tx_type == BLOB_TX_TYPE else f": type {tx_type}")
 
 
 def transaction_rejection_error(error: TxError, more: str = "") -> RpcError:

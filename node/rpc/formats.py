@@ -9,8 +9,9 @@ from typing import Any
 from chandlery.common.ethereum import rlp
 from chandlery.node.chain.block import Block, Header, Log, Receipt, decode_receipt
 from chandlery.node.chain.transaction import (
-    BLOB,
-    SET_CODE,
+    BLOB_TX_TYPE,
+    SET_CODE_TX_TYPE,
+    Authorization,
     Transaction,
     decode_transaction,
 )
@@ -26,13 +27,13 @@ class PositionInBlock:
     for a pending transaction.
     """
 
-    digest: Hash32 | None = None
-    number: int | None = None
+    block_hash: Hash32 | None = None
+    block_number: int | None = None
     transaction_index: int | None = None
     timestamp: int | None = None
 
 
-PENDING_POSITION = PositionInBlock()
+PENDING_TX_POSITION = PositionInBlock()
 
 
 def header_json(header: Header) -> dict[str, Any]:
@@ -72,8 +73,8 @@ def block_json(block: Block, senders: Sequence[Address] | None) -> dict[str, Any
         transactions = [hex_data(h) for h in block.transaction_hashes()]
     else:
         transactions = [
-            transaction_json(decode_transaction(raw), sender, place, block.header)
-            for raw, sender, place in zip(
+            transaction_json(decode_transaction(raw), sender, position, block.header)
+            for raw, sender, position in zip(
                 block.transactions, senders, transaction_positions(block), strict=True
             )
         ]
@@ -89,7 +90,8 @@ def block_json(block: Block, senders: Sequence[Address] | None) -> dict[str, Any
 def transaction_positions(block: Block) -> list[PositionInBlock]:
     """Return the position of every transaction in a block."""
     return [
-        transaction_position(block.header, at) for at in range(len(block.transactions))
+        transaction_position(block.header, index)
+        for index in range(len(block.transactions))
     ]
 
 
@@ -111,12 +113,12 @@ def transaction_json(
         if base_fee is None
         else transaction.effective_gas_price(base_fee)
     )
-    answer: dict[str, Any] = {
+    fields: dict[str, Any] = {
         "type": hex(transaction.type),
         "hash": hex_data(transaction.hash),
         "nonce": hex(transaction.nonce),
-        "blockHash": hex_data(place.digest) if place.digest else None,
-        "blockNumber": _hex_or_none(place.number),
+        "blockHash": hex_data(place.block_hash) if place.block_hash else None,
+        "blockNumber": _hex_or_none(place.block_number),
         "blockTimestamp": _hex_or_none(place.timestamp),
         "transactionIndex": _hex_or_none(place.transaction_index),
         "from": hex_data(sender),
@@ -130,43 +132,52 @@ def transaction_json(
         "s": hex(transaction.s),
     }
     if transaction.chain_id is not None:
-        answer["chainId"] = hex(transaction.chain_id)
+        fields["chainId"] = hex(transaction.chain_id)
     if transaction.type != 0:
-        answer["yParity"] = hex(transaction.v)
-        answer["accessList"] = [
-            {"address": hex_data(at), "storageKeys": [hex_data(key) for key in keys]}
-            for at, keys in transaction.access_list
-        ]
-    if not transaction.has_gas_price:
-        answer["maxFeePerGas"] = hex(transaction.max_fee)
-        answer["maxPriorityFeePerGas"] = hex(transaction.priority_fee)
-    if transaction.type == BLOB:
-        answer["maxFeePerBlobGas"] = hex(transaction.blob_fee)
-        answer["blobVersionedHashes"] = [
-            hex_data(each) for each in transaction.blob_hashes
-        ]
-    if transaction.type == SET_CODE:
-        answer["authorizationList"] = [
+        fields["yParity"] = hex(transaction.v)
+        fields["accessList"] = [
             {
-                "chainId": hex(a.chain_id),
-                "address": hex_data(a.address),
-                "nonce": hex(a.nonce),
-                "yParity": hex(a.y_parity),
-                "r": hex(a.r),
-                "s": hex(a.s),
+                "address": hex_data(address),
+                "storageKeys": [hex_data(key) for key in keys],
             }
-            for a in transaction.authorizations
+            for address, keys in transaction.access_list
         ]
-    return answer
+    if not transaction.uses_legacy_gas_price:
+        fields["maxFeePerGas"] = hex(transaction.max_fee)
+        fields["maxPriorityFeePerGas"] = hex(transaction.priority_fee)
+    if transaction.type == BLOB_TX_TYPE:
+        fields["maxFeePerBlobGas"] = hex(transaction.blob_fee)
+        fields["blobVersionedHashes"] = [
+            hex_data(blob_hash) for blob_hash in transaction.blob_hashes
+        ]
+    if transaction.type == SET_CODE_TX_TYPE:
+        fields["authorizationList"] = [
+            _authorization_json(a) for a in transaction.authorizations
+        ]
+    return fields
+
+
+def _authorization_json(authorization: Authorization) -> dict[str, str]:
+    """Format an EIP-7702 authorization."""
+    return {
+        "chainId": hex(authorization.chain_id),
+        "address": hex_data(authorization.address),
+        "nonce": hex(authorization.nonce),
+        "yParity": hex(authorization.y_parity),
+        "r": hex(authorization.r),
+        "s": hex(authorization.s),
+    }
 
 
 def pooled_transaction_json(entry: PooledTransaction) -> dict[str, Any]:
     """Format a transaction from the pool."""
     transaction = decode_transaction(entry.raw)
-    return transaction_json(transaction, entry.info.sender, PENDING_POSITION, None)
+    return transaction_json(
+        transaction, entry.summary.sender, PENDING_TX_POSITION, None
+    )
 
 
-def pending_notification_json(
+def pending_tx_notification_json(
     chain: Chain, transaction: Hash32
 ) -> dict[str, Any] | None:
     """Format a transaction for a "new pending transaction" notification.
@@ -183,7 +194,7 @@ def pending_notification_json(
         return None
     raw = block.transactions[location[1]]
     [sender] = chain.recover_senders([raw])
-    return transaction_json(decode_transaction(raw), sender, PENDING_POSITION, None)
+    return transaction_json(decode_transaction(raw), sender, PENDING_TX_POSITION, None)
 
 
 @dataclass(frozen=True, slots=True)
@@ -192,8 +203,8 @@ class PrecedingTransactionTotals:
     precede a given transaction in its block.
     """
 
-    gas: int = 0
-    logs: int = 0
+    gas_used: int = 0
+    log_count: int = 0
 
 
 def receipts_json(
@@ -203,17 +214,17 @@ def receipts_json(
     blob_base_fee: int = 1,
 ) -> list[dict[str, Any]]:
     """Format all receipts of a block."""
-    before = PrecedingTransactionTotals()
-    answer = []
+    preceding = PrecedingTransactionTotals()
+    receipts = []
     for position, sender in enumerate(senders):
         receipt = decode_receipt(raw_receipts[position])
-        answer.append(
-            receipt_json(block, position, receipt, sender, before, blob_base_fee)
+        receipts.append(
+            receipt_json(block, position, receipt, sender, preceding, blob_base_fee)
         )
-        before = PrecedingTransactionTotals(
-            receipt.cumulative_gas, before.logs + len(receipt.logs)
+        preceding = PrecedingTransactionTotals(
+            receipt.cumulative_gas, preceding.log_count + len(receipt.logs)
         )
-    return answer
+    return receipts
 
 
 def receipt_json(
@@ -227,30 +238,32 @@ def receipt_json(
     """Format the receipt of one transaction in a block."""
     transaction = decode_transaction(block.transactions[position])
     block_position = transaction_position(block.header, position)
-    blobs = {
+    blob_fields = {
         "blobGasUsed": hex(transaction.blob_gas),
         "blobGasPrice": hex(blob_base_fee),
     }
     return {
-        **_build_receipt_json(transaction, sender, block_position, block.header),
-        **_receipt_outcome_fields(receipt, receipt.cumulative_gas - before.gas),
-        **(blobs if transaction.type == BLOB else {}),
+        **_receipt_transaction_fields(
+            transaction, sender, block_position, block.header
+        ),
+        **_receipt_outcome_fields(receipt, receipt.cumulative_gas - before.gas_used),
+        **(blob_fields if transaction.type == BLOB_TX_TYPE else {}),
         "logs": [
-            log_json(log, transaction.hash, block_position, before.logs + at)
-            for at, log in enumerate(receipt.logs)
+            log_json(log, transaction.hash, block_position, before.log_count + index)
+            for index, log in enumerate(receipt.logs)
         ],
     }
 
 
-def _build_receipt_json(
+def _receipt_transaction_fields(
     transaction: Transaction,
     sender: Address,
     block_position: PositionInBlock,
     header: Header,
 ) -> dict[str, Any]:
-    created = None
+    contract = None
     if transaction.to is None:
-        created = contract_address(sender, transaction.nonce)
+        contract = created_contract_address(sender, transaction.nonce)
     price = transaction.effective_gas_price(header.base_fee_per_gas)
     return {
         "type": hex(transaction.type),
@@ -260,7 +273,7 @@ def _build_receipt_json(
         "blockNumber": hex(header.number),
         "from": hex_data(sender),
         "to": hex_data(transaction.to) if transaction.to else None,
-        "contractAddress": hex_data(created) if created else None,
+        "contractAddress": hex_data(contract) if contract else None,
         "effectiveGasPrice": hex(price),
     }
 
@@ -282,8 +295,8 @@ def log_json(
         "address": hex_data(log.address),
         "topics": [hex_data(topic) for topic in log.topics],
         "data": hex_data(log.data),
-        "blockNumber": _hex_or_none(place.number),
-        "blockHash": hex_data(place.digest) if place.digest else None,
+        "blockNumber": _hex_or_none(place.block_number),
+        "blockHash": hex_data(place.block_hash) if place.block_hash else None,
         "blockTimestamp": _hex_or_none(place.timestamp),
         "transactionHash": hex_data(transaction_hash),
         "transactionIndex": _hex_or_none(place.transaction_index),
@@ -292,7 +305,7 @@ def log_json(
     }
 
 
-def contract_address(sender: Address, nonce: int) -> Address:
+def created_contract_address(sender: Address, nonce: int) -> Address:
     """Return the address of a contract created by CREATE (yellow paper, section 7)."""
     return Address(keccak256(rlp.encode([sender, rlp.from_int(nonce)]))[12:])
 

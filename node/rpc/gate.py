@@ -1,6 +1,6 @@
 """Applies rate, memory and overload limits to JSON-RPC over HTTP and WebSocket.
 
-    reply = await gate.answer(body, client_address)
+    reply = await gate.handle_message(body, client_address)
 
 A message is a single request or a batch. Each request in it costs one token of the
 client's rate limit. The message is then queued with a priority that depends on its
@@ -22,14 +22,14 @@ from typing import NamedTuple
 from chandlery.common.timing import TokenBucketMap
 from chandlery.node.rpc.dispatch import (
     Dispatcher,
-    Methods,
+    HandlersByMethod,
     RequestSummary,
-    join_responses,
-    refuse_calls,
+    join_batch_responses,
+    refuse_batch_subset,
 )
 from chandlery.node.rpc.errors import LIMIT_EXCEEDED, RpcError
 from chandlery.node.rpc.scheduler import (
-    Priority,
+    RequestPriority,
     RequestScheduler,
     RequestTicket,
     request_priority,
@@ -38,13 +38,13 @@ from chandlery.node.rpc.scheduler import (
 
 MAX_RATE_LIMIT_BUCKETS = 4_096
 """Maximum number of client addresses that are tracked for rate limiting."""
-SMALL_REQUEST_BYTES = 16_384
+UNMETERED_BYTES_PER_REQUEST = 16_384
 MAX_IN_FLIGHT_REQUEST_BYTES = 64_000_000
 """Maximum memory for the bodies of all requests in progress. The first
-SMALL_REQUEST_BYTES of each body are not counted, so small requests are still accepted
-when large ones have used up this limit.
+UNMETERED_BYTES_PER_REQUEST of each body are not counted, so small requests are still
+accepted when large ones have used up this limit.
 """
-SMALL_RESPONSE_BYTES = 65_536
+MAX_ALWAYS_ALLOWED_RESPONSE_BYTES = 65_536
 MAX_UNREAD_RESPONSE_BYTES = 128_000_000
 """Maximum memory for all responses that clients have not read yet."""
 
@@ -73,8 +73,8 @@ class RequestMemoryBudget:
         `new_size` bytes. Pass a `new_size` of 0 to release the memory. Return False,
         and change nothing, if the limit would be exceeded.
         """
-        old = max(0, old_size - SMALL_REQUEST_BYTES)
-        extra_bytes = max(0, new_size - SMALL_REQUEST_BYTES) - old
+        old = max(0, old_size - UNMETERED_BYTES_PER_REQUEST)
+        extra_bytes = max(0, new_size - UNMETERED_BYTES_PER_REQUEST) - old
         is_sole_request = self.held_bytes == old
         if (
             extra_bytes > 0
@@ -94,18 +94,18 @@ class ResponseMemoryBudget:
     def __init__(self) -> None:
         self.held_bytes = 0
 
-    def fits(self, answer: bytes) -> bool:
+    def can_buffer_response(self, answer: bytes) -> bool:
         """Return whether a response may be buffered for sending.
 
         A response may be buffered if it is small, if it fits within the memory limit,
         or if no other response is buffered.
         """
-        is_small = len(answer) <= SMALL_RESPONSE_BYTES
+        is_small = len(answer) <= MAX_ALWAYS_ALLOWED_RESPONSE_BYTES
         all_bytes = self.held_bytes + len(answer)
         return is_small or not self.held_bytes or all_bytes <= MAX_UNREAD_RESPONSE_BYTES
 
 
-class Reply(NamedTuple):
+class RpcReply(NamedTuple):
     """The outcome of a JSON-RPC message. `body` is the encoded response, or None if the
     message held only notifications.
     """
@@ -115,7 +115,7 @@ class Reply(NamedTuple):
     """Seconds until the client may retry a refused message; 0 if it was not refused."""
 
 
-class RequestGate:
+class AdmissionController:
     """Passes the JSON-RPC requests of one port to the dispatcher, and refuses those
     that exceed the rate, memory or overload limits.
     """
@@ -131,14 +131,14 @@ class RequestGate:
         self._rate_limit_buckets = TokenBucketMap(
             MAX_RATE_LIMIT_BUCKETS, max(1, rate_per_s)
         )
-        self.scheduler = scheduler or RequestScheduler()
+        self.request_scheduler = scheduler or RequestScheduler()
         self.refusal_counts: Counter[str] = Counter() if refusals is None else refusals
         self.request_memory_budget = RequestMemoryBudget()
         self.response_memory_budget = ResponseMemoryBudget()
 
-    async def handle(
-        self, body: bytes, client: str, extra: Methods | None = None
-    ) -> Reply:
+    async def handle_message(
+        self, body: bytes, client: str, extra: HandlersByMethod | None = None
+    ) -> RpcReply:
         """Answer a JSON-RPC request or batch. `extra` holds the handlers that belong to
         the client's connection, such as eth_subscribe.
         """
@@ -147,15 +147,17 @@ class RequestGate:
             # The client has exceeded its rate limit. Delay the error response by
             # passing it through the request queue. An immediate error would let the
             # client retry fast enough to saturate the event loop.
-            await self.scheduler.admit(RequestTicket(Priority.READ))
+            await self.request_scheduler.admit(RequestTicket(RequestPriority.READ))
             return self._refusal_reply(summary, "rate", math.ceil(wait_s))
         if groups := self._split_batch_by_urgency(summary):
-            return await self._answer_batch_by_priority(body, summary, groups, extra)
+            return await self._handle_batch_by_priority(body, summary, groups, extra)
         ticket = RequestTicket(request_priority(summary.methods))
-        if not await self.scheduler.admit(ticket):
+        if not await self.request_scheduler.admit(ticket):
             return self._refusal_reply(summary, "overload")
-        proceed = partial(self.scheduler.wait_for_slice, ticket)
-        return self._reply(summary, await self._dispatcher.handle(body, extra, proceed))
+        yield_to_loop = partial(self.request_scheduler.wait_for_time_slice, ticket)
+        return self._reply_within_memory_budget(
+            summary, await self._dispatcher.handle_message(body, extra, yield_to_loop)
+        )
 
     def _split_batch_by_urgency(self, summary: RequestSummary) -> list[list[int]]:
         """Return the indices of a batch's urgent calls and those of its other calls, or
@@ -163,61 +165,67 @@ class RequestGate:
         """
         count = len(summary.methods)
         if (
-            not self.scheduler.sheds_load
+            not self.request_scheduler.sheds_load
             or not 1 < count <= self._dispatcher.max_batch_size
         ):
             return []
         urgent = urgent_call_indices(summary.methods)
         if not 0 < len(urgent) < count:
             return []
-        return [sorted(urgent), [at for at in range(count) if at not in urgent]]
+        return [sorted(urgent), [i for i in range(count) if i not in urgent]]
 
-    async def _answer_batch_by_priority(
+    async def _handle_batch_by_priority(
         self,
         body: bytes,
         summary: RequestSummary,
         groups: list[list[int]],
-        extra: Methods | None,
-    ) -> Reply:
+        extra_handlers: HandlersByMethod | None,
+    ) -> RpcReply:
         """Queue each group of a batch's calls at its own priority.
 
         If only one group is refused, the reply does not ask for a retry, because the
         client would then send the accepted transactions again.
         """
         responses = [b""] * len(summary.methods)
-        refused: list[list[int]] = []
+        refused_groups: list[list[int]] = []
 
-        async def answer_group(calls: list[int]) -> None:
+        async def handle_group(indices: list[int]) -> None:
             ticket = RequestTicket(
-                request_priority(summary.methods[at] for at in calls)
+                request_priority(summary.methods[i] for i in indices)
             )
-            if not await self.scheduler.admit(ticket):
-                refused.append(calls)
+            if not await self.request_scheduler.admit(ticket):
+                refused_groups.append(indices)
                 return
-            proceed = partial(self.scheduler.wait_for_slice, ticket)
-            group_responses = await self._dispatcher.answer_calls(
-                body, calls, extra, proceed
+            yield_to_loop = partial(self.request_scheduler.wait_for_time_slice, ticket)
+            group_responses = await self._dispatcher.handle_batch_subset(
+                body, indices, extra_handlers, yield_to_loop
             )
-            for at, response in zip(calls, group_responses, strict=True):
-                responses[at] = response
+            for i, response in zip(indices, group_responses, strict=True):
+                responses[i] = response
 
         async with asyncio.TaskGroup() as tasks:
-            for calls in groups:
-                tasks.create_task(answer_group(calls))
-        if len(refused) == len(groups):
+            for indices in groups:
+                tasks.create_task(handle_group(indices))
+        if len(refused_groups) == len(groups):
             return self._refusal_reply(summary, "overload")
-        for calls in refused:
-            errors = refuse_calls(body, calls, self._count_refusal("overload"))
-            for index, response in zip(calls, errors, strict=True):
+        for indices in refused_groups:
+            errors = refuse_batch_subset(body, indices, self._count_refusal("overload"))
+            for index, response in zip(indices, errors, strict=True):
                 responses[index] = response
-        return self._reply(summary, join_responses(responses))
+        return self._reply_within_memory_budget(
+            summary, join_batch_responses(responses)
+        )
 
-    def _reply(self, summary: RequestSummary, answer: bytes | None) -> Reply:
-        if answer is not None and not self.response_memory_budget.fits(answer):
+    def _reply_within_memory_budget(
+        self, summary: RequestSummary, response: bytes | None
+    ) -> RpcReply:
+        if response is not None and not self.response_memory_budget.can_buffer_response(
+            response
+        ):
             return self._refusal_reply(summary, "response_memory")
-        return Reply(answer)
+        return RpcReply(response)
 
-    async def refuse_for_memory(self, body: bytes) -> Reply:
+    async def memory_limit_error_reply(self, body: bytes) -> RpcReply:
         """Return the error response for a message that is refused because unanswered
         requests already use too much memory.
         """
@@ -232,11 +240,13 @@ class RequestGate:
         while the message waits in the queue. The message is parsed again later, which
         typically takes only microseconds.
         """
-        if len(body) > SMALL_REQUEST_BYTES:
-            await self.scheduler.wait_for_slice(RequestTicket(Priority.POLL))
-        return self._dispatcher.summarize(body)
+        if len(body) > UNMETERED_BYTES_PER_REQUEST:
+            await self.request_scheduler.wait_for_time_slice(
+                RequestTicket(RequestPriority.STATUS_POLL)
+            )
+        return self._dispatcher.summarize_message(body)
 
-    def _charge_rate_limit(self, client: str, calls: int) -> float:
+    def _charge_rate_limit(self, client: str, call_count: int) -> float:
         """Take one token per call from the client's rate-limit bucket. Return 0 on
         success, or else the seconds until the client may retry.
 
@@ -246,14 +256,16 @@ class RequestGate:
         bucket = self._rate_limit_buckets[client]
         if wait_s := bucket.take_with_overdraft(1):
             bucket.take_with_overdraft(-1)
-        elif calls > 1:
-            bucket.take_with_overdraft(calls - 1)
+        elif call_count > 1:
+            bucket.take_with_overdraft(call_count - 1)
         return wait_s
 
     def _refusal_reply(
         self, summary: RequestSummary, reason: str, retry_after_s: int = 1
-    ) -> Reply:
-        return Reply(summary.error_response(self._count_refusal(reason)), retry_after_s)
+    ) -> RpcReply:
+        return RpcReply(
+            summary.error_response(self._count_refusal(reason)), retry_after_s
+        )
 
     def _count_refusal(self, reason: str) -> RpcError:
         """Count a refusal for the metrics, and return its error."""

@@ -1,9 +1,9 @@
 """The HTTP layer of the JSON-RPC port: aiohttp's low-level server plus
 resource limits.
 
-`Connection` limits the memory and time that one client can use. `read_body` limits the
-size of a request body. `send_response` writes a large response in chunks. HTTP errors
-are returned with a JSON-RPC error as their body.
+`HttpConnection` limits the memory and time that one client can use. `read_body` limits
+the size of a request body. `send_response` writes a large response in chunks. HTTP
+errors are returned with a JSON-RPC error as their body.
 """
 
 import asyncio
@@ -18,16 +18,20 @@ from typing import Any, cast
 
 from aiohttp import web
 
-from chandlery.common.connections import clear_tracebacks
+from chandlery.common.connections import clear_exception_tracebacks
 from chandlery.node.rpc.errors import (
     INTERNAL_ERROR,
     INVALID_REQUEST,
     LIMIT_EXCEEDED,
     encode_error_response,
 )
-from chandlery.node.rpc.gate import REFUSAL_MESSAGES, SMALL_RESPONSE_BYTES, RequestGate
+from chandlery.node.rpc.gate import (
+    MAX_ALWAYS_ALLOWED_RESPONSE_BYTES,
+    REFUSAL_MESSAGES,
+    AdmissionController,
+)
 from chandlery.node.rpc.params import truncate_for_error
-from chandlery.node.rpc.scheduler import Priority, RequestTicket
+from chandlery.node.rpc.scheduler import RequestPriority, RequestTicket
 
 logger = logging.getLogger(__name__)
 
@@ -44,11 +48,11 @@ MAX_REQUEST_HEAD_BYTES = 16_384
 """Maximum total size of the request line and the headers."""
 MAX_PIPELINED_BYTES = 2_000_000
 """Maximum number of bytes that a client may pipeline while a request is in progress."""
-CHUNK_BYTES = 262_144
+BODY_CHUNK_BYTES = 262_144
 """Chunk size for decompressing and writing bodies. Other work runs between chunks."""
-CHUNK_TIMEOUT_S = 30.0
-"""While a response is being sent, the client must read at least CHUNK_BYTES in this
-many seconds. A slower client is disconnected.
+SLOW_READER_TIMEOUT_S = 30.0
+"""While a response is being sent, the client must read at least BODY_CHUNK_BYTES in
+this many seconds. A slower client is disconnected.
 """
 HALF_CLOSED_POLL_INTERVAL_S = 0.05
 """Seconds between checks of a half-closed connection, on which the client has stopped
@@ -64,7 +68,7 @@ NO_ACCESS_LOG: Any = None
 None.
 """
 
-Handler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
+HttpRequestHandler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
 
 
 def json_response(body: bytes, status: int = 200) -> web.Response:
@@ -107,33 +111,35 @@ def raw_error_response(status: int, message: str, code: int = INVALID_REQUEST) -
 
 
 class HttpServer(web.Server):
-    """A server that creates a `Connection` per client, and tracks them in `open`."""
+    """A server that creates an `HttpConnection` per client, and tracks them in
+    `open_connections`.
+    """
 
-    def __init__(self, handler: Handler) -> None:
+    def __init__(self, handler: HttpRequestHandler) -> None:
         super().__init__(handler, request_factory=_new_request)
         self.loop = asyncio.get_running_loop()
-        self.open: set[Connection] = set()
+        self.open_connections: set[HttpConnection] = set()
 
-    def __call__(self) -> "Connection":
-        return Connection(self)
+    def __call__(self) -> "HttpConnection":
+        return HttpConnection(self)
 
     async def close(self, timeout_s: float) -> None:
         """Complete the running requests, then end every connection."""
         self.pre_shutdown()
         # Halve the timeout, because aiohttp may wait for it twice.
         await self.shutdown(timeout_s / 2)
-        for connection in list(self.open):
+        for connection in list(self.open_connections):
             connection.abort()
 
 
 def _new_request(
     message: Any, payload: Any, protocol: web.RequestHandler, writer: Any, task: Any
 ) -> web.BaseRequest:
-    cast("Connection", protocol).extend_read_allowance(math.inf)
+    cast("HttpConnection", protocol).set_read_allowance(math.inf)
     return web.BaseRequest(message, payload, protocol, writer, task, task.get_loop())
 
 
-class Connection(web.RequestHandler):
+class HttpConnection(web.RequestHandler):
     """One client's HTTP connection, with protections that aiohttp lacks.
 
     This class limits the total size of the headers, disconnects a client that stops
@@ -155,14 +161,14 @@ class Connection(web.RequestHandler):
             read_bufsize=MAX_REQUEST_HEAD_BYTES,
         )
         self._server = server
-        self._is_serving = True
-        self._is_malformed = False
+        self._is_handler_running = True
+        self._has_malformed_request = False
         self._socket: asyncio.Transport | None = None
         self._is_idle = True
         self._read_allowance_bytes: float = MAX_REQUEST_HEAD_BYTES
         self._slow_reader_timer: asyncio.TimerHandle | None = None
 
-    def extend_read_allowance(self, size: float, is_idle: bool = False) -> None:
+    def set_read_allowance(self, size: float, is_idle: bool = False) -> None:
         """Allow the client to send `size` more bytes before it is disconnected.
         `is_idle` means that no request is in progress.
         """
@@ -176,18 +182,18 @@ class Connection(web.RequestHandler):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # uvloop's transports do not subclass asyncio.Transport.
         self._socket = cast("asyncio.Transport", transport)
-        self._server.open.add(self)
+        self._server.open_connections.add(self)
         super().connection_made(transport)
 
     def connection_lost(self, exc: BaseException | None) -> None:
-        self._server.open.discard(self)
+        self._server.open_connections.discard(self)
         self._socket = None
         if self._slow_reader_timer is not None:
             self._slow_reader_timer.cancel()
         super().connection_lost(exc)
-        self._release()
+        self._break_reference_cycles()
 
-    def _release(self) -> None:
+    def _break_reference_cycles(self) -> None:
         """Free aiohttp's internal state, once the socket is closed and the handler task
         has ended.
 
@@ -195,12 +201,12 @@ class Connection(web.RequestHandler):
         object. These reference cycles would keep megabytes in memory until the next
         garbage collection, which runs rarely.
         """
-        if self._socket is None and not self._is_serving:
+        if self._socket is None and not self._is_handler_running:
             super().__init__(
                 self._server, loop=self._server.loop, access_log=NO_ACCESS_LOG
             )
             super().connection_lost(None)
-            if self._is_malformed or not self._is_idle:
+            if self._has_malformed_request or not self._is_idle:
                 # An HTTP parse error leaves a reference cycle that holds the received
                 # bytes. Run the garbage collector after this call returns, because the
                 # current stack frames still refer to the cycle.
@@ -220,9 +226,9 @@ class Connection(web.RequestHandler):
             # bytes may be the body of a valid request, and aiohttp has yet to start
             # that request. Starting a request raises the byte limit, so check the limit
             # in the next event loop iteration.
-            asyncio.get_running_loop().call_soon(self._check_read_allowance)
+            asyncio.get_running_loop().call_soon(self._close_if_read_limit_exceeded)
 
-    def _check_read_allowance(self) -> None:
+    def _close_if_read_limit_exceeded(self) -> None:
         if self._read_allowance_bytes < 0 and self._is_idle:
             self._close_with_error(
                 431, f"more than {MAX_REQUEST_HEAD_BYTES} bytes before the body"
@@ -250,11 +256,11 @@ class Connection(web.RequestHandler):
         if is_unused or self.ssl_context is not None:
             return False
         asyncio.get_running_loop().call_later(
-            HALF_CLOSED_POLL_INTERVAL_S, self._close_if_done
+            HALF_CLOSED_POLL_INTERVAL_S, self._close_unless_response_pending
         )
         return True
 
-    def _close_if_done(self) -> None:
+    def _close_unless_response_pending(self) -> None:
         # The client will send nothing more. Close the connection if no request is in
         # progress, or if the current request is incomplete.
         if self._is_idle or self._read_allowance_bytes == math.inf:
@@ -264,21 +270,21 @@ class Connection(web.RequestHandler):
 
     def pause_writing(self) -> None:
         super().pause_writing()
-        self._check_client_reading(math.inf)
+        self._abort_if_slow_reader(math.inf)
 
     def resume_writing(self) -> None:
         super().resume_writing()
         if self._slow_reader_timer is not None:
             self._slow_reader_timer.cancel()
 
-    def _check_client_reading(self, unread_before: float) -> None:
+    def _abort_if_slow_reader(self, unread_before: float) -> None:
         unread = self._socket.get_write_buffer_size() if self._socket else 0
-        if unread_before - unread < CHUNK_BYTES:
+        if unread_before - unread < BODY_CHUNK_BYTES:
             self.abort()
         else:
             call_later = asyncio.get_running_loop().call_later
             self._slow_reader_timer = call_later(
-                CHUNK_TIMEOUT_S, self._check_client_reading, unread
+                SLOW_READER_TIMEOUT_S, self._abort_if_slow_reader, unread
             )
 
     async def start(self) -> None:
@@ -291,8 +297,8 @@ class Connection(web.RequestHandler):
                 f"the request's target is not a URL: {truncate_for_error(str(error))}",
             )
         finally:
-            self._is_serving = False
-            self._release()
+            self._is_handler_running = False
+            self._break_reference_cycles()
 
     async def finish_response(
         self,
@@ -306,11 +312,11 @@ class Connection(web.RequestHandler):
             # after the response. Before closing, the server discards the rest of the
             # body for up to LINGER_TIMEOUT_S seconds.
             resp.force_close()
-        self.extend_read_allowance(MAX_PIPELINED_BYTES if has_ended else math.inf)
-        finished = await super().finish_response(request, resp, start_time)
+        self.set_read_allowance(MAX_PIPELINED_BYTES if has_ended else math.inf)
+        result = await super().finish_response(request, resp, start_time)
         if has_ended:
-            self.extend_read_allowance(MAX_REQUEST_HEAD_BYTES, is_idle=True)
-        return finished
+            self.set_read_allowance(MAX_REQUEST_HEAD_BYTES, is_idle=True)
+        return result
 
     def handle_error(
         self,
@@ -321,7 +327,7 @@ class Connection(web.RequestHandler):
     ) -> web.StreamResponse:
         """Reject a malformed request without logging; log only internal errors."""
         if status < 500:
-            self._is_malformed = self._is_idle = True
+            self._has_malformed_request = self._is_idle = True
             reason = truncate_for_error((message or "").partition("\n")[0])
             self._close_with_error(status, f"this is not valid HTTP: {reason}")
         elif not isinstance(exc, ConnectionError):
@@ -330,7 +336,7 @@ class Connection(web.RequestHandler):
             self._close_with_error(
                 500, "internal error; see the node's log", INTERNAL_ERROR
             )
-        clear_tracebacks(exc)
+        clear_exception_tracebacks(exc)
         # Raising here stops aiohttp from sending its own error response.
         raise ConnectionError("the connection is closed")
 
@@ -343,7 +349,9 @@ class BodyRefused(Exception):
         self.response = response
 
 
-async def read_body(request: web.BaseRequest, gate: RequestGate, most: int) -> bytes:
+async def read_body(
+    request: web.BaseRequest, gate: AdmissionController, most: int
+) -> bytes:
     """Read and decompress a request body. Raise BodyRefused if it is invalid or larger
     than `most` bytes.
 
@@ -354,29 +362,29 @@ async def read_body(request: web.BaseRequest, gate: RequestGate, most: int) -> b
     if (request.content_length or 0) > most:
         raise BodyRefused(error_response(413, too_large))
     _handle_expect_header(request)
-    pieces: list[bytes] = []
+    chunks: list[bytes] = []
     size = 0
     try:
-        async for piece in _decoded_chunks(request, gate, most):
-            if size + len(piece) > most:
+        async for chunk in _decoded_body_chunks(request, gate, most):
+            if size + len(chunk) > most:
                 raise BodyRefused(error_response(413, too_large))
             if not gate.request_memory_budget.resize_reservation(
-                size, size + len(piece)
+                size, size + len(chunk)
             ):
                 gate.refusal_counts["request_memory"] += 1
                 message = REFUSAL_MESSAGES["request_memory"]
                 raise BodyRefused(
                     retry_later_response(encode_error_response(LIMIT_EXCEEDED, message))
                 )
-            pieces.append(piece)
-            size += len(piece)
+            chunks.append(chunk)
+            size += len(chunk)
     except BaseException:
         gate.request_memory_budget.resize_reservation(size, 0)
         # Free the body now, because the traceback keeps local variables alive.
-        pieces.clear()
+        chunks.clear()
         raise
-    cast("Connection", request.protocol).extend_read_allowance(MAX_PIPELINED_BYTES)
-    return b"".join(pieces)
+    cast("HttpConnection", request.protocol).set_read_allowance(MAX_PIPELINED_BYTES)
+    return b"".join(chunks)
 
 
 def _handle_expect_header(request: web.BaseRequest) -> None:
@@ -398,22 +406,22 @@ async def _body_chunks(
         # This loop is usually skipped, because most bodies arrive with their headers.
         while not content.is_eof():
             async with asyncio.timeout_at(deadline_s):
-                piece = await content.readany()
+                chunk = await content.readany()
             if content.total_bytes > max_bytes:
                 raise BodyRefused(
                     error_response(413, f"the body is larger than {max_bytes} bytes")
                 )
-            yield piece
+            yield chunk
         yield content.read_nowait()
     except TimeoutError:
-        late = f"the body did not come within {BODY_TIMEOUT_S:g} s"
-        raise BodyRefused(error_response(408, late)) from None
+        message = f"the body did not come within {BODY_TIMEOUT_S:g} s"
+        raise BodyRefused(error_response(408, message)) from None
     except web.RequestPayloadError:
         raise BodyRefused(error_response(400, "the body is malformed")) from None
 
 
-def _decoded_chunks(
-    request: web.BaseRequest, gate: RequestGate, max_bytes: int
+def _decoded_body_chunks(
+    request: web.BaseRequest, admission: AdmissionController, max_bytes: int
 ) -> AsyncIterator[bytes]:
     encoding = request.headers.get("Content-Encoding", "identity").lower()
     if encoding == "identity":
@@ -424,26 +432,26 @@ def _decoded_chunks(
         )
         raise BodyRefused(error_response(415, message))
     return _decompressed_chunks(
-        _body_chunks(request, max_bytes), encoding == "deflate", gate
+        _body_chunks(request, max_bytes), encoding == "deflate", admission
     )
 
 
 async def _decompressed_chunks(
-    pieces: AsyncIterator[bytes], is_deflate: bool, gate: RequestGate
+    chunks: AsyncIterator[bytes], is_deflate: bool, admission: AdmissionController
 ) -> AsyncIterator[bytes]:
-    stream, ticket = None, RequestTicket(Priority.POLL)
+    stream, ticket = None, RequestTicket(RequestPriority.STATUS_POLL)
     try:
-        async for piece in pieces:
-            if stream is None and piece:
+        async for compressed in chunks:
+            if stream is None and compressed:
                 # Some clients send deflate without its zlib header.
-                is_raw = is_deflate and piece[0] & 15 != 8
+                is_raw = is_deflate and compressed[0] & 15 != 8
                 stream = zlib.decompressobj(
                     RAW_DEFLATE_WBITS if is_raw else GZIP_OR_ZLIB_WBITS
                 )
-            rest = piece
+            rest = compressed
             while stream is not None and not stream.eof:
-                await gate.scheduler.wait_for_slice(ticket)
-                if not (chunk := stream.decompress(rest, CHUNK_BYTES)):
+                await admission.request_scheduler.wait_for_time_slice(ticket)
+                if not (chunk := stream.decompress(rest, BODY_CHUNK_BYTES)):
                     break
                 rest = stream.unconsumed_tail
                 yield chunk
@@ -454,7 +462,7 @@ async def _decompressed_chunks(
 
 
 async def send_response(
-    request: web.BaseRequest, response: web.Response, gate: RequestGate
+    request: web.BaseRequest, response: web.Response, gate: AdmissionController
 ) -> web.StreamResponse:
     """Send a large response in chunks, compressed if the client is a browser. Return
     the response object for aiohttp, which sends a small response itself.
@@ -472,13 +480,13 @@ async def send_response(
             body = await asyncio.to_thread(gzip.compress, body, 1, mtime=0)
             response.body = body
             response.headers["Content-Encoding"] = "gzip"
-        if len(body) <= SMALL_RESPONSE_BYTES or request.method == "HEAD":
+        if len(body) <= MAX_ALWAYS_ALLOWED_RESPONSE_BYTES or request.method == "HEAD":
             return response
         stream = web.StreamResponse(status=response.status, headers=response.headers)
         stream.content_length = len(body)
         await stream.prepare(request)
-        for offset in range(0, len(body), CHUNK_BYTES):
-            await stream.write(body[offset : offset + CHUNK_BYTES])
+        for offset in range(0, len(body), BODY_CHUNK_BYTES):
+            await stream.write(body[offset : offset + BODY_CHUNK_BYTES])
             await asyncio.sleep(0)
         return stream
     finally:

@@ -27,29 +27,29 @@ from aiohttp import web
 
 from chandlery.common.documents import UnreadableInputError, read_json
 from chandlery.common.pages import (
-    ENTRY_POINT_GROUP,
-    SECURITY,
+    BASE_SECURITY_HEADERS,
+    FRONT_END_ENTRY_POINT_GROUP,
     StaticFile,
     load_static_files,
 )
 from chandlery.node.primitives.keccak import keccak256
-from chandlery.node.rpc.access import FallbackNodes
+from chandlery.node.rpc.access import WebPageFallbackNodes
 from chandlery.node.rpc.http import JSON_CONTENT_TYPE
 
-INTERFACES_ENTRY_POINT = "chandlery.interfaces"
+CONTRACT_ABI_ENTRY_POINT_GROUP = "chandlery.interfaces"
 MAX_PAGE_SETTINGS_BYTES = 64 * 1024
 MAX_CSP_NODE_URLS = 16
 """Maximum number of other nodes' public URLs in a web page's Content-Security-Policy.
 The shop's web page queries no more nodes than this.
 """
 GENESIS_FILE = "genesis.json"
-QUERY_SAFE_CHARACTERS = "%&=+/:@,;"
+URL_QUERY_SAFE_CHARACTERS = "%&=+/:@,;"
 """Characters of a query string that are not percent-encoded in a redirect."""
 CSP_HEADER = "Content-Security-Policy"
 SECURITY_HEADERS = {
     "Referrer-Policy": "no-referrer",
     "Cross-Origin-Opener-Policy": "same-origin",
-    **SECURITY,
+    **BASE_SECURITY_HEADERS,
 }
 
 logger = logging.getLogger(__name__)
@@ -58,7 +58,8 @@ logger = logging.getLogger(__name__)
 def published_pages() -> Mapping[str, Mapping[str, StaticFile]]:
     """Return the files of every page, keyed by page name and then by relative path."""
     return {
-        e.name: load_static_files(e.name) for e in entry_points(group=ENTRY_POINT_GROUP)
+        e.name: load_static_files(e.name)
+        for e in entry_points(group=FRONT_END_ENTRY_POINT_GROUP)
     }
 
 
@@ -68,12 +69,12 @@ def published_contract_abis() -> Mapping[str, Any]:
     entry}}. An entry has a name and inputs with canonical types.
     """
     return {
-        entry.name: _index_by_selector(entry.load()())
-        for entry in entry_points(group=INTERFACES_ENTRY_POINT)
+        entry.name: _index_abi_by_selector(entry.load()())
+        for entry in entry_points(group=CONTRACT_ABI_ENTRY_POINT_GROUP)
     }
 
 
-class Pages:
+class WebPageRouter:
     """The web pages that a JSON-RPC port serves."""
 
     def __init__(
@@ -95,17 +96,17 @@ class Pages:
         if genesis is not None and genesis.exists():
             self._genesis = genesis.read_bytes()
         self._pages = {
-            name: _Page(name, files, facts, directory, public_urls)
+            name: _WebPage(name, files, facts, directory, public_urls)
             for name, files in published_pages().items()
             if name not in without
         }
 
     @property
-    def names(self) -> Collection[str]:
+    def page_names(self) -> Collection[str]:
         """Names of the pages that are served."""
         return self._pages.keys()
 
-    def find(self, request: web.BaseRequest) -> web.Response | None:
+    def route_request(self, request: web.BaseRequest) -> web.Response | None:
         """Return the response to a request for a web page's file or for genesis.json.
         Return None for any other path.
         """
@@ -121,23 +122,23 @@ class Pages:
         )
 
 
-class _Page:
+class _WebPage:
     """The files of one page, with a config.json that is generated per request."""
 
     def __init__(
         self,
         name: str,
         files: Mapping[str, StaticFile],
-        facts: Mapping[str, Any],
+        page_config: Mapping[str, Any],
         directory: Path | None,
         public_urls: Callable[[], Iterable[str]],
     ) -> None:
         self._name = name
         self._files = files
-        self._public_urls = public_urls
-        self._config_values = facts
+        self._get_public_rpc_urls = public_urls
+        self._config_json_values = page_config
         self._settings_path = None if directory is None else directory / f"{name}.json"
-        self._fallback_nodes = FallbackNodes(directory)
+        self._fallback_nodes = WebPageFallbackNodes(directory)
 
     def respond(
         self, request: web.BaseRequest, path: str, is_folder: bool
@@ -149,17 +150,19 @@ class _Page:
         if not is_folder:
             query = quote(
                 request.rel_url.raw_query_string,
-                QUERY_SAFE_CHARACTERS,
+                URL_QUERY_SAFE_CHARACTERS,
                 errors="replace",
             )
             location = f"{self._name}/?{query}" if query else f"{self._name}/"
             return web.Response(status=308, headers={"Location": location})
         if path == "static/config.json":
-            answer = _json_response({**self._config_values, **self._page_settings()})
+            response = _json_response(
+                {**self._config_json_values, **self._page_settings()}
+            )
             # Send the Content-Security-Policy with config.json. The page's JavaScript
             # reads this header to find out which URLs the browser allows.
-            answer.headers[CSP_HEADER] = self._content_security_policy()
-            return answer
+            response.headers[CSP_HEADER] = self._content_security_policy()
+            return response
         if path == "static/interfaces.json":
             return _json_response(published_contract_abis())
         static_file = self._files.get(path or "index.html")
@@ -173,11 +176,11 @@ class _Page:
         headers["ETag"] = f'"{static_file.etag}"'
         if static_file.matches_etag(request.headers.get("if-none-match", "")):
             return web.Response(status=304, headers=headers)
-        kind = f"{static_file.content_type}; charset=utf-8"
+        content_type = f"{static_file.content_type}; charset=utf-8"
         body, extra_headers = static_file.body_and_headers(
             request.headers.get("accept-encoding", "")
         )
-        return _build_response(body, kind, {**headers, **extra_headers})
+        return _build_response(body, content_type, {**headers, **extra_headers})
 
     def _content_security_policy(self, file: StaticFile | None = None) -> str:
         """Return the Content-Security-Policy header for the page.
@@ -187,15 +190,17 @@ class _Page:
         that are announced after the page has loaded. `data:` images are allowed for
         wallet icons.
         """
-        self._fallback_nodes.refresh()
-        http_urls = [url for url in self._public_urls() if url.startswith("http:")]
+        self._fallback_nodes.reload_origins_if_changed()
+        http_urls = [
+            url for url in self._get_public_rpc_urls() if url.startswith("http:")
+        ]
         origins = [
             f"http://{urlsplit(url).netloc}" for url in http_urls[:MAX_CSP_NODE_URLS]
         ]
         connect_sources = " ".join(("'self'", *self._fallback_nodes.origins, *origins))
         directives = f"img-src 'self' data:; connect-src {connect_sources} https:"
         parts = (
-            SECURITY[CSP_HEADER],
+            BASE_SECURITY_HEADERS[CSP_HEADER],
             file.extra_csp_directives if file else "",
             directives,
         )
@@ -220,33 +225,37 @@ def _json_response(document: Any) -> web.Response:
     return _build_response(orjson.dumps(document), JSON_CONTENT_TYPE, headers)
 
 
-def _build_response(body: bytes, kind: str, headers: Mapping[str, str]) -> web.Response:
-    return web.Response(body=body, headers={**headers, "Content-Type": kind})
+def _build_response(
+    body: bytes, content_type: str, headers: Mapping[str, str]
+) -> web.Response:
+    return web.Response(body=body, headers={**headers, "Content-Type": content_type})
 
 
-def _index_by_selector(abi: list[dict[str, Any]]) -> dict[str, dict[str, Any]]:
-    answer: dict[str, dict[str, Any]] = {"functions": {}, "events": {}}
+def _index_abi_by_selector(abi: list[dict[str, Any]]) -> dict[str, dict[str, Any]]:
+    index: dict[str, dict[str, Any]] = {"functions": {}, "events": {}}
     for item in abi:
         if item["type"] not in ("function", "event"):
             continue
         inputs = [
             {
-                "name": given["name"],
-                "type": _canonical_abi_type(given),
-                "indexed": given.get("indexed", False),
+                "name": param["name"],
+                "type": _canonical_abi_type(param),
+                "indexed": param.get("indexed", False),
             }
-            for given in item["inputs"]
+            for param in item["inputs"]
         ]
         signature = f"{item['name']}({','.join(str(i['type']) for i in inputs)})"
         digest = "0x" + keccak256(signature.encode()).hex()
         key = digest if item["type"] == "event" else digest[:10]
-        answer[item["type"] + "s"][key] = {"name": item["name"], "inputs": inputs}
-    return answer
+        index[item["type"] + "s"][key] = {"name": item["name"], "inputs": inputs}
+    return index
 
 
 def _canonical_abi_type(fields: Mapping[str, Any]) -> str:
     kind = str(fields["type"])
     if not kind.startswith("tuple"):
         return kind
-    inner = ",".join(_canonical_abi_type(part) for part in fields["components"])
+    inner = ",".join(
+        _canonical_abi_type(component) for component in fields["components"]
+    )
     return f"({inner}){kind.removeprefix('tuple')}"

@@ -34,8 +34,8 @@ class BlockId:
     digest: Hash32 | None = None
 
 
-LATEST = BlockId(tag="latest")
-PENDING = BlockId(tag="pending")
+LATEST_BLOCK = BlockId(tag="latest")
+PENDING_BLOCK = BlockId(tag="pending")
 
 
 class Params:
@@ -51,22 +51,22 @@ class Params:
             raise invalid_params("non-array args")
         if len(raw) > most:
             raise invalid_params(f"too many arguments, want at most {most}")
-        self._raw: Sequence[Any] = raw
+        self._raw_values: Sequence[Any] = raw
 
-    def raw(self, at: int) -> Any:
+    def raw_value(self, at: int) -> Any:
         """Return the JSON value at index `at`, or None if it is absent."""
-        return self._raw[at] if at < len(self._raw) else None
+        return self._raw_values[at] if at < len(self._raw_values) else None
 
     def required(self, at: int) -> Any:
         """Return the JSON value at index `at`, or raise RpcError if it is absent."""
-        value = self.raw(at)
+        value = self.raw_value(at)
         if value is None:
             raise invalid_params(f"missing value for required argument {at}")
         return value
 
-    def data(self, at: int) -> bytes:
+    def hex_bytes(self, at: int) -> bytes:
         """Parse the parameter as a 0x-prefixed hex string of any number of bytes."""
-        return parse_data(self.required(at), f"argument {at}")
+        return parse_hex_bytes(self.required(at), f"argument {at}")
 
     def hash(self, at: int) -> Hash32:
         """Parse the parameter as a 32-byte hash."""
@@ -84,23 +84,23 @@ class Params:
 
     def flag(self, at: int) -> bool:
         """Parse the parameter as a boolean that defaults to false."""
-        value = self.raw(at)
+        value = self.raw_value(at)
         if value is None:
             return False
         if not isinstance(value, bool):
             raise invalid_params(f"invalid argument {at}: expected a boolean")
         return value
 
-    def block(self, at: int, default: BlockId | None = LATEST) -> BlockId:
+    def block_id(self, at: int, default: BlockId | None = LATEST_BLOCK) -> BlockId:
         """Parse the parameter as a block tag, number, hash or EIP-1898 object."""
-        value = self.raw(at)
+        value = self.raw_value(at)
         if value is None and default is not None:
             return default
         return parse_block_id(self.required(at), f"argument {at}")
 
     def object(self, at: int, optional: bool = False) -> Mapping[str, Any]:
         """Return the parameter, which must be a JSON object."""
-        value = self.raw(at)
+        value = self.raw_value(at)
         if value is None and optional:
             return {}
         value = self.required(at)
@@ -109,7 +109,7 @@ class Params:
         return value
 
 
-def parse_data(value: Any, name: str) -> bytes:
+def parse_hex_bytes(value: Any, name: str) -> bytes:
     """Parse a 0x-prefixed hex string into bytes."""
     if isinstance(value, str) and value.startswith(HEX_PREFIX):
         try:
@@ -129,7 +129,7 @@ def parse_hash(value: Any, name: str) -> Hash32:
             f"invalid {name}: json: cannot unmarshal hex string without 0x prefix "
             "into Go value of type common.Hash"
         )
-    raw = parse_data(value, name)
+    raw = parse_hex_bytes(value, name)
     if len(raw) != 32:
         raise invalid_params(
             f"invalid {name}: hex string has length {2 * len(raw)}, want 64 for "
@@ -140,7 +140,7 @@ def parse_hash(value: Any, name: str) -> Hash32:
 
 def parse_address(value: Any, name: str) -> Address:
     """Parse a 20-byte address."""
-    raw = parse_data(value, name)
+    raw = parse_hex_bytes(value, name)
     if len(raw) != 20:
         raise invalid_params(
             f"invalid {name}: hex string has length {2 * len(raw)}, want 40 for "
@@ -164,7 +164,7 @@ def parse_quantity(value: Any, name: str, most: int = MAX_UINT256) -> int:
     return number
 
 
-def parse_slot(value: Any, name: str) -> int:
+def parse_storage_word(value: Any, name: str) -> int:
     """Parse a storage slot or value of at most 32 bytes. Odd-length hex is accepted."""
     if isinstance(value, str) and value.startswith(HEX_PREFIX):
         if not HEX_PATTERN.match(value):

@@ -2,16 +2,16 @@
 
     ticket = RequestTicket(request_priority(methods))
     if not await scheduler.admit(ticket): ...  # refuse the request
-    await scheduler.wait_for_slice(ticket)  # between the steps of a long request
+    await scheduler.wait_for_time_slice(ticket)  # between the steps of a long request
 
 All requests together get one time slice per event loop iteration, so they delay a
 consensus message by at most one slice. Transactions are served first, then polls for
 receipts, then other reads. Requests of the same priority are served in arrival order.
 
 Overload is detected by applying CoDel (RFC 8289) to the event loop's lag. The node is
-overloaded when every iteration in the last OVERLOAD_WINDOW_S took longer than
+overloaded when every iteration in the last OVERLOAD_DETECTION_WINDOW_S took longer than
 TARGET_EVENT_LOOP_LAG_S. Normally, a request is refused after waiting MAX_QUEUE_DELAY_S.
-Under overload, reads are refused after the shorter OVERLOAD_WINDOW_S.
+Under overload, reads are refused after the shorter OVERLOAD_DETECTION_WINDOW_S.
 """
 
 import asyncio
@@ -25,27 +25,27 @@ TIME_SLICE_S = 0.001
 """Seconds per event loop iteration that may be spent on JSON-RPC requests. Handling one
 consensus vote takes about the same time.
 """
-MIN_EVENT_LOOP_TIME_FRACTION = 1 / 3
+MIN_RPC_SHARE_OF_LOOP_TIME = 1 / 3
 """The minimum share of the event loop's time that JSON-RPC requests get, so that other
 work cannot starve them.
 
 The share is applied to the duration of the previous event loop iteration, capped at
-OVERLOAD_WINDOW_S seconds.
+OVERLOAD_DETECTION_WINDOW_S seconds.
 """
-REQUESTS_PER_SLICE = 16
+REQUESTS_PER_TIME_SLICE = 16
 """Maximum number of requests that are started in one time slice of TIME_SLICE_S
 seconds. About this many cached reads can be served in that time.
 """
-LONG_QUEUE_LENGTH = 256
+THROTTLE_ABOVE_QUEUE_LENGTH = 256
 """A request queue counts as long above this many entries. While the event loop lags,
 long queues are served more slowly. One WebSocket client may have this many requests in
 flight.
 """
 TARGET_EVENT_LOOP_LAG_S = 0.005
-OVERLOAD_WINDOW_S = 0.1
+OVERLOAD_DETECTION_WINDOW_S = 0.1
 """The node counts as overloaded if every event loop iteration in the last
-OVERLOAD_WINDOW_S seconds took longer than TARGET_EVENT_LOOP_LAG_S. Both values are the
-defaults of the CoDel queue management algorithm (RFC 8289).
+OVERLOAD_DETECTION_WINDOW_S seconds took longer than TARGET_EVENT_LOOP_LAG_S. Both
+values are the defaults of the CoDel queue management algorithm (RFC 8289).
 """
 MAX_QUEUE_DELAY_S = 1.0
 """A request is refused if it has been queued for longer than this many seconds. Clients
@@ -53,25 +53,25 @@ commonly time out after 10 s.
 """
 
 
-class Priority(IntEnum):
+class RequestPriority(IntEnum):
     """The priority of a request. Requests with a lower value are served first."""
 
     TRANSACTION = 0
-    POLL = 1
+    STATUS_POLL = 1
     READ = 2
 
 
-PRIORITIES = {
-    "eth_sendRawTransaction": Priority.TRANSACTION,
-    "eth_sendRawTransactionSync": Priority.TRANSACTION,
-    "eth_getTransactionReceipt": Priority.POLL,
-    "eth_getBlockReceipts": Priority.POLL,
-    "qbft_getReceiptProof": Priority.POLL,
+PRIORITY_BY_METHOD = {
+    "eth_sendRawTransaction": RequestPriority.TRANSACTION,
+    "eth_sendRawTransactionSync": RequestPriority.TRANSACTION,
+    "eth_getTransactionReceipt": RequestPriority.STATUS_POLL,
+    "eth_getBlockReceipts": RequestPriority.STATUS_POLL,
+    "qbft_getReceiptProof": RequestPriority.STATUS_POLL,
     # The ethers library calls the next two methods while it waits for a receipt.
-    "eth_blockNumber": Priority.POLL,
-    "eth_chainId": Priority.POLL,
+    "eth_blockNumber": RequestPriority.STATUS_POLL,
+    "eth_chainId": RequestPriority.STATUS_POLL,
     # Prioritise the status method, which operators need most during an overload.
-    "qbft_status": Priority.POLL,
+    "qbft_status": RequestPriority.STATUS_POLL,
 }
 CHEAP_READ_METHODS = (
     "eth_blockNumber",
@@ -94,31 +94,31 @@ def urgent_call_indices(methods: Sequence[str]) -> set[int]:
     transaction. These are its transactions and, if it has any, a few cheap reads.
     """
     transactions = {
-        at
-        for at, name in enumerate(methods)
-        if PRIORITIES.get(name) is Priority.TRANSACTION
+        index
+        for index, name in enumerate(methods)
+        if PRIORITY_BY_METHOD.get(name) is RequestPriority.TRANSACTION
     }
     if not transactions:
         return transactions
     cheap_reads = sorted(
-        (CHEAP_READ_METHODS.index(name), at)
-        for at, name in enumerate(methods)
+        (CHEAP_READ_METHODS.index(name), index)
+        for index, name in enumerate(methods)
         if name in CHEAP_READ_METHODS
     )
     return transactions.union(
-        at for _, at in cheap_reads[:MAX_PRIORITIZED_READS_PER_BATCH]
+        index for _, index in cheap_reads[:MAX_PRIORITIZED_READS_PER_BATCH]
     )
 
 
-def request_priority(methods: Iterable[str]) -> Priority:
+def request_priority(methods: Iterable[str]) -> RequestPriority:
     """Return the priority of calls that are queued together, given their method names.
     It is the priority of the least urgent call.
     """
     names = list(methods)
     if len(names) > 1 and len(urgent_call_indices(names)) == len(names):
-        return Priority.TRANSACTION
-    priorities = (PRIORITIES.get(name, Priority.READ) for name in names)
-    return max(priorities, default=Priority.READ)
+        return RequestPriority.TRANSACTION
+    priorities = (PRIORITY_BY_METHOD.get(name, RequestPriority.READ) for name in names)
+    return max(priorities, default=RequestPriority.READ)
 
 
 class RequestTicket:
@@ -129,13 +129,13 @@ class RequestTicket:
     __slots__ = ("arrived_at_s", "number", "priority")
     _sequence_counter = count()
 
-    def __init__(self, priority: Priority) -> None:
+    def __init__(self, priority: RequestPriority) -> None:
         self.priority = priority
         self.number = next(self._sequence_counter)
         self.arrived_at_s = time.monotonic()
 
 
-_QueueEntry = tuple[int, int, RequestTicket, "asyncio.Future[None]"]
+_QueuedRequest = tuple[int, int, RequestTicket, "asyncio.Future[None]"]
 """An entry of a request queue, with four fields:
 
 - The request's arrival number.
@@ -157,92 +157,101 @@ class RequestScheduler:
         in which requests were served.
         """
         self.sheds_load = sheds_load
-        self._on_lag = on_lag
-        self._queues: list[list[_QueueEntry]] = [[] for _ in Priority]
-        self._waiting_counts_by_priority = [0 for _ in Priority]
+        self._report_event_loop_lag = on_lag
+        self._queues_by_priority: list[list[_QueuedRequest]] = [
+            [] for _ in RequestPriority
+        ]
+        self._waiting_counts_by_priority = [0 for _ in RequestPriority]
         """For each priority, the number of requests that are waiting to run. This
         includes requests that were woken but have not resumed yet.
         """
-        self._immediate_start_count = 0
+        self._immediately_admitted_count = 0
         """Number of requests that started without queueing in the current event loop
         iteration.
         """
-        self._entry_counter = count()
-        self._long_queue_starts_per_iteration = REQUESTS_PER_SLICE
+        self._queue_entry_counter = count()
+        self._throttled_dequeue_limit = REQUESTS_PER_TIME_SLICE
         """Number of requests that a long queue may start per event loop iteration. A
-        queue is long above LONG_QUEUE_LENGTH entries. The number drops to one after a
-        slow iteration, and grows by one after each fast iteration.
+        queue is long above THROTTLE_ABOVE_QUEUE_LENGTH entries. The number drops to one
+        after a slow iteration, and grows by one after each fast iteration.
         """
-        self._slice_duration_s = TIME_SLICE_S
-        self._slice_ends_at_s: float | None = None
-        self._iteration_started_at_s: float | None = None
+        self._time_slice_s = TIME_SLICE_S
+        self._time_slice_ends_at_s: float | None = None
+        self._loop_iteration_started_at_s: float | None = None
         self._lagging_since_s: float | None = None
 
     @property
     def is_overloaded(self) -> bool:
-        """Whether every event loop iteration in the last OVERLOAD_WINDOW_S seconds took
-        longer than TARGET_EVENT_LOOP_LAG_S.
+        """Whether every event loop iteration in the last OVERLOAD_DETECTION_WINDOW_S
+        seconds took longer than TARGET_EVENT_LOOP_LAG_S.
         """
         since_s = self._lagging_since_s
-        return since_s is not None and time.monotonic() - since_s >= OVERLOAD_WINDOW_S
+        return (
+            since_s is not None
+            and time.monotonic() - since_s >= OVERLOAD_DETECTION_WINDOW_S
+        )
 
     async def admit(self, ticket: RequestTicket) -> bool:
         """Wait until a new request may run. Return False if it must be refused."""
         is_first = not any(self._waiting_counts_by_priority[: ticket.priority + 1])
         if (
             is_first
-            and self._immediate_start_count < REQUESTS_PER_SLICE
-            and self._has_time_in_iteration()
+            and self._immediately_admitted_count < REQUESTS_PER_TIME_SLICE
+            and self._has_time_left_in_slice()
         ):
-            self._immediate_start_count += 1
+            self._immediately_admitted_count += 1
             return True
-        return await self._wait(ticket, may_expire=True)
+        return await self._wait_in_queue(ticket, may_expire=True)
 
-    async def wait_for_slice(self, ticket: RequestTicket) -> None:
+    async def wait_for_time_slice(self, ticket: RequestTicket) -> None:
         """Wait until a request that was admitted may take its next step."""
         if (
             any(self._waiting_counts_by_priority[: ticket.priority])
-            or not self._has_time_in_iteration()
+            or not self._has_time_left_in_slice()
         ):
-            await self._wait(ticket, may_expire=False)
+            await self._wait_in_queue(ticket, may_expire=False)
 
-    async def _wait(self, ticket: RequestTicket, may_expire: bool) -> bool:
-        loop, queue = asyncio.get_running_loop(), self._queues[ticket.priority]
+    async def _wait_in_queue(self, ticket: RequestTicket, may_expire: bool) -> bool:
+        loop, queue = (
+            asyncio.get_running_loop(),
+            self._queues_by_priority[ticket.priority],
+        )
         self._waiting_counts_by_priority[ticket.priority] += 1
         try:
             while True:
-                woken: asyncio.Future[None] = loop.create_future()
+                waiter: asyncio.Future[None] = loop.create_future()
                 heappush(
-                    queue, (ticket.number, next(self._entry_counter), ticket, woken)
+                    queue,
+                    (ticket.number, next(self._queue_entry_counter), ticket, waiter),
                 )
                 self._start_timing_loop_iteration()
-                await woken
-                if may_expire and self._has_expired(ticket):
+                await waiter
+                if may_expire and self._has_request_expired(ticket):
                     return False
-                if self._has_time_in_iteration():
+                if self._has_time_left_in_slice():
                     return True
         finally:
             self._waiting_counts_by_priority[ticket.priority] -= 1
 
-    def _has_expired(self, ticket: RequestTicket) -> bool:
-        is_shed = ticket.priority is Priority.READ and self.is_overloaded
-        limit_s = OVERLOAD_WINDOW_S if is_shed else MAX_QUEUE_DELAY_S
+    def _has_request_expired(self, ticket: RequestTicket) -> bool:
+        is_shed = ticket.priority is RequestPriority.READ and self.is_overloaded
+        limit_s = OVERLOAD_DETECTION_WINDOW_S if is_shed else MAX_QUEUE_DELAY_S
         return self.sheds_load and time.monotonic() - ticket.arrived_at_s > limit_s
 
-    def _has_time_in_iteration(self) -> bool:
+    def _has_time_left_in_slice(self) -> bool:
         """Return whether JSON-RPC requests have time left in the current event loop
         iteration. The time is measured from the first call of this method in the
         iteration.
         """
         now_s = time.monotonic()
-        if self._slice_ends_at_s is None:
-            self._slice_ends_at_s = now_s + self._slice_duration_s
+        if self._time_slice_ends_at_s is None:
+            self._time_slice_ends_at_s = now_s + self._time_slice_s
             self._start_timing_loop_iteration()
-        return now_s < self._slice_ends_at_s
+        return now_s < self._time_slice_ends_at_s
 
     def _start_timing_loop_iteration(self) -> None:
-        if self._iteration_started_at_s is None:
-            self._iteration_started_at_s = time.monotonic()
+        if self._loop_iteration_started_at_s is None:
+            self._loop_iteration_started_at_s = time.monotonic()
             asyncio.get_running_loop().call_soon(self._on_loop_iteration_end)
 
     def _on_loop_iteration_end(self) -> None:
@@ -250,22 +259,23 @@ class RequestScheduler:
         requests. This callback is not scheduled while the node is idle.
         """
         now_s = time.monotonic()
-        assert self._iteration_started_at_s is not None
-        lag_s = now_s - self._iteration_started_at_s
-        self._iteration_started_at_s = self._slice_ends_at_s = None
-        self._immediate_start_count = 0
-        if self._on_lag is not None:
-            self._on_lag(lag_s)
+        assert self._loop_iteration_started_at_s is not None
+        lag_s = now_s - self._loop_iteration_started_at_s
+        self._loop_iteration_started_at_s = self._time_slice_ends_at_s = None
+        self._immediately_admitted_count = 0
+        if self._report_event_loop_lag is not None:
+            self._report_event_loop_lag(lag_s)
         if lag_s <= TARGET_EVENT_LOOP_LAG_S:
             self._lagging_since_s = None
-            self._long_queue_starts_per_iteration = min(
-                REQUESTS_PER_SLICE, self._long_queue_starts_per_iteration + 1
+            self._throttled_dequeue_limit = min(
+                REQUESTS_PER_TIME_SLICE, self._throttled_dequeue_limit + 1
             )
         else:
             self._lagging_since_s = self._lagging_since_s or now_s
-            self._long_queue_starts_per_iteration = 1
-        self._slice_duration_s = max(
-            TIME_SLICE_S, MIN_EVENT_LOOP_TIME_FRACTION * min(lag_s, OVERLOAD_WINDOW_S)
+            self._throttled_dequeue_limit = 1
+        self._time_slice_s = max(
+            TIME_SLICE_S,
+            MIN_RPC_SHARE_OF_LOOP_TIME * min(lag_s, OVERLOAD_DETECTION_WINDOW_S),
         )
         if any(self._waiting_counts_by_priority) or self._lagging_since_s is not None:
             self._wake_queued_requests()
@@ -283,25 +293,27 @@ class RequestScheduler:
         they can be refused. Otherwise a steady stream of receipt polls would leave
         reads waiting indefinitely.
         """
-        sending, *others = self._queues
-        max_requests = round(REQUESTS_PER_SLICE * self._slice_duration_s / TIME_SLICE_S)
-        for _ in range(min(max_requests, len(sending))):
-            _wake_first_waiter(sending)
-        left = REQUESTS_PER_SLICE
-        for queue in others:
+        tx_queue, *read_queues = self._queues_by_priority
+        max_requests = round(
+            REQUESTS_PER_TIME_SLICE * self._time_slice_s / TIME_SLICE_S
+        )
+        for _ in range(min(max_requests, len(tx_queue))):
+            _wake_first_waiter(tx_queue)
+        budget = REQUESTS_PER_TIME_SLICE
+        for queue in read_queues:
             slot_count = (
-                self._long_queue_starts_per_iteration
-                if len(queue) > LONG_QUEUE_LENGTH
-                else REQUESTS_PER_SLICE
+                self._throttled_dequeue_limit
+                if len(queue) > THROTTLE_ABOVE_QUEUE_LENGTH
+                else REQUESTS_PER_TIME_SLICE
             )
             for _ in range(min(slot_count, len(queue))):
-                if left <= 0 and not self._has_expired(queue[0][2]):
+                if budget <= 0 and not self._has_request_expired(queue[0][2]):
                     break
                 _wake_first_waiter(queue)
-                left -= 1
+                budget -= 1
 
 
-def _wake_first_waiter(queue: list[_QueueEntry]) -> None:
-    woken = heappop(queue)[3]
-    if not woken.done():  # The waiting request may have been cancelled.
-        woken.set_result(None)
+def _wake_first_waiter(queue: list[_QueuedRequest]) -> None:
+    waiter = heappop(queue)[3]
+    if not waiter.done():  # The waiting request may have been cancelled.
+        waiter.set_result(None)

@@ -25,22 +25,22 @@ from chandlery.common.ports import (
 from chandlery.node.config import RpcConfig
 from chandlery.node.rpc.access import (
     RPC_PATHS,
-    FallbackNodes,
+    BearerTokenAuth,
     HostAllowlist,
     OriginPolicy,
-    Token,
     TrustedProxies,
+    WebPageFallbackNodes,
     is_ip_literal,
-    is_loopback,
+    is_loopback_host,
 )
 from chandlery.node.rpc.chain import Chain
 from chandlery.node.rpc.dispatch import Dispatcher
 from chandlery.node.rpc.errors import LIMIT_EXCEEDED, encode_error_response
-from chandlery.node.rpc.gate import RequestGate
+from chandlery.node.rpc.gate import AdmissionController
 from chandlery.node.rpc.http import (
     MAX_PIPELINED_BYTES,
     BodyRefused,
-    Connection,
+    HttpConnection,
     HttpServer,
     error_response,
     json_response,
@@ -49,10 +49,10 @@ from chandlery.node.rpc.http import (
     retry_later_response,
     send_response,
 )
-from chandlery.node.rpc.pages import Pages
+from chandlery.node.rpc.pages import WebPageRouter
 from chandlery.node.rpc.params import truncate_for_error
-from chandlery.node.rpc.scheduler import Priority, RequestTicket
-from chandlery.node.rpc.websocket import SocketClient, new_websocket
+from chandlery.node.rpc.scheduler import RequestPriority, RequestTicket
+from chandlery.node.rpc.websocket import WebSocketSession, new_websocket
 
 MAX_CONNECTIONS = 4_000
 FILE_LIMIT_TO_CONNECTIONS_DIVISOR = 3
@@ -78,7 +78,7 @@ def connection_limit() -> int:
     return min(MAX_CONNECTIONS, descriptors // FILE_LIMIT_TO_CONNECTIONS_DIVISOR)
 
 
-async def listen(
+async def listen_with_connection_limit(
     http: HttpServer, host: str, port: int, most: int, tls: ssl.SSLContext | None = None
 ) -> asyncio.Server:
     """Listen on a port, and serve at most `most` connections at a time. Raises OSError.
@@ -88,22 +88,22 @@ async def listen(
     """
 
     def make_protocol() -> asyncio.Protocol:
-        if len(http.open) >= most:
-            return _OverLimitRejectionProtocol(most)
+        if len(http.open_connections) >= most:
+            return _TooManyConnectionsProtocol(most)
         return http()
 
-    first: Callable[[], asyncio.Protocol] = make_protocol
+    factory: Callable[[], asyncio.Protocol] = make_protocol
     if tls is not None:
         handshakes = _TlsHandshakeLimiter(
-            make_protocol, tls, lambda: most - len(http.open)
+            make_protocol, tls, lambda: most - len(http.open_connections)
         )
-        first = lambda: handshakes  # noqa: E731
+        factory = lambda: handshakes  # noqa: E731
     loop = asyncio.get_running_loop()
     if host in WILDCARD_HOSTS:
-        listening = listen_dual_stack(port, LISTEN_BACKLOG)
-        return await loop.create_server(first, sock=listening, backlog=LISTEN_BACKLOG)
+        sock = listen_dual_stack(port, LISTEN_BACKLOG)
+        return await loop.create_server(factory, sock=sock, backlog=LISTEN_BACKLOG)
     return await loop.create_server(
-        first, host, port, reuse_address=True, backlog=LISTEN_BACKLOG
+        factory, host, port, reuse_address=True, backlog=LISTEN_BACKLOG
     )
 
 
@@ -117,13 +117,13 @@ class _TlsHandshakeLimiter(asyncio.Protocol):
 
     def __init__(
         self,
-        protocol: Callable[[], asyncio.Protocol],
+        protocol_factory: Callable[[], asyncio.Protocol],
         context: ssl.SSLContext,
-        room: Callable[[], int],
+        free_slots: Callable[[], int],
     ) -> None:
-        self._protocol_factory = protocol
-        self._context = context
-        self._free_slots = room
+        self._protocol_factory = protocol_factory
+        self._tls_context = context
+        self._count_free_connection_slots = free_slots
         self._unserved_connections: dict[asyncio.Transport, None] = {}
         """The connections that are not being served, oldest first. Each one is either
         still in its TLS handshake or was refused at the connection limit.
@@ -131,14 +131,14 @@ class _TlsHandshakeLimiter(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         while len(self._unserved_connections) >= max(
-            self._free_slots(), MIN_CONCURRENT_HANDSHAKES
+            self._count_free_connection_slots(), MIN_CONCURRENT_HANDSHAKES
         ):
             oldest = next(iter(self._unserved_connections))
             del self._unserved_connections[oldest]
             oldest.abort()
         # uvloop's transports do not subclass asyncio.Transport.
-        new = cast("asyncio.Transport", transport)
-        self._unserved_connections[new] = None
+        connection = cast("asyncio.Transport", transport)
+        self._unserved_connections[connection] = None
         application = self._protocol_factory()
 
         def on_end(done: "asyncio.Future[None]") -> None:
@@ -146,35 +146,35 @@ class _TlsHandshakeLimiter(asyncio.Protocol):
             # limit. A refused client may never disconnect, so the server may have to
             # abort its connection later.
             if done.exception() or not isinstance(
-                application, _OverLimitRejectionProtocol
+                application, _TooManyConnectionsProtocol
             ):
-                self._unserved_connections.pop(new, None)
+                self._unserved_connections.pop(connection, None)
 
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         done.add_done_callback(on_end)
-        tls = wrap_server_tls(application, self._context, done)
-        new.set_protocol(tls)
-        tls.connection_made(new)
+        tls = wrap_server_tls(application, self._tls_context, done)
+        connection.set_protocol(tls)
+        tls.connection_made(connection)
 
 
-class _OverLimitRejectionProtocol(asyncio.Protocol):
+class _TooManyConnectionsProtocol(asyncio.Protocol):
     """The protocol for clients beyond the connection limit: it sends HTTP 503 and
     disconnects.
     """
 
-    def __init__(self, most: int) -> None:
-        self._max_connections = most
+    def __init__(self, max_connections: int) -> None:
+        self._max_connections = max_connections
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         message = f"{self._max_connections} connections already"
         # uvloop's transports do not subclass asyncio.Transport.
-        refused = cast("asyncio.Transport", transport)
-        refused.write(raw_error_response(503, message, LIMIT_EXCEEDED))
-        refused.close()
+        connection = cast("asyncio.Transport", transport)
+        connection.write(raw_error_response(503, message, LIMIT_EXCEEDED))
+        connection.close()
 
 
 SHUTDOWN_TIMEOUT_S = 3.0
-FRONT_PAGES = ("explorer", "shop")
+ROOT_REDIRECT_PAGE_NAMES = ("explorer", "shop")
 """The web pages to which the path / redirects, in order of preference. The first
 available page is used.
 """
@@ -199,42 +199,47 @@ class RpcServer:
         dispatcher: Dispatcher,
         config: RpcConfig,
         tls: ssl.SSLContext | None = None,
-        siblings: FallbackNodes | None = None,
-        pages: Pages | None = None,
-        gate: RequestGate | None = None,
-        front_pages: tuple[str, ...] = FRONT_PAGES,
+        siblings: WebPageFallbackNodes | None = None,
+        pages: WebPageRouter | None = None,
+        gate: AdmissionController | None = None,
+        front_pages: tuple[str, ...] = ROOT_REDIRECT_PAGE_NAMES,
     ) -> None:
-        """Raise TokenTooShort if the configured token is too short."""
-        self._front_pages = front_pages
-        self._tls = tls
+        """Raise BearerTokenTooShort if the configured token is too short."""
+        self._root_redirect_page_names = front_pages
+        self._tls_context = tls
         self._chain = chain
         self._config = config
         self._pages = pages
         self._host_allowlist = HostAllowlist(config.allowed_hosts)
-        self._is_public = not is_loopback(config.host)
+        self._listens_beyond_loopback = not is_loopback_host(config.host)
         self._origin_policy = OriginPolicy(
-            config.cors_origins, (siblings or FallbackNodes(None)).is_local_origin
+            config.cors_origins,
+            (siblings or WebPageFallbackNodes(None)).is_local_origin,
         )
-        self._token = Token(config.token)
-        self._proxies = TrustedProxies(config.trusted_proxies)
+        self._token_auth = BearerTokenAuth(config.token)
+        self._trusted_proxies = TrustedProxies(config.trusted_proxies)
         self._websockets: set[web.WebSocketResponse[Literal[False]]] = set()
         self._listener: asyncio.Server | None = None
-        self._http: HttpServer | None = None
-        self.gate = gate or RequestGate(dispatcher, config.rate_per_s)
+        self._http_server: HttpServer | None = None
+        self.admission_controller = gate or AdmissionController(
+            dispatcher, config.rate_per_s
+        )
         self.port = config.port
 
     @property
     def connection_count(self) -> int:
         """The number of open connections."""
-        return len(self._http.open) if self._http else 0
+        return len(self._http_server.open_connections) if self._http_server else 0
 
     async def start(self) -> None:
         """Bind and serve. Raises RpcAddressTaken."""
         host, port = self._config.host, self._config.port
-        self._http = HttpServer(self._handle_request)
+        self._http_server = HttpServer(self._handle_request)
         try:
             limit = connection_limit()
-            self._listener = await listen(self._http, host, port, limit, self._tls)
+            self._listener = await listen_with_connection_limit(
+                self._http_server, host, port, limit, self._tls_context
+            )
         except OSError as error:
             raise RpcAddressTaken(
                 f"JSON-RPC cannot listen on {host}:{port} "
@@ -245,7 +250,7 @@ class RpcServer:
 
     async def stop(self) -> None:
         """Complete running requests, then close the connections."""
-        if self._listener is None or self._http is None:
+        if self._listener is None or self._http_server is None:
             return
         self._listener.close()
         closing = (
@@ -254,42 +259,44 @@ class RpcServer:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(SHUTDOWN_TIMEOUT_S):
                 await asyncio.gather(*closing, return_exceptions=True)
-        await self._http.close(SHUTDOWN_TIMEOUT_S)
+        await self._http_server.close(SHUTDOWN_TIMEOUT_S)
 
     async def _handle_request(self, request: web.BaseRequest) -> web.StreamResponse:
-        refused = self._access_error(request)
-        if refused is None and request.method == "POST" and request.path == "/":
+        rejection = self._access_denied_response(request)
+        if rejection is None and request.method == "POST" and request.path == "/":
             response = await self._serve_rpc(request)
         else:
             if request.content.is_eof():
-                cast("Connection", request.protocol).extend_read_allowance(
+                cast("HttpConnection", request.protocol).set_read_allowance(
                     MAX_PIPELINED_BYTES
                 )
             is_probe = _is_health_check(request)
-            priority = Priority.POLL if is_probe else Priority.READ
+            priority = RequestPriority.STATUS_POLL if is_probe else RequestPriority.READ
             # Wait for a turn in the request queue, and ignore the result of `admit`.
             # Page loads, health checks and WebSocket upgrades are served even under
             # overload.
-            await self.gate.scheduler.admit(RequestTicket(priority))
+            await self.admission_controller.request_scheduler.admit(
+                RequestTicket(priority)
+            )
             if is_probe:
                 response = _health_response(request)
-            elif refused is not None:
-                response = refused
+            elif rejection is not None:
+                response = rejection
             elif not _wants_websocket(request):
                 response = self._serve_page(request)
-            elif (refused := self._websocket_error(request)) is not None:
-                response = refused
+            elif (rejection := self._websocket_refusal_response(request)) is not None:
+                response = rejection
             else:
                 return await self._serve_websocket(request)
         self._origin_policy.add_cors_headers(request, response)
-        return await send_response(request, response, self.gate)
+        return await send_response(request, response, self.admission_controller)
 
-    def _access_error(self, request: web.BaseRequest) -> web.Response | None:
+    def _access_denied_response(self, request: web.BaseRequest) -> web.Response | None:
         """Return an error response if the host, origin or token check fails."""
         host = request.headers.get("Host", "")
         if not (
             self._host_allowlist.is_allowed(host)
-            or (self._is_public and is_ip_literal(host))
+            or (self._listens_beyond_loopback and is_ip_literal(host))
         ):
             return error_response(
                 403,
@@ -302,17 +309,23 @@ class RpcServer:
                 f"a web page of {_request_origin(request)!r} has to send Content-Type: "
                 "application/json, or be listed in [rpc] cors_origins",
             )
-        return self._token.unauthorized_response(request)
+        return self._token_auth.unauthorized_response(request)
 
     async def _serve_rpc(self, request: web.BaseRequest) -> web.Response:
         try:
-            body = await read_body(request, self.gate, self._config.max_body_bytes)
-        except BodyRefused as refused:
-            return refused.response
+            body = await read_body(
+                request, self.admission_controller, self._config.max_body_bytes
+            )
+        except BodyRefused as error:
+            return error.response
         try:
-            reply = await self.gate.handle(body, self._proxies.client_address(request))
+            reply = await self.admission_controller.handle_message(
+                body, self._trusted_proxies.client_address(request)
+            )
         finally:
-            self.gate.request_memory_budget.resize_reservation(len(body), 0)
+            self.admission_controller.request_memory_budget.resize_reservation(
+                len(body), 0
+            )
         if reply.retry_after_s:
             return retry_later_response(reply.body or b"", reply.retry_after_s)
         if reply.body is None:
@@ -327,19 +340,21 @@ class RpcServer:
         if request.method == "OPTIONS" and request.path == "/":
             return self._origin_policy.preflight_response(request)
         if self._pages and request.method in ("GET", "HEAD"):
-            if (page := self._pages.find(request)) is not None:
+            if (page := self._pages.route_request(request)) is not None:
                 return page
-            for name in self._front_pages:
-                if request.path == "/" and name in self._pages.names:
+            for name in self._root_redirect_page_names:
+                if request.path == "/" and name in self._pages.page_names:
                     return web.Response(status=302, headers={"Location": f"{name}/"})
         if request.path in RPC_PATHS or request.method == "CONNECT":
             return error_response(405, USAGE_HINT)
         return error_response(404, "JSON-RPC is served at /")
 
-    def _websocket_error(self, request: web.BaseRequest) -> web.Response | None:
+    def _websocket_refusal_response(
+        self, request: web.BaseRequest
+    ) -> web.Response | None:
         if request.path not in RPC_PATHS:
             return error_response(404, "JSON-RPC is served at /")
-        if not self._origin_policy.is_trusted(request):
+        if not self._origin_policy.is_from_trusted_origin(request):
             origin = _request_origin(request)
             return error_response(
                 403, f"origin {origin!r} is not in [rpc] cors_origins"
@@ -352,16 +367,18 @@ class RpcServer:
     async def _serve_websocket(self, request: web.BaseRequest) -> web.StreamResponse:
         socket = new_websocket(request, self._config.max_body_bytes)
         if socket is None:
-            refused = error_response(400, "this is not a valid WebSocket handshake")
-            refused.headers["Sec-WebSocket-Version"] = "13"
-            return refused
-        connection = cast("Connection", request.protocol)
-        connection.extend_read_allowance(math.inf)
-        address = self._proxies.client_address(request)
+            response = error_response(400, "this is not a valid WebSocket handshake")
+            response.headers["Sec-WebSocket-Version"] = "13"
+            return response
+        connection = cast("HttpConnection", request.protocol)
+        connection.set_read_allowance(math.inf)
+        address = self._trusted_proxies.client_address(request)
         self._websockets.add(socket)
         try:
             await socket.prepare(request)
-            client = SocketClient(socket, self.gate, address, connection.abort)
+            client = WebSocketSession(
+                socket, self.admission_controller, address, connection.abort
+            )
             await client.run(self._chain, self._config.max_subscriptions)
         finally:
             self._websockets.discard(socket)

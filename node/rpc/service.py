@@ -10,14 +10,14 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from chandlery.node.config import PublicConfig, RpcConfig
+from chandlery.node.config import PublicRpcConfig, RpcConfig
 from chandlery.node.rpc.chain import Chain
-from chandlery.node.rpc.dispatch import Dispatcher, Handler, Methods
-from chandlery.node.rpc.gate import RequestGate
+from chandlery.node.rpc.dispatch import Dispatcher, HandlersByMethod, RpcMethodHandler
+from chandlery.node.rpc.gate import AdmissionController
 from chandlery.node.rpc.methods.blocks import BlockMethods
 from chandlery.node.rpc.methods.chain import (
     ChainMethods,
-    FillAndConfigMethods,
+    EthUtilityMethods,
     ProofMethods,
 )
 from chandlery.node.rpc.methods.logs import LogMethods
@@ -28,7 +28,7 @@ from chandlery.node.rpc.scheduler import RequestScheduler
 from chandlery.node.rpc.simulate import SimulationMethods
 
 if TYPE_CHECKING:
-    from chandlery.node.rpc.pages import Pages
+    from chandlery.node.rpc.pages import WebPageRouter
     from chandlery.node.rpc.server import RpcServer
 
 
@@ -40,9 +40,9 @@ class RpcService:
         chain: Chain,
         config: RpcConfig,
         directory: Path | None = None,
-        public: PublicConfig | None = None,
+        public: PublicRpcConfig | None = None,
         new_scheduler: Callable[[], RequestScheduler] = RequestScheduler,
-        more_methods: Methods | None = None,
+        more_methods: HandlersByMethod | None = None,
     ) -> None:
         """`directory` is the node's directory, which holds the settings of the node's
         web pages.
@@ -58,11 +58,11 @@ class RpcService:
         """
         self._public_port_config = public if public and public.port else None
         blocks = BlockMethods(chain)
-        self._transaction_methods = TransactionMethods(chain, blocks.receipt)
+        self._transaction_methods = TransactionMethods(chain, blocks.find_receipt)
         self._log_methods = LogMethods(
             chain, config.max_log_blocks, config.max_log_results
         )
-        methods: dict[str, Handler] = {}
+        methods: dict[str, RpcMethodHandler] = {}
         limits = config.call_gas_cap, config.call_timeout_ms
         state = StateMethods(chain, *limits)
         for table in (
@@ -72,13 +72,13 @@ class RpcService:
             state.method_table(),
             SimulationMethods(chain, *limits).method_table(),
             TracingMethods(chain, *limits).method_table(),
-            FillAndConfigMethods(chain, config.call_gas_cap).method_table(),
+            EthUtilityMethods(chain, config.call_gas_cap).method_table(),
             self._transaction_methods.method_table(),
             self._log_methods.method_table(),
             more_methods or {},
         ):
             methods.update(table)
-        self.call_inline = state.call_inline
+        self.try_eth_call_inline = state.try_eth_call_inline
         self._bulk_handlers = {
             **state.bulk_handlers(),
             **self._transaction_methods.bulk_handlers(),
@@ -92,11 +92,11 @@ class RpcService:
 
     async def start(self) -> None:
         """Start listening, and set `port` to the bound port. Raises RpcAddressTaken."""
-        from chandlery.node.rpc.access import FallbackNodes
-        from chandlery.node.rpc.pages import Pages
+        from chandlery.node.rpc.access import WebPageFallbackNodes
+        from chandlery.node.rpc.pages import WebPageRouter
         from chandlery.node.rpc.server import RpcServer
 
-        facts = {
+        page_config = {
             "world": "chain",
             "rpc": "../",  # Relative to the page, because a proxy may add a sub-path.
             "explorer": "../explorer/",
@@ -106,9 +106,9 @@ class RpcService:
         folder = self._directory
         server = RpcServer(
             *(self._chain, self.dispatcher, self._config),
-            siblings=FallbackNodes(folder),
-            pages=Pages(facts, folder, (), self._public_urls),
-            gate=self._new_request_gate(self.dispatcher, self._config),
+            siblings=WebPageFallbackNodes(folder),
+            pages=WebPageRouter(page_config, folder, (), self._public_rpc_urls),
+            gate=self._new_admission_controller(self.dispatcher, self._config),
         )
         await server.start()
         self._servers.append(server)
@@ -116,50 +116,56 @@ class RpcService:
         if self._public_port_config is not None:
             # The public port does not reveal the node's peers and transaction pool, so
             # the explorer leaves out those views.
-            pages = Pages({**facts, "is_public": True}, folder, (), self._public_urls)
-            public = self._public_server(self._public_port_config, pages)
+            pages = WebPageRouter(
+                {**page_config, "is_public": True}, folder, (), self._public_rpc_urls
+            )
+            public = self._build_public_server(self._public_port_config, pages)
             await public.start()
             self._servers.append(public)
             self.public_port = public.port
 
-    def _public_urls(self) -> list[str]:
+    def _public_rpc_urls(self) -> list[str]:
         return [node["url"] for node in self._chain.public_nodes()]
 
-    def _public_server(self, public: PublicConfig, pages: "Pages") -> "RpcServer":
+    def _build_public_server(
+        self, public: PublicRpcConfig, pages: "WebPageRouter"
+    ) -> "RpcServer":
         from chandlery.node.rpc.access import (
             ReloadingCertificate,
-            public_methods,
             public_port_settings,
+            select_public_rpc_methods,
         )
         from chandlery.node.rpc.server import RpcServer
 
-        names = public_methods(self.dispatcher.methods)
+        names = select_public_rpc_methods(self.dispatcher.method_names)
         dispatcher = Dispatcher(
             self.dispatcher.handlers(names), self._config.max_batch, self._bulk_handlers
         )
         # Count the requests of both ports in the same metric.
         dispatcher.request_counts = self.dispatcher.request_counts
-        dispatcher.cache = self.dispatcher.cache
+        dispatcher.response_cache = self.dispatcher.response_cache
         tls = None
         if public.certificate:
-            tls = ReloadingCertificate(self._directory or Path(), public).context
+            tls = ReloadingCertificate(
+                self._directory or Path(), public
+            ).listener_tls_context
         settings = public_port_settings(self._config, public)
-        gate = self._new_request_gate(dispatcher, settings)
+        admission = self._new_admission_controller(dispatcher, settings)
         return RpcServer(
-            self._chain, dispatcher, settings, tls, None, pages, gate, ("shop",)
+            self._chain, dispatcher, settings, tls, None, pages, admission, ("shop",)
         )
 
     async def stop(self) -> None:
         """Close connections and subscriptions."""
-        self._transaction_methods.stop()
+        self._transaction_methods.unsubscribe_from_heads()
         self._log_methods.stop()
         for server in self._servers:
             await server.stop()
 
-    def _new_request_gate(
+    def _new_admission_controller(
         self, dispatcher: Dispatcher, config: RpcConfig
-    ) -> RequestGate:
+    ) -> AdmissionController:
         scheduler = self._scheduler_factory()
-        return RequestGate(
+        return AdmissionController(
             dispatcher, config.rate_per_s, scheduler, self.refusal_counts
         )

@@ -10,27 +10,27 @@ from typing import Any
 from weakref import WeakValueDictionary
 
 from chandlery.common.ethereum import rlp
-from chandlery.node.chain.hardforks import EvmRules, fork_at
+from chandlery.node.chain.hardforks import EvmRules, hardfork_at_height
 from chandlery.node.chain.transaction import (
-    ACCESS_LIST,
-    BLOB,
-    DYNAMIC_FEE,
-    LEGACY,
-    SET_CODE,
+    ACCESS_LIST_TX_TYPE,
+    BLOB_TX_TYPE,
+    DYNAMIC_FEE_TX_TYPE,
+    LEGACY_TX_TYPE,
+    SET_CODE_TX_TYPE,
     Transaction,
     decode_authorization,
 )
 from chandlery.node.execution.executor import Call, CallResult
-from chandlery.node.execution.validation import blob_hash_error
+from chandlery.node.execution.validation import blob_hash_error_message
 from chandlery.node.primitives.types import ZERO_HASH, Address, Hash32
 from chandlery.node.rpc.call_arguments import (
     BLOB_FEE_FIELD,
-    BLOB_TYPE_VALUES,
+    BLOB_TX_TYPE_JSON_VALUES,
+    apply_blob_fields_to_call,
     check_chain_id,
     parse_call,
     raise_on_call_failure,
     refuse_blob_transaction,
-    with_blob_fields,
 )
 from chandlery.node.rpc.chain import Chain
 from chandlery.node.rpc.errors import invalid_params, server_error
@@ -39,24 +39,24 @@ from chandlery.node.rpc.params import MAX_FEE_WEI, MAX_UINT64, parse_quantity
 
 def signing_payload(tx: Transaction) -> bytes:
     """Return the bytes whose keccak hash is signed."""
-    if tx.type == LEGACY:
+    if tx.type == LEGACY_TX_TYPE:
         chain_id = rlp.from_int(tx.chain_id or 0)
-        return rlp.encode([*_legacy_fields(tx), chain_id, b"", b""])
-    return bytes((tx.type,)) + rlp.encode(_typed_fields(tx))
+        return rlp.encode([*_legacy_transaction_fields(tx), chain_id, b"", b""])
+    return bytes((tx.type,)) + rlp.encode(_typed_transaction_fields(tx))
 
 
 def encode_signed_transaction(tx: Transaction, y_parity: int, r: int, s: int) -> bytes:
     """Return the raw transaction with the given signature."""
     signature_fields = [rlp.from_int(r), rlp.from_int(s)]
-    if tx.type == LEGACY:
+    if tx.type == LEGACY_TX_TYPE:
         v = rlp.from_int(35 + 2 * (tx.chain_id or 0) + y_parity)
-        return rlp.encode([*_legacy_fields(tx), v, *signature_fields])
+        return rlp.encode([*_legacy_transaction_fields(tx), v, *signature_fields])
     return bytes((tx.type,)) + rlp.encode(
-        [*_typed_fields(tx), rlp.from_int(y_parity), *signature_fields]
+        [*_typed_transaction_fields(tx), rlp.from_int(y_parity), *signature_fields]
     )
 
 
-def _legacy_fields(tx: Transaction) -> list[rlp.RlpItem]:
+def _legacy_transaction_fields(tx: Transaction) -> list[rlp.RlpItem]:
     return [
         rlp.from_int(tx.nonce),
         rlp.from_int(tx.max_fee),
@@ -67,11 +67,13 @@ def _legacy_fields(tx: Transaction) -> list[rlp.RlpItem]:
     ]
 
 
-def _typed_fields(tx: Transaction) -> list[rlp.RlpItem]:
+def _typed_transaction_fields(tx: Transaction) -> list[rlp.RlpItem]:
     fees = [rlp.from_int(tx.max_fee)]
-    if tx.type != ACCESS_LIST:
+    if tx.type != ACCESS_LIST_TX_TYPE:
         fees.insert(0, rlp.from_int(tx.priority_fee))
-    access: list[rlp.RlpItem] = [[at, list(slots)] for at, slots in tx.access_list]
+    access: list[rlp.RlpItem] = [
+        [address, list(slots)] for address, slots in tx.access_list
+    ]
     fields: list[rlp.RlpItem] = [
         rlp.from_int(tx.chain_id or 0),
         rlp.from_int(tx.nonce),
@@ -82,9 +84,9 @@ def _typed_fields(tx: Transaction) -> list[rlp.RlpItem]:
         tx.data,
         access,
     ]
-    if tx.type == BLOB:
+    if tx.type == BLOB_TX_TYPE:
         fields += [rlp.from_int(tx.blob_fee), list(tx.blob_hashes)]
-    if tx.type == SET_CODE:
+    if tx.type == SET_CODE_TX_TYPE:
         fields.append(
             [
                 [
@@ -116,7 +118,7 @@ async def fill_transaction(
         refuse_blob_transaction(request)
     call = parse_call(request, min(gas_cap, chain.head.gas_limit))
     if chain.has_blobs:
-        call = _with_blob_fields(chain, call, request)
+        call = _fill_blob_fields(chain, call, request)
     if call.to is None and not call.data:
         raise invalid_params("contract creation without any data provided")
     priority_fee, max_fee = _resolve_fees(chain, request)
@@ -126,22 +128,22 @@ async def fill_transaction(
     else:
         gas = parse_quantity(request["gas"], "gas", MAX_UINT64)
     fees = priority_fee, max_fee
-    kind, chain_id = transaction_type(request, call), chain.chain_id
-    nonce = await _nonce(chain, request, call.sender)
-    return call, unsigned_transaction(
-        replace(call, gas=gas), kind, chain_id, nonce, fees
+    tx_type, chain_id = infer_transaction_type(request, call), chain.chain_id
+    nonce = await _resolve_nonce(chain, request, call.sender)
+    return call, build_unsigned_transaction(
+        replace(call, gas=gas), tx_type, chain_id, nonce, fees
     )
 
 
-def _with_blob_fields(chain: Chain, call: Call, request: Mapping[str, Any]) -> Call:
+def _fill_blob_fields(chain: Chain, call: Call, request: Mapping[str, Any]) -> Call:
     """Add the request's blob hashes and blob fee to the call. The fee defaults to twice
     the current blob base fee. Raises RpcError if the blob hashes are invalid.
     """
-    call = with_blob_fields(call, request)
+    call = apply_blob_fields_to_call(call, request)
     if not call.blob_hashes:
         return call
-    fork = fork_at(chain.forks, chain.head.number + 1)
-    if problem := blob_hash_error(call.blob_hashes, EvmRules(fork)):
+    fork = hardfork_at_height(chain.forks, chain.head.number + 1)
+    if problem := blob_hash_error_message(call.blob_hashes, EvmRules(fork)):
         raise server_error(problem)
     if request.get(BLOB_FEE_FIELD) is not None:
         return call
@@ -149,7 +151,7 @@ def _with_blob_fields(chain: Chain, call: Call, request: Mapping[str, Any]) -> C
     return replace(call, max_fee_per_blob_gas=FEE_HEADROOM_FACTOR * price)
 
 
-def unsigned_transaction(
+def build_unsigned_transaction(
     call: Call, kind: int, chain_id: int, nonce: int, fees: tuple[int, int]
 ) -> Transaction:
     """Return the unsigned transaction for a call. `fees` is (priority fee, max fee)."""
@@ -164,8 +166,8 @@ def unsigned_transaction(
         value=call.value,
         data=call.data,
         access_list=tuple(
-            (at, tuple(Hash32(slot.to_bytes(32, "big")) for slot in slots))
-            for at, slots in call.access_list
+            (address, tuple(Hash32(slot.to_bytes(32, "big")) for slot in slots))
+            for address, slots in call.access_list
         ),
         authorizations=tuple(
             decode_authorization(rlp.decode(raw)) for raw in call.authorizations
@@ -199,18 +201,24 @@ def _resolve_fees(chain: Chain, request: Mapping[str, Any]) -> tuple[int, int]:
     return tip, max_fee
 
 
-def transaction_type(request: Mapping[str, Any], call: Call) -> int:
+def infer_transaction_type(request: Mapping[str, Any], call: Call) -> int:
     """Return the transaction type that the request's fields require."""
     if call.authorizations:
-        return SET_CODE
-    if call.blob_hashes or request.get("type") in BLOB_TYPE_VALUES:
-        return BLOB
+        return SET_CODE_TX_TYPE
+    if call.blob_hashes or request.get("type") in BLOB_TX_TYPE_JSON_VALUES:
+        return BLOB_TX_TYPE
     if request.get("gasPrice") is not None:
-        return ACCESS_LIST if request.get("accessList") is not None else LEGACY
-    return DYNAMIC_FEE
+        return (
+            ACCESS_LIST_TX_TYPE
+            if request.get("accessList") is not None
+            else LEGACY_TX_TYPE
+        )
+    return DYNAMIC_FEE_TX_TYPE
 
 
-async def _nonce(chain: Chain, request: Mapping[str, Any], sender: Address) -> int:
+async def _resolve_nonce(
+    chain: Chain, request: Mapping[str, Any], sender: Address
+) -> int:
     """Return the request's nonce, or else the sender's next one. Call this after gas
     estimation, during which the next nonce may change.
     """
@@ -220,9 +228,9 @@ async def _nonce(chain: Chain, request: Mapping[str, Any], sender: Address) -> i
 
 
 async def _estimate_gas(chain: Chain, call: Call) -> int:
-    free = replace(call, gas_price=0, max_fee_per_blob_gas=0)
+    free_call = replace(call, gas_price=0, max_fee_per_blob_gas=0)
     env, view = await chain.state_for_next_transaction(call.sender)
-    result = await chain.run_blocking(lambda: view.estimate_gas(free, env, {}))
+    result = await chain.run_blocking(lambda: view.estimate_gas(free_call, env, {}))
     if isinstance(result, CallResult):
         raise_on_call_failure(result)
         raise server_error("gas required exceeds allowance")
@@ -232,7 +240,7 @@ async def _estimate_gas(chain: Chain, call: Call) -> int:
 class SenderLocks:
     """One first-in, first-out lock per transaction sender, for use on one event loop.
 
-        async with locks.lock_for(sender):
+        async with locks.lock_for_sender(sender):
             ...  # fill the transaction, sign it, give it to the pool
 
     Hold the lock from reading the sender's next nonce until the pool has the
@@ -245,7 +253,7 @@ class SenderLocks:
         # not grow with the number of senders.
         self._locks: WeakValueDictionary[Address, asyncio.Lock] = WeakValueDictionary()
 
-    def lock_for(self, sender: Address) -> asyncio.Lock:
+    def lock_for_sender(self, sender: Address) -> asyncio.Lock:
         """Return the sender's lock. Hold it until the pool has the transaction."""
         lock = self._locks.get(sender)
         if lock is None:

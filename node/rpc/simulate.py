@@ -35,25 +35,25 @@ from chandlery.node.execution.executor import (
     BlockEnv,
     Call,
     CallResult,
-    ScratchState,
     StateView,
     TraceError,
     TracerConfig,
+    WritableStateCopy,
 )
 from chandlery.node.primitives.keccak import keccak256, to_checksum_address
-from chandlery.node.primitives.trie import list_root
+from chandlery.node.primitives.trie import ordered_trie_root
 from chandlery.node.primitives.types import ZERO_HASH, Address, Hash32
 from chandlery.node.rpc.call_arguments import (
+    apply_blob_fields_to_call,
     apply_block_overrides,
     check_chain_id,
     parse_call,
-    parse_overrides,
+    parse_state_overrides,
     refuse_blob_transaction,
     revert_error,
-    with_blob_fields,
 )
 from chandlery.node.rpc.chain import Chain
-from chandlery.node.rpc.dispatch import Methods
+from chandlery.node.rpc.dispatch import HandlersByMethod
 from chandlery.node.rpc.errors import (
     INTERNAL_ERROR,
     RpcError,
@@ -75,13 +75,13 @@ from chandlery.node.rpc.params import (
     parse_quantity,
 )
 from chandlery.node.rpc.signing import (
+    build_unsigned_transaction,
     encode_signed_transaction,
-    transaction_type,
-    unsigned_transaction,
+    infer_transaction_type,
 )
 
-MAX_BLOCKS = 256
-MAX_CALLS = 5_000
+MAX_SIMULATED_BLOCKS = 256
+MAX_SIMULATED_CALLS = 5_000
 BLOCK_TIME_S = 12
 """The default interval between simulated blocks, as in geth."""
 
@@ -100,11 +100,11 @@ class RequestedBlock:
 
     number: int
     timestamp: int
-    env: Mapping[str, Any]
+    block_overrides: Mapping[str, Any]
     """The request's unparsed `blockOverrides`, without `number`, `time` and
     `beaconRoot`, which have their own fields.
     """
-    accounts: Mapping[Address, AccountOverride]
+    state_overrides: Mapping[Address, AccountOverride]
     calls: tuple[Mapping[str, Any], ...]
     beacon_root: Hash32 = PARENT_BEACON_BLOCK_ROOT
 
@@ -114,51 +114,55 @@ class SimulationRequest:
     """A parsed eth_simulateV1 request: the blocks to simulate and the options."""
 
     blocks: tuple[RequestedBlock, ...]
-    validation: bool = False
+    validate_transactions: bool = False
     trace_transfers: bool = False
     full_transactions: bool = False
 
 
-def parse_simulation(raw: Mapping[str, Any], base: Header) -> SimulationRequest:
+def parse_simulation_request(raw: Mapping[str, Any], base: Header) -> SimulationRequest:
     """Parse an eth_simulateV1 request. `base` is the header of the real block that the
     simulated blocks follow. Raises RpcError.
     """
     block_calls = raw.get("blockStateCalls")
     if not isinstance(block_calls, list) or not block_calls:
         raise invalid_params("empty input: blockStateCalls is a list of blocks")
-    if len(block_calls) > MAX_BLOCKS:
-        raise RpcError(TOO_MANY_BLOCKS, f"too many blocks: at most {MAX_BLOCKS}")
+    if len(block_calls) > MAX_SIMULATED_BLOCKS:
+        raise RpcError(
+            TOO_MANY_BLOCKS, f"too many blocks: at most {MAX_SIMULATED_BLOCKS}"
+        )
     for name in BOOLEAN_OPTION_NAMES:
         if not isinstance(raw.get(name, False), bool):
             raise invalid_params(f"invalid {name}: expected a boolean")
-    blocks = [_parse_block(item) for item in block_calls]
-    if sum(len(block.calls) for block in blocks) > MAX_CALLS:
-        raise RpcError(TOO_MANY_BLOCKS, f"too many calls: at most {MAX_CALLS}")
+    blocks = [_parse_requested_block(item) for item in block_calls]
+    if sum(len(block.calls) for block in blocks) > MAX_SIMULATED_CALLS:
+        raise RpcError(
+            TOO_MANY_BLOCKS, f"too many calls: at most {MAX_SIMULATED_CALLS}"
+        )
     return SimulationRequest(
-        _assign_numbers_and_times(blocks, base),
+        _number_and_timestamp_blocks(blocks, base),
         raw.get("validation", False),
         raw.get("traceTransfers", False),
         raw.get("returnFullTransactions", False),
     )
 
 
-def _parse_block(raw: Any) -> RequestedBlock:
+def _parse_requested_block(raw: Any) -> RequestedBlock:
     if not isinstance(raw, dict):
         raise invalid_params("invalid blockStateCalls: expected objects")
-    env = dict(_optional_object(raw, "blockOverrides"))
-    if env.pop("withdrawals", None):
+    overrides = dict(_parse_optional_object(raw, "blockOverrides"))
+    if overrides.pop("withdrawals", None):
         raise server_error("withdrawals are not simulated: this chain has none")
-    number, time = env.pop("number", None), env.pop("time", None)
-    root = env.pop("beaconRoot", None)
-    accounts = _optional_object(raw, "stateOverrides")
+    number, time = overrides.pop("number", None), overrides.pop("time", None)
+    root = overrides.pop("beaconRoot", None)
+    accounts = _parse_optional_object(raw, "stateOverrides")
     calls = raw.get("calls") or []
     if not isinstance(calls, list) or not all(isinstance(c, dict) for c in calls):
         raise invalid_params("invalid calls: expected a list of objects")
     return RequestedBlock(
         number=-1 if number is None else parse_quantity(number, "number", MAX_UINT64),
         timestamp=-1 if time is None else parse_quantity(time, "time", MAX_UINT64),
-        env=env,
-        accounts=parse_overrides(accounts),
+        block_overrides=overrides,
+        state_overrides=parse_state_overrides(accounts),
         calls=tuple(calls),
         beacon_root=PARENT_BEACON_BLOCK_ROOT
         if root is None
@@ -166,7 +170,7 @@ def _parse_block(raw: Any) -> RequestedBlock:
     )
 
 
-def _optional_object(raw: Mapping[str, Any], name: str) -> Mapping[str, Any]:
+def _parse_optional_object(raw: Mapping[str, Any], name: str) -> Mapping[str, Any]:
     value = raw.get(name)
     if value is None:
         return {}
@@ -175,24 +179,26 @@ def _optional_object(raw: Mapping[str, Any], name: str) -> Mapping[str, Any]:
     return value
 
 
-def _assign_numbers_and_times(
+def _number_and_timestamp_blocks(
     blocks: list[RequestedBlock], base: Header
 ) -> tuple[RequestedBlock, ...]:
     """Assign numbers and timestamps to the simulated blocks. If the request skips block
     numbers, insert empty blocks for them, as geth does. Raises RpcError.
     """
-    answer: list[RequestedBlock] = []
+    numbered_blocks: list[RequestedBlock] = []
     number, time = base.number, base.timestamp
     for block in blocks:
         target_number = number + 1 if block.number < 0 else block.number
         if target_number <= number:
             message = f"block numbers must be in order: {target_number} <= {number}"
             raise RpcError(INVALID_BLOCK_NUMBER, message)
-        if target_number - base.number > MAX_BLOCKS:
-            raise RpcError(TOO_MANY_BLOCKS, f"too many blocks: at most {MAX_BLOCKS}")
+        if target_number - base.number > MAX_SIMULATED_BLOCKS:
+            raise RpcError(
+                TOO_MANY_BLOCKS, f"too many blocks: at most {MAX_SIMULATED_BLOCKS}"
+            )
         for gap_number in range(number + 1, target_number):
             time += BLOCK_TIME_S
-            answer.append(RequestedBlock(gap_number, time, {}, {}, ()))
+            numbered_blocks.append(RequestedBlock(gap_number, time, {}, {}, ()))
         timestamp = time + BLOCK_TIME_S if block.timestamp < 0 else block.timestamp
         if timestamp <= time:
             message = f"block timestamps must be in order: {timestamp} <= {time}"
@@ -202,8 +208,8 @@ def _assign_numbers_and_times(
                 INVALID_BLOCK_TIMESTAMP, f"block timestamp {timestamp} is out of range"
             )
         number, time = target_number, timestamp
-        answer.append(replace(block, number=number, timestamp=time))
-    return tuple(answer)
+        numbered_blocks.append(replace(block, number=number, timestamp=time))
+    return tuple(numbered_blocks)
 
 
 NONCE_TOO_LOW = -38010
@@ -226,7 +232,7 @@ ERROR_CODES_BY_MESSAGE = (
 def prepare_simulated_call(
     request: Mapping[str, Any],
     env: BlockEnv,
-    state: ScratchState,
+    state: WritableStateCopy,
     chain_id: int,
     gas: int,
     used: int,
@@ -241,21 +247,22 @@ def prepare_simulated_call(
         refuse_blob_transaction(request)
     call = parse_call(request, gas)
     if has_blobs:
-        call = with_blob_fields(call, request)
-    left = env.gas_limit - used
+        call = apply_blob_fields_to_call(call, request)
+    gas_left = env.gas_limit - used
     if request.get("gas") is not None:
         requested_gas = parse_quantity(request["gas"], "gas", MAX_UINT64)
-        if requested_gas > left:
+        if requested_gas > gas_left:
             message = (
-                f"block gas limit reached: remaining: {left}, required: {requested_gas}"
+                f"block gas limit reached: remaining: {gas_left}, "
+                f"required: {requested_gas}"
             )
             raise RpcError(BLOCK_GAS_EXCEEDED, message)
     nonce = state.nonce(call.sender)
     if request.get("nonce") is not None:
         nonce = parse_quantity(request["nonce"], "nonce", MAX_UINT64)
     tip, max_fee = _parse_fees(request, call)
-    tx = unsigned_transaction(
-        call, transaction_type(request, call), chain_id, nonce, (tip, max_fee)
+    tx = build_unsigned_transaction(
+        call, infer_transaction_type(request, call), chain_id, nonce, (tip, max_fee)
     )
     return replace(call, gas_price=tx.effective_gas_price(env.base_fee_per_gas)), tx
 
@@ -274,8 +281,12 @@ def _parse_fees(request: Mapping[str, Any], call: Call) -> tuple[int, int]:
     return tip, max(call.gas_price, tip)
 
 
-def check_transaction(
-    state: ScratchState, env: BlockEnv, call: Call, tx: Transaction, validation: bool
+def check_nonce_fee_and_balance(
+    state: WritableStateCopy,
+    env: BlockEnv,
+    call: Call,
+    tx: Transaction,
+    validation: bool,
 ) -> None:
     """Check a simulated transaction's nonce, fee and balance before it runs, in the
     same order as geth. Raises RpcError.
@@ -288,7 +299,7 @@ def check_transaction(
 
 
 def _sender_validation_error(
-    state: ScratchState, call: Call, tx: Transaction
+    state: WritableStateCopy, call: Call, tx: Transaction
 ) -> tuple[int, str] | None:
     sender_text = to_checksum_address(call.sender)
     nonce = state.nonce(call.sender)
@@ -309,7 +320,11 @@ def _sender_validation_error(
 
 
 def _fee_validation_error(
-    state: ScratchState, env: BlockEnv, call: Call, tx: Transaction, validation: bool
+    state: WritableStateCopy,
+    env: BlockEnv,
+    call: Call,
+    tx: Transaction,
+    validation: bool,
 ) -> tuple[int, str] | None:
     """Check the transaction's maximum fee and the sender's balance. Return (error code,
     message) if either is too low, and None otherwise.
@@ -332,7 +347,7 @@ def _fee_validation_error(
     return None
 
 
-def raise_if_invalid(result: CallResult, call: Call) -> None:
+def raise_if_call_aborts_simulation(result: CallResult, call: Call) -> None:
     """Raise RpcError if the result shows that the call was an invalid transaction or
     timed out. These failures abort the whole simulation.
     """
@@ -383,10 +398,12 @@ def _walk_call_tree(node: Mapping[str, Any]) -> Iterator[Log]:
 
 
 def _transfer_log(sender: str, to: str, value: int) -> Log:
-    parties = (Hash32(bytes(12) + bytes.fromhex(at[2:])) for at in (sender, to))
+    topics = (
+        Hash32(bytes(12) + bytes.fromhex(address[2:])) for address in (sender, to)
+    )
     return Log(
         ETHER_PSEUDO_TOKEN_ADDRESS,
-        (TRANSFER_TOPIC, *parties),
+        (TRANSFER_TOPIC, *topics),
         value.to_bytes(32, "big"),
     )
 
@@ -416,59 +433,63 @@ class _SimulatedCall:
 
 
 @dataclass(slots=True)
-class Simulation:
+class BlockSimulation:
     """The execution of one eth_simulateV1 request. `run` is a blocking call."""
 
     request: SimulationRequest
     base_header: Header
-    rules: HeaderRules
+    header_rules: HeaderRules
     chain_id: int
     gas_left: int
     """The gas that remains for all further calls of the simulation together."""
-    view: StateView
+    base_state_view: StateView
     time_limit_s: float = SIMULATION_TIME_LIMIT_S
     has_blobs: bool = False
-    deadline_s: float = field(init=False)
+    monotonic_deadline_s: float = field(init=False)
 
     def __post_init__(self) -> None:
-        self.deadline_s = time.monotonic() + self.time_limit_s
+        self.monotonic_deadline_s = time.monotonic() + self.time_limit_s
 
     def run(self) -> list[dict[str, Any]]:
         """Simulate the blocks and return one result per block. Raises RpcError."""
-        parent, answers = self.base_header, []
-        scratch = self.view.scratch(BlockEnv.from_header(parent))
+        parent, results = self.base_header, []
+        scratch = self.base_state_view.scratch(BlockEnv.from_header(parent))
         for block in self.request.blocks:
-            parent, answer = self._simulate_block(scratch, block, parent)
-            answers.append(answer)
-        return answers
+            parent, result = self._simulate_block(scratch, block, parent)
+            results.append(result)
+        return results
 
     def _simulate_block(
-        self, scratch: ScratchState, block: RequestedBlock, parent: Header
+        self, scratch: WritableStateCopy, block: RequestedBlock, parent: Header
     ) -> tuple[Header, dict[str, Any]]:
         self._check_deadline()
-        scratch.edit(block.accounts)
+        scratch.edit(block.state_overrides)
         env = self._block_env(block, parent)
         scratch.begin_block(env, parent.digest, block.beacon_root)
-        done: list[_SimulatedCall] = []
-        used = 0
+        calls: list[_SimulatedCall] = []
+        gas_used = 0
         for request in block.calls:
-            done.append(self._simulate_call(scratch, request, env, used))
-            used += done[-1].result.gas_used
+            calls.append(self._simulate_call(scratch, request, env, gas_used))
+            gas_used += calls[-1].result.gas_used
         scratch.end_block()
         roots = scratch.root(), block.beacon_root
         return _build_simulated_block(
-            parent, env, done, roots, self.request.full_transactions
+            parent, env, calls, roots, self.request.full_transactions
         )
 
     def _check_deadline(self) -> None:
-        if time.monotonic() > self.deadline_s:
+        if time.monotonic() > self.monotonic_deadline_s:
             raise server_error(
                 "execution timeout: the simulation ran longer than "
                 f"{self.time_limit_s:g} s"
             )
 
     def _block_env(self, block: RequestedBlock, parent: Header) -> BlockEnv:
-        fee = self.rules.base_fee_after(parent) if self.request.validation else 0
+        fee = (
+            self.header_rules.base_fee_after(parent)
+            if self.request.validate_transactions
+            else 0
+        )
         env = BlockEnv(
             number=block.number,
             timestamp=block.timestamp,
@@ -476,29 +497,31 @@ class Simulation:
             gas_limit=parent.gas_limit,
             base_fee_per_gas=fee,
             prev_randao=ZERO_HASH,
-            excess_blob_gas=self.rules.excess_blob_gas_after(parent),
+            excess_blob_gas=self.header_rules.excess_blob_gas_after(parent),
         )
-        return apply_block_overrides(env, block.env)
+        return apply_block_overrides(env, block.block_overrides)
 
     def _simulate_call(
         self,
-        scratch: ScratchState,
+        scratch: WritableStateCopy,
         request: Mapping[str, Any],
         env: BlockEnv,
-        used: int,
+        gas_used: int,
     ) -> _SimulatedCall:
         self._check_deadline()
-        gas = min(env.gas_limit - used, self.gas_left)
+        gas = min(env.gas_limit - gas_used, self.gas_left)
         call, tx = prepare_simulated_call(
-            request, env, scratch, self.chain_id, gas, used, self.has_blobs
+            request, env, scratch, self.chain_id, gas, gas_used, self.has_blobs
         )
-        check_transaction(scratch, env, call, tx, self.request.validation)
+        check_nonce_fee_and_balance(
+            scratch, env, call, tx, self.request.validate_transactions
+        )
         tracer = CALL_TRACER_CONFIG if self.request.trace_transfers else None
         try:
             result = scratch.run(call, tracer)
         except TraceError as error:
             raise server_error(str(error)) from None
-        raise_if_invalid(result, call)
+        raise_if_call_aborts_simulation(result, call)
         logs = tuple(Log(*entry) for entry in result.logs)
         if tracer is not None:
             logs = logs_with_transfers(result.trace)
@@ -509,96 +532,96 @@ class Simulation:
 def _build_simulated_block(
     parent: Header,
     env: BlockEnv,
-    done: list[_SimulatedCall],
+    calls: list[_SimulatedCall],
     roots: tuple[Hash32, Hash32],
-    full: bool,
+    full_txs: bool,
 ) -> tuple[Header, dict[str, Any]]:
     """Return a simulated block's header and JSON result. `roots` holds the state root
     and the parent beacon block root.
     """
-    receipts, used, bloom = [], 0, 0
-    for executed in done:
-        used += executed.result.gas_used
-        logs = tuple(Log(*entry) for entry in executed.result.logs)
+    receipts, gas_used, bloom = [], 0, 0
+    for sim_call in calls:
+        gas_used += sim_call.result.gas_used
+        logs = tuple(Log(*entry) for entry in sim_call.result.logs)
         bits = bloom_bits(logs)
         bloom |= bits
         receipt = Receipt(
-            executed.transaction.type,
-            not executed.result.error,
-            used,
+            sim_call.transaction.type,
+            not sim_call.result.error,
+            gas_used,
             bits.to_bytes(BLOOM_BYTES, "big"),
             logs,
         )
         receipts.append(encode_receipt(receipt))
     raw_txs = tuple(
-        encode_signed_transaction(each.transaction, 0, 0, 0) for each in done
+        encode_signed_transaction(entry.transaction, 0, 0, 0) for entry in calls
     )
     header = Header(
         parent_hash=parent.digest,
         coinbase=env.coinbase,
         state_root=roots[0],
-        transactions_root=list_root(raw_txs),
-        receipts_root=list_root(receipts),
+        transactions_root=ordered_trie_root(raw_txs),
+        receipts_root=ordered_trie_root(receipts),
         logs_bloom=bloom.to_bytes(BLOOM_BYTES, "big"),
         number=env.number,
         gas_limit=env.gas_limit,
-        gas_used=used,
+        gas_used=gas_used,
         timestamp=env.timestamp,
         extra_data=b"",
         prev_randao=env.prev_randao,
         base_fee_per_gas=env.base_fee_per_gas,
-        blob_gas_used=sum(each.transaction.blob_gas for each in done),
+        blob_gas_used=sum(entry.transaction.blob_gas for entry in calls),
         excess_blob_gas=env.excess_blob_gas,
         parent_beacon_block_root=roots[1],
     )
-    answer = block_json(Block(header, raw_txs), None)
-    answer["calls"] = _calls_json(header, raw_txs, done)
-    if full:
-        answer["transactions"] = [
+    result = block_json(Block(header, raw_txs), None)
+    result["calls"] = _call_results_json(header, raw_txs, calls)
+    if full_txs:
+        result["transactions"] = [
             transaction_json(
-                replace(each.transaction, hash=keccak256(raw)),
-                each.call.sender,
-                _position_in_block(header, position),
+                replace(entry.transaction, hash=keccak256(raw)),
+                entry.call.sender,
+                _transaction_position(header, position),
                 header,
             )
-            for position, (each, raw) in enumerate(zip(done, raw_txs, strict=True))
+            for position, (entry, raw) in enumerate(zip(calls, raw_txs, strict=True))
         ]
-    return header, answer
+    return header, result
 
 
-def _calls_json(
-    header: Header, raw_txs: tuple[bytes, ...], done: list[_SimulatedCall]
+def _call_results_json(
+    header: Header, raw_txs: tuple[bytes, ...], calls: list[_SimulatedCall]
 ) -> list[dict[str, Any]]:
-    answers, index = [], 0
-    for position, (raw, executed) in enumerate(zip(raw_txs, done, strict=True)):
-        answer: dict[str, Any] = {
+    results, log_index = [], 0
+    for position, (raw, sim_call) in enumerate(zip(raw_txs, calls, strict=True)):
+        result: dict[str, Any] = {
             # Revert data goes into `error`, as in the execution-apis examples.
             "returnData": "0x"
-            if executed.result.error
-            else hex_data(executed.result.output),
+            if sim_call.result.error
+            else hex_data(sim_call.result.output),
             "logs": [
                 log_json(
                     log,
                     keccak256(raw),
-                    _position_in_block(header, position),
-                    index + at,
+                    _transaction_position(header, position),
+                    log_index + offset,
                 )
-                for at, log in enumerate(executed.logs)
+                for offset, log in enumerate(sim_call.logs)
             ],
-            "gasUsed": hex(executed.result.gas_used),
+            "gasUsed": hex(sim_call.result.gas_used),
             "maxUsedGas": hex(
-                max(executed.result.gas_used_before_refunds, executed.result.gas_used)
+                max(sim_call.result.gas_used_before_refunds, sim_call.result.gas_used)
             ),
-            "status": hex(not executed.result.error),
+            "status": hex(not sim_call.result.error),
         }
-        index += len(executed.logs)
-        if executed.result.error:
-            answer["error"] = call_error_json(executed.result)
-        answers.append(answer)
-    return answers
+        log_index += len(sim_call.logs)
+        if sim_call.result.error:
+            result["error"] = call_error_json(sim_call.result)
+        results.append(result)
+    return results
 
 
-def _position_in_block(header: Header, position: int) -> PositionInBlock:
+def _transaction_position(header: Header, position: int) -> PositionInBlock:
     return PositionInBlock(header.digest, header.number, position, header.timestamp)
 
 
@@ -615,7 +638,7 @@ class SimulationMethods:
         self._gas_cap = gas_cap
         self._time_limit_s = 2 * timeout_ms / 1_000
 
-    def method_table(self) -> Methods:
+    def method_table(self) -> HandlersByMethod:
         """Return the handlers by method name."""
         return {"eth_simulateV1": self.simulate}
 
@@ -625,17 +648,17 @@ class SimulationMethods:
         returnFullTransactions}, block].
         """
         params = Params(raw, 2)
-        header, view = await self._chain.state_at(params.block(1))
+        header, view = await self._chain.state_at(params.block_id(1))
         options = params.object(0)
-        simulation = Simulation(
+        simulation = BlockSimulation(
             request=await self._chain.run_blocking(
-                lambda: parse_simulation(options, header)
+                lambda: parse_simulation_request(options, header)
             ),
             base_header=header,
-            rules=self._chain.rules,
+            header_rules=self._chain.rules,
             chain_id=self._chain.chain_id,
             gas_left=self._gas_cap,
-            view=view,
+            base_state_view=view,
             time_limit_s=self._time_limit_s,
             has_blobs=self._chain.has_blobs,
         )

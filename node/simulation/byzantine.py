@@ -11,13 +11,13 @@ from random import Random
 
 from chandlery.node.chain.block import Block, Header, HeaderRules
 from chandlery.node.chain.validators import CommitCertificate, SigningDomain
-from chandlery.node.consensus.codec import sign_draft
+from chandlery.node.consensus.codec import sign_draft_message
 from chandlery.node.consensus.messages import (
     BlockReference,
     Commit,
     CommitDraft,
-    Draft,
     Message,
+    MessageDraft,
     Prepare,
     PrepareDraft,
     Proposal,
@@ -42,10 +42,10 @@ from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address, Hash32, Signature
 from chandlery.node.simulation.history import CONSENSUS_MESSAGE_TYPES
 from chandlery.node.simulation.machine.keys import SimulatedSigner
-from chandlery.node.simulation.machine.ledger import Ledger
-from chandlery.node.simulation.plan import Lie, quorum_size
+from chandlery.node.simulation.machine.ledger import LedgerExecutor
+from chandlery.node.simulation.plan import Misbehaviour, quorum_size
 
-FAR_FUTURE_OFFSET = 1 << 40
+MIN_FAR_FUTURE_ROUND = 1 << 40
 NON_VALIDATOR_HOST_NAMES = "PQRSTUV"
 """Names of simulated signers that are never validators, used for invalid signatures."""
 MAX_REMEMBERED_MESSAGES = 64
@@ -59,13 +59,13 @@ class ByzantineNode:
     is that node's transaction executor.
     """
 
-    misbehaviours: tuple[Lie, ...]
+    misbehaviours: tuple[Misbehaviour, ...]
     random: Random
-    domain: SigningDomain
+    signing_domain: SigningDomain
     signer: SimulatedSigner
-    rules: HeaderRules
+    header_rules: HeaderRules
     driver: Driver
-    ledger: Ledger
+    ledger: LedgerExecutor
     _seen_messages: deque[Message] = field(
         default_factory=lambda: deque(maxlen=MAX_REMEMBERED_MESSAGES)
     )
@@ -83,28 +83,30 @@ class ByzantineNode:
         """Remember received consensus messages, for later replay or misuse."""
         if isinstance(message, CONSENSUS_MESSAGE_TYPES):
             self._seen_messages.append(message)
-            self._record_block(message)
+            self._record_proposed_block(message)
 
     def outgoing(self, peer: Address, message: WireMessage) -> list[WireMessage]:
         """Return the messages to send to `peer` in place of `message`."""
-        if Lie.SILENT in self.misbehaviours and self.random.random() < 0.9:
+        if Misbehaviour.SILENT in self.misbehaviours and self.random.random() < 0.9:
             return []
         if isinstance(message, CONSENSUS_MESSAGE_TYPES):
-            self._record_block(message)
+            self._record_proposed_block(message)
             return [
-                *self._tamper_with_consensus(peer, message),
+                *self._tamper_with_consensus_message(peer, message),
                 *self._extra_malicious_messages(message),
             ]
-        if Lie.WITHHOLD in self.misbehaviours and isinstance(
+        if Misbehaviour.WITHHOLD_BLOCK_BODIES in self.misbehaviours and isinstance(
             message, TransactionBatch | Transactions | BlockByDigest
         ):
             return []
-        if Lie.FALSE_SYNC in self.misbehaviours:
+        if Misbehaviour.FORGED_SYNC_BLOCKS in self.misbehaviours:
             if isinstance(message, Status) and self.random.random() < 0.3:
                 return [replace(message, height=message.height + 2)]
             if isinstance(message, Blocks):
                 return [
-                    Blocks(message.request_id, self._corrupt_blocks(message.blocks))
+                    Blocks(
+                        message.request_id, self._corrupt_sync_response(message.blocks)
+                    )
                 ]
             if isinstance(message, BlockByDigest) and message.block:
                 return [
@@ -116,49 +118,49 @@ class ByzantineNode:
 
     # --- consensus ---
 
-    def _tamper_with_consensus(
+    def _tamper_with_consensus_message(
         self, peer: Address, message: Message
     ) -> list[WireMessage]:
         if (
             isinstance(message, RoundChangeMessage)
-            and Lie.UNJUSTIFIED in self.misbehaviours
+            and Misbehaviour.UNJUSTIFIED_PROPOSAL in self.misbehaviours
         ):
             return [self._maybe_falsify_round_change(message)]
         if not isinstance(message, ProposalMessage):
             return [message]
         if message.signed.author != self.signer.address:
             return [message]
-        if Lie.EQUIVOCATE in self.misbehaviours and peer[0] % 2:
+        if Misbehaviour.EQUIVOCATE in self.misbehaviours and peer[0] % 2:
             return [self._equivocating_proposal(message)]
-        changed: Message = message
+        proposal: Message = message
         for behaviour in self.misbehaviours:
-            changed = self._tampered_proposal(behaviour, message, changed)
-        return [changed]
+            proposal = self._tampered_proposal(behaviour, message, proposal)
+        return [proposal]
 
     def _tampered_proposal(
-        self, behaviour: Lie, message: ProposalMessage, current: Message
+        self, behaviour: Misbehaviour, message: ProposalMessage, current: Message
     ) -> Message:
         header, reference = message.block.header, message.block
         match behaviour:
-            case Lie.BAD_ROOT:
+            case Misbehaviour.BAD_STATE_ROOT:
                 forged_header = replace(header, state_root=keccak256(header.state_root))
-            case Lie.BAD_GAS:
+            case Misbehaviour.BAD_GAS:
                 forged_header = replace(header, gas_used=header.gas_used + 1)
-            case Lie.BAD_SEAL:
+            case Misbehaviour.BAD_VALIDATOR_SET_HASH:
                 forged_header = replace(header, extra_data=keccak256(header.extra_data))
-            case Lie.BAD_TIME:
-                drift_s = self.rules.max_clock_drift_s
+            case Misbehaviour.FUTURE_TIMESTAMP:
+                drift_s = self.header_rules.max_clock_drift_s
                 forged_header = replace(
                     header, timestamp=header.timestamp + 100 + drift_s
                 )
-            case Lie.BAD_PROPOSER:
+            case Misbehaviour.BAD_PROPOSER:
                 forged_header = replace(header, coinbase=Address(b"\xa0" * 20))
-            case Lie.BAD_BODY:
+            case Misbehaviour.BAD_BODY:
                 hashes = (*reference.transaction_hashes[:-1], keccak256(b"nothing"))
                 return self._proposal_with_block(
                     message, BlockReference(header, hashes)
                 )
-            case Lie.UNJUSTIFIED:
+            case Misbehaviour.UNJUSTIFIED_PROPOSAL:
                 return self._unjustified_proposal(message)
             case _:
                 return current
@@ -171,7 +173,7 @@ class ByzantineNode:
     ) -> Message:
         payload = replace(message.signed.payload, digest=block.digest)
         draft = ProposalDraft(payload, block, message.round_changes, message.prepares)
-        return self._sign(draft)
+        return self._sign_message(draft)
 
     def _equivocating_proposal(self, message: ProposalMessage) -> Message:
         """Return a second valid proposal for the same round, with another block."""
@@ -183,7 +185,7 @@ class ByzantineNode:
                 self._proposal_with_block(message, block) if block else message
             )
             self._conflicting_proposals = {key: conflicting}
-            self._record_block(conflicting)
+            self._record_proposed_block(conflicting)
         return self._conflicting_proposals[key]
 
     def _conflicting_block(self, header: Header) -> BlockReference | None:
@@ -215,20 +217,22 @@ class ByzantineNode:
         elif variant == 2:
             prepares = prepares[:-1]
         elif variant == 3:
-            changes = self._with_wrong_round(changes)
+            changes = self._swap_in_wrong_round_vote(changes)
         elif variant == 6:
-            changes = self._with_non_validator_signer(changes, payload)
+            changes = self._swap_in_non_validator_vote(changes, payload)
         elif variant == 7:
-            block, changes, prepares = self._fake_earlier_prepared_block(message)
+            block, changes, prepares = self._forge_stale_justification(message)
         else:
             block, prepares = self._conflicting_block(block.header) or block, ()
             if variant == 5 and payload.round > 0:
-                changes = self._with_false_round_change(changes, payload, block.digest)
-                prepares = self._sign_own_prepare(payload, block.digest)
+                changes = self._swap_in_false_round_change(
+                    changes, payload, block.digest
+                )
+                prepares = self._sign_previous_round_prepare(payload, block.digest)
         if payload.round == 0 and self.random.random() < 0.7:
             payload = replace(payload, round=len(self.misbehaviours))
         payload = replace(payload, digest=block.digest)
-        return self._sign(ProposalDraft(payload, block, changes, prepares))
+        return self._sign_message(ProposalDraft(payload, block, changes, prepares))
 
     def _maybe_falsify_round_change(self, message: RoundChangeMessage) -> Message:
         """With 50 % probability, replace a ROUND_CHANGE message with a false one.
@@ -238,7 +242,9 @@ class ByzantineNode:
         """
         change = message.signed.payload
         known_digests = [
-            digest for at, digest in self._proposed_blocks if at == change.height
+            digest
+            for height, digest in self._proposed_blocks
+            if height == change.height
         ]
         if not known_digests or self.random.random() < 0.5:
             return message
@@ -248,19 +254,19 @@ class ByzantineNode:
             change.round - 1,
             self.random.choice(known_digests),
         )
-        return self._sign(RoundChangeDraft(claim))
+        return self._sign_message(RoundChangeDraft(claim))
 
-    def _with_non_validator_signer(
+    def _swap_in_non_validator_vote(
         self, changes: tuple[Signed[RoundChange], ...], payload: Proposal
     ) -> tuple[Signed[RoundChange], ...]:
         """Replace the last ROUND_CHANGE with one signed by a non-validator."""
         draft = RoundChangeDraft(RoundChange(payload.height, payload.round))
-        outsider_vote = sign_draft(
-            draft, self.domain, SimulatedSigner(NON_VALIDATOR_HOST_NAMES[0])
+        outsider_vote = sign_draft_message(
+            draft, self.signing_domain, SimulatedSigner(NON_VALIDATOR_HOST_NAMES[0])
         ).signed
         return (*changes[: max(0, len(changes) - 1)], outsider_vote)  # type: ignore[arg-type]
 
-    def _fake_earlier_prepared_block(
+    def _forge_stale_justification(
         self, message: ProposalMessage
     ) -> tuple[
         BlockReference, tuple[Signed[RoundChange], ...], tuple[Signed[Prepare], ...]
@@ -271,30 +277,33 @@ class ByzantineNode:
         proposal uses a block from an earlier round.
         """
         payload, changes = message.signed.payload, message.round_changes
-        claimed = [s.payload.prepared_round or 0 for s in changes]
-        for seen in self._seen_messages:
-            if not isinstance(seen, RoundChangeMessage) or not seen.prepares:
+        prepared_rounds = [s.payload.prepared_round or 0 for s in changes]
+        for seen_message in self._seen_messages:
+            if (
+                not isinstance(seen_message, RoundChangeMessage)
+                or not seen_message.prepares
+            ):
                 continue
-            prepared = seen.prepares[0].payload
+            prepared = seen_message.prepares[0].payload
             block = self._proposed_blocks.get((payload.height, prepared.digest))
-            if block is None or prepared.round >= max(claimed, default=0):
+            if block is None or prepared.round >= max(prepared_rounds, default=0):
                 continue
             own_change = RoundChange(
                 payload.height, payload.round, prepared.round, prepared.digest
             )
-            signed = self._sign(RoundChangeDraft(own_change)).signed
+            signed = self._sign_message(RoundChangeDraft(own_change)).signed
             highest = max(changes, key=lambda s: s.payload.prepared_round or 0)
             others = [s for s in changes if s.author != signed.author]
             others.sort(key=lambda s: s.author != highest.author)
             other_changes = others[: max(0, len(changes) - 1)]
-            return block, (*other_changes, signed), seen.prepares  # type: ignore[arg-type]
+            return block, (*other_changes, signed), seen_message.prepares  # type: ignore[arg-type]
         return message.block, changes, message.prepares[:-1]
 
-    def _with_wrong_round(
+    def _swap_in_wrong_round_vote(
         self, changes: tuple[Signed[RoundChange], ...]
     ) -> tuple[Signed[RoundChange], ...]:
         """Replace one ROUND_CHANGE with one from a different round."""
-        older = [
+        candidates = [
             signed
             for signed in (message.signed for message in self._seen_messages)
             if isinstance(signed.payload, RoundChange)
@@ -302,13 +311,13 @@ class ByzantineNode:
             and signed.payload.height == changes[0].payload.height
             and signed.payload.round != changes[0].payload.round
         ]
-        if not older:
+        if not candidates:
             return changes[1:]
-        other = self.random.choice(older)
+        other = self.random.choice(candidates)
         rest = [signed for signed in changes if signed.author != other.author]
         return (*rest[: len(changes) - 1], other)
 
-    def _with_false_round_change(
+    def _swap_in_false_round_change(
         self,
         changes: tuple[Signed[RoundChange], ...],
         payload: Proposal,
@@ -321,65 +330,75 @@ class ByzantineNode:
         prepared.
         """
         claim = RoundChange(payload.height, payload.round, payload.round - 1, digest)
-        own_change = self._sign(RoundChangeDraft(claim)).signed
+        own_change = self._sign_message(RoundChangeDraft(claim)).signed
         others = [signed for signed in changes if signed.author != own_change.author]
         return (*others[: max(0, len(changes) - 1)], own_change)  # type: ignore[arg-type]
 
-    def _sign_own_prepare(
+    def _sign_previous_round_prepare(
         self, payload: Proposal, digest: Hash32
     ) -> tuple[Signed[Prepare], ...]:
         prepare = Prepare(payload.height, payload.round - 1, digest)
-        return (self._sign(PrepareDraft(prepare)).signed,)  # type: ignore[return-value]
+        return (self._sign_message(PrepareDraft(prepare)).signed,)  # type: ignore[return-value]
 
     def _extra_malicious_messages(self, message: Message) -> list[WireMessage]:
         """Return the malicious messages to send in addition to `message`."""
         extras = list[WireMessage]()
         payload = message.signed.payload
         height, round_ = payload.height, payload.round
-        if Lie.DOUBLE_SIGN in self.misbehaviours:
+        if Misbehaviour.DOUBLE_SIGN in self.misbehaviours:
             for block_height, digest in list(self._proposed_blocks):
                 if block_height == height and not isinstance(payload, RoundChange):
                     extras += self._sign_prepare_and_commit(
                         Proposal(height, round_, digest)
                     )
         if (
-            Lie.EQUIVOCATE in self.misbehaviours
+            Misbehaviour.EQUIVOCATE in self.misbehaviours
             and (height, round_) in self._conflicting_proposals
         ):
             extras += self._sign_prepare_and_commit(
                 self._conflicting_proposals[height, round_].signed.payload
             )
-        if Lie.FAR_ROUND in self.misbehaviours and self.random.random() < 0.2:
-            far_ahead = FAR_FUTURE_OFFSET + self.random.randrange(1_000)
-            extras.append(self._sign(RoundChangeDraft(RoundChange(height, far_ahead))))
         if (
-            Lie.REPLAY in self.misbehaviours
+            Misbehaviour.FAR_FUTURE_ROUND in self.misbehaviours
+            and self.random.random() < 0.2
+        ):
+            far_round = MIN_FAR_FUTURE_ROUND + self.random.randrange(1_000)
+            extras.append(
+                self._sign_message(RoundChangeDraft(RoundChange(height, far_round)))
+            )
+        if (
+            Misbehaviour.REPLAY in self.misbehaviours
             and self._seen_messages
             and self.random.random() < 0.5
         ):
             extras.append(self.random.choice(self._seen_messages))
-        if Lie.OTHER_CHAIN in self.misbehaviours and self.random.random() < 0.2:
-            other = SigningDomain(self.domain.chain_id + 1, self.domain.genesis_hash)
+        if (
+            Misbehaviour.WRONG_CHAIN_SIGNATURE in self.misbehaviours
+            and self.random.random() < 0.2
+        ):
+            other_domain = SigningDomain(
+                self.signing_domain.chain_id + 1, self.signing_domain.genesis_hash
+            )
             draft = CommitDraft(Commit(height, round_, keccak256(b"elsewhere")))
-            extras.append(sign_draft(draft, other, self.signer))
+            extras.append(sign_draft_message(draft, other_domain, self.signer))
         return extras
 
-    def _sign_prepare_and_commit(self, proposed: object) -> list[WireMessage]:
+    def _sign_prepare_and_commit(self, proposal: object) -> list[WireMessage]:
         """Sign a PREPARE and a COMMIT for a proposal, regardless of earlier votes."""
-        if not isinstance(proposed, Proposal):
+        if not isinstance(proposal, Proposal):
             return []
-        vote_key = (proposed.height, proposed.round, proposed.digest)
+        vote_key = (proposal.height, proposal.round, proposal.digest)
         drafts = PrepareDraft(Prepare(*vote_key)), CommitDraft(Commit(*vote_key))
-        return [self._sign(draft) for draft in drafts]
+        return [self._sign_message(draft) for draft in drafts]
 
-    def _record_block(self, message: Message) -> None:
+    def _record_proposed_block(self, message: Message) -> None:
         payload = message.signed.payload
         if isinstance(message, ProposalMessage):
             self._proposed_blocks[payload.height, message.block.digest] = message.block
             while len(self._proposed_blocks) > MAX_REMEMBERED_MESSAGES:
                 del self._proposed_blocks[next(iter(self._proposed_blocks))]
 
-    def _corrupt_blocks(
+    def _corrupt_sync_response(
         self, blocks: tuple[tuple[bytes, bytes], ...]
     ) -> tuple[tuple[bytes, bytes], ...]:
         """Corrupt the (block, certificate) pairs that are sent to a syncing peer.
@@ -417,16 +436,16 @@ class ByzantineNode:
         extra_seals = self.random.choice(((), (), partial_seals[:1], (outsider_seal,)))
         return replace(genuine, seals=(*partial_seals, *extra_seals)).encode()
 
-    def _corrupt_block(self, raw: bytes, later_s: int = 0) -> bytes:
+    def _corrupt_block(self, raw: bytes, offset_s: int = 0) -> bytes:
         """Return a corrupted copy of the encoded block `raw`.
 
-        If `later_s` is not 0, it is added to the timestamp. Otherwise the last
+        If `offset_s` is not 0, it is added to the timestamp. Otherwise the last
         transaction is removed. If there is no transaction to remove, a different block
         is returned.
         """
         block = Block.decode(raw)
-        if later_s:
-            header = replace(block.header, timestamp=block.header.timestamp + later_s)
+        if offset_s:
+            header = replace(block.header, timestamp=block.header.timestamp + offset_s)
             return Block(header, block.transactions).encode()
         if block.transactions:
             return Block(block.header, block.transactions[:-1]).encode()
@@ -477,12 +496,12 @@ class ByzantineNode:
         self, signer: SimulatedSigner, number: int, digest: Hash32
     ) -> Signature:
         draft = CommitDraft(Commit(number, 0, digest))
-        return sign_draft(draft, self.domain, signer).signed.signature
+        return sign_draft_message(draft, self.signing_domain, signer).signed.signature
 
     def _build_empty_block(self, coinbase: Address, timestamp: int) -> Block | None:
         """Build an empty block on the chain head; return None if that fails."""
         env = BlockEnv.for_next_block(
-            self.head, self.driver.rules, timestamp=timestamp, coinbase=coinbase
+            self.head, self.driver.header_rules, timestamp=timestamp, coinbase=coinbase
         )
         try:
             built = self.ledger.build(self.head, env, (), BuildLimits(0, 0, 1))
@@ -491,5 +510,5 @@ class ByzantineNode:
         self.ledger.discard(built.execution_result.digest)
         return Block.decode(built.block)
 
-    def _sign(self, draft: Draft) -> Message:
-        return sign_draft(draft, self.domain, self.signer)
+    def _sign_message(self, draft: MessageDraft) -> Message:
+        return sign_draft_message(draft, self.signing_domain, self.signer)

@@ -15,15 +15,15 @@ from typing import Protocol
 from chandlery.node.driver.driver import Driver
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address, Hash32
-from chandlery.node.simulation.history import History
+from chandlery.node.simulation.history import SimulationHistory
 from chandlery.node.simulation.machine.ledger import (
     PRIORITY_FEE_LEVEL_COUNT,
     TX_KIND_PAY,
     encode_transaction,
 )
 
-POLL_INTERVAL_S = 0.2
-RESEND_AFTER_S = 3.0
+FINALITY_POLL_INTERVAL_S = 0.2
+TRANSACTION_RESEND_AFTER_S = 3.0
 SUBMIT_TIMEOUT_S = 1.0
 PAYEE_ADDRESS = Address(b"\x5a" * 20)
 MAX_THINK_TIME_S = 1.5
@@ -34,7 +34,7 @@ def client_account_address(number: int) -> Address:
     return Address(bytes([0x10 + number]) * 20)
 
 
-class Server(Protocol):
+class ClientFacingHost(Protocol):
     """A host from the clients' point of view."""
 
     @property
@@ -51,16 +51,16 @@ class Server(Protocol):
 
 
 @dataclass(slots=True)
-class Client:
+class SimulatedClient:
     """A client that sends transactions from one account."""
 
-    account: Address
+    account_address: Address
     random: Random
-    servers: Callable[[], Sequence[Server]]
+    get_running_hosts: Callable[[], Sequence[ClientFacingHost]]
     """Returns the honest hosts that are currently up."""
-    history: History
+    history: SimulationHistory
     nonce: int = 0
-    pending: bytes | None = None
+    pending_transaction: bytes | None = None
     is_stopping: bool = False
     admin_transaction_queue: list[tuple[int, Address]] = field(default_factory=list)
     """Queued administrative transactions, such as adding a validator, as (kind,
@@ -74,29 +74,33 @@ class Client:
         while True:
             if self.admin_transaction_queue:
                 kind, argument = self.admin_transaction_queue.pop(0)
-                await self._send_until_final(kind, argument)
+                await self._send_transaction_until_final(kind, argument)
             elif self.is_stopping:
                 return
             elif is_shopping:
-                await self._send_until_final(TX_KIND_PAY, PAYEE_ADDRESS)
+                await self._send_transaction_until_final(TX_KIND_PAY, PAYEE_ADDRESS)
             await asyncio.sleep(self.random.random() * MAX_THINK_TIME_S)
 
-    async def _send_until_final(self, kind: int, argument: Address) -> None:
+    async def _send_transaction_until_final(self, kind: int, argument: Address) -> None:
         raw = encode_transaction(
-            self.account, self.nonce, kind, argument, PRIORITY_FEE_LEVEL_COUNT - 1
+            self.account_address,
+            self.nonce,
+            kind,
+            argument,
+            PRIORITY_FEE_LEVEL_COUNT - 1,
         )
-        self.pending = raw
+        self.pending_transaction = raw
         digest = keccak256(raw)
-        while not await self._submit_and_wait(raw, digest):  # noqa: ASYNC110
-            await asyncio.sleep(POLL_INTERVAL_S)
-        self.pending = None
+        while not await self._submit_and_await_finality(raw, digest):  # noqa: ASYNC110
+            await asyncio.sleep(FINALITY_POLL_INTERVAL_S)
+        self.pending_transaction = None
         self.nonce += 1
 
-    async def _submit_and_wait(self, raw: bytes, digest: Hash32) -> bool:
+    async def _submit_and_await_finality(self, raw: bytes, digest: Hash32) -> bool:
         """Submit the transaction `raw` to a random host. Return whether it appeared in
-        a final block within RESEND_AFTER_S.
+        a final block within TRANSACTION_RESEND_AFTER_S.
         """
-        servers = self.servers()
+        servers = self.get_running_hosts()
         if not servers:
             return False
         server = self.random.choice(servers)
@@ -108,7 +112,7 @@ class Client:
                 await server.submit([raw])
         except TimeoutError:
             return False
-        for _ in range(int(RESEND_AFTER_S / POLL_INTERVAL_S)):
+        for _ in range(int(TRANSACTION_RESEND_AFTER_S / FINALITY_POLL_INTERVAL_S)):
             if server.driver is not driver:
                 return False
             location = server.location(digest)
@@ -116,12 +120,12 @@ class Client:
                 self.history.acknowledged_transactions[digest] = server.name
                 self.history.log_event(server.name, f"acknowledges {digest.hex()[:8]}")
                 return True
-            await asyncio.sleep(POLL_INTERVAL_S)
+            await asyncio.sleep(FINALITY_POLL_INTERVAL_S)
         return False
 
 
 async def submit_transaction_burst(
-    server: Server, account: Address, count: int, random: Random
+    server: ClientFacingHost, account: Address, count: int, random: Random
 ) -> None:
     """Submit a batch of transactions with random fees, without awaiting finality."""
     driver = server.driver

@@ -16,20 +16,20 @@ from chandlery.node.gossip.messages import CollectedSignatures, Signatures
 from chandlery.node.primitives.types import Address
 from chandlery.node.simulation.history import CONSENSUS_MESSAGE_TYPES
 from chandlery.node.simulation.machine.keys import host_name
-from chandlery.node.simulation.machine.network import encode_and_decode
-from chandlery.node.simulation.mutations import Mutator
-from chandlery.node.transport.frames import FrameError, encode
+from chandlery.node.simulation.machine.network import round_trip_message
+from chandlery.node.simulation.mutations import MessageMutator
+from chandlery.node.transport.frames import FrameError, encode_frame
 
 MESSAGE_TYPES: tuple[type, ...] = get_args(WireMessage)
-MUTATION_RATES = (0.0, 0.0, 0.3, 1.0, 1.0)
-FORWARDING_RATES = (0.0, 0.0, 0.05, 0.3)
+MUTATION_RATE_CHOICES = (0.0, 0.0, 0.3, 1.0, 1.0)
+FORWARDING_RATE_CHOICES = (0.0, 0.0, 0.05, 0.3)
 WITHHELD_MESSAGE_FRACTIONS = (0.0, 0.0, 0.1, 0.4)
 """The possible shares of the message types that a node never sends."""
-WITHHOLD_LARGE_PROBABILITY, LARGE_MESSAGE_BYTES = 0.3, 512
+DROP_LARGE_MESSAGES_PROBABILITY, LARGE_MESSAGE_BYTES = 0.3, 512
 """The probability that a node sends only small frames, and the size limit of those."""
 MESSAGE_SAMPLING_PROBABILITY = 0.2
 """The share of received messages whose values are kept for later mutations."""
-MALFORMED_MESSAGE_PROBABILITY = 0.01
+SEND_MALFORMED_PROBABILITY = 0.01
 """The share of undecodable mutations that are sent anyway. It is small, because two
 malformed frames get a node banned.
 """
@@ -46,44 +46,55 @@ class Fuzzer:
         domain: SigningDomain,
         signer: Signer,
         honest: Collection[Address],
-        note: Callable[[str], None],
+        log_event: Callable[[str], None],
     ) -> None:
-        """`note` adds a line to the event log."""
+        """`log_event` adds a line to the event log."""
         self._random = random
-        self._domain = domain
+        self._signing_domain = domain
         self._own_address = signer.address
-        self._log_event = note
+        self._log_event = log_event
         self._mutation_rng = Random(0)
-        self._mutator = Mutator(self._mutation_rng, domain, signer)
+        self._mutator = MessageMutator(self._mutation_rng, domain, signer)
         self._honest_peers = list(honest)
         count = random.choice((1, random.randint(1, len(honest)), len(honest)))
-        self._victims = random.sample(self._honest_peers, count)
-        self._mutation_rates = {t: random.choice(MUTATION_RATES) for t in MESSAGE_TYPES}
-        self._forwarding_rates = {
-            t: random.choice(FORWARDING_RATES) for t in MESSAGE_TYPES
+        self._targeted_peers = random.sample(self._honest_peers, count)
+        self._mutation_rates_by_type = {
+            t: random.choice(MUTATION_RATE_CHOICES) for t in MESSAGE_TYPES
         }
-        silence = random.choice(WITHHELD_MESSAGE_FRACTIONS)
-        self._withheld_types = [t for t in MESSAGE_TYPES if random.random() < silence]
-        self._withholds_large_messages = random.random() < WITHHOLD_LARGE_PROBABILITY
-        self._seeds_by_message_type = {
+        self._forwarding_rates_by_type = {
+            t: random.choice(FORWARDING_RATE_CHOICES) for t in MESSAGE_TYPES
+        }
+        withheld_share = random.choice(WITHHELD_MESSAGE_FRACTIONS)
+        self._withheld_message_types = [
+            t for t in MESSAGE_TYPES if random.random() < withheld_share
+        ]
+        self._withholds_large_messages = (
+            random.random() < DROP_LARGE_MESSAGES_PROBABILITY
+        )
+        self._mutation_seeds_by_type = {
             t: random.choice((0, random.getrandbits(32))) for t in MESSAGE_TYPES
         }
         """A type with a seed other than 0 gets the same mutation every time."""
 
-    def outgoing(self, peer: Address, message: WireMessage) -> list[WireMessage]:
+    def messages_to_send(
+        self, peer: Address, message: WireMessage
+    ) -> list[WireMessage]:
         """Return the messages to send to `peer` in place of `message`."""
         kind, random = type(message), self._random
         is_too_large = (
             self._withholds_large_messages
-            and len(encode(message)) > LARGE_MESSAGE_BYTES
+            and len(encode_frame(message)) > LARGE_MESSAGE_BYTES
         )
-        if kind in self._withheld_types or is_too_large:
+        if kind in self._withheld_message_types or is_too_large:
             return []
-        if peer not in self._victims or random.random() >= self._mutation_rates[kind]:
+        if (
+            peer not in self._targeted_peers
+            or random.random() >= self._mutation_rates_by_type[kind]
+        ):
             return [message]
-        changed = self._mutate_message(peer, message)
+        mutated = self._mutate_message(peer, message)
         return random.choice(
-            ([changed], [changed], [changed, message], [message, changed])
+            ([mutated], [mutated], [mutated, message], [message, mutated])
         )
 
     def messages_to_forward(
@@ -95,9 +106,9 @@ class Fuzzer:
             return []
         if random.random() < MESSAGE_SAMPLING_PROBABILITY:
             self._mutator.collect_field_samples(message)
-        if random.random() >= self._forwarding_rates[type(message)]:
+        if random.random() >= self._forwarding_rates_by_type[type(message)]:
             return []
-        target = random.choice((peer, random.choice(self._victims)))
+        target = random.choice((peer, random.choice(self._targeted_peers)))
         return [(target, self._mutate_message(target, message))]
 
     def strip_own_signatures(self, message: WireMessage) -> WireMessage | None:
@@ -116,17 +127,18 @@ class Fuzzer:
 
     def _mutate_message(self, peer: Address, message: WireMessage) -> WireMessage:
         self._mutation_rng.seed(
-            self._seeds_by_message_type[type(message)] or self._random.getrandbits(32)
+            self._mutation_seeds_by_type[type(message)] or self._random.getrandbits(32)
         )
         for _ in range(MAX_MUTATION_ATTEMPTS):
-            changed = self._mutator.mutate(message)
+            mutated = self._mutator.mutate_random_field(message)
             try:
-                changed = encode_and_decode(changed, self._domain)
+                mutated = round_trip_message(mutated, self._signing_domain)
             except FrameError:
-                if self._random.random() >= MALFORMED_MESSAGE_PROBABILITY:
+                if self._random.random() >= SEND_MALFORMED_PROBABILITY:
                     continue
             self._log_event(
-                f"mutates {'.'.join(self._mutator.path)} for {host_name(peer)}"
+                f"mutates {'.'.join(self._mutator.mutated_field_path)} "
+                f"for {host_name(peer)}"
             )
-            return changed
+            return mutated
         return message

@@ -11,8 +11,8 @@ from hashlib import blake2b
 from chandlery.node.chain.validators import CommitCertificate, MessageCode
 from chandlery.node.consensus.messages import (
     CommitMessage,
+    ConsensusPayload,
     Message,
-    Payload,
     PrepareMessage,
     ProposalMessage,
     RoundChange,
@@ -29,7 +29,7 @@ CONSENSUS_MESSAGE_TYPES = (
     RoundChangeMessage,
 )
 """The consensus message types. All other messages belong to gossip and sync."""
-KINDS = tuple(code.name for code in MessageCode)
+MESSAGE_TYPE_NAMES = tuple(code.name for code in MessageCode)
 """Message type names by code. A tuple lookup is faster than the enum's `name`."""
 
 
@@ -49,7 +49,7 @@ class SentMessageRecord:
     """
     is_block_body_stored: bool
     """For a COMMIT, whether the block's body was stored when the message was sent."""
-    is_lock_durable: bool = True
+    is_prepared_certificate_durable: bool = True
     """Whether a restart at this moment would have restored the host's lock, which is
     the prepared certificate that it held in memory.
     """
@@ -66,7 +66,7 @@ class FinalBlockRecord:
 
 
 @dataclass(frozen=True, slots=True)
-class ExitRecord:
+class NodeExitRecord:
     """A record that a host's node exited without being stopped by the simulation."""
 
     at_ms: int
@@ -80,14 +80,14 @@ class Equivocation:
     validator.
     """
 
-    host: str
+    observing_host: str
     author: Address
-    kind: int
+    message_code: int
     height: int
 
 
 @dataclass(frozen=True, slots=True)
-class RecoveryRecord:
+class SafetyLogRecoveryRecord:
     """A record that `chandlery recover` was simulated on a host.
 
     The command replaces the host's log of signed messages. Afterwards the host may sign
@@ -101,23 +101,23 @@ class RecoveryRecord:
 
 @dataclass(frozen=True, slots=True)
 class PeerPenaltyRecord:
-    """A record that `host` gave penalty points to `peer`."""
+    """A record that `penalizing_host` gave penalty points to `penalized_peer`."""
 
-    host: str
-    peer: str
+    penalizing_host: str
+    penalized_peer: str
     reason: str
 
 
 @dataclass(slots=True)
-class History:
+class SimulationHistory:
     """Everything that was recorded during a simulation, in order."""
 
     now_ms: Callable[[], int]
     log_lines: list[str] = field(default_factory=list)
     signed_messages: list[SentMessageRecord] = field(default_factory=list)
     final_blocks: list[FinalBlockRecord] = field(default_factory=list)
-    node_exits: list[ExitRecord] = field(default_factory=list)
-    safety_log_recoveries: list[RecoveryRecord] = field(default_factory=list)
+    node_exits: list[NodeExitRecord] = field(default_factory=list)
+    safety_log_recoveries: list[SafetyLogRecoveryRecord] = field(default_factory=list)
     equivocations: dict[Equivocation, int] = field(default_factory=dict)
     """Maps each observed equivocation to the time of the observation, in ms. The
     observing host must store evidence of the equivocation.
@@ -135,7 +135,7 @@ class History:
     """Violations in which a host committed a block's state before storing the block."""
     buffer_overflows: list[str] = field(default_factory=list)
     """Descriptions of the buffers that exceeded their limits."""
-    round_lags_and_missed_resends: list[str] = field(default_factory=list)
+    round_progress_violations: list[str] = field(default_factory=list)
     """Descriptions of two kinds of violation. Either a host stayed in its consensus
     round although f+1 other validators were in a later round, or a host failed to
     resend its consensus messages.
@@ -149,8 +149,8 @@ class History:
     )
     unfinished_client_requests: list[str] = field(default_factory=list)
     """Descriptions of the client requests that were still pending at the end."""
-    penalties: list[PeerPenaltyRecord] = field(default_factory=list)
-    signing_bans: dict[str, None] = field(default_factory=dict)
+    peer_penalties: list[PeerPenaltyRecord] = field(default_factory=list)
+    hosts_banned_from_signing: dict[str, None] = field(default_factory=dict)
     """The hosts that stopped signing because their safety log seemed outdated."""
     restarted_after_restore_at_ms: dict[str, int] = field(default_factory=dict)
     """The time at which each restored validator was started again."""
@@ -159,25 +159,25 @@ class History:
         """Add a line to the log."""
         self.log_lines.append(f"{self.now_ms():>7} {host:<2} {what}")
 
-    def mix_into_digest(self, raw: bytes) -> None:
+    def mix_message_into_digest(self, raw: bytes) -> None:
         """Mix a message's bytes into the history's hash without adding a log line."""
         self._sent_message_hasher.update(raw)
 
     @property
-    def digest(self) -> str:
+    def event_log_digest(self) -> str:
         """A hash of the log and of every message sent."""
-        sink = self._sent_message_hasher.copy()
+        hasher = self._sent_message_hasher.copy()
         for line in self.log_lines:
-            sink.update(line.encode())
-        return sink.hexdigest()
+            hasher.update(line.encode())
+        return hasher.hexdigest()
 
 
 def describe_message(message: object) -> str:
     """Return a short description of a message for the event log."""
     if not isinstance(message, CONSENSUS_MESSAGE_TYPES):
         return type(message).__name__
-    payload: Payload = message.signed.payload
-    kind = KINDS[payload.code]
+    payload: ConsensusPayload = message.signed.payload
+    kind = MESSAGE_TYPE_NAMES[payload.code]
     if isinstance(payload, RoundChange):
         digest = payload.prepared_digest
         prepared = f" prepared {payload.prepared_round}" if digest else ""

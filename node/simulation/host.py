@@ -19,39 +19,39 @@ from chandlery.node.driver.context import DriverPorts, DriverSettings
 from chandlery.node.driver.driver import Driver
 from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.driver.ports import StorageFailed, WorkerThreads
-from chandlery.node.gossip.gossip import Gossip
+from chandlery.node.gossip.gossip import TransactionGossip
 from chandlery.node.gossip.records import NodeRecord
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.simulation.byzantine import ByzantineNode
 from chandlery.node.simulation.checkers.evidence import (
     EquivocationRecorder,
-    excuse_evidence_lost_in_crash,
+    forget_unstored_equivocations,
 )
 from chandlery.node.simulation.fuzzer import Fuzzer
 from chandlery.node.simulation.history import (
-    ExitRecord,
     FinalBlockRecord,
-    History,
-    RecoveryRecord,
+    NodeExitRecord,
+    SafetyLogRecoveryRecord,
+    SimulationHistory,
 )
 from chandlery.node.simulation.machine.disk import Disk, PowerLost, SimulatedBlockStore
 from chandlery.node.simulation.machine.keys import SimulatedSigner, SimulatedVerifier
 from chandlery.node.simulation.machine.ledger import (
     ExecutionCache,
     ExecutionTimeModel,
-    Ledger,
+    LedgerExecutor,
     PersistedLedgerStates,
 )
 from chandlery.node.simulation.machine.network import NetworkPort, SimulatedNetwork
 from chandlery.node.simulation.machine.virtual_time import (
-    OWNER,
+    CURRENT_HOST_NAME,
     NodeClock,
     SimulatedWorker,
     VirtualLoop,
 )
-from chandlery.node.simulation.observer import Observer
-from chandlery.node.simulation.plan import Lie
-from chandlery.node.simulation.repairs import RepairCommands
+from chandlery.node.simulation.observer import HostObserver
+from chandlery.node.simulation.plan import Misbehaviour
+from chandlery.node.simulation.repairs import StorageRepairCommands
 from chandlery.node.storage.directory import LOST_SAFETY_LOG_MARKER
 from chandlery.node.storage.log_recovery import NodeRecoveryInfo
 from chandlery.node.storage.safety_log import (
@@ -63,32 +63,36 @@ from chandlery.node.txpool.pool import TxPool
 from chandlery.node.txpool.queues import PoolLimits
 
 SAFETY_LOG_PATH = Path("safety.log")
-LOG_COMPACTION_THRESHOLD_BYTES = 4_000
+SAFETY_LOG_COMPACTION_BYTES = 4_000
 """The size at which the safety log is compacted. It is small, so that compaction
 happens every few heights.
 """
-POOL_LIFETIMES_MS = 8_000, 3_000
+POOL_TRANSACTION_LIFETIMES_MS = 8_000, 3_000
 """How long a transaction may stay in the pool, in ms. The first value applies to any
 transaction, the second to one that waits for a missing earlier nonce.
 """
 DRIVER_SETTINGS = DriverSettings(sync_timeout_ms=1_500, status_interval_ms=1_000)
-DISK_LATENCY_S, EXECUTOR_LATENCY_S, BACKGROUND_LATENCY_S = 0.004, 0.003, 0.006
-FAST_MODE_PROBABILITY = 0.5
+MAX_DISK_LATENCY_S, MAX_EXECUTOR_LATENCY_S, MAX_BACKGROUND_JOB_LATENCY_S = (
+    0.004,
+    0.003,
+    0.006,
+)
+FAST_HOST_PROBABILITY = 0.5
 """The probability that a node starts in fast mode. In fast mode, the simulated disk has
 no latency, and small jobs run on the event loop instead of on a worker thread.
 """
 
 
 @dataclass(frozen=True, slots=True)
-class SharedEnvironment:
+class SharedHostEnvironment:
     """The objects shared by all hosts of a simulation."""
 
     loop: VirtualLoop
     network: SimulatedNetwork
-    history: History
+    history: SimulationHistory
     genesis: Genesis
-    domain: SigningDomain
-    pool_limit: int
+    signing_domain: SigningDomain
+    max_pool_transactions: int
     execution_cache: ExecutionCache
     possible_equivocators: tuple[Address, ...]
     """The validators whose keys may sign conflicting messages."""
@@ -104,10 +108,10 @@ class Host:
     def __init__(
         self,
         name: str,
-        around: SharedEnvironment,
+        around: SharedHostEnvironment,
         random: Random,
         rate: float = 1.0,
-        lies: tuple[Lie, ...] = (),
+        lies: tuple[Misbehaviour, ...] = (),
     ) -> None:
         self.name = name
         self.random = random
@@ -116,48 +120,50 @@ class Host:
         self.disk.on_power_cut = self._on_power_cut
         self.clock = NodeClock(around.loop, rate)
         self.signer = SimulatedSigner(name)
-        self.context = copy_context()
+        self.callback_context = copy_context()
         """The contextvars context in which this host's callbacks run. It tells the
         event loop which callbacks to delay while the host is paused.
         """
-        self.context.run(OWNER.set, name)
-        identity = name[0].encode().ljust(16, b"\0")
-        self.store = SimulatedBlockStore(identity, self.disk, random)
-        self.store.on_block_finalized = self._on_block_finalized
+        self.callback_context.run(CURRENT_HOST_NAME.set, name)
+        store_id = name[0].encode().ljust(16, b"\0")
+        self.block_store = SimulatedBlockStore(store_id, self.disk, random)
+        self.block_store.on_block_finalized = self._on_block_finalized
         self.driver: Driver | None = None
         """The running node, or None while the host is down."""
-        self.observer: Observer | None = None
-        self.ledger: Ledger | None = None
-        self.exit_reason = ""
+        self.observer: HostObserver | None = None
+        self.ledger: LedgerExecutor | None = None
+        self.fatal_exit_reason = ""
         """The error message if the node has exited with code 3 and refuses to restart.
         Otherwise "".
         """
-        self.start_count = 0
+        self.node_start_count = 0
         self.fuzzer: Fuzzer | None = None
         self.execution_time_model: ExecutionTimeModel | None = None
         """The host's execution times, if a fault slows it down at some point."""
         self.has_original_safety_log = True
-        self.repair_commands = RepairCommands(
-            around.genesis, self.signer.address, self.disk, self.store
+        self.repair_commands = StorageRepairCommands(
+            around.genesis, self.signer.address, self.disk, self.block_store
         )
         self._environment = around
         self._persisted_states = PersistedLedgerStates()
-        self._lost_blocks: dict[Hash32, None] = {}
+        self._wiped_block_hashes: dict[Hash32, None] = {}
         """The blocks that a fault has deleted, which the host stores a second time."""
-        self._address_records: Sequence[NodeRecord] = ()
+        self._peer_address_records: Sequence[NodeRecord] = ()
         self._workers: list[SimulatedWorker] = []
         self._tasks: list[asyncio.Task[None]] = []
-        self._port: NetworkPort | None = None
-        self._startup_token: object | None = None
+        self._network_port: NetworkPort | None = None
+        self._current_startup_id: object | None = None
         """A unique object that identifies the startup in progress, or None. A crash
         resets it to None.
         """
-        FileSafetyLog.create(SAFETY_LOG_PATH, self._safety_log_binding, self.disk)
+        FileSafetyLog.create(SAFETY_LOG_PATH, self._safety_log_owner, self.disk)
 
     @property
-    def _safety_log_binding(self) -> SafetyLogOwner:
+    def _safety_log_owner(self) -> SafetyLogOwner:
         genesis = self._environment.genesis
-        return SafetyLogOwner(self.store.identity, self.signer.address, genesis.digest)
+        return SafetyLogOwner(
+            self.block_store.identity, self.signer.address, genesis.digest
+        )
 
     @property
     def is_up(self) -> bool:
@@ -167,19 +173,19 @@ class Host:
     @property
     def is_paused(self) -> bool:
         """Whether the node's process is paused."""
-        return self._environment.loop.is_paused(self.name)
+        return self._environment.loop.is_host_paused(self.name)
 
     @property
     def height(self) -> int:
         """The height of the latest block on the host's disk."""
-        head = self.store.head()
+        head = self.block_store.head()
         return head.height if head else 0
 
     def enable_fuzzing(self, random: Random, honest: Sequence[Address]) -> None:
         """Mutate the messages to the `honest` nodes from the next start."""
-        note = partial(self._environment.history.log_event, self.name)
+        log_event = partial(self._environment.history.log_event, self.name)
         self.fuzzer = Fuzzer(
-            random, self._environment.domain, self.signer, honest, note
+            random, self._environment.signing_domain, self.signer, honest, log_event
         )
 
     def location(self, transaction_hash: Hash32) -> tuple[int, int] | None:
@@ -187,7 +193,7 @@ class Host:
         return (
             None
             if self.is_paused
-            else self.store.transaction_location(transaction_hash)
+            else self.block_store.transaction_location(transaction_hash)
         )
 
     async def submit(self, raws: Sequence[bytes]) -> None:
@@ -195,8 +201,10 @@ class Host:
         resumes.
         """
         if self.driver is not None:
-            work = self.driver.submit(raws)
-            task = self._environment.loop.create_task(work, context=self.context)
+            work = self.driver.submit_transactions(raws)
+            task = self._environment.loop.create_task(
+                work, context=self.callback_context
+            )
             # A client's timeout must not wait for a paused process to handle it.
             try:
                 await asyncio.shield(task)
@@ -208,19 +216,19 @@ class Host:
 
         This implements `node.driver.ports.AddressRecordStore`.
         """
-        self._address_records = records
+        self._peer_address_records = records
 
     async def start(self) -> None:
         """Recover from the disk and run the node.
 
         Does nothing if the node is already running or refuses to restart.
         """
-        if self.is_up or self.exit_reason or self._startup_token is not None:
+        if self.is_up or self.fatal_exit_reason or self._current_startup_id is not None:
             return
         self.disk.restart()
-        starting = self._startup_token = object()
-        self.start_count += 1
-        self._environment.history.log_event(self.name, f"start {self.start_count}")
+        startup_id = self._current_startup_id = object()
+        self.node_start_count += 1
+        self._environment.history.log_event(self.name, f"start {self.node_start_count}")
         try:
             await self._start_node()
         except (PowerLost, asyncio.CancelledError):
@@ -228,36 +236,36 @@ class Host:
         except SafetyLogCorrupt as error:
             self._refuse_restart(error)
         except StorageFailed as error:
-            self._on_exit(error)
+            self._on_node_exit(error)
         finally:
-            if self._startup_token is starting:
-                self._startup_token = None
+            if self._current_startup_id is startup_id:
+                self._current_startup_id = None
 
     async def _start_node(self) -> None:
         environment = self._environment
-        safety = FileSafetyLog(
+        safety_log = FileSafetyLog(
             SAFETY_LOG_PATH,
-            self._safety_log_binding,
+            self._safety_log_owner,
             self.disk,
-            LOG_COMPACTION_THRESHOLD_BYTES,
+            SAFETY_LOG_COMPACTION_BYTES,
         )
-        ledger = Ledger(
+        ledger = LedgerExecutor(
             environment.genesis, self._persisted_states, environment.execution_cache
         )
-        ledger.on_commit = self._on_state_committed
+        ledger.on_state_committed = self._on_state_committed
         ledger.execution_time_model = (
             self.execution_time_model or ledger.execution_time_model
         )
         self.ledger = ledger
         port = NetworkPort(
-            self.name, environment.network, environment.history, self.context
+            self.name, environment.network, environment.history, self.callback_context
         )
         record = environment.record_trace_entry
         ports = DriverPorts(
             self.clock,
             self._make_workers(),
-            self.store,
-            safety,
+            self.block_store,
+            safety_log,
             ledger,
             port,
             self.signer,
@@ -266,30 +274,37 @@ class Host:
             address_book=port.address_book,
             address_record_store=self,
         )
-        port.address_book.restore(self._address_records)
-        lifetime_ms, gapped_ms = POOL_LIFETIMES_MS
-        pool = TxPool(
-            PoolLimits(
-                transactions=environment.pool_limit,
-                max_transactions_per_sender=64,
-                lifetime_ms=lifetime_ms,
-                nonce_gapped_lifetime_ms=gapped_ms,
-            )
-        )
+        port.address_book.restore_saved_records(self._peer_address_records)
+        pool = self._make_transaction_pool()
         driver = Driver(
-            environment.genesis, ports, pool, Gossip(pool), self._driver_settings()
+            environment.genesis,
+            ports,
+            pool,
+            TransactionGossip(pool),
+            self._driver_settings(),
         )
         await driver.start()
-        port.inbox = driver.inbox
-        self._attach_checks_and_faults(driver, port, ledger)
-        self.driver, self._port = driver, port
+        port.inbox = driver.peer_dispatcher
+        self._attach_observers_and_tamperers(driver, port, ledger)
+        self.driver, self._network_port = driver, port
         self._tasks = [environment.loop.create_task(driver.run())]
-        self._tasks[0].add_done_callback(self._on_task_done)
+        self._tasks[0].add_done_callback(self._on_driver_task_done)
         if self.disk.cached_content(LOST_SAFETY_LOG_MARKER):
             self._tasks.append(
                 environment.loop.create_task(self._restart_with_new_safety_log(driver))
             )
         environment.network.attach_host(port)
+
+    def _make_transaction_pool(self) -> TxPool:
+        lifetime_ms, gapped_ms = POOL_TRANSACTION_LIFETIMES_MS
+        return TxPool(
+            PoolLimits(
+                max_transactions=self._environment.max_pool_transactions,
+                max_transactions_per_sender=64,
+                transaction_lifetime_ms=lifetime_ms,
+                nonce_gapped_lifetime_ms=gapped_ms,
+            )
+        )
 
     async def _restart_with_new_safety_log(self, driver: Driver) -> None:
         """Restart with a new safety log once that is safe, as `node.app.main` does."""
@@ -298,8 +313,8 @@ class Host:
         self.repair_commands.resume_signing(safe_height)
         self._tasks = [self._environment.loop.create_task(self.start())]
 
-    def _attach_checks_and_faults(
-        self, driver: Driver, port: NetworkPort, ledger: Ledger
+    def _attach_observers_and_tamperers(
+        self, driver: Driver, port: NetworkPort, ledger: LedgerExecutor
     ) -> None:
         """Attach the checks to a node, and its misbehaviour to a Byzantine one."""
         environment, is_byzantine = (
@@ -307,10 +322,10 @@ class Host:
             bool(self.misbehaviours or self.fuzzer),
         )
         port.fuzzer = self.fuzzer
-        self.observer = Observer(
-            self.name, driver, self.store, self.disk, environment.history
+        self.observer = HostObserver(
+            self.name, driver, self.block_store, self.disk, environment.history
         )
-        port.observer = None if is_byzantine else self.observer
+        port.message_observer = None if is_byzantine else self.observer
         suspects = [
             a for a in environment.possible_equivocators if a != self.signer.address
         ]
@@ -323,7 +338,7 @@ class Host:
             port.message_tamperer = ByzantineNode(
                 self.misbehaviours,
                 self.random,
-                environment.domain,
+                environment.signing_domain,
                 self.signer,
                 environment.genesis.consensus.header_rules,
                 driver,
@@ -331,21 +346,23 @@ class Host:
             )
 
     def _driver_settings(self) -> DriverSettings:
-        addresses = self._environment.network.ip_reachability
-        endpoint = addresses.listed_endpoint(self.name) if addresses else ""
-        return replace(DRIVER_SETTINGS, endpoint=endpoint)
+        reachability = self._environment.network.ip_reachability
+        endpoint = reachability.configured_endpoint(self.name) if reachability else ""
+        return replace(DRIVER_SETTINGS, advertised_endpoint=endpoint)
 
     def _make_workers(self) -> WorkerThreads:
         loop, random = self._environment.loop, self.random
-        is_quick = random.random() < FAST_MODE_PROBABILITY
-        disk_s = 0.0 if is_quick else DISK_LATENCY_S
+        is_fast = random.random() < FAST_HOST_PROBABILITY
+        disk_s = 0.0 if is_fast else MAX_DISK_LATENCY_S
         executor, *_ = self._workers = [
-            SimulatedWorker(loop, lambda: random.random() * EXECUTOR_LATENCY_S),
+            SimulatedWorker(loop, lambda: random.random() * MAX_EXECUTOR_LATENCY_S),
             SimulatedWorker(
                 loop, lambda: random.random() * (disk_s + self.disk.max_extra_latency_s)
             ),
             SimulatedWorker(loop, lambda: 0.0),
-            SimulatedWorker(loop, lambda: random.random() * BACKGROUND_LATENCY_S),
+            SimulatedWorker(
+                loop, lambda: random.random() * MAX_BACKGROUND_JOB_LATENCY_S
+            ),
         ]
         if self.execution_time_model:
             executor.last_job_duration_s = (
@@ -354,38 +371,38 @@ class Host:
         # A slow block is a large one, which a node never executes on its event loop.
         return WorkerThreads(
             *self._workers,
-            runs_small_work_inline=is_quick and not self.execution_time_model,
+            runs_small_work_inline=is_fast and not self.execution_time_model,
         )
 
     def crash(self, is_power_cut: bool, why: str) -> None:
         """Kill the node's process; a power cut also loses unsynced writes."""
-        if self.driver is None and self._startup_token is None:
+        if self.driver is None and self._current_startup_id is None:
             return
         # Mark any startup in progress as aborted. The startup task notices a crash only
         # at its next use of a worker thread. By then the host may already have
         # restarted.
-        self._startup_token = None
+        self._current_startup_id = None
         self._environment.history.log_event(self.name, f"down: {why}")
         if self.observer is not None:
             self.observer.close()
-            stored_evidence = self.store.evidence()
-            excuse_evidence_lost_in_crash(
+            stored_evidence = self.block_store.evidence()
+            forget_unstored_equivocations(
                 self._environment.history, self.name, stored_evidence
             )
-        if self._port is not None:
-            self._port.inbox = None
-            self._environment.network.detach_host(self._port)
-        self.driver = self.observer = self._port = None
+        if self._network_port is not None:
+            self._network_port.inbox = None
+            self._environment.network.detach_host(self._network_port)
+        self.driver = self.observer = self._network_port = None
         for worker in self._workers:
-            worker.cancel_all()
+            worker.cancel_all_jobs()
         tasks, self._tasks = self._tasks, []
         for task in tasks:
             task.cancel()
         self.disk.crash(is_power_cut)
-        self.store.crash(is_power_cut)
+        self.block_store.crash(is_power_cut)
         # A paused process has callbacks waiting in the event loop. Let those callbacks
         # finish.
-        self._environment.loop.resume(self.name)
+        self._environment.loop.resume_host(self.name)
 
     # --- operator actions on a host that is down ---
 
@@ -398,45 +415,45 @@ class Host:
         self, above: int | None, network: Sequence[NodeRecoveryInfo] = ()
     ) -> None:
         """Create a new safety log with `chandlery recover`."""
-        height = self.repair_commands.recover(above, network)
+        height = self.repair_commands.recover_safety_log(above, network)
         self.has_original_safety_log = False
-        self.exit_reason = ""
+        self.fatal_exit_reason = ""
         history = self._environment.history
         history.safety_log_recoveries.append(
-            RecoveryRecord(history.now_ms(), self.name, height)
+            SafetyLogRecoveryRecord(history.now_ms(), self.name, height)
         )
         history.log_event(self.name, f"recovered: signs above {height}")
 
-    def restore(self, snapshot: Sequence[FinalBlock]) -> None:
+    def restore_snapshot(self, snapshot: Sequence[FinalBlock]) -> None:
         """Install a snapshot of these blocks with `chandlery restore`."""
-        self.repair_commands.restore(snapshot)
+        self.repair_commands.restore_snapshot(snapshot)
         self._persisted_states = PersistedLedgerStates()
         self._environment.history.log_event(self.name, f"restored at {self.height}")
 
     def wipe_block_store(self) -> None:
         """Replace the block store with an empty one (`chandlery recover --blocks`)."""
-        self._lost_blocks |= dict.fromkeys(
-            f.header.digest for f in self.store.final_blocks
+        self._wiped_block_hashes |= dict.fromkeys(
+            f.header.digest for f in self.block_store.final_blocks
         )
         self.repair_commands.recover_blocks()
         self._persisted_states = PersistedLedgerStates()
-        excuse_evidence_lost_in_crash(self._environment.history, self.name, ())
+        forget_unstored_equivocations(self._environment.history, self.name, ())
 
     def copy_disk_from(self, other: "Host") -> None:
         """Copy another host's whole disk, like a wrongly restored backup."""
         self.overwrite_safety_log(other.disk.durable_content(SAFETY_LOG_PATH.name))
-        self.store.copy_from(other.store)
+        self.block_store.copy_from(other.block_store)
         self._persisted_states.states = list(other._persisted_states.states)
 
     # --- events on a running host ---
 
-    def tick(self) -> None:
+    def check_node_and_maybe_flush_state(self) -> None:
         """Check the node's invariants, and sometimes flush its account state to disk.
 
         The simulation calls this once per virtual second.
         """
         if self.observer is not None and self.is_up and not self.is_paused:
-            self.observer.check_node()
+            self.observer.check_node_invariants()
             if self.ledger is not None and self.random.random() < 0.4:
                 self.ledger.flush()
 
@@ -448,8 +465,8 @@ class Host:
     def _on_block_finalized(self, final: FinalBlock) -> None:
         history = self._environment.history
         header = final.header
-        if header.digest in self._lost_blocks:
-            del self._lost_blocks[header.digest]
+        if header.digest in self._wiped_block_hashes:
+            del self._wiped_block_hashes[header.digest]
             return
         block_label = f"{header.number} {header.digest.hex()[:8]}"
         history.log_event(
@@ -467,27 +484,27 @@ class Host:
         A crash between the two writes would leave state without a matching block. The
         node would reject that state on restart.
         """
-        if self.store.height_of(digest) is None:
+        if self.block_store.height_of(digest) is None:
             self._environment.history.premature_state_commits.append(
                 f"{digest.hex()[:8]} at {self.name}"
             )
 
-    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+    def _on_driver_task_done(self, task: asyncio.Task[None]) -> None:
         if task.cancelled() or task not in self._tasks:
             return
         error = task.exception()
         if not isinstance(error, PowerLost):
-            self._on_exit(error)
+            self._on_node_exit(error)
 
-    def _on_exit(self, error: BaseException | None) -> None:
+    def _on_node_exit(self, error: BaseException | None) -> None:
         """Record that the node exited, and take the host down."""
         history = self._environment.history
         history.log_event(self.name, f"ended: {error!r}")
-        history.node_exits.append(ExitRecord(history.now_ms(), self.name, error))
+        history.node_exits.append(NodeExitRecord(history.now_ms(), self.name, error))
         self.crash(False, "ended")
         if getattr(error, "exit_code", None) == 3:
-            self.exit_reason = str(error)
+            self.fatal_exit_reason = str(error)
 
     def _refuse_restart(self, error: Exception) -> None:
-        self._on_exit(error)
-        self.exit_reason = str(error)
+        self._on_node_exit(error)
+        self.fatal_exit_reason = str(error)

@@ -3,7 +3,7 @@
 A plan stays within the protocol's fault model. At most f validators in total are
 Byzantine, share their key with a second host, or have a lost or outdated safety log
 (the record of signed messages). Crashes, pauses, partitions and disk errors are
-unlimited until `heal_at_s`. After that, a quorum of honest validators is free of
+unlimited until `faults_end_at_s`. After that, a quorum of honest validators is free of
 faults, while the faults of the other hosts may be permanent.
 
 There is one exception. In a plan without Byzantine validators, more than f validators
@@ -23,8 +23,8 @@ from random import Random
 
 from chandlery.node.simulation.machine.keys import FOLLOWER_HOST_NAMES, HOST_NAMES
 
-NETWORK_SIZES = (1, 4, 4, 4, 4, 5, 6, 7, 7, 10)
-FAULTS_START_AT_S, HEAL_AT_S = 1.0, 16.0
+VALIDATOR_COUNT_CHOICES = (1, 4, 4, 4, 4, 5, 6, 7, 7, 10)
+FAULTS_START_AT_S, FAULTS_END_AT_S = 1.0, 16.0
 MAX_FAULTS_PER_PLAN = 9
 SAFETY_LOG_WIPE_PROBABILITY = 0.1
 """The probability that more than f validators lose their safety logs at once. It
@@ -34,7 +34,7 @@ SETTINGS_CHANGE_PROBABILITY = 0.2
 """The probability that the chain's settings change during a simulation."""
 CLOCK_JUMP_PROBABILITY = 0.1
 """The probability that a simulation sets all clocks far ahead for a while."""
-CORRELATED_FAULTS_ONLY_PROBABILITY, SMALL_NETWORK_SIZES = 0.45, (4, 4, 7)
+CORRELATED_FAULTS_ONLY_PROBABILITY, SMALL_VALIDATOR_COUNT_CHOICES = 0.45, (4, 4, 7)
 """The probability that a small network has only the correlated faults of one incident.
 Many faults at once tend to mask each other.
 """
@@ -68,11 +68,11 @@ WAN_PROBABILITY, MAX_WAN_DELAY_MS = 0.2, 150
 """WAN_PROBABILITY is the probability that a simulation has geographically distant
 hosts. MAX_WAN_DELAY_MS is the maximum one-way delay between them.
 """
-LAN_PROBABILITY, MIN_SEED_FOR_LAN = 0.3, 1_000
+LAN_PROBABILITY, MIN_SEED_FOR_LAN_LATENCY = 0.3, 1_000
 """LAN_PROBABILITY is the probability that all hosts are on one local network. It
 applies only if the simulation has no distant hosts and its seed is at least
-MIN_SEED_FOR_LAN. Lower seeds are excluded because tests and tutorials depend on their
-exact faults.
+MIN_SEED_FOR_LAN_LATENCY. Lower seeds are excluded because tests and tutorials depend on
+their exact faults.
 """
 
 
@@ -80,91 +80,100 @@ class FaultKind(StrEnum):
     """The kinds of fault that a simulation can inject. Most are temporary."""
 
     KILL = "process killed"
-    POWER = "power cut"
+    POWER_CUT = "power cut"
     PAUSE = "process paused"
-    BLACKOUT = "power cut of all"
-    WRITE = "power cut at a durable write"
-    SPLIT = "partition"
-    ONE_WAY = "one-way cut"
-    LINK = "link cut"
-    LOSS = "messages lost"
-    MUTE = "one kind of message lost"
-    LOCKS = "COMMITs lost, PREPAREs in part"
-    REPEAT = "messages delivered twice"
-    SHUFFLE = "messages reordered"
-    SLOW = "slow links"
-    FULL = "disk full"
-    SYNC = "failing fsync"
-    JUMP = "wall clock jumps"
-    LOST_LOG = "safety log lost"
-    FOREIGN_LOG = "safety log of another"
-    OLD_LOG = "older safety log restored"
-    RECOVER = "recovered by its operator"
-    CLONE = "copy of the host started"
-    WIPE = "more than f safety logs lost"
-    JOIN = "spare joins"
-    LEAVE = "validator leaves"
-    BURST = "burst of transactions"
-    UNLINKED = "never linked"
-    CHANGE = "settings change"
-    MOVE = "moves to another address"
-    FAR = "far from each other"
-    NEAR = "all near each other"
-    FUZZ = "mutates and withholds messages"
-    RUSH = "has the fastest links"
-    UNBANNABLE = "Byzantine nodes evade bans"
-    FOLLOWER = "honest follower"
+    POWER_CUT_ALL_HOSTS = "power cut of all"
+    POWER_CUT_AT_WRITE = "power cut at a durable write"
+    PARTITION = "partition"
+    ONE_WAY_LINK_FAILURE = "one-way cut"
+    LINK_FAILURE = "link cut"
+    MESSAGE_LOSS = "messages lost"
+    DROP_MESSAGE_TYPE = "one kind of message lost"
+    DROP_COMMITS_AND_PREPARES = "COMMITs lost, PREPAREs in part"
+    DUPLICATE_MESSAGES = "messages delivered twice"
+    REORDER_MESSAGES = "messages reordered"
+    SLOW_NETWORK = "slow links"
+    DISK_FULL = "disk full"
+    FSYNC_FAILURE = "failing fsync"
+    CLOCK_JUMP = "wall clock jumps"
+    LOST_SAFETY_LOG = "safety log lost"
+    FOREIGN_SAFETY_LOG = "safety log of another"
+    STALE_SAFETY_LOG = "older safety log restored"
+    RECOVER_SAFETY_LOG = "recovered by its operator"
+    CLONE_HOST = "copy of the host started"
+    WIPE_SAFETY_LOGS = "more than f safety logs lost"
+    ADD_VALIDATOR = "spare joins"
+    REMOVE_VALIDATOR = "validator leaves"
+    TRANSACTION_BURST = "burst of transactions"
+    MISSING_LINK = "never linked"
+    SETTINGS_CHANGE = "settings change"
+    IP_CHANGE = "moves to another address"
+    WAN_LATENCY = "far from each other"
+    LAN_LATENCY = "all near each other"
+    FUZZ_MESSAGES = "mutates and withholds messages"
+    LOW_LATENCY_ATTACKER = "has the fastest links"
+    BAN_EVASION = "Byzantine nodes evade bans"
+    ADD_HONEST_FOLLOWER = "honest follower"
     SLOW_DISK = "slow disk"
     SLOW_EXECUTION = "slow execution"
-    RESTORE = "restored from a snapshot"
-    RESTORE_ALL = "all restored from snapshots and recovered"
+    RESTORE_SNAPSHOT = "restored from a snapshot"
+    RESTORE_ALL_HOSTS = "all restored from snapshots and recovered"
     LOST_BLOCKS = "blocks lost"
     LOST_DISK = "blocks and safety log lost"
-    DEAF = "receives nothing"
-    UNHEARD = "sends nothing"
+    DROP_INBOUND_MESSAGES = "receives nothing"
+    DROP_OUTBOUND_MESSAGES = "sends nothing"
 
 
-RESTORE_FAULTS = (FaultKind.RESTORE, FaultKind.LOST_BLOCKS, FaultKind.LOST_DISK)
+RESTORE_FAULTS = (
+    FaultKind.RESTORE_SNAPSHOT,
+    FaultKind.LOST_BLOCKS,
+    FaultKind.LOST_DISK,
+)
 """The faults after which a validator must resume signing automatically."""
 PERMANENT_FAULT_KINDS = (
     *(
         FaultKind.KILL,
         FaultKind.PAUSE,
-        FaultKind.SPLIT,
-        FaultKind.LINK,
-        FaultKind.ONE_WAY,
-        FaultKind.DEAF,
+        FaultKind.PARTITION,
+        FaultKind.LINK_FAILURE,
+        FaultKind.ONE_WAY_LINK_FAILURE,
+        FaultKind.DROP_INBOUND_MESSAGES,
     ),
-    *(FaultKind.UNHEARD, FaultKind.FULL, FaultKind.SLOW_DISK, FaultKind.SLOW_EXECUTION),
+    *(
+        FaultKind.DROP_OUTBOUND_MESSAGES,
+        FaultKind.DISK_FULL,
+        FaultKind.SLOW_DISK,
+        FaultKind.SLOW_EXECUTION,
+    ),
 )
 """The faults that can be permanent. Each counts against the first of its hosts."""
 
 
-class Lie(StrEnum):
+class Misbehaviour(StrEnum):
     """A misbehaviour that a Byzantine validator shows for the whole simulation."""
 
     SILENT = "silent"
     EQUIVOCATE = "two proposals a round"
     DOUBLE_SIGN = "signs every block"
-    BAD_ROOT = "wrong state root"
+    BAD_STATE_ROOT = "wrong state root"
     BAD_GAS = "wrong gas"
-    BAD_SEAL = "wrong validators' hash"
-    BAD_TIME = "block of the future"
+    BAD_VALIDATOR_SET_HASH = "wrong validators' hash"
+    FUTURE_TIMESTAMP = "block of the future"
     BAD_PROPOSER = "another's coinbase"
     BAD_BODY = "another body"
-    UNJUSTIFIED = "bogus justification"
+    UNJUSTIFIED_PROPOSAL = "bogus justification"
     REPLAY = "replays"
-    OTHER_CHAIN = "signatures of another chain"
-    FAR_ROUND = "rounds far away"
-    WITHHOLD = "withholds bodies"
-    FALSE_SYNC = "forged blocks to sync"
+    WRONG_CHAIN_SIGNATURE = "signatures of another chain"
+    FAR_FUTURE_ROUND = "rounds far away"
+    WITHHOLD_BLOCK_BODIES = "withholds bodies"
+    FORGED_SYNC_BLOCKS = "forged blocks to sync"
 
 
 BYZANTINE_BEHAVIOURS = (
-    *Lie,
-    *(Lie.UNJUSTIFIED, Lie.FALSE_SYNC) * 3,
-    Lie.EQUIVOCATE,
-    Lie.DOUBLE_SIGN,
+    *Misbehaviour,
+    *(Misbehaviour.UNJUSTIFIED_PROPOSAL, Misbehaviour.FORGED_SYNC_BLOCKS) * 3,
+    Misbehaviour.EQUIVOCATE,
+    Misbehaviour.DOUBLE_SIGN,
 )
 """The list from which Byzantine behaviours are drawn at random. Behaviours with many
 variants are listed several times, so that they are drawn more often.
@@ -173,13 +182,13 @@ variants are listed several times, so that they are drawn more often.
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """One fault; the meaning of `value` depends on the kind."""
+    """One fault; the meaning of `numeric_parameter` depends on the kind."""
 
     at_s: float
     until_s: float
     kind: FaultKind
     hosts: tuple[str, ...] = ()
-    value: float = 0.0
+    numeric_parameter: float = 0.0
     trigger_message_type: str = ""
     """A consensus message type, such as "COMMIT". If set, the fault is postponed until
     one of `hosts` broadcasts such a message, or any host if `hosts` is empty.
@@ -192,7 +201,7 @@ class Fault:
 
     def __str__(self) -> str:
         host_list = f" {','.join(self.hosts)}" if self.hosts else ""
-        value = f" ({self.value:g})" if self.value else ""
+        value = f" ({self.numeric_parameter:g})" if self.numeric_parameter else ""
         until = "the end" if self.is_permanent else f"{self.until_s:5.2f} s"
         trigger = (
             f", at the next {self.trigger_message_type}"
@@ -203,7 +212,7 @@ class Fault:
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class SimulationPlan:
     """The network and the faults of one simulation.
 
     `joining_validator` is the name of an extra node that becomes a validator during the
@@ -212,25 +221,25 @@ class Plan:
     """
 
     seed: int
-    size: int
+    validator_count: int
     joining_validator: str
-    misbehaviours_by_host: tuple[tuple[str, tuple[Lie, ...]], ...]
+    misbehaviours_by_host: tuple[tuple[str, tuple[Misbehaviour, ...]], ...]
     duplicated_validators: tuple[str, ...]
     clock_rates: tuple[float, ...]
     """The clock speed of each initial validator, where 1.0 means no drift. One more
     entry at the end is for the `joining_validator` node, which may become a validator
     later.
     """
-    pool_limit: int
+    max_pool_transactions: int
     client_count: int
     faults: tuple[Fault, ...]
-    heal_at_s: float = HEAL_AT_S
+    faults_end_at_s: float = FAULTS_END_AT_S
     genesis_at_s: int = -10  # The genesis time, relative to the simulation's start.
 
     @property
     def validators(self) -> tuple[str, ...]:
         """The names of the initial validators."""
-        return tuple(HOST_NAMES[: self.size])
+        return tuple(HOST_NAMES[: self.validator_count])
 
     @property
     def possible_equivocators(self) -> tuple[str, ...]:
@@ -239,7 +248,7 @@ class Plan:
         A validator is included if it is Byzantine, if its key runs on two hosts, or if
         its log of signed messages is replaced by an old copy.
         """
-        copied = self.hosts_with_fault(FaultKind.OLD_LOG, FaultKind.CLONE)
+        copied = self.hosts_with_fault(FaultKind.STALE_SAFETY_LOG, FaultKind.CLONE_HOST)
         names = dict.fromkeys(
             [*self.byzantine_hosts, *self.duplicated_validators, *copied]
         )
@@ -250,13 +259,17 @@ class Plan:
         """The validators and followers that tamper with messages."""
         byzantine_names = [name for name, _ in self.misbehaviours_by_host]
         return tuple(
-            dict.fromkeys([*byzantine_names, *self.hosts_with_fault(FaultKind.FUZZ)])
+            dict.fromkeys(
+                [*byzantine_names, *self.hosts_with_fault(FaultKind.FUZZ_MESSAGES)]
+            )
         )
 
     @property
     def followers(self) -> tuple[str, ...]:
         """The hosts that never become validators, both honest and Byzantine."""
-        names = self.hosts_with_fault(FaultKind.FOLLOWER, FaultKind.FUZZ)
+        names = self.hosts_with_fault(
+            FaultKind.ADD_HONEST_FOLLOWER, FaultKind.FUZZ_MESSAGES
+        )
         return tuple(name for name in names if name in FOLLOWER_HOST_NAMES)
 
     @property
@@ -272,21 +285,25 @@ class Plan:
         return tuple(dict.fromkeys(f.hosts[0] for f in self.faults if f.kind in kinds))
 
     @property
-    def wiped_validators(self) -> tuple[str, ...]:
-        """The validators that lose their logs of signed messages in a `FaultKind.WIPE`
-        fault.
+    def validators_with_wiped_safety_log(self) -> tuple[str, ...]:
+        """The validators that lose their logs of signed messages in a
+        `FaultKind.WIPE_SAFETY_LOGS` fault.
 
         That fault affects more than f validators at once. The affected nodes are
         allowed to exit with code 3.
         """
-        lost = [fault.hosts for fault in self.faults if fault.kind is FaultKind.WIPE]
+        lost = [
+            fault.hosts
+            for fault in self.faults
+            if fault.kind is FaultKind.WIPE_SAFETY_LOGS
+        ]
         return tuple(dict.fromkeys(name for names in lost for name in names))
 
-    def with_faults(self, kept: tuple[int, ...]) -> "Plan":
+    def with_faults(self, kept: tuple[int, ...]) -> "SimulationPlan":
         """Return a copy of the plan with only the faults whose indices are in `kept`.
 
-        The indices refer to the concatenation of the fields `byzantine_count`,
-        `twin_count` and `faults`.
+        The indices refer to the concatenation of the fields `misbehaviours_by_host`,
+        `duplicated_validators` and `faults`.
         """
         byzantine_count, twin_count = (
             len(self.misbehaviours_by_host),
@@ -316,8 +333,8 @@ class Plan:
         uses.
         """
         byzantine_lines = [
-            f"liar {name}: {', '.join(lies)}"
-            for name, lies in self.misbehaviours_by_host
+            f"liar {name}: {', '.join(behaviours)}"
+            for name, behaviours in self.misbehaviours_by_host
         ]
         twin_lines = [
             f"twin {name}2: the key of {name} on a second host"
@@ -326,13 +343,13 @@ class Plan:
         return [*byzantine_lines, *twin_lines, *map(str, self.faults)]
 
 
-def plan_from_seed(seed: int, size: int | None = None) -> Plan:
+def plan_from_seed(seed: int, size: int | None = None) -> SimulationPlan:
     """Return the plan for `seed`; `size` fixes the number of validators."""
     random = Random(f"{seed}/incident")
     style = random.random()
     if style < CORRELATED_FAULTS_ONLY_PROBABILITY:
-        small = random.choice(SMALL_NETWORK_SIZES)
-        plan = base_plan(seed, size or small)
+        small_size = random.choice(SMALL_VALIDATOR_COUNT_CHOICES)
+        plan = plan_with_independent_faults(seed, size or small_size)
         plan = replace(
             plan,
             joining_validator="",
@@ -342,12 +359,12 @@ def plan_from_seed(seed: int, size: int | None = None) -> Plan:
             client_count=1,
         )
     else:
-        plan = base_plan(seed, size)
+        plan = plan_with_independent_faults(seed, size)
     if style > 1 - INDEPENDENT_FAULTS_ONLY_PROBABILITY:
         return plan
     # The faults of an incident begin together, because independent faults would rarely
     # hit the same block.
-    at_s = round(random.uniform(FAULTS_START_AT_S, HEAL_AT_S - 4), 3)
+    at_s = round(random.uniform(FAULTS_START_AT_S, FAULTS_END_AT_S - 4), 3)
     for draw in (
         _fuzzer_faults,
         _random_restore_faults,
@@ -359,70 +376,97 @@ def plan_from_seed(seed: int, size: int | None = None) -> Plan:
     return plan
 
 
-def base_plan(seed: int, size: int | None = None) -> Plan:
+def plan_with_independent_faults(seed: int, size: int | None = None) -> SimulationPlan:
     """Return a seed's network with its independent, temporary faults."""
     random = Random(f"{seed}/plan")
-    drawn = random.choice(NETWORK_SIZES)
-    count = size or drawn
+    random_size = random.choice(VALIDATOR_COUNT_CHOICES)
+    count = size or random_size
     names = list(HOST_NAMES[:count])
-    budget = max_byzantine_validators(count)
-    bad = random.sample(names, random.randrange(budget + 1)) if budget else []
-    byzantine, twins, logs = _assign_faulty_roles(bad, random)
-    honest = [name for name in names if name not in bad]
-    spare = HOST_NAMES[count] if count >= 4 and random.random() < 0.4 else ""
+    max_faulty = max_byzantine_validators(count)
+    faulty = (
+        random.sample(names, random.randrange(max_faulty + 1)) if max_faulty else []
+    )
+    byzantine, twins, bad_log_hosts = _assign_faulty_roles(faulty, random)
+    honest = [name for name in names if name not in faulty]
+    joiner = HOST_NAMES[count] if count >= 4 and random.random() < 0.4 else ""
     faults = [
         _random_benign_fault(random, names, honest)
         for _ in range(random.randrange(MAX_FAULTS_PER_PLAN))
     ]
-    if any(Lie.UNJUSTIFIED in lies for _, lies in byzantine) and random.random() < 0.7:
-        at_s = round(random.uniform(FAULTS_START_AT_S, 8), 3)
-        until_s = round(at_s + random.uniform(4, 8), 3)
-        faults.append(Fault(at_s, until_s, FaultKind.LOCKS, (), 0.3))
-    faults += [
-        _all_hosts_power_cut(random, fault)
-        for fault in faults
-        if fault.kind is FaultKind.LOCKS
-    ][random.randrange(3) :]
-    for name in logs:
+    proposes_unjustified = any(
+        Misbehaviour.UNJUSTIFIED_PROPOSAL in behaviours for _, behaviours in byzantine
+    )
+    if proposes_unjustified and random.random() < 0.7:
+        faults.append(_random_vote_loss(random))
+    faults += _power_cuts_during_vote_loss(random, faults)
+    for name in bad_log_hosts:
         faults += _random_safety_log_faults(random, name, names)
-    if not bad and random.random() < SAFETY_LOG_WIPE_PROBABILITY:
+    if not faulty and random.random() < SAFETY_LOG_WIPE_PROBABILITY:
         faults.append(_safety_log_wipe_fault(random, names))
     faults += _clock_jump_fault(seed, names)
-    if spare:
-        faults.append(Fault(random.uniform(1, 8), HEAL_AT_S, FaultKind.JOIN, (spare,)))
-        if random.random() < 0.5:
-            left = random.choice(honest)
-            faults.append(
-                Fault(random.uniform(8, 15), HEAL_AT_S, FaultKind.LEAVE, (left,))
-            )
+    if joiner:
+        faults += _random_validator_changes(random, joiner, honest)
     faults.sort(key=lambda fault: fault.at_s)
-    leavers = [fault.hosts[0] for fault in faults if fault.kind is FaultKind.LEAVE]
-    drifts = random.random() < 0.5
-    rates = [1 + random.uniform(-0.02, 0.02) * drifts for _ in range(count + 1)]
-    settled = [name for name in honest if name not in leavers]
-    unlinked = _random_missing_links(Random(f"{seed}/links"), names, bad, leavers)
-    unlinked = _reconnect_isolated_hosts(unlinked, logs, settled)
-    moves = (
-        () if unlinked else tuple(_random_ip_changes(Random(f"{seed}/moves"), settled))
-    )
+    leavers = [
+        fault.hosts[0] for fault in faults if fault.kind is FaultKind.REMOVE_VALIDATOR
+    ]
+    has_drift = random.random() < 0.5
+    rates = [1 + random.uniform(-0.02, 0.02) * has_drift for _ in range(count + 1)]
+    stable_hosts = [name for name in honest if name not in leavers]
+    links = _random_missing_links(Random(f"{seed}/links"), names, faulty, leavers)
+    missing_links = _reconnect_isolated_hosts(links, bad_log_hosts, stable_hosts)
+    ip_changes: tuple[Fault, ...] = ()
+    if not missing_links:
+        ip_changes = tuple(_random_ip_changes(Random(f"{seed}/moves"), stable_hosts))
     changes = _random_settings_changes(Random(f"{seed}/settings"))
     delays = _random_link_delays(seed, names)
-    return Plan(
+    return SimulationPlan(
         seed=seed,
-        size=count,
-        joining_validator=spare,
+        validator_count=count,
+        joining_validator=joiner,
         misbehaviours_by_host=tuple(byzantine),
         duplicated_validators=tuple(twins),
         clock_rates=tuple(round(rate, 4) for rate in rates),
-        pool_limit=random.choice((12, 40, 2_000)),
+        max_pool_transactions=random.choice((12, 40, 2_000)),
         client_count=random.randrange(1, 4),
-        faults=(*faults, *unlinked, *changes, *moves, *delays),
+        faults=(*faults, *missing_links, *changes, *ip_changes, *delays),
         genesis_at_s=Random(f"{seed}/founding").choice([-10] * 18 + [3, 9]),
     )
 
 
+def _random_vote_loss(random: Random) -> Fault:
+    """Return a fault that drops COMMITs and some PREPAREs for several seconds."""
+    at_s = round(random.uniform(FAULTS_START_AT_S, 8), 3)
+    until_s = round(at_s + random.uniform(4, 8), 3)
+    return Fault(at_s, until_s, FaultKind.DROP_COMMITS_AND_PREPARES, (), 0.3)
+
+
+def _power_cuts_during_vote_loss(random: Random, faults: list[Fault]) -> list[Fault]:
+    """Return power cuts of all hosts during some of the faults that drop votes."""
+    power_cuts = [
+        _all_hosts_power_cut(random, fault)
+        for fault in faults
+        if fault.kind is FaultKind.DROP_COMMITS_AND_PREPARES
+    ]
+    return power_cuts[random.randrange(3) :]
+
+
+def _random_validator_changes(
+    random: Random, joiner: str, honest: list[str]
+) -> list[Fault]:
+    """Return faults that add `joiner`, and may then remove an honest validator."""
+    at_s = random.uniform(1, 8)
+    addition = Fault(at_s, FAULTS_END_AT_S, FaultKind.ADD_VALIDATOR, (joiner,))
+    if random.random() >= 0.5:
+        return [addition]
+    leaver = random.choice(honest)
+    at_s = random.uniform(8, 15)
+    removal = Fault(at_s, FAULTS_END_AT_S, FaultKind.REMOVE_VALIDATOR, (leaver,))
+    return [addition, removal]
+
+
 def _random_missing_links(
-    random: Random, names: list[str], bad: list[str], leavers: list[str]
+    random: Random, names: list[str], faulty: list[str], leavers: list[str]
 ) -> list[Fault]:
     """Randomly choose links that are absent for the whole simulation, if any.
 
@@ -430,33 +474,37 @@ def _random_missing_links(
     """
     if random.random() >= PARTIAL_MESH_PROBABILITY:
         return []
-    honest = [name for name in random.sample(names, len(names)) if name not in bad]
+    honest = [name for name in random.sample(names, len(names)) if name not in faulty]
     # Some validators will leave the validator set. Sort them last, so that the
     # remaining validators never depend on them to relay messages.
     honest.sort(key=lambda name: name in leavers)
     needed = {(random.choice(honest[:n]), honest[n]) for n in range(1, len(honest))}
     return [
-        Fault(0.0, HEAL_AT_S, FaultKind.UNLINKED, (one, other))
-        for one, other in combinations(names, 2)
-        if (one, other) not in needed and (other, one) not in needed
+        Fault(0.0, FAULTS_END_AT_S, FaultKind.MISSING_LINK, (host, other))
+        for host, other in combinations(names, 2)
+        if (host, other) not in needed and (other, host) not in needed
         if random.random() < MISSING_LINK_PROBABILITY
     ]
 
 
 def _reconnect_isolated_hosts(
-    unlinked: list[Fault], logs: list[str], settled: list[str]
+    missing_links: list[Fault], bad_log_hosts: list[str], stable_hosts: list[str]
 ) -> list[Fault]:
     """Restore links where necessary, so that every damaged host can still sync.
 
-    `unlinked` lists the missing links; return the ones that stay missing. `logs` names
-    the hosts whose log of signed messages gets damaged. Each of those hosts needs a
-    link to at least one honest validator in `settled`.
+    `missing_links` lists the missing links; return the ones that stay missing.
+    `bad_log_hosts` names the hosts whose log of signed messages gets damaged. Each of
+    those hosts needs a link to at least one honest validator in `stable_hosts`.
     """
-    for name in logs:
-        cut = [f for f in unlinked if name in f.hosts and set(f.hosts) & set(settled)]
-        if len(cut) == len(settled):
-            unlinked = [fault for fault in unlinked if fault is not cut[0]]
-    return unlinked
+    for name in bad_log_hosts:
+        cut = [
+            f
+            for f in missing_links
+            if name in f.hosts and set(f.hosts) & set(stable_hosts)
+        ]
+        if len(cut) == len(stable_hosts):
+            missing_links = [fault for fault in missing_links if fault is not cut[0]]
+    return missing_links
 
 
 def _random_settings_changes(random: Random) -> Iterator[Fault]:
@@ -465,9 +513,13 @@ def _random_settings_changes(random: Random) -> Iterator[Fault]:
     """
     if random.random() < SETTINGS_CHANGE_PROBABILITY:
         for _ in range(random.randrange(1, 4)):
-            at_s = round(random.uniform(FAULTS_START_AT_S, HEAL_AT_S), 3)
+            at_s = round(random.uniform(FAULTS_START_AT_S, FAULTS_END_AT_S), 3)
             yield Fault(
-                at_s, HEAL_AT_S, FaultKind.CHANGE, (), float(random.randrange(4))
+                at_s,
+                FAULTS_END_AT_S,
+                FaultKind.SETTINGS_CHANGE,
+                (),
+                float(random.randrange(4)),
             )
 
 
@@ -482,7 +534,7 @@ def _random_ip_changes(random: Random, names: list[str]) -> Iterator[Fault]:
         return
     for name in random.sample(names, random.randrange(2, len(names) - 1)):
         at_s = round(random.choice((4.0, random.uniform(FAULTS_START_AT_S, 15))), 3)
-        yield Fault(at_s, at_s, FaultKind.MOVE, (name,))
+        yield Fault(at_s, at_s, FaultKind.IP_CHANGE, (name,))
 
 
 def _random_link_delays(seed: int, names: list[str]) -> Iterator[Fault]:
@@ -493,30 +545,36 @@ def _random_link_delays(seed: int, names: list[str]) -> Iterator[Fault]:
     """
     random = Random(f"{seed}/places")
     if random.random() >= WAN_PROBABILITY:
-        if seed >= MIN_SEED_FOR_LAN and random.random() < LAN_PROBABILITY:
-            yield Fault(0.0, HEAL_AT_S, FaultKind.NEAR)
+        if seed >= MIN_SEED_FOR_LAN_LATENCY and random.random() < LAN_PROBABILITY:
+            yield Fault(0.0, FAULTS_END_AT_S, FaultKind.LAN_LATENCY)
         return
     sites_ms = [0, MAX_WAN_DELAY_MS, random.randrange(MAX_WAN_DELAY_MS)]
     positions_ms = {name: random.choice(sites_ms) for name in names}
-    for one, other in combinations(names, 2):
-        if one_way_ms := abs(positions_ms[one] - positions_ms[other]):
-            yield Fault(0.0, HEAL_AT_S, FaultKind.FAR, (one, other), float(one_way_ms))
+    for host, other in combinations(names, 2):
+        if one_way_ms := abs(positions_ms[host] - positions_ms[other]):
+            yield Fault(
+                0.0,
+                FAULTS_END_AT_S,
+                FaultKind.WAN_LATENCY,
+                (host, other),
+                float(one_way_ms),
+            )
 
 
 def _assign_faulty_roles(
-    bad: list[str], random: Random
-) -> tuple[list[tuple[str, tuple[Lie, ...]]], list[str], list[str]]:
+    faulty: list[str], random: Random
+) -> tuple[list[tuple[str, tuple[Misbehaviour, ...]]], list[str], list[str]]:
     """Randomly divide the faulty validators into three groups.
 
     The first group is Byzantine. In the second group, each key also runs on a second
     host. In the third group, the log of signed messages is lost or replaced.
     """
-    byzantine, twins, logs = (
-        list[tuple[str, tuple[Lie, ...]]](),
+    byzantine, twins, bad_log_hosts = (
+        list[tuple[str, tuple[Misbehaviour, ...]]](),
         list[str](),
         list[str](),
     )
-    for name in bad:
+    for name in faulty:
         role = random.random()
         if role < 0.6:
             behaviours = random.sample(BYZANTINE_BEHAVIOURS, random.randrange(1, 6))
@@ -524,8 +582,8 @@ def _assign_faulty_roles(
         elif role < 0.7:
             twins.append(name)
         else:
-            logs.append(name)
-    return byzantine, twins, logs
+            bad_log_hosts.append(name)
+    return byzantine, twins, bad_log_hosts
 
 
 def _random_safety_log_faults(
@@ -536,28 +594,38 @@ def _random_safety_log_faults(
     It is sometimes followed by a `chandlery recover` on that host.
     """
     kind = random.choice(
-        (FaultKind.LOST_LOG, FaultKind.FOREIGN_LOG, FaultKind.OLD_LOG, FaultKind.CLONE)
+        (
+            FaultKind.LOST_SAFETY_LOG,
+            FaultKind.FOREIGN_SAFETY_LOG,
+            FaultKind.STALE_SAFETY_LOG,
+            FaultKind.CLONE_HOST,
+        )
     )
     at_s = round(random.uniform(2, 12), 3)
     until_s = at_s + round(random.uniform(0.1, 2), 3)
     hosts: tuple[str, ...] = (name,)
-    if kind is FaultKind.FOREIGN_LOG:
+    if kind is FaultKind.FOREIGN_SAFETY_LOG:
         hosts = (name, random.choice([other for other in names if other != name]))
     faults = [Fault(at_s, until_s, kind, hosts)]
-    if kind in (FaultKind.LOST_LOG, FaultKind.FOREIGN_LOG) and random.random() < 0.7:
-        at_s = round(random.uniform(until_s + 0.1, HEAL_AT_S - 1), 3)
-        faults.append(Fault(at_s, at_s + 0.3, FaultKind.RECOVER, (name,)))
+    if (
+        kind in (FaultKind.LOST_SAFETY_LOG, FaultKind.FOREIGN_SAFETY_LOG)
+        and random.random() < 0.7
+    ):
+        at_s = round(random.uniform(until_s + 0.1, FAULTS_END_AT_S - 1), 3)
+        faults.append(Fault(at_s, at_s + 0.3, FaultKind.RECOVER_SAFETY_LOG, (name,)))
     return faults
 
 
-def _all_hosts_power_cut(random: Random, locks: Fault) -> Fault:
-    """Return a power cut of all hosts, at a random time during the fault `locks`.
+def _all_hosts_power_cut(random: Random, vote_loss: Fault) -> Fault:
+    """Return a power cut of all hosts, at a random time during the fault `vote_loss`.
 
-    The fault `locks` drops COMMIT messages, so a block may be prepared but not final.
-    After the power cut, such a block exists only on the hosts' disks.
+    The fault `vote_loss` drops COMMIT messages, so a block may be prepared but not
+    final. After the power cut, such a block exists only on the hosts' disks.
     """
-    at_s = round(random.uniform(locks.at_s, locks.until_s), 3)
-    return Fault(at_s, at_s + round(random.uniform(0.1, 1), 3), FaultKind.BLACKOUT)
+    at_s = round(random.uniform(vote_loss.at_s, vote_loss.until_s), 3)
+    return Fault(
+        at_s, at_s + round(random.uniform(0.1, 1), 3), FaultKind.POWER_CUT_ALL_HOSTS
+    )
 
 
 def _clock_jump_fault(seed: int, names: list[str]) -> list[Fault]:
@@ -570,15 +638,20 @@ def _clock_jump_fault(seed: int, names: list[str]) -> list[Fault]:
     at_s = round(random.uniform(FAULTS_START_AT_S, 8), 3)
     until_s = round(at_s + random.uniform(1, 6), 3)
     ahead_s = float(random.choice((60, 3_600, 86_400)))
-    return [Fault(at_s, until_s, FaultKind.JUMP, tuple(names), ahead_s)]
+    return [Fault(at_s, until_s, FaultKind.CLOCK_JUMP, tuple(names), ahead_s)]
 
 
 def _safety_log_wipe_fault(random: Random, names: list[str]) -> Fault:
-    lost = random.randrange(max_byzantine_validators(len(names)) + 1, len(names) + 1)
+    lost_count = random.randrange(
+        max_byzantine_validators(len(names)) + 1, len(names) + 1
+    )
     at_s = round(random.uniform(2, 12), 3)
     until_s = at_s + round(random.uniform(0.1, 2), 3)
     return Fault(
-        at_s, until_s, FaultKind.WIPE, tuple(sorted(random.sample(names, lost)))
+        at_s,
+        until_s,
+        FaultKind.WIPE_SAFETY_LOGS,
+        tuple(sorted(random.sample(names, lost_count))),
     )
 
 
@@ -590,12 +663,12 @@ blocks prepared but not final, which is an important case to test.
 """
 SINGLE_HOST_FAULT_KINDS = (
     FaultKind.KILL,
-    FaultKind.POWER,
+    FaultKind.POWER_CUT,
     FaultKind.PAUSE,
-    FaultKind.WRITE,
-    FaultKind.FULL,
-    FaultKind.SYNC,
-    FaultKind.JUMP,
+    FaultKind.POWER_CUT_AT_WRITE,
+    FaultKind.DISK_FULL,
+    FaultKind.FSYNC_FAILURE,
+    FaultKind.CLOCK_JUMP,
 )
 
 
@@ -604,39 +677,45 @@ def _random_benign_fault(random: Random, names: list[str], honest: list[str]) ->
 
     Such faults do not count toward the limit of f faulty validators.
     """
-    kind = random.choice((*_BENIGN_FAULT_KINDS, FaultKind.MUTE, FaultKind.LOCKS))
-    at_s = random.uniform(FAULTS_START_AT_S, HEAL_AT_S - 2)
+    kind = random.choice(
+        (
+            *_BENIGN_FAULT_KINDS,
+            FaultKind.DROP_MESSAGE_TYPE,
+            FaultKind.DROP_COMMITS_AND_PREPARES,
+        )
+    )
+    at_s = random.uniform(FAULTS_START_AT_S, FAULTS_END_AT_S - 2)
     until_s = min(
-        HEAL_AT_S, at_s + random.choice((0.2, 1.0, 3.0, 8.0)) * random.random()
+        FAULTS_END_AT_S, at_s + random.choice((0.2, 1.0, 3.0, 8.0)) * random.random()
     )
     hosts, value = tuple[str, ...](), 0.0
     if kind in SINGLE_HOST_FAULT_KINDS:
         hosts = (random.choice(honest),)
-    if kind is FaultKind.WRITE:
+    if kind is FaultKind.POWER_CUT_AT_WRITE:
         value = random.randrange(1, 12) + random.choice((0.0, 0.25, 0.5))
-    elif kind is FaultKind.JUMP:
+    elif kind is FaultKind.CLOCK_JUMP:
         value = float(random.choice((-3600, -60, -5, 5, 14, 60, 3600)))
         # This jump exceeds the allowed clock drift, so apply it to only one host. The
         # other hosts must still form a quorum that accepts block timestamps. A jump of
         # all clocks together is a separate fault (see `_clock_jump_fault`).
         if value > 14:
             hosts, value = (honest[0],), value if len(names) >= 4 else 14.0
-    elif kind is FaultKind.LOCKS:
-        until_s = min(HEAL_AT_S, at_s + random.uniform(4, 12))
+    elif kind is FaultKind.DROP_COMMITS_AND_PREPARES:
+        until_s = min(FAULTS_END_AT_S, at_s + random.uniform(4, 12))
         value = random.choice((0.3, 0.45))
-    elif kind is FaultKind.MUTE:
+    elif kind is FaultKind.DROP_MESSAGE_TYPE:
         value = float(random.choice(DROPPABLE_MESSAGE_CODES))
-    elif kind is FaultKind.SYNC:
+    elif kind is FaultKind.FSYNC_FAILURE:
         value = 1.0
-    elif kind is FaultKind.SPLIT:
+    elif kind is FaultKind.PARTITION:
         hosts = tuple(sorted(random.sample(names, random.randrange(len(names)))))
-    elif kind in (FaultKind.ONE_WAY, FaultKind.LINK):
+    elif kind in (FaultKind.ONE_WAY_LINK_FAILURE, FaultKind.LINK_FAILURE):
         hosts = tuple(random.sample(names, 2)) if len(names) > 1 else ()
-    elif kind in (FaultKind.LOSS, FaultKind.REPEAT):
+    elif kind in (FaultKind.MESSAGE_LOSS, FaultKind.DUPLICATE_MESSAGES):
         value = round(random.choice((0.02, 0.1, 0.3)), 3)
-    elif kind is FaultKind.SLOW:
+    elif kind is FaultKind.SLOW_NETWORK:
         value = float(random.choice((100, 400, 1500)))
-    elif kind is FaultKind.BURST:
+    elif kind is FaultKind.TRANSACTION_BURST:
         value = float(random.choice((10, 30, 60)))
     return Fault(round(at_s, 3), round(until_s, 3), kind, hosts, value)
 
@@ -644,27 +723,27 @@ def _random_benign_fault(random: Random, names: list[str], honest: list[str]) ->
 _BENIGN_FAULT_KINDS = (
     *(
         FaultKind.KILL,
-        FaultKind.POWER,
+        FaultKind.POWER_CUT,
         FaultKind.PAUSE,
-        FaultKind.BLACKOUT,
-        FaultKind.WRITE,
-        FaultKind.SPLIT,
+        FaultKind.POWER_CUT_ALL_HOSTS,
+        FaultKind.POWER_CUT_AT_WRITE,
+        FaultKind.PARTITION,
     ),
     *(
-        FaultKind.ONE_WAY,
-        FaultKind.LINK,
-        FaultKind.LOSS,
-        FaultKind.MUTE,
-        FaultKind.LOCKS,
-        FaultKind.REPEAT,
+        FaultKind.ONE_WAY_LINK_FAILURE,
+        FaultKind.LINK_FAILURE,
+        FaultKind.MESSAGE_LOSS,
+        FaultKind.DROP_MESSAGE_TYPE,
+        FaultKind.DROP_COMMITS_AND_PREPARES,
+        FaultKind.DUPLICATE_MESSAGES,
     ),
     *(
-        FaultKind.SHUFFLE,
-        FaultKind.SLOW,
-        FaultKind.FULL,
-        FaultKind.SYNC,
-        FaultKind.JUMP,
-        FaultKind.BURST,
+        FaultKind.REORDER_MESSAGES,
+        FaultKind.SLOW_NETWORK,
+        FaultKind.DISK_FULL,
+        FaultKind.FSYNC_FAILURE,
+        FaultKind.CLOCK_JUMP,
+        FaultKind.TRANSACTION_BURST,
     ),
 )
 CRASH_TRIGGER_MESSAGE_TYPES = (
@@ -684,84 +763,102 @@ allows four seconds for executing a proposed block.
 """
 
 
-def _reliable_validators(plan: Plan) -> list[str]:
+def _validators_certain_to_vote(plan: SimulationPlan) -> list[str]:
     """Return the validators that are certain to vote after the temporary faults."""
     lost = plan.hosts_with_fault(
-        FaultKind.LOST_LOG, FaultKind.FOREIGN_LOG, *RESTORE_FAULTS
+        FaultKind.LOST_SAFETY_LOG, FaultKind.FOREIGN_SAFETY_LOG, *RESTORE_FAULTS
     )
-    others = (
+    unreliable = (
         *plan.possible_equivocators,
-        *plan.wiped_validators,
+        *plan.validators_with_wiped_safety_log,
         *plan.permanently_faulty_hosts,
         *lost,
     )
-    return [name for name in plan.validators if name not in others]
+    return [name for name in plan.validators if name not in unreliable]
 
 
-def _expendable_validators(plan: Plan, needed: int) -> list[str]:
+def _validators_allowed_to_fail(plan: SimulationPlan, needed: int) -> list[str]:
     """Return the validators of which one more may fail if `needed` must remain."""
     reliable, leaving = (
-        _reliable_validators(plan),
-        plan.hosts_with_fault(FaultKind.LEAVE),
+        _validators_certain_to_vote(plan),
+        plan.hosts_with_fault(FaultKind.REMOVE_VALIDATOR),
     )
     # In these plans, the validators depend on each other to stay connected or to be
     # recovered.
-    kinds = (FaultKind.UNLINKED, FaultKind.MOVE, FaultKind.RESTORE_ALL)
+    kinds = (FaultKind.MISSING_LINK, FaultKind.IP_CHANGE, FaultKind.RESTORE_ALL_HOSTS)
     if len(reliable) <= needed or any(fault.kind in kinds for fault in plan.faults):
         return []
     return [name for name in reliable if name not in leaving]
 
 
-def _fuzzer_faults(plan: Plan, random: Random, _: float) -> Iterator[Fault]:
+def _fuzzer_faults(plan: SimulationPlan, random: Random, _: float) -> Iterator[Fault]:
     """Yield the Byzantine nodes that mutate messages, and sometimes a follower."""
     names = [name for name, _ in plan.misbehaviours_by_host if random.random() < 0.5]
-    free = _expendable_validators(plan, plan.size - max_byzantine_validators(plan.size))
-    if free and not names and random.random() < 0.6:
-        names.append(random.choice(free))
+    candidates = _validators_allowed_to_fail(
+        plan, plan.validator_count - max_byzantine_validators(plan.validator_count)
+    )
+    if candidates and not names and random.random() < 0.6:
+        names.append(random.choice(candidates))
     # A recovery of all validators needs the cooperation of every node that has blocks.
-    if not (plan.wiped_validators or plan.hosts_with_fault(FaultKind.MOVE)):
+    if not (
+        plan.validators_with_wiped_safety_log
+        or plan.hosts_with_fault(FaultKind.IP_CHANGE)
+    ):
         if random.random() < 0.35:
             names.append(FOLLOWER_HOST_NAMES[0])
         if random.random() < 0.15:
-            yield Fault(0.0, math.inf, FaultKind.FOLLOWER, FOLLOWER_HOST_NAMES[1:])
+            yield Fault(
+                0.0, math.inf, FaultKind.ADD_HONEST_FOLLOWER, FOLLOWER_HOST_NAMES[1:]
+            )
     for name in names:
-        yield Fault(0.0, math.inf, FaultKind.FUZZ, (name,))
+        yield Fault(0.0, math.inf, FaultKind.FUZZ_MESSAGES, (name,))
         if random.random() < 0.7:
-            yield Fault(0.0, math.inf, FaultKind.RUSH, (name,))
+            yield Fault(0.0, math.inf, FaultKind.LOW_LATENCY_ATTACKER, (name,))
     # A careful attacker stays below the penalty limit, so no property may rely on bans.
     if (names or plan.misbehaviours_by_host) and random.random() < 0.7:
-        yield Fault(0.0, math.inf, FaultKind.UNBANNABLE)
+        yield Fault(0.0, math.inf, FaultKind.BAN_EVASION)
 
 
-def _random_restore_faults(plan: Plan, random: Random, at_s: float) -> Iterator[Fault]:
+def _random_restore_faults(
+    plan: SimulationPlan, random: Random, at_s: float
+) -> Iterator[Fault]:
     """Sometimes yield a restore of one validator or of the whole network.
 
     The fault's value is the share of the chain that the snapshot holds.
     """
-    free = _expendable_validators(plan, plan.size - max_byzantine_validators(plan.size))
+    candidates = _validators_allowed_to_fail(
+        plan, plan.validator_count - max_byzantine_validators(plan.validator_count)
+    )
     share, trigger = (
         random.choice((0.5, 1.0)),
         random.choice(CRASH_TRIGGER_MESSAGE_TYPES),
     )
     is_intact = (
-        len(_reliable_validators(plan)) == plan.size and not plan.byzantine_hosts
+        len(_validators_certain_to_vote(plan)) == plan.validator_count
+        and not plan.byzantine_hosts
     )
-    if free and random.random() < (0.7 if plan.possible_equivocators else 0.2):
-        kind = random.choice((FaultKind.RESTORE, *RESTORE_FAULTS))
-        share *= kind is FaultKind.RESTORE
-        yield Fault(at_s, at_s + 0.5, kind, (random.choice(free),), share, trigger)
+    if candidates and random.random() < (0.7 if plan.possible_equivocators else 0.2):
+        kind = random.choice((FaultKind.RESTORE_SNAPSHOT, *RESTORE_FAULTS))
+        share *= kind is FaultKind.RESTORE_SNAPSHOT
+        yield Fault(
+            at_s, at_s + 0.5, kind, (random.choice(candidates),), share, trigger
+        )
     elif is_intact and random.random() < 0.2:
-        yield Fault(at_s, at_s + 0.5, FaultKind.RESTORE_ALL, (), share, trigger)
+        yield Fault(at_s, at_s + 0.5, FaultKind.RESTORE_ALL_HOSTS, (), share, trigger)
 
 
-def _permanent_faults(plan: Plan, random: Random, at_s: float) -> Iterator[Fault]:
+def _permanent_faults(
+    plan: SimulationPlan, random: Random, at_s: float
+) -> Iterator[Fault]:
     """Yield faults that never end, for validators that a quorum does not need."""
     while (
-        free := _expendable_validators(plan, quorum_size(plan.size))
+        candidates := _validators_allowed_to_fail(
+            plan, quorum_size(plan.validator_count)
+        )
     ) and random.random() < 0.9:
         kind = random.choice((FaultKind.KILL, random.choice(PERMANENT_FAULT_KINDS)))
-        hosts: tuple[str, ...] = (random.choice(free),)
-        if kind in (FaultKind.LINK, FaultKind.ONE_WAY):
+        hosts: tuple[str, ...] = (random.choice(candidates),)
+        if kind in (FaultKind.LINK_FAILURE, FaultKind.ONE_WAY_LINK_FAILURE):
             hosts += (random.choice([n for n in plan.validators if n not in hosts]),)
         value = random.choice(SLOWDOWN_DURATIONS_S.get(kind, (0.0,)))
         fault = Fault(
@@ -776,21 +873,25 @@ def _permanent_faults(plan: Plan, random: Random, at_s: float) -> Iterator[Fault
         yield fault
 
 
-def _random_slowdown_faults(plan: Plan, random: Random, at_s: float) -> Iterator[Fault]:
+def _random_slowdown_faults(
+    plan: SimulationPlan, random: Random, at_s: float
+) -> Iterator[Fault]:
     """Sometimes yield a slow disk and slow execution."""
     for kind, durations_s in SLOWDOWN_DURATIONS_S.items():
         if random.random() < (0.8 if plan.permanently_faulty_hosts else 0.25):
-            name = random.choice(_reliable_validators(plan) or plan.validators)
+            name = random.choice(_validators_certain_to_vote(plan) or plan.validators)
             until_s = round(at_s + random.uniform(1, 4), 3)
             yield Fault(at_s, until_s, kind, (name,), random.choice(durations_s))
 
 
-def _mid_round_power_cuts(plan: Plan, random: Random, _: float) -> Iterator[Fault]:
+def _mid_round_power_cuts(
+    plan: SimulationPlan, random: Random, _: float
+) -> Iterator[Fault]:
     """Yield short power cuts that strike between two steps of a consensus round."""
     for _ in range(random.choice((0, 0, 1, 3, 4))):
-        at_s = round(random.uniform(FAULTS_START_AT_S, HEAL_AT_S - 1), 3)
+        at_s = round(random.uniform(FAULTS_START_AT_S, FAULTS_END_AT_S - 1), 3)
         hosts = random.choice(((), (), (random.choice(plan.validators),)))
-        kind = FaultKind.POWER if hosts else FaultKind.BLACKOUT
+        kind = FaultKind.POWER_CUT if hosts else FaultKind.POWER_CUT_ALL_HOSTS
         yield Fault(
             at_s,
             at_s + 0.2,

@@ -1,4 +1,5 @@
-"""Runs the real `restore` and `recover` code on the storage of a stopped host.
+"""Runs the real code of `chandlery restore` and `chandlery recover` on the storage of a
+stopped host.
 
 That code works on SQLite and on real directories. The host's blocks and safety logs are
 therefore written to a temporary node directory, repaired there, and read back. The
@@ -20,21 +21,21 @@ from chandlery.node.simulation.machine.disk import Disk, SimulatedBlockStore
 from chandlery.node.simulation.machine.keys import SimulatedVerifier, host_name
 from chandlery.node.storage.block_store import STORE_ID_BYTES, SqliteBlockStore
 from chandlery.node.storage.directory import (
+    DIRECTORY_FORMAT_VERSION,
     LOST_SAFETY_LOG_MARKER,
-    VERSION,
     StateDirectory,
-    staging_folder,
+    restore_staging_folder,
 )
 from chandlery.node.storage.log_recovery import (
     PRE_RESTORE_SAFETY_LOG_FILE,
     SAFETY_LOG_FILE,
     NodeRecoveryInfo,
-    plan_recovery,
+    plan_safety_log_recovery,
+    read_merged_safety_state,
     read_safety_state,
-    surviving_safety_state,
 )
 from chandlery.node.storage.safety_log import SafetyLogOwner
-from chandlery.node.storage.snapshot_file import BlockRecord, Manifest
+from chandlery.node.storage.snapshot_file import BlockRecord, SnapshotManifest
 
 SAFETY_LOG_FILES = (
     SAFETY_LOG_FILE,
@@ -44,17 +45,17 @@ SAFETY_LOG_FILES = (
 
 
 @dataclass(frozen=True, slots=True)
-class RepairCommands:
+class StorageRepairCommands:
     """The operator's commands for the host with this disk and block store."""
 
     genesis: Genesis
-    validator: Address
+    validator_address: Address
     disk: Disk
-    store: SimulatedBlockStore
+    block_store: SimulatedBlockStore
 
     def recovery_info(self) -> NodeRecoveryInfo:
         """Return what `chandlery recover` finds in this host's directory."""
-        own_address, store = self.validator, self.store
+        own_address, store = self.validator_address, self.block_store
         votes = read_safety_state(
             Path(SAFETY_LOG_FILE), self.genesis.digest, own_address, self.disk
         )
@@ -66,74 +67,79 @@ class RepairCommands:
             store.prepared_block_hashes,
         )
 
-    def recover(
+    def recover_safety_log(
         self, above: int | None, network: Sequence[NodeRecoveryInfo] = ()
     ) -> int:
         """Run `chandlery recover`, which also sees the directories in `network`.
 
         Return the height above which the node signs. Raises RecoveryRefused.
         """
-        binding = SafetyLogOwner(
-            self.store.identity, self.validator, self.genesis.digest
+        owner = SafetyLogOwner(
+            self.block_store.identity, self.validator_address, self.genesis.digest
         )
-        finals = self.store.final_blocks
+        finals = self.block_store.final_blocks
         validators = finals[-1].validators if finals else self.genesis.validators
-        others = [other for other in network if other.address != self.validator]
+        others = [other for other in network if other.address != self.validator_address]
         with (
-            self._as_node_directory() as path,
+            self._temporary_node_directory() as path,
             closing(StateDirectory.open(path)) as state_dir,
         ):
             node = replace(
-                self.recovery_info(), votes=surviving_safety_state(path, binding)
+                self.recovery_info(), safety_state=read_merged_safety_state(path, owner)
             )
-            state = plan_recovery(node, validators.addresses, above, others)
-            state_dir.replace_safety_log(binding, state, "old")
+            state = plan_safety_log_recovery(node, validators.addresses, above, others)
+            state_dir.replace_safety_log(owner, state, "old")
         return state.sign_above_height
 
     def recover_blocks(self) -> None:
         """Run `chandlery recover --blocks`."""
         with (
-            self._as_node_directory() as path,
+            self._temporary_node_directory() as path,
             closing(StateDirectory.open(path)) as state_dir,
         ):
-            state_dir.reset_block_store(self.genesis.digest, self.validator)
+            state_dir.reset_block_store(self.genesis.digest, self.validator_address)
 
     def resume_signing(self, above: int) -> None:
         """Create the safety log with which a restored validator restarts itself."""
-        with self._as_node_directory() as path:
-            resume_signing(path, self.genesis, self.validator, above)
+        with self._temporary_node_directory() as path:
+            resume_signing(path, self.genesis, self.validator_address, above)
 
-    def restore(self, snapshot: Sequence[FinalBlock]) -> None:
+    def restore_snapshot(self, snapshot: Sequence[FinalBlock]) -> None:
         """Run `chandlery restore` with a snapshot of these blocks. A chain without
         blocks has no snapshot, so run `chandlery restore --copied` in that case.
         """
         if not snapshot:
             with (
-                self._as_node_directory() as path,
+                self._temporary_node_directory() as path,
                 closing(StateDirectory.open(path)) as state_dir,
             ):
                 state_dir.set_aside_safety_log()
             return
         genesis = self.genesis
         verifier = ChainVerifier(genesis, SimulatedVerifier())
-        with self._as_node_directory(snapshot) as path, staging_folder(path) as folder:
+        with (
+            self._temporary_node_directory(snapshot) as path,
+            restore_staging_folder(path) as folder,
+        ):
             with self._open_block_store(folder, bytes(STORE_ID_BYTES)) as store:
                 store.append_verified_blocks(
-                    verifier.verify(_to_block_record(f)) for f in snapshot
+                    verifier.verify_next_block(_to_block_record(f)) for f in snapshot
                 )
-            head = verifier.head
-            manifest = Manifest(genesis.digest, head.number, head.digest)
+            head = verifier.last_verified_header
+            manifest = SnapshotManifest(genesis.digest, head.number, head.digest)
             staged = StagedSnapshot(manifest, path, folder, genesis, verifier)
             staged.install(distrust_log=True)
 
     @contextmanager
-    def _as_node_directory(self, snapshot: Sequence[FinalBlock] = ()) -> Iterator[Path]:
+    def _temporary_node_directory(
+        self, snapshot: Sequence[FinalBlock] = ()
+    ) -> Iterator[Path]:
         """Yield the host's storage as a node directory, and then adopt its changes."""
         with TemporaryDirectory(prefix="chandlery-simulation-") as folder:
             path = Path(folder)
-            (path / "VERSION").write_text(f"{VERSION}\n")
-            with self._open_block_store(path, self.store.identity) as store:
-                self.store.save_to(store)
+            (path / "VERSION").write_text(f"{DIRECTORY_FORMAT_VERSION}\n")
+            with self._open_block_store(path, self.block_store.identity) as store:
+                self.block_store.save_to_sqlite(store)
             for name in SAFETY_LOG_FILES:
                 if content := self.disk.cached_content(name):
                     (path / name).write_bytes(content)
@@ -143,15 +149,17 @@ class RepairCommands:
                     file.name, file.read_bytes() if file.exists() else None
                 )
             with closing(SqliteBlockStore(path / "blocks")) as store:
-                self.store.load_from(store, snapshot)
+                self.block_store.load_from_sqlite(store, snapshot)
 
     def _open_block_store(
-        self, path: Path, identity: bytes
+        self, path: Path, store_id: bytes
     ) -> "closing[SqliteBlockStore]":
-        SqliteBlockStore.create(path / "blocks", self.genesis.digest, identity)
+        SqliteBlockStore.create(path / "blocks", self.genesis.digest, store_id)
         return closing(SqliteBlockStore(path / "blocks"))
 
 
 def _to_block_record(final: FinalBlock) -> BlockRecord:
     validators = b"".join(final.validators.addresses)
-    return BlockRecord(final.encoded, final.certificate, final.receipts, validators)
+    return BlockRecord(
+        final.encoded_block, final.certificate, final.receipts, validators
+    )

@@ -10,20 +10,20 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import TextIO
 
-from chandlery.node.simulation.checkers.verdict import Verdict, run_checkers
+from chandlery.node.simulation.checkers.verdict import CheckerVerdict, run_checkers
 from chandlery.node.simulation.machine.virtual_time import Deadlock, VirtualLoop
-from chandlery.node.simulation.plan import Plan
-from chandlery.node.simulation.world import RecordEventCallback, World
+from chandlery.node.simulation.plan import SimulationPlan
+from chandlery.node.simulation.world import SimulatedCluster, TraceEntryCallback
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
+class SimulationResult:
     """The result of one simulation."""
 
-    plan: Plan
-    verdict: Verdict
+    plan: SimulationPlan
+    verdict: CheckerVerdict
     log_lines: tuple[str, ...]
-    digest: str
+    event_log_digest: str
     """A hash of the event log."""
     simulated_duration_s: float
     cpu_time_s: float
@@ -35,59 +35,63 @@ class Outcome:
     disk_write_counts: dict[str, int]
 
 
-def simulate(plan: Plan, record: RecordEventCallback | None = None) -> Outcome:
+def simulate(
+    plan: SimulationPlan, record: TraceEntryCallback | None = None
+) -> SimulationResult:
     """Run a simulation with the faults in `plan`, and check its properties."""
     return simulate_with_setup(plan, lambda _: None, record)
 
 
 def simulate_with_setup(
-    plan: Plan,
-    prepare: Callable[[World], None],
-    record: RecordEventCallback | None = None,
-) -> Outcome:
+    plan: SimulationPlan,
+    prepare: Callable[[SimulatedCluster], None],
+    record: TraceEntryCallback | None = None,
+) -> SimulationResult:
     """Run like `simulate`, but first call `prepare` with the simulated network."""
     # `gc_disabled` runs the garbage collector when this `with` statement ends. Keep no
     # reference to the simulated network here, so that the network can be freed.
-    with quiet_logs(), gc_disabled():
-        return _build_outcome(plan, prepare, record)
+    with node_logs_silenced(), gc_disabled():
+        return _run_and_check_simulation(plan, prepare, record)
 
 
-def _build_outcome(
-    plan: Plan, prepare: Callable[[World], None], record: RecordEventCallback | None
-) -> Outcome:
-    began_s = time.process_time()
+def _run_and_check_simulation(
+    plan: SimulationPlan,
+    setup: Callable[[SimulatedCluster], None],
+    record: TraceEntryCallback | None,
+) -> SimulationResult:
+    cpu_start_s = time.process_time()
     loop = VirtualLoop()
     try:
-        world = World(plan, loop, record)
-        prepare(world)
+        cluster = SimulatedCluster(plan, loop, record)
+        setup(cluster)
         try:
-            loop.run_until_complete(world.run())
+            loop.run_until_complete(cluster.run())
         except Deadlock as error:
-            world.history.unfinished_client_requests.append(str(error))
-        history = world.history
-        digest, lines = history.digest, tuple(history.log_lines)
+            cluster.history.unfinished_client_requests.append(str(error))
+        history = cluster.history
+        digest, lines = history.event_log_digest, tuple(history.log_lines)
         simulated_s = loop.time()
-        verdict = run_checkers(world)
+        verdict = run_checkers(cluster)
     finally:
         _close_loop(loop)
-    resumed = [
-        history.finalization_resumed_at_ms.get(h.name, 0) for h in world.healthy_hosts
+    resumed_ms = [
+        history.finalization_resumed_at_ms.get(h.name, 0) for h in cluster.healthy_hosts
     ]
-    return Outcome(
+    return SimulationResult(
         plan=plan,
         verdict=verdict,
         log_lines=lines,
-        digest=digest,
+        event_log_digest=digest,
         simulated_duration_s=simulated_s,
-        cpu_time_s=time.process_time() - began_s,
+        cpu_time_s=time.process_time() - cpu_start_s,
         height=max((f.block.header.number for f in history.final_blocks), default=0),
         acknowledged_transaction_count=len(history.acknowledged_transactions),
         recovery_duration_s=max(
-            0, max(resumed, default=0) - history.faults_healed_at_ms
+            0, max(resumed_ms, default=0) - history.faults_healed_at_ms
         )
         / 1000,
         disk_write_counts={
-            name: host.disk.write_count for name, host in world.hosts.items()
+            name: host.disk.write_count for name, host in cluster.hosts.items()
         },
     )
 
@@ -95,7 +99,7 @@ def _build_outcome(
 def _close_loop(loop: VirtualLoop) -> None:
     """Cancel the remaining tasks and close the loop."""
     tasks = asyncio.all_tasks(loop)
-    loop.resume_all()
+    loop.resume_all_hosts()
     for task in tasks:
         task.cancel()
     with contextlib.suppress(Deadlock):
@@ -122,7 +126,7 @@ def gc_disabled() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def quiet_logs() -> Iterator[None]:
+def node_logs_silenced() -> Iterator[None]:
     """Silence the nodes' logging, since injected faults cause many expected errors."""
     logger = logging.getLogger("chandlery")
     level = logger.level
@@ -133,13 +137,13 @@ def quiet_logs() -> Iterator[None]:
         logger.setLevel(level)
 
 
-def is_failing_plan(plan: Plan) -> bool:
+def is_failing_plan(plan: SimulationPlan) -> bool:
     """Simulate the faults in `plan`, and return whether any property is violated."""
     return not simulate(plan).verdict.is_clean
 
 
-def shrink(
-    plan: Plan, is_failing: Callable[[Plan], bool] = is_failing_plan
+def find_minimal_failing_faults(
+    plan: SimulationPlan, is_failing: Callable[[SimulationPlan], bool] = is_failing_plan
 ) -> tuple[int, ...]:
     """Find a minimal set of faults that still makes the simulation of `plan` fail.
 
@@ -151,7 +155,7 @@ def shrink(
     while progress:
         progress = False
         for position in kept_indexes:
-            candidate = tuple(at for at in kept_indexes if at != position)
+            candidate = tuple(i for i in kept_indexes if i != position)
             if is_failing(plan.with_faults(candidate)):
                 kept_indexes, progress = candidate, True
     return kept_indexes
@@ -161,14 +165,14 @@ class TraceWriter:
     """Writes a simulation's full event log to a file as JSON lines.
 
     Each `{"host", "entry"}` line is an input or output of one host's consensus engine,
-    in the format of `node.driver.metrics.to_log_entry`. Call `finish` at the end to
-    append the network's log as `{"line"}` lines. The same seed gives the same bytes.
+    in the format of `node.driver.metrics.to_event_log_entry`. Call `finish` at the end
+    to append the network's log as `{"line"}` lines. The same seed gives the same bytes.
     """
 
     def __init__(self, file: TextIO) -> None:
         self._file = file
 
-    def record(self, host: str, entry: dict[str, object]) -> None:
+    def write_entry(self, host: str, entry: dict[str, object]) -> None:
         """Write one input or output of a host's consensus engine."""
         self._write_json_line({"host": host, "entry": entry})
 

@@ -25,21 +25,21 @@ from chandlery.node.chain.validators import MessageCode, SigningDomain
 from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.driver.ports import StorageFailed, WireMessage
 from chandlery.node.simulation.clients import (
-    Client,
+    SimulatedClient,
     client_account_address,
     submit_transaction_burst,
 )
-from chandlery.node.simulation.history import CONSENSUS_MESSAGE_TYPES, History
-from chandlery.node.simulation.host import Host, SharedEnvironment
+from chandlery.node.simulation.history import CONSENSUS_MESSAGE_TYPES, SimulationHistory
+from chandlery.node.simulation.host import Host, SharedHostEnvironment
 from chandlery.node.simulation.machine.disk import PowerCutTiming
-from chandlery.node.simulation.machine.keys import host_address
+from chandlery.node.simulation.machine.keys import host_signer_address
 from chandlery.node.simulation.machine.ledger import (
     TX_KIND_ADD_VALIDATOR,
     TX_KIND_CHANGE_SETTINGS,
     TX_KIND_REMOVE_VALIDATOR,
     ExecutionCache,
     ExecutionTimeModel,
-    encode_settings_choice,
+    settings_change_argument,
 )
 from chandlery.node.simulation.machine.network import (
     IpReachabilityModel,
@@ -54,15 +54,19 @@ from chandlery.node.simulation.plan import (
     SLOWDOWN_DURATIONS_S,
     Fault,
     FaultKind,
-    Plan,
+    SimulationPlan,
     max_byzantine_validators,
 )
 from chandlery.node.storage.log_recovery import NodeRecoveryInfo
 
 CHAIN_ID = 7_001
-OPERATOR_ACCOUNT, BURST_ACCOUNT, FIRST_CLIENT_ACCOUNT = 0, 1, 2
-CLIENT_LOAD_AFTER_HEAL_S = 2.0
-RECOVERY_SLACK_S = 6.0
+OPERATOR_ACCOUNT_INDEX, TRANSACTION_BURST_ACCOUNT_INDEX, FIRST_CLIENT_ACCOUNT_INDEX = (
+    0,
+    1,
+    2,
+)
+POST_FAULT_LOAD_DURATION_S = 2.0
+FAULT_RECOVERY_SLACK_S = 6.0
 """Seconds added to the deadline by which the network must recover after the faults end.
 They allow for reconnects, sync timeouts and clock drift.
 """
@@ -70,22 +74,27 @@ RESTORE_TIMEOUT_S = 30.0
 """Seconds that a restored validator gets to poll its peers, to give up on false heights
 and to wait for the blocks that it must not sign.
 """
-MESSAGE_TYPE_LOSS_RATE = 0.9
+TARGETED_MESSAGE_LOSS_RATE = 0.9
 HOST_CHECK_INTERVAL_S = 1.0
 SAFETY_LOG_BACKUP_COUNT = 4
 IRREVERSIBLE_FAULT_KINDS = (
     *(
-        FaultKind.JOIN,
-        FaultKind.LEAVE,
-        FaultKind.BURST,
-        FaultKind.CLONE,
-        FaultKind.UNLINKED,
+        FaultKind.ADD_VALIDATOR,
+        FaultKind.REMOVE_VALIDATOR,
+        FaultKind.TRANSACTION_BURST,
+        FaultKind.CLONE_HOST,
+        FaultKind.MISSING_LINK,
     ),
-    *(FaultKind.CHANGE, FaultKind.MOVE, FaultKind.FAR, FaultKind.NEAR),
+    *(
+        FaultKind.SETTINGS_CHANGE,
+        FaultKind.IP_CHANGE,
+        FaultKind.WAN_LATENCY,
+        FaultKind.LAN_LATENCY,
+    ),
 )
 """The kinds of fault that are never undone."""
 
-RecordEventCallback = Callable[[str, dict[str, object]], None]
+TraceEntryCallback = Callable[[str, dict[str, object]], None]
 
 
 def simulation_consensus_config(size: int) -> ConsensusConfig:
@@ -110,70 +119,102 @@ def simulation_genesis(size: int, founded_s: int = -10) -> Genesis:
     """Return the genesis of a network with `size` validators and funded clients."""
     return make_genesis(
         chain_id=CHAIN_ID,
-        validators=[host_address(name) for name in "ABCDEFGHIJKLMNOP"[:size]],
+        validators=[host_signer_address(name) for name in "ABCDEFGHIJKLMNOP"[:size]],
         balances={client_account_address(number): 10**24 for number in range(8)},
         consensus=simulation_consensus_config(size),
         timestamp=START_UNIX_TIME_S + founded_s,
     )
 
 
-def recovery_timeout_s(plan: Plan) -> float:
+def fault_recovery_timeout_s(plan: SimulationPlan) -> float:
     """Return the seconds that the network may take to recover after the faults end.
 
     The result is f+1 times the longest round timeout, plus the time for one block, plus
-    RECOVERY_SLACK_S. Slow work that is still in progress and restores add their own
-    time.
+    FAULT_RECOVERY_SLACK_S. Slow work that is still in progress and restores add their
+    own time.
     """
-    config = simulation_consensus_config(plan.size)
+    config = simulation_consensus_config(plan.validator_count)
     cap_s = config.round_timeout_ms * config.round_timeout_cap_factor / 1000
     block_s = (config.empty_block_period_ms + config.round_timeout_ms) / 1000
     slow = [
         f for f in plan.faults if f.kind in SLOWDOWN_DURATIONS_S and not f.is_permanent
     ]
     # A slow block is executed twice: up to the time limit, and then in full.
-    extra_s = sum(2 * fault.value for fault in slow)
+    extra_s = sum(2 * fault.numeric_parameter for fault in slow)
     extra_s += RESTORE_TIMEOUT_S if plan.hosts_with_fault(*RESTORE_FAULTS) else 0.0
     return (
-        (max_byzantine_validators(plan.size) + 1) * cap_s
+        (max_byzantine_validators(plan.validator_count) + 1) * cap_s
         + block_s
-        + RECOVERY_SLACK_S
+        + FAULT_RECOVERY_SLACK_S
         + extra_s
     )
 
 
-class World:
+class SimulatedCluster:
     """The hosts, network and clients of one simulation. `run` executes the simulation
     and records its events in `history`.
     """
 
     def __init__(
-        self, plan: Plan, loop: VirtualLoop, record: RecordEventCallback | None = None
+        self,
+        plan: SimulationPlan,
+        loop: VirtualLoop,
+        record: TraceEntryCallback | None = None,
     ) -> None:
         self.plan = plan
         self.loop = loop
-        self.history = History(partial(getattr, loop, "now_ms"))
-        self.genesis = simulation_genesis(plan.size, plan.genesis_at_s)
+        self.history = SimulationHistory(partial(getattr, loop, "now_ms"))
+        self.genesis = simulation_genesis(plan.validator_count, plan.genesis_at_s)
         domain = SigningDomain(CHAIN_ID, self.genesis.digest)
         random = self._seeded_random("wire")
         self.network = SimulatedNetwork(loop, random, domain, self.history)
-        movers = [f.hosts[0] for f in plan.faults if f.kind is FaultKind.MOVE]
+        movers = [f.hosts[0] for f in plan.faults if f.kind is FaultKind.IP_CHANGE]
         if movers:
             self.network.ip_reachability = IpReachabilityModel(named=tuple(movers[2:]))
-        untrusted = dict.fromkeys((*plan.possible_equivocators, *plan.wiped_validators))
-        self._shared_environment = SharedEnvironment(
+        untrusted = dict.fromkeys(
+            (*plan.possible_equivocators, *plan.validators_with_wiped_safety_log)
+        )
+        self._shared_environment = SharedHostEnvironment(
             loop,
             self.network,
             self.history,
             self.genesis,
             domain,
-            plan.pool_limit,
+            plan.max_pool_transactions,
             ExecutionCache(),
-            tuple(map(host_address, untrusted)),
+            tuple(map(host_signer_address, untrusted)),
             record,
         )
         self.hosts: dict[str, Host] = {}
         self._safety_log_copies: dict[str, list[bytes]] = {}
         self._partitioned_hosts: dict[Fault, list[str]] = {}
+        self._add_initial_hosts(plan)
+        self._dishonest_host_names = (
+            *plan.possible_equivocators,
+            *plan.byzantine_hosts,
+        )
+        self._set_up_faults_before_start()
+        self._faults_awaiting_trigger: list[Fault] = []
+        """The faults that wait for their trigger."""
+        self._permanently_killed_hosts: list[str] = []
+        self.network.on_broadcast = self._on_broadcast
+        self.clients = [
+            self._new_client(FIRST_CLIENT_ACCOUNT_INDEX + number, f"client {number}")
+            for number in range(plan.client_count)
+        ]
+        self.admin_client = self._new_client(OPERATOR_ACCOUNT_INDEX, "operator")
+        self._transaction_burst_random = self._seeded_random("bursts")
+        self._tasks: list[asyncio.Task[None]] = []
+        self.run_fault_phase: Callable[[], Awaitable[None]] = (
+            self._wait_until_faults_end
+        )
+        """An async function that runs while the faults are active; all faults end when
+        it returns. By default it only waits. Tests replace it to inject their own
+        actions.
+        """
+
+    def _add_initial_hosts(self, plan: SimulationPlan) -> None:
+        """Add the plan's validators, their twins and the followers."""
         behaviours = dict(plan.misbehaviours_by_host)
         for position, name in enumerate(plan.validators):
             self._add_host(name, plan.clock_rates[position], behaviours.get(name, ()))
@@ -181,29 +222,6 @@ class World:
             self._add_host(name + "2", 1.0, ())
         for name in plan.followers:
             self._add_host(name, 1.0, ())
-        self._dishonest_host_names = (
-            *plan.possible_equivocators,
-            *plan.byzantine_hosts,
-        )
-        self._prepare_hosts()
-        self._armed_faults: list[Fault] = []
-        """The faults that wait for their trigger."""
-        self._dead_hosts: list[str] = []
-        self.network.on_broadcast = self._on_broadcast
-        self.clients = [
-            self._new_client(FIRST_CLIENT_ACCOUNT + number, f"client {number}")
-            for number in range(plan.client_count)
-        ]
-        self.operator = self._new_client(OPERATOR_ACCOUNT, "operator")
-        self._burst_random = self._seeded_random("bursts")
-        self._tasks: list[asyncio.Task[None]] = []
-        self.run_before_healing: Callable[[], Awaitable[None]] = (
-            self._wait_until_faults_end
-        )
-        """An async function that runs while the faults are active; all faults end when
-        it returns. By default it only waits. Tests replace it to inject their own
-        actions.
-        """
 
     @property
     def honest_hosts(self) -> list[Host]:
@@ -234,12 +252,14 @@ class World:
         silent = []
         for name, at_ms in self.history.restarted_after_restore_at_ms.items():
             signed_by_host = [
-                fact for fact in self.history.signed_messages if fact.host == name
+                record for record in self.history.signed_messages if record.host == name
             ]
             before = {
-                fact.message.signed for fact in signed_by_host if fact.at_ms <= at_ms
+                record.message.signed
+                for record in signed_by_host
+                if record.at_ms <= at_ms
             }
-            if all(fact.message.signed in before for fact in signed_by_host):
+            if all(record.message.signed in before for record in signed_by_host):
                 silent.append(name)
         return silent
 
@@ -249,41 +269,42 @@ class World:
         self._spawn_clients()
         for fault in self.plan.faults:
             begin = (
-                self._armed_faults.append
+                self._faults_awaiting_trigger.append
                 if fault.trigger_message_type
                 else self._begin_fault
             )
             self.loop.call_at(fault.at_s, begin, fault)
         self.loop.call_later(HOST_CHECK_INTERVAL_S, self._check_hosts_periodically)
-        await self.run_before_healing()
+        await self.run_fault_phase()
         healed_s = self.loop.time()
         await self._end_temporary_faults()
-        await asyncio.sleep(CLIENT_LOAD_AFTER_HEAL_S)
-        for client in (*self.clients, self.operator):
+        await asyncio.sleep(POST_FAULT_LOAD_DURATION_S)
+        for client in (*self.clients, self.admin_client):
             client.is_stopping = True
-        deadline_s = healed_s + recovery_timeout_s(self.plan)
+        deadline_s = healed_s + fault_recovery_timeout_s(self.plan)
         while not (self.loop.time() >= deadline_s or self._can_simulation_end()):  # noqa: ASYNC110
             # This sleep is in virtual time, so polling costs no real time. It also
             # makes the simulation's end time deterministic.
             await asyncio.sleep(0.5)
         await asyncio.sleep(0.5)
-        for client in (*self.clients, self.operator):
-            if client.pending is not None or client.admin_transaction_queue:
+        for client in (*self.clients, self.admin_client):
+            if client.pending_transaction is not None or client.admin_transaction_queue:
                 self.history.unfinished_client_requests.append(
-                    f"account {client.account[0]:x} waits for nonce {client.nonce}"
+                    f"account {client.account_address[0]:x} "
+                    f"waits for nonce {client.nonce}"
                 )
-        self._record_progress_resumed()
+        self._record_finalization_resumed()
 
     async def _wait_until_faults_end(self) -> None:
-        await asyncio.sleep(self.plan.heal_at_s - self.loop.time())
+        await asyncio.sleep(self.plan.faults_end_at_s - self.loop.time())
 
     def _spawn_clients(self) -> None:
         runs = [client.run(True) for client in self.clients]
-        runs.append(self.operator.run(False))
+        runs.append(self.admin_client.run(False))
         self._tasks += [self.loop.create_task(run) for run in runs]
 
-    def _seeded_random(self, use: str) -> Random:
-        return Random(f"{self.plan.seed}/{use}")
+    def _seeded_random(self, purpose: str) -> Random:
+        return Random(f"{self.plan.seed}/{purpose}")
 
     def _add_host(self, name: str, rate: float, behaviours: tuple[object, ...]) -> Host:
         random = self._seeded_random(f"host {name}")
@@ -291,29 +312,33 @@ class World:
         self.hosts[name] = host
         return host
 
-    def _prepare_hosts(self) -> None:
+    def _set_up_faults_before_start(self) -> None:
         """Set up the faults that must be in place before the nodes start."""
         plan = self.plan
         honest = [host.signer.address for host in self.honest_hosts]
-        for name in plan.hosts_with_fault(FaultKind.FUZZ):
+        for name in plan.hosts_with_fault(FaultKind.FUZZ_MESSAGES):
             self.hosts[name].enable_fuzzing(
                 self._seeded_random(f"fuzzer {name}"), honest
             )
         for name in plan.hosts_with_fault(FaultKind.SLOW_EXECUTION):
             self.hosts[name].execution_time_model = ExecutionTimeModel()
-        self.network.low_latency_hosts += plan.hosts_with_fault(FaultKind.RUSH)
-        if any(fault.kind is FaultKind.UNBANNABLE for fault in plan.faults):
-            self.network.ban_exempt_peers += map(host_address, plan.byzantine_hosts)
+        self.network.low_latency_hosts += plan.hosts_with_fault(
+            FaultKind.LOW_LATENCY_ATTACKER
+        )
+        if any(fault.kind is FaultKind.BAN_EVASION for fault in plan.faults):
+            self.network.ban_exempt_peers += map(
+                host_signer_address, plan.byzantine_hosts
+            )
 
     def _check_hosts_periodically(self) -> None:
         for host in self.hosts.values():
-            host.tick()
+            host.check_node_and_maybe_flush_state()
             copies = self._safety_log_copies.setdefault(host.name, [])
             copies.append(host.disk.durable_content("safety.log"))
             del copies[:-SAFETY_LOG_BACKUP_COUNT]
         if self.network.ip_reachability is not None:
             self.network.redial_all()
-        self._record_progress_resumed()
+        self._record_finalization_resumed()
         self._restart_after_disk_errors()
         self.loop.call_later(HOST_CHECK_INTERVAL_S, self._check_hosts_periodically)
 
@@ -321,15 +346,19 @@ class World:
 
     def _on_broadcast(self, sender: str, message: WireMessage) -> None:
         """Begin the faults that this message triggers, before it is delivered."""
-        if not self._armed_faults or not isinstance(message, CONSENSUS_MESSAGE_TYPES):
+        if not self._faults_awaiting_trigger or not isinstance(
+            message, CONSENSUS_MESSAGE_TYPES
+        ):
             return
         now_s, kind = self.loop.time(), message.signed.payload.code.name
-        for fault in [f for f in self._armed_faults if f.trigger_message_type == kind]:
+        for fault in [
+            f for f in self._faults_awaiting_trigger if f.trigger_message_type == kind
+        ]:
             if not fault.hosts or sender in fault.hosts:
-                self._armed_faults.remove(fault)
-                moved = replace(fault, until_s=fault.until_s + now_s - fault.at_s)
-                if fault.is_permanent or moved.until_s < self.plan.heal_at_s:
-                    self.loop.call_soon(self._begin_fault, moved, context=Context())
+                self._faults_awaiting_trigger.remove(fault)
+                postponed = replace(fault, until_s=fault.until_s + now_s - fault.at_s)
+                if fault.is_permanent or postponed.until_s < self.plan.faults_end_at_s:
+                    self.loop.call_soon(self._begin_fault, postponed, context=Context())
 
     def _begin_fault(self, fault: Fault) -> None:
         self.history.log_event("", f"fault: {fault.kind} {','.join(fault.hosts)}")
@@ -337,11 +366,11 @@ class World:
         if not fault.is_permanent:
             self.loop.call_at(fault.until_s, self._end_fault, fault)
         elif fault.kind is FaultKind.KILL:
-            self._dead_hosts += fault.hosts
+            self._permanently_killed_hosts += fault.hosts
 
-    def _new_client(self, account: int, label: str) -> Client:
+    def _new_client(self, account: int, label: str) -> SimulatedClient:
         random = self._seeded_random(label)
-        return Client(
+        return SimulatedClient(
             client_account_address(account),
             random,
             self.running_honest_hosts,
@@ -350,117 +379,148 @@ class World:
 
     def _inject_fault(self, fault: Fault) -> None:
         match fault.kind:
-            case FaultKind.KILL | FaultKind.POWER | FaultKind.RECOVER:
-                self.hosts[fault.hosts[0]].crash(
-                    fault.kind is FaultKind.POWER, fault.kind
-                )
-            case FaultKind.LOST_LOG | FaultKind.FOREIGN_LOG | FaultKind.OLD_LOG:
+            case FaultKind.KILL | FaultKind.POWER_CUT | FaultKind.RECOVER_SAFETY_LOG:
+                host = self.hosts[fault.hosts[0]]
+                host.crash(fault.kind is FaultKind.POWER_CUT, fault.kind)
+            case (
+                FaultKind.LOST_SAFETY_LOG
+                | FaultKind.FOREIGN_SAFETY_LOG
+                | FaultKind.STALE_SAFETY_LOG
+            ):
                 self.hosts[fault.hosts[0]].crash(True, fault.kind)
             case kind if kind in RESTORE_FAULTS:
                 self.hosts[fault.hosts[0]].crash(True, fault.kind)
-            case FaultKind.BLACKOUT | FaultKind.WIPE | FaultKind.RESTORE_ALL:
+            case (
+                FaultKind.POWER_CUT_ALL_HOSTS
+                | FaultKind.WIPE_SAFETY_LOGS
+                | FaultKind.RESTORE_ALL_HOSTS
+            ):
                 self._crash_all_hosts(True, fault.kind)
             case FaultKind.PAUSE:
-                self.loop.pause(fault.hosts[0])
-            case FaultKind.CLONE:
+                self.loop.pause_host(fault.hosts[0])
+            case FaultKind.CLONE_HOST:
                 original = self.hosts[fault.hosts[0]]
                 clone = self._add_host(original.name + "2", 1.0, ())
                 clone.copy_disk_from(original)
                 self._restart_host(clone)
-            case FaultKind.WRITE:
+            case FaultKind.POWER_CUT_AT_WRITE:
                 self._schedule_power_cut(fault)
-            case FaultKind.FULL:
+            case FaultKind.DISK_FULL:
                 self.hosts[fault.hosts[0]].disk.is_full = True
-            case FaultKind.SYNC:
+            case FaultKind.FSYNC_FAILURE:
                 self.hosts[fault.hosts[0]].disk.remaining_sync_failures = int(
-                    fault.value
+                    fault.numeric_parameter
                 )
-            case FaultKind.JUMP:
+            case FaultKind.CLOCK_JUMP:
                 for name in fault.hosts:
-                    self.hosts[name].clock.wall_clock_offset_s += int(fault.value)
-            case FaultKind.JOIN:
+                    self.hosts[name].clock.wall_clock_offset_s += int(
+                        fault.numeric_parameter
+                    )
+            case FaultKind.ADD_VALIDATOR:
                 name = fault.hosts[0]
                 host = self._add_host(name, self.plan.clock_rates[-1], ())
                 self._restart_host(host)
-                self.operator.admin_transaction_queue.append(
+                self.admin_client.admin_transaction_queue.append(
                     (TX_KIND_ADD_VALIDATOR, host.signer.address)
                 )
-            case FaultKind.LEAVE:
+            case FaultKind.REMOVE_VALIDATOR:
                 address = self.hosts[fault.hosts[0]].signer.address
-                self.operator.admin_transaction_queue.append(
+                self.admin_client.admin_transaction_queue.append(
                     (TX_KIND_REMOVE_VALIDATOR, address)
                 )
-            case FaultKind.CHANGE:
-                argument = encode_settings_choice(int(fault.value))
-                self.operator.admin_transaction_queue.append(
+            case FaultKind.SETTINGS_CHANGE:
+                argument = settings_change_argument(int(fault.numeric_parameter))
+                self.admin_client.admin_transaction_queue.append(
                     (TX_KIND_CHANGE_SETTINGS, argument)
                 )
-            case FaultKind.UNLINKED:
+            case FaultKind.TRANSACTION_BURST:
+                self._begin_transaction_burst(int(fault.numeric_parameter))
+            case _:
+                self._inject_network_fault(fault)
+
+    def _inject_network_fault(self, fault: Fault) -> None:
+        """Change a link or an address, or start a network fault or a slowdown."""
+        match fault.kind:
+            case FaultKind.MISSING_LINK:
                 self.network.sever_link(*fault.hosts)
-            case FaultKind.FAR:
-                one, other = fault.hosts
-                self.network.set_link_delay(one, other, fault.value / 1000)
-            case FaultKind.NEAR:
-                self.network.use_local_network()
-            case FaultKind.MOVE:
-                self.network.change_address(fault.hosts[0])
-            case FaultKind.BURST:
-                self._begin_transaction_burst(int(fault.value))
+            case FaultKind.WAN_LATENCY:
+                host_name, other = fault.hosts
+                self.network.set_link_delay(
+                    host_name, other, fault.numeric_parameter / 1000
+                )
+            case FaultKind.LAN_LATENCY:
+                self.network.use_lan_latency()
+            case FaultKind.IP_CHANGE:
+                self.network.change_host_ip(fault.hosts[0])
             case _:
                 self._toggle_network_fault(fault, 1)
 
     def _schedule_power_cut(self, fault: Fault) -> None:
-        """Cut the host's power at a later disk write. The whole part of `fault.value`
-        counts the writes until then, and its fraction selects the timing.
+        """Cut the host's power at a later disk write. The whole part of
+        `fault.numeric_parameter` counts the writes until then, and its fraction selects
+        the timing.
         """
         disk = self.hosts[fault.hosts[0]].disk
-        crash_points = {
+        timings = {
             0.0: PowerCutTiming.BEFORE,
-            0.25: PowerCutTiming.AT,
+            0.25: PowerCutTiming.DURING,
             0.5: PowerCutTiming.AFTER,
         }
-        count = int(fault.value)
-        timing = crash_points[fault.value - count]
+        count = int(fault.numeric_parameter)
+        timing = timings[fault.numeric_parameter - count]
         disk.scheduled_power_cut = (disk.write_count + count, timing)
 
     def _end_fault(self, fault: Fault) -> None:
         match fault.kind:
-            case FaultKind.KILL | FaultKind.POWER | FaultKind.WRITE | FaultKind.SYNC:
+            case (
+                FaultKind.KILL
+                | FaultKind.POWER_CUT
+                | FaultKind.POWER_CUT_AT_WRITE
+                | FaultKind.FSYNC_FAILURE
+            ):
                 self._restart_host(self.hosts[fault.hosts[0]])
-            case FaultKind.BLACKOUT:
+            case FaultKind.POWER_CUT_ALL_HOSTS:
                 self._restart_all_hosts()
-            case FaultKind.LOST_LOG | FaultKind.FOREIGN_LOG | FaultKind.OLD_LOG:
+            case (
+                FaultKind.LOST_SAFETY_LOG
+                | FaultKind.FOREIGN_SAFETY_LOG
+                | FaultKind.STALE_SAFETY_LOG
+            ):
                 host = self.hosts[fault.hosts[0]]
                 host.crash(True, fault.kind)
                 host.overwrite_safety_log(self._replacement_safety_log(fault))
                 self._restart_host(host)
-            case FaultKind.WIPE:
+            case FaultKind.WIPE_SAFETY_LOGS:
                 self._crash_all_hosts(True, fault.kind)
                 for name in fault.hosts:
                     self.hosts[name].overwrite_safety_log(None)
                 self._restart_all_hosts()
-            case FaultKind.RECOVER:
+            case FaultKind.RECOVER_SAFETY_LOG:
                 host = self.hosts[fault.hosts[0]]
                 host.crash(False, fault.kind)
                 host.recover_safety_log(None)
                 self._restart_host(host)
             case kind if kind in RESTORE_FAULTS:
                 self._restore_validator(fault)
-            case FaultKind.RESTORE_ALL:
+            case FaultKind.RESTORE_ALL_HOSTS:
                 self._restore_all_hosts(fault)
             case FaultKind.PAUSE:
-                self.loop.resume(fault.hosts[0])
-            case FaultKind.FULL:
+                self.loop.resume_host(fault.hosts[0])
+            case FaultKind.DISK_FULL:
                 self.hosts[fault.hosts[0]].disk.is_full = False
-            case FaultKind.JUMP:
+            case FaultKind.CLOCK_JUMP:
                 for name in fault.hosts:
-                    self.hosts[name].clock.wall_clock_offset_s -= int(fault.value)
+                    self.hosts[name].clock.wall_clock_offset_s -= int(
+                        fault.numeric_parameter
+                    )
             case _ if fault.kind not in IRREVERSIBLE_FAULT_KINDS:
                 self._toggle_network_fault(fault, -1)
 
     def _longest_chain_prefix(self, share: float) -> Sequence[FinalBlock]:
         """Return the first part of the longest chain."""
-        chain = max((host.store.final_blocks for host in self.hosts.values()), key=len)
+        chain = max(
+            (host.block_store.final_blocks for host in self.hosts.values()), key=len
+        )
         return chain[: math.ceil(len(chain) * share)]
 
     def _restore_validator(self, fault: Fault) -> None:
@@ -469,8 +529,8 @@ class World:
         host.crash(True, fault.kind)
         if fault.kind is FaultKind.LOST_DISK:
             host.overwrite_safety_log(None)
-        if fault.kind is FaultKind.RESTORE:
-            host.restore(self._longest_chain_prefix(fault.value))
+        if fault.kind is FaultKind.RESTORE_SNAPSHOT:
+            host.restore_snapshot(self._longest_chain_prefix(fault.numeric_parameter))
         else:
             host.wipe_block_store()
         self.history.restarted_after_restore_at_ms[host.name] = self.loop.now_ms
@@ -479,11 +539,13 @@ class World:
     def _restore_all_hosts(self, fault: Fault) -> None:
         """Restore every honest host, and let it sign above the newest block."""
         self._crash_all_hosts(True, fault.kind)
-        snapshot = self._longest_chain_prefix(fault.value)
-        newest = max(host.height for host in self.hosts.values())
+        snapshot = self._longest_chain_prefix(fault.numeric_parameter)
+        max_height = max(host.height for host in self.hosts.values())
         for host in self.honest_hosts:
-            host.restore(snapshot)
-            host.repair_commands.recover(newest, self._collect_recovery_info())
+            host.restore_snapshot(snapshot)
+            host.repair_commands.recover_safety_log(
+                max_height, self._collect_recovery_info()
+            )
         self._restart_all_hosts()
 
     def _collect_recovery_info(self) -> list[NodeRecoveryInfo]:
@@ -493,10 +555,12 @@ class World:
         """Return the content with which `fault` overwrites a host's log of signed
         messages. Return None if the fault deletes the log.
         """
-        if fault.kind is FaultKind.FOREIGN_LOG:
+        if fault.kind is FaultKind.FOREIGN_SAFETY_LOG:
             return self.hosts[fault.hosts[1]].disk.durable_content("safety.log") or None
         copies = self._safety_log_copies.get(fault.hosts[0], [])
-        return copies[0] if fault.kind is FaultKind.OLD_LOG and copies else None
+        return (
+            copies[0] if fault.kind is FaultKind.STALE_SAFETY_LOG and copies else None
+        )
 
     def _recover_wiped_validators(self) -> None:
         """Simulate `chandlery recover` on the validators that lost their safety logs.
@@ -504,19 +568,19 @@ class World:
         All hosts are stopped first. The recovered validators may sign only above the
         highest block that any host has stored.
         """
-        if self.plan.wiped_validators:
+        if self.plan.validators_with_wiped_safety_log:
             self._crash_all_hosts(False, "all operators stop their nodes")
-            newest = max(host.height for host in self.hosts.values())
-            for name in self.plan.wiped_validators:
+            max_height = max(host.height for host in self.hosts.values())
+            for name in self.plan.validators_with_wiped_safety_log:
                 self.hosts[name].recover_safety_log(
-                    newest, self._collect_recovery_info()
+                    max_height, self._collect_recovery_info()
                 )
 
     def _toggle_network_fault(self, fault: Fault, sign: int) -> None:
         """Start (+1) or stop (-1) a network fault or a slowdown."""
-        wire = self.network
+        network = self.network
         match fault.kind:
-            case FaultKind.SPLIT:
+            case FaultKind.PARTITION:
                 # Remember which hosts are on the other side of the partition. A new
                 # host may join during the partition, but ending the partition must
                 # restore only the links that were cut.
@@ -526,52 +590,73 @@ class World:
                 for host_name in fault.hosts:
                     for other in others:
                         self._toggle_link_failure(fault, host_name, other, sign)
-            case FaultKind.LINK if fault.hosts:
+            case FaultKind.LINK_FAILURE if fault.hosts:
                 self._toggle_link_failure(fault, fault.hosts[0], fault.hosts[1], sign)
-            case FaultKind.ONE_WAY if fault.hosts:
-                wire.blackhole(fault.hosts[0], fault.hosts[1], sign)
-            case FaultKind.DEAF | FaultKind.UNHEARD:
+            case FaultKind.ONE_WAY_LINK_FAILURE if fault.hosts:
+                network.toggle_link_blackhole(fault.hosts[0], fault.hosts[1], sign)
+            case FaultKind.DROP_INBOUND_MESSAGES | FaultKind.DROP_OUTBOUND_MESSAGES:
                 for other in self._partitioned_hosts.setdefault(
                     fault, list(self.hosts)
                 ):
-                    if fault.kind is FaultKind.DEAF:
-                        wire.blackhole(other, fault.hosts[0], sign)
+                    if fault.kind is FaultKind.DROP_INBOUND_MESSAGES:
+                        network.toggle_link_blackhole(other, fault.hosts[0], sign)
                     else:
-                        wire.blackhole(fault.hosts[0], other, sign)
+                        network.toggle_link_blackhole(fault.hosts[0], other, sign)
             case FaultKind.SLOW_DISK:
                 self.hosts[fault.hosts[0]].disk.max_extra_latency_s = max(
-                    0.0, sign * fault.value
+                    0.0, sign * fault.numeric_parameter
                 )
             case FaultKind.SLOW_EXECUTION:
-                processor = self.hosts[fault.hosts[0]].execution_time_model
-                assert processor is not None
-                processor.slow_block_duration_s = max(0.0, sign * fault.value)
-            case FaultKind.LOSS:
-                wire.loss_rate = max(0.0, round(wire.loss_rate + sign * fault.value, 6))
-            case FaultKind.MUTE:
-                wire.drop_message_type(
-                    int(fault.value), MESSAGE_TYPE_LOSS_RATE, sign > 0
+                time_model = self.hosts[fault.hosts[0]].execution_time_model
+                assert time_model is not None
+                time_model.slow_block_duration_s = max(
+                    0.0, sign * fault.numeric_parameter
                 )
-            case FaultKind.LOCKS:
-                wire.drop_message_type(
-                    MessageCode.COMMIT, MESSAGE_TYPE_LOSS_RATE, sign > 0
+            case _:
+                self._toggle_message_fault(fault, sign)
+
+    def _toggle_message_fault(self, fault: Fault, sign: int) -> None:
+        """Start (+1) or stop (-1) a fault that affects the messages on all links."""
+        network = self.network
+        match fault.kind:
+            case FaultKind.MESSAGE_LOSS:
+                network.message_loss_rate = max(
+                    0.0,
+                    round(
+                        network.message_loss_rate + sign * fault.numeric_parameter, 6
+                    ),
                 )
-                wire.drop_message_type(MessageCode.PREPARE, fault.value, sign > 0)
-            case FaultKind.REPEAT:
-                wire.duplicate_rate = max(
-                    0.0, round(wire.duplicate_rate + sign * fault.value, 6)
+            case FaultKind.DROP_MESSAGE_TYPE:
+                network.drop_message_type(
+                    int(fault.numeric_parameter), TARGETED_MESSAGE_LOSS_RATE, sign > 0
                 )
-            case FaultKind.SHUFFLE:
-                wire.active_reorder_fault_count += sign
-            case FaultKind.SLOW:
-                wire.extra_delay_s = max(
-                    0.0, wire.extra_delay_s + sign * fault.value / 1000
+            case FaultKind.DROP_COMMITS_AND_PREPARES:
+                network.drop_message_type(
+                    MessageCode.COMMIT, TARGETED_MESSAGE_LOSS_RATE, sign > 0
+                )
+                network.drop_message_type(
+                    MessageCode.PREPARE, fault.numeric_parameter, sign > 0
+                )
+            case FaultKind.DUPLICATE_MESSAGES:
+                network.message_duplication_rate = max(
+                    0.0,
+                    round(
+                        network.message_duplication_rate
+                        + sign * fault.numeric_parameter,
+                        6,
+                    ),
+                )
+            case FaultKind.REORDER_MESSAGES:
+                network.active_reorder_fault_count += sign
+            case FaultKind.SLOW_NETWORK:
+                network.extra_delay_s = max(
+                    0.0, network.extra_delay_s + sign * fault.numeric_parameter / 1000
                 )
             case _:
                 pass
 
     def _toggle_link_failure(
-        self, fault: Fault, one: str, other: str, sign: int
+        self, fault: Fault, host: str, other: str, sign: int
     ) -> None:
         """Start (`sign` = +1) or end (-1) a link failure between two hosts.
 
@@ -580,19 +665,22 @@ class World:
         """
         if round(fault.at_s * 1000) % 2:
             if sign > 0:
-                self.network.sever_link(one, other)
-            elif self.network.severed_links.get((one, other)):
-                self.network.heal_link(one, other)
+                self.network.sever_link(host, other)
+            elif self.network.severed_links.get((host, other)):
+                self.network.heal_link(host, other)
         else:
-            self.network.blackhole(one, other, sign)
-            self.network.blackhole(other, one, sign)
+            self.network.toggle_link_blackhole(host, other, sign)
+            self.network.toggle_link_blackhole(other, host, sign)
 
     def _begin_transaction_burst(self, count: int) -> None:
         servers = self.running_honest_hosts()
         if servers:
-            server = self._burst_random.choice(servers)
+            server = self._transaction_burst_random.choice(servers)
             work = submit_transaction_burst(
-                server, client_account_address(BURST_ACCOUNT), count, self._burst_random
+                server,
+                client_account_address(TRANSACTION_BURST_ACCOUNT_INDEX),
+                count,
+                self._transaction_burst_random,
             )
             self._spawn_task(work)
 
@@ -606,10 +694,10 @@ class World:
         for host in list(self.hosts.values()):
             host.disk.is_full, host.disk.remaining_sync_failures = False, 0
             host.disk.scheduled_power_cut = None
-            self.loop.resume(host.name)
-        untriggered, self._armed_faults = self._armed_faults, []
+            self.loop.resume_host(host.name)
+        untriggered, self._faults_awaiting_trigger = self._faults_awaiting_trigger, []
         for fault in self.plan.faults:
-            was_undone = fault.kind in (FaultKind.PAUSE, FaultKind.FULL)
+            was_undone = fault.kind in (FaultKind.PAUSE, FaultKind.DISK_FULL)
             if fault.is_permanent and (was_undone or fault in untriggered):
                 self._begin_fault(fault)
         self._restart_all_hosts()
@@ -628,22 +716,26 @@ class World:
         An injected disk error can take effect shortly after all faults were ended.
         """
         healed_ms = self.history.faults_healed_at_ms
-        for ending in self.history.node_exits:
+        for node_exit in self.history.node_exits:
             is_late = (
                 0
                 < healed_ms
-                <= ending.at_ms
+                <= node_exit.at_ms
                 <= healed_ms + HOST_CHECK_INTERVAL_S * 1000
             )
-            host = self.hosts[ending.host]
-            if is_late and isinstance(ending.error, StorageFailed) and not host.is_up:
+            host = self.hosts[node_exit.host]
+            if (
+                is_late
+                and isinstance(node_exit.error, StorageFailed)
+                and not host.is_up
+            ):
                 self._restart_host(host)
 
     def _restart_host(self, host: Host) -> asyncio.Task[None]:
-        return self._spawn_task(self._start_host(host), host.context)
+        return self._spawn_task(self._start_host(host), host.callback_context)
 
     async def _start_host(self, host: Host) -> None:
-        if host.name not in self._dead_hosts:
+        if host.name not in self._permanently_killed_hosts:
             await host.start()
 
     def _spawn_task(
@@ -655,16 +747,16 @@ class World:
 
     # --- detecting recovery after the faults end ---
 
-    def _record_progress_resumed(self) -> None:
+    def _record_finalization_resumed(self) -> None:
         history = self.history
         if not history.faults_healed_at_ms:
             return
-        before = [
+        heights = [
             f.block.header.number
             for f in history.final_blocks
             if f.at_ms <= history.faults_healed_at_ms
         ]
-        highest = max(before, default=0)
+        highest = max(heights, default=0)
         for final in history.final_blocks:
             if final.block.header.number > highest:
                 history.finalization_resumed_at_ms.setdefault(final.host, final.at_ms)
@@ -675,21 +767,23 @@ class World:
         All clients must be done. The healthy hosts must have finalized a new block, be
         connected, and be within one block of each other.
         """
-        self._record_progress_resumed()
-        clients = (*self.clients, self.operator)
+        self._record_finalization_resumed()
+        clients = (*self.clients, self.admin_client)
         if any(
-            client.pending is not None or client.admin_transaction_queue
+            client.pending_transaction is not None or client.admin_transaction_queue
             for client in clients
         ):
             return False
         if self.restored_hosts_not_signing():
             return False
-        up = [host for host in self.healthy_hosts if not host.exit_reason]
-        if not all(host.name in self.history.finalization_resumed_at_ms for host in up):
+        hosts = [host for host in self.healthy_hosts if not host.fatal_exit_reason]
+        if not all(
+            host.name in self.history.finalization_resumed_at_ms for host in hosts
+        ):
             return False
-        if self.network.unreconnected_host_pairs(
+        if self.network.disconnected_pairs_after_ip_change(
             host.name for host in self.honest_hosts
         ):
             return False
-        heights = [h.driver.head.header.number if h.driver else 0 for h in up]
+        heights = [h.driver.head.header.number if h.driver else 0 for h in hosts]
         return max(heights, default=0) - min(heights, default=0) <= 1

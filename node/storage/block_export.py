@@ -17,8 +17,8 @@ from chandlery.node.primitives.types import Hash32
 from chandlery.node.storage.block_store import (
     BLOCKS_FILE,
     NEWEST_HEADER_AT_OR_BELOW_SQL,
-    FileDamaged,
-    connect,
+    StorageFileCorrupt,
+    connect_sqlite,
     decompress_block,
     decompress_header,
     decompress_receipts,
@@ -28,13 +28,13 @@ from chandlery.node.storage.block_store import (
 )
 from chandlery.node.storage.snapshot_file import BlockRecord
 
-BATCH_BYTES = 1 << 20
-SELECT_RECORDS_SQL = (
+BLOCK_BATCH_TARGET_BYTES = 1 << 20
+SELECT_BLOCK_RECORDS_SQL = (
     "SELECT header, block, certificate, receipts FROM blocks WHERE height"
 )
 
 
-class BlockExport:
+class BlockExportReader:
     """A consistent, read-only view of the block database. It holds an SQLite read
     transaction, so it still sees blocks that the node prunes during the export.
     """
@@ -51,8 +51,8 @@ class BlockExport:
         self._validator_sets[genesis.validators.digest] = b"".join(
             genesis.validators.addresses
         )
-        first = connection.execute(NEWEST_HEADER_AT_OR_BELOW_SQL, (1,)).fetchone()
-        self._first_header: bytes = first[0] if first else b""
+        first_row = connection.execute(NEWEST_HEADER_AT_OR_BELOW_SQL, (1,)).fetchone()
+        self._block_one_header: bytes = first_row[0] if first_row else b""
 
     def has_block(self, height: int, digest: Hash32) -> bool:
         """Return whether the database contains the block with this height and hash."""
@@ -70,8 +70,8 @@ class BlockExport:
         [(height,)] = self._query_rows(query, lowest)
         return int(height) if height else None
 
-    def block_at(self, height: int) -> BlockRecord | None:
-        """Return the block at a height. Raises FileDamaged."""
+    def block_at_height(self, height: int) -> BlockRecord | None:
+        """Return the block at a height. Raises StorageFileCorrupt."""
         return next(
             (batch[0] for batch in self.block_batches_in_range(height, height)), None
         )
@@ -82,7 +82,7 @@ class BlockExport:
         """
         newest = 0
         # A restore must still find the block that the safety log has committed to.
-        with suppress(FileDamaged):
+        with suppress(StorageFileCorrupt):
             newest = self.newest_height()
         query = "SELECT height, digest, block FROM bodies WHERE height > ?"
         return self._query_rows(query, newest)
@@ -104,9 +104,9 @@ class BlockExport:
         changed the validator set. A verifier needs those blocks to check the range
         against the genesis file.
         """
-        continued = [record.height for record in self._genesis.continued]
-        links = {1, *continued, *self._validator_set_changes(first)}
-        for height in sorted(links):
+        restart_heights = [record.height for record in self._genesis.chain_restarts]
+        proof_heights = {1, *restart_heights, *self._validator_set_changes(first)}
+        for height in sorted(proof_heights):
             if 0 < height < first:
                 yield from self.block_batches_in_range(height, height)
         yield from self.block_batches_in_range(first, last)
@@ -117,12 +117,12 @@ class BlockExport:
         """Yield the stored blocks in a range, in batches of about a megabyte."""
         batch: list[BlockRecord] = []
         size = 0
-        query = f"{SELECT_RECORDS_SQL} BETWEEN ? AND ? ORDER BY height"
+        query = f"{SELECT_BLOCK_RECORDS_SQL} BETWEEN ? AND ? ORDER BY height"
         with _translate_read_errors(self._path):
             for row in self._connection.execute(query, (first, last)):
                 batch.append(record := self._to_block_record(*row))
                 size += len(record.block) + sum(map(len, record.receipts))
-                if size >= BATCH_BYTES:
+                if size >= BLOCK_BATCH_TARGET_BYTES:
                     yield batch
                     batch, size = [], 0
         if batch:
@@ -133,7 +133,7 @@ class BlockExport:
             return self._connection.execute(query, arguments).fetchall()
 
     def _to_block_record(self, *row: Any) -> BlockRecord:
-        header, block = decompress_block(row[0], row[1], self._first_header)
+        header, block = decompress_block(row[0], row[1], self._block_one_header)
         members = self._validator_sets.get(Header.decode(header).extra_data, b"")
         return BlockRecord(block, row[2], decompress_receipts(row[3]), members)
 
@@ -141,23 +141,26 @@ class BlockExport:
         """Yield the heights at which the validator set changed. This reads every
         header, because a binary search would miss a change that was later undone.
         """
-        before = self._genesis.header.extra_data
+        previous_hash = self._genesis.header.extra_data
         query = "SELECT header FROM blocks WHERE height < ? ORDER BY height"
         for (stored,) in self._connection.execute(query, (below_height,)):
-            header = Header.decode(decompress_header(stored, self._first_header))
-            if header.extra_data != before:
+            header = Header.decode(decompress_header(stored, self._block_one_header))
+            if header.extra_data != previous_hash:
                 yield header.number
-            before = header.extra_data
+            previous_hash = header.extra_data
 
 
 @contextmanager
-def open_block_export(folder: Path, genesis: Genesis) -> Iterator[BlockExport]:
+def open_block_export(folder: Path, genesis: Genesis) -> Iterator[BlockExportReader]:
     """Open the folder `blocks/` of a node for reading. Raises StorageFailed."""
     path = folder / BLOCKS_FILE
     if not path.is_file():
         raise StorageFailed(f"{path} is missing")
-    with closing(connect(path, "FULL")) as connection, _translate_read_errors(path):
-        yield BlockExport(path, connection, genesis)
+    with (
+        closing(connect_sqlite(path, "FULL")) as connection,
+        _translate_read_errors(path),
+    ):
+        yield BlockExportReader(path, connection, genesis)
 
 
 @contextmanager

@@ -35,7 +35,7 @@ from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.driver.ports import DiskFull, StorageFailed, StoredBlock
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address, Hash32
-from chandlery.node.storage.index_coverage import COVERAGE_SCHEMA, IndexCoverage
+from chandlery.node.storage.index_coverage import INDEX_COVERAGE_SCHEMA, IndexCoverage
 from chandlery.node.storage.preimages import extract_preimages
 
 log = logging.getLogger(__name__)
@@ -43,11 +43,11 @@ log = logging.getLogger(__name__)
 BUSY_TIMEOUT_S = 5.0
 
 
-class FileDamaged(StorageFailed):
+class StorageFileCorrupt(StorageFailed):
     """A file's content is corrupt, as opposed to the disk having failed."""
 
 
-def connect(path: Path, synchronous: str) -> sqlite3.Connection:
+def connect_sqlite(path: Path, synchronous: str) -> sqlite3.Connection:
     """Open an SQLite database in WAL mode.
 
     Pass "FULL" as `synchronous` if commits must survive a power loss. Several threads
@@ -94,8 +94,13 @@ class SqliteReader:
         self._path = path
         self._owner_thread_id = get_ident()
         with ExitStack() as exit_stack:
-            self._owner_connection, self._shared_connection = (
-                (exit_stack.enter_context(closing(connect(path, synchronous))), Lock())
+            self._owner_thread_connection, self._shared_connection = (
+                (
+                    exit_stack.enter_context(
+                        closing(connect_sqlite(path, synchronous))
+                    ),
+                    Lock(),
+                )
                 for _ in range(2)
             )
             exit_stack.pop_all()
@@ -103,7 +108,7 @@ class SqliteReader:
     def fetch_rows(self, query: str, *arguments: object) -> list[tuple[Any, ...]]:
         """Return all rows of a query. Raises StorageFailed."""
         connection, lock = (
-            self._owner_connection
+            self._owner_thread_connection
             if get_ident() == self._owner_thread_id
             else self._shared_connection
         )
@@ -112,12 +117,15 @@ class SqliteReader:
 
     def close(self) -> None:
         """Close the connections once their current statements have finished."""
-        for connection, lock in (self._owner_connection, self._shared_connection):
+        for connection, lock in (
+            self._owner_thread_connection,
+            self._shared_connection,
+        ):
             with lock:
                 connection.close()
 
 
-def check_not_truncated(connection: sqlite3.Connection, path: Path) -> None:
+def check_database_not_truncated(connection: sqlite3.Connection, path: Path) -> None:
     """Raise StorageFailed if the file is truncated. SQLite would only notice that when
     it reads a missing page.
     """
@@ -130,7 +138,7 @@ def check_not_truncated(connection: sqlite3.Connection, path: Path) -> None:
 
 
 @contextmanager
-def transaction(connection: sqlite3.Connection, path: Path) -> Iterator[None]:
+def sqlite_transaction(connection: sqlite3.Connection, path: Path) -> Iterator[None]:
     """Run a transaction, rolling back on any error. Raises StorageFailed, DiskFull."""
     with translate_sqlite_errors(path):
         connection.execute("BEGIN IMMEDIATE")
@@ -164,10 +172,12 @@ def translate_sqlite_errors(path: Path) -> Iterator[None]:
 
 def file_damaged_error(path: Path, error: object) -> StorageFailed:
     """Return the error for a corrupt file in `blocks/`."""
-    return FileDamaged(f"{path} is damaged ({error}); {recovery_advice(path)}")
+    return StorageFileCorrupt(
+        f"{path} is damaged ({error}); {block_store_recovery_advice(path)}"
+    )
 
 
-def recovery_advice(path: Path) -> str:
+def block_store_recovery_advice(path: Path) -> str:
     """Return advice on how to recover from the loss of a file in `blocks/`."""
     node = quote(str(path.parent.parent))
     return (
@@ -176,16 +186,18 @@ def recovery_advice(path: Path) -> str:
     )
 
 
-def prepare_index(
+def initialize_index_schema(
     connection: sqlite3.Connection, path: Path, schema: str
 ) -> IndexCoverage:
     """Create an index's tables if its file is new, and return the blocks that it
     covers. Raises StorageFailed if the file is truncated or has another format.
     """
-    check_not_truncated(connection, path)
+    check_database_not_truncated(connection, path)
     if not connection.execute("SELECT 1 FROM sqlite_master").fetchall():
         version = f"PRAGMA user_version = {INDEX_SCHEMA_VERSION};"
-        connection.executescript(f"BEGIN; {schema} {COVERAGE_SCHEMA} {version} COMMIT")
+        connection.executescript(
+            f"BEGIN; {schema} {INDEX_COVERAGE_SCHEMA} {version} COMMIT"
+        )
     if connection.execute("PRAGMA user_version").fetchone()[0] != INDEX_SCHEMA_VERSION:
         raise StorageFailed("it has the format of another release")
     return IndexCoverage.load(connection)
@@ -202,12 +214,12 @@ def discard_index(path: Path, cause: object) -> None:
 INDEX_SCHEMA_VERSION = 2
 """The format version of both indexes."""
 MAX_UNFLUSHED_INDEX_BLOCKS = 256
-INDEX_SCHEMA = """
+TRANSACTION_INDEX_SCHEMA = """
 CREATE TABLE transactions (
     hash BLOB PRIMARY KEY, height INTEGER NOT NULL, position INTEGER NOT NULL
 ) WITHOUT ROWID;
 """
-INDEX_BLOCKS_SQL = """
+INSERT_TRANSACTION_LOCATIONS_SQL = """
 WITH RECURSIVE blocks (height, before, count) AS (VALUES {}),
 places (height, before, count, at) AS (
     SELECT *, 0 FROM blocks UNION ALL
@@ -229,9 +241,9 @@ class TransactionIndex:
 
     It is a separate SQLite file with synchronous=NORMAL. A machine crash may lose its
     newest entries, and the node then re-creates them from the stored blocks at startup.
-    New entries are first kept in memory (`stage`) and written later in a batch
-    (`flush`). Lookups see them immediately, so a block can be announced before its
-    entries are on disk.
+    New entries are first kept in memory (`stage_block_transactions`) and written later
+    in a batch (`flush`). Lookups see them immediately, so a block can be announced
+    before its entries are on disk.
     """
 
     def __init__(self, path: Path) -> None:
@@ -239,11 +251,11 @@ class TransactionIndex:
         version is replaced by an empty one, because the index can be rebuilt from the
         stored blocks.
         """
-        self.coverage = self._staged_coverage = IndexCoverage()
+        self.flushed_coverage = self._staged_coverage = IndexCoverage()
         self._path = path
         self._lock = Lock()
         self._staged_hashes_by_height: dict[int, tuple[Hash32, ...]] = {}
-        self._locations: dict[Hash32, tuple[int, int]] = {}
+        self._staged_locations_by_hash: dict[Hash32, tuple[int, int]] = {}
         try:
             self._open()
         except (StorageFailed, sqlite3.Error) as error:
@@ -251,9 +263,9 @@ class TransactionIndex:
             self._open()
 
     @property
-    def height(self) -> int:
+    def flushed_height(self) -> int:
         """The height of the last block whose entries are on disk."""
-        return self.coverage.last
+        return self.flushed_coverage.last_height
 
     def reset(self, reason: str) -> None:
         """Replace the index with an empty one."""
@@ -261,7 +273,9 @@ class TransactionIndex:
         discard_index(self._path, reason)
         self._open()
 
-    def stage(self, header: Header, hashes: tuple[Hash32, ...]) -> None:
+    def stage_block_transactions(
+        self, header: Header, hashes: tuple[Hash32, ...]
+    ) -> None:
         """Add a block's transactions to the index in memory. The next `flush` writes
         them to disk.
         """
@@ -273,10 +287,12 @@ class TransactionIndex:
                     "disk does not keep up"
                 )
             self._staged_hashes_by_height[height] = hashes
-            if height > self._staged_coverage.last:
-                self._staged_coverage = IndexCoverage(last=height, digest=header.digest)
+            if height > self._staged_coverage.last_height:
+                self._staged_coverage = IndexCoverage(
+                    last_height=height, last_block_hash=header.digest
+                )
             locations = zip(repeat(height), range(len(hashes)))
-            self._locations.update(zip(hashes, locations, strict=True))
+            self._staged_locations_by_hash.update(zip(hashes, locations, strict=True))
 
     def flush(self, oldest: int = 1) -> None:
         """Write the index entries that are only in memory to disk. `oldest` is the
@@ -284,40 +300,44 @@ class TransactionIndex:
         """
         with self._lock:
             staged = sorted(self._staged_hashes_by_height.items())
-            coverage = self._staged_coverage._replace(first=oldest)
+            coverage = self._staged_coverage._replace(first_height=oldest)
         if not staged:
             return
-        with transaction(self._writer, self._path):
+        with sqlite_transaction(self._writer, self._path):
             coverage.save(self._writer)
-            self._insert([(at, hashes) for at, hashes in staged if hashes])
-        self.coverage = coverage
+            self._insert_transaction_locations(
+                [(h, hashes) for h, hashes in staged if hashes]
+            )
+        self.flushed_coverage = coverage
         with self._lock:
             for height, hashes in staged:
                 del self._staged_hashes_by_height[height]
                 for transaction_hash in hashes:
-                    self._locations.pop(transaction_hash, None)
+                    self._staged_locations_by_hash.pop(transaction_hash, None)
 
     @property
     def unflushed_block_count(self) -> int:
         """The number of blocks whose index entries are not on disk yet."""
         return len(self._staged_hashes_by_height)
 
-    def location(self, transaction_hash: Hash32) -> tuple[int, int] | None:
+    def locate_transaction(self, transaction_hash: Hash32) -> tuple[int, int] | None:
         """Return the block height and index of a finalized transaction, if known."""
         with self._lock:
-            cached = self._locations.get(transaction_hash)
+            cached = self._staged_locations_by_hash.get(transaction_hash)
         if cached is not None:
             return cached
         query = "SELECT height, position FROM transactions WHERE hash = ?"
         rows = self._reader.fetch_rows(query, transaction_hash)
         return rows[0] if rows else None
 
-    def remove(self, hashes: Sequence[Hash32], oldest: int = 1) -> None:
+    def remove_pruned_transactions(
+        self, hashes: Sequence[Hash32], oldest: int = 1
+    ) -> None:
         """Remove the transactions of pruned blocks, which are below the height
         `oldest`, from the index. Raises StorageFailed.
         """
-        with transaction(self._writer, self._path):
-            self.coverage._replace(first=oldest).save(self._writer)
+        with sqlite_transaction(self._writer, self._path):
+            self.flushed_coverage._replace(first_height=oldest).save(self._writer)
             delete = "DELETE FROM transactions WHERE hash = ?"
             self._writer.executemany(delete, zip(sorted(hashes)))
 
@@ -325,7 +345,9 @@ class TransactionIndex:
         """Close the file."""
         self._exit_stack.close()
 
-    def _insert(self, blocks: list[tuple[int, tuple[Hash32, ...]]]) -> None:
+    def _insert_transaction_locations(
+        self, blocks: list[tuple[int, tuple[Hash32, ...]]]
+    ) -> None:
         if not blocks:
             return
         values: list[int | bytes] = []
@@ -333,25 +355,29 @@ class TransactionIndex:
         for height, hashes in blocks:
             values += height, len(joined), len(hashes)
             joined += hashes
-        statement = INDEX_BLOCKS_SQL.format(", ".join(["(?, ?, ?)"] * len(blocks)))
+        statement = INSERT_TRANSACTION_LOCATIONS_SQL.format(
+            ", ".join(["(?, ?, ?)"] * len(blocks))
+        )
         self._writer.execute(statement, (*values, b"".join(joined)))
 
     def _open(self) -> None:
         with translate_sqlite_errors(self._path), ExitStack() as exit_stack:
             self._writer = exit_stack.enter_context(
-                closing(connect(self._path, "NORMAL"))
+                closing(connect_sqlite(self._path, "NORMAL"))
             )
-            coverage = prepare_index(self._writer, self._path, INDEX_SCHEMA)
+            coverage = initialize_index_schema(
+                self._writer, self._path, TRANSACTION_INDEX_SCHEMA
+            )
             # Let SQLite sort in memory instead of in temporary files.
             self._writer.execute("PRAGMA temp_store = MEMORY")
             self._reader = exit_stack.enter_context(
                 closing(SqliteReader(self._path, "NORMAL"))
             )
             self._exit_stack = exit_stack.pop_all()
-        self.coverage = self._staged_coverage = coverage
+        self.flushed_coverage = self._staged_coverage = coverage
 
 
-COMPRESSED_PREFIX = b"\x01"
+COMPRESSED_HEADER_PREFIX = b"\x01"
 """The first byte of a header that is stored compressed. An uncompressed header always
 starts with 0xf9.
 """
@@ -374,22 +400,24 @@ def compress_block(header: bytes, block: bytes, first: bytes) -> tuple[bytes, by
     block is stored without its header. Block 1 itself is stored uncompressed, as are
     all rows that were written under version 1 of the directory format.
     """
-    rest = block.partition(header)[2]
-    if not first or rlp.encode_list((header, rest)) != block:
+    body = block.partition(header)[2]
+    if not first or rlp.encode_list((header, body)) != block:
         return header, block
-    packer = zlib.compressobj(
+    compressor = zlib.compressobj(
         COMPRESSION_LEVEL,
         zlib.DEFLATED,
         ZLIB_WINDOW_BITS,
         ZLIB_MEMORY_LEVEL,
         zdict=first,
     )
-    return COMPRESSED_PREFIX + packer.compress(header) + packer.flush(), rest
+    return COMPRESSED_HEADER_PREFIX + compressor.compress(
+        header
+    ) + compressor.flush(), body
 
 
 def decompress_header(stored: bytes, first: bytes) -> bytes:
     """Return a header's RLP from its stored form. Raises zlib.error."""
-    if stored[:1] != COMPRESSED_PREFIX:
+    if stored[:1] != COMPRESSED_HEADER_PREFIX:
         return stored
     return zlib.decompressobj(ZLIB_WINDOW_BITS, first).decompress(stored[1:])
 
@@ -398,7 +426,7 @@ def decompress_block(header: bytes, block: bytes, first: bytes) -> tuple[bytes, 
     """Return the RLP encodings of a header and its block, given the stored form that
     `compress_block` produced. Raises zlib.error.
     """
-    if header[:1] != COMPRESSED_PREFIX:
+    if header[:1] != COMPRESSED_HEADER_PREFIX:
         return header, block
     full_header = decompress_header(header, first)
     return full_header, rlp.encode_list((full_header, block))
@@ -406,8 +434,8 @@ def decompress_block(header: bytes, block: bytes, first: bytes) -> tuple[bytes, 
 
 def decompress_receipts(stored: bytes) -> tuple[bytes, ...]:
     """Decode a block's stored receipts. Raises zlib.error and RlpError."""
-    items = rlp.to_list(rlp.decode(zlib.decompress(stored))) if stored else ()
-    return tuple(rlp.to_bytes(item) for item in items)
+    items = rlp.require_list(rlp.decode(zlib.decompress(stored))) if stored else ()
+    return tuple(rlp.require_bytes(item) for item in items)
 
 
 BLOCKS_FILE = "blocks.db"
@@ -444,8 +472,8 @@ PREIMAGES_SCHEMA = (
 PREIMAGE_BATCH_SIZE = 1_000
 APPEND_BLOCK_SQL = "INSERT INTO blocks VALUES (?, ?, ?, ?, ?, ?)"
 SET_META_SQL = "INSERT OR REPLACE INTO meta VALUES (?, ?)"
-ADD_VALIDATORS_SQL = "INSERT OR IGNORE INTO validator_sets VALUES (?, ?)"
-DROP_BODIES_TRIGGER = """
+INSERT_VALIDATOR_SET_SQL = "INSERT OR IGNORE INTO validator_sets VALUES (?, ?)"
+DELETE_OBSOLETE_BODIES_TRIGGER = """
 CREATE TEMP TRIGGER drop_bodies BEFORE INSERT ON main.bodies
 BEGIN DELETE FROM bodies WHERE height <= (SELECT max(height) FROM blocks); END
 """
@@ -459,7 +487,7 @@ UNFINALIZED_BODIES_SQL = (
 NEWEST_HEADER_AT_OR_BELOW_SQL = (
     "SELECT header FROM blocks WHERE height <= ? ORDER BY height DESC LIMIT 1"
 )
-HEIGHT_AFTER_LAST_GAP_SQL = """
+OLDEST_CONTIGUOUS_HEIGHT_SQL = """
 SELECT height FROM blocks AS this
 WHERE NOT EXISTS (SELECT 1 FROM blocks WHERE height = this.height - 1)
 ORDER BY height DESC LIMIT 1
@@ -468,12 +496,12 @@ SELECT_BLOCK_SQL = "SELECT height, digest, header, block, certificate FROM block
 
 
 def export_preimages(
-    connection: sqlite3.Connection, below: int
+    connection: sqlite3.Connection, below_height: int
 ) -> Iterator[list[bytes]]:
     """Yield, in batches, the preimages that a block store needs if its oldest block is
-    at the height `below`. Raises sqlite3.Error, zlib.error and RlpError.
+    at the height `below_height`. Raises sqlite3.Error, zlib.error and RlpError.
     """
-    values = _preimages_below_height(connection, below)
+    values = _preimages_below_height(connection, below_height)
     while batch := list(islice(values, PREIMAGE_BATCH_SIZE)):
         yield batch
 
@@ -501,43 +529,48 @@ class SqliteBlockStore:
         self._path = folder / BLOCKS_FILE
         if not self._path.is_file() or not self._path.stat().st_size:
             raise StorageFailed(
-                f"{self._path} is missing or empty; {recovery_advice(self._path)}. A "
-                "new network is made with `chandlery init`"
+                f"{self._path} is missing or empty; "
+                f"{block_store_recovery_advice(self._path)}. "
+                "A new network is made with `chandlery init`"
             )
         with ExitStack() as exit_stack:
             self._writer = exit_stack.enter_context(
-                closing(connect(self._path, "FULL"))
+                closing(connect_sqlite(self._path, "FULL"))
             )
-            check_not_truncated(self._writer, self._path)
+            check_database_not_truncated(self._writer, self._path)
             self._reader = exit_stack.enter_context(
                 closing(SqliteReader(self._path, "FULL"))
             )
             self._store_id = self._read_metadata("identity")
             self.genesis_hash = Hash32(self._read_metadata("genesis"))
             self.oldest = self._read_height_from_metadata("oldest")
-            self.deleted_below_height = self._read_height_from_metadata("deleted_below")
+            self.blocks_deleted_below_height = self._read_height_from_metadata(
+                "deleted_below"
+            )
             """Pruned blocks below this height are already deleted from the database.
             Pruned blocks between this height and `oldest` are still waiting to be
             deleted.
             """
-            lookups = TransactionIndex(folder / TRANSACTION_INDEX_FILE)
-            self._transaction_index = exit_stack.enter_context(closing(lookups))
-            if reason := lookups.coverage.mismatch_reason(self.oldest, self.height_of):
-                lookups.reset(reason)
+            index = TransactionIndex(folder / TRANSACTION_INDEX_FILE)
+            self._transaction_index = exit_stack.enter_context(closing(index))
+            if reason := index.flushed_coverage.block_store_mismatch_reason(
+                self.oldest, self.height_of
+            ):
+                index.reset(reason)
             # Cache each block's decoded receipts, because clients request them one
             # transaction at a time.
             self._read_receipts_cached = lru_cache(RECEIPT_CACHE_BLOCKS)(
                 self._read_receipts
             )
-            first = self._fetch_row("SELECT header FROM blocks WHERE height = 1")
-            self._first_header: bytes = first[0] if first else b""
+            first_row = self._fetch_row("SELECT header FROM blocks WHERE height = 1")
+            self._block_one_header: bytes = first_row[0] if first_row else b""
             self._head = self._fetch_block(
                 f"{SELECT_BLOCK_SQL} ORDER BY height DESC LIMIT 1"
             )
             body_rows = self._reader.fetch_rows(
                 f"SELECT digest, height FROM {UNFINALIZED_BODIES_SQL}"
             )
-            self._candidate_heights_by_hash: dict[bytes, int] = dict(body_rows)
+            self._prepared_block_heights_by_hash: dict[bytes, int] = dict(body_rows)
             """The heights of the stored candidate blocks, keyed by block hash. These
             are blocks that this validator has voted for but that are not final yet.
             """
@@ -548,7 +581,7 @@ class SqliteBlockStore:
             """The validator set that was stored most recently."""
             with translate_sqlite_errors(self._path):
                 self._writer.execute(PREIMAGES_SCHEMA)
-                self._writer.execute(DROP_BODIES_TRIGGER)
+                self._writer.execute(DELETE_OBSOLETE_BODIES_TRIGGER)
             self._exit_stack = exit_stack.pop_all()
 
     @classmethod
@@ -558,10 +591,10 @@ class SqliteBlockStore:
         if path.exists():
             raise StorageFailed(f"{path} exists already and is not overwritten")
         folder.mkdir(parents=True, exist_ok=True)
-        with closing(connect(path, "FULL")) as connection:
+        with closing(connect_sqlite(path, "FULL")) as connection:
             with translate_sqlite_errors(path):
                 connection.executescript(SCHEMA + PREIMAGES_SCHEMA)
-            with transaction(connection, path):
+            with sqlite_transaction(connection, path):
                 rows = [("identity", identity), ("genesis", genesis_hash)]
                 connection.executemany("INSERT INTO meta VALUES (?, ?)", rows)
 
@@ -597,50 +630,53 @@ class SqliteBlockStore:
             with translate_sqlite_errors(self._path):
                 self._writer.execute(APPEND_BLOCK_SQL, row)
         else:
-            self._append_with_validators(final.validators, row)
-        self._candidate_heights_by_hash = {
-            d: at for d, at in self._candidate_heights_by_hash.items() if at > height
+            self._append_block_and_validator_set(final.validators, row)
+        self._prepared_block_heights_by_hash = {
+            d: h for d, h in self._prepared_block_heights_by_hash.items() if h > height
         }
-        self._first_header = self._first_header or final.header.encoded
-        self._head = StoredBlock(height, digest, final.encoded, final.certificate)
+        self._block_one_header = self._block_one_header or final.header.encoded
+        self._head = StoredBlock(height, digest, final.encoded_block, final.certificate)
 
     def append_verified_blocks(self, finals: Iterable[FinalBlock]) -> None:
         """Store verified blocks from a snapshot in one database transaction. The blocks
         must be in ascending order, start with block 1 and may have gaps. Raises
         StorageFailed.
         """
-        with transaction(self._writer, self._path):
+        with sqlite_transaction(self._writer, self._path):
             for final in finals:
-                height, signers = final.header.number, final.validators
+                height, validators = final.header.number, final.validators
                 self._writer.execute(APPEND_BLOCK_SQL, self._block_row(final))
-                if signers != self._last_stored_validators:
-                    self._last_stored_validators = signers
-                    validator_row = signers.digest, b"".join(signers.addresses)
-                    self._writer.execute(ADD_VALIDATORS_SQL, validator_row)
+                if validators != self._last_stored_validators:
+                    self._last_stored_validators = validators
+                    validator_row = validators.digest, b"".join(validators.addresses)
+                    self._writer.execute(INSERT_VALIDATOR_SET_SQL, validator_row)
                 if self._head and height != self._head.height + 1:
-                    self.oldest = self.deleted_below_height = height
+                    self.oldest = self.blocks_deleted_below_height = height
                     for key in ("oldest", "deleted_below"):
                         self._writer.execute(SET_META_SQL, (key, height))
-                self._first_header = self._first_header or final.header.encoded
+                self._block_one_header = self._block_one_header or final.header.encoded
                 digest = final.header.digest
                 self._head = StoredBlock(
-                    height, digest, final.encoded, final.certificate
+                    height, digest, final.encoded_block, final.certificate
                 )
 
     def insert_verified_blocks(self, finals: Iterable[FinalBlock]) -> None:
         """Store verified blocks at any heights that are still free, and recompute
         `oldest`. Block 1 must be stored already. Raises StorageFailed.
         """
-        run = self._writer.execute
-        with transaction(self._writer, self._path):
+        execute = self._writer.execute
+        with sqlite_transaction(self._writer, self._path):
             for final in finals:
-                signers = final.validators
-                run(APPEND_BLOCK_SQL, self._block_row(final))
-                run(ADD_VALIDATORS_SQL, (signers.digest, b"".join(signers.addresses)))
-            (oldest,) = run(HEIGHT_AFTER_LAST_GAP_SQL).fetchone()
+                validators = final.validators
+                execute(APPEND_BLOCK_SQL, self._block_row(final))
+                execute(
+                    INSERT_VALIDATOR_SET_SQL,
+                    (validators.digest, b"".join(validators.addresses)),
+                )
+            (oldest,) = execute(OLDEST_CONTIGUOUS_HEIGHT_SQL).fetchone()
             for key in ("oldest", "deleted_below"):
-                run(SET_META_SQL, (key, oldest))
-        self.oldest = self.deleted_below_height = oldest
+                execute(SET_META_SQL, (key, oldest))
+        self.oldest = self.blocks_deleted_below_height = oldest
         self._head = self._fetch_block(
             f"{SELECT_BLOCK_SQL} ORDER BY height DESC LIMIT 1"
         )
@@ -664,7 +700,7 @@ class SqliteBlockStore:
     def add_preimages(self, values: Iterable[bytes]) -> None:
         """Store values under their Keccak-256 hashes. Raises StorageFailed."""
         if rows := sorted((keccak256(value), value) for value in values):
-            with transaction(self._writer, self._path):
+            with sqlite_transaction(self._writer, self._path):
                 insert = "INSERT OR IGNORE INTO preimages VALUES (?, ?)"
                 self._writer.executemany(insert, rows)
 
@@ -676,17 +712,17 @@ class SqliteBlockStore:
     def unindex_transactions(self, hashes: Sequence[Hash32]) -> None:
         """Remove transactions from the index. This must not overlap with `flush`."""
         if hashes:
-            self._transaction_index.remove(hashes, self.oldest)
+            self._transaction_index.remove_pruned_transactions(hashes, self.oldest)
 
     def delete_pruned_blocks(self, heights: Sequence[int], deleted_below: int) -> None:
         """Delete the pruned blocks at `heights`, and record that deletion is complete
         below the height `deleted_below`. Raises StorageFailed.
         """
         height_list = ", ".join(map(str, heights))
-        with transaction(self._writer, self._path):
+        with sqlite_transaction(self._writer, self._path):
             self._writer.execute(f"DELETE FROM blocks WHERE height IN ({height_list})")
             self._writer.execute(SET_META_SQL, ("deleted_below", deleted_below))
-        self.deleted_below_height = deleted_below
+        self.blocks_deleted_below_height = deleted_below
 
     def _block_row(self, final: FinalBlock) -> tuple[object, ...]:
         receipts = b""
@@ -694,19 +730,19 @@ class SqliteBlockStore:
             encoded_receipts = rlp.encode(final.receipts)
             receipts = isal_zlib.compress(encoded_receipts, RECEIPTS_COMPRESSION_LEVEL)
         header, block = compress_block(
-            final.header.encoded, final.encoded, self._first_header
+            final.header.encoded, final.encoded_block, self._block_one_header
         )
         height, digest = final.header.number, final.header.digest
         return height, digest, header, final.certificate, receipts, block
 
-    def _append_with_validators(
+    def _append_block_and_validator_set(
         self, validators: ValidatorSet, row: tuple[object, ...]
     ) -> None:
         validator_row = (validators.digest, b"".join(validators.addresses))
-        with transaction(self._writer, self._path):
-            run = self._writer.execute
-            run(APPEND_BLOCK_SQL, row)
-            run(ADD_VALIDATORS_SQL, validator_row)
+        with sqlite_transaction(self._writer, self._path):
+            execute = self._writer.execute
+            execute(APPEND_BLOCK_SQL, row)
+            execute(INSERT_VALIDATOR_SET_SQL, validator_row)
         self._last_stored_validators = validators
         self.known_validator_addresses |= validators.members
 
@@ -782,7 +818,9 @@ class SqliteBlockStore:
         return ValidatorSet(tuple(Address(joined[i : i + 20]) for i in offsets))
 
     def stage(self, final: FinalBlock) -> None:
-        self._transaction_index.stage(final.header, final.transaction_hashes)
+        self._transaction_index.stage_block_transactions(
+            final.header, final.transaction_hashes
+        )
 
     def flush(self) -> None:
         """Write the transaction index entries that are only in memory to disk. Raises
@@ -794,10 +832,10 @@ class SqliteBlockStore:
         return self._transaction_index.unflushed_block_count
 
     def indexed_height(self) -> int:
-        return self._transaction_index.height
+        return self._transaction_index.flushed_height
 
     def transaction_location(self, transaction_hash: Hash32) -> tuple[int, int] | None:
-        return self._transaction_index.location(transaction_hash)
+        return self._transaction_index.locate_transaction(transaction_hash)
 
     def blooms(self, first: int, last: int) -> list[tuple[int, bytes]]:
         query = "SELECT height, header FROM blocks WHERE height BETWEEN ? AND ?"
@@ -810,17 +848,17 @@ class SqliteBlockStore:
         """Store a block that this validator has voted for but that is not final yet, so
         that it survives a restart. Raises StorageFailed.
         """
-        if digest in self._candidate_heights_by_hash:
+        if digest in self._prepared_block_heights_by_hash:
             return
         # A single statement needs no explicit transaction.
         with translate_sqlite_errors(self._path):
             self._writer.execute(
                 "INSERT OR IGNORE INTO bodies VALUES (?, ?, ?)", (digest, height, block)
             )
-        self._candidate_heights_by_hash[digest] = height
+        self._prepared_block_heights_by_hash[digest] = height
 
     def body(self, digest: Hash32) -> bytes | None:
-        if digest not in self._candidate_heights_by_hash:
+        if digest not in self._prepared_block_heights_by_hash:
             return None
         row = self._fetch_row("SELECT block FROM bodies WHERE digest = ?", digest)
         return row[0] if row else None
@@ -830,7 +868,7 @@ class SqliteBlockStore:
         entries beyond MAX_EVIDENCE_RECORDS, are ignored. Raises StorageFailed.
         """
         content = codec.encode_evidence(evidence)
-        with transaction(self._writer, self._path):
+        with sqlite_transaction(self._writer, self._path):
             self._writer.execute(
                 "INSERT OR IGNORE INTO evidence SELECT ?, ? "
                 "WHERE (SELECT count(*) FROM evidence) < ?",
@@ -855,7 +893,7 @@ class SqliteBlockStore:
         row = self._fetch_row("SELECT receipts FROM blocks WHERE height = ?", height)
         if row is None:
             return None
-        with self._report_corruption():
+        with self._translate_decoding_errors():
             return decompress_receipts(row[0])
 
     def _read_height_from_metadata(self, key: str) -> int:
@@ -878,16 +916,16 @@ class SqliteBlockStore:
 
     def _to_stored_block(self, row: tuple[Any, ...]) -> StoredBlock:
         height, digest, header, block, certificate = row
-        with self._report_corruption():
-            _, block = decompress_block(header, block, self._first_header)
+        with self._translate_decoding_errors():
+            _, block = decompress_block(header, block, self._block_one_header)
         return StoredBlock(height, digest, block, certificate)
 
     def _decode_header(self, stored: bytes) -> Header:
-        with self._report_corruption():
-            return Header.decode(decompress_header(stored, self._first_header))
+        with self._translate_decoding_errors():
+            return Header.decode(decompress_header(stored, self._block_one_header))
 
     @contextmanager
-    def _report_corruption(self) -> Iterator[None]:
+    def _translate_decoding_errors(self) -> Iterator[None]:
         """Report decoding errors as corruption of the file."""
         try:
             yield

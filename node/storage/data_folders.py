@@ -28,7 +28,7 @@ def validate_folder_replaceable(folder: Path) -> None:
             f"{folder} is a link to {folder.readlink()}, which does not exist: mount "
             "its disk or create that directory"
         )
-    for entry in _data_entries(folder):
+    for entry in _node_data_paths(folder):
         if entry.is_symlink() or entry.is_mount():
             raise StorageFailed(
                 f"{entry} is a link or a mount point, and cannot be replaced: link or "
@@ -44,19 +44,19 @@ def move_data_aside(folder: Path, label: str) -> Path | None:
     folder is a link or a mount point. A number is appended if that name is taken.
     """
     outgoing = folder / f"{folder.name}.outgoing"
-    for entry in _data_entries(folder):
+    for entry in _node_data_paths(folder):
         outgoing.mkdir(exist_ok=True)
         entry.rename(outgoing / entry.name)
     if not outgoing.exists():
         return None
     OS_FILE_SYSTEM.sync_folder(outgoing)
-    backup_path = _rename_replaced_data(outgoing, f"{folder.name}.{label}")
+    backup_path = _rename_to_backup_folder(outgoing, f"{folder.name}.{label}")
     OS_FILE_SYSTEM.sync_folder(backup_path.parent)
     OS_FILE_SYSTEM.sync_folder(folder)
     return backup_path
 
 
-def move_data_into(source: Path, folder: Path) -> None:
+def move_folder_contents(source: Path, folder: Path) -> None:
     """Durably move everything in `source` into `folder`, and remove `source`."""
     folder.mkdir(exist_ok=True)
     for entry in sorted(source.iterdir()):
@@ -65,17 +65,17 @@ def move_data_into(source: Path, folder: Path) -> None:
     source.resolve().rmdir()
 
 
-def delete_data(directory: Path) -> None:
+def delete_blocks_and_state(directory: Path) -> None:
     """Delete the blocks and the state of the node in `directory`."""
     for name in DATA_FILE_PREFIXES_BY_FOLDER:
-        for entry in _data_entries(directory / name):
+        for entry in _node_data_paths(directory / name):
             if entry.is_dir():
                 shutil.rmtree(entry)
             else:
                 entry.unlink()
 
 
-def _rename_replaced_data(outgoing: Path, name: str) -> Path:
+def _rename_to_backup_folder(outgoing: Path, name: str) -> Path:
     folder = outgoing.parent
     if not folder.is_symlink():
         try:
@@ -93,7 +93,7 @@ def _unused_path(path: Path) -> Path:
     return next(candidate for candidate in paths if not os.path.lexists(candidate))
 
 
-def _data_entries(folder: Path) -> list[Path]:
+def _node_data_paths(folder: Path) -> list[Path]:
     prefixes = DATA_FILE_PREFIXES_BY_FOLDER[folder.name]
     entries = folder.iterdir() if folder.is_dir() else ()
     return sorted(entry for entry in entries if entry.name.startswith(prefixes))

@@ -28,7 +28,7 @@ from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from shlex import quote
 
-from chandlery.node.consensus.safety import SafetyState
+from chandlery.node.consensus.safety import SafetyLogContents
 from chandlery.node.driver.ports import StorageFailed
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.storage.block_store import (
@@ -37,9 +37,9 @@ from chandlery.node.storage.block_store import (
     SqliteBlockStore,
 )
 from chandlery.node.storage.data_folders import (
-    delete_data,
+    delete_blocks_and_state,
     move_data_aside,
-    move_data_into,
+    move_folder_contents,
     validate_folder_replaceable,
 )
 from chandlery.node.storage.keystore import UNUSED_KEY_MARKER_FILE, is_key_unused
@@ -49,10 +49,10 @@ from chandlery.node.storage.log_recovery import (
 from chandlery.node.storage.log_recovery import SAFETY_LOG_FILE as SAFETY_LOG_FILE
 from chandlery.node.storage.log_recovery import (
     install_safety_log,
+    read_merged_safety_state,
     read_safety_state,
-    resumed_safety_state,
+    safety_state_for_new_log,
     set_aside_pre_restore_log,
-    surviving_safety_state,
 )
 from chandlery.node.storage.safety_log import (
     FileSafetyLog,
@@ -69,7 +69,7 @@ def _noop_migration(_: Path) -> None:
     """
 
 
-VERSION = 2
+DIRECTORY_FORMAT_VERSION = 2
 # The migration under key n upgrades directory format n to n + 1. It must be safe to
 # repeat after a crash. Format 2 adds compressed block rows, which older releases cannot
 # read (see `block_store.compress_block`).
@@ -99,7 +99,7 @@ class StateDirectory:
 
     def __init__(self, path: Path, lock: int) -> None:
         self.path = path
-        self._lock = lock
+        self._lock_fd = lock
 
     @classmethod
     def create(
@@ -119,28 +119,28 @@ class StateDirectory:
         if (path / "blocks" / BLOCKS_FILE).exists():
             raise StorageFailed(f"{path} is a node's directory already")
         (path / UNUSED_KEY_MARKER_FILE).unlink(missing_ok=True)
-        identity = secrets.token_bytes(STORE_ID_BYTES)
-        SqliteBlockStore.create(path / "blocks", genesis_hash, identity)
+        store_id = secrets.token_bytes(STORE_ID_BYTES)
+        SqliteBlockStore.create(path / "blocks", genesis_hash, store_id)
         if is_returning:
             (path / LOST_SAFETY_LOG_MARKER).write_text(LOST_SAFETY_LOG_MARKER_TEXT)
         else:
-            binding = SafetyLogOwner(identity, validator, genesis_hash)
-            FileSafetyLog.create(path / SAFETY_LOG_FILE, binding)
+            owner = SafetyLogOwner(store_id, validator, genesis_hash)
+            FileSafetyLog.create(path / SAFETY_LOG_FILE, owner)
         for folder in ("state", "logs"):
             (path / folder).mkdir(exist_ok=True)
-        _write_version(path, VERSION)
+        _write_format_version(path, DIRECTORY_FORMAT_VERSION)
 
     @classmethod
     def open(
         cls,
         path: Path,
-        version: int = VERSION,
+        version: int = DIRECTORY_FORMAT_VERSION,
         migrations: Mapping[int, Callable[[Path], None]] = MIGRATIONS,
     ) -> "StateDirectory":
         """Lock the directory and migrate it to the current format. Raises StorageFailed
         or DirectoryInUse.
         """
-        stored_version = _read_version(path)
+        stored_version = _read_format_version(path)
         if stored_version > version:
             raise StorageFailed(
                 f"{path} was written by a newer version (layout {stored_version}, this "
@@ -152,7 +152,7 @@ class StateDirectory:
                 if step not in migrations:
                     raise StorageFailed(f"{path} has layout {step}, too old to migrate")
                 migrations[step](path)
-                _write_version(path, step + 1)
+                _write_format_version(path, step + 1)
             _complete_restore(path)
         except BaseException:
             os.close(lock)
@@ -160,12 +160,12 @@ class StateDirectory:
         return cls(path, lock)
 
     @property
-    def state(self) -> Path:
+    def account_state_path(self) -> Path:
         """The subdirectory in which the EVM executor stores the account state."""
         return self.path / "state"
 
     @property
-    def logs(self) -> Path:
+    def log_files_path(self) -> Path:
         """The directory for log files."""
         return self.path / "logs"
 
@@ -199,7 +199,7 @@ class StateDirectory:
 
     def pre_restore_safety_state(
         self, genesis_hash: Hash32, validator: Address
-    ) -> SafetyState:
+    ) -> SafetyLogContents:
         """Return what the validator had signed before the node was restored from a
         snapshot.
 
@@ -207,27 +207,27 @@ class StateDirectory:
         the restore renamed. Return an empty state if that log is missing, is corrupt,
         or belongs to another validator or chain.
         """
-        votes = read_safety_state(
+        state = read_safety_state(
             self.path / PRE_RESTORE_SAFETY_LOG_FILE, genesis_hash, validator
         )
-        return votes if votes.can_sign else SafetyState()
+        return state if state.can_sign else SafetyLogContents()
 
     def reset_for_genesis(self, genesis_hash: Hash32, validator: Address) -> None:
         """Reinitialise the directory for a different genesis block. Do nothing if the
         node has already stored a block or signed a message. Raises StorageFailed.
         """
         with closing(SqliteBlockStore(self.path / "blocks")) as store:
-            former, identity = store.genesis_hash, store.identity
-            if former == genesis_hash or store.head() is not None:
+            old_genesis, store_id = store.genesis_hash, store.identity
+            if old_genesis == genesis_hash or store.head() is not None:
                 return
-        log = self.path / SAFETY_LOG_FILE
+        log_path = self.path / SAFETY_LOG_FILE
         with closing(
-            FileSafetyLog(log, SafetyLogOwner(identity, validator, former))
-        ) as safety:
-            if safety.load() != SafetyState():
+            FileSafetyLog(log_path, SafetyLogOwner(store_id, validator, old_genesis))
+        ) as safety_log:
+            if safety_log.load() != SafetyLogContents():
                 return
-        log.unlink()
-        delete_data(self.path)
+        log_path.unlink()
+        delete_blocks_and_state(self.path)
         self.create(self.path, genesis_hash, validator)
 
     def open_stores(
@@ -241,9 +241,9 @@ class StateDirectory:
         signing, and the log's `signing_refusal_reason` attribute says why.
         """
         store = SqliteBlockStore.open(self.path / "blocks", genesis_hash)
-        binding = SafetyLogOwner(store.identity, validator, genesis_hash)
+        owner = SafetyLogOwner(store.identity, validator, genesis_hash)
         try:
-            return store, FileSafetyLog(self.path / SAFETY_LOG_FILE, binding)
+            return store, FileSafetyLog(self.path / SAFETY_LOG_FILE, owner)
         except BaseException:
             store.close()
             raise
@@ -268,18 +268,18 @@ class StateDirectory:
             SqliteBlockStore.open(self.path / "blocks", genesis_hash)
         ) as store:
             head = store.head()
-            binding = SafetyLogOwner(store.identity, validator, genesis_hash)
-        known_votes = surviving_safety_state(self.path, binding)
-        state = resumed_safety_state(known_votes, head.height if head else 0, above)
-        return state.sign_above_height, self.replace_safety_log(binding, state, stamp)
+            owner = SafetyLogOwner(store.identity, validator, genesis_hash)
+        known_votes = read_merged_safety_state(self.path, owner)
+        state = safety_state_for_new_log(known_votes, head.height if head else 0, above)
+        return state.sign_above_height, self.replace_safety_log(owner, state, stamp)
 
     def replace_safety_log(
-        self, binding: SafetyLogOwner, state: SafetyState, stamp: str
+        self, owner: SafetyLogOwner, state: SafetyLogContents, suffix: str
     ) -> Path | None:
         """Let the validator sign again, with a new safety log that contains `state`.
-        Return the old log's new path, which ends in `stamp`.
+        Return the old log's new path, which ends in `suffix`.
         """
-        backup_path = install_safety_log(self.path, binding, state, stamp)
+        backup_path = install_safety_log(self.path, owner, state, suffix)
         (self.path / LOST_SAFETY_LOG_MARKER).unlink(missing_ok=True)
         return backup_path
 
@@ -299,13 +299,13 @@ class StateDirectory:
         backup_path = move_data_aside(self.path / "blocks", "damaged")
         # The state does not match an empty block store. It is not deleted, because it
         # cannot be rebuilt if all peers have pruned their old blocks.
-        move_data_aside(self.state, "damaged")
-        self.state.mkdir(exist_ok=True)
-        identity = self._store_id_from_safety_log(genesis_hash, validator)
-        if identity is None:
+        move_data_aside(self.account_state_path, "damaged")
+        self.account_state_path.mkdir(exist_ok=True)
+        store_id = self._store_id_from_safety_log(genesis_hash, validator)
+        if store_id is None:
             (self.path / LOST_SAFETY_LOG_MARKER).write_text(LOST_SAFETY_LOG_MARKER_TEXT)
-            identity = secrets.token_bytes(STORE_ID_BYTES)
-        SqliteBlockStore.create(self.path / "blocks", genesis_hash, identity)
+            store_id = secrets.token_bytes(STORE_ID_BYTES)
+        SqliteBlockStore.create(self.path / "blocks", genesis_hash, store_id)
         return backup_path
 
     def _store_id_from_safety_log(
@@ -317,19 +317,19 @@ class StateDirectory:
         Return None if the log is missing, is corrupt, or belongs to another validator
         or chain. An unusable log is renamed to `safety.log.damaged`.
         """
-        log = self.path / SAFETY_LOG_FILE
+        log_path = self.path / SAFETY_LOG_FILE
         try:
-            log_binding = scan_safety_log(log.read_bytes(), str(log)).owner
+            owner = scan_safety_log(log_path.read_bytes(), str(log_path)).owner
         except FileNotFoundError:
             return None
         except SafetyLogCorrupt:
-            log_binding = None
-        if log_binding and (log_binding.validator, log_binding.genesis_hash) == (
+            owner = None
+        if owner and (owner.validator_address, owner.genesis_hash) == (
             validator,
             genesis_hash,
         ):
-            return log_binding.store_id
-        log.replace(log.with_name(f"{SAFETY_LOG_FILE}.damaged"))
+            return owner.store_id
+        log_path.replace(log_path.with_name(f"{SAFETY_LOG_FILE}.damaged"))
         return None
 
     def close(self) -> None:
@@ -337,7 +337,7 @@ class StateDirectory:
         root-owned files to the directory's owner.
         """
         chown_to_directory_owner(self.path)
-        os.close(self._lock)
+        os.close(self._lock_fd)
 
 
 def has_lost_safety_log_marker(path: Path) -> bool:
@@ -357,7 +357,7 @@ def may_have_unlogged_signatures(path: Path) -> bool:
 
 
 @contextmanager
-def staging_folder(directory: Path) -> Iterator[Path]:
+def restore_staging_folder(directory: Path) -> Iterator[Path]:
     """Yield a temporary folder into which a snapshot can be restored. Its empty
     subfolders `blocks` and `state` are on the same disks as the node's.
 
@@ -372,38 +372,38 @@ def staging_folder(directory: Path) -> Iterator[Path]:
     )
     for target in targets:
         validate_folder_replaceable(target)
-    created = [path for path in (*targets, *folder.parents) if not path.exists()]
+    new_folders = [path for path in (*targets, *folder.parents) if not path.exists()]
     folder.mkdir(parents=True, exist_ok=True)
     lock = _acquire_directory_lock(folder / "LOCK")
     try:
         (folder / LOST_SAFETY_LOG_MARKER).unlink(missing_ok=True)
         for name in RESTORED_FOLDERS:
             # Remove leftovers of an interrupted restore.
-            delete_staged_data(folder, name)
-            _incoming_data_path(directory, name).mkdir(parents=True)
-            (folder / name).symlink_to(_incoming_data_path(Path(".."), name))
+            delete_staged_restore_data(folder, name)
+            _staged_data_path(directory, name).mkdir(parents=True)
+            (folder / name).symlink_to(_staged_data_path(Path(".."), name))
         yield folder
     finally:
         if folder.exists():
             for name in RESTORED_FOLDERS:
-                delete_staged_data(folder, name)
+                delete_staged_restore_data(folder, name)
             shutil.rmtree(folder)
-            for path in created:
+            for path in new_folders:
                 with suppress(OSError):  # The folder is in use by now.
                     path.rmdir()
         os.close(lock)
 
 
-def delete_staged_data(folder: Path, name: str) -> None:
+def delete_staged_restore_data(folder: Path, name: str) -> None:
     """Delete the `blocks` or `state` of a staging folder."""
-    for path in (folder / name, _incoming_data_path(folder.parent, name)):
+    for path in (folder / name, _staged_data_path(folder.parent, name)):
         if path.is_symlink():
             path.unlink()
         elif path.exists():
             shutil.rmtree(path)
 
 
-def _incoming_data_path(directory: Path, name: str) -> Path:
+def _staged_data_path(directory: Path, name: str) -> Path:
     return directory / name / f"{name}.incoming"
 
 
@@ -420,12 +420,12 @@ def _complete_restore(path: Path) -> list[Path]:
     for name in RESTORED_FOLDERS:
         validate_folder_replaceable(path / name)
         if (committed / name).exists():
-            emptied = committed / f"{name}.emptied"
-            if not emptied.exists():
+            marker = committed / f"{name}.emptied"
+            if not marker.exists():
                 backup_paths.append(move_data_aside(path / name, "replaced"))
-                emptied.touch()
+                marker.touch()
                 OS_FILE_SYSTEM.sync_folder(committed)
-            move_data_into(committed / name, path / name)
+            move_folder_contents(committed / name, path / name)
     shutil.rmtree(committed)
     OS_FILE_SYSTEM.sync_folder(path)
     return [folder for folder in backup_paths if folder]
@@ -446,10 +446,10 @@ def _fsync_path(path: Path) -> None:
         os.close(file)
 
 
-def check_not_in_use(directory: Path) -> None:
+def check_directory_not_in_use(directory: Path) -> None:
     """Raise DirectoryInUse if a node is running in the directory."""
     with suppress(FileNotFoundError):
-        os.close(_lock(directory / "LOCK", os.O_RDONLY))
+        os.close(_open_and_lock_file(directory / "LOCK", os.O_RDONLY))
 
 
 @contextmanager
@@ -457,19 +457,19 @@ def directory_lock(directory: Path) -> Iterator[None]:
     """Hold a node's lock without migrating its files. Raises StorageFailed or
     DirectoryInUse.
     """
-    layout = min(_read_version(directory), VERSION)
-    with closing(StateDirectory.open(directory, layout)):
+    version = min(_read_format_version(directory), DIRECTORY_FORMAT_VERSION)
+    with closing(StateDirectory.open(directory, version)):
         yield
 
 
 def _acquire_directory_lock(path: Path) -> int:
-    lock = _lock(path, os.O_RDWR | os.O_CREAT)
+    lock = _open_and_lock_file(path, os.O_RDWR | os.O_CREAT)
     os.ftruncate(lock, 0)
     os.pwrite(lock, f"{os.getpid()}\n".encode(), 0)
     return lock
 
 
-def _lock(path: Path, flags: int) -> int:
+def _open_and_lock_file(path: Path, flags: int) -> int:
     lock = os.open(path, flags, 0o600)
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -483,7 +483,7 @@ def _lock(path: Path, flags: int) -> int:
     return lock
 
 
-def _read_version(path: Path) -> int:
+def _read_format_version(path: Path) -> int:
     try:
         text = (path / "VERSION").read_text()
     except FileNotFoundError:
@@ -505,17 +505,17 @@ def _read_version(path: Path) -> int:
         raise StorageFailed(f"{path / 'VERSION'} is not a number") from None
 
 
-def _write_version(path: Path, version: int) -> None:
-    fresh = path / "VERSION.new"
-    with fresh.open("w") as file:
+def _write_format_version(path: Path, version: int) -> None:
+    temp_path = path / "VERSION.new"
+    with temp_path.open("w") as file:
         file.write(f"{version}\n")
         file.flush()
         os.fsync(file.fileno())
-    os.replace(fresh, path / "VERSION")
+    os.replace(temp_path, path / "VERSION")
     OS_FILE_SYSTEM.sync_folder(path)
 
 
-HALTED_FILE = "HALTED"
+HALT_MARKER_FILE = "HALTED"
 MAX_HALT_REASON_BYTES = 4_096
 
 
@@ -532,7 +532,7 @@ def write_halt_marker(directory: Path, reason: str) -> None:
     errors.
 
         write_halt_marker(directory, reason)     # on exit
-        check_not_halted(directory) # on start: raises NodeHalted
+        check_no_halt_marker(directory) # on start: raises NodeHalted
 
     Use this when it is unsafe for the node to continue. An exit code alone is not
     enough, because Docker and Kubernetes would restart the node, and it would rejoin
@@ -540,14 +540,14 @@ def write_halt_marker(directory: Path, reason: str) -> None:
     """
     timestamp = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime())
     with suppress(OSError):
-        (directory / HALTED_FILE).write_text(
+        (directory / HALT_MARKER_FILE).write_text(
             f"{timestamp}: {reason}\n", encoding="utf-8"
         )
 
 
-def check_not_halted(directory: Path) -> None:
+def check_no_halt_marker(directory: Path) -> None:
     """Raise NodeHalted with the recorded reason if the HALTED marker exists."""
-    path = directory / HALTED_FILE
+    path = directory / HALT_MARKER_FILE
     try:
         reason = (
             path.read_bytes()[:MAX_HALT_REASON_BYTES].decode(errors="replace").strip()
@@ -560,7 +560,7 @@ def check_not_halted(directory: Path) -> None:
     )
 
 
-READ_ONLY_FILES = (
+REQUIRED_READABLE_PATHS = (
     "node.toml",
     "genesis.json",
     "key.json",
@@ -569,15 +569,15 @@ READ_ONLY_FILES = (
     "tls",
 )
 """Files that a node only reads, so another user may own them."""
-WRITABLE_PATHS = (
+REQUIRED_WRITABLE_PATHS = (
     *("LOCK", "VERSION", SAFETY_LOG_FILE, LOST_SAFETY_LOG_MARKER, "blocks", "state"),
     *("pool.journal", "known_nodes"),
 )
 """The files and folders that a node must be able to write. The node must also be able
 to write their temporary copies, named NAME.new.
 
-`check_file_access` checks only the paths in this list and in READ_ONLY_FILES. It
-ignores other paths, such as `lost+found` or editor backups.
+`check_file_access` checks only the paths in this list and in REQUIRED_READABLE_PATHS.
+It ignores other paths, such as `lost+found` or editor backups.
 """
 
 
@@ -605,7 +605,7 @@ def chown_to_directory_owner(directory: Path) -> None:
         return
     with suppress(OSError):
         owner = directory.stat()
-        for path in _node_files(directory) if owner.st_uid else ():
+        for path in _walk_node_directory(directory) if owner.st_uid else ():
             with suppress(OSError):  # The file may have been deleted meanwhile.
                 stat_result = path.lstat()
                 is_linked = stat_result.st_nlink > 1 and not path.is_dir()
@@ -618,12 +618,14 @@ def check_file_access(directory: Path) -> None:
     the node cannot access it.
     """
     own_uid = os.geteuid()
-    for path in _node_files(directory) if own_uid else ():
+    for path in _walk_node_directory(directory) if own_uid else ():
         try:
             owner = path.stat().st_uid
         except OSError:
             continue  # The file was deleted meanwhile, or is a dangling symlink.
-        if owner != own_uid and not os.access(path, _required_access(path, directory)):
+        if owner != own_uid and not os.access(
+            path, _required_permissions_for_path(path, directory)
+        ):
             raise WrongFileOwner(
                 f"{path} belongs to {_user_name(owner)}, and {_user_name(own_uid)}, "
                 "who runs this "
@@ -632,7 +634,7 @@ def check_file_access(directory: Path) -> None:
             )
 
 
-def _node_files(directory: Path) -> Iterator[Path]:
+def _walk_node_directory(directory: Path) -> Iterator[Path]:
     """Yield a node's files, including those in linked `blocks` and `state` folders.
 
     A link is followed only to a folder that the node's owner owns. Otherwise a link
@@ -652,16 +654,19 @@ def _walk_files(directory: Path) -> Iterator[Path]:
         yield from (Path(folder, name) for name in (*names, *files))
 
 
-def _required_access(path: Path, directory: Path) -> int:
+def _required_permissions_for_path(path: Path, directory: Path) -> int:
     """Return the `os.access` permissions that a node needs for a path."""
     relative_parts = path.relative_to(directory).parts
-    if not relative_parts or relative_parts[0].removesuffix(".new") in WRITABLE_PATHS:
+    if (
+        not relative_parts
+        or relative_parts[0].removesuffix(".new") in REQUIRED_WRITABLE_PATHS
+    ):
         return os.R_OK | os.W_OK
-    return os.R_OK if relative_parts[0] in READ_ONLY_FILES else os.F_OK
+    return os.R_OK if relative_parts[0] in REQUIRED_READABLE_PATHS else os.F_OK
 
 
-def _user_name(user: int) -> str:
+def _user_name(uid: int) -> str:
     try:
-        return pwd.getpwuid(user).pw_name
+        return pwd.getpwuid(uid).pw_name
     except KeyError:
-        return f"user {user}"
+        return f"user {uid}"

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from chandlery.node.primitives.types import ZERO_HASH, Hash32
 
-COVERAGE_SCHEMA = """
+INDEX_COVERAGE_SCHEMA = """
 CREATE TABLE coverage (first INTEGER NOT NULL, last INTEGER NOT NULL, digest BLOB);
 INSERT INTO coverage VALUES (1, 0, zeroblob(32));
 """
@@ -19,9 +19,9 @@ INSERT INTO coverage VALUES (1, 0, zeroblob(32));
 class IndexCoverage(NamedTuple):
     """The first and last height that an index covers, and the last block's hash."""
 
-    first: int = 1
-    last: int = 0
-    digest: Hash32 = ZERO_HASH
+    first_height: int = 1
+    last_height: int = 0
+    last_block_hash: Hash32 = ZERO_HASH
 
     @classmethod
     def load(cls, connection: Connection) -> "IndexCoverage":
@@ -32,15 +32,15 @@ class IndexCoverage(NamedTuple):
         """Write the coverage, in the transaction that changes the index's entries."""
         connection.execute("UPDATE coverage SET first = ?, last = ?, digest = ?", self)
 
-    def mismatch_reason(
+    def block_store_mismatch_reason(
         self, oldest: int, height_of: Callable[[Hash32], int | None]
     ) -> str:
         """Return why the index does not match a block store, or "" if it does.
 
         One hash is enough, because it commits to all earlier blocks.
         """
-        if self.last and height_of(self.digest) != self.last:
-            return f"its block {self.last} is not in the block store"
-        if self.first > oldest:
-            return f"it lacks the blocks before {self.first}"
+        if self.last_height and height_of(self.last_block_hash) != self.last_height:
+            return f"its block {self.last_height} is not in the block store"
+        if self.first_height > oldest:
+            return f"it lacks the blocks before {self.first_height}"
         return ""

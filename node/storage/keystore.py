@@ -12,11 +12,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from chandlery.common.documents import UnreadableInputError, parse_json, read_bytes
-from chandlery.common.keystore import encrypt, read_key
+from chandlery.common.keystore import encrypt, read_private_key
 from chandlery.common.passwords import PASSWORD_ENV_VAR as PASSWORD_VARIABLE
 from chandlery.common.passwords import password_from_environment, password_from_file
 from chandlery.node.primitives.secp256k1 import PrivateKey
-from chandlery.node.primitives.types import Address, address
+from chandlery.node.primitives.types import Address, address_from_bytes
 
 # The two scrypt cost parameters for encrypting keys. The light one (8 MiB) lets the
 # nodes of a local network start within a second. `chandlery keys new` uses the strong
@@ -70,7 +70,9 @@ def create_node_key(
 def is_key_unused(directory: Path) -> bool:
     """Return whether the node's key was generated here and was never able to sign."""
     marker = directory / UNUSED_KEY_MARKER_FILE
-    return marker.exists() and marker.read_text() == node_address(directory).hex()
+    return (
+        marker.exists() and marker.read_text() == read_node_key_address(directory).hex()
+    )
 
 
 def load_node_key(directory: Path) -> PrivateKey:
@@ -86,7 +88,7 @@ def load_node_key(directory: Path) -> PrivateKey:
         ) from None
 
 
-def node_address(directory: Path) -> Address:
+def read_node_key_address(directory: Path) -> Address:
     """Return the node's address from its key file, normally without decrypting the key.
     The key is decrypted only if the file has no `address` field, which some other tools
     omit. Raises KeyFileError.
@@ -97,7 +99,7 @@ def node_address(directory: Path) -> Address:
         stored_address = parse_json(read_bytes(path, private=True), str(path))[
             "address"
         ]
-        return address(bytes.fromhex(stored_address.removeprefix("0x")))
+        return address_from_bytes(bytes.fromhex(stored_address.removeprefix("0x")))
     except (ValueError, KeyError, TypeError, AttributeError):
         return load_node_key(directory).address
 
@@ -117,7 +119,7 @@ def load_key(path: Path, password_path: Path | None = None) -> PrivateKey:
 
     _require_file(path)
     try:
-        return PrivateKey(read_key(path, passwords))
+        return PrivateKey(read_private_key(path, passwords))
     except UnreadableInputError as error:
         raise KeyFileError(str(error)) from None
 

@@ -2,7 +2,7 @@
 
     index = LogIndex(directory / "blocks", store)
     while index.index_next_batch(): ...  # on one thread, in the background
-    for height in index.heights(addresses, topics, first, last): ...   # on any thread
+    heights = index.candidate_heights(addresses, topics, first, last)  # on any thread
 
 A query returns the blocks that may have a matching log, and the caller reads those
 blocks. Each row is one integer: a 31-bit key followed by a 32-bit block height. The key
@@ -24,32 +24,32 @@ import orjson
 from chandlery.node.chain.block import BLOOM_BYTES
 from chandlery.node.driver.ports import StorageFailed
 from chandlery.node.storage.block_store import (
-    FileDamaged,
     SqliteBlockStore,
     SqliteReader,
-    connect,
+    StorageFileCorrupt,
+    connect_sqlite,
     discard_index,
-    prepare_index,
-    transaction,
+    initialize_index_schema,
+    sqlite_transaction,
     translate_sqlite_errors,
 )
 from chandlery.node.storage.index_coverage import IndexCoverage
 
-FILE = "logs.db"
+LOG_INDEX_FILE = "logs.db"
 SCHEMA = "CREATE TABLE logs (entry INTEGER PRIMARY KEY);"
 HEIGHT_BITS = 32
 HEIGHT_MASK = (1 << HEIGHT_BITS) - 1
-KEY_MASK = (1 << 31) - 1
-ANY_LOG_KEY = 0
+INDEX_KEY_MASK = (1 << 31) - 1
+ANY_LOG_INDEX_KEY = 0
 """A special index key that lists every block with at least one log. It is used for
 queries that name no address or topic.
 """
-BLOCKS_PER_BATCH = 5_000
+MAX_BLOCKS_PER_INDEX_BATCH = 5_000
 MAX_ENTRIES_PER_INDEX_BATCH = 100_000
 """Approximate limits on the number of blocks and of index rows that one call of
 `index_next_batch` processes.
 """
-PAGE_SIZE = 64
+HEIGHTS_PER_QUERY_PAGE = 64
 """Number of block heights to read from the index in one SQL query, per address or
 topic.
 """
@@ -61,13 +61,13 @@ class LogIndex:
     """
 
     def __init__(self, folder: Path, store: SqliteBlockStore) -> None:
-        self._path = folder / FILE
-        self._store = store
-        self._is_damaged = False
-        self.height = 0
+        self._path = folder / LOG_INDEX_FILE
+        self._block_store = store
+        self._is_file_damaged = False
+        self.indexed_height = 0
         """The number of the last indexed block."""
         self._saved_coverage = IndexCoverage()
-        """The coverage that is recorded on disk, which may end below `height`."""
+        """The coverage recorded on disk, which may end below `indexed_height`."""
         try:
             self._open()
         except (StorageFailed, sqlite3.Error) as error:
@@ -77,35 +77,41 @@ class LogIndex:
         """Index the next batch of blocks, and return whether more blocks remain to be
         indexed. Raises StorageFailed.
         """
-        if self._is_damaged:
+        if self._is_file_damaged:
             self.close()
             self._recreate("a read or write found it damaged")
-        head = self._store.head()
-        first = max(self.height + 1, self._store.oldest)
+        head = self._block_store.head()
+        first = max(self.indexed_height + 1, self._block_store.oldest)
         if head is None or first > head.height:
             return False
-        last = min(head.height, first + BLOCKS_PER_BATCH - 1)
+        last = min(head.height, first + MAX_BLOCKS_PER_INDEX_BATCH - 1)
         entries: list[int] = []
-        for height in self._store.heights_with_transactions(first, last):
-            entries += build_index_entries(height, self._store.receipts(height) or ())
+        for height in self._block_store.heights_with_transactions(first, last):
+            entries += build_index_entries(
+                height, self._block_store.receipts(height) or ()
+            )
             if len(entries) >= MAX_ENTRIES_PER_INDEX_BATCH:
                 last = height
                 break
         # If the blocks had no logs, save the indexed height only once every
-        # BLOCKS_PER_BATCH blocks, so that an idle chain seldom writes to disk. A pruned
-        # block cannot be checked at startup, so the saved height must also stay ahead
-        # of pruning.
-        is_due = last - self._saved_coverage.last >= BLOCKS_PER_BATCH
-        is_pruned = 0 < self._saved_coverage.last < self._store.oldest
-        if (entries or is_due or is_pruned) and (header := self._store.header_at(last)):
+        # MAX_BLOCKS_PER_INDEX_BATCH blocks, so that an idle chain seldom writes to
+        # disk. A pruned block cannot be checked at startup, so the saved height must
+        # also stay ahead of pruning.
+        is_due = last - self._saved_coverage.last_height >= MAX_BLOCKS_PER_INDEX_BATCH
+        is_pruned = 0 < self._saved_coverage.last_height < self._block_store.oldest
+        if (entries or is_due or is_pruned) and (
+            header := self._block_store.header_at(last)
+        ):
             insert = "INSERT OR IGNORE INTO logs SELECT value FROM json_each(?)"
             self._write_index_rows(
-                insert, entries, IndexCoverage(last=last, digest=header.digest)
+                insert,
+                entries,
+                IndexCoverage(last_height=last, last_block_hash=header.digest),
             )
-        self.height = last
-        return last < head.height or self._is_damaged
+        self.indexed_height = last
+        return last < head.height or self._is_file_damaged
 
-    def remove(self, entries: list[int]) -> None:
+    def remove_pruned_entries(self, entries: list[int]) -> None:
         """Delete the index rows of pruned blocks. `entries` are the rows as
         `build_index_entries` computes them. Raises StorageFailed.
         """
@@ -127,25 +133,30 @@ class LogIndex:
         the corresponding element of `topics`. An empty collection matches anything.
         """
         groups = [
-            {crc32(item, position) & KEY_MASK for item in group}
+            {crc32(item, position) & INDEX_KEY_MASK for item in group}
             for position, group in enumerate((addresses, *topics))
             if group
         ]
-        while first <= (indexed := min(last, self.height)) and not self._is_damaged:
+        while (
+            first <= (indexed := min(last, self.indexed_height))
+            and not self._is_file_damaged
+        ):
             try:
-                matched_heights, reached = self._next_page_of_heights(
-                    groups or [{ANY_LOG_KEY}], first, indexed
+                matched_heights, searched_to = self._next_page_of_heights(
+                    groups or [{ANY_LOG_INDEX_KEY}], first, indexed
                 )
-            except FileDamaged:
-                self._is_damaged = True
+            except StorageFileCorrupt:
+                self._is_file_damaged = True
                 break
-            if self.height < reached:  # The index was reset during this query.
+            if (
+                self.indexed_height < searched_to
+            ):  # The index was reset during this query.
                 break
             yield from matched_heights
-            first = reached + 1
-        for start in range(first, last + 1, BLOCKS_PER_BATCH):
-            end = min(last, start + BLOCKS_PER_BATCH - 1)
-            yield from self._store.heights_with_transactions(start, end)
+            first = searched_to + 1
+        for start in range(first, last + 1, MAX_BLOCKS_PER_INDEX_BATCH):
+            end = min(last, start + MAX_BLOCKS_PER_INDEX_BATCH - 1)
+            yield from self._block_store.heights_with_transactions(start, end)
 
     def close(self) -> None:
         """Close the file."""
@@ -164,33 +175,36 @@ class LogIndex:
         cost one row read per block.
         """
         pages = [self._heights_for_keys(keys, first, last) for keys in groups]
-        heights, reached = max(pages, key=lambda page: (page[1], -len(page[0])))
+        heights, searched_to = max(pages, key=lambda page: (page[1], -len(page[0])))
         query = "SELECT entry FROM logs WHERE entry IN (SELECT value FROM json_each(?))"
         for keys in groups if len(groups) > 1 else ():
-            row_keys = [key << HEIGHT_BITS | at for key in keys for at in heights]
+            row_keys = [key << HEIGHT_BITS | h for key in keys for h in heights]
             rows = self._reader.fetch_rows(query, _to_json_array(row_keys))
             heights = {entry & HEIGHT_MASK for (entry,) in rows}
-        return sorted(heights), reached
+        return sorted(heights), searched_to
 
     def _heights_for_keys(
         self, keys: set[int], first: int, last: int
     ) -> tuple[set[int], int]:
         """Return the lowest block heights that the index lists under any of `keys`, and
-        the last height that was searched. At most PAGE_SIZE heights are returned.
+        the last height that was searched. At most HEIGHTS_PER_QUERY_PAGE heights are
+        returned.
         """
         query = "SELECT entry FROM logs WHERE entry BETWEEN ? AND ? ORDER BY 1 LIMIT ?"
         heights: set[int] = set()
         for key in keys:
             base = key << HEIGHT_BITS
-            rows = self._reader.fetch_rows(query, base | first, base | last, PAGE_SIZE)
+            rows = self._reader.fetch_rows(
+                query, base | first, base | last, HEIGHTS_PER_QUERY_PAGE
+            )
             heights.update(entry & HEIGHT_MASK for (entry,) in rows)
-            if len(heights) >= PAGE_SIZE:
-                ordered = sorted(heights)[:PAGE_SIZE]
+            if len(heights) >= HEIGHTS_PER_QUERY_PAGE:
+                ordered = sorted(heights)[:HEIGHTS_PER_QUERY_PAGE]
                 heights, last = set(ordered), ordered[-1]
         return heights, last
 
     def _write_index_rows(
-        self, statement: str, entries: list[int], covered: IndexCoverage
+        self, statement: str, entries: list[int], coverage: IndexCoverage
     ) -> None:
         """Insert or delete index rows with `statement`, and save the coverage.
 
@@ -198,34 +212,36 @@ class LogIndex:
         each statement. The rows are sorted so that no database page is written twice.
         """
         try:
-            with transaction(self._writer, self._path):
+            with sqlite_transaction(self._writer, self._path):
                 self._writer.execute(statement, (_to_json_array(sorted(entries)),))
-                covered._replace(first=self._store.oldest).save(self._writer)
-        except FileDamaged:
-            self._is_damaged = True
-        self._saved_coverage = covered
+                coverage._replace(first_height=self._block_store.oldest).save(
+                    self._writer
+                )
+        except StorageFileCorrupt:
+            self._is_file_damaged = True
+        self._saved_coverage = coverage
 
     def _open(self) -> None:
         with translate_sqlite_errors(self._path), ExitStack() as exit_stack:
             self._writer = exit_stack.enter_context(
-                closing(connect(self._path, "NORMAL"))
+                closing(connect_sqlite(self._path, "NORMAL"))
             )
-            coverage = prepare_index(self._writer, self._path, SCHEMA)
-            if reason := coverage.mismatch_reason(
-                self._store.oldest, self._store.height_of
+            coverage = initialize_index_schema(self._writer, self._path, SCHEMA)
+            if reason := coverage.block_store_mismatch_reason(
+                self._block_store.oldest, self._block_store.height_of
             ):
                 raise StorageFailed(reason)
             self._reader = exit_stack.enter_context(
                 closing(SqliteReader(self._path, "NORMAL"))
             )
             self._exit_stack = exit_stack.pop_all()
-        self.height, self._saved_coverage = coverage.last, coverage
+        self.indexed_height, self._saved_coverage = coverage.last_height, coverage
 
     def _recreate(self, cause: object) -> None:
-        self.height = 0
+        self.indexed_height = 0
         discard_index(self._path, cause)
         self._open()
-        self._is_damaged = False
+        self._is_file_damaged = False
 
 
 def build_index_entries(height: int, receipts: Iterable[bytes]) -> list[int]:
@@ -243,20 +259,20 @@ def build_index_entries(height: int, receipts: Iterable[bytes]) -> list[int]:
         offset, end = _rlp_payload_span(raw, offset)
         while offset < end:
             start, offset = _rlp_payload_span(raw, offset)
-            keys.add(ANY_LOG_KEY)
-            keys.add(crc32(raw[start + 1 : start + 21]) & KEY_MASK)
+            keys.add(ANY_LOG_INDEX_KEY)
+            keys.add(crc32(raw[start + 1 : start + 21]) & INDEX_KEY_MASK)
             first, last = _rlp_payload_span(raw, start + 21)
             for position, topic in enumerate(range(first + 1, last, 33), 1):
-                keys.add(crc32(raw[topic : topic + 32], position) & KEY_MASK)
+                keys.add(crc32(raw[topic : topic + 32], position) & INDEX_KEY_MASK)
     return [key << HEIGHT_BITS | height for key in keys]
 
 
 def _rlp_payload_span(raw: bytes, offset: int) -> tuple[int, int]:
     """Return the start and end of the payload of the RLP item at an offset."""
-    first = raw[offset]
-    if first < 0x80:
+    prefix = raw[offset]
+    if prefix < 0x80:
         return offset, offset + 1
-    size = first & 0x3F
+    size = prefix & 0x3F
     if size < 56:
         return offset + 1, offset + 1 + size
     start = offset + size - 54

@@ -12,13 +12,13 @@ from chandlery.node.chain.block import Header
 from chandlery.node.chain.validators import ValidatorSet
 from chandlery.node.consensus import codec
 from chandlery.node.consensus.messages import Evidence
-from chandlery.node.consensus.safety import SafetyRecord, SafetyState
+from chandlery.node.consensus.safety import SafetyLogContents, SafetyRecord
 from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.driver.ports import StorageFailed, StoredBlock
 from chandlery.node.primitives.types import Hash32
 from chandlery.node.storage.safety_log import (
-    COMPACT_THRESHOLD_BYTES,
-    SIGNED_RECORD_TAG,
+    COMPACTION_THRESHOLD_BYTES,
+    SIGNED_MESSAGE_RECORD_TAG,
     SafetyLogOwner,
     decode_safety_state,
     encode_header,
@@ -40,8 +40,8 @@ class MemoryBlockStore:
         self._heights_by_hash: dict[Hash32, int] = {}
         self._validator_sets: dict[Hash32, ValidatorSet] = {}
         self._transaction_locations: dict[Hash32, tuple[int, int]] = {}
-        self._bodies: dict[Hash32, tuple[int, bytes]] = {}
-        self._evidence: list[Evidence] = []
+        self._prepared_blocks_by_hash: dict[Hash32, tuple[int, bytes]] = {}
+        self._equivocation_evidence: list[Evidence] = []
 
     def head(self) -> StoredBlock | None:
         return self.block_at(len(self._final_blocks))
@@ -56,26 +56,28 @@ class MemoryBlockStore:
         self._final_blocks.append(final)
         self._heights_by_hash[final.header.digest] = height
         self._validator_sets[final.validators.digest] = final.validators
-        self._bodies = {
-            digest: body for digest, body in self._bodies.items() if body[0] > height
+        self._prepared_blocks_by_hash = {
+            digest: body
+            for digest, body in self._prepared_blocks_by_hash.items()
+            if body[0] > height
         }
 
     def block_at(self, height: int) -> StoredBlock | None:
-        final = self._final_block_at(height)
+        final = self._final_block_at_height(height)
         if final is None:
             return None
         digest = final.header.digest
-        return StoredBlock(height, digest, final.encoded, final.certificate)
+        return StoredBlock(height, digest, final.encoded_block, final.certificate)
 
     def height_of(self, digest: Hash32) -> int | None:
         return self._heights_by_hash.get(digest)
 
     def header_at(self, height: int) -> Header | None:
-        final = self._final_block_at(height)
+        final = self._final_block_at_height(height)
         return final.header if final else None
 
     def receipts(self, height: int) -> tuple[bytes, ...] | None:
-        final = self._final_block_at(height)
+        final = self._final_block_at_height(height)
         return final.receipts if final else None
 
     def blocks(self, first: int, count: int, max_bytes: int) -> list[StoredBlock]:
@@ -119,24 +121,24 @@ class MemoryBlockStore:
 
     def put_body(self, height: int, digest: Hash32, block: bytes) -> None:
         self._raise_injected_failure()
-        self._bodies.setdefault(digest, (height, block))
+        self._prepared_blocks_by_hash.setdefault(digest, (height, block))
 
     def body(self, digest: Hash32) -> bytes | None:
-        stored_body = self._bodies.get(digest)
+        stored_body = self._prepared_blocks_by_hash.get(digest)
         return stored_body[1] if stored_body else None
 
     def put_evidence(self, evidence: Evidence) -> None:
         self._raise_injected_failure()
-        if evidence not in self._evidence:
-            self._evidence.append(evidence)
+        if evidence not in self._equivocation_evidence:
+            self._equivocation_evidence.append(evidence)
 
     def evidence(self) -> Iterator[Evidence]:
-        return iter(tuple(self._evidence))
+        return iter(tuple(self._equivocation_evidence))
 
     def close(self) -> None:
         """Do nothing, because this store has no open files."""
 
-    def _final_block_at(self, height: int) -> FinalBlock | None:
+    def _final_block_at_height(self, height: int) -> FinalBlock | None:
         if 1 <= height <= len(self._final_blocks):
             return self._final_blocks[height - 1]
         return None
@@ -156,20 +158,20 @@ class MemorySafetyLog:
     def __init__(self, binding: SafetyLogOwner, data: bytearray | None = None) -> None:
         header, _ = encode_header(binding)
         self.injected_failure: StorageFailed | None = None
-        self.data = bytearray(header) if data is None else data
+        self.log_bytes = bytearray(header) if data is None else data
         self._owner = binding
-        scanned = scan_safety_log(bytes(self.data), "the safety log in memory")
-        self._checksum = scanned.checksum
-        self._state = SafetyState(can_sign=False)
-        if scanned.owner == binding:
-            del self.data[scanned.valid_length :]
-            self._state = decode_safety_state(scanned.payloads)
+        parsed_log = scan_safety_log(bytes(self.log_bytes), "the safety log in memory")
+        self._last_checksum = parsed_log.last_checksum
+        self._safety_state = SafetyLogContents(can_sign=False)
+        if parsed_log.owner == binding:
+            del self.log_bytes[parsed_log.valid_length_bytes :]
+            self._safety_state = decode_safety_state(parsed_log.record_payloads)
 
-    def load(self) -> SafetyState:
+    def load(self) -> SafetyLogContents:
         """Return what the validator has signed. The result's `can_sign` is False if the
         log belongs to another node.
         """
-        return self._state
+        return self._safety_state
 
     def append(self, records: Sequence[SafetyRecord]) -> None:
         """Append records to the log."""
@@ -177,32 +179,42 @@ class MemorySafetyLog:
             return
         self._raise_injected_failure()
         newest = records[-1].height
-        payloads = [SIGNED_RECORD_TAG + codec.encode_safety_record(r) for r in records]
-        if len(self.data) > COMPACT_THRESHOLD_BYTES and newest > self._state.height:
-            header, self._checksum = encode_header(self._owner)
-            self.data[:] = header
-            payloads = [encode_signing_ban(self._state.sign_above_height), *payloads]
-        self._write(payloads)
-        records = [*self._state.records, *records]
+        payloads = [
+            SIGNED_MESSAGE_RECORD_TAG + codec.encode_safety_record(r) for r in records
+        ]
+        if (
+            len(self.log_bytes) > COMPACTION_THRESHOLD_BYTES
+            and newest > self._safety_state.height
+        ):
+            header, self._last_checksum = encode_header(self._owner)
+            self.log_bytes[:] = header
+            payloads = [
+                encode_signing_ban(self._safety_state.sign_above_height),
+                *payloads,
+            ]
+        self._append_payloads(payloads)
+        records = [*self._safety_state.records, *records]
         newest_records = tuple(record for record in records if record.height == newest)
-        self._state = SafetyState(newest_records, self._state.sign_above_height)
+        self._safety_state = SafetyLogContents(
+            newest_records, self._safety_state.sign_above_height
+        )
 
     def forbid_signing(self, height: int) -> None:
         """Forbid signing at this height or below."""
         self._raise_injected_failure()
-        if height > self._state.sign_above_height:
-            self._write([encode_signing_ban(height)])
-            self._state = SafetyState(self._state.records, height)
+        if height > self._safety_state.sign_above_height:
+            self._append_payloads([encode_signing_ban(height)])
+            self._safety_state = SafetyLogContents(self._safety_state.records, height)
 
     def close(self) -> None:
         """Do nothing, because this log has no open file."""
 
     def _raise_injected_failure(self) -> None:
-        if not self._state.can_sign:
+        if not self._safety_state.can_sign:
             raise StorageFailed("the safety log belongs to another node")
         if self.injected_failure is not None:
             raise self.injected_failure
 
-    def _write(self, payloads: Sequence[bytes]) -> None:
-        data, self._checksum = encode_records(payloads, self._checksum)
-        self.data += data
+    def _append_payloads(self, payloads: Sequence[bytes]) -> None:
+        data, self._last_checksum = encode_records(payloads, self._last_checksum)
+        self.log_bytes += data

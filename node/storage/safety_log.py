@@ -39,7 +39,7 @@ from pathlib import Path
 
 from chandlery.node.chain.validators import MessageCode
 from chandlery.node.consensus import codec
-from chandlery.node.consensus.safety import SafetyRecord, SafetyState
+from chandlery.node.consensus.safety import SafetyLogContents, SafetyRecord
 from chandlery.node.driver.ports import DiskFull, StorageFailed
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.storage.system import OS_FILE_SYSTEM, FileSystem
@@ -69,27 +69,27 @@ class SafetyLogOwner:
     """
 
     store_id: bytes
-    validator: Address
+    validator_address: Address
     genesis_hash: Hash32
 
 
 @dataclass(frozen=True, slots=True)
-class ScannedLog:
-    """The parsed content of a safety log file. `valid_length` is the size of its valid
-    part. Any later bytes are left over from an interrupted append.
+class ParsedSafetyLog:
+    """The parsed content of a safety log file. `valid_length_bytes` is the size of its
+    valid part. Any later bytes are left over from an interrupted append.
     """
 
     owner: SafetyLogOwner
-    payloads: tuple[bytes, ...]
-    checksum: bytes
-    valid_length: int
+    record_payloads: tuple[bytes, ...]
+    last_checksum: bytes
+    valid_length_bytes: int
 
 
 def encode_header(binding: SafetyLogOwner) -> tuple[bytes, bytes]:
     """Return the encoded file header and its checksum. The first record's checksum is
     computed from that checksum.
     """
-    body = MAGIC + binding.store_id + binding.validator + binding.genesis_hash
+    body = MAGIC + binding.store_id + binding.validator_address + binding.genesis_hash
     checksum = _checksum(body)
     return body + checksum, checksum
 
@@ -101,13 +101,13 @@ def encode_records(payloads: Iterable[bytes], checksum: bytes) -> tuple[bytes, b
     parts = []
     for payload in payloads:
         size = len(payload).to_bytes(4, "big")
-        frame = size + _length_checksum(size, checksum)
-        checksum = _checksum(checksum + frame + payload)
-        parts += [frame, payload, checksum]
+        prefix = size + _length_checksum(size, checksum)
+        checksum = _checksum(checksum + prefix + payload)
+        parts += [prefix, payload, checksum]
     return b"".join(parts), checksum
 
 
-def scan_safety_log(data: bytes, name: str) -> ScannedLog:
+def scan_safety_log(data: bytes, name: str) -> ParsedSafetyLog:
     """Parse and verify the content of a safety log file. Raises SafetyLogCorrupt, whose
     message includes `name` and the byte offset of the damage.
     """
@@ -129,21 +129,21 @@ def scan_safety_log(data: bytes, name: str) -> ScannedLog:
             raise _corruption_error(name, offset, "a record does not check")
         payloads.append(data[offset + RECORD_PREFIX_BYTES : end - CHECKSUM_BYTES])
         offset, checksum = end, stored_checksum
-    return ScannedLog(_decode_log_owner(body), tuple(payloads), checksum, offset)
+    return ParsedSafetyLog(_decode_log_owner(body), tuple(payloads), checksum, offset)
 
 
 def _payload_size(data: bytes, offset: int, checksum: bytes, name: str) -> int:
     """Return the payload length of the record at offset `offset`. Return -1 if the
     record's length field was only partly written, as after a crash.
     """
-    frame = data[offset : offset + RECORD_PREFIX_BYTES]
+    prefix = data[offset : offset + RECORD_PREFIX_BYTES]
     written = len(data.rstrip(b"\0"))
-    if len(frame) < RECORD_PREFIX_BYTES or written <= offset:
+    if len(prefix) < RECORD_PREFIX_BYTES or written <= offset:
         return -1
     if offset < _next_sector_boundary(written) < offset + RECORD_PREFIX_BYTES:
         return -1
-    size = int.from_bytes(frame[:4], "big")
-    if frame[4:] != _length_checksum(frame[:4], checksum) or size > MAX_PAYLOAD_BYTES:
+    size = int.from_bytes(prefix[:4], "big")
+    if prefix[4:] != _length_checksum(prefix[:4], checksum) or size > MAX_PAYLOAD_BYTES:
         raise _corruption_error(name, offset, "the length of a record does not check")
     return size
 
@@ -153,8 +153,8 @@ def _is_torn_write(data: bytes, end: int, expected: bytes) -> bool:
     written, start = len(data.rstrip(b"\0")), end - CHECKSUM_BYTES
     if written <= start:
         return True
-    cut = _next_sector_boundary(written)
-    return cut < end and data[start:cut] == expected[: cut - start]
+    boundary = _next_sector_boundary(written)
+    return boundary < end and data[start:boundary] == expected[: boundary - start]
 
 
 def _next_sector_boundary(offset: int) -> int:
@@ -188,8 +188,8 @@ def _corruption_error(name: str, offset: int, problem: str) -> SafetyLogCorrupt:
     )
 
 
-COMPACT_THRESHOLD_BYTES = 256_000
-SIGNED_RECORD_TAG = b"\x01"
+COMPACTION_THRESHOLD_BYTES = 256_000
+SIGNED_MESSAGE_RECORD_TAG = b"\x01"
 SIGNING_BAN_RECORD_TAG = b"\x02"
 
 
@@ -203,7 +203,7 @@ class FileSafetyLog:
         path: Path,
         binding: SafetyLogOwner,
         files: FileSystem = OS_FILE_SYSTEM,
-        compact_bytes: int = COMPACT_THRESHOLD_BYTES,
+        compact_bytes: int = COMPACTION_THRESHOLD_BYTES,
     ) -> None:
         """Open the log at `path`, and remove any incomplete record that a crash left at
         its end.
@@ -214,21 +214,24 @@ class FileSafetyLog:
         SafetyLogCorrupt.
         """
         self._path = path
-        self._compact_threshold_bytes = compact_bytes
+        self._compaction_threshold_bytes = compact_bytes
         self._owner = binding
         self._file_system = files
         self._file_descriptor: int | None = None
-        self._state = SafetyState(can_sign=False)
-        scanned = self._read()
-        self.signing_refusal_reason = self._signing_refusal_reason(scanned)
-        if scanned is None or self.signing_refusal_reason:
+        self._safety_state = SafetyLogContents(can_sign=False)
+        parsed_log = self._read_and_parse_file()
+        self.signing_refusal_reason = self._signing_refusal_reason(parsed_log)
+        if parsed_log is None or self.signing_refusal_reason:
             return
         with _OsErrorTranslator(path):
             self._file_descriptor = files.open(path, os.O_RDWR)
-            files.truncate(self._file_descriptor, scanned.valid_length)
+            files.truncate(self._file_descriptor, parsed_log.valid_length_bytes)
             files.sync(self._file_descriptor)
-        self._length, self._checksum = scanned.valid_length, scanned.checksum
-        self._state = decode_safety_state(scanned.payloads)
+        self._file_size_bytes, self._last_checksum = (
+            parsed_log.valid_length_bytes,
+            parsed_log.last_checksum,
+        )
+        self._safety_state = decode_safety_state(parsed_log.record_payloads)
 
     @classmethod
     def create(
@@ -246,11 +249,11 @@ class FileSafetyLog:
             files.close(file)
             files.sync_folder(path.parent)
 
-    def load(self) -> SafetyState:
+    def load(self) -> SafetyLogContents:
         """Return what the validator has signed. The result's `can_sign` is False if the
         log is missing or belongs to another node.
         """
-        return self._state
+        return self._safety_state
 
     def append(self, records: Sequence[SafetyRecord]) -> None:
         """Durably append records. Raises StorageFailed, or DiskFull if nothing was
@@ -259,31 +262,32 @@ class FileSafetyLog:
         if not records:
             return
         payloads = [
-            SIGNED_RECORD_TAG + codec.encode_safety_record(record) for record in records
+            SIGNED_MESSAGE_RECORD_TAG + codec.encode_safety_record(record)
+            for record in records
         ]
         newest_records = [
-            r for r in self._state.records if r.height == records[-1].height
+            r for r in self._safety_state.records if r.height == records[-1].height
         ]
-        fresh = [r for r in records if r.height == records[-1].height]
+        new_records = [r for r in records if r.height == records[-1].height]
         if (
             self._file_descriptor is not None
-            and self._length > self._compact_threshold_bytes
+            and self._file_size_bytes > self._compaction_threshold_bytes
             and not newest_records
         ):
             self._rewrite(
-                [encode_signing_ban(self._state.sign_above_height), *payloads]
+                [encode_signing_ban(self._safety_state.sign_above_height), *payloads]
             )
         else:
-            self._write(payloads)
-        self._state = SafetyState(
-            (*newest_records, *fresh), self._state.sign_above_height
+            self._append_payloads(payloads)
+        self._safety_state = SafetyLogContents(
+            (*newest_records, *new_records), self._safety_state.sign_above_height
         )
 
     def forbid_signing(self, height: int) -> None:
         """Durably forbid signing for this height or below."""
-        if height > self._state.sign_above_height:
-            self._write([encode_signing_ban(height)])
-            self._state = SafetyState(self._state.records, height)
+        if height > self._safety_state.sign_above_height:
+            self._append_payloads([encode_signing_ban(height)])
+            self._safety_state = SafetyLogContents(self._safety_state.records, height)
 
     def clear_prepared_block(self, height: int) -> None:
         """Let the validator vote for a different block at `height`, by forgetting the
@@ -293,19 +297,21 @@ class FileSafetyLog:
         The prepared block can then no longer be finalized. The records of signed
         messages are kept, so the validator still cannot contradict those messages.
         """
-        signed = [r for r in self._state.records if r.height == height]
+        signed = [r for r in self._safety_state.records if r.height == height]
         if not signed:
             return
         stripped_records = [replace(record, prepared=None) for record in signed]
         code, round_ = MessageCode.ROUND_CHANGE, max(r.round for r in signed) + 1
         stripped_records.append(SafetyRecord(height, round_, code, None, None))
         records = [
-            SIGNED_RECORD_TAG + codec.encode_safety_record(record)
+            SIGNED_MESSAGE_RECORD_TAG + codec.encode_safety_record(record)
             for record in stripped_records
         ]
-        self._rewrite([encode_signing_ban(self._state.sign_above_height), *records])
-        self._state = SafetyState(
-            tuple(stripped_records), self._state.sign_above_height
+        self._rewrite(
+            [encode_signing_ban(self._safety_state.sign_above_height), *records]
+        )
+        self._safety_state = SafetyLogContents(
+            tuple(stripped_records), self._safety_state.sign_above_height
         )
 
     def close(self) -> None:
@@ -314,7 +320,7 @@ class FileSafetyLog:
             self._file_system.close(self._file_descriptor)
             self._file_descriptor = None
 
-    def _read(self) -> ScannedLog | None:
+    def _read_and_parse_file(self) -> ParsedSafetyLog | None:
         try:
             data = self._file_system.read(self._path)
         except FileNotFoundError:
@@ -323,29 +329,32 @@ class FileSafetyLog:
             raise StorageFailed(f"{self._path}: {error}") from error
         return scan_safety_log(data, str(self._path))
 
-    def _signing_refusal_reason(self, scanned: ScannedLog | None) -> str:
+    def _signing_refusal_reason(self, parsed_log: ParsedSafetyLog | None) -> str:
         """Return why the node must not sign with this log, or "" if it may."""
-        if scanned is None:
+        if parsed_log is None:
             return f"{self._path} is missing"
-        if scanned.owner != self._owner:
+        if parsed_log.owner != self._owner:
             return f"{self._path} belongs to another node, validator or network"
         return ""
 
-    def _write(self, payloads: Sequence[bytes]) -> None:
+    def _append_payloads(self, payloads: Sequence[bytes]) -> None:
         if self._file_descriptor is None:
             raise StorageFailed(
                 f"{self.signing_refusal_reason or 'the safety log is closed'}"
             )
-        data, checksum = encode_records(payloads, self._checksum)
+        data, checksum = encode_records(payloads, self._last_checksum)
         with _OsErrorTranslator(self._path):
             try:
                 _write_all_at_offset(
-                    self._file_system, self._file_descriptor, data, self._length
+                    self._file_system,
+                    self._file_descriptor,
+                    data,
+                    self._file_size_bytes,
                 )
             except OSError:
                 # Remove the partly written data, so that the append can be retried once
                 # the disk has space.
-                self._file_system.truncate(self._file_descriptor, self._length)
+                self._file_system.truncate(self._file_descriptor, self._file_size_bytes)
                 raise
         with _OsErrorTranslator(self._path, may_be_full=False):
             try:
@@ -354,32 +363,35 @@ class FileSafetyLog:
                 self.signing_refusal_reason = f"an fsync of {self._path} failed before"
                 self.close()
                 raise
-        self._length += len(data)
-        self._checksum = checksum
+        self._file_size_bytes += len(data)
+        self._last_checksum = checksum
 
     def _rewrite(self, payloads: Sequence[bytes]) -> None:
         header, checksum = encode_header(self._owner)
         data, checksum = encode_records(payloads, checksum)
-        fresh, files = self._path.with_name(self._path.name + ".new"), self._file_system
-        with _OsErrorTranslator(fresh):
-            file = files.open(fresh, os.O_RDWR | os.O_CREAT | os.O_TRUNC)
+        temp_path, files = (
+            self._path.with_name(self._path.name + ".new"),
+            self._file_system,
+        )
+        with _OsErrorTranslator(temp_path):
+            file = files.open(temp_path, os.O_RDWR | os.O_CREAT | os.O_TRUNC)
             try:
                 _write_all_at_offset(files, file, header + data, 0)
             except OSError:
                 files.close(file)
-                files.remove(fresh)
+                files.remove(temp_path)
                 raise
-        with _OsErrorTranslator(fresh, may_be_full=False):
+        with _OsErrorTranslator(temp_path, may_be_full=False):
             files.sync(file)
-            files.replace(fresh, self._path)
+            files.replace(temp_path, self._path)
             files.sync_folder(self._path.parent)
         if self._file_descriptor is not None:
             files.close(self._file_descriptor)
-        self._file_descriptor, self._checksum = file, checksum
-        self._length = len(header) + len(data)
+        self._file_descriptor, self._last_checksum = file, checksum
+        self._file_size_bytes = len(header) + len(data)
 
 
-def decode_safety_state(payloads: Sequence[bytes]) -> SafetyState:
+def decode_safety_state(payloads: Sequence[bytes]) -> SafetyLogContents:
     """Decode the record payloads of a safety log.
 
     The result holds two things: the messages that the validator signed at the newest
@@ -394,7 +406,7 @@ def decode_safety_state(payloads: Sequence[bytes]) -> SafetyState:
             records.append(codec.decode_safety_record(content))
     newest = max((record.height for record in records), default=0)
     records = [record for record in records if record.height == newest]
-    return SafetyState(tuple(records), sign_above)
+    return SafetyLogContents(tuple(records), sign_above)
 
 
 def encode_signing_ban(height: int) -> bytes:
@@ -418,7 +430,7 @@ class _OsErrorTranslator:
 
     def __init__(self, path: Path, may_be_full: bool = True) -> None:
         self._path = path
-        self._may_raise_disk_full = may_be_full
+        self._is_disk_full_retryable = may_be_full
 
     def __enter__(self) -> None:
         return None
@@ -426,7 +438,7 @@ class _OsErrorTranslator:
     def __exit__(self, kind: object, error: BaseException | None, _: object) -> None:
         if not isinstance(error, OSError):
             return
-        if self._may_raise_disk_full and error.errno in (errno.ENOSPC, errno.EDQUOT):
+        if self._is_disk_full_retryable and error.errno in (errno.ENOSPC, errno.EDQUOT):
             raise DiskFull(f"no room on the disk for {self._path}") from error
         raise StorageFailed(
             f"{self._path}: {error}; what reached the disk is unknown, so the node "

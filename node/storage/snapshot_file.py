@@ -37,7 +37,7 @@ MAX_FRAME_BYTES = 1 << 30
 large because a block is never split across frames.
 """
 COMPRESSION_LEVEL = 1
-MANIFEST_FRAME, STATE_FRAME, BLOCKS_FRAME = b"manifest", b"state", b"blocks"
+MANIFEST_FRAME, ACCOUNT_STATE_FRAME, BLOCKS_FRAME = b"manifest", b"state", b"blocks"
 PREIMAGES_FRAME = b"preimages"
 
 
@@ -48,19 +48,19 @@ class SnapshotInvalid(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Manifest:
+class SnapshotManifest:
     """The header record of a snapshot. It holds the chain's genesis hash, and the
     height and hash of the block at which the snapshot was taken.
     """
 
     genesis_hash: Hash32
     height: int
-    digest: Hash32
+    block_hash: Hash32
     packed_node_files: bytes = field(default=b"", repr=False, compare=False)
     """The node's own files, as `node.networks.node_files` packs them, if any."""
 
 
-class StatePart(NamedTuple):
+class AccountStateChunk(NamedTuple):
     """One chunk of the account state in a snapshot, in the format of
     `node.execution.chunks`.
     """
@@ -81,28 +81,28 @@ class BlockRecord(NamedTuple):
     validators: bytes
 
 
-class PreimagePart(NamedTuple):
+class PreimageChunk(NamedTuple):
     """Logged data that outlives its block (`node.storage.preimages`)."""
 
-    values: Sequence[bytes]
+    preimages: Sequence[bytes]
 
 
-SnapshotPart: TypeAlias = StatePart | PreimagePart | list[BlockRecord]
+SnapshotChunk: TypeAlias = AccountStateChunk | PreimageChunk | list[BlockRecord]
 
 
 def write_snapshot(
     path: Path,
-    manifest: Manifest,
-    parts: Iterable[SnapshotPart],
+    manifest: SnapshotManifest,
+    parts: Iterable[SnapshotChunk],
     is_secret: bool = False,
 ) -> None:
     """Write a snapshot durably. An existing file is replaced only by a complete one. A
     secret file is readable only by its owner.
     """
     mode = 0o600 if is_secret else 0o666
-    partial = path.with_name(f"{path.name}.partial")
+    temp_path = path.with_name(f"{path.name}.partial")
     checksum = hashlib.sha256()
-    with open(os.open(partial, os.O_WRONLY | os.O_CREAT, mode), "wb") as file:
+    with open(os.open(temp_path, os.O_WRONLY | os.O_CREAT, mode), "wb") as file:
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
@@ -121,32 +121,37 @@ def write_snapshot(
             file.flush()
             OS_FILE_SYSTEM.sync(file.fileno())
         except BaseException:
-            partial.unlink()
+            temp_path.unlink()
             raise
-        partial.replace(path)
+        temp_path.replace(path)
     OS_FILE_SYSTEM.sync_folder(path.parent)
 
 
 def _encode_frames(
-    manifest: Manifest, parts: Iterable[SnapshotPart]
+    manifest: SnapshotManifest, chunks: Iterable[SnapshotChunk]
 ) -> Iterator[bytes]:
     height = rlp.from_int(manifest.height)
     yield _encode_frame(
         MANIFEST_FRAME,
-        [manifest.genesis_hash, height, manifest.digest, manifest.packed_node_files],
+        [
+            manifest.genesis_hash,
+            height,
+            manifest.block_hash,
+            manifest.packed_node_files,
+        ],
     )
-    for part in parts:
-        if isinstance(part, StatePart):
-            yield _encode_frame(STATE_FRAME, list(part))
-        elif isinstance(part, PreimagePart):
-            yield _encode_frame(PREIMAGES_FRAME, list(part.values))
+    for chunk in chunks:
+        if isinstance(chunk, AccountStateChunk):
+            yield _encode_frame(ACCOUNT_STATE_FRAME, list(chunk))
+        elif isinstance(chunk, PreimageChunk):
+            yield _encode_frame(PREIMAGES_FRAME, list(chunk.preimages))
         else:
-            yield _encode_frame(BLOCKS_FRAME, [list(record) for record in part])
+            yield _encode_frame(BLOCKS_FRAME, [list(record) for record in chunk])
 
 
 def _encode_frame(kind: bytes, content: rlp.RlpItem) -> bytes:
-    packed = isal_zlib.compress(rlp.encode([kind, content]), COMPRESSION_LEVEL)
-    return len(packed).to_bytes(4, "big") + packed
+    compressed = isal_zlib.compress(rlp.encode([kind, content]), COMPRESSION_LEVEL)
+    return len(compressed).to_bytes(4, "big") + compressed
 
 
 class SnapshotReader:
@@ -156,36 +161,36 @@ class SnapshotReader:
 
     def __init__(self, file: BinaryIO) -> None:
         self._file = file
-        self._length = self._verify_checksum()
+        self._file_size_bytes = self._verify_checksum()
         kind, content = self._read_frame()
         try:
             if kind != MANIFEST_FRAME:
                 raise rlp.RlpError("the manifest is missing")
-            count = 3 if len(rlp.to_list(content)) == 3 else 4
-            genesis, height, digest, *files = rlp.to_list(content, count)
-            self.manifest = Manifest(
-                Hash32(rlp.to_bytes(genesis, 32)),
+            count = 3 if len(rlp.require_list(content)) == 3 else 4
+            genesis, height, digest, *files = rlp.require_list(content, count)
+            self.manifest = SnapshotManifest(
+                Hash32(rlp.require_bytes(genesis, 32)),
                 rlp.to_int(height, 8),
-                Hash32(rlp.to_bytes(digest, 32)),
-                rlp.to_bytes(files[0]) if files else b"",
+                Hash32(rlp.require_bytes(digest, 32)),
+                rlp.require_bytes(files[0]) if files else b"",
             )
         except rlp.RlpError as error:
-            raise _malformed_error(error) from error
+            raise _malformed_snapshot_error(error) from error
 
     @property
     def percent_read(self) -> int:
         """The percentage of the file that has been read."""
-        return 100 * self._file.tell() // self._length
+        return 100 * self._file.tell() // self._file_size_bytes
 
-    def parts(self) -> Iterator[SnapshotPart]:
-        """Yield the snapshot's state chunks and block batches in file order. Raises
-        SnapshotInvalid.
+    def read_chunks(self) -> Iterator[SnapshotChunk]:
+        """Yield the snapshot's state chunks, block batches and preimages in file order.
+        Raises SnapshotInvalid.
         """
-        while self._file.tell() < self._length:
+        while self._file.tell() < self._file_size_bytes:
             try:
-                yield _decode_part(*self._read_frame())
+                yield _decode_chunk(*self._read_frame())
             except rlp.RlpError as error:
-                raise _malformed_error(error) from error
+                raise _malformed_snapshot_error(error) from error
 
     def _verify_checksum(self) -> int:
         header = self._file.read(HEADER_BYTES)
@@ -201,8 +206,8 @@ class SnapshotReader:
             raise SnapshotInvalid(f"it is truncated after {size:,} bytes")
         self._file.seek(HEADER_BYTES)
         checksum = hashlib.sha256()
-        while piece := self._file.read(1 << 20):
-            checksum.update(piece)
+        while data := self._file.read(1 << 20):
+            checksum.update(data)
         if size != length or checksum.digest() != header[-32:]:
             raise SnapshotInvalid("it is altered or damaged: the checksum is wrong")
         self._file.seek(HEADER_BYTES)
@@ -210,17 +215,17 @@ class SnapshotReader:
 
     def _read_frame(self) -> tuple[rlp.DecodedItem, rlp.DecodedItem]:
         size = int.from_bytes(self._file.read(4), "big")
-        packed = self._file.read(min(size, MAX_FRAME_BYTES, self._length))
-        unpacker = zlib.decompressobj()
+        compressed = self._file.read(min(size, MAX_FRAME_BYTES, self._file_size_bytes))
+        decompressor = zlib.decompressobj()
         try:
-            decompressed = unpacker.decompress(packed, MAX_FRAME_BYTES)
-            kind, content = rlp.to_list(rlp.decode(decompressed), 2)
+            decompressed = decompressor.decompress(compressed, MAX_FRAME_BYTES)
+            kind, content = rlp.require_list(rlp.decode(decompressed), 2)
         except (zlib.error, rlp.RlpError) as error:
-            raise _malformed_error(error) from error
+            raise _malformed_snapshot_error(error) from error
         return kind, content
 
 
-def read_manifest(path: Path) -> Manifest:
+def read_manifest(path: Path) -> SnapshotManifest:
     """Return the manifest of a snapshot file. Raises SnapshotInvalid."""
     try:
         with path.open("rb") as file:
@@ -229,30 +234,32 @@ def read_manifest(path: Path) -> Manifest:
         raise SnapshotInvalid(f"the snapshot {path} is refused: {error}") from error
 
 
-def _decode_part(kind: rlp.DecodedItem, content: rlp.DecodedItem) -> SnapshotPart:
-    if kind == STATE_FRAME:
-        accounts, codes = rlp.to_list(content, 2)
-        return StatePart(rlp.to_bytes(accounts), _decode_byte_strings(codes))
+def _decode_chunk(kind: rlp.DecodedItem, content: rlp.DecodedItem) -> SnapshotChunk:
+    if kind == ACCOUNT_STATE_FRAME:
+        accounts, codes = rlp.require_list(content, 2)
+        return AccountStateChunk(
+            rlp.require_bytes(accounts), _decode_byte_strings(codes)
+        )
     if kind == PREIMAGES_FRAME:
-        return PreimagePart(_decode_byte_strings(content))
+        return PreimageChunk(_decode_byte_strings(content))
     if kind != BLOCKS_FRAME:
         raise rlp.RlpError("a frame is of an unknown kind")
-    return [_decode_block_record(item) for item in rlp.to_list(content)]
+    return [_decode_block_record(item) for item in rlp.require_list(content)]
 
 
 def _decode_block_record(item: rlp.DecodedItem) -> BlockRecord:
-    block, certificate, receipts, validators = rlp.to_list(item, 4)
+    block, certificate, receipts, validators = rlp.require_list(item, 4)
     return BlockRecord(
-        rlp.to_bytes(block),
-        rlp.to_bytes(certificate),
+        rlp.require_bytes(block),
+        rlp.require_bytes(certificate),
         _decode_byte_strings(receipts),
-        rlp.to_bytes(validators),
+        rlp.require_bytes(validators),
     )
 
 
 def _decode_byte_strings(items: rlp.DecodedItem) -> list[bytes]:
-    return [rlp.to_bytes(item) for item in rlp.to_list(items)]
+    return [rlp.require_bytes(item) for item in rlp.require_list(items)]
 
 
-def _malformed_error(cause: object) -> SnapshotInvalid:
+def _malformed_snapshot_error(cause: object) -> SnapshotInvalid:
     return SnapshotInvalid(f"it is malformed: {cause}")

@@ -55,56 +55,58 @@ class BlockingWorkThread:
         self._name = name
         self._job_queue: SimpleQueue[_Job | None] = SimpleQueue()
         self._is_closed = False
-        self._worker = threading.Thread(target=self._run, name=name, daemon=True)
-        self._worker.start()
+        self._thread = threading.Thread(target=self._run, name=name, daemon=True)
+        self._thread.start()
 
     def __call__(self, work: Callable[[], T]) -> Awaitable[T]:
         """Run `work` on the worker thread, and return an awaitable for its result."""
         if self._is_closed:
             raise RuntimeError(f"the thread {self._name!r} has ended")
         loop = asyncio.get_running_loop()
-        result: asyncio.Future[T] = loop.create_future()
-        self._job_queue.put((work, loop, result))
-        return result
+        future: asyncio.Future[T] = loop.create_future()
+        self._job_queue.put((work, loop, future))
+        return future
 
     def close(self) -> None:
         """Finish the submitted work and stop the thread."""
         self._is_closed = True
         self._job_queue.put(None)
-        self._worker.join()
+        self._thread.join()
 
     def _run(self) -> None:
         set_os_thread_name(self._name)
-        while (call := self._job_queue.get()) is not None:
-            work, loop, result = call
-            if result.cancelled():
+        while (job := self._job_queue.get()) is not None:
+            work, loop, future = job
+            if future.cancelled():
                 continue
-            return_value, error = _run_and_capture(work)
+            return_value, error = _capture_result_or_exception(work)
             # The event loop may be closed by now.
             with contextlib.suppress(RuntimeError):
-                loop.call_soon_threadsafe(_resolve_future, result, return_value, error)
+                loop.call_soon_threadsafe(_resolve_future, future, return_value, error)
             # Drop the references to the finished job, so that its data is freed while
             # the thread waits for the next job.
-            del call, work, loop, result, return_value, error
+            del job, work, loop, future, return_value, error
 
 
-def _run_and_capture(work: Callable[[], T]) -> tuple[T | None, BaseException | None]:
+def _capture_result_or_exception(
+    work: Callable[[], T],
+) -> tuple[T | None, BaseException | None]:
     """Run the work and return (result, None) or (None, exception)."""
     try:
         return work(), None
-    except BaseException as raised:  # The task that awaits the result re-raises this.
-        return None, raised
+    except BaseException as error:  # The task that awaits the result re-raises this.
+        return None, error
 
 
 def _resolve_future(
-    result: "asyncio.Future[Any]", return_value: object, error: BaseException | None
+    future: "asyncio.Future[Any]", return_value: object, error: BaseException | None
 ) -> None:
-    if result.done():  # The caller has cancelled the future.
+    if future.done():  # The caller has cancelled the future.
         return
     if error is None:
-        result.set_result(return_value)
+        future.set_result(return_value)
     else:
-        result.set_exception(error)
+        future.set_exception(error)
 
 
 def start_worker_threads() -> tuple[WorkerThreads, Callable[[], None]]:

@@ -16,16 +16,20 @@ from typing import Any, Self, TypeAlias, TypeGuard
 
 from chandlery.node.devchain.sources.interfaces import AbiParameter
 from chandlery.node.primitives import keccak, types
-from chandlery.node.testing.comparable import Bytes, Integer, parse_amount
+from chandlery.node.testing.comparable import (
+    AmountComparableInt,
+    HexComparableBytes,
+    parse_amount,
+)
 
 ADDRESS_PATTERN = re.compile(r"(?:0[xX])?([0-9a-fA-F]{40})")
 HEX_PATTERN = re.compile(r"0[xX]((?:[0-9a-fA-F]{2})*)")
-SIZED_TYPE_PATTERN = re.compile(r"(uint|int|bytes)(\d*)")
-BYTES_CODEC_TYPES = {"string": "bytes", "function": "bytes24"}
+INT_OR_BYTES_TYPE_PATTERN = re.compile(r"(uint|int|bytes)(\d*)")
+ABI_TYPES_ENCODED_AS_BYTES = {"string": "bytes", "function": "bytes24"}
 """Maps an ABI type to the bytes type with which it is encoded and decoded. Strings are
 handled as bytes because a Solidity string need not be valid UTF-8.
 """
-MAX_SHOWN_CHARACTERS = 100
+MAX_REPR_CHARACTERS = 100
 MAX_CACHED_ADDRESSES = 10_000
 
 Account: TypeAlias = Any
@@ -128,11 +132,11 @@ def to_web3_argument(value: Any) -> Any:
 def short_repr(value: object) -> str:
     """Return the repr of a value, truncated for an error message."""
     text = repr(value)
-    cut = MAX_SHOWN_CHARACTERS
-    return text if len(text) <= cut else f"{text[:cut]}..."
+    limit = MAX_REPR_CHARACTERS
+    return text if len(text) <= limit else f"{text[:limit]}..."
 
 
-class Array(list[Any]):
+class DecodedArray(list[Any]):
     """A decoded array: a list that also equals a tuple of the same items."""
 
     def __eq__(self, other: object) -> bool:
@@ -227,16 +231,16 @@ def encode(parameters: Sequence[AbiParameter], values: Sequence[Any]) -> bytes:
     from eth_abi.abi import encode  # eth_abi is slow to import.
 
     keyed_values = zip(parameters, values, parameter_names(parameters), strict=True)
-    checked = [_validate_argument(*each) for each in keyed_values]
-    return encode(_eth_abi_type_names(parameters), checked)
+    valid_values = [_validate_argument(*args) for args in keyed_values]
+    return encode(_eth_abi_type_names(parameters), valid_values)
 
 
 def contains_amount_string(parameter: AbiParameter, value: Any) -> bool:
     """Return whether a valid argument gives any integer as text, like "1 ether"."""
     if parameter.kind.endswith("]"):
         return any(
-            contains_amount_string(_array_item_type(parameter)[0], each)
-            for each in value
+            contains_amount_string(_array_item_type(parameter)[0], item)
+            for item in value
         )
     if parameter.parts:
         fields = _validate_struct_fields(parameter_names(parameter.parts), value)
@@ -250,26 +254,26 @@ def hash_indexed_argument(parameter: AbiParameter, value: Any) -> bytes:
     Raises ArgumentError. Source: "Encoding of Indexed Event Parameters" in the Solidity
     documentation.
     """
-    checked = _validate_argument(parameter, value, parameter.name)
+    valid_value = _validate_argument(parameter, value, parameter.name)
     is_raw = parameter.kind in ("string", "bytes")
     return keccak.keccak256(
-        checked if is_raw else _encode_for_topic_hash(parameter, checked)
+        valid_value if is_raw else _encode_for_topic_hash(parameter, valid_value)
     )
 
 
-def _encode_for_topic_hash(parameter: AbiParameter, checked: Any) -> bytes:
+def _encode_for_topic_hash(parameter: AbiParameter, value: Any) -> bytes:
     from eth_abi.abi import encode
 
     if parameter.kind.endswith("]"):
         return b"".join(
-            _encode_for_topic_hash(_array_item_type(parameter)[0], each)
-            for each in checked
+            _encode_for_topic_hash(_array_item_type(parameter)[0], item)
+            for item in value
         )
     if parameter.parts:
-        return b"".join(map(_encode_for_topic_hash, parameter.parts, checked))
+        return b"".join(map(_encode_for_topic_hash, parameter.parts, value))
     if parameter.kind in ("string", "bytes"):
-        return bytes(checked) + bytes(-len(checked) % 32)
-    return encode(_eth_abi_type_names([parameter]), [checked])
+        return bytes(value) + bytes(-len(value) % 32)
+    return encode(_eth_abi_type_names([parameter]), [value])
 
 
 def decode(parameters: Sequence[AbiParameter], data: bytes) -> Struct:
@@ -289,7 +293,9 @@ def decode(parameters: Sequence[AbiParameter], data: bytes) -> Struct:
 def _eth_abi_type_names(parameters: Sequence[AbiParameter]) -> list[str]:
     return [
         re.sub(
-            "string|function", lambda found: BYTES_CODEC_TYPES[found[0]], parameter.kind
+            "string|function",
+            lambda match: ABI_TYPES_ENCODED_AS_BYTES[match[0]],
+            parameter.kind,
         )
         for parameter in parameters
     ]
@@ -306,17 +312,17 @@ def _array_item_type(array: AbiParameter) -> tuple[AbiParameter, str]:
 def _to_python_value(parameter: AbiParameter, value: Any) -> Any:
     if parameter.kind.endswith("]"):
         item, _ = _array_item_type(parameter)
-        return Array(_to_python_value(item, each) for each in value)
+        return DecodedArray(_to_python_value(item, element) for element in value)
     if parameter.parts:
         values = list(map(_to_python_value, parameter.parts, value))
         return make_struct(parameter_names(parameter.parts), values)
     if parameter.kind == "string":
         return value.decode(errors="surrogateescape")
     if isinstance(value, bytes):
-        return Bytes(value)
+        return HexComparableBytes(value)
     if parameter.kind == "address":
         return to_address(value)
-    return Integer(value) if _is_integer(value) else value
+    return AmountComparableInt(value) if _is_integer(value) else value
 
 
 def _validate_argument(parameter: AbiParameter, value: Any, path: str) -> Any:
@@ -327,10 +333,9 @@ def _validate_argument(parameter: AbiParameter, value: Any, path: str) -> Any:
     try:
         if parameter.kind.endswith("]"):
             item, length = _array_item_type(parameter)
-            items = _validate_sequence(value, int(length) if length else None)
+            items = _validate_list_argument(value, int(length) if length else None)
             return [
-                _validate_argument(item, v, f"{path}[{at}]")
-                for at, v in enumerate(items)
+                _validate_argument(item, v, f"{path}[{i}]") for i, v in enumerate(items)
             ]
         if parameter.parts:
             keys = parameter_names(parameter.parts)
@@ -340,7 +345,7 @@ def _validate_argument(parameter: AbiParameter, value: Any, path: str) -> Any:
             return [
                 _validate_argument(part, v, f"{path}.{key}") for part, v, key in fields
             ]
-        return _validate_atomic(parameter.kind, value)
+        return _validate_scalar_argument(parameter.kind, value)
     except ArgumentError:
         raise
     except ValueError as error:
@@ -350,7 +355,7 @@ def _validate_argument(parameter: AbiParameter, value: Any, path: str) -> Any:
         ) from None
 
 
-def _validate_sequence(value: Any, length: int | None) -> Sequence[Any]:
+def _validate_list_argument(value: Any, length: int | None) -> Sequence[Any]:
     if not isinstance(value, Sequence) or isinstance(value, str | bytes | bytearray):
         raise ValueError("expected a list or a tuple")
     if length not in (None, len(value)):
@@ -360,24 +365,26 @@ def _validate_sequence(value: Any, length: int | None) -> Sequence[Any]:
 
 def _validate_struct_fields(keys: Sequence[str], value: Any) -> Sequence[Any]:
     if not isinstance(value, Mapping):
-        return _validate_sequence(value, len(keys))
+        return _validate_list_argument(value, len(keys))
     if set(value) != set(keys):
         raise ValueError(f"expected exactly the fields {', '.join(keys)}")
     return [value[key] for key in keys]
 
 
-def _validate_atomic(kind: str, value: Any) -> Any:
+def _validate_scalar_argument(kind: str, value: Any) -> Any:
     if kind == "address":
         return _validate_address(value)
     if kind == "string":
         if not isinstance(value, str):
             raise ValueError("expected a str")
         return value.encode(errors="surrogateescape")
-    sized = SIZED_TYPE_PATTERN.fullmatch(BYTES_CODEC_TYPES.get(kind, kind))
-    if sized and sized[1] == "bytes":
-        return _validate_bytes(value, int(sized[2] or 0))
-    if sized:
-        return _validate_integer(value, int(sized[2] or 256), sized[1] == "int")
+    match = INT_OR_BYTES_TYPE_PATTERN.fullmatch(
+        ABI_TYPES_ENCODED_AS_BYTES.get(kind, kind)
+    )
+    if match and match[1] == "bytes":
+        return _validate_bytes(value, int(match[2] or 0))
+    if match:
+        return _validate_integer(value, int(match[2] or 256), match[1] == "int")
     from eth_abi.abi import is_encodable
 
     if not is_encodable(kind, value):
@@ -389,8 +396,11 @@ def _validate_address(value: Any) -> bytes:
     digits = _address_hex_digits(value)
     if digits is None:
         raise ValueError("expected an address, an account or a contract")
-    typed = value[-len(digits) :] if isinstance(value, str) else digits
-    if typed not in (digits, digits.upper()) and typed != to_address(digits)[2:]:
+    raw_digits = value[-len(digits) :] if isinstance(value, str) else digits
+    if (
+        raw_digits not in (digits, digits.upper())
+        and raw_digits != to_address(digits)[2:]
+    ):
         raise ValueError("its checksum is wrong")
     return bytes.fromhex(digits)
 

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-STOP_TIMEOUT_S = 10.0
+THREAD_JOIN_TIMEOUT_S = 10.0
 
 
 class BackgroundLoop:
@@ -44,6 +44,6 @@ class BackgroundLoop:
     def stop(self) -> None:
         """Stop the loop and its thread."""
         self._loop.call_soon_threadsafe(self._loop.stop)
-        self._thread.join(STOP_TIMEOUT_S)
+        self._thread.join(THREAD_JOIN_TIMEOUT_S)
         if not self._thread.is_alive():
             self._loop.close()

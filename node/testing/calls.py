@@ -3,8 +3,12 @@
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from chandlery.common.documents import MAX_NESTING_DEPTH, did_you_mean
-from chandlery.node.devchain.sources.interfaces import Abi, AbiEntry, format_value
+from chandlery.common.documents import MAX_NESTING_DEPTH, did_you_mean_hint
+from chandlery.node.devchain.sources.interfaces import (
+    Abi,
+    AbiEntry,
+    format_scalar_value,
+)
 from chandlery.node.testing import abi
 from chandlery.node.testing.abi import ArgumentError
 from chandlery.node.testing.comparable import parse_amount
@@ -22,7 +26,7 @@ MAX_JSON_INTEGER = 2**53
 READ_ONLY_MUTABILITIES = ("view", "pure")
 
 
-class BoundCall(NamedTuple):
+class BoundContractCall(NamedTuple):
     """A contract call after its arguments were matched to a function: the function's
     ABI entry, the encoded arguments and the transaction options.
     """
@@ -30,7 +34,7 @@ class BoundCall(NamedTuple):
     item: Mapping[str, Any]
     arguments: bytes
     options: dict[str, Any]
-    has_amount_text: bool = False
+    has_amount_string_argument: bool = False
     """Whether an integer was given as text, such as "1 ether"."""
     signature: str = ""
 
@@ -45,7 +49,7 @@ def is_view(item: Mapping[str, Any]) -> bool:
 
 def bind_arguments(
     title: str, overloads: Abi, arguments: Sequence[Any], named: Mapping[str, Any]
-) -> BoundCall:
+) -> BoundContractCall:
     """Match the arguments to a contract function's overloads, and encode them.
 
     Raises ArgumentError if no overload fits, or if the choice is ambiguous.
@@ -59,7 +63,9 @@ def bind_arguments(
     if not matching:
         raise ArgumentError("\n".join(problems))
     # Text goes to an overload with a string parameter before it counts as an amount.
-    matching = [bound for bound in matching if not bound.has_amount_text] or matching
+    matching = [
+        bound for bound in matching if not bound.has_amount_string_argument
+    ] or matching
     # Prefer the overload that treats the most keywords as transaction options. For
     # example, a contract may have both deposit() and deposit(uint256 value). Then
     # `deposit(value=1)` calls deposit() and sends 1 wei.
@@ -76,12 +82,12 @@ def bind_arguments(
 
 def _format_parameter_list(item: Mapping[str, Any]) -> str:
     inputs = AbiEntry.from_json(item).inputs
-    return f"({', '.join(f'{each.kind} {each.name}'.strip() for each in inputs)})"
+    return f"({', '.join(f'{arg.kind} {arg.name}'.strip() for arg in inputs)})"
 
 
 def _bind_to_overload(
     item: Mapping[str, Any], arguments: Sequence[Any], kwargs: Mapping[str, Any]
-) -> BoundCall:
+) -> BoundContractCall:
     entry = AbiEntry.from_json(item)
     inputs = entry.inputs
     keys = abi.parameter_names(inputs)
@@ -94,7 +100,7 @@ def _bind_to_overload(
             continue
         if name in keys:
             raise ArgumentError(f"argument {name} is given twice")
-        hint = did_you_mean(name, {*keys, *TRANSACTION_OPTIONS})
+        hint = did_you_mean_hint(name, {*keys, *TRANSACTION_OPTIONS})
         raise ArgumentError(f"unknown keyword {name}; {hint}")
     if missing := [key for key in unfilled if key not in kwargs]:
         raise ArgumentError(f"missing argument {', '.join(missing)}")
@@ -107,10 +113,10 @@ def _bind_to_overload(
     values = [*arguments, *(kwargs[key] for key in unfilled)]
     encoded = abi.encode(inputs, values)
     has_text = any(map(abi.contains_amount_string, inputs, values))
-    return BoundCall(item, encoded, options, has_text, entry.signature)
+    return BoundContractCall(item, encoded, options, has_text, entry.signature)
 
 
-def options_to_request(
+def options_to_transaction_fields(
     options: Mapping[str, Any], default_sender: str
 ) -> dict[str, str]:
     """Convert `sender`, `value` and `gas` to JSON-RPC fields. Raises ArgumentError."""
@@ -135,7 +141,7 @@ def params_to_json(method: str, params: Sequence[Any]) -> list[Any]:
     fields of a transaction. Raises ArgumentError for an invalid amount.
     """
     is_cheat = method.startswith(CHEAT_METHOD_PREFIXES)
-    return [_value_to_json(each, is_cheat, MAX_NESTING_DEPTH) for each in params]
+    return [_value_to_json(param, is_cheat, MAX_NESTING_DEPTH) for param in params]
 
 
 def _value_to_json(value: Any, is_amount: bool, depth: int) -> Any:
@@ -149,12 +155,12 @@ def _value_to_json(value: Any, is_amount: bool, depth: int) -> Any:
     if isinstance(value, dict) and depth:
         return {
             _value_to_json(key, False, 0): _value_to_json(
-                each, key in AMOUNT_FIELDS, depth - 1
+                item, key in AMOUNT_FIELDS, depth - 1
             )
-            for key, each in value.items()
+            for key, item in value.items()
         }
     if isinstance(value, list | tuple) and depth:
-        return [_value_to_json(each, False, depth - 1) for each in value]
+        return [_value_to_json(item, False, depth - 1) for item in value]
     address = getattr(value, "address", None)
     return str(address) if isinstance(address, str) else value
 
@@ -182,7 +188,7 @@ def decode_return_data(outputs: Abi, data: str) -> Any:
         values = abi.decode(parameters, raw)
     except ValueError as error:
         kinds = ",".join(parameter.kind for parameter in parameters)
-        description = f"{format_value(raw)} ({error})" if raw else "no data"
+        description = f"{format_scalar_value(raw)} ({error})" if raw else "no data"
         raise make_client_side_error(
             f"the contract returned {description}, but its ABI declares ({kinds}): is "
             "this the right interface for the address?"

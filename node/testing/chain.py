@@ -16,29 +16,29 @@ import orjson
 
 from chandlery.node.chain.block import decode_receipt
 from chandlery.node.devchain.blocks import ChainChange
-from chandlery.node.devchain.clock import AUTO
+from chandlery.node.devchain.clock import AUTO_CLOCK_MODE
 from chandlery.node.devchain.history import (
     Checkpoints,
     RecordedChainChange,
-    attach_receipts,
+    pair_changes_with_receipts,
     replay_chain_changes,
 )
 from chandlery.node.devchain.node import DevNode, DevSettings
 from chandlery.node.devchain.output import (
-    EXPLAINED_METHODS,
-    SEND_METHOD,
+    ETH_SEND_TRANSACTION_METHOD,
+    RPC_METHODS_TRACED_ON_FAILURE,
     ExecutionExplanation,
 )
-from chandlery.node.devchain.sources.project import Project
+from chandlery.node.devchain.sources.project import SmartContractProject
 from chandlery.node.devchain.transact import TRANSACT_METHOD
 from chandlery.node.primitives.types import Hash32
 from chandlery.node.testing.abi import Account, Amount, to_address, to_wei
 from chandlery.node.testing.background import BackgroundLoop
 from chandlery.node.testing.calls import params_to_json
-from chandlery.node.testing.contracts import ContractMethods
-from chandlery.node.testing.isolated import Isolated, SavedState
+from chandlery.node.testing.contracts import ContractApiMixin
+from chandlery.node.testing.isolated import Isolated, SavedChainState
 from chandlery.node.testing.lazy_imports import (
-    defer_pairing_imports,
+    defer_ecc_pairing_imports,
     import_eth_account,
     import_web3,
 )
@@ -60,22 +60,22 @@ MAX_REPORTED_FAILURES = 20
 calls, and the failed transactions of at most this many blocks.
 """
 SETTING_NAMES = {field.name for field in fields(DevSettings)}
-ACCEPTED_SETTING_TYPES: dict[object, tuple[type, ...]] = {
+ACCEPTED_TYPES_BY_ANNOTATION: dict[object, tuple[type, ...]] = {
     bool: (bool, int),
     int: (int,),
     int | None: (int, type(None)),
     float: (float, int, type(None)),
 }
 """Maps a DevSettings field's type annotation to the Python types accepted for it."""
-AMOUNT_SETTINGS = ("balance", "base_fee", "gas_price")
+ETHER_AMOUNT_SETTINGS = ("balance", "base_fee", "gas_price")
 """The settings that take an amount such as "1 gwei"."""
 FORK_SETTING_PREFIX = "fork_"
 OPEN_CHAINS: list["InProcessChain"] = []
 """All open dev chains in this process. The pytest plugin restores their state after
 each test.
 """
-REQUEST_TRACES: ContextVar[list[ExecutionExplanation] | None] = ContextVar(
-    "REQUEST_TRACES", default=None
+CURRENT_REQUEST_TRACES: ContextVar[list[ExecutionExplanation] | None] = ContextVar(
+    "CURRENT_REQUEST_TRACES", default=None
 )
 """Collects the execution traces of the JSON-RPC request in progress, so that an error
 can show the failing source line.
@@ -88,7 +88,7 @@ class HardforkWarning(UserWarning):
     """
 
 
-class InProcessChain(ContractMethods):
+class InProcessChain(ContractApiMixin):
     """An in-process dev chain, as the `devchain` fixture provides it.
 
     All methods can be called from any thread. Use `DevChain` to create a chain
@@ -102,28 +102,28 @@ class InProcessChain(ContractMethods):
         on_open: Callable[[DevNode], None] | None = None,
     ) -> None:
         self._background_loop = background
-        with defer_pairing_imports():
+        with defer_ecc_pairing_imports():
             self._node = background.run(DevNode.open(settings))
         if on_open is not None:
             on_open(self._node)
         self._checkpoints = Checkpoints(self._node.snapshots)
         self.is_closed = False
         self._request_count = 0
-        self._saved_state: SavedState | None = None
+        self._last_saved_state: SavedChainState | None = None
         self._test_start_height = 0
         self._console_lines: deque[str] = deque()
         self._failed_calls: deque[tuple[str, ExecutionExplanation]] = deque(
             maxlen=MAX_REPORTED_FAILURES
         )
-        self._node.report.on_execution_explained.subscribe(
-            self._on_execution_explanation
+        self._node.activity_logger.explanation_topic.subscribe(
+            self._record_execution_diagnostics
         )
         self._url: str | None = None
-        self._client: InProcessWeb3 | None = None
+        self._web3_client: InProcessWeb3 | None = None
         self._queued_warnings: deque[str] = deque()
-        self._node.report.should_log_hints = False
-        self._node.calls.applies_fees_to_eth_call = (
-            self._node.chain.skips_worker_thread
+        self._node.activity_logger.should_log_hints = False
+        self._node.eth_call_methods.applies_fees_to_eth_call = (
+            self._node.chain.runs_blocking_work_inline
         ) = True
         self._is_in_hypothesis_example = False
         super().__init__(settings.sources)
@@ -151,13 +151,13 @@ class InProcessChain(ContractMethods):
         # in the standard json module.
         body = orjson.dumps(request, option=orjson.OPT_NON_STR_KEYS)
         traces: list[ExecutionExplanation] = []
-        answer = json.loads(self._handle_request(body, traces))
-        if "error" not in answer:
-            return answer["result"]
-        if not is_execution_failure(answer["error"]):
-            raise DevChainError(answer["error"])
-        explained = next((each for each in traces if each.failure), None)
-        raise self.to_reverted_error(answer["error"], explained)
+        response = json.loads(self._handle_rpc_request(body, traces))
+        if "error" not in response:
+            return response["result"]
+        if not is_execution_failure(response["error"]):
+            raise DevChainError(response["error"])
+        explanation = next((trace for trace in traces if trace.failure), None)
+        raise self.to_reverted_error(response["error"], explanation)
 
     @property
     def w3(self) -> "InProcessWeb3":
@@ -165,14 +165,14 @@ class InProcessChain(ContractMethods):
 
         It needs no socket. Call it, as in `chain.w3()`, to get an independent client.
         """
-        if self._client is None:
+        if self._web3_client is None:
             import_web3()
             from chandlery.node.testing.web3_clients import InProcessWeb3
 
-            self._client = InProcessWeb3(
-                self._handle_request, self._account_addresses[0]
+            self._web3_client = InProcessWeb3(
+                self._handle_rpc_request, self._account_addresses[0]
             )
-        return self._client
+        return self._web3_client
 
     def client(self) -> "InProcessWeb3":
         return self.w3
@@ -185,7 +185,7 @@ class InProcessChain(ContractMethods):
         from chandlery.node.testing.web3_clients import AsyncInProcessProvider
 
         client: AsyncWeb3[Any] = AsyncWeb3(
-            AsyncInProcessProvider(self._handle_request_async)
+            AsyncInProcessProvider(self._handle_rpc_request_async)
         )
         client.eth.default_account = Web3.to_checksum_address(
             self._account_addresses[0]
@@ -198,7 +198,7 @@ class InProcessChain(ContractMethods):
         Later calls return the same URL.
         """
         if self._url is None:
-            self._node.chain.skips_worker_thread = False
+            self._node.chain.runs_blocking_work_inline = False
             self._url = self._background_loop.run(self._node.serve())
         return self._url
 
@@ -216,7 +216,7 @@ class InProcessChain(ContractMethods):
         import_eth_account()
         from chandlery.node.testing.accounts import account_from_key
 
-        return [account_from_key(key.secret) for key in self._node.keys]
+        return [account_from_key(key.secret) for key in self._node.account_private_keys]
 
     # -- shortcuts for cheat methods
 
@@ -263,10 +263,10 @@ class InProcessChain(ContractMethods):
             *self._failed_calls,
             *self._background_loop.run(self._describe_failed_transactions()),
         ]
-        lines = [_format_failure(*each) for each in all_failures]
-        if all_failures and (failed := all_failures[-1][1].failed):
+        lines = [_format_execution_failure(*failure) for failure in all_failures]
+        if all_failures and (failed_call := all_failures[-1][1].failed_call):
             lines.append(
-                textwrap.indent(self._known_contracts.call_tree(failed)(), "    ")
+                textwrap.indent(self._known_contracts.call_tree(failed_call)(), "    ")
             )
         return "\n".join(lines)
 
@@ -292,28 +292,30 @@ class InProcessChain(ContractMethods):
 
     # -- saving and restoring the state, for `isolated()`
 
-    def save_state(self) -> SavedState:
+    def save_state(self) -> SavedChainState:
         """Save the chain's current state; pass the result to `restore_state` later."""
         if (
-            self._saved_state is None
-            or self._saved_state.asked != self._request_count
-            or self._can_change_externally
+            self._last_saved_state is None
+            or self._last_saved_state.asked != self._request_count
+            or self._can_state_change_externally
         ):
-            self._saved_state = self._background_loop.run(self._capture_state())
+            self._last_saved_state = self._background_loop.run(
+                self._capture_chain_state()
+            )
         self._test_start_height = self._node.chain.head.number
         self._failed_calls.clear()
-        return self._saved_state
+        return self._last_saved_state
 
-    def restore_state(self, rest: SavedState) -> None:
+    def restore_state(self, rest: SavedChainState) -> None:
         """Restore a state that `save_state` returned. Raises CheckpointRestoreError."""
-        if rest.asked != self._request_count or self._can_change_externally:
+        if rest.asked != self._request_count or self._can_state_change_externally:
             self._background_loop.run(self._restore_saved_state(rest))
-            self._saved_state = rest._replace(asked=self._request_count)
-        self._client = self.last_receipt = None
+            self._last_saved_state = rest._replace(asked=self._request_count)
+        self._web3_client = self.last_receipt = None
 
-    def is_in_state(self, rest: SavedState) -> bool:
+    def is_in_state(self, rest: SavedChainState) -> bool:
         """Return whether the chain is still in the saved state `rest`."""
-        return self._background_loop.run(self._capture_state())[1:] == rest[1:]
+        return self._background_loop.run(self._capture_chain_state())[1:] == rest[1:]
 
     @property
     def steps(self) -> list[ChainChange]:
@@ -328,7 +330,7 @@ class InProcessChain(ContractMethods):
         `steps` must be the most recent changes to the chain. Pass the result to
         `replay_steps` to replay those changes.
         """
-        return attach_receipts(self._node.chain, steps)
+        return pair_changes_with_receipts(self._node.chain, steps)
 
     def replay_steps(self, made: Sequence[RecordedChainChange]) -> bool:
         """Replay blocks and state edits that were undone.
@@ -340,73 +342,76 @@ class InProcessChain(ContractMethods):
         return self._background_loop.run(replay_chain_changes(self._node.chain, made))
 
     @property
-    def _can_change_externally(self) -> bool:
+    def _can_state_change_externally(self) -> bool:
         """Whether the chain can change without a request from this process.
 
         That is possible if the chain serves HTTP or mines blocks at an interval.
         """
         return self._url is not None or self._node.interval_miner.interval_s > 0
 
-    async def _capture_state(self) -> SavedState:
+    async def _capture_chain_state(self) -> SavedChainState:
         chain, interval_s = self._node.chain, self._node.interval_miner.interval_s
-        settings = chain.automine, interval_s, chain.impersonates_all
-        return SavedState(
+        settings = chain.automine, interval_s, chain.impersonates_all_accounts
+        return SavedChainState(
             self._request_count, await self._checkpoints.capture(), *settings
         )
 
-    async def _restore_saved_state(self, rest: SavedState) -> None:
-        chain, sealer = self._node.chain, self._node.interval_miner
-        await self._node.report.wait_until_idle()
-        if sealer.interval_s != rest.interval_s:
-            sealer.set_interval(rest.interval_s)
-        chain.automine, chain.impersonates_all = rest.automine, rest.impersonates_all
-        await self._checkpoints.restore(rest.kept)
+    async def _restore_saved_state(self, state: SavedChainState) -> None:
+        chain, miner = self._node.chain, self._node.interval_miner
+        await self._node.activity_logger.wait_until_idle()
+        if miner.interval_s != state.interval_s:
+            miner.set_interval(state.interval_s)
+        chain.automine, chain.impersonates_all_accounts = (
+            state.automine,
+            state.impersonates_all,
+        )
+        await self._checkpoints.restore(state.kept)
 
     # -- internals
 
     @property
     def _account_addresses(self) -> list[bytes]:
-        return [key.address for key in self._node.keys]
+        return [key.address for key in self._node.account_private_keys]
 
-    def _handle_request(
+    def _handle_rpc_request(
         self, body: bytes, traces: list[ExecutionExplanation] | None = None
     ) -> bytes:
         self._isolate_hypothesis_example()
-        answer = self._background_loop.run(self._dispatch_rpc_request(body, traces))
+        response = self._background_loop.run(self._dispatch_rpc_request(body, traces))
         self._flush_console_output()
-        return answer
+        return response
 
-    async def _handle_request_async(self, body: bytes) -> bytes:
+    async def _handle_rpc_request_async(self, body: bytes) -> bytes:
         self._isolate_hypothesis_example()
-        answer = await self._background_loop.call(self._dispatch_rpc_request(body))
+        response = await self._background_loop.call(self._dispatch_rpc_request(body))
         self._flush_console_output()
-        return answer
+        return response
 
     async def _dispatch_rpc_request(
         self, body: bytes, traces: list[ExecutionExplanation] | None = None
     ) -> bytes:
         self._request_count += 1
-        REQUEST_TRACES.set(traces)
-        answer = await self._node.dispatcher.handle(body) or b""
-        await self._node.report.wait_until_idle()
-        return answer
+        CURRENT_REQUEST_TRACES.set(traces)
+        response = await self._node.dispatcher.handle_message(body) or b""
+        await self._node.activity_logger.wait_until_idle()
+        return response
 
-    def _on_execution_explanation(
+    def _record_execution_diagnostics(
         self, labelled_trace: tuple[str, ExecutionExplanation]
     ) -> None:
-        source, explained = labelled_trace
-        self._console_lines += explained.printed
-        traces = REQUEST_TRACES.get()
+        source, explanation = labelled_trace
+        self._console_lines += explanation.printed
+        traces = CURRENT_REQUEST_TRACES.get()
         if traces is not None:
-            traces.append(explained)
-        if explained.failure:
-            self.last_failure = explained
+            traces.append(explanation)
+        if explanation.failure:
+            self.last_execution_failure = explanation
         # Issue hard fork hints as warnings only if the call succeeded. A failed call
         # already has the hints in its exception.
         else:
-            self._queued_warnings += explained.hints
-        if explained.failure and source in EXPLAINED_METHODS:
-            self._failed_calls.append((source, explained))
+            self._queued_warnings += explanation.hints
+        if explanation.failure and source in RPC_METHODS_TRACED_ON_FAILURE:
+            self._failed_calls.append((source, explanation))
 
     def _flush_console_output(self) -> None:
         """Print the contracts' queued console output, and issue queued warnings.
@@ -417,7 +422,9 @@ class InProcessChain(ContractMethods):
             print(self._console_lines.popleft())
         while self._queued_warnings:
             warnings.warn(
-                self._queued_warnings.popleft(), HardforkWarning, _user_stack_level()
+                self._queued_warnings.popleft(),
+                HardforkWarning,
+                _stacklevel_of_user_code(),
             )
 
     def explain_transaction(self, transaction: str) -> ExecutionExplanation | None:
@@ -433,14 +440,14 @@ class InProcessChain(ContractMethods):
 
         `transaction` is its hash as a hex string.
         """
-        explained = self.explain_transaction(transaction)
-        return explained.line if explained else None
+        explanation = self.explain_transaction(transaction)
+        return explanation.line if explanation else None
 
     def first_failure_since(self, height: int) -> str | None:
         """Return the hash of the first failed transaction above `height`, or None."""
-        for sealed in self._node.chain.mined_blocks.blocks_above(height):
+        for block in self._node.chain.mined_blocks.blocks_above(height):
             for transaction, receipt in zip(
-                sealed.transaction_hashes, sealed.receipts, strict=True
+                block.transaction_hashes, block.receipts, strict=True
             ):
                 if is_failed_receipt(receipt):
                     return f"0x{transaction.hex()}"
@@ -448,13 +455,15 @@ class InProcessChain(ContractMethods):
 
     @property
     def default_sender(self) -> str:
-        return f"0x{self._node.keys[0].address.hex()}"
+        return f"0x{self._node.account_private_keys[0].address.hex()}"
 
     def first_local_block(self) -> int:
-        return self._node.chain.mined_blocks.first + 1
+        return self._node.chain.mined_blocks.first_height + 1
 
-    def is_sponsored(self, transaction: str) -> bool:
-        return transaction in self._node.any_sender_methods.sponsored_transaction_hashes
+    def is_gas_sponsored(self, transaction: str) -> bool:
+        return (
+            transaction in self._node.transact_rpc_methods.sponsored_transaction_hashes
+        )
 
     def view_overrides(self) -> dict[str, str]:
         chain = self._node.chain
@@ -466,31 +475,33 @@ class InProcessChain(ContractMethods):
         self, transaction: bytes
     ) -> ExecutionExplanation | None:
         location = self._node.chain.mined_blocks.locate_transaction(Hash32(transaction))
-        sealed = self._node.chain.block_and_receipts(location[0]) if location else None
-        if location is None or sealed is None:
+        mined_block = (
+            self._node.chain.block_and_receipts(location[0]) if location else None
+        )
+        if location is None or mined_block is None:
             return None
-        explained = await self._node.report.explainer.explain_block(sealed.block)
-        return explained[location[1]] if explained else None
+        explanations = await self._node.activity_logger.explainer.explain_block(
+            mined_block.block
+        )
+        return explanations[location[1]] if explanations else None
 
     async def _describe_failed_transactions(
         self,
     ) -> list[tuple[str, ExecutionExplanation]]:
         failures = []
         new_blocks = self._node.chain.mined_blocks.blocks_above(self._test_start_height)
-        failed = [
-            sealed
-            for sealed in new_blocks
-            if any(map(is_failed_receipt, sealed.receipts))
+        failed_blocks = [
+            block for block in new_blocks if any(map(is_failed_receipt, block.receipts))
         ]
-        for sealed in failed[-MAX_REPORTED_FAILURES:]:
-            all_explained = await self._node.report.explainer.explain_block(
-                sealed.block
+        for mined_block in failed_blocks[-MAX_REPORTED_FAILURES:]:
+            explanations = await self._node.activity_logger.explainer.explain_block(
+                mined_block.block
             )
-            for transaction, explained in zip(
-                sealed.transaction_hashes, all_explained, strict=False
+            for transaction, explanation in zip(
+                mined_block.transaction_hashes, explanations, strict=False
             ):
-                if explained.failure:
-                    failures.append((f"0x{transaction.hex()}", explained))
+                if explanation.failure:
+                    failures.append((f"0x{transaction.hex()}", explanation))
         return failures
 
     def _isolate_hypothesis_example(self) -> None:
@@ -504,7 +515,7 @@ class InProcessChain(ContractMethods):
             return
         if not control.currently_in_test_context():
             return
-        rest, self._is_in_hypothesis_example = self.save_state(), True
+        state, self._is_in_hypothesis_example = self.save_state(), True
 
         def restore() -> None:
             self._is_in_hypothesis_example = False
@@ -515,12 +526,12 @@ class InProcessChain(ContractMethods):
                 self._failed_calls += self._background_loop.run(
                     self._describe_failed_transactions()
                 )
-                self.restore_state(rest)
+                self.restore_state(state)
 
         control.cleanup(restore)
 
 
-def _user_stack_level() -> int:
+def _stacklevel_of_user_code() -> int:
     """Return the `stacklevel` of the nearest caller outside chandlery and web3.py."""
     for level, (frame, _) in enumerate(traceback.walk_stack(sys._getframe(1)), 1):
         if not frame.f_globals.get("__name__", "").startswith(("chandlery.", "web3.")):
@@ -533,13 +544,13 @@ def is_failed_receipt(receipt: bytes) -> bool:
     return not decode_receipt(receipt).succeeded
 
 
-def _format_failure(source: str, explained: ExecutionExplanation) -> str:
-    source = SEND_METHOD if source == TRANSACT_METHOD else source
-    details = filter(None, (explained.line, *explained.hints))
-    return "\n    ".join((f"{source}: {explained.failure}", *details))
+def _format_execution_failure(source: str, explanation: ExecutionExplanation) -> str:
+    source = ETH_SEND_TRANSACTION_METHOD if source == TRANSACT_METHOD else source
+    details = filter(None, (explanation.line, *explanation.hints))
+    return "\n    ".join((f"{source}: {explanation.failure}", *details))
 
 
-def combine_fork_settings(settings: dict[str, Any]) -> dict[str, Any]:
+def nest_fork_settings(settings: dict[str, Any]) -> dict[str, Any]:
     """Return the settings with all `fork_*` entries combined into one `fork` entry."""
     fork_options = {
         name.removeprefix(FORK_SETTING_PREFIX): value
@@ -562,15 +573,17 @@ def build_dev_settings(named: dict[str, Any]) -> DevSettings:
 
     Raises TypeError for an unknown setting or a value of the wrong type.
     """
-    settings = combine_fork_settings(named)
+    settings = nest_fork_settings(named)
     unknown = sorted(set(settings) - SETTING_NAMES)
     if unknown:
         setting_names = ", ".join(sorted(SETTING_NAMES))
         raise TypeError(
             f"unknown settings {unknown} of a dev chain; known: {setting_names}"
         )
-    amounts = {at: to_wei(settings[at]) for at in AMOUNT_SETTINGS if settings.get(at)}
-    settings = {"clock": AUTO, **settings, **amounts}
+    amounts = {
+        key: to_wei(settings[key]) for key in ETHER_AMOUNT_SETTINGS if settings.get(key)
+    }
+    settings = {"clock": AUTO_CLOCK_MODE, **settings, **amounts}
     _check_setting_types(settings)
     resolved = DevSettings(**settings)
     return replace(resolved, rpc=replace(resolved.rpc, port=0))
@@ -582,7 +595,7 @@ def _check_setting_types(settings: dict[str, Any]) -> None:
     For example, `automine="no"` would otherwise count as True.
     """
     for field in fields(DevSettings):
-        kinds = ACCEPTED_SETTING_TYPES.get(field.type)
+        kinds = ACCEPTED_TYPES_BY_ANNOTATION.get(field.type)
         value = settings.get(field.name, field.default)
         if kinds and not isinstance(value, kinds):
             # Show only the value's type, because the value may be a secret mnemonic.
@@ -598,19 +611,21 @@ class ChainCache:
 
     def __init__(self, on_open: Callable[[DevNode], None] | None = None) -> None:
         """Create an empty cache. `on_open` is called with each new chain's node."""
-        self._on_open = on_open
+        self._on_node_opened = on_open
         self._background_loop = BackgroundLoop()
         self._chains: dict[tuple[tuple[str, Any], ...], InProcessChain] = {}
 
     def get(self, **settings: Any) -> InProcessChain:
         """Return the chain with these DevSettings fields, creating it if necessary."""
         __tracebackhide__ = True  # Otherwise --showlocals would print the mnemonic.
-        settings = combine_fork_settings(settings)
+        settings = nest_fork_settings(settings)
         key = tuple(sorted(settings.items()))
         chain = self._chains.get(key)
         if chain is None:
             resolved = build_dev_settings(settings)
-            new_chain = InProcessChain(self._background_loop, resolved, self._on_open)
+            new_chain = InProcessChain(
+                self._background_loop, resolved, self._on_node_opened
+            )
             chain = self._chains[key] = new_chain
         return chain
 
@@ -647,7 +662,7 @@ class DevChain(InProcessChain):
             background.stop()
             raise
         if project is not None:
-            self.project = Project(Path(project), self.sources)
+            self.project = SmartContractProject(Path(project), self.sources)
 
     def __enter__(self) -> Self:
         return self

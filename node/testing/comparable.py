@@ -11,7 +11,7 @@ from fractions import Fraction
 from typing import Any
 
 UNIT_DECIMALS = {"wei": 0, "gwei": 9, "ether": 18}
-AMOUNT_PATTERN = re.compile(
+ETHER_AMOUNT_PATTERN = re.compile(
     r"\s*([-+]?(?:\d+\.?\d*|\.\d+)(?:e[-+]?\d{1,3})?)\s*(wei|gwei|ether)\s*", re.I
 )
 HEX_STRING_PATTERN = re.compile(r"(?:0[xX])?((?:[0-9a-fA-F]{2})*)")
@@ -19,26 +19,30 @@ HEX_STRING_PATTERN = re.compile(r"(?:0[xX])?((?:[0-9a-fA-F]{2})*)")
 
 def parse_amount(text: str) -> Fraction | None:
     """Return the wei in a text such as "1.5 ether", or None if it is not an amount."""
-    match = AMOUNT_PATTERN.fullmatch(text.replace("_", ""))
+    match = ETHER_AMOUNT_PATTERN.fullmatch(text.replace("_", ""))
     if match is None:
         return None
     return Fraction(Decimal(match[1])) * Fraction(10) ** UNIT_DECIMALS[match[2].lower()]
 
 
-def parse_hex(text: str) -> bytes | None:
+def parse_hex_bytes(text: str) -> bytes | None:
     """Return the bytes of a hex string with or without 0x, or None for other text."""
     match = HEX_STRING_PATTERN.fullmatch(text)
     return bytes.fromhex(match[1]) if match else None
 
 
-def _wrap_comparison(method: Callable[[int, Any], Any]) -> Callable[[int, Any], Any]:
+def _accept_amount_strings(
+    method: Callable[[int, Any], Any],
+) -> Callable[[int, Any], Any]:
     def compare(self: int, other: Any) -> Any:
-        return method(self, _parse_number(other) if isinstance(other, str) else other)
+        return method(
+            self, _parse_int_or_ether_amount(other) if isinstance(other, str) else other
+        )
 
     return compare
 
 
-def _parse_number(text: str) -> int | str:
+def _parse_int_or_ether_amount(text: str) -> int | str:
     """Parse a number or an amount. Other text, such as "latest", is unchanged."""
     if not text.strip().lstrip("+-.")[:1].isdigit():
         return text
@@ -54,15 +58,15 @@ def _parse_number(text: str) -> int | str:
         ) from None
 
 
-def _wrap_arithmetic(method: Callable[..., Any]) -> Callable[..., Any]:
+def _keep_result_amount_comparable(method: Callable[..., Any]) -> Callable[..., Any]:
     def compute(*operands: Any) -> Any:
         result = method(*operands)
-        return result if result is NotImplemented else Integer(result)
+        return result if result is NotImplemented else AmountComparableInt(result)
 
     return compute
 
 
-class Integer(int):
+class AmountComparableInt(int):
     """An int that can also be compared with an amount such as "1.5 ether".
 
     Sums, differences, products, quotients and remainders keep this ability. A
@@ -71,20 +75,44 @@ class Integer(int):
 
     __slots__ = ()
 
-    __eq__, __ne__ = _wrap_comparison(int.__eq__), _wrap_comparison(int.__ne__)
-    __lt__, __le__ = _wrap_comparison(int.__lt__), _wrap_comparison(int.__le__)
-    __gt__, __ge__ = _wrap_comparison(int.__gt__), _wrap_comparison(int.__ge__)
+    __eq__, __ne__ = (
+        _accept_amount_strings(int.__eq__),
+        _accept_amount_strings(int.__ne__),
+    )
+    __lt__, __le__ = (
+        _accept_amount_strings(int.__lt__),
+        _accept_amount_strings(int.__le__),
+    )
+    __gt__, __ge__ = (
+        _accept_amount_strings(int.__gt__),
+        _accept_amount_strings(int.__ge__),
+    )
     __hash__ = int.__hash__
-    __add__, __radd__ = _wrap_arithmetic(int.__add__), _wrap_arithmetic(int.__radd__)
-    __sub__, __rsub__ = _wrap_arithmetic(int.__sub__), _wrap_arithmetic(int.__rsub__)
-    __mul__, __rmul__ = _wrap_arithmetic(int.__mul__), _wrap_arithmetic(int.__rmul__)
-    __floordiv__ = _wrap_arithmetic(int.__floordiv__)
-    __rfloordiv__ = _wrap_arithmetic(int.__rfloordiv__)
-    __mod__, __rmod__ = _wrap_arithmetic(int.__mod__), _wrap_arithmetic(int.__rmod__)
-    __neg__, __abs__ = _wrap_arithmetic(int.__neg__), _wrap_arithmetic(int.__abs__)
+    __add__, __radd__ = (
+        _keep_result_amount_comparable(int.__add__),
+        _keep_result_amount_comparable(int.__radd__),
+    )
+    __sub__, __rsub__ = (
+        _keep_result_amount_comparable(int.__sub__),
+        _keep_result_amount_comparable(int.__rsub__),
+    )
+    __mul__, __rmul__ = (
+        _keep_result_amount_comparable(int.__mul__),
+        _keep_result_amount_comparable(int.__rmul__),
+    )
+    __floordiv__ = _keep_result_amount_comparable(int.__floordiv__)
+    __rfloordiv__ = _keep_result_amount_comparable(int.__rfloordiv__)
+    __mod__, __rmod__ = (
+        _keep_result_amount_comparable(int.__mod__),
+        _keep_result_amount_comparable(int.__rmod__),
+    )
+    __neg__, __abs__ = (
+        _keep_result_amount_comparable(int.__neg__),
+        _keep_result_amount_comparable(int.__abs__),
+    )
 
 
-class Bytes(bytes):
+class HexComparableBytes(bytes):
     """Bytes that also equal their hex string, their text and their big-endian number.
 
     A hex string may have any letter case, and need not begin with 0x. A comparison with
@@ -98,7 +126,7 @@ class Bytes(bytes):
             return bool(self) and int.from_bytes(self) == other
         if not isinstance(other, str):
             return bytes.__eq__(self, other)
-        raw = parse_hex(other)
+        raw = parse_hex_bytes(other)
         if raw is None and other.startswith("0x"):
             raise TypeError(f"bytes cannot be compared with {other!r}: invalid hex")
         # Solidity pads the text in a bytes32 with zeros.
@@ -112,7 +140,7 @@ class Bytes(bytes):
 
     def __getitem__(self, key: Any) -> Any:
         part = bytes.__getitem__(self, key)
-        return Bytes(part) if isinstance(key, slice) else part
+        return HexComparableBytes(part) if isinstance(key, slice) else part
 
 
 class HexString(str):
@@ -123,8 +151,8 @@ class HexString(str):
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, str | bytes):
             return NotImplemented
-        raw = parse_hex(other) if isinstance(other, str) else bytes(other)
-        return raw is not None and parse_hex(self) == raw
+        raw = parse_hex_bytes(other) if isinstance(other, str) else bytes(other)
+        return raw is not None and parse_hex_bytes(self) == raw
 
     def __ne__(self, other: object) -> bool:
         return not self == other

@@ -20,7 +20,7 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from chandlery.common.documents import did_you_mean
+from chandlery.common.documents import did_you_mean_hint
 from chandlery.node.devchain.output import ExecutionExplanation
 from chandlery.node.devchain.sources.interfaces import (
     SELECTOR_BYTES,
@@ -28,11 +28,15 @@ from chandlery.node.devchain.sources.interfaces import (
     AbiEntry,
 )
 from chandlery.node.devchain.sources.interfaces import Abi as Entries
-from chandlery.node.devchain.sources.project import Project, Sources, project_root
+from chandlery.node.devchain.sources.project import (
+    ContractRegistry,
+    SmartContractProject,
+    project_root,
+)
 from chandlery.node.devchain.sources.source_map import CompiledContract, SourcesError
 from chandlery.node.devchain.sources.vyper import make_abi_only_contract
 from chandlery.node.devchain.transact import TRANSACT_METHOD
-from chandlery.node.execution.calls import ERROR_SELECTOR, PANIC_SELECTOR
+from chandlery.node.execution.calls import ERROR_STRING_SELECTOR, PANIC_SELECTOR
 from chandlery.node.primitives import types
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.testing.abi import (
@@ -48,19 +52,24 @@ from chandlery.node.testing.abi import (
 )
 from chandlery.node.testing.calls import (
     READ_ONLY_MUTABILITIES,
-    BoundCall,
+    BoundContractCall,
     bind_arguments,
     decode_return_data,
     is_view,
-    options_to_request,
+    options_to_transaction_fields,
     to_transaction_object,
 )
-from chandlery.node.testing.comparable import UNIT_DECIMALS, Bytes, HexString, Integer
+from chandlery.node.testing.comparable import (
+    UNIT_DECIMALS,
+    AmountComparableInt,
+    HexComparableBytes,
+    HexString,
+)
 from chandlery.node.testing.emitters import (
     KnownContracts,
     LogAbiResolver,
-    error_decoder,
     failing_source_line,
+    find_custom_error_decoder,
     is_custom_error,
     is_interface,
     reverting_address,
@@ -97,7 +106,7 @@ __all__ = [
     "Amount",
     "CaughtRevert",
     "Contract",
-    "ContractMethods",
+    "ContractApiMixin",
     "DevChainError",
     "Entries",
     "Events",
@@ -136,7 +145,7 @@ class Contract(HasAddress):
 
     def __init__(
         self,
-        chain: "ContractMethods",
+        chain: "ContractApiMixin",
         address: str,
         made: CompiledContract,
         first: int = 0,
@@ -164,13 +173,13 @@ class Contract(HasAddress):
 
         Each lookup queries the chain and returns a list of Event, oldest first.
         """
-        emitters = partial(
-            self.__chain.log_emitters, self.address, self.__made, "latest"
+        make_resolver = partial(
+            self.__chain.log_abi_resolver, self.address, self.__made, "latest"
         )
-        return Events(self.abi, self.__logs, emitters)
+        return Events(self.abi, self.__logs, make_resolver)
 
     def __logs(self, topics: Sequence[str] | None) -> Sequence[Log]:
-        self.__chain.require_code(self, "latest")
+        self.__chain.require_contract_deployed(self, "latest")
         request = {"address": self.address, "fromBlock": hex(self.__first)}
         topic_filter = {"topics": [topics]} if topics else {}
         logs: list[Log] = self.__chain.request("eth_getLogs", request | topic_filter)
@@ -197,10 +206,12 @@ class Contract(HasAddress):
             if name in (item["name"], AbiEntry.from_json(item).signature)
         ]
         if overloads:
-            title = f"{self.__name}.{name}"
-            return Function(self.__chain, self, title, overloads, self.__made)
+            display_name = f"{self.__name}.{name}"
+            return Function(self.__chain, self, display_name, overloads, self.__made)
         signatures = {AbiEntry.from_json(item).signature for item in same_name}
-        hint = did_you_mean(name, signatures or {item["name"] for item in functions})
+        hint = did_you_mean_hint(
+            name, signatures or {item["name"] for item in functions}
+        )
         raise AttributeError(f"{self.__name} has no function {name}; {hint}")
 
     def __getattr__(self, name: str) -> "Function":
@@ -239,7 +250,7 @@ class Function:
 
     def __init__(
         self,
-        chain: "ContractMethods",
+        chain: "ContractApiMixin",
         contract: Contract,
         title: str,
         overloads: Entries,
@@ -249,56 +260,56 @@ class Function:
         self._chain, self._contract = chain, contract
         self._display_name, self._overloads = title.partition("(")[0], overloads
 
-    def __call__(self, /, *arguments: Any, **named: Any) -> Any:
+    def __call__(self, /, *arguments: Any, **kwargs: Any) -> Any:
         """Run the function and return its result.
 
         A view or pure function is called; any other is sent as a transaction. The
         result is None if that transaction is not mined yet.
         """
-        bound = bind_arguments(self._display_name, self._overloads, arguments, named)
+        bound = bind_arguments(self._display_name, self._overloads, arguments, kwargs)
         if is_view(bound.item):
-            return self._call(bound)
+            return self._eth_call_and_decode(bound)
         receipt = self._transact(bound)
         has_result = bound.item.get("outputs") and receipt.is_mined
         return receipt.return_value if has_result else None
 
-    def call(self, /, *arguments: Any, **named: Any) -> Any:
+    def call(self, /, *arguments: Any, **kwargs: Any) -> Any:
         """Simulate the function without a transaction, and return its result."""
-        return self._call(
-            bind_arguments(self._display_name, self._overloads, arguments, named)
+        return self._eth_call_and_decode(
+            bind_arguments(self._display_name, self._overloads, arguments, kwargs)
         )
 
-    def transact(self, /, *arguments: Any, **named: Any) -> "Receipt":
+    def transact(self, /, *arguments: Any, **kwargs: Any) -> "Receipt":
         """Send a transaction, even for a view function, and return its Receipt."""
         return self._transact(
-            bind_arguments(self._display_name, self._overloads, arguments, named)
+            bind_arguments(self._display_name, self._overloads, arguments, kwargs)
         )
 
-    def calldata(self, /, *arguments: Any, **named: Any) -> bytes:
+    def calldata(self, /, *arguments: Any, **kwargs: Any) -> bytes:
         """Return the encoded call, such as the initializer's data for a proxy."""
-        bound = bind_arguments(self._display_name, self._overloads, arguments, named)
+        bound = bind_arguments(self._display_name, self._overloads, arguments, kwargs)
         if bound.options:
             options = ", ".join(bound.options)
             raise ArgumentError(
                 f"{self._display_name}: calldata does not include {options}"
             )
-        return Bytes(_calldata(bound))
+        return HexComparableBytes(_calldata(bound))
 
     def __repr__(self) -> str:
         return f"<function {self._display_name}>"
 
     def __bool__(self) -> bool:
-        self._reject_use_as_value()
+        self._raise_if_uncalled_getter()
         return True
 
     def __eq__(self, other: object) -> bool:
         if other is not None and not isinstance(other, Function):
-            self._reject_use_as_value()
+            self._raise_if_uncalled_getter()
         return self is other
 
     __hash__ = object.__hash__
 
-    def _reject_use_as_value(self) -> None:
+    def _raise_if_uncalled_getter(self) -> None:
         """Raise TypeError if a getter is used as a value without being called.
 
         Otherwise `assert vault.paused`, without parentheses, would always pass.
@@ -309,12 +320,14 @@ class Function:
                 f"call it, as {self._display_name}()"
             )
 
-    def _build_transaction_request(self, bound: BoundCall) -> dict[str, str]:
+    def _build_transaction_request(self, bound: BoundContractCall) -> dict[str, str]:
         data = _calldata(bound)
-        request = options_to_request(bound.options, self._chain.default_sender)
+        request = options_to_transaction_fields(
+            bound.options, self._chain.default_sender
+        )
         return request | {"to": self._contract.address, "data": f"0x{data.hex()}"}
 
-    def _call(self, bound: BoundCall) -> Any:
+    def _eth_call_and_decode(self, bound: BoundContractCall) -> Any:
         """Run the function with eth_call and decode its result.
 
         A view or pure function runs on the latest block. If the test has moved the
@@ -324,17 +337,19 @@ class Function:
         chain, request = self._chain, self._build_transaction_request(bound)
         block = "latest" if is_view(bound.item) else "pending"
         with self._decode_contract_errors():
-            output = chain.run_call(request, is_view(bound.item))
+            output = chain.run_eth_call(request, is_view(bound.item))
         if output == "0x":
-            chain.require_code(self._contract, block)
+            chain.require_contract_deployed(self._contract, block)
         return decode_return_data(bound.item.get("outputs") or (), output)
 
-    def _transact(self, bound: BoundCall) -> "Receipt":
+    def _transact(self, bound: BoundContractCall) -> "Receipt":
         request = self._build_transaction_request(bound)
-        self._chain.require_code(self._contract, "pending")
+        self._chain.require_contract_deployed(self._contract, "pending")
         with self._decode_contract_errors():
             outputs = bound.item.get("outputs") or ()
-            return self._chain.transact_with(request, self._compiled_contract, outputs)
+            return self._chain.transact_with_contract(
+                request, self._compiled_contract, outputs
+            )
 
     @contextmanager
     def _decode_contract_errors(self) -> Iterator[None]:
@@ -346,16 +361,21 @@ class Function:
         try:
             yield
         except Reverted as error:
-            is_own = error.emitter is None or error.emitter == self._contract
-            is_better = (
-                is_interface(self._compiled_contract) or not error.is_decoded_by_emitter
+            is_emitter = error.emitter is None or error.emitter == self._contract
+            prefers_abi = (
+                is_interface(self._compiled_contract)
+                or not error.is_decoded_with_emitter_abi
             )
-            if is_own and is_better and not error.output.startswith(ERROR_SELECTOR):
-                error.decode_with(AbiDecoder(self._contract.abi))
+            if (
+                is_emitter
+                and prefers_abi
+                and not error.output.startswith(ERROR_STRING_SELECTOR)
+            ):
+                error.decode_custom_error(AbiDecoder(self._contract.abi))
             raise
 
 
-def _calldata(bound: BoundCall) -> bytes:
+def _calldata(bound: BoundContractCall) -> bytes:
     return keccak256(bound.signature.encode())[:SELECTOR_BYTES] + bound.arguments
 
 
@@ -376,7 +396,7 @@ class Receipt:
 
     def __init__(
         self,
-        chain: "ContractMethods",
+        chain: "ContractApiMixin",
         digest: str,
         entries: Entries,
         outputs: Entries,
@@ -385,7 +405,7 @@ class Receipt:
         self._chain, self._abi_outputs = chain, outputs
         self._compiled_contract = made or _abi_only_contract(entries)
         self._receipt_json: Mapping[str, Any] | None = None
-        self._is_sponsored = chain.is_sponsored(digest)
+        self._is_gas_sponsored = chain.is_gas_sponsored(digest)
         self.hash = HexString(digest)
 
     def __repr__(self) -> str:
@@ -425,8 +445,8 @@ class Receipt:
     @property
     def fee(self) -> int:
         """The fee that the sender paid for gas, in wei."""
-        price = 0 if self._is_sponsored else int(self.raw["effectiveGasPrice"], 16)
-        return Integer(self.gas_used * price)
+        price = 0 if self._is_gas_sponsored else int(self.raw["effectiveGasPrice"], 16)
+        return AmountComparableInt(self.gas_used * price)
 
     @property
     def events(self) -> Events:
@@ -435,35 +455,35 @@ class Receipt:
         The events of all contracts are included, each decoded by its emitter's ABI.
         """
 
-        def emitters() -> LogAbiResolver:
+        def make_resolver() -> LogAbiResolver:
             address = self.raw["to"] or self.raw["contractAddress"] or "0x"
             block = {"blockHash": self.raw["blockHash"]}
-            return self._chain.log_emitters(address, self._compiled_contract, block)
+            return self._chain.log_abi_resolver(address, self._compiled_contract, block)
 
         logs = lambda _: self.raw["logs"]  # noqa: E731
-        return Events(self._compiled_contract.abi, logs, emitters, is_receipt=True)
+        return Events(self._compiled_contract.abi, logs, make_resolver, is_receipt=True)
 
     @cached_property
     def return_value(self) -> Any:
         """The function's decoded result. Raises Reverted if the transaction failed."""
         if not self.status:
-            raise self._chain.transaction_failure(self.hash)
+            raise self._chain.revert_error_for_transaction(self.hash)
         trace = self._chain.request(
             "debug_traceTransaction", self.hash, TOP_CALL_TRACER
         )
         return decode_return_data(self._abi_outputs, trace.get("output", "0x"))
 
 
-class ContractMethods(ABC):
+class ContractApiMixin(ABC):
     """The contract methods that a dev chain and a network of validators share."""
 
-    def __init__(self, sources: Sources) -> None:
+    def __init__(self, sources: ContractRegistry) -> None:
         self.sources = sources
         """The contracts whose failures are shown with a source line."""
-        sources.load_extra_error_decoder = lambda: self.project.error_decoder()
+        sources.load_fallback_error_decoder = lambda: self.project.error_decoder()
         self.last_receipt: Receipt | None = None
         """The Receipt of the latest deployment or contract transaction, if any."""
-        self.last_failure: ExecutionExplanation | None = None
+        self.last_execution_failure: ExecutionExplanation | None = None
         """The failure reason and source line of the latest failed call, if it was
         traced.
         """
@@ -505,35 +525,35 @@ class ContractMethods(ABC):
         """Return the hash of the first failed transaction above `height`, or None."""
 
     @cached_property
-    def project(self) -> Project:
+    def project(self) -> SmartContractProject:
         """The project in which `deploy` looks for contracts. By default, it is the
         project that contains the working directory.
         """
-        return Project(project_root(Path.cwd()), self.sources)
+        return SmartContractProject(project_root(Path.cwd()), self.sources)
 
     def balance(self, account: Account) -> int:
         """Return the balance of an address, account or contract, in wei."""
         wei = self.request("eth_getBalance", to_address(account), "latest")
-        return Integer(wei, 16)
+        return AmountComparableInt(wei, 16)
 
     def code_at(self, account: Account) -> bytes:
         """Return the code at an address, which is empty for an ordinary account."""
         code = self.request("eth_getCode", to_address(account), "latest")
-        return Bytes.fromhex(code[2:])
+        return HexComparableBytes.fromhex(code[2:])
 
     def first_local_block(self) -> int:
         """Return the number of the first block that is not on an upstream chain."""
         return 0
 
-    def log_emitters(
-        self, address: str, made: CompiledContract, block: str | Mapping[str, str]
+    def log_abi_resolver(
+        self, address: str, compiled: CompiledContract, block: str | Mapping[str, str]
     ) -> LogAbiResolver:
-        """Return the ABI lookup for the logs that involve the contract `made`."""
-        own_emitter = _address_bytes(address), made
+        """Return the ABI lookup for the logs that involve the contract `compiled`."""
+        target = _address_bytes(address), compiled
         return LogAbiResolver(
             self._known_contracts,
             self.request,
-            own_emitter,
+            target,
             block,
             self.first_local_block(),
         )
@@ -541,7 +561,7 @@ class ContractMethods(ABC):
     # -- deployment
 
     def deploy(
-        self, name: str | Path | None = None, /, *arguments: Any, **named: Any
+        self, name: str | Path | None = None, /, *arguments: Any, **kwargs: Any
     ) -> Contract:
         """Deploy a contract of the project, and return it as a Contract.
 
@@ -555,9 +575,9 @@ class ContractMethods(ABC):
         constructor fails. Raises DevChainError if the transaction is rejected or
         automine is off.
         """
-        if name is None and (name := named.pop("name", None)) is None:
+        if name is None and (name := kwargs.pop("name", None)) is None:
             raise ArgumentError("deploy needs the name of a contract")
-        compiled = self.project.find(str(name))
+        compiled = self.project.find_contract(str(name))
         constructors = [
             item for item in compiled.abi if item.get("type") == "constructor"
         ]
@@ -565,9 +585,9 @@ class ContractMethods(ABC):
             compiled.name,
             constructors[:1] or [DEFAULT_CONSTRUCTOR_ABI],
             arguments,
-            named,
+            kwargs,
         )
-        request = options_to_request(bound.options, self.default_sender)
+        request = options_to_transaction_fields(bound.options, self.default_sender)
         code = self._linked_creation_code(compiled)
         receipt = self._send_creation_transaction(
             request, code + bound.arguments.hex(), compiled
@@ -586,12 +606,12 @@ class ContractMethods(ABC):
         errors are as in `deploy`.
         """
         code = BLUEPRINT_PREAMBLE + self._linked_creation_code(
-            self.project.find(str(name))
+            self.project.find_contract(str(name))
         )
         # EVM creation code that deploys the bytes that follow it: PUSH3 size, DUP1,
         # PUSH1 11, RETURNDATASIZE, CODECOPY, RETURNDATASIZE, RETURN.
         loader = f"62{len(code) // 2:06x}80600b3d393df3"
-        request = options_to_request({"sender": sender}, self.default_sender)
+        request = options_to_transaction_fields({"sender": sender}, self.default_sender)
         receipt = self._send_creation_transaction(
             request, loader + code, _abi_only_contract(())
         )
@@ -604,7 +624,7 @@ class ContractMethods(ABC):
         Raises SourcesError if it is not found, and ArgumentError for an invalid
         address.
         """
-        compiled = self.project.find(str(name))
+        compiled = self.project.find_contract(str(name))
         contract = Contract(self, address, compiled)
         # An unreachable upstream node is reported when the contract is used.
         with suppress(DevChainError):
@@ -617,7 +637,9 @@ class ContractMethods(ABC):
     def _send_creation_transaction(
         self, request: Mapping[str, str], code: str, compiled: CompiledContract
     ) -> Receipt:
-        receipt = self.transact_with({**request, "data": f"0x{code}"}, compiled, ())
+        receipt = self.transact_with_contract(
+            {**request, "data": f"0x{code}"}, compiled, ()
+        )
         address = receipt.raw["contractAddress"]
         self._known_contracts.record_deployment(
             _address_bytes(address), bytes(self.code_at(address)), compiled
@@ -648,7 +670,7 @@ class ContractMethods(ABC):
             if self.request("eth_getCode", address, "latest") == runtime:
                 return address
         receipt = self._send_creation_transaction(
-            options_to_request({}, self.default_sender), code, compiled
+            options_to_transaction_fields({}, self.default_sender), code, compiled
         )
         address = to_address(receipt.raw["contractAddress"])
         self._record_library_deployment(code, address)
@@ -672,35 +694,37 @@ class ContractMethods(ABC):
         rejects the transaction.
         """
         fields = to_transaction_object(request, self.default_sender)
-        return self.transact_with(fields, _abi_only_contract(abi), outputs)
+        return self.transact_with_contract(fields, _abi_only_contract(abi), outputs)
 
-    def transact_with(
-        self, request: Mapping[str, Any], made: CompiledContract, outputs: Entries
+    def transact_with_contract(
+        self, request: Mapping[str, Any], compiled: CompiledContract, outputs: Entries
     ) -> Receipt:
-        """Send a JSON-RPC transaction object to the contract `made`, as `transact`."""
+        """Send a JSON-RPC transaction to the contract `compiled`, like `transact`."""
         self.last_receipt = None
-        sent = self.send(request)
-        receipt = self.last_receipt = Receipt(self, sent, made.abi, outputs, made)
+        tx_hash = self.send(request)
+        receipt = self.last_receipt = Receipt(
+            self, tx_hash, compiled.abi, outputs, compiled
+        )
         if receipt.is_mined and not receipt.status:
-            raise self.transaction_failure(sent)
+            raise self.revert_error_for_transaction(tx_hash)
         return receipt
 
     def send(self, request: Mapping[str, Any]) -> str:
         """Send a JSON-RPC transaction object, and return the transaction's hash."""
         return str(self.request(TRANSACT_METHOD, request))
 
-    def is_sponsored(self, transaction: str) -> bool:
-        """Return whether the chain paid the fee of the latest transaction."""
+    def is_gas_sponsored(self, transaction: str) -> bool:
+        """Return whether the chain paid the fee of the transaction with this hash."""
         return False
 
-    def run_call(self, request: Mapping[str, Any], is_view: bool) -> str:
+    def run_eth_call(self, request: Mapping[str, Any], is_view: bool) -> str:
         """Run a call on the latest or else the pending block; return its output."""
         if is_view:
             overrides = self.view_overrides()
             return str(self.request("eth_call", request, "latest", None, overrides))
         return str(self.request("eth_call", request, "pending"))
 
-    def require_code(self, contract: Contract, block: str) -> None:
+    def require_contract_deployed(self, contract: Contract, block: str) -> None:
         """Raise DevChainError if there is no code at a contract's address.
 
         Without this check the mistake would go unnoticed, because in the EVM a call to
@@ -723,26 +747,28 @@ class ContractMethods(ABC):
         """Build the Reverted exception for a JSON-RPC error from a failed contract."""
         output = bytes.fromhex(str(error.get("data") or "0x")[2:])
         line, hints = (why.line, why.hints) if why else (None, ())
-        if why is None or (failed := why.failed) is None:
+        if why is None or (failure := why.failed_call) is None:
             return Reverted(error, self.sources.error_decoder_for(output), line, hints)
-        raisers, own_contract, errors = (
-            self._known_contracts.possible_error_sources(failed),
+        emitters, emitter_decoder, decoder = (
+            self._known_contracts.possible_reverting_contracts(failure),
             None,
             None,
         )
-        if is_custom_error(failed, (ERROR_SELECTOR, PANIC_SELECTOR)):
-            own_contract = error_decoder(raisers, output)
-            errors = own_contract or error_decoder(self._known_contracts.all(), output)
-        if line is None and raisers:
-            line = failing_source_line(failed, raisers[0])
-        tree = self._known_contracts.call_tree(failed)
-        reverted = Reverted(error, errors or AbiDecoder(()), line, hints, tree)
-        address = reverting_address(failed)
+        if is_custom_error(failure, (ERROR_STRING_SELECTOR, PANIC_SELECTOR)):
+            emitter_decoder = find_custom_error_decoder(emitters, output)
+            decoder = emitter_decoder or find_custom_error_decoder(
+                self._known_contracts.all(), output
+            )
+        if line is None and emitters:
+            line = failing_source_line(failure, emitters[0])
+        tree = self._known_contracts.call_tree(failure)
+        reverted = Reverted(error, decoder or AbiDecoder(()), line, hints, tree)
+        address = reverting_address(failure)
         reverted.emitter = to_address(address) if address else None
-        reverted.is_decoded_by_emitter = own_contract is not None
+        reverted.is_decoded_with_emitter_abi = emitter_decoder is not None
         return reverted
 
-    def transaction_failure(self, transaction: str) -> Reverted:
+    def revert_error_for_transaction(self, transaction: str) -> Reverted:
         """Build the Reverted exception for a mined transaction that failed."""
         trace = self.request("debug_traceTransaction", transaction, TOP_CALL_TRACER)
         message, data = trace.get("error", "failed"), trace.get("output", "0x")
@@ -770,7 +796,7 @@ class ContractMethods(ABC):
         _validate_expected_revert(reason, arguments)
         height, caught = int(self.request("eth_blockNumber"), 16), CaughtRevert()
         revert: Reverted | None = None
-        self.last_failure = None
+        self.last_execution_failure = None
         try:
             yield caught
         except Reverted as error:
@@ -778,14 +804,14 @@ class ContractMethods(ABC):
         except Exception as error:
             if (failure := _extract_web3_revert_error(error)) is None:
                 raise
-            revert = self.to_reverted_error(failure, self.last_failure)
+            revert = self.to_reverted_error(failure, self.last_execution_failure)
         # The `with` body raised no exception, but a transaction may still have failed.
         # A transaction with an explicit gas limit is mined even if it fails. So search
         # the new blocks for a failed transaction.
         if revert is None:
-            if (failed := self.first_failure_since(height)) is None:
+            if (tx_hash := self.first_failure_since(height)) is None:
                 raise AssertionError("nothing reverted")
-            revert = self.transaction_failure(failed)
+            revert = self.revert_error_for_transaction(tx_hash)
         caught.value = revert
         if reason is None and revert.hints:
             raise AssertionError(

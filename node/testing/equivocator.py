@@ -18,12 +18,12 @@ from chandlery.node.app.main import open_node
 from chandlery.node.chain.genesis import load_genesis
 from chandlery.node.chain.validators import SigningDomain
 from chandlery.node.config import load_config
-from chandlery.node.consensus.codec import sign_draft
+from chandlery.node.consensus.codec import sign_draft_message
 from chandlery.node.consensus.messages import (
     BlockReference,
     CommitDraft,
     CommitMessage,
-    Draft,
+    MessageDraft,
     PrepareDraft,
     PrepareMessage,
     ProposalDraft,
@@ -48,21 +48,21 @@ class Equivocator:
 
     def broadcast(self, message: WireMessage) -> None:
         """Send a conflicting message to half of the peers, then the real one to all."""
-        other = self._conflicting_message(message)
-        if other is not None:
+        conflict = self._conflicting_message(message)
+        if conflict is not None:
             peers = sorted(peer.address for peer in self._mesh.peers())
             for peer in peers[::2]:
-                self._mesh.send(peer, other)
+                self._mesh.send(peer, conflict)
         self._original_broadcast(message)
 
     def _conflicting_message(self, message: WireMessage) -> WireMessage | None:
         draft = conflicting_unsigned_message(message)
         if draft is None or message.signed.author != self._key.address:  # type: ignore[union-attr]
             return None
-        return sign_draft(draft, self._signing_domain, self._key)
+        return sign_draft_message(draft, self._signing_domain, self._key)
 
 
-def conflicting_unsigned_message(message: WireMessage) -> Draft | None:
+def conflicting_unsigned_message(message: WireMessage) -> MessageDraft | None:
     """Return an unsigned message like `message`, but for a different block.
 
     Return None unless `message` is a PROPOSAL, PREPARE or COMMIT.
@@ -88,11 +88,13 @@ async def run_equivocator(directory: Path) -> None:
     genesis = load_genesis(directory)
     key = load_node_key(directory)
     async with open_node(config, genesis, key) as node:
-        Equivocator(node.mesh, key, SigningDomain(genesis.chain_id, genesis.digest))
+        Equivocator(
+            node.peer_mesh, key, SigningDomain(genesis.chain_id, genesis.digest)
+        )
         loop = asyncio.get_running_loop()
-        for number in (signal.SIGINT, signal.SIGTERM):
-            loop.add_signal_handler(number, node.driver.stop)
-        await node.driver.run()
+        for signum in (signal.SIGINT, signal.SIGTERM):
+            loop.add_signal_handler(signum, node.consensus_driver.stop)
+        await node.consensus_driver.run()
 
 
 if __name__ == "__main__":

@@ -6,7 +6,7 @@ from typing import Any, Protocol, Self, TypeAlias
 from chandlery.node.devchain.sources.interfaces import Abi, AbiEntry, AbiParameter
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.testing import abi
-from chandlery.node.testing.comparable import parse_hex
+from chandlery.node.testing.comparable import parse_hex_bytes
 
 Log: TypeAlias = Mapping[str, Any]
 """A log as JSON-RPC returns it."""
@@ -82,7 +82,7 @@ class Event(Mapping[Any, Any]):
         return f"{self.__title}({fields})"
 
 
-class HashedArgument(bytes):
+class HashedIndexedArgument(bytes):
     """An indexed event argument of which the log stores only the hash.
 
     That applies to strings, bytes, arrays and structs. The object compares equal to the
@@ -97,7 +97,7 @@ class HashedArgument(bytes):
         return hashed
 
     def __eq__(self, other: object) -> bool:
-        raw = parse_hex(other) if isinstance(other, str) else other
+        raw = parse_hex_bytes(other) if isinstance(other, str) else other
         if isinstance(raw, bytes) and bytes(self) == bytes(raw):
             return True
         text = other.encode(errors="surrogateescape") if isinstance(other, str) else raw
@@ -143,7 +143,7 @@ class _DeclaredEvent:
         if self.topic is not None and topics[:1] != [self.topic]:
             return None
         indexed_topics = [
-            bytes.fromhex(each[2:]) for each in topics[self.topic is not None :]
+            bytes.fromhex(topic[2:]) for topic in topics[self.topic is not None :]
         ]
         if len(indexed_topics) != len(self._indexed_inputs):
             return None
@@ -172,7 +172,11 @@ class _DeclaredEvent:
 
 def _decode_indexed_argument(field: AbiParameter, word: bytes) -> Any:
     is_hashed = field.kind in ("string", "bytes") or field.kind[-1] in ")]"
-    return HashedArgument(word, field) if is_hashed else abi.decode([field], word)[0]
+    return (
+        HashedIndexedArgument(word, field)
+        if is_hashed
+        else abi.decode([field], word)[0]
+    )
 
 
 class _EventDecoder:
@@ -181,12 +185,12 @@ class _EventDecoder:
     def __init__(self, entries: Abi) -> None:
         self.entries = entries
         self.events = [
-            _DeclaredEvent(at) for at in entries if at.get("type") == "event"
+            _DeclaredEvent(item) for item in entries if item.get("type") == "event"
         ]
 
     def named(self, name: str) -> list[_DeclaredEvent]:
         """Return the events with this name or signature."""
-        return [at for at in self.events if name in (at.entry.name, at.entry.signature)]
+        return [e for e in self.events if name in (e.entry.name, e.entry.signature)]
 
     def events_matching_log(
         self, log: Log, with_anonymous: bool = True
@@ -197,8 +201,10 @@ class _EventDecoder:
         """
         if matches := [event for event in self.events if event.matches_topics(log)]:
             return matches
-        first = next(iter(log["topics"]), "")
-        if not with_anonymous or any(event.topic == first for event in self.events):
+        first_topic = next(iter(log["topics"]), "")
+        if not with_anonymous or any(
+            event.topic == first_topic for event in self.events
+        ):
             return []
         anonymous = (event for event in self.events if event.topic is None)
         return [event for event in anonymous if event.decode(log) is not None]
@@ -228,9 +234,9 @@ def decode_declared_event(entries: Abi, name: str, log: Log) -> Event | None:
 class LogAbiSource(Protocol):
     """Finds the ABIs with which logs are decoded (see `emitters.LogAbiResolver`)."""
 
-    def candidates(self, log: Log) -> Iterable[Sequence[Abi]]: ...
+    def abi_candidates_by_likelihood(self, log: Log) -> Iterable[Sequence[Abi]]: ...
 
-    def interfaces(self) -> Sequence[Abi]: ...
+    def interface_abis(self) -> Sequence[Abi]: ...
 
     def others(self) -> Iterable[Abi]: ...
 
@@ -267,9 +273,9 @@ class Events:
         if not isinstance(name, str):
             raise TypeError("events are selected by name, as in events.Transfer[-1]")
         name = name.replace(" ", "")
-        emitters = self.__emitters() if self.__emitters else None
+        resolver = self.__emitters() if self.__emitters else None
         named_events = self.__own.named(name)
-        if not (named_events or self.__is_foreign(name, emitters)):
+        if not (named_events or self.__is_foreign(name, resolver)):
             signatures = dict.fromkeys(
                 event.entry.signature for event in self.__own.events
             )
@@ -281,10 +287,10 @@ class Events:
             topics if topics and len(topics) == len(named_events) else None
         )
         decoded = (
-            _decode_log_as_event(log, name, *self.__matching(log, emitters))
+            _decode_log_as_event(log, name, *self.__matching(log, resolver))
             for log in logs
         )
-        return abi.Array(event for event in decoded if event is not None)
+        return abi.DecodedArray(event for event in decoded if event is not None)
 
     def __getattr__(self, name: str) -> list[Event]:
         if name.startswith(("__", "_Events__")):
@@ -304,39 +310,39 @@ class Events:
 
     __hash__ = object.__hash__
 
-    def __is_foreign(self, name: str, emitters: LogAbiSource | None) -> bool:
+    def __is_foreign(self, name: str, resolver: LogAbiSource | None) -> bool:
         """Return whether the logs may include an event that another ABI declares."""
-        if emitters is None or not (self.__is_receipt or emitters.is_proxy()):
+        if resolver is None or not (self.__is_receipt or resolver.is_proxy()):
             return False
         return any(
-            _event_decoder_for(entries).named(name) for entries in emitters.others()
+            _event_decoder_for(entries).named(name) for entries in resolver.others()
         )
 
     def __matching(
-        self, log: Log, emitters: LogAbiSource | None
+        self, log: Log, resolver: LogAbiSource | None
     ) -> tuple[list[_DeclaredEvent], bool]:
         """Return the events that a log may be, and whether their names apply to it."""
-        if emitters is None:
+        if resolver is None:
             return self.__own.events_matching_log(log), True
-        for group in emitters.candidates(log):
+        for group in resolver.abi_candidates_by_likelihood(log):
             if matches := [
-                at
-                for each in group
-                for at in _event_decoder_for(each).events_matching_log(log)
+                event
+                for entries in group
+                for event in _event_decoder_for(entries).events_matching_log(log)
             ]:
                 return matches, True
-        if matches := _events_matching_topics(log, emitters.interfaces()):
+        if matches := _events_matching_topics(log, resolver.interface_abis()):
             return matches, True
         return _events_matching_topics(
-            log, [self.__own.entries, *emitters.others()]
+            log, [self.__own.entries, *resolver.others()]
         ), False
 
 
 def _events_matching_topics(log: Log, abis: Iterable[Abi]) -> list[_DeclaredEvent]:
     return [
-        at
-        for each in abis
-        for at in _event_decoder_for(each).events_matching_log(log, False)
+        event
+        for entries in abis
+        for event in _event_decoder_for(entries).events_matching_log(log, False)
     ]
 
 
@@ -347,13 +353,13 @@ def _decode_log_as_event(
 
     If the `matching` events differ in their field names, the fields get no names.
     """
-    if not any(name in (at.entry.name, at.entry.signature) for at in matching):
+    if not any(name in (e.entry.name, e.entry.signature) for e in matching):
         return None
-    if len(signatures := {at.entry.signature for at in matching}) > 1:
+    if len(signatures := {e.entry.signature for e in matching}) > 1:
         names = " or ".join(sorted(signatures))
         raise ValueError(f"an anonymous log may be {names}: read the raw logs")
-    entries = {at.entry for at in matching}
-    if len({tuple(field.is_indexed for field in at.inputs) for at in entries}) > 1:
+    entries = {e.entry for e in matching}
+    if len({tuple(field.is_indexed for field in e.inputs) for e in entries}) > 1:
         raise ValueError(
             f"the known contracts index different fields of {name}, and no ABI is "
             f"known for its emitter {log['address']}: name one with contract(name, "
@@ -362,5 +368,5 @@ def _decode_log_as_event(
     event = matching[0].decode(log)
     if event is None or (has_names and len(entries) == 1):
         return event
-    fields = {f"_{at}": value for at, value in enumerate(vars(event).values())}
+    fields = {f"_{i}": value for i, value in enumerate(vars(event).values())}
     return Event(matching[0].entry.name, fields, log["address"], has_names=False)

@@ -23,13 +23,13 @@ from chandlery.common.documents import UnreadableInputError, read_text
 from chandlery.node.devchain.node import DevNode
 from chandlery.node.devchain.output import CapturedTrace
 from chandlery.node.devchain.sources.interfaces import AbiDecoder, parse_address
-from chandlery.node.devchain.sources.project import Sources
+from chandlery.node.devchain.sources.project import ContractRegistry
 from chandlery.node.devchain.sources.source_map import SourceMap, find_source
 from chandlery.node.execution.executor import StateView, UnknownState
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address
 
-FUNCTION_PATTERN = re.compile(
+FUNCTION_HEADER_PATTERN = re.compile(
     r"^\s*(?:function\s+(\w+)|def\s+(\w+)|(constructor|receive|fallback)\b)"
 )
 
@@ -57,14 +57,19 @@ class CoveredFunction(NamedTuple):
     calls: int
 
 
-def all_branches(sources: Sources) -> dict[Branch, int]:
+def zeroed_branch_counts(sources: ContractRegistry) -> dict[Branch, int]:
     """Return every branch of the known contracts, with a count of zero."""
     return {
-        Branch(known.file_at(at).path, known.line_numbers_by_pc[at], column, is_jump): 0
-        for whole in sources.source_maps
-        for known in (whole, whole.creation_source_map)
-        if known
-        for at, (column, _) in known.branches_by_pc.items()
+        Branch(
+            src_map.source_file_at_pc(pc).path,
+            src_map.line_numbers_by_pc[pc],
+            column,
+            is_jump,
+        ): 0
+        for runtime_map in sources.source_maps
+        for src_map in (runtime_map, runtime_map.creation_source_map)
+        if src_map
+        for pc, (column, _) in src_map.branches_by_pc.items()
         for is_jump in (False, True)
     }
 
@@ -74,11 +79,11 @@ def branches_taken(known: SourceMap, counters: Set[int]) -> Counter[Branch]:
     branch_counts: Counter[Branch] = Counter()
     for pc in counters & known.branches_by_pc.keys():
         column, target = known.branches_by_pc[pc]
-        for is_jump, to in ((False, pc + 1), (True, target)):
-            path = known.file_at(pc).path
+        for is_jump, next_pc in ((False, pc + 1), (True, target)):
+            path = known.source_file_at_pc(pc).path
             branch_counts[
                 Branch(path, known.line_numbers_by_pc[pc], column, is_jump)
-            ] += to in counters
+            ] += next_pc in counters
     return branch_counts
 
 
@@ -89,13 +94,13 @@ def covered_functions(path: str, lines: Mapping[int, int]) -> Iterator[CoveredFu
         text = read_text(source_path).splitlines() if source_path else []
     except UnreadableInputError:
         return
-    heads = [
-        (at, match)
-        for at, line in enumerate(text, 1)
-        if (match := FUNCTION_PATTERN.match(line))
+    headers = [
+        (number, match)
+        for number, line in enumerate(text, 1)
+        if (match := FUNCTION_HEADER_PATTERN.match(line))
     ]
-    ends = [at for at, _ in heads[1:]] + [len(text) + 1]
-    for (start, match), end in zip(heads, ends, strict=False):
+    ends = [number for number, _ in headers[1:]] + [len(text) + 1]
+    for (start, match), end in zip(headers, ends, strict=False):
         counts = [count for line, count in lines.items() if start <= line < end]
         if counts:
             name = next(name for name in match.groups() if name)
@@ -109,23 +114,25 @@ CALL_NOT_STARTED_ERRORS = (
     *("insufficient balance for transfer", "max call depth exceeded"),
     *("nonce uint64 overflow", "contract address collision"),
 )
-DELEGATION_PREFIX = bytes.fromhex("ef0100")
+EIP7702_DELEGATION_PREFIX = bytes.fromhex("ef0100")
 
-GasRowKey = tuple[str, str, str]
+GasReportRowKey = tuple[str, str, str]
 """A gas table row: the contract, the function, and "transaction" or "call"."""
 SourceLineKey = tuple[str, int]
 """A source line: its path and its line number."""
 
 
 class GasCoverageRecorder:
-    """Collects gas and coverage data from the dev chains passed to `attach`."""
+    """Collects gas and coverage data from the dev chains passed to
+    `attach_to_dev_node`.
+    """
 
-    def __init__(self, sources: Sources, with_lines: bool) -> None:
-        self._sources = sources
+    def __init__(self, sources: ContractRegistry, with_lines: bool) -> None:
+        self._contract_registry = sources
         self._records_line_coverage = with_lines
         self._abi_decoders: dict[int, AbiDecoder] = {}
         self._statement_lines_cache: dict[int, dict[int, SourceLineKey]] = {}
-        self.gas: dict[GasRowKey, Counter[int]] = {}
+        self.gas: dict[GasReportRowKey, Counter[int]] = {}
         """A histogram of gas usage for each contract function. Each histogram maps an
         amount of gas to a number of calls.
         """
@@ -133,65 +140,63 @@ class GasCoverageRecorder:
         """The number of calls that executed each line."""
         self.branches: Counter[Branch] = Counter()
         """The number of calls that took each branch."""
-        self.known_lines: set[SourceLineKey] = set()
+        self.executable_lines_from_workers: set[SourceLineKey] = set()
         """The executable source lines that pytest-xdist workers reported."""
-        self.untraced_count = 0
+        self.untraced_call_count = 0
         """The number of transactions and calls for which no opcode trace was available.
         """
 
-    def attach(self, node: DevNode) -> None:
+    def attach_to_dev_node(self, node: DevNode) -> None:
         """Record every transaction and call on this chain from now on."""
 
-        def record_trace(traced: CapturedTrace) -> None:
+        def record_trace(trace: CapturedTrace) -> None:
             try:
-                view = node.chain.view(traced.digest)
+                view = node.chain.view(trace.digest)
             except UnknownState:
-                self.untraced_count += 1
+                self.untraced_call_count += 1
                 return
-            self.add(traced, view)
+            self.add(trace, view)
 
-        node.report.explainer.subscribe_to_traces(
+        node.activity_logger.explainer.subscribe_to_traces(
             record_trace, self._records_line_coverage
         )
 
     def add(self, traced: CapturedTrace, view: StateView) -> None:
         """Record the gas and coverage of one trace."""
-        maps = _SourceMapLookup(self._sources, view)
+        maps = _SourceMapLookup(self._contract_registry, view)
         if traced.is_transaction:
             self._record_call_gas(traced.calls, maps, "transaction")
         if not self._records_line_coverage:
             return
         if traced.steps is None:
-            self.untraced_count += 1
+            self.untraced_call_count += 1
             return
-        for call, counters in executed_program_counters(
-            traced.calls, traced.steps, maps.has_executed_opcodes
+        for call, pcs in executed_program_counters(
+            traced.calls, traced.steps, maps.did_call_execute_code
         ):
-            source_map = maps.source_map_for(call)
+            source_map = maps.source_map_for_call(call)
             if source_map is not None:
                 statements = self._statement_lines(source_map)
-                self.lines.update(
-                    {statements[at] for at in counters & statements.keys()}
-                )
-                self.branches.update(branches_taken(source_map, counters))
+                self.lines.update({statements[pc] for pc in pcs & statements.keys()})
+                self.branches.update(branches_taken(source_map, pcs))
 
     def _record_call_gas(
         self, call: Mapping[str, Any], maps: "_SourceMapLookup", call_kind: str
     ) -> None:
         """Record the gas of a call and its subcalls, except for those that failed."""
-        waiting = [(call, call_kind)]
-        while waiting:
-            call, call_kind = waiting.pop()
-            waiting += [(inner, "call") for inner in call.get("calls", ())]
+        stack = [(call, call_kind)]
+        while stack:
+            call, call_kind = stack.pop()
+            stack += [(subcall, "call") for subcall in call.get("calls", ())]
             name = "" if call.get("error") else maps.contract_name(call)
             if name:
                 row = (
                     name,
-                    self._function_name(maps.source_map_for(call), call),
+                    self._function_name(maps.source_map_for_call(call), call),
                     call_kind,
                 )
-                used = int(call["gasUsed"], 16)
-                self.gas.setdefault(row, Counter())[used] += 1
+                gas_used = int(call["gasUsed"], 16)
+                self.gas.setdefault(row, Counter())[gas_used] += 1
 
     def _function_name(
         self, source_map: SourceMap | None, call: Mapping[str, Any]
@@ -200,11 +205,11 @@ class GasCoverageRecorder:
             return DEPLOYMENT_LABEL
         if source_map is None:
             return str(call["input"][:10])
-        interface = self._abi_decoders.get(id(source_map))
-        if interface is None:
-            interface = self._abi_decoders[id(source_map)] = AbiDecoder(source_map.abi)
-        data = bytes.fromhex(call["input"][2:10])
-        abi_entry = interface.functions.get(data)
+        decoder = self._abi_decoders.get(id(source_map))
+        if decoder is None:
+            decoder = self._abi_decoders[id(source_map)] = AbiDecoder(source_map.abi)
+        selector = bytes.fromhex(call["input"][2:10])
+        abi_entry = decoder.functions.get(selector)
         return abi_entry.signature if abi_entry else "(default)"
 
     def _statement_lines(self, source_map: SourceMap) -> Mapping[int, SourceLineKey]:
@@ -215,45 +220,51 @@ class GasCoverageRecorder:
             )
         return statements
 
-    def all_branches(self) -> dict[Branch, int]:
+    def all_branch_counts(self) -> dict[Branch, int]:
         """Return the count of every branch, including those never taken."""
-        declared = all_branches(self._sources) if self._records_line_coverage else {}
+        declared = (
+            zeroed_branch_counts(self._contract_registry)
+            if self._records_line_coverage
+            else {}
+        )
         return declared | dict(self.branches)
 
     # -- merging results across processes
 
     def data(self) -> dict[str, Any]:
-        """Return the recorded data as plain lists and numbers, for `merge`."""
+        """Return the data as plain lists and numbers, for `merge_worker_data`."""
         return {
-            "gas": [[*row, list(used.items())] for row, used in self.gas.items()],
+            "gas": [[*row, list(counts.items())] for row, counts in self.gas.items()],
             "lines": [[*line, count] for line, count in self.lines.items()],
             "known": sorted(
-                set(self._sources.statement_locations())
+                set(self._contract_registry.statement_locations())
                 if self._records_line_coverage
                 else ()
             ),
-            "branches": [[*at, count] for at, count in self.all_branches().items()],
-            "missed": self.untraced_count,
+            "branches": [[*b, count] for b, count in self.all_branch_counts().items()],
+            "missed": self.untraced_call_count,
         }
 
-    def merge(self, data: Mapping[str, Any]) -> None:
+    def merge_worker_data(self, data: Mapping[str, Any]) -> None:
         """Add the result of another process's `data`."""
-        for contract, function, call_kind, used in data["gas"]:
+        for contract, function, call_kind, histogram in data["gas"]:
             row = (contract, function, call_kind)
-            self.gas.setdefault(row, Counter()).update(dict(used))
+            self.gas.setdefault(row, Counter()).update(dict(histogram))
         for path, line, count in data["lines"]:
             self.lines[path, line] += count
         for *branch, count in data["branches"]:
             self.branches[Branch(*branch)] += count
-        self.known_lines.update((path, line) for path, line in data["known"])
-        self.untraced_count += data["missed"]
+        self.executable_lines_from_workers.update(
+            (path, line) for path, line in data["known"]
+        )
+        self.untraced_call_count += data["missed"]
 
 
 class _SourceMapLookup:
     """Looks up the source maps of the contracts in a trace."""
 
-    def __init__(self, sources: Sources, view: StateView) -> None:
-        self._sources = sources
+    def __init__(self, sources: ContractRegistry, view: StateView) -> None:
+        self._contract_registry = sources
         self._state_view = view
         self._code_by_address: dict[str, bytes] = {}
 
@@ -263,23 +274,27 @@ class _SourceMapLookup:
         If no sources were loaded at all, the name is derived from the hash of the
         contract's code.
         """
-        source_map = self.source_map_for(call)
+        source_map = self.source_map_for_call(call)
         if source_map is None and call["type"].startswith("CREATE"):
-            source_map = self._sources.source_map_for(
+            source_map = self._contract_registry.source_map_for_code(
                 bytes.fromhex(call.get("output", "0x")[2:])
             )
-        if source_map is not None or self._sources:
-            return self._sources.display_name(source_map) if source_map else ""
+        if source_map is not None or self._contract_registry:
+            return (
+                self._contract_registry.display_name(source_map) if source_map else ""
+            )
         code = b"" if call["type"] == "SELFDESTRUCT" else self._code_at(call["to"])
         return f"code {keccak256(code)[:4].hex()}" if code else ""
 
-    def source_map_for(self, call: Mapping[str, Any]) -> SourceMap | None:
+    def source_map_for_call(self, call: Mapping[str, Any]) -> SourceMap | None:
         """Return the source map of the code that a call ran, if it is known."""
         if call["type"].startswith("CREATE"):
-            return self._sources.creation_source_map(bytes.fromhex(call["input"][2:]))
-        return self._sources.source_map_for(self._code_at(call["to"]))
+            return self._contract_registry.creation_source_map(
+                bytes.fromhex(call["input"][2:])
+            )
+        return self._contract_registry.source_map_for_code(self._code_at(call["to"]))
 
-    def has_executed_opcodes(self, call: Mapping[str, Any]) -> bool:
+    def did_call_execute_code(self, call: Mapping[str, Any]) -> bool:
         """Return whether a call executed any instructions."""
         if call.get("error") in CALL_NOT_STARTED_ERRORS:
             return False
@@ -290,8 +305,10 @@ class _SourceMapLookup:
     def _code_at(self, address: str) -> bytes:
         if address not in self._code_by_address:
             code = self._state_view.code(parse_address(address))
-            if code.startswith(DELEGATION_PREFIX):
-                code = self._state_view.code(Address(code[len(DELEGATION_PREFIX) :]))
+            if code.startswith(EIP7702_DELEGATION_PREFIX):
+                code = self._state_view.code(
+                    Address(code[len(EIP7702_DELEGATION_PREFIX) :])
+                )
             self._code_by_address[address] = code
         return self._code_by_address[address]
 
@@ -308,10 +325,10 @@ class _ActiveCallFrame:
 
     def next_subcall(self) -> Mapping[str, Any] | None:
         """Return the subcall that the next call instruction starts, if any."""
-        inner = self.call.get("calls", ())
+        subcalls = self.call.get("calls", ())
         return (
-            inner[self.started_subcall_count]
-            if self.started_subcall_count < len(inner)
+            subcalls[self.started_subcall_count]
+            if self.started_subcall_count < len(subcalls)
             else None
         )
 
@@ -340,11 +357,11 @@ def executed_program_counters(
             finished_call = calls.pop()
             yield finished_call.call, finished_call.program_counters
         last = calls[-1]
-        if last is caller and (called := last.next_subcall()) is not None:
+        if last is caller and (subcall := last.next_subcall()) is not None:
             is_entered = depth > len(calls)
-            last.started_subcall_count += is_entered or not has_steps(called)
+            last.started_subcall_count += is_entered or not has_steps(subcall)
             if is_entered:
-                calls.append(_ActiveCallFrame(called))
+                calls.append(_ActiveCallFrame(subcall))
         calls[-1].program_counters.add(step["pc"])
         caller = calls[-1] if step["op"] in CALL_OPCODES else None
     for finished_call in calls:
@@ -360,40 +377,40 @@ LineHits = Mapping[str, Mapping[int, int]]
 """The number of calls that executed each line, by path and line number."""
 
 
-def gas_report_lines(gas: Mapping[GasRowKey, Counter[int]]) -> Iterator[str]:
+def gas_report_lines(gas: Mapping[GasReportRowKey, Counter[int]]) -> Iterator[str]:
     """Yield the lines of the gas report, with one table per contract."""
     rows = sorted(gas)
     if not rows:
         yield "no transaction succeeded on a dev chain"
         return
     table = [
-        (function, by, *_gas_statistics(gas[name, function, by]))
-        for name, function, by in rows
+        (function, kind, *_gas_statistics(gas[name, function, kind]))
+        for name, function, kind in rows
     ]
     widths = [
         max(map(len, column)) for column in zip(GAS_COLUMN_TITLES, *table, strict=True)
     ]
     for name, group in groupby(zip(rows, table, strict=True), lambda pair: pair[0][0]):
-        yield _format_row(
+        yield _format_gas_table_row(
             (name, *GAS_COLUMN_TITLES[1:]), [max(widths[0], len(name)), *widths[1:]]
         )
         for _, row in group:
-            yield _format_row(row, [max(widths[0], len(name)), *widths[1:]])
+            yield _format_gas_table_row(row, [max(widths[0], len(name)), *widths[1:]])
         yield ""
 
 
-def _gas_statistics(used: Counter[int]) -> tuple[str, ...]:
-    samples = sorted(used.elements())
-    figures = (
+def _gas_statistics(histogram: Counter[int]) -> tuple[str, ...]:
+    samples = sorted(histogram.elements())
+    stats = (
         samples[0],
         statistics.mean(samples),
         statistics.median(samples),
         samples[-1],
     )
-    return (f"{len(samples):,}", *(f"{figure:,.0f}" for figure in figures))
+    return (f"{len(samples):,}", *(f"{stat:,.0f}" for stat in stats))
 
 
-def _format_row(cells: Sequence[str], widths: Sequence[int]) -> str:
+def _format_gas_table_row(cells: Sequence[str], widths: Sequence[int]) -> str:
     """Format a table row, left-aligning the first two columns."""
     texts = [
         cell.ljust(width) for cell, width in zip(cells[:2], widths[:2], strict=True)
@@ -405,7 +422,7 @@ def _format_row(cells: Sequence[str], widths: Sequence[int]) -> str:
 
 
 def line_hit_counts(
-    sources: Sources,
+    sources: ContractRegistry,
     ran: Mapping[SourceLineKey, int],
     known: Iterable[SourceLineKey] = (),
 ) -> LineHits:
@@ -415,7 +432,7 @@ def line_hit_counts(
     """
     hits_by_file: dict[str, dict[int, int]] = {}
     for path, line in {*sources.statement_locations(), *known}:
-        if not _is_dependency(path):
+        if not _is_dependency_path(path):
             hits_by_file.setdefault(path, {})[line] = ran.get((path, line), 0)
     return {
         path: dict(sorted(lines.items()))
@@ -423,7 +440,7 @@ def line_hit_counts(
     }
 
 
-def _is_dependency(path: str) -> bool:
+def _is_dependency_path(path: str) -> bool:
     parts = PurePath(path).parts
     return parts[0] == FOUNDRY_LIB_FOLDER or not DEPENDENCY_FOLDERS.isdisjoint(parts)
 
@@ -433,11 +450,11 @@ def coverage_report_lines(hits: LineHits) -> Iterator[str]:
     width = max([len(path) for path in hits] + [len("total")])
     total = missing = 0
     for path, lines in hits.items():
-        left = [line for line, count in lines.items() if not count]
-        total, missing = total + len(lines), missing + len(left)
-        share = _format_coverage(len(lines), len(left))
+        missed = [line for line, count in lines.items() if not count]
+        total, missing = total + len(lines), missing + len(missed)
+        share = _format_coverage(len(lines), len(missed))
         yield (
-            f"{path.ljust(width)}  {share}  {_format_line_ranges(left, list(lines))}"
+            f"{path.ljust(width)}  {share}  {_format_line_ranges(missed, list(lines))}"
         ).rstrip()
     yield f"{'total'.ljust(width)}  {_format_coverage(total, missing)}"
 
@@ -454,11 +471,11 @@ def _format_line_ranges(missing: Sequence[int], line_numbers: Sequence[int]) -> 
     Lines without code do not interrupt a range.
     """
     spans: list[list[int]] = []
-    after = {
-        line: line_numbers[at + 1 : at + 2] for at, line in enumerate(line_numbers)
+    next_lines = {
+        line: line_numbers[i + 1 : i + 2] for i, line in enumerate(line_numbers)
     }
     for line in missing:
-        if spans and after[spans[-1][-1]] == [line]:
+        if spans and next_lines[spans[-1][-1]] == [line]:
             spans[-1].append(line)
         else:
             spans.append([line])
@@ -467,11 +484,13 @@ def _format_line_ranges(missing: Sequence[int], line_numbers: Sequence[int]) -> 
     )
 
 
-def function_branch_summary(hits: LineHits, branches: Mapping[Branch, int]) -> str:
+def format_function_and_branch_totals(
+    hits: LineHits, branches: Mapping[Branch, int]
+) -> str:
     """Return the summary line of function and branch coverage."""
-    functions = [each for path in hits for each in covered_functions(path, hits[path])]
-    branch_counts = [count for at, count in branches.items() if at.path in hits]
-    called_count = sum(1 for each in functions if each.calls)
+    functions = [fn for path in hits for fn in covered_functions(path, hits[path])]
+    branch_counts = [count for b, count in branches.items() if b.path in hits]
+    called_count = sum(1 for fn in functions if fn.calls)
     taken_count = sum(1 for count in branch_counts if count)
     return (
         f"functions {called_count} of {len(functions)}, branches {taken_count} of "
@@ -481,8 +500,8 @@ def function_branch_summary(hits: LineHits, branches: Mapping[Branch, int]) -> s
 
 def lcov(hits: LineHits, branches: Mapping[Branch, int] | None = None) -> str:
     """Return the coverage data as an lcov tracefile."""
-    parts = (_lcov_record(path, hits[path], branches or {}) for path in hits)
-    return "".join(f"{line}\n" for part in parts for line in part)
+    records = (_lcov_record(path, hits[path], branches or {}) for path in hits)
+    return "".join(f"{line}\n" for record in records for line in record)
 
 
 def _lcov_record(
@@ -497,9 +516,9 @@ def _lcov_record(
         yield f"FNDA:{calls},{name}"
     if functions:
         yield f"FNF:{len(functions)}"
-        yield f"FNH:{sum(1 for each in functions if each.calls)}"
+        yield f"FNH:{sum(1 for fn in functions if fn.calls)}"
     file_branches = sorted(
-        (at, count) for at, count in branches.items() if at.path == path
+        (b, count) for b, count in branches.items() if b.path == path
     )
     for branch, count in file_branches:
         count_text = count if lines.get(branch.line) else "-"
@@ -530,21 +549,21 @@ class _XdistWorker(Protocol):
 class GasCoveragePlugin:
     """A pytest plugin that records gas and coverage, and reports them at the end."""
 
-    def __init__(self, config: pytest.Config, sources: Sources) -> None:
+    def __init__(self, config: pytest.Config, sources: ContractRegistry) -> None:
         self._config = config
-        self._sources = sources
+        self._contract_registry = sources
         self._shows_gas_report = config.getoption("chandlery_gas")
         self._shows_coverage_report = config.getoption("chandlery_coverage")
 
     @cached_property
     def _recorder(self) -> GasCoverageRecorder:
         return GasCoverageRecorder(
-            self._sources, with_lines=self._shows_coverage_report
+            self._contract_registry, with_lines=self._shows_coverage_report
         )
 
-    def attach(self, node: DevNode) -> None:
+    def attach_to_dev_node(self, node: DevNode) -> None:
         """Record the transactions and calls on a chain."""
-        self._recorder.attach(node)
+        self._recorder.attach_to_dev_node(node)
 
     def pytest_sessionfinish(self) -> None:
         """In a pytest-xdist worker, pass the recorded data to the controller."""
@@ -557,7 +576,7 @@ class GasCoveragePlugin:
         """Merge the data of a finished pytest-xdist worker, unless it crashed."""
         data = getattr(node, "workeroutput", {}).get(XDIST_WORKER_OUTPUT_KEY)
         if data:
-            self._recorder.merge(data)
+            self._recorder.merge_worker_data(data)
 
     def pytest_terminal_summary(
         self, terminalreporter: "pytest.TerminalReporter"
@@ -570,21 +589,27 @@ class GasCoveragePlugin:
             terminalreporter.section("gas used on dev chains")
             for line in gas_report_lines(recorder.gas):
                 write_line(line)
-        is_known = bool(self._sources) or bool(recorder.known_lines)
-        if self._shows_coverage_report and is_known:
+        has_sources = bool(self._contract_registry) or bool(
+            recorder.executable_lines_from_workers
+        )
+        if self._shows_coverage_report and has_sources:
             terminalreporter.section("lines run on dev chains")
-            hits = line_hit_counts(self._sources, recorder.lines, recorder.known_lines)
+            hits = line_hit_counts(
+                self._contract_registry,
+                recorder.lines,
+                recorder.executable_lines_from_workers,
+            )
             for line in coverage_report_lines(hits):
                 write_line(line)
             path = Path(self._config.getoption("chandlery_lcov"))
-            branches = recorder.all_branches()
-            write_line(function_branch_summary(hits, branches))
+            branches = recorder.all_branch_counts()
+            write_line(format_function_and_branch_totals(hits, branches))
             path.write_text(lcov(hits, branches))
             write_line(f"written to {path}")
-        if not is_known:
+        if not has_sources:
             write_line(NO_SOURCES_MESSAGE)
-        if recorder.untraced_count:
+        if recorder.untraced_call_count:
             write_line(
-                f"{recorder.untraced_count} transactions or calls were too long to "
-                "trace for coverage"
+                f"{recorder.untraced_call_count} transactions or calls were too long "
+                "to trace for coverage"
             )

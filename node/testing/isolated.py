@@ -16,7 +16,10 @@ from typing import Any, NamedTuple, Protocol
 from chandlery.node.devchain.blocks import ChainChange
 from chandlery.node.devchain.history import Checkpoint, RecordedChainChange
 
-STATE_DIFF_TRACER = {"tracer": "prestateTracer", "tracerConfig": {"diffMode": True}}
+STATE_DIFF_TRACER_OPTIONS = {
+    "tracer": "prestateTracer",
+    "tracerConfig": {"diffMode": True},
+}
 
 
 class JsonRpcChain(Protocol):
@@ -31,7 +34,7 @@ class JsonRpcChain(Protocol):
     def replay_steps(self, made: Sequence[RecordedChainChange]) -> bool: ...
 
 
-class SavedState(NamedTuple):
+class SavedChainState(NamedTuple):
     """A saved chain state. `asked` is the number of requests that the chain had
     received when the state was saved.
     """
@@ -51,11 +54,11 @@ class RestorableChain(JsonRpcChain, Protocol):
     @property
     def steps(self) -> list[ChainChange]: ...
 
-    def save_state(self) -> SavedState: ...
+    def save_state(self) -> SavedChainState: ...
 
-    def restore_state(self, rest: SavedState) -> None: ...
+    def restore_state(self, rest: SavedChainState) -> None: ...
 
-    def is_in_state(self, rest: SavedState) -> bool: ...
+    def is_in_state(self, rest: SavedChainState) -> bool: ...
 
     def failures(self) -> str: ...
 
@@ -67,7 +70,7 @@ class _AccountDelta:
     balance_delta: int = 0
     nonce: int = 0
     code: str | None = None
-    slots: dict[str, str] = field(default_factory=dict)
+    storage_writes: dict[str, str] = field(default_factory=dict)
 
 
 class FixtureChanges:
@@ -88,13 +91,13 @@ class FixtureChanges:
 
         They must be the most recent changes to `chain`.
         """
-        self._recorded_steps = chain.attach_receipts(steps)
+        self._recorded_chain_changes = chain.attach_receipts(steps)
         self._account_deltas: dict[str, _AccountDelta] = defaultdict(_AccountDelta)
         for kind, content in steps:
             if kind == "block":
                 digest = f"0x{content.digest.hex()}"
                 for tx_trace in chain.request(
-                    "debug_traceBlockByHash", digest, STATE_DIFF_TRACER
+                    "debug_traceBlockByHash", digest, STATE_DIFF_TRACER_OPTIONS
                 ):
                     self._add_state_diff(
                         tx_trace["result"]["pre"], tx_trace["result"]["post"]
@@ -113,8 +116,8 @@ class FixtureChanges:
                 account.balance_delta += balance_delta
             account.nonce = max(account.nonce, post_state.get("nonce", 0))
             account.code = post_state.get("code", account.code)
-            emptied = dict.fromkeys(pre_state.get("storage", ()), "0x0")
-            account.slots.update(emptied | post_state.get("storage", {}))
+            cleared_slots = dict.fromkeys(pre_state.get("storage", ()), "0x0")
+            account.storage_writes.update(cleared_slots | post_state.get("storage", {}))
 
     def _add_account_override(self, address: str, change: Any) -> None:
         account = self._account_deltas[address]
@@ -122,16 +125,20 @@ class FixtureChanges:
         account.nonce = max(account.nonce, change.nonce or 0)
         if change.code is not None:
             account.code = f"0x{change.code.hex()}"
-        account.slots.update({hex(k): hex(v) for k, v in change.state_diff.items()})
+        account.storage_writes.update(
+            {hex(k): hex(v) for k, v in change.state_diff.items()}
+        )
 
     def apply(self, chain: JsonRpcChain) -> None:
         """Apply the recorded changes to the chain's current state."""
-        if chain.replay_steps(self._recorded_steps):
+        if chain.replay_steps(self._recorded_chain_changes):
             return
-        for method, *params in self._replay_rpc_requests(chain):
+        for method, *params in self._state_override_requests(chain):
             chain.request(method, *params)
 
-    def _replay_rpc_requests(self, chain: JsonRpcChain) -> Iterator[tuple[str, ...]]:
+    def _state_override_requests(
+        self, chain: JsonRpcChain
+    ) -> Iterator[tuple[str, ...]]:
         for address, account in self._account_deltas.items():
             if account.balance_delta:
                 current_balance = int(
@@ -144,7 +151,7 @@ class FixtureChanges:
                 yield "anvil_setNonce", address, hex(account.nonce)
             if account.code is not None:
                 yield "anvil_setCode", address, account.code
-            for slot, value in account.slots.items():
+            for slot, value in account.storage_writes.items():
                 yield "anvil_setStorageAt", address, slot, value
 
 
@@ -155,11 +162,11 @@ class Isolated:
 
     def __init__(self, chain: RestorableChain) -> None:
         self._chain = chain
-        self._saved_state: SavedState | None = None
+        self._state_to_restore: SavedChainState | None = None
         self._permanent_changes: list[FixtureChanges] = []
 
     def __enter__(self) -> "Isolated":
-        self._saved_state = self._chain.save_state()
+        self._state_to_restore = self._chain.save_state()
         return self
 
     def __exit__(
@@ -179,28 +186,28 @@ class Isolated:
             failures = chain.failures()
             if failures:
                 error.add_note(f"failed transactions:\n{failures}")
-        if self._saved_state is not None:
-            chain.restore_state(self._saved_state)
+        if self._state_to_restore is not None:
+            chain.restore_state(self._state_to_restore)
         for changes in self._permanent_changes:
             changes.apply(chain)
 
     @contextlib.contextmanager
-    def permanent_scope(self) -> Iterator[None]:
+    def preserve_changes(self) -> Iterator[None]:
         """Return a nested context manager whose changes to the chain are permanent.
 
         Those changes survive the exit from the enclosing `with chain.isolated()`
         statement.
         """
-        chain, before = self._chain, self._chain.steps
-        is_first = self._saved_state is not None and chain.is_in_state(
-            self._saved_state
+        chain, prior_steps = self._chain, self._chain.steps
+        is_unchanged = self._state_to_restore is not None and chain.is_in_state(
+            self._state_to_restore
         )
         yield
         if chain.is_closed:
             return
-        if is_first:
-            self._saved_state = chain.save_state()
+        if is_unchanged:
+            self._state_to_restore = chain.save_state()
             return
-        steps = chain.steps[len(before) :]
+        steps = chain.steps[len(prior_steps) :]
         if steps:
             self._permanent_changes.append(FixtureChanges(chain, steps))

@@ -3,9 +3,9 @@
 Both indirectly import the elliptic-curve pairing modules of py_ecc. These modules
 compute large tables on import, which takes a third of the time until the first test
 passes. web3.py needs them only for beacon chain keystores (EIP-2335), so `import_web3`
-defers the import until such a keystore is created. `defer_pairing_imports` defers it
-until a contract on py-evm computes a pairing. Any other code that imports py_ecc gets
-the real module.
+defers the import until such a keystore is created. `defer_ecc_pairing_imports` defers
+it until a contract on py-evm computes a pairing. Any other code that imports py_ecc
+gets the real module.
 """
 
 import contextlib
@@ -38,8 +38,8 @@ class _LazyAttribute:
     """A proxy for an object whose module is imported on first use."""
 
     def __init__(self, module: str, name: str) -> None:
-        self._module = module
-        self._name = name
+        self._module_name = module
+        self._attribute_name = name
 
     def __getattr__(self, attribute: str) -> Any:
         return getattr(self._resolve(), attribute)
@@ -48,11 +48,11 @@ class _LazyAttribute:
         return self._resolve()(*arguments)
 
     def _resolve(self) -> Any:
-        return getattr(importlib.import_module(self._module), self._name)
+        return getattr(importlib.import_module(self._module_name), self._attribute_name)
 
 
 KEYSTORE_MODULES = ("py_ecc.bls", "py_ecc.bls12_381")
-PAIRING_MODULES = (
+ECC_PAIRING_MODULES = (
     "py_ecc.optimized_bls12_381.optimized_pairing",
     "py_ecc.optimized_bn128.optimized_pairing",
 )
@@ -65,7 +65,7 @@ LAZY_ATTRIBUTES: dict[str, dict[str, Any]] = {
         module: {
             n: _LazyAttribute(module, n) for n in ("pairing", "final_exponentiate")
         }
-        for module in PAIRING_MODULES
+        for module in ECC_PAIRING_MODULES
     },
 }
 
@@ -102,25 +102,25 @@ def import_eth_account() -> None:
             import eth_account  # noqa: F401
     from chandlery.common.ethereum import eth_keys_backend
 
-    eth_keys_backend.install()
+    eth_keys_backend.install_as_default_backend()
 
 
 @contextlib.contextmanager
-def defer_pairing_imports() -> Iterator[None]:
+def defer_ecc_pairing_imports() -> Iterator[None]:
     """Return a context manager in which py-evm can be imported without the slow import
     of py_ecc's pairing modules.
     """
-    with _defer_imports(PAIRING_MODULES), gc_paused():
+    with _defer_imports(ECC_PAIRING_MODULES), gc_paused():
         yield
 
 
 @contextlib.contextmanager
 def _defer_imports(modules: Sequence[str]) -> Iterator[None]:
-    placed = [_LazyModule(name) for name in modules if name not in sys.modules]
-    sys.modules.update({module.__name__: module for module in placed})
+    placeholders = [_LazyModule(name) for name in modules if name not in sys.modules]
+    sys.modules.update({module.__name__: module for module in placeholders})
     try:
         yield
     finally:
-        for module in placed:
+        for module in placeholders:
             if sys.modules.get(module.__name__) is module:
                 del sys.modules[module.__name__]

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from chandlery.common.endpoints import NO_PROXY_KWARGS
-from chandlery.common.install_info import RUN_MODULE_COMMAND
+from chandlery.common.install_info import RUN_PYTHON_MODULE_ARGV
 from chandlery.common.jsonrpc import RpcResponseError, call
 from chandlery.common.timing import wait_until
 from chandlery.node.chain.genesis import ConsensusConfig
@@ -26,20 +26,20 @@ from chandlery.node.devchain.accounts import DEFAULT_BALANCE_WEI
 from chandlery.node.networks.layout import (
     LocalNode,
     NetworkPlan,
-    change_settings,
     create_network,
+    update_node_toml,
 )
 from chandlery.node.networks.mnemonic import DEFAULT_MNEMONIC
 from chandlery.node.networks.planning import plan_network
 from chandlery.node.networks.relays import RelayMesh
 from chandlery.node.networks.settings import (
-    GivenSettings,
     NetworkSettings,
-    read_settings,
+    NetworkSettingsWithSources,
+    read_network_settings,
 )
 from chandlery.node.testing.background import BackgroundLoop
 from chandlery.node.testing.lazy_imports import import_eth_account, import_web3
-from chandlery.node.testing.network_contracts import DEADLINE_S, NetworkContracts
+from chandlery.node.testing.network_contracts import DEADLINE_S, NetworkContractApiMixin
 
 if TYPE_CHECKING:
     from eth_account.signers.local import LocalAccount
@@ -95,7 +95,7 @@ class Validator:
         # The child_process wrapper makes the node exit when the test process exits,
         # even if the test process is killed.
         command = [
-            *RUN_MODULE_COMMAND,
+            *RUN_PYTHON_MODULE_ARGV,
             "chandlery.node.testing.child_process",
             *entry_args,
         ]
@@ -158,10 +158,10 @@ class Validator:
         if self._process is not None and self._process.stdin is not None:
             self._process.stdin.close()
 
-    def _send_signal(self, number: signal.Signals) -> None:
+    def _send_signal(self, signum: signal.Signals) -> None:
         if self._process is None or self._process.poll() is not None:
             raise NetworkFailed(f"{self.name} is not running: restart it first")
-        os.kill(self._process.pid, number)
+        os.kill(self._process.pid, signum)
 
     # -- queries
 
@@ -273,12 +273,16 @@ DEFAULT_CONSENSUS_CONFIG = ConsensusConfig(
     round_timeout_ms=1_000,
     round_timeout_cap_factor=4,
 )
-LISTENER_SETTINGS = ("host", "rpc_port", "p2p_port")
+HOST_AND_PORT_SETTING_NAMES = ("host", "rpc_port", "p2p_port")
 NETWORK_SETTING_NAMES = (
     *("config", "consensus"),
-    *(key.name for key in fields(NetworkSettings) if key.name not in LISTENER_SETTINGS),
+    *(
+        key.name
+        for key in fields(NetworkSettings)
+        if key.name not in HOST_AND_PORT_SETTING_NAMES
+    ),
 )
-NODE_LISTENER_SETTINGS = {
+NODE_LISTENER_OVERRIDES = {
     **dict.fromkeys(("rpc.host", "p2p.host", "metrics.host"), HOST),
     **dict.fromkeys(("rpc.port", "p2p.port", "metrics.port", "public.port"), 0),
     **dict.fromkeys(("rpc.token", "p2p.address"), ""),
@@ -295,9 +299,9 @@ def _build_network_plan(
     overrides = dict(settings, validators=validators, host=HOST, rpc_port=0, p2p_port=0)
     path = overrides.pop("config", None)
     consensus = overrides.pop("consensus", DEFAULT_CONSENSUS_CONFIG)
-    values, source = read_settings(path and Path(path), overrides)
+    values, source = read_network_settings(path and Path(path), overrides)
     plan = plan_network(
-        GivenSettings(
+        NetworkSettingsWithSources(
             replace(values, mnemonic=values.mnemonic or DEFAULT_MNEMONIC), source
         ),
         NetworkPlan(
@@ -305,8 +309,8 @@ def _build_network_plan(
         ),
     )
     nodes = {
-        name: {**own, **NODE_LISTENER_SETTINGS}
-        for name, own in plan.node_settings.items()
+        name: {**node_values, **NODE_LISTENER_OVERRIDES}
+        for name, node_values in plan.node_settings.items()
     }
     return replace(plan, node_settings=nodes)
 
@@ -315,22 +319,26 @@ class _Web3ClientDescriptor:
     """Lets `network.w3` be used as a client, as on a dev chain, and as a method."""
 
     def __init__(self, method: "Callable[..., Web3]") -> None:
-        self._method = method
+        self._client_factory = method
         update_wrapper(self, method)
 
-    def __call__(self, *arguments: Any, **named: Any) -> "Web3":
-        return self._method(*arguments, **named)
+    def __call__(self, *arguments: Any, **kwargs: Any) -> "Web3":
+        return self._client_factory(*arguments, **kwargs)
 
     def __get__(self, network: "QbftNetwork | None", owner: type | None = None) -> Any:
-        return self if network is None else _CallableWeb3Client(self._method, network)
+        return (
+            self
+            if network is None
+            else _CallableWeb3Client(self._client_factory, network)
+        )
 
 
 class _CallableWeb3Client:
     def __init__(self, method: "Callable[..., Web3]", network: "QbftNetwork") -> None:
-        self._method, self._network = method, network
+        self._client_factory, self._network = method, network
 
     def __call__(self, node: int = 0) -> "Web3":
-        return self._method(self._network, node)
+        return self._client_factory(self._network, node)
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):
@@ -338,7 +346,7 @@ class _CallableWeb3Client:
         return getattr(self._network.client(), name)
 
 
-class QbftNetwork(NetworkContracts):
+class QbftNetwork(NetworkContractApiMixin):
     """A network of real validator processes, as the `qbft_network` fixture provides.
 
     Methods take a node's index, starting from 0. `nodes` is the list of Validators,
@@ -360,17 +368,17 @@ class QbftNetwork(NetworkContracts):
         self._directory = directory
         self._network_plan = _build_network_plan(validators, settings)
         super().__init__(self._network_plan.consensus)
-        self._current_node = 0
+        self._selected_node_index = 0
         """The index of the node that the contract methods use."""
         self._partition_groups: list[set[int]] = []
-        self._clients: dict[str, Web3] = {}
+        self._web3_clients_by_url: dict[str, Web3] = {}
         self.seed = random.randrange(2**32) if seed is None else seed
         self.random = random.Random(self.seed)
         """A seeded random generator for the test's own use. If the test fails, its
         report shows the seed.
         """
         self.nodes: list[Validator] = []
-        self._relays = RelayMesh()
+        self._tcp_relay_mesh = RelayMesh()
         self._background_loop: BackgroundLoop | None = None
         self._signer: AccountSigner | None = None
 
@@ -406,19 +414,21 @@ class QbftNetwork(NetworkContracts):
         for node in self.nodes:
             node.terminate()
         if self._background_loop is not None:
-            self._background_loop.run(self._relays.close())
+            self._background_loop.run(self._tcp_relay_mesh.close())
             self._background_loop.stop()
         self.nodes, self._background_loop = [], None
-        self._signer, self._clients = None, {}
+        self._signer, self._web3_clients_by_url = None, {}
 
     def _start_nodes(self, directory: Path) -> None:
         nodes = create_network(directory, self._network_plan)
         self._background_loop = BackgroundLoop()
-        self._background_loop.run(self._relays.connect(dict(enumerate(nodes))))
+        self._background_loop.run(
+            self._tcp_relay_mesh.reconcile_relays(dict(enumerate(nodes)))
+        )
         for index, local_node in enumerate(nodes):
-            peers = self._relays.relayed_peer_lines(index)
-            change_settings(local_node.directory / "node.toml", {"p2p.peers": peers})
-        self.nodes = [Validator(place) for place in nodes]
+            peers = self._tcp_relay_mesh.relayed_peer_lines(index)
+            update_node_toml(local_node.directory / "node.toml", {"p2p.peers": peers})
+        self.nodes = [Validator(local) for local in nodes]
         for node in self.nodes:
             node.start()
         for node in self.nodes:
@@ -449,15 +459,15 @@ class QbftNetwork(NetworkContracts):
         return client
 
     def client(self) -> "Web3":
-        if (url := self._url()) not in self._clients:
-            self._clients[url] = self.w3(self._current_node)
-        return self._clients[url]
+        if (url := self._select_node_url()) not in self._web3_clients_by_url:
+            self._web3_clients_by_url[url] = self.w3(self._selected_node_index)
+        return self._web3_clients_by_url[url]
 
     def _add_signing_middleware(
         self, client: "Web3 | AsyncWeb3[Any]", node: int
     ) -> None:
-        signing: Any = self._account_signer().middleware(self.nodes[node].url)
-        client.middleware_onion.inject(signing, layer=0)
+        middleware: Any = self._account_signer().middleware(self.nodes[node].url)
+        client.middleware_onion.inject(middleware, layer=0)
         if accounts := self.accounts:
             client.eth.default_account = accounts[0].address
 
@@ -483,23 +493,29 @@ class QbftNetwork(NetworkContracts):
             raise NetworkFailed("this network has no funded account to send from")
         return f"0x{self._network_plan.account_keys[0].address.hex()}"
 
-    def _sign_and_send(self, fields: Mapping[str, Any]) -> Mapping[str, Any] | None:
-        sent = self._account_signer().make_transaction_submitter(self._url())(fields)
-        return None if sent is None else sent.result()
+    def _sign_and_send_transaction(
+        self, fields: Mapping[str, Any]
+    ) -> Mapping[str, Any] | None:
+        future = self._account_signer().make_transaction_submitter(
+            self._select_node_url()
+        )(fields)
+        return None if future is None else future.result()
 
-    def _url(self) -> str:
+    def _select_node_url(self) -> str:
         """Stay with one node for as long as possible, so that reads see all writes."""
-        active = {at for at, node in enumerate(self.nodes) if node.is_active}
+        active = {i for i, node in enumerate(self.nodes) if node.is_active}
         groups = [group & active for group in self._partition_groups]
         usable = max([active.difference(*groups), *groups], key=len)
         if not usable:
             raise NetworkFailed("no node is running: restart one first")
-        if self._current_node not in usable:
-            self._current_node = max(
-                sorted(usable), key=lambda at: self.height(at) or 0
+        if self._selected_node_index not in usable:
+            self._selected_node_index = max(
+                sorted(usable), key=lambda i: self.height(i) or 0
             )
-            self.wait_for_height(self._final_height, [self._current_node])
-        return self.nodes[self._current_node].url
+            self.wait_for_height(
+                self._last_transaction_height, [self._selected_node_index]
+            )
+        return self.nodes[self._selected_node_index].url
 
     # -- faults
 
@@ -547,21 +563,23 @@ class QbftNetwork(NetworkContracts):
         """
         self._partition_groups = [set(group) for group in groups]
         self._run_on_background_loop(
-            partial(self._relays.partition, self._partition_groups)
+            partial(self._tcp_relay_mesh.set_partition, self._partition_groups)
         )
 
     def delay(self, seconds: float, nodes: Iterable[int] | None = None) -> None:
         """Set a one-way delay of `seconds` on all links of `nodes` (default: all)."""
-        self._run_on_background_loop(partial(self._relays.set_delay, seconds, nodes))
+        self._run_on_background_loop(
+            partial(self._tcp_relay_mesh.set_delay, seconds, nodes)
+        )
 
     def heal(self) -> None:
         """Remove partitions and delays. Killed and paused nodes stay as they are."""
         self.delay(0.0)
         self.partition()
 
-    def _run_on_background_loop(self, change: Callable[[], None]) -> None:
+    def _run_on_background_loop(self, action: Callable[[], None]) -> None:
         async def run() -> None:
-            change()
+            action()
 
         if self._background_loop is not None:
             self._background_loop.run(run())
@@ -604,18 +622,20 @@ class QbftNetwork(NetworkContracts):
         height.
         """
         nodes = [node for node in self.nodes if node.height() is not None]
-        common = min(node.height() or 0 for node in nodes)
-        for height in range(common + 1):
+        min_height = min(node.height() or 0 for node in nodes)
+        for height in range(min_height + 1):
             hashes = {node.block_hash(height) for node in nodes}
             assert len(hashes) == 1, f"nodes disagree at height {height}: {hashes}"
-        return common
+        return min_height
 
     def describe(self) -> str:
         """Return the state of every node and link, for the report of a failed test."""
         lines = [node.describe() for node in self.nodes]
-        cut = [
-            f"{a}->{b}" for (a, b), link in self._relays.links.items() if link.is_cut
+        cut_links = [
+            f"{a}->{b}"
+            for (a, b), link in self._tcp_relay_mesh.relays_by_node_pair.items()
+            if link.is_cut
         ]
-        if cut:
-            lines.append(f"cut links: {' '.join(cut)}")
+        if cut_links:
+            lines.append(f"cut links: {' '.join(cut_links)}")
         return "\n".join(lines)

@@ -19,15 +19,15 @@ from chandlery.node.devchain.output import (
     OPCODE_TRACER,
     ExecutionExplanation,
     explain_trace,
-    may_be_endless_loop,
+    is_possible_infinite_loop,
 )
-from chandlery.node.devchain.sources.project import Sources
-from chandlery.node.devchain.transact import GAS_ESTIMATE_MARGIN
+from chandlery.node.devchain.sources.project import ContractRegistry
+from chandlery.node.devchain.transact import EXTRA_GAS_ADDED_TO_ESTIMATE
 from chandlery.node.primitives.types import Address
 from chandlery.node.rpc.signing import FEE_HEADROOM_FACTOR, SUGGESTED_PRIORITY_FEE_WEI
 from chandlery.node.testing.abi import to_address
 from chandlery.node.testing.calls import params_to_json
-from chandlery.node.testing.contracts import ContractMethods
+from chandlery.node.testing.contracts import ContractApiMixin
 from chandlery.node.testing.reverts import (
     REVERT_ERROR_CODE,
     DevChainError,
@@ -44,21 +44,23 @@ MAX_TRACE_DEPTH = 2_100
 CALL_TRACER_OPTIONS = {"tracer": CALL_TRACER.name}
 
 
-class NetworkContracts(ContractMethods):
+class NetworkContractApiMixin(ContractApiMixin):
     """The contract methods of a network, which wait until each transaction is final."""
 
     def __init__(self, consensus: ConsensusConfig) -> None:
-        super().__init__(Sources())
+        super().__init__(ContractRegistry())
         self._consensus_config = consensus
-        self._final_height = 0
+        self._last_transaction_height = 0
         """The block of the latest transaction, which any node must have to be used."""
 
     @abstractmethod
-    def _url(self) -> str:
+    def _select_node_url(self) -> str:
         """Return the URL of a node that can make progress."""
 
     @abstractmethod
-    def _sign_and_send(self, fields: Mapping[str, Any]) -> Mapping[str, Any] | None:
+    def _sign_and_send_transaction(
+        self, fields: Mapping[str, Any]
+    ) -> Mapping[str, Any] | None:
         """Return the JSON-RPC response, or None if the sender's key is unknown."""
 
     def request(self, method: str, *params: Any) -> Any:
@@ -69,16 +71,16 @@ class NetworkContracts(ContractMethods):
         """
         try:
             return call(
-                self._url(),
+                self._select_node_url(),
                 method,
                 *params_to_json(method, params),
                 timeout_s=DEADLINE_S,
                 most_bytes=MAX_TRACE_BYTES,
                 depth=MAX_TRACE_DEPTH,
             )
-        except RpcResponseError as refusal:
-            error = {"code": refusal.code, "message": refusal.message}
-            error["data"] = refusal.data
+        except RpcResponseError as rpc_error:
+            error = {"code": rpc_error.code, "message": rpc_error.message}
+            error["data"] = rpc_error.data
         raise (
             self.to_reverted_error(error, None)
             if is_execution_failure(error)
@@ -88,11 +90,11 @@ class NetworkContracts(ContractMethods):
     def view_overrides(self) -> dict[str, str]:
         return {}
 
-    def run_call(self, request: Mapping[str, Any], is_view: bool) -> str:
+    def run_eth_call(self, request: Mapping[str, Any], is_view: bool) -> str:
         simulation = _TransactionSimulation(
             self, request, "latest" if is_view else "pending"
         )
-        trace = self._trace_or_raise(simulation, simulation.gas)
+        trace = self._trace_call_or_raise_revert(simulation, simulation.gas)
         return str(trace.get("output", "0x"))
 
     def send(self, request: Mapping[str, Any]) -> str:
@@ -104,60 +106,60 @@ class NetworkContracts(ContractMethods):
         )
         fees = {} if "gasPrice" in request else simulation.fees
         fields = {**fees, **request, "gas": hex(gas)}
-        fields |= {at: to_address(fields[at]) for at in ("from", "to") if at in fields}
-        answer = self._sign_and_send(fields)
-        if answer is None:
+        fields |= {k: to_address(fields[k]) for k in ("from", "to") if k in fields}
+        response = self._sign_and_send_transaction(fields)
+        if response is None:
             raise make_client_side_error(
                 f"{fields['from']} cannot send on a network of validators, which needs "
                 "a signature: use one of its `accounts`"
             )
-        if "error" in answer:
-            raise DevChainError(answer["error"])
-        sent = str(answer["result"])
-        receipt = partial(self.request, "eth_getTransactionReceipt", sent)
+        if "error" in response:
+            raise DevChainError(response["error"])
+        tx_hash = str(response["result"])
+        get_receipt = partial(self.request, "eth_getTransactionReceipt", tx_hash)
         mined_receipt = wait_until(
-            receipt, f"a block with the transaction {sent}", DEADLINE_S
+            get_receipt, f"a block with the transaction {tx_hash}", DEADLINE_S
         )
-        self._final_height = int(mined_receipt["blockNumber"], 16)
-        return sent
+        self._last_transaction_height = int(mined_receipt["blockNumber"], 16)
+        return tx_hash
 
     def _sufficient_gas_limit(self, simulation: "_TransactionSimulation") -> int:
         """Return a gas limit with which the transaction runs as with ample gas."""
-        max_gas_outcome = self._trace_or_raise(simulation, simulation.gas)
-        gas = int(max_gas_outcome["gasUsed"], 16) * 3 // 2 + GAS_ESTIMATE_MARGIN
+        max_gas_outcome = self._trace_call_or_raise_revert(simulation, simulation.gas)
+        gas = int(max_gas_outcome["gasUsed"], 16) * 3 // 2 + EXTRA_GAS_ADDED_TO_ESTIMATE
         while gas < simulation.gas:
             trace = simulation.trace(gas, CALL_TRACER_OPTIONS)
             if all(
-                trace.get(at) == max_gas_outcome.get(at) for at in ("gasUsed", "error")
+                trace.get(k) == max_gas_outcome.get(k) for k in ("gasUsed", "error")
             ):
                 return gas
             gas *= 2
         return simulation.gas
 
-    def _trace_or_raise(
+    def _trace_call_or_raise_revert(
         self, simulation: "_TransactionSimulation", gas: int
     ) -> Mapping[str, Any]:
         """Return the call tree of a simulation. Raises Reverted if it fails."""
         trace: Mapping[str, Any] = simulation.trace(gas, CALL_TRACER_OPTIONS)
-        explained = self._build_explanation(trace, partial(simulation.trace, gas))
+        explanation = self._explain_call_trace(trace, partial(simulation.trace, gas))
         if not trace.get("error"):
-            for line in explained.printed:
+            for line in explanation.printed:
                 print(line)
             return trace
         data = trace.get("output", "0x")
         error = {"code": REVERT_ERROR_CODE, "message": trace["error"], "data": data}
-        raise self.to_reverted_error(error, explained)
+        raise self.to_reverted_error(error, explanation)
 
-    def _build_explanation(
-        self, trace: Mapping[str, Any], run: Callable[[Mapping[str, Any]], Any]
+    def _explain_call_trace(
+        self, trace: Mapping[str, Any], run_tracer: Callable[[Mapping[str, Any]], Any]
     ) -> ExecutionExplanation:
         def code_of(address: Address) -> bytes:
             return bytes(self.code_at(address))
 
         steps = []
-        if trace.get("error") and not may_be_endless_loop(trace):
+        if trace.get("error") and not is_possible_infinite_loop(trace):
             with contextlib.suppress(DevChainError):  # The trace may be too long.
-                steps = run(OPCODE_TRACER.options)["structLogs"]
+                steps = run_tracer(OPCODE_TRACER.options)["structLogs"]
         return explain_trace(
             self.sources,
             self._consensus_config.initial_evm_rules.fork,
@@ -167,9 +169,9 @@ class NetworkContracts(ContractMethods):
         )
 
     def explain_transaction(self, transaction: str) -> ExecutionExplanation | None:
-        run = partial(self.request, "debug_traceTransaction", transaction)
+        run_tracer = partial(self.request, "debug_traceTransaction", transaction)
         try:
-            return self._build_explanation(run(CALL_TRACER_OPTIONS), run)
+            return self._explain_call_trace(run_tracer(CALL_TRACER_OPTIONS), run_tracer)
         except DevChainError:
             return None
 
@@ -185,9 +187,13 @@ class _TransactionSimulation:
     """Traces a transaction at its real fees, without charging its sender for gas."""
 
     def __init__(
-        self, network: NetworkContracts, request: Mapping[str, Any], block: str
+        self, network: NetworkContractApiMixin, request: Mapping[str, Any], block: str
     ) -> None:
-        self._request, self._network, self._block = request, network, block
+        self._transaction_fields, self._network, self._block_tag = (
+            request,
+            network,
+            block,
+        )
         header = network.request("eth_getBlockByNumber", "pending", False)
         self._base_fee = int(header["baseFeePerGas"], 16)
         consensus, self.gas = network._consensus_config, int(header["gasLimit"], 16)
@@ -195,27 +201,32 @@ class _TransactionSimulation:
             self.gas = min(self.gas, MAX_TRANSACTION_GAS)
         if "gas" in request:
             self.gas = int(request["gas"], 16)
-        self._tip = 0 if consensus.zero_base_fee else SUGGESTED_PRIORITY_FEE_WEI
+        self._priority_fee = (
+            0 if consensus.zero_base_fee else SUGGESTED_PRIORITY_FEE_WEI
+        )
         self._sender_balance = network.balance(request["from"])
 
     @property
     def fees(self) -> dict[str, str]:
         """The fee fields of the transaction."""
-        max_fee = FEE_HEADROOM_FACTOR * self._base_fee + self._tip
-        return {"maxFeePerGas": hex(max_fee), "maxPriorityFeePerGas": hex(self._tip)}
+        max_fee = FEE_HEADROOM_FACTOR * self._base_fee + self._priority_fee
+        return {
+            "maxFeePerGas": hex(max_fee),
+            "maxPriorityFeePerGas": hex(self._priority_fee),
+        }
 
     def trace(self, gas: int, options: Mapping[str, Any]) -> Any:
         """Return the result of debug_traceCall with a gas limit and tracer options."""
-        request, price = self._request, self._base_fee + self._tip
-        fields = {name: at for name, at in request.items() if name not in self.fees}
+        request, price = self._transaction_fields, self._base_fee + self._priority_fee
+        fields = {name: v for name, v in request.items() if name not in self.fees}
         fields["gas"] = hex(gas)
         overrides: dict[str, Any] = {}
         # Without the override, an error about the value shows the real balance.
         if self._sender_balance >= int(request.get("value", "0x0"), 16):
             fields["gasPrice"] = hex(price)
-            funded = {"balance": hex(self._sender_balance + gas * price)}
-            overrides["stateOverrides"] = {str(request["from"]): funded}
+            account = {"balance": hex(self._sender_balance + gas * price)}
+            overrides["stateOverrides"] = {str(request["from"]): account}
             overrides["blockOverrides"] = {"baseFeePerGas": hex(self._base_fee)}
         return self._network.request(
-            "debug_traceCall", fields, self._block, {**overrides, **options}
+            "debug_traceCall", fields, self._block_tag, {**overrides, **options}
         )

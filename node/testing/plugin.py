@@ -51,7 +51,7 @@ TEST_SCOPE_DEPTH = 4
 """
 
 
-class _ScopeState:
+class _ScopeChainSnapshots:
     """The saved dev chain states of one pytest scope: a test, class, module or package.
 
     The states are restored when the scope ends.
@@ -60,15 +60,15 @@ class _ScopeState:
     def __init__(self, depth: int) -> None:
         self.depth = depth
         self.isolated: dict[InProcessChain, Isolated] = {}
-        self.is_bypassed = False
+        self.is_isolation_suspended = False
         """True while pytest sets up a fixture that outlives this scope."""
 
     def begin(self) -> None:
         """Save the state of each open dev chain, unless it is already saved for this
         scope.
         """
-        chains = sys.modules.get("chandlery.node.testing.chain")
-        for chain in chains.OPEN_CHAINS if chains else ():
+        module = sys.modules.get("chandlery.node.testing.chain")
+        for chain in module.OPEN_CHAINS if module else ():
             if chain not in self.isolated:
                 self.isolated[chain] = chain.isolated().__enter__()
 
@@ -78,19 +78,19 @@ class _ScopeState:
             isolated.__exit__(None, None, None)
 
     @contextmanager
-    def bypass_for_wider_fixture(self) -> Iterator[None]:
+    def suspend_isolation(self) -> Iterator[None]:
         """Return a context manager for setting up a fixture that outlives this scope.
 
         The fixture's changes to dev chains are not undone when this scope ends.
         """
         with ExitStack() as exit_stack:
             for isolated in self.isolated.values():
-                exit_stack.enter_context(isolated.permanent_scope())
-            self.is_bypassed = True
+                exit_stack.enter_context(isolated.preserve_changes())
+            self.is_isolation_suspended = True
             try:
                 yield
             finally:
-                self.is_bypassed = False
+                self.is_isolation_suspended = False
 
 
 class IsolationPlugin:
@@ -102,17 +102,19 @@ class IsolationPlugin:
     """
 
     def __init__(self) -> None:
-        self._scope_states: dict[pytest.Item | pytest.Collector, _ScopeState] = {}
+        self._snapshots_by_scope: dict[
+            pytest.Item | pytest.Collector, _ScopeChainSnapshots
+        ] = {}
 
     @property
     def chains(self) -> list["InProcessChain"]:
         """The chains that the current test may have changed."""
-        levels = [
-            each
-            for each in self._scope_states.values()
-            if each.depth == TEST_SCOPE_DEPTH
+        scopes = [
+            scope
+            for scope in self._snapshots_by_scope.values()
+            if scope.depth == TEST_SCOPE_DEPTH
         ]
-        return [chain for level in levels for chain in level.isolated]
+        return [chain for scope in scopes for chain in scope.isolated]
 
     @pytest.hookimpl(wrapper=True)
     def pytest_fixture_setup(
@@ -122,19 +124,21 @@ class IsolationPlugin:
         __tracebackhide__ = True
         self._begin_scope(request.node)
         depth = _scope_depth(request.node)
-        deeper = [level for level in self._scope_states.values() if level.depth > depth]
+        deeper = [
+            scope for scope in self._snapshots_by_scope.values() if scope.depth > depth
+        ]
         with ExitStack() as stack:
-            for level in deeper:
-                if not level.is_bypassed:
-                    stack.enter_context(level.bypass_for_wider_fixture())
-            answer = yield
+            for scope in deeper:
+                if not scope.is_isolation_suspended:
+                    stack.enter_context(scope.suspend_isolation())
+            result = yield
         # The fixture may have opened new dev chains. Save the state of those chains, so
         # that they are restored at the end of the fixture's scope and of each narrower
         # scope.
-        for level in self._scope_states.values():
-            if level.depth >= depth and not level.is_bypassed:
-                level.begin()
-        return answer
+        for scope in self._snapshots_by_scope.values():
+            if scope.depth >= depth and not scope.is_isolation_suspended:
+                scope.begin()
+        return result
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtest_call(self, item: pytest.Item) -> None:
@@ -143,25 +147,25 @@ class IsolationPlugin:
 
     def _begin_scope(self, node: pytest.Item | pytest.Collector) -> None:
         depth = _scope_depth(node)
-        if depth and node not in self._scope_states:
-            level = self._scope_states[node] = _ScopeState(depth)
-            level.begin()
-            node.addfinalizer(lambda: self._scope_states.pop(node).end())
+        if depth and node not in self._snapshots_by_scope:
+            scope = self._snapshots_by_scope[node] = _ScopeChainSnapshots(depth)
+            scope.begin()
+            node.addfinalizer(lambda: self._snapshots_by_scope.pop(node).end())
 
 
 def _scope_depth(node: pytest.Item | pytest.Collector) -> int:
     """Return a pytest node's nesting depth, from 0 (the session) to 4 (a test)."""
     kinds = (pytest.Session, pytest.Package, pytest.Module, pytest.Class)
     return next(
-        (at for at, kind in enumerate(kinds) if isinstance(node, kind)),
+        (depth for depth, kind in enumerate(kinds) if isinstance(node, kind)),
         TEST_SCOPE_DEPTH,
     )
 
 
 GAS_COVERAGE_PLUGIN_NAME = "chandlery-measuring"
 ISOLATION_PLUGIN_NAME = "chandlery-isolating"
-OVERRIDES_PLUGIN_NAME = "chandlery-overridden-fixtures"
-CONFTEST = "conftest.py"
+FIXTURE_OVERRIDES_PLUGIN_NAME = "chandlery-overridden-fixtures"
+CONFTEST_FILE_NAME = "conftest.py"
 FORK_URL_OPTION = "--fork-url"
 HYPOTHESIS_SETTINGS_ATTRIBUTE = "_hypothesis_internal_use_settings"
 HIDDEN_MODULE_PREFIXES = (
@@ -204,9 +208,11 @@ INI_SETTINGS_HELP = {
 }
 """The help texts of the ini options, whose names have the prefix `devchain_`."""
 BOOLEANS_BY_TEXT = {"true": True, "false": False}
-FORK_POINT_SETTINGS = frozenset({"fork_block", "fork_transaction_hash"})
+FORK_POINT_SETTING_NAMES = frozenset({"fork_block", "fork_transaction_hash"})
 """The mutually exclusive settings for the point at which a fork starts."""
-MARK_SETTINGS_KEY: pytest.StashKey[dict[str, dict[str, Any]]] = pytest.StashKey()
+MARKER_SETTINGS_STASH_KEY: pytest.StashKey[dict[str, dict[str, Any]]] = (
+    pytest.StashKey()
+)
 PYTEST_MARKER_DEFINITIONS = (
     "devchain(**settings): run the test on a dev chain with these settings, which "
     "override the ini options (chain_id, executor, automine, block_time_s, "
@@ -222,7 +228,7 @@ def pytest_configure(config: pytest.Config) -> None:
     """Register the marks, and enable the gas and coverage reports if requested."""
     for mark in PYTEST_MARKER_DEFINITIONS:
         config.addinivalue_line("markers", mark)
-    _prefer_earlier_fixtures(config.pluginmanager)
+    _prefer_other_plugins_fixtures(config.pluginmanager)
     config.pluginmanager.register(IsolationPlugin(), ISOLATION_PLUGIN_NAME)
     if config.getoption("chandlery_gas") or config.getoption("chandlery_coverage"):
         from chandlery.node.devchain.sources.source_map import SourcesError
@@ -249,32 +255,32 @@ def _disable_assert_rewriting(plugins: pytest.PytestPluginManager) -> None:
     getattr(hook, "_marked_for_rewrite_cache", {}).clear()
 
 
-def _prefer_earlier_fixtures(plugins: pytest.PytestPluginManager) -> None:
+def _prefer_other_plugins_fixtures(plugins: pytest.PytestPluginManager) -> None:
     """Let another plugin's fixture override a chandlery fixture of the same name.
 
     pytest uses the fixture that was registered last. So the conflicting fixtures of
     plugins loaded before chandlery are registered a second time.
     """
     plugin_fixtures = {
-        name for name, value in globals().items() if _fixture_name(value)
+        name for name, value in globals().items() if _fixture_name_or_empty(value)
     }
-    overrides_module = ModuleType(OVERRIDES_PLUGIN_NAME)
+    overrides_module = ModuleType(FIXTURE_OVERRIDES_PLUGIN_NAME)
     for plugin_name, plugin in plugins.list_name_plugin():
         if plugin is sys.modules[__name__]:
             break
         # Skip conftest files: their fixtures already override those of plugins.
-        if plugin_name.endswith(CONFTEST):
+        if plugin_name.endswith(CONFTEST_FILE_NAME):
             continue
         owners = [plugin] if isinstance(plugin, ModuleType) else type(plugin).__mro__
         for owner in owners:
             for attribute, value in vars(owner).items():
-                if (name := _fixture_name(value)) in plugin_fixtures:
+                if (name := _fixture_name_or_empty(value)) in plugin_fixtures:
                     setattr(overrides_module, name, getattr(plugin, attribute))
     if not plugin_fixtures.isdisjoint(vars(overrides_module)):
-        plugins.register(overrides_module, OVERRIDES_PLUGIN_NAME)
+        plugins.register(overrides_module, FIXTURE_OVERRIDES_PLUGIN_NAME)
 
 
-def _fixture_name(value: object) -> str:
+def _fixture_name_or_empty(value: object) -> str:
     """Return the name of a fixture function, or "" for any other value."""
     if type(value) is not type(devchain):
         return ""
@@ -327,7 +333,10 @@ def pytest_addoption(
             "and reports."
         )
         parser.addini("devchain_sources", text, type="paths")
-    if any(name.endswith(CONFTEST) for name, _ in pluginmanager.list_name_plugin()):
+    if any(
+        name.endswith(CONFTEST_FILE_NAME)
+        for name, _ in pluginmanager.list_name_plugin()
+    ):
         # Normally the pytest_load_initial_conftests hook defines --fork-url. That hook
         # does not run if a conftest.py loaded this plugin, so define the option here.
         _register_fork_url_option(parser, config.invocation_params.args)
@@ -358,7 +367,7 @@ def pytest_load_initial_conftests(
 def _register_fork_url_option(parser: pytest.Parser, args: Sequence[str]) -> None:
     """Define `--fork-url` if it was given and pytest would otherwise reject it."""
     _, unknown = parser.parse_known_and_unknown_args(args)
-    if any(word.partition("=")[0] == FORK_URL_OPTION for word in unknown):
+    if any(arg.partition("=")[0] == FORK_URL_OPTION for arg in unknown):
         group = parser.getgroup("chandlery")
         group.addoption(
             FORK_URL_OPTION, dest="chandlery_fork_url", help=argparse.SUPPRESS
@@ -381,7 +390,7 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None]:
         # Hypothesis warns if that limit changes while an example is running.
         importlib.import_module("py_ecc")
         changes: dict[str, Any] = {}
-        if _has_only_chain_fixtures(item):
+        if _all_function_fixtures_use_chain(item):
             check = HealthCheck.function_scoped_fixture
             changes["suppress_health_check"] = {*settings.suppress_health_check, check}
         if settings.deadline == settings.get_profile("default").deadline:
@@ -394,13 +403,13 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None]:
 
 
 def _fixture_definitions(
-    holder: object,
+    test: object,
 ) -> Mapping[str, Sequence["pytest.FixtureDef[Any]"]]:
     """Return a test's fixture definitions by name, with overridden ones first.
 
     pytest has no public API for this.
     """
-    info = getattr(holder, "_fixtureinfo", None)
+    info = getattr(test, "_fixtureinfo", None)
     return {} if info is None else info.name2fixturedefs
 
 
@@ -418,12 +427,12 @@ def _uses_fixture(test: object, name: str) -> bool:
     return False
 
 
-def _has_only_chain_fixtures(item: Any) -> bool:
+def _all_function_fixtures_use_chain(item: Any) -> bool:
     """Return whether each function-scoped fixture of a test depends on a dev chain."""
     definitions = _fixture_definitions(item)
 
     def needs_chain(name: str) -> bool:
-        needed = {n for each in definitions.get(name, ()) for n in each.argnames}
+        needed = {n for d in definitions.get(name, ()) for n in d.argnames}
         return "_devchains" in needed or any(map(needs_chain, needed - {name}))
 
     return all(
@@ -444,9 +453,13 @@ def pytest_runtest_makereport(
 
     The frames of web3.py are hidden from its traceback.
     """
-    isolating = item.config.pluginmanager.get_plugin(ISOLATION_PLUGIN_NAME)
-    chains = isolating.chains if isinstance(isolating, IsolationPlugin) else []
-    with hidden_frames() if chains and call.excinfo else contextlib.nullcontext():
+    plugin = item.config.pluginmanager.get_plugin(ISOLATION_PLUGIN_NAME)
+    chains = plugin.chains if isinstance(plugin, IsolationPlugin) else []
+    with (
+        hide_library_traceback_frames()
+        if chains and call.excinfo
+        else contextlib.nullcontext()
+    ):
         report = yield
     if report.failed:
         for network in item.stash.get(NETWORKS_STASH_KEY, []):
@@ -460,24 +473,24 @@ def pytest_runtest_makereport(
 
 
 @contextlib.contextmanager
-def hidden_frames() -> Iterator[None]:
+def hide_library_traceback_frames() -> Iterator[None]:
     """Hide the stack frames of web3.py and of this plugin from tracebacks.
 
     These frames do not help to debug a test. `--full-trace` still shows them.
     """
-    hidden = [
+    namespaces = [
         vars(module)
         for name, module in list(sys.modules.items())
         if name.startswith(HIDDEN_MODULE_PREFIXES)
         and "__tracebackhide__" not in vars(module)
     ]
-    for names in hidden:
-        names["__tracebackhide__"] = True
+    for namespace in namespaces:
+        namespace["__tracebackhide__"] = True
     try:
         yield
     finally:
-        for names in hidden:
-            del names["__tracebackhide__"]
+        for namespace in namespaces:
+            del namespace["__tracebackhide__"]
 
 
 @pytest.fixture(scope="session")
@@ -487,8 +500,8 @@ def _devchains(pytestconfig: pytest.Config) -> Iterator["ChainCache"]:
     with gc_paused():
         from chandlery.node.testing.chain import ChainCache
 
-    measuring = pytestconfig.pluginmanager.get_plugin(GAS_COVERAGE_PLUGIN_NAME)
-    cache = ChainCache(measuring and measuring.attach)
+    gas_plugin = pytestconfig.pluginmanager.get_plugin(GAS_COVERAGE_PLUGIN_NAME)
+    cache = ChainCache(gas_plugin and gas_plugin.attach_to_dev_node)
     yield cache
     cache.close()
 
@@ -504,18 +517,18 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
         return
     # Use the same dict object for equal settings, because pytest compares fixture
     # parameters by identity when it decides whether to reuse a fixture.
-    chosen_by_test = metafunc.config.stash.setdefault(MARK_SETTINGS_KEY, {})
-    chain_settings = chosen_by_test.setdefault(
+    settings_cache = metafunc.config.stash.setdefault(MARKER_SETTINGS_STASH_KEY, {})
+    chain_settings = settings_cache.setdefault(
         repr(sorted(mark.kwargs.items())), dict(mark.kwargs)
     )
     # HIDDEN_PARAM exists only in pytest 8.4 and later.
-    hidden = getattr(pytest, "HIDDEN_PARAM", "devchain")
+    param_id = getattr(pytest, "HIDDEN_PARAM", "devchain")
     metafunc.parametrize(
         "devchain_session",
         [chain_settings],
         indirect=True,
         scope="session",
-        ids=[hidden],
+        ids=[param_id],
     )
 
 
@@ -529,33 +542,35 @@ def devchain_session(
     settings come from the ini options and from the test's `devchain` mark.
     """
     __tracebackhide__ = True  # Otherwise --showlocals would print the mnemonic.
-    marked = getattr(request, "param", {})
-    return _devchains.get(**_devchain_settings_for_test(request.config, marked))
+    overrides = getattr(request, "param", {})
+    return _devchains.get(**_devchain_settings_for_test(request.config, overrides))
 
 
-SOURCES_STASH_KEY: pytest.StashKey[Any] = pytest.StashKey()
+CONTRACT_REGISTRY_STASH_KEY: pytest.StashKey[Any] = pytest.StashKey()
 
 
 def _devchain_settings_for_test(
-    config: pytest.Config, marked: Mapping[str, Any]
+    config: pytest.Config, overrides: Mapping[str, Any]
 ) -> dict[str, Any]:
     """Merge the ini options with the settings of a test's `devchain` mark.
 
     The mark takes precedence. If the mark sets `fork_url`, all fork options in the ini
     file are ignored.
     """
-    merged = {**_default_chain_settings(config), **marked}
-    if "fork_url" not in marked:
+    merged = {**_default_chain_settings(config), **overrides}
+    if "fork_url" not in overrides:
         replaced = (
-            FORK_POINT_SETTINGS - marked.keys()
-            if FORK_POINT_SETTINGS & marked.keys()
+            FORK_POINT_SETTING_NAMES - overrides.keys()
+            if FORK_POINT_SETTING_NAMES & overrides.keys()
             else ()
         )
         return {name: value for name, value in merged.items() if name not in replaced}
-    forks = {name for name in merged.keys() - marked.keys() if name.startswith("fork_")}
-    if marked["fork_url"] is None:
-        forks = {name for name in merged if name.startswith("fork_")}
-    return {name: value for name, value in merged.items() if name not in forks}
+    ignored = {
+        name for name in merged.keys() - overrides.keys() if name.startswith("fork_")
+    }
+    if overrides["fork_url"] is None:
+        ignored = {name for name in merged if name.startswith("fork_")}
+    return {name: value for name, value in merged.items() if name not in ignored}
 
 
 def _default_chain_settings(config: pytest.Config) -> dict[str, Any]:
@@ -573,18 +588,20 @@ def _default_chain_settings(config: pytest.Config) -> dict[str, Any]:
     url = config.getoption("chandlery_fork_url") or settings.get("fork_url")
     if url:
         settings["fork_url"] = os.path.expandvars(url)
-    if SOURCES_STASH_KEY not in config.stash:
-        from chandlery.node.devchain.sources.project import Sources
+    if CONTRACT_REGISTRY_STASH_KEY not in config.stash:
+        from chandlery.node.devchain.sources.project import ContractRegistry
 
         paths = config.getini("devchain_sources")
         glob_matches = [
             sorted(glob(str(path), recursive=True)) or [path] for path in paths
         ]
-        source_paths = [Path(path) for each in glob_matches for path in each]
-        config.stash[SOURCES_STASH_KEY] = Sources.read(source_paths)
-    # All chains share one Sources object. A contract that any test deploys by name is
+        source_paths = [Path(path) for group in glob_matches for path in group]
+        config.stash[CONTRACT_REGISTRY_STASH_KEY] = (
+            ContractRegistry.from_artifact_paths(source_paths)
+        )
+    # All chains share one ContractRegistry. A contract that any test deploys by name is
     # therefore known to the gas and coverage reports.
-    settings["sources"] = config.stash[SOURCES_STASH_KEY]
+    settings["sources"] = config.stash[CONTRACT_REGISTRY_STASH_KEY]
     return settings
 
 
@@ -601,8 +618,8 @@ def devchain(
     """
     __tracebackhide__ = True  # Otherwise --showlocals would print the mnemonic.
     mark = request.node.get_closest_marker("devchain")
-    marked = {} if mark is None else mark.kwargs
-    return _devchains.get(**_devchain_settings_for_test(request.config, marked))
+    overrides = {} if mark is None else mark.kwargs
+    return _devchains.get(**_devchain_settings_for_test(request.config, overrides))
 
 
 @pytest.fixture

@@ -6,15 +6,22 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
 from typing import Any, TypeAlias
 
-from chandlery.node.devchain.output import ESTIMATE_FAILED_MESSAGE, HALT_ERROR_PREFIXES
+from chandlery.node.devchain.output import (
+    ESTIMATE_FAILED_MESSAGE,
+    EVM_HALT_ERROR_PREFIXES,
+)
 from chandlery.node.devchain.sources.interfaces import (
     SELECTOR_BYTES,
     AbiDecoder,
-    format_value,
+    format_scalar_value,
 )
-from chandlery.node.execution.calls import ERROR_SELECTOR, PANIC_SELECTOR, revert_reason
+from chandlery.node.execution.calls import (
+    ERROR_STRING_SELECTOR,
+    PANIC_SELECTOR,
+    revert_reason,
+)
 from chandlery.node.testing import abi
-from chandlery.node.testing.comparable import Bytes
+from chandlery.node.testing.comparable import HexComparableBytes
 
 REVERT_ERROR_CODE = 3
 """The JSON-RPC error code for a call that executed REVERT."""
@@ -27,7 +34,7 @@ EVM_HALT_MESSAGE_SYNONYMS = {
     "precompiled failed": "execution failed",
 }
 """Maps alternative wordings of EVM failures to the standard wording in
-HALT_ERROR_PREFIXES. Gas estimates and traces use the alternative wordings.
+EVM_HALT_ERROR_PREFIXES. Gas estimates and traces use the alternative wordings.
 """
 FAILURE_KIND_PATTERN = re.compile(r"^\S+:\d+ \((?P<kind>[^)]*)\) ")
 """Extracts the kind of failure from a Vyper error location, which has the form
@@ -50,13 +57,13 @@ Reason: TypeAlias = str | int | re.Pattern[str]
 
 def classify_evm_halt(message: str) -> str:
     """Return the kind of EVM failure that an error message reports, such as "out of
-    gas". Return "" if it matches no entry of HALT_ERROR_PREFIXES.
+    gas". Return "" if it matches no entry of EVM_HALT_ERROR_PREFIXES.
     """
     halts_by_name = EVM_HALT_MESSAGE_SYNONYMS | {
-        halt: halt for halt in HALT_ERROR_PREFIXES
+        halt: halt for halt in EVM_HALT_ERROR_PREFIXES
     }
     return next(
-        (halt for at, halt in halts_by_name.items() if message.startswith(at)), ""
+        (halt for text, halt in halts_by_name.items() if message.startswith(text)), ""
     )
 
 
@@ -113,25 +120,25 @@ class Reverted(DevChainError):
         format_tree: Callable[[], str] = str,
     ) -> None:
         super().__init__(error)
-        self.output = Bytes.fromhex(str(self.data or "0x")[2:])
+        self.output = HexComparableBytes.fromhex(str(self.data or "0x")[2:])
         self.emitter: abi.Address | None = None
-        self.is_decoded_by_emitter = False
-        self._format_call_tree, self._signature = format_tree, ""
+        self.is_decoded_with_emitter_abi = False
+        self._format_call_tree, self._custom_error_signature = format_tree, ""
         self.line, self.hints = line, tuple(hints)
         halt = classify_evm_halt(self.args[0])
         # The source line can explain only a deliberate failure (REVERT or INVALID).
         # Ignore the line for other failures, such as running out of gas.
         source = line or "" if halt in ("", "invalid opcode") else ""
-        kind, remark = (
+        kind, comment = (
             FAILURE_KIND_PATTERN.match(source),
             DEV_COMMENT_PATTERN.search(source),
         )
-        self._dev_comment = remark["text"].strip() if remark else ""
+        self._dev_comment = comment["text"].strip() if comment else ""
         self.kind = kind["kind"] if kind else ""
         self.name, self.arguments = "", abi.make_struct((), ())
         self._error_parameters: Sequence[Any] = ()
         self.reason = halt or self._dev_comment
-        self.decode_with(
+        self.decode_custom_error(
             PANIC_DECODER if self.output.startswith(PANIC_SELECTOR) else errors
         )
         self.reason = revert_reason(self.output) or self.reason
@@ -142,18 +149,18 @@ class Reverted(DevChainError):
         """The decoded calls, each with its arguments, result and source line."""
         return self._format_call_tree()
 
-    def decode_with(self, errors: AbiDecoder) -> None:
+    def decode_custom_error(self, errors: AbiDecoder) -> None:
         """Decode the revert data as a custom error, if the ABI `errors` declares it.
 
         On success, this sets `name`, `arguments` and `reason`.
         """
-        entry = errors.error_entry(self.output)
+        entry = errors.find_error_definition(self.output)
         if entry is None:
             return
         with contextlib.suppress(ValueError):  # Malformed data is shown undecoded.
             self.arguments = abi.decode(entry.inputs, self.output[SELECTOR_BYTES:])
             self.name, self._error_parameters = entry.name, entry.inputs
-            self._signature = entry.signature
+            self._custom_error_signature = entry.signature
             decoded = revert_reason(self.output) or errors.error(self.output)
             self.reason = decoded or entry.name
 
@@ -163,7 +170,7 @@ class Reverted(DevChainError):
             text += "" if reason in text else f": {reason}"
             reason = f"panic {self.arguments[0]:#04x}"
         elif self.output and not reason:
-            reason = f"unknown error {format_value(self.output)}"
+            reason = f"unknown error {format_scalar_value(self.output)}"
         if reason not in text:
             text = f"{text}: {reason}"
         tree = self.call_tree.splitlines()
@@ -180,7 +187,7 @@ class Reverted(DevChainError):
         if isinstance(reason, int):
             return self.name == "Panic" and self.arguments == (reason,)
         if isinstance(reason, re.Pattern):
-            is_named = bool(reason.search(self.reason))
+            is_match = bool(reason.search(self.reason))
         elif reason:
             message = self._dev_comment if self._evm_halt_kind else self.reason
             descriptions = (
@@ -190,13 +197,13 @@ class Reverted(DevChainError):
                 message,
                 f"dev: {message}",
             )
-            is_named = reason in descriptions or reason == self._signature
+            is_match = reason in descriptions or reason == self._custom_error_signature
         else:  # An error that no known ABI declares is a reason too.
-            is_bare = not self.output or self.output.startswith(ERROR_SELECTOR)
-            is_named = is_bare and not self.reason and not self.name
-        return is_named and (not arguments or self._has_error_arguments(arguments))
+            is_bare = not self.output or self.output.startswith(ERROR_STRING_SELECTOR)
+            is_match = is_bare and not self.reason and not self.name
+        return is_match and (not arguments or self._matches_error_arguments(arguments))
 
-    def _has_error_arguments(self, arguments: Sequence[Any]) -> bool:
+    def _matches_error_arguments(self, arguments: Sequence[Any]) -> bool:
         if len(arguments) != len(self._error_parameters):
             return False
         # Encode and decode the expected arguments, so that they have the same form as

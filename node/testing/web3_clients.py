@@ -41,7 +41,7 @@ class InProcessProvider(JSONBaseProvider):
     def make_batch_request(self, requests: list[tuple[Any, Any]]) -> Any:
         """Send a batch and return the responses in request order."""
         raw = self._handle_request(self.encode_batch_rpc_request(requests))
-        return _sort_by_id(json.loads(raw))
+        return _sort_responses_by_id(json.loads(raw))
 
 
 class AsyncInProcessProvider(AsyncJSONBaseProvider):
@@ -59,7 +59,7 @@ class AsyncInProcessProvider(AsyncJSONBaseProvider):
     async def make_batch_request(self, requests: list[tuple[Any, Any]]) -> Any:
         """Send a batch and return the responses in request order."""
         raw = await self._handle_request(self.encode_batch_rpc_request(requests))
-        return _sort_by_id(json.loads(raw))
+        return _sort_responses_by_id(json.loads(raw))
 
 
 class InProcessWeb3(Web3):
@@ -75,13 +75,13 @@ class InProcessWeb3(Web3):
         return InProcessWeb3(*self._constructor_arguments)
 
 
-def _sort_by_id(answers: Any) -> Any:
-    if isinstance(answers, dict):  # The whole batch was rejected.
-        return answers
-    return sorted(answers, key=lambda answer: int(answer["id"]))
+def _sort_responses_by_id(responses: Any) -> Any:
+    if isinstance(responses, dict):  # The whole batch was rejected.
+        return responses
+    return sorted(responses, key=lambda response: int(response["id"]))
 
 
-SEND_METHOD = "eth_sendTransaction"
+SEND_TRANSACTION_METHOD = "eth_sendTransaction"
 GOSSIP_WAIT_S = 2.0
 """Seconds to wait for a transaction to propagate between nodes.
 
@@ -106,10 +106,10 @@ class AccountSigner:
 
     def __init__(self, accounts: "Sequence[LocalAccount]") -> None:
         self._accounts = list(accounts)
-        self._threads = {
+        self._thread_pools_by_account = {
             account.address: ThreadPoolExecutor(1, "signer") for account in accounts
         }
-        self._last_sent_by_account: dict[str, tuple[str, int]] = {}
+        self._url_and_next_nonce_by_account: dict[str, tuple[str, int]] = {}
         """Maps each account to a pair: the URL of the node that received the account's
         latest transaction, and the account's next nonce.
         """
@@ -128,38 +128,42 @@ class AccountSigner:
         """Return a function that signs transactions and sends them to `url`."""
         node = Web3(HTTPProvider(url, NO_PROXY_KWARGS))
         build: Any = SignAndSendRawMiddlewareBuilder.build(self._accounts)
-        send = partial(self._send, url, node, build(node))
+        send = partial(self._sign_and_send_transaction, url, node, build(node))
 
         def submit(fields: Any) -> "Future[Any] | None":
-            thread = self._threads.get(fields.get("from"))
+            thread = self._thread_pools_by_account.get(fields.get("from"))
             return None if thread is None else thread.submit(send, fields)
 
         return submit
 
     def close(self) -> None:
         """Cancel the queued transactions and stop the signing threads."""
-        for thread in self._threads.values():
+        for thread in self._thread_pools_by_account.values():
             thread.shutdown(wait=False, cancel_futures=True)
 
-    def _send(self, url: str, node: Any, signing: Any, fields: Any) -> Any:
+    def _sign_and_send_transaction(
+        self, url: str, node: Any, middleware: Any, fields: Any
+    ) -> Any:
         """Sign and send a transaction on its account's thread; return the response."""
         if "nonce" in fields:
             return node.provider.make_request(
-                *signing.request_processor(SEND_METHOD, [fields])
+                *middleware.request_processor(SEND_TRANSACTION_METHOD, [fields])
             )
         sender = fields["from"]
         nonce = self._next_nonce(url, node, sender)
-        signed = signing.request_processor(SEND_METHOD, [{**fields, "nonce": nonce}])
-        answer = node.provider.make_request(*signed)
-        if "error" not in answer:
-            self._last_sent_by_account[sender] = url, nonce + 1
-        return answer
+        signed = middleware.request_processor(
+            SEND_TRANSACTION_METHOD, [{**fields, "nonce": nonce}]
+        )
+        response = node.provider.make_request(*signed)
+        if "error" not in response:
+            self._url_and_next_nonce_by_account[sender] = url, nonce + 1
+        return response
 
     def _next_nonce(self, url: str, node: Any, sender: str) -> int:
         def count() -> int:
             return int(node.eth.get_transaction_count(sender, "pending"))
 
-        last_url, min_nonce = self._last_sent_by_account.get(sender, (url, 0))
+        last_url, min_nonce = self._url_and_next_nonce_by_account.get(sender, (url, 0))
         if last_url != url:
             with contextlib.suppress(TimeoutError):
                 wait_until(lambda: count() >= min_nonce, "gossip", GOSSIP_WAIT_S)
@@ -173,14 +177,18 @@ class _SigningMiddleware(Web3Middleware):
         self, client: "Web3 | AsyncWeb3[Any]", submit: TransactionSubmitter
     ) -> None:
         super().__init__(client)
-        self._submit = submit
+        self._submit_transaction = submit
 
     def wrap_make_request(self, make_request: Any) -> Any:
         """Wrap the request function of a synchronous client."""
 
         def request(method: Any, params: Any) -> Any:
-            sent = self._submit(params[0]) if method == SEND_METHOD else None
-            return make_request(method, params) if sent is None else sent.result()
+            future = (
+                self._submit_transaction(params[0])
+                if method == SEND_TRANSACTION_METHOD
+                else None
+            )
+            return make_request(method, params) if future is None else future.result()
 
         return request
 
@@ -188,9 +196,13 @@ class _SigningMiddleware(Web3Middleware):
         """Wrap the request function of an asynchronous client."""
 
         async def request(method: Any, params: Any) -> Any:
-            sent = self._submit(params[0]) if method == SEND_METHOD else None
-            if sent is None:
+            future = (
+                self._submit_transaction(params[0])
+                if method == SEND_TRANSACTION_METHOD
+                else None
+            )
+            if future is None:
                 return await make_request(method, params)
-            return await asyncio.wrap_future(sent)
+            return await asyncio.wrap_future(future)
 
         return request

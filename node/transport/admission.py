@@ -21,14 +21,14 @@ from chandlery.node.transport.handshake import PeerLimitReached
 from chandlery.node.transport.limits import MAX_TRACKED_ADDRESSES
 from chandlery.node.transport.rate_limits import (
     BAN_DURATION_MS,
-    BAN_SCORE,
+    BAN_SCORE_THRESHOLD,
     PENALTY_DECAY_PER_S,
 )
 from chandlery.node.transport.settings import (
     DialTarget,
     MeshError,
     MeshSettings,
-    parse_peer,
+    parse_dial_target,
 )
 
 T = TypeVar("T")
@@ -43,21 +43,21 @@ class PeerAdmission:
     """
 
     def __init__(self, observers: Iterable[Address], is_open: bool = False) -> None:
-        self._observers = frozenset(observers)
+        self._allowlisted_peers = frozenset(observers)
         self._invited_peers: frozenset[Address] = frozenset()
         self._revoked_peers: frozenset[Address] = frozenset()
         self.admits_unknown_peers = is_open
         self._members: frozenset[Address] = frozenset()
         self._former_members: dict[Address, None] = {}
-        self._penalties: dict[Address, tuple[int, int]] = {}
-        self._banned_until_ms: dict[Address, int] = {}
+        self._penalty_scores: dict[Address, tuple[int, int]] = {}
+        self._ban_expiry_ms_by_peer: dict[Address, int] = {}
 
     def set_members(self, members: Iterable[Address]) -> None:
         """Set the addresses of the current validators and validator candidates."""
         member_list = list(members)
-        before = self._members
+        old_members = self._members
         self._members = frozenset(member_list)
-        for address in sorted(before - self._members):
+        for address in sorted(old_members - self._members):
             self._former_members[address] = None
         for address in member_list:
             self._former_members.pop(address, None)
@@ -104,7 +104,7 @@ class PeerAdmission:
 
         These nodes take priority over all others when connection slots are scarce.
         """
-        is_listed = address in self._observers or address in self._invited_peers
+        is_listed = address in self._allowlisted_peers or address in self._invited_peers
         return address in self._members or (
             is_listed and address not in self._revoked_peers
         )
@@ -124,21 +124,25 @@ class PeerAdmission:
 
     def ban_remaining_ms(self, address: Address, at_ms: int) -> int:
         """Return the remaining duration of a peer's ban, or 0 if it is not banned."""
-        return max(0, self._banned_until_ms.get(address, at_ms) - at_ms)
+        return max(0, self._ban_expiry_ms_by_peer.get(address, at_ms) - at_ms)
 
     def penalize(self, address: Address, points: int, at_ms: int) -> bool:
         """Add penalty points to a peer's score; return True if that bans the peer."""
-        before, since_ms = self._penalties.get(address, (0, at_ms))
-        recovered = (at_ms - since_ms) * PENALTY_DECAY_PER_S // 1_000
-        score = max(0, before - recovered) + points
-        if score < BAN_SCORE:
-            self._store_bounded(self._penalties, address, (score, at_ms))
+        old_score, since_ms = self._penalty_scores.get(address, (0, at_ms))
+        decay = (at_ms - since_ms) * PENALTY_DECAY_PER_S // 1_000
+        score = max(0, old_score - decay) + points
+        if score < BAN_SCORE_THRESHOLD:
+            self._insert_into_bounded_table(
+                self._penalty_scores, address, (score, at_ms)
+            )
             return False
-        self._penalties.pop(address, None)
-        self._store_bounded(self._banned_until_ms, address, at_ms + BAN_DURATION_MS)
+        self._penalty_scores.pop(address, None)
+        self._insert_into_bounded_table(
+            self._ban_expiry_ms_by_peer, address, at_ms + BAN_DURATION_MS
+        )
         return True
 
-    def _store_bounded(
+    def _insert_into_bounded_table(
         self, table: dict[Address, T], address: Address, value: T
     ) -> None:
         """Store a value for a node's address, and evict the oldest entry if the table
@@ -149,7 +153,7 @@ class PeerAdmission:
         table[address] = value
         if len(table) > MAX_TRACKED_ADDRESSES:
             unknown_peers = (
-                known for known in table if not self.is_member_or_allowlisted(known)
+                peer for peer in table if not self.is_member_or_allowlisted(peer)
             )
             table.pop(next(unknown_peers, address))
 
@@ -194,7 +198,7 @@ class FollowerConnectionLimiter:
         self._settings = settings
         self._admission = admission
         self._address_book = book
-        self._links = links
+        self._connected_peers = links
         self._reserved_slots: dict[Address, float] = {}
         """Inbound peers that were accepted but may not have finished their handshake,
         with the time of acceptance. They already count toward the connection limits.
@@ -206,7 +210,7 @@ class FollowerConnectionLimiter:
         self._last_dialled_at_s: dict[Address, float] = {}
         self._peers_being_dialled: dict[Address, None] = {}
         self._configured_peers = frozenset(
-            target.address for target in settings.targets
+            target.address for target in settings.dial_targets
         )
         self._peer_staleness_timeout_s = peer_staleness_timeout_s(block_period_s)
         self._highest_peer_height = 0
@@ -214,14 +218,16 @@ class FollowerConnectionLimiter:
         """The time at which this node last learned of a new block from a peer. Until
         the first such block, it is the time at which this node began dialling.
         """
-        self._isolated_since_s: float | None = None
+        self._without_peers_since_s: float | None = None
         """The time since which this node has had no connected peer, or None if it has
         one.
         """
 
     # Inbound connections
 
-    def reserve_slot(self, address: Address, is_spare: bool, now_s: float) -> None:
+    def reserve_inbound_slot(
+        self, address: Address, is_spare: bool, now_s: float
+    ) -> None:
         """Reserve a connection slot for an inbound peer, or raise PeerLimitReached.
 
         `is_spare` means that the peer is a non-validator and is already connected to
@@ -236,22 +242,25 @@ class FollowerConnectionLimiter:
         self._reserved_slots.pop(address, None)
         dialled = self._outbound_peers()
         inbound = [
-            a for a in {**self._links, **self._reserved_slots} if a not in dialled
+            a
+            for a in {**self._connected_peers, **self._reserved_slots}
+            if a not in dialled
         ]
         known_count = sum(map(admission.is_member_or_allowlisted, [*inbound, *dialled]))
         if admission.is_member(address):
             is_full = known_count >= settings.max_peers
         elif admission.is_member_or_allowlisted(address):
-            missing = admission.members - {self._own_address, *self._links}
+            missing = admission.members - {self._own_address, *self._connected_peers}
             is_full = known_count >= settings.max_peers - len(missing)
         else:
             unknown_count = sum(
-                not admission.is_member_or_allowlisted(guest) for guest in inbound
+                not admission.is_member_or_allowlisted(peer) for peer in inbound
             )
             is_full = unknown_count >= settings.max_followers // (1 + is_spare)
         if is_full:
             raise PeerLimitReached(
-                f"full: {len(self._links)} peers", self._alternative_peers(address)
+                f"full: {len(self._connected_peers)} peers",
+                self._alternative_peers(address),
             )
         self._reserved_slots[address] = now_s
 
@@ -265,20 +274,24 @@ class FollowerConnectionLimiter:
             if other != address
         ]
         random.shuffle(others)
-        inbound_peers = {other for other, link in self._links.items() if link.inbound}
+        inbound_peers = {
+            other for other, link in self._connected_peers.items() if link.inbound
+        }
         others.sort(key=lambda other: other not in inbound_peers)
-        offered = map(self._dial_target, others[: limits.MAX_SUGGESTED_PEERS])
-        return tuple(f"0x{place.address.hex()}@{place.endpoint}" for place in offered)
+        targets = map(
+            self._first_announced_endpoint, others[: limits.MAX_SUGGESTED_PEERS]
+        )
+        return tuple(f"0x{peer.address.hex()}@{peer.endpoint}" for peer in targets)
 
     # Outbound connections
 
     @property
     def is_follower(self) -> bool:
         """Whether this node is neither validator nor candidate."""
-        return not self._is_member(self._own_address)
+        return not self._is_validator_or_candidate(self._own_address)
 
     @property
-    def has_upstream(self) -> bool:
+    def is_follower_with_outbound_peer(self) -> bool:
         """Whether this node is a non-validator that has an outbound connection."""
         return self.is_follower and bool(self._outbound_peers())
 
@@ -306,16 +319,16 @@ class FollowerConnectionLimiter:
         """
         for line in lines[: limits.MAX_SUGGESTED_PEERS]:
             with contextlib.suppress(MeshError):
-                offer = parse_peer(line)
-                if is_local_host(asked.host) or not is_local_host(offer.host):
-                    self._suggested_peers.pop(offer.address, None)
-                    self._suggested_peers[offer.address] = offer
+                target = parse_dial_target(line)
+                if is_local_host(asked.host) or not is_local_host(target.host):
+                    self._suggested_peers.pop(target.address, None)
+                    self._suggested_peers[target.address] = target
         while len(self._suggested_peers) > limits.MAX_STORED_SUGGESTED_PEERS:
             del self._suggested_peers[next(iter(self._suggested_peers))]
 
-    def is_dial_unneeded(self, address: Address, now_s: float) -> bool:
+    def should_skip_dialling_peer(self, address: Address, now_s: float) -> bool:
         """Return whether this node currently has no need to dial the peer."""
-        is_member = self._is_member(address)
+        is_member = self._is_validator_or_candidate(address)
         if address not in self._configured_peers:
             return self.is_follower or not is_member
         if not (self.is_follower and is_member):
@@ -325,20 +338,22 @@ class FollowerConnectionLimiter:
         age_s = now_s - self._last_new_block_at_s
         if (
             self._highest_peer_height == 0
-            and age_s < limits.DIAL_FOLLOWERS_FIRST_DURATION_S
+            and age_s < limits.STARTUP_VALIDATOR_DIAL_DELAY_S
         ):
             # Just after startup, a non-validator prefers to dial other non-validators.
             # Skip this validator while any non-validator is left to try.
             return bool(
                 self._dialable_addresses(self._followers_accepting_connections())
             )
-        served = [a for a in self._outbound_peers() if not self._is_member(a)]
+        upstreams = [
+            a for a in self._outbound_peers() if not self._is_validator_or_candidate(a)
+        ]
         return (
-            len(served) >= MIN_OUTBOUND_CONNECTIONS
+            len(upstreams) >= MIN_OUTBOUND_CONNECTIONS
             and age_s < self._peer_staleness_timeout_s
         )
 
-    def next_extra_dial_target(self, now_s: float) -> DialTarget | None:
+    def next_discovered_peer_to_dial(self, now_s: float) -> DialTarget | None:
         """Return an extra node to dial, beyond the configured peers. Only
         non-validators dial extra nodes. Return None if no extra node is needed or
         known.
@@ -347,55 +362,67 @@ class FollowerConnectionLimiter:
         `on_dial_ended`.
         """
         dialling = sum(
-            address not in self._links for address in self._peers_being_dialled
+            address not in self._connected_peers
+            for address in self._peers_being_dialled
         )
         if (
             not self.is_follower
             or len(self._outbound_peers()) + dialling >= MIN_OUTBOUND_CONNECTIONS
         ):
             return None
-        backoff_cutoff_s = now_s - limits.BACKOFF_PEER_FULL_S
+        backoff_cutoff_s = now_s - limits.BACKOFF_AFTER_PEER_LIMIT_S
         self._last_dialled_at_s = {
             a: s for a, s in self._last_dialled_at_s.items() if s > backoff_cutoff_s
         }
         candidates = self._dialable_addresses(
             self._suggested_peers
         ) or self._dialable_addresses(self._followers_accepting_connections())
-        if not candidates and self._is_isolated(now_s):
+        if not candidates and self._has_lacked_peers_too_long(now_s):
             candidates = self._dialable_addresses(
-                a for a in self._admission.members if self._has_endpoint(a)
+                a for a in self._admission.members if self._has_announced_endpoint(a)
             )
         if not candidates:
             return None
         address = random.choice(candidates)
         self._last_dialled_at_s[address] = now_s
         self._peers_being_dialled[address] = None
-        return self._suggested_peers.pop(address, None) or self._dial_target(address)
+        return self._suggested_peers.pop(
+            address, None
+        ) or self._first_announced_endpoint(address)
 
     def _dialable_addresses(self, addresses: Iterable[Address]) -> list[Address]:
         """Filter `addresses` down to the nodes that can be dialled now. Skip those that
         are connected, were dialled recently, or had their invitation revoked.
         """
-        busy = {**self._links, **self._last_dialled_at_s, self._own_address: None}
+        excluded = {
+            **self._connected_peers,
+            **self._last_dialled_at_s,
+            self._own_address: None,
+        }
         is_revoked = self._admission.is_revoked
-        return [at for at in addresses if at not in busy and not is_revoked(at)]
+        return [a for a in addresses if a not in excluded and not is_revoked(a)]
 
     def on_dial_ended(self, target: DialTarget) -> None:
         """Record that dialling the target failed, or that its connection has ended."""
         self._peers_being_dialled.pop(target.address, None)
 
-    def _is_isolated(self, now_s: float) -> bool:
-        if self._links:
-            self._isolated_since_s = None
-        elif self._isolated_since_s is None:
-            self._isolated_since_s = now_s
+    def _has_lacked_peers_too_long(self, now_s: float) -> bool:
+        if self._connected_peers:
+            self._without_peers_since_s = None
+        elif self._without_peers_since_s is None:
+            self._without_peers_since_s = now_s
         return (
-            self._isolated_since_s is not None
-            and now_s - self._isolated_since_s > limits.ISOLATED_AFTER_S
+            self._without_peers_since_s is not None
+            and now_s - self._without_peers_since_s
+            > limits.FOLLOWER_ISOLATION_TIMEOUT_S
         )
 
     def _outbound_peers(self) -> list[Address]:
-        return [address for address, link in self._links.items() if not link.inbound]
+        return [
+            address
+            for address, link in self._connected_peers.items()
+            if not link.inbound
+        ]
 
     def _followers_accepting_connections(self) -> list[Address]:
         """Return the other non-validator nodes that have announced an endpoint for
@@ -407,18 +434,26 @@ class FollowerConnectionLimiter:
             return []
         records = self._address_book.all_records(time.time_ns() // 1_000_000)
         others = [
-            r.address for r in records if r.location and r.kind is RecordKind.PEERS
+            r.address
+            for r in records
+            if r.location and r.kind is RecordKind.PEER_ENDPOINTS
         ]
-        return [a for a in others if not self._is_member(a) and a != self._own_address]
+        return [
+            a
+            for a in others
+            if not self._is_validator_or_candidate(a) and a != self._own_address
+        ]
 
-    def _has_endpoint(self, address: Address) -> bool:
-        record = self._address_book.get(address, RecordKind.PEERS)
+    def _has_announced_endpoint(self, address: Address) -> bool:
+        record = self._address_book.get_record(address, RecordKind.PEER_ENDPOINTS)
         return bool(record and record.location)
 
-    def _dial_target(self, address: Address) -> DialTarget:
-        return peer_endpoints(self._address_book, DialTarget(address, "", 0))[0]
+    def _first_announced_endpoint(self, address: Address) -> DialTarget:
+        return known_endpoints_of_peer(self._address_book, DialTarget(address, "", 0))[
+            0
+        ]
 
-    def _is_member(self, address: Address) -> bool:
+    def _is_validator_or_candidate(self, address: Address) -> bool:
         return self._admission.is_member(address)
 
 
@@ -428,13 +463,13 @@ def peer_staleness_timeout_s(block_period_s: float) -> float:
 
     `block_period_s` is the longest expected interval between two blocks.
     """
-    return max(limits.STALE_PEERS_AFTER_S, 3 * block_period_s)
+    return max(limits.MIN_PEER_STALENESS_TIMEOUT_S, 3 * block_period_s)
 
 
-def peer_endpoints(book: AddressBook, target: DialTarget) -> list[DialTarget]:
+def known_endpoints_of_peer(book: AddressBook, target: DialTarget) -> list[DialTarget]:
     """Return a peer's endpoints: the configured one, then those it has announced."""
-    record = book.get(target.address, RecordKind.PEERS)
+    record = book.get_record(target.address, RecordKind.PEER_ENDPOINTS)
     advertised = record.endpoints if record else ()
     lines = [f"0x{target.address.hex()}@{endpoint}" for endpoint in advertised]
     endpoints = [target] if target.port else []
-    return list(dict.fromkeys([*endpoints, *map(parse_peer, lines)]))
+    return list(dict.fromkeys([*endpoints, *map(parse_dial_target, lines)]))

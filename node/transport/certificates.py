@@ -33,7 +33,7 @@ class TlsCertificateError(Exception):
     exit_code = 3
 
 
-def renew_if_damaged(directory: Path) -> bool:
+def renew_certificate_if_damaged(directory: Path) -> bool:
     """Create a new certificate if its files are missing or damaged, and return whether
     that happened. Peers are unaffected, because the node key signs the certificate's
     fingerprint in every handshake.
@@ -91,7 +91,7 @@ def certificate_fingerprint(directory: Path) -> bytes:
         ) from error
 
 
-def server_context(directory: Path) -> ssl.SSLContext:
+def server_tls_context(directory: Path) -> ssl.SSLContext:
     """Return a TLS 1.3 server context with the certificate in `directory`. Raises
     TlsCertificateError.
     """
@@ -115,7 +115,7 @@ def server_context(directory: Path) -> ssl.SSLContext:
     return context
 
 
-def client_context() -> ssl.SSLContext:
+def client_tls_context() -> ssl.SSLContext:
     """Return a TLS 1.3 client context that does not verify certificates, because the
     peer handshake authenticates node keys instead.
     """

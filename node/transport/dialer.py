@@ -18,18 +18,18 @@ from typing import Protocol
 
 import aiohttp
 
-from chandlery.node.chain.validators import Signer, Verifier
+from chandlery.node.chain.validators import SignatureVerifier, Signer
 from chandlery.node.primitives.types import Address
 from chandlery.node.transport import limits
 from chandlery.node.transport.admission import (
     MIN_OUTBOUND_CONNECTIONS,
     FollowerConnectionLimiter,
 )
-from chandlery.node.transport.certificates import client_context
+from chandlery.node.transport.certificates import client_tls_context
 from chandlery.node.transport.handshake import (
     ALTERNATIVE_PEERS_HEADER,
+    LOW_PRIORITY_USER_AGENT_TAG,
     NONCE_BYTES,
-    SPARE_CONNECTION_USER_AGENT_TAG,
     USER_AGENT,
     ChainIdentity,
     ClientProof,
@@ -86,7 +86,7 @@ class Dialer:
         self,
         identity: ChainIdentity,
         signer: Signer,
-        verifier: Verifier,
+        verifier: SignatureVerifier,
         gate: DialerCallbacks,
         run_peer: Callable[[Peer], Awaitable[None]],
     ) -> None:
@@ -94,32 +94,32 @@ class Dialer:
         self._signer = signer
         self._verifier = verifier
         self._mesh = gate
-        self._run_peer = run_peer
-        self._tls_context = client_context() if identity.uses_tls else None
+        self._serve_peer_connection = run_peer
+        self._tls_context = client_tls_context() if identity.uses_tls else None
         self._random = random.Random(os.urandom(8))
-        self._tasks: dict[Address | int, asyncio.Task[None]] = {}
+        self._dial_tasks: dict[Address | int, asyncio.Task[None]] = {}
 
     def start(self, targets: tuple[DialTarget, ...]) -> None:
         """Start dialling the targets."""
         for target in targets:
-            self.add_target(target)
+            self.start_dialling_peer(target)
         for number in range(MIN_OUTBOUND_CONNECTIONS):
-            self._tasks[number] = asyncio.ensure_future(
-                self._maintain_extra_connection()
+            self._dial_tasks[number] = asyncio.ensure_future(
+                self._keep_dialling_discovered_peers()
             )
 
-    def add_target(self, target: DialTarget) -> None:
+    def start_dialling_peer(self, target: DialTarget) -> None:
         """Start maintaining a connection to this peer, unless a task already does."""
-        if target.address not in self._tasks:
-            self._tasks[target.address] = asyncio.ensure_future(
+        if target.address not in self._dial_tasks:
+            self._dial_tasks[target.address] = asyncio.ensure_future(
                 self._maintain_connection(target)
             )
 
     async def stop(self) -> None:
         """Stop dialling; existing connections are closed."""
-        for task in self._tasks.values():
+        for task in self._dial_tasks.values():
             task.cancel()
-        await asyncio.gather(*self._tasks.values(), return_exceptions=True)
+        await asyncio.gather(*self._dial_tasks.values(), return_exceptions=True)
 
     async def _maintain_connection(self, target: DialTarget) -> None:
         backoff_s = limits.INITIAL_BACKOFF_S
@@ -128,21 +128,21 @@ class Dialer:
             if self._signer.address > target.address:
                 await asyncio.sleep(limits.DIAL_TIE_BREAK_DELAY_S)
                 await self._mesh.wait_until_dialable(target.address)
-            rest_s = await self._dial(target)
-            if rest_s is None:
+            delay_s = await self._try_each_endpoint(target)
+            if delay_s is None:
                 backoff_s = min(backoff_s * 2, limits.BACKOFF_CAP_S)
-            elif not rest_s:
+            elif not delay_s:
                 backoff_s = limits.INITIAL_BACKOFF_S
-            await self._sleep_with_jitter(rest_s or backoff_s)
+            await self._sleep_with_jitter(delay_s or backoff_s)
 
-    async def _maintain_extra_connection(self) -> None:
+    async def _keep_dialling_discovered_peers(self) -> None:
         """Maintain one extra outbound connection, beyond the configured peers. Only a
         non-validator needs such a connection.
         """
         while True:
             target = await self._mesh.next_extra_target()
             try:
-                await self._dial(target)
+                await self._try_each_endpoint(target)
             finally:
                 self._mesh.slots.on_dial_ended(target)
             await self._sleep_with_jitter(limits.INITIAL_BACKOFF_S)
@@ -150,7 +150,7 @@ class Dialer:
     async def _sleep_with_jitter(self, wait_s: float) -> None:
         await asyncio.sleep(wait_s * self._random.uniform(0.5, 1.0))
 
-    async def _dial(self, target: DialTarget) -> float | None:
+    async def _try_each_endpoint(self, target: DialTarget) -> float | None:
         """Dial each endpoint of a peer in turn, and serve the connection until it ends.
 
         Return the seconds to wait before redialling: 0 after a successful connection,
@@ -159,11 +159,11 @@ class Dialer:
         backoffs_s: list[float | None] = []
         for endpoint in self._mesh.endpoints(target):
             try:
-                await self._connect(endpoint)
+                await self._connect_and_serve(endpoint)
                 return 0.0
             except PeerLimitReached as refusal:
                 self._mesh.on_peer_full(endpoint, list(refusal.alternative_peers))
-                return limits.BACKOFF_PEER_FULL_S
+                return limits.BACKOFF_AFTER_PEER_LIMIT_S
             except HandshakeRefused as refusal:
                 if not refusal.is_permanent:
                     # The refusal is temporary, for example because the peer has already
@@ -181,12 +181,12 @@ class Dialer:
             else limits.BACKOFF_AFTER_REFUSAL_S
         )
 
-    async def _connect(self, target: DialTarget) -> None:
+    async def _connect_and_serve(self, target: DialTarget) -> None:
         """Dial, authenticate, and serve the connection until it ends."""
         proof, fingerprint = await self._authenticate(target)
         agent = self._mesh.settings.user_agent or USER_AGENT
-        if self._mesh.slots.has_upstream:
-            agent = f"{agent} {SPARE_CONNECTION_USER_AGENT_TAG}"
+        if self._mesh.slots.is_follower_with_outbound_peer:
+            agent = f"{agent} {LOW_PRIORITY_USER_AGENT_TAG}"
         headers = {"Authorization": proof.authorization_header(), "User-Agent": agent}
         async with asyncio.timeout(limits.HANDSHAKE_TIMEOUT_S):
             link, response = await WebSocketLink.dial(
@@ -194,11 +194,11 @@ class Dialer:
             )
         if response.status_code != 101:
             text = f"the upgrade was refused with status {response.status_code}"
-            if others := response.headers.get_all(ALTERNATIVE_PEERS_HEADER):
-                raise PeerLimitReached(text, tuple(others[0].split()))
+            if suggested := response.headers.get_all(ALTERNATIVE_PEERS_HEADER):
+                raise PeerLimitReached(text, tuple(suggested[0].split()))
             raise HandshakeRefused(text, response.status_code != 409)
         wire_version = parse_wire_version(" ".join(response.headers.get_all("Server")))
-        await self._run_peer(
+        await self._serve_peer_connection(
             Peer(target.address, target.endpoint, False, link, wire_version)
         )
 
@@ -214,7 +214,7 @@ class Dialer:
         )
         async with (
             asyncio.timeout(limits.HANDSHAKE_TIMEOUT_S),
-            _client_session() as session,
+            _new_http_session() as session,
             session.post(
                 f"{scheme}://{target.endpoint}/hello",
                 data=hello.encode(),
@@ -222,9 +222,13 @@ class Dialer:
                 allow_redirects=False,
             ) as response,
         ):
-            body = await _read_at_most(response.content, limits.MAX_HELLO_BYTES)
+            body = await _read_size_limited_body(
+                response.content, limits.MAX_HELLO_BYTES
+            )
             if response.status != 200:
-                reason = body[: limits.MAX_REFUSAL_BYTES].decode("utf-8", "replace")
+                reason = body[: limits.MAX_REFUSAL_REASON_BYTES].decode(
+                    "utf-8", "replace"
+                )
                 raise HandshakeRefused(reason, response.status != 409)
         challenge = decode_challenge(body)
         proof = answer_challenge(
@@ -233,12 +237,14 @@ class Dialer:
         return proof, challenge.certificate_fingerprint
 
 
-def _client_session() -> aiohttp.ClientSession:
+def _new_http_session() -> aiohttp.ClientSession:
     connector = aiohttp.TCPConnector(force_close=True)
     return aiohttp.ClientSession(connector=connector, auto_decompress=False)
 
 
-async def _read_at_most(stream: aiohttp.StreamReader, max_bytes: int) -> bytes:
+async def _read_size_limited_body(
+    stream: aiohttp.StreamReader, max_bytes: int
+) -> bytes:
     body = b""
     while chunk := await stream.read(max_bytes + 1 - len(body)):
         body += chunk
@@ -257,11 +263,11 @@ def _describe_error(error: Exception) -> str:
     if isinstance(error, aiohttp.ServerDisconnectedError):
         return "it closed the connection: p2p.tls must be the same on all nodes"
     cause = error.os_error if isinstance(error, aiohttp.ClientConnectorError) else error
-    number = getattr(cause, "errno", None) or 0
+    code = getattr(cause, "errno", None) or 0
     # Use only the OS error text. `str(error)` would repeat the endpoint and include the
     # memory addresses of Python objects.
     return (
-        os.strerror(number)
-        if number > 0
+        os.strerror(code)
+        if code > 0
         else getattr(cause, "strerror", "") or (type(cause).__name__)
     )

@@ -23,8 +23,8 @@ from chandlery.node.chain.contracts import MAX_VALIDATORS
 from chandlery.node.chain.validators import (
     MAX_CERTIFICATE_BYTES,
     Secp256k1Verifier,
+    SignatureVerifier,
     SigningDomain,
-    Verifier,
 )
 from chandlery.node.consensus.codec import (
     MAX_MESSAGE_BYTES,
@@ -44,11 +44,11 @@ from chandlery.node.gossip.messages import (
     MAX_BATCH_TRANSACTIONS,
     MAX_BLOCKS_PER_RESPONSE,
     MAX_NODE_RECORDS_PER_MESSAGE,
-    MAX_OBSERVED_SIGNATURES,
     MAX_SIGNATURE_COLLECT_WAIT_MS,
-    MAX_STRIPPED_MESSAGE_BYTES,
+    MAX_SIGNATURES_PER_RESPONSE,
+    MAX_STRIPPED_QBFT_MESSAGE_BYTES,
+    NODE_RECORDS_WIRE_VERSION,
     OLDEST_BLOCK_WIRE_VERSION,
-    RECORDS_WIRE_VERSION,
     BlockByDigest,
     Blocks,
     CollectedSignatures,
@@ -74,14 +74,14 @@ from chandlery.node.gossip.records import (
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.transport import limits, rate_limits
 from chandlery.node.transport.limits import (
-    MAX_BATCH_ITEM_BYTES,
+    MAX_BATCHED_TRANSACTION_BYTES,
     MAX_FRAME_BYTES,
     MAX_FRAMES_PER_MESSAGE,
 )
 from chandlery.node.transport.rate_limits import (
-    COLLECT_SIGNATURES_COST,
-    ITEMS_PER_TOKEN,
-    REQUEST_COST,
+    COLLECT_SIGNATURES_TOKEN_COST,
+    DATA_REQUEST_TOKEN_COST,
+    TXS_OR_HASHES_PER_RATE_LIMIT_TOKEN,
 )
 
 MAX_FRAME_INTEGER = 2**63 - 1
@@ -103,7 +103,7 @@ class MsgpackReader:
     def __init__(self, data: bytes, max_bytes: int = MAX_FRAME_BYTES) -> None:
         if len(data) > max_bytes:
             raise FrameError(f"longer than {max_bytes} bytes")
-        self._size = len(data)
+        self._input_size_bytes = len(data)
         is_long = len(data) > READ_CHUNK_BYTES
         self._unpacker = msgpack.Unpacker(
             BytesIO(data) if is_long else None,
@@ -126,7 +126,7 @@ class MsgpackReader:
     @property
     def is_at_end(self) -> bool:
         """Whether all input has been read."""
-        return self.offset == self._size
+        return self.offset == self._input_size_bytes
 
     def read_array_length(self, most: int) -> int:
         """Read the header of an array of at most `most` items and return its length."""
@@ -145,14 +145,14 @@ class MsgpackReader:
 
     def read_int(self, most: int = MAX_FRAME_INTEGER) -> int:
         """Read an integer between 0 and `most`."""
-        value = self._read_next()
+        value = self._read_next_value()
         if type(value) is not int or not 0 <= value <= most:
             raise FrameError(f"expected a number from 0 to {most}")
         return value
 
     def read_bytes(self, most: int) -> bytes:
         """Read a byte string of at most `most` bytes."""
-        value = self._read_next()
+        value = self._read_next_value()
         if type(value) is not bytes or len(value) > most:
             raise FrameError(f"expected at most {most} bytes")
         return value
@@ -177,7 +177,7 @@ class MsgpackReader:
             raise FrameError(f"expected at most {most} bytes")
         return values
 
-    def _read_next(self) -> Any:
+    def _read_next_value(self) -> Any:
         try:
             return self._unpacker.unpack()
         except (ValueError, msgpack.UnpackException) as error:
@@ -205,11 +205,11 @@ class FrameKind(IntEnum):
     OLDEST_BLOCK = 15
 
 
-MIN_WIRE_VERSIONS: dict[type, int] = {
+MIN_WIRE_VERSION_BY_MESSAGE_TYPE: dict[type, int] = {
     Unlinked: 3,
     CollectSignatures: 3,
     CollectedSignatures: 3,
-    NodeRecords: RECORDS_WIRE_VERSION,
+    NodeRecords: NODE_RECORDS_WIRE_VERSION,
     OldestBlock: OLDEST_BLOCK_WIRE_VERSION,
 }
 """For each message type that older releases lack, the peer protocol version that
@@ -223,7 +223,7 @@ class FramePriority(IntEnum):
     NORMAL = 0
     DROPPABLE = 1
     """The priority of transaction batches. They are delayed when the peer's send queue
-    grows, and dropped when it exceeds GOSSIP_DROP_QUEUE_BYTES.
+    grows, and dropped when it exceeds GOSSIP_DROP_THRESHOLD_BYTES.
     """
     BULK = 2
     """The priority of responses that contain whole blocks. They are sent after frames
@@ -244,16 +244,16 @@ class ReceivedFrame:
 
     message: WireMessage | None
     """The message, or None if it was skipped without being decoded."""
-    size: int
+    size_bytes: int
     rate_limit_cost: int
     """The number of tokens that this frame takes from the sending peer's rate limit
     bucket.
     """
 
 
-def encode(message: WireMessage) -> bytes:
+def encode_frame(message: WireMessage) -> bytes:
     """Encode a message as one frame. Raises FrameError if the frame is too large."""
-    frame: bytes = msgpack.packb(_message_fields(message))
+    frame: bytes = msgpack.packb(_message_to_frame_fields(message))
     if len(frame) > MAX_FRAME_BYTES:
         raise FrameError(f"a frame of {len(frame)} bytes: at most {MAX_FRAME_BYTES}")
     return frame
@@ -272,7 +272,9 @@ def skip_consensus_message(raw: bytes) -> tuple[None, int]:
     Return None in place of the message, together with the message's estimated cost in
     rate limit tokens.
     """
-    return None, rate_limits.VOTE_COST + len(raw) // (32 * ITEMS_PER_TOKEN)
+    return None, rate_limits.VOTE_TOKEN_COST + len(raw) // (
+        32 * TXS_OR_HASHES_PER_RATE_LIMIT_TOKEN
+    )
 
 
 VOTE_FRAME_PREFIX = b"\x92\x00\xc4"
@@ -287,17 +289,17 @@ length-prefixed 32-byte hash.
 """
 
 
-def decode(data: bytes, consensus: ConsensusDecoder) -> Iterator[ReceivedFrame]:
+def decode_frames(data: bytes, consensus: ConsensusDecoder) -> Iterator[ReceivedFrame]:
     """Yield the frames of one WebSocket message lazily, so that the caller can pause
     for rate limiting. Raises FrameError at the first invalid frame.
     """
     count = end = 0
     if data[:2] == STATUS_FRAME_PREFIX and (status := _decode_leading_status(data)):
         yield status
-        data, count = data[status.size :], 1
+        data, count = data[status.size_bytes :], 1
     # Fast path: most WebSocket messages hold a single vote.
     if data[:3] == VOTE_FRAME_PREFIX and len(data) == 4 + sum(data[3:4]):
-        vote, cost = _decode_consensus(data[4:], consensus)
+        vote, cost = _decode_consensus_message(data[4:], consensus)
         yield ReceivedFrame(vote, len(data), cost)
         return
     if count and not data:
@@ -307,16 +309,16 @@ def decode(data: bytes, consensus: ConsensusDecoder) -> Iterator[ReceivedFrame]:
         count += 1
         if count > MAX_FRAMES_PER_MESSAGE:
             raise FrameError(f"more than {MAX_FRAMES_PER_MESSAGE} frames at once")
-        length = reader.read_array_length(MAX_FIELDS)
+        length = reader.read_array_length(MAX_FIELDS_PER_FRAME)
         kind = reader.read_int(MAX_FRAME_KIND)
-        if length != 1 + FIELD_COUNTS[kind]:
+        if length != 1 + FIELD_COUNTS_BY_FRAME_KIND[kind]:
             raise FrameError(f"a {FrameKind(kind).name} frame of {length} fields")
         message: WireMessage | None
         if kind == FrameKind.CONSENSUS:
             raw = reader.read_bytes(MAX_MESSAGE_BYTES)
-            message, cost = _decode_consensus(raw, consensus)
+            message, cost = _decode_consensus_message(raw, consensus)
         else:
-            message = DECODERS[kind](reader)
+            message = DECODERS_BY_FRAME_KIND[kind](reader)
             cost = message_rate_limit_cost(message)
         start, end = end, reader.offset
         yield ReceivedFrame(message, end - start, cost)
@@ -348,44 +350,47 @@ def _decode_leading_status(data: bytes) -> ReceivedFrame | None:
     return ReceivedFrame(status, unpacker.tell(), 1)
 
 
-def peer_claimed_height(known: int, peer: Address, message: WireMessage) -> int:
+def peer_claimed_height(last_height: int, peer: Address, message: WireMessage) -> int:
     """Return the height that `peer` claims after sending `message`, given its previous
     claim. Its PREPAREs count too, because they arrive more often than its status.
     """
     if isinstance(message, Status):
         return message.height
     if isinstance(message, PrepareMessage) and message.signed.author == peer:
-        return max(known, message.signed.payload.height - 1)
-    return known
+        return max(last_height, message.signed.payload.height - 1)
+    return last_height
 
 
 def message_rate_limit_cost(message: WireMessage) -> int:
     """Return a message's rate-limit cost, which is 1 for most types."""
     match message:
         case TransactionBatch(transactions) | Transactions(_, transactions):
-            return 1 + len(transactions) // ITEMS_PER_TOKEN
+            return 1 + len(transactions) // TXS_OR_HASHES_PER_RATE_LIMIT_TOKEN
         case GetTransactions(hashes=hashes):
-            return REQUEST_COST + len(hashes) // ITEMS_PER_TOKEN
+            return (
+                DATA_REQUEST_TOKEN_COST
+                + len(hashes) // TXS_OR_HASHES_PER_RATE_LIMIT_TOKEN
+            )
         case CollectSignatures():
-            return COLLECT_SIGNATURES_COST
+            return COLLECT_SIGNATURES_TOKEN_COST
         case NodeRecords(_, records):
             return 1 + len(records)
         case GetBlocks() | GetBlockByDigest() | GetSignatures():
-            return REQUEST_COST
+            return DATA_REQUEST_TOKEN_COST
         case _:
             return 1
 
 
-def _decode_consensus(
-    raw: bytes, consensus: ConsensusDecoder
+def _decode_consensus_message(
+    raw: bytes, decoder: ConsensusDecoder
 ) -> tuple[Message | None, int]:
     try:
-        return consensus(raw)
+        return decoder(raw)
     except MessageInvalid as error:
         raise FrameError(f"consensus message: {error}") from error
 
 
-def _message_fields(message: WireMessage) -> tuple[Any, ...]:
+def _message_to_frame_fields(message: WireMessage) -> tuple[Any, ...]:
     match message:
         case TransactionBatch(transactions):
             return (FrameKind.TRANSACTION_BATCH, transactions)
@@ -423,34 +428,36 @@ def _message_fields(message: WireMessage) -> tuple[Any, ...]:
         case CollectedSignatures(request_id, witnesses, messages):
             joined = b"".join(witnesses)
             return (FrameKind.COLLECTED_SIGNATURES, request_id, joined, messages)
-        case NodeRecords(seen_as, records):
+        case NodeRecords(observed_ip, records):
             encoded = [record.encode() for record in records]
-            return (FrameKind.NODE_RECORDS, seen_as.encode(), encoded)
+            return (FrameKind.NODE_RECORDS, observed_ip.encode(), encoded)
         case _:
             return (FrameKind.CONSENSUS, encode_message(message))
 
 
-def _split_hashes(joined: bytes) -> Iterable[Hash32]:
+def _split_concatenated_hashes(joined: bytes) -> Iterable[Hash32]:
     if len(joined) % 32:
         raise FrameError("hashes have 32 bytes each")
-    return (Hash32(joined[at : at + 32]) for at in range(0, len(joined), 32))
+    return (Hash32(joined[i : i + 32]) for i in range(0, len(joined), 32))
 
 
 def _read_transaction_batch(reader: MsgpackReader) -> TransactionBatch:
     return TransactionBatch(
-        reader.read_bytes_array(MAX_BATCH_TRANSACTIONS, MAX_BATCH_ITEM_BYTES)
+        reader.read_bytes_array(MAX_BATCH_TRANSACTIONS, MAX_BATCHED_TRANSACTION_BYTES)
     )
 
 
-def _read_get_transactions(reader: MsgpackReader) -> GetTransactions:
+def _read_transactions_request(reader: MsgpackReader) -> GetTransactions:
     request_id = reader.read_int()
     joined = reader.read_bytes(32 * MAX_REQUEST_HASHES)
-    return GetTransactions(request_id, tuple(_split_hashes(joined)))
+    return GetTransactions(request_id, tuple(_split_concatenated_hashes(joined)))
 
 
-def _read_transactions(reader: MsgpackReader) -> Transactions:
+def _read_transactions_response(reader: MsgpackReader) -> Transactions:
     request_id = reader.read_int()
-    raw_txs = reader.read_bytes_array(MAX_BATCH_TRANSACTIONS, MAX_BATCH_ITEM_BYTES)
+    raw_txs = reader.read_bytes_array(
+        MAX_BATCH_TRANSACTIONS, MAX_BATCHED_TRANSACTION_BYTES
+    )
     return Transactions(request_id, raw_txs)
 
 
@@ -459,13 +466,13 @@ def _read_status(reader: MsgpackReader) -> Status:
     return Status(height, digest, reader.read_int(), bool(reader.read_int(1)))
 
 
-def _read_get_blocks(reader: MsgpackReader) -> GetBlocks:
+def _read_blocks_request(reader: MsgpackReader) -> GetBlocks:
     return GetBlocks(
         reader.read_int(), reader.read_int(), reader.read_int(MAX_BLOCKS_PER_RESPONSE)
     )
 
 
-def _read_blocks(reader: MsgpackReader) -> Blocks:
+def _read_blocks_response(reader: MsgpackReader) -> Blocks:
     request_id = reader.read_int()
     blocks = []
     for _ in range(reader.read_array_length(MAX_BLOCKS_PER_RESPONSE)):
@@ -475,39 +482,41 @@ def _read_blocks(reader: MsgpackReader) -> Blocks:
     return Blocks(request_id, tuple(blocks))
 
 
-def _read_get_block_by_digest(reader: MsgpackReader) -> GetBlockByDigest:
+def _read_block_by_digest_request(reader: MsgpackReader) -> GetBlockByDigest:
     return GetBlockByDigest(
         reader.read_int(), reader.read_int(), Hash32(reader.read_fixed_bytes(32))
     )
 
 
-def _read_block_by_digest(reader: MsgpackReader) -> BlockByDigest:
+def _read_block_by_digest_response(reader: MsgpackReader) -> BlockByDigest:
     return BlockByDigest(reader.read_int(), reader.read_bytes(MAX_FRAME_BYTES))
 
 
-def _read_get_signatures(reader: MsgpackReader) -> GetSignatures:
+def _read_signatures_request(reader: MsgpackReader) -> GetSignatures:
     return GetSignatures(reader.read_int(), Address(reader.read_fixed_bytes(20)))
 
 
-def _read_signatures(reader: MsgpackReader) -> Signatures:
+def _read_signatures_response(reader: MsgpackReader) -> Signatures:
     request_id = reader.read_int()
     return Signatures(
         request_id,
-        reader.read_bytes_array(MAX_OBSERVED_SIGNATURES, MAX_STRIPPED_MESSAGE_BYTES),
+        reader.read_bytes_array(
+            MAX_SIGNATURES_PER_RESPONSE, MAX_STRIPPED_QBFT_MESSAGE_BYTES
+        ),
     )
 
 
-def _read_oldest_block(reader: MsgpackReader) -> OldestBlock:
+def _read_oldest_block_message(reader: MsgpackReader) -> OldestBlock:
     return OldestBlock(reader.read_int())
 
 
 def _read_unlinked_validators(reader: MsgpackReader) -> Unlinked:
-    return Unlinked(_read_addresses(reader))
+    return Unlinked(_read_validator_addresses(reader))
 
 
-def _read_collect_signatures(reader: MsgpackReader) -> CollectSignatures:
+def _read_collect_signatures_request(reader: MsgpackReader) -> CollectSignatures:
     request_id, validator = reader.read_int(), Address(reader.read_fixed_bytes(20))
-    already_asked = _read_addresses(reader)
+    already_asked = _read_validator_addresses(reader)
     return CollectSignatures(
         request_id,
         validator,
@@ -517,32 +526,32 @@ def _read_collect_signatures(reader: MsgpackReader) -> CollectSignatures:
 
 
 def _read_collected_signatures(reader: MsgpackReader) -> CollectedSignatures:
-    request_id, witnesses = reader.read_int(), _read_addresses(reader)
+    request_id, witnesses = reader.read_int(), _read_validator_addresses(reader)
     messages = reader.read_bytes_array(
-        MAX_OBSERVED_SIGNATURES, MAX_STRIPPED_MESSAGE_BYTES
+        MAX_SIGNATURES_PER_RESPONSE, MAX_STRIPPED_QBFT_MESSAGE_BYTES
     )
     return CollectedSignatures(request_id, witnesses, messages)
 
 
-def _read_addresses(reader: MsgpackReader) -> tuple[Address, ...]:
+def _read_validator_addresses(reader: MsgpackReader) -> tuple[Address, ...]:
     joined = reader.read_bytes(20 * MAX_VALIDATORS)
     if len(joined) % 20:
         raise FrameError("addresses have 20 bytes each")
-    return tuple(Address(joined[at : at + 20]) for at in range(0, len(joined), 20))
+    return tuple(Address(joined[i : i + 20]) for i in range(0, len(joined), 20))
 
 
 def _read_node_records(reader: MsgpackReader) -> NodeRecords:
-    seen_as = reader.read_bytes(MAX_IP_BYTES)
+    raw_ip = reader.read_bytes(MAX_IP_BYTES)
     raw_records = reader.read_bytes_array(
         MAX_NODE_RECORDS_PER_MESSAGE, MAX_RECORD_BYTES
     )
     try:
-        return NodeRecords(decode_ip(seen_as), tuple(map(decode_record, raw_records)))
+        return NodeRecords(decode_ip(raw_ip), tuple(map(decode_record, raw_records)))
     except ValueError as error:
         raise FrameError(f"a node's record: {error}") from error
 
 
-FIELD_COUNTS: dict[int, int] = {
+FIELD_COUNTS_BY_FRAME_KIND: dict[int, int] = {
     FrameKind.CONSENSUS: 1,
     FrameKind.TRANSACTION_BATCH: 1,
     FrameKind.GET_TRANSACTIONS: 2,
@@ -560,24 +569,24 @@ FIELD_COUNTS: dict[int, int] = {
     FrameKind.NODE_RECORDS: 2,
     FrameKind.OLDEST_BLOCK: 1,
 }
-MAX_FIELDS = 1 + max(FIELD_COUNTS.values())
-MAX_FRAME_KIND = int(max(FIELD_COUNTS))
-DECODERS: dict[int, Callable[[MsgpackReader], WireMessage]] = {
+MAX_FIELDS_PER_FRAME = 1 + max(FIELD_COUNTS_BY_FRAME_KIND.values())
+MAX_FRAME_KIND = int(max(FIELD_COUNTS_BY_FRAME_KIND))
+DECODERS_BY_FRAME_KIND: dict[int, Callable[[MsgpackReader], WireMessage]] = {
     FrameKind.TRANSACTION_BATCH: _read_transaction_batch,
-    FrameKind.GET_TRANSACTIONS: _read_get_transactions,
-    FrameKind.TRANSACTIONS: _read_transactions,
+    FrameKind.GET_TRANSACTIONS: _read_transactions_request,
+    FrameKind.TRANSACTIONS: _read_transactions_response,
     FrameKind.STATUS: _read_status,
-    FrameKind.GET_BLOCKS: _read_get_blocks,
-    FrameKind.BLOCKS: _read_blocks,
-    FrameKind.GET_BLOCK_BY_DIGEST: _read_get_block_by_digest,
-    FrameKind.BLOCK_BY_DIGEST: _read_block_by_digest,
-    FrameKind.GET_SIGNATURES: _read_get_signatures,
-    FrameKind.SIGNATURES: _read_signatures,
+    FrameKind.GET_BLOCKS: _read_blocks_request,
+    FrameKind.BLOCKS: _read_blocks_response,
+    FrameKind.GET_BLOCK_BY_DIGEST: _read_block_by_digest_request,
+    FrameKind.BLOCK_BY_DIGEST: _read_block_by_digest_response,
+    FrameKind.GET_SIGNATURES: _read_signatures_request,
+    FrameKind.SIGNATURES: _read_signatures_response,
     FrameKind.UNLINKED: _read_unlinked_validators,
-    FrameKind.COLLECT_SIGNATURES: _read_collect_signatures,
+    FrameKind.COLLECT_SIGNATURES: _read_collect_signatures_request,
     FrameKind.COLLECTED_SIGNATURES: _read_collected_signatures,
     FrameKind.NODE_RECORDS: _read_node_records,
-    FrameKind.OLDEST_BLOCK: _read_oldest_block,
+    FrameKind.OLDEST_BLOCK: _read_oldest_block_message,
 }
 
 
@@ -588,9 +597,9 @@ class PeerConsensusDecoder:
     Recovering the signer is the most expensive part of receiving a message. Validators
     resend messages while a round is stalled and when a peer connects. The peer's newest
     messages are therefore cached by their bytes. A repeated message is not decoded
-    again and costs DUPLICATE_MESSAGE_COST. It is still delivered, because it shows that
-    its author is alive. A message that the peer relays for another validator costs
-    RELAYED_MESSAGE_COST.
+    again and costs DUPLICATE_MESSAGE_TOKEN_COST. It is still delivered, because it
+    shows that its author is alive. A message that the peer relays for another validator
+    costs RELAYED_MESSAGE_TOKEN_COST.
 
     Each connection has its own cache, so that peers cannot evict each other's messages.
     """
@@ -599,7 +608,7 @@ class PeerConsensusDecoder:
         self,
         sender: Address,
         domain: SigningDomain,
-        verifier: Verifier,
+        verifier: SignatureVerifier,
         votes: VoteDecoder | None = None,
     ) -> None:
         """`votes` is a decoder that caches vote payloads. One instance can be shared by
@@ -610,46 +619,51 @@ class PeerConsensusDecoder:
         if type(verifier) is Secp256k1Verifier:
             verifier = Secp256k1Verifier(likely=sender)
         self._verifier = verifier
-        self._cache: dict[bytes, Message] = {}
-        self._cache_bytes = 0
+        self._message_cache: dict[bytes, Message] = {}
+        self._cache_size_bytes = 0
 
     def decode(self, data: bytes) -> tuple[Message, int]:
         """Return the decoded message and its rate-limit cost. Raises MessageInvalid."""
-        cached = self._cache.get(data)
+        cached = self._message_cache.get(data)
         if cached is not None:
-            return cached, rate_limits.DUPLICATE_MESSAGE_COST
+            return cached, rate_limits.DUPLICATE_MESSAGE_TOKEN_COST
         message = self._vote_decoder.decode(data, self._verifier)
         self._cache_message(data, message)
-        return message, self._message_cost(message)
+        return message, self._rate_limit_cost(message)
 
     def _cache_message(self, data: bytes, message: Message) -> None:
         """Cache a message and evict the oldest ones. Oversized messages are skipped."""
-        if len(data) > limits.MAX_CACHED_BYTES:
+        if len(data) > limits.MAX_CONSENSUS_CACHE_BYTES:
             return
-        self._cache[data] = message
-        self._cache_bytes += len(data)
+        self._message_cache[data] = message
+        self._cache_size_bytes += len(data)
         while (
-            len(self._cache) > limits.MAX_CACHED_MESSAGES
-            or self._cache_bytes > limits.MAX_CACHED_BYTES
+            len(self._message_cache) > limits.MAX_CONSENSUS_CACHE_MESSAGES
+            or self._cache_size_bytes > limits.MAX_CONSENSUS_CACHE_BYTES
         ):
-            oldest = next(iter(self._cache))
-            del self._cache[oldest]
-            self._cache_bytes -= len(oldest)
+            oldest = next(iter(self._message_cache))
+            del self._message_cache[oldest]
+            self._cache_size_bytes -= len(oldest)
 
-    def _message_cost(self, message: Message) -> int:
+    def _rate_limit_cost(self, message: Message) -> int:
         """Return a consensus message's cost in rate limit tokens, based on how many
         signatures and transaction hashes it contains.
         """
-        is_own = message.signed.author == self._sender
-        cost = rate_limits.VOTE_COST if is_own else rate_limits.RELAYED_MESSAGE_COST
+        is_direct = message.signed.author == self._sender
+        cost = (
+            rate_limits.VOTE_TOKEN_COST
+            if is_direct
+            else rate_limits.RELAYED_MESSAGE_TOKEN_COST
+        )
         match message:
             case ProposalMessage(round_changes=changes, prepares=prepares):
                 signatures = len(changes) + len(prepares)
                 cost += (
-                    len(message.block.transaction_hashes) // rate_limits.ITEMS_PER_TOKEN
+                    len(message.block.transaction_hashes)
+                    // rate_limits.TXS_OR_HASHES_PER_RATE_LIMIT_TOKEN
                 )
             case RoundChangeMessage(prepares=prepares):
                 signatures = len(prepares)
             case _:
                 signatures = 0
-        return cost + signatures * rate_limits.JUSTIFICATION_COST
+        return cost + signatures * rate_limits.EMBEDDED_SIGNATURE_TOKEN_COST

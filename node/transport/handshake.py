@@ -34,7 +34,7 @@ from chandlery.common.ethereum import rlp
 from chandlery.node.chain.changes import MIN_WIRE_VERSION_BY_FORK
 from chandlery.node.chain.genesis import Genesis
 from chandlery.node.chain.hardforks import Hardfork
-from chandlery.node.chain.validators import Signer, Verifier
+from chandlery.node.chain.validators import SignatureVerifier, Signer
 from chandlery.node.consensus.codec import WIRE_VERSION
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.secp256k1 import SignatureError
@@ -64,9 +64,10 @@ HELLO_FIELD_COUNT = 7
 LATEST_WIRE_VERSION = 6
 """The newest peer protocol version that this release understands.
 
-Increase this number for each new message type (`frames.MIN_WIRE_VERSIONS`) and each
-hard fork (`MIN_WIRE_VERSION_BY_FORK`). If older releases cannot safely ignore a change,
-increase WIRE_VERSION instead. Nodes refuse peers with a different WIRE_VERSION.
+Increase this number for each new message type
+(`frames.MIN_WIRE_VERSION_BY_MESSAGE_TYPE`) and each hard fork
+(`MIN_WIRE_VERSION_BY_FORK`). If older releases cannot safely ignore a change, increase
+WIRE_VERSION instead. Nodes refuse peers with a different WIRE_VERSION.
 """
 USER_AGENT_FORMAT = "chandlery wire/{}"
 USER_AGENT = USER_AGENT_FORMAT.format(LATEST_WIRE_VERSION)
@@ -74,7 +75,7 @@ USER_AGENT = USER_AGENT_FORMAT.format(LATEST_WIRE_VERSION)
 advertises this node's peer protocol version. The first release of chandlery neither
 sends nor reads a version in these headers.
 """
-SPARE_CONNECTION_USER_AGENT_TAG = "spare"
+LOW_PRIORITY_USER_AGENT_TAG = "spare"
 """A word that a non-validator appends to its User-Agent header if it already has
 another connection. The server then gives it a lower priority when connection slots are
 scarce.
@@ -93,7 +94,7 @@ class HandshakeRefused(Exception):
     def __init__(self, reason: str, is_permanent: bool = True, kind: str = "") -> None:
         super().__init__(reason)
         self.is_permanent = is_permanent
-        self.kind = kind or reason
+        self.metric_label = kind or reason
 
 
 class PeerLimitReached(HandshakeRefused):
@@ -180,7 +181,7 @@ def decode_hello(data: bytes) -> Hello:
         reader = MsgpackReader(data, MAX_HELLO_BYTES)
         reader.expect_array(HELLO_FIELD_COUNT)
         hello = _read_hello(reader)
-        _expect_end(reader)
+        _expect_end_of_input(reader)
     except FrameError as error:
         text = f"malformed hello: {error}"
         raise HandshakeRefused(text, kind="malformed hello") from error
@@ -198,7 +199,7 @@ def decode_challenge(data: bytes) -> Challenge:
             reader.read_fixed_bytes(32),
             Signature(reader.read_fixed_bytes(65)),
         )
-        _expect_end(reader)
+        _expect_end_of_input(reader)
     except FrameError as error:
         raise HandshakeRefused(f"malformed challenge: {error}") from error
     return challenge
@@ -215,7 +216,7 @@ def decode_proof(header: str) -> ClientProof:
         hello = _read_hello(reader)
         nonce = reader.read_fixed_bytes(NONCE_BYTES)
         proof = ClientProof(hello, nonce, Signature(reader.read_fixed_bytes(65)))
-        _expect_end(reader)
+        _expect_end_of_input(reader)
     except (FrameError, binascii.Error, ValueError) as error:
         text = f"malformed proof: {error}"
         raise HandshakeRefused(text, kind="malformed proof") from error
@@ -230,8 +231,8 @@ def advertised_wire_version(newest_fork: Hardfork) -> int:
     if it would promise a later fork.
     """
     version_caps = [
-        since - 1
-        for name, since in MIN_WIRE_VERSION_BY_FORK.items()
+        min_version - 1
+        for name, min_version in MIN_WIRE_VERSION_BY_FORK.items()
         if Hardfork[name.upper()] > newest_fork
     ]
     return min([LATEST_WIRE_VERSION, *version_caps])
@@ -254,9 +255,9 @@ def validate_chain_identity(ours: ChainIdentity, theirs: ChainIdentity) -> None:
         ("fork schedule", theirs.fork_digest.hex(), ours.fork_digest.hex()),
         ("genesis", theirs.genesis_hash.hex(), ours.genesis_hash.hex()),
     )
-    for name, other, own_value in differences:
-        if other != own_value:
-            text = f"different {name}: yours {other}, here {own_value}"
+    for name, peer_value, own_value in differences:
+        if peer_value != own_value:
+            text = f"different {name}: yours {peer_value}, here {own_value}"
             raise HandshakeRefused(text, kind=f"different {name}")
 
 
@@ -269,7 +270,7 @@ class ServerHandshake:
         self,
         identity: ChainIdentity,
         signer: Signer,
-        verifier: Verifier,
+        verifier: SignatureVerifier,
         fingerprint: bytes,
         secret: bytes,
     ) -> None:
@@ -337,17 +338,17 @@ class ServerHandshake:
             raise HandshakeRefused("this is the node itself, or one with its key")
 
     def _derive_nonce(self, hello: Hello, issued_ms: int) -> bytes:
-        issued = issued_ms.to_bytes(8, "big")
-        keyed = hmac.digest(self._nonce_hmac_key, issued + hello.encode(), "sha256")
-        return issued + keyed[: NONCE_BYTES - 8]
+        timestamp = issued_ms.to_bytes(8, "big")
+        mac = hmac.digest(self._nonce_hmac_key, timestamp + hello.encode(), "sha256")
+        return timestamp + mac[: NONCE_BYTES - 8]
 
     def _expire_nonces(self, at_ms: int) -> None:
-        old = [
+        expired = [
             n
-            for n, used in self._used_nonces.items()
-            if at_ms - used > NONCE_LIFETIME_MS
+            for n, used_ms in self._used_nonces.items()
+            if at_ms - used_ms > NONCE_LIFETIME_MS
         ]
-        for nonce in old:
+        for nonce in expired:
             del self._used_nonces[nonce]
 
 
@@ -356,7 +357,7 @@ def answer_challenge(
     challenge: Challenge,
     expected: Address,
     signer: Signer,
-    verifier: Verifier,
+    verifier: SignatureVerifier,
 ) -> ClientProof:
     """Verify the server's challenge and return the client's proof.
 
@@ -381,7 +382,7 @@ def answer_challenge(
 
 
 def _validate_signature(
-    verifier: Verifier, digest: Hash32, signature: bytes, expected: Address
+    verifier: SignatureVerifier, digest: Hash32, signature: bytes, expected: Address
 ) -> None:
     try:
         author = verifier.recover_signer(digest, signature)
@@ -442,6 +443,6 @@ def _read_hello(reader: MsgpackReader) -> Hello:
     )
 
 
-def _expect_end(reader: MsgpackReader) -> None:
+def _expect_end_of_input(reader: MsgpackReader) -> None:
     if not reader.is_at_end:
         raise FrameError("more than expected")

@@ -15,12 +15,12 @@ MAX_HEADER_BYTES = 2_048
 """Maximum size of one HTTP header line. It must be large enough for the Authorization
 header of the peer handshake.
 """
-MAX_REFUSAL_BYTES = 256
+MAX_REFUSAL_REASON_BYTES = 256
 """Maximum length of the text that explains why a handshake was refused."""
 MAX_FRAME_BYTES = 8_000_000
 """Maximum size of a peer's WebSocket message, which may hold several frames."""
 MAX_FRAMES_PER_MESSAGE = 4_096
-MAX_BATCH_ITEM_BYTES = MAX_TRANSACTION_BYTES
+MAX_BATCHED_TRANSACTION_BYTES = MAX_TRANSACTION_BYTES
 """Maximum size of one transaction in a batch."""
 
 # Unauthenticated connections
@@ -39,7 +39,7 @@ and its signed proof of identity.
 """
 MAX_UNAUTHENTICATED_CONNECTIONS = 64
 """Maximum number of unauthenticated connections. Beyond it, the oldest is closed."""
-MAX_UNAUTHENTICATED_PER_ADDRESS = 32
+MAX_PENDING_HANDSHAKES_PER_IP = 32
 SYN_ACK_RETRIES = 1
 """Number of SYN-ACK retransmissions. The kernel drops a half-open connection after
 three seconds instead of its default of about a minute."""
@@ -59,21 +59,21 @@ FOLLOWER_FLUSH_INTERVAL_S = 0.02
 this node. Batching reduces the writes to that peer from one per vote to about one per
 block.
 """
-GOSSIP_DROP_QUEUE_BYTES = 8_000_000
+GOSSIP_DROP_THRESHOLD_BYTES = 8_000_000
 """Size of a peer's send queue above which no more transaction batches are queued for
 that peer. The peer can still request a missed transaction when a proposed block lists
 it.
 """
-MAX_QUEUE_BYTES = 32_000_000
-MAX_QUEUE_FRAMES = 16_384
+MAX_SEND_QUEUE_BYTES = 32_000_000
+MAX_SEND_QUEUE_FRAMES = 16_384
 """Limits on a peer's send queue, in bytes and in frames. A peer whose queue exceeds
 either limit is disconnected.
 """
 
 # Receiving
 
-MAX_CACHED_MESSAGES = 256
-MAX_CACHED_BYTES = 500_000
+MAX_CONSENSUS_CACHE_MESSAGES = 256
+MAX_CONSENSUS_CACHE_BYTES = 500_000
 """Limits, by count and by bytes, on the per-connection cache that detects repeated
 consensus messages.
 """
@@ -129,7 +129,7 @@ INITIAL_BACKOFF_S = 0.1
 BACKOFF_CAP_S = 1.0
 BACKOFF_AFTER_REFUSAL_S = 10.0
 """Redial delay after a refusal that only an operator can resolve."""
-BACKOFF_PEER_FULL_S = 30.0
+BACKOFF_AFTER_PEER_LIMIT_S = 30.0
 """Delay before redialling a node that refused the connection because it had reached its
 connection limit.
 """
@@ -141,16 +141,16 @@ MAX_STORED_SUGGESTED_PEERS = 64
 """Maximum number of suggested nodes that a non-validator remembers. A peer with no free
 connection slot suggests other nodes to dial instead.
 """
-DIAL_FOLLOWERS_FIRST_DURATION_S = 2.0
+STARTUP_VALIDATOR_DIAL_DELAY_S = 2.0
 """Time after startup during which a non-validator tries other non-validators before it
 dials any validator.
 """
-STALE_PEERS_AFTER_S = 15.0
+MIN_PEER_STALENESS_TIMEOUT_S = 15.0
 """Time without a new block after which a non-validator treats its peers as out of date.
 The non-validator then dials the validators in its configuration. If three of the
 chain's empty block periods are longer than this time, they apply instead.
 """
-ISOLATED_AFTER_S = 5.0
+FOLLOWER_ISOLATION_TIMEOUT_S = 5.0
 """A non-validator that has had no peer for this long dials any validator whose endpoint
 it knows.
 """

@@ -36,7 +36,7 @@ from websockets.protocol import Protocol, State
 from websockets.server import ServerProtocol
 from websockets.uri import parse_uri
 
-from chandlery.common.connections import clear_tracebacks
+from chandlery.common.connections import clear_exception_tracebacks
 from chandlery.node.transport import limits
 from chandlery.node.transport.frames import FrameError
 from chandlery.node.transport.handshake import HandshakeRefused
@@ -72,21 +72,21 @@ class WebSocketLink(asyncio.Protocol):
         before the WebSocket upgrade. It is notified when the connection is lost.
         """
         self._websocket_protocol = core
-        self._previous_protocol = previous
+        self._pre_upgrade_protocol = previous
         self._transport: asyncio.Transport
         self._unparsed_chunks: deque[memoryview] = deque()
-        self._events: deque[Request | Response | Frame] = deque()
+        self._parsed_websocket_events: deque[Request | Response | Frame] = deque()
         self._partial_frame_bytes = 0
         """The number of bytes parsed since the last complete WebSocket frame."""
         self._transfer_rate_timer: asyncio.TimerHandle | None = None
-        self._is_too_slow = False
-        self.read_count = 0
+        self._is_below_min_transfer_rate = False
+        self.socket_read_count = 0
         """The number of times that data was received."""
         self.on_read: Callable[[int], None] = _noop_on_read
         """A callback that receives the number of newly arrived bytes. It is called with
         0 when an error is waiting to be raised by `next_frame`.
         """
-        self.disconnected = asyncio.Event()
+        self.disconnected_event = asyncio.Event()
 
     @staticmethod
     def accept(request: web.BaseRequest, server_name: str) -> "WebSocketLink":
@@ -106,10 +106,10 @@ class WebSocketLink(asyncio.Protocol):
             raise HandshakeRefused("expected a WebSocket upgrade")
         response.headers["Server"] = server_name
         max_bytes = limits.MAX_FRAME_BYTES
-        core = ServerProtocol(
+        protocol = ServerProtocol(
             state=State.OPEN, max_size=max_bytes, logger=_websockets_logger
         )
-        link = WebSocketLink(core, request.protocol)
+        link = WebSocketLink(protocol, request.protocol)
         link.connection_made(request.transport)
         request.transport.set_protocol(link)
         request.transport.write(response.serialize())
@@ -126,25 +126,25 @@ class WebSocketLink(asyncio.Protocol):
         has status 101, and closed otherwise. Raises OSError.
         """
         uri = parse_uri(f"{'wss' if context else 'ws'}://{target.endpoint}/peer")
-        core = ClientProtocol(
+        protocol = ClientProtocol(
             uri, max_size=limits.MAX_FRAME_BYTES, logger=_websockets_logger
         )
-        link = WebSocketLink(core)
-        await link._connect(target, context)
+        link = WebSocketLink(protocol)
+        await link._open_tcp_connection(target, context)
         try:
             tls = link._transport.get_extra_info("ssl_object")
             if context and sha256(tls.getpeercert(True)).digest() != fingerprint:
                 raise CertificateMismatch
-            request = core.connect()
+            request = protocol.connect()
             request.headers.update(headers)
-            core.send_request(request)
+            protocol.send_request(request)
             link._flush()
-            return link, await link._read_response()
+            return link, await link._read_upgrade_response()
         finally:
-            if core.state is not State.OPEN:
+            if protocol.state is not State.OPEN:
                 link._transport.abort()
 
-    async def _connect(
+    async def _open_tcp_connection(
         self, target: DialTarget, context: ssl.SSLContext | None
     ) -> None:
         """Try each IP address of the host, splitting the timeout evenly among them."""
@@ -167,22 +167,22 @@ class WebSocketLink(asyncio.Protocol):
                 if number == len(addrinfos):
                     raise
 
-    async def _read_response(self) -> Response:
-        arrived = asyncio.Event()
-        self.on_read = lambda _: arrived.set()
-        while not self._events:
+    async def _read_upgrade_response(self) -> Response:
+        data_ready = asyncio.Event()
+        self.on_read = lambda _: data_ready.set()
+        while not self._parsed_websocket_events:
             if self._unparsed_chunks:
                 self._parse_received_data()
             elif (
-                self.disconnected.is_set()
+                self.disconnected_event.is_set()
                 or self._websocket_protocol.handshake_exc is not None
             ):
                 raise ConnectionError("no valid response to the upgrade")
             else:
-                await arrived.wait()
-                arrived.clear()
+                await data_ready.wait()
+                data_ready.clear()
         self.on_read = _noop_on_read
-        response = cast("Response", self._events.popleft())
+        response = cast("Response", self._parsed_websocket_events.popleft())
         if (
             response.status_code == 101
             and self._websocket_protocol.handshake_exc is not None
@@ -201,17 +201,17 @@ class WebSocketLink(asyncio.Protocol):
             self._websocket_protocol.state is State.OPEN
             or self._websocket_protocol.state is State.CONNECTING
         ):
-            self.read_count += 1
+            self.socket_read_count += 1
             self._unparsed_chunks.append(memoryview(data))
             self.on_read(len(data))
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self.disconnected.set()
+        self.disconnected_event.set()
         if self._websocket_protocol.state is State.CONNECTING:
             self.on_read(0)
-        if self._previous_protocol is not None:
-            self._previous_protocol.connection_lost(exc)
-            self._previous_protocol = None
+        if self._pre_upgrade_protocol is not None:
+            self._pre_upgrade_protocol.connection_lost(exc)
+            self._pre_upgrade_protocol = None
 
     # Receiving
 
@@ -221,15 +221,15 @@ class WebSocketLink(asyncio.Protocol):
 
         The caller need not answer a ping frame, because the pong is sent automatically.
         """
-        while not self._events:
-            if self._is_too_slow:
+        while not self._parsed_websocket_events:
+            if self._is_below_min_transfer_rate:
                 raise FrameError("WebSocket: a message that comes too slowly")
             if self._websocket_protocol.parser_exc is not None:
                 raise FrameError(f"WebSocket: {self._websocket_protocol.parser_exc}")
             if not self._unparsed_chunks:
                 return None
             self._parse_received_data()
-        frame = cast("Frame", self._events.popleft())
+        frame = cast("Frame", self._parsed_websocket_events.popleft())
         if not frame.fin:
             raise FrameError("WebSocket: fragmented messages are not allowed")
         return frame.opcode, bytes(frame.data)
@@ -238,17 +238,19 @@ class WebSocketLink(asyncio.Protocol):
         data = self._unparsed_chunks.popleft()
         if len(data) > PARSE_CHUNK_BYTES:
             self._unparsed_chunks.appendleft(data[PARSE_CHUNK_BYTES:])
-        piece = bytes(data[:PARSE_CHUNK_BYTES])
-        self._websocket_protocol.receive_data(piece)
+        chunk = bytes(data[:PARSE_CHUNK_BYTES])
+        self._websocket_protocol.receive_data(chunk)
         self._flush()
-        self._events.extend(self._websocket_protocol.events_received())
+        self._parsed_websocket_events.extend(self._websocket_protocol.events_received())
         self._partial_frame_bytes = (
-            0 if self._events else self._partial_frame_bytes + len(piece)
+            0
+            if self._parsed_websocket_events
+            else self._partial_frame_bytes + len(chunk)
         )
-        if self._events and self._transfer_rate_timer is not None:
+        if self._parsed_websocket_events and self._transfer_rate_timer is not None:
             self._transfer_rate_timer.cancel()
             self._transfer_rate_timer = None
-        elif not self._events and self._transfer_rate_timer is None:
+        elif not self._parsed_websocket_events and self._transfer_rate_timer is None:
             self._schedule_transfer_rate_check()
 
     def _schedule_transfer_rate_check(self) -> None:
@@ -263,7 +265,7 @@ class WebSocketLink(asyncio.Protocol):
 
     def _check_transfer_rate(self, min_bytes: float) -> None:
         if self._partial_frame_bytes + sum(map(len, self._unparsed_chunks)) < min_bytes:
-            self._is_too_slow = True
+            self._is_below_min_transfer_rate = True
             self.on_read(0)
         elif not self._transport.is_closing():
             self._schedule_transfer_rate_check()
@@ -292,21 +294,23 @@ class WebSocketLink(asyncio.Protocol):
         """The number of buffered bytes that have not been passed to the kernel yet."""
         return self._transport.get_write_buffer_size()
 
-    def send(self, data: bytes) -> None:
+    def send_binary(self, data: bytes) -> None:
         """Send a binary message."""
-        self._send(self._websocket_protocol.send_binary, data)
+        self._send_frame_if_open(self._websocket_protocol.send_binary, data)
 
     def ping(self, data: bytes = b"") -> None:
         """Send a ping."""
-        self._send(self._websocket_protocol.send_ping, data)
+        self._send_frame_if_open(self._websocket_protocol.send_ping, data)
 
     def pong(self, data: bytes) -> None:
         """Send an unsolicited pong."""
-        self._send(self._websocket_protocol.send_pong, data)
+        self._send_frame_if_open(self._websocket_protocol.send_pong, data)
 
-    def _send(self, frame_of: Callable[[bytes], None], data: bytes) -> None:
+    def _send_frame_if_open(
+        self, send_frame: Callable[[bytes], None], data: bytes
+    ) -> None:
         if self.is_open:
-            frame_of(data)
+            send_frame(data)
             self._flush()
 
     def _flush(self) -> None:
@@ -329,9 +333,9 @@ class WebSocketLink(asyncio.Protocol):
                 self._transport.close()
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(timeout_s):
-                        await self.disconnected.wait()
+                        await self.disconnected_event.wait()
         finally:
-            if not self.disconnected.is_set():
+            if not self.disconnected_event.is_set():
                 self._transport.abort()
             self._release_buffers()
 
@@ -342,6 +346,6 @@ class WebSocketLink(asyncio.Protocol):
         if self._transfer_rate_timer is not None:
             self._transfer_rate_timer.cancel()
         self._unparsed_chunks.clear()
-        self._events.clear()
+        self._parsed_websocket_events.clear()
         self._websocket_protocol.receive_eof()
-        clear_tracebacks(self._websocket_protocol.parser_exc)
+        clear_exception_tracebacks(self._websocket_protocol.parser_exc)

@@ -24,7 +24,7 @@ from typing import Protocol, cast
 
 from aiohttp import web
 
-from chandlery.common.connections import clear_tracebacks, wrap_server_tls
+from chandlery.common.connections import clear_exception_tracebacks, wrap_server_tls
 from chandlery.common.ports import (
     WILDCARD_HOSTS,
     address_family,
@@ -37,7 +37,7 @@ from chandlery.node.primitives.types import Address
 from chandlery.node.transport import limits, rate_limits
 from chandlery.node.transport.handshake import (
     ALTERNATIVE_PEERS_HEADER,
-    SPARE_CONNECTION_USER_AGENT_TAG,
+    LOW_PRIORITY_USER_AGENT_TAG,
     USER_AGENT,
     HandshakeRefused,
     PeerLimitReached,
@@ -73,11 +73,11 @@ class UnauthenticatedConnection(asyncio.BufferedProtocol):
         """`on_end` is called when the connection is authenticated, closed or aborted.
         Its argument is the reason for an abort, or "" otherwise.
         """
-        self.address = address
+        self.remote_ip = address
         self._inner_protocol = inner
-        self._on_end = on_end
+        self._on_handshake_ended = on_end
         self._buffer = bytearray(limits.MAX_UNAUTHENTICATED_BYTES + 1)
-        self._bytes_remaining = limits.MAX_UNAUTHENTICATED_BYTES
+        self._remaining_byte_allowance = limits.MAX_UNAUTHENTICATED_BYTES
         self._is_aborted = False
         self._transport: asyncio.Transport | None = None
         loop = asyncio.get_running_loop()
@@ -87,20 +87,20 @@ class UnauthenticatedConnection(asyncio.BufferedProtocol):
 
     def abort(self, reason: str) -> None:
         """End the connection at any stage; further input is not read."""
-        self._end_connection(reason)
+        self._end_handshake(reason)
         self._is_aborted = True
         if self._transport is not None:
             self._transport.abort()
 
     def mark_authenticated(self) -> None:
         """Stop counting the client's bytes, because it has authenticated."""
-        self._end_connection()
+        self._end_handshake()
         if self._transport is not None:
             self._transport.set_protocol(self._inner_protocol)
 
-    def _end_connection(self, reason: str = "") -> None:
+    def _end_handshake(self, reason: str = "") -> None:
         self._handshake_timer.cancel()
-        self._on_end(reason)
+        self._on_handshake_ended(reason)
 
     # Callbacks of the socket's transport
 
@@ -117,12 +117,12 @@ class UnauthenticatedConnection(asyncio.BufferedProtocol):
 
         The buffer has one extra byte, to detect a client that exceeds the allowance.
         """
-        return memoryview(self._buffer)[: self._bytes_remaining + 1]
+        return memoryview(self._buffer)[: self._remaining_byte_allowance + 1]
 
     def buffer_updated(self, nbytes: int) -> None:
         """Count the received bytes and pass them on, or abort if there are too many."""
-        self._bytes_remaining -= nbytes
-        if self._bytes_remaining < 0:
+        self._remaining_byte_allowance -= nbytes
+        if self._remaining_byte_allowance < 0:
             self.abort("more bytes than a handshake has")
         elif isinstance(self._inner_protocol, asyncio.Protocol):
             self._inner_protocol.data_received(bytes(self._buffer[:nbytes]))
@@ -140,7 +140,7 @@ class UnauthenticatedConnection(asyncio.BufferedProtocol):
         self._inner_protocol.resume_writing()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._end_connection()
+        self._end_handshake()
         self._inner_protocol.connection_lost(exc)
         # Drop the references to the transport, protocol and buffer. After a bad
         # request, aiohttp's exception would keep them alive in a reference cycle.
@@ -188,17 +188,17 @@ class Listener:
         self._tls_context = context
         self._handshake = server_side
         self._mesh = gate
-        self._run_peer = run_peer
+        self._serve_peer_connection = run_peer
         self._unauthenticated_connections: dict[object, UnauthenticatedConnection] = {}
         """Unauthenticated connections, keyed by their HTTP protocol, oldest first."""
         self._throttle = HandshakeThrottle(
             self._on_connection_admitted, self._on_throttle_wait_expired
         )
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tls_handshake_tasks: set[asyncio.Task[None]] = set()
         self._socket: socket.socket | None = None
         self.port = 0
         """The bound port, or 0 before `start`."""
-        self._server = web.Server(
+        self._http_server = web.Server(
             self._handle_request,
             access_log=None,
             logger=logging.getLogger(f"{__name__}.http"),
@@ -212,7 +212,7 @@ class Listener:
     @property
     def connection_count(self) -> int:
         """The number of open connections that have completed the TLS handshake."""
-        return len(self._server.connections)
+        return len(self._http_server.connections)
 
     async def start(self) -> None:
         """Bind the port and start accepting. Raises MeshError if the port is taken."""
@@ -254,84 +254,86 @@ class Listener:
         self._socket.close()
         for connection in list(self._unauthenticated_connections.values()):
             connection.abort("")
-        for task in list(self._tasks):
+        for task in list(self._tls_handshake_tasks):
             task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
-        await self._server.shutdown(limits.CLOSE_TIMEOUT_S)
+        await asyncio.gather(*self._tls_handshake_tasks, return_exceptions=True)
+        await self._http_server.shutdown(limits.CLOSE_TIMEOUT_S)
 
-    async def _accept_connections(self, listening: socket.socket) -> None:
-        loop, accepted = asyncio.get_running_loop(), 0
+    async def _accept_connections(self, server_socket: socket.socket) -> None:
+        loop, accept_count = asyncio.get_running_loop(), 0
         while True:
             try:
-                raw, peer_name = await loop.sock_accept(listening)
+                sock, peer_name = await loop.sock_accept(server_socket)
             except OSError as error:
                 # File descriptors ran out, or the client has already closed.
                 log.warning("accepting a connection failed: %s", error)
                 await asyncio.sleep(limits.ACCEPT_RETRY_DELAY_S)
                 continue
             address = canonical_ip(str(peer_name[0])) or str(peer_name[0])
-            accepted += 1
+            accept_count += 1
             if (
-                self._throttle.add(raw, address)
-                or accepted == rate_limits.ACCEPT_BATCH_SIZE
+                self._throttle.admit_or_queue_connection(sock, address)
+                or accept_count == rate_limits.ACCEPTS_BETWEEN_SLEEPS
             ):
-                await asyncio.sleep(accepted / rate_limits.MAX_ACCEPTS_PER_S)
-                accepted = 0
+                await asyncio.sleep(accept_count / rate_limits.MAX_ACCEPTS_PER_S)
+                accept_count = 0
 
-    def _on_connection_admitted(self, raw: socket.socket, address: str) -> None:
-        task = asyncio.ensure_future(self._run_tls_handshake(raw, address))
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+    def _on_connection_admitted(self, sock: socket.socket, address: str) -> None:
+        task = asyncio.ensure_future(self._run_tls_handshake(sock, address))
+        self._tls_handshake_tasks.add(task)
+        task.add_done_callback(self._tls_handshake_tasks.discard)
 
     def _on_throttle_wait_expired(self, address: str) -> None:
         self._mesh.on_refused(address, HandshakeRefused("it connects too often"))
 
-    async def _run_tls_handshake(self, raw: socket.socket, address: str) -> None:
+    async def _run_tls_handshake(self, sock: socket.socket, address: str) -> None:
         """Run the TLS handshake on an accepted socket, and then pass the connection to
         the HTTP server.
         """
-        self._evict_unauthenticated(address)
+        self._evict_oldest_pending_connection(address)
         loop = asyncio.get_running_loop()
-        http = self._server()
-        secured: asyncio.Future[None] = loop.create_future()
+        http = self._http_server()
+        tls_ready: asyncio.Future[None] = loop.create_future()
         inner: asyncio.Protocol | SSLProtocol = http
         if self._tls_context is None:
-            secured.set_result(None)
+            tls_ready.set_result(None)
         else:
             inner = wrap_server_tls(
-                http, self._tls_context, secured, limits.CLOSE_TIMEOUT_S
+                http, self._tls_context, tls_ready, limits.CLOSE_TIMEOUT_S
             )
         connection = UnauthenticatedConnection(
-            address, inner, lambda reason: self._remove_unauthenticated(http, reason)
+            address,
+            inner,
+            lambda reason: self._untrack_pending_connection(http, reason),
         )
         self._unauthenticated_connections[http] = connection
         try:
-            await loop.connect_accepted_socket(lambda: connection, raw)
-            await secured
+            await loop.connect_accepted_socket(lambda: connection, sock)
+            await tls_ready
         except (OSError, ssl.SSLError) as error:
-            clear_tracebacks(error)
+            clear_exception_tracebacks(error)
             connection.abort(f"no TLS: {type(error).__name__}")
 
-    def _remove_unauthenticated(self, http: object, reason: str) -> None:
+    def _untrack_pending_connection(self, http: object, reason: str) -> None:
         """Remove a connection from the table of unauthenticated connections. If
         `reason` is not empty, count the connection as refused for that reason.
         """
         connection = self._unauthenticated_connections.pop(http, None)
         if connection is not None and reason:
-            self._mesh.on_refused(connection.address, HandshakeRefused(reason))
+            self._mesh.on_refused(connection.remote_ip, HandshakeRefused(reason))
 
-    def _evict_unauthenticated(self, address: str) -> None:
+    def _evict_oldest_pending_connection(self, address: str) -> None:
         """Close the oldest unauthenticated connection if a limit has been reached,
         either the limit for this source address or the overall limit.
         """
-        waiting = list(self._unauthenticated_connections.values())
+        pending = list(self._unauthenticated_connections.values())
         same_address = [
-            connection for connection in waiting if connection.address == address
+            connection for connection in pending if connection.remote_ip == address
         ]
-        if len(same_address) >= limits.MAX_UNAUTHENTICATED_PER_ADDRESS:
+        if len(same_address) >= limits.MAX_PENDING_HANDSHAKES_PER_IP:
             same_address[0].abort("a newer one took its place")
-        elif len(waiting) >= limits.MAX_UNAUTHENTICATED_CONNECTIONS:
-            waiting[0].abort("a newer one took its place")
+        elif len(pending) >= limits.MAX_UNAUTHENTICATED_CONNECTIONS:
+            pending[0].abort("a newer one took its place")
 
     async def _handle_request(self, request: web.BaseRequest) -> web.StreamResponse:
         connection = self._unauthenticated_connections.get(request.protocol)
@@ -357,7 +359,7 @@ class Listener:
     def _refuse_handshake(
         self, connection: UnauthenticatedConnection, refusal: HandshakeRefused
     ) -> web.Response:
-        self._mesh.on_refused(connection.address, refusal)
+        self._mesh.on_refused(connection.remote_ip, refusal)
         return _refusal_response(refusal)
 
     async def _handle_hello(self, request: web.BaseRequest) -> web.Response:
@@ -382,7 +384,7 @@ class Listener:
         address = self._handshake.verify_client_proof(proof, _now_ms())
         agent = request.headers.get("User-Agent", "")
         self._mesh.validate_inbound(
-            address, SPARE_CONNECTION_USER_AGENT_TAG in agent.split()
+            address, LOW_PRIORITY_USER_AGENT_TAG in agent.split()
         )
         connection.mark_authenticated()
         try:
@@ -392,15 +394,17 @@ class Listener:
         except HandshakeRefused:
             connection.abort("")
             raise
-        self._throttle.on_authenticated(connection.address)
-        peer = Peer(address, connection.address, True, link, parse_wire_version(agent))
-        began_s = time.monotonic()
+        self._throttle.on_authenticated(connection.remote_ip)
+        peer = Peer(
+            address, connection.remote_ip, True, link, parse_wire_version(agent)
+        )
+        start_s = time.monotonic()
         try:
-            await self._run_peer(peer)
+            await self._serve_peer_connection(peer)
         finally:
-            if time.monotonic() - began_s < limits.EARLY_DISCONNECT_THRESHOLD_S:
-                bucket = self._throttle.buckets[connection.address]
-                bucket.take_with_overdraft(rate_limits.EARLY_DISCONNECT_COST)
+            if time.monotonic() - start_s < limits.EARLY_DISCONNECT_THRESHOLD_S:
+                bucket = self._throttle.token_buckets[connection.remote_ip]
+                bucket.take_with_overdraft(rate_limits.EARLY_DISCONNECT_TOKEN_COST)
             # Abort the socket. Otherwise the TLS layer would keep reading from it until
             # the peer sends a close_notify.
             connection.abort("")
@@ -411,7 +415,7 @@ class Listener:
 
 def _refusal_response(refusal: HandshakeRefused) -> web.Response:
     status = 403 if refusal.is_permanent else 409
-    text = str(refusal)[: limits.MAX_REFUSAL_BYTES]
+    text = str(refusal)[: limits.MAX_REFUSAL_REASON_BYTES]
     response = web.Response(status=status, text=text)
     # Answer 503 instead of 409, because clients retry immediately after a 409.
     if isinstance(refusal, PeerLimitReached):

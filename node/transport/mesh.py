@@ -5,8 +5,7 @@ single event loop, in this order:
 
 1. Construct it. The constructor reads the TLS certificate.
 2. Call `set_allowed_validators` with the validators' addresses. Until then, only the
-permitted
-   non-validators (observers) may connect.
+   permitted non-validators (observers) may connect.
 3. Await `start`, which binds the port and dials peers in the background. If `p2p.port`
    is 0, the system chooses the port, and `Mesh.port` returns it.
 4. Await `stop` to end all connections and tasks.
@@ -42,14 +41,14 @@ from pathlib import Path
 from chandlery.node.chain.genesis import Genesis
 from chandlery.node.chain.validators import (
     Secp256k1Verifier,
+    SignatureVerifier,
     Signer,
     SigningDomain,
-    Verifier,
 )
 from chandlery.node.config import P2pConfig
 from chandlery.node.consensus.codec import VoteDecoder
 from chandlery.node.consensus.messages import ProposalMessage
-from chandlery.node.driver.ports import Inbox, PeerInfo, WireMessage
+from chandlery.node.driver.ports import PeerEventHandler, PeerInfo, WireMessage
 from chandlery.node.gossip.messages import Status, TransactionBatch
 from chandlery.node.gossip.records import AddressBook, RecordKind
 from chandlery.node.primitives.types import Address
@@ -57,21 +56,21 @@ from chandlery.node.transport import limits, rate_limits
 from chandlery.node.transport.admission import (
     FollowerConnectionLimiter,
     PeerAdmission,
-    peer_endpoints,
+    known_endpoints_of_peer,
 )
 from chandlery.node.transport.certificates import (
     certificate_fingerprint,
-    server_context,
+    server_tls_context,
 )
 from chandlery.node.transport.dialer import Dialer
 from chandlery.node.transport.frames import (
     FRAME_PRIORITIES,
-    MIN_WIRE_VERSIONS,
+    MIN_WIRE_VERSION_BY_MESSAGE_TYPE,
     FrameError,
     FramePriority,
     PeerConsensusDecoder,
-    decode,
-    encode,
+    decode_frames,
+    encode_frame,
     peer_claimed_height,
     skip_consensus_message,
 )
@@ -86,14 +85,14 @@ from chandlery.node.transport.peer import Peer
 from chandlery.node.transport.routes import PeerRouteFile
 from chandlery.node.transport.settings import DialTarget, MeshSettings
 
-_VARIABLE_PART_PATTERN = re.compile(r"0x[0-9a-fA-F]+|\b\d[\d.,:]*")
+_HEX_OR_DECIMAL_NUMBER_PATTERN = re.compile(r"0x[0-9a-fA-F]+|\b\d[\d.,:]*")
 
 
 def error_to_metric_label(reason: str) -> str:
     """Turn an error message into a metric label by removing its details and numbers, so
     that the number of distinct labels stays small.
     """
-    return _VARIABLE_PART_PATTERN.sub("N", reason.partition(": ")[0])
+    return _HEX_OR_DECIMAL_NUMBER_PATTERN.sub("N", reason.partition(": ")[0])
 
 
 class MeshCounters:
@@ -106,7 +105,7 @@ class MeshCounters:
         self.messages_received: Counter[str] = Counter()
         self.bytes_sent: Counter[str] = Counter()
         self.bytes_received: Counter[str] = Counter()
-        self.refusals: Counter[str] = Counter()
+        self.refusal_counts: Counter[str] = Counter()
         self._logged_refusals: dict[tuple[str, str], None] = {}
 
     def record_sent(self, message: WireMessage, size: int, copies: int) -> None:
@@ -128,9 +127,12 @@ class MeshCounters:
         Return True if this `kind` and `details` have not been seen before and should be
         logged.
         """
-        if kind not in self.refusals and len(self.refusals) >= MAX_LOGGED_REFUSALS:
+        if (
+            kind not in self.refusal_counts
+            and len(self.refusal_counts) >= MAX_LOGGED_REFUSALS
+        ):
             kind = details = "other"
-        self.refusals[kind] += 1
+        self.refusal_counts[kind] += 1
         if (kind, details) in self._logged_refusals:
             return False
         if len(self._logged_refusals) > MAX_LOGGED_REFUSALS:
@@ -145,11 +147,11 @@ class MeshCounters:
             "peer_messages_received": dict(self.messages_received),
             "peer_bytes_sent": dict(self.bytes_sent),
             "peer_bytes_received": dict(self.bytes_received),
-            "peer_refusals": dict(self.refusals),
+            "peer_refusals": dict(self.refusal_counts),
         }
 
 
-class RecurrenceDetector:
+class RepeatedPeerEventDetector:
     """Detects when an event, such as a replaced connection, happens repeatedly for the
     same peer.
     """
@@ -157,7 +159,7 @@ class RecurrenceDetector:
     def __init__(self) -> None:
         self.event_timestamps_s: dict[Address, deque[float]] = {}
 
-    def record(self, address: Address) -> None:
+    def record_event(self, address: Address) -> None:
         """Record that the event happened for this peer. Forget the peers for which it
         has not happened within DUPLICATE_KEY_WINDOW_S seconds.
         """
@@ -166,17 +168,18 @@ class RecurrenceDetector:
             a for a in recent if now_s - recent[a][-1] > limits.DUPLICATE_KEY_WINDOW_S
         ]:
             del recent[other]
-        max_replacements = limits.DUPLICATE_KEY_RECONNECT_THRESHOLD
-        recent.setdefault(address, deque(maxlen=max_replacements)).append(now_s)
+        max_events = limits.DUPLICATE_KEY_RECONNECT_THRESHOLD
+        recent.setdefault(address, deque(maxlen=max_events)).append(now_s)
 
-    def is_frequent(self, address: Address) -> bool:
+    def has_reached_event_threshold(self, address: Address) -> bool:
         """Return whether this peer has at least DUPLICATE_KEY_RECONNECT_THRESHOLD
-        events, recorded with `record`, in the last DUPLICATE_KEY_WINDOW_S seconds.
+        events, recorded with `record_event`, in the last DUPLICATE_KEY_WINDOW_S
+        seconds.
         """
         now_s = time.monotonic()
         times_s = self.event_timestamps_s.get(address, ())
-        recent = sum(now_s - at_s < limits.DUPLICATE_KEY_WINDOW_S for at_s in times_s)
-        return recent >= limits.DUPLICATE_KEY_RECONNECT_THRESHOLD
+        count = sum(now_s - at_s < limits.DUPLICATE_KEY_WINDOW_S for at_s in times_s)
+        return count >= limits.DUPLICATE_KEY_RECONNECT_THRESHOLD
 
 
 INVITATIONS_POLL_INTERVAL_S = 1.0
@@ -184,7 +187,7 @@ INVITATIONS_POLL_INTERVAL_S = 1.0
 invited and revoked peers.
 """
 
-NO_ENDPOINT_REASON = (
+NO_ANNOUNCED_ENDPOINT_MESSAGE = (
     "it announces no endpoint: its owner must set [p2p] address in node.toml"
 )
 
@@ -205,7 +208,7 @@ class PeerDetails:
     """Whether two different nodes appear to use this peer's key, because new
     connections with that key keep replacing each other.
     """
-    unreachable: str = ""
+    unreachable_reason: str = ""
     """The reason why the peer could not be dialled."""
 
 
@@ -220,7 +223,7 @@ class Mesh:
         signer: Signer,
         genesis: Genesis,
         tls_directory: Path,
-        verifier: Verifier | None = None,
+        verifier: SignatureVerifier | None = None,
         invited: Callable[[], Iterable[Address]] = tuple,
         revoked: Callable[[], Iterable[Address]] = tuple,
     ) -> None:
@@ -235,15 +238,15 @@ class Mesh:
         self._verifier = verifier or Secp256k1Verifier()
         self._vote_decoder = VoteDecoder(self._signing_domain, self._verifier)
         is_open = genesis.consensus.open_to_followers
-        self._admission = PeerAdmission(self.settings.observers, is_open)
+        self._admission = PeerAdmission(self.settings.observer_addresses, is_open)
         self._read_invited_peers, self._read_revoked_peers = invited, revoked
-        self._routes = PeerRouteFile(config.routes)
+        self._peer_route_file = PeerRouteFile(config.routes)
         self._invitations_poll_timer: asyncio.TimerHandle | None = None
         self._peers: dict[Address, Peer] = {}
         self._own_height = 0
         self.address_book = AddressBook()
         """The endpoints that other nodes have announced.
-        `node.driver.links.PeerExchange` adds the entries.
+        `node.driver.discovery.PeerExchange` adds the entries.
         """
         self.address_book.on_change = self._dial_known_members
         block_period_s = genesis.consensus.empty_block_period_ms / 1000
@@ -252,20 +255,20 @@ class Mesh:
             *(self._peers, block_period_s),
         )
         self._peers_changed_event = asyncio.Event()
-        self._connection_replacements = RecurrenceDetector()
-        self._early_disconnects = RecurrenceDetector()
+        self._replaced_connection_detector = RepeatedPeerEventDetector()
+        self._early_disconnect_detector = RepeatedPeerEventDetector()
         self._dial_failures: dict[Address, str] = {}
-        self._inbox: Inbox | None = None
+        self._inbox: PeerEventHandler | None = None
         tls = self.settings.uses_tls
         identity = ChainIdentity.from_genesis(genesis, tls)
-        context = server_context(tls_directory) if tls else None
+        context = server_tls_context(tls_directory) if tls else None
         fingerprint = certificate_fingerprint(tls_directory) if tls else os.urandom(32)
-        server_side = ServerHandshake(
+        handshake = ServerHandshake(
             identity, signer, self._verifier, fingerprint, os.urandom(32)
         )
         endpoint = (self.settings.host, self.settings.port)
         self._listener = Listener(
-            endpoint, context, server_side, self, self._serve_peer_connection
+            endpoint, context, handshake, self, self._serve_peer_connection
         )
         self._dialer = Dialer(
             identity, signer, self._verifier, self, self._serve_peer_connection
@@ -285,14 +288,14 @@ class Mesh:
         """
         return self._listener.connection_count
 
-    async def start(self, inbox: Inbox) -> None:
+    async def start(self, inbox: PeerEventHandler) -> None:
         """Start listening and dialling. Peers' messages are delivered to `inbox` on the
         current event loop. Raises MeshError.
         """
         self._inbox = inbox
         await self._listener.start()
-        self._poll_invitations()
-        self._dialer.start(self.settings.targets)
+        self._poll_invitations_and_routes()
+        self._dialer.start(self.settings.dial_targets)
         self._dial_known_members()
 
     async def stop(self) -> None:
@@ -308,9 +311,9 @@ class Mesh:
     # --- Methods of the `node.driver.ports.Network` interface ---
 
     def send(self, peer: Address, message: WireMessage) -> None:
-        connected = self._peers.get(peer)
-        if connected is not None:
-            self._enqueue([connected], message)
+        connection = self._peers.get(peer)
+        if connection is not None:
+            self._enqueue([connection], message)
 
     def broadcast(self, message: WireMessage) -> None:
         if isinstance(message, ProposalMessage):
@@ -341,51 +344,55 @@ class Mesh:
         for address in {
             **self._peers,
             **self._dial_failures,
-            **self._connection_replacements.event_timestamps_s,
+            **self._replaced_connection_detector.event_timestamps_s,
         }:
             peer = self._peers.get(address)
             ahead_ms = peer.clock_ahead_ms if peer else None
             details[address] = PeerDetails(
-                version=peer.version if peer else "",
+                version=peer.software_version if peer else "",
                 clock_ahead_s=None if ahead_ms is None else ahead_ms / 1000,
                 round_trip_ms=peer.round_trip_ms if peer else None,
-                round_trips_ms=self._reported_rtts(peer) if peer else {},
-                is_doubled=self._connection_replacements.is_frequent(address),
-                unreachable="" if peer else self._dial_failures.get(address, ""),
+                round_trips_ms=self._rtts_ms_reported_by_peer(peer) if peer else {},
+                is_doubled=self._replaced_connection_detector.has_reached_event_threshold(
+                    address
+                ),
+                unreachable_reason="" if peer else self._dial_failures.get(address, ""),
             )
-        configured = {target.address for target in self.settings.targets}
+        configured = {target.address for target in self.settings.dial_targets}
         for address in self._admission.members - configured - {self._signer.address}:
-            if address not in details and not self.address_book.get(
-                address, RecordKind.PEERS
+            if address not in details and not self.address_book.get_record(
+                address, RecordKind.PEER_ENDPOINTS
             ):
-                details[address] = PeerDetails(unreachable=NO_ENDPOINT_REASON)
+                details[address] = PeerDetails(
+                    unreachable_reason=NO_ANNOUNCED_ENDPOINT_MESSAGE
+                )
         if any(
             map(
-                self._early_disconnects.is_frequent,
-                self._early_disconnects.event_timestamps_s,
+                self._early_disconnect_detector.has_reached_event_threshold,
+                self._early_disconnect_detector.event_timestamps_s,
             )
         ):
             details[self._signer.address] = PeerDetails(is_doubled=True)
         return details
 
-    def _member_rtts(self) -> dict[str, int]:
+    def _member_rtts_ms(self) -> dict[str, int]:
         """Return this node's round-trip times to the connected validators and
         candidates, keyed by the first 8 hex digits of their addresses.
         """
-        measured = [self._peers.get(a) for a in sorted(self._admission.members)]
+        peers = [self._peers.get(a) for a in sorted(self._admission.members)]
         return {
             peer.address.hex()[:8]: peer.round_trip_ms
-            for peer in measured
+            for peer in peers
             if peer is not None and peer.round_trip_ms is not None
         }
 
-    def _reported_rtts(self, reporter: Peer) -> dict[Address, int]:
+    def _rtts_ms_reported_by_peer(self, reporter: Peer) -> dict[Address, int]:
         rtts_ms = reporter.reported_rtts_ms
         members = {a.hex()[:8]: a for a in self._admission.members}
-        return {members[who]: ms for who, ms in rtts_ms.items() if who in members}
+        return {members[key]: ms for key, ms in rtts_ms.items() if key in members}
 
     def report(self, peer: Address, reason: str) -> None:
-        self._penalize(peer, rate_limits.INVALID_MESSAGE_PENALTY, reason)
+        self._penalize_peer(peer, rate_limits.INVALID_MESSAGE_PENALTY, reason)
 
     def set_allowed_validators(self, validators: Sequence[Address]) -> None:
         self._admission.set_members(validators)
@@ -397,19 +404,19 @@ class Mesh:
         self._disconnect_unwanted_peers("not a validator any more")
         self._dial_known_members()
 
-    def _poll_invitations(self) -> None:
+    def _poll_invitations_and_routes(self) -> None:
         """Reload the operator's lists of invited and revoked peers and the routes, and
         schedule the next reload.
         """
-        self._read_invitations()
-        for peer in self._routes.peers_dialled_off_route(self._peers):
+        self._reload_invited_and_revoked_peers()
+        for peer in self._peer_route_file.peers_dialled_at_wrong_endpoint(self._peers):
             self._remove_peer(peer, "its route has changed")
         loop = asyncio.get_running_loop()
         self._invitations_poll_timer = loop.call_later(
-            INVITATIONS_POLL_INTERVAL_S, self._poll_invitations
+            INVITATIONS_POLL_INTERVAL_S, self._poll_invitations_and_routes
         )
 
-    def _read_invitations(self) -> None:
+    def _reload_invited_and_revoked_peers(self) -> None:
         if self._admission.set_invitations(
             self._read_invited_peers(), self._read_revoked_peers()
         ):
@@ -430,9 +437,9 @@ class Mesh:
         Each refused transaction takes tokens from the peer's burst rate limit. Only
         inbound non-validator peers have that limit.
         """
-        if connected := self._peers.get(peer):
-            connected.charge_burst_rate_limit(
-                transactions * rate_limits.REFUSED_TRANSACTION_COST
+        if connection := self._peers.get(peer):
+            connection.charge_follower_burst_limit(
+                transactions * rate_limits.REFUSED_TRANSACTION_TOKEN_COST
             )
 
     def counters(self) -> dict[str, dict[str, int]]:
@@ -445,7 +452,7 @@ class Mesh:
         """Raise HandshakeRefused if the node with this address is not allowed to
         connect, or is banned.
         """
-        self._read_invitations()
+        self._reload_invited_and_revoked_peers()
         if not self._admission.may_connect(address):
             raise HandshakeRefused(
                 f"0x{address.hex()} is no validator, candidate or observer here",
@@ -461,7 +468,7 @@ class Mesh:
         """
         current = self._peers.get(address)
         if current is None:
-            self.slots.reserve_slot(address, is_spare, time.monotonic())
+            self.slots.reserve_inbound_slot(address, is_spare, time.monotonic())
         elif not self._should_replace_connection(address, True, current):
             raise HandshakeRefused("connected already", is_permanent=False)
 
@@ -469,20 +476,20 @@ class Mesh:
         """Count a refused inbound connection. Log a permanent refusal the first time
         that its kind occurs.
         """
-        if self.metrics.record_refusal(refusal.kind) and refusal.is_permanent:
+        if self.metrics.record_refusal(refusal.metric_label) and refusal.is_permanent:
             log.warning("refused a connection from %s: %s", who, str(refusal))
 
     async def wait_until_dialable(self, address: Address) -> None:
         """Wait until the peer may be dialled and is not already connected."""
 
         while True:
-            is_resolved = address in self._peers or not self._admission.may_dial(
-                address
-            )
-            if is_resolved or self.slots.is_dial_unneeded(address, time.monotonic()):
+            must_wait = address in self._peers or not self._admission.may_dial(address)
+            if must_wait or self.slots.should_skip_dialling_peer(
+                address, time.monotonic()
+            ):
                 await self._wait_for_peer_change()
-            elif left_ms := self._admission.ban_remaining_ms(address, _now_ms()):
-                await asyncio.sleep(left_ms / 1000)
+            elif ban_ms := self._admission.ban_remaining_ms(address, _now_ms()):
+                await asyncio.sleep(ban_ms / 1000)
             else:
                 return
 
@@ -491,15 +498,17 @@ class Mesh:
         to dial. Only non-validators dial nodes beyond their configured peers in this
         way.
         """
-        while (server := self.slots.next_extra_dial_target(time.monotonic())) is None:
+        while (
+            target := self.slots.next_discovered_peer_to_dial(time.monotonic())
+        ) is None:
             await self._wait_for_peer_change()
-        return server
+        return target
 
     def endpoints(self, target: DialTarget) -> list[DialTarget]:
         """Return the peer's known endpoints, in the order in which to try them."""
-        return self._routes.endpoints(target.address) or peer_endpoints(
-            self.address_book, target
-        )
+        return self._peer_route_file.endpoints_for_peer(
+            target.address
+        ) or known_endpoints_of_peer(self.address_book, target)
 
     def on_peer_full(self, target: DialTarget, others: list[str]) -> None:
         """Handle a refusal by a peer that has reached its connection limit. `others`
@@ -522,24 +531,26 @@ class Mesh:
         """Register a connection and serve it until it ends."""
         if not self._register_peer(peer):
             peer.disconnect("connected already")
-        intake = PeerConsensusDecoder(
+        decoder = PeerConsensusDecoder(
             peer.address, self._signing_domain, self._verifier, self._vote_decoder
         )
-        peer.rtts_to_report = self._member_rtts
-        reason, began_s = "the node stops", time.monotonic()
+        peer.rtts_to_report = self._member_rtts_ms
+        reason, start_s = "the node stops", time.monotonic()
         try:
-            reason = await peer.run(partial(self._on_data, peer, intake))
+            reason = await peer.run(
+                partial(self._decode_and_deliver_frames, peer, decoder)
+            )
             if (
                 not peer.close_reason
-                and time.monotonic() - began_s < limits.EARLY_DISCONNECT_THRESHOLD_S
+                and time.monotonic() - start_s < limits.EARLY_DISCONNECT_THRESHOLD_S
             ):
                 # The peer closed the connection almost immediately. Repeated early
                 # closes suggest that another node connects to the peer with this node's
                 # key.
-                self._early_disconnects.record(peer.address)
+                self._early_disconnect_detector.record_event(peer.address)
         except FrameError as error:
             reason = str(error)
-            self._penalize(peer.address, rate_limits.INVALID_FRAME_PENALTY, reason)
+            self._penalize_peer(peer.address, rate_limits.INVALID_FRAME_PENALTY, reason)
         except Exception:
             # An error while processing a peer's message closes its connection, but must
             # not end the dialling or listening task.
@@ -558,7 +569,7 @@ class Mesh:
             if not self._should_replace_connection(peer.address, peer.inbound, current):
                 return False
             self._remove_peer(current, "replaced by a newer connection")
-            self._connection_replacements.record(peer.address)
+            self._replaced_connection_detector.record_event(peer.address)
         self._peers[peer.address] = peer
         peer.is_inbound_follower = self._is_inbound_follower(peer)
         self._dial_failures.pop(peer.address, None)
@@ -583,10 +594,10 @@ class Mesh:
         if self._inbox is not None:
             for address in sorted(self._admission.members - {self._signer.address}):
                 if (
-                    self.address_book.get(address, RecordKind.PEERS)
+                    self.address_book.get_record(address, RecordKind.PEER_ENDPOINTS)
                     and not self.slots.is_follower
                 ):
-                    self._dialer.add_target(DialTarget(address, "", 0))
+                    self._dialer.start_dialling_peer(DialTarget(address, "", 0))
         self._notify_peers_changed()
 
     async def _wait_for_peer_change(self) -> None:
@@ -627,8 +638,8 @@ class Mesh:
         if self._inbox is not None:
             self._inbox.on_disconnected(peer.address)
 
-    def _on_data(
-        self, peer: Peer, intake: PeerConsensusDecoder, data: bytes
+    def _decode_and_deliver_frames(
+        self, peer: Peer, decoder: PeerConsensusDecoder, data: bytes
     ) -> Iterator[int]:
         """Decode one WebSocket message and deliver its frames. Yield each frame's cost
         in rate limit tokens.
@@ -638,44 +649,48 @@ class Mesh:
         peer has become a validator. Skipping is still safe, because block sync delivers
         the missing blocks.
         """
-        for item in decode(
-            data, skip_consensus_message if peer.is_inbound_follower else intake.decode
+        for frame in decode_frames(
+            data, skip_consensus_message if peer.is_inbound_follower else decoder.decode
         ):
-            inbox = self._inbox_for(peer)
+            inbox = self._inbox_if_peer_connected(peer)
             if inbox is None:
                 break
-            message = item.message
+            message = frame.message
             if message is None:
-                yield item.rate_limit_cost
+                yield frame.rate_limit_cost
                 continue
-            self.metrics.record_received(message, item.size)
+            self.metrics.record_received(message, frame.size_bytes)
             peer.height = peer_claimed_height(peer.height, peer.address, message)
             if isinstance(message, Status):
                 # A peer's height counts as progress only while blocks follow it.
                 height = min(message.height, self._own_height + 1)
                 self.slots.on_peer_height(height, time.monotonic())
             if peer.is_inbound_follower and isinstance(message, TransactionBatch):
-                yield from self._deliver_in_chunks(peer, message.transactions)
+                yield from self._deliver_transactions_in_chunks(
+                    peer, message.transactions
+                )
             else:
                 inbox.on_message(peer.address, message)
-            yield item.rate_limit_cost
+            yield frame.rate_limit_cost
 
-    def _deliver_in_chunks(
+    def _deliver_transactions_in_chunks(
         self, peer: Peer, raw_txs: tuple[bytes, ...]
     ) -> Iterator[int]:
         """Deliver a peer's transaction batch in chunks. Yield after each chunk, so that
         the caller can pause if the peer exceeds its rate limit.
         """
-        for offset in range(0, len(raw_txs), rate_limits.TRANSACTIONS_PER_CHUNK):
-            inbox = self._inbox_for(peer)
+        for offset in range(0, len(raw_txs), rate_limits.FOLLOWER_TXS_PER_CHUNK):
+            inbox = self._inbox_if_peer_connected(peer)
             if inbox is None:
                 break
-            part = raw_txs[offset : offset + rate_limits.TRANSACTIONS_PER_CHUNK]
-            inbox.on_message(peer.address, TransactionBatch(part))
-            peer.charge_burst_rate_limit(len(part) / rate_limits.TRANSACTIONS_PER_TOKEN)
+            chunk = raw_txs[offset : offset + rate_limits.FOLLOWER_TXS_PER_CHUNK]
+            inbox.on_message(peer.address, TransactionBatch(chunk))
+            peer.charge_follower_burst_limit(
+                len(chunk) / rate_limits.TXS_PER_BURST_LIMIT_TOKEN
+            )
             yield 0
 
-    def _inbox_for(self, peer: Peer) -> Inbox | None:
+    def _inbox_if_peer_connected(self, peer: Peer) -> PeerEventHandler | None:
         """Return the handler to which this peer's messages are delivered, or None if
         the peer's connection has been closed or replaced.
         """
@@ -685,14 +700,14 @@ class Mesh:
         """Queue a message for the given peers, skipping those whose protocol version is
         too old for the message's type.
         """
-        if since := MIN_WIRE_VERSIONS.get(type(message)):
-            peers = [peer for peer in peers if peer.wire_version >= since]
-        frame = encode(message)
+        if min_version := MIN_WIRE_VERSION_BY_MESSAGE_TYPE.get(type(message)):
+            peers = [peer for peer in peers if peer.wire_version >= min_version]
+        frame = encode_frame(message)
         priority = FRAME_PRIORITIES.get(type(message), FramePriority.NORMAL)
-        copies = sum([peer.enqueue(frame, priority) for peer in peers])
+        copies = sum([peer.enqueue_frame(frame, priority) for peer in peers])
         self.metrics.record_sent(message, len(frame), copies)
 
-    def _penalize(self, address: Address, points: int, reason: str) -> None:
+    def _penalize_peer(self, address: Address, points: int, reason: str) -> None:
         peer_label = f"0x{address.hex()}"
         if self.metrics.record_refusal(
             error_to_metric_label(reason), f"{peer_label}: {reason}"

@@ -39,8 +39,8 @@ RTT_PONG_PATTERN = re.compile(rb"round trips( [0-9a-f]{8}:[0-9]{1,6}){1,8}")
 """The format of the WebSocket pong payload in which a peer reports its round-trip times
 to other nodes. Each entry is a node's address prefix and a time in milliseconds.
 """
-VERSION = version("chandlery")
-UNKNOWN_OLD_VERSION = "earlier"
+SOFTWARE_VERSION = version("chandlery")
+UNANNOUNCED_VERSION_LABEL = "earlier"
 """The placeholder that is shown as the software version of a peer whose release is too
 old to announce its version.
 """
@@ -70,7 +70,7 @@ class Peer:
         self.is_inbound_follower = False
         """Whether the peer dialled this node and is neither validator nor candidate."""
         self.height = 0
-        self.version = ""
+        self.software_version = ""
         """The peer's release version, or empty until it has been announced."""
         self.round_trip_ms: int | None = None
         """The round-trip time to the peer, or None if it is unknown."""
@@ -80,7 +80,7 @@ class Peer:
         """
         self.rtts_to_report: Callable[[], dict[str, int]] = dict
         """Returns this node's round-trip times, which it reports to the peer."""
-        self._last_ping = b"", 0.0
+        self._last_ping_payload_and_time = b"", 0.0
         """The payload and send time of the last ping."""
         samples = limits.CLOCK_OFFSET_SAMPLE_COUNT
         self._rtt_samples_ms: deque[int] = deque(maxlen=samples)
@@ -93,28 +93,29 @@ class Peer:
         self._send_queue: deque[bytes] = deque()
         self._bulk_send_queue: deque[bytes] = deque()
         self._queued_bytes = 0
-        self._flush_handle: asyncio.Handle | None = None
+        self._scheduled_flush: asyncio.Handle | None = None
         """The scheduled call that flushes the send queue."""
         self._is_reading = True
-        self._frame_costs: Iterator[int] = iter(())
+        self._frame_delivery_iterator: Iterator[int] = iter(())
         """A generator for the WebSocket message that is being processed. Each step
         delivers one frame and yields that frame's cost in rate limit tokens.
         """
-        self._resume_handle: asyncio.Handle | None = None
+        self._resume_reading_timer: asyncio.Handle | None = None
         """The scheduled call that resumes reading after a rate limit pause."""
         self._closed_event = asyncio.Event()
         self._frame_limiter = TokenBucket(
-            rate_limits.FRAMES_PER_S, rate_limits.FRAMES_BURST
+            rate_limits.MAX_PEER_FRAMES_PER_S, rate_limits.FRAME_BUCKET_CAPACITY
         )
-        self._burst_limiter = TokenBucket(
-            rate_limits.BURST_LIMIT_TOKENS_PER_S, rate_limits.BURST_LIMIT_CAPACITY
+        self._follower_burst_limiter = TokenBucket(
+            rate_limits.NON_VALIDATOR_TOKENS_PER_S,
+            rate_limits.NON_VALIDATOR_BUCKET_CAPACITY,
         )
         self._byte_limiter = TokenBucket(
-            rate_limits.BYTES_PER_S, rate_limits.BYTES_BURST
+            rate_limits.MAX_PEER_BYTES_PER_S, rate_limits.BYTE_BUCKET_CAPACITY
         )
         self._over_rate_limit_since_s: float | None = None
 
-    def enqueue(self, frame: bytes, lane: FramePriority) -> bool:
+    def enqueue_frame(self, frame: bytes, lane: FramePriority) -> bool:
         """Queue a frame for sending, and return False if the frame is dropped instead.
         If the send queue overflows, the peer is disconnected.
         """
@@ -122,29 +123,29 @@ class Peer:
             return False
         if (
             lane is FramePriority.DROPPABLE
-            and self._queued_bytes > limits.GOSSIP_DROP_QUEUE_BYTES
+            and self._queued_bytes > limits.GOSSIP_DROP_THRESHOLD_BYTES
         ):
             return False
-        is_droppable = lane is FramePriority.BULK or (
+        is_bulk = lane is FramePriority.BULK or (
             lane is FramePriority.DROPPABLE
             and self._queued_bytes > limits.MAX_COALESCED_WRITE_BYTES
         )
         self._queued_bytes += len(frame)
-        (self._bulk_send_queue if is_droppable else self._send_queue).append(frame)
-        waiting = len(self._send_queue) + len(self._bulk_send_queue)
+        (self._bulk_send_queue if is_bulk else self._send_queue).append(frame)
+        frame_count = len(self._send_queue) + len(self._bulk_send_queue)
         if (
-            self._queued_bytes > limits.MAX_QUEUE_BYTES
-            or waiting > limits.MAX_QUEUE_FRAMES
+            self._queued_bytes > limits.MAX_SEND_QUEUE_BYTES
+            or frame_count > limits.MAX_SEND_QUEUE_FRAMES
         ):
             self.disconnect("too slow: its queue is full")
-        elif self._flush_handle is None:
+        elif self._scheduled_flush is None:
             loop = asyncio.get_running_loop()
             if self.is_inbound_follower and lane is not FramePriority.BULK:
-                self._flush_handle = loop.call_later(
+                self._scheduled_flush = loop.call_later(
                     limits.FOLLOWER_FLUSH_INTERVAL_S, self._write_queued_frames
                 )
             else:
-                self._flush_handle = loop.call_soon(self._write_queued_frames)
+                self._scheduled_flush = loop.call_soon(self._write_queued_frames)
         return True
 
     def disconnect(self, reason: str) -> None:
@@ -170,7 +171,7 @@ class Peer:
             self._fault,
             asyncio.ensure_future(self._run_heartbeat()),
             asyncio.ensure_future(self._announce_version()),
-            asyncio.ensure_future(self._link.disconnected.wait()),
+            asyncio.ensure_future(self._link.disconnected_event.wait()),
             asyncio.ensure_future(self._closed_event.wait()),
         ]
         try:
@@ -189,7 +190,7 @@ class Peer:
             raise
         finally:
             self._is_reading = False
-            for handle in (self._flush_handle, self._resume_handle):
+            for handle in (self._scheduled_flush, self._resume_reading_timer):
                 if handle is not None:
                     handle.cancel()
             for task in tasks:
@@ -198,12 +199,14 @@ class Peer:
             # Break the reference cycles, which would otherwise keep megabytes of
             # buffers in memory until the next garbage collection.
             del self._on_data, self._fault, task, tasks
-            self._frame_costs = iter(())
+            self._frame_delivery_iterator = iter(())
 
     def _on_read(self, size: int) -> None:
         """Handle the arrival of `size` bytes."""
-        wait_s = self.charge_burst_rate_limit(size / rate_limits.BYTES_PER_TOKEN)
-        if self._resume_handle is not None or not self._is_reading:
+        wait_s = self.charge_follower_burst_limit(
+            size / rate_limits.BYTES_PER_BURST_LIMIT_TOKEN
+        )
+        if self._resume_reading_timer is not None or not self._is_reading:
             return
         if wait_s:
             self._pause_reading(wait_s)
@@ -211,7 +214,7 @@ class Peer:
             self._process_received_data()
 
     def _pause_reading(self, wait_s: float) -> None:
-        self._resume_handle = asyncio.get_running_loop().call_later(
+        self._resume_reading_timer = asyncio.get_running_loop().call_later(
             wait_s, self._process_received_data
         )
         self._link.set_reading_enabled(False)
@@ -221,9 +224,12 @@ class Peer:
         if the peer exceeds a rate limit, stop reading and schedule a call to continue
         later.
         """
-        was_paused, self._resume_handle = self._resume_handle is not None, None
+        was_paused, self._resume_reading_timer = (
+            self._resume_reading_timer is not None,
+            None,
+        )
         try:
-            wait_s = self._process_until_pause()
+            wait_s = self._process_frames_until_pause()
         # Pass the error to `run`, so that it ends only this connection.
         except Exception as error:
             self._is_reading = False
@@ -236,19 +242,19 @@ class Peer:
         elif was_paused:
             self._link.set_reading_enabled(True)
 
-    def _process_until_pause(self) -> float | None:
+    def _process_frames_until_pause(self) -> float | None:
         """Process received frames until a pause is needed. Return the length of the
         pause in seconds, or None if all input has been processed.
         """
-        spent = 0
+        total_cost = 0
         while True:
-            for cost in self._frame_costs:
-                spent += cost
+            for cost in self._frame_delivery_iterator:
+                total_cost += cost
                 wait_s = max(
                     self._charge_frame_rate_limit(cost),
-                    self.charge_burst_rate_limit(cost),
+                    self.charge_follower_burst_limit(cost),
                 )
-                if wait_s or spent >= rate_limits.RATE_TOKENS_BEFORE_YIELD:
+                if wait_s or total_cost >= rate_limits.MAX_TOKENS_PER_LOOP_ITERATION:
                     return wait_s
             frame = self._link.next_frame()
             if frame is None:
@@ -256,7 +262,7 @@ class Peer:
             opcode, data = frame
             if opcode is not Opcode.BINARY:
                 return self._on_control_frame(opcode, data)
-            self._frame_costs = self._on_data(data)
+            self._frame_delivery_iterator = self._on_data(data)
             if wait_s := self._byte_limiter.take_with_overdraft(len(data)):
                 return wait_s
 
@@ -272,7 +278,7 @@ class Peer:
             self._on_pong(data)
         elif opcode is not Opcode.PING:
             raise FrameError(f"a WebSocket message of type {opcode.name}")
-        return self._charge_frame_rate_limit(rate_limits.PING_COST)
+        return self._charge_frame_rate_limit(rate_limits.PING_TOKEN_COST)
 
     async def _run_heartbeat(self) -> None:
         """Ping the peer whenever it has been silent for a while. Raise ConnectionError
@@ -280,9 +286,9 @@ class Peer:
         """
         is_pinged = False
         while True:
-            reads_seen = self._link.read_count
+            reads_seen = self._link.socket_read_count
             await asyncio.sleep(limits.HEARTBEAT_TIMEOUT_S / 2)
-            if self._link.read_count != reads_seen:
+            if self._link.socket_read_count != reads_seen:
                 is_pinged = False
             elif is_pinged:
                 raise ConnectionError("no answer to pings")
@@ -304,7 +310,7 @@ class Peer:
             # briefly.
             if (
                 self._over_rate_limit_since_s is not None
-                and self._frame_limiter.is_half_full
+                and self._frame_limiter.is_at_least_half_full
             ):
                 self._over_rate_limit_since_s = None
             return 0.0
@@ -314,17 +320,19 @@ class Peer:
         elif (
             now_s - self._over_rate_limit_since_s > rate_limits.FLOOD_DISCONNECT_AFTER_S
         ):
-            raise FrameError(f"more than {rate_limits.FRAMES_PER_S} frames a second")
+            raise FrameError(
+                f"more than {rate_limits.MAX_PEER_FRAMES_PER_S} frames a second"
+            )
         return wait_s if wait_s > rate_limits.MIN_READ_PAUSE_S else 0.0
 
-    def charge_burst_rate_limit(self, cost: float) -> float:
+    def charge_follower_burst_limit(self, cost: float) -> float:
         """Take `cost` tokens from the peer's burst rate limit, and return the seconds
         for which to pause reading.
 
         The limit applies only to non-validators that connected to this node.
         """
         wait_s = (
-            self._burst_limiter.take_with_overdraft(cost)
+            self._follower_burst_limiter.take_with_overdraft(cost)
             if self.is_inbound_follower
             else 0.0
         )
@@ -334,41 +342,47 @@ class Peer:
         """Periodically send the peer this node's software version and current time, and
         ping it to measure the round-trip time.
         """
-        first_s = min(
+        initial_s = min(
             limits.INITIAL_PING_INTERVAL_S, limits.VERSION_ANNOUNCE_INTERVAL_S
         )
         for number in count(1):
-            self._link.pong(f"chandlery/{VERSION} at {_wall_clock_now_ms()}".encode())
-            self._last_ping = os.urandom(8), time.monotonic()
-            self._link.ping(self._last_ping[0])
-            is_first = number <= limits.CLOCK_OFFSET_SAMPLE_COUNT
-            await asyncio.sleep(
-                first_s if is_first else limits.VERSION_ANNOUNCE_INTERVAL_S
+            self._link.pong(
+                f"chandlery/{SOFTWARE_VERSION} at {_wall_clock_now_ms()}".encode()
             )
-            self.version = self.version or ("" if is_first else UNKNOWN_OLD_VERSION)
+            self._last_ping_payload_and_time = os.urandom(8), time.monotonic()
+            self._link.ping(self._last_ping_payload_and_time[0])
+            is_initial = number <= limits.CLOCK_OFFSET_SAMPLE_COUNT
+            await asyncio.sleep(
+                initial_s if is_initial else limits.VERSION_ANNOUNCE_INTERVAL_S
+            )
+            self.software_version = self.software_version or (
+                "" if is_initial else UNANNOUNCED_VERSION_LABEL
+            )
             if rtts_ms := list(self.rtts_to_report().items()):
                 offset = number * limits.MAX_RTTS_PER_PONG % len(rtts_ms)
-                part = (rtts_ms[offset:] + rtts_ms[:offset])[: limits.MAX_RTTS_PER_PONG]
-                rtt_text = " ".join(f"{who}:{ms}" for who, ms in part)
+                batch = (rtts_ms[offset:] + rtts_ms[:offset])[
+                    : limits.MAX_RTTS_PER_PONG
+                ]
+                rtt_text = " ".join(f"{prefix}:{ms}" for prefix, ms in batch)
                 self._link.pong(f"round trips {rtt_text}".encode())
 
     def _on_pong(self, data: bytes) -> None:
         """Handle a WebSocket pong. It either answers this node's ping, or carries the
         peer's version and time, or reports the peer's round-trip times.
         """
-        token, ping_sent_s = self._last_ping
+        token, ping_sent_s = self._last_ping_payload_and_time
         if token and data == token:
-            self._last_ping = b"", 0.0
+            self._last_ping_payload_and_time = b"", 0.0
             self._rtt_samples_ms.append(round((time.monotonic() - ping_sent_s) * 1000))
             self.round_trip_ms = min(self._rtt_samples_ms)
         elif match := VERSION_PONG_PATTERN.fullmatch(data):
-            self.version = match[1].decode()
+            self.software_version = match[1].decode()
             # Network delay makes the peer's clock appear further behind than it is, so
             # `clock_ahead_ms` uses the largest of these samples.
             self._clock_offsets_ms.append(int(match[2]) - _wall_clock_now_ms())
         elif RTT_PONG_PATTERN.fullmatch(data):
-            rtt_pairs = [word.split(":") for word in data.decode().split()[2:]]
-            self.reported_rtts_ms |= {who: int(ms) for who, ms in rtt_pairs}
+            rtt_pairs = [entry.split(":") for entry in data.decode().split()[2:]]
+            self.reported_rtts_ms |= {prefix: int(ms) for prefix, ms in rtt_pairs}
             while len(self.reported_rtts_ms) > limits.MAX_STORED_RTTS:
                 del self.reported_rtts_ms[next(iter(self.reported_rtts_ms))]
 
@@ -381,15 +395,15 @@ class Peer:
 
     def _write_queued_frames(self) -> None:
         """Write queued frames until the connection's buffer is full."""
-        self._flush_handle = None
+        self._scheduled_flush = None
         while (self._send_queue or self._bulk_send_queue) and self._link.is_open:
             if self._link.unsent_bytes > limits.MAX_COALESCED_WRITE_BYTES:
                 loop = asyncio.get_running_loop()
-                self._flush_handle = loop.call_later(
+                self._scheduled_flush = loop.call_later(
                     limits.WRITE_RETRY_DELAY_S, self._write_queued_frames
                 )
                 return
-            self._link.send(self._dequeue_message())
+            self._link.send_binary(self._dequeue_message())
 
     def _dequeue_message(self) -> bytes:
         """Dequeue up to MAX_COALESCED_WRITE_BYTES of frames as the next WebSocket
@@ -401,14 +415,14 @@ class Peer:
             return frame
         first = self._send_queue.popleft()
         size = len(first)
-        parts = [first]
-        while self._send_queue and len(parts) < limits.MAX_FRAMES_PER_MESSAGE:
+        frames = [first]
+        while self._send_queue and len(frames) < limits.MAX_FRAMES_PER_MESSAGE:
             size += len(self._send_queue[0])
             if size > limits.MAX_COALESCED_WRITE_BYTES:
                 break
-            parts.append(self._send_queue.popleft())
-        self._queued_bytes -= sum(map(len, parts))
-        return first if len(parts) == 1 else b"".join(parts)
+            frames.append(self._send_queue.popleft())
+        self._queued_bytes -= sum(map(len, frames))
+        return first if len(frames) == 1 else b"".join(frames)
 
     async def close(self) -> None:
         """Send a close frame and end the connection."""

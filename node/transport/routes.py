@@ -16,7 +16,7 @@ from chandlery.node.transport.settings import (
     MAX_ADDRESS_FILE_BYTES,
     DialTarget,
     MeshError,
-    parse_peer,
+    parse_dial_target,
 )
 
 log = logging.getLogger(__name__)
@@ -27,15 +27,15 @@ class PeerRouteFile:
 
     def __init__(self, path: str) -> None:
         self._path = Path(path) if path else None
-        self._file_signature: tuple[int, ...] = ()
+        self._last_file_stat: tuple[int, ...] = ()
         self._routes: dict[Address, DialTarget] = {}
 
-    def endpoints(self, address: Address) -> list[DialTarget]:
+    def endpoints_for_peer(self, address: Address) -> list[DialTarget]:
         """Return the peer's route as a list, which is empty if it has no route."""
         route = self._current_routes().get(address)
         return [] if route is None else [route]
 
-    def peers_dialled_off_route(self, peers: dict[Address, Peer]) -> list[Peer]:
+    def peers_dialled_at_wrong_endpoint(self, peers: dict[Address, Peer]) -> list[Peer]:
         """Return the peers that this node dialled elsewhere than at their route."""
         return [
             peer
@@ -52,12 +52,13 @@ class PeerRouteFile:
             status = self._path.stat()
         except OSError:
             return {}
-        stamp = (status.st_ino, status.st_ctime_ns, status.st_size)
-        if stamp != self._file_signature:
-            self._file_signature = stamp
+        signature = (status.st_ino, status.st_ctime_ns, status.st_size)
+        if signature != self._last_file_stat:
+            self._last_file_stat = signature
             try:
                 routes = map(
-                    parse_peer, read_text(self._path, MAX_ADDRESS_FILE_BYTES).split()
+                    parse_dial_target,
+                    read_text(self._path, MAX_ADDRESS_FILE_BYTES).split(),
                 )
                 self._routes = {route.address: route for route in routes}
             except (UnreadableInputError, MeshError) as error:

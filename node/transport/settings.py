@@ -8,7 +8,7 @@ from pathlib import Path
 
 from chandlery.common.documents import UnreadableInputError, read_text
 from chandlery.node.config import P2pConfig
-from chandlery.node.primitives.types import Address, address
+from chandlery.node.primitives.types import Address, address_from_bytes
 
 
 class MeshError(Exception):
@@ -39,13 +39,13 @@ class DialTarget:
 @dataclass(frozen=True, slots=True)
 class MeshSettings:
     """The peer-to-peer settings: the address to listen on, the peers to dial, and the
-    non-validators (`observers`) that are allowed to connect.
+    non-validators (`observer_addresses`) that are allowed to connect.
     """
 
     host: str
     port: int
-    targets: tuple[DialTarget, ...]
-    observers: tuple[Address, ...]
+    dial_targets: tuple[DialTarget, ...]
+    observer_addresses: tuple[Address, ...]
     uses_tls: bool
     max_peers: int
     max_followers: int
@@ -59,13 +59,15 @@ class MeshSettings:
         """Parse the `[p2p]` configuration. A peer entry with this node's own address is
         skipped. Raises MeshError.
         """
-        targets = {target.address: target for target in map(parse_peer, config.peers)}
+        targets = {
+            target.address: target for target in map(parse_dial_target, config.peers)
+        }
         targets.pop(own, None)
         return cls(
             host=config.host,
             port=config.port,
-            targets=tuple(targets.values()),
-            observers=tuple(
+            dial_targets=tuple(targets.values()),
+            observer_addresses=tuple(
                 _parse_address(text, "observers") for text in config.observers
             ),
             uses_tls=config.tls,
@@ -74,7 +76,7 @@ class MeshSettings:
         )
 
 
-def parse_peer(text: str) -> DialTarget:
+def parse_dial_target(text: str) -> DialTarget:
     """Parse "0x<address>@host:port"; IPv6 hosts in brackets. Raises MeshError."""
     address_text, at_sign, endpoint = text.rpartition("@")
     host, colon, port = endpoint.rpartition(":")
@@ -91,14 +93,14 @@ def parse_peer(text: str) -> DialTarget:
 
 def _parse_address(text: str, setting: str) -> Address:
     try:
-        return address(bytes.fromhex(text.removeprefix("0x")))
+        return address_from_bytes(bytes.fromhex(text.removeprefix("0x")))
     except ValueError:
         raise MeshError(
             f"p2p.{setting}: '{text}' is not a node address (0x and 40 hex digits)"
         ) from None
 
 
-FILE = "invited"
+INVITED_PEERS_FILE = "invited"
 REVOKED_PEERS_FILE = "revoked"
 MAX_ADDRESS_FILE_BYTES = 1024 * 1024
 _ADDRESS_PATTERN = re.compile(r"(?:0[xX])?([0-9a-fA-F]{40})")
@@ -106,7 +108,7 @@ _ADDRESS_PATTERN = re.compile(r"(?:0[xX])?([0-9a-fA-F]{40})")
 log = logging.getLogger(__name__)
 
 
-class AddressFile:
+class NodeAddressListFile:
     """A file of node addresses that is read again whenever it changes.
 
     It has one address per line, and # starts a comment. A missing file is empty.
@@ -114,7 +116,7 @@ class AddressFile:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self._file_signature: tuple[int, ...] | None = None
+        self._last_file_stat: tuple[int, ...] | None = None
         self._addresses: frozenset[Address] = frozenset()
 
     def __call__(self) -> frozenset[Address]:
@@ -124,13 +126,13 @@ class AddressFile:
         except FileNotFoundError:
             return frozenset()
         except OSError as error:
-            if self._file_signature != ():
+            if self._last_file_stat != ():
                 log.warning("%s cannot be read: %s", self.path, error.strerror)
-            self._file_signature = ()
+            self._last_file_stat = ()
             return self._addresses
-        stamp = (status.st_ino, status.st_ctime_ns, status.st_size)
-        if stamp != self._file_signature:
-            self._file_signature = stamp
+        signature = (status.st_ino, status.st_ctime_ns, status.st_size)
+        if signature != self._last_file_stat:
+            self._last_file_stat = signature
             try:
                 self._addresses = self.read()
             except UnreadableInputError as error:
@@ -142,16 +144,16 @@ class AddressFile:
         if not self.path.exists():
             return frozenset()
         addresses = set()
-        for number, line in enumerate(
+        for line_number, line in enumerate(
             read_text(self.path, MAX_ADDRESS_FILE_BYTES).splitlines(), 1
         ):
             text = line.partition("#")[0].strip()
-            address = _ADDRESS_PATTERN.fullmatch(text)
-            if address is not None:
-                addresses.add(Address(bytes.fromhex(address[1])))
+            match = _ADDRESS_PATTERN.fullmatch(text)
+            if match is not None:
+                addresses.add(Address(bytes.fromhex(match[1])))
             elif text:
                 raise UnreadableInputError(
-                    f"{self.path}, line {number}, is not a node address"
+                    f"{self.path}, line {line_number}, is not a node address"
                 )
         return frozenset(addresses)
 
@@ -183,33 +185,33 @@ class AddressFile:
         ]
         # Write a temporary file and rename it, so that the running node never reads a
         # partly written file.
-        fresh = self.path.with_name(f"{self.path.name}.new")
-        fresh.write_text(
+        temp_path = self.path.with_name(f"{self.path.name}.new")
+        temp_path.write_text(
             "".join(f"{line}\n" for line in remaining_lines), encoding="utf-8"
         )
-        fresh.replace(self.path)
+        temp_path.replace(self.path)
         return True
 
 
-class PeerInvitations(AddressFile):
+class PeerAllowlist(NodeAddressListFile):
     """The nodes that the operator has invited to connect, which are listed in the file
     `invited`.
 
     Removing a node from that file is not always enough to exclude it: former
     validators, configured observers and all nodes of an open network may connect
     without an invitation. Withdrawn invitations are therefore also recorded in a second
-    file, `revoked_peers`.
+    file, `revoked`.
     """
 
     def __init__(self, directory: Path) -> None:
-        super().__init__(directory / FILE)
-        self._revoked_peers_file = AddressFile(directory / REVOKED_PEERS_FILE)
+        super().__init__(directory / INVITED_PEERS_FILE)
+        self._revoked_peers_file = NodeAddressListFile(directory / REVOKED_PEERS_FILE)
 
     def revoked_peers(self) -> frozenset[Address]:
         """Return the nodes whose invitation was revoked and not renewed."""
         return self._revoked_peers_file() - self()
 
-    def allow(self, address: Address) -> bool:
+    def invite_peer(self, address: Address) -> bool:
         """Invite a node; return False if it was invited already.
 
         Raises UnreadableInputError.
@@ -217,7 +219,7 @@ class PeerInvitations(AddressFile):
         self._revoked_peers_file.remove(address)
         return self.add(address)
 
-    def revoke(self, address: Address) -> bool:
+    def revoke_invitation(self, address: Address) -> bool:
         """Revoke a node's invitation; return False if it was already revoked. Raises
         UnreadableInputError.
         """

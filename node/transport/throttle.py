@@ -37,50 +37,57 @@ class HandshakeThrottle:
         is called with the source address of each connection that was closed after
         waiting too long.
         """
-        self._on_admitted = on_admitted
-        self._on_expired = on_expired
-        self.buckets = TokenBucketMap(
+        self._on_connection_admitted = on_admitted
+        self._on_queue_wait_expired = on_expired
+        self.token_buckets = TokenBucketMap(
             limits.MAX_TRACKED_ADDRESSES,
             rate_limits.HANDSHAKES_PER_S,
-            rate_limits.HANDSHAKES_BURST,
+            rate_limits.HANDSHAKE_BUCKET_CAPACITY,
         )
-        self._queues: dict[str, deque[tuple[float, socket.socket]]] = {}
+        self._queued_connections_by_ip: dict[
+            str, deque[tuple[float, socket.socket]]
+        ] = {}
         """The queued connections of each address with their arrival times, oldest
         first.
         """
-        self._timers: dict[str, asyncio.TimerHandle] = {}
+        self._retry_timers_by_ip: dict[str, asyncio.TimerHandle] = {}
 
-    def add(self, raw: socket.socket, address: str) -> bool:
+    def admit_or_queue_connection(self, raw: socket.socket, address: str) -> bool:
         """Queue a new connection; return True if it is admitted immediately."""
-        self._queues.setdefault(address, deque()).append((time.monotonic(), raw))
-        if address not in self._timers:
-            self._serve_queue(address)
-        return address not in self._queues
+        self._queued_connections_by_ip.setdefault(address, deque()).append(
+            (time.monotonic(), raw)
+        )
+        if address not in self._retry_timers_by_ip:
+            self._admit_or_expire_connections(address)
+        return address not in self._queued_connections_by_ip
 
     def on_authenticated(self, address: str) -> None:
         """Refund two rate limit tokens to the source address of a peer that has
         authenticated, one for each of the two connections that its handshake used.
         """
-        self.buckets[address].take_with_overdraft(-2)
-        if address in self._timers:
-            self._timers[address].cancel()
-            self._serve_queue(address)
+        self.token_buckets[address].take_with_overdraft(-2)
+        if address in self._retry_timers_by_ip:
+            self._retry_timers_by_ip[address].cancel()
+            self._admit_or_expire_connections(address)
 
     def close(self) -> None:
         """Close all queued connections."""
-        for address, queue in self._queues.items():
-            self._timers.pop(address).cancel()
-            for _, raw in queue:
-                raw.close()
-        self._queues.clear()
+        for address, queue in self._queued_connections_by_ip.items():
+            self._retry_timers_by_ip.pop(address).cancel()
+            for _, sock in queue:
+                sock.close()
+        self._queued_connections_by_ip.clear()
 
-    def _serve_queue(self, address: str) -> None:
-        self._timers.pop(address, None)
-        queue, bucket = self._queues[address], self.buckets[address]
-        earliest_s = time.monotonic() - rate_limits.HANDSHAKE_QUEUE_TIMEOUT_S
-        while queue and queue[0][0] <= earliest_s:
+    def _admit_or_expire_connections(self, address: str) -> None:
+        self._retry_timers_by_ip.pop(address, None)
+        queue, bucket = (
+            self._queued_connections_by_ip[address],
+            self.token_buckets[address],
+        )
+        cutoff_s = time.monotonic() - rate_limits.HANDSHAKE_QUEUE_TIMEOUT_S
+        while queue and queue[0][0] <= cutoff_s:
             queue.popleft()[1].close()
-            self._on_expired(address)
+            self._on_queue_wait_expired(address)
         while queue:
             if wait_s := bucket.take_with_overdraft(1):
                 bucket.take_with_overdraft(-1)
@@ -88,9 +95,9 @@ class HandshakeThrottle:
                     asyncio.get_running_loop(),
                     min(wait_s, EXPIRY_INTERVAL_S),
                 )
-                self._timers[address] = loop.call_later(
-                    wait_s, self._serve_queue, address
+                self._retry_timers_by_ip[address] = loop.call_later(
+                    wait_s, self._admit_or_expire_connections, address
                 )
                 return
-            self._on_admitted(queue.pop()[1], address)
-        del self._queues[address]
+            self._on_connection_admitted(queue.pop()[1], address)
+        del self._queued_connections_by_ip[address]

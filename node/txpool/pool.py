@@ -11,16 +11,17 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import islice
 
-from chandlery.node.chain.transaction import TxInfo
+from chandlery.node.chain.transaction import TxSummary
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.txpool.drops import RecentDrops
 from chandlery.node.txpool.queues import (
-    ADMITTED,
-    EXPIRE_INTERVAL_MS,
+    ADMITTED_RESULT,
     MAX_QUARANTINED_TRANSACTIONS,
     QUARANTINE_DURATION_MS,
-    AddResult,
+    TX_EXPIRY_CHECK_INTERVAL_MS,
+    AddTransactionsResult,
     AdmissionResult,
+    BlockTransactionSelection,
     DroppedTransaction,
     DropReason,
     EvictionRank,
@@ -30,20 +31,19 @@ from chandlery.node.txpool.queues import (
     RefusalReason,
     ReplacementRule,
     SenderQueue,
-    TransactionSelection,
     can_evict_for_new_transaction,
-    covers_base_fee,
     eviction_candidates,
     eviction_rank,
     lowest_eviction_rank,
-    mark_evicted_as_refused,
+    next_tx_covers_base_fee,
+    refuse_txs_evicted_in_same_batch,
     select_best_transactions,
 )
 
-_ALREADY_KNOWN = AdmissionResult(RefusalReason.ALREADY_KNOWN)
+_ALREADY_KNOWN_RESULT = AdmissionResult(RefusalReason.ALREADY_KNOWN)
 _EMPTY_ACCOUNT_STATE = (0, 0)
 
-MAX_RESEND_AGE_MS = 60_000
+MAX_TX_AGE_FOR_RESEND_MS = 60_000
 """Maximum age of a transaction that is resent to a peer to refill that peer's pool.
 
 Without an age limit, old transactions would never expire. Each node that dropped one
@@ -52,7 +52,9 @@ would get it back from another node.
 
 
 class _AdmissionBatch:
-    """The state that is shared by all transactions of one `TxPool.add` call."""
+    """The state that is shared by all transactions of one `TxPool.add_transactions`
+    call.
+    """
 
     __slots__ = (
         "base_fee",
@@ -63,12 +65,12 @@ class _AdmissionBatch:
     )
 
     def __init__(
-        self, base_fee: int, at_ms: int, is_local: bool, limits: PoolLimits
+        self, base_fee: int, now_ms: int, is_local: bool, limits: PoolLimits
     ) -> None:
         self.base_fee = base_fee
-        self.submitted_at_ms = at_ms
+        self.submitted_at_ms = now_ms
         self.is_local = is_local
-        self.pool_capacity = limits.capacity(is_local)
+        self.pool_capacity = limits.max_count_and_bytes(is_local)
         self.dropped_transactions: list[DroppedTransaction] = []
 
 
@@ -96,7 +98,7 @@ class TxPool:
         """The reasons why recent transactions left this pool without being included."""
         self._size_bytes = 0
         self._nonce_gapped_count = 0
-        self._last_sequence_number = 0
+        self._last_arrival_number = 0
         self._last_expiry_check_at_ms = 0
         # The lowest eviction priority in the pool, cached after a search found nothing
         # to evict. The cached value lets the full pool refuse further transactions
@@ -123,14 +125,14 @@ class TxPool:
 
     # --- Adding transactions ---
 
-    def add(
+    def add_transactions(
         self,
-        entries: Sequence[tuple[TxInfo, bytes]],
+        entries: Sequence[tuple[TxSummary, bytes]],
         accounts: Mapping[Address, tuple[int, int]],
         base_fee: int,
         at_ms: int,
         is_local: bool = False,
-    ) -> AddResult:
+    ) -> AddTransactionsResult:
         """Add transactions to the pool, and return whether each one was accepted, in
         order.
 
@@ -139,8 +141,8 @@ class TxPool:
 
         `is_local` marks transactions from this node's own clients. Local transactions
         cannot use all of the pool's capacity, because a part is reserved for peers
-        (`PoolLimits.capacity`). Once in the pool, local transactions are harder to
-        evict (`eviction_candidates`).
+        (`PoolLimits.max_count_and_bytes`). Once in the pool, local transactions are
+        harder to evict (`eviction_candidates`).
         """
         batch = _AdmissionBatch(base_fee, at_ms, is_local, self.limits)
         batch.dropped_transactions += self._drop_expired(at_ms)
@@ -148,14 +150,14 @@ class TxPool:
         for info, raw in entries:
             tx_hash = info.hash
             if tx_hash in self._entries:
-                admissions.append(_ALREADY_KNOWN)
+                admissions.append(_ALREADY_KNOWN_RESULT)
                 continue
             account = accounts.get(info.sender, _EMPTY_ACCOUNT_STATE)
             queue = self._sender_queues.get(info.sender)
             if queue is None:
                 queue = SenderQueue(info.sender, *account)
             elif account != (queue.nonce, queue.balance):
-                batch.dropped_transactions += self._update_account(
+                batch.dropped_transactions += self._update_sender_nonce_and_balance(
                     queue, account[0], account[1]
                 )
             admission = self._admit_transaction(info, raw, queue, batch)
@@ -164,62 +166,69 @@ class TxPool:
                 self._sender_queues[info.sender] = queue
             else:
                 self._sender_queues.pop(info.sender, None)
-        dropped = mark_evicted_as_refused(
+        dropped = refuse_txs_evicted_in_same_batch(
             entries, admissions, batch.dropped_transactions
         )
-        return AddResult(admissions, self._record_drops(dropped))
+        return AddTransactionsResult(admissions, self._record_drops(dropped))
 
     def _admit_transaction(
-        self, info: TxInfo, raw: bytes, queue: SenderQueue, batch: _AdmissionBatch
+        self, info: TxSummary, raw: bytes, queue: SenderQueue, batch: _AdmissionBatch
     ) -> AdmissionResult:
         nonce = info.nonce
         if nonce < queue.nonce:
             detail = f"next nonce {queue.nonce}, tx nonce {nonce}"
             return AdmissionResult(RefusalReason.NONCE_TOO_LOW, detail)
-        if never := self.limits.permanent_refusal(info, len(raw), batch.base_fee):
-            return never
+        if refusal := self.limits.refusal_if_never_includable(
+            info, len(raw), batch.base_fee
+        ):
+            return refusal
         if not batch.is_local and info.hash in self._quarantined_transactions:
             reason, until_ms = self._quarantined_transactions[info.hash]
             if batch.submitted_at_ms < until_ms:
                 return AdmissionResult(RefusalReason.QUARANTINED, reason)
         old = queue.txs.get(nonce)
         if old is not None:
-            return self._replace(old, info, raw, queue, batch)
-        is_covered = queue.total_cost_wei + info.max_cost <= queue.balance
+            return self._try_replace_transaction(old, info, raw, queue, batch)
+        can_afford = queue.total_cost_wei + info.max_cost <= queue.balance
         if not (
-            is_covered or self._free_up_balance(queue, nonce, info.max_cost, batch)
+            can_afford
+            or self._drop_gapped_txs_to_free_funds(queue, nonce, info.max_cost, batch)
         ):
             return queue.insufficient_funds_refusal(info.max_cost)
         if len(queue.txs) >= self.limits.max_transactions_per_sender:
             detail = f"the sender has {len(queue.txs)} pending transactions"
             return AdmissionResult(RefusalReason.SENDER_LIMIT, detail)
-        if nonce != queue.first_missing_nonce and self._is_gap_limit_reached(queue):
+        if nonce != queue.first_missing_nonce and self._is_nonce_gapped_limit_reached(
+            queue
+        ):
             detail = f"nonce {queue.first_missing_nonce} is missing, tx nonce {nonce}"
-            return AdmissionResult(RefusalReason.GAP_LIMIT, detail)
+            return AdmissionResult(RefusalReason.TOO_MANY_NONCE_GAPPED, detail)
         is_full = self._is_full(raw, batch.pool_capacity)
         if is_full and not self._evict_to_make_room(info, raw, queue, batch):
             return AdmissionResult(
                 RefusalReason.POOL_FULL, f"{len(self._entries)} transactions"
             )
-        ready_end = queue.first_missing_nonce
-        queue.put(self._insert(info, raw, batch))
-        self._nonce_gapped_count += 1 - (queue.first_missing_nonce - ready_end)
-        return ADMITTED
+        old_gap_nonce = queue.first_missing_nonce
+        queue.add_entry(self._create_and_index_entry(info, raw, batch))
+        self._nonce_gapped_count += 1 - (queue.first_missing_nonce - old_gap_nonce)
+        return ADMITTED_RESULT
 
-    def _insert(self, info: TxInfo, raw: bytes, batch: _AdmissionBatch) -> PoolEntry:
-        self._last_sequence_number += 1
+    def _create_and_index_entry(
+        self, info: TxSummary, raw: bytes, batch: _AdmissionBatch
+    ) -> PoolEntry:
+        self._last_arrival_number += 1
         entry = self._entries[info.hash] = PoolEntry(
-            info, raw, self._last_sequence_number, batch.submitted_at_ms
+            info, raw, self._last_arrival_number, batch.submitted_at_ms
         )
         self._size_bytes += len(raw)
         if batch.is_local:
             self._local_entries[info.hash] = entry
         return entry
 
-    def _replace(
+    def _try_replace_transaction(
         self,
         old: PoolEntry,
-        info: TxInfo,
+        info: TxSummary,
         raw: bytes,
         queue: SenderQueue,
         batch: _AdmissionBatch,
@@ -228,11 +237,15 @@ class TxPool:
             detail = f"tx nonce {info.nonce} is taken by 0x{old.info.hash.hex()}"
             return AdmissionResult(RefusalReason.REPLACEMENT_UNDERPRICED, detail)
         extra_cost = info.max_cost - old.info.max_cost
-        if not self._free_up_balance(queue, info.nonce, extra_cost, batch):
+        if not self._drop_gapped_txs_to_free_funds(
+            queue, info.nonce, extra_cost, batch
+        ):
             return queue.insufficient_funds_refusal(extra_cost)
-        if self._size_bytes + len(raw) - len(old.raw) > self.limits.bytes:
+        if self._size_bytes + len(raw) - len(old.raw) > self.limits.max_total_bytes:
             return AdmissionResult(RefusalReason.POOL_FULL, f"{self._size_bytes} bytes")
-        self._remove_from_indexes([queue.replace(self._insert(info, raw, batch))])
+        self._remove_from_indexes(
+            [queue.replace_entry(self._create_and_index_entry(info, raw, batch))]
+        )
         batch.dropped_transactions.append(
             DroppedTransaction.from_entry(
                 old, DropReason.REPLACED, f"0x{info.hash.hex()}"
@@ -240,7 +253,7 @@ class TxPool:
         )
         return AdmissionResult(replaced_hash=old.info.hash)
 
-    def _free_up_balance(
+    def _drop_gapped_txs_to_free_funds(
         self, queue: SenderQueue, nonce: int, extra_cost: int, batch: _AdmissionBatch
     ) -> bool:
         """Try to free enough of the sender's balance for a new transaction, and return
@@ -252,38 +265,37 @@ class TxPool:
         """
         displaced = queue.transactions_displaced_by(nonce, extra_cost)
         for entry in displaced or ():
-            self._remove(queue, entry)
+            self._remove_entry(queue, entry)
             detail = f"the transaction with nonce {nonce} needs the funds"
             batch.dropped_transactions.append(
                 DroppedTransaction.from_entry(entry, DropReason.UNPAYABLE, detail)
             )
         return displaced is not None
 
-    def _is_gap_limit_reached(self, queue: SenderQueue) -> bool:
+    def _is_nonce_gapped_limit_reached(self, queue: SenderQueue) -> bool:
         return (
             queue.nonce_gapped_count >= self.limits.max_nonce_gapped_per_sender
             or self._nonce_gapped_count >= self.limits.max_nonce_gapped_transactions
         )
 
     def _is_full(self, raw: bytes, capacity: tuple[int, int]) -> bool:
-        transactions, max_bytes = capacity
+        max_count, max_bytes = capacity
         return (
-            len(self._entries) >= transactions
-            or self._size_bytes + len(raw) > max_bytes
+            len(self._entries) >= max_count or self._size_bytes + len(raw) > max_bytes
         )
 
     def _evict_to_make_room(
-        self, info: TxInfo, raw: bytes, queue: SenderQueue, batch: _AdmissionBatch
+        self, info: TxSummary, raw: bytes, queue: SenderQueue, batch: _AdmissionBatch
     ) -> bool:
         """Evict lower-priority transactions from the full pool, and return whether the
         new transaction now fits.
 
         Finding transactions to evict requires a scan of all senders, so scans are kept
-        rare. One scan evicts several transactions (`eviction_batch_share`). If a scan
-        finds nothing to evict, that result is cached until the next block.
+        rare. One scan evicts several transactions (`share_evicted_per_batch`). If a
+        scan finds nothing to evict, that result is cached until the next block.
         """
         is_first = not queue.txs and info.nonce == queue.nonce
-        transactions, max_bytes = capacity = self.limits.capacity(
+        max_count, max_bytes = capacity = self.limits.max_count_and_bytes(
             batch.is_local, is_first
         )
         if not self._is_full(raw, capacity):
@@ -292,31 +304,33 @@ class TxPool:
         # have a higher limit. In that case, use the current size as the limit. Only the
         # space for this one transaction then has to be freed.
         capacity = (
-            max(transactions, len(self._entries)),
+            max(max_count, len(self._entries)),
             max(max_bytes, self._size_bytes),
         )
-        newcomer = eviction_rank(info, queue, len(queue.txs) + 1, batch.base_fee)
+        new_rank = eviction_rank(info, queue, len(queue.txs) + 1, batch.base_fee)
         if self._lowest_eviction_rank is not None and not can_evict_for_new_transaction(
-            self._lowest_eviction_rank, newcomer
+            self._lowest_eviction_rank, new_rank
         ):
             return False
         others = (other for other in self._sender_queues.values() if other is not queue)
-        min_evictions = int(len(self._entries) * self.limits.eviction_batch_share)
-        freed = 0
-        for owner, victim in eviction_candidates(
-            newcomer, others, batch.base_fee, self._local_entries
+        min_evictions = int(len(self._entries) * self.limits.share_evicted_per_batch)
+        evicted_count = 0
+        for victim_queue, victim in eviction_candidates(
+            new_rank, others, batch.base_fee, self._local_entries
         ):
             batch.dropped_transactions.append(
-                DroppedTransaction.from_evicted_entry(self._remove(owner, victim))
+                DroppedTransaction.from_evicted_entry(
+                    self._remove_entry(victim_queue, victim)
+                )
             )
-            freed += 1
-            if freed >= min_evictions and not self._is_full(raw, capacity):
+            evicted_count += 1
+            if evicted_count >= min_evictions and not self._is_full(raw, capacity):
                 break
         self._remove_empty_queues()
         queues = self._sender_queues.values()
         self._lowest_eviction_rank = (
             None
-            if freed
+            if evicted_count
             else lowest_eviction_rank(queues, batch.base_fee, self._local_entries)
         )
         return not self._is_full(raw, capacity)
@@ -325,10 +339,10 @@ class TxPool:
 
     def select_for_block(
         self, gas: int, max_bytes: int, base_fee: int
-    ) -> TransactionSelection:
+    ) -> BlockTransactionSelection:
         """Return the best transactions for the next block, in execution order (see
-        `queues.select_best_transactions`). They stay in the pool until `on_block`
-        reports them as included.
+        `queues.select_best_transactions`). They stay in the pool until
+        `on_block_finalized` reports them as included.
         """
         return select_best_transactions(
             self._sender_queues.values(), gas, max_bytes, base_fee
@@ -339,10 +353,11 @@ class TxPool:
         if len(self._entries) == self._nonce_gapped_count:
             return False
         return any(
-            covers_base_fee(queue, base_fee) for queue in self._sender_queues.values()
+            next_tx_covers_base_fee(queue, base_fee)
+            for queue in self._sender_queues.values()
         )
 
-    def get(self, tx_hash: Hash32) -> PoolEntry | None:
+    def get_entry(self, tx_hash: Hash32) -> PoolEntry | None:
         """Return a pending transaction, or None."""
         return self._entries.get(tx_hash)
 
@@ -358,15 +373,17 @@ class TxPool:
 
     def recent(self, count: int, at_ms: int) -> list[Hash32]:
         """Return the hashes of up to `count` transactions that entered the pool within
-        the last MAX_RESEND_AGE_MS, oldest first.
+        the last MAX_TX_AGE_FOR_RESEND_MS, oldest first.
         """
-        since_ms = at_ms - min(MAX_RESEND_AGE_MS, self.limits.lifetime_ms // 2)
+        since_ms = at_ms - min(
+            MAX_TX_AGE_FOR_RESEND_MS, self.limits.transaction_lifetime_ms // 2
+        )
         recent_hashes = (
             h for h, entry in self._entries.items() if entry.at_ms >= since_ms
         )
         return list(islice(recent_hashes, count))
 
-    def overdue_hashes(
+    def long_pending_tx_hashes(
         self, since_ms: int, base_fee: int = 0, local_only: bool = True
     ) -> Iterator[Hash32]:
         """Yield the hashes of the transactions that have been pending since `since_ms`
@@ -379,24 +396,26 @@ class TxPool:
         for info, _, _, at_ms in entries.values():
             if at_ms > since_ms:
                 return
-            is_ready = info.nonce < self._sender_queues[info.sender].first_missing_nonce
-            if is_ready and info.max_fee >= base_fee:
+            is_executable = (
+                info.nonce < self._sender_queues[info.sender].first_missing_nonce
+            )
+            if is_executable and info.max_fee >= base_fee:
                 yield info.hash
 
-    def exclusion_reason(self, tx_hash: Hash32, base_fee: int) -> str:
+    def next_block_exclusion_reason(self, tx_hash: Hash32, base_fee: int) -> str:
         """Return why a pending transaction cannot be in the next block, or ""."""
         entry = self._entries.get(tx_hash)
         if entry is None:
             return ""
-        return self._sender_queues[entry.info.sender].exclusion_reason(
+        return self._sender_queues[entry.info.sender].next_block_exclusion_reason(
             entry.info, base_fee
         )
 
-    def accounts(self) -> dict[Address, tuple[int, int]]:
+    def nonce_and_balance_by_sender(self) -> dict[Address, tuple[int, int]]:
         """Return the (nonce, balance) that the pool assumes for each sender."""
         return {
-            at: (queue.nonce, queue.balance)
-            for at, queue in self._sender_queues.items()
+            sender: (queue.nonce, queue.balance)
+            for sender, queue in self._sender_queues.items()
         }
 
     def next_nonce(self, sender: Address) -> int | None:
@@ -406,18 +425,18 @@ class TxPool:
         queue = self._sender_queues.get(sender)
         return queue.first_missing_nonce if queue is not None else None
 
-    def content(self) -> PoolContent:
+    def pending_and_queued_by_sender(self) -> PoolContent:
         """Return all transactions by sender, for txpool_content."""
         return _build_pool_content(self._sender_queues.values())
 
-    def content_from(self, sender: Address) -> PoolContent:
+    def pending_and_queued_for_sender(self, sender: Address) -> PoolContent:
         """Return one sender's transactions, for txpool_contentFrom."""
         queue = self._sender_queues.get(sender)
         return _build_pool_content([queue] if queue is not None else [])
 
     # Removal
 
-    def on_block(
+    def on_block_finalized(
         self,
         included: Iterable[Hash32],
         touched: Iterable[tuple[Address, int, int]],
@@ -429,18 +448,20 @@ class TxPool:
         `touched` holds (sender, nonce, balance) after the block. To report changed
         accounts without a block, pass an empty `included`.
         """
-        done = frozenset(included)
+        included_hashes = frozenset(included)
         self._lowest_eviction_rank = None
         dropped = self._drop_expired(at_ms)
         for sender, nonce, balance in touched:
             queue = self._sender_queues.get(sender)
             if queue is not None:
-                dropped += self._update_account(queue, nonce, balance, done)
+                dropped += self._update_sender_nonce_and_balance(
+                    queue, nonce, balance, included_hashes
+                )
                 if not queue.txs:
                     del self._sender_queues[sender]
         return self._record_drops(dropped)
 
-    def _update_account(
+    def _update_sender_nonce_and_balance(
         self,
         queue: SenderQueue,
         nonce: int,
@@ -459,16 +480,16 @@ class TxPool:
             DroppedTransaction.from_entry(
                 entry, DropReason.NONCE_USED, f"the next nonce is {nonce}"
             )
-            for entry in self._advance_nonce(queue, nonce)
+            for entry in self._advance_sender_nonce(queue, nonce)
             if entry.info.hash not in included
         ]
         for unpayable_nonce in queue.unaffordable_nonces():
-            entry = self._remove(queue, queue.txs[unpayable_nonce])
+            entry = self._remove_entry(queue, queue.txs[unpayable_nonce])
             detail = f"balance {balance}, tx cost {entry.info.max_cost}"
             dropped.append(
                 DroppedTransaction.from_entry(entry, DropReason.UNPAYABLE, detail)
             )
-        return dropped + self._trim_sender_queue(queue)
+        return dropped + self._evict_excess_nonce_gapped_txs(queue)
 
     def drop(
         self, tx_hash: Hash32, reason: DropReason, detail: str = ""
@@ -480,10 +501,10 @@ class TxPool:
         if entry is None:
             return []
         queue = self._sender_queues[entry.info.sender]
-        self._remove(queue, entry)
+        self._remove_entry(queue, entry)
         dropped = [
             DroppedTransaction.from_entry(entry, reason, detail),
-            *self._trim_sender_queue(queue),
+            *self._evict_excess_nonce_gapped_txs(queue),
         ]
         if not queue.txs:
             del self._sender_queues[queue.address]
@@ -508,7 +529,7 @@ class TxPool:
         )
         return self.drop(tx_hash, DropReason.QUARANTINED, reason)
 
-    def set_gas_limit(self, gas: int) -> list[DroppedTransaction]:
+    def set_max_transaction_gas(self, gas: int) -> list[DroppedTransaction]:
         """Set the maximum gas limit of a transaction, and drop the pending transactions
         that exceed it.
         """
@@ -516,13 +537,16 @@ class TxPool:
         dropped = []
         for entry in [e for e in self._entries.values() if e.info.gas_limit > gas]:
             detail = (
-                f"{RefusalReason.GAS_LIMIT}: gas {entry.info.gas_limit}, limit {gas}"
+                f"{RefusalReason.EXCEEDS_BLOCK_GAS_LIMIT}: "
+                f"gas {entry.info.gas_limit}, limit {gas}"
             )
             dropped += self.drop(entry.info.hash, DropReason.INVALID, detail)
         return dropped
 
-    def expire(self, at_ms: int) -> list[DroppedTransaction]:
-        """Drop expired transactions, checking at most once per EXPIRE_INTERVAL_MS."""
+    def expire_transactions(self, at_ms: int) -> list[DroppedTransaction]:
+        """Drop expired transactions, checking at most once per
+        TX_EXPIRY_CHECK_INTERVAL_MS.
+        """
         return self._record_drops(self._drop_expired(at_ms))
 
     def _record_drops(
@@ -532,45 +556,45 @@ class TxPool:
             self.recent_drops.record(dropped)
         return dropped
 
-    def _drop_expired(self, at_ms: int) -> list[DroppedTransaction]:
-        if at_ms - self._last_expiry_check_at_ms < EXPIRE_INTERVAL_MS:
+    def _drop_expired(self, now_ms: int) -> list[DroppedTransaction]:
+        if now_ms - self._last_expiry_check_at_ms < TX_EXPIRY_CHECK_INTERVAL_MS:
             return []
-        self._last_expiry_check_at_ms = at_ms
-        oldest = at_ms - self.limits.lifetime_ms
-        oldest_gapped = at_ms - self.limits.nonce_gapped_lifetime_ms
-        late = []
+        self._last_expiry_check_at_ms = now_ms
+        cutoff_ms = now_ms - self.limits.transaction_lifetime_ms
+        gapped_cutoff_ms = now_ms - self.limits.nonce_gapped_lifetime_ms
+        expired = []
         for entry in self._entries.values():
-            if entry.at_ms > max(oldest, oldest_gapped):
+            if entry.at_ms > max(cutoff_ms, gapped_cutoff_ms):
                 break
             queue = self._sender_queues[entry.info.sender]
             is_gapped = entry.info.nonce >= queue.first_missing_nonce
-            if entry.at_ms <= (oldest_gapped if is_gapped else oldest):
-                late.append((queue, entry))
+            if entry.at_ms <= (gapped_cutoff_ms if is_gapped else cutoff_ms):
+                expired.append((queue, entry))
         dropped = [
             DroppedTransaction.from_entry(
                 entry, DropReason.EXPIRED, queue.describe_nonce_gap(entry.info)
             )
-            for queue, entry in late
+            for queue, entry in expired
         ]
-        for queue, entry in late:
-            self._remove(queue, entry)
-        for queue, _ in late:
-            dropped += self._trim_sender_queue(queue)
-        if late:
+        for queue, entry in expired:
+            self._remove_entry(queue, entry)
+        for queue, _ in expired:
+            dropped += self._evict_excess_nonce_gapped_txs(queue)
+        if expired:
             self._remove_empty_queues()
         return dropped
 
-    def _advance_nonce(self, queue: SenderQueue, nonce: int) -> list[PoolEntry]:
-        before = queue.nonce_gapped_count
-        used = queue.advance_nonce(nonce)
-        self._nonce_gapped_count += queue.nonce_gapped_count - before
-        self._remove_from_indexes(used)
-        return used
+    def _advance_sender_nonce(self, queue: SenderQueue, nonce: int) -> list[PoolEntry]:
+        old_count = queue.nonce_gapped_count
+        stale_entries = queue.advance_nonce(nonce)
+        self._nonce_gapped_count += queue.nonce_gapped_count - old_count
+        self._remove_from_indexes(stale_entries)
+        return stale_entries
 
-    def _remove(self, queue: SenderQueue, entry: PoolEntry) -> PoolEntry:
-        before = queue.nonce_gapped_count
-        queue.remove(entry.info.nonce)
-        self._nonce_gapped_count += queue.nonce_gapped_count - before
+    def _remove_entry(self, queue: SenderQueue, entry: PoolEntry) -> PoolEntry:
+        old_count = queue.nonce_gapped_count
+        queue.remove_entry(entry.info.nonce)
+        self._nonce_gapped_count += queue.nonce_gapped_count - old_count
         self._remove_from_indexes([entry])
         return entry
 
@@ -580,7 +604,9 @@ class TxPool:
             self._local_entries.pop(info.hash, None)
             self._size_bytes -= len(raw)
 
-    def _trim_sender_queue(self, queue: SenderQueue) -> list[DroppedTransaction]:
+    def _evict_excess_nonce_gapped_txs(
+        self, queue: SenderQueue
+    ) -> list[DroppedTransaction]:
         """Evict a sender's transactions, highest nonce first, until the number of
         transactions behind nonce gaps is within the limits again.
         """
@@ -591,14 +617,14 @@ class TxPool:
         ):
             dropped.append(
                 DroppedTransaction.from_evicted_entry(
-                    self._remove(queue, queue.last_entry())
+                    self._remove_entry(queue, queue.last_entry())
                 )
             )
         return dropped
 
     def _remove_empty_queues(self) -> None:
         self._sender_queues = {
-            at: queue for at, queue in self._sender_queues.items() if queue.txs
+            sender: queue for sender, queue in self._sender_queues.items() if queue.txs
         }
 
 

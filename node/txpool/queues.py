@@ -10,15 +10,15 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import NamedTuple, TypeAlias
 
-from chandlery.node.chain.block import LOWEST_BASE_FEE
-from chandlery.node.chain.transaction import TxInfo
+from chandlery.node.chain.block import MIN_BASE_FEE_WEI
+from chandlery.node.chain.transaction import TxSummary
 from chandlery.node.primitives.types import Address, Hash32
 
 
 class PoolEntry(NamedTuple):
     """A pending transaction, with the sequence number and time of its admission."""
 
-    info: TxInfo
+    info: TxSummary
     raw: bytes
     seq: int
     at_ms: int
@@ -34,12 +34,12 @@ class RefusalReason(StrEnum):
     UNDERPRICED = "transaction underpriced"
     REPLACEMENT_UNDERPRICED = "replacement transaction underpriced"
     INSUFFICIENT_FUNDS = "insufficient funds for gas * price + value"
-    GAS_LIMIT = "exceeds block gas limit"
-    GAS_CAP = "exceeds the gas that one transaction may use"
+    EXCEEDS_BLOCK_GAS_LIMIT = "exceeds block gas limit"
+    EXCEEDS_TX_GAS_CAP = "exceeds the gas that one transaction may use"
     OVERSIZED = "oversized data"
     POOL_FULL = "txpool is full"
     SENDER_LIMIT = "account limit exceeded"
-    GAP_LIMIT = "too many transactions behind a missing nonce"
+    TOO_MANY_NONCE_GAPPED = "too many transactions behind a missing nonce"
     QUARANTINED = "transaction was refused by the executor"
 
 
@@ -57,7 +57,7 @@ class AdmissionResult:
     """
 
     @property
-    def ok(self) -> bool:
+    def is_admitted(self) -> bool:
         """Return whether the transaction was added to the pool."""
         return self.refusal is None
 
@@ -69,7 +69,7 @@ class AdmissionResult:
         return f"{self.refusal}: {self.detail}" if self.detail else str(self.refusal)
 
 
-ADMITTED = AdmissionResult()
+ADMITTED_RESULT = AdmissionResult()
 
 
 class DropReason(StrEnum):
@@ -120,19 +120,20 @@ class DroppedTransaction:
 
 
 @dataclass(frozen=True, slots=True)
-class AddResult:
-    """The result of `TxPool.add`.
+class AddTransactionsResult:
+    """The result of `TxPool.add_transactions`.
 
-    `admissions` says for each submitted transaction, in order, whether it was accepted.
-    `dropped_transactions` lists the transactions that the call removed from the pool.
+    `admission_results` says for each submitted transaction, in order, whether it was
+    accepted. `dropped_transactions` lists the transactions that the call removed from
+    the pool.
     """
 
-    admissions: list[AdmissionResult]
+    admission_results: list[AdmissionResult]
     dropped_transactions: list[DroppedTransaction]
 
 
 @dataclass(frozen=True, slots=True)
-class TransactionSelection:
+class BlockTransactionSelection:
     """Transactions for a block in execution order; both lists have the same length."""
 
     hashes: list[Hash32]
@@ -149,7 +150,7 @@ class PoolContent:
     queued: dict[Address, list[PoolEntry]]
 
 
-def effective_tip(info: TxInfo, base_fee: int) -> int:
+def effective_tip(info: TxSummary, base_fee: int) -> int:
     """Return the proposer's tip in wei per gas; it is negative if the transaction does
     not cover the base fee.
     """
@@ -167,7 +168,7 @@ QUARANTINE_DURATION_MS = 600_000
 the executor, and the pool then refuses it from peers.
 """
 
-EXPIRE_INTERVAL_MS = 5_000
+TX_EXPIRY_CHECK_INTERVAL_MS = 5_000
 """Minimum interval between expiry checks, because each one scans the whole pool."""
 
 MIN_TRANSACTION_GAS = 21_000
@@ -178,15 +179,15 @@ MIN_TRANSACTION_GAS = 21_000
 class PoolLimits:
     """The pool's limits, some of which come from the `[txpool]` settings."""
 
-    transactions: int = 20_000
-    bytes: int = 64_000_000
+    max_transactions: int = 20_000
+    max_total_bytes: int = 64_000_000
     max_transactions_per_sender: int = 2_048
     max_nonce_gapped_per_sender: int = 1_024
     max_nonce_gapped_share: float = 0.25
     """Maximum share of the pool's capacity that may be taken by transactions that are
     waiting for a missing earlier nonce.
     """
-    lifetime_ms: int = 3 * 3_600_000
+    transaction_lifetime_ms: int = 3 * 3_600_000
     nonce_gapped_lifetime_ms: int = 600_000
     same_fee_replace_after_ms: int = 3_000
     """On a chain with a zero base fee, a transaction that has been pending for this
@@ -209,35 +210,37 @@ class PoolLimits:
     sender has nothing else pending. The exception keeps a few flooding senders from
     locking out new senders.
     """
-    eviction_batch_share: float = 1 / 256
+    share_evicted_per_batch: float = 1 / 256
     """Share of a full pool's transactions that is evicted in one batch. The batch is
     smaller if fewer transactions have a lower priority than the incoming transaction.
     """
 
-    def capacity(self, is_local: bool, is_first: bool = False) -> tuple[int, int]:
+    def max_count_and_bytes(
+        self, is_local: bool, is_first: bool = False
+    ) -> tuple[int, int]:
         """Return the (transaction count, bytes) up to which the pool accepts a new
         transaction.
 
         `is_local` means that the transaction comes from this node's own clients and not
         from a peer. `is_first` means that its sender has no other pending transaction.
         """
-        reserved = (
+        reserved_share = (
             self.share_reserved_for_peers / 2
             if is_first
             else self.share_reserved_for_peers
         )
-        share = 1 - reserved if is_local else 1
-        return int(self.transactions * share), int(self.bytes * share)
+        share = 1 - reserved_share if is_local else 1
+        return int(self.max_transactions * share), int(self.max_total_bytes * share)
 
     @property
     def max_nonce_gapped_transactions(self) -> int:
         """Return the maximum number of transactions behind nonce gaps, over all
         senders.
         """
-        return int(self.transactions * self.max_nonce_gapped_share)
+        return int(self.max_transactions * self.max_nonce_gapped_share)
 
-    def permanent_refusal(
-        self, info: TxInfo, size: int, base_fee: int
+    def refusal_if_never_includable(
+        self, info: TxSummary, size: int, base_fee: int
     ) -> AdmissionResult | None:
         """Return a refusal if no block could ever include the transaction, and
         otherwise None.
@@ -247,7 +250,7 @@ class PoolLimits:
         """
         if info.gas_limit > self.max_transaction_gas:
             detail = f"gas {info.gas_limit}, limit {self.max_transaction_gas}"
-            return AdmissionResult(RefusalReason.GAS_LIMIT, detail)
+            return AdmissionResult(RefusalReason.EXCEEDS_BLOCK_GAS_LIMIT, detail)
         if size > self.max_transaction_bytes:
             detail = f"{size} bytes, limit {self.max_transaction_bytes}"
             return AdmissionResult(RefusalReason.OVERSIZED, detail)
@@ -256,9 +259,11 @@ class PoolLimits:
                 f"priority fee {info.priority_fee}, minimum {self.min_priority_fee}"
             )
             return AdmissionResult(RefusalReason.UNDERPRICED, detail)
-        lowest = min(LOWEST_BASE_FEE, base_fee)
-        if info.max_fee < lowest:
-            detail = f"max fee {info.max_fee}, the base fee stays at {lowest} or above"
+        min_base_fee = min(MIN_BASE_FEE_WEI, base_fee)
+        if info.max_fee < min_base_fee:
+            detail = (
+                f"max fee {info.max_fee}, the base fee stays at {min_base_fee} or above"
+            )
             return AdmissionResult(RefusalReason.UNDERPRICED, detail)
         return None
 
@@ -294,7 +299,7 @@ class SenderQueue:
         """Return the number of transactions behind a nonce gap."""
         return len(self.txs) - (self.first_missing_nonce - self.nonce)
 
-    def put(self, entry: PoolEntry) -> None:
+    def add_entry(self, entry: PoolEntry) -> None:
         """Add a transaction. Its nonce must not be in the queue yet, and must not be
         below the account's next nonce.
         """
@@ -304,14 +309,14 @@ class SenderQueue:
         if nonce == self.first_missing_nonce:
             self._extend_executable_range()
 
-    def replace(self, entry: PoolEntry) -> PoolEntry:
+    def replace_entry(self, entry: PoolEntry) -> PoolEntry:
         """Replace the entry that has the same nonce, and return the old entry."""
         old = self.txs[entry.info.nonce]
         self.txs[entry.info.nonce] = entry
         self.total_cost_wei += entry.info.max_cost - old.info.max_cost
         return old
 
-    def remove(self, nonce: int) -> PoolEntry:
+    def remove_entry(self, nonce: int) -> PoolEntry:
         """Remove and return the transaction with this nonce. Any transactions with
         higher nonces are then behind a nonce gap.
         """
@@ -328,16 +333,18 @@ class SenderQueue:
         if nonce <= self.nonce:
             return []
         consumed_nonces = range(self.nonce, min(nonce, self.first_missing_nonce))
-        used = [self.txs.pop(at) for at in consumed_nonces]
+        stale_entries = [self.txs.pop(tx_nonce) for tx_nonce in consumed_nonces]
         if nonce > self.first_missing_nonce:
-            late = sorted(at for at in self.txs if at < nonce)
-            used += [self.txs.pop(at) for at in late]
-        self.total_cost_wei -= sum(entry.info.max_cost for entry in used)
+            gapped_nonces = sorted(
+                tx_nonce for tx_nonce in self.txs if tx_nonce < nonce
+            )
+            stale_entries += [self.txs.pop(tx_nonce) for tx_nonce in gapped_nonces]
+        self.total_cost_wei -= sum(entry.info.max_cost for entry in stale_entries)
         self.nonce = nonce
         if nonce >= self.first_missing_nonce:
             self.first_missing_nonce = nonce
             self._extend_executable_range()
-        return used
+        return stale_entries
 
     def transactions_displaced_by(
         self, nonce: int, more: int
@@ -359,11 +366,11 @@ class SenderQueue:
         if nonce > self.first_missing_nonce:
             return None
         displaced: list[PoolEntry] = []
-        behind = [
+        candidates = [
             entry for entry in self.nonce_gapped_entries() if entry.info.nonce > nonce
         ]
-        while shortfall > 0 and behind:
-            displaced.append(behind.pop())
+        while shortfall > 0 and candidates:
+            displaced.append(candidates.pop())
             shortfall -= displaced[-1].info.max_cost
         return displaced if shortfall <= 0 else None
 
@@ -373,14 +380,14 @@ class SenderQueue:
         The argument `more` is an amount in wei: how much the new transaction would
         raise the sender's total pending cost.
         """
-        overshot = self.total_cost_wei + more - self.balance
+        shortfall = self.total_cost_wei + more - self.balance
         detail = (
             f"balance {self.balance}, queued cost {self.total_cost_wei}, "
-            f"tx cost {more}, overshot {overshot}"
+            f"tx cost {more}, overshot {shortfall}"
         )
         return AdmissionResult(RefusalReason.INSUFFICIENT_FUNDS, detail)
 
-    def describe_nonce_gap(self, info: TxInfo) -> str:
+    def describe_nonce_gap(self, info: TxSummary) -> str:
         """Describe the nonce gap that blocks a transaction; "" if there is none."""
         if info.nonce < self.first_missing_nonce:
             return ""
@@ -388,7 +395,7 @@ class SenderQueue:
             f"the sender's transaction with nonce {self.first_missing_nonce} is missing"
         )
 
-    def exclusion_reason(self, info: TxInfo, base_fee: int) -> str:
+    def next_block_exclusion_reason(self, info: TxSummary, base_fee: int) -> str:
         """Return why a pending transaction cannot be in the next block, or ""."""
         if gap := self.describe_nonce_gap(info):
             return gap
@@ -407,7 +414,9 @@ class SenderQueue:
         if self.total_cost_wei <= self.balance:
             return []
         unpayable_nonces = [
-            at for at, entry in self.txs.items() if entry.info.max_cost > self.balance
+            nonce
+            for nonce, entry in self.txs.items()
+            if entry.info.max_cost > self.balance
         ]
         return sorted(unpayable_nonces, reverse=True)
 
@@ -421,12 +430,16 @@ class SenderQueue:
 
     def executable_entries(self) -> list[PoolEntry]:
         """Return the executable entries in nonce order."""
-        return [self.txs[at] for at in range(self.nonce, self.first_missing_nonce)]
+        return [
+            self.txs[nonce] for nonce in range(self.nonce, self.first_missing_nonce)
+        ]
 
     def nonce_gapped_entries(self) -> list[PoolEntry]:
         """Return the entries behind a nonce gap in nonce order."""
         return [
-            self.txs[at] for at in sorted(self.txs) if at >= self.first_missing_nonce
+            self.txs[nonce]
+            for nonce in sorted(self.txs)
+            if nonce >= self.first_missing_nonce
         ]
 
     def _extend_executable_range(self) -> None:
@@ -438,7 +451,7 @@ class SenderQueue:
 
 def select_best_transactions(
     queues: Iterable[SenderQueue], gas: int, max_bytes: int, base_fee: int
-) -> TransactionSelection:
+) -> BlockTransactionSelection:
     """Return the best executable transactions that could fit into a block.
 
     Only execution shows how much gas a transaction uses, so each one is counted with
@@ -450,13 +463,13 @@ def select_best_transactions(
     the earlier arrival wins. So even with free gas, a flood from one sender cannot
     delay another sender's first transaction.
     """
-    selection = TransactionSelection([], [])
+    selection = BlockTransactionSelection([], [])
     # Heap items are (-tip, position among the sender's transactions, arrival number,
     # nonce, queue, entry). Arrival numbers are unique, so the fields after them are
     # never compared.
     heap: list[tuple[int, int, int, int, SenderQueue, PoolEntry]] = []
     for queue in queues:
-        if covers_base_fee(queue, base_fee):
+        if next_tx_covers_base_fee(queue, base_fee):
             entry = queue.txs[queue.nonce]
             tip = effective_tip(entry.info, base_fee)
             heap.append((-tip, 0, entry.seq, queue.nonce, queue, entry))
@@ -475,14 +488,14 @@ def select_best_transactions(
             entry = queue.txs[nonce]
             tip = effective_tip(entry.info, base_fee)
             if tip >= 0:
-                following = (-tip, queue_position + 1, entry.seq, nonce, queue, entry)
-                heapq.heapreplace(heap, following)
+                next_item = (-tip, queue_position + 1, entry.seq, nonce, queue, entry)
+                heapq.heapreplace(heap, next_item)
                 continue
         heapq.heappop(heap)
     return selection
 
 
-def covers_base_fee(queue: SenderQueue, base_fee: int) -> bool:
+def next_tx_covers_base_fee(queue: SenderQueue, base_fee: int) -> bool:
     """Return whether the queue holds a transaction with the account's next nonce, and
     that transaction's max fee covers the base fee.
     """
@@ -491,11 +504,11 @@ def covers_base_fee(queue: SenderQueue, base_fee: int) -> bool:
     return queue.txs[queue.nonce].info.max_fee >= base_fee
 
 
-EVICTION_QUEUE_LENGTH_RATIO = 2
+QUEUE_LENGTH_RATIO_TO_EVICT = 2
 """Threshold for evicting a transaction from a full pool when tips are equal.
 
 If the incoming transaction's sender has N pending transactions, only senders with more
-than EVICTION_QUEUE_LENGTH_RATIO * N lose one.
+than QUEUE_LENGTH_RATIO_TO_EVICT * N lose one.
 """
 
 MAX_EVICTION_EXEMPT_TX_BYTES = 3_000
@@ -515,7 +528,7 @@ pending transactions).
 
 
 def eviction_rank(
-    info: TxInfo, queue: SenderQueue, count: int, base_fee: int
+    info: TxSummary, queue: SenderQueue, count: int, base_fee: int
 ) -> EvictionRank:
     """Return the eviction priority (`EvictionRank`) of a sender's highest-nonce
     transaction.
@@ -552,8 +565,8 @@ def eviction_candidates(
             heap.append(_eviction_heap_item(queue, base_fee, local))
     heapq.heapify(heap)
     while heap:
-        worst, _, queue = heap[0]
-        if not can_evict_for_new_transaction(worst, newcomer):
+        lowest_rank, _, queue = heap[0]
+        if not can_evict_for_new_transaction(lowest_rank, newcomer):
             return
         yield queue, queue.last_entry()
         if queue.txs:
@@ -582,26 +595,26 @@ def can_evict_for_new_transaction(worst: EvictionRank, newcomer: EvictionRank) -
     """
     if worst[:2] != newcomer[:2]:
         return worst < newcomer
-    return -worst[2] > EVICTION_QUEUE_LENGTH_RATIO * -newcomer[2]
+    return -worst[2] > QUEUE_LENGTH_RATIO_TO_EVICT * -newcomer[2]
 
 
 def _eviction_heap_item(
-    queue: SenderQueue, base_fee: int, local: Container[Hash32]
+    queue: SenderQueue, base_fee: int, local_hashes: Container[Hash32]
 ) -> tuple[EvictionRank, int, SenderQueue]:
     """Return the eviction heap item for a sender's highest-nonce transaction. Among
     equal priorities, the transaction that arrived last is evicted first.
     """
     entry = queue.last_entry()
     executable, tip, count = eviction_rank(entry.info, queue, len(queue.txs), base_fee)
-    if entry.info.hash in local and (
+    if entry.info.hash in local_hashes and (
         executable or len(entry.raw) <= MAX_EVICTION_EXEMPT_TX_BYTES
     ):
         executable, count = 1, 0
     return (executable, tip, count), -entry.seq, queue
 
 
-def mark_evicted_as_refused(
-    entries: Sequence[tuple[TxInfo, bytes]],
+def refuse_txs_evicted_in_same_batch(
+    entries: Sequence[tuple[TxSummary, bytes]],
     admissions: list[AdmissionResult],
     dropped: Sequence[DroppedTransaction],
 ) -> list[DroppedTransaction]:
@@ -613,7 +626,7 @@ def mark_evicted_as_refused(
     """
     evicted = {item.hash: item for item in dropped if item.reason is DropReason.EVICTED}
     for position, (info, _) in enumerate(entries if evicted else ()):
-        if admissions[position].ok and info.hash in evicted:
+        if admissions[position].is_admitted and info.hash in evicted:
             del evicted[info.hash]
             detail = "a later transaction of the same batch evicted it"
             admissions[position] = AdmissionResult(RefusalReason.POOL_FULL, detail)
@@ -635,23 +648,26 @@ class ReplacementRule:
     accepted once the old transaction has been pending for `same_fee_replace_after_ms`.
     """
 
-    zero_base_fee: bool
+    has_zero_base_fee: bool
     price_bump_percent: int
     same_fee_replace_after_ms: int
 
-    def outbids(self, info: TxInfo, old: PoolEntry, at_ms: int) -> bool:
+    def outbids(self, info: TxSummary, old: PoolEntry, at_ms: int) -> bool:
         """Return whether the new transaction `info` may replace the pending transaction
         `old` at time `at_ms`.
         """
         max_fee, priority_fee = old.info.max_fee, old.info.priority_fee
         if info.max_fee < max_fee or info.priority_fee < priority_fee:
             return False
-        raised = info.max_fee > max_fee, info.priority_fee > priority_fee
-        if self.zero_base_fee:
-            return any(raised) or at_ms - old.at_ms >= self.same_fee_replace_after_ms
+        fee_increases = info.max_fee > max_fee, info.priority_fee > priority_fee
+        if self.has_zero_base_fee:
+            return (
+                any(fee_increases)
+                or at_ms - old.at_ms >= self.same_fee_replace_after_ms
+            )
         factor = 100 + self.price_bump_percent
         return (
-            all(raised)
+            all(fee_increases)
             and info.max_fee * 100 >= max_fee * factor
             and info.priority_fee * 100 >= priority_fee * factor
         )

@@ -23,7 +23,7 @@ from eth_utils.abi import (
     function_abi_to_4byte_selector,
 )
 
-from chandlery.shop_contract.rules.orders import Status
+from chandlery.shop_contract.rules.orders import OrderStatus
 
 
 @dataclass(frozen=True)
@@ -74,30 +74,30 @@ def interface() -> list[dict[str, Any]]:
     return load_artifact().abi
 
 
-# Maps the contract's numeric order status to a `Status`. 0 means that the order does
-# not exist.
-STATUS_BY_INDEX: tuple[Status | None, ...] = (None, *Status)
+# Maps the contract's numeric order status to a `OrderStatus`. 0 means that the order
+# does not exist.
+ORDER_STATUS_BY_INDEX: tuple[OrderStatus | None, ...] = (None, *OrderStatus)
 
-_ERROR_SELECTOR = bytes.fromhex("08c379a0")  # The selector of Error(string).
+_ERROR_STRING_SELECTOR = bytes.fromhex("08c379a0")  # The selector of Error(string).
 
 
 def encode_call(function: str, *arguments: object) -> bytes:
     """Return the ABI-encoded call data for a contract function. Raises KeyError if no
     function has this name and number of arguments.
     """
-    selector, types = _selector_and_types(function, len(arguments))
+    selector, types = _selector_and_argument_types(function, len(arguments))
     return selector + abi_encode(types, arguments)
 
 
-def decode_result(function: str, data: bytes) -> Any:
+def decode_return_value(function: str, data: bytes) -> Any:
     """Decode a contract function's return value, or return None if the function has
     none. Structs are decoded as dictionaries.
     """
     entry = next(e for (name, _), e in _function_abis().items() if name == function)
     if not entry["outputs"]:
         return None
-    values = abi_decode(_abi_types(entry["outputs"]), data)
-    (value,) = _name_decoded_values(entry["outputs"], values)
+    values = abi_decode(_abi_type_strings(entry["outputs"]), data)
+    (value,) = _convert_structs_to_dicts(entry["outputs"], values)
     return value
 
 
@@ -105,7 +105,7 @@ def revert_reason(data: bytes) -> str | None:
     """Return the message in a failed call's revert data. Return None if there is no
     message, as after malformed call data or running out of gas.
     """
-    if data[:4] != _ERROR_SELECTOR:
+    if data[:4] != _ERROR_STRING_SELECTOR:
         return None
     try:
         (reason,) = abi_decode(["string"], data[4:])
@@ -129,7 +129,7 @@ def decode_event(
         item["name"]: abi_decode([item["type"]], topic)[0]
         for item, topic in zip(indexed, topics[1:], strict=True)
     }
-    values = abi_decode(_abi_types(unindexed), data)
+    values = abi_decode(_abi_type_strings(unindexed), data)
     fields.update({i["name"]: v for i, v in zip(unindexed, values, strict=True)})
     return entry["name"], fields
 
@@ -143,11 +143,11 @@ def event_topic(event: str) -> bytes:
     )
 
 
-def _abi_types(items: Sequence[Any]) -> list[str]:
+def _abi_type_strings(items: Sequence[Any]) -> list[str]:
     return [collapse_if_tuple(item) for item in items]
 
 
-def _name_decoded_values(
+def _convert_structs_to_dicts(
     items: Sequence[Mapping[str, Any]], values: Sequence[Any]
 ) -> list[Any]:
     named_values: list[Any] = []
@@ -158,14 +158,14 @@ def _name_decoded_values(
             named_values.append(_struct_to_dict(item["components"], value))
         else:
             named_values.append(
-                [_struct_to_dict(item["components"], each) for each in value]
+                [_struct_to_dict(item["components"], element) for element in value]
             )
     return named_values
 
 
 def _struct_to_dict(components: Sequence[Any], value: Sequence[Any]) -> dict[str, Any]:
     names = [item["name"] for item in components]
-    return dict(zip(names, _name_decoded_values(components, value), strict=True))
+    return dict(zip(names, _convert_structs_to_dicts(components, value), strict=True))
 
 
 @cache
@@ -178,12 +178,12 @@ def _function_abis() -> dict[tuple[str, int], Any]:
 
 
 @cache
-def _selector_and_types(function: str, arity: int) -> tuple[bytes, list[str]]:
+def _selector_and_argument_types(function: str, arity: int) -> tuple[bytes, list[str]]:
     """Return a function's selector and argument types. The result is cached, because
     hashing the signature is the slowest part of encoding a call.
     """
     entry = _function_abis()[function, arity]
-    return function_abi_to_4byte_selector(entry), _abi_types(entry["inputs"])
+    return function_abi_to_4byte_selector(entry), _abi_type_strings(entry["inputs"])
 
 
 @cache

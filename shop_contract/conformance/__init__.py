@@ -3,13 +3,13 @@ runner.
 
 An implementation provides a `ShopAdapter`, and `run_vector` reports where its results
 differ from the expected ones. The contract is tested through `ContractAdapter`, which
-works with any backend that executes transactions. `NodeBackend` is the JSON-RPC
-backend.
+works with any backend that executes transactions. `JsonRpcContractBackend` is the
+JSON-RPC backend.
 """
 
 from chandlery.shop_contract.conformance.adapter import (
     ContractAdapter,
-    ContractBackend,
+    ContractCallBackend,
     ModelAdapter,
     OrderId,
     OrderView,
@@ -19,16 +19,16 @@ from chandlery.shop_contract.conformance.adapter import (
 )
 from chandlery.shop_contract.conformance.runner import (
     OPENING,
-    ConformanceVector,
+    ConformanceTestVector,
     load_vectors,
     run_vector,
 )
 
 __all__ = [
     "OPENING",
-    "ConformanceVector",
+    "ConformanceTestVector",
     "ContractAdapter",
-    "ContractBackend",
+    "ContractCallBackend",
     "ModelAdapter",
     "OrderId",
     "OrderView",

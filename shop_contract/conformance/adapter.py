@@ -1,7 +1,7 @@
 """Defines the interface that a shop implements for the conformance tests, with adapters
 for the reference model and the contract.
 
-An operation returns its result, or `Rejected` with the shop's reason. Anything else (a
+An operation returns its result, or `Rejection` with the shop's reason. Anything else (a
 crash, a timeout, a rejection without a reason) raises an exception and fails the test
 vector.
 
@@ -10,8 +10,8 @@ on. The adapter maps each name to a key or a session. An account named after a r
 such as "courier", has that role.
 
 `ContractAdapter` translates operations into contract calls, and revert messages into
-rejection reasons. Its `ContractBackend` executes the calls, either in an in-process EVM
-or on any chain with JSON-RPC (`NodeBackend`).
+rejection reasons. Its `ContractCallBackend` executes the calls, either in an in-process
+EVM or on any chain with JSON-RPC (`JsonRpcContractBackend`).
 """
 
 from collections.abc import Sequence
@@ -23,17 +23,26 @@ from eth_account.signers.local import LocalAccount
 from eth_utils.address import to_canonical_address, to_checksum_address
 
 from chandlery.shop_contract.artifact import (
-    STATUS_BY_INDEX,
-    decode_result,
+    ORDER_STATUS_BY_INDEX,
+    decode_return_value,
     encode_call,
     revert_reason,
 )
-from chandlery.shop_contract.deploy import DEPLOY_GAS, TransactionSender, creation_code
+from chandlery.shop_contract.deploy import (
+    DEPLOY_GAS_LIMIT,
+    TransactionSender,
+    select_shop_creation_code,
+)
 from chandlery.shop_contract.jsonrpc import JsonRpcClient, RpcRejectedError, ShopError
 from chandlery.shop_contract.rules.catalogue import Design, OptionKind, Sku
 from chandlery.shop_contract.rules.model import ModelShop
-from chandlery.shop_contract.rules.orders import Action, OrderRequest, Party, Status
-from chandlery.shop_contract.rules.reasons import Reason, Rejected
+from chandlery.shop_contract.rules.orders import (
+    OrderAction,
+    OrderRequest,
+    OrderStatus,
+    ShopRole,
+)
+from chandlery.shop_contract.rules.reasons import Rejection, RejectionReason
 
 OrderId = int | str  # An order's id, in the format that its backend uses.
 
@@ -43,13 +52,15 @@ class ShopCapability(StrEnum):
     a feature that the shop lacks.
     """
 
-    BATCH = "batch"  # Several orders can be placed atomically.
-    TWO_STEPS = "two_steps"  # An order can be placed first and paid later.
+    BATCH_ORDERS = "batch"  # Several orders can be placed atomically.
+    DEFERRED_PAYMENT = "two_steps"  # An order can be placed first and paid later.
     FROZEN_TIME = "frozen_time"  # The clock advances only when `wait` is called.
-    LEDGER = "ledger"  # The shop keeps balances that accounts can withdraw.
-    OWNERSHIP = "ownership"  # Ownership of the shop can be transferred.
+    WITHDRAWABLE_BALANCES = (
+        "ledger"  # The shop keeps balances that accounts can withdraw.
+    )
+    OWNERSHIP_TRANSFER = "ownership"  # Ownership of the shop can be transferred.
     # Customers can afford very large payments, of the order of 2^98 base units (wei).
-    DEEP_POCKETS = "deep_pockets"
+    VERY_LARGE_PAYMENTS = "deep_pockets"
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,7 +69,7 @@ class OrderView:
     final status, such as refunded.
     """
 
-    status: Status
+    status: OrderStatus
     buyer: str
     design: Design
     quantity: int
@@ -72,27 +83,31 @@ class CustomerOperations(Protocol):
 
     def place(
         self, buyer: str, request: OrderRequest, payment: int
-    ) -> OrderId | Rejected:
+    ) -> OrderId | Rejection:
         """Place and pay for an order atomically. A rejection changes nothing."""
 
     def place_batch(
         self, buyer: str, requests: Sequence[OrderRequest], payment: int
-    ) -> list[OrderId] | Rejected: ...
+    ) -> list[OrderId] | Rejection: ...
 
-    def place_unpaid(self, buyer: str, request: OrderRequest) -> OrderId | Rejected: ...
+    def place_unpaid(
+        self, buyer: str, request: OrderRequest
+    ) -> OrderId | Rejection: ...
 
-    def pay(self, buyer: str, order: OrderId, amount: int) -> Rejected | None: ...
+    def pay(self, buyer: str, order: OrderId, amount: int) -> Rejection | None: ...
 
     def redirect(
         self, account: str, order: OrderId, delivery: bytes
-    ) -> Rejected | None: ...
+    ) -> Rejection | None: ...
 
-    def set_profile(self, account: str, delivery: bytes) -> Rejected | None: ...
+    def set_profile(self, account: str, delivery: bytes) -> Rejection | None: ...
 
-    def withdraw(self, account: str) -> int | Rejected:
+    def withdraw(self, account: str) -> int | Rejection:
         """Withdraw the account's balance and return the amount paid out."""
 
-    def act(self, account: str, action: Action, order: OrderId) -> Rejected | None:
+    def act(
+        self, account: str, action: OrderAction, order: OrderId
+    ) -> Rejection | None:
         """Apply an action that needs no arguments besides the order, such as shipping
         it.
         """
@@ -103,25 +118,25 @@ class OwnerOperations(Protocol):
 
     def add_option(
         self, account: str, kind: OptionKind, name: str
-    ) -> Rejected | None: ...
+    ) -> Rejection | None: ...
 
     def set_prices(
         self, account: str, prices: Sequence[tuple[Design, int]]
-    ) -> Rejected | None: ...
+    ) -> Rejection | None: ...
 
     def adjust_stock(
         self, account: str, changes: Sequence[tuple[Design, int]]
-    ) -> Rejected | None: ...
+    ) -> Rejection | None: ...
 
-    def set_paused(self, account: str, paused: bool) -> Rejected | None: ...
+    def set_paused(self, account: str, paused: bool) -> Rejection | None: ...
 
     def set_role(
-        self, account: str, party: Party, holder: str, enabled: bool
-    ) -> Rejected | None: ...
+        self, account: str, party: ShopRole, holder: str, enabled: bool
+    ) -> Rejection | None: ...
 
-    def transfer_ownership(self, account: str, new_owner: str) -> Rejected | None: ...
+    def transfer_ownership(self, account: str, new_owner: str) -> Rejection | None: ...
 
-    def accept_ownership(self, account: str) -> Rejected | None: ...
+    def accept_ownership(self, account: str) -> Rejection | None: ...
 
 
 class ShopQueries(Protocol):
@@ -174,25 +189,27 @@ class ModelAdapter:
 
     def place_batch(
         self, buyer: str, requests: Sequence[OrderRequest], payment: int
-    ) -> list[OrderId] | Rejected:
-        first = self.shop.place_batch(buyer, requests, payment)
-        if isinstance(first, Rejected):
-            return first
-        return list(range(first, first + len(requests)))
+    ) -> list[OrderId] | Rejection:
+        first_id = self.shop.place_batch(buyer, requests, payment)
+        if isinstance(first_id, Rejection):
+            return first_id
+        return list(range(first_id, first_id + len(requests)))
 
-    def pay(self, buyer: str, order: OrderId, amount: int) -> Rejected | None:
+    def pay(self, buyer: str, order: OrderId, amount: int) -> Rejection | None:
         return self.shop.pay(buyer, int(order), amount)
 
     def redirect(
         self, account: str, order: OrderId, delivery: bytes
-    ) -> Rejected | None:
+    ) -> Rejection | None:
         return self.shop.redirect(account, int(order), delivery)
 
-    def act(self, account: str, action: Action, order: OrderId) -> Rejected | None:
+    def act(
+        self, account: str, action: OrderAction, order: OrderId
+    ) -> Rejection | None:
         return self.shop.act(account, action, int(order))
 
     def order(self, order: OrderId) -> OrderView:
-        stored_order = self.shop.order(int(order))
+        stored_order = self.shop.order_by_id(int(order))
         if stored_order is None:
             raise LookupError(f"there is no order {order}")
         return OrderView(
@@ -235,7 +252,7 @@ class TransactionOutcome:
     output: bytes
 
 
-class ContractBackend(Protocol):
+class ContractCallBackend(Protocol):
     """Executes calls to a deployed, empty shop whose owner is the account "owner"."""
 
     def send(self, account: str, data: bytes, value: int) -> TransactionOutcome: ...
@@ -257,11 +274,11 @@ class ContractAdapter:
     Leave FROZEN_TIME out of `abilities` if the backend's clock runs in real time.
     """
 
-    DEFAULT_CAPABILITIES = frozenset(ShopCapability) - {ShopCapability.TWO_STEPS}
+    DEFAULT_CAPABILITIES = frozenset(ShopCapability) - {ShopCapability.DEFERRED_PAYMENT}
 
     def __init__(
         self,
-        backend: ContractBackend,
+        backend: ContractCallBackend,
         abilities: frozenset[ShopCapability] = DEFAULT_CAPABILITIES,
     ) -> None:
         self._backend = backend
@@ -269,93 +286,107 @@ class ContractAdapter:
 
     def place(
         self, buyer: str, request: OrderRequest, payment: int
-    ) -> OrderId | Rejected:
-        answer = self._send(buyer, payment, "place", *request_to_abi_tuple(request))
-        return answer if isinstance(answer, Rejected) else int(answer)
+    ) -> OrderId | Rejection:
+        result = self._transact_and_decode_result(
+            buyer, payment, "place", *request_to_abi_tuple(request)
+        )
+        return result if isinstance(result, Rejection) else int(result)
 
     def place_batch(
         self, buyer: str, requests: Sequence[OrderRequest], payment: int
-    ) -> list[OrderId] | Rejected:
+    ) -> list[OrderId] | Rejection:
         tuples = [request_to_abi_tuple(request) for request in requests]
-        first = self._send(buyer, payment, "place_batch", tuples)
-        if isinstance(first, Rejected):
-            return first
-        return list(range(first, first + len(tuples)))
+        first_id = self._transact_and_decode_result(
+            buyer, payment, "place_batch", tuples
+        )
+        if isinstance(first_id, Rejection):
+            return first_id
+        return list(range(first_id, first_id + len(tuples)))
 
-    def place_unpaid(self, buyer: str, request: OrderRequest) -> OrderId | Rejected:
+    def place_unpaid(self, buyer: str, request: OrderRequest) -> OrderId | Rejection:
         raise NotImplementedError("the contract takes orders only with their payment")
 
-    def pay(self, buyer: str, order: OrderId, amount: int) -> Rejected | None:
+    def pay(self, buyer: str, order: OrderId, amount: int) -> Rejection | None:
         raise NotImplementedError("the contract takes orders only with their payment")
 
     def redirect(
         self, account: str, order: OrderId, delivery: bytes
-    ) -> Rejected | None:
-        return self._transact(account, "redirect", order, delivery)
+    ) -> Rejection | None:
+        return self._transact_without_payment(account, "redirect", order, delivery)
 
-    def set_profile(self, account: str, delivery: bytes) -> Rejected | None:
-        return self._transact(account, "set_profile", delivery)
+    def set_profile(self, account: str, delivery: bytes) -> Rejection | None:
+        return self._transact_without_payment(account, "set_profile", delivery)
 
-    def withdraw(self, account: str) -> int | Rejected:
-        answer = self._send(account, 0, "withdraw")
-        return answer if isinstance(answer, Rejected) else int(answer)
+    def withdraw(self, account: str) -> int | Rejection:
+        result = self._transact_and_decode_result(account, 0, "withdraw")
+        return result if isinstance(result, Rejection) else int(result)
 
-    def act(self, account: str, action: Action, order: OrderId) -> Rejected | None:
-        return self._transact(account, action.value, order)
+    def act(
+        self, account: str, action: OrderAction, order: OrderId
+    ) -> Rejection | None:
+        return self._transact_without_payment(account, action.value, order)
 
-    def add_option(self, account: str, kind: OptionKind, name: str) -> Rejected | None:
-        return self._transact(account, "add_option", list(OptionKind).index(kind), name)
+    def add_option(self, account: str, kind: OptionKind, name: str) -> Rejection | None:
+        return self._transact_without_payment(
+            account, "add_option", list(OptionKind).index(kind), name
+        )
 
     def set_prices(
         self, account: str, prices: Sequence[tuple[Design, int]]
-    ) -> Rejected | None:
-        return self._transact(account, "set_prices", changes_to_abi_tuples(prices))
+    ) -> Rejection | None:
+        return self._transact_without_payment(
+            account, "set_prices", changes_to_abi_tuples(prices)
+        )
 
     def adjust_stock(
         self, account: str, changes: Sequence[tuple[Design, int]]
-    ) -> Rejected | None:
-        return self._transact(account, "adjust_stock", changes_to_abi_tuples(changes))
+    ) -> Rejection | None:
+        return self._transact_without_payment(
+            account, "adjust_stock", changes_to_abi_tuples(changes)
+        )
 
-    def set_paused(self, account: str, paused: bool) -> Rejected | None:
-        return self._transact(account, "set_paused", paused)
+    def set_paused(self, account: str, paused: bool) -> Rejection | None:
+        return self._transact_without_payment(account, "set_paused", paused)
 
     def set_role(
-        self, account: str, party: Party, holder: str, enabled: bool
-    ) -> Rejected | None:
+        self, account: str, party: ShopRole, holder: str, enabled: bool
+    ) -> Rejection | None:
         address = self._backend.address(holder)
-        return self._transact(account, f"set_{party.value}", address, enabled)
+        return self._transact_without_payment(
+            account, f"set_{party.value}", address, enabled
+        )
 
-    def transfer_ownership(self, account: str, new_owner: str) -> Rejected | None:
+    def transfer_ownership(self, account: str, new_owner: str) -> Rejection | None:
         address = self._backend.address(new_owner)
-        return self._transact(account, "transfer_ownership", address)
+        return self._transact_without_payment(account, "transfer_ownership", address)
 
-    def accept_ownership(self, account: str) -> Rejected | None:
-        return self._transact(account, "accept_ownership")
+    def accept_ownership(self, account: str) -> Rejection | None:
+        return self._transact_without_payment(account, "accept_ownership")
 
     def order(self, order: OrderId) -> OrderView:
-        seen = self.call_view("order", order)
-        status = STATUS_BY_INDEX[seen["status"]]
+        fields = self.call_view("order", order)
+        status = ORDER_STATUS_BY_INDEX[fields["status"]]
         if status is None:
             raise LookupError(f"there is no order {order}")
         return OrderView(
             status=status,
-            buyer=to_checksum_address(seen["buyer"]),
-            design=Design(seen["shape"], seen["size"], seen["scent"]),
-            quantity=seen["quantity"],
-            total=seen["total"],
-            catalogue_version=seen["catalogue_version"],
-            deadline_s=seen["deadline"],
+            buyer=to_checksum_address(fields["buyer"]),
+            design=Design(fields["shape"], fields["size"], fields["scent"]),
+            quantity=fields["quantity"],
+            total=fields["total"],
+            catalogue_version=fields["catalogue_version"],
+            deadline_s=fields["deadline"],
         )
 
     def sku(self, design: Design) -> Sku | None:
         data = encode_call("sku", design.shape, design.size, design.scent)
-        answer = self._backend.call(data)
-        if not answer.success:
-            if _rejection_from_revert(answer).reason is Reason.UNKNOWN_OPTION:
+        outcome = self._backend.call(data)
+        if not outcome.success:
+            if _rejection_from_revert(outcome).reason is RejectionReason.UNKNOWN_OPTION:
                 return None
-            raise RuntimeError(f"sku({design}) failed: {answer.output.hex()}")
-        seen = decode_result("sku", answer.output)
-        return Sku(design, seen["price"], seen["stock"])
+            raise RuntimeError(f"sku({design}) failed: {outcome.output.hex()}")
+        fields = decode_return_value("sku", outcome.output)
+        return Sku(design, fields["price"], fields["stock"])
 
     def catalogue_version(self) -> int:
         return int(self.call_view("catalogue_version"))
@@ -375,25 +406,27 @@ class ContractAdapter:
     def wait(self, seconds: int) -> None:
         self._backend.wait(seconds)
 
-    def _transact(
+    def _transact_without_payment(
         self, account: str, function: str, *arguments: object
-    ) -> Rejected | None:
-        answer = self._send(account, 0, function, *arguments)
-        return answer if isinstance(answer, Rejected) else None
+    ) -> Rejection | None:
+        result = self._transact_and_decode_result(account, 0, function, *arguments)
+        return result if isinstance(result, Rejection) else None
 
-    def _send(self, account: str, value: int, function: str, *arguments: object) -> Any:
+    def _transact_and_decode_result(
+        self, account: str, value: int, function: str, *arguments: object
+    ) -> Any:
         data = encode_call(function, *arguments)
-        answer = self._backend.send(account, data, value)
-        if not answer.success:
-            return _rejection_from_revert(answer)
-        return decode_result(function, answer.output)
+        outcome = self._backend.send(account, data, value)
+        if not outcome.success:
+            return _rejection_from_revert(outcome)
+        return decode_return_value(function, outcome.output)
 
     def call_view(self, function: str, *arguments: object) -> Any:
         """Return a view function's decoded result. Raises RuntimeError on a revert."""
-        answer = self._backend.call(encode_call(function, *arguments))
-        if not answer.success:
+        outcome = self._backend.call(encode_call(function, *arguments))
+        if not outcome.success:
             raise RuntimeError(f"the view {function}{arguments} reverted")
-        return decode_result(function, answer.output)
+        return decode_return_value(function, outcome.output)
 
 
 def request_to_abi_tuple(request: OrderRequest) -> tuple[object, ...]:
@@ -419,21 +452,21 @@ def changes_to_abi_tuples(
     return [(d.shape, d.size, d.scent, value) for d, value in changes]
 
 
-def _rejection_from_revert(answer: TransactionOutcome) -> Rejected:
-    word = revert_reason(answer.output)
-    if word is None:
-        raise RuntimeError(f"rejected without a reason: 0x{answer.output.hex()}")
-    return Rejected(Reason(word))
+def _rejection_from_revert(outcome: TransactionOutcome) -> Rejection:
+    reason = revert_reason(outcome.output)
+    if reason is None:
+        raise RuntimeError(f"rejected without a reason: 0x{outcome.output.hex()}")
+    return Rejection(RejectionReason(reason))
 
 
-GAS_LIMIT = 3_000_000
-REAL_CHAIN_CAPABILITIES = ContractAdapter.DEFAULT_CAPABILITIES - {
+SHOP_TRANSACTION_GAS_LIMIT = 3_000_000
+JSON_RPC_BACKEND_CAPABILITIES = ContractAdapter.DEFAULT_CAPABILITIES - {
     ShopCapability.FROZEN_TIME,
-    ShopCapability.DEEP_POCKETS,
+    ShopCapability.VERY_LARGE_PAYMENTS,
 }
 
 
-class NodeBackend:
+class JsonRpcContractBackend:
     """A backend that deploys a new shop on a chain through JSON-RPC.
 
     Test vectors refer to accounts by name. Each new name gets the next unused account
@@ -443,9 +476,9 @@ class NodeBackend:
     sent and awaited. The backend therefore supports only one caller at a time, and a
     test vector takes about one block per step.
 
-    Use this backend with the module's `REAL_CHAIN_CAPABILITIES`. That set omits
-    `FROZEN_TIME`, because a real chain's clock cannot be stopped, and `DEEP_POCKETS`,
-    because the accounts' funds are limited.
+    Use this backend with the module's `JSON_RPC_BACKEND_CAPABILITIES`. That set omits
+    `FROZEN_TIME`, because a real chain's clock cannot be stopped, and
+    `VERY_LARGE_PAYMENTS`, because the accounts' funds are limited.
     """
 
     def __init__(
@@ -454,21 +487,25 @@ class NodeBackend:
         self._rpc = JsonRpcClient(url)
         self._timeout_s = timeout_s
         self._unassigned_accounts = list(accounts)
-        self._senders: dict[str, tuple[LocalAccount, TransactionSender]] = {}
-        owner = self._sender_for("owner")
-        created = owner.wait_for_receipt(
-            owner.send(b"", creation_code(self._rpc), DEPLOY_GAS)
+        self._signer_and_sender_by_name: dict[
+            str, tuple[LocalAccount, TransactionSender]
+        ] = {}
+        owner = self._sender_for_account("owner")
+        receipt = owner.wait_for_receipt(
+            owner.send(b"", select_shop_creation_code(self._rpc), DEPLOY_GAS_LIMIT)
         )
-        self.shop = to_canonical_address(created["contractAddress"])
+        self.shop_address = to_canonical_address(receipt["contractAddress"])
 
     def send(self, account: str, data: bytes, value: int) -> TransactionOutcome:
-        sender = self._sender_for(account)
-        sent = self._eth_call(
+        sender = self._sender_for_account(account)
+        outcome = self._eth_call(
             data, {"from": self._checksum_address(account), "value": hex(value)}
         )
-        if sent.success:
-            sender.wait_for_receipt(sender.send(self.shop, data, GAS_LIMIT, value))
-        return sent
+        if outcome.success:
+            sender.wait_for_receipt(
+                sender.send(self.shop_address, data, SHOP_TRANSACTION_GAS_LIMIT, value)
+            )
+        return outcome
 
     def call(self, data: bytes) -> TransactionOutcome:
         return self._eth_call(data, {})
@@ -484,29 +521,29 @@ class NodeBackend:
         raise NotImplementedError("a real chain's clock cannot be advanced")
 
     def _eth_call(self, data: bytes, fields: dict[str, str]) -> TransactionOutcome:
-        to = to_checksum_address(self.shop)
+        to = to_checksum_address(self.shop_address)
         call = {"to": to, "data": "0x" + data.hex(), **fields}
         try:
             result = self._rpc.call("eth_call", call, "latest")
         except RpcRejectedError as error:
-            if not error.data:
+            if not error.error_data_hex:
                 raise
             return TransactionOutcome(
-                False, bytes.fromhex(error.data.removeprefix("0x"))
+                False, bytes.fromhex(error.error_data_hex.removeprefix("0x"))
             )
         return TransactionOutcome(True, bytes.fromhex(result.removeprefix("0x")))
 
     def _checksum_address(self, account: str) -> str:
-        self._sender_for(account)
-        return str(self._senders[account][0].address)
+        self._sender_for_account(account)
+        return str(self._signer_and_sender_by_name[account][0].address)
 
-    def _sender_for(self, account: str) -> TransactionSender:
-        if account not in self._senders:
+    def _sender_for_account(self, account: str) -> TransactionSender:
+        if account not in self._signer_and_sender_by_name:
             if not self._unassigned_accounts:
                 raise ShopError(
                     "more funded accounts are needed: the vectors use seven"
                 )
-            local = self._unassigned_accounts.pop(0)
-            sender = TransactionSender(self._rpc, local, self._timeout_s)
-            self._senders[account] = (local, sender)
-        return self._senders[account][1]
+            signer = self._unassigned_accounts.pop(0)
+            sender = TransactionSender(self._rpc, signer, self._timeout_s)
+            self._signer_and_sender_by_name[account] = (signer, sender)
+        return self._signer_and_sender_by_name[account][1]

@@ -12,23 +12,23 @@ from dataclasses import dataclass
 from importlib.resources import files
 from typing import Any
 
-from chandlery.common.documents import did_you_mean, parse_json
+from chandlery.common.documents import did_you_mean_hint, parse_json
 from chandlery.shop_contract.conformance.adapter import (
     OrderId,
     ShopAdapter,
     ShopCapability,
 )
 from chandlery.shop_contract.rules.catalogue import Design, OptionKind
-from chandlery.shop_contract.rules.orders import Action, OrderRequest, Party
-from chandlery.shop_contract.rules.reasons import Rejected
+from chandlery.shop_contract.rules.orders import OrderAction, OrderRequest, ShopRole
+from chandlery.shop_contract.rules.reasons import Rejection
 
-FORMAT_VERSION = 1
+VECTOR_FILE_FORMAT_VERSION = 1
 ORDER_FIELDS = "reference design quantity maximum_price delivery"
 # Space-separated names of the fields that any step of a test vector may have.
 # `STEP_FIELDS` lists the additional fields of each operation.
 COMMON_STEP_FIELDS = "op by expect then amount_out"
 STEP_FIELDS = {
-    **dict.fromkeys((action.value for action in Action), "order"),
+    **dict.fromkeys((action.value for action in OrderAction), "order"),
     "place": f"{ORDER_FIELDS} payment",
     "place_batch": "orders payment",
     "place_unpaid": ORDER_FIELDS,
@@ -48,7 +48,7 @@ STEP_FIELDS = {
 
 
 @dataclass(frozen=True)
-class ConformanceVector:
+class ConformanceTestVector:
     """A test vector: a sequence of operations with their expected results, to run on a
     freshly set-up shop.
     """
@@ -61,9 +61,9 @@ class ConformanceVector:
         return self.name
 
 
-def load_vectors() -> list[ConformanceVector]:
+def load_vectors() -> list[ConformanceTestVector]:
     """Load all vectors, ordered by file name. Raises ValueError for an invalid file."""
-    vectors: list[ConformanceVector] = []
+    vectors: list[ConformanceTestVector] = []
     folder = files("chandlery.shop_contract") / "vectors"
     for entry in sorted(folder.iterdir(), key=lambda entry: entry.name):
         if entry.name.endswith(".json"):
@@ -72,33 +72,39 @@ def load_vectors() -> list[ConformanceVector]:
     return vectors
 
 
-def parse_vectors(document: Mapping[str, Any], source: str) -> list[ConformanceVector]:
+def parse_vectors(
+    document: Mapping[str, Any], source: str
+) -> list[ConformanceTestVector]:
     """Parse the test vectors in one JSON document. Each vector's name is prefixed with
     the file name `source`.
 
     Raises ValueError for an unknown field, so that a misspelt field is not silently
     ignored.
     """
-    if document.get("form") != FORMAT_VERSION:
+    if document.get("form") != VECTOR_FILE_FORMAT_VERSION:
         raise ValueError(
-            f"{source}: form {document.get('form')} is not {FORMAT_VERSION}"
+            f"{source}: form {document.get('form')} is not {VECTOR_FILE_FORMAT_VERSION}"
         )
     for item in document["vectors"]:
         for number, step in enumerate(item["steps"], start=1):
             label = f"{source}: {item['name']}: step {number}"
-            _check_known_name(step["op"], STEP_FIELDS, f"{label}: no operation")
+            _require_known_op_or_field(
+                step["op"], STEP_FIELDS, f"{label}: no operation"
+            )
             fields = f"{COMMON_STEP_FIELDS} {STEP_FIELDS[step['op']]}".split()
             for name in step:
-                _check_known_name(name, fields, f"{label}: {step['op']} has no field")
+                _require_known_op_or_field(
+                    name, fields, f"{label}: {step['op']} has no field"
+                )
             for name in (name for order in step.get("orders", ()) for name in order):
-                _check_known_name(
+                _require_known_op_or_field(
                     name, ORDER_FIELDS.split(), f"{label}: an order has no field"
                 )
     return [
-        ConformanceVector(
+        ConformanceTestVector(
             name=f"{source.removesuffix('.json')}: {item['name']}",
             required_capabilities=frozenset(
-                ShopCapability(need) for need in item.get("needs", ())
+                ShopCapability(name) for name in item.get("needs", ())
             ),
             steps=item["steps"],
         )
@@ -106,11 +112,13 @@ def parse_vectors(document: Mapping[str, Any], source: str) -> list[ConformanceV
     ]
 
 
-def _check_known_name(
+def _require_known_op_or_field(
     name: str, known_keys: Collection[str], error_prefix: str
 ) -> None:
     if name not in known_keys:
-        raise ValueError(f"{error_prefix} '{name}'; {did_you_mean(name, known_keys)}")
+        raise ValueError(
+            f"{error_prefix} '{name}'; {did_you_mean_hint(name, known_keys)}"
+        )
 
 
 def parse_integer(value: object) -> int:
@@ -122,7 +130,7 @@ def parse_integer(value: object) -> int:
     raise ValueError(f"numbers in a vector must be integers, not {value!r}")
 
 
-def order_reference_bytes(name: str) -> bytes:
+def order_reference_from_name(name: str) -> bytes:
     """Convert an order's name in a test vector to the order's idempotency key.
 
     A name of the form "0x..." is decoded as hex. Any other name is hashed.
@@ -132,7 +140,7 @@ def order_reference_bytes(name: str) -> bytes:
     return hashlib.sha256(name.encode()).digest()
 
 
-def encrypted_address_bytes(text: str) -> bytes:
+def parse_encrypted_address(text: str) -> bytes:
     """Convert a test vector's notation for an encrypted delivery address to bytes. ""
     gives no bytes, "0x..." is decoded as hex, and "bytes:N" gives N filler bytes.
     """
@@ -153,8 +161,8 @@ def order_request_from_step(item: Mapping[str, Any]) -> OrderRequest:
         design=parse_design(item.get("design", "0/0/0")),
         quantity=parse_integer(item.get("quantity", 1)),
         maximum_price=parse_integer(item.get("maximum_price", 2**256 - 1)),
-        reference=order_reference_bytes(item["reference"]),
-        delivery=encrypted_address_bytes(item.get("delivery", "bytes:64")),
+        reference=order_reference_from_name(item["reference"]),
+        delivery=parse_encrypted_address(item.get("delivery", "bytes:64")),
     )
 
 
@@ -193,14 +201,14 @@ OPENING: Sequence[VectorStep] = (
 )
 
 
-def run_vector(vector: ConformanceVector, shop: ShopAdapter) -> list[str]:
+def run_vector(vector: ConformanceTestVector, shop: ShopAdapter) -> list[str]:
     """Set up an empty shop and run a test vector on it. Return a message for each
     result that differs from the expected one.
 
     The caller must skip a vector whose `required_capabilities` are not all in
     `shop.abilities`. Exceptions from the adapter propagate.
     """
-    run = VectorRun(shop)
+    run = ConformanceVectorRunner(shop)
     run.run_steps(OPENING)
     for number, step in enumerate(vector.steps, start=1):
         run.run_step(step, f"step {number} ({step['op']})")
@@ -211,20 +219,20 @@ def run_setup_steps(shop: ShopAdapter) -> None:
     """Run the setup steps in `OPENING` on an empty shop. Raises ValueError if a step is
     rejected.
     """
-    run = VectorRun(shop)
+    run = ConformanceVectorRunner(shop)
     run.run_steps(OPENING)
     if run.mismatches:
         raise ValueError(f"the shop cannot be opened: {'; '.join(run.mismatches)}")
 
 
-class VectorRun:
+class ConformanceVectorRunner:
     """The state while one test vector runs: the shop, the ids of the orders placed so
     far, and the mismatches found so far.
     """
 
     def __init__(self, shop: ShopAdapter) -> None:
         self.shop = shop
-        self.order_ids: dict[bytes, OrderId] = {}
+        self.order_ids_by_reference: dict[bytes, OrderId] = {}
         self.mismatches: list[str] = []
 
     def run_steps(self, steps: Sequence[VectorStep]) -> None:
@@ -232,26 +240,28 @@ class VectorRun:
             self.run_step(step)
 
     def run_step(self, step: VectorStep, where: str = "opening") -> None:
-        answer = self.perform_operation(step)
-        actual = f"rejected: {answer.reason}" if isinstance(answer, Rejected) else "ok"
+        result = self.perform_operation(step)
+        actual = f"rejected: {result.reason}" if isinstance(result, Rejection) else "ok"
         self._record_if_mismatch(where, actual, step.get("expect", "ok"))
         if "amount_out" in step:
             self._record_if_mismatch(
-                f"{where}: amount", answer, parse_integer(step["amount_out"])
+                f"{where}: amount", result, parse_integer(step["amount_out"])
             )
         for name, expected in step.get("then", {}).items():
             if isinstance(expected, Mapping):
                 for key, value in expected.items():
-                    seen = self.read_shop_value(name, key)
-                    self._record_if_mismatch(f"{where}: {name} of {key}", seen, value)
+                    actual_value = self.read_shop_value(name, key)
+                    self._record_if_mismatch(
+                        f"{where}: {name} of {key}", actual_value, value
+                    )
             else:
                 self._record_if_mismatch(
                     f"{where}: {name}", self.read_shop_value(name, ""), expected
                 )
 
-    def _record_if_mismatch(self, label: str, seen: object, expected: object) -> None:
-        if str(seen) != str(expected):
-            self.mismatches.append(f"{label}: expected {expected}, got {seen}")
+    def _record_if_mismatch(self, label: str, actual: object, expected: object) -> None:
+        if str(actual) != str(expected):
+            self.mismatches.append(f"{label}: expected {expected}, got {actual}")
 
     def perform_operation(self, step: VectorStep) -> object:
         """Perform one step's operation and return the shop's result."""
@@ -262,8 +272,8 @@ class VectorRun:
                 return None
             case "place":
                 request = order_request_from_step(step)
-                placed = shop.place(actor, request, parse_integer(step["payment"]))
-                return self._record_order_ids([step], [placed])
+                result = shop.place(actor, request, parse_integer(step["payment"]))
+                return self._record_order_ids([step], [result])
             case "place_unpaid":
                 return self._record_order_ids(
                     [step], [shop.place_unpaid(actor, order_request_from_step(step))]
@@ -274,7 +284,7 @@ class VectorRun:
                 batch = shop.place_batch(
                     actor, requests, parse_integer(step["payment"])
                 )
-                if isinstance(batch, Rejected):
+                if isinstance(batch, Rejection):
                     return batch
                 return self._record_order_ids(orders, batch)
             case "pay":
@@ -282,16 +292,16 @@ class VectorRun:
                     actor, self.order_id(step["order"]), parse_integer(step["amount"])
                 )
             case "redirect":
-                envelope = encrypted_address_bytes(step["delivery"])
+                envelope = parse_encrypted_address(step["delivery"])
                 return shop.redirect(actor, self.order_id(step["order"]), envelope)
             case "set_profile":
                 return shop.set_profile(
-                    actor, encrypted_address_bytes(step["delivery"])
+                    actor, parse_encrypted_address(step["delivery"])
                 )
             case "withdraw":
                 return shop.withdraw(actor)
-            case word if word in set(Action):
-                return shop.act(actor, Action(word), self.order_id(step["order"]))
+            case op if op in set(OrderAction):
+                return shop.act(actor, OrderAction(op), self.order_id(step["order"]))
             case _:
                 return self._perform_owner_operation(step)
 
@@ -309,7 +319,7 @@ class VectorRun:
             ),
             "set_paused": lambda: shop.set_paused(actor, step["paused"]),
             "set_role": lambda: shop.set_role(
-                actor, Party(step["party"]), step["holder"], step["enabled"]
+                actor, ShopRole(step["party"]), step["holder"], step["enabled"]
             ),
             "transfer_ownership": lambda: shop.transfer_ownership(actor, step["to"]),
             "accept_ownership": lambda: shop.accept_ownership(actor),
@@ -326,7 +336,7 @@ class VectorRun:
         order, design or account, and is empty for shop-wide values.
         """
         shop = self.shop
-        observations: dict[str, Callable[[], object]] = {
+        readers: dict[str, Callable[[], object]] = {
             "status": lambda: shop.order(self.order_id(key)).status,
             "total": lambda: shop.order(self.order_id(key)).total,
             "quantity": lambda: shop.order(self.order_id(key)).quantity,
@@ -341,21 +351,23 @@ class VectorRun:
             "escrowed": shop.escrowed,
             "version": shop.catalogue_version,
         }
-        return observations[name]()
+        return readers[name]()
 
     def order_id(self, name: str) -> OrderId:
         """Return the shop's id for the order that the test vector calls `name`."""
         if name == "unknown":
             return self.shop.unknown_order()
-        return self.order_ids[order_reference_bytes(name)]
+        return self.order_ids_by_reference[order_reference_from_name(name)]
 
     def _record_order_ids(
-        self, steps: Sequence[VectorStep], placed: Sequence[OrderId | Rejected]
+        self, steps: Sequence[VectorStep], results: Sequence[OrderId | Rejection]
     ) -> object:
-        for step, handle in zip(steps, placed, strict=True):
-            if isinstance(handle, Rejected):
-                return handle
-            self.order_ids[order_reference_bytes(step["reference"])] = handle
+        for step, result in zip(steps, results, strict=True):
+            if isinstance(result, Rejection):
+                return result
+            self.order_ids_by_reference[
+                order_reference_from_name(step["reference"])
+            ] = result
         return None
 
 

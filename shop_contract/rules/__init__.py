@@ -2,7 +2,7 @@
 
 The rules are pure functions over small frozen records. They use no clock (`now_s` is an
 argument), no storage and no network. A rule never raises an exception for a bad
-request: it returns either the accepted result, or `Rejected` with a `Reason`.
+request: it returns either the accepted result, or `Rejection` with a `RejectionReason`.
 
 Both backends follow these rules. The PostgreSQL backend calls these functions directly.
 The smart contract has its own implementation, which is checked against them by shared
@@ -16,47 +16,47 @@ from chandlery.shop_contract.rules.catalogue import (
     default_catalogue,
 )
 from chandlery.shop_contract.rules.orders import (
-    Action,
     Actor,
     Order,
+    OrderAction,
     OrderRequest,
-    Party,
+    OrderStatus,
     PlacedOrder,
     PlacementContext,
     PurchaseContext,
     Quote,
-    Status,
+    ShopRole,
     TransitionResult,
     apply_order_action,
     pay,
-    place,
+    place_unpaid_order,
     purchase,
     quote,
     redirect_delivery,
 )
-from chandlery.shop_contract.rules.reasons import Reason, Rejected
+from chandlery.shop_contract.rules.reasons import Rejection, RejectionReason
 
 __all__ = [
-    "Action",
     "Actor",
     "Catalogue",
     "Design",
     "Order",
+    "OrderAction",
     "OrderRequest",
-    "Party",
+    "OrderStatus",
     "PlacedOrder",
     "PlacementContext",
     "PurchaseContext",
     "Quote",
-    "Reason",
-    "Rejected",
+    "Rejection",
+    "RejectionReason",
+    "ShopRole",
     "Sku",
-    "Status",
     "TransitionResult",
     "apply_order_action",
     "default_catalogue",
     "pay",
-    "place",
+    "place_unpaid_order",
     "purchase",
     "quote",
     "redirect_delivery",

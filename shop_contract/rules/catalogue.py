@@ -13,15 +13,15 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from importlib.resources import files
 
-from chandlery.common.documents import did_you_mean
+from chandlery.common.documents import did_you_mean_hint
 from chandlery.shop_contract.rules.reasons import (
     MAX_CHANGES_PER_CALL,
     MAX_DESIGN_OPTIONS_PER_KIND,
     MAX_NAME_BYTES,
     MAX_PRICE,
     MAX_STOCK,
-    Reason,
-    Rejected,
+    Rejection,
+    RejectionReason,
 )
 
 CATALOGUE_FIELDS = ("sizes", "base_prices", "scent_surcharges", "stock_per_design")
@@ -98,14 +98,14 @@ class Catalogue:
 
 def add_option(
     catalogue: Catalogue, kind: OptionKind, name: str
-) -> Catalogue | Rejected:
+) -> Catalogue | Rejection:
     """Add a shape, size or scent to the catalogue, and increment the catalogue
     version.
     """
     if not 1 <= len(name.encode()) <= MAX_NAME_BYTES:
-        return Rejected(Reason.INVALID_NAME)
+        return Rejection(RejectionReason.INVALID_NAME)
     if len(catalogue.option_names(kind)) >= MAX_DESIGN_OPTIONS_PER_KIND:
-        return Rejected(Reason.TOO_MANY_OPTIONS)
+        return Rejection(RejectionReason.TOO_MANY_OPTIONS)
     version = catalogue.version + 1
     match kind:
         case OptionKind.SHAPE:
@@ -118,62 +118,62 @@ def add_option(
 
 def set_prices(
     catalogue: Catalogue, prices: Sequence[tuple[Design, int]]
-) -> Catalogue | Rejected:
+) -> Catalogue | Rejection:
     """Set several prices atomically, and increment the catalogue version once.
 
     A price of 0 takes a design off sale.
     """
-    refusal = _batch_size_rejection(len(prices))
-    if refusal is not None:
-        return Rejected(refusal)
+    reason = _batch_size_rejection(len(prices))
+    if reason is not None:
+        return Rejection(reason)
     skus = dict(catalogue.skus)
     for design, price in prices:
         sku = catalogue.sku(design)
         if sku is None:
-            return Rejected(Reason.UNKNOWN_OPTION)
+            return Rejection(RejectionReason.UNKNOWN_OPTION)
         if not 0 <= price <= MAX_PRICE:
-            return Rejected(Reason.PRICE_TOO_LARGE)
+            return Rejection(RejectionReason.PRICE_TOO_LARGE)
         skus[design] = replace(skus.get(design, sku), price=price)
     return replace(catalogue, skus=skus, version=catalogue.version + 1)
 
 
 def adjust_stock(
     catalogue: Catalogue, changes: Sequence[tuple[Design, int]]
-) -> Catalogue | Rejected:
+) -> Catalogue | Rejection:
     """Add to or subtract from the stock of several designs atomically.
 
     The changes are relative, so that they do not overwrite the effect of concurrent
     orders.
     """
-    refusal = _batch_size_rejection(len(changes))
-    if refusal is not None:
-        return Rejected(refusal)
+    reason = _batch_size_rejection(len(changes))
+    if reason is not None:
+        return Rejection(reason)
     skus = dict(catalogue.skus)
     for design, change in changes:
         design_sku = catalogue.sku(design)
         if design_sku is None:
-            return Rejected(Reason.UNKNOWN_OPTION)
+            return Rejection(RejectionReason.UNKNOWN_OPTION)
         sku = skus.get(design, design_sku)
-        adjusted = adjusted_stock(sku.stock, change)
-        if isinstance(adjusted, Rejected):
-            return adjusted
-        skus[design] = replace(sku, stock=adjusted)
+        new_stock = adjusted_stock(sku.stock, change)
+        if isinstance(new_stock, Rejection):
+            return new_stock
+        skus[design] = replace(sku, stock=new_stock)
     return replace(catalogue, skus=skus)
 
 
-def adjusted_stock(stock: int, change: int) -> int | Rejected:
-    """Return `stock + change`, or Rejected if it is outside 0 to `MAX_STOCK`."""
+def adjusted_stock(stock: int, change: int) -> int | Rejection:
+    """Return `stock + change`, or a Rejection if it is outside 0 to `MAX_STOCK`."""
     if stock + change < 0:
-        return Rejected(Reason.OUT_OF_STOCK)
+        return Rejection(RejectionReason.OUT_OF_STOCK)
     if stock + change > MAX_STOCK:
-        return Rejected(Reason.STOCK_TOO_LARGE)
+        return Rejection(RejectionReason.STOCK_TOO_LARGE)
     return stock + change
 
 
-def _batch_size_rejection(size: int) -> Reason | None:
+def _batch_size_rejection(size: int) -> RejectionReason | None:
     if size == 0:
-        return Reason.EMPTY_BATCH
-    return Reason.BATCH_TOO_LARGE if size > MAX_CHANGES_PER_CALL else None
+        return RejectionReason.EMPTY_BATCH
+    return RejectionReason.BATCH_TOO_LARGE if size > MAX_CHANGES_PER_CALL else None
 
 
 def parse_catalogue(document: object) -> Catalogue:
@@ -182,11 +182,11 @@ def parse_catalogue(document: object) -> Catalogue:
     A design's price in wei is the base price of its shape and size plus the surcharge
     of its scent. Raises ValueError with the location of the invalid field.
     """
-    table = _require_object(document, "the catalogue")
+    table = _require_nonempty_json_object(document, "the catalogue")
     # Only missing fields are errors. Extra fields are allowed, as comments.
     for name in CATALOGUE_FIELDS:
         if name not in table:
-            suggestion = did_you_mean(name, table.keys() - {*CATALOGUE_FIELDS})
+            suggestion = did_you_mean_hint(name, table.keys() - {*CATALOGUE_FIELDS})
             hint = (
                 f"; is it {suggestion.split()[-1]}"
                 if suggestion.startswith("did")
@@ -194,18 +194,20 @@ def parse_catalogue(document: object) -> Catalogue:
             )
             raise ValueError(f"the catalogue: '{name}' is missing{hint}")
     sizes = _parse_option_names(table["sizes"], "sizes")
-    base = _require_object(table["base_prices"], "base_prices")
-    by_scent = _require_object(table["scent_surcharges"], "scent_surcharges")
+    base_prices = _require_nonempty_json_object(table["base_prices"], "base_prices")
+    by_scent = _require_nonempty_json_object(
+        table["scent_surcharges"], "scent_surcharges"
+    )
     surcharges = {
         scent: _parse_integer(value, f"scent_surcharges.{scent}")
         for scent, value in by_scent.items()
     }
     stock = _parse_integer(table["stock_per_design"], "stock_per_design", "of candles")
     skus: dict[Design, Sku] = {}
-    for shape, (shape_name, by_size) in enumerate(base.items()):
+    for shape, (shape_name, by_size) in enumerate(base_prices.items()):
         key_path = f"base_prices.{shape_name}"
-        prices = _require_object(by_size, key_path)
-        _check_sizes(prices, sizes, key_path)
+        prices = _require_nonempty_json_object(by_size, key_path)
+        _require_exact_candle_sizes(prices, sizes, key_path)
         for size, name in enumerate(sizes):
             price = _parse_integer(prices[name], f"{key_path}.{name}")
             if price < 0:
@@ -216,13 +218,13 @@ def parse_catalogue(document: object) -> Catalogue:
                     raise ValueError(f"price or stock out of bounds: {sku}")
                 skus[sku.design] = sku
     shapes, scents = (
-        _parse_option_names([*base], "base_prices"),
+        _parse_option_names([*base_prices], "base_prices"),
         _parse_option_names([*surcharges], "scents"),
     )
     return Catalogue(shapes, sizes, scents, 1, skus)
 
 
-def _require_object(value: object, key_path: str) -> Mapping[str, object]:
+def _require_nonempty_json_object(value: object, key_path: str) -> Mapping[str, object]:
     if not isinstance(value, dict) or not value:
         raise ValueError(f"{key_path}: a non-empty JSON object is needed")
     return value
@@ -251,7 +253,7 @@ def _parse_option_names(names: object, key_path: str) -> tuple[str, ...]:
     return tuple(names)
 
 
-def _check_sizes(
+def _require_exact_candle_sizes(
     given_sizes: Collection[str], known_sizes: Sequence[str], key_path: str
 ) -> None:
     """Raise ValueError unless `given_sizes` contains exactly the candle sizes in
@@ -260,7 +262,7 @@ def _check_sizes(
     missing = [name for name in known_sizes if name not in given_sizes]
     for name in given_sizes:
         if name not in known_sizes:
-            suggestion = did_you_mean(name, missing or known_sizes)
+            suggestion = did_you_mean_hint(name, missing or known_sizes)
             raise ValueError(
                 f"{key_path}: there is no size '{name[:40]}'; {suggestion}"
             )
@@ -290,10 +292,10 @@ def _parse_integer(
         suggestion = f"{value:.0f}" if isinstance(value, float) else ""
     elif isinstance(value, str) and len(value) <= 40:
         value_text, suggestion = f"'{value}'", re.sub(r"[_,\s]", "", value)
-    is_near = suggestion.isdecimal() and (
+    can_suggest = suggestion.isdecimal() and (
         isinstance(value, str) or float(suggestion) == value
     )
-    hint = f'; did you mean "{int(suggestion)}"?' if is_near else ""
+    hint = f'; did you mean "{int(suggestion)}"?' if can_suggest else ""
     raise ValueError(
         f"{key_path}: a whole number {unit} is needed, not {value_text}{hint}"
     )

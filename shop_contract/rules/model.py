@@ -18,27 +18,27 @@ from chandlery.shop_contract.rules.catalogue import (
 )
 from chandlery.shop_contract.rules.orders import (
     FINAL_STATUSES,
-    Action,
     Actor,
     Order,
+    OrderAction,
     OrderRequest,
+    OrderStatus,
     Ownership,
-    Party,
     PlacedOrder,
     PlacementContext,
     PurchaseContext,
-    Status,
+    ShopRole,
     TransitionResult,
     apply_order_action,
     apply_ownership_acceptance,
     apply_ownership_offer,
     delivery_address_rejection,
     pay,
-    place,
+    place_unpaid_order,
     purchase,
     redirect_delivery,
 )
-from chandlery.shop_contract.rules.reasons import Reason, Rejected
+from chandlery.shop_contract.rules.reasons import Rejection, RejectionReason
 
 
 @dataclass
@@ -56,55 +56,64 @@ class ModelShop:
     delivery_addresses_by_order: dict[int, bytes] = field(default_factory=dict)
     saved_delivery_addresses: dict[str, bytes] = field(default_factory=dict)
     amounts_owed_by_account: dict[str, int] = field(default_factory=dict)
-    roles: dict[Party, set[str]] = field(default_factory=dict)
+    accounts_by_role: dict[ShopRole, set[str]] = field(default_factory=dict)
 
     @property
     def escrowed_amount(self) -> int:
         """The money held in escrow: the total of all paid orders that have not yet been
         delivered, cancelled, refunded or expired.
         """
-        waiting = [
-            o for o in self.orders if o.status not in (Status.PLACED, *FINAL_STATUSES)
+        escrowed_orders = [
+            o
+            for o in self.orders
+            if o.status not in (OrderStatus.PLACED, *FINAL_STATUSES)
         ]
-        return sum(order.total for order in waiting)
+        return sum(order.total for order in escrowed_orders)
 
     def actor_for_account(self, account: str) -> Actor:
-        roles = {party for party, holders in self.roles.items() if account in holders}
+        roles = {
+            role
+            for role, holders in self.accounts_by_role.items()
+            if account in holders
+        }
         if account == self.owner:
-            roles.add(Party.OWNER)
+            roles.add(ShopRole.OWNER)
         return Actor(account, frozenset(roles))
 
     # Operations of buyers.
 
-    def place_unpaid(self, buyer: str, request: OrderRequest) -> int | Rejected:
+    def place_unpaid(self, buyer: str, request: OrderRequest) -> int | Rejection:
         """Place an order to be paid later, and return its id."""
-        situation = PlacementContext(
+        context = PlacementContext(
             catalogue_version=self.catalogue.version,
             paused=self.paused,
             is_already_placed=(buyer, request.reference) in self.order_ids_by_reference,
             has_saved_address=buyer in self.saved_delivery_addresses,
         )
         sku = self.catalogue.sku(request.design)
-        placed = place(request, buyer, sku, situation, self.now_s)
-        if isinstance(placed, Rejected):
-            return placed
-        return self._record_order(placed, request)
+        result = place_unpaid_order(request, buyer, sku, context, self.now_s)
+        if isinstance(result, Rejection):
+            return result
+        return self._store_order_and_reduce_stock(result, request)
 
-    def pay(self, buyer: str, order_id: int, amount: int) -> Rejected | None:
-        moved = pay(
-            self.order(order_id), amount, self.actor_for_account(buyer), self.now_s
+    def pay(self, buyer: str, order_id: int, amount: int) -> Rejection | None:
+        result = pay(
+            self.order_by_id(order_id),
+            amount,
+            self.actor_for_account(buyer),
+            self.now_s,
         )
-        return self._apply_transition(order_id, moved)
+        return self._apply_transition(order_id, result)
 
-    def place(self, buyer: str, request: OrderRequest, payment: int) -> int | Rejected:
+    def place(self, buyer: str, request: OrderRequest, payment: int) -> int | Rejection:
         """Place and pay for an order in one step, and return its id."""
         return self.place_batch(buyer, [request], payment)
 
     def place_batch(
         self, buyer: str, requests: Sequence[OrderRequest], payment: int
-    ) -> int | Rejected:
+    ) -> int | Rejection:
         """Place and pay for several orders atomically, and return the first id."""
-        premises = PurchaseContext(
+        context = PurchaseContext(
             catalogue_version=self.catalogue.version,
             paused=self.paused,
             has_saved_address=buyer in self.saved_delivery_addresses,
@@ -115,94 +124,103 @@ class ModelShop:
                 if (buyer, r.reference) in self.order_ids_by_reference
             ),
         )
-        bought = purchase(requests, buyer, premises, payment, self.now_s)
-        if isinstance(bought, Rejected):
-            return bought
-        pairs = zip(bought, requests, strict=True)
-        ids = [self._record_order(placed, request) for placed, request in pairs]
+        result = purchase(requests, buyer, context, payment, self.now_s)
+        if isinstance(result, Rejection):
+            return result
+        pairs = zip(result, requests, strict=True)
+        ids = [
+            self._store_order_and_reduce_stock(placed, request)
+            for placed, request in pairs
+        ]
         return ids[0]
 
-    def redirect(self, account: str, order_id: int, delivery: bytes) -> Rejected | None:
+    def redirect(
+        self, account: str, order_id: int, delivery: bytes
+    ) -> Rejection | None:
         actor = self.actor_for_account(account)
-        moved = redirect_delivery(self.order(order_id), delivery, actor, self.now_s)
-        if isinstance(moved, TransitionResult):
+        result = redirect_delivery(
+            self.order_by_id(order_id), delivery, actor, self.now_s
+        )
+        if isinstance(result, TransitionResult):
             self.delivery_addresses_by_order[order_id] = delivery
-        return self._apply_transition(order_id, moved)
+        return self._apply_transition(order_id, result)
 
-    def set_profile(self, account: str, delivery: bytes) -> Rejected | None:
+    def set_profile(self, account: str, delivery: bytes) -> Rejection | None:
         reason = delivery_address_rejection(delivery)
         if reason is not None:
-            return Rejected(reason)
+            return Rejection(reason)
         self.saved_delivery_addresses[account] = delivery
         return None
 
-    def withdraw(self, account: str) -> int | Rejected:
+    def withdraw(self, account: str) -> int | Rejection:
         """Pay out everything that the account is owed, and return the amount."""
         amount = self.amounts_owed_by_account.pop(account, 0)
-        return amount if amount else Rejected(Reason.NOTHING_OWED)
+        return amount if amount else Rejection(RejectionReason.NOTHING_OWED)
 
-    def act(self, account: str, action: Action, order_id: int) -> Rejected | None:
+    def act(self, account: str, action: OrderAction, order_id: int) -> Rejection | None:
         """Apply an action that needs no arguments besides the order's id, such as
         shipping it.
         """
-        order = self.order(order_id)
-        moved = apply_order_action(
+        order = self.order_by_id(order_id)
+        result = apply_order_action(
             order, action, self.actor_for_account(account), self.now_s
         )
-        return self._apply_transition(order_id, moved)
+        return self._apply_transition(order_id, result)
 
     # Operations of the owner.
 
-    def add_option(self, account: str, kind: OptionKind, name: str) -> Rejected | None:
+    def add_option(self, account: str, kind: OptionKind, name: str) -> Rejection | None:
         return self._apply_catalogue_change(
             account, add_option(self.catalogue, kind, name)
         )
 
     def set_prices(
         self, account: str, prices: Sequence[tuple[Design, int]]
-    ) -> Rejected | None:
+    ) -> Rejection | None:
         return self._apply_catalogue_change(account, set_prices(self.catalogue, prices))
 
     def adjust_stock(
         self, account: str, changes: Sequence[tuple[Design, int]]
-    ) -> Rejected | None:
+    ) -> Rejection | None:
         return self._apply_catalogue_change(
             account, adjust_stock(self.catalogue, changes)
         )
 
-    def set_paused(self, account: str, paused: bool) -> Rejected | None:
+    def set_paused(self, account: str, paused: bool) -> Rejection | None:
         if account != self.owner:
-            return Rejected(Reason.NOT_AUTHORIZED)
+            return Rejection(RejectionReason.NOT_AUTHORIZED)
         self.paused = paused
         return None
 
     def set_role(
-        self, account: str, party: Party, holder: str, enabled: bool
-    ) -> Rejected | None:
+        self, account: str, party: ShopRole, holder: str, enabled: bool
+    ) -> Rejection | None:
         """Grant or revoke a staff role: moulder (candle maker) or courier."""
         if account != self.owner:
-            return Rejected(Reason.NOT_AUTHORIZED)
-        holders = self.roles.setdefault(party, set())
+            return Rejection(RejectionReason.NOT_AUTHORIZED)
+        holders = self.accounts_by_role.setdefault(party, set())
         (holders.add if enabled else holders.discard)(holder)
         return None
 
-    def transfer_ownership(self, account: str, new_owner: str) -> Rejected | None:
-        return self._apply_ownership(
+    def transfer_ownership(self, account: str, new_owner: str) -> Rejection | None:
+        return self._apply_ownership_change(
             apply_ownership_offer(self._ownership(), account, new_owner)
         )
 
-    def accept_ownership(self, account: str) -> Rejected | None:
-        return self._apply_ownership(
+    def accept_ownership(self, account: str) -> Rejection | None:
+        return self._apply_ownership_change(
             apply_ownership_acceptance(self._ownership(), account)
         )
 
-    def order(self, order_id: int) -> Order | None:
+    def order_by_id(self, order_id: int) -> Order | None:
         exists = 1 <= order_id <= len(self.orders)
         return self.orders[order_id - 1] if exists else None
 
-    def _record_order(self, placed: PlacedOrder, request: OrderRequest) -> int:
-        order = placed.order
-        self._change_stock(order.design, -placed.stock_decrement)
+    def _store_order_and_reduce_stock(
+        self, placement: PlacedOrder, request: OrderRequest
+    ) -> int:
+        order = placement.order
+        self._change_stock(order.design, -placement.stock_decrement)
         self.orders.append(order)
         order_id = len(self.orders)
         self.order_ids_by_reference[order.buyer, order.reference] = order_id
@@ -213,35 +231,37 @@ class ModelShop:
     def _ownership(self) -> Ownership:
         return Ownership(self.owner, self.pending_owner)
 
-    def _apply_ownership(self, ownership: Ownership | Rejected) -> Rejected | None:
-        if isinstance(ownership, Rejected):
+    def _apply_ownership_change(
+        self, ownership: Ownership | Rejection
+    ) -> Rejection | None:
+        if isinstance(ownership, Rejection):
             return ownership
-        self.owner, self.pending_owner = ownership.owner, ownership.offered_to
+        self.owner, self.pending_owner = ownership.owner, ownership.pending_owner
         return None
 
     def _apply_transition(
-        self, order_id: int, moved: TransitionResult | Rejected
-    ) -> Rejected | None:
-        if isinstance(moved, Rejected):
-            return moved
-        order = moved.order
+        self, order_id: int, result: TransitionResult | Rejection
+    ) -> Rejection | None:
+        if isinstance(result, Rejection):
+            return result
+        order = result.order
         self.orders[order_id - 1] = order
-        self._change_stock(order.design, moved.restock_quantity)
-        self._credit(order.buyer, moved.refund_amount)
-        self._credit(self.owner, moved.owner_proceeds)
+        self._change_stock(order.design, result.restock_quantity)
+        self._credit_account(order.buyer, result.refund_amount)
+        self._credit_account(self.owner, result.owner_proceeds)
         return None
 
     def _apply_catalogue_change(
-        self, account: str, changed: Catalogue | Rejected
-    ) -> Rejected | None:
+        self, account: str, result: Catalogue | Rejection
+    ) -> Rejection | None:
         if account != self.owner:
-            return Rejected(Reason.NOT_AUTHORIZED)
-        if isinstance(changed, Rejected):
-            return changed
-        self.catalogue = changed
+            return Rejection(RejectionReason.NOT_AUTHORIZED)
+        if isinstance(result, Rejection):
+            return result
+        self.catalogue = result
         return None
 
-    def _credit(self, account: str, amount: int) -> None:
+    def _credit_account(self, account: str, amount: int) -> None:
         if amount:
             self.amounts_owed_by_account[account] = (
                 self.amounts_owed_by_account.get(account, 0) + amount

@@ -17,8 +17,8 @@ The idempotency key (`reference`) is checked first. A client that retries theref
 learns that its order already exists, even if prices or stock have changed since.
 
 A purchase places and pays for one or more orders atomically. The batch size is checked
-first. Then each order is checked as in `place`, against the stock that the earlier
-orders left. Finally, the payment must equal the sum of the orders' totals.
+first. Then each order is checked as in `place_unpaid_order`, against the stock that the
+earlier orders left. Finally, the payment must equal the sum of the orders' totals.
 
 Ownership is transferred in two steps, an offer and its acceptance, so that the shop
 never goes to an account that nobody controls. An offer stands until it is accepted,
@@ -41,12 +41,12 @@ from chandlery.shop_contract.rules.reasons import (
     ORDER_REFERENCE_BYTES,
     PAY_WINDOW_S,
     SHIP_WINDOW_S,
-    Reason,
-    Rejected,
+    Rejection,
+    RejectionReason,
 )
 
 
-class Status(StrEnum):
+class OrderStatus(StrEnum):
     PLACED = "placed"  # The stock is reserved, but the order is not paid yet.
     PAID = "paid"  # The payment is in escrow.
     MOULDING = "moulding"
@@ -57,10 +57,15 @@ class Status(StrEnum):
     EXPIRED = "expired"  # A deadline passed, and any payment is refunded.
 
 
-FINAL_STATUSES = (Status.DELIVERED, Status.CANCELLED, Status.REFUNDED, Status.EXPIRED)
+FINAL_STATUSES = (
+    OrderStatus.DELIVERED,
+    OrderStatus.CANCELLED,
+    OrderStatus.REFUNDED,
+    OrderStatus.EXPIRED,
+)
 
 
-class Action(StrEnum):
+class OrderAction(StrEnum):
     PAY = "pay"
     CANCEL = "cancel"
     MOULD = "mould"
@@ -72,7 +77,7 @@ class Action(StrEnum):
     REDIRECT = "redirect"
 
 
-class Party(StrEnum):
+class ShopRole(StrEnum):
     BUYER = "buyer"
     OWNER = "owner"
     MOULDER = "moulder"
@@ -90,67 +95,80 @@ class DeadlineRule(StrEnum):
 class TransitionRule:
     """The rule for one action on an order.
 
-    `source_statuses` lists the statuses in which the action is allowed. `target` is the
-    resulting status, or None if the status does not change. `deadline_rules_by_party`
-    says who may perform the action, and when.
+    `source_statuses` lists the statuses in which the action is allowed. `target_status`
+    is the resulting status, or None if the status does not change.
+    `deadline_rules_by_role` says who may perform the action, and when.
     """
 
-    source_statuses: tuple[Status, ...]
-    target: Status | None
-    deadline_rules_by_party: Mapping[Party, DeadlineRule]
+    source_statuses: tuple[OrderStatus, ...]
+    target_status: OrderStatus | None
+    deadline_rules_by_role: Mapping[ShopRole, DeadlineRule]
 
 
-_UNPAID_OR_PAID = (Status.PLACED, Status.PAID)
-_ESCROWED_STATUSES = (Status.PAID, Status.MOULDING, Status.SHIPPED)
+_PRE_PRODUCTION_STATUSES = (OrderStatus.PLACED, OrderStatus.PAID)
+_ESCROWED_STATUSES = (OrderStatus.PAID, OrderStatus.MOULDING, OrderStatus.SHIPPED)
 
-TRANSITION_RULES: Mapping[Action, TransitionRule] = {
-    Action.PAY: TransitionRule(
-        (Status.PLACED,), Status.PAID, {Party.BUYER: DeadlineRule.BY_DEADLINE}
+TRANSITION_RULES: Mapping[OrderAction, TransitionRule] = {
+    OrderAction.PAY: TransitionRule(
+        (OrderStatus.PLACED,),
+        OrderStatus.PAID,
+        {ShopRole.BUYER: DeadlineRule.BY_DEADLINE},
     ),
-    Action.CANCEL: TransitionRule(
-        _UNPAID_OR_PAID, Status.CANCELLED, {Party.BUYER: DeadlineRule.ANY_TIME}
+    OrderAction.CANCEL: TransitionRule(
+        _PRE_PRODUCTION_STATUSES,
+        OrderStatus.CANCELLED,
+        {ShopRole.BUYER: DeadlineRule.ANY_TIME},
     ),
-    Action.MOULD: TransitionRule(
-        (Status.PAID,), Status.MOULDING, {Party.MOULDER: DeadlineRule.BY_DEADLINE}
+    OrderAction.MOULD: TransitionRule(
+        (OrderStatus.PAID,),
+        OrderStatus.MOULDING,
+        {ShopRole.MOULDER: DeadlineRule.BY_DEADLINE},
     ),
-    Action.SHIP: TransitionRule(
-        (Status.MOULDING,), Status.SHIPPED, {Party.COURIER: DeadlineRule.BY_DEADLINE}
+    OrderAction.SHIP: TransitionRule(
+        (OrderStatus.MOULDING,),
+        OrderStatus.SHIPPED,
+        {ShopRole.COURIER: DeadlineRule.BY_DEADLINE},
     ),
     # The buyer may confirm delivery at any time, however late the parcel arrived.
-    Action.DELIVER: TransitionRule(
-        (Status.SHIPPED,),
-        Status.DELIVERED,
-        {Party.BUYER: DeadlineRule.ANY_TIME, Party.COURIER: DeadlineRule.BY_DEADLINE},
+    OrderAction.DELIVER: TransitionRule(
+        (OrderStatus.SHIPPED,),
+        OrderStatus.DELIVERED,
+        {
+            ShopRole.BUYER: DeadlineRule.ANY_TIME,
+            ShopRole.COURIER: DeadlineRule.BY_DEADLINE,
+        },
     ),
     # If the buyer neither confirms delivery nor claims a refund in time, the owner may
     # take the payment. Otherwise the payment could stay in escrow forever.
-    Action.RELEASE: TransitionRule(
-        (Status.SHIPPED,),
-        Status.DELIVERED,
-        {Party.OWNER: DeadlineRule.AFTER_CLAIM_WINDOW},
+    OrderAction.RELEASE: TransitionRule(
+        (OrderStatus.SHIPPED,),
+        OrderStatus.DELIVERED,
+        {ShopRole.OWNER: DeadlineRule.AFTER_CLAIM_WINDOW},
     ),
-    Action.REFUND: TransitionRule(
-        _ESCROWED_STATUSES, Status.REFUNDED, {Party.OWNER: DeadlineRule.ANY_TIME}
+    OrderAction.REFUND: TransitionRule(
+        _ESCROWED_STATUSES,
+        OrderStatus.REFUNDED,
+        {ShopRole.OWNER: DeadlineRule.ANY_TIME},
     ),
-    Action.EXPIRE: TransitionRule(
-        (Status.PLACED, *_ESCROWED_STATUSES),
-        Status.EXPIRED,
+    OrderAction.EXPIRE: TransitionRule(
+        (OrderStatus.PLACED, *_ESCROWED_STATUSES),
+        OrderStatus.EXPIRED,
         {
-            Party.BUYER: DeadlineRule.AFTER_DEADLINE,
-            Party.OWNER: DeadlineRule.AFTER_DEADLINE,
+            ShopRole.BUYER: DeadlineRule.AFTER_DEADLINE,
+            ShopRole.OWNER: DeadlineRule.AFTER_DEADLINE,
         },
     ),
-    Action.REDIRECT: TransitionRule(
-        (Status.PLACED, Status.PAID, Status.MOULDING),
+    OrderAction.REDIRECT: TransitionRule(
+        (OrderStatus.PLACED, OrderStatus.PAID, OrderStatus.MOULDING),
         None,
-        {Party.BUYER: DeadlineRule.ANY_TIME},
+        {ShopRole.BUYER: DeadlineRule.ANY_TIME},
     ),
 }
 
-_TIME_LIMIT_S_BY_STATUS: Mapping[Status, int] = {
-    Status.PAID: MOULD_WINDOW_S,
-    Status.MOULDING: SHIP_WINDOW_S,
-    Status.SHIPPED: DELIVERY_WINDOW_S,
+_TIME_LIMIT_S_BY_STATUS: Mapping[OrderStatus, int] = {
+    OrderStatus.PAID: MOULD_WINDOW_S,
+    OrderStatus.MOULDING: SHIP_WINDOW_S,
+    OrderStatus.SHIPPED: DELIVERY_WINDOW_S,
 }
 
 
@@ -167,7 +185,7 @@ class Order:
     unit_price: int
     catalogue_version: int
     placed_at_s: int
-    status: Status
+    status: OrderStatus
     # The Unix time by which the order must reach its next status, or 0 if its status is
     # final.
     deadline_s: int
@@ -184,10 +202,10 @@ class Actor:
     """
 
     account: str
-    roles: frozenset[Party] = frozenset()
+    roles: frozenset[ShopRole] = frozenset()
 
-    def is_party(self, party: Party, order: Order) -> bool:
-        if party is Party.BUYER:
+    def has_role(self, party: ShopRole, order: Order) -> bool:
+        if party is ShopRole.BUYER:
             return self.account == order.buyer
         return party in self.roles
 
@@ -205,92 +223,98 @@ class TransitionResult:
 
 
 def apply_order_action(
-    order: Order | None, action: Action, actor: Actor, now_s: int
-) -> TransitionResult | Rejected:
+    order: Order | None, action: OrderAction, actor: Actor, now_s: int
+) -> TransitionResult | Rejection:
     """Apply an action to an order. Pass None for an order that does not exist.
 
-    For `Action.PAY` and `Action.REDIRECT`, call `pay` and `redirect_delivery` instead.
-    Those functions also validate the amount paid and the new delivery address.
+    For `OrderAction.PAY` and `OrderAction.REDIRECT`, call `pay` and `redirect_delivery`
+    instead. Those functions also validate the amount paid and the new delivery address.
     """
     if order is None:
-        return Rejected(Reason.UNKNOWN_ORDER)
-    refusal = _action_rejection(order, action, actor, now_s)
-    if refusal is not None:
-        return Rejected(refusal)
-    target = TRANSITION_RULES[action].target
+        return Rejection(RejectionReason.UNKNOWN_ORDER)
+    reason = _action_rejection(order, action, actor, now_s)
+    if reason is not None:
+        return Rejection(reason)
+    target = TRANSITION_RULES[action].target_status
     if target is None:
         return TransitionResult(order)
-    window = _TIME_LIMIT_S_BY_STATUS.get(target)
-    moved = replace(order, status=target, deadline_s=now_s + window if window else 0)
+    window_s = _TIME_LIMIT_S_BY_STATUS.get(target)
+    new_order = replace(
+        order, status=target, deadline_s=now_s + window_s if window_s else 0
+    )
     if target not in FINAL_STATUSES:
-        return TransitionResult(moved)
-    if target is Status.DELIVERED:
-        return TransitionResult(moved, owner_proceeds=order.total)
+        return TransitionResult(new_order)
+    if target is OrderStatus.DELIVERED:
+        return TransitionResult(new_order, owner_proceeds=order.total)
     refund = order.total if order.status in _ESCROWED_STATUSES else 0
-    restock = order.quantity if order.status in _UNPAID_OR_PAID else 0
-    return TransitionResult(moved, refund_amount=refund, restock_quantity=restock)
+    restock = order.quantity if order.status in _PRE_PRODUCTION_STATUSES else 0
+    return TransitionResult(new_order, refund_amount=refund, restock_quantity=restock)
 
 
 def pay(
     order: Order | None, amount: int, actor: Actor, now_s: int
-) -> TransitionResult | Rejected:
+) -> TransitionResult | Rejection:
     """Pay for a placed order. The amount must equal the order's total."""
-    moved = apply_order_action(order, Action.PAY, actor, now_s)
-    if isinstance(moved, TransitionResult) and amount != moved.order.total:
-        return Rejected(Reason.WRONG_PAYMENT)
-    return moved
+    result = apply_order_action(order, OrderAction.PAY, actor, now_s)
+    if isinstance(result, TransitionResult) and amount != result.order.total:
+        return Rejection(RejectionReason.WRONG_PAYMENT)
+    return result
 
 
 def redirect_delivery(
     order: Order | None, delivery: bytes, actor: Actor, now_s: int
-) -> TransitionResult | Rejected:
+) -> TransitionResult | Rejection:
     """Check a change of the delivery address for an order that has not shipped yet.
 
     The caller must store the new encrypted address `delivery`, because `Order` does not
     hold it.
     """
-    moved = apply_order_action(order, Action.REDIRECT, actor, now_s)
-    if isinstance(moved, Rejected):
-        return moved
+    result = apply_order_action(order, OrderAction.REDIRECT, actor, now_s)
+    if isinstance(result, Rejection):
+        return result
     reason = delivery_address_rejection(delivery)
-    return Rejected(reason) if reason else moved
+    return Rejection(reason) if reason else result
 
 
-def delivery_address_rejection(delivery: bytes) -> Reason | None:
+def delivery_address_rejection(delivery: bytes) -> RejectionReason | None:
     """Return the reason for rejecting an encrypted delivery address, or None if it is
     acceptable.
 
     Only the length can be checked, because the content is encrypted.
     """
     if not delivery:
-        return Reason.MISSING_DELIVERY
+        return RejectionReason.MISSING_DELIVERY
     if len(delivery) > MAX_ENCRYPTED_ADDRESS_BYTES:
-        return Reason.DELIVERY_TOO_LONG
+        return RejectionReason.DELIVERY_TOO_LONG
     return None
 
 
 def _action_rejection(
-    order: Order, action: Action, actor: Actor, now_s: int
-) -> Reason | None:
+    order: Order, action: OrderAction, actor: Actor, now_s: int
+) -> RejectionReason | None:
     rule = TRANSITION_RULES[action]
-    timings = [
-        timing
-        for party, timing in rule.deadline_rules_by_party.items()
-        if actor.is_party(party, order)
+    time_rules = [
+        time_rule
+        for role, time_rule in rule.deadline_rules_by_role.items()
+        if actor.has_role(role, order)
     ]
-    if not timings:
-        only_buyer = tuple(rule.deadline_rules_by_party) == (Party.BUYER,)
-        return Reason.NOT_YOUR_ORDER if only_buyer else Reason.NOT_AUTHORIZED
+    if not time_rules:
+        only_buyer = tuple(rule.deadline_rules_by_role) == (ShopRole.BUYER,)
+        return (
+            RejectionReason.NOT_YOUR_ORDER
+            if only_buyer
+            else RejectionReason.NOT_AUTHORIZED
+        )
     if order.status not in rule.source_statuses:
-        return Reason.WRONG_STATUS
-    if any(_is_allowed_at_time(timing, order.deadline_s, now_s) for timing in timings):
+        return RejectionReason.WRONG_STATUS
+    if any(_satisfies_deadline_rule(r, order.deadline_s, now_s) for r in time_rules):
         return None
-    late = DeadlineRule.BY_DEADLINE in timings
-    return Reason.DEADLINE_PASSED if late else Reason.TOO_EARLY
+    is_late = DeadlineRule.BY_DEADLINE in time_rules
+    return RejectionReason.DEADLINE_PASSED if is_late else RejectionReason.TOO_EARLY
 
 
-def _is_allowed_at_time(timing: DeadlineRule, deadline_s: int, now_s: int) -> bool:
-    match timing:
+def _satisfies_deadline_rule(rule: DeadlineRule, deadline_s: int, now_s: int) -> bool:
+    match rule:
         case DeadlineRule.ANY_TIME:
             return True
         case DeadlineRule.BY_DEADLINE:
@@ -308,24 +332,24 @@ class Ownership:
     """
 
     owner: str
-    offered_to: str | None = None
+    pending_owner: str | None = None
 
 
 def apply_ownership_offer(
     held: Ownership, by: str, to: str | None
-) -> Ownership | Rejected:
+) -> Ownership | Rejection:
     """Offer the shop's ownership to the account `to`. Pass None as `to` to withdraw an
     earlier offer.
     """
     if by != held.owner:
-        return Rejected(Reason.NOT_AUTHORIZED)
+        return Rejection(RejectionReason.NOT_AUTHORIZED)
     return Ownership(held.owner, to)
 
 
-def apply_ownership_acceptance(held: Ownership, by: str) -> Ownership | Rejected:
+def apply_ownership_acceptance(held: Ownership, by: str) -> Ownership | Rejection:
     """Accept a pending ownership offer on behalf of the account `by`."""
-    if by != held.offered_to:
-        return Rejected(Reason.NOT_AUTHORIZED)
+    if by != held.pending_owner:
+        return Rejection(RejectionReason.NOT_AUTHORIZED)
     return Ownership(by)
 
 
@@ -347,7 +371,7 @@ class OrderRequest:
 
 @dataclass(frozen=True, slots=True)
 class PlacementContext:
-    """The shop state that `place` needs to check one order request."""
+    """The shop state that `place_unpaid_order` needs to check one order request."""
 
     catalogue_version: int
     paused: bool = False
@@ -373,7 +397,7 @@ class PlacedOrder:
 
 def quote(
     sku: Sku | None, quantity: int, maximum_price: int | None = None
-) -> Quote | Rejected:
+) -> Quote | Rejection:
     """Return the price for a quantity of one design. Pass None as `sku` for an unknown
     design.
 
@@ -381,54 +405,54 @@ def quote(
     only wants to display the price.
     """
     if sku is None:
-        return Rejected(Reason.UNKNOWN_OPTION)
+        return Rejection(RejectionReason.UNKNOWN_OPTION)
     if sku.price == 0:
-        return Rejected(Reason.NOT_FOR_SALE)
+        return Rejection(RejectionReason.NOT_FOR_SALE)
     if quantity < 1:
-        return Rejected(Reason.ZERO_QUANTITY)
+        return Rejection(RejectionReason.ZERO_QUANTITY)
     if quantity > MAX_QUANTITY:
-        return Rejected(Reason.QUANTITY_TOO_LARGE)
+        return Rejection(RejectionReason.QUANTITY_TOO_LARGE)
     if maximum_price is not None and sku.price > maximum_price:
-        return Rejected(Reason.PRICE_ABOVE_MAXIMUM)
+        return Rejection(RejectionReason.PRICE_ABOVE_MAXIMUM)
     if quantity > sku.stock:
-        return Rejected(Reason.OUT_OF_STOCK)
+        return Rejection(RejectionReason.OUT_OF_STOCK)
     return Quote(sku.price, sku.price * quantity)
 
 
-def place(
+def place_unpaid_order(
     request: OrderRequest,
     buyer: str,
     sku: Sku | None,
     situation: PlacementContext,
     now_s: int,
-) -> PlacedOrder | Rejected:
+) -> PlacedOrder | Rejection:
     """Place an unpaid order.
 
     To place and pay in one step, call `pay` next with the same `now_s`, and discard the
     order if the payment is rejected.
     """
     if not any(request.reference) or len(request.reference) != ORDER_REFERENCE_BYTES:
-        return Rejected(Reason.MISSING_REFERENCE)
+        return Rejection(RejectionReason.MISSING_REFERENCE)
     if situation.is_already_placed:
-        return Rejected(Reason.ALREADY_PLACED)
+        return Rejection(RejectionReason.ALREADY_PLACED)
     if situation.paused:
-        return Rejected(Reason.PAUSED)
-    quoted = quote(sku, request.quantity, request.maximum_price)
-    if isinstance(quoted, Rejected):
-        return quoted
+        return Rejection(RejectionReason.PAUSED)
+    price_quote = quote(sku, request.quantity, request.maximum_price)
+    if isinstance(price_quote, Rejection):
+        return price_quote
     if len(request.delivery) > MAX_ENCRYPTED_ADDRESS_BYTES:
-        return Rejected(Reason.DELIVERY_TOO_LONG)
+        return Rejection(RejectionReason.DELIVERY_TOO_LONG)
     if not request.delivery and not situation.has_saved_address:
-        return Rejected(Reason.MISSING_DELIVERY)
+        return Rejection(RejectionReason.MISSING_DELIVERY)
     order = Order(
         buyer=buyer,
         reference=request.reference,
         design=request.design,
         quantity=request.quantity,
-        unit_price=quoted.unit_price,
+        unit_price=price_quote.unit_price,
         catalogue_version=situation.catalogue_version,
         placed_at_s=now_s,
-        status=Status.PLACED,
+        status=OrderStatus.PLACED,
         deadline_s=now_s + PAY_WINDOW_S,
     )
     return PlacedOrder(order, stock_decrement=request.quantity)
@@ -456,51 +480,51 @@ def purchase(
     premises: PurchaseContext,
     payment: int,
     now_s: int,
-) -> list[PlacedOrder] | Rejected:
+) -> list[PlacedOrder] | Rejection:
     """Place and pay for orders atomically, and return them in request order."""
     if not requests:
-        return Rejected(Reason.EMPTY_BATCH)
+        return Rejection(RejectionReason.EMPTY_BATCH)
     if len(requests) > MAX_BATCH_ORDERS:
-        return Rejected(Reason.BATCH_TOO_LARGE)
-    placed = _place_each_order(requests, buyer, premises, now_s)
-    if isinstance(placed, Rejected):
-        return placed
-    if payment != sum(each.order.total for each in placed):
-        return Rejected(Reason.WRONG_PAYMENT)
+        return Rejection(RejectionReason.BATCH_TOO_LARGE)
+    placements = _place_unpaid_orders(requests, buyer, premises, now_s)
+    if isinstance(placements, Rejection):
+        return placements
+    if payment != sum(placement.order.total for placement in placements):
+        return Rejection(RejectionReason.WRONG_PAYMENT)
     actor = Actor(buyer)
-    paid = []
-    for outcome in placed:
-        moved = pay(outcome.order, outcome.order.total, actor, now_s)
-        if isinstance(moved, Rejected):
-            return moved
-        paid.append(PlacedOrder(moved.order, outcome.stock_decrement))
-    return paid
+    paid_orders = []
+    for outcome in placements:
+        result = pay(outcome.order, outcome.order.total, actor, now_s)
+        if isinstance(result, Rejection):
+            return result
+        paid_orders.append(PlacedOrder(result.order, outcome.stock_decrement))
+    return paid_orders
 
 
-def _place_each_order(
-    requests: Sequence[OrderRequest], buyer: str, premises: PurchaseContext, now_s: int
-) -> list[PlacedOrder] | Rejected:
+def _place_unpaid_orders(
+    requests: Sequence[OrderRequest], buyer: str, context: PurchaseContext, now_s: int
+) -> list[PlacedOrder] | Rejection:
     # The stock of each design that remains after the earlier orders in this batch.
-    left: dict[Design, Sku] = {}
-    seen: set[bytes] = set()
-    placed = []
+    updated_skus: dict[Design, Sku] = {}
+    seen_references: set[bytes] = set()
+    placements = []
     for request in requests:
-        situation = PlacementContext(
-            catalogue_version=premises.catalogue_version,
-            paused=premises.paused,
-            is_already_placed=request.reference in premises.used_order_references
-            or request.reference in seen,
-            has_saved_address=premises.has_saved_address,
+        order_context = PlacementContext(
+            catalogue_version=context.catalogue_version,
+            paused=context.paused,
+            is_already_placed=request.reference in context.used_order_references
+            or request.reference in seen_references,
+            has_saved_address=context.has_saved_address,
         )
-        sku = left.get(request.design) or premises.skus_by_design[request.design]
-        outcome = place(request, buyer, sku, situation, now_s)
-        if isinstance(outcome, Rejected):
+        sku = updated_skus.get(request.design) or context.skus_by_design[request.design]
+        outcome = place_unpaid_order(request, buyer, sku, order_context, now_s)
+        if isinstance(outcome, Rejection):
             return outcome
-        placed.append(outcome)
-        if len(placed) < len(requests):
+        placements.append(outcome)
+        if len(placements) < len(requests):
             assert sku is not None, "place rejects what is not in the catalogue"
-            left[request.design] = replace(
+            updated_skus[request.design] = replace(
                 sku, stock=sku.stock - outcome.stock_decrement
             )
-            seen.add(request.reference)
-    return placed
+            seen_references.add(request.reference)
+    return placements

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 
-class Reason(StrEnum):
+class RejectionReason(StrEnum):
     """A rejection reason. Its value is used as the revert string and in JSON."""
 
     # Reasons for rejecting a new order.
@@ -56,10 +56,10 @@ class Reason(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Rejected:
+class Rejection:
     """A rejected request and the reason. A rejection changes no state."""
 
-    reason: Reason
+    reason: RejectionReason
 
 
 MAX_DESIGN_OPTIONS_PER_KIND = 16  # Maximum number of shapes, of sizes, and of scents.

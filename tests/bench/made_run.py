@@ -6,11 +6,11 @@ from typing import Any
 
 from chandlery.bench.results.folder import MANIFEST_FILE, RunFolder, write_json
 from chandlery.bench.results.samples import (
-    Attempt,
-    Audit,
+    AuditSnapshot,
     LineWriter,
-    Record,
+    OperationRecord,
     ReplicaState,
+    RequestAttempt,
     StoredOrder,
     audit_json,
 )
@@ -64,10 +64,10 @@ def descriptor(world: str, rung: str, roles: list[str]) -> dict[str, Any]:
     return data
 
 
-def record(number: int, latency_ms: float, outcome: str = "ok") -> Record:
+def record(number: int, latency_ms: float, outcome: str = "ok") -> OperationRecord:
     at_ns = int(number / ORDERS_PER_S * 1e9)
     final_ns = at_ns + int(latency_ms * MS)
-    return Record(
+    return OperationRecord(
         session=number,
         step=0,
         customer=number % 7,
@@ -81,7 +81,7 @@ def record(number: int, latency_ms: float, outcome: str = "ok") -> Record:
         outcome=outcome,
         order=str(number) if outcome == "ok" else None,
         amount=100 if outcome == "ok" else None,
-        attempts=(Attempt(at_ns + 1000, final_ns, outcome, None),),
+        attempts=(RequestAttempt(at_ns + 1000, final_ns, outcome, None),),
     )
 
 
@@ -92,10 +92,10 @@ def attempted(
     outcome: str = "ok",
     error: str | None = None,
     **fields: Any,
-) -> Record:
+) -> OperationRecord:
     """Return an operation with one request. Times are seconds since the load began."""
     sent_ns, ended_ns = int(sent_s * 1e9), int(ended_s * 1e9)
-    plain = Record(
+    plain = OperationRecord(
         session=0,
         step=0,
         customer=0,
@@ -109,7 +109,7 @@ def attempted(
         outcome=outcome,
         order=None,
         amount=None,
-        attempts=(Attempt(sent_ns, ended_ns, outcome, error),),
+        attempts=(RequestAttempt(sent_ns, ended_ns, outcome, error),),
     )
     return dataclasses.replace(plain, **fields)
 
@@ -196,7 +196,7 @@ def add_target(
             )
         ],
     )
-    audit = Audit(
+    audit = AuditSnapshot(
         tuple(facts),
         held=100 * len(facts),
         stock_taken=len(facts),
@@ -286,7 +286,7 @@ def make_run(root: Path) -> RunFolder:
     chain = descriptor("chain", "validators-4", ["validator"] * 4)
     add_target(run, chain, 900.0, 0.0)
     write_json(
-        run.target("cdn") / "target.json",
+        run.target_folder("cdn") / "target.json",
         {"name": "cdn", "missing": "nginx said <no>", "descriptor": None},
     )
     write_json(

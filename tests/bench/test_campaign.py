@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from chandlery.bench.analysis.run import RunResult, analyse_run
-from chandlery.bench.analysis.sweep import RateOutcome, next_untried_rate
+from chandlery.bench.analysis.sweep import OfferedRateOutcome, next_untried_rate
 from chandlery.bench.commands.compare import RunRequest, measure_all_targets, resume
 from chandlery.bench.errors import BenchError
 from chandlery.bench.progress import Terminal
@@ -20,20 +20,20 @@ from chandlery.bench.report.caveats import all_caveats
 from chandlery.bench.report.page import summary_lines, write_html_report
 from chandlery.bench.results.folder import (
     MANIFEST_FILE,
-    TRIAL_PREFIX,
+    TRIAL_FOLDER_PREFIX,
     RunFolder,
     read_json,
     write_json,
 )
 from chandlery.bench.running.campaign import (
-    BackgroundInstall,
+    BackgroundPackageInstall,
     RunTimeEstimator,
     expected_run_minutes,
+    frontload_one_trial_per_backend,
     plan_fault_trials,
     plan_trials,
-    probe_seed,
-    reorder_both_backends_first,
     run_probe,
+    seed_for_sweep_probe,
 )
 from chandlery.bench.running.session import run_event_loop
 from chandlery.bench.targets.spec import parse_targets
@@ -188,7 +188,7 @@ def test_resumed_run_keeps_finished_trials_and_runs_the_rest(
         run_event_loop(stopped())
     folder = RunFolder.open((tmp_path / "latest").resolve())
     assert "--resume" in terminal.lines[-1]
-    done = folder.finished_folders("synthetic", TRIAL_PREFIX)
+    done = folder.finished_measurement_folders("synthetic", TRIAL_FOLDER_PREFIX)
     assert len(done) == 1
     kept = (done[0][1] / "history.jsonl").read_bytes()
     folder.trial_folder("synthetic", 9).joinpath("history.jsonl").write_text("torn")
@@ -291,7 +291,9 @@ def test_invalid_trial_is_rerun_up_to_the_limit_and_reported(
     assert page.count("INVALID: generator lag p99") >= 3
 
 
-def test_resumed_run_gets_time_to_rerun_its_invalid_trials(tmp_path: Path) -> None:
+def test_resumed_run_reruns_an_invalid_trial_despite_a_spent_time_budget(
+    tmp_path: Path,
+) -> None:
     late = {"lag_p99_ms": "0.1", "lag_share_of_p99": "0", "reruns_max": "1"}
     result = campaign(tiny(baseline_s="0.3", time_budget_s="1", **late), tmp_path)
     assert len(result.targets[0].trials) == 1
@@ -339,7 +341,7 @@ class StopAt(Terminal):
 
     def print_line(self, text: str) -> None:
         self.lines.append(text)
-        if self.prefix.startswith(self._words) and self.stop is not None:
+        if self.activity_prefix.startswith(self._words) and self.stop is not None:
             stop, self.stop = self.stop, None
             stop()
 
@@ -369,7 +371,7 @@ TARGETS = ("single", "replicated", "validators-4")
 def test_plan_has_the_configured_trials_for_every_load_and_target() -> None:
     cells = plan_trials(STANDARD, TARGETS, 7)
     assert len(cells) == (6 + 2 + 2 + 2) * 3
-    seen = {(c.target, c.load.name, c.repetition) for c in cells}
+    seen = {(c.target, c.load_level.name, c.repetition) for c in cells}
     assert len(seen) == len(cells)
 
 
@@ -378,8 +380,8 @@ def test_targets_are_interleaved_and_each_goes_first_equally_often() -> None:
     rounds = [cells[at : at + 3] for at in range(0, len(cells), 3)]
     for members in rounds:
         assert {c.target for c in members} == set(TARGETS)
-        assert len({(c.load.name, c.repetition) for c in members}) == 1
-    firsts = [first.target for first, *_ in rounds if first.load.name == "mixed"]
+        assert len({(c.load_level.name, c.repetition) for c in members}) == 1
+    firsts = [first.target for first, *_ in rounds if first.load_level.name == "mixed"]
     assert {firsts.count(target) for target in TARGETS} == {2}
     assert [c.repetition for c in cells] == sorted(c.repetition for c in cells)
 
@@ -391,7 +393,7 @@ def test_seeds_differ_between_trials_but_are_the_same_for_all_targets() -> None:
         assert len(set(seeds)) == len(seeds)
         others = [c.seed for c in cells if c.target == TARGETS[0]]
         assert sorted(seeds) == sorted(others)
-    assert not {probe_seed(7, n) for n in range(50)} & {c.seed for c in cells}
+    assert not {seed_for_sweep_probe(7, n) for n in range(50)} & {c.seed for c in cells}
 
 
 def test_faults_are_planned_only_at_the_configured_loads_and_trials() -> None:
@@ -418,7 +420,7 @@ def test_standard_scenario_uses_the_same_three_fault_times_for_all_targets() -> 
     for cell in plan_fault_trials(STANDARD, parse_targets(STANDARD.targets), 7):
         (fault,) = cell.scenario(STANDARD).faults
         assert fault.kind in ("machine-loss", "crash")
-        by_target = moments.setdefault(cell.load.name, {})
+        by_target = moments.setdefault(cell.load_level.name, {})
         by_target.setdefault(cell.target, []).extend(
             fault_times_s(fault, f"{cell.seed}/0")
         )
@@ -458,15 +460,15 @@ def test_report_includes_dedicated_fault_trials_and_read_only_loads(tmp_path) ->
     assert mentions(page, "reads: 30 sessions/s", "Outage (RTO)")
 
 
-def test_first_two_trials_of_a_quick_run_cover_both_backends() -> None:
+def test_quick_run_starts_with_one_centralized_and_one_blockchain_trial() -> None:
     quick = load_scenario(find_scenario("quick"))
     kinds = {name: name.startswith("validators") for name in quick.targets}
     cells = plan_trials(quick, quick.targets, 5)
-    ordered = reorder_both_backends_first(cells, kinds)
+    ordered = frontload_one_trial_per_backend(cells, kinds)
     assert [c.target for c in ordered] == ["single", "validators-4", "redundant"]
     assert sorted(map(str, ordered)) == sorted(map(str, cells))
     alone = plan_trials(quick, ["single", "redundant"], 5)
-    assert reorder_both_backends_first(alone, kinds) == alone
+    assert frontload_one_trial_per_backend(alone, kinds) == alone
 
 
 def test_quick_run_has_one_trial_per_target_with_the_given_seed() -> None:
@@ -516,9 +518,9 @@ def test_trial_time_estimate_uses_the_durations_of_completed_trials() -> None:
 def test_quick_scenario_load_sweep_takes_under_a_minute_at_any_capacity(
     capacity: float,
 ) -> None:
-    tried: list[RateOutcome] = []
+    tried: list[OfferedRateOutcome] = []
     while rate := next_untried_rate(QUICK.knee, tried):
-        tried.append(RateOutcome(rate, rate <= capacity))
+        tried.append(OfferedRateOutcome(rate, rate <= capacity))
     probes = (scenario_for_sweep_probe(QUICK, one.sessions_per_s) for one in tried)
     assert sum(probe.phases.load_duration_s for probe in probes) < 55
 
@@ -543,8 +545,8 @@ async def test_background_install_is_paused_during_measurement_and_then_awaited(
         *(sys.executable, "-S", "-c", f"open({str(done)!r}).read()"),
         start_new_session=True,
     )
-    beside = BackgroundInstall(build.pid)
-    with beside.paused():
+    beside = BackgroundPackageInstall(build.pid)
+    with beside.pausing_processes():
         await asyncio.to_thread(os.waitid, os.P_PID, build.pid, os.WSTOPPED)
         assert [beside.is_running] == [True]
     await asyncio.to_thread(os.waitid, os.P_PID, build.pid, os.WCONTINUED)
@@ -555,13 +557,13 @@ async def test_background_install_is_paused_during_measurement_and_then_awaited(
     assert await waiting
     assert [beside.is_running] == [False]
     await build.wait()
-    with beside.paused():
+    with beside.pausing_processes():
         """Freezing succeeds even when no process is left."""
 
 
 async def test_waiting_for_a_background_install_returns_if_none_is_running() -> None:
-    nobody = BackgroundInstall()
-    with nobody.paused():
+    nobody = BackgroundPackageInstall()
+    with nobody.pausing_processes():
         assert not nobody.is_running
     await nobody.wait_for_exit()
 
@@ -569,4 +571,4 @@ async def test_waiting_for_a_background_install_returns_if_none_is_running() -> 
 def test_background_install_must_not_share_the_process_group_of_the_benchmark() -> None:
     for group in (os.getpgrp(), 1, -1):
         with pytest.raises(BenchError, match="--beside is the process group"):
-            BackgroundInstall(group)
+            BackgroundPackageInstall(group)

@@ -10,16 +10,16 @@ import pytest
 
 from chandlery.bench.commands.compare import (
     SCENARIO_FILE,
-    check_faults,
     new_manifest,
     reopen_run,
     save_target_secrets,
+    scenario_without_secrets,
     stored_target_arguments,
     stored_target_specs,
-    target_errors,
-    without_secrets,
+    target_and_fault_errors,
+    validate_scenario_faults,
 )
-from chandlery.bench.errors import BenchError, Fields
+from chandlery.bench.errors import BenchError, BenchFieldReader
 from chandlery.bench.results.folder import MANIFEST_FILE, RunFolder, write_json
 from chandlery.bench.targets.spec import parse_targets
 from chandlery.bench.workload.reading import (
@@ -43,9 +43,9 @@ def test_resumed_run_recovers_url_secrets_omitted_from_the_manifest(
     save_target_secrets(run, specs)
     manifest = new_manifest(scenario, specs, 1, run)
     assert "hunter2" not in json.dumps(manifest)
-    assert "hunter2" not in without_secrets(scenario, specs).source
+    assert "hunter2" not in scenario_without_secrets(scenario, specs).source
     assert manifest["targets"] == ["chain-node.example", "single"]
-    fields = Fields(manifest, "manifest")
+    fields = BenchFieldReader(manifest, "manifest")
     assert stored_target_arguments(run.path, fields) == TEXTS
     kept = run.path / "secrets.json"
     assert kept.stat().st_mode & 0o777 == 0o600
@@ -84,8 +84,8 @@ def test_resumed_run_keeps_its_stored_target_names(tmp_path: Path) -> None:
         "target_texts": ["chain=http://127.0.0.1:8545/rpc"],
         "targets": ["chain-127.0.0.1-8545-rpc"],  # as the first release named it
     }
-    (spec,) = stored_target_specs(tmp_path, Fields(manifest, "manifest"))
-    assert (spec.name, spec.where) == (
+    (spec,) = stored_target_specs(tmp_path, BenchFieldReader(manifest, "manifest"))
+    assert (spec.name, spec.remote_location) == (
         "chain-127.0.0.1-8545-rpc",
         "http://127.0.0.1:8545/rpc",
     )
@@ -99,7 +99,9 @@ FAULT = "[[fault]]\nkind = 'kill'\nduration_s = 3\n"
 
 def check(faults: str, targets: str) -> None:
     scenario = parse_scenario(QUICK.replace(FIRST, faults), "mine.toml")
-    check_faults(scenario, parse_targets(tuple(targets.split())), "mine.toml")
+    validate_scenario_faults(
+        scenario, parse_targets(tuple(targets.split())), "mine.toml"
+    )
 
 
 @pytest.mark.parametrize(
@@ -107,7 +109,7 @@ def check(faults: str, targets: str) -> None:
 )
 def test_faults_of_every_shipped_scenario_match_its_targets(path) -> None:  # type: ignore[no-untyped-def]
     scenario = load_scenario(path)
-    check_faults(scenario, parse_targets(scenario.targets), path.name)
+    validate_scenario_faults(scenario, parse_targets(scenario.targets), path.name)
 
 
 @pytest.mark.parametrize(
@@ -152,7 +154,9 @@ def test_errors_in_targets_faults_and_fields_are_reported_together(tmp_path) -> 
         '[[fault]]\nkind = "kill"\nroles = ["sever"]\n'
     )
     with pytest.raises(BenchError, match="4 errors") as raised:
-        load_scenario(path, check=lambda s: target_errors(s, s.targets, path.name))
+        load_scenario(
+            path, check=lambda s: target_and_fault_errors(s, s.targets, path.name)
+        )
     for word in ("customers", "singel", "validator-4", "sever"):
         assert word in str(raised.value)
 

@@ -47,7 +47,7 @@ def test_fraction_below_one_is_never_rounded_to_100_percent() -> None:
     assert format_percent(0.98765) == "98.77 %"
 
 
-def test_quantile_names_plurals_and_lists_are_formatted() -> None:
+def test_formatters_render_percentile_labels_plurals_and_lists_in_english() -> None:
     assert [quantile_name(q) for q in (0.5, 0.99, 0.999)] == ["p50", "p99", "p99.9"]
     assert [format_count(n, "order") for n in (1, 2000)] == ["1 order", "2,000 orders"]
     assert join_with_and(["a", "b", "c"]) == "a, b and c"

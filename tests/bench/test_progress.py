@@ -15,13 +15,16 @@ def test_remaining_time_decreases_during_a_trial(
     monkeypatch.setattr(time, "monotonic", lambda: now_s)
     stream = io.StringIO()
     terminal = Terminal(stream)
-    terminal.prefix, terminal.expected_end_at_s = "1/3 single: ", now_s + 46 * 60
+    terminal.activity_prefix, terminal.expected_end_at_s = (
+        "1/3 single: ",
+        now_s + 46 * 60,
+    )
     terminal("baseline 5/900 s")
     now_s += 15 * 60
     terminal("stopping")
     now_s += 60 * 60
     terminal.print_line("later than was expected")
-    terminal.prefix = ""
+    terminal.activity_prefix = ""
     terminal.print_line("done")
     lines = stream.getvalue().splitlines()
     starts = ["[0:00] 46 min", "[15:00] 31 min", "[75:00] slower", "[75:00] done"]

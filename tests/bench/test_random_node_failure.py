@@ -15,14 +15,17 @@ from statistics import median
 
 import pytest
 
-from chandlery.bench.analysis.spof import count_duplicated_and_lost
+from chandlery.bench.analysis.spof import count_duplicated_and_lost_orders
 from chandlery.bench.commands.spof import DEFAULT_FAULTS
-from chandlery.bench.running.browser import BrowserUser, storefront_url_and_sign_in
+from chandlery.bench.running.browser import (
+    BrowserUser,
+    storefront_url_and_sign_in_function,
+)
 from chandlery.bench.running.session import (
-    SteadyLoad,
-    SteadySession,
+    SteadyLoadPlan,
+    SteadyLoadSession,
+    open_steady_load_session,
     run_event_loop,
-    steady_load,
 )
 
 COUNT = int(os.environ.get("DRILL_FAULTS", "50"))
@@ -47,7 +50,9 @@ def say(capsys: pytest.CaptureFixture[str]) -> Say:
 class Drill:
     """One customer who keeps buying while faults are injected."""
 
-    def __init__(self, session: SteadySession, shopper: BrowserUser, say: Say) -> None:
+    def __init__(
+        self, session: SteadyLoadSession, shopper: BrowserUser, say: Say
+    ) -> None:
         self._session = session
         self._shopper = shopper
         self._say = say
@@ -80,7 +85,10 @@ class Drill:
         """
         there = {o.order for o in (await self._session.audit()).orders}
         named = {str(number) for number in self._shopper.order_numbers}
-        assert count_duplicated_and_lost(named, there, is_open=False) == (0, 0), (
+        assert count_duplicated_and_lost_orders(named, there, is_open=False) == (
+            0,
+            0,
+        ), (
             named,
             there,
         )
@@ -91,17 +99,17 @@ def test_every_order_is_stored_once_whichever_node_fails(
 ) -> None:
     async def drill() -> None:
         # No simulated clients are admitted, so every order comes from the browser.
-        plan = SteadyLoad(
+        plan = SteadyLoadPlan(
             "validators-4",
             tmp_path,
             LOAD_S,
             0.02,
             DEFAULT_FAULTS,
-            filter_sessions=lambda _: [],
+            filter_planned_sessions=lambda _: [],
         )
-        async with steady_load(plan, lambda _: None) as session:
+        async with open_steady_load_session(plan, lambda _: None) as session:
             shopper = await asyncio.to_thread(
-                lambda: BrowserUser(*storefront_url_and_sign_in(session))
+                lambda: BrowserUser(*storefront_url_and_sign_in_function(session))
             )
             try:
                 drill = Drill(session, shopper, say)

@@ -6,9 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.bench.faults.devices import why_no_clock_shift
-from chandlery.bench.results.samples import Outcome
-from chandlery.bench.running.session import SteadyLoad, run_event_loop, steady_load
+from chandlery.bench.faults.devices import why_no_preload_library
+from chandlery.bench.results.samples import RequestOutcome
+from chandlery.bench.running.session import (
+    SteadyLoadPlan,
+    open_steady_load_session,
+    run_event_loop,
+)
 
 SITES = "frankfurt,london,madrid"
 DEADLINE_S = 150.0
@@ -20,13 +24,13 @@ pytestmark = [pytest.mark.long, pytest.mark.system, pytest.mark.timeout(600)]
 def test_shop_recovers_from_a_region_outage_without_manual_action(
     balancer: str, tmp_path: Path
 ) -> None:
-    if reason := why_no_clock_shift():
+    if reason := why_no_preload_library():
         pytest.skip(reason)
 
     async def drill() -> None:
-        plan = SteadyLoad("multi-region", tmp_path, 500.0, sites=SITES)
-        async with steady_load(plan, lambda _: None) as session:
-            distances = session.running.site_network
+        plan = SteadyLoadPlan("multi-region", tmp_path, 500.0, sites=SITES)
+        async with open_steady_load_session(plan, lambda _: None) as session:
+            distances = session.running_target.site_network
             region = distances.sites[distances.site_by_component[balancer]].name
             assert await session.wait_until_healthy(DEADLINE_S) is not None
             cut_s, _ = await session.begin_fault("partition", region)
@@ -37,7 +41,8 @@ def test_shop_recovers_from_a_region_outage_without_manual_action(
                     record.customer % len(distances.sites)
                     for record in session.records
                     if record.operation == "place_order"
-                    if record.outcome == Outcome.OK and record.sent_ns > moment_s * 1e9
+                    if record.outcome == RequestOutcome.OK
+                    and record.sent_ns > moment_s * 1e9
                 }
 
             while len(buyers_since(cut_s + 1)) < len(distances.sites):
@@ -51,7 +56,8 @@ def test_shop_recovers_from_a_region_outage_without_manual_action(
             acknowledged = {
                 record.reference
                 for record in session.records
-                if record.operation == "place_order" and record.outcome == Outcome.OK
+                if record.operation == "place_order"
+                and record.outcome == RequestOutcome.OK
             }
             assert acknowledged <= set(stored)
             assert len(set(stored)) == len(stored)

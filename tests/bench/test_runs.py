@@ -17,11 +17,11 @@ from chandlery.bench.analysis.statistics import (
 )
 from chandlery.bench.errors import BenchError, ExitCode
 from chandlery.bench.report.difference import (
-    RunDifference,
+    MetricDifference,
     manifest_differences,
     metric_differences,
 )
-from chandlery.bench.report.gate import evaluate_gate, gate_exit_code
+from chandlery.bench.report.gate import evaluate_gate_conditions, gate_exit_code
 from chandlery.bench.results.folder import RunFolder, read_json, write_json
 from tests.bench.analysis.test_cost import demand
 from tests.bench.made_run import make_run, make_series
@@ -48,7 +48,7 @@ def test_run_compared_with_itself_shows_no_difference(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_slower_run_is_worse_only_if_the_difference_is_significant(
+def test_diff_labels_higher_latency_as_worse_only_if_statistically_significant(
     tmp_path: Path,
 ) -> None:
     before = series(tmp_path / "a", single=STEADY)
@@ -70,7 +70,7 @@ def test_slower_run_is_worse_only_if_the_difference_is_significant(
         ("order_latency_ms_p50", ComparisonOutcome.LOWER, False),
         ("goodput_orders_per_s", ComparisonOutcome.LOWER, True),
         ("goodput_orders_per_s", ComparisonOutcome.HIGHER, False),
-        ("goodput_orders_per_s", ComparisonOutcome.UNDISTINGUISHED, False),
+        ("goodput_orders_per_s", ComparisonOutcome.NOT_SIGNIFICANT, False),
         ("cpu_ms_per_order", ComparisonOutcome.TOO_FEW_TRIALS, False),
     ],
 )
@@ -79,12 +79,14 @@ def test_higher_latency_and_lower_goodput_count_as_regressions(
 ) -> None:
     verdict = MedianComparison(finding, 2.0, MedianInterval(2.0, 1.5, 2.5, 0.93))
     assert (
-        RunDifference("single", "low", METRICS_BY_NAME[metric], verdict).is_worse
+        MetricDifference("single", "low", METRICS_BY_NAME[metric], verdict).is_worse
         is worse
     )
 
 
-def test_diff_lists_the_differences_between_manifests(tmp_path: Path) -> None:
+def test_run_diff_lists_changed_seed_package_version_and_core_count(
+    tmp_path: Path,
+) -> None:
     a = series(tmp_path, single=STEADY).manifest
     b = json.loads(json.dumps(a))
     b["packages"]["chandlery"] = "9.9"
@@ -99,7 +101,7 @@ def test_diff_lists_the_differences_between_manifests(tmp_path: Path) -> None:
 
 
 def code(result: RunResult, earlier: RunResult | None = None) -> ExitCode:
-    return gate_exit_code(evaluate_gate(result, earlier))
+    return gate_exit_code(evaluate_gate_conditions(result, earlier))
 
 
 def test_regression_gate_returns_exit_code_0_for_a_valid_run(tmp_path: Path) -> None:
@@ -118,7 +120,7 @@ def test_gate_fails_on_missing_target_failed_check_or_missed_slo(
     assert code(analyse_run(run)) is ExitCode.CHECK_FAILED
 
     slow = series(tmp_path / "c", single=[3100.0] * 6)
-    shut = [c for c in evaluate_gate(slow, None) if not c.holds]
+    shut = [c for c in evaluate_gate_conditions(slow, None) if not c.holds]
     assert {c.name for c in shut} == {
         f"single objective, trial {n}" for n in range(1, 7)
     }
@@ -139,7 +141,7 @@ def test_gate_fails_on_a_significant_regression_from_an_earlier_run(
 
 
 def undecided(result: RunResult, earlier: RunResult) -> dict[str, str]:
-    found = evaluate_gate(result, earlier)
+    found = evaluate_gate_conditions(result, earlier)
     return {c.name: c.detail for c in found if c.holds is None}
 
 
@@ -160,7 +162,9 @@ def test_inconclusive_gate_condition_estimates_the_trials_needed(
     assert undecided(steady, steady) == {}
 
 
-def test_gate_is_undecided_against_a_run_without_valid_trials(tmp_path: Path) -> None:
+def test_regression_gate_is_inconclusive_if_the_baseline_has_no_valid_trials(
+    tmp_path: Path,
+) -> None:
     run = series(tmp_path, single=STEADY)
     (target,) = run.targets
     nothing = dataclasses.replace(
@@ -176,7 +180,7 @@ def test_runs_of_different_scenarios_are_not_judged_against_each_other(
     run = series(tmp_path, single=STEADY)
     other = dataclasses.replace(run.scenario, source="another")
     with pytest.raises(BenchError, match="of different scenarios"):
-        evaluate_gate(run, dataclasses.replace(run, scenario=other))
+        evaluate_gate_conditions(run, dataclasses.replace(run, scenario=other))
 
 
 @pytest.mark.slow

@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from chandlery.bench.analysis.failover import outages_of
+from chandlery.bench.analysis.failover import outages_in_trial
 from chandlery.bench.analysis.run import TargetResult
 from chandlery.bench.analysis.spof import SLO_MS, FaultResult
 from chandlery.bench.analysis.trial import analyse_trial
-from chandlery.bench.clients.control import Control
+from chandlery.bench.clients.control import SupervisorClient
 from chandlery.bench.commands.spof import add_operation_verdicts
 from chandlery.bench.live.server import WatchedTarget
 from chandlery.bench.results.folder import RunFolder
@@ -44,8 +44,8 @@ def test_spof_latency_limit_equals_the_slo_of_the_steady_load_scenario() -> None
 
 async def stall_again(plan: TrialPlan) -> None:
     """Once the scenario's pause has ended, plant stalls that it knows nothing of."""
-    descriptor = plan.running.descriptor
-    control = Control(descriptor.control)
+    descriptor = plan.running_target.descriptor
+    control = SupervisorClient(descriptor.control)
     for wanted in ("paused", "running"):
         while (await control.components(sampled=False))[0].state != wanted:  # noqa: ASYNC110
             await asyncio.sleep(0.1)
@@ -67,9 +67,9 @@ async def run_watched(run: RunFolder, folder: Path) -> dict[str, Any]:
             trial = group.create_task(run_trial(plan))
             group.create_task(stall_again(plan))
             while not trial.done():
-                await page.state()
+                await page.live_page_state()
                 await asyncio.sleep(0.5)
-        return await page.state()
+        return await page.live_page_state()
     finally:
         await launcher.stop()
 
@@ -84,7 +84,9 @@ def test_report_spof_matrix_and_live_page_show_the_same_outage_duration(
 
     raw = read_trial(folder)
     trial = analyse_trial(raw, parse_scenario(SCENARIO, "stalls.toml"), 1)
-    (outage,) = outages_of(TargetResult("synthetic", None, None, None, [trial]), trial)
+    (outage,) = outages_in_trial(
+        TargetResult("synthetic", None, None, None, [trial]), trial
+    )
     report = outage.seconds, outage.last_affected_s, outage.longest_stall_s
 
     cell = FaultResult(

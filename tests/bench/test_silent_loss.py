@@ -11,15 +11,18 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.bench.analysis.orders import run_checks
-from chandlery.bench.clients.failover import FAILED_CHECKS_MAX, HEALTH_CHECK_TIMEOUT_S
+from chandlery.bench.analysis.orders import run_correctness_checks
+from chandlery.bench.clients.failover import (
+    FAILED_CHECKS_TO_MARK_DOWN,
+    HEALTH_CHECK_TIMEOUT_S,
+)
 from chandlery.bench.results.descriptor import PRIMARY
-from chandlery.bench.results.samples import NS_PER_S, Outcome, Record
+from chandlery.bench.results.samples import NS_PER_S, OperationRecord, RequestOutcome
 from chandlery.bench.running.session import (
-    SteadyLoad,
-    SteadySession,
+    SteadyLoadPlan,
+    SteadyLoadSession,
+    open_steady_load_session,
     run_event_loop,
-    steady_load,
 )
 from chandlery.bench.targets.launch import read_round_timeout_s
 from chandlery.central_baseline.composition.detection import DEFAULT_DETECTION_TIMEOUTS
@@ -39,17 +42,19 @@ SETTLE_S = 10.0
 DETECTION_S = {
     PRIMARY: DEFAULT_DETECTION_TIMEOUTS.leader_lease_duration_s,
     "database": DEFAULT_DETECTION_TIMEOUTS.replication_timeout_s,
-    "web": 2 * DEFAULT_DETECTION_TIMEOUTS.balancer.response_timeout_ms / 1000,
-    "balancer": FAILED_CHECKS_MAX * HEALTH_CHECK_TIMEOUT_S,
+    "web": 2
+    * DEFAULT_DETECTION_TIMEOUTS.balancer_health_check_timing.response_timeout_ms
+    / 1000,
+    "balancer": FAILED_CHECKS_TO_MARK_DOWN * HEALTH_CHECK_TIMEOUT_S,
 }
 
 
-def is_affected(record: Record, slo_ms: float) -> bool:
+def is_affected(record: OperationRecord, slo_ms: float) -> bool:
     is_slow = record.final_ns - record.intended_ns > slo_ms * 1e6
-    return is_slow or record.outcome != Outcome.OK or len(record.attempts) > 1
+    return is_slow or record.outcome != RequestOutcome.OK or len(record.attempts) > 1
 
 
-async def recovers_in_time(session: SteadySession, name: str, role: str) -> bool:
+async def recovers_in_time(session: SteadyLoadSession, name: str, role: str) -> bool:
     """Lose one component, restore it, and return whether buyers recovered in time."""
     scenario = session.scenario
     detection_s = DETECTION_S.get(role) or read_round_timeout_s(session.descriptor)
@@ -70,7 +75,7 @@ def test_no_order_is_lost_when_any_one_component_stops_responding(
     target: str, tmp_path: Path
 ) -> None:
     async def drill() -> None:
-        plan = SteadyLoad(
+        plan = SteadyLoadPlan(
             target,
             tmp_path,
             2_000,
@@ -79,7 +84,7 @@ def test_no_order_is_lost_when_any_one_component_stops_responding(
             presigned_session_count=50,
             scenario_text=SCENARIO,
         )
-        async with steady_load(plan, lambda _: None) as session:
+        async with open_steady_load_session(plan, lambda _: None) as session:
             late, primary = [], await session.component_with_role(PRIMARY)
             parts = session.descriptor.components
             for part in sorted(parts, key=lambda part: part.name == primary):
@@ -90,8 +95,10 @@ def test_no_order_is_lost_when_any_one_component_stops_responding(
                 if not await recovers_in_time(session, part.name, role):
                     late.append(part.name)
             await session.stop_arrivals()
-            verdict, checks = run_checks(session.records, await session.audit())
-            print(target, verdict.counts)
+            verdict, checks = run_correctness_checks(
+                session.records, await session.audit()
+            )
+            print(target, verdict.counts_by_category)
             assert [check for check in checks if not check.passed] == []
             assert late == []
 

@@ -11,18 +11,22 @@ import pytest
 
 from chandlery.bench.cli import configure_compare
 from chandlery.bench.errors import BenchError
-from chandlery.bench.targets.spec import components_of, parse_target, with_multi_region
+from chandlery.bench.targets.spec import (
+    parse_target,
+    target_roles_by_component,
+    with_multi_region,
+)
 from chandlery.bench.workload.reading import (
     find_scenario,
     load_scenario,
     parse_scenario,
 )
-from chandlery.bench.workload.scenario import Scenario, faults_for
-from chandlery.bench.workload.schedule import generate_session_list, shard_of
+from chandlery.bench.workload.scenario import Scenario, faults_for_target
+from chandlery.bench.workload.schedule import generate_session_list, shard_of_customer
 from chandlery.bench.workload.sites import (
     Site,
     assign_components_to_sites,
-    cities,
+    load_known_cities,
     parse_sites_option,
     site_toml_for_cities,
     sites_by_distance,
@@ -40,13 +44,13 @@ def scenario_with(tables: str, name: str = "quick") -> Scenario:
 def stands(target: str, sites: tuple[Site, ...]) -> dict[str, str]:
     """Return the name of each component's site."""
     found = assign_components_to_sites(
-        sites, components_of(parse_target(target))
+        sites, target_roles_by_component(parse_target(target))
     ).site_by_component
     return {component: sites[site].name for component, site in found.items()}
 
 
 def test_round_trip_times_between_shipped_cities_are_symmetric() -> None:
-    sites = parse_sites_option(",".join(cities()))
+    sites = parse_sites_option(",".join(load_known_cities()))
     for here, one in enumerate(sites):
         assert one.round_trips_ms[here] == 0
         for there, other in enumerate(sites):
@@ -91,7 +95,7 @@ def test_scenario_can_define_custom_sites_and_place_components() -> None:
     assert (found["db1"], found["db2"], found["db3"]) == ("cellar", "attic", "cellar")
     assert found["app1"] == "attic"  # where most customers are
     told = assign_components_to_sites(
-        sites, components_of(parse_target("replicated"))
+        sites, target_roles_by_component(parse_target("replicated"))
     ).explanation
     assert "db2 in attic" in told
 
@@ -129,7 +133,7 @@ def test_customers_arrive_in_proportion_to_their_sites_share() -> None:
         f"{site_toml_for_cities('london')}share = 3{site_toml_for_cities('tokyo')}"
     )
     plan = generate_session_list(scenario, 1, 36)
-    came = Counter(shard_of(visit.customer, 2) for visit in plan)
+    came = Counter(shard_of_customer(visit.customer, 2) for visit in plan)
     assert 2.5 < came[0] / came[1] < 3.5
 
 
@@ -140,7 +144,7 @@ def test_daily_arrival_curve_follows_each_sites_time_zone() -> None:
     day_s = scenario.arrivals[-1].at_s
     plan = generate_session_list(scenario, 1, 36)
     evening = [v for v in plan if 0.78 < v.start_s / day_s < 0.85]  # about 20:00 UTC
-    came = Counter(shard_of(visit.customer, 2) for visit in evening)
+    came = Counter(shard_of_customer(visit.customer, 2) for visit in evening)
     assert came[0] > 3 * came[1]
     without = generate_session_list(load_scenario(find_scenario("busy-day")), 1, 36)
     assert len(plan) == pytest.approx(len(without), rel=0.05)
@@ -188,12 +192,12 @@ def test_target_that_cannot_span_sites_is_rejected_before_the_run(
     assert not list(tmp_path.iterdir())
 
 
-def test_multi_site_run_leaves_more_time_between_primary_failures() -> None:
+def test_multi_site_scenario_schedules_the_second_primary_failure_later() -> None:
     """Otherwise the second failure would hit during an election, with two databases
     down.
     """
     near, far = (
-        faults_for(
+        faults_for_target(
             load_scenario(Path(__file__).with_name("complete.toml"), sites),
             "replicated",
         )[-1]
@@ -211,7 +215,7 @@ def test_multi_region_shop_spreads_the_servers_of_each_role_over_sites() -> None
 
 
 def test_placement_warns_that_two_sites_cannot_keep_a_quorum() -> None:
-    roles = components_of(parse_target("multi-region"))
+    roles = target_roles_by_component(parse_target("multi-region"))
     assert (
         "needs a third"
         in assign_components_to_sites(

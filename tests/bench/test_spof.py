@@ -8,18 +8,18 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.bench.analysis.spof import Impact, SpofMatrix
+from chandlery.bench.analysis.spof import OperationImpact, SpofMatrix
 from chandlery.bench.cli import configure_spof
 from chandlery.bench.commands.spof import (
     SpofPlan,
     TargetInstanceResults,
-    new_lost_and_duplicated_orders,
+    find_new_order_anomalies,
     run_fault_matrix,
 )
 from chandlery.bench.errors import BenchError
 from chandlery.bench.faults.cgroups import why_no_cgroups
 from chandlery.bench.progress import Terminal
-from chandlery.bench.results.samples import Audit, Record, StoredOrder
+from chandlery.bench.results.samples import AuditSnapshot, OperationRecord, StoredOrder
 from chandlery.bench.running.session import run_event_loop
 from tests.bench.made_run import attempted
 from tests.common.wording import mentions
@@ -32,7 +32,9 @@ def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("chandlery.bench.running.session.HEALTHY_DURATION_S_MIN", 0.5)
 
 
-def test_the_only_server_is_a_single_point_of_failure(tmp_path: Path) -> None:
+def test_fault_injection_identifies_a_lone_server_as_a_single_point_of_failure(
+    tmp_path: Path,
+) -> None:
     plan = SpofPlan(
         "synthetic",
         tmp_path,
@@ -50,13 +52,13 @@ def test_the_only_server_is_a_single_point_of_failure(tmp_path: Path) -> None:
     # Whether any client had an order to track is random. All other operations must
     # stop.
     words.pop("track")
-    assert set(words.values()) == {Impact.STOPS}
+    assert set(words.values()) == {OperationImpact.STOPS}
     assert killed.lost == killed.duplicated == ()
     assert killed.well_again_s is not None
     assert matrix.single_points_of_failure == ["server"]
     if why_no_cgroups() is None:
         assert cut.method == "kernel"
-        assert cut.operations["browse"].word is Impact.STOPS
+        assert cut.operations["browse"].word is OperationImpact.STOPS
         assert cut.operations["browse"].ok == 0
         assert cut.well_again_s is not None
     else:
@@ -76,7 +78,7 @@ def test_spof_analysis_of_an_unknown_component_lists_the_valid_components(
     assert mentions(matrix.missing, "synthetic", "'nobody'", "['server']")
 
 
-def acknowledged(reference: str) -> Record:
+def acknowledged(reference: str) -> OperationRecord:
     told = {"reference": reference, "order": "1", "amount": 5}
     return attempted("place_order", 0.0, 1e-9, **told)
 
@@ -93,10 +95,10 @@ class Books:
         self._audits = [tuple(audit) for audit in audits]
         self.looks = 0
 
-    async def audit(self) -> Audit:
+    async def audit(self) -> AuditSnapshot:
         audit = self._audits[min(self.looks, len(self._audits) - 1)]
         self.looks += 1
-        return Audit(audit, None, None, None)
+        return AuditSnapshot(audit, None, None, None)
 
     async def wait(self, seconds: float) -> None:
         """Return immediately."""
@@ -104,7 +106,7 @@ class Books:
 
 async def test_missing_order_is_not_reported_as_lost_if_a_recheck_finds_it() -> None:
     books = Books("ab", [there("a")], [there("a"), there("b")])
-    assert await new_lost_and_duplicated_orders(books, TargetInstanceResults()) == (
+    assert await find_new_order_anomalies(books, TargetInstanceResults()) == (
         (),
         (),
     )
@@ -113,13 +115,13 @@ async def test_missing_order_is_not_reported_as_lost_if_a_recheck_finds_it() -> 
 
 async def test_missing_order_is_reported_as_lost_only_once_across_audits() -> None:
     books, shown = Books("ab", [there("a")]), TargetInstanceResults()
-    assert await new_lost_and_duplicated_orders(books, shown) == (("b",), ())
-    assert await new_lost_and_duplicated_orders(books, shown) == ((), ())
+    assert await find_new_order_anomalies(books, shown) == (("b",), ())
+    assert await find_new_order_anomalies(books, shown) == ((), ())
 
 
 async def test_altered_order_counts_as_lost_and_repeated_order_as_duplicated() -> None:
     books = Books("ab", [there("a", 4), there("b"), there("b")])
-    assert await new_lost_and_duplicated_orders(books, TargetInstanceResults()) == (
+    assert await find_new_order_anomalies(books, TargetInstanceResults()) == (
         ("a",),
         ("b",),
     )

@@ -16,11 +16,11 @@ import pytest
 from chandlery.bench.clients.http import RequestFailed
 from chandlery.bench.clients.nodes import RpcRefusal
 from chandlery.bench.clients.wallets import Account, Fees
-from chandlery.bench.commands.sustained import resources, shop_address, steady
+from chandlery.bench.commands.sustained import parse_shop_address, resources, steady
 from chandlery.bench.commands.sustained.overload import (
     Customer,
+    CustomerOrderSender,
     CustomerPool,
-    CustomerSender,
     LoadPhase,
     OrderParameters,
     overload_verdict,
@@ -59,7 +59,7 @@ class Pool:
         self.script = deque(script)
         self.offered: list[str] = []
 
-    async def batch(self, node: int, calls: list[Any]) -> list[Any]:
+    async def call_batch(self, node: int, calls: list[Any]) -> list[Any]:
         await asyncio.sleep(0)
         self.offered += [raw for _, (raw,) in calls]
         answers = [self.script.popleft() if self.script else "0x1" for _ in calls]
@@ -78,8 +78,10 @@ def attempt(
     crowd.presign_orders(terms, orders)
     plan = MeasurementPlan(Path("unused"), SHOP, 100.0, seconds, 2)
     load = LoadPhase(plan.orders_per_s, OrderProgress())
-    sender = CustomerSender(pool, crowd, terms, load, plan.batch_size)  # type: ignore[arg-type]
-    asyncio.run(send_at_rate(plan, load.offered_orders_per_s, pool, sender.send))  # type: ignore[arg-type]
+    sender = CustomerOrderSender(pool, crowd, terms, load, plan.batch_size)  # type: ignore[arg-type]
+    asyncio.run(
+        send_at_rate(plan, load.offered_orders_per_s, pool, sender.send_order_batch)  # type: ignore[arg-type]
+    )
     return load, crowd
 
 
@@ -87,10 +89,10 @@ def test_every_order_submission_is_counted_as_accepted_refused_or_unanswered():
     broken = RequestFailed(OSError("gone"), sent=True)
     pool = Pool([FULL, "0x1", broken, "with it", FULL, FULL])
     load, crowd = attempt(pool)
-    assert load.refusal_counts == {"txpool is full": 3}
-    assert sum(load.unanswered_counts.values()) == 2
-    assert load.attempts == len(load.accepted_order_due_times_s) + 3 + 2
-    assert len(pool.offered) == load.attempts
+    assert load.refusal_counts_by_reason == {"txpool is full": 3}
+    assert sum(load.unanswered_counts_by_error.values()) == 2
+    assert load.attempt_count == len(load.accepted_order_due_times_s) + 3 + 2
+    assert len(pool.offered) == load.attempt_count
     left = sum(len(customer.orders) for customer in crowd.customers)
     assert left == 40 - len(load.accepted_order_due_times_s)
 
@@ -107,22 +109,24 @@ def test_order_refused_by_a_full_txpool_is_resent_before_the_next_nonce():
 
 def test_order_already_known_to_the_node_counts_as_accepted():
     load, _ = attempt(Pool([KNOWN, KNOWN]))
-    assert not load.refusal_counts
-    assert len(load.accepted_order_due_times_s) == load.attempts
+    assert not load.refusal_counts_by_reason
+    assert len(load.accepted_order_due_times_s) == load.attempt_count
 
 
 def test_load_generator_signs_more_orders_when_presigned_ones_run_out():
     pool = Pool([])
     load, crowd = attempt(pool, orders=4)
-    assert len(load.accepted_order_due_times_s) == load.attempts > 4
-    assert len(set(pool.offered)) == load.attempts
-    assert sum(customer.nonce for customer in crowd.customers) == load.attempts
+    assert len(load.accepted_order_due_times_s) == load.attempt_count > 4
+    assert len(set(pool.offered)) == load.attempt_count
+    assert sum(customer.nonce for customer in crowd.customers) == load.attempt_count
 
 
 @pytest.mark.parametrize(("count", "sizes"), [(50, [50]), (1_001, [1_000, 1])])
 def test_order_batch_is_split_only_at_the_node_batch_limit(count, sizes):
     order = sign_order(Account(bytes([1]) * 32), Fees(7, 10, 1), 0, SHOP, 5)
-    assert [len(body) for body in build_order_batch([order] * count).bodies] == sizes
+    assert [
+        len(body) for body in build_order_batch([order] * count).request_bodies
+    ] == sizes
 
 
 def load_of(
@@ -134,15 +138,15 @@ def load_of(
         digest = f"{rate}/{number}"
         load.accepted_order_due_times_s[digest] = 101.0
         if number < finals:
-            progress.finalized_at_s[digest] = 102.0 + 8 * number / finals
+            progress.finalized_at_s_by_hash[digest] = 102.0 + 8 * number / finals
     return load
 
 
-def test_overload_test_passes_at_80_percent_throughput_without_loss():
+def test_overload_check_passes_at_80_percent_of_peak_rate_with_no_lost_orders():
     progress = OrderProgress()
     best = load_of(100, 800, 800, progress)
     over = load_of(300, 640, 640, progress)
-    over.refusal_counts["txpool is full"] = 2_000
+    over.refusal_counts_by_reason["txpool is full"] = 2_000
     found = overload_verdict(best, over)
     assert (found["best"]["final_per_s"], found["kept"]) == (100.0, 0.8)
     assert found["overload"]["refused"] == {"txpool is full": 2_000}
@@ -160,7 +164,7 @@ def test_overload_test_fails_on_low_throughput_or_lost_orders(
     progress = OrderProgress()
     best = load_of(100, 800, 800, progress)
     over = load_of(300, finals, accepted, progress)
-    over.refusal_counts[reason] = 1
+    over.refusal_counts_by_reason[reason] = 1
     found = overload_verdict(best, over)
     assert found["holds"] is False
     assert found["accepted_but_not_final"] == accepted - finals
@@ -173,13 +177,13 @@ DIGITS = "5FbDB2315678afecb367f032d93F642f64180aa3"
 
 @pytest.mark.parametrize("typed", [DIGITS, f"0x{DIGITS}", f" 0x{DIGITS.lower()}\n"])
 def test_shop_address_is_parsed_with_or_without_the_0x_prefix(typed: str) -> None:
-    assert shop_address(typed).lower() == f"0x{DIGITS.lower()}"
+    assert parse_shop_address(typed).lower() == f"0x{DIGITS.lower()}"
 
 
 @pytest.mark.parametrize("typed", ["ADDRESS", "0x12", "", "0x" + "11" * 32])
 def test_invalid_shop_address_error_names_the_option_and_a_command(typed: str) -> None:
     with pytest.raises(BenchError, match=r"--shop: an address .* `chandlery shop"):
-        shop_address(typed)
+        parse_shop_address(typed)
 
 
 # These tests cover reading per-thread CPU time from /proc and dividing it by orders.
@@ -210,7 +214,7 @@ def test_thread_cpu_usage_is_grouped_by_thread_name(tmp_path: Path):
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="threads are read from /proc")
-def test_thread_usage_of_the_current_process_is_positive():
+def test_thread_cpu_time_and_page_faults_increase_after_writing_to_memory():
     before = thread_usage(os.getpid())
     with mmap.mmap(-1, 4 << 20) as fresh:
         for _ in range(20):
@@ -220,7 +224,7 @@ def test_thread_usage_of_the_current_process_is_positive():
     name = "loop" if main else Path(f"/proc/self/task/{_own()}/comm").read_text()
     spent = after[name.strip()] - before[name.strip()]
     assert spent.cpu_s > 0
-    assert spent.faults > 0
+    assert spent.minor_page_faults > 0
 
 
 def _own() -> int:
@@ -267,9 +271,9 @@ def test_measured_ecrecover_time_is_positive() -> None:
 
 def test_ecrecover_benchmark_recovers_the_same_key_each_time(monkeypatch) -> None:
     found = []
-    recover = resources.recover
+    recover = resources.recover_public_key
     monkeypatch.setattr(
-        resources, "recover", lambda *signed: found.append(recover(*signed))
+        resources, "recover_public_key", lambda *signed: found.append(recover(*signed))
     )
     resources.measure_ecrecover_us()
     assert len(found) == resources.ECRECOVER_SAMPLES
@@ -283,9 +287,9 @@ def test_orders_blocked_by_a_nonce_gap_are_counted_separately() -> None:
     for account, told in ((one, answers), (other, {7: "0x1"})):
         for nonce, answer in told.items():
             order = sign_order(account, Fees(1, 100, 1), nonce, SHOP, 1)
-            progress.sent[order.digest] = 0.0
+            progress.due_at_s_by_hash[order.tx_hash] = 0.0
             progress.record_response(order, answer)
-    assert (progress.pending_count, progress.nonce_gap_blocked_count) == (5, 2)
+    assert (progress.pending_order_count, progress.nonce_blocked_order_count) == (5, 2)
 
 
 async def through_a_line(pool: Pool, at_once: int) -> tuple[list[int], OrderProgress]:
@@ -300,14 +304,18 @@ async def through_a_line(pool: Pool, at_once: int) -> tuple[list[int], OrderProg
             if number == at_once:
                 await asyncio.sleep(0)
                 await asyncio.sleep(0)
-            group.create_task(line.submit(orders[2 * number : 2 * number + 2]))
-    nonces = {order.raw: order.nonce for order in orders}
+            group.create_task(line.submit_orders(orders[2 * number : 2 * number + 2]))
+    nonces = {order.raw_hex: order.nonce for order in orders}
     return [nonces[raw] for raw in pool.offered], progress
 
 
 @pytest.mark.parametrize(
     "reason",
-    [RefusalReason.POOL_FULL, RefusalReason.SENDER_LIMIT, RefusalReason.GAP_LIMIT],
+    [
+        RefusalReason.POOL_FULL,
+        RefusalReason.SENDER_LIMIT,
+        RefusalReason.TOO_MANY_NONCE_GAPPED,
+    ],
 )
 async def test_orders_refused_by_a_full_pool_are_resent_before_later_ones(
     reason,
@@ -362,7 +370,9 @@ def network(tmp_path_factory: pytest.TempPathFactory) -> Figures:
     return asyncio.run(figures(tmp_path_factory.mktemp("logs")))
 
 
-def test_offered_orders_are_finalized_and_their_cpu_cost_is_reported(network: Figures):
+def test_load_test_finalizes_all_orders_and_reports_cpu_time_per_order(
+    network: Figures,
+):
     found, _ = network
     assert (found["orders"], found["refused"], found["not_final"]) == (40, 0, 0)
     assert found["sent_again"] == {}
@@ -376,7 +386,7 @@ def test_offered_orders_are_finalized_and_their_cpu_cost_is_reported(network: Fi
     assert not phases or phases["execute"] > 0
 
 
-def test_overload_test_compares_two_rates_and_loses_no_accepted_order(network: Figures):
+def test_every_order_accepted_during_an_overload_run_is_finalized(network: Figures):
     _, found = network
     assert found["accepted_but_not_final"] == found["reverted"] == 0
     assert 0 < found["best"]["accepted"] <= 40

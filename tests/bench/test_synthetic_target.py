@@ -17,9 +17,9 @@ import pytest
 
 from chandlery.bench.analysis.objective import generator_stalls
 from chandlery.bench.analysis.trial import TrialResult, analyse_trial
-from chandlery.bench.results.descriptor import Descriptor
+from chandlery.bench.results.descriptor import TargetDescriptor
 from chandlery.bench.results.history import RawTrial, read_trial
-from chandlery.bench.results.samples import Record
+from chandlery.bench.results.samples import OperationRecord
 from chandlery.bench.running import campaign
 from chandlery.bench.running.session import run_event_loop
 from chandlery.bench.running.trial import TrialPlan, run_trial
@@ -99,7 +99,9 @@ def pauses_ns(raw: RawTrial, log: list[dict[str, Any]]) -> list[tuple[float, flo
     """Return the intervals in which the generator or the target detected its
     own stall.
     """
-    found: list[tuple[float, float]] = [*generator_stalls(raw.lag_samples, PAUSE_MS)]
+    found: list[tuple[float, float]] = [
+        *generator_stalls(raw.generator_lag_samples, PAUSE_MS)
+    ]
     for line in log:
         if "kind" in line and line["waited_ms"] - line["delay_ms"] >= PAUSE_MS:
             at_ns = line["at"] - raw.metadata["started_ns"]
@@ -109,7 +111,7 @@ def pauses_ns(raw: RawTrial, log: list[dict[str, Any]]) -> list[tuple[float, flo
 
 
 def is_held_up(
-    order: Record, waited_ms: float, pauses: list[tuple[float, float]]
+    order: OperationRecord, waited_ms: float, pauses: list[tuple[float, float]]
 ) -> bool:
     """Return whether a stall made the order slower than the target recorded."""
     return order.latency_ns / 1e6 > 1.02 * waited_ms and any(
@@ -238,7 +240,7 @@ def test_load_sweep_step_stops_early_when_latency_far_exceeds_the_slo(
     run_event_loop(measure(plan, truth, tmp_path, is_probe=True))
     raw = read_trial(tmp_path)
     assert 0 < raw.metadata["given_up_s"] < plan.phases.load_duration_s
-    assert raw.components[-1]["at_ns"] < plan.phases.load_duration_s * 1e9
+    assert raw.component_samples[-1]["at_ns"] < plan.phases.load_duration_s * 1e9
 
 
 def test_audit_finds_exactly_the_injected_anomalies(tmp_path: Path) -> None:
@@ -288,7 +290,7 @@ def test_faults_are_skipped_for_a_target_without_a_control_socket(
         try:
             running = await launcher.start()
             known = running.descriptor
-            bare = Descriptor(
+            bare = TargetDescriptor(
                 known.world,
                 known.rung,
                 known.endpoints,

@@ -11,9 +11,9 @@ import pytest
 from chandlery.bench.analysis.orders import check_orders
 from chandlery.bench.clients.interface import AttemptResult, Operation
 from chandlery.bench.faults.cgroups import why_no_cgroups
-from chandlery.bench.faults.devices import why_no_clock_shift
+from chandlery.bench.faults.devices import why_no_preload_library
 from chandlery.bench.results.history import read_audit, read_history
-from chandlery.bench.results.samples import Outcome, read_lines
+from chandlery.bench.results.samples import RequestOutcome, read_json_lines
 from chandlery.bench.running import trial as module
 from chandlery.bench.running.session import run_event_loop
 from chandlery.bench.running.trial import TrialPlan, measure_read_cpu_ms, run_trial
@@ -21,7 +21,7 @@ from chandlery.bench.targets.remote import make_launcher
 from chandlery.bench.targets.spec import parse_target
 from chandlery.bench.workload.reading import parse_scenario
 from chandlery.bench.workload.scenario import Scenario, trial_scenario
-from chandlery.bench.workload.schedule import Session, Step
+from chandlery.bench.workload.schedule import Session, SessionStep
 from tests.bench.made_run import QUICK
 
 FAULT = """
@@ -83,7 +83,7 @@ async def trial(
 @pytest.mark.skipif(why_no_cgroups() is not None, reason=f"{why_no_cgroups()}")
 def test_partition_is_injected_affects_requests_and_is_healed(tmp_path: Path) -> None:
     run_event_loop(trial(tmp_path, SHORT, "partition", with_cgroups=True))
-    events = read_lines(tmp_path / "events.jsonl")
+    events = read_json_lines(tmp_path / "events.jsonl")
     assert [line["event"] for line in events] == ["asked", "done", "running"]
     assert events[1]["method"] == "kernel"
     done_ns, healed_ns = events[1]["at_ns"], events[2]["at_ns"]
@@ -103,7 +103,7 @@ def test_unsupported_fault_is_recorded_as_not_run(tmp_path: Path) -> None:
     kinds = ("partition", "delay", "disk-full", "clock-offset")
     run_event_loop(trial(tmp_path, SHORTER, *kinds))
     events: dict[str, list[dict[str, Any]]] = {}
-    for line in read_lines(tmp_path / "events.jsonl"):
+    for line in read_json_lines(tmp_path / "events.jsonl"):
         events.setdefault(line["fault"], []).append(line)
     for kind, why in (
         ("partition", why_no_cgroups() or "without cgroups"),
@@ -113,7 +113,7 @@ def test_unsupported_fault_is_recorded_as_not_run(tmp_path: Path) -> None:
         assert [line["event"] for line in events[kind]] == ["asked", "not_run"]
         assert why in events[kind][1]["reason"]
     clock = [line["event"] for line in events["clock-offset"]]
-    has_clocks = why_no_clock_shift() is None
+    has_clocks = why_no_preload_library() is None
     assert clock == ["asked", *(["done", "running"] if has_clocks else ["not_run"])]
     attempts = [
         attempt.outcome
@@ -125,18 +125,18 @@ def test_unsupported_fault_is_recorded_as_not_run(tmp_path: Path) -> None:
 
 def events_of(folder: Path) -> list[tuple[str, str]]:
     """Return the (fault, event) pairs in the order in which they were recorded."""
-    lines = read_lines(folder / "events.jsonl")
+    lines = read_json_lines(folder / "events.jsonl")
     return [(line["fault"], line["event"]) for line in lines]
 
 
-def test_killed_component_stays_down_until_the_last_session_ends(
+def test_killed_component_is_restarted_only_after_the_last_request_ends(
     tmp_path: Path,
 ) -> None:
     run_event_loop(trial(tmp_path, HASTY, "kill", text=FOREVER))
     names = ["asked", "done", "dead", "mended"]
     assert events_of(tmp_path) == [("kill", name) for name in names]
     _, done_ns, _, mended_ns = (
-        line["at_ns"] for line in read_lines(tmp_path / "events.jsonl")
+        line["at_ns"] for line in read_json_lines(tmp_path / "events.jsonl")
     )
     records = read_history(tmp_path / "history.jsonl")
     assert max(record.final_ns for record in records) <= mended_ns
@@ -163,10 +163,10 @@ class Shop:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.now_s, self.used_s = 100.0, 7.0
-        self.outcome = Outcome.OK
+        self.outcome = RequestOutcome.OK
         monkeypatch.setattr(module, "monotonic", lambda: self.now_s)
         monkeypatch.setattr(module.asyncio, "sleep", self.rest)
-        monkeypatch.setattr(module, "CONCURRENT_READERS", 1)
+        monkeypatch.setattr(module, "CONCURRENT_READER_COUNT", 1)
 
     async def rest(self, seconds: float) -> None:
         """Advance the clock, while empty blocks use a tenth of a core."""
@@ -183,7 +183,7 @@ class Shop:
 
 
 def plan_of(*steps: str) -> list[Session]:
-    found = tuple(Step(step, 0.0, 0, 1, "") for step in steps)
+    found = tuple(SessionStep(step, 0.0, 0, 1, "") for step in steps)
     return [Session(0, 0.0, 0, "visitor", found)]
 
 
@@ -203,5 +203,5 @@ async def test_cpu_time_per_read_is_not_reported_if_no_read_request_succeeds(
 ) -> None:
     shop = Shop(monkeypatch)
     assert await cost(shop, plan_of("place_order")) is None
-    shop.outcome = Outcome.FAILED
+    shop.outcome = RequestOutcome.FAILED
     assert await cost(shop, plan_of("browse")) is None

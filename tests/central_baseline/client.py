@@ -12,8 +12,8 @@ from typing import Any
 import aiohttp
 
 from chandlery.central_baseline.config import DirectoryLayout
-from chandlery.common.ports import LOOPBACK, free_ports
-from chandlery.common.processes.control import request_once
+from chandlery.common.ports import LOOPBACK_HOST, find_free_ports
+from chandlery.common.processes.control import request_over_new_connection
 
 DESIGN = {"shape": 0, "size": 0, "scent": 0}
 ANSWER_TIMEOUT_S = 30
@@ -45,12 +45,14 @@ class UpRung:
 
     @property
     def descriptor(self) -> dict[str, Any]:
-        found: dict[str, Any] = json.loads(self.layout.descriptor.read_text())
+        found: dict[str, Any] = json.loads(
+            self.layout.deployment_descriptor_file.read_text()
+        )
         return found
 
     @property
     def admin(self) -> dict[str, Any]:
-        found: dict[str, Any] = json.loads(self.layout.admin.read_text())
+        found: dict[str, Any] = json.loads(self.layout.admin_config_file.read_text())
         return found
 
     @property
@@ -58,7 +60,9 @@ class UpRung:
         return str(self.descriptor["endpoints"][0]["url"])
 
     async def control(self, op: str, **fields: Any) -> Any:
-        return await request_once(Path(self.descriptor["control"]), op, **fields)
+        return await request_over_new_connection(
+            Path(self.descriptor["control"]), op, **fields
+        )
 
     async def component(self, name: str) -> dict[str, Any]:
         listing = await self.control("list")
@@ -153,7 +157,7 @@ class Client:
 
 def no_database() -> str:
     """Return a database URL at which nothing listens."""
-    return f"postgresql://shop:x@{LOOPBACK}:{free_ports(1)[0]}/shop"
+    return f"postgresql://shop:x@{LOOPBACK_HOST}:{find_free_ports(1)[0]}/shop"
 
 
 def fresh_reference() -> str:

@@ -12,7 +12,7 @@ import psutil
 import pytest
 
 from chandlery.central_baseline.operations import deployment_status
-from chandlery.common.dns import resolve
+from chandlery.common.dns import resolve_ipv4_addresses
 from chandlery.common.processes.control import send_blocking_request
 from tests.browser import (
     AWAY,
@@ -44,7 +44,11 @@ def test_secrets_appear_only_in_their_designated_files(rung: UpRung) -> None:
     secrets = json.loads((rung.layout.folder / "secrets.json").read_text()).values()
     parts = parts_of(secrets, step=1_000)
     # Skip PostgreSQL's data files, which are large and hold only password verifiers.
-    folders = [rung.layout.run, rung.layout.logs, *rung.layout.folder.glob("db?/[!d]*")]
+    folders = [
+        rung.layout.runtime_dir,
+        rung.layout.log_dir,
+        *rung.layout.folder.glob("db?/[!d]*"),
+    ]
     told = [path for folder in folders for path in told_by(folder, parts)]
     lines = [p.info["cmdline"] or [] for p in psutil.process_iter(["cmdline"])]
     assert not told
@@ -59,7 +63,7 @@ def name_servers(rung: UpRung) -> list[tuple[str, int]]:
 
 async def host_for(rung: UpRung, region: str) -> str:
     """Resolve the shop's name as a client in this region would."""
-    found = await resolve(
+    found = await resolve_ipv4_addresses(
         rung.admin["dns"]["name"], name_servers(rung), REGIONS[region], DNS_TIMEOUT_S
     )
     assert found is not None
@@ -113,7 +117,9 @@ async def test_dns_fails_over_from_a_dead_edge_to_the_next_nearest(
 async def test_dns_resolves_with_one_of_two_name_servers_down(client: Client) -> None:
     await client.rung.control("kill", component="dns1", restart_after_s=-1)
     killed = name_servers(client.rung)[:1]
-    assert await resolve(client.rung.admin["dns"]["name"], killed) is None
+    assert (
+        await resolve_ipv4_addresses(client.rung.admin["dns"]["name"], killed) is None
+    )
     assert await host_for(client.rung, "us") == "127.0.1.2"
     await client.rung.control("restart", component="dns1")
 

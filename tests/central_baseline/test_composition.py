@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.central_baseline.composition.compose import build_plan
+from chandlery.central_baseline.composition.compose import build_deployment_plan
 from chandlery.central_baseline.composition.detection import (
     DEFAULT_DETECTION_TIMEOUTS,
-    detection_timeouts_for,
+    derive_detection_timeouts,
 )
 from chandlery.central_baseline.composition.web_tier import (
     ScalingAlgorithm,
@@ -21,11 +21,11 @@ from chandlery.central_baseline.config import (
     DirectoryLayout,
 )
 from chandlery.central_baseline.errors import UsageError
-from chandlery.central_baseline.rungs import RUNGS, DatabaseSize
+from chandlery.central_baseline.rungs import RUNGS, DatabaseServerSizing
 from chandlery.central_baseline.servers.caches import EdgeServer
 from chandlery.central_baseline.servers.patroni import (
-    ClusterConfig,
-    NodeLocation,
+    DatabaseNodeConfig,
+    PatroniClusterConfig,
     patroni_config,
 )
 from tests.common.wording import figures_in
@@ -36,7 +36,7 @@ RULE = ScalingRule(
     target=4.0,
     averaging_window_s=1.0,
     stabilization_window_s=30.0,
-    tolerance=0.1,
+    tolerated_load_deviation=0.1,
 )
 
 
@@ -105,7 +105,9 @@ def test_autoscaler_load_is_computed_from_haproxy_stats() -> None:
 
 
 def test_failure_detection_timeouts_use_defaults_when_none_is_configured() -> None:
-    assert detection_timeouts_for(RUNGS["single"], None) is DEFAULT_DETECTION_TIMEOUTS
+    assert (
+        derive_detection_timeouts(RUNGS["single"], None) is DEFAULT_DETECTION_TIMEOUTS
+    )
     assert DEFAULT_DETECTION_TIMEOUTS.describe(RUNGS["single"]) == ""
     assert figures_in(DEFAULT_DETECTION_TIMEOUTS.describe(RUNGS["cdn"])) == [
         20,
@@ -121,10 +123,10 @@ def test_failure_detection_timeouts_use_defaults_when_none_is_configured() -> No
 def test_lease_and_health_check_timeouts_fit_within_the_failure_detection_time(
     seconds: float,
 ) -> None:
-    found = detection_timeouts_for(RUNGS["cdn"], seconds)
+    found = derive_detection_timeouts(RUNGS["cdn"], seconds)
     assert found.leader_lease_duration_s <= seconds
     assert found.replication_timeout_s <= seconds
-    for checks in (found.balancer, found.proxy_health_checks):
+    for checks in (found.balancer_health_check_timing, found.proxy_health_check_timing):
         # The worst case is an interval, a timeout, a retry interval and another
         # timeout.
         longest_ms = (
@@ -149,24 +151,24 @@ def test_lease_and_health_check_timeouts_fit_within_the_failure_detection_time(
         ("cdn", 601.0, "between 1 and 600"),
     ],
 )
-def test_invalid_detection_time_raises_usage_error(
+def test_invalid_failure_detection_time_raises_usage_error(
     rung: str, seconds: float, sentence: str
 ) -> None:
     with pytest.raises(UsageError, match=sentence):
-        detection_timeouts_for(RUNGS[rung], seconds)
+        derive_detection_timeouts(RUNGS[rung], seconds)
 
 
 def test_failure_detection_time_sets_the_patroni_ttl_and_replication_timeouts(
     tmp_path: Path,
 ) -> None:
-    found = detection_timeouts_for(RUNGS["replicated"], 25.5)
-    node = NodeLocation("db1", tmp_path, tmp_path / "log", "127.0.0.1", 1, 2, 3)
-    cluster = ClusterConfig(
+    found = derive_detection_timeouts(RUNGS["replicated"], 25.5)
+    node = DatabaseNodeConfig("db1", tmp_path, tmp_path / "log", "127.0.0.1", 1, 2, 3)
+    cluster = PatroniClusterConfig(
         [node],
         DeploymentSecrets(*"abcdef"),
-        DatabaseSize(),
+        DatabaseServerSizing(),
         leader_lease_s=found.leader_lease_duration_s,
-        unresponsive_timeout_s=found.replication_timeout_s,
+        replication_timeout_s=found.replication_timeout_s,
     )
     config = patroni_config(node, cluster)
     kept = config["bootstrap"]["dcs"]
@@ -177,7 +179,7 @@ def test_failure_detection_time_sets_the_patroni_ttl_and_replication_timeouts(
     folder = tmp_path / "rung"
     layout = DirectoryLayout(folder)
     layout.claim_for_topology("replicated")
-    plan = build_plan(
+    plan = build_deployment_plan(
         DeploymentSettings("replicated", folder, detection_s=25.5), layout
     )
     assert figures_in(plan.software_versions["failure detection"]) == [
@@ -197,18 +199,20 @@ def test_settings_file_from_an_older_release_still_loads(tmp_path: Path) -> None
     assert DeploymentSettings.load(path).detection_s is None
 
 
-def test_environment_variable_overrides_an_edge_upstream(
+def test_environment_variable_overrides_the_origin_address_of_one_cdn_edge(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("CHANDLERY_EDGE_UPSTREAMS", "edge-eu=127.0.0.1:7")
     layout = DirectoryLayout(tmp_path / "cdn")
     layout.claim_for_topology("cdn")
-    plan = build_plan(DeploymentSettings("cdn", layout.folder), layout)
-    edges = {c.name: c.servers[0] for stage in plan.startup_stages for c in stage}
+    plan = build_deployment_plan(DeploymentSettings("cdn", layout.folder), layout)
+    edges = {
+        c.name: c.server_processes[0] for stage in plan.startup_stages for c in stage
+    }
     ways = {}
     for name in ("edge-eu", "edge-us"):
         edge = edges[name]
         assert isinstance(edge, EdgeServer)
-        edge.folder.mkdir(exist_ok=True, parents=True)
+        edge.state_dir.mkdir(exist_ok=True, parents=True)
         ways[name] = "server 127.0.0.1:7;" in edge.config_files()["nginx.conf"]
     assert ways == {"edge-eu": True, "edge-us": False}

@@ -13,8 +13,12 @@ from chandlery.central_baseline.config import (
     check_dsn,
     read_json_object,
 )
-from chandlery.central_baseline.errors import RefusedError, StorageError, UsageError
-from chandlery.common.ports import LOOPBACK
+from chandlery.central_baseline.errors import (
+    StorageError,
+    UnsafeOperationError,
+    UsageError,
+)
+from chandlery.common.ports import LOOPBACK_HOST
 
 
 @pytest.mark.parametrize(
@@ -108,9 +112,9 @@ def test_deployment_directory_is_ignored_by_git(
 
 
 def test_port_in_use_is_rejected_with_its_number() -> None:
-    with socket.create_server((LOOPBACK, 0)) as other:
+    with socket.create_server((LOOPBACK_HOST, 0)) as other:
         port = other.getsockname()[1]
-        with pytest.raises(RefusedError, match=f"port {port} .* is taken"):
+        with pytest.raises(UnsafeOperationError, match=f"port {port} .* is taken"):
             choose_free_port(port)
     assert choose_free_port(port) == port
 

@@ -10,7 +10,7 @@ import pytest
 
 from chandlery.central_baseline import daemon
 from chandlery.shop_contract.conformance import (
-    ConformanceVector,
+    ConformanceTestVector,
     ShopCapability,
     load_vectors,
     run_vector,
@@ -35,7 +35,7 @@ def rung(tmp_path_factory: pytest.TempPathFactory) -> Iterator[UpRung]:
 
 @pytest.mark.parametrize("vector", load_vectors(), ids=str)
 def test_web_shop_passes_the_conformance_vectors(
-    rung: UpRung, vector: ConformanceVector
+    rung: UpRung, vector: ConformanceTestVector
 ) -> None:
     ask_all(rung, vector)
 
@@ -54,7 +54,7 @@ def test_web_shop_declares_every_optional_feature_of_the_conformance_suite() -> 
     assert WebShop.abilities == frozenset(ShopCapability)
 
 
-def ask_all(rung: UpRung, vector: ConformanceVector) -> None:
+def ask_all(rung: UpRung, vector: ConformanceTestVector) -> None:
     with asyncio.Runner() as runner:
         shop = WebShop(rung, runner.run)
         with closing(shop):

@@ -8,7 +8,7 @@ import asyncpg
 import pytest
 
 from chandlery.central_baseline import daemon
-from chandlery.central_baseline.rungs import WebServerSize
+from chandlery.central_baseline.rungs import WebServerSizing
 from chandlery.common.processes.component import SharedMemorySegments
 from tests.central_baseline.client import Client, UpRung, client_of
 from tests.central_baseline.conftest import up
@@ -75,11 +75,11 @@ def system_v_ids() -> set[int]:
     return {int(line.split()[1]) for line in lines}
 
 
-async def test_writes_blocked_on_a_standby_do_not_block_reads(
+async def test_writes_waiting_for_synchronous_replication_do_not_block_reads(
     client: Client,
 ) -> None:
     """Without a standby, each write blocks while holding a connection."""
-    most = WebServerSize().db_pool_size
+    most = WebServerSizing().db_pool_size
     tokens = await client.provision(most + 4)
     change = {"delivery": "0x0b"}
     dsn = superuser_dsn(client.rung.layout, client.rung.admin["dsn"])

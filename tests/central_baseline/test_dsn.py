@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from psycopg.conninfo import conninfo_to_dict
 
-from chandlery.central_baseline.dsn import DatabaseNames, Dsn, InvalidDsn
+from chandlery.central_baseline.dsn import DatabaseAndRoleNames, Dsn, InvalidDsn
 
 URLS = [
     "postgresql://",
@@ -29,15 +29,15 @@ def test_database_url_is_parsed_like_libpq(url: str) -> None:
 
 
 @pytest.mark.parametrize("url", URLS)
-def test_role_dsn_keeps_the_server_but_replaces_admin_credentials(
+def test_dsn_derived_for_a_database_role_keeps_hosts_and_replaces_credentials(
     url: str,
 ) -> None:
     admin = Dsn.parse(url)
-    written = DatabaseNames("wax").login_dsn(admin, "wax", "se/cr@et").url
+    written = DatabaseAndRoleNames("wax").login_dsn(admin, "wax", "se/cr@et").url
     found = conninfo_to_dict(written)
     login = {"user": "wax", "password": "se/cr@et", "dbname": "wax"}
     assert {name: found[name] for name in login} == login
-    assert Dsn.parse(written).servers == admin.servers
+    assert Dsn.parse(written).host_port_pairs == admin.host_port_pairs
     assert found.get("sslmode") == admin.options.get("sslmode")
 
 

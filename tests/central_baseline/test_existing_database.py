@@ -14,7 +14,7 @@ import pytest
 from chandlery.bench.results.descriptor import load_descriptor
 from chandlery.central_baseline import benchmark, daemon
 from chandlery.central_baseline.composition.databases import (
-    existing_database,
+    build_tier_for_existing_database,
     install_shop,
 )
 from chandlery.central_baseline.config import (
@@ -25,13 +25,17 @@ from chandlery.central_baseline.config import (
 from chandlery.central_baseline.db import migrations
 from chandlery.central_baseline.db.database import (
     Database,
-    Overloaded,
+    DatabaseOverloaded,
     admin_connection,
 )
-from chandlery.central_baseline.dsn import DatabaseNames, Dsn
-from chandlery.central_baseline.errors import RefusedError, StartError, UsageError
+from chandlery.central_baseline.dsn import DatabaseAndRoleNames, Dsn
+from chandlery.central_baseline.errors import (
+    ProcessStartError,
+    UnsafeOperationError,
+    UsageError,
+)
 from chandlery.central_baseline.servers.binaries import POSTGRES, find_executable
-from chandlery.central_baseline.servers.postgres import create_database
+from chandlery.central_baseline.servers.postgres import create_shop_database_and_roles
 from tests.central_baseline.client import UpRung, client_of, no_database
 from tests.central_baseline.conftest import UP_TIMEOUT_S
 from tests.central_baseline.load import Shoppers, assert_books_match
@@ -60,13 +64,13 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[UsersServer]:
 
 
 @pytest.fixture
-def names() -> DatabaseNames:
-    return DatabaseNames(f"shop-{os.urandom(4).hex()}")
+def names() -> DatabaseAndRoleNames:
+    return DatabaseAndRoleNames(f"shop-{os.urandom(4).hex()}")
 
 
 @contextmanager
 def shop_on(
-    url: str, folder: Path, names: DatabaseNames, rung: str = "database"
+    url: str, folder: Path, names: DatabaseAndRoleNames, rung: str = "database"
 ) -> Iterator[UpRung]:
     settings = DeploymentSettings(
         rung, folder, database_dsn=url, database_name=names.database
@@ -89,13 +93,13 @@ async def sell(rung: UpRung) -> int:
         return len(await client.all_orders())
 
 
-def test_shop_runs_on_an_existing_server_and_leaves_it_running(
-    server: UsersServer, names: DatabaseNames, tmp_path: Path
+def test_shop_stores_orders_in_an_external_postgres_and_leaves_it_running(
+    server: UsersServer, names: DatabaseAndRoleNames, tmp_path: Path
 ) -> None:
     url = server.url() + "?connect_timeout=20&keepalives=1&gssencmode=disable"
     with shop_on(url, tmp_path / "rung", names, "horizontal") as rung:
         orders = asyncio.run(sell(rung))
-        known = load_descriptor(rung.layout.descriptor)
+        known = load_descriptor(rung.layout.deployment_descriptor_file)
         assert [c.name for c in known.components] == ["app1", "app2", "balancer"]
         assert server.sql("SHOW server_version").startswith(
             known.software["postgresql"]
@@ -112,28 +116,28 @@ def test_shop_runs_on_an_existing_server_and_leaves_it_running(
     ["ROLE \"{}\" LOGIN PASSWORD 'x'", 'ROLE "{}_auditor" LOGIN', 'DATABASE "{}"'],
 )
 async def test_install_rejects_a_taken_database_or_role_name_and_changes_nothing(
-    server: UsersServer, names: DatabaseNames, theirs: str
+    server: UsersServer, names: DatabaseAndRoleNames, theirs: str
 ) -> None:
     assert server.sql(f"CREATE {theirs.format(names.database)}").startswith("CREATE")
     before = server.sql(EVERYTHING)
-    with pytest.raises(RefusedError, match=r"did not create.*--database-name"):
+    with pytest.raises(UnsafeOperationError, match=r"did not create.*--database-name"):
         await install_shop(server.url(), PASSWORDS, names)
     assert server.sql(EVERYTHING) == before
 
 
-async def test_foreign_schema_versions_table_is_not_mistaken_for_a_shop(
-    server: UsersServer, names: DatabaseNames
+async def test_install_rejects_a_database_with_an_unrelated_schema_versions_table(
+    server: UsersServer, names: DatabaseAndRoleNames
 ) -> None:
     server.sql(f'CREATE DATABASE "{names.database}"')
     server.sql("CREATE TABLE schema_versions (version int)", database=names.database)
-    with pytest.raises(RefusedError, match="did not create"):
+    with pytest.raises(UnsafeOperationError, match="did not create"):
         await install_shop(server.url(), PASSWORDS, names)
 
 
 async def test_two_shops_share_a_server_and_cannot_read_each_other(
-    server: UsersServer, names: DatabaseNames
+    server: UsersServer, names: DatabaseAndRoleNames
 ) -> None:
-    second = DatabaseNames(f"{names.database}-b")
+    second = DatabaseAndRoleNames(f"{names.database}-b")
     await install_shop(server.url(), PASSWORDS, names)
     await install_shop(server.url(), OTHERS, second)
     login, query = f"{names.web_role}:{PASSWORDS.shop}", "SELECT count(*) FROM orders"
@@ -142,7 +146,7 @@ async def test_two_shops_share_a_server_and_cannot_read_each_other(
 
 
 async def test_reinstall_with_new_passwords_is_refused_while_the_shop_is_running(
-    server: UsersServer, names: DatabaseNames
+    server: UsersServer, names: DatabaseAndRoleNames
 ) -> None:
     await install_shop(server.url(), PASSWORDS, names)
     web = names.login_dsn(Dsn.parse(server.url()), names.web_role, PASSWORDS.shop)
@@ -151,7 +155,7 @@ async def test_reinstall_with_new_passwords_is_refused_while_the_shop_is_running
         assert (
             await install_shop(server.url(), PASSWORDS, names)
         ).applied_migration_count == 0
-        with pytest.raises(RefusedError, match="in use"):
+        with pytest.raises(UnsafeOperationError, match="in use"):
             await install_shop(server.url(), OTHERS, names)
         assert server.sql(EVERYTHING) == before
     sessions = (
@@ -166,16 +170,16 @@ async def test_reinstall_with_new_passwords_is_refused_while_the_shop_is_running
 async def test_upgrading_an_old_shop_leaves_unrelated_objects_unchanged(
     server: UsersServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    await create_database(server.url(), PASSWORDS)
-    released = migrations.known_migrations()[:3]
+    await create_shop_database_and_roles(server.url(), PASSWORDS)
+    released = migrations.load_migration_files()[:3]
     with monkeypatch.context() as patch:
-        patch.setattr(migrations, "known_migrations", lambda: released)
+        patch.setattr(migrations, "load_migration_files", lambda: released)
         await migrations.migrate(server.url(database="shop"))
     server.sql("CREATE TABLE salaries (amount serial)", database="shop")
     server.sql("ALTER ROLE auditor PASSWORD 'of-the-company'")
     before = server.sql(EVERYTHING)
     assert (await install_shop(server.url(), PASSWORDS)).applied_migration_count > 0
-    with pytest.raises(StartError, match="password authentication failed"):
+    with pytest.raises(ProcessStartError, match="password authentication failed"):
         await install_shop(server.url(), OTHERS)
     assert server.sql(EVERYTHING) == before
     granted = "SELECT count(relacl) FROM pg_class WHERE relname LIKE 'salaries%'"
@@ -183,23 +187,23 @@ async def test_upgrading_an_old_shop_leaves_unrelated_objects_unchanged(
 
 
 async def test_durability_settings_are_checked_on_the_shop_role_connection(
-    server: UsersServer, names: DatabaseNames
+    server: UsersServer, names: DatabaseAndRoleNames
 ) -> None:
     url = server.url()
     await install_shop(url, PASSWORDS, names)
     server.sql(f'ALTER ROLE "{names.web_role}" SET synchronous_commit = local')
     installed = await install_shop(url, PASSWORDS, names)
-    assert installed.server.settings["synchronous_commit"] == "local"
+    assert installed.postgres_server_info.settings["synchronous_commit"] == "local"
     server.sql(f'ALTER ROLE "{names.web_role}" SET synchronous_commit = off')
-    with pytest.raises(RefusedError, match="synchronous_commit off"):
+    with pytest.raises(UnsafeOperationError, match="synchronous_commit off"):
         await install_shop(url, PASSWORDS, names)
 
 
 async def test_install_needs_only_createdb_and_createrole_privileges(
-    server: UsersServer, names: DatabaseNames
+    server: UsersServer, names: DatabaseAndRoleNames
 ) -> None:
     server.sql("CREATE ROLE manager LOGIN CREATEDB PASSWORD 'x'")
-    with pytest.raises(RefusedError, match="lacks CREATEROLE"):
+    with pytest.raises(UnsafeOperationError, match="lacks CREATEROLE"):
         await install_shop(server.url("manager:x"), PASSWORDS, names)
     server.sql("ALTER ROLE manager CREATEROLE")
     assert (
@@ -207,12 +211,12 @@ async def test_install_needs_only_createdb_and_createrole_privileges(
     ).applied_migration_count
 
 
-async def test_no_password_appears_in_the_servers_log(
-    server: UsersServer, names: DatabaseNames
+async def test_role_passwords_do_not_appear_in_the_postgres_statement_log(
+    server: UsersServer, names: DatabaseAndRoleNames
 ) -> None:
     url = server.url() + "?options=-c%20log_statement%3Dall"
     # Only a superuser may pass this option, so the shop's own login fails afterwards.
-    with pytest.raises(StartError, match="log_statement"):
+    with pytest.raises(ProcessStartError, match="log_statement"):
         await install_shop(url, PASSWORDS, names)
     log = (server.folder / "log").read_text()
     assert f'CREATE ROLE "{names.web_role}" LOGIN PASSWORD' in log
@@ -229,16 +233,18 @@ async def test_no_password_appears_in_the_servers_log(
         "postgresql://postgres:example@127.0.0.1:{port}?options=-csearch_path%3Dmine",
     ],
 )
-async def test_psql_style_urls_connect_to_the_shop_role_and_database(
-    server: UsersServer, names: DatabaseNames, form: str
+async def test_shop_connects_with_its_own_role_and_database_for_each_libpq_url_form(
+    server: UsersServer, names: DatabaseAndRoleNames, form: str
 ) -> None:
-    closed = Dsn.parse(no_database()).servers[0][1]
+    closed = Dsn.parse(no_database()).host_port_pairs[0][1]
     socket = quote(str(server.folder), safe="")
     url = form.format(socket=socket, port=server.port, closed=closed)
     secrets = DeploymentSecrets.generate()
     await install_shop(url, secrets, names)
     dsn = (
-        existing_database(url, secrets, names).access_for_app_server("app1").primary_dsn
+        build_tier_for_existing_database(url, secrets, names)
+        .access_for_app_server("app1")
+        .primary_dsn
     )
     database = Database(dsn, 1, "test", is_primary=True)
     [row] = await database.read(
@@ -260,7 +266,7 @@ async def test_serialization_failures_are_retried_a_bounded_number_of_times(
     await database.write("CREATE TEMPORARY SEQUENCE attempts")
     await database.write(fail.format(3))
     assert (await database.read("SELECT currval('attempts')"))[0][0] == 3
-    with pytest.raises(Overloaded):
+    with pytest.raises(DatabaseOverloaded):
         await database.write(fail.format(1000))
     assert (await database.read("SHOW transaction_isolation"))[0][0] == "read committed"
     await database.close()
@@ -268,12 +274,14 @@ async def test_serialization_failures_are_retried_a_bounded_number_of_times(
 
 @pytest.mark.needs("pgbouncer")
 def test_shop_takes_orders_through_pgbouncer_once_its_role_is_allowed(
-    server: UsersServer, names: DatabaseNames, tmp_path: Path
+    server: UsersServer, names: DatabaseAndRoleNames, tmp_path: Path
 ) -> None:
     folder = tmp_path / "rung"
     with (
         pgbouncer(tmp_path, server) as pooled,
-        pytest.raises(StartError, match=f"refuses the shop's role {names.web_role}"),
+        pytest.raises(
+            ProcessStartError, match=f"refuses the shop's role {names.web_role}"
+        ),
         shop_on(pooled.url(), folder, names),
     ):
         pass
@@ -293,7 +301,7 @@ def test_shop_takes_orders_through_pgbouncer_once_its_role_is_allowed(
 
 @pytest.mark.needs("postgres14")
 def test_shop_takes_orders_on_the_oldest_supported_postgres_version(
-    names: DatabaseNames, tmp_path: Path
+    names: DatabaseAndRoleNames, tmp_path: Path
 ) -> None:
     with (
         postgres(postgres14(), tmp_path) as old,
@@ -313,7 +321,7 @@ def test_invalid_dsn_options_fail_startup_without_showing_the_password(
 ) -> None:
     nowhere = f"{no_database()}?{query}"
     settings = DeploymentSettings("database", tmp_path / "rung", database_dsn=nowhere)
-    with pytest.raises(StartError, match="database cannot be used") as caught:
+    with pytest.raises(ProcessStartError, match="database cannot be used") as caught:
         daemon.start_daemon(settings, UP_TIMEOUT_S)
     assert "hunter2" not in str(caught.value)
 
@@ -322,13 +330,15 @@ def test_unreachable_existing_database_fails_startup(tmp_path: Path) -> None:
     settings = DeploymentSettings(
         "database", tmp_path / "rung", database_dsn=no_database()
     )
-    with pytest.raises(StartError, match="existing database cannot be used"):
+    with pytest.raises(ProcessStartError, match="existing database cannot be used"):
         daemon.start_daemon(settings, UP_TIMEOUT_S)
 
 
 def test_keyword_style_dsn_is_rejected_with_a_url_hint() -> None:
     with pytest.raises(UsageError, match="CREATEDB"):
-        existing_database("host=db user=postgres", DeploymentSecrets.generate())
+        build_tier_for_existing_database(
+            "host=db user=postgres", DeploymentSecrets.generate()
+        )
 
 
 @pytest.mark.parametrize("rung", ["single", "replicated"])
@@ -338,5 +348,5 @@ def test_external_database_on_an_unsupported_topology_fails_startup(
     settings = DeploymentSettings(
         rung, tmp_path / "rung", database_dsn="postgresql://x@h/y"
     )
-    with pytest.raises(StartError, match="database, vertical, horizontal"):
+    with pytest.raises(ProcessStartError, match="database, vertical, horizontal"):
         daemon.start_daemon(settings, UP_TIMEOUT_S)

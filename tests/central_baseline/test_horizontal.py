@@ -27,7 +27,9 @@ async def client(rung: UpRung) -> AsyncIterator[Client]:
 
 
 def balancer(rung: UpRung) -> HaproxyRuntimeClient:
-    return HaproxyRuntimeClient(DirectoryLayout(rung.folder).run / "lb" / "ha.sock")
+    return HaproxyRuntimeClient(
+        DirectoryLayout(rung.folder).runtime_dir / "lb" / "ha.sock"
+    )
 
 
 async def members(rung: UpRung) -> dict[str, str]:

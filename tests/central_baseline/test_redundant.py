@@ -17,20 +17,20 @@ from chandlery.central_baseline.composition.databases import ETCD_HOSTS_ENV_VAR
 from chandlery.central_baseline.config import DeploymentSettings
 from chandlery.central_baseline.manifests.blueprint import (
     ETCD_CLIENT_PORT,
-    ETCD_MEMBERS,
+    ETCD_MEMBER_NAMES,
     ETCD_PEER_PORT,
     STATE_DIR,
     WILDCARD_HOST,
-    etcd_unit,
+    etcd_deployment_unit,
 )
 from chandlery.central_baseline.manifests.container import (
     run_health_check,
-    update_cluster_settings,
+    update_patroni_settings,
 )
 from chandlery.central_baseline.operations import deployment_status
 from chandlery.central_baseline.servers.haproxy import HaproxyRuntimeClient
 from chandlery.central_baseline.servers.patroni import LEADER_LEASE_S
-from chandlery.common.ports import LOOPBACK, free_ports
+from chandlery.common.ports import LOOPBACK_HOST, find_free_ports
 from tests.central_baseline.client import Client, UpRung, client_of
 from tests.central_baseline.conftest import UP_TIMEOUT_S
 from tests.central_baseline.load import Shoppers, assert_books_match
@@ -52,19 +52,19 @@ def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Etcd]:
     """Run three etcd members with the manifests' commands and local addresses."""
     pytest.importorskip("etcd", reason="Patroni's client for etcd is not installed")
     program, folder = judge("etcd"), tmp_path_factory.mktemp("etcd")
-    ports = iter(free_ports(6))
+    ports = iter(find_free_ports(6))
     local = {
         f"{name}:{port}": next(ports)
-        for name in ETCD_MEMBERS
+        for name in ETCD_MEMBER_NAMES
         for port in (ETCD_CLIENT_PORT, ETCD_PEER_PORT)
     }
     members: Etcd = {}
     with ExitStack() as stack, (folder / "log").open("ab") as log:
-        for name in ETCD_MEMBERS:
-            text = " ".join(etcd_unit(name).containers[0].command[1:])
+        for name in ETCD_MEMBER_NAMES:
+            text = " ".join(etcd_deployment_unit(name).containers[0].command[1:])
             text = text.replace(WILDCARD_HOST, name).replace(STATE_DIR, name)
             for address, port in local.items():
-                text = text.replace(address, f"{LOOPBACK}:{port}")
+                text = text.replace(address, f"{LOOPBACK_HOST}:{port}")
             process = subprocess.Popen(
                 [program, *text.split()], cwd=folder, stdout=log, stderr=log
             )
@@ -73,7 +73,8 @@ def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Etcd]:
             members[local[f"{name}:{ETCD_CLIENT_PORT}"]] = process
         wait_for(
             lambda: all(
-                run_health_check("http", LOOPBACK, port, "/health") for port in members
+                run_health_check("http", LOOPBACK_HOST, port, "/health")
+                for port in members
             ),
             folder,
         )
@@ -85,7 +86,7 @@ def rung(etcd: Etcd, tmp_path_factory: pytest.TempPathFactory) -> Iterator[UpRun
     folder = tmp_path_factory.mktemp("redundant")
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv(
-            ETCD_HOSTS_ENV_VAR, ",".join(f"{LOOPBACK}:{port}" for port in etcd)
+            ETCD_HOSTS_ENV_VAR, ",".join(f"{LOOPBACK_HOST}:{port}" for port in etcd)
         )
         daemon.start_daemon(
             DeploymentSettings("redundant", folder, dcs="etcd3"), UP_TIMEOUT_S
@@ -126,7 +127,9 @@ async def test_app_servers_are_added_while_a_balancer_is_down(client: Client) ->
     await rung.control("scale", role="web", count=3)
     await rung.control("restart", component="balancer2")
     for folder in ("lb", "lb2"):
-        rows = await HaproxyRuntimeClient(rung.layout.run / folder / "ha.sock").stats()
+        rows = await HaproxyRuntimeClient(
+            rung.layout.runtime_dir / folder / "ha.sock"
+        ).stats()
         assert "app3" in {row["svname"] for row in rows}
 
 
@@ -143,10 +146,10 @@ async def test_settings_update_reaches_postgres_in_a_running_patroni_cluster(
                 await asyncio.sleep(0.2)
 
     await until_wal_limit_is("2GB")
-    ports = [*free_ports(1), urlsplit(rung.admin["agents"]["db2"]).port]
+    ports = [*find_free_ports(1), urlsplit(rung.admin["agents"]["db2"]).port]
     settings = {"postgresql": {"parameters": {"max_slot_wal_keep_size": "3GB"}}}
-    update_cluster_settings(
-        [(LOOPBACK, port) for port in ports], rung.admin["token"], settings
+    update_patroni_settings(
+        [(LOOPBACK_HOST, port) for port in ports], rung.admin["token"], settings
     )
     await until_wal_limit_is("3GB")
 

@@ -11,7 +11,7 @@ import asyncpg
 import pytest
 
 from chandlery.central_baseline.db.database import (
-    STATEMENT_FAILURES,
+    STATEMENT_ERROR_TYPES,
     Database,
     ReadRouter,
 )
@@ -60,7 +60,7 @@ async def ask_node(rung: UpRung, node: str, sql: str) -> Any:
             return await connection.fetchval(sql, timeout=2)
         finally:
             connection.terminate()
-    except STATEMENT_FAILURES:
+    except STATEMENT_ERROR_TYPES:
         return None
 
 
@@ -208,7 +208,7 @@ async def test_no_order_is_lost_when_the_primary_node_dies(
 
 @pytest.mark.long
 @pytest.mark.timeout(400)
-async def test_two_dead_nodes_block_purchases_until_one_restarts(
+async def test_losing_two_of_three_db_nodes_blocks_purchases_until_one_restarts(
     client: Client,
 ) -> None:
     """The old primary returns while its successor is down. It lacks the successor's
@@ -382,7 +382,7 @@ async def test_twenty_failovers_lose_and_duplicate_no_orders(client: Client) -> 
 
 
 @pytest.mark.long
-async def test_order_retried_after_cancelled_commit_wait_survives_failover(
+async def test_order_retried_after_an_unknown_commit_outcome_survives_failover(
     client: Client,
 ) -> None:
     token = (await client.provision())[0]

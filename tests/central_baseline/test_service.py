@@ -11,8 +11,8 @@ import pytest
 
 from chandlery.central_baseline import daemon, operations
 from chandlery.central_baseline.composition.service import (
-    ServiceComponent,
-    ServiceProcess,
+    CustomAppComponent,
+    CustomAppProcess,
     expand_service_command,
     service_environment,
     startup_lock,
@@ -22,8 +22,8 @@ from chandlery.central_baseline.config import (
     DirectoryLayout,
     split_service_command,
 )
-from chandlery.central_baseline.errors import StartError, UsageError
-from chandlery.common.ports import LOOPBACK, free_ports
+from chandlery.central_baseline.errors import ProcessStartError, UsageError
+from chandlery.common.ports import LOOPBACK_HOST, find_free_ports
 from chandlery.common.processes.children import ProcessManager
 from chandlery.common.processes.meter import ResourceMeter
 from chandlery.common.processes.supervisor import find_leftover_pids
@@ -75,22 +75,22 @@ def test_invalid_settings_for_a_custom_app_server_are_rejected_with_a_reason(
 def test_host_port_and_database_url_are_substituted_in_the_app_start_command(
     command: str, words: list[str]
 ) -> None:
-    environment = service_environment(LOOPBACK, 80, DSN, 1)
+    environment = service_environment(LOOPBACK_HOST, 80, DSN, 1)
     assert expand_service_command(split_service_command(command), environment) == words
 
 
 async def start_error(folder: Path, command: str, timeout_s: float = 60) -> str:
     """Start a service that must fail, and return the error's text."""
-    environment = service_environment(LOOPBACK, free_ports(1)[0], DSN, 1)
-    process = ServiceProcess(
+    environment = service_environment(LOOPBACK_HOST, find_free_ports(1)[0], DSN, 1)
+    process = CustomAppProcess(
         split_service_command(command), folder, environment, folder / "log"
     )
     process.start_timeout_s = timeout_s
-    component = ServiceComponent("app1", "web", [process], None, PASSWORD)
+    component = CustomAppComponent("app1", "web", [process], None, PASSWORD)
     meter = ResourceMeter(str(folder))
     with ProcessManager(meter.on_process_exit) as processes:
         component.attach_to_supervisor(processes, meter)
-        with pytest.raises(StartError) as raised:
+        with pytest.raises(ProcessStartError) as raised:
             await component.start()
     assert find_leftover_pids(folder) == []
     return str(raised.value)
@@ -140,7 +140,7 @@ class TestReplicatedService:
         async with client_of(rung) as found:
             yield found
 
-    async def test_service_instances_create_their_schema_without_a_restart(
+    async def test_both_instances_of_a_custom_app_server_start_without_a_restart(
         self, client: Client
     ) -> None:
         for name in ("app1", "app2"):
@@ -161,7 +161,7 @@ class TestReplicatedService:
         await asyncio.gather(start(), start())
         assert events == ["begin", "end"] * 2
 
-    async def test_service_gets_its_directory_and_a_plain_database_url(
+    async def test_custom_app_gets_its_working_directory_and_a_single_host_database_url(
         self, client: Client
     ) -> None:
         found = (await client.ask("GET", "/environment")).body
@@ -170,13 +170,13 @@ class TestReplicatedService:
         assert not {",", "?"} & {*found["DATABASE_URL"]}
         assert "PGAPPNAME" not in found
 
-    def test_balancer_does_not_replay_a_get_without_a_response(
+    def test_load_balancer_does_not_retry_a_get_that_a_custom_app_server_drops(
         self, rung: UpRung
     ) -> None:
         # HTTP libraries may retry a GET themselves, so this test uses a socket.
         def get(path: str) -> bytes:
             port = int(rung.url.rpartition(":")[2])
-            with socket.create_connection((LOOPBACK, port)) as connection:
+            with socket.create_connection((LOOPBACK_HOST, port)) as connection:
                 connection.sendall(f"GET {path} HTTP/1.0\r\n\r\n".encode())
                 with connection.makefile("rb") as response:
                     return response.read()
@@ -184,7 +184,9 @@ class TestReplicatedService:
         assert b" 502 " in get("/record/drop")
         assert get("/count/drop").endswith(b"\r\n\r\n1")
 
-    async def test_cpu_time_includes_child_processes(self, client: Client) -> None:
+    async def test_reported_cpu_time_of_an_app_server_includes_its_child_processes(
+        self, client: Client
+    ) -> None:
         async def used_s() -> float:
             entries = [await client.rung.component(name) for name in ("app1", "app2")]
             return sum(entry["cpu_seconds"] for entry in entries)
@@ -193,13 +195,15 @@ class TestReplicatedService:
         await client.ask("POST", "/burn")
         assert await used_s() - before_s > 0.9
 
-    def test_shop_only_command_is_rejected_for_a_custom_service(
+    def test_password_reset_command_is_rejected_if_a_custom_app_replaces_the_shop(
         self, rung: UpRung
     ) -> None:
         with pytest.raises(UsageError, match="needs the shop"):
-            operations.request_reset_code(rung.folder, "anybody")
+            operations.request_password_reset_code(rung.folder, "anybody")
 
-    async def test_database_url_follows_a_new_primary(self, client: Client) -> None:
+    async def test_custom_app_server_can_write_again_after_a_database_switchover(
+        self, client: Client
+    ) -> None:
         assert (await client.ask("POST", "/record/before")).status == 200
         folder = client.rung.folder
         before, after = await asyncio.to_thread(operations.switchover, folder, None)
@@ -217,11 +221,11 @@ def test_service_crash_during_startup_stops_all_other_servers(
     tmp_path: Path,
 ) -> None:
     command = "sh -c 'echo cannot use $DATABASE_URL; exit 1'"
-    with pytest.raises(StartError, match="cannot use postgresql") as raised:
+    with pytest.raises(ProcessStartError, match="cannot use postgresql") as raised:
         daemon.start_daemon(
             DeploymentSettings("horizontal", tmp_path, service=command), UP_TIMEOUT_S
         )
     layout = DirectoryLayout(tmp_path)
-    output = str(raised.value) + layout.log("supervisor").read_text()
+    output = str(raised.value) + layout.log_file("supervisor").read_text()
     assert layout.secrets().shop not in output
     assert find_leftover_pids(tmp_path) == []

@@ -52,7 +52,7 @@ async def until_servers(rung: UpRung, count: int) -> None:
 
 @pytest.mark.long
 @pytest.mark.timeout(400)
-async def test_autoscaler_scales_out_and_in_and_logs_server_seconds(
+async def test_autoscaler_scales_out_and_in_with_load_and_logs_total_server_uptime(
     rung: UpRung,
 ) -> None:
     async with client_of(rung) as client:
@@ -67,7 +67,7 @@ async def test_autoscaler_scales_out_and_in_and_logs_server_seconds(
     for history in (shoppers.history, quiet.history):
         assert set(history.statuses) == {"201"}
         assert history.failed_gets == []
-    lines = rung.layout.log("server-hours").read_text().splitlines()
+    lines = rung.layout.log_file("server-hours").read_text().splitlines()
     bill = [json.loads(line) for line in lines]
     assert bill[0]["wanted"] > bill[0]["servers"]
     assert bill[-1]["wanted"] < bill[-1]["servers"]

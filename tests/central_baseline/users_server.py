@@ -11,7 +11,7 @@ from pathlib import Path
 
 from chandlery.central_baseline.manifests.container import run_health_check
 from chandlery.central_baseline.servers.binaries import find_non_root_account
-from chandlery.common.ports import LOOPBACK, free_ports
+from chandlery.common.ports import LOOPBACK_HOST, find_free_ports
 from tests import programs
 from tests.central_baseline.waiting import DEADLINE_S, POLL_S
 
@@ -27,7 +27,7 @@ class UsersServer:
     port: int
 
     def url(self, login: str = ADMIN, database: str = "postgres") -> str:
-        return f"postgresql://{login}@{LOOPBACK}:{self.port}/{database}"
+        return f"postgresql://{login}@{LOOPBACK_HOST}:{self.port}/{database}"
 
     def sql(self, text: str, login: str = ADMIN, database: str = "postgres") -> str:
         """Run SQL with psql and return its output or its error."""
@@ -43,15 +43,15 @@ def running(
     """Run a program as a non-root user, with its output in the folder's `log`."""
     account = find_non_root_account(Path(str(argv[0])))
     for path in (folder, *folder.iterdir()):
-        account.take_ownership(path)
+        account.take_ownership_of_path(path)
     with (folder / "log").open("ab") as log:
         process = subprocess.Popen(
-            [*account.command_prefix, *map(str, argv)],
+            [*account.switch_user_argv, *map(str, argv)],
             stdout=log,
             stderr=log,
             cwd=folder,
             env={**os.environ, **environment},
-            user=account.user,
+            user=account.uid,
             group=account.gid,
         )
     try:
@@ -75,8 +75,8 @@ def postgres(bin_dir: Path, folder: Path) -> Iterator[UsersServer]:
     options = ("-N", "-U", "postgres", "-A", "scram-sha-256", "--pwfile=password")
     with running(folder, bin_dir / "initdb", "data", "--no-locale", *options) as init:
         assert init.wait() == 0, (folder / "log").read_text()
-    server = UsersServer(bin_dir, folder, free_ports(1)[0])
-    address = ("-h", LOOPBACK, "-p", server.port, "-k", folder)
+    server = UsersServer(bin_dir, folder, find_free_ports(1)[0])
+    address = ("-h", LOOPBACK_HOST, "-p", server.port, "-k", folder)
     with running(folder, bin_dir / "postgres", "-D", "data", *address):
         wait_for(lambda: server.sql("SELECT 1") == "1", folder)
         yield server
@@ -87,11 +87,11 @@ def pgbouncer(
     folder: Path, server: UsersServer, *settings: str
 ) -> Iterator[UsersServer]:
     """Yield a transaction-mode pooler that rotates through its server connections."""
-    pooled = UsersServer(server.programs, folder, free_ports(1)[0])
+    pooled = UsersServer(server.programs, folder, find_free_ports(1)[0])
     (folder / "users").write_text('"postgres" "example"\n')
     lines = (
-        *("[databases]", f"* = host={LOOPBACK} port={server.port}", "[pgbouncer]"),
-        *(f"listen_addr = {LOOPBACK}", f"listen_port = {pooled.port}"),
+        *("[databases]", f"* = host={LOOPBACK_HOST} port={server.port}", "[pgbouncer]"),
+        *(f"listen_addr = {LOOPBACK_HOST}", f"listen_port = {pooled.port}"),
         *("unix_socket_dir =", "auth_type = scram-sha-256", "auth_file = users"),
         *("pool_mode = transaction", "default_pool_size = 3"),
         *("server_round_robin = 1", *settings),
@@ -99,5 +99,5 @@ def pgbouncer(
     (folder / "pgbouncer.ini").write_text("\n".join(lines))
     program, environment = programs.pgbouncer()
     with running(folder, program, "pgbouncer.ini", **environment):
-        wait_for(lambda: run_health_check("tcp", LOOPBACK, pooled.port), folder)
+        wait_for(lambda: run_health_check("tcp", LOOPBACK_HOST, pooled.port), folder)
         yield pooled

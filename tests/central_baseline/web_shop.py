@@ -16,14 +16,14 @@ from chandlery.central_baseline.config import DirectoryLayout
 from chandlery.central_baseline.servers.postgres import SUPERUSER
 from chandlery.shop_contract.conformance import OrderId, OrderView, ShopCapability
 from chandlery.shop_contract.rules import (
-    Action,
     Design,
+    OrderAction,
     OrderRequest,
-    Party,
-    Reason,
-    Rejected,
+    OrderStatus,
+    Rejection,
+    RejectionReason,
+    ShopRole,
     Sku,
-    Status,
 )
 from chandlery.shop_contract.rules.catalogue import OptionKind
 from tests.central_baseline.client import UpRung
@@ -56,78 +56,80 @@ class WebShop:
 
     def place(
         self, buyer: str, request: OrderRequest, payment: int
-    ) -> OrderId | Rejected:
+    ) -> OrderId | Rejection:
         return self._place(buyer, request, {"payment": str(payment)})
 
-    def place_unpaid(self, buyer: str, request: OrderRequest) -> OrderId | Rejected:
+    def place_unpaid(self, buyer: str, request: OrderRequest) -> OrderId | Rejection:
         return self._place(buyer, request, {})
 
     def place_batch(
         self, buyer: str, requests: Sequence[OrderRequest], payment: int
-    ) -> list[OrderId] | Rejected:
+    ) -> list[OrderId] | Rejection:
         entries = [_order(request) for request in requests]
         body = {"orders": entries, "payment": str(payment)}
         answer = self._ask(buyer, "POST", "/api/batches", body)
-        if isinstance(answer, Rejected):
+        if isinstance(answer, Rejection):
             return answer
         if answer.get("replayed"):
-            return Rejected(Reason.ALREADY_PLACED)
+            return Rejection(RejectionReason.ALREADY_PLACED)
         return [int(order["id"]) for order in answer["orders"]]
 
-    def pay(self, buyer: str, order: OrderId, amount: int) -> Rejected | None:
+    def pay(self, buyer: str, order: OrderId, amount: int) -> Rejection | None:
         return self._do(
             buyer, "POST", f"/api/orders/{order}/pay", {"amount": str(amount)}
         )
 
     def redirect(
         self, account: str, order: OrderId, delivery: bytes
-    ) -> Rejected | None:
+    ) -> Rejection | None:
         body = {"delivery": "0x" + delivery.hex()}
         return self._do(account, "POST", f"/api/orders/{order}/redirect", body)
 
-    def set_profile(self, account: str, delivery: bytes) -> Rejected | None:
+    def set_profile(self, account: str, delivery: bytes) -> Rejection | None:
         body = {"delivery": "0x" + delivery.hex()}
         return self._do(account, "PUT", "/api/profile/delivery", body)
 
-    def withdraw(self, account: str) -> int | Rejected:
+    def withdraw(self, account: str) -> int | Rejection:
         answer = self._ask(account, "POST", "/api/withdraw")
-        return answer if isinstance(answer, Rejected) else int(answer["amount"])
+        return answer if isinstance(answer, Rejection) else int(answer["amount"])
 
-    def act(self, account: str, action: Action, order: OrderId) -> Rejected | None:
+    def act(
+        self, account: str, action: OrderAction, order: OrderId
+    ) -> Rejection | None:
         return self._do(account, "POST", f"/api/orders/{order}/{action.value}")
 
-    def add_option(self, account: str, kind: OptionKind, name: str) -> Rejected | None:
+    def add_option(self, account: str, kind: OptionKind, name: str) -> Rejection | None:
         body = {"kind": kind.value, "name": name}
         return self._do(account, "POST", "/api/options", body)
 
     def set_prices(
         self, account: str, prices: Sequence[tuple[Design, int]]
-    ) -> Rejected | None:
+    ) -> Rejection | None:
         entries = [{"design": _design(d), "price": str(p)} for d, p in prices]
         return self._do(account, "PUT", "/api/prices", {"prices": entries})
 
     def adjust_stock(
         self, account: str, changes: Sequence[tuple[Design, int]]
-    ) -> Rejected | None:
+    ) -> Rejection | None:
         entries = [{"design": _design(d), "change": str(c)} for d, c in changes]
         return self._do(account, "POST", "/api/stock", {"changes": entries})
 
-    def set_paused(self, account: str, paused: bool) -> Rejected | None:
+    def set_paused(self, account: str, paused: bool) -> Rejection | None:
         return self._do(account, "PUT", "/api/paused", {"paused": paused})
 
     def set_role(
-        self, account: str, party: Party, holder: str, enabled: bool
-    ) -> Rejected | None:
+        self, account: str, party: ShopRole, holder: str, enabled: bool
+    ) -> Rejection | None:
         self._token(holder)
         body = {"name": self._names[holder], "role": party.value, "enabled": enabled}
         return self._do(account, "PUT", "/api/roles", body)
 
-    def transfer_ownership(self, account: str, new_owner: str) -> Rejected | None:
+    def transfer_ownership(self, account: str, new_owner: str) -> Rejection | None:
         self._token(new_owner)
         body = {"name": self._names[new_owner]}
         return self._do(account, "PUT", "/api/ownership", body)
 
-    def accept_ownership(self, account: str) -> Rejected | None:
+    def accept_ownership(self, account: str) -> Rejection | None:
         return self._do(account, "POST", "/api/ownership/accept")
 
     def order(self, order: OrderId) -> OrderView:
@@ -135,7 +137,7 @@ class WebShop:
         [seen] = self._audit(f"/admin/orders?after={int(order) - 1}&limit=1")["orders"]
         design = seen["design"]
         return OrderView(
-            status=Status(seen["status"]),
+            status=OrderStatus(seen["status"]),
             buyer=seen["buyer"],
             design=Design(design["shape"], design["size"], design["scent"]),
             quantity=seen["quantity"],
@@ -187,20 +189,20 @@ class WebShop:
 
     def _place(
         self, buyer: str, request: OrderRequest, more: dict[str, str]
-    ) -> OrderId | Rejected:
+    ) -> OrderId | Rejection:
         body = {**_order(request), **more}
         answer = self._ask(buyer, "POST", "/api/orders", body)
-        if isinstance(answer, Rejected):
+        if isinstance(answer, Rejection):
             return answer
         if answer.get("replayed"):
-            return Rejected(Reason.ALREADY_PLACED)
+            return Rejection(RejectionReason.ALREADY_PLACED)
         return int(answer["id"])
 
     def _do(
         self, account: str, method: str, path: str, body: Any = None
-    ) -> Rejected | None:
+    ) -> Rejection | None:
         answer = self._ask(account, method, path, body)
-        return answer if isinstance(answer, Rejected) else None
+        return answer if isinstance(answer, Rejection) else None
 
     def _ask(
         self, account: str | None, method: str, path: str, body: Any = None
@@ -210,7 +212,7 @@ class WebShop:
             headers["Authorization"] = f"Bearer {self._token(account)}"
         status, answer, sent_back = self._public.ask(method, path, body, headers)
         if status >= 400:
-            return Rejected(Reason(answer["error"]["reason"]))
+            return Rejection(RejectionReason(answer["error"]["reason"]))
         if sent_back.get("Idempotency-Replayed") == "true":
             answer["replayed"] = True
         return answer

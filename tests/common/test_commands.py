@@ -6,11 +6,11 @@ import re
 
 import pytest
 
-from chandlery.common.commands import Parser, format_table_lines
+from chandlery.common.commands import RedactingArgumentParser, format_table_lines
 
 
-def parser() -> Parser:
-    made = Parser(prog="it")
+def parser() -> RedactingArgumentParser:
+    made = RedactingArgumentParser(prog="it")
     made.add_argument("--validators", type=int)
     made.add_argument("--level", choices=("warning", "error"))
     made.add_argument("--database-dsn")
@@ -47,7 +47,7 @@ def test_usage_error_does_not_echo_the_argument_value(
 
 
 def parse(*words: str) -> object:
-    parser = Parser()
+    parser = RedactingArgumentParser()
     below = parser.add_subparsers().add_parser("up")
     below.add_argument("--count", type=int)
     below.add_argument("--seconds", type=float)

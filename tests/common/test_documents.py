@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from chandlery.common.documents import (
     UnreadableInputError,
-    did_you_mean,
+    did_you_mean_hint,
     exceeds_nesting_depth,
     parse_json,
     parse_toml,
@@ -38,7 +38,7 @@ TEXT = "name = 'Café'\r\nprice = 3\r\n"
     ],
     ids=["utf-8", "utf-8 marked", "utf-16", "utf-16 big", "utf-32"],
 )
-def test_toml_file_parses_the_same_in_all_editor_encodings(
+def test_toml_file_parses_the_same_in_each_supported_text_encoding(
     data: bytes, tmp_path: Path
 ) -> None:
     path = tmp_path / "settings.toml"
@@ -148,7 +148,9 @@ def test_nesting_depth_check_matches_a_recursive_count(
 
 
 @given(st.binary(max_size=40))
-def test_arbitrary_bytes_either_parse_or_raise_the_input_error(data: bytes) -> None:
+def test_arbitrary_bytes_parse_as_json_or_raise_unreadable_input_error(
+    data: bytes,
+) -> None:
     with contextlib.suppress(UnreadableInputError):
         parse_json(data, "it")
 
@@ -162,7 +164,7 @@ def test_unicode_spaces_count_as_whitespace_outside_quotes(blank: str) -> None:
     assert parse_json(f'{{{blank}"size": 3,{blank}"text": "a{blank}b"}}', "f") == wanted
 
 
-def test_typographic_quotes_are_identified_in_the_error() -> None:
+def test_toml_and_json_parse_errors_point_out_typographic_quotes() -> None:
     for parse, text in (
         (parse_toml, "a = 1\nb = \u201cx\u201d"),
         (parse_json, "\n\u201cx\u201d"),
@@ -173,6 +175,6 @@ def test_typographic_quotes_are_identified_in_the_error() -> None:
 
 def test_did_you_mean_suggests_the_closest_name() -> None:
     known = ["validator", "server", "database"]
-    assert did_you_mean("validater", known) == "did you mean 'validator'?"
-    assert did_you_mean("Server", known) == "did you mean 'server'?"
-    assert did_you_mean("xyz", known) == "known: database, server, validator"
+    assert did_you_mean_hint("validater", known) == "did you mean 'validator'?"
+    assert did_you_mean_hint("Server", known) == "did you mean 'server'?"
+    assert did_you_mean_hint("xyz", known) == "known: database, server, validator"

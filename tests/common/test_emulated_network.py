@@ -35,8 +35,10 @@ async def wired(
 ) -> AsyncIterator[tuple[TcpRelay, StreamPair, list[bytes]]]:
     """Yield a link in front of an echo server, and a working connection through it."""
     async with echo() as (port, heard):
-        relay = wires.create_relay("a>b", "127.0.0.1", port)
-        relay.upstream.one_way_delay_s = relay.downstream.one_way_delay_s = WAY_S
+        relay = wires.create_relay_over_new_link("a>b", "127.0.0.1", port)
+        relay.link_to_server.one_way_delay_s = relay.link_to_client.one_way_delay_s = (
+            WAY_S
+        )
         await relay.start()
         streams = await asyncio.open_connection("127.0.0.1", relay.port)
         try:
@@ -55,7 +57,9 @@ async def round_trips(
     """
     began_s = time.monotonic() if since_s is None else since_s
     assert await ask(streams, data) == data
-    return (time.monotonic() - began_s) / (2 * (WAY_S - module.TIMER_SLACK_S))
+    return (time.monotonic() - began_s) / (
+        2 * (WAY_S - module.EARLY_DELIVERY_TOLERANCE_S)
+    )
 
 
 async def test_new_connection_is_delayed_by_the_tcp_handshake(
@@ -83,7 +87,7 @@ async def test_lost_packets_are_retransmitted_by_tcp(wires: EmulatedNetwork) -> 
     data = random.Random(1).randbytes(60_000)
     async with wired(wires) as (relay, streams, _):
         lost = iter([False, True, False, True, True])
-        relay.upstream.should_drop_packet = lambda: next(lost, False)  # type: ignore[method-assign]
+        relay.link_to_server.should_drop_packet = lambda: next(lost, False)  # type: ignore[method-assign]
         assert await ask(streams, data) == data
         assert next(lost, None) is None
 
@@ -92,11 +96,11 @@ async def test_data_sent_during_a_partition_arrives_after_it_heals(
     wires: EmulatedNetwork,
 ) -> None:
     async with wired(wires) as (relay, (reader, writer), heard):
-        relay.upstream.conditions = LinkConditions(cut=True)
+        relay.link_to_server.conditions = LinkConditions(is_partitioned=True)
         writer.write(b"second")
         assert await is_silent(reader)
         assert heard == [b"first"]
-        relay.upstream.conditions = HEALTHY_LINK
+        relay.link_to_server.conditions = HEALTHY_LINK
         async with asyncio.timeout(PATIENCE_S):
             assert await reader.readexactly(6) == b"second"
 
@@ -105,7 +109,7 @@ async def test_one_way_partition_does_not_affect_other_links(
     wires: EmulatedNetwork,
 ) -> None:
     async with wired(wires) as (relay, streams, heard), wired(wires) as (_, other, _):
-        relay.downstream.conditions = LinkConditions(cut=True)
+        relay.link_to_client.conditions = LinkConditions(is_partitioned=True)
         streams[1].write(b"second")
         async with asyncio.timeout(PATIENCE_S):
             while len(heard) < 2:
@@ -124,8 +128,12 @@ async def test_data_sent_before_close_arrives_before_end_of_stream(
         await writer.wait_closed()
 
     async with await asyncio.start_server(tell, "127.0.0.1", 0) as server:
-        relay = wires.create_relay("a>b", *server.sockets[0].getsockname())
-        relay.upstream.one_way_delay_s = relay.downstream.one_way_delay_s = 0.005
+        relay = wires.create_relay_over_new_link(
+            "a>b", *server.sockets[0].getsockname()
+        )
+        relay.link_to_server.one_way_delay_s = relay.link_to_client.one_way_delay_s = (
+            0.005
+        )
         await relay.start()
         reader, writer = await asyncio.open_connection("127.0.0.1", relay.port)
         async with asyncio.timeout(PATIENCE_S):
@@ -138,7 +146,7 @@ async def test_emulated_link_closes_the_connection_when_the_server_is_down(
     wires: EmulatedNetwork,
 ) -> None:
     async with echo() as (port, _):
-        relay = wires.create_relay("a>b", "127.0.0.1", port)
+        relay = wires.create_relay_over_new_link("a>b", "127.0.0.1", port)
     await relay.start()
     reader, writer = await asyncio.open_connection("127.0.0.1", relay.port)
     async with asyncio.timeout(PATIENCE_S):
@@ -157,7 +165,9 @@ async def test_many_concurrent_clients_each_get_their_own_connection(
         finally:
             streams[1].close()
 
-    words = [b"%d" % number for number in range(2 * module.SOCKET_BATCH_SIZE + 1)]
+    words = [
+        b"%d" % number for number in range(2 * module.SOCKETS_PER_HELPER_REQUEST + 1)
+    ]
     async with wired(wires) as (relay, _, _):
         assert await asyncio.gather(*(visit(relay.port, w) for w in words)) == words
 

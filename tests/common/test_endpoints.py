@@ -38,7 +38,7 @@ def test_url_credentials_become_a_basic_auth_header() -> None:
         ("http://me:Pass@[::1]:8545/", "http://me:Pass@[::1]:8545/"),
     ],
 )
-def test_pasted_endpoint_is_normalized_to_a_url(text: str, url: str) -> None:
+def test_user_entered_endpoint_url_is_normalized(text: str, url: str) -> None:
     assert parse_endpoint_url(text) == url
 
 

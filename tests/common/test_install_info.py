@@ -11,8 +11,8 @@ from chandlery.common import install_info
 from chandlery.common.install_info import (
     docs_root,
     extras_install_hint,
-    install_hint,
-    native_install_hint,
+    pip_install_hint,
+    rust_extension_install_hint,
 )
 from chandlery.common.redaction import redact_urls_in_text
 
@@ -41,22 +41,22 @@ def test_rust_extension_install_hint_uses_the_git_url_of_the_main_package(
     record(site, {"url": "https://git.example/shop.git", "vcs_info": vcs})
     address = f"git+https://git.example/shop.git@{COMMIT}"
     command = f"pip install '{address}#subdirectory=node/execution/rust'"
-    assert command in native_install_hint()
-    assert command in redact_urls_in_text(native_install_hint())
+    assert command in rust_extension_install_hint()
+    assert command in redact_urls_in_text(rust_extension_install_hint())
 
 
 @pytest.mark.parametrize("user", ["hunter2@", "ada:hunter2@", "git:hunter2@"])
 def test_install_hint_omits_credentials_from_the_git_url(site: Path, user: str) -> None:
     vcs = {"vcs": "git", "commit_id": COMMIT}
     record(site, {"url": f"https://{user}git.example/shop.git", "vcs_info": vcs})
-    assert "git+https://git.example/shop.git@" in native_install_hint()
+    assert "git+https://git.example/shop.git@" in rust_extension_install_hint()
 
 
 def test_install_hint_keeps_the_ssh_user_name(site: Path) -> None:
     vcs = {"vcs": "git", "commit_id": COMMIT}
     record(site, {"url": "ssh://git@git.example/shop.git", "vcs_info": vcs})
     assert "git+ssh://git@git.example/shop.git@" in redact_urls_in_text(
-        native_install_hint()
+        rust_extension_install_hint()
     )
 
 
@@ -67,7 +67,7 @@ def test_rust_extension_install_hint_uses_the_local_source_directory(
     source.mkdir(parents=True)
     url = (tmp_path / "my shop").as_uri()
     record(site, {"url": url, "dir_info": {}})
-    assert f"pip install '{source}'" in native_install_hint()
+    assert f"pip install '{source}'" in rust_extension_install_hint()
 
 
 def test_rust_extension_install_hint_names_the_directory_that_has_its_wheel(
@@ -77,10 +77,13 @@ def test_rust_extension_install_hint_names_the_directory_that_has_its_wheel(
     wheels.mkdir()
     url = (wheels / "chandlery-0.1.0-py3-none-any.whl").as_uri()
     record(site, {"url": url, "archive_info": {}})
-    assert "--no-index --find-links PLACE chandlery-native`" in native_install_hint()
+    assert (
+        "--no-index --find-links PLACE chandlery-native`"
+        in rust_extension_install_hint()
+    )
     (wheels / "chandlery_native-0.1.0-cp311-abi3-linux_x86_64.whl").touch()
     command = f"install --upgrade --no-index --find-links '{wheels}' chandlery-native`"
-    assert native_install_hint().endswith(command)
+    assert rust_extension_install_hint().endswith(command)
 
 
 @pytest.mark.parametrize(
@@ -90,7 +93,7 @@ def test_rust_extension_install_hint_has_a_placeholder_if_no_source_is_known(
     site: Path, origin: object
 ) -> None:
     record(site, origin)
-    assert "--no-index --find-links PLACE" in native_install_hint()
+    assert "--no-index --find-links PLACE" in rust_extension_install_hint()
 
 
 @pytest.mark.parametrize("name", ["chandlery-0.2.tar.gz", "main.zip"])
@@ -101,7 +104,7 @@ def test_rust_extension_install_hint_uses_the_archive_of_the_main_package(
     archive.touch()
     record(site, {"url": archive.as_uri(), "archive_info": {}})
     source = f"chandlery-native @ {archive.as_uri()}#subdirectory=node/execution/rust"
-    assert f"install '{source}'`" in redact_urls_in_text(native_install_hint())
+    assert f"install '{source}'`" in redact_urls_in_text(rust_extension_install_hint())
 
 
 def test_extras_install_hint_lists_the_individual_requirements(site):
@@ -120,8 +123,8 @@ def test_extras_install_hint_lists_the_individual_requirements(site):
 def test_install_hint_uses_uv_when_pip_is_missing(monkeypatch):
     monkeypatch.setitem(sys.modules, "pip", None)
     uv = f"`uv pip install --python {shlex.quote(sys.executable)} "
-    assert f"{uv}vyper`" in install_hint("vyper")
-    assert uv in native_install_hint()
+    assert f"{uv}vyper`" in pip_install_hint("vyper")
+    assert uv in rust_extension_install_hint()
 
 
 def test_installed_docs_directory_is_found_through_the_dist_info_record_file(
@@ -143,11 +146,14 @@ def test_rust_extension_install_hint_suggests_make_in_a_source_checkout(
     assert docs_root() == root
     monkeypatch.setattr(sys, "prefix", str(root / ".venv"))
     monkeypatch.chdir(root)
-    assert native_install_hint() == "run `make native`"
+    assert rust_extension_install_hint() == "run `make native`"
     monkeypatch.chdir(root.parent)
-    assert native_install_hint() == f"run `make -C {shlex.quote(str(root))} native`"
+    assert (
+        rust_extension_install_hint()
+        == f"run `make -C {shlex.quote(str(root))} native`"
+    )
     monkeypatch.setattr(sys, "prefix", "/usr")  # `make` would install it elsewhere
-    assert "node/execution/rust`" in native_install_hint()
+    assert "node/execution/rust`" in rust_extension_install_hint()
 
 
 def test_install_hint_uses_pip_of_the_running_interpreter(
@@ -155,4 +161,4 @@ def test_install_hint_uses_pip_of_the_running_interpreter(
 ) -> None:
     monkeypatch.setattr(sys, "prefix", "/usr")
     monkeypatch.setenv("PATH", "")
-    assert f"{sys.executable} -m pip install" in native_install_hint()
+    assert f"{sys.executable} -m pip install" in rust_extension_install_hint()

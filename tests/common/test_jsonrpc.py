@@ -6,7 +6,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 
-from chandlery.common.jsonrpc import TOKEN_ENV_VAR, NoResponseError, call
+from chandlery.common.jsonrpc import RPC_TOKEN_ENV_VAR, NoResponseError, call
 
 TOKEN = "a token of many characters"
 
@@ -40,11 +40,13 @@ def url() -> Iterator[str]:
 def test_rpc_token_comes_from_the_argument_or_the_environment(
     url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.delenv(TOKEN_ENV_VAR, raising=False)
-    with pytest.raises(NoResponseError, match=f"requires a token: set {TOKEN_ENV_VAR}"):
+    monkeypatch.delenv(RPC_TOKEN_ENV_VAR, raising=False)
+    with pytest.raises(
+        NoResponseError, match=f"requires a token: set {RPC_TOKEN_ENV_VAR}"
+    ):
         call(url, "eth_chainId")
     assert call(url, "eth_chainId", token=TOKEN) == "0x1"
-    monkeypatch.setenv(TOKEN_ENV_VAR, TOKEN)
+    monkeypatch.setenv(RPC_TOKEN_ENV_VAR, TOKEN)
     assert call(url, "eth_chainId") == "0x1"
     monkeypatch.setattr("chandlery.common.jsonrpc.is_private_host", lambda _: False)
     with pytest.raises(NoResponseError):  # The node now counts as remote.

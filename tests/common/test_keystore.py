@@ -211,7 +211,9 @@ SECRETS = [bytes.fromhex(key) for key in KEYS]
     ],
     ids=["ours", "no 0x", "camel case", "plain list", "anvil", "ganache", "inside"],
 )
-def test_all_account_list_formats_yield_the_same_keys(document: object) -> None:
+def test_each_supported_accounts_file_format_yields_the_same_private_keys(
+    document: object,
+) -> None:
     assert parse_private_keys(document, "accounts.json") == SECRETS
 
 
@@ -226,7 +228,7 @@ def test_invalid_private_key_is_rejected_without_showing_it(text: object) -> Non
 
 
 @pytest.mark.parametrize("document", [[], {}, 5, {"private_keys": []}, {"crypto": {}}])
-def test_account_list_without_keys_error_shows_the_expected_format(
+def test_error_for_an_accounts_file_without_keys_shows_the_expected_format(
     document: object,
 ) -> None:
     with pytest.raises(UnreadableInputError, match="what anvil writes"):

@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 
 from chandlery.common import log_files
-from chandlery.common.log_files import rotate_if_too_large
+from chandlery.common.log_files import rotate_log_if_too_large
 
 ROTATED = """
 import os, signal, sys
-from chandlery.common.log_files import reopen_on_sighup
-reopen_on_sighup()
+from chandlery.common.log_files import reopen_logs_on_sighup
+reopen_logs_on_sighup()
 print("before", flush=True)
 os.rename("log", "log.1")
 signal.raise_signal(signal.SIGHUP)
@@ -45,18 +45,18 @@ def test_sighup_reopens_the_log_at_its_original_path(tmp_path: Path) -> None:
 
 IN_A_TERMINAL = """
 import os, pty, signal, sys
-from chandlery.common.log_files import reopen_on_sighup
+from chandlery.common.log_files import reopen_logs_on_sighup
 child, _ = pty.fork()
 if not child:
-    reopen_on_sighup()
+    reopen_logs_on_sighup()
     signal.raise_signal(signal.SIGHUP)
     os._exit(0)
 sys.exit(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) != -signal.SIGHUP)
 """
 AS_A_SERVICE = """
 import signal
-from chandlery.common.log_files import reopen_on_sighup
-reopen_on_sighup()
+from chandlery.common.log_files import reopen_logs_on_sighup
+reopen_logs_on_sighup()
 signal.raise_signal(signal.SIGHUP)
 """
 
@@ -79,15 +79,15 @@ def test_oversized_log_is_rotated_while_its_writer_continues(
     log = tmp_path / "node.log"
     with log.open("ab", buffering=0) as writer:
         writer.write(b"x" * 100)
-        rotate_if_too_large(log, max_bytes=100)
+        rotate_log_if_too_large(log, max_bytes=100)
         assert log.stat().st_size == 100
         writer.write(b"y")
-        rotate_if_too_large(log, max_bytes=100)
+        rotate_log_if_too_large(log, max_bytes=100)
         writer.write(b"z")
     assert log.read_bytes() == b"z"
     assert (tmp_path / "node.log.1").read_bytes() == b"x" * 100 + b"y"
 
 
 def test_rotating_a_missing_log_does_nothing(tmp_path: Path) -> None:
-    rotate_if_too_large(tmp_path / "none", max_bytes=0)
+    rotate_log_if_too_large(tmp_path / "none", max_bytes=0)
     assert list(tmp_path.iterdir()) == []

@@ -56,10 +56,10 @@ def test_javascript_modules_are_bundled_into_one_runnable_inline_script(
     tmp_path: Path,
 ) -> None:
     page = page_of(tmp_path, MODULES)
-    assert "static/" not in page.text
-    assert "Licence" in page.text
-    assert not re.search("Not sent|Nor this", page.text)
-    (script,) = re.findall('<script type="module">(.*)</script>', page.text, re.DOTALL)
+    assert "static/" not in page.html
+    assert "Licence" in page.html
+    assert not re.search("Not sent|Nor this", page.html)
+    (script,) = re.findall('<script type="module">(.*)</script>', page.html, re.DOTALL)
     digest = base64.b64encode(hashlib.sha256(script.encode()).digest()).decode()
     assert f"script-src 'self' 'sha256-{digest}'" in page.content_security_policy
     node = shutil.which("node")

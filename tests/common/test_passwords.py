@@ -8,7 +8,7 @@ import pytest
 
 from chandlery.common.documents import ExposedSecretError, UnreadableInputError
 from chandlery.common.passwords import (
-    candidate_encodings,
+    candidate_password_encodings,
     password_from_environment,
     password_from_file,
     prompt_password,
@@ -17,28 +17,30 @@ from chandlery.common.passwords import (
 WORD = "pässword"
 
 
-def test_first_password_candidate_is_the_unnormalized_input_encoded_as_utf_8() -> None:
+def test_password_is_tried_first_as_unnormalized_utf_8() -> None:
     typed = unicodedata.normalize("NFD", WORD)
-    assert candidate_encodings("10€")[0] == b"10\xe2\x82\xac"
-    assert candidate_encodings(typed)[0] == typed.encode()
+    assert candidate_password_encodings("10€")[0] == b"10\xe2\x82\xac"
+    assert candidate_password_encodings(typed)[0] == typed.encode()
 
 
-def test_ascii_password_has_one_candidate_encoding() -> None:
+def test_ascii_password_is_tried_in_only_one_encoding() -> None:
     # A wrong password then costs only one key derivation.
-    assert candidate_encodings("plain") == [b"plain"]
+    assert candidate_password_encodings("plain") == [b"plain"]
 
 
 @pytest.mark.parametrize("form", ["NFC", "NFD"])
-def test_password_candidates_are_the_same_for_all_unicode_forms(form: str) -> None:
+def test_password_is_tried_in_the_same_encodings_whether_typed_as_nfc_or_nfd(
+    form: str,
+) -> None:
     typed = unicodedata.normalize(form, WORD)  # type: ignore[arg-type]
     composed, old = WORD.encode(), WORD.encode("latin-1")
     assert {composed, old, unicodedata.normalize("NFD", WORD).encode()} == set(
-        candidate_encodings(typed)
+        candidate_password_encodings(typed)
     )
 
 
-def test_password_candidates_include_the_nfkc_form() -> None:
-    assert b"file" in candidate_encodings("\ufb01le")
+def test_password_is_also_tried_with_nfkc_normalization() -> None:
+    assert b"file" in candidate_password_encodings("\ufb01le")
 
 
 def test_undecodable_password_bytes_from_the_environment_are_kept(
@@ -91,7 +93,7 @@ def test_password_file_readable_by_others_is_rejected(tmp_path: Path) -> None:
         password_from_file(path)
 
 
-def test_prompt_without_terminal_suggests_the_environment_variable(
+def test_password_prompt_without_a_terminal_suggests_the_environment_variable(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def nobody(prompt: str) -> str:

@@ -9,44 +9,44 @@ import pytest
 from chandlery.common import ports
 from chandlery.common.ports import (
     EPHEMERAL_RANGE_FILE,
-    LOOPBACK,
+    LOOPBACK_HOST,
     MIN_ALLOCATED_PORT,
     bind_error_advice,
     describe_bind_error,
-    free_ports,
+    find_free_ports,
     listen_dual_stack,
 )
 
 
 def test_free_ports_are_distinct() -> None:
-    assert len(set(free_ports(20))) == 20
+    assert len(set(find_free_ports(20))) == 20
 
 
 def test_free_ports_are_below_the_ephemeral_range() -> None:
     first = int(EPHEMERAL_RANGE_FILE.read_text().split()[0])
-    assert all(MIN_ALLOCATED_PORT <= port < first for port in free_ports(20))
+    assert all(MIN_ALLOCATED_PORT <= port < first for port in find_free_ports(20))
 
 
 def test_allocated_port_is_not_handed_out_twice(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    first, second = free_ports(2)
+    first, second = find_free_ports(2)
     chosen = iter([first, first, second + 1, second + 2, second + 3])
     monkeypatch.setattr(ports.random, "randint", lambda *_: next(chosen))
-    assert free_ports(1)[0] > second
-    socket.create_server((LOOPBACK, first)).close()
+    assert find_free_ports(1)[0] > second
+    socket.create_server((LOOPBACK_HOST, first)).close()
 
 
 def test_free_ports_are_found_when_the_ephemeral_range_is_unknown(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr(ports, "EPHEMERAL_RANGE_FILE", tmp_path / "absent")
-    assert len(set(free_ports(20))) == 20
+    assert len(set(find_free_ports(20))) == 20
 
 
 def test_free_ports_raises_for_a_non_local_address() -> None:
     with pytest.raises(OSError, match="assign requested address"):
-        free_ports(1, "192.0.2.1")
+        find_free_ports(1, "192.0.2.1")
 
 
 @pytest.mark.parametrize("said", ["address already in use", "[errno 98] in use"])
@@ -79,8 +79,8 @@ def test_bind_error_advice_matches_the_cause(
 
 
 def test_wildcard_listener_accepts_ipv4_and_ipv6() -> None:
-    (port,) = free_ports(1)
+    (port,) = find_free_ports(1)
     with listen_dual_stack(port, backlog=2):
-        socket.create_connection((LOOPBACK, port), 5).close()
+        socket.create_connection((LOOPBACK_HOST, port), 5).close()
         if socket.has_dualstack_ipv6():
             socket.create_connection(("::1", port), 5).close()

@@ -13,7 +13,7 @@ from chandlery.common.relay import (
     HEALTHY_LINK,
     RETRANSMISSION_TIMEOUT_S,
     LinkConditions,
-    LinkDirection,
+    OneWayLink,
     StreamPair,
     TcpRelay,
 )
@@ -77,21 +77,27 @@ async def is_silent(reader: asyncio.StreamReader) -> bool:
 
 async def test_partition_holds_bytes_back_until_it_heals() -> None:
     async with relayed() as (relay, (reader, writer), heard):
-        relay.upstream.conditions = relay.downstream.conditions = LinkConditions(
-            cut=True
+        relay.link_to_server.conditions = relay.link_to_client.conditions = (
+            LinkConditions(is_partitioned=True)
         )
         writer.write(b"second")
         assert await is_silent(reader)
         assert heard == [b"first"]
-        relay.upstream.conditions = relay.downstream.conditions = LinkConditions()
+        relay.link_to_server.conditions = relay.link_to_client.conditions = (
+            LinkConditions()
+        )
         async with asyncio.timeout(PATIENCE_S):
             assert await reader.readexactly(6) == b"second"
-        assert relay.upstream.bytes == relay.downstream.bytes == 11
+        assert (
+            relay.link_to_server.forwarded_byte_count
+            == relay.link_to_client.forwarded_byte_count
+            == 11
+        )
 
 
 async def test_one_way_partition_passes_requests_but_blocks_responses() -> None:
     async with relayed() as (relay, (reader, writer), heard):
-        relay.downstream.conditions = LinkConditions(cut=True)
+        relay.link_to_client.conditions = LinkConditions(is_partitioned=True)
         writer.write(b"second")
         await until(lambda: b"".join(heard) == b"firstsecond")
         assert await is_silent(reader)
@@ -99,7 +105,7 @@ async def test_one_way_partition_passes_requests_but_blocks_responses() -> None:
 
 async def test_partition_blocks_data_on_new_connections() -> None:
     async with relayed() as (relay, _, heard):
-        relay.upstream.conditions = LinkConditions(cut=True)
+        relay.link_to_server.conditions = LinkConditions(is_partitioned=True)
         reader, writer = await asyncio.open_connection("127.0.0.1", relay.port)
         writer.write(b"late")
         assert await is_silent(reader)
@@ -109,8 +115,8 @@ async def test_partition_blocks_data_on_new_connections() -> None:
 
 async def test_link_delay_sets_a_minimum_round_trip_time() -> None:
     async with relayed() as (relay, streams, _):
-        relay.upstream.conditions = relay.downstream.conditions = LinkConditions(
-            delay_s=0.05
+        relay.link_to_server.conditions = relay.link_to_client.conditions = (
+            LinkConditions(delay_s=0.05)
         )
         loop = asyncio.get_running_loop()
         began_s = loop.time()
@@ -118,10 +124,12 @@ async def test_link_delay_sets_a_minimum_round_trip_time() -> None:
         assert loop.time() - began_s >= 0.1
 
 
-async def test_new_connection_costs_one_extra_round_trip() -> None:
+async def test_tcp_relay_delays_a_new_connection_by_one_extra_round_trip() -> None:
     async with relayed() as (relay, streams, _):
-        relay.upstream.one_way_delay_s = relay.downstream.one_way_delay_s = 0.05
-        relay.upstream.conditions = HEALTHY_LINK  # Healing keeps the base delay.
+        relay.link_to_server.one_way_delay_s = relay.link_to_client.one_way_delay_s = (
+            0.05
+        )
+        relay.link_to_server.conditions = HEALTHY_LINK  # Healing keeps the base delay.
         loop = asyncio.get_running_loop()
         began_s = loop.time()
         assert await ask(streams, b"old") == b"old"
@@ -175,7 +183,7 @@ async def test_relay_closes_the_connection_when_the_server_is_down() -> None:
 
 
 def test_retransmission_delay_doubles_for_each_lost_packet() -> None:
-    direction = LinkDirection("seed")
+    direction = OneWayLink("seed")
     direction.conditions = LinkConditions(delay_s=1.0, packet_loss_rate=1.0)
     waits = [RETRANSMISSION_TIMEOUT_S * 2**n for n in range(6)]
     assert direction.next_packet_delay_s() == pytest.approx(1.0 + sum(waits))
@@ -183,7 +191,7 @@ def test_retransmission_delay_doubles_for_each_lost_packet() -> None:
 
 def test_packet_loss_matches_its_rate_and_is_deterministic_per_seed() -> None:
     def losses(seed: str) -> list[bool]:
-        direction = LinkDirection(seed)
+        direction = OneWayLink(seed)
         direction.conditions = LinkConditions(packet_loss_rate=0.3)
         return [direction.next_packet_delay_s() > 0 for _ in range(2000)]
 
@@ -207,14 +215,14 @@ def cut_pairs(relays: LinkRelays, names: str) -> set[tuple[str, str]]:
         for other in names:
             for relay in relays.relays_between(one, other) if one != other else []:
                 source, target = relay.name.split(">")
-                if relay.upstream.conditions.cut:
+                if relay.link_to_server.conditions.is_partitioned:
                     found.add((source, target))
-                if relay.downstream.conditions.cut:
+                if relay.link_to_client.conditions.is_partitioned:
                     found.add((target, source))
     return found
 
 
-async def test_split_partitions_only_the_links_between_the_two_sides() -> None:
+async def test_network_partition_cuts_only_the_links_between_its_two_sides() -> None:
     relays = await mesh("abcd")
     assert relays.partition_components({"c", "d"}) == 8
     across = {(x, y) for x in "ab" for y in "cd"} | {(y, x) for x in "ab" for y in "cd"}
@@ -239,7 +247,7 @@ async def test_dropping_outgoing_traffic_of_a_node_leaves_its_incoming_links_ope
     None
 ):
     relays = await mesh("abc")
-    assert relays.drop_outgoing("b") == 4
+    assert relays.drop_outgoing_traffic("b") == 4
     assert cut_pairs(relays, "abc") == {("b", "a"), ("b", "c")}
     await relays.stop()
 
@@ -250,8 +258,8 @@ def test_reset_connection_ends_its_relay_task_without_an_error() -> None:
 
     async def leave_with_an_answer_under_way() -> list[object]:
         async with relayed() as (relay, (_, writer), heard):
-            relay.upstream.conditions = LinkConditions(delay_s=0.1)
-            relay.downstream.conditions = LinkConditions(delay_s=0.02)
+            relay.link_to_server.conditions = LinkConditions(delay_s=0.1)
+            relay.link_to_client.conditions = LinkConditions(delay_s=0.02)
             writer.write(b"second")
             async with asyncio.timeout(PATIENCE_S):
                 while len(heard) < 2:  # noqa: ASYNC110
@@ -261,7 +269,9 @@ def test_reset_connection_ends_its_relay_task_without_an_error() -> None:
                 line = writer.get_extra_info("socket")
                 line.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, reset)
                 writer.transport.abort()
-                return await asyncio.gather(*relay._tasks, return_exceptions=True)
+                return await asyncio.gather(
+                    *relay._connection_tasks, return_exceptions=True
+                )
 
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         assert runner.run(leave_with_an_answer_under_way()) == [None]

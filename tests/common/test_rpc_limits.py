@@ -79,7 +79,7 @@ def test_rate_limiter_delays_calls_only_when_they_would_exceed_the_limit(
     monkeypatch.setattr(rpc_limits, "time", clock)
     pace = CallRateLimiter(5)
     clock.monotonic = lambda: 10.0
-    pace.record_sent(3)
+    pace.record_sent_calls(3)
     assert (pace.required_wait_s(2), pace.required_wait_s(3)) == (
         0,
         pytest.approx(RATE_WINDOW_S),

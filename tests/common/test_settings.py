@@ -114,7 +114,7 @@ def test_unknown_field_error_suggests_the_closest_name() -> None:
         ("http://me:secret@host", ()),
     ],
 )
-def test_invalid_value_is_shown_unless_it_may_be_secret(
+def test_error_for_an_invalid_setting_shows_its_value_unless_it_may_be_secret(
     value: object, words: tuple[str, ...]
 ) -> None:
     with pytest.raises(UnreadableInputError) as raised:

@@ -18,7 +18,7 @@ def test_wait_until_timeout_names_the_awaited_condition() -> None:
         wait_until(lambda: None, "a block", 0)
 
 
-def test_spending_within_bucket_capacity_needs_no_wait() -> None:
+def test_taking_tokens_within_the_token_bucket_capacity_needs_no_wait() -> None:
     bucket = TokenBucket(SLOW, 1_000)
     assert [bucket.take_with_overdraft(500), bucket.take_with_overdraft(500)] == [
         0.0,
@@ -26,7 +26,7 @@ def test_spending_within_bucket_capacity_needs_no_wait() -> None:
     ]
 
 
-def test_overdrawn_bucket_returns_the_time_to_refill() -> None:
+def test_overdrawing_a_token_bucket_returns_the_time_to_refill_the_deficit() -> None:
     bucket = TokenBucket(SLOW, 1_000)
     assert 500 < bucket.take_with_overdraft(2_000) <= 1_000
     assert 1_000 < bucket.take_with_overdraft(500) <= 1_500
@@ -41,9 +41,9 @@ def test_token_bucket_never_refills_beyond_its_capacity() -> None:
 def test_token_bucket_reports_whether_it_is_half_full() -> None:
     bucket = TokenBucket(SLOW, 1_000)
     bucket.take_with_overdraft(400)
-    assert bucket.is_half_full
+    assert bucket.is_at_least_half_full
     bucket.take_with_overdraft(400)
-    assert not bucket.is_half_full
+    assert not bucket.is_at_least_half_full
 
 
 def test_taking_more_tokens_than_available_fails_and_takes_none() -> None:

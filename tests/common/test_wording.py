@@ -7,12 +7,12 @@ from tests.common.wording import code_blocks, figures_in, mentions
 MESSAGE = "INVALID: node3 signed 30 of 1,200 blocks in 0.5 s (0xbb)."
 
 
-def test_mentions_helper_matches_words_in_any_order_and_case() -> None:
+def test_message_matcher_finds_expected_words_in_any_order_and_case() -> None:
     assert mentions(MESSAGE, "0xbb", "0.5 s", "30 of 1,200", "invalid", "block")
 
 
 @pytest.mark.parametrize("wrong", ["3", "5 s", "1", "200", "valid", "node33"])
-def test_mentions_helper_does_not_match_parts_of_numbers_or_words(wrong: str) -> None:
+def test_message_matcher_does_not_match_parts_of_numbers_or_words(wrong: str) -> None:
     assert not mentions(MESSAGE, "node3", wrong)
 
 

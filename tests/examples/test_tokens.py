@@ -123,7 +123,9 @@ def assert_has_every_figure(target: dict[str, Any]) -> None:
 
 @pytest.mark.system
 @pytest.mark.timeout(900)
-def test_token_example_reports_all_metrics_on_both_backends(user: User) -> None:
+def test_example_token_benchmark_reports_all_metrics_on_postgres_and_the_chain(
+    user: User,
+) -> None:
     options = "--target single --target validators-4"
     targets = user.compare(WITH_KILL % 6 + SWEEP, options)
     assert [target["name"] for target in targets] == ["single", "validators-4"]
@@ -132,13 +134,17 @@ def test_token_example_reports_all_metrics_on_both_backends(user: User) -> None:
 
 
 @pytest.mark.system
-def test_audit_catches_an_acknowledgement_before_the_commit(user: User) -> None:
+def test_audit_reports_lost_writes_if_a_server_acknowledges_before_committing(
+    user: User,
+) -> None:
     audit = user.audit_of("acknowledges-early", "knee = false" + WITH_KILL % 2, code=1)
     assert audit["lost"] > 0 == audit["duplicated"]
 
 
 @pytest.mark.system
-def test_audit_catches_a_retry_that_is_applied_twice(user: User) -> None:
+def test_audit_reports_duplicates_if_a_retried_write_is_applied_twice(
+    user: User,
+) -> None:
     audit = user.audit_of("applies-twice", WITHOUT_FAULT, code=1)
     assert audit["duplicated"] > 0 == audit["lost"]
 

@@ -154,7 +154,7 @@ def test_missing_config_file_error_suggests_init(tmp_path: Path) -> None:
         if type(field.default) is int and field.name != "standby_ms"
     ],
 )
-def test_setting_of_zero_is_rejected_kept_or_defaulted_as_its_docstring_says(
+def test_config_value_of_zero_has_the_effect_documented_for_that_setting(
     tmp_path: Path, section: str, key: str
 ) -> None:
     record = CONFIG_SECTION_CLASSES[section]

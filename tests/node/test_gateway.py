@@ -90,21 +90,24 @@ async def test_gateway_syncs_past_an_emergency_validator_change_only_if_user_acc
     chain = VerifiedChain(genesis, nodes)
     node.height = 2
     assert await asyncio.to_thread(chain.update_head)
-    assert (chain.head.number, chain.continuation_error) == (2, "")
+    assert (chain.head_header.number, chain.untrusted_chain_restart_error) == (2, "")
     node.height = 5
     caplog.clear()
     with caplog.at_level(logging.ERROR):
         for _ in range(3):
             assert not await asyncio.to_thread(chain.update_head)
-    assert (chain.head.number, RECORD in chain.continuation_error) == (2, True)
+    assert (
+        chain.head_header.number,
+        RECORD in chain.untrusted_chain_restart_error,
+    ) == (2, True)
     assert [RECORD in line for line in caplog.messages] == [True], "it is said once"
     accepted = frozenset([Hash32(bytes.fromhex(RECORD[2:]))])
-    told = VerifiedChain(replace(genesis, accepted=accepted), nodes)
+    told = VerifiedChain(replace(genesis, trusted_chain_restart_hashes=accepted), nodes)
     for height in (3, 5):
         node.height = height
         assert await asyncio.to_thread(told.update_head)
-        assert told.head.number == height
-    assert len(told.signers(3)) == 2
+        assert told.head_header.number == height
+    assert len(told.validator_set_for_block(3)) == 2
     nodes.close()
 
 
@@ -113,7 +116,7 @@ async def test_gateway_refuses_requests_after_unaccepted_emergency_validator_cha
 ) -> None:
     node.height = 2
     gateway = await Gateway.open(node.chain.genesis, [node.url], RpcConfig(port=0))
-    url = f"http://127.0.0.1:{gateway.rpc.port}"
+    url = f"http://127.0.0.1:{gateway.rpc_service.port}"
     raw = Draft(to=BUYER, value=1).sign("alice")
     async with ClientSession() as session:
 
@@ -127,7 +130,7 @@ async def test_gateway_refuses_requests_after_unaccepted_emergency_validator_cha
             node.height = 5
             await asyncio.to_thread(
                 wait_until,
-                lambda: gateway.chain.continuation_error,
+                lambda: gateway.chain.untrusted_chain_restart_error,
                 "it notices",
                 PATIENCE_S,
             )
@@ -147,9 +150,9 @@ async def test_running_gateway_reports_syncing_when_it_cannot_verify_the_newest_
     try:
         node.height, node.withheld = 2, {"qbft_getCommitCertificate"}
         await asyncio.to_thread(
-            wait_until, lambda: gateway.chain.lag_reason, "it notices", PATIENCE_S
+            wait_until, lambda: gateway.chain.head_lag_reason, "it notices", PATIENCE_S
         )
-        handlers = gateway.rpc.dispatcher.handlers(["eth_syncing"])
+        handlers = gateway.rpc_service.dispatcher.handlers(["eth_syncing"])
         syncing = await handlers["eth_syncing"]([])
         assert (syncing["currentBlock"], syncing["highestBlock"]) == ("0x1", "0x2")
     finally:
@@ -164,7 +167,7 @@ async def test_gateway_startup_retries_and_then_reports_upstream_error(
     node.height, node.outages = 2, 1
     gateway = await Gateway.open(node.chain.genesis, [node.url], RpcConfig(port=0))
     await gateway.close()
-    assert gateway.chain.head.number == 2
+    assert gateway.chain.head_header.number == 2
     node.outages = 100
     with pytest.raises(RemoteChainError, match="502"):
         await Gateway.open(node.chain.genesis, [node.url], RpcConfig(port=0))
@@ -207,7 +210,7 @@ class Server:
         return web.json_response({"id": asked["id"], "result": self._name})
 
 
-async def test_unresponsive_node_is_skipped_and_used_again_after_recovery(
+async def test_gateway_skips_an_unresponsive_upstream_node_until_it_recovers(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(f"{NODES}.REQUEST_TIMEOUT_MS", 1_000)
@@ -225,7 +228,7 @@ async def test_unresponsive_node_is_skipped_and_used_again_after_recovery(
 
         async def told() -> list[list[str]]:
             return await asyncio.to_thread(
-                lambda: list(nodes.query_all([("eth_any", [])]))
+                lambda: list(nodes.query_all_nodes([("eth_any", [])]))
             )
 
         try:

@@ -5,12 +5,12 @@ from typing import Any
 import pytest
 
 from chandlery.node.driver.metrics import (
-    ROUNDS_WITH_OWN_METRIC_LABEL,
+    MAX_ROUND_METRIC_LABEL,
     DriverMetrics,
     Histogram,
 )
 from chandlery.node.metrics import (
-    COUNTER_LABELS,
+    COUNTER_DEFINITIONS,
     HISTOGRAM_DEFINITIONS,
     NodeCollector,
     render_metrics,
@@ -33,7 +33,7 @@ def scraped(measures: DriverMetrics) -> dict[str, float]:
     return {name: float(value) for name, value in rows}
 
 
-def test_round_counts_and_durations_are_exported() -> None:
+def test_consensus_round_counts_and_durations_are_exported_to_prometheus() -> None:
     measures = DriverMetrics()
     measures.record_round_start(8, 0, 1_000)
     measures.record_round_start(8, 0, 1_200)  # The timer was only rescheduled.
@@ -41,13 +41,11 @@ def test_round_counts_and_durations_are_exported() -> None:
     measures.record_commit(1)
     measures.record_round_end(1_430)
     measures.record_round_end(1_500)
-    measures.record_commit(ROUNDS_WITH_OWN_METRIC_LABEL + 20)
+    measures.record_commit(MAX_ROUND_METRIC_LABEL + 20)
     found = scraped(measures)
     assert found['chandlery_commit_rounds_total{round="1"}'] == 1
     assert (
-        found[
-            f'chandlery_commit_rounds_total{{round="{ROUNDS_WITH_OWN_METRIC_LABEL}+"}}'
-        ]
+        found[f'chandlery_commit_rounds_total{{round="{MAX_ROUND_METRIC_LABEL}+"}}']
         == 1
     )
     assert found["chandlery_round_seconds_count"] == 2
@@ -83,6 +81,6 @@ def test_metrics_count_rejected_transactions_equivocations_and_late_messages() -
 
 def test_every_consensus_counter_and_histogram_has_a_prometheus_definition() -> None:
     measures = DriverMetrics()
-    assert set(measures.counters()) <= set(COUNTER_LABELS)
+    assert set(measures.counters()) <= set(COUNTER_DEFINITIONS)
     assert set(measures.histograms()) == set(HISTOGRAM_DEFINITIONS)
     assert Histogram().count == 0

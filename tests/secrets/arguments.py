@@ -1,7 +1,7 @@
 """A classification of every command's arguments by how they may carry a secret.
 
 Add each new argument to one of the sets below, or
-`test_every_cli_text_argument_is_classified_for_leak_tests` fails.
+`test_secret_leak_tests_list_every_cli_text_argument_exactly_once` fails.
 """
 
 import argparse
@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from importlib.metadata import EntryPoint
 from pathlib import Path
 
-from chandlery.common.commands import Parser
+from chandlery.common.commands import RedactingArgumentParser
 from chandlery.common.documents import read_toml
 from tests.closed_port import CLOSED_PORT
 
@@ -243,7 +243,7 @@ def commands() -> Iterator[Command]:
     # Read the checkout's entry points, because the installed ones may be outdated.
     entries = read_toml(PROJECT)["project"]["entry-points"][GROUP]
     for name, value in sorted(entries.items()):
-        parser = Parser(prog=f"chandlery {name}")
+        parser = RedactingArgumentParser(prog=f"chandlery {name}")
         EntryPoint(name, value, GROUP).load()(parser)
         yield from _leaves(name, parser)
 

@@ -34,7 +34,7 @@ def takes_text(action: argparse.Action) -> bool:
     return not (is_flag or action.choices or action.type in (int, float))
 
 
-def test_every_cli_text_argument_is_classified_for_leak_tests() -> None:
+def test_secret_leak_tests_list_every_cli_text_argument_exactly_once() -> None:
     arguments = {
         name_of(words, action)
         for words, parser in commands()

@@ -12,7 +12,7 @@ from urllib.request import Request, urlopen
 import psutil
 import pytest
 
-from chandlery.bench.load.generator import Calibration
+from chandlery.bench.load.generator import HttpClientCalibration
 from chandlery.node.cli.main import main
 from chandlery.node.devchain.accounts import derive_accounts
 from tests.bench.test_cli import short_scenario
@@ -20,7 +20,7 @@ from tests.node.cli.test_dev import DevProcess
 from tests.secrets import marked
 from tests.secrets.marked import files_below, found_in, parts_of, told_by
 from tests.shop_contract.rpc_node import RpcNode
-from tools.cluster import chandlery
+from tools.cluster import run_chandlery
 
 Told = Callable[[], str]
 UP = ("network", "up", "--validators", "1", "--rpc-port", "0", "--p2p-port", "0")
@@ -77,10 +77,13 @@ def test_key_import_does_not_print_or_store_the_plaintext_key(
 def test_benchmark_with_unfunded_accounts_does_not_leak_their_keys(
     tmp_path: Path, told: Told, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def calibrate(client: str) -> Calibration:
-        return Calibration(1.0, 1.0, 1.0)  # Calibration is slow and reads no secret.
+    async def calibrate(client: str) -> HttpClientCalibration:
+        # Calibration is slow and reads no secret.
+        return HttpClientCalibration(1.0, 1.0, 1.0)
 
-    monkeypatch.setattr("chandlery.bench.commands.compare.calibrate", calibrate)
+    monkeypatch.setattr(
+        "chandlery.bench.commands.compare.calibrate_http_client", calibrate
+    )
     accounts = tmp_path / "accounts.json"
     with RpcNode() as node:
         for data in marked.FILES.values():
@@ -116,7 +119,7 @@ def test_local_network_stores_secrets_only_in_key_files(tmp_path: Path) -> None:
     ):
         if words[1] == "down":
             lines = [p.info["cmdline"] or [] for p in psutil.process_iter(["cmdline"])]
-        ended = chandlery(*words, str(folder))
+        ended = run_chandlery(*words, str(folder))
         said += ended.stdout + ended.stderr
     rows = json.loads((folder / "accounts.json").read_text())
     pems = [folder / "delivery.pem", folder / "node1/tls/key.pem"]

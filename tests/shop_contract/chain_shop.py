@@ -42,7 +42,7 @@ def opened_shop() -> "HostileShop":
 
 
 class EvmShop:
-    """A fresh, empty shop owned by the account "owner"; implements ContractBackend."""
+    """An empty shop owned by the account "owner"; implements ContractCallBackend."""
 
     def __init__(self) -> None:
         evm, self.shop = _deployed(load_artifact().bytecode)

@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from chandlery.shop_contract.artifact import (
-    STATUS_BY_INDEX,
+    ORDER_STATUS_BY_INDEX,
     decode_event,
     encode_call,
     event_topic,
@@ -21,7 +21,7 @@ from chandlery.shop_contract.build import (
     compile_source,
     main,
 )
-from chandlery.shop_contract.rules import Status
+from chandlery.shop_contract.rules import OrderStatus
 from chandlery.shop_contract.rules.catalogue import OptionKind
 from tests.shop_contract.chain_shop import EvmShop
 from tests.shop_contract.evm import Evm
@@ -79,7 +79,7 @@ def test_contract_artifact_loads_without_vyper_installed() -> None:
 # The gas table must match the deployed code, and placing an order must stay cheap.
 
 
-def test_gas_table_matches_the_measured_gas() -> None:
+def test_recorded_gas_costs_of_contract_calls_match_a_fresh_measurement() -> None:
     """Regenerate the table with `python -m tests.shop_contract.gas`."""
     assert json.loads(TABLE.read_text()) == measure()
 
@@ -123,9 +123,9 @@ def test_event_topic_matches_the_emitted_log() -> None:
 
 def test_contract_constants_match_the_python_enum_positions() -> None:
     chain = EvmShop()
-    for status in list(Status)[1:]:
+    for status in list(OrderStatus)[1:]:
         _, output = chain.evm.call(chain.shop, encode_call(status.name))
-        assert STATUS_BY_INDEX[int.from_bytes(output, "big")] is status
+        assert ORDER_STATUS_BY_INDEX[int.from_bytes(output, "big")] is status
     for position, kind in enumerate(OptionKind):
         _, output = chain.evm.call(chain.shop, encode_call(kind.name))
         assert int.from_bytes(output, "big") == position

@@ -9,7 +9,7 @@ from eth_hash.auto import keccak
 
 from chandlery.shop_contract.artifact import (
     decode_event,
-    decode_result,
+    decode_return_value,
     encode_call,
     load_artifact,
     revert_reason,
@@ -112,7 +112,7 @@ def test_placing_an_order_emits_order_and_delivery_events(chain: EvmShop) -> Non
     ]
 
 
-def test_order_using_the_profile_address_emits_no_delivery_event(
+def test_order_to_the_buyers_saved_address_emits_only_the_order_placed_event(
     chain: EvmShop,
 ) -> None:
     profile = events(chain, "alice", encode_call("set_profile", b"home"))
@@ -122,7 +122,9 @@ def test_order_using_the_profile_address_emits_no_delivery_event(
     assert [name for name, _ in events(chain, "alice", call, 2000)] == ["OrderPlaced"]
 
 
-def test_every_transition_logs_status_actor_and_deadline(chain: EvmShop) -> None:
+def test_order_status_change_emits_an_event_with_status_caller_and_deadline(
+    chain: EvmShop,
+) -> None:
     chain.transact("alice", encode_call("place", *request(1)), 2000)
     moved = {"order_id": 1, "deadline": START_S + 14 * DAY, "status": 3}
     moulder = "0x" + address_of("moulder").hex()
@@ -361,7 +363,9 @@ def test_catalogue_and_stock_are_each_readable_in_one_call(
     assert view(chain, "escrowed") == 0
 
 
-def test_pausing_keeps_escrow_order_count_and_catalogue_version(chain: EvmShop) -> None:
+def test_pausing_the_shop_does_not_change_escrow_or_the_number_of_orders(
+    chain: EvmShop,
+) -> None:
     chain.transact("alice", encode_call("place", *request(1)), 2000)
     for paused in (True, True, False, False):
         chain.transact("owner", encode_call("set_paused", paused))
@@ -399,7 +403,7 @@ def test_nonpayable_functions_revert_when_sent_ether(chain: EvmShop, name: str) 
     assert (result.success, result.output) == (False, b"")
 
 
-def test_only_place_and_place_batch_are_payable() -> None:
+def test_only_the_contract_functions_that_place_orders_are_payable() -> None:
     assert set(plain_calls("payable")) == {"place/7", "place_batch/1"}
 
 
@@ -411,7 +415,7 @@ def test_deployment_makes_the_deployer_owner_and_emits_an_event() -> None:
     owners["new_owner"] = "0x" + address_of("bob").hex()
     assert decode_event(topics, data) == ("OwnershipTransferred", owners)
     _, output = evm.call(result.created, encode_call("owner"))
-    assert decode_result("owner", output) == owners["new_owner"]
+    assert decode_return_value("owner", output) == owners["new_owner"]
 
 
 def test_adding_a_catalogue_option_of_an_unknown_kind_reverts(chain: EvmShop) -> None:
@@ -440,5 +444,5 @@ def test_place_batch_returns_the_first_order_id(chain: EvmShop) -> None:
     chain.transact("bob", encode_call("place", *request(1)), 2000)
     call = encode_call("place_batch", [request(1), request(2)])
     result = chain.transact("alice", call, 4000)
-    assert decode_result("place_batch", result.output) == 2
+    assert decode_return_value("place_batch", result.output) == 2
     assert view(chain, "order_of", address_of("alice"), (2).to_bytes(32, "big")) == 3

@@ -12,7 +12,7 @@ from eth_account import Account
 from eth_utils.address import to_canonical_address
 
 from chandlery.common.ethereum import rlp
-from chandlery.shop_contract.artifact import decode_result, encode_call
+from chandlery.shop_contract.artifact import decode_return_value, encode_call
 from chandlery.shop_contract.cli import configure
 from chandlery.shop_contract.jsonrpc import ShopError
 from chandlery.shop_contract.rules import default_catalogue
@@ -43,7 +43,7 @@ def view(node: RpcNode, address: str, function: str, *arguments: object) -> Any:
     call = encode_call(function, *arguments)
     success, output = node.evm.call(to_canonical_address(address), call)
     assert success
-    return decode_result(function, output)
+    return decode_return_value(function, output)
 
 
 def test_a_deployed_shop_sells_the_whole_catalogue(

@@ -2,7 +2,11 @@
 
 import pytest
 
-from chandlery.shop_contract.artifact import decode_result, encode_call, revert_reason
+from chandlery.shop_contract.artifact import (
+    decode_return_value,
+    encode_call,
+    revert_reason,
+)
 from chandlery.shop_contract.conformance import ContractAdapter
 from chandlery.shop_contract.conformance.adapter import request_to_abi_tuple
 from chandlery.shop_contract.conformance.runner import run_setup_steps
@@ -58,7 +62,7 @@ def test_account_that_cannot_receive_can_withdraw_to_another_address(
     chain.hostile.arm(Mode.REFUSE)
     friend = chain.address("friend")
     result = chain.transact("hostile", encode_call("withdraw", friend))
-    assert decode_result("withdraw", result.output) == 1000
+    assert decode_return_value("withdraw", result.output) == 1000
     assert chain.evm.balance(friend) == PURSE + 1000
     assert owed(chain, "hostile") == 0
     assert balance(chain) == 2000
@@ -99,7 +103,7 @@ def test_reentrant_call_during_withdrawal_fails_and_moves_no_funds(
     chain.evm.fund(chain.hostile.address, money)
     chain.hostile.arm(Mode.REENTER, chain.shop, payload, money)
     result = chain.transact("hostile", encode_call("withdraw"))
-    assert decode_result("withdraw", result.output) == 1000
+    assert decode_return_value("withdraw", result.output) == 1000
     assert chain.hostile.reentered() == (1, 0)
     assert chain.evm.balance(chain.hostile.address) == 1000 + money
     assert owed(chain, "hostile") == 0

@@ -6,7 +6,11 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 
-from chandlery.shop_contract.jsonrpc import JsonRpcClient, ShopError, call_for_quantity
+from chandlery.shop_contract.jsonrpc import (
+    JsonRpcClient,
+    ShopError,
+    call_rpc_for_integer,
+)
 from tests.closed_port import CLOSED_PORT
 
 
@@ -60,4 +64,4 @@ def test_malformed_rpc_response_raises_shop_error(
     url, bodies = answering
     bodies[0] = body
     with pytest.raises(ShopError, match=told):
-        call_for_quantity(JsonRpcClient(url), "eth_chainId")
+        call_rpc_for_integer(JsonRpcClient(url), "eth_chainId")

@@ -32,12 +32,12 @@ from chandlery.shop_contract.artifact import encode_call
 from chandlery.shop_contract.conformance import ContractAdapter, ModelAdapter, OrderView
 from chandlery.shop_contract.conformance.runner import run_setup_steps
 from chandlery.shop_contract.rules import (
-    Action,
     Design,
+    OrderAction,
     OrderRequest,
-    Party,
-    Reason,
-    Rejected,
+    Rejection,
+    RejectionReason,
+    ShopRole,
     Sku,
 )
 from chandlery.shop_contract.rules.catalogue import OptionKind
@@ -129,7 +129,7 @@ class ShopMachine(RuleBasedStateMachine):
         ]
         assert answers[0] == answers[1], operation
         answer = answers[0]
-        return str(answer.reason) if isinstance(answer, Rejected) else None
+        return str(answer.reason) if isinstance(answer, Rejection) else None
 
     # Customers
 
@@ -175,7 +175,7 @@ class ShopMachine(RuleBasedStateMachine):
 
     @rule(who=people, verb=st.sampled_from(VERBS), pick=picks)
     def act(self, who: str, verb: str, pick: int) -> None:
-        self.both("act", who, Action(verb), pick % (len(self.rules.orders) + 2))
+        self.both("act", who, OrderAction(verb), pick % (len(self.rules.orders) + 2))
 
     @precondition(lambda self: self.waiting())
     @rule(pick=picks, choice=st.integers(0, 5))
@@ -194,7 +194,7 @@ class ShopMachine(RuleBasedStateMachine):
             "cancel": (order.buyer,),
             "expire": (order.buyer, owner),
         }.get(verb, (owner,))
-        self.both("act", doers[choice % len(doers)], Action(verb), number)
+        self.both("act", doers[choice % len(doers)], OrderAction(verb), number)
 
     def waiting(self) -> list[int]:
         return [n for n, order in enumerate(self.rules.orders, 1) if order.deadline_s]
@@ -221,7 +221,9 @@ class ShopMachine(RuleBasedStateMachine):
     @rule(mode=st.sampled_from((Mode.REFUSE, Mode.SHOUT)))
     def withdraw_and_refuse(self, mode: Mode) -> None:
         self.chain.hostile.arm(mode)
-        assert self.contract.withdraw("hostile") == Rejected(Reason.PAYMENT_FAILED)
+        assert self.contract.withdraw("hostile") == Rejection(
+            RejectionReason.PAYMENT_FAILED
+        )
 
     @precondition(lambda self: self.is_owed("hostile"))
     @rule(
@@ -269,7 +271,7 @@ class ShopMachine(RuleBasedStateMachine):
             case 0:
                 self.both("set_paused", who, on)
             case 1 | 2:
-                party = (Party.MOULDER, Party.COURIER)[what - 1]
+                party = (ShopRole.MOULDER, ShopRole.COURIER)[what - 1]
                 self.both("set_role", who, party, other, on)
             case 3:
                 self.both("transfer_ownership", who, other)
@@ -364,7 +366,7 @@ class ShopMachine(RuleBasedStateMachine):
         for number, order in enumerate(self.rules.orders, 1):
             if order.deadline_s:
                 who = order.buyer if number % 2 else self.rules.owner
-                assert self.both("act", who, Action.EXPIRE, number) is None
+                assert self.both("act", who, OrderAction.EXPIRE, number) is None
         if self.forced:
             data = encode_call("claim_surplus")
             assert self.chain.transact(self.rules.owner, data).success

@@ -9,11 +9,11 @@ from chandlery.common.timing import wait_until
 from tools import block_counts, cpu_parts
 from tools.block_counts import (
     EVENT_LOOP_THREAD_NAME,
+    EVENT_LOOP_WAKE_UPS_LABEL,
     FRAMES_SENT_LABEL,
     FSYNCS_LABEL,
     SYSTEM_CALLS_LABEL,
     THREAD_HAND_OFFS_LABEL,
-    WAKE_UPS_LABEL,
     OperationCounts,
     RequiredOperationCounts,
     count_traced_syscalls,
@@ -39,7 +39,7 @@ def test_strace_parser_counts_an_interrupted_system_call_once() -> None:
         (SYSTEM_CALLS_LABEL, "fdatasync"): 1,
         (SYSTEM_CALLS_LABEL, "epoll_pwait"): 2,
         (FSYNCS_LABEL, "disk"): 1,
-        (WAKE_UPS_LABEL, ""): 1,
+        (EVENT_LOOP_WAKE_UPS_LABEL, ""): 1,
     }
 
 
@@ -48,7 +48,7 @@ def test_report_shows_frames_and_fsyncs_per_block_beside_theoretical_minimum() -
         {(FRAMES_SENT_LABEL, "PrepareMessage"): 120, (FRAMES_SENT_LABEL, "Status"): 30}
     )
     shown = format_counts_table(
-        counts, 10, RequiredOperationCounts(validators=4, quorum=3, orders=0)
+        counts, 10, RequiredOperationCounts(validator_count=4, quorum_size=3, orders=0)
     )
     rows = [line.split() for line in shown.splitlines()]
     assert ["frames", "sent", "15.0", "18"] in rows
@@ -62,15 +62,19 @@ def measured(tmp_path_factory: pytest.TempPathFactory) -> tuple[OperationCounts,
     them can have worked meanwhile.
     """
     directory = tmp_path_factory.mktemp("counts") / "net"
-    with cpu_parts.running(directory, NO_TIMEOUTS, block_counts.start_node) as network:
+    with cpu_parts.running_network(
+        directory, NO_TIMEOUTS, block_counts.start_instrumented_node
+    ) as network:
 
         def heights() -> list[int]:
             urls = [place.rpc_url for place in network.local_nodes]
-            return [int(cpu_parts.call(url, "eth_blockNumber"), 16) for url in urls]
+            return [int(cpu_parts.call_rpc(url, "eth_blockNumber"), 16) for url in urls]
 
         def is_full_mesh() -> bool:
             urls = [place.rpc_url for place in network.local_nodes]
-            return all(cpu_parts.call(url, "net_peerCount") == "0x3" for url in urls)
+            return all(
+                cpu_parts.call_rpc(url, "net_peerCount") == "0x3" for url in urls
+            )
 
         wait_until(is_full_mesh, "a full mesh", 300)
         connected = max(heights())
@@ -95,7 +99,7 @@ def test_each_consensus_message_is_sent_once_to_each_peer(
 
 @pytest.mark.system
 @pytest.mark.timeout(900)
-def test_disk_thread_calls_per_block_are_bounded(
+def test_number_of_jobs_sent_to_the_disk_io_thread_per_block_is_bounded(
     measured: tuple[OperationCounts, int],
 ) -> None:
     counts, heights = measured
@@ -116,4 +120,4 @@ def test_fsyncs_per_block_are_bounded_and_never_on_the_event_loop(
     counts, heights = measured
     assert 0 < counts[FSYNCS_LABEL, "disk"] <= (4 * 4 + 1 + 1) * heights
     assert counts[FSYNCS_LABEL, EVENT_LOOP_THREAD_NAME] == 0
-    assert counts[WAKE_UPS_LABEL, ""] > 0
+    assert counts[EVENT_LOOP_WAKE_UPS_LABEL, ""] > 0

@@ -32,30 +32,34 @@ def test_nodes_answer_transfers_with_bounded_memory_under_every_flood_attack(
     timing overhead.
     """
     rows = flood.run_floods(tmp_path, SECONDS, list(FLOODS))
-    assert flood.violations(rows) == [], [row.format_row() for row in rows]
+    assert flood.collect_limit_violations(rows) == [], [
+        row.format_row() for row in rows
+    ]
 
 
 def row_of(kind: str, ratio: float, unanswered: int = 0) -> flood.FloodResult:
-    before = flood.LoadResult(20, 0, {"node1": 100}, 1, 0)
-    during = replace(before, p99_ms=20 * ratio, unanswered_transfer_count=unanswered)
+    before = flood.TransferLoadMeasurements(20, 0, {"node1": 100}, 1, 0)
+    during = replace(
+        before, p99_latency_ms=20 * ratio, unanswered_transfer_count=unanswered
+    )
     return flood.FloodResult(kind, before, during, ConnectionStats(made=1))
 
 
 def test_high_latency_is_printed_but_does_not_fail_the_flood_test() -> None:
     row = row_of("pings", 9)
-    assert flood.violations([row]) == []
+    assert flood.collect_limit_violations([row]) == []
     assert "9.00" in row.format_row()
-    assert len(row.format_row()) == len(flood.HEADER)
+    assert len(row.format_row()) == len(flood.RESULTS_TABLE_HEADER)
 
 
 def test_unanswered_transfers_and_memory_growth_fail_the_flood_test() -> None:
     row = row_of("pings", 1, unanswered=3)
     grown = replace(
         row,
-        load_during_flood=replace(
-            row.load_during_flood, peak_memory_mib_by_node={"node1": 1_000}
+        result_during_flood=replace(
+            row.result_during_flood, peak_memory_mib_by_node={"node1": 1_000}
         ),
     )
-    lost, memory = flood.violations([grown])
+    lost, memory = flood.collect_limit_violations([grown])
     assert "3 transfers unanswered" in lost
     assert "grew by 900 MiB" in memory

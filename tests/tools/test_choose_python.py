@@ -14,7 +14,7 @@ from tools import choose_python
 from tools.choose_python import (
     DEFAULT_PYTHON,
     best_python_on_path,
-    is_usable,
+    meets_build_requirements,
     probe_optimized_python_version,
 )
 
@@ -51,19 +51,23 @@ def test_a_python_without_ensurepip_or_headers_is_not_usable(monkeypatch, tmp_pa
     monkeypatch.setattr(choose_python, "REQUIRED_MODULES", ("ensurepip",))
     monkeypatch.setitem(sys.modules, "ensurepip", sys)
     monkeypatch.setattr(sysconfig, "get_path", lambda _: str(tmp_path))
-    assert not is_usable()
+    assert not meets_build_requirements()
     (tmp_path / "Python.h").touch()
-    assert is_usable()
+    assert meets_build_requirements()
     monkeypatch.setitem(sys.modules, "ensurepip", None)
-    assert not is_usable()
+    assert not meets_build_requirements()
 
 
 def test_subprocess_and_in_process_checks_agree_on_whether_python_is_optimized():
-    expected = sysconfig.get_python_version() if is_optimized() and is_usable() else ""
+    expected = (
+        sysconfig.get_python_version()
+        if is_optimized() and meets_build_requirements()
+        else ""
+    )
     assert probe_optimized_python_version(Path(sys.executable)) == expected
 
 
-def test_slow_broken_and_unsupported_builds_are_skipped(tmp_path):
+def test_python_selection_skips_slow_broken_and_unsupported_interpreters(tmp_path):
     first, second = tmp_path / "first", tmp_path / "second"
     program(first / "python3", "echo")
     program(first / "python3.12", "echo 3.12; exit 127")

@@ -10,11 +10,11 @@ import pytest
 
 from chandlery.node.primitives import secp256k1
 from tools import cluster, cpu_parts
-from tools.cpu_floor import RequiredOperation, required_block_operations
+from tools.cpu_floor import ProtocolOperationCost, measure_required_operation_costs
 from tools.cpu_parts import (
     CpuBreakdown,
     CpuReading,
-    cpu_per_block_or_order,
+    cpu_breakdown_between_readings,
     format_cpu_table,
 )
 from tools.profiler import OTHER_CATEGORY, call_stack_category
@@ -34,7 +34,7 @@ class Caller:
 def test_profiler_attributes_a_stack_in_secp256k1_to_the_signatures_category() -> None:
     signature = Caller()
     with pytest.raises(secp256k1.SignatureError):
-        secp256k1.recover(bytes(32), signature)  # type: ignore[arg-type]
+        secp256k1.recover_signer_address(bytes(32), signature)  # type: ignore[arg-type]
     assert signature.job == "signatures"
     assert call_stack_category(sys._getframe()) == OTHER_CATEGORY
 
@@ -47,12 +47,14 @@ def reading(at_s: float, loop_s: float, evm_s: float) -> CpuReading:
 
 def test_idle_cpu_time_is_subtracted_from_the_cost_per_order() -> None:
     rested, before, after = reading(0, 1, 0), reading(10, 2, 0), reading(20, 5, 0.5)
-    idle = cpu_per_block_or_order(rested, before, 10)
-    assert idle.threads == {"loop": pytest.approx(100_000)}
-    found = cpu_per_block_or_order(before, after, 4, idle)
-    assert list(found.threads.values()) == list(found.categories.values())
-    assert found.total == pytest.approx(500_000), "3 s, of which 1 s is idle"
-    assert found.evm == pytest.approx(125_000)
+    idle = cpu_breakdown_between_readings(rested, before, 10)
+    assert idle.cpu_us_by_thread == {"loop": pytest.approx(100_000)}
+    found = cpu_breakdown_between_readings(before, after, 4, idle)
+    assert list(found.cpu_us_by_thread.values()) == list(
+        found.cpu_us_by_category.values()
+    )
+    assert found.total_cpu_us == pytest.approx(500_000), "3 s, of which 1 s is idle"
+    assert found.evm_cpu_us == pytest.approx(125_000)
 
 
 def test_cpu_report_shows_the_time_spent_above_the_theoretical_minimum() -> None:
@@ -60,7 +62,7 @@ def test_cpu_report_shows_the_time_spent_above_the_theoretical_minimum() -> None
         {"loop": 800, "disk": 200}, {"driver": 3, OTHER_CATEGORY: 1}, 0
     )
     shown = format_cpu_table(
-        "one block", parts, [RequiredOperation("signatures made", 5, 50)]
+        "one block", parts, [ProtocolOperationCost("signatures made", 5, 50)]
     )
     assert "one block: 1,000 us" in shown
     rows = [line.split() for line in shown.splitlines()]
@@ -73,12 +75,14 @@ def test_cpu_cost_model_counts_no_fewer_operations_for_one_order_than_for_none(
     tmp_path: Path,
 ) -> None:
     empty, one = (
-        required_block_operations(tmp_path, 0, orders=0),
-        required_block_operations(tmp_path, 0, orders=1),
+        measure_required_operation_costs(tmp_path, 0, orders=0),
+        measure_required_operation_costs(tmp_path, 0, orders=1),
     )
     for less, more in zip(empty, one, strict=True):
-        assert less.count <= more.count
-    assert all(need.each_us > 0 for need in empty if need.what != "EVM and state")
+        assert less.count_per_block <= more.count_per_block
+    assert all(
+        need.cpu_us_per_operation > 0 for need in empty if need.name != "EVM and state"
+    )
 
 
 def test_cpu_comparison_runs_half_the_nodes_with_another_python(
@@ -106,7 +110,7 @@ def test_nodes_that_fail_to_start_in_time_are_killed(
         return started[-1]
 
     with pytest.raises(TimeoutError):
-        cpu_parts.Network(
+        cpu_parts.ValidatorNetwork(
             tmp_path / "net", cpu_parts.EMPTY_BLOCKS_CONSENSUS_CONFIG, start
         )
     assert [process.returncode for process in started] == [-9] * 4

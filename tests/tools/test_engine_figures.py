@@ -4,12 +4,12 @@ and progress.
 
 import pytest
 
-from tools.engine_figures import BLOCK_PROCESSING_PHASES, Progress, main
+from tools.engine_figures import BLOCK_PROCESSING_PHASES, ProgressPrinter, main
 
 NATIVE = "the native executor is not installed"
 
 
-def test_engine_benchmark_prints_phase_times_for_each_block_size(capsys):
+def test_evm_benchmark_prints_the_time_of_each_processing_phase_per_block_size(capsys):
     pytest.importorskip("chandlery_native", reason=NATIVE)
     pytest.importorskip("eth", reason="py-evm is not installed")
     sizes = ["--slots", "50", "--blocks", "1", "10"]
@@ -33,7 +33,7 @@ def test_engine_benchmark_prints_phase_times_for_each_block_size(capsys):
         assert process > recover
 
 
-def test_memory_benchmark_reports_usage_from_first_to_last_order(capsys):
+def test_memory_benchmark_prints_memory_use_at_increasing_order_counts(capsys):
     pytest.importorskip("chandlery_native", reason=NATIVE)
     assert main(["--memory", "1500"]) == 0
     rows = [line.split() for line in capsys.readouterr().out.splitlines()[3:]]
@@ -48,10 +48,10 @@ def test_invalid_order_count_argument_is_rejected(capsys, text):
     assert f"{text!r} is not a number of orders" in capsys.readouterr().err
 
 
-def test_progress_is_printed_to_stderr(capsys):
-    progress = Progress(2_000, every_s=0)
-    progress.show(0)
-    progress.show(500)
+def test_evm_benchmark_prints_its_progress_to_stderr(capsys):
+    progress = ProgressPrinter(2_000, every_s=0)
+    progress.print_if_due(0)
+    progress.print_if_due(500)
     out, err = capsys.readouterr()
     assert out == ""
     assert err.startswith("500 of 2,000 orders in ")

@@ -14,17 +14,17 @@ from chandlery.bench.running.session import run_event_loop
 from chandlery.bench.workload.reading import find_scenario, load_scenario
 from chandlery.bench.workload.scenario import SweepSettings
 from tools.overload import (
-    HEADER,
-    LoadResult,
-    find_max_rate,
+    RESULTS_TABLE_HEADER,
+    LoadLevelResult,
+    failed_check_messages,
+    find_max_sustained_session_rate,
     format_row,
     measure_load_level,
     scenarios_by_load_level,
     summarize_trial,
-    violations,
 )
 
-USUAL = LoadResult("usual", 800, 1.0, 400, 150, 0.3, 0, (), (1.0, 0.5))
+USUAL = LoadLevelResult("usual", 800, 1.0, 400, 150, 0.3, 0, (), (1.0, 0.5))
 SHORT = replace(
     scenarios_by_load_level("synthetic", 40, [2], 2)["1 times"], past_orders=0
 )
@@ -47,8 +47,8 @@ def test_poor_throughput_and_latency_do_not_fail_the_overload_test() -> None:
         latency_ms_p50=9_000,
         longest_block_gap_s=5.0,
     )
-    assert not list(violations(row, USUAL))
-    assert len(format_row(row, USUAL)) == len(HEADER)
+    assert not list(failed_check_messages(row, USUAL))
+    assert len(format_row(row, USUAL)) == len(RESULTS_TABLE_HEADER)
 
 
 @pytest.mark.parametrize(
@@ -60,8 +60,10 @@ def test_poor_throughput_and_latency_do_not_fail_the_overload_test() -> None:
         (replace(USUAL, failed_checks=("money",)), "a check failed: money"),
     ],
 )
-def test_each_violated_overload_check_is_reported(row: LoadResult, words: str) -> None:
-    (said,) = violations(row, USUAL)
+def test_each_violated_overload_check_is_reported(
+    row: LoadLevelResult, words: str
+) -> None:
+    (said,) = failed_check_messages(row, USUAL)
     assert words in said
 
 
@@ -83,7 +85,7 @@ def test_only_processes_of_the_system_under_test_are_moved_into_the_cgroup(
     folder: Path, raw: RawTrial
 ) -> None:
     moved = {int(pid) for pid in (folder / "cgroup.procs").read_text().split()}
-    assert moved == {one["pid"] for one in raw.components[0]["components"]}
+    assert moved == {one["pid"] for one in raw.component_samples[0]["components"]}
 
 
 @pytest.mark.parametrize(("within_ms", "found"), [(9_000, 80), (0.001, None)])
@@ -100,7 +102,9 @@ def test_maximum_throughput_search_runs_the_system_under_test_in_a_cgroup(
             baseline.objective, order_latency_ms=within_ms, order_quantile=0.5
         ),
     )
-    search = find_max_rate("synthetic", brief, tmp_path, Terminal(), tmp_path)
+    search = find_max_sustained_session_rate(
+        "synthetic", brief, tmp_path, Terminal(), tmp_path
+    )
     assert run_event_loop(search) == found
     assert (tmp_path / "cgroup.procs").read_text()
 
@@ -136,7 +140,7 @@ def test_longest_block_gap_is_measured_between_warm_up_and_load_end(
     blocks = [{"final_ns": s * NS_PER_S, "transactions": 1} for s in blocks_s]
     assert (
         summarize_trial(
-            "it", replace(raw, observations=blocks), SHORT
+            "it", replace(raw, client_observations=blocks), SHORT
         ).longest_block_gap_s
         == block_gap_s
     )

@@ -19,7 +19,7 @@ from tools.request_cpu import (
 )
 
 
-def test_request_cpu_of_nodes_is_reported_relative_to_a_bare_server(
+def test_node_cpu_time_per_request_is_reported_relative_to_a_minimal_server(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(request_cpu, "REQUESTS_PER_CLIENT_PER_BATCH", 2)
@@ -36,7 +36,9 @@ def test_request_cpu_of_nodes_is_reported_relative_to_a_bare_server(
 
 
 @pytest.mark.parametrize("body", [b'{"error":{"code":-32005}}', b'{"res'])
-def test_error_or_truncated_response_aborts_the_measurement(body: bytes) -> None:
+def test_rpc_cpu_benchmark_raises_on_an_error_or_truncated_response(
+    body: bytes,
+) -> None:
     client, server = socket.socketpair()
     with client, server:
         server.sendall(HTTP_RESPONSE_TEMPLATE % (len(body), body))

@@ -15,11 +15,11 @@ from chandlery.bench.results.folder import (
 )
 from tools import results
 from tools.results import (
-    ORIGIN,
+    PROVENANCE_FILE,
     PythonModuleRunner,
-    check_measurement_origin,
     git,
     locked_work_dir,
+    record_or_verify_provenance,
     run_unfinished_measurements,
 )
 
@@ -74,7 +74,7 @@ class FakeRunner:
             figures = {"valid": is_valid, "complete": is_valid, "targets": targets}
             write_json(run / "figures.json", figures)
             state = {"failures": ["timed out"] * (outcome == "error")}
-            write_json(RunFolder(run).target("single") / "target.json", state)
+            write_json(RunFolder(run).target_folder("single") / "target.json", state)
             (run / "report.html").touch()
         if outcome == "interrupt":
             raise KeyboardInterrupt
@@ -96,7 +96,7 @@ def test_interrupted_measurement_resumes_without_repeating_finished_runs(root, w
     assert run.calls == [*STEPS[:5], "resume scaling", "standard"]
 
 
-def test_crashed_run_is_not_treated_as_finished(root, work):
+def test_crashed_benchmark_run_is_resumed_on_the_next_invocation(root, work):
     run = FakeRunner(world=["interrupt", "crash"])
     with pytest.raises(KeyboardInterrupt):
         run_unfinished_measurements(root, work, run)
@@ -122,31 +122,33 @@ def test_incomplete_benchmark_run_is_resumed_at_most_once(root, work, outcome):
 
 
 @pytest.mark.parametrize("name", ["node/main.py", "node/new.py"])
-def test_measurement_is_refused_with_uncommitted_code(root, work, name):
+def test_benchmark_refuses_to_run_with_uncommitted_code_changes(root, work, name):
     (root / name).write_text("edited")
     with pytest.raises(BenchError, match=f"(?s)uncommitted.*{name}"):
-        check_measurement_origin(root, work)
-    assert not (work / ORIGIN).exists()
+        record_or_verify_provenance(root, work)
+    assert not (work / PROVENANCE_FILE).exists()
 
 
-def test_measurements_from_different_code_are_not_reused(root, work):
-    check_measurement_origin(root, work)
+def test_benchmark_refuses_to_resume_after_the_source_code_changed(root, work):
+    record_or_verify_provenance(root, work)
     commit(root, "node/main.py")
     with pytest.raises(BenchError, match=r"node/main\.py has changed"):
-        check_measurement_origin(root, work)
+        record_or_verify_provenance(root, work)
 
 
 @pytest.mark.parametrize(("part", "key"), [("machine", "cpu"), ("packages", "orjson")])
-def test_measurements_from_another_installation_are_not_reused(root, work, part, key):
-    check_measurement_origin(root, work)
-    origin = read_json(work / ORIGIN)
+def test_benchmark_refuses_to_resume_with_another_cpu_or_package_version(
+    root, work, part, key
+):
+    record_or_verify_provenance(root, work)
+    origin = read_json(work / PROVENANCE_FILE)
     origin[part][key] = "another"
-    write_json(work / ORIGIN, origin)
+    write_json(work / PROVENANCE_FILE, origin)
     with pytest.raises(BenchError, match=f"{key}: another"):
-        check_measurement_origin(root, work)
+        record_or_verify_provenance(root, work)
 
 
-def test_two_measurements_cannot_run_at_the_same_time(work):
+def test_second_benchmark_cannot_lock_a_work_directory_that_is_in_use(work):
     with (
         locked_work_dir(work),
         pytest.raises(BenchError, match="still measuring"),
@@ -155,7 +157,7 @@ def test_two_measurements_cannot_run_at_the_same_time(work):
         pass
 
 
-def test_sigterm_is_forwarded_to_the_measurement_and_ends_the_command(
+def test_sigterm_is_forwarded_to_the_benchmark_subprocess_and_stops_its_parent(
     work, monkeypatch
 ):
     (work / "stopping.py").write_text(

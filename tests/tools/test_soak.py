@@ -10,10 +10,10 @@ import pytest
 from tools.soak import (
     MILLION,
     ResourceSample,
-    fit_slope,
-    fit_slopes,
-    growth_violations,
-    memory_growth,
+    fit_growth_slopes_by_node,
+    fit_resource_growth_slope,
+    memory_growth_mb_by_node,
+    memory_growth_violations,
     memory_leak_messages,
     too_few_samples_messages,
 )
@@ -43,33 +43,37 @@ def samples(
 
 
 def test_memory_leak_of_one_kilobyte_per_block_is_detected() -> None:
-    slopes = fit_slopes(samples(KILOBYTE_A_BLOCK))
+    slopes = fit_growth_slopes_by_node(samples(KILOBYTE_A_BLOCK))
     found = slopes["node1"]["memory"]
-    assert found.value == pytest.approx(KILOBYTE_A_BLOCK, abs=3 * found.error)
+    assert found.per_million_blocks == pytest.approx(
+        KILOBYTE_A_BLOCK, abs=3 * found.standard_error
+    )
     (sentence,) = memory_leak_messages(slopes)
     assert sentence.startswith("node1: a million blocks add ")
 
 
-def test_steady_memory_reports_no_leak_and_the_true_disk_growth() -> None:
-    slopes = fit_slopes(samples(0.0))
+def test_soak_analysis_reports_no_leak_if_disk_use_grows_but_memory_is_steady() -> None:
+    slopes = fit_growth_slopes_by_node(samples(0.0))
     assert memory_leak_messages(slopes) == too_few_samples_messages(slopes) == []
-    assert slopes["node1"]["disk"].value == pytest.approx(400)
-    assert slopes["node1"]["logs"].value == pytest.approx(0)
-    assert slopes["node1"]["files"].value == pytest.approx(0)
+    assert slopes["node1"]["disk"].per_million_blocks == pytest.approx(400)
+    assert slopes["node1"]["logs"].per_million_blocks == pytest.approx(0)
+    assert slopes["node1"]["files"].per_million_blocks == pytest.approx(0)
 
 
 def test_short_soak_run_is_reported_as_inconclusive() -> None:
     (sentence,) = too_few_samples_messages(
-        fit_slopes(samples(KILOBYTE_A_BLOCK, each=30))
+        fit_growth_slopes_by_node(samples(KILOBYTE_A_BLOCK, each=30))
     )
     assert "give it more HOURS" in sentence
 
 
-def test_single_sample_per_process_reports_no_leak() -> None:
+def test_no_memory_leak_is_reported_from_a_single_sample_per_process() -> None:
     (first, *_) = samples(KILOBYTE_A_BLOCK)
-    assert fit_slope([[(1, 2)]]).error == float("inf")
+    assert fit_resource_growth_slope([[(1, 2)]]).standard_error == float("inf")
     assert (
-        memory_leak_messages(fit_slopes([first, replace(first, pid=9, height=900)]))
+        memory_leak_messages(
+            fit_growth_slopes_by_node([first, replace(first, pid=9, height=900)])
+        )
         == []
     )
 
@@ -79,10 +83,12 @@ def test_memory_growth_ignores_the_first_tenth_of_the_run() -> None:
         ResourceSample("node1", 1, height, (70 + min(height, 1_000) / 20, 0, 0, 0))
         for height in range(0, 10_001, 100)
     ]
-    assert memory_growth(filling, 10_000) == {"node1": 0}
+    assert memory_growth_mb_by_node(filling, 10_000) == {"node1": 0}
     growing = [
         ResourceSample("node2", 2, height, (70 + height / 500, 0, 0, 0))
         for height in range(0, 10_001, 100)
     ]
-    (sentence,) = growth_violations(memory_growth([*filling, *growing], 10_000))
+    (sentence,) = memory_growth_violations(
+        memory_growth_mb_by_node([*filling, *growing], 10_000)
+    )
     assert sentence.startswith("node2 gained 17.")

@@ -6,10 +6,14 @@ import re
 import tomllib
 from collections.abc import Iterator
 
-from chandlery.common.commands import ExitCode, Parser
-from chandlery.node.cli.main import COMMAND_GROUPS, ENTRY_POINT_GROUP
-from tools.reference.markdown import format_code_spans, table
-from tools.reference.source import NO_DESCRIPTION_TEXT, ROOT, docstrings_by_name
+from chandlery.common.commands import ExitCode, RedactingArgumentParser
+from chandlery.node.cli.main import COMMAND_ENTRY_POINT_GROUP, COMMAND_GROUPS
+from tools.reference.markdown import format_code_spans, format_table
+from tools.reference.source import (
+    NO_DESCRIPTION_TEXT,
+    REPOSITORY_ROOT,
+    docstrings_by_name,
+)
 
 
 def command_parsers() -> dict[str, argparse.ArgumentParser]:
@@ -18,17 +22,19 @@ def command_parsers() -> dict[str, argparse.ArgumentParser]:
     The commands are read from pyproject.toml rather than from the installed entry
     points, so that commands from other packages do not appear in the reference.
     """
-    project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
-    found: dict[str, argparse.ArgumentParser] = {}
+    project = tomllib.loads(
+        (REPOSITORY_ROOT / "pyproject.toml").read_text(encoding="utf-8")
+    )
+    parsers: dict[str, argparse.ArgumentParser] = {}
     for name, configure in project["project"]["entry-points"][
-        ENTRY_POINT_GROUP
+        COMMAND_ENTRY_POINT_GROUP
     ].items():
-        found[name] = Parser(prog=f"chandlery {name}")
-        pkgutil.resolve_name(configure)(found[name])
-    return found
+        parsers[name] = RedactingArgumentParser(prog=f"chandlery {name}")
+        pkgutil.resolve_name(configure)(parsers[name])
+    return parsers
 
 
-def blocks() -> Iterator[str]:
+def markdown_blocks() -> Iterator[str]:
     """Yield the list of commands, the exit codes, and a section for each command."""
     commands = command_parsers()
     yield (
@@ -38,7 +44,7 @@ def blocks() -> Iterator[str]:
     )
     groups = {name: title for title, names in COMMAND_GROUPS.items() for name in names}
     order = sorted(commands, key=list(groups).index)
-    yield table(
+    yield format_table(
         ("Command", "Group", "Purpose"),
         (
             (
@@ -51,14 +57,16 @@ def blocks() -> Iterator[str]:
     )
     yield "## Exit codes"
     meanings = docstrings_by_name(ExitCode)
-    yield table(
+    yield format_table(
         ("Code", "Meaning"), ((str(c.value), meanings[c.name]) for c in ExitCode)
     )
     for name in order:
-        yield from command(commands[name], f"chandlery {name}", f"chandlery {name}")
+        yield from render_command_sections(
+            commands[name], f"chandlery {name}", f"chandlery {name}"
+        )
 
 
-def command(
+def render_command_sections(
     parser: argparse.ArgumentParser, title: str, usage: str, listed_as: str = ""
 ) -> Iterator[str]:
     """Yield the Markdown sections for a command and its subcommands.
@@ -72,14 +80,16 @@ def command(
             subcommands.append(action)
         elif action.dest != "help" and action.help != argparse.SUPPRESS:
             arguments.append(action)
-    usage = " ".join([usage, *map(_argument_usage, filter(_is_in_usage, arguments))])
+    usage = " ".join(
+        [usage, *map(_argument_usage, filter(_is_required_or_positional, arguments))]
+    )
     yield f"{'#' * len(title.split())} {title}"
     sentence = listed_as and f"{listed_as[0].upper()}{listed_as[1:]}."
     yield parser.description or sentence or f"{title}: {NO_DESCRIPTION_TEXT}"
     if not subcommands:
-        has_options = not all(map(_is_in_usage, arguments))
+        has_options = not all(map(_is_required_or_positional, arguments))
         yield f"Usage: `{usage}{' [OPTIONS]' * has_options}`"
-    yield table(
+    yield format_table(
         ("Argument", "Description"),
         (
             (_format_argument_names(action), _argument_description(parser, action))
@@ -89,12 +99,12 @@ def command(
     yield parser.epilog or ""
     for action in subcommands:
         helps = {choice.dest: choice.help for choice in action._choices_actions}
-        for name, inner in action.choices.items():
-            words = f"{title} {name}", f"{usage} {name}", helps.get(name) or ""
-            yield from command(inner, *words)
+        for name, subparser in action.choices.items():
+            args = f"{title} {name}", f"{usage} {name}", helps.get(name) or ""
+            yield from render_command_sections(subparser, *args)
 
 
-def _is_in_usage(action: argparse.Action) -> bool:
+def _is_required_or_positional(action: argparse.Action) -> bool:
     return action.required or not action.option_strings
 
 
@@ -103,9 +113,11 @@ def _argument_placeholder(action: argparse.Action) -> str:
 
 
 def _argument_usage(action: argparse.Action) -> str:
-    shapes: dict[object, str] = {"?": "[{}]", "*": "[{} ...]", "+": "{} ..."}
-    word = shapes.get(action.nargs, "{}").format(_argument_placeholder(action))
-    return " ".join([*action.option_strings[:1], word]).strip()
+    templates: dict[object, str] = {"?": "[{}]", "*": "[{} ...]", "+": "{} ..."}
+    placeholder = templates.get(action.nargs, "{}").format(
+        _argument_placeholder(action)
+    )
+    return " ".join([*action.option_strings[:1], placeholder]).strip()
 
 
 def _format_argument_names(action: argparse.Action) -> str:
@@ -116,7 +128,7 @@ def _format_argument_names(action: argparse.Action) -> str:
     return format_code_spans(names or [_argument_placeholder(action)])
 
 
-def _longest_name(action: argparse.Action) -> str:
+def _longest_flag_or_metavar(action: argparse.Action) -> str:
     """Return an option's longest flag, or a positional argument's placeholder."""
     positional = str(action.metavar or action.dest.upper())
     return max(action.option_strings, key=len, default=positional)
@@ -132,12 +144,14 @@ def _argument_description(
     if not action.help or re.fullmatch(r"\(.*\)", action.help):
         return f"{parser.prog}: {NO_DESCRIPTION_TEXT}"
     parts = [action.help % vars(action)]
-    if action.choices and not all(str(one) in parts[0] for one in action.choices):
+    if action.choices and not all(str(c) in parts[0] for c in action.choices):
         parts.append(f"one of {format_code_spans(action.choices)}")
     for group in parser._mutually_exclusive_groups:
         if action in group._group_actions:
             others = [a for a in group._group_actions if a is not action]
-            flags = format_code_spans(_longest_name(other) for other in others)
+            flags = format_code_spans(
+                _longest_flag_or_metavar(other) for other in others
+            )
             required = f"required unless one of {flags} is given"
             parts.append(required if group.required else f"not with {flags}")
     return "; ".join(parts)

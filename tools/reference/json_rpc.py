@@ -10,22 +10,22 @@ from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 from unittest.mock import sentinel
 
-from chandlery.node.app.admin_methods import private_rpc_methods
+from chandlery.node.app.admin_methods import private_port_rpc_methods
 from chandlery.node.config import RpcConfig
-from chandlery.node.devchain.cheats import METHOD_PREFIXES
+from chandlery.node.devchain.cheats import CHEAT_METHOD_PREFIXES
 from chandlery.node.devchain.node import DevNode, DevSettings
 from chandlery.node.gateway.gateway import Gateway
 from chandlery.node.rpc import errors
-from chandlery.node.rpc.access import public_methods
-from chandlery.node.rpc.dispatch import Methods
+from chandlery.node.rpc.access import select_public_rpc_methods
+from chandlery.node.rpc.dispatch import HandlersByMethod
 from chandlery.node.rpc.service import RpcService
 from chandlery.node.rpc.websocket import Subscriptions
-from tools.reference.markdown import format_code_spans, table
+from tools.reference.markdown import format_code_spans, format_table
 from tools.reference.source import (
-    docstring,
-    docstring_details,
+    docstring_after_summary,
     docstring_summary,
     docstrings_by_name,
+    read_docstring,
 )
 
 STANDARD_METHOD_PREFIXES = ("eth_", "net_", "web3_")
@@ -46,25 +46,29 @@ marked "Standard" follows the usual Ethereum JSON-RPC API.
 - **Gateway** is `chandlery gateway`."""
 
 
-class Method(NamedTuple):
+class RpcMethodDoc(NamedTuple):
     """One JSON-RPC method in the reference: its names (including aliases), whether each
     server in `SERVER_COLUMN_NAMES` offers it, and its description.
     """
 
-    names: list[str]
-    offered: tuple[bool, ...]
-    text: str
+    name_and_aliases: list[str]
+    availability_per_server: tuple[bool, ...]
+    description: str
 
 
-def blocks() -> Iterator[str]:
+def markdown_blocks() -> Iterator[str]:
     """Yield a section for each namespace, and the error codes."""
-    yield INTRODUCTION + " " + " ".join(docstring_details(docstring(Gateway)).split())
-    namespaces = defaultdict[str, list[Method]](list)
+    yield (
+        INTRODUCTION
+        + " "
+        + " ".join(docstring_after_summary(read_docstring(Gateway)).split())
+    )
+    namespaces = defaultdict[str, list[RpcMethodDoc]](list)
     for method in asyncio.run(_collect_rpc_methods()):
-        prefix = method.names[0].split("_")[0] + "_"
-        namespaces[CHEAT_METHODS_GROUP if prefix in METHOD_PREFIXES else prefix].append(
-            method
-        )
+        prefix = method.name_and_aliases[0].split("_")[0] + "_"
+        namespaces[
+            CHEAT_METHODS_GROUP if prefix in CHEAT_METHOD_PREFIXES else prefix
+        ].append(method)
     cheats = namespaces.pop(CHEAT_METHODS_GROUP)
     for namespace in sorted(
         namespaces, key=lambda n: (n not in STANDARD_METHOD_PREFIXES, n)
@@ -73,74 +77,86 @@ def blocks() -> Iterator[str]:
         yield from _namespace_section(namespaces[namespace], SERVER_COLUMN_NAMES)
     yield "## Cheat methods of the dev chain"
     yield (
-        f"A leading `*_` stands for any of {format_code_spans(METHOD_PREFIXES)}. The "
-        "result is null unless a description names one."
+        f"A leading `*_` stands for any of {format_code_spans(CHEAT_METHOD_PREFIXES)}. "
+        "The result is null unless a description names one."
     )
     yield from _namespace_section(cheats, ())
     yield "## Error codes"
-    yield docstring_details(docstring(errors))
+    yield docstring_after_summary(read_docstring(errors))
     texts = docstrings_by_name(errors)
     names = [name for name in texts if type(getattr(errors, name)) is int]
-    # `MIN_LEGACY_FIRST_BYTE` is the only integer in `errors` that is not an error code.
-    names.remove("MIN_LEGACY_FIRST_BYTE")
+    # `MIN_LEGACY_TX_FIRST_BYTE` is the only integer in `errors` that is not an error
+    # code.
+    names.remove("MIN_LEGACY_TX_FIRST_BYTE")
     rows = ((str(getattr(errors, name)), texts[name]) for name in names)
-    yield table(("Code", "Meaning"), rows)
+    yield format_table(("Code", "Meaning"), rows)
 
 
-async def _collect_rpc_methods() -> list[Method]:
+async def _collect_rpc_methods() -> list[RpcMethodDoc]:
     """Return the methods of all servers, sorted by name."""
     dev = await DevNode.open(DevSettings())
     try:
-        common = _handlers_of_service(RpcService(dev.chain, RpcConfig()))
-        sockets = Subscriptions(dev.chain, sentinel.send, 0).method_table()
-        node = {**common, **private_rpc_methods(dev.chain, sentinel.mesh)}
-        servers = node, public_methods(node), _handlers_of_service(dev.rpc), common
+        common = _rpc_handlers_by_method(RpcService(dev.chain, RpcConfig()))
+        ws_methods = Subscriptions(dev.chain, sentinel.send, 0).method_table()
+        node = {**common, **private_port_rpc_methods(dev.chain, sentinel.mesh)}
+        servers = (
+            node,
+            select_public_rpc_methods(node),
+            _rpc_handlers_by_method(dev.rpc_service),
+            common,
+        )
     finally:
         await dev.close()
-    found: dict[Any, Method] = {}
-    for name, handler in sorted({**servers[2], **node, **sockets}.items()):
-        offered = tuple(name in server or name in sockets for server in servers)
-        is_plain = name.startswith(STANDARD_METHOD_PREFIXES) and not handler.__doc__
-        text = "Standard." if is_plain else docstring(handler)
-        found.setdefault((handler, offered), Method([], offered, text)).names.append(
-            name
-        )
-    return list(found.values())
+    methods: dict[Any, RpcMethodDoc] = {}
+    for name, handler in sorted({**servers[2], **node, **ws_methods}.items()):
+        availability = tuple(name in server or name in ws_methods for server in servers)
+        is_standard = name.startswith(STANDARD_METHOD_PREFIXES) and not handler.__doc__
+        text = "Standard." if is_standard else read_docstring(handler)
+        methods.setdefault(
+            (handler, availability), RpcMethodDoc([], availability, text)
+        ).name_and_aliases.append(name)
+    return list(methods.values())
 
 
-def _handlers_of_service(service: RpcService) -> Methods:
-    return service.dispatcher.handlers(service.dispatcher.methods)
+def _rpc_handlers_by_method(service: RpcService) -> HandlersByMethod:
+    return service.dispatcher.handlers(service.dispatcher.method_names)
 
 
-def _namespace_section(methods: list[Method], servers: Sequence[str]) -> Iterator[str]:
+def _namespace_section(
+    methods: list[RpcMethodDoc], servers: Sequence[str]
+) -> Iterator[str]:
     """Yield a table of methods. A method whose description contains a list or a code
     block also gets its own subsection.
     """
-    rows, long = [], []
-    for names, offered, text in methods:
+    rows, subsections = [], []
+    for names, availability, text in methods:
         if "\n- " in text or "\n    " in text:
-            long += [f"### `{names[0]}`", text]
+            subsections += [f"### `{names[0]}`", text]
             text = f"{docstring_summary(text)} [Details](#{names[0].lower()})."
-        marks = ["yes" if is_offered else "no" for is_offered in offered]
+        cells = ["yes" if is_offered else "no" for is_offered in availability]
         rows.append(
             (
-                format_code_spans(_abbreviate_aliases(names)),
-                *marks[: len(servers)],
+                format_code_spans(_collapse_aliases_to_wildcard(names)),
+                *cells[: len(servers)],
                 text,
             )
         )
-    yield table(("Method", *servers, "Description"), rows)
-    yield from long
+    yield format_table(("Method", *servers, "Description"), rows)
+    yield from subsections
 
 
-def _abbreviate_aliases(names: list[str]) -> list[str]:
+def _collapse_aliases_to_wildcard(names: list[str]) -> list[str]:
     """Shorten a method's list of aliases. If the method exists under every prefix in
-    `METHOD_PREFIXES` (such as `anvil_`), those aliases are replaced by a single
-    `*_user_name`.
+    `CHEAT_METHOD_PREFIXES` (such as `anvil_`), those aliases are replaced by a single
+    name with a wildcard prefix, such as `*_mine`.
     """
 
-    def short(name: str) -> str:
-        rest = name.partition("_")[2]
-        return f"*_{rest}" if all(p + rest in names for p in METHOD_PREFIXES) else name
+    def abbreviate(name: str) -> str:
+        suffix = name.partition("_")[2]
+        return (
+            f"*_{suffix}"
+            if all(p + suffix in names for p in CHEAT_METHOD_PREFIXES)
+            else name
+        )
 
-    return list(dict.fromkeys(map(short, names)))
+    return list(dict.fromkeys(map(abbreviate, names)))

@@ -10,7 +10,7 @@ from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints
 from chandlery.common.settings import NumberRange, OneOf
 from tools.reference.source import NO_DESCRIPTION_TEXT, docstrings_by_name
 
-TYPE_NAMES: dict[object, str] = {
+DISPLAY_NAME_BY_PYTHON_TYPE: dict[object, str] = {
     bool: "boolean",
     int: "integer",
     float: "number",
@@ -24,7 +24,7 @@ def lines_missing_description(page: str) -> list[str]:
     return [line for line in page.splitlines() if NO_DESCRIPTION_TEXT in line]
 
 
-def table(titles: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+def format_table(titles: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     """Return a table, or "" if there are no rows."""
     body = [_format_table_row(row) for row in rows]
     return (
@@ -46,32 +46,34 @@ def format_code_spans(names: Iterable[object]) -> str:
     return ", ".join(f"`{name}`" for name in names)
 
 
-def value(given: object) -> str:
+def format_json_code_span(given: object) -> str:
     """Format a default value as a Markdown code span in JSON syntax, or return "" if
     there is no default.
     """
     return "" if given is MISSING or given is None else f"`{json.dumps(given)}`"
 
 
-def type_name(hint: Any) -> str:
+def describe_type_hint(hint: Any) -> str:
     """Describe the values that a type annotation allows, such as "integer, 1 to
     100".
     """
     origin, arguments = get_origin(hint), get_args(hint)
     if origin in (Union, UnionType):
-        return " or ".join(type_name(one) for one in arguments if one is not NoneType)
+        return " or ".join(
+            describe_type_hint(arg) for arg in arguments if arg is not NoneType
+        )
     if origin is Annotated:
         base, rule = arguments
         if isinstance(rule, OneOf):
-            return ", ".join(map(value, rule))
+            return ", ".join(map(format_json_code_span, rule))
         if not isinstance(rule, NumberRange):
-            return type_name(base)
-        is_open = rule.high in (NumberRange().high, float("inf"))
-        high = "or more" if is_open else f"to {_format_number(rule.high)}"
-        return f"{type_name(base)}, {_format_number(rule.low)} {high}"
+            return describe_type_hint(base)
+        is_unbounded = rule.high in (NumberRange().high, float("inf"))
+        high = "or more" if is_unbounded else f"to {_format_number(rule.high)}"
+        return f"{describe_type_hint(base)}, {_format_number(rule.low)} {high}"
     if origin is tuple:
-        return f"list of {type_name(arguments[0])}s"
-    return TYPE_NAMES.get(hint, "object")
+        return f"list of {describe_type_hint(arguments[0])}s"
+    return DISPLAY_NAME_BY_PYTHON_TYPE.get(hint, "object")
 
 
 def _format_number(limit: float) -> str:
@@ -79,7 +81,7 @@ def _format_number(limit: float) -> str:
 
 
 def field_table(
-    record: type,
+    class_: type,
     *,
     defaults: Mapping[str, object] | None = None,
     types: Mapping[str, str] | None = None,
@@ -92,18 +94,18 @@ def field_table(
     individual fields.
     """
     hints, texts = (
-        get_type_hints(record, include_extras=True),
-        docstrings_by_name(record),
+        get_type_hints(class_, include_extras=True),
+        docstrings_by_name(class_),
     )
-    return table(
+    return format_table(
         ("Key", "Type", "Default", "Description"),
         (
             (
                 f"`{(keys or {}).get(field.name, field.name)}`",
-                (types or {}).get(field.name) or type_name(hints[field.name]),
-                value((defaults or {}).get(field.name, field.default)),
+                (types or {}).get(field.name) or describe_type_hint(hints[field.name]),
+                format_json_code_span((defaults or {}).get(field.name, field.default)),
                 texts[field.name],
             )
-            for field in fields(record)
+            for field in fields(class_)
         ),
     )

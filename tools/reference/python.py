@@ -22,16 +22,16 @@ from chandlery.node.testing import (
     reverts,
     simulated,
 )
-from tools.reference.markdown import table
+from tools.reference.markdown import format_table
 from tools.reference.source import (
-    Function,
+    FunctionDefNode,
     decorator_source_texts,
-    docstring,
-    docstring_details,
+    docstring_after_summary,
     docstring_summary,
     docstrings_by_name,
+    format_method_signature,
     module_or_class_statements,
-    signature,
+    read_docstring,
 )
 
 DOCUMENTED_CLASSES: tuple[type, ...] = (
@@ -55,16 +55,22 @@ DOCUMENTED_CLASSES: tuple[type, ...] = (
     simulated.SimulationFailed,
 )
 INTERNAL_MEMBER_NAMES = {
-    *("attach_receipts", "batch", "client", "decode_with", "default_sender"),
+    *("attach_receipts", "batch", "client", "decode_custom_error", "default_sender"),
     *("explain_transaction", "first_failure_since", "first_local_block", "is_in_state"),
-    *("is_sponsored", "log_emitters", "matches", "project", "replay_steps"),
-    *("require_code", "restore_state", "run_call", "save_state", "send"),
+    *("is_gas_sponsored", "log_abi_resolver", "matches", "project", "replay_steps"),
+    *(
+        "require_contract_deployed",
+        "restore_state",
+        "run_eth_call",
+        "save_state",
+        "send",
+    ),
     *("send_sigterm", "steps", "terminate", "title", "to_reverted_error"),
-    *("transact_with", "transaction_failure", "view_overrides"),
+    *("transact_with_contract", "revert_error_for_transaction", "view_overrides"),
 }
 """Class members that the API reference omits, because only the pytest plugin uses them.
 """
-EXTENSION_POINTS = {
+EXTENSION_POINTS_BY_MODULE = {
     "chandlery.central_baseline.rungs": ("RUNGS",),
     "chandlery.bench.targets.spec": ("CENTRAL_RUNGS", "TargetSpec"),
     "chandlery.bench.results.descriptor": ("COMPONENTS_BY_TOPOLOGY",),
@@ -83,26 +89,29 @@ examples. Anything that neither page shows is internal. `DevChain` can also be
 imported from `chandlery` itself."""
 
 
-def blocks() -> Iterator[str]:
+def markdown_blocks() -> Iterator[str]:
     """Yield the Markdown blocks of the Python API reference."""
     yield INTRODUCTION
     yield from _pytest_plugin_blocks()
     yield "## Dev chain settings"
     yield "These are the keywords of `DevChain` and of the `devchain` mark."
-    settings = [*_setting_rows(DevSettings, ""), *_setting_rows(ForkSettings, "fork_")]
-    yield table(("Keyword", "Default", "Description"), settings)
+    settings = [
+        *_devchain_setting_table_rows(DevSettings, ""),
+        *_devchain_setting_table_rows(ForkSettings, "fork_"),
+    ]
+    yield format_table(("Keyword", "Default", "Description"), settings)
     yield "## Classes"
     for class_ in DOCUMENTED_CLASSES:
-        yield from _class_section(class_)
+        yield from _render_class_section(class_)
     yield from _workload_api_blocks()
     yield "## Extension points"
-    yield docstring_details(docstring(main))
+    yield docstring_after_summary(read_docstring(main))
     yield "To add a topology, a kind of target or a fault, change these in a checkout."
     rows = []
-    for path, names in EXTENSION_POINTS.items():
+    for path, names in EXTENSION_POINTS_BY_MODULE.items():
         texts = docstrings_by_name(importlib.import_module(path))
         rows += [(f"`{path}.{name}`", docstring_summary(texts[name])) for name in names]
-    yield table(("Name", "Description"), rows)
+    yield format_table(("Name", "Description"), rows)
 
 
 def _workload_api_blocks() -> Iterator[str]:
@@ -110,10 +119,12 @@ def _workload_api_blocks() -> Iterator[str]:
     yield "The [workload guide](../workloads.md) has an example."
     texts = docstrings_by_name(definition)
     names = "read", "write"
-    yield table(("Decorator", "Description"), ((f"`@{n}`", texts[n]) for n in names))
+    yield format_table(
+        ("Decorator", "Description"), ((f"`@{n}`", texts[n]) for n in names)
+    )
     for name in workload.__all__:
         if isinstance(class_ := getattr(workload, name), type):
-            yield from _class_section(class_, workload.__name__)
+            yield from _render_class_section(class_, workload.__name__)
 
 
 class _OptionRecorder:
@@ -146,46 +157,51 @@ class _OptionRecorder:
 def _pytest_plugin_blocks() -> Iterator[str]:
     yield "## pytest plugin"
     texts = docstrings_by_name(plugin)
-    yield table(
+    yield format_table(
         ("Fixture", "Description"),
         (
             (f"`{node.name}`", texts[node.name])
             for node in module_or_class_statements(plugin)
-            if isinstance(node, Function) and _is_public(node.name)
+            if isinstance(node, FunctionDefNode) and _is_public(node.name)
             if "pytest.fixture" in decorator_source_texts(node)
         ),
     )
     marks = (mark.split(": ", 1) for mark in plugin.PYTEST_MARKER_DEFINITIONS)
-    yield table(("Mark", "Description"), ((f"`{m}`", text) for m, text in marks))
+    yield format_table(("Mark", "Description"), ((f"`{m}`", text) for m, text in marks))
     recorder = _OptionRecorder()
     plugin.pytest_addoption(cast("Any", recorder), cast("Any", recorder))
-    yield table(("Command-line option", "Description"), recorder.flags)
-    yield table(("Ini option", "Description"), recorder.ini_keys)
+    yield format_table(("Command-line option", "Description"), recorder.flags)
+    yield format_table(("Ini option", "Description"), recorder.ini_keys)
 
 
-def _setting_rows(record: type, prefix: str) -> Iterator[tuple[str, str, str]]:
-    texts = docstrings_by_name(record)
-    for field in fields(record):
+def _devchain_setting_table_rows(
+    class_: type, prefix: str
+) -> Iterator[tuple[str, str, str]]:
+    texts = docstrings_by_name(class_)
+    for field in fields(class_):
         default = "" if field.default is MISSING else f"`{field.default!r}`"
         yield f"`{prefix}{field.name}`", default, texts[field.name]
 
 
-def _class_section(class_: type, module: str = "") -> Iterator[str]:
+def _render_class_section(class_: type, module: str = "") -> Iterator[str]:
     """Yield a class's section, with the public methods that it defines or inherits."""
     name = class_.__name__
-    usual = testing.__name__ if name in testing.__all__ else class_.__module__
-    is_workload, module = bool(module), module or usual
+    default_module = testing.__name__ if name in testing.__all__ else class_.__module__
+    is_workload, module = bool(module), module or default_module
     yield f"### {name}"
     yield f"`{module}.{name}`"
-    yield docstring(class_)
+    yield read_docstring(class_)
     members: dict[str, tuple[str, str]] = {}
     for base in reversed(class_.__mro__):
         if not base.__module__.startswith("chandlery."):
             continue
         texts = docstrings_by_name(base)
         for node in module_or_class_statements(base):
-            if isinstance(node, Function) and _is_public(node.name):
-                members[node.name] = f"`{node.name}{signature(node)}`", texts[node.name]
+            if isinstance(node, FunctionDefNode) and _is_public(node.name):
+                members[node.name] = (
+                    f"`{node.name}{format_method_signature(node)}`",
+                    texts[node.name],
+                )
             elif is_workload and isinstance(node, ast.Assign | ast.AnnAssign):
                 target = (
                     node.targets[0] if isinstance(node, ast.Assign) else node.target
@@ -193,7 +209,7 @@ def _class_section(class_: type, module: str = "") -> Iterator[str]:
                 if (field := ast.unparse(target)) in texts and _is_public(field):
                     members[field] = f"`{field}`", texts[field]
     if members:
-        yield table(("Member", "Description"), sorted(members.values()))
+        yield format_table(("Member", "Description"), sorted(members.values()))
 
 
 def _is_public(name: str) -> bool:

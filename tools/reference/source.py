@@ -14,11 +14,11 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-ROOT = Path(__file__).resolve().parents[2]
+REPOSITORY_ROOT = Path(__file__).resolve().parents[2]
 NO_DESCRIPTION_TEXT = "**No description.**"
 """The text that stands in for a missing description."""
 
-Function = ast.FunctionDef | ast.AsyncFunctionDef
+FunctionDefNode = ast.FunctionDef | ast.AsyncFunctionDef
 
 
 @cache
@@ -35,28 +35,28 @@ def module_or_class_statements(owner: type | ModuleType) -> list[ast.stmt]:
     return next(node for node in classes if node.name == owner.__name__).body
 
 
-def docstring(owner: Any) -> str:
+def read_docstring(owner: Any) -> str:
     """Return the docstring of a module, class or function, without its indentation."""
     if isinstance(owner, type):
         # Read the source instead of `__doc__`, because `dataclass` generates a
         # `__doc__` for a class that has no docstring.
-        return _docstring_text_of(module_or_class_statements(owner)[0])
+        return _docstring_from_statement(module_or_class_statements(owner)[0])
     return inspect.cleandoc(owner.__doc__ or NO_DESCRIPTION_TEXT).strip()
 
 
 def docstrings_by_name(owner: type | ModuleType) -> dict[str, str]:
     """Return the docstring of each name that a module or class defines."""
-    found = {}
-    for node, following in pairwise([*module_or_class_statements(owner), ast.Pass()]):
+    docstrings = {}
+    for node, next_node in pairwise([*module_or_class_statements(owner), ast.Pass()]):
         match node:
             case ast.Assign([ast.Name(name)]) | ast.AnnAssign(ast.Name(name)):
-                found[name] = _docstring_text_of(following)
+                docstrings[name] = _docstring_from_statement(next_node)
             case ast.FunctionDef() | ast.AsyncFunctionDef() | ast.ClassDef():
-                found[node.name] = _docstring_text_of(node.body[0])
-    return found
+                docstrings[node.name] = _docstring_from_statement(node.body[0])
+    return docstrings
 
 
-def _docstring_text_of(node: ast.stmt) -> str:
+def _docstring_from_statement(node: ast.stmt) -> str:
     match node:
         case ast.Expr(ast.Constant(str(text))):
             return inspect.cleandoc(text).strip()
@@ -68,17 +68,17 @@ def docstring_summary(text: str) -> str:
     return text.partition("\n\n")[0]
 
 
-def docstring_details(text: str) -> str:
+def docstring_after_summary(text: str) -> str:
     """Return a docstring without its first paragraph."""
     return text.partition("\n\n")[2].strip("\n")
 
 
-def decorator_source_texts(function: Function) -> str:
+def decorator_source_texts(function: FunctionDefNode) -> str:
     """Return a function's decorators as source text."""
     return " ".join(map(ast.unparse, function.decorator_list))
 
 
-def signature(function: Function) -> str:
+def format_method_signature(function: FunctionDefNode) -> str:
     """Return a method's parameters and result type, or only the type of a property."""
     result = ast.unparse(function.returns) if function.returns else "None"
     if "property" in decorator_source_texts(function):

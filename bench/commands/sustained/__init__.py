@@ -36,7 +36,7 @@ def run(arguments: argparse.Namespace) -> int:
     """Run the command and print its results. Return 1 if the --overload test fails."""
     plan = MeasurementPlan(
         arguments.directory,
-        shop_address(arguments.shop),
+        parse_shop_address(arguments.shop),
         arguments.rate,
         arguments.seconds,
         arguments.batch,
@@ -50,7 +50,7 @@ def run(arguments: argparse.Namespace) -> int:
     return ExitCode.OK if results["holds"] else ExitCode.CHECK_FAILED
 
 
-def shop_address(text: str) -> str:
+def parse_shop_address(text: str) -> str:
     """Validate the value of --shop and return it with a 0x prefix."""
     if not is_hex_address(text.strip()):
         raise BenchError(

@@ -8,8 +8,16 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from chandlery.bench.clients.http import RequestFailed
-from chandlery.bench.clients.nodes import SEND_METHOD, NodeClient, RpcRefusal
-from chandlery.bench.clients.transactions import nonces_of, read_fees, read_funders
+from chandlery.bench.clients.nodes import (
+    SEND_TRANSACTION_RPC_METHOD,
+    NodeClient,
+    RpcRefusal,
+)
+from chandlery.bench.clients.transactions import (
+    read_fees,
+    read_funders,
+    read_next_nonces,
+)
 from chandlery.bench.clients.wallets import (
     TRANSFER_GAS,
     Account,
@@ -23,8 +31,8 @@ from chandlery.bench.commands.sustained.sending import (
     OrderProgress,
     RunningNetwork,
     build_order_batch,
-    connect_network,
-    latency_figures,
+    connect_to_running_network,
+    finality_latency_percentiles,
     read_candle_price,
     refusal_kind,
     run_load,
@@ -72,33 +80,33 @@ class OrderParameters(NamedTuple):
 @dataclass(slots=True)
 class LoadPhase:
     """The counters for one phase of the overload test: normal load or overload. Both
-    phases share one `progress` object, which records the finalized orders.
+    phases share one `order_progress` object, which records the finalized orders.
     """
 
     offered_orders_per_s: float
-    progress: OrderProgress
-    attempts: int = 0
+    order_progress: OrderProgress
+    attempt_count: int = 0
     accepted_order_due_times_s: dict[str, float] = field(default_factory=dict)
     """Maps the hash of each accepted order to the scheduled time of the successful
     submission, on the `time.monotonic` clock.
     """
-    refusal_counts: Counter[str] = field(default_factory=Counter)
-    unanswered_counts: Counter[str] = field(default_factory=Counter)
+    refusal_counts_by_reason: Counter[str] = field(default_factory=Counter)
+    unanswered_counts_by_error: Counter[str] = field(default_factory=Counter)
     began_at_s: float = 0.0
     ended_at_s: float = 0.0
-    cpu_s: float = 0.0
+    nodes_cpu_s: float = 0.0
 
     @property
     def finalized_orders_per_s(self) -> float:
         """The orders per second that became final after the warm-up."""
-        final, last = self.progress.finalized_at_s, self.ended_at_s
-        first = self.began_at_s + WARMUP_SHARE * (last - self.began_at_s)
+        finalized, end_s = self.order_progress.finalized_at_s_by_hash, self.ended_at_s
+        start_s = self.began_at_s + WARMUP_SHARE * (end_s - self.began_at_s)
         count = sum(
-            first <= final[h] <= last
+            start_s <= finalized[h] <= end_s
             for h in self.accepted_order_due_times_s
-            if h in final
+            if h in finalized
         )
-        return count / (last - first)
+        return count / (end_s - start_s)
 
 
 async def run_overload_test(plan: MeasurementPlan, factor: float) -> dict[str, Any]:
@@ -107,14 +115,16 @@ async def run_overload_test(plan: MeasurementPlan, factor: float) -> dict[str, A
     """
     if factor <= 1:
         raise BenchError("the overload factor must be greater than 1")
-    async with connect_network(plan) as target:
+    async with connect_to_running_network(plan) as target:
         customer_pool = await CustomerPool.create_customers(plan, target.nodes)
         progress = OrderProgress()
-        best, over = (LoadPhase(plan.orders_per_s * by, progress) for by in (1, factor))
+        baseline, overload = (
+            LoadPhase(plan.orders_per_s * scale, progress) for scale in (1, factor)
+        )
         async with tracking_receipts(target.nodes, progress):
-            for load in (best, over):
-                await _run_phase(plan, target, customer_pool, load)
-    return overload_verdict(best, over)
+            for load in (baseline, overload):
+                await _run_load_phase(plan, target, customer_pool, load)
+    return overload_verdict(baseline, overload)
 
 
 def overload_verdict(best: LoadPhase, over: LoadPhase) -> dict[str, Any]:
@@ -124,16 +134,16 @@ def overload_verdict(best: LoadPhase, over: LoadPhase) -> dict[str, Any]:
         if best.finalized_orders_per_s
         else 0.0
     )
-    lost = sum(len(_lost_orders(load)) for load in (best, over))
+    lost_count = sum(len(_unfinalized_order_hashes(load)) for load in (best, over))
     return {
         "best": _summarize_phase(best),
         "overload": _summarize_phase(over),
         "kept": round(retained_share, 3),
-        "accepted_but_not_final": lost,
-        "reverted": best.progress.reverted_count,
+        "accepted_but_not_final": lost_count,
+        "reverted": best.order_progress.reverted_count,
         "holds": retained_share >= OVERLOAD_THROUGHPUT_RATIO_MIN
-        and lost == 0
-        and "" not in over.refusal_counts,
+        and lost_count == 0
+        and "" not in over.refusal_counts_by_reason,
     }
 
 
@@ -151,48 +161,48 @@ class CustomerPool:
         cls, plan: MeasurementPlan, nodes: NodeClient
     ) -> "CustomerPool":
         """Create and fund the customers. Raises BenchError."""
-        funders = read_funders(plan.directory / "accounts.json")[1:]
+        funders = read_funders(plan.network_directory / "accounts.json")[1:]
         fees = await read_fees(nodes)
         count = max(len(nodes.urls), min(CUSTOMERS_MAX, int(plan.orders_per_s)))
         seed = secrets.token_hex(16)
         accounts = [Account.from_seed(seed, number) for number in range(count)]
-        nonces = await nonces_of(nodes, funders)
+        nonces = await read_next_nonces(nodes, funders)
         calls = []
         for number, account in enumerate(accounts):
-            at = number % len(funders)
+            index = number % len(funders)
             call = TransactionCall(
                 account.address_bytes, CUSTOMER_BALANCE_WEI, b"", TRANSFER_GAS
             )
-            signed = funders[at].sign(fees, nonces[at], call)
-            calls.append((SEND_METHOD, (signed.raw,)))
-            nonces[at] += 1
-        for answer in await nodes.batch(0, calls):
-            if isinstance(answer, RpcRefusal):
-                raise answer
+            signed = funders[index].sign(fees, nonces[index], call)
+            calls.append((SEND_TRANSACTION_RPC_METHOD, (signed.raw_hex,)))
+            nonces[index] += 1
+        for response in await nodes.call_batch(0, calls):
+            if isinstance(response, RpcRefusal):
+                raise response
         await _wait_until_funded(nodes, accounts)
         return cls([Customer(account) for account in accounts], len(nodes.urls))
 
     def presign_orders(self, terms: OrderParameters, count: int) -> None:
         """Sign orders until the customers have at least `count`, evenly distributed."""
-        each = -(-count // len(self.customers))
+        per_customer = -(-count // len(self.customers))
         for customer in self.customers:
-            while len(customer.orders) < each:
+            while len(customer.orders) < per_customer:
                 customer.sign_next_order(terms)
 
 
 async def _wait_until_funded(nodes: NodeClient, accounts: list[Account]) -> None:
     calls = [("eth_getBalance", (account.address, "latest")) for account in accounts]
-    end = time.monotonic() + FINALITY_TIMEOUT_S
-    for at in range(len(nodes.urls)):
-        while "0x0" in await nodes.batch(at, calls):
-            if time.monotonic() > end:
+    deadline = time.monotonic() + FINALITY_TIMEOUT_S
+    for node in range(len(nodes.urls)):
+        while "0x0" in await nodes.call_batch(node, calls):
+            if time.monotonic() > deadline:
                 raise BenchError(
                     "the customers' accounts were not funded; is there a quorum?"
                 )
             await asyncio.sleep(FUNDING_POLL_INTERVAL_S)
 
 
-async def _run_phase(
+async def _run_load_phase(
     plan: MeasurementPlan,
     target: RunningNetwork,
     customer_pool: CustomerPool,
@@ -201,39 +211,41 @@ async def _run_phase(
     """Offer orders at one rate, then wait until every accepted order is final."""
     nodes, attempts = target.nodes, load.offered_orders_per_s * plan.duration_s
     expected = plan.orders_per_s * plan.duration_s * 1.5 + TX_POOL_CAPACITY
-    price = await read_candle_price(nodes, plan.shop)
-    terms = OrderParameters(await read_fees(nodes), plan.shop, price)
-    customer_pool.presign_orders(terms, int(min(attempts, expected)))
-    sender = CustomerSender(nodes, customer_pool, terms, load, plan.batch_size)
-    load.began_at_s, load.ended_at_s, load.cpu_s = await run_load(
+    price = await read_candle_price(nodes, plan.shop_address)
+    params = OrderParameters(await read_fees(nodes), plan.shop_address, price)
+    customer_pool.presign_orders(params, int(min(attempts, expected)))
+    sender = CustomerOrderSender(nodes, customer_pool, params, load, plan.batch_size)
+    load.began_at_s, load.ended_at_s, load.nodes_cpu_s = await run_load(
         plan, target, load.offered_orders_per_s, sender
     )
 
 
 @dataclass(frozen=True, slots=True)
-class CustomerSender:
+class CustomerOrderSender:
     """Sends the next order of each customer who is not waiting for a response."""
 
     nodes: NodeClient
     customer_pool: CustomerPool
     order_parameters: OrderParameters
-    load: LoadPhase
+    load_phase: LoadPhase
     batch_size: int
 
-    async def send(self, node: int, planned: float) -> None:
+    async def send_order_batch(self, node: int, planned: float) -> None:
         """Send one order each for up to `batch_size` of the node's customers."""
-        free = self.customer_pool.idle_customers[node]
-        customers = [free.popleft() for _ in range(min(self.batch_size, len(free)))]
+        idle = self.customer_pool.idle_customers[node]
+        customers = [idle.popleft() for _ in range(min(self.batch_size, len(idle)))]
         for customer in customers:
             if not customer.orders:  # the pre-signed orders have run out
                 customer.sign_next_order(self.order_parameters)
         if customers:
-            await _send_next_orders(self.nodes, node, customers, self.load, planned)
-            free.extend(customers)
+            await _send_next_orders(
+                self.nodes, node, customers, self.load_phase, planned
+            )
+            idle.extend(customers)
 
-    def is_settled(self) -> bool:
+    def are_orders_settled(self) -> bool:
         """Return whether every accepted order is final."""
-        return not _lost_orders(self.load)
+        return not _unfinalized_order_hashes(self.load_phase)
 
 
 async def _send_next_orders(
@@ -241,64 +253,66 @@ async def _send_next_orders(
     node: int,
     customers: list[Customer],
     load: LoadPhase,
-    planned: float,
+    due_s: float,
 ) -> None:
     """Send the next order of each customer."""
-    load.attempts += len(customers)
+    load.attempt_count += len(customers)
     calls = build_order_batch(customer.orders[0] for customer in customers)
     for order in (customer.orders[0] for customer in customers):
-        load.progress.sent.setdefault(order.digest, planned)
+        load.order_progress.due_at_s_by_hash.setdefault(order.tx_hash, due_s)
     try:
-        answers = await nodes.batch(node, calls)
+        responses = await nodes.call_batch(node, calls)
     # The orders stay in their customers' queues and will be resent.
     except RequestFailed as error:
-        load.unanswered_counts[str(error)] += len(customers)
-        answers = []
+        load.unanswered_counts_by_error[str(error)] += len(customers)
+        responses = []
     except RpcRefusal as refusal:
-        answers = [refusal] * len(customers)
-    for customer, answer in zip(customers, answers, strict=False):
-        _record_response(load, customer, answer, planned)
+        responses = [refusal] * len(customers)
+    for customer, response in zip(customers, responses, strict=False):
+        _record_order_response(load, customer, response, due_s)
 
 
-def _record_response(
-    load: LoadPhase, customer: Customer, answer: Any, planned: float
+def _record_order_response(
+    load: LoadPhase, customer: Customer, response: Any, due_s: float
 ) -> None:
-    reason = str(answer) if isinstance(answer, RpcRefusal) else None
+    reason = str(response) if isinstance(response, RpcRefusal) else None
     if reason is None or reason.startswith(DUPLICATE_REFUSALS):
         load.accepted_order_due_times_s.setdefault(
-            customer.orders.popleft().digest, planned
+            customer.orders.popleft().tx_hash, due_s
         )
     else:
-        load.refusal_counts[refusal_kind(reason)] += 1
+        load.refusal_counts_by_reason[refusal_kind(reason)] += 1
 
 
-def _lost_orders(load: LoadPhase) -> list[str]:
+def _unfinalized_order_hashes(load: LoadPhase) -> list[str]:
     """Return the orders that a node accepted but that no block contains."""
     return [
         digest
         for digest in load.accepted_order_due_times_s
-        if digest not in load.progress.finalized_at_s
+        if digest not in load.order_progress.finalized_at_s_by_hash
     ]
 
 
 def _summarize_phase(load: LoadPhase) -> dict[str, Any]:
-    final = load.progress.finalized_at_s
-    waits = [
-        final[h] - load.accepted_order_due_times_s[h]
+    finalized = load.order_progress.finalized_at_s_by_hash
+    latencies_s = [
+        finalized[h] - load.accepted_order_due_times_s[h]
         for h in load.accepted_order_due_times_s
-        if h in final
+        if h in finalized
     ]
-    if not waits:
-        raise BenchError(f"no order became final; refused: {dict(load.refusal_counts)}")
+    if not latencies_s:
+        raise BenchError(
+            f"no order became final; refused: {dict(load.refusal_counts_by_reason)}"
+        )
     wall_s = load.ended_at_s - load.began_at_s
     return {
         "offered_per_s": load.offered_orders_per_s,
-        "attempts_per_s": round(load.attempts / wall_s, 1),
+        "attempts_per_s": round(load.attempt_count / wall_s, 1),
         "accepted": len(load.accepted_order_due_times_s),
-        "refused": dict(load.refusal_counts),
-        "unanswered": dict(load.unanswered_counts),
+        "refused": dict(load.refusal_counts_by_reason),
+        "unanswered": dict(load.unanswered_counts_by_error),
         "final_per_s": round(load.finalized_orders_per_s, 1),
-        **latency_figures(waits),
-        "accepted_but_not_final": len(_lost_orders(load)),
-        "cpu_cores": round(load.cpu_s / wall_s, 2),
+        **finality_latency_percentiles(latencies_s),
+        "accepted_but_not_final": len(_unfinalized_order_hashes(load)),
+        "cpu_cores": round(load.nodes_cpu_s / wall_s, 2),
     }

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from chandlery.common.ethereum.secp256k1 import recover, sign
+from chandlery.common.ethereum.secp256k1 import recover_public_key, sign
 
 ECRECOVER_SAMPLES = 2_000
 PROC_DIR = Path("/proc")
@@ -22,18 +22,20 @@ class ThreadUsage:
 
     cpu_s: float = 0.0
     kernel_cpu_s: float = 0.0
-    faults: int = 0
+    minor_page_faults: int = 0
     """The number of minor page faults."""
 
     def __add__(self, other: "ThreadUsage") -> "ThreadUsage":
         return ThreadUsage(
             self.cpu_s + other.cpu_s,
             self.kernel_cpu_s + other.kernel_cpu_s,
-            self.faults + other.faults,
+            self.minor_page_faults + other.minor_page_faults,
         )
 
     def __sub__(self, other: "ThreadUsage") -> "ThreadUsage":
-        return self + ThreadUsage(-other.cpu_s, -other.kernel_cpu_s, -other.faults)
+        return self + ThreadUsage(
+            -other.cpu_s, -other.kernel_cpu_s, -other.minor_page_faults
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +47,7 @@ class CounterSnapshot:
         default_factory=dict
     )
     """The resource use of each thread, by component."""
-    phase_durations_s: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
+    phase_cpu_s_by_node: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
     """CPU seconds in each phase of transaction execution, by component."""
     base_fee: int = 0
     """The base fee of the latest block, in wei."""
@@ -66,10 +68,10 @@ def thread_usage(pid: int, proc: Path = PROC_DIR) -> dict[str, ThreadUsage]:
         # The thread name is in parentheses and may contain spaces, so split only the
         # text after the last ")".
         fields = stat[stat.rindex(")") + 2 :].split()
-        spent = ThreadUsage(
+        usage = ThreadUsage(
             cpu_ns / 1e9, int(fields[12]) * CLOCK_TICK_S, int(fields[7])
         )
-        usage_by_name[name] = usage_by_name.get(name, ThreadUsage()) + spent
+        usage_by_name[name] = usage_by_name.get(name, ThreadUsage()) + usage
     return usage_by_name
 
 
@@ -80,37 +82,37 @@ def resource_use_per_order(
     Components that restarted between the two readings are omitted.
     """
     threads = {}
-    for name, now in after.thread_usage_by_node.items():
+    for name, current in after.thread_usage_by_node.items():
         previous = before.thread_usage_by_node.get(name, {})
-        spent = {at: now[at] - previous.get(at, ThreadUsage()) for at in now}
-        if all(one.cpu_s >= 0 for one in spent.values()):
-            threads[name] = _usage_rows_by_cpu_time(spent, orders)
+        usages = {t: current[t] - previous.get(t, ThreadUsage()) for t in current}
+        if all(usage.cpu_s >= 0 for usage in usages.values()):
+            threads[name] = _usage_rows_by_cpu_time(usages, orders)
     phases = {
         name: {
             phase: round(
                 1e6
-                * (now[phase] - before.phase_durations_s[name].get(phase, 0))
+                * (current[phase] - before.phase_cpu_s_by_node[name].get(phase, 0))
                 / orders,
                 1,
             )
-            for phase in now
+            for phase in current
         }
-        for name, now in after.phase_durations_s.items()
+        for name, current in after.phase_cpu_s_by_node.items()
         if name in threads
     }
     return {"threads_per_order": threads, "phases_us_per_order": phases}
 
 
 def _usage_rows_by_cpu_time(
-    spent: Mapping[str, ThreadUsage], orders: int
+    usages: Mapping[str, ThreadUsage], orders: int
 ) -> dict[str, dict[str, float]]:
     rows = {
         name: {
-            "us": round(1e6 * one.cpu_s / orders, 1),
-            "kernel_us": round(1e6 * one.kernel_cpu_s / orders, 1),
-            "faults": round(one.faults / orders, 2),
+            "us": round(1e6 * usage.cpu_s / orders, 1),
+            "kernel_us": round(1e6 * usage.kernel_cpu_s / orders, 1),
+            "faults": round(usage.minor_page_faults / orders, 2),
         }
-        for name, one in spent.items()
+        for name, usage in usages.items()
     }
     return dict(sorted(rows.items(), key=lambda row: -row[1]["us"]))
 
@@ -123,12 +125,12 @@ def measure_ecrecover_us() -> float:
     because every validator runs it once per order, with libsecp256k1.
     """
     secret = (7).to_bytes(32, "big")
-    messages = [hashlib.sha256(bytes([at])).digest() for at in range(100)]
+    messages = [hashlib.sha256(bytes([n])).digest() for n in range(100)]
     signed = [(m, sign(m, secret)) for m in messages]
-    spent = []
+    times_us = []
     for _ in range(ECRECOVER_SAMPLES // len(signed)):
         start_ns = time.thread_time_ns()
         for message, signature in signed:
-            recover(message, signature)
-        spent.append((time.thread_time_ns() - start_ns) / 1_000 / len(signed))
-    return statistics.median(spent)
+            recover_public_key(message, signature)
+        times_us.append((time.thread_time_ns() - start_ns) / 1_000 / len(signed))
+    return statistics.median(times_us)

@@ -19,10 +19,10 @@ from typing import Any, NamedTuple, Protocol
 from eth_abi.exceptions import DecodingError
 
 from chandlery.bench.analysis.cost import usage_between
-from chandlery.bench.analysis.statistics import rank_quantile_ms
-from chandlery.bench.clients.control import Control, sample_resources
+from chandlery.bench.analysis.statistics import nearest_rank_quantile_ms
+from chandlery.bench.clients.control import SupervisorClient, sample_resources
 from chandlery.bench.clients.nodes import (
-    SEND_METHOD,
+    SEND_TRANSACTION_RPC_METHOD,
     NodeClient,
     PreparedBatch,
     RpcRefusal,
@@ -36,13 +36,13 @@ from chandlery.bench.clients.wallets import (
 from chandlery.bench.commands.sustained.resources import CounterSnapshot, thread_usage
 from chandlery.bench.errors import BenchError
 from chandlery.bench.load.generator import short_gc_pauses
-from chandlery.bench.load.pacing import send_paced
+from chandlery.bench.load.pacing import send_requests_at_fixed_rate
 from chandlery.common.redaction import format_redacted_error
-from chandlery.shop_contract.artifact import decode_result, encode_call
+from chandlery.shop_contract.artifact import decode_return_value, encode_call
 
 ORDER_GAS = 300_000
 DUMMY_ENCRYPTED_ADDRESS = bytes([1]) * 192
-POLL_INTERVAL_S = 0.02
+FINALITY_POLL_INTERVAL_S = 0.02
 FINALITY_TIMEOUT_S = 120.0
 # A node's default limit on the number of calls in one JSON-RPC batch.
 ORDERS_PER_REQUEST_MAX = 1_000
@@ -52,8 +52,8 @@ ORDERS_PER_REQUEST_MAX = 1_000
 class MeasurementPlan:
     """The parameters of the measurement."""
 
-    directory: Path
-    shop: str
+    network_directory: Path
+    shop_address: str
     orders_per_s: float
     duration_s: float
     batch_size: int
@@ -64,12 +64,12 @@ class MeasurementPlan:
 class OrderProgress:
     """The state of all orders, by transaction hash. Times are monotonic seconds."""
 
-    sent: dict[str, float] = field(default_factory=dict)
+    due_at_s_by_hash: dict[str, float] = field(default_factory=dict)
     """The planned submission time of each order."""
-    finalized_at_s: dict[str, float] = field(default_factory=dict)
+    finalized_at_s_by_hash: dict[str, float] = field(default_factory=dict)
     refusal_messages: list[str] = field(default_factory=list)
     reverted_count: int = 0
-    blocks: int = 0
+    block_count: int = 0
     accepted_orders: list[SignedTransaction] = field(default_factory=list)
     nonce_gap_by_sender: dict[str, int] = field(default_factory=dict)
     """The lowest permanently refused nonce of each sender."""
@@ -86,20 +86,24 @@ class OrderProgress:
             self.accepted_orders.append(order)
 
     @property
-    def nonce_gap_blocked_count(self) -> int:
+    def nonce_blocked_order_count(self) -> int:
         """The number of accepted orders that can never execute, because an earlier
         nonce of their sender was permanently refused.
         """
         return sum(
             order.nonce > self.nonce_gap_by_sender.get(order.sender, order.nonce)
             for order in self.accepted_orders
-            if order.digest not in self.finalized_at_s
+            if order.tx_hash not in self.finalized_at_s_by_hash
         )
 
     @property
-    def pending_count(self) -> int:
+    def pending_order_count(self) -> int:
         """The number of orders that were neither refused nor included in a block."""
-        return len(self.sent) - len(self.finalized_at_s) - len(self.refusal_messages)
+        return (
+            len(self.due_at_s_by_hash)
+            - len(self.finalized_at_s_by_hash)
+            - len(self.refusal_messages)
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,12 +111,12 @@ class RunningNetwork:
     """A running network. `node_names` holds the component name of each node."""
 
     nodes: NodeClient
-    control: Control
+    supervisor_client: SupervisorClient
     node_names: tuple[str, ...]
 
     async def read_counters(self, has_profile: bool) -> CounterSnapshot:
         """Read the network's resource counters and base fee. Raises BenchError."""
-        resources = await sample_resources(self.control)
+        resources = await sample_resources(self.supervisor_client)
         newest = await self.nodes.call_any_node("eth_getBlockByNumber", "latest", False)
         base_fee = int(newest["baseFeePerGas"], 16)
         if not has_profile:
@@ -120,25 +124,32 @@ class RunningNetwork:
         rows = resources["components"]
         threads = {row["name"]: thread_usage(row["pid"]) for row in rows if row["pid"]}
         phases_s = {}
-        for at, name in enumerate(self.node_names):
-            status = await self.nodes.call(at, "qbft_status")
+        for node, name in enumerate(self.node_names):
+            status = await self.nodes.call(node, "qbft_status")
             phases_s[name] = dict(status.get("executor_cpu_s", {}))
         return CounterSnapshot(resources, threads, phases_s, base_fee)
 
 
 @asynccontextmanager
-async def connect_network(plan: MeasurementPlan) -> AsyncIterator[RunningNetwork]:
-    """Connect to the network that runs in `plan.directory`. Raises BenchError."""
+async def connect_to_running_network(
+    plan: MeasurementPlan,
+) -> AsyncIterator[RunningNetwork]:
+    """Connect to the network running in `plan.network_directory`. Raises BenchError."""
     try:
-        descriptor = json.loads((plan.directory / "descriptor.json").read_text())
+        descriptor = json.loads(
+            (plan.network_directory / "descriptor.json").read_text()
+        )
         endpoints, socket = descriptor["endpoints"], str(descriptor["control"])
     except (OSError, ValueError, KeyError) as error:
         raise BenchError(
-            f"{plan.directory} is not a running network "
+            f"{plan.network_directory} is not a running network "
             f"({format_redacted_error(error)}): start "
-            f"one with `chandlery network up {quote(str(plan.directory))}`"
+            f"one with `chandlery network up {quote(str(plan.network_directory))}`"
         ) from None
-    nodes, control = NodeClient([row["url"] for row in endpoints]), Control(socket)
+    nodes, control = (
+        NodeClient([row["url"] for row in endpoints]),
+        SupervisorClient(socket),
+    )
     names = tuple(row["component"] for row in endpoints)
     await nodes.open()
     try:
@@ -161,7 +172,7 @@ async def send_at_rate(
     time at which the last call started.
     """
     per_s = rate / plan.batch_size
-    return await send_paced(
+    return await send_requests_at_fixed_rate(
         math.ceil(round(plan.duration_s * per_s, 6)),
         per_s,
         lambda number, due_s: send(number % len(nodes.urls), due_s),
@@ -171,35 +182,35 @@ async def send_at_rate(
 class OrderSender(Protocol):
     """Chooses the orders of a load, and decides what happens to refused ones."""
 
-    async def send(self, node: int, planned: float) -> None:
+    async def send_order_batch(self, node: int, planned: float) -> None:
         """Send the batch that is due for `node` at the time `planned`."""
 
-    def is_settled(self) -> bool:
+    def are_orders_settled(self) -> bool:
         """Return whether no order remains to wait for, once sending has ended."""
 
 
-class SendingPeriod(NamedTuple):
+class OrderSendingPeriod(NamedTuple):
     """The monotonic times of a load's first and last batch, and the CPU seconds that
     the network used until the last response.
     """
 
-    start_s: float
-    end_s: float
-    cpu_s: float
+    began_at_s: float
+    ended_at_s: float
+    nodes_cpu_s: float
 
 
 async def run_load(
     plan: MeasurementPlan, target: RunningNetwork, rate: float, sender: OrderSender
-) -> SendingPeriod:
+) -> OrderSendingPeriod:
     """Offer `rate` orders per second, and wait for them to become final. Call this
     within `tracking_receipts`, which records the receipts.
     """
-    before = await sample_resources(target.control)
+    before = await sample_resources(target.supervisor_client)
     start_s = time.monotonic()
-    end_s = await send_at_rate(plan, rate, target.nodes, sender.send)
-    usage = usage_between(before, await sample_resources(target.control))
-    await wait_until_settled(sender.is_settled, FINALITY_TIMEOUT_S)
-    return SendingPeriod(start_s, end_s, sum(one.cpu_s for one in usage.values()))
+    end_s = await send_at_rate(plan, rate, target.nodes, sender.send_order_batch)
+    usage = usage_between(before, await sample_resources(target.supervisor_client))
+    await wait_until_orders_settled(sender.are_orders_settled, FINALITY_TIMEOUT_S)
+    return OrderSendingPeriod(start_s, end_s, sum(u.cpu_s for u in usage.values()))
 
 
 @asynccontextmanager
@@ -225,47 +236,51 @@ async def _follow_new_blocks(
     while True:
         newest = int(await nodes.call_any_node("eth_blockNumber"), 16)
         if newest <= height:  # a lagging node may report a lower height
-            await asyncio.sleep(POLL_INTERVAL_S)
+            await asyncio.sleep(FINALITY_POLL_INTERVAL_S)
         for number in range(height + 1, newest + 1):
             seen_at_s = time.monotonic()
             receipts = await nodes.call_any_node("eth_getBlockReceipts", hex(number))
             if receipts is None:
                 break
             height = number
-            progress.blocks += 1
+            progress.block_count += 1
             for receipt in receipts:
-                if receipt["transactionHash"] in progress.sent:
-                    progress.finalized_at_s[receipt["transactionHash"]] = seen_at_s
+                if receipt["transactionHash"] in progress.due_at_s_by_hash:
+                    progress.finalized_at_s_by_hash[receipt["transactionHash"]] = (
+                        seen_at_s
+                    )
                     progress.reverted_count += receipt["status"] != "0x1"
 
 
-async def wait_until_settled(is_settled: Callable[[], bool], within_s: float) -> None:
+async def wait_until_orders_settled(
+    is_settled: Callable[[], bool], within_s: float
+) -> None:
     """Wait until `is_settled()` is true, for at most `within_s` seconds. A timeout
     raises no error, because unfinished orders are reported in the results.
     """
-    end = time.monotonic() + within_s
+    deadline = time.monotonic() + within_s
     while True:
-        if is_settled() or time.monotonic() >= end:
+        if is_settled() or time.monotonic() >= deadline:
             return
-        await asyncio.sleep(POLL_INTERVAL_S)
+        await asyncio.sleep(FINALITY_POLL_INTERVAL_S)
 
 
-def latency_figures(latencies_s: Iterable[float]) -> dict[str, float]:
+def finality_latency_percentiles(latencies_s: Iterable[float]) -> dict[str, float]:
     """Return the p50 and p99 finality latency under their JSON keys."""
     latencies_ns = [round(1e9 * seconds) for seconds in latencies_s]
     return {
         f"finality_latency_ms_p{percent}": round(ms, 1)
         for percent in (50, 99)
-        if (ms := rank_quantile_ms(latencies_ns, percent / 100)) is not None
+        if (ms := nearest_rank_quantile_ms(latencies_ns, percent / 100)) is not None
     }
 
 
 async def read_candle_price(nodes: NodeClient, shop: str) -> int:
     """Return the price of the first candle in wei, or raise BenchError."""
     view = {"to": shop, "data": "0x" + encode_call("sku", 0, 0, 0).hex()}
-    answer = await nodes.call_any_node("eth_call", view, "latest")
+    response = await nodes.call_any_node("eth_call", view, "latest")
     try:
-        return int(decode_result("sku", bytes.fromhex(answer[2:]))["price"])
+        return int(decode_return_value("sku", bytes.fromhex(response[2:]))["price"])
     except (DecodingError, ValueError, KeyError, TypeError):
         raise BenchError(
             f"no shop answers at {shop}: `chandlery shop deploy` prints its address"
@@ -286,7 +301,8 @@ def sign_order(
 def build_order_batch(orders: Iterable[SignedTransaction]) -> PreparedBatch:
     """Return a JSON-RPC batch that submits the orders."""
     return PreparedBatch(
-        [(SEND_METHOD, (order.raw,)) for order in orders], ORDERS_PER_REQUEST_MAX
+        [(SEND_TRANSACTION_RPC_METHOD, (order.raw_hex,)) for order in orders],
+        ORDERS_PER_REQUEST_MAX,
     )
 
 

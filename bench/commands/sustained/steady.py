@@ -11,7 +11,11 @@ from typing import Any
 
 from chandlery.bench.analysis.cost import usage_between
 from chandlery.bench.clients.nodes import NodeClient, RpcRefusal
-from chandlery.bench.clients.transactions import nonces_of, read_fees, read_funders
+from chandlery.bench.clients.transactions import (
+    read_fees,
+    read_funders,
+    read_next_nonces,
+)
 from chandlery.bench.clients.wallets import SignedTransaction
 from chandlery.bench.commands.sustained.resources import (
     CounterSnapshot,
@@ -23,8 +27,8 @@ from chandlery.bench.commands.sustained.sending import (
     MeasurementPlan,
     OrderProgress,
     build_order_batch,
-    connect_network,
-    latency_figures,
+    connect_to_running_network,
+    finality_latency_percentiles,
     read_candle_price,
     refusal_kind,
     run_load,
@@ -52,14 +56,14 @@ class ResendQueue:
     def __init__(
         self, nodes: NodeClient, node: int, batch: int, progress: OrderProgress
     ) -> None:
-        self._nodes, self._node, self._batch_size = nodes, node, batch
+        self._node_client, self._node_index, self._batch_size = nodes, node, batch
         self._progress = progress
         self._submitted_count = 0
         self._waiting_orders: list[tuple[int, SignedTransaction]] = []
         """A heap of the orders that wait to be resent, by sequence number."""
         self._is_draining = False
 
-    async def submit(self, orders: Iterable[SignedTransaction]) -> None:
+    async def submit_orders(self, orders: Iterable[SignedTransaction]) -> None:
         """Submit orders to the node, and resend those that the node refuses
         temporarily.
 
@@ -67,101 +71,104 @@ class ResendQueue:
         finished the retry queue. Concurrent calls just add their orders to the queue
         and return.
         """
-        part = list(enumerate(orders, self._submitted_count))
-        self._submitted_count += len(part)
+        batch = list(enumerate(orders, self._submitted_count))
+        self._submitted_count += len(batch)
         if self._is_draining:
-            self._enqueue(part)
+            self._enqueue(batch)
             return
-        await self._submit(part)
+        await self._submit_batch_once(batch)
         if self._waiting_orders and not self._is_draining:
             self._is_draining = True
             await self._resend_waiting_orders()
             self._is_draining = False
 
     async def _resend_waiting_orders(self) -> None:
-        taken_s, has_room = time.monotonic(), False
+        accepted_at_s, has_capacity = time.monotonic(), False
         while self._waiting_orders:
-            if not has_room:
+            if not has_capacity:
                 await asyncio.sleep(RESEND_DELAY_S)
             size = min(self._batch_size, len(self._waiting_orders))
-            part = [heappop(self._waiting_orders) for _ in range(size)]
-            is_last = time.monotonic() > taken_s + FINALITY_TIMEOUT_S
-            put_off = await self._submit(part, is_last)
-            has_room = not put_off
-            if put_off < size and not is_last:
-                taken_s = time.monotonic()
+            batch = [heappop(self._waiting_orders) for _ in range(size)]
+            is_last = time.monotonic() > accepted_at_s + FINALITY_TIMEOUT_S
+            deferred = await self._submit_batch_once(batch, is_last)
+            has_capacity = not deferred
+            if deferred < size and not is_last:
+                accepted_at_s = time.monotonic()
 
-    async def _submit(
-        self, part: list[tuple[int, SignedTransaction]], is_last: bool = False
+    async def _submit_batch_once(
+        self, batch: list[tuple[int, SignedTransaction]], is_last: bool = False
     ) -> int:
         """Submit orders, and queue those that the node refuses temporarily. Return the
         number of orders that were queued.
         """
-        calls = build_order_batch(order for _, order in part)
-        answers, again = await self._nodes.batch(self._node, calls), []
-        for (number, order), answer in zip(part, answers, strict=True):
-            reason = str(answer) if isinstance(answer, RpcRefusal) else ""
+        calls = build_order_batch(order for _, order in batch)
+        responses, deferred = (
+            await self._node_client.call_batch(self._node_index, calls),
+            [],
+        )
+        for (number, order), response in zip(batch, responses, strict=True):
+            reason = str(response) if isinstance(response, RpcRefusal) else ""
             if reason.startswith(TEMPORARY_REFUSALS) and not is_last:
-                self._progress.deferral_reason_by_hash.setdefault(order.digest, reason)
-                again.append((number, order))
+                self._progress.deferral_reason_by_hash.setdefault(order.tx_hash, reason)
+                deferred.append((number, order))
             else:
-                self._progress.record_response(order, answer)
-        self._enqueue(again)
-        return len(again)
+                self._progress.record_response(order, response)
+        self._enqueue(deferred)
+        return len(deferred)
 
-    def _enqueue(self, part: list[tuple[int, SignedTransaction]]) -> None:
-        for one in part:
-            heappush(self._waiting_orders, one)
+    def _enqueue(self, batch: list[tuple[int, SignedTransaction]]) -> None:
+        for entry in batch:
+            heappush(self._waiting_orders, entry)
 
 
-class QueueingSender:
+class QueueingOrderSender:
     """Sends every pre-signed order on schedule, through its node's retry queue."""
 
     def __init__(
-        self, nodes: NodeClient, orders: list[list[SignedTransaction]], batch: int
+        self, nodes: NodeClient, orders: list[list[SignedTransaction]], batch_size: int
     ) -> None:
         self.progress = OrderProgress()
-        self._batch_size = batch
-        self._orders = [iter(own) for own in orders]
-        self._queues = [
-            ResendQueue(nodes, n, batch, self.progress) for n in range(len(orders))
+        self._batch_size = batch_size
+        self._orders = [iter(node_orders) for node_orders in orders]
+        self._resend_queue_by_node = [
+            ResendQueue(nodes, n, batch_size, self.progress) for n in range(len(orders))
         ]
 
-    async def send(self, node: int, planned: float) -> None:
+    async def send_order_batch(self, node: int, planned: float) -> None:
         """Send the node's next batch of orders."""
         orders = list(islice(self._orders[node], self._batch_size))
-        self.progress.sent.update((order.digest, planned) for order in orders)
-        await self._queues[node].submit(orders)
+        self.progress.due_at_s_by_hash.update(
+            (order.tx_hash, planned) for order in orders
+        )
+        await self._resend_queue_by_node[node].submit_orders(orders)
 
-    def is_settled(self) -> bool:
+    def are_orders_settled(self) -> bool:
         """Return whether every order that can still execute is final."""
-        return self.progress.pending_count <= self._nonce_blocked_count
+        return self.progress.pending_order_count <= self._nonce_blocked_order_count
 
     @cached_property
-    def _nonce_blocked_count(self) -> int:
-        return self.progress.nonce_gap_blocked_count
+    def _nonce_blocked_order_count(self) -> int:
+        return self.progress.nonce_blocked_order_count
 
 
 async def measure_constant_rate(plan: MeasurementPlan) -> dict[str, Any]:
     """Run the plan and return its results as JSON data. Raises BenchError."""
-    async with connect_network(plan) as target:
+    async with connect_to_running_network(plan) as target:
         nodes = target.nodes
-        sender = QueueingSender(
+        sender = QueueingOrderSender(
             nodes, await _presign_orders(plan, nodes), plan.batch_size
         )
-        progress, recoveries_us = sender.progress, [measure_ecrecover_us()]
+        progress, ecrecover_us = sender.progress, [measure_ecrecover_us()]
         before = await target.read_counters(plan.is_profiled)
         async with tracking_receipts(nodes, progress):
             period = await run_load(plan, target, plan.orders_per_s, sender)
         wall_s = (
-            max(progress.finalized_at_s.values(), default=time.monotonic())
-            - period.start_s
+            max(progress.finalized_at_s_by_hash.values(), default=time.monotonic())
+            - period.began_at_s
         )
         after = await target.read_counters(plan.is_profiled)
-        recoveries_us.append(measure_ecrecover_us())
-    return _summarize_measurement(
-        plan, progress, wall_s, (before, after), recoveries_us
-    )
+        ecrecover_us.append(measure_ecrecover_us())
+    return _summarize_measurement(plan, progress, wall_s, (before, after), ecrecover_us)
 
 
 async def _presign_orders(
@@ -170,22 +177,24 @@ async def _presign_orders(
     """Sign all orders in advance, and return one list per node. Each account sends to
     only one node, as a wallet does, so that its nonces arrive in order.
     """
-    accounts = read_funders(plan.directory / "accounts.json")[1:]
+    accounts = read_funders(plan.network_directory / "accounts.json")[1:]
     fees = await read_fees(nodes)
-    nonces = await nonces_of(nodes, accounts)
-    price = await read_candle_price(nodes, plan.shop)
+    nonces = await read_next_nonces(nodes, accounts)
+    price = await read_candle_price(nodes, plan.shop_address)
     count = len(nodes.urls)
     signed: list[list[SignedTransaction]] = [[] for _ in range(count)]
     for number in range(int(plan.orders_per_s * plan.duration_s)):
         round_number, node = divmod(number // plan.batch_size, count)
         node_accounts = range(node % len(accounts), len(accounts), count)
-        at = node_accounts[
+        index = node_accounts[
             (round_number * plan.batch_size + number % plan.batch_size)
             % len(node_accounts)
         ]
-        order = sign_order(accounts[at], fees, nonces[at], plan.shop, price)
+        order = sign_order(
+            accounts[index], fees, nonces[index], plan.shop_address, price
+        )
         signed[node].append(order)
-        nonces[at] += 1
+        nonces[index] += 1
     return signed
 
 
@@ -194,21 +203,21 @@ def _summarize_measurement(
     progress: OrderProgress,
     wall_s: float,
     readings: tuple[CounterSnapshot, CounterSnapshot],
-    recoveries_us: list[float],
+    ecrecover_us: list[float],
 ) -> dict[str, Any]:
     before, after = readings
-    spent = usage_between(before.resource_sample, after.resource_sample)
-    good = len(progress.finalized_at_s) - progress.reverted_count
-    if good <= 0:
+    usages = usage_between(before.resource_sample, after.resource_sample)
+    ok_count = len(progress.finalized_at_s_by_hash) - progress.reverted_count
+    if ok_count <= 0:
         raise BenchError(
             f"no order became final; refused: {progress.refusal_messages[:1]}"
         )
-    per_order_us = 1e6 * sum(usage.cpu_s for usage in spent.values()) / good
-    final, sent = progress.finalized_at_s, progress.sent
+    per_order_us = 1e6 * sum(usage.cpu_s for usage in usages.values()) / ok_count
+    final, due_s = progress.finalized_at_s_by_hash, progress.due_at_s_by_hash
     return {
         "offered_per_s": plan.orders_per_s,
-        "orders": good,
-        "orders_per_s": round(good / wall_s, 1),
+        "orders": ok_count,
+        "orders_per_s": round(ok_count / wall_s, 1),
         "refused": len(progress.refusal_messages),
         "first_refusal": progress.refusal_messages[0]
         if progress.refusal_messages
@@ -217,17 +226,19 @@ def _summarize_measurement(
             Counter(map(refusal_kind, progress.deferral_reason_by_hash.values()))
         ),
         "reverted": progress.reverted_count,
-        "not_final": progress.pending_count,
-        "not_final_behind_a_refusal": progress.nonce_gap_blocked_count,
-        **latency_figures(final[digest] - sent[digest] for digest in final),
-        "blocks": progress.blocks,
+        "not_final": progress.pending_order_count,
+        "not_final_behind_a_refusal": progress.nonce_blocked_order_count,
+        **finality_latency_percentiles(
+            final[digest] - due_s[digest] for digest in final
+        ),
+        "blocks": progress.block_count,
         "base_fee_wei_before_and_after": [before.base_fee, after.base_fee],
         "cpu_us_per_order": {
-            name: round(usage.cpu_per_order(good, 10**6))
-            for name, usage in spent.items()
+            name: round(usage.cpu_time_per_order(ok_count, 10**6))
+            for name, usage in usages.items()
         },
         "cpu_us_per_order_all": round(per_order_us),
-        "recovery_us_before_and_after": [round(us, 1) for us in recoveries_us],
-        "cpu_per_order_in_recoveries": round(2 * per_order_us / sum(recoveries_us), 1),
-        **(resource_use_per_order(before, after, good) if plan.is_profiled else {}),
+        "recovery_us_before_and_after": [round(us, 1) for us in ecrecover_us],
+        "cpu_per_order_in_recoveries": round(2 * per_order_us / sum(ecrecover_us), 1),
+        **(resource_use_per_order(before, after, ok_count) if plan.is_profiled else {}),
     }

@@ -19,16 +19,16 @@ from typing import Any
 
 import orjson
 
-from chandlery.bench.results.samples import NS_PER_S, Record
-from chandlery.bench.workload.fault_kinds import MACHINE_LOSS
+from chandlery.bench.results.samples import NS_PER_S, OperationRecord
+from chandlery.bench.workload.fault_kinds import MACHINE_LOSS_FAULT
 from chandlery.common.ethereum import rlp
 
-LANE_WIDTH = 11
+TEXT_LANE_WIDTH_CHARS = 11
 LABEL_WIDTH_MAX = 60
 SVG_LANE_WIDTH, SVG_ROW_HEIGHT, SVG_TOP_MARGIN, SVG_LEFT_MARGIN = 130, 26, 40, 90
 DIAGRAM_ROWS_MAX = 60
 CUSTOMERS_LANE, TEACHER_LANE = "shoppers", "teacher"
-SHOWN_OPERATIONS = ("browse", "place_order")
+OPERATIONS_SHOWN_IN_DIAGRAM = ("browse", "place_order")
 MESSAGE_KIND_NAMES = {0: "PROPOSAL", 1: "PREPARE", 2: "COMMIT", 3: "ROUND-CHANGE"}
 DIGEST_DIGITS_SHOWN = 6
 FINALIZED_LABEL = "has the block final"
@@ -36,26 +36,30 @@ FINALIZED_LABEL = "has the block final"
 
 @dataclass(frozen=True, slots=True)
 class DiagramRow:
-    """One row of a sequence diagram: a message from `source` to `targets`, or a local
-    event if there are no targets. `at_s` is in seconds since the lesson started.
+    """One row of a sequence diagram: a message from `source_lane` to `receiver_lanes`,
+    or a local event if there are none. `timestamp_s` is in seconds since the
+    lesson started.
     """
 
-    at_s: float
-    source: str
-    targets: tuple[str, ...]
+    timestamp_s: float
+    source_lane: str
+    receiver_lanes: tuple[str, ...]
     label: str
 
 
-def as_text(lanes: Sequence[str], steps: Sequence[DiagramRow]) -> list[str]:
+def diagram_as_text_lines(
+    lanes: Sequence[str], steps: Sequence[DiagramRow]
+) -> list[str]:
     """Draw a sequence diagram as text, with time running downwards. `o` marks a sender,
     `>` and `<` mark receivers, and `*` marks an event within one participant.
     """
-    names = [name[: LANE_WIDTH - 1].ljust(LANE_WIDTH) for name in lanes]
+    names = [
+        name[: TEXT_LANE_WIDTH_CHARS - 1].ljust(TEXT_LANE_WIDTH_CHARS) for name in lanes
+    ]
     lines = [(" " * 10 + "".join(names)).rstrip()]
-    for step in steps[:DIAGRAM_ROWS_MAX]:
-        lines.append(
-            f"{step.at_s:8.3f}  {_text_row(lanes, step)} {step.label}".rstrip()
-        )
+    for row in steps[:DIAGRAM_ROWS_MAX]:
+        drawing = _draw_diagram_row_as_text(lanes, row)
+        lines.append(f"{row.timestamp_s:8.3f}  {drawing} {row.label}".rstrip())
     if len(steps) > DIAGRAM_ROWS_MAX:
         lines.append(
             f"{'':10}... and {len(steps) - DIAGRAM_ROWS_MAX} more, in the files"
@@ -63,73 +67,81 @@ def as_text(lanes: Sequence[str], steps: Sequence[DiagramRow]) -> list[str]:
     return lines
 
 
-def _text_row(lanes: Sequence[str], step: DiagramRow) -> str:
+def _draw_diagram_row_as_text(lanes: Sequence[str], step: DiagramRow) -> str:
     """Draw one row of the text diagram."""
-    at = {name: number * LANE_WIDTH for number, name in enumerate(lanes)}
-    row = [" "] * (LANE_WIDTH * len(lanes))
-    for column in at.values():
+    columns = {
+        name: number * TEXT_LANE_WIDTH_CHARS for number, name in enumerate(lanes)
+    }
+    row = [" "] * (TEXT_LANE_WIDTH_CHARS * len(lanes))
+    for column in columns.values():
         row[column] = "|"
-    home = at[step.source]
-    ends = [at[name] for name in step.targets if name in at]
-    if not ends:
-        row[home] = "*"
+    source_col = columns[step.source_lane]
+    target_cols = [columns[name] for name in step.receiver_lanes if name in columns]
+    if not target_cols:
+        row[source_col] = "*"
         return "".join(row)
-    for column in range(min([home, *ends]) + 1, max([home, *ends])):
+    for column in range(
+        min([source_col, *target_cols]) + 1, max([source_col, *target_cols])
+    ):
         row[column] = "+" if row[column] == "|" else "-"
-    for end in ends:
-        row[end] = ">" if end > home else "<"
-    row[home] = "o"
+    for target_col in target_cols:
+        row[target_col] = ">" if target_col > source_col else "<"
+    row[source_col] = "o"
     return "".join(row)
 
 
-def as_mermaid(lanes: Sequence[str], steps: Sequence[DiagramRow]) -> str:
+def diagram_as_mermaid(lanes: Sequence[str], steps: Sequence[DiagramRow]) -> str:
     """Return the diagram in Mermaid syntax, for editors and web pages."""
     lines = ["sequenceDiagram"]
     lines += [
         f"    participant {_mermaid_identifier(name)} as {name}" for name in lanes
     ]
-    for step in steps[:DIAGRAM_ROWS_MAX]:
-        label = step.label.replace(";", ",").replace("#", "")
-        note = f"{step.at_s:.3f} s {label}"
-        if not step.targets:
-            lines.append(f"    Note over {_mermaid_identifier(step.source)}: {note}")
-        for target in step.targets:
+    for row in steps[:DIAGRAM_ROWS_MAX]:
+        label = row.label.replace(";", ",").replace("#", "")
+        note = f"{row.timestamp_s:.3f} s {label}"
+        if not row.receiver_lanes:
             lines.append(
-                "    "
-                f"{_mermaid_identifier(step.source)}->>{_mermaid_identifier(target)}: "
-                f"{note}"
+                f"    Note over {_mermaid_identifier(row.source_lane)}: {note}"
+            )
+        for target in row.receiver_lanes:
+            lines.append(
+                f"    {_mermaid_identifier(row.source_lane)}->>"
+                f"{_mermaid_identifier(target)}: {note}"
             )
     return "\n".join(lines) + "\n"
 
 
-def as_svg(lanes: Sequence[str], steps: Sequence[DiagramRow]) -> str:
+def diagram_as_svg(lanes: Sequence[str], steps: Sequence[DiagramRow]) -> str:
     """Return the diagram as a standalone SVG image, dark on light."""
     shown_rows = steps[:DIAGRAM_ROWS_MAX]
-    at = {
+    lane_x = {
         name: SVG_LEFT_MARGIN + SVG_LANE_WIDTH // 2 + n * SVG_LANE_WIDTH
         for n, name in enumerate(lanes)
     }
     bottom = SVG_TOP_MARGIN + (len(shown_rows) + 1) * SVG_ROW_HEIGHT
-    labels = SVG_LEFT_MARGIN + SVG_LANE_WIDTH * len(lanes)
+    label_x = SVG_LEFT_MARGIN + SVG_LANE_WIDTH * len(lanes)
     parts = [
         f'<line class="lane" x1="{x}" y1="{SVG_TOP_MARGIN}" x2="{x}" y2="{bottom}"/>'
         f'<text class="name" x="{x}" y="{SVG_TOP_MARGIN - 12}">{escape(name)}</text>'
-        for name, x in at.items()
+        for name, x in lane_x.items()
     ]
     for row, step in enumerate(shown_rows, 1):
         y = SVG_TOP_MARGIN + row * SVG_ROW_HEIGHT
-        parts.append(f'<text class="time" x="8" y="{y + 4}">{step.at_s:.3f} s</text>')
         parts.append(
-            f'<text class="what" x="{labels}" y="{y + 4}">{escape(step.label)}</text>'
+            f'<text class="time" x="8" y="{y + 4}">{step.timestamp_s:.3f} s</text>'
         )
-        home = at[step.source]
-        parts.append(f'<circle cx="{home}" cy="{y}" r="3"/>')
+        parts.append(
+            f'<text class="what" x="{label_x}" y="{y + 4}">{escape(step.label)}</text>'
+        )
+        source_x = lane_x[step.source_lane]
+        parts.append(f'<circle cx="{source_x}" cy="{y}" r="3"/>')
         parts += [
-            f'<line class="arrow" x1="{home}" y1="{y}" x2="{at[target]}" y2="{y}"/>'
-            for target in step.targets
-            if target in at
+            f'<line class="arrow" x1="{source_x}" y1="{y}" '
+            f'x2="{lane_x[target]}" y2="{y}"/>'
+            for target in step.receiver_lanes
+            if target in lane_x
         ]
-    width = labels + LABEL_WIDTH_MAX * 7
+    width = label_x + LABEL_WIDTH_MAX * 7
     body = _SVG_STYLE + "".join(parts)
     return (
         f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{bottom}" '
@@ -160,10 +172,12 @@ def write_diagram(
     """Write the diagram as text, Mermaid and SVG files, and return the lines of the
     text.
     """
-    lines = as_text(lanes, steps)
+    lines = diagram_as_text_lines(lanes, steps)
     (folder / "sequence.txt").write_text("\n".join(lines) + "\n", encoding="utf-8")
-    (folder / "sequence.mmd").write_text(as_mermaid(lanes, steps), encoding="utf-8")
-    (folder / "sequence.svg").write_text(as_svg(lanes, steps), encoding="utf-8")
+    (folder / "sequence.mmd").write_text(
+        diagram_as_mermaid(lanes, steps), encoding="utf-8"
+    )
+    (folder / "sequence.svg").write_text(diagram_as_svg(lanes, steps), encoding="utf-8")
     return lines
 
 
@@ -172,18 +186,18 @@ def write_diagram(
 
 def shop_diagram_rows(
     happened: Sequence[dict[str, Any]],
-    records: Sequence[Record],
+    records: Sequence[OperationRecord],
     spans: Sequence[tuple[float, float]],
     entrance: str,
 ) -> list[DiagramRow]:
     """Return the sequence diagram's rows for the shop that runs on PostgreSQL. `spans`
     holds the start and end of each fault, in seconds since the load started.
     """
-    steps = [step for line in happened if (step := _event_row(line)) is not None]
-    for operation in SHOWN_OPERATIONS:
+    rows = [step for line in happened if (step := _event_row(line)) is not None]
+    for operation in OPERATIONS_SHOWN_IN_DIAGRAM:
         for span in spans:
-            steps += _request_rows_around_fault(records, operation, entrance, span)
-    return sorted(steps, key=lambda step: step.at_s)
+            rows += _request_rows_around_fault(records, operation, entrance, span)
+    return sorted(rows, key=lambda row: row.timestamp_s)
 
 
 def shop_diagram_lanes(components: Sequence[str], entrance: str) -> list[str]:
@@ -195,27 +209,27 @@ def shop_diagram_lanes(components: Sequence[str], entrance: str) -> list[str]:
 
 
 def _event_row(line: dict[str, Any]) -> DiagramRow | None:
-    at_s, component = line["at_ns"] / NS_PER_S, str(line["component"])
+    time_s, component = line["at_ns"] / NS_PER_S, str(line["component"])
     match line["event"]:
         case "asked":
-            return DiagramRow(at_s, TEACHER_LANE, (component,), str(line["fault"]))
-        case "begun" if line["fault"] == MACHINE_LOSS:
-            return DiagramRow(at_s, component, (), "is silent")
+            return DiagramRow(time_s, TEACHER_LANE, (component,), str(line["fault"]))
+        case "begun" if line["fault"] == MACHINE_LOSS_FAULT:
+            return DiagramRow(time_s, component, (), "is silent")
         case "dead":
-            return DiagramRow(at_s, component, (), f"is dead ({line['exit']})")
+            return DiagramRow(time_s, component, (), f"is dead ({line['exit']})")
         case "primary" if line.get("before"):
             return DiagramRow(
-                at_s, component, (), f"is the primary, after {line['before']}"
+                time_s, component, (), f"is the primary, after {line['before']}"
             )
         case "primary":
-            return DiagramRow(at_s, component, (), "is the primary")
+            return DiagramRow(time_s, component, (), "is the primary")
         case "running":
-            return DiagramRow(at_s, component, (), "runs again")
+            return DiagramRow(time_s, component, (), "runs again")
     return None
 
 
 def _request_rows_around_fault(
-    records: Sequence[Record],
+    records: Sequence[OperationRecord],
     operation: str,
     entry_component: str,
     span: tuple[float, float],
@@ -225,27 +239,33 @@ def _request_rows_around_fault(
     One row is the first failed request. The other row is the first successful request
     after the failures.
     """
-    begun_ns, ended_ns = (int(at_s * NS_PER_S) for at_s in span)
+    begun_ns, ended_ns = (int(time_s * NS_PER_S) for time_s in span)
     attempts = sorted(
         (a for r in records if r.operation == operation for a in r.attempts),
         key=lambda attempt: attempt.ended_ns,
     )
-    failed = [
+    failures = [
         attempt
         for attempt in attempts
         if attempt.outcome != "ok"
         and attempt.ended_ns >= begun_ns
         and attempt.sent_ns < ended_ns + NS_PER_S
     ]
-    if not failed:
+    if not failures:
         return []
-    operation_label, first, last = operation.replace("_", " "), failed[0], failed[-1]
+    operation_label, first, last = (
+        operation.replace("_", " "),
+        failures[0],
+        failures[-1],
+    )
     reason = (first.error or first.outcome)[:40]
     highlights = [(first, f"first {operation_label} not served: {reason}")]
-    later = (a for a in attempts if a.outcome == "ok" and a.sent_ns >= last.sent_ns)
-    if (first_success := next(later, None)) is not None:
-        count = f"{len(failed)} not served in between"
-        highlights.append((first_success, f"{operation_label} served again, {count}"))
+    successes = (a for a in attempts if a.outcome == "ok" and a.sent_ns >= last.sent_ns)
+    if (first_success := next(successes, None)) is not None:
+        count_text = f"{len(failures)} not served in between"
+        highlights.append(
+            (first_success, f"{operation_label} served again, {count_text}")
+        )
     return [
         DiagramRow(
             attempt.ended_ns / NS_PER_S, entry_component, (CUSTOMERS_LANE,), label
@@ -255,15 +275,15 @@ def _request_rows_around_fault(
 
 
 @dataclass(frozen=True, slots=True)
-class LogEntry:
+class ConsensusLogEntry:
     """An entry of one node's log: a message it received, or something it did."""
 
-    at_s: float
+    timestamp_s: float
     node: str
     event_label: str
     height: int
     round: int
-    digest: str = ""
+    block_digest: str = ""
     sender: str | None = None  # the sender, or None for a local event
 
 
@@ -273,21 +293,21 @@ def read_node_log(
     names: Mapping[str, str],
     zero_s: float,
     newest_bytes: int | None = None,
-) -> list[LogEntry]:
+) -> list[ConsensusLogEntry]:
     """Read a node's consensus event log. If `newest_bytes` is given, read only that
     number of bytes from the end of the file.
 
     `names` maps lower-case hex addresses to node names. Each entry's time is in seconds
     since the monotonic clock time `zero_s`.
     """
-    entries: list[LogEntry] = []
+    entries: list[ConsensusLogEntry] = []
     if not path.is_file():
         return entries
-    with path.open("rb") as lines:
+    with path.open("rb") as file:
         if newest_bytes is not None:
-            lines.seek(max(0, path.stat().st_size - newest_bytes))
+            file.seek(max(0, path.stat().st_size - newest_bytes))
         now_s = 0.0
-        for line in lines:
+        for line in file:
             try:
                 # Use orjson because it is fast, and the log can have 100,000 lines.
                 # orjson also rejects deeply nested JSON.
@@ -306,18 +326,18 @@ def read_node_log(
 
 def parse_simulation_log(
     lines: Iterable[str], names: Mapping[str, str]
-) -> list[LogEntry]:
+) -> list[ConsensusLogEntry]:
     """Parse the log of `chandlery simulate --log`. Times are virtual seconds."""
     entries = []
-    now_s: dict[str, float] = {}
+    time_by_host: dict[str, float] = {}
     for line in lines:
         document = orjson.loads(line)
         if "entry" not in document:
             continue
         host, entry = document["host"], document["entry"]
         if "at_ms" in entry:
-            now_s[host] = entry["at_ms"] / 1000
-        parsed = parse_log_entry(entry, host, names, now_s.get(host, 0.0))
+            time_by_host[host] = entry["at_ms"] / 1000
+        parsed = parse_log_entry(entry, host, names, time_by_host.get(host, 0.0))
         if parsed is not None:
             entries.append(parsed)
     return entries
@@ -325,31 +345,35 @@ def parse_simulation_log(
 
 def parse_log_entry(
     entry: Mapping[str, Any], node: str, names: Mapping[str, str], at_s: float
-) -> LogEntry | None:
+) -> ConsensusLogEntry | None:
     """Convert a log line to an entry, or return None if diagrams do not show it."""
     match entry["type"]:
         case "MessageReceived" if entry["peer"] is not None:
-            read = _decode_wire_message(entry["message"].get("wire", ""))
-            if read is None:
+            message = _decode_wire_message(entry["message"].get("wire", ""))
+            if message is None:
                 return None
-            kind, height, number, digest = read
+            kind, height, round_number, digest = message
             peer = names.get(entry["peer"].lower(), entry["peer"][:8])
-            return LogEntry(at_s, node, kind, height, number, digest, peer)
+            return ConsensusLogEntry(
+                at_s, node, kind, height, round_number, digest, peer
+            )
         case "TimerFired" if entry["kind"] == "round":
             label = "waited long enough"
-            return LogEntry(at_s, node, label, entry["height"], entry["round"])
+            return ConsensusLogEntry(at_s, node, label, entry["height"], entry["round"])
         case "CommitBlock":
             certificate = entry["certificate"]
             numbers = (certificate["height"], certificate["round"])
-            return LogEntry(
+            return ConsensusLogEntry(
                 at_s, node, FINALIZED_LABEL, *numbers, certificate["digest"]
             )
         case "RecordEvidence":
-            signed = entry["evidence"]["first"]
-            payload = signed["payload"]
-            author = names.get(signed["author"].lower(), signed["author"][:8])
+            signed_msg = entry["evidence"]["first"]
+            payload = signed_msg["payload"]
+            author = names.get(signed_msg["author"].lower(), signed_msg["author"][:8])
             label = f"keeps evidence: {author} signed two {payload['type'].upper()}s"
-            return LogEntry(at_s, node, label, payload["height"], payload["round"])
+            return ConsensusLogEntry(
+                at_s, node, label, payload["height"], payload["round"]
+            )
     return None
 
 
@@ -358,66 +382,81 @@ def _decode_wire_message(wire: str) -> tuple[str, int, int, str] | None:
     try:
         parts: Any = rlp.decode(bytes.fromhex(wire))
         code = int.from_bytes(parts[0], "big")
-        height, number = (int.from_bytes(part, "big") for part in parts[1][:2])
+        height, round_number = (int.from_bytes(part, "big") for part in parts[1][:2])
         digest = parts[1][2]
     except (ValueError, TypeError, IndexError):
         return None
     digest_hex = digest.hex() if isinstance(digest, bytes) else ""
-    return MESSAGE_KIND_NAMES.get(code, f"message {code}"), height, number, digest_hex
+    return (
+        MESSAGE_KIND_NAMES.get(code, f"message {code}"),
+        height,
+        round_number,
+        digest_hex,
+    )
 
 
 def consensus_diagram_rows(
-    heard: Sequence[LogEntry], heights: Sequence[int]
+    heard: Sequence[ConsensusLogEntry], heights: Sequence[int]
 ) -> list[DiagramRow]:
     """Return the sequence diagram's rows for the given block heights. A message to
     several nodes becomes one row, placed at the time when the first node received it.
     """
-    messages: dict[tuple[str, str, int, int, str], list[LogEntry]] = {}
-    steps = []
+    messages: dict[tuple[str, str, int, int, str], list[ConsensusLogEntry]] = {}
+    rows = []
     for item in heard:
         if item.height not in heights:
             continue
         if item.sender is None:
             label = f"{item.event_label} (height {item.height}, round {item.round}"
             label += (
-                f", block {item.digest[:DIGEST_DIGITS_SHOWN]})" if item.digest else ")"
+                f", block {item.block_digest[:DIGEST_DIGITS_SHOWN]})"
+                if item.block_digest
+                else ")"
             )
-            steps.append(DiagramRow(item.at_s, item.node, (), label))
+            rows.append(DiagramRow(item.timestamp_s, item.node, (), label))
         else:
-            key = (item.sender, item.event_label, item.height, item.round, item.digest)
+            key = (
+                item.sender,
+                item.event_label,
+                item.height,
+                item.round,
+                item.block_digest,
+            )
             messages.setdefault(key, []).append(item)
-    for (peer, what, height, number, digest), items in messages.items():
+    for (peer, kind, height, round_number, digest), items in messages.items():
         targets = tuple(dict.fromkeys(item.node for item in items))
         block = f" block {digest[:DIGEST_DIGITS_SHOWN]}" if digest else ""
-        label = f"{what} height {height} round {number}{block}"
-        steps.append(DiagramRow(min(item.at_s for item in items), peer, targets, label))
-    return sorted(steps, key=lambda step: step.at_s)
+        label = f"{kind} height {height} round {round_number}{block}"
+        rows.append(
+            DiagramRow(min(item.timestamp_s for item in items), peer, targets, label)
+        )
+    return sorted(rows, key=lambda row: row.timestamp_s)
 
 
 @dataclass(frozen=True, slots=True)
 class FinalizedHeight:
     """A block height that was finalized.
 
-    `at_s` is the time at which the first node finalized it, and `round` is the
-    consensus round. `block_digests` holds the block hashes that the nodes finalized;
-    more than one hash means that the chain forked.
+    `finalized_at_s` is the time at which the first node finalized it, and `round` is
+    the consensus round. `block_digests` holds the block hashes that the nodes
+    finalized; more than one hash means that the chain forked.
     """
 
-    at_s: float
+    finalized_at_s: float
     round: int
     block_digests: frozenset[str]
 
 
-def finalized_heights(heard: Sequence[LogEntry]) -> dict[int, FinalizedHeight]:
+def finalized_heights(heard: Sequence[ConsensusLogEntry]) -> dict[int, FinalizedHeight]:
     """Return each block height that the nodes' logs show as finalized."""
     by_height: dict[int, FinalizedHeight] = {}
     for item in heard:
         if item.event_label == FINALIZED_LABEL:
             previous = by_height.get(
-                item.height, FinalizedHeight(item.at_s, item.round, frozenset())
+                item.height, FinalizedHeight(item.timestamp_s, item.round, frozenset())
             )
-            first_s = min(previous.at_s, item.at_s)
-            digests = previous.block_digests | {item.digest}
+            first_s = min(previous.finalized_at_s, item.timestamp_s)
+            digests = previous.block_digests | {item.block_digest}
             by_height[item.height] = FinalizedHeight(first_s, previous.round, digests)
     return by_height
 
@@ -426,9 +465,9 @@ def finalized_heights_json(found: Mapping[int, FinalizedHeight]) -> dict[str, An
     """Return the final heights as JSON data."""
     return {
         str(height): {
-            "at_s": final.at_s,
-            "round": final.round,
-            "digests": sorted(final.block_digests),
+            "at_s": block.finalized_at_s,
+            "round": block.round,
+            "digests": sorted(block.block_digests),
         }
-        for height, final in sorted(found.items())
+        for height, block in sorted(found.items())
     }

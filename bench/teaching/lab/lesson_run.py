@@ -25,27 +25,31 @@ from typing import Any
 from chandlery.bench.analysis.orders import OrderVerdict, check_orders
 from chandlery.bench.analysis.spof import (
     FaultResult,
-    Impact,
+    OperationImpact,
     TimeSpan,
     baseline_p99s_ms,
 )
 from chandlery.bench.clients.interface import ProgressCallback
 from chandlery.bench.commands.spof import add_operation_verdicts, inject_and_recover
 from chandlery.bench.errors import BenchError
-from chandlery.bench.results.descriptor import PRIMARY, Descriptor
+from chandlery.bench.results.descriptor import PRIMARY, TargetDescriptor
 from chandlery.bench.results.document import (
     format_count,
     format_milliseconds,
     format_seconds,
     join_with_and,
 )
-from chandlery.bench.results.samples import NS_PER_S, Audit, Record
-from chandlery.bench.running.session import SteadyLoad, SteadySession, steady_load
+from chandlery.bench.results.samples import NS_PER_S, AuditSnapshot, OperationRecord
+from chandlery.bench.running.session import (
+    SteadyLoadPlan,
+    SteadyLoadSession,
+    open_steady_load_session,
+)
 from chandlery.bench.targets.launch import find_chandlery_executable
 from chandlery.bench.teaching.lab.diagrams import (
+    ConsensusLogEntry,
     DiagramRow,
     FinalizedHeight,
-    LogEntry,
     consensus_diagram_rows,
     finalized_heights,
     finalized_heights_json,
@@ -58,11 +62,11 @@ from chandlery.bench.teaching.lab.model import Lesson, LessonReport
 from chandlery.common.commands import format_table_lines
 from chandlery.common.documents import UnreadableInputError, parse_json
 
-LOG_EVENTS_ENV_VAR = "CHANDLERY_LOG_EVENTS"
+LOG_CONSENSUS_EVENTS_ENV_VAR = "CHANDLERY_LOG_EVENTS"
 LOAD_DURATION_S_MAX = 300.0
 BASELINE_DURATION_S = 4.0
 INITIAL_HEALTH_TIMEOUT_S = 20.0
-TABLE_HEADER = [
+RESULTS_TABLE_HEADER = [
     "act",
     "operation",
     "did",
@@ -81,14 +85,14 @@ class LessonRun:
     injected faults.
     """
 
-    descriptor: Descriptor
-    operations: tuple[str, ...]
+    descriptor: TargetDescriptor
+    operation_names: tuple[str, ...]
     baseline_span: TimeSpan
     fault_results: tuple[FaultResult, ...]
-    records: tuple[Record, ...]
+    operation_records: tuple[OperationRecord, ...]
     events: tuple[dict[str, Any], ...]
-    audit: Audit
-    log_entries: tuple[LogEntry, ...]
+    audit: AuditSnapshot
+    log_entries: tuple[ConsensusLogEntry, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,15 +102,19 @@ class LessonResults:
     baseline_p99_ms: dict[str, float | None]
     fault_results: tuple[FaultResult, ...]
     orders: OrderVerdict
-    finals: dict[int, FinalizedHeight]
+    finalization_by_height: dict[int, FinalizedHeight]
 
     @property
     def forked_heights(self) -> list[int]:
         """The block heights at which two different blocks were finalized."""
-        return [height for height, f in self.finals.items() if len(f.block_digests) > 1]
+        return [
+            height
+            for height, f in self.finalization_by_height.items()
+            if len(f.block_digests) > 1
+        ]
 
     @property
-    def is_safe(self) -> bool:
+    def upholds_safety_invariants(self) -> bool:
         """Whether no order was lost or altered, and the chain did not fork."""
         return self.orders.passes and not self.forked_heights
 
@@ -117,7 +125,7 @@ async def present_lesson(
     """Run a lesson on real processes and return its results for presentation."""
     lesson_data = await run_lesson(lesson, folder, progress)
     results = analyse_lesson(lesson_data)
-    figures = {"lesson": lesson.name, **lesson_as_json(lesson_data, results)}
+    figures = {"lesson": lesson.name, **lesson_results_as_json(lesson_data, results)}
     if lesson_data.log_entries:
         figures["messages"] = count_messages_by_kind(lesson_data.log_entries)
     return LessonReport(
@@ -125,7 +133,7 @@ async def present_lesson(
         results_table(results),
         result_sentences(results),
         *lesson_diagram(lesson_data, results),
-        is_safe=results.is_safe,
+        upholds_safety_invariants=results.upholds_safety_invariants,
         output_files_text="figures, diagram, every request",
     )
 
@@ -136,46 +144,52 @@ async def run_lesson(
     """Start the lesson's shop under load, inject each fault, check the stored orders,
     and stop the shop.
     """
-    faults = {act.fault for act in lesson.acts}
-    load = SteadyLoad(lesson.target, folder, LOAD_DURATION_S_MAX, faults=faults)
+    faults = {step.fault for step in lesson.acts}
+    load = SteadyLoadPlan(
+        lesson.target, folder, LOAD_DURATION_S_MAX, fault_kinds=faults
+    )
     with consensus_logs_enabled():
-        async with steady_load(load, progress) as session:
+        async with open_steady_load_session(load, progress) as session:
             if await session.wait_until_healthy(INITIAL_HEALTH_TIMEOUT_S) is None:
                 raise BenchError(
                     "not every operation worked before the first fault; is the machine "
                     f"busy? See the logs in {folder}"
                 )
-            quiet_s = session.now_s
+            start_s = session.now_s
             progress("everything works; a few seconds of peace for comparison")
             await session.wait(BASELINE_DURATION_S)
-            quiet = TimeSpan(quiet_s, session.now_s)
-            acts = []
-            for act in lesson.acts:
-                progress(act.say)
-                limits_s = (act.hold_s, act.hold_s_max)
-                cell = await inject_and_recover(session, act.who, act.fault, limits_s)
-                if cell.component == PRIMARY:
+            baseline = TimeSpan(start_s, session.now_s)
+            results = []
+            for step in lesson.acts:
+                progress(step.say)
+                limits_s = (step.hold_s, step.hold_s_max)
+                result = await inject_and_recover(
+                    session, step.who, step.fault, limits_s
+                )
+                if result.component == PRIMARY:
                     raise BenchError("no database is the primary; see the logs")
-                if cell.not_run is not None:
-                    raise BenchError(cell.not_run)
-                acts.append(cell)
+                if result.not_run is not None:
+                    raise BenchError(result.not_run)
+                results.append(result)
                 await session.wait(BASELINE_DURATION_S / 2)
             progress("the last shoppers leave; reading every order back")
             await session.stop_arrivals()
             audit = await session.audit()
-            await asyncio.to_thread(_copy_logs, session, folder)
+            await asyncio.to_thread(_copy_consensus_logs, session, folder)
     return LessonRun(
         session.descriptor,
-        session.operations,
-        quiet,
-        tuple(acts),
+        session.operation_names,
+        baseline,
+        tuple(results),
         tuple(session.records),
-        tuple(session.events),
+        tuple(session.recorded_events),
         audit,
         # All nodes run on this machine, so their log times use the same monotonic clock
         # as the load generator.
         tuple(
-            _read_logs(session.descriptor, folder, session.clock.start_ns / NS_PER_S)
+            _read_consensus_logs(
+                session.descriptor, folder, session.clock.start_ns / NS_PER_S
+            )
         ),
     )
 
@@ -185,55 +199,57 @@ def consensus_logs_enabled() -> Iterator[None]:
     """Enable consensus event logs (`log.events`) for nodes that are started inside the
     `with` block.
     """
-    before = os.environ.get(LOG_EVENTS_ENV_VAR)
-    os.environ[LOG_EVENTS_ENV_VAR] = "true"
+    previous = os.environ.get(LOG_CONSENSUS_EVENTS_ENV_VAR)
+    os.environ[LOG_CONSENSUS_EVENTS_ENV_VAR] = "true"
     try:
         yield
     finally:
-        if before is None:
-            del os.environ[LOG_EVENTS_ENV_VAR]
+        if previous is None:
+            del os.environ[LOG_CONSENSUS_EVENTS_ENV_VAR]
         else:
-            os.environ[LOG_EVENTS_ENV_VAR] = before
+            os.environ[LOG_CONSENSUS_EVENTS_ENV_VAR] = previous
 
 
-def _copy_logs(session: SteadySession, folder: Path) -> None:
+def _copy_consensus_logs(session: SteadyLoadSession, folder: Path) -> None:
     for component in session.descriptor.components:
-        path = session.running.folder / component.name / "logs" / "events.jsonl"
+        path = session.running_target.folder / component.name / "logs" / "events.jsonl"
         if path.is_file():
             shutil.copyfile(path, folder / f"{component.name}.events.jsonl")
 
 
-def _read_logs(descriptor: Descriptor, folder: Path, zero_s: float) -> list[LogEntry]:
+def _read_consensus_logs(
+    descriptor: TargetDescriptor, folder: Path, origin_s: float
+) -> list[ConsensusLogEntry]:
     names = {
         (component.address or "").lower().removeprefix("0x"): component.name
         for component in descriptor.components
     }
-    entries: list[LogEntry] = []
+    entries: list[ConsensusLogEntry] = []
     for component in descriptor.components:
         path = folder / f"{component.name}.events.jsonl"
-        entries += read_node_log(path, component.name, names, zero_s)
-    return sorted(entries, key=lambda item: item.at_s)
+        entries += read_node_log(path, component.name, names, origin_s)
+    return sorted(entries, key=lambda item: item.timestamp_s)
 
 
 def analyse_lesson(course: LessonRun) -> LessonResults:
     """Compute a lesson's results from its raw data."""
-    records, operations = course.records, course.operations
+    records, operations = course.operation_records, course.operation_names
     baseline_p99s = baseline_p99s_ms(records, operations, [course.baseline_span])
-    acts = tuple(
-        add_operation_verdicts(cell, records, operations, baseline_p99s)
-        for cell in course.fault_results
+    fault_results = tuple(
+        add_operation_verdicts(result, records, operations, baseline_p99s)
+        for result in course.fault_results
     )
     orders = check_orders(records, course.audit.orders)
     return LessonResults(
-        baseline_p99s, acts, orders, finalized_heights(course.log_entries)
+        baseline_p99s, fault_results, orders, finalized_heights(course.log_entries)
     )
 
 
 def results_table(found: LessonResults) -> list[str]:
     """Return a table with one row per fault and operation."""
-    rows: list[Sequence[object]] = [TABLE_HEADER]
-    for number, act in enumerate(found.fault_results, 1):
-        for name, verdict in act.operations.items():
+    rows: list[Sequence[object]] = [RESULTS_TABLE_HEADER]
+    for number, fault in enumerate(found.fault_results, 1):
+        for name, verdict in fault.operations.items():
             rows.append(
                 [
                     number,
@@ -253,55 +269,64 @@ def results_table(found: LessonResults) -> list[str]:
 def result_sentences(found: LessonResults) -> list[str]:
     """Describe a lesson's results in sentences."""
     lines = []
-    for number, act in enumerate(found.fault_results, 1):
-        lines.append(f"Act {number}, {_fault_sentence(act)}")
-        if found.finals:
-            lines.append(_blocks_sentence(found.finals, act))
-    lines.append(_orders_sentence(found.orders))
+    for number, fault in enumerate(found.fault_results, 1):
+        lines.append(f"Act {number}, {_describe_fault_impact(fault)}")
+        if found.finalization_by_height:
+            lines.append(
+                _describe_blocks_during_fault(found.finalization_by_height, fault)
+            )
+    lines.append(_describe_order_audit(found.orders))
     if found.forked_heights:
         lines.append(f"THE CHAIN FORKED: two final blocks at {found.forked_heights}.")
-    elif found.finals:
+    elif found.finalization_by_height:
         lines.append(
-            f"{format_count(len(found.finals), 'height')} became final, each with one "
-            "block on all nodes whose logs were read."
+            f"{format_count(len(found.finalization_by_height), 'height')} became "
+            "final, each with one block on all nodes whose logs were read."
         )
     return lines
 
 
-def _fault_sentence(act: FaultResult) -> str:
-    by_word: dict[Impact, list[str]] = {}
-    for name, verdict in act.operations.items():
-        by_word.setdefault(verdict.word, []).append(name.replace("_", " "))
-    impacts = "; ".join(f"{word.value}: {', '.join(by_word[word])}" for word in by_word)
-    longest = max(one.longest_stall_s or 0.0 for one in act.operations.values())
+def _describe_fault_impact(result: FaultResult) -> str:
+    by_impact: dict[OperationImpact, list[str]] = {}
+    for name, verdict in result.operations.items():
+        by_impact.setdefault(verdict.word, []).append(name.replace("_", " "))
+    impacts = "; ".join(
+        f"{impact.value}: {', '.join(by_impact[impact])}" for impact in by_impact
+    )
+    max_stall_s = max(v.longest_stall_s or 0.0 for v in result.operations.values())
     recovery = "not well again while it was watched"
-    if act.well_again_s is not None:
+    if result.well_again_s is not None:
         recovery = (
-            f"well again {format_seconds(round(act.well_again_s, 1))} after its end"
+            f"well again {format_seconds(round(result.well_again_s, 1))} after its end"
         )
     return (
-        f"{act.fault} of {act.component} for "
-        f"{format_seconds(round(act.ended_s - act.begun_s, 1))} (by {act.method}): "
-        f"{impacts}. Longest stall, in which an operation was requested and not "
-        f"served: {format_seconds(round(longest, 1))}; {recovery}."
+        f"{result.fault} of {result.component} for "
+        f"{format_seconds(round(result.ended_s - result.begun_s, 1))} (by "
+        f"{result.method}): {impacts}. Longest stall, in which an operation was "
+        f"requested and not served: {format_seconds(round(max_stall_s, 1))}; "
+        f"{recovery}."
     )
 
 
-def _blocks_sentence(
-    final_heights: dict[int, FinalizedHeight], act: FaultResult
+def _describe_blocks_during_fault(
+    final_heights: dict[int, FinalizedHeight], fault: FaultResult
 ) -> str:
-    during = [f for f in final_heights.values() if act.begun_s <= f.at_s < act.ended_s]
-    changed = sum(f.round > 0 for f in during)
-    moments = [act.begun_s, *sorted(f.at_s for f in during), act.ended_s]
-    gap = max(after - before for before, after in pairwise(moments))
+    blocks = [
+        f
+        for f in final_heights.values()
+        if fault.begun_s <= f.finalized_at_s < fault.ended_s
+    ]
+    round_changes = sum(f.round > 0 for f in blocks)
+    times_s = [fault.begun_s, *sorted(f.finalized_at_s for f in blocks), fault.ended_s]
+    max_gap_s = max(after - before for before, after in pairwise(times_s))
     return (
-        f"Meanwhile {format_count(len(during), 'block')} became final, {changed} of "
-        "them after a change of round; the longest time without one was "
-        f"{format_seconds(round(gap, 1))}."
+        f"Meanwhile {format_count(len(blocks), 'block')} became final, {round_changes} "
+        "of them after a change of round; the longest time without one was "
+        f"{format_seconds(round(max_gap_s, 1))}."
     )
 
 
-def _orders_sentence(orders: OrderVerdict) -> str:
+def _describe_order_audit(orders: OrderVerdict) -> str:
     return (
         f"{format_count(orders.acknowledged, 'order')} acknowledged: "
         f"{len(orders.lost)} lost, {len(orders.duplicated)} there twice, "
@@ -310,7 +335,7 @@ def _orders_sentence(orders: OrderVerdict) -> str:
     )
 
 
-def lesson_as_json(course: LessonRun, found: LessonResults) -> dict[str, Any]:
+def lesson_results_as_json(course: LessonRun, found: LessonResults) -> dict[str, Any]:
     """Return a lesson's results as JSON data."""
     return {
         "target": course.descriptor.rung,
@@ -318,18 +343,20 @@ def lesson_as_json(course: LessonRun, found: LessonResults) -> dict[str, Any]:
         "usual_p99_ms": found.baseline_p99_ms,
         "acts": [
             {
-                "fault": act.fault,
-                "component": act.component,
-                "method": act.method,
-                "begun_s": act.begun_s,
-                "ended_s": act.ended_s,
-                "well_again_s": act.well_again_s,
-                "operations": {name: v.as_json() for name, v in act.operations.items()},
+                "fault": result.fault,
+                "component": result.component,
+                "method": result.method,
+                "begun_s": result.begun_s,
+                "ended_s": result.ended_s,
+                "well_again_s": result.well_again_s,
+                "operations": {
+                    name: v.as_json() for name, v in result.operations.items()
+                },
             }
-            for act in found.fault_results
+            for result in found.fault_results
         ],
-        "orders": found.orders.counts,
-        "finals": finalized_heights_json(found.finals),
+        "orders": found.orders.counts_by_category,
+        "finals": finalized_heights_json(found.finalization_by_height),
     }
 
 
@@ -344,9 +371,11 @@ def lesson_diagram(
         heights = block_heights_for_diagram(course, found)
         return names, consensus_diagram_rows(course.log_entries, heights)
     entry_component = course.descriptor.endpoints[0].component
-    spans = [(act.begun_s, act.ended_s) for act in course.fault_results]
-    steps = shop_diagram_rows(course.events, course.records, spans, entry_component)
-    return shop_diagram_lanes(names, entry_component), steps
+    spans = [(fault.begun_s, fault.ended_s) for fault in course.fault_results]
+    rows = shop_diagram_rows(
+        course.events, course.operation_records, spans, entry_component
+    )
+    return shop_diagram_lanes(names, entry_component), rows
 
 
 def block_heights_for_diagram(course: LessonRun, found: LessonResults) -> list[int]:
@@ -357,16 +386,22 @@ def block_heights_for_diagram(course: LessonRun, found: LessonResults) -> list[i
     preferred. Otherwise the first block after the fault is used.
     """
     begun_s = course.fault_results[0].begun_s
-    before_fault = [h for h, f in found.finals.items() if f.at_s < begun_s]
-    later = {h: f for h, f in found.finals.items() if f.at_s >= begun_s}
-    changed = [h for h, f in later.items() if f.round > 0]
-    drawn = [max(before_fault)] if before_fault else []
-    if changed or later:
-        drawn.append(min(changed or later))
-    return drawn
+    before_fault = [
+        h for h, f in found.finalization_by_height.items() if f.finalized_at_s < begun_s
+    ]
+    after_fault = {
+        h: f
+        for h, f in found.finalization_by_height.items()
+        if f.finalized_at_s >= begun_s
+    }
+    multi_round = [h for h, f in after_fault.items() if f.round > 0]
+    heights = [max(before_fault)] if before_fault else []
+    if multi_round or after_fault:
+        heights.append(min(multi_round or after_fault))
+    return heights
 
 
-def count_messages_by_kind(heard: tuple[LogEntry, ...]) -> dict[str, int]:
+def count_messages_by_kind(heard: tuple[ConsensusLogEntry, ...]) -> dict[str, int]:
     """Count the received consensus messages of each kind."""
     counts: dict[str, int] = {}
     for item in heard:
@@ -380,7 +415,7 @@ EQUIVOCATION_FAULT = "liar B: two proposals a round"
 SEED_SEARCH_LIMIT = 600
 BYZANTINE_NODE, NODE_NAMES = "B", "ABCD"
 SIMULATION_TIMEOUT_S = 120.0
-LOG_FILE = "simulation.jsonl"
+SIMULATION_LOG_FILE = "simulation.jsonl"
 
 
 @dataclass(frozen=True, slots=True)
@@ -389,13 +424,13 @@ class EquivocationFindings:
     round.
     """
 
-    has_passed_checks: bool
-    heights: dict[int, FinalizedHeight]
+    has_passed_simulator_checks: bool
+    finalization_by_height: dict[int, FinalizedHeight]
     # Maps a block height to the hashes of the faulty validator's conflicting proposals.
     conflicting_proposals: dict[int, tuple[str, ...]]
     # How many proofs of double signing each node recorded.
     evidence_count_by_node: dict[str, int]
-    log_entries: tuple[LogEntry, ...]
+    log_entries: tuple[ConsensusLogEntry, ...]
     simulator_summary: dict[str, Any]
 
 
@@ -407,7 +442,9 @@ async def present_simulated_lesson(
     happened.
     """
     results = await asyncio.to_thread(run_equivocation, folder)
-    forked = any(len(final.block_digests) > 1 for final in results.heights.values())
+    has_fork = any(
+        len(f.block_digests) > 1 for f in results.finalization_by_height.values()
+    )
     return LessonReport(
         {"lesson": lesson.name, **equivocation_json(results)},
         [],
@@ -416,7 +453,7 @@ async def present_simulated_lesson(
         consensus_diagram_rows(
             results.log_entries, [min(results.conflicting_proposals, default=1)]
         ),
-        is_safe=results.has_passed_checks and not forked,
+        upholds_safety_invariants=results.has_passed_simulator_checks and not has_fork,
         output_files_text="figures, diagram, event log",
     )
 
@@ -425,10 +462,10 @@ def run_equivocation(folder: Path) -> EquivocationFindings:
     """Simulate a validator that proposes two blocks per round, and find its conflicting
     proposals in the event log.
     """
-    log = folder / LOG_FILE
+    log = folder / SIMULATION_LOG_FILE
     seed, position = find_equivocation_seed()
     arguments = ["--seed", str(seed), "--keep", str(position), "--log", str(log)]
-    summary = _simulate(*arguments)[0]
+    summary = _run_consensus_simulator(*arguments)[0]
     if summary["schedule"] != [EQUIVOCATION_FAULT]:
         raise BenchError(
             f"the simulator did not follow '{EQUIVOCATION_FAULT}': "
@@ -443,7 +480,7 @@ def run_equivocation(folder: Path) -> EquivocationFindings:
         summary["clean"],
         finalized_heights(entries),
         _find_conflicting_proposals(entries),
-        _count_evidence(entries),
+        _count_equivocation_evidence(entries),
         tuple(entries),
         summary,
     )
@@ -456,7 +493,7 @@ def find_equivocation_seed() -> tuple[int, int]:
     proposal in that list. Raises BenchError if no seed is found.
     """
     for seed in (EQUIVOCATION_SEED, *range(SEED_SEARCH_LIMIT)):
-        schedule = _simulate("--seed", str(seed))[0]["schedule"]
+        schedule = _run_consensus_simulator("--seed", str(seed))[0]["schedule"]
         if EQUIVOCATION_FAULT in schedule:
             return seed, schedule.index(EQUIVOCATION_FAULT)
     raise BenchError(
@@ -465,7 +502,7 @@ def find_equivocation_seed() -> tuple[int, int]:
     )
 
 
-def _simulate(*words: str) -> list[dict[str, Any]]:
+def _run_consensus_simulator(*args: str) -> list[dict[str, Any]]:
     """Run `chandlery simulate --json` and return its parsed output."""
     completed = subprocess.run(
         [
@@ -474,7 +511,7 @@ def _simulate(*words: str) -> list[dict[str, Any]]:
             "--size",
             str(VALIDATOR_COUNT),
             "--json",
-            *words,
+            *args,
         ],
         capture_output=True,
         text=True,
@@ -488,22 +525,26 @@ def _simulate(*words: str) -> list[dict[str, Any]]:
     return list(output)
 
 
-def _find_conflicting_proposals(entries: list[LogEntry]) -> dict[int, tuple[str, ...]]:
+def _find_conflicting_proposals(
+    entries: list[ConsensusLogEntry],
+) -> dict[int, tuple[str, ...]]:
     """Return the hashes of the faulty validator's conflicting block proposals, by
     height.
     """
-    proposed: dict[tuple[int, int], dict[str, None]] = {}
+    proposals: dict[tuple[int, int], dict[str, None]] = {}
     for item in entries:
         if item.event_label == "PROPOSAL" and item.sender == BYZANTINE_NODE:
-            proposed.setdefault((item.height, item.round), {})[item.digest] = None
+            proposals.setdefault((item.height, item.round), {})[item.block_digest] = (
+                None
+            )
     return {
         height: tuple(digests)
-        for (height, _), digests in proposed.items()
+        for (height, _), digests in proposals.items()
         if len(digests) > 1
     }
 
 
-def _count_evidence(entries: list[LogEntry]) -> dict[str, int]:
+def _count_equivocation_evidence(entries: list[ConsensusLogEntry]) -> dict[str, int]:
     counts: dict[str, int] = {}
     for item in entries:
         if item.event_label.startswith("keeps evidence"):
@@ -513,26 +554,38 @@ def _count_evidence(entries: list[LogEntry]) -> dict[str, int]:
 
 def equivocation_sentences(found: EquivocationFindings) -> list[str]:
     """Describe the results of the equivocation lesson in sentences."""
-    forked = [height for height, f in found.heights.items() if len(f.block_digests) > 1]
+    forks = [
+        height
+        for height, f in found.finalization_by_height.items()
+        if len(f.block_digests) > 1
+    ]
     heights = sorted(found.conflicting_proposals)
     lines = [
         f"B proposed two blocks at {format_count(len(heights), 'height')} "
         f"({join_with_and([str(height) for height in heights])}).",
-        f"{format_count(len(found.heights), 'height')} became final"
-        + (f"; THE CHAIN FORKED at {forked}." if forked else ", each with one block."),
+        f"{format_count(len(found.finalization_by_height), 'height')} became final"
+        + (f"; THE CHAIN FORKED at {forks}." if forks else ", each with one block."),
     ]
-    changed = [h for h in heights if h in found.heights and found.heights[h].round > 0]
-    finalized = [
-        h for h in heights if h in found.heights and found.heights[h].round == 0
+    multi_round = [
+        h
+        for h in heights
+        if h in found.finalization_by_height
+        and found.finalization_by_height[h].round > 0
     ]
-    if changed:
+    single_round = [
+        h
+        for h in heights
+        if h in found.finalization_by_height
+        and found.finalization_by_height[h].round == 0
+    ]
+    if multi_round:
         lines.append(
-            f"At {join_with_and([str(h) for h in changed])} no block got a quorum in "
-            "B's round: the round was changed and another validator proposed."
+            f"At {join_with_and([str(h) for h in multi_round])} no block got a quorum "
+            "in B's round: the round was changed and another validator proposed."
         )
-    if finalized:
+    if single_round:
         lines.append(
-            f"At {join_with_and([str(h) for h in finalized])} one of the two blocks "
+            f"At {join_with_and([str(h) for h in single_round])} one of the two blocks "
             "got a quorum all the same; the other could not."
         )
     evidence_counts = [
@@ -542,12 +595,12 @@ def equivocation_sentences(found: EquivocationFindings) -> list[str]:
         "Evidence of double signatures was kept: "
         f"{', '.join(evidence_counts) or 'none'} (times)."
     )
-    wrong = (
+    verdict = (
         "nothing wrong"
-        if found.has_passed_checks
+        if found.has_passed_simulator_checks
         else f"ERRORS: {found.simulator_summary['findings']}"
     )
-    lines.append(f"The simulator's checkers of the whole history found {wrong}.")
+    lines.append(f"The simulator's checkers of the whole history found {verdict}.")
     return lines
 
 
@@ -556,10 +609,10 @@ def equivocation_json(found: EquivocationFindings) -> dict[str, Any]:
     return {
         "target": "simulator",
         "seed": found.simulator_summary["seed"],
-        "clean": found.has_passed_checks,
+        "clean": found.has_passed_simulator_checks,
         "double_proposals": {
             str(h): list(d) for h, d in found.conflicting_proposals.items()
         },
         "evidence_kept": found.evidence_count_by_node,
-        "finals": finalized_heights_json(found.heights),
+        "finals": finalized_heights_json(found.finalization_by_height),
     }

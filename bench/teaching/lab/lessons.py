@@ -16,9 +16,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from chandlery.bench.errors import BenchError, ExitCode, Fields, suggest_closest_name
+from chandlery.bench.errors import (
+    BenchError,
+    BenchFieldReader,
+    ExitCode,
+    suggest_closest_name,
+)
 from chandlery.bench.progress import Terminal
-from chandlery.bench.results.folder import command_results_folder, write_json
+from chandlery.bench.results.folder import open_or_create_results_folder, write_json
 from chandlery.bench.teaching.lab.diagrams import write_diagram
 from chandlery.bench.teaching.lab.model import Lesson, LessonReport
 from chandlery.common.documents import parse_toml, read_text
@@ -35,7 +40,7 @@ class _LessonsFile:
 
 _lessons_toml_document = parse_toml(read_text(LESSONS_PATH), LESSONS_PATH.name)
 LESSONS = (
-    Fields(_lessons_toml_document, LESSONS_PATH.name)
+    BenchFieldReader(_lessons_toml_document, LESSONS_PATH.name)
     .read_dataclass(_LessonsFile)
     .lesson
 )
@@ -45,29 +50,35 @@ def run(arguments: argparse.Namespace) -> int:
     """List the lessons, or run one."""
     if arguments.lesson is None:
         return _print_lessons(arguments.json)
-    lesson = next((one for one in LESSONS if one.name == arguments.lesson), None)
+    lesson = next((item for item in LESSONS if item.name == arguments.lesson), None)
     if lesson is None:
-        names = [one.name for one in LESSONS]
+        names = [item.name for item in LESSONS]
         raise BenchError(
             f"there is no lesson '{arguments.lesson}'; there are: {', '.join(names)}"
             f"{suggest_closest_name(arguments.lesson, names)}"
         )
-    folder = command_results_folder(f"lab-{lesson.name}", None, Path(arguments.out))
-    return _run_and_print(lesson, folder, bool(arguments.json))
+    folder = open_or_create_results_folder(
+        f"lab-{lesson.name}", None, Path(arguments.out)
+    )
+    return _run_lesson_and_print_report(lesson, folder, bool(arguments.json))
 
 
 def _print_lessons(as_json: bool) -> int:
     if as_json:
-        print(json.dumps([_lesson_entry(lesson) for lesson in LESSONS], indent=1))
+        print(
+            json.dumps([_lesson_summary_json(lesson) for lesson in LESSONS], indent=1)
+        )
         return ExitCode.OK
     for lesson in LESSONS:
-        where = f"on {lesson.target}" if lesson.target else "in the simulator"
-        print(f"{lesson.name:<16} {lesson.title} ({where}, about {lesson.about_s} s)")
+        location = f"on {lesson.target}" if lesson.target else "in the simulator"
+        print(
+            f"{lesson.name:<16} {lesson.title} ({location}, about {lesson.about_s} s)"
+        )
     print("\nGive one with: chandlery lab LESSON")
     return ExitCode.OK
 
 
-def _lesson_entry(lesson: Lesson) -> dict[str, Any]:
+def _lesson_summary_json(lesson: Lesson) -> dict[str, Any]:
     return {
         "name": lesson.name,
         "title": lesson.title,
@@ -77,7 +88,7 @@ def _lesson_entry(lesson: Lesson) -> dict[str, Any]:
     }
 
 
-def _run_and_print(lesson: Lesson, folder: Path, as_json: bool) -> int:
+def _run_lesson_and_print_report(lesson: Lesson, folder: Path, as_json: bool) -> int:
     """Run a lesson, on real processes or in the simulator, and present it."""
     # Import these here, so that listing the lessons works without the optional
     # dependencies.
@@ -91,16 +102,16 @@ def _run_and_print(lesson: Lesson, folder: Path, as_json: bool) -> int:
         if lesson.target
         else lesson_run.present_simulated_lesson
     )
-    account = run_event_loop(run_lesson(lesson, folder, Terminal().print_line))
-    write_json(folder / "figures.json", account.results_json)
-    diagram = write_diagram(folder, account.diagram_lanes, account.diagram_rows)
+    report = run_event_loop(run_lesson(lesson, folder, Terminal().print_line))
+    write_json(folder / "figures.json", report.results_json)
+    diagram = write_diagram(folder, report.diagram_lanes, report.diagram_rows)
     if as_json:
-        figures = {**account.results_json, "files": str(folder.resolve())}
+        figures = {**report.results_json, "files": str(folder.resolve())}
         print(json.dumps(figures, indent=1))
     else:
-        print("\n".join(conclusion_lines(lesson, account, diagram)))
-        print(f"\nFiles ({account.output_files_text}): {folder.resolve()}")
-    return ExitCode.OK if account.is_safe else ExitCode.CHECK_FAILED
+        print("\n".join(conclusion_lines(lesson, report, diagram)))
+        print(f"\nFiles ({report.output_files_text}): {folder.resolve()}")
+    return ExitCode.OK if report.upholds_safety_invariants else ExitCode.CHECK_FAILED
 
 
 def introduction_lines(lesson: Lesson) -> list[str]:

@@ -49,8 +49,8 @@ class Lesson:
 class LessonReport:
     """A lesson's results for presentation: figures, table, sentences and diagram.
 
-    `is_safe` is True if no invariant was violated. `output_files_text` is a text for
-    the user that names the lesson's output files.
+    `upholds_safety_invariants` is True if no invariant was violated.
+    `output_files_text` is a text for the user that names the lesson's output files.
     """
 
     results_json: dict[str, Any]
@@ -58,5 +58,5 @@ class LessonReport:
     result_sentences: Sequence[str]
     diagram_lanes: Sequence[str]
     diagram_rows: Sequence[DiagramRow]
-    is_safe: bool
+    upholds_safety_invariants: bool
     output_files_text: str

@@ -21,9 +21,11 @@ from chandlery.bench.teaching.lab.lesson_run import (
 )
 
 EQUIVOCATE_ACTION = "lie"
-HONEST_MESSAGE = "Four nodes take turns. So far, all of them are honest."
-RUNNING_MESSAGE = f"Node {BYZANTINE_NODE} is lying. The simulation is running …"
-FAILED_MESSAGE = "The simulation could not be run."
+ALL_NODES_HONEST_MESSAGE = "Four nodes take turns. So far, all of them are honest."
+SIMULATION_RUNNING_MESSAGE = (
+    f"Node {BYZANTINE_NODE} is lying. The simulation is running …"
+)
+SIMULATION_FAILED_MESSAGE = "The simulation could not be run."
 
 
 class ByzantineSimulation:
@@ -34,9 +36,9 @@ class ByzantineSimulation:
     def __init__(self, folder: Path, failures: BackgroundErrors) -> None:
         self._folder = folder
         self._background_errors = failures
-        self._task: asyncio.Task[None] | None = None
+        self._simulation_task: asyncio.Task[None] | None = None
         self._action_count = 0
-        self._message, self._outcome = HONEST_MESSAGE, ""
+        self._status_message, self._outcome = ALL_NODES_HONEST_MESSAGE, ""
         self._narration_lines: list[str] = []
 
     async def act(self, part: str, action: str) -> int:
@@ -48,14 +50,14 @@ class ByzantineSimulation:
             raise BenchError(
                 f"in the simulator, only node {BYZANTINE_NODE} can be made to lie"
             )
-        if self._task is None or self._task.done():
+        if self._simulation_task is None or self._simulation_task.done():
             self._action_count += 1
-            self._message, self._outcome, self._narration_lines = (
-                RUNNING_MESSAGE,
+            self._status_message, self._outcome, self._narration_lines = (
+                SIMULATION_RUNNING_MESSAGE,
                 "",
                 [],
             )
-            self._task = asyncio.create_task(self._simulate())
+            self._simulation_task = asyncio.create_task(self._simulate())
         return self._action_count
 
     async def state(self) -> dict[str, Any]:
@@ -63,33 +65,35 @@ class ByzantineSimulation:
         return {
             "picture": simulation_diagram(is_lying=self._action_count > 0),
             "event": self._action_count,
-            "said": self._message,
+            "said": self._status_message,
             "outcome": self._outcome,
             "steps": self._narration_lines,
         }
 
     async def close(self) -> None:
         """Stop waiting for the simulator."""
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.wait({self._task})
+        if self._simulation_task is not None:
+            self._simulation_task.cancel()
+            await asyncio.wait({self._simulation_task})
 
     async def _simulate(self) -> None:
         with self._background_errors.recording_errors("The simulation"):
             self._folder.mkdir(parents=True, exist_ok=True)
             results = await asyncio.to_thread(run_equivocation, self._folder)
-            *self._narration_lines, self._message = describe_equivocation(results)
+            *self._narration_lines, self._status_message = describe_equivocation(
+                results
+            )
             self._outcome = "caught" if is_equivocation_detected(results) else "other"
         if not self._outcome:
-            self._message, self._outcome = FAILED_MESSAGE, "other"
+            self._status_message, self._outcome = SIMULATION_FAILED_MESSAGE, "other"
 
 
 def is_equivocation_detected(found: EquivocationFindings) -> bool:
     """Return whether the chain grew without a fork, and an honest node recorded
     evidence against the Byzantine validator.
     """
-    finals = found.heights.values()
-    has_one_history = bool(finals) and all(len(f.block_digests) == 1 for f in finals)
+    heights = found.finalization_by_height.values()
+    has_one_history = bool(heights) and all(len(f.block_digests) == 1 for f in heights)
     return has_one_history and any(
         name != BYZANTINE_NODE for name in found.evidence_count_by_node
     )
@@ -99,42 +103,51 @@ def describe_equivocation(found: EquivocationFindings) -> list[str]:
     """Describe the simulation's results in plain language. The page uses the last
     sentence as its headline.
     """
-    twice = len(found.conflicting_proposals)
-    took = sum(
-        found.heights[h].round == 0
+    conflicts = len(found.conflicting_proposals)
+    quorum_count = sum(
+        found.finalization_by_height[h].round == 0
         for h in found.conflicting_proposals
-        if h in found.heights
+        if h in found.finalization_by_height
     )
-    forked = sum(len(final.block_digests) > 1 for final in found.heights.values())
+    fork_count = sum(
+        len(f.block_digests) > 1 for f in found.finalization_by_height.values()
+    )
     reporters = [
         name for name in found.evidence_count_by_node if name != BYZANTINE_NODE
     ]
-    ends = [
-        (took, "enough nodes signed the same one of the two, so only that one counts."),
+    outcomes = [
         (
-            twice - took,
+            quorum_count,
+            "enough nodes signed the same one of the two, so only that one counts.",
+        ),
+        (
+            conflicts - quorum_count,
             "neither block got enough signatures, so the next node took its turn.",
         ),
     ]
     return [
-        f"{format_repetition_count(twice)}, {BYZANTINE_NODE} showed two different "
+        f"{format_number_of_times(conflicts)}, {BYZANTINE_NODE} showed two different "
         "blocks.",
-        *(f"{format_repetition_count(count)}, {end}" for count, end in ends if count),
+        *(
+            f"{format_number_of_times(count)}, {text}"
+            for count, text in outcomes
+            if count
+        ),
         f"{join_with_and(reporters) if reporters else 'Nobody'} kept both of "
         f"{BYZANTINE_NODE}'s signatures as proof of the lie.",
-        f"{format_count(len(found.heights), 'block')} were written, {forked or 'none'} "
-        "of them in two versions.",
+        f"{format_count(len(found.finalization_by_height), 'block')} were written, "
+        f"{fork_count or 'none'} of them in two versions.",
     ]
 
 
-def format_repetition_count(count: int) -> str:
+def format_number_of_times(count: int) -> str:
     """Format a count as "Once", "Twice" or "N times"."""
     return {1: "Once", 2: "Twice"}.get(count, f"{count:,} times")
 
 
 def simulation_diagram(is_lying: bool = True) -> dict[str, Any]:
     """Return the diagram of the simulator's four nodes, for `picture.js`."""
-    parts = [
+    nodes = [
         {
             "id": name,
             "kind": "validator",
@@ -146,4 +159,4 @@ def simulation_diagram(is_lying: bool = True) -> dict[str, Any]:
     links = [
         {"from": a, "to": b, "per_s": None} for a, b in combinations(NODE_NAMES, 2)
     ]
-    return {"parts": parts, "links": links}
+    return {"parts": nodes, "links": links}

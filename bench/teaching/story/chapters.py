@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from importlib.resources import files
 
-from chandlery.bench.errors import Fields
+from chandlery.bench.errors import BenchFieldReader
 from chandlery.common.documents import parse_toml
 
 CHAPTERS_FILE = "chapters.toml"
@@ -82,7 +82,7 @@ class TourContent:
     question: str
     choice: tuple[ClosingQuestionAnswer, ...]
 
-    def index_of_chapter_starting_shop(self, number: int) -> int:
+    def main_chapter_index_at_or_before(self, number: int) -> int:
         """Return the index of the chapter that starts the given chapter's shop.
 
         Most chapters start their own shop. An optional chapter reuses the shop of an
@@ -90,12 +90,14 @@ class TourContent:
         """
         return next(n for n in range(number, -1, -1) if not self.chapter[n].beside)
 
-    def next_main_chapter(self, number: int) -> int:
+    def next_main_chapter_index(self, number: int) -> int:
         """Return the index of the first non-optional chapter after chapter `number`, or
         the total number of chapters if there is none.
         """
-        on_the_way = (n for n, chapter in enumerate(self.chapter) if not chapter.beside)
-        return next((n for n in on_the_way if n > number), len(self.chapter))
+        main_indices = (
+            n for n, chapter in enumerate(self.chapter) if not chapter.beside
+        )
+        return next((n for n in main_indices if n > number), len(self.chapter))
 
 
 def load_tour_content() -> TourContent:
@@ -103,6 +105,6 @@ def load_tour_content() -> TourContent:
     text = (files("chandlery.bench.teaching.story") / CHAPTERS_FILE).read_text(
         encoding="utf-8"
     )
-    return Fields(parse_toml(text, CHAPTERS_FILE), CHAPTERS_FILE).read_dataclass(
-        TourContent
-    )
+    return BenchFieldReader(
+        parse_toml(text, CHAPTERS_FILE), CHAPTERS_FILE
+    ).read_dataclass(TourContent)

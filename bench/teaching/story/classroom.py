@@ -31,7 +31,7 @@ from cryptography.x509.oid import NameOID
 
 from chandlery.bench.errors import BenchError
 
-ShopUrlSource = Callable[[], Mapping[str, Sequence[str]]]
+ShopUrlsGetter = Callable[[], Mapping[str, Sequence[str]]]
 """A function that returns the endpoint URLs of the running shops, keyed by backend
 ("central" or "chain").
 """
@@ -40,7 +40,7 @@ ALLOWED_PATHS = {
     "central": re.compile(r"/(worker\.js|(static|api)(/\w[\w.-]*)+)?"),
     "chain": re.compile(r"/(genesis\.json|shop(/\w[\w.-]*)*/?)"),
 }
-FRONT_PAGES = {"central": "/", "chain": "/shop/"}
+HOME_PATH_BY_BACKEND = {"central": "/", "chain": "/shop/"}
 ALLOWED_RPC_METHODS = re.compile(
     r"eth_(get[A-Z]\w+|blockNumber|call|chainId|estimateGas|gasPrice"
     r"|maxPriorityFeePerGas|sendRawTransaction)|qbft_get\w+|chandlery_publicNodes"
@@ -50,7 +50,7 @@ FORWARDED_RESPONSE_HEADERS = (
     *("Content-Security-Policy", "Content-Type", "Location", "Retry-After"),
     *("Set-Cookie", "X-Content-Type-Options"),
 )
-MAX_BODY_BYTES = 256 * 1024
+REQUEST_BODY_BYTES_MAX = 256 * 1024
 UPSTREAM_TIMEOUT_S = 20.0
 CERTIFICATE_LIFETIME = timedelta(days=30)
 NO_SHOP_MESSAGE = "No shop is open at the moment. This page reloads by itself."
@@ -59,23 +59,27 @@ NO_SHOP_MESSAGE = "No shop is open at the moment. This page reloads by itself."
 class ClassroomProxy:
     """Forwards the storefront's requests to the shop of the current chapter."""
 
-    def __init__(self, open_shops: ShopUrlSource, http: aiohttp.ClientSession) -> None:
+    def __init__(self, open_shops: ShopUrlsGetter, http: aiohttp.ClientSession) -> None:
         self._get_shop_urls = open_shops
         self._http = http
 
-    async def handle(self, request: web.Request) -> web.Response:
+    async def handle_request(self, request: web.Request) -> web.Response:
         """Answer one request from a pupil's device."""
         if request.path == "/favicon.ico":
             return web.Response(status=204)
         body, shops = await request.read(), self._get_shop_urls()
-        kind = _backend_for(request.method, request.path, body)
-        if kind in shops:
-            return await self._forward(request, body, shops[kind])
-        if shops and request.method == "GET" and request.path in FRONT_PAGES.values():
-            raise web.HTTPFound(FRONT_PAGES[next(iter(shops))])
-        return _no_shop_response()
+        backend = _backend_for_request(request.method, request.path, body)
+        if backend in shops:
+            return await self._forward_request_to_shop(request, body, shops[backend])
+        if (
+            shops
+            and request.method == "GET"
+            and request.path in HOME_PATH_BY_BACKEND.values()
+        ):
+            raise web.HTTPFound(HOME_PATH_BY_BACKEND[next(iter(shops))])
+        return _shop_unavailable_response()
 
-    async def _forward(
+    async def _forward_request_to_shop(
         self, request: web.Request, body: bytes, urls: Sequence[str]
     ) -> web.Response:
         """Forward a request to the first of the shop's endpoints that accepts a
@@ -95,16 +99,16 @@ class ClassroomProxy:
                     headers=headers,
                     data=body or None,
                     allow_redirects=False,
-                ) as answer:
-                    return await _relay_response(request.path, answer)
+                ) as response:
+                    return await _relay_response(request.path, response)
             except aiohttp.ClientConnectorError:
                 continue
             except (aiohttp.ClientError, TimeoutError):
                 break
-        return _no_shop_response()
+        return _shop_unavailable_response()
 
 
-def _backend_for(method: str, path: str, body: bytes) -> str:
+def _backend_for_request(method: str, path: str, body: bytes) -> str:
     """Return the backend that a request is for, "central" or "chain". Raises HTTP 403
     or 404 for any request that the storefront would not send.
     """
@@ -112,9 +116,9 @@ def _backend_for(method: str, path: str, body: bytes) -> str:
         if not _is_storefront_rpc(body):
             raise web.HTTPForbidden
         return "chain"
-    for kind, paths in ALLOWED_PATHS.items():
-        if paths.fullmatch(path) and (method == "GET" or path.startswith("/api/")):
-            return kind
+    for backend, pattern in ALLOWED_PATHS.items():
+        if pattern.fullmatch(path) and (method == "GET" or path.startswith("/api/")):
+            return backend
     raise web.HTTPNotFound
 
 
@@ -127,23 +131,23 @@ def _is_storefront_rpc(body: bytes) -> bool:
         return False
 
 
-async def _relay_response(path: str, answer: aiohttp.ClientResponse) -> web.Response:
-    body = await answer.read()
-    if path.endswith("/static/config.json") and answer.ok:
-        body = _public_config(body)
+async def _relay_response(path: str, upstream: aiohttp.ClientResponse) -> web.Response:
+    body = await upstream.read()
+    if path.endswith("/static/config.json") and upstream.ok:
+        body = _strip_loopback_urls_from_config(body)
     headers = [
         (name, value)
         for name in FORWARDED_RESPONSE_HEADERS
-        for value in answer.headers.getall(name, ())
+        for value in upstream.headers.getall(name, ())
     ]
     # Disable caching, because the next chapter serves a different shop at the same URL.
     headers.append(("Cache-Control", "no-store"))
-    response = web.Response(status=answer.status, body=body, headers=headers)
+    response = web.Response(status=upstream.status, body=body, headers=headers)
     response.enable_compression()
     return response
 
 
-def _public_config(body: bytes) -> bytes:
+def _strip_loopback_urls_from_config(body: bytes) -> bytes:
     """Remove the loopback URLs from the storefront's config.json, because the pupils'
     devices cannot reach them.
     """
@@ -154,13 +158,13 @@ def _public_config(body: bytes) -> bytes:
     return orjson.dumps({**config, "is_temporary": True})
 
 
-def _no_shop_response() -> web.Response:
+def _shop_unavailable_response() -> web.Response:
     return web.Response(status=503, text=NO_SHOP_MESSAGE, headers={"Refresh": "3"})
 
 
 @asynccontextmanager
 async def serving_classroom(
-    open_shops: ShopUrlSource, host: str, port: int
+    open_shops: ShopUrlsGetter, host: str, port: int
 ) -> AsyncIterator[str]:
     """Run the proxy, and yield the URL that pupils open. Raises BenchError if the proxy
     cannot listen on `host` and `port`.
@@ -172,8 +176,10 @@ async def serving_classroom(
         cookie_jar=aiohttp.DummyCookieJar(),
         timeout=aiohttp.ClientTimeout(total=UPSTREAM_TIMEOUT_S),
     ) as http:
-        app = web.Application(client_max_size=MAX_BODY_BYTES)
-        app.router.add_route("*", "/{path:.*}", ClassroomProxy(open_shops, http).handle)
+        app = web.Application(client_max_size=REQUEST_BODY_BYTES_MAX)
+        app.router.add_route(
+            "*", "/{path:.*}", ClassroomProxy(open_shops, http).handle_request
+        )
         runner = web.AppRunner(app, access_log=None, shutdown_timeout=0.1)
         await runner.setup()
         try:
@@ -183,22 +189,22 @@ async def serving_classroom(
                 ).start()
             except (OSError, UnicodeError) as error:
                 raise BenchError(f"--host {host}: cannot listen: {error}") from None
-            yield f"https://{_reachable_host(host)}:{runner.addresses[0][1]}/"
+            yield f"https://{_advertised_host(host)}:{runner.addresses[0][1]}/"
         finally:
             await runner.cleanup()
 
 
-def _reachable_host(host: str) -> str:
+def _advertised_host(host: str) -> str:
     """Return the host part of the URL for pupils. If `host` is a wildcard such as
     0.0.0.0, return one of this machine's non-loopback IPv4 addresses.
     """
     if host not in ("0.0.0.0", "::"):
         return f"[{host}]" if ":" in host else host
     addresses = (
-        one.address
+        entry.address
         for interface in psutil.net_if_addrs().values()
-        for one in interface
-        if one.family == socket.AF_INET and not one.address.startswith("127.")
+        for entry in interface
+        if entry.family == socket.AF_INET and not entry.address.startswith("127.")
     )
     return next(addresses, "127.0.0.1")
 
@@ -217,12 +223,12 @@ def _self_signed_tls_context() -> ssl.SSLContext:
         not_valid_after=now + CERTIFICATE_LIFETIME,
     ).sign(key, hashes.SHA256())
     pem = serialization.Encoding.PEM
-    secret = key.private_bytes(
+    key_pem = key.private_bytes(
         pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder) / "classroom.pem"
-        path.write_bytes(secret + certificate.public_bytes(pem))
+        path.write_bytes(key_pem + certificate.public_bytes(pem))
         context.load_cert_chain(path)
     return context

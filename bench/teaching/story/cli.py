@@ -58,11 +58,11 @@ def run(arguments: argparse.Namespace) -> int:
     check_range("--shop-port", arguments.shop_port, 0, PORT_MAX)
     if arguments.shop_port and not arguments.host:
         raise BenchError("--shop-port needs --host")
-    from chandlery.bench.results.folder import command_results_folder
+    from chandlery.bench.results.folder import open_or_create_results_folder
     from chandlery.bench.running.session import run_event_loop
     from chandlery.bench.teaching.story.server import run_story
 
-    folder = command_results_folder("story", None, Path(arguments.out))
+    folder = open_or_create_results_folder("story", None, Path(arguments.out))
     classroom = arguments.host, arguments.shop_port
     run_event_loop(run_story(folder, arguments.port, arguments.record, *classroom))
     return ExitCode.OK

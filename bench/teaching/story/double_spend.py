@@ -12,7 +12,11 @@ from eth_account import Account
 from eth_utils.address import to_canonical_address
 
 from chandlery.bench.shop.data import fake_encrypted_address
-from chandlery.bench.targets.launch import ACCOUNTS_FILE, SHOP_FILE, RunningTarget
+from chandlery.bench.targets.launch import (
+    ACCOUNTS_FILE,
+    SHOP_DEPLOYMENT_FILE,
+    RunningTarget,
+)
 from chandlery.common.documents import read_json
 from chandlery.common.timing import wait_until
 from chandlery.shop_contract.artifact import encode_call
@@ -20,7 +24,7 @@ from chandlery.shop_contract.deploy import TransactionSender
 from chandlery.shop_contract.jsonrpc import (
     JsonRpcClient,
     RpcRejectedError,
-    call_for_quantity,
+    call_rpc_for_integer,
 )
 from chandlery.shop_contract.keys import load_demo_accounts
 from chandlery.shop_contract.rules.catalogue import default_catalogue
@@ -43,28 +47,27 @@ def attempt_double_spend(running: RunningTarget, first: str) -> dict[str, int]:
     nodes = {e.component: JsonRpcClient(e.url) for e in running.descriptor.endpoints}
     names = [*nodes]
     second = names[(names.index(first) + len(names) // 2) % len(names)]
-    shop = to_canonical_address(read_json(running.folder / SHOP_FILE)["address"])
+    shop = to_canonical_address(
+        read_json(running.folder / SHOP_DEPLOYMENT_FILE)["address"]
+    )
     design, sku = min(default_catalogue().skus.items())
     _, funder, *_ = load_demo_accounts(running.folder / ACCOUNTS_FILE)
     buyer = Account.from_key(secrets.token_bytes(32))
-    fees = (
-        ORDER_GAS
-        * FEE_HEADROOM_FACTOR
-        * call_for_quantity(nodes[first], "eth_gasPrice")
-    )
+    gas_price = call_rpc_for_integer(nodes[first], "eth_gasPrice")
+    fees = ORDER_GAS * FEE_HEADROOM_FACTOR * gas_price
     funder_sender = TransactionSender(nodes[first], funder, FINALITY_TIMEOUT_S)
     to = to_canonical_address(buyer.address)
     funder_sender.wait_for_receipt(
         funder_sender.send(to, b"", TRANSFER_GAS, sku.price + fees)
     )
 
-    def all_tell(method: str) -> bool:
+    def all_nonzero(method: str) -> bool:
         return all(
-            call_for_quantity(node, method, buyer.address, "latest")
+            call_rpc_for_integer(node, method, buyer.address, "latest")
             for node in nodes.values()
         )
 
-    wait_until(lambda: all_tell("eth_getBalance"), "the money", FINALITY_TIMEOUT_S)
+    wait_until(lambda: all_nonzero("eth_getBalance"), "the money", FINALITY_TIMEOUT_S)
     # Each `TransactionSender` reads the buyer's nonce from a different node. Both get
     # nonce 0, so their two transactions conflict.
     senders = [
@@ -72,28 +75,28 @@ def attempt_double_spend(running: RunningTarget, first: str) -> dict[str, int]:
         for name in (first, second)
     ]
 
-    def order(sender: TransactionSender) -> str | None:
-        choice = (design.shape, design.size, design.scent, 1, sku.price)
+    def send_order(sender: TransactionSender) -> str | None:
+        order_args = (design.shape, design.size, design.scent, 1, sku.price)
         reference, delivery = secrets.token_bytes(32), fake_encrypted_address(0, 0)
-        call = encode_call("place", *choice, reference, delivery)
+        call = encode_call("place", *order_args, reference, delivery)
         try:
             return sender.send(shop, call, ORDER_GAS, sku.price)
         # The node has already received the conflicting order from its peers.
         except RpcRejectedError:
             return None
 
-    with ThreadPoolExecutor() as at_once:
-        orders = [*at_once.map(order, senders)]
+    with ThreadPoolExecutor() as executor:
+        tx_hashes = [*executor.map(send_order, senders)]
     wait_until(
-        lambda: all_tell("eth_getTransactionCount"), "an order", FINALITY_TIMEOUT_S
+        lambda: all_nonzero("eth_getTransactionCount"), "an order", FINALITY_TIMEOUT_S
     )
     return {
-        name: sum(is_final_on_node(node, sent) for node in nodes.values())
-        for name, sent in zip((first, second), orders, strict=True)
+        name: sum(is_order_final_on_node(node, tx_hash) for node in nodes.values())
+        for name, tx_hash in zip((first, second), tx_hashes, strict=True)
     }
 
 
-def is_final_on_node(node: JsonRpcClient, sent: str | None) -> bool:
+def is_order_final_on_node(node: JsonRpcClient, sent: str | None) -> bool:
     """Return whether a node has this order in a final block."""
     if sent is None:
         return False

@@ -25,7 +25,7 @@ from dataclasses import dataclass
 from chandlery.bench.live.customer_stats import LiveCustomerStats
 
 SHOP_STILL_OPEN_OUTCOMES = ("unharmed", "harmed", "recovered")
-EXPECTED_OUTCOMES = ("unharmed", "recovered", "repaired", "one-order", "caught")
+ALLOWED_EXPECTED_OUTCOMES = ("unharmed", "recovered", "repaired", "one-order", "caught")
 """The outcomes that a chapter may declare as the expected result of an experiment."""
 
 
@@ -41,7 +41,7 @@ class PresenterAction:
     description: str
     short_name: str
     began_at_s: float
-    audit_sentence: str = ""
+    order_audit_sentence: str = ""
     lost_order_count: int | None = None
     """The number of confirmed orders that are missing, or None until the stored orders
     have been checked.
@@ -56,7 +56,7 @@ class PresenterAction:
             return
         self._is_repaired, self._outcome_before_repair = (
             True,
-            shoppers.classify_impact(self.began_at_s),
+            shoppers.classify_fault_impact(self.began_at_s),
         )
         if self._outcome_before_repair in SHOP_STILL_OPEN_OUTCOMES:
             self.freeze_outcome(
@@ -73,7 +73,7 @@ class PresenterAction:
         self, lost: int, sentence: str, shoppers: LiveCustomerStats
     ) -> None:
         """Record how many confirmed orders are missing."""
-        self.lost_order_count, self.audit_sentence = lost, sentence
+        self.lost_order_count, self.order_audit_sentence = lost, sentence
         if self._final_outcome is None and self.outcome(shoppers) == "repaired":
             self.freeze_outcome("repaired", shoppers.describe_impact(self.began_at_s))
 
@@ -83,20 +83,22 @@ class PresenterAction:
             return "lost"
         if self._final_outcome is not None:
             return self._final_outcome[0]
-        now = shoppers.classify_impact(self.began_at_s)
+        impact = shoppers.classify_fault_impact(self.began_at_s)
         if not self._is_repaired:
-            return now
-        if not self._outcome_before_repair and now not in ("closed", "recovered"):
+            return impact
+        if not self._outcome_before_repair and impact not in ("closed", "recovered"):
             return "too-soon"
         return (
-            "repaired" if self.lost_order_count == 0 and now != "closed" else "closed"
+            "repaired"
+            if self.lost_order_count == 0 and impact != "closed"
+            else "closed"
         )
 
     def headline(self, shoppers: LiveCustomerStats) -> str:
         """Return a headline that says what happened and what customers noticed."""
-        since = (
+        impact = (
             self._final_outcome[1]
             if self._final_outcome
             else shoppers.describe_impact(self.began_at_s)
         )
-        return f"{self.description} {since}".strip()
+        return f"{self.description} {impact}".strip()

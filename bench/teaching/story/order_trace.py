@@ -14,19 +14,19 @@ from typing import Any
 import orjson
 
 from chandlery.bench.live.observer import component_label
-from chandlery.bench.results.descriptor import Descriptor
-from chandlery.bench.results.samples import NS_PER_MS, NS_PER_S, Record
-from chandlery.bench.running.session import SteadySession
+from chandlery.bench.results.descriptor import TargetDescriptor
+from chandlery.bench.results.samples import NS_PER_MS, NS_PER_S, OperationRecord
+from chandlery.bench.running.session import SteadyLoadSession
 from chandlery.bench.teaching.lab.diagrams import (
     FINALIZED_LABEL,
-    LogEntry,
+    ConsensusLogEntry,
     read_node_log,
 )
 
 LOG_TAIL_BYTES = 100_000  # Only this many bytes at the end of each log are read.
 CLOCK_TOLERANCE_S = 0.003
-SERVER_ROLES = ("server", "web")
-ENTRY_ROLES = ("dns", "edge", "balancer")
+WEB_SERVER_ROLES = ("server", "web")
+INGRESS_ROLES = ("dns", "edge", "balancer")
 STORAGE_ROLES = ("database", "server")
 
 
@@ -53,28 +53,28 @@ class OrderTrace:
 
 
 def trace_order(
-    session: SteadySession, record: Record, primary: str | None
+    session: SteadyLoadSession, record: OperationRecord, primary: str | None
 ) -> OrderTrace | None:
     """Return the steps that an order went through, or None if the order cannot be
     matched unambiguously to the logs.
     """
     if len(record.attempts) != 1 or record.order is None:
         return None
-    folder, descriptor = session.running.folder, session.descriptor
+    folder, descriptor = session.running_target.folder, session.descriptor
     if descriptor.world == "central":
-        at_s = session.clock.start_unix_time_s
+        start_s = session.clock.start_unix_time_s
         lines = list(_purchase_log_lines(folder / "logs", descriptor))
-        steps = central_trace_steps(descriptor, record, lines, at_s, primary)
+        steps = central_trace_steps(descriptor, record, lines, start_s, primary)
     else:
-        zero_ns = session.clock.start_ns
+        start_ns = session.clock.start_ns
         blocks = session.adapter.observations()
         heights = [
             block["number"]
             for block in blocks
-            if block.get("final_ns") == record.final_ns + zero_ns
+            if block.get("final_ns") == record.final_ns + start_ns
         ]
         entries = (
-            _recent_log_entries(folder, descriptor, zero_ns / NS_PER_S)
+            _recent_log_entries(folder, descriptor, start_ns / NS_PER_S)
             if heights
             else []
         )
@@ -84,13 +84,13 @@ def trace_order(
     if not steps:
         return None
     return OrderTrace(
-        record.order, _to_ms(record.final_ns - record.sent_ns), tuple(steps)
+        record.order, _ns_to_ms(record.final_ns - record.sent_ns), tuple(steps)
     )
 
 
 def central_trace_steps(
-    descriptor: Descriptor,
-    record: Record,
+    descriptor: TargetDescriptor,
+    record: OperationRecord,
     lines: Sequence[Mapping[str, Any]],
     wall_s: float,
     primary: str | None,
@@ -103,27 +103,27 @@ def central_trace_steps(
     sent_s, final_s = (
         wall_s + ns / NS_PER_S for ns in (record.sent_ns, record.final_ns)
     )
-    fitting = [
+    matches = [
         line
         for line in lines
         if sent_s - CLOCK_TOLERANCE_S <= line["at"] - line["ms"] / 1000
         if line["at"] <= final_s + CLOCK_TOLERANCE_S
     ]
-    if len(fitting) != 1:
+    if len(matches) != 1:
         return []
-    (line,) = fitting
-    total_ms = _to_ms(record.final_ns - record.sent_ns)
-    roles = {part.name: part.role for part in descriptor.components}
+    (line,) = matches
+    total_ms = _ns_to_ms(record.final_ns - record.sent_ns)
+    roles = {c.name: c.role for c in descriptor.components}
     entry_roles = [
-        role for role in ENTRY_ROLES if role in roles.values() and role != "dns"
+        role for role in INGRESS_ROLES if role in roles.values() and role != "dns"
     ]
     storage_name = primary or next(
         n for n, role in roles.items() if role in STORAGE_ROLES
     )
     route_text = " and ".join(f"the {role}" for role in entry_roles)
-    database_count = sum(role == "database" for role in roles.values()) > 1
-    disk = "writes the order to its disk" + (
-        ", and so does a copy" if database_count else ""
+    has_replicas = sum(role == "database" for role in roles.values()) > 1
+    storage_text = "writes the order to its disk" + (
+        ", and so does a copy" if has_replicas else ""
     )
     return [
         TraceStep(
@@ -142,37 +142,41 @@ def central_trace_steps(
             component_label(storage_name)
             if storage_name != line["server"]
             else "Its database",
-            disk,
+            storage_text,
             line["database_ms"],
         ),
     ]
 
 
-def chain_trace_steps(record: Record, heard: Sequence[LogEntry]) -> list[TraceStep]:
+def chain_trace_steps(
+    record: OperationRecord, heard: Sequence[ConsensusLogEntry]
+) -> list[TraceStep]:
     """Return an order's steps through a blockchain shop.
 
     The steps' durations are computed from two times in the nodes' logs: the proposal of
     the order's block, and the block's first finalization.
     """
     final_s = min(
-        (e.at_s for e in heard if e.event_label == FINALIZED_LABEL), default=None
+        (e.timestamp_s for e in heard if e.event_label == FINALIZED_LABEL), default=None
     )
     if final_s is None or record.accepted_ns is None:
         return []
     accepted_s = record.accepted_ns / NS_PER_S
-    proposals = [e for e in heard if e.event_label == "PROPOSAL" and e.at_s <= final_s]
+    proposals = [
+        e for e in heard if e.event_label == "PROPOSAL" and e.timestamp_s <= final_s
+    ]
     # The logs list only proposals that were received from a peer. On a chain with a
     # single validator, `proposals` is therefore empty.
-    checks = "checks the shopper's signature"
-    checked_ms = _to_ms(record.accepted_ns - record.sent_ns)
+    check_text = "checks the shopper's signature"
+    checked_ms = _ns_to_ms(record.accepted_ns - record.sent_ns)
     steps = (
-        [TraceStep("A node", f"{checks} and tells the others", checked_ms)]
+        [TraceStep("A node", f"{check_text} and tells the others", checked_ms)]
         if proposals
-        else [TraceStep("The node", checks, checked_ms)]
+        else [TraceStep("The node", check_text, checked_ms)]
     )
     if proposals:
         last = max(proposals, key=lambda entry: entry.round)
-        proposed_s = min(e.at_s for e in proposals if e.round == last.round)
+        proposed_s = min(e.timestamp_s for e in proposals if e.round == last.round)
         steps += [
             TraceStep(
                 component_label(last.sender or ""),
@@ -188,24 +192,26 @@ def chain_trace_steps(record: Record, heard: Sequence[LogEntry]) -> list[TraceSt
     else:
         wait_ms = max(0.0, final_s - accepted_s) * 1000
         steps.append(TraceStep("It", "makes a block and signs it alone", wait_ms))
-    told_s = record.final_ns / NS_PER_S - max(final_s, accepted_s)
+    notify_s = record.final_ns / NS_PER_S - max(final_s, accepted_s)
     return [
         *steps,
         TraceStep(
-            "The shopper", "hears that the order is final", max(0.0, told_s) * 1000
+            "The shopper", "hears that the order is final", max(0.0, notify_s) * 1000
         ),
     ]
 
 
-def _to_ms(nanoseconds: int) -> float:
+def _ns_to_ms(nanoseconds: int) -> float:
     return nanoseconds / NS_PER_MS
 
 
-def _purchase_log_lines(logs: Path, descriptor: Descriptor) -> Iterator[dict[str, Any]]:
+def _purchase_log_lines(
+    logs: Path, descriptor: TargetDescriptor
+) -> Iterator[dict[str, Any]]:
     """Yield the servers' latest log lines about successful purchases."""
-    for part in descriptor.components:
-        path = logs / f"{part.name}.log"
-        if part.role not in SERVER_ROLES or not path.is_file():
+    for component in descriptor.components:
+        path = logs / f"{component.name}.log"
+        if component.role not in WEB_SERVER_ROLES or not path.is_file():
             continue
         with path.open("rb") as file:
             if file.seek(max(0, path.stat().st_size - LOG_TAIL_BYTES)):
@@ -226,21 +232,21 @@ def _purchase_log_lines(logs: Path, descriptor: Descriptor) -> Iterator[dict[str
 
 
 def _recent_log_entries(
-    folder: Path, descriptor: Descriptor, zero_s: float
-) -> list[LogEntry]:
+    folder: Path, descriptor: TargetDescriptor, origin_s: float
+) -> list[ConsensusLogEntry]:
     """Return the latest event log entries of all nodes."""
     names = {
-        (part.address or "").lower().removeprefix("0x"): part.name
-        for part in descriptor.components
+        (node.address or "").lower().removeprefix("0x"): node.name
+        for node in descriptor.components
     }
     return [
         entry
-        for part in descriptor.components
+        for node in descriptor.components
         for entry in read_node_log(
-            folder / part.name / "logs" / "events.jsonl",
-            part.name,
+            folder / node.name / "logs" / "events.jsonl",
+            node.name,
             names,
-            zero_s,
+            origin_s,
             LOG_TAIL_BYTES,
         )
     ]

@@ -22,7 +22,9 @@ from chandlery.bench.errors import StorageError
 from chandlery.bench.teaching.story.story import Story
 from chandlery.common.pages import InlinedPage
 
-RECORDING_TAG = '<script type="application/gzip" id="recording">{}</script>\n  </head>'
+RECORDING_SCRIPT_TAG_TEMPLATE = (
+    '<script type="application/gzip" id="recording">{}</script>\n  </head>'
+)
 CSP_META_TAG = '<meta http-equiv="Content-Security-Policy" content="{}" />\n    <title>'
 
 
@@ -76,5 +78,5 @@ def standalone_page(page: Mapping[str, Traversable], story: dict[str, Any]) -> s
     policy = CSP_META_TAG.format(
         f"default-src 'none'; {inlined.content_security_policy}"
     )
-    text = inlined.text.replace("<title>", policy, 1)
-    return text.replace("</head>", RECORDING_TAG.format(data), 1)
+    text = inlined.html.replace("<title>", policy, 1)
+    return text.replace("</head>", RECORDING_SCRIPT_TAG_TEMPLATE.format(data), 1)

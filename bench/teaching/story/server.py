@@ -1,7 +1,7 @@
 """Serves the guided tour's page, streams state updates to it, and applies the
 presenter's actions.
 
-Each open page holds a server-sent event stream. The tour ends `ABANDONED_AFTER_S`
+Each open page holds a server-sent event stream. The tour ends `IDLE_SHUTDOWN_DELAY_S`
 seconds after the last stream has closed.
 """
 
@@ -20,7 +20,7 @@ from aiohttp import web
 from chandlery.bench.errors import BenchError
 from chandlery.bench.live.server import (
     CONTENT_TYPES,
-    HOST,
+    LISTEN_HOST,
     SECURITY_HEADERS,
     json_response,
     require_local_origin,
@@ -33,19 +33,19 @@ from chandlery.bench.teaching.story.story import Story, running_story
 
 # Seconds to keep running after the last page was closed. This lets the presenter visit
 # another site in the same tab and come back.
-ABANDONED_AFTER_S = 180.0
-BODY_BYTES_MAX = 4_096
+IDLE_SHUTDOWN_DELAY_S = 180.0
+REQUEST_BODY_BYTES_MAX = 4_096
 
 
 def page_files() -> dict[str, Traversable]:
     """Return the page's files by URL path."""
     page = files("chandlery.bench.teaching.story") / "page"
-    drawing = files("chandlery.bench.live") / "static" / "picture.js"
-    static = [*(page / "static").iterdir(), drawing]
+    diagram_script = files("chandlery.bench.live") / "static" / "picture.js"
+    static = [*(page / "static").iterdir(), diagram_script]
     return {"": page / "index.html", **{f"static/{f.name}": f for f in static}}
 
 
-class PageServer:
+class StoryPageServer:
     """The HTTP server of one story's page."""
 
     def __init__(self, story: Story, classroom: str = "") -> None:
@@ -54,15 +54,15 @@ class PageServer:
         """
         self._story = story
         self._classroom_url = classroom
-        self._files = page_files()
+        self._file_by_url_path = page_files()
         self._open_page_count = 0
-        self._is_abandoned = asyncio.Event()
-        self._abandon_timer: asyncio.TimerHandle | None = None
+        self._idle_shutdown_event = asyncio.Event()
+        self._idle_shutdown_timer: asyncio.TimerHandle | None = None
 
     def app(self) -> web.Application:
         """Return the web application with all routes."""
         app = web.Application(
-            middlewares=[require_local_origin], client_max_size=BODY_BYTES_MAX
+            middlewares=[require_local_origin], client_max_size=REQUEST_BODY_BYTES_MAX
         )
         app.router.add_get("/book.json", self._serve_chapters)
         app.router.add_get("/events", self._stream_events)
@@ -70,21 +70,21 @@ class PageServer:
         app.router.add_get("/{name:.*}", self._serve_file)
         return app
 
-    async def wait_until_abandoned(self) -> None:
-        """Wait until `ABANDONED_AFTER_S` seconds have passed since the last open page
-        was closed.
+    async def wait_for_idle_shutdown(self) -> None:
+        """Wait until `IDLE_SHUTDOWN_DELAY_S` seconds have passed since the last open
+        page was closed.
         """
-        await self._is_abandoned.wait()
+        await self._idle_shutdown_event.wait()
 
     async def _serve_file(self, request: web.Request) -> web.Response:
         if request.path == "/favicon.ico":
             return web.Response(status=204)
-        file = self._files.get(request.match_info["name"])
+        file = self._file_by_url_path.get(request.match_info["name"])
         if file is None:
             raise web.HTTPNotFound
-        kind = CONTENT_TYPES["." + file.name.rpartition(".")[2]]
+        mime_type = CONTENT_TYPES["." + file.name.rpartition(".")[2]]
         text = file.read_text(encoding="utf-8")
-        return web.Response(text=text, content_type=kind, headers=SECURITY_HEADERS)
+        return web.Response(text=text, content_type=mime_type, headers=SECURITY_HEADERS)
 
     async def _serve_chapters(self, _: web.Request) -> web.Response:
         return json_response(
@@ -97,10 +97,10 @@ class PageServer:
         stream.content_type = "text/event-stream"
         await stream.prepare(request)
         self._open_page_count += 1
-        if self._abandon_timer is not None:
-            self._abandon_timer.cancel()
+        if self._idle_shutdown_timer is not None:
+            self._idle_shutdown_timer.cancel()
         try:
-            state = self._story.state
+            state = self._story.page_state
             while True:
                 await stream.write(b"data: " + orjson.dumps(state) + b"\n\n")
                 state = await self._story.wait_for_next_state()
@@ -110,8 +110,8 @@ class PageServer:
             self._open_page_count -= 1
             if not self._open_page_count:
                 loop = asyncio.get_running_loop()
-                self._abandon_timer = loop.call_later(
-                    ABANDONED_AFTER_S, self._is_abandoned.set
+                self._idle_shutdown_timer = loop.call_later(
+                    IDLE_SHUTDOWN_DELAY_S, self._idle_shutdown_event.set
                 )
 
     async def _handle_action(self, request: web.Request) -> web.Response:
@@ -120,8 +120,8 @@ class PageServer:
             if "chapter" in body:
                 await self._story.go_to_chapter(int(body["chapter"]))
                 return json_response({})
-            shop, part = int(body["shop"]), str(body["part"])
-            event = await self._story.apply_action(shop, part, str(body["action"]))
+            shop, component = int(body["shop"]), str(body["part"])
+            event = await self._story.apply_action(shop, component, str(body["action"]))
         except (ValueError, LookupError, TypeError):
             return json_response({"error": "that is not an action"}, 400)
         except BenchError as error:
@@ -132,15 +132,15 @@ class PageServer:
 @asynccontextmanager
 async def serve_story_page(
     story: Story, port: int, classroom: str = ""
-) -> AsyncIterator[tuple[PageServer, str]]:
+) -> AsyncIterator[tuple[StoryPageServer, str]]:
     """Serve the story's page, and yield the server and its URL."""
-    server = PageServer(story, classroom)
+    server = StoryPageServer(story, classroom)
     # A browser never closes its event stream, so shutdown must not wait for it.
     runner = web.AppRunner(server.app(), access_log=None, shutdown_timeout=0.1)
     await runner.setup()
     try:
-        await web.TCPSite(runner, HOST, port).start()
-        yield server, f"http://{HOST}:{runner.addresses[0][1]}/"
+        await web.TCPSite(runner, LISTEN_HOST, port).start()
+        yield server, f"http://{LISTEN_HOST}:{runner.addresses[0][1]}/"
     finally:
         await runner.cleanup()
 
@@ -153,7 +153,7 @@ async def run_story(
     If `record` is a path, also save a replayable recording there. If `host` is given,
     pupils can buy from their own devices at `host`:`shop_port`.
     """
-    terminal, classroom = Terminal(), ""
+    terminal, classroom_url = Terminal(), ""
     async with AsyncExitStack() as stack:
         # Enable the nodes' consensus event logs. The tour's page needs these logs to
         # show the steps of a purchase.
@@ -164,15 +164,15 @@ async def run_story(
         if host:
             from chandlery.bench.teaching.story.classroom import serving_classroom
 
-            proxy = serving_classroom(story.open_shop_urls, host, shop_port)
-            classroom = await stack.enter_async_context(proxy)
-        page = serve_story_page(story, port, classroom)
+            proxy = serving_classroom(story.shop_urls_by_backend, host, shop_port)
+            classroom_url = await stack.enter_async_context(proxy)
+        page = serve_story_page(story, port, classroom_url)
         server, address = await stack.enter_async_context(page)
         await stack.enter_async_context(record_story(story, record, page_files()))
         terminal.print_line(f"the story is at {address} (Ctrl-C ends it)")
-        if classroom:
+        if classroom_url:
             terminal.print_line(
-                f"pupils buy at {classroom} (accept its certificate warning)"
+                f"pupils buy at {classroom_url} (accept its certificate warning)"
             )
-        await server.wait_until_abandoned()
+        await server.wait_for_idle_shutdown()
         terminal.print_line("its page was closed, so the shops are closing too")

@@ -30,17 +30,21 @@ from chandlery.bench.errors import BenchError
 from chandlery.bench.live.background_errors import BackgroundErrors
 from chandlery.bench.live.customer_stats import LiveCustomerStats
 from chandlery.bench.live.observer import ACTIONS as ACTIONS
-from chandlery.bench.live.observer import Observer, component_label
+from chandlery.bench.live.observer import DeploymentObserver, component_label
 from chandlery.bench.results.descriptor import PRIMARY
 from chandlery.bench.results.document import format_count
-from chandlery.bench.results.samples import NS_PER_S, Record
-from chandlery.bench.running.session import SteadyLoad, SteadySession, steady_load
+from chandlery.bench.results.samples import NS_PER_S, OperationRecord
+from chandlery.bench.running.session import (
+    SteadyLoadPlan,
+    SteadyLoadSession,
+    open_steady_load_session,
+)
 from chandlery.bench.targets.launch import (
     ACCOUNTS_FILE,
     RunningTarget,
-    Storefront,
-    copy_orders,
-    open_storefront,
+    StorefrontAccess,
+    copy_orders_between_shops,
+    prepare_storefront,
 )
 from chandlery.bench.targets.spec import parse_target
 from chandlery.bench.teaching.story.byzantine import ByzantineSimulation
@@ -64,7 +68,7 @@ TRACE_INTERVAL_S = 10.0
 # median latency is picked.
 TRACE_CANDIDATE_COUNT = 3
 # Minimum seconds between the presenter's action and the check for lost orders.
-AUDIT_DELAY_S = 2.0
+AUDIT_DELAY_AFTER_ACTION_S = 2.0
 FAULT_PHRASES = {
     "machine-loss": ("lost power", "the power cut"),
     "kill": ("died", "the crash"),
@@ -73,7 +77,7 @@ FAULT_PHRASES = {
 }
 DOUBLE_SPEND_ACTION = "double"  # the action that attempts a double spend at a node
 # Number of the latest requests to search for acknowledged orders.
-RECENT_RECORD_COUNT = 200
+RECENT_OPERATIONS_TO_SEARCH = 200
 # Number of customer sessions whose transactions are signed in advance, before a shop
 # opens.
 PRESIGNED_SESSIONS_MAX = 50
@@ -87,24 +91,24 @@ class RunningShop:
 
     def __init__(
         self,
-        session: SteadySession,
-        observer: Observer,
-        page: Storefront,
+        session: SteadyLoadSession,
+        observer: DeploymentObserver,
+        page: StorefrontAccess,
         failures: BackgroundErrors | None = None,
     ) -> None:
         self.descriptor = session.descriptor
         self._background_errors = failures or BackgroundErrors()
         self._session = session
-        self._observer = observer
+        self._deployment_observer = observer
         self._customer_stats = LiveCustomerStats(session.folder)
         self._storefront = page
         self._order_trace: OrderTrace | None = None
-        self._traced_at_s = -TRACE_INTERVAL_S
+        self._last_order_traced_at_s = -TRACE_INTERVAL_S
         self._last_action: PresenterAction | None = None
         self._action_count = 0
         # The time of the presenter's last action, such as killing a server. It is None
         # if no check for lost orders is pending.
-        self._unaudited_action_at_s: float | None = None
+        self._audit_pending_since_s: float | None = None
         self._audit_task: asyncio.Task[None] | None = None
 
     async def migrate_orders(self, target: RunningTarget) -> int:
@@ -112,17 +116,21 @@ class RunningShop:
         `target`. Return the number of orders in the new shop. Raises BenchError.
         """
         await self._session.cancel_load()
-        parts = await self._session.supervisor.components(sampled=False)
+        components = await self._session.supervisor.components(sampled=False)
         primary = await self._session.component_with_role(PRIMARY)
-        has_primary = any(p.name == primary and p.state == "running" for p in parts)
-        for part in () if has_primary else parts:
-            if part.role in STORAGE_ROLES and part.state != "running":
-                is_lost = self._observer.is_machine_lost(part.name)
-                is_paused = part.state == "paused" and not is_lost
-                await self._observer.apply_action(
-                    part.name, "resume" if is_paused else "restart"
+        has_primary = any(
+            p.name == primary and p.state == "running" for p in components
+        )
+        for component in () if has_primary else components:
+            if component.role in STORAGE_ROLES and component.state != "running":
+                is_lost = self._deployment_observer.is_machine_lost(component.name)
+                is_paused = component.state == "paused" and not is_lost
+                await self._deployment_observer.apply_action(
+                    component.name, "resume" if is_paused else "restart"
                 )
-        return await copy_orders(self._session.running, target, self._session.folder)
+        return await copy_orders_between_shops(
+            self._session.running_target, target, self._session.folder
+        )
 
     async def close(self) -> None:
         """Cancel any running check for lost orders. The shop's servers are stopped by
@@ -135,42 +143,42 @@ class RunningShop:
     async def state(self) -> dict[str, Any]:
         """Return the shop's current state for the guided tour's page.
 
-        The keys `said`, `outcome` and `audit_sentence` describe the presenter's latest
+        The keys `said`, `outcome` and `counted` describe the presenter's latest
         action. The key `event` holds that action's sequence number. The key `said_now`
         describes what customers experienced in the last few seconds.
         """
-        session, shoppers = self._session, self._customer_stats
+        session, stats = self._session, self._customer_stats
         if session.background_error is not None:
-            self._background_errors.report(
+            self._background_errors.record_error(
                 "Simulating the shoppers", session.background_error
             )
-        session.update_live_files()
-        shoppers.read_new_samples()
-        picture = await self._observer.state()
-        leaders = [part["id"] for part in picture["parts"] if part.get("leads")]
+        session.update_live_page_files()
+        stats.read_new_operation_records()
+        diagram = await self._deployment_observer.read_diagram_state()
+        leaders = [c["id"] for c in diagram["parts"] if c.get("leads")]
         if (order := next(self._recent_orders(), None)) is not None:
             with self._background_errors.recording_errors("Tracing an order"):
                 await self._trace_recent_order(leaders[0] if leaders else None)
             self._audit_if_due(order)
-        event, wait_s = self._last_action, shoppers.median_latency_s()
-        picture["shoppers"] = shoppers.customer_counts_for_diagram(
-            event.began_at_s if event else None
+        action, latency_s = self._last_action, stats.median_latency_s()
+        diagram["shoppers"] = stats.customer_counts_for_diagram(
+            action.began_at_s if action else None
         )
         return {
-            "picture": picture,
-            "sold": shoppers.order_count,
-            "wait_ms": wait_s and wait_s * 1000,
-            "said_now": shoppers.describe_impact(),
+            "picture": diagram,
+            "sold": stats.order_count,
+            "wait_ms": latency_s and latency_s * 1000,
+            "said_now": stats.describe_impact(),
             "event": self._action_count,
-            "said": event.headline(shoppers) if event else shoppers.describe_impact(),
-            "outcome": event.outcome(shoppers) if event else "",
-            "counted": event.audit_sentence if event else "",
-            "fate": self._availability(),
+            "said": action.headline(stats) if action else stats.describe_impact(),
+            "outcome": action.outcome(stats) if action else "",
+            "counted": action.order_audit_sentence if action else "",
+            "fate": self._open_or_shut_status(),
             "way": self._order_trace and self._order_trace.as_json(),
             "page": self._storefront.url + self._storefront.sign_in_url_fragment,
         }
 
-    def _availability(self) -> str:
+    def _open_or_shut_status(self) -> str:
         """Return "shut" if the shop is down after the presenter's latest action, "open"
         if it is taking orders, or "" if that is not yet known.
         """
@@ -180,13 +188,15 @@ class RunningShop:
             return "shut"
         return (
             "open"
-            if self._customer_stats.has_sold_since(self._last_action.began_at_s)
+            if self._customer_stats.has_completed_order_since(
+                self._last_action.began_at_s
+            )
             else ""
         )
 
-    def _recent_orders(self) -> Iterator[Record]:
+    def _recent_orders(self) -> Iterator[OperationRecord]:
         """Yield the recently acknowledged orders, newest first."""
-        newest = reversed(self._session.records[-RECENT_RECORD_COUNT:])
+        newest = reversed(self._session.records[-RECENT_OPERATIONS_TO_SEARCH:])
         return (r for r in newest if r.order and r.outcome == "ok")
 
     async def _trace_recent_order(self, leader: str | None) -> None:
@@ -196,7 +206,7 @@ class RunningShop:
         The order with the median latency is chosen, to avoid outliers. For example, a
         shop's first order is slow because the caches are cold.
         """
-        if self._session.now_s - self._traced_at_s < TRACE_INTERVAL_S:
+        if self._session.now_s - self._last_order_traced_at_s < TRACE_INTERVAL_S:
             return
         newest = [*islice(self._recent_orders(), TRACE_CANDIDATE_COUNT)]
         if len(newest) < TRACE_CANDIDATE_COUNT:
@@ -208,148 +218,149 @@ class RunningShop:
             trace_order, self._session, median_order, leader
         )
         if trace is not None:
-            self._order_trace, self._traced_at_s = trace, self._session.now_s
+            self._order_trace, self._last_order_traced_at_s = trace, self._session.now_s
 
-    def _audit_if_due(self, order: Record) -> None:
+    def _audit_if_due(self, order: OperationRecord) -> None:
         """Start a check for lost orders once the shop is selling again after the
         presenter's last action.
 
         `order` is the newest acknowledged order. It must have been sent at least
-        `AUDIT_DELAY_S` seconds after the action.
+        `AUDIT_DELAY_AFTER_ACTION_S` seconds after the action.
         """
         if (
-            self._unaudited_action_at_s is None
-            or order.sent_ns / NS_PER_S < self._unaudited_action_at_s + AUDIT_DELAY_S
+            self._audit_pending_since_s is None
+            or order.sent_ns / NS_PER_S
+            < self._audit_pending_since_s + AUDIT_DELAY_AFTER_ACTION_S
         ):
             return
-        self._unaudited_action_at_s = None
+        self._audit_pending_since_s = None
         if self._last_action is not None:
             self._start_audit(self._audit_orders(self._last_action))
 
-    def _start_audit(self, work: Coroutine[Any, Any, None]) -> None:
+    def _start_audit(self, coroutine: Coroutine[Any, Any, None]) -> None:
         """Run a check of the orders as a background task, and cancel any previous
         check.
         """
         if self._audit_task is not None:
             self._audit_task.cancel()
-        self._audit_task = asyncio.create_task(work)
+        self._audit_task = asyncio.create_task(coroutine)
         self._background_errors.watch_task(self._audit_task, "Checking the orders")
 
-    async def _audit_orders(self, event: PresenterAction) -> None:
-        """Check that the shop still has all orders that it confirmed before `event`."""
-        before_ns = event.began_at_s * NS_PER_S
+    async def _audit_orders(self, action: PresenterAction) -> None:
+        """Check that the shop still has all orders confirmed before `action`."""
+        before_ns = action.began_at_s * NS_PER_S
         earlier_records = [r for r in self._session.records if r.final_ns <= before_ns]
         verdict = check_orders(earlier_records, (await self._session.audit()).orders)
-        sentence = describe_order_survival(
-            verdict.acknowledged, len(verdict.lost), event.short_name
+        sentence = describe_order_audit(
+            verdict.acknowledged, len(verdict.lost), action.short_name
         )
-        event.record_lost_orders(len(verdict.lost), sentence, self._customer_stats)
+        action.record_lost_orders(len(verdict.lost), sentence, self._customer_stats)
 
-    async def _attempt_double_spend(self, part: str, event: PresenterAction) -> None:
+    async def _attempt_double_spend(self, node: str, action: PresenterAction) -> None:
         """Attempt a double spend, and record which order became final."""
         # Imported here because the signing libraries load slowly.
         from chandlery.bench.teaching.story.double_spend import attempt_double_spend
 
         try:
-            finalized = await asyncio.to_thread(
-                attempt_double_spend, self._session.running, part
+            node_counts = await asyncio.to_thread(
+                attempt_double_spend, self._session.running_target, node
             )
         except (ShopError, TimeoutError) as error:
-            event.audit_sentence = f"That could not be tried: {error}"
-            event.freeze_outcome("other", "")
+            action.order_audit_sentence = f"That could not be tried: {error}"
+            action.freeze_outcome("other", "")
             return
-        nodes = len(self.descriptor.components)
-        event.audit_sentence = describe_double_spend(finalized, nodes)
-        is_one = sorted(finalized.values()) == [0, nodes]
-        event.freeze_outcome(
-            *(DOUBLE_SPEND_PREVENTED_OUTCOME if is_one else ("other", ""))
+        node_count = len(self.descriptor.components)
+        action.order_audit_sentence = describe_double_spend(node_counts, node_count)
+        has_one_winner = sorted(node_counts.values()) == [0, node_count]
+        action.freeze_outcome(
+            *(DOUBLE_SPEND_PREVENTED_OUTCOME if has_one_winner else ("other", ""))
         )
 
     async def act(self, part: str, action: str) -> int:
         """Apply the presenter's action to a component: break it, repair it, or attempt
         a double spend.
 
-        Return the sequence number of the shop's current `Event`. Raises BenchError if
+        Return the sequence number of the shop's latest action. Raises BenchError if
         the action is not possible.
         """
-        names = [each.name for each in self.descriptor.components]
+        names = [c.name for c in self.descriptor.components]
         is_chain = self.descriptor.world == "chain"
         is_known = action in ACTIONS or (action == DOUBLE_SPEND_ACTION and is_chain)
         if not is_known or part not in names:
             raise BenchError(f"there is no {part} that could be told to {action}")
         if action != DOUBLE_SPEND_ACTION:
-            await self._observer.apply_action(part, action)
-        self._session.event(action, part, by="hand")
-        self._unaudited_action_at_s = self._session.now_s
+            await self._deployment_observer.apply_action(part, action)
+        self._session.record_event(action, part, by="hand")
+        self._audit_pending_since_s = self._session.now_s
         if action == DOUBLE_SPEND_ACTION:
             event = self._record_action("Two orders use the same money.", "")
             event.freeze_outcome("", "Which will count?")
-            self._unaudited_action_at_s = None
+            self._audit_pending_since_s = None
             self._start_audit(self._attempt_double_spend(part, event))
         elif action in FAULT_PHRASES:
-            happened, noun = FAULT_PHRASES[action]
-            self._record_action(
-                f"{_component_sentence_subject(part)} {happened}.", noun
-            )
+            verb, noun = FAULT_PHRASES[action]
+            self._record_action(f"{_component_label_with_article(part)} {verb}.", noun)
         elif self._last_action is not None:
             self._last_action.record_repair(self._customer_stats)
         return self._action_count
 
-    def _record_action(self, happened: str, noun: str) -> PresenterAction:
+    def _record_action(self, description: str, short_name: str) -> PresenterAction:
         """Record a new action by the presenter, and cancel any running check for lost
         orders.
         """
         if self._audit_task is not None:
             self._audit_task.cancel()
-        self._last_action = PresenterAction(happened, noun, self._session.now_s)
+        self._last_action = PresenterAction(
+            description, short_name, self._session.now_s
+        )
         self._action_count += 1
         return self._last_action
 
 
-def _component_sentence_subject(part: str) -> str:
+def _component_label_with_article(component: str) -> str:
     """Return a component's name as the subject of a sentence."""
-    label = component_label(part)
+    label = component_label(component)
     return label if label[-1].isdigit() else f"The {label[0].lower()}{label[1:]}"
 
 
 @asynccontextmanager
 async def open_shop(
-    load: SteadyLoad,
+    load: SteadyLoadPlan,
     progress: ProgressCallback,
     failures: BackgroundErrors | None = None,
 ) -> AsyncIterator[RunningShop]:
     """Start a shop, yield it, and stop it afterwards.
 
     Simulated customers arrive only after the caller sets the asyncio event
-    `load.start_signal`.
+    `load.load_start_event`.
     """
     async with (
-        steady_load(load, progress) as session,
-        Observer(
+        open_steady_load_session(load, progress) as session,
+        DeploymentObserver(
             session.descriptor.as_json(),
-            split=session.partition if load.faults else None,
+            split=session.partition_components if load.fault_kinds else None,
             failures=failures,
         ) as observer,
     ):
-        page = await asyncio.to_thread(open_storefront, session.running)
+        storefront = await asyncio.to_thread(prepare_storefront, session.running_target)
         if session.descriptor.world == "chain":
-            await asyncio.to_thread(_fund_demo_faucet, session.running)
-        shop = RunningShop(session, observer, page, failures)
+            await asyncio.to_thread(_fund_demo_faucet, session.running_target)
+        shop = RunningShop(session, observer, storefront, failures)
         try:
             yield shop
         finally:
             await shop.close()
 
 
-def _fund_demo_faucet(running: RunningTarget) -> None:
+def _fund_demo_faucet(target: RunningTarget) -> None:
     """Fund the storefront's demo faucet, so that visitors can buy on the chain without
     the presenter's key.
     """
     from chandlery.shop_contract.demo import fund_faucet
     from chandlery.shop_contract.keys import load_demo_accounts
 
-    *_, funder = load_demo_accounts(running.folder / ACCOUNTS_FILE)
-    fund_faucet(JsonRpcClient(running.descriptor.endpoints[0].url), funder)
+    *_, funder = load_demo_accounts(target.folder / ACCOUNTS_FILE)
+    fund_faucet(JsonRpcClient(target.descriptor.endpoints[0].url), funder)
 
 
 class RunningChapter:
@@ -368,7 +379,7 @@ class RunningChapter:
         Set `cuts` if the presenter must be able to partition components from each
         other. `on_change` is called when a component fails or recovers.
         """
-        self._on_change = on_change
+        self._on_component_state_change = on_change
         self.chapter = chapter
         self.error = ""
         self.background_errors = BackgroundErrors()
@@ -377,8 +388,11 @@ class RunningChapter:
         self._report_progress = progress
         self._shops: dict[str, RunningShop] = {}
         self._simulation = ByzantineSimulation(folder, self.background_errors)
-        self._is_ready, self._start_signal = asyncio.Event(), asyncio.Event()
-        self._is_open = asyncio.Event()
+        self._shops_ready_event, self._open_requested_event = (
+            asyncio.Event(),
+            asyncio.Event(),
+        )
+        self._shops_opened_event = asyncio.Event()
         self._previous_chapter: RunningChapter | None = None
         self._migrated_order_count = (
             0  # the number of orders copied from the previous shop
@@ -386,7 +400,7 @@ class RunningChapter:
         kinds = [parse_target(target).kind for target in chapter.targets]
         self.can_migrate_orders = kinds == ["central"]
         """Whether this chapter's orders can be copied into the next chapter's shop."""
-        self._task = asyncio.create_task(self._run())
+        self._run_shops_task = asyncio.create_task(self._run_shops())
 
     @property
     def shops(self) -> list[RunningShop]:
@@ -398,7 +412,7 @@ class RunningChapter:
         """The shops that the page displays. Empty until all of the chapter's shops are
         open.
         """
-        if not self._is_open.is_set() or self.error:
+        if not self._shops_opened_event.is_set() or self.error:
             return ()
         return self.shops if self.chapter.targets else (self._simulation,)
 
@@ -409,22 +423,22 @@ class RunningChapter:
         The optional argument `before` is the previous chapter, whose orders are copied
         first. If any shop failed to start, no shop opens.
         """
-        await self._is_ready.wait()
-        if not self._start_signal.is_set():
+        await self._shops_ready_event.wait()
+        if not self._open_requested_event.is_set():
             self._previous_chapter = before
-            self._start_signal.set()
-        await self._is_open.wait()
+            self._open_requested_event.set()
+        await self._shops_opened_event.wait()
 
     @property
     def is_ready(self) -> bool:
         """Whether the chapter's shops have started and can be opened."""
-        return self._is_ready.is_set()
+        return self._shops_ready_event.is_set()
 
     async def state(self) -> dict[str, Any]:
         """Return the chapter's state for the page. The list of shops is empty until all
         shops are open.
         """
-        is_open = self._is_open.is_set()
+        is_open = self._shops_opened_event.is_set()
         shops = [await shop.state() for shop in self.visible_shops]
         return {
             "is_open": is_open,
@@ -442,68 +456,68 @@ class RunningChapter:
 
     async def close(self) -> None:
         """Stop all of the chapter's processes."""
-        self._task.cancel()
+        self._run_shops_task.cancel()
         with suppress(asyncio.CancelledError):
-            await self._task
+            await self._run_shops_task
         await self._simulation.close()
 
-    async def _run(self) -> None:
+    async def _run_shops(self) -> None:
         try:
             async with asyncio.TaskGroup() as group:
                 for target in self.chapter.targets:
                     group.create_task(self._run_shop(target))
         except* Exception as errors:
             self.error = "This shop is not running."
-            self.background_errors.report("Running the shop", errors)
-        self._is_ready.set()
-        await self._start_signal.wait()
-        self._is_open.set()
+            self.background_errors.record_error("Running the shop", errors)
+        self._shops_ready_event.set()
+        await self._open_requested_event.wait()
+        self._shops_opened_event.set()
 
-    async def _prepare_shop(self, running: RunningTarget) -> None:
+    async def _prepare_shop(self, target: RunningTarget) -> None:
         """Prepare a shop whose servers have just started.
 
         If the chapter consists of one centralized shop, wait until the presenter opens
         the chapter. Then copy the previous chapter's orders into the new shop.
         """
-        if running.descriptor.world == "chain":
+        if target.descriptor.world == "chain":
             # Importing the signing libraries is slow. Do it in a thread, so that the
             # event loop keeps serving the other shops.
             await asyncio.to_thread(import_module, CHAIN_SHOP_MODULE_NAME)
         if self.can_migrate_orders:
-            self._is_ready.set()
-            await self._start_signal.wait()
+            self._shops_ready_event.set()
+            await self._open_requested_event.wait()
             if self._previous_chapter is not None:
                 # If copying fails, the error is shown and the new shop opens without
                 # the old orders.
                 with self.background_errors.recording_errors("Copying the orders"):
                     self._migrated_order_count = await self._previous_chapter.shops[
                         0
-                    ].migrate_orders(running)
+                    ].migrate_orders(target)
 
     async def _run_shop(self, target: str) -> None:
-        load = SteadyLoad(
+        load = SteadyLoadPlan(
             *(target, self._folder / target, LOAD_DURATION_S, SESSIONS_PER_S),
-            start_signal=self._start_signal,
-            on_started=self._prepare_shop,
-            faults=self._fault_kinds,
+            load_start_event=self._open_requested_event,
+            on_target_started=self._prepare_shop,
+            fault_kinds=self._fault_kinds,
             # Simulate network partitions with TCP relays instead of cgroups, because
             # cgroups are not available on every machine.
             has_cgroups=False,
             presigned_session_count=PRESIGNED_SESSIONS_MAX,
-            on_component_change=self._on_change,
+            on_component_state_change=self._on_component_state_change,
         )
         async with open_shop(
             load, self._report_progress, self.background_errors
         ) as shop:
             self._shops[target] = shop
             if len(self._shops) == len(self.chapter.targets):
-                self._is_ready.set()
-                await self._start_signal.wait()
-                self._is_open.set()
+                self._shops_ready_event.set()
+                await self._open_requested_event.wait()
+                self._shops_opened_event.set()
             await asyncio.Event().wait()  # run until cancelled
 
 
-def describe_order_survival(confirmed: int, lost: int, event: str) -> str:
+def describe_order_audit(confirmed: int, lost: int, event: str) -> str:
     """Return a sentence that says whether the orders from before `event` survived."""
     orders = f"{format_count(confirmed, 'order')} from before {event}"
     if lost:
@@ -516,9 +530,9 @@ def describe_order_survival(confirmed: int, lost: int, event: str) -> str:
 def describe_double_spend(found: Mapping[str, int], nodes: int) -> str:
     """Return a sentence that says how many nodes finalized each of the two orders."""
     phrases = {0: "none", nodes: f"all {nodes} nodes"}
-    ends = [
+    clauses = [
         f"at {component_label(name)} counts on "
         f"{phrases.get(count, f'{count} of {nodes} nodes')}"
         for name, count in sorted(found.items(), key=lambda item: -item[1])
     ]
-    return f"The order {', the one '.join(ends)}."
+    return f"The order {', the one '.join(clauses)}."

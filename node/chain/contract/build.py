@@ -15,7 +15,7 @@ CONTRACT_SOURCE_PATHS = (VALIDATORS_SOURCE_PATH, CONTRACT_DIRECTORY / "Changes.v
 EVM_VERSION = "prague"  # This must match the pragma in the Vyper source files.
 
 
-def compile_source(source: str) -> dict[str, Any]:
+def compile_vyper_source(source: str) -> dict[str, Any]:
     """Compile Vyper source code, and return its ABI, bytecode and storage layout."""
     import vyper
     from vyper.compiler import compile_code
@@ -37,7 +37,7 @@ def compile_source(source: str) -> dict[str, Any]:
 def main() -> None:
     """Compile each contract, and write the JSON output next to its source file."""
     for source in CONTRACT_SOURCE_PATHS:
-        text = json.dumps(compile_source(source.read_text()), indent=1) + "\n"
+        text = json.dumps(compile_vyper_source(source.read_text()), indent=1) + "\n"
         artifact = source.with_suffix(".json")
         artifact.write_text(text)
         print(f"wrote {artifact} ({len(text)} bytes)")

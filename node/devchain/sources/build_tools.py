@@ -18,9 +18,9 @@ from typing import Any
 
 from chandlery.common.documents import (
     UnreadableInputError,
-    cache_folder,
     read_json,
     read_toml,
+    user_cache_subfolder,
 )
 from chandlery.node.devchain.sources.files import (
     is_source_newer_than_output,
@@ -29,9 +29,9 @@ from chandlery.node.devchain.sources.files import (
 )
 from chandlery.node.devchain.sources.source_map import SourcesError
 
-FOUNDRY_CONFIG = "foundry.toml"
+FOUNDRY_CONFIG_FILE_NAME = "foundry.toml"
 REMAPPINGS_FILE = "remappings.txt"
-HARDHAT_CONFIGS = tuple(
+HARDHAT_CONFIG_FILE_NAMES = tuple(
     f"hardhat.config.{suffix}" for suffix in ("ts", "js", "cjs", "mjs", "cts", "mts")
 )
 BUILD_TIMEOUT_S = 1_800
@@ -43,29 +43,32 @@ class BuildTool:
     """A build tool that a project is configured for."""
 
     root: Path
-    display_command: str
+    command_for_display: str
     """The command as a user would type it."""
     executable_path: str | None
     """The path of the program, or None if it is not installed."""
     config_files: Sequence[Path]
-    output: Path
+    output_dir: Path
 
     def build(self) -> None:
         """Compile the project. Raises SourcesError with the tool's output."""
-        sys.stderr.write(f"running `{self.display_command}` in {self.root}\n")
+        sys.stderr.write(f"running `{self.command_for_display}` in {self.root}\n")
         _, errors = run_compiler(
-            [str(self.executable_path), self.display_command.split()[-1]], self.root
+            [str(self.executable_path), self.command_for_display.split()[-1]], self.root
         )
         # forge's npm wrapper exits with 0 even if the build has failed.
         if any(line.startswith("Error:") for line in errors.splitlines()):
-            raise SourcesError(f"`{self.display_command}` failed:\n{errors.strip()}")
-        write_cache_entry(self._build_record_path, self._settings_fingerprint())
+            raise SourcesError(
+                f"`{self.command_for_display}` failed:\n{errors.strip()}"
+            )
+        write_cache_entry(self._settings_fingerprint_path, self._settings_fingerprint())
 
-    def may_have_changed_settings(self, artifact: Path) -> bool:
+    def settings_may_have_changed(self, artifact: Path) -> bool:
         """Return whether the settings may have changed since `artifact` was built."""
         try:
             return bool(
-                read_json(self._build_record_path) != self._settings_fingerprint()
+                read_json(self._settings_fingerprint_path)
+                != self._settings_fingerprint()
             )
         except UnreadableInputError:  # Only the user has built this project so far.
             return any(
@@ -83,9 +86,9 @@ class BuildTool:
             yield
 
     @property
-    def _build_record_path(self) -> Path:
-        name = hashlib.sha256(bytes(self.output.absolute())).hexdigest()[:32]
-        return cache_folder("builds") / f"{name}.json"
+    def _settings_fingerprint_path(self) -> Path:
+        name = hashlib.sha256(bytes(self.output_dir.absolute())).hexdigest()[:32]
+        return user_cache_subfolder("builds") / f"{name}.json"
 
     def _settings_fingerprint(self) -> dict[str, str]:
         content = b"\0".join(file.read_bytes() for file in self.config_files)
@@ -98,14 +101,14 @@ class BuildTool:
 def detect_build_tools(root: Path) -> list[BuildTool]:
     """Return the project's installed build tool, or else all that it is set up for."""
     tools = []
-    if (root / FOUNDRY_CONFIG).is_file():
-        files = _existing_files(root, (FOUNDRY_CONFIG, REMAPPINGS_FILE))
+    if (root / FOUNDRY_CONFIG_FILE_NAME).is_file():
+        files = _existing_files(root, (FOUNDRY_CONFIG_FILE_NAME, REMAPPINGS_FILE))
         forge = find_program(root, "forge") or shutil.which(
             Path.home() / ".foundry/bin/forge"
         )
         output = root / str(foundry_settings(root).get("out", "out"))
         tools.append(BuildTool(root, "forge build", forge, files, output))
-    if files := _existing_files(root, HARDHAT_CONFIGS):
+    if files := _existing_files(root, HARDHAT_CONFIG_FILE_NAMES):
         hardhat, output = find_program(root, "hardhat"), root / "artifacts"
         tools.append(BuildTool(root, "npx hardhat compile", hardhat, files, output))
     return [tool for tool in tools if tool.executable_path][:1] or tools
@@ -132,7 +135,7 @@ def _foundry_profile() -> str:
 
 def foundry_settings(root: Path) -> dict[str, Any]:
     """Return the active profile in foundry.toml, if any. Raises SourcesError."""
-    file = root / FOUNDRY_CONFIG
+    file = root / FOUNDRY_CONFIG_FILE_NAME
     if not file.is_file():
         return {}
     try:
@@ -147,16 +150,16 @@ def foundry_settings(root: Path) -> dict[str, Any]:
 
 
 def run_compiler(
-    command: Sequence[str], root: Path, given: str = ""
+    command: Sequence[str], root: Path, stdin_text: str = ""
 ) -> tuple[str, str]:
-    """Run a program with the input `given`, and return its stdout and stderr.
+    """Run a program with the input `stdin_text`, and return its stdout and stderr.
 
     Raises SourcesError, with both outputs, if the program fails.
     """
     title = f"`{' '.join(command)}`"
     # Use files, because Node.js programs can exit before they have flushed a pipe.
     with tempfile.TemporaryFile() as stdin, tempfile.TemporaryFile() as stdout:
-        stdin.write(given.encode())
+        stdin.write(stdin_text.encode())
         stdin.seek(0)
         try:
             completed = subprocess.run(

@@ -17,7 +17,7 @@ IGNORED_FOLDERS = frozenset(
 )
 """Directories that are not searched for contracts, in addition to hidden ones."""
 MAX_INDEXED_FILES = 100_000
-KINDS = (".vy", ".vyi", ".sol", ".json")
+INDEXED_FILE_SUFFIXES = (".vy", ".vyi", ".sol", ".json")
 MTIME_RESOLUTION_NS = 20_000_000
 """Two writes within one tick of the kernel's clock can get the same timestamp."""
 
@@ -44,28 +44,30 @@ class FileIndex:
         self._files_by_suffix: dict[str, list[Path]] = {}
 
     def __getitem__(self, suffix: str) -> list[Path]:
-        """Return the files with a suffix, as of the latest `refresh`."""
+        """Return the files with a suffix, as of the latest `rescan_if_changed`."""
         return self._files_by_suffix.get(suffix, [])
 
-    def refresh(self) -> "FileIndex":
+    def rescan_if_changed(self) -> "FileIndex":
         """List the files again if any was added or removed. Return the index."""
         cached_folders = self._folder_revisions.items()
         if cached_folders and all(
-            file_revision(folder) == then for folder, then in cached_folders
+            file_revision(folder) == revision for folder, revision in cached_folders
         ):
             return self
         revisions, count = {}, 0
-        files: dict[str, list[Path]] = {kind: [] for kind in KINDS}
+        files: dict[str, list[Path]] = {suffix: [] for suffix in INDEXED_FILE_SUFFIXES}
         for folder, folders, names in os.walk(self._root):
             revisions[folder] = file_revision(folder)
             folders[:] = sorted(
-                at for at in folders if at[0] != "." and at not in IGNORED_FOLDERS
+                subdir
+                for subdir in folders
+                if subdir[0] != "." and subdir not in IGNORED_FOLDERS
             )
             count += len(names)
             if count > MAX_INDEXED_FILES:
                 break
             for name in sorted(names):
-                if name.endswith(KINDS):
+                if name.endswith(INDEXED_FILE_SUFFIXES):
                     files[name[name.rindex(".") :]].append(Path(folder, name))
         self._files_by_suffix, self._folder_revisions = files, revisions
         return self
@@ -78,7 +80,7 @@ def npm_package_paths(root: Path, name: str) -> Iterator[Path]:
             yield path
 
 
-def containing_package(file: Path) -> Path | None:
+def enclosing_npm_package_dir(file: Path) -> Path | None:
     """Return the folder of the npm package that contains `file`, if there is one."""
     for folder in file.parents:
         parent = folder.parent
@@ -100,13 +102,13 @@ def is_source_newer_than_output(source: Path, output: Path) -> bool:
     if source.stat().st_mtime_ns <= output.stat().st_mtime_ns:
         return False
     revisions = file_revision(source) + file_revision(output)
-    return not _are_both_unchanged_in_git(
+    return not _unchanged_since_output_was_committed(
         source.absolute(), output.absolute(), revisions
     )
 
 
 @lru_cache(1_000)
-def _are_both_unchanged_in_git(
+def _unchanged_since_output_was_committed(
     source: Path, output: Path, _revisions: FileRevision
 ) -> bool:
     """Return whether both files are as they were in the last commit of `output`."""

@@ -25,7 +25,7 @@ from chandlery.node.devchain.sources.source_map import SourcesError
 
 STRING_PATTERN = r""""(?:[^"\\\n]|\\.)*"|'(?:[^'\\\n]|\\.)*'"""
 COMMENT_PATTERN = re.compile(rf"({STRING_PATTERN})|//[^\n]*|/\*.*?\*/", re.DOTALL)
-STATEMENT_PATTERN = re.compile(
+IMPORT_OR_CONTRACT_PATTERN = re.compile(
     rf"""{STRING_PATTERN}|\bimport\b[^;"']*(?P<path>{STRING_PATTERN})"""
     r"|\b(?P<kind>abstract\s+contract|contract|library|interface)\s+(?P<name>[\w$]+)"
 )
@@ -39,8 +39,8 @@ class SolidityFile(NamedTuple):
     """A source file's text, its import paths and its contracts."""
 
     text: str
-    imports: list[str]
-    definitions: dict[str, bool]
+    import_paths: list[str]
+    is_deployable_by_contract_name: dict[str, bool]
     """Maps the name of each contract to whether it has code to deploy."""
 
 
@@ -65,15 +65,17 @@ def _scan_solidity_file(path: Path, _revision: FileRevision) -> SolidityFile:
     else:
         text = raw.decode("utf-8-sig", errors="surrogateescape")
     statements = list(
-        STATEMENT_PATTERN.finditer(COMMENT_PATTERN.sub(lambda at: at[1] or " ", text))
+        IMPORT_OR_CONTRACT_PATTERN.finditer(
+            COMMENT_PATTERN.sub(lambda match: match[1] or " ", text)
+        )
     )
     return SolidityFile(
         text.replace("\r\n", "\n"),
-        [at["path"][1:-1] for at in statements if at["path"]],
+        [match["path"][1:-1] for match in statements if match["path"]],
         {
-            at["name"]: at["kind"] in ("contract", "library")
-            for at in statements
-            if at["name"]
+            match["name"]: match["kind"] in ("contract", "library")
+            for match in statements
+            if match["name"]
         },
     )
 
@@ -109,7 +111,7 @@ class ImportResolver:
                 prefix, target = f"{prefix.rstrip('/')}/", f"{target.rstrip('/')}/"
             yield f"{prefix}{equals}{target.removeprefix('./')}"
 
-    def resolve(self, path: str, importer: str = "") -> str:
+    def resolve_import_path(self, path: str, importer: str = "") -> str:
         """Return solc's name for the file that `importer` imports as `path`."""
         if path.startswith(("./", "../")):
             path = posixpath.normpath(posixpath.join(posixpath.dirname(importer), path))
@@ -120,7 +122,7 @@ class ImportResolver:
         ]
         return max(remappings)[-1] if remappings else path
 
-    def locate(self, name: str) -> Path | None:
+    def find_source_file(self, name: str) -> Path | None:
         """Return the file that solc calls `name`, or None if it does not exist."""
         local_path = self._root / name
         return (
@@ -131,12 +133,15 @@ class ImportResolver:
 
     def transitive_imports(self, names: Iterable[str]) -> dict[str, SolidityFile]:
         """Return these files and all that they import. solc reports missing files."""
-        sources, waiting = {}, list(names)
-        while waiting:
-            name = waiting.pop()
-            if name not in sources and (path := self.locate(name)):
+        sources, stack = {}, list(names)
+        while stack:
+            name = stack.pop()
+            if name not in sources and (path := self.find_source_file(name)):
                 sources[name] = file = read_solidity(path)
-                waiting += (self.resolve(each, name) for each in file.imports)
+                stack += (
+                    self.resolve_import_path(imported, name)
+                    for imported in file.import_paths
+                )
         return dict(sorted(sources.items()))
 
 

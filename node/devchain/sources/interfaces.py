@@ -14,8 +14,8 @@ from chandlery.node.primitives.types import Address
 
 SELECTOR_BYTES = 4
 WORD_BYTES = 32
-MAX_SHOWN_BYTES = 64
-MAX_SHOWN_CHARACTERS = 200
+MAX_BYTES_SHOWN_PER_VALUE = 64
+MAX_STRING_CHARACTERS_SHOWN = 200
 
 Abi = Sequence[Mapping[str, Any]]
 AddressNameLookup = Callable[[Address], str]
@@ -49,7 +49,7 @@ class AbiEntry(NamedTuple):
     @property
     def signature(self) -> str:
         """The canonical signature, whose hash gives the selector or the event topic."""
-        return f"{self.name}({','.join(value.kind for value in self.inputs)})"
+        return f"{self.name}({','.join(param.kind for param in self.inputs)})"
 
 
 class AbiDecoder:
@@ -77,8 +77,8 @@ class AbiDecoder:
         entry = AbiEntry.from_json(item)
         digest = keccak256(entry.signature.encode())
         if kind == "event":
-            topics = sum(value.is_indexed for value in inputs)
-            self._events.setdefault((digest, topics), entry)
+            topic_count = sum(param.is_indexed for param in inputs)
+            self._events.setdefault((digest, topic_count), entry)
         else:
             table = self.functions if kind == "function" else self._errors
             table.setdefault(digest[:SELECTOR_BYTES], entry)
@@ -86,7 +86,7 @@ class AbiDecoder:
     def call(self, data: bytes) -> str | None:
         """Format call data as a function with its arguments; None if it is unknown."""
         entry = self.functions.get(data[:SELECTOR_BYTES])
-        return self._format_entry(entry, data[SELECTOR_BYTES:])
+        return self._format_name_and_arguments(entry, data[SELECTOR_BYTES:])
 
     def answer(self, data: bytes, output: bytes) -> str | None:
         """Format `output`, the return data of the call whose call data is `data`.
@@ -99,9 +99,9 @@ class AbiDecoder:
     def error(self, output: bytes) -> str | None:
         """Format a custom error with its arguments; None if it is unknown."""
         entry = self._errors.get(output[:SELECTOR_BYTES])
-        return self._format_entry(entry, output[SELECTOR_BYTES:])
+        return self._format_name_and_arguments(entry, output[SELECTOR_BYTES:])
 
-    def error_entry(self, output: bytes) -> AbiEntry | None:
+    def find_error_definition(self, output: bytes) -> AbiEntry | None:
         """Return the custom error whose selector `output` starts with, if any."""
         return self._errors.get(output[:SELECTOR_BYTES])
 
@@ -120,16 +120,19 @@ class AbiDecoder:
         entry = self._events.get((topics[0], len(topics) - 1)) if topics else None
         if entry is None:
             return None
-        unindexed = [value for value in entry.inputs if not value.is_indexed]
-        rest, indexed_topics = _try_decode_abi_values(unindexed, data), iter(topics[1:])
-        if rest is None:
+        unindexed = [param for param in entry.inputs if not param.is_indexed]
+        decoded, indexed_topics = (
+            _try_decode_abi_values(unindexed, data),
+            iter(topics[1:]),
+        )
+        if decoded is None:
             return None
-        data_values = iter(rest)
+        data_values = iter(decoded)
         arguments = [
-            self._format_indexed_argument(value, next(indexed_topics))
-            if value.is_indexed
-            else self._format_item(value, next(data_values))
-            for value in entry.inputs
+            self._format_indexed_argument(param, next(indexed_topics))
+            if param.is_indexed
+            else self._format_decoded_value(param, next(data_values))
+            for param in entry.inputs
         ]
         return f"{entry.name}({_join_named_values(entry.inputs, arguments)})"
 
@@ -139,51 +142,55 @@ class AbiDecoder:
         if decoded is None:
             return None
         texts = [
-            self._format_item(kind, item)
-            for kind, item in zip(kinds, decoded, strict=True)
+            self._format_decoded_value(param, item)
+            for param, item in zip(kinds, decoded, strict=True)
         ]
         return _join_named_values(kinds, texts)
 
-    def _format_entry(self, entry: AbiEntry | None, data: bytes) -> str | None:
+    def _format_name_and_arguments(
+        self, entry: AbiEntry | None, data: bytes
+    ) -> str | None:
         values = None if entry is None else self.format_values(entry.inputs, data)
         return None if entry is None or values is None else f"{entry.name}({values})"
 
-    def _format_indexed_argument(self, value: AbiParameter, word: bytes) -> str:
+    def _format_indexed_argument(self, param: AbiParameter, word: bytes) -> str:
         """Format an indexed event argument. Strings, bytes, arrays and structs appear
         as a hash, because the log stores only their hash.
         """
-        is_hashed = value.kind in ("string", "bytes") or value.kind[-1] in ")]"
-        decoded = None if is_hashed else _try_decode_abi_values([value], word)
+        is_hashed = param.kind in ("string", "bytes") or param.kind[-1] in ")]"
+        decoded = None if is_hashed else _try_decode_abi_values([param], word)
         return (
             f"0x{word.hex()}"
             if decoded is None
-            else self._format_item(value, decoded[0])
+            else self._format_decoded_value(param, decoded[0])
         )
 
-    def _format_item(self, value: AbiParameter, item: Any) -> str:
-        if value.kind.endswith("]"):
-            inner = value._replace(kind=value.kind[: value.kind.rindex("[")])
-            return f"[{', '.join(self._format_item(inner, part) for part in item)}]"
-        if value.parts:
-            pairs = zip(value.parts, item, strict=True)
-            members = [self._format_item(*pair) for pair in pairs]
-            return f"({_join_named_values(value.parts, members)})"
-        if value.kind == "address":
+    def _format_decoded_value(self, param: AbiParameter, item: Any) -> str:
+        if param.kind.endswith("]"):
+            inner = param._replace(kind=param.kind[: param.kind.rindex("[")])
+            elements = (self._format_decoded_value(inner, element) for element in item)
+            return f"[{', '.join(elements)}]"
+        if param.parts:
+            pairs = zip(param.parts, item, strict=True)
+            members = [self._format_decoded_value(*pair) for pair in pairs]
+            return f"({_join_named_values(param.parts, members)})"
+        if param.kind == "address":
             return self._look_up_address_name(parse_address(item))
-        return format_value(item)
+        return format_scalar_value(item)
 
 
-def format_value(item: object) -> str:
+def format_scalar_value(item: object) -> str:
     """Format a number, boolean, string or bytes value on one short line."""
     if isinstance(item, bytes):
-        if len(item) <= MAX_SHOWN_BYTES:
+        if len(item) <= MAX_BYTES_SHOWN_PER_VALUE:
             return f"0x{item.hex()}"
-        return f"0x{item[:MAX_SHOWN_BYTES].hex()}... ({len(item):,} bytes)"
+        return f"0x{item[:MAX_BYTES_SHOWN_PER_VALUE].hex()}... ({len(item):,} bytes)"
     if isinstance(item, bool):
         return str(item).lower()
     if isinstance(item, str):
-        ellipsis = "..." if len(item) > MAX_SHOWN_CHARACTERS else ""
-        return f'"{escape_control_characters(item[:MAX_SHOWN_CHARACTERS])}{ellipsis}"'
+        ellipsis = "..." if len(item) > MAX_STRING_CHARACTERS_SHOWN else ""
+        shown = escape_control_characters(item[:MAX_STRING_CHARACTERS_SHOWN])
+        return f'"{shown}{ellipsis}"'
     return str(item)
 
 
@@ -205,28 +212,30 @@ def _parse_parameters(items: Iterable[Mapping[str, Any]]) -> tuple[AbiParameter,
 
 
 def _parse_parameter(item: Mapping[str, Any]) -> AbiParameter:
-    kind, parts = str(item["type"]), _parse_parameters(item.get("components", ()))
+    kind, components = str(item["type"]), _parse_parameters(item.get("components", ()))
     if kind.startswith("tuple"):
-        kind = f"({','.join(part.kind for part in parts)}){kind[len('tuple') :]}"
+        kind = (
+            f"({','.join(member.kind for member in components)}){kind[len('tuple') :]}"
+        )
     return AbiParameter(
-        kind, str(item.get("name", "")), parts, bool(item.get("indexed"))
+        kind, str(item.get("name", "")), components, bool(item.get("indexed"))
     )
 
 
 def _try_decode_abi_values(
-    kinds: Sequence[AbiParameter], data: bytes
+    params: Sequence[AbiParameter], data: bytes
 ) -> Sequence[Any] | None:
     from eth_abi.abi import decode  # eth_abi is slow to import.
     from eth_abi.exceptions import DecodingError, ParseError
 
     try:
-        return decode([value.kind for value in kinds], data)
+        return decode([param.kind for param in params], data)
     except (DecodingError, ParseError, ValueError, OverflowError):
         return None
 
 
-def _join_named_values(kinds: Sequence[AbiParameter], texts: Sequence[str]) -> str:
-    pairs = zip(kinds, texts, strict=True)
+def _join_named_values(params: Sequence[AbiParameter], texts: Sequence[str]) -> str:
+    pairs = zip(params, texts, strict=True)
     return ", ".join(
-        f"{kind.name}={text}" if kind.name else text for kind, text in pairs
+        f"{param.name}={text}" if param.name else text for param, text in pairs
     )

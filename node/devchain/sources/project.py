@@ -1,6 +1,6 @@
 """Finds a project's contracts by name, and compiles them when necessary.
 
-    vault = Project(Path()).find("Vault")
+    vault = SmartContractProject(Path()).find_contract("Vault")
 
 A contract whose build is missing or outdated is compiled with Vyper, with the project's
 build tool or else with solc. Without a compiler the lookup fails, so that outdated code
@@ -18,20 +18,20 @@ from pathlib import Path
 
 from chandlery.common.documents import (
     UnreadableInputError,
-    did_you_mean,
+    did_you_mean_hint,
     read_bytes,
     read_json,
 )
 from chandlery.node.devchain.sources.build_tools import (
-    FOUNDRY_CONFIG,
-    HARDHAT_CONFIGS,
+    FOUNDRY_CONFIG_FILE_NAME,
+    HARDHAT_CONFIG_FILE_NAMES,
     BuildTool,
     detect_build_tools,
 )
 from chandlery.node.devchain.sources.files import (
     FileIndex,
     FileRevision,
-    containing_package,
+    enclosing_npm_package_dir,
     file_revision,
     is_source_newer_than_output,
     npm_package_paths,
@@ -40,12 +40,12 @@ from chandlery.node.devchain.sources.imports import ImportResolver, read_solidit
 from chandlery.node.devchain.sources.interfaces import AbiDecoder
 from chandlery.node.devchain.sources.registry import (
     MAX_ARTIFACTS,
-    Sources,
-    last_program_counters,
+    ContractRegistry,
+    last_program_counters_at_depth,
     read_contracts,
 )
 from chandlery.node.devchain.sources.solc import compile_solidity, installed_compilers
-from chandlery.node.devchain.sources.solidity import MAX_FILE_BYTES
+from chandlery.node.devchain.sources.solidity import MAX_ARTIFACT_FILE_BYTES
 from chandlery.node.devchain.sources.source_map import (
     CompiledContract,
     SourcesError,
@@ -54,16 +54,26 @@ from chandlery.node.devchain.sources.source_map import (
 from chandlery.node.devchain.sources.vyper import compile_vyper
 from chandlery.node.primitives.keccak import keccak256
 
-__all__ = ["Project", "Sources", "last_program_counters", "project_root"]
+__all__ = [
+    "ContractRegistry",
+    "SmartContractProject",
+    "last_program_counters_at_depth",
+    "project_root",
+]
 
-PROJECT_ROOT_MARKERS = (FOUNDRY_CONFIG, *HARDHAT_CONFIGS, "pyproject.toml", ".git")
+PROJECT_ROOT_MARKERS = (
+    FOUNDRY_CONFIG_FILE_NAME,
+    *HARDHAT_CONFIG_FILE_NAMES,
+    "pyproject.toml",
+    ".git",
+)
 """The files and directories that mark the root of a project."""
 SOLC_COMMAND = (
     "solc --combined-json abi,bin,bin-runtime,metadata,srcmap,srcmap-runtime {} > {}"
 )
 QUALIFIED_NAME_PATTERN = re.compile(r"(?P<path>.+\.(?:sol|vyi?))(?::(?P<own>\w+))?")
 """Matches a source path with an optional contract name, as in src/Vault.sol:Vault."""
-ARTIFACT_PATTERN = re.compile(r"(?P<path>.+\.json)(?::(?P<own>\w+))?")
+ARTIFACT_PATH_PATTERN = re.compile(r"(?P<path>.+\.json)(?::(?P<own>\w+))?")
 LIBRARY_PLACEHOLDER_PATTERN = re.compile(r"__(.{36})__")
 CONTRACT_JSON_KEYS_PATTERN = re.compile(
     rb'"(?:abi|inputs|outputs|bin|bytecode|deployedBytecode)"'
@@ -75,20 +85,20 @@ class ContractNotFound(SourcesError):
     """The project has neither a source nor an artifact with the requested name."""
 
 
-class Project:
+class SmartContractProject:
     """Finds and compiles the contracts in a project's folder."""
 
-    def __init__(self, root: Path, sources: Sources | None = None) -> None:
+    def __init__(self, root: Path, sources: ContractRegistry | None = None) -> None:
         """Search `root`. Contracts that are found are added to `sources`."""
         self.root = root.absolute()
-        self.sources = Sources() if sources is None else sources
+        self.contract_registry = ContractRegistry() if sources is None else sources
         self._file_index = FileIndex(self.root)
-        self._revisions_at_last_build: object = None
+        self._file_revisions_at_last_build: object = None
         """The state of the files after the last build. A build tool may leave a source
         out, which must not cause a build for every lookup.
         """
 
-    def find(self, name: str) -> CompiledContract:
+    def find_contract(self, name: str) -> CompiledContract:
         """Return a contract by its name or its artifact's path. Raises SourcesError.
 
         A name has the form "Vault", "src/Vault.sol:Vault" or "src/Vault.vy". A path may
@@ -96,50 +106,56 @@ class Project:
         """
         tools = detect_build_tools(self.root)
         with tools[0].hold_build_lock() if tools else contextlib.nullcontext():
-            self._file_index.refresh()
-            if artifact := ARTIFACT_PATTERN.fullmatch(name):
-                contract = self._find_by_artifact(
+            self._file_index.rescan_if_changed()
+            if artifact := ARTIFACT_PATH_PATTERN.fullmatch(name):
+                contract = self._find_contract_by_artifact_path(
                     artifact["path"], artifact["own"], tools
                 )
             else:
-                contract = self._find_by_name(name, tools)
-        self.sources.add([contract])
+                contract = self._find_contract_by_name(name, tools)
+        self.contract_registry.add([contract])
         return contract
 
     def contracts(self) -> Iterator[CompiledContract]:
         """Yield the compiled contracts of the project and of the packages in use."""
-        registered = self.sources.contracts
+        registered = self.contract_registry.contracts
         yield from registered
         for siblings in {
-            id(at.contracts_in_same_build): at.contracts_in_same_build
-            for at in registered
+            id(contract.contracts_in_same_build): contract.contracts_in_same_build
+            for contract in registered
         }.values():
             yield from siblings
-        yield from _read_artifact_files(self._file_index.refresh()[".json"])
+        yield from _read_artifact_files(self._file_index.rescan_if_changed()[".json"])
         packages = {
-            containing_package(made.artifact_path)
-            for made in registered
-            if made.artifact_path
+            enclosing_npm_package_dir(contract.artifact_path)
+            for contract in registered
+            if contract.artifact_path
         }
         for package in sorted(filter(None, packages)):
             yield from _read_artifact_files(_package_json_files(package))
 
     def error_decoder(self) -> AbiDecoder:
         """Return an interface with the custom errors of all compiled contracts."""
-        entries = (entry for made in self.contracts() for entry in made.abi)
+        entries = (entry for contract in self.contracts() for entry in contract.abi)
         return AbiDecoder(
-            [at for at in entries if isinstance(at, dict) and at.get("type") == "error"]
+            [
+                item
+                for item in entries
+                if isinstance(item, dict) and item.get("type") == "error"
+            ]
         )
 
     # -- lookup by an artifact's path
 
-    def _find_by_artifact(
+    def _find_contract_by_artifact_path(
         self, path: str, contract_name: str | None, tools: Sequence[BuildTool]
     ) -> CompiledContract:
         file = self.root / path
         if not file.is_file():
             same_name_files = [
-                at for at in self._file_index[".json"] if at.name == path
+                json_file
+                for json_file in self._file_index[".json"]
+                if json_file.name == path
             ]
             file = (
                 same_name_files[0]
@@ -149,16 +165,20 @@ class Project:
         for tool in tools:
             if (
                 tool.executable_path
-                and tool.output in file.parents
+                and tool.output_dir in file.parents
                 and (not file.exists() or self._needs_build(_read_artifact(file), tool))
             ):
                 tool.build()
         contracts = _read_artifact(file) or read_contracts(file)
-        candidates = [made for made in contracts if contract_name in (None, made.name)]
+        candidates = [
+            build for build in contracts if contract_name in (None, build.name)
+        ]
         if len(candidates) != 1:
-            names = ", ".join(sorted(at.name for at in contracts)) or "no contract"
+            names = (
+                ", ".join(sorted(build.name for build in contracts)) or "no contract"
+            )
             raise SourcesError(f"{file} has {names}: select one as {file.name}:NAME")
-        if not containing_package(file) and (
+        if not enclosing_npm_package_dir(file) and (
             changed := candidates[0].find_changed_sources()
         ):
             raise self._outdated_build_error(candidates[0], changed)
@@ -166,7 +186,9 @@ class Project:
 
     # -- lookup by name
 
-    def _find_by_name(self, name: str, tools: Sequence[BuildTool]) -> CompiledContract:
+    def _find_contract_by_name(
+        self, name: str, tools: Sequence[BuildTool]
+    ) -> CompiledContract:
         file_match = QUALIFIED_NAME_PATTERN.fullmatch(name)
         path = (
             self._path_relative_to_root(self.root / file_match["path"])
@@ -175,10 +197,10 @@ class Project:
         )
         contract_name = (file_match and file_match["own"]) or Path(path or name).stem
         candidates = (
-            self._find_vyper_contracts(path, f"{contract_name}.vy")
-            or self._find_solidity_builds(path, contract_name, tools)
-            or self._find_vyper_contracts(path, f"{contract_name}.vyi")
-            or self._find_external_contract(path, contract_name)
+            self._find_and_compile_vyper(path, f"{contract_name}.vy")
+            or self._find_or_compile_solidity(path, contract_name, tools)
+            or self._find_and_compile_vyper(path, f"{contract_name}.vyi")
+            or self._find_contract_outside_project(path, contract_name)
         )
         if not candidates:
             raise self._not_found_error(path, contract_name)
@@ -186,96 +208,103 @@ class Project:
             _select_contracts_by_name(candidates, path, contract_name) or candidates
         )
 
-    def _find_vyper_contracts(
+    def _find_and_compile_vyper(
         self, path: str, file_name: str
     ) -> list[CompiledContract]:
         modules = self._file_index[".vy"] + self._file_index[".vyi"]
         sources = [
-            at
-            for at in modules
-            if at.name == file_name
-            and _path_matches(path, self._path_relative_to_root(at))
+            module
+            for module in modules
+            if module.name == file_name
+            and _is_path_suffix_of(path, self._path_relative_to_root(module))
         ]
         return [
-            made for at in sources for made in compile_vyper(at, self.root, modules)
+            contract
+            for source in sources
+            for contract in compile_vyper(source, self.root, modules)
         ]
 
-    def _find_solidity_builds(
+    def _find_or_compile_solidity(
         self, path: str, contract_name: str, tools: Sequence[BuildTool]
     ) -> list[CompiledContract]:
         """Return a contract's builds, after compiling it if necessary and possible."""
-        candidates = self._find_artifacts(path, contract_name, tools)
+        candidates = self._find_contracts_in_artifacts(path, contract_name, tools)
         tool = tools[0] if tools and tools[0].executable_path else None
-        is_unbuilt = self._has_unbuilt_source(candidates, path, contract_name)
+        is_unbuilt = self._has_uncompiled_source_file(candidates, path, contract_name)
         if tool and (
             self._needs_build(candidates, tool)
-            or (is_unbuilt and self._revisions_at_last_build != self._file_revisions())
+            or (
+                is_unbuilt
+                and self._file_revisions_at_last_build != self._file_revisions()
+            )
         ):
             tool.build()
-            self._file_index.refresh()
-            self._revisions_at_last_build = self._file_revisions()
-            candidates = self._find_artifacts(path, contract_name, tools)
+            self._file_index.rescan_if_changed()
+            self._file_revisions_at_last_build = self._file_revisions()
+            candidates = self._find_contracts_in_artifacts(path, contract_name, tools)
         if (tool or not is_unbuilt) and not all(map(self._changed_sources, candidates)):
             return candidates
         names = (
-            self._source_names_defining(path, contract_name)
+            self._source_units_defining_contract(path, contract_name)
             if installed_compilers(self.root)
             else ()
         )
-        built = (
-            made
-            for at in names
-            for made in compile_solidity(at, self.root)
-            if made.path == at
+        builds = (
+            contract
+            for name in names
+            for contract in compile_solidity(name, self.root)
+            if contract.path == name
         )
-        if compiled := _select_contracts_by_name(built, "", contract_name):
+        if compiled := _select_contracts_by_name(builds, "", contract_name):
             return compiled
         # An older build of a file that has moved must not stand in for the new file.
         if (
             candidates
             and is_unbuilt
-            and not any(map(self._is_verifiable_build, candidates))
+            and not any(map(self._can_check_build_freshness, candidates))
         ):
             raise self._not_found_error(path, contract_name)
         return candidates
 
-    def _is_verifiable_build(self, contract: CompiledContract) -> bool:
+    def _can_check_build_freshness(self, contract: CompiledContract) -> bool:
         """Return whether a build can be compared with its source, or is outdated."""
         source = find_source(contract.path, contract.artifact_path or self.root)
         return bool(
             (source and contract.has_source_hashes()) or self._changed_sources(contract)
         )
 
-    def _find_artifacts(
+    def _find_contracts_in_artifacts(
         self, path: str, contract_name: str, tools: Sequence[BuildTool]
     ) -> list[CompiledContract]:
         """Return a contract's builds. The build tool's own hides copies elsewhere."""
         # forge writes Vault.0.8.30.json if it uses several compilers. A user who runs
         # the compiler by hand may choose any file name.
         files = (
-            at
-            for at in self._file_index[".json"]
-            if at.name.startswith(f"{contract_name}.") or not _is_artifact(at)
+            file
+            for file in self._file_index[".json"]
+            if file.name.startswith(f"{contract_name}.") or not _is_artifact(file)
         )
         candidates = _select_contracts_by_name(
             _read_artifact_files(files), path, contract_name
         )
-        official = [
-            made for made in candidates if _is_in_build_tool_output(tools, made)
+        tool_builds = [
+            build for build in candidates if _is_in_build_tool_output(tools, build)
         ]
-        names = {made.full_name for made in official}
-        return official + [made for made in candidates if made.full_name not in names]
+        names = {build.full_name for build in tool_builds}
+        return tool_builds + [
+            build for build in candidates if build.full_name not in names
+        ]
 
     def _needs_build(
         self, candidates: Sequence[CompiledContract], tool: BuildTool
     ) -> bool:
-        own_artifacts = (
-            made.artifact_path
-            for made in candidates
-            if _is_in_build_tool_output([tool], made)
+        tool_artifacts = (
+            build.artifact_path
+            for build in candidates
+            if _is_in_build_tool_output([tool], build)
         )
         is_reconfigured = any(
-            map(tool.may_have_changed_settings, filter(None, own_artifacts))
+            map(tool.settings_may_have_changed, filter(None, tool_artifacts))
         )
         return is_reconfigured or any(map(self._changed_sources, candidates))
 
@@ -284,75 +313,89 @@ class Project:
             ".json"
         ]
 
-    def _has_unbuilt_source(
+    def _has_uncompiled_source_file(
         self, candidates: Sequence[CompiledContract], path: str, contract_name: str
     ) -> bool:
         """Return whether a source defines a contract `contract_name` that no build
         covers.
         """
         if not candidates:
-            return bool(self._source_names_defining(path, contract_name))
-        builds = [made for made in candidates if made.creation_code_hex]
+            return bool(self._source_units_defining_contract(path, contract_name))
+        builds = [build for build in candidates if build.creation_code_hex]
         return any(
-            read_solidity(source).definitions[contract_name]
-            and not any(_path_matches(made.path, source) for made in builds)
+            read_solidity(source).is_deployable_by_contract_name[contract_name]
+            and not any(_is_path_suffix_of(build.path, source) for build in builds)
             and all(
-                is_source_newer_than_output(source, at.artifact_path)
-                for at in builds
-                if at.artifact_path
+                is_source_newer_than_output(source, build.artifact_path)
+                for build in builds
+                if build.artifact_path
             )
-            for source in self._project_files_defining(path, contract_name)
+            for source in self._project_files_defining_contract(path, contract_name)
         )
 
-    def _project_files_defining(self, path: str, contract_name: str) -> list[Path]:
+    def _project_files_defining_contract(
+        self, path: str, contract_name: str
+    ) -> list[Path]:
         """Return the project's own Solidity files that define the contract
         `contract_name`.
         """
-        dependencies = f"{self.root / 'lib'}{os.sep}"
+        lib_prefix = f"{self.root / 'lib'}{os.sep}"
         files = (
-            at
-            for at in self._file_index[".sol"]
-            if not str(at).startswith(dependencies)
+            file
+            for file in self._file_index[".sol"]
+            if not str(file).startswith(lib_prefix)
         )
         return [
-            at
-            for at in files
-            if _path_matches(path, at)
-            and contract_name in read_solidity(at).definitions
+            file
+            for file in files
+            if _is_path_suffix_of(path, file)
+            and contract_name in read_solidity(file).is_deployable_by_contract_name
         ]
 
-    def _source_names_defining(self, path: str, contract_name: str) -> list[str]:
+    def _source_units_defining_contract(
+        self, path: str, contract_name: str
+    ) -> list[str]:
         """Return solc's names of the files that define `contract_name`, even in
         dependencies.
         """
         imports = ImportResolver(self.root)
         if path.endswith(".sol") and (
-            file := imports.locate(name := imports.resolve(path))
+            file := imports.find_source_file(name := imports.resolve_import_path(path))
         ):
-            return [name] if contract_name in read_solidity(file).definitions else []
-        if sources := self._project_files_defining(path, contract_name):
+            return (
+                [name]
+                if contract_name in read_solidity(file).is_deployable_by_contract_name
+                else []
+            )
+        if sources := self._project_files_defining_contract(path, contract_name):
             return list(map(self._path_relative_to_root, sources))
         files = imports.transitive_imports(
             map(self._path_relative_to_root, self._file_index[".sol"])
         )
         return [
-            at
-            for at in files
-            if _path_matches(path, at) and contract_name in files[at].definitions
+            source
+            for source in files
+            if _is_path_suffix_of(path, source)
+            and contract_name in files[source].is_deployable_by_contract_name
         ]
 
-    def _find_external_contract(
+    def _find_contract_outside_project(
         self, path: str, contract_name: str
     ) -> list[CompiledContract]:
         """Search the contracts that are already loaded, and then the npm packages."""
         loaded = (
-            at for at in self.sources.contracts if not self._is_from_project_file(at)
+            build
+            for build in self.contract_registry.contracts
+            if not self._is_from_project_file(build)
         )
-        if self._project_files_defining(path, contract_name):
+        if self._project_files_defining_contract(path, contract_name):
             loaded = (
-                at
-                for at in loaded
-                if not (at.artifact_path and containing_package(at.artifact_path))
+                build
+                for build in loaded
+                if not (
+                    build.artifact_path
+                    and enclosing_npm_package_dir(build.artifact_path)
+                )
             )
             return _select_contracts_by_name(loaded, path, contract_name)
         return _select_contracts_by_name(
@@ -376,7 +419,9 @@ class Project:
 
     def _changed_sources(self, contract: CompiledContract) -> list[str]:
         """Return the sources that were edited or removed after a contract's build."""
-        if contract.artifact_path is None or containing_package(contract.artifact_path):
+        if contract.artifact_path is None or enclosing_npm_package_dir(
+            contract.artifact_path
+        ):
             return []
         if self._is_orphaned_artifact(contract):
             return [contract.path]
@@ -386,23 +431,23 @@ class Project:
             return changed
         if contract.has_source_hashes() and contract.path.endswith(".sol"):
             return []
-        source_files = self._project_files_defining(
+        source_files = self._project_files_defining_contract(
             contract.path if contract.path.endswith(".sol") else "", contract.name
         )
         names = (
-            self._path_relative_to_root(at)
-            for at in source_files
-            if read_solidity(at).definitions[contract.name]
+            self._path_relative_to_root(file)
+            for file in source_files
+            if read_solidity(file).is_deployable_by_contract_name[contract.name]
         )
         files = [
-            at
-            for at in ImportResolver(self.root).transitive_imports(names)
-            if (self.root / at).exists()
+            name
+            for name in ImportResolver(self.root).transitive_imports(names)
+            if (self.root / name).exists()
         ]
         return [
-            at
-            for at in files
-            if is_source_newer_than_output(self.root / at, contract.artifact_path)
+            name
+            for name in files
+            if is_source_newer_than_output(self.root / name, contract.artifact_path)
         ]
 
     def _is_orphaned_artifact(self, contract: CompiledContract) -> bool:
@@ -418,27 +463,27 @@ class Project:
     ) -> CompiledContract:
         """Return the only current build in `candidates`. Raises SourcesError."""
         candidates = [
-            made for made in candidates if not self._is_orphaned_artifact(made)
+            build for build in candidates if not self._is_orphaned_artifact(build)
         ] or candidates
         contract_name = candidates[0].name
-        if len(names := sorted({made.full_name for made in candidates})) > 1:
+        if len(names := sorted({build.full_name for build in candidates})) > 1:
             if not all(map(QUALIFIED_NAME_PATTERN.fullmatch, names)):
-                names = list(map(self._unique_name, candidates))
+                names = list(map(self._unambiguous_contract_name, candidates))
             raise SourcesError(
                 f"there are several contracts called {contract_name}: use "
                 f"{' or '.join(names)}"
             )
-        current = [made for made in candidates if not self._changed_sources(made)]
+        current = [build for build in candidates if not self._changed_sources(build)]
         if not current:
             raise self._outdated_build_error(
                 candidates[0], self._changed_sources(candidates[0])
             )
-        if len({made.creation_code_hex for made in current}) > 1:
-            files = " or ".join(map(self._unique_name, current))
+        if len({build.creation_code_hex for build in current}) > 1:
+            files = " or ".join(map(self._unambiguous_contract_name, current))
             raise SourcesError(
                 f"there are different builds of {contract_name}: use {files}"
             )
-        return max(current, key=lambda made: made.source_file_count)
+        return max(current, key=lambda build: build.source_file_count)
 
     # -- libraries
 
@@ -447,27 +492,28 @@ class Project:
         placeholders = sorted(
             set(LIBRARY_PLACEHOLDER_PATTERN.findall(made.creation_code_hex))
         )
-        addresses = {
-            f"__{place}__": self._find_library(place, made) for place in placeholders
+        libraries = {
+            f"__{placeholder}__": self._find_library(placeholder, made)
+            for placeholder in placeholders
         }
-        self.sources.add(addresses.values())
-        return addresses
+        self.contract_registry.add(libraries.values())
+        return libraries
 
     def _find_library(
-        self, placeholder: str, user: CompiledContract
+        self, placeholder: str, dependent: CompiledContract
     ) -> CompiledContract:
         """Find a library in its user's build or package, or else in the project."""
-        name = user.library_names_by_placeholder.get(
+        name = dependent.library_names_by_placeholder.get(
             f"__{placeholder}__"
-        ) or self._library_name(placeholder, user)
+        ) or self._library_name(placeholder, dependent)
         path, _, contract_name = name.rpartition(":")
         candidates = _select_contracts_by_name(
-            user.contracts_in_same_build, path, contract_name
+            dependent.contracts_in_same_build, path, contract_name
         )
         if (
             not candidates
-            and user.artifact_path
-            and (package := containing_package(user.artifact_path))
+            and dependent.artifact_path
+            and (package := enclosing_npm_package_dir(dependent.artifact_path))
         ):
             # Another package's artifact has a shorter path, or none at all.
             for folders in ([package], _installed_npm_dependencies(package)):
@@ -477,11 +523,11 @@ class Project:
                     contract_name,
                 )
                 candidates = candidates or [
-                    at
-                    for at in in_packages
+                    build
+                    for build in in_packages
                     if not path
-                    or at.path == contract_name
-                    or _path_matches(at.path, path)
+                    or build.path == contract_name
+                    or _is_path_suffix_of(build.path, path)
                 ]
         if candidates and candidates[0].creation_code_hex:
             return self._select_current_build(candidates)
@@ -491,34 +537,34 @@ class Project:
             else (contract_name,)
         ):
             with contextlib.suppress(ContractNotFound):
-                library = self.find(lookup_name)
+                library = self.find_contract(lookup_name)
                 if (
                     lookup_name == name
                     or library.path == contract_name
-                    or _path_matches(library.path, path)
+                    or _is_path_suffix_of(library.path, path)
                 ):
                     return library
         raise SourcesError(
-            f"{user.name} needs the library {name}, which is not in {self.root}: "
+            f"{dependent.name} needs the library {name}, which is not in {self.root}: "
             "add its source or its artifact"
         )
 
-    def _library_name(self, placeholder: str, user: CompiledContract) -> str:
+    def _library_name(self, placeholder: str, dependent: CompiledContract) -> str:
         """Return the name of the library that a linker placeholder refers to.
 
         Since Solidity 0.5, a placeholder holds a hash of the library's name. In earlier
         versions it holds the truncated name.
         """
-        compiled = (
-            made.full_name
-            for made in chain(user.contracts_in_same_build, self.contracts())
+        compiled_names = (
+            contract.full_name
+            for contract in chain(dependent.contracts_in_same_build, self.contracts())
         )
-        defined = (
+        defined_names = (
             f"{self._path_relative_to_root(file)}:{name}"
             for file in self._file_index[".sol"]
-            for name in read_solidity(file).definitions
+            for name in read_solidity(file).is_deployable_by_contract_name
         )
-        for name in chain(compiled, defined):
+        for name in chain(compiled_names, defined_names):
             digest = f"${keccak256(name.encode()).hex()[:34]}$"
             if placeholder in (digest, name[:36].ljust(36, "_")):
                 return name
@@ -529,8 +575,8 @@ class Project:
     def _path_relative_to_root(self, path: Path) -> str:
         return os.path.relpath(path, self.root)
 
-    def _unique_name(self, contract: CompiledContract) -> str:
-        """Return the name with which `find` selects exactly this build."""
+    def _unambiguous_contract_name(self, contract: CompiledContract) -> str:
+        """Return the name with which `find_contract` selects exactly this build."""
         if contract.artifact_path is None:
             return contract.full_name
         file = self._path_relative_to_root(contract.artifact_path)
@@ -551,53 +597,58 @@ class Project:
         )
         return SourcesError(
             f"{', '.join(changed)} was {change_kind} since {contract.name} was "
-            f"compiled to {self._unique_name(contract)}: {self._compile_hint(source)}"
+            f"compiled to {self._unambiguous_contract_name(contract)}: "
+            f"{self._describe_how_to_compile(source)}"
         )
 
     def _not_found_error(self, path: str, contract_name: str) -> SourcesError:
-        files = chain(*(self._file_index[kind] for kind in (".sol", ".vy", ".vyi")))
+        files = chain(*(self._file_index[suffix] for suffix in (".sol", ".vy", ".vyi")))
         sources = list(
             filter(
                 _is_project_source,
-                (Path(self._path_relative_to_root(at)) for at in files),
+                (Path(self._path_relative_to_root(file)) for file in files),
             )
         )
-        matching_files = [at for at in sources if at.stem == contract_name]
-        if waiting := self._source_names_defining(path, contract_name):
-            compile_hint = self._compile_hint(waiting[0])
-            return SourcesError(f"{waiting[0]} is not compiled yet: {compile_hint}")
-        if matching_files and not any(_path_matches(path, at) for at in matching_files):
+        matching_files = [file for file in sources if file.stem == contract_name]
+        if uncompiled := self._source_units_defining_contract(path, contract_name):
+            compile_hint = self._describe_how_to_compile(uncompiled[0])
+            return SourcesError(f"{uncompiled[0]} is not compiled yet: {compile_hint}")
+        if matching_files and not any(
+            _is_path_suffix_of(path, file) for file in matching_files
+        ):
             file_list = ", ".join(map(str, matching_files))
             return ContractNotFound(
                 f"the given file has no {contract_name}; there is {file_list}"
             )
         names = {
-            at.name.partition(".")[0]
-            for at in self._file_index[".json"]
-            if _is_artifact(at)
+            file.name.partition(".")[0]
+            for file in self._file_index[".json"]
+            if _is_artifact(file)
         }
         for source in sources:
             is_solidity = source.suffix == ".sol"
             names.update(
-                read_solidity(self.root / source).definitions
+                read_solidity(self.root / source).is_deployable_by_contract_name
                 if is_solidity
                 else [source.stem]
             )
         hint = (
-            did_you_mean(contract_name, names) if names else "it has no contract at all"
+            did_you_mean_hint(contract_name, names)
+            if names
+            else "it has no contract at all"
         )
         return ContractNotFound(
             f"there is no contract called {contract_name} in {self.root}; {hint}"
         )
 
-    def _compile_hint(self, path: str) -> str:
+    def _describe_how_to_compile(self, path: str) -> str:
         if path.endswith(".vy"):
             return "deploy it by name, which compiles it"
         if tools := detect_build_tools(self.root):
-            missing = (
+            install_note = (
                 "" if tools[0].executable_path else ", which is not installed here"
             )
-            return f"run `{tools[0].display_command}`{missing}"
+            return f"run `{tools[0].command_for_display}`{install_note}"
         command = SOLC_COMMAND.format(
             *map(shlex.quote, (path, f"{Path(path).stem}.json"))
         )
@@ -609,22 +660,22 @@ def _select_contracts_by_name(
 ) -> list[CompiledContract]:
     """Select contracts by name, preferring the exact path and contracts with code."""
     matches = [
-        at
-        for at in contracts
-        if at.name == contract_name and _path_matches(path, at.path)
+        contract
+        for contract in contracts
+        if contract.name == contract_name and _is_path_suffix_of(path, contract.path)
     ]
-    matches = [made for made in matches if made.path == path] or matches
-    return [made for made in matches if made.creation_code_hex] or matches
+    matches = [build for build in matches if build.path == path] or matches
+    return [build for build in matches if build.creation_code_hex] or matches
 
 
 def _is_in_build_tool_output(
     tools: Sequence[BuildTool], contract: CompiledContract
 ) -> bool:
     folders = contract.artifact_path.parents if contract.artifact_path else ()
-    return any(tool.output in folders for tool in tools)
+    return any(tool.output_dir in folders for tool in tools)
 
 
-def _path_matches(wanted_path: str, path: str | Path) -> bool:
+def _is_path_suffix_of(wanted_path: str, path: str | Path) -> bool:
     """Return whether `path` ends with `wanted_path`; an empty `wanted_path` matches any
     path.
     """
@@ -655,17 +706,17 @@ def _installed_npm_dependencies(folder: Path) -> list[Path]:
     except (UnreadableInputError, AttributeError, TypeError) as error:
         raise SourcesError(f"{file} cannot be read: {error}") from None
     return [
-        at
+        package
         for name in sorted(names)
-        if (at := next(npm_package_paths(folder, name), None))
+        if (package := next(npm_package_paths(folder, name), None))
     ]
 
 
-_package_index = lru_cache(1_000)(FileIndex)
+_cached_package_file_index = lru_cache(1_000)(FileIndex)
 
 
 def _package_json_files(package: Path) -> list[Path]:
-    return _package_index(package).refresh()[".json"]
+    return _cached_package_file_index(package).rescan_if_changed()[".json"]
 
 
 def _find_contracts_in_packages(
@@ -691,7 +742,7 @@ def _read_artifact_at_revision(
 ) -> list[CompiledContract]:
     try:
         # Without its zero bytes, the keys of a UTF-16 file match too.
-        content = read_bytes(path, MAX_FILE_BYTES).replace(b"\0", b"")
+        content = read_bytes(path, MAX_ARTIFACT_FILE_BYTES).replace(b"\0", b"")
         return (
             read_contracts(path) if CONTRACT_JSON_KEYS_PATTERN.search(content) else []
         )

@@ -1,7 +1,7 @@
 """Reads compiler output, and looks up contracts by their code.
 
-sources = Sources.read([Path("out")])     # compiler output
-sources.describe_failing_line(code, counters)           # where a contract failed
+sources = ContractRegistry.from_artifact_paths([Path("out")])  # compiler output
+sources.describe_failing_line(code, counters)  # where a contract failed
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -14,12 +14,12 @@ from chandlery.common.documents import UnreadableInputError, read_json
 from chandlery.common.redaction import format_redacted_error
 from chandlery.node.devchain.sources.interfaces import SELECTOR_BYTES, AbiDecoder
 from chandlery.node.devchain.sources.solidity import (
-    MAX_FILE_BYTES,
+    MAX_ARTIFACT_FILE_BYTES,
     MAX_JSON_DEPTH,
-    artifact_contract,
+    contract_from_artifact,
+    contracts_from_solc_output,
     is_artifact,
     is_solidity_output,
-    solidity_contracts,
 )
 from chandlery.node.devchain.sources.source_map import (
     CompiledContract,
@@ -27,40 +27,42 @@ from chandlery.node.devchain.sources.source_map import (
     SourcesError,
 )
 from chandlery.node.devchain.sources.vyper import (
+    contracts_from_vyper_output,
     make_abi_only_contract,
-    vyper_contracts,
 )
-from chandlery.node.execution.calls import ERROR_SELECTOR, PANIC_SELECTOR
+from chandlery.node.execution.calls import ERROR_STRING_SELECTOR, PANIC_SELECTOR
 
-MAX_SEARCHED_TRACE_STEPS = 1000
+MAX_STEPS_TO_SEARCH_FOR_FAILURE = 1000
 """Maximum number of executed instructions to search for a failure's source line. The
 search goes backward from the failure.
 """
-CODE_CACHE_SIZE = 1_000
-INDEX_FILE_KEYS = frozenset({"source_id_to_path", "buildInfo"})
+SOURCE_MAP_CACHE_SIZE = 1_000
+BUILD_INDEX_MARKER_KEYS = frozenset({"source_id_to_path", "buildInfo"})
 """Keys that mark Foundry's and Hardhat's index files, which are not artifacts."""
 MAX_ARTIFACTS = 20_000
 """Maximum number of JSON files in a folder of artifacts."""
-ARTIFACT_HINT = (
+HOW_TO_CREATE_ARTIFACT_HINT = (
     "create one with `vyper -f combined_json CONTRACT.vy -o FILE` or `solc "
     "--standard-json`, or pass the output folder of Hardhat (artifacts) or Foundry "
     "(out)"
 )
 
 
-class Sources:
+class ContractRegistry:
     """The contracts with known sources."""
 
     def __init__(self, maps: Iterable[SourceMap] = ()) -> None:
         self._contracts: dict[tuple[str, str, str], CompiledContract] = {}
         self._error_decoder: AbiDecoder | None = None
-        self._extra_error_decoder = AbiDecoder(())
-        self.load_extra_error_decoder: Callable[[], AbiDecoder] | None = None
+        self._fallback_error_decoder = AbiDecoder(())
+        self.load_fallback_error_decoder: Callable[[], AbiDecoder] | None = None
         """An optional function that returns additional custom error definitions, such
         as those of a whole project. It is a fallback for revert data that no known
         contract can decode.
         """
-        self.source_map_for = lru_cache(CODE_CACHE_SIZE)(self._source_map_for)
+        self.source_map_for_code = lru_cache(SOURCE_MAP_CACHE_SIZE)(
+            self._source_map_for_code
+        )
         """Returns the source map of the contract with the given code, or None."""
         self.add(map(CompiledContract.from_source_map, maps))
 
@@ -68,11 +70,11 @@ class Sources:
         return bool(self._contracts)
 
     @classmethod
-    def read(cls, paths: Sequence[Path]) -> "Sources":
+    def from_artifact_paths(cls, paths: Sequence[Path]) -> "ContractRegistry":
         """Read compiler output from files and folders. Raises SourcesError."""
         registry = cls()
         for path in paths:
-            registry.add(contracts_in(path))
+            registry.add(read_contracts_under_path(path))
         return registry
 
     def add(self, contracts: Iterable[CompiledContract]) -> None:
@@ -87,7 +89,7 @@ class Sources:
                 or existing.source_file_count < contract.source_file_count
             ):
                 self._contracts[key] = contract
-                self.source_map_for.cache_clear()
+                self.source_map_for_code.cache_clear()
                 self._error_decoder = None
 
     @property
@@ -98,7 +100,7 @@ class Sources:
     @property
     def source_maps(self) -> list[SourceMap]:
         """The source maps of all contracts, which are built on first use."""
-        return [made.source_map for made in self.contracts]
+        return [contract.source_map for contract in self.contracts]
 
     def statement_locations(self) -> Iterator[tuple[str, int]]:
         """Yield the (path, line) of every executable statement, with repetitions."""
@@ -112,29 +114,30 @@ class Sources:
         """Return a contract's name for reports. If contracts in several files have that
         name, prefix it with the file's path.
         """
-        paths = {made.path for made in self.contracts if made.name == known.name}
-        return f"{known.path}:{known.name}" if len(paths) > 1 else known.name
+        paths = {build.path for build in self.contracts if build.name == known.name}
+        return f"{known.source_path}:{known.name}" if len(paths) > 1 else known.name
 
     @property
     def error_decoder(self) -> AbiDecoder:
         """An interface with the custom errors of all known contracts."""
         if self._error_decoder is None:
-            entries = [entry for made in self.contracts for entry in made.abi]
+            entries = [entry for contract in self.contracts for entry in contract.abi]
             self._error_decoder = AbiDecoder(entries)
         return self._error_decoder
 
     def error_decoder_for(self, output: bytes) -> AbiDecoder:
         """Return the interface to use for decoding the revert data `output`."""
         is_custom = len(output) >= SELECTOR_BYTES and not output.startswith(
-            (ERROR_SELECTOR, PANIC_SELECTOR)
+            (ERROR_STRING_SELECTOR, PANIC_SELECTOR)
         )
-        if not is_custom or self.error_decoder.error_entry(output):
+        if not is_custom or self.error_decoder.find_error_definition(output):
             return self.error_decoder
-        if self.load_extra_error_decoder and not self._extra_error_decoder.error_entry(
-            output
+        if (
+            self.load_fallback_error_decoder
+            and not self._fallback_error_decoder.find_error_definition(output)
         ):
-            self._extra_error_decoder = self.load_extra_error_decoder()
-        return self._extra_error_decoder
+            self._fallback_error_decoder = self.load_fallback_error_decoder()
+        return self._fallback_error_decoder
 
     def creation_source_map(self, code: bytes) -> SourceMap | None:
         """Return the source map for the creation code `code`, or None if it is unknown.
@@ -142,11 +145,13 @@ class Sources:
         `code` may end with constructor arguments.
         """
         creation_maps = [
-            at.source_map.creation_source_map
-            for at in self.contracts
-            if at.matches_creation_code(code)
+            contract.source_map.creation_source_map
+            for contract in self.contracts
+            if contract.matches_creation_code(code)
         ]
-        return _longest_source_map([known for known in creation_maps if known])
+        return _source_map_with_longest_code(
+            [code_map for code_map in creation_maps if code_map]
+        )
 
     def describe_failing_line(
         self, code: bytes, counters: Sequence[int], output: bytes = b""
@@ -156,24 +161,24 @@ class Sources:
         `code` is the contract's bytecode, and `output` is the call's revert data.
         `counters` are the last executed program counters, newest first.
         """
-        source_map = self.source_map_for(code)
+        source_map = self.source_map_for_code(code)
         return source_map.describe_failure(counters, output) if source_map else None
 
-    def _source_map_for(self, code: bytes) -> SourceMap | None:
-        return _longest_source_map(
+    def _source_map_for_code(self, code: bytes) -> SourceMap | None:
+        return _source_map_with_longest_code(
             [
-                made.source_map
-                for made in self.contracts
-                if made.matches_runtime_code(code)
+                contract.source_map
+                for contract in self.contracts
+                if contract.matches_runtime_code(code)
             ]
         )
 
 
-def _longest_source_map(maps: Sequence[SourceMap]) -> SourceMap | None:
-    return max(maps, key=lambda known: len(known.bytecode), default=None)
+def _source_map_with_longest_code(maps: Sequence[SourceMap]) -> SourceMap | None:
+    return max(maps, key=lambda code_map: len(code_map.bytecode), default=None)
 
 
-def contracts_in(path: Path) -> Iterator[CompiledContract]:
+def read_contracts_under_path(path: Path) -> Iterator[CompiledContract]:
     """Yield the contracts in a compiler's output file or in a folder of artifacts.
 
     Other files in a folder are ignored. Raises SourcesError.
@@ -198,33 +203,35 @@ def read_contracts(path: Path) -> list[CompiledContract]:
     """Return the contracts in one file of compiler output. Raises SourcesError."""
     contracts: list[CompiledContract] = []
     contracts += (
-        replace(made, artifact_path=path, contracts_in_same_build=contracts)
-        for made in _parse_compiler_output(path)
+        replace(contract, artifact_path=path, contracts_in_same_build=contracts)
+        for contract in _parse_compiler_output(path)
     )
     return contracts
 
 
 def _parse_compiler_output(path: Path) -> list[CompiledContract]:
     try:
-        document = read_json(path, MAX_FILE_BYTES, MAX_JSON_DEPTH)
+        document = read_json(path, MAX_ARTIFACT_FILE_BYTES, MAX_JSON_DEPTH)
         if is_solidity_output(document):
-            return solidity_contracts(document, path)
+            return contracts_from_solc_output(document, path)
         if is_artifact(document):
-            return [artifact_contract(document, path)]
-        if isinstance(document, dict) and not INDEX_FILE_KEYS.isdisjoint(document):
+            return [contract_from_artifact(document, path)]
+        if isinstance(document, dict) and not BUILD_INDEX_MARKER_KEYS.isdisjoint(
+            document
+        ):
             return []
-        interface = _abi_only_entries(document)
-        if interface:
-            return [make_abi_only_contract(str(path), interface)]
-        return vyper_contracts(document, path)
+        abi = _extract_abi_entries(document)
+        if abi:
+            return [make_abi_only_contract(str(path), abi)]
+        return contracts_from_vyper_output(document, path)
     except UnreadableInputError as error:
-        raise SourcesError(f"{error}; {ARTIFACT_HINT}") from None
+        raise SourcesError(f"{error}; {HOW_TO_CREATE_ARTIFACT_HINT}") from None
     except (ValueError, LookupError, TypeError, AttributeError) as error:
         message = f"{path} is not a compiler's output ({format_redacted_error(error)})"
-        raise SourcesError(f"{message}: {ARTIFACT_HINT}") from None
+        raise SourcesError(f"{message}: {HOW_TO_CREATE_ARTIFACT_HINT}") from None
 
 
-def _abi_only_entries(document: object) -> tuple[Mapping[str, Any], ...]:
+def _extract_abi_entries(document: object) -> tuple[Mapping[str, Any], ...]:
     """Return the ABI entries of a document that holds only an ABI."""
     if isinstance(document, dict):
         document = document.get("abi")
@@ -235,17 +242,19 @@ def _abi_only_entries(document: object) -> tuple[Mapping[str, Any], ...]:
     )
 
 
-def last_program_counters(steps: Sequence[Mapping[str, Any]], depth: int) -> list[int]:
+def last_program_counters_at_depth(
+    steps: Sequence[Mapping[str, Any]], depth: int
+) -> list[int]:
     """Return the last program counters executed at call depth `depth`, newest first.
 
     `steps` is an opcode-level trace. The top-level call has depth 0.
     """
-    counters: list[int] = []
+    pcs: list[int] = []
     for step in reversed(steps):
         if step["depth"] == depth + 1:
-            counters.append(int(step["pc"]))
-        elif counters and step["depth"] <= depth:
+            pcs.append(int(step["pc"]))
+        elif pcs and step["depth"] <= depth:
             break  # Earlier steps belong to the caller.
-        if len(counters) == MAX_SEARCHED_TRACE_STEPS:
+        if len(pcs) == MAX_STEPS_TO_SEARCH_FOR_FAILURE:
             break
-    return counters
+    return pcs

@@ -17,9 +17,9 @@ from typing import Any, NamedTuple
 
 from chandlery.common.documents import (
     UnreadableInputError,
-    cache_folder,
     parse_json,
     read_json,
+    user_cache_subfolder,
 )
 from chandlery.node.devchain.sources.build_tools import (
     find_program,
@@ -29,9 +29,9 @@ from chandlery.node.devchain.sources.build_tools import (
 from chandlery.node.devchain.sources.files import write_cache_entry
 from chandlery.node.devchain.sources.imports import ImportResolver
 from chandlery.node.devchain.sources.solidity import (
-    MAX_FILE_BYTES,
+    MAX_ARTIFACT_FILE_BYTES,
     MAX_JSON_DEPTH,
-    solidity_contracts,
+    contracts_from_solc_output,
 )
 from chandlery.node.devchain.sources.source_map import CompiledContract, SourcesError
 
@@ -48,7 +48,7 @@ OUTPUT_SELECTION = [
     for part in ("object", "sourceMap", "linkReferences")
 ]
 OPTIMIZER_SETTINGS: dict[str, Any] = {"optimizer": {"enabled": True, "runs": 200}}
-WRONG_VERSION_MESSAGE = "requires different compiler version"
+SOLC_VERSION_MISMATCH_MESSAGE = "requires different compiler version"
 NEEDS_OPTIMIZER_PATTERN = re.compile("Stack too deep|Contract code size")
 MAX_LOADED_BUILDS = 200
 
@@ -66,7 +66,9 @@ def installed_compilers(root: Path) -> list[str]:
     managed = [
         path for pattern in SOLC_INSTALL_GLOBS for path in Path.home().glob(pattern)
     ]
-    managed.sort(key=lambda at: [*map(int, re.findall(r"\d+", at.name))], reverse=True)
+    managed.sort(
+        key=lambda file: [*map(int, re.findall(r"\d+", file.name))], reverse=True
+    )
     candidates = [
         root.absolute() / pinned,
         *(path for path in managed if pinned and path.name.endswith(pinned)),
@@ -74,7 +76,7 @@ def installed_compilers(root: Path) -> list[str]:
         *managed,
     ]
     return list(
-        dict.fromkeys(str(at) for at in candidates if at and os.path.isfile(at))
+        dict.fromkeys(str(path) for path in candidates if path and os.path.isfile(path))
     )
 
 
@@ -88,13 +90,13 @@ def compile_solidity(name: str, root: Path) -> list[CompiledContract]:
     for program in installed_compilers(root):
         for request in requests:
             build = _run_solc_build(
-                name, root.absolute(), program, _compiler_identity(program), request
+                name, root.absolute(), program, _compiler_fingerprint(program), request
             )
             if not build.needs_optimizer:
                 break
         if not build.errors:
             return build.contracts
-        if WRONG_VERSION_MESSAGE not in build.errors:
+        if SOLC_VERSION_MISMATCH_MESSAGE not in build.errors:
             errors = [build.errors]
             break
         errors.append(build.errors)
@@ -117,9 +119,13 @@ def _compiler_inputs(name: str, root: Path) -> list[str]:
         settings["evmVersion"] = profile["evm_version"]
     return [
         json.dumps(
-            {"language": "Solidity", "sources": sources, "settings": settings | more}
+            {
+                "language": "Solidity",
+                "sources": sources,
+                "settings": settings | optimizer,
+            }
         )
-        for more in _optimizer_settings(profile)
+        for optimizer in _optimizer_settings(profile)
     ]
 
 
@@ -136,13 +142,13 @@ def _optimizer_settings(profile: Mapping[str, Any]) -> Sequence[dict[str, Any]]:
     return [{"optimizer": optimizer, **via_ir}]
 
 
-def _compiler_identity(program: str) -> str:
+def _compiler_fingerprint(program: str) -> str:
     """Identify a compiler without starting it, which takes solcjs about a second."""
     # solc-select installs one program that runs the selected version.
     home_dirs = Path.home(), Path(os.environ.get("VIRTUAL_ENV", sys.prefix))
     files = (
         Path(program).resolve(),
-        *(at / ".solc-select/global-version" for at in home_dirs),
+        *(home / ".solc-select/global-version" for home in home_dirs),
     )
     times = [(str(file), file.stat().st_ctime_ns) for file in files if file.exists()]
     return f"{times} {os.environ.get('SOLC_VERSION')}"
@@ -153,42 +159,44 @@ def _run_solc_build(
     name: str, root: Path, program: str, identity: str, request: str
 ) -> _SolcBuildResult:
     key = hashlib.sha256(f"{identity}\0{request}".encode()).hexdigest()
-    cached = cache_folder("solc") / f"{key}.json"
+    cache_path = user_cache_subfolder("solc") / f"{key}.json"
     # A missing or damaged cache entry is replaced.
     with contextlib.suppress(
         UnreadableInputError, ValueError, LookupError, TypeError, AttributeError
     ):
         return _parse_solc_output(
-            request, read_json(cached, MAX_FILE_BYTES, MAX_JSON_DEPTH), root
+            request,
+            read_json(cache_path, MAX_ARTIFACT_FILE_BYTES, MAX_JSON_DEPTH),
+            root,
         )
     sys.stderr.write(f"compiling {name} with {program}\n")
-    printed, _ = run_compiler([program, "--standard-json"], root, request)
+    stdout, _ = run_compiler([program, "--standard-json"], root, request)
     try:
         # solcjs prints a notice before the JSON.
-        output = parse_json(printed[printed.index("{") :], "the output", MAX_JSON_DEPTH)
+        output = parse_json(stdout[stdout.index("{") :], "the output", MAX_JSON_DEPTH)
         build = _parse_solc_output(request, output, root)
     except (UnreadableInputError, ValueError, LookupError) as error:
         raise SourcesError(f"{program} did not print solc's JSON: {error}") from None
-    write_cache_entry(cached, output)
+    write_cache_entry(cache_path, output)
     return build
 
 
 def _parse_solc_output(request: str, output: Any, root: Path) -> _SolcBuildResult:
     messages = output.get("errors", ())
     needs_optimizer = any(
-        NEEDS_OPTIMIZER_PATTERN.search(at["message"]) for at in messages
+        NEEDS_OPTIMIZER_PATTERN.search(entry["message"]) for entry in messages
     )
     errors = [
-        at.get("formattedMessage", at["message"])
-        for at in messages
-        if at["severity"] == "error"
+        entry.get("formattedMessage", entry["message"])
+        for entry in messages
+        if entry["severity"] == "error"
     ]
     if errors:
         return _SolcBuildResult([], "\n".join(errors).strip(), needs_optimizer)
     document = {"input": json.loads(request), "output": output}
     contracts: list[CompiledContract] = []
     contracts += (
-        replace(made, find_changed_sources=list, contracts_in_same_build=contracts)
-        for made in solidity_contracts(document, root / "compiled.json")
+        replace(contract, find_changed_sources=list, contracts_in_same_build=contracts)
+        for contract in contracts_from_solc_output(document, root / "compiled.json")
     )
     return _SolcBuildResult(contracts, "", needs_optimizer)

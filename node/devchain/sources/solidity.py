@@ -57,7 +57,7 @@ FAILING_OPCODES = frozenset({0xFD, 0xFE})
 TERMINATING_OPCODES = frozenset({0x00, JUMP, 0xF3, 0xFF, *FAILING_OPCODES})
 """The opcodes that never fall through to the next instruction."""
 PUSH1, PUSH32 = 0x60, 0x7F
-JUMP_INTO, JUMP_OUT = "i", "o"
+JUMP_INTO_FUNCTION, JUMP_OUT_OF_FUNCTION = "i", "o"
 """The source map's marks for a jump into a function and for a return from one."""
 
 
@@ -76,12 +76,12 @@ class _BasicBlock:
 
     program_counters: list[int] = field(default_factory=list)
     last_opcode: int = 0
-    target: int | None = None
+    successor_pc: int | None = None
     """The start of the block's only successor, if that is statically known."""
     predecessor_pcs: list[int] = field(default_factory=list)
     """The program counters of the instructions that jump or fall through to this block.
     """
-    returning_call_pcs: list[int] = field(default_factory=list)
+    return_address_push_pcs: list[int] = field(default_factory=list)
     """The program counters of the calls that return to this block."""
 
 
@@ -91,12 +91,12 @@ def disassemble(code: bytes) -> Iterator[Instruction]:
     while pc < len(code):
         opcode = code[pc]
         size = opcode - PUSH1 + 1 if PUSH1 <= opcode <= PUSH32 else 0
-        pushed = int.from_bytes(code[pc + 1 : pc + 1 + size], "big")
-        yield Instruction(pc, opcode, size, pushed)
+        operand = int.from_bytes(code[pc + 1 : pc + 1 + size], "big")
+        yield Instruction(pc, opcode, size, operand)
         pc += 1 + size
 
 
-def unreliable_program_counters(
+def pcs_with_unreliable_source_range(
     instructions: Sequence[Instruction], jumps: Sequence[str], helpers: Set[int]
 ) -> frozenset[int]:
     """Return the program counters whose source positions are unreliable.
@@ -109,36 +109,40 @@ def unreliable_program_counters(
     contract.
     """
     blocks, entries = _basic_blocks(instructions, jumps)
-    unclear, is_helper = set(), False
+    unreliable, is_helper = set(), False
     for pc, *_ in instructions:
         is_helper = pc in helpers if pc in entries else is_helper
         if is_helper:
-            unclear.add(pc)
+            unreliable.add(pc)
     for block in blocks.values():
         if (
             block.last_opcode in FAILING_OPCODES
             and block.program_counters[-1] in helpers
         ):
-            unclear.update(block.program_counters)
+            unreliable.update(block.program_counters)
     shared = {
         start
         for start, block in blocks.items()
-        if len(block.returning_call_pcs) > 1
+        if len(block.return_address_push_pcs) > 1
         or (
-            len(block.predecessor_pcs + block.returning_call_pcs) > 1
+            len(block.predecessor_pcs + block.return_address_push_pcs) > 1
             and _block_always_reverts(start, blocks)
         )
     }
     while shared:
-        unclear.update(at for start in shared for at in blocks[start].program_counters)
+        unreliable.update(
+            block_pc for start in shared for block_pc in blocks[start].program_counters
+        )
         shared = {
             start
             for start, block in blocks.items()
-            if (block.predecessor_pcs or block.returning_call_pcs)
-            and start not in unclear
-            and unclear.issuperset((*block.predecessor_pcs, *block.returning_call_pcs))
+            if (block.predecessor_pcs or block.return_address_push_pcs)
+            and start not in unreliable
+            and unreliable.issuperset(
+                (*block.predecessor_pcs, *block.return_address_push_pcs)
+            )
         }
-    return frozenset(unclear)
+    return frozenset(unreliable)
 
 
 def _block_always_reverts(start: int | None, blocks: dict[int, _BasicBlock]) -> bool:
@@ -148,7 +152,7 @@ def _block_always_reverts(start: int | None, blocks: dict[int, _BasicBlock]) -> 
         seen.add(start)
         if blocks[start].last_opcode in FAILING_OPCODES:
             return True
-        start = blocks[start].target
+        start = blocks[start].successor_pc
     return False
 
 
@@ -156,34 +160,34 @@ def _basic_blocks(
     instructions: Sequence[Instruction], jumps: Sequence[str]
 ) -> tuple[dict[int, _BasicBlock], set[int]]:
     """Return the basic blocks by start offset, and the functions' entry points."""
-    starts = {each.at for each in instructions if each.opcode == JUMPDEST}
+    starts = {op.at for op in instructions if op.opcode == JUMPDEST}
     blocks: dict[int, _BasicBlock] = defaultdict(_BasicBlock)
     entries = set()
     start = 0
-    for number, (pc, opcode, _, _) in enumerate(instructions):
-        before = instructions[number - 1] if number else None
-        if before and (
-            opcode == JUMPDEST or before.opcode in {JUMPI, *TERMINATING_OPCODES}
+    for index, (pc, opcode, _, _) in enumerate(instructions):
+        previous = instructions[index - 1] if index else None
+        if previous and (
+            opcode == JUMPDEST or previous.opcode in {JUMPI, *TERMINATING_OPCODES}
         ):
-            if before.opcode not in TERMINATING_OPCODES:
-                blocks[pc].predecessor_pcs.append(before.at)
-                blocks[start].target = None if before.opcode == JUMPI else pc
+            if previous.opcode not in TERMINATING_OPCODES:
+                blocks[pc].predecessor_pcs.append(previous.at)
+                blocks[start].successor_pc = None if previous.opcode == JUMPI else pc
             start = pc
         blocks[start].program_counters.append(pc)
         blocks[start].last_opcode = opcode
-        if before is None or not before.size or before.pushed not in starts:
+        if previous is None or not previous.size or previous.pushed not in starts:
             continue
         if opcode not in (JUMP, JUMPI):
-            blocks[before.pushed].returning_call_pcs.append(before.at)
-        elif number < len(jumps) and jumps[number] == JUMP_INTO:
-            entries.add(before.pushed)
+            blocks[previous.pushed].return_address_push_pcs.append(previous.at)
+        elif index < len(jumps) and jumps[index] == JUMP_INTO_FUNCTION:
+            entries.add(previous.pushed)
         else:
-            blocks[before.pushed].predecessor_pcs.append(before.at)
-            blocks[start].target = before.pushed if opcode == JUMP else None
+            blocks[previous.pushed].predecessor_pcs.append(previous.at)
+            blocks[start].successor_pc = previous.pushed if opcode == JUMP else None
     return blocks, entries
 
 
-MAX_FILE_BYTES = 256 * 1024 * 1024
+MAX_ARTIFACT_FILE_BYTES = 256 * 1024 * 1024
 MAX_JSON_DEPTH = 500
 """Maximum JSON nesting depth. It is high because build files contain syntax trees."""
 HARDHAT_PROJECT_PATH_PREFIX = "project/"
@@ -194,7 +198,7 @@ library address, and a PUSH32 of zeros for an immutable variable.
 """
 LIBRARY_PLACEHOLDER_PATTERN = re.compile(r"__.{36}__")
 """Matches the placeholder for the address of an unlinked library."""
-TOKEN_PATTERN = re.compile(
+FUNCTION_BOUNDARY_TOKEN_PATTERN = re.compile(
     rb"//[^\n]*|/\*.*?\*/"  # Braces in comments and strings do not count.
     rb"|\"(?:[^\"\\\n]|\\.)*\"|'(?:[^'\\\n]|\\.)*'"
     rb"|\b(?:function|modifier|constructor|receive|fallback)\b|[{};]",
@@ -209,7 +213,7 @@ skipped.
 """
 WHITESPACE_OR_COMMENT_PATTERN = re.compile(rb"(?:\s|//[^\n]*|/\*.*?\*/)*", re.DOTALL)
 CONTRACT_PATTERN = re.compile(rb"(?:abstract\s+)?(?:contract|library)\b")
-SKIPPED_TOKEN_PREFIXES = (b"/", b'"', b"'")
+COMMENT_OR_STRING_PREFIXES = (b"/", b'"', b"'")
 
 
 class BytecodeWithSourceMap(NamedTuple):
@@ -217,7 +221,7 @@ class BytecodeWithSourceMap(NamedTuple):
 
     hex: str
     positions: str
-    libraries: tuple[tuple[str, str], ...] = ()
+    library_placeholders: tuple[tuple[str, str], ...] = ()
     """Each link placeholder, with the full name of its library."""
 
 
@@ -226,18 +230,21 @@ class _SoliditySourceFile:
 
     def __init__(self, path: str, content: bytes) -> None:
         text = content.decode(errors="replace")
-        self.file = SourceFile(path, tuple(text.split("\n")))
+        self.decoded_source_file = SourceFile(path, tuple(text.split("\n")))
         self.content = content
-        self._line_starts = [0, *(at.end() for at in re.finditer(rb"\n", content))]
-        self._function_body_ranges = list(_function_bodies(content))
+        self._line_starts = [
+            0,
+            *(match.end() for match in re.finditer(rb"\n", content)),
+        ]
+        self._function_body_ranges = list(_find_function_body_ranges(content))
 
-    def line_at(self, position: int) -> int:
+    def line_number_at(self, position: int) -> int:
         """Return the 1-based line number of the byte offset `position`."""
         return bisect_right(self._line_starts, position)
 
-    def column_at(self, position: int) -> int:
+    def column_number_at(self, position: int) -> int:
         """Return the column of a position, in bytes."""
-        return position - self._line_starts[self.line_at(position) - 1]
+        return position - self._line_starts[self.line_number_at(position) - 1]
 
     def snippet_at(self, position: int) -> str:
         """Return the first ten bytes at a position, as text."""
@@ -264,13 +271,13 @@ class _SoliditySourceFile:
             index
         ]
 
-    def is_same_function(self, first: int, second: int) -> bool:
+    def are_offsets_in_same_function(self, first: int, second: int) -> bool:
         """Return whether two byte offsets are in the same function."""
-        at, other = (
-            bisect_right(self._function_body_ranges, (each, 0))
-            for each in (first, second)
+        first_index, second_index = (
+            bisect_right(self._function_body_ranges, (offset, 0))
+            for offset in (first, second)
         )
-        return at == other
+        return first_index == second_index
 
     def statements(self) -> Iterator[tuple[int, int]]:
         """Yield the start and end of each statement in a function body."""
@@ -315,7 +322,7 @@ class SourceFiles:
     def __len__(self) -> int:
         return len(self._paths)
 
-    def get(self, number: int) -> _SoliditySourceFile | None:
+    def get_by_source_id(self, number: int) -> _SoliditySourceFile | None:
         """Return the file with source id `number`, or None if it cannot be read."""
         if number not in self._loaded_files:
             path = self._paths.get(number)
@@ -335,9 +342,9 @@ class SourceFiles:
     def changed_paths(self, paths: Iterable[str] = ()) -> list[str]:
         """Return those of `paths` (by default, all) that changed after compilation."""
         paths = paths or {*self._paths.values(), *self._source_hashes}
-        return sorted(filter(self._has_changed, paths))
+        return sorted(filter(self._has_changed_since_compilation, paths))
 
-    def _has_changed(self, path: str) -> bool:
+    def _has_changed_since_compilation(self, path: str) -> bool:
         source = find_source(path, self._artifact_path)
         if source is None:
             return False
@@ -381,7 +388,7 @@ class SourceFiles:
 
 
 PUSH0 = 0x5F
-CHECK_KEYWORD_PATTERN = re.compile(rb"\b(?:require|assert|if|while)\s*\(")
+CONDITION_KEYWORD_PATTERN = re.compile(rb"\b(?:require|assert|if|while)\s*\(")
 BOOL_DECLARATION_PATTERN = re.compile(rb"\(?\s*bool\s+(\w+)\s*[=,]")
 PANIC_SOURCE_PATTERNS = {
     0x01: re.compile(rb"\bassert\b"),
@@ -421,7 +428,7 @@ class MappedInstruction(NamedTuple):
         return PUSH0 <= self.code.opcode <= PUSH32
 
 
-def fell_through_to_label(
+def is_reached_by_fallthrough(
     earlier: Sequence[MappedInstruction], label: MappedInstruction
 ) -> bool:
     """Return whether execution fell through to `label` instead of jumping to it."""
@@ -456,12 +463,12 @@ class _FailureLocator:
         files: SourceFiles,
         abi: Sequence[Mapping[str, Any]],
     ) -> None:
-        self._instructions_by_pc = {each.code.at: each for each in code}
+        self._instructions_by_pc = {op.code.at: op for op in code}
         self._files = files
         self._abi = abi
-        self._match_cache: dict[re.Pattern[bytes], list[SourceRange]] = {}
+        self._statements_by_pattern: dict[re.Pattern[bytes], list[SourceRange]] = {}
 
-    def find(
+    def find_failing_line(
         self, counters: Sequence[int], output: bytes
     ) -> tuple[SourceFile, int] | None:
         """Return the source file and line at which a call failed, or None if unknown.
@@ -470,70 +477,74 @@ class _FailureLocator:
         """
         if not self._instructions_by_pc.keys() >= set(counters):
             return None
-        named_ranges = self._candidate_statements(output)
+        candidates = self._statements_matching_revert_data(output)
         failure_range: SourceRange | None
         try:
-            failure_range = self._last_user_code_range(counters)
+            failure_range = self._last_user_written_source_range(counters)
         except _AmbiguousFailure:
-            failure_range = named_ranges[0] if len(named_ranges) == 1 else None
+            failure_range = candidates[0] if len(candidates) == 1 else None
         if (
             failure_range
-            and self._enclosing_statement(failure_range) not in named_ranges
-            and self._matching_require(failure_range) in named_ranges
+            and self._enclosing_statement(failure_range) not in candidates
+            and self._find_require_checking_variable(failure_range) in candidates
         ):
-            failure_range = self._matching_require(failure_range)
-        source = self._files.get(failure_range.file) if failure_range else None
+            failure_range = self._find_require_checking_variable(failure_range)
+        source = (
+            self._files.get_by_source_id(failure_range.file) if failure_range else None
+        )
         if failure_range is None or source is None:
             return None
         statement = self._enclosing_statement(failure_range)
-        if named_ranges and (
-            statement not in named_ranges
-            or self._has_other_candidate_statement(counters, statement, named_ranges)
+        if candidates and (
+            statement not in candidates
+            or self._has_other_candidate_statement(counters, statement, candidates)
         ):
             return None
-        return source.file, source.line_at(failure_range.start)
+        return source.decoded_source_file, source.line_number_at(failure_range.start)
 
     def _has_other_candidate_statement(
         self,
-        counters: Sequence[int],
+        pcs: Sequence[int],
         failure_range: SourceRange,
-        named_ranges: Sequence[SourceRange],
+        candidates: Sequence[SourceRange],
     ) -> bool:
         """Return whether a statement other than `failure_range` may have caused the
         failure.
 
-        `named_ranges` lists all statements that could produce the revert data. The
+        `candidates` lists all statements that could produce the revert data. The
         result is True if the last conditional jump is in one of those statements, but
         not in `failure_range`.
         """
-        steps = [self._instructions_by_pc[at] for at in counters]
-        decisions = (at for at, step in enumerate(steps) if step.code.opcode == JUMPI)
-        compared = self._condition_range(steps, next(decisions, len(steps)))
-        rival_statement = compared and self._enclosing_statement(compared)
-        return rival_statement != failure_range and rival_statement in named_ranges
+        steps = [self._instructions_by_pc[pc] for pc in pcs]
+        jumpi_indexes = (i for i, step in enumerate(steps) if step.code.opcode == JUMPI)
+        condition = self._jump_condition_source_range(
+            steps, next(jumpi_indexes, len(steps))
+        )
+        other_statement = condition and self._enclosing_statement(condition)
+        return other_statement != failure_range and other_statement in candidates
 
     # -- helpers for byte ranges in source files
 
     def _source_text(self, source_range: SourceRange) -> bytes:
-        source = self._files.get(source_range.file)
+        source = self._files.get_by_source_id(source_range.file)
         end = source_range.start + source_range.length
         return source.content[source_range.start : end] if source else b""
 
     def _is_usable_source_range(self, source_range: SourceRange) -> bool:
         """Return whether a range is in a readable file and is not a whole contract."""
-        source = self._files.get(source_range.file)
+        source = self._files.get_by_source_id(source_range.file)
         return source is not None and not source.is_contract_definition_at(
             source_range.start
         )
 
     def _is_in_function_body(self, source_range: SourceRange) -> bool:
         """Return whether a range is inside a function body."""
-        source = self._files.get(source_range.file)
+        source = self._files.get_by_source_id(source_range.file)
         return source is not None and source.is_in_function_body(
             source_range.start, source_range.length
         )
 
-    def _is_in_other_function(
+    def _are_in_different_functions(
         self, step: MappedInstruction, other: SourceRange | None
     ) -> bool:
         """Return whether the instruction `step` and the source range `other` are in
@@ -541,14 +552,14 @@ class _FailureLocator:
         """
         if other is None or step.place.file != other.file:
             return other is not None
-        source = self._files.get(other.file)
-        return source is None or not source.is_same_function(
+        source = self._files.get_by_source_id(other.file)
+        return source is None or not source.are_offsets_in_same_function(
             step.place.start, other.start
         )
 
     def _enclosing_statement(self, source_range: SourceRange) -> SourceRange:
         """Return the range of the whole statement that contains `source_range`."""
-        source = self._files.get(source_range.file)
+        source = self._files.get_by_source_id(source_range.file)
         if source is None:
             return source_range
         start, end = source.statement_at(source_range.start)
@@ -556,27 +567,27 @@ class _FailureLocator:
 
     # -- finding the failed statement from the revert data
 
-    def _candidate_statements(self, output: bytes) -> list[SourceRange]:
+    def _statements_matching_revert_data(self, output: bytes) -> list[SourceRange]:
         """Return the statements that could have produced this revert data."""
         pattern = self._revert_source_pattern(output)
         if pattern is None:
             return []
-        if pattern not in self._match_cache:
-            statements = self._all_statements
-            self._match_cache[pattern] = [
-                at for at in statements if pattern.search(self._source_text(at))
+        if pattern not in self._statements_by_pattern:
+            statements = self._all_statement_ranges
+            self._statements_by_pattern[pattern] = [
+                statement
+                for statement in statements
+                if pattern.search(self._source_text(statement))
             ]
-        return self._match_cache[pattern]
+        return self._statements_by_pattern[pattern]
 
     @cached_property
-    def _all_statements(self) -> Sequence[SourceRange]:
+    def _all_statement_ranges(self) -> Sequence[SourceRange]:
         """All statements in the contract's source files, even those optimized away."""
         return [
-            SourceRange(start, end - start, number)
-            for number in {
-                each.place.file for each in self._instructions_by_pc.values()
-            }
-            if (source := self._files.get(number))
+            SourceRange(start, end - start, source_id)
+            for source_id in {op.place.file for op in self._instructions_by_pc.values()}
+            if (source := self._files.get_by_source_id(source_id))
             for start, end in source.statements()
         ]
 
@@ -603,19 +614,19 @@ class _FailureLocator:
 
     # -- finding the failed statement from the executed instructions
 
-    def _last_user_code_range(self, counters: Sequence[int]) -> SourceRange:
+    def _last_user_written_source_range(self, pcs: Sequence[int]) -> SourceRange:
         """Return the source range of the last user-written code before the failure.
 
         Compiler-generated helper functions are skipped. Raises _AmbiguousFailure.
         """
-        for steps, call in self._internal_call_stack(counters):
+        for steps, call in self._internal_call_stack(pcs):
             entry = steps[-1].place
             if call is None:
-                return self._last_executed_range(steps)
+                return self._last_executed_source_range(steps)
             if self._is_usable_source_range(entry):
                 if not self._may_call_function(call.place, entry):
                     raise _AmbiguousFailure  # The optimizer merged identical functions.
-                return self._last_executed_range(steps)
+                return self._last_executed_source_range(steps)
         raise _AmbiguousFailure
 
     def _may_call_function(self, call: SourceRange, function: SourceRange) -> bool:
@@ -626,11 +637,11 @@ class _FailureLocator:
         """
         name = FUNCTION_PATTERN.match(self._source_text(function))
         call_text = self._source_text(self._enclosing_statement(call))
-        is_named = name is None or name[1] in call_text or call_text == b"_;"
-        return is_named or not self._is_in_function_body(call)
+        mentions_callee = name is None or name[1] in call_text or call_text == b"_;"
+        return mentions_callee or not self._is_in_function_body(call)
 
     def _internal_call_stack(
-        self, counters: Sequence[int]
+        self, pcs: Sequence[int]
     ) -> Iterator[tuple[list[MappedInstruction], MappedInstruction | None]]:
         """Yield the stack of internal functions at the failure, innermost first.
 
@@ -639,36 +650,43 @@ class _FailureLocator:
         function.
         """
         steps: list[MappedInstruction] = []
-        ended = 0
-        for pc in counters:
+        skip_depth = 0
+        for pc in pcs:
             step = self._instructions_by_pc[pc]
-            if step.jump == JUMP_OUT:
-                ended += 1
-            elif ended:
-                ended -= step.jump == JUMP_INTO
+            if step.jump == JUMP_OUT_OF_FUNCTION:
+                skip_depth += 1
+            elif skip_depth:
+                skip_depth -= step.jump == JUMP_INTO_FUNCTION
             else:
-                if step.jump == JUMP_INTO and steps:
+                if step.jump == JUMP_INTO_FUNCTION and steps:
                     yield steps, step
                     steps = []
                 steps.append(step)
         yield steps, None
 
-    def _last_executed_range(self, steps: Sequence[MappedInstruction]) -> SourceRange:
+    def _last_executed_source_range(
+        self, steps: Sequence[MappedInstruction]
+    ) -> SourceRange:
         """Return the source range that a function executed last. Raises
         _AmbiguousFailure.
         """
-        last_range, is_near = None, steps[0].code.opcode in FAILING_OPCODES
+        last_range, in_revert_block = None, steps[0].code.opcode in FAILING_OPCODES
         for index, step in enumerate(steps):
-            is_near = is_near and step.code.opcode not in (JUMPDEST, JUMPI)
+            in_revert_block = in_revert_block and step.code.opcode not in (
+                JUMPDEST,
+                JUMPI,
+            )
             last_range = last_range or self._reliable_source_range(steps, index)
             if (
-                is_near
+                in_revert_block
                 and self._has_reliable_source_range(step)
-                and self._is_in_other_function(step, last_range)
+                and self._are_in_different_functions(step, last_range)
             ):
                 raise _AmbiguousFailure  # The optimizer merged identical reverts.
             if last_range and step.code.opcode == JUMPDEST:
-                last_range = self._confirm_range_before_jump(steps, index, last_range)
+                last_range = self._resolve_optimizer_merged_range(
+                    steps, index, last_range
+                )
         if last_range is None:
             raise _AmbiguousFailure
         return last_range
@@ -693,15 +711,15 @@ class _FailureLocator:
         step = steps[index]
         if self._has_reliable_source_range(step):
             return step.place
-        if step.jump == JUMP_INTO and self._is_usable_source_range(step.place):
+        if step.jump == JUMP_INTO_FUNCTION and self._is_usable_source_range(step.place):
             return step.place
         if step.code.opcode != JUMPI:
             return None
-        if compared := self._condition_range(steps, index):
-            return compared
+        if condition := self._jump_condition_source_range(steps, index):
+            return condition
         raise _AmbiguousFailure
 
-    def _condition_range(
+    def _jump_condition_source_range(
         self, steps: Sequence[MappedInstruction], index: int
     ) -> SourceRange | None:
         """Return the source range of the condition of the JUMPI at `steps[index]`.
@@ -713,16 +731,18 @@ class _FailureLocator:
             if instruction.code.opcode != ISZERO or self._is_in_function_body(
                 instruction.place
             ):
-                if self._is_revert_check(instruction):
+                if self._is_in_condition_that_may_revert(instruction):
                     return instruction.place
                 return (
-                    self._matching_require(instruction.place)
+                    self._find_require_checking_variable(instruction.place)
                     if self._has_reliable_source_range(instruction)
                     else None
                 )
         return None
 
-    def _matching_require(self, source_range: SourceRange) -> SourceRange | None:
+    def _find_require_checking_variable(
+        self, source_range: SourceRange
+    ) -> SourceRange | None:
         """Find the `require(ok)` that belongs to a statement like `bool ok = ...`.
 
         `source_range` is a source range in the assignment. Return the source range of
@@ -731,28 +751,30 @@ class _FailureLocator:
         """
         statement, source = (
             self._enclosing_statement(source_range),
-            self._files.get(source_range.file),
+            self._files.get_by_source_id(source_range.file),
         )
         name = BOOL_DECLARATION_PATTERN.match(self._source_text(statement))
         if name is None or source is None:
             return None
-        word = re.escape(name[1])
+        identifier = re.escape(name[1])
         uses = [
-            at
-            for at in self._all_statements
-            if at.file == statement.file
-            and at != statement
-            and source.is_same_function(at.start, statement.start)
-            and re.search(rb"\b%b\b" % word, self._source_text(at))
+            other
+            for other in self._all_statement_ranges
+            if other.file == statement.file
+            and other != statement
+            and source.are_offsets_in_same_function(other.start, statement.start)
+            and re.search(rb"\b%b\b" % identifier, self._source_text(other))
         ]
-        demand = re.compile(rb"(?:require|assert)\s*\(\s*!?%b\s*[,)]" % word)
+        require_pattern = re.compile(
+            rb"(?:require|assert)\s*\(\s*!?%b\s*[,)]" % identifier
+        )
         return (
             uses[0]
-            if len(uses) == 1 and demand.match(self._source_text(uses[0]))
+            if len(uses) == 1 and require_pattern.match(self._source_text(uses[0]))
             else None
         )
 
-    def _is_revert_check(self, step: MappedInstruction) -> bool:
+    def _is_in_condition_that_may_revert(self, step: MappedInstruction) -> bool:
         """Return whether an instruction belongs to a check that can reject a call.
 
         Such a check is the condition of a `require`, `assert`, `if` or `while`, or a
@@ -763,9 +785,9 @@ class _FailureLocator:
         statement = self._enclosing_statement(step.place)
         before = self._source_text(statement)[: step.place.start - statement.start]
         is_inside = self._is_in_function_body(step.place)
-        return not is_inside or CHECK_KEYWORD_PATTERN.search(before) is not None
+        return not is_inside or CONDITION_KEYWORD_PATTERN.search(before) is not None
 
-    def _confirm_range_before_jump(
+    def _resolve_optimizer_merged_range(
         self, steps: Sequence[MappedInstruction], index: int, failure_range: SourceRange
     ) -> SourceRange | None:
         """Check whether the failure really belongs to the source range `failure_range`.
@@ -781,65 +803,75 @@ class _FailureLocator:
         label, *earlier = steps[index:]
         if self._has_single_predecessor(label):
             return failure_range
-        pushed = (each for each in earlier if each.code.size)
-        label_pushes = (each for each in pushed if each.code.pushed == label.code.at)
-        jumper = (
+        pushes = (op for op in earlier if op.code.size)
+        label_pushes = (op for op in pushes if op.code.pushed == label.code.at)
+        jump_site = (
             label
-            if fell_through_to_label(earlier, label)
+            if is_reached_by_fallthrough(earlier, label)
             else next(label_pushes, label)
         )
         if not self._is_usable_source_range(label.place):
-            jumpers = self._pushes_by_value[label.code.at]
-            if len(jumpers) > 1 and all(e.code.opcode != JUMPI for e in steps[:index]):
+            jump_sites = self._push_instructions_by_operand[label.code.at]
+            if len(jump_sites) > 1 and all(
+                e.code.opcode != JUMPI for e in steps[:index]
+            ):
                 return None  # Several statements jump to this revert.
-            inner_jumpers = [
-                each for each in jumpers if self._is_in_function_body(each.place)
+            body_sites = [
+                site for site in jump_sites if self._is_in_function_body(site.place)
             ]
-            is_other = jumper in inner_jumpers and self._is_in_other_function(
-                jumper, failure_range
+            in_other_function = (
+                jump_site in body_sites
+                and self._are_in_different_functions(jump_site, failure_range)
             )
             if (
-                is_other
-                or len(
-                    {self._enclosing_statement(each.place) for each in inner_jumpers}
-                )
+                in_other_function
+                or len({self._enclosing_statement(site.place) for site in body_sites})
                 > 1
             ):
                 raise _AmbiguousFailure
             return failure_range
         statement = self._enclosing_statement(label.place)
         is_loop = self._source_text(statement).startswith(b"for")
-        is_own = is_loop or statement == self._enclosing_statement(jumper.place)
+        same_statement = is_loop or statement == self._enclosing_statement(
+            jump_site.place
+        )
         encloses_label = self._is_usable_source_range(
-            jumper.place
-        ) and jumper.place.contains(label.place)
-        if is_own or encloses_label or label.place.contains(jumper.place):
+            jump_site.place
+        ) and jump_site.place.contains(label.place)
+        if same_statement or encloses_label or label.place.contains(jump_site.place):
             return failure_range
         if statement != self._enclosing_statement(failure_range):
             raise _AmbiguousFailure
-        return jumper.place if self._is_usable_source_range(jumper.place) else None
+        return (
+            jump_site.place if self._is_usable_source_range(jump_site.place) else None
+        )
 
     def _has_single_predecessor(self, label: MappedInstruction) -> bool:
         """Return whether only one jump leads to the JUMPDEST `label`. If so, the
         optimizer did not merge code from several statements there.
         """
-        before = self._instructions_by_pc.get(label.code.at - 1)
+        previous = self._instructions_by_pc.get(label.code.at - 1)
         no_fallthrough = (
-            before is not None and before.code.opcode in TERMINATING_OPCODES
+            previous is not None and previous.code.opcode in TERMINATING_OPCODES
         )
-        return no_fallthrough and len(self._pushes_by_value[label.code.at]) == 1
+        return (
+            no_fallthrough
+            and len(self._push_instructions_by_operand[label.code.at]) == 1
+        )
 
     @cached_property
-    def _pushes_by_value(self) -> Mapping[int, Sequence[MappedInstruction]]:
+    def _push_instructions_by_operand(
+        self,
+    ) -> Mapping[int, Sequence[MappedInstruction]]:
         """The contract's PUSH instructions, grouped by the value that they push.
 
         Looking up a JUMPDEST's offset gives the places that may jump to it.
         """
-        jumpers = defaultdict(list)
+        pushes = defaultdict(list)
         for instruction in self._instructions_by_pc.values():
             if instruction.code.size:
-                jumpers[instruction.code.pushed].append(instruction)
-        return jumpers
+                pushes[instruction.code.pushed].append(instruction)
+        return pushes
 
 
 CREATION_CODE_KEYS = ("bytecode", "bin", "deploymentBytecode")
@@ -855,7 +887,7 @@ def is_solidity_output(document: object) -> bool:
     return isinstance(document, dict) and any(n <= document.keys() for n in names)
 
 
-def solidity_contracts(
+def contracts_from_solc_output(
     document: Mapping[str, Any], near: Path
 ) -> list[CompiledContract]:
     """Return the contracts in solc output that was read from the file `near`.
@@ -863,12 +895,12 @@ def solidity_contracts(
     Raises ValueError, LookupError, TypeError or AttributeError for other documents.
     """
     if "output" in document or "input" in document:
-        return _build_info_contracts(document, near)
+        return _contracts_from_build_info(document, near)
     entries = document["contracts"]
     if "sourceList" not in document and not any(".sol:" in name for name in entries):
-        return _standard_json_contracts(document, {}, near)
+        return _contracts_from_standard_json(document, {}, near)
     # Output without source maps has no list of its sources.
-    paths = document.get("sourceList") or {at.rpartition(":")[0] for at in entries}
+    paths = document.get("sourceList") or {key.rpartition(":")[0] for key in entries}
     files = SourceFiles(
         dict(enumerate(paths)), near, hashes=_source_hashes(entries.values())
     )
@@ -879,14 +911,14 @@ def solidity_contracts(
         runtime = BytecodeWithSourceMap(
             entry.get("bin-runtime", ""), entry.get("srcmap-runtime", "")
         )
-        abi = contract_entry_abi(entry)
+        abi = abi_from_contract_json(entry)
         contracts.append(
             make_compiled_contract(path, name, abi, files, creation, runtime)
         )
     return contracts
 
 
-def _metadata(entry: Mapping[str, Any]) -> Mapping[str, Any]:
+def _contract_metadata(entry: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return a contract's metadata, which solc itself writes as a JSON string."""
     metadata = entry.get("metadata")
     if isinstance(metadata, str) and metadata.startswith("{"):
@@ -896,24 +928,24 @@ def _metadata(entry: Mapping[str, Any]) -> Mapping[str, Any]:
 
 def _source_hashes(entries: Iterable[Mapping[str, Any]]) -> dict[str, Any]:
     """Return the hashes that the contracts' metadata records, by source path."""
-    sources = (_metadata(entry).get("sources", {}) for entry in entries)
-    return {path: digest for each in sources for path, digest in each.items()}
+    sources = (_contract_metadata(entry).get("sources", {}) for entry in entries)
+    return {path: digest for hashes in sources for path, digest in hashes.items()}
 
 
-def _file_with_imports(path: str, sources: Mapping[str, Any]) -> set[str]:
+def _transitive_import_paths(path: str, sources: Mapping[str, Any]) -> set[str]:
     """Return a file and all that it imports, or all files without syntax trees."""
-    imported, waiting = set(), [path]
-    while waiting:
-        if (name := waiting.pop()) in imported:
+    imported, stack = set(), [path]
+    while stack:
+        if (name := stack.pop()) in imported:
             continue
         imported.add(name)
         if not (nodes := sources.get(name, {}).get("ast", {}).get("nodes")):
             return set(sources)
-        waiting += (node["absolutePath"] for node in nodes if "absolutePath" in node)
+        stack += (node["absolutePath"] for node in nodes if "absolutePath" in node)
     return imported
 
 
-def _build_info_contracts(
+def _contracts_from_build_info(
     document: Mapping[str, Any], artifact_path: Path
 ) -> list[CompiledContract]:
     """Return the contracts of a build-info, which Hardhat 3 splits into two files."""
@@ -921,31 +953,36 @@ def _build_info_contracts(
     input_document = (
         document
         if "input" in document
-        else _read_sibling_file(artifact_path, f"{name}.json")
+        else _read_json_next_to_artifact(artifact_path, f"{name}.json")
     )
     output_document = (
         document
         if "output" in document
-        else _read_sibling_file(artifact_path, f"{name}.output.json")
+        else _read_json_next_to_artifact(artifact_path, f"{name}.output.json")
     )
     if "output" not in output_document:
         return []
     input_sources = input_document.get("input", {}).get("sources", {})
     names = {
-        own: name for name, own in input_document.get("userSourceNameMap", {}).items()
+        solc_name: name
+        for name, solc_name in input_document.get("userSourceNameMap", {}).items()
     }
-    return _standard_json_contracts(
+    return _contracts_from_standard_json(
         output_document["output"], input_sources, artifact_path, names
     )
 
 
-def _read_sibling_file(artifact_path: Path, name: str) -> Mapping[str, Any]:
+def _read_json_next_to_artifact(artifact_path: Path, name: str) -> Mapping[str, Any]:
     path = artifact_path.with_name(name)
-    document = read_json(path, MAX_FILE_BYTES, MAX_JSON_DEPTH) if path.exists() else {}
+    document = (
+        read_json(path, MAX_ARTIFACT_FILE_BYTES, MAX_JSON_DEPTH)
+        if path.exists()
+        else {}
+    )
     return document if isinstance(document, dict) else {}
 
 
-def _standard_json_contracts(
+def _contracts_from_standard_json(
     output: Mapping[str, Any],
     input_sources: Mapping[str, Any],
     artifact_path: Path,
@@ -962,15 +999,21 @@ def _standard_json_contracts(
     sources = output.get("sources", {})
     paths = {entry["id"]: display_path(path) for path, entry in sources.items()}
     texts = {display_path(path): entry for path, entry in input_sources.items()}
-    every = (at for entries in output["contracts"].values() for at in entries.values())
+    all_entries = (
+        item for entries in output["contracts"].values() for item in entries.values()
+    )
     files = SourceFiles(
-        paths, artifact_path, texts, None if input_sources else _source_hashes(every)
+        paths,
+        artifact_path,
+        texts,
+        None if input_sources else _source_hashes(all_entries),
     )
     contracts = []
     for path, entries in output["contracts"].items():
         # An incremental build keeps an artifact whose own sources are unchanged.
-        changed = partial(
-            files.changed_paths, [*map(display_path, _file_with_imports(path, sources))]
+        find_changed = partial(
+            files.changed_paths,
+            [*map(display_path, _transitive_import_paths(path, sources))],
         )
         for name, entry in entries.items():
             evm = entry.get("evm", {})
@@ -979,13 +1022,13 @@ def _standard_json_contracts(
                 for kind in ("bytecode", "deployedBytecode")
             )
             contract = make_compiled_contract(
-                display_path(path), name, contract_entry_abi(entry), files, *codes
+                display_path(path), name, abi_from_contract_json(entry), files, *codes
             )
-            contracts.append(replace(contract, find_changed_sources=changed))
+            contracts.append(replace(contract, find_changed_sources=find_changed))
     return contracts
 
 
-def contract_entry_abi(entry: Mapping[str, Any]) -> tuple[Mapping[str, Any], ...]:
+def abi_from_contract_json(entry: Mapping[str, Any]) -> tuple[Mapping[str, Any], ...]:
     """Return the ABI in a contract's entry."""
     abi = entry.get("abi", ())
     # Up to Solidity 0.7, --combined-json stores the ABI as a JSON string.
@@ -1005,11 +1048,11 @@ def read_bytecode_with_source_map(entry: object) -> BytecodeWithSourceMap:
     # Ignore Vyper's source map, which is an object instead of a string.
     positions = source_map if isinstance(source_map, str) else ""
     return BytecodeWithSourceMap(
-        code, positions, tuple(_link_placeholders(code, entry))
+        code, positions, tuple(_find_library_placeholders(code, entry))
     )
 
 
-def _link_placeholders(
+def _find_library_placeholders(
     code: str, entry: Mapping[str, Any]
 ) -> Iterator[tuple[str, str]]:
     """Yield each placeholder that `linkReferences` lists, with its library's name."""
@@ -1037,7 +1080,7 @@ def make_compiled_contract(
     Raises ValueError if the bytecode is not valid hex.
     """
     for code in (creation, runtime):
-        bytes.fromhex(_without_placeholders(code.hex))
+        bytes.fromhex(_zero_out_library_placeholders(code.hex))
 
     def build_source_map() -> SourceMap:
         base_map = SourceMap(path, b"", {}, {}, (), name=name, abi=abi)
@@ -1060,56 +1103,60 @@ def make_compiled_contract(
         len(files),
         files.changed_paths,
         files.has_source_hashes,
-        library_names_by_placeholder=dict(creation.libraries),
+        library_names_by_placeholder=dict(creation.library_placeholders),
     )
 
 
-def _without_placeholders(code: str) -> str:
+def _zero_out_library_placeholders(code: str) -> str:
     return LIBRARY_PLACEHOLDER_PATTERN.sub("0" * 40, code.removeprefix("0x"))
 
 
 def _build_source_map(
     base_map: SourceMap, code: BytecodeWithSourceMap, files: SourceFiles
 ) -> SourceMap:
-    runtime = bytes.fromhex(_without_placeholders(code.hex))
-    instructions = list(disassemble(runtime))
+    bytecode = bytes.fromhex(_zero_out_library_placeholders(code.hex))
+    instructions = list(disassemble(bytecode))
     # The data that follows the code has no source positions.
     positions = zip(instructions, _parse_source_map(code.positions), strict=False)
-    placed = [MappedInstruction(each, place, mark) for each, (place, mark) in positions]
-    lines, source_ranges, headers, helpers = {}, {}, set(), set()
-    branches, pushed = {}, 0
-    for (pc, opcode, _, number_pushed), (start, length, number), _ in placed:
-        target, pushed = pushed, number_pushed
-        source = files.get(number)
+    mapped_ops = [MappedInstruction(op, span, jump) for op, (span, jump) in positions]
+    lines, files_by_pc, header_pcs, helpers = {}, {}, set(), set()
+    branches, last_operand = {}, 0
+    for (pc, opcode, _, operand), (start, length, source_id), _ in mapped_ops:
+        target, last_operand = last_operand, operand
+        source = files.get_by_source_id(source_id)
         if source is None:
             continue
-        lines[pc] = source.line_at(start)
-        source_ranges[pc] = source.file
+        lines[pc] = source.line_number_at(start)
+        files_by_pc[pc] = source.decoded_source_file
         if opcode == JUMPI and BRANCH_KEYWORD_PATTERN.match(source.snippet_at(start)):
-            branches[pc] = source.column_at(start), target
+            branches[pc] = source.column_number_at(start), target
         if not source.is_in_function_body(start, length):
-            headers.add(pc)
+            header_pcs.add(pc)
             if source.is_contract_definition_at(start):
                 helpers.add(pc)
-    jumps = [jump for *_, jump in placed]
-    for pc in unreliable_program_counters(instructions, jumps, helpers) | helpers:
+    jumps = [jump for *_, jump in mapped_ops]
+    for pc in pcs_with_unreliable_source_range(instructions, jumps, helpers) | helpers:
         lines.pop(pc, None)
         branches.pop(pc, None)
-        headers.discard(pc)
+        header_pcs.discard(pc)
     return replace(
         base_map,
-        bytecode=runtime,
+        bytecode=bytecode,
         line_numbers_by_pc=lines,
-        files_by_pc=source_ranges,
-        headers=frozenset(headers),
-        find_failing_line=_FailureLocator(placed, files, base_map.abi).find,
+        files_by_pc=files_by_pc,
+        pcs_outside_function_bodies=frozenset(header_pcs),
+        find_failing_line=_FailureLocator(
+            mapped_ops, files, base_map.abi
+        ).find_failing_line,
         branches_by_pc={
-            at: found for at, found in branches.items() if at not in headers
+            jump_pc: branch
+            for jump_pc, branch in branches.items()
+            if jump_pc not in header_pcs
         },
         placeholder_byte_ranges=tuple(
-            (each.at + 1, each.at + 1 + each.size)
-            for each in instructions
-            if each.opcode in (PUSH20, PUSH32) and not each.pushed
+            (op.at + 1, op.at + 1 + op.size)
+            for op in instructions
+            if op.opcode in (PUSH20, PUSH32) and not op.pushed
         ),
     )
 
@@ -1126,25 +1173,25 @@ def _parse_source_map(text: str) -> Iterator[tuple[SourceRange, str]]:
         yield SourceRange(int(fields[0]), int(fields[1]), int(fields[2])), fields[3]
 
 
-def _function_bodies(content: bytes) -> Iterator[tuple[int, int]]:
+def _find_function_body_ranges(content: bytes) -> Iterator[tuple[int, int]]:
     """Yield the (start, end) byte offsets of each function body, in order.
 
     The source text is scanned, because optimized source maps lack these ranges.
     """
     start = depth = 0
-    is_head = False
-    for token in TOKEN_PATTERN.finditer(content):
+    in_header = False
+    for token in FUNCTION_BOUNDARY_TOKEN_PATTERN.finditer(content):
         text = token[0]
-        if text.startswith(SKIPPED_TOKEN_PREFIXES):
+        if text.startswith(COMMENT_OR_STRING_PREFIXES):
             continue
         if depth:
             depth += (text == b"{") - (text == b"}")
             if not depth:
                 yield start, token.end()
-        elif text == b"{" and is_head:
-            start, depth, is_head = token.start(), 1, False
+        elif text == b"{" and in_header:
+            start, depth, in_header = token.start(), 1, False
         else:
-            is_head = text not in (b"{", b"}", b";")
+            in_header = text not in (b"{", b"}", b";")
 
 
 # Hardhat and Foundry write one artifact per contract. These artifacts contain no source
@@ -1155,7 +1202,7 @@ BUILD_INFO_FOLDER = "build-info"
 BUILD_CACHE_SIZE = 4
 
 
-def artifact_contract(document: Mapping[str, Any], near: Path) -> CompiledContract:
+def contract_from_artifact(document: Mapping[str, Any], near: Path) -> CompiledContract:
     """Return the contract in an artifact that was read from the file `near`.
 
     Raises ValueError, LookupError, TypeError or AttributeError for other documents.
@@ -1166,7 +1213,7 @@ def artifact_contract(document: Mapping[str, Any], near: Path) -> CompiledContra
     path = document.get("sourceName") or next(iter(target), near.stem)
     name = document.get("contractName") or target.get(path, near.stem)
     codes = [
-        _artifact_code(document, names)
+        _bytecode_from_artifact(document, names)
         for names in (CREATION_CODE_KEYS, RUNTIME_CODE_KEYS)
     ]
     if str(document.get("_format", "")).startswith("hh"):
@@ -1174,18 +1221,22 @@ def artifact_contract(document: Mapping[str, Any], near: Path) -> CompiledContra
             document,
             near,
             make_compiled_contract(
-                path, name, contract_entry_abi(document), SourceFiles({}, near), *codes
+                path,
+                name,
+                abi_from_contract_json(document),
+                SourceFiles({}, near),
+                *codes,
             ),
         )
     hashes = _source_hashes([document])
-    numbers = _source_paths_by_id(document.get("id", 0), path, hashes, near)
-    files = SourceFiles(numbers, near, hashes=hashes)
+    paths_by_id = _source_paths_by_id(document.get("id", 0), path, hashes, near)
+    files = SourceFiles(paths_by_id, near, hashes=hashes)
     return make_compiled_contract(
-        path, name, contract_entry_abi(document), files, *codes
+        path, name, abi_from_contract_json(document), files, *codes
     )
 
 
-def _artifact_code(
+def _bytecode_from_artifact(
     document: Mapping[str, Any], keys: Sequence[str]
 ) -> BytecodeWithSourceMap:
     """Return the bytecode stored under the first of `keys` that the artifact has,
@@ -1194,10 +1245,10 @@ def _artifact_code(
     for table in (document, document.get("evm") or {}):
         for key in keys:
             if (code := read_bytecode_with_source_map(table.get(key))).hex:
-                link_refs = code.libraries or tuple(
-                    _link_placeholders(code.hex, document)
+                link_refs = code.library_placeholders or tuple(
+                    _find_library_placeholders(code.hex, document)
                 )
-                return code._replace(libraries=link_refs)
+                return code._replace(library_placeholders=link_refs)
     return BytecodeWithSourceMap("", "")
 
 
@@ -1217,8 +1268,8 @@ def _with_hardhat_source_map(
     The source map comes from Hardhat's build-info file.
     """
 
-    def load_source_map() -> CompiledContract:
-        for path in _build_info_paths(document, artifact_path):
+    def load_contract() -> CompiledContract:
+        for path in _candidate_build_info_paths(document, artifact_path):
             if path.is_file():
                 for candidate in _load_build_info(path, path.stat().st_mtime_ns):
                     if candidate.full_name == contract.full_name:
@@ -1227,14 +1278,14 @@ def _with_hardhat_source_map(
 
     return replace(
         contract,
-        build_source_map=lambda: load_source_map().source_map,
+        build_source_map=lambda: load_contract().source_map,
         source_file_count=0,
-        find_changed_sources=lambda: load_source_map().find_changed_sources(),
-        has_source_hashes=lambda: load_source_map().has_source_hashes(),
+        find_changed_sources=lambda: load_contract().find_changed_sources(),
+        has_source_hashes=lambda: load_contract().has_source_hashes(),
     )
 
 
-def _build_info_paths(
+def _candidate_build_info_paths(
     document: Mapping[str, Any], artifact_path: Path
 ) -> Iterator[Path]:
     """Yield the possible paths of the build-info file that belongs to an artifact.
@@ -1254,35 +1305,39 @@ def _build_info_paths(
 
 
 @lru_cache(BUILD_CACHE_SIZE)
-def _load_build_info(path: Path, _changed: int) -> list[CompiledContract]:
-    return solidity_contracts(read_json(path, MAX_FILE_BYTES, MAX_JSON_DEPTH), path)
+def _load_build_info(path: Path, _mtime_ns: int) -> list[CompiledContract]:
+    return contracts_from_solc_output(
+        read_json(path, MAX_ARTIFACT_FILE_BYTES, MAX_JSON_DEPTH), path
+    )
 
 
 def _source_paths_by_id(
-    own_file_id: int, path: str, hashes: Mapping[str, Any], artifact_path: Path
+    source_id: int, path: str, hashes: Mapping[str, Any], artifact_path: Path
 ) -> Mapping[int, str]:
     """Return a mapping from source id to path for an artifact's source files.
 
     The mapping is read from Foundry's build-info index. If the index is missing or
     ambiguous, the mapping holds only the contract's own file.
     """
-    file_ids = []
+    candidates = []
     for folder in artifact_path.absolute().parents[:MAX_PARENT_DIRS_SEARCHED]:
         for index in (folder / BUILD_INFO_FOLDER).glob("*.json"):
-            paths = _read_source_index(index, index.stat().st_mtime_ns)
-            if paths.get(own_file_id) == path and hashes.keys() <= set(paths.values()):
-                file_ids.append({n: at for n, at in paths.items() if at in hashes})
+            paths = _read_foundry_source_paths(index, index.stat().st_mtime_ns)
+            if paths.get(source_id) == path and hashes.keys() <= set(paths.values()):
+                candidates.append(
+                    {n: file for n, file in paths.items() if file in hashes}
+                )
     return (
-        file_ids[0]
-        if file_ids and all(at == file_ids[0] for at in file_ids)
-        else {own_file_id: path}
+        candidates[0]
+        if candidates and all(other == candidates[0] for other in candidates)
+        else {source_id: path}
     )
 
 
 @lru_cache(BUILD_CACHE_SIZE)
-def _read_source_index(path: Path, _changed: int) -> Mapping[int, str]:
+def _read_foundry_source_paths(path: Path, _mtime_ns: int) -> Mapping[int, str]:
     try:
-        document = read_json(path, MAX_FILE_BYTES, MAX_JSON_DEPTH)
-        return {int(n): at for n, at in document["source_id_to_path"].items()}
+        document = read_json(path, MAX_ARTIFACT_FILE_BYTES, MAX_JSON_DEPTH)
+        return {int(n): file for n, file in document["source_id_to_path"].items()}
     except (UnreadableInputError, LookupError, TypeError, AttributeError, ValueError):
         return {}

@@ -14,7 +14,7 @@ from typing import Any
 
 from chandlery.node.devchain.sources.files import NPM_PACKAGES_FOLDER
 
-REVERT_SEARCH_STEPS = 16
+MAX_STEPS_SEARCHED_BEFORE_REVERT = 16
 """Number of executed instructions before a revert to search for the failed check.
 
 All checks in a contract jump to the same REVERT instruction, so that instruction does
@@ -22,12 +22,12 @@ not identify the check.
 """
 BRANCH_KEYWORD_PATTERN = re.compile(r"(?:if|elif|for|while|require|assert)\b")
 """Matches the keyword that begins a branching statement."""
-SHARED_REVERT_LABEL = "fallback function"
+GENERIC_REVERT_FAILURE_KIND = "fallback function"
 FAILING_OPCODES = frozenset({0xFD, 0xFE})
 """The opcodes REVERT and INVALID, with which a contract fails deliberately."""
 MAX_PARENT_DIRS_SEARCHED = 5
 """Maximum number of folders above an artifact that are searched for source files."""
-MIN_CODE_BYTES = 8
+MIN_CODE_BYTES_FOR_PREFIX_MATCH = 8
 """Minimum size of compiled bytecode for prefix matching. Deployed code matches if it
 starts with the compiled bytecode. Below this size, the two must be identical.
 """
@@ -44,17 +44,17 @@ class SourcesError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class SourceFile:
-    """A source file's path and lines. `text` is empty if the file cannot be read."""
+    """A source file's path and lines. `lines` is empty if the file cannot be read."""
 
     path: str
-    text: tuple[str, ...] = ()
+    lines: tuple[str, ...] = ()
 
     def line_text(self, line: int) -> str:
         """Return the stripped text of the 1-based `line`."""
-        return self.text[line - 1].strip() if line <= len(self.text) else ""
+        return self.lines[line - 1].strip() if line <= len(self.lines) else ""
 
 
-FindFailure = Callable[[Sequence[int], bytes], tuple[SourceFile, int] | None]
+FailingLineFinder = Callable[[Sequence[int], bytes], tuple[SourceFile, int] | None]
 """A function that finds a failure's file and line from the last program counters,
 newest first, and the revert data.
 """
@@ -64,7 +64,7 @@ newest first, and the revert data.
 class SourceMap:
     """One contract's code with its source lines."""
 
-    path: str
+    source_path: str
     bytecode: bytes
     line_numbers_by_pc: Mapping[int, int]
     """Maps each program counter to its 1-based source line."""
@@ -72,13 +72,15 @@ class SourceMap:
     """Maps the program counter of each runtime check to the compiler's name for the
     kind of failure.
     """
-    text: tuple[str, ...]
+    source_lines: tuple[str, ...]
     """The lines of the source file; empty if it cannot be read."""
     name: str = ""
     abi: tuple[Mapping[str, Any], ...] = ()
     files_by_pc: Mapping[int, SourceFile] = field(default_factory=dict)
-    """Maps a program counter to its source file. Unlisted counters are in `path`."""
-    headers: frozenset[int] = frozenset()
+    """Maps a program counter to its source file. Unlisted counters are in
+    `source_path`.
+    """
+    pcs_outside_function_bodies: frozenset[int] = frozenset()
     """The program counters that map to a whole definition, such as a function, instead
     of to a single statement.
     """
@@ -88,7 +90,7 @@ class SourceMap:
     """Maps the program counter of each conditional jump to (source column, jump
     destination). The column is that of the `if`, loop or check that contains the jump.
     """
-    find_failing_line: "FindFailure | None" = None
+    find_failing_line: "FailingLineFinder | None" = None
     """An optional function that finds the failing source line. It is used for Solidity,
     where the program counters alone are not enough.
     """
@@ -100,27 +102,29 @@ class SourceMap:
         bytes that deployment or linking fills in.
         """
         size = len(self.bytecode)
-        if size < MIN_CODE_BYTES:
+        if size < MIN_CODE_BYTES_FOR_PREFIX_MATCH:
             return bool(size) and code == self.bytecode
         if len(code) < size:
             return False
         if not self.placeholder_byte_ranges:
             return code.startswith(self.bytecode)
-        blank = bytearray(code[:size])
+        masked_code = bytearray(code[:size])
         for start, end in self.placeholder_byte_ranges:
-            blank[start:end] = bytes(end - start)
-        return bytes(blank) == self.bytecode
+            masked_code[start:end] = bytes(end - start)
+        return bytes(masked_code) == self.bytecode
 
-    def file_at(self, counter: int) -> SourceFile:
+    def source_file_at_pc(self, counter: int) -> SourceFile:
         """Return the source file that a program counter maps to."""
-        return self.files_by_pc.get(counter) or SourceFile(self.path, self.text)
+        return self.files_by_pc.get(counter) or SourceFile(
+            self.source_path, self.source_lines
+        )
 
     def statement_locations_by_pc(self) -> dict[int, tuple[str, int]]:
         """Map each program counter that belongs to a statement to its (path, line)."""
         return {
-            counter: (self.file_at(counter).path, line)
-            for counter, line in self.line_numbers_by_pc.items()
-            if counter not in self.headers
+            pc: (self.source_file_at_pc(pc).path, line)
+            for pc, line in self.line_numbers_by_pc.items()
+            if pc not in self.pcs_outside_function_bodies
         }
 
     def describe_failure(
@@ -134,71 +138,68 @@ class SourceMap:
         if self.find_failing_line is not None:
             failure = self.find_failing_line(counters, output)
             return _format_location(*failure) if failure else None
-        counter = self._failure_program_counter(counters)
-        if counter is None:
+        pc = self._failure_program_counter(counters)
+        if pc is None:
             return None
-        mapped = (
-            counter
-            if counter in self.line_numbers_by_pc
-            else self._nearest_mapped_pc(counter)
-        )
-        if mapped is None or mapped not in counters:
+        mapped_pc = pc if pc in self.line_numbers_by_pc else self._nearest_mapped_pc(pc)
+        if mapped_pc is None or mapped_pc not in counters:
             # The nearest instruction with a source line was not executed, so its line
             # would mislead.
             return None
-        kind = self.failure_kinds_by_pc.get(counter, "")
+        kind = self.failure_kinds_by_pc.get(pc, "")
         return _format_location(
-            self.file_at(mapped), self.line_numbers_by_pc[mapped], kind
+            self.source_file_at_pc(mapped_pc), self.line_numbers_by_pc[mapped_pc], kind
         )
 
-    def describe_last_statement(self, counters: Sequence[int]) -> str | None:
-        """Describe the last statement that ran; `counters` are newest first."""
-        body_counters = (
-            at
-            for at in counters
-            if at in self.line_numbers_by_pc and at not in self.headers
+    def describe_last_statement(self, pcs: Sequence[int]) -> str | None:
+        """Describe the last statement that ran; `pcs` are newest first."""
+        body_pcs = (
+            pc
+            for pc in pcs
+            if pc in self.line_numbers_by_pc
+            and pc not in self.pcs_outside_function_bodies
         )
-        counter = next(body_counters, self._last_function_header_pc(counters))
-        if counter is None or counter not in self.line_numbers_by_pc:
+        last_pc = next(body_pcs, self._last_function_header_pc(pcs))
+        if last_pc is None or last_pc not in self.line_numbers_by_pc:
             return None
-        return _format_location(self.file_at(counter), self.line_numbers_by_pc[counter])
+        return _format_location(
+            self.source_file_at_pc(last_pc), self.line_numbers_by_pc[last_pc]
+        )
 
-    def _failure_program_counter(self, counters: Sequence[int]) -> int | None:
+    def _failure_program_counter(self, pcs: Sequence[int]) -> int | None:
         """Return the program counter that best explains a failure, or None.
 
         After a REVERT or INVALID, choose the last executed check that is listed in
         `self.failure_kinds_by_pc`. For other failures, or if `self.failure_kinds_by_pc`
         is empty, choose the last executed instruction that belongs to a statement.
         """
-        is_refusal = bool(counters) and self.bytecode[counters[0]] in FAILING_OPCODES
-        if self.failure_kinds_by_pc and is_refusal:
-            last = counters[:REVERT_SEARCH_STEPS]
-            marked = (
-                at
-                for at in last
-                if self.failure_kinds_by_pc.get(at, SHARED_REVERT_LABEL)
-                != SHARED_REVERT_LABEL
+        is_revert = bool(pcs) and self.bytecode[pcs[0]] in FAILING_OPCODES
+        if self.failure_kinds_by_pc and is_revert:
+            recent_pcs = pcs[:MAX_STEPS_SEARCHED_BEFORE_REVERT]
+            candidates = (
+                pc
+                for pc in recent_pcs
+                if self.failure_kinds_by_pc.get(pc, GENERIC_REVERT_FAILURE_KIND)
+                != GENERIC_REVERT_FAILURE_KIND
             )
         else:
-            body_counters = self.line_numbers_by_pc.keys() - self.headers
-            marked = (at for at in counters if at in body_counters)
-        return next(marked, self._last_function_header_pc(counters))
+            body_pcs = self.line_numbers_by_pc.keys() - self.pcs_outside_function_bodies
+            candidates = (pc for pc in pcs if pc in body_pcs)
+        return next(candidates, self._last_function_header_pc(pcs))
 
-    def _last_function_header_pc(self, counters: Sequence[int]) -> int | None:
+    def _last_function_header_pc(self, pcs: Sequence[int]) -> int | None:
         """Return the last executed program counter that maps to a function's header.
 
         A call fails in the header if its arguments are invalid, or if it sends ether to
         a non-payable function.
         """
-        return next((at for at in counters if at in self.headers), None)
+        return next((pc for pc in pcs if pc in self.pcs_outside_function_bodies), None)
 
-    def _nearest_mapped_pc(self, counter: int) -> int | None:
-        """Return the nearest program counter at or before `counter` that maps to a
+    def _nearest_mapped_pc(self, max_pc: int) -> int | None:
+        """Return the nearest program counter at or before `max_pc` that maps to a
         source line.
         """
-        return max(
-            (at for at in self.line_numbers_by_pc if at <= counter), default=None
-        )
+        return max((pc for pc in self.line_numbers_by_pc if pc <= max_pc), default=None)
 
 
 def _format_location(file: SourceFile, line: int, kind: str = "") -> str:
@@ -214,7 +215,7 @@ def find_source(name: str, near: Path) -> Path | None:
     searched only among the packages.
     """
     folders = [*near.absolute().parents[:MAX_PARENT_DIRS_SEARCHED], Path()]
-    for folder in (*folders, *(at / NPM_PACKAGES_FOLDER for at in folders)):
+    for folder in (*folders, *(parent / NPM_PACKAGES_FOLDER for parent in folders)):
         is_eligible = (
             NPM_PACKAGES_FOLDER in folder.parts or NPM_PACKAGES_FOLDER not in near.parts
         )
@@ -279,7 +280,7 @@ class CompiledContract:
             else ""
         )
         code = creation, known.bytecode.hex()
-        return cls(known.path, known.name, known.abi, *code, lambda: known)
+        return cls(known.source_path, known.name, known.abi, *code, lambda: known)
 
     @property
     def full_name(self) -> str:
@@ -294,22 +295,22 @@ class CompiledContract:
         return self.build_source_map()
 
     @cached_property
-    def _code_prefixes(self) -> tuple[bytes, bytes]:
+    def _bytecodes_before_placeholders(self) -> tuple[bytes, bytes]:
         return _code_before_placeholders(
             self.runtime_code_hex
         ), _code_before_placeholders(self.creation_code_hex)
 
     def matches_runtime_code(self, code: bytes) -> bool:
         """Return whether `code` is the deployed code of this contract."""
-        is_likely = bool(self.runtime_code_hex) and code.startswith(
-            self._code_prefixes[0]
+        has_prefix = bool(self.runtime_code_hex) and code.startswith(
+            self._bytecodes_before_placeholders[0]
         )
-        return is_likely and self.source_map.matches_code(code)
+        return has_prefix and self.source_map.matches_code(code)
 
     def matches_creation_code(self, code: bytes) -> bool:
         """Return whether `code` is this contract's creation code plus any arguments."""
         creation_map = (
-            code.startswith(self._code_prefixes[1])
+            code.startswith(self._bytecodes_before_placeholders[1])
             and self.source_map.creation_source_map
         )
         return bool(creation_map and creation_map.matches_code(code))

@@ -22,12 +22,12 @@ from typing import Any
 
 from chandlery.common.documents import (
     UnreadableInputError,
-    cache_folder,
     parse_json,
     read_json,
     read_text,
+    user_cache_subfolder,
 )
-from chandlery.common.install_info import install_hint
+from chandlery.common.install_info import pip_install_hint
 from chandlery.node.devchain.sources.files import (
     is_source_newer_than_output,
     write_cache_entry,
@@ -36,7 +36,7 @@ from chandlery.node.devchain.sources.solidity import disassemble
 from chandlery.node.devchain.sources.source_map import (
     BRANCH_KEYWORD_PATTERN,
     JUMPI,
-    MIN_CODE_BYTES,
+    MIN_CODE_BYTES_FOR_PREFIX_MATCH,
     CompiledContract,
     SourceFile,
     SourceMap,
@@ -60,12 +60,14 @@ is 0 unless the instruction maps to a top-level definition.
 """
 
 
-def vyper_contracts(document: Mapping[str, Any], near: Path) -> list[CompiledContract]:
+def contracts_from_vyper_output(
+    document: Mapping[str, Any], near: Path
+) -> list[CompiledContract]:
     """Return the contracts in Vyper output that was read from the file `near`.
 
     Raises ValueError, LookupError, TypeError or AttributeError for other documents.
     """
-    modules = _ModuleNumbering(near)
+    modules = _SourceIdRegistry(near)
     contracts = []
     for name, entry in document.items():
         if name == "version":
@@ -73,9 +75,11 @@ def vyper_contracts(document: Mapping[str, Any], near: Path) -> list[CompiledCon
         source_map = _build_contract_source_map(name, entry, modules)
         contract = CompiledContract.from_source_map(source_map)
         creation = entry["bytecode"].removeprefix("0x")
-        changed = partial(_changed_sources, name, near)
+        find_changed = partial(_changed_sources, name, near)
         contracts.append(
-            replace(contract, creation_code_hex=creation, find_changed_sources=changed)
+            replace(
+                contract, creation_code_hex=creation, find_changed_sources=find_changed
+            )
         )
     return contracts
 
@@ -83,7 +87,9 @@ def vyper_contracts(document: Mapping[str, Any], near: Path) -> list[CompiledCon
 def _changed_sources(name: str, output: Path) -> list[str]:
     """Return the contract's source files that are newer than the compiler's output."""
     project_files = (
-        at for at in module_paths({name: {}}, output) if "site-packages" not in at.parts
+        file
+        for file in source_and_import_paths({name: {}}, output)
+        if "site-packages" not in file.parts
     )
     return [
         _path_relative_to_cwd(path)
@@ -92,20 +98,20 @@ def _changed_sources(name: str, output: Path) -> list[str]:
     ]
 
 
-def module_paths(document: Mapping[str, Any], near: Path) -> list[Path]:
+def source_and_import_paths(document: Mapping[str, Any], near: Path) -> list[Path]:
     """Return the paths of the compiled sources and their imports, where found."""
-    modules = _ModuleNumbering(near)
+    modules = _SourceIdRegistry(near)
     for name in document:
         if name != "version":
             modules.register_contract(name)
-    return modules.paths
+    return modules.existing_source_paths
 
 
-class _ModuleNumbering:
+class _SourceIdRegistry:
     """Assigns each Vyper source file the number that the compiler's source maps use."""
 
-    def __init__(self, near: Path) -> None:
-        self._compiler_output_path = near
+    def __init__(self, artifact_path: Path) -> None:
+        self._compiler_output_path = artifact_path
         self._source_ids_by_path: dict[Path, int] = {}
         self._files_by_source_id: dict[int, SourceFile] = {}
 
@@ -120,38 +126,40 @@ class _ModuleNumbering:
         return self._register_file_and_imports(source_path, name, source_path.parent)
 
     @property
-    def paths(self) -> list[Path]:
+    def existing_source_paths(self) -> list[Path]:
         """The paths of all files that were found."""
         return [path for path in self._source_ids_by_path if path.is_file()]
 
-    def get(self, number: int) -> SourceFile | None:
+    def get_source_file(self, number: int) -> SourceFile | None:
         """Return the file with this number, or None if it was not found."""
         return self._files_by_source_id.get(number)
 
     def _assign_source_id(self, path: Path, file: SourceFile) -> int:
-        number = self._source_ids_by_path.setdefault(
+        source_id = self._source_ids_by_path.setdefault(
             path, len(self._source_ids_by_path)
         )
-        self._files_by_source_id.setdefault(number, file)
-        return number
+        self._files_by_source_id.setdefault(source_id, file)
+        return source_id
 
     def _register_file_and_imports(
-        self, path: Path, display_path: str, top: Path
+        self, path: Path, display_path: str, contract_dir: Path
     ) -> int:
         resolved = path.resolve()
         is_known = resolved in self._source_ids_by_path
-        number = self._assign_source_id(
+        source_id = self._assign_source_id(
             resolved, SourceFile(display_path, _read_source_lines(path))
         )
         if not is_known and path.suffix != ".json":
-            text = "\n".join(self._files_by_source_id[number].text)
+            text = "\n".join(self._files_by_source_id[source_id].lines)
             for module in _parse_imports(text):
-                self._follow_import(path.parent, top, *module)
-        return number
+                self._follow_import(path.parent, contract_dir, *module)
+        return source_id
 
-    def _follow_import(self, folder: Path, top: Path, dots: int, module: str) -> None:
+    def _follow_import(
+        self, folder: Path, contract_dir: Path, dots: int, module: str
+    ) -> None:
         module_path = module.replace(".", "/")
-        search_dirs = [top, Path(), *map(Path, sys.path)]
+        search_dirs = [contract_dir, Path(), *map(Path, sys.path)]
         if dots:
             search_dirs = [folder / ("../" * (dots - 1))]
         for suffix in IMPORT_FILE_SUFFIXES:
@@ -159,7 +167,7 @@ class _ModuleNumbering:
                 path = search_dir / (module_path + suffix)
                 if path.is_file():
                     self._register_file_and_imports(
-                        path, _path_relative_to_cwd(path), top
+                        path, _path_relative_to_cwd(path), contract_dir
                     )
                     return
 
@@ -183,27 +191,27 @@ def _path_relative_to_cwd(path: Path) -> str:
 
 
 def _build_contract_source_map(
-    name: str, entry: Mapping[str, Any], modules: _ModuleNumbering
+    name: str, entry: Mapping[str, Any], modules: _SourceIdRegistry
 ) -> SourceMap:
     main_module = modules.register_contract(name)
     # Up to Vyper 0.3, there is only a map of the runtime code.
     runtime = entry.get("source_map_runtime") or entry["source_map"]
     creation = entry["source_map"] if "source_map_runtime" in entry else None
-    described: dict[str, Any] = {
+    extra_fields: dict[str, Any] = {
         "name": Path(name).stem,
         "abi": tuple(entry.get("abi", ())),
     }
     creation_map = None
     if creation is not None:
         creation_map = _build_bytecode_source_map(
-            name, entry["bytecode"], creation, (main_module, modules), described
+            name, entry["bytecode"], creation, (main_module, modules), extra_fields
         )
     code = entry["bytecode_runtime"]
-    if len(code) < 2 * MIN_CODE_BYTES:
+    if len(code) < 2 * MIN_CODE_BYTES_FOR_PREFIX_MATCH:
         raise ValueError(f"{name} has no runtime code")
-    described["creation_source_map"] = creation_map
+    extra_fields["creation_source_map"] = creation_map
     return _build_bytecode_source_map(
-        name, code, runtime, (main_module, modules), described
+        name, code, runtime, (main_module, modules), extra_fields
     )
 
 
@@ -211,51 +219,57 @@ def _build_bytecode_source_map(
     name: str,
     code: str,
     positions: Mapping[str, Any],
-    modules: tuple[int, _ModuleNumbering],
-    described: Mapping[str, Any],
+    modules: tuple[int, _SourceIdRegistry],
+    extra_fields: Mapping[str, Any],
 ) -> SourceMap:
     main_module, module_table = modules
-    source_ranges = {int(at): w for at, w in positions["pc_pos_map"].items() if w}
+    source_ranges = {
+        int(key): span for key, span in positions["pc_pos_map"].items() if span
+    }
     nodes = positions.get("pc_ast_map") or {}
-    numbers = {int(at): node[0] for at, node in nodes.items()}
+    source_ids = {int(key): node[0] for key, node in nodes.items()}
     lines, files = {}, {}
     spans: dict[int, SourceSpan] = {}
     for counter, (line, column, last_line, end) in source_ranges.items():
-        number = numbers.get(counter, main_module)
-        file = module_table.get(number)
+        number = source_ids.get(counter, main_module)
+        file = module_table.get_source_file(number)
         if file is None or (
-            line == last_line and _is_bare_variable_name(file.text, line, column, end)
+            line == last_line and _is_bare_variable_name(file.lines, line, column, end)
         ):
             continue
         lines[counter] = int(line)
         if number != main_module:
             files[counter] = file
         spans[counter] = (number, int(line), int(last_line) if column == 0 else 0)
-    raw = bytes.fromhex(code.removeprefix("0x"))
-    branches, pushed = {}, 0
-    for pc, opcode, _, number in disassemble(raw):
+    bytecode = bytes.fromhex(code.removeprefix("0x"))
+    branches, last_operand = {}, 0
+    for pc, opcode, _, number in disassemble(bytecode):
         if opcode == JUMPI and pc in lines:
             line, column, *_ = source_ranges[pc]
             text = (
-                files.get(pc) or module_table.get(main_module) or SourceFile(name)
-            ).text
+                files.get(pc)
+                or module_table.get_source_file(main_module)
+                or SourceFile(name)
+            ).lines
             if line <= len(text) and BRANCH_KEYWORD_PATTERN.match(
                 text[line - 1][column:]
             ):
-                branches[pc] = column, pushed
-        pushed = number
+                branches[pc] = column, last_operand
+        last_operand = number
     return SourceMap(
-        path=name,
-        bytecode=raw,
+        source_path=name,
+        bytecode=bytecode,
         branches_by_pc=branches,
         line_numbers_by_pc=lines,
         failure_kinds_by_pc={
-            int(at): str(w) for at, w in positions["error_map"].items()
+            int(key): str(kind) for key, kind in positions["error_map"].items()
         },
-        text=(module_table.get(main_module) or SourceFile(name)).text,
+        source_lines=(
+            module_table.get_source_file(main_module) or SourceFile(name)
+        ).lines,
         files_by_pc=files,
-        headers=_definition_program_counters(spans),
-        **described,
+        pcs_outside_function_bodies=_pcs_outside_function_bodies(spans),
+        **extra_fields,
     )
 
 
@@ -270,28 +284,30 @@ def _is_bare_variable_name(
     return line <= len(text) and text[line - 1][column:end].isidentifier()
 
 
-def _definition_program_counters(spans: Mapping[int, SourceSpan]) -> frozenset[int]:
+def _pcs_outside_function_bodies(spans: Mapping[int, SourceSpan]) -> frozenset[int]:
     """Return the program counters that map to a whole definition, not to a statement.
 
     A definition is a module, a function, or the getter of a public variable. For a very
     short function, such as `return self.x`, the source map may point only to the whole
     function. Such a function counts as a statement, so it is left out of the result.
     """
-    tops = {
+    definitions = {
         (file, line, last) for file, line, last in spans.values() if last > line > 1
     }
-    header_lines = {(file, line) for file, line, _ in tops}
+    header_lines = {(file, line) for file, line, _ in definitions}
     inner_lines = {
         (file, line) for file, line, last in spans.values() if not last
     } - header_lines
     with_statements = {
         (file, line)
-        for file, line, last in tops
-        if any((file, at) in inner_lines for at in range(line + 1, last + 1))
+        for file, line, last in definitions
+        if any(
+            (file, body_line) in inner_lines for body_line in range(line + 1, last + 1)
+        )
     }
     return frozenset(
-        counter
-        for counter, (file, line, last) in spans.items()
+        pc
+        for pc, (file, line, last) in spans.items()
         if (last and not last > line > 1) or (file, line) in with_statements
     )
 
@@ -328,26 +344,27 @@ def compile_vyper(
     """
     name = os.path.relpath(source, root)
     artifact_path = root.absolute() / "compiled.json"
-    read = {str(path.absolute()) for path in (source, *modules)}
-    files, contracts = _LOADED_CONTRACTS.get((artifact_path, name), ({}, []))
-    if read <= files.keys() and files == _source_file_hashes(files):
+    inputs = {str(path.absolute()) for path in (source, *modules)}
+    hashes, contracts = _LOADED_CONTRACTS.get((artifact_path, name), ({}, []))
+    if inputs <= hashes.keys() and hashes == _source_file_hashes(hashes):
         return contracts
-    cached = _cached_output(_cache_file_path(source), read)
+    cached = _read_cached_compiler_output(_cache_file_path(source), inputs)
     document = cached or _run_vyper(name, root)
-    files = _source_file_hashes(
-        read | {str(path) for path in module_paths(document, artifact_path)}
+    hashes = _source_file_hashes(
+        inputs
+        | {str(path) for path in source_and_import_paths(document, artifact_path)}
     )
     if cached is None:
-        entry = {"compiler": _compiler_version(), "files": files, "told": document}
+        entry = {"compiler": _compiler_version(), "files": hashes, "told": document}
         write_cache_entry(_cache_file_path(source), entry)
     if source.suffix == ".vyi":
         contracts = [make_abi_only_contract(name, tuple(document[name]["abi"]))]
     else:
         contracts = [
-            replace(at, find_changed_sources=list)
-            for at in vyper_contracts(document, artifact_path)
+            replace(contract, find_changed_sources=list)
+            for contract in contracts_from_vyper_output(document, artifact_path)
         ]
-    _LOADED_CONTRACTS[artifact_path, name] = files, contracts
+    _LOADED_CONTRACTS[artifact_path, name] = hashes, contracts
     return contracts
 
 
@@ -367,7 +384,7 @@ def _run_vyper(name: str, root: Path) -> dict[str, Any]:
         if program is None:
             raise SourcesError(
                 f"{name} has to be compiled, and there is no Vyper compiler: "
-                + install_hint("vyper")
+                + pip_install_hint("vyper")
             )
         command = [program]
     is_interface = name.endswith(".vyi")
@@ -396,7 +413,7 @@ def _compiler_version() -> str:
 
 def _cache_file_path(source: Path) -> Path:
     name = hashlib.sha256(str(source.absolute()).encode()).hexdigest()[:32]
-    return cache_folder("vyper") / f"{name}.json"
+    return user_cache_subfolder("vyper") / f"{name}.json"
 
 
 def _source_file_hashes(files: Iterable[str]) -> dict[str, str]:
@@ -409,13 +426,13 @@ def _source_file_hashes(files: Iterable[str]) -> dict[str, str]:
     return digests
 
 
-def _cached_output(path: Path, read: set[str]) -> dict[str, Any] | None:
+def _read_cached_compiler_output(path: Path, inputs: set[str]) -> dict[str, Any] | None:
     """Return the cached compiler output if all of its inputs are unchanged."""
     try:
         cached = read_json(path, MAX_COMPILER_OUTPUT_BYTES, MAX_JSON_DEPTH)
-        files: Mapping[str, str] = cached["files"]
-        is_same = cached["compiler"] == _compiler_version() and read <= files.keys()
-        if is_same and files == _source_file_hashes(files):
+        hashes: Mapping[str, str] = cached["files"]
+        is_same = cached["compiler"] == _compiler_version() and inputs <= hashes.keys()
+        if is_same and hashes == _source_file_hashes(hashes):
             return dict(cached["told"])
     except (UnreadableInputError, LookupError, TypeError, AttributeError):
         pass

@@ -28,16 +28,16 @@ from chandlery.node.chain.block import (
     bloom_bits,
     encode_receipt,
 )
-from chandlery.node.chain.contracts import VALIDATOR_CONTRACT, read_validators
+from chandlery.node.chain.contracts import VALIDATOR_CONTRACT_ADDRESS, read_validators
 from chandlery.node.chain.hardforks import GAS_PER_BLOB, BlobRules, Hardfork
 from chandlery.node.chain.transaction import Authorization, Transaction
 from chandlery.node.chain.validators import ValidatorSet
 from chandlery.node.execution.executor import (
     BEACON_ROOTS_CONTRACT,
     BLOCK_HASH_HISTORY_CONTRACT,
-    CONSOLIDATIONS_CONTRACT,
+    CONSOLIDATION_REQUEST_CONTRACT,
     SYSTEM_ADDRESS,
-    WITHDRAWALS_CONTRACT,
+    WITHDRAWAL_REQUEST_CONTRACT,
     BlockEnv,
     ErrorKind,
     ExecutionResult,
@@ -45,8 +45,8 @@ from chandlery.node.execution.executor import (
     ExecutorFailed,
 )
 from chandlery.node.execution.reference.machine import (
-    DEEP_RECURSION,
     MAX_WORD,
+    RECURSION_LIMIT_RAISER,
     BlockContext,
     CodeTooLarge,
     ReferenceComputation,
@@ -55,31 +55,31 @@ from chandlery.node.execution.reference.machine import (
 )
 from chandlery.node.execution.reference.opcodes import Message
 from chandlery.node.execution.reference.store import StateStore, StoredBlockRecord
-from chandlery.node.execution.reference.world import StoreAdditions, WorldState
+from chandlery.node.execution.reference.world import StateTrieUpdate, WorldState
 from chandlery.node.execution.validation import (
     DELEGATION_PREFIX,
     MAX_NONCE,
     TransactionError,
     ValidatedTransaction,
-    floor_gas,
+    calldata_floor_gas,
     intrinsic_gas,
-    is_delegation,
+    is_delegation_code,
     validate_for_block,
-    validate_stateful,
+    validate_tx_stateful,
 )
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.secp256k1 import (
     HALF_CURVE_ORDER,
     SignatureError,
-    recover,
+    recover_signer_address,
 )
-from chandlery.node.primitives.trie import list_root
+from chandlery.node.primitives.trie import ordered_trie_root
 from chandlery.node.primitives.types import ZERO_ADDRESS, ZERO_HASH, Address, Hash32
 
 REFUND_QUOTIENT = 5
-REFUND_AUTHORIZATION = 25_000 - 12_500
+GAS_REFUND_PER_AUTHORIZATION = 25_000 - 12_500
 
-ERROR_MESSAGES: dict[type[Exception], str] = {
+ERROR_MESSAGES_BY_EXCEPTION: dict[type[Exception], str] = {
     exceptions.Revert: "revert",
     exceptions.OutOfGas: "out of gas",
     exceptions.InsufficientStack: "stack underflow",
@@ -112,21 +112,21 @@ def run_transaction(
     state: ReferenceState, admitted: ValidatedTransaction
 ) -> TransactionOutcome:
     """Execute a valid transaction and finalize its state changes."""
-    with DEEP_RECURSION:
+    with RECURSION_LIMIT_RAISER:
         return _execute_transaction(state, admitted)
 
 
 def _execute_transaction(
-    state: ReferenceState, admitted: ValidatedTransaction
+    state: ReferenceState, validated: ValidatedTransaction
 ) -> TransactionOutcome:
-    tx, sender = admitted.tx, admitted.sender
+    tx, sender = validated.tx, validated.sender
     world = state.world
     base_fee = state.execution_context.base_fee_per_gas
     price = tx.effective_gas_price(base_fee)
-    blobs = tx.blob_gas * state.blob_base_fee
-    world.add_balance(sender, -tx.gas_limit * price - blobs)
+    blob_fee = tx.blob_gas * state.blob_base_fee
+    world.add_balance(sender, -tx.gas_limit * price - blob_fee)
     state.increment_nonce(sender)
-    frame = run_message(state, admitted, price)
+    frame = run_message(state, validated, price)
     gas_used = gas_used_after_refunds(tx, frame, state.execution_context.rules.fork)
     _credit_balance(world, sender, (tx.gas_limit - gas_used) * price)
     _credit_balance(world, state.coinbase, gas_used * (price - base_fee))
@@ -137,7 +137,9 @@ def _execute_transaction(
 
 
 def _credit_balance(world: WorldState, address: Address, amount: int) -> None:
-    world.add_balance(address, min(amount, MAX_WORD - world.get(address).balance))
+    world.add_balance(
+        address, min(amount, MAX_WORD - world.account_or_empty(address).balance)
+    )
 
 
 def run_message(
@@ -149,12 +151,12 @@ def run_message(
     """
     tx, sender = admitted.tx, admitted.sender
     context = CancunTransactionContext(price, sender, tx.blob_hashes)
-    _warm_addresses(state, tx, sender)
+    _prewarm_addresses_and_slots(state, tx, sender)
     refund = sum(
         _apply_authorization(state, authorization)
         for authorization in tx.authorizations
     )
-    message = _build_message(state, tx, sender, refund)
+    message = _build_evm_message(state, tx, sender, refund)
     if not message.is_create:
         return state.computation_class.apply_message(state, message, context)
     state.mark_address_warm(message.storage_address)
@@ -170,27 +172,29 @@ def frame_outcome(frame: Any, gas_used: int) -> TransactionOutcome:
     """Convert a finished call frame to a transaction outcome."""
     error = ""
     if frame._error is not None:
-        error = error_message(frame._error)
-    created = b""
+        error = geth_error_message(frame._error)
+    new_address = b""
     if frame.msg.is_create and not error:
-        created = frame.msg.storage_address
+        new_address = frame.msg.storage_address
     logs = tuple(
-        Log(at, tuple(Hash32(topic.to_bytes(32, "big")) for topic in topics), data)
-        for at, topics, data in frame.get_log_entries()
+        Log(address, tuple(Hash32(topic.to_bytes(32, "big")) for topic in topics), data)
+        for address, topics, data in frame.get_log_entries()
     )
-    return TransactionOutcome(gas_used, logs, created, frame.output, error, frame)
+    return TransactionOutcome(gas_used, logs, new_address, frame.output, error, frame)
 
 
 def gas_used_after_refunds(
     tx: Transaction, frame: Any, fork: Hardfork = Hardfork.PRAGUE
 ) -> int:
     """Return the gas used after refunds, but at least the EIP-7623 floor."""
-    used = tx.gas_limit - frame._gas_meter.gas_remaining
-    refund = min(frame.get_gas_refund(), used // REFUND_QUOTIENT)
-    return int(max(used - refund, floor_gas(tx.data, fork)))
+    gas_used = tx.gas_limit - frame._gas_meter.gas_remaining
+    refund = min(frame.get_gas_refund(), gas_used // REFUND_QUOTIENT)
+    return int(max(gas_used - refund, calldata_floor_gas(tx.data, fork)))
 
 
-def _warm_addresses(state: ReferenceState, tx: Transaction, sender: Address) -> None:
+def _prewarm_addresses_and_slots(
+    state: ReferenceState, tx: Transaction, sender: Address
+) -> None:
     state.mark_address_warm(sender)
     if state.execution_context.rules.fork >= Hardfork.SHANGHAI:
         # The coinbase address starts warm (EIP-3651).
@@ -203,7 +207,7 @@ def _warm_addresses(state: ReferenceState, tx: Transaction, sender: Address) -> 
             state.mark_storage_warm(address, int.from_bytes(slot, "big"))
 
 
-def _build_message(
+def _build_evm_message(
     state: ReferenceState, tx: Transaction, sender: Address, refund: int
 ) -> Message:
     fork = state.execution_context.rules.fork
@@ -216,7 +220,7 @@ def _build_message(
     else:
         code = state.get_code(tx.to)
         message = Message(gas, tx.to, sender, tx.value, tx.data, code)
-        if is_delegation(code) and fork >= Hardfork.PRAGUE:
+        if is_delegation_code(code) and fork >= Hardfork.PRAGUE:
             target = Address(code[len(DELEGATION_PREFIX) :])
             state.mark_address_warm(target)
             message.code = state.get_code(target)
@@ -237,11 +241,11 @@ def _apply_authorization(state: ReferenceState, authorization: Authorization) ->
         return 0
     state.mark_address_warm(authority)
     code = state.get_code(authority)
-    if code and not is_delegation(code):
+    if code and not is_delegation_code(code):
         return 0
     if state.get_nonce(authority) != authorization.nonce:
         return 0
-    refund = REFUND_AUTHORIZATION if state.account_exists(authority) else 0
+    refund = GAS_REFUND_PER_AUTHORIZATION if state.account_exists(authority) else 0
     if authorization.address == ZERO_ADDRESS:
         state.delete_code(authority)
     else:
@@ -263,12 +267,14 @@ def recover_authority(authorization: Authorization) -> Address:
         32, "big"
     )
     parity = bytes((authorization.y_parity,))
-    return recover(keccak256(b"\x05" + rlp.encode(fields)), signature_bytes + parity)
+    return recover_signer_address(
+        keccak256(b"\x05" + rlp.encode(fields)), signature_bytes + parity
+    )
 
 
-def error_message(error: Exception) -> str:
+def geth_error_message(error: Exception) -> str:
     """Return geth's error message for a failed frame, or "revert" for REVERT."""
-    return ERROR_MESSAGES.get(type(error), "execution failed")
+    return ERROR_MESSAGES_BY_EXCEPTION.get(type(error), "execution failed")
 
 
 SYSTEM_CALL_GAS = 30_000_000
@@ -304,15 +310,15 @@ class BlockExecution:
     bloom: int = 0
 
     def __post_init__(self) -> None:
-        self.state = ReferenceState(self.world_state, self.context)
-        self._system_call(BEACON_ROOTS_CONTRACT, PARENT_BEACON_BLOCK_ROOT)
-        self._system_call(BLOCK_HASH_HISTORY_CONTRACT, self.parent_hash)
+        self.evm_state = ReferenceState(self.world_state, self.context)
+        self._run_system_call(BEACON_ROOTS_CONTRACT, PARENT_BEACON_BLOCK_ROOT)
+        self._run_system_call(BLOCK_HASH_HISTORY_CONTRACT, self.parent_hash)
 
     def validate_gas_limit_and_fees(self, admitted: ValidatedTransaction) -> None:
         """Check a transaction's gas limit and fees against the block's gas limit and
         base fees. Raises TransactionError.
         """
-        context, blob_base_fee = self.context, self.state.blob_base_fee
+        context, blob_base_fee = self.context, self.evm_state.blob_base_fee
         validate_for_block(
             admitted.tx, context.base_fee_per_gas, context.gas_limit, blob_base_fee
         )
@@ -321,16 +327,16 @@ class BlockExecution:
         """Check a transaction against the block's limits and the sender's nonce,
         balance and code. Raises TransactionError.
         """
-        account = self.world_state.get(admitted.sender)
+        account = self.world_state.account_or_empty(admitted.sender)
         code = (
             b"" if admitted.is_impersonated else self.world_state.code(admitted.sender)
         )
-        validate_stateful(
+        validate_tx_stateful(
             admitted.tx,
             (account.nonce, account.balance, code),
             self.context.base_fee_per_gas,
             self.context.gas_limit,
-            self.state.blob_base_fee,
+            self.evm_state.blob_base_fee,
         )
 
     def has_room_for_transaction(self, admitted: ValidatedTransaction) -> bool:
@@ -340,11 +346,13 @@ class BlockExecution:
             return False
         return self.total_gas_used + tx.gas_limit <= self.context.gas_limit
 
-    def run(self, raw: bytes, admitted: ValidatedTransaction) -> TransactionOutcome:
+    def execute_transaction(
+        self, raw: bytes, admitted: ValidatedTransaction
+    ) -> TransactionOutcome:
         """Execute a transaction that has passed `validate_transaction` and
         `has_room_for_transaction`.
         """
-        outcome = run_transaction(self.state, admitted)
+        outcome = run_transaction(self.evm_state, admitted)
         self.total_gas_used += outcome.gas_used
         self.blob_gas_used += admitted.tx.blob_gas
         self.raw_transactions.append(raw)
@@ -364,11 +372,11 @@ class BlockExecution:
         return outcome
 
     @contextmanager
-    def time_limit(self, end: float) -> Iterator[None]:
+    def enforce_deadline(self, end: float) -> Iterator[None]:
         """Limit the execution time inside the `with` block. Raise ExecutionTimeout if
         the EVM is still running at `end`, a `time.monotonic` value.
         """
-        self.state.deadline = end
+        self.evm_state.deadline = end
         try:
             yield
         except TimeLimitExceeded:
@@ -376,50 +384,55 @@ class BlockExecution:
                 f"block {self.context.block_number} runs longer than its time limit"
             ) from None
         finally:
-            self.state.deadline = inf
+            self.evm_state.deadline = inf
 
     def try_execute_transaction(
         self, raw: bytes, admitted: ValidatedTransaction, time_s: float
     ) -> None:
         """Run a transaction while building a block, and undo its changes if it times
-        out or crashes the EVM. In both cases, raise TransactionError (UNBUILDABLE).
+        out or crashes the EVM. In both cases, raise TransactionError
+        (TIMED_OUT_OR_CRASHED).
         """
-        self.state.deadline = time.monotonic() + time_s
+        self.evm_state.deadline = time.monotonic() + time_s
         try:
-            self.run(raw, admitted)
+            self.execute_transaction(raw, admitted)
         except TimeLimitExceeded:
             self.world_state.abandon_transaction()
             raise TransactionError(
-                ErrorKind.UNBUILDABLE, f"ran longer than {time_s:.1f} s"
+                ErrorKind.TIMED_OUT_OR_CRASHED, f"ran longer than {time_s:.1f} s"
             ) from None
         except Exception as error:  # One transaction must never stop block production.
             self.world_state.abandon_transaction()
             raise TransactionError(
-                ErrorKind.UNBUILDABLE, f"{type(error).__name__}: {error}"
+                ErrorKind.TIMED_OUT_OR_CRASHED, f"{type(error).__name__}: {error}"
             ) from error
         finally:
-            self.state.deadline = inf
+            self.evm_state.deadline = inf
 
     def finish(
         self, parent_extra: bytes
-    ) -> tuple[ExecutionRoots, StoreAdditions, "BlockOutcome"]:
+    ) -> tuple[ExecutionRoots, StateTrieUpdate, "BlockOutcome"]:
         """Run the system calls that end a block, and compute the header's
         trie roots.
         """
-        self._system_call(WITHDRAWALS_CONTRACT, b"")
-        self._system_call(CONSOLIDATIONS_CONTRACT, b"")
-        sealed = self.world_state.compute_root_and_new_nodes()
+        self._run_system_call(WITHDRAWAL_REQUEST_CONTRACT, b"")
+        self._run_system_call(CONSOLIDATION_REQUEST_CONTRACT, b"")
+        additions = self.world_state.compute_root_and_new_nodes()
         validators = self._read_validator_set()
-        extra = ValidatorSet(validators).digest if validators else parent_extra
+        extra_data = ValidatorSet(validators).digest if validators else parent_extra
         roots = ExecutionRoots(
-            header_state_root(self.world_state, sealed),
-            list_root(self.raw_transactions),
-            list_root(self.receipts),
+            state_root_for_header(self.world_state, additions),
+            ordered_trie_root(self.raw_transactions),
+            ordered_trie_root(self.receipts),
             self.bloom.to_bytes(BLOOM_BYTES, "big"),
             self.total_gas_used,
-            extra,
+            extra_data,
         )
-        return roots, sealed, BlockOutcome(validators, self._touched_senders())
+        return (
+            roots,
+            additions,
+            BlockOutcome(validators, self._sender_nonces_and_balances()),
+        )
 
     def _read_validator_set(self) -> tuple[Address, ...] | None:
         # A development chain that was forked from a remote chain does not use the
@@ -427,15 +440,18 @@ class BlockExecution:
         if self.world_state.is_forked:
             return None
         return read_validators(
-            lambda slot: self.world_state.slot(VALIDATOR_CONTRACT, slot)
+            lambda slot: self.world_state.slot(VALIDATOR_CONTRACT_ADDRESS, slot)
         )
 
-    def _touched_senders(self) -> tuple[tuple[Address, int, int], ...]:
-        accounts = [(at, self.world_state.get(at)) for at in self.senders]
-        return tuple((at, a.nonce, a.balance) for at, a in accounts)
+    def _sender_nonces_and_balances(self) -> tuple[tuple[Address, int, int], ...]:
+        accounts = [
+            (sender, self.world_state.account_or_empty(sender))
+            for sender in self.senders
+        ]
+        return tuple((sender, a.nonce, a.balance) for sender, a in accounts)
 
-    def _system_call(self, address: Address, data: bytes) -> None:
-        if error := call_system_contract(self.state, address, data):
+    def _run_system_call(self, address: Address, data: bytes) -> None:
+        if error := call_system_contract(self.evm_state, address, data):
             raise ExecutorFailed(
                 f"the system contract 0x{address.hex()} failed: {error!r}; "
                 "its code in the genesis is not the code that its EIP specifies"
@@ -451,19 +467,19 @@ def call_system_contract(
     fork that introduces the contract. Checking for code is not enough, because an
     imported state dump may contain the contract before that fork.
     """
-    since = Hardfork.CANCUN if at == BEACON_ROOTS_CONTRACT else Hardfork.PRAGUE
+    min_fork = Hardfork.CANCUN if at == BEACON_ROOTS_CONTRACT else Hardfork.PRAGUE
     code = state.world.code(at)
-    if not code or state.execution_context.rules.fork < since:
+    if not code or state.execution_context.rules.fork < min_fork:
         return None
     message = Message(SYSTEM_CALL_GAS, at, SYSTEM_ADDRESS, 0, data, code)
     context = CancunTransactionContext(gas_price=0, origin=SYSTEM_ADDRESS)
-    with DEEP_RECURSION:
+    with RECURSION_LIMIT_RAISER:
         frame = ReferenceComputation.apply_message(state, message, context)
     state.world.end_transaction()
     return frame.error if frame.is_error else None
 
 
-def header_state_root(world: WorldState, sealed: StoreAdditions) -> Hash32:
+def state_root_for_header(world: WorldState, sealed: StateTrieUpdate) -> Hash32:
     """Return the state root for a block header. It is zero on a chain that was forked
     from a remote one, because the root of the complete state is unknown.
     """
@@ -485,12 +501,12 @@ class UncommittedBlock(NamedTuple):
     """
 
     block: Block
-    sealed: StoreAdditions
+    sealed: StateTrieUpdate
     world: WorldState
     executed: ExecutionResult
 
     @property
-    def head(self) -> StoredBlockRecord:
+    def block_record(self) -> StoredBlockRecord:
         """The record that the store will keep for this block once it is committed."""
         header = self.block.header
         return StoredBlockRecord(
@@ -503,21 +519,21 @@ def block_context(
 ) -> BlockContext:
     """Return the EVM's block context for a block that runs on the state `root`."""
 
-    def ancestor(height: int) -> bytes:
+    def block_hash_at(height: int) -> bytes:
         try:
-            return store.digest_at(height - store.number_ahead)
+            return store.digest_at(height - store.block_number_offset)
         except KeyError:
             return b""
 
     return BlockContext(
         coinbase=env.coinbase,
         timestamp=env.timestamp,
-        block_number=env.number + store.number_ahead,
+        block_number=env.number + store.block_number_offset,
         gas_limit=env.gas_limit,
         base_fee_per_gas=env.base_fee_per_gas,
         mix_hash=env.prev_randao,
         chain_id=chain_id,
-        block_hash_at=ancestor,
+        block_hash_at_height=block_hash_at,
         rules=store.rules_at(root, env.number),
         excess_blob_gas=env.excess_blob_gas,
     )
@@ -543,8 +559,8 @@ def root_mismatches(roots: ExecutionRoots, claimed: Sequence[object]) -> str:
     description of the differences, or "" if there are none.
     """
     return ", ".join(
-        f"{name.replace('_', ' ')} is {_format_value(actual)}, not "
-        f"{_format_value(claim)}"
+        f"{name.replace('_', ' ')} is {_format_header_field(actual)}, not "
+        f"{_format_header_field(claim)}"
         for name, actual, claim in zip(
             ExecutionRoots._fields, roots, claimed, strict=True
         )
@@ -552,7 +568,7 @@ def root_mismatches(roots: ExecutionRoots, claimed: Sequence[object]) -> str:
     )
 
 
-def _format_value(value: object) -> str:
+def _format_header_field(value: object) -> str:
     if not isinstance(value, bytes):
         return str(value)
     return (

@@ -44,7 +44,7 @@ from chandlery.node.execution.validation import PRAGUE_RULES
 from chandlery.node.primitives.trie import EMPTY_TRIE_ROOT
 from chandlery.node.primitives.types import Address, Hash32
 
-MAX_ANCESTORS = 256
+BLOCKHASH_WINDOW = 256
 MAX_WORD = 2**256 - 1
 """The largest possible balance. Only a development chain can reach it.
 
@@ -67,12 +67,12 @@ class BlockContext:
     base_fee_per_gas: int
     mix_hash: Hash32
     chain_id: int
-    block_hash_at: Callable[[int], bytes]
+    block_hash_at_height: Callable[[int], bytes]
     """Returns the block hash at a height, or empty bytes if it is unknown."""
     difficulty: int = 0
     excess_blob_gas: int = 0
     rules: EvmRules = PRAGUE_RULES
-    has_free_blobs: bool = False
+    has_zero_blob_base_fee: bool = False
     """Whether the BLOBBASEFEE opcode returns 0. This is set for an eth_call that has
     blobs but offers no blob fee.
     """
@@ -100,15 +100,17 @@ class ReferenceState(PragueState):
     @property
     def blob_base_fee(self) -> int:
         context = self.execution_context
-        if context.has_free_blobs:
+        if context.has_zero_blob_base_fee:
             return 0
-        return BlobRules.for_fork(context.rules.fork).base_fee(context.excess_blob_gas)
+        return BlobRules.for_fork(context.rules.fork).base_fee_per_blob_gas(
+            context.excess_blob_gas
+        )
 
     def get_ancestor_hash(self, block_number: int) -> Hash32:
         depth = self.execution_context.block_number - block_number
-        if not 1 <= depth <= MAX_ANCESTORS or block_number < 0:
+        if not 1 <= depth <= BLOCKHASH_WINDOW or block_number < 0:
             return Hash32(b"")
-        return Hash32(self.execution_context.block_hash_at(block_number))
+        return Hash32(self.execution_context.block_hash_at_height(block_number))
 
     # -- storage
 
@@ -117,7 +119,7 @@ class ReferenceState(PragueState):
     ) -> int:
         if from_journal:
             return self.world.slot(address, slot)
-        return self.world.original_slot(address, slot)
+        return self.world.original_slot_value(address, slot)
 
     def set_storage(self, address: Address, slot: int, value: int) -> None:
         self.world.set_slot(address, slot, value)
@@ -129,28 +131,30 @@ class ReferenceState(PragueState):
         return self.world.transient_storage.get((address, slot), b"")
 
     def set_transient_storage(self, address: Address, slot: int, value: bytes) -> None:
-        self.world.put_journaled(self.world.transient_storage, (address, slot), value)
+        self.world.set_item_with_undo(
+            self.world.transient_storage, (address, slot), value
+        )
 
     # -- accounts
 
     def get_balance(self, address: Address) -> int:
-        return self.world.get(address).balance
+        return self.world.account_or_empty(address).balance
 
     def set_balance(self, address: Address, balance: int) -> None:
         self.world.set_balance(address, balance)
 
     def delta_balance(self, address: Address, delta: int) -> None:
-        balance = self.world.get(address).balance + delta
+        balance = self.world.account_or_empty(address).balance + delta
         self.world.set_balance(address, balance & MAX_WORD)
 
     def get_nonce(self, address: Address) -> int:
-        return self.world.get(address).nonce
+        return self.world.account_or_empty(address).nonce
 
     def set_nonce(self, address: Address, nonce: int) -> None:
         self.world.set_nonce(address, nonce)
 
     def increment_nonce(self, address: Address) -> None:
-        self.world.set_nonce(address, self.world.get(address).nonce + 1)
+        self.world.set_nonce(address, self.world.account_or_empty(address).nonce + 1)
 
     def get_code(self, address: Address) -> bytes:
         return self.world.code(address)
@@ -159,7 +163,7 @@ class ReferenceState(PragueState):
         self.world.set_code(address, code)
 
     def get_code_hash(self, address: Address) -> Hash32:
-        return self.world.get(address).code_hash
+        return self.world.account_or_empty(address).code_hash
 
     def delete_code(self, address: Address) -> None:
         self.world.set_code(address, b"")
@@ -171,7 +175,7 @@ class ReferenceState(PragueState):
         """Return whether the address is occupied, so that no contract can be created
         there. It is occupied if it has code, a nonce or storage (EIP-7610).
         """
-        account = self.world.get(address)
+        account = self.world.account_or_empty(address)
         return (
             account.nonce != 0
             or account.code_hash != EMPTY_CODE_HASH
@@ -180,13 +184,13 @@ class ReferenceState(PragueState):
         )
 
     def account_exists(self, address: Address) -> bool:
-        return self.world.find(address) is not None
+        return self.world.find_account(address) is not None
 
     def touch_account(self, address: Address) -> None:
-        self.world.set_account(address, self.world.get(address))
+        self.world.set_account(address, self.world.account_or_empty(address))
 
     def account_is_empty(self, address: Address) -> bool:
-        return self.world.get(address).is_empty
+        return self.world.account_or_empty(address).is_empty
 
     # -- warm addresses and slots (EIP-2929)
 
@@ -198,14 +202,16 @@ class ReferenceState(PragueState):
 
     def mark_address_warm(self, address: Address) -> None:
         if address not in self.world.warm_addresses_and_slots:
-            self.world.put_journaled(self.world.warm_addresses_and_slots, address, True)
+            self.world.set_item_with_undo(
+                self.world.warm_addresses_and_slots, address, True
+            )
 
     def is_storage_warm(self, address: Address, slot: int) -> bool:
         return (address, slot) in self.world.warm_addresses_and_slots
 
     def mark_storage_warm(self, address: Address, slot: int) -> None:
         if (address, slot) not in self.world.warm_addresses_and_slots:
-            self.world.put_journaled(
+            self.world.set_item_with_undo(
                 self.world.warm_addresses_and_slots, (address, slot), True
             )
 
@@ -221,7 +227,7 @@ class ReferenceState(PragueState):
         """Do nothing, because changes persist unless they are reverted."""
 
 
-STEPS_PER_CLOCK_READ = 1_000
+OPCODES_PER_DEADLINE_CHECK = 1_000
 RESERVED_CODE_PREFIX = b"\xef"
 """The byte with which newly deployed code must not begin (EIP-3541)."""
 GAS_MEMORY_WORD = 3
@@ -244,24 +250,24 @@ class RecursionLimitRaiser:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._active_count = 0
+        self._active_context_count = 0
         self._previous_limit = 0
 
     def __enter__(self) -> None:
         with self._lock:
-            if not self._active_count:
+            if not self._active_context_count:
                 self._previous_limit = sys.getrecursionlimit()
             sys.setrecursionlimit(max(self._previous_limit, RECURSION_LIMIT))
-            self._active_count += 1
+            self._active_context_count += 1
 
     def __exit__(self, *_: object) -> None:
         with self._lock:
-            self._active_count -= 1
-            if not self._active_count:
+            self._active_context_count -= 1
+            if not self._active_context_count:
                 sys.setrecursionlimit(self._previous_limit)
 
 
-DEEP_RECURSION = RecursionLimitRaiser()
+RECURSION_LIMIT_RAISER = RecursionLimitRaiser()
 
 
 class CodeTooLarge(VMError):
@@ -312,18 +318,23 @@ class ReferenceComputation(PragueComputation):
         self.stack_dup = stack.dup
 
     def prepare_child_message(
-        self, gas: int, to: Any, value: int, data: Any, code: bytes, **more: Any
+        self, gas: int, to: Any, value: int, data: Any, code: bytes, **kwargs: Any
     ) -> Message:
         parent_msg = self.msg
         message = Message(
-            gas, to, more.get("sender") or parent_msg.storage_address, value, data, code
+            gas,
+            to,
+            kwargs.get("sender") or parent_msg.storage_address,
+            value,
+            data,
+            code,
         )
         message.depth = parent_msg.depth + 1
-        message.storage_address = more.get("create_address") or to
-        is_delegation = more.get("is_delegation", False)
-        message.code_address = to if is_delegation else more.get("code_address") or to
-        message.should_transfer_value = more.get("should_transfer_value", True)
-        message.is_static = more.get("is_static", False)
+        message.storage_address = kwargs.get("create_address") or to
+        is_delegation = kwargs.get("is_delegation", False)
+        message.code_address = to if is_delegation else kwargs.get("code_address") or to
+        message.should_transfer_value = kwargs.get("should_transfer_value", True)
+        message.is_static = kwargs.get("is_static", False)
         return message
 
     def extend_memory(self, start_position: int, size: int) -> None:
@@ -333,8 +344,8 @@ class ReferenceComputation(PragueComputation):
         end = start_position + size
         if end <= len(memory):
             return
-        before, after = len(memory) // 32, (end + 31) // 32
-        self.consume_gas(_memory_gas(after) - _memory_gas(before), "memory")
+        old_words, new_words = len(memory) // 32, (end + 31) // 32
+        self.consume_gas(_memory_gas(new_words) - _memory_gas(old_words), "memory")
         self._memory.extend(start_position, size)
 
     def memory_write(self, start_position: int, size: int, value: bytes) -> None:
@@ -442,10 +453,10 @@ class ReferenceComputation(PragueComputation):
         """
         deadline = self.state.deadline
         if deadline != inf:
-            needed = estimate_precompile_duration_s(
+            duration_s = estimate_precompile_duration_s(
                 precompile, self.msg.data, self.msg.gas
             )
-            if time.monotonic() + needed > deadline:
+            if time.monotonic() + duration_s > deadline:
                 raise TimeLimitExceeded
 
     def run(self) -> None:
@@ -457,7 +468,7 @@ class ReferenceComputation(PragueComputation):
             while True:
                 if time.monotonic() > self.state.deadline:
                     raise TimeLimitExceeded
-                for _ in range(STEPS_PER_CLOCK_READ):
+                for _ in range(OPCODES_PER_DEADLINE_CHECK):
                     pc = code.program_counter
                     code.program_counter = pc + 1
                     opcodes[padded[pc]](self)

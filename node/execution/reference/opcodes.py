@@ -68,7 +68,7 @@ from chandlery.node.execution.validation import PRAGUE_RULES
 from chandlery.node.primitives.types import Address
 
 STACK_LIMIT = 1_024
-CODE_CACHE_SIZE = 512
+JUMP_TARGET_CACHE_SIZE = 512
 PUSH1, PUSH32, JUMPDEST = 0x60, 0x7F, 0x5B
 CODE_END_PADDING = bytes(33)
 
@@ -135,15 +135,15 @@ class Message:
 class FrameCode:
     """A frame's code and program counter, with py-evm's interface."""
 
-    __slots__ = ("padded_code", "program_counter", "raw", "targets")
+    __slots__ = ("bytecode", "jump_targets", "padded_code", "program_counter")
 
     def __init__(self, code: bytes) -> None:
         self.program_counter = 0
-        self.raw = code
-        self.padded_code, self.targets = analyse_jump_targets(code)
+        self.bytecode = code
+        self.padded_code, self.jump_targets = analyse_jump_targets(code)
 
     def __len__(self) -> int:
-        return len(self.raw)
+        return len(self.bytecode)
 
     def __iter__(self) -> Iterator[int]:
         padded = self.padded_code
@@ -156,16 +156,16 @@ class FrameCode:
         """Read up to `size` bytes and advance the program counter."""
         start = self.program_counter
         self.program_counter = end = start + size
-        return self.raw[start:end]
+        return self.bytecode[start:end]
 
     def peek(self) -> int:
         """Return the next opcode, or STOP past the end of the code."""
         pc = self.program_counter
-        return self.raw[pc] if pc < len(self.raw) else 0
+        return self.bytecode[pc] if pc < len(self.bytecode) else 0
 
     def is_valid_opcode(self, position: int) -> bool:
         """Return whether a position is a valid target for JUMP and JUMPI."""
-        return position in self.targets
+        return position in self.jump_targets
 
     @contextmanager
     def seek(self, program_counter: int) -> Iterator["FrameCode"]:
@@ -178,7 +178,7 @@ class FrameCode:
         self.program_counter = saved_pc
 
 
-@lru_cache(CODE_CACHE_SIZE)
+@lru_cache(JUMP_TARGET_CACHE_SIZE)
 def analyse_jump_targets(code: bytes) -> tuple[bytes, frozenset[int]]:
     """Return the code padded with STOPs, and its valid jump targets."""
     targets = []
@@ -245,7 +245,7 @@ class Stack:
 
     def pop1_bytes(self) -> bytes:
         """Pop a value as minimal big-endian bytes. Raises InsufficientStack."""
-        return _to_bytes(self.pop1_int())
+        return _int_to_minimal_bytes(self.pop1_int())
 
     def pop_ints(self, count: int) -> tuple[int, ...]:
         """Pop `count` integers, topmost first. Raises InsufficientStack."""
@@ -258,7 +258,7 @@ class Stack:
 
     def pop_bytes(self, count: int) -> tuple[bytes, ...]:
         """Pop `count` values as bytes, topmost first. Raises InsufficientStack."""
-        return tuple(_to_bytes(value) for value in self.pop_ints(count))
+        return tuple(_int_to_minimal_bytes(value) for value in self.pop_ints(count))
 
     def swap(self, position: int) -> None:
         """Execute SWAPn. Raises InsufficientStack."""
@@ -276,21 +276,21 @@ class Stack:
         self.push_int(values[-position])
 
 
-def _to_bytes(value: int) -> bytes:
+def _int_to_minimal_bytes(value: int) -> bytes:
     return value.to_bytes((value.bit_length() + 7) // 8 or 1, "big")
 
 
 CLZ = 0x1E
 GAS_CLZ = 5
-P256VERIFY = 0x100
+P256VERIFY_ADDRESS = 0x100
 GAS_P256VERIFY = 6_900
 P256VERIFY_INPUT_BYTES = 160
 """The input size of the P256VERIFY precompile: the message hash, the signature's r and
 s, and the public key's x and y.
 """
-VALID_SIGNATURE_OUTPUT = (1).to_bytes(32, "big")
+P256VERIFY_SUCCESS_OUTPUT = (1).to_bytes(32, "big")
 MIN_GAS_MODEXP = 500
-MAX_MODEXP_BYTES = 1_024
+MAX_MODEXP_OPERAND_BYTES = 1_024
 """Maximum length of MODEXP's base, exponent and modulus (EIP-7823)."""
 MODEXP_HEADER_BYTES = 96
 
@@ -307,8 +307,10 @@ def modexp(frame: Any) -> Any:
     """Run MODEXP at Osaka's prices. Raises VMError if an operand is too long."""
     if frame.get_gas_remaining() < MIN_GAS_MODEXP:
         raise OutOfGas("MODEXP")
-    if max(extract_lengths(frame.msg.data_as_bytes)) > MAX_MODEXP_BYTES:
-        raise VMError(f"MODEXP takes numbers of at most {MAX_MODEXP_BYTES} bytes")
+    if max(extract_lengths(frame.msg.data_as_bytes)) > MAX_MODEXP_OPERAND_BYTES:
+        raise VMError(
+            f"MODEXP takes numbers of at most {MAX_MODEXP_OPERAND_BYTES} bytes"
+        )
     return py_evm_modexp(frame, gas_calculator=modexp_gas)
 
 
@@ -332,7 +334,7 @@ def p256verify(frame: Any) -> Any:
     """
     frame.consume_gas(GAS_P256VERIFY, "P256VERIFY")
     frame.output = (
-        VALID_SIGNATURE_OUTPUT
+        P256VERIFY_SUCCESS_OUTPUT
         if _is_valid_p256_signature(frame.msg.data_as_bytes)
         else b""
     )
@@ -343,7 +345,7 @@ def _is_valid_p256_signature(data: bytes) -> bool:
     if len(data) != P256VERIFY_INPUT_BYTES:
         return False
     digest, *signature_parts = (
-        data[at : at + 32] for at in range(0, P256VERIFY_INPUT_BYTES, 32)
+        data[i : i + 32] for i in range(0, P256VERIFY_INPUT_BYTES, 32)
     )
     r, s, x, y = (int.from_bytes(word, "big") for word in signature_parts)
     try:
@@ -354,7 +356,7 @@ def _is_valid_p256_signature(data: bytes) -> bool:
     return True
 
 
-Opcode = Callable[[Any], None]
+OpcodeHandler = Callable[[Any], None]
 OPCODES_BY_FORK = {
     Hardfork.LONDON: LONDON_OPCODES,
     Hardfork.PARIS: PARIS_OPCODES,
@@ -377,29 +379,29 @@ CREATE, CREATE2 = 0xF0, 0xF5
 GAS_BASE, GAS_VERY_LOW, GAS_MID, GAS_HIGH, GAS_JUMPDEST = 2, 3, 8, 10, 1
 
 
-def _with_gas_cost(logic: Opcode, gas: int) -> Opcode:
+def _wrap_with_gas_charge(logic: OpcodeHandler, gas: int) -> OpcodeHandler:
     """Wrap an opcode's logic so that it first charges a constant amount of gas."""
 
     def run(frame: Any) -> None:
         meter = frame._gas_meter
-        left = meter.gas_remaining - gas
-        if left < 0:
+        gas_left = meter.gas_remaining - gas
+        if gas_left < 0:
             raise OutOfGas("out of gas")
-        meter.gas_remaining = left
+        meter.gas_remaining = gas_left
         logic(frame)
 
     return run
 
 
-def _push(size: int) -> Opcode:
+def _push(size: int) -> OpcodeHandler:
     gas = GAS_VERY_LOW if size else GAS_BASE
 
     def push(frame: Any) -> None:
         meter = frame._gas_meter
-        left = meter.gas_remaining - gas
-        if left < 0:
+        gas_left = meter.gas_remaining - gas
+        if gas_left < 0:
             raise OutOfGas("PUSH")
-        meter.gas_remaining = left
+        meter.gas_remaining = gas_left
         values = frame._stack.values
         if len(values) >= STACK_LIMIT:
             raise FullStack("PUSH")
@@ -411,7 +413,7 @@ def _push(size: int) -> Opcode:
     return push
 
 
-def _dup(position: int) -> Opcode:
+def _dup(position: int) -> OpcodeHandler:
     def dup(frame: Any) -> None:
         values = frame._stack.values
         if len(values) < position:
@@ -420,10 +422,10 @@ def _dup(position: int) -> Opcode:
             raise FullStack("DUP")
         values.append(values[-position])
 
-    return _with_gas_cost(dup, GAS_VERY_LOW)
+    return _wrap_with_gas_charge(dup, GAS_VERY_LOW)
 
 
-def _swap(position: int) -> Opcode:
+def _swap(position: int) -> OpcodeHandler:
     other = -position - 1
 
     def swap(frame: Any) -> None:
@@ -432,7 +434,7 @@ def _swap(position: int) -> Opcode:
             raise InsufficientStack("SWAP")
         values[-1], values[other] = values[other], values[-1]
 
-    return _with_gas_cost(swap, GAS_VERY_LOW)
+    return _wrap_with_gas_charge(swap, GAS_VERY_LOW)
 
 
 def _pop(frame: Any) -> None:
@@ -459,7 +461,7 @@ def _jumpi(frame: Any) -> None:
 
 
 def _jump_to(code: Any, target: int) -> None:
-    if target not in code.targets:
+    if target not in code.jump_targets:
         raise InvalidJumpDestination("no JUMPDEST")
     code.program_counter = target
 
@@ -468,7 +470,7 @@ def _jumpdest(frame: Any) -> None:
     """Execute JUMPDEST, which has no effect."""
 
 
-def _check_initcode(data: CreateOpcodeStackData, max_bytes: int) -> None:
+def _check_initcode_size(data: CreateOpcodeStackData, max_bytes: int) -> None:
     if data.memory_length > max_bytes:
         raise OutOfGas("initcode is too large")
 
@@ -486,7 +488,7 @@ class Create(CreateEIP3860):
         self.max_initcode_bytes = most
 
     def get_gas_cost(self, data: CreateOpcodeStackData) -> int:
-        _check_initcode(data, self.max_initcode_bytes)
+        _check_initcode_size(data, self.max_initcode_bytes)
         return int(super().get_gas_cost(data))
 
 
@@ -503,18 +505,18 @@ class Create2(Create2EIP3860):
         self.max_initcode_bytes = most
 
     def get_gas_cost(self, data: CreateOpcodeStackData) -> int:
-        _check_initcode(data, self.max_initcode_bytes)
+        _check_initcode_size(data, self.max_initcode_bytes)
         return int(super().get_gas_cost(data))
 
 
 @lru_cache(maxsize=16)
-def opcode_table(rules: EvmRules) -> list[Opcode]:
+def opcode_table(rules: EvmRules) -> list[OpcodeHandler]:
     """Return the table of opcode implementations, indexed by byte value."""
-    table: list[Opcode] = [InvalidOpcode(value) for value in range(256)]
+    table: list[OpcodeHandler] = [InvalidOpcode(value) for value in range(256)]
     for value, entry in OPCODES_BY_FORK[rules.fork].items():
         opcode = getattr(entry, "__wrapped__", entry)
         if isinstance(opcode, _FastOpcode):
-            opcode = _with_gas_cost(opcode.logic_fn, opcode.gas_cost)
+            opcode = _wrap_with_gas_charge(opcode.logic_fn, opcode.gas_cost)
         elif isinstance(opcode, OpcodeAPI):
             # Store the bound method, because calling the object itself would go through
             # an extra C function.
@@ -526,12 +528,12 @@ def opcode_table(rules: EvmRules) -> list[Opcode]:
     for position in range(1, 17):
         table[DUP1 + position - 1] = _dup(position)
         table[SWAP1 + position - 1] = _swap(position)
-    table[POP] = _with_gas_cost(_pop, GAS_BASE)
-    table[JUMP] = _with_gas_cost(_jump, GAS_MID)
-    table[JUMPI] = _with_gas_cost(_jumpi, GAS_HIGH)
-    table[JUMPDEST] = _with_gas_cost(_jumpdest, GAS_JUMPDEST)
+    table[POP] = _wrap_with_gas_charge(_pop, GAS_BASE)
+    table[JUMP] = _wrap_with_gas_charge(_jump, GAS_MID)
+    table[JUMPI] = _wrap_with_gas_charge(_jumpi, GAS_HIGH)
+    table[JUMPDEST] = _wrap_with_gas_charge(_jumpdest, GAS_JUMPDEST)
     if rules.fork >= Hardfork.OSAKA:
-        table[CLZ] = _with_gas_cost(clz, GAS_CLZ)
+        table[CLZ] = _wrap_with_gas_charge(clz, GAS_CLZ)
     if rules.fork >= Hardfork.SHANGHAI:
         table[CREATE] = Create(rules.max_initcode_bytes).__call__
         table[CREATE2] = Create2(rules.max_initcode_bytes).__call__
@@ -539,22 +541,22 @@ def opcode_table(rules: EvmRules) -> list[Opcode]:
 
 
 class _PrecompileCost(NamedTuple):
-    unit_bytes: int
-    unit_gas: int
-    unit_s: float
+    bytes_per_input_item: int
+    gas_per_input_item: int
+    seconds_per_input_item: float
 
 
 Precompiles = Mapping[bytes, Callable[[Any], Any]]
-MODEXP = 0x05
-MIN_GAS_EIP_2565 = 200
+MODEXP_ADDRESS = 0x05
+MIN_GAS_MODEXP_EIP_2565 = 200
 # Worst-case running time of the MODEXP precompile, in seconds per unit of gas. The
 # worst case is Python's `pow` on 64-bit operands.
 MODEXP_SECONDS_PER_GAS = 5e-7
-BLAKE2 = 0x09
+BLAKE2_ADDRESS = 0x09
 BLAKE2_INPUT_BYTES = 213
 # py-evm computes BLAKE2F in pure Python on platforms without the package blake2b-py.
 BLAKE2_SECONDS_PER_ROUND = 5e-8 if find_spec("blake2b") else 8e-6
-SLOW_PRECOMPILES = {
+SLOW_PRECOMPILE_COSTS = {
     0x07: _PrecompileCost(96, 6_000, 0.01),  # multiplication on alt_bn128
     0x08: _PrecompileCost(192, 34_000, 0.05),  # pairing on alt_bn128
     0x0C: _PrecompileCost(
@@ -574,18 +576,18 @@ def _blake2(frame: Any) -> None:
 
 
 REPLACEMENT_PRECOMPILES = {
-    0x06: bn254.add,
-    0x07: bn254.multiply,
+    0x06: bn254.ecadd,
+    0x07: bn254.ecmul,
     0x08: bn254.check_pairing,
-    BLAKE2: _blake2,
+    BLAKE2_ADDRESS: _blake2,
     0x0A: bls12_381.evaluate_point,
     0x0B: bls12_381.G1.add,
-    0x0C: bls12_381.G1.multiply,
+    0x0C: bls12_381.G1.multi_scalar_multiply,
     0x0D: bls12_381.G2.add,
-    0x0E: bls12_381.G2.multiply,
+    0x0E: bls12_381.G2.multi_scalar_multiply,
     0x0F: bls12_381.check_pairing,
-    0x10: bls12_381.G1.map,
-    0x11: bls12_381.G2.map,
+    0x10: bls12_381.G1.map_to_curve,
+    0x11: bls12_381.G2.map_to_curve,
 }
 
 
@@ -593,19 +595,23 @@ def patch_precompiles(precompiles: Precompiles) -> Precompiles:
     """Return py-evm's precompiles with a corrected MODEXP, a faster ECRECOVER and the
     replacements in REPLACEMENT_PRECOMPILES.
     """
-    eth_keys_backend.install()
+    eth_keys_backend.install_as_default_backend()
     precompiles = {
-        at: REPLACEMENT_PRECOMPILES.get(int.from_bytes(at), run)
-        for at, run in precompiles.items()
+        address: REPLACEMENT_PRECOMPILES.get(int.from_bytes(address), run)
+        for address, run in precompiles.items()
     }
-    modexp_address = MODEXP.to_bytes(20, "big")
+    modexp_address = MODEXP_ADDRESS.to_bytes(20, "big")
     modexp = precompiles[modexp_address]
 
     def patched_modexp(frame: Any) -> Any:
         base_bytes, _, modulus_bytes = extract_lengths(frame.msg.data_as_bytes)
         if modexp is not osaka.modexp and max(base_bytes, modulus_bytes) >> 64:
             # No gas is enough for this call. Fail with the native executor's reason.
-            raise VMError() if frame.msg.gas >= MIN_GAS_EIP_2565 else OutOfGas("MODEXP")
+            raise (
+                VMError()
+                if frame.msg.gas >= MIN_GAS_MODEXP_EIP_2565
+                else OutOfGas("MODEXP")
+            )
         modexp(frame)
         power = _modexp_of_empty_base(frame.msg.data_as_bytes)
         if power is not None:
@@ -621,7 +627,7 @@ def precompiles_for_fork(fork: Hardfork) -> Precompiles:
     prague: Precompiles = PragueComputation.get_precompiles()
     if fork >= Hardfork.OSAKA:
         modexp_address, p256verify = (
-            n.to_bytes(20, "big") for n in (MODEXP, osaka.P256VERIFY)
+            n.to_bytes(20, "big") for n in (MODEXP_ADDRESS, osaka.P256VERIFY_ADDRESS)
         )
         return patch_precompiles(
             {**prague, modexp_address: osaka.modexp, p256verify: osaka.p256verify}
@@ -643,22 +649,24 @@ def _modexp_of_empty_base(data: bytes) -> bytes | None:
     base_bytes, exponent_bytes, modulus_bytes = extract_lengths(data)
     if base_bytes or not modulus_bytes:
         return None
-    rest = data[MODEXP_HEADER_BYTES:].ljust(exponent_bytes + modulus_bytes, b"\0")
-    modulus = int.from_bytes(rest[exponent_bytes:][:modulus_bytes], "big")
-    is_result_one = modulus > 1 and not any(rest[:exponent_bytes])
+    operands = data[MODEXP_HEADER_BYTES:].ljust(exponent_bytes + modulus_bytes, b"\0")
+    modulus = int.from_bytes(operands[exponent_bytes:][:modulus_bytes], "big")
+    is_result_one = modulus > 1 and not any(operands[:exponent_bytes])
     return int(is_result_one).to_bytes(modulus_bytes, "big")
 
 
 def estimate_precompile_duration_s(address: bytes, data: bytes, gas: int) -> float:
     """Estimate an upper bound on a precompile's running time in seconds."""
     number = int.from_bytes(address, "big")
-    if number == MODEXP:
+    if number == MODEXP_ADDRESS:
         fee = int(_compute_modexp_gas_fee_eip_2565(data))
         return min(fee, gas) * MODEXP_SECONDS_PER_GAS
-    if number == BLAKE2:
+    if number == BLAKE2_ADDRESS:
         return min(int.from_bytes(data[:4], "big"), gas) * BLAKE2_SECONDS_PER_ROUND
-    cost = SLOW_PRECOMPILES.get(number)
+    cost = SLOW_PRECOMPILE_COSTS.get(number)
     if cost is None:
         return 0.0
-    units = min(-(-len(data) // cost.unit_bytes), gas // cost.unit_gas)
-    return units * cost.unit_s
+    units = min(
+        -(-len(data) // cost.bytes_per_input_item), gas // cost.gas_per_input_item
+    )
+    return units * cost.seconds_per_input_item

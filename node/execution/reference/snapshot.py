@@ -14,7 +14,7 @@ from chandlery.node.execution.chunks import (
     encode_accounts,
 )
 from chandlery.node.execution.reference.store import (
-    MISSING_STATE_ROOT,
+    PLACEHOLDER_STATE_ROOT,
     StateStore,
     StoredBlockRecord,
 )
@@ -37,18 +37,18 @@ def export_state_chunk(
     """
     records: list[AccountRecord] = []
     codes: dict[bytes, bytes] = {}
-    leaves_left, following = max(leaves, 2), None
+    leaves_left, next_cursor = max(leaves, 2), None
     for key, encoded in trie.leaves(store.node, root, cursor[:32]):
         if leaves_left <= 0:
-            following = key + ZERO_HASH
+            next_cursor = key + ZERO_HASH
             break
         leaves_left -= 1
         nonce, balance, storage_root, code_hash = decode_account(encoded)
         slots: list[tuple[bytes, int]] = []
-        first = cursor[32:] if key == cursor[:32] else ZERO_HASH
-        for slot, value in trie.leaves(store.node, storage_root, first):
+        first_slot = cursor[32:] if key == cursor[:32] else ZERO_HASH
+        for slot, value in trie.leaves(store.node, storage_root, first_slot):
             if leaves_left <= 0:
-                following = key + slot
+                next_cursor = key + slot
                 break
             leaves_left -= 1
             slots.append((slot, rlp.to_int(rlp.decode(value))))
@@ -56,9 +56,9 @@ def export_state_chunk(
             codes[code_hash] = store.code(code_hash)
             leaves_left -= len(codes[code_hash]) // CODE_BYTES_PER_LEAF
         records.append(AccountRecord(key, nonce, balance, code_hash, slots))
-        if following:
+        if next_cursor:
             break
-    return StateChunk(encode_accounts(records), list(codes.values()), following)
+    return StateChunk(encode_accounts(records), list(codes.values()), next_cursor)
 
 
 class ReferenceImporter:
@@ -66,36 +66,36 @@ class ReferenceImporter:
 
     def __init__(self, directory: Path, genesis: Hash32) -> None:
         self._store = StateStore(directory, genesis)
-        self._root = trie.EMPTY_TRIE_ROOT
+        self._state_root = trie.EMPTY_TRIE_ROOT
 
     def add(self, accounts: bytes, codes: Sequence[bytes]) -> None:
         by_hash: dict[bytes, bytes] = {keccak256(code): code for code in codes}
-        load, nodes, changes = self._store.node, dict[bytes, trie.Node](), {}
+        load, nodes, changes = self._store.node, dict[bytes, trie.TrieNode](), {}
         for key, nonce, balance, code_hash, slots in decode_accounts(accounts):
             if code_hash != EMPTY_CODE_HASH and code_hash not in by_hash:
                 raise ChunkInvalid
-            existing = trie.get(load, self._root, key)
+            existing = trie.get_value(load, self._state_root, key)
             root = (
                 decode_account(existing).storage_root
                 if existing
                 else trie.EMPTY_TRIE_ROOT
             )
             values = {slot: rlp.encode_int(value) for slot, value in slots}
-            root = trie.update(load, root, values, nodes)
+            root = trie.apply_changes(load, root, values, nodes)
             account = Account(nonce, balance, root, Hash32(code_hash))
             changes[key] = encode_account(account)
-        self._root = trie.update(load, self._root, changes, nodes)
-        self._store.write(nodes, by_hash)
+        self._state_root = trie.apply_changes(load, self._state_root, changes, nodes)
+        self._store.write_trie_nodes_and_code(nodes, by_hash)
 
     def finish(self, header: Header, digests: Sequence[Hash32]) -> Hash32:
         for age, digest in enumerate(digests):
-            root = MISSING_STATE_ROOT if age else self._root
-            head = StoredBlockRecord(
+            root = PLACEHOLDER_STATE_ROOT if age else self._state_root
+            record = StoredBlockRecord(
                 header.number - age, digest, root, header.extra_data
             )
-            self._store.add(head, {}, {})
+            self._store.add(record, {}, {})
         self._store.flush()
-        return self._root
+        return self._state_root
 
     def close(self) -> None:
         self._store.close()

@@ -26,34 +26,38 @@ from chandlery.node.chain.changes import (
     SETTINGS_CONTRACT_ADDRESS,
     SETTINGS_CONTRACT_CODE_HASH,
     ReleaseTooOld,
-    fork_from_storage,
+    active_hardfork_from_storage,
 )
 from chandlery.node.chain.hardforks import EvmRules
 from chandlery.node.execution.executor import ExecutorFailed
 from chandlery.node.execution.reference.world import (
     EMPTY_CODE_HASH,
     Account,
-    StoreAdditions,
+    StateTrieUpdate,
     WorldState,
     load_account,
 )
 from chandlery.node.primitives.keccak import keccak256
-from chandlery.node.primitives.trie import Node, join_node, split_node
+from chandlery.node.primitives.trie import (
+    TrieNode,
+    encode_trie_node,
+    split_encoded_node,
+)
 from chandlery.node.primitives.types import Address, Hash32
 
-FORMAT_VERSION = 1
+DATABASE_FORMAT_VERSION = 1
 FLUSH_THRESHOLD_BLOCKS = 64
 FLUSH_THRESHOLD_TRIE_NODES = 50_000
-MAX_PENDING_NODES = 20 * FLUSH_THRESHOLD_TRIE_NODES
+MAX_UNFLUSHED_TRIE_NODES = 20 * FLUSH_THRESHOLD_TRIE_NODES
 """Maximum number of unwritten trie nodes to keep in memory while the disk is full.
 Above this number, the executor fails.
 """
-NODE_CACHE_SIZE = 50_000
+TRIE_NODE_CACHE_SIZE = 50_000
 """Maximum number of trie nodes in the read cache. The cache must be bounded, because
 even an idle chain creates a few nodes per block, of up to a kilobyte each.
 """
 CODE_CACHE_SIZE = 256
-MISSING_STATE_ROOT = Hash32(b"")
+PLACEHOLDER_STATE_ROOT = Hash32(b"")
 """The placeholder state root of the blocks that precede an imported snapshot. The store
 knows the hashes of these blocks, but not their states.
 """
@@ -77,7 +81,7 @@ class StoredBlockRecord:
     """
 
     height: int
-    digest: Hash32
+    block_hash: Hash32
     state_root: Hash32
     extra_data: bytes
 
@@ -95,7 +99,7 @@ class StateStore:
 
     rules = EvmRules()
     """The EVM rules of the chain's first block."""
-    number_ahead = 0
+    block_number_offset = 0
     """The offset that the NUMBER opcode adds to the block height.
 
     On some rollups, NUMBER returns the layer 1 block number. A development chain that
@@ -109,11 +113,11 @@ class StateStore:
         directory.mkdir(parents=True, exist_ok=True)
         self._path = directory / DATABASE_FILE_NAME
         self._lock = threading.RLock()
-        self._trie_node_cache: LRU[bytes, Node] = LRU(NODE_CACHE_SIZE)
+        self._trie_node_cache: LRU[bytes, TrieNode] = LRU(TRIE_NODE_CACHE_SIZE)
         self._bytecode_cache: LRU[bytes, bytes] = LRU(CODE_CACHE_SIZE)
-        self._pending_nodes: dict[bytes, Node] = {}
-        self._pending_codes: dict[bytes, bytes] = {}
-        self._pending_block_records: dict[int, StoredBlockRecord] = {}
+        self._unflushed_trie_nodes: dict[bytes, TrieNode] = {}
+        self._unflushed_bytecodes: dict[bytes, bytes] = {}
+        self._unflushed_block_records: dict[int, StoredBlockRecord] = {}
         self._block_record_cache: LRU[bytes, StoredBlockRecord] = LRU(CODE_CACHE_SIZE)
         with ExitStack() as exit_stack:
             try:
@@ -122,7 +126,7 @@ class StateStore:
                 self._create_or_check_database(genesis)
                 self._last_flushed_block_record = self._read_latest_block_record()
             except sqlite3.Error as error:
-                raise self._database_error(error) from error
+                raise self._to_executor_error(error) from error
             exit_stack.pop_all()
 
     @property
@@ -138,15 +142,15 @@ class StateStore:
         yet.
         """
         with self._lock:
-            if self._pending_block_records:
-                return self._pending_block_records[max(self._pending_block_records)]
+            if self._unflushed_block_records:
+                return self._unflushed_block_records[max(self._unflushed_block_records)]
             return self._last_flushed_block_record
 
-    def node(self, digest: bytes) -> Node:
+    def node(self, digest: bytes) -> TrieNode:
         """Return a trie node by its hash. Raises KeyError if it was never stored."""
         node = self._trie_node_cache.get(digest)
         if node is None:
-            node = self._pending_nodes.get(digest)
+            node = self._unflushed_trie_nodes.get(digest)
             if node is None:
                 node = self._read_trie_node(digest)
             self._trie_node_cache[digest] = node
@@ -158,12 +162,10 @@ class StateStore:
             return b""
         code = self._bytecode_cache.get(digest)
         if code is None:
-            code = self._pending_codes.get(digest)
+            code = self._unflushed_bytecodes.get(digest)
             if code is None:
-                code = self._query_bytes(
-                    "SELECT code FROM codes WHERE hash = ?", digest
-                )
-                self._verify_hash(digest, code)
+                code = self._fetch_blob("SELECT code FROM codes WHERE hash = ?", digest)
+                self._verify_content_hash(digest, code)
             self._bytecode_cache[digest] = code
         return code
 
@@ -187,7 +189,7 @@ class StateStore:
             return self.rules
         world = self.world(root)
         try:
-            fork = fork_from_storage(
+            fork = active_hardfork_from_storage(
                 lambda slot: world.slot(SETTINGS_CONTRACT_ADDRESS, slot), height
             )
         except ReleaseTooOld as error:
@@ -196,112 +198,116 @@ class StateStore:
 
     def head_by_digest(self, digest: Hash32) -> StoredBlockRecord:
         """Return the record of a committed block by hash. Raises KeyError."""
-        head = self._block_record_cache.get(digest)
-        if head is None:
+        record = self._block_record_cache.get(digest)
+        if record is None:
             with self._lock:
-                for head in self._pending_block_records.values():
-                    if head.digest == digest:
-                        return head
-            row = self._query_row("SELECT * FROM heads WHERE digest = ?", digest)
-            head = self._block_record_cache[digest] = _to_block_record(row)
-        return head
+                for record in self._unflushed_block_records.values():
+                    if record.block_hash == digest:
+                        return record
+            row = self._fetch_row("SELECT * FROM heads WHERE digest = ?", digest)
+            record = self._block_record_cache[digest] = _to_block_record(row)
+        return record
 
     def digest_at(self, height: int) -> Hash32:
         """Return the block hash at a height. Raises KeyError."""
         with self._lock:
-            head = self._pending_block_records.get(height)
-        if head is not None:
-            return head.digest
+            record = self._unflushed_block_records.get(height)
+        if record is not None:
+            return record.block_hash
         return Hash32(
-            self._query_bytes("SELECT digest FROM heads WHERE height = ?", height)
+            self._fetch_blob("SELECT digest FROM heads WHERE height = ?", height)
         )
 
     def add(
         self,
         head: StoredBlockRecord,
-        nodes: dict[bytes, Node],
+        nodes: dict[bytes, TrieNode],
         codes: dict[bytes, bytes],
     ) -> None:
         """Commit a block's new trie nodes and code. They reach the disk at the next
         `flush`.
         """
         with self._lock:
-            self._pending_nodes.update(nodes)
-            self._pending_codes.update(codes)
-            self._pending_block_records[head.height] = head
+            self._unflushed_trie_nodes.update(nodes)
+            self._unflushed_bytecodes.update(codes)
+            self._unflushed_block_records[head.height] = head
         for digest, node in nodes.items():
             self._trie_node_cache[digest] = node
         if (
-            len(self._pending_block_records) >= FLUSH_THRESHOLD_BLOCKS
-            or len(self._pending_nodes) >= FLUSH_THRESHOLD_TRIE_NODES
+            len(self._unflushed_block_records) >= FLUSH_THRESHOLD_BLOCKS
+            or len(self._unflushed_trie_nodes) >= FLUSH_THRESHOLD_TRIE_NODES
         ):
             try:
                 self.flush()
             except StateDiskFull:  # The next commit retries the write.
-                if len(self._pending_nodes) > MAX_PENDING_NODES:
+                if len(self._unflushed_trie_nodes) > MAX_UNFLUSHED_TRIE_NODES:
                     raise
 
-    def write(self, nodes: dict[bytes, Node], codes: dict[bytes, bytes]) -> None:
+    def write_trie_nodes_and_code(
+        self, nodes: dict[bytes, TrieNode], codes: dict[bytes, bytes]
+    ) -> None:
         """Write trie nodes and code to disk immediately, without recording a block.
         Snapshot imports use this.
         """
         try:
             with self._lock, self._db:
-                self._insert_nodes_and_code(nodes, codes)
+                self._insert_trie_nodes_and_code(nodes, codes)
         except sqlite3.Error as error:
-            raise self._database_error(error) from error
+            raise self._to_executor_error(error) from error
 
-    def with_block(self, head: StoredBlockRecord, sealed: StoreAdditions) -> Self:
+    def with_block(self, head: StoredBlockRecord, sealed: StateTrieUpdate) -> Self:
         """Return a readable copy of this store with one uncommitted block added."""
-        other = copy(self)
-        other._pending_nodes = sealed.nodes | self._pending_nodes
-        other._pending_codes = {**self._pending_codes, **sealed.codes}
-        other._pending_block_records = {
-            **self._pending_block_records,
+        clone = copy(self)
+        clone._unflushed_trie_nodes = sealed.nodes | self._unflushed_trie_nodes
+        clone._unflushed_bytecodes = {**self._unflushed_bytecodes, **sealed.codes}
+        clone._unflushed_block_records = {
+            **self._unflushed_block_records,
             head.height: head,
         }
-        return other
+        return clone
 
     def flush(self) -> None:
         """Write the state of all blocks that are only in memory to disk, in one SQLite
         transaction.
         """
         with self._lock:
-            if not self._pending_block_records:
+            if not self._unflushed_block_records:
                 return
             try:
                 with self._db:
                     self._write_unflushed_state()
             except sqlite3.Error as error:
-                raise self._database_error(error) from error
-            self._last_flushed_block_record = self._pending_block_records[
-                max(self._pending_block_records)
+                raise self._to_executor_error(error) from error
+            self._last_flushed_block_record = self._unflushed_block_records[
+                max(self._unflushed_block_records)
             ]
-            self._pending_nodes = {}
-            self._pending_codes = {}
-            self._pending_block_records = {}
+            self._unflushed_trie_nodes = {}
+            self._unflushed_bytecodes = {}
+            self._unflushed_block_records = {}
 
     def close(self) -> None:
         """Flush and release the file."""
         with self._lock, closing(self._db):
             self.flush()
 
-    def _insert_nodes_and_code(
-        self, nodes: dict[bytes, Node], codes: dict[bytes, bytes]
+    def _insert_trie_nodes_and_code(
+        self, nodes: dict[bytes, TrieNode], codes: dict[bytes, bytes]
     ) -> None:
         self._db.executemany(
             "INSERT OR IGNORE INTO nodes VALUES (?, ?)",
-            sorted((at, join_node(node)) for at, node in nodes.items()),
+            sorted((digest, encode_trie_node(node)) for digest, node in nodes.items()),
         )
         self._db.executemany("INSERT OR IGNORE INTO codes VALUES (?, ?)", codes.items())
 
     def _write_unflushed_state(self) -> None:
-        self._insert_nodes_and_code(self._pending_nodes, self._pending_codes)
+        self._insert_trie_nodes_and_code(
+            self._unflushed_trie_nodes, self._unflushed_bytecodes
+        )
         self._db.executemany(
             "INSERT INTO heads VALUES (?, ?, ?, ?)",
             [
-                (h.height, h.digest, h.state_root, h.extra_data)
-                for h in self._pending_block_records.values()
+                (h.height, h.block_hash, h.state_root, h.extra_data)
+                for h in self._unflushed_block_records.values()
             ],
         )
 
@@ -313,15 +319,16 @@ class StateStore:
         db.execute("PRAGMA journal_mode = WAL")
         db.execute("PRAGMA synchronous = NORMAL")
         version = db.execute("PRAGMA user_version").fetchone()[0]
-        if version > FORMAT_VERSION:
+        if version > DATABASE_FORMAT_VERSION:
             raise ExecutorFailed(
-                f"{self._path} has format {version}, newer than {FORMAT_VERSION}: "
+                f"{self._path} has format {version}, "
+                f"newer than {DATABASE_FORMAT_VERSION}: "
                 "start the version that wrote it, or remove the file to rebuild it"
             )
         if version == 0:
             with db:
                 db.executescript(
-                    f"BEGIN; {SCHEMA} PRAGMA user_version = {FORMAT_VERSION};"
+                    f"BEGIN; {SCHEMA} PRAGMA user_version = {DATABASE_FORMAT_VERSION};"
                 )
                 db.execute("INSERT INTO chain VALUES (?)", (genesis,))
         genesis_row = db.execute("SELECT genesis FROM chain").fetchone()
@@ -337,32 +344,32 @@ class StateStore:
         ).fetchone()
         return None if row is None else _to_block_record(row)
 
-    def _read_trie_node(self, digest: bytes) -> Node:
-        encoded = self._query_bytes("SELECT node FROM nodes WHERE hash = ?", digest)
-        self._verify_hash(digest, encoded)
-        return split_node(encoded)
+    def _read_trie_node(self, digest: bytes) -> TrieNode:
+        encoded = self._fetch_blob("SELECT node FROM nodes WHERE hash = ?", digest)
+        self._verify_content_hash(digest, encoded)
+        return split_encoded_node(encoded)
 
-    def _verify_hash(self, digest: bytes, content: bytes) -> None:
+    def _verify_content_hash(self, digest: bytes, content: bytes) -> None:
         if keccak256(content) != digest:
             raise ExecutorFailed(
                 f"{self._path} is damaged (an entry does not match its hash): "
                 "remove it, and the node rebuilds the state from its blocks"
             )
 
-    def _query_bytes(self, query: str, key: bytes | int) -> bytes:
-        return bytes(self._query_row(query, key)[0])
+    def _fetch_blob(self, query: str, key: bytes | int) -> bytes:
+        return bytes(self._fetch_row(query, key)[0])
 
-    def _query_row(self, query: str, key: bytes | int) -> Sequence[Any]:
+    def _fetch_row(self, query: str, key: bytes | int) -> Sequence[Any]:
         try:
             with self._lock:
                 row = self._db.execute(query, (key,)).fetchone()
         except sqlite3.Error as error:
-            raise self._database_error(error) from error
+            raise self._to_executor_error(error) from error
         if row is None:
             raise KeyError(key)
         return row  # type: ignore[no-any-return]
 
-    def _database_error(self, error: sqlite3.Error) -> ExecutorFailed:
+    def _to_executor_error(self, error: sqlite3.Error) -> ExecutorFailed:
         if getattr(error, "sqlite_errorcode", 0) & 0xFF == sqlite3.SQLITE_FULL:
             return StateDiskFull(f"no room on the disk for {self._path}")
         return ExecutorFailed(

@@ -24,7 +24,7 @@ from chandlery.node.execution.executor import (
 )
 from chandlery.node.execution.reference.blocks import (
     TransactionOutcome,
-    error_message,
+    geth_error_message,
     recover_authority,
 )
 from chandlery.node.execution.reference.machine import (
@@ -33,12 +33,12 @@ from chandlery.node.execution.reference.machine import (
     ReferenceState,
     TimeLimitExceeded,
 )
-from chandlery.node.execution.reference.opcodes import Opcode
+from chandlery.node.execution.reference.opcodes import OpcodeHandler
 from chandlery.node.execution.validation import (
     DELEGATION_PREFIX,
     MAX_NONCE,
     ValidatedTransaction,
-    is_delegation,
+    is_delegation_code,
 )
 from chandlery.node.primitives.secp256k1 import SignatureError
 from chandlery.node.primitives.types import Address, hex_data
@@ -53,7 +53,7 @@ CALL_OPCODES = {
 CREATE_OPCODES = {0xF0: "CREATE", 0xF5: "CREATE2"}
 # Opcodes that take an address from the top of the stack: BALANCE, EXTCODESIZE,
 # EXTCODECOPY, EXTCODEHASH and SELFDESTRUCT.
-ADDRESS_OPCODES = (0x31, 0x3B, 0x3C, 0x3F, SELFDESTRUCT)
+ACCOUNT_ACCESS_OPCODES = (0x31, 0x3B, 0x3C, 0x3F, SELFDESTRUCT)
 ADDRESS_MASK = 2**160 - 1
 WORD_BYTES = 32
 MAX_TRACE_BYTES = 100_000_000
@@ -104,7 +104,7 @@ class StatelessTracer:
         """Do nothing, because this tracer needs no initial state."""
 
 
-OpcodeStepHandler = Callable[[Any, int, Opcode], None]
+OpcodeStepHandler = Callable[[Any, int, OpcodeHandler], None]
 FrameSnapshot = tuple[int, int, list[int], int, tuple[bool, int, int]]
 """A frame's gas, stack size, topmost stack items and memory size, and the result of
 `_cold_access_and_slot_values`. Taking it is cheaper than building an `InstructionFault`
@@ -137,19 +137,21 @@ def _cold_access_and_slot_values(
             return is_cold, 0, 0
         original = state.get_storage(address, slot, from_journal=False)
         return is_cold, original, state.get_storage(address, slot)
-    if opcode in ADDRESS_OPCODES and values:
+    if opcode in ACCOUNT_ACCESS_OPCODES and values:
         return not state.is_address_warm(_word_to_address(values[-1])), 0, 0
     if opcode in CALL_OPCODES and len(values) >= 2:
         return not state.is_address_warm(_word_to_address(values[-2])), 0, 0
     return False, 0, 0
 
 
-def _instruction_fault(frame: Any) -> faults.InstructionFault:
+def _build_instruction_fault(frame: Any) -> faults.InstructionFault:
     """Describe the state before a frame's latest instruction."""
     gas, stack_size, top, memory_bytes, (is_cold, original, current) = frame.latest
     rules, operands = frame.state.execution_context.rules, tuple(reversed(top))
     has_output = frame.current == RETURN and stack_size >= 2 and operands[1] > 0
-    first = frame._memory._bytes[operands[0] : operands[0] + 1] if has_output else b""
+    first_byte = (
+        frame._memory._bytes[operands[0] : operands[0] + 1] if has_output else b""
+    )
     return faults.InstructionFault(
         opcode=frame.current,
         gas=gas,
@@ -160,14 +162,16 @@ def _instruction_fault(frame: Any) -> faults.InstructionFault:
         is_cold=is_cold,
         original=original,
         current=current,
-        returns_ef=first == RESERVED_CODE_PREFIX,
+        returns_ef=first_byte == RESERVED_CODE_PREFIX,
         fork=rules.fork,
         max_code_bytes=rules.max_code_bytes,
         max_initcode_bytes=rules.max_initcode_bytes,
     )
 
 
-def _bool_option(options: Mapping[str, Any], name: str, default: bool = False) -> bool:
+def _read_bool_option(
+    options: Mapping[str, Any], name: str, default: bool = False
+) -> bool:
     """Return an optional boolean tracer option. Raises TraceError."""
     value = options.get(name)
     if value is not None and not isinstance(value, bool):
@@ -175,12 +179,14 @@ def _bool_option(options: Mapping[str, Any], name: str, default: bool = False) -
     return default if value is None else value
 
 
-def _is_option_enabled(options: Mapping[str, Any], part: str) -> bool:
+def _is_option_enabled(options: Mapping[str, Any], feature: str) -> bool:
     """Return whether a part that is off by default is requested. Older clients request
     it with an option such as `disableMemory: false`.
     """
-    return _bool_option(
-        options, f"enable{part}", not _bool_option(options, f"disable{part}", True)
+    return _read_bool_option(
+        options,
+        f"enable{feature}",
+        not _read_bool_option(options, f"disable{feature}", True),
     )
 
 
@@ -207,7 +213,7 @@ def make_stepping_computation_class(
             self._gas_meter.return_gas(amount)
 
         def run(self) -> None:
-            if not self.code.raw:
+            if not self.code.bytecode:
                 return
             for opcode in self.code:
                 if time.monotonic() > self.state.deadline:
@@ -221,7 +227,7 @@ def make_stepping_computation_class(
     return SteppingComputation
 
 
-MAX_STEPS = 500_000
+MAX_STRUCT_LOG_STEPS = 500_000
 GETH_OPCODE_NAMES = {
     opcode: faults.INSTRUCTIONS[opcode].name for opcode in (0x20, 0x44)
 }
@@ -230,21 +236,21 @@ GETH_OPCODE_NAMES = {
 
 class StructLogger(StatelessTracer):
     """geth's default tracer (the "struct logger"). It records each opcode with its gas
-    and stack, and optionally memory, storage and return data, for up to MAX_STEPS
-    steps.
+    and stack, and optionally memory, storage and return data, for up to
+    MAX_STRUCT_LOG_STEPS steps.
 
     Source: go-ethereum eth/tracers/logger/logger.go.
     """
 
     def __init__(self, options: Mapping[str, Any], budget: TraceSizeBudget) -> None:
         self._size_budget = budget
-        self._with_stack = not _bool_option(options, "disableStack")
-        self._with_storage = not _bool_option(options, "disableStorage")
+        self._with_stack = not _read_bool_option(options, "disableStack")
+        self._with_storage = not _read_bool_option(options, "disableStorage")
         self._with_memory = _is_option_enabled(options, "Memory")
         self._with_return_data = _is_option_enabled(options, "ReturnData")
         self._gas_refund = 0
         self._max_steps = int(options.get("limit") or 0)
-        self._storage: dict[bytes, dict[str, str]] = {}
+        self._accessed_storage_by_address: dict[bytes, dict[str, str]] = {}
         self._steps: list[dict[str, Any]] = []
         self.computation_class = make_stepping_computation_class(self._trace_opcode)
 
@@ -257,7 +263,7 @@ class StructLogger(StatelessTracer):
             "structLogs": self._steps,
         }
 
-    def _trace_opcode(self, frame: Any, opcode: int, execute: Opcode) -> None:
+    def _trace_opcode(self, frame: Any, opcode: int, execute: OpcodeHandler) -> None:
         if not self._steps:
             self._gas_refund = frame.msg.refund
         entry = self._build_log_entry(frame, opcode)
@@ -265,26 +271,30 @@ class StructLogger(StatelessTracer):
             execute(frame)
             return
         frame.latest = _take_frame_snapshot(frame, opcode)
-        refund, own_refund = self._gas_refund, frame._gas_meter.gas_refunded
-        children = len(frame.children)
+        refund, frame_refund = self._gas_refund, frame._gas_meter.gas_refunded
+        child_count = len(frame.children)
         try:
             execute(frame)
         except (Halt, Revert):
             entry |= _step_gas_cost_and_refund(frame, refund)
             raise
         except VMError:
-            entry |= faults.failed_step_trace_fields(_instruction_fault(frame), refund)
+            entry |= faults.failed_step_trace_fields(
+                _build_instruction_fault(frame), refund
+            )
             raise
-        refund += frame._gas_meter.gas_refunded - own_refund
+        refund += frame._gas_meter.gas_refunded - frame_refund
         entry |= _step_gas_cost_and_refund(frame, refund)
-        if len(frame.children) == children or frame.children[-1].is_error:
+        if len(frame.children) == child_count or frame.children[-1].is_error:
             self._gas_refund = refund
 
     def _build_log_entry(self, frame: Any, opcode: int) -> dict[str, Any] | None:
         if self._max_steps and len(self._steps) >= self._max_steps:
             return None
-        if len(self._steps) >= MAX_STEPS:
-            raise TraceError(f"more than {MAX_STEPS} steps: set the option limit")
+        if len(self._steps) >= MAX_STRUCT_LOG_STEPS:
+            raise TraceError(
+                f"more than {MAX_STRUCT_LOG_STEPS} steps: set the option limit"
+            )
         values = frame._stack.values
         entry: dict[str, Any] = {
             "pc": frame.code.program_counter - 1,
@@ -298,22 +308,24 @@ class StructLogger(StatelessTracer):
             entry["stack"] = [hex(value) for value in values]
         if self._with_memory and frame._memory._bytes:
             self._size_budget.consume(len(frame._memory._bytes))
-            entry["memory"] = _memory_words(frame._memory._bytes)
+            entry["memory"] = _memory_as_hex_words(frame._memory._bytes)
         if self._with_return_data and frame.return_data:
             self._size_budget.consume(len(frame.return_data))
             entry["returnData"] = "0x" + bytes(frame.return_data).hex()
         if self._with_storage and opcode == SSTORE and len(values) >= 2:
-            self._record_storage(frame, entry, values[-1], values[-2])
+            self._record_storage_slot(frame, entry, values[-1], values[-2])
         elif self._with_storage and opcode == SLOAD and values:
             value = frame.state.get_storage(frame.msg.storage_address, values[-1])
-            self._record_storage(frame, entry, values[-1], value)
+            self._record_storage_slot(frame, entry, values[-1], value)
         self._steps.append(entry)
         return entry
 
-    def _record_storage(
+    def _record_storage_slot(
         self, frame: Any, entry: dict[str, Any], slot: int, value: int
     ) -> None:
-        storage = self._storage.setdefault(frame.msg.storage_address, {})
+        storage = self._accessed_storage_by_address.setdefault(
+            frame.msg.storage_address, {}
+        )
         storage[f"0x{slot:064x}"] = f"0x{value:064x}"
         self._size_budget.consume(len(storage) * 2 * WORD_BYTES)
         entry["storage"] = dict(storage)
@@ -329,12 +341,12 @@ def _step_gas_cost_and_refund(frame: Any, refund: int) -> dict[str, int]:
     if frame.current in CALL_OPCODES:
         cost += frame.returned_gas
     elif frame.current in CREATE_OPCODES:
-        cost, _ = faults.gas_cost_and_error(_instruction_fault(frame))
+        cost, _ = faults.instruction_gas_and_error(_build_instruction_fault(frame))
     return {"gasCost": cost, "refund": refund} if refund else {"gasCost": cost}
 
 
-def _memory_words(memory: bytearray) -> list[str]:
-    return [f"0x{memory[at : at + 32].hex()}" for at in range(0, len(memory), 32)]
+def _memory_as_hex_words(memory: bytearray) -> list[str]:
+    return [f"0x{memory[i : i + 32].hex()}" for i in range(0, len(memory), 32)]
 
 
 LOG_OPCODES = range(0xA0, 0xA5)
@@ -357,29 +369,29 @@ class CallTracer(StatelessTracer):
         earlier_logs: int = 0,
     ) -> None:
         self._size_budget = budget
-        self._traces_only_top_call = _bool_option(options, "onlyTopCall")
-        self._with_logs = _bool_option(options, "withLog")
-        self._gas_limit = gas_limit
+        self._traces_only_top_call = _read_bool_option(options, "onlyTopCall")
+        self._with_logs = _read_bool_option(options, "withLog")
+        self._tx_gas_limit = gas_limit
         self._open_calls: list[dict[str, Any]] = []
         self._root_call: dict[str, Any] = {}
         self._log_count = earlier_logs
         """The number of logs in the block so far, without those of failed frames."""
         self._log_counts_at_call_entry: list[int] = []
-        self.computation_class = _call_tracing_computation(self)
+        self.computation_class = _make_call_tracing_computation(self)
 
     def result(self, outcome: TransactionOutcome) -> dict[str, Any]:
         """Return the call tree in geth's format."""
         if not self._root_call:  # A creation at an occupied address never starts.
-            self.enter(outcome.frame.msg, None)
-            self.leave(outcome.frame, outcome.frame.msg)
+            self.enter_call(outcome.frame.msg, None)
+            self.leave_call(outcome.frame, outcome.frame.msg)
         root = self._root_call
-        root["gas"] = hex(self._gas_limit)
+        root["gas"] = hex(self._tx_gas_limit)
         root["gasUsed"] = hex(outcome.gas_used)
         if self._traces_only_top_call:
             root.pop("calls", None)
         return root
 
-    def enter(self, message: Any, parent: Any) -> None:
+    def enter_call(self, message: Any, parent: Any) -> None:
         """Record the start of a call frame."""
         opcode = getattr(parent, "current", None)
         self._size_budget.consume(
@@ -394,7 +406,7 @@ class CallTracer(StatelessTracer):
         self._open_calls.append(node)
         self._log_counts_at_call_entry.append(self._log_count)
 
-    def leave(self, frame: Any, message: Any) -> None:
+    def leave_call(self, frame: Any, message: Any) -> None:
         """Record the end of a call frame. `frame` is None if it could not start."""
         node, logs_before = self._open_calls.pop(), self._log_counts_at_call_entry.pop()
         if frame is None:
@@ -407,14 +419,14 @@ class CallTracer(StatelessTracer):
         if frame._error is not None:
             if message.is_create:
                 node.pop("to")
-            node["error"] = _frame_error(frame)
+            node["error"] = _frame_error_message(frame)
             self._log_count = logs_before
             reason = revert_reason(output)
             if reason:
                 node["revertReason"] = reason
-            _remove_logs(node)
+            _remove_logs_from_call_tree(node)
 
-    def log(self, entry: Any) -> None:
+    def record_event_log(self, entry: Any) -> None:
         """Record an event log of the current call. The log's `position` is the number
         of subcalls that this call made before emitting it.
         """
@@ -428,7 +440,7 @@ class CallTracer(StatelessTracer):
 
     def record_refused_call(self, frame: Any) -> None:
         """Record a call or creation that failed before its frame could start."""
-        node = _describe_refused_call(frame)
+        node = _refused_call_trace_fields(frame)
         self._size_budget.consume(TRACE_BYTES_PER_CALL + len(node["input"]) // 2)
         self._open_calls[-1].setdefault("calls", []).append(node)
 
@@ -448,14 +460,14 @@ class CallTracer(StatelessTracer):
         )
 
 
-def _call_tracing_computation(tracer: CallTracer) -> type[ReferenceComputation]:
+def _make_call_tracing_computation(tracer: CallTracer) -> type[ReferenceComputation]:
     """Return an EVM frame class that reports calls, logs and self-destructs to the
     tracer.
     """
 
-    def step(frame: Any, opcode: int, execute: Opcode) -> None:
+    def step(frame: Any, opcode: int, execute: OpcodeHandler) -> None:
         frame.latest = _take_frame_snapshot(frame, opcode)
-        children, balance = len(frame.children), 0
+        child_count, balance = len(frame.children), 0
         if opcode == SELFDESTRUCT:
             balance = frame.state.get_balance(frame.msg.storage_address)
         try:
@@ -463,14 +475,14 @@ def _call_tracing_computation(tracer: CallTracer) -> type[ReferenceComputation]:
         except Halt:
             if opcode == SELFDESTRUCT:
                 tracer.record_selfdestruct(
-                    frame, _instruction_fault(frame).operands[0], balance
+                    frame, _build_instruction_fault(frame).operands[0], balance
                 )
             raise
         if opcode in LOG_OPCODES:
-            tracer.log(frame._log_entries[-1])
+            tracer.record_event_log(frame._log_entries[-1])
         elif (opcode in CALL_OPCODES or opcode in CREATE_OPCODES) and len(
             frame.children
-        ) == children:
+        ) == child_count:
             tracer.record_refused_call(frame)
 
     base = make_stepping_computation_class(step)
@@ -497,12 +509,12 @@ def _call_tracing_computation(tracer: CallTracer) -> type[ReferenceComputation]:
         def _traced(
             cls, run: Any, state: Any, message: Any, context: Any, parent: Any
         ) -> Any:
-            tracer.enter(message, parent)
+            tracer.enter_call(message, parent)
             frame = None
             try:
                 frame = run(state, message, context, parent)
             finally:
-                tracer.leave(frame, message)
+                tracer.leave_call(frame, message)
             return frame
 
     return CallingComputation
@@ -518,7 +530,7 @@ def _build_call_tree_node(
     sender, target = message.sender, message.storage_address
     if kind in ("DELEGATECALL", "CALLCODE"):
         sender = parent.msg.storage_address
-        target = _word_to_address(_instruction_fault(parent).operands[1])
+        target = _word_to_address(_build_instruction_fault(parent).operands[1])
     node = {
         "type": kind,
         "from": hex_data(sender),
@@ -532,26 +544,26 @@ def _build_call_tree_node(
     return node
 
 
-def _frame_error(frame: Any) -> str:
+def _frame_error_message(frame: Any) -> str:
     """Return geth's error message for a failed frame."""
     if isinstance(frame._error, Revert):
         return "execution reverted"
     if getattr(frame, "latest", None) is not None:
-        return faults.frame_error(_instruction_fault(frame))
+        return faults.frame_error_message(_build_instruction_fault(frame))
     address, state = frame.msg.code_address, frame.state
     is_precompile = state.precompile_at.get(address, address) in state.precompiles
     if is_precompile and type(frame._error) is VMError:
         return "precompiled failed"
-    return error_message(frame._error)
+    return geth_error_message(frame._error)
 
 
-def _describe_refused_call(frame: Any) -> dict[str, Any]:
+def _refused_call_trace_fields(frame: Any) -> dict[str, Any]:
     """Describe the call or creation that a frame's latest instruction failed to start.
     py-evm creates no frame for it, but geth reports it.
     """
-    fault, message = _instruction_fault(frame), frame.msg
+    fault, message = _build_instruction_fault(frame), frame.msg
     kind, operands = faults.opcode_name(fault.opcode, fault.fork), fault.operands
-    offset, size = (operands[at] for at in faults.MEMORY_OPERANDS[kind][0])
+    offset, size = (operands[i] for i in faults.MEMORY_RANGE_OPERAND_INDEXES[kind][0])
     node = {
         "type": kind,
         "from": hex_data(message.storage_address),
@@ -560,7 +572,7 @@ def _describe_refused_call(frame: Any) -> dict[str, Any]:
         "error": "insufficient balance for transfer",
     }
     if fault.opcode in CREATE_OPCODES:
-        node |= _describe_refused_creation(frame, fault)
+        node |= _refused_creation_trace_fields(frame, fault)
     else:
         node |= {
             "to": hex_data(_word_to_address(operands[1])),
@@ -575,25 +587,28 @@ def _describe_refused_call(frame: Any) -> dict[str, Any]:
     return node
 
 
-def _describe_refused_creation(
+def _refused_creation_trace_fields(
     frame: Any, fault: faults.InstructionFault
 ) -> dict[str, str]:
-    left, value = fault.gas - faults.gas_cost_and_error(fault)[0], fault.operands[0]
-    fields = {"gas": hex(left - left // 64), "value": hex(value)}
+    gas_left, value = (
+        fault.gas - faults.instruction_gas_and_error(fault)[0],
+        fault.operands[0],
+    )
+    fields = {"gas": hex(gas_left - gas_left // 64), "value": hex(value)}
     creator = frame.msg.storage_address
     if frame.state.get_balance(creator) < value:
         return fields
-    used = left - frame._gas_meter.gas_remaining
-    if not used and frame.state.get_nonce(creator) >= MAX_NONCE:
+    gas_used = gas_left - frame._gas_meter.gas_remaining
+    if not gas_used and frame.state.get_nonce(creator) >= MAX_NONCE:
         return fields | {"error": "nonce uint64 overflow"}
-    return fields | {"error": "contract address collision", "gasUsed": hex(used)}
+    return fields | {"error": "contract address collision", "gasUsed": hex(gas_used)}
 
 
-def _remove_logs(node: dict[str, Any]) -> None:
+def _remove_logs_from_call_tree(node: dict[str, Any]) -> None:
     """Remove the logs of a failed frame and of all its subcalls."""
     node.pop("logs", None)
     for child in node.get("calls", ()):
-        _remove_logs(child)
+        _remove_logs_from_call_tree(child)
 
 
 def _event_log_to_json(entry: Any, index: int, position: int) -> dict[str, Any]:
@@ -610,7 +625,7 @@ def _event_log_to_json(entry: Any, index: int, position: int) -> dict[str, Any]:
 SELECTOR_HEX_LENGTH = len("0x12345678")
 
 
-class SelectorTracer(CallTracer):
+class FourByteTracer(CallTracer):
     """geth's 4byteTracer, which counts calls by function selector and argument size.
 
     Source: go-ethereum eth/tracers/native/4byte.go.
@@ -620,11 +635,11 @@ class SelectorTracer(CallTracer):
         """Return the counts as {"selector-size": count}, without precompiles."""
         precompiles = set(map(hex_data, outcome.frame.state.precompiles))
         counts: Counter[str] = Counter()
-        unseen = [super().result(outcome)]
-        while unseen:
-            node = unseen.pop()
-            unseen += node.get("calls", ())
-            selector, rest = (
+        stack = [super().result(outcome)]
+        while stack:
+            node = stack.pop()
+            stack += node.get("calls", ())
+            selector, args_hex = (
                 node["input"][:SELECTOR_HEX_LENGTH],
                 node["input"][SELECTOR_HEX_LENGTH:],
             )
@@ -632,7 +647,7 @@ class SelectorTracer(CallTracer):
                 node["type"] in faults.CALL_OPCODES and node["to"] not in precompiles
             )
             if is_function and len(selector) == SELECTOR_HEX_LENGTH:
-                counts[f"{selector}-{len(rest) // 2}"] += 1
+                counts[f"{selector}-{len(args_hex) // 2}"] += 1
         return dict(counts)
 
 
@@ -662,7 +677,7 @@ class TouchedStateTracer:
     """
 
     def __init__(self, gas_limit: int) -> None:
-        self._gas_limit = gas_limit
+        self._tx_gas_limit = gas_limit
         self._original_accounts: dict[Address, dict[str, str]] = {}
         self._original_slot_values: dict[Address, dict[int, int]] = {}
         self.computation_class = make_stepping_computation_class(self.step)
@@ -675,8 +690,8 @@ class TouchedStateTracer:
         self.record_account(state, sender)
         self.record_account(state, state.coinbase)
         if tx.to is None:
-            created = generate_contract_address(sender, state.get_nonce(sender))
-            self.record_account(state, Address(created))
+            new_address = generate_contract_address(sender, state.get_nonce(sender))
+            self.record_account(state, Address(new_address))
         else:
             self._record_called_account(state, tx.to)
         for authorization in tx.authorizations:
@@ -692,21 +707,21 @@ class TouchedStateTracer:
         """Record a called account and its delegation target, if any (EIP-7702)."""
         self.record_account(state, address)
         code = state.get_code(address)
-        if is_delegation(code):
+        if is_delegation_code(code):
             self.record_account(state, Address(code[len(DELEGATION_PREFIX) :]))
 
-    def step(self, frame: Any, opcode: int, execute: Opcode) -> None:
+    def step(self, frame: Any, opcode: int, execute: OpcodeHandler) -> None:
         """Record the account or slot that an opcode accesses, and then execute the
         opcode. If the opcode fails, discard that record.
         """
-        forget = self._record_access(frame, opcode)
+        undo = self._record_state_access(frame, opcode)
         try:
             execute(frame)
         except VMError:
-            forget()
+            undo()
             raise
 
-    def _record_access(self, frame: Any, opcode: int) -> Callable[[], None]:
+    def _record_state_access(self, frame: Any, opcode: int) -> Callable[[], None]:
         """Record the account or slot that an opcode is about to access. Return a
         function that discards the record.
         """
@@ -717,44 +732,46 @@ class TouchedStateTracer:
             slots = self._original_slot_values.setdefault(address, {})
             if slot not in slots:
                 slots[slot] = state.get_storage(address, slot)
-                return lambda: _remove_keys(slots, [slot])
+                return lambda: _remove_dict_keys(slots, [slot])
         count_before = len(self._original_accounts)
-        if opcode in ADDRESS_OPCODES and values:
+        if opcode in ACCOUNT_ACCESS_OPCODES and values:
             self.record_account(state, _word_to_address(values[-1]))
         elif opcode in CALL_OPCODES and len(values) >= MIN_CALL_OPERAND_COUNT:
             self._record_called_account(state, _word_to_address(values[-2]))
         elif opcode in CREATE_OPCODES:
-            created = _created_address(frame, CREATE_OPCODES[opcode])
-            if created is not None:
-                self.record_account(state, created)
-        added = list(self._original_accounts)[count_before:]
-        return lambda: _remove_keys(self._original_accounts, added)
+            new_address = _predict_contract_address(frame, CREATE_OPCODES[opcode])
+            if new_address is not None:
+                self.record_account(state, new_address)
+        new_accounts = list(self._original_accounts)[count_before:]
+        return lambda: _remove_dict_keys(self._original_accounts, new_accounts)
 
     def result(self, outcome: TransactionOutcome) -> dict[str, Any]:
         state = outcome.frame.state
-        gas = self._gas_limit - outcome.frame._gas_meter.gas_remaining
+        gas = self._tx_gas_limit - outcome.frame._gas_meter.gas_remaining
         accounts = {
-            hex_data(at): {
+            hex_data(address): {
                 "before": before,
-                "after": _account_to_json(state, at)
-                if state.account_exists(at)
+                "after": _account_to_json(state, address)
+                if state.account_exists(address)
                 else None,
                 "slots": {
-                    hex(slot): [hex(value), hex(state.get_storage(at, slot))]
-                    for slot, value in self._original_slot_values.get(at, {}).items()
+                    hex(slot): [hex(value), hex(state.get_storage(address, slot))]
+                    for slot, value in self._original_slot_values.get(
+                        address, {}
+                    ).items()
                 },
             }
-            for at, before in self._original_accounts.items()
+            for address, before in self._original_accounts.items()
         }
         return {"gas": hex(gas), "accounts": accounts}
 
 
-def _remove_keys(table: dict[Any, Any], keys: list[Any]) -> None:
+def _remove_dict_keys(table: dict[Any, Any], keys: list[Any]) -> None:
     for key in keys:
         table.pop(key, None)
 
 
-def _created_address(frame: Any, kind: str) -> Address | None:
+def _predict_contract_address(frame: Any, kind: str) -> Address | None:
     """Return the address of the contract that a CREATE or CREATE2 opcode is about to
     create, whether or not the creation will succeed. Return None if CREATE2 has too few
     operands or oversized initcode.
@@ -804,42 +821,46 @@ class AccessListTracer:
         coinbase (EIP-3651), the precompiles and the signers of authorizations.
         """
         tx, sender = admitted.tx, admitted.sender
-        created = generate_contract_address(sender, state.get_nonce(sender))
+        new_address = generate_contract_address(sender, state.get_nonce(sender))
         self._warm_addresses = {
             sender,
             state.coinbase,
-            tx.to or created,
+            tx.to or new_address,
             *state.precompiles,
         }
         chain_id = state.execution_context.chain_id
-        for signed in tx.authorizations:
-            if signed.chain_id in (0, chain_id) and signed.nonce < MAX_NONCE:
+        for auth in tx.authorizations:
+            if auth.chain_id in (0, chain_id) and auth.nonce < MAX_NONCE:
                 with contextlib.suppress(SignatureError):
-                    self._warm_addresses.add(recover_authority(signed))
+                    self._warm_addresses.add(recover_authority(auth))
         for address, slots in tx.access_list:
-            self._accessed_slots_of(address).update(
+            self._ensure_access_list_entry(address).update(
                 int.from_bytes(slot, "big") for slot in slots
             )
 
-    def _accessed_slots_of(self, address: bytes) -> set[int]:
+    def _ensure_access_list_entry(self, address: bytes) -> set[int]:
         return self._accessed_slots.setdefault(address, set())
 
-    def _trace_opcode(self, frame: Any, opcode: int, execute: Opcode) -> None:
+    def _trace_opcode(self, frame: Any, opcode: int, execute: OpcodeHandler) -> None:
         values = frame._stack.values
         if opcode in (SLOAD, SSTORE) and values:
-            self._accessed_slots_of(frame.msg.storage_address).add(values[-1])
-        elif opcode in ADDRESS_OPCODES and values:
-            self._accessed_slots_of((values[-1] & ADDRESS_MASK).to_bytes(20, "big"))
+            self._ensure_access_list_entry(frame.msg.storage_address).add(values[-1])
+        elif opcode in ACCOUNT_ACCESS_OPCODES and values:
+            self._ensure_access_list_entry(
+                (values[-1] & ADDRESS_MASK).to_bytes(20, "big")
+            )
         elif opcode in CALL_OPCODES and len(values) >= MIN_CALL_OPERAND_COUNT:
-            self._accessed_slots_of((values[-2] & ADDRESS_MASK).to_bytes(20, "big"))
+            self._ensure_access_list_entry(
+                (values[-2] & ADDRESS_MASK).to_bytes(20, "big")
+            )
         execute(frame)
 
     def result(self, _: TransactionOutcome) -> dict[str, Any]:
         """Return the access list as {address: [slot]}."""
         return {
-            "0x" + at.hex(): list(map(hex, slots))
-            for at, slots in self._accessed_slots.items()
-            if slots or at not in self._warm_addresses
+            "0x" + address.hex(): list(map(hex, slots))
+            for address, slots in self._accessed_slots.items()
+            if slots or address not in self._warm_addresses
         }
 
 
@@ -855,7 +876,7 @@ def create_tracer(
     if config.name == "callTracer":
         return CallTracer(config.options, gas_limit, budget, earlier_logs)
     if config.name == "4byteTracer":
-        return SelectorTracer({}, gas_limit, budget)
+        return FourByteTracer({}, gas_limit, budget)
     if config.name == "noopTracer":
         return NoopTracer()
     if config.name == TOUCHED_STATE_TRACER:

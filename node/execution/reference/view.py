@@ -19,19 +19,19 @@ from chandlery.common.ethereum import rlp
 from chandlery.node.chain.block import Block, Header
 from chandlery.node.chain.hardforks import BlobRules
 from chandlery.node.chain.transaction import (
-    BLOB,
-    DYNAMIC_FEE,
+    BLOB_TX_TYPE,
+    DYNAMIC_FEE_TX_TYPE,
     Authorization,
     Transaction,
     decode_authorization,
 )
-from chandlery.node.execution.calls import BaseView, timeout_result
+from chandlery.node.execution.calls import BaseStateView, timeout_result
 from chandlery.node.execution.chunks import StateChunk
 from chandlery.node.execution.executor import (
     BEACON_ROOTS_CONTRACT,
     BLOCK_HASH_HISTORY_CONTRACT,
-    CONSOLIDATIONS_CONTRACT,
-    WITHDRAWALS_CONTRACT,
+    CONSOLIDATION_REQUEST_CONTRACT,
+    WITHDRAWAL_REQUEST_CONTRACT,
     AccountOverride,
     AccountProof,
     BlockEnv,
@@ -39,7 +39,7 @@ from chandlery.node.execution.executor import (
     BuiltBlock,
     Call,
     CallResult,
-    Overrides,
+    StateOverrides,
     TraceError,
     TracerConfig,
 )
@@ -49,11 +49,11 @@ from chandlery.node.execution.reference.blocks import (
     UncommittedBlock,
     block_context,
     call_system_contract,
-    header_state_root,
     run_transaction,
+    state_root_for_header,
 )
 from chandlery.node.execution.reference.machine import (
-    DEEP_RECURSION,
+    RECURSION_LIMIT_RAISER,
     BlockContext,
     ReferenceState,
     TimeLimitExceeded,
@@ -71,9 +71,9 @@ from chandlery.node.execution.reference.world import (
 )
 from chandlery.node.execution.validation import (
     ValidatedTransaction,
-    floor_gas,
+    calldata_floor_gas,
     intrinsic_gas,
-    max_cost,
+    max_transaction_cost,
 )
 from chandlery.node.primitives import trie
 from chandlery.node.primitives.trie import EMPTY_TRIE_ROOT
@@ -81,50 +81,53 @@ from chandlery.node.primitives.types import ZERO_HASH, Address, Hash32
 
 
 @dataclass(slots=True)
-class ReferenceScratch:
-    """The py-evm executor's implementation of `ScratchState`, a disposable, writable
-    copy of a state.
+class ReferenceScratchState:
+    """The py-evm executor's implementation of `WritableStateCopy`, a disposable,
+    writable copy of a state.
     """
 
-    world: WorldState
-    context: BlockContext
-    make_context: Callable[[BlockEnv], BlockContext]
-    height: int
+    world_state: WorldState
+    current_block_context: BlockContext
+    make_block_context: Callable[[BlockEnv], BlockContext]
+    base_block_height: int
     """The height of the block whose state was copied."""
     simulated_block_hashes: tuple[Hash32, ...] = ()
     """The hashes of the blocks that have been simulated on top of the real chain,
     oldest first.
     """
     overridden_accounts: frozenset[Address] = frozenset()
-    precompiles_by_new_address: Mapping[Address, Address] = field(default_factory=dict)
+    moved_precompiles: Mapping[Address, Address] = field(default_factory=dict)
 
     @property
     def max_gas(self) -> int:
-        return min(self.context.gas_limit, self.context.rules.max_gas)
+        return min(
+            self.current_block_context.gas_limit,
+            self.current_block_context.rules.max_gas,
+        )
 
     def balance(self, account: Address) -> int:
         """Return the account's balance in wei."""
-        return self.world.get(account).balance
+        return self.world_state.account_or_empty(account).balance
 
     def nonce(self, account: Address) -> int:
         """Return the account's next nonce."""
-        return self.world.get(account).nonce
+        return self.world_state.account_or_empty(account).nonce
 
     def code(self, account: Address) -> bytes:
         """Return the account's code, which may be empty."""
-        return self.world.code(account)
+        return self.world_state.code(account)
 
     def slot(self, account: Address, slot: int) -> int:
         """Return the value of a storage slot."""
-        return self.world.slot(account, slot)
+        return self.world_state.slot(account, slot)
 
-    def edit(self, changes: Overrides) -> None:
-        apply_overrides(self.world, changes)
+    def edit(self, changes: StateOverrides) -> None:
+        apply_overrides(self.world_state, changes)
         self.overridden_accounts |= changes.keys()
-        self.precompiles_by_new_address = {
-            at: change.precompile
-            for at, change in changes.items()
-            if change.precompile is not None
+        self.moved_precompiles = {
+            address: change.moved_precompile_address
+            for address, change in changes.items()
+            if change.moved_precompile_address is not None
         }
 
     def run(self, call: Call, tracer: TracerConfig | None = None) -> CallResult:
@@ -133,77 +136,83 @@ class ReferenceScratch:
             if tracer is None
             else create_tracer(tracer, call.gas, TraceSizeBudget())
         )
-        context = self.context
+        context = self.current_block_context
         if not call.gas_price:
             context = replace(context, base_fee_per_gas=0)
         if call.blob_hashes and not call.max_fee_per_blob_gas:
-            context = replace(context, has_free_blobs=True)
+            context = replace(context, has_zero_blob_base_fee=True)
         try:
             tx = call_to_transaction(call, context.chain_id)
         except rlp.RlpError as error:
             return _failed_call_result(f"authorization is not decodable: {error}")
-        if problem := _call_start_error(self.world, call, tx, context):
+        if problem := _call_validation_error(self.world_state, call, tx, context):
             return _failed_call_result(problem)
-        state = ReferenceState(self.world, context)
+        state = ReferenceState(self.world_state, context)
         state.deadline = time.monotonic() + call.timeout_ms / 1_000
-        state.precompile_at = self.precompiles_by_new_address
-        admitted = ValidatedTransaction(tx, call.sender)
+        state.precompile_at = self.moved_precompiles
+        validated_tx = ValidatedTransaction(tx, call.sender)
         if trace is not None:
             state.computation_class = trace.computation_class
-            trace.begin(state, admitted)
+            trace.begin(state, validated_tx)
         try:
-            with DEEP_RECURSION:
-                outcome = run_transaction(state, admitted)
+            with RECURSION_LIMIT_RAISER:
+                outcome = run_transaction(state, validated_tx)
         except BaseException as error:
-            self.world.abandon_transaction()
+            self.world_state.abandon_transaction()
             if isinstance(error, TimeLimitExceeded):
                 return timeout_result(call)
             if isinstance(error, InsufficientFunds):
                 return _failed_call_result(str(error))
             raise
-        answer = None if trace is None else trace.result(outcome)
-        return _to_call_result(outcome, call, answer)
+        trace_result = None if trace is None else trace.result(outcome)
+        return _to_call_result(outcome, call, trace_result)
 
     def begin_block(self, env: BlockEnv, parent: Hash32, beacon_root: Hash32) -> None:
-        if env.number > self.height + len(self.simulated_block_hashes) + 1:
+        if env.number > self.base_block_height + len(self.simulated_block_hashes) + 1:
             self.simulated_block_hashes += (parent,)
-        self.context = self.make_context(env)
-        self.context.block_hash_at = self._extend_block_hash_lookup(
-            self.context.block_hash_at
+        self.current_block_context = self.make_block_context(env)
+        self.current_block_context.block_hash_at_height = (
+            self._extend_block_hash_lookup(
+                self.current_block_context.block_hash_at_height
+            )
         )
         self._call_system_contract(BEACON_ROOTS_CONTRACT, beacon_root)
         self._call_system_contract(BLOCK_HASH_HISTORY_CONTRACT, parent)
 
     def end_block(self) -> None:
-        self._call_system_contract(WITHDRAWALS_CONTRACT, b"")
-        self._call_system_contract(CONSOLIDATIONS_CONTRACT, b"")
+        self._call_system_contract(WITHDRAWAL_REQUEST_CONTRACT, b"")
+        self._call_system_contract(CONSOLIDATION_REQUEST_CONTRACT, b"")
 
     def _call_system_contract(self, address: Address, data: bytes) -> None:
         """Call a system contract and ignore any failure, because a state override may
         have replaced the contract's code.
         """
-        call_system_contract(ReferenceState(self.world, self.context), address, data)
+        call_system_contract(
+            ReferenceState(self.world_state, self.current_block_context), address, data
+        )
 
     def _extend_block_hash_lookup(
-        self, digest_of: Callable[[int], bytes]
+        self, block_hash_at: Callable[[int], bytes]
     ) -> Callable[[int], bytes]:
         """Extend a block hash lookup function to cover the simulated blocks."""
-        first, simulated = self.height + 1, self.simulated_block_hashes
+        first, simulated = self.base_block_height + 1, self.simulated_block_hashes
 
-        def ancestor(height: int) -> bytes:
+        def ancestor_hash(height: int) -> bytes:
             offset = height - first
             if offset < 0:
-                return digest_of(height)
+                return block_hash_at(height)
             return simulated[offset] if offset < len(simulated) else b""
 
-        return ancestor if simulated else digest_of
+        return ancestor_hash if simulated else block_hash_at
 
     def root(self) -> Hash32:
-        remove_empty_accounts(self.world, self.overridden_accounts)
-        return header_state_root(self.world, self.world.compute_root_and_new_nodes())
+        remove_empty_accounts(self.world_state, self.overridden_accounts)
+        return state_root_for_header(
+            self.world_state, self.world_state.compute_root_and_new_nodes()
+        )
 
-    def copy(self) -> "ReferenceScratch":
-        return replace(self, world=self.world.copy())
+    def copy(self) -> "ReferenceScratchState":
+        return replace(self, world_state=self.world_state.copy())
 
 
 def apply_overrides(
@@ -211,7 +220,7 @@ def apply_overrides(
 ) -> None:
     """Apply eth_call state overrides to `world`. A later revert does not undo them."""
     for address, change in overrides.items():
-        nonce, balance, root, code_hash = world.get(address)
+        nonce, balance, root, code_hash = world.account_or_empty(address)
         account = Account(
             nonce if change.nonce is None else change.nonce,
             balance if change.balance is None else change.balance,
@@ -226,7 +235,7 @@ def apply_overrides(
         for slots in (change.state or {}, change.state_diff):
             for slot, value in slots.items():
                 world.set_slot(address, slot, value)
-    world.commit_changes()
+    world.clear_journal_and_tx_state()
 
 
 def call_to_transaction(call: Call, chain_id: int) -> Transaction:
@@ -235,7 +244,7 @@ def call_to_transaction(call: Call, chain_id: int) -> Transaction:
         decode_authorization(rlp.decode(raw)) for raw in call.authorizations
     )
     return Transaction(
-        type=BLOB if call.blob_hashes else DYNAMIC_FEE,
+        type=BLOB_TX_TYPE if call.blob_hashes else DYNAMIC_FEE_TX_TYPE,
         chain_id=chain_id,
         nonce=0,
         priority_fee=call.gas_price,
@@ -245,8 +254,8 @@ def call_to_transaction(call: Call, chain_id: int) -> Transaction:
         value=call.value,
         data=call.data,
         access_list=tuple(
-            (at, tuple(Hash32(slot.to_bytes(32, "big")) for slot in slots))
-            for at, slots in call.access_list
+            (address, tuple(Hash32(slot.to_bytes(32, "big")) for slot in slots))
+            for address, slots in call.access_list
         ),
         authorizations=authorizations,
         v=0,
@@ -271,7 +280,7 @@ def _to_call_result(
     )
 
 
-def _call_start_error(
+def _call_validation_error(
     world: WorldState, call: Call, tx: Transaction, context: BlockContext
 ) -> str:
     """Return the reason why a call cannot start, or "" if it can."""
@@ -281,13 +290,18 @@ def _call_start_error(
             f"is below {context.base_fee_per_gas}"
         )
     rules = context.rules
-    blob_price = BlobRules.for_fork(rules.fork).base_fee(context.excess_blob_gas)
+    blob_price = BlobRules.for_fork(rules.fork).base_fee_per_blob_gas(
+        context.excess_blob_gas
+    )
     if call.max_fee_per_blob_gas and call.max_fee_per_blob_gas < blob_price:
         return (
             "max fee per blob gas less than block blob gas fee: "
             f"{call.max_fee_per_blob_gas} is below {blob_price}"
         )
-    balance, cost = world.get(call.sender).balance, max_cost(tx)
+    balance, cost = (
+        world.account_or_empty(call.sender).balance,
+        max_transaction_cost(tx),
+    )
     if balance < cost:
         return (
             "insufficient funds for gas * price + value: "
@@ -295,9 +309,11 @@ def _call_start_error(
         )
     if call.to is None and len(call.data) > rules.max_initcode_bytes:
         return f"max initcode size exceeded: {len(call.data)} bytes"
-    needed = max(intrinsic_gas(tx, rules.fork), floor_gas(tx.data, rules.fork))
-    if call.gas < needed:
-        return f"intrinsic gas too low: have {call.gas}, want {needed}"
+    required_gas = max(
+        intrinsic_gas(tx, rules.fork), calldata_floor_gas(tx.data, rules.fork)
+    )
+    if call.gas < required_gas:
+        return f"intrinsic gas too low: have {call.gas}, want {required_gas}"
     return ""
 
 
@@ -316,7 +332,7 @@ stored.
 TRACE_TIME_LIMIT_S = 30.0
 
 
-class ReferenceView(BaseView):
+class ReferenceView(BaseStateView):
     """The py-evm executor's read-only view of the state after one block."""
 
     def __init__(
@@ -328,17 +344,20 @@ class ReferenceView(BaseView):
         build: BlockBuilder,
     ) -> None:
         self._store = store
-        self._head = head
+        self._block_record = head
         self._chain_id = chain_id
         self._validate_transaction = admit
         self._build_block = build
         self._ancestor_hashes: Mapping[int, Hash32] = {}
 
-    def set_ancestors(self, number: int, digests: Sequence[Hash32]) -> None:
-        self._head = replace(self._head, height=number, digest=digests[0])
-        ahead = self._store.number_ahead
+    def set_ancestor_block_hashes(self, number: int, digests: Sequence[Hash32]) -> None:
+        self._block_record = replace(
+            self._block_record, height=number, block_hash=digests[0]
+        )
+        number_offset = self._store.block_number_offset
         self._ancestor_hashes = {
-            number + ahead - at: one for at, one in enumerate(digests)
+            number + number_offset - depth: digest
+            for depth, digest in enumerate(digests)
         }
 
     def balance(self, account: Address) -> int:
@@ -359,11 +378,13 @@ class ReferenceView(BaseView):
 
     def accounts(self, accounts: Sequence[Address]) -> list[tuple[int, int]]:
         """Return the nonce and balance of each account."""
-        states = [self._load_account(at) for at in accounts]
+        states = [self._load_account(address) for address in accounts]
         return [(account.nonce, account.balance) for account in states]
 
     def export(self, cursor: bytes, leaves: int) -> StateChunk:
-        return export_state_chunk(self._store, self._head.state_root, cursor, leaves)
+        return export_state_chunk(
+            self._store, self._block_record.state_root, cursor, leaves
+        )
 
     def proof(self, account: Address, slots: Sequence[int]) -> AccountProof:
         load = self._store.node
@@ -374,8 +395,8 @@ class ReferenceView(BaseView):
             nonce=state.nonce,
             code_hash=state.code_hash,
             storage_root=root,
-            account_proof=trie.prove(
-                load, self._head.state_root, hash_address(account)
+            account_proof=trie.build_merkle_proof(
+                load, self._block_record.state_root, hash_address(account)
             ),
             storage_proofs=tuple(
                 (
@@ -383,25 +404,27 @@ class ReferenceView(BaseView):
                     self.slot(account, slot),
                     ()
                     if root == EMPTY_TRIE_ROOT
-                    else trie.prove(load, root, hash_slot(slot)),
+                    else trie.build_merkle_proof(load, root, hash_slot(slot)),
                 )
                 for slot in slots
             ),
         )
 
-    def scratch(self, env: BlockEnv) -> ReferenceScratch:
+    def scratch(self, env: BlockEnv) -> ReferenceScratchState:
         context = self._block_context(env)
-        return ReferenceScratch(
-            self._world_state(), context, self._block_context, self._head.height
+        return ReferenceScratchState(
+            self._world_state(), context, self._block_context, self._block_record.height
         )
 
     def build(
         self, parent: Header, env: BlockEnv, raws: Sequence[bytes], limits: BuildLimits
     ) -> tuple[BuiltBlock, "ReferenceView"]:
-        built, post_state = self._build_block(self._head, parent, env, raws, limits)
+        built, post_state = self._build_block(
+            self._block_record, parent, env, raws, limits
+        )
         store, head = (
-            self._store.with_block(post_state.head, post_state.sealed),
-            post_state.head,
+            self._store.with_block(post_state.block_record, post_state.sealed),
+            post_state.block_record,
         )
         return built, ReferenceView(
             store, head, self._chain_id, self._validate_transaction, self._build_block
@@ -413,46 +436,56 @@ class ReferenceView(BaseView):
         """Trace a block's transactions. Raises TraceError."""
         decoded = Block.decode(block)
         context = self._block_context(BlockEnv.from_header(decoded.header))
-        execution = BlockExecution(self._world_state(), context, self._head.digest)
-        execution.state.deadline = time.monotonic() + TRACE_TIME_LIMIT_S
-        answers, budget, logs = [], TraceSizeBudget(), 0
+        execution = BlockExecution(
+            self._world_state(), context, self._block_record.block_hash
+        )
+        execution.evm_state.deadline = time.monotonic() + TRACE_TIME_LIMIT_S
+        traces, budget, log_count = [], TraceSizeBudget(), 0
         last = len(decoded.transactions) - 1 if only is None else only
         for index, raw in enumerate(decoded.transactions[: last + 1]):
-            admitted = self._validate_transaction(raw)
+            validated_tx = self._validate_transaction(raw)
             try:
                 if only not in (None, index):
-                    logs += len(execution.run(raw, admitted).logs)
+                    log_count += len(
+                        execution.execute_transaction(raw, validated_tx).logs
+                    )
                     continue
-                trace = create_tracer(tracer, admitted.tx.gas_limit, budget, logs)
-                execution.state.computation_class = trace.computation_class
-                trace.begin(execution.state, admitted)
-                outcome = execution.run(raw, admitted)
-                answers.append(trace.result(outcome))
-                logs += len(outcome.logs)
+                trace = create_tracer(
+                    tracer, validated_tx.tx.gas_limit, budget, log_count
+                )
+                execution.evm_state.computation_class = trace.computation_class
+                trace.begin(execution.evm_state, validated_tx)
+                outcome = execution.execute_transaction(raw, validated_tx)
+                traces.append(trace.result(outcome))
+                log_count += len(outcome.logs)
             except TimeLimitExceeded:
                 raise TraceError(
                     f"the trace took longer than {TRACE_TIME_LIMIT_S:g} s"
                 ) from None
-        return answers
+        return traces
 
     def _load_account(self, address: Address) -> Account:
-        return self._store.account(self._head.state_root, address) or EMPTY_ACCOUNT
-
-    def _world_state(self) -> WorldState:
-        return self._store.world(self._head.state_root)
-
-    def _block_context(self, env: BlockEnv) -> BlockContext:
-        context = block_context(env, self._chain_id, self._store, self._head.state_root)
-        stored, newest = (
-            context.block_hash_at,
-            self._head.height + self._store.number_ahead,
+        return (
+            self._store.account(self._block_record.state_root, address) or EMPTY_ACCOUNT
         )
 
-        def ancestor(height: int) -> bytes:
-            # A call with an overridden block number must not see later blocks.
-            if height > newest:
-                return b""
-            return self._ancestor_hashes.get(height) or stored(height)
+    def _world_state(self) -> WorldState:
+        return self._store.world(self._block_record.state_root)
 
-        context.block_hash_at = ancestor
+    def _block_context(self, env: BlockEnv) -> BlockContext:
+        context = block_context(
+            env, self._chain_id, self._store, self._block_record.state_root
+        )
+        stored_hash, head_number = (
+            context.block_hash_at_height,
+            self._block_record.height + self._store.block_number_offset,
+        )
+
+        def ancestor_hash(height: int) -> bytes:
+            # A call with an overridden block number must not see later blocks.
+            if height > head_number:
+                return b""
+            return self._ancestor_hashes.get(height) or stored_hash(height)
+
+        context.block_hash_at_height = ancestor_hash
         return context

@@ -16,18 +16,18 @@ from chandlery.common.ethereum import rlp
 from chandlery.node.execution.dev import FetchedRemoteState, MissingRemoteState
 from chandlery.node.primitives import trie
 from chandlery.node.primitives.keccak import keccak256
-from chandlery.node.primitives.trie import EMPTY_TRIE_ROOT, Node
+from chandlery.node.primitives.trie import EMPTY_TRIE_ROOT, TrieNode
 from chandlery.node.primitives.types import Address, Hash32
 
 EMPTY_CODE_HASH = keccak256(b"")
-HASH_CACHE_SIZE = 100_000
-_MISSING = object()
+TRIE_KEY_CACHE_SIZE = 100_000
+_ABSENT_KEY_SENTINEL = object()
 
 
 class TrieNodeSource(Protocol):
     """A source of trie nodes and bytecode. Both lookups raise KeyError if not found."""
 
-    def node(self, digest: bytes) -> Node: ...
+    def node(self, digest: bytes) -> TrieNode: ...
     def code(self, digest: bytes) -> bytes: ...
 
 
@@ -50,7 +50,7 @@ class Account(NamedTuple):
 EMPTY_ACCOUNT = Account()
 
 
-class Storage:
+class AccountStorage:
     """The slots of one account that were read or written."""
 
     __slots__ = ("root", "values", "values_before_block", "values_before_transaction")
@@ -63,9 +63,9 @@ class Storage:
         self.values_before_transaction: dict[int, int] = {}
         """The slot values before the current transaction (EIP-2200)."""
 
-    def copy(self) -> "Storage":
+    def copy(self) -> "AccountStorage":
         """Return a copy of this storage. Only call this between transactions."""
-        other = Storage(self.root)
+        other = AccountStorage(self.root)
         other.values, other.values_before_block = (
             dict(self.values),
             dict(self.values_before_block),
@@ -87,25 +87,27 @@ class WorldState:
 
     def __init__(self, source: TrieNodeSource, root: Hash32) -> None:
         self.source = source
-        self.root = root
+        self.base_state_root = root
         self.accounts: dict[Address, Account | None] = {}
         self.accounts_before_block: dict[Address, Account | None] = {}
-        self.storages: dict[Address, Storage] = {}
-        self.codes: dict[Hash32, bytes] = {}
+        self.storages: dict[Address, AccountStorage] = {}
+        self.new_code_by_hash: dict[Hash32, bytes] = {}
         self.warm_addresses_and_slots: dict[Any, bool] = {}
         self.transient_storage: dict[tuple[Address, int], bytes] = {}
         self._journal: list[tuple[MutableMapping[Any, Any], Any, Any]] = []
-        self._written_storages: list[Storage] = []
+        self._written_storages: list[AccountStorage] = []
 
     def copy(self) -> Self:
         """Return a copy of this state. Only call this between transactions."""
-        other = type(self)(self.source, self.root)
+        other = type(self)(self.source, self.base_state_root)
         other.accounts, other.accounts_before_block = (
             dict(self.accounts),
             dict(self.accounts_before_block),
         )
-        other.storages = {at: kept.copy() for at, kept in self.storages.items()}
-        other.codes = dict(self.codes)
+        other.storages = {
+            address: storage.copy() for address, storage in self.storages.items()
+        }
+        other.new_code_by_hash = dict(self.new_code_by_hash)
         return other
 
     # -- undo journal
@@ -119,16 +121,16 @@ class WorldState:
         journal = self._journal
         while len(journal) > snapshot:
             mapping, key, old = journal.pop()
-            if old is _MISSING:
+            if old is _ABSENT_KEY_SENTINEL:
                 del mapping[key]
             else:
                 mapping[key] = old
 
-    def put_journaled(
+    def set_item_with_undo(
         self, mapping: MutableMapping[Any, Any], key: Any, value: Any
     ) -> None:
         """Set a key in a mapping and journal the change for `revert`."""
-        self._journal.append((mapping, key, mapping.get(key, _MISSING)))
+        self._journal.append((mapping, key, mapping.get(key, _ABSENT_KEY_SENTINEL)))
         mapping[key] = value
 
     def end_transaction(self) -> None:
@@ -141,15 +143,15 @@ class WorldState:
                 account = accounts[key]
                 if account is not None and account.is_empty:
                     accounts[key] = None
-                    self.storages[key] = Storage(self.wiped_root)
-        self.commit_changes()
+                    self.storages[key] = AccountStorage(self.wiped_root)
+        self.clear_journal_and_tx_state()
 
     def abandon_transaction(self) -> None:
         """Undo everything since the last `end_transaction`."""
         self.revert(0)
-        self.commit_changes()
+        self.clear_journal_and_tx_state()
 
-    def commit_changes(self) -> None:
+    def clear_journal_and_tx_state(self) -> None:
         """Make all changes so far irreversible, and clear the per-transaction data:
         warm addresses, warm slots and transient storage.
         """
@@ -162,7 +164,7 @@ class WorldState:
 
     # -- accounts
 
-    def find(self, at: Address) -> Account | None:
+    def find_account(self, at: Address) -> Account | None:
         """Return an account, or None if it does not exist."""
         try:
             return self.accounts[at]
@@ -172,16 +174,16 @@ class WorldState:
             )
             return account
 
-    def get(self, at: Address) -> Account:
+    def account_or_empty(self, at: Address) -> Account:
         """Return an account, or an empty one if it does not exist."""
-        return self.find(at) or EMPTY_ACCOUNT
+        return self.find_account(at) or EMPTY_ACCOUNT
 
     def set_account(self, at: Address, account: Account) -> None:
         """Write an account. The write counts as a touch under EIP-161, so an empty
         account is deleted when the transaction ends.
         """
         if at not in self.accounts:
-            self.find(at)
+            self.find_account(at)
         self._journal.append((self.accounts, at, self.accounts[at]))
         self.accounts[at] = account
 
@@ -189,49 +191,51 @@ class WorldState:
         """Add `delta` wei to an account's balance. Even a `delta` of 0 counts as a
         touch under EIP-161.
         """
-        nonce, balance, root, code = self.get(at)
-        self.set_account(at, Account(nonce, balance + delta, root, code))
+        nonce, balance, root, code_hash = self.account_or_empty(at)
+        self.set_account(at, Account(nonce, balance + delta, root, code_hash))
 
     def set_nonce(self, at: Address, nonce: int) -> None:
         """Set the nonce."""
-        _, balance, root, code = self.get(at)
-        self.set_account(at, Account(nonce, balance, root, code))
+        _, balance, root, code_hash = self.account_or_empty(at)
+        self.set_account(at, Account(nonce, balance, root, code_hash))
 
     def set_balance(self, at: Address, balance: int) -> None:
         """Set the balance, in wei."""
-        nonce, _, root, code = self.get(at)
-        self.set_account(at, Account(nonce, balance, root, code))
+        nonce, _, root, code_hash = self.account_or_empty(at)
+        self.set_account(at, Account(nonce, balance, root, code_hash))
 
     def code(self, at: Address) -> bytes:
         """Return an account's code, which may be empty."""
-        digest = self.get(at).code_hash
+        digest = self.account_or_empty(at).code_hash
         if digest == EMPTY_CODE_HASH:
             return b""
-        code = self.codes.get(digest)
+        code = self.new_code_by_hash.get(digest)
         return self.source.code(digest) if code is None else code
 
     def set_code(self, at: Address, code: bytes) -> None:
         """Set an account's code, which may be an EIP-7702 delegation."""
-        nonce, balance, root, _ = self.get(at)
+        nonce, balance, root, _ = self.account_or_empty(at)
         digest = keccak256(code)
-        self.codes[digest] = code
+        self.new_code_by_hash[digest] = code
         self.set_account(at, Account(nonce, balance, root, digest))
 
     def delete_account(self, at: Address) -> None:
         """Remove an account with its storage."""
-        self.find(at)
+        self.find_account(at)
         # Clear the storage first, because that needs the account's storage root.
         self.clear_storage(at)
-        self.put_journaled(self.accounts, at, None)
+        self.set_item_with_undo(self.accounts, at, None)
 
     # -- storage
 
-    def storage(self, at: Address) -> Storage:
+    def storage(self, at: Address) -> AccountStorage:
         """Return the cached storage of an account."""
         try:
             return self.storages[at]
         except KeyError:
-            storage = self.storages[at] = Storage(self.get(at).storage_root)
+            storage = self.storages[at] = AccountStorage(
+                self.account_or_empty(at).storage_root
+            )
             return storage
 
     def slot(self, at: Address, slot: int) -> int:
@@ -245,10 +249,10 @@ class WorldState:
             storage.values_before_block.setdefault(slot, value)
             return value
 
-    def original_slot(self, at: Address, slot: int) -> int:
+    def original_slot_value(self, at: Address, slot: int) -> int:
         """Return the value that a slot had when the transaction began."""
-        now = self.slot(at, slot)
-        return self.storages[at].values_before_transaction.get(slot, now)
+        current = self.slot(at, slot)
+        return self.storages[at].values_before_transaction.get(slot, current)
 
     def set_slot(self, at: Address, slot: int, value: int) -> None:
         """Write a slot."""
@@ -263,16 +267,16 @@ class WorldState:
     def clear_storage(self, at: Address) -> None:
         """Empty an account's storage."""
         self.storage(at)
-        self.put_journaled(self.storages, at, Storage(self.wiped_root))
+        self.set_item_with_undo(self.storages, at, AccountStorage(self.wiped_root))
 
     # -- computing the state root at the end of a block
 
-    def compute_root_and_new_nodes(self) -> "StoreAdditions":
+    def compute_root_and_new_nodes(self) -> "StateTrieUpdate":
         """Compute the new state root, and return it with the new trie nodes and
         bytecode. This method has no side effects, so it may be called again after more
         transactions.
         """
-        nodes: dict[bytes, Node] = {}
+        nodes: dict[bytes, TrieNode] = {}
         changes: dict[bytes, bytes] = {}
         used_codes: dict[bytes, bytes] = {}
         for address, account in self.accounts.items():
@@ -280,13 +284,15 @@ class WorldState:
             if final == self.accounts_before_block.get(address):
                 continue
             changes[hash_address(address)] = self._encode_account_leaf(final)
-            if final is not None and final.code_hash in self.codes:
-                used_codes[final.code_hash] = self.codes[final.code_hash]
-        root = trie.update(self.source.node, self.root, changes, nodes)
-        return StoreAdditions(root, nodes, used_codes)
+            if final is not None and final.code_hash in self.new_code_by_hash:
+                used_codes[final.code_hash] = self.new_code_by_hash[final.code_hash]
+        root = trie.apply_changes(
+            self.source.node, self.base_state_root, changes, nodes
+        )
+        return StateTrieUpdate(root, nodes, used_codes)
 
     def _finalize_account(
-        self, address: Address, account: Account | None, nodes: dict[bytes, Node]
+        self, address: Address, account: Account | None, nodes: dict[bytes, TrieNode]
     ) -> Account | None:
         storage = self.storages.get(address)
         if account is None or storage is None:
@@ -297,7 +303,7 @@ class WorldState:
             for slot, value in storage.values.items()
             if value != base.get(slot, 0)
         }
-        root = trie.update(self.source.node, storage.root, changes, nodes)
+        root = trie.apply_changes(self.source.node, storage.root, changes, nodes)
         return Account(account.nonce, account.balance, root, account.code_hash)
 
     def _encode_account_leaf(self, account: Account | None) -> bytes:
@@ -311,12 +317,12 @@ class WorldState:
         return rlp.encode(rlp.from_int(value)) if value else b""
 
     def _load_account(self, address: Address) -> Account | None:
-        return load_account(self.source, self.root, address)
+        return load_account(self.source, self.base_state_root, address)
 
-    def _load_slot(self, address: Address, storage: Storage, slot: int) -> int:
+    def _load_slot(self, address: Address, storage: AccountStorage, slot: int) -> int:
         if storage.root == EMPTY_TRIE_ROOT:
             return 0
-        raw = trie.get(self.source.node, storage.root, hash_slot(slot))
+        raw = trie.get_value(self.source.node, storage.root, hash_slot(slot))
         return rlp.to_int(rlp.decode(raw)) if raw else 0
 
 
@@ -325,7 +331,9 @@ def remove_empty_accounts(world: WorldState, accounts: Iterable[Address]) -> Non
     or storage.
     """
     for address in accounts:
-        if world.get(address).is_empty and not _has_storage(world, address):
+        if world.account_or_empty(address).is_empty and not _has_storage(
+            world, address
+        ):
             world.delete_account(address)
 
 
@@ -338,32 +346,32 @@ def _has_storage(world: WorldState, address: Address) -> bool:
     if any(storage.values.values()) or is_empty:
         return any(storage.values.values())
     cleared = {bytes(hash_slot(slot)): b"" for slot in storage.values}
-    root = trie.update(world.source.node, storage.root, cleared, {})
+    root = trie.apply_changes(world.source.node, storage.root, cleared, {})
     return root != EMPTY_TRIE_ROOT
 
 
-class StoreAdditions(NamedTuple):
+class StateTrieUpdate(NamedTuple):
     """A block's state root, with its new trie nodes and bytecode."""
 
     root: Hash32
-    nodes: dict[bytes, Node]
+    nodes: dict[bytes, TrieNode]
     codes: Mapping[bytes, bytes]
 
 
 def load_account(source: TrieNodeSource, root: Hash32, at: Address) -> Account | None:
     """Look up an account in the state with the given root."""
-    raw = trie.get(source.node, root, hash_address(at))
+    raw = trie.get_value(source.node, root, hash_address(at))
     return decode_account(raw) if raw else None
 
 
 def decode_account(raw: bytes) -> Account:
     """Decode an account from its leaf in the state trie."""
-    nonce, balance, storage_root, code_hash = rlp.to_list(rlp.decode(raw), 4)
+    nonce, balance, storage_root, code_hash = rlp.require_list(rlp.decode(raw), 4)
     return Account(
         rlp.to_int(nonce),
         rlp.to_int(balance),
-        Hash32(rlp.to_bytes(storage_root, 32)),
-        Hash32(rlp.to_bytes(code_hash, 32)),
+        Hash32(rlp.require_bytes(storage_root, 32)),
+        Hash32(rlp.require_bytes(code_hash, 32)),
     )
 
 
@@ -375,13 +383,13 @@ def encode_account(account: Account) -> bytes:
     )
 
 
-@lru_cache(HASH_CACHE_SIZE)
+@lru_cache(TRIE_KEY_CACHE_SIZE)
 def hash_slot(slot: int) -> Hash32:
     """Return a slot's key in the storage trie."""
     return keccak256(slot.to_bytes(32, "big"))
 
 
-@lru_cache(HASH_CACHE_SIZE)
+@lru_cache(TRIE_KEY_CACHE_SIZE)
 def hash_address(at: Address) -> Hash32:
     """Return an account's key in the state trie."""
     return keccak256(at)
@@ -390,10 +398,10 @@ def hash_address(at: Address) -> Hash32:
 WIPED_STORAGE_MARKER_KEY = bytes(32)
 
 
-def _build_wiped_storage_trie() -> tuple[Hash32, dict[bytes, Node]]:
-    nodes: dict[bytes, Node] = {}
+def _build_wiped_storage_trie() -> tuple[Hash32, dict[bytes, TrieNode]]:
+    nodes: dict[bytes, TrieNode] = {}
     entry = {WIPED_STORAGE_MARKER_KEY: rlp.encode(b"\1")}
-    return trie.update(nodes.__getitem__, EMPTY_TRIE_ROOT, entry, nodes), nodes
+    return trie.apply_changes(nodes.__getitem__, EMPTY_TRIE_ROOT, entry, nodes), nodes
 
 
 WIPED_STORAGE_ROOT, WIPED_STORAGE_TRIE_NODES = _build_wiped_storage_trie()
@@ -427,10 +435,10 @@ class RemoteStateCache:
 
     def account(self, at: Address) -> Account | None:
         """Return an account, or None if it does not exist or is not fetched yet."""
-        state = self._accounts.get(at)
-        if state is None:
+        account = self._accounts.get(at)
+        if account is None:
             self._missing_accounts[at] = None
-        return None if state is None or state.is_empty else state
+        return None if account is None or account.is_empty else account
 
     def slot(self, at: Address, slot: int) -> int:
         """Return the cached value of a storage slot on the remote chain. On a cache
@@ -446,7 +454,7 @@ class RemoteStateCache:
             self._missing_slots[at, slot] = None
         return value or 0
 
-    def digest(self, number: int) -> bytes:
+    def block_hash(self, number: int) -> bytes:
         """Return the cached hash of a block on the remote chain. On a cache miss,
         record the block as missing and return empty bytes.
         """
@@ -504,24 +512,24 @@ class ForkedWorldState(WorldState):
         if local_account is None:
             return self.source.remote.account(address)
         if local_account == DELETED_ACCOUNT_MARKER:
-            self.storages[address] = Storage(WIPED_STORAGE_ROOT)
+            self.storages[address] = AccountStorage(WIPED_STORAGE_ROOT)
             return None
         return local_account
 
-    def storage(self, at: Address) -> Storage:
+    def storage(self, at: Address) -> AccountStorage:
         """Return the cached storage of an account."""
         # Load the account first, to find out whether it was deleted locally. The slots
         # of a deleted account must not be read from the remote chain.
-        self.find(at)
+        self.find_account(at)
         return super().storage(at)
 
-    def _load_slot(self, address: Address, storage: Storage, slot: int) -> int:
+    def _load_slot(self, address: Address, storage: AccountStorage, slot: int) -> int:
         load, root = self.source.node, storage.root
         if root != EMPTY_TRIE_ROOT:
-            raw = trie.get(load, root, hash_slot(slot))
+            raw = trie.get_value(load, root, hash_slot(slot))
             if raw:
                 return rlp.to_int(rlp.decode(raw))
-            if trie.get(load, root, WIPED_STORAGE_MARKER_KEY):
+            if trie.get_value(load, root, WIPED_STORAGE_MARKER_KEY):
                 return 0
         return self.source.remote.slot(address, slot)
 

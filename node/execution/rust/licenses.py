@@ -16,7 +16,7 @@ from collections import defaultdict
 from pathlib import Path
 
 SOURCE_DIRECTORY = Path(__file__).resolve().parent
-OUTPUT_PATH = SOURCE_DIRECTORY / "THIRD_PARTY_LICENSES.txt"
+THIRD_PARTY_LICENSES_PATH = SOURCE_DIRECTORY / "THIRD_PARTY_LICENSES.txt"
 TARGET_TRIPLES = (
     "x86_64-unknown-linux-gnu",
     "aarch64-unknown-linux-gnu",
@@ -60,24 +60,24 @@ def cargo_lock_digest() -> str:
 def run_cargo(*arguments: str) -> str:
     """Run a read-only cargo command and return its output."""
     command = ["cargo", *arguments, "--locked", "--features", "python"]
-    asked = subprocess.run(
+    result = subprocess.run(
         command, cwd=SOURCE_DIRECTORY, check=True, stdout=subprocess.PIPE, text=True
     )
-    return asked.stdout
+    return result.stdout
 
 
 def linked_crates() -> list[str]:
     """Return the name and version of each crate linked into a wheel of any platform."""
-    found = set()
+    crates = set()
     for target in TARGET_TRIPLES:
-        form = ("--prefix", "none", "--format", "{p}")
-        tree = run_cargo("tree", "--edges", "normal", "--target", target, *form)
+        format_args = ("--prefix", "none", "--format", "{p}")
+        tree = run_cargo("tree", "--edges", "normal", "--target", target, *format_args)
         for line in filter(None, tree.splitlines()):
-            name, version, *more = line.split()
+            name, version, *extra_fields = line.split()
             # Skip lines with extra fields, which are proc macros and our own crates.
-            if {*more} <= {"(*)"}:
-                found.add(f"{name} {version.removeprefix('v')}")
-    return sorted(found)
+            if {*extra_fields} <= {"(*)"}:
+                crates.add(f"{name} {version.removeprefix('v')}")
+    return sorted(crates)
 
 
 def read_license_texts(folder: Path) -> list[str]:
@@ -92,7 +92,7 @@ def read_license_texts(folder: Path) -> list[str]:
     return [file.read_text(errors="replace").strip() for file in files]
 
 
-def allows_apache_license(expression: str) -> bool:
+def is_usable_under_apache(expression: str) -> bool:
     """Return whether a licence expression allows use under Apache-2.0 alone."""
     choices = expression.replace("/", " OR ").replace("(", "").replace(")", "")
     return " AND " not in choices and "Apache-2.0" in choices.split(" OR ")
@@ -102,15 +102,15 @@ def main() -> int:
     """Write the file, or return 1 if a crate lacks a required licence text."""
     metadata = json.loads(run_cargo("metadata", "--format-version", "1"))
     packages = {f"{p['name']} {p['version']}": p for p in metadata["packages"]}
-    by_text: dict[str, list[str]] = defaultdict(list)
+    crates_by_text: dict[str, list[str]] = defaultdict(list)
     missing = []
     apache = APACHE_LICENSE_PATH.read_text().strip()
     for name in linked_crates():
         package = packages[name]
         expression = package["license"] or ""
         folder = Path(package["manifest_path"]).parent
-        if allows_apache_license(expression):
-            by_text[apache].append(f"{name} ({expression})")
+        if is_usable_under_apache(expression):
+            crates_by_text[apache].append(f"{name} ({expression})")
             continue
         texts = read_license_texts(folder)
         if not texts and expression == "MIT" and package["authors"]:
@@ -118,18 +118,18 @@ def main() -> int:
         if not texts and expression not in LICENSES_NOT_REQUIRING_TEXT:
             missing.append(f"{name} ({expression})")
         for text in texts or [f"{expression}: no text to be passed on"]:
-            by_text[text].append(f"{name} ({expression})")
+            crates_by_text[text].append(f"{name} ({expression})")
     if missing:
         print("no licence text in:", *missing, sep="\n  ")
         return 1
-    by_text[apache].append("the Rust standard library (MIT OR Apache-2.0)")
-    parts = [
+    crates_by_text[apache].append("the Rust standard library (MIT OR Apache-2.0)")
+    sections = [
         "The native executor of chandlery contains the following software.\n"
         f"Made by licenses.py from Cargo.lock, sha256 {cargo_lock_digest()}"
     ]
-    for text, names in sorted(by_text.items(), key=lambda item: item[1]):
-        parts.append("\n".join(f"  {name}" for name in names) + f"\n\n{text}")
-    OUTPUT_PATH.write_text(f"\n\n{'=' * 80}\n\n".join(parts) + "\n")
+    for text, names in sorted(crates_by_text.items(), key=lambda item: item[1]):
+        sections.append("\n".join(f"  {name}" for name in names) + f"\n\n{text}")
+    THIRD_PARTY_LICENSES_PATH.write_text(f"\n\n{'=' * 80}\n\n".join(sections) + "\n")
     return 0
 
 

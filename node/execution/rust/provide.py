@@ -29,27 +29,27 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-SOURCES = Path(__file__).resolve().parent
-PARTS = (".", "border", "python", "tables")
+SOURCE_DIRECTORY = Path(__file__).resolve().parent
+CRATE_FOLDERS = (".", "border", "python", "tables")
 """The folders of the executor's crates."""
-DISTRIBUTION = "chandlery-native"
-MODULE = "chandlery_native"
-WITHOUT = "The nodes run on py-evm: slower, same results."
-PROGRESS_S = 60.0
-LIBRARIES = 150
+NATIVE_DISTRIBUTION_NAME = "chandlery-native"
+NATIVE_MODULE_NAME = "chandlery_native"
+PYEVM_FALLBACK_NOTE = "The nodes run on py-evm: slower, same results."
+PROGRESS_REPORT_INTERVAL_S = 60.0
+ESTIMATED_CRATE_COUNT = 150
 """Approximate number of crates that a build compiles, used to report progress."""
-SHORT_S = 30.0
+MAX_RETRYABLE_BUILD_DURATION_S = 30.0
 """A build that fails within this many seconds is retried, as it may be a network error.
 """
-PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check")
+PIP_COMMAND = (sys.executable, "-m", "pip", "--disable-pip-version-check")
 
 
-class Unavailable(Exception):
+class NativeExecutorUnavailable(Exception):
     """The executor cannot be installed; the message gives the cause and the remedy."""
 
 
 @dataclass(slots=True)
-class Record:
+class LastInstallAttempt:
     """The result of the last attempt, which is saved in the virtual environment."""
 
     sources: str = ""
@@ -63,204 +63,241 @@ class Record:
     is_installed: bool = False
 
 
-class Provider:
+class NativeExecutorInstaller:
     """Obtains and installs the native executor for one virtual environment."""
 
     def __init__(self, folder: Path, wheels: str) -> None:
-        self._folder = folder
-        self._wheels = wheels
-        self._file = folder / "record.json"
-        self.log = folder / "build.log"
-        self._sources = digest_of(SOURCES)
+        self._build_folder = folder
+        self._wheel_location = wheels
+        self._install_record_path = folder / "record.json"
+        self.build_log_path = folder / "build.log"
+        self._source_digest = hash_source_files(SOURCE_DIRECTORY)
 
-    def is_current(self) -> bool:
+    def is_up_to_date(self) -> bool:
         """Return whether the installed executor matches the current sources."""
-        record = self._record()
-        return record.is_installed and self._matches(record) and works()
+        record = self._load_install_record()
+        return (
+            record.is_installed
+            and self._is_install_record_current(record)
+            and can_import_native_executor()
+        )
 
-    def _matches(self, record: Record) -> bool:
+    def _is_install_record_current(self, record: LastInstallAttempt) -> bool:
         """Return whether a record matches the current sources and wheel location. If no
         location is given now, a wheel from an earlier location still matches.
         """
-        is_same_place = self._wheels in ("", record.wheels)
-        return record.sources == self._sources and is_same_place
+        is_same_location = self._wheel_location in ("", record.wheels)
+        return record.sources == self._source_digest and is_same_location
 
-    def prepare(self, again: bool = False) -> None:
-        """Download or build a wheel for `install`. Raises Unavailable."""
-        record = self._record()
-        is_same = self._matches(record)
-        if is_same and record.wheel and (self._folder / record.wheel).exists():
+    def prepare_wheel(self, again: bool = False) -> None:
+        """Download or build a wheel for `install`. Raises NativeExecutorUnavailable."""
+        record = self._load_install_record()
+        is_record_current = self._is_install_record_current(record)
+        if (
+            is_record_current
+            and record.wheel
+            and (self._build_folder / record.wheel).exists()
+        ):
             return
-        self._folder.mkdir(exist_ok=True)
-        wheel = self._found() if self._wheels else None
+        self._build_folder.mkdir(exist_ok=True)
+        wheel = self._download_wheel() if self._wheel_location else None
         if wheel is None:
             toolchain = find_toolchain()
-            if is_same and record.toolchain == toolchain and not again:
-                raise Unavailable(
-                    f"the native executor did not build with {toolchain} ({self.log} "
-                    f"says why). {WITHOUT} `make native` tries again."
+            if is_record_current and record.toolchain == toolchain and not again:
+                raise NativeExecutorUnavailable(
+                    f"the native executor did not build with {toolchain} "
+                    f"({self.build_log_path} says why). {PYEVM_FALLBACK_NOTE} "
+                    "`make native` tries again."
                 )
-            wheel = self._built(toolchain)
-        self._save(Record(self._sources, self._wheels, wheel=wheel))
+            wheel = self._build_wheel(toolchain)
+        self._save_install_record(
+            LastInstallAttempt(self._source_digest, self._wheel_location, wheel=wheel)
+        )
 
     def install(self) -> None:
-        """Install the wheel that was prepared. Raises Unavailable."""
-        record = self._record()
-        wheel = self._folder / record.wheel
+        """Install the wheel that was prepared. Raises NativeExecutorUnavailable."""
+        record = self._load_install_record()
+        wheel = self._build_folder / record.wheel
         options = ("--quiet", "--no-deps", "--force-reinstall", "--no-index")
-        subprocess.run([*PIP, "install", *options, str(wheel)], check=True)
-        if not works():
-            subprocess.run([*PIP, "uninstall", "--quiet", "--yes", DISTRIBUTION])
-            raise Unavailable(f"{wheel.name} does not load on this machine. {WITHOUT}")
+        subprocess.run([*PIP_COMMAND, "install", *options, str(wheel)], check=True)
+        if not can_import_native_executor():
+            subprocess.run(
+                [
+                    *PIP_COMMAND,
+                    "uninstall",
+                    "--quiet",
+                    "--yes",
+                    NATIVE_DISTRIBUTION_NAME,
+                ]
+            )
+            raise NativeExecutorUnavailable(
+                f"{wheel.name} does not load on this machine. {PYEVM_FALLBACK_NOTE}"
+            )
         record.is_installed = True
-        self._save(record)
+        self._save_install_record(record)
         print(f"the native executor is installed ({wheel.name})", flush=True)
 
-    def _found(self) -> str | None:
+    def _download_wheel(self) -> str | None:
         """Download a compatible wheel from the user's location and return its name."""
-        is_index = self._wheels.rstrip("/").endswith("/simple")
+        is_index = self._wheel_location.rstrip("/").endswith("/simple")
         source = (
-            ("--index-url", self._wheels)
+            ("--index-url", self._wheel_location)
             if is_index
-            else ("--no-index", "--find-links", self._wheels)
+            else ("--no-index", "--find-links", self._wheel_location)
         )
         options = ("--quiet", "--no-deps", "--only-binary", ":all:", *source)
-        wheel = self._make("download", *options, DISTRIBUTION)
+        wheel = self._run_pip_for_wheel("download", *options, NATIVE_DISTRIBUTION_NAME)
         if wheel is None:
-            print(f"no wheel of {DISTRIBUTION} for this machine in {self._wheels}")
+            print(
+                f"no wheel of {NATIVE_DISTRIBUTION_NAME} for this machine in "
+                f"{self._wheel_location}"
+            )
         return wheel
 
-    def _built(self, toolchain: str) -> str:
+    def _build_wheel(self, toolchain: str) -> str:
         print(
             "building the native executor, with which the chain is several times "
             "faster: a few minutes, once",
             flush=True,
         )
-        begun_s = time.monotonic()
-        wheel = self._make("wheel", "--verbose", "--no-deps", str(SOURCES))
+        started_s = time.monotonic()
+        wheel = self._run_pip_for_wheel(
+            "wheel", "--verbose", "--no-deps", str(SOURCE_DIRECTORY)
+        )
         if wheel is not None:
             return wheel
-        if time.monotonic() - begun_s > SHORT_S:
-            self._save(Record(self._sources, self._wheels, toolchain))
-        raise Unavailable(
-            f"the native executor did not build: {reason_in(self.log)} (all of it: "
-            f"{self.log}). {WITHOUT} `make native` tries again."
+        if time.monotonic() - started_s > MAX_RETRYABLE_BUILD_DURATION_S:
+            self._save_install_record(
+                LastInstallAttempt(self._source_digest, self._wheel_location, toolchain)
+            )
+        raise NativeExecutorUnavailable(
+            "the native executor did not build: "
+            f"{build_failure_reason(self.build_log_path)} (all of it: "
+            f"{self.build_log_path}). {PYEVM_FALLBACK_NOTE} `make native` tries again."
         )
 
-    def _make(self, verb: str, *arguments: str) -> str | None:
+    def _run_pip_for_wheel(self, subcommand: str, *arguments: str) -> str | None:
         """Run pip to produce a wheel, move it into place atomically and return its
         name.
         """
-        target = "--wheel-dir" if verb == "wheel" else "--dest"
-        with tempfile.TemporaryDirectory(dir=self._folder) as folder:
-            command = [*PIP, verb, *arguments, target, folder]
-            if not run_logged(command, self.log):
+        output_flag = "--wheel-dir" if subcommand == "wheel" else "--dest"
+        with tempfile.TemporaryDirectory(dir=self._build_folder) as folder:
+            command = [*PIP_COMMAND, subcommand, *arguments, output_flag, folder]
+            if not run_command_with_log_file(command, self.build_log_path):
                 return None
-            for made in Path(folder).glob("*.whl"):
-                made.replace(self._folder / made.name)
-                return made.name
+            for wheel in Path(folder).glob("*.whl"):
+                wheel.replace(self._build_folder / wheel.name)
+                return wheel.name
         return None
 
-    def _record(self) -> Record:
+    def _load_install_record(self) -> LastInstallAttempt:
         try:
-            return Record(**json.loads(self._file.read_text()))
+            return LastInstallAttempt(
+                **json.loads(self._install_record_path.read_text())
+            )
         # The record is missing, or was written by another version.
         except (OSError, ValueError, TypeError):
-            return Record()
+            return LastInstallAttempt()
 
-    def _save(self, record: Record) -> None:
-        self._file.write_text(json.dumps(asdict(record)))
+    def _save_install_record(self, record: LastInstallAttempt) -> None:
+        self._install_record_path.write_text(json.dumps(asdict(record)))
 
 
-def digest_of(folder: Path) -> str:
+def hash_source_files(folder: Path) -> str:
     """Return a hash of all the executor's source files."""
     names = ("Cargo.toml", "src/**/*.rs")
     patterns = ["Cargo.lock", "pyproject.toml"]
-    patterns += [f"{part}/{name}" for part in PARTS for name in names]
+    patterns += [f"{crate}/{name}" for crate in CRATE_FOLDERS for name in names]
     digest = hashlib.sha256()
     for file in sorted({file for pattern in patterns for file in folder.glob(pattern)}):
         digest.update(f"{file.relative_to(folder)}\0".encode() + file.read_bytes())
     return digest.hexdigest()
 
 
-def works() -> bool:
+def can_import_native_executor() -> bool:
     """Return whether the executor imports in a new process, which sees new installs."""
-    command = [sys.executable, "-c", f"import {MODULE}"]
+    command = [sys.executable, "-c", f"import {NATIVE_MODULE_NAME}"]
     return subprocess.run(command, capture_output=True).returncode == 0
 
 
 def find_toolchain() -> str:
-    """Find the Rust and C compilers and return their description. Raises Unavailable.
+    """Find the Rust and C compilers and return their description. Raises
+    NativeExecutorUnavailable.
     """
-    package = tomllib.loads((SOURCES / "Cargo.toml").read_text())["package"]
-    needed = str(package["rust-version"])
+    package = tomllib.loads((SOURCE_DIRECTORY / "Cargo.toml").read_text())["package"]
+    minimum = str(package["rust-version"])
     # Also try rustup's folder, because a shell opened before rustup was installed lacks
     # it in PATH or finds the distribution's Rust first.
-    home = str(Path(os.environ.get("CARGO_HOME", Path.home() / ".cargo")) / "bin")
+    cargo_bin = str(Path(os.environ.get("CARGO_HOME", Path.home() / ".cargo")) / "bin")
     path = os.environ.get("PATH", os.defpath)
-    faults = []
-    for folders in ((path, home), (home, path)):
+    bad_versions = []
+    for folders in ((path, cargo_bin), (cargo_bin, path)):
         os.environ["PATH"] = os.pathsep.join(folders)
-        found = [version_of("cargo"), version_of("rustc")]
-        unfit = [version for version in found if not is_enough(version, needed)]
-        if not unfit:
+        versions = [tool_version("cargo"), tool_version("rustc")]
+        unsupported = [
+            version
+            for version in versions
+            if not meets_minimum_rust_version(version, minimum)
+        ]
+        if not unsupported:
             break
-        faults += unfit
+        bad_versions += unsupported
     else:
-        raise Unavailable(
-            f"no native executor: it needs Rust {needed} or newer (https://rustup.rs), "
-            f"here is {faults[0]}. {WITHOUT} With such a Rust, the next make builds it."
+        raise NativeExecutorUnavailable(
+            f"no native executor: it needs Rust {minimum} or newer "
+            f"(https://rustup.rs), here is {bad_versions[0]}. "
+            f"{PYEVM_FALLBACK_NOTE} With such a Rust, the next make builds it."
         )
     compiler = os.environ.get("CC", "cc")
-    fault = fault_of_compiler(compiler)
-    if not fault and shutil.which("perl") is None:
-        fault = "is no perl"
-    if fault:
-        raise Unavailable(
-            f"no native executor: it needs a C compiler and perl, here {fault}. "
-            f"{WITHOUT} With them (apt install build-essential; xcode-select "
-            "--install), the next make builds it."
+    problem = diagnose_c_compiler(compiler)
+    if not problem and shutil.which("perl") is None:
+        problem = "is no perl"
+    if problem:
+        raise NativeExecutorUnavailable(
+            f"no native executor: it needs a C compiler and perl, here {problem}. "
+            f"{PYEVM_FALLBACK_NOTE} With them (apt install build-essential; "
+            "xcode-select --install), the next make builds it."
         )
-    return f"{found[1]}, {compiler}"
+    return f"{versions[1]}, {compiler}"
 
 
-def version_of(tool: str) -> str:
+def tool_version(tool: str) -> str:
     """Return a tool's version line, or a description of why it does not run."""
     if shutil.which(tool) is None:
         return f"no {tool}"
-    asked = subprocess.run([tool, "--version"], capture_output=True, text=True)
-    lines = (asked.stdout if asked.returncode == 0 else asked.stderr).splitlines()
+    result = subprocess.run([tool, "--version"], capture_output=True, text=True)
+    lines = (result.stdout if result.returncode == 0 else result.stderr).splitlines()
     return lines[0] if lines else f"a {tool} that does not run"
 
 
-def is_enough(version: str, needed: str) -> bool:
+def meets_minimum_rust_version(version: str, needed: str) -> bool:
     """Return whether "cargo 1.95.0 (...)", for example, is at least version "1.91"."""
-    numbers = re.fullmatch(r"(?:cargo|rustc) (\d+)\.(\d+)\b.*", version)
-    wanted = tuple(int(number) for number in needed.split(".")[:2])
-    return numbers is not None and tuple(map(int, numbers.groups())) >= wanted
+    match = re.fullmatch(r"(?:cargo|rustc) (\d+)\.(\d+)\b.*", version)
+    required = tuple(int(number) for number in needed.split(".")[:2])
+    return match is not None and tuple(map(int, match.groups())) >= required
 
 
-def fault_of_compiler(compiler: str) -> str:
+def diagnose_c_compiler(compiler: str) -> str:
     """Return why a small C program fails to compile and link, or "" if it works."""
     program = "#include <stdlib.h>\nint main(void) { return EXIT_SUCCESS; }\n"
     with tempfile.TemporaryDirectory() as folder:
         command = [*compiler.split(), "-x", "c", "-", "-o", str(Path(folder) / "a")]
         try:
-            asked = subprocess.run(
+            result = subprocess.run(
                 command, input=program, capture_output=True, text=True
             )
         except OSError:
             return f"is no {compiler}"
-    lines = [line for line in asked.stderr.splitlines() if "error" in line]
-    said = lines[0] if lines else "it fails"
-    return "" if asked.returncode == 0 else f"{compiler} builds no program ({said})"
+    lines = [line for line in result.stderr.splitlines() if "error" in line]
+    reason = lines[0] if lines else "it fails"
+    return "" if result.returncode == 0 else f"{compiler} builds no program ({reason})"
 
 
-def run_logged(command: Sequence[str], log: Path) -> bool:
+def run_command_with_log_file(command: Sequence[str], log: Path) -> bool:
     """Run a command with its output in a log file, and print progress periodically."""
     environment = {**os.environ, "MATURIN_NO_INSTALL_RUST": "1"}
-    compiled, begun_s = 0, time.monotonic()
-    said_s = begun_s
+    crate_count, started_s = 0, time.monotonic()
+    reported_s = started_s
     with (
         log.open("w") as file,
         subprocess.Popen(
@@ -274,43 +311,43 @@ def run_logged(command: Sequence[str], log: Path) -> bool:
     ):
         for line in process.stdout or ():
             file.write(line)
-            compiled += line.lstrip().startswith("Compiling ")
+            crate_count += line.lstrip().startswith("Compiling ")
             now_s = time.monotonic()
-            if compiled and now_s - said_s > PROGRESS_S:
-                said_s = now_s
-                print(progress(compiled, now_s - begun_s), flush=True)
+            if crate_count and now_s - reported_s > PROGRESS_REPORT_INTERVAL_S:
+                reported_s = now_s
+                print(format_build_progress(crate_count, now_s - started_s), flush=True)
     return process.returncode == 0
 
 
-def progress(compiled: int, took_s: float) -> str:
+def format_build_progress(compiled: int, took_s: float) -> str:
     """Return a message that reports a build's progress."""
-    percent = min(95, 100 * compiled // LIBRARIES)
+    percent = min(95, 100 * compiled // ESTIMATED_CRATE_COUNT)
     minutes = f"{took_s / 60:.0f} minute{'s' * (took_s >= 90)}"
     return f"the native executor is about {percent} % built after {minutes}"
 
 
-def reason_in(log: Path) -> str:
+def build_failure_reason(log: Path) -> str:
     """Return the first error line of a build log, or else its last line."""
     lines = [line.strip() for line in log.read_text(errors="replace").splitlines()]
     errors = [line for line in lines if line.lower().startswith("error")]
     return errors[0] if errors else next(reversed(lines), "no output")
 
 
-def run_beside(chosen: argparse.Namespace) -> int:
+def run_command_during_build(chosen: argparse.Namespace) -> int:
     """Run a command while the executor is built and installed. The command receives the
     build's process group as `--beside PID`, so it can pause the build to measure.
     """
-    where = ("--folder", str(chosen.folder), "--wheels", chosen.wheels)
+    build_args = ("--folder", str(chosen.folder), "--wheels", chosen.wheels)
     builder = subprocess.Popen(
-        ["nice", "-n", "19", sys.executable, __file__, *where],
+        ["nice", "-n", "19", sys.executable, __file__, *build_args],
         stdin=subprocess.DEVNULL,
         start_new_session=True,  # so that the whole build can be paused or killed
     )
     interrupts: list[int] = []
-    running = subprocess.Popen([*chosen.beside, "--beside", str(builder.pid)])
+    process = subprocess.Popen([*chosen.beside, "--beside", str(builder.pid)])
     # Leave Ctrl-C to the command, which must stop the processes that it started.
     signal.signal(signal.SIGINT, lambda number, _: interrupts.append(number))
-    code = running.wait()
+    code = process.wait()
     signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
         if builder.poll() is None:
@@ -329,24 +366,36 @@ def run_beside(chosen: argparse.Namespace) -> int:
 def main(arguments: Sequence[str]) -> int:
     """Install the executor. Failing to get one is only an error with `--again`."""
     parser = argparse.ArgumentParser(description=str(__doc__).splitlines()[0])
-    parser.add_argument("--wheels", default="", metavar="WHERE", help="folder, page or index with wheels")
+    parser.add_argument(
+        "--wheels",
+        default="",
+        metavar="WHERE",
+        help="folder, page or index with wheels",
+    )
     parser.add_argument("--again", action="store_true", help="retry a failed build")
     folder = Path(sys.prefix) / "native"
-    parser.add_argument("--folder", type=Path, default=folder, help="folder for logs and wheels")
-    parser.add_argument("--beside", nargs=argparse.REMAINDER, metavar="COMMAND", help="run this command during the build")
-    chosen = parser.parse_args(arguments)
-    provider = Provider(chosen.folder, chosen.wheels)
+    parser.add_argument(
+        "--folder", type=Path, default=folder, help="folder for logs and wheels"
+    )
+    parser.add_argument(
+        "--beside",
+        nargs=argparse.REMAINDER,
+        metavar="COMMAND",
+        help="run this command during the build",
+    )
+    args = parser.parse_args(arguments)
+    provider = NativeExecutorInstaller(args.folder, args.wheels)
     try:
-        if chosen.beside and not provider.is_current():
-            return run_beside(chosen)
-        if chosen.beside:
-            os.execvp(chosen.beside[0], chosen.beside)
-        if not provider.is_current():
-            provider.prepare(chosen.again)
+        if args.beside and not provider.is_up_to_date():
+            return run_command_during_build(args)
+        if args.beside:
+            os.execvp(args.beside[0], args.beside)
+        if not provider.is_up_to_date():
+            provider.prepare_wheel(args.again)
             provider.install()
-    except Unavailable as reason:
+    except NativeExecutorUnavailable as reason:
         print(reason, flush=True)
-        return int(chosen.again)
+        return int(args.again)
     except KeyboardInterrupt:
         print("\nstopped; what is built is kept, the next make goes on", flush=True)
         return 130

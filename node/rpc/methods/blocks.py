@@ -10,21 +10,21 @@ import orjson
 from chandlery.node.chain.block import (
     Block,
     Header,
-    cumulative_gas,
+    count_receipt_logs,
     decode_receipt,
     gas_used_per_transaction,
-    log_count,
+    receipt_cumulative_gas,
 )
-from chandlery.node.chain.hardforks import GAS_PER_BLOB, BlobRules, fork_at
+from chandlery.node.chain.hardforks import GAS_PER_BLOB, BlobRules, hardfork_at_height
 from chandlery.node.chain.transaction import decode_transaction
 from chandlery.node.driver.heads import BlockAndReceipts
-from chandlery.node.execution.select import encoded_receipts
+from chandlery.node.execution.select import native_receipts_json
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.rpc.chain import Chain
-from chandlery.node.rpc.dispatch import Methods
+from chandlery.node.rpc.dispatch import HandlersByMethod
 from chandlery.node.rpc.errors import invalid_params, server_error
 from chandlery.node.rpc.formats import (
-    PENDING_POSITION,
+    PENDING_TX_POSITION,
     PrecedingTransactionTotals,
     block_json,
     hex_data,
@@ -37,13 +37,13 @@ from chandlery.node.rpc.formats import (
 from chandlery.node.rpc.params import BlockId, Params
 
 MAX_FEE_HISTORY_BLOCKS = 1_024
-SHORT_FEE_HISTORY_BLOCKS = 20
+MAX_INLINE_FEE_HISTORY_BLOCKS = 20
 """An eth_feeHistory request counts as short if it covers at most this many of the
 newest blocks. Wallets send such requests. The newest blocks are cached, so a short
 request needs no worker thread.
 """
-MAX_PERCENTILES = 100
-Receipts: TypeAlias = list[dict[str, Any]] | orjson.Fragment | None
+MAX_REWARD_PERCENTILES = 100
+BlockReceiptsJson: TypeAlias = list[dict[str, Any]] | orjson.Fragment | None
 MAX_INLINE_SENDER_RECOVERIES = 2
 """Maximum number of transaction signatures to recover directly on the event loop. For
 so few signatures, that is faster than using a worker thread.
@@ -80,10 +80,10 @@ class BlockMethods:
     def __init__(self, chain: Chain) -> None:
         self._chain = chain
         self._sender_cache: PerBlockCache[list[Address]] = PerBlockCache()
-        self._log_index_cache: PerBlockCache[list[int]] = PerBlockCache()
+        self._first_log_indices_cache: PerBlockCache[list[int]] = PerBlockCache()
         self._tip_cache: PerBlockCache[list[tuple[int, int]]] = PerBlockCache()
 
-    def method_table(self) -> Methods:
+    def method_table(self) -> HandlersByMethod:
         """Return the handlers by method name."""
         return {
             "eth_blockNumber": self.block_number,
@@ -122,29 +122,31 @@ class BlockMethods:
 
     async def get_block_by_number(self, raw: Any) -> dict[str, Any] | None:
         params = Params(raw, 2)
-        return await self._block_json(params.block(0, default=None), params.flag(1))
+        return await self._block_json(params.block_id(0, default=None), params.flag(1))
 
     async def get_block_by_hash(self, raw: Any) -> dict[str, Any] | None:
         params = Params(raw, 2)
         return await self._block_json(BlockId(digest=params.hash(0)), params.flag(1))
 
-    async def _block_json(self, block_id: BlockId, full: bool) -> dict[str, Any] | None:
-        block_head = await self._chain.find_block(block_id)
-        if block_head is None:
+    async def _block_json(
+        self, block_id: BlockId, full_txs: bool
+    ) -> dict[str, Any] | None:
+        full_block = await self._chain.find_block(block_id)
+        if full_block is None:
             return None
-        block = block_head.block
-        senders = await self._recover_senders(block.transactions) if full else None
+        block = full_block.block
+        senders = await self._recover_senders(block.transactions) if full_txs else None
         if block_id.tag != "pending":
             return block_json(block, senders)
-        answer = block_json(block, None)
+        result = block_json(block, None)
         if senders is not None:
-            answer["transactions"] = [
+            result["transactions"] = [
                 transaction_json(
-                    decode_transaction(raw), sender, PENDING_POSITION, None
+                    decode_transaction(raw), sender, PENDING_TX_POSITION, None
                 )
                 for raw, sender in zip(block.transactions, senders, strict=True)
             ]
-        return {**answer, "hash": None, "nonce": None, "miner": None}
+        return {**result, "hash": None, "nonce": None, "miner": None}
 
     async def _recover_senders(self, raw_txs: Sequence[bytes]) -> list[Address]:
         chain = self._chain
@@ -153,24 +155,26 @@ class BlockMethods:
         return await chain.run_blocking(lambda: chain.recover_senders(raw_txs))
 
     async def transaction_count_by_number(self, raw: Any) -> str | None:
-        return await self._transaction_count(Params(raw, 1).block(0, default=None))
+        return await self._transaction_count(Params(raw, 1).block_id(0, default=None))
 
     async def transaction_count_by_hash(self, raw: Any) -> str | None:
         return await self._transaction_count(BlockId(digest=Params(raw, 1).hash(0)))
 
     async def _transaction_count(self, block_id: BlockId) -> str | None:
-        block_head = await self._chain.find_block(block_id)
-        return None if block_head is None else hex(len(block_head.block.transactions))
+        full_block = await self._chain.find_block(block_id)
+        return None if full_block is None else hex(len(full_block.block.transactions))
 
     async def uncle_count_by_number(self, raw: Any) -> str | None:
-        block_head = await self._chain.find_block(Params(raw, 1).block(0, default=None))
-        return None if block_head is None else "0x0"
+        full_block = await self._chain.find_block(
+            Params(raw, 1).block_id(0, default=None)
+        )
+        return None if full_block is None else "0x0"
 
     async def uncle_count_by_hash(self, raw: Any) -> str | None:
-        block_head = await self._chain.find_block(
+        full_block = await self._chain.find_block(
             BlockId(digest=Params(raw, 1).hash(0))
         )
-        return None if block_head is None else "0x0"
+        return None if full_block is None else "0x0"
 
     async def get_uncle(self, raw: Any) -> None:
         """Return null, because this chain has no uncles."""
@@ -185,15 +189,15 @@ class BlockMethods:
             return await self._transaction_by_index(
                 BlockId(number=location[0]), location[1]
             )
-        waiting = await self._chain.read(
+        pooled_tx = await self._chain.read(
             lambda: self._chain.pooled_transaction(tx_hash)
         )
-        return None if waiting is None else pooled_transaction_json(waiting)
+        return None if pooled_tx is None else pooled_transaction_json(pooled_tx)
 
     async def tx_by_block_number_and_index(self, raw: Any) -> dict[str, Any] | None:
         params = Params(raw, 2)
         return await self._transaction_by_index(
-            params.block(0, default=None), params.quantity(1)
+            params.block_id(0, default=None), params.quantity(1)
         )
 
     async def tx_by_block_hash_and_index(self, raw: Any) -> dict[str, Any] | None:
@@ -205,14 +209,14 @@ class BlockMethods:
     async def _transaction_by_index(
         self, block_id: BlockId, index: int
     ) -> dict[str, Any] | None:
-        block_head = await self._chain.find_block(block_id)
-        if block_head is None or index >= len(block_head.block.transactions):
+        full_block = await self._chain.find_block(block_id)
+        if full_block is None or index >= len(full_block.block.transactions):
             return None
-        block, raw = block_head.block, block_head.block.transactions[index]
+        block, raw = full_block.block, full_block.block.transactions[index]
         [sender] = await self._recover_senders([raw])
         tx = decode_transaction(raw)
         if block_id.tag == "pending":
-            return transaction_json(tx, sender, PENDING_POSITION, None)
+            return transaction_json(tx, sender, PENDING_TX_POSITION, None)
         return transaction_json(
             tx, sender, transaction_position(block.header, index), block.header
         )
@@ -220,72 +224,74 @@ class BlockMethods:
     async def raw_tx_by_block_number_and_index(self, raw: Any) -> str | None:
         """Return an encoded transaction, or null. Params: [block, index]."""
         params = Params(raw, 2)
-        return await self._raw_transaction_at(
-            params.block(0, default=None), params.quantity(1)
+        return await self._raw_transaction_by_index(
+            params.block_id(0, default=None), params.quantity(1)
         )
 
     async def raw_tx_by_block_hash_and_index(self, raw: Any) -> str | None:
         """Return an encoded transaction, or null. Params: [block hash, index]."""
         params = Params(raw, 2)
-        return await self._raw_transaction_at(
+        return await self._raw_transaction_by_index(
             BlockId(digest=params.hash(0)), params.quantity(1)
         )
 
-    async def _raw_transaction_at(self, block_id: BlockId, index: int) -> str | None:
-        block_head = await self._chain.find_block(block_id)
-        if block_head is None or index >= len(block_head.block.transactions):
+    async def _raw_transaction_by_index(
+        self, block_id: BlockId, index: int
+    ) -> str | None:
+        full_block = await self._chain.find_block(block_id)
+        if full_block is None or index >= len(full_block.block.transactions):
             return None
-        return hex_data(block_head.block.transactions[index])
+        return hex_data(full_block.block.transactions[index])
 
     async def get_raw_transaction(self, raw: Any) -> str | None:
         """Return an encoded transaction, or null if it is unknown. Params: [hash]."""
         tx_hash = Params(raw, 1).hash(0)
-        located = await self._chain.block_containing(tx_hash)
-        if located is not None:
-            return hex_data(located[0].block.transactions[located[1]])
-        waiting = await self._chain.read(
+        location = await self._chain.block_containing(tx_hash)
+        if location is not None:
+            return hex_data(location[0].block.transactions[location[1]])
+        pooled_tx = await self._chain.read(
             lambda: self._chain.pooled_transaction(tx_hash)
         )
-        return hex_data(waiting.raw) if waiting else None
+        return hex_data(pooled_tx.raw) if pooled_tx else None
 
     async def get_receipt(self, raw: Any) -> dict[str, Any] | None:
-        return await self.receipt(Params(raw, 1).hash(0))
+        return await self.find_receipt(Params(raw, 1).hash(0))
 
-    async def receipt(self, transaction_hash: Hash32) -> dict[str, Any] | None:
+    async def find_receipt(self, transaction_hash: Hash32) -> dict[str, Any] | None:
         """Return a transaction's receipt, or None if it is not in a block."""
-        located = await self._chain.block_containing(transaction_hash)
-        if located is None:
+        location = await self._chain.block_containing(transaction_hash)
+        if location is None:
             return None
-        stored_block, position = located
+        stored_block, position = location
         block, receipts = stored_block.block, stored_block.receipts
         [sender] = await self._recover_senders([block.transactions[position]])
-        before = self._preceding_gas_and_log_totals(block, receipts, position)
+        preceding = self._preceding_gas_and_log_totals(block, receipts, position)
         receipt = decode_receipt(receipts[position])
         return receipt_json(
-            block, position, receipt, sender, before, self._blob_base_fee(block)
+            block, position, receipt, sender, preceding, self._blob_base_fee(block)
         )
 
     def _preceding_gas_and_log_totals(
         self, block: Block, receipts: Sequence[bytes], position: int
     ) -> PrecedingTransactionTotals:
-        starts = self._log_index_cache.get(block.digest)
-        if starts is None:
-            starts = [0, *accumulate(map(log_count, receipts))]
-            self._log_index_cache.put(block.digest, starts)
-        gas = cumulative_gas(receipts[position - 1]) if position else 0
-        return PrecedingTransactionTotals(gas, starts[position])
+        log_offsets = self._first_log_indices_cache.get(block.digest)
+        if log_offsets is None:
+            log_offsets = [0, *accumulate(map(count_receipt_logs, receipts))]
+            self._first_log_indices_cache.put(block.digest, log_offsets)
+        gas = receipt_cumulative_gas(receipts[position - 1]) if position else 0
+        return PrecedingTransactionTotals(gas, log_offsets[position])
 
-    async def get_block_receipts(self, raw: Any) -> Receipts:
-        block_id = Params(raw, 1).block(0, default=None)
-        block_head = await self._chain.find_block(block_id)
-        if block_head is None:
+    async def get_block_receipts(self, raw: Any) -> BlockReceiptsJson:
+        block_id = Params(raw, 1).block_id(0, default=None)
+        full_block = await self._chain.find_block(block_id)
+        if full_block is None:
             return None
-        block, receipts = block_head.block, block_head.receipts
+        block, receipts = full_block.block, full_block.receipts
         senders = self._sender_cache.get(block.digest)
         if senders is None:
             senders = await self._recover_senders(block.transactions)
             self._sender_cache.put(block.digest, senders)
-        encoded = encoded_receipts(block, receipts, senders)
+        encoded = native_receipts_json(block, receipts, senders)
         if encoded is not None:
             return orjson.Fragment(encoded)
         return receipts_json(block, receipts, senders, self._blob_base_fee(block))
@@ -297,30 +303,34 @@ class BlockMethods:
     async def raw_block(self, raw: Any) -> str:
         """Return an RLP-encoded block. Params: [block]."""
         params = Params(raw, 1)
-        block_head = await self._chain.require_block_and_receipts(params.block(0))
-        return hex_data(block_head.block.encode())
+        full_block = await self._chain.require_block_and_receipts(params.block_id(0))
+        return hex_data(full_block.block.encode())
 
     async def raw_header(self, raw: Any) -> str:
         """Return an RLP-encoded block header. Params: [block]."""
         params = Params(raw, 1)
-        block_head = await self._chain.require_block_and_receipts(params.block(0))
-        return hex_data(block_head.block.header.encoded)
+        full_block = await self._chain.require_block_and_receipts(params.block_id(0))
+        return hex_data(full_block.block.header.encoded)
 
     async def raw_receipts(self, raw: Any) -> list[str]:
         """Return the list of a block's encoded receipts. Params: [block]."""
         params = Params(raw, 1)
-        block_head = await self._chain.require_block_and_receipts(params.block(0))
-        return [hex_data(receipt) for receipt in block_head.receipts]
+        full_block = await self._chain.require_block_and_receipts(params.block_id(0))
+        return [hex_data(receipt) for receipt in full_block.receipts]
 
     async def fee_history(self, raw: Any) -> dict[str, Any]:
         params = Params(raw, 3)
         count = min(params.quantity(0), MAX_FEE_HISTORY_BLOCKS)
-        newest = await self._resolve_newest_block(params.block(1, default=None))
-        percentiles = _parse_percentiles(params.raw(2))
+        newest = await self._resolve_fee_history_end_block(
+            params.block_id(1, default=None)
+        )
+        percentiles = _parse_percentiles(params.raw_value(2))
         last = newest.block.header.number
         first = max(0, last - count + 1) if count else last + 1
         first = max(first, min(self._chain.oldest, last))
-        is_short = count <= SHORT_FEE_HISTORY_BLOCKS and last >= self._chain.head.number
+        is_short = (
+            count <= MAX_INLINE_FEE_HISTORY_BLOCKS and last >= self._chain.head.number
+        )
         read = self._chain.read if is_short else self._chain.read_history
         earlier_blocks = await read(
             lambda: [self._chain.block(number) for number in range(first, last)]
@@ -329,7 +339,7 @@ class BlockMethods:
         if count:
             blocks.append(newest.block)
         fees = [block.header.base_fee_per_gas for block in blocks]
-        answer: dict[str, Any] = {
+        history: dict[str, Any] = {
             "oldestBlock": hex(blocks[0].header.number if blocks else 0),
             "gasUsedRatio": [
                 # A dev chain may have a gas limit of 0.
@@ -338,15 +348,15 @@ class BlockMethods:
             ],
             "baseFeePerBlobGas": [hex(self._blob_base_fee(block)) for block in blocks],
             "blobGasUsedRatio": [
-                self._blob_gas_ratio(block.header) for block in blocks
+                self._blob_gas_used_ratio(block.header) for block in blocks
             ],
         }
         if blocks:
             excess = self._chain.rules.excess_blob_gas_after(blocks[-1].header)
             price = self._chain.blob_base_fee(excess, blocks[-1].header.number + 1)
-            answer["baseFeePerBlobGas"].append(hex(price))
+            history["baseFeePerBlobGas"].append(hex(price))
             fees.append(self._chain.rules.base_fee_after(blocks[-1].header))
-            answer["baseFeePerGas"] = [hex(fee) for fee in fees]
+            history["baseFeePerGas"] = [hex(fee) for fee in fees]
         if percentiles is not None and blocks:
             tips = await self._chain.read_history(
                 lambda: [
@@ -354,24 +364,26 @@ class BlockMethods:
                     for block in blocks
                 ]
             )
-            answer["reward"] = [[hex(tip) for tip in each] for each in tips]
-        return answer
+            history["reward"] = [[hex(tip) for tip in row] for row in tips]
+        return history
 
-    def _blob_gas_ratio(self, header: Header) -> float:
+    def _blob_gas_used_ratio(self, header: Header) -> float:
         """Return the fraction of the block's blob gas limit that was used."""
         if not header.blob_gas_used:
             return 0.0
-        rules = BlobRules.for_fork(fork_at(self._chain.forks, header.number))
+        rules = BlobRules.for_fork(hardfork_at_height(self._chain.forks, header.number))
         return header.blob_gas_used / (rules.most * GAS_PER_BLOB)
 
-    async def _resolve_newest_block(self, block_id: BlockId) -> BlockAndReceipts:
-        block_head = await self._chain.find_block(block_id)
-        if block_head is None and block_id.number is not None:
+    async def _resolve_fee_history_end_block(
+        self, block_id: BlockId
+    ) -> BlockAndReceipts:
+        full_block = await self._chain.find_block(block_id)
+        if full_block is None and block_id.number is not None:
             head = self._chain.head.number
             raise server_error(
                 f"request beyond head block: requested {block_id.number}, head {head}"
             )
-        return block_head or await self._chain.require_block_and_receipts(block_id)
+        return full_block or await self._chain.require_block_and_receipts(block_id)
 
     def _tip_percentiles(
         self, block: Block, newest: BlockAndReceipts, percentiles: list[float]
@@ -383,12 +395,12 @@ class BlockMethods:
         if not pairs:
             return [0] * len(percentiles)
         tips = []
-        index, passed = 0, pairs[0][1]
+        index, gas_sum = 0, pairs[0][1]
         for percentile in percentiles:
             threshold = block.header.gas_used * percentile / 100
-            while passed < threshold and index < len(pairs) - 1:
+            while gas_sum < threshold and index < len(pairs) - 1:
                 index += 1
-                passed += pairs[index][1]
+                gas_sum += pairs[index][1]
             tips.append(pairs[index][0])
         return tips
 
@@ -405,13 +417,13 @@ class BlockMethods:
             if block is not newest.block:
                 stored_block = self._chain.block_and_receipts(block.header.number)
                 raw_receipts = stored_block.receipts if stored_block else ()
-            used = gas_used_per_transaction(
+            gas_used = gas_used_per_transaction(
                 [decode_receipt(raw) for raw in raw_receipts]
             )
             base_fee = block.header.base_fee_per_gas
             pairs = sorted(
                 (decode_transaction(raw).effective_gas_price(base_fee) - base_fee, gas)
-                for raw, gas in zip(block.transactions, used, strict=True)
+                for raw, gas in zip(block.transactions, gas_used, strict=True)
             )
             self._tip_cache.put(block.digest, pairs)
         return pairs
@@ -420,11 +432,13 @@ class BlockMethods:
 def _parse_percentiles(raw: Any) -> list[float] | None:
     if raw is None:
         return None
-    numbers = isinstance(raw, list) and all(
+    is_numeric = isinstance(raw, list) and all(
         isinstance(p, int | float) and not isinstance(p, bool) for p in raw
     )
-    if not numbers or len(raw) > MAX_PERCENTILES:
-        raise invalid_params(f"invalid argument 2: at most {MAX_PERCENTILES} numbers")
+    if not is_numeric or len(raw) > MAX_REWARD_PERCENTILES:
+        raise invalid_params(
+            f"invalid argument 2: at most {MAX_REWARD_PERCENTILES} numbers"
+        )
     if any(not 0 <= p <= 100 for p in raw) or raw != sorted(raw):
         raise invalid_params("invalid reward percentile: 0 to 100, ascending")
     return [float(p) for p in raw]

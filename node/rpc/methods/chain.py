@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from chandlery.node.chain.block import Header
-from chandlery.node.chain.contracts import VALIDATOR_CONTRACT, read_validators
+from chandlery.node.chain.contracts import VALIDATOR_CONTRACT_ADDRESS, read_validators
 from chandlery.node.chain.hardforks import (
     HARDFORKS,
     BlobRules,
@@ -26,16 +26,22 @@ from chandlery.node.chain.validators import (
 from chandlery.node.execution.executor import (
     BEACON_ROOTS_CONTRACT,
     BLOCK_HASH_HISTORY_CONTRACT,
-    CONSOLIDATIONS_CONTRACT,
-    WITHDRAWALS_CONTRACT,
+    CONSOLIDATION_REQUEST_CONTRACT,
+    WITHDRAWAL_REQUEST_CONTRACT,
 )
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import ZERO_ADDRESS, Address
 from chandlery.node.rpc.chain import Chain
-from chandlery.node.rpc.dispatch import Methods
+from chandlery.node.rpc.dispatch import HandlersByMethod
 from chandlery.node.rpc.errors import invalid_params, server_error
-from chandlery.node.rpc.formats import PENDING_POSITION, hex_data, transaction_json
-from chandlery.node.rpc.params import LATEST, BlockId, Params, parse_address, parse_slot
+from chandlery.node.rpc.formats import PENDING_TX_POSITION, hex_data, transaction_json
+from chandlery.node.rpc.params import (
+    LATEST_BLOCK,
+    BlockId,
+    Params,
+    parse_address,
+    parse_storage_word,
+)
 from chandlery.node.rpc.signing import (
     SUGGESTED_PRIORITY_FEE_WEI,
     fill_transaction,
@@ -66,7 +72,7 @@ class ChainMethods:
     def __init__(self, chain: Chain) -> None:
         self._chain = chain
 
-    def method_table(self) -> Methods:
+    def method_table(self) -> HandlersByMethod:
         """Return the handlers by method name."""
         return {
             "eth_chainId": self.chain_id,
@@ -83,7 +89,7 @@ class ChainMethods:
             "eth_capabilities": self.capabilities,
             "eth_networkId": self.net_version,
             "debug_getBadBlocks": self.bad_blocks,
-            "rpc_modules": self.modules,
+            "rpc_modules": self.rpc_modules,
             "net_version": self.net_version,
             "net_listening": self.net_listening,
             "net_peerCount": self.net_peer_count,
@@ -93,9 +99,9 @@ class ChainMethods:
             "qbft_getValidatorsByBlockNumber": self.validators,
             "qbft_getSignerMetrics": self.signer_metrics,
             "qbft_getEvidence": self.equivocation_evidence,
-            "qbft_status": self.status,
-            "chandlery_publicNodes": self.public_nodes,
-            "chandlery_getPreimage": self.preimage,
+            "qbft_status": self.node_status,
+            "chandlery_publicNodes": self.public_rpc_nodes,
+            "chandlery_getPreimage": self.get_hash_preimage,
         }
 
     async def chain_id(self, raw: Any) -> str:
@@ -177,7 +183,7 @@ class ChainMethods:
         Params(raw, 0)
         return []
 
-    async def modules(self, raw: Any) -> dict[str, str]:
+    async def rpc_modules(self, raw: Any) -> dict[str, str]:
         """Return the namespaces that the server offers, each with the version "1.0"."""
         Params(raw, 0)
         return dict.fromkeys(RPC_NAMESPACES, "1.0")
@@ -200,7 +206,7 @@ class ChainMethods:
         return self._chain.client_version
 
     async def sha3(self, raw: Any) -> str:
-        return hex_data(keccak256(Params(raw, 1).data(0)))
+        return hex_data(keccak256(Params(raw, 1).hex_bytes(0)))
 
     async def commit_certificate(self, raw: Any) -> dict[str, Any] | None:
         """Return the commit certificate that makes a block final. Params: [block].
@@ -212,17 +218,19 @@ class ChainMethods:
         - `signers`: the addresses of those validators.
         - `raw`: the encoded certificate.
         """
-        block_id = Params(raw, 1).block(0)
+        block_id = Params(raw, 1).block_id(0)
 
         def find() -> bytes | None:
             number = self._chain.resolve_height(block_id)
-            found = self._chain.certificate(number) if number else None
-            if number and found is None:
-                self._chain.check_not_pruned(number)
-            return found
+            raw_certificate = self._chain.certificate(number) if number else None
+            if number and raw_certificate is None:
+                self._chain.check_block_not_pruned(number)
+            return raw_certificate
 
         # An older certificate is read from disk with its block, which may be large.
-        read = self._chain.read if block_id == LATEST else self._chain.read_history
+        read = (
+            self._chain.read if block_id == LATEST_BLOCK else self._chain.read_history
+        )
         encoded = await read(find)
         if encoded is None:
             return None
@@ -232,7 +240,9 @@ class ChainMethods:
             "round": hex(certificate.round),
             "blockHash": hex_data(certificate.digest),
             "seals": [hex_data(seal) for seal in certificate.seals],
-            "signers": [hex_data(at) for at in self._certificate_signers(certificate)],
+            "signers": [
+                hex_data(signer) for signer in self._certificate_signers(certificate)
+            ],
             "raw": hex_data(encoded),
         }
 
@@ -245,18 +255,18 @@ class ChainMethods:
         """Return the addresses of the validators that sign the block after the given
         one. Params: [block].
         """
-        block_id = Params(raw, 1).block(0)
+        block_id = Params(raw, 1).block_id(0)
         if block_id.tag == "pending":
-            voted = await self._chain.read_state(
+            pending_set = await self._chain.read_state(
                 block_id,
                 lambda view: read_validators(
-                    lambda slot: view.slot(VALIDATOR_CONTRACT, slot)
+                    lambda slot: view.slot(VALIDATOR_CONTRACT_ADDRESS, slot)
                 ),
             )
-            if voted is not None:
-                return [hex_data(address) for address in voted]
+            if pending_set is not None:
+                return [hex_data(address) for address in pending_set]
             # The pending state has no validator list, so use the latest block's.
-            block_id = LATEST
+            block_id = LATEST_BLOCK
 
         def find() -> tuple[int, tuple[Address, ...]]:
             number = self._chain.resolve_height(block_id)
@@ -265,10 +275,10 @@ class ChainMethods:
                 number = self._chain.require_block(block_id).header.number
             return number, self._chain.validators(number)
 
-        number, certificate = await self._chain.read_history(find)
-        if not certificate:
+        number, addresses = await self._chain.read_history(find)
+        if not addresses:
             raise server_error(f"no validator set is known at block {number}")
-        return [hex_data(address) for address in certificate]
+        return [hex_data(address) for address in addresses]
 
     async def signer_metrics(self, raw: Any) -> list[dict[str, str]]:
         """Return each validator's proposed and missed blocks. Params: [from, to].
@@ -289,7 +299,7 @@ class ChainMethods:
         earliest = BlockId(
             number=max(self._chain.oldest + 1, head - DEFAULT_SIGNER_METRICS_BLOCKS)
         )
-        ids = params.block(0, earliest), params.block(1)
+        ids = params.block_id(0, earliest), params.block_id(1)
         heights = await self._chain.read(
             lambda: list(map(self._chain.resolve_height, ids))
         )
@@ -301,7 +311,7 @@ class ChainMethods:
                 f"at most {MAX_SIGNER_METRICS_BLOCKS} blocks per request"
             )
         return await self._chain.run_scan(
-            lambda: self._count_proposer_turns(max(1, first), end)
+            lambda: self._compute_signer_metrics(max(1, first), end)
         )
 
     def _require_header(self, number: int) -> Header:
@@ -309,9 +319,9 @@ class ChainMethods:
         header = self._chain.stored_header(number)
         return header or self._chain.require_block(BlockId(number=number)).header
 
-    def _count_proposer_turns(self, first: int, end: int) -> list[dict[str, str]]:
+    def _compute_signer_metrics(self, first: int, end: int) -> list[dict[str, str]]:
         chain, proposed, missed = self._chain, Counter[Address](), Counter[Address]()
-        last = dict.fromkeys(chain.validators(max(0, end - 1)), 0)
+        last_proposed = dict.fromkeys(chain.validators(max(0, end - 1)), 0)
         parent = self._require_header(first - 1)
         for number in range(first, end):
             header = self._require_header(number)
@@ -321,15 +331,15 @@ class ChainMethods:
                 )
                 missed.update(skipped)
             proposed[header.coinbase] += 1
-            last[header.coinbase], parent = number, header
+            last_proposed[header.coinbase], parent = number, header
         return [
             {
                 "address": hex_data(address),
                 "proposedBlockCount": hex(proposed[address]),
                 "missedBlockCount": hex(missed[address]),
-                "lastProposedBlockNumber": hex(last.get(address, 0)),
+                "lastProposedBlockNumber": hex(last_proposed.get(address, 0)),
             }
-            for address in sorted({*last, *missed})
+            for address in sorted({*last_proposed, *missed})
         ]
 
     async def equivocation_evidence(self, raw: Any) -> list[dict[str, Any]]:
@@ -345,7 +355,7 @@ class ChainMethods:
         Params(raw, 0)
         return self._chain.evidence()
 
-    async def status(self, raw: Any) -> dict[str, Any]:
+    async def node_status(self, raw: Any) -> dict[str, Any]:
         """Return the node's status, on which `chandlery status` and `doctor` rely.
 
         Numbers are JSON numbers. A dev chain returns only some of these fields, and
@@ -382,7 +392,7 @@ class ChainMethods:
         Params(raw, 0)
         return self._chain.status()
 
-    async def public_nodes(self, raw: Any) -> list[dict[str, Any]]:
+    async def public_rpc_nodes(self, raw: Any) -> list[dict[str, Any]]:
         """Return the public JSON-RPC URLs that the network's nodes have announced.
 
         Each entry of the result has:
@@ -395,7 +405,7 @@ class ChainMethods:
         Params(raw, 0)
         return self._chain.public_nodes()
 
-    async def preimage(self, raw: Any) -> str | None:
+    async def get_hash_preimage(self, raw: Any) -> str | None:
         """Return a value that a pruned block logged with its hash. Params: [hash].
 
         Pruning and snapshots keep the value of every log whose data is `(bytes32 hash,
@@ -407,15 +417,15 @@ class ChainMethods:
         """
         digest = Params(raw, 1).hash(0)
         stored_preimage = await self._chain.read_history(
-            lambda: self._chain.preimage(digest)
+            lambda: self._chain.preimage_of_hash(digest)
         )
         return None if stored_preimage is None else hex_data(stored_preimage)
 
 
 # Methods that fill in a transaction's missing fields and describe the chain's rules.
 
-MAX_STORAGE_VALUES = 1_024
-NO_BLOB_SCHEDULE = {"baseFeeUpdateFraction": 5_007_716, "max": 0, "target": 0}
+MAX_STORAGE_SLOTS_PER_REQUEST = 1_024
+BLOBS_DISABLED_SCHEDULE = {"baseFeeUpdateFraction": 5_007_716, "max": 0, "target": 0}
 """The `blobSchedule` that eth_config reports for a chain without blobs. The update
 fraction is that of the Prague hard fork (EIP-7691).
 """
@@ -442,27 +452,27 @@ P256_PRECOMPILE = {"P256VERIFY": 0x100}
 PRE_OSAKA_FORKS = HARDFORKS[: Hardfork.OSAKA]
 SYSTEM_CONTRACTS = {
     "BEACON_ROOTS_ADDRESS": hex_data(BEACON_ROOTS_CONTRACT),
-    "CONSOLIDATION_REQUEST_PREDEPLOY_ADDRESS": hex_data(CONSOLIDATIONS_CONTRACT),
+    "CONSOLIDATION_REQUEST_PREDEPLOY_ADDRESS": hex_data(CONSOLIDATION_REQUEST_CONTRACT),
     # This chain has no deposit contract.
     "DEPOSIT_CONTRACT_ADDRESS": hex_data(ZERO_ADDRESS),
     "HISTORY_STORAGE_ADDRESS": hex_data(BLOCK_HASH_HISTORY_CONTRACT),
-    "WITHDRAWAL_REQUEST_PREDEPLOY_ADDRESS": hex_data(WITHDRAWALS_CONTRACT),
+    "WITHDRAWAL_REQUEST_PREDEPLOY_ADDRESS": hex_data(WITHDRAWAL_REQUEST_CONTRACT),
 }
 
 
-class FillAndConfigMethods:
+class EthUtilityMethods:
     """Handlers for eth_fillTransaction, eth_config (EIP-7910), eth_getStorageValues."""
 
     def __init__(self, chain: Chain, gas_cap: int) -> None:
         self._chain = chain
         self._gas_cap = gas_cap
 
-    def method_table(self) -> Methods:
+    def method_table(self) -> HandlersByMethod:
         """Return the handlers by method name."""
         return {
             "eth_fillTransaction": self.fill_transaction,
-            "eth_config": self.config,
-            "eth_getStorageValues": self.storage_values,
+            "eth_config": self.fork_config,
+            "eth_getStorageValues": self.get_storage_values,
         }
 
     async def fill_transaction(self, raw: Any) -> dict[str, Any]:
@@ -474,10 +484,10 @@ class FillAndConfigMethods:
         )
         payload = signing_payload(tx)
         hashed_tx = replace(tx, hash=keccak256(payload))
-        tx_json = transaction_json(hashed_tx, call.sender, PENDING_POSITION, None)
+        tx_json = transaction_json(hashed_tx, call.sender, PENDING_TX_POSITION, None)
         return {"raw": hex_data(payload), "tx": tx_json}
 
-    async def config(self, raw: Any) -> dict[str, Any]:
+    async def fork_config(self, raw: Any) -> dict[str, Any]:
         """Return the hard fork schedule as {current, next, last} (EIP-7910). Forks
         start at a block height, so a future fork has an `activationBlock` and a null
         `activationTime`.
@@ -502,8 +512,10 @@ class FillAndConfigMethods:
         newest = forks[-1]
         activation: dict[str, Any] = {"activationTime": 0}
         if newest.height:
-            first = self._chain.block(newest.height)
-            activation["activationTime"] = first.header.timestamp if first else None
+            first_block = self._chain.block(newest.height)
+            activation["activationTime"] = (
+                first_block.header.timestamp if first_block else None
+            )
             activation["activationBlock"] = hex(newest.height)
         precompiles = PRECOMPILES | (
             {} if newest.fork in PRE_OSAKA_FORKS else P256_PRECOMPILE
@@ -512,20 +524,21 @@ class FillAndConfigMethods:
             **activation,
             "blobSchedule": self._blob_schedule(newest),
             "chainId": hex(self._chain.chain_id),
-            "forkId": f"0x{self._fork_hash(forks):08x}",
+            "forkId": f"0x{self._fork_id_checksum(forks):08x}",
             "precompiles": {
-                name: f"0x{at:040x}" for name, at in sorted(precompiles.items())
+                name: f"0x{address:040x}"
+                for name, address in sorted(precompiles.items())
             },
             "systemContracts": SYSTEM_CONTRACTS,
         }
 
     def _blob_schedule(self, fork: ForkActivation) -> dict[str, int]:
         if not self._chain.has_blobs:
-            return NO_BLOB_SCHEDULE
+            return BLOBS_DISABLED_SCHEDULE
         target, max_blobs, fraction = BlobRules.for_fork(Hardfork[fork.fork.upper()])
         return {"baseFeeUpdateFraction": fraction, "max": max_blobs, "target": target}
 
-    def _fork_hash(self, forks: Sequence[ForkActivation]) -> int:
+    def _fork_id_checksum(self, forks: Sequence[ForkActivation]) -> int:
         """Return the EIP-2124 checksum of the genesis hash and the fork heights."""
         genesis = self._chain.block(0)
         checksum = 0 if genesis is None else zlib.crc32(genesis.digest)
@@ -533,7 +546,7 @@ class FillAndConfigMethods:
             checksum = zlib.crc32(fork.height.to_bytes(8, "big"), checksum)
         return checksum
 
-    async def storage_values(self, raw: Any) -> dict[str, list[str]]:
+    async def get_storage_values(self, raw: Any) -> dict[str, list[str]]:
         """Read many storage slots, and return {address: [value]}. Params: [{address:
         [slot]}, block].
         """
@@ -543,20 +556,23 @@ class FillAndConfigMethods:
             raise invalid_params("empty request")
         if any(not isinstance(slots, list) for slots in slots_by_account.values()):
             raise invalid_params("invalid argument 0: a list of slots for each address")
-        if sum(len(slots) for slots in slots_by_account.values()) > MAX_STORAGE_VALUES:
-            raise invalid_params(f"at most {MAX_STORAGE_VALUES} slots")
+        if (
+            sum(len(slots) for slots in slots_by_account.values())
+            > MAX_STORAGE_SLOTS_PER_REQUEST
+        ):
+            raise invalid_params(f"at most {MAX_STORAGE_SLOTS_PER_REQUEST} slots")
         parsed = {
-            at: (
-                parse_address(at, "address"),
-                [parse_slot(s, "storage key") for s in slots],
+            key: (
+                parse_address(key, "address"),
+                [parse_storage_word(s, "storage key") for s in slots],
             )
-            for at, slots in slots_by_account.items()
+            for key, slots in slots_by_account.items()
         }
         return await self._chain.read_state(
-            params.block(1),
+            params.block_id(1),
             lambda view: {
-                at: [f"0x{view.slot(account, slot):064x}" for slot in slots]
-                for at, (account, slots) in parsed.items()
+                key: [f"0x{view.slot(account, slot):064x}" for slot in slots]
+                for key, (account, slots) in parsed.items()
             },
         )
 
@@ -569,7 +585,7 @@ class ProofMethods:
     def __init__(self, chain: Chain) -> None:
         self._chain = chain
 
-    def method_table(self) -> Methods:
+    def method_table(self) -> HandlersByMethod:
         """Return the handlers by method name."""
         return {"qbft_getReceiptProof": self.receipt_proof}
 
@@ -585,10 +601,10 @@ class ProofMethods:
         - `transactionIndex`: the transaction's position in the block.
         - `proof`: the Merkle proof of the receipt in the block's receipts trie.
         """
-        located = await self._chain.block_containing(Params(raw, 1).hash(0))
-        if located is None:
+        location = await self._chain.block_containing(Params(raw, 1).hash(0))
+        if location is None:
             return None
-        stored_block, position = located
+        stored_block, position = location
         nodes = await self._chain.run_blocking(
             lambda: prove_receipt(stored_block.receipts, position)
         )
@@ -601,11 +617,11 @@ class ProofMethods:
         }
 
     def _finality_proof(self, number: int) -> dict[str, Any]:
-        heights = validator_set_changes(self._validator_set_hash_after, number)
+        heights = validator_set_changes(self._next_validator_set_hash, number)
         changes = [self._validator_set_change(height) for height in heights]
         return {**self._certified_header(number), "changes": changes}
 
-    def _validator_set_hash_after(self, number: int) -> bytes:
+    def _next_validator_set_hash(self, number: int) -> bytes:
         """Return the hash of the validator set that signs block `number + 1`.
 
         This hash normally equals the `extra_data` in the header of block `number`. The

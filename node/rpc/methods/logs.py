@@ -20,25 +20,25 @@ from chandlery.node.rpc.criteria import (
     REVERSED_RANGE_MESSAGE,
     LogCriteria,
     LogFilter,
-    check_range_or_hash,
+    is_block_range_filter,
     matching_logs,
     parse_criteria,
     parse_log_filter,
 )
-from chandlery.node.rpc.dispatch import Methods
+from chandlery.node.rpc.dispatch import HandlersByMethod
 from chandlery.node.rpc.errors import (
     LIMIT_EXCEEDED,
     RpcError,
     invalid_params,
     server_error,
 )
-from chandlery.node.rpc.formats import hex_data, pending_notification_json
-from chandlery.node.rpc.methods.ranges import LogIndexedChain, heights_to_search
+from chandlery.node.rpc.formats import hex_data, pending_tx_notification_json
+from chandlery.node.rpc.methods.ranges import ChainWithLogIndex, heights_to_search
 from chandlery.node.rpc.params import BlockId, Params, parse_block_id, parse_hash
 
 MAX_FILTERS = 1_000
-MAX_FILTER_ITEMS = 100_000
-MAX_FILTERS_BYTES = 64_000_000
+MAX_PENDING_CHANGES_PER_FILTER = 100_000
+MAX_TOTAL_FILTER_MEMORY_BYTES = 64_000_000
 """Approximate memory limit for all filters together. Above it, the least recently
 polled filters are removed.
 """
@@ -49,15 +49,15 @@ timeout) and FILTER_LIFETIME_BLOCKS blocks must have passed since the last poll.
 Counting only blocks would not work, because a development chain can mine thousands of
 blocks per second.
 """
-MAX_RESPONSE_BYTES = 100_000_000
+MAX_LOGS_RESPONSE_BYTES = 100_000_000
 """Approximate memory limit for the logs of one response."""
-SCAN_TIME_LIMIT_S = 10.0
-ESTIMATED_HASH_MEMORY_BYTES, ESTIMATED_ITEM_MEMORY_BYTES = 128, 2_000
+LOG_SCAN_TIME_LIMIT_S = 10.0
+ESTIMATED_HASH_MEMORY_BYTES, ESTIMATED_LOG_OR_TX_MEMORY_BYTES = 128, 2_000
 """Estimated memory of one item buffered in a filter. ESTIMATED_HASH_MEMORY_BYTES is for
-a hash. ESTIMATED_ITEM_MEMORY_BYTES is for a log or transaction, excluding its `data` or
-`input` field.
+a hash. ESTIMATED_LOG_OR_TX_MEMORY_BYTES is for a log or transaction, excluding its
+`data` or `input` field.
 """
-CRITERIA_MEMORY_FACTOR = 4
+FILTER_MEMORY_PER_JSON_BYTE = 4
 """A filter's memory use is estimated as this multiple of the size of its JSON request,
 because its addresses and topics are stored both as text and as bytes.
 """
@@ -67,17 +67,17 @@ because its addresses and topics are stored both as text and as bytes.
 class _Filter:
     kind: str
     log_filter: LogFilter | None
-    request: Mapping[str, Any]
-    items: list[Any] = field(default_factory=list)
+    raw_filter_params: Mapping[str, Any]
+    pending_changes: list[Any] = field(default_factory=list)
     buffered_bytes: int = 0
     last_polled_height: int = 0
     last_polled_at_s: float = 0.0
     has_overflowed: bool = False
 
     @property
-    def base_size_bytes(self) -> int:
+    def criteria_memory_bytes(self) -> int:
         """The estimated memory of the filter without its buffered items."""
-        return CRITERIA_MEMORY_FACTOR * len(orjson.dumps(self.request))
+        return FILTER_MEMORY_PER_JSON_BYTE * len(orjson.dumps(self.raw_filter_params))
 
 
 class LogMethods:
@@ -85,28 +85,28 @@ class LogMethods:
 
     def __init__(self, chain: Chain, max_blocks: int, max_results: int) -> None:
         self._chain = chain
-        self._max_blocks = max_blocks
-        self._max_results = max_results
+        self._max_blocks_per_query = max_blocks
+        self._max_logs_per_query = max_results
         self._filters: dict[str, _Filter] = {}
         self._filter_memory_bytes = 0
         self._unsubscribers = (
-            chain.heads.subscribe(self._on_head),
-            chain.removed_blocks.subscribe(self._on_blocks_removed),
-            chain.admitted_transactions.subscribe(self._on_pending_transactions),
+            chain.new_heads_topic.subscribe(self._on_head),
+            chain.removed_blocks_topic.subscribe(self._on_blocks_removed),
+            chain.admitted_txs_topic.subscribe(self._on_pending_transactions),
         )
 
     def stop(self) -> None:
         """Unsubscribe from the chain's events."""
-        for stop in self._unsubscribers:
-            stop()
+        for unsubscribe in self._unsubscribers:
+            unsubscribe()
 
-    def method_table(self) -> Methods:
+    def method_table(self) -> HandlersByMethod:
         """Return the handlers by method name."""
         return {
             "eth_getLogs": self.get_logs,
             "eth_newFilter": self.new_filter,
             "eth_newBlockFilter": self.new_block_filter,
-            "eth_newPendingTransactionFilter": self.new_pending_filter,
+            "eth_newPendingTransactionFilter": self.new_pending_transaction_filter,
             "eth_getFilterChanges": self.get_filter_changes,
             "eth_getFilterLogs": self.get_filter_logs,
             "eth_uninstallFilter": self.uninstall_filter,
@@ -124,18 +124,18 @@ class LogMethods:
             return await self._chain.run_scan(
                 lambda: self._scan_blocks_for_logs(request, head, criteria)
             )
-        pending_head = (await self._chain.pending()).head
-        head = pending_head.block.header.number - 1
+        pending_block = (await self._chain.pending()).block_and_receipts
+        head = pending_block.block.header.number - 1
         matched_logs = await self._chain.run_scan(
             lambda: self._scan_blocks_for_logs(request, head, criteria)
         )
         return matched_logs + matching_logs(
-            pending_head.block, pending_head.receipts, criteria
+            pending_block.block, pending_block.receipts, criteria
         )
 
     def _block_range(self, request: Mapping[str, Any], head: int) -> tuple[int, int]:
         """Return the first and last block of the request's range. Raises RpcError."""
-        if not check_range_or_hash(request):
+        if not is_block_range_filter(request):
             digest = parse_hash(request["blockHash"], "blockHash")
             number = self._chain.block_number_by_hash(digest)
             if number is None:
@@ -143,7 +143,7 @@ class LogMethods:
             return number, number
         first = self._resolve_range_bound(request.get("fromBlock"), head)
         last = self._resolve_range_bound(request.get("toBlock"), head)
-        self._chain.check_not_pruned(last)
+        self._chain.check_block_not_pruned(last)
         if first > last:
             raise invalid_params(REVERSED_RANGE_MESSAGE)
         if last > head and request.get("toBlock") != "pending":
@@ -160,15 +160,15 @@ class LogMethods:
         limit the number of blocks that it reads.
         """
         chain = self._chain
-        if isinstance(chain, LogIndexedChain) and len(criteria):
+        if isinstance(chain, ChainWithLogIndex) and len(criteria):
             return chain.heights_with_logs(criteria, first, last)
-        if last - first + 1 > self._max_blocks:
+        if last - first + 1 > self._max_blocks_per_query:
             raise RpcError(
                 LIMIT_EXCEEDED,
                 f"block range is too wide: {last - first + 1} blocks, at most "
-                f"{self._max_blocks}; ask for smaller ranges",
+                f"{self._max_blocks_per_query}; ask for smaller ranges",
             )
-        if isinstance(chain, LogIndexedChain):
+        if isinstance(chain, ChainWithLogIndex):
             return chain.heights_with_logs(criteria, first, last)
         return heights_to_search(chain, first, last)
 
@@ -189,25 +189,25 @@ class LogMethods:
         self, request: Mapping[str, Any], head: int, criteria: LogCriteria
     ) -> list[dict[str, Any]]:
         first, last = self._block_range(request, head)
-        self._chain.check_not_pruned(first)
-        answer: list[dict[str, Any]] = []
-        size, until = 0, time.monotonic() + SCAN_TIME_LIMIT_S
+        self._chain.check_block_not_pruned(first)
+        logs: list[dict[str, Any]] = []
+        size, deadline_s = 0, time.monotonic() + LOG_SCAN_TIME_LIMIT_S
         for count, number in enumerate(
             self._candidate_heights(criteria, first, last), 1
         ):
             time.sleep(0)  # Release the GIL, so that the event loop's thread can run.
-            if time.monotonic() > until:
+            if time.monotonic() > deadline_s:
                 raise RpcError(
                     LIMIT_EXCEEDED,
                     f"query timeout exceeded: {number - first} blocks of "
-                    f"{last - first + 1} took {SCAN_TIME_LIMIT_S:g} s; ask for smaller "
-                    "ranges",
+                    f"{last - first + 1} took {LOG_SCAN_TIME_LIMIT_S:g} s; "
+                    "ask for smaller ranges",
                 )
-            if count > self._max_blocks:
+            if count > self._max_blocks_per_query:
                 raise RpcError(
                     LIMIT_EXCEEDED,
-                    f"block range is too wide: more than {self._max_blocks} blocks may "
-                    "match; ask for smaller ranges",
+                    f"block range is too wide: more than {self._max_blocks_per_query} "
+                    "blocks may match; ask for smaller ranges",
                 )
             block = self._chain.block(number)
             if block is None or not criteria.may_match_bloom(block.header.logs_bloom):
@@ -216,62 +216,68 @@ class LogMethods:
             matched_logs = matching_logs(
                 block, stored_block.receipts if stored_block else (), criteria
             )
-            answer += matched_logs
-            size += sum(map(_estimated_size, matched_logs))
-            if len(answer) > self._max_results or size > MAX_RESPONSE_BYTES:
+            logs += matched_logs
+            size += sum(map(_estimate_memory_bytes, matched_logs))
+            if len(logs) > self._max_logs_per_query or size > MAX_LOGS_RESPONSE_BYTES:
                 raise RpcError(
                     LIMIT_EXCEEDED,
-                    f"query returned more than {min(self._max_results, len(answer))} "
-                    "results; ask for smaller ranges",
+                    "query returned more than "
+                    f"{min(self._max_logs_per_query, len(logs))} results; "
+                    "ask for smaller ranges",
                 )
         # Blocks may have been pruned during the scan.
         if request.get("fromBlock") == "earliest" and first < self._chain.oldest:
             first = self._chain.oldest
-            answer = [log for log in answer if int(log["blockNumber"], 16) >= first]
-        self._chain.check_not_pruned(first)
-        return answer
+            logs = [log for log in logs if int(log["blockNumber"], 16) >= first]
+        self._chain.check_block_not_pruned(first)
+        return logs
 
     async def new_filter(self, raw: Any) -> str:
         request = Params(raw, 1).object(0)
-        watched = parse_log_filter(request, self._chain.head.number)
-        return self._add_filter(_Filter("logs", watched, request))
+        log_filter = parse_log_filter(request, self._chain.head.number)
+        return self._add_filter(_Filter("logs", log_filter, request))
 
     async def new_block_filter(self, raw: Any) -> str:
         Params(raw, 0)
         return self._add_filter(_Filter("blocks", None, {}))
 
-    async def new_pending_filter(self, raw: Any) -> str:
+    async def new_pending_transaction_filter(self, raw: Any) -> str:
         wants_full_txs = Params(raw, 1).flag(0)
         return self._add_filter(
             _Filter("whole" if wants_full_txs else "pending", None, {})
         )
 
-    def _add_filter(self, new: _Filter) -> str:
+    def _add_filter(self, new_filter: _Filter) -> str:
         if len(self._filters) >= MAX_FILTERS:
             raise RpcError(
                 LIMIT_EXCEEDED,
                 f"{MAX_FILTERS} filters exist already: uninstall some, or subscribe",
             )
-        new.last_polled_height, new.last_polled_at_s = (
+        new_filter.last_polled_height, new_filter.last_polled_at_s = (
             self._chain.head.number,
             time.monotonic(),
         )
-        name = "0x" + secrets.token_hex(16)
-        self._filters[name] = new
-        self._filter_memory_bytes += new.base_size_bytes
-        self._evict_filters()
-        return name
+        filter_id = "0x" + secrets.token_hex(16)
+        self._filters[filter_id] = new_filter
+        self._filter_memory_bytes += new_filter.criteria_memory_bytes
+        self._enforce_filter_memory_limit()
+        return filter_id
 
-    def _remove_filter(self, name: str) -> bool:
+    def _remove_filter(self, filter_id: str) -> bool:
         """Remove a filter; return whether it existed."""
-        removed = self._filters.pop(name, None)
+        removed = self._filters.pop(filter_id, None)
         if removed is None:
             return False
-        self._filter_memory_bytes -= removed.base_size_bytes + removed.buffered_bytes
+        self._filter_memory_bytes -= (
+            removed.criteria_memory_bytes + removed.buffered_bytes
+        )
         return True
 
-    def _evict_filters(self) -> None:
-        while self._filter_memory_bytes > MAX_FILTERS_BYTES and len(self._filters) > 1:
+    def _enforce_filter_memory_limit(self) -> None:
+        while (
+            self._filter_memory_bytes > MAX_TOTAL_FILTER_MEMORY_BYTES
+            and len(self._filters) > 1
+        ):
             self._remove_filter(
                 min(self._filters, key=lambda n: self._filters[n].last_polled_height)
             )
@@ -287,7 +293,7 @@ class LogMethods:
             self._chain.head.number,
             time.monotonic(),
         )
-        return self._drain_items(installed_filter)
+        return self._drain_filter_changes(installed_filter)
 
     async def get_filter_logs(self, raw: Any) -> list[dict[str, Any]]:
         installed_filter = self._require_filter(Params(raw, 1).required(0))
@@ -298,16 +304,18 @@ class LogMethods:
         if first > last:  # The filter's range contains no existing block.
             return []
         return await self._find_logs(
-            {**installed_filter.request, "toBlock": None}
+            {**installed_filter.raw_filter_params, "toBlock": None}
             if last == head
-            else installed_filter.request
+            else installed_filter.raw_filter_params
         )
 
     async def uninstall_filter(self, raw: Any) -> bool:
         return self._remove_filter(str(Params(raw, 1).required(0)))
 
-    def _require_filter(self, name: Any) -> _Filter:
-        installed_filter = self._filters.get(name) if isinstance(name, str) else None
+    def _require_filter(self, filter_id: Any) -> _Filter:
+        installed_filter = (
+            self._filters.get(filter_id) if isinstance(filter_id, str) else None
+        )
         if installed_filter is None:
             raise server_error("filter not found")
         return installed_filter
@@ -317,22 +325,22 @@ class LogMethods:
             return
         number, digest = head.block.header.number, hex_data(head.block.digest)
         expiry_cutoff = time.monotonic() - FILTER_LIFETIME_S
-        for name, installed_filter in list(self._filters.items()):
+        for filter_id, installed_filter in list(self._filters.items()):
             is_old = (
                 number - installed_filter.last_polled_height > FILTER_LIFETIME_BLOCKS
             )
             if is_old and installed_filter.last_polled_at_s < expiry_cutoff:
-                self._remove_filter(name)
+                self._remove_filter(filter_id)
             elif installed_filter.kind == "blocks":
-                self._buffer_items(installed_filter, [digest])
+                self._buffer_filter_changes(installed_filter, [digest])
             elif installed_filter.log_filter is not None:
-                self._buffer_items(
+                self._buffer_filter_changes(
                     installed_filter,
                     installed_filter.log_filter.matching_logs(
                         head.block, head.receipts
                     ),
                 )
-        self._evict_filters()
+        self._enforce_filter_memory_limit()
 
     def _on_blocks_removed(self, removed_blocks: Sequence[BlockAndReceipts]) -> None:
         """Handle a chain rollback: report the logs of the removed blocks to each log
@@ -345,49 +353,60 @@ class LogMethods:
                 logs = installed_filter.log_filter.matching_logs(
                     head.block, head.receipts, True
                 )
-                self._buffer_items(installed_filter, logs)
-        self._evict_filters()
+                self._buffer_filter_changes(installed_filter, logs)
+        self._enforce_filter_memory_limit()
 
     def _on_pending_transactions(self, hashes: tuple[Hash32, ...]) -> None:
         for installed_filter in self._filters.values():
             if installed_filter.kind == "pending":
-                self._buffer_items(installed_filter, [hex_data(h) for h in hashes])
+                self._buffer_filter_changes(
+                    installed_filter, [hex_data(h) for h in hashes]
+                )
             elif installed_filter.kind == "whole":
                 tx_objects = (
-                    pending_notification_json(self._chain, at) for at in hashes
+                    pending_tx_notification_json(self._chain, tx_hash)
+                    for tx_hash in hashes
                 )
-                self._buffer_items(
+                self._buffer_filter_changes(
                     installed_filter, [item for item in tx_objects if item is not None]
                 )
-        self._evict_filters()
+        self._enforce_filter_memory_limit()
 
-    def _buffer_items(self, installed_filter: _Filter, items: list[Any]) -> None:
+    def _buffer_filter_changes(
+        self, installed_filter: _Filter, items: list[Any]
+    ) -> None:
         if installed_filter.has_overflowed or not items:
             return
-        size = sum(map(_estimated_size, items))
-        is_full = len(installed_filter.items) + len(items) > MAX_FILTER_ITEMS
-        if is_full or installed_filter.buffered_bytes + size > MAX_FILTERS_BYTES:
-            self._drain_items(installed_filter)
+        size = sum(map(_estimate_memory_bytes, items))
+        is_full = (
+            len(installed_filter.pending_changes) + len(items)
+            > MAX_PENDING_CHANGES_PER_FILTER
+        )
+        if (
+            is_full
+            or installed_filter.buffered_bytes + size > MAX_TOTAL_FILTER_MEMORY_BYTES
+        ):
+            self._drain_filter_changes(installed_filter)
             installed_filter.has_overflowed = True
             return
-        installed_filter.items += items
+        installed_filter.pending_changes += items
         installed_filter.buffered_bytes += size
         self._filter_memory_bytes += size
 
-    def _drain_items(self, installed_filter: _Filter) -> list[Any]:
+    def _drain_filter_changes(self, installed_filter: _Filter) -> list[Any]:
         """Return the items that a filter has buffered since its last poll, and clear
         them.
         """
-        items, installed_filter.items = installed_filter.items, []
+        items, installed_filter.pending_changes = installed_filter.pending_changes, []
         self._filter_memory_bytes -= installed_filter.buffered_bytes
         installed_filter.buffered_bytes = 0
         return items
 
 
-def _estimated_size(item: Any) -> int:
+def _estimate_memory_bytes(item: Any) -> int:
     """Estimate the memory that a hash, log or transaction takes."""
     if isinstance(item, str):
         return ESTIMATED_HASH_MEMORY_BYTES
-    return ESTIMATED_ITEM_MEMORY_BYTES + len(
+    return ESTIMATED_LOG_OR_TX_MEMORY_BYTES + len(
         item.get("data") or item.get("input") or ""
     )

@@ -7,7 +7,7 @@ from chandlery.node.rpc.criteria import LogCriteria
 
 
 @runtime_checkable
-class SparseBlockChain(Protocol):
+class EmptyBlockSkippingChain(Protocol):
     """A chain that can list which blocks have transactions, so that a search can skip
     millions of empty blocks.
     """
@@ -16,7 +16,7 @@ class SparseBlockChain(Protocol):
 
 
 @runtime_checkable
-class LogIndexedChain(Protocol):
+class ChainWithLogIndex(Protocol):
     """A chain with a log index."""
 
     def heights_with_logs(
@@ -29,6 +29,6 @@ class LogIndexedChain(Protocol):
 def heights_to_search(chain: object, first: int, last: int) -> Sequence[int]:
     """Return the heights from `first` to `last`, skipping blocks known to be empty."""
     heights = range(first, last + 1)
-    if isinstance(chain, SparseBlockChain):
+    if isinstance(chain, EmptyBlockSkippingChain):
         return chain.heights_with_transactions(heights)
     return heights

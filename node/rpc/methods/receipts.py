@@ -37,7 +37,7 @@ def parse_receipt_filter(request: Mapping[str, Any]) -> frozenset[Hash32]:
         raise invalid_params(
             f"transactionHashes is a list of at most {MAX_FILTER_TRANSACTION_HASHES}"
         )
-    return frozenset(parse_hash(each, "transaction hash") for each in hashes)
+    return frozenset(parse_hash(item, "transaction hash") for item in hashes)
 
 
 def matching_receipts(
@@ -49,7 +49,7 @@ def matching_receipts(
         receipts = _encode_receipts(chain, head)
         _LATEST_RECEIPTS_CACHE[chain] = head.block.digest, receipts
     selected = (
-        [receipts[at] for at in wanted if at in receipts]
+        [receipts[tx_hash] for tx_hash in wanted if tx_hash in receipts]
         if wanted
         else receipts.values()
     )

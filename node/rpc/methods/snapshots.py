@@ -11,13 +11,13 @@ from base64 import b64encode
 from typing import Any
 
 from chandlery.node.execution.chunks import (
-    START_CURSOR,
+    EXPORT_START_CURSOR,
     TRIE_LEAVES_PER_CHUNK,
     ExportableState,
 )
 from chandlery.node.execution.executor import ExecutorFailed
 from chandlery.node.rpc.chain import Chain
-from chandlery.node.rpc.dispatch import Methods
+from chandlery.node.rpc.dispatch import HandlersByMethod
 from chandlery.node.rpc.errors import (
     LIMIT_EXCEEDED,
     RpcError,
@@ -25,9 +25,9 @@ from chandlery.node.rpc.errors import (
     server_error,
 )
 from chandlery.node.rpc.formats import hex_data
-from chandlery.node.rpc.params import Params, parse_data
+from chandlery.node.rpc.params import Params, parse_hex_bytes
 
-MAX_EXPORTS = 4
+MAX_CONCURRENT_STATE_EXPORTS = 4
 EXPORT_IDLE_TIMEOUT_S = 60.0
 """A state export is cancelled after this many seconds without a request, because it
 keeps the exported state in memory.
@@ -39,68 +39,80 @@ class SnapshotMethods:
 
     def __init__(self, chain: Chain) -> None:
         self._chain = chain
-        self._exports: dict[str, tuple[ExportableState, asyncio.TimerHandle]] = {}
+        self._state_exports_by_id: dict[
+            str, tuple[ExportableState, asyncio.TimerHandle]
+        ] = {}
 
-    def method_table(self) -> Methods:
+    def method_table(self) -> HandlersByMethod:
         """Return the handlers by method name."""
         return {
-            "admin_beginStateExport": self.begin,
-            "admin_readStateExport": self.read,
+            "admin_beginStateExport": self.begin_state_export,
+            "admin_readStateExport": self.read_state_export,
         }
 
-    async def begin(self, raw: Any) -> dict[str, str]:
+    async def begin_state_export(self, raw: Any) -> dict[str, str]:
         """Start exporting the latest block's state for `chandlery snapshot`. Return the
         export's id and the block as {id, number, hash}.
         """
         Params(raw, 0)
-        if len(self._exports) >= MAX_EXPORTS:
-            message = f"{MAX_EXPORTS} snapshots are in progress; retry in a minute"
+        if len(self._state_exports_by_id) >= MAX_CONCURRENT_STATE_EXPORTS:
+            message = (
+                f"{MAX_CONCURRENT_STATE_EXPORTS} snapshots are in progress; "
+                "retry in a minute"
+            )
             raise RpcError(LIMIT_EXCEEDED, message)
         head = self._chain.head
         view = self._chain.state_after(head)
         if not isinstance(view, ExportableState):
             raise server_error("this chain cannot export its state")
-        name = "0x" + secrets.token_hex(16)
-        self._keep_export_alive(name, view)
-        return {"id": name, "number": hex(head.number), "hash": hex_data(head.digest)}
+        export_id = "0x" + secrets.token_hex(16)
+        self._keep_export_alive(export_id, view)
+        return {
+            "id": export_id,
+            "number": hex(head.number),
+            "hash": hex_data(head.digest),
+        }
 
-    async def read(self, raw: Any) -> dict[str, Any]:
+    async def read_state_export(self, raw: Any) -> dict[str, Any]:
         """Return the next chunk of a state export as {accounts, codes, next}. Params:
         [id, cursor]. `accounts` and `codes` are in base64. `next` is the cursor of the
         following chunk. It is null in the last chunk, which ends the export.
         """
         params = Params(raw, 2)
-        name, cursor = str(params.required(0)), parse_data(params.required(1), "cursor")
-        if len(cursor) != len(START_CURSOR):
+        export_id, cursor = (
+            str(params.required(0)),
+            parse_hex_bytes(params.required(1), "cursor"),
+        )
+        if len(cursor) != len(EXPORT_START_CURSOR):
             raise invalid_params(
-                f"invalid argument 1: a cursor has {len(START_CURSOR)} bytes"
+                f"invalid argument 1: a cursor has {len(EXPORT_START_CURSOR)} bytes"
             )
-        if name not in self._exports:
+        if export_id not in self._state_exports_by_id:
             raise server_error("the export has ended; take the snapshot again")
-        view, _ = self._exports[name]
-        self._keep_export_alive(name, view)
+        view, _ = self._state_exports_by_id[export_id]
+        self._keep_export_alive(export_id, view)
         try:
             chunk = await self._chain.run_scan(
                 lambda: view.export(cursor, TRIE_LEAVES_PER_CHUNK)
             )
         except ExecutorFailed as error:
-            self._end_export(name)
+            self._end_export(export_id)
             raise server_error(str(error)) from error
         if chunk.next is None:
-            self._end_export(name)
+            self._end_export(export_id)
         return {
             "accounts": b64encode(chunk.accounts).decode(),
             "codes": [b64encode(code).decode() for code in chunk.codes],
             "next": chunk.next and hex_data(chunk.next),
         }
 
-    def _keep_export_alive(self, name: str, view: ExportableState) -> None:
-        self._end_export(name)
+    def _keep_export_alive(self, export_id: str, view: ExportableState) -> None:
+        self._end_export(export_id)
         timer = asyncio.get_running_loop().call_later(
-            EXPORT_IDLE_TIMEOUT_S, self._end_export, name
+            EXPORT_IDLE_TIMEOUT_S, self._end_export, export_id
         )
-        self._exports[name] = view, timer
+        self._state_exports_by_id[export_id] = view, timer
 
-    def _end_export(self, name: str) -> None:
-        if export := self._exports.pop(name, None):
+    def _end_export(self, export_id: str) -> None:
+        if export := self._state_exports_by_id.pop(export_id, None):
             export[1].cancel()

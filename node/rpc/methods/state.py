@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 
 import orjson
 
-from chandlery.node.execution.calls import BaseView
+from chandlery.node.execution.calls import BaseStateView
 from chandlery.node.execution.dev import RemoteChainError
 from chandlery.node.execution.executor import CALL_TIME_LIMIT_MS, Call, CallResult
 from chandlery.node.primitives.keccak import keccak256
@@ -26,23 +26,23 @@ from chandlery.node.rpc.dispatch import (
     BATCH_TIME_LIMIT_S,
     MAX_BATCH_RESPONSE_BYTES,
     BulkHandler,
-    Methods,
+    HandlersByMethod,
 )
 from chandlery.node.rpc.errors import (
+    BATCH_RESPONSE_TOO_LARGE,
     BATCH_TIMED_OUT,
-    BATCH_TOO_LARGE,
     RpcError,
     invalid_params,
     server_error,
 )
 from chandlery.node.rpc.formats import hex_data
-from chandlery.node.rpc.params import BlockId, Params, parse_slot
+from chandlery.node.rpc.params import BlockId, Params, parse_storage_word
 
 T = TypeVar("T")
 
 RECENT_STATE_WINDOW_BLOCKS = 128
 MAX_PROOF_SLOTS = 1_024
-TIME_SLICE_S = 0.005
+CALL_BATCH_TIME_SLICE_S = 0.005
 """The eth_call requests of a batch run on a worker thread in time slices of this many
 seconds. Other work can use the thread between slices.
 """
@@ -56,7 +56,7 @@ SIMPLE_CALL_FIELDS = frozenset({"from", "to", "data", "input"})
 """The fields that the transaction object of a simple eth_call may have. Only simple
 calls may run directly on the event loop. Web pages read contracts with such calls.
 """
-CALL_CACHE_SIZE = 128
+PARSED_CALL_CACHE_SIZE = 128
 
 
 class StateMethods:
@@ -66,9 +66,9 @@ class StateMethods:
         self, chain: Chain, gas_cap: int, timeout_ms: int = CALL_TIME_LIMIT_MS
     ) -> None:
         self._chain = chain
-        self._limits = CallLimits(gas_cap, timeout_ms)
+        self._call_limits = CallLimits(gas_cap, timeout_ms)
 
-    def method_table(self) -> Methods:
+    def method_table(self) -> HandlersByMethod:
         """Return the handlers by method name."""
         return {
             "eth_getBalance": self.get_balance,
@@ -87,18 +87,20 @@ class StateMethods:
         """Return the handlers that serve many requests of a batch together, by method
         name.
         """
-        return {"eth_call": self.call_many}
+        return {"eth_call": self.eth_call_batch}
 
     async def get_balance(self, raw: Any) -> str:
         params = Params(raw, 2)
         account = params.address(0)
         return hex(
-            await self._chain.read_state(params.block(1), lambda v: v.balance(account))
+            await self._chain.read_state(
+                params.block_id(1), lambda v: v.balance(account)
+            )
         )
 
     async def get_transaction_count(self, raw: Any) -> str:
         params = Params(raw, 2)
-        account, block_id = params.address(0), params.block(1)
+        account, block_id = params.address(0), params.block_id(1)
         if block_id.tag == "pending":
             # Take the nonce from the pool, without executing its transactions.
             return hex(await self._chain.read(lambda: self._chain.next_nonce(account)))
@@ -108,15 +110,15 @@ class StateMethods:
         params = Params(raw, 2)
         account = params.address(0)
         return hex_data(
-            await self._chain.read_state(params.block(1), lambda v: v.code(account))
+            await self._chain.read_state(params.block_id(1), lambda v: v.code(account))
         )
 
     async def get_storage_at(self, raw: Any) -> str:
         params = Params(raw, 3)
         account = params.address(0)
-        slot = parse_slot(params.required(1), "storage key")
+        slot = parse_storage_word(params.required(1), "storage key")
         word = await self._chain.read_state(
-            params.block(2), lambda view: view.slot(account, slot)
+            params.block_id(2), lambda view: view.slot(account, slot)
         )
         return f"0x{word:064x}"
 
@@ -124,14 +126,14 @@ class StateMethods:
         """Return {balance, nonce, codeHash, storageRoot}. Params: [address, block]."""
         params = Params(raw, 2)
         account = params.address(0)
-        header, view = await self._chain.state_at(params.block(1))
+        header, view = await self._chain.state_at(params.block_id(1))
 
         def read() -> dict[str, str]:
             # The storage root stays zero on a chain that was forked from a remote chain
             # if the root is unknown, because only part of the storage is local.
             root = ZERO_HASH
             with suppress(RemoteChainError):
-                if isinstance(view, BaseView):
+                if isinstance(view, BaseStateView):
                     root = view.storage_root(account)
                 else:
                     root = view.proof(account, []).storage_root
@@ -142,9 +144,11 @@ class StateMethods:
                 "storageRoot": hex_data(root),
             }
 
-        return await self._read_trie(header.number, read)
+        return await self._read_trie_off_event_loop(header.number, read)
 
-    def _read_trie(self, number: int, work: Callable[[], T]) -> Awaitable[T]:
+    def _read_trie_off_event_loop(
+        self, number: int, work: Callable[[], T]
+    ) -> Awaitable[T]:
         """Run the function `work` off the event loop. `work` reads the state trie of
         block `number`.
 
@@ -161,7 +165,7 @@ class StateMethods:
         params = Params(raw, 2)
         account = params.address(0)
         return await self._chain.read_state(
-            params.block(1),
+            params.block_id(1),
             lambda view: {
                 "balance": hex(view.balance(account)),
                 "nonce": hex(view.nonce(account)),
@@ -175,14 +179,16 @@ class StateMethods:
         keys = params.required(1)
         if not isinstance(keys, list) or len(keys) > MAX_PROOF_SLOTS:
             raise invalid_params(f"invalid argument 1: at most {MAX_PROOF_SLOTS} keys")
-        slots = [parse_slot(key, "storage key") for key in keys]
-        header, view = await self._chain.state_at(params.block(2))
+        slots = [parse_storage_word(key, "storage key") for key in keys]
+        header, view = await self._chain.state_at(params.block_id(2))
         if header.number > self._chain.head.number:
             raise server_error(
                 "a proof needs a block that is final, not the pending one: name "
                 '"latest"'
             )
-        proof = await self._read_trie(header.number, lambda: view.proof(account, slots))
+        proof = await self._read_trie_off_event_loop(
+            header.number, lambda: view.proof(account, slots)
+        )
         return {
             "address": hex_data(account),
             "accountProof": [hex_data(node) for node in proof.account_proof],
@@ -206,50 +212,58 @@ class StateMethods:
         prepared_call = await self._prepare_call_from_params(raw)
         return await self._chain.run_blocking(lambda: _run_call(prepared_call))
 
-    def call_inline(self, params: bytes) -> bytes | None:
+    def try_eth_call_inline(self, params: bytes) -> bytes | None:
         """Try to run a cheap eth_call on the latest state without a worker thread.
 
         The parameters and the result are encoded JSON. Return None if the request needs
         the regular eth_call handler. The state must be stored locally.
         """
-        call = _parse_simple_call(params, min(MAX_INLINE_CALL_GAS, self._limits.gas))
+        call = _parse_simple_call(
+            params, min(MAX_INLINE_CALL_GAS, self._call_limits.gas)
+        )
         if call is None:
             return None
         head = self._chain.head
         view = self._chain.view(head.digest)
         output = (
-            view.try_inline_call(call, head) if isinstance(view, BaseView) else None
+            view.try_inline_call(call, head)
+            if isinstance(view, BaseStateView)
+            else None
         )
         return None if output is None else b'"0x%b"' % hexlify(output)
 
-    async def call_many(self, raws: list[Any]) -> list[Any]:
+    async def eth_call_batch(self, raws: list[Any]) -> list[Any]:
         """Run many eth_call requests, and return the output or RpcError of each. They
         are handed to a worker thread together, because one hand-off costs more than a
         short call.
         """
-        answers: list[Any] = []
+        errors: list[Any] = []
         calls: list[PreparedCall] = []
         for raw in raws:
             try:
                 calls.append(await self._prepare_call_from_params(raw))
-                answers.append(None)
+                errors.append(None)
             except RpcError as error:
-                answers.append(error)
-        outputs = iter(await self._run_calls(calls))
-        return [next(outputs) if answer is None else answer for answer in answers]
+                errors.append(error)
+        outputs = iter(await self._run_call_batch(calls))
+        return [next(outputs) if failure is None else failure for failure in errors]
 
-    async def _run_calls(self, calls: Sequence[PreparedCall]) -> list[str | RpcError]:
+    async def _run_call_batch(
+        self, calls: Sequence[PreparedCall]
+    ) -> list[str | RpcError]:
         """Run the calls on a worker thread, a few at a time, and return their outputs.
         Once the batch's time or size limit is exceeded, the remaining calls get errors.
         """
         outputs: list[str | RpcError] = []
-        until, size = time.monotonic() + BATCH_TIME_LIMIT_S, 0
+        deadline_s, size = time.monotonic() + BATCH_TIME_LIMIT_S, 0
         while len(outputs) < len(calls):
-            left = len(calls) - len(outputs)
-            if time.monotonic() > until:
-                outputs += [RpcError(BATCH_TIMED_OUT, "request timed out")] * left
+            remaining = len(calls) - len(outputs)
+            if time.monotonic() > deadline_s:
+                outputs += [RpcError(BATCH_TIMED_OUT, "request timed out")] * remaining
             elif size > MAX_BATCH_RESPONSE_BYTES:
-                outputs += [RpcError(BATCH_TOO_LARGE, "response too large")] * left
+                outputs += [
+                    RpcError(BATCH_RESPONSE_TOO_LARGE, "response too large")
+                ] * remaining
             else:
                 batch_outputs = await self._run_calls_for_time_slice(
                     calls[len(outputs) :]
@@ -264,7 +278,7 @@ class StateMethods:
         self, calls: Sequence[PreparedCall]
     ) -> list[str | RpcError]:
         """Run calls from the start of the list on a worker thread for about
-        TIME_SLICE_S seconds. Return the outputs of the calls that ran.
+        CALL_BATCH_TIME_SLICE_S seconds. Return the outputs of the calls that ran.
         """
         try:
             return await self._chain.run_blocking(
@@ -281,7 +295,7 @@ class StateMethods:
 
     async def _prepare_call_from_params(self, raw: Any) -> PreparedCall:
         params = Params(raw, 4)
-        return await self._prepare_call(params, params.block(1))
+        return await self._prepare_call(params, params.block_id(1))
 
     async def estimate_gas(self, raw: Any) -> str:
         """Return the gas that a transaction needs. If no block is given, the estimate
@@ -289,10 +303,10 @@ class StateMethods:
         block's timestamp or base fee, or on a pending transaction.
         """
         params = Params(raw, 4)
-        block_id = None if params.raw(1) is None else params.block(1)
+        block_id = None if params.raw_value(1) is None else params.block_id(1)
         prepared_call = await self._prepare_call(params, block_id)
         result = await self._chain.run_blocking(
-            lambda: prepared_call.view.estimate_gas(*prepared_call.arguments)
+            lambda: prepared_call.view.estimate_gas(*prepared_call.state_view_call_args)
         )
         if isinstance(result, CallResult):
             raise_on_call_failure(result)
@@ -305,32 +319,32 @@ class StateMethods:
         """Prepare a call from [call, block, state overrides, block overrides]."""
         overrides = params.object(2, optional=True), params.object(3, optional=True)
         return await prepare_call(
-            self._chain, self._limits, params.object(0), block_id, overrides
+            self._chain, self._call_limits, params.object(0), block_id, overrides
         )
 
     async def create_access_list(self, raw: Any) -> dict[str, Any]:
         params = Params(raw, 3)
-        prepared_call = await self._prepare_call(params, params.block(1))
-        result, touched = await self._chain.run_blocking(
-            lambda: prepared_call.view.access_list(*prepared_call.arguments)
+        prepared_call = await self._prepare_call(params, params.block_id(1))
+        result, access_list = await self._chain.run_blocking(
+            lambda: prepared_call.view.access_list(*prepared_call.state_view_call_args)
         )
-        answer: dict[str, Any] = {
+        response: dict[str, Any] = {
             "accessList": [
                 {
-                    "address": hex_data(at),
+                    "address": hex_data(address),
                     "storageKeys": [f"0x{slot:064x}" for slot in slots],
                 }
-                for at, slots in touched
+                for address, slots in access_list
             ],
             "gasUsed": hex(result.gas_used),
         }
         if result.error:
             is_revert = result.error == "revert"
-            answer["error"] = "execution reverted" if is_revert else result.error
-        return answer
+            response["error"] = "execution reverted" if is_revert else result.error
+        return response
 
 
-@lru_cache(CALL_CACHE_SIZE)
+@lru_cache(PARSED_CALL_CACHE_SIZE)
 def _parse_simple_call(params: bytes, gas: int) -> Call | None:
     """Parse the encoded parameters of a simple eth_call: one for the latest block, with
     only the fields in SIMPLE_CALL_FIELDS and no overrides. Return None for any other
@@ -346,24 +360,24 @@ def _parse_simple_call(params: bytes, gas: int) -> Call | None:
 
 
 def _run_calls_for_time_slice(calls: Sequence[PreparedCall]) -> list[str | RpcError]:
-    """Run calls in order until TIME_SLICE_S seconds have passed, and return their
-    outputs.
+    """Run calls in order until CALL_BATCH_TIME_SLICE_S seconds have passed, and return
+    their outputs.
     """
     outputs: list[str | RpcError] = []
-    until = time.monotonic() + TIME_SLICE_S
+    deadline_s = time.monotonic() + CALL_BATCH_TIME_SLICE_S
     for prepared_call in calls:
         try:
             outputs.append(_run_call(prepared_call))
         except RpcError as error:
             outputs.append(error)
-        if time.monotonic() > until:
+        if time.monotonic() > deadline_s:
             break
     return outputs
 
 
 def _run_call(prepared_call: PreparedCall) -> str:
     """Run a call and return its output as hex. Raises RpcError if it fails."""
-    result = prepared_call.view.call(*prepared_call.arguments)
+    result = prepared_call.view.call(*prepared_call.state_view_call_args)
     raise_on_call_failure(result)
     return hex_data(result.output)
 
@@ -373,4 +387,4 @@ def _format_proof_storage_key(key: Any) -> Any:
     full bytes is returned unchanged. A shorter key is returned as a hex quantity.
     """
     is_full_word = isinstance(key, str) and len(key) == 66
-    return key if is_full_word else hex(parse_slot(key, "storage key"))
+    return key if is_full_word else hex(parse_storage_word(key, "storage key"))

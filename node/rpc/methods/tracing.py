@@ -20,7 +20,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any
 
 from chandlery.node.chain.block import Block
-from chandlery.node.chain.hardforks import Hardfork, fork_at
+from chandlery.node.chain.hardforks import Hardfork, hardfork_at_height
 from chandlery.node.chain.transaction import decode_transaction
 from chandlery.node.execution.calls import trace_call
 from chandlery.node.execution.executor import (
@@ -35,14 +35,14 @@ from chandlery.node.execution.validation import intrinsic_gas
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import ZERO_HASH, Hash32
 from chandlery.node.rpc.call_arguments import (
-    P256VERIFY,
-    PRECOMPILES,
+    P256VERIFY_ADDRESS,
+    PRAGUE_PRECOMPILE_ADDRESSES,
     CallLimits,
     PreparedCall,
     prepare_call,
 )
 from chandlery.node.rpc.chain import Chain
-from chandlery.node.rpc.dispatch import Methods
+from chandlery.node.rpc.dispatch import HandlersByMethod
 from chandlery.node.rpc.errors import (
     LIMIT_EXCEEDED,
     RpcError,
@@ -74,12 +74,14 @@ def prestate_trace(
     """Return the output of geth's prestateTracer. `touched` holds the old and new state
     of each account that the transaction accessed.
     """
-    accounts = {at: touched["accounts"][at] for at in sorted(touched["accounts"])}
+    accounts = {
+        address: touched["accounts"][address] for address in sorted(touched["accounts"])
+    }
     if options.get("diffMode"):
         return _prestate_diff(accounts, options)
     return {
-        at: _account_state_before(entry, options)
-        for at, entry in accounts.items()
+        address: _account_prestate(entry, options)
+        for address, entry in accounts.items()
         if options.get("includeEmpty") or not is_empty_account(entry["before"])
     }
 
@@ -89,9 +91,9 @@ def _prestate_diff(
 ) -> dict[str, Any]:
     pre, post = {}, {}
     for address, entry in accounts.items():
-        is_gone = entry["after"] is None
-        if not is_gone:
-            after = _account_state_after(entry, options)
+        is_deleted = entry["after"] is None
+        if not is_deleted:
+            after = _changed_account_fields(entry, options)
             if after is None:
                 continue
             post[address] = after
@@ -99,52 +101,50 @@ def _prestate_diff(
             changed_slots = {
                 slot: (old, new)
                 for slot, (old, new) in entry["slots"].items()
-                if is_gone or (old != new and int(old, 16))
+                if is_deleted or (old != new and int(old, 16))
             }
-            pre[address] = _account_state_before(
-                {**entry, "slots": changed_slots}, options
-            )
+            pre[address] = _account_prestate({**entry, "slots": changed_slots}, options)
     return {"pre": pre, "post": post}
 
 
-def _account_state_before(
+def _account_prestate(
     entry: TouchedAccounts, options: Mapping[str, Any]
 ) -> dict[str, Any]:
     before = entry["before"]
-    answer: dict[str, Any] = {"balance": before["balance"]}
+    fields: dict[str, Any] = {"balance": before["balance"]}
     if int(before["nonce"], 16):
-        answer["nonce"] = int(before["nonce"], 16)
+        fields["nonce"] = int(before["nonce"], 16)
     if before["code"] != "0x" and not options.get("disableCode"):
-        answer["code"] = before["code"]
+        fields["code"] = before["code"]
     if before["code"] != "0x":
-        answer["codeHash"] = _code_hash(before)
+        fields["codeHash"] = _code_hash(before)
     if entry["slots"] and not options.get("disableStorage"):
-        answer["storage"] = _accessed_storage_slots(entry, 0)
-    return answer
+        fields["storage"] = _accessed_storage_slots(entry, 0)
+    return fields
 
 
-def _account_state_after(
+def _changed_account_fields(
     entry: TouchedAccounts, options: Mapping[str, Any]
 ) -> dict[str, Any] | None:
     """Return the new values of the account fields that a transaction changed, or None
     if it changed none. Storage slots that were set to zero are omitted.
     """
     before, after = entry["before"], entry["after"]
-    answer: dict[str, Any] = {}
+    fields: dict[str, Any] = {}
     if after["balance"] != before["balance"]:
-        answer["balance"] = after["balance"]
+        fields["balance"] = after["balance"]
     if after["nonce"] != before["nonce"]:
-        answer["nonce"] = int(after["nonce"], 16)
+        fields["nonce"] = int(after["nonce"], 16)
     if after["code"] != before["code"]:
-        answer["codeHash"] = _code_hash(after)
+        fields["codeHash"] = _code_hash(after)
         if not options.get("disableCode"):
-            answer["code"] = after["code"]
+            fields["code"] = after["code"]
     slots = {} if options.get("disableStorage") else entry["slots"]
     changed = {slot: pair for slot, pair in slots.items() if pair[0] != pair[1]}
     storage_after = _accessed_storage_slots({"slots": changed}, 1)
     if storage_after:
-        answer["storage"] = storage_after
-    return answer if answer or changed else None
+        fields["storage"] = storage_after
+    return fields if fields or changed else None
 
 
 def _code_hash(account: Mapping[str, str]) -> str:
@@ -154,7 +154,7 @@ def _code_hash(account: Mapping[str, str]) -> str:
 def _accessed_storage_slots(entry: TouchedAccounts, side: int) -> dict[str, str]:
     """Return an account's accessed storage slots and their values, sorted by slot.
 
-    With `at=0`, the values are those before the transaction. With `at=1`, they are
+    With `side=0`, the values are those before the transaction. With `side=1`, they are
     those after it, and zero values are omitted.
     """
     slot_values = {
@@ -170,8 +170,8 @@ def _accessed_storage_slots(entry: TouchedAccounts, side: int) -> dict[str, str]
 
 def is_empty_account(account: Mapping[str, str]) -> bool:
     """Return whether an account is empty as defined by EIP-161."""
-    no_balance = not int(account["balance"], 16) and not int(account["nonce"], 16)
-    return no_balance and account["code"] == "0x"
+    is_unused = not int(account["balance"], 16) and not int(account["nonce"], 16)
+    return is_unused and account["code"] == "0x"
 
 
 REVERTED_MESSAGE = "execution reverted"
@@ -194,8 +194,12 @@ that are not listed keep geth's message.
 REPLAY_TRACE_TYPES = ("trace", "stateDiff")
 """The trace types that `trace_replay*` supports."""
 UNCHANGED_DIFF_MARKER = "="
-HIDDEN_PRECOMPILES = frozenset(hex_data(at) for at in PRECOMPILES)
-HIDDEN_PRECOMPILES_OSAKA = HIDDEN_PRECOMPILES | {hex_data(P256VERIFY)}
+PRE_OSAKA_PRECOMPILE_ADDRESSES = frozenset(
+    hex_data(address) for address in PRAGUE_PRECOMPILE_ADDRESSES
+)
+OSAKA_PRECOMPILE_ADDRESSES = PRE_OSAKA_PRECOMPILE_ADDRESSES | {
+    hex_data(P256VERIFY_ADDRESS)
+}
 
 
 def flatten_call_tree(
@@ -204,8 +208,12 @@ def flatten_call_tree(
     """Flatten a tree of calls into Parity's trace format: a list with one entry per
     call, in which each caller precedes its callees.
     """
-    hidden = HIDDEN_PRECOMPILES_OSAKA if fork >= Hardfork.OSAKA else HIDDEN_PRECOMPILES
-    rows = list(_flatten_calls(root, [], hidden))
+    precompiles = (
+        OSAKA_PRECOMPILE_ADDRESSES
+        if fork >= Hardfork.OSAKA
+        else PRE_OSAKA_PRECOMPILE_ADDRESSES
+    )
+    rows = list(_flatten_calls(root, [], precompiles))
     if parity_words:
         for row in rows:
             if "error" in row:
@@ -213,7 +221,7 @@ def flatten_call_tree(
     return rows
 
 
-def with_block_position(
+def traces_with_block_position(
     rows: list[dict[str, Any]], block: Block, position: int
 ) -> list[dict[str, Any]]:
     """Add the block hash, block number, transaction hash and transaction index to each
@@ -247,8 +255,10 @@ def state_diff(accounts: Mapping[str, Any]) -> dict[str, Any]:
     """Return Parity's stateDiff, which marks each field of a changed account as
     unchanged (=), added (+), removed (-) or changed (*).
     """
-    diffs = {at: _account_diff(accounts[at]) for at in sorted(accounts)}
-    return {at: diff for at, diff in diffs.items() if _has_changes(diff)}
+    diffs = {address: _account_diff(accounts[address]) for address in sorted(accounts)}
+    return {
+        address: diff for address, diff in diffs.items() if _has_account_changed(diff)
+    }
 
 
 def _account_diff(entry: Mapping[str, Any]) -> dict[str, Any]:
@@ -276,19 +286,23 @@ def _field_diff(old: str, new: str) -> Any:
     return UNCHANGED_DIFF_MARKER if old == new else {"*": {"from": old, "to": new}}
 
 
-def _has_changes(diff: Mapping[str, Any]) -> bool:
+def _has_account_changed(diff: Mapping[str, Any]) -> bool:
     return any(value not in (UNCHANGED_DIFF_MARKER, {}) for value in diff.values())
 
 
 def _flatten_calls(
-    node: Mapping[str, Any], address: list[int], hidden: Collection[str]
+    node: Mapping[str, Any], trace_address: list[int], precompiles: Collection[str]
 ) -> Iterator[dict[str, Any]]:
     calls = [
         call
         for call in node.get("calls", ())
-        if not _is_hidden_precompile_call(hidden, call)
+        if not _is_precompile_call(precompiles, call)
     ]
-    row = {**_parity_action(node), "subtraces": len(calls), "traceAddress": address}
+    row = {
+        **_parity_action(node),
+        "subtraces": len(calls),
+        "traceAddress": trace_address,
+    }
     error = node.get("error")
     if error:
         row["error"] = error
@@ -296,13 +310,11 @@ def _flatten_calls(
             row.pop("result", None)
     yield row
     for index, call in enumerate(calls):
-        yield from _flatten_calls(call, [*address, index], hidden)
+        yield from _flatten_calls(call, [*trace_address, index], precompiles)
 
 
-def _is_hidden_precompile_call(
-    hidden: Collection[str], call: Mapping[str, Any]
-) -> bool:
-    return call["type"] in ("CALL", "STATICCALL") and call.get("to") in hidden
+def _is_precompile_call(precompiles: Collection[str], call: Mapping[str, Any]) -> bool:
+    return call["type"] in ("CALL", "STATICCALL") and call.get("to") in precompiles
 
 
 def _parity_action(node: Mapping[str, Any]) -> dict[str, Any]:
@@ -327,14 +339,14 @@ def _parity_action(node: Mapping[str, Any]) -> dict[str, Any]:
 
 def _parity_error_message(error: str) -> str:
     parity_messages = (
-        words
-        for start, words in PARITY_ERROR_MESSAGES.items()
-        if error.startswith(start)
+        message
+        for prefix, message in PARITY_ERROR_MESSAGES.items()
+        if error.startswith(prefix)
     )
     return next(parity_messages, error)
 
 
-GENERAL_CONFIG_KEYS = (
+COMMON_TRACE_CONFIG_KEYS = (
     "tracer",
     "tracerConfig",
     "timeout",
@@ -346,17 +358,17 @@ GENERAL_CONFIG_KEYS = (
 """The general keys of geth's trace configuration. All other keys are passed as options
 to the default tracer, which logs each opcode.
 """
-MAX_FILTERED_BLOCKS = 10_000
-MAX_FILTERED_TRACES = 50_000
-FILTER_TIME_LIMIT_S = 10.0
+MAX_TRACE_FILTER_BLOCKS = 10_000
+MAX_TRACE_FILTER_RESULTS = 50_000
+TRACE_FILTER_TIME_LIMIT_S = 10.0
 """Limits on the blocks searched, the traces returned and the duration of one
 trace_filter request.
 """
 PRESTATE_TRACER = "prestateTracer"
-FLAT_TRACER = "flatCallTracer"
+FLAT_CALL_TRACER = "flatCallTracer"
 CALL_TRACER_CONFIG = TracerConfig("callTracer")
 TOUCHED_ACCOUNTS_TRACER_CONFIG = TracerConfig(TOUCHED_STATE_TRACER)
-PARITY_TRACER_CONFIG = TracerConfig(FLAT_TRACER, {"convertParityErrors": True})
+PARITY_TRACER_CONFIG = TracerConfig(FLAT_CALL_TRACER, {"convertParityErrors": True})
 
 
 class TracingMethods:
@@ -371,9 +383,9 @@ class TracingMethods:
     ) -> None:
         self._chain = chain
         self._fork = fork
-        self._limits = CallLimits(gas_cap, timeout_ms)
+        self._call_limits = CallLimits(gas_cap, timeout_ms)
 
-    def method_table(self) -> Methods:
+    def method_table(self) -> HandlersByMethod:
         """Return the handlers by method name."""
         return {
             "debug_traceTransaction": self.trace_transaction,
@@ -395,36 +407,40 @@ class TracingMethods:
         params = Params(raw, 2)
         tx_hash = params.hash(0)
         tracer = parse_tracer(params.object(1, optional=True))
-        block, position = await self._block_containing(tx_hash)
+        block, position = await self._locate_transaction(tx_hash)
         [trace] = await self._trace_block_transactions(block, tracer, position)
         return trace
 
-    async def _block_containing(self, transaction: Hash32) -> tuple[Block, int]:
-        located = await self._chain.block_containing(transaction)
-        if located is None:
+    async def _locate_transaction(self, transaction: Hash32) -> tuple[Block, int]:
+        location = await self._chain.block_containing(transaction)
+        if location is None:
             raise server_error("transaction not found")
-        return located[0].block, located[1]
+        return location[0].block, location[1]
 
     async def parity_trace_transaction(self, raw: Any) -> list[dict[str, Any]]:
         """Return a transaction's call traces in Parity's format, or an empty list if it
         is not in a block. Params: [hash].
         """
-        located = await self._chain.block_containing(Params(raw, 1).hash(0))
-        if located is None:
+        location = await self._chain.block_containing(Params(raw, 1).hash(0))
+        if location is None:
             return []
-        block, position = located[0].block, located[1]
+        block, position = location[0].block, location[1]
         [(rows, _)] = await self._parity_traces(block, position)
-        return with_block_position(rows, block, position)
+        return traces_with_block_position(rows, block, position)
 
     async def parity_trace_block(self, raw: Any) -> list[dict[str, Any]]:
         """Return the call traces of all transactions in a block. Params: [block]."""
-        block_head = await self._chain.find_block(Params(raw, 1).block(0, default=None))
-        if block_head is None or not block_head.block.transactions:
+        full_block = await self._chain.find_block(
+            Params(raw, 1).block_id(0, default=None)
+        )
+        if full_block is None or not full_block.block.transactions:
             return []
         return [
             row
-            for at, (rows, _) in enumerate(await self._parity_traces(block_head.block))
-            for row in with_block_position(rows, block_head.block, at)
+            for index, (rows, _) in enumerate(
+                await self._parity_traces(full_block.block)
+            )
+            for row in traces_with_block_position(rows, full_block.block, index)
         ]
 
     async def parity_trace_get(self, raw: Any) -> dict[str, Any] | None:
@@ -444,7 +460,10 @@ class TracingMethods:
         fromAddress, toAddress, mode, after, count}].
         """
         request = Params(raw, 1).object(0)
-        is_wanted, page = _trace_predicate(request), pagination_slice(request)
+        is_wanted, page = (
+            _build_from_to_address_filter(request),
+            pagination_slice(request),
+        )
         first = await self._resolve_range_bound(request.get("fromBlock"), "earliest")
         last = await self._resolve_range_bound(request.get("toBlock"), "latest")
         if first > last:
@@ -452,23 +471,29 @@ class TracingMethods:
         heights = heights_to_search(
             self._chain, first, min(last, self._chain.head.number)
         )
-        if len(heights) > MAX_FILTERED_BLOCKS:
-            raise _query_limit_error(f"more than {MAX_FILTERED_BLOCKS} blocks")
+        if len(heights) > MAX_TRACE_FILTER_BLOCKS:
+            raise _trace_filter_limit_error(
+                f"more than {MAX_TRACE_FILTER_BLOCKS} blocks"
+            )
         matched_rows: list[dict[str, Any]] = []
-        until = time.monotonic() + FILTER_TIME_LIMIT_S
+        deadline_s = time.monotonic() + TRACE_FILTER_TIME_LIMIT_S
         for height in heights:
             if page.stop is not None and len(matched_rows) >= page.stop:
                 break
-            if time.monotonic() > until:
-                raise _query_limit_error(f"more than {FILTER_TIME_LIMIT_S:g} s")
+            if time.monotonic() > deadline_s:
+                raise _trace_filter_limit_error(
+                    f"more than {TRACE_FILTER_TIME_LIMIT_S:g} s"
+                )
             # Let other tasks run. Reading an empty block does not suspend this task, so
             # a long run of empty blocks would block the event loop.
             await asyncio.sleep(0)
             matched_rows += filter(
                 is_wanted, await self.parity_trace_block([hex(height)])
             )
-            if len(matched_rows) > MAX_FILTERED_TRACES:
-                raise _query_limit_error(f"more than {MAX_FILTERED_TRACES} traces")
+            if len(matched_rows) > MAX_TRACE_FILTER_RESULTS:
+                raise _trace_filter_limit_error(
+                    f"more than {MAX_TRACE_FILTER_RESULTS} traces"
+                )
         return matched_rows[page]
 
     async def _resolve_range_bound(self, value: Any, default: str) -> int:
@@ -485,31 +510,31 @@ class TracingMethods:
         both. Params: [hash, ["trace", "stateDiff"]].
         """
         params = Params(raw, 2)
-        kinds = _parse_replay_types(params.required(1))
-        block, position = await self._block_containing(params.hash(0))
+        trace_types = _parse_replay_types(params.required(1))
+        block, position = await self._locate_transaction(params.hash(0))
         [(rows, touched)] = await self._parity_traces(block, position)
-        return replay_result(rows, touched, kinds)
+        return replay_result(rows, touched, trace_types)
 
     async def replay_block(self, raw: Any) -> list[dict[str, Any]]:
         """Re-execute a block, and return the call traces, the state changes or both for
         each transaction. Params: [block, ["trace", "stateDiff"]].
         """
         params = Params(raw, 2)
-        kinds = _parse_replay_types(params.required(1))
-        block_id = params.block(0, default=None)
-        block_head = await self._chain.find_block(block_id)
-        if block_head is None:
+        trace_types = _parse_replay_types(params.required(1))
+        block_id = params.block_id(0, default=None)
+        full_block = await self._chain.find_block(block_id)
+        if full_block is None:
             raise server_error(f"block {_format_block_id(block_id)} not found")
-        if not block_head.block.transactions:
+        if not full_block.block.transactions:
             return []
-        hashes = block_head.block.transaction_hashes()
-        answers = await self._parity_traces(block_head.block)
+        hashes = full_block.block.transaction_hashes()
+        traces = await self._parity_traces(full_block.block)
         return [
             {
-                **replay_result(rows, touched, kinds),
+                **replay_result(rows, touched, trace_types),
                 "transactionHash": hex_data(tx_hash),
             }
-            for tx_hash, (rows, touched) in zip(hashes, answers, strict=True)
+            for tx_hash, (rows, touched) in zip(hashes, traces, strict=True)
         ]
 
     async def _parity_traces(
@@ -524,22 +549,22 @@ class TracingMethods:
         trees = await self._trace_block_transactions(
             block, CALL_TRACER_CONFIG, only_index
         )
-        traces: list[Any] = await self._convert_traces(
+        traces: list[Any] = await self._convert_to_tracer_format(
             PARITY_TRACER_CONFIG, trees, block.header.number
         )
         touched = await self._trace_block_transactions(
             block, TOUCHED_ACCOUNTS_TRACER_CONFIG, only_index
         )
-        for index, (rows, gas) in enumerate(
+        for index, (rows, state_trace) in enumerate(
             zip(traces, touched, strict=True), only_index or 0
         ):
             intrinsic = intrinsic_gas(
                 decode_transaction(block.transactions[index]), self._fork
             )
-            first = rows[0]
-            first["action"]["gas"] = hex(int(first["action"]["gas"], 16) - intrinsic)
-            if first.get("result"):
-                first["result"]["gasUsed"] = hex(int(gas["gas"], 16) - intrinsic)
+            root = rows[0]
+            root["action"]["gas"] = hex(int(root["action"]["gas"], 16) - intrinsic)
+            if root.get("result"):
+                root["result"]["gasUsed"] = hex(int(state_trace["gas"], 16) - intrinsic)
         return list(zip(traces, touched, strict=True))
 
     async def trace_block_by_number(self, raw: Any) -> list[dict[str, Any]]:
@@ -547,7 +572,7 @@ class TracingMethods:
         tracerConfig}].
         """
         params = Params(raw, 2)
-        return await self._trace_block(params, params.block(0, default=None))
+        return await self._trace_block(params, params.block_id(0, default=None))
 
     async def trace_block_by_hash(self, raw: Any) -> list[dict[str, Any]]:
         """Return the trace of each transaction in a block. Params: [block hash,
@@ -560,10 +585,10 @@ class TracingMethods:
         self, params: Params, block_id: BlockId
     ) -> list[dict[str, Any]]:
         tracer = parse_tracer(params.object(1, optional=True))
-        block_head = await self._chain.find_block(block_id)
-        if block_head is None:
+        full_block = await self._chain.find_block(block_id)
+        if full_block is None:
             raise server_error(f"block {_format_block_id(block_id)} not found")
-        block = block_head.block
+        block = full_block.block
         if block.header.parent_hash == ZERO_HASH:
             raise server_error("genesis is not traceable")
         hashes = block.transaction_hashes()
@@ -584,21 +609,23 @@ class TracingMethods:
         _, view = await self._chain.state_at(parent)
         encoded = block.encode()
         try:
-            answers = await self._chain.run_scan(
+            raw_traces = await self._chain.run_scan(
                 lambda: view.trace_block(
-                    encoded, executor_tracer_for(tracer), only_index
+                    encoded, to_executor_tracer(tracer), only_index
                 )
             )
         except (BlockInvalid, UnknownState) as error:
             raise server_error(f"the block cannot be run again: {error}") from None
         except ValueError as error:
             raise server_error(str(error)) from None
-        converted = await self._convert_traces(tracer, answers, block.header.number)
-        if tracer.name != FLAT_TRACER:
-            return converted
+        traces = await self._convert_to_tracer_format(
+            tracer, raw_traces, block.header.number
+        )
+        if tracer.name != FLAT_CALL_TRACER:
+            return traces
         return [
-            with_block_position(rows, block, at)
-            for at, rows in enumerate(converted, only_index or 0)
+            traces_with_block_position(rows, block, index)
+            for index, rows in enumerate(traces, only_index or 0)
         ]
 
     async def trace_call(self, raw: Any) -> Any:
@@ -610,15 +637,15 @@ class TracingMethods:
         options = params.object(2, optional=True)
         tracer = parse_tracer(options)
         overrides = (
-            _optional_object(options, "stateOverrides"),
-            _optional_object(options, "blockOverrides"),
+            _parse_optional_object(options, "stateOverrides"),
+            _parse_optional_object(options, "blockOverrides"),
         )
-        block_id, position = params.block(1), None
+        block_id, position = params.block_id(1), None
         if options.get("txIndex") is not None:
             position = await self._resolve_tx_index(block_id, options["txIndex"])
             block_id = BlockId(digest=position[0].digest)
         prepared_call = await prepare_call(
-            self._chain, self._limits, params.object(0), block_id, overrides
+            self._chain, self._call_limits, params.object(0), block_id, overrides
         )
         if position is not None:
             parent = BlockId(digest=position[0].header.parent_hash)
@@ -626,18 +653,20 @@ class TracingMethods:
                 view=(await self._chain.state_at(parent))[1]
             )
         try:
-            answer = await self._chain.run_scan(
+            trace = await self._chain.run_scan(
                 lambda: _trace_prepared_call(
-                    prepared_call, executor_tracer_for(tracer), position
+                    prepared_call, to_executor_tracer(tracer), position
                 )
             )
         except (BlockInvalid, UnknownState) as error:
             raise server_error(f"the block cannot be run again: {error}") from None
         except ValueError as error:
             raise server_error(str(error)) from None
-        return (await self._convert_traces(tracer, [answer], prepared_call.env.number))[
-            0
-        ]
+        return (
+            await self._convert_to_tracer_format(
+                tracer, [trace], prepared_call.env.number
+            )
+        )[0]
 
     async def _resolve_tx_index(
         self, block_id: BlockId, tx_index: Any
@@ -646,10 +675,10 @@ class TracingMethods:
         index = parse_quantity(tx_index, "txIndex")
         if block_id.tag == "pending":
             raise server_error("txIndex is not supported for the pending block")
-        block_head = await self._chain.find_block(block_id)
-        if block_head is None:
+        full_block = await self._chain.find_block(block_id)
+        if full_block is None:
             raise server_error(f"block {_format_block_id(block_id)} not found")
-        block = block_head.block
+        block = full_block.block
         if block.header.parent_hash == ZERO_HASH:
             raise server_error("no transaction in genesis")
         # As in geth, the index 0 is also valid in an empty block.
@@ -660,18 +689,18 @@ class TracingMethods:
             )
         return block, index
 
-    async def _convert_traces(
-        self, tracer: TracerConfig, answers: Sequence[Any], height: int
+    async def _convert_to_tracer_format(
+        self, tracer: TracerConfig, traces: Sequence[Any], height: int
     ) -> list[Any]:
         """Convert the executor's traces into the requested tracer's format. The fork at
         `height` determines which addresses are precompiles.
         """
         fork = Hardfork.PRAGUE
-        if tracer.name == FLAT_TRACER:
+        if tracer.name == FLAT_CALL_TRACER:
             forks = await self._chain.read(lambda: self._chain.forks)
-            fork = fork_at(forks, height)
+            fork = hardfork_at_height(forks, height)
         return await self._chain.read_history(
-            lambda: [convert_trace(tracer, answer, fork) for answer in answers]
+            lambda: [convert_to_tracer_format(tracer, trace, fork) for trace in traces]
         )
 
 
@@ -684,7 +713,9 @@ def _trace_prepared_call(
     the parent block.
     """
     if position is None:
-        return prepared_call.view.trace_call(*prepared_call.arguments, tracer)
+        return prepared_call.view.trace_call(
+            *prepared_call.state_view_call_args, tracer
+        )
     scratch = state_before_transaction(prepared_call.view, *position, prepared_call.env)
     scratch.edit(prepared_call.overrides)
     return trace_call(scratch, prepared_call.call, tracer)
@@ -699,7 +730,9 @@ def pagination_slice(request: Mapping[str, Any]) -> slice:
     )
 
 
-def _trace_predicate(request: Mapping[str, Any]) -> Callable[[Mapping[str, Any]], bool]:
+def _build_from_to_address_filter(
+    request: Mapping[str, Any],
+) -> Callable[[Mapping[str, Any]], bool]:
     """Return a predicate that selects traces by the `fromAddress` and `toAddress` lists
     of a trace_filter request.
 
@@ -710,14 +743,16 @@ def _trace_predicate(request: Mapping[str, Any]) -> Callable[[Mapping[str, Any]]
     mode = request.get("mode") or "union"
     if mode not in ("union", "intersection"):
         raise invalid_params('invalid mode: expected "union" or "intersection"')
-    lists = [_parse_addresses(request, name) for name in ("fromAddress", "toAddress")]
+    address_sets = [
+        _parse_addresses(request, name) for name in ("fromAddress", "toAddress")
+    ]
 
     def is_wanted(row: Mapping[str, Any]) -> bool:
         action, result = row["action"], row.get("result") or {}
         sender = action.get("from") or action.get("address")
         to = action.get("to") or action.get("refundAddress") or result.get("address")
-        pairs = zip((sender, to), lists, strict=True)
-        matches = [at in listed for at, listed in pairs if listed]
+        pairs = zip((sender, to), address_sets, strict=True)
+        matches = [address in allowed for address, allowed in pairs if allowed]
         return any(matches) if mode == "union" and matches else all(matches)
 
     return is_wanted
@@ -727,34 +762,34 @@ def _parse_addresses(request: Mapping[str, Any], name: str) -> set[str]:
     value = request.get(name) or []
     if not isinstance(value, list):
         raise invalid_params(f"invalid {name}: expected a list of addresses")
-    return {hex_data(parse_address(at, name)) for at in value}
+    return {hex_data(parse_address(item, name)) for item in value}
 
 
-def _query_limit_error(label: str) -> RpcError:
+def _trace_filter_limit_error(label: str) -> RpcError:
     return RpcError(LIMIT_EXCEEDED, f"the query takes {label}; ask for smaller ranges")
 
 
-def executor_tracer_for(tracer: TracerConfig) -> TracerConfig:
+def to_executor_tracer(tracer: TracerConfig) -> TracerConfig:
     """Return the tracer that the executor must run to serve a client's request for
     `tracer`.
 
     The executor does not implement flatCallTracer or prestateTracer. Their results are
     computed from the output of other tracers.
     """
-    if tracer.name == FLAT_TRACER:
+    if tracer.name == FLAT_CALL_TRACER:
         return CALL_TRACER_CONFIG
     return (
         TracerConfig(TOUCHED_STATE_TRACER) if tracer.name == PRESTATE_TRACER else tracer
     )
 
 
-def convert_trace(
+def convert_to_tracer_format(
     tracer: TracerConfig, answer: Any, fork: Hardfork = Hardfork.PRAGUE
 ) -> Any:
     """Convert the executor's trace into the requested tracer's format."""
     if tracer.name == PRESTATE_TRACER:
         return prestate_trace(answer, tracer.options)
-    if tracer.name == FLAT_TRACER:
+    if tracer.name == FLAT_CALL_TRACER:
         use_parity_errors = tracer.options.get("convertParityErrors") is True
         return flatten_call_tree(answer, use_parity_errors, fork)
     return answer
@@ -768,9 +803,11 @@ def parse_tracer(options: Mapping[str, Any]) -> TracerConfig:
     if name == PRESTATE_TRACER:
         return TracerConfig(name, _prestate_options(options))
     if name:
-        return TracerConfig(name, _optional_object(options, "tracerConfig"))
+        return TracerConfig(name, _parse_optional_object(options, "tracerConfig"))
     tracer_options = {
-        key: value for key, value in options.items() if key not in GENERAL_CONFIG_KEYS
+        key: value
+        for key, value in options.items()
+        if key not in COMMON_TRACE_CONFIG_KEYS
     }
     for key, value in tracer_options.items():
         if key == "limit":
@@ -781,15 +818,17 @@ def parse_tracer(options: Mapping[str, Any]) -> TracerConfig:
     return TracerConfig("", tracer_options)
 
 
-def _parse_replay_types(kinds: Any) -> Collection[str]:
+def _parse_replay_types(trace_types: Any) -> Collection[str]:
     """Validate and return the trace types of a replay request. Raises RpcError."""
-    if not isinstance(kinds, list) or not all(isinstance(k, str) for k in kinds):
+    if not isinstance(trace_types, list) or not all(
+        isinstance(k, str) for k in trace_types
+    ):
         raise invalid_params('invalid trace types: expected a list such as ["trace"]')
-    for kind in kinds:
+    for kind in trace_types:
         if kind not in REPLAY_TRACE_TYPES:
-            offered = " and ".join(REPLAY_TRACE_TYPES)
-            raise invalid_params(f"{kind[:40]} is not offered; {offered} are")
-    return kinds
+            supported = " and ".join(REPLAY_TRACE_TYPES)
+            raise invalid_params(f"{kind[:40]} is not offered; {supported} are")
+    return trace_types
 
 
 def _format_block_id(block_id: BlockId) -> str:
@@ -797,7 +836,7 @@ def _format_block_id(block_id: BlockId) -> str:
 
 
 def _prestate_options(options: Mapping[str, Any]) -> Mapping[str, Any]:
-    tracer_config = _optional_object(options, "tracerConfig")
+    tracer_config = _parse_optional_object(options, "tracerConfig")
     for name in PRESTATE_OPTIONS:
         if not isinstance(tracer_config.get(name, False), bool):
             raise invalid_params(f"invalid {name}: expected a boolean")
@@ -806,7 +845,7 @@ def _prestate_options(options: Mapping[str, Any]) -> Mapping[str, Any]:
     return tracer_config
 
 
-def _optional_object(options: Mapping[str, Any], name: str) -> Mapping[str, Any]:
+def _parse_optional_object(options: Mapping[str, Any], name: str) -> Mapping[str, Any]:
     value = options.get(name)
     if value is None:
         return {}

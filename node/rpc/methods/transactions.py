@@ -11,7 +11,7 @@ from chandlery.node.execution.executor import ErrorKind, TxError
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.rpc.chain import Chain, PooledTransaction
-from chandlery.node.rpc.dispatch import BulkHandler, Methods
+from chandlery.node.rpc.dispatch import BulkHandler, HandlersByMethod
 from chandlery.node.rpc.errors import (
     RECEIPT_TIMEOUT_ERROR_CODE,
     RpcError,
@@ -38,15 +38,15 @@ class TransactionMethods:
         self._receipt_waiters: dict[Hash32, list[asyncio.Future[None]]] = defaultdict(
             list
         )
-        self.stop = chain.heads.subscribe(self._on_head)
+        self.unsubscribe_from_heads = chain.new_heads_topic.subscribe(self._on_head)
 
-    def method_table(self) -> Methods:
+    def method_table(self) -> HandlersByMethod:
         """Return the handlers by method name."""
         return {
             "eth_sendRawTransaction": self.send_raw_transaction,
             "eth_sendRawTransactionSync": self.send_raw_transaction_sync,
             "chandlery_getTransactionStatus": self.transaction_status,
-            "txpool_status": self.status,
+            "txpool_status": self.txpool_status,
             "txpool_content": self.txpool_content,
             "txpool_contentFrom": self.txpool_content_from,
             "txpool_inspect": self.txpool_inspect,
@@ -62,21 +62,21 @@ class TransactionMethods:
         return {"eth_sendRawTransaction": self.send_raw_transactions}
 
     async def send_raw_transaction(self, raw: Any) -> str:
-        return hex_data(await self._submit_transaction(Params(raw, 1).data(0)))
+        return hex_data(await self._submit_transaction(Params(raw, 1).hex_bytes(0)))
 
     async def send_raw_transactions(self, raws: list[Any]) -> list[Any]:
-        answers: list[Any] = []
+        errors: list[Any] = []
         transactions: list[bytes] = []
         for raw in raws:
             try:
-                transactions.append(Params(raw, 1).data(0))
-                answers.append(None)
+                transactions.append(Params(raw, 1).hex_bytes(0))
+                errors.append(None)
             except RpcError as error:
-                answers.append(error)
-        submitted = iter(await self._submit_transactions(transactions))
+                errors.append(error)
+        results = iter(await self._submit_transactions(transactions))
         return [
-            _format_submit_result(next(submitted)) if answer is None else answer
-            for answer in answers
+            _format_submit_result(next(results)) if failure is None else failure
+            for failure in errors
         ]
 
     async def _submit_transactions(
@@ -89,18 +89,14 @@ class TransactionMethods:
             unsupported_type_message(raw, self._chain.has_blobs) for raw in raw_txs
         ]
         supported_txs = [
-            raw
-            for raw, refusal in zip(raw_txs, type_errors, strict=True)
-            if not refusal
+            raw for raw, error in zip(raw_txs, type_errors, strict=True) if not error
         ]
-        submitted = iter(
-            await self._chain.submit(supported_txs) if supported_txs else ()
-        )
+        results = iter(await self._chain.submit(supported_txs) if supported_txs else ())
         return [
-            TxError(keccak256(raw), ErrorKind.UNSUPPORTED_TYPE, refusal)
-            if refusal
-            else next(submitted)
-            for raw, refusal in zip(raw_txs, type_errors, strict=True)
+            TxError(keccak256(raw), ErrorKind.UNSUPPORTED_TYPE, error)
+            if error
+            else next(results)
+            for raw, error in zip(raw_txs, type_errors, strict=True)
         ]
 
     async def send_raw_transaction_sync(self, raw: Any) -> dict[str, Any]:
@@ -109,36 +105,34 @@ class TransactionMethods:
         error 4.
         """
         params = Params(raw, 2)
-        timeout_ms = receipt_timeout_ms(params)
+        timeout_ms = parse_receipt_timeout_ms(params)
         if len(self._receipt_waiters) >= MAX_RECEIPT_WAITERS:
             raise server_error(f"more than {MAX_RECEIPT_WAITERS} clients wait already")
-        submitted = await self._submit_transaction(params.data(0))
-        final: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._receipt_waiters[submitted].append(final)
+        tx_hash = await self._submit_transaction(params.hex_bytes(0))
+        waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._receipt_waiters[tx_hash].append(waiter)
         try:
             # Look for the receipt before waiting, because a block may already have
             # included the transaction.
-            receipt = await self._get_receipt(submitted)
+            receipt = await self._get_receipt(tx_hash)
             if receipt is None:
                 async with asyncio.timeout(timeout_ms / 1000):
-                    await final
-                receipt = await self._get_receipt(submitted)
+                    await waiter
+                receipt = await self._get_receipt(tx_hash)
         except TimeoutError:
-            status = await self._lookup_status(submitted)
-            raise receipt_timeout_error(
-                hex_data(submitted), timeout_ms, status
-            ) from None
+            status = await self._lookup_transaction_status(tx_hash)
+            raise receipt_timeout_error(hex_data(tx_hash), timeout_ms, status) from None
         finally:
-            self._remove_receipt_waiter(submitted, final)
+            self._remove_receipt_waiter(tx_hash, waiter)
         if receipt is None:
             raise server_error("the receipt is not indexed yet; ask for it by hash")
         return receipt
 
     async def _submit_transaction(self, transaction: bytes) -> Hash32:
-        [answer] = await self._submit_transactions([transaction])
-        if isinstance(answer, TxError):
-            raise transaction_rejection_error(answer)
-        return answer
+        [result] = await self._submit_transactions([transaction])
+        if isinstance(result, TxError):
+            raise transaction_rejection_error(result)
+        return result
 
     def _on_head(self, head: BlockAndReceipts) -> None:
         if not self._receipt_waiters:
@@ -164,9 +158,9 @@ class TransactionMethods:
         - `reason`: a short code for why it was dropped, or null.
         - `message`: a sentence that explains why it is not included, or null.
         """
-        return await self._lookup_status(Params(raw, 1).hash(0))
+        return await self._lookup_transaction_status(Params(raw, 1).hash(0))
 
-    async def _lookup_status(self, tx_hash: Hash32) -> dict[str, Any]:
+    async def _lookup_transaction_status(self, tx_hash: Hash32) -> dict[str, Any]:
         chain = self._chain
 
         def find() -> dict[str, Any]:
@@ -180,7 +174,7 @@ class TransactionMethods:
             return {"status": "unknown"}
 
         lookup = await chain.read(find)
-        blocker = chain.pool.exclusion_reason(
+        blocker = chain.pool.next_block_exclusion_reason(
             tx_hash, chain.rules.base_fee_after(chain.head)
         )
         return {
@@ -189,7 +183,7 @@ class TransactionMethods:
             "blockNumber": None,
         } | lookup
 
-    async def status(self, raw: Any) -> dict[str, str]:
+    async def txpool_status(self, raw: Any) -> dict[str, str]:
         """Return the number of transactions in the pool as {pending, queued}. Pending
         transactions are executable, and queued ones wait for an earlier nonce.
         """
@@ -203,7 +197,7 @@ class TransactionMethods:
         sender and then by nonce.
         """
         Params(raw, 0)
-        return self._group_by_sender(
+        return self._group_transactions_by_sender(
             self._chain.pool_content(), pooled_transaction_json
         )
 
@@ -221,7 +215,7 @@ class TransactionMethods:
         each transaction shortened to a one-line summary.
         """
         Params(raw, 0)
-        return self._group_by_sender(
+        return self._group_transactions_by_sender(
             self._chain.pool_content(), _txpool_inspect_summary
         )
 
@@ -230,26 +224,28 @@ class TransactionMethods:
         is keyed by nonce. Params: [address].
         """
         sender = Params(raw, 1).address(0)
-        entries = [e for e in self._chain.pool_content() if e.info.sender == sender]
-        grouped = self._group_by_sender(entries, pooled_transaction_json)
+        entries = [e for e in self._chain.pool_content() if e.summary.sender == sender]
+        grouped = self._group_transactions_by_sender(entries, pooled_transaction_json)
         return {kind: rows.get(hex_data(sender), {}) for kind, rows in grouped.items()}
 
-    def _group_by_sender(
-        self, entries: list[PooledTransaction], show: Callable[[PooledTransaction], Any]
+    def _group_transactions_by_sender(
+        self,
+        entries: list[PooledTransaction],
+        format_tx: Callable[[PooledTransaction], Any],
     ) -> dict[str, Any]:
-        answer: dict[str, dict[str, dict[str, Any]]] = {"pending": {}, "queued": {}}
+        groups: dict[str, dict[str, dict[str, Any]]] = {"pending": {}, "queued": {}}
         for entry in entries:
-            rows = answer["pending" if entry.is_executable else "queued"]
-            by_nonce = rows.setdefault(hex_data(entry.info.sender), {})
-            by_nonce[str(entry.info.nonce)] = show(entry)
-        return answer
+            rows = groups["pending" if entry.is_executable else "queued"]
+            by_nonce = rows.setdefault(hex_data(entry.summary.sender), {})
+            by_nonce[str(entry.summary.nonce)] = format_tx(entry)
+        return groups
 
 
-def receipt_timeout_ms(params: Params) -> int:
+def parse_receipt_timeout_ms(params: Params) -> int:
     """Return the timeout of eth_sendRawTransactionSync. As in EIP-7966 and geth, a
     value that is not positive selects the default, and large values are capped.
     """
-    timeout_param = params.raw(1)
+    timeout_param = params.raw_value(1)
     if timeout_param is None or (type(timeout_param) is int and timeout_param < 0):
         return DEFAULT_RECEIPT_TIMEOUT_MS
     return min(params.quantity(1), MAX_RECEIPT_TIMEOUT_MS) or DEFAULT_RECEIPT_TIMEOUT_MS
@@ -267,10 +263,10 @@ def receipt_timeout_error(
     return RpcError(RECEIPT_TIMEOUT_ERROR_CODE, message, digest)
 
 
-def _format_submit_result(submitted: Hash32 | TxError) -> str | RpcError:
-    if isinstance(submitted, TxError):
-        return transaction_rejection_error(submitted)
-    return hex_data(submitted)
+def _format_submit_result(result: Hash32 | TxError) -> str | RpcError:
+    if isinstance(result, TxError):
+        return transaction_rejection_error(result)
+    return hex_data(result)
 
 
 def _txpool_inspect_summary(entry: PooledTransaction) -> str:

@@ -16,11 +16,14 @@ from chandlery.node.chain.validators import (
 )
 from chandlery.node.execution.executor import BlockInvalid
 from chandlery.node.primitives.types import Address, Hash32
-from chandlery.node.simulation.history import FinalBlockRecord, History
+from chandlery.node.simulation.history import FinalBlockRecord, SimulationHistory
 from chandlery.node.simulation.machine.keys import SimulatedVerifier
-from chandlery.node.simulation.machine.ledger import Ledger, PersistedLedgerStates
+from chandlery.node.simulation.machine.ledger import (
+    LedgerExecutor,
+    PersistedLedgerStates,
+)
 from chandlery.node.simulation.machine.virtual_time import START_UNIX_TIME_S
-from chandlery.node.simulation.plan import FaultKind, Plan, quorum_size
+from chandlery.node.simulation.plan import FaultKind, SimulationPlan, quorum_size
 
 MAX_CLOCK_RATE = 1.02
 """Maximum speed of a host's clock relative to true time."""
@@ -47,10 +50,12 @@ def validators_by_height(
     genesis: Genesis, finals: Sequence[FinalBlockRecord]
 ) -> dict[int, tuple[Address, ...]]:
     """Return the validator set for each height, as determined by the previous block."""
-    sets = {1: genesis.validators.addresses}
+    validator_sets = {1: genesis.validators.addresses}
     for final in finals:
-        sets.setdefault(final.block.header.number + 1, final.block.validators.addresses)
-    return sets
+        validator_sets.setdefault(
+            final.block.header.number + 1, final.block.validators.addresses
+        )
+    return validator_sets
 
 
 def check_certificates(
@@ -60,7 +65,7 @@ def check_certificates(
     its height.
     """
     domain = SigningDomain(genesis.chain_id, genesis.digest)
-    sets = validators_by_height(genesis, finals)
+    validator_sets = validators_by_height(genesis, finals)
     checked: dict[bytes, None] = {}
     for final in finals:
         header, certificate = final.block.header, final.certificate
@@ -70,13 +75,15 @@ def check_certificates(
         if final.block.certificate in checked:
             continue
         checked[final.block.certificate] = None
-        members = sets[header.number]
+        members = validator_sets[header.number]
         try:
-            seals = recover_signers(certificate, domain, SimulatedVerifier())
+            recovered_signers = recover_signers(
+                certificate, domain, SimulatedVerifier()
+            )
         except CertificateError as error:
             yield f"validity: the {label}: {error}"
             continue
-        signers = dict.fromkeys(seals)
+        signers = dict.fromkeys(recovered_signers)
         member_signers = [signer for signer in signers if signer in members]
         if len(member_signers) < quorum_size(len(members)):
             yield (
@@ -89,22 +96,24 @@ def check_block_validity(
     genesis: Genesis, finals: Sequence[FinalBlockRecord]
 ) -> Iterator[str]:
     """Check that every final block is valid, by executing it again from the genesis."""
-    ledger = Ledger(genesis, PersistedLedgerStates())
-    sets = validators_by_height(genesis, finals)
+    ledger = LedgerExecutor(genesis, PersistedLedgerStates())
+    validator_sets = validators_by_height(genesis, finals)
     parent = genesis.header
     for final in _longest_chain(finals):
         header = final.block.header
         try:
             rules = genesis.consensus.header_rules
-            replace(rules, gas_limit=ledger.gas_limit).validate(header, parent, None)
-            executed = ledger.execute(final.block.encoded)
+            replace(rules, gas_limit=ledger.next_block_gas_limit).validate(
+                header, parent, None
+            )
+            result = ledger.execute(final.block.encoded_block)
         except (BlockInvalid, HeaderInvalid, KeyError) as error:
             yield f"validity: block {header.number} is invalid: {error!r}"
             return
         ledger.commit(header.digest)
-        if executed.validators != final.block.validators.addresses:
+        if result.validators != final.block.validators.addresses:
             yield (f"validity: block {header.number} stores the wrong validator set")
-        if header.coinbase not in sets[header.number]:
+        if header.coinbase not in validator_sets[header.number]:
             yield (
                 f"validity: the coinbase of block {header.number} is not a validator"
             )
@@ -114,7 +123,7 @@ def check_block_validity(
 
 
 def check_timestamps(
-    genesis: Genesis, finals: Sequence[FinalBlockRecord], plan: Plan
+    genesis: Genesis, finals: Sequence[FinalBlockRecord], plan: SimulationPlan
 ) -> Iterator[str]:
     """Check that no block's timestamp is ahead of the fastest validator clock.
 
@@ -123,29 +132,29 @@ def check_timestamps(
     `max_clock_drift_s`.
     """
     drift_s = genesis.consensus.max_clock_drift_s if plan.possible_equivocators else 0
-    jumps = [fault for fault in plan.faults if fault.kind is FaultKind.JUMP]
-    reached_s = 0
+    jumps = [fault for fault in plan.faults if fault.kind is FaultKind.CLOCK_JUMP]
+    parent_time_s = 0
     for final in _longest_chain(finals):
         at_s = final.at_ms / 1000
         ahead_s = {name: 0.0 for name in plan.validators}
         for jump in jumps:
             for name in jump.hosts if jump.at_s <= at_s else ():
-                ahead_s[name] += max(0.0, jump.value)
+                ahead_s[name] += max(0.0, jump.numeric_parameter)
         now_s = START_UNIX_TIME_S + int(at_s * MAX_CLOCK_RATE + max(ahead_s.values()))
         header = final.block.header
-        if header.timestamp > max(now_s + drift_s, reached_s):
-            late_s = header.timestamp - now_s
-            yield (f"validity: block {header.number} is {late_s} s in the future")
-        reached_s = header.timestamp
+        if header.timestamp > max(now_s + drift_s, parent_time_s):
+            lead_s = header.timestamp - now_s
+            yield (f"validity: block {header.number} is {lead_s} s in the future")
+        parent_time_s = header.timestamp
 
 
 def check_transactions_exactly_once(
-    history: History, finals: Sequence[FinalBlockRecord]
+    history: SimulationHistory, finals: Sequence[FinalBlockRecord]
 ) -> Iterator[str]:
     """Check that no acknowledged transaction is lost and none is included twice."""
     seen: dict[Hash32, int] = {}
     for final in _longest_chain(finals):
-        block = Block.decode(final.block.encoded)
+        block = Block.decode(final.block.encoded_block)
         for digest in block.transaction_hashes():
             if digest in seen:
                 yield f"exactly once: {digest.hex()[:8]} is in two blocks"

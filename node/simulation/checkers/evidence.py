@@ -13,7 +13,7 @@ from typing import Any
 from chandlery.node.chain.validators import SigningDomain
 from chandlery.node.consensus.codec import EvidenceInvalid, verify_evidence
 from chandlery.node.consensus.effects import Effect
-from chandlery.node.consensus.engine import Engine
+from chandlery.node.consensus.engine import QbftEngine
 from chandlery.node.consensus.events import Event, MessageReceived
 from chandlery.node.consensus.messages import Evidence, Message, RoundChange
 from chandlery.node.consensus.round_state import (
@@ -22,7 +22,7 @@ from chandlery.node.consensus.round_state import (
     RoundPhase,
 )
 from chandlery.node.primitives.types import Address, Hash32
-from chandlery.node.simulation.history import Equivocation, History
+from chandlery.node.simulation.history import Equivocation, SimulationHistory
 from chandlery.node.simulation.machine.keys import SimulatedVerifier, host_name
 
 
@@ -33,18 +33,18 @@ class EquivocationRecorder:
 
     def __init__(
         self,
-        engine: Engine,
+        engine: QbftEngine,
         host: str,
         suspects: Sequence[Address],
-        history: History,
+        history: SimulationHistory,
     ) -> None:
         """Watch for equivocation by `suspects`, the validators that may be faulty."""
         self._engine = engine
         self._host = host
         self._possible_equivocators = dict.fromkeys(suspects)
         self._history = history
-        self._state: HeightState | None = None
-        self._first_digests: dict[tuple[Address, int, int], Hash32] = {}
+        self._tracked_height_state: HeightState | None = None
+        self._first_seen_block_digests: dict[tuple[Address, int, int], Hash32] = {}
         self._senders_over_round_limit: dict[tuple[Address, int], None] = {}
 
     def step(self, event: Event) -> list[Effect]:
@@ -52,47 +52,50 @@ class EquivocationRecorder:
         if isinstance(event, MessageReceived):
             message = event.message
             if message.signed.author in self._possible_equivocators:
-                self._inspect_message(message)
+                self._record_if_equivocation(message)
         return self._engine.step(event)
 
-    def _inspect_message(self, message: Message) -> None:
-        height, payload = self._engine._height_consensus, message.signed.payload
-        if height is None or isinstance(payload, RoundChange):
+    def _record_if_equivocation(self, message: Message) -> None:
+        consensus, payload = self._engine._height_consensus, message.signed.payload
+        if consensus is None or isinstance(payload, RoundChange):
             return
-        state, author = height.state, message.signed.author
+        state, author = consensus.state, message.signed.author
         if payload.height != state.height or state.phase is RoundPhase.FINAL:
             return
         if author not in state.validators:
             return
-        if state is not self._state:
-            self._state = state
-            self._first_digests, self._senders_over_round_limit = {}, {}
+        if state is not self._tracked_height_state:
+            self._tracked_height_state = state
+            self._first_seen_block_digests, self._senders_over_round_limit = {}, {}
         kind = int(payload.code)
         # The consensus engine keeps each validator's messages for at most
         # MAX_RETAINED_ROUNDS rounds. Beyond that limit the engine may miss conflicting
         # messages, so this checker does not require evidence of them.
-        if len(_stored_messages(state, kind).get(author, {})) >= MAX_RETAINED_ROUNDS:
+        if (
+            len(_logged_messages_by_validator(state, kind).get(author, {}))
+            >= MAX_RETAINED_ROUNDS
+        ):
             self._senders_over_round_limit[author, kind] = None
-        first = self._first_digests.setdefault(
+        first_digest = self._first_seen_block_digests.setdefault(
             (author, kind, payload.round), payload.digest
         )
         if (
-            first != payload.digest
+            first_digest != payload.digest
             and (author, kind) not in self._senders_over_round_limit
         ):
-            seen = Equivocation(self._host, author, kind, payload.height)
-            self._history.equivocations.setdefault(seen, self._history.now_ms())
+            equivocation = Equivocation(self._host, author, kind, payload.height)
+            self._history.equivocations.setdefault(equivocation, self._history.now_ms())
 
 
-def _stored_messages(
+def _logged_messages_by_validator(
     state: HeightState, kind: int
 ) -> Mapping[Address, Mapping[int, Any]]:
-    log = state.log
+    log = state.message_log
     return (log._proposals, log._prepares, log._commits)[kind]
 
 
-def excuse_evidence_lost_in_crash(
-    history: History, host: str, kept: Iterable[Evidence]
+def forget_unstored_equivocations(
+    history: SimulationHistory, host: str, kept: Iterable[Evidence]
 ) -> None:
     """Excuse a crashed host for the equivocation evidence that it lost in the crash.
 
@@ -100,14 +103,19 @@ def excuse_evidence_lost_in_crash(
     the host observed are removed from `history`.
     """
     equivocations = dict.fromkeys(_to_equivocation(host, evidence) for evidence in kept)
-    for seen in [
-        s for s in history.equivocations if s.host == host and s not in equivocations
+    for equivocation in [
+        s
+        for s in history.equivocations
+        if s.observing_host == host and s not in equivocations
     ]:
-        del history.equivocations[seen]
+        del history.equivocations[equivocation]
 
 
 def check_evidence_valid(
-    host: str, kept: Iterable[Evidence], domain: SigningDomain, guilty: Iterable[str]
+    host: str,
+    kept: Iterable[Evidence],
+    domain: SigningDomain,
+    guilty: Iterable[str],
 ) -> Iterator[str]:
     """Check that a host's stored evidence of equivocation is valid, and that it accuses
     no honest validator.
@@ -123,21 +131,24 @@ def check_evidence_valid(
             yield f"evidence: {host} accuses {accused}, who is honest"
 
 
-def check_evidence_complete(
-    history: History, host: str, kept: Iterable[Evidence]
+def check_all_equivocations_stored(
+    history: SimulationHistory, host: str, kept: Iterable[Evidence]
 ) -> Iterator[str]:
     """Check that `host` stored every equivocation it saw before the faults ended."""
     equivocations = dict.fromkeys(_to_equivocation(host, evidence) for evidence in kept)
-    for seen, at_ms in history.equivocations.items():
+    for equivocation, at_ms in history.equivocations.items():
         if (
-            seen.host == host
+            equivocation.observing_host == host
             and at_ms <= history.faults_healed_at_ms
-            and seen not in equivocations
+            and equivocation not in equivocations
         ):
-            label = f"two payloads of kind {seen.kind} at height {seen.height}"
+            label = (
+                f"two payloads of kind {equivocation.message_code} "
+                f"at height {equivocation.height}"
+            )
             yield (
-                f"evidence: {host} saw {label} by {host_name(seen.author)} but stored "
-                "no evidence"
+                f"evidence: {host} saw {label} by {host_name(equivocation.author)} "
+                "but stored no evidence"
             )
 
 

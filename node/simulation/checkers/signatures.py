@@ -16,17 +16,21 @@ from chandlery.node.consensus.messages import (
     RoundChange,
 )
 from chandlery.node.primitives.types import Address, Hash32
-from chandlery.node.simulation.history import History, RecoveryRecord, SentMessageRecord
+from chandlery.node.simulation.history import (
+    SafetyLogRecoveryRecord,
+    SentMessageRecord,
+    SimulationHistory,
+)
 from chandlery.node.simulation.plan import quorum_size
 
 MAX_PLAUSIBLE_ROUND = 100_000
 """A round number that no honest host reaches by timeouts within a simulation."""
 
-ValidatorSets = Mapping[int, tuple[Address, ...]]
+ValidatorSetsByHeight = Mapping[int, tuple[Address, ...]]
 
 
-def exclude_recovered_signatures(
-    signed: Sequence[SentMessageRecord], recovered: Sequence[RecoveryRecord]
+def exclude_forgotten_signatures(
+    signed: Sequence[SentMessageRecord], recovered: Sequence[SafetyLogRecoveryRecord]
 ) -> list[SentMessageRecord]:
     """Return the signed messages that must be checked for conflicts.
 
@@ -34,45 +38,47 @@ def exclude_recovered_signatures(
     Messages that the host forgot in this way are left out.
     """
     return [
-        fact
-        for fact in signed
+        record
+        for record in signed
         if not any(
-            fact.host == by.host
-            and fact.at_ms <= by.at_ms
-            and fact.message.signed.payload.height > by.sign_above_height
-            for by in recovered
+            record.host == recovery.host
+            and record.at_ms <= recovery.at_ms
+            and record.message.signed.payload.height > recovery.sign_above_height
+            for recovery in recovered
         )
     ]
 
 
 def check_no_double_signing(signed: Sequence[SentMessageRecord]) -> Iterator[str]:
     """Check that a host signs at most one payload per height, round and type."""
-    first: dict[tuple[str, int, int, str], object] = {}
-    for fact in signed:
-        payload = fact.message.signed.payload
-        key = (fact.host, payload.height, payload.round, payload.code.name)
-        if first.setdefault(key, payload) != payload:
+    first_payloads: dict[tuple[str, int, int, str], object] = {}
+    for record in signed:
+        payload = record.message.signed.payload
+        key = (record.host, payload.height, payload.round, payload.code.name)
+        if first_payloads.setdefault(key, payload) != payload:
             yield f"contradiction: {key[0]} signed two {key[3]} at {key[1]}/{key[2]}"
 
 
-def check_commit_locks_kept(signed: Sequence[SentMessageRecord]) -> Iterator[str]:
+def check_commit_locks_preserved(signed: Sequence[SentMessageRecord]) -> Iterator[str]:
     """Check that no host forgets a block for which it sent a COMMIT.
 
     After a COMMIT in round r, the host's later ROUND_CHANGE messages for that height
     must report a prepared round of at least r.
     """
-    committed: dict[tuple[str, int], int] = {}
-    for fact in signed:
-        payload = fact.message.signed.payload
-        key = (fact.host, payload.height)
+    commit_rounds: dict[tuple[str, int], int] = {}
+    for record in signed:
+        payload = record.message.signed.payload
+        key = (record.host, payload.height)
         if isinstance(payload, Commit):
-            committed[key] = max(payload.round, committed.get(key, -1))
-        elif isinstance(payload, RoundChange) and key in committed:
+            commit_rounds[key] = max(payload.round, commit_rounds.get(key, -1))
+        elif isinstance(payload, RoundChange) and key in commit_rounds:
             prepared = payload.prepared_round
             prepared_round = -1 if prepared is None else prepared
-            if payload.round > committed[key] > prepared_round:
+            if payload.round > commit_rounds[key] > prepared_round:
                 label = f"{payload.height}/{payload.round}"
-                yield f"lock: {fact.host} forgot its COMMIT in the ROUND_CHANGE {label}"
+                yield (
+                    f"lock: {record.host} forgot its COMMIT in the ROUND_CHANGE {label}"
+                )
 
 
 def check_persisted_before_sending(
@@ -84,14 +90,14 @@ def check_persisted_before_sending(
     signed. For a COMMIT, the block's body must be stored too. At every message, the
     log must yield the lock that the host holds in memory.
     """
-    for fact in signed:
-        payload = fact.message.signed.payload
-        label = f"{payload.code.name} {payload.height}/{payload.round} of {fact.host}"
-        if not fact.is_in_safety_log:
+    for record in signed:
+        payload = record.message.signed.payload
+        label = f"{payload.code.name} {payload.height}/{payload.round} of {record.host}"
+        if not record.is_in_safety_log:
             yield (f"durability: {label} was sent before its safety record was on disk")
-        if not fact.is_block_body_stored:
+        if not record.is_block_body_stored:
             yield (f"durability: {label} was sent before its block's body was on disk")
-        if not fact.is_lock_durable:
+        if not record.is_prepared_certificate_durable:
             yield f"lock: a restart after {label} would restore a different lock"
 
 
@@ -100,68 +106,75 @@ def check_rounds_are_plausible(signed: Sequence[SentMessageRecord]) -> Iterator[
 
     Byzantine validators try to cause such jumps.
     """
-    for fact in signed:
-        payload = fact.message.signed.payload
+    for record in signed:
+        payload = record.message.signed.payload
         if payload.round > MAX_PLAUSIBLE_ROUND:
-            yield f"rounds: {fact.host} was carried to round {payload.round}"
+            yield f"rounds: {record.host} was carried to round {payload.round}"
             return
 
 
 @dataclass(frozen=True, slots=True)
-class AgreedChain:
+class FinalizedChain:
     """The final headers and validator sets, which are needed to check proposals."""
 
-    validator_sets: ValidatorSets
+    validator_sets_by_height: ValidatorSetsByHeight
     headers: Mapping[int, Header]
     """The final headers by height, including the genesis header."""
 
-    def is_justified(self, message: ProposalMessage) -> bool:
+    def is_proposal_justified(self, message: ProposalMessage) -> bool:
         """Return whether a PROPOSAL satisfies QBFT's justification rules.
 
         Return True if the validators or the parent block for its height are unknown.
         """
         height = message.signed.payload.height
-        if height not in self.validator_sets or height - 1 not in self.headers:
+        if (
+            height not in self.validator_sets_by_height
+            or height - 1 not in self.headers
+        ):
             return True
-        members = self.validator_sets[height]
-        return is_justified(message, members, self.headers[height - 1])
+        members = self.validator_sets_by_height[height]
+        return is_proposal_justified(message, members, self.headers[height - 1])
 
 
-def check_proposals(
-    signed: Sequence[SentMessageRecord], chain: AgreedChain
+def check_proposals_justified(
+    signed: Sequence[SentMessageRecord], chain: FinalizedChain
 ) -> Iterator[str]:
     """Check that every PROPOSAL from an honest host is justified."""
-    for fact in signed:
-        message = fact.message
+    for record in signed:
+        message = record.message
         if not isinstance(message, ProposalMessage):
             continue
         payload = message.signed.payload
-        if not chain.is_justified(message):
+        if not chain.is_proposal_justified(message):
             label = f"{payload.height}/{payload.round}"
-            yield f"justification: {fact.host} sent an unjustified PROPOSAL {label}"
+            yield f"justification: {record.host} sent an unjustified PROPOSAL {label}"
 
 
-def check_prepares(
-    history: History, signed: Sequence[SentMessageRecord], chain: AgreedChain
+def check_prepares_justified(
+    history: SimulationHistory,
+    signed: Sequence[SentMessageRecord],
+    chain: FinalizedChain,
 ) -> Iterator[str]:
     """Check that a host sends a PREPARE only after receiving a justified PROPOSAL."""
-    for fact in signed:
-        payload = fact.message.signed.payload
+    for record in signed:
+        payload = record.message.signed.payload
         if (
             not isinstance(payload, Prepare)
-            or payload.height not in chain.validator_sets
+            or payload.height not in chain.validator_sets_by_height
         ):
             continue
-        key = (fact.host, payload.height, payload.round, payload.digest)
+        key = (record.host, payload.height, payload.round, payload.digest)
         round_proposals = history.received_proposals.get(key, [])
-        if not any(chain.is_justified(proposal) for proposal in round_proposals):
+        if not any(
+            chain.is_proposal_justified(proposal) for proposal in round_proposals
+        ):
             reason = (
                 "an unjustified PROPOSAL"
                 if round_proposals
                 else "no PROPOSAL of that round"
             )
             label = f"{payload.height}/{payload.round}"
-            yield f"justification: {fact.host} sent PREPARE {label} on {reason}"
+            yield f"justification: {record.host} sent PREPARE {label} on {reason}"
 
 
 def expected_proposer(
@@ -171,14 +184,14 @@ def expected_proposer(
     after the proposer of the parent block.
     """
     later_members = [member for member in members if member > parent.coinbase]
-    ring = [
+    rotation = [
         *later_members,
         *(member for member in members if member <= parent.coinbase),
     ]
-    return ring[round_ % len(ring)]
+    return rotation[round_ % len(rotation)]
 
 
-def is_justified(
+def is_proposal_justified(
     message: ProposalMessage, members: tuple[Address, ...], parent: Header
 ) -> bool:
     """Return whether a PROPOSAL satisfies `isProposalJustification` in the QBFT
@@ -194,17 +207,17 @@ def is_justified(
     authors = [s.author for s in message.round_changes if s.author in members]
     if len(dict.fromkeys(authors)) < quorum:
         return False
-    locked: list[tuple[int, Hash32]] = []
+    locks: list[tuple[int, Hash32]] = []
     for signed in message.round_changes:
         claim = signed.payload
         if (claim.height, claim.round) != (proposal.height, proposal.round):
             return False
         if claim.prepared_round is not None and claim.prepared_digest is not None:
-            locked.append((claim.prepared_round, claim.prepared_digest))
-    if not locked:
+            locks.append((claim.prepared_round, claim.prepared_digest))
+    if not locks:
         return is_fresh
-    highest = max(round_ for round_, _ in locked)
-    if (highest, proposal.digest) not in locked or highest >= proposal.round:
+    highest = max(round_ for round_, _ in locks)
+    if (highest, proposal.digest) not in locks or highest >= proposal.round:
         return False
     expected = Prepare(proposal.height, highest, proposal.digest)
     voters = [

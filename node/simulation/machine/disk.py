@@ -1,13 +1,13 @@
 """A simulated disk on which a power cut may lose or tear unsynced writes.
 
-`Disk` implements `node.storage.files.FileSystem` for one host. Written bytes stay in
+`Disk` implements `node.storage.system.FileSystem` for one host. Written bytes stay in
 the page cache until `sync`. A power cut keeps the synced content and a random number of
 the later writes, in order. The last surviving write may be torn: cut off at any byte,
 or filled with zeros from a sector boundary on. Killing the process loses nothing.
 
-Each `sync` and each block store `commit` counts as one durable write. Setting
-`scheduled_power_cut` cuts the power before, during or after the durable write with a
-given number.
+Each `sync` and each block store `commit_transaction` counts as one durable write.
+Setting `scheduled_power_cut` cuts the power before, during or after the durable write
+with a given number.
 """
 
 import errno
@@ -26,11 +26,11 @@ from chandlery.node.storage.block_store import SqliteBlockStore
 from chandlery.node.storage.memory import MemoryBlockStore
 
 SECTOR_BYTES = 512
-DISK_NAME = "the simulated disk"
+DISK_ERROR_MARKER = "the simulated disk"
 """The words by which the checks recognize an injected disk error."""
 SYNC_FAILURE_MESSAGE, NO_SPACE_MESSAGE = (
-    f"{DISK_NAME} failed to sync",
-    f"no room on {DISK_NAME}",
+    f"{DISK_ERROR_MARKER} failed to sync",
+    f"no room on {DISK_ERROR_MARKER}",
 )
 
 
@@ -42,7 +42,7 @@ class PowerCutTiming(Enum):
     """When the power is cut, relative to a durable write."""
 
     BEFORE = "before"
-    AT = "at"
+    DURING = "at"
     AFTER = "after"
 
 
@@ -92,7 +92,7 @@ class Disk:
 
     # --- durable writes ---
 
-    def commit(self, apply: Callable[[], None]) -> None:
+    def commit_transaction(self, apply: Callable[[], None]) -> None:
         """Run `apply` as one atomic database transaction of the block store.
 
         The transaction is durable when this method returns.
@@ -100,43 +100,43 @@ class Disk:
         self._raise_if_powered_off()
         if self.is_full:
             raise DiskFull(NO_SPACE_MESSAGE)
-        crash_point = self._scheduled_power_cut_timing()
+        cut_timing = self._begin_durable_write()
         if self.remaining_sync_failures:
             self.remaining_sync_failures -= 1
             if self._random.random() < 0.5:
                 apply()
             raise StorageFailed(SYNC_FAILURE_MESSAGE)
-        if crash_point is PowerCutTiming.BEFORE:
+        if cut_timing is PowerCutTiming.BEFORE:
             self._cut_power()
-        if crash_point is not PowerCutTiming.AT or self._random.random() < 0.5:
+        if cut_timing is not PowerCutTiming.DURING or self._random.random() < 0.5:
             apply()
-        if crash_point is not None:
+        if cut_timing is not None:
             self._cut_power()
 
     def sync(self, file: int) -> None:
         """Make a file's content durable, like fsync."""
         self._raise_if_powered_off()
         inode = self._inodes_by_descriptor[file]
-        crash_point = self._scheduled_power_cut_timing()
+        cut_timing = self._begin_durable_write()
         if self.remaining_sync_failures:
             self.remaining_sync_failures -= 1
             raise OSError(errno.EIO, SYNC_FAILURE_MESSAGE)
-        if crash_point in (PowerCutTiming.BEFORE, PowerCutTiming.AT):
+        if cut_timing in (PowerCutTiming.BEFORE, PowerCutTiming.DURING):
             self._cut_power()
         for write in inode.unsynced_writes:
             _apply_write(inode.durable_content, *write)
         inode.unsynced_writes.clear()
-        if crash_point is PowerCutTiming.AFTER:
+        if cut_timing is PowerCutTiming.AFTER:
             self._cut_power()
 
     def sync_folder(self, _: Path) -> None:
         """Make the directory entries durable."""
         self._raise_if_powered_off()
-        crash_point = self._scheduled_power_cut_timing()
-        if crash_point in (PowerCutTiming.BEFORE, PowerCutTiming.AT):
+        cut_timing = self._begin_durable_write()
+        if cut_timing in (PowerCutTiming.BEFORE, PowerCutTiming.DURING):
             self._cut_power()
         self._durable_inodes_by_name = dict(self._inodes_by_name)
-        if crash_point is PowerCutTiming.AFTER:
+        if cut_timing is PowerCutTiming.AFTER:
             self._cut_power()
 
     # --- the page cache ---
@@ -249,11 +249,13 @@ class Disk:
         if surviving_count < len(writes):
             offset, data = writes[surviving_count]
             if data is not None:
-                _apply_write(content, offset, self._torn_write(offset, data))
+                _apply_write(
+                    content, offset, self._bytes_surviving_torn_write(offset, data)
+                )
         inode.cached_content, inode.durable_content = bytearray(content), content
         inode.unsynced_writes = []
 
-    def _torn_write(self, offset: int, data: bytes) -> bytes:
+    def _bytes_surviving_torn_write(self, offset: int, data: bytes) -> bytes:
         """Return what remains of `data` after an interrupted write: either a prefix, or
         some whole sectors followed by zeros.
         """
@@ -263,7 +265,7 @@ class Disk:
         length = max(0, (offset + length) // SECTOR_BYTES * SECTOR_BYTES - offset)
         return data[:length].ljust(len(data), b"\0")
 
-    def _scheduled_power_cut_timing(self) -> PowerCutTiming | None:
+    def _begin_durable_write(self) -> PowerCutTiming | None:
         self.write_count += 1
         if (
             self.scheduled_power_cut is not None
@@ -318,17 +320,17 @@ class SimulatedBlockStore(MemoryBlockStore):
             MemoryBlockStore.append(self, final)
             self.on_block_finalized(final)
 
-        self._disk.commit(apply)
+        self._disk.commit_transaction(apply)
 
     def put_body(self, height: int, digest: Hash32, block: bytes) -> None:
         """Durably store a prepared block that is not final yet."""
         put = MemoryBlockStore.put_body
-        self._disk.commit(lambda: put(self, height, digest, block))
+        self._disk.commit_transaction(lambda: put(self, height, digest, block))
 
     def put_evidence(self, evidence: Evidence) -> None:
         """Durably store evidence of a validator's equivocation, ignoring duplicates."""
         put = MemoryBlockStore.put_evidence
-        self._disk.commit(lambda: put(self, evidence))
+        self._disk.commit_transaction(lambda: put(self, evidence))
 
     def stage(self, final: FinalBlock) -> None:
         """Add a block's transactions to the in-memory buffer of the transaction index.
@@ -340,7 +342,7 @@ class SimulatedBlockStore(MemoryBlockStore):
 
     def flush(self) -> None:
         """Write the buffered entries of the transaction index to disk."""
-        self._disk.commit(self._write_transaction_index)
+        self._disk.commit_transaction(self._write_transaction_index)
 
     def staged_block_count(self) -> int:
         """Return the number of blocks whose transaction index entries are still
@@ -360,29 +362,33 @@ class SimulatedBlockStore(MemoryBlockStore):
     @property
     def prepared_block_hashes(self) -> frozenset[Hash32]:
         """The hashes of the stored blocks that are prepared but not final."""
-        return frozenset(self._bodies)
+        return frozenset(self._prepared_blocks_by_hash)
 
-    def save_to(self, real: SqliteBlockStore) -> None:
+    def save_to_sqlite(self, store: SqliteBlockStore) -> None:
         """Write the blocks, prepared blocks and evidence to an empty real store."""
-        real.append_verified_blocks(self._final_blocks)
-        for digest, (height, block) in self._bodies.items():
-            real.put_body(height, digest, block)
-        for evidence in self._evidence:
-            real.put_evidence(evidence)
+        store.append_verified_blocks(self._final_blocks)
+        for digest, (height, block) in self._prepared_blocks_by_hash.items():
+            store.put_body(height, digest, block)
+        for evidence in self._equivocation_evidence:
+            store.put_evidence(evidence)
 
-    def load_from(self, real: SqliteBlockStore, added: Sequence[FinalBlock]) -> None:
-        """Keep exactly what `real` holds, of this store and of the chain `added`."""
-        bodies, height = self._bodies, len(self._final_blocks)
-        chain = [*self._final_blocks, *added[height:]]
-        MemoryBlockStore.__init__(self, real.identity)
+    def load_from_sqlite(
+        self, store: SqliteBlockStore, snapshot: Sequence[FinalBlock]
+    ) -> None:
+        """Of this store and the chain `snapshot`, keep exactly what `store` holds."""
+        bodies, height = self._prepared_blocks_by_hash, len(self._final_blocks)
+        chain = [*self._final_blocks, *snapshot[height:]]
+        MemoryBlockStore.__init__(self, store.identity)
         self._indexed_height = 0
         for final in chain:
-            if real.height_of(final.header.digest) is not None:
+            if store.height_of(final.header.digest) is not None:
                 MemoryBlockStore.append(self, final)
         for final in self._final_blocks[height:]:
             self.on_block_finalized(final)
-        self._bodies = {d: body for d, body in bodies.items() if real.body(d)}
-        self._evidence = list(real.evidence())
+        self._prepared_blocks_by_hash = {
+            d: body for d, body in bodies.items() if store.body(d)
+        }
+        self._equivocation_evidence = list(store.evidence())
 
     def copy_from(self, other: "SimulatedBlockStore") -> None:
         """Become a copy of another store's files."""
@@ -395,7 +401,10 @@ class SimulatedBlockStore(MemoryBlockStore):
             dict(other._validator_sets),
             dict(other._transaction_locations),
         )
-        self._bodies, self._evidence = dict(other._bodies), list(other._evidence)
+        self._prepared_blocks_by_hash, self._equivocation_evidence = (
+            dict(other._prepared_blocks_by_hash),
+            list(other._equivocation_evidence),
+        )
         self._staged_blocks, self._indexed_height = (
             dict(other._staged_blocks),
             other._indexed_height,
@@ -411,9 +420,9 @@ class SimulatedBlockStore(MemoryBlockStore):
             lost = self._random.randrange(MAX_UNFLUSHED_INDEX_BLOCKS)
             self._indexed_height = max(0, self._indexed_height - lost)
         self._transaction_locations = {
-            transaction_hash: place
-            for transaction_hash, place in self._transaction_locations.items()
-            if place[0] <= self._indexed_height
+            transaction_hash: location
+            for transaction_hash, location in self._transaction_locations.items()
+            if location[0] <= self._indexed_height
         }
 
     def _write_transaction_index(self) -> None:

@@ -16,7 +16,7 @@ FOLLOWER_HOST_NAMES = ("X", "Y")
 SIGNATURE_HASH_KEY = b"simulated signatures"
 
 
-def host_address(name: str) -> Address:
+def host_signer_address(name: str) -> Address:
     """Return a host's validator address. Hosts "A" and "A2" share one key, so they have
     the same address.
     """
@@ -24,7 +24,7 @@ def host_address(name: str) -> Address:
 
 
 NAMES_BY_ADDRESS: dict[Address, str] = {
-    host_address(name): name for name in (*HOST_NAMES, *FOLLOWER_HOST_NAMES)
+    host_signer_address(name): name for name in (*HOST_NAMES, *FOLLOWER_HOST_NAMES)
 }
 
 
@@ -43,7 +43,7 @@ class SimulatedSigner:
     """A `node.chain.validators.Signer` that signs with a keyed hash."""
 
     def __init__(self, name: str) -> None:
-        self.address = host_address(name)
+        self.address = host_signer_address(name)
 
     def sign(self, digest: Hash32) -> Signature:
         """Return a 65-byte signature: the address, the keyed hash and a zero byte."""
@@ -51,7 +51,9 @@ class SimulatedSigner:
 
 
 class SimulatedVerifier:
-    """A `node.chain.validators.Verifier` for the signatures of SimulatedSigner."""
+    """A `node.chain.validators.SignatureVerifier` for the signatures of
+    SimulatedSigner.
+    """
 
     def recover_signer(self, digest: Hash32, signature: bytes) -> Address:
         """Return the address that signed `digest`. Raises SignatureError.

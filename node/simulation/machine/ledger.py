@@ -6,7 +6,7 @@ node relies on:
 
 - A forged block fails the checks of the header's root hashes.
 - A block executes on the committed state of its parent.
-- At most MAX_PENDING_BLOCKS executed blocks are uncommitted.
+- At most MAX_UNCOMMITTED_BLOCKS executed blocks are uncommitted.
 - After a crash, the state may be older than the latest stored block.
 
 The hosts of a simulation may share a cache of results (`ExecutionCache`), since the
@@ -19,7 +19,7 @@ A transaction has this layout:
 There are four kinds. TX_KIND_PAY transfers the amount. TX_KIND_ADD_VALIDATOR and
 TX_KIND_REMOVE_VALIDATOR add or remove one validator, at most once per block and never
 below the genesis's `min_validators`. TX_KIND_CHANGE_SETTINGS switches the chain to one
-of CHAIN_SETTINGS_CHOICES after SETTINGS_CHANGE_NOTICE_BLOCKS blocks. The checksum
+of CHAIN_SETTINGS_CHOICES after SETTINGS_CHANGE_DELAY_BLOCKS blocks. The checksum
 stands in for a signature: a transaction that a Byzantine node has altered is invalid.
 """
 
@@ -30,15 +30,15 @@ from hashlib import blake2b
 from typing import Any, NamedTuple
 from zlib import crc32
 
-from chandlery.node.chain.block import Block, Header, bloom_mask
-from chandlery.node.chain.changes import SETTINGS_CONTRACT_ADDRESS, SettingsChange
+from chandlery.node.chain.block import Block, Header, address_or_topic_bloom_mask
+from chandlery.node.chain.changes import SETTINGS_CONTRACT_ADDRESS, ChainSettingsChange
 from chandlery.node.chain.contracts import settings_contract_code
 from chandlery.node.chain.genesis import Genesis
 from chandlery.node.chain.hardforks import Hardfork
-from chandlery.node.chain.transaction import TxInfo
+from chandlery.node.chain.transaction import TxSummary
 from chandlery.node.chain.validators import ValidatorSet
 from chandlery.node.execution.executor import (
-    MAX_PENDING_BLOCKS,
+    MAX_UNCOMMITTED_BLOCKS,
     BlockEnv,
     BlockInvalid,
     BuildLimits,
@@ -51,10 +51,10 @@ from chandlery.node.execution.executor import (
     UnknownState,
 )
 from chandlery.node.primitives.keccak import keccak256
-from chandlery.node.primitives.trie import list_root
+from chandlery.node.primitives.trie import ordered_trie_root
 from chandlery.node.primitives.types import Address, Hash32
 
-SETTINGS_CHANGE_NOTICE_BLOCKS = 3
+SETTINGS_CHANGE_DELAY_BLOCKS = 3
 """Number of blocks before a settings change takes effect. It is small, so that changes
 happen while faults are active.
 """
@@ -72,7 +72,7 @@ stays valid.
 """
 
 
-def encode_settings_choice(number: int) -> Address:
+def settings_change_argument(number: int) -> Address:
     """Return the argument with which a TX_KIND_CHANGE_SETTINGS transaction selects
     CHAIN_SETTINGS_CHOICES[number].
     """
@@ -80,21 +80,23 @@ def encode_settings_choice(number: int) -> Address:
 
 
 def schedule_settings_change(
-    changes: tuple[SettingsChange, ...], argument: Address, number: int
-) -> tuple[SettingsChange, ...]:
+    changes: tuple[ChainSettingsChange, ...], argument: Address, number: int
+) -> tuple[ChainSettingsChange, ...]:
     """Schedule a change to the chain's settings, and return the new list of changes.
 
     The change was requested in block `number`. It replaces any entry of `changes` that
     has not taken effect yet.
     """
     settings = CHAIN_SETTINGS_CHOICES[argument[0] % len(CHAIN_SETTINGS_CHOICES)]
-    change = SettingsChange(
-        *settings, fork=Hardfork.PRAGUE, height=number + SETTINGS_CHANGE_NOTICE_BLOCKS
+    change = ChainSettingsChange(
+        *settings, fork=Hardfork.PRAGUE, height=number + SETTINGS_CHANGE_DELAY_BLOCKS
     )
     return (*(known for known in changes if known.height <= number), change)
 
 
-def gas_limit_at(height: int, changes: tuple[SettingsChange, ...], first: int) -> int:
+def gas_limit_at_height(
+    height: int, changes: tuple[ChainSettingsChange, ...], first: int
+) -> int:
     """Return the gas limit at `height`, starting from the genesis limit `first`.
 
     It is computed independently of the code under test.
@@ -106,7 +108,7 @@ def gas_limit_at(height: int, changes: tuple[SettingsChange, ...], first: int) -
     return limit
 
 
-class LedgerView:
+class LedgerStateView:
     """Read access to the simulated state. It implements the part of
     `node.execution.executor.StateView` that a running node uses.
     """
@@ -114,7 +116,7 @@ class LedgerView:
     def __init__(
         self,
         accounts: Mapping[Address, tuple[int, int]],
-        changes: tuple[SettingsChange, ...] = (),
+        changes: tuple[ChainSettingsChange, ...] = (),
     ) -> None:
         self._accounts = accounts
         self._settings_changes = changes
@@ -148,9 +150,9 @@ class LedgerView:
     TX_KIND_CHANGE_SETTINGS,
 ) = 0, 1, 2, 3
 TRANSACTION_BYTES = 62
-GAS = 21_000
+GAS_PER_TRANSACTION = 21_000
 EMPTY_RECEIPT_RLP = b"\xc0"
-FEE_WEI = 10**12
+MAX_FEE_PER_GAS_WEI = 10**12
 RETAINED_STATE_COUNT = 8
 MAX_CACHED_EXECUTIONS = 64
 PRIORITY_FEE_LEVEL_COUNT = 8
@@ -158,7 +160,7 @@ PRIORITY_FEE_LEVEL_COUNT = 8
 from the amount it transfers: 1 + amount % PRIORITY_FEE_LEVEL_COUNT wei.
 """
 
-Accounts = dict[Address, tuple[int, int]]
+AccountStatesByAddress = dict[Address, tuple[int, int]]
 
 
 def encode_transaction(
@@ -180,22 +182,22 @@ class LedgerState:
     """
 
     height: int
-    digest: Hash32
-    accounts: Accounts
+    block_hash: Hash32
+    accounts: AccountStatesByAddress
     validators: tuple[Address, ...]
-    changes: tuple[SettingsChange, ...] = ()
+    settings_changes: tuple[ChainSettingsChange, ...] = ()
     """The scheduled changes to the chain's settings."""
 
 
-class ApplyResult(NamedTuple):
+class StateTransitionResult(NamedTuple):
     """The result of applying transactions to a state."""
 
-    accounts: Accounts
+    accounts: AccountStatesByAddress
     validators: tuple[Address, ...]
     touched: tuple[Address, ...]
     root: Hash32
     """A hash of the accounts, validators and changes."""
-    changes: tuple[SettingsChange, ...]
+    changes: tuple[ChainSettingsChange, ...]
 
 
 @dataclass(slots=True)
@@ -266,7 +268,7 @@ class ExecutionTimeModel:
         return spent_s
 
 
-class Ledger:
+class LedgerExecutor:
     """One node's simulated transaction executor, which replaces the EVM."""
 
     name = "ledger"
@@ -284,36 +286,38 @@ class Ledger:
         """
         self._execution_cache = ExecutionCache() if shared is None else shared
         self._min_validators = genesis.consensus.min_validators
-        self._gas_limit = genesis.consensus.gas_limit
+        self._genesis_gas_limit = genesis.consensus.gas_limit
         self._persisted_states = disk
         if not disk.states:
             disk.states.append(_genesis_state(genesis))
-        self._states = {state.digest: state for state in disk.states}
+        self._states = {state.block_hash: state for state in disk.states}
         self._latest_state = disk.states[-1]
         self._uncommitted_executions: dict[Hash32, CachedBlockExecution] = {}
         self.execution_time_model = ExecutionTimeModel()
-        self.on_commit: Callable[[Hash32], None] = _noop
+        self.on_state_committed: Callable[[Hash32], None] = _noop
         """Called with the hash of every block whose state is committed."""
 
     @property
     def head(self) -> tuple[int, Hash32]:
         """The height and block hash of the latest committed state."""
-        return self._latest_state.height, self._latest_state.digest
+        return self._latest_state.height, self._latest_state.block_hash
 
     @property
-    def gas_limit(self) -> int:
+    def next_block_gas_limit(self) -> int:
         """The gas limit of the next block."""
         newest = self._latest_state
-        return gas_limit_at(newest.height + 1, newest.changes, self._gas_limit)
+        return gas_limit_at_height(
+            newest.height + 1, newest.settings_changes, self._genesis_gas_limit
+        )
 
     @property
     def uncommitted_block_count(self) -> int:
         """Number of executed blocks that are neither committed nor discarded."""
         return len(self._uncommitted_executions)
 
-    def recover_senders(self, raws: Sequence[bytes]) -> list[TxInfo | TxError]:
+    def recover_senders(self, raws: Sequence[bytes]) -> list[TxSummary | TxError]:
         """Decode transactions, returning one result for each, in order."""
-        return [_transaction_info(raw) for raw in raws]
+        return [_summarize_transaction(raw) for raw in raws]
 
     def build(
         self, parent: Header, env: BlockEnv, raws: Sequence[bytes], limits: BuildLimits
@@ -321,21 +325,27 @@ class Ledger:
         """Build a block from the valid transactions that fit within `limits`."""
         state = self._parent_state(parent.digest)
         accounts, included = dict(state.accounts), list[int]()
-        gas, size = limits.gas, limits.bytes
+        gas, size = limits.max_gas, limits.max_bytes
         for position, raw in enumerate(raws):
-            info = _transaction_info(raw)
-            if isinstance(info, TxError) or gas < GAS or size < len(raw):
+            info = _summarize_transaction(raw)
+            if (
+                isinstance(info, TxError)
+                or gas < GAS_PER_TRANSACTION
+                or size < len(raw)
+            ):
                 continue
             nonce, balance = accounts.get(info.sender, (0, 0))
             if info.nonce == nonce and info.max_cost <= balance:
                 accounts[info.sender] = (nonce + 1, balance)
                 included.append(position)
-                gas, size = gas - GAS, size - len(raw)
+                gas, size = gas - GAS_PER_TRANSACTION, size - len(raw)
         included_txs = tuple(raws[position] for position in included)
-        applied = self._apply_transactions(state, included_txs)
-        sealed = _assemble_block(parent, env, applied, included_txs)
+        transition = self._apply_transactions(state, included_txs)
+        sealed = _assemble_block(parent, env, transition, included_txs)
         block = sealed.encode()
-        self._execution_cache.put(block, _make_block_execution(state, sealed, applied))
+        self._execution_cache.put(
+            block, _make_block_execution(state, sealed, transition)
+        )
         return BuiltBlock(block, self._execute_with_cache(block), tuple(included), ())
 
     def execute(self, block: bytes, time_ms: int | None = None) -> ExecutionResult:
@@ -360,8 +370,8 @@ class Ledger:
         pending = self._uncommitted_executions.get(execution.execution_result.digest)
         if pending is not None:
             return pending.execution_result
-        if len(self._uncommitted_executions) >= MAX_PENDING_BLOCKS:
-            raise ExecutorFailed(f"more than {MAX_PENDING_BLOCKS} blocks wait")
+        if len(self._uncommitted_executions) >= MAX_UNCOMMITTED_BLOCKS:
+            raise ExecutorFailed(f"more than {MAX_UNCOMMITTED_BLOCKS} blocks wait")
         self._uncommitted_executions[execution.execution_result.digest] = execution
         return execution.execution_result
 
@@ -372,7 +382,7 @@ class Ledger:
         pending = self._uncommitted_executions.get(digest)
         if pending is None:
             raise UnknownState(digest.hex())
-        self.on_commit(digest)
+        self.on_state_committed(digest)
         self._latest_state = pending.post_state
         self._states[digest] = self._latest_state
         self._uncommitted_executions.clear()
@@ -388,7 +398,7 @@ class Ledger:
         state = self._states.get(digest)
         if state is None:
             raise UnknownState(digest.hex())
-        return LedgerView(state.accounts, state.changes)
+        return LedgerStateView(state.accounts, state.settings_changes)
 
     def flush(self) -> None:
         """Make the recent states durable, so that a restart resumes from them."""
@@ -410,18 +420,20 @@ class Ledger:
         execution = _make_block_execution(
             parent, block, self._apply_transactions(parent, block.transactions)
         )
-        _check_header(header, execution.execution_result, block.transactions)
+        _check_header_matches_execution(
+            header, execution.execution_result, block.transactions
+        )
         return execution
 
     def _apply_transactions(
         self, parent: LedgerState, raw_txs: Sequence[bytes]
-    ) -> ApplyResult:
+    ) -> StateTransitionResult:
         """Apply transactions to `parent`. Raises BlockInvalid for an invalid one."""
         accounts = dict(parent.accounts)
         validators, touched = parent.validators, dict[Address, None]()
-        changes = parent.changes
+        changes = parent.settings_changes
         for raw in raw_txs:
-            info = _transaction_info(raw)
+            info = _summarize_transaction(raw)
             if isinstance(info, TxError):
                 raise BlockInvalid(info.message)
             nonce, balance = accounts.get(info.sender, (0, 0))
@@ -437,21 +449,23 @@ class Ledger:
             if kind == TX_KIND_CHANGE_SETTINGS:
                 changes = schedule_settings_change(changes, argument, parent.height + 1)
         root = _state_root(accounts, validators, changes)
-        return ApplyResult(accounts, validators, tuple(touched), root, changes)
+        return StateTransitionResult(
+            accounts, validators, tuple(touched), root, changes
+        )
 
     def _apply_membership_change(
-        self, old: tuple[Address, ...], raw: bytes
+        self, validators: tuple[Address, ...], raw: bytes
     ) -> tuple[Address, ...]:
-        kind, sender, _ = _decode_transaction_fields(raw)
-        if kind == TX_KIND_ADD_VALIDATOR and sender not in old:
-            return tuple(sorted([*old, sender]))
+        kind, address, _ = _decode_transaction_fields(raw)
+        if kind == TX_KIND_ADD_VALIDATOR and address not in validators:
+            return tuple(sorted([*validators, address]))
         if (
             kind == TX_KIND_REMOVE_VALIDATOR
-            and sender in old
-            and len(old) > self._min_validators
+            and address in validators
+            and len(validators) > self._min_validators
         ):
-            return tuple(member for member in old if member != sender)
-        return old
+            return tuple(member for member in validators if member != address)
+        return validators
 
 
 def _noop(_: Hash32) -> None:
@@ -459,7 +473,10 @@ def _noop(_: Hash32) -> None:
 
 
 def _genesis_state(genesis: Genesis) -> LedgerState:
-    accounts = {at: (entry.nonce, entry.balance) for at, entry in genesis.alloc.items()}
+    accounts = {
+        address: (entry.nonce, entry.balance)
+        for address, entry in genesis.alloc.items()
+    }
     return LedgerState(0, genesis.digest, accounts, genesis.validators.addresses)
 
 
@@ -467,18 +484,18 @@ def _logs_bloom(raw_txs: Sequence[bytes]) -> bytes:
     """Return a block's logs bloom. A transaction that changes the chain's settings
     counts as a log from the contract SETTINGS_CONTRACT_ADDRESS.
     """
-    is_marked = any(
+    has_change = any(
         _decode_transaction_fields(raw)[0] == TX_KIND_CHANGE_SETTINGS for raw in raw_txs
     )
-    return (bloom_mask(SETTINGS_CONTRACT_ADDRESS) if is_marked else 0).to_bytes(
-        256, "big"
-    )
+    return (
+        address_or_topic_bloom_mask(SETTINGS_CONTRACT_ADDRESS) if has_change else 0
+    ).to_bytes(256, "big")
 
 
 def _state_root(
-    accounts: Accounts,
+    accounts: AccountStatesByAddress,
     validators: tuple[Address, ...],
-    changes: tuple[SettingsChange, ...],
+    changes: tuple[ChainSettingsChange, ...],
 ) -> Hash32:
     parts: list[bytes] = [*validators]
     parts += [change.storage_word.to_bytes(32, "big") for change in changes]
@@ -489,20 +506,23 @@ def _state_root(
 
 
 def _assemble_block(
-    parent: Header, env: BlockEnv, applied: ApplyResult, raw_txs: tuple[bytes, ...]
+    parent: Header,
+    env: BlockEnv,
+    transition: StateTransitionResult,
+    raw_txs: tuple[bytes, ...],
 ) -> Block:
     header = Header(
         parent_hash=parent.digest,
         coinbase=env.coinbase,
-        state_root=applied.root,
-        transactions_root=list_root(raw_txs),
+        state_root=transition.root,
+        transactions_root=ordered_trie_root(raw_txs),
         receipts_root=_receipts_root(len(raw_txs)),
         logs_bloom=_logs_bloom(raw_txs),
         number=env.number,
         gas_limit=env.gas_limit,
-        gas_used=GAS * len(raw_txs),
+        gas_used=GAS_PER_TRANSACTION * len(raw_txs),
         timestamp=env.timestamp,
-        extra_data=ValidatorSet(applied.validators).digest,
+        extra_data=ValidatorSet(transition.validators).digest,
         prev_randao=env.prev_randao,
         base_fee_per_gas=env.base_fee_per_gas,
     )
@@ -510,32 +530,41 @@ def _assemble_block(
 
 
 def _make_block_execution(
-    parent: LedgerState, block: Block, applied: ApplyResult
+    parent: LedgerState, block: Block, transition: StateTransitionResult
 ) -> CachedBlockExecution:
-    header, accounts, count = block.header, applied.accounts, len(block.transactions)
-    after = LedgerState(
-        header.number, header.digest, accounts, applied.validators, applied.changes
+    header, accounts, count = block.header, transition.accounts, len(block.transactions)
+    post_state = LedgerState(
+        header.number,
+        header.digest,
+        accounts,
+        transition.validators,
+        transition.changes,
     )
-    executed = ExecutionResult(
+    result = ExecutionResult(
         digest=header.digest,
-        state_root=applied.root,
+        state_root=transition.root,
         receipts=(EMPTY_RECEIPT_RLP,) * count,
-        gas_used=(GAS,) * count,
+        gas_used=(GAS_PER_TRANSACTION,) * count,
         created=(b"",) * count,
-        validators=applied.validators,
-        touched=tuple((who, *accounts[who]) for who in applied.touched),
+        validators=transition.validators,
+        touched=tuple((address, *accounts[address]) for address in transition.touched),
     )
-    return CachedBlockExecution(parent, header.parent_hash, after, executed)
+    return CachedBlockExecution(parent, header.parent_hash, post_state, result)
 
 
-def _transaction_info(raw: bytes) -> TxInfo | TxError:
+def _summarize_transaction(raw: bytes) -> TxSummary | TxError:
     digest = keccak256(raw)
     if len(raw) != TRANSACTION_BYTES or raw != _with_checksum(raw[:-4]):
         return TxError(digest, ErrorKind.MALFORMED, "not a transaction of the ledger")
     sender, nonce = Address(raw[1:21]), int.from_bytes(raw[21:29], "big")
     _, _, amount = _decode_transaction_fields(raw)
-    cost, priority = GAS * FEE_WEI + amount, 1 + amount % PRIORITY_FEE_LEVEL_COUNT
-    return TxInfo(digest, sender, nonce, GAS, FEE_WEI, priority, cost)
+    cost, priority = (
+        GAS_PER_TRANSACTION * MAX_FEE_PER_GAS_WEI + amount,
+        1 + amount % PRIORITY_FEE_LEVEL_COUNT,
+    )
+    return TxSummary(
+        digest, sender, nonce, GAS_PER_TRANSACTION, MAX_FEE_PER_GAS_WEI, priority, cost
+    )
 
 
 def _decode_transaction_fields(raw: bytes) -> tuple[int, Address, int]:
@@ -545,23 +574,23 @@ def _decode_transaction_fields(raw: bytes) -> tuple[int, Address, int]:
 
 @cache
 def _receipts_root(count: int) -> Hash32:
-    return list_root((EMPTY_RECEIPT_RLP,) * count)
+    return ordered_trie_root((EMPTY_RECEIPT_RLP,) * count)
 
 
-def _check_header(
-    header: Header, executed: ExecutionResult, raw_txs: Sequence[bytes]
+def _check_header_matches_execution(
+    header: Header, result: ExecutionResult, raw_txs: Sequence[bytes]
 ) -> None:
     """Raise BlockInvalid if the header does not match the execution result."""
-    if header.transactions_root != list_root(raw_txs):
+    if header.transactions_root != ordered_trie_root(raw_txs):
         raise BlockInvalid("transactions root")
-    if header.gas_used != GAS * len(raw_txs):
+    if header.gas_used != GAS_PER_TRANSACTION * len(raw_txs):
         raise BlockInvalid("gas used")
     if header.receipts_root != _receipts_root(len(raw_txs)):
         raise BlockInvalid("receipts root")
     if header.logs_bloom != _logs_bloom(raw_txs):
         raise BlockInvalid("logs bloom")
-    if header.state_root != executed.state_root:
+    if header.state_root != result.state_root:
         raise BlockInvalid("state root")
-    validators = executed.validators or ()
+    validators = result.validators or ()
     if header.extra_data != ValidatorSet(validators).digest:
         raise BlockInvalid("validators of the next height")

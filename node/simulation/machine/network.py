@@ -17,21 +17,21 @@ from typing import Protocol
 from chandlery.node.chain.validators import SigningDomain
 from chandlery.node.consensus import codec
 from chandlery.node.consensus.messages import Message, ProposalMessage
-from chandlery.node.driver.ports import Inbox, PeerInfo, WireMessage
+from chandlery.node.driver.ports import PeerEventHandler, PeerInfo, WireMessage
 from chandlery.node.gossip.messages import NodeRecords
 from chandlery.node.gossip.records import AddressBook, RecordKind
 from chandlery.node.primitives.types import Address
 from chandlery.node.simulation.history import (
     CONSENSUS_MESSAGE_TYPES,
-    History,
     PeerPenaltyRecord,
+    SimulationHistory,
     describe_message,
 )
 from chandlery.node.simulation.machine.keys import (
     HOST_NAMES,
     SimulatedVerifier,
-    host_address,
     host_name,
+    host_signer_address,
 )
 from chandlery.node.simulation.machine.virtual_time import VirtualLoop
 from chandlery.node.transport import frames
@@ -43,30 +43,30 @@ from chandlery.node.transport.rate_limits import (
     INVALID_MESSAGE_PENALTY,
 )
 
-MIN_DELAY_S, JITTER_S = 0.002, 0.028
+MIN_MESSAGE_DELAY_S, JITTER_S = 0.002, 0.028
 LAN_JITTER_S = 0.008
 """Maximum random jitter of a message's delay on a local network."""
-CODEC_CACHE_SIZE = 256
+MAX_CODEC_CACHE_ENTRIES = 256
 """Maximum number of entries in the message encoding and decoding caches. Caching helps
 because the same message is often sent several times.
 """
-FAST_LINK_DELAY_S = 0.0005
+LOW_LATENCY_HOST_DELAY_S = 0.0005
 RECONNECT_DELAY_S = 0.5
 
 
-@lru_cache(maxsize=CODEC_CACHE_SIZE)
+@lru_cache(maxsize=MAX_CODEC_CACHE_ENTRIES)
 def _decode_frame(frame: bytes, domain: SigningDomain) -> WireMessage:
     def decode_consensus(raw: bytes) -> tuple[Message, int]:
         return codec.decode_message(raw, domain, SimulatedVerifier()), 0
 
-    [received] = frames.decode(frame, decode_consensus)
+    [received] = frames.decode_frames(frame, decode_consensus)
     assert received.message is not None
     return received.message
 
 
-def encode_and_decode(message: WireMessage, domain: SigningDomain) -> WireMessage:
+def round_trip_message(message: WireMessage, domain: SigningDomain) -> WireMessage:
     """Return `message` as its receiver decodes it. Raises FrameError."""
-    return _decode_frame(frames.encode(message), domain)
+    return _decode_frame(frames.encode_frame(message), domain)
 
 
 class MessageTamperer(Protocol):
@@ -80,7 +80,9 @@ class MessageTamperer(Protocol):
 class TrafficInterceptor(Protocol):
     """Controls all traffic of a Byzantine node (`node.simulation.fuzzer.Fuzzer`)."""
 
-    def outgoing(self, peer: Address, message: WireMessage) -> list[WireMessage]: ...
+    def messages_to_send(
+        self, peer: Address, message: WireMessage
+    ) -> list[WireMessage]: ...
 
     def messages_to_forward(
         self, peer: Address, message: WireMessage
@@ -105,11 +107,11 @@ class SimulatedNetwork:
         loop: VirtualLoop,
         random: Random,
         domain: SigningDomain,
-        history: History,
+        history: SimulationHistory,
     ) -> None:
         self._loop = loop
         self._random = random
-        self._domain = domain
+        self._signing_domain = domain
         self._history = history
         self._last_delivery_at_s: dict[tuple[str, str], float] = {}
         self._encoded_message_cache: dict[int, tuple[WireMessage, bytes]] = {}
@@ -122,10 +124,10 @@ class SimulatedNetwork:
         """The hosts whose links are faster than all others and lose nothing."""
         self.ban_exempt_peers: list[Address] = []
         """The Byzantine nodes that are never disconnected for misbehaviour."""
-        self.ports: dict[str, NetworkPort] = {}
-        self.loss_rate = 0.0
-        self.duplicate_rate = 0.0
-        self.drop_rates_by_type: dict[int, list[float]] = {}
+        self.ports_by_host: dict[str, NetworkPort] = {}
+        self.message_loss_rate = 0.0
+        self.message_duplication_rate = 0.0
+        self.drop_rates_by_message_type: dict[int, list[float]] = {}
         """Maps a consensus message type to a list of drop probabilities. Each active
         fault that drops this message type adds one probability to the list.
         """
@@ -153,14 +155,14 @@ class SimulatedNetwork:
 
     def attach_host(self, port: "NetworkPort") -> None:
         """Connect a host that has just started to all reachable hosts."""
-        self.ports[port.name] = port
-        for other in list(self.ports.values()):
+        self.ports_by_host[port.name] = port
+        for other in list(self.ports_by_host.values()):
             self.connect(port, other)
 
     def detach_host(self, port: "NetworkPort") -> None:
         """Break the connections of a host that has stopped."""
-        self.ports.pop(port.name, None)
-        for other in list(self.ports.values()):
+        self.ports_by_host.pop(port.name, None)
+        for other in list(self.ports_by_host.values()):
             other.drop_connection(port)
 
     def connect(self, one: "NetworkPort", other: "NetworkPort") -> None:
@@ -169,77 +171,83 @@ class SimulatedNetwork:
             (one.name, other.name)
         ):
             return
-        if one.has_banned(other.address) or other.has_banned(one.address):
+        if one.has_banned_peer(other.address) or other.has_banned_peer(one.address):
             return
-        if other.name not in one.links and self._try_assign_dialing_host(one, other):
-            one.links[other.name] = other
-            other.links[one.name] = one
+        if other.name not in one.connected_ports_by_host and self._try_dial_either_way(
+            one, other
+        ):
+            one.connected_ports_by_host[other.name] = other
+            other.connected_ports_by_host[one.name] = one
             for local_end, remote_end in ((one, other), (other, one)):
                 delay_s = self._random_link_delay_s()
                 self._loop.call_later(
                     delay_s,
                     local_end.notify_connected,
                     remote_end,
-                    context=local_end.context,
+                    context=local_end.callback_context,
                 )
 
     def disconnect(self, port: "NetworkPort", peer: Address, redial_s: float) -> None:
         """Close a host's connections to `peer`, and dial again after `redial_s`."""
-        for other in port.connected_hosts_with_key(peer):
-            del port.links[other.name]
+        for other in port.connected_ports_for_peer(peer):
+            del port.connected_ports_by_host[other.name]
             other.drop_connection(port)
             # The real transport also notifies the node before it returns.
             port.on_connection_broken(peer)
         self._loop.call_later(redial_s, self.redial_all, context=Context())
 
-    def _try_assign_dialing_host(
-        self, one: "NetworkPort", other: "NetworkPort"
-    ) -> bool:
+    def _try_dial_either_way(self, port: "NetworkPort", other: "NetworkPort") -> bool:
         """Return whether either host can dial the other, and record which one did."""
         if self.ip_reachability is None:
             return True
-        for local_end, remote_end in ((one, other), (other, one)):
-            if self.ip_reachability.knows_address(local_end, remote_end):
+        for local_end, remote_end in ((port, other), (other, port)):
+            if self.ip_reachability.can_dial(local_end, remote_end):
                 local_end.dialled_hosts[remote_end.name] = None
                 remote_end.dialled_hosts.pop(local_end.name, None)
                 return True
         return False
 
-    def change_address(self, name: str) -> None:
+    def change_host_ip(self, name: str) -> None:
         """Give a host a new IP address, which breaks its connections."""
         if self.ip_reachability is not None:
-            self.ip_reachability.change_address(name)
-        port = self.ports.get(name)
-        for other in list(port.links.values()) if port else ():
+            self.ip_reachability.change_host_ip(name)
+        port = self.ports_by_host.get(name)
+        for other in list(port.connected_ports_by_host.values()) if port else ():
             assert port
             port.drop_connection(other)
             other.drop_connection(port)
 
     def redial_all(self) -> None:
         """Retry the connection between every pair of unconnected hosts."""
-        ports = list(self.ports.values())
-        for index, one in enumerate(ports):
+        ports = list(self.ports_by_host.values())
+        for index, port in enumerate(ports):
             for other in ports[:index]:
-                self.connect(other, one)
+                self.connect(other, port)
 
-    def unreconnected_host_pairs(self, names: Iterable[str]) -> list[str]:
+    def disconnected_pairs_after_ip_change(self, names: Iterable[str]) -> list[str]:
         """Return the pairs of these hosts that have not reconnected after an IP address
         change.
         """
         if self.ip_reachability is None:
             return []
-        ports = [self.ports[name] for name in names if name in self.ports]
+        ports = [
+            self.ports_by_host[name] for name in names if name in self.ports_by_host
+        ]
         return [
-            f"{one.name} and {other.name}"
-            for one, other in combinations(ports, 2)
-            if other.name not in one.links and one.address != other.address
+            f"{port.name} and {other.name}"
+            for port, other in combinations(ports, 2)
+            if other.name not in port.connected_ports_by_host
+            and port.address != other.address
         ]
 
     def sever_link(self, one: str, other: str) -> None:
         """Break the connection between two hosts until `heal_link` is called."""
         for link in ((one, other), (other, one)):
             self.severed_links[link] = self.severed_links.get(link, 0) + 1
-        local_end, remote_end = self.ports.get(one), self.ports.get(other)
+        local_end, remote_end = (
+            self.ports_by_host.get(one),
+            self.ports_by_host.get(other),
+        )
         if local_end and remote_end:
             local_end.drop_connection(remote_end)
             remote_end.drop_connection(local_end)
@@ -248,7 +256,10 @@ class SimulatedNetwork:
         """Undo one `sever_link` call, and reconnect the hosts unless still severed."""
         for link in ((one, other), (other, one)):
             self.severed_links[link] -= 1
-        local_end, remote_end = self.ports.get(one), self.ports.get(other)
+        local_end, remote_end = (
+            self.ports_by_host.get(one),
+            self.ports_by_host.get(other),
+        )
         if local_end and remote_end:
             self.connect(local_end, remote_end)
 
@@ -258,25 +269,30 @@ class SimulatedNetwork:
         """
         self.one_way_delays_s[one, other] = self.one_way_delays_s[other, one] = way_s
 
-    def use_local_network(self) -> None:
+    def use_lan_latency(self) -> None:
         """Put all hosts on one local network, with a known short round-trip time."""
-        self.jitter_s, self.round_trip_ms = LAN_JITTER_S, round(2_000 * MIN_DELAY_S)
+        self.jitter_s, self.round_trip_ms = (
+            LAN_JITTER_S,
+            round(2_000 * MIN_MESSAGE_DELAY_S),
+        )
 
     def drop_message_type(self, code: int, loss: float, begins: bool) -> None:
         """Start or stop dropping consensus messages of the type `code`, each with the
         probability `loss`.
         """
-        losses = self.drop_rates_by_type.setdefault(code, [])
+        losses = self.drop_rates_by_message_type.setdefault(code, [])
         if begins:
             losses.append(loss)
         else:
             losses.remove(loss)
 
-    def notify_disconnect(self, port: "NetworkPort", gone: Address) -> None:
+    def notify_host_of_disconnect(self, port: "NetworkPort", gone: Address) -> None:
         """Notify a host's process that a connection broke."""
-        self._loop.call_soon(port.on_connection_broken, gone, context=port.context)
+        self._loop.call_soon(
+            port.on_connection_broken, gone, context=port.callback_context
+        )
 
-    def blackhole(self, source: str, target: str, more: int) -> None:
+    def toggle_link_blackhole(self, source: str, target: str, more: int) -> None:
         """Start or stop silently dropping all messages from `source` to `target`.
 
         The argument `more` is +1 to start and -1 to stop.
@@ -296,49 +312,49 @@ class SimulatedNetwork:
             return
         loss = (
             self._loss_probability(message)
-            if self.drop_rates_by_type
-            else self.loss_rate
+            if self.drop_rates_by_message_type
+            else self.message_loss_rate
         )
-        repeat, shuffled, vanishing = (
-            self.duplicate_rate,
+        duplicate_rate, reorder_faults, blackholed = (
+            self.message_duplication_rate,
             self.active_reorder_fault_count,
             self.blackholed_links,
         )
-        random, last_s, ring = (
+        random, last_delivery_s, schedule = (
             self._random.random,
             self._last_delivery_at_s,
-            self._loop.schedule_uncancellable,
+            self._loop.call_at_uncancellable,
         )
         now_s, name = self._loop.time(), source.name
-        is_undisturbed, spread_s, one_way_delays_s = (
-            not (self.extra_delay_s or shuffled),
+        is_undisturbed, jitter_s, one_way_delays_s = (
+            not (self.extra_delay_s or reorder_faults),
             self.jitter_s,
             self.one_way_delays_s,
         )
         for target in targets:
             link = (name, target.name)
-            if vanishing and vanishing.get(link):
+            if blackholed and blackholed.get(link):
                 continue
             if name in self.low_latency_hosts or target.name in self.low_latency_hosts:
-                ring(
-                    now_s + FAST_LINK_DELAY_S,
-                    partial(target.deliver_in_host_context, source, message),
+                schedule(
+                    now_s + LOW_LATENCY_HOST_DELAY_S,
+                    partial(target.receive_in_host_context, source, message),
                 )
                 continue
             if random() < loss:
                 continue
-            for _ in range(2 if random() < repeat else 1):
-                delay_s = MIN_DELAY_S + spread_s * random()
+            for _ in range(2 if random() < duplicate_rate else 1):
+                delay_s = MIN_MESSAGE_DELAY_S + jitter_s * random()
                 if one_way_delays_s:
                     delay_s += one_way_delays_s.get(link, 0.0)
                 at_s = now_s + (
                     delay_s if is_undisturbed else self._apply_delay_faults(delay_s)
                 )
-                if not shuffled:
-                    if (before_s := last_s.get(link, 0.0)) > at_s:
-                        at_s = before_s
-                    last_s[link] = at_s
-                ring(at_s, partial(target.deliver_in_host_context, source, message))
+                if not reorder_faults:
+                    if (previous_s := last_delivery_s.get(link, 0.0)) > at_s:
+                        at_s = previous_s
+                    last_delivery_s[link] = at_s
+                schedule(at_s, partial(target.receive_in_host_context, source, message))
 
     def deliver_reliably(
         self,
@@ -352,7 +368,7 @@ class SimulatedNetwork:
         This method models that retransmission.
         """
         for target in targets:
-            if source.links.get(target.name) is not target:
+            if source.connected_ports_by_host.get(target.name) is not target:
                 continue
             if self.blackholed_links.get((source.name, target.name)):
                 self._loop.call_later(
@@ -360,56 +376,64 @@ class SimulatedNetwork:
                 )
             else:
                 at_s = self._loop.time() + JITTER_S
-                self._loop.schedule_uncancellable(
-                    at_s, partial(target.deliver_in_host_context, source, message)
+                self._loop.call_at_uncancellable(
+                    at_s, partial(target.receive_in_host_context, source, message)
                 )
 
     def _loss_probability(self, message: WireMessage) -> float:
         if isinstance(message, CONSENSUS_MESSAGE_TYPES):
             code = int(message.signed.payload.code)
-            losses: list[float] = self.drop_rates_by_type.get(code, [])
-            return max(self.loss_rate, *losses) if losses else self.loss_rate
-        return self.loss_rate
+            losses: list[float] = self.drop_rates_by_message_type.get(code, [])
+            return (
+                max(self.message_loss_rate, *losses)
+                if losses
+                else self.message_loss_rate
+            )
+        return self.message_loss_rate
 
     def round_trip_through_codec(
         self, source: str, message: WireMessage
     ) -> WireMessage | None:
         """Return a message as its receiver decodes it, or None if it is malformed."""
         try:
-            return encode_and_decode(message, self._domain)
+            return round_trip_message(message, self._signing_domain)
         except frames.FrameError as error:
             self._history.log_event(source, f"refused by the codec: {error}")
             return None
 
-    def transmit(
+    def encode_and_deliver(
         self, source: "NetworkPort", targets: list["NetworkPort"], message: WireMessage
     ) -> None:
         """Encode, decode and carry a message. The targets reject a malformed one."""
-        frame = self._encode_cached(message)
-        self._history.mix_into_digest(frame)
+        frame = self._encode_message_cached(message)
+        self._history.mix_message_into_digest(frame)
         try:
-            received = _decode_frame(frame, self._domain)
+            received = _decode_frame(frame, self._signing_domain)
         except frames.FrameError as error:
             for target in targets:
                 reject = partial(target.reject_malformed_frame, source, str(error))
-                self._loop.call_later(MIN_DELAY_S, reject, context=target.context)
+                self._loop.call_later(
+                    MIN_MESSAGE_DELAY_S, reject, context=target.callback_context
+                )
         else:
             self.deliver_with_faults(source, targets, received)
 
-    def _encode_cached(self, message: WireMessage) -> bytes:
+    def _encode_message_cached(self, message: WireMessage) -> bytes:
         cached = self._encoded_message_cache.get(id(message))
         # The cache holds a reference to each message, so Python cannot reuse a cached
         # message's `id` for another object.
         if cached is not None:
             return cached[1]
-        if len(self._encoded_message_cache) >= CODEC_CACHE_SIZE:
+        if len(self._encoded_message_cache) >= MAX_CODEC_CACHE_ENTRIES:
             del self._encoded_message_cache[next(iter(self._encoded_message_cache))]
-        raw = frames.encode(message)
+        raw = frames.encode_frame(message)
         self._encoded_message_cache[id(message)] = message, raw
         return raw
 
     def _random_link_delay_s(self) -> float:
-        return self._apply_delay_faults(MIN_DELAY_S + JITTER_S * self._random.random())
+        return self._apply_delay_faults(
+            MIN_MESSAGE_DELAY_S + JITTER_S * self._random.random()
+        )
 
     def _apply_delay_faults(self, delay_s: float) -> float:
         if self.extra_delay_s:
@@ -423,25 +447,29 @@ class NetworkPort:
     """A running host's connection to the network; a restart creates a new one."""
 
     def __init__(
-        self, name: str, wire: SimulatedNetwork, history: History, context: Context
+        self,
+        name: str,
+        wire: SimulatedNetwork,
+        history: SimulationHistory,
+        context: Context,
     ) -> None:
         self.name = name
-        self.context = context
+        self.callback_context = context
         """The contextvars context in which this host handles incoming messages. The
         event loop uses the context to identify the host.
         """
-        self.deliver_in_host_context = partial(context.run, self.deliver)  # type: ignore[call-arg]
-        self.address = host_address(name)
-        self.links: dict[str, NetworkPort] = {}
+        self.receive_in_host_context = partial(context.run, self.receive_message)  # type: ignore[call-arg]
+        self.address = host_signer_address(name)
+        self.connected_ports_by_host: dict[str, NetworkPort] = {}
         self.dialled_hosts: dict[str, None] = {}
         self.address_book = AddressBook()
-        self.inbox: Inbox | None = None
-        self.observer: MessageObserver | None = None
+        self.inbox: PeerEventHandler | None = None
+        self.message_observer: MessageObserver | None = None
         self.message_tamperer: MessageTamperer | None = None
         self.fuzzer: TrafficInterceptor | None = None
         self.claimed_peer_heights: dict[Address, int] = {}
         """The height that each connected peer claims."""
-        self._admission = PeerAdmission((), is_open=True)
+        self._peer_admission = PeerAdmission((), is_open=True)
         self._network = wire
         self._history = history
 
@@ -451,30 +479,35 @@ class NetworkPort:
         """Send a message to every connected host that has the key of `peer`."""
         if self.inbox is None:
             return
-        if self.observer:
-            self.observer.on_sent(message)
+        if self.message_observer:
+            self.message_observer.on_sent(message)
         self._history.log_event(
             self.name, f"-> {host_name(peer)} {describe_message(message)}"
         )
-        self._send_with_tampering(self.connected_hosts_with_key(peer), message)
+        self._send_with_tampering(self.connected_ports_for_peer(peer), message)
 
     def broadcast(self, message: WireMessage) -> None:
         """Send a message to every connected host."""
         if self.inbox is None:
             return
-        if self.observer:
-            self.observer.on_sent(message)
+        if self.message_observer:
+            self.message_observer.on_sent(message)
         self._history.log_event(self.name, f"-> all {describe_message(message)}")
         if self._network.on_broadcast:
             self._network.on_broadcast(self.name, message)
-        self._send_with_tampering(list(self.links.values()), message)
+        self._send_with_tampering(list(self.connected_ports_by_host.values()), message)
 
     def peers(self) -> list[PeerInfo]:
         """Return the connected peers, with one entry per validator address."""
         if self._network.ip_reachability is not None:
-            info, links = self._network.ip_reachability.peer_info, self.links.values()
+            info, links = (
+                self._network.ip_reachability.peer_info,
+                self.connected_ports_by_host.values(),
+            )
             return list({port.address: info(self, port) for port in links}.values())
-        addresses = dict.fromkeys(port.address for port in self.links.values())
+        addresses = dict.fromkeys(
+            port.address for port in self.connected_ports_by_host.values()
+        )
         rtt_ms = self._network.round_trip_ms
         return [
             PeerInfo(
@@ -494,23 +527,30 @@ class NetworkPort:
 
     def set_allowed_validators(self, validators: Sequence[Address]) -> None:
         """Log the new validator set. Simulations accept connections from any host."""
-        self._admission.set_members(validators)
+        self._peer_admission.set_members(validators)
         names = "".join(host_name(validator) for validator in validators)
         self._history.log_event(self.name, f"validators {names}")
 
     # --- called by SimulatedNetwork ---
 
-    def connected_hosts_with_key(self, peer: Address) -> list["NetworkPort"]:
+    def connected_ports_for_peer(self, peer: Address) -> list["NetworkPort"]:
         """Return the connected hosts that have the key of `peer`."""
-        return [port for port in self.links.values() if port.address == peer]
+        return [
+            port
+            for port in self.connected_ports_by_host.values()
+            if port.address == peer
+        ]
 
-    def has_banned(self, peer: Address) -> bool:
+    def has_banned_peer(self, peer: Address) -> bool:
         """Return whether this host currently refuses connections with `peer`."""
-        return self._admission.ban_remaining_ms(peer, self._history.now_ms()) > 0
+        return self._peer_admission.ban_remaining_ms(peer, self._history.now_ms()) > 0
 
     def reject_malformed_frame(self, source: "NetworkPort", reason: str) -> None:
         """Penalize and disconnect the sender of a malformed frame."""
-        if self.inbox is not None and self.links.get(source.name) is source:
+        if (
+            self.inbox is not None
+            and self.connected_ports_by_host.get(source.name) is source
+        ):
             self._penalize_peer(source.address, INVALID_FRAME_PENALTY, reason)
             if source.address not in self._network.ban_exempt_peers:
                 self._network.disconnect(self, source.address, RECONNECT_DELAY_S)
@@ -518,30 +558,35 @@ class NetworkPort:
     def _penalize_peer(self, peer: Address, points: int, reason: str) -> None:
         history = self._history
         history.log_event(self.name, f"blames {host_name(peer)}: {reason}")
-        history.penalties.append(PeerPenaltyRecord(self.name, host_name(peer), reason))
+        history.peer_penalties.append(
+            PeerPenaltyRecord(self.name, host_name(peer), reason)
+        )
         if self.inbox is None or peer in self._network.ban_exempt_peers:
             return
-        if self._admission.penalize(peer, points, history.now_ms()):
+        if self._peer_admission.penalize(peer, points, history.now_ms()):
             history.log_event(self.name, f"bans {host_name(peer)}")
             self._network.disconnect(
                 self, peer, BAN_DURATION_MS / 1000 + RECONNECT_DELAY_S
             )
 
-    def deliver(self, source: "NetworkPort", message: WireMessage) -> None:
+    def receive_message(self, source: "NetworkPort", message: WireMessage) -> None:
         """Deliver the message if both ends are still connected."""
-        if self.inbox is None or self.links.get(source.name) is not source:
+        if (
+            self.inbox is None
+            or self.connected_ports_by_host.get(source.name) is not source
+        ):
             return
-        if self.observer and isinstance(message, ProposalMessage):
-            self.observer.on_proposal(message)
+        if self.message_observer and isinstance(message, ProposalMessage):
+            self.message_observer.on_proposal(message)
         if self.message_tamperer:
             self.message_tamperer.incoming(source.address, message)
         peer = source.address
         if self.fuzzer:
             for target, outgoing in self.fuzzer.messages_to_forward(peer, message):
-                self.send_untampered(self.connected_hosts_with_key(target), outgoing)
-            if (screened := self.fuzzer.strip_own_signatures(message)) is None:
+                self.send_untampered(self.connected_ports_for_peer(target), outgoing)
+            if (stripped := self.fuzzer.strip_own_signatures(message)) is None:
                 return
-            message = screened
+            message = stripped
         known_height = self.claimed_peer_heights.get(peer, 0)
         self.claimed_peer_heights[peer] = frames.peer_claimed_height(
             known_height, peer, message
@@ -550,13 +595,19 @@ class NetworkPort:
 
     def notify_connected(self, other: "NetworkPort") -> None:
         """Notify the node of a new connection, if that connection still exists."""
-        if self.inbox is not None and self.links.get(other.name) is other:
+        if (
+            self.inbox is not None
+            and self.connected_ports_by_host.get(other.name) is other
+        ):
             self.inbox.on_connected(other.address)
 
     def drop_connection(self, other: "NetworkPort") -> None:
         """Drop the connection to `other`, and notify the node when it next runs."""
-        if self.links.pop(other.name, None) and self.inbox is not None:
-            self._network.notify_disconnect(self, other.address)
+        if (
+            self.connected_ports_by_host.pop(other.name, None)
+            and self.inbox is not None
+        ):
+            self._network.notify_host_of_disconnect(self, other.address)
 
     def on_connection_broken(self, peer: Address) -> None:
         """Notify the node that its connection to `peer` broke."""
@@ -568,7 +619,7 @@ class NetworkPort:
         self, targets: list["NetworkPort"], message: WireMessage
     ) -> None:
         """Send a message to `targets` without tampering with it."""
-        self._network.transmit(self, targets, message)
+        self._network.encode_and_deliver(self, targets, message)
 
     def _send_with_tampering(
         self, targets: list["NetworkPort"], message: WireMessage
@@ -584,12 +635,14 @@ class NetworkPort:
                 else [message]
             ):
                 for sent in (
-                    self.fuzzer.outgoing(peer, outgoing) if self.fuzzer else [outgoing]
+                    self.fuzzer.messages_to_send(peer, outgoing)
+                    if self.fuzzer
+                    else [outgoing]
                 ):
                     self.send_untampered([target], sent)
 
 
-PORT = 30301
+P2P_PORT = 30301
 
 
 class IpReachabilityModel:
@@ -605,43 +658,46 @@ class IpReachabilityModel:
         self._hosts_with_dns_name = named
         self._ip_change_counts: dict[str, int] = {}
 
-    def change_address(self, name: str) -> None:
+    def change_host_ip(self, name: str) -> None:
         """Give the host another IP address."""
         self._ip_change_counts[name] = self._ip_change_counts.get(name, 0) + 1
 
-    def listed_endpoint(self, name: str) -> str:
+    def configured_endpoint(self, name: str) -> str:
         """Return the host's endpoint in the static peer lists."""
         host = (
             f"{name.lower()}.example"
             if name in self._hosts_with_dns_name
-            else _ip(name, 0)
+            else _host_ip_after_changes(name, 0)
         )
-        return f"{host}:{PORT}"
+        return f"{host}:{P2P_PORT}"
 
-    def ip(self, name: str) -> str:
+    def current_host_ip(self, name: str) -> str:
         """Return the host's current IP address."""
-        return _ip(name, self._ip_change_counts.get(name, 0))
+        return _host_ip_after_changes(name, self._ip_change_counts.get(name, 0))
 
-    def knows_address(self, one: "NetworkPort", other: "NetworkPort") -> bool:
+    def can_dial(self, one: "NetworkPort", other: "NetworkPort") -> bool:
         """Return whether the host `one` knows a current address of the host `other`."""
-        record = one.address_book.get(other.address, RecordKind.PEERS)
+        record = one.address_book.get_record(other.address, RecordKind.PEER_ENDPOINTS)
         advertised = record.endpoints if record else ()
-        actual_endpoints = {f"{self.ip(other.name)}:{PORT}"}
+        actual_endpoints = {f"{self.current_host_ip(other.name)}:{P2P_PORT}"}
         if other.name in self._hosts_with_dns_name:
-            actual_endpoints.add(self.listed_endpoint(other.name))
+            actual_endpoints.add(self.configured_endpoint(other.name))
         return not actual_endpoints.isdisjoint(
-            (self.listed_endpoint(other.name), *advertised)
+            (self.configured_endpoint(other.name), *advertised)
         )
 
     def peer_info(self, one: "NetworkPort", other: "NetworkPort") -> PeerInfo:
         """Return how the host `one` sees its connection to the host `other`."""
-        ip, is_inbound = self.ip(other.name), other.name not in one.dialled_hosts
-        endpoint = ip if is_inbound else f"{ip}:{PORT}"
+        ip, is_inbound = (
+            self.current_host_ip(other.name),
+            other.name not in one.dialled_hosts,
+        )
+        endpoint = ip if is_inbound else f"{ip}:{P2P_PORT}"
         height = one.claimed_peer_heights.get(other.address, 0)
         return PeerInfo(
             other.address, endpoint, is_inbound, height, LATEST_WIRE_VERSION
         )
 
 
-def _ip(name: str, moves: int) -> str:
-    return f"10.{len(name)}.{moves}.{HOST_NAMES.index(name[0]) + 1}"
+def _host_ip_after_changes(name: str, change_count: int) -> str:
+    return f"10.{len(name)}.{change_count}.{HOST_NAMES.index(name[0]) + 1}"

@@ -4,7 +4,7 @@ There is no real waiting, and there are no threads or sockets. Callbacks run in 
 order in every run, and timers with equal deadlines fire in the order in which they were
 set. A node's clock is the loop's time with its own rate (drift) and, for the wall
 clock, its own offset. A process can be paused: its callbacks, identified by their
-context (`OWNER`), are held in order until it resumes, while time continues.
+context (`CURRENT_HOST_NAME`), are held in order until it resumes, while time continues.
 """
 
 import asyncio
@@ -20,7 +20,7 @@ from typing import TypeVar, TypeVarTuple
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
-OWNER: ContextVar[str] = ContextVar("OWNER", default="")
+CURRENT_HOST_NAME: ContextVar[str] = ContextVar("CURRENT_HOST_NAME", default="")
 """The name of the host that owns a callback; "" for the simulation itself."""
 
 START_UNIX_TIME_S = 1_800_000_000
@@ -45,7 +45,7 @@ class _ScheduledCallback(partial[object]):
 def _callback_host_name(call: partial[object]) -> str:
     """Return the name of the host that owns a callback."""
     context = getattr(call.func, "__self__", None)
-    return context.get(OWNER, "") if isinstance(context, Context) else ""
+    return context.get(CURRENT_HOST_NAME, "") if isinstance(context, Context) else ""
 
 
 class VirtualLoop(base_events.BaseEventLoop):
@@ -82,22 +82,22 @@ class VirtualLoop(base_events.BaseEventLoop):
         """The virtual time in milliseconds since the start."""
         return int(self._now_s * 1000 + 1e-6)
 
-    def is_paused(self, owner: str) -> bool:
+    def is_host_paused(self, owner: str) -> bool:
         """Return whether the process `owner` is paused."""
         return owner in self._paused_callbacks
 
-    def pause(self, owner: str) -> None:
-        """Hold back the callbacks of the process `owner` until `resume` is called."""
+    def pause_host(self, owner: str) -> None:
+        """Hold back the callbacks of the process `owner` until `resume_host`."""
         self._paused_callbacks.setdefault(owner, [])
 
-    def resume(self, owner: str) -> None:
+    def resume_host(self, owner: str) -> None:
         """Resume a paused process, starting with its held callbacks in order."""
         self._ready.extend(self._paused_callbacks.pop(owner, []))
 
-    def resume_all(self) -> None:
+    def resume_all_hosts(self) -> None:
         """Resume every paused process."""
         for owner in list(self._paused_callbacks):
-            self.resume(owner)
+            self.resume_host(owner)
 
     def call_soon(
         self,
@@ -134,7 +134,7 @@ class VirtualLoop(base_events.BaseEventLoop):
         heapq.heappush(self._timers, (when, self._next_timer_id(), timer))
         return timer  # type: ignore[return-value]
 
-    def schedule_uncancellable(self, when: float, call: partial[object]) -> None:
+    def call_at_uncancellable(self, when: float, call: partial[object]) -> None:
         """Schedule `call` at the time `when`. This is faster than `call_at`, but the
         call cannot be cancelled.
 
@@ -193,20 +193,20 @@ class NodeClock:
 
     def __init__(self, loop: VirtualLoop, rate: float = 1.0, ahead_s: int = 0) -> None:
         self._loop = loop
-        self.rate = rate
+        self.speed_factor = rate
         self.wall_clock_offset_s = ahead_s
         """The wall clock's offset from true time, not counting drift."""
 
     def monotonic_ms(self) -> int:
         """Return the monotonic time, which drifts but never jumps."""
-        return int(self._loop._now_s * 1000 * self.rate + 1e-6)
+        return int(self._loop._now_s * 1000 * self.speed_factor + 1e-6)
 
     def wall_s(self) -> int:
         """Return the Unix time, which drifts and may jump."""
         return (
             START_UNIX_TIME_S
             + self.wall_clock_offset_s
-            + int(self._loop.time() * self.rate + 1e-9)
+            + int(self._loop.time() * self.speed_factor + 1e-9)
         )
 
 
@@ -214,12 +214,12 @@ class SimulatedWorker:
     """A simulated worker thread (`node.driver.ports.BlockingWorkRunner`).
 
     Jobs run one at a time. Each job waits for a simulated latency and then runs
-    instantly. When the host crashes, `cancel_all` is called and no more jobs run.
+    instantly. When the host crashes, `cancel_all_jobs` is called and no more jobs run.
     """
 
     def __init__(self, loop: VirtualLoop, latency_s: Callable[[], float]) -> None:
         self._loop = loop
-        self._latency_s = latency_s
+        self._sample_latency_s = latency_s
         self._lock = asyncio.Lock()
         self._is_cancelled = False
         self.last_job_duration_s: Callable[[], float] = float
@@ -227,17 +227,17 @@ class SimulatedWorker:
 
     def __call__(self, work: Callable[[], T]) -> Awaitable[T]:
         """Queue `work` and return an awaitable for its result."""
-        return self._run(work)
+        return self._run_job(work)
 
-    def cancel_all(self) -> None:
+    def cancel_all_jobs(self) -> None:
         """Cancel all queued and future jobs."""
         self._is_cancelled = True
 
-    async def _run(self, work: Callable[[], T]) -> T:
+    async def _run_job(self, work: Callable[[], T]) -> T:
         self._check_cancelled()
         await self._lock.acquire()
         try:
-            if wait_s := self._latency_s():
+            if wait_s := self._sample_latency_s():
                 await self._sleep(wait_s)
             self._check_cancelled()
             try:
@@ -250,15 +250,15 @@ class SimulatedWorker:
             self._lock.release()
 
     def _sleep(self, seconds: float) -> asyncio.Future[None]:
-        passed = self._loop.create_future()
-        self._loop.call_later(seconds, _resolve_future, passed)
-        return passed
+        future = self._loop.create_future()
+        self._loop.call_later(seconds, _resolve_future, future)
+        return future
 
     def _check_cancelled(self) -> None:
         if self._is_cancelled:
             raise asyncio.CancelledError
 
 
-def _resolve_future(passed: asyncio.Future[None]) -> None:
-    if not passed.done():
-        passed.set_result(None)
+def _resolve_future(future: asyncio.Future[None]) -> None:
+    if not future.done():
+        future.set_result(None)

@@ -17,7 +17,7 @@ from chandlery.bench.analysis.advice import (
     advise,
 )
 from chandlery.bench.analysis.run import analyse_run
-from chandlery.bench.report.summary import advice_for_run, opening_summary
+from chandlery.bench.report.summary import opening_summary, recommend_targets
 from chandlery.bench.results.folder import TRIAL_FILE, read_json, write_json
 from tests.bench.made_run import add_target, descriptor, make_run
 from tests.common.wording import mentions
@@ -53,8 +53,8 @@ RUNS = st.lists(SHOPS, min_size=1, max_size=5).map(
 
 def named(advice: Advice) -> set[str]:
     return {
-        *advice.for_trusted_operator.winner_names,
-        *advice.for_shared_control.winner_names,
+        *advice.best_if_operator_trusted.winner_names,
+        *advice.best_if_operator_untrusted.winner_names,
     }
 
 
@@ -80,11 +80,11 @@ def test_advice_never_recommends_a_disqualified_target(
     assert named(advice) <= fit
     assert bool(named(advice)) is bool(fit)
     safe = {one.name for one in run if one.tolerates_byzantine}
-    assert {*advice.for_shared_control.winner_names} <= safe
+    assert {*advice.best_if_operator_untrusted.winner_names} <= safe
     if advice.kind is AdviceKind.NONE_HELD:
-        assert {one.disqualification for one in run} == {Disqualification.MISSED}
+        assert {one.disqualification for one in run} == {Disqualification.MISSED_SLO}
     if advice.kind in (AdviceKind.NO_CHAIN, AdviceKind.BY_TRUST):
-        assert not {*advice.for_trusted_operator.winner_names} & safe
+        assert not {*advice.best_if_operator_trusted.winner_names} & safe
 
 
 @pytest.mark.parametrize(("wait_ms", "untold"), [(1.0, ("server",)), (100.0, ())])
@@ -97,7 +97,7 @@ def test_nothing_is_recommended_if_the_fastest_target_has_no_valid_fault_trial(
     copies = TargetSummary(
         "copies",
         False,
-        failure_severity=FailureSeverity.TURNS_AWAY,
+        failure_severity=FailureSeverity.LOSES_BUYERS,
         latencies_ms=(10.0,),
     )
     advice = advise([server, copies])
@@ -116,11 +116,11 @@ def test_no_target_is_recommended_if_the_only_fault_injection_trial_is_invalid(
     calm = {"repetition": 2, "with_fault": False}
     add_target(run, descriptor("central", "single", ["server"]), 10.0, 0.0, 2, calm)
     (run.trial_folder("single", 2) / "events.jsonl").unlink()
-    assert advice_for_run(analyse_run(run)).kind is not AdviceKind.UNTOLD
+    assert recommend_targets(analyse_run(run)).kind is not AdviceKind.UNTOLD
     facts = read_json(first / TRIAL_FILE)
     facts["load"]["dropped"] = 10_000
     write_json(first / TRIAL_FILE, facts)
     result = analyse_run(run)
-    advice = advice_for_run(result)
+    advice = recommend_targets(result)
     assert (advice.kind, advice.unmeasured_targets) == (AdviceKind.UNTOLD, ("single",))
     assert mentions(opening_summary(result)[0], "valid trials of single")

@@ -10,9 +10,9 @@ from chandlery.bench.analysis.cost import (
     CostResult,
     Prices,
     ResourceUsage,
-    TargetDemand,
-    compute_demand,
+    TargetResourceDemand,
     compute_order_cost,
+    compute_resource_demand,
     cost_as_json,
     cost_report_blocks,
     format_costs,
@@ -40,7 +40,7 @@ def usage(role: str, seconds: float, cpu_s: float, **more: float) -> ResourceUsa
     )
 
 
-def demand() -> TargetDemand:
+def demand() -> TargetResourceDemand:
     """Return the demand of 100 orders in 20 s: 5 ms each on the web server, and 20 ms
     each on a database that idles at a tenth of a core.
     """
@@ -49,7 +49,7 @@ def demand() -> TargetDemand:
         "db": usage("database", 20.0, 4.0, written=2e6, sent=1e6, fsyncs=150),
     }
     rest = {"app1": usage("web", 10.0, 0.0), "db": usage("database", 10.0, 1.0)}
-    found = compute_demand(loaded, rest, 100)
+    found = compute_resource_demand(loaded, rest, 100)
     assert found is not None
     return found
 
@@ -71,10 +71,10 @@ def test_unmeasured_counters_are_none_instead_of_zero() -> None:
     before = sample(1, cpu_seconds=0.0, write_bytes=0, fsyncs=None)
     found = usage_between(before, sample(2, cpu_seconds=1.0, write_bytes=0, fsyncs=5))
     assert (found["a"].sent_bytes, found["a"].fsyncs) == (None, None)
-    charged = compute_demand(found, found, 10)
+    charged = compute_resource_demand(found, found, 10)
     assert charged is not None
-    assert charged.total("sent_bytes_per_order") is None
-    assert charged.total("cpu_s_per_order") == pytest.approx(0.1)
+    assert charged.sum_over_components("sent_bytes_per_order") is None
+    assert charged.sum_over_components("cpu_s_per_order") == pytest.approx(0.1)
 
 
 def test_cpu_demand_per_order_excludes_idle_cpu_use() -> None:
@@ -88,7 +88,7 @@ def test_cpu_demand_per_order_excludes_idle_cpu_use() -> None:
 
 
 def test_resource_demand_per_order_is_none_without_completed_orders() -> None:
-    assert compute_demand({"a": usage("web", 1.0, 1.0)}, {}, 0) is None
+    assert compute_resource_demand({"a": usage("web", 1.0, 1.0)}, {}, 0) is None
 
 
 def test_order_cost_is_resource_usage_multiplied_by_the_listed_prices() -> None:
@@ -184,7 +184,7 @@ def test_cost_results_round_trip_through_their_file(tmp_path: Path) -> None:
     assert load_costs(tmp_path / COST_FILE) == (made, "the list")
 
 
-def test_cost_table_has_a_total_and_no_capacity_projection() -> None:
+def test_cost_table_shows_a_total_row_and_no_maximum_throughput_estimate() -> None:
     text = "\n".join(format_costs(result(), load_prices(None)))
     assert "at most" not in text
     assert "100 place_order" in text

@@ -5,7 +5,11 @@ import dataclasses
 import pytest
 
 from chandlery.bench.analysis.faults import CustomerImpact, customer_impacts
-from chandlery.bench.results.samples import INTERRUPTED, Attempt, Record
+from chandlery.bench.results.samples import (
+    INTERRUPTED_ERROR_TEXT,
+    OperationRecord,
+    RequestAttempt,
+)
 from chandlery.bench.workload.reading import parse_scenario
 from tests.bench import made_run
 
@@ -20,10 +24,10 @@ def step(
     outcome: str = "ok",
     operation: str = "place_order",
     visit: str = "buyer",
-) -> Record:
+) -> OperationRecord:
     """Return the record of a session with a single operation."""
     intended_ns, final_ns = int(at_s * S), int((at_s + wait_s) * S)
-    return Record(
+    return OperationRecord(
         session=int(at_s * 1000),
         step=QUICK.sessions[0].steps.index(operation),
         customer=0,
@@ -37,12 +41,12 @@ def step(
         outcome=outcome,
         order=None,
         amount=None,
-        attempts=(Attempt(intended_ns, final_ns, outcome, None),),
+        attempts=(RequestAttempt(intended_ns, final_ns, outcome, None),),
         visit=visit,
     )
 
 
-def after_one(*records: Record) -> CustomerImpact:
+def after_one(*records: OperationRecord) -> CustomerImpact:
     (found,) = customer_impacts(records, QUICK, [DEATH_S])
     return found
 
@@ -105,11 +109,11 @@ def test_buyers_blocked_by_one_fault_are_not_counted_again_for_the_next() -> Non
 
 def test_fault_impact_excludes_a_buyer_interrupted_by_the_end_of_the_run() -> None:
     record = step(11, 5, "unknown")
-    attempts = (Attempt(11 * S, 16 * S, "unknown", INTERRUPTED),)
+    attempts = (RequestAttempt(11 * S, 16 * S, "unknown", INTERRUPTED_ERROR_TEXT),)
     assert after_one(dataclasses.replace(record, attempts=attempts)).buyers == 0
 
 
-def test_session_without_a_recorded_type_counts_as_a_buyer_only_if_it_orders() -> None:
+def test_session_without_a_user_profile_is_a_buyer_only_if_it_tries_to_order() -> None:
     found = after_one(
         step(11, 10, "failed", "browse", visit=""), step(12, 10, "failed", visit="")
     )

@@ -12,22 +12,24 @@ from chandlery.bench.analysis.objective import (
     generator_stalls,
     is_generator_failure,
 )
-from chandlery.bench.results.samples import Attempt, Record
-from chandlery.bench.workload.scenario import Objective
+from chandlery.bench.results.samples import OperationRecord, RequestAttempt
+from chandlery.bench.workload.scenario import ServiceLevelObjective
 from tests.bench.made_run import record
 from tests.common.wording import mentions
 
-ASKED = Objective(success_share=0.99, order_latency_ms=3000, order_quantile=0.95)
+ASKED = ServiceLevelObjective(
+    success_share=0.99, order_latency_ms=3000, order_quantile=0.95
+)
 QUIET = [{"second": second, "lags_us": [200]} for second in range(60)]
 FULL = "ClientConnectorError: Cannot connect to host h:1 [Too many open files]"
 
 
-def orders(count: int = 100, wait_ms: float = 10.0) -> list[Record]:
+def orders(count: int = 100, wait_ms: float = 10.0) -> list[OperationRecord]:
     return [record(number, wait_ms) for number in range(count)]
 
 
-def failed(one: Record, error: str) -> Record:
-    attempt = Attempt(one.sent_ns, one.final_ns, "failed", error)
+def failed(one: OperationRecord, error: str) -> OperationRecord:
+    attempt = RequestAttempt(one.sent_ns, one.final_ns, "failed", error)
     return replace(one, outcome="failed", attempts=(attempt,))
 
 
@@ -110,9 +112,11 @@ def test_slo_verdict_is_inconclusive_without_sessions() -> None:
     assert evaluate_slo(ASKED, [], QUIET).held is None
 
 
-def unserved(number: int, error: str | None, outcome: str = "failed") -> Record:
+def unserved(
+    number: int, error: str | None, outcome: str = "failed"
+) -> OperationRecord:
     one = record(number, 10.0, outcome)
-    attempt = Attempt(one.sent_ns, one.final_ns, outcome, error)
+    attempt = RequestAttempt(one.sent_ns, one.final_ns, outcome, error)
     return replace(one, attempts=(one.attempts[0], attempt))
 
 

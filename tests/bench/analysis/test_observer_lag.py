@@ -4,7 +4,7 @@ import pytest
 
 from chandlery.bench.analysis.sweep import capacity_from_probes, judge_probe
 from chandlery.bench.analysis.trial import analyse_trial
-from chandlery.bench.analysis.validity import OBSERVER_LAG_CHECK
+from chandlery.bench.analysis.validity import OBSERVER_LAG_CHECK_NAME
 from chandlery.bench.results.history import RawTrial
 from chandlery.bench.workload.reading import find_scenario, load_scenario
 from tests.bench.made_run import ORDERS_PER_S, SCENARIO, record
@@ -34,7 +34,7 @@ def test_a_trial_is_invalid_if_over_a_tenth_of_its_receipts_were_read_late(
     trial = analyse_trial(samples(10, *histograms), SCENARIO, 1)
     assert trial.is_valid is is_valid
     for gate in (gate for gate in trial.gates if not gate.passes):
-        assert gate.name == OBSERVER_LAG_CHECK
+        assert gate.name == OBSERVER_LAG_CHECK_NAME
         assert "observer fell behind" in gate.result_sentence
 
 

@@ -2,21 +2,23 @@
 
 import dataclasses
 
-from chandlery.bench.analysis.orders import check_orders, run_checks
+from chandlery.bench.analysis.orders import check_orders, run_correctness_checks
 from chandlery.bench.results.samples import (
-    Attempt,
-    Audit,
-    Record,
+    AuditSnapshot,
+    OperationRecord,
     ReplicaState,
+    RequestAttempt,
     StoredOrder,
 )
 from tests.common.wording import mentions
 
 
-def placed(reference: str, outcome: str = "ok", amount: int | None = 200) -> Record:
+def placed(
+    reference: str, outcome: str = "ok", amount: int | None = 200
+) -> OperationRecord:
     """Return the client's record of one order."""
-    attempt = Attempt(0, 5, outcome, None)
-    return Record(
+    attempt = RequestAttempt(0, 5, outcome, None)
+    return OperationRecord(
         session=1,
         step=0,
         customer=7,
@@ -86,13 +88,13 @@ def test_audit_ignores_operations_other_than_orders() -> None:
     assert check_orders([browsing], []).passes
 
 
-def audit(**changes: object) -> Audit:
-    whole = Audit((held("a"),), held=200, stock_taken=2, stock_lowest=5)
+def audit(**changes: object) -> AuditSnapshot:
+    whole = AuditSnapshot((held("a"),), held=200, stock_taken=2, stock_lowest=5)
     return dataclasses.replace(whole, **changes)  # type: ignore[arg-type]
 
 
 def failed(**changes: object) -> list[str]:
-    _, checks = run_checks([placed("a")], audit(**changes))
+    _, checks = run_correctness_checks([placed("a")], audit(**changes))
     return [check.name for check in checks if check.passed is False]
 
 
@@ -109,7 +111,9 @@ def test_audit_fails_when_replicas_disagree() -> None:
     assert failed(witnesses=(one, same)) == []
     assert failed(witnesses=(one, same, other)) == ["all copies agree"]
     behind = ReplicaState("n3", -1, "is behind, at block 4 of 9", "")
-    _, checks = run_checks([placed("a")], audit(witnesses=(one, same, behind)))
+    _, checks = run_correctness_checks(
+        [placed("a")], audit(witnesses=(one, same, behind))
+    )
     agreeing, lagging = checks[-1].detail.split("; ")
     assert mentions(agreeing, "n1, n2", "1 order", "block 9", "0xaa")
     assert mentions(lagging, "n3", behind.position)
@@ -124,7 +128,9 @@ def test_replica_agreement_check_fails_if_no_replica_is_reachable() -> None:
 
 
 def test_money_stock_and_replica_checks_are_inconclusive_without_audit_data() -> None:
-    _, checks = run_checks([placed("a")], audit(held=None, stock_taken=None))
+    _, checks = run_correctness_checks(
+        [placed("a")], audit(held=None, stock_taken=None)
+    )
     assert [c.name for c in checks if c.passed is None] == [
         "money conserved",
         "stock matches orders",

@@ -8,11 +8,14 @@ from dataclasses import asdict
 import pytest
 
 from chandlery.bench.analysis.projection import (
-    PEAK_SESSIONS_PER_VISIT,
-    check_projections,
+    PEAK_SESSION_RATE_PER_DAILY_VISIT,
+    check_projection_accuracy,
     project_architectures,
 )
-from chandlery.bench.analysis.resources import BaselineCost, ComponentCost
+from chandlery.bench.analysis.resources import (
+    BaselineResourceUsage,
+    ComponentResourceUsage,
+)
 from chandlery.bench.analysis.run import analyse_run
 from chandlery.bench.analysis.sweep import (
     ServerLoad,
@@ -20,11 +23,15 @@ from chandlery.bench.analysis.sweep import (
     rates_with_majority_verdict,
 )
 from chandlery.bench.report.figures import run_as_json
-from chandlery.bench.report.page import publish, summary_lines
+from chandlery.bench.report.page import publish_report, summary_lines
 from chandlery.bench.report.ratios import pairwise_comparisons
-from chandlery.bench.report.scaling import projection_section, scaling_chart
-from chandlery.bench.report.summary import opening_summary, run_problems
-from chandlery.bench.results.allowance import ALLOWANCE_KEY, QUOTA_METHOD, CpuAllowance
+from chandlery.bench.report.scaling import capacity_projection_section, scaling_chart
+from chandlery.bench.report.summary import describe_run_problems, opening_summary
+from chandlery.bench.results.allowance import (
+    CPU_ALLOWANCE_KEY,
+    CPU_LIMIT_METHOD_QUOTA,
+    CpuAllowance,
+)
 from chandlery.bench.results.document import as_markdown
 from chandlery.bench.workload.scenario import SweepSettings
 from tests.bench.analysis.test_sweep import made_probe, swept
@@ -70,8 +77,10 @@ def measured(target, scenario):
         return dataclasses.replace(probe, blocks_per_s=BLOCKS_PER_S)
 
     light = use(10, 10) if "validators" in target.name else use(10)
-    parts = tuple(ComponentCost(n, r, 10 * c, 0, 0, None, None) for n, r, c in light)
-    cost = BaselineCost(10.0, 100, parts, blocks=100)
+    parts = tuple(
+        ComponentResourceUsage(n, r, 10 * c, 0, 0, None, None) for n, r, c in light
+    )
+    cost = BaselineResourceUsage(10.0, 100, parts, blocks=100)
     probes = swept(scenario, measure)
     return dataclasses.replace(
         target,
@@ -85,7 +94,9 @@ def measured(target, scenario):
 def result(tmp_path_factory):
     run = make_series(tmp_path_factory.mktemp("run"), {n: [5.0] for n in SETUPS})
     manifest = json.loads((run.path / "manifest.json").read_text())
-    manifest[ALLOWANCE_KEY] = asdict(CpuAllowance(QUOTA_METHOD, CORES, 0.6, ""))
+    manifest[CPU_ALLOWANCE_KEY] = asdict(
+        CpuAllowance(CPU_LIMIT_METHOD_QUOTA, CORES, 0.6, "")
+    )
     (run.path / "manifest.json").write_text(json.dumps(manifest))
     made = analyse_run(run)
     search = SweepSettings(40, resolution=1.02, probes_max=20)
@@ -95,7 +106,7 @@ def result(tmp_path_factory):
 
 
 def test_throughput_of_larger_setups_is_projected_from_the_smallest_setup(result):
-    found = {one.target: one for one in check_projections(result)}
+    found = {one.target: one for one in check_projection_accuracy(result)}
     assert {name: one.fitted_on for name, one in found.items()} == {
         "horizontal-web-2": "horizontal-web-1",
         "horizontal-web-4": "horizontal-web-1",
@@ -103,14 +114,14 @@ def test_throughput_of_larger_setups_is_projected_from_the_smallest_setup(result
     }
     projected = [one.projected_orders_per_s for one in found.values()]
     assert projected == pytest.approx([95, 120, 96], rel=0.01)
-    assert all(abs(one.error) < 0.02 for one in found.values())
+    assert all(abs(one.relative_error) < 0.02 for one in found.values())
 
 
 def test_the_projection_adds_web_servers_until_the_database_is_saturated(result):
     shop, four, seven = project_architectures(result, CORES)
     assert shop.servers == {100_000: 3, 1_000_000: 3, 10_000_000: 5}
     assert shop.bottleneck == "database"
-    peak_orders_per_s = shop.visits_per_day_max * PEAK_SESSIONS_PER_VISIT / 2
+    peak_orders_per_s = shop.visits_per_day_max * PEAK_SESSION_RATE_PER_DAILY_VISIT / 2
     assert peak_orders_per_s == pytest.approx(120, rel=0.01)
     assert (four.servers[10_000_000], seven.servers[10_000_000]) == (4, None)
 
@@ -122,7 +133,7 @@ def test_throughput_is_not_projected_between_chains_with_different_software(
     four, seven = result.targets[-2:]
     other = dataclasses.replace(seven if "7" in name else four, name=name)
     mixed = dataclasses.replace(result, targets=[four, other])
-    assert not [*check_projections(mixed)]
+    assert not [*check_projection_accuracy(mixed)]
     assert [one.target for one in project_architectures(mixed, CORES)] == [
         four.name,
         name,
@@ -158,11 +169,11 @@ def test_the_readme_shows_the_chart_of_a_stored_scaling_run(
 ):
     shutil.copytree(republish.RESULTS_DIR / "standard", tmp_path / "standard")
     monkeypatch.setattr(republish, "RESULTS_DIR", tmp_path)
-    readme = republish.ROOT / "README.md"
+    readme = republish.REPOSITORY_ROOT / "README.md"
     assert (
         "scaling.svg" not in republish.render_pages(republish.published_runs())[readme]
     )
-    publish(result, tmp_path / "scaling")
+    publish_report(result, tmp_path / "scaling")
     pages = republish.render_pages(republish.published_runs())
     assert "](docs/results/scaling/scaling.svg)" in pages[readme]
     assert f"2 `{result.targets[1].name}`" in pages[readme]
@@ -172,18 +183,20 @@ def test_the_readme_shows_the_chart_of_a_stored_scaling_run(
 def test_report_marks_projected_throughput_as_such_and_gives_prediction_errors(
     result, tmp_path
 ):
-    text = as_markdown([projection_section(result)])
+    text = as_markdown([capacity_projection_section(result)])
     assert "is a projection" in text
     assert "For 3 setups that it was not fitted on" in text
     assert len(run_as_json(result)["projection"]["errors"]) == 3
-    publish(result, tmp_path)
+    publish_report(result, tmp_path)
     assert "Throughput against servers" in (tmp_path / "scaling.svg").read_text()
 
 
 def test_targets_are_ranked_by_throughput_only_under_equal_cpu_limits(result):
     assert "horizontal-web-4 had the highest throughput" in opening_summary(result)[1]
     assert "on 6 servers of 0.2 core" in opening_summary(result)[1]
-    manifest = result.manifest | {ALLOWANCE_KEY: asdict(CpuAllowance(reason="no root"))}
+    manifest = result.manifest | {
+        CPU_ALLOWANCE_KEY: asdict(CpuAllowance(reason="no root"))
+    }
     shared = dataclasses.replace(result, manifest=manifest)
     assert "highest throughput" not in opening_summary(shared)[1]
     assert any("not ranked" in line for line in summary_lines(shared))
@@ -194,7 +207,7 @@ def test_aborted_load_sweep_makes_the_run_invalid(result):
     aborted = dataclasses.replace(result, targets=[first, *result.targets[1:]])
     assert (result.is_valid, aborted.is_valid) == (True, False)
     assert run_as_json(aborted)["targets"][0]["throughput"][-1]["orders_per_s"] is None
-    assert any("was aborted" in line for line in run_problems(aborted))
+    assert any("was aborted" in line for line in describe_run_problems(aborted))
 
 
 @pytest.mark.parametrize(("cores_used", "is_compared"), [(0.9, True), (1.2, False)])

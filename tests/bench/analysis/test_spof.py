@@ -12,35 +12,39 @@ from chandlery.bench.analysis.spof import (
     SPOF_FILE,
     BrowserImpact,
     FaultResult,
-    Impact,
+    OperationImpact,
     OperationVerdict,
     SpofMatrix,
     TimeSpan,
     baseline_action_times_s,
     baseline_p99s_ms,
     browser_impact,
-    count_duplicated_and_lost,
-    format_matrix,
-    load_matrices,
+    count_duplicated_and_lost_orders,
+    format_spof_matrix,
+    load_spof_matrices,
     operation_verdict,
     recovery_time_s,
-    save_matrices,
+    save_spof_matrices,
     spof_report_blocks,
     with_data_loss_verdict,
 )
 from chandlery.bench.commands.spof import add_operation_verdicts
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.document import as_html
-from chandlery.bench.results.samples import Attempt, BrowserAction, Record
+from chandlery.bench.results.samples import (
+    BrowserAction,
+    OperationRecord,
+    RequestAttempt,
+)
 from tests.common.wording import mentions
 
 
-def verdict(word: Impact, outage_s: float = 0.0) -> OperationVerdict:
+def verdict(word: OperationImpact, outage_s: float = 0.0) -> OperationVerdict:
     return OperationVerdict(word, 100, 90, 12.5, outage_s, outage_s, outage_s)
 
 
 def cell(
-    component: str, browse: Impact, order: Impact, fault: str = "kill"
+    component: str, browse: OperationImpact, order: OperationImpact, fault: str = "kill"
 ) -> FaultResult:
     return FaultResult(
         component,
@@ -67,29 +71,33 @@ def matrix(*cells: FaultResult) -> SpofMatrix:
 
 
 def test_spof_matrix_round_trips_through_its_file(tmp_path: Path) -> None:
-    plain = cell("db1", Impact.WORKS, Impact.LOSES)
+    plain = cell("db1", OperationImpact.WORKS, OperationImpact.LOSES_DATA)
     lossy = replace(plain, office="primary", lost=("ab",))
     made = matrix(
         lossy, FaultResult("db2", "database", "", "delay", not_run="no relay")
     )
-    save_matrices(tmp_path / SPOF_FILE, [made])
-    assert load_matrices(tmp_path / SPOF_FILE) == [made]
+    save_spof_matrices(tmp_path / SPOF_FILE, [made])
+    assert load_spof_matrices(tmp_path / SPOF_FILE) == [made]
 
 
 def test_component_is_a_spof_only_if_its_fault_stops_service_or_loses_data() -> None:
     made = matrix(
-        cell("balancer", Impact.STOPS, Impact.STOPS),
-        cell("app1", Impact.WORKS, Impact.WORKS),
-        cell("db1", Impact.WORKS, Impact.DEGRADED),
-        cell("db1", Impact.WORKS, Impact.LOSES, "pause"),
+        cell("balancer", OperationImpact.STOPS, OperationImpact.STOPS),
+        cell("app1", OperationImpact.WORKS, OperationImpact.WORKS),
+        cell("db1", OperationImpact.WORKS, OperationImpact.DEGRADED),
+        cell("db1", OperationImpact.WORKS, OperationImpact.LOSES_DATA, "pause"),
     )
     assert made.single_points_of_failure == ["balancer", "db1"]
-    text = "\n".join(format_matrix(made))
+    text = "\n".join(format_spof_matrix(made))
     assert mentions(text, "2 single points", "3 components", "balancer and db1")
 
 
 def test_spof_table_shows_the_outage_duration_of_a_degraded_operation() -> None:
-    text = "\n".join(format_matrix(matrix(cell("db1", Impact.WORKS, Impact.DEGRADED))))
+    text = "\n".join(
+        format_spof_matrix(
+            matrix(cell("db1", OperationImpact.WORKS, OperationImpact.DEGRADED))
+        )
+    )
     assert "degraded (19.3 s)" in text
     assert mentions(text, "no single point", "1 component")
 
@@ -98,11 +106,13 @@ def test_spof_table_shows_the_fault_impact_measured_in_a_browser(
     tmp_path: Path,
 ) -> None:
     seen = BrowserImpact({"buy": 2.31, "look": 0.0}, 1, 0)
-    killed = replace(cell("node1", Impact.WORKS, Impact.WORKS), seen=seen)
+    killed = replace(
+        cell("node1", OperationImpact.WORKS, OperationImpact.WORKS), seen=seen
+    )
     made = replace(matrix(killed), page_usual_s={"buy": 0.8, "look": 0.2})
-    save_matrices(tmp_path / SPOF_FILE, [made])
-    assert load_matrices(tmp_path / SPOF_FILE) == [made]
-    title, row, *rest = format_matrix(made)[1:]
+    save_spof_matrices(tmp_path / SPOF_FILE, [made])
+    assert load_spof_matrices(tmp_path / SPOF_FILE) == [made]
+    title, row, *rest = format_spof_matrix(made)[1:]
     assert title.split("  ")[-4:] == [
         "no buying",
         "no looking",
@@ -117,36 +127,40 @@ def test_spof_table_shows_the_fault_impact_measured_in_a_browser(
         killed, seen=replace(seen, orders_doubled=1)
     ).has_lost_or_duplicated_orders
     assert "buying" not in "\n".join(
-        format_matrix(matrix(cell("a", *2 * (Impact.WORKS,))))
+        format_spof_matrix(matrix(cell("a", *2 * (OperationImpact.WORKS,))))
     )
 
 
 def test_skipped_fault_is_listed_with_the_reason_it_was_not_run() -> None:
     text = "\n".join(
-        format_matrix(
+        format_spof_matrix(
             matrix(FaultResult("db1", "database", "", "delay", not_run="why"))
         )
     )
     assert mentions(text, "no fault was run")
     assert not mentions(text, "no single point")
     ran = matrix(
-        cell("db1", Impact.WORKS, Impact.WORKS),
+        cell("db1", OperationImpact.WORKS, OperationImpact.WORKS),
         FaultResult("db1", "database", "", "delay", not_run="it takes a relay"),
     )
     assert mentions(
-        "\n".join(format_matrix(ran)), "not run", "delay of db1", "it takes a relay"
+        "\n".join(format_spof_matrix(ran)),
+        "not run",
+        "delay of db1",
+        "it takes a relay",
     )
 
 
 def test_spof_table_says_why_a_target_could_not_be_benchmarked() -> None:
     made = SpofMatrix("cdn", "", (), (), "no nginx")
-    assert format_matrix(made) == ["cdn", "  not measured: no nginx"]
+    assert format_spof_matrix(made) == ["cdn", "  not measured: no nginx"]
 
 
 def test_report_shows_the_spof_table_stored_in_the_run_folder(tmp_path: Path) -> None:
     assert as_html(spof_report_blocks(tmp_path)) == ""
-    save_matrices(
-        tmp_path / SPOF_FILE, [matrix(cell("<db>", Impact.WORKS, Impact.DEGRADED))]
+    save_spof_matrices(
+        tmp_path / SPOF_FILE,
+        [matrix(cell("<db>", OperationImpact.WORKS, OperationImpact.DEGRADED))],
     )
     html = as_html(spof_report_blocks(tmp_path))
     assert "&lt;db&gt;" in html
@@ -157,19 +171,19 @@ def test_report_shows_the_spof_table_stored_in_the_run_folder(tmp_path: Path) ->
 def test_loading_a_malformed_spof_results_file_raises_an_error(tmp_path: Path) -> None:
     (tmp_path / SPOF_FILE).write_text('{"targets": [{"cells": 1}]}')
     with pytest.raises(BenchError, match="not a matrix"):
-        load_matrices(tmp_path / SPOF_FILE)
+        load_spof_matrices(tmp_path / SPOF_FILE)
 
 
 SPAN = TimeSpan(10.0, 40.0)
 USUAL_MS = 20.0
 
 
-def request(at_s: float, took_ms: float = 10.0, outcome: str = "ok") -> Record:
+def request(at_s: float, took_ms: float = 10.0, outcome: str = "ok") -> OperationRecord:
     """Return a browse operation with a single request."""
     sent_ns = int(at_s * 1e9)
     ended_ns = sent_ns + int(took_ms * 1e6)
-    attempt = Attempt(sent_ns, ended_ns, outcome, None)
-    return Record(
+    attempt = RequestAttempt(sent_ns, ended_ns, outcome, None)
+    return OperationRecord(
         session=0,
         step=0,
         customer=0,
@@ -187,36 +201,40 @@ def request(at_s: float, took_ms: float = 10.0, outcome: str = "ok") -> Record:
     )
 
 
-def every(seconds: float, start_s: float, end_s: float, **how: object) -> list[Record]:
+def every(
+    seconds: float, start_s: float, end_s: float, **how: object
+) -> list[OperationRecord]:
     count = round((end_s - start_s) / seconds)
     return [request(start_s + n * seconds, **how) for n in range(count)]  # type: ignore[arg-type]
 
 
-def word(records: Iterable[Record]) -> Impact:
+def word(records: Iterable[OperationRecord]) -> OperationImpact:
     return operation_verdict(list(records), "browse", SPAN, USUAL_MS).word
 
 
 def test_operation_is_rated_working_when_all_requests_succeed() -> None:
-    assert word(every(0.1, 0, 60)) is Impact.WORKS
+    assert word(every(0.1, 0, 60)) is OperationImpact.WORKS
 
 
-def test_operation_is_rated_degraded_if_4_of_300_requests_fail_but_not_if_1() -> None:
+def test_operation_is_degraded_if_4_of_300_requests_fail_but_not_if_1_fails() -> None:
     records = every(0.1, 10, 40)
     records[50] = request(15.0, outcome="failed")
-    assert word(records) is Impact.WORKS
+    assert word(records) is OperationImpact.WORKS
     records[51] = records[52] = records[53] = request(15.2, outcome="failed")
-    assert word(records) is Impact.DEGRADED
+    assert word(records) is OperationImpact.DEGRADED
 
 
 def test_fast_operation_is_rated_degraded_if_a_fault_slows_it_beyond_250_ms() -> None:
-    assert word(every(0.5, 10, 40, took_ms=240.0)) is Impact.WORKS
-    assert word(every(0.5, 10, 40, took_ms=260.0)) is Impact.DEGRADED
+    assert word(every(0.5, 10, 40, took_ms=240.0)) is OperationImpact.WORKS
+    assert word(every(0.5, 10, 40, took_ms=260.0)) is OperationImpact.DEGRADED
 
 
 def test_slow_operation_is_rated_degraded_above_twice_its_baseline_latency() -> None:
     slow = every(0.5, 10, 40, took_ms=1500.0)
-    assert operation_verdict(slow, "browse", SPAN, 800.0).word is Impact.WORKS
-    assert operation_verdict(slow, "browse", SPAN, 700.0).word is Impact.DEGRADED
+    assert operation_verdict(slow, "browse", SPAN, 800.0).word is OperationImpact.WORKS
+    assert (
+        operation_verdict(slow, "browse", SPAN, 700.0).word is OperationImpact.DEGRADED
+    )
 
 
 def test_operation_that_recovers_during_the_fault_is_rated_degraded() -> None:
@@ -226,37 +244,37 @@ def test_operation_that_recovers_during_the_fault_is_rated_degraded() -> None:
         *every(0.1, 29, 60),
     ]
     verdict = operation_verdict(records, "browse", SPAN, USUAL_MS)
-    assert verdict.word is Impact.DEGRADED
+    assert verdict.word is OperationImpact.DEGRADED
     assert 18.9 < verdict.outage_s < 19.2
 
 
 def test_operation_that_fails_until_the_fault_ends_is_rated_stopped() -> None:
     records = [*every(0.1, 0, 25), *every(0.1, 25, 40, outcome="unknown")]
-    assert word(records) is Impact.STOPS
+    assert word(records) is OperationImpact.STOPS
 
 
 def test_one_failed_request_is_not_enough_to_rate_an_operation_stopped() -> None:
     # The last third has no requests, then one failed request, then two.
     records = every(1, 10, 30)
-    assert word(records) is Impact.WORKS
+    assert word(records) is OperationImpact.WORKS
     records.append(request(35.0, outcome="failed"))
-    assert word(records) is Impact.DEGRADED
+    assert word(records) is OperationImpact.DEGRADED
     records.append(request(36.0, outcome="failed"))
-    assert word(records) is Impact.STOPS
+    assert word(records) is OperationImpact.STOPS
 
 
 def test_operation_is_rated_stopped_when_a_stall_prevents_further_requests() -> None:
     # Clients that cannot buy have nothing to track, so only a few failed requests
     # remain.
     records = [*every(0.1, 10, 11), *every(0.5, 11, 14, outcome="failed")]
-    assert word(records) is Impact.STOPS
+    assert word(records) is OperationImpact.STOPS
 
 
 def test_operation_that_hangs_until_the_fault_ends_is_rated_stopped() -> None:
     # While the component is paused, every request hangs until it resumes.
     hanging = [request(at_s, (40.5 - at_s) * 1000) for at_s in range(10, 40)]
     verdict = operation_verdict(hanging, "browse", SPAN, USUAL_MS)
-    assert (verdict.word, verdict.ok) == (Impact.STOPS, 0)
+    assert (verdict.word, verdict.ok) == (OperationImpact.STOPS, 0)
     assert verdict.outage_s == 30.0
 
 
@@ -266,36 +284,38 @@ def test_outage_duration_excludes_failures_caused_by_the_next_fault() -> None:
         *every(0.1, 43, 50),
         *every(0.1, 50, 60, outcome="failed"),
     ]
-    watched = replace(cell("db1", Impact.WORKS, Impact.WORKS), watched_to_s=46.0)
+    watched = replace(
+        cell("db1", OperationImpact.WORKS, OperationImpact.WORKS), watched_to_s=46.0
+    )
     found = add_operation_verdicts(
         watched, records, ["browse"], {"browse": USUAL_MS}
     ).operations
     verdict = found["browse"]
-    assert verdict.word is Impact.STOPS
+    assert verdict.word is OperationImpact.STOPS
     figures = verdict.outage_s, verdict.last_affected_s, verdict.longest_stall_s
     assert figures == pytest.approx((33, 33, 33), abs=0.2)
 
 
 def test_slow_requests_just_before_a_fault_ends_do_not_count_as_degradation() -> None:
     records = [*every(0.1, 10, 39.7), *every(0.1, 39.8, 40, took_ms=500.0)]
-    assert word(records) is Impact.WORKS
+    assert word(records) is OperationImpact.WORKS
 
 
 def test_operation_without_requests_during_the_fault_has_no_verdict() -> None:
-    assert word(every(0.1, 0, 10)) is Impact.NOT_ASKED
+    assert word(every(0.1, 0, 10)) is OperationImpact.NO_REQUESTS
 
 
 def test_gap_between_requests_is_not_an_outage() -> None:
     records = [*every(0.1, 10, 20), *every(0.1, 30, 40)]
     verdict = operation_verdict(records, "browse", SPAN, USUAL_MS)
-    assert (verdict.word, verdict.outage_s) == (Impact.WORKS, 0.0)
+    assert (verdict.word, verdict.outage_s) == (OperationImpact.WORKS, 0.0)
 
 
 def test_lost_order_gives_a_data_loss_verdict_to_ordering_but_not_to_browsing() -> None:
     verdict = operation_verdict(every(0.1, 10, 40), "browse", SPAN, USUAL_MS)
     found = with_data_loss_verdict({"place_order": verdict, "browse": verdict}, ["ab"])
-    assert found["place_order"].word is Impact.LOSES
-    assert found["browse"].word is Impact.WORKS
+    assert found["place_order"].word is OperationImpact.LOSES_DATA
+    assert found["browse"].word is OperationImpact.WORKS
     assert (
         with_data_loss_verdict({"place_order": verdict}, [])["place_order"] == verdict
     )
@@ -359,8 +379,17 @@ def test_unfinished_browser_action_counts_as_downtime_until_measurement_ends() -
 
 
 def test_browser_audit_counts_extra_orders_as_duplicates_and_missing_as_lost() -> None:
-    assert count_duplicated_and_lost({"1", "2"}, {"1", "2"}, is_open=False) == (0, 0)
-    assert count_duplicated_and_lost({"1", "2"}, {"1", "3"}, is_open=False) == (1, 1)
+    assert count_duplicated_and_lost_orders({"1", "2"}, {"1", "2"}, is_open=False) == (
+        0,
+        0,
+    )
+    assert count_duplicated_and_lost_orders({"1", "2"}, {"1", "3"}, is_open=False) == (
+        1,
+        1,
+    )
     # A purchase in flight may account for one extra order, but not for two.
-    assert count_duplicated_and_lost({"1"}, {"1", "2"}, is_open=True) == (0, 0)
-    assert count_duplicated_and_lost({"1"}, {"1", "2", "3"}, is_open=True) == (1, 0)
+    assert count_duplicated_and_lost_orders({"1"}, {"1", "2"}, is_open=True) == (0, 0)
+    assert count_duplicated_and_lost_orders({"1"}, {"1", "2", "3"}, is_open=True) == (
+        1,
+        0,
+    )

@@ -11,18 +11,18 @@ from chandlery.bench.analysis.statistics import (
     LatencyHistogram,
     RequestSample,
     compare_medians,
+    corrected_confidence_bound_ranks,
     coverage_probability,
     disjoint_intervals_probability,
     median_interval,
-    multiple_comparison_ranks,
-    rank_quantile_ms,
-    ratio_interval,
+    median_ratio_interval,
+    nearest_rank_quantile_ms,
     ratio_interval_excludes_one,
     recovery_times,
+    recovery_window_width_s,
     samples_needed_for_quantile,
     split_into_windows,
     summarize_latency,
-    window_width_s,
     worst_success_rate,
 )
 
@@ -37,7 +37,7 @@ MARGIN = 1.1
         (
             [10, 14, 12, 18, 11, 12],
             [11, 13, 12, 10, 16, 12],
-            ComparisonOutcome.UNDISTINGUISHED,
+            ComparisonOutcome.NOT_SIGNIFICANT,
         ),
         ([100, 101, 102, 100, 101, 99], [100, 101, 103, 99, 98, 102], "equivalent"),
         ([20, 21, 22, 23, 24], [10, 11, 12, 10, 11], ComparisonOutcome.TOO_FEW_TRIALS),
@@ -59,7 +59,7 @@ def test_medians_that_differ_by_less_than_the_margin_are_equivalent() -> None:
     assert not verdict.is_significant
 
 
-def test_ratio_interval_is_computed_from_order_statistics() -> None:
+def test_confidence_interval_of_a_ratio_of_medians_uses_order_statistics() -> None:
     verdict = compare_medians(
         [20, 22, 24, 26, 28, 30], [10, 11, 12, 13, 14, 20], MARGIN
     )
@@ -170,10 +170,10 @@ def test_confidence_interval_covers_the_true_median_at_its_stated_level() -> Non
 def test_confidence_interval_of_a_ratio_excludes_1_only_if_the_medians_differ() -> None:
     random = Random(2)
     same = [[random.gauss(100, 5) for _ in range(6)] for _ in range(2)]
-    ratio = ratio_interval(*same)
+    ratio = median_ratio_interval(*same)
     assert ratio is not None
     assert not ratio_interval_excludes_one(ratio)
-    twice = ratio_interval(same[0], [value * 2 for value in same[1]])
+    twice = median_ratio_interval(same[0], [value * 2 for value in same[1]])
     assert twice is not None
     assert ratio_interval_excludes_one(twice)
     assert twice.high < 1
@@ -212,9 +212,9 @@ def steady(until_s: float, bad: tuple[float, float] = (0, 0)) -> list[RequestSam
 
 
 def test_recovery_analysis_window_spans_at_least_one_second_and_100_requests() -> None:
-    assert window_width_s(1000.0) == 1.0
-    assert window_width_s(20.0) == 5.0
-    assert window_width_s(0.0) == 1.0
+    assert recovery_window_width_s(1000.0) == 1.0
+    assert recovery_window_width_s(20.0) == 5.0
+    assert recovery_window_width_s(0.0) == 1.0
 
 
 @pytest.mark.parametrize("outage_s", [0.4, 2.0, 4.7])
@@ -251,7 +251,7 @@ def test_recovery_is_not_declared_after_only_four_good_time_windows() -> None:
     assert recovery_times(windows, 10, 10).availability_rto_s == 6.0
 
 
-def test_performance_recovers_later_than_availability_if_service_is_slow() -> None:
+def test_slow_successful_requests_delay_latency_recovery_but_not_availability() -> None:
     samples = [
         RequestSample(
             s.started_at_ns,
@@ -278,14 +278,17 @@ def test_worst_success_rate_is_the_minimum_over_all_time_windows() -> None:
 
 
 def test_rank_quantile_returns_an_actual_sample_value_without_interpolation() -> None:
-    assert rank_quantile_ms([5 * MS, 1 * MS, 9 * MS], 0.5) == 5
-    assert rank_quantile_ms([5 * MS, 1 * MS, 9 * MS], 0.99) == 9
-    assert rank_quantile_ms([], 0.5) is None
+    assert nearest_rank_quantile_ms([5 * MS, 1 * MS, 9 * MS], 0.5) == 5
+    assert nearest_rank_quantile_ms([5 * MS, 1 * MS, 9 * MS], 0.99) == 9
+    assert nearest_rank_quantile_ms([], 0.5) is None
 
 
 def test_confidence_intervals_widen_with_the_number_of_comparisons() -> None:
     alone, among = (
-        [median_interval([*range(12)], r) for r in multiple_comparison_ranks(12, 12, n)]
+        [
+            median_interval([*range(12)], r)
+            for r in corrected_confidence_bound_ranks(12, 12, n)
+        ]
         for n in (1, 200)
     )
     assert alone[0] is not None
@@ -293,7 +296,9 @@ def test_confidence_intervals_widen_with_the_number_of_comparisons() -> None:
     assert (alone[0].low, among[0].low) == (2, 1)
     assert (
         200
-        * disjoint_intervals_probability(12, 12, multiple_comparison_ranks(12, 12, 200))
+        * disjoint_intervals_probability(
+            12, 12, corrected_confidence_bound_ranks(12, 12, 200)
+        )
         <= 0.05
     )
-    assert multiple_comparison_ranks(6, 6, 1000) == (1, 1), "wider there is none"
+    assert corrected_confidence_bound_ranks(6, 6, 1000) == (1, 1), "wider there is none"

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from chandlery.bench.analysis.sweep import (
+    OfferedRateOutcome,
     ProbeResult,
-    RateOutcome,
     backlog_at_start_and_end,
     judge_probe,
     max_sustained_rate,
@@ -23,7 +23,7 @@ from tests.bench.made_run import record
 from tests.common.wording import mentions
 
 if TYPE_CHECKING:
-    from chandlery.bench.results.samples import Record
+    from chandlery.bench.results.samples import OperationRecord
 
 
 STANDARD = load_scenario(find_scenario("standard"))
@@ -39,7 +39,7 @@ def probe(
     **facts: Any,
 ) -> ProbeResult:
     """Return a probe whose order latency is a given function of time."""
-    records: list[Record] = []
+    records: list[OperationRecord] = []
     for number in range(ORDERS):
         at_s = number / 40
         made = record(number, wait_ms(at_s), outcome(number))
@@ -73,7 +73,7 @@ def test_rate_served_within_the_slo_is_sustained() -> None:
     assert found.backlog_last == pytest.approx(8, abs=0.5)
 
 
-def test_one_refused_order_in_a_thousand_is_allowed_and_two_are_not() -> None:
+def test_load_step_tolerates_one_unacknowledged_order_in_1200_but_not_two() -> None:
     one = probe(lambda at_s: 200.0, lambda n: "failed" if n == 500 else "ok")
     assert one.sustained
     two = probe(lambda at_s: 200.0, lambda n: "unknown" if n in (500, 600) else "ok")
@@ -128,7 +128,9 @@ def test_failed_load_step_is_invalid_if_the_load_generator_lagged() -> None:
     fine = probe(lambda at_s: 200.0, lag_us=900_000)
     assert (late.sustained, late.is_valid) == (False, False)
     assert (fine.sustained, fine.is_valid) == (True, True)
-    assert rates_with_majority_verdict([late, late, fine]) == [RateOutcome(RATE, True)]
+    assert rates_with_majority_verdict([late, late, fine]) == [
+        OfferedRateOutcome(RATE, True)
+    ]
     assert rates_with_majority_verdict([late, late]) == []
 
 
@@ -137,13 +139,17 @@ def test_request_rate_counts_as_sustained_if_most_of_its_measurements_pass() -> 
     for unsettled in ([late], [fine], [late, fine]):
         assert rates_with_majority_verdict(unsettled, 3) == []
     assert rates_with_majority_verdict([late, fine]) == []
-    assert rates_with_majority_verdict([late, late], 3) == [RateOutcome(RATE, False)]
-    assert rates_with_majority_verdict([fine, fine], 3) == [RateOutcome(RATE, True)]
+    assert rates_with_majority_verdict([late, late], 3) == [
+        OfferedRateOutcome(RATE, False)
+    ]
+    assert rates_with_majority_verdict([fine, fine], 3) == [
+        OfferedRateOutcome(RATE, True)
+    ]
     assert rates_with_majority_verdict([fine, late, late], 3) == [
-        RateOutcome(RATE, False)
+        OfferedRateOutcome(RATE, False)
     ]
     assert rates_with_majority_verdict([late, fine, fine], 3) == [
-        RateOutcome(RATE, True)
+        OfferedRateOutcome(RATE, True)
     ]
 
 
@@ -175,11 +181,11 @@ def test_backlog_counts_started_but_unfinished_operations() -> None:
 SEARCH = SweepSettings(10.0, 640.0, 1.25, 1.0, 30.0, 20)
 
 
-def search(limit: float, rule: SweepSettings = SEARCH) -> list[RateOutcome]:
+def search(limit: float, rule: SweepSettings = SEARCH) -> list[OfferedRateOutcome]:
     """Return the rates tried against a target that sustains exactly `limit`."""
-    tried: list[RateOutcome] = []
+    tried: list[OfferedRateOutcome] = []
     while (rate := next_untried_rate(rule, tried)) is not None:
-        tried.append(RateOutcome(rate, rate <= limit))
+        tried.append(OfferedRateOutcome(rate, rate <= limit))
     return tried
 
 
@@ -195,7 +201,7 @@ def test_sweep_brackets_the_capacity_within_its_resolution(
     tried = search(limit)
     knee = max_sustained_rate(tried)
     assert knee is not None
-    assert RateOutcome(knee, True) in tried
+    assert OfferedRateOutcome(knee, True) in tried
     refused = min(t.sessions_per_s for t in tried if not t.is_sustained)
     assert knee <= limit < refused
     assert refused / knee <= SEARCH.resolution
@@ -214,7 +220,11 @@ def test_sweep_terminates_without_result_if_every_rate_fails() -> None:
 
 
 def test_max_sustained_rate_ignores_passing_rates_above_a_failed_rate() -> None:
-    tried = [RateOutcome(10, True), RateOutcome(20, False), RateOutcome(40, True)]
+    tried = [
+        OfferedRateOutcome(10, True),
+        OfferedRateOutcome(20, False),
+        OfferedRateOutcome(40, True),
+    ]
     assert max_sustained_rate(tried) == 10
 
 

@@ -18,7 +18,7 @@ from chandlery.bench.results.allowance import SERVER_CORES_KEY
 from chandlery.bench.results.history import RawTrial
 from chandlery.bench.targets.synthetic_target import OrderQueue, SyntheticSettings
 from chandlery.bench.workload.reading import find_scenario, load_scenario
-from chandlery.bench.workload.scenario import RatePoint, scenario_for_sweep_probe
+from chandlery.bench.workload.scenario import ArrivalRatePoint, scenario_for_sweep_probe
 from chandlery.bench.workload.schedule import arrival_times
 from tests.bench.made_run import record
 
@@ -31,7 +31,7 @@ def simulated_probe(scenario, truth, rate, number):
     """Return the samples of a probe whose orders pass through the synthetic queue."""
     own = scenario_for_sweep_probe(scenario, rate)
     random = Random(f"{truth.seed}/{number}")
-    orders = [RatePoint(0.0, rate * own.orders_per_session)]
+    orders = [ArrivalRatePoint(0.0, rate * own.orders_per_session)]
     starts_s = arrival_times(random, orders, own.phases.load_duration_s)
     queue = OrderQueue(dataclasses.replace(truth, seed=100 * truth.seed + number))
     records = [
@@ -39,7 +39,7 @@ def simulated_probe(scenario, truth, rate, number):
             record(session, 0),
             intended_ns=int(at_s * 1e9),
             sent_ns=int(at_s * 1e9),
-            final_ns=int((queue.served_at_s(at_s) + 0.005) * 1e9),
+            final_ns=int((queue.reserve_next_slot_start_s(at_s) + 0.005) * 1e9),
         )
         for session, at_s in enumerate(starts_s)
     ]
@@ -69,7 +69,9 @@ def planted_range(scenario, capacity, seed):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("scenario", "capacity"), [(QUICK, 27), (QUICK, 62)])
-def test_sweep_range_contains_the_known_capacity_despite_stalls(scenario, capacity):
+def test_load_sweep_brackets_the_true_capacity_despite_random_stalls(
+    scenario, capacity
+):
     ranges = [planted_range(scenario, capacity, seed) for seed in range(20)]
     assert sum(low <= capacity <= high for low, high in ranges) >= 19
     assert all(capacity / 1.6 < low < high < capacity * 1.6 for low, high in ranges)
@@ -148,6 +150,6 @@ def test_failed_load_step_is_invalid_if_a_busy_host_starved_the_server_of_cpu(
         for at_s in range(7)
     ]
     facts = raw.metadata | {SERVER_CORES_KEY: 0.2}
-    raw = dataclasses.replace(raw, components=samples, metadata=facts)
+    raw = dataclasses.replace(raw, component_samples=samples, metadata=facts)
     probe = judge_probe(raw, QUICK, 1)
     assert (probe.sustained, probe.is_valid) == (False, is_valid)

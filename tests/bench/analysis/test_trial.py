@@ -3,7 +3,7 @@
 import pytest
 
 from chandlery.bench.analysis.observations import summarize_blocks
-from chandlery.bench.analysis.resources import baseline_cost
+from chandlery.bench.analysis.resources import baseline_resource_usage
 from chandlery.bench.results.history import RawTrial
 from tests.bench.made_run import record
 
@@ -62,7 +62,7 @@ def raw(*components: dict[str, object]) -> RawTrial:
 
 
 def test_cost_per_order_is_computed_from_the_baseline_phase_only() -> None:
-    cost = baseline_cost(
+    cost = baseline_resource_usage(
         raw(
             sample("baseline_start", 2.0, {"a": 1.0, "b": 0.5}),
             sample("", 4.0, {"a": 9.0, "b": 9.0}),
@@ -77,7 +77,7 @@ def test_cost_per_order_is_computed_from_the_baseline_phase_only() -> None:
 
 
 def test_cost_includes_all_cpu_time_of_a_component_started_mid_baseline() -> None:
-    cost = baseline_cost(
+    cost = baseline_resource_usage(
         raw(
             sample("baseline_start", 2.0, {"a": 1.0}),
             sample("baseline_end", 6.0, {"a": 1.0, "new": 0.4}),
@@ -90,6 +90,11 @@ def test_cost_includes_all_cpu_time_of_a_component_started_mid_baseline() -> Non
 def test_cost_is_not_computed_without_a_resource_sample_at_the_end_of_baseline() -> (
     None
 ):
-    assert baseline_cost(raw(sample("baseline_start", 2.0, {"a": 1.0}))) is None
+    assert (
+        baseline_resource_usage(raw(sample("baseline_start", 2.0, {"a": 1.0}))) is None
+    )
     empty: dict[str, object] = {"label": "baseline_end", "at_ns": 6, "components": []}
-    assert baseline_cost(raw(sample("baseline_start", 2.0, {"a": 1}), empty)) is None
+    assert (
+        baseline_resource_usage(raw(sample("baseline_start", 2.0, {"a": 1}), empty))
+        is None
+    )

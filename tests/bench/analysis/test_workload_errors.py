@@ -5,7 +5,7 @@ from dataclasses import replace
 from chandlery.bench.analysis.sweep import capacity_from_probes, judge_probe
 from chandlery.bench.analysis.trial import analyse_trial
 from chandlery.bench.results.history import RawTrial
-from chandlery.bench.results.samples import Attempt
+from chandlery.bench.results.samples import RequestAttempt
 from chandlery.bench.workload.reading import find_scenario, load_scenario
 from tests.bench.made_run import ORDERS_PER_S, SCENARIO, record
 
@@ -16,7 +16,7 @@ ERROR = "workload.py:42: in add_note: KeyError: 'payload'"
 def samples(error: str) -> RawTrial:
     """Return a trial in which every tenth operation ended with the error."""
     records = [record(number, 10) for number in range(60 * ORDERS_PER_S)]
-    attempts = (Attempt(0, 1, "failed", error),)
+    attempts = (RequestAttempt(0, 1, "failed", error),)
     records[::10] = [
         replace(one, outcome="failed", attempts=attempts) for one in records[::10]
     ]

@@ -10,19 +10,22 @@ import psutil
 import pytest
 
 from chandlery.bench.capacity import allowance, quota
-from chandlery.bench.capacity.allowance import CpuLimiter, plan_allowance
+from chandlery.bench.capacity.allowance import CpuLimiter, plan_cpu_allowance
 from chandlery.bench.capacity.quota import (
     CgroupHierarchy,
-    QuotaGroups,
+    CpuQuotaCgroups,
     QuotaUnavailable,
+    ensure_cpu_quota_available,
     find_hierarchy,
-    prepare_quota,
 )
-from chandlery.bench.commands.compare import default_worker_count, server_size_warnings
+from chandlery.bench.commands.compare import (
+    default_worker_settings,
+    server_size_warnings,
+)
 from chandlery.bench.load import workers
 from chandlery.bench.results.allowance import (
-    AFFINITY_METHOD,
-    QUOTA_METHOD,
+    CPU_LIMIT_METHOD_AFFINITY,
+    CPU_LIMIT_METHOD_QUOTA,
     CpuAllowance,
 )
 from chandlery.bench.targets.spec import parse_target
@@ -39,20 +42,20 @@ def machine(monkeypatch, cores, threads=None, has_quota=True, inherited=None):
     monkeypatch.setattr(allowance, "usable_cores", lambda: {*range(threads or cores)})
     monkeypatch.setattr(allowance, "physical_cores", lambda: [*range(cores)])
     monkeypatch.setattr(allowance, "_inherited_quota", lambda: inherited)
-    monkeypatch.setattr(allowance, "prepare_quota", refuse)
+    monkeypatch.setattr(allowance, "ensure_cpu_quota_available", refuse)
 
 
 @pytest.mark.parametrize(
     ("described", "servers", "asked", "method", "cores"),
     [
-        ({"cores": 2}, 7, None, QUOTA_METHOD, 0.2),
-        ({"cores": 2}, 30, None, QUOTA_METHOD, 0.1),
-        ({"cores": 2}, 1, None, AFFINITY_METHOD, 1),
-        ({"cores": 8, "has_quota": False}, 7, None, AFFINITY_METHOD, 1),
-        ({"cores": 4, "threads": 8}, 7, None, QUOTA_METHOD, 0.85),
-        ({"cores": 16}, 7, 2, AFFINITY_METHOD, 2),
-        ({"cores": 16}, 7, 0.5, QUOTA_METHOD, 0.5),
-        ({"cores": 64, "inherited": 2.0}, 7, None, QUOTA_METHOD, 0.2),
+        ({"cores": 2}, 7, None, CPU_LIMIT_METHOD_QUOTA, 0.2),
+        ({"cores": 2}, 30, None, CPU_LIMIT_METHOD_QUOTA, 0.1),
+        ({"cores": 2}, 1, None, CPU_LIMIT_METHOD_AFFINITY, 1),
+        ({"cores": 8, "has_quota": False}, 7, None, CPU_LIMIT_METHOD_AFFINITY, 1),
+        ({"cores": 4, "threads": 8}, 7, None, CPU_LIMIT_METHOD_QUOTA, 0.85),
+        ({"cores": 16}, 7, 2, CPU_LIMIT_METHOD_AFFINITY, 2),
+        ({"cores": 16}, 7, 0.5, CPU_LIMIT_METHOD_QUOTA, 0.5),
+        ({"cores": 64, "inherited": 2.0}, 7, None, CPU_LIMIT_METHOD_QUOTA, 0.2),
         ({"cores": 7, "has_quota": False}, 7, None, "", 0),
         ({"cores": 2}, 1, 4, "", 0),
     ],
@@ -61,7 +64,7 @@ def test_cpu_limit_uses_core_pinning_if_cores_suffice_and_a_quota_otherwise(
     monkeypatch, described, servers, asked, method, cores
 ):
     machine(monkeypatch, **described)
-    planned = plan_allowance(servers, asked)
+    planned = plan_cpu_allowance(servers, asked)
     assert (planned.method, planned.cores) == (method, cores)
     assert bool(planned.reason) == (not method)
 
@@ -81,8 +84,8 @@ def test_default_load_generator_count_leaves_one_core_per_generator(
 ):
     machine(monkeypatch, **described)
     monkeypatch.setattr(workers, "find_spec", lambda _: True)
-    chosen = default_worker_count(
-        load_scenario(find_scenario("quick")), plan_allowance(7)
+    chosen = default_worker_settings(
+        load_scenario(find_scenario("quick")), plan_cpu_allowance(7)
     )
     assert (chosen and chosen.count) == generators
 
@@ -99,7 +102,7 @@ def test_benchmark_is_pinned_to_all_hyperthreads_of_the_unused_cores(
     monkeypatch.setattr(
         allowance, "_set_affinity", lambda pids, cores: pinned.update({pids[0]: cores})
     )
-    with CpuLimiter(CpuAllowance(AFFINITY_METHOD, 1.0)).limiting_servers(
+    with CpuLimiter(CpuAllowance(CPU_LIMIT_METHOD_AFFINITY, 1.0)).limiting_server_cpu(
         {"db1": [-1], "app1": [-2]}
     ):
         assert pinned == {-1: [0], -2: [1], os.getpid(): [2, 5]}
@@ -108,9 +111,9 @@ def test_benchmark_is_pinned_to_all_hyperthreads_of_the_unused_cores(
 @pytest.mark.parametrize(
     ("target", "method", "is_warned"),
     [
-        ("vertical", QUOTA_METHOD, True),
+        ("vertical", CPU_LIMIT_METHOD_QUOTA, True),
         ("vertical", "", False),
-        ("vertical-size-2", QUOTA_METHOD, False),
+        ("vertical-size-2", CPU_LIMIT_METHOD_QUOTA, False),
         ("vertical-size-2", "", True),
     ],
 )
@@ -139,7 +142,7 @@ def server():
 @pytest.fixture
 def hierarchy():
     try:
-        prepare_quota(0.1)
+        ensure_cpu_quota_available(0.1)
     except QuotaUnavailable as unavailable:
         pytest.skip(str(unavailable))
     return find_hierarchy()
@@ -159,8 +162,8 @@ def wait_until(condition):
 
 def test_cpu_quota_throttles_a_process_tree_until_it_is_released(hierarchy, server):
     before = [hierarchy.cgroup_of(pid) for pid in (*server, os.getpid())]
-    with CpuLimiter(CpuAllowance(QUOTA_METHOD, 0.05)) as limiter:
-        with limiter.limiting_servers({"db1": server[:1]}):
+    with CpuLimiter(CpuAllowance(CPU_LIMIT_METHOD_QUOTA, 0.05)) as limiter:
+        with limiter.limiting_server_cpu({"db1": server[:1]}):
             (group,) = {hierarchy.cgroup_of(pid) for pid in server}
             assert hierarchy.cgroup_of(os.getpid()) == before[-1]
             wait_until(lambda: throttled_periods(group) > 2)
@@ -174,8 +177,9 @@ def test_cpu_quota_throttles_a_process_tree_until_it_is_released(hierarchy, serv
 def test_the_cgroups_of_a_killed_benchmark_are_removed(hierarchy):
     program = (
         "import sys; from chandlery.bench.capacity.quota import *\n"
-        "with QuotaGroups(find_hierarchy()) as groups:\n"
-        "    groups.add('db1', []); print(groups.folder, flush=True); input()"
+        "with CpuQuotaCgroups(find_hierarchy()) as groups:\n"
+        "    groups.add_processes('db1', []); "
+        "print(groups.parent_cgroup_dir, flush=True); input()"
     )
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
     with subprocess.Popen([sys.executable, "-c", program], **pipes) as benchmark:
@@ -189,8 +193,8 @@ def test_server_and_benchmark_are_temporarily_pinned_to_separate_cores(server):
     cores, before = allowance.physical_cores(), os.sched_getaffinity(0)
     if len(cores) < 2:
         pytest.skip("this needs two physical cores")
-    with CpuLimiter(CpuAllowance(AFFINITY_METHOD, 1.0)) as limiter:
-        with limiter.limiting_servers({"server": server[:1]}):
+    with CpuLimiter(CpuAllowance(CPU_LIMIT_METHOD_AFFINITY, 1.0)) as limiter:
+        with limiter.limiting_server_cpu({"server": server[:1]}):
             assert [*map(os.sched_getaffinity, server)] == [{cores[0]}] * 2
             assert os.sched_getaffinity(0) & {*cores} == {*cores[1:]}
         assert [*map(os.sched_getaffinity, (*server, 0))] == [before] * 3
@@ -220,12 +224,19 @@ def unified(tmp_path, monkeypatch):
 def test_quota_cgroup_is_created_under_the_nearest_one_with_a_cpu_controller(unified):
     hierarchy = find_hierarchy()
     assert hierarchy == CgroupHierarchy(unified, "/", is_v2=True)
-    with QuotaGroups(hierarchy) as groups:
-        groups.add("db1", [])
+    with CpuQuotaCgroups(hierarchy) as groups:
+        groups.add_processes("db1", [])
         groups.set_cpu_limit("db1", 0.2)
-        assert groups.folder.parent == unified / "user.slice" / "user@1000.service"
-        assert (groups.folder / "cgroup.subtree_control").read_text() == "+cpu"
-        assert (groups.folder / "db1" / "cpu.max").read_text() == "4000 20000"
+        assert (
+            groups.parent_cgroup_dir.parent
+            == unified / "user.slice" / "user@1000.service"
+        )
+        assert (
+            groups.parent_cgroup_dir / "cgroup.subtree_control"
+        ).read_text() == "+cpu"
+        assert (
+            groups.parent_cgroup_dir / "db1" / "cpu.max"
+        ).read_text() == "4000 20000"
 
 
 def test_container_cpu_limit_is_the_smallest_quota_of_the_parent_cgroups(unified):
@@ -276,5 +287,5 @@ def test_cpu_quota_setup_as_root_without_systemd_reports_no_writable_cgroup(
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     monkeypatch.setattr(quota, "SYSTEMD_RUNTIME_DIR", tmp_path / "missing")
     with pytest.raises(QuotaUnavailable, match="no writable cgroup"):
-        prepare_quota(0.2)
+        ensure_cpu_quota_available(0.2)
     assert not bus_calls

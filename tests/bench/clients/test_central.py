@@ -18,7 +18,7 @@ from chandlery.bench.shop.central import (
     CustomerLogins,
     EdgeResolver,
     _classify_error_response,
-    _read_admin_file,
+    _read_shop_admin_config,
     read_replica_states,
 )
 
@@ -101,9 +101,11 @@ async def test_an_audit_waits_until_a_former_primary_has_caught_up() -> None:
         )
 
     shop = object.__new__(CentralAdapter)
-    shop._last_preexisting_order_id = shop._initial_escrow = shop._initial_stock = 0
+    shop._last_preexisting_order_id = shop._initial_escrow_balance = (
+        shop._initial_stock
+    ) = 0
     shop._query_replicas, shop._database_names = copies, ("db1", "db2")
-    shop._admin_request, shop._stored_order = as_admin, str
+    shop._admin_request, shop._parse_stored_order = as_admin, str
     shop._read_fresh_catalogue = AsyncMock(return_value={"skus": [{"stock": 0}]})
     assert (await shop.audit()).orders == ("before", "after")
 
@@ -111,11 +113,11 @@ async def test_an_audit_waits_until_a_former_primary_has_caught_up() -> None:
 def test_write_outcome_is_failed_on_connection_refusal_and_unknown_on_reset() -> None:
     refused = RequestFailed(ConnectionRefusedError("no"), sent=False)
     reset = RequestFailed(ConnectionResetError("gone"), sent=True)
-    assert refused.answer(is_write=True).outcome.value == "failed"
-    assert reset.answer(is_write=True).outcome.value == "unknown"
-    assert reset.answer(is_write=False).outcome.value == "failed"
-    assert refused.answer(True).retryable
-    assert reset.answer(True).retryable
+    assert refused.as_attempt_result(is_write=True).outcome.value == "failed"
+    assert reset.as_attempt_result(is_write=True).outcome.value == "unknown"
+    assert reset.as_attempt_result(is_write=False).outcome.value == "failed"
+    assert refused.as_attempt_result(True).retryable
+    assert reset.as_attempt_result(True).retryable
 
 
 @pytest.mark.parametrize(
@@ -126,14 +128,17 @@ def test_corrupt_admin_file_error_names_the_file_without_secrets(
 ) -> None:
     (tmp_path / "admin.json").write_bytes(content)
     with pytest.raises(BenchError, match=r"admin\.json") as told:
-        _read_admin_file(tmp_path)
+        _read_shop_admin_config(tmp_path)
     assert "s3cret" not in str(told.value)
 
 
 def test_malformed_error_response_gives_a_short_reason() -> None:
     deep = json.loads("[" * 900 + "]" * 900)
-    assert JsonResponse(503, {"error": {"reason": deep}}, {}).reason == "http_503"
-    assert len(JsonResponse(503, {"error": {"reason": "x" * 10**6}}, {}).reason) < 300
+    assert JsonResponse(503, {"error": {"reason": deep}}, {}).error_reason == "http_503"
+    assert (
+        len(JsonResponse(503, {"error": {"reason": "x" * 10**6}}, {}).error_reason)
+        < 300
+    )
 
 
 # The client queries each database replica and waits for it to catch up.
@@ -161,7 +166,7 @@ async def told(shop: Shop, catch_up_s: float = 5.0) -> dict[str, tuple[int, str]
     return {one.component: (one.orders, one.digest) for one in found}
 
 
-async def test_each_replica_reports_its_state_after_replaying_the_wal() -> None:
+async def test_audit_waits_for_lagging_replicas_to_replay_the_wal() -> None:
     behind = [copy(100), copy(90, 4, "6"), None]
     shop = Shop(behind, [copy(120), copy(110), copy(100)])
     assert await told(shop) == dict.fromkeys(NAMES, (5, "7"))
@@ -291,7 +296,7 @@ async def test_a_silent_name_server_delays_only_the_first_lookup() -> None:
     names = EdgeResolver(
         {"name": "shop.test", "name_servers": addresses, "networks": NETWORKS}, 80
     )
-    assert [await names.address(0) for _ in range(3)] == ["127.0.1.1"] * 3
+    assert [await names.resolve_for_region(0) for _ in range(3)] == ["127.0.1.1"] * 3
     assert [server.asked.total() for server in servers] == [1, 3]
     for server in servers:
         server.transport.close()
@@ -347,17 +352,17 @@ async def test_concurrent_login_renewals_in_one_account_batch_share_one_request(
     shop = Accounts()
     shoppers = CustomerLogins(shop)
     await shoppers.create(1500, lambda text: None)
-    first, last = shoppers.headers(3), shoppers.headers(1200)
+    first, last = shoppers.auth_headers(3), shoppers.auth_headers(1200)
     accounts = dict(shoppers.customer_by_account)
     assert sorted(accounts.values()) == list(range(1500))
-    refused = [shoppers.headers(n) for n in range(50)]
+    refused = [shoppers.auth_headers(n) for n in range(50)]
     renewals = [shoppers.renew(n, headers) for n, headers in enumerate(refused)]
     await asyncio.gather(*renewals)
     assert len(shop.asked) == 3, "two pages of accounts, and one signed in again"
     assert shop.asked[2]["prefix"] == shop.asked[0]["prefix"]
     assert "delivery" not in shop.asked[2], "their addresses stay as they changed them"
-    assert shoppers.headers(3) != first
-    assert shoppers.headers(1200) == last
+    assert shoppers.auth_headers(3) != first
+    assert shoppers.auth_headers(1200) == last
     assert shoppers.customer_by_account == accounts
     await shoppers.close()
 
@@ -366,16 +371,18 @@ async def test_login_sessions_are_renewed_before_they_expire(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("chandlery.bench.shop.central.LOGIN_RENEWAL_INTERVAL_S", 0.01)
-    monkeypatch.setattr("chandlery.bench.shop.central.RENEWAL_RETRY_INTERVAL_S", 0.01)
+    monkeypatch.setattr(
+        "chandlery.bench.shop.central.LOGIN_RENEWAL_RETRY_INTERVAL_S", 0.01
+    )
     shop = Accounts()
     shoppers = CustomerLogins(shop)
     await shoppers.create(2, lambda text: None)
-    before = shoppers.headers(1)
+    before = shoppers.auth_headers(1)
     shop.is_dead = True
     await shop.is_asked()
-    assert shoppers.headers(1) == before
+    assert shoppers.auth_headers(1) == before
     shop.is_dead = False
     await shop.is_asked()
     await shop.is_asked()  # The second request implies the first response.
-    assert shoppers.headers(1) != before
+    assert shoppers.auth_headers(1) != before
     await shoppers.close()

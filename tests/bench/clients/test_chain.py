@@ -7,17 +7,21 @@ import pytest
 
 from chandlery.bench.clients.interface import Operation
 from chandlery.bench.clients.transactions import (
-    FEE_HEADROOM_FACTOR,
+    MAX_FEE_TO_GAS_PRICE_RATIO,
     read_fees,
     read_funders,
 )
 from chandlery.bench.clients.wallets import Account
 from chandlery.bench.errors import BenchError
-from chandlery.bench.results.samples import Outcome
+from chandlery.bench.results.samples import RequestOutcome
 from chandlery.bench.shop.chain import ChainAdapter, find_first_order_step
 from chandlery.bench.shop.contract import ShopContract
 from chandlery.bench.workload.reading import find_scenario, load_scenario
-from chandlery.bench.workload.schedule import Session, Step, generate_session_list
+from chandlery.bench.workload.schedule import (
+    Session,
+    SessionStep,
+    generate_session_list,
+)
 
 if TYPE_CHECKING:
     from chandlery.bench.clients.nodes import NodeClient
@@ -32,7 +36,7 @@ class Node:
     def __init__(self) -> None:
         self.requests: list[list[Any]] = []
 
-    async def batch(self, _: int, calls: list[Any]) -> list[str]:
+    async def call_batch(self, _: int, calls: list[Any]) -> list[str]:
         self.requests.append(list(calls))
         return ["0x"] * len(calls)
 
@@ -41,14 +45,14 @@ async def test_browsing_reads_the_catalogue_and_all_stock_in_one_request() -> No
     shop, node = ShopContract("0x" + "11" * 20), Node()
     shop.update_catalogue([SHELF] * 5, scents=2)
     adapter = ChainAdapter(["http://127.0.0.1:1"], ["node1"], shop, [], "aiohttp")
-    adapter.client._nodes.batch = node.batch
-    step = Step("browse", 0.0, 0, 1, "")
+    adapter.client._nodes.call_batch = node.call_batch
+    step = SessionStep("browse", 0.0, 0, 1, "")
     session = Session(0, 0.0, 0, "window shopper", (step,))
     answer = await adapter.perform(Operation(session, 0, step, None))
-    assert answer.outcome is Outcome.OK
+    assert answer.outcome is RequestOutcome.OK
     [asked] = node.requests
-    shelves = [shop.view("shelf", shape) for shape in range(5)]
-    assert asked == [shop.view("catalogue"), *shelves]
+    shelves = [shop.build_view_call("shelf", shape) for shape in range(5)]
+    assert asked == [shop.build_view_call("catalogue"), *shelves]
 
 
 def test_receipt_and_health_requests_use_a_separate_connection_pool() -> None:
@@ -76,7 +80,11 @@ class Told:
 
 @pytest.mark.parametrize(
     ("price", "advised", "tip"),
-    [(10**9, 10**8, 10**8), (0, 10**9, 0), (1000, 10**9, 1000 * FEE_HEADROOM_FACTOR)],
+    [
+        (10**9, 10**8, 10**8),
+        (0, 10**9, 0),
+        (1000, 10**9, 1000 * MAX_FEE_TO_GAS_PRICE_RATIO),
+    ],
 )
 async def test_priority_fee_never_exceeds_the_maximum_fee(
     price: int, advised: int, tip: int
@@ -84,7 +92,7 @@ async def test_priority_fee_never_exceeds_the_maximum_fee(
     block = {"baseFeePerGas": "0x7"}
     told = Told(block, eth_gasPrice=price, eth_maxPriorityFeePerGas=advised)
     fees = await read_fees(cast("NodeClient", told))
-    assert (fees.chain_id, fees.max_fee) == (7, price * FEE_HEADROOM_FACTOR)
+    assert (fees.chain_id, fees.max_fee) == (7, price * MAX_FEE_TO_GAS_PRICE_RATIO)
     assert fees.priority_fee == tip <= fees.max_fee
 
 
@@ -93,7 +101,7 @@ async def test_chain_without_base_fee_uses_a_legacy_gas_price() -> None:
     assert (fees.max_fee, fees.priority_fee) == (5, None)
 
 
-def test_search_of_a_load_schedule_finds_its_earliest_order_placement() -> None:
+def test_first_order_lookup_returns_the_earliest_order_in_the_load_schedule() -> None:
     plan = generate_session_list(load_scenario(find_scenario("quick")), 2, 90)
     found = find_first_order_step(plan)
     assert found is not None
@@ -109,7 +117,7 @@ def test_search_of_a_load_schedule_finds_its_earliest_order_placement() -> None:
 @pytest.mark.parametrize(
     "text", ['[{"private_key": "%s"}]', '{"private_keys": ["%s"]}']
 )
-def test_funding_key_is_read_from_both_json_layouts_with_or_without_0x(
+def test_funding_key_is_read_from_a_json_list_or_object_with_or_without_0x(
     text: str, tmp_path: Path
 ) -> None:
     path = tmp_path / "accounts.json"

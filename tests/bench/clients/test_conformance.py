@@ -18,11 +18,15 @@ import aiohttp
 import pytest
 from aiohttp import web
 
-from chandlery.bench.analysis.orders import run_checks
+from chandlery.bench.analysis.orders import run_correctness_checks
 from chandlery.bench.clients.interface import Adapter, Operation
 from chandlery.bench.errors import BenchError
 from chandlery.bench.load.factory import make_adapter
-from chandlery.bench.results.samples import Attempt, Outcome, Record
+from chandlery.bench.results.samples import (
+    OperationRecord,
+    RequestAttempt,
+    RequestOutcome,
+)
 from chandlery.bench.targets.launch import (
     ChildProcess,
     Launcher,
@@ -70,26 +74,26 @@ async def act(
     position: int,
     order: str | None,
     attempt: int = 1,
-) -> Record:
+) -> OperationRecord:
     """Perform one attempt and record it as the load generator would."""
     step = session.steps[position]
-    operation = Operation(session, position, step, order, attempt=attempt)
+    operation = Operation(session, position, step, order, attempt_number=attempt)
     answer = await adapter.perform(operation)
-    return Record(
+    return OperationRecord(
         session.number,
         position,
         session.customer,
         step.operation,
-        step.reference,
+        step.idempotency_key,
         step.quantity,
         0,
         0,
         operation.accepted_at_ns,
         1,
         answer.outcome.value,
-        answer.order,
-        answer.amount,
-        (Attempt(0, 1, answer.outcome.value, answer.error),),
+        answer.order_id,
+        answer.order_amount,
+        (RequestAttempt(0, 1, answer.outcome.value, answer.error),),
     )
 
 
@@ -118,21 +122,21 @@ async def shop_at(running: RunningTarget, client: str) -> None:
             order = None
             for position in range(len(session.steps)):
                 record = await act(adapter, session, position, order)
-                assert record.outcome == Outcome.OK, (name, record)
+                assert record.outcome == RequestOutcome.OK, (name, record)
                 order = record.order or order
                 records.append(record)
         placed = [r for r in records if r.operation == "place_order"]
         assert len({record.order for record in placed}) == len(placed) == 3
         for session, record in zip(buyers, placed, strict=True):
             step = session.steps[1]
-            assert record.amount == designs[step.design].price * step.quantity
+            assert record.amount == designs[step.catalogue_index].price * step.quantity
 
         # Retrying with the same key, as after a lost response, returns the same order.
         again = await act(adapter, buyers[0], 1, None, attempt=2)
-        assert (again.outcome, again.order) == (Outcome.OK, placed[0].order)
+        assert (again.outcome, again.order) == (RequestOutcome.OK, placed[0].order)
 
         audit = await adapter.audit()
-        verdict, checks = run_checks(records, audit)
+        verdict, checks = run_correctness_checks(records, audit)
         assert verdict.passes, (name, verdict)
         assert (verdict.acknowledged, verdict.there) == (3, 3)
         assert [c for c in checks if c.passed is False] == []

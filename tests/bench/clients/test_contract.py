@@ -14,28 +14,32 @@ from eth_account import Account as Reference
 from chandlery.bench.clients import nodes as heights
 from chandlery.bench.clients.http import RequestFailed
 from chandlery.bench.clients.interface import AttemptResult, Operation
-from chandlery.bench.clients.nodes import NodeClient, RpcRefusal, wait_for_all_nodes
-from chandlery.bench.clients.state import largest_agreeing_group, read_logs
+from chandlery.bench.clients.nodes import (
+    NodeClient,
+    RpcRefusal,
+    wait_for_height_on_all_nodes,
+)
+from chandlery.bench.clients.state import largest_agreeing_node_group, read_logs
 from chandlery.bench.clients.wallets import Account, Fees, TransactionCall, Wallets
 from chandlery.bench.commands.sustained.sending import (
     OrderProgress,
     tracking_receipts,
-    wait_until_settled,
+    wait_until_orders_settled,
 )
 from chandlery.bench.errors import BenchError
-from chandlery.bench.results.samples import Outcome
+from chandlery.bench.results.samples import RequestOutcome
 from chandlery.bench.shop.chain import ChainAdapter
 from chandlery.bench.shop.contract import (
     ORDER_PLACED_TOPIC,
     ShopContract,
     decode_order_placed,
     order_from_logs,
-    read_height,
+    read_highest_block_number,
     read_node_states,
 )
-from chandlery.bench.shop.data import Design
-from chandlery.bench.workload.chain_settings import NO_LIMITS
-from chandlery.bench.workload.schedule import Session, Step
+from chandlery.bench.shop.data import CandleDesign
+from chandlery.bench.workload.chain_settings import NO_NODE_LIMITS
+from chandlery.bench.workload.schedule import Session, SessionStep
 from chandlery.common.ethereum import rlp
 from chandlery.shop_contract.artifact import encode_call
 from tests.closed_port import CLOSED_PORT
@@ -53,7 +57,7 @@ class Stingy:
     per request.
     """
 
-    limits = NO_LIMITS
+    declared_limits = NO_NODE_LIMITS
 
     def __init__(self, most: int) -> None:
         self.most = most
@@ -115,8 +119,8 @@ class Catching(NodeClient):
 @pytest.fixture
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     """Give up immediately on a node that makes no progress."""
-    monkeypatch.setattr(heights, "POLL_INTERVAL_S", 0)
-    monkeypatch.setattr(heights, "STALL_TIMEOUT_S", 0)
+    monkeypatch.setattr(heights, "SLOW_HEIGHT_POLL_INTERVAL_S", 0)
+    monkeypatch.setattr(heights, "NODE_STALL_TIMEOUT_S", 0)
 
 
 NAMES = ["node1", "node2", "node3"]
@@ -125,9 +129,9 @@ NAMES = ["node1", "node2", "node3"]
 async def test_audit_waits_for_a_restarted_node_to_catch_up(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(heights, "POLL_INTERVAL_S", 0)
+    monkeypatch.setattr(heights, "SLOW_HEIGHT_POLL_INTERVAL_S", 0)
     nodes = Catching(now=[3, 9, 8], last=[9, 9, 9])
-    height = await read_height(nodes)
+    height = await read_highest_block_number(nodes)
     assert height == 9
     told = await read_node_states(nodes, SHOP, NAMES, height)
     assert {(w.orders, w.position, w.digest) for w in told} == {(9, "block 9", "0xa9")}
@@ -145,7 +149,7 @@ async def test_audit_waits_a_limited_time_for_a_restarted_node_to_listen(
         nodes.dead = {0} if now_s < start_s else set()
         return now_s
 
-    monkeypatch.setattr(heights, "POLL_INTERVAL_S", 0)
+    monkeypatch.setattr(heights, "SLOW_HEIGHT_POLL_INTERVAL_S", 0)
     monkeypatch.setattr(heights, "time", SimpleNamespace(monotonic=monotonic))
     assert (await heights.wait_for_height(nodes, 0, 9) is None) == is_found
 
@@ -153,10 +157,10 @@ async def test_audit_waits_a_limited_time_for_a_restarted_node_to_listen(
 async def test_chain_height_is_never_below_the_height_seen_on_a_now_dead_node() -> None:
     nodes = Catching(now=[5, 5, 7], last=[7, 7, 7])
     nodes.dead.add(2)
-    assert await read_height(nodes, seen=7) == 7
+    assert await read_highest_block_number(nodes, seen=7) == 7
     nodes.dead |= {0, 1}
     with pytest.raises(BenchError, match=r"no node .*height.*Connection"):
-        await read_height(nodes, seen=7)
+        await read_highest_block_number(nodes, seen=7)
 
 
 @pytest.mark.usefixtures("impatient")
@@ -165,7 +169,7 @@ async def test_orders_are_read_from_the_largest_group_of_agreeing_nodes() -> Non
     told = await read_node_states(nodes, SHOP, NAMES, 9)
     assert mentions(told[0].position, "behind", "4 of 9")
     nodes.read.clear()
-    await largest_agreeing_group(nodes, told).call_any_node(
+    await largest_agreeing_node_group(nodes, told).call_any_node(
         "eth_getBlockByNumber", "0x9"
     )
     assert nodes.read == [1]
@@ -173,7 +177,7 @@ async def test_orders_are_read_from_the_largest_group_of_agreeing_nodes() -> Non
     nodes = Catching(now=[9, 9, 9], last=[9, 9, 9])
     nodes.forked.add(0)
     told = await read_node_states(nodes, SHOP, NAMES, 9)
-    await largest_agreeing_group(nodes, told).call_any_node(
+    await largest_agreeing_node_group(nodes, told).call_any_node(
         "eth_getBlockByNumber", "0x9"
     )
     assert nodes.read[-1] == 1
@@ -181,16 +185,16 @@ async def test_orders_are_read_from_the_largest_group_of_agreeing_nodes() -> Non
     nodes.dead |= {0, 1, 2}
     told = await read_node_states(nodes, SHOP, NAMES, 9)
     with pytest.raises(BenchError, match="node1 does not answer: ConnectionRefused"):
-        largest_agreeing_group(nodes, told)
+        largest_agreeing_node_group(nodes, told)
 
 
 async def test_setup_waits_until_every_responding_node_has_caught_up(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(heights, "POLL_INTERVAL_S", 0)
+    monkeypatch.setattr(heights, "SLOW_HEIGHT_POLL_INTERVAL_S", 0)
     nodes = Catching(now=[9, 2, 0], last=[9, 9, 9])
     nodes.dead.add(2)
-    await wait_for_all_nodes(nodes, 9)
+    await wait_for_height_on_all_nodes(nodes, 9)
     assert nodes.now == [9, 9, 0]
 
 
@@ -198,24 +202,28 @@ async def test_receipt_tracking_fails_over_without_counting_blocks_twice() -> No
     """The next node may be behind, but no block may be counted twice."""
     nodes = Catching(now=[4, 2], last=[6, 8])
 
-    progress = OrderProgress(sent={hex(number): 0.0 for number in (5, 6, 7, 8)})
+    progress = OrderProgress(
+        due_at_s_by_hash={hex(number): 0.0 for number in (5, 6, 7, 8)}
+    )
     real = nodes.call
 
     async def call(node: int, method: str, *params: Any) -> Any:
-        if "0x6" in progress.finalized_at_s:
+        if "0x6" in progress.finalized_at_s_by_hash:
             nodes.dead.add(0)
         return await real(node, method, *params)
 
     nodes.call = call  # type: ignore[method-assign]
     async with tracking_receipts(nodes, progress):
-        await wait_until_settled(lambda: len(progress.finalized_at_s) == 4, 30)
-    assert progress.blocks == 4
-    assert sorted(progress.finalized_at_s) == ["0x5", "0x6", "0x7", "0x8"]
+        await wait_until_orders_settled(
+            lambda: len(progress.finalized_at_s_by_hash) == 4, 30
+        )
+    assert progress.block_count == 4
+    assert sorted(progress.finalized_at_s_by_hash) == ["0x5", "0x6", "0x7", "0x8"]
 
 
 # Each transaction gets its own nonce, whatever happens to the previous one.
 
-STEP = Step("place_order", 0.0, 0, 1, "ab")
+STEP = SessionStep("place_order", 0.0, 0, 1, "ab")
 
 
 def call_of(session: Session, position: int) -> TransactionCall:
@@ -239,10 +247,10 @@ def test_presigned_transactions_are_used_in_schedule_order() -> None:
     nonces = []
     for session in plan:
         signed = made.transaction_for_step(session, 0, call_of)
-        made.mark_sent(signed)
+        made.mark_transaction_sent(signed)
         nonces.append(signed.nonce)
     assert nonces == [0, 1, 2]
-    assert made.signed_again_count == 0
+    assert made.re_signed_transaction_count == 0
 
 
 def test_orders_are_signed_in_the_order_in_which_they_will_be_due() -> None:
@@ -253,15 +261,15 @@ def test_orders_are_signed_in_the_order_in_which_they_will_be_due() -> None:
     ]
     made = wallets(plan)
     for session in (quick, slow):
-        made.mark_sent(made.transaction_for_step(session, 1, call_of))
-    assert (made.signed_count, made.signed_again_count) == (2, 0)
+        made.mark_transaction_sent(made.transaction_for_step(session, 1, call_of))
+    assert (made.signed_transaction_count, made.re_signed_transaction_count) == (2, 0)
 
 
 def test_retry_reuses_the_same_signed_transaction() -> None:
     (session,) = plan = visits(1)
     made = wallets(plan)
     first = made.transaction_for_step(session, 0, call_of)
-    made.mark_sent(first)
+    made.mark_transaction_sent(first)
     assert made.transaction_for_step(session, 0, call_of) is first
 
 
@@ -283,9 +291,9 @@ def test_nonce_is_reused_after_its_transaction_was_definitely_rejected() -> None
         pass  # The transaction was definitely rejected.
     other = made.transaction_for_step(second, 0, call_of)
     assert other.nonce == one.nonce == 0
-    assert other.digest != one.digest
-    assert made.signed_again_count == 1
-    made.mark_sent(other)
+    assert other.tx_hash != one.tx_hash
+    assert made.re_signed_transaction_count == 1
+    made.mark_transaction_sent(other)
     again = made.transaction_for_step(first, 0, call_of)
     assert again.nonce == 1, "the first visit tries again, behind the second"
 
@@ -294,17 +302,19 @@ def test_possibly_accepted_transaction_is_resent_before_later_nonces() -> None:
     first, second = plan = visits(1, 2)
     made = wallets(plan)
     one = made.transaction_for_step(first, 0, call_of)
-    made.mark_sent(one)
+    made.mark_transaction_sent(one)
     other = made.transaction_for_step(second, 0, call_of)
-    assert made.pending_to_resend(0, other.nonce) == [one]
-    made.mark_sent(one, node=2)
-    assert made.pending_to_resend(0, other.nonce, node=1) == [one]
-    assert made.pending_to_resend(0, other.nonce, node=2) == [], "it has it already"
-    made.mark_resolved(0, one)
-    assert made.pending_to_resend(0, other.nonce) == []
+    assert made.transactions_to_resend(0, other.nonce) == [one]
+    made.mark_transaction_sent(one, node=2)
+    assert made.transactions_to_resend(0, other.nonce, node=1) == [one]
+    assert made.transactions_to_resend(0, other.nonce, node=2) == [], (
+        "it has it already"
+    )
+    made.mark_transaction_resolved(0, one)
+    assert made.transactions_to_resend(0, other.nonce) == []
 
 
-async def test_failed_order_is_unknown_while_another_session_may_still_resend_it() -> (
+async def test_unsent_order_outcome_is_unknown_if_another_session_may_resend_it() -> (
     None
 ):
     first, second = plan = visits(1, 2)
@@ -316,14 +326,14 @@ async def test_failed_order_is_unknown_while_another_session_may_still_resend_it
     adapter.client.wallets = made
     await adapter.client._nodes.open()
     try:
-        operation = Operation(first, 0, STEP, None, attempt=1)
-        assert (await adapter.perform(operation)).outcome == Outcome.FAILED
+        operation = Operation(first, 0, STEP, None, attempt_number=1)
+        assert (await adapter.perform(operation)).outcome == RequestOutcome.FAILED
         with made.reserving_nonce(made.transaction_for_step(first, 0, call_of)):
             made.transaction_for_step(second, 0, call_of)
         answer = await adapter.perform(operation)
-        assert (answer.outcome, answer.retryable) == (Outcome.UNKNOWN, True)
-        last = Operation(second, 0, STEP, None, attempt=1)
-        assert (await adapter.perform(last)).outcome == Outcome.FAILED
+        assert (answer.outcome, answer.retryable) == (RequestOutcome.UNKNOWN, True)
+        last = Operation(second, 0, STEP, None, attempt_number=1)
+        assert (await adapter.perform(last)).outcome == RequestOutcome.FAILED
     finally:
         await adapter.client._nodes.close()
 
@@ -338,7 +348,7 @@ class Pools(NodeClient):
         self.answers: dict[int, str] = {}
         self.broken: BaseException | None = None
 
-    async def _post(self, node: int, body: Any) -> Any:
+    async def _post_rpc_request(self, node: int, body: Any) -> Any:
         calls = body if isinstance(body, list) else [body]
         if calls[0]["method"] != "eth_sendRawTransaction":
             raise RequestFailed(ConnectionRefusedError("gone meanwhile"), sent=False)
@@ -365,7 +375,7 @@ class Impatient:
 
     async def orders(self, visit: int, node: int = 0) -> AttemptResult | None:
         """Place an order. Return None if it was accepted, or else the result."""
-        operation = Operation(self.plan[visit], 0, STEP, None, attempt=1 + node)
+        operation = Operation(self.plan[visit], 0, STEP, None, attempt_number=1 + node)
         with suppress(TimeoutError):
             async with asyncio.timeout(0):
                 return await self.adapter.perform(operation)
@@ -394,11 +404,11 @@ async def test_transaction_finalized_after_its_session_ended_is_not_resent() -> 
     signed = customer.wallets.transaction_for_step(customer.plan[0], 0, call_of)
     receipt = {"blockNumber": "0x1", "status": "0x1", "logs": []}
     customer.adapter.client.watcher._resolve_receipt(
-        {**receipt, "transactionHash": signed.digest}, 0
+        {**receipt, "transactionHash": signed.tx_hash}, 0
     )
     await customer.orders(1, node=1)
     assert customer.nodes.nonces == [[0], [1]]
-    assert customer.wallets.pending_to_resend(0, 1) == []
+    assert customer.wallets.transactions_to_resend(0, 1) == []
 
 
 @pytest.mark.parametrize(
@@ -418,14 +428,14 @@ async def test_lower_nonce_transaction_is_resent_only_while_the_node_lacks_it(
 @pytest.mark.parametrize(
     ("refusal", "outcome", "again"),
     [
-        ("txpool is full", Outcome.FAILED, True),
-        ("insufficient funds", Outcome.FAILED, False),
-        ("nonce too low", Outcome.UNKNOWN, True),  # no receipt is available
+        ("txpool is full", RequestOutcome.FAILED, True),
+        ("insufficient funds", RequestOutcome.FAILED, False),
+        ("nonce too low", RequestOutcome.UNKNOWN, True),  # no receipt is available
     ],
 )
 @pytest.mark.parametrize("node", [0, 1])
 async def test_earlier_pending_order_does_not_change_the_outcome_of_a_refused_order(
-    refusal: str, outcome: Outcome, again: bool, node: int
+    refusal: str, outcome: RequestOutcome, again: bool, node: int
 ) -> None:
     customer = Impatient()
     await customer.orders(0)
@@ -458,20 +468,20 @@ async def test_nonce_is_not_reused_if_the_request_was_cancelled_in_flight() -> N
 
 def test_order_call_data_matches_the_abi_encoding() -> None:
     shop, reference = ShopContract(SHOP.address), bytes(range(32))
-    shop.designs = [Design(1, 2, 3, 2**70)]
-    step = Step("place_order", 0.0, 0, 4, reference.hex())
+    shop.candle_designs = [CandleDesign(1, 2, 3, 2**70)]
+    step = SessionStep("place_order", 0.0, 0, 4, reference.hex())
     call = shop.build_call_for_step(Session(0, 0.0, 0, "buyer", (step,)), 0)
     assert call.data == encode_call("place", 1, 2, 3, 4, 2**70, reference, b"")
 
 
 def test_specialized_call_encoder_and_log_decoder_match_the_generic_abi_ones() -> None:
     buyer = "0x00" + "ab" * 19
-    assert SHOP.build_one_argument_view_call("order", 2**70) == SHOP.view(
+    assert SHOP.build_one_argument_view_call("order", 2**70) == SHOP.build_view_call(
         "order", 2**70
     )
-    assert SHOP.build_one_argument_view_call("profile", int(buyer, 16)) == SHOP.view(
-        "profile", buyer
-    )
+    assert SHOP.build_one_argument_view_call(
+        "profile", int(buyer, 16)
+    ) == SHOP.build_view_call("profile", buyer)
     topics = [ORDER_PLACED_TOPIC, *(f"0x{word:064x}" for word in (77, 78, 79))]
     data = "".join(f"{2**255 + word:064x}" for word in range(7))
     log = {"topics": topics, "data": f"0x{data}"}
@@ -505,8 +515,8 @@ def test_signed_transaction_matches_the_reference_library(nonce: int) -> None:
             "type": 2,
         }
     )
-    assert mine.raw == "0x" + theirs.raw_transaction.hex()
-    assert mine.digest == "0x" + theirs.hash.hex()
+    assert mine.raw_hex == "0x" + theirs.raw_transaction.hex()
+    assert mine.tx_hash == "0x" + theirs.hash.hex()
 
 
 def test_pre_london_chain_gets_a_legacy_transaction() -> None:
@@ -524,8 +534,8 @@ def test_pre_london_chain_gets_a_legacy_transaction() -> None:
             "data": call.data,
         }
     )
-    assert mine.raw == "0x" + theirs.raw_transaction.hex()
-    assert mine.digest == "0x" + theirs.hash.hex()
+    assert mine.raw_hex == "0x" + theirs.raw_transaction.hex()
+    assert mine.tx_hash == "0x" + theirs.hash.hex()
 
 
 def test_accounts_are_derived_deterministically_from_the_seed() -> None:

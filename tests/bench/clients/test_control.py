@@ -11,7 +11,11 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
-from chandlery.bench.clients.control import Control, ControlError, primary_locator
+from chandlery.bench.clients.control import (
+    ControlError,
+    SupervisorClient,
+    primary_locator,
+)
 
 STATE = {"name": "a", "role": "web", "state": "running", "pid": 1, "cpu_seconds": 2.5}
 
@@ -46,7 +50,7 @@ async def test_supervisor_client_sends_numbered_requests_and_parses_the_replies(
 ) -> None:
     answers = {"list": {"ok": True, "components": [STATE]}, "kill": {"ok": True}}
     async with supervisor(tmp_path / "c", answers) as asked:
-        control = Control(str(tmp_path / "c"))
+        control = SupervisorClient(str(tmp_path / "c"))
         (state,) = await control.components()
         await control.kill("a", 2.0)
         await control.close()
@@ -65,7 +69,7 @@ async def test_rejected_supervisor_request_raises_with_the_supervisors_error_mes
 ) -> None:
     answers = {"pause": {"ok": False, "error": "it is dead; restart it"}}
     async with supervisor(tmp_path / "c", answers):
-        control = Control(str(tmp_path / "c"))
+        control = SupervisorClient(str(tmp_path / "c"))
         with pytest.raises(ControlError, match="it is dead; restart it"):
             await control.pause("a")
         await control.close()
@@ -76,7 +80,7 @@ async def test_closed_control_connection_raises_and_next_request_reconnects(
 ) -> None:
     answers: dict[str, Any] = {"list": {"ok": True, "components": []}}
     async with supervisor(tmp_path / "c", answers):
-        control = Control(str(tmp_path / "c"))
+        control = SupervisorClient(str(tmp_path / "c"))
         with pytest.raises(ControlError, match="does not answer 'resume'"):
             await control.resume("a")
         assert await control.components() == []
@@ -85,7 +89,7 @@ async def test_closed_control_connection_raises_and_next_request_reconnects(
 
 async def test_missing_supervisor_raises_an_error_with_a_hint(tmp_path: Path) -> None:
     with pytest.raises(ControlError, match="is the target still up"):
-        await Control(str(tmp_path / "absent")).components()
+        await SupervisorClient(str(tmp_path / "absent")).components()
 
 
 # The current holder of a role is found by querying the nodes.

@@ -9,7 +9,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
-from chandlery.bench.clients.failover import Endpoints, HealthChecker
+from chandlery.bench.clients.failover import FailoverEndpoints, HealthChecker
 from chandlery.bench.clients.http import HttpClient, RequestFailed
 from chandlery.bench.clients.nodes import NodeClient
 from chandlery.bench.clients.service import ServiceEndpoints
@@ -38,7 +38,7 @@ def servers() -> list[Server]:
 @pytest.fixture(params=["central", "chain"])
 async def endpoints(
     request: pytest.FixtureRequest, servers: list[Server]
-) -> AsyncIterator[Endpoints]:
+) -> AsyncIterator[FailoverEndpoints]:
     async with AsyncExitStack() as stack:
         running = [
             await stack.enter_async_context(RawTestServer(s.handle)) for s in servers
@@ -59,7 +59,7 @@ async def endpoints(
 @pytest.mark.slow
 @pytest.mark.parametrize("status", [None, 503])
 async def test_failed_server_gets_no_requests_until_its_health_check_passes(
-    endpoints: Endpoints, servers: list[Server], status: int | None
+    endpoints: FailoverEndpoints, servers: list[Server], status: int | None
 ) -> None:
     servers[0].status = status
     health = HealthChecker(endpoints)
@@ -73,7 +73,9 @@ async def test_failed_server_gets_no_requests_until_its_health_check_passes(
         await health.close()
 
 
-async def tried(endpoints: Endpoints, attempt: int, error: BaseException) -> list[int]:
+async def tried(
+    endpoints: FailoverEndpoints, attempt: int, error: BaseException
+) -> list[int]:
     """Return the servers that one attempt tries if each fails with `error`."""
     asked = []
 
@@ -87,7 +89,7 @@ async def tried(endpoints: Endpoints, attempt: int, error: BaseException) -> lis
 
 
 async def test_request_fails_over_immediately_when_the_connection_is_refused(
-    endpoints: Endpoints,
+    endpoints: FailoverEndpoints,
 ) -> None:
     assert await tried(endpoints, 1, RequestFailed(OSError(), sent=False)) == [0, 1]
 
@@ -96,13 +98,13 @@ async def test_request_fails_over_immediately_when_the_connection_is_refused(
     "error", [RequestFailed(OSError(), sent=True), asyncio.CancelledError()]
 )
 async def test_possibly_delivered_request_goes_to_another_server_only_on_retry(
-    endpoints: Endpoints, error: BaseException
+    endpoints: FailoverEndpoints, error: BaseException
 ) -> None:
     assert [await tried(endpoints, attempt, error) for attempt in (1, 2)] == [[0], [1]]
 
 
 async def test_high_latency_server_is_used_only_for_retries(
-    endpoints: Endpoints,
+    endpoints: FailoverEndpoints,
 ) -> None:
     for server, took_s in [(0, 0.002), (1, 0.2)] * 3:
         endpoints.record_rtt(server, took_s)

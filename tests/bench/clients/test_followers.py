@@ -7,23 +7,27 @@ from typing import Any
 
 import pytest
 
-from chandlery.bench.clients.control import Control
+from chandlery.bench.clients.control import SupervisorClient
 from chandlery.bench.clients.interface import AttemptResult, Operation
 from chandlery.bench.load.factory import make_adapter
-from chandlery.bench.results.samples import Outcome
+from chandlery.bench.results.samples import RequestOutcome
 from chandlery.bench.shop.chain import ChainAdapter
 from chandlery.bench.shop.contract import ShopContract
 from chandlery.bench.targets.launch import Launcher
-from chandlery.bench.workload.schedule import Session, Step
+from chandlery.bench.workload.schedule import Session, SessionStep
 
 VALIDATORS, FOLLOWERS = {0, 1, 2, 3}, {4, 5}
-BROWSE, TRACK = (Step(name, 0.0, 0, 1, "ab" * 32) for name in ("browse", "track"))
+BROWSE, TRACK = (
+    SessionStep(name, 0.0, 0, 1, "ab" * 32) for name in ("browse", "track")
+)
 ORDER = replace(BROWSE, operation="place_order")
 
 
-def operation_of(step: Step, customer: int = 0, order: str | None = "1") -> Operation:
+def operation_of(
+    step: SessionStep, customer: int = 0, order: str | None = "1"
+) -> Operation:
     session = Session(customer, 0.0, customer, "buyer", (step,))
-    return Operation(session, 0, step, order, attempt=1)
+    return Operation(session, 0, step, order, attempt_number=1)
 
 
 @pytest.fixture
@@ -34,7 +38,7 @@ def adapter() -> ChainAdapter:
     return ChainAdapter(urls, names, shop, [], "aiohttp", followers=names[4:])
 
 
-def readers(adapter: ChainAdapter, step: Step) -> list[int]:
+def readers(adapter: ChainAdapter, step: SessionStep) -> list[int]:
     """Return the node that each of eight customers reads from."""
     client = adapter.client
     if step is BROWSE:
@@ -89,7 +93,7 @@ async def test_order_status_read_fails_over_when_the_only_follower_node_is_kille
     try:
         running = await launcher.start()
         client: Any = make_adapter(running.descriptor, running.folder)
-        control = Control(str(running.descriptor.control))
+        control = SupervisorClient(str(running.descriptor.control))
         await client.open()
         try:
             await client.catalogue()
@@ -97,14 +101,16 @@ async def test_order_status_read_fails_over_when_the_only_follower_node_is_kille
             placed: AttemptResult = await client.perform(
                 operation_of(ORDER, order=None)
             )
-            track = operation_of(TRACK, order=placed.order)
+            track = operation_of(TRACK, order=placed.order_id)
             async with asyncio.timeout(60):
                 while client.client._read_your_writes_nodes(0).choose_node(0) != 1:  # noqa: ASYNC110
                     await asyncio.sleep(0.05)
-            assert (await client.perform(track)).outcome is Outcome.OK
+            assert (await client.perform(track)).outcome is RequestOutcome.OK
             await control.request("kill", component="node2")
-            attempts = [await client.perform(replace(track, attempt=n)) for n in (1, 2)]
-            assert attempts[-1].outcome is Outcome.OK
+            attempts = [
+                await client.perform(replace(track, attempt_number=n)) for n in (1, 2)
+            ]
+            assert attempts[-1].outcome is RequestOutcome.OK
         finally:
             await client.close()
             await control.close()

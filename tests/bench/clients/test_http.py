@@ -25,7 +25,7 @@ from cryptography.x509.oid import NameOID
 
 from chandlery.bench.clients import http
 from chandlery.bench.clients.http import HttpClient, RequestFailed
-from chandlery.bench.results.samples import Outcome
+from chandlery.bench.results.samples import RequestOutcome
 from chandlery.bench.running.session import run_event_loop
 from chandlery.common import http_connection
 from tests.bench.clients_here import CLIENTS_HERE
@@ -190,7 +190,7 @@ async def test_success_response_body_is_discarded_if_it_lacks_the_expected_json_
         for path in ("/cut", "/words", "/none"):
             assert (await get(path)).body is None
         assert (await get("/json", b'"skus"')).body is None
-        assert (await get("/refused")).reason == "out_of_stock"
+        assert (await get("/refused")).error_reason == "out_of_stock"
 
 
 @both
@@ -201,7 +201,7 @@ async def test_http_client_discards_non_json_bodies_and_extracts_json_error_reas
         assert (await http_client.request("GET", "/none")).body is None
         assert (await http_client.request("GET", "/words")).body is None
         refused = await http_client.request("POST", "/refused", {"a": 1})
-        assert (refused.status, refused.reason) == (422, "out_of_stock")
+        assert (refused.status, refused.error_reason) == (422, "out_of_stock")
 
 
 @both
@@ -270,9 +270,15 @@ async def test_incomplete_response_gives_a_write_an_unknown_outcome(
     async with meeting(client) as (http_client, server):
         with pytest.raises(RequestFailed) as caught:
             await http_client.request("POST", path, {})
-        assert caught.value.sent
-        assert caught.value.answer(is_write=True).outcome is Outcome.UNKNOWN
-        assert caught.value.answer(is_write=False).outcome is Outcome.FAILED
+        assert caught.value.may_have_been_sent
+        assert (
+            caught.value.as_attempt_result(is_write=True).outcome
+            is RequestOutcome.UNKNOWN
+        )
+        assert (
+            caught.value.as_attempt_result(is_write=False).outcome
+            is RequestOutcome.FAILED
+        )
         assert server.asked[path] == 1, "what may have had an effect is not repeated"
         assert (await http_client.request("POST", "/json", {})).status == 200
 
@@ -289,8 +295,11 @@ async def test_write_whose_connection_is_refused_counts_as_unsent_and_failed(
         for url in (f"http://127.0.0.1:{port}/", f"https://127.0.0.1:{port}/"):
             with pytest.raises(RequestFailed) as caught:
                 await http_client.request("POST", url, {})
-            assert not caught.value.sent
-            assert caught.value.answer(is_write=True).outcome is Outcome.FAILED
+            assert not caught.value.may_have_been_sent
+            assert (
+                caught.value.as_attempt_result(is_write=True).outcome
+                is RequestOutcome.FAILED
+            )
 
 
 @both
@@ -367,7 +376,7 @@ def test_http_client_returns_bodies_and_errors_on_the_generator_event_loop(
             for path in ("/half", "/nothing", "/nonsense"):
                 with pytest.raises(RequestFailed) as caught:
                     await http_client.request("POST", path, {})
-                assert caught.value.sent
+                assert caught.value.may_have_been_sent
             await give_up(http_client, server)
             echo = await http_client.request("POST", "/echo", {"n": 7})
             assert echo.body == {"n": 7}
@@ -375,7 +384,7 @@ def test_http_client_returns_bodies_and_errors_on_the_generator_event_loop(
         async with meeting(client, context) as (http_client, server):
             with pytest.raises(RequestFailed) as caught:
                 await http_client.request("POST", "/echo", {})
-            assert not caught.value.sent
+            assert not caught.value.may_have_been_sent
 
     run_event_loop(shop())
 
@@ -388,7 +397,7 @@ async def test_untrusted_certificate_is_rejected_before_sending_the_request(
     async with meeting(client, context) as (http_client, server):
         with pytest.raises(RequestFailed) as caught:
             await http_client.request("POST", "/echo", {})
-        assert not caught.value.sent
+        assert not caught.value.may_have_been_sent
         assert server.heads == []
 
 
@@ -411,7 +420,7 @@ async def test_request_to_an_invalid_url_is_not_sent(client: str) -> None:
         for path in ("/a b", "/a\r\nX-Evil: 1", "/ä"):
             with pytest.raises(RequestFailed) as caught:
                 await http_client.request("GET", path)
-            assert not caught.value.sent
+            assert not caught.value.may_have_been_sent
         with pytest.raises(RequestFailed, match="line break"):
             await http_client.request("GET", "/json", None, {"A": "b\r\nC: d"})
         assert server.connections == 0
@@ -482,7 +491,7 @@ async def in_line(
 
 
 @pytest.mark.parametrize(("now_s", "order"), [(0.4, [0, 1, 2]), (0.6, [2, 1, 0])])
-async def test_connection_queue_is_fifo_when_short_and_lifo_when_long(
+async def test_connection_queue_switches_from_fifo_to_lifo_after_a_long_wait(
     now_s: float, order: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     limit, waiting, clock = await in_line(3, monkeypatch)
@@ -533,5 +542,5 @@ async def test_request_still_queued_for_a_connection_counts_as_unsent(
         ended = asyncio.gather(*asked, return_exceptions=True)
         await server.never_came.wait()
         await http_client.close()
-        assert [broken.sent for broken in await ended] == [True, False]
+        assert [broken.may_have_been_sent for broken in await ended] == [True, False]
         await server.never_left.wait()

@@ -8,7 +8,7 @@ import pytest
 
 from chandlery.bench.clients.http import JsonResponse, RequestFailed
 from chandlery.bench.clients.nodes import NodeClient, RpcRefusal, newest_height
-from chandlery.bench.workload.chain_settings import Limits
+from chandlery.bench.workload.chain_settings import DeclaredNodeLimits
 from chandlery.common.rpc_limits import LIMIT_KIND_RATE, LIMIT_KIND_TXPOOL
 
 CALLS = [("echo", (number,)) for number in range(100)]
@@ -88,30 +88,34 @@ async def test_client_shrinks_its_rpc_batches_to_the_size_limit_of_the_node(
     form,
 ) -> None:
     node = limited(form, 7)
-    assert await node.client.batch(0, CALLS) == [*range(100)]
+    assert await node.client.call_batch(0, CALLS) == [*range(100)]
     node.sizes.clear()
-    assert await node.client.batch(0, CALLS[:16]) == [*range(16)]
+    assert await node.client.call_batch(0, CALLS[:16]) == [*range(16)]
     assert node.sizes == [7, 7, 2]
 
 
 async def test_rpc_calls_are_sent_one_by_one_to_a_node_that_rejects_batches() -> None:
     node = limited("besu", 0)
-    assert await node.client.batch(0, CALLS[:5]) == [*range(5)]
+    assert await node.client.call_batch(0, CALLS[:5]) == [*range(5)]
     assert node.sizes[-5:] == [0] * 5
 
 
 async def test_an_unavailable_node_does_not_shrink_the_batches() -> None:
     replies = [JsonResponse(502, None, {})]
     node = Node(lambda body: replies.pop() if replies else None)
-    assert all(isinstance(r, RpcRefusal) for r in await node.client.batch(0, CALLS[:9]))
-    await node.client.batch(0, CALLS[:9])
+    assert all(
+        isinstance(r, RpcRefusal) for r in await node.client.call_batch(0, CALLS[:9])
+    )
+    await node.client.call_batch(0, CALLS[:9])
     assert node.sizes == [9, 9]
 
 
 async def test_transaction_answered_with_http_504_counts_as_possibly_sent() -> None:
     with pytest.raises(RequestFailed) as failed:
-        await Node(lambda body: JsonResponse(504, None, {})).client.send(0, ["0x01"])
-    assert failed.value.sent
+        await Node(
+            lambda body: JsonResponse(504, None, {})
+        ).client.send_raw_transactions(0, ["0x01"])
+    assert failed.value.may_have_been_sent
 
 
 RATE_LIMITED = [
@@ -132,7 +136,7 @@ async def test_rate_limited_call_is_retried_during_setup_but_fails_during_load(
     assert (refused.value.exceeded_limit, waits) == (LIMIT_KIND_RATE, [])
     assert await node.client.with_retry_on_limits().call(0, "echo", 1) == 1
     assert len(waits) == 2
-    [hit] = node.client.limit_hits.drain()
+    [hit] = node.client.limit_hits.drain_counts()
     assert (hit["limit"], hit["requests"]) == (LIMIT_KIND_RATE, 1)
 
 
@@ -142,7 +146,10 @@ async def test_each_http_429_with_retry_after_counts_as_one_rate_limit_hit(
     replies = [JsonResponse(429, None, {"Retry-After": "2"})] * 3
     node = Node(lambda body: replies.pop() if replies else None)
     assert await node.client.call(0, "echo", 1) == 1
-    assert (node.client.limit_hits.drain()[0]["requests"], min(waits) >= 2) == (3, True)
+    assert (node.client.limit_hits.drain_counts()[0]["requests"], min(waits) >= 2) == (
+        3,
+        True,
+    )
 
 
 @pytest.mark.parametrize("headers", [{}, {"Retry-After": "1"}])
@@ -152,7 +159,7 @@ async def test_setup_client_splits_a_batch_that_is_too_large_for_the_rate_limit(
     def refuse(body: Any) -> JsonResponse | None:
         return JsonResponse(429, None, headers) if len(body) > 6 else None
 
-    assert await Node(refuse).client.with_retry_on_limits().batch(0, CALLS) == [
+    assert await Node(refuse).client.with_retry_on_limits().call_batch(0, CALLS) == [
         *range(100)
     ]
 
@@ -190,11 +197,13 @@ async def test_batch_retry_resends_only_calls_refused_by_a_full_transaction_pool
         return JsonResponse(200, echo(body[:4]) + full, {})
 
     node = Node(refuse)
-    assert await node.client.with_retry_on_limits().batch(0, CALLS[:10]) == [*range(10)]
+    assert await node.client.with_retry_on_limits().call_batch(0, CALLS[:10]) == [
+        *range(10)
+    ]
     assert node.sizes == [10, 6, 2]
-    refusals = await node.client.send(0, ["0x01"] * 5)
+    refusals = await node.client.send_raw_transactions(0, ["0x01"] * 5)
     assert refusals == [None] * 4 + ["account limit exceeded"]
-    assert [hit["limit"] for hit in node.client.limit_hits.drain()] == [
+    assert [hit["limit"] for hit in node.client.limit_hits.drain_counts()] == [
         LIMIT_KIND_TXPOOL
     ]
 
@@ -202,7 +211,7 @@ async def test_batch_retry_resends_only_calls_refused_by_a_full_transaction_pool
 async def test_client_obeys_configured_rpc_batch_size_and_rate_limits_from_the_start(
     waits,
 ) -> None:
-    node = Node(lambda body: None, Limits(batch_calls=4, calls_per_s=6))
-    assert await node.client.batch(0, CALLS[:10]) == [*range(10)]
+    node = Node(lambda body: None, DeclaredNodeLimits(batch_calls=4, calls_per_s=6))
+    assert await node.client.call_batch(0, CALLS[:10]) == [*range(10)]
     assert node.sizes == [4, 4, 2]
     assert waits

@@ -12,7 +12,7 @@ from chandlery.bench.clients import nodes as rpc
 from chandlery.bench.clients.failover import HealthChecker
 from chandlery.bench.clients.http import JsonResponse
 from chandlery.bench.clients.nodes import (
-    BUSY_RETRIES_MAX,
+    BUSY_NODE_ATTEMPTS_MAX,
     NodeClient,
     RpcRefusal,
 )
@@ -66,7 +66,7 @@ def test_client_gives_up_on_a_permanently_busy_node(
     nodes = client_of(node, monkeypatch)
     with pytest.raises(RpcRefusal, match="busy"):
         asyncio.run(nodes.call(0, "eth_chainId"))
-    assert len(node.waits) == BUSY_RETRIES_MAX
+    assert len(node.waits) == BUSY_NODE_ATTEMPTS_MAX
 
 
 def test_refusal_without_retry_after_seconds_is_not_retried() -> None:
@@ -199,7 +199,7 @@ def test_client_uses_a_high_latency_node_only_when_all_others_are_down() -> None
 async def test_single_node_gets_no_health_checks() -> None:
     health = HealthChecker(NodeClient(["http://127.0.0.1:1"]))
     health.open()
-    assert health._tasks == []
+    assert health._monitor_tasks == []
 
 
 @pytest.mark.parametrize("client", ["aiohttp", "httptools"])

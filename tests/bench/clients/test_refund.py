@@ -8,11 +8,11 @@ import rlp
 from eth_account import Account as EthAccount
 
 from chandlery.bench.clients import funds, refund
-from chandlery.bench.clients.budget import assumed_costs
+from chandlery.bench.clients.budget import assumed_workload_costs
 from chandlery.bench.clients.funds import FundingAccounts, format_ether
 from chandlery.bench.clients.http import JsonResponse
 from chandlery.bench.clients.nodes import NodeClient
-from chandlery.bench.clients.refund import Refund, RefundResult, used_accounts
+from chandlery.bench.clients.refund import AccountRefunder, RefundResult, used_accounts
 from chandlery.bench.clients.wallets import (
     TRANSFER_GAS,
     Account,
@@ -22,8 +22,8 @@ from chandlery.bench.clients.wallets import (
 )
 from chandlery.bench.errors import BenchError
 from chandlery.bench.progress import Terminal
-from chandlery.bench.targets.funds import UserFunds
-from chandlery.bench.targets.funds_record import FundsRecord, RecordFile
+from chandlery.bench.targets.funds import ExternalChainFunds
+from chandlery.bench.targets.funds_record import FundsRecord, FundsRecordFile
 from chandlery.common.redaction import redact_url
 
 FEES = Fees(1, 1, None)
@@ -92,19 +92,21 @@ class FakeChain:
 
     def spend(self, account: Account, nonce: int, wei: int) -> None:
         self.add(
-            account.sign(FEES, nonce, TransactionCall(ELSEWHERE, wei, b"", FEE)).raw
+            account.sign(FEES, nonce, TransactionCall(ELSEWHERE, wei, b"", FEE)).raw_hex
         )
 
     async def refund(self, *before: int) -> RefundResult:
         funders = {one.address: wei for one, wei in zip(FUNDERS, before, strict=False)}
         accounts = await used_accounts(self.nodes, "seed", 3)
-        return await Refund(self.nodes, funders, lambda text: None).run(accounts, None)
+        return await AccountRefunder(self.nodes, funders, lambda text: None).run(
+            accounts, None
+        )
 
 
 @pytest.fixture(autouse=True)
 def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(refund, "POLL_INTERVAL_S", 0)
-    monkeypatch.setattr(refund, "STALL_TIMEOUT_S", 0)
+    monkeypatch.setattr(refund, "NONCE_POLL_INTERVAL_S", 0)
+    monkeypatch.setattr(refund, "NODE_STALL_TIMEOUT_S", 0)
 
 
 async def provided(
@@ -114,7 +116,7 @@ async def provided(
         _: NodeClient, __: Any, transfers: list[SignedTransaction], *more: Any
     ) -> None:
         for transfer in transfers:
-            chain.add(transfer.raw)
+            chain.add(transfer.raw_hex)
             chain.mine()
 
     monkeypatch.setattr(funds, "send_transactions", send)
@@ -186,7 +188,7 @@ async def test_failed_refund_succeeds_once_the_halted_chain_resumes() -> None:
         pytest.param("http://other", "0xbb", False, True, id="another chain"),
     ],
 )
-async def test_leftover_funds_stay_on_record_until_refunded_via_the_original_rpc_url(
+async def test_record_of_leftover_funds_is_kept_until_refund_via_the_same_rpc_url(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     url: str,
@@ -198,13 +200,13 @@ async def test_leftover_funds_stay_on_record_until_refunded_via_the_original_rpc
     owner = FUNDERS[0]
     chain = FakeChain({Account.from_seed(owner.secret_seed("ab"), 0): 10**6})
     funders = {owner.address: str(10**6)}
-    file = RecordFile("ab")
+    file = FundsRecordFile("ab")
     file.save(
         FundsRecord(redact_url(url), 1, block_hash, owner.address, "ab", 1, funders)
     )
     file.close(is_settled=False)
-    user_funds = UserFunds(
-        chain.nodes.urls, None, [owner], assumed_costs(None), Terminal()
+    user_funds = ExternalChainFunds(
+        chain.nodes.urls, None, [owner], assumed_workload_costs(None), Terminal()
     )
     await user_funds._recover_abandoned_funds(chain.nodes)
     assert (owner.address in chain.balances) == is_returned

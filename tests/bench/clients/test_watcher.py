@@ -146,7 +146,7 @@ async def test_each_receipt_is_fetched_once_under_any_node_rpc_limits(
     assert chain.calls[RECEIPT] <= size + again <= 3 * size + searching
 
 
-async def test_only_transactions_without_contract_logs_are_fetched_by_hash() -> None:
+async def test_receipt_is_fetched_by_hash_only_if_the_contract_emitted_no_log() -> None:
     chain = OldNodes(1000)
     silent, fee_only, *logging = chain.hashes(5)
     logs = [{"transactionHash": fee_only, "address": "0x1010"}] + [
@@ -159,7 +159,7 @@ async def test_only_transactions_without_contract_logs_are_fetched_by_hash() -> 
     assert (chain.calls["eth_getLogs"], chain.calls[RECEIPT]) == (1, 2)
     assert chain.served == Counter([silent, fee_only])
     final = found.expect_receipt(logging[-1]).result()
-    assert (final.block, final.logs) == (5, logs[-2:])
+    assert (final.block_number, final.logs) == (5, logs[-2:])
 
 
 @pytest.mark.parametrize(
@@ -180,7 +180,7 @@ async def test_receipts_of_other_users_are_not_fetched() -> None:
     chain = OldNodes(1000)
     found = await observe(chain, own=3)
     assert chain.calls[RECEIPT] == 3
-    assert [block["transactions"] for block in found.blocks] == [1000]
+    assert [block["transactions"] for block in found.observed_blocks] == [1000]
 
 
 @pytest.mark.parametrize(
@@ -207,7 +207,7 @@ async def test_block_read_timeout_doubles_up_to_a_cap_while_the_node_hangs() -> 
     for expected_s in (0.02, 0.04, 0.04):
         with pytest.raises(TimeoutError):
             await reader.read(0, 5)
-        assert reader.timeout_s == expected_s
+        assert reader.stall_timeout_s == expected_s
     chain.faults.clear()
     assert len((await reader.read(1, 5))[1]) == 1
 
@@ -224,19 +224,21 @@ async def test_receipt_lag_is_measured_from_the_announcement_of_each_block(
             found.expect_receipt(digest) for n in (5, 6) for digest in chain.hashes(n)
         ]
         for chain.height in (5, 6):
-            await until(lambda: found.highest_receipt_block == chain.height)
+            await until(lambda: found.highest_seen_height == chain.height)
             now_s += 3
-        assert found.observations() == [{OBSERVER_LAGS_KEY: [[6000, 20]]}]
+        assert found.block_and_lag_observations() == [{OBSERVER_LAGS_KEY: [[6000, 20]]}]
         chain.is_open.set()
         await asyncio.gather(*finals)
-        assert found.observations()[-1] == {OBSERVER_LAGS_KEY: [[3000, 10], [6000, 10]]}
-        found.reset()
-        assert found.observations() == [{OBSERVER_LAGS_KEY: []}]
+        assert found.block_and_lag_observations()[-1] == {
+            OBSERVER_LAGS_KEY: [[3000, 10], [6000, 10]]
+        }
+        found.discard_observations()
+        assert found.block_and_lag_observations() == [{OBSERVER_LAGS_KEY: []}]
 
 
 def announced(found: BlockWatcher, node: int, head: dict[str, Any]) -> Awaitable[None]:
     found._record_head(node, head)
-    return found._read_up_to(node, head)
+    return found._read_blocks_up_to(node, head)
 
 
 class Full:
@@ -244,7 +246,7 @@ class Full:
 
     urls = ("http://one", "http://two")
 
-    def extra_rtt_s(self, node: int) -> float:
+    def rtt_above_nearest_s(self, node: int) -> float:
         return 0.0
 
     async def call(self, node: int, method: str, *params: Any) -> list[Any]:
@@ -260,13 +262,13 @@ async def woken_by_turn(turn_ns: int, monkeypatch: pytest.MonkeyPatch) -> list[i
     clock = SimpleNamespace(monotonic_ns=lambda: len(woken) * turn_ns)
     monkeypatch.setattr(watcher, "time", clock)
     found = BlockWatcher(cast("NodeClient", Full()))
-    found.height = 4
+    found.last_read_height = 4
     waiting = [found.expect_receipt(hex(number)) for number in range(50)]
     telling = asyncio.ensure_future(announced(found, 0, HEAD))
     while not telling.done():
         await asyncio.sleep(0)
         woken.append(sum(future.done() for future in waiting))
-    (block,) = found.blocks
+    (block,) = found.observed_blocks
     assert {future.result().final_at_ns for future in waiting} == {block["final_ns"]}
     return [now - before for before, now in pairwise(woken)]
 
@@ -280,7 +282,7 @@ async def test_tasks_awaiting_receipts_of_a_large_block_are_woken_in_batches(
     )
 
 
-async def test_tasks_awaiting_receipts_are_all_woken_if_waking_in_batches_is_slow(
+async def test_remaining_receipt_waiters_are_woken_at_once_if_batches_take_too_long(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     assert await woken_by_turn(50_000_000, monkeypatch) == [3, 3, 44]
@@ -288,12 +290,12 @@ async def test_tasks_awaiting_receipts_are_all_woken_if_waking_in_batches_is_slo
 
 async def test_a_block_that_two_nodes_announce_is_read_once() -> None:
     found = BlockWatcher(cast("NodeClient", Full()))
-    found.height = 4
-    async with found._lock:
+    found.last_read_height = 4
+    async with found._block_read_lock:
         told = asyncio.gather(*(announced(found, node, HEAD) for node in range(2)))
         await asyncio.sleep(0)
     await told
-    assert [block["number"] for block in found.blocks] == [5]
+    assert [block["number"] for block in found.observed_blocks] == [5]
 
 
 async def test_next_block_is_read_before_all_tasks_awaiting_receipts_are_woken(
@@ -301,11 +303,14 @@ async def test_next_block_is_read_before_all_tasks_awaiting_receipts_are_woken(
 ) -> None:
     monkeypatch.setattr(watcher, "time", SimpleNamespace(monotonic_ns=lambda: 0))
     found = BlockWatcher(cast("NodeClient", Full()))
-    found.height = 4
+    found.last_read_height = 4
     last = found.expect_receipt(hex(49))
     heads = HEAD, HEAD, {**HEAD, "number": "0x6"}
     told = asyncio.gather(*(announced(found, 0, head) for head in heads))
     await asyncio.sleep(0)
-    heights, is_woken = [block["number"] for block in found.blocks], last.done()
+    heights, is_woken = (
+        [block["number"] for block in found.observed_blocks],
+        last.done(),
+    )
     await told
     assert (heights, is_woken) == ([5, 6], False)

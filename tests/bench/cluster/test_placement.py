@@ -10,14 +10,14 @@ import pytest
 from chandlery.bench.cluster.placement import (
     explain_placement,
     generator_hosts,
-    host_table_errors,
+    host_assignment_errors,
     place_components,
     server_hosts,
 )
 from chandlery.bench.cluster.preflight import _group_workers_by_host
 from chandlery.bench.errors import BenchError
-from chandlery.bench.load.workers import settings_for_resume, worker_settings
-from chandlery.bench.targets.spec import components_of, parse_target
+from chandlery.bench.load.workers import worker_settings, worker_settings_for_resume
+from chandlery.bench.targets.spec import parse_target, target_roles_by_component
 from chandlery.bench.workload.scenario import HostAssignment
 from chandlery.node.cli.main import main
 
@@ -25,7 +25,7 @@ HOSTS = [f"h{number}" for number in range(1, 10)]
 
 
 def roles(target):
-    return components_of(parse_target(target))
+    return target_roles_by_component(parse_target(target))
 
 
 @pytest.mark.parametrize("count", range(1, 10))
@@ -64,7 +64,7 @@ def test_placement_rejects_unknown_names_and_components_placed_twice():
         HostAssignment("a", ("db1", "validatr", "web")),
         HostAssignment("b", ("db1", "web")),
     ]
-    unknown, repeated = host_table_errors(choices, "own.toml")
+    unknown, repeated = host_assignment_errors(choices, "own.toml")
     assert "'validatr'" in unknown
     assert "'validator'" in unknown
     assert "db1 is placed twice" in repeated
@@ -96,10 +96,10 @@ def test_resume_rejects_a_cluster_option_that_differs_from_the_original_run():
         worker_settings(None, "", "tls://a"),
         worker_settings(2, "tls://a"),
     )
-    assert settings_for_resume(cluster.as_manifest_entry(2), cluster).is_cluster
+    assert worker_settings_for_resume(cluster.as_manifest_entry(2), cluster).is_cluster
     for recorded, given in ((cluster, workers), (cluster, None), (workers, cluster)):
         with pytest.raises(BenchError, match="--cluster"):
-            settings_for_resume(recorded.as_manifest_entry(2), given)
+            worker_settings_for_resume(recorded.as_manifest_entry(2), given)
 
 
 @pytest.mark.slow

@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 from chandlery.common.processes.children import Command, ProcessManager
-from chandlery.common.processes.component import Component, SimpleServer
+from chandlery.common.processes.component import Component, ImmediatelyReadyServer
 from chandlery.common.processes.control import CONTROL_SOCKET_FILE
 from chandlery.common.processes.meter import ResourceMeter
 from chandlery.common.processes.supervisor import AlwaysRestart, ComponentSupervisor
@@ -45,7 +45,9 @@ async def supervise(folder: Path, port: str) -> None:
     supervisor = ComponentSupervisor(
         ProcessManager(meter.on_process_exit), meter, AlwaysRestart()
     )
-    program = SimpleServer("server", Command(argv, log=folder / "server.log"))
+    program = ImmediatelyReadyServer(
+        "server", Command(argv, log_path=folder / "server.log")
+    )
     supervisor.register(Component("server", "server", [program]))
     await supervisor.supervise(folder / CONTROL_SOCKET_FILE, lambda: print(flush=True))
 

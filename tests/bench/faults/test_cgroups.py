@@ -95,22 +95,22 @@ async def answers(
 async def test_isolating_one_component_leaves_other_components_reachable() -> None:
     with Cgroups.with_unique_folder() as cgroups:
         async with server(cgroups, "a") as a, server(cgroups, "b") as b:
-            cgroups.isolate("a")
+            cgroups.drop_all_packets("a")
             assert not await answers(a, within_s=SILENCE_S)
             assert await answers(b)
-            cgroups.heal()
+            cgroups.remove_packet_filters()
             assert await answers(a)
 
 
 @pytest.mark.parametrize("way", list(PacketDirection))
-async def test_dropping_one_direction_is_enough_to_stall_a_connection(
+async def test_dropping_packets_in_one_direction_stalls_a_connection(
     way: PacketDirection,
 ) -> None:
     with Cgroups.with_unique_folder() as cgroups:
         async with server(cgroups, "a") as a:
-            cgroups.isolate("a", [way])
+            cgroups.drop_all_packets("a", [way])
             assert not await answers(a, within_s=SILENCE_S)
-            cgroups.heal()
+            cgroups.remove_packet_filters()
             assert await answers(a)
 
 
@@ -126,7 +126,7 @@ async def test_port_filter_drops_only_packets_of_the_named_ports() -> None:
                 cgroups.block_ports("c", [a, 9])
                 assert not await answers(a, within_s=SILENCE_S)
                 assert await answers(b)
-                cgroups.heal()
+                cgroups.remove_packet_filters()
                 assert await answers(a)
             finally:
                 before.write_text(str(os.getpid()))
@@ -148,7 +148,7 @@ async def test_port_filter_also_drops_unsolicited_incoming_data() -> None:
                     while await _hears(reader):
                         pass  # Drain the data already in flight.
                 assert not await _hears(reader)
-                cgroups.heal()
+                cgroups.remove_packet_filters()
                 async with asyncio.timeout(PATIENCE_S):
                     await reader.readexactly(1)
                 writer.close()
@@ -164,10 +164,10 @@ async def _hears(reader: asyncio.StreamReader) -> bool:
         return False
 
 
-async def test_bytes_sent_are_counted_with_their_headers() -> None:
+async def test_bytes_sent_are_counted_per_component_including_packet_headers() -> None:
     with Cgroups.with_unique_folder() as cgroups:
         async with server(cgroups, "a") as a, server(cgroups, "b"):
-            cgroups.count(["a", "b"])
+            cgroups.start_counting_sent_bytes(["a", "b"])
             assert await answers(a, b"x" * 100)
             sent = cgroups.sent_bytes()
             # Allow for a few empty packets of 40 to 60 bytes besides the echoes.
@@ -184,7 +184,7 @@ async def test_total_packet_loss_makes_a_component_unreachable() -> None:
             assert not await answers(a, within_s=SILENCE_S)
 
 
-def test_closing_cgroups_removes_the_folder_and_environment_variable() -> None:
+def test_closing_the_cgroup_manager_removes_its_folder_and_env_variable() -> None:
     with Cgroups.with_unique_folder():
         folder = Path(os.environ[CGROUP_ENV_VAR])
         (folder / "a").mkdir()
@@ -192,11 +192,11 @@ def test_closing_cgroups_removes_the_folder_and_environment_variable() -> None:
     assert CGROUP_ENV_VAR not in os.environ
 
 
-def test_filters_can_be_closed_after_their_cgroup_was_deleted() -> None:
+def test_closing_packet_filters_of_a_deleted_cgroup_frees_file_descriptors() -> None:
     with Cgroups.with_unique_folder() as owner:
         (owner.folder / "a").mkdir()
         page = Cgroups(owner.folder)
-        page.isolate("a")
+        page.drop_all_packets("a")
     time.sleep(1)  # The kernel releases the programs in the background.
     descriptors = len(os.listdir("/proc/self/fd"))
     page.close()
@@ -210,7 +210,7 @@ def test_isolating_a_component_without_a_cgroup_raises_naming_the_env_variable()
         Cgroups.with_unique_folder() as cgroups,
         pytest.raises(BenchError, match=CGROUP_ENV_VAR),
     ):
-        cgroups.isolate("nobody")
+        cgroups.drop_all_packets("nobody")
 
 
 def _own_cgroup() -> Path:

@@ -9,14 +9,14 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.bench.commands.compare import target_errors
+from chandlery.bench.commands.compare import target_and_fault_errors
 from chandlery.bench.errors import BenchError
 from chandlery.bench.faults.commands import (
     CommandFailed,
-    injecting_command_fault,
+    injecting_fault_via_shell,
+    redact_fault_commands,
     redact_output,
-    with_commands,
-    without_commands,
+    restore_fault_commands,
 )
 from chandlery.bench.workload.reading import parse_scenario
 from chandlery.bench.workload.scenario import Fault
@@ -46,7 +46,7 @@ async def test_inject_and_heal_commands_run_in_order_with_their_output_logged(
     tmp_path,
 ) -> None:
     log = tmp_path / "log"
-    async with injecting_command_fault(
+    async with injecting_fault_via_shell(
         fault("echo down; touch broken", "rm broken; echo up >&2"), log, pytest.fail
     ):
         assert (tmp_path / "broken").exists()
@@ -57,7 +57,7 @@ async def test_inject_and_heal_commands_run_in_order_with_their_output_logged(
 
 async def test_heal_command_runs_even_if_the_inject_command_fails(tmp_path) -> None:
     with pytest.raises(CommandFailed, match="inject command exited with code 3"):
-        async with injecting_command_fault(
+        async with injecting_fault_via_shell(
             fault("exit 3"), tmp_path / "log", pytest.fail
         ):
             pytest.fail("the fault was not injected")
@@ -68,7 +68,9 @@ async def test_hanging_fault_injection_and_heal_commands_time_out(tmp_path) -> N
     unhealed: list[str] = []
     hanging = fault("sleep 600", "sleep 600", 0.1)
     with pytest.raises(CommandFailed, match="inject command exceeded"):
-        async with injecting_command_fault(hanging, tmp_path / "log", unhealed.append):
+        async with injecting_fault_via_shell(
+            hanging, tmp_path / "log", unhealed.append
+        ):
             pass
     assert ["heal command exceeded" in reason for reason in unhealed] == [True]
 
@@ -78,7 +80,7 @@ async def test_heal_command_runs_when_the_fault_task_is_cancelled(
     tmp_path, inject
 ) -> None:
     async def hold() -> None:
-        async with injecting_command_fault(
+        async with injecting_fault_via_shell(
             fault(inject), tmp_path / "log", pytest.fail
         ):
             await asyncio.Event().wait()
@@ -92,12 +94,12 @@ async def test_heal_command_runs_when_the_fault_task_is_cancelled(
 
 KILLED = """
 import asyncio, pathlib
-from chandlery.bench.faults.commands import injecting_command_fault
+from chandlery.bench.faults.commands import injecting_fault_via_shell
 from chandlery.bench.workload.scenario import Fault
 inject = "touch began; until [ -e go ]; do sleep 0.05; done; touch broken"
 async def main():
     fault = Fault("kill", (), 0, inject=inject, heal="mv broken healed")
-    async with injecting_command_fault(fault, pathlib.Path("log"), print):
+    async with injecting_fault_via_shell(fault, pathlib.Path("log"), print):
         pass
 asyncio.run(main())
 """
@@ -135,19 +137,21 @@ def test_secrets_that_a_command_prints_are_hidden(command, monkeypatch) -> None:
 
 def test_fault_shell_commands_are_neither_saved_in_nor_read_from_a_stored_run() -> None:
     named = parse_scenario(TEXT, "own.toml")
-    stored = without_commands(named)
+    stored = redact_fault_commands(named)
     assert "hunter2" not in json.dumps(asdict(stored)) + repr(named.faults)
     assert (
-        with_commands(parse_scenario(stored.source, "run"), named).faults
+        restore_fault_commands(parse_scenario(stored.source, "run"), named).faults
         == named.faults
     )
     foreign = parse_scenario(TEXT.replace("stop", "rm -r"), "run")
-    assert with_commands(foreign, named).faults == named.faults
+    assert restore_fault_commands(foreign, named).faults == named.faults
     for scenario in (stored, foreign):
         with pytest.raises(BenchError, match="--scenario FILE"):
-            with_commands(scenario, None)
+            restore_fault_commands(scenario, None)
     with pytest.raises(BenchError, match="faults differ"):
-        with_commands(stored, parse_scenario(TEXT.replace("kill", "pause"), "other"))
+        restore_fault_commands(
+            stored, parse_scenario(TEXT.replace("kill", "pause"), "other")
+        )
 
 
 @pytest.mark.parametrize(
@@ -161,8 +165,13 @@ def test_fault_shell_commands_are_neither_saved_in_nor_read_from_a_stored_run() 
 def test_scenario_settings_that_do_not_match_the_targets_are_reported(
     text, cause
 ) -> None:
-    assert target_errors(parse_scenario(TEXT, "own"), [MINE, "single"], "own") == []
-    [error] = target_errors(parse_scenario(text, "own"), [MINE, "single"], "own")
+    assert (
+        target_and_fault_errors(parse_scenario(TEXT, "own"), [MINE, "single"], "own")
+        == []
+    )
+    [error] = target_and_fault_errors(
+        parse_scenario(text, "own"), [MINE, "single"], "own"
+    )
     assert cause in error
 
 

@@ -14,11 +14,11 @@ import pytest
 
 from chandlery.bench.errors import BenchError
 from chandlery.bench.faults.devices import (
-    DISK_SIZE_MB,
+    TMPFS_DISK_SIZE_MB,
     ClockShifter,
+    FillableTmpfsDisk,
     FsyncErrorInjector,
-    SmallDisk,
-    why_no_clock_shift,
+    why_no_preload_library,
     why_no_strace,
     why_no_tmpfs,
 )
@@ -106,7 +106,7 @@ async def test_fsync_fault_on_an_exited_process_raises_an_error() -> None:
 
 
 @pytest.fixture
-def disk(tmp_path: Path) -> Iterator[SmallDisk]:
+def disk(tmp_path: Path) -> Iterator[FillableTmpfsDisk]:
     if why_no_tmpfs() is not None:
         pytest.skip(f"not on this machine: {why_no_tmpfs()}")
     folder = tmp_path / "node1"
@@ -114,7 +114,7 @@ def disk(tmp_path: Path) -> Iterator[SmallDisk]:
     (folder / "key.json").write_text("secret")
     (folder / "key.json").chmod(0o600)
     try:
-        made = SmallDisk.mount_at(folder)
+        made = FillableTmpfsDisk.mount_at(folder)
     except BenchError as refusal:
         pytest.skip(str(refusal))
     yield made
@@ -122,7 +122,7 @@ def disk(tmp_path: Path) -> Iterator[SmallDisk]:
 
 
 def test_size_limited_disk_keeps_the_files_and_permissions_of_its_data_folder(
-    disk: SmallDisk,
+    disk: FillableTmpfsDisk,
 ) -> None:
     key = disk.folder / "key.json"
     assert key.read_text() == "secret"
@@ -132,9 +132,9 @@ def test_size_limited_disk_keeps_the_files_and_permissions_of_its_data_folder(
 
 
 def test_writes_fail_with_enospc_on_a_filled_disk_until_space_is_freed(
-    disk: SmallDisk,
+    disk: FillableTmpfsDisk,
 ) -> None:
-    assert disk.fill() > DISK_SIZE_MB * 900_000
+    assert disk.fill() > TMPFS_DISK_SIZE_MB * 900_000
     with pytest.raises(OSError, match=os.strerror(errno.ENOSPC)):
         (disk.folder / "more").write_bytes(b"x" * 8192)
     disk.free_up_space()
@@ -143,8 +143,10 @@ def test_writes_fail_with_enospc_on_a_filled_disk_until_space_is_freed(
 
 # A clock fault affects only the named processes, and only while it lasts.
 
-if why_no_clock_shift() is not None:
-    pytest.skip(f"not on this machine: {why_no_clock_shift()}", allow_module_level=True)
+if why_no_preload_library() is not None:
+    pytest.skip(
+        f"not on this machine: {why_no_preload_library()}", allow_module_level=True
+    )
 
 HOUR_S = 3600.0
 # For each input line, this program prints the time as it and a child process see it,

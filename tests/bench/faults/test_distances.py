@@ -12,16 +12,20 @@ from statistics import median
 import pytest
 
 from chandlery.bench.clients.http import HttpClient
-from chandlery.bench.faults.devices import why_no_clock_shift
+from chandlery.bench.faults.devices import why_no_preload_library
 from chandlery.bench.faults.distances import SiteNetwork
-from chandlery.bench.running.session import LoadSession, SteadyLoad, steady_load
+from chandlery.bench.running.session import (
+    LoadSession,
+    SteadyLoadPlan,
+    open_steady_load_session,
+)
 from chandlery.bench.targets.launch import Launcher
 from chandlery.bench.workload.sites import Site, parse_sites_option
 from chandlery.common.emulated_network import EmulatedNetwork
-from chandlery.common.processes.meter import COMPONENT_ENV_VAR
+from chandlery.common.processes.meter import COMPONENT_TAG_ENV_VAR
 
 pytestmark = pytest.mark.skipif(
-    why_no_clock_shift() is not None, reason=str(why_no_clock_shift())
+    why_no_preload_library() is not None, reason=str(why_no_preload_library())
 )
 TRIES = 25
 MANY = 100
@@ -73,7 +77,7 @@ async def started(
     distances: SiteNetwork, component: str, *words: str
 ) -> asyncio.subprocess.Process:
     """Start a program as a component of the target."""
-    own = {COMPONENT_ENV_VAR: f"/any/where:{component}"}
+    own = {COMPONENT_TAG_ENV_VAR: f"/any/where:{component}"}
     return await asyncio.create_subprocess_exec(
         *(sys.executable, "-c", *words),
         env={**os.environ, **distances.environment, **own},
@@ -126,7 +130,7 @@ async def test_latency_emulation_falls_back_to_relays_without_network_namespaces
         tmp_path, parse_sites_option("virginia,frankfurt"), {}
     )
     await distances.stop()
-    assert distances.method == "relay"
+    assert distances.delay_method == "relay"
 
 
 @pytest.mark.parametrize("target", ["single", "validators-1"])
@@ -164,9 +168,9 @@ async def test_emulated_delays_stay_accurate_under_benchmark_load(
     """Measure the median latency that distance adds, for customers and between the
     target's machines. Near and far requests alternate, so machine load affects both.
     """
-    plan = SteadyLoad(target, tmp_path, 240.0, LOAD_PER_S, sites=WORLD)
-    async with steady_load(plan, lambda text: None) as session:
-        distances = session.running.site_network
+    plan = SteadyLoadPlan(target, tmp_path, 240.0, LOAD_PER_S, sites=WORLD)
+    async with open_steady_load_session(plan, lambda text: None) as session:
+        distances = session.running_target.site_network
         assert distances is not None
         there = session.descriptor.endpoints[0].component
         centre = distances.site_by_component[there]
@@ -190,7 +194,7 @@ async def customers_wait_s(
     session: LoadSession, component: str
 ) -> dict[int, list[float]]:
     """Return each site's latencies to the same endpoint."""
-    distances = session.running.site_network
+    distances = session.running_target.site_network
     assert distances is not None
     clients = {}
     for site in range(len(distances.sites)):

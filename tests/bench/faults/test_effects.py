@@ -15,12 +15,12 @@ from typing import Any, cast
 
 import pytest
 
-from chandlery.bench.clients.control import ComponentState, Control
+from chandlery.bench.clients.control import ComponentState, SupervisorClient
 from chandlery.bench.faults.cgroups import Cgroups, why_no_cgroups
 from chandlery.bench.faults.devices import (
     ClockShifter,
-    SmallDisk,
-    why_no_clock_shift,
+    FillableTmpfsDisk,
+    why_no_preload_library,
     why_no_tmpfs,
 )
 from chandlery.bench.faults.effects import (
@@ -32,8 +32,11 @@ from chandlery.bench.faults.equipment import FaultTools, LinkRelays, Sites
 from chandlery.bench.faults.injector import KINDS, FaultInjector, FaultUnavailable
 from chandlery.bench.faults.processes import component_state
 from chandlery.bench.targets.launch import short_temp_folder
-from chandlery.bench.workload.fault_kinds import InjectionTool, fault_kinds_using_tools
-from chandlery.common.ports import LOOPBACK, free_ports
+from chandlery.bench.workload.fault_kinds import (
+    InjectionTool,
+    fault_kinds_injectable_by,
+)
+from chandlery.common.ports import LOOPBACK_HOST, find_free_ports
 from chandlery.common.processes.control import CONTROL_SOCKET_FILE
 from chandlery.common.relay import LinkConditions
 
@@ -50,7 +53,7 @@ SYMPTOMS = {
 
 @dataclass
 class Target:
-    control: Control
+    control: SupervisorClient
     equipment: FaultTools
     port: int
     peer_port: int
@@ -67,7 +70,7 @@ class Target:
 
     def supports(self, kind: str) -> bool:
         with suppress(FaultUnavailable):
-            return bool(self.injector().method(kind))
+            return bool(self.injector().injection_method_for(kind))
         return False
 
     async def state(self) -> ComponentState:
@@ -86,16 +89,16 @@ class Target:
         if self.equipment.relays is not None:
             link = self.equipment.relays.relays_between("server", "peer")[
                 0
-            ].upstream.conditions
-            felt |= {"cut": link.cut, "delay": link.delay_s > 0}
+            ].link_to_server.conditions
+            felt |= {"cut": link.is_partitioned, "delay": link.delay_s > 0}
             felt["loss"] |= link.packet_loss_rate > 0
         return {name for name in felt if felt[name]} | set(answers[-1].split())
 
     def _answers(self) -> list[str]:
         answers: list[str] = []
         with socket.socket(type=socket.SOCK_DGRAM) as peer, suppress(TimeoutError):
-            peer.bind((LOOPBACK, self.peer_port))
-            peer.connect((LOOPBACK, self.port))
+            peer.bind((LOOPBACK_HOST, self.peer_port))
+            peer.connect((LOOPBACK_HOST, self.port))
             peer.settimeout(0.1)
             for _ in range(DATAGRAMS):
                 peer.send(str(time.time() - time.monotonic()).encode())
@@ -117,9 +120,13 @@ async def target(
     """Run the probe target with all the equipment that this machine allows."""
     if request.param == "kernel" and (reason := why_no_cgroups()):
         pytest.skip(reason)
-    monkeypatch.setattr("chandlery.bench.faults.devices.DISK_SIZE_MB", 1)
+    monkeypatch.setattr("chandlery.bench.faults.devices.TMPFS_DISK_SIZE_MB", 1)
     monkeypatch.setattr("chandlery.bench.faults.processes.CRASH_RESTART_DELAY_S", 0.05)
-    folder, equipment, ports = short_temp_folder("probe-"), FaultTools(), free_ports(2)
+    folder, equipment, ports = (
+        short_temp_folder("probe-"),
+        FaultTools(),
+        find_free_ports(2),
+    )
     async with AsyncExitStack() as stack:
         stack.callback(shutil.rmtree, folder)
         (folder / "disk").mkdir()
@@ -129,11 +136,15 @@ async def target(
         else:
             equipment.relays = LinkRelays()
             stack.push_async_callback(equipment.relays.stop)
-            await equipment.relays.add_relay("server", "peer", LOOPBACK, ports[1])
+            await equipment.relays.add_relay("server", "peer", LOOPBACK_HOST, ports[1])
         if why_no_tmpfs() is None:
-            equipment.disks["server"] = SmallDisk.mount_at(folder / "disk")
-            stack.callback(equipment.disks["server"].unmount)
-        equipment.clock_shifter = None if why_no_clock_shift() else ClockShifter(folder)
+            equipment.fillable_disk_by_component["server"] = FillableTmpfsDisk.mount_at(
+                folder / "disk"
+            )
+            stack.callback(equipment.fillable_disk_by_component["server"].unmount)
+        equipment.clock_shifter = (
+            None if why_no_preload_library() else ClockShifter(folder)
+        )
         process = await asyncio.create_subprocess_exec(
             *(sys.executable, "-m", "tests.bench.faults.probe_target"),
             *(folder, str(ports[0])),
@@ -145,7 +156,7 @@ async def target(
         stack.callback(process.terminate)
         assert process.stdout is not None
         assert await process.stdout.readline()
-        control = Control(folder / CONTROL_SOCKET_FILE)
+        control = SupervisorClient(folder / CONTROL_SOCKET_FILE)
         stack.push_async_callback(control.close)
         running = Target(control, equipment, *ports)
         await running.expect(set())
@@ -170,8 +181,8 @@ async def test_ending_one_of_two_overlapping_faults_leaves_the_other_active(
 ) -> None:
     kinds = [kind for kind in KINDS if target.supports(kind)]
     assert set(
-        fault_kinds_using_tools(
-            InjectionTool.SUPERVISOR, InjectionTool.FREEZE, InjectionTool.FILTER
+        fault_kinds_injectable_by(
+            InjectionTool.SUPERVISOR, InjectionTool.FREEZE, InjectionTool.PACKET_FILTER
         )
     ) <= set(kinds)
     lasting = [kind for kind in kinds if kind != "crash"]
@@ -192,7 +203,7 @@ async def test_delay_and_loss_on_one_link_apply_together(target: Target) -> None
     await target.begin("loss")
     assert target.equipment.relays is not None
     (link,) = target.equipment.relays.relays_between("server", "peer")
-    assert link.downstream.conditions == LinkConditions(
+    assert link.link_to_client.conditions == LinkConditions(
         False, INJECTED_LINK_DELAY_S, PACKET_LOSS_FRACTION
     )
 
@@ -201,7 +212,7 @@ async def test_delay_and_loss_on_one_link_apply_together(target: Target) -> None
 async def test_machine_loss_fault_leaves_connections_unanswered_until_a_restart(
     target: Target,
 ) -> None:
-    address, before = (LOOPBACK, target.port), await target.state()
+    address, before = (LOOPBACK_HOST, target.port), await target.state()
     with socket.create_connection(address, DEADLINE_S) as established:
         fault = await target.begin("machine-loss")
         established.settimeout(0.3)
@@ -221,7 +232,7 @@ async def test_kill_fault_closes_the_port_while_pause_fault_keeps_the_process(
 ) -> None:
     fault = await target.begin("kill")
     with pytest.raises(ConnectionRefusedError):
-        socket.create_connection((LOOPBACK, target.port))
+        socket.create_connection((LOOPBACK_HOST, target.port))
     await fault.end()
     before = await target.state()
     await (await target.begin("pause")).end()

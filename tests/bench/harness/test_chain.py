@@ -8,15 +8,15 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.bench.clients.interface import Adapter, Operation, Shard
+from chandlery.bench.clients.interface import Adapter, CustomerShard, Operation
 from chandlery.bench.harness.loading import load_workload
 from chandlery.bench.harness.mistakes import WorkloadError
 from chandlery.bench.load.factory import make_adapter
 from chandlery.bench.targets.launch import RunningTarget
 from chandlery.bench.targets.remote import make_launcher
 from chandlery.bench.targets.spec import parse_target
-from chandlery.bench.workload.profile import Application
-from chandlery.bench.workload.schedule import Session, Step
+from chandlery.bench.workload.profile import UserApplication
+from chandlery.bench.workload.schedule import Session, SessionStep
 from tests.bench.harness.files import line_of, saved
 
 pytestmark = pytest.mark.system
@@ -82,7 +82,7 @@ class Deposits(ChainWorkload):
         return [event["key"] for event in await chain.events(self.vault, "Deposited")]
 """
 PLAN = [
-    Session(n, 0.0, 3, "deposit", (Step("deposit", 0.0, 0, 1, f"{n:064x}"),))
+    Session(n, 0.0, 3, "deposit", (SessionStep("deposit", 0.0, 0, 1, f"{n:064x}"),))
     for n in range(3)
 ]
 
@@ -105,19 +105,19 @@ async def check_deposits(running: RunningTarget, folder: Path) -> None:
     async with opened(running, folder, WORKLOAD) as first:
         setup = await first.setup(4, print)
         lines: list[str] = []
-        await first.announce(PLAN, lines.append)
+        await first.prepare_for_sessions(PLAN, lines.append)
         assert "pay about 0.003 ether" in lines[0]
         keys = []
         async with opened(running, folder, WORKLOAD) as second:
-            await second.join(setup, Shard(1, 2))
+            await second.adopt_setup_result(setup, CustomerShard(1, 2))
             await second.provision(PLAN, 2, print)
             for session in PLAN:
                 inside = replace(session, customer=1)
                 operation = Operation(inside, 0, session.steps[0], None)
-                for operation.attempt in (1, 2):
+                for operation.attempt_number in (1, 2):
                     answer = await second.perform(operation)
                     assert answer.outcome == "ok", answer
-                keys.append(operation.key)
+                keys.append(operation.idempotency_key)
         assert [fact.reference for fact in (await first.audit()).orders] == keys
 
 
@@ -132,8 +132,8 @@ async def check_costlier_calls(running: RunningTarget, folder: Path) -> None:
         text += f"        await user.transact(self.vault.{call}\n"
         async with opened(running, folder, text) as adapter:
             await adapter.setup(4, print)
-            await adapter.announce(PLAN, print)
-            operation = Operation(PLAN[0], 0, PLAN[0].steps[0], None, attempt=1)
+            await adapter.prepare_for_sessions(PLAN, print)
+            operation = Operation(PLAN[0], 0, PLAN[0].steps[0], None, attempt_number=1)
             error = (await adapter.perform(operation)).error
         if cause is None:
             assert error is None
@@ -147,7 +147,7 @@ async def test_contract_workload_applies_retried_writes_only_once(
 ) -> None:
     folder = tmp_path / "my app"
     saved(folder / "contracts", VAULT, "Vault.vy")
-    spec = replace(parse_target("validators-1"), application=Application(folder))
+    spec = replace(parse_target("validators-1"), application=UserApplication(folder))
     launcher = make_launcher(spec, tmp_path)
     try:
         running = await launcher.start()

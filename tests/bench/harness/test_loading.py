@@ -2,7 +2,7 @@
 
 import hashlib
 import shutil
-from dataclasses import replace
+from dataclasses import astuple, replace
 from pathlib import Path
 
 import pytest
@@ -14,9 +14,9 @@ from chandlery.bench.commands.workload_options import (
 )
 from chandlery.bench.errors import BenchError
 from chandlery.bench.harness.loading import (
-    changed_files,
     load_workload,
-    load_workload_copy,
+    load_workload_from_source,
+    workload_files_changed_since_run,
 )
 from chandlery.bench.workload.reading import (
     find_scenario,
@@ -25,7 +25,7 @@ from chandlery.bench.workload.reading import (
 )
 from chandlery.bench.workload.schedule import generate_session_list
 from chandlery.bench.workload.settings import SHIPPED_SCENARIOS_DIR
-from chandlery.bench.workload.shop import SHOP
+from chandlery.bench.workload.shop import SHOP_WORKLOAD
 from tests.bench.harness.files import NOTES, line_of, saved
 
 CHAIN_HALF = """
@@ -45,7 +45,7 @@ class OnChain(ChainWorkload):
 def test_loaded_workload_lists_the_name_kind_and_weight_of_each_operation(
     tmp_path: Path,
 ) -> None:
-    profile = load_workload(saved(tmp_path, NOTES + CHAIN_HALF)).profile
+    profile = load_workload(saved(tmp_path, NOTES + CHAIN_HALF)).workload_profile
     assert [(one.name, one.kind, one.weight) for one in profile.operations] == [
         ("add_note", "write", 2),
         ("count_notes", "read", 1),
@@ -58,17 +58,17 @@ def test_workload_without_a_read_back_method_has_no_audited_operations(
     tmp_path: Path,
 ) -> None:
     text = NOTES.replace("read_back", "unused")
-    assert load_workload(saved(tmp_path, text)).profile.audited == ()
+    assert load_workload(saved(tmp_path, text)).workload_profile.audited == ()
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 def test_workload_file_with_bom_and_crlf_loads_the_same_operations(
     tmp_path: Path, encoding: str
 ) -> None:
-    plain = load_workload(saved(tmp_path)).profile
+    plain = load_workload(saved(tmp_path)).workload_profile
     path = saved(tmp_path / "my files")
     path.write_bytes(NOTES.replace("\n", "\r\n").encode(encoding))
-    assert load_workload(path).profile.operations == plain.operations
+    assert load_workload(path).workload_profile.operations == plain.operations
 
 
 @pytest.mark.parametrize(
@@ -128,7 +128,10 @@ def test_copied_workload_can_still_import_its_sibling_modules(tmp_path: Path) ->
     source = load_workload(saved(tmp_path / "here", text)).source
     shutil.rmtree(tmp_path / "here")
     assert (
-        load_workload_copy(source, tmp_path / "there").profile.operations[0].weight == 7
+        load_workload_from_source(source, tmp_path / "there")
+        .workload_profile.operations[0]
+        .weight
+        == 7
     )
 
 
@@ -141,7 +144,7 @@ def test_copied_workload_can_still_import_its_sibling_modules(tmp_path: Path) ->
 def test_built_in_scenario_with_a_custom_workload_uses_only_custom_operations(
     tmp_path: Path, name: str
 ) -> None:
-    profile = load_workload(saved(tmp_path)).profile
+    profile = load_workload(saved(tmp_path)).workload_profile
     scenario = load_scenario(find_scenario(name), workload=profile)
     steps = {s for one in (*scenario.sessions, *scenario.loads) for s in one.steps}
     assert {"add_note"} <= steps <= {"add_note", "count_notes"}
@@ -154,7 +157,7 @@ def test_workload_without_optional_methods_is_restored_from_a_saved_scenario(
     tmp_path: Path, left_out: str
 ) -> None:
     text = NOTES.replace(left_out, "\n" if "@" in left_out else "unused")
-    profile = load_workload(saved(tmp_path, text)).profile
+    profile = load_workload(saved(tmp_path, text)).workload_profile
     for path in SHIPPED_SCENARIOS_DIR.glob("*.toml"):
         scenario = load_scenario(path, workload=profile)
         assert parse_scenario(scenario.source, "stored").workload == profile
@@ -163,7 +166,7 @@ def test_workload_without_optional_methods_is_restored_from_a_saved_scenario(
 def test_custom_scenario_can_combine_workload_operations_in_one_session(
     tmp_path: Path,
 ) -> None:
-    profile = load_workload(saved(tmp_path)).profile
+    profile = load_workload(saved(tmp_path)).workload_profile
     text = '[[session]]\nname = "a"\nweight = 1\nsteps = ["count_notes", "add_note"]'
     scenario = load_scenario(saved(tmp_path, text, "s.toml"), workload=profile)
     assert [kind.steps for kind in scenario.sessions] == [("count_notes", "add_note")]
@@ -174,7 +177,9 @@ def test_custom_scenario_can_combine_workload_operations_in_one_session(
 
 def test_shop_request_schedule_is_unchanged_from_earlier_releases() -> None:
     plan = generate_session_list(load_scenario(find_scenario("quick")), 20260, 90)
-    assert hashlib.sha256(repr(plan).encode()).hexdigest()[:16] == "a6aeb41e818741aa"
+    # Only values are hashed, so that renaming a class or a field keeps the digest.
+    values = [astuple(session) for session in plan]
+    assert hashlib.sha256(repr(values).encode()).hexdigest()[:16] == "e4a5b3f6a89b8fa8"
 
 
 # Stored runs
@@ -185,7 +190,7 @@ def test_stored_run_refuses_to_execute_a_workload_file_that_has_changed(
     tmp_path: Path, changed: str
 ) -> None:
     saved(tmp_path, "", "sizes.py")
-    profile = load_workload(saved(tmp_path, "import sizes\n" + NOTES)).profile
+    profile = load_workload(saved(tmp_path, "import sizes\n" + NOTES)).workload_profile
     said: list[str] = []
     assert load_stored_workload(
         profile, {}, tmp_path / "run", NO_WORKLOAD_OPTIONS, said.append
@@ -205,7 +210,7 @@ def test_workload_file_in_a_run_folder_is_loaded_only_if_explicitly_requested(
     tmp_path: Path,
 ) -> None:
     path = saved(tmp_path)
-    profile = load_workload(path).profile
+    profile = load_workload(path).workload_profile
     with pytest.raises(BenchError, match="--workload"):
         load_stored_workload(profile, {}, tmp_path, NO_WORKLOAD_OPTIONS, print)
     moved = replace(profile, file="/nowhere/workload.py")
@@ -215,8 +220,8 @@ def test_workload_file_in_a_run_folder_is_loaded_only_if_explicitly_requested(
 def test_rerun_requires_the_command_that_started_the_service_under_test(
     tmp_path: Path,
 ) -> None:
-    profile = load_workload(saved(tmp_path)).profile
-    options = WorkloadOptions(service="python other.py")
+    profile = load_workload(saved(tmp_path)).workload_profile
+    options = WorkloadOptions(service_command="python other.py")
     manifest = {"service_sha256": options.service_digest}
     with pytest.raises(BenchError, match="--service"):
         load_stored_workload(
@@ -232,7 +237,7 @@ def test_workload_option_is_rejected_for_a_stored_run_of_the_built_in_shop(
 ) -> None:
     with pytest.raises(BenchError, match="leave out --workload"):
         load_stored_workload(
-            SHOP, {}, tmp_path, WorkloadOptions(saved(tmp_path)), print
+            SHOP_WORKLOAD, {}, tmp_path, WorkloadOptions(saved(tmp_path)), print
         )
 
 
@@ -244,7 +249,7 @@ def test_edited_contract_file_is_detected_as_a_workload_change(
 ) -> None:
     contract = saved((tmp_path / file).parent, "", Path(file).name)
     path = saved(tmp_path, NOTES + f"def unused(chain): chain.deploy({name!r})\n")
-    profile = load_workload(path).profile
-    assert changed_files(profile, path) == []
+    profile = load_workload(path).workload_profile
+    assert workload_files_changed_since_run(profile, path) == []
     contract.write_text("changed")
-    assert changed_files(profile, path) == [contract]
+    assert workload_files_changed_since_run(profile, path) == [contract]

@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.bench.clients.interface import Adapter, Operation, Shard
+from chandlery.bench.clients.interface import Adapter, CustomerShard, Operation
 from chandlery.bench.harness import adapter as harness
 from chandlery.bench.harness.loading import load_workload
 from chandlery.bench.harness.mistakes import WorkloadError
 from chandlery.bench.load.factory import make_adapter
-from chandlery.bench.results.descriptor import Descriptor, Endpoint
-from chandlery.bench.workload.schedule import Session, Step
+from chandlery.bench.results.descriptor import Endpoint, TargetDescriptor
+from chandlery.bench.workload.schedule import Session, SessionStep
 from tests.bench.harness.files import (
     NOTES,
     SCENARIO,
@@ -26,7 +26,9 @@ from tests.bench.harness.files import (
 )
 
 PLAN = [
-    Session(n, 0.0, n % 2, "add_note", (Step("add_note", 0.0, 0, 1, f"{n:064x}"),))
+    Session(
+        n, 0.0, n % 2, "add_note", (SessionStep("add_note", 0.0, 0, 1, f"{n:064x}"),)
+    )
     for n in range(3)
 ]
 COUNT = 'await user.get("/count")'
@@ -47,7 +49,9 @@ async def opened(
     service: NotesService, folder: Path, text: str = NOTES
 ) -> AsyncIterator[Adapter]:
     endpoints = (Endpoint(service.url, "http", "web1"),)
-    descriptor = Descriptor("central", "by URL", endpoints, None, (), (), None, "", {})
+    descriptor = TargetDescriptor(
+        "central", "by URL", endpoints, None, (), (), None, "", {}
+    )
     workload = load_workload(saved(folder, text))
     adapter = make_adapter(descriptor, folder, workload=workload)
     await adapter.open()
@@ -63,13 +67,13 @@ async def ready(
 ) -> AsyncIterator[Adapter]:
     async with opened(service, folder, text) as adapter:
         await adapter.setup(4, print)
-        await adapter.announce(PLAN, print)
+        await adapter.prepare_for_sessions(PLAN, print)
         service.requests.clear()
         yield adapter
 
 
 def attempt(number: int, count: int = 1) -> Operation:
-    return Operation(PLAN[number], 0, PLAN[number].steps[0], None, attempt=count)
+    return Operation(PLAN[number], 0, PLAN[number].steps[0], None, attempt_number=count)
 
 
 @pytest.mark.parametrize(
@@ -112,10 +116,10 @@ async def test_idempotency_keys_differ_between_trials_with_the_same_seed(
             operation = attempt(0)
             await adapter.perform(operation)
             audit = await adapter.audit()
-        assert [fact.reference for fact in audit.orders] == [operation.key]
+        assert [fact.reference for fact in audit.orders] == [operation.idempotency_key]
 
 
-async def test_audit_shows_a_lost_write_and_a_repeated_one(
+async def test_audit_omits_a_lost_write_and_lists_a_duplicated_write_twice(
     service: NotesService, tmp_path: Path
 ) -> None:
     async with ready(service, tmp_path) as adapter:
@@ -124,13 +128,13 @@ async def test_audit_shows_a_lost_write_and_a_repeated_one(
         for operation in (lost, repeated, repeated):
             await adapter.perform(operation)
         audit = await adapter.audit()
-    assert [fact.reference for fact in audit.orders] == [repeated.key] * 2
+    assert [fact.reference for fact in audit.orders] == [repeated.idempotency_key] * 2
 
 
 @pytest.mark.parametrize(
     "failure", ['await user.post("/missing")', "assert self.topic != 'topic-1'"]
 )
-async def test_write_that_fails_after_a_successful_request_has_an_unknown_outcome(
+async def test_write_outcome_is_unknown_if_it_fails_after_its_first_request_succeeds(
     service: NotesService, tmp_path: Path, failure: str
 ) -> None:
     last = '"topic": self.topic})\n'
@@ -187,9 +191,11 @@ async def test_audit_shows_a_write_that_was_stored_again_under_another_key(
 ) -> None:
     async with ready(service, tmp_path) as adapter:
         await adapter.perform(operation := attempt(0))
-        service.notes += [{"key": key.format(key=operation.key)} for key in also_stored]
+        service.notes += [
+            {"key": key.format(key=operation.idempotency_key)} for key in also_stored
+        ]
         audit = await adapter.audit()
-    keys = [key.format(key=operation.key) for key in expected]
+    keys = [key.format(key=operation.idempotency_key) for key in expected]
     assert [fact.reference for fact in audit.orders] == keys
 
 
@@ -217,7 +223,7 @@ async def test_audit_by_key_lookup_returns_only_the_keys_that_the_service_stored
     async with ready(service, tmp_path, text) as adapter:
         await adapter.perform(operation := attempt(0))
         audit = await adapter.audit()
-    assert [fact.reference for fact in audit.orders] == [operation.key]
+    assert [fact.reference for fact in audit.orders] == [operation.idempotency_key]
 
 
 @pytest.mark.parametrize(
@@ -241,7 +247,7 @@ async def test_concurrent_requests_of_one_write_get_different_idempotency_keys(
     text = NOTES.replace(POST, both) + "from asyncio import gather\n"
     async with ready(service, tmp_path, text) as adapter:
         await adapter.perform(operation := attempt(0))
-    key = "0x" + operation.key
+    key = "0x" + operation.idempotency_key
     assert {header for header, _ in service.requests} == {key, f"{key}-part2"}
 
 
@@ -280,7 +286,7 @@ async def test_second_load_generator_receives_the_state_created_by_workload_setu
     async with opened(service, tmp_path, text) as first:
         setup = await first.setup(4, print)
     async with opened(service, tmp_path, text) as second:
-        await second.join(setup, Shard(1, 2))
+        await second.adopt_setup_result(setup, CustomerShard(1, 2))
         await second.perform(attempt(1))
     note = service.notes[-1]
     assert (note["topic"], note["all"]) == ("topic-1", [3, [0, 1, 2, 3], 4])

@@ -11,25 +11,29 @@ import pytest
 from chandlery.bench.live.customer_stats import LiveCustomerStats
 from chandlery.bench.results.folder import HISTORY_FILE, LIVE_STATE_FILE, write_json
 from chandlery.bench.results.history import read_trial
-from chandlery.bench.results.samples import INTERRUPTED, LineWriter, Record
+from chandlery.bench.results.samples import (
+    INTERRUPTED_ERROR_TEXT,
+    LineWriter,
+    OperationRecord,
+)
 from tests.bench.made_run import attempted, record
 from tests.common.wording import figures_in, mentions
 
 
-def written(folder: Path, *records: Record) -> LiveCustomerStats:
+def written(folder: Path, *records: OperationRecord) -> LiveCustomerStats:
     """Write the records, and return their statistics once the load has ended."""
     writer = LineWriter(folder / HISTORY_FILE)
     for one in records:
         writer.record(one)
     writer.close()
     shoppers = LiveCustomerStats(folder)
-    shoppers.read_new_samples()
+    shoppers.read_new_operation_records()
     return shoppers
 
 
 def bought(
     sent_s: float, ended_s: float, outcome: str = "ok", error: str | None = None
-) -> Record:
+) -> OperationRecord:
     return attempted("place_order", sent_s, ended_s, outcome, error)
 
 
@@ -58,9 +62,9 @@ def test_fault_impact_is_unknown_until_a_customer_arrives(
 ) -> None:
     shoppers = written(tmp_path, *(bought(at, at + 0.1) for at in range(10)))
     assert mentions(shoppers.describe_impact(8.5), "?")
-    assert not shoppers.has_sold_since(8.5)
+    assert not shoppers.has_completed_order_since(8.5)
     assert mentions(shoppers.describe_impact(6.5), "nobody", "noticed")
-    assert shoppers.has_sold_since(6.5)
+    assert shoppers.has_completed_order_since(6.5)
 
 
 def test_buyers_who_gave_up_before_the_fault_are_counted_separately(
@@ -93,7 +97,7 @@ def test_customers_delayed_by_the_load_generator_do_not_count_as_giving_up(
     tmp_path: Path,
 ) -> None:
     late = attempted("place_order", 9.0, 10.0, "unknown", intended_ns=int(4e9))
-    stopped = bought(8, 9, "unknown", INTERRUPTED)
+    stopped = bought(8, 9, "unknown", INTERRUPTED_ERROR_TEXT)
     shoppers = written(tmp_path, bought(1, 1.1), late, stopped)
     assert shoppers.session_counts()["left"] == 0
     assert mentions(shoppers.describe_impact(), "everybody")
@@ -108,7 +112,7 @@ def test_outage_duration_grows_while_the_shop_is_stalled(
     assert shoppers.median_latency_s() == pytest.approx(0.1)
     now = {"began_at": 1000.0, "waiting": 3, "buying_since_ns": int(25e9)}
     write_json(tmp_path / LIVE_STATE_FILE, now)
-    shoppers.read_new_samples()
+    shoppers.read_new_operation_records()
     assert shoppers.median_latency_s() is None
     assert shoppers.is_stalled
     assert mentions(shoppers.describe_impact(20.5), "can buy", "15 s")
@@ -126,12 +130,14 @@ def test_fault_impact_summary_mentions_customers_who_are_still_waiting(
     shoppers = written(tmp_path, *(bought(at, at + 0.1) for at in range(20)))
     now = {"began_at": time.time() - 19.5, "waiting": 1, "buying_since_ns": None}
     write_json(tmp_path / LIVE_STATE_FILE, now)
-    shoppers.read_new_samples()
+    shoppers.read_new_operation_records()
     assert shoppers.describe_impact() == shoppers.describe_impact(15.0)
     assert mentions(shoppers.describe_impact(), "waiting")
 
 
-def test_live_statistics_match_the_trial_records(tmp_path: Path) -> None:
+def test_dashboard_order_counts_and_median_latency_match_the_trial_records(
+    tmp_path: Path,
+) -> None:
     outcomes = ["ok", "ok", "failed", "ok", "unknown"] * 40
     made = [record(number, 30.0, outcome) for number, outcome in enumerate(outcomes)]
     shoppers = written(tmp_path, *made)
@@ -140,8 +146,8 @@ def test_live_statistics_match_the_trial_records(tmp_path: Path) -> None:
     ok = [one for one in records if one.outcome == "ok"]
     assert shoppers.order_count == sum(shoppers.orders_by_second.values()) == len(ok)
     assert (
-        shoppers.gave_up_count
-        == sum(shoppers.gave_up_by_second.values())
+        shoppers.abandoned_session_count
+        == sum(shoppers.abandoned_sessions_by_second.values())
         == len(records) - len(ok)
     )
     waits_s = [one.latency_ns / 1e9 for one in ok]

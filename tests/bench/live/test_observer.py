@@ -16,7 +16,7 @@ import pytest
 
 from chandlery.bench.errors import BenchError
 from chandlery.bench.faults.cgroups import Cgroups, why_no_cgroups
-from chandlery.bench.live.observer import Observer, component_label
+from chandlery.bench.live.observer import DeploymentObserver, component_label
 from chandlery.bench.live.traffic import TrafficMeter
 from chandlery.common.documents import read_json
 from chandlery.common.processes.control import send_blocking_request
@@ -50,13 +50,13 @@ def network(
     subprocess.run((*chandlery, "down", folder), check=True, capture_output=True)
 
 
-async def shown(observer: Observer, name: str, wanted: str) -> dict[str, Any]:
+async def shown(observer: DeploymentObserver, name: str, wanted: str) -> dict[str, Any]:
     """Poll until the component has this state. Actions may finish asynchronously, and
     the view is stale while the supervisor is slow to respond.
     """
     async with asyncio.timeout(DEADLINE_S):
         while True:
-            state = await observer.state()
+            state = await observer.read_diagram_state()
             if (name, wanted) in [(one["id"], one["state"]) for one in state["parts"]]:
                 return state
             await asyncio.sleep(0.05)
@@ -64,7 +64,7 @@ async def shown(observer: Observer, name: str, wanted: str) -> dict[str, Any]:
 
 async def test_externally_killed_component_is_shown_as_down(network: Path) -> None:
     descriptor = read_json(network / "descriptor.json")
-    async with Observer(descriptor) as observer:
+    async with DeploymentObserver(descriptor) as observer:
         state = await shown(observer, "node2", "up")
         people, *nodes = state["parts"]
         assert people["kind"] == "people"
@@ -84,7 +84,7 @@ async def test_externally_killed_component_is_shown_as_down(network: Path) -> No
 async def test_component_is_shown_as_down_after_machine_loss_until_it_is_restarted(
     network: Path,
 ) -> None:
-    async with Observer(read_json(network / "descriptor.json")) as observer:
+    async with DeploymentObserver(read_json(network / "descriptor.json")) as observer:
         await shown(observer, "node2", "up")
         before = observer.components[1].pid
         await observer.apply_action("node2", "machine-loss")
@@ -103,11 +103,15 @@ async def test_components_stay_in_the_diagram_while_supervisor_is_slow(
     async def never(*_: object, **__: object) -> None:
         await asyncio.Event().wait()
 
-    async with Observer(read_json(network / "descriptor.json")) as observer:
+    async with DeploymentObserver(read_json(network / "descriptor.json")) as observer:
         before = await shown(observer, "node1", "up")
-        monkeypatch.setattr("chandlery.bench.live.observer.QUERY_TIMEOUT_S", 0.01)
-        monkeypatch.setattr("chandlery.bench.live.observer.Control.components", never)
-        after = await observer.state()
+        monkeypatch.setattr(
+            "chandlery.bench.live.observer.STATUS_QUERY_TIMEOUT_S", 0.01
+        )
+        monkeypatch.setattr(
+            "chandlery.bench.live.observer.SupervisorClient.components", never
+        )
+        after = await observer.read_diagram_state()
     assert [one["id"] for one in after["parts"]] == [
         one["id"] for one in before["parts"]
     ]
@@ -117,7 +121,7 @@ async def test_component_can_be_partitioned_and_reconnected(
     network: Path, cgroups: Path | None
 ) -> None:
     descriptor = read_json(network / "descriptor.json")
-    async with Observer(descriptor, cgroups) as observer:
+    async with DeploymentObserver(descriptor, cgroups) as observer:
         if cgroups is None:
             with pytest.raises(BenchError, match="cannot be cut here"):
                 await observer.apply_action("node2", "cut")
@@ -145,17 +149,17 @@ def test_components_have_human_readable_labels() -> None:
 def test_message_rates_are_counted_by_sender(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("chandlery.bench.live.traffic.SAMPLE_INTERVAL_S", 0.0)
+    monkeypatch.setattr("chandlery.bench.live.traffic.COUNTER_READ_INTERVAL_S_MIN", 0.0)
     with socket.create_server(("127.0.0.1", 0)) as server:
         address = server.getsockname()
         traffic = TrafficMeter({address: "shop"}, "people")
         with socket.create_connection(address) as client, server.accept()[0] as shop:
-            assert traffic.sample_rates({"app": (os.getpid(),)}) is not None
+            assert traffic.measure_message_rates({"app": (os.getpid(),)}) is not None
             for _ in range(10):
                 client.sendall(b"?")
                 assert shop.recv(1) == b"?"
             shop.sendall(b"!")
-            flows = traffic.sample_rates({"app": (os.getpid(),)})
+            flows = traffic.measure_message_rates({"app": (os.getpid(),)})
     assert flows is not None
     assert flows["app", "shop"] == pytest.approx(10 * flows["shop", "app"])
 

@@ -10,12 +10,12 @@ from typing import Any, cast
 import pytest
 
 from chandlery.bench.errors import BenchError
-from chandlery.bench.faults.devices import why_no_clock_shift
+from chandlery.bench.faults.devices import why_no_preload_library
 from chandlery.bench.faults.injector import FaultInjector, FaultTools, LinkRelays, Sites
 from chandlery.bench.live.customer_stats import LiveCustomerStats
 from chandlery.bench.live.regions import (
-    applying_region_actions,
     check_region_action,
+    handling_partition_requests,
     region_states,
 )
 from chandlery.bench.results.descriptor import site_diagram_entries
@@ -64,7 +64,7 @@ def test_each_region_shows_the_latency_of_its_own_customers(trial: Path) -> None
     now = {"began_at": time.time() - 12, "faults": [], "buying": []}
     write_json(trial / LIVE_STATE_FILE, now)
     shoppers = LiveCustomerStats(trial)
-    shoppers.read_new_samples()
+    shoppers.read_new_operation_records()
     people: dict[str, Any] = {"from": "people", "to": "server1", "cut": False}
     server = {"id": "server1", "state": "up", "leads": False, "can": ("kill",)}
     picture = {"parts": [server], "links": [people]}
@@ -97,13 +97,15 @@ async def test_regions_partitioned_from_the_dashboard_reconnect_when_the_trial_e
 
     async def until(*cut: str) -> None:
         async with asyncio.timeout(30):
-            while {place for _, place in places.faults} != {*cut}:  # noqa: ASYNC110
+            while {place for _, place in places.active_faults} != {*cut}:  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
         assert (
-            link.upstream.conditions.cut == link.downstream.conditions.cut == bool(cut)
+            link.link_to_server.conditions.is_partitioned
+            == link.link_to_client.conditions.is_partitioned
+            == bool(cut)
         )
 
-    async with applying_region_actions(trial, injector, lambda: shown.append(1)):
+    async with handling_partition_requests(trial, injector, lambda: shown.append(1)):
         click(trial, "london", "cut")
         await until("london")
         click(trial, "tokyo", "cut")
@@ -124,7 +126,9 @@ def test_dashboard_cannot_reconnect_a_region_during_a_scheduled_fault(
         click(trial, "tokyo", "kill")
 
 
-@pytest.mark.skipif(why_no_clock_shift() is not None, reason=str(why_no_clock_shift()))
+@pytest.mark.skipif(
+    why_no_preload_library() is not None, reason=str(why_no_preload_library())
+)
 @pytest.mark.parametrize("arena", [("--sites", CITIES)], indirect=True)
 @pytest.mark.needs("chromium")
 def test_region_is_partitioned_by_click_and_reconnected_by_keyboard(

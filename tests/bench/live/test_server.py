@@ -22,7 +22,7 @@ from chandlery.bench.results.folder import (
     write_json,
 )
 from chandlery.bench.results.samples import LineWriter
-from chandlery.bench.teaching.arena import AdmissionFilter
+from chandlery.bench.teaching.arena import RandomSessionFilter
 from chandlery.common.processes.control import ControlServer
 from tests.bench.made_run import make_run, record
 
@@ -104,9 +104,9 @@ async def break_by_hand(
     tmp_path: Path,
     asked: list[tuple[str, Any]],
 ) -> None:
-    facts = read_json(run.target("single") / "target.json")
+    facts = read_json(run.target_folder("single") / "target.json")
     facts["descriptor"]["control"] = str(tmp_path / "c.sock")
-    write_json(run.target("single") / "target.json", facts)
+    write_json(run.target_folder("single") / "target.json", facts)
     assert analyse_run(run).targets[0].trials[0].is_valid
     click = {"target": "single", "part": "server1", "action": "kill"}
     assert (await client.post("/act", json=click)).status == 200
@@ -123,7 +123,7 @@ async def test_dashboard_reports_errors_from_background_tasks_and_corrupt_sample
     client: TestClient[Any, Any], run: RunFolder, caplog: pytest.LogCaptureFixture
 ) -> None:
     trial = run.trial_folder("single", 2)
-    BackgroundErrors(trial).report("Cutting off a site", OSError("no relay"))
+    BackgroundErrors(trial).record_error("Cutting off a site", OSError("no relay"))
     assert "no relay" in (await state_of(client, "single"))["failure"]
     (trial / HISTORY_FILE).write_bytes(b"{}\n")
     answer = await client.get("/state.json")
@@ -149,8 +149,8 @@ async def test_arrival_rate_set_from_the_dashboard_is_capped_at_the_maximum(
 ) -> None:
     ArrivalRate(4.0).write(run.path)
     assert (await client.post("/act", json={"rate": 500})).status == 200
-    assert ArrivalRate.read(run.path).per_s == ArrivalRate.max_per_s
-    doors = [AdmissionFilter(0.25), AdmissionFilter(0.25)]
+    assert ArrivalRate.read(run.path).sessions_per_s == ArrivalRate.max_sessions_per_s
+    doors = [RandomSessionFilter(0.25), RandomSessionFilter(0.25)]
     came = [[door() for _ in range(10_000)] for door in doors]
     assert came[0] == came[1], "the same shoppers come to both worlds"
     assert sum(came[0]) == pytest.approx(2_500, rel=0.1)

@@ -14,7 +14,7 @@ from chandlery.bench.load import generator
 from chandlery.bench.load.generator import (
     CALIBRATION_RESPONSE,
     FixedResponseProtocol,
-    calibrate,
+    calibrate_http_client,
 )
 from tests.bench.clients_here import CLIENTS_HERE, INSTALLED
 
@@ -32,7 +32,7 @@ async def test_calibration_measures_http_client_cpu_cost_and_latency_overhead(
     clocks = SimpleNamespace(**{**vars(time), "process_time_ns": cpu_ns.__next__})
     monkeypatch.setattr(generator.HttpClient, "request", counted)
     monkeypatch.setattr(generator, "time", clocks)
-    found = await calibrate(client)
+    found = await calibrate_http_client(client)
     assert (
         found.requests_per_cpu_s
         == (len(requests) - generator.CALIBRATION_SEQUENTIAL_REQUESTS) / 2
@@ -50,7 +50,7 @@ def children() -> set[int]:
 @pytest.mark.skipif(sys.platform != "linux", reason="the system tells no children")
 async def test_calibration_server_runs_in_its_own_process_group() -> None:
     before = children()
-    calibration = asyncio.create_task(calibrate(INSTALLED[0]))
+    calibration = asyncio.create_task(calibrate_http_client(INSTALLED[0]))
     while not (new := children() - before):  # noqa: ASYNC110 - no event tells
         await asyncio.sleep(0)
     assert [os.getpgid(pid) for pid in new] == list(new)

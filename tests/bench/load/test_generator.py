@@ -23,7 +23,7 @@ from chandlery.bench.load import generator as module
 from chandlery.bench.load.generator import (
     DEFAULT_SCHEDULING_POLICY,
     REAL_TIME_POLICY,
-    SHORT_SLICE_POLICY,
+    SHORT_TIME_SLICE_POLICY,
     DeadlineQueue,
     GeneratorStats,
     LoadClock,
@@ -35,21 +35,25 @@ from chandlery.bench.load.generator import (
 )
 from chandlery.bench.results.history import RawTrial, read_history
 from chandlery.bench.results.samples import (
-    Audit,
+    AuditSnapshot,
     LineWriter,
-    Outcome,
-    Record,
-    read_lines,
+    OperationRecord,
+    RequestOutcome,
+    read_json_lines,
 )
-from chandlery.bench.shop.data import Design
+from chandlery.bench.shop.data import CandleDesign
 from chandlery.bench.workload.reading import find_scenario, load_scenario
-from chandlery.bench.workload.scenario import Phases, RetryRule, Scenario
-from chandlery.bench.workload.schedule import Session, Step
+from chandlery.bench.workload.scenario import (
+    ClientRetryPolicy,
+    PhaseDurations,
+    Scenario,
+)
+from chandlery.bench.workload.schedule import Session, SessionStep
 
 MS = 1_000_000
-OK = AttemptResult(Outcome.OK)
-LOST = AttemptResult(Outcome.UNKNOWN, retryable=True, error="reset")
-REFUSED = AttemptResult(Outcome.FAILED, retryable=True, error="refused")
+OK = AttemptResult(RequestOutcome.OK)
+LOST = AttemptResult(RequestOutcome.UNKNOWN, retryable=True, error="reset")
+REFUSED = AttemptResult(RequestOutcome.FAILED, retryable=True, error="refused")
 Perform = Callable[[Operation], Awaitable[AttemptResult]]
 
 
@@ -64,7 +68,7 @@ class OneAnswer:
     async def open(self) -> None: ...
     async def close(self) -> None: ...
 
-    async def catalogue(self) -> Sequence[Design]:
+    async def catalogue(self) -> Sequence[CandleDesign]:
         return []
 
     async def provision(
@@ -72,8 +76,8 @@ class OneAnswer:
     ) -> dict[str, float]:
         return {}
 
-    async def audit(self) -> Audit:
-        return Audit((), None, None, None)
+    async def audit(self) -> AuditSnapshot:
+        return AuditSnapshot((), None, None, None)
 
     def observations(self) -> list[dict[str, Any]]:
         return []
@@ -82,29 +86,29 @@ class OneAnswer:
 def scenario(**changes: Any) -> Scenario:
     quick = load_scenario(find_scenario("quick"))
     strict = load_scenario(find_scenario("standard")).validity
-    rule = RetryRule(attempts_max=3, attempt_timeout_ms=30_000, backoff_ms=10)
+    rule = ClientRetryPolicy(attempts_max=3, attempt_timeout_ms=30_000, backoff_ms=10)
     plain = dataclasses.replace(
         quick,
         retry=rule,
         patience_ms=60_000,
-        phases=Phases(0, 2, 0, 0),
+        phases=PhaseDurations(0, 2, 0, 0),
         validity=strict,
     )
     return dataclasses.replace(plain, **changes)
 
 
 def visits(count: int, gap_s: float, steps: int = 1) -> list[Session]:
-    step = Step("place_order", 0.0, 0, 1, "ab")
+    step = SessionStep("place_order", 0.0, 0, 1, "ab")
     return [Session(n, n * gap_s, 0, "buyer", (step,) * steps) for n in range(count)]
 
 
 async def run(
     folder: Path, perform: Perform, plan: list[Session], **changes: Any
-) -> tuple[list[Record], GeneratorStats]:
+) -> tuple[list[OperationRecord], GeneratorStats]:
     timer = PreciseTimer()
     timer.open()
     history, lag = LineWriter(folder / "history"), LineWriter(folder / "lag")
-    clock = LoadClock.starting_in(0.05, timer)
+    clock = LoadClock.with_start_delay(0.05, timer)
     generator = LoadGenerator(scenario(**changes), OneAnswer(perform), plan)
     try:
         report = await generator.run(clock, history, lag)
@@ -112,7 +116,7 @@ async def run(
         timer.close()
         history.close()
         lag.close()
-    return read_history(folder / "history"), report.load
+    return read_history(folder / "history"), report.generator_stats
 
 
 async def test_latency_includes_queueing_time_while_the_target_is_stalled(
@@ -140,14 +144,14 @@ async def test_latency_includes_queueing_time_while_the_target_is_stalled(
 
 
 @pytest.mark.slow
-async def test_operation_times_out_as_unknown_after_its_full_deadline(
+async def test_unanswered_operation_ends_with_an_unknown_outcome_at_its_deadline(
     tmp_path: Path,
 ) -> None:
     async def perform(operation: Operation) -> AttemptResult:
         await asyncio.Event().wait()
         return OK
 
-    rule = RetryRule(attempts_max=100, attempt_timeout_ms=100, backoff_ms=10)
+    rule = ClientRetryPolicy(attempts_max=100, attempt_timeout_ms=100, backoff_ms=10)
     (record,), _ = await run(
         tmp_path, perform, visits(1, 1), patience_ms=1500, retry=rule
     )
@@ -163,7 +167,7 @@ async def test_customer_does_not_give_up_before_the_deadline(tmp_path: Path) -> 
         return REFUSED
 
     # Use a long backoff, so that stalls on a busy machine do not cost an attempt.
-    rule = RetryRule(attempts_max=100, attempt_timeout_ms=500, backoff_ms=1000)
+    rule = ClientRetryPolicy(attempts_max=100, attempt_timeout_ms=500, backoff_ms=1000)
     (record,), _ = await run(
         tmp_path, perform, visits(1, 1), patience_ms=1750, retry=rule
     )
@@ -175,7 +179,7 @@ async def test_retried_operation_takes_the_outcome_of_its_last_attempt(
     tmp_path: Path,
 ) -> None:
     async def perform(operation: Operation) -> AttemptResult:
-        return REFUSED if operation.attempt < 3 else OK
+        return REFUSED if operation.attempt_number < 3 else OK
 
     (record,), _ = await run(tmp_path, perform, visits(1, 1))
     outcomes = [attempt.outcome for attempt in record.attempts]
@@ -187,7 +191,7 @@ async def test_outcome_stays_unknown_when_retries_of_an_unknown_attempt_fail(
     tmp_path: Path,
 ) -> None:
     async def perform(operation: Operation) -> AttemptResult:
-        return LOST if operation.attempt == 1 else REFUSED
+        return LOST if operation.attempt_number == 1 else REFUSED
 
     (record,), _ = await run(tmp_path, perform, visits(1, 1))
     assert record.outcome == "unknown"
@@ -196,7 +200,7 @@ async def test_outcome_stays_unknown_when_retries_of_an_unknown_attempt_fail(
 
 async def test_non_retryable_rejection_ends_the_session(tmp_path: Path) -> None:
     async def perform(operation: Operation) -> AttemptResult:
-        return AttemptResult(Outcome.FAILED, error="out_of_stock")
+        return AttemptResult(RequestOutcome.FAILED, error="out_of_stock")
 
     records, _ = await run(tmp_path, perform, visits(1, 1, steps=3))
     assert [record.outcome for record in records] == ["failed"]
@@ -214,11 +218,13 @@ async def test_each_request_of_a_session_is_scheduled_after_the_previous_respons
         assert after.intended_ns >= before.final_ns
 
 
-def judged(folder: Path, records: list[Record], facts: GeneratorStats) -> list[str]:
+def judged(
+    folder: Path, records: list[OperationRecord], facts: GeneratorStats
+) -> list[str]:
     """Return the validity gates that fail."""
     raw = RawTrial(
         records,
-        read_lines(folder / "lag"),
+        read_json_lines(folder / "lag"),
         [],
         [],
         [],
@@ -316,7 +322,7 @@ async def test_generator_drops_arrivals_when_its_core_is_saturated(
 
 
 @pytest.mark.parametrize(("has_fault", "dropped"), [(True, 9), (False, 19)])
-async def test_busy_generator_drops_no_arrivals_after_a_fault(
+async def test_saturated_load_generator_drops_no_arrivals_once_a_fault_is_injected(
     has_fault: bool, dropped: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     spent_s = (3_600.0 * visit for visit in range(20))
@@ -326,7 +332,7 @@ async def test_busy_generator_drops_no_arrivals_after_a_fault(
         return OK
 
     planned = visits(20, 0.001)
-    phases = Phases(0, planned[10].start_s, 0, 1)
+    phases = PhaseDurations(0, planned[10].start_s, 0, 1)
     faults = scenario().faults if has_fault else ()
     _, facts = await run(tmp_path, perform, planned, phases=phases, faults=faults)
     assert facts.dropped == dropped
@@ -374,7 +380,7 @@ async def test_operations_interrupted_by_end_of_run_are_recorded_as_unknown(
     everybody, asked = asyncio.Event(), set[int]()
 
     async def perform(operation: Operation) -> AttemptResult:
-        if operation.session.number == 1 and operation.attempt == 1:
+        if operation.session.number == 1 and operation.attempt_number == 1:
             return LOST  # Its customer backs off before retrying.
         asked.add(operation.session.number)
         if len(asked) == 2:
@@ -382,7 +388,9 @@ async def test_operations_interrupted_by_end_of_run_are_recorded_as_unknown(
         await asyncio.Event().wait()
         return OK
 
-    rule = RetryRule(attempts_max=9, attempt_timeout_ms=60_000, backoff_ms=50_000)
+    rule = ClientRetryPolicy(
+        attempts_max=9, attempt_timeout_ms=60_000, backoff_ms=50_000
+    )
     work = run(tmp_path, perform, visits(3, 0.01), patience_ms=90_000, retry=rule)
     task = asyncio.create_task(work)
     await everybody.wait()
@@ -400,15 +408,17 @@ async def test_retry_waits_at_least_its_deterministic_jittered_backoff(
     tmp_path: Path,
 ) -> None:
     async def perform(operation: Operation) -> AttemptResult:
-        return REFUSED if operation.attempt < 6 else OK
+        return REFUSED if operation.attempt_number < 6 else OK
 
-    rule = RetryRule(attempts_max=9, attempt_timeout_ms=5000, backoff_ms=60, jitter=0.5)
+    rule = ClientRetryPolicy(
+        attempts_max=9, attempt_timeout_ms=5000, backoff_ms=60, jitter=0.5
+    )
     (record,), _ = await run(
         tmp_path, perform, visits(1, 1), patience_ms=60_000, retry=rule
     )
     operation = Operation(visits(1, 1)[0], 0, visits(1, 1)[0].steps[0], None)
     for attempt, (before, after) in enumerate(pairwise(record.attempts), 1):
-        operation.attempt = attempt
+        operation.attempt_number = attempt
         wanted_ms = _backoff_ms(rule, operation)
         assert 30 <= wanted_ms <= 60
         assert after.sent_ns - before.ended_ns >= wanted_ms * MS
@@ -429,14 +439,14 @@ def test_garbage_is_collected_before_the_load_starts() -> None:
     try:
         gone = weakref.ref(Knot())
         assert gone() is not None
-        clock = LoadClock.starting_in(3600, PreciseTimer())
+        clock = LoadClock.with_start_delay(3600, PreciseTimer())
         assert gone() is None
     finally:
         gc.enable()
     assert clock.now_ns() < 0
 
 
-def test_during_a_load_garbage_is_collected_in_small_portions() -> None:
+def test_each_garbage_collection_during_the_load_scans_few_objects() -> None:
     usual, looked_at = gc.get_threshold(), []
 
     def note(phase: str, info: dict[str, int]) -> None:
@@ -525,7 +535,11 @@ async def test_sleep_until_a_past_time_returns_immediately(timer: PreciseTimer) 
 def test_scheduling_policy_is_restored_after_the_load() -> None:
     usual = os.sched_getscheduler(0)
     with low_latency_scheduling() as name:
-        assert name in (REAL_TIME_POLICY, SHORT_SLICE_POLICY, DEFAULT_SCHEDULING_POLICY)
+        assert name in (
+            REAL_TIME_POLICY,
+            SHORT_TIME_SLICE_POLICY,
+            DEFAULT_SCHEDULING_POLICY,
+        )
         if name == REAL_TIME_POLICY:
             policy = os.sched_getscheduler(0) & ~os.SCHED_RESET_ON_FORK
             assert policy == os.SCHED_RR
@@ -540,7 +554,7 @@ def test_denied_real_time_scheduling_falls_back_to_an_unprivileged_policy(
 
     monkeypatch.setattr(module.os, "sched_setscheduler", refuse)
     with low_latency_scheduling() as name:
-        assert name in (SHORT_SLICE_POLICY, DEFAULT_SCHEDULING_POLICY)
+        assert name in (SHORT_TIME_SLICE_POLICY, DEFAULT_SCHEDULING_POLICY)
 
 
 def test_child_process_does_not_inherit_the_scheduling_policy() -> None:

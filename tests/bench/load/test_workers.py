@@ -27,7 +27,7 @@ from chandlery.bench.analysis.run import analyse_run
 from chandlery.bench.analysis.trial import analyse_trial
 from chandlery.bench.commands.compare import RunRequest, measure_all_targets, resume
 from chandlery.bench.errors import BenchError
-from chandlery.bench.faults.devices import why_no_clock_shift
+from chandlery.bench.faults.devices import why_no_preload_library
 from chandlery.bench.load.workers import (
     ClockPing,
     LoadWorker,
@@ -38,20 +38,20 @@ from chandlery.bench.load.workers import (
     estimate_clock_offset,
     merge_histories,
     merge_loop_lag_samples,
-    open_pool,
-    settings_for_resume,
+    open_worker_pool,
     worker_settings,
+    worker_settings_for_resume,
 )
 from chandlery.bench.progress import Terminal
 from chandlery.bench.results.folder import (
+    GENERATOR_LAG_FILE,
     HISTORY_FILE,
-    LAG_FILE,
-    TRIAL_PREFIX,
+    TRIAL_FOLDER_PREFIX,
     RunFolder,
     read_json,
 )
 from chandlery.bench.results.history import read_history, read_trial
-from chandlery.bench.results.samples import LineWriter, Record, read_lines
+from chandlery.bench.results.samples import LineWriter, OperationRecord, read_json_lines
 from chandlery.bench.running.session import run_event_loop
 from chandlery.bench.running.trial import TrialPlan, run_trial
 from chandlery.bench.targets.launch import Launcher
@@ -86,7 +86,9 @@ async def measure(
     try:
         running = await launcher.start()
         await pool.collect_worker_info(version("chandlery"))
-        trial = TrialPlan(plan, SEED, running, folder, lambda text: None, pool=pool)
+        trial = TrialPlan(
+            plan, SEED, running, folder, lambda text: None, worker_pool=pool
+        )
         await run_trial(trial)
         log = (running.folder / "truth.jsonl").read_text().splitlines()
         return [json.loads(line) for line in log]
@@ -111,7 +113,7 @@ def test_three_load_generators_together_run_each_planned_request_once(
     for session in whole:
         record = done[session.number, 0]
         assert record.customer == session.customer
-        assert record.reference == session.steps[0].reference
+        assert record.reference == session.steps[0].idempotency_key
         assert record.intended_ns == int(session.start_s * 1e9)
 
     planted: dict[str, set[str]] = {}
@@ -130,15 +132,19 @@ def test_three_load_generators_together_run_each_planned_request_once(
 
     generators = raw.metadata["generators"]
     assert sum(one["load"]["sessions"] for one in generators) == len(whole)
-    assert {line["generator"] for line in raw.lag_samples} == {0, 1, 2}
+    assert {line["generator"] for line in raw.generator_lag_samples} == {0, 1, 2}
     for one in generators:
         # The generators share one clock, so the offset must be within its stated error.
         assert abs(one["clock_offset_ms"]) <= one["clock_known_to_ms"] + 0.1
     assert "address" not in json.dumps(generators)
 
 
-@pytest.mark.skipif(why_no_clock_shift() is not None, reason=str(why_no_clock_shift()))
-def test_each_generator_serves_the_customers_of_one_site(tmp_path: Path) -> None:
+@pytest.mark.skipif(
+    why_no_preload_library() is not None, reason=str(why_no_preload_library())
+)
+def test_customers_of_each_load_generator_see_the_latency_of_its_region(
+    tmp_path: Path,
+) -> None:
     plan = scenario({**SHORT, "baseline_s": "2"}, faults=False)
     plan = dataclasses.replace(plan, sites=parse_sites_option("london,tokyo"))
     run_event_loop(measure(plan, [LoadWorker(), LoadWorker()], tmp_path))
@@ -183,9 +189,12 @@ def test_interrupted_run_keeps_the_samples_of_all_generators(
     plan = scenario({**SHORT, "baseline_s": "300"}, faults=False)
     members = [LoadWorker() for _ in range(2)]
 
+    async def completed_count() -> int:
+        return sum([(await member.progress()).completed_count for member in members])
+
     async def interrupted() -> None:
         work = asyncio.create_task(measure(plan, members, tmp_path))
-        while sum([(await member.progress()).done for member in members]) < 20:  # noqa: ASYNC110
+        while await completed_count() < 20:  # noqa: ASYNC110
             await asyncio.sleep(0.1)
         work.cancel()
         with suppress(asyncio.CancelledError):
@@ -242,10 +251,13 @@ def test_clock_offset_error_stays_within_the_reported_uncertainty() -> None:
 # Merging keeps each operation once, with its customer, in order of completion.
 
 
-def shard_folder(root: Path, shard: int, records: list[Record]) -> Path:
+def shard_folder(root: Path, shard: int, records: list[OperationRecord]) -> Path:
     folder = root / f"generator-{shard + 1}"
     folder.mkdir()
-    history, lag = LineWriter(folder / HISTORY_FILE), LineWriter(folder / LAG_FILE)
+    history, lag = (
+        LineWriter(folder / HISTORY_FILE),
+        LineWriter(folder / GENERATOR_LAG_FILE),
+    )
     for item in records:
         history.record(item)
     for second in range(2):
@@ -257,7 +269,7 @@ def shard_folder(root: Path, shard: int, records: list[Record]) -> Path:
     return folder
 
 
-def test_merged_histories_keep_all_records_with_global_customer_numbers(
+def test_merging_load_generator_logs_keeps_all_records_and_renumbers_customers(
     tmp_path: Path,
 ) -> None:
     whole = [record(number, 40.0 - number) for number in range(30)]
@@ -289,7 +301,7 @@ def test_merged_event_loop_lag_samples_identify_their_load_generator(
     out = LineWriter(tmp_path / "lag")
     merge_loop_lag_samples(folders, out)
     out.close()
-    lines = read_lines(tmp_path / "lag")
+    lines = read_json_lines(tmp_path / "lag")
     assert [(line["second"], line["generator"]) for line in lines] == [
         (0, 0),
         (0, 1),
@@ -313,21 +325,21 @@ def test_load_is_generated_in_process_without_worker_options() -> None:
 
 def test_resumed_run_uses_its_original_generator_settings() -> None:
     here = WorkerSettings(2).as_manifest_entry(2)
-    assert settings_for_resume(None, None) is None
-    assert settings_for_resume(here, None) == WorkerSettings(2)
-    assert settings_for_resume(here, WorkerSettings(2)) == WorkerSettings(2)
+    assert worker_settings_for_resume(None, None) is None
+    assert worker_settings_for_resume(here, None) == WorkerSettings(2)
+    assert worker_settings_for_resume(here, WorkerSettings(2)) == WorkerSettings(2)
     with pytest.raises(BenchError, match="started with 2 generators, not 3"):
-        settings_for_resume(here, WorkerSettings(3))
+        worker_settings_for_resume(here, WorkerSettings(3))
     with pytest.raises(BenchError, match="bench's own process"):
-        settings_for_resume(None, WorkerSettings(2))
+        worker_settings_for_resume(None, WorkerSettings(2))
 
 
 def test_resuming_with_remote_load_generators_requires_their_address_again() -> None:
     elsewhere = WorkerSettings(None, "tcp://h:1").as_manifest_entry(5)
     assert "tcp" not in str(elsewhere)
     with pytest.raises(BenchError, match="--workers"):
-        settings_for_resume(elsewhere, None)
-    again = settings_for_resume(elsewhere, WorkerSettings(None, "tcp://other:1"))
+        worker_settings_for_resume(elsewhere, None)
+    again = worker_settings_for_resume(elsewhere, WorkerSettings(None, "tcp://other:1"))
     assert again == WorkerSettings(5, "tcp://other:1")
 
 
@@ -345,7 +357,7 @@ def test_missing_dask_error_names_the_package_to_install(
     monkeypatch.setitem(sys.modules, "distributed", None)
 
     async def opened() -> None:
-        async with open_pool(WorkerSettings(2)):
+        async with open_worker_pool(WorkerSettings(2)):
             raise AssertionError("it cannot be had")
 
     with pytest.raises(BenchError, match="install 'distributed>="):
@@ -356,7 +368,7 @@ def test_missing_dask_error_names_the_package_to_install(
 def test_ctrl_c_while_generators_start_ends_the_run() -> None:
     async def opened() -> None:
         asyncio.get_running_loop().call_soon(signal.raise_signal, signal.SIGINT)
-        async with open_pool(WorkerSettings(1)):
+        async with open_worker_pool(WorkerSettings(1)):
             raise AssertionError("it goes on")
 
     # A test run started in the background ignores SIGINT.
@@ -457,7 +469,7 @@ def wait_for(path: Path) -> None:
 
 @needs_distributed
 @pytest.mark.long
-def test_run_with_workers_can_be_stopped_resumed_and_reproduced(
+def test_run_with_remote_load_generators_can_be_stopped_resumed_and_reproduced(
     tmp_path: Path,
 ) -> None:
     with workers(tmp_path) as address:
@@ -474,7 +486,12 @@ def test_run_with_workers_can_be_stopped_resumed_and_reproduced(
         with pytest.raises(asyncio.CancelledError):
             run_event_loop(stopped())
         folder = RunFolder.open((tmp_path / "latest").resolve())
-        whole = [path for _, path in folder.finished_folders("synthetic", TRIAL_PREFIX)]
+        whole = [
+            path
+            for _, path in folder.finished_measurement_folders(
+                "synthetic", TRIAL_FOLDER_PREFIX
+            )
+        ]
         kept = {path: (path / "history.jsonl").read_bytes() for path in whole}
         assert kept
 
@@ -498,7 +515,9 @@ def test_run_with_workers_can_be_stopped_resumed_and_reproduced(
         assert "relative to the original" in ran.stdout + ran.stderr
 
     for run in (folder.path, tmp_path / "again/latest"):
-        for _, path in RunFolder.open(run).finished_folders("synthetic", TRIAL_PREFIX):
+        for _, path in RunFolder.open(run).finished_measurement_folders(
+            "synthetic", TRIAL_FOLDER_PREFIX
+        ):
             facts = read_json(path / "trial.json")
             shares = [one["load"]["sessions"] for one in facts["generators"]]
             assert len(shares) == WORKERS

@@ -10,7 +10,7 @@ from chandlery.bench.report.caveats import (
     all_caveats,
     cpu_caveats,
     main_caveats,
-    precision_caveat,
+    measurement_precision_caveat,
 )
 from chandlery.bench.report.figures import run_as_json
 from chandlery.bench.report.page import summary_lines
@@ -129,7 +129,9 @@ def test_quick_run_on_a_busy_machine_stays_valid_with_a_caveat(
 
 
 def test_too_few_trials_for_an_interval_produce_a_caveat(run: RunFolder) -> None:
-    assert mentions(precision_caveat(analyse_run(run)), "confidence", "1 valid trial")
+    assert mentions(
+        measurement_precision_caveat(analyse_run(run)), "confidence", "1 valid trial"
+    )
 
 
 def test_caveat_counts_the_trials_that_ran_on_a_busy_machine(tmp_path: Path) -> None:

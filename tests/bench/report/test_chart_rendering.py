@@ -28,7 +28,7 @@ return [...document.querySelectorAll(".first td .unit")].map(
 """
 
 
-def test_every_chart_is_drawn_and_fits_a_phone(
+def test_html_report_renders_all_charts_without_overflow_on_a_phone_screen(
     chromium: Chromium,  # noqa: F811
     tmp_path: Path,
 ) -> None:

@@ -12,11 +12,11 @@ from chandlery.bench.analysis.run import RunResult, analyse_run
 from chandlery.bench.report.figures import run_as_json
 from chandlery.bench.report.page import (
     markdown_report,
-    publish,
+    publish_report,
     summary_lines,
     write_html_report,
 )
-from chandlery.bench.report.summary import advice_for_run, opening_summary
+from chandlery.bench.report.summary import opening_summary, recommend_targets
 from chandlery.bench.results.folder import (
     MANIFEST_FILE,
     RunFolder,
@@ -38,11 +38,11 @@ def external(
     manifest = read_json(run.path / MANIFEST_FILE)
     texts = [f"{n}:chain=FILE" if n == name else n for n in manifest["targets"]]
     write_json(run.path / MANIFEST_FILE, manifest | {"target_texts": texts})
-    facts = read_json(run.target(name) / "target.json")
+    facts = read_json(run.target_folder(name) / "target.json")
     facts["descriptor"] |= changes
-    write_json(run.target(name) / "target.json", facts)
+    write_json(run.target_folder(name) / "target.json", facts)
     if facts["descriptor"]["control"] is None:
-        for samples in run.target(name).glob("*/components.jsonl"):
+        for samples in run.target_folder(name).glob("*/components.jsonl"):
             rewrite(samples, lambda lines: [])
     return run
 
@@ -66,10 +66,11 @@ def test_external_chain_counts_as_bft_only_with_four_or_more_bft_validators(
     # The latencies are equal, so only the unmeasured CPU could favour the chain.
     run = external(tmp_path, CHAIN, BY_URL | {"consensus": consensus}, chain_ms=10.0)
     result = analyse_run(run)
-    advice = advice_for_run(result)
+    advice = recommend_targets(result)
     assert advice.kind is case
-    assert case is AdviceKind.NO_CHAIN or advice.for_trusted_operator.winner_names == (
-        "single",
+    assert (
+        case is AdviceKind.NO_CHAIN
+        or advice.best_if_operator_trusted.winner_names == ("single",)
     )
     assert cell(result, "Byzantine", CHAIN) == tolerated
     assert ("unknown" in opening_summary(result)[0]) == (consensus is None)
@@ -90,7 +91,7 @@ def test_cpu_and_disk_totals_are_shown_as_not_measured_if_components_lack_data(
     tmp_path, name, changes, part
 ) -> None:
     result = analyse_run(external(tmp_path, name, changes))
-    publish(result, tmp_path / "published")
+    publish_report(result, tmp_path / "published")
     for shown in (result, read_run(RunFolder.open(tmp_path / "published"))):
         for row in ("CPU per order", "Disk writes"):
             assert cell(shown, row, name) == "not measured"

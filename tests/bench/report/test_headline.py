@@ -13,7 +13,7 @@ from chandlery.bench.analysis.run import RunResult, analyse_run
 from chandlery.bench.report.charts import fault_chart, timeline_chart
 from chandlery.bench.report.figures import run_as_json
 from chandlery.bench.report.headline import headline_table
-from chandlery.bench.results.document import Cell, as_terminal_lines
+from chandlery.bench.results.document import ReportCell, as_terminal_lines
 from chandlery.bench.results.folder import RunFolder, read_json, write_json
 from tests.bench.made_run import KILL_S, add_target, descriptor, make_run, make_series
 
@@ -26,7 +26,7 @@ def cell(result: RunResult, label: str, target: str) -> str | None:
     for row in table.rows:
         if len(row) > 1 and row[0].startswith(label):
             found = row[table.header.index(target)]
-            return found.text if isinstance(found, Cell) else found
+            return found.text if isinstance(found, ReportCell) else found
     return None
 
 
@@ -40,7 +40,7 @@ def run(tmp_path: Path) -> RunFolder:
     return make_run(tmp_path)
 
 
-def test_headline_latency_outage_and_client_counts_match_the_samples(
+def test_summary_table_shows_the_measured_latency_cost_and_outage_per_target(
     run: RunFolder,
 ) -> None:
     result = analyse_run(run)
@@ -149,7 +149,9 @@ def test_one_slow_order_at_the_end_of_a_trial_does_not_extend_the_outage(run) ->
     assert cell(analyse_run(run), "Outage", "single") == "9.91 s"
 
 
-def test_target_that_serves_all_orders_late_is_reported_as_still_slow(run) -> None:
+def test_outage_is_reported_as_still_slow_if_late_orders_recur_until_the_end(
+    run,
+) -> None:
     delay(run.path / "targets/validators-4/trial-1", range(1, 36, 2))
     assert cell(analyse_run(run), "Outage", "validators-4") == "still slow after 36 s"
 
@@ -186,7 +188,7 @@ def test_shaded_width_in_the_timeline_chart_equals_the_outage_duration(
     assert "single: no recovery within 16 s" in [*svg.itertext()]
 
 
-def test_requests_the_generator_failed_to_send_always_invalidate_the_trial(run) -> None:
+def test_requests_the_load_generator_failed_to_send_invalidate_the_trial(run) -> None:
     def unsent(line):
         is_hit = line["intended_ns"] > KILL_S * 1e9 and line["session"] % 3 == 0
         error = "[Errno 24] Too many open files" if is_hit else None

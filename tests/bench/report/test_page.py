@@ -15,10 +15,14 @@ import pytest
 from chandlery.bench.analysis.run import analyse_run
 from chandlery.bench.report.caveats import all_caveats, main_caveats
 from chandlery.bench.report.figures import run_as_json
-from chandlery.bench.report.headline import FAULT_NAMES, headline_table
+from chandlery.bench.report.headline import FAULT_LABEL_BY_KIND, headline_table
 from chandlery.bench.report.page import summary_lines, write_html_report
 from chandlery.bench.report.sections import detail_sections
-from chandlery.bench.report.summary import audit_summary, opening_summary, run_problems
+from chandlery.bench.report.summary import (
+    audit_summary,
+    describe_run_problems,
+    opening_summary,
+)
 from chandlery.bench.results.document import Chart, as_terminal_lines
 from chandlery.bench.results.folder import (
     REMOTE_WORKERS_LABEL,
@@ -120,7 +124,9 @@ def test_report_latency_is_recomputed_when_the_sample_file_changes(
     assert mentions(words_of(after), "15 ms")
 
 
-def test_orders_that_could_not_be_read_back_are_not_called_lost(run: RunFolder) -> None:
+def test_orders_are_reported_as_unverified_if_the_audit_cannot_read_them(
+    run: RunFolder,
+) -> None:
     folder = run.path / "targets/single/trial-1"
     (folder / "audit.json").unlink()
     trial = read_json(folder / "trial.json")
@@ -155,7 +161,9 @@ def test_a_missing_audit_is_a_failed_check_not_a_pass(run: RunFolder) -> None:
     assert not analyse_run(run).passes_all_checks
 
 
-def test_a_lagging_generator_makes_the_run_invalid(run: RunFolder) -> None:
+def test_trial_is_invalid_if_the_load_generator_falls_behind_schedule(
+    run: RunFolder,
+) -> None:
     path = run.path / "targets/single/trial-1/lag.jsonl"
     lines = [json.loads(line) for line in path.read_text().splitlines()]
     for line in lines:
@@ -164,7 +172,8 @@ def test_a_lagging_generator_makes_the_run_invalid(run: RunFolder) -> None:
     result = analyse_run(run)
     assert not result.targets[0].trials[0].is_valid
     assert any(
-        mentions(x, "single", "trial 1", "INVALID") for x in run_problems(result)
+        mentions(x, "single", "trial 1", "INVALID")
+        for x in describe_run_problems(result)
     )
     assert badges_on(page_of(run)) & {"valid", "invalid"} == {"invalid"}
 
@@ -180,7 +189,7 @@ def test_report_and_summary_say_why_a_target_could_not_be_benchmarked(
 
 
 def test_every_fault_kind_has_a_report_label() -> None:
-    assert set(FAULT_NAMES) >= set(FAULT_KINDS)
+    assert set(FAULT_LABEL_BY_KIND) >= set(FAULT_KINDS)
 
 
 class Loads(HTMLParser):
@@ -243,7 +252,7 @@ def test_a_run_in_which_nothing_could_start_still_has_a_report(run: RunFolder) -
 
 
 @pytest.mark.slow
-def test_report_claims_no_hardware_for_an_external_target(
+def test_report_says_an_external_target_ran_on_unknown_hardware(
     run: RunFolder,
 ) -> None:
     def told() -> str:

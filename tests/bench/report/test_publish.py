@@ -13,7 +13,7 @@ from chandlery.bench.analysis.run import analyse_run
 from chandlery.bench.report.caveats import all_caveats
 from chandlery.bench.report.charts import daily_load_chart
 from chandlery.bench.report.figures import medians_as_json
-from chandlery.bench.report.page import headline_charts, markdown_report, publish
+from chandlery.bench.report.page import headline_charts, markdown_report, publish_report
 from chandlery.bench.report.summary import MEDIANS_ONLY_NOTE
 from chandlery.bench.results.document import Section, as_markdown
 from chandlery.bench.results.folder import RunFolder, read_json
@@ -32,22 +32,22 @@ def runs():
 
 
 @pytest.mark.lint
-def test_published_pages_match_their_stored_data(runs) -> None:
+def test_published_reports_match_those_regenerated_from_stored_results(runs) -> None:
     """The golden test of the reports' wording. After a change to what reports say,
     regenerate the pages with `make republish` and review the diff."""
     for path, text in republish.render_pages(runs).items():
         assert path.read_text() == text, "run `make republish`"
     for run in runs.values():
-        assert not run.is_abridged
+        assert not run.has_only_medians
         medians = json.loads(json.dumps(medians_as_json(run)))
         assert read_json(run.folder / FIGURES_FILE) == medians
-        charts = {chart.file: chart.svg for chart in headline_charts(run)}
+        charts = {chart.svg_file_name: chart.svg for chart in headline_charts(run)}
         assert charts
         assert {svg.name: svg.read_text() for svg in run.folder.glob("*.svg")} == charts
 
 
 @pytest.mark.lint
-def test_only_the_published_scenarios_have_pages(runs) -> None:
+def test_results_directory_contains_exactly_the_published_runs(runs) -> None:
     found = {path.parent.name for path in republish.RESULTS_DIR.rglob("manifest.json")}
     assert found == set(runs)
 
@@ -108,7 +108,7 @@ def test_run_with_a_daily_load_curve_is_published_with_a_time_series_chart(
     path = run.path / "scenario.toml"
     day = 'curve = "day"\nrequests_per_day = 1000\nday_s = 24'
     path.write_text(path.read_text().replace("sessions_per_s = 32", day))
-    folder = publish(analyse_run(run), tmp_path / "page").parent
+    folder = publish_report(analyse_run(run), tmp_path / "page").parent
     published = read_run(RunFolder.open(folder))
     periods = published.targets[0].trials[0].periods
     assert len(periods) == 24
@@ -137,7 +137,7 @@ def test_republishing_a_run_does_not_modify_its_results_file(tmp_path: Path) -> 
     folder = shutil.copytree(STANDARD, tmp_path / "standard")
     before = (folder / RESULTS_FILE).read_bytes()
     result = read_run(RunFolder.open(folder))
-    page = publish(result, folder).read_text()
+    page = publish_report(result, folder).read_text()
     assert (folder / RESULTS_FILE).read_bytes() == before
     assert f"chandlery {result.manifest['packages']['chandlery']}" in page
     assert "](failure.svg)" in page
@@ -161,10 +161,10 @@ def test_published_report_is_regenerated_identically_without_the_raw_samples(
         waits = {"single": [10.0, 11.0], "validators-4": [80.0, 81.0]}
         run = make_series(tmp_path / "runs", waits)
     result = analyse_run(run)
-    page = publish(result, tmp_path / "page")
+    page = publish_report(result, tmp_path / "page")
     assert page.read_text() == markdown_report(result)
     assert (tmp_path / "page" / RESULTS_FILE).stat().st_size < 100_000
-    again = publish(read_run(RunFolder.open(page.parent)), page.parent)
+    again = publish_report(read_run(RunFolder.open(page.parent)), page.parent)
     assert again.read_text() == markdown_report(result)
 
 
@@ -174,9 +174,9 @@ def test_run_published_by_an_older_release_is_republished_with_its_medians(
 ) -> None:
     waits = {"single": [10.0] * 6, "validators-4": [80.0] * 6}
     run = make_series(tmp_path / "runs", waits)
-    folder = publish(analyse_run(run), tmp_path / "page").parent
+    folder = publish_report(analyse_run(run), tmp_path / "page").parent
     (folder / RESULTS_FILE).unlink()
-    page = publish(read_run(RunFolder.open(folder)), folder).read_text()
+    page = publish_report(read_run(RunFolder.open(folder)), folder).read_text()
     assert MEDIANS_ONLY_NOTE in page
     assert re.search(r"p50, ms \| 10 \[10, 10\] \| 80(\.1)? \[", page)
 
@@ -186,7 +186,7 @@ def test_report_command_rejects_a_published_results_folder(
     tmp_path: Path,
 ) -> None:
     run = make_series(tmp_path / "runs", {"single": [10.0] * 6})
-    page = publish(analyse_run(run), tmp_path / "page").parent
+    page = publish_report(analyse_run(run), tmp_path / "page").parent
     before = (page / FIGURES_FILE).read_text()
     ran = bench("report", str(page))
     assert ran.returncode == 2
@@ -198,10 +198,12 @@ def test_report_command_rejects_a_published_results_folder(
 def test_publishing_removes_stale_files_of_another_run(
     tmp_path: Path,
 ) -> None:
-    page = publish(analyse_run(make_run(tmp_path / "runs")), tmp_path / "page").parent
+    page = publish_report(
+        analyse_run(make_run(tmp_path / "runs")), tmp_path / "page"
+    ).parent
     (page / "cost.json").write_text("{}")
     published = read_run(RunFolder.open(STANDARD))
-    publish(published, page)
+    publish_report(published, page)
     names = {path.name for path in STANDARD.iterdir() if path.is_file()}
     assert {path.name for path in page.iterdir()} == names
     assert (page / "README.md").read_text() == markdown_report(published)
@@ -210,7 +212,7 @@ def test_publishing_removes_stale_files_of_another_run(
 def test_regenerated_page_shows_a_value_edited_in_the_results_file(
     tmp_path: Path,
 ) -> None:
-    page = publish(analyse_run(make_run(tmp_path / "runs")), tmp_path / "page")
+    page = publish_report(analyse_run(make_run(tmp_path / "runs")), tmp_path / "page")
     before = page.read_text()
     path = page.parent / RESULTS_FILE
     data = json.loads(path.read_text())

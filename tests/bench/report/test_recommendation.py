@@ -13,9 +13,9 @@ from typing import Any
 
 import pytest
 
-from chandlery.bench.analysis.advice import AdviceKind, Criterion
+from chandlery.bench.analysis.advice import AdviceKind, RankingCriterion
 from chandlery.bench.analysis.run import RunResult, analyse_run
-from chandlery.bench.report.summary import advice_for_run, opening_summary
+from chandlery.bench.report.summary import opening_summary, recommend_targets
 from chandlery.bench.results.folder import (
     MANIFEST_FILE,
     RunFolder,
@@ -141,7 +141,7 @@ def make(root: Path, shops: dict[str, Shop]) -> RunResult:
 def add_shop(run: RunFolder, name: str, shop: Shop, has_loads: bool) -> None:
     if shop.missing is not None:
         facts = {"name": name, "missing": shop.missing, "descriptor": None}
-        write_json(run.target(name) / "target.json", facts)
+        write_json(run.target_folder(name) / "target.json", facts)
         return
     roles = ["validator"] * shop.validators or ROLES[name]
     data = descriptor("chain" if shop.validators else "central", name, roles)
@@ -186,12 +186,12 @@ def no_chain(*names: str) -> Best:
 
 
 def best_of(result: RunResult) -> Best:
-    advice = advice_for_run(result)
+    advice = recommend_targets(result)
     names = {
-        AdviceKind.BY_TRUST: advice.for_trusted_operator.winner_names
-        + advice.for_shared_control.winner_names,
-        AdviceKind.ONE: advice.for_shared_control.winner_names,
-        AdviceKind.NO_CHAIN: advice.for_trusted_operator.winner_names,
+        AdviceKind.BY_TRUST: advice.best_if_operator_trusted.winner_names
+        + advice.best_if_operator_untrusted.winner_names,
+        AdviceKind.ONE: advice.best_if_operator_untrusted.winner_names,
+        AdviceKind.NO_CHAIN: advice.best_if_operator_trusted.winner_names,
     }
     return advice.kind, names.get(advice.kind, ())
 
@@ -534,7 +534,9 @@ def test_recommendation_records_latency_as_the_reason_to_reject_a_slower_chain(
     result = make(tmp_path, shops)
     tied = ("validators-4", "validators-4-plain")
     assert best_of(result) == (AdviceKind.BY_TRUST, ("validators-1", *tied))
-    assert advice_for_run(result).for_shared_control.eliminated_by_criterion == (
-        (Criterion.WAIT, ("validators-7",)),
+    assert recommend_targets(
+        result
+    ).best_if_operator_untrusted.eliminated_by_criterion == (
+        (RankingCriterion.LATENCY, ("validators-7",)),
     )
     assert named_in(opening_summary(result)[0], result) == ("validators-1", *tied)

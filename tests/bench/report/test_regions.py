@@ -10,14 +10,17 @@ from chandlery.bench.analysis.advice import FailureSeverity, worst_failure_sever
 from chandlery.bench.analysis.regions import site_results
 from chandlery.bench.analysis.run import RunResult, analyse_run
 from chandlery.bench.report.regions import (
-    LINK_METHOD_NOTES,
+    NOTE_BY_LINK_DELAY_METHOD,
     region_lines,
     regions_section,
     regions_table,
 )
 from chandlery.bench.report.summary import opening_summary
 from chandlery.bench.results.document import Chart, as_html
-from chandlery.bench.results.folder import PACKET_DELAY_METHOD, RELAY_DELAY_METHOD
+from chandlery.bench.results.folder import (
+    LINK_DELAY_METHOD_PACKETS,
+    LINK_DELAY_METHOD_RELAY,
+)
 from chandlery.bench.workload.reading import load_scenario
 from chandlery.bench.workload.sites import parse_sites_option, site_toml_for_cities
 from tests.bench.made_run import QUICK, attempted, make_run
@@ -62,7 +65,7 @@ def test_region_table_has_a_row_per_region(result: RunResult) -> None:
     assert "nearest to the clients" in as_html(section.blocks)
 
 
-def test_packet_level_emulation_is_claimed_only_if_all_trials_used_it(
+def test_report_claims_packet_level_network_delay_only_if_all_trials_used_it(
     result: RunResult,
 ) -> None:
     *others, last = [
@@ -70,11 +73,11 @@ def test_packet_level_emulation_is_claimed_only_if_all_trials_used_it(
     ]
     for trial in others:
         trial.facts["links"] = "packets"
-    assert escape(LINK_METHOD_NOTES[RELAY_DELAY_METHOD]) in as_html(
+    assert escape(NOTE_BY_LINK_DELAY_METHOD[LINK_DELAY_METHOD_RELAY]) in as_html(
         regions_section(result).blocks
     )
     last.facts["links"] = "packets"
-    assert escape(LINK_METHOD_NOTES[PACKET_DELAY_METHOD]) in as_html(
+    assert escape(NOTE_BY_LINK_DELAY_METHOD[LINK_DELAY_METHOD_PACKETS]) in as_html(
         regions_section(result).blocks
     )
 
@@ -87,7 +90,7 @@ def test_single_site_run_has_no_regions_section(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("dark", "death"),
-    [("london", FailureSeverity.CLOSED), ("tokyo", FailureSeverity.TURNS_AWAY)],
+    [("london", FailureSeverity.STAYS_DOWN), ("tokyo", FailureSeverity.LOSES_BUYERS)],
 )
 def test_shop_is_down_during_the_outage_of_its_only_region(
     tmp_path: Path, dark: str, death: FailureSeverity

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from chandlery.bench.analysis.run import RunResult, analyse_run
-from chandlery.bench.report.caveats import calibration_sentence
+from chandlery.bench.report.caveats import describe_generator_calibration
 from tests.bench.made_run import make_run
 from tests.common.wording import mentions
 
@@ -17,8 +17,8 @@ def result(tmp_path: Path) -> RunResult:
 
 
 def test_report_states_when_the_generator_was_not_calibrated(result: RunResult) -> None:
-    assert "not calibrated" in calibration_sentence(result)
+    assert "not calibrated" in describe_generator_calibration(result)
     told = {"requests_per_cpu_s": 10_000.0, "floor_ms_p50": 0.1, "floor_ms_p99": 0.3}
     known = {**result.manifest, "calibration": told}
-    words = calibration_sentence(dataclasses.replace(result, manifest=known))
+    words = describe_generator_calibration(dataclasses.replace(result, manifest=known))
     assert mentions(words, "10,000 requests", "20 requests", "0.2 %", "1 core")

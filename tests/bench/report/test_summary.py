@@ -26,7 +26,7 @@ from chandlery.bench.report.page import (
 from chandlery.bench.report.ratios import compare_targets
 from chandlery.bench.report.summary import opening_summary
 from chandlery.bench.report.trust import (
-    colluders_needed,
+    colluders_to_halt_and_fork,
     describe_operator_risk,
     quorum_size,
     trust_assumptions,
@@ -67,7 +67,7 @@ def test_the_summary_gives_significant_ratios_with_their_intervals(result) -> No
     assert mentions(reason, "10 orders/s", "9.1 times", "[8.55, 9.89]", "4 times")
 
 
-def test_a_run_of_one_trial_recommends_nothing(tmp_path: Path) -> None:
+def test_summary_of_a_single_trial_run_recommends_no_target(tmp_path: Path) -> None:
     result = analyse_run(make_run(tmp_path))
     assert summary_lines(result)[0] == "Smoke run: one trial per target"
     headline, reason = opening_summary(result)
@@ -78,7 +78,7 @@ def test_a_run_of_one_trial_recommends_nothing(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("chain", "finding"),
     [
-        ([5.0, 30.0, 8.0, 25.0, 9.0, 40.0], ComparisonOutcome.UNDISTINGUISHED),
+        ([5.0, 30.0, 8.0, 25.0, 9.0, 40.0], ComparisonOutcome.NOT_SIGNIFICANT),
         ([10.1, 10.0, 10.2, 9.9, 10.0, 10.1], ComparisonOutcome.EQUIVALENT),
         (CHAIN[:5], ComparisonOutcome.TOO_FEW_TRIALS),
     ],
@@ -221,7 +221,7 @@ def test_number_of_validators_needed_to_halt_or_fork_matches_the_qbft_quorum() -
     assert [quorum_size(n) for n in range(1, 30)] == [
         quorum_of_nodes(n) for n in range(1, 30)
     ]
-    needed = {count: colluders_needed(count) for count in (2, 3, 4, 7)}
+    needed = {count: colluders_to_halt_and_fork(count) for count in (2, 3, 4, 7)}
     assert needed == {2: (1, 2), 3: (2, 1), 4: (2, 2), 7: (3, 3)}
     assert mentions(harm(1), "operator", "rewrite")
     assert [figures_in(harm(n)) for n in (2, 3, 4)] == [[1, 2, 2], [2, 3, 1], [2, 4]]

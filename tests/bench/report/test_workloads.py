@@ -19,27 +19,27 @@ from chandlery.bench.cli import configure
 from chandlery.bench.errors import BenchError, ExitCode
 from chandlery.bench.report.difference import manifest_differences, metric_differences
 from chandlery.bench.report.figures import run_as_json
-from chandlery.bench.report.gate import evaluate_gate, gate_exit_code
+from chandlery.bench.report.gate import evaluate_gate_conditions, gate_exit_code
 from chandlery.bench.report.headline import trial_progress_line
 from chandlery.bench.report.markdown import escape_markdown
 from chandlery.bench.report.page import (
     markdown_report,
-    publish,
+    publish_report,
     summary_lines,
     write_html_report,
 )
 from chandlery.bench.report.summary import audit_summary
 from chandlery.bench.results.folder import MANIFEST_FILE, RunFolder, write_json
 from chandlery.bench.results.samples import (
-    Audit,
+    AuditSnapshot,
     LineWriter,
     audit_json,
     iterate_records,
 )
-from chandlery.bench.workload.adapting import with_workload
+from chandlery.bench.workload.adapting import adapt_scenario_to_workload
 from chandlery.bench.workload.profile import (
     OperationProfile,
-    SourceDigest,
+    SourceFileDigest,
     WorkloadProfile,
 )
 from chandlery.bench.workload.reading import parse_scenario
@@ -57,7 +57,7 @@ TOKENS = WorkloadProfile(
     noun="transfer",
     plural="transfers",
     file="/nowhere/workload.py",
-    digests=(SourceDigest("workload.py", "a" * 64),),
+    digests=(SourceFileDigest("workload.py", "a" * 64),),
 )
 UNAUDITED = replace(TOKENS, audited=())
 SHOP_WORDS = re.compile(
@@ -89,7 +89,9 @@ def stored_run(
     `read_back` turns the acknowledged keys into the stored ones.
     """
     tables = tomllib.loads(made_run.SCENARIO.source) | {"summary": "A test."}
-    text = tomlkit.dumps(with_workload(tables, "made.toml", True, workload))
+    text = tomlkit.dumps(
+        adapt_scenario_to_workload(tables, "made.toml", True, workload)
+    )
     run = RunFolder.create(root, "made")
     (run.path / "scenario.toml").write_text(text)
     made_run.add_target(
@@ -118,7 +120,9 @@ def stored_run(
     if workload.audited:
         written = [r for r in records if r.operation in workload.audited]
         keys = read_back([r.reference for r in written if r.outcome == "ok"])
-        write_json(trial / "audit.json", audit_json(Audit.from_idempotency_keys(keys)))
+        write_json(
+            trial / "audit.json", audit_json(AuditSnapshot.from_idempotency_keys(keys))
+        )
     scenario = asdict(parse_scenario(text, "made.toml"))
     del scenario["source"]
     manifest = made_run.manifest_of(run, ["single"], text) | {"scenario": scenario}
@@ -138,7 +142,7 @@ def outputs_of(result: RunResult) -> dict[str, str]:
     """Return the text that a reader sees in each format."""
     page = write_html_report(result, result.folder / "report.html").read_text()
     hidden = r"<(script|style|pre)\b.*?</\1>|<[^>]*>"
-    gate = evaluate_gate(result, result)
+    gate = evaluate_gate_conditions(result, result)
     return {
         "html": re.sub(hidden, " ", page, flags=re.DOTALL),
         "markdown": markdown_report(result),
@@ -211,7 +215,9 @@ def test_audit_detects_lost_duplicated_and_unexpected_writes_by_key(
     assert wrong == dict.fromkeys(wrong, 0) | {kind: 2}
     assert counts["altered"] is None
     assert words in audit_summary(result)
-    assert gate_exit_code(evaluate_gate(result, None)) is ExitCode.CHECK_FAILED
+    assert (
+        gate_exit_code(evaluate_gate_conditions(result, None)) is ExitCode.CHECK_FAILED
+    )
 
 
 def test_report_of_an_unaudited_workload_makes_no_claim_about_lost_writes(
@@ -250,7 +256,9 @@ def test_audit_summary_names_write_operations_that_were_not_audited(
     result = analyse_run(stored_run(tmp_path, workload))
     assert result.passes_all_checks
     assert "ping were not audited" in audit_summary(result)
-    assert "not audited: ping" in [one.detail for one in evaluate_gate(result, None)]
+    assert "not audited: ping" in [
+        one.detail for one in evaluate_gate_conditions(result, None)
+    ]
 
 
 def test_run_of_an_audited_workload_fails_if_its_audit_file_is_missing(
@@ -278,7 +286,7 @@ def test_markup_in_workload_names_is_escaped_in_every_report_format(
     page = write_html_report(result, tmp_path / "report.html").read_text()
     assert "<img" not in page
     assert escape(markup) in page
-    markdown = publish(result, tmp_path / "page").read_text()
+    markdown = publish_report(result, tmp_path / "page").read_text()
     assert escape_markdown(markup) == r"\<img src=x\>\[a\](b)&#124;\*c\*"
     assert escape_markdown(markup) in markdown
     assert not re.search(r"(?<!\\)<img|\|\*c", markdown)
@@ -287,18 +295,20 @@ def test_markup_in_workload_names_is_escaped_in_every_report_format(
     assert any(markup in "".join(image.getroot().itertext()) for image in images)
 
 
-def test_operation_names_that_match_result_field_names_survive_publishing(
+def test_publishing_keeps_the_summary_if_operation_and_field_names_collide(
     tmp_path: Path,
 ) -> None:
     result = analyse_run(stored_run(tmp_path, profile("write", "curve", "workload")))
-    publish(result, tmp_path / "page")
+    publish_report(result, tmp_path / "page")
     published = read_run(RunFolder.open(tmp_path / "page"))
     assert summary_lines(published) == summary_lines(result)
 
 
-def test_a_published_run_does_not_contain_the_workloads_folder(tmp_path: Path) -> None:
+def test_published_run_does_not_reveal_the_local_path_of_the_workload_file(
+    tmp_path: Path,
+) -> None:
     workload = replace(TOKENS, file="/home/zoë/private/workload.py")
-    publish(analyse_run(stored_run(tmp_path, workload)), tmp_path / "page")
+    publish_report(analyse_run(stored_run(tmp_path, workload)), tmp_path / "page")
     for file in (tmp_path / "page").iterdir():
         assert "/private/" not in file.read_text(encoding="utf-8"), file
     assert read_run(RunFolder.open(tmp_path / "page")).workload.file == "workload.py"
@@ -320,12 +330,13 @@ def test_commands_on_a_stored_run_do_not_execute_its_workload(
 
 
 def test_runs_can_be_compared_after_the_workloads_code_changed(tmp_path: Path) -> None:
-    edited = replace(TOKENS, digests=(SourceDigest("workload.py", "b" * 64),))
+    edited = replace(TOKENS, digests=(SourceFileDigest("workload.py", "b" * 64),))
     before, after = (analyse_run(stored_run(tmp_path, one)) for one in (TOKENS, edited))
     (line,) = manifest_differences(before.manifest, after.manifest)
     assert line.startswith("workload file workload.py")
     assert any(
-        "transfer latency p50" in one.name for one in evaluate_gate(after, before)
+        "transfer latency p50" in one.name
+        for one in evaluate_gate_conditions(after, before)
     )
 
 
@@ -337,4 +348,4 @@ def test_runs_of_different_workloads_are_not_compared(tmp_path: Path) -> None:
         shop.manifest, tokens.manifest
     )
     with pytest.raises(BenchError, match="different workloads"):
-        evaluate_gate(tokens, shop)
+        evaluate_gate_conditions(tokens, shop)

@@ -17,11 +17,11 @@ from chandlery.bench.results.machine import (
     package_versions,
 )
 from chandlery.bench.results.samples import (
-    Attempt,
     LineWriter,
-    Record,
+    OperationRecord,
+    RequestAttempt,
     encode_record,
-    read_lines,
+    read_json_lines,
 )
 
 
@@ -42,10 +42,12 @@ def test_failure_to_create_the_run_folder_suggests_another_output_folder(
     assert caught.value.exit_code == 4
 
 
-def test_manual_copies_of_trial_folders_are_ignored(tmp_path: Path) -> None:
+def test_trial_listing_ignores_folders_with_a_copy_or_backup_suffix(
+    tmp_path: Path,
+) -> None:
     run = RunFolder.create(tmp_path, "quick")
     for name in ("trial-2", "trial-10", "trial-2 (copy)", "trial-2.bak", "trial-"):
-        (run.target("single") / name).mkdir()
+        (run.target_folder("single") / name).mkdir()
     assert [number for number, _ in run.numbered_folders("single", "trial")] == [2, 10]
 
 
@@ -90,7 +92,7 @@ def test_fsync_probe_measures_latency_and_leaves_no_file(tmp_path: Path) -> None
     assert list(tmp_path.iterdir()) == []
 
 
-RECORD = Record(
+RECORD = OperationRecord(
     session=3,
     step=1,
     customer=9,
@@ -104,11 +106,11 @@ RECORD = Record(
     outcome="ok",
     order="17",
     amount=2**127,
-    attempts=(Attempt(12, 90, "ok", None),),
+    attempts=(RequestAttempt(12, 90, "ok", None),),
 )
 
 
-def write(path: Path, count: int) -> list[Record]:
+def write(path: Path, count: int) -> list[OperationRecord]:
     records = [dataclasses.replace(RECORD, session=n) for n in range(count)]
     writer = LineWriter(path)
     for record in records:
@@ -117,7 +119,7 @@ def write(path: Path, count: int) -> list[Record]:
     return records
 
 
-def test_records_round_trip_through_the_history_file(tmp_path: Path) -> None:
+def test_request_records_round_trip_through_a_jsonl_file(tmp_path: Path) -> None:
     path = tmp_path / "history.jsonl"
     assert write(path, 5) == read_history(path)
     assert (RECORD.latency_ns, RECORD.service_time_ns, RECORD.send_lag_ns) == (
@@ -127,7 +129,9 @@ def test_records_round_trip_through_the_history_file(tmp_path: Path) -> None:
     )
 
 
-def test_truncated_last_line_is_skipped(tmp_path: Path) -> None:
+def test_truncated_last_line_of_a_request_history_file_is_skipped(
+    tmp_path: Path,
+) -> None:
     path = tmp_path / "history.jsonl"
     records = write(path, 3)
     whole = path.read_bytes()
@@ -136,7 +140,9 @@ def test_truncated_last_line_is_skipped(tmp_path: Path) -> None:
         assert read_history(path) == records[:2]
 
 
-def test_corrupt_middle_line_is_reported_with_its_number(tmp_path: Path) -> None:
+def test_corrupt_line_in_a_request_history_file_raises_with_its_line_number(
+    tmp_path: Path,
+) -> None:
     path = tmp_path / "history.jsonl"
     write(path, 3)
     lines = path.read_bytes().splitlines(keepends=True)
@@ -157,7 +163,7 @@ def test_large_history_file_is_gzipped_and_reads_back_unchanged(
 
 
 def test_missing_sample_file_reads_as_empty(tmp_path: Path) -> None:
-    assert read_lines(tmp_path / "absent.jsonl") == []
+    assert read_json_lines(tmp_path / "absent.jsonl") == []
 
 
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="no /dev/full here")
@@ -176,7 +182,7 @@ MOMENTS = st.integers(min_value=0, max_value=2**62)
 OUTCOMES = st.sampled_from(["ok", "failed", "unknown"])
 ERRORS = st.none() | st.text(max_size=5)
 RECORDS = st.builds(
-    Record,
+    OperationRecord,
     session=st.integers(0, 2**40),
     step=st.integers(0, 9),
     customer=st.integers(0, 10**6),
@@ -194,7 +200,7 @@ RECORDS = st.builds(
     | st.sampled_from(["", "007", "12-again", "-1", "٣"]),
     amount=st.none() | st.integers(0, 2**90),
     attempts=st.lists(
-        st.builds(Attempt, MOMENTS, MOMENTS, OUTCOMES, ERRORS), max_size=3
+        st.builds(RequestAttempt, MOMENTS, MOMENTS, OUTCOMES, ERRORS), max_size=3
     ).map(tuple),
     visit=st.sampled_from(["", "buyer"]),
 )
@@ -203,19 +209,23 @@ RECORDS = st.builds(
 @settings(max_examples=30, deadline=None)
 @given(st.lists(RECORDS, max_size=6))
 @pytest.mark.slow
-def test_columnar_history_returns_every_record_unchanged(records: list[Record]) -> None:
+def test_columnar_history_returns_every_record_unchanged(
+    records: list[OperationRecord],
+) -> None:
     history = History.from_records(iter(records))
     assert [*map(encode_record, history)] == [*map(encode_record, records)]
     assert [r.latency_ns for r in history] == [r.latency_ns for r in records]
     assert [r.is_interrupted for r in history] == [r.is_interrupted for r in records]
 
 
-def record(number: int) -> Record:
+def record(number: int) -> OperationRecord:
     at_ns, outcome = number * 1000, "ok" if number % 3 else "failed"
-    attempts = (Attempt(at_ns, at_ns + 5, outcome, None),)
+    attempts = (RequestAttempt(at_ns, at_ns + 5, outcome, None),)
     text = f"{number:064x}"
     moments = (at_ns, at_ns, None, at_ns + 5)
-    return Record(number, 0, 7, "browse", text, 1, *moments, outcome, None, 3, attempts)
+    return OperationRecord(
+        number, 0, 7, "browse", text, 1, *moments, outcome, None, 3, attempts
+    )
 
 
 def test_filtering_columnar_history_matches_filtering_a_list(
@@ -226,7 +236,9 @@ def test_filtering_columnar_history_matches_filtering_a_list(
         writer.record(record(number))
     writer.close()
     few = read_history(tmp_path / "history.jsonl")
-    monkeypatch.setattr("chandlery.bench.results.history.RECORD_OBJECTS_MAX", 10)
+    monkeypatch.setattr(
+        "chandlery.bench.results.history.COLUMNAR_STORAGE_ABOVE_RECORDS", 10
+    )
     many = read_history(tmp_path / "history.jsonl")
     assert (type(few), type(many)) == (list, History)
     for records in (few, many):

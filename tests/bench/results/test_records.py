@@ -8,8 +8,12 @@ import pytest
 from chandlery.bench.analysis.run import analyse_run
 from chandlery.bench.errors import BenchError, ExitCode
 from chandlery.bench.results.folder import MANIFEST_FILE, read_json, write_json
-from chandlery.bench.results.records import Manifest, TrialRecord, parse_timeouts
-from chandlery.bench.workload.scenario import DEFAULT_LOAD
+from chandlery.bench.results.records import (
+    Manifest,
+    TrialMetadata,
+    parse_detection_timeouts,
+)
+from chandlery.bench.workload.scenario import DEFAULT_LOAD_LEVEL
 from tests.bench.made_run import make_run
 
 EARLIEST = {
@@ -26,14 +30,18 @@ def test_fields_missing_from_old_manifests_and_trial_records_get_defaults() -> N
     assert manifest.requested_target_text("single") == "single"
     assert manifest.external_targets == []
     assert not manifest.allowance.method
-    assert manifest.remote_generators is None
-    trial = TrialRecord.from_json({"seed": 1, "load": {"sessions": 3, "dropped": 1}})
-    assert (trial.load_name, trial.repetition) == (DEFAULT_LOAD.name, 1)
-    assert [load.dropped_share for load in trial.totals_per_generator] == [0.25]
+    assert manifest.remote_generator_pool is None
+    trial = TrialMetadata.from_json({"seed": 1, "load": {"sessions": 3, "dropped": 1}})
+    assert (trial.load_name, trial.repetition) == (DEFAULT_LOAD_LEVEL.name, 1)
+    assert [load.dropped_session_fraction for load in trial.totals_per_generator] == [
+        0.25
+    ]
 
 
 def test_detection_timeouts_are_parsed_into_seconds() -> None:
-    timeouts = parse_timeouts("lease 20 s, name servers 2 x 0.75 s, a watchdog")
+    timeouts = parse_detection_timeouts(
+        "lease 20 s, name servers 2 x 0.75 s, a watchdog"
+    )
     assert [(one.name, one.seconds) for one in timeouts] == [
         ("lease", 20),
         ("name servers", 1.5),
@@ -42,12 +50,12 @@ def test_detection_timeouts_are_parsed_into_seconds() -> None:
 
 
 def test_structured_detection_timeouts_override_those_parsed_from_text() -> None:
-    stored = parse_timeouts("lease 30 s")
-    trial = TrialRecord.from_json(
+    stored = parse_detection_timeouts("lease 30 s")
+    trial = TrialMetadata.from_json(
         {"timeouts": [*map(asdict, stored)], "detection": "x 1 s"}
     )
     assert trial.detection_timeouts("lease 20 s") == stored
-    assert TrialRecord().detection_timeouts("lease 20 s")[0].seconds == 20
+    assert TrialMetadata().detection_timeouts("lease 20 s")[0].seconds == 20
 
 
 def test_a_damaged_manifest_is_refused_with_its_path(tmp_path: Path) -> None:
@@ -57,4 +65,4 @@ def test_a_damaged_manifest_is_refused_with_its_path(tmp_path: Path) -> None:
     with pytest.raises(BenchError, match="is not a run's manifest") as raised:
         analyse_run(run)
     assert str(path) in str(raised.value)
-    assert raised.value.exit_code is ExitCode.STORAGE
+    assert raised.value.exit_code is ExitCode.STORAGE_ERROR

@@ -2,10 +2,10 @@
 
 import pytest
 
-from chandlery.bench.targets.spec import components_of, parse_target
+from chandlery.bench.targets.spec import parse_target, target_roles_by_component
 from chandlery.bench.teaching.lab.lesson_run import BYZANTINE_NODE
 from chandlery.bench.teaching.story.chapters import Chapter, load_tour_content
-from chandlery.bench.teaching.story.event import EXPECTED_OUTCOMES
+from chandlery.bench.teaching.story.event import ALLOWED_EXPECTED_OUTCOMES
 
 BOOK = load_tour_content()
 CHAPTERS = BOOK.chapter
@@ -13,18 +13,20 @@ ACTIONS = {"kill", "cut", "double", "lie"}
 
 
 @pytest.mark.parametrize("chapter", CHAPTERS, ids=lambda chapter: chapter.name)
-def test_chapter_experiments_use_valid_components_and_actions(chapter: Chapter) -> None:
-    home = CHAPTERS[BOOK.index_of_chapter_starting_shop(CHAPTERS.index(chapter))]
-    parts = [components_of(parse_target(target)) for target in home.targets]
+def test_tutorial_experiments_refer_only_to_existing_components_and_actions(
+    chapter: Chapter,
+) -> None:
+    home = CHAPTERS[BOOK.main_chapter_index_at_or_before(CHAPTERS.index(chapter))]
+    parts = [target_roles_by_component(parse_target(target)) for target in home.targets]
     parts = parts or [[BYZANTINE_NODE]]
     for trial in chapter.trial:
         assert {trial.part, *trial.also} <= {*parts[trial.shop]}
         assert trial.right < len(trial.guesses)
         assert trial.action in ACTIONS
-        assert trial.expect in EXPECTED_OUTCOMES
+        assert trial.expect in ALLOWED_EXPECTED_OUTCOMES
 
 
-def test_every_main_chapter_except_the_last_leads_to_the_next() -> None:
+def test_every_main_tutorial_chapter_but_the_last_introduces_the_next_one() -> None:
     on_the_way = [chapter for chapter in CHAPTERS if not chapter.beside]
     assert [bool(chapter.next) for chapter in on_the_way] == [True] * 9 + [False]
     assert all(len(c.shops) == len(c.targets) for c in CHAPTERS if len(c.targets) > 1)

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from chandlery.bench.results.descriptor import parse_descriptor
-from chandlery.bench.teaching.lab.diagrams import FINALIZED_LABEL, LogEntry
+from chandlery.bench.teaching.lab.diagrams import FINALIZED_LABEL, ConsensusLogEntry
 from chandlery.bench.teaching.story.order_trace import (
     LOG_TAIL_BYTES,
     _purchase_log_lines,
@@ -43,19 +43,19 @@ def test_log_tail_is_parsed_when_it_starts_mid_line(tmp_path: Path) -> None:
         assert len(found) >= LOG_TAIL_BYTES // len(whole) - 5
 
 
-def test_order_matching_two_log_lines_gets_no_trace() -> None:
+def test_order_is_not_traced_if_it_matches_two_server_log_lines() -> None:
     assert not central_trace_steps(
         SHOP, ORDER, [line(5.04), line(5.045)], WALL_S, "db1"
     )
 
 
-def test_chain_trace_uses_the_round_that_finalized_the_block() -> None:
+def test_order_trace_uses_the_consensus_round_that_finalized_the_block() -> None:
     order = attempted("place_order", 5.0, 5.1, order="7", accepted_ns=5_010_000_000)
     heard = [
-        LogEntry(5.02, "node2", "PROPOSAL", 9, 0, "aa", "node1"),
-        LogEntry(5.05, "node2", "PROPOSAL", 9, 1, "aa", "node3"),
-        LogEntry(5.09, "node4", FINALIZED_LABEL, 9, 1, "aa"),
-        LogEntry(5.095, "node1", FINALIZED_LABEL, 9, 1, "aa"),
+        ConsensusLogEntry(5.02, "node2", "PROPOSAL", 9, 0, "aa", "node1"),
+        ConsensusLogEntry(5.05, "node2", "PROPOSAL", 9, 1, "aa", "node3"),
+        ConsensusLogEntry(5.09, "node4", FINALIZED_LABEL, 9, 1, "aa"),
+        ConsensusLogEntry(5.095, "node1", FINALIZED_LABEL, 9, 1, "aa"),
     ]
     steps = chain_trace_steps(order, heard)
     assert [step.ms for step in steps] == pytest.approx([10.0, 40.0, 40.0, 10.0])
@@ -65,7 +65,7 @@ def test_chain_trace_uses_the_round_that_finalized_the_block() -> None:
 def test_single_node_trace_has_no_broadcast_step() -> None:
     order = attempted("place_order", 5.0, 5.1, order="7", accepted_ns=5_010_000_000)
     steps = chain_trace_steps(
-        order, [LogEntry(5.09, "node1", FINALIZED_LABEL, 9, 0, "aa")]
+        order, [ConsensusLogEntry(5.09, "node1", FINALIZED_LABEL, 9, 0, "aa")]
     )
     assert "signature" in steps[0].does
     assert not any("others" in step.does for step in steps)

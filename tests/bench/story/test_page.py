@@ -86,7 +86,9 @@ def kill_and_guess(page: Guest) -> None:
 
 
 @pytest.mark.needs("chromium")
-async def test_audience_guess_is_judged_by_the_actual_outcome(tmp_path: Path) -> None:
+async def test_tutorial_page_grades_a_prediction_against_the_observed_outcome(
+    tmp_path: Path,
+) -> None:
     chromium = Chromium(tmp_path)
     try:
         async with (

@@ -26,7 +26,7 @@ from chandlery.bench.teaching.story.server import page_files, serve_story_page
 from chandlery.bench.teaching.story.shops import (
     NEW_SHOP_MESSAGE,
     describe_double_spend,
-    describe_order_survival,
+    describe_order_audit,
 )
 from chandlery.bench.teaching.story.story import Story, running_story
 from tests.browser import Chromium, Guest, other_processes
@@ -43,7 +43,9 @@ PATIENCE_S = 60.0
 @pytest.fixture(autouse=True)
 def patient_observers(monkeypatch: pytest.MonkeyPatch) -> None:
     """Raise the timeout, because the view is stale if the supervisor responds late."""
-    monkeypatch.setattr("chandlery.bench.live.observer.QUERY_TIMEOUT_S", PATIENCE_S / 2)
+    monkeypatch.setattr(
+        "chandlery.bench.live.observer.STATUS_QUERY_TIMEOUT_S", PATIENCE_S / 2
+    )
 
 
 async def until(story: Story, wanted: Any) -> dict[str, Any]:
@@ -77,7 +79,7 @@ async def test_killed_server_stays_down_until_the_user_restarts_it(
     # The crash counts from when `apply_action` returns, and nothing may be sold after
     # that.
     monkeypatch.setattr(
-        "chandlery.bench.live.observer.ACTION_REFUSAL_TIMEOUT_S", PATIENCE_S
+        "chandlery.bench.live.observer.ACTION_COMPLETION_WAIT_S", PATIENCE_S
     )
 
     def part(state: dict[str, Any]) -> str:
@@ -99,12 +101,10 @@ async def test_killed_server_stays_down_until_the_user_restarts_it(
         told = await until(
             story, lambda s: s["shops"][0]["counted"] and part(s) == "up"
         )
-        assert told["shops"][0]["counted"] == describe_order_survival(
-            sold, 0, "the crash"
-        )
+        assert told["shops"][0]["counted"] == describe_order_audit(sold, 0, "the crash")
         assert told["shops"][0]["outcome"] == "repaired"
         await story.apply_action(0, "server", "kill")
-        shop = story.state["shops"][0]
+        shop = story.page_state["shops"][0]
         assert (shop["event"], shop["outcome"], shop["counted"]) == (2, "", "")
 
 
@@ -127,15 +127,15 @@ async def test_externally_killed_server_is_shown_as_down_before_the_next_refresh
         assert [part["state"] for part in parts if part["id"] == "server"] == ["down"]
 
 
-def test_message_after_a_crash_counts_surviving_and_missing_orders() -> None:
-    assert mentions(describe_order_survival(93, 0, "the crash"), "all 93", "the crash")
+def test_tutorial_reports_how_many_orders_survived_a_crash_or_are_missing() -> None:
+    assert mentions(describe_order_audit(93, 0, "the crash"), "all 93", "the crash")
     assert mentions(
-        describe_order_survival(93, 1, "the crash"), "1 of 93", "the crash", "missing"
+        describe_order_audit(93, 1, "the crash"), "1 of 93", "the crash", "missing"
     )
-    assert "missing" not in describe_order_survival(93, 0, "the crash")
+    assert "missing" not in describe_order_audit(93, 0, "the crash")
 
 
-def test_double_spend_message_names_the_finalized_order_first() -> None:
+def test_double_spend_summary_first_names_the_node_whose_order_was_finalized() -> None:
     told = describe_double_spend({"node1": 0, "node3": 4}, 4)
     assert re.search(r"Node 3.* all 4.* Node 1.* none", told)
 
@@ -162,7 +162,9 @@ async def test_tutorial_is_recorded_as_a_self_contained_html_file(
 async def test_tutorial_server_detects_that_its_browser_page_was_closed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("chandlery.bench.teaching.story.server.ABANDONED_AFTER_S", 0.1)
+    monkeypatch.setattr(
+        "chandlery.bench.teaching.story.server.IDLE_SHUTDOWN_DELAY_S", 0.1
+    )
     async with (
         running_story(BOOK, tmp_path, lambda _: None) as story,
         serve_story_page(story, 0) as (server, address),
@@ -170,7 +172,7 @@ async def test_tutorial_server_detects_that_its_browser_page_was_closed(
     ):
         async with page.get(f"{address}events") as events:
             assert (await events.content.readline()).startswith(b"data: {")
-            left = asyncio.create_task(server.wait_until_abandoned())
+            left = asyncio.create_task(server.wait_for_idle_shutdown())
             assert (await page.get(address)).status == 200
             assert not left.done()
         await asyncio.wait_for(left, PATIENCE_S)
@@ -203,7 +205,9 @@ async def test_tutorial_server_rejects_invalid_requests_with_an_error_message(
         assert answer.status == 403
 
 
-async def test_orders_are_migrated_from_a_shop_that_was_killed(tmp_path: Path) -> None:
+async def test_tutorial_copies_orders_to_the_next_chapter_even_from_a_killed_server(
+    tmp_path: Path,
+) -> None:
     chapters = (Chapter(t, t, (), (t,), kept="Copied.") for t in ("single", "database"))
     book = TourContent(tuple(chapters), "", ())
     async with running_story(book, tmp_path, lambda _: None) as story:
@@ -268,9 +272,13 @@ async def test_optional_chapter_reuses_the_previous_chapters_shop(
 
 @pytest.mark.parametrize(
     "failing",
-    ["trace_order", "LiveCustomerStats.read_new_samples", "RunningShop._audit_orders"],
+    [
+        "trace_order",
+        "LiveCustomerStats.read_new_operation_records",
+        "RunningShop._audit_orders",
+    ],
 )
-async def test_a_failed_task_is_logged_and_shown_and_the_story_continues(
+async def test_tutorial_shows_a_background_task_error_and_keeps_running(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
@@ -346,7 +354,7 @@ async def test_classroom_visitors_can_buy_but_cannot_reach_admin_functions(
     try:
         async with (
             running_story(book, tmp_path, lambda _: None) as story,
-            serving_classroom(story.open_shop_urls, "127.0.0.1", 0) as url,
+            serving_classroom(story.shop_urls_by_backend, "127.0.0.1", 0) as url,
             aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=False)) as http,
         ):
             for number, name in enumerate(("pupil", "")):

@@ -11,13 +11,13 @@ import pytest
 from chandlery.bench.commands.workload_options import (
     WorkloadOptions,
     load_chosen_workload,
-    with_workload,
+    targets_with_workload,
 )
 from chandlery.bench.errors import BenchError
 from chandlery.bench.targets import application as applications
 from chandlery.bench.targets.application import (
+    executable_required_by_service,
     pack_service,
-    required_executable,
     unpack_service,
 )
 from chandlery.bench.targets.launch import (
@@ -26,22 +26,22 @@ from chandlery.bench.targets.launch import (
     TargetError,
     up_command,
 )
-from chandlery.bench.targets.remote import make_launcher, with_accounts
+from chandlery.bench.targets.remote import make_launcher, targets_with_accounts_file
 from chandlery.bench.targets.spec import (
     TargetSpec,
-    application_errors,
     parse_target,
     parse_targets,
-    with_detection_timeout,
+    spec_with_detection_timeout,
+    unrunnable_application_errors,
 )
-from chandlery.bench.workload.profile import Application
-from chandlery.common.ports import LOOPBACK, free_ports
+from chandlery.bench.workload.profile import UserApplication
+from chandlery.common.ports import LOOPBACK_HOST, find_free_ports
 
 EXAMPLE = Path(__file__).parents[3] / "examples/tokens/workload.py"
-SERVICE = Application(Path(), ("node", "server.js"))
+SERVICE = UserApplication(Path(), ("node", "server.js"))
 
 
-def target(text: str, application: Application | None = SERVICE) -> TargetSpec:
+def target(text: str, application: UserApplication | None = SERVICE) -> TargetSpec:
     return replace(parse_target(text), application=application)
 
 
@@ -51,15 +51,17 @@ def target(text: str, application: Application | None = SERVICE) -> TargetSpec:
         ("cached", SERVICE, "only the shop"),
         ("cdn-web-3", SERVICE, "only the shop"),
         ("synthetic", SERVICE, "cannot run a workload"),
-        ("single", Application(Path()), "no command"),
-        ("single", Application(Path(), ("migrate", "&&", "serve")), "sh -c"),
+        ("single", UserApplication(Path()), "no command"),
+        ("single", UserApplication(Path(), ("migrate", "&&", "serve")), "sh -c"),
         ("service=http://127.0.0.1:1", None, "--workload"),
     ],
 )
 def test_target_that_cannot_run_the_user_supplied_app_is_rejected(
-    text: str, application: Application | None, reason: str
+    text: str, application: UserApplication | None, reason: str
 ) -> None:
-    (error,) = application_errors([target(text, application), target("redundant")])
+    (error,) = unrunnable_application_errors(
+        [target(text, application), target("redundant")]
+    )
     assert reason in error
 
 
@@ -79,14 +81,14 @@ def test_backend_type_is_derived_from_the_target_name(text: str, world: str) -> 
 def test_target_keeps_its_user_supplied_app_when_the_detection_timeout_changes() -> (
     None
 ):
-    timed = with_detection_timeout(target("redundant"), 20)
+    timed = spec_with_detection_timeout(target("redundant"), 20)
     assert timed is not None
-    assert (timed.detection_s, timed.application) == (20, SERVICE)
+    assert (timed.detection_timeout_s, timed.application) == (20, SERVICE)
 
 
 def test_secrets_in_a_target_url_or_start_command_are_redacted(tmp_path: Path) -> None:
     by_url = target("service=http://user:marked@127.0.0.1:1/marked")
-    by_command = target("single", Application(tmp_path, ("KEY=marked", "serve")))
+    by_command = target("single", UserApplication(tmp_path, ("KEY=marked", "serve")))
     child = ChildProcess(up_command(by_command, tmp_path), tmp_path / "log")
     assert (
         "marked"
@@ -101,10 +103,12 @@ async def test_external_http_target_gets_one_endpoint_per_listed_url(
     tmp_path: Path,
 ) -> None:
     with (
-        socket.create_server((LOOPBACK, 0)) as first,
-        socket.create_server((LOOPBACK, 0)) as second,
+        socket.create_server((LOOPBACK_HOST, 0)) as first,
+        socket.create_server((LOOPBACK_HOST, 0)) as second,
     ):
-        urls = [f"http://{LOOPBACK}:{s.getsockname()[1]}/v1" for s in (first, second)]
+        urls = [
+            f"http://{LOOPBACK_HOST}:{s.getsockname()[1]}/v1" for s in (first, second)
+        ]
         launcher = make_launcher(target(f"service={urls[0]}/,{urls[1]}"), tmp_path)
         running = await launcher.start()
         await launcher.stop()
@@ -116,7 +120,7 @@ async def test_external_http_target_gets_one_endpoint_per_listed_url(
 async def test_unreachable_service_url_is_named_in_the_start_error(
     tmp_path: Path,
 ) -> None:
-    address = f"{LOOPBACK}:{free_ports(1)[0]}"
+    address = f"{LOOPBACK_HOST}:{find_free_ports(1)[0]}"
     launcher = make_launcher(target(f"service=http://{address}"), tmp_path)
     with pytest.raises(TargetError, match=f"{address} accepts no connection"):
         await launcher.start()
@@ -149,9 +153,9 @@ def test_service_archive_omits_key_files_and_benchmark_output(
         (source / name).write_text(name)
     (source / "workload.py").write_text(EXAMPLE.read_text())
     specs = parse_targets(("single", "chain=http://127.0.0.1:1"))
-    specs = with_accounts(specs, str(source / "app/../keys.json"))
+    specs = targets_with_accounts_file(specs, str(source / "app/../keys.json"))
     chosen = load_chosen_workload(WorkloadOptions(source / "workload.py", "serve"))
-    application = with_workload(specs, chosen)[0].application
+    application = targets_with_workload(specs, chosen)[0].application
     assert application is not None
     unpack_service(pack_service(application.folder, application.private_files), copy)
     copied = {path.name for path in copy.rglob("*") if path.is_file()}
@@ -165,7 +169,7 @@ def test_service_archive_rejects_an_outside_symlink_or_an_oversized_folder(
     with pytest.raises(BenchError, match="link"):
         pack_service(tmp_path)
     with (tmp_path / "data").open("wb") as file:
-        file.truncate(applications.FOLDER_MB_MAX * 10**6 + 1)
+        file.truncate(applications.SERVICE_FOLDER_MB_MAX * 10**6 + 1)
     with pytest.raises(BenchError, match="folder of their own"):
         pack_service(tmp_path)
 
@@ -174,7 +178,7 @@ def test_remote_host_must_provide_an_executable_unless_it_is_python_or_bundled(
     tmp_path: Path,
 ) -> None:
     def needed(*command: str) -> str | None:
-        return required_executable(Application(tmp_path, command))
+        return executable_required_by_service(UserApplication(tmp_path, command))
 
     (tmp_path / "serve").touch()
     assert needed("MODE=fast", "node", "server.js") == "node"
@@ -189,7 +193,7 @@ async def test_crashing_service_is_reported_and_logged_without_its_password(
     tmp_path: Path,
 ) -> None:
     (tmp_path / "app.py").write_text("import os\nexit(os.environ['DATABASE_URL'])\n")
-    spec = target("single", Application(tmp_path, ("python", "app.py")))
+    spec = target("single", UserApplication(tmp_path, ("python", "app.py")))
     launcher = Launcher(spec, tmp_path)
     try:
         with pytest.raises(TargetError, match=r"ended with code 1\. Its last output"):
@@ -203,7 +207,7 @@ async def test_crashing_service_is_reported_and_logged_without_its_password(
 async def test_chain_for_a_user_supplied_app_has_accounts_but_no_shop_contract(
     tmp_path: Path,
 ) -> None:
-    launcher = Launcher(target("validators-1", Application(tmp_path)), tmp_path)
+    launcher = Launcher(target("validators-1", UserApplication(tmp_path)), tmp_path)
     try:
         running = await launcher.start()
         assert json.loads((running.folder / "accounts.json").read_text())

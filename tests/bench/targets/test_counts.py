@@ -10,9 +10,9 @@ from chandlery.bench.errors import BenchError
 from chandlery.bench.results import descriptor
 from chandlery.bench.targets.launch import up_command
 from chandlery.bench.targets.spec import (
-    components_of,
     parse_target,
-    with_detection_timeout,
+    spec_with_detection_timeout,
+    target_roles_by_component,
     with_multi_region,
 )
 from chandlery.bench.workload.sites import (
@@ -20,7 +20,7 @@ from chandlery.bench.workload.sites import (
     parse_sites_option,
 )
 from chandlery.central_baseline import cli, config
-from chandlery.central_baseline.composition.compose import build_plan
+from chandlery.central_baseline.composition.compose import build_deployment_plan
 from chandlery.central_baseline.composition.web_tier import WebServer
 from chandlery.central_baseline.config import DeploymentSettings, DirectoryLayout
 from chandlery.central_baseline.errors import UsageError
@@ -36,12 +36,19 @@ def composed(name: str, folder: Path, cores: float | None = None) -> list[Compon
     layout = DirectoryLayout(given.dir)
     layout.claim_for_topology(given.rung)
     counts = {key: getattr(given, key) for key in ("servers", "replicas", "cores")}
-    plan = build_plan(DeploymentSettings(given.rung, given.dir, **counts), layout)
-    return [part for group in plan.start_groups for step in group for part in step]
+    plan = build_deployment_plan(
+        DeploymentSettings(given.rung, given.dir, **counts), layout
+    )
+    return [
+        part
+        for group in plan.parallel_startup_groups
+        for step in group
+        for part in step
+    ]
 
 
 def workers_of(parts: list[Component]) -> list[WebServer]:
-    servers = [server for part in parts for server in part.servers]
+    servers = [server for part in parts for server in part.server_processes]
     return [server for server in servers if isinstance(server, WebServer)]
 
 
@@ -59,26 +66,28 @@ def workers_of(parts: list[Component]) -> list[WebServer]:
 def test_server_counts_in_a_target_name_match_the_deployment_plan(
     name: str, tmp_path: Path
 ) -> None:
-    expected = dict(components_of(parse_target(name)))
+    expected = dict(target_roles_by_component(parse_target(name)))
     expected.pop(descriptor.PRIMARY, None)
     assert {part.name: part.role for part in composed(name, tmp_path)} == expected
 
 
 def test_benchmark_and_deployment_have_the_same_maximum_server_counts() -> None:
-    assert descriptor.WEB_SERVERS_MAX == config.MAX_SERVERS
-    assert descriptor.STANDBYS_MAX == config.MAX_REPLICAS
+    assert descriptor.WEB_SERVERS_MAX == config.MAX_APP_SERVERS
+    assert descriptor.STANDBYS_MAX == config.MAX_DATABASE_REPLICAS
 
 
 def test_block_time_in_a_target_name_is_passed_to_the_network_up_command() -> None:
     spec = parse_target("validators-4-blocks-250ms-followers-2-detect-5s")
-    assert (spec.block_time_ms, spec.followers, spec.detection_s) == (250, 2, 5)
+    assert (spec.block_time_ms, spec.followers, spec.detection_timeout_s) == (250, 2, 5)
     assert "--block-time 0.250" in " ".join(up_command(spec, Path("t")))
 
 
 def test_follower_count_in_a_target_name_adds_follower_nodes() -> None:
     spec = parse_target("validators-2-followers-2-plain-size-3-detect-5s")
-    assert [*components_of(spec).values()] == ["validator"] * 2 + ["follower"] * 2
-    assert (spec.options, spec.size, spec.detection_s) == (("plain",), 3, 5)
+    assert [*target_roles_by_component(spec).values()] == ["validator"] * 2 + [
+        "follower"
+    ] * 2
+    assert (spec.options, spec.size, spec.detection_timeout_s) == (("plain",), 3, 5)
     assert "--followers 2" in " ".join(up_command(spec, Path("t")))
 
 
@@ -111,14 +120,14 @@ def test_invalid_target_name_is_rejected_with_the_reason(name: str, cause: str) 
 
 
 def test_server_counts_in_a_target_name_are_kept_when_other_options_change() -> None:
-    timed = with_detection_timeout(parse_target("cached-web-4-detect-20s"), 30)
+    timed = spec_with_detection_timeout(parse_target("cached-web-4-detect-20s"), 30)
     assert timed is not None
     assert (timed.name, timed.topology) == ("cached-web-4-detect-30s", "cached")
     assert with_multi_region(["redundant-web-4"]) == ("multi-region-web-4",)
 
 
 def test_followers_are_placed_at_sites_without_a_validator() -> None:
-    roles = components_of(parse_target("validators-1-followers-1"))
+    roles = target_roles_by_component(parse_target("validators-1-followers-1"))
     site_of = assign_components_to_sites(
         parse_sites_option("frankfurt,tokyo"), roles
     ).site_by_component
@@ -129,7 +138,7 @@ def test_followers_are_placed_at_sites_without_a_validator() -> None:
     ("name", "cores", "workers"),
     [("single", 0.2, 1), ("database", 2.5, 3), ("redundant-web-3", 2, 6)],
 )
-def test_web_servers_run_one_unpinned_worker_per_allowed_core(
+def test_cpu_limit_sets_the_web_worker_count_without_pinning_workers_to_cores(
     name: str, cores: float, workers: int, tmp_path: Path
 ) -> None:
     found = workers_of(composed(name, tmp_path, cores))
@@ -137,7 +146,7 @@ def test_web_servers_run_one_unpinned_worker_per_allowed_core(
 
 
 @pytest.mark.parametrize("name", ["single", "horizontal-web-4", "redundant", "cdn"])
-def test_topology_on_a_large_machine_runs_a_worker_per_core(
+def test_deployment_on_a_16_core_machine_plans_16_web_workers(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(os, "sched_getaffinity", lambda pid: set(range(16)))
@@ -159,10 +168,11 @@ def test_connection_pools_shrink_when_the_cpu_limit_is_below_one_core(
 def test_database_connection_limit_exceeds_the_total_size_of_all_pools(
     name: str, cores: float
 ) -> None:
-    rung = RUNGS[name].with_cpu_quota(cores)
-    each = rung.web.db_pool_size + rung.web.primary_read_pool_size
+    rung = RUNGS[name].sized_for_cpu_quota(cores)
+    each = rung.web_sizing.db_pool_size + rung.web_sizing.primary_read_pool_size
     assert (
-        rung.database.max_connections > rung.app_server_count * rung.web.workers * each
+        rung.database_sizing.max_connections
+        > rung.app_server_count * rung.web_sizing.worker_count * each
     )
 
 

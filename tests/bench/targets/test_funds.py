@@ -11,11 +11,11 @@ from typing import Any
 
 import pytest
 
-from chandlery.bench.targets.funds_record import records_folder
+from chandlery.bench.targets.funds_record import funds_records_folder
 from chandlery.bench.targets.launch import find_chandlery_executable
 from chandlery.bench.targets.remote import development_accounts
 from chandlery.common.jsonrpc import call
-from chandlery.common.ports import free_ports
+from chandlery.common.ports import find_free_ports
 from chandlery.common.timing import wait_until
 from chandlery.shop_contract.artifact import event_topic
 from tests import programs
@@ -67,7 +67,7 @@ def own_records(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture(scope="module")
 def url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """Run a dev chain whose ten accounts hold one ether each."""
-    [port] = free_ports(1)
+    [port] = find_free_ports(1)
     argv = [*find_chandlery_executable(), "dev", "--port", port, "--balance", 1]
     with serving(argv, port, tmp_path_factory.mktemp("chain")) as found:
         yield found
@@ -156,7 +156,7 @@ def test_trial_refunds_all_ether_except_transaction_fees(
     assert ledger.orders() > 0
     assert ledger.is_all_returned()
     assert printed(tmp_path, "spent") == pytest.approx(ledger.spent() / ETHER, 0.001)
-    assert not list(records_folder().iterdir())
+    assert not list(funds_records_folder().iterdir())
 
 
 def test_trial_with_insufficient_ether_is_refused_before_any_transaction(
@@ -191,7 +191,7 @@ def test_next_run_refunds_the_unspent_ether_of_a_killed_run(
     ledger = Ledger(url)
     with benchmark(tmp_path, url, rate=1, seconds=100):
         wait_until(lambda: ledger.orders() > 1, "two orders", 600)
-    [record] = records_folder().glob("*.json")
+    [record] = funds_records_folder().glob("*.json")
     salt = json.loads(record.read_text())["salt"]
     assert ledger.spent() > ETHER // 2
     assert not files_with(tmp_path, salt)
@@ -199,7 +199,7 @@ def test_next_run_refunds_the_unspent_ether_of_a_killed_run(
     with benchmark(tmp_path, url, rate=100, seconds=60) as run:
         assert run.wait() != 0
     assert ledger.is_all_returned()
-    assert not list(records_folder().iterdir())
+    assert not list(funds_records_folder().iterdir())
 
 
 @pytest.mark.parametrize(
@@ -241,7 +241,7 @@ def test_unspent_ether_is_refunded_after_every_step_of_a_load_sweep(
 def test_all_mined_orders_are_acknowledged_on_geth_without_block_receipts(
     tmp_path: Path, rate: int
 ) -> None:
-    [port] = free_ports(1)
+    [port] = find_free_ports(1)
     argv = [
         *(programs.geth("geth-1.12"), "--dev", "--dev.period=1"),
         *("--dev.gaslimit=100000000", "--miner.gaslimit=100000000", "--ipcdisable"),

@@ -6,11 +6,11 @@ import pytest
 
 from chandlery.bench.errors import BenchError
 from chandlery.bench.targets.launch import (
-    TEMP_PATH_BYTES_MAX,
+    TEMP_ROOT_PATH_BYTES_MAX,
     ChildProcess,
     Launcher,
     TargetError,
-    network_options,
+    chain_network_cli_options,
     short_temp_folder,
     up_command,
 )
@@ -45,7 +45,7 @@ async def test_failed_start_error_includes_the_process_output(tmp_path: Path) ->
 def test_long_temp_directory_is_avoided_so_socket_paths_fit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    deep = tmp_path / ("d" * TEMP_PATH_BYTES_MAX)
+    deep = tmp_path / ("d" * TEMP_ROOT_PATH_BYTES_MAX)
     deep.mkdir()
     monkeypatch.setattr("tempfile.tempdir", str(deep))
     found = short_temp_folder("chandlery-validators-4-")
@@ -93,9 +93,11 @@ async def test_error_for_non_json_process_output_includes_that_output(
     await child.start()
     assert await child.wait(10) == 0
     with pytest.raises(TargetError, match="output: hello"):
-        child.output_json()
+        child.read_json_output()
 
 
-def test_client_verification_option_does_not_change_network_options() -> None:
+def test_client_side_verification_does_not_change_the_chain_startup_options() -> None:
     spec = parse_target("validators-4-native-proven")
-    assert network_options(spec) == network_options(parse_target("validators-4-native"))
+    assert chain_network_cli_options(spec) == chain_network_cli_options(
+        parse_target("validators-4-native")
+    )

@@ -17,9 +17,9 @@ import pytest
 from chandlery.bench.targets.launch import find_chandlery_executable
 from chandlery.common.endpoints import build_json_request, open_url
 from chandlery.common.jsonrpc import NoResponseError, call
-from chandlery.common.ports import free_ports
+from chandlery.common.ports import find_free_ports
 from chandlery.common.timing import wait_until
-from chandlery.node.networks.layout import change_settings
+from chandlery.node.networks.layout import update_node_toml
 from tests import programs
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
@@ -141,7 +141,7 @@ def network(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     ports = ("--rpc-port", 0, "--p2p-port", 0)
     assert chandlery("init", net, "--validators", 2, *ports).returncode == 0
     nodes = [net / "node1", net / "node2"]
-    change_settings(nodes[0] / "node.toml", {"rpc.token": "hunter2/" * 2})
+    update_node_toml(nodes[0] / "node.toml", {"rpc.token": "hunter2/" * 2})
     for node in nodes:
         assert chandlery("node", "manifests", node, "--out", out).returncode == 0
     endpoints = json.loads((out / "descriptor.json").read_text())["endpoints"]
@@ -202,7 +202,7 @@ def test_failed_fault_injection_invalidates_the_trial_and_records_no_outage(
 def test_chain_behind_a_rate_limited_rpc_provider_can_be_benchmarked(
     tmp_path: Path, declared: str
 ) -> None:
-    [port] = free_ports(1)
+    [port] = find_free_ports(1)
     argv = [*find_chandlery_executable(), "dev", "--port", port]
     with serving(argv, port, tmp_path) as node, provider(node, 4, 12) as url:
         # The rate limit may refuse enough reads to miss the SLO, which gives code 1.
@@ -217,7 +217,7 @@ def test_chain_behind_a_rate_limited_rpc_provider_can_be_benchmarked(
 def test_trial_is_invalid_if_a_slow_rpc_provider_delays_reading_receipts(
     tmp_path: Path,
 ) -> None:
-    [port] = free_ports(1)
+    [port] = find_free_ports(1)
     argv = [*find_chandlery_executable(), "dev", "--port", port, "--block-time", 1]
     (tmp_path / "own.toml").write_text(
         SCENARIO.replace("ncy_ms = 60000", "ncy_ms = 2000")
@@ -243,7 +243,7 @@ def assert_sold(found: dict[str, Any], client: str) -> None:
 @pytest.mark.long
 @pytest.mark.needs("geth")
 def test_geth_with_rpc_batch_limits_can_be_benchmarked_by_url(tmp_path: Path) -> None:
-    [port] = free_ports(1)
+    [port] = find_free_ports(1)
     argv = [
         *(programs.geth(), "--dev", "--dev.period=1", "--dev.gaslimit=100000000"),
         *("--nodiscover", "--maxpeers=0", "--nat=none", "--ipcdisable"),
@@ -262,7 +262,7 @@ def test_geth_with_rpc_batch_limits_can_be_benchmarked_by_url(tmp_path: Path) ->
 def test_anvil_can_be_benchmarked_by_url_with_a_declared_validator_count(
     tmp_path: Path,
 ) -> None:
-    [port] = free_ports(1)
+    [port] = find_free_ports(1)
     argv = [programs.foundry("anvil"), "--host=127.0.0.1", f"--port={port}", "-b", 1]
     declared = "[[external]]\ntarget = 'mine'\nconsensus = { validators = 1 }"
     with serving(argv, port, tmp_path) as url:

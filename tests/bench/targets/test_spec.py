@@ -9,13 +9,13 @@ from chandlery.bench.results.descriptor import COMPONENTS_BY_TOPOLOGY, PRIMARY
 from chandlery.bench.targets.spec import (
     CENTRAL_RUNGS,
     DETECTION_TIMEOUT_S_MAX,
-    DETECTION_TIMEOUTS_S_MIN,
-    components_of,
+    MIN_DETECTION_TIMEOUT_S_BY_TOPOLOGY,
     parse_local_targets,
     parse_target,
+    target_roles_by_component,
 )
-from chandlery.central_baseline.composition.compose import build_plan
-from chandlery.central_baseline.composition.detection import detection_timeouts_for
+from chandlery.central_baseline.composition.compose import build_deployment_plan
+from chandlery.central_baseline.composition.detection import derive_detection_timeouts
 from chandlery.central_baseline.config import DeploymentSettings, DirectoryLayout
 from chandlery.central_baseline.errors import UsageError
 from chandlery.central_baseline.rungs import RUNGS
@@ -48,14 +48,14 @@ def test_unknown_target_name_is_rejected(text: str, told: str) -> None:
 
 def test_password_in_a_target_url_is_kept_for_connecting_but_shown_redacted() -> None:
     spec = parse_target("geth:chain=http://me:hunter2@host:8545/hunter2,http://b:1")
-    assert spec.where == "http://me:hunter2@host:8545/hunter2,http://b:1"
+    assert spec.remote_location == "http://me:hunter2@host:8545/hunter2,http://b:1"
     assert spec.redacted_text == "geth:chain=http://***@host:8545/***,http://b:1"
-    assert parse_target(f"chain={spec.where}").name == "chain-host-8545"
+    assert parse_target(f"chain={spec.remote_location}").name == "chain-host-8545"
 
 
-def test_url_scheme_case_and_spaces_between_nodes_are_ignored() -> None:
+def test_target_parser_normalizes_scheme_case_and_spaces_in_a_node_url_list() -> None:
     spec = parse_target("Besu:chain=HTTP://a:1/, http://b:2")
-    assert (spec.name, spec.where) == ("Besu", "http://a:1,http://b:2")
+    assert (spec.name, spec.remote_location) == ("Besu", "http://a:1,http://b:2")
 
 
 def test_remote_target_is_rejected_where_a_local_one_is_required() -> None:
@@ -69,7 +69,9 @@ def test_hard_coded_component_list_of_a_topology_matches_its_deployment_plan(
 ) -> None:
     layout = DirectoryLayout(tmp_path / name)
     layout.claim_for_topology(name)
-    groups = build_plan(DeploymentSettings(name, layout.folder), layout).start_groups
+    groups = build_deployment_plan(
+        DeploymentSettings(name, layout.folder), layout
+    ).parallel_startup_groups
     composed = {c.name: c.role for group in groups for step in group for c in step}
     told = dict(COMPONENTS_BY_TOPOLOGY[name])
     assert (told.pop(PRIMARY, None) is not None) == (RUNGS[name].replica_count > 0)
@@ -80,33 +82,33 @@ def test_hard_coded_component_list_of_a_topology_matches_its_deployment_plan(
 def test_benchmark_and_deployment_allow_the_same_detection_timeout_range(
     name: str,
 ) -> None:
-    rung, shortest_s = RUNGS[name], DETECTION_TIMEOUTS_S_MIN.get(name)
+    rung, shortest_s = RUNGS[name], MIN_DETECTION_TIMEOUT_S_BY_TOPOLOGY.get(name)
     if shortest_s is None:
         with pytest.raises(UsageError):
-            detection_timeouts_for(rung, 60)
+            derive_detection_timeouts(rung, 60)
         return
-    detection_timeouts_for(rung, shortest_s)
-    detection_timeouts_for(rung, DETECTION_TIMEOUT_S_MAX)
+    derive_detection_timeouts(rung, shortest_s)
+    derive_detection_timeouts(rung, DETECTION_TIMEOUT_S_MAX)
     for seconds in (shortest_s - 1, DETECTION_TIMEOUT_S_MAX + 1):
         with pytest.raises(UsageError):
-            detection_timeouts_for(rung, seconds)
+            derive_detection_timeouts(rung, seconds)
 
 
 def test_only_locally_started_targets_have_a_component_list() -> None:
-    assert components_of(parse_target("validators-2")) == {
+    assert target_roles_by_component(parse_target("validators-2")) == {
         "node1": "validator",
         "node2": "validator",
     }
-    assert components_of(parse_target("chain=http://a:1")) == {}
+    assert target_roles_by_component(parse_target("chain=http://a:1")) == {}
 
 
-def test_node_url_is_used_exactly_as_typed() -> None:
+def test_trailing_slash_of_a_node_url_is_kept_unless_the_path_is_the_root() -> None:
     """A proxy that serves a node below /eth/ answers /eth with a redirect."""
     for typed, asked in (
         ("http://a:1/eth/", "http://a:1/eth/"),
         ("http://a:1/eth", "http://a:1/eth"),
         ("http://a:1/", "http://a:1"),
     ):
-        assert parse_target(f"chain={typed}").where == asked
+        assert parse_target(f"chain={typed}").remote_location == asked
     with pytest.raises(BenchError, match="names a node twice"):
         parse_target("chain=http://a:1/eth/,http://a:1/eth")

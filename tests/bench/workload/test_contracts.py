@@ -11,8 +11,8 @@ from eth_utils.crypto import keccak
 
 from chandlery.bench.errors import BenchError
 from chandlery.bench.workload.contracts import (
-    Artifact,
     Contract,
+    ContractArtifact,
     decode_event,
     event_topic,
     find_artifact,
@@ -143,4 +143,4 @@ def test_contract_deployment_with_invalid_bytecode_is_rejected(
     code: str, cause: str
 ) -> None:
     with pytest.raises(BenchError, match=cause):
-        Artifact("Token", [], code).encode_deployment()
+        ContractArtifact("Token", [], code).encode_deployment()

@@ -2,7 +2,7 @@
 
 import pytest
 
-from chandlery.bench.commands.compare import target_errors
+from chandlery.bench.commands.compare import target_and_fault_errors
 from chandlery.bench.workload.reading import parse_scenario
 
 SITES = 'site = [{{ name = "tokyo", holds = ["{}"] }}, {{ name = "sydney" }}]'
@@ -11,7 +11,9 @@ HOSTS = 'host = [{{ name = "10.0.0.1", holds = ["generator", "{}"] }}]'
 
 def errors(table, name, targets=("horizontal-web-4", "validators-4")):
     text = f'targets = ["horizontal-web-4", "validators-4"]\n{table.format(name)}'
-    return target_errors(parse_scenario(text, "mine.toml"), targets, "mine.toml")
+    return target_and_fault_errors(
+        parse_scenario(text, "mine.toml"), targets, "mine.toml"
+    )
 
 
 @pytest.mark.parametrize("table", [SITES, HOSTS])

@@ -12,21 +12,21 @@ import pytest
 
 from chandlery.bench.shop.data import ENCRYPTED_ADDRESS_BYTES, fake_encrypted_address
 from chandlery.bench.workload.reading import find_scenario, load_scenario
-from chandlery.bench.workload.scenario import Fault, RatePoint
+from chandlery.bench.workload.scenario import ArrivalRatePoint, Fault
 from chandlery.bench.workload.schedule import (
     LazySchedule,
+    arrival_rate_at_time,
     arrival_times,
+    count_customers_in_shard,
     expected_session_count,
     fault_times_s,
     generate_session_list,
     global_customer_number,
     make_schedule,
-    rate_at,
+    renumber_customer_within_shard,
     renumbered_sessions_of_shard,
     sessions_of_shard,
-    shard_customer_count,
-    shard_of,
-    with_shard_local_customer,
+    shard_of_customer,
 )
 
 QUICK = load_scenario(find_scenario("quick"))
@@ -43,14 +43,14 @@ def test_planned_idempotency_keys_are_32_bytes_and_unique() -> None:
         for session in generate_session_list(QUICK, 1, 90)
         for step in session.steps
     ]
-    references = [step.reference for step in steps]
+    references = [step.idempotency_key for step in steps]
     assert len(set(references)) == len(references)
     assert {len(bytes.fromhex(reference)) for reference in references} == {32}
 
 
 def test_arrivals_are_poisson_at_the_declared_rate() -> None:
     until_s = 2_000.0
-    times = list(arrival_times(Random(3), [RatePoint(0, 5.0)], until_s))
+    times = list(arrival_times(Random(3), [ArrivalRatePoint(0, 5.0)], until_s))
     gaps = [after - before for before, after in pairwise(times)]
     assert times == sorted(times)
     assert times[-1] < until_s
@@ -60,13 +60,18 @@ def test_arrivals_are_poisson_at_the_declared_rate() -> None:
 
 
 def test_arrival_rate_is_interpolated_linearly_between_its_defined_points() -> None:
-    points = [RatePoint(10, 2.0), RatePoint(20, 6.0)]
+    points = [ArrivalRatePoint(10, 2.0), ArrivalRatePoint(20, 6.0)]
     moments = (0, 10, 15, 20, 99)
-    assert [rate_at(points, at_s) for at_s in moments] == [2, 2, 4, 6, 6]
+    assert [arrival_rate_at_time(points, at_s) for at_s in moments] == [2, 2, 4, 6, 6]
 
 
 def test_arrivals_increase_during_a_scheduled_surge() -> None:
-    points = [RatePoint(0, 1), RatePoint(50, 1), RatePoint(51, 20), RatePoint(60, 20)]
+    points = [
+        ArrivalRatePoint(0, 1),
+        ArrivalRatePoint(50, 1),
+        ArrivalRatePoint(51, 20),
+        ArrivalRatePoint(60, 20),
+    ]
     times = list(arrival_times(Random(1), points, 60.0))
     before = sum(at_s < 50 for at_s in times)
     after = sum(at_s >= 51 for at_s in times)
@@ -76,7 +81,7 @@ def test_arrivals_increase_during_a_scheduled_surge() -> None:
 
 def test_planned_sessions_stay_within_the_limits_of_the_scenario() -> None:
     sessions = generate_session_list(QUICK, 2, 90)
-    wanted = Counter(step.design for s in sessions for step in s.steps)
+    wanted = Counter(step.catalogue_index for s in sessions for step in s.steps)
     assert wanted[0] > 5 * wanted[30] > 0
     assert set(wanted) <= set(range(90))
     allowed = {kind.name: kind.steps for kind in QUICK.sessions}
@@ -139,20 +144,24 @@ def test_shards_together_make_up_the_whole_schedule(shards: int) -> None:
 def test_all_sessions_of_a_customer_are_in_one_shard(shards: int) -> None:
     for shard in range(shards):
         for session in sessions_of_shard(PLAN, shard, shards):
-            assert shard_of(session.customer, shards) == shard
+            assert shard_of_customer(session.customer, shards) == shard
 
 
 @pytest.mark.parametrize("shards", COUNTS)
-def test_shard_customer_numbers_convert_back_to_global_numbers(shards: int) -> None:
-    assert sum(shard_customer_count(240, s, shards) for s in range(shards)) == 240
+def test_shard_local_customer_index_converts_back_to_the_global_index(
+    shards: int,
+) -> None:
+    assert sum(count_customers_in_shard(240, s, shards) for s in range(shards)) == 240
     for shard in range(shards):
-        count = shard_customer_count(240, shard, shards)
+        count = count_customers_in_shard(240, shard, shards)
         inside = [
             global_customer_number(number, shard, shards) for number in range(count)
         ]
-        assert inside == [c for c in range(240) if shard_of(c, shards) == shard]
+        assert inside == [
+            c for c in range(240) if shard_of_customer(c, shards) == shard
+        ]
         for session in sessions_of_shard(PLAN, shard, shards):
-            own = with_shard_local_customer(session, shards)
+            own = renumber_customer_within_shard(session, shards)
             assert 0 <= own.customer < count
             assert (
                 global_customer_number(own.customer, shard, shards) == session.customer

@@ -19,7 +19,7 @@ from chandlery.bench.workload.scenario import (
     TOP_LEVEL_KEYS,
     Scenario,
     daily_arrival_curve,
-    faults_for,
+    faults_for_target,
     scenario_for_sweep_probe,
     session_rate_for_load,
     trial_scenario,
@@ -111,7 +111,7 @@ probes_max = 3
         ('name = "quick"', 'name = "mine/quick"', "name: .* no slash"),
     ],
 )
-def test_new_run_rejects_settings_that_have_no_effect(
+def test_loading_a_scenario_file_rejects_settings_that_have_no_effect(
     tmp_path: Path, old: str, new: str, words: str
 ) -> None:
     assert old in QUICK
@@ -229,10 +229,12 @@ STANDARD = parse_scenario(TEXT, "mine.toml")
 
 
 def test_fault_restricted_to_one_target_is_not_applied_to_other_targets() -> None:
-    both = [(f.kind, f.roles) for f in faults_for(STANDARD, "replicated")]
+    both = [(f.kind, f.roles) for f in faults_for_target(STANDARD, "replicated")]
     assert both == [("crash", ("primary",)), ("kill", ("primary",))]
-    assert faults_for(STANDARD, "single") == faults_for(STANDARD, "validators-4")
-    assert faults_for(STANDARD, "single")[0].targets == ()
+    assert faults_for_target(STANDARD, "single") == faults_for_target(
+        STANDARD, "validators-4"
+    )
+    assert faults_for_target(STANDARD, "single")[0].targets == ()
 
 
 def test_trial_is_extended_for_a_target_with_a_longer_fault() -> None:

@@ -159,7 +159,9 @@ def test_up_reports_port_in_use_before_starting_servers(folder: Path) -> None:
     assert processes_of(folder) == []
 
 
-def test_up_rejects_directory_of_another_topology(folder: Path) -> None:
+def test_up_command_rejects_a_directory_created_for_another_topology(
+    folder: Path,
+) -> None:
     folder.mkdir()
     (folder / "rung.json").write_text('{"format": 1, "rung": "database"}')
     up = told("up", "single", "--dir", str(folder))

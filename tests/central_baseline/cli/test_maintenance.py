@@ -82,7 +82,7 @@ def test_switchover_and_rolling_restart_require_redundant_servers(
 async def test_benchmark_runs_pgbench_and_shop_against_one_database(
     shop: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    ask_for = benchmark.load_test_route
+    ask_for = benchmark.run_load_test_on_route
     sold: list[int] = []
 
     async def counted(
@@ -91,19 +91,19 @@ async def test_benchmark_runs_pgbench_and_shop_against_one_database(
         sold.append(await ask_for(rung, route, seconds))
         return sold[-1]
 
-    monkeypatch.setattr(benchmark, "load_test_route", counted)
+    monkeypatch.setattr(benchmark, "run_load_test_on_route", counted)
     monkeypatch.setattr(benchmark, "WARMUP_DURATION_S", 0.0)
     # pgbench's time includes connecting, so use few clients to leave time to run.
-    monkeypatch.setattr(benchmark, "CLIENT_COUNT", 4)
+    monkeypatch.setattr(benchmark, "THROUGHPUT_CLIENT_COUNT", 4)
     turn_s = 2
     before = len(await shop.all_orders())
     measured = await asyncio.to_thread(
         lambda: benchmark.run_benchmark(shop.rung.folder, turns=1, turn_s=turn_s)
     )
-    assert min(*measured.shop, *measured.pgbench_orders_per_s) > 0
+    assert min(*measured.shop_orders_per_s, *measured.pgbench_orders_per_s) > 0
     bought = len(await shop.all_orders()) - before
     by_pgbench = bought - sum(sold)
-    assert sold[-1] >= measured.shop[0] * turn_s
+    assert sold[-1] >= measured.shop_orders_per_s[0] * turn_s
     assert by_pgbench > 0
     ledger = (await shop.admin("GET", "/admin/ledger")).body
     assert ledger["conserved"] is True
@@ -114,9 +114,9 @@ async def test_benchmark_runs_pgbench_and_shop_against_one_database(
 async def test_route_benchmark_measures_each_route_and_a_static_baseline(
     shop: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(benchmark, "ROUTE_WARMUP_DURATION_S", 0.01)
+    monkeypatch.setattr(benchmark, "WARMUP_PER_ROUTE_S", 0.01)
     costs = await asyncio.to_thread(
-        lambda: benchmark.measure_routes(shop.rung.folder, seconds=0.1)
+        lambda: benchmark.measure_cpu_per_route(shop.rung.folder, seconds=0.1)
     )
     assert list(costs) == ["static", "browse", "quote", "profile", "track", "order"]
     # The kernel counts CPU time in 10 ms ticks, so some routes may show zero.

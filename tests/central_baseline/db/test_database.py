@@ -10,10 +10,10 @@ import pytest
 from chandlery.central_baseline.db import database as module
 from chandlery.central_baseline.db.database import (
     Database,
+    DatabaseOverloaded,
     DatabaseUnavailable,
-    OutcomeUnknown,
-    Overloaded,
     StaleReadError,
+    WriteOutcomeUnknown,
     admin_connection,
 )
 from chandlery.central_baseline.dsn import Dsn
@@ -32,7 +32,7 @@ async def one(shop: Client) -> AsyncIterator[Database]:
 async def test_backend_termination_during_write_raises_outcome_unknown(
     one: Database,
 ) -> None:
-    with pytest.raises(OutcomeUnknown):
+    with pytest.raises(WriteOutcomeUnknown):
         await one.write("SELECT pg_terminate_backend(pg_backend_pid())")
     assert (await one.read("SELECT 1 AS one"))[0]["one"] == 1
 
@@ -52,8 +52,8 @@ async def test_pool_timeout_on_write_raises_overloaded(
     one: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with one.transaction():
-        monkeypatch.setattr(module, "ACQUIRE_TIMEOUT_S", 0.05)
-        with pytest.raises(Overloaded):
+        monkeypatch.setattr(module, "CONNECTION_ACQUIRE_TIMEOUT_S", 0.05)
+        with pytest.raises(DatabaseOverloaded):
             await one.write("SELECT 1")
 
 
@@ -66,10 +66,10 @@ async def test_timed_out_write_holds_its_connection_until_the_server_finishes(
     await holder.execute("SELECT pg_advisory_lock(23)")
     with monkeypatch.context() as hurry:
         hurry.setattr(module, "STATEMENT_TIMEOUT_S", 0.05)
-        hurry.setattr(module, "ACQUIRE_TIMEOUT_S", 0.05)
-        with pytest.raises(OutcomeUnknown):
+        hurry.setattr(module, "CONNECTION_ACQUIRE_TIMEOUT_S", 0.05)
+        with pytest.raises(WriteOutcomeUnknown):
             await one.write("SELECT pg_advisory_xact_lock(23)")
-        with pytest.raises(Overloaded):  # No further backend is left waiting.
+        with pytest.raises(DatabaseOverloaded):  # No further backend is left waiting.
             await one.write("SELECT 1")
     await holder.close()
     assert (await one.write("SELECT pg_backend_pid() AS pid"))[0]["pid"] == pid
@@ -82,7 +82,7 @@ async def test_replication_warning_on_commit_raises_outcome_unknown(
         "DO $$ BEGIN RAISE WARNING 'canceling wait for synchronous replication "
         "due to user request'; END $$"
     )
-    with pytest.raises(OutcomeUnknown, match="synchronous replication"):
+    with pytest.raises(WriteOutcomeUnknown, match="synchronous replication"):
         await one.write(warn)
     assert await one.write("SELECT 1") != []
 
@@ -95,7 +95,7 @@ async def test_replication_warning_then_disconnect_raises_outcome_unknown(
         "and terminating connection due to administrator command'; "
         "PERFORM pg_terminate_backend(pg_backend_pid()); END $$"
     )
-    with pytest.raises(OutcomeUnknown):
+    with pytest.raises(WriteOutcomeUnknown):
         await one.write(warn_and_die)
     assert await one.write("SELECT 1") != []
 
@@ -110,7 +110,7 @@ async def test_cancelled_read_discards_its_connection_and_pool_recovers(
     assert (await one.read("SELECT pg_backend_pid() AS pid"))[0]["pid"] != before
 
 
-async def test_write_failing_with_sqlstate_sh001_raises_stale_read_error(
+async def test_write_failing_with_the_stale_read_sqlstate_raises_stale_read_error(
     one: Database,
 ) -> None:
     with pytest.raises(StaleReadError):
@@ -184,5 +184,5 @@ async def test_query_marked_as_slow_is_exempt_from_the_normal_read_timeout(
     shop: Client,
 ) -> None:
     replica = Database(shop.rung.admin["dsn"], 1, "test", patience_s=0.01)
-    assert len(await replica.read_slow_query("SELECT pg_sleep(0.2)")) == 1
+    assert len(await replica.read_with_long_timeout("SELECT pg_sleep(0.2)")) == 1
     await replica.close()

@@ -21,7 +21,12 @@ from chandlery.central_baseline.shop.order_service import (
     PurchaseResult,
     validate_purchase,
 )
-from chandlery.shop_contract.rules import Design, OrderRequest, Reason, Rejected
+from chandlery.shop_contract.rules import (
+    Design,
+    OrderRequest,
+    Rejection,
+    RejectionReason,
+)
 from tests.central_baseline.client import Client
 from tests.central_baseline.web_shop import superuser_dsn
 
@@ -51,7 +56,7 @@ async def request_for(shop: Client, design: Design) -> OrderRequest:
 async def purchase_of(
     database: Database, buyer: Account, request: OrderRequest
 ) -> Purchase:
-    seen = await orders.read_purchase_snapshot(
+    seen = await orders.read_purchase_validation_data(
         database, buyer.id, request.reference, request.design
     )
     payment = request.maximum_price * request.quantity
@@ -65,8 +70,8 @@ async def test_account_missing_on_a_replica_reads_as_empty_profile_and_zero_bala
 ) -> None:
     lacking = Account(10**12, "not replayed yet", frozenset())
     profile = await accounts.read_profile(database, lacking.id)
-    assert profile == accounts.Profile(None, 0)
-    assert await accounts.read_amount_owed(database, lacking) == 0
+    assert profile == accounts.AccountProfile(None, 0)
+    assert await accounts.read_withdrawable_balance(database, lacking) == 0
 
 
 async def test_batch_insert_returns_the_matching_order_for_each_purchase(
@@ -81,7 +86,7 @@ async def test_batch_insert_returns_the_matching_order_for_each_purchase(
     placed = await orders.insert_purchases(database, bought)
     found = [(each.order.buyer, each.order.reference) for each in placed if each]
     assert found == [
-        (str(p.account_id), p.placed_order.order.reference) for p in bought
+        (str(p.account_id), p.validated_order.order.reference) for p in bought
     ]
     stored = [await orders.read_order(database, each.id) for each in placed if each]
     assert stored == placed
@@ -101,7 +106,7 @@ async def test_batch_insert_skips_purchases_with_duplicate_idempotency_key(
     assert placed[1:] == [None, None]
     assert await orders.insert_purchases(database, [first]) == [None]
     again = await orders.insert_purchase(database, first)
-    assert (again.id, again.replay_count) == (placed[0].id, 1)
+    assert (again.id, again.purchase_retry_count) == (placed[0].id, 1)
 
 
 async def test_revoked_idempotency_key_rolls_back_the_whole_batch_insert(
@@ -118,7 +123,9 @@ async def test_revoked_idempotency_key_rolls_back_the_whole_batch_insert(
         await orders.insert_purchases(database, both)
     for buyer in buyers:
         assert (
-            await orders.read_settled_orders(database, buyer.id, [request.reference])
+            await orders.read_orders_by_idempotency_keys(
+                database, buyer.id, [request.reference]
+            )
             == []
         )
     with pytest.raises(ClosedIdempotencyKeyError):
@@ -154,7 +161,7 @@ async def test_rejected_purchase_does_not_fail_concurrent_purchases(
     wanted = [await request_for(shop, design) for design in DESIGNS]
     seller = OrderService(database)
 
-    async def sell(buyer: Account, request: OrderRequest) -> PurchaseResult | Rejected:
+    async def sell(buyer: Account, request: OrderRequest) -> PurchaseResult | Rejection:
         new = replace(request, reference=os.urandom(32))
         return await seller.place_order(buyer, new, request.maximum_price)
 
@@ -162,7 +169,7 @@ async def test_rejected_purchase_does_not_fail_concurrent_purchases(
         sold = await asyncio.gather(
             *map(sell, buyers, wanted), sell(homeless, wanted[0])
         )
-        assert sold.pop() == Rejected(Reason.MISSING_DELIVERY)
+        assert sold.pop() == Rejection(RejectionReason.MISSING_DELIVERY)
         assert all(
             isinstance(each, PurchaseResult) and not each.is_idempotent_replay
             for each in sold

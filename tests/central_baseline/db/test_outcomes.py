@@ -4,10 +4,10 @@ import asyncpg
 import pytest
 
 from chandlery.central_baseline.db.database import (
+    DatabaseOverloaded,
     DatabaseUnavailable,
-    OutcomeUnknown,
-    Overloaded,
     StaleReadError,
+    WriteOutcomeUnknown,
     translate_database_error,
 )
 
@@ -20,13 +20,13 @@ from chandlery.central_baseline.db.database import (
         (asyncpg.CannotConnectNowError("starting"), DatabaseUnavailable),
         (asyncpg.DiskFullError("no space left"), DatabaseUnavailable),
         (asyncpg.UndefinedTableError("no shop yet"), DatabaseUnavailable),
-        (asyncpg.LockNotAvailableError("lock timeout"), Overloaded),
+        (asyncpg.LockNotAvailableError("lock timeout"), DatabaseOverloaded),
         # The write may have happened, with only the response lost.
-        (asyncpg.ConnectionDoesNotExistError("closed"), OutcomeUnknown),
-        (asyncpg.InternalClientError("in mid-operation"), OutcomeUnknown),
-        (asyncpg.AdminShutdownError("terminated"), OutcomeUnknown),
-        (ConnectionResetError(), OutcomeUnknown),
-        (TimeoutError(), OutcomeUnknown),
+        (asyncpg.ConnectionDoesNotExistError("closed"), WriteOutcomeUnknown),
+        (asyncpg.InternalClientError("in mid-operation"), WriteOutcomeUnknown),
+        (asyncpg.AdminShutdownError("terminated"), WriteOutcomeUnknown),
+        (ConnectionResetError(), WriteOutcomeUnknown),
+        (TimeoutError(), WriteOutcomeUnknown),
     ],
 )
 def test_each_database_error_maps_to_one_write_outcome(
@@ -35,7 +35,7 @@ def test_each_database_error_maps_to_one_write_outcome(
     assert type(translate_database_error(error)) is outcome
 
 
-def test_sqlstate_sh001_maps_to_stale_read_error() -> None:
+def test_custom_sqlstate_for_a_changed_price_maps_to_stale_read_error() -> None:
     error = asyncpg.PostgresError("price has changed")
     error.sqlstate = "SH001"
     assert type(translate_database_error(error)) is StaleReadError

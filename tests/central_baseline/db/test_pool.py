@@ -6,7 +6,10 @@ import asyncio
 
 import pytest
 
-from chandlery.central_baseline.db.database import ConnectionPool, pool_priority
+from chandlery.central_baseline.db.database import (
+    ConnectionPool,
+    skipping_connection_pool_queue,
+)
 
 PATIENCE_S = 0.05
 
@@ -132,7 +135,7 @@ async def test_pool_terminate_closes_idle_and_in_use_connections(
     assert idle.is_closed()
 
 
-async def test_an_urgent_statement_gets_the_next_free_connection(
+async def test_high_priority_waiter_gets_the_next_free_pool_connection(
     exchange: Exchange,
 ) -> None:
     pool, served = ConnectionPool(exchange.connect, 1), []
@@ -144,7 +147,7 @@ async def test_an_urgent_statement_gets_the_next_free_connection(
 
     held = await pool.acquire(3600)
     waiting = [asyncio.create_task(use(name)) for name in ("first", "gone", "second")]
-    with pool_priority():
+    with skipping_connection_pool_queue():
         waiting.append(asyncio.create_task(use("urgent")))
     await asyncio.sleep(0)
     waiting[1].cancel()

@@ -6,7 +6,7 @@ import pytest
 
 from chandlery.central_baseline.db import database
 from chandlery.central_baseline.db.database import (
-    MAX_STALENESS_S,
+    MAX_REPLICA_STALENESS_S,
     Database,
     FallbackReader,
     ReadRouter,
@@ -34,9 +34,8 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     """
     found = Clock()
     monkeypatch.setattr(database, "time", found)
-    monkeypatch.setattr(
-        database, "WAL_CHECK_TIMEOUT_S", 60.0
-    )  # This one uses real time.
+    # This one uses real time.
+    monkeypatch.setattr(database, "WAL_POSITION_CHECK_TIMEOUT_S", 60.0)
     return found
 
 
@@ -49,7 +48,7 @@ def chosen(reads: ReadRouter, account: int) -> Database:
     """Return the replica that serves the account's reads."""
     found = reads.choose_reader(account)
     assert isinstance(found, FallbackReader)
-    return found.preferred
+    return found.preferred_database
 
 
 async def test_without_replicas_all_reads_go_to_the_primary(primary: Node) -> None:
@@ -98,23 +97,24 @@ async def test_account_that_recently_wrote_reads_from_the_primary(
     assert reads.choose_reader(7) is primary
     assert isinstance(reads.choose_reader(8), FallbackReader)
     # A write that the client reports from another server also counts.
-    assert reads.choose_reader(8, written_ago_s=MAX_STALENESS_S / 2) is primary
+    assert reads.choose_reader(8, written_ago_s=MAX_REPLICA_STALENESS_S / 2) is primary
     assert isinstance(
-        reads.choose_reader(8, written_ago_s=MAX_STALENESS_S * 2), FallbackReader
+        reads.choose_reader(8, written_ago_s=MAX_REPLICA_STALENESS_S * 2),
+        FallbackReader,
     )
 
 
-async def test_replica_is_not_read_after_its_freshness_check_expires(
+async def test_reads_go_to_the_primary_once_the_last_replica_lag_check_expires(
     primary: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     reads = ReadRouter(primary, [Node(100)])
-    monkeypatch.setattr(database, "REPLICA_FRESHNESS_TTL_S", 0.0)
+    monkeypatch.setattr(database, "REPLICA_LAG_CHECK_VALID_FOR_S", 0.0)
     await reads.check_replicas()
     await reads.check_replicas()
     assert reads.choose_reader(7) is primary
 
 
-async def test_replicas_serve_reads_for_a_limited_time_during_election(
+async def test_replica_serves_reads_without_a_primary_until_the_election_timeout(
     primary: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     reads = ReadRouter(primary, [Node(100)])
@@ -183,13 +183,18 @@ async def test_replica_that_lagged_behind_the_failed_primary_is_not_read(
     behind, has_all, returned = Node(99), Node(100), Node(None)
     reads = ReadRouter(primary, [behind, has_all, returned])
     primary.position = None
-    await (
-        reads.check_replicas()
-    )  # No primary was seen yet, so the latest position is unknown.
-    assert (reads.fallback_nodes(), reads.has_no_readable_node) == ([], True)
+    # No primary was seen yet, so the latest position is unknown.
+    await reads.check_replicas()
+    assert (reads.fallback_nodes_for_catalogue(), reads.has_no_readable_node) == (
+        [],
+        True,
+    )
     primary.position = 100
     await reads.check_replicas()
-    assert (reads.fallback_nodes(), reads.has_no_readable_node) == ([], False)
+    assert (reads.fallback_nodes_for_catalogue(), reads.has_no_readable_node) == (
+        [],
+        False,
+    )
     primary.position = None
     returned.position = 190
     monkeypatch.setattr(database, "ELECTION_TIMEOUT_S", 0.0)
@@ -197,9 +202,9 @@ async def test_replica_that_lagged_behind_the_failed_primary_is_not_read(
     assert (
         reads.has_no_readable_node
     )  # for orders, and once the election period is over
-    assert reads.fallback_nodes() == [returned, has_all]
-    monkeypatch.setattr(database, "MAX_FALLBACK_AGE_S", 0.0)
-    assert reads.fallback_nodes() == []
+    assert reads.fallback_nodes_for_catalogue() == [returned, has_all]
+    monkeypatch.setattr(database, "MAX_FALLBACK_STALENESS_S", 0.0)
+    assert reads.fallback_nodes_for_catalogue() == []
 
 
 async def test_replicas_are_out_of_rotation_after_a_long_primary_outage(
@@ -224,14 +229,14 @@ class Far(Node):
     async def read(self, sql: str, *values: object) -> list[dict[str, object]]:
         rows = await super().read(sql, *values)
         await asyncio.sleep(0)  # Let the nearby nodes respond first.
-        self._clock.now_s += 3 * database.REMOTE_LATENCY_THRESHOLD_S
+        self._clock.now_s += 3 * database.REMOTE_REPLICA_EXTRA_LATENCY_S
         return rows
 
 
 async def test_remote_replica_is_only_a_fallback_for_the_primary(
     primary: Node, clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(database, "LATENCY_SAMPLE_COUNT", 1)
+    monkeypatch.setattr(database, "LATENCY_SAMPLES_PER_DATABASE", 1)
     far, near = Far(100, clock), Node(100)
     reads = ReadRouter(primary, [far, near])
     await reads.check_replicas()
@@ -241,4 +246,4 @@ async def test_remote_replica_is_only_a_fallback_for_the_primary(
     await reads.check_replicas()
     found = reads.choose_reader(7)
     assert isinstance(found, FallbackReader)
-    assert (found.preferred, found.fallback) == (primary, far)
+    assert (found.preferred_database, found.fallback_database) == (primary, far)

@@ -17,12 +17,12 @@ from chandlery.central_baseline.db.database import Database, DatabaseUnavailable
 from chandlery.central_baseline.db.migrations import (
     Migration,
     has_pending_migrations,
-    known_migrations,
+    load_migration_files,
     migrate,
     pending_migrations,
 )
 from chandlery.central_baseline.db.orders import Purchase
-from chandlery.central_baseline.errors import RefusedError
+from chandlery.central_baseline.errors import UnsafeOperationError
 from chandlery.central_baseline.shop.order_service import validate_purchase
 from chandlery.shop_contract.rules import Design, OrderRequest, default_catalogue
 from tests.central_baseline.client import Client, no_database
@@ -40,20 +40,20 @@ async def owner(shop: Client) -> AsyncIterator[asyncpg.Connection]:
 
 
 def test_migrations_are_numbered_without_gaps() -> None:
-    known = known_migrations()
+    known = load_migration_files()
     assert [m.version for m in known] == list(range(1, len(known) + 1))
 
 
 def test_schema_from_a_newer_release_is_rejected() -> None:
     row = {"version": 9999, "name": "9999_later.sql", "sha256": ""}
-    with pytest.raises(RefusedError, match="newer program"):
-        pending_migrations(known_migrations(), [row])
+    with pytest.raises(UnsafeOperationError, match="newer program"):
+        pending_migrations(load_migration_files(), [row])
 
 
 def test_applied_migration_with_changed_checksum_is_rejected() -> None:
     known = [Migration(1, "0001_shop.sql", "SELECT 1")]
     applied = [{"version": 1, "name": "0001_shop.sql", "sha256": "other"}]
-    with pytest.raises(RefusedError, match="differs from"):
+    with pytest.raises(UnsafeOperationError, match="differs from"):
         pending_migrations(known, applied)
     same = hashlib.sha256(b"SELECT 1").hexdigest()
     assert pending_migrations(known, [{**applied[0], "sha256": same}]) == []
@@ -71,7 +71,7 @@ async def test_second_migration_run_applies_no_migrations(shop: Client) -> None:
     assert await migrate(dsn) == 0
 
 
-async def test_outdated_schema_is_distinguished_from_missing_or_unreachable(
+async def test_migrations_are_pending_for_an_old_or_missing_schema_but_not_an_outage(
     shop: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """New app servers accept no customers until the schema has their version."""
@@ -84,14 +84,14 @@ async def test_outdated_schema_is_distinguished_from_missing_or_unreachable(
     none = Database(f"{dsn.rpartition('/')[0]}/no_such_database", 1, "test")
     assert [await has_pending_migrations(d) for d in (there, nowhere)] == [False, False]
     assert [await has_pending_migrations(d) for d in (bare, none)] == [True, True]
-    newer = [*known_migrations(), Migration(9999, "9999_later.sql", "")]
-    monkeypatch.setattr(migrations, "known_migrations", lambda: newer)
+    newer = [*load_migration_files(), Migration(9999, "9999_later.sql", "")]
+    monkeypatch.setattr(migrations, "load_migration_files", lambda: newer)
     assert await has_pending_migrations(there)
     for database in (there, bare):
         await database.close()
 
 
-async def test_readers_never_see_a_partially_installed_shop(
+async def test_catalogue_read_during_the_first_migration_is_complete_or_unavailable(
     shop: Client, owner: asyncpg.Connection
 ) -> None:
     """App servers start before the database is set up, and would exit if they read a
@@ -129,9 +129,9 @@ async def older(
     name = f"older{os.urandom(4).hex()}"
     await owner.execute(f"CREATE DATABASE {name}")
     place = superuser_dsn(shop.rung.layout, shop.rung.admin["dsn"]).rpartition("/")[0]
-    released = known_migrations()[: request.param]
+    released = load_migration_files()[: request.param]
     with monkeypatch.context() as patch:
-        patch.setattr(migrations, "known_migrations", lambda: released)
+        patch.setattr(migrations, "load_migration_files", lambda: released)
         await migrate(f"{place}/{name}")
     database = Database(f"{place}/{name}", 2, "test")
     yield f"{place}/{name}", database
@@ -150,7 +150,7 @@ async def test_migration_keeps_existing_orders_and_allows_new_ones(
     ]
     bought = []
     for request in requests:
-        seen = await orders.read_purchase_snapshot(
+        seen = await orders.read_purchase_validation_data(
             database, buyer[0]["id"], request.reference, request.design
         )
         alice = Account(buyer[0]["id"], "alice", frozenset())
@@ -174,7 +174,7 @@ async def test_migration_keeps_accounts_whose_names_differ_only_in_case(
     await migrate(dsn)
 
     async def hash_of(typed: str) -> str | None:
-        found = await accounts.find_by_name(database, typed)
+        found = await accounts.find_account_by_name(database, typed)
         return found[1] if found else None
 
     for typed, found in {
@@ -188,7 +188,7 @@ async def test_migration_keeps_accounts_whose_names_differ_only_in_case(
         assert await hash_of(typed) == found, typed
     for taken in ("nINA", "Zoe", "TILL", "till"):
         with pytest.raises(accounts.NameTakenError):
-            await accounts.register(database, taken, "hash")
+            await accounts.register_account(database, taken, "hash")
 
 
 @pytest.mark.parametrize(

@@ -159,7 +159,9 @@ def test_malformed_client_subnet_returns_formerr(subnet: str) -> None:
 async def test_several_dns_queries_are_answered_on_one_tcp_connection() -> None:
     """RFC 7766: each message is prefixed with its length."""
     conversations = TcpDnsServer(ZONE, EdgeHealthChecker(ZONE))
-    listener = await asyncio.start_server(conversations.serve, "127.0.0.1", 0)
+    listener = await asyncio.start_server(
+        conversations.serve_connection, "127.0.0.1", 0
+    )
     reader, writer = await asyncio.open_connection(*listener.sockets[0].getsockname())
     questions = [DNSRecord.question("shop.test", kind) for kind in ("A", "MX")]
     for question in questions:

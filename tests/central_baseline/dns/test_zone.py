@@ -14,7 +14,7 @@ from chandlery.central_baseline.dns import (
     client_region,
     main,
     parse_zone_settings,
-    settings_to_json,
+    zone_settings_to_json,
 )
 from chandlery.central_baseline.errors import UsageError
 
@@ -69,7 +69,7 @@ def test_dns_returns_the_nearest_healthy_edge(healthy: set[str], host: str) -> N
     assert choose_answer_address(ZONE, "127.2.9.5", healthy) == host
 
 
-def test_ten_thousand_networks_are_indexed_by_prefix_length() -> None:
+def test_client_region_is_found_by_longest_prefix_among_ten_thousand_subnets() -> None:
     networks = {f"10.{n // 250}.{n % 250}.0/24": "us" for n in range(10_000)}
     zone = replace(
         ZONE, networks={"10.0.0.0/8": "ap", "2001:db8::/32": "eu", **networks}
@@ -86,12 +86,12 @@ def test_ipv4_mapped_address_has_the_region_of_its_ipv4_address() -> None:
 
 
 def test_zone_settings_round_trip_through_json() -> None:
-    assert parse_zone_settings(settings_to_json(ZONE)) == ZONE
+    assert parse_zone_settings(zone_settings_to_json(ZONE)) == ZONE
 
 
 def written(path: str, value: object) -> dict[str, Any]:
     """Return the settings document with the value at `path` replaced."""
-    document: dict[str, Any] = json.loads(json.dumps(settings_to_json(ZONE)))
+    document: dict[str, Any] = json.loads(json.dumps(zone_settings_to_json(ZONE)))
     *outer, last = path.split(" ")
     table: Any = document
     for name in outer:
@@ -100,7 +100,7 @@ def written(path: str, value: object) -> dict[str, Any]:
     return document
 
 
-def test_client_network_may_be_written_with_host_bits() -> None:
+def test_zone_settings_accept_a_client_cidr_with_host_bits_set() -> None:
     zone = parse_zone_settings(written("networks 203.0.113.1/24", "us"))
     assert client_region(zone, "203.0.113.77") == "us"
 

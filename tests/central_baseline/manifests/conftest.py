@@ -7,7 +7,7 @@ import pytest
 
 from chandlery.central_baseline.manifests.blueprint import (
     build_manifest_options,
-    compose_addresses,
+    docker_compose_ip_by_region,
 )
 from chandlery.central_baseline.manifests.writing import write_manifests
 from chandlery.central_baseline.rungs import RUNGS
@@ -22,8 +22,10 @@ ADDRESSES = {
 
 def write(rung: str, form: str, folder: Path) -> Path:
     options = build_manifest_options(rung)
-    if form == "kubernetes" and options.rung.dns_regions:
-        needed = {site: ADDRESSES[site] for site in compose_addresses(options)}
+    if form == "kubernetes" and options.topology.dns_regions:
+        needed = {
+            site: ADDRESSES[site] for site in docker_compose_ip_by_region(options)
+        }
         options = replace(options, public_ip_by_region=needed)
     # One topology uses etcd, so that every check also covers the etcd members.
     options = replace(options, includes_etcd=rung == "multi-region")

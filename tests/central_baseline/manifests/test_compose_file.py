@@ -10,9 +10,9 @@ import compose_spec
 import pytest
 import yaml
 
-from chandlery.central_baseline.composition.compose import build_plan
+from chandlery.central_baseline.composition.compose import build_deployment_plan
 from chandlery.central_baseline.config import DeploymentSettings, DirectoryLayout
-from chandlery.central_baseline.manifests.blueprint import ETCD_MEMBERS
+from chandlery.central_baseline.manifests.blueprint import ETCD_MEMBER_NAMES
 from tests.programs import judged
 
 Manifests = tuple[str, Path]
@@ -32,8 +32,8 @@ def components(rung: str, folder: Path) -> dict[str, str]:
     """Return the name and role of each component of the topology when run locally."""
     layout = DirectoryLayout(folder)
     layout.claim_for_topology(rung)
-    plan = build_plan(DeploymentSettings(rung, folder), layout)
-    etcd = dict.fromkeys(ETCD_MEMBERS if rung == "multi-region" else (), "etcd")
+    plan = build_deployment_plan(DeploymentSettings(rung, folder), layout)
+    etcd = dict.fromkeys(ETCD_MEMBER_NAMES if rung == "multi-region" else (), "etcd")
     return {c.name: c.role for stage in plan.startup_stages for c in stage} | etcd
 
 
@@ -144,7 +144,7 @@ def test_services_are_unprivileged_with_health_checks_and_memory_limits(
             assert service["healthcheck"]["test"][0] == "CMD"
 
 
-def test_shared_network_namespaces_belong_to_idle_holder_containers(
+def test_compose_services_join_only_network_namespaces_of_pause_containers(
     compose_folder: Manifests,
 ) -> None:
     """A container that shares another's network is disconnected when that

@@ -12,7 +12,7 @@ from packaging.requirements import Requirement
 
 from chandlery.central_baseline.manifests.image import (
     dockerfile,
-    licence_of,
+    licence_of_package,
 )
 from tests.central_baseline.client import UpRung, client_of
 from tests.central_baseline.manifests.conftest import write
@@ -90,7 +90,7 @@ def test_licences_page_lists_each_image_package_with_its_licence() -> None:
     for name, wanted in locked().items():
         try:
             if version(name) == wanted:
-                assert (name, told[name]) == (name, licence_of(name))
+                assert (name, told[name]) == (name, licence_of_package(name))
         except PackageNotFoundError:
             continue  # It is locked for another Python version.
 

@@ -81,7 +81,9 @@ def test_real_api_server_accepts_the_manifests_and_their_pods(
     assert "volumeMounts" in kubernetes.complaints([setup])[0]
 
 
-def test_every_mount_has_a_volume(kubernetes_folder: Manifests) -> None:
+def test_every_kubernetes_volume_mount_refers_to_a_declared_volume(
+    kubernetes_folder: Manifests,
+) -> None:
     """This check also runs when no API server is available."""
     for found in workloads(kubernetes_folder[1]).values():
         spec = found["spec"]
@@ -294,7 +296,7 @@ def test_pods_are_unprivileged_with_probes_and_memory_limits(
                 assert {"readinessProbe", "livenessProbe"} <= set(container)
 
 
-def test_databases_are_statefulsets_with_anti_affinity_for_clusters(
+def test_databases_are_statefulsets_with_pod_anti_affinity_when_replicated(
     kubernetes_folder: Manifests,
 ) -> None:
     for name, found in workloads(kubernetes_folder[1]).items():

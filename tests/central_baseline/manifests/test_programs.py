@@ -9,9 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.central_baseline.composition.databases import install_when_primary_ready
+from chandlery.central_baseline.composition.databases import (
+    install_shop_when_primary_ready,
+)
 from chandlery.central_baseline.config import DatabasePasswords
-from chandlery.central_baseline.errors import StartError
+from chandlery.central_baseline.errors import ProcessStartError
 from chandlery.central_baseline.manifests.blueprint import HealthProbe
 from chandlery.central_baseline.manifests.container import run_health_check
 from chandlery.central_baseline.manifests.image import symlink_executables
@@ -23,7 +25,7 @@ from chandlery.central_baseline.servers.binaries import (
     find_executable,
     find_non_root_account,
 )
-from chandlery.common.ports import free_ports
+from chandlery.common.ports import find_free_ports
 from tests.central_baseline.manifests.conftest import write
 from tests.central_baseline.waiting import until
 
@@ -63,7 +65,7 @@ def test_nginx_accepts_its_generated_configuration(
     (tmp_path / "temp").mkdir()
     account = find_non_root_account(find_executable(NGINX))
     seen = run(
-        *account.command_prefix,
+        *account.switch_user_argv,
         *(find_executable(NGINX), "-t", "-p", tmp_path, "-c", tmp_path / "nginx.conf"),
         *("-e", "stderr"),
     )
@@ -97,7 +99,7 @@ def test_patroni_accepts_its_generated_configuration(
 @pytest.fixture
 def database(tmp_path: Path) -> Iterator[int]:
     """Run the database container's program locally and yield its port."""
-    port = free_ports(1)[0]
+    port = find_free_ports(1)[0]
     settings = {
         "folder": str(tmp_path / "state"),
         "listen": "127.0.0.1",
@@ -129,8 +131,8 @@ async def test_setup_migrates_a_fresh_database_container_exactly_once(
 ) -> None:
     await until(lambda: run_health_check("tcp", "127.0.0.1", database))
     dsn = f"postgresql://chandlery:a-superuser@127.0.0.1:{database}/postgres"
-    assert await install_when_primary_ready(dsn, PASSWORDS, patience_s=30) > 0
-    assert await install_when_primary_ready(dsn, PASSWORDS, patience_s=30) == 0
+    assert await install_shop_when_primary_ready(dsn, PASSWORDS, patience_s=30) > 0
+    assert await install_shop_when_primary_ready(dsn, PASSWORDS, patience_s=30) == 0
 
 
 async def test_the_readiness_probe_passes_only_if_postgres_responds(
@@ -150,19 +152,21 @@ async def test_the_readiness_probe_passes_only_if_postgres_responds(
     )
 
 
-def test_regions_with_app_servers_are_preferred_for_the_primary(tmp_path: Path) -> None:
+def test_databases_in_regions_with_app_servers_get_a_higher_failover_priority(
+    tmp_path: Path,
+) -> None:
     files = sorted(write("multi-region", "compose", tmp_path).glob("secrets/db?/*"))
     tags = [json.loads(file.read_text())["tags"] for file in files]
     assert [one["failover_priority"] for one in tags] == [2, 2, 1]
 
 
 async def test_setup_fails_when_no_database_accepts_writes() -> None:
-    dsn = f"postgresql://a:b@127.0.0.1:{free_ports(1)[0]}/postgres"
-    with pytest.raises(StartError, match="no database accepted writes"):
-        await install_when_primary_ready(dsn, PASSWORDS, patience_s=0)
+    dsn = f"postgresql://a:b@127.0.0.1:{find_free_ports(1)[0]}/postgres"
+    with pytest.raises(ProcessStartError, match="no database accepted writes"):
+        await install_shop_when_primary_ready(dsn, PASSWORDS, patience_s=0)
 
 
 def test_health_probes_fail_on_a_closed_port() -> None:
-    port = free_ports(1)[0]
+    port = find_free_ports(1)[0]
     for kind, subject in (("http", "/health"), ("tcp", ""), ("dns", "shop.test")):
         assert not run_health_check(kind, "127.0.0.1", port, subject)

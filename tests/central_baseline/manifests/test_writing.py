@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 import yaml
 
-from chandlery.central_baseline.dsn import DatabaseNames
-from chandlery.central_baseline.errors import RefusedError, UsageError
+from chandlery.central_baseline.dsn import DatabaseAndRoleNames
+from chandlery.central_baseline.errors import UnsafeOperationError, UsageError
 from chandlery.central_baseline.manifests.blueprint import (
     ManifestSecrets,
     build_deployment_model,
@@ -54,7 +54,7 @@ def test_container_files_are_readable_regardless_of_umask(tmp_path: Path) -> Non
 
 def test_output_directory_with_unrelated_files_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "thesis.txt").write_text("irreplaceable")
-    with pytest.raises(RefusedError, match="choose another --out"):
+    with pytest.raises(UnsafeOperationError, match="choose another --out"):
         write_manifests(build_manifest_options("single"), "compose", tmp_path)
 
 
@@ -181,7 +181,9 @@ def test_app_server_dsn_keeps_the_hosts_and_options_of_an_existing_database(
     dsn = "postgresql://admin:word@pg1:5433,pg2:5434/postgres?sslmode=require"
     options = build_manifest_options("database", database_dsn=dsn)
     write_manifests(
-        replace(options, database_names=DatabaseNames("wax")), "compose", tmp_path
+        replace(options, database_names=DatabaseAndRoleNames("wax")),
+        "compose",
+        tmp_path,
     )
     found = texts(tmp_path)
     web = json.loads(found["secrets/app1/web1-web1.json"])["primary_dsn"]

@@ -16,7 +16,7 @@ from patroni.dcs.raft import KVStoreTTL
 
 from chandlery.central_baseline.config import DeploymentSecrets
 from chandlery.central_baseline.errors import UsageError
-from chandlery.central_baseline.rungs import DatabaseSize
+from chandlery.central_baseline.rungs import DatabaseServerSizing
 from chandlery.central_baseline.servers import binaries, patroni_patches
 from chandlery.central_baseline.servers.binaries import (
     HAPROXY,
@@ -26,19 +26,22 @@ from chandlery.central_baseline.servers.binaries import (
     find_companion_tool,
     find_executable,
     postgres_data_folders,
+    read_executable_version,
     require_linux,
-    version_of,
 )
-from chandlery.central_baseline.servers.caches import EdgeLocation, edge_config
+from chandlery.central_baseline.servers.caches import EdgeServerSettings, edge_config
 from chandlery.central_baseline.servers.patroni import (
-    ClusterConfig,
-    NodeLocation,
+    DatabaseNodeConfig,
+    PatroniClusterConfig,
     patroni_config,
 )
-from chandlery.central_baseline.servers.patroni_patches import LocalTtlTracker
-from chandlery.central_baseline.servers.postgres import PostgresLocation, PostgresServer
+from chandlery.central_baseline.servers.patroni_patches import RaftKeyTtlTracker
+from chandlery.central_baseline.servers.postgres import (
+    PostgresInstanceConfig,
+    PostgresServer,
+)
 from chandlery.central_baseline.web.app import STATIC_FILE_HEADERS
-from chandlery.common.ports import free_ports
+from chandlery.common.ports import find_free_ports
 
 
 def program(folder: Path, name: str, says: str) -> Path:
@@ -84,7 +87,9 @@ def test_server_programs_are_found_in_their_wheels(server, on_path) -> None:
     assert server.wheel_name in find_executable(server).parts
 
 
-def test_the_first_suitable_program_on_path_wins_over_the_wheel(tmp_path, on_path):
+def test_first_compatible_postgres_on_path_is_preferred_to_the_bundled_one(
+    tmp_path, on_path
+):
     old = postgres(tmp_path / "old", "16.9")
     broken = postgres(tmp_path / "broken", "of no version")
     alone = program(tmp_path, "postgres", "postgres (PostgreSQL) 18.1")
@@ -102,7 +107,7 @@ def test_nginx_on_path_is_used_only_if_new_enough(tmp_path, on_path, version, is
     assert (find_executable(NGINX) == nginx) == is_used
 
 
-def test_postgres_must_match_the_major_version_of_its_data(
+def test_postgres_binary_with_another_major_version_than_the_data_is_rejected(
     tmp_path, on_path, monkeypatch
 ):
     older, newer = postgres(tmp_path / "a", "17.2"), postgres(tmp_path / "b", "99.1")
@@ -126,13 +131,19 @@ def test_postgres_binary_is_chosen_to_match_the_version_of_the_data_directory(
     older, newer = postgres(tmp_path / "a", "17.2"), postgres(tmp_path / "b", "99.1")
     on_path(older, newer, Path(shutil.which("unshare", path=os.defpath)))
     data_of(tmp_path, "db2", "99")
-    log, secrets, size = tmp_path / "log", DeploymentSecrets.generate(), DatabaseSize()
+    log, secrets, size = (
+        tmp_path / "log",
+        DeploymentSecrets.generate(),
+        DatabaseServerSizing(),
+    )
     server = PostgresServer(
-        PostgresLocation(tmp_path / "db2", log, "h", 1), secrets, size
+        PostgresInstanceConfig(tmp_path / "db2", log, "h", 1), secrets, size
     )
     assert server.command().argv[0] == str(newer)
-    nodes = [NodeLocation(n, tmp_path / n, log, "h", 1, 2, 3) for n in ("db1", "db2")]
-    config = patroni_config(nodes[0], ClusterConfig(nodes, secrets, size))
+    nodes = [
+        DatabaseNodeConfig(n, tmp_path / n, log, "h", 1, 2, 3) for n in ("db1", "db2")
+    ]
+    config = patroni_config(nodes[0], PatroniClusterConfig(nodes, secrets, size))
     assert config["postgresql"]["bin_dir"] == str(newer.parent)
 
 
@@ -162,7 +173,7 @@ def test_unsupported_operating_system_error_names_the_missing_package(
         require_linux()
 
 
-def test_outdated_program_is_rejected_with_its_version(
+def test_outdated_postgres_error_gives_the_found_and_required_versions(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     program(tmp_path, "postgres", "postgres (PostgreSQL) 12.22")
@@ -171,7 +182,7 @@ def test_outdated_program_is_rejected_with_its_version(
         find_executable(POSTGRES)
 
 
-def test_environment_variable_pointing_to_no_program_is_rejected(
+def test_postgres_path_env_var_is_rejected_if_no_executable_is_there(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(POSTGRES.path_env_var, str(tmp_path))
@@ -181,7 +192,7 @@ def test_environment_variable_pointing_to_no_program_is_rejected(
 
 def test_a_program_that_reports_no_version_is_refused(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="did not report a version"):
-        version_of(program(tmp_path, "haproxy", "hello"))
+        read_executable_version(program(tmp_path, "haproxy", "hello"))
 
 
 def test_missing_postgres_tool_is_named_in_the_error(
@@ -200,7 +211,7 @@ def test_missing_postgres_tool_is_named_in_the_error(
 
 
 def test_edge_cache_retention_covers_the_stale_if_error_period() -> None:
-    place = EdgeLocation(
+    place = EdgeServerSettings(
         "eu", "127.0.0.1", 80, "127.0.0.1:1", Path("edge"), Path("log")
     )
     shown = re.search(r"stale-if-error=(\d+)", STATIC_FILE_HEADERS["Cache-Control"])
@@ -220,9 +231,9 @@ def store(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[KVStoreTT
     """Yield a single-node store, which elects itself leader."""
     for name in ("_onTick", "_KVStoreTTL__expire_keys"):  # Restore these afterwards.
         monkeypatch.setattr(KVStoreTTL, name, getattr(KVStoreTTL, name))
-    monkeypatch.setattr(patroni_patches, "TTL_TRACKER", LocalTtlTracker())
-    patroni_patches.patch_leases()
-    address = f"127.0.0.1:{free_ports(1)[0]}"
+    monkeypatch.setattr(patroni_patches, "RAFT_KEY_TTL_TRACKER", RaftKeyTtlTracker())
+    patroni_patches.patch_raft_lease_expiry()
+    address = f"127.0.0.1:{find_free_ports(1)[0]}"
     found = KVStoreTTL(
         None, None, None, self_addr=address, partner_addrs=[], data_dir=str(tmp_path)
     )
@@ -264,14 +275,16 @@ def test_leader_lease_expires_when_not_renewed(store: KVStoreTTL) -> None:
 def test_renewing_a_lease_restarts_its_ttl(monkeypatch: pytest.MonkeyPatch) -> None:
     now = [100.0]
     monkeypatch.setattr(time, "monotonic", lambda: now[0])
-    sightings, lease = LocalTtlTracker(), {"updated": 5.0, "expire": 25.0}
+    sightings, lease = RaftKeyTtlTracker(), {"updated": 5.0, "expire": 25.0}
     for at in (100.0, 119.0):
         now[0] = at
-        sightings.record_new_values({"/leader": lease if at == 100.0 else dict(lease)})
+        sightings.record_value_arrival_times(
+            {"/leader": lease if at == 100.0 else dict(lease)}
+        )
         assert sightings.expired_items() == []
     now[0] = 138.0
     assert sightings.expired_items() == []
     now[0] = 139.0
     assert sightings.expired_items() == [("/leader", lease)]
-    sightings.record_new_values({})
+    sightings.record_value_arrival_times({})
     assert sightings.expired_items() == []

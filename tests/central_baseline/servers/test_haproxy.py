@@ -12,20 +12,20 @@ from pathlib import Path
 import pytest
 from aiohttp import ClientSession
 
-from chandlery.central_baseline.addresses import EDGE_HEALTH_PATH, http_status
-from chandlery.central_baseline.errors import StartError
+from chandlery.central_baseline.addresses import EDGE_HEALTH_PATH, fetch_http_status
+from chandlery.central_baseline.errors import ProcessStartError
 from chandlery.central_baseline.servers import haproxy
 from chandlery.central_baseline.servers.binaries import HAPROXY, find_executable
 from chandlery.central_baseline.servers.haproxy import (
-    PRIMARY_HEALTH_CHECKS,
+    PRIMARY_HEALTH_CHECK_TIMING,
     BalancerSettings,
     HaproxyRuntimeClient,
     HealthCheckTiming,
     balancer_config,
-    proxy_config,
+    database_proxy_config,
 )
-from chandlery.central_baseline.servers.patroni import NodeLocation
-from chandlery.common.ports import free_ports
+from chandlery.central_baseline.servers.patroni import DatabaseNodeConfig
+from chandlery.common.ports import find_free_ports
 from tests.central_baseline.waiting import DEADLINE_S, until
 
 
@@ -49,15 +49,19 @@ def test_balancer_config_is_valid_and_retries_only_reads(
 
 
 @pytest.mark.parametrize(
-    "checks", [PRIMARY_HEALTH_CHECKS, HealthCheckTiming.for_detection_time(20.0, 4)]
+    "checks",
+    [
+        PRIMARY_HEALTH_CHECK_TIMING,
+        HealthCheckTiming.from_failure_detection_time(20.0, 4),
+    ],
 )
 def test_database_proxy_config_is_valid_for_any_check_timing(
     tmp_path: Path, checks: HealthCheckTiming
 ) -> None:
-    node = NodeLocation(
+    node = DatabaseNodeConfig(
         "db1", tmp_path, tmp_path / "log", "127.0.0.1", 9001, 9002, 9003
     )
-    text = proxy_config((8081, 8082), [node], checks)
+    text = database_proxy_config((8081, 8082), [node], checks)
     check(text, tmp_path)
     assert "server db1 127.0.0.1:9001 port 9002" in text
     assert f"default-server check inter {checks.interval_ms}ms" in text
@@ -69,11 +73,11 @@ def test_database_proxy_config_is_valid_for_any_check_timing(
 async def test_haproxy_serves_under_a_low_open_file_limit(
     tmp_path: Path, role: str, open_files: int
 ) -> None:
-    port, other = free_ports(2)
+    port, other = find_free_ports(2)
     place = BalancerSettings("127.0.0.1", port, tmp_path, tmp_path / "log")
     texts = {
         "balancer": balancer_config(place, {}),
-        "proxy": proxy_config((other, port), []),
+        "proxy": database_proxy_config((other, port), []),
     }
     (file := tmp_path / "haproxy.cfg").write_text(texts[role])
     limited = ("sh", "-c", f'ulimit -n {open_files} && exec "$@"', "sh")
@@ -82,7 +86,7 @@ async def test_haproxy_serves_under_a_low_open_file_limit(
     )
     try:
         async with asyncio.timeout(DEADLINE_S):
-            while await http_status("127.0.0.1", port, EDGE_HEALTH_PATH) is None:
+            while await fetch_http_status("127.0.0.1", port, EDGE_HEALTH_PATH) is None:
                 assert process.returncode is None
                 await asyncio.sleep(0.05)
         # As root, HAProxy could have started by raising the limit.
@@ -160,7 +164,7 @@ async def balancer(
     folder: Path, app: AppServer, check_timeout_ms: int
 ) -> AsyncIterator[tuple[str, HaproxyRuntimeClient]]:
     """Run a real HAProxy in front of `app`, with a queue that never times out."""
-    port, behind = free_ports(2)
+    port, behind = find_free_ports(2)
     checks = HealthCheckTiming(response_timeout_ms=check_timeout_ms)
     place = BalancerSettings("127.0.0.1", port, folder, folder / "log", checks)
     text = balancer_config(place, {"app1": f"127.0.0.1:{behind}"})
@@ -171,7 +175,7 @@ async def balancer(
             find_executable(HAPROXY), "-db", "-f", file
         )
         try:
-            runtime = HaproxyRuntimeClient(place.socket)
+            runtime = HaproxyRuntimeClient(place.admin_socket_path)
             await until_answering(runtime)
             await until_row(runtime, "app1", "status", "UP")
             yield f"http://127.0.0.1:{port}", runtime
@@ -183,7 +187,7 @@ async def balancer(
 
 @pytest.fixture
 def patient_admin(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(haproxy, "ADMIN_TIMEOUT_S", DEADLINE_S)
+    monkeypatch.setattr(haproxy, "ADMIN_SOCKET_TIMEOUT_S", DEADLINE_S)
 
 
 @pytest.mark.slow
@@ -255,10 +259,10 @@ async def test_connect_timeout_lasts_as_long_as_the_health_check_timeout(
     tmp_path: Path,
 ) -> None:
     """Connection attempts get no reply, which a full listen queue simulates."""
-    checks = HealthCheckTiming.for_detection_time(4.8, 4)
-    port, file = free_ports(1)[0], tmp_path / "haproxy.cfg"
+    checks = HealthCheckTiming.from_failure_detection_time(4.8, 4)
+    port, file = find_free_ports(1)[0], tmp_path / "haproxy.cfg"
     place = BalancerSettings("127.0.0.1", port, tmp_path, tmp_path / "log", checks)
-    runtime = HaproxyRuntimeClient(place.socket)
+    runtime = HaproxyRuntimeClient(place.admin_socket_path)
     with socket.socket() as listener, ExitStack() as callers:
         listener.bind(("127.0.0.1", 0))
         listener.listen(0)
@@ -348,7 +352,9 @@ BUSY = "Server still has connections attached to it, cannot remove it."
 async def test_server_is_removed_from_haproxy_once_its_connections_have_drained(
     tmp_path: Path, monkeypatch, answers: list[str], kept: str | None
 ) -> None:
-    monkeypatch.setattr(haproxy, "DRAIN_TIMEOUT_S", 4.5 * haproxy.POLL_INTERVAL_S)
+    monkeypatch.setattr(
+        haproxy, "DRAIN_TIMEOUT_S", 4.5 * haproxy.SERVER_STATE_POLL_INTERVAL_S
+    )
     runtime, left = HaproxyRuntimeClient(tmp_path), list(answers)
 
     async def ask(command: str) -> str:
@@ -357,6 +363,6 @@ async def test_server_is_removed_from_haproxy_once_its_connections_have_drained(
         return "# pxname,svname,scur\napp,app1,0\n" if command == "show stat" else ""
 
     monkeypatch.setattr(runtime, "send_command", ask)
-    with pytest.raises(StartError, match=kept) if kept else nullcontext():
+    with pytest.raises(ProcessStartError, match=kept) if kept else nullcontext():
         await runtime.remove_server("app1")
     assert left == []

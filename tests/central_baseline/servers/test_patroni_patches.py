@@ -48,7 +48,7 @@ def test_applying_patches_replaces_the_patroni_methods() -> None:
 
 @pytest.mark.parametrize("ended", [True, False])
 @pytest.mark.parametrize("began", [True, False])
-def test_only_partially_rewound_data_is_marked_as_damaged(
+def test_pg_control_is_removed_only_if_pg_rewind_fails_after_changing_files(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, began: bool, ended: bool
 ) -> None:
     control = tmp_path / "global" / "pg_control"
@@ -57,7 +57,7 @@ def test_only_partially_rewound_data_is_marked_as_damaged(
     segment = tmp_path / "segment"
     segment.write_bytes(b"log")
     monkeypatch.setattr(
-        patroni_patches, "CLOCK_TOLERANCE_S", -60.0 if not began else 60.0
+        patroni_patches, "FILE_TIMESTAMP_TOLERANCE_S", -60.0 if not began else 60.0
     )
 
     def pg_rewind(patronis: object, connection: object) -> bool:
@@ -83,20 +83,22 @@ def test_newer_timeline_outranks_a_higher_wal_position(
     theirs: int, position: int, is_ahead: bool
 ) -> None:
     """The comparison is made by a standby on timeline 3 at position 1000."""
-    seen = patroni_patches.rank_by_timeline(status(theirs, position), 3)
+    seen = patroni_patches.adjust_wal_position_for_timeline(status(theirs, position), 3)
     assert (seen.wal_position > 1000) == is_ahead
     assert seen.wal_position > 0, "it runs, and has a vote"
 
 
-def test_failover_ranking_does_not_adjust_a_primary_or_a_down_or_unknown_node() -> None:
+def test_failover_ranking_keeps_wal_position_of_primary_down_and_unknown_nodes() -> (
+    None
+):
     down = status(2, 0)
-    assert patroni_patches.rank_by_timeline(down, 3) is down
+    assert patroni_patches.adjust_wal_position_for_timeline(down, 3) is down
     leading = status(2, 0, in_recovery=False)
-    assert patroni_patches.rank_by_timeline(leading, 3) is leading
+    assert patroni_patches.adjust_wal_position_for_timeline(leading, 3) is leading
     other = status(2, 70)
-    assert patroni_patches.rank_by_timeline(other, None) is other
+    assert patroni_patches.adjust_wal_position_for_timeline(other, None) is other
     unknown = MemberStatus.unknown(other.member)
-    assert patroni_patches.rank_by_timeline(unknown, 3) is unknown
+    assert patroni_patches.adjust_wal_position_for_timeline(unknown, 3) is unknown
 
 
 @pytest.mark.parametrize(

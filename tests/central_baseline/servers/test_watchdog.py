@@ -11,7 +11,7 @@ CHECK_S = 0.125
 
 @pytest.fixture(autouse=True)
 def quick_checks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watchdog, "CHECK_INTERVAL_S", CHECK_S)
+    monkeypatch.setattr(watchdog, "HANG_CHECK_INTERVAL_S", CHECK_S)
 
 
 def test_watchdog_distinguishes_a_hung_server_from_a_stopped_one() -> None:
@@ -24,5 +24,5 @@ def test_watchdog_distinguishes_a_hung_server_from_a_stopped_one() -> None:
 
 def test_one_response_resets_the_watchdog_timeout() -> None:
     results = [True, True, False, True, True, True, False]
-    watchdog.wait_for_hang(lambda _: results.pop(0), 3 * CHECK_S)
+    watchdog.wait_until_postgres_hangs(lambda _: results.pop(0), 3 * CHECK_S)
     assert results == [False]

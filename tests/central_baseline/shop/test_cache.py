@@ -37,7 +37,7 @@ async def cache(
 ) -> AsyncIterator[ReadThroughCache]:
     """Yield a cache with a long timeout, so that a busy machine never bypasses it."""
     monkeypatch.setattr(view, "CACHE_TIMEOUT_S", DEADLINE_S)
-    found = ReadThroughCache(unit.servers[0].address)
+    found = ReadThroughCache(unit.server_processes[0].address)
     yield found
     await found.close()
 
@@ -45,7 +45,7 @@ async def cache(
 @pytest.fixture
 async def hasty(unit: Component) -> AsyncIterator[ReadThroughCache]:
     """Yield a cache with the default timeout."""
-    found = ReadThroughCache(unit.servers[0].address)
+    found = ReadThroughCache(unit.server_processes[0].address)
     yield found
     await found.close()
 
@@ -67,7 +67,7 @@ class Source:
 
 async def test_cached_value_is_loaded_only_once(cache: ReadThroughCache) -> None:
     source = Source()
-    values = [await cache.fetch("x", 60, source.read) for _ in range(5)]
+    values = [await cache.get_or_load("x", 60, source.read) for _ in range(5)]
     assert (values, source.reads) == ([b"1"] * 5, 1)
     assert (cache.hits, cache.misses) == (4, 1)
 
@@ -75,9 +75,11 @@ async def test_cached_value_is_loaded_only_once(cache: ReadThroughCache) -> None
 async def test_concurrent_cache_misses_share_one_load(cache: ReadThroughCache) -> None:
     source = Source()
     source.gate.clear()
-    first = asyncio.create_task(cache.fetch("x", 60, source.read))
+    first = asyncio.create_task(cache.get_or_load("x", 60, source.read))
     await until(lambda: source.reads == 1)
-    others = [asyncio.create_task(cache.fetch("x", 60, source.read)) for _ in range(20)]
+    others = [
+        asyncio.create_task(cache.get_or_load("x", 60, source.read)) for _ in range(20)
+    ]
     asyncio.get_running_loop().call_soon(source.gate.set)
     assert set(await asyncio.gather(first, *others)) == {b"1"}
     assert source.reads == 1
@@ -89,15 +91,17 @@ async def test_cache_loads_each_key_once_with_more_readers_than_connections(
     source = Source()
     names = [str(number) for number in range(2 * view.MAX_CACHE_CONNECTIONS)]
     for _ in range(2):
-        await asyncio.gather(*(cache.fetch(name, 60, source.read) for name in names))
+        await asyncio.gather(
+            *(cache.get_or_load(name, 60, source.read) for name in names)
+        )
     assert source.reads == len(names)
 
 
 async def test_invalidated_cache_entry_is_loaded_again(cache: ReadThroughCache) -> None:
     source = Source()
-    await cache.fetch("x", 60, source.read)
+    await cache.get_or_load("x", 60, source.read)
     await cache.invalidate("x")
-    assert await cache.fetch("x", 60, source.read) == b"2"
+    assert await cache.get_or_load("x", 60, source.read) == b"2"
 
 
 async def test_cache_ttl_counts_from_the_start_of_the_load(
@@ -106,13 +110,13 @@ async def test_cache_ttl_counts_from_the_start_of_the_load(
     # A read that started before a change and ended after it must expire soon.
     source = Source()
     source.gate.clear()
-    slow = asyncio.create_task(cache.fetch("x", 0.3, source.read))
+    slow = asyncio.create_task(cache.get_or_load("x", 0.3, source.read))
     await until(lambda: source.reads == 1)
     reading = time.monotonic()
     await until(lambda: time.monotonic() > reading + 0.3)
     source.gate.set()
     assert await slow == b"1"
-    assert await cache.fetch("x", 0.3, source.read) == b"2"
+    assert await cache.get_or_load("x", 0.3, source.read) == b"2"
 
 
 async def test_failed_load_raises_and_is_not_cached(cache: ReadThroughCache) -> None:
@@ -121,8 +125,8 @@ async def test_failed_load_raises_and_is_not_cached(cache: ReadThroughCache) -> 
         raise LookupError("no database")
 
     with pytest.raises(LookupError):
-        await cache.fetch("x", 60, fail)
-    assert await cache.fetch("x", 60, Source().read) == b"1"
+        await cache.get_or_load("x", 60, fail)
+    assert await cache.get_or_load("x", 60, Source().read) == b"1"
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
@@ -130,12 +134,12 @@ async def test_reads_bypass_a_dead_or_stalled_cache(
     unit: Component, hasty: ReadThroughCache, number: signal.Signals
 ) -> None:
     source = Source()
-    await hasty.fetch("x", 60, source.read)
+    await hasty.get_or_load("x", 60, source.read)
     assert unit.pid is not None
     os.kill(unit.pid, number)
     async with asyncio.timeout(5):
-        assert await hasty.fetch("x", 60, source.read) == b"2"
-        assert await hasty.fetch("x", 60, source.read) == b"3"
+        assert await hasty.get_or_load("x", 60, source.read) == b"2"
+        assert await hasty.get_or_load("x", 60, source.read) == b"3"
         await hasty.invalidate("x")
 
 
@@ -143,7 +147,10 @@ async def test_every_fetch_reads_the_source_when_no_cache_server_is_configured()
     None
 ):
     source, none = Source(), ReadThroughCache(None)
-    assert [await none.fetch("x", 60, source.read) for _ in range(2)] == [b"1", b"2"]
+    assert [await none.get_or_load("x", 60, source.read) for _ in range(2)] == [
+        b"1",
+        b"2",
+    ]
     assert not await none.is_alive()
 
 

@@ -8,16 +8,19 @@ import pytest
 from aiohttp.test_utils import TestClient, TestServer
 
 from chandlery.central_baseline.db import database
-from chandlery.central_baseline.db.catalogue import NEWEST_ORDER_COUNT
+from chandlery.central_baseline.db.catalogue import MAX_RECENT_ORDER_IDS
 from chandlery.central_baseline.db.database import DatabaseUnavailable, ReadRouter
 from chandlery.central_baseline.shop import catalogue_view
 from chandlery.central_baseline.shop.catalogue_view import (
-    CatalogueView,
+    CachingCatalogueReader,
     ReadThroughCache,
     Sale,
 )
-from chandlery.central_baseline.web.app import make_services, public_app
-from chandlery.central_baseline.web.messages import serialize_catalogue, subtract_stock
+from chandlery.central_baseline.web.app import make_shared_services, public_app
+from chandlery.central_baseline.web.messages import (
+    serialize_catalogue,
+    subtract_stock_in_catalogue_json,
+)
 from chandlery.central_baseline.web.settings import WebSettings
 from chandlery.shop_contract.rules import Catalogue, Design
 from tests.central_baseline.client import no_database
@@ -37,7 +40,9 @@ class Cluster:
         self.primary = Node(100, standby=False, version=1)
         self.nodes = [Node(None), Node(100, version=1), Node(100, version=1)]
         self.reads = ReadRouter(self.primary, self.nodes)
-        self.view = CatalogueView(self.reads, ReadThroughCache(None), version_of)
+        self.view = CachingCatalogueReader(
+            self.reads, ReadThroughCache(None), version_of
+        )
 
     async def loses_its_majority(self) -> None:
         """Make all nodes unresponsive, as when the primary loses its majority."""
@@ -54,7 +59,7 @@ class Cluster:
     async def shows(self, written_ago_s: float | None = None) -> tuple[str, bool]:
         """Return the catalogue version served, and whether it is marked as stale."""
         reader = self.reads.choose_reader(0, written_ago_s)
-        shown = await self.view.read_with_fallback(reader, written_ago_s)
+        shown = await self.view.read_catalogue_with_fallback(reader, written_ago_s)
         return shown.serialized_json.decode(), shown.age_s is not None
 
 
@@ -62,9 +67,9 @@ class Cluster:
 def long_timers(monkeypatch: pytest.MonkeyPatch) -> None:
     """Lengthen the timers, so that none expires on a slow machine."""
     monkeypatch.setattr(catalogue_view, "COALESCED_READ_TTL_S", 60.0)
-    monkeypatch.setattr(catalogue_view, "READ_TIMEOUT_S", 60.0)
-    monkeypatch.setattr(database, "REPLICA_FRESHNESS_TTL_S", 60.0)
-    monkeypatch.setattr(database, "WAL_CHECK_TIMEOUT_S", 60.0)
+    monkeypatch.setattr(catalogue_view, "CATALOGUE_READ_TIMEOUT_S", 60.0)
+    monkeypatch.setattr(database, "REPLICA_LAG_CHECK_VALID_FOR_S", 60.0)
+    monkeypatch.setattr(database, "WAL_POSITION_CHECK_TIMEOUT_S", 60.0)
 
 
 @pytest.fixture
@@ -91,13 +96,13 @@ async def test_in_memory_catalogue_is_served_with_age_when_all_nodes_fail(
     between = time.monotonic()
     await cluster.loses_its_majority()
     later = time.monotonic()
-    shown = await cluster.view.read_with_fallback(cluster.primary, None)
+    shown = await cluster.view.read_catalogue_with_fallback(cluster.primary, None)
     assert shown.serialized_json == b"1"
     assert shown.age_s is not None
     assert later - between <= shown.age_s <= time.monotonic() - before
 
 
-async def test_demoted_primary_is_preferred_over_the_in_memory_catalogue(
+async def test_catalogue_is_read_from_a_demoted_primary_rather_than_from_the_cache(
     cluster: Cluster,
 ) -> None:
     await cluster.loses_its_majority()
@@ -109,7 +114,7 @@ async def test_demoted_primary_is_preferred_over_the_in_memory_catalogue(
 async def test_catalogue_read_after_a_recent_write_waits_for_the_demoted_primary(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(catalogue_view, "FAILOVER_WAIT_S", 60.0)
+    monkeypatch.setattr(catalogue_view, "MAX_WAIT_FOR_FAILOVER_S", 60.0)
     await cluster.loses_its_majority()
     shown = asyncio.create_task(cluster.shows(written_ago_s=0.0))
     await asyncio.sleep(0)
@@ -119,11 +124,11 @@ async def test_catalogue_read_after_a_recent_write_waits_for_the_demoted_primary
     assert await shown == ("2", True)
 
 
-async def test_recent_writer_is_never_served_an_older_catalogue(
+async def test_client_is_not_served_a_catalogue_cached_before_its_last_write(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(catalogue_view, "FAILOVER_WAIT_S", 0.0)
-    monkeypatch.setattr(catalogue_view, "RETRY_INTERVAL_S", 0.0)
+    monkeypatch.setattr(catalogue_view, "MAX_WAIT_FOR_FAILOVER_S", 0.0)
+    monkeypatch.setattr(catalogue_view, "CATALOGUE_READ_RETRY_INTERVAL_S", 0.0)
     await cluster.loses_its_majority()
     with pytest.raises(DatabaseUnavailable):
         await cluster.shows(written_ago_s=0.0)
@@ -134,13 +139,13 @@ async def test_recent_writer_is_never_served_an_older_catalogue(
 async def test_fallback_catalogue_beyond_the_maximum_age_is_not_served(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(catalogue_view, "FAILOVER_WAIT_S", 0.0)
-    monkeypatch.setattr(catalogue_view, "RETRY_INTERVAL_S", 0.0)
+    monkeypatch.setattr(catalogue_view, "MAX_WAIT_FOR_FAILOVER_S", 0.0)
+    monkeypatch.setattr(catalogue_view, "CATALOGUE_READ_RETRY_INTERVAL_S", 0.0)
     await cluster.loses_its_majority()
     cluster.demotes_its_primary()
     await cluster.reads.check_replicas()
     for module in (catalogue_view, database):
-        monkeypatch.setattr(module, "MAX_FALLBACK_AGE_S", 0.0)
+        monkeypatch.setattr(module, "MAX_FALLBACK_STALENESS_S", 0.0)
     with pytest.raises(DatabaseUnavailable):
         await cluster.shows()
 
@@ -152,28 +157,30 @@ async def test_primary_read_timeout_falls_back_to_the_stale_catalogue(
         async def read(self, sql: str, *values: object) -> list[object]:
             return await asyncio.Event().wait() and []
 
-    monkeypatch.setattr(catalogue_view, "READ_TIMEOUT_S", 0.0)
-    shown = await cluster.view.read_with_fallback(Silent(100), None)
+    monkeypatch.setattr(catalogue_view, "CATALOGUE_READ_TIMEOUT_S", 0.0)
+    shown = await cluster.view.read_catalogue_with_fallback(Silent(100), None)
     assert (shown.serialized_json, shown.age_s is not None) == (b"1", True)
 
 
 async def test_single_database_topology_has_no_catalogue_fallback() -> None:
     only = Node(100, standby=False)
-    view = CatalogueView(ReadRouter(only), ReadThroughCache(None), version_of)
-    await view.refresh_fallback_loop()  # With nothing to maintain, this returns.
-    assert (await view.read_with_fallback(only, None)).serialized_json == b"0"
+    view = CachingCatalogueReader(ReadRouter(only), ReadThroughCache(None), version_of)
+    await view.keep_fallback_copy_refreshed()  # With nothing to maintain, this returns.
+    assert (await view.read_catalogue_with_fallback(only, None)).serialized_json == b"0"
     await view.refresh_fallback_copy()
     only.position = None
     with pytest.raises(DatabaseUnavailable):
-        await view.read_with_fallback(only, None)
+        await view.read_catalogue_with_fallback(only, None)
 
 
 async def test_catalogue_is_cached_until_a_stock_change_or_invalidation() -> None:
     only = Node(100, standby=False)
-    view = CatalogueView(ReadRouter(only), ReadThroughCache(None), version_of)
+    view = CachingCatalogueReader(ReadRouter(only), ReadThroughCache(None), version_of)
 
     async def shown(written_ago_s: float | None = None) -> str:
-        return (await view.read_coalesced(only, written_ago_s)).serialized_json.decode()
+        return (
+            await view.read_catalogue_coalesced(only, written_ago_s)
+        ).serialized_json.decode()
 
     assert [await shown() for _ in range(3)] == ["0"] * 3
     assert only.asked == 1
@@ -189,13 +196,13 @@ async def test_catalogue_is_cached_until_a_stock_change_or_invalidation() -> Non
     assert only.asked == 4
 
 
-async def test_buyer_sees_stock_change_immediately_with_standbys(
+async def test_client_that_just_wrote_sees_new_stock_while_others_see_cached_stock(
     cluster: Cluster,
 ) -> None:
     async def shown(written_ago_s: float | None) -> bytes:
         reader = cluster.reads.choose_reader(0, written_ago_s)
         return (
-            await cluster.view.read_coalesced(reader, written_ago_s)
+            await cluster.view.read_catalogue_coalesced(reader, written_ago_s)
         ).serialized_json
 
     assert await shown(None) == b"1"
@@ -209,18 +216,24 @@ async def test_buyer_sees_stock_change_immediately_with_standbys(
 async def test_cached_catalogue_reports_its_age_during_a_database_outage(
     cluster: Cluster,
 ) -> None:
-    assert not (await cluster.view.read_coalesced(cluster.primary, None)).age_s
+    assert not (
+        await cluster.view.read_catalogue_coalesced(cluster.primary, None)
+    ).age_s
     await cluster.loses_its_majority()
-    assert (await cluster.view.read_coalesced(cluster.primary, None)).age_s is not None
+    assert (
+        await cluster.view.read_catalogue_coalesced(cluster.primary, None)
+    ).age_s is not None
 
 
 async def test_stale_catalogue_response_has_an_age_header(cluster: Cluster) -> None:
-    services = make_services(WebSettings("app1", "", 0, "", 0, "", no_database()))
+    services = make_shared_services(
+        WebSettings("app1", "", 0, "", 0, "", no_database())
+    )
     services.read_router = cluster.reads
-    services.catalogue = CatalogueView(
+    services.catalogue_view = CachingCatalogueReader(
         cluster.reads, services.cache, serialize_catalogue
     )
-    await services.catalogue.refresh_fallback_copy()
+    await services.catalogue_view.refresh_fallback_copy()
     async with TestClient(TestServer(public_app(services))) as client:
         async with client.get("/api/catalogue") as reply:
             assert (reply.status, "Age" in reply.headers) == (200, False)
@@ -246,16 +259,16 @@ class Shelf(Node):
         self.orders: list[int] = []
         self.may_answer = asyncio.Event()
         self.may_answer.set()
-        self.view = CatalogueView(
+        self.view = CachingCatalogueReader(
             ReadRouter(self),
             ReadThroughCache(None),
             serialize_catalogue,
-            subtract_stock,
+            subtract_stock_in_catalogue_json,
         )
 
     async def read(self, sql: str, *values: object) -> list[object]:
         skus = [["0", "0", "0", "5", str(1000 - len(self.orders))]]
-        newest = sorted(self.orders, reverse=True)[:NEWEST_ORDER_COUNT]
+        newest = sorted(self.orders, reverse=True)[:MAX_RECENT_ORDER_IDS]
         [row] = await super().read(sql)
         await self.may_answer.wait()
         return [{**row, "skus": skus, "newest": newest}]
@@ -264,7 +277,7 @@ class Shelf(Node):
         self.view.record_sale(Sale(order_id, Design(0, 0, 0), 1))
 
     async def stock(self) -> int:
-        shown = await self.view.read_coalesced(self, None)
+        shown = await self.view.read_catalogue_coalesced(self, None)
         return json.loads(shown.serialized_json)["skus"][0]["stock"]
 
 
@@ -278,7 +291,7 @@ async def test_purchases_reduce_displayed_stock_without_a_query() -> None:
     assert shelf.asked == 1
 
 
-async def test_a_purchase_that_overlaps_a_read_is_subtracted_exactly_once() -> None:
+async def test_purchase_during_a_cache_load_reduces_cached_stock_exactly_once() -> None:
     shelf = Shelf()
     shelf.orders.append(2)  # committed before the read, acknowledged after it
     shelf.may_answer.clear()

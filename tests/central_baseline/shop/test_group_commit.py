@@ -5,12 +5,12 @@ from collections.abc import Sequence
 
 import pytest
 
-from chandlery.central_baseline.db.database import Overloaded
+from chandlery.central_baseline.db.database import DatabaseOverloaded
 from chandlery.central_baseline.shop import order_service
 from chandlery.central_baseline.shop.order_service import (
-    BATCH_WAIT_MIN_WRITES,
-    IMMEDIATE_COMMIT_GROUP_SIZE,
     MAX_COMMIT_GROUP_SIZE,
+    MIN_WRITES_TO_DELAY_COMMIT,
+    QUEUED_WRITES_TO_FORCE_COMMIT,
     GroupCommit,
 )
 
@@ -87,9 +87,8 @@ async def test_only_a_full_batch_starts_committing_before_the_previous_commit_en
     commits.ends[0].set()
     await commits.next()
     assert commits.groups == [[0], [2, 4]]
-    more = range(
-        6, 6 + 2 * IMMEDIATE_COMMIT_GROUP_SIZE, 2
-    )  # A full group starts without waiting.
+    # A full group starts without waiting.
+    more = range(6, 6 + 2 * QUEUED_WRITES_TO_FORCE_COMMIT, 2)
     sent += [asyncio.create_task(gathered.submit(number)) for number in more]
     await commits.next()
     assert commits.groups == [[0], [2, 4], [*more]]
@@ -113,7 +112,7 @@ async def test_commit_waits_for_as_many_writes_as_the_previous_batch_had(
 ) -> None:
     monkeypatch.setattr(order_service, "GROUP_COMMIT_LINGER_S", 60)
     gathered = GroupCommit(commits.commit)
-    many = range(0, 2 * BATCH_WAIT_MIN_WRITES, 2)
+    many = range(0, 2 * MIN_WRITES_TO_DELAY_COMMIT, 2)
     await send_together(gathered, commits, many)
     sent = []
     for number in many:  # one after the other
@@ -130,7 +129,7 @@ async def test_group_commit_stops_waiting_for_more_writes_after_the_load_drops(
     commits: Commits, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     gathered = GroupCommit(commits.commit)
-    many = range(0, 2 * BATCH_WAIT_MIN_WRITES, 2)
+    many = range(0, 2 * MIN_WRITES_TO_DELAY_COMMIT, 2)
     await send_together(gathered, commits, many)
     await send_together(gathered, commits, [2])
     monkeypatch.setattr(order_service, "GROUP_COMMIT_LINGER_S", 60)
@@ -154,29 +153,29 @@ async def test_slow_commit_does_not_block_later_writes(commits: Commits) -> None
 async def test_write_that_times_out_in_the_queue_is_never_sent(
     commits: Commits, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(order_service, "QUEUE_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(order_service, "COMMIT_QUEUE_TIMEOUT_S", 0.0)
     gathered = shared(monkeypatch, commits)
     slow = asyncio.create_task(gathered.submit(0))
     await commits.next()
-    with pytest.raises(Overloaded):
+    with pytest.raises(DatabaseOverloaded):
         await gathered.submit(2)
     commits.ends[0].set()
     assert await slow == 0
     assert commits.groups == [[0]]
 
 
-async def test_commit_slot_is_reusable_after_slow_commits_filled_all_slots(
+async def test_group_commit_at_its_concurrency_limit_resumes_when_one_commit_ends(
     commits: Commits, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(order_service, "MAX_CONCURRENT_COMMITS", 2)
     monkeypatch.setattr(order_service, "SLOW_COMMIT_THRESHOLD_S", 0.001)
-    monkeypatch.setattr(order_service, "QUEUE_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(order_service, "COMMIT_QUEUE_TIMEOUT_S", 0.05)
     gathered = GroupCommit(commits.commit)
     slow = []
     for _ in range(2):
         slow.append(asyncio.create_task(gathered.submit(0)))
         await commits.next()
-    with pytest.raises(Overloaded):
+    with pytest.raises(DatabaseOverloaded):
         await gathered.submit(2)
     commits.ends[0].set()
     await slow[0]

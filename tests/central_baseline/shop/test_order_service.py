@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from chandlery.central_baseline.db.accounts import Account
-from chandlery.central_baseline.db.orders import Purchase, PurchaseSnapshot
+from chandlery.central_baseline.db.orders import Purchase, PurchaseValidationData
 from chandlery.central_baseline.shop.catalogue_view import CoalescedRead
 from chandlery.central_baseline.shop.order_service import (
     can_read_order,
@@ -17,64 +17,74 @@ from chandlery.central_baseline.shop.order_service import (
 from chandlery.shop_contract.rules import (
     Design,
     OrderRequest,
-    Party,
+    OrderStatus,
     PlacedOrder,
     PlacementContext,
-    Reason,
-    Rejected,
+    Rejection,
+    RejectionReason,
+    ShopRole,
     Sku,
-    Status,
-    place,
+    place_unpaid_order,
 )
 from chandlery.shop_contract.rules.reasons import MOULD_WINDOW_S, PAY_WINDOW_S
 
 DESIGN = Design(0, 0, 0)
 ALICE = Account(7, "alice", frozenset())
 REQUEST = OrderRequest(DESIGN, 2, 100, b"\x01" * 32)
-SEEN = PurchaseSnapshot(3, False, False, True, Sku(DESIGN, 100, 5))
+SEEN = PurchaseValidationData(3, False, False, True, Sku(DESIGN, 100, 5))
 
 
 def test_prepaid_order_is_created_as_paid_with_a_manufacturing_deadline() -> None:
     decided = validate_purchase(ALICE, REQUEST, 200, SEEN)
     assert isinstance(decided, Purchase)
-    order = decided.placed_order.order
-    assert (order.status, order.deadline_s) == (Status.PAID, MOULD_WINDOW_S)
+    order = decided.validated_order.order
+    assert (order.status, order.deadline_s) == (OrderStatus.PAID, MOULD_WINDOW_S)
     assert order.unit_price == 100
-    assert decided.delivery is None
+    assert decided.delivery_address is None
 
 
 def test_unpaid_purchase_gets_the_payment_deadline() -> None:
     decided = validate_purchase(ALICE, REQUEST, None, SEEN)
     assert isinstance(decided, Purchase)
-    order = decided.placed_order.order
-    assert (order.status, order.deadline_s) == (Status.PLACED, PAY_WINDOW_S)
+    order = decided.validated_order.order
+    assert (order.status, order.deadline_s) == (OrderStatus.PLACED, PAY_WINDOW_S)
 
 
 @pytest.mark.parametrize(
     ("seen", "payment", "reason"),
     [
-        (replace(SEEN, is_already_placed=True), 200, Reason.ALREADY_PLACED),
-        (replace(SEEN, paused=True), 200, Reason.PAUSED),
-        (replace(SEEN, sku=None), 200, Reason.UNKNOWN_OPTION),
-        (replace(SEEN, has_profile=False), 200, Reason.MISSING_DELIVERY),
-        (replace(SEEN, sku=Sku(DESIGN, 100, 1)), 200, Reason.OUT_OF_STOCK),
-        (SEEN, 199, Reason.WRONG_PAYMENT),
+        (
+            replace(SEEN, is_order_already_placed=True),
+            200,
+            RejectionReason.ALREADY_PLACED,
+        ),
+        (replace(SEEN, is_shop_paused=True), 200, RejectionReason.PAUSED),
+        (replace(SEEN, sku=None), 200, RejectionReason.UNKNOWN_OPTION),
+        (
+            replace(SEEN, has_saved_delivery_address=False),
+            200,
+            RejectionReason.MISSING_DELIVERY,
+        ),
+        (replace(SEEN, sku=Sku(DESIGN, 100, 1)), 200, RejectionReason.OUT_OF_STOCK),
+        (SEEN, 199, RejectionReason.WRONG_PAYMENT),
     ],
 )
 def test_purchase_that_breaks_a_business_rule_is_rejected(
-    seen: PurchaseSnapshot, payment: int, reason: Reason
+    seen: PurchaseValidationData, payment: int, reason: RejectionReason
 ) -> None:
-    assert validate_purchase(ALICE, REQUEST, payment, seen) == Rejected(reason)
+    assert validate_purchase(ALICE, REQUEST, payment, seen) == Rejection(reason)
 
 
 def test_only_buyer_and_staff_can_read_an_order() -> None:
-    placed = place(
+    placed = place_unpaid_order(
         REQUEST, "7", SEEN.sku, PlacementContext(3, has_saved_address=True), 0
     )
     assert isinstance(placed, PlacedOrder)
     assert can_read_order(ALICE, placed.order)
     assert not can_read_order(Account(8, "eve", frozenset()), placed.order)
-    assert can_read_order(Account(9, "carl", frozenset({Party.COURIER})), placed.order)
+    assert can_read_order(
+        Account(9, "carl", frozenset({ShopRole.COURIER})), placed.order
+    )
 
 
 # Concurrent readers share one read, unless they need a newer value.

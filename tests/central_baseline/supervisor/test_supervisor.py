@@ -16,7 +16,7 @@ from chandlery.common.processes.component import Component
 from chandlery.common.processes.control import (
     MAX_REQUEST_BYTES,
     ControlServer,
-    request_once,
+    request_over_new_connection,
 )
 from chandlery.common.processes.meter import ResourceMeter
 from chandlery.common.processes.supervisor import RESTART_DELAY_S
@@ -43,7 +43,7 @@ async def control(
 
 
 async def entry(control: Path, name: str) -> dict[str, Any]:
-    listing = await request_once(control, "list")
+    listing = await request_over_new_connection(control, "list")
     return next(e for e in listing["components"] if e["name"] == name)
 
 
@@ -82,7 +82,9 @@ async def test_killed_component_is_restarted_by_the_restart_policy(
 ) -> None:
     before = await entry(control, "a")
     began = time.monotonic()
-    killed = await request_once(control, "kill", component="a", restart_after_s=None)
+    killed = await request_over_new_connection(
+        control, "kill", component="a", restart_after_s=None
+    )
     assert killed["state"] == "dead"
     after = await until(control, "a", "running")
     assert time.monotonic() - began >= RESTART_DELAY_S
@@ -94,24 +96,26 @@ async def test_killed_component_is_restarted_by_the_restart_policy(
 async def test_negative_restart_delay_keeps_component_down_until_restart(
     control: Path,
 ) -> None:
-    await request_once(control, "kill", component="a", restart_after_s=-1)
-    await request_once(control, "kill", component="b", restart_after_s=0)
+    await request_over_new_connection(
+        control, "kill", component="a", restart_after_s=-1
+    )
+    await request_over_new_connection(control, "kill", component="b", restart_after_s=0)
     await until(control, "b", "running")
     assert (await entry(control, "a"))["state"] == "dead"
-    await request_once(control, "restart", component="a")
+    await request_over_new_connection(control, "restart", component="a")
     assert (await entry(control, "a"))["state"] == "running"
 
 
 async def test_pause_and_resume_update_the_component_state(control: Path) -> None:
-    await request_once(control, "pause", component="a")
+    await request_over_new_connection(control, "pause", component="a")
     assert (await entry(control, "a"))["state"] == "paused"
-    await request_once(control, "resume", component="a")
+    await request_over_new_connection(control, "resume", component="a")
     assert (await entry(control, "a"))["state"] == "running"
 
 
 async def test_a_paused_component_can_be_killed(control: Path) -> None:
-    await request_once(control, "pause", component="a")
-    await request_once(control, "kill", component="a", restart_after_s=0)
+    await request_over_new_connection(control, "pause", component="a")
+    await request_over_new_connection(control, "kill", component="a", restart_after_s=0)
     await until(control, "a", "running")
 
 
@@ -128,10 +132,10 @@ async def test_invalid_control_request_returns_an_error(
     control: Path, op: str, fields: dict[str, Any], error: str
 ) -> None:
     with pytest.raises(CentralError, match=error):
-        await request_once(control, op, **fields)
+        await request_over_new_connection(control, op, **fields)
 
 
-async def test_malformed_control_lines_do_not_affect_the_supervisor(
+async def test_supervisor_keeps_running_after_malformed_control_socket_requests(
     control: Path,
 ) -> None:
     reader, writer = await asyncio.open_unix_connection(str(control))
@@ -159,10 +163,10 @@ async def test_component_failing_to_start_aborts_those_starting_in_parallel(
     with pytest.raises(CentralError, match="code 3"):
         await supervisor.start()
     await supervisor.stop()
-    assert meter.scan_pids("slow") == meter.scan_pids("bad") == []
+    assert meter.scan_component_pids("slow") == meter.scan_component_pids("bad") == []
 
 
-async def test_start_waits_until_the_shop_is_serving(
+async def test_supervisor_start_waits_until_the_readiness_check_passes(
     processes: ProcessManager, meter: ResourceMeter, tmp_path: Path
 ) -> None:
     asked = []
@@ -172,7 +176,9 @@ async def test_start_waits_until_the_shop_is_serving(
         return len(asked) == 3
 
     one = Component("a", "web", [PlainServer(SLEEP, tmp_path / "a")])
-    plan = DeploymentPlan("test", [[[one]]], [], [], "none", {}, is_serving=is_serving)
+    plan = DeploymentPlan(
+        "test", [[[one]]], [], [], "none", {}, readiness_check=is_serving
+    )
     supervisor = Supervisor(plan, processes, meter)
     await supervisor.start()
     assert asked == ["running"] * 3
@@ -180,4 +186,7 @@ async def test_start_waits_until_the_shop_is_serving(
 
 
 async def test_shutdown_response_lists_the_stopped_components(control: Path) -> None:
-    assert (await request_once(control, "shutdown"))["stopped"] == ["b", "a"]
+    assert (await request_over_new_connection(control, "shutdown"))["stopped"] == [
+        "b",
+        "a",
+    ]

@@ -13,15 +13,15 @@ import pytest
 from aiohttp.test_utils import TestClient, TestServer
 
 from chandlery.central_baseline.db.database import (
+    DatabaseOverloaded,
     DatabaseUnavailable,
-    OutcomeUnknown,
-    Overloaded,
+    WriteOutcomeUnknown,
 )
 from chandlery.central_baseline.web import messages
 from chandlery.central_baseline.web import services as module
 from chandlery.central_baseline.web.app import (
     _wait_for_shutdown_signal,
-    make_services,
+    make_shared_services,
     public_app,
 )
 from chandlery.central_baseline.web.listener import TcpListener
@@ -35,9 +35,9 @@ from chandlery.central_baseline.web.messages import (
 from chandlery.central_baseline.web.services import MAX_BUFFERED_LOG_LINES, AccessLog
 from chandlery.central_baseline.web.sessions import not_signed_in_error
 from chandlery.central_baseline.web.settings import WebSettings
-from chandlery.common.ports import LOOPBACK, free_ports
+from chandlery.common.ports import LOOPBACK_HOST, find_free_ports
 from chandlery.shop_contract.conformance import load_vectors
-from chandlery.shop_contract.rules import Reason
+from chandlery.shop_contract.rules import RejectionReason
 from tests.central_baseline.client import no_database
 from tests.central_baseline.waiting import until
 
@@ -77,10 +77,10 @@ async def test_access_log_flushes_lines_promptly_and_in_order() -> None:
     file = io.BytesIO()
     log = AccessLog(file)
     for number in range(3):
-        log.add({"n": number})
+        log.log_request({"n": number})
     assert lines(file) == []
     await until(lambda: lines(file) == [0, 1, 2])
-    log.add({"n": 3})
+    log.log_request({"n": 3})
     await until(lambda: lines(file) == [0, 1, 2, 3])
 
 
@@ -88,7 +88,7 @@ async def test_access_log_flushes_immediately_when_its_buffer_is_full() -> None:
     file = io.BytesIO()
     log = AccessLog(file)
     for number in range(MAX_BUFFERED_LOG_LINES + 1):
-        log.add({"n": number})
+        log.log_request({"n": number})
     assert lines(file) == list(range(MAX_BUFFERED_LOG_LINES))
     log.flush()
     assert lines(file) == list(range(MAX_BUFFERED_LOG_LINES + 1))
@@ -103,7 +103,9 @@ SECRET = "correct horse, battery"
 async def test_unexpected_error_is_logged_without_client_data(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    services = make_services(WebSettings("app1", "", 0, "", 0, "", no_database()))
+    services = make_shared_services(
+        WebSettings("app1", "", 0, "", 0, "", no_database())
+    )
 
     async def fail(password: str) -> str:
         raise ValueError(f"cannot hash {password!r}")
@@ -131,7 +133,9 @@ async def test_stalled_request_body_returns_408(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(messages, "BODY_READ_TIMEOUT_S", 0.05)
-    services = make_services(WebSettings("app1", "", 0, "", 0, "", no_database()))
+    services = make_shared_services(
+        WebSettings("app1", "", 0, "", 0, "", no_database())
+    )
     async with TestServer(public_app(services)) as server:
         reader, writer = await asyncio.open_connection(server.host, server.port)
         writer.write(
@@ -139,7 +143,7 @@ async def test_stalled_request_body_returns_408(
             b"Content-Type: application/json\r\n\r\n{"
         )
         assert b" 408 " in await reader.readline()
-        assert services.requests_in_flight == 0
+        assert services.in_flight_request_count == 0
         writer.close()
     services.password_verifier.close()
 
@@ -156,16 +160,18 @@ def test_every_purchase_rejection_states_whether_an_order_was_placed() -> None:
         for step in vector.steps
         if step["op"] in PURCHASES and "expect" in step
     }
-    assert told - {Reason.ALREADY_PLACED} == ORDER_NOT_PLACED_REASONS - {
+    assert told - {RejectionReason.ALREADY_PLACED} == ORDER_NOT_PLACED_REASONS - {
         IDEMPOTENCY_KEY_CLOSED_REASON
     }
     for reason in told:
-        placed = purchase_rejection_error(Reason(reason)).was_order_placed
-        assert placed is (reason == Reason.ALREADY_PLACED)
+        placed = purchase_rejection_error(RejectionReason(reason)).was_order_placed
+        assert placed is (reason == RejectionReason.ALREADY_PLACED)
     assert closed_idempotency_key_error().was_order_placed is False
 
 
-@pytest.mark.parametrize("outcome", [DatabaseUnavailable, OutcomeUnknown, Overloaded])
+@pytest.mark.parametrize(
+    "outcome", [DatabaseUnavailable, WriteOutcomeUnknown, DatabaseOverloaded]
+)
 def test_database_failure_response_does_not_say_whether_the_order_was_placed(
     outcome: type[DatabaseUnavailable],
 ) -> None:
@@ -182,7 +188,9 @@ async def test_overload_sheds_reads_before_orders_and_never_health_checks(
 ) -> None:
     monkeypatch.setattr(module, "MAX_READS_IN_FLIGHT", 2)
     monkeypatch.setattr(module, "MAX_REQUESTS_IN_FLIGHT", 3)
-    services = make_services(WebSettings("app1", "", 0, "", 0, "", no_database()))
+    services = make_shared_services(
+        WebSettings("app1", "", 0, "", 0, "", no_database())
+    )
     released = asyncio.Event()
 
     async def account_of(request: object) -> None:
@@ -197,10 +205,10 @@ async def test_overload_sheds_reads_before_orders_and_never_health_checks(
                 return reply.status, reply.headers.get("Retry-After")
 
         admitted = [asyncio.create_task(ask("GET")) for _ in range(2)]
-        await until(lambda: services.requests_in_flight == 2)
+        await until(lambda: services.in_flight_request_count == 2)
         assert await ask("GET") == await ask("POST", "/api/quote") == (503, "1")
         admitted.append(asyncio.create_task(ask("POST")))
-        await until(lambda: services.requests_in_flight == 3)
+        await until(lambda: services.in_flight_request_count == 3)
         assert await ask("POST") == (503, "1")
         assert await ask("GET", "/health") == (200, None)
         released.set()
@@ -210,7 +218,9 @@ async def test_overload_sheds_reads_before_orders_and_never_health_checks(
 
 
 async def test_failed_reads_are_logged_and_successful_ones_are_not() -> None:
-    services = make_services(WebSettings("app1", "", 0, "", 0, "", no_database()))
+    services = make_shared_services(
+        WebSettings("app1", "", 0, "", 0, "", no_database())
+    )
     file = io.BytesIO()
     services.access_log = AccessLog(file)
     async with TestClient(TestServer(public_app(services))) as client:
@@ -223,18 +233,20 @@ async def test_failed_reads_are_logged_and_successful_ones_are_not() -> None:
     services.password_verifier.close()
 
 
-async def test_listener_accepts_all_pending_connections_together() -> None:
-    port, iterations, now = free_ports(1)[0], [], 0
+async def test_tcp_listener_accepts_its_whole_backlog_in_a_few_loop_iterations() -> (
+    None
+):
+    port, iterations, now = find_free_ports(1)[0], [], 0
 
     class Accepted(asyncio.Protocol):
         def connection_made(self, transport: asyncio.BaseTransport) -> None:
             iterations.append(now)
             transport.close()
 
-    listener = TcpListener(Accepted, LOOPBACK, port, share_port=False, backlog=100)
+    listener = TcpListener(Accepted, LOOPBACK_HOST, port, share_port=False, backlog=100)
     with ExitStack() as clients:
         for _ in range(50):
-            clients.enter_context(socket.create_connection((LOOPBACK, port)))
+            clients.enter_context(socket.create_connection((LOOPBACK_HOST, port)))
         while len(iterations) < 50:
             now += 1
             await asyncio.sleep(0)

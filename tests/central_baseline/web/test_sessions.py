@@ -32,7 +32,7 @@ class OneSession:
 
 
 @pytest.mark.parametrize(("times", "latest"), [(1, [5, 1]), (40, [5, 6]), (-7, [])])
-async def test_session_ended_on_another_server_is_evicted_at_the_next_poll(
+async def test_login_session_ended_on_another_server_is_evicted_from_the_cache(
     times: int, latest: list[int]
 ) -> None:
     """This also holds after more changes than are listed, and after a

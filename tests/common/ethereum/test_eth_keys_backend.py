@@ -28,19 +28,19 @@ def test_unrecoverable_signature_raises_bad_signature() -> None:
         KeyAPI(Libsecp256k1Backend).ecdsa_recover(DIGEST, signature)
 
 
-def test_install_makes_libsecp256k1_the_default_backend(
+def test_installing_the_libsecp256k1_backend_makes_it_the_eth_keys_default(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.delenv("ECC_BACKEND_CLASS", raising=False)
-    eth_keys_backend.install()
+    eth_keys_backend.install_as_default_backend()
     assert isinstance(keys.PrivateKey(SECRET).backend, Libsecp256k1Backend)
     assert isinstance(keys.backend, Libsecp256k1Backend)
 
 
-def test_install_keeps_a_backend_chosen_in_the_environment(
+def test_eth_keys_backend_set_by_environment_variable_is_not_overridden(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv("ECC_BACKEND_CLASS", "eth_keys.backends.NativeECCBackend")
-    eth_keys_backend.install()
+    eth_keys_backend.install_as_default_backend()
     assert isinstance(keys.PrivateKey(SECRET).backend, NativeECCBackend)
     assert not isinstance(keys.PrivateKey(SECRET).backend, Libsecp256k1Backend)

@@ -45,7 +45,7 @@ def listed(item: rlp.RlpItem) -> rlp.DecodedItem:
 
 @needs_vectors
 @pytest.mark.parametrize("name", load("rlptest.json"))
-def test_valid_vectors_encode_and_decode(name: str) -> None:
+def test_rlp_encoding_and_decoding_match_the_valid_test_vectors(name: str) -> None:
     case = load("rlptest.json")[name]
     item, expected = item_of(case["in"]), bytes.fromhex(case["out"][2:])
     assert rlp.encode(item) == expected
@@ -54,7 +54,7 @@ def test_valid_vectors_encode_and_decode(name: str) -> None:
 
 @needs_vectors
 @pytest.mark.parametrize("name", load("invalidRLPTest.json"))
-def test_invalid_vectors_are_refused(name: str) -> None:
+def test_invalid_rlp_test_vectors_fail_to_decode(name: str) -> None:
     case = load("invalidRLPTest.json")[name]
     with pytest.raises(RlpError):
         rlp.decode(bytes.fromhex(case["out"].removeprefix("0x")))
@@ -68,7 +68,7 @@ def test_random_rlp_vector_decodes_and_re_encodes_unchanged() -> None:
 
 
 @given(ITEMS)
-def test_encoded_item_decodes_to_the_original(item: rlp.RlpItem) -> None:
+def test_rlp_encoded_item_decodes_to_the_original(item: rlp.RlpItem) -> None:
     assert rlp.decode(rlp.encode(item)) == listed(item)
 
 
@@ -82,18 +82,20 @@ def test_only_canonical_rlp_encodings_decode(data: bytes) -> None:
 
 
 @given(st.lists(ITEMS, max_size=5))
-def test_a_list_splits_into_its_encoded_items(items: list[rlp.RlpItem]) -> None:
+def test_splitting_an_rlp_list_returns_its_items_still_encoded(
+    items: list[rlp.RlpItem],
+) -> None:
     encoded = [rlp.encode(item) for item in items]
     assert rlp.split_list(rlp.encode_list(encoded)) == encoded
 
 
-def test_split_list_rejects_input_that_is_not_one_complete_list() -> None:
+def test_rlp_split_list_rejects_input_that_is_not_one_complete_list() -> None:
     for data in (b"", b"\x80", b"\xc1", b"\xc0\xc0", b"\xc2\x80"):
         with pytest.raises(RlpError):
             rlp.split_list(data)
 
 
-def test_split_list_enforces_its_item_limit() -> None:
+def test_splitting_an_rlp_list_fails_if_it_exceeds_the_item_limit() -> None:
     data = rlp.encode_list([b"\x01"] * 100)
     assert len(rlp.split_list(data, 100)) == 100
     with pytest.raises(RlpError, match="more than 99 items"):
@@ -129,13 +131,13 @@ def test_non_canonical_integer_encodings_are_rejected(raw: rlp.DecodedItem) -> N
 
 
 def test_decoded_rlp_item_of_unexpected_type_or_length_is_rejected() -> None:
-    assert rlp.to_bytes(b"ab", 2) == b"ab"
-    assert rlp.to_list([b"a"], 1) == [b"a"]
+    assert rlp.require_bytes(b"ab", 2) == b"ab"
+    assert rlp.require_list([b"a"], 1) == [b"a"]
     for wrong in (
-        lambda: rlp.to_bytes([]),
-        lambda: rlp.to_bytes(b"ab", 3),
-        lambda: rlp.to_list(b"ab"),
-        lambda: rlp.to_list([b"a"], 2),
+        lambda: rlp.require_bytes([]),
+        lambda: rlp.require_bytes(b"ab", 3),
+        lambda: rlp.require_list(b"ab"),
+        lambda: rlp.require_list([b"a"], 2),
     ):
         with pytest.raises(RlpError):
             wrong()

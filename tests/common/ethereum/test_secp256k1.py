@@ -5,7 +5,12 @@ files.
 import pytest
 
 from chandlery.common.ethereum.keccak import keccak256
-from chandlery.common.ethereum.secp256k1 import CURVE_ORDER, public_key, recover, sign
+from chandlery.common.ethereum.secp256k1 import (
+    CURVE_ORDER,
+    public_key,
+    recover_public_key,
+    sign,
+)
 
 SECRET = (7).to_bytes(32, "big")
 DIGEST = keccak256(b"a candle")
@@ -31,7 +36,11 @@ def test_recover_accepts_both_low_and_high_s_values() -> None:
     signature = sign(DIGEST, SECRET)
     s = CURVE_ORDER - int.from_bytes(signature[32:64], "big")
     upper = signature[:32] + s.to_bytes(32, "big") + bytes((1 - signature[64],))
-    assert recover(DIGEST, signature) == recover(DIGEST, upper) == public_key(SECRET)
+    assert (
+        recover_public_key(DIGEST, signature)
+        == recover_public_key(DIGEST, upper)
+        == public_key(SECRET)
+    )
 
 
 @pytest.mark.parametrize("length", [0, 31, 33])
@@ -46,9 +55,9 @@ def test_wrong_length_key_digest_or_signature_is_rejected(
     with pytest.raises(ValueError, match="a digest must be 32 bytes"):
         sign(bytes(length), SECRET)
     with pytest.raises(ValueError, match="a digest must be 32 bytes"):
-        recover(bytes(length), signature)
+        recover_public_key(bytes(length), signature)
     with pytest.raises(ValueError, match="a signature must be 65 bytes"):
-        recover(DIGEST, signature[:length])
+        recover_public_key(DIGEST, signature[:length])
 
 
 @pytest.mark.parametrize("number", [0, CURVE_ORDER, 2**256 - 1])
@@ -63,4 +72,4 @@ def test_out_of_range_private_key_is_rejected(number: int) -> None:
 def test_a_recovery_id_above_three_is_refused(recovery_id: int) -> None:
     signature = sign(DIGEST, SECRET)[:64] + bytes((recovery_id,))
     with pytest.raises(ValueError, match="no public key"):
-        recover(DIGEST, signature)
+        recover_public_key(DIGEST, signature)

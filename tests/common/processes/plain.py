@@ -4,7 +4,7 @@ import sys
 from pathlib import Path
 
 from chandlery.common.processes.children import Command
-from chandlery.common.processes.component import SimpleServer
+from chandlery.common.processes.component import ImmediatelyReadyServer
 
 SLEEP = "import time\nwhile True: time.sleep(60)"
 # This script forks a child into its own session, as PostgreSQL does with backends.
@@ -52,12 +52,12 @@ while True: time.sleep(60)
 DIE = "import sys; print('no disk today'); sys.exit(3)"
 
 
-class PlainServer(SimpleServer):
+class PlainServer(ImmediatelyReadyServer):
     """A server that is ready once its process runs, or never if `ready=False`."""
 
     def __init__(self, script: str, log: Path, name: str = "plain", ready: bool = True):
         argv = (sys.executable, "-c", script)
-        super().__init__(name, Command(argv, cwd=log.parent, log=log), "nowhere")
+        super().__init__(name, Command(argv, cwd=log.parent, log_path=log), "nowhere")
         self._ready = ready
 
     async def is_ready(self) -> bool:

@@ -9,11 +9,11 @@ from typing import IO
 import psutil
 import pytest
 
-from chandlery.central_baseline.errors import StartError
+from chandlery.central_baseline.errors import ProcessStartError
 from chandlery.common.processes import meter as meter_module
 from chandlery.common.processes.children import ProcessManager
 from chandlery.common.processes.component import Component, RunState
-from chandlery.common.processes.meter import ResourceMeter, is_alive
+from chandlery.common.processes.meter import ResourceMeter, is_process_alive
 from tests.central_baseline.waiting import until
 from tests.common.processes.plain import (
     BURN,
@@ -36,7 +36,7 @@ def component(
 
 
 def cpu_seconds(meter: ResourceMeter) -> float:
-    return meter.usage("unit").cpu_seconds
+    return meter.component_usage("unit").cpu_seconds
 
 
 async def test_kill_ends_the_whole_process_tree_across_sessions(
@@ -44,8 +44,8 @@ async def test_kill_ends_the_whole_process_tree_across_sessions(
 ) -> None:
     unit = component(processes, meter, PlainServer(WITH_CHILD, tmp_path / "log"))
     await unit.start()
-    await until(lambda: len(meter.scan_pids("unit")) == 2)
-    tree = [psutil.Process(pid) for pid in meter.scan_pids("unit")]
+    await until(lambda: len(meter.scan_component_pids("unit")) == 2)
+    tree = [psutil.Process(pid) for pid in meter.scan_component_pids("unit")]
     await unit.kill()
     assert not any(process.is_running() for process in tree)
     assert (unit.state, unit.exit_description) == (RunState.DEAD, "signal 9")
@@ -61,10 +61,10 @@ async def test_a_process_is_dead_only_when_its_last_thread_has_ended(
     await unit.start()
     process = psutil.Process(unit.pid)
     await until(lambda: process.status() == psutil.STATUS_ZOMBIE)
-    assert is_alive(process.pid)
+    assert is_process_alive(process.pid)
     await unit.kill()
     assert not process.is_running()
-    assert not is_alive(process.pid)
+    assert not is_process_alive(process.pid)
     with (tmp_path / "lock").open() as lock:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
@@ -76,7 +76,7 @@ async def test_servers_supervised_as_a_group_are_all_killed_when_one_dies(
     second = PlainServer(SLEEP, tmp_path / "second", "second")
     unit = component(processes, meter, first, second)
     await unit.start()
-    tree = meter.scan_pids("unit")
+    tree = meter.scan_component_pids("unit")
     os.kill(tree[-1], signal.SIGKILL)
     await until(lambda: unit.state is RunState.DEAD)
     assert not any(psutil.pid_exists(pid) for pid in tree)
@@ -88,7 +88,7 @@ async def test_start_error_includes_the_exit_code_and_log(
 ) -> None:
     server = PlainServer(DIE, tmp_path / "log", ready=False)
     unit = component(processes, meter, server)
-    with pytest.raises(StartError, match=r"(?s)code 3.*no disk today"):
+    with pytest.raises(ProcessStartError, match=r"(?s)code 3.*no disk today"):
         await unit.start()
     assert unit.state is RunState.DEAD
 
@@ -99,7 +99,7 @@ async def test_a_paused_component_uses_no_cpu_until_it_is_resumed(
     unit = component(processes, meter, PlainServer(BURN, tmp_path / "log"))
     await unit.start()
     await unit.pause()
-    process = psutil.Process(meter.scan_pids("unit")[0])
+    process = psutil.Process(meter.scan_component_pids("unit")[0])
     assert process.status() == psutil.STATUS_STOPPED
     before = process.cpu_times().user
     unit.resume()
@@ -145,9 +145,9 @@ async def test_measured_disk_writes_of_a_process_do_not_exceed_the_bytes_it_wrot
     unit = component(processes, meter, PlainServer(REWRITE, tmp_path / "log"))
     await unit.start()
     await until((tmp_path / "written").exists)
-    meter.sample()
+    meter.sample_processes()
     few = 4096  # Allow for other writes, such as those to pipes.
-    assert meter.usage("unit").write_bytes <= (8 << 20) + 40 * 8192 + few
+    assert meter.component_usage("unit").write_bytes <= (8 << 20) + 40 * 8192 + few
     await unit.stop()
 
 
@@ -161,8 +161,8 @@ async def test_disk_write_total_of_a_killed_process_is_kept_if_proc_io_is_unread
     unit = component(processes, meter, PlainServer(REWRITE, tmp_path / "log"))
     await unit.start()
     await until((tmp_path / "written").exists)
-    meter.sample()
-    written = meter.usage("unit").write_bytes
+    meter.sample_processes()
+    written = meter.component_usage("unit").write_bytes
 
     def guarded(path: str, mode: str) -> IO[bytes]:
         if path.endswith("/io"):
@@ -171,16 +171,16 @@ async def test_disk_write_total_of_a_killed_process_is_kept_if_proc_io_is_unread
 
     monkeypatch.setattr(meter_module, "open", guarded, raising=False)
     await unit.kill()
-    assert meter.usage("unit").write_bytes == written
+    assert meter.component_usage("unit").write_bytes == written
 
 
-async def test_meter_keeps_the_cpu_time_of_killed_processes(
+async def test_measured_cpu_time_still_includes_a_process_after_it_is_killed(
     processes: ProcessManager, meter: ResourceMeter, tmp_path: Path
 ) -> None:
     unit = component(processes, meter, PlainServer(BURN, tmp_path / "log"))
     await unit.start()
-    await until(lambda: bool(meter.sample()) and cpu_seconds(meter) > 0.2)
+    await until(lambda: bool(meter.sample_processes()) and cpu_seconds(meter) > 0.2)
     before = cpu_seconds(meter)
     await unit.kill()
     assert cpu_seconds(meter) >= before
-    assert meter.usage("unit").rss_bytes == 0
+    assert meter.component_usage("unit").rss_bytes == 0

@@ -8,13 +8,13 @@ from typing import Any
 
 import pytest
 
-from chandlery.common.processes.children import ControlError
+from chandlery.common.processes.children import ControlRequestError
 from chandlery.common.processes.control import (
     CONTROL_SOCKET_FILE,
     ControlClient,
     ControlServer,
     control_socket_path,
-    request_once,
+    request_over_new_connection,
 )
 
 
@@ -40,14 +40,14 @@ async def served(tmp_path: Path) -> AsyncIterator[Path]:
     ],
     ids=["nested", "twice", "cut", "list"],
 )
-async def test_malformed_request_line_gets_an_error_response(
+async def test_malformed_control_socket_request_gets_an_error_response(
     line: bytes, told: str
 ) -> None:
     server = ControlServer(Path(CONTROL_SOCKET_FILE), echo)
-    reply = await server.handle_line(line)
+    reply = await server.handle_request_line(line)
     assert reply["ok"] is False
     assert told in reply["error"]
-    assert (await server.handle_line(b'{"id": 7, "op": "list"}'))["id"] == 7
+    assert (await server.handle_request_line(b'{"id": 7, "op": "list"}'))["id"] == 7
 
 
 async def test_opening_the_control_socket_does_not_change_the_umask_for_other_tasks(
@@ -69,7 +69,7 @@ async def test_the_socket_of_a_dead_supervisor_is_replaced(tmp_path: Path) -> No
         dead.bind(str(path))
     server = ControlServer(path, echo)
     await server.open()
-    assert (await request_once(path, "list"))["op"] == "list"
+    assert (await request_over_new_connection(path, "list"))["op"] == "list"
     assert path.stat().st_mode & 0o777 == 0o600
     await server.close()
     assert not path.exists()
@@ -79,10 +79,10 @@ async def test_second_server_cannot_take_over_a_live_control_socket(
     served: Path,
 ) -> None:
     second = ControlServer(served, echo)
-    with pytest.raises(ControlError, match=r"another supervisor .*network down"):
+    with pytest.raises(ControlRequestError, match=r"another supervisor .*network down"):
         await second.open()
     await second.close()
-    assert (await request_once(served, "list"))["op"] == "list"
+    assert (await request_over_new_connection(served, "list"))["op"] == "list"
 
 
 async def test_response_to_cancelled_request_is_not_given_to_the_next_one(
@@ -113,5 +113,7 @@ async def test_request_to_stopped_deployment_suggests_the_up_command(
 ) -> None:
     (tmp_path / "run").mkdir()
     (tmp_path / "rung.json").write_text('{"format": 1, "rung": "cached"}')
-    with pytest.raises(ControlError, match=f"central up cached --dir {tmp_path}"):
-        await request_once(control_socket_path(tmp_path), "list")
+    with pytest.raises(
+        ControlRequestError, match=f"central up cached --dir {tmp_path}"
+    ):
+        await request_over_new_connection(control_socket_path(tmp_path), "list")

@@ -9,7 +9,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from chandlery.central_baseline.errors import StartError
+from chandlery.central_baseline.errors import ProcessStartError
 from chandlery.common.processes.children import (
     Command,
     ProcessManager,
@@ -23,25 +23,29 @@ def script(text: str) -> Command:
 
 
 async def test_successful_job_returns_its_output(processes: ProcessManager) -> None:
-    assert await processes.run(script("print('wax')")) == "wax\n"
+    assert await processes.run_to_completion(script("print('wax')")) == "wax\n"
 
 
 async def test_failed_job_reports_its_exit_code_and_output(
     processes: ProcessManager,
 ) -> None:
-    with pytest.raises(StartError, match=r"code 4.*the wick broke"):
-        await processes.run(script("print('the wick broke'); raise SystemExit(4)"))
+    with pytest.raises(ProcessStartError, match=r"code 4.*the wick broke"):
+        await processes.run_to_completion(
+            script("print('the wick broke'); raise SystemExit(4)")
+        )
 
 
 async def test_job_is_killed_after_its_timeout(processes: ProcessManager) -> None:
-    with pytest.raises(StartError, match="signal 9"):
-        await processes.run(script("import time; time.sleep(60)"), timeout_s=0.3)
+    with pytest.raises(ProcessStartError, match="signal 9"):
+        await processes.run_to_completion(
+            script("import time; time.sleep(60)"), timeout_s=0.3
+        )
 
 
 async def test_killed_child_exit_is_described_as_signal_9(
     processes: ProcessManager,
 ) -> None:
-    child = processes.start(script("import time; time.sleep(60)"))
+    child = processes.start_child(script("import time; time.sleep(60)"))
     os.kill(child.pid, signal.SIGKILL)
     assert describe_exit(await child.exit_code_future) == "signal 9"
 
@@ -49,7 +53,7 @@ async def test_killed_child_exit_is_described_as_signal_9(
 async def test_orphans_are_adopted_and_reaped(processes: ProcessManager) -> None:
     # The middle process exits immediately. Its child exits later and must be reaped.
     orphan = int(
-        await processes.run(
+        await processes.run_to_completion(
             script(
                 "import os, time\n"
                 "parent, pid = os.getpid(), os.fork()\n"
@@ -74,7 +78,7 @@ def test_children_die_with_a_supervisor_that_is_killed(tmp_path: Path) -> None:
             "async def main():\n"
             "    with ProcessManager() as p:\n"
             "        argv = (sys.executable, '-c', 'import time; time.sleep(60)')\n"
-            "        print(p.start(Command(argv)).pid, flush=True)\n"
+            "        print(p.start_child(Command(argv)).pid, flush=True)\n"
             "        await asyncio.sleep(60)\n"
             "asyncio.run(main())",
         ],

@@ -11,8 +11,11 @@ import pytest
 from chandlery.common import log_files
 from chandlery.common.processes.children import ProcessManager
 from chandlery.common.processes.component import Component
-from chandlery.common.processes.control import CONTROL_SOCKET_FILE, request_once
-from chandlery.common.processes.meter import COMPONENT_ENV_VAR, ResourceMeter
+from chandlery.common.processes.control import (
+    CONTROL_SOCKET_FILE,
+    request_over_new_connection,
+)
+from chandlery.common.processes.meter import COMPONENT_TAG_ENV_VAR, ResourceMeter
 from chandlery.common.processes.supervisor import (
     AlwaysRestart,
     ComponentSupervisor,
@@ -28,7 +31,9 @@ async def test_supervisor_rotates_component_logs_at_the_size_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(log_files, "MAX_LOG_BYTES", 1_000)
-    monkeypatch.setattr("chandlery.common.processes.supervisor.SAMPLE_INTERVAL_S", 0.01)
+    monkeypatch.setattr(
+        "chandlery.common.processes.supervisor.USAGE_SAMPLE_INTERVAL_S", 0.01
+    )
     meter = ResourceMeter()
     supervisor = ComponentSupervisor(
         ProcessManager(meter.on_process_exit),
@@ -44,7 +49,7 @@ async def test_supervisor_rotates_component_logs_at_the_size_limit(
     )
     await until(lambda: log.exists() and (tmp_path / "log.1").exists())
     await until(lambda: log.stat().st_size == 0)
-    await request_once(tmp_path / CONTROL_SOCKET_FILE, "shutdown")
+    await request_over_new_connection(tmp_path / CONTROL_SOCKET_FILE, "shutdown")
     await running
 
 
@@ -67,9 +72,11 @@ async def test_shutdown_aborts_a_startup_in_progress(tmp_path: Path) -> None:
         )
     )
     await until(lambda: never.pid is not None)
-    answer = await request_once(tmp_path / CONTROL_SOCKET_FILE, "shutdown")
+    answer = await request_over_new_connection(
+        tmp_path / CONTROL_SOCKET_FILE, "shutdown"
+    )
     assert answer["stopped"] == await running == ["slow"]
-    assert told == meter.scan_pids("slow") == []
+    assert told == meter.scan_component_pids("slow") == []
     assert not (tmp_path / CONTROL_SOCKET_FILE).exists()
 
 
@@ -83,7 +90,7 @@ def died(code: int | None, lived_s: float = 0.0, failed_starts: int = 0) -> Comp
 
 
 @pytest.mark.slow
-def test_leftover_cleanup_waits_until_killed_processes_have_exited(
+def test_killing_orphaned_processes_waits_until_they_have_exited(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A dying process loses its environment marker before it frees its ports
@@ -93,7 +100,7 @@ def test_leftover_cleanup_waits_until_killed_processes_have_exited(
     large = f"held = b'x' * (512 << 20)\nprint(flush=True)\n{SLEEP}"
     env = {
         **os.environ,
-        COMPONENT_ENV_VAR: ResourceMeter(str(tmp_path)).component_tag("db1"),
+        COMPONENT_TAG_ENV_VAR: ResourceMeter(str(tmp_path)).component_tag("db1"),
     }
     argv = (sys.executable, "-c", large)
     with subprocess.Popen(argv, env=env, stdout=subprocess.PIPE) as left:

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from chandlery.node.app.main import Node, open_node
-from chandlery.node.chain.contracts import VALIDATOR_CONTRACT
+from chandlery.node.chain.contracts import VALIDATOR_CONTRACT_ADDRESS
 from chandlery.node.chain.genesis import GenesisAccount, load_genesis
 from chandlery.node.config import load_config
 from chandlery.node.driver.heads import FinalBlock
@@ -51,7 +51,7 @@ def write_history(directory: Path, count: int, **settings: Any) -> History:
     blocks = {}
     with closing(ChainWriter(directory, [*map(key_of, VALIDATORS)])) as writer:
         for height in range(1, count + 1):
-            blocks[height] = writer.add(_transactions(height))
+            blocks[height] = writer.append_block(_transactions(height))
     assert len(blocks[count].validators) == 1 + (count >= CHANGE_HEIGHT)
     return History(directory, blocks)
 
@@ -61,7 +61,7 @@ def _transactions(height: int) -> list[bytes]:
         propose = keccak256(b"propose(address)")[:4] + bytes(12) + address_of("v2")
         calls = {"v1": propose, "v2": keccak256(b"accept()")[:4]}
         return [
-            Draft(VALIDATOR_CONTRACT, data=data, gas=1_000_000).sign(word)
+            Draft(VALIDATOR_CONTRACT_ADDRESS, data=data, gas=1_000_000).sign(word)
             for word, data in calls.items()
         ]
     if height % 10:
@@ -81,7 +81,7 @@ async def opened(directory: Path, **settings: Any) -> AsyncIterator[Node]:
 
 async def rpc(node: Node, method: str, *params: Any) -> Any:
     """Call a JSON-RPC handler directly. Raises RpcError if the call fails."""
-    return await node.rpc.dispatcher.handlers([method])[method](list(params))
+    return await node.rpc_service.dispatcher.handlers([method])[method](list(params))
 
 
 def logs_filter(height: int, first: str = "earliest") -> dict[str, Any]:

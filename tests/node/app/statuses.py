@@ -3,12 +3,12 @@
 from copy import deepcopy
 from typing import Any
 
-from chandlery.node.chain.changes import SettingsChange
+from chandlery.node.chain.changes import ChainSettingsChange
 from chandlery.node.chain.genesis import ConsensusConfig
 
 MEMBERS = ("0xaa", "0xbb", "0xcc", "0xdd")
 OWN = MEMBERS[0]
-SETTINGS = SettingsChange.from_consensus(ConsensusConfig(), 10).to_json()
+SETTINGS = ChainSettingsChange.from_consensus_config(ConsensusConfig(), 10).to_json()
 LATER = {**SETTINGS, "gas_limit": 60_000_000, "height": 50}
 
 

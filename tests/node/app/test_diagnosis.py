@@ -6,10 +6,10 @@ import pytest
 
 from chandlery.node.app.diagnosis import (
     CHAIN_STALL_FINDING_ID,
-    diagnose,
-    findings,
+    describe_faults,
+    informational_messages,
     min_network_latency_ms,
-    notices,
+    network_and_node_faults,
 )
 from tests.common.wording import mentions
 from tests.node.app.statuses import LATER, MEMBERS, early, follower, standing, well
@@ -182,28 +182,28 @@ FAULTS: dict[str, tuple[dict[str, Any], tuple[str, ...]]] = {
 
 
 @pytest.mark.parametrize("name", FAULTS)
-def test_each_fault_is_reported_with_a_suggested_action(name: str) -> None:
+def test_node_diagnosis_reports_each_fault_with_a_suggested_action(name: str) -> None:
     status, words = FAULTS[name]
-    assert mentions("\n".join(diagnose(status)), *words)
+    assert mentions("\n".join(describe_faults(status)), *words)
 
 
 def test_node_behind_pruned_peers_is_advised_to_restore_a_snapshot() -> None:
     syncing = {"currentBlock": "0x9", "highestBlock": hex(701)}
     status = standing(rows={"0xbb": GONE}, syncing=syncing) | {"needs_snapshot": True}
-    [sentence] = diagnose(status)
+    [sentence] = describe_faults(status)
     assert mentions(sentence, "9 of 701", "pruned block 10", "chandlery restore")
 
 
 def test_diagnosis_lists_the_stalled_chain_before_the_missing_validators() -> None:
-    stall, missing = findings(FAULTS["no quorum"][0])
+    stall, missing = network_and_node_faults(FAULTS["no quorum"][0])
     assert stall.subject == CHAIN_STALL_FINDING_ID
     assert mentions(stall.sentence, "no quorum")
     assert mentions(missing.subject, "0xbb", "0xcc")
 
 
-def test_key_used_on_two_machines_is_diagnosed_as_a_single_fault() -> None:
+def test_validator_key_used_on_two_machines_is_diagnosed_as_a_single_fault() -> None:
     status, _ = FAULTS["a key on two machines, seen by one whose links are cut"]
-    assert len(diagnose(status)) == 1
+    assert len(describe_faults(status)) == 1
 
 
 @pytest.mark.parametrize(
@@ -222,8 +222,8 @@ def test_key_used_on_two_machines_is_diagnosed_as_a_single_fault() -> None:
     ],
     ids=lambda status: status["role"],
 )
-def test_a_healthy_node_has_no_fault(status: dict[str, Any]) -> None:
-    assert diagnose(status) == []
+def test_diagnosis_of_a_healthy_node_reports_no_faults(status: dict[str, Any]) -> None:
+    assert describe_faults(status) == []
 
 
 def test_clock_skew_between_two_nodes_suggests_checking_both() -> None:
@@ -231,7 +231,7 @@ def test_clock_skew_between_two_nodes_suggests_checking_both() -> None:
         rows={"0xbb": {"clock_ahead_s": 20.0}, "0xaa": {"clock_ahead_s": 0.0}}
     )
     status["validators"], status["quorum"] = status["validators"][:2], 2
-    [sentence] = diagnose(status)
+    [sentence] = describe_faults(status)
     assert mentions(sentence, "0xbb", "20 s ahead", "this machine", "both")
 
 
@@ -269,12 +269,12 @@ def test_informational_node_status_is_reported_as_a_notice_and_not_as_a_fault(
     name: str,
 ) -> None:
     status, words = REMARKS[name]
-    assert diagnose(status) == []
-    assert mentions("\n".join(notices(status)), *words)
+    assert describe_faults(status) == []
+    assert mentions("\n".join(informational_messages(status)), *words)
 
 
 def test_diagnosis_of_a_healthy_validator_has_no_notices() -> None:
-    assert notices(well()) == []
+    assert informational_messages(well()) == []
 
 
 def test_missing_validator_is_diagnosed_from_an_older_status_format() -> None:
@@ -287,21 +287,21 @@ def test_missing_validator_is_diagnosed_from_an_older_status_format() -> None:
             for a in ("0xaa", "0xbb", "0xcc", "0xdd")
         ],
     }
-    [sentence] = diagnose(status)
+    [sentence] = describe_faults(status)
     assert mentions(sentence, "1 of 4", "0xdd", "one more loss")
-    assert notices(status) == []
+    assert informational_messages(status) == []
 
 
 def test_node_before_genesis_time_is_healthy_and_reports_start_time() -> None:
-    assert diagnose(early()) == []
-    [remark] = notices(early())
+    assert describe_faults(early()) == []
+    [remark] = informational_messages(early())
     assert mentions(remark, "59 min", "2027-01-31 18:00:00 UTC")
 
 
 def test_absent_validator_before_genesis_time_is_a_notice_and_not_a_fault() -> None:
     status = early(rows={"0xbb": {"signs": False, "connected": False}})
-    assert diagnose(status) == []
-    assert mentions(notices(status)[1], "1 of 4", "yet", "0xbb")
+    assert describe_faults(status) == []
+    assert mentions(informational_messages(status)[1], "1 of 4", "yet", "0xbb")
 
 
 def spread(trip_ms: dict[str, int], **told: dict[str, int]) -> dict[str, Any]:
@@ -321,18 +321,18 @@ def test_minimum_network_latency_is_computed_from_peer_round_trip_times() -> Non
         cc={"0xdd": 100},
     )
     assert min_network_latency_ms(same) == (150 + 3 * 200) / 4
-    assert mentions(" ".join(notices(same)), "188 ms")
+    assert mentions(" ".join(informational_messages(same)), "188 ms")
 
 
 def test_distant_validator_raises_latency_only_for_blocks_it_proposes() -> None:
     near = {"0xbb": 2, "0xcc": 2, "0xdd": 300}
     apart = spread(near, bb={"0xcc": 2, "0xdd": 300}, cc={"0xdd": 300})
     assert min_network_latency_ms(apart) == (3 + 4 + 4 + 302) / 4
-    assert mentions(" ".join(notices(apart)), "0xaa and 0xdd")
+    assert mentions(" ".join(informational_messages(apart)), "0xaa and 0xdd")
 
 
 def test_minimum_latency_is_unknown_if_round_trip_times_are_missing() -> None:
     half_told = spread({"0xbb": 100, "0xcc": 100, "0xdd": 100})
     assert min_network_latency_ms(half_told) is None
-    assert mentions(" ".join(notices(half_told)), "100 ms")
-    assert not diagnose(half_told)
+    assert mentions(" ".join(informational_messages(half_told)), "100 ms")
+    assert not describe_faults(half_told)

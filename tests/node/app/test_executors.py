@@ -265,7 +265,7 @@ def test_state_outside_retention_window_is_reported_as_pruned(
 
 
 @pytest.mark.slow
-def test_cross_verification_halts_node_when_executors_disagree(
+def test_node_halts_if_its_two_evm_implementations_disagree_on_a_block(
     node_with: Make,
 ) -> None:
     node = node_with()

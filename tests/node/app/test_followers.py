@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.common.ports import free_ports
+from chandlery.common.ports import find_free_ports
 from chandlery.node.app.chain import NodeChain
 from chandlery.node.chain.genesis import ConsensusConfig, Genesis, make_genesis
 from chandlery.node.chain.validators import Secp256k1Verifier
@@ -18,11 +18,11 @@ from chandlery.node.config import P2pConfig
 from chandlery.node.driver.context import DriverPorts, DriverSettings
 from chandlery.node.driver.driver import Driver
 from chandlery.node.driver.ports import WorkerThreads
-from chandlery.node.gossip.gossip import Gossip
+from chandlery.node.gossip.gossip import TransactionGossip
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.simulation.machine.ledger import (
     ExecutionCache,
-    Ledger,
+    LedgerExecutor,
     PersistedLedgerStates,
 )
 from chandlery.node.storage.memory import MemoryBlockStore, MemorySafetyLog
@@ -62,7 +62,7 @@ class Node:
             WorkerThreads(inline, inline, inline, inline),  # type: ignore[arg-type]
             MemoryBlockStore(identity),
             MemorySafetyLog(binding),
-            Ledger(genesis, PersistedLedgerStates(), ExecutionCache()),
+            LedgerExecutor(genesis, PersistedLedgerStates(), ExecutionCache()),
             self.mesh,
             key,
             Secp256k1Verifier(),
@@ -71,9 +71,11 @@ class Node:
         pool = TxPool()
         self.url = f"http://{HOST}:{port}/public"
         settings = DriverSettings(
-            endpoint=f"{HOST}:{port}", public_url=self.url, sync_grace_ms=50
+            advertised_endpoint=f"{HOST}:{port}",
+            public_url=self.url,
+            sync_start_delay_ms=50,
         )
-        self.driver = Driver(genesis, ports, pool, Gossip(pool), settings)
+        self.driver = Driver(genesis, ports, pool, TransactionGossip(pool), settings)
 
     @property
     def height(self) -> int:
@@ -81,12 +83,12 @@ class Node:
 
     async def start(self) -> None:
         await self.driver.start()
-        await self.mesh.start(self.driver.inbox)
+        await self.mesh.start(self.driver.peer_dispatcher)
         self.running = asyncio.ensure_future(self.driver.run())
 
     async def reach(self, height: int) -> None:
         """Wait until the node has the block at this height."""
-        heads = news_of(self.driver.heads)
+        heads = news_of(self.driver.new_head_topic)
         while self.height < height:
             await heads.get()
 
@@ -123,7 +125,7 @@ class Crowd:
 
     async def found(self) -> None:
         """Start the validators."""
-        ports = free_ports(len(self.keys), HOST)
+        ports = find_free_ports(len(self.keys), HOST)
         pairs = list(zip(self.keys, ports, strict=True))
         lines = [f"0x{key.address.hex()}@{HOST}:{port}" for key, port in pairs]
         self.validators = [self._node(key, port, lines) for key, port in pairs]
@@ -134,7 +136,7 @@ class Crowd:
         """Start `count` followers, each of which knows two validators."""
         lines = [node.line for node in self.validators] * 2
         made = []
-        for port in free_ports(count, HOST):
+        for port in find_free_ports(count, HOST):
             number = len(self.followers) + 1
             key = PrivateKey(bytes([6]) * 28 + number.to_bytes(4, "big"))
             at = number % len(self.validators)
@@ -186,7 +188,9 @@ async def assert_all_follow(made: Crowd, count: int) -> None:
 
 
 @pytest.mark.timeout(120)
-async def test_six_followers_sync_although_the_validator_accepts_only_two() -> None:
+async def test_six_full_nodes_sync_although_only_two_may_connect_to_the_validator() -> (
+    None
+):
     async with crowd(validators=1, places=2) as made:
         await assert_all_follow(made, 6)
         (validator,), last = made.validators, made.followers[-1]
@@ -200,6 +204,8 @@ async def test_six_followers_sync_although_the_validator_accepts_only_two() -> N
 
 @pytest.mark.long
 @pytest.mark.timeout(1_800)
-async def test_eighty_followers_sync_when_each_validator_accepts_only_sixteen() -> None:
+async def test_80_full_nodes_sync_although_only_16_may_connect_to_each_validator() -> (
+    None
+):
     async with crowd(validators=4, places=16) as made:
         await assert_all_follow(made, 80)

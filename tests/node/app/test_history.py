@@ -77,9 +77,9 @@ async def test_old_blocks_and_states_are_never_read_on_the_event_loop(
         monkeypatch.setattr(owner, name, watched)
 
     async with opened(folder) as node:
-        watch(node.driver.executor, "view")
+        watch(node.consensus_driver.executor, "view")
         for name in ("at", "header_at", "receipts"):
-            watch(node.driver.store, name)
+            watch(node.consensus_driver.store, name)
         assert (
             int(await rpc(node, "eth_getStorageAt", CONTRACT, "0x0", "0xf"), 16) == 10
         )
@@ -99,7 +99,7 @@ async def test_old_blocks_and_states_are_never_read_on_the_event_loop(
 
 async def test_indexed_log_query_is_exempt_from_block_range_limit(folder):
     async with opened(folder, **{"rpc.max_log_blocks": 3}) as node:
-        await until(lambda: node.chain._log_index.height == HEIGHT)
+        await until(lambda: node.chain._log_index.indexed_height == HEIGHT)
         [found] = await rpc(node, "eth_getLogs", logs_filter(20))
         assert found["blockNumber"] == hex(20)
         for wide in ({"address": CONTRACT}, {}):
@@ -121,10 +121,11 @@ async def test_stuck_history_scans_do_not_block_a_balance_request(folder, monkey
     release = threading.Event()
     async with opened(folder) as node:
         stuck = [
-            node.chain.run_scan(release.wait) for _ in range(node_chain.SCAN_THREADS)
+            node.chain.run_scan(release.wait)
+            for _ in range(node_chain.HISTORY_SCAN_THREADS)
         ]
         try:
-            monkeypatch.setattr(node_chain, "MAX_SCAN_WAIT_S", -1)
+            monkeypatch.setattr(node_chain, "MAX_HISTORY_SCAN_QUEUE_WAIT_S", -1)
             queued = node.chain.run_scan(lambda: None)
             assert await rpc(node, "eth_getBalance", CONTRACT, "0x5") == "0x0"
         finally:
@@ -149,8 +150,10 @@ def assert_pruned(folder: Path) -> None:
 
 async def prune(folder: Path, **settings: object) -> None:
     async with opened(folder, **settings) as node:
-        await until(lambda: node.driver.store.deleted_below_height == OLDEST)
-        await until(lambda: node.chain._log_index.height == HEIGHT)
+        await until(
+            lambda: node.consensus_driver.store.blocks_deleted_below_height == OLDEST
+        )
+        await until(lambda: node.chain._log_index.indexed_height == HEIGHT)
 
 
 def certified(fields: dict) -> CertifiedHeader:
@@ -162,7 +165,7 @@ def certified(fields: dict) -> CertifiedHeader:
 
 async def test_pruned_node_still_serves_a_verifiable_receipt_proof(folder, history):
     async with opened(folder) as node:
-        await until(lambda: node.chain._log_index.height == HEIGHT)
+        await until(lambda: node.chain._log_index.indexed_height == HEIGHT)
     await prune(folder, **PRUNING)
     assert_pruned(folder)
     async with opened(folder, **PRUNING) as node:
@@ -178,7 +181,7 @@ async def test_pruned_node_still_serves_a_verifiable_receipt_proof(folder, histo
             assert refused.value.code == 4444
         assert len(await rpc(node, "eth_getLogs", logs_filter(500))) == 1
         assert await rpc(node, "eth_getBlockByNumber", "0x0", False)
-        assert node.driver.store.blocks(1, 10, 10**6) == []
+        assert node.consensus_driver.store.blocks(1, 10, 10**6) == []
         proof = await rpc(node, "qbft_getReceiptProof", transaction_of(history, 500))
     changes = [
         ValidatorSetChange(
@@ -195,8 +198,8 @@ async def test_gateway_verifies_the_head_of_a_node_that_pruned_old_blocks(
     monkeypatch.setattr("chandlery.node.gateway.nodes.REQUEST_TIMEOUT_MS", 60_000)
     await prune(folder, **PRUNING)
     async with opened(folder, **PRUNING) as node:
-        node.driver.store.add_preimages([b"\x07"])
-        urls = [f"http://127.0.0.1:{node.rpc.port}"]
+        node.consensus_driver.store.add_preimages([b"\x07"])
+        urls = [f"http://127.0.0.1:{node.rpc_service.port}"]
         gateway = await Gateway.open(load_genesis(folder), urls, RpcConfig(port=0))
         try:
             assert await rpc(gateway, "eth_blockNumber") == hex(HEIGHT)
@@ -221,10 +224,10 @@ async def test_interrupted_pruning_is_finished_by_the_next_start(
         patch.setattr(SqliteBlockStore, step, fail)
         async with opened(folder, **PRUNING) as node:
             with pytest.raises(StorageFailed, match="the disk is gone"):
-                await node.driver.run()
+                await node.consensus_driver.run()
     async with opened(folder, **{"storage.archive": False}) as node:
-        store = node.driver.store
-        await until(lambda: store.deleted_below_height == store.oldest > 1)
+        store = node.consensus_driver.store
+        await until(lambda: store.blocks_deleted_below_height == store.oldest > 1)
     await prune(folder, **PRUNING)
     assert_pruned(folder)
 

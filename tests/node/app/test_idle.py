@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from chandlery.node.app import chain as chain_module
-from chandlery.node.app.chain import BLOCK_OVERHEAD_BYTES, NodeChain, RecentBlocks
+from chandlery.node.app.chain import BLOCK_OVERHEAD_BYTES, BlockCache, NodeChain
 from chandlery.node.chain.genesis import ConsensusConfig
 from chandlery.node.chain.validators import Secp256k1Verifier, SigningDomain
 from chandlery.node.config import RpcConfig
@@ -21,9 +21,12 @@ from chandlery.node.driver.context import DriverPorts
 from chandlery.node.driver.driver import Driver
 from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.driver.ports import WorkerThreads
-from chandlery.node.gossip.gossip import Gossip
+from chandlery.node.gossip.gossip import TransactionGossip
 from chandlery.node.rpc.service import RpcService
-from chandlery.node.simulation.machine.ledger import Ledger, PersistedLedgerStates
+from chandlery.node.simulation.machine.ledger import (
+    LedgerExecutor,
+    PersistedLedgerStates,
+)
 from chandlery.node.simulation.machine.virtual_time import NodeClock, VirtualLoop
 from chandlery.node.storage.memory import MemoryBlockStore, MemorySafetyLog
 from chandlery.node.storage.safety_log import SafetyLogOwner
@@ -65,12 +68,12 @@ async def growth(loop: VirtualLoop) -> float:
         WorkerThreads(work, work, work, work),
         Disk(),
         log,
-        Ledger(genesis, PersistedLedgerStates()),
+        LedgerExecutor(genesis, PersistedLedgerStates()),
         Mesh(key.address, Hub(SigningDomain(CHAIN_ID, genesis.digest))),
         key,
         Secp256k1Verifier(),
     )
-    driver = Driver(genesis, ports, pool, Gossip(pool))
+    driver = Driver(genesis, ports, pool, TransactionGossip(pool))
     await driver.start()
     chain = NodeChain(genesis, driver, key.address, clock)
     rpc = RpcService(chain, RpcConfig())
@@ -79,7 +82,7 @@ async def growth(loop: VirtualLoop) -> float:
     async def held_after(blocks: int) -> int:
         await asyncio.sleep(blocks * PERIOD_S)
         gc.collect()
-        return tracemalloc.get_traced_memory()[0] - sys.getsizeof(log.data)
+        return tracemalloc.get_traced_memory()[0] - sys.getsizeof(log.log_bytes)
 
     tracemalloc.start()
     try:
@@ -101,7 +104,7 @@ def test_empty_blocks_do_not_grow_node_memory(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     few = 10 * BLOCK_OVERHEAD_BYTES
-    monkeypatch.setattr(chain_module, "RecentBlocks", lambda *_: RecentBlocks(few))
+    monkeypatch.setattr(chain_module, "BlockCache", lambda *_: BlockCache(few))
     loop = VirtualLoop()
     try:
         assert loop.run_until_complete(growth(loop)) < MOST_BYTES_A_BLOCK

@@ -92,7 +92,9 @@ async def test_a_restore_can_be_repeated_after_a_kill_at_any_step(
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="changing the user needs root")
-def test_state_owned_by_another_user_is_not_treated_as_damaged(backup: Path) -> None:
+def test_restore_fails_without_replacing_state_files_owned_by_another_user(
+    backup: Path,
+) -> None:
     with TemporaryDirectory() as name:
         folder = Path(name)
         directory = write_history(folder / "node", 20).directory

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from chandlery.node.app.journals import (
+    COMPACTION_THRESHOLD_BYTES,
     KNOWN_NODES_FILE,
-    MAX_OBSOLETE_BYTES,
     FilePoolJournal,
     KnownNodesFile,
 )
@@ -56,7 +56,9 @@ def test_journal_loads_transactions_in_accepted_order(tmp_path: Path) -> None:
     assert FilePoolJournal(path).load() == RAWS[:4]
 
 
-def test_removed_transactions_are_not_reloaded(tmp_path: Path) -> None:
+def test_transactions_removed_from_the_pool_journal_are_not_reloaded(
+    tmp_path: Path,
+) -> None:
     path = tmp_path / "journal"
     journal = written(path, *RAWS)
     journal.remove([keccak256(RAWS[1]), keccak256(b"of another node's clients")])
@@ -103,7 +105,7 @@ def test_journal_is_compacted_as_transactions_are_removed(tmp_path: Path) -> Non
         journal.add(named(raw))
         journal.write()
         journal.remove([keccak256(raw)])
-        assert path.stat().st_size < MAX_OBSOLETE_BYTES + 300_000
+        assert path.stat().st_size < COMPACTION_THRESHOLD_BYTES + 300_000
     journal.close()
     assert FilePoolJournal(path).load() == [RAWS[0]]
 
@@ -125,7 +127,11 @@ DOMAIN = SigningDomain(7_001, ZERO_HASH)
 VERIFIER = Secp256k1Verifier()
 RECORDS = [
     sign_record(
-        PrivateKey(bytes([n]) * 32), DOMAIN, RecordKind.PEERS, n, f"10.0.0.{n}:1"
+        PrivateKey(bytes([n]) * 32),
+        DOMAIN,
+        RecordKind.PEER_ENDPOINTS,
+        n,
+        f"10.0.0.{n}:1",
     )
     for n in range(1, 4)
 ]
@@ -140,7 +146,9 @@ def test_known_node_records_round_trip_through_file(tmp_path: Path) -> None:
     assert KnownNodesFile(tmp_path).load(DOMAIN, VERIFIER) == RECORDS[1:]
 
 
-def test_damaged_or_other_chain_node_records_are_skipped(tmp_path: Path) -> None:
+def test_saved_peer_records_are_skipped_if_corrupt_or_from_another_chain(
+    tmp_path: Path,
+) -> None:
     KnownNodesFile(tmp_path).save(RECORDS)
     path = tmp_path / KNOWN_NODES_FILE
     first, second, third = path.read_text().splitlines()

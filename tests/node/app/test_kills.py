@@ -46,10 +46,12 @@ def restore(folder: Path, begin) -> None:
 
 async def maintain(folder: Path, begin, settings: dict) -> None:
     """Index the logs and prune the blocks, in small steps."""
-    log_index.BLOCKS_PER_BATCH = maintenance.PRUNE_STEP_BLOCKS = 10
+    log_index.MAX_BLOCKS_PER_INDEX_BATCH = maintenance.MAX_BLOCKS_PER_PRUNE_STEP = 10
     config, genesis = load_config(folder, settings), load_genesis(folder)
     with ExitStack() as stack:
-        *_, work = main._open_driver_dependencies(stack, config, genesis, key_of("v1"))
+        *_, work = main._open_stores_executor_and_mesh(
+            stack, config, genesis, key_of("v1")
+        )
         if not work.retained_block_count:
             begin()
         while work.log_index.index_next_batch():
@@ -94,8 +96,10 @@ async def intact_height(node_folder: Path, first: int, settings: dict) -> int:
     """Check the logs, receipts and states from height `first` on. Return the head's."""
     async with opened(node_folder, **settings) as node:
         height = node.chain.head.number
-        await until(lambda: node.chain._log_index.height == height)
-        await until(lambda: node.driver.store.deleted_below_height == first)
+        await until(lambda: node.chain._log_index.indexed_height == height)
+        await until(
+            lambda: node.consensus_driver.store.blocks_deleted_below_height == first
+        )
         wanted = {"address": CONTRACT, "fromBlock": hex(first)}
         logs = await rpc(node, "eth_getLogs", wanted)
         numbers = [int(log["blockNumber"], 16) for log in logs]

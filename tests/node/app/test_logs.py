@@ -5,10 +5,10 @@ import json
 import logging
 
 from chandlery.node.app.logs import (
-    REPEAT_INTERVAL_S,
+    REPEATED_MESSAGE_INTERVAL_S,
     REPEATS_BEFORE_THROTTLING,
     JsonFormatter,
-    RepeatFilter,
+    RepeatedMessageFilter,
 )
 from tests.common.wording import figures_in
 
@@ -19,7 +19,7 @@ class Log:
     def __init__(self) -> None:
         self._out = io.StringIO()
         self._handler = logging.StreamHandler(self._out)
-        self._handler.addFilter(RepeatFilter())
+        self._handler.addFilter(RepeatedMessageFilter())
         self._handler.setFormatter(JsonFormatter())
 
     def say(self, at_s: float, message: str, *args: object, **extra: object) -> None:
@@ -60,8 +60,8 @@ def test_log_throttling_resets_after_a_quiet_minute() -> None:
     for number in range(2 * REPEATS_BEFORE_THROTTLING):
         log.say(1_000, "lost %d", number)
     assert len(log.messages) == REPEATS_BEFORE_THROTTLING
-    log.say(1_000 + REPEAT_INTERVAL_S, "lost %d", 99)
+    log.say(1_000 + REPEATED_MESSAGE_INTERVAL_S, "lost %d", 99)
     assert log.messages[-1].startswith("lost 99")
     assert figures_in(log.messages[-1]) == [99, 10]
-    log.say(1_000 + REPEAT_INTERVAL_S, "lost %d", 100)
+    log.say(1_000 + REPEATED_MESSAGE_INTERVAL_S, "lost %d", 100)
     assert log.messages[-1] == "lost 100"

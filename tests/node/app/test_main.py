@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from chandlery.node.app.main import (
-    _open_driver_dependencies,
+    _open_stores_executor_and_mesh,
     _unused_cores_warning,
     open_executor_state,
 )
@@ -62,14 +62,14 @@ async def test_p2p_layer_is_subscribed_to_rejected_transactions_and_settings_cha
     plan = NetworkPlan(validators=1, rpc_port=0, p2p_port=0, accounts=1)
     folder = create_network(tmp_path / "net", plan)[0].directory
     async with AsyncExitStack() as stack:
-        ports, mesh, _ = _open_driver_dependencies(
+        ports, mesh, _ = _open_stores_executor_and_mesh(
             stack, load_config(folder), load_genesis(folder), load_node_key(folder)
         )
         assert ports.on_rejected_transactions == mesh.on_rejected_transactions
         assert ports.on_consensus_settings_changed == mesh.slots.apply_settings
 
 
-def test_node_warns_if_a_copied_thread_limit_leaves_cpu_cores_unused(
+def test_copied_node_warns_if_its_thread_setting_leaves_cpu_cores_unused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(os, "cpu_count", lambda: 8)

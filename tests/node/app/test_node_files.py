@@ -8,8 +8,8 @@ import pytest
 
 from chandlery.common.ethereum import rlp
 from chandlery.node.config import load_config
-from chandlery.node.networks.founding import read_own_founder_entry
-from chandlery.node.networks.node_files import unpack_files
+from chandlery.node.networks.founding import read_address_and_endpoint
+from chandlery.node.networks.node_files import unpack_node_files
 from chandlery.node.storage.directory import has_lost_safety_log_marker
 from chandlery.node.storage.snapshot_file import (
     SnapshotReader,
@@ -69,7 +69,7 @@ def test_backup_made_without_keys_does_not_contain_the_rpc_token(
 ):
     packed = read_manifest(backup).packed_node_files
     assert TOKEN.encode() not in packed
-    assert set(unpack_files(packed).contents_by_path) == {
+    assert set(unpack_node_files(packed).contents_by_path) == {
         "node.toml",
         "genesis.json",
         *FILES[:3],
@@ -111,7 +111,9 @@ def test_tampered_files_in_a_backup_are_not_installed(node, backup, name, code):
         _, signature = rlp.decode(reader.manifest.packed_node_files)
         files = rlp.encode([rlp.encode([[name.encode(), b"altered"]]), signature])
         write_snapshot(
-            backup, replace(reader.manifest, packed_node_files=files), reader.parts()
+            backup,
+            replace(reader.manifest, packed_node_files=files),
+            reader.read_chunks(),
         )
     assert run("restore", node, backup) == code
     assert not (node / name).exists()
@@ -140,7 +142,7 @@ def test_new_node_may_sign_immediately_only_if_its_key_was_not_copied(
     agree = (
         "genesis",
         "agree",
-        read_own_founder_entry(new).peer_line,
+        read_address_and_endpoint(new).peer_line,
         "--time",
         1_700_000_000,
         "--node",

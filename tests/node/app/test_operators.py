@@ -16,7 +16,7 @@ from chandlery.node.chain.genesis import load_genesis
 from chandlery.node.config import load_config
 from chandlery.node.networks.layout import NetworkPlan, create_network
 from chandlery.node.primitives.keccak import keccak256
-from chandlery.node.rpc.access import public_methods
+from chandlery.node.rpc.access import select_public_rpc_methods
 from chandlery.node.rpc.errors import RpcError
 from chandlery.node.storage.keystore import load_node_key
 from tests.node.driver.cluster import CHAIN_ID, CUSTOMERS, DEADLINE_S, FAST
@@ -35,21 +35,21 @@ async def first_node(path: Path, validators: int) -> AsyncIterator[Node]:
     folder = create_network(path / "net", plan)[0].directory
     parts = load_config(folder), load_genesis(folder), load_node_key(folder)
     async with open_node(*parts) as node:
-        task = asyncio.create_task(node.driver.run())
+        task = asyncio.create_task(node.consensus_driver.run())
         try:
             yield node
         finally:
-            node.driver.stop()
+            node.consensus_driver.stop()
             await asyncio.wait_for(task, DEADLINE_S)
 
 
 async def ask(node: Node, method: str, *params: Any) -> Any:
     given = [f"0x{p.hex()}" if isinstance(p, bytes) else p for p in params]
-    return await node.rpc.dispatcher.handlers([method])[method](given)
+    return await node.rpc_service.dispatcher.handlers([method])[method](given)
 
 
 async def get(node: Node, path: str) -> tuple[int, str]:
-    url = f"http://127.0.0.1:{node.admin.port}{path}"
+    url = f"http://127.0.0.1:{node.admin_server.port}{path}"
     async with aiohttp.ClientSession() as session, session.get(url) as answer:
         return answer.status, await answer.text()
 
@@ -57,7 +57,7 @@ async def get(node: Node, path: str) -> tuple[int, str]:
 async def test_node_rejects_a_transaction_for_high_gas_use_but_not_a_high_gas_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(gas_cap, "gas_cap", lambda *_: 100_000)
+    monkeypatch.setattr(gas_cap, "per_transaction_gas_cap", lambda *_: 100_000)
     async with first_node(tmp_path, 1) as node:
         heavy = signed(CUSTOMERS[0], 0, to=b"", data=ENDLESS, gas=FAST.gas_limit)
         with pytest.raises(RpcError, match="more than 100000 gas"):
@@ -68,9 +68,11 @@ async def test_node_rejects_a_transaction_for_high_gas_use_but_not_a_high_gas_li
 
 
 def test_gas_cap_grows_with_the_round_timeout_and_is_lower_with_py_evm() -> None:
-    assert gas_cap.gas_cap("native", 500) == 60_000_000
-    assert gas_cap.gas_cap("native", 2_000) == 240_000_000
-    assert gas_cap.gas_cap("native, verified with pyevm", 500) == 8_000_000
+    assert gas_cap.per_transaction_gas_cap("native", 500) == 60_000_000
+    assert gas_cap.per_transaction_gas_cap("native", 2_000) == 240_000_000
+    assert (
+        gas_cap.per_transaction_gas_cap("native, verified with pyevm", 500) == 8_000_000
+    )
 
 
 async def test_transaction_status_shows_whether_it_was_dropped_or_included(
@@ -106,7 +108,9 @@ async def test_public_port_offers_transaction_status_but_no_admin_methods(
 ) -> None:
     async with first_node(tmp_path, 1) as node:
         private = {"admin_peers", "admin_nodeInfo", "qbft_getSignerMetrics"}
-        assert private <= node.rpc.dispatcher.methods
-        public = set(public_methods(node.rpc.dispatcher.methods))
+        assert private <= node.rpc_service.dispatcher.method_names
+        public = set(
+            select_public_rpc_methods(node.rpc_service.dispatcher.method_names)
+        )
         assert "chandlery_getTransactionStatus" in public
         assert not private & public

@@ -6,14 +6,14 @@ import socket
 import pytest
 
 from chandlery.node.app import reachability as own_addresses
-from chandlery.node.app.diagnosis import diagnose
+from chandlery.node.app.diagnosis import describe_faults
 from chandlery.node.app.reachability import (
     ListenAddressMissing,
     is_local_address,
-    is_reachable,
+    is_node_endpoint_reachable,
     make_public_endpoint_finder,
-    unreachable_reason,
     wait_for_listen_addresses,
+    why_peers_cannot_dial_node,
 )
 from chandlery.node.config import AUTO_DETECT_P2P_ADDRESS, P2pConfig
 from tests.common.wording import mentions
@@ -29,7 +29,7 @@ def status(endpoint: str, *peers: dict[str, object]) -> dict[str, object]:
 
 
 def test_validator_without_announced_address_is_advised_to_set_one() -> None:
-    (said,) = diagnose(status("", FAR))
+    (said,) = describe_faults(status("", FAR))
     assert mentions(said, "chain can stop")
     assert "chandlery join --address HOST:PORT" in said
 
@@ -40,8 +40,8 @@ def test_validator_without_announced_address_is_advised_to_set_one() -> None:
 def test_node_with_local_or_announced_address_is_not_reported_unreachable(
     fine: dict[str, object],
 ) -> None:
-    assert unreachable_reason(fine) == ""
-    assert diagnose(fine) == []
+    assert why_peers_cannot_dial_node(fine) == ""
+    assert describe_faults(fine) == []
 
 
 def test_node_with_closed_p2p_port_counts_as_reachable_only_with_inbound_peers() -> (
@@ -49,10 +49,10 @@ def test_node_with_closed_p2p_port_counts_as_reachable_only_with_inbound_peers()
 ):
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
-        assert is_reachable(status(f"127.0.0.1:{port}", FAR))
-    assert not is_reachable(status(f"127.0.0.1:{port}", FAR))
+        assert is_node_endpoint_reachable(status(f"127.0.0.1:{port}", FAR))
+    assert not is_node_endpoint_reachable(status(f"127.0.0.1:{port}", FAR))
     came = {"endpoint": "198.51.100.7", "inbound": True}
-    assert is_reachable(status(f"127.0.0.1:{port}", FAR, came))
+    assert is_node_endpoint_reachable(status(f"127.0.0.1:{port}", FAR, came))
 
 
 def test_node_announces_ip_seen_by_peers_only_if_this_host_owns_that_ip(

@@ -10,7 +10,7 @@ import aiohttp
 import pytest
 
 from chandlery.node.app.main import Node, open_node
-from chandlery.node.chain.contracts import VALIDATOR_CONTRACT
+from chandlery.node.chain.contracts import VALIDATOR_CONTRACT_ADDRESS
 from chandlery.node.chain.genesis import load_genesis
 from chandlery.node.config import load_config
 from chandlery.node.networks.layout import NetworkPlan, create_network
@@ -22,7 +22,7 @@ from tests.common.wording import mentions
 pytest.importorskip("chandlery_native")
 
 READ = {
-    "to": f"0x{VALIDATOR_CONTRACT.hex()}",
+    "to": f"0x{VALIDATOR_CONTRACT_ADDRESS.hex()}",
     "data": f"0x{keccak256(b'get_validators()')[:4].hex()}",
 }
 
@@ -42,7 +42,7 @@ async def node(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[
 
 async def call(node: Node, *params: Any) -> dict[str, Any]:
     asked = {"jsonrpc": "2.0", "id": 1, "method": "eth_call", "params": params}
-    url = f"http://127.0.0.1:{node.rpc.port}"
+    url = f"http://127.0.0.1:{node.rpc_service.port}"
     async with (
         aiohttp.ClientSession() as session,
         session.post(url, json=asked) as told,
@@ -68,7 +68,7 @@ async def test_cheap_call_at_head_runs_without_a_worker_thread(
     node: Node, beside: list[object]
 ) -> None:
     answer = await call(node, READ, "latest")
-    assert node.driver.head.validators.addresses[0].hex() in answer["result"]
+    assert node.consensus_driver.head.validators.addresses[0].hex() in answer["result"]
     assert await call(node, {"to": READ["to"], "input": READ["data"]}) == answer
     assert not beside
 
@@ -86,13 +86,13 @@ async def test_cheap_call_at_head_runs_without_a_worker_thread(
 async def test_large_call_arguments_are_parsed_on_a_worker_thread(
     node: Node, params: tuple, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    threads, parse = [], call_arguments.parse_overrides
+    threads, parse = [], call_arguments.parse_state_overrides
 
     def noted(raw: Any) -> Any:
         threads.append(threading.current_thread())
         return parse(raw)
 
-    monkeypatch.setattr(call_arguments, "parse_overrides", noted)
+    monkeypatch.setattr(call_arguments, "parse_state_overrides", noted)
     assert "result" in await call(node, *params)
     assert len(threads) == 1
     assert threads[0] is not threading.current_thread()

@@ -9,7 +9,7 @@ from chandlery.node.app.chain import (
     BLOCK_OVERHEAD_BYTES,
     MAX_RECENT_BLOCKS,
     TX_OR_RECEIPT_OVERHEAD_BYTES,
-    RecentBlocks,
+    BlockCache,
 )
 from chandlery.node.chain.block import Block
 from chandlery.node.driver.heads import BlockAndReceipts
@@ -25,7 +25,7 @@ def head(number: int, size: int) -> BlockAndReceipts:
 
 
 def test_cache_returns_stored_blocks_and_none_for_others() -> None:
-    recent = RecentBlocks()
+    recent = BlockCache()
     first = head(1, SMALL)
     recent.put(first)
     assert recent.get(1) == first
@@ -33,7 +33,7 @@ def test_cache_returns_stored_blocks_and_none_for_others() -> None:
 
 
 def test_oldest_block_is_evicted_at_the_byte_limit() -> None:
-    recent = RecentBlocks(ROOM_FOR_TWO)
+    recent = BlockCache(ROOM_FOR_TWO)
     for number in range(1, 4):
         recent.put(head(number, SMALL))
     assert [recent.get(number) is not None for number in range(1, 4)] == [
@@ -43,8 +43,8 @@ def test_oldest_block_is_evicted_at_the_byte_limit() -> None:
     ]
 
 
-def test_oversized_block_evicts_all_other_blocks() -> None:
-    recent = RecentBlocks(ROOM_FOR_TWO)
+def test_block_larger_than_the_cache_limit_evicts_all_other_blocks() -> None:
+    recent = BlockCache(ROOM_FOR_TWO)
     recent.put(head(1, SMALL))
     recent.put(head(2, ROOM_FOR_TWO))
     assert recent.get(1) is None
@@ -54,15 +54,15 @@ def test_oversized_block_evicts_all_other_blocks() -> None:
 
 
 def test_cache_keeps_a_bounded_number_of_empty_blocks() -> None:
-    recent, empty = RecentBlocks(), head(1, SMALL).block.header
+    recent, empty = BlockCache(), head(1, SMALL).block.header
     for number in range(2 * MAX_RECENT_BLOCKS):
         recent.put(BlockAndReceipts(Block(replace(empty, number=number), ()), ()))
     kept = [number for number in range(2 * MAX_RECENT_BLOCKS) if recent.get(number)]
     assert kept == list(range(MAX_RECENT_BLOCKS, 2 * MAX_RECENT_BLOCKS))
 
 
-def test_putting_a_block_twice_counts_it_once() -> None:
-    recent = RecentBlocks(ROOM_FOR_TWO)
+def test_block_cached_repeatedly_counts_once_toward_the_byte_limit() -> None:
+    recent = BlockCache(ROOM_FOR_TWO)
     for _ in range(5):
         recent.put(head(1, SMALL))
     recent.put(head(2, SMALL))
@@ -81,7 +81,7 @@ def test_cache_size_estimate_matches_measured_memory(transactions: int) -> None:
         BLOCK_OVERHEAD_BYTES
         + 2 * transactions * (TX_OR_RECEIPT_OVERHEAD_BYTES + size + 2)
     ) * blocks
-    recent = RecentBlocks(counted)
+    recent = BlockCache(counted)
     tracemalloc.start()
     before, _ = tracemalloc.get_traced_memory()
     for data in encoded:

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.node.app.restore import staged_snapshot
+from chandlery.node.app.restore import verify_and_stage_snapshot
 from chandlery.node.app.snapshot import take_snapshot
 from chandlery.node.chain.genesis import load_genesis
 from chandlery.node.chain.validators import CommitCertificate, MessageCode
@@ -23,10 +23,10 @@ from chandlery.node.config import load_config
 from chandlery.node.execution.chunks import decode_accounts, encode_accounts
 from chandlery.node.storage import snapshot_file
 from chandlery.node.storage.directory import StateDirectory, has_lost_safety_log_marker
-from chandlery.node.storage.keystore import node_address
+from chandlery.node.storage.keystore import read_node_key_address
 from chandlery.node.storage.snapshot_file import (
+    AccountStateChunk,
     SnapshotReader,
-    StatePart,
     write_snapshot,
 )
 from tests.node.app.history import (
@@ -79,7 +79,7 @@ def contents(directory: Path) -> dict[Path, bytes | None]:
 def stores(directory: Path):
     with closing(StateDirectory.open(directory)) as locked:
         genesis = load_genesis(directory).digest
-        store, safety = locked.open_stores(genesis, node_address(directory))
+        store, safety = locked.open_stores(genesis, read_node_key_address(directory))
     return closing(store), closing(safety)
 
 
@@ -106,7 +106,7 @@ async def test_node_restored_from_a_snapshot_serves_contract_storage_and_receipt
 async def test_snapshot_of_running_node_equals_that_of_stopped_node(folder, snapshot):
     path = folder.with_name("running.snapshot")
     async with opened(folder) as node:
-        url = f"http://127.0.0.1:{node.rpc.port}"
+        url = f"http://127.0.0.1:{node.rpc_service.port}"
         await asyncio.to_thread(take_snapshot, load_config(folder), path, None, url)
         assert run("restore", folder, snapshot) == 3  # The directory is in use.
     assert chain_in(path) == chain_in(snapshot)
@@ -123,8 +123,8 @@ async def test_partial_snapshot_is_verified_across_validator_set_changes(
     assert head_and_signing(joined) == (HEIGHT, True)
     async with opened(joined, **{"rpc.port": 0, "metrics.port": 0}) as node:
         assert node.chain.oldest == HEIGHT - 256
-        assert node.driver.store.block_at(CHANGE_HEIGHT)
-        assert not node.driver.store.block_at(CHANGE_HEIGHT + 1)
+        assert node.consensus_driver.store.block_at(CHANGE_HEIGHT)
+        assert not node.consensus_driver.store.block_at(CHANGE_HEIGHT + 1)
     assert run("snapshot", joined, again) == 0
     assert chain_in(again) == chain_in(short)
 
@@ -132,23 +132,26 @@ async def test_partial_snapshot_is_verified_across_validator_set_changes(
 def chain_in(path: Path) -> list:
     with path.open("rb") as file:
         reader = SnapshotReader(file)
-        return [reader.manifest, *(item for part in reader.parts() for item in part)]
+        return [
+            reader.manifest,
+            *(item for part in reader.read_chunks() for item in part),
+        ]
 
 
 def forged(source: Path, target: Path, cause: str) -> None:
     """Change the content and write the file with a correct checksum."""
     with source.open("rb") as file:
         reader = SnapshotReader(file)
-        manifest, (state, blocks) = reader.manifest, reader.parts()
+        manifest, (state, blocks) = reader.manifest, reader.read_chunks()
     match cause:
         case "another chain":
             manifest = replace(manifest, genesis_hash=bytes(32))
         case "state root":
             first, *others = decode_accounts(state.accounts)
             richer = [first._replace(balance=first.balance + 1), *others]
-            state = StatePart(encode_accounts(richer), state.codes)
+            state = AccountStateChunk(encode_accounts(richer), state.codes)
         case "malformed":
-            state = StatePart(state.accounts, [])
+            state = AccountStateChunk(state.accounts, [])
         case "receipts":
             blocks[9] = blocks[9]._replace(receipts=blocks[19].receipts)
         case "quorum":
@@ -223,7 +226,9 @@ def restore_until_killed(directory: Path, snapshot: Path, renames: int) -> bool:
         os.rename, os.replace = dying(os.rename), dying(os.replace)
         executors = replace(load_config(directory).executor, kind="pyevm")
         genesis = load_genesis(directory)
-        with staged_snapshot(snapshot, directory, genesis, executors) as staged:
+        with verify_and_stage_snapshot(
+            snapshot, directory, genesis, executors
+        ) as staged:
             staged.install(distrust_log=True)
         os._exit(0)
     finally:
@@ -257,7 +262,7 @@ def test_a_snapshot_in_format_1_is_restored(tmp_path, snapshot, monkeypatch):
         patch.setattr(snapshot_file, "MAGIC", b"chandlery snapshot 1\n")
         patch.setattr(snapshot_file, "_encode_frame", without_files)
         reader = SnapshotReader(file)
-        write_snapshot(tmp_path / "old", reader.manifest, reader.parts())
+        write_snapshot(tmp_path / "old", reader.manifest, reader.read_chunks())
     assert run("restore", new_node(tmp_path / "node"), tmp_path / "old") == 0
     assert head_and_signing(tmp_path / "node") == (HEIGHT, False)
 
@@ -268,7 +273,7 @@ def test_restore_dry_run_does_not_migrate_the_directory(folder, snapshot):
     assert (folder / "VERSION").read_text() == "1\n"
 
 
-async def test_blocks_newer_than_the_snapshot_are_kept(folder, tmp_path):
+async def test_restore_keeps_blocks_newer_than_the_snapshot(folder, tmp_path):
     older = tmp_path / "older.snapshot"
     assert run("snapshot", write_history(tmp_path / "old", 40).directory, older) == 0
     assert run("restore", folder, older) == 0
@@ -355,7 +360,7 @@ async def test_restoring_a_partial_snapshot_keeps_the_older_blocks_of_the_node(
     assert heights(tmp_path / "new") == expected
     assert run("restore", old.directory, snapshot) == 0
     async with opened(old.directory) as node:
-        assert node.driver.store.oldest == 1
+        assert node.consensus_driver.store.oldest == 1
 
 
 async def test_restoring_old_snapshot_over_pruned_node_needs_discard_flag(
@@ -381,14 +386,14 @@ def test_a_snapshot_of_a_conflicting_history_is_refused(
     directory = new_node(tmp_path / "node")
     with closing(ChainWriter(directory, [key_of("v1")])) as writer:
         for _ in range(length):
-            writer.add()
+            writer.append_block()
     assert run("restore", directory, early) == 3
     assert "conflicts" in capsys.readouterr().err
     assert head_and_signing(directory) == (length, True)
 
 
 @pytest.mark.parametrize("column", ["header", "certificate", "receipts"])
-def test_a_damaged_block_is_reported_and_later_blocks_are_kept(
+def test_restore_reports_a_corrupt_stored_block_and_keeps_later_blocks(
     folder, early, capsys, column
 ):
     sql(folder, f"UPDATE blocks SET {column} = x'01ff' WHERE height IN (12, 30)")
@@ -408,7 +413,7 @@ async def test_restore_replaces_corrupted_files(folder, snapshot, name, intact):
         assert node.chain.view(node.chain.head.digest).slot(LOGGER, 0) == HEIGHT
 
 
-def test_restored_validator_may_resume_signing_only_with_its_prepared_block(
+def test_restored_validator_cannot_sign_if_the_block_it_prepared_is_lost(
     folder, snapshot
 ):
     commit = prepared_record(HEIGHT + 1, 0)

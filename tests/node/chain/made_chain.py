@@ -17,7 +17,10 @@ from chandlery.node.chain.block import (
     encode_receipt,
 )
 from chandlery.node.chain.genesis import ConsensusConfig, make_genesis
-from chandlery.node.chain.proofs import ORDER_MOVED_SIGNATURE, ORDER_PLACED_SIGNATURE
+from chandlery.node.chain.proofs import (
+    ORDER_PLACED_EVENT_SIGNATURE,
+    ORDER_STATUS_EVENT_SIGNATURE,
+)
 from chandlery.node.chain.validators import (
     CommitCertificate,
     MessageCode,
@@ -28,7 +31,7 @@ from chandlery.node.chain.validators import (
 from chandlery.node.driver.heads import BlockAndReceipts
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.secp256k1 import PrivateKey
-from chandlery.node.primitives.trie import list_root
+from chandlery.node.primitives.trie import ordered_trie_root
 from chandlery.node.primitives.types import Address, Hash32
 
 T = TypeVar("T")
@@ -43,7 +46,7 @@ RECORD = "0x5ed3e1c2057f9051bf0f8b0f8e5c8e2f7994fae09480279ae3eb55f06035fd0c"
 def placed_log(order_id: int, quantity: int = 2) -> Log:
     words = (1, 2, 3, quantity, quantity * 10**16, 1, 1_900_000_000)
     topics = (
-        keccak256(ORDER_PLACED_SIGNATURE.encode()),
+        keccak256(ORDER_PLACED_EVENT_SIGNATURE.encode()),
         Hash32(order_id.to_bytes(32, "big")),
         Hash32(bytes(12) + BUYER),
         Hash32(b"\x77" * 32),
@@ -53,7 +56,7 @@ def placed_log(order_id: int, quantity: int = 2) -> Log:
 
 def moved_log(order_id: int, status: int) -> Log:
     topics = (
-        keccak256(ORDER_MOVED_SIGNATURE.encode()),
+        keccak256(ORDER_STATUS_EVENT_SIGNATURE.encode()),
         Hash32(order_id.to_bytes(32, "big")),
         Hash32(status.to_bytes(32, "big")),
         Hash32(bytes(12) + BUYER),
@@ -96,7 +99,7 @@ class MadeChain:
             parent_hash=parent.digest,
             number=parent.number + 1,
             timestamp=parent.timestamp + 1,
-            receipts_root=list_root(receipts),
+            receipts_root=ordered_trie_root(receipts),
             extra_data=after.digest,
             prev_randao=derive_prev_randao(parent.digest, parent.number + 1),
         )
@@ -117,7 +120,7 @@ class MadeChain:
         """Return a certificate for the header, signed by a quorum."""
         domain = SigningDomain(self.genesis.chain_id, self.genesis.digest)
         payload = commit_payload(header.number, 0, header.digest)
-        digest = domain.digest(MessageCode.COMMIT, payload)
+        digest = domain.hash_to_sign(MessageCode.COMMIT, payload)
         enough = signers[: -(-2 * len(signers) // 3)]
         seals = tuple(key.sign(digest) for key in enough)
         return CommitCertificate(header.number, 0, header.digest, seals)

@@ -17,19 +17,19 @@ from chandlery.node.chain.block import (
     EMPTY_REQUESTS_HASH,
     EMPTY_RLP_LIST,
     HEADER_FIELD_NAMES,
-    LOWEST_BASE_FEE,
     MAX_HEADER_BYTES,
+    MIN_BASE_FEE_WEI,
     Block,
     Header,
     HeaderInvalid,
     HeaderRules,
     Log,
     Receipt,
-    cumulative_gas,
+    count_receipt_logs,
     decode_receipt,
     derive_prev_randao,
     encode_receipt,
-    log_count,
+    receipt_cumulative_gas,
 )
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import ZERO_ADDRESS, Address, Hash32
@@ -100,12 +100,12 @@ def test_gas_and_log_count_read_from_raw_receipt_match_the_decoded_receipt(
 ) -> None:
     raw = encode_receipt(receipt)
     assert decode_receipt(raw) == receipt
-    assert cumulative_gas(raw) == receipt.cumulative_gas
-    assert log_count(raw) == len(receipt.logs)
+    assert receipt_cumulative_gas(raw) == receipt.cumulative_gas
+    assert count_receipt_logs(raw) == len(receipt.logs)
 
 
 def test_malformed_receipt_is_rejected() -> None:
-    for read in (decode_receipt, cumulative_gas, log_count):
+    for read in (decode_receipt, receipt_cumulative_gas, count_receipt_logs):
         with pytest.raises(RlpError):
             read(b"\x02\xc0\x01")
         with pytest.raises(RlpError):
@@ -268,9 +268,9 @@ def test_the_base_fee_follows_eip_1559() -> None:
     assert RULES.base_fee_after(replace(at, gas_used=30_000_000)) == 1_125
     assert RULES.base_fee_after(replace(at, gas_used=0)) == 875
     assert RULES.base_fee_after(replace(at, base_fee_per_gas=1, gas_used=0)) == 1
-    for fee in (LOWEST_BASE_FEE, LOWEST_BASE_FEE + 1):
+    for fee in (MIN_BASE_FEE_WEI, MIN_BASE_FEE_WEI + 1):
         empty = replace(at, base_fee_per_gas=fee, gas_used=0)
-        assert RULES.base_fee_after(empty) == LOWEST_BASE_FEE
+        assert RULES.base_fee_after(empty) == MIN_BASE_FEE_WEI
     assert (
         RULES.base_fee_after(replace(at, base_fee_per_gas=1, gas_used=15_000_001)) == 2
     )

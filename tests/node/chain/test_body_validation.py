@@ -9,7 +9,7 @@ import pytest
 from chandlery.common.ethereum import rlp
 from chandlery.node.chain.binding import BodyMismatch, validate_body
 from chandlery.node.chain.block import EMPTY_RLP_LIST, Block
-from chandlery.node.primitives.trie import list_root
+from chandlery.node.primitives.trie import ordered_trie_root
 from tests.node.consensus.one_engine import GENESIS
 
 LEGACY, TYPED = rlp.encode([b"legacy"]), b"\x02typed"
@@ -17,8 +17,8 @@ RECEIPTS = (b"first", b"second", b"third")
 
 
 def block_of(*raws: bytes) -> Block:
-    header = replace(GENESIS, transactions_root=list_root(raws))
-    return Block(replace(header, receipts_root=list_root(RECEIPTS)), raws)
+    header = replace(GENESIS, transactions_root=ordered_trie_root(raws))
+    return Block(replace(header, receipts_root=ordered_trie_root(RECEIPTS)), raws)
 
 
 BLOCK = block_of(LEGACY, LEGACY, TYPED)
@@ -67,7 +67,7 @@ def test_non_canonical_transaction_encoding_is_rejected(raw: bytes) -> None:
         validate_body(block_of(raw))
 
 
-def test_no_small_change_to_the_encoded_body_is_accepted() -> None:
+def test_randomly_mutated_block_body_is_rejected() -> None:
     rng, accepted = random.Random(1), set()
     header, transactions, *rest = rlp.split_list(BLOCK.encode())
     items = rlp.payload_of_list(transactions)

@@ -13,7 +13,7 @@ from chandlery.node.chain.validators import (
     ValidatorSet,
     commit_payload,
     recover_signers,
-    signer_from_secret,
+    signer_from_private_key,
     validate_certificate,
 )
 from chandlery.node.primitives.keccak import keccak256
@@ -34,7 +34,7 @@ def certificate(
     domain: SigningDomain = DOMAIN,
     round_: int = 1,
 ) -> CommitCertificate:
-    signed = domain.digest(code, commit_payload(9, 1, DIGEST))
+    signed = domain.hash_to_sign(code, commit_payload(9, 1, DIGEST))
     seals = tuple(key.sign(signed) for key in keys)
     return CommitCertificate(9, round_, DIGEST, seals)
 
@@ -92,7 +92,7 @@ def test_commit_certificate_with_too_many_seals_fails_to_decode() -> None:
 
 
 def test_signer_is_derived_from_a_32_byte_secret() -> None:
-    signer = signer_from_secret(b"\x01" * 32)
+    signer = signer_from_private_key(b"\x01" * 32)
     assert signer.address == KEYS[0].address
     with pytest.raises(ValueError, match="32 bytes"):
-        signer_from_secret(b"short")
+        signer_from_private_key(b"short")

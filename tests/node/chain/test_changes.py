@@ -12,19 +12,22 @@ from chandlery.node.chain.changes import (
     CREATE2_DEPLOYER,
     CREATE2_SALT,
     MAX_SETTINGS_CHANGES,
-    MIN_CHANGE_NOTICE_BLOCKS,
+    MIN_ACTIVATION_DELAY_BLOCKS,
     SETTINGS_CONTRACT_ADDRESS,
     SETTINGS_CONTRACT_CODE_HASH,
+    ChainSettingsChange,
     ReleaseTooOld,
-    SettingsChange,
     SettingsSchedule,
-    fork_from_storage,
+    active_hardfork_from_storage,
     read_settings_changes,
     settings_changes_from_storage,
 )
-from chandlery.node.chain.contract.build import CONTRACT_SOURCE_PATHS, compile_source
+from chandlery.node.chain.contract.build import (
+    CONTRACT_SOURCE_PATHS,
+    compile_vyper_source,
+)
 from chandlery.node.chain.contracts import (
-    VALIDATOR_CONTRACT,
+    VALIDATOR_CONTRACT_ADDRESS,
     predeploys,
     settings_contract_code,
     settings_contract_initcode,
@@ -39,7 +42,9 @@ from tests.node.execution.signing import Draft, address_of
 
 MEMBERS = ("v1", "v2", "v3", "v4")
 CONSENSUS = ConsensusConfig()
-LATER = SettingsChange.from_consensus(CONSENSUS, 40)._replace(gas_limit=60_000_000)
+LATER = ChainSettingsChange.from_consensus_config(CONSENSUS, 40)._replace(
+    gas_limit=60_000_000
+)
 WANT = keccak256(b"want(uint256)")[:4]
 SOURCE = next(path for path in CONTRACT_SOURCE_PATHS if path.name == "Changes.vy")
 
@@ -49,7 +54,7 @@ STORED = json.loads(SOURCE.with_suffix(".json").read_text())
 
 @pytest.mark.long
 def test_settings_contract_artifact_matches_compiled_source():
-    compiled = compile_source(SOURCE.read_text())
+    compiled = compile_vyper_source(SOURCE.read_text())
     assert json.loads(json.dumps(compiled)) == STORED
 
 
@@ -87,7 +92,7 @@ class Votes:
         )
         assert receipt.succeeded
 
-    def want(self, word: str, change: SettingsChange | int) -> str:
+    def want(self, word: str, change: ChainSettingsChange | int) -> str:
         """Vote in a new block. Return the revert reason, or "" on success."""
         number = change if isinstance(change, int) else change.storage_word
         data = WANT + number.to_bytes(32, "big")
@@ -103,7 +108,7 @@ class Votes:
         """Send a vote about a validator."""
         data = keccak256(f"{function}(address)".encode())[:4]
         data += address_of(subject).rjust(32, b"\0")
-        draft = Draft(VALIDATOR_CONTRACT, data=data, gas=10**6)
+        draft = Draft(VALIDATOR_CONTRACT_ADDRESS, data=data, gas=10**6)
         assert self.chain.send(word, draft)[1].succeeded
 
     def grow(self, height: int) -> None:
@@ -111,7 +116,7 @@ class Votes:
             self.chain.add()
 
     @property
-    def changes(self) -> tuple[SettingsChange, ...]:
+    def changes(self) -> tuple[ChainSettingsChange, ...]:
         return read_settings_changes(self.chain.view())
 
 
@@ -146,7 +151,7 @@ def test_later_quorum_vote_replaces_or_cancels_a_pending_settings_change(votes):
     assert votes.changes == (LATER, again), "what is in force stays"
 
 
-def test_only_votes_of_current_validators_count(votes):
+def test_only_votes_of_current_validators_count_toward_a_settings_change(votes):
     assert votes.want("new", LATER) == "only a validator votes"
     votes.want("v4", LATER)
     for word in MEMBERS[:3]:
@@ -157,7 +162,7 @@ def test_only_votes_of_current_validators_count(votes):
     for word in ("v2", "v3"):
         votes.about(word, "vote_for", "v4")
     data = keccak256(b"accept()")[:4]
-    accept = Draft(VALIDATOR_CONTRACT, data=data, gas=10**6)
+    accept = Draft(VALIDATOR_CONTRACT_ADDRESS, data=data, gas=10**6)
     assert votes.chain.send("v4", accept)[1].succeeded
     votes.want("v2", LATER)
     assert votes.changes == (), "what v4 wanted in its earlier term is void"
@@ -168,7 +173,7 @@ def test_only_votes_of_current_validators_count(votes):
 @pytest.mark.parametrize(
     ("wrong", "reason"),
     [
-        ({"height": MIN_CHANGE_NOTICE_BLOCKS + 1}, "too soon"),
+        ({"height": MIN_ACTIVATION_DELAY_BLOCKS + 1}, "too soon"),
         ({"height": 0}, "too soon"),
         ({"gas_limit": 4_999_999}, "gas limit: at least 5000000"),
         ({"gas_limit": 10**12}, "gas limit: more than a round can execute"),
@@ -236,17 +241,20 @@ def test_scheduled_hardfork_activates_exactly_at_its_block_height():
         fork = schedule.settings_at(height).initial_evm_rules.fork
         assert fork == (Hardfork.OSAKA if height >= 60 else Hardfork.PRAGUE)
         # Executors derive the same fork from one or two storage slots.
-        assert fork_from_storage(words.__getitem__, height) in (fork, None)
-    assert fork_from_storage(words.__getitem__, 39) is None
-    assert fork_from_storage(words.__getitem__, 60) == Hardfork.OSAKA
-    assert schedule.forks == (ForkActivation(0, "prague"), ForkActivation(60, "osaka"))
+        assert active_hardfork_from_storage(words.__getitem__, height) in (fork, None)
+    assert active_hardfork_from_storage(words.__getitem__, 39) is None
+    assert active_hardfork_from_storage(words.__getitem__, 60) == Hardfork.OSAKA
+    assert schedule.hardfork_activations == (
+        ForkActivation(0, "prague"),
+        ForkActivation(60, "osaka"),
+    )
     assert (
-        SettingsChange.from_consensus(schedule.settings_at(60), 70).fork
+        ChainSettingsChange.from_consensus_config(schedule.settings_at(60), 70).fork
         == Hardfork.OSAKA
     )
 
 
-def test_unknown_hardfork_raises_release_too_old_at_its_height():
+def test_unknown_hardfork_raises_an_error_only_at_its_activation_height():
     schedule = SettingsSchedule(CONSENSUS, (LATER._replace(fork=77),))
     assert schedule.settings_at(39) == CONSENSUS
     with pytest.raises(ReleaseTooOld, match=r"block 40 .* fork 77"):
@@ -254,10 +262,12 @@ def test_unknown_hardfork_raises_release_too_old_at_its_height():
 
 
 def test_settings_change_round_trips_through_an_evm_storage_word_and_json():
-    assert SettingsChange.decode(LATER.storage_word) == LATER
-    assert SettingsChange.from_json(json.loads(json.dumps(LATER.to_json()))) == LATER
+    assert ChainSettingsChange.decode(LATER.storage_word) == LATER
+    assert (
+        ChainSettingsChange.from_json(json.loads(json.dumps(LATER.to_json()))) == LATER
+    )
     strange = LATER._replace(fork=77)
-    assert SettingsChange.from_json(strange.to_json()) == strange
+    assert ChainSettingsChange.from_json(strange.to_json()) == strange
     with pytest.raises(ValueError, match="40 bits"):
         _ = LATER._replace(gas_limit=1 << 40).storage_word
 

@@ -9,7 +9,7 @@ import pytest
 
 from chandlery.node.chain.contracts import (
     MAX_VALIDATORS,
-    VALIDATOR_CONTRACT,
+    VALIDATOR_CONTRACT_ADDRESS,
     predeploys,
     read_validators,
 )
@@ -52,7 +52,9 @@ GENESIS = Genesis(
     chain_id=7_001,
     consensus=ConsensusConfig(),
     alloc={
-        VALIDATOR_CONTRACT: GenesisAccount(nonce=1, code=b"\xfe", storage=STORAGE),
+        VALIDATOR_CONTRACT_ADDRESS: GenesisAccount(
+            nonce=1, code=b"\xfe", storage=STORAGE
+        ),
         RICH: GenesisAccount(balance=10**24),
     },
     timestamp=1_700_000_000,
@@ -237,7 +239,7 @@ def test_malformed_genesis_file_is_rejected(text: str) -> None:
         parse_genesis(text)
 
 
-def test_top_level_gas_limit_is_ignored_with_a_warning(
+def test_top_level_gas_limit_in_a_genesis_file_is_ignored_with_a_warning(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     changed = parse_genesis(edited(lambda d: d.update(gasLimit="0x1")))
@@ -294,7 +296,9 @@ def test_validator_set_is_read_from_consecutive_storage_slots() -> None:
     ],
     ids=["empty", "large", "huge", "missing", "twice", "order", "zero", "no address"],
 )
-def test_malformed_storage_yields_no_validator_set(storage: dict[int, int]) -> None:
+def test_reading_validators_from_malformed_contract_storage_returns_none(
+    storage: dict[int, int],
+) -> None:
     assert read_validators(lambda position: storage.get(position, 0)) is None
 
 
@@ -328,7 +332,7 @@ def test_new_genesis_contains_balances_validators_and_system_contracts():
     assert genesis.base_fee_per_gas == INITIAL_BASE_FEE
     for entry in predeploys():
         assert genesis.alloc[entry.address].code == entry.code
-    assert genesis.alloc[VALIDATOR_CONTRACT].code
+    assert genesis.alloc[VALIDATOR_CONTRACT_ADDRESS].code
 
 
 def test_genesis_includes_the_standard_create2_deployer():
@@ -359,7 +363,7 @@ def test_free_gas_genesis_has_zero_base_fee():
         ({"validators": [Address(bytes(20))]}, "zero address"),
         ({"consensus": ConsensusConfig(min_validators=4)}, "min_validators is 4"),
         ({"consensus": ConsensusConfig(min_validators=0)}, "min_validators is 0"),
-        ({"balances": {VALIDATOR_CONTRACT: 1}}, "system contract"),
+        ({"balances": {VALIDATOR_CONTRACT_ADDRESS: 1}}, "system contract"),
     ],
 )
 def test_genesis_creation_rejects_invalid_arguments(changes, says):
@@ -392,7 +396,7 @@ def test_emergency_validator_change_verifies_only_if_the_genesis_file_lists_it(
     with pytest.raises(ProofInvalid):
         verify_finality(certified(chain, 5), changes, chain.genesis)
     record = record_of(chain)
-    genesis = replace(chain.genesis, continued=(record,))
+    genesis = replace(chain.genesis, chain_restarts=(record,))
     assert verify_finality(certified(chain, 5), changes, genesis) == record.validators
     assert verify_finality(certified(chain, 3), [], genesis) == record.validators
     assert len(verify_finality(certified(chain, 2), [], genesis)) == 4
@@ -410,11 +414,14 @@ def test_proof_across_emergency_validator_change_fails_until_user_accepts_it(
             verify_finality(block, changes, chain.genesis)
         digest = Hash32(bytes.fromhex(RECORD[2:]))
         for told in (
-            replace(chain.genesis, accepted=frozenset([digest])),
-            replace(chain.genesis, continued=(record_of(chain),)),
+            replace(chain.genesis, trusted_chain_restart_hashes=frozenset([digest])),
+            replace(chain.genesis, chain_restarts=(record_of(chain),)),
         ):
             assert len(verify_finality(block, changes, told)) == 2
-        others = replace(chain.genesis, accepted=frozenset([chain.genesis.digest]))
+        others = replace(
+            chain.genesis,
+            trusted_chain_restart_hashes=frozenset([chain.genesis.digest]),
+        )
         with pytest.raises(UntrustedChainRestart):
             verify_finality(block, changes, others)
 
@@ -435,15 +442,15 @@ def test_recording_an_emergency_validator_change_keeps_the_genesis_hash(
     import json
 
     record = record_of(chain)
-    told = replace(chain.genesis, continued=(record,)).to_json()
+    told = replace(chain.genesis, chain_restarts=(record,)).to_json()
     found = parse_genesis(json.dumps(told))
-    assert found.continued == (record,)
+    assert found.chain_restarts == (record,)
     assert found.digest == chain.genesis.digest
     assert (
-        validators_after_chain_restart(found.continued, 2, record.parent)
+        validators_after_chain_restart(found.chain_restarts, 2, record.parent)
         == record.validators
     )
-    assert validators_after_chain_restart(found.continued, 2, found.digest) is None
+    assert validators_after_chain_restart(found.chain_restarts, 2, found.digest) is None
     told["config"]["continued"][0]["storage"]["0x0"] = "0x1"
     with pytest.raises(GenesisError, match="the file was edited"):
         parse_genesis(json.dumps(told))
@@ -466,6 +473,6 @@ def test_emergency_validator_change_puts_the_new_set_in_contract_storage(
     chain: MadeChain,
 ) -> None:
     record = record_of(chain)
-    words = record.storage
+    words = record.validator_contract_storage
     assert read_validators(lambda slot: words[slot]) == record.validators.addresses
     assert [words[slot] for slot in (3, 4)] == [0, 0], "those that are lost"

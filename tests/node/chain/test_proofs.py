@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 
 from chandlery.node.chain.block import decode_receipt
 from chandlery.node.chain.proofs import (
-    ORDER_MOVED_SIGNATURE,
-    ORDER_PLACED_SIGNATURE,
+    ORDER_PLACED_EVENT_SIGNATURE,
     ORDER_RECEIPT_FORMAT,
+    ORDER_STATUS_EVENT_SIGNATURE,
     CertifiedHeader,
     ProofInvalid,
     ValidatorSetChange,
@@ -246,10 +246,10 @@ def document(chain: MadeChain) -> dict[str, Any]:
 def test_verified_order_proof_lists_its_events(chain: MadeChain, document: Any) -> None:
     proven = verify_order_receipt(document, chain.genesis)
     placed, moved = proven.events
-    assert (proven.shop, proven.order_id) == (SHOP, ORDER)
+    assert (proven.shop_address, proven.order_id) == (SHOP, ORDER)
     assert (placed["quantity"], placed["total"]) == (2, str(2 * 10**16))
     assert (moved["status"], moved["block"]) == ("moulding", 4)
-    assert proven.signatures == (3, 4)
+    assert proven.signer_and_validator_counts == (3, 4)
     assert document["proofs"][1]["changes"][0]["header"].startswith("0xf9")
 
 
@@ -366,7 +366,9 @@ def test_receipt_proof_request_fails_for_a_block_without_a_commit_certificate(
         asyncio.run(methods.receipt_proof([hash_of(0, 0)]))
 
 
-@pytest.mark.parametrize("declared", [ORDER_PLACED_SIGNATURE, ORDER_MOVED_SIGNATURE])
+@pytest.mark.parametrize(
+    "declared", [ORDER_PLACED_EVENT_SIGNATURE, ORDER_STATUS_EVENT_SIGNATURE]
+)
 def test_event_signatures_match_the_contract_abi(declared: str) -> None:
     name = declared.partition("(")[0]
     (entry,) = [e for e in load_artifact().abi if e.get("name") == name]

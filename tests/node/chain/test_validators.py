@@ -15,13 +15,13 @@ from chandlery.node.chain.block import decode_receipt
 from chandlery.node.chain.contract.build import (
     VALIDATORS_ARTIFACT_PATH,
     VALIDATORS_SOURCE_PATH,
-    compile_source,
+    compile_vyper_source,
 )
 from chandlery.node.chain.contracts import (
     MAX_VALIDATORS,
-    VALIDATOR_CONTRACT,
+    VALIDATOR_CONTRACT_ADDRESS,
     read_validators,
-    validators_artifact,
+    validator_contract_artifact,
 )
 from chandlery.node.chain.genesis import MIN_VALIDATORS_SLOT, ConsensusConfig
 from chandlery.node.chain.validators import ValidatorSet, max_faulty, quorum
@@ -108,14 +108,14 @@ def test_validator_contract_source_and_bytecode_hashes_are_pinned():
 
 @pytest.mark.long
 def test_validator_contract_artifact_matches_compiled_source():
-    compiled = compile_source(VALIDATORS_SOURCE_PATH.read_text())
+    compiled = compile_vyper_source(VALIDATORS_SOURCE_PATH.read_text())
     assert json.loads(VALIDATORS_ARTIFACT_PATH.read_text()) == json.loads(
         json.dumps(compiled)
     )
 
 
 def test_contract_storage_layout_matches_slots_the_node_reads():
-    layout = validators_artifact()["storage_layout"]
+    layout = validator_contract_artifact()["storage_layout"]
     assert layout["validators"]["slot"] == 0
     assert layout["validators"]["type"] == f"DynArray[address, {MAX_VALIDATORS}]"
     assert layout["minimum_size"]["slot"] == MIN_VALIDATORS_SLOT
@@ -140,7 +140,7 @@ class Registry:
         """
         data = encode(function, *arguments)
         _, receipt = self.chain.send(
-            word, Draft(VALIDATOR_CONTRACT, data=data, gas=10**6)
+            word, Draft(VALIDATOR_CONTRACT_ADDRESS, data=data, gas=10**6)
         )
         return "" if receipt.succeeded else self.reason(word, data)
 
@@ -150,20 +150,20 @@ class Registry:
         for word, function, *arguments in calls:
             nonce = self.chain.view().nonce(address_of(word))
             data = encode(function, *arguments)
-            draft = Draft(VALIDATOR_CONTRACT, nonce, data, gas=10**6)
+            draft = Draft(VALIDATOR_CONTRACT_ADDRESS, nonce, data, gas=10**6)
             raws.append(draft.sign(word))
         receipts = self.chain.add(*raws).receipts
         return [decode_receipt(raw).succeeded for raw in receipts]
 
     def reason(self, word: str, data: bytes) -> str:
         """Return the revert reason of the call on the current state."""
-        call = Call(address_of(word), VALIDATOR_CONTRACT, data)
+        call = Call(address_of(word), VALIDATOR_CONTRACT_ADDRESS, data)
         output = self.chain.view().call(call, self.chain.env(), {}).output
         return str(abi_decode(["string"], output[4:])[0])
 
     def read(self, function: str, *arguments: str) -> object:
         entry = entry_of(function)
-        call = Call(bytes(20), VALIDATOR_CONTRACT, encode(function, *arguments))
+        call = Call(bytes(20), VALIDATOR_CONTRACT_ADDRESS, encode(function, *arguments))
         result = self.chain.view().call(call, self.chain.env(), {})
         assert not result.error
         types = [item["type"] for item in entry["outputs"]]
@@ -172,7 +172,9 @@ class Registry:
     @property
     def members(self) -> set[str]:
         """Return the set as the node reads it, asserting that all other views agree."""
-        slots = read_validators(lambda n: self.chain.view().slot(VALIDATOR_CONTRACT, n))
+        slots = read_validators(
+            lambda n: self.chain.view().slot(VALIDATOR_CONTRACT_ADDRESS, n)
+        )
         assert slots is not None
         assert list(slots) == sorted(slots)
         assert [bytes.fromhex(a[2:]) for a in self.read("get_validators")] == list(
@@ -183,7 +185,9 @@ class Registry:
 
 def entry_of(function: str) -> dict:
     return next(
-        item for item in validators_artifact()["abi"] if item.get("name") == function
+        item
+        for item in validator_contract_artifact()["abi"]
+        if item.get("name") == function
     )
 
 

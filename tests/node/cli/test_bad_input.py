@@ -21,7 +21,7 @@ from chandlery.common.timing import wait_until
 from chandlery.node.config import load_config
 from tests.closed_port import CLOSED_PORT
 from tests.commands import called
-from tools.cluster import chandlery
+from tools.cluster import run_chandlery
 
 DEADLINE_S = 60.0
 
@@ -243,7 +243,7 @@ def test_a_setting_that_is_misspelt_is_refused(node: Path) -> None:
 
 
 def test_version_option_prints_the_program_name_and_help_lists_commands() -> None:
-    assert chandlery("--version").stdout.startswith("chandlery ")
+    assert run_chandlery("--version").stdout.startswith("chandlery ")
     overview = called("--help").stdout
     assert "network" in overview
     assert "central" in overview

@@ -10,15 +10,15 @@ import pytest
 
 from chandlery.common.commands import CommandError
 from chandlery.common.jsonrpc import RpcResponseError
-from chandlery.node.chain.changes import SettingsChange
+from chandlery.node.chain.changes import ChainSettingsChange
 from chandlery.node.cli import changes
 from chandlery.node.cli.main import main
 from chandlery.node.networks import voting
-from chandlery.node.networks.calibration import Calibration
+from chandlery.node.networks.calibration import ExecutorCalibration
 from tests.common.wording import mentions
 from tests.node.app.statuses import LATER, MEMBERS, well
 
-WORD = SettingsChange.from_json(LATER).storage_word
+WORD = ChainSettingsChange.from_json(LATER).storage_word
 OLD = {"wire_version": 3}
 
 
@@ -32,8 +32,8 @@ def sent(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list[bytes]:
         votes.append(words[3])
         return {"blockNumber": "0xa"}
 
-    monkeypatch.setattr(changes, "send_as_node", send)
-    monkeypatch.setattr(changes, "_is_deployed", lambda _: True)
+    monkeypatch.setattr(changes, "send_tx_with_node_key", send)
+    monkeypatch.setattr(changes, "_is_voting_contract_deployed", lambda _: True)
     monkeypatch.setattr(changes, "_check_machine_speed", lambda *_: None)
     show(monkeypatch, well(chain_id=1, head={"hash": "0x"}), {})
     return votes
@@ -105,13 +105,13 @@ def test_vote_for_a_change_that_would_halt_the_chain_needs_the_anyway_flag(
     assert len(sent) == 2
 
 
-def test_vote_needs_a_height_when_several_proposals_are_open(
+def test_vote_command_requires_an_activation_height_if_several_proposals_exist(
     sent: list[bytes],
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    other = SettingsChange.from_json({**LATER, "height": 60}).storage_word
-    over = SettingsChange.from_json({**LATER, "height": 5}).storage_word
+    other = ChainSettingsChange.from_json({**LATER, "height": 60}).storage_word
+    over = ChainSettingsChange.from_json({**LATER, "height": 5}).storage_word
     wishes = {WORD: ["0xaa"], other: ["0xbb"], over: ["0xcc"], 0: ["0xdd"]}
     show(monkeypatch, well(), wishes)
     assert run("vote") == 1
@@ -125,7 +125,7 @@ def test_vote_too_close_to_activation_height_is_not_sent(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    soon = SettingsChange.from_json({**LATER, "height": 29}).storage_word
+    soon = ChainSettingsChange.from_json({**LATER, "height": 29}).storage_word
     show(monkeypatch, well(), {soon: ["0xaa"]})
     assert run("vote") == 1
     assert mentions(capsys.readouterr().err, "block 29", "too soon", "9")
@@ -151,7 +151,7 @@ def test_vote_reverted_because_chain_advanced_is_reported_as_late(
         error = {"code": 3, "message": "execution reverted: no validator"}
         raise RpcResponseError("eth_call", error)
 
-    monkeypatch.setattr(changes, "send_as_node", refused)
+    monkeypatch.setattr(changes, "send_tx_with_node_key", refused)
     assert run("vote") == 1
     assert re.search(said, capsys.readouterr().err)
 
@@ -169,13 +169,13 @@ def test_reverted_vote_is_reported_with_its_reason(
         voting._wait_for_receipt("", "0x1", {})
 
 
-def test_list_shows_only_open_proposals_with_vote_counts(
+def test_changes_list_command_shows_only_open_proposals_with_vote_counts(
     sent: list[bytes],
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    other = SettingsChange.from_json({**LATER, "height": 60}).storage_word
-    over = SettingsChange.from_json({**LATER, "height": 5}).storage_word
+    other = ChainSettingsChange.from_json({**LATER, "height": 60}).storage_word
+    over = ChainSettingsChange.from_json({**LATER, "height": 5}).storage_word
     wishes = {WORD: ["0xaa", "0xbb"], other: ["0xcc"], over: ["0xdd"]}
     show(monkeypatch, well(next_settings=LATER, rows={"0xbb": OLD}), wishes)
     assert main(["changes", "list"]) == 0
@@ -190,8 +190,8 @@ def test_list_shows_only_open_proposals_with_vote_counts(
 def test_gas_limit_too_high_for_this_machine_is_reported(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    change = SettingsChange.from_json({**LATER, "gas_limit": 100_000_000})
-    speed = Calibration("pyevm", 10_000_000.0)
+    change = ChainSettingsChange.from_json({**LATER, "gas_limit": 100_000_000})
+    speed = ExecutorCalibration("pyevm", 10_000_000.0)
     problem = changes.machine_too_slow_message(change, 8, speed)
     assert mentions(problem, "10 s", "8 s", "80000000")
     assert not changes.machine_too_slow_message(
@@ -215,8 +215,10 @@ def test_hardfork_proposal_requires_all_validators_to_be_upgraded(
     show(monkeypatch, well(rows=NEW), {})
     assert run(*words) == 0
     assert "fork osaka instead of prague" in capsys.readouterr().out
-    [vote] = [SettingsChange.decode(int.from_bytes(data[4:], "big")) for data in sent]
-    assert vote == SettingsChange.from_json(
+    [vote] = [
+        ChainSettingsChange.decode(int.from_bytes(data[4:], "big")) for data in sent
+    ]
+    assert vote == ChainSettingsChange.from_json(
         {**LATER, "gas_limit": 30_000_000, "fork": "osaka"}
     )
 
@@ -231,7 +233,8 @@ def test_hardfork_downgrade_proposal_is_rejected(
     assert mentions(capsys.readouterr().err, "osaka", "cannot go back")
     assert run("propose", "--at", "50", "--gas-limit", "60000000") == 0
     assert (
-        SettingsChange.decode(int.from_bytes(sent[0][4:], "big")).fork_name == "osaka"
+        ChainSettingsChange.decode(int.from_bytes(sent[0][4:], "big")).fork_name
+        == "osaka"
     )
 
 
@@ -240,7 +243,7 @@ def test_list_shows_validators_that_a_proposed_hardfork_would_stop(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    osaka = SettingsChange.from_json({**LATER, "fork": "osaka"}).storage_word
+    osaka = ChainSettingsChange.from_json({**LATER, "fork": "osaka"}).storage_word
     rows = {**NEW, "0xdd": {"wire_version": 4}}
     show(monkeypatch, well(rows=rows), {osaka: ["0xaa"]})
     assert main(["changes", "list"]) == 0

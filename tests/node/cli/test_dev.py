@@ -15,14 +15,14 @@ from web3 import AsyncWeb3, Web3, WebSocketProvider
 
 from chandlery.common.commands import CommandError
 from chandlery.node.chain.genesis import load_genesis
-from chandlery.node.cli.dev import add_fork_arguments, fork_settings
+from chandlery.node.cli.dev import add_fork_arguments, fork_settings_from_arguments
 from chandlery.node.devchain.accounts import DEFAULT_MNEMONIC, derive_accounts
 from chandlery.node.devchain.fork_settings import (
     ForkSettings,
     InvalidForkSettings,
     parse_fork_url,
 )
-from chandlery.node.devchain.validators import network_plan
+from chandlery.node.devchain.validators import plan_validator_network
 from chandlery.node.networks.layout import create_network
 from chandlery.shop_contract.artifact import load_artifact
 from tests.commands import called
@@ -162,7 +162,7 @@ def test_chain_persists_across_restarts_with_dir_option(tmp_path: Path) -> None:
 def test_genesis_of_a_multi_validator_dev_network_funds_the_default_accounts(
     tmp_path: Path,
 ) -> None:
-    plan = network_plan(2, 31_337)
+    plan = plan_validator_network(2, 31_337)
     create_network(tmp_path / "net", plan)
     genesis = load_genesis(tmp_path / "net")
     for key in derive_accounts():
@@ -210,7 +210,7 @@ def parsed(*words: str) -> ForkSettings | None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--chain-id", type=int)
     add_fork_arguments(parser)
-    return fork_settings(parser.parse_args(words))
+    return fork_settings_from_arguments(parser.parse_args(words))
 
 
 def test_fork_options_have_the_same_names_as_in_anvil() -> None:

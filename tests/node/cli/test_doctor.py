@@ -11,7 +11,7 @@ import pytest
 
 from chandlery.common.commands import CommandError
 from chandlery.node.cli.main import main
-from chandlery.node.cli.status import require_network_node_status
+from chandlery.node.cli.status import validate_node_status
 from chandlery.node.networks.layout import LocalNode, NetworkPlan, create_network
 from tests.common.wording import mentions
 from tests.node.app.statuses import changed, follower, well
@@ -142,7 +142,7 @@ def test_doctor_accepts_a_node_url(
 
 
 @pytest.mark.parametrize("typed", ["{}/nowhere", "nett", "runs/nett/node1"])
-def test_missing_directory_is_not_treated_as_a_url(
+def test_doctor_and_status_report_a_nonexistent_path_as_a_missing_directory(
     typed: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     for command in ("doctor", "status"):
@@ -162,4 +162,4 @@ def test_node_status_check_rejects_a_dev_chain_or_a_malformed_response(
     status: Any, words: str
 ) -> None:
     with pytest.raises(CommandError, match=words):
-        require_network_node_status(status, "http://127.0.0.1:8545")
+        validate_node_status(status, "http://127.0.0.1:8545")

@@ -54,14 +54,14 @@ def test_recover_refuses_a_second_validator_while_the_first_cannot_sign_yet(
     ("validators", "above", "code"),
     [(1, 0, 0), (1, 1, 3), (2, 0, 0), (2, 1, 3), (2, 2, 3)],
 )
-def test_recover_rejects_a_far_future_height_if_quorum_needs_the_validator(
+def test_recover_rejects_a_signing_ban_on_a_validator_needed_for_quorum(
     tmp_path: Path, validators: int, above: int, code: int
 ) -> None:
     nodes = network(tmp_path, validators, 0)
     assert recover(nodes[0], "--above", str(above)) == code
 
 
-def test_recover_can_ban_signing_the_next_block_if_a_validator_is_not_local(
+def test_recover_accepts_a_future_height_if_the_other_validator_is_remote(
     tmp_path: Path,
 ) -> None:
     nodes = network(tmp_path, 2, 0)
@@ -76,7 +76,7 @@ def test_recover_rejects_a_future_height_when_too_few_validators_can_sign(
     assert recover(nodes[0], "--above", "5") == 3
 
 
-def test_recover_lowers_the_signing_ban_height_only_with_the_above_option(
+def test_recover_shortens_a_signing_ban_only_if_given_an_explicit_height(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     node = network(tmp_path, 4, 0)[0]

@@ -58,7 +58,7 @@ def test_replay_steps_through_a_simulation_log(
     assert len(lines) == 3
     assert all(line.split()[1] == "B" for line in lines)
     assert "PeerConnected at_ms=" in lines[0]
-    everything = [text for _, text in simulate.format_steps(log, None)]
+    everything = [text for _, text in simulate.format_event_log_steps(log, None)]
     assert any("-> all COMMIT" in text for text in everything)
 
 

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from chandlery.common.commands import CommandError
-from chandlery.common.node_urls import rpc_url
+from chandlery.common.node_urls import resolve_node_rpc_url
 from chandlery.node.cli import trace
 from chandlery.node.testing.chain import ChainCache, InProcessChain
 from tests.node.devchain.sources.test_solidity import BUILD_INFO, SET
@@ -42,7 +42,7 @@ def run(transaction: str, url: str, *words: str) -> int:
     return trace.run(parser.parse_args([transaction, "--url", url, *words]))
 
 
-def test_piped_trace_shows_names_events_and_gas_without_colour(
+def test_piped_transaction_trace_shows_calls_events_and_gas_without_colour(
     chain: InProcessChain, box: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     sent = chain.request("eth_sendTransaction", {"to": box, "data": f"{SET}{7:064x}"})
@@ -56,7 +56,7 @@ def test_piped_trace_shows_names_events_and_gas_without_colour(
     assert "\033" not in found
 
 
-def test_failed_trace_shows_reason_and_source_line_in_colour(
+def test_trace_of_failed_transaction_shows_reason_and_source_line_in_colour(
     chain: InProcessChain,
     box: str,
     capsys: pytest.CaptureFixture[str],
@@ -142,5 +142,5 @@ def test_the_help_does_not_show_a_default_url_that_holds_a_secret(monkeypatch):
     monkeypatch.setenv("CHANDLERY_ENDPOINT", "https://node.example/secret-key")
     parser = argparse.ArgumentParser()
     trace.configure(parser)
-    assert rpc_url(parser.get_default("url")).endswith("secret-key")
+    assert resolve_node_rpc_url(parser.get_default("url")).endswith("secret-key")
     assert "secret-key" not in parser.format_help()

@@ -60,7 +60,7 @@ def test_joining_the_validator_set_is_refused_if_it_could_halt_the_chain(
 
     sent: list[str] = []
     monkeypatch.setattr(validators, "call", answer)
-    monkeypatch.setattr(validators, "READY_TIMEOUT_S", 0)
+    monkeypatch.setattr(validators, "CANDIDATE_READY_TIMEOUT_S", 0)
     monkeypatch.setattr(validators, "POLL_INTERVAL_S", 0)
     monkeypatch.setattr(validators, "run_vote", send)
     words = ["validators", "accept", "--node", str(node), "--rpc", THERE]
@@ -90,7 +90,7 @@ VOTED, STRANGER = "0x" + "12" * 20, "0x" + "34" * 20
 
 
 @pytest.mark.parametrize("others", [[], [STRANGER]])
-def test_candidate_is_dropped_only_if_no_other_validator_votes_for_it(
+def test_validator_candidate_can_be_dropped_only_if_no_one_else_votes_for_it(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
@@ -102,7 +102,7 @@ def test_candidate_is_dropped_only_if_no_other_validator_votes_for_it(
     class Votes:
         def __init__(self, *_: object) -> None: ...
 
-        def voters(self, *_: object) -> list[str]:
+        def validators_who_voted(self, *_: object) -> list[str]:
             return [f"0x{own.hex()}", *others]
 
     def send(_: str, __: Path, ___: object, data: bytes) -> dict[str, str]:
@@ -111,7 +111,7 @@ def test_candidate_is_dropped_only_if_no_other_validator_votes_for_it(
 
     monkeypatch.setattr(validators, "call", lambda *_, **__: [])
     monkeypatch.setattr(validators, "VoteReader", Votes)
-    monkeypatch.setattr(validators, "send_as_node", send)
+    monkeypatch.setattr(validators, "send_tx_with_node_key", send)
     words = ["validators", "drop", VOTED, "--node", str(tmp_path / "me")]
     assert main([*words, "--rpc", THERE]) == (2 if others else 0)
     if others:

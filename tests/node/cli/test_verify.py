@@ -67,7 +67,7 @@ def test_json_option_reports_valid_and_invalid_receipts(
     assert "'buyer'" in verdict["reason"]
 
 
-def test_receipt_for_another_shop_is_invalid_with_shop_option(
+def test_verify_rejects_a_receipt_that_is_not_from_the_given_shop_address(
     files: tuple[Path, Path], capsys: pytest.CaptureFixture[str]
 ) -> None:
     receipt, genesis = files

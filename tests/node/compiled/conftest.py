@@ -10,8 +10,8 @@ def place(monkeypatch: pytest.MonkeyPatch) -> Path:
     """Return the build directory of the current sources, and let subprocesses
     use it.
     """
-    monkeypatch.delenv(loading.INTERPRETED_ENV_VAR, raising=False)
-    found = loading.build_directory(loading.read_build_sources())
+    monkeypatch.delenv(loading.FORCE_INTERPRETED_ENV_VAR, raising=False)
+    found = loading.build_directory_for_sources(loading.read_build_sources())
     if not found.is_dir():
         pytest.skip("the node is not compiled")
     return found

@@ -35,7 +35,7 @@ def both(*arguments: str) -> list[str]:
     for switch in ("", "1"):
         ended = subprocess.run(
             [sys.executable, "-P", "-v", *arguments],
-            env=os.environ | {loading.INTERPRETED_ENV_VAR: switch},
+            env=os.environ | {loading.FORCE_INTERPRETED_ENV_VAR: switch},
             capture_output=True,
             text=True,
             check=True,

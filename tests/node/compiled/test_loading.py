@@ -19,7 +19,7 @@ from chandlery.node.compiled import loading
 {}
 said = loading.enable_compiled_modules()
 from chandlery.node.consensus import engine
-assert said == loading.is_compiled() != engine.__file__.endswith(".py")
+assert said == loading.is_running_compiled_modules() != engine.__file__.endswith(".py")
 print(said)
 """
 
@@ -31,7 +31,7 @@ def is_compiled_after(statement: str = "") -> bool:
 
 def test_compiled_modules_load_unless_disabled_by_environment(place, monkeypatch):
     assert is_compiled_after()
-    monkeypatch.setenv(loading.INTERPRETED_ENV_VAR, "1")
+    monkeypatch.setenv(loading.FORCE_INTERPRETED_ENV_VAR, "1")
     assert not is_compiled_after()
 
 
@@ -39,7 +39,7 @@ def test_compiled_modules_load_unless_disabled_by_environment(place, monkeypatch
 def test_node_reports_whether_it_is_compiled_or_interpreted(
     place, tmp_path, monkeypatch, switch
 ):
-    monkeypatch.setenv(loading.INTERPRETED_ENV_VAR, switch)
+    monkeypatch.setenv(loading.FORCE_INTERPRETED_ENV_VAR, switch)
 
     async def software() -> str:
         launcher = Launcher("validators-1", tmp_path)
@@ -51,11 +51,11 @@ def test_node_reports_whether_it_is_compiled_or_interpreted(
     assert asyncio.run(software()) == ("interpreted" if switch else "compiled")
 
 
-def test_compiled_modules_are_not_loaded_after_an_interpreted_import(place):
+def test_compiled_modules_are_not_loaded_if_one_was_imported_from_source(place):
     assert not is_compiled_after("import chandlery.common.timing")
 
 
-def test_falls_back_to_sources_without_mypy_extensions(place):
+def test_compiled_modules_are_not_loaded_if_mypy_extensions_is_missing(place):
     assert not is_compiled_after("import sys; sys.modules['mypy_extensions'] = None")
 
 
@@ -67,7 +67,7 @@ def test_calling_cli_main_from_python_does_not_load_compiled_modules(place):
 
 @pytest.mark.parametrize("name", [loading.SHARED_LIBRARY_MODULE, loading.MODULES[-1]])
 @pytest.mark.parametrize("harm", ["missing", "cut", "changed"])
-def test_falls_back_to_sources_when_compiled_files_are_damaged(
+def test_compiled_modules_are_not_loaded_if_one_is_missing_or_corrupt(
     place, tmp_path, name, harm
 ):
     file = loading.extension_path(name, shutil.copytree(place, tmp_path / place.name))
@@ -75,7 +75,9 @@ def test_falls_back_to_sources_when_compiled_files_are_damaged(
     file.unlink()
     if harm != "missing":
         file.write_bytes(whole[:5_000] if harm == "cut" else whole[:-1] + b"?")
-    assert not is_compiled_after(f"loading.FOLDER = Path({str(tmp_path)!r})")
+    assert not is_compiled_after(
+        f"loading.COMPILED_BUILDS_DIRECTORY = Path({str(tmp_path)!r})"
+    )
 
 
 def test_build_directory_changes_with_any_source_or_python_version(monkeypatch):
@@ -83,9 +85,9 @@ def test_build_directory_changes_with_any_source_or_python_version(monkeypatch):
     names = [module.partition(".")[2].replace(".", "/") for module in loading.MODULES]
     names += ["node/transport/limits", "node/compiled/preparing"]
     changed = [files | {f"{name}.py": files[f"{name}.py"] + b"#"} for name in names]
-    places = {loading.build_directory(each) for each in (files, *changed)}
+    places = {loading.build_directory_for_sources(each) for each in (files, *changed)}
     monkeypatch.setattr(sys, "version", "3.99.0")
-    assert len({*places, loading.build_directory(files)}) == len(names) + 2
+    assert len({*places, loading.build_directory_for_sources(files)}) == len(names) + 2
 
 
 def test_up_to_date_build_is_not_recompiled(place, monkeypatch, capsys):
@@ -106,7 +108,7 @@ def test_up_to_date_build_is_not_recompiled(place, monkeypatch, capsys):
 def test_compile_reports_the_missing_build_requirement(
     tmp_path: Path, monkeypatch, capsys, lack, why
 ):
-    monkeypatch.setattr(loading, "FOLDER", tmp_path)
+    monkeypatch.setattr(loading, "COMPILED_BUILDS_DIRECTORY", tmp_path)
     monkeypatch.setenv("CC", "true")
     lack(monkeypatch)
     assert main(["compile"]) == 2
@@ -119,5 +121,5 @@ def test_failed_build_reports_the_error_and_leaves_no_files(place, tmp_path):
     with pytest.raises(
         building.CompilationFailed, match=r"timing\.py:\d+: error: Incompat"
     ):
-        building.build(files, tmp_path / place.name, print)
+        building.build_compiled_modules(files, tmp_path / place.name, print)
     assert list(tmp_path.iterdir()) == []

@@ -12,7 +12,10 @@ from typing import Any
 import pytest
 
 from chandlery.node.compiled.loading import MODULES, read_build_sources
-from chandlery.node.compiled.preparing import SUBCLASSED_CLASSES, rewrite_for_mypyc
+from chandlery.node.compiled.preparing import (
+    CLASSES_WITH_PYTHON_SUBCLASSES,
+    rewrite_for_mypyc,
+)
 
 SOURCE = '''"""A module."""
 
@@ -76,7 +79,7 @@ async def test_tracebacks_of_code_rewritten_for_mypyc_keep_original_line_numbers
 
 
 @pytest.mark.slow
-def test_compiled_bases_of_interpreted_classes_are_listed_as_subclassable() -> None:
+def test_compiled_classes_with_interpreted_subclasses_are_marked_subclassable() -> None:
     """An interpreted subclass would fail only when it is first instantiated."""
     structs, bases = set(), set()
     for name, text in read_build_sources().items():
@@ -87,7 +90,7 @@ def test_compiled_bases_of_interpreted_classes_are_listed_as_subclassable() -> N
                 bases |= own - {other.name for other in classes}
             elif item.decorator_list or own <= {"Generic"}:
                 structs.add(item.name)
-    assert structs & bases == set(SUBCLASSED_CLASSES)
+    assert structs & bases == set(CLASSES_WITH_PYTHON_SUBCLASSES)
 
 
 def test_source_rewrite_marks_tuple_constants_final_but_not_numbers() -> None:

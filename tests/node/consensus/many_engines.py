@@ -19,8 +19,8 @@ from chandlery.node.chain.validators import (
     MessageCode,
     validate_certificate,
 )
-from chandlery.node.consensus import Engine
-from chandlery.node.consensus.codec import sign_draft
+from chandlery.node.consensus import QbftEngine
+from chandlery.node.consensus.codec import sign_draft_message
 from chandlery.node.consensus.effects import (
     Broadcast,
     BuildBlock,
@@ -37,7 +37,7 @@ from chandlery.node.consensus.effects import (
     ValidateBlock,
 )
 from chandlery.node.consensus.events import (
-    RECENT_PROPOSER_COUNT,
+    PROPOSER_HISTORY_BLOCKS,
     BlockBuilt,
     BlockObtained,
     BlockValidated,
@@ -49,8 +49,8 @@ from chandlery.node.consensus.events import (
     TimerKind,
     TransactionsPending,
 )
-from chandlery.node.consensus.messages import BlockReference, Message, Payload
-from chandlery.node.consensus.safety import SafetyRecord, SafetyState
+from chandlery.node.consensus.messages import BlockReference, ConsensusPayload, Message
+from chandlery.node.consensus.safety import SafetyLogContents, SafetyRecord
 from chandlery.node.primitives.types import Address, Hash32
 from tests.node.consensus.one_engine import (
     CONFIG,
@@ -75,7 +75,7 @@ class Node:
     records: list[SafetyRecord] = field(default_factory=list)
     bodies: dict[Hash32, BlockReference] = field(default_factory=dict)
     # The remaining fields are lost in a crash.
-    engine: Engine | None = None
+    engine: QbftEngine | None = None
     known: dict[Hash32, BlockReference] = field(default_factory=dict)
     timers: dict[TimerKind, SetTimer] = field(default_factory=dict)
     now_ms: int = 0
@@ -112,7 +112,7 @@ class Cluster:
         ids = [*names, *(name + "2" for name in twins)]
         self.nodes = {id_: Node(id_) for id_ in ids}
         self.flying: list[Parcel] = []
-        self.signed: dict[tuple[Address, int, int, MessageCode], Payload] = {}
+        self.signed: dict[tuple[Address, int, int, MessageCode], ConsensusPayload] = {}
         self.final: dict[int, Hash32] = {}
         self.requests: dict[tuple[str, Hash32], ValidateBlock | ObtainBlock] = {}
         self.healing = False
@@ -132,7 +132,7 @@ class Cluster:
         newest = max((r.height for r in node.records), default=0)
         kept = tuple(r for r in node.records if r.height == newest)
         config = replace(CONFIG, own=node.address)
-        node.engine = Engine(config, SafetyState(kept))
+        node.engine = QbftEngine(config, SafetyLogContents(kept))
         self.step(node, self.new_height(node))
         for other in self.alive():
             if other is not node:
@@ -157,7 +157,9 @@ class Cluster:
         return [n for n in self.nodes.values() if n.name not in self.twins]
 
     def new_height(self, node: Node) -> NewHeight:
-        recent = [header.coinbase for header, _ in node.chain[-RECENT_PROPOSER_COUNT:]]
+        recent = [
+            header.coinbase for header, _ in node.chain[-PROPOSER_HISTORY_BLOCKS:]
+        ]
         pending = self.always_pending
         return NewHeight(node.now_ms, node.head, self.set, tuple(recent), pending)
 
@@ -219,7 +221,7 @@ class Cluster:
         )
         if payload.code is MessageCode.COMMIT:
             assert payload.digest in node.bodies
-        message = sign_draft(effect.draft, DOMAIN, HashSigner(node.address))
+        message = sign_draft_message(effect.draft, DOMAIN, HashSigner(node.address))
         self.broadcast(node, message)
         return MessageReceived(0, None, message)
 

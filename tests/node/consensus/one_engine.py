@@ -17,8 +17,12 @@ from chandlery.node.chain.validators import (
     SigningDomain,
     ValidatorSet,
 )
-from chandlery.node.consensus import Engine, EngineConfig
-from chandlery.node.consensus.codec import decode_message, encode_message, sign_draft
+from chandlery.node.consensus import EngineConfig, QbftEngine
+from chandlery.node.consensus.codec import (
+    decode_message,
+    encode_message,
+    sign_draft_message,
+)
 from chandlery.node.consensus.effects import (
     BuildBlock,
     CancelTimer,
@@ -49,9 +53,9 @@ from chandlery.node.consensus.messages import (
     Commit,
     CommitDraft,
     CommitMessage,
-    Draft,
+    ConsensusPayload,
     Message,
-    Payload,
+    MessageDraft,
     Prepare,
     PreparedCertificate,
     PrepareDraft,
@@ -64,7 +68,7 @@ from chandlery.node.consensus.messages import (
     RoundChangeMessage,
     Signed,
 )
-from chandlery.node.consensus.safety import SafetyRecord, SafetyState
+from chandlery.node.consensus.safety import SafetyLogContents, SafetyRecord
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.secp256k1 import SignatureError
 from chandlery.node.primitives.trie import EMPTY_TRIE_ROOT
@@ -162,19 +166,19 @@ class Peer:
     ) -> ProposalMessage:
         payload = Proposal(proposed.header.number, round_, proposed.digest)
         draft = ProposalDraft(payload, proposed, round_changes, prepares)
-        message = sign_draft(draft, DOMAIN, self._signer)
+        message = sign_draft_message(draft, DOMAIN, self._signer)
         assert isinstance(message, ProposalMessage)
         return message
 
     def prepare(self, round_: int, digest: Hash32, height: int = 1) -> PrepareMessage:
         draft = PrepareDraft(Prepare(height, round_, digest))
-        message = sign_draft(draft, DOMAIN, self._signer)
+        message = sign_draft_message(draft, DOMAIN, self._signer)
         assert isinstance(message, PrepareMessage)
         return message
 
     def commit(self, round_: int, digest: Hash32, height: int = 1) -> CommitMessage:
         draft = CommitDraft(Commit(height, round_, digest))
-        message = sign_draft(draft, DOMAIN, self._signer)
+        message = sign_draft_message(draft, DOMAIN, self._signer)
         assert isinstance(message, CommitMessage)
         return message
 
@@ -185,7 +189,7 @@ class Peer:
         if held is not None:
             change = RoundChange(height, round_, held.round, held.digest)
         draft = RoundChangeDraft(change, held.prepares if held else ())
-        message = sign_draft(draft, DOMAIN, self._signer)
+        message = sign_draft_message(draft, DOMAIN, self._signer)
         assert isinstance(message, RoundChangeMessage)
         return message
 
@@ -224,7 +228,7 @@ class Stage:
         self,
         name: str | None = "B",
         names: str = "ABCD",
-        safety: SafetyState | None = None,
+        safety: SafetyLogContents | None = None,
         config: EngineConfig = CONFIG,
         answers: bool = True,
     ) -> None:
@@ -239,13 +243,13 @@ class Stage:
         self.now_ms = 0
         self.records: list[SafetyRecord] = []
         self.bodies: dict[Hash32, None] = {}
-        self.signed: dict[tuple[int, int, MessageCode], Payload] = {}
+        self.signed: dict[tuple[int, int, MessageCode], ConsensusPayload] = {}
         self.forbidden = 0
         self.sent: list[Message] = []
         self.effects: list[Effect] = []
         self.timers: dict[TimerKind, SetTimer] = {}
         self.committed = list[CommitCertificate]()
-        self.engine = Engine(self.config, safety or SafetyState())
+        self.engine = QbftEngine(self.config, safety or SafetyLogContents())
         self._inbox: list[Event] = []
 
     # --- inputs ---
@@ -266,7 +270,7 @@ class Stage:
     def start(self) -> "Stage":
         """Begin height 1 and its round 0."""
         self.begin(pending=True)
-        return self.fire(TimerKind.START)
+        return self.fire(TimerKind.FIRST_ROUND_START)
 
     def receive(self, *messages: Message, via: str | None = None) -> "Stage":
         """Encode, decode and deliver the messages, by default each from its author."""
@@ -312,8 +316,8 @@ class Stage:
         """Simulate a crash and a restart from disk."""
         newest = max((r.height for r in self.records), default=0)
         kept = tuple(r for r in self.records if r.height == newest)
-        safety = SafetyState(kept, self.forbidden)
-        self.engine = Engine(self.config, safety)
+        safety = SafetyLogContents(kept, self.forbidden)
+        self.engine = QbftEngine(self.config, safety)
         self.timers.clear()
         self.clear()
         return self
@@ -345,7 +349,7 @@ class Stage:
         assert status is not None
         return status.round
 
-    def payloads(self) -> list[Payload]:
+    def payloads(self) -> list[ConsensusPayload]:
         """Return the payloads signed since `clear`, in order."""
         return [message.signed.payload for message in self.sent]
 
@@ -399,7 +403,7 @@ class Stage:
     def _parent(self) -> Header:
         return GENESIS
 
-    def _sign(self, draft: Draft) -> None:
+    def _sign(self, draft: MessageDraft) -> None:
         assert self.name is not None, "an observer was asked to sign"
         payload = draft.payload
         key = (payload.height, payload.round, payload.code)
@@ -410,12 +414,12 @@ class Stage:
         )
         if payload.code is MessageCode.COMMIT:
             assert payload.digest in self.bodies, "COMMIT before the body is durable"
-        message = sign_draft(draft, DOMAIN, HashSigner(who(self.name)))
+        message = sign_draft_message(draft, DOMAIN, HashSigner(who(self.name)))
         self.sent.append(message)
         self._inbox.insert(0, MessageReceived(self.now_ms, None, message))
 
 
-def _announces(record: SafetyRecord, payload: Payload) -> bool:
+def _announces(record: SafetyRecord, payload: ConsensusPayload) -> bool:
     place = (record.height, record.round, record.code)
     if place != (payload.height, payload.round, payload.code):
         return False

@@ -13,9 +13,9 @@ from chandlery.node.consensus.effects import BuildBlock
 from chandlery.node.consensus.events import TimerKind
 from chandlery.node.consensus.messages import Commit, Prepare, Proposal, RoundChange
 from chandlery.node.consensus.round_state import (
-    FUTURE_MESSAGES_PER_PEER,
-    FUTURE_PROPOSALS_PER_PEER,
-    MAX_KNOWN_BLOCKS,
+    MAX_FUTURE_MESSAGES_PER_PEER,
+    MAX_FUTURE_PROPOSALS_PER_PEER,
+    MAX_PROPOSED_BLOCKS_PER_HEIGHT,
 )
 from tests.node.consensus.many_engines import Cluster
 from tests.node.consensus.one_engine import (
@@ -35,7 +35,7 @@ def bound_ms(cluster: Cluster) -> int:
     """Return the longest allowed recovery time once a quorum is back: f + 1 capped
     timeouts plus one block time.
     """
-    cap_ms = CONFIG.timeout_ms(64)
+    cap_ms = CONFIG.round_timeout_with_backoff_ms(64)
     return (cluster.set.max_faulty + 1) * cap_ms + BLOCK_MS
 
 
@@ -129,7 +129,7 @@ def test_consensus_simulation_gives_the_same_result_across_python_hash_seeds() -
 A, B, C, D = peers("ABCD")
 BLOCK = block("A", "good")
 DIGEST = BLOCK.digest
-CAP_MS = CONFIG.timeout_ms(64)
+CAP_MS = CONFIG.round_timeout_with_backoff_ms(64)
 
 
 def advance(cluster: Cluster, duration_ms: int) -> None:
@@ -198,7 +198,7 @@ def test_round_timeout_does_not_overflow_at_huge_round_numbers() -> None:
 @pytest.mark.slow
 def test_an_hour_without_quorum_sends_a_bounded_number_of_messages() -> None:
     cluster = outage("AB", 3_600_000)
-    resent = 3_600_000 // replace(CONFIG).resend_interval_ms
+    resent = 3_600_000 // replace(CONFIG).message_resend_interval_ms
     assert len(cluster.signed) < 2 * (3_600_000 // CAP_MS + 10)
     assert cluster.sent < 6 * (resent + 3_600_000 // CAP_MS + 10)
 
@@ -255,8 +255,8 @@ def test_number_of_remembered_proposals_is_bounded_across_rounds() -> None:
     height = stage.engine._height_consensus
     assert height is not None
     assert stage.round == 78
-    assert len(height.state.blocks) == MAX_KNOWN_BLOCKS
-    assert len(height.state.valid_block_hashes) <= MAX_KNOWN_BLOCKS
+    assert len(height.state.proposed_blocks_by_hash) == MAX_PROPOSED_BLOCKS_PER_HEIGHT
+    assert len(height.state.valid_block_hashes) <= MAX_PROPOSED_BLOCKS_PER_HEIGHT
 
 
 def test_buffer_of_future_height_messages_is_bounded_under_flood() -> None:
@@ -265,7 +265,7 @@ def test_buffer_of_future_height_messages_is_bounded_under_flood() -> None:
         stage.receive(C.round_change(1, height=height))
         parent = block("A", str(height)).header
         stage.receive(C.proposal(0, block("C", parent=parent)))
-    bound = FUTURE_MESSAGES_PER_PEER + FUTURE_PROPOSALS_PER_PEER
+    bound = MAX_FUTURE_MESSAGES_PER_PEER + MAX_FUTURE_PROPOSALS_PER_PEER
     assert len(stage.engine._future_messages) == bound
     assert stage.payloads() == []
 
@@ -280,7 +280,7 @@ def test_proposer_does_not_prepare_its_own_invalid_block() -> None:
     assert stage.payloads()[-1] == RoundChange(1, 1)
 
 
-def test_proposer_builds_a_smaller_block_after_its_build_missed_the_round() -> None:
+def test_proposer_builds_a_smaller_block_after_a_round_times_out_mid_build() -> None:
     """Pitfall: selecting transactions may take longer than the block period."""
     stage = Stage("A", answers=False).start()
     stage.fire(TimerKind.ROUND).built(BLOCK)
@@ -295,12 +295,12 @@ def test_steady_stream_of_transactions_does_not_postpone_the_round_start() -> No
     stage = Stage("A").begin()
     for now_ms in range(0, 5_000, 20):
         stage.now_ms = now_ms
-        if stage.timers[TimerKind.START].deadline_ms <= now_ms:
+        if stage.timers[TimerKind.FIRST_ROUND_START].deadline_ms <= now_ms:
             break
         stage.pending()
     assert now_ms == 100
     idle = Stage("A").begin()
-    assert idle.fire(TimerKind.START).now_ms == 5_000
+    assert idle.fire(TimerKind.FIRST_ROUND_START).now_ms == 5_000
     assert isinstance(idle.payloads()[0], Proposal)
 
 

@@ -26,16 +26,16 @@ from chandlery.node.consensus.codec import (
     decode_message,
     encode_message,
     encode_payload,
-    sign_draft,
+    sign_draft_message,
     verify_evidence,
 )
 from chandlery.node.consensus.messages import (
     BlockReference,
     Commit,
     CommitDraft,
-    Draft,
     Evidence,
     Message,
+    MessageDraft,
     Prepare,
     PreparedCertificate,
     PrepareDraft,
@@ -47,7 +47,7 @@ from chandlery.node.consensus.messages import (
 )
 from chandlery.node.consensus.safety import SafetyRecord
 from chandlery.node.primitives.keccak import keccak256
-from chandlery.node.primitives.secp256k1 import ORDER, PrivateKey
+from chandlery.node.primitives.secp256k1 import CURVE_ORDER, PrivateKey
 from chandlery.node.primitives.types import Hash32, Signature
 from tests.common.wording import mentions
 from tests.node.consensus.one_engine import (
@@ -71,8 +71,8 @@ X, Y = block("A", "x"), block("A", "y")
 HELD = certificate("ABC", 0, X.digest)
 
 
-def really(draft: Draft, key: PrivateKey = KEYS[0]) -> Message:
-    return sign_draft(draft, DOMAIN, key)
+def really(draft: MessageDraft, key: PrivateKey = KEYS[0]) -> Message:
+    return sign_draft_message(draft, DOMAIN, key)
 
 
 def samples() -> Iterator[tuple[str, Message]]:
@@ -112,7 +112,7 @@ def test_message_encoding_matches_golden_vectors(
         name: {
             "author": "0x" + message.signed.author.hex(),
             "signed_digest": "0x"
-            + DOMAIN.digest(
+            + DOMAIN.hash_to_sign(
                 message.signed.payload.code, encode_payload(message.signed.payload)
             ).hex(),
             "message": "0x" + encode_message(message).hex(),
@@ -162,7 +162,7 @@ def test_message_with_flipped_byte_never_decodes_to_the_original(
 
 
 @given(st.binary(max_size=200))
-def test_decoding_arbitrary_bytes_raises_only_message_invalid(data: bytes) -> None:
+def test_decoding_arbitrary_bytes_raises_an_invalid_message_error(data: bytes) -> None:
     with pytest.raises(MessageInvalid):
         decode_message(data, DOMAIN, REAL)
 
@@ -194,7 +194,7 @@ def test_prepare_signature_cannot_be_reused_as_commit() -> None:
 
 def test_signature_with_high_s_value_is_rejected() -> None:
     signed = SAMPLES["prepare"].signed
-    s = ORDER - int.from_bytes(signed.signature[32:64], "big")
+    s = CURVE_ORDER - int.from_bytes(signed.signature[32:64], "big")
     upper = (
         signed.signature[:32]
         + s.to_bytes(32, "big")
@@ -217,7 +217,7 @@ def refused(parts: list[rlp.RlpItem]) -> str:
 
 
 def seal(code: int, payload: rlp.RlpItem) -> Signature:
-    digest = DOMAIN.digest(MessageCode(code), rlp.encode(payload))
+    digest = DOMAIN.hash_to_sign(MessageCode(code), rlp.encode(payload))
     return HashSigner(who("A")).sign(digest)
 
 
@@ -277,7 +277,7 @@ def test_proposal_transaction_hashes_encode_as_plain_rlp_list(count: int) -> Non
     hashes = tuple(keccak256(b"%d" % n) for n in range(count))
     proposal = A.proposal(0, BlockReference(X.header, hashes))
     data = encode_message(proposal)
-    assert rlp.to_list(rlp.decode(data))[4] == list(hashes)
+    assert rlp.require_list(rlp.decode(data))[4] == list(hashes)
     assert decode_message(data, DOMAIN, HashVerifier()) == proposal
 
 
@@ -333,10 +333,13 @@ def test_safety_record_encoding_round_trips(record: SafetyRecord) -> None:
 
 
 def test_prepared_certificate_encoding_round_trips() -> None:
-    data = codec.encode_certificate(HELD)
-    assert codec.decode_certificate(data) == HELD
+    data = codec.encode_prepared_certificate(HELD)
+    assert codec.decode_prepared_certificate(data) == HELD
     empty = PreparedCertificate(1, 0, X.digest, ())
-    assert codec.decode_certificate(codec.encode_certificate(empty)) == empty
+    assert (
+        codec.decode_prepared_certificate(codec.encode_prepared_certificate(empty))
+        == empty
+    )
 
 
 # --- evidence ---
@@ -365,7 +368,10 @@ def test_invalid_equivocation_evidence_is_rejected() -> None:
         (Evidence(first, commit), "different kinds"),
         (Evidence(first, A.prepare(1, Y.digest).signed), "or rounds"),
         (Evidence(first, A.prepare(0, Y.digest, 2).signed), "or rounds"),
-        (Evidence(first, B.prepare(0, Y.digest).signed), "not by the accused"),
+        (
+            Evidence(first, B.prepare(0, Y.digest).signed),
+            "not by the accused",
+        ),
         (
             Evidence(first, Signed(second.payload, first.author, first.signature)),
             "not a signature",
@@ -444,7 +450,7 @@ def test_caching_vote_decoder_matches_plain_decoder(kind: type) -> None:
     payload = {PrepareDraft: Prepare, CommitDraft: Commit}[kind](5, 1, keccak256(b"b"))
     decoder = VoteDecoder(DOMAIN, REAL)
     for key in KEYS:
-        message = sign_draft(kind(payload), DOMAIN, key)
+        message = sign_draft_message(kind(payload), DOMAIN, key)
         wire = encode_message(message)
         assert decoder.decode(wire) == message == decode_message(wire, DOMAIN, REAL)
 
@@ -452,7 +458,7 @@ def test_caching_vote_decoder_matches_plain_decoder(kind: type) -> None:
 def test_vote_decoder_rejects_bad_signature_on_cached_payload() -> None:
     decoder = VoteDecoder(DOMAIN, REAL)
     draft = PrepareDraft(Prepare(5, 1, keccak256(b"b")))
-    wire = encode_message(sign_draft(draft, DOMAIN, KEYS[0]))
+    wire = encode_message(sign_draft_message(draft, DOMAIN, KEYS[0]))
     decoder.decode(wire)
     for broken in (wire[:-65] + bytes(65), wire[:-1] + b"\x02", wire[:-1], wire + b"0"):
         with pytest.raises(MessageInvalid):
@@ -463,7 +469,7 @@ def test_vote_decoder_cache_is_bounded() -> None:
     decoder = VoteDecoder(DOMAIN, REAL)
     for height in range(1, 3 * codec.MAX_CACHED_VOTES):
         draft = PrepareDraft(Prepare(height, 0, keccak256(b"b")))
-        decoder.decode(encode_message(sign_draft(draft, DOMAIN, KEYS[0])))
+        decoder.decode(encode_message(sign_draft_message(draft, DOMAIN, KEYS[0])))
     assert len(decoder._vote_cache) == codec.MAX_CACHED_VOTES
 
 
@@ -474,7 +480,7 @@ def test_decoding_a_proposal_caches_the_votes_expected_for_that_block() -> None:
     known = dict(decoder._vote_cache)
     place = 1, 2, X.digest
     for draft in (PrepareDraft(Prepare(*place)), CommitDraft(Commit(*place))):
-        message = sign_draft(draft, DOMAIN, KEYS[1])
+        message = sign_draft_message(draft, DOMAIN, KEYS[1])
         wire = encode_message(message)
         assert known.pop(wire[:-65])[0] == message.signed.payload
         assert decoder.decode(wire) == message == decode_message(wire, DOMAIN, REAL)

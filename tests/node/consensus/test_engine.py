@@ -5,7 +5,7 @@ and status.
 from dataclasses import replace
 
 from chandlery.node.chain.validators import MessageCode
-from chandlery.node.consensus import Engine
+from chandlery.node.consensus import QbftEngine
 from chandlery.node.consensus.effects import (
     CancelTimer,
     ForbidSigning,
@@ -34,7 +34,7 @@ from chandlery.node.consensus.messages import (
     RoundChangeDraft,
 )
 from chandlery.node.consensus.round_state import RoundPhase
-from chandlery.node.consensus.safety import SafetyRecord, SafetyState
+from chandlery.node.consensus.safety import SafetyLogContents, SafetyRecord
 from tests.node.consensus.one_engine import (
     CONFIG,
     GENESIS,
@@ -67,7 +67,7 @@ def prepared_stage() -> Stage:
 
 
 def test_engine_is_idle_before_first_height() -> None:
-    engine = Engine(replace(CONFIG, own=who("B")), SafetyState())
+    engine = QbftEngine(replace(CONFIG, own=who("B")), SafetyLogContents())
     assert engine.status() is None
     assert engine.step(TransactionsPending(0)) == []
     assert engine.step(PeerConnected(0, who("A"))) == []
@@ -78,7 +78,7 @@ def test_new_height_cancels_timers_of_previous_height() -> None:
     stage = Stage("B").start().clear().begin(BLOCK.header)
     assert stage.asked(CancelTimer) == [CancelTimer(TimerKind.ROUND)]
     assert stage.height == 2
-    assert list(stage.timers) == [TimerKind.START]
+    assert list(stage.timers) == [TimerKind.FIRST_ROUND_START]
 
 
 def test_new_height_event_for_past_or_current_height_is_ignored() -> None:
@@ -169,7 +169,7 @@ def test_observer_follows_validators_to_later_rounds() -> None:
 
 
 def test_validator_without_usable_safety_log_follows_without_signing() -> None:
-    stage = Stage("A", safety=SafetyState(can_sign=False)).begin(pending=True)
+    stage = Stage("A", safety=SafetyLogContents(can_sign=False)).begin(pending=True)
     assert stage.timers == {}
     stage.receive(*(peer.commit(0, DIGEST) for peer in (B, C, D)))
     stage.obtained(BLOCK)
@@ -196,7 +196,7 @@ def test_round_change_after_restart_carries_prepared_certificate() -> None:
     assert stage.fire(TimerKind.ROUND).sent[-1] == B.round_change(1, HELD)
 
 
-def test_restart_resends_votes_without_new_safety_records() -> None:
+def test_restarted_validator_resends_votes_without_writing_to_its_safety_log() -> None:
     stage = prepared_stage().restart().begin()
     assert stage.payloads() == [Prepare(1, 0, DIGEST), Commit(1, 0, DIGEST)]
     assert stage.asked(PersistSafetyRecord) == []
@@ -231,7 +231,7 @@ def test_restarted_proposer_does_not_propose_a_second_block() -> None:
     assert stage.payloads() == [
         Prepare(1, 0, block("A", "built 1.0").digest),
     ]
-    assert TimerKind.START not in stage.timers
+    assert TimerKind.FIRST_ROUND_START not in stage.timers
     assert stage.fire(TimerKind.ROUND).payloads()[-1] == RoundChange(1, 1)
 
 
@@ -243,16 +243,16 @@ def test_restarted_proposer_can_propose_after_its_round_change() -> None:
 
 def test_safety_records_of_older_height_do_not_restrict_signing() -> None:
     stage = prepared_stage().restart().begin(BLOCK.header, pending=True)
-    assert list(stage.timers) == [TimerKind.START]
-    assert stage.fire(TimerKind.START).fire(TimerKind.ROUND).payloads()[-1] == (
-        RoundChange(2, 1)
-    )
+    assert list(stage.timers) == [TimerKind.FIRST_ROUND_START]
+    assert stage.fire(TimerKind.FIRST_ROUND_START).fire(TimerKind.ROUND).payloads()[
+        -1
+    ] == (RoundChange(2, 1))
 
 
 def test_node_does_not_sign_while_chain_is_behind_safety_log() -> None:
     """The safety log is ahead of a block store that was restored or truncated."""
     ahead = SafetyRecord(5, 0, MessageCode.PREPARE, DIGEST, None)
-    stage = Stage("B", safety=SafetyState((ahead,))).begin(pending=True)
+    stage = Stage("B", safety=SafetyLogContents((ahead,))).begin(pending=True)
     stage.receive(A.proposal(0, BLOCK))
     assert stage.payloads() == []
     status = stage.engine.status()
@@ -264,12 +264,14 @@ def test_node_does_not_sign_while_chain_is_behind_safety_log() -> None:
 
 
 def test_node_signs_only_above_the_signing_ban_height() -> None:
-    stage = Stage("B", safety=SafetyState(sign_above_height=1)).begin(pending=True)
+    stage = Stage("B", safety=SafetyLogContents(sign_above_height=1)).begin(
+        pending=True
+    )
     stage.receive(A.proposal(0, BLOCK))
     assert stage.payloads() == []
     following = block("B", "next", BLOCK.header)
     stage.begin(BLOCK.header)
-    stage.fire(TimerKind.START)
+    stage.fire(TimerKind.FIRST_ROUND_START)
     assert isinstance(stage.payloads()[0], Proposal)
     assert following.header.coinbase == who("B")
 
@@ -372,8 +374,8 @@ def test_status_lists_validators_that_voted_in_current_round() -> None:
     assert (status.height, status.round, status.phase) == (1, 0, RoundPhase.COMMIT)
     assert status.proposer == who("A")
     assert status.has_accepted_proposal
-    assert names(status.prepared_by) == "ABC"
-    assert names(status.committed_by) == "AB"
+    assert names(status.prepare_senders) == "ABC"
+    assert names(status.commit_senders) == "AB"
     assert names(status.live_validators) == "ABC"
     assert status.prepared_round == 0
     assert (status.quorum, status.may_sign, status.signing_refusal_reason) == (
@@ -397,7 +399,7 @@ def test_engine_status_lists_live_validators_when_a_round_lacks_a_quorum() -> No
 def test_idle_engine_status_shows_waiting_phase() -> None:
     status = Stage("B").begin().engine.status()
     assert status is not None
-    assert (status.phase, status.live_validators) == (RoundPhase.WAITING, ())
+    assert (status.phase, status.live_validators) == (RoundPhase.NOT_STARTED, ())
     assert status.next_timer_at_ms == 5_000
 
 
@@ -416,7 +418,7 @@ def test_restarted_validator_resends_round_change_with_its_prepare_votes() -> No
     assert effect.draft == RoundChangeDraft(RoundChange(1, 1, 0, DIGEST), HELD.prepares)
 
 
-def test_new_height_without_proposer_history_uses_base_timeout() -> None:
+def test_round_uses_the_base_timeout_if_no_earlier_proposers_are_known() -> None:
     stage = Stage("B")
     stage.step(NewHeight(0, GENESIS, validators(), (), True))
-    assert stage.fire(TimerKind.START).timeout_ms() == 1_000
+    assert stage.fire(TimerKind.FIRST_ROUND_START).timeout_ms() == 1_000

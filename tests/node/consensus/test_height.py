@@ -129,7 +129,7 @@ def test_duplicate_validation_result_has_no_effect() -> None:
     assert prepared_stage().clear().validated(DIGEST).effects == []
 
 
-def test_late_validation_result_does_not_apply_to_newer_proposal() -> None:
+def test_late_validation_of_an_old_proposal_does_not_trigger_a_prepare_vote() -> None:
     fresh = block("B", "fresh")
     stage = Stage("C", answers=False).start().receive(A.proposal(0, BLOCK))
     stage.receive(B.proposal(1, fresh, round_changes("ABD", 1)))
@@ -149,7 +149,7 @@ def test_justified_proposal_is_accepted_after_an_unjustified_copy_is_rejected() 
 def test_proposal_is_accepted_without_local_pending_transactions() -> None:
     stage = Stage("B").begin(pending=False).receive(A.proposal(0, BLOCK))
     assert stage.payloads() == [Prepare(1, 0, DIGEST)]
-    assert TimerKind.START not in stage.timers
+    assert TimerKind.FIRST_ROUND_START not in stage.timers
     assert stage.timeout_ms() == 1_000
 
 

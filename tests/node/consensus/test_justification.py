@@ -9,7 +9,7 @@ from chandlery.node.consensus.height import (
     is_justified_proposal,
     is_justified_round_change,
     is_quorum,
-    proposal_hash_matches_block,
+    proposal_has_valid_hash_and_parent,
 )
 from chandlery.node.consensus.messages import ProposalMessage, RoundChangeMessage
 from tests.node.consensus.one_engine import (
@@ -40,7 +40,7 @@ def test_quorum_counts_only_distinct_validators() -> None:
     assert not is_quorum(round_changes("ABE", 1), SET)
 
 
-def test_highest_prepared_returns_round_change_with_latest_certificate() -> None:
+def test_round_change_with_the_highest_prepared_round_is_selected() -> None:
     newer = certificate("ABC", 2, FRESH.digest)
     changes = (
         *round_changes("A", 3),
@@ -152,6 +152,8 @@ def test_a_round_change_is_justified_by_a_quorum_of_prepares() -> None:
 
 def test_proposal_must_match_its_block_and_extend_the_head() -> None:
     good = A.proposal(0, OLD)
-    assert proposal_hash_matches_block(good, GENESIS)
-    assert not proposal_hash_matches_block(ProposalMessage(good.signed, FRESH), GENESIS)
-    assert not proposal_hash_matches_block(good, OLD.header)
+    assert proposal_has_valid_hash_and_parent(good, GENESIS)
+    assert not proposal_has_valid_hash_and_parent(
+        ProposalMessage(good.signed, FRESH), GENESIS
+    )
+    assert not proposal_has_valid_hash_and_parent(good, OLD.header)

@@ -5,9 +5,9 @@ from hypothesis import strategies as st
 
 from chandlery.node.consensus.messages import Evidence
 from chandlery.node.consensus.round_state import (
-    FUTURE_MESSAGES_PER_PEER,
-    FUTURE_PROPOSALS_PER_PEER,
-    MAX_FUTURE_MESSAGE_PEERS,
+    MAX_FUTURE_MESSAGES_PER_PEER,
+    MAX_FUTURE_PROPOSALS_PER_PEER,
+    MAX_PEERS_WITH_BUFFERED_MESSAGES,
     MAX_RETAINED_ROUNDS,
     FutureMessageBuffer,
     MessageLog,
@@ -23,7 +23,7 @@ def log() -> MessageLog:
     return MessageLog(validators())
 
 
-def test_log_keeps_votes_of_only_the_newest_rounds_per_validator() -> None:
+def test_message_log_keeps_only_the_latest_rounds_of_each_validators_votes() -> None:
     kept = log()
     for round_ in range(50):
         kept.add_prepare(B.prepare(round_, X.digest).signed)
@@ -34,7 +34,7 @@ def test_log_keeps_votes_of_only_the_newest_rounds_per_validator() -> None:
     assert kept.commits(0, X.digest) == []
 
 
-def test_log_keeps_only_highest_round_change_per_validator() -> None:
+def test_message_log_keeps_only_the_highest_round_change_per_validator() -> None:
     kept = log()
     kept.add_round_change(B.round_change(10**9))
     kept.add_round_change(B.round_change(3))
@@ -71,9 +71,9 @@ def test_equivocation_yields_evidence_once_per_message_type() -> None:
 
 def test_highest_round_seen_per_validator_never_decreases() -> None:
     kept = log()
-    kept.record_activity(who("B"), 5, 100)
-    kept.record_activity(who("B"), 3, 200)
-    assert kept.round_by_validator == {who("B"): 5}
+    kept.record_validator_activity(who("B"), 5, 100)
+    kept.record_validator_activity(who("B"), 3, 200)
+    assert kept.highest_round_by_validator == {who("B"): 5}
     assert kept.has_message_since(200, who("B"))
     assert not kept.has_message_since(201, who("B"))
     assert not kept.has_message_since(0, who("C"))
@@ -86,11 +86,11 @@ def test_message_log_returns_the_highest_round_reached_by_at_least_two_peers(
     kept = log()
     latest = {name: 0 for name, _ in heard}
     for name, round_ in heard:
-        kept.record_activity(who(name), round_, 0)
+        kept.record_validator_activity(who(name), round_, 0)
         latest[name] = max(latest[name], round_)
     others = sorted((r for n, r in latest.items() if n != "A"), reverse=True)
     expected = others[1] if len(others) > 1 else 0
-    assert kept.highest_round_reached_by(2, who("A")) == expected
+    assert kept.nth_highest_validator_round(2, who("A")) == expected
 
 
 def test_future_message_buffer_keeps_newest_messages_per_peer() -> None:
@@ -98,9 +98,11 @@ def test_future_message_buffer_keeps_newest_messages_per_peer() -> None:
     for height in range(2, 200):
         window.add(who("B"), B.prepare(0, X.digest, height))
         window.add(who("B"), B.proposal(0, block("A", str(height))))
-    assert len(window) == FUTURE_MESSAGES_PER_PEER + FUTURE_PROPOSALS_PER_PEER
-    assert window.pop_height(100) == []
-    assert window.pop_height(199) == [(who("B"), B.prepare(0, X.digest, 199))]
+    assert len(window) == MAX_FUTURE_MESSAGES_PER_PEER + MAX_FUTURE_PROPOSALS_PER_PEER
+    assert window.pop_messages_for_height(100) == []
+    assert window.pop_messages_for_height(199) == [
+        (who("B"), B.prepare(0, X.digest, 199))
+    ]
 
 
 def test_flooding_peer_does_not_evict_future_messages_of_other_peers() -> None:
@@ -109,16 +111,16 @@ def test_flooding_peer_does_not_evict_future_messages_of_other_peers() -> None:
     window.add(who("C"), wanted)
     for round_ in range(1_000):
         window.add(who("B"), B.prepare(round_, X.digest, 2))
-    assert (who("C"), wanted) in window.pop_height(2)
+    assert (who("C"), wanted) in window.pop_messages_for_height(2)
 
 
 def test_future_message_buffer_tracks_a_bounded_number_of_peers() -> None:
     window = FutureMessageBuffer()
-    for number in range(MAX_FUTURE_MESSAGE_PEERS + 50):
+    for number in range(MAX_PEERS_WITH_BUFFERED_MESSAGES + 50):
         peer = Address(number.to_bytes(20, "big"))
         window.add(peer, B.prepare(0, X.digest, 2))
-    assert len(window) == MAX_FUTURE_MESSAGE_PEERS
-    window.pop_height(3)
+    assert len(window) == MAX_PEERS_WITH_BUFFERED_MESSAGES
+    window.pop_messages_for_height(3)
     assert len(window) == 0
 
 
@@ -126,6 +128,6 @@ def test_popping_a_height_from_the_message_buffer_discards_older_heights() -> No
     window = FutureMessageBuffer()
     for height in (2, 3, 4):
         window.add(who("B"), B.prepare(0, X.digest, height))
-    assert window.pop_height(3) == [(who("B"), B.prepare(0, X.digest, 3))]
+    assert window.pop_messages_for_height(3) == [(who("B"), B.prepare(0, X.digest, 3))]
     assert len(window) == 1
-    assert window.pop_height(4) == [(who("B"), B.prepare(0, X.digest, 4))]
+    assert window.pop_messages_for_height(4) == [(who("B"), B.prepare(0, X.digest, 4))]

@@ -3,7 +3,7 @@
 from chandlery.node.consensus.effects import SendTo, ValidateBlock
 from chandlery.node.consensus.events import RoutesChanged, TimerKind
 from chandlery.node.consensus.messages import Message
-from chandlery.node.consensus.round_state import MAX_RELAYS_PER_AUTHOR
+from chandlery.node.consensus.round_state import MAX_RELAYED_MESSAGES_PER_AUTHOR
 from tests.node.consensus.one_engine import (
     Stage,
     block,
@@ -33,7 +33,7 @@ def passed_on(stage: Stage) -> list[tuple[str, Message]]:
     return [(names[effect.peer], effect.message) for effect in found]
 
 
-def test_message_is_relayed_once_to_validators_not_linked_to_author() -> None:
+def test_message_is_relayed_once_to_validators_not_connected_to_its_signer() -> None:
     stage = route(Stage("B").start(), A="CD").clear()
     messages = A.proposal(0, BLOCK), A.prepare(0, DIGEST), A.commit(0, DIGEST)
     stage.receive(*messages)
@@ -117,7 +117,7 @@ def test_resend_timer_repeats_relayed_messages() -> None:
 def test_relaying_of_round_change_flood_is_limited_by_quota() -> None:
     stage = route(Stage("B").start(), D="AC").clear()
     stage.receive(*(D.round_change(round_) for round_ in range(1, 200)))
-    assert len(passed_on(stage)) == 2 * MAX_RELAYS_PER_AUTHOR
+    assert len(passed_on(stage)) == 2 * MAX_RELAYED_MESSAGES_PER_AUTHOR
     stage.receive(A.round_change(1)).fire(TimerKind.RESEND).clear()
     stage.receive(D.round_change(200))
     assert passed_on(stage) == [(name, D.round_change(200)) for name in "AC"]

@@ -20,7 +20,7 @@ from chandlery.node.consensus.messages import (
     RoundChange,
     RoundChangeMessage,
 )
-from chandlery.node.consensus.timers import MAX_ROUND_JUMP
+from chandlery.node.consensus.timers import MAX_ROUNDS_SKIPPED_PER_TIMEOUT
 from tests.node.consensus.one_engine import (
     CONFIG,
     Stage,
@@ -42,20 +42,20 @@ HELD = certificate("ABC", 0, DIGEST)
 
 def test_round_0_waits_for_the_empty_block_period_without_transactions() -> None:
     stage = Stage("B").begin()
-    assert stage.timeout_ms(TimerKind.START) == 5_000
+    assert stage.timeout_ms(TimerKind.FIRST_ROUND_START) == 5_000
 
 
 def test_pending_transaction_starts_round_0_after_batching_delay() -> None:
     stage = Stage("B").begin()
     stage.now_ms = 1_000
-    assert stage.pending().timeout_ms(TimerKind.START) == 40
+    assert stage.pending().timeout_ms(TimerKind.FIRST_ROUND_START) == 40
 
 
 def test_round_0_never_starts_before_minimum_block_interval() -> None:
     stage = Stage("B").begin()
     stage.now_ms = 10
-    assert stage.pending().timers[TimerKind.START].deadline_ms == 100
-    assert Stage("B").begin(pending=True).timeout_ms(TimerKind.START) == 100
+    assert stage.pending().timers[TimerKind.FIRST_ROUND_START].deadline_ms == 100
+    assert Stage("B").begin(pending=True).timeout_ms(TimerKind.FIRST_ROUND_START) == 100
 
 
 def test_round_0_starts_immediately_when_delays_are_zero() -> None:
@@ -63,18 +63,18 @@ def test_round_0_starts_immediately_when_delays_are_zero() -> None:
     assert Stage("A", config=at_once).begin(pending=True).asked(BuildBlock)
     stage = Stage("A", config=at_once).begin()
     assert stage.pending().asked(BuildBlock)
-    assert TimerKind.START not in stage.timers
+    assert TimerKind.FIRST_ROUND_START not in stage.timers
 
 
-def test_more_transactions_do_not_delay_round_start() -> None:
+def test_arriving_transaction_does_not_postpone_the_scheduled_round_start() -> None:
     stage = Stage("B").begin()
     stage.now_ms = 1_000
     stage.pending()
     stage.now_ms = 1_030
-    assert stage.pending().timers[TimerKind.START].deadline_ms == 1_040
+    assert stage.pending().timers[TimerKind.FIRST_ROUND_START].deadline_ms == 1_040
     stage = Stage("B").begin()
     stage.now_ms = 4_990
-    assert stage.pending().timers[TimerKind.START].deadline_ms == 5_000
+    assert stage.pending().timers[TimerKind.FIRST_ROUND_START].deadline_ms == 5_000
 
 
 def test_round_0_proposer_builds_and_proposes_a_block() -> None:
@@ -105,14 +105,14 @@ def test_next_proposer_is_the_validator_after_parent_coinbase() -> None:
     parent = block("B", "parent").header
     for name, proposes in (("C", True), ("D", False)):
         stage = Stage(name, answers=False).begin(parent, pending=True)
-        stage.fire(TimerKind.START)
+        stage.fire(TimerKind.FIRST_ROUND_START)
         assert bool(stage.asked(BuildBlock)) is proposes
 
 
 def test_next_validator_proposes_when_parent_proposer_was_removed() -> None:
     parent = block("B", "parent").header
     stage = Stage("C", names="ACD", answers=False).begin(parent, pending=True)
-    assert len(stage.fire(TimerKind.START).asked(BuildBlock)) == 1
+    assert len(stage.fire(TimerKind.FIRST_ROUND_START).asked(BuildBlock)) == 1
 
 
 # --- a proposer that missed its turns ---
@@ -124,14 +124,14 @@ def test_proposal_timeout_shrinks_with_each_missed_proposer_turn() -> None:
     waits = []
     for coinbases in ("DA", "ACDA", "ACDACDA", "ACDACDACDA", "ACDACDACDACDA"):
         stage = Stage("C").begin(parent, pending=True, coinbases=coinbases)
-        waits.append(stage.fire(TimerKind.START).timeout_ms())
+        waits.append(stage.fire(TimerKind.FIRST_ROUND_START).timeout_ms())
     assert waits == [1_000, 500, 250, 140, 140]
 
 
 def test_arriving_proposal_restores_full_round_timeout() -> None:
     parent = block("A", "parent").header
     stage = Stage("C").begin(parent, pending=True, coinbases="ACDACDA")
-    stage.fire(TimerKind.START)
+    stage.fire(TimerKind.FIRST_ROUND_START)
     stage.receive(B.proposal(0, block("B", parent=parent)))
     assert stage.timeout_ms() == 1_000
 
@@ -139,7 +139,7 @@ def test_arriving_proposal_restores_full_round_timeout() -> None:
 def test_proposer_regains_full_timeout_after_one_successful_turn() -> None:
     parent = block("A", "parent").header
     stage = Stage("C").begin(parent, pending=True, coinbases="ACDACDABCDA")
-    assert stage.fire(TimerKind.START).timeout_ms() == 1_000
+    assert stage.fire(TimerKind.FIRST_ROUND_START).timeout_ms() == 1_000
 
 
 @pytest.mark.parametrize(
@@ -171,13 +171,13 @@ def test_proposer_that_missed_a_turn_regains_full_timeout_by_voting(
     }
     stage.receive(A.proposal(0, chain[3]), *signed[signs])
     stage.begin(chain[3].header, pending=True, coinbases="ACDA")
-    assert stage.fire(TimerKind.START).timeout_ms() == wait_ms
+    assert stage.fire(TimerKind.FIRST_ROUND_START).timeout_ms() == wait_ms
 
 
 def test_proposer_with_shortened_timeout_builds_a_smaller_block() -> None:
     parent = block("A", "parent").header
     stage = Stage("B").begin(parent, pending=True, coinbases="ACDACDA")
-    stage.fire(TimerKind.START)
+    stage.fire(TimerKind.FIRST_ROUND_START)
     assert stage.asked(BuildBlock) == [BuildBlock(2, 0, halvings=2)]
 
 
@@ -259,7 +259,7 @@ def test_one_faulty_validator_cannot_make_a_node_jump_to_a_huge_round() -> None:
     assert stage.round == 2
 
 
-def test_round_changes_from_one_validator_count_once_toward_jump() -> None:
+def test_several_round_changes_from_one_validator_do_not_advance_the_round() -> None:
     stage = Stage("B").start().receive(C.round_change(5), C.round_change(6))
     assert stage.round == 0
 
@@ -309,7 +309,7 @@ def test_round_change_with_prepares_for_another_block_is_reported() -> None:
 # --- the proposer of a later round ---
 
 
-def test_round_change_quorum_without_prepared_block_allows_new_block() -> None:
+def test_new_block_is_proposed_if_no_round_change_carries_a_prepared_block() -> None:
     stage = Stage("B", answers=False).start()
     stage.receive(A.round_change(1), C.round_change(1))
     assert stage.asked(BuildBlock) == [BuildBlock(1, 1, 0)]
@@ -391,7 +391,7 @@ def test_known_prepared_block_is_reproposed_without_fetching() -> None:
     assert stage.payloads()[:2] == [RoundChange(1, 1), Proposal(1, 1, DIGEST)]
 
 
-def test_round_change_during_block_build_does_not_alter_justification() -> None:
+def test_late_round_change_message_is_not_added_to_the_proposal_being_built() -> None:
     stage = Stage("B", answers=False).start()
     stage.receive(A.round_change(1), C.round_change(1))
     stage.receive(D.round_change(1, HELD)).clear()
@@ -526,19 +526,19 @@ def test_node_eventually_joins_a_higher_round_if_an_online_peer_never_votes(
     assert rounds_beside(900, behind, 8) == [*range(6, 13), 900]
 
 
-def test_every_validator_gets_two_proposer_turns_between_round_jumps() -> None:
+def test_two_proposer_rotations_pass_between_jumps_toward_a_far_higher_round() -> None:
     """Otherwise a Byzantine validator far ahead could choose the proposer."""
-    first = 12 + MAX_ROUND_JUMP
-    expected = [*range(first, first + 8), first + 7 + MAX_ROUND_JUMP]
+    first = 12 + MAX_ROUNDS_SKIPPED_PER_TIMEOUT
+    expected = [*range(first, first + 8), first + 7 + MAX_ROUNDS_SKIPPED_PER_TIMEOUT]
     assert rounds_beside(2**63, 0, 16)[7:] == expected
 
 
-def test_round_jump_distance_is_capped() -> None:
+def test_node_skips_a_limited_number_of_rounds_toward_a_validator_far_ahead() -> None:
     stage = lonely(5).receive(A.round_change(2**63), C.round_change(5))
-    assert stage.fire(TimerKind.ROUND).round == 5 + MAX_ROUND_JUMP
+    assert stage.fire(TimerKind.ROUND).round == 5 + MAX_ROUNDS_SKIPPED_PER_TIMEOUT
 
 
-def test_reconnected_peer_is_sent_own_votes_and_round_change() -> None:
+def test_node_resends_its_votes_and_round_change_to_a_reconnected_peer() -> None:
     stage = Stage("B").start()
     stage.receive(A.proposal(0, BLOCK), A.prepare(0, DIGEST), C.prepare(0, DIGEST))
     stage.fire(TimerKind.ROUND).clear().connect("D")

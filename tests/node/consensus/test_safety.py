@@ -6,15 +6,15 @@ from hypothesis import strategies as st
 
 from chandlery.node.consensus.messages import (
     Commit,
-    Payload,
+    ConsensusPayload,
     Prepare,
     PreparedCertificate,
     Proposal,
     RoundChange,
 )
 from chandlery.node.consensus.safety import (
+    SafetyLogContents,
     SafetyRecord,
-    SafetyState,
     SigningDecision,
     SigningGuard,
 )
@@ -25,52 +25,54 @@ HELD = certificate("ABC", 0, X)
 LATER = certificate("ABC", 3, Y)
 
 
-def guard(*payloads: Payload, held: PreparedCertificate | None = None) -> SigningGuard:
+def guard(
+    *payloads: ConsensusPayload, held: PreparedCertificate | None = None
+) -> SigningGuard:
     """Return a guard that has signed these payloads."""
-    made = SigningGuard(SafetyState())
+    made = SigningGuard(SafetyLogContents())
     for payload in payloads:
-        assert made.check_payload(payload) is SigningDecision.NEW
-        made.record_payload(payload, held)
+        assert made.decide_whether_to_sign(payload) is SigningDecision.LOG_THEN_SIGN
+        made.record_payload_to_sign(payload, held)
     return made
 
 
 @pytest.mark.parametrize(
     ("signed", "asked", "expected"),
     [
-        ([], Prepare(1, 0, X), SigningDecision.NEW),
-        ([Prepare(1, 0, X)], Prepare(1, 0, X), SigningDecision.AGAIN),
-        ([Prepare(1, 0, X)], Prepare(1, 0, Y), SigningDecision.NEVER),
-        ([Prepare(1, 0, X)], Commit(1, 0, X), SigningDecision.NEW),
-        ([Prepare(1, 0, X)], Commit(1, 0, Y), SigningDecision.NEVER),
-        ([Prepare(1, 0, X)], Proposal(1, 0, X), SigningDecision.NEVER),
-        ([Proposal(1, 0, X)], Proposal(1, 0, Y), SigningDecision.NEVER),
-        ([Proposal(1, 0, X)], Prepare(1, 0, X), SigningDecision.NEW),
-        ([Proposal(1, 0, X)], Prepare(1, 0, Y), SigningDecision.NEVER),
-        ([Commit(1, 0, X)], Prepare(1, 0, X), SigningDecision.NEVER),
-        ([RoundChange(1, 2)], Prepare(1, 1, X), SigningDecision.NEVER),
-        ([RoundChange(1, 2)], Commit(1, 0, X), SigningDecision.NEVER),
-        ([RoundChange(1, 2)], RoundChange(1, 2, 0, X), SigningDecision.NEVER),
-        ([RoundChange(1, 2)], RoundChange(1, 3), SigningDecision.NEW),
-        ([RoundChange(1, 2)], Prepare(1, 2, X), SigningDecision.NEW),
-        ([Prepare(1, 2, X)], RoundChange(1, 2), SigningDecision.NEVER),
-        ([Prepare(2, 0, X)], Prepare(1, 5, X), SigningDecision.NEVER),
-        ([Prepare(1, 5, X)], Prepare(2, 0, Y), SigningDecision.NEW),
+        ([], Prepare(1, 0, X), SigningDecision.LOG_THEN_SIGN),
+        ([Prepare(1, 0, X)], Prepare(1, 0, X), SigningDecision.SIGN_ALREADY_LOGGED),
+        ([Prepare(1, 0, X)], Prepare(1, 0, Y), SigningDecision.REFUSE),
+        ([Prepare(1, 0, X)], Commit(1, 0, X), SigningDecision.LOG_THEN_SIGN),
+        ([Prepare(1, 0, X)], Commit(1, 0, Y), SigningDecision.REFUSE),
+        ([Prepare(1, 0, X)], Proposal(1, 0, X), SigningDecision.REFUSE),
+        ([Proposal(1, 0, X)], Proposal(1, 0, Y), SigningDecision.REFUSE),
+        ([Proposal(1, 0, X)], Prepare(1, 0, X), SigningDecision.LOG_THEN_SIGN),
+        ([Proposal(1, 0, X)], Prepare(1, 0, Y), SigningDecision.REFUSE),
+        ([Commit(1, 0, X)], Prepare(1, 0, X), SigningDecision.REFUSE),
+        ([RoundChange(1, 2)], Prepare(1, 1, X), SigningDecision.REFUSE),
+        ([RoundChange(1, 2)], Commit(1, 0, X), SigningDecision.REFUSE),
+        ([RoundChange(1, 2)], RoundChange(1, 2, 0, X), SigningDecision.REFUSE),
+        ([RoundChange(1, 2)], RoundChange(1, 3), SigningDecision.LOG_THEN_SIGN),
+        ([RoundChange(1, 2)], Prepare(1, 2, X), SigningDecision.LOG_THEN_SIGN),
+        ([Prepare(1, 2, X)], RoundChange(1, 2), SigningDecision.REFUSE),
+        ([Prepare(2, 0, X)], Prepare(1, 5, X), SigningDecision.REFUSE),
+        ([Prepare(1, 5, X)], Prepare(2, 0, Y), SigningDecision.LOG_THEN_SIGN),
     ],
 )
-def test_guard_permits_signing_only_in_height_and_round_order(
-    signed: list[Payload], asked: Payload, expected: SigningDecision
+def test_double_sign_guard_permits_signing_only_in_height_and_round_order(
+    signed: list[ConsensusPayload], asked: ConsensusPayload, expected: SigningDecision
 ) -> None:
-    assert guard(*signed).check_payload(asked) is expected
+    assert guard(*signed).decide_whether_to_sign(asked) is expected
 
 
 def test_signing_guard_permits_the_same_messages_after_reloading_its_log() -> None:
-    before = SigningGuard(SafetyState())
+    before = SigningGuard(SafetyLogContents())
     records = [
-        before.record_payload(Prepare(1, 0, X), None),
-        before.record_payload(Commit(1, 0, X), HELD),
-        before.record_payload(RoundChange(1, 1, 0, X), HELD),
+        before.record_payload_to_sign(Prepare(1, 0, X), None),
+        before.record_payload_to_sign(Commit(1, 0, X), HELD),
+        before.record_payload_to_sign(RoundChange(1, 1, 0, X), HELD),
     ]
-    after = SigningGuard(SafetyState(tuple(records)))
+    after = SigningGuard(SafetyLogContents(tuple(records)))
     assert after.prepared_certificate == HELD
     for payload in (
         RoundChange(1, 1, 0, X),
@@ -80,45 +82,52 @@ def test_signing_guard_permits_the_same_messages_after_reloading_its_log() -> No
         Prepare(1, 0, Y),
         Commit(1, 0, X),
     ):
-        assert after.check_payload(payload) is before.check_payload(payload)
+        assert after.decide_whether_to_sign(payload) is before.decide_whether_to_sign(
+            payload
+        )
 
 
 def test_new_height_clears_prepared_certificate() -> None:
     made = guard(Commit(1, 0, X), held=HELD)
-    made.record_payload(Prepare(2, 0, Y), None)
+    made.record_payload_to_sign(Prepare(2, 0, Y), None)
     assert made.prepared_certificate is None
 
 
 def test_signing_guard_resumes_at_the_highest_block_height_in_its_log() -> None:
     old = SafetyRecord(1, 7, Commit(1, 7, X).code, X, HELD)
     new = SafetyRecord(2, 0, Prepare(2, 0, Y).code, Y, None)
-    made = SigningGuard(SafetyState((old, new)))
+    made = SigningGuard(SafetyLogContents((old, new)))
     assert (made.height, made.round, made.prepared_certificate) == (2, 0, None)
-    assert made.check_payload(Prepare(2, 0, Y)) is SigningDecision.AGAIN
-    assert made.check_payload(Prepare(1, 8, X)) is SigningDecision.NEVER
+    assert (
+        made.decide_whether_to_sign(Prepare(2, 0, Y))
+        is SigningDecision.SIGN_ALREADY_LOGGED
+    )
+    assert made.decide_whether_to_sign(Prepare(1, 8, X)) is SigningDecision.REFUSE
 
 
 def test_later_prepared_certificate_replaces_earlier_one() -> None:
     """A later round's lock replaces the earlier one, also after the log is reloaded."""
-    made = SigningGuard(SafetyState())
+    made = SigningGuard(SafetyLogContents())
     records = [
-        made.record_payload(Commit(1, 0, X), HELD),
-        made.record_payload(Commit(1, 3, Y), LATER),
-        made.record_payload(RoundChange(1, 4, 3, Y), LATER),
+        made.record_payload_to_sign(Commit(1, 0, X), HELD),
+        made.record_payload_to_sign(Commit(1, 3, Y), LATER),
+        made.record_payload_to_sign(RoundChange(1, 4, 3, Y), LATER),
     ]
     assert made.prepared_certificate == LATER
-    assert SafetyState(tuple(records)).prepared_certificate == LATER
-    assert SigningGuard(SafetyState(tuple(records))).prepared_certificate == LATER
+    assert SafetyLogContents(tuple(records)).prepared_certificate == LATER
+    assert SigningGuard(SafetyLogContents(tuple(records))).prepared_certificate == LATER
 
 
 def test_newest_prepared_certificate_is_restored_whatever_the_record_order() -> None:
     """Earlier releases wrote records in this order when several messages
     were queued.
     """
-    made = SigningGuard(SafetyState())
-    change = made.record_payload(RoundChange(1, 3, 0, X), HELD)
-    commit = made.record_payload(Commit(1, 3, Y), LATER)
-    assert SigningGuard(SafetyState((commit, change))).prepared_certificate == LATER
+    made = SigningGuard(SafetyLogContents())
+    change = made.record_payload_to_sign(RoundChange(1, 3, 0, X), HELD)
+    commit = made.record_payload_to_sign(Commit(1, 3, Y), LATER)
+    assert (
+        SigningGuard(SafetyLogContents((commit, change))).prepared_certificate == LATER
+    )
 
 
 def test_round_change_is_not_resent_after_its_certificate_is_replaced() -> None:
@@ -126,9 +135,9 @@ def test_round_change_is_not_resent_after_its_certificate_is_replaced() -> None:
     ROUND_CHANGE cited.
     """
     made = guard(RoundChange(1, 3, 0, X), held=HELD)
-    made.record_payload(Prepare(1, 3, Y), HELD)
-    made.record_payload(Commit(1, 3, Y), LATER)
-    kinds = [type(draft.payload) for draft in made.latest_round_drafts()]
+    made.record_payload_to_sign(Prepare(1, 3, Y), HELD)
+    made.record_payload_to_sign(Commit(1, 3, Y), LATER)
+    kinds = [type(draft.payload) for draft in made.messages_to_resend_after_restart()]
     assert kinds == [Prepare, Commit]
 
 
@@ -137,8 +146,10 @@ def test_forbid_signing_returns_true_only_when_the_banned_height_rises() -> None
     assert made.forbid_signing(5)
     assert not made.forbid_signing(5)
     assert not made.forbid_signing(4)
-    assert made.check_payload(Prepare(5, 0, X)) is SigningDecision.NEVER
-    assert made.check_payload(Prepare(6, 0, X)) is SigningDecision.NEW
+    assert made.decide_whether_to_sign(Prepare(5, 0, X)) is SigningDecision.REFUSE
+    assert (
+        made.decide_whether_to_sign(Prepare(6, 0, X)) is SigningDecision.LOG_THEN_SIGN
+    )
 
 
 @pytest.mark.parametrize(
@@ -154,15 +165,15 @@ def test_forbid_signing_returns_true_only_when_the_banned_height_rises() -> None
     ],
 )
 def test_signing_guard_detects_own_votes_that_are_missing_from_its_log(
-    payload: Payload, lacks: bool
+    payload: ConsensusPayload, lacks: bool
 ) -> None:
-    assert guard(Prepare(1, 1, X)).is_missing_from_log(payload) is lacks
+    assert guard(Prepare(1, 1, X)).is_missing_from_safety_log(payload) is lacks
 
 
-def test_safety_record_without_digest_is_rejected() -> None:
+def test_signing_guard_rejects_a_logged_prepare_vote_without_a_block_digest() -> None:
     record = SafetyRecord(1, 0, Prepare(1, 0, X).code, None, None)
     with pytest.raises(ValueError, match="without a digest"):
-        SigningGuard(SafetyState((record,)))
+        SigningGuard(SafetyLogContents((record,)))
 
 
 PAYLOADS = st.one_of(
@@ -174,24 +185,24 @@ PAYLOADS = st.one_of(
 
 
 @given(st.lists(st.tuples(PAYLOADS, st.booleans()), max_size=30))
-def test_guard_never_permits_conflicting_signatures_across_crashes(
-    wishes: list[tuple[Payload, bool]],
+def test_double_sign_guard_never_permits_conflicting_votes_across_crashes(
+    wishes: list[tuple[ConsensusPayload, bool]],
 ) -> None:
     """At most one payload is signed per height, round and kind, and one block per
     round.
     """
-    made, log = SigningGuard(SafetyState()), list[SafetyRecord]()
-    signed: dict[tuple[int, int, int], Payload] = {}
+    made, log = SigningGuard(SafetyLogContents()), list[SafetyRecord]()
+    signed: dict[tuple[int, int, int], ConsensusPayload] = {}
     for wish, crashes in wishes:
-        permit = made.check_payload(wish)
-        if permit is SigningDecision.NEW:
-            log.append(made.record_payload(wish, None))
-        if permit is not SigningDecision.NEVER:
+        permit = made.decide_whether_to_sign(wish)
+        if permit is SigningDecision.LOG_THEN_SIGN:
+            log.append(made.record_payload_to_sign(wish, None))
+        if permit is not SigningDecision.REFUSE:
             key = (wish.height, wish.round, wish.code)
             assert signed.setdefault(key, wish) == wish
         if crashes:
             newest = [r for r in log if r.height == log[-1].height]
-            made = SigningGuard(SafetyState(tuple(newest)))
+            made = SigningGuard(SafetyLogContents(tuple(newest)))
     blocks: dict[tuple[int, int], set[bytes]] = {}
     for payload in signed.values():
         if not isinstance(payload, RoundChange):
@@ -204,13 +215,13 @@ def test_guard_never_permits_conflicting_signatures_across_crashes(
 @example([(Commit(1, 0, X), HELD), (RoundChange(1, 1), None)])
 @example([(Commit(1, 0, X), HELD), (Prepare(2, 0, Y), None)])
 def test_signing_guard_restores_height_round_and_certificate_from_its_log(
-    wishes: list[tuple[Payload, PreparedCertificate | None]],
+    wishes: list[tuple[ConsensusPayload, PreparedCertificate | None]],
 ) -> None:
-    made, log = SigningGuard(SafetyState()), list[SafetyRecord]()
+    made, log = SigningGuard(SafetyLogContents()), list[SafetyRecord]()
     for wish, held in wishes:
-        if made.check_payload(wish) is SigningDecision.NEW:
-            log.append(made.record_payload(wish, held))
+        if made.decide_whether_to_sign(wish) is SigningDecision.LOG_THEN_SIGN:
+            log.append(made.record_payload_to_sign(wish, held))
         newest = [r for r in log if r.height == log[-1].height]
-        again = SigningGuard(SafetyState(tuple(newest)))
+        again = SigningGuard(SafetyLogContents(tuple(newest)))
         known = (made.height, made.round, made.prepared_certificate)
         assert known == (again.height, again.round, again.prepared_certificate)

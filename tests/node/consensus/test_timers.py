@@ -10,12 +10,12 @@ from chandlery.node.chain.genesis import NEW_NETWORK_CONSENSUS_CONFIG, Consensus
 from chandlery.node.consensus.effects import Broadcast, BuildBlock
 from chandlery.node.consensus.events import TimerKind
 from chandlery.node.consensus.timers import (
-    MAX_BLOCK_LIMIT_HALVINGS,
+    MAX_BLOCK_SIZE_HALVINGS,
     MAX_MISSED_PROPOSER_TURNS,
-    OFFLINE_PROPOSER_MARGIN_MS,
+    OFFLINE_PROPOSER_WAIT_MARGIN_MS,
     EngineConfig,
     ProposerTimeouts,
-    block_limit_halvings,
+    block_size_halving_count,
     count_missed_proposer_turns,
 )
 from tests.node.consensus.one_engine import (
@@ -36,18 +36,26 @@ def test_round_timeout_stays_between_base_and_maximum(
 ) -> None:
     """A timeout that overflowed to zero would cause a storm of round changes."""
     config = replace(CONFIG, round_timeout_ms=base_ms, round_timeout_cap_factor=factor)
-    assert base_ms <= config.timeout_ms(round_) <= base_ms * factor
-    assert config.timeout_ms(round_ + 1) >= config.timeout_ms(round_)
+    assert base_ms <= config.round_timeout_with_backoff_ms(round_) <= base_ms * factor
+    assert config.round_timeout_with_backoff_ms(
+        round_ + 1
+    ) >= config.round_timeout_with_backoff_ms(round_)
 
 
 def test_round_timeout_stops_doubling_at_a_cap_of_six_times_the_base() -> None:
     config = replace(CONFIG, round_timeout_cap_factor=6)
-    assert [config.timeout_ms(r) for r in range(5)] == [1000, 2000, 4000, 6000, 6000]
+    assert [config.round_timeout_with_backoff_ms(r) for r in range(5)] == [
+        1000,
+        2000,
+        4000,
+        6000,
+        6000,
+    ]
 
 
 def test_engine_timeouts_are_taken_from_consensus_config() -> None:
     consensus = ConsensusConfig(round_timeout_ms=700, gathering_ms=3)
-    config = EngineConfig.from_consensus(who("A"), consensus)
+    config = EngineConfig.from_consensus_config(who("A"), consensus)
     assert (config.round_timeout_ms, config.gathering_ms) == (700, 3)
     assert config.min_block_interval_ms == consensus.min_block_interval_ms
     assert config.empty_block_period_ms == consensus.empty_block_period_ms
@@ -80,10 +88,10 @@ def turns_of_b(*, signed: int, passed: tuple[int, ...]) -> ProposerTimeouts:
     `passed` but signed messages up to height `signed`.
     """
     turns = ProposerTimeouts()
-    turns.on_turn_completed(who("A"), 100)
+    turns.on_proposer_turn_completed(who("A"), 100)
     for height in passed:
         turns.on_validator_signed(who("B"), min(height, signed))
-        turns.on_turn_missed(who("B"), height)
+        turns.on_proposer_turn_missed(who("B"), height)
     turns.on_validator_signed(who("B"), signed)
     return turns
 
@@ -92,7 +100,7 @@ def test_offline_proposer_timeout_is_derived_from_observed_proposal_latency() ->
     dead = turns_of_b(signed=4, passed=(6,))
     assert (
         dead.proposal_wait_ms(CONFIG, who("B"), 1, 0)
-        == 150 + OFFLINE_PROPOSER_MARGIN_MS
+        == 150 + OFFLINE_PROPOSER_WAIT_MARGIN_MS
     )
     assert dead.proposal_wait_ms(CONFIG, who("A"), 0, 0) == CONFIG.round_timeout_ms
 
@@ -104,7 +112,7 @@ def test_offline_proposer_regains_the_full_timeout_once_it_signs_a_message() -> 
     assert back.proposal_wait_ms(CONFIG, who("B"), 3, 0) == CONFIG.round_timeout_ms
 
 
-def test_timeout_shrinks_for_online_validator_that_never_proposes() -> None:
+def test_proposal_timeout_shrinks_for_an_online_validator_that_never_proposes() -> None:
     def wait_ms(*passed: int) -> int:
         turns = turns_of_b(signed=passed[-1] + 1, passed=passed)
         return turns.proposal_wait_ms(CONFIG, who("B"), len(passed), 0)
@@ -113,9 +121,9 @@ def test_timeout_shrinks_for_online_validator_that_never_proposes() -> None:
 
 
 def test_block_size_halves_per_round_down_to_one_sixteenth() -> None:
-    assert [block_limit_halvings(r, 0) for r in range(7)] == [0, 0, 1, 2, 3, 4, 4]
-    assert block_limit_halvings(10**12, 0) == MAX_BLOCK_LIMIT_HALVINGS
-    assert block_limit_halvings(0, 2) == 2
+    assert [block_size_halving_count(r, 0) for r in range(7)] == [0, 0, 1, 2, 3, 4, 4]
+    assert block_size_halving_count(10**12, 0) == MAX_BLOCK_SIZE_HALVINGS
+    assert block_size_halving_count(0, 2) == 2
 
 
 def test_default_block_interval_adds_no_delay_in_the_consensus_engine() -> None:
@@ -141,7 +149,7 @@ def test_explicit_block_interval_is_kept_when_blocks_are_made_on_demand() -> Non
     own = who("A")
     assert EngineConfig.for_on_demand_blocks(
         own, chosen
-    ) == EngineConfig.from_consensus(own, chosen)
+    ) == EngineConfig.from_consensus_config(own, chosen)
 
 
 # Timeouts grow when a busy machine finalizes blocks too slowly for them.
@@ -157,13 +165,13 @@ def final_after(*needed_ms: int) -> Stage:
     stage, parent = Stage("D").begin(pending=True), GENESIS
     for height, (proposer, ms) in enumerate(zip((A, B, C), needed_ms, strict=False), 1):
         agreed = block(name_of(proposer.address), "agreed", parent)
-        stage.fire(TimerKind.START).receive(proposer.proposal(0, agreed))
+        stage.fire(TimerKind.FIRST_ROUND_START).receive(proposer.proposal(0, agreed))
         stage.now_ms += ms
         stage.receive(*(p.commit(0, agreed.digest, height=height) for p in (A, B, C)))
         stage.begin(agreed.header, pending=True)
         parent = agreed.header
     assert len(stage.committed) == len(needed_ms)
-    return stage.fire(TimerKind.START)
+    return stage.fire(TimerKind.FIRST_ROUND_START)
 
 
 def test_proposal_restarts_round_timer() -> None:
@@ -206,7 +214,7 @@ def test_slow_blocks_extend_the_block_build_time_limit() -> None:
     assert busy.asked(BuildBlock) == [BuildBlock(4, 0, patience=3)]
 
 
-def test_one_fast_block_resets_timeout_to_base() -> None:
+def test_one_quickly_finalized_block_resets_the_round_timeout_to_its_base() -> None:
     assert final_after(60_000, 60_000, 10).timeout_ms() == 1_000
 
 
@@ -215,7 +223,9 @@ def test_synced_block_does_not_affect_adaptive_timeout() -> None:
     stage.now_ms += 900
     other = block("A", "another")
     assert (
-        stage.begin(other.header, pending=True).fire(TimerKind.START).timeout_ms()
+        stage.begin(other.header, pending=True)
+        .fire(TimerKind.FIRST_ROUND_START)
+        .timeout_ms()
         == 1_000
     )
 

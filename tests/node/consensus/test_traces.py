@@ -29,8 +29,8 @@ from chandlery.node.consensus.effects import (
 from chandlery.node.consensus.events import TimerKind
 from chandlery.node.consensus.messages import (
     BlockReference,
+    ConsensusPayload,
     Message,
-    Payload,
     PreparedCertificate,
     ProposalMessage,
     RoundChange,
@@ -231,7 +231,7 @@ class Script:
             case Halt(reason):
                 return f"halt: {reason}"
 
-    def _payload(self, payload: Payload) -> str:
+    def _payload(self, payload: ConsensusPayload) -> str:
         place = f"{payload.code.name} {payload.height}.{payload.round}"
         if not isinstance(payload, RoundChange):
             return f"{place} {self._letter(payload.digest)}"

@@ -28,12 +28,12 @@ class Asker:
 
     def __init__(self, node: DevNode) -> None:
         self.node = node
-        self.accounts = ["0x" + key.address.hex() for key in node.keys]
+        self.accounts = ["0x" + key.address.hex() for key in node.account_private_keys]
 
     async def __call__(self, method: str, *params: Any) -> Any:
         """Return the call's result, or raise Asked on an error response."""
         request = {"jsonrpc": "2.0", "id": 1, "method": method, "params": list(params)}
-        raw = await self.node.dispatcher.handle(orjson.dumps(request))
+        raw = await self.node.dispatcher.handle_message(orjson.dumps(request))
         assert raw is not None
         answer = orjson.loads(raw)
         if "error" in answer:

@@ -59,6 +59,6 @@ class Door:
             await self.hold.wait()
         answer = self.instead(questions) if self.instead else None
         if answer is None:
-            told = await self._origin.node.dispatcher.handle(body)
+            told = await self._origin.node.dispatcher.handle_message(body)
             answer = web.Response(body=told, content_type="application/json")
         return answer

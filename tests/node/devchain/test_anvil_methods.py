@@ -42,7 +42,9 @@ async def test_trace_filter_selects_by_block_and_address():
         assert await ask("trace_get", inner["transactionHash"], ["0x0"]) == inner
 
 
-async def test_get_account_and_get_account_info_return_all_fields(origin, door):
+async def test_get_account_returns_the_code_hash_and_get_account_info_the_code(
+    origin, door
+):
     await origin("anvil_setCode", AT, "0x60015f55")
     await origin.send(to=AT, value="0x5")
     proof = await origin("eth_getProof", AT, [], "latest")
@@ -60,7 +62,7 @@ async def test_a_synchronous_send_returns_the_receipt_once_it_is_mined():
         assert (await ask("eth_sendTransactionSync", {"to": AT}))["status"] == "0x1"
         await ask("evm_setAutomine", False)
         admitted = asyncio.Event()
-        ask.node.chain.admitted_transactions.subscribe(lambda _: admitted.set())
+        ask.node.chain.admitted_txs_topic.subscribe(lambda _: admitted.set())
         sending = asyncio.create_task(ask("eth_sendTransactionSync", {"to": AT}))
         await admitted.wait()
         await ask("evm_mine")
@@ -70,7 +72,7 @@ async def test_a_synchronous_send_returns_the_receipt_once_it_is_mined():
         assert caught.value.code == 4
 
 
-async def test_chain_reports_modules_capabilities_and_genesis_time():
+async def test_dev_chain_reports_its_rpc_modules_block_range_and_genesis_time():
     async with dev_chain(number=5) as ask:
         assert {"eth", "anvil", "trace", "rpc"} <= (await ask("rpc_modules")).keys()
         assert await ask("debug_getBadBlocks") == []

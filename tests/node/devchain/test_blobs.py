@@ -181,7 +181,7 @@ async def test_blobhash_returns_the_versioned_hashes_of_the_call() -> None:
         assert block["blobGasUsed"] == hex(GAS_PER_BLOB)
 
 
-async def test_blob_transactions_replay_identically_after_revert() -> None:
+async def test_blob_transaction_resent_after_evm_revert_has_the_same_hash() -> None:
     async with dev_chain(hardfork="prague") as ask:
         kept = await ask("evm_snapshot")
         first = await in_the_name_of_somebody(ask, 9)

@@ -36,7 +36,9 @@ async def test_set_balance_nonce_code_and_storage_change_the_account(
     assert int(await ask("eth_call", {"to": AT}, "latest"), 16) == 42
 
 
-async def test_state_edits_persist_after_the_next_block(ask: Asker) -> None:
+async def test_code_and_balance_set_by_anvil_methods_persist_after_the_next_block(
+    ask: Asker,
+) -> None:
     await ask("anvil_setCode", AT, STORES_1)
     await ask("anvil_addBalance", AT, "0x5")
     await ask("anvil_addBalance", AT, "0x5")
@@ -266,7 +268,7 @@ async def test_the_chain_id_can_be_changed(ask: Asker) -> None:
     assert found["transactions"][0]["chainId"] == hex(4_242)
 
 
-async def test_reset_returns_to_the_genesis_block(ask: Asker) -> None:
+async def test_hardhat_reset_returns_the_chain_to_the_genesis_block(ask: Asker) -> None:
     genesis = await ask.block()
     await ask.send(to=TO, value="0x1")
     await ask("hardhat_reset")

@@ -13,7 +13,7 @@ import pytest
 from chandlery.node.devchain import dump as dumps
 from chandlery.node.devchain.node import DevSettings
 from tests.node.devchain.asking import ETHER, Asked, Asker, dev_chain
-from tools.devchain_client import Client
+from tools.devchain_client import BlockingRpcClient
 
 AT = "0x" + "77" * 20
 TO = "0x" + "11" * 20
@@ -95,7 +95,7 @@ async def test_loaded_dump_restores_zero_balance_of_emptied_account(
     assert await ask.balance(ask.accounts[5]) == 0
 
 
-async def test_dump_uses_the_anvil_format(ask: Asker) -> None:
+async def test_state_dump_uses_the_gzipped_json_format_of_anvil(ask: Asker) -> None:
     dump = bytes.fromhex((await ask("anvil_dumpState"))[2:])
     document = json.loads(gzip.decompress(dump))
     account = document["accounts"][ask.accounts[0]]
@@ -132,7 +132,9 @@ async def test_loading_a_dump_keeps_the_higher_account_nonce(ask: Asker) -> None
     assert await ask.number("eth_getTransactionCount", AT, "latest") == 7
 
 
-async def test_loading_a_dump_only_moves_time_forward(ask: Asker) -> None:
+async def test_loading_a_state_dump_never_moves_the_block_timestamp_backward(
+    ask: Asker,
+) -> None:
     await ask("evm_increaseTime", 10**6)
     await ask("evm_mine")
     dump = await ask("anvil_dumpState")
@@ -156,12 +158,12 @@ async def test_large_dump_round_trips_over_http() -> None:
         url = await ask.node.serve()
 
         def there_and_back() -> None:
-            with Client(url) as client:
-                dump = client.ask("anvil_dumpState")
+            with BlockingRpcClient(url) as client:
+                dump = client.call_rpc("anvil_dumpState")
                 assert len(dump) > 3_000_000
-                client.ask("anvil_setCode", TO, "0x")
-                assert client.ask("anvil_loadState", dump) is True
-                assert client.ask("eth_getCode", TO, "latest") == code
+                client.call_rpc("anvil_setCode", TO, "0x")
+                assert client.call_rpc("anvil_loadState", dump) is True
+                assert client.call_rpc("eth_getCode", TO, "latest") == code
 
         await asyncio.to_thread(there_and_back)
 
@@ -193,7 +195,7 @@ async def test_oversized_dump_is_rejected_on_load(
     ask: Asker, monkeypatch: pytest.MonkeyPatch, document: Any, reason: str
 ) -> None:
     monkeypatch.setattr(dumps, "MAX_DUMP_BYTES", 1_000)
-    monkeypatch.setattr(dumps, "BASE_JSON_VALUE_COUNT_LIMIT", 100)
+    monkeypatch.setattr(dumps, "JSON_VALUE_COUNT_ALLOWANCE", 100)
     with pytest.raises(Asked, match=f"not a state dump: .*{reason}") as caught:
         await ask("anvil_loadState", packed(document))
     assert caught.value.code == -32602

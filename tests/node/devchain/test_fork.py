@@ -106,7 +106,7 @@ async def test_get_logs_on_a_new_fork_returns_the_logs_of_the_forked_block(
         assert await ask("eth_getLogs", {}) == []
 
 
-async def test_history_queries_span_upstream_and_local_blocks(
+async def test_fork_serves_logs_and_fee_history_across_upstream_and_local_blocks(
     origin: Asker, door: Door
 ) -> None:
     counter = await deployed(origin, COUNTER)
@@ -169,7 +169,7 @@ async def test_reset_revert_and_rollback_restore_earlier_state_on_a_fork(
             await ask("anvil_rollback", 1)
 
 
-async def test_values_set_to_zero_override_upstream_state(
+async def test_balance_and_storage_zeroed_on_a_fork_override_the_upstream_values(
     origin: Asker, door: Door
 ) -> None:
     counter = await deployed(origin, COUNTER)

@@ -36,7 +36,7 @@ def at(door: Door, transaction: str, **more: Any) -> ForkSettings:
 
 async def one_block(origin: Asker, counter: str) -> list[str]:
     """Mine one block with a counter call of every transaction type."""
-    keys = origin.node.keys
+    keys = origin.node.account_private_keys
     forms: list[dict[str, Any]] = [
         {"gasPrice": 9 * GWEI, "chainId": None},
         {"gasPrice": 9 * GWEI},
@@ -93,7 +93,7 @@ async def test_fork_at_transaction_includes_it_and_excludes_later_ones(
                 assert await ask("eth_getTransactionReceipt", later) is None
 
 
-async def test_fork_at_transaction_supports_new_blocks_reset_and_rollback(
+async def test_chain_forked_at_a_transaction_can_mine_reset_and_roll_back(
     origin: Asker, door: Door
 ) -> None:
     counter = await deployed(origin, COUNTER)
@@ -122,7 +122,9 @@ async def test_second_fork_at_transaction_sends_no_upstream_requests(
     assert not door.asked
 
 
-async def test_reset_can_fork_at_a_transaction(origin: Asker, door: Door) -> None:
+async def test_anvil_reset_forks_the_upstream_chain_at_a_given_transaction_hash(
+    origin: Asker, door: Door
+) -> None:
     counter = await deployed(origin, COUNTER)
     sent = await one_block(origin, counter)
     async with dev_chain() as ask:

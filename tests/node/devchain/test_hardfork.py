@@ -16,7 +16,7 @@ CLZ = BYTE + b"\x1e"
 SINCE = {PUSH0: Hardfork.SHANGHAI, MCOPY: Hardfork.CANCUN, CLZ: Hardfork.OSAKA}
 
 
-@pytest.fixture(params=list(Hardfork), ids=lambda fork: fork.label)
+@pytest.fixture(params=list(Hardfork), ids=lambda fork: fork.lowercase_name)
 def fork(request: pytest.FixtureRequest) -> Hardfork:
     """Run the test once per hard fork."""
     found: Hardfork = request.param
@@ -24,20 +24,20 @@ def fork(request: pytest.FixtureRequest) -> Hardfork:
 
 
 async def test_opcodes_are_available_from_their_hardfork(fork: Hardfork) -> None:
-    async with dev_chain(hardfork=fork.label) as ask:
+    async with dev_chain(hardfork=fork.lowercase_name) as ask:
         for program, since in SINCE.items():
             await ask("anvil_setCode", AT, "0x" + program.hex())
             receipt = await ask.send(to=AT, gas="0x20000")
             assert (receipt["status"] == "0x1") == (fork >= since), program.hex()
         info = await ask("anvil_nodeInfo")
-        assert info["hardFork"].lower() == fork.label
+        assert info["hardFork"].lower() == fork.lowercase_name
 
 
 async def test_calldata_floor_applies_from_prague_and_initcode_gas_from_shanghai(
     fork: Hardfork,
 ) -> None:
     data = "0x" + "01" * 1_000
-    async with dev_chain(hardfork=fork.label) as ask:
+    async with dev_chain(hardfork=fork.lowercase_name) as ask:
         paid = await ask.send(to=AT, data=data)
         floor = 40 if fork >= Hardfork.PRAGUE else 16
         assert int(paid["gasUsed"], 16) == 21_000 + 1_000 * floor
@@ -51,7 +51,7 @@ async def test_calldata_floor_applies_from_prague_and_initcode_gas_from_shanghai
 
 
 async def test_selfdestruct_deletes_code_only_before_cancun(fork: Hardfork) -> None:
-    async with dev_chain(hardfork=fork.label) as ask:
+    async with dev_chain(hardfork=fork.lowercase_name) as ask:
         await ask("anvil_setCode", AT, "0x33ff")  # CALLER SELFDESTRUCT
         await ask.send(to=AT, gas="0x20000")
         is_there = await ask("eth_getCode", AT, "latest") != "0x"
@@ -59,7 +59,7 @@ async def test_selfdestruct_deletes_code_only_before_cancun(fork: Hardfork) -> N
 
 
 async def test_eth_config_matches_the_active_hardfork(fork: Hardfork) -> None:
-    async with dev_chain(hardfork=fork.label) as ask:
+    async with dev_chain(hardfork=fork.lowercase_name) as ask:
         current = (await ask("eth_config"))["current"]
         beacon = current["systemContracts"].get("BEACON_ROOTS_ADDRESS")
         assert (beacon is not None) == (fork >= Hardfork.CANCUN)
@@ -74,13 +74,13 @@ async def test_eth_config_matches_the_active_hardfork(fork: Hardfork) -> None:
 async def test_dump_from_newer_hardfork_loads_on_older_hardfork(fork: Hardfork) -> None:
     async with dev_chain() as ask:
         dump = await ask("anvil_dumpState")
-    async with dev_chain(hardfork=fork.label) as ask:
+    async with dev_chain(hardfork=fork.lowercase_name) as ask:
         assert await ask("anvil_loadState", dump)
         assert (await ask.send(to=AT))["status"] == "0x1"
 
 
 async def test_transaction_gas_cap_applies_from_osaka(fork: Hardfork) -> None:
-    async with dev_chain(hardfork=fork.label) as ask:
+    async with dev_chain(hardfork=fork.lowercase_name) as ask:
         if fork < Hardfork.OSAKA:
             await ask.send(to=AT, gas=hex(2**24 + 1))
             return

@@ -177,14 +177,18 @@ async def test_dev_chain_refuses_to_start_with_a_corrupt_line_in_its_journal(
             pass
 
 
-async def test_journal_that_is_not_utf_8_is_reported(tmp_path: Path) -> None:
+async def test_dev_chain_refuses_to_start_if_its_journal_is_not_utf_8(
+    tmp_path: Path,
+) -> None:
     (tmp_path / JOURNAL_FILE_NAME).write_bytes(b'{"genesis": "\xfc"}\n')
     with pytest.raises(JournalError, match="line 1 is not UTF-8"):
         async with dev_chain(directory=tmp_path):
             pass
 
 
-async def test_out_of_sequence_block_in_journal_is_reported(tmp_path: Path) -> None:
+async def test_dev_chain_refuses_to_start_with_a_duplicate_block_in_its_journal(
+    tmp_path: Path,
+) -> None:
     async with dev_chain(directory=tmp_path) as ask:
         await ask.send(to=TO, value="0x5")
     path = tmp_path / JOURNAL_FILE_NAME
@@ -280,7 +284,7 @@ async def test_print_traces_logs_the_call_tree(
     caplog.set_level(logging.INFO, "chandlery.dev")
     async with dev_chain(print_traces=True) as ask:
         await ask.send(to=STRANGER, value=hex(ETHER))
-        await ask.node.report.wait_until_idle()
+        await ask.node.activity_logger.wait_until_idle()
     assert "[21,000] " in caplog.text
     assert "{1 ether}" in caplog.text
 

@@ -14,9 +14,9 @@ from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from tests.node.devchain.asking import Asked, Asker, dev_chain
 from tools.devchain_client import (
-    Client,
+    BlockingRpcClient,
     DevChainProcess,
-    dev_command,
+    chandlery_dev_command,
     encode_rpc_batch,
     parse_rpc_result,
 )
@@ -65,7 +65,7 @@ async def code_of(ask: Asker, method: str, params: list[Any]) -> int:
 async def dev_methods() -> list[str]:
     """Return all method names, without the aliases of dev methods."""
     async with dev_chain() as ask:
-        names = sorted(ask.node.dispatcher.methods)
+        names = sorted(ask.node.dispatcher.method_names)
     kept = [name for name in names if not name.startswith(("evm_", "hardhat_"))]
     return [*kept, "evm_mine", "evm_mine_detailed"]
 
@@ -124,27 +124,27 @@ def plan(own_turns: int, shared_turns: int) -> list[list[str]]:
 
 
 def send_all(url: str, raws: Sequence[str]) -> list[str]:
-    with Client(url) as client:
-        return [client.ask("eth_sendRawTransaction", raw) for raw in raws]
+    with BlockingRpcClient(url) as client:
+        return [client.call_rpc("eth_sendRawTransaction", raw) for raw in raws]
 
 
 @pytest.mark.slow
 def test_every_transaction_of_many_clients_gets_its_receipt(executor: str) -> None:
     plans = plan(*TURNS[executor])
     total = sum(map(len, plans))
-    with DevChainProcess(dev_command(executor)) as dev:
+    with DevChainProcess(chandlery_dev_command(executor)) as dev:
         with ThreadPoolExecutor(CLIENTS) as pool:
             sent = list(pool.map(send_all, [dev.url] * CLIENTS, plans))
         hashes = [at for each in sent for at in each]
         assert len(set(hashes)) == total
-        with Client(dev.url) as client:
+        with BlockingRpcClient(dev.url) as client:
             for start in range(0, total, CHUNK):
                 asked = encode_rpc_batch(
                     "eth_getTransactionReceipt", hashes[start : start + CHUNK]
                 )
-                found = parse_rpc_result(client.post(asked))
+                found = parse_rpc_result(client.post_request_body(asked))
                 assert [receipt["status"] for receipt in found] == ["0x1"] * CHUNK
-            balance = client.ask("eth_getBalance", "0x" + TO.hex(), "latest")
+            balance = client.call_rpc("eth_getBalance", "0x" + TO.hex(), "latest")
             assert int(balance, 16) == total
-            status = client.ask("txpool_status")
+            status = client.call_rpc("txpool_status")
             assert status == {"pending": "0x0", "queued": "0x0"}

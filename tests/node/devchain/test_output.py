@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from eth_abi import encode
 
-from chandlery.node.devchain.output import failure_origin
+from chandlery.node.devchain.output import failing_frame_and_depth
 from tests.node.devchain.asking import dev_chain
 
 AT = "0x" + "77" * 20
@@ -73,15 +73,17 @@ def failed(output: str, *calls: dict[str, Any]) -> dict[str, Any]:
 
 def test_revert_is_attributed_to_the_innermost_call_with_the_same_revert_data() -> None:
     inner = failed("0x01")
-    assert failure_origin(failed("0x01", {"calls": []}, failed("0x01", inner))) == (
+    assert failing_frame_and_depth(
+        failed("0x01", {"calls": []}, failed("0x01", inner))
+    ) == (
         inner,
         2,
     )
 
 
-def test_caught_revert_is_not_the_origin_of_a_later_revert() -> None:
+def test_revert_is_not_attributed_to_an_inner_call_whose_revert_was_caught() -> None:
     for trace in (
         failed("0x02", failed("0x01")),
         failed("0x01", failed("0x01"), {"output": "0x"}),
     ):
-        assert failure_origin(trace) == (trace, 0)
+        assert failing_frame_and_depth(trace) == (trace, 0)

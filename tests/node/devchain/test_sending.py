@@ -9,8 +9,8 @@ import pytest
 
 from chandlery.common.ethereum import rlp
 from chandlery.node.primitives.keccak import keccak256
-from chandlery.node.primitives.secp256k1 import recover
-from chandlery.node.rpc.formats import contract_address
+from chandlery.node.primitives.secp256k1 import recover_signer_address
+from chandlery.node.rpc.formats import created_contract_address
 from chandlery.node.rpc.signing import SenderLocks
 from tests.node.devchain.asking import ETHER, Asked, Asker, dev_chain
 
@@ -174,9 +174,9 @@ async def test_slow_gas_estimates_do_not_block_other_senders(ask: Asker) -> None
 
 async def test_sender_lock_is_deleted_after_last_use() -> None:
     turns = SenderLocks()
-    async with turns.lock_for(b"a"):  # type: ignore[arg-type]
-        assert turns.lock_for(b"a").locked()  # type: ignore[arg-type]
-        assert not turns.lock_for(b"b").locked()  # type: ignore[arg-type]
+    async with turns.lock_for_sender(b"a"):  # type: ignore[arg-type]
+        assert turns.lock_for_sender(b"a").locked()  # type: ignore[arg-type]
+        assert not turns.lock_for_sender(b"b").locked()  # type: ignore[arg-type]
     assert not turns._locks
 
 
@@ -193,7 +193,7 @@ RAW = rlp.encode([*FIELDS, UNPROTECTED_CREATION, b"\x1b", SIGNED, SIGNED])
 async def test_dev_chain_accepts_transaction_without_chain_id(
     executor: str,
 ) -> None:
-    deployer = recover(
+    deployer = recover_signer_address(
         keccak256(rlp.encode([*FIELDS, UNPROTECTED_CREATION])), SIGNED * 2 + b"\0"
     )
     async with dev_chain() as ask:
@@ -201,7 +201,10 @@ async def test_dev_chain_accepts_transaction_without_chain_id(
         sent = await ask("eth_sendRawTransaction", "0x" + RAW.hex())
         assert sent == "0x" + keccak256(RAW).hex()
         receipt = await ask("eth_getTransactionReceipt", sent)
-        assert receipt["contractAddress"] == "0x" + contract_address(deployer, 0).hex()
+        assert (
+            receipt["contractAddress"]
+            == "0x" + created_contract_address(deployer, 0).hex()
+        )
         assert await ask("eth_getCode", receipt["contractAddress"], "latest") == "0x2a"
         found = await ask("eth_getTransactionByHash", sent)
         assert (found["v"], found["from"]) == ("0x1b", "0x" + deployer.hex())

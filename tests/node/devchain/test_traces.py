@@ -8,13 +8,13 @@ import pytest
 from eth_abi import encode
 from eth_abi.abi import encode as encode_abi
 
-from chandlery.node.devchain.sources.project import Sources
+from chandlery.node.devchain.sources.project import ContractRegistry
 from chandlery.node.devchain.sources.source_map import SourceMap
 from chandlery.node.devchain.traces import (
-    TraceContracts,
+    TraceContractResolver,
     call_tree_lines,
-    format_amount,
     format_console_call,
+    format_wei_amount,
 )
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address
@@ -56,7 +56,7 @@ def event(position: int) -> dict[str, Any]:
 def lines(trace: dict[str, Any]) -> list[str]:
     shop = SourceMap("Shop.vy", CODE, {}, {}, (), name="Shop", abi=ABI)
     codes = {SHOP: CODE, OTHER: CODE + b"\1", PAYER: b""}
-    contracts = TraceContracts(Sources([shop]), codes, {})
+    contracts = TraceContractResolver(ContractRegistry([shop]), codes, {})
     return list(call_tree_lines(trace, contracts, lambda _, text: text))
 
 
@@ -111,9 +111,9 @@ def test_terminal_escapes_in_revert_reason_are_escaped() -> None:
 
 
 def test_ether_amounts_are_formatted_exactly() -> None:
-    assert format_amount(10**18) == "1 ether"
-    assert format_amount(10**21 + 10**12) == "1,000.000001 ether"
-    assert format_amount(999) == "999 wei"
+    assert format_wei_amount(10**18) == "1 ether"
+    assert format_wei_amount(10**21 + 10**12) == "1,000.000001 ether"
+    assert format_wei_amount(999) == "999 wei"
 
 
 # These tests cover the decoding of console output.
@@ -178,19 +178,19 @@ async def test_console_output_of_transactions_and_calls_is_logged(
     caplog.set_level(logging.INFO, "chandlery.dev")
     async with dev_chain() as ask:
         told: list[str] = []
-        ask.node.report.on_execution_explained.subscribe(
+        ask.node.activity_logger.explanation_topic.subscribe(
             lambda news: told.extend(news[1].printed)
         )
         await ask.send(to=PRINTER)
         assert (
-            not ask.node.report.explainer.uses_console_log
+            not ask.node.activity_logger.explainer.uses_console_log
         )  # Tracing is not enabled yet.
         await ask("anvil_setCode", PRINTER, PRINTS)
         await ask("anvil_setCode", CALLER, FAILS_AFTER)
         await say(ask, PRINTER, "in a transaction", "eth_sendTransaction")
         await say(ask, PRINTER, "in a call", "eth_call")
         await say(ask, CALLER, "before a failure", "eth_sendTransaction", gas="0x20000")
-        await ask.node.report.wait_until_idle()
+        await ask.node.activity_logger.wait_until_idle()
         assert told == ["in a transaction", "in a call", "before a failure"]
     for text in told:
         assert f"    {text}\n" in caplog.text

@@ -28,17 +28,17 @@ from chandlery.node.consensus.messages import (
 )
 from chandlery.node.driver.context import DriverPorts, DriverSettings
 from chandlery.node.driver.driver import Driver
-from chandlery.node.driver.heads import BlockAndReceipts, Topic
+from chandlery.node.driver.heads import BlockAndReceipts, PubSubTopic
 from chandlery.node.driver.ports import (
-    Inbox,
-    NullJournal,
+    NullPoolJournal,
+    PeerEventHandler,
     PeerInfo,
     WireMessage,
     WorkerThreads,
 )
 from chandlery.node.execution.executor import Executor, TxError
 from chandlery.node.execution.pyevm import PyEvmExecutor
-from chandlery.node.gossip.gossip import Gossip
+from chandlery.node.gossip.gossip import TransactionGossip
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import Address, Hash32
@@ -66,11 +66,11 @@ FAST = ConsensusConfig(
 )
 SETTINGS = DriverSettings(
     request_timeout_ms=100,
-    sync_grace_ms=50,
+    sync_start_delay_ms=50,
     sync_timeout_ms=500,
     status_interval_ms=200,
-    signature_check_ms=300,
-    disk_retry_ms=20,
+    signature_check_interval_ms=300,
+    disk_full_retry_interval_ms=20,
 )
 PATIENT = replace(SETTINGS, sync_timeout_ms=1_000 * DEADLINE_S // 2)
 """Settings with a long sync timeout, so a slow machine causes no peer reports."""
@@ -168,7 +168,7 @@ class Mesh:
     def __init__(self, own: Address, hub: Hub) -> None:
         self.own = own
         self.hub = hub
-        self.inbox: Inbox | None = None
+        self.inbox: PeerEventHandler | None = None
         self.connected: dict[Address, Mesh] = {}
         self.wasted: list[tuple[Address, int]] = []
         self.reports: list[tuple[Address, str]] = []
@@ -254,7 +254,9 @@ class TestNode:
         self.directory = StateDirectory.open(self.path)
         stores = self.directory.open_stores(self.genesis.digest, own)
         self.store, self.safety = stores
-        self.executor = self.executor_of(self.directory.state, self.genesis)
+        self.executor = self.executor_of(
+            self.directory.account_state_path, self.genesis
+        )
         self.mesh = self.mesh_of(own, self.hub)
         self.pool = TxPool()
         lanes = WorkerThreads(inline, inline, inline, inline)  # type: ignore[arg-type]
@@ -270,14 +272,14 @@ class TestNode:
             self.events.append,
             FilePoolJournal(self.path / POOL_JOURNAL_FILE)
             if self.keeps_pool
-            else NullJournal(),
+            else NullPoolJournal(),
             on_rejected_transactions=lambda *told: self.mesh.wasted.append(told),
         )
-        gossip = Gossip(self.pool)
+        gossip = TransactionGossip(self.pool)
         self.driver = Driver(self.genesis, ports, self.pool, gossip, self.settings)
         await self.driver.start()
         self.running = asyncio.get_running_loop().create_task(self.driver.run())
-        self.mesh.inbox = self.driver.inbox
+        self.mesh.inbox = self.driver.peer_dispatcher
         self.hub.attach_host(self.mesh)
 
     async def kill(self) -> None:
@@ -294,15 +296,15 @@ class TestNode:
 
     async def reach(self, height: int) -> None:
         """Wait until the head reaches this height, or fail at the deadline."""
-        heads = news_of(self.driver.heads)
+        heads = news_of(self.driver.new_head_topic)
         async with asyncio.timeout(DEADLINE_S):
             while self.driver.head.header.number < height:
                 await heads.get()
 
     async def include(self, raws: Sequence[bytes]) -> list[BlockAndReceipts]:
         """Submit transactions, wait until all are final, and return the new blocks."""
-        heads, found = news_of(self.driver.heads), list[BlockAndReceipts]()
-        answers = await self.driver.submit(raws)
+        heads, found = news_of(self.driver.new_head_topic), list[BlockAndReceipts]()
+        answers = await self.driver.submit_transactions(raws)
         assert answers == list(map(keccak256, raws))
         wanted = set(answers)
         async with asyncio.timeout(DEADLINE_S):
@@ -318,7 +320,7 @@ def kind_of(answer: Hash32 | TxError) -> StrEnum | None:
     return answer.kind if isinstance(answer, TxError) else None
 
 
-def news_of(topic: Topic[T]) -> "asyncio.Queue[T]":
+def news_of(topic: PubSubTopic[T]) -> "asyncio.Queue[T]":
     """Return a queue that receives everything published on the topic from now on."""
     news: asyncio.Queue[T] = asyncio.Queue()
     topic.subscribe(news.put_nowait)

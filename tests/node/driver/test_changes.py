@@ -10,10 +10,10 @@ from eth_utils.address import to_checksum_address
 from chandlery.node.chain.changes import (
     CREATE2_DEPLOYER,
     CREATE2_SALT,
-    MIN_CHANGE_NOTICE_BLOCKS,
+    MIN_ACTIVATION_DELAY_BLOCKS,
     SETTINGS_CONTRACT_ADDRESS,
+    ChainSettingsChange,
     ReleaseTooOld,
-    SettingsChange,
 )
 from chandlery.node.chain.contracts import settings_contract_initcode
 from chandlery.node.chain.hardforks import Hardfork
@@ -68,15 +68,17 @@ async def grow(node: TestNode, height: int) -> None:
         await node.include([transfer(0, nonce, tip=0, max_fee=0)])
 
 
-async def decide(nodes: list[TestNode], **settings: int) -> SettingsChange:
+async def decide(nodes: list[TestNode], **settings: int) -> ChainSettingsChange:
     """Have three of four validators vote for the settings, and return the change."""
     first = nodes[0]
     deployment = signed(
         first, 0, CREATE2_DEPLOYER, CREATE2_SALT + settings_contract_initcode()
     )
     await first.include([deployment])
-    height = first.driver.head.header.number + MIN_CHANGE_NOTICE_BLOCKS + 5
-    change = SettingsChange.from_consensus(FREE, height)._replace(**settings)
+    height = first.driver.head.header.number + MIN_ACTIVATION_DELAY_BLOCKS + 5
+    change = ChainSettingsChange.from_consensus_config(FREE, height)._replace(
+        **settings
+    )
     data = keccak256(b"want(uint256)")[:4] + change.storage_word.to_bytes(32, "big")
     votes = [
         signed(node, int(node is first), SETTINGS_CONTRACT_ADDRESS, data)
@@ -88,7 +90,7 @@ async def decide(nodes: list[TestNode], **settings: int) -> SettingsChange:
 
 
 @pytest.mark.slow
-async def test_live_and_syncing_nodes_apply_settings_change_at_its_height(
+async def test_live_and_syncing_nodes_apply_new_chain_config_at_activation_height(
     tmp_path: Path,
 ) -> None:
     cluster = Cluster(tmp_path, 4, FREE)
@@ -118,7 +120,9 @@ async def test_live_and_syncing_nodes_apply_settings_change_at_its_height(
             if (header := first.store.header_at(at))
         ]
         assert limits == [FREE.gas_limit, 7_000_000, 7_000_000]
-        assert first.driver.rules.gas_limit == first.pool.limits.max_transaction_gas
+        assert (
+            first.driver.header_rules.gas_limit == first.pool.limits.max_transaction_gas
+        )
         assert first.pool.limits.max_transaction_gas == 7_000_000
 
         newest = first.driver.head.header.number  # There may be extra empty blocks.
@@ -131,8 +135,8 @@ async def test_live_and_syncing_nodes_apply_settings_change_at_its_height(
         await first.start()  # Its head is past the change.
         cluster.nodes.append(follower)
         await first.reach(cluster.agree() + 2)
-        settings = {node.driver.status().consensus for node in cluster.nodes}
-        assert settings == {change.applied_to(FREE)}
+        settings = {node.driver.status().consensus_config for node in cluster.nodes}
+        assert settings == {change.apply_to_config(FREE)}
         for node in cluster.nodes:
             assert code_at(node, COUNTED) == (255).to_bytes(32, "big")
 
@@ -155,14 +159,14 @@ async def test_node_stops_one_block_before_a_hardfork_that_it_does_not_support(
             node, 0, CREATE2_DEPLOYER, CREATE2_SALT + settings_contract_initcode()
         )
         await node.include([deployment])
-        change = SettingsChange.from_consensus(
-            FREE, node.driver.head.header.number + MIN_CHANGE_NOTICE_BLOCKS + 5
+        change = ChainSettingsChange.from_consensus_config(
+            FREE, node.driver.head.header.number + MIN_ACTIVATION_DELAY_BLOCKS + 5
         )
         data = keccak256(b"want(uint256)")[:4]
         data += change._replace(fork=fork).storage_word.to_bytes(32, "big")
         await node.include([signed(node, 1, SETTINGS_CONTRACT_ADDRESS, data)])
         await grow(node, change.height - 2)
-        await node.driver.submit([signed(node, 2, CREATE2_DEPLOYER, b"")])
+        await node.driver.submit_transactions([signed(node, 2, CREATE2_DEPLOYER, b"")])
         with pytest.raises(ReleaseTooOld, match=says):
             await node.running
         assert node.driver.head.header.number == change.height - 1

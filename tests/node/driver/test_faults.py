@@ -91,7 +91,7 @@ async def test_new_node_syncs_from_genesis(tmp_path: Path) -> None:
         height = one.driver.head.header.number
         await observer.reach(height)
         assert observer.store.block_at(height) is not None
-        assert observer.driver.status().engine is not None
+        assert observer.driver.status().engine_status is not None
         await observer.kill()
 
 
@@ -106,10 +106,12 @@ async def test_chain_halts_without_quorum_and_resumes_when_quorum_returns(
         await three.kill()
         await four.kill()
         height = one.driver.head.header.number
-        await one.driver.submit([transfer(0, 1)])
+        await one.driver.submit_transactions([transfer(0, 1)])
         engine = one.driver.status
-        await until(lambda: (s := engine().engine) is not None and s.round > 1, [one])
-        status = engine().engine
+        await until(
+            lambda: (s := engine().engine_status) is not None and s.round > 1, [one]
+        )
+        status = engine().engine_status
         assert status is not None
         assert three.address not in status.live_validators
         assert one.driver.head.header.number <= height + 1
@@ -131,7 +133,7 @@ async def test_repeated_crashes_of_all_validators_lose_no_final_block(
             raw = transfer(0, nonce)
             await one.include([raw])
             # A height is now in progress.
-            await one.driver.submit([transfer(1, nonce)])
+            await one.driver.submit_transactions([transfer(1, nonce)])
             await asyncio.gather(*(node.kill() for node in cluster.nodes))
             for node in cluster.nodes:
                 await node.start()
@@ -163,7 +165,7 @@ async def test_prepared_block_is_reloaded_from_disk_to_commit(tmp_path: Path) ->
 
         def forget(sender: Address, _: Address, message: WireMessage) -> bool:
             if isinstance(message, CommitMessage):
-                bodies = nodes[sender].driver.inbox.context.body_cache
+                bodies = nodes[sender].driver.peer_dispatcher.context.body_cache
                 bodies.evict_through_height(message.signed.payload.height)
             return False
 
@@ -180,7 +182,9 @@ async def test_prepared_block_survives_crash_of_all_validators(tmp_path: Path) -
         witness = Witness(cluster, lambda _, __, m: isinstance(m, CommitMessage))
         raw = transfer(0, 0)
         # Submit to every pool before a timer can fire, so the first block is not empty.
-        await asyncio.gather(*(node.driver.submit([raw]) for node in cluster.nodes))
+        await asyncio.gather(
+            *(node.driver.submit_transactions([raw]) for node in cluster.nodes)
+        )
 
         def prepared() -> bool:
             states = [node.safety.load().prepared_certificate for node in cluster.nodes]
@@ -215,7 +219,7 @@ async def test_single_validator_commits_its_prepared_block_after_crash(
             raise DiskFull("no room")
 
         monkeypatch.setattr(node.store, "append", full)
-        await node.driver.submit([transfer(0, 0)])
+        await node.driver.submit_transactions([transfer(0, 0)])
         await until(lambda: node.driver.status().is_disk_full, [node])
         prepared = node.safety.load().prepared_certificate
         assert prepared is not None
@@ -241,7 +245,7 @@ async def test_full_disk_pauses_signing_until_space_is_freed(
             raise DiskFull("no room")
 
         monkeypatch.setattr(node.safety, "append", full)
-        await node.driver.submit([transfer(0, 1)])
+        await node.driver.submit_transactions([transfer(0, 1)])
         await until(lambda: node.driver.status().is_disk_full, [node])
         height = node.driver.head.header.number
         assert node.store.block_at(1) is not None
@@ -264,7 +268,7 @@ async def test_block_store_append_is_retried_after_full_disk(
             raise DiskFull("no room")
 
         monkeypatch.setattr(node.store, "append", full)
-        await node.driver.submit([transfer(0, 0)])
+        await node.driver.submit_transactions([transfer(0, 0)])
         await until(lambda: node.driver.status().is_disk_full, [node])
         height = node.driver.head.header.number
         monkeypatch.setattr(node.store, "append", real)
@@ -494,9 +498,9 @@ async def test_transaction_that_crashes_block_building_is_dropped_from_the_pool(
     cluster.nodes[0].executor_of = Breaking
     async with cluster:
         node = cluster.nodes[0]
-        dropped = news_of(node.driver.dropped)
+        dropped = news_of(node.driver.dropped_transaction_topic)
         raws = [transfer(0, n) for n in range(6)]
-        await node.driver.submit(raws)
+        await node.driver.submit_transactions(raws)
         async with asyncio.timeout(DEADLINE_S):
             gone = await dropped.get()
         assert gone.hash == keccak256(Breaking.poison)

@@ -12,7 +12,7 @@ import pytest
 
 from chandlery.node.chain.block import Block
 from chandlery.node.chain.contracts import MAX_VALIDATORS
-from chandlery.node.consensus.codec import sign_draft
+from chandlery.node.consensus.codec import sign_draft_message
 from chandlery.node.consensus.messages import (
     CommitMessage,
     PrepareMessage,
@@ -27,9 +27,9 @@ from chandlery.node.driver.context import (
 )
 from chandlery.node.driver.driver import Driver
 from chandlery.node.driver.ports import WireMessage
-from chandlery.node.driver.signatures import FORWARDED_REQUESTS_BURST
+from chandlery.node.driver.signatures import FORWARDED_REQUEST_BURST_LIMIT
 from chandlery.node.execution.executor import ExecutionResult, ExecutionTimeout
-from chandlery.node.gossip.gossip import Gossip
+from chandlery.node.gossip.gossip import TransactionGossip
 from chandlery.node.gossip.messages import (
     MAX_TRANSACTION_BYTES,
     BlockByDigest,
@@ -42,7 +42,7 @@ from chandlery.node.gossip.messages import (
     Transactions,
 )
 from chandlery.node.primitives.keccak import keccak256
-from chandlery.node.primitives.trie import list_root
+from chandlery.node.primitives.trie import ordered_trie_root
 from chandlery.node.primitives.types import Address
 from chandlery.node.txpool.pool import TxPool
 from tests.node.driver.cluster import CONSENSUS_MESSAGES, Hub, key_of, transfer
@@ -200,7 +200,7 @@ def test_false_height_from_one_peer_does_not_change_sync_status(net: Net) -> Non
         for _ in range(20):
             await asyncio.sleep(0.7)
             status = net.drivers[A].status()
-            assert (status.is_at_head, status.is_syncing) == (True, False)
+            assert (status.is_at_network_head, status.is_syncing) == (True, False)
             assert status.sync_target_height == status.height
 
     net.run(change, scenario)
@@ -224,14 +224,19 @@ def test_node_reports_needing_a_snapshot_when_peers_pruned_the_missing_blocks(
             await asyncio.sleep(0.7)
             status = net.drivers[D].status()
             assert (status.needs_snapshot, status.is_syncing) == (True, True)
-            assert (status.is_at_head, status.sync_target_height >= 3) == (False, True)
+            assert (status.is_at_network_head, status.sync_target_height >= 3) == (
+                False,
+                True,
+            )
             assert {peer.oldest_block_height for peer in status.peers} == {oldest}
 
     net.run(change, scenario)
     assert net.penalized() == set()
 
 
-def test_forwarding_of_signature_requests_is_rate_limited(net: Net) -> None:
+def test_relaying_of_requests_for_a_validators_past_votes_is_rate_limited(
+    net: Net,
+) -> None:
     forwarded = []
 
     def change(sender: Address, to: Address, sent: WireMessage) -> WireMessage:
@@ -247,13 +252,13 @@ def test_forwarding_of_signature_requests_is_rate_limited(net: Net) -> None:
     net.run(change, scenario)
     assert [sorted(sent.asked) for sent in forwarded] == [
         [A, B, C, D]
-    ] * FORWARDED_REQUESTS_BURST
+    ] * FORWARDED_REQUEST_BURST_LIMIT
 
 
 def test_oversized_transaction_is_omitted_from_transactions_response() -> None:
     raws = transfer(0, 0), b"\x02" * (MAX_TRANSACTION_BYTES + 1)
     proposed = {keccak256(raw): raw for raw in raws}
-    answer = Gossip(TxPool()).response_for(
+    answer = TransactionGossip(TxPool()).serve_transaction_request(
         GetTransactions(1, tuple(proposed)), proposed
     )
     assert answer.transactions == raws[:1]
@@ -285,15 +290,17 @@ def with_junk(proposal: ProposalMessage, hub: Hub) -> tuple[ProposalMessage, Blo
     """Return A's PROPOSAL of a block with more items than its gas can pay for."""
     header = proposal.block.header
     raws = tuple(b"\x02%d" % n for n in range(header.gas_limit // TRANSFER_GAS + 1))
-    block = Block(replace(header, transactions_root=list_root(raws)), raws)
+    block = Block(replace(header, transactions_root=ordered_trie_root(raws)), raws)
     payload = replace(proposal.signed.payload, digest=block.digest)
     draft = ProposalDraft(payload, block_reference(block))
-    signed = sign_draft(draft, hub.domain, key_of(ADDRESSES.index(A)))
+    signed = sign_draft_message(draft, hub.domain, key_of(ADDRESSES.index(A)))
     assert isinstance(signed, ProposalMessage)
     return signed, block
 
 
-def test_oversized_transaction_list_is_neither_requested_nor_relayed(net: Net) -> None:
+def test_transactions_of_an_oversized_proposal_are_not_requested_or_relayed(
+    net: Net,
+) -> None:
     """Either would make honest validators exceed each other's rate limits."""
     forged: list[tuple[ProposalMessage, Block]] = []
     costs = []
@@ -326,9 +333,9 @@ def test_committed_block_is_accepted_despite_local_size_limit(net: Net) -> None:
         return None if isinstance(sent, GetBlocks) else sent
 
     async def scenario() -> None:
-        context = net.drivers[D].inbox.context
-        context.consensus = replace(context.consensus, max_block_bytes=1)
-        await net.drivers[A].submit([transfer(0, 0)])
+        context = net.drivers[D].peer_dispatcher.context
+        context.consensus_config = replace(context.consensus_config, max_block_bytes=1)
+        await net.drivers[A].submit_transactions([transfer(0, 0)])
         await net.reach(D, 1)
 
     net.run(change, scenario)
@@ -351,7 +358,7 @@ def test_node_stays_in_sync_when_one_of_its_few_peers_claims_a_false_height(
         for _ in range(20):
             await asyncio.sleep(0.7)
             status = net.drivers[A].status()
-            assert (status.is_at_head, status.needs_snapshot) == (True, False)
+            assert (status.is_at_network_head, status.needs_snapshot) == (True, False)
             assert status.sync_target_height == status.height
 
     net.run(change, scenario)

@@ -29,9 +29,11 @@ async def test_followers_that_receive_no_votes_sync_blocks_without_delay(
     """The grace periods that favour consensus must not apply to a follower that cannot
     hear the votes and learns of blocks after the validators.
     """
-    runner = "chandlery.node.driver.transactions.MAX_ANNOUNCE_DELAY_MS"
+    runner = "chandlery.node.driver.transactions.MAX_BLOCK_ANNOUNCE_DELAY_MS"
     monkeypatch.setattr(runner, NEVER_MS)
-    patient = replace(SETTINGS, sync_grace_ms=NEVER_MS, status_interval_ms=NEVER_MS)
+    patient = replace(
+        SETTINGS, sync_start_delay_ms=NEVER_MS, status_interval_ms=NEVER_MS
+    )
     cluster = Cluster(tmp_path, 4)
     for node in cluster.nodes:
         node.settings = patient
@@ -53,7 +55,9 @@ async def test_followers_that_receive_no_votes_sync_blocks_without_delay(
             await follower.kill()
 
 
-@pytest.mark.parametrize(("missing", "grace_ms"), [(0, SETTINGS.sync_grace_ms), (1, 0)])
+@pytest.mark.parametrize(
+    ("missing", "grace_ms"), [(0, SETTINGS.sync_start_delay_ms), (1, 0)]
+)
 async def test_follower_delays_block_sync_only_if_connected_to_every_validator(
     tmp_path: Path, missing: int, grace_ms: int
 ) -> None:
@@ -64,7 +68,7 @@ async def test_follower_delays_block_sync_only_if_connected_to_every_validator(
             cluster.hub.set_link_delay(follower.address, node.address)
         await follower.start()
         await follower.reach(cluster.nodes[0].driver.head.header.number + 3)
-        limits = follower.driver.inbox.sync_runner.state_machine.limits
+        limits = follower.driver.peer_dispatcher.sync_runner.state_machine.limits
         await follower.kill()
     assert limits.sync_start_delay_ms == grace_ms
 
@@ -76,7 +80,7 @@ async def test_follower_resends_transactions_evicted_by_validators(
     cannot be what triggers the new offer.
     """
     monkeypatch.setattr(
-        "chandlery.node.driver.transactions.RESEND_PENDING_INTERVAL_MS", 100
+        "chandlery.node.driver.transactions.PENDING_TX_RESEND_INTERVAL_MS", 100
     )
     async with Cluster(tmp_path, 1) as cluster, asyncio.timeout(DEADLINE_S):
         (validator,) = cluster.nodes
@@ -86,10 +90,13 @@ async def test_follower_resends_transactions_evicted_by_validators(
         validator.pool.limits = PoolLimits(
             3, max_nonce_gapped_share=1, share_reserved_for_peers=0
         )
-        await validator.driver.submit([transfer(2, 8), transfer(2, 9)])
-        admitted, order = news_of(validator.driver.admitted), transfer(0, 1)
-        dropped = news_of(validator.driver.dropped)
-        await follower.driver.submit([order])
+        await validator.driver.submit_transactions([transfer(2, 8), transfer(2, 9)])
+        admitted, order = (
+            news_of(validator.driver.admitted_transactions_topic),
+            transfer(0, 1),
+        )
+        dropped = news_of(validator.driver.dropped_transaction_topic)
+        await follower.driver.submit_transactions([order])
         while keccak256(order) not in validator.pool:
             await admitted.get()
         await validator.include([transfer(1, 0)])

@@ -19,17 +19,17 @@ from chandlery.node.driver.context import (
     Timer,
 )
 from chandlery.node.driver.discovery import (
-    ADDRESS_CORRECTION_DELAY_MS,
+    MIN_ADDRESS_REANNOUNCE_DELAY_MS,
     PeerExchange,
     RelayRoutes,
 )
 from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.driver.ports import PeerInfo, WireMessage, WorkerThreads
-from chandlery.node.gossip.gossip import Gossip
+from chandlery.node.gossip.gossip import TransactionGossip
 from chandlery.node.gossip.messages import NodeRecords, Unlinked
 from chandlery.node.gossip.records import (
-    FORWARD_DELAY_MS,
-    RENEW_INTERVAL_MS,
+    RECORD_FORWARD_DELAY_MS,
+    RECORD_RENEWAL_INTERVAL_MS,
     AddressBook,
     NodeRecord,
     RecordKind,
@@ -73,7 +73,7 @@ class Node:
         self.now_ms = 0
         self.network, self.saved = Network(), list[list[NodeRecord]]()
         self.book = AddressBook()
-        self.book.set_members(MEMBERS)
+        self.book.set_validators_and_candidates(MEMBERS)
         clock = SimpleNamespace(
             monotonic_ms=lambda: self.now_ms,
             wall_s=lambda: WALL_S + self.now_ms // 1000,
@@ -82,13 +82,13 @@ class Node:
             clock=clock,
             network=self.network,
             signer=OWN,
-            verifier=Secp256k1Verifier(),
+            signature_verifier=Secp256k1Verifier(),
             address_book=self.book,
             address_record_store=SimpleNamespace(save=self.saved.append),
-            workers=SimpleNamespace(background=self._run),
+            workers=SimpleNamespace(run_on_background_thread=self._run),
         )
         settings = DriverSettings(
-            endpoint=endpoint,
+            advertised_endpoint=endpoint,
             endpoint_for_observed_ip=lambda ip: f"{ip}:7" if ip == own_ip else "",
             public_url=url,
         )
@@ -127,17 +127,17 @@ class Node:
         self.exchange.on_address_records(peer.address, NodeRecords(seen_as, records))
 
     def place_of(self, key: PrivateKey) -> str:
-        found = self.book.get(key.address, RecordKind.PEERS)
+        found = self.book.get_record(key.address, RecordKind.PEER_ENDPOINTS)
         return found.location if found else ""
 
 
 def says(key: PrivateKey, location: str, at_s: int = WALL_S) -> NodeRecord:
-    return sign_record(key, DOMAIN, RecordKind.PEERS, at_s * 1000, location)
+    return sign_record(key, DOMAIN, RecordKind.PEER_ENDPOINTS, at_s * 1000, location)
 
 
 async def test_newly_connected_peer_is_sent_the_known_node_addresses() -> None:
     node = Node("own.example:1", "https://own.example")
-    node.pass_ms(FORWARD_DELAY_MS)
+    node.pass_ms(RECORD_FORWARD_DELAY_MS)
     node.connect(ANNA, "10.0.0.2")
     node.connect(BEN, "10.0.0.3")
     [(_, first), _] = node.network.sent
@@ -149,7 +149,7 @@ async def test_newly_connected_peer_is_sent_the_known_node_addresses() -> None:
     node.network.sent.clear()
     moved = says(CARLA, "carla.example:2")
     node.hear(BEN, moved)
-    node.pass_ms(FORWARD_DELAY_MS)
+    node.pass_ms(RECORD_FORWARD_DELAY_MS)
     assert node.network.sent == [(ANNA.address, NodeRecords("", (moved,)))]
     await asyncio.sleep(0)
     assert moved in node.saved[-1]
@@ -158,15 +158,15 @@ async def test_newly_connected_peer_is_sent_the_known_node_addresses() -> None:
 async def test_node_without_configured_address_publishes_no_address_record() -> None:
     node = Node()
     node.connect(ANNA, "10.0.0.2", wire=3)
-    node.pass_ms(RENEW_INTERVAL_MS)
+    node.pass_ms(RECORD_RENEWAL_INTERVAL_MS)
     assert node.network.sent == []
     assert node.book.all_records(WALL_S * 1000) == []
 
 
-async def test_address_records_are_not_sent_to_older_wire_version() -> None:
+async def test_node_addresses_are_not_sent_to_a_peer_with_an_older_protocol() -> None:
     node = Node("own.example:1")
     node.connect(ANNA, "10.0.0.2", wire=3)
-    node.pass_ms(FORWARD_DELAY_MS)
+    node.pass_ms(RECORD_FORWARD_DELAY_MS)
     assert node.network.sent == []
 
 
@@ -214,22 +214,26 @@ async def test_loopback_address_from_remote_peer_is_ignored() -> None:
     assert node.place_of(CARLA)
 
 
-async def test_one_false_observed_ip_does_not_change_announced_address() -> None:
+async def test_node_keeps_its_announced_address_if_only_one_peer_sees_another_ip() -> (
+    None
+):
     node = Node(own_ip="10.0.0.1")
     node.connect(ANNA, "10.0.0.2:1", inbound=False)
     node.connect(BEN, "10.0.0.3:1", inbound=False)
     node.hear(ANNA, seen_as="10.9.9.9")
     node.hear(BEN, seen_as="10.0.0.1")
-    node.pass_ms(ADDRESS_CORRECTION_DELAY_MS)
+    node.pass_ms(MIN_ADDRESS_REANNOUNCE_DELAY_MS)
     assert node.place_of(OWN) == "10.0.0.1:7"
 
 
-async def test_node_announces_ip_address_observed_by_two_members() -> None:
+async def test_node_announces_an_additional_ip_once_two_peers_have_observed_it() -> (
+    None
+):
     node = Node("10.0.0.1:7")
     node.connect(ANNA, "10.0.0.2:1", inbound=False)
     node.connect(BEN, "10.0.0.3:1", inbound=False)
     node.hear(ANNA, seen_as="10.9.9.9")
-    node.pass_ms(ADDRESS_CORRECTION_DELAY_MS)
+    node.pass_ms(MIN_ADDRESS_REANNOUNCE_DELAY_MS)
     assert node.place_of(OWN) == "10.0.0.1:7"
     node.hear(BEN, seen_as="10.9.9.9")
     node.pass_ms(0)
@@ -254,10 +258,10 @@ async def test_restarted_node_changes_its_learned_ip_only_when_two_peers_see_ano
     node.connect(ANNA, "10.0.0.2:1", inbound=False)
     node.connect(BEN, "10.0.0.3:1", inbound=False)
     node.hear(ANNA, says(OWN, before, WALL_S + 1), seen_as="10.0.0.1")
-    node.pass_ms(RENEW_INTERVAL_MS)
+    node.pass_ms(RECORD_RENEWAL_INTERVAL_MS)
     assert node.place_of(OWN) == (before if is_kept else "10.0.0.1:7")
     node.hear(BEN, seen_as="10.0.0.1")
-    node.pass_ms(ADDRESS_CORRECTION_DELAY_MS)
+    node.pass_ms(MIN_ADDRESS_REANNOUNCE_DELAY_MS)
     assert node.place_of(OWN) == "10.0.0.1:7"
 
 
@@ -267,8 +271,8 @@ async def test_node_replaces_its_own_old_address_record_dated_in_the_future() ->
     node.connect(ANNA, "10.0.0.2:1", inbound=False)
     node.hear(ANNA, says(OWN, "old.example:1", WALL_S + 3_600))
     assert node.place_of(OWN) == "old.example:1"
-    node.pass_ms(ADDRESS_CORRECTION_DELAY_MS)
-    found = node.book.get(OWN.address, RecordKind.PEERS)
+    node.pass_ms(MIN_ADDRESS_REANNOUNCE_DELAY_MS)
+    found = node.book.get_record(OWN.address, RecordKind.PEER_ENDPOINTS)
     assert found
     assert found.location == "new.example:1"
     assert found.at_ms == (WALL_S + 3_600) * 1000 + 1
@@ -281,21 +285,21 @@ async def test_node_keeps_its_published_address_while_its_current_one_is_unknown
     node = Node()
     node.connect(ANNA, "10.0.0.2")
     node.hear(ANNA, says(OWN, "own.example:1"))
-    node.pass_ms(ADDRESS_CORRECTION_DELAY_MS)
+    node.pass_ms(MIN_ADDRESS_REANNOUNCE_DELAY_MS)
     assert node.place_of(OWN) == "own.example:1"
-    node.pass_ms(RENEW_INTERVAL_MS)
+    node.pass_ms(RECORD_RENEWAL_INTERVAL_MS)
     assert node.place_of(OWN) == "own.example:1"
 
 
 async def test_node_without_public_url_withdraws_its_former_url() -> None:
     node = Node()
     former = sign_record(
-        OWN, DOMAIN, RecordKind.PUBLIC, WALL_S * 1000, "https://own.example"
+        OWN, DOMAIN, RecordKind.PUBLIC_RPC_URL, WALL_S * 1000, "https://own.example"
     )
     node.connect(ANNA, "10.0.0.2")
     node.hear(ANNA, former)
-    node.pass_ms(ADDRESS_CORRECTION_DELAY_MS)
-    found = node.book.get(OWN.address, RecordKind.PUBLIC)
+    node.pass_ms(MIN_ADDRESS_REANNOUNCE_DELAY_MS)
+    found = node.book.get_record(OWN.address, RecordKind.PUBLIC_RPC_URL)
     assert found
     assert found.location == ""
 
@@ -350,7 +354,7 @@ async def test_restored_validator_avoids_double_signing_by_asking_indirect_peers
 
 HERE, ONE, OTHER, LAST = (key_of(n).address for n in range(4))
 FOLLOWER = key_of(8).address
-GRACE_MS = DriverSettings().link_grace_ms
+GRACE_MS = DriverSettings().disconnect_grace_period_ms
 
 
 class Neighbourhood:
@@ -384,7 +388,7 @@ class Neighbourhood:
             post_event=self.events.append,
             head=FinalBlock.from_genesis(genesis),
         )
-        self.gossip = Gossip(pool)
+        self.gossip = TransactionGossip(pool)
         self.routes = RelayRoutes(self.context, self.gossip)
 
     def connect(self, *peers: Address) -> None:
@@ -401,7 +405,7 @@ class Neighbourhood:
         still missing.
         """
         self.at_ms += GRACE_MS
-        self.routes.report_missing_links()
+        self.routes.report_unreachable_validators()
 
     # The Clock and Network interfaces
     def monotonic_ms(self) -> int:
@@ -415,7 +419,7 @@ class Neighbourhood:
         self.sent.append((peer, message))
 
 
-async def test_missing_link_is_announced_to_validators_until_restored() -> None:
+async def test_unreachable_validator_is_reported_to_others_until_connected() -> None:
     here = Neighbourhood()
     here.connect(ONE, FOLLOWER, OTHER)
     here.wait()
@@ -442,14 +446,18 @@ async def test_validator_connected_to_all_others_announces_no_unreachable_peers(
     await here.context.tasks.close()
 
 
-async def test_validator_sets_up_relay_routes_for_missing_links_of_peers() -> None:
+async def test_validator_relays_between_validators_that_cannot_reach_each_other() -> (
+    None
+):
     here = Neighbourhood()
     here.connect(ONE, OTHER, LAST, FOLLOWER)
-    here.routes.on_missing_links_report(ONE, Unlinked((OTHER, HERE, FOLLOWER, ONE)))
-    here.routes.on_missing_links_report(FOLLOWER, Unlinked((OTHER, LAST)))
-    assert here.gossip.relay_routes == {OTHER: (ONE,)}
+    here.routes.on_unreachable_validators_report(
+        ONE, Unlinked((OTHER, HERE, FOLLOWER, ONE))
+    )
+    here.routes.on_unreachable_validators_report(FOLLOWER, Unlinked((OTHER, LAST)))
+    assert here.gossip.relay_targets_by_origin == {OTHER: (ONE,)}
     here.disconnect(ONE)
-    assert here.gossip.relay_routes == {}
+    assert here.gossip.relay_targets_by_origin == {}
     assert here.events == [
         RoutesChanged(0, ((OTHER, (ONE,)),)),
         RoutesChanged(0, ()),
@@ -457,13 +465,15 @@ async def test_validator_sets_up_relay_routes_for_missing_links_of_peers() -> No
     await here.context.tasks.close()
 
 
-async def test_follower_neither_relays_votes_nor_announces_missing_links() -> None:
+async def test_follower_neither_relays_votes_nor_reports_unreachable_validators() -> (
+    None
+):
     """There may be hundreds of followers, and each would send the same
     message again.
     """
     here = Neighbourhood(FOLLOWER)
     here.connect(ONE, OTHER)
-    here.routes.on_missing_links_report(ONE, Unlinked((OTHER,)))
+    here.routes.on_unreachable_validators_report(ONE, Unlinked((OTHER,)))
     here.wait()
     assert (here.sent, here.events) == ([], [])
     await here.context.tasks.close()
@@ -473,6 +483,6 @@ async def test_follower_routes_inbound_transactions_to_upstream_peers() -> None:
     here, below = Neighbourhood(FOLLOWER), key_of(9).address
     here.inbound = (below,)
     here.connect(ONE, below, OTHER)
-    assert here.gossip.relay_routes == {below: [ONE, OTHER]}
+    assert here.gossip.relay_targets_by_origin == {below: [ONE, OTHER]}
     assert here.sent == []
     await here.context.tasks.close()

@@ -43,18 +43,18 @@ from chandlery.node.consensus.messages import (
     ProposalMessage,
     Signed,
 )
-from chandlery.node.consensus.safety import SafetyRecord, SafetyState
+from chandlery.node.consensus.safety import SafetyLogContents, SafetyRecord
 from chandlery.node.driver import loop as loop_module
 from chandlery.node.driver.context import (
     DriverContext,
     DriverPorts,
     DriverSettings,
     DriverTasks,
-    ExecutedBody,
+    ExecutedBlock,
 )
 from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.driver.loop import ConsensusSafetyHalt, EngineLoop
-from chandlery.node.driver.metrics import to_log_entry
+from chandlery.node.driver.metrics import to_event_log_entry
 from chandlery.node.driver.ports import DiskFull, WorkerThreads
 from chandlery.node.execution.executor import ExecutionResult
 from chandlery.node.primitives.keccak import keccak256
@@ -116,7 +116,7 @@ class World:
             KEY,
             Secp256k1Verifier(),
         )
-        settings = DriverSettings(disk_retry_ms=1)
+        settings = DriverSettings(disk_full_retry_interval_ms=1)
         self.context = DriverContext(
             genesis=GENESIS,
             ports=ports,
@@ -139,14 +139,14 @@ class World:
         self.engine.changed.set()
 
     def post(self, event: Event) -> None:
-        self.loop.post(event)
+        self.loop.post_event(event)
 
     # The SafetyLog and BlockStore interfaces
     def append(self, records: Sequence[SafetyRecord]) -> None:
         self.safety.append(records)
         self.done.append([record.round for record in records])
 
-    def load(self) -> SafetyState:
+    def load(self) -> SafetyLogContents:
         return self.safety.load()
 
     def forbid_signing(self, height: int) -> None:
@@ -177,7 +177,7 @@ class World:
     async def run(self, *events: Event, until: int) -> None:
         """Post the events and run until the engine has seen `until` events."""
         for event in events:
-            self.loop.post(event)
+            self.loop.post_event(event)
         self.context.tasks.spawn(self.loop.run())
         async with asyncio.timeout(DEADLINE_S):
             while len(self.engine.seen) < until and not self.failures:
@@ -204,13 +204,13 @@ async def test_queued_votes_are_persisted_in_one_batch_before_they_are_broadcast
     assert [r.round for r in world.noted] == [0, 1, 2]
 
 
-async def test_own_messages_are_processed_before_other_queued_events() -> None:
+async def test_node_processes_its_own_vote_before_other_queued_events() -> None:
     script: dict[type, list[list[Effect]]] = {TransactionsPending: [[prepare(0)]]}
     world = World(script)
-    world.loop.post(pending())
+    world.loop.post_event(pending())
 
     def broadcast(_: Any) -> None:
-        world.loop.post(PeerConnected(0, PEER))  # This arrives during signing.
+        world.loop.post_event(PeerConnected(0, PEER))  # This arrives during signing.
 
     world.broadcast = broadcast  # type: ignore[method-assign]
     await world.run(until=3)
@@ -233,9 +233,11 @@ async def test_block_body_is_persisted_before_safety_record_and_signature() -> N
     world = World({TransactionsPending: [effects]})
     executed = ExecutionResult(digest, digest, (), (), (), None)
     reference = BlockReference(final.header, final.transaction_hashes)
-    world.context.body_cache.add(ExecutedBody(reference, final.encoded, (), executed))
+    world.context.body_cache.add(
+        ExecutedBlock(reference, final.encoded_block, (), executed)
+    )
     await world.run(pending(), until=2)
-    assert world.done == [("body", final.encoded), [0], ("broadcast", 0)]
+    assert world.done == [("body", final.encoded_block), [0], ("broadcast", 0)]
 
 
 async def test_missing_block_body_stops_node_before_signing() -> None:
@@ -246,7 +248,7 @@ async def test_missing_block_body_stops_node_before_signing() -> None:
     assert world.done == []
 
 
-async def test_body_already_stored_by_sync_is_not_persisted_again() -> None:
+async def test_block_body_already_stored_by_sync_is_not_persisted_again() -> None:
     final = finals(1)[0]
     effects: list[Effect] = [PersistBody(1, final.header.digest), prepare(0)]
     world = World({TransactionsPending: [effects]})
@@ -276,7 +278,7 @@ async def test_node_skips_signing_for_height_already_finalized_by_sync() -> None
     assert own.message.signed.payload.height == 2
 
 
-async def test_signing_ban_is_applied_first_and_other_effects_run_in_order() -> None:
+async def test_signing_is_disabled_before_other_effects_of_the_same_batch() -> None:
     message = PrepareMessage(
         Signed(Prepare(1, 7, DIGEST), KEY.address, Signature(bytes(65)))
     )
@@ -336,7 +338,7 @@ async def test_engine_exception_stops_node_without_raising_in_caller() -> None:
     world.context.tasks.spawn(world.loop.run())
     await asyncio.sleep(0)  # Let the loop start waiting for events.
     world.engine.step = fail  # type: ignore[method-assign]
-    world.loop.post(pending())
+    world.loop.post_event(pending())
     await asyncio.sleep(0)
     await asyncio.sleep(0)
     assert str(world.failures[0]) == "a broken engine"
@@ -348,7 +350,7 @@ async def test_consensus_state_is_persisted_once_for_events_queued_together() ->
     world.context.tasks.spawn(world.loop.run())
     await asyncio.sleep(0)
     for _ in range(3):
-        world.loop.post(pending())
+        world.loop.post_event(pending())
     await asyncio.sleep(0)
     await world.context.tasks.close()
     assert world.done == [[0, 1]]
@@ -360,8 +362,8 @@ async def test_rescheduled_timer_fires_once_with_its_height_and_round() -> None:
     first: list[Effect] = [
         SetTimer(TimerKind.ROUND, late, 1, 0),
         SetTimer(TimerKind.ROUND, now_ms + 5, 1, 4),
-        SetTimer(TimerKind.START, now_ms, 1, 0),
-        CancelTimer(TimerKind.START),
+        SetTimer(TimerKind.FIRST_ROUND_START, now_ms, 1, 0),
+        CancelTimer(TimerKind.FIRST_ROUND_START),
         CancelTimer(TimerKind.RESEND),
     ]
     world = World({TransactionsPending: [first]})
@@ -420,12 +422,12 @@ def test_event_log_entries_are_json_with_a_type_field() -> None:
     message = PrepareMessage(
         Signed(Prepare(1, 0, DIGEST), KEY.address, Signature(bytes(65)))
     )
-    entry = to_log_entry(MessageReceived(5, None, message))
+    entry = to_event_log_entry(MessageReceived(5, None, message))
     assert entry["type"] == "MessageReceived"
     assert entry["at_ms"] == 5
     assert entry["peer"] is None
     reference = BlockReference(finals(1)[0].header, (DIGEST,))
-    block = to_log_entry(ValidateBlock(1, 0, reference, PEER))
+    block = to_event_log_entry(ValidateBlock(1, 0, reference, PEER))
     assert block["proposer"] == PEER.hex()
     assert block["block"] == {
         "type": "BlockReference",

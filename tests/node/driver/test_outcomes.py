@@ -77,7 +77,7 @@ async def test_a_dropped_transaction_can_be_sent_again_through_a_follower(
         validator = cluster.nodes[0]
         await entry.include([signed(CUSTOMERS[0], 0, to=PAYER.address, value=ETHER)])
         payment = signed(PAYER, 1, value=ETHER * 6 // 10)
-        await entry.driver.submit([payment])
+        await entry.driver.submit_transactions([payment])
         await until(lambda: keccak256(payment) in validator.pool, cluster.nodes)
         await validator.include([signed(PAYER, 0, value=ETHER * 6 // 10)])
         await until(lambda: all(reason_on(n, payment) for n in cluster.nodes), [entry])
@@ -91,7 +91,7 @@ async def test_queued_transaction_is_mined_once_a_delegation_fills_its_nonce_gap
 ) -> None:
     async with Cluster(tmp_path, 1) as cluster:
         [node], waiting = cluster.nodes, transfer(1, 1)
-        await node.driver.submit([waiting])
+        await node.driver.submit_transactions([waiting])
         permit = delegation(CUSTOMERS[1], 0, PAYEE)
         await node.include(
             [signed(CUSTOMERS[0], 0, gas=100_000, authorizationList=[permit])]
@@ -110,7 +110,7 @@ async def test_pool_drops_transaction_after_delegate_drains_sender_balance(
         await node.include(
             [signed(CUSTOMERS[0], 0, to=b"", gas=100_000, data=creation(SWEEP))]
         )
-        await node.driver.submit([waiting])
+        await node.driver.submit_transactions([waiting])
         fields = {"gas": 200_000, "authorizationList": [delegation(victim, 0, sweeper)]}
         await node.include([signed(CUSTOMERS[0], 1, to=victim.address, **fields)])
         await until(lambda: reason_on(node, waiting) is DropReason.UNPAYABLE, [node])
@@ -131,7 +131,9 @@ class Timed(PyEvmExecutor):
         if self.slow not in raws or limits.timeout_ms >= self.needed_ms:
             return super().build(parent, env, raws, patient)
         at = raws.index(self.slow)
-        error = TxError(keccak256(self.slow), ErrorKind.UNBUILDABLE, "ran too long")
+        error = TxError(
+            keccak256(self.slow), ErrorKind.TIMED_OUT_OR_CRASHED, "ran too long"
+        )
         built = super().build(parent, env, raws[:at], patient)
         return replace(built, refused_transactions=((at, error),))
 
@@ -147,7 +149,7 @@ async def test_slow_transaction_is_dropped_only_if_it_outlasts_the_longest_round
     async with cluster:
         assert isinstance(node.executor, Timed)
         node.executor.needed_ms = longest_ms
-        await node.driver.submit([transfer(0, 0), Timed.slow])
+        await node.driver.submit_transactions([transfer(0, 0), Timed.slow])
         await until(lambda: reason_on(node, Timed.slow) is not None, [node])
         assert reason_on(node, Timed.slow) is DropReason.QUARANTINED
         node.executor.needed_ms = longest_ms // 2
@@ -162,14 +164,14 @@ async def test_restarted_node_reports_being_in_sync_only_after_peers_confirm_it(
     cluster.nodes.append(follower)
     async with cluster:
         validator = cluster.nodes[0]
-        await until(lambda: follower.driver.status().is_at_head, cluster.nodes)
+        await until(lambda: follower.driver.status().is_at_network_head, cluster.nodes)
         cluster.hub.set_link_delay(validator.address, follower.address)
-        assert not follower.driver.status().is_at_head
+        assert not follower.driver.status().is_at_network_head
         await follower.kill()
         await validator.include([transfer(0, 0)])
         await follower.start()
-        assert not follower.driver.status().is_at_head
-        assert validator.driver.status().is_at_head
+        assert not follower.driver.status().is_at_network_head
+        assert validator.driver.status().is_at_network_head
         cluster.hub.heal()
-        await until(lambda: follower.driver.status().is_at_head, cluster.nodes)
+        await until(lambda: follower.driver.status().is_at_network_head, cluster.nodes)
         assert follower.store.transaction_location(keccak256(transfer(0, 0)))

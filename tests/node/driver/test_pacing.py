@@ -24,7 +24,11 @@ from chandlery.node.driver.context import (
     DriverTasks,
 )
 from chandlery.node.driver.heads import FinalBlock
-from chandlery.node.driver.pacing import BATCHING_DELAY_MS, RATE_WINDOW_MS, BlockPacer
+from chandlery.node.driver.pacing import (
+    BATCHING_DELAY_MS,
+    TRANSACTION_RATE_WINDOW_MS,
+    BlockPacer,
+)
 from chandlery.node.driver.ports import WorkerThreads
 from chandlery.node.execution.pyevm import PyEvmExecutor
 from chandlery.node.primitives.types import Address
@@ -96,8 +100,10 @@ class Ground:
         """Add `count` transactions from a new sender to the pool."""
         who = Address(sender.to_bytes(20, "big"))
         batch = [tx(who, nonce, fee=BASE_FEE) for nonce in range(count)]
-        result = self.context.pool.add(batch, {who: (0, RICH)}, 0, self.context.now_ms)
-        assert all(answer.ok for answer in result.admissions)
+        result = self.context.pool.add_transactions(
+            batch, {who: (0, RICH)}, 0, self.context.now_ms
+        )
+        assert all(answer.is_admitted for answer in result.admission_results)
         self.pacing.on_transactions_admitted()
 
 
@@ -218,7 +224,7 @@ async def one_by_one(ground: Ground, included: int = 1) -> None:
         await ground.told.wait()
         ground.told.clear()
         who = Address(sender.to_bytes(20, "big"))
-        ground.context.pool.on_block([], [(who, 1, RICH)], 0)
+        ground.context.pool.on_block_finalized([], [(who, 1, RICH)], 0)
 
 
 def test_sequential_single_transactions_are_not_delayed(play: Play) -> None:
@@ -239,7 +245,7 @@ def test_old_burst_of_transactions_does_not_delay_the_next_block(play: Play) -> 
     async def scenario(ground: Ground) -> None:
         ground.admit(1, 1)
         assert not await ground.commit(50)
-        await asyncio.sleep(RATE_WINDOW_MS / 1000)
+        await asyncio.sleep(TRANSACTION_RATE_WINDOW_MS / 1000)
         assert await ground.commit(1)
 
     assert play(scenario) == [0, BATCHING_DELAY_MS]
@@ -259,7 +265,7 @@ def test_no_block_is_started_if_the_pool_empties_during_the_batching_delay(
         ground.admit(1, 400)
         assert not await ground.commit(1_000)
         sender = Address((1).to_bytes(20, "big"))
-        ground.context.pool.on_block([], [(sender, 400, RICH)], 0)
+        ground.context.pool.on_block_finalized([], [(sender, 400, RICH)], 0)
         await asyncio.sleep(0.5)
         ground.admit(2, 1)
         await asyncio.sleep(1)

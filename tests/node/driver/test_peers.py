@@ -16,13 +16,13 @@ from chandlery.node.driver.context import (
 )
 from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.driver.peers import (
-    SERVE_BYTES_PER_S,
+    PEER_UPLOAD_LIMIT_BYTES_PER_S,
     BlockServer,
-    _response_size,
+    _rate_limit_cost_bytes,
 )
 from chandlery.node.driver.ports import StoredBlock, WireMessage, WorkerThreads
 from chandlery.node.driver.signatures import ObservedSignatures
-from chandlery.node.gossip.gossip import Gossip
+from chandlery.node.gossip.gossip import TransactionGossip
 from chandlery.node.gossip.messages import (
     BlockByDigest,
     Blocks,
@@ -46,13 +46,13 @@ from tests.node.driver.test_virtual_time import LoopClock, VirtualLoop
 from tests.node.storage.samples import GENESIS, final_after, finals
 
 ONE, OTHER = Address(b"\x01" * 20), Address(b"\x02" * 20)
-SECOND = SERVE_BYTES_PER_S
+SECOND = PEER_UPLOAD_LIMIT_BYTES_PER_S
 """Number of bytes that a peer may receive in one second."""
 
 
-def test_tiny_blocks_are_charged_a_minimum_size_by_the_rate_limit() -> None:
+def test_tiny_blocks_count_as_a_minimum_size_in_the_block_serving_rate_limit() -> None:
     empty, full = (b"header", b"seals"), (bytes(SECOND // 2), b"")
-    assert _response_size(Blocks(1, (empty,) * 500 + (full,))) == SECOND
+    assert _rate_limit_cost_bytes(Blocks(1, (empty,) * 500 + (full,))) == SECOND
 
 
 class Served:
@@ -85,7 +85,7 @@ class Served:
         context = DriverContext(
             genesis_of(1), ports, DriverSettings(), pool, tasks, head
         )
-        serving = BlockServer(context, Gossip(pool), ObservedSignatures())
+        serving = BlockServer(context, TransactionGossip(pool), ObservedSignatures())
         for peer, request in asked:
             serving.on_get_blocks(peer, request)
         await asyncio.sleep(60)
@@ -102,7 +102,7 @@ class Served:
 
 
 def pairs_of(chain: Sequence[FinalBlock]) -> tuple[tuple[bytes, bytes], ...]:
-    return tuple((final.encoded, final.certificate) for final in chain)
+    return tuple((final.encoded_block, final.certificate) for final in chain)
 
 
 @pytest.mark.parametrize(
@@ -134,7 +134,7 @@ def test_requested_block_range_is_read_in_chunks(
         ([5_000_000, 1], [1, 1], 1),
     ],
 )
-def test_read_chunks_and_block_responses_are_limited_in_bytes(
+def test_serving_blocks_limits_the_bytes_per_storage_read_and_per_response(
     sizes: list[int], parts: list[int], sent: int
 ) -> None:
     chain, parent = [], GENESIS
@@ -183,7 +183,7 @@ class Peer:
         async with asyncio.timeout(DEADLINE_S):
             return (await self.answers.get()).block
 
-    # The Inbox interface
+    # The PeerEventHandler interface
     def on_message(self, _: Address, message: WireMessage) -> None:
         if isinstance(message, BlockByDigest):
             self.answers.put_nowait(message)
@@ -200,10 +200,12 @@ async def test_a_prepared_block_is_served_after_a_restart(tmp_path: Path) -> Non
     node = TestNode(tmp_path / "node1", genesis, key_of(0), hub)
     prepared, unknown = finals(2)
     await node.start()
-    node.store.put_body(1, prepared.header.digest, prepared.encoded)
+    node.store.put_body(1, prepared.header.digest, prepared.encoded_block)
     await node.kill()
     await node.start()
     peer = Peer(hub)
-    assert await peer.ask(node.address, prepared.header.digest) == prepared.encoded
+    assert (
+        await peer.ask(node.address, prepared.header.digest) == prepared.encoded_block
+    )
     assert await peer.ask(node.address, unknown.header.digest) == b""
     await node.kill()

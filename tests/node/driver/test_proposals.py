@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from chandlery.node.chain.block import Block, Header
-from chandlery.node.chain.transaction import TxInfo
+from chandlery.node.chain.transaction import TxSummary
 from chandlery.node.consensus.messages import (
     BlockReference,
     Prepare,
@@ -141,7 +141,7 @@ class Lying(Mesh):
         super().send(peer, message)
 
 
-async def test_forged_fetch_responses_are_rejected_and_sender_is_reported(
+async def test_proposer_serving_forged_transactions_is_reported_as_misbehaving(
     tmp_path: Path,
 ) -> None:
     """A Byzantine proposer wastes only its own turns."""
@@ -152,7 +152,7 @@ async def test_forged_fetch_responses_are_rejected_and_sender_is_reported(
         cluster.hub.drop = without_gossip
         one = cluster.nodes[0]
         await one.include([transfer(0, n) for n in range(5)])
-        await liar.driver.submit([transfer(1, 0)])
+        await liar.driver.submit_transactions([transfer(1, 0)])
         height, honest = one.driver.head.header.number, cluster.nodes[:3]
         await until(lambda: any(node.mesh.reports for node in honest), cluster.nodes)
         for node in honest:
@@ -185,7 +185,7 @@ async def test_forged_block_body_is_reported_and_fetched_from_another_peer(
         stored = honest.store.block_at(height)
         assert stored is not None
         await liars[0].reach(height)
-        fetching = one.driver.inbox.body_fetcher
+        fetching = one.driver.peer_dispatcher.body_fetcher
         async with asyncio.timeout(DEADLINE_S):
             block = await fetching.fetch_full_block(
                 height, stored.digest, first=liars[0].address
@@ -280,7 +280,7 @@ def test_block_exceeds_gas_target_only_if_senders_can_pay_higher_fee(
     base_fee: int, offers: list[tuple[int, int]], most: int
 ) -> None:
     """Each offer is a (gas, maximum fee) pair."""
-    waiting = [TxInfo(ZERO_HASH, PAYEE, 0, gas, fee, 0, 0) for gas, fee in offers]
+    waiting = [TxSummary(ZERO_HASH, PAYEE, 0, gas, fee, 0, 0) for gas, fee in offers]
     assert block_gas_budget(waiting, base_fee, 1_000) == most
 
 

@@ -31,7 +31,7 @@ from chandlery.node.driver.signatures import (
     OwnSignatureChecker,
 )
 from chandlery.node.gossip.messages import (
-    MAX_OBSERVED_SIGNATURES,
+    MAX_SIGNATURES_PER_RESPONSE,
     GetSignatures,
     Signatures,
     Status,
@@ -51,18 +51,20 @@ DIGEST = keccak256(b"block")
 
 
 def held(observed: ObservedSignatures) -> list[bytes]:
-    return list(observed.response_for(GetSignatures(1, KEY.address)).messages)
+    return list(
+        observed.build_signatures_response(GetSignatures(1, KEY.address)).messages
+    )
 
 
 def prepare(height: int, round_: int) -> Message:
     payload = Prepare(height, round_, DIGEST)
-    return codec.sign_draft(PrepareDraft(payload), DOMAIN, KEY)
+    return codec.sign_draft_message(PrepareDraft(payload), DOMAIN, KEY)
 
 
 def test_recorded_votes_of_a_validator_are_sorted_and_from_its_newest_height() -> None:
     observed = ObservedSignatures()
-    commit = codec.sign_draft(CommitDraft(Commit(5, 0, DIGEST)), DOMAIN, KEY)
-    change = codec.sign_draft(RoundChangeDraft(RoundChange(5, 1)), DOMAIN, KEY)
+    commit = codec.sign_draft_message(CommitDraft(Commit(5, 0, DIGEST)), DOMAIN, KEY)
+    change = codec.sign_draft_message(RoundChangeDraft(RoundChange(5, 1)), DOMAIN, KEY)
     for message in (prepare(4, 9), change, prepare(5, 0), commit, prepare(3, 0)):
         observed.record_message(message)
     wanted = [codec.encode_message(m) for m in (prepare(5, 0), commit, change)]
@@ -73,7 +75,7 @@ def test_recorded_votes_of_a_validator_are_limited_to_its_newest_rounds() -> Non
     observed = ObservedSignatures()
     for round_ in range(40):
         observed.record_message(prepare(7, round_))
-    rounds = range(40 - MAX_OBSERVED_SIGNATURES, 40)
+    rounds = range(40 - MAX_SIGNATURES_PER_RESPONSE, 40)
     assert held(observed) == [codec.encode_message(prepare(7, r)) for r in rounds]
 
 
@@ -81,7 +83,7 @@ def test_observed_proposal_is_stored_without_transaction_hashes() -> None:
     header = finals(1)[0].header
     payload = Proposal(1, 0, header.digest)
     block = BlockReference(header, (DIGEST,) * 5_000)
-    message = codec.sign_draft(ProposalDraft(payload, block), DOMAIN, KEY)
+    message = codec.sign_draft_message(ProposalDraft(payload, block), DOMAIN, KEY)
     observed = ObservedSignatures()
     observed.record_message(message)
     [raw] = held(observed)
@@ -140,9 +142,9 @@ class Asking:
         """Have the peer report no signatures. Return whether the log is
         now confirmed.
         """
-        self.own.on_status(peer, Status(height, ZERO_HASH, 0, True))
+        self.own.on_peer_status(peer, Status(height, ZERO_HASH, 0, True))
         self.answers += 1
-        self.own.on_signatures(peer, Signatures(self.asked[peer], ()))
+        self.own.on_signatures_response(peer, Signatures(self.asked[peer], ()))
         return self.own.has_quorum_responded
 
 
@@ -186,5 +188,5 @@ async def test_double_sign_check_does_not_count_a_reply_from_a_peer_that_is_ahea
     await asking.context.tasks.close()
 
 
-async def test_single_validator_skips_the_safety_log_check() -> None:
+async def test_double_sign_check_of_a_single_validator_needs_no_peer_replies() -> None:
     assert Asking(1).own.has_quorum_responded

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from chandlery.node.driver.ports import StorageFailed, WorkerThreads
-from chandlery.node.driver.recovery import recover
+from chandlery.node.driver.recovery import recover_state_from_block_log
 from chandlery.node.execution.pyevm import PyEvmExecutor
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.storage.block_store import SqliteBlockStore
@@ -59,7 +59,7 @@ async def test_startup_fails_when_state_is_ahead_of_block_log(tmp_path: Path) ->
     executor = PyEvmExecutor(node.path / "state", genesis)
     assert executor.head[0] > 0
     with pytest.raises(StorageFailed, match="remove the folder `state`"):
-        await recover(genesis, store, executor, LANES)
+        await recover_state_from_block_log(genesis, store, executor, LANES)
     executor.close()
     store.close()
 
@@ -69,7 +69,7 @@ async def test_a_fresh_node_begins_at_the_genesis(tmp_path: Path) -> None:
     SqliteBlockStore.create(tmp_path / "blocks", genesis.digest, bytes(16))
     store = SqliteBlockStore.open(tmp_path / "blocks", genesis.digest)
     executor = PyEvmExecutor(tmp_path / "state", genesis)
-    head = await recover(genesis, store, executor, LANES)
+    head = await recover_state_from_block_log(genesis, store, executor, LANES)
     assert head.header == genesis.header
     assert head.validators == genesis.validators
     executor.close()

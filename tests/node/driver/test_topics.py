@@ -5,14 +5,14 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from chandlery.node.driver.heads import Topic
+from chandlery.node.driver.heads import PubSubTopic
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
 
 def test_subscribers_are_called_in_order_until_they_unsubscribe() -> None:
-    topic, heard = Topic[int](), list[tuple[str, int]]()
+    topic, heard = PubSubTopic[int](), list[tuple[str, int]]()
     stop = topic.subscribe(lambda news: heard.append(("first", news)))
     topic.subscribe(lambda news: heard.append(("second", news)))
     topic.publish(1)
@@ -23,7 +23,7 @@ def test_subscribers_are_called_in_order_until_they_unsubscribe() -> None:
 
 
 def test_callback_subscribed_twice_and_unsubscribed_once_is_called_once() -> None:
-    topic, heard = Topic[int](), list[int]()
+    topic, heard = PubSubTopic[int](), list[int]()
     stop = topic.subscribe(heard.append)
     topic.subscribe(heard.append)
     stop()
@@ -32,7 +32,7 @@ def test_callback_subscribed_twice_and_unsubscribed_once_is_called_once() -> Non
 
 
 def test_unsubscribing_during_publish_does_not_skip_other_subscribers() -> None:
-    topic, heard = Topic[int](), list[int]()
+    topic, heard = PubSubTopic[int](), list[int]()
     stops: list[Callable[[], None]] = []
 
     def once(news: int) -> None:
@@ -47,7 +47,7 @@ def test_unsubscribing_during_publish_does_not_skip_other_subscribers() -> None:
 
 
 async def test_publish_soon_delivers_in_order_after_queued_callbacks() -> None:
-    topic, heard = Topic[int](), list[int]()
+    topic, heard = PubSubTopic[int](), list[int]()
     topic.subscribe(heard.append)
     asyncio.get_running_loop().call_soon(heard.append, 0)
     topic.publish_soon(1)
@@ -58,7 +58,7 @@ async def test_publish_soon_delivers_in_order_after_queued_callbacks() -> None:
 
 
 def test_a_failing_subscriber_does_not_affect_the_others() -> None:
-    topic, heard = Topic[int](), []
+    topic, heard = PubSubTopic[int](), []
     topic.subscribe(lambda number: 1 // number)
     topic.subscribe(heard.append)
     with pytest.raises(ZeroDivisionError):

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from chandlery.node.app.journals import POOL_JOURNAL_FILE, FilePoolJournal
-from chandlery.node.chain.transaction import TxInfo
+from chandlery.node.chain.transaction import TxSummary
 from chandlery.node.driver import transactions as admission
 from chandlery.node.execution.executor import (
     ErrorKind,
@@ -43,7 +43,7 @@ async def test_submit_returns_one_result_per_transaction_in_order(
         node = cluster.nodes[0]
         await node.include([transfer(0, 0)])
         raws = [transfer(0, 1), b"\xc1\x80", transfer(0, 0), transfer(0, 1), b""]
-        answers = await node.driver.submit(raws)
+        answers = await node.driver.submit_transactions(raws)
         assert list(map(kind_of, answers)) == [
             None,
             ErrorKind.MALFORMED,
@@ -62,7 +62,7 @@ async def test_concurrent_submissions_share_signature_recovery_batches(
     calls: list[int] = []
 
     class Counting(PyEvmExecutor):
-        def recover_senders(self, raws: Sequence[bytes]) -> list[TxInfo | TxError]:
+        def recover_senders(self, raws: Sequence[bytes]) -> list[TxSummary | TxError]:
             calls.append(len(raws))
             return super().recover_senders(raws)
 
@@ -71,7 +71,9 @@ async def test_concurrent_submissions_share_signature_recovery_batches(
     async with cluster:
         node = cluster.nodes[0]
         each = [[transfer(0, n)] for n in range(30)]
-        answers = await asyncio.gather(*(node.driver.submit(raws) for raws in each))
+        answers = await asyncio.gather(
+            *(node.driver.submit_transactions(raws) for raws in each)
+        )
         assert not any(kind_of(answer) for [answer] in answers)
         assert sum(calls) == 30
         assert len(calls) < 5
@@ -82,22 +84,22 @@ async def test_transactions_submitted_while_a_block_commits_stay_executable(
 ) -> None:
     async with Cluster(tmp_path, 1) as cluster:
         node = cluster.nodes[0]
-        [first] = await node.driver.submit([transfer(0, 0)])
+        [first] = await node.driver.submit_transactions([transfer(0, 0)])
         assert kind_of(first) is None
 
         async def late(work: Callable[[], object]) -> object:
             found = work()
-            object.__setattr__(lanes, "admission", inline)
+            object.__setattr__(lanes, "run_on_tx_admission_thread", inline)
             await node.reach(1)  # Block 1 includes the first transaction.
             return found
 
         lanes = node.driver._context.ports.workers
-        object.__setattr__(lanes, "admission", late)
+        object.__setattr__(lanes, "run_on_tx_admission_thread", late)
         later = [
             transfer(0, nonce)
-            for nonce in range(1, admission.MAX_INLINE_TRANSACTIONS + 2)
+            for nonce in range(1, admission.MAX_BATCH_TXS_ON_EVENT_LOOP + 2)
         ]
-        answers = await node.driver.submit(later)
+        answers = await node.driver.submit_transactions(later)
         assert set(map(kind_of, answers)) == {None}
         assert node.pool.pending_and_queued_counts == (len(later), 0)
 
@@ -106,7 +108,7 @@ async def test_decoder_exception_rejects_only_the_offending_transaction(
     tmp_path: Path,
 ) -> None:
     class Breaking(PyEvmExecutor):
-        def recover_senders(self, raws: Sequence[bytes]) -> list[TxInfo | TxError]:
+        def recover_senders(self, raws: Sequence[bytes]) -> list[TxSummary | TxError]:
             if b"poison" in raws:
                 raise RuntimeError("a bug")
             return super().recover_senders(raws)
@@ -116,7 +118,7 @@ async def test_decoder_exception_rejects_only_the_offending_transaction(
     async with cluster:
         node = cluster.nodes[0]
         raws = [transfer(0, 0), b"poison", transfer(0, 1)]
-        good, bad, better = await node.driver.submit(raws)
+        good, bad, better = await node.driver.submit_transactions(raws)
         assert [good, better] == [keccak256(raws[0]), keccak256(raws[2])]
         assert message_of(bad) == "decoding failed: RuntimeError('a bug')"
 
@@ -127,13 +129,15 @@ async def test_peer_sending_many_malformed_transactions_is_reported(
     peer = Address(b"\x77" * 20)
     async with Cluster(tmp_path, 1) as cluster:
         node = cluster.nodes[0]
-        few = [bytes([n]) for n in range(admission.MAX_INVALID_PER_BATCH)]
+        few = [bytes([n]) for n in range(admission.MAX_INVALID_TXS_PER_BATCH)]
         many = [
-            b"\xff" + bytes([n]) for n in range(admission.MAX_INVALID_PER_BATCH + 1)
+            b"\xff" + bytes([n]) for n in range(admission.MAX_INVALID_TXS_PER_BATCH + 1)
         ]
         for junk in (few, many):
-            node.driver.inbox.on_message(peer, TransactionBatch(tuple(junk)))
-            await node.driver.submit([b""])  # Batches are processed in order.
+            node.driver.peer_dispatcher.on_message(peer, TransactionBatch(tuple(junk)))
+            await node.driver.submit_transactions(
+                [b""]
+            )  # Batches are processed in order.
         assert node.mesh.reports == [(peer, "it sent many malformed transactions")]
 
 
@@ -145,8 +149,10 @@ async def test_rejected_peer_transactions_are_counted_against_the_peer(
         node = cluster.nodes[0]
         unpaid = [transfer(1, nonce, wei=2**200) for nonce in range(2)]
         for raws in ([transfer(0, 0)], [transfer(0, 1), *unpaid, b"junk"]):
-            node.driver.inbox.on_message(peer, TransactionBatch(tuple(raws)))
-            await node.driver.submit([b""])  # Batches are processed in order.
+            node.driver.peer_dispatcher.on_message(peer, TransactionBatch(tuple(raws)))
+            await node.driver.submit_transactions(
+                [b""]
+            )  # Batches are processed in order.
         assert node.mesh.wasted == [(peer, 3)]
         assert node.mesh.reports == []
 
@@ -154,14 +160,16 @@ async def test_rejected_peer_transactions_are_counted_against_the_peer(
 @pytest.mark.parametrize(
     "limit", [("MAX_QUEUED_TRANSACTIONS", 3), ("MAX_QUEUED_BYTES", 300)]
 )
-async def test_submissions_over_admission_limit_are_rejected_as_pool_full(
+async def test_transactions_overflowing_the_intake_queue_are_rejected_as_pool_full(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, limit: tuple[str, int]
 ) -> None:
     monkeypatch.setattr(admission, *limit)
     async with Cluster(tmp_path, 1) as cluster:
         node = cluster.nodes[0]
         batches = [[transfer(0, 0), transfer(0, 1)], [transfer(1, 0), transfer(1, 1)]]
-        first, second = await asyncio.gather(*(map(node.driver.submit, batches)))
+        first, second = await asyncio.gather(
+            *(map(node.driver.submit_transactions, batches))
+        )
         assert list(map(kind_of, first)) == [None, None]
         assert list(map(kind_of, second)) == [RefusalReason.POOL_FULL] * 2
         assert "try again" in message_of(second[0])
@@ -170,11 +178,11 @@ async def test_submissions_over_admission_limit_are_rejected_as_pool_full(
 async def test_full_pool_limits_signature_checks_until_next_block(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(admission, "MAX_FULL_POOL_CHECKS_PER_BLOCK", 2)
+    monkeypatch.setattr(admission, "MAX_SUBMITS_PER_BLOCK_WHEN_FULL", 2)
     calls: list[int] = []
 
     class Counting(PyEvmExecutor):
-        def recover_senders(self, raws: Sequence[bytes]) -> list[TxInfo | TxError]:
+        def recover_senders(self, raws: Sequence[bytes]) -> list[TxSummary | TxError]:
             calls.append(len(raws))
             return super().recover_senders(raws)
 
@@ -183,20 +191,20 @@ async def test_full_pool_limits_signature_checks_until_next_block(
     async with cluster:
         driver = cluster.nodes[0].driver
         # This transaction waits for a missing nonce, so it keeps a one-slot pool full.
-        [first] = await driver.submit([transfer(0, 5)])
+        [first] = await driver.submit_transactions([transfer(0, 5)])
         assert kind_of(first) is None
-        object.__setattr__(driver.pool, "limits", PoolLimits(transactions=1))
+        object.__setattr__(driver.pool, "limits", PoolLimits(max_transactions=1))
         # These calls do not yield to the event loop, so no block is made between them.
-        is_overrun = driver._transaction_intake._exceeds_full_pool_check_limit
+        is_overrun = driver._transaction_intake._is_throttled_by_full_pool
         assert [is_overrun(1) for _ in range(3)] == [False, False, True]
-        answers = await driver.submit([transfer(0, 6), transfer(1, 0)])
+        answers = await driver.submit_transactions([transfer(0, 6), transfer(1, 0)])
         assert list(map(kind_of, answers)) == [RefusalReason.POOL_FULL] * 2
         assert (
             message_of(answers[0])
             == "txpool is full: 1 transactions are pending; try again"
         )
         assert calls == [1]
-        driver._transaction_intake._height_and_full_pool_checks = (
+        driver._transaction_intake._full_pool_submissions_at_height = (
             driver.head.header.number - 1,
             99,
         )
@@ -212,11 +220,12 @@ async def test_pending_submissions_are_rejected_when_node_stops(tmp_path: Path) 
             await release.wait()
 
         lanes = node.driver._context.ports.workers
-        object.__setattr__(lanes, "admission", stuck)
+        object.__setattr__(lanes, "run_on_tx_admission_thread", stuck)
         raws = [
-            transfer(0, nonce) for nonce in range(admission.MAX_INLINE_TRANSACTIONS + 1)
+            transfer(0, nonce)
+            for nonce in range(admission.MAX_BATCH_TXS_ON_EVENT_LOOP + 1)
         ]
-        waiting = asyncio.ensure_future(node.driver.submit(raws))
+        waiting = asyncio.ensure_future(node.driver.submit_transactions(raws))
         await asyncio.sleep(0)
         node.driver.stop()
         release.set()
@@ -227,26 +236,29 @@ async def test_pending_submissions_are_rejected_when_node_stops(tmp_path: Path) 
         assert answers == [TxError(keccak256(raw), *stopping) for raw in raws]
 
 
-async def test_small_submission_is_admitted_without_a_worker_thread(
+async def test_small_transaction_batch_is_validated_without_a_worker_thread(
     tmp_path: Path,
 ) -> None:
     async with Cluster(tmp_path, 1) as cluster:
         node, woken = cluster.nodes[0], list[object]()
         lanes = node.driver._context.ports.workers
-        admit = lanes.admission
+        admit = lanes.run_on_tx_admission_thread
 
         async def counted(work: Callable[[], object]) -> object:
             woken.append(work)
             return await admit(work)
 
-        object.__setattr__(lanes, "admission", counted)
-        few = [transfer(0, nonce) for nonce in range(admission.MAX_INLINE_TRANSACTIONS)]
-        assert set(map(kind_of, await node.driver.submit(few))) == {None}
+        object.__setattr__(lanes, "run_on_tx_admission_thread", counted)
+        few = [
+            transfer(0, nonce) for nonce in range(admission.MAX_BATCH_TXS_ON_EVENT_LOOP)
+        ]
+        assert set(map(kind_of, await node.driver.submit_transactions(few))) == {None}
         journal = len(woken)
         more = [
-            transfer(1, nonce) for nonce in range(admission.MAX_INLINE_TRANSACTIONS + 1)
+            transfer(1, nonce)
+            for nonce in range(admission.MAX_BATCH_TXS_ON_EVENT_LOOP + 1)
         ]
-        assert set(map(kind_of, await node.driver.submit(more))) == {None}
+        assert set(map(kind_of, await node.driver.submit_transactions(more))) == {None}
         assert len(woken) == 2 * journal + 1
 
 
@@ -257,12 +269,12 @@ async def test_accepted_transactions_survive_restart_of_all_nodes(
     one.keeps_pool = other.keeps_pool = True
     raws = [transfer(0, 0), transfer(0, 1), transfer(1, 0)]
     await one.start()  # Without a quorum, no block becomes final.
-    assert await one.driver.submit(raws) == list(map(keccak256, raws))
+    assert await one.driver.submit_transactions(raws) == list(map(keccak256, raws))
     await one.kill()
     await one.start()
     # The next nonce counts pending transactions as soon as the node has started.
     assert one.pool.next_nonce(CUSTOMERS[0].address) == 2
-    heads = news_of(one.driver.heads)
+    heads = news_of(one.driver.new_head_topic)
     await other.start()
     wanted = {keccak256(raw) for raw in raws}
     while wanted:
@@ -270,7 +282,7 @@ async def test_accepted_transactions_survive_restart_of_all_nodes(
     await one.include([transfer(0, 2)])
     await other.kill()
     last = transfer(0, 3)
-    assert await one.driver.submit([last]) == [keccak256(last)]
+    assert await one.driver.submit_transactions([last]) == [keccak256(last)]
     assert FilePoolJournal(one.path / POOL_JOURNAL_FILE).load() == [last], (
         "it stays small"
     )
@@ -287,9 +299,9 @@ async def test_only_replacement_transaction_is_restored_after_restart(
     node.keeps_pool = True
     await node.start()
     cheap, dear = transfer(0, 0), transfer(0, 0, tip=2, max_fee=2 * 10**12)
-    assert await node.driver.submit([cheap]) == [keccak256(cheap)]
-    assert await node.driver.submit([dear]) == [keccak256(dear)]
-    [refused] = await node.driver.submit([cheap])
+    assert await node.driver.submit_transactions([cheap]) == [keccak256(cheap)]
+    assert await node.driver.submit_transactions([dear]) == [keccak256(dear)]
+    [refused] = await node.driver.submit_transactions([cheap])
     assert kind_of(refused) is RefusalReason.REPLACEMENT_UNDERPRICED
     await node.kill()
     await node.start()
@@ -322,9 +334,12 @@ async def test_transactions_are_accepted_even_if_state_is_pruned_during_their_ch
                 gone.add(old.digest)
             return work()
 
-        object.__setattr__(node.driver._context.ports.workers, "admission", overtaken)
+        object.__setattr__(
+            node.driver._context.ports.workers, "run_on_tx_admission_thread", overtaken
+        )
         raws = [
-            transfer(0, nonce) for nonce in range(admission.MAX_INLINE_TRANSACTIONS + 1)
+            transfer(0, nonce)
+            for nonce in range(admission.MAX_BATCH_TXS_ON_EVENT_LOOP + 1)
         ]
-        assert {*map(kind_of, await node.driver.submit(raws))} == {None}
+        assert {*map(kind_of, await node.driver.submit_transactions(raws))} == {None}
         assert gone

@@ -19,17 +19,20 @@ import pytest
 from chandlery.node.chain.genesis import ConsensusConfig
 from chandlery.node.chain.validators import Secp256k1Verifier, SigningDomain
 from chandlery.node.driver.body_fetcher import POOL_ADMISSION_POLL_INTERVAL_S
-from chandlery.node.driver.commits import INDEX_BATCH_BLOCKS, INDEX_FLUSH_DELAY_S
+from chandlery.node.driver.commits import (
+    BLOCKS_PER_TX_INDEX_FLUSH,
+    TX_INDEX_FLUSH_DELAY_S,
+)
 from chandlery.node.driver.context import DriverPorts, DriverSettings, Timer
 from chandlery.node.driver.driver import Driver
 from chandlery.node.driver.heads import BlockAndReceipts
 from chandlery.node.driver.ports import WireMessage, WorkerThreads
 from chandlery.node.driver.transactions import (
-    MAX_ANNOUNCE_DELAY_MS,
+    MAX_BLOCK_ANNOUNCE_DELAY_MS,
     STATUS_MIN_INTERVAL_MS,
 )
 from chandlery.node.execution.pyevm import PyEvmExecutor
-from chandlery.node.gossip.gossip import Gossip
+from chandlery.node.gossip.gossip import TransactionGossip
 from chandlery.node.gossip.messages import GetTransactions, Status, TransactionBatch
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address
@@ -121,7 +124,7 @@ def runs(
             Secp256k1Verifier(),
             lambda entry: logs[number].append(json.dumps(entry)),
         )
-        return Driver(genesis, ports, pool, Gossip(pool), settings), mesh
+        return Driver(genesis, ports, pool, TransactionGossip(pool), settings), mesh
 
     async def main() -> None:
         pairs = [driver_of(number) for number in range(size)]
@@ -129,7 +132,7 @@ def runs(
         for driver, mesh in pairs:
             await driver.start()
             tasks.append(loop.create_task(driver.run()))
-            mesh.inbox = driver.inbox
+            mesh.inbox = driver.peer_dispatcher
             hub.attach_host(mesh)
         drivers = [driver for driver, _ in pairs]
         await scenario(drivers)
@@ -148,8 +151,8 @@ def runs(
 
 async def orders(drivers: list[Driver]) -> None:
     for nonce in range(6):
-        heads = news_of(drivers[nonce % 4].heads)
-        await drivers[nonce % 4].submit([transfer(0, nonce)])
+        heads = news_of(drivers[nonce % 4].new_head_topic)
+        await drivers[nonce % 4].submit_transactions([transfer(0, nonce)])
         while not (await heads.get()).block.transactions:
             pass
 
@@ -169,12 +172,12 @@ def waits_at(rate: float, count: int, path: Path) -> tuple[list[float], float]:
             found = head.block.transaction_hashes()
             waits.extend(1000 * (loop.time() - sent[digest]) for digest in found)
 
-        drivers[0].heads.subscribe(watch)
+        drivers[0].new_head_topic.subscribe(watch)
         for number in range(count):
             await asyncio.sleep(chance.expovariate(rate))
             raw = transfer(number % 4, number // 4)
             sent[keccak256(raw)] = loop.time()
-            await drivers[number % 4].submit([raw])
+            await drivers[number % 4].submit_transactions([raw])
         speeds.append(drivers[0].head.header.number / (loop.time() - began_s))
         await asyncio.sleep(1)
 
@@ -226,15 +229,15 @@ def test_block_index_is_flushed_when_its_batch_is_full_or_after_a_delay(
         monkeypatch.setattr(drivers[0].store, "stage", staged.append)
         monkeypatch.setattr(drivers[0].store, "staged_block_count", staged.__len__)
         monkeypatch.setattr(drivers[0].store, "flush", flush)
-        for nonce in range(INDEX_BATCH_BLOCKS + 1):
-            await drivers[0].submit([transfer(0, nonce)])
+        for nonce in range(BLOCKS_PER_TX_INDEX_FLUSH + 1):
+            await drivers[0].submit_transactions([transfer(0, nonce)])
             await asyncio.sleep(0.1)
-        await asyncio.sleep(INDEX_FLUSH_DELAY_S + 1)
+        await asyncio.sleep(TX_INDEX_FLUSH_DELAY_S + 1)
 
     runs(tmp_path, scenario, size=1)
     (first_s, first), (second_s, second) = written
-    assert first == INDEX_BATCH_BLOCKS > second
-    assert second_s - first_s == pytest.approx(0.1 + INDEX_FLUSH_DELAY_S, abs=0.01)
+    assert first == BLOCKS_PER_TX_INDEX_FLUSH > second
+    assert second_s - first_s == pytest.approx(0.1 + TX_INDEX_FLUSH_DELAY_S, abs=0.01)
 
 
 def test_validator_does_not_fetch_proposed_transactions_it_is_still_checking(
@@ -257,9 +260,13 @@ def test_validator_does_not_fetch_proposed_transactions_it_is_still_checking(
         head = drivers[3].head
         address = head.validators.proposer(head.header.coinbase, 0)
         [proposer] = [d for d in drivers if d._context.ports.signer.address == address]
-        object.__setattr__(proposer._context.ports.workers, "admission", slowly)
+        object.__setattr__(
+            proposer._context.ports.workers, "run_on_tx_admission_thread", slowly
+        )
         sent.clear()
-        await proposer.submit([transfer(1, nonce) for nonce in range(count)])
+        await proposer.submit_transactions(
+            [transfer(1, nonce) for nonce in range(count)]
+        )
         await asyncio.sleep(0.3)
         assert {len(driver.head.transaction_hashes) for driver in drivers} == {count}
 
@@ -268,7 +275,7 @@ def test_validator_does_not_fetch_proposed_transactions_it_is_still_checking(
     assert GetTransactions not in sent
 
 
-def test_status_message_is_never_sent_in_a_network_write_of_its_own(
+def test_status_broadcast_always_shares_a_network_write_with_other_messages(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The transport writes the frames of one iteration with one system call."""
@@ -289,10 +296,12 @@ def test_status_message_is_never_sent_in_a_network_write_of_its_own(
 
     async def scenario(drivers: list[Driver]) -> None:
         for driver in drivers:
-            object.__setattr__(driver._context.ports.workers, "disk", slow_disk)
+            object.__setattr__(
+                driver._context.ports.workers, "run_on_disk_thread", slow_disk
+            )
         for nonce in range(20):
             await asyncio.sleep(0.06)
-            await drivers[0].submit([transfer(0, nonce)])
+            await drivers[0].submit_transactions([transfer(0, nonce)])
             if nonce == 5:
                 writes.clear()
         assert any(Status in frames for frames in writes)
@@ -317,8 +326,8 @@ def test_status_broadcasts_keep_a_minimum_interval_between_them(
     async def scenario(drivers: list[Driver]) -> None:
         for nonce in range(20):
             await asyncio.sleep(0.06)
-            await drivers[0].submit([transfer(0, nonce)])
-        await asyncio.sleep(MAX_ANNOUNCE_DELAY_MS / 1000 + 0.01)
+            await drivers[0].submit_transactions([transfer(0, nonce)])
+        await asyncio.sleep(MAX_BLOCK_ANNOUNCE_DELAY_MS / 1000 + 0.01)
 
     monkeypatch.setattr(Mesh, "broadcast", noted)
     runs(tmp_path, scenario)

@@ -27,7 +27,7 @@ from tests.node.execution.assembler import code, initcode
 from tests.node.execution.local_chain import WORDS, genesis_for
 from tests.node.execution.signing import CHAIN_ID, Draft, address_of
 
-LIMITS = BuildLimits(gas=30_000_000, bytes=1_000_000, timeout_ms=600_000)
+LIMITS = BuildLimits(max_gas=30_000_000, max_bytes=1_000_000, timeout_ms=600_000)
 CALLS = TracerConfig("callTracer", {"withLog": True})
 CODES = (
     b"",
@@ -48,7 +48,7 @@ NUMBERS = (0, 0, 1, 2, 10**18, 2**200)
 
 def marked(sender: Address, draft: Draft) -> bytes:
     """Return the transaction with a signature that impersonates `sender`."""
-    signed = rlp.to_list(rlp.decode(draft.sign("alice")[1:]))
+    signed = rlp.require_list(rlp.decode(draft.sign("alice")[1:]))
     words: list[rlp.RlpItem] = [
         b"",
         sender.lstrip(b"\0"),
@@ -79,7 +79,7 @@ class DevPair:
     ) -> None:
         # Before Prague, no account's code could have the last sample's prefix.
         self.codes = CODES if fork >= Hardfork.PRAGUE else CODES[:-1]
-        schedule = (ForkActivation(0, fork.label),)
+        schedule = (ForkActivation(0, fork.lowercase_name),)
         genesis = genesis_for(consensus=ConsensusConfig(fork_schedule=schedule))
         contract = GenesisAccount(nonce=1, code=CODES[3], storage={0: 7, 4: 9})
         self.genesis = replace(genesis, alloc={**genesis.alloc, CONTRACTS[0]: contract})

@@ -24,7 +24,7 @@ from tests.node.execution.programs import CONTRACTS, PEOPLE, UNUSED, WORDS, Plan
 from tests.node.execution.signing import Draft, address_of
 
 Open = Callable[[Path, Genesis], Executor]
-LIMITS = BuildLimits(gas=30_000_000, bytes=1_000_000, timeout_ms=600_000)
+LIMITS = BuildLimits(max_gas=30_000_000, max_bytes=1_000_000, timeout_ms=600_000)
 WATCHED = (*CONTRACTS, *PEOPLE, UNUSED)
 STACK_FAULTS = ("stack underflow", "stack limit reached")
 TRACERS = (

@@ -97,7 +97,7 @@ def _account(random: Random) -> Address:
 def _instruction(random: Random, _: tuple[Address, ...]) -> bytes:
     """Return one instruction with random operands, of which some may be missing."""
     opcode = random.choice(random.choice((PLAIN, COSTLY)))
-    count = INSTRUCTIONS[opcode].pops
+    count = INSTRUCTIONS[opcode].pop_count
     if random.random() < 0.1:
         count = random.randint(0, count)
     operands = [_number(random) for _ in range(count)]

@@ -26,7 +26,7 @@ from tests.node.execution.signing import CHAIN_ID, Draft, address_of
 WORDS = ("alice", "bob", "carol", "dave")
 PURSE = 10**24
 GENESIS_TIME = 1_700_000_000
-LIMITS = BuildLimits(gas=30_000_000, bytes=1_000_000, timeout_ms=60_000)
+LIMITS = BuildLimits(max_gas=30_000_000, max_bytes=1_000_000, timeout_ms=60_000)
 
 
 def genesis_for(

@@ -8,7 +8,12 @@ from dataclasses import dataclass, replace
 
 from hypothesis import strategies as st
 
-from chandlery.node.chain.transaction import ACCESS_LIST, DYNAMIC_FEE, LEGACY, SET_CODE
+from chandlery.node.chain.transaction import (
+    ACCESS_LIST_TX_TYPE,
+    DYNAMIC_FEE_TX_TYPE,
+    LEGACY_TX_TYPE,
+    SET_CODE_TX_TYPE,
+)
 from chandlery.node.primitives.types import Address
 from tests.node.execution.assembler import code, initcode
 from tests.node.execution.signing import (
@@ -217,13 +222,17 @@ class Planned:
 @st.composite
 def sound_transactions(draw) -> Planned:
     """Draw a valid transaction of any type, with enough gas for most programs."""
-    kind = draw(st.sampled_from([LEGACY, ACCESS_LIST, DYNAMIC_FEE, SET_CODE]))
-    creates = kind != SET_CODE and draw(st.integers(0, 4)) == 0
+    kind = draw(
+        st.sampled_from(
+            [LEGACY_TX_TYPE, ACCESS_LIST_TX_TYPE, DYNAMIC_FEE_TX_TYPE, SET_CODE_TX_TYPE]
+        )
+    )
+    creates = kind != SET_CODE_TX_TYPE and draw(st.integers(0, 4)) == 0
     data = draw(st.binary(max_size=70))
     if creates:
         data = draw(st.one_of(st.sampled_from(INITCODES), programs().map(initcode)))
     listed = []
-    if kind != LEGACY:
+    if kind != LEGACY_TX_TYPE:
         listed = draw(
             st.lists(st.tuples(anyone, st.lists(slots, max_size=2)), max_size=2)
         )
@@ -244,7 +253,7 @@ def sound_transactions(draw) -> Planned:
 
 def authorizations(kind: int):
     """Return a strategy for EIP-7702 authorizations, some of which are invalid."""
-    if kind != SET_CODE:
+    if kind != SET_CODE_TX_TYPE:
         return st.just([])
     signed = st.builds(
         authorization,
@@ -271,9 +280,9 @@ BROKEN = (
     replace(SOUND, nonce_offset=2**64),
     replace(SOUND, tail=b"\0"),
     _with(chain_id=1),
-    _with(type=LEGACY, chain_id=1),
+    _with(type=LEGACY_TX_TYPE, chain_id=1),
     _with(gas=20_999),
-    _with(gas=20_999, type=LEGACY),
+    _with(gas=20_999, type=LEGACY_TX_TYPE),
     _with(gas=10**9),
     _with(data=b"\1" * 2_000, gas=60_000),
     _with(max_fee=1, priority_fee=0),
@@ -285,8 +294,10 @@ BROKEN = (
     _with(to=b"\1" * 19),
     _with(to=b"", data=bytes(49_153), gas=10**7),
     _with(data=bytes(131_072), gas=10**7),
-    _with(type=SET_CODE),
-    _with(type=SET_CODE, to=b"", authorizations=[authorization("bob", UNUSED, 0)]),
+    _with(type=SET_CODE_TX_TYPE),
+    _with(
+        type=SET_CODE_TX_TYPE, to=b"", authorizations=[authorization("bob", UNUSED, 0)]
+    ),
 )
 
 transactions = st.one_of(

@@ -5,7 +5,12 @@ from dataclasses import dataclass, replace
 from functools import cache
 
 from chandlery.common.ethereum import rlp
-from chandlery.node.chain.transaction import ACCESS_LIST, DYNAMIC_FEE, LEGACY, SET_CODE
+from chandlery.node.chain.transaction import (
+    ACCESS_LIST_TX_TYPE,
+    DYNAMIC_FEE_TX_TYPE,
+    LEGACY_TX_TYPE,
+    SET_CODE_TX_TYPE,
+)
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import Address
@@ -34,7 +39,7 @@ class Draft:
     data: bytes = b""
     value: int = 0
     gas: int = 200_000
-    type: int = DYNAMIC_FEE
+    type: int = DYNAMIC_FEE_TX_TYPE
     max_fee: int = 10 * GWEI
     priority_fee: int = GWEI
     access_list: Sequence[tuple[bytes, Sequence[int]]] = ()
@@ -43,7 +48,7 @@ class Draft:
 
     def sign(self, word: str) -> bytes:
         """Return the raw transaction, signed with the named key."""
-        kind = b"" if self.type == LEGACY else bytes((self.type,))
+        kind = b"" if self.type == LEGACY_TX_TYPE else bytes((self.type,))
         fields = self._fields()
         unsigned = [*fields, number(self.chain_id), b"", b""]
         signed = fields if kind else unsigned
@@ -53,9 +58,9 @@ class Draft:
         return kind + rlp.encode([*fields, *tail])
 
     def _fields(self) -> list[rlp.RlpItem]:
-        head = [] if self.type == LEGACY else [number(self.chain_id)]
+        head = [] if self.type == LEGACY_TX_TYPE else [number(self.chain_id)]
         fees = [number(self.max_fee)]
-        if self.type in (DYNAMIC_FEE, SET_CODE):
+        if self.type in (DYNAMIC_FEE_TX_TYPE, SET_CODE_TX_TYPE):
             fees = [number(self.priority_fee), *fees]
         fields: list[rlp.RlpItem] = [
             *head,
@@ -66,26 +71,26 @@ class Draft:
             number(self.value),
             self.data,
         ]
-        if self.type != LEGACY:
+        if self.type != LEGACY_TX_TYPE:
             fields.append(
                 [
                     [at, [slot.to_bytes(32, "big") for slot in slots]]
                     for at, slots in self.access_list
                 ]
             )
-        if self.type == SET_CODE:
+        if self.type == SET_CODE_TX_TYPE:
             fields.append([rlp.decode(raw) for raw in self.authorizations])
         return fields
 
 
 def legacy(draft: Draft) -> Draft:
     """Return the draft as a legacy transaction."""
-    return replace(draft, type=LEGACY)
+    return replace(draft, type=LEGACY_TX_TYPE)
 
 
 def with_access_list(draft: Draft) -> Draft:
     """Return the draft as an EIP-2930 transaction."""
-    return replace(draft, type=ACCESS_LIST)
+    return replace(draft, type=ACCESS_LIST_TX_TYPE)
 
 
 def authorization(word: str, target: bytes, nonce: int, chain_id: int = 0) -> bytes:

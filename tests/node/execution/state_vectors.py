@@ -9,10 +9,10 @@ from typing import Any
 from chandlery.common.ethereum import rlp
 from chandlery.node.chain.genesis import GenesisAccount
 from chandlery.node.chain.transaction import (
-    ACCESS_LIST,
-    DYNAMIC_FEE,
-    LEGACY,
-    SET_CODE,
+    ACCESS_LIST_TX_TYPE,
+    DYNAMIC_FEE_TX_TYPE,
+    LEGACY_TX_TYPE,
+    SET_CODE_TX_TYPE,
     Authorization,
     Transaction,
 )
@@ -107,10 +107,10 @@ def _number(text: Any) -> int:
 
 def _type_of(tx: Mapping[str, Any]) -> int:
     if "authorizationList" in tx:
-        return SET_CODE
+        return SET_CODE_TX_TYPE
     if "maxFeePerGas" in tx:
-        return DYNAMIC_FEE
-    return ACCESS_LIST if tx.get("accessList") is not None else LEGACY
+        return DYNAMIC_FEE_TX_TYPE
+    return ACCESS_LIST_TX_TYPE if tx.get("accessList") is not None else LEGACY_TX_TYPE
 
 
 def _access(entry: Mapping[str, Any]) -> tuple[Address, tuple[Hash32, ...]]:

@@ -68,7 +68,9 @@ def test_failing_call_still_returns_its_access_list(kind, tmp_path):
     assert (result.error, found) == ("invalid opcode", ((UNUSED, ()),))
 
 
-def test_access_list_includes_slots_found_in_every_rerun_of_the_call(kind, tmp_path):
+def test_access_list_accumulates_slots_from_every_iteration_of_its_generation(
+    kind, tmp_path
+):
     result, found = listed(kind, tmp_path, BY_WARMTH)
     assert result.error == ""
     assert found == ((CONTRACTS[0], (0, 7, 8)),)

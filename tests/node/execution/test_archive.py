@@ -14,7 +14,7 @@ from chandlery.node.chain.block import Block, Header
 from chandlery.node.chain.genesis import Genesis, GenesisAccount
 from chandlery.node.execution.chunks import (
     ANCESTOR_HASH_COUNT,
-    START_CURSOR,
+    EXPORT_START_CURSOR,
     ChunkInvalid,
     StateChunk,
 )
@@ -37,7 +37,7 @@ native = pytest.mark.skipif("native" not in KINDS, reason="needs the native exec
 STORE, HASHES, WIPED = (Address(bytes([byte]) * 20) for byte in (0xA1, 0xA2, 0xA3))
 ALICE, NEWCOMER = address_of("alice"), address_of("newcomer")
 SLOTS = range(6)
-SHORT_WINDOW = StateSettings(window_blocks=1, checkpoint_blocks=7)
+SHORT_WINDOW = StateSettings(state_retention_blocks=1, checkpoint_interval_blocks=7)
 
 
 @pytest.fixture
@@ -138,7 +138,7 @@ def test_unpruned_states_are_archived_when_archive_mode_is_enabled_again(
     tmp_path, genesis
 ):
     chain = LocalChain(None, genesis)
-    plain = StateSettings(archive=False, window_blocks=100)
+    plain = StateSettings(is_archive_node=False, state_retention_blocks=100)
     for settings in (SHORT_WINDOW, plain, SHORT_WINDOW):
         chain.executor = open_executor("native", tmp_path, genesis, "", settings)
         with closing(chain.executor):
@@ -150,7 +150,7 @@ def test_unpruned_states_are_archived_when_archive_mode_is_enabled_again(
 
 @native
 def test_pruned_states_stay_unavailable_after_enabling_archive_mode(tmp_path, genesis):
-    plain = StateSettings(archive=False, window_blocks=3)
+    plain = StateSettings(is_archive_node=False, state_retention_blocks=3)
     chain = LocalChain(open_executor("native", tmp_path, genesis, "", plain), genesis)
     with closing(chain.executor):
         grow(chain, 10)
@@ -168,7 +168,7 @@ def hash_256_back(executor, header: Header) -> bytes:
 @pytest.mark.parametrize("archive", [True, False])
 @pytest.mark.parametrize("kind", KINDS)
 def test_blockhash_returns_hash_of_block_256_back(tmp_path, genesis, kind, archive):
-    settings = StateSettings(archive=archive, window_blocks=4)
+    settings = StateSettings(is_archive_node=archive, state_retention_blocks=4)
     chain = LocalChain(open_executor(kind, tmp_path, genesis, "", settings), genesis)
     with closing(chain.executor):
         for _ in range(270):
@@ -181,7 +181,7 @@ def test_blockhash_returns_hash_of_block_256_back(tmp_path, genesis, kind, archi
 
 
 def chunks_of(view, leaves: int) -> Iterator[StateChunk]:
-    cursor = START_CURSOR
+    cursor = EXPORT_START_CURSOR
     while cursor is not None:
         yield (chunk := view.export(cursor, leaves))
         cursor = chunk.next
@@ -219,7 +219,7 @@ def test_executor_can_execute_later_blocks_on_top_of_an_imported_state(
 
 @native
 @pytest.mark.parametrize("leaves", [2, 61, 10_000])
-def test_both_executors_export_identical_state_snapshot_chunks(
+def test_native_and_reference_executors_export_identical_state_snapshots(
     tmp_path, genesis, leaves
 ):
     exported = []

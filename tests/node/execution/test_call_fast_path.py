@@ -51,14 +51,18 @@ def test_call_fast_path_matches_full_evm_execution_for_simple_reads(
 
 
 @pytest.mark.parametrize("runtime", [BURN + code(1), code("GAS")], ids=["long", "gas"])
-def test_fast_path_declines_gas_heavy_or_gas_dependent_code(runtime: bytes) -> None:
+def test_eth_call_fast_path_is_skipped_for_gas_heavy_or_gas_dependent_code(
+    runtime: bytes,
+) -> None:
     at_once, whole = outputs(runtime + TOLD)
     assert at_once is None
     assert whole
 
 
 @pytest.mark.parametrize("kind", CALLS)
-def test_fast_path_declines_calls_to_other_contracts(kind: str) -> None:
+def test_eth_call_fast_path_is_skipped_for_code_that_calls_another_contract(
+    kind: str,
+) -> None:
     """On the fast path the callee would run out of gas, and the caller would report
     that.
     """
@@ -67,14 +71,16 @@ def test_fast_path_declines_calls_to_other_contracts(kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", ["CREATE", "CREATE2"])
-def test_fast_path_declines_contract_creation(kind: str) -> None:
+def test_eth_call_fast_path_is_skipped_for_code_that_creates_a_contract(
+    kind: str,
+) -> None:
     creates = code(BURN, 0, "MSTORE", 0, len(BURN), 32 - len(BURN), 0, kind)
     at_once, whole = outputs(creates + TOLD)
     assert at_once is None
     assert any(whole)
 
 
-def test_fast_path_declines_reverting_calls() -> None:
+def test_eth_call_fast_path_is_skipped_for_code_that_reverts() -> None:
     assert outputs(code(32, 0, "REVERT")) == (None, None)
 
 
@@ -87,7 +93,7 @@ def test_fast_path_declines_reverting_calls() -> None:
     ],
     ids=["precompile", "creation", "paid"],
 )
-def test_fast_path_is_not_used_for_precompiles_creations_or_a_gas_price(
+def test_eth_call_fast_path_is_skipped_for_precompile_creation_or_gas_price(
     call: Call,
 ) -> None:
     at_once, whole = outputs(code("CALLER", "BALANCE") + TOLD, call=call)
@@ -97,7 +103,7 @@ def test_fast_path_is_not_used_for_precompiles_creations_or_a_gas_price(
 
 @given(programs(), programs())
 @pytest.mark.slow
-def test_fast_path_result_never_differs_from_full_evm_execution(
+def test_eth_call_fast_path_result_never_differs_from_full_evm_execution(
     first: bytes, second: bytes
 ) -> None:
     at_once, whole = outputs(first, second)

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.node.chain.contracts import VALIDATOR_CONTRACT
+from chandlery.node.chain.contracts import VALIDATOR_CONTRACT_ADDRESS
 from chandlery.node.chain.genesis import Genesis
 from chandlery.node.chain.validators import (
-    CHAIN_RESTART_STORAGE_SLOT,
+    CHAIN_RESTART_HASH_SLOT,
     ChainRestartRecord,
     ValidatorSet,
 )
@@ -43,7 +43,7 @@ def continued(opened: Open, folder: Path) -> tuple[bytes, bytes]:
     record = ChainRestartRecord(
         genesis.digest, 1, head.digest, left, tuple(members[2:])
     )
-    genesis = replace(genesis, continued=(record,))
+    genesis = replace(genesis, chain_restarts=(record,))
     executor = opened(folder / "state", genesis)
     if executor.head[0] == 0:  # The block was not durable yet.
         executor.execute(chain.blocks[0])
@@ -53,10 +53,10 @@ def continued(opened: Open, folder: Path) -> tuple[bytes, bytes]:
     assert executed.validators == left.addresses
     assert chain.header.extra_data == left.digest
     view = executor.view(chain.header.digest)
-    found = view.slot(VALIDATOR_CONTRACT, CHAIN_RESTART_STORAGE_SLOT)
+    found = view.slot(VALIDATOR_CONTRACT_ADDRESS, CHAIN_RESTART_HASH_SLOT)
     assert found == int.from_bytes(record.digest, "big"), "everybody sees the record"
     before = executor.view(head.digest)
-    assert before.slot(VALIDATOR_CONTRACT, 0) == 4, "the past stays as it was"
+    assert before.slot(VALIDATOR_CONTRACT_ADDRESS, 0) == 4, "the past stays as it was"
     again = chain.add()
     assert again.validators == left.addresses
     executor.close()

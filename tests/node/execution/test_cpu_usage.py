@@ -22,6 +22,8 @@ def test_cpu_time_is_reported_for_every_block_processing_phase(tmp_path):
         assert after[phase] > before[phase]
 
 
-def test_cpu_usage_is_empty_without_the_native_package(monkeypatch):
+def test_no_native_cpu_times_are_reported_if_the_rust_extension_is_not_loaded(
+    monkeypatch,
+):
     monkeypatch.delitem(sys.modules, "chandlery_native", raising=False)
     assert cpu_usage.native_cpu_seconds() == {}

@@ -34,7 +34,7 @@ PROCESSES.set_forkserver_preload([__name__])
 
 
 def opened(kind: str, state: Path) -> Executor:
-    settings = StateSettings(checkpoint_blocks=FLUSH_BLOCKS)
+    settings = StateSettings(checkpoint_interval_blocks=FLUSH_BLOCKS)
     return open_executor(kind, state, genesis_for(), settings=settings)
 
 

@@ -13,13 +13,13 @@ from chandlery.node.chain.genesis import GenesisAccount
 from chandlery.node.execution.select import choose_executor, open_executor
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address
-from chandlery.node.rpc.formats import contract_address
+from chandlery.node.rpc.formats import created_contract_address
 from tests.node.execution.assembler import code, initcode
 from tests.node.execution.local_chain import LocalChain, genesis_for
 from tests.node.execution.signing import Draft, address_of
 
 ALICE = address_of("alice")
-FIRST, SECOND = contract_address(ALICE, 0), contract_address(ALICE, 1)
+FIRST, SECOND = created_contract_address(ALICE, 0), created_contract_address(ALICE, 1)
 RUNTIME = code(7, "SLOAD")
 CREATOR = Address(b"\xcc" * 20)
 CREATE2 = code(0, 0, 0, 0, "CREATE2", 9, "SSTORE")

@@ -60,7 +60,7 @@ def test_disk_io_error_is_not_treated_as_state_corruption(
     def fail(*_: object) -> None:
         raise ExecutorFailed(f"state store: I/O error: {os.strerror(5)}")
 
-    monkeypatch.setattr(select, "_open_without_repair", fail)
+    monkeypatch.setattr(select, "_open_executor_without_repair", fail)
     with pytest.raises(ExecutorFailed, match="Input/output"):
         open_executor("pyevm", tmp_path, GENESIS)
     assert not list(tmp_path.iterdir())

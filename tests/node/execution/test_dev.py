@@ -6,7 +6,7 @@ import pytest
 
 from chandlery.node.chain.genesis import Genesis
 from chandlery.node.chain.hardforks import Hardfork
-from chandlery.node.chain.transaction import TxInfo
+from chandlery.node.chain.transaction import TxSummary
 from chandlery.node.execution.dev import DevExecutor
 from chandlery.node.execution.executor import (
     AccountOverride,
@@ -44,7 +44,7 @@ def chain(request):
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.slow
-def test_executors_agree_on_random_dev_operations(seed):
+def test_executors_agree_on_random_state_edits_rewinds_and_impersonation(seed):
     pair = DevPair([opener(kind) for kind in KINDS], seed)
     for _ in range(STEPS):
         pair.step()
@@ -132,13 +132,13 @@ def test_impersonated_contract_account_can_send_a_transaction(chain):
     executor.edit({AT: AccountOverride(code=CODES[1], balance=10**18)})
     raw = marked(AT, Draft(to=address_of("bob"), value=3))
     [info] = executor.recover_senders([raw])
-    assert isinstance(info, TxInfo)
+    assert isinstance(info, TxSummary)
     assert info.sender == AT
     chain.add(raw)
     assert chain.view().nonce(AT) == 1
 
 
-def test_signature_with_real_r_and_the_s_used_for_impersonation_is_rejected(chain):
+def test_real_signature_with_s_replaced_by_impersonation_marker_is_rejected(chain):
     raw = Draft(to=AT).sign("alice")
     forged = raw[:-32] + marked(AT, Draft(to=AT))[-32:]
     [info] = chain.executor.recover_senders([forged])
@@ -147,7 +147,7 @@ def test_signature_with_real_r_and_the_s_used_for_impersonation_is_rejected(chai
 
 def test_changing_chain_id_rejects_transactions_signed_for_the_old_one(chain):
     raw = Draft(to=AT).sign("alice")
-    assert isinstance(chain.executor.recover_senders([raw])[0], TxInfo)
+    assert isinstance(chain.executor.recover_senders([raw])[0], TxSummary)
     chain.executor.set_chain_id(5)
     [info] = chain.executor.recover_senders([raw])
     assert info.kind == "wrong_chain"

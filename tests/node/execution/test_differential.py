@@ -13,7 +13,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from chandlery.node.chain.genesis import GenesisAccount
-from chandlery.node.chain.transaction import SET_CODE
+from chandlery.node.chain.transaction import SET_CODE_TX_TYPE
 from chandlery.node.execution.executor import BuildLimits, BuiltBlock, ErrorKind
 from chandlery.node.execution.pyevm import PyEvmExecutor
 from chandlery.node.execution.select import open_executor
@@ -101,17 +101,23 @@ def test_nonce_and_balance_are_not_checked_if_transaction_does_not_fit_block(tmp
     ]
     built = pair.build(plans, BuildLimits(100_000, 1_000_000, 600_000))
     assert built.included_transaction_indexes == (0,)
-    assert _kinds(built) == [(3, ErrorKind.GAS_LIMIT), (4, ErrorKind.WRONG_CHAIN)]
+    assert _kinds(built) == [
+        (3, ErrorKind.GAS_LIMIT_TOO_HIGH),
+        (4, ErrorKind.WRONG_CHAIN),
+    ]
     built = pair.build(plans)
     assert _kinds(built) == [
         (1, ErrorKind.INSUFFICIENT_FUNDS),
         (2, ErrorKind.NONCE_TOO_LOW),
-        (3, ErrorKind.GAS_LIMIT),
+        (3, ErrorKind.GAS_LIMIT_TOO_HIGH),
         (4, ErrorKind.WRONG_CHAIN),
     ]
     # The same holds when they exceed the block's remaining bytes.
     built = pair.build(plans, BuildLimits(30_000_000, 120, 600_000))
-    assert _kinds(built) == [(3, ErrorKind.GAS_LIMIT), (4, ErrorKind.WRONG_CHAIN)]
+    assert _kinds(built) == [
+        (3, ErrorKind.GAS_LIMIT_TOO_HIGH),
+        (4, ErrorKind.WRONG_CHAIN),
+    ]
     first.close()
     second.close()
 
@@ -134,7 +140,9 @@ def test_touched_empty_account_is_deleted_before_next_transaction(
         genesis = replace(genesis, alloc={**genesis.alloc, poor: GenesisAccount()})
     signed = authorization(POOR, CONTRACTS[0], 0 if holds else 5)
     touches = Draft(poor, gas=21_000)
-    delegates = Draft(UNUSED, type=SET_CODE, gas=100_000, authorizations=[signed])
+    delegates = Draft(
+        UNUSED, type=SET_CODE_TX_TYPE, gas=100_000, authorizations=[signed]
+    )
     first = PyEvmExecutor(tmp_path / "first", genesis)
     second = open_executor("native", tmp_path / "second", genesis)
     pair = Pair(first, second, genesis)

@@ -8,9 +8,9 @@ import pytest
 
 from chandlery.node.chain.block import Block, Header
 from chandlery.node.chain.genesis import Genesis
-from chandlery.node.devchain.fork import FetchingExecutor
+from chandlery.node.devchain.fork import LazyForkExecutor
 from chandlery.node.devchain.fork_client import RpcFailure, RpcRequest
-from chandlery.node.devchain.fork_origin import ForkOrigin, header_from_json
+from chandlery.node.devchain.fork_origin import UpstreamChain, header_from_json
 from chandlery.node.execution.dev import (
     DevExecutor,
     FetchedRemoteState,
@@ -32,16 +32,16 @@ STEPS = 60
 SEEDS = range(4)
 
 
-class Neighbour(ForkOrigin):
+class Neighbour(UpstreamChain):
     """A fake remote origin that serves another executor's genesis state."""
 
     def __init__(self, kind: str, genesis: Genesis) -> None:
         self._executor = open_dev_executor(kind, genesis)
         self._view = self._executor.view(genesis.digest)
         self.fetched: list[MissingRemoteState] = []
-        self.header = genesis.header
+        self.fork_block_header = genesis.header
 
-    def fetch(self, missing: MissingRemoteState) -> FetchedRemoteState:
+    def fetch_missing_state(self, missing: MissingRemoteState) -> FetchedRemoteState:
         self.fetched.append(missing)
         view = self._view
         accounts = {
@@ -51,7 +51,7 @@ class Neighbour(ForkOrigin):
         slots = {(at, slot): view.slot(at, slot) for at, slot in missing.slots}
         return FetchedRemoteState(accounts, slots)
 
-    def request_cached(
+    def request_batch_with_cache(
         self, questions: Sequence[RpcRequest], block: int | None = None
     ) -> list[Any]:
         """Reject all requests, so that nothing is prefetched."""
@@ -75,7 +75,7 @@ class ForkPair(DevPair):
         block = {"hash": "0x" + first.digest.hex(), "timestamp": hex(first.timestamp)}
         inner = open_forked_executor(kind, self.genesis, header_from_json(block))
         self.origin = Neighbour(kind, self.genesis)
-        self.executors.append(FetchingExecutor(inner, self.origin))
+        self.executors.append(LazyForkExecutor(inner, self.origin))
         self.chains = [[first], [first]]
         self.kept: list[tuple[int, ...]] = []
 
@@ -154,7 +154,9 @@ def test_forked_state_behaves_like_the_original_chain(kind: str, seed: int) -> N
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_deleted_account_does_not_regain_upstream_storage(kind: str) -> None:
+def test_account_deleted_on_a_forked_chain_does_not_regain_upstream_storage(
+    kind: str,
+) -> None:
     need(kind)
     pair = ForkPair(kind, 0)
     at = CONTRACTS[0]

@@ -18,7 +18,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from chandlery.node.chain.block import Block
-from chandlery.node.chain.changes import SETTINGS_CONTRACT_ADDRESS, SettingsChange
+from chandlery.node.chain.changes import SETTINGS_CONTRACT_ADDRESS, ChainSettingsChange
 from chandlery.node.chain.contracts import settings_contract_code
 from chandlery.node.chain.genesis import Genesis, GenesisAccount
 from chandlery.node.chain.hardforks import MAX_TRANSACTION_GAS
@@ -31,7 +31,7 @@ from chandlery.node.execution.executor import (
     TracerConfig,
 )
 from chandlery.node.execution.pyevm import PyEvmExecutor
-from chandlery.node.execution.reference.opcodes import P256VERIFY
+from chandlery.node.execution.reference.opcodes import P256VERIFY_ADDRESS
 from chandlery.node.execution.select import open_executor
 from tests.node.execution.assembler import code
 from tests.node.execution.differential import LIMITS, Pair, genesis_with
@@ -83,7 +83,7 @@ def genesis_until(height: int, codes: list[bytes], fork: int = 5) -> Genesis:
     """Return a genesis that schedules a fork at this height."""
     genesis = genesis_with(codes)
     word = (
-        SettingsChange.from_consensus(genesis.consensus, height)
+        ChainSettingsChange.from_consensus_config(genesis.consensus, height)
         ._replace(fork=fork)
         .storage_word
     )
@@ -114,7 +114,7 @@ def views(pair: Pair) -> list[StateView]:
 
 
 def test_osaka_rules_activate_at_the_scheduled_height() -> None:
-    codes = [COUNTING, passing_on(P256VERIFY), passing_on(MODEXP)]
+    codes = [COUNTING, passing_on(P256VERIFY_ADDRESS), passing_on(MODEXP)]
     data = (b"\0\1" + bytes(30), signed(DIGEST), modexp(3, 2**500, 10**9, 64))
     plans = [
         Planned("alice", Draft(at, data=given, gas=200_000))
@@ -127,7 +127,7 @@ def test_osaka_rules_activate_at_the_scheduled_height() -> None:
             has_begun = height >= HEIGHT
             built = pair.build(plans)
             refused = [(at, error.kind) for at, error in built.refused_transactions]
-            assert refused == ([(3, ErrorKind.GAS_LIMIT)] if has_begun else [])
+            assert refused == ([(3, ErrorKind.GAS_LIMIT_TOO_HIGH)] if has_begun else [])
             pair.commit(built)
             view = pair.chain.view()
             assert view.slot(CONTRACTS[0], 0) == (15 if has_begun else 1)
@@ -203,7 +203,7 @@ LATER = st.sampled_from(
         b"",
         CLZ,
         code(2**200) + CLZ + code(3, "SSTORE"),
-        passing_on(P256VERIFY),
+        passing_on(P256VERIFY_ADDRESS),
         passing_on(MODEXP),
     ]
 )

@@ -19,8 +19,8 @@ def test_empty_blocks_do_not_grow_memory() -> None:
     process = psutil.Process()
     with temporary_chain("native", memory_mib=1_024) as (chain, _):
         for _ in range(WARM_UP_BLOCKS):
-            chain.add([])
+            chain.append_block([])
         before = process.memory_info().rss
         for _ in range(BLOCKS):
-            chain.add([])
+            chain.append_block([])
         assert (process.memory_info().rss - before) / MIB < MOST_MIB

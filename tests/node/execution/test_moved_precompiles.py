@@ -35,13 +35,17 @@ def overrides_from(seed: random.Random) -> dict[Address, AccountOverride]:
     chosen = seed.sample(PRECOMPILES, 5)
     moved = dict(zip(seed.sample([*PLACES, chosen[0]], 2), chosen[1:3], strict=True))
     changes = {
-        at: AccountOverride(precompile=ZERO_ADDRESS, code=seed.choice((None, *CODES)))
+        at: AccountOverride(
+            moved_precompile_address=ZERO_ADDRESS, code=seed.choice((None, *CODES))
+        )
         for at in chosen[1:]
     }
     delegation = b"\xef\x01\x00" + seed.choice([*chosen, *moved])
     changes[CONTRACTS[1]] = AccountOverride(code=delegation)
     changes |= {
-        at: AccountOverride(precompile=source, code=seed.choice((None, *CODES)))
+        at: AccountOverride(
+            moved_precompile_address=source, code=seed.choice((None, *CODES))
+        )
         for at, source in moved.items()
     }
     return changes

@@ -29,7 +29,7 @@ from chandlery.node.execution.executor import (
 )
 from chandlery.node.execution.pyevm import PyEvmExecutor
 from chandlery.node.primitives.keccak import keccak256
-from chandlery.node.primitives.secp256k1 import SignatureError, recover
+from chandlery.node.primitives.secp256k1 import SignatureError, recover_signer_address
 from chandlery.node.primitives.types import Address, Hash32
 from tests.node.execution.local_chain import LocalChain, genesis_for
 from tests.node.execution.signing import Draft, address_of, legacy, with_access_list
@@ -66,7 +66,9 @@ def signed_by_chance(seed: int) -> tuple[bytes, Address | None]:
     signature = r + s + bytes((seed % 2,))
     tail = [rlp.from_int(seed % 2), r.lstrip(b"\0"), s.lstrip(b"\0")]
     try:
-        signer = recover(keccak256(b"\x02" + rlp.encode(fields)), signature)
+        signer = recover_signer_address(
+            keccak256(b"\x02" + rlp.encode(fields)), signature
+        )
     except SignatureError:
         signer = None
     return b"\x02" + rlp.encode([*fields, *tail]), signer
@@ -85,7 +87,7 @@ def test_batch_recovery_returns_the_correct_senders(genesis, threads):
     senders = [address_of(f"signer {at % 50}") for at in range(150)]
     by_chance, signers = zip(*map(signed_by_chance, range(150)), strict=True)
     assert 50 < signers.count(None) < 100
-    executor = NativeExecutor(None, genesis, StateSettings(threads=threads))
+    executor = NativeExecutor(None, genesis, StateSettings(thread_count=threads))
     # Interleave them, so known, valid and invalid ones are recovered in parallel.
     raws = [raw for pair in zip(raws, by_chance, strict=True) for raw in pair]
     senders = [sender for pair in zip(senders, signers, strict=True) for sender in pair]
@@ -99,11 +101,11 @@ def test_batch_recovery_returns_the_correct_senders(genesis, threads):
 
 def test_state_of_a_built_block_is_readable_only_after_commit(chain):
     built = chain.build([pay()])
-    assert chain.executor.committed[0] == 0
+    assert chain.executor.committed_head[0] == 0
     with pytest.raises(UnknownState):
         chain.executor.view(built.execution_result.digest)
     chain.commit(built)
-    assert chain.executor.committed == (1, built.execution_result.digest)
+    assert chain.executor.committed_head == (1, built.execution_result.digest)
     assert chain.view().nonce(address_of("alice")) == 1
 
 
@@ -126,7 +128,7 @@ def test_build_skips_transaction_that_exceeds_the_time_limit(genesis):
     built = chain.build([endless, other], limits)
     assert [
         (position, error.kind) for position, error in built.refused_transactions
-    ] == [(0, ErrorKind.UNBUILDABLE)]
+    ] == [(0, ErrorKind.TIMED_OUT_OR_CRASHED)]
     chain.commit(chain.build([other]))
     chain.executor.close()
 
@@ -156,7 +158,7 @@ def test_block_that_timed_out_succeeds_when_retried_without_a_time_limit(genesis
 
 
 def test_states_in_retention_window_are_readable_after_restart(tmp_path, genesis):
-    settings = StateSettings(archive=False, window_blocks=5)
+    settings = StateSettings(is_archive_node=False, state_retention_blocks=5)
     chain = LocalChain(NativeExecutor(tmp_path, genesis, settings), genesis)
     digests = [chain.add(pay(nonce)).digest for nonce in range(9)]
     for _ in range(2):
@@ -175,7 +177,7 @@ def test_states_in_retention_window_are_readable_after_restart(tmp_path, genesis
 
 
 def test_archive_mode_keeps_every_state_readable(tmp_path, genesis):
-    settings = StateSettings(window_blocks=1, archive=True)
+    settings = StateSettings(state_retention_blocks=1, is_archive_node=True)
     chain = LocalChain(NativeExecutor(tmp_path, genesis, settings), genesis)
     digests = [chain.add(pay(nonce)).digest for nonce in range(8)]
     chain.executor.flush()
@@ -209,7 +211,9 @@ def test_state_view_read_by_another_thread_is_unaffected_by_new_blocks(chain):
     assert set(found) == {0}
 
 
-def test_damaged_locked_or_other_network_state_is_rejected(tmp_path, genesis):
+def test_state_database_is_rejected_if_corrupt_locked_or_from_another_network(
+    tmp_path, genesis
+):
     first = NativeExecutor(tmp_path, genesis)
     with pytest.raises(ExecutorFailed, match="in use"):
         NativeExecutor(tmp_path, genesis)
@@ -281,7 +285,7 @@ def test_the_number_of_steps_in_a_trace_is_bounded(chain):
     assert tree["error"] == "out of gas"
 
 
-def test_unknown_state_error_includes_the_block_hash(chain):
+def test_error_for_the_state_of_an_unknown_block_includes_the_block_hash(chain):
     with pytest.raises(UnknownState, match="0x0909"):
         chain.executor.view(Hash32(b"\t" * 32))
 
@@ -290,7 +294,7 @@ def test_unknown_state_error_includes_the_block_hash(chain):
 def test_proof_request_for_a_very_old_state_is_refused():
     """A proof rewinds at most a million changes, so that no read exhausts memory."""
     with temporary_chain("native", 512) as (grown, orders):
-        executor = grown.engine.executor
+        executor = grown.profiled_executor.wrapped_executor
         grown.fill_storage(orders, 200_000)
         genesis = grown.genesis.digest
         assert (

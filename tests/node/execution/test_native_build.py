@@ -49,7 +49,7 @@ def rust(put, cargo=RECENT, rustc=RECENT):
     put("rustc", f"echo 'rustc {rustc}'")
 
 
-def test_toolchain_is_identified_by_rust_and_c_compilers(tools):
+def test_toolchain_description_gives_the_rustc_version_and_c_compiler_name(tools):
     rust(tools)
     tools("cc", "exit 0")
     tools("perl", "exit 0")
@@ -90,7 +90,7 @@ def test_unusable_toolchain_error_states_the_requirement(tools, cargo, named):
         Path(os.environ["PATH"], "cargo").unlink()
     else:
         tools("cargo", cargo)
-    with pytest.raises(provide.Unavailable, match=named) as caught:
+    with pytest.raises(provide.NativeExecutorUnavailable, match=named) as caught:
         provide.find_toolchain()
     assert "or newer" in str(caught.value)
     assert "py-evm" in str(caught.value)
@@ -111,7 +111,7 @@ def test_toolchain_check_names_the_missing_build_tool_when_rust_is_installed(
     rust(tools)
     if compiler:
         tools("cc", compiler)
-    with pytest.raises(provide.Unavailable, match=named):
+    with pytest.raises(provide.NativeExecutorUnavailable, match=named):
         provide.find_toolchain()
 
 
@@ -129,13 +129,13 @@ def test_toolchain_check_names_the_missing_build_tool_when_rust_is_installed(
 def test_rust_version_is_compared_numerically_with_the_required_minimum(
     version, is_enough
 ):
-    assert provide.is_enough(version, "1.91") == is_enough
+    assert provide.meets_minimum_rust_version(version, "1.91") == is_enough
 
 
 @pytest.fixture
 def provider(tmp_path, monkeypatch):
-    """Provide a Provider whose fake builds are counted and end with `outcome`."""
-    made = provide.Provider(tmp_path / "native", "")
+    """Provide an installer whose fake builds are counted and end with `outcome`."""
+    made = provide.NativeExecutorInstaller(tmp_path / "native", "")
     made.builds, made.outcome = 0, "broken"
     clock = iter(range(0, 10_000, 100))  # Each clock reading adds 100 s.
 
@@ -148,7 +148,7 @@ def provider(tmp_path, monkeypatch):
             Path(command[-1], "chandlery_native-1-any.whl").touch()
         return made.outcome == "whole"
 
-    monkeypatch.setattr(provide, "run_logged", run)
+    monkeypatch.setattr(provide, "run_command_with_log_file", run)
     monkeypatch.setattr(provide, "find_toolchain", lambda: made.toolchain)
     monkeypatch.setattr(provide.time, "monotonic", lambda: next(clock))
     made.toolchain = "rustc 1"
@@ -157,12 +157,12 @@ def provider(tmp_path, monkeypatch):
 
 def test_failed_build_is_retried_only_after_toolchain_changes(provider):
     for _ in range(3):
-        with pytest.raises(provide.Unavailable, match="did not build"):
-            provider.prepare()
+        with pytest.raises(provide.NativeExecutorUnavailable, match="did not build"):
+            provider.prepare_wheel()
     assert provider.builds == 1
     provider.toolchain, provider.outcome = "rustc 2", "whole"
-    provider.prepare()
-    provider.prepare()
+    provider.prepare_wheel()
+    provider.prepare_wheel()
     assert provider.builds == 2
 
 
@@ -170,42 +170,46 @@ def test_installed_wheel_is_kept_when_no_wheel_directory_is_given(
     provider, tmp_path, monkeypatch
 ):
     provider.outcome = "whole"
-    provider.prepare()
-    monkeypatch.setattr(provide, "works", lambda: True)
+    provider.prepare_wheel()
+    monkeypatch.setattr(provide, "can_import_native_executor", lambda: True)
     monkeypatch.setattr(provide.subprocess, "run", lambda *_, **__: None)
     provider.install()
     folder = tmp_path / "native"
-    assert provide.Provider(folder, "").is_current()
-    elsewhere = provide.Provider(folder, "wheels")
-    assert not elsewhere.is_current()
-    monkeypatch.setattr(elsewhere, "_found", lambda: "chandlery_native-2-any.whl")
-    elsewhere.prepare()
+    assert provide.NativeExecutorInstaller(folder, "").is_up_to_date()
+    elsewhere = provide.NativeExecutorInstaller(folder, "wheels")
+    assert not elsewhere.is_up_to_date()
+    monkeypatch.setattr(
+        elsewhere, "_download_wheel", lambda: "chandlery_native-2-any.whl"
+    )
+    elsewhere.prepare_wheel()
     elsewhere.install()
-    assert elsewhere.is_current()
-    assert provide.Provider(folder, "").is_current()
+    assert elsewhere.is_up_to_date()
+    assert provide.NativeExecutorInstaller(folder, "").is_up_to_date()
 
 
 def test_build_progress_shows_percentage_and_minutes():
-    said = provide.progress(75, 130.0)
+    said = provide.format_build_progress(75, 130.0)
     assert figures_in(said) == [50, 2]
-    assert mentions(provide.progress(900, 60.0), "95 %", "1 minute")
+    assert mentions(provide.format_build_progress(900, 60.0), "95 %", "1 minute")
 
 
 def test_failed_build_reports_compiler_error_and_can_be_retried(provider):
-    with pytest.raises(provide.Unavailable, match="error: could not compile that"):
-        provider.prepare()
-    with pytest.raises(provide.Unavailable, match="make native"):
-        provider.prepare(again=True)
+    with pytest.raises(
+        provide.NativeExecutorUnavailable, match="error: could not compile that"
+    ):
+        provider.prepare_wheel()
+    with pytest.raises(provide.NativeExecutorUnavailable, match="make native"):
+        provider.prepare_wheel(again=True)
     assert provider.builds == 2
 
 
 def test_interrupted_build_is_retried_next_time(provider, tmp_path):
     provider.outcome = "stopped"
     with pytest.raises(KeyboardInterrupt):
-        provider.prepare()
+        provider.prepare_wheel()
     assert [file.name for file in (tmp_path / "native").iterdir()] == ["build.log"]
     provider.outcome = "whole"
-    provider.prepare()
+    provider.prepare_wheel()
     assert provider.builds == 2
 
 
@@ -224,19 +228,21 @@ def test_matching_prebuilt_wheel_is_used_without_a_toolchain(tmp_path, tools):
             "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n",
         )
         archive.writestr(f"{info}/RECORD", "")
-    made = provide.Provider(tmp_path / "native", str(folder))
-    made.prepare()
+    made = provide.NativeExecutorInstaller(tmp_path / "native", str(folder))
+    made.prepare_wheel()
     assert (tmp_path / "native" / wheel.name).exists()
     wheel.unlink()
-    empty = provide.Provider(tmp_path / "none", str(folder))
-    with pytest.raises(provide.Unavailable, match="no cargo"):
-        empty.prepare()
+    empty = provide.NativeExecutorInstaller(tmp_path / "none", str(folder))
+    with pytest.raises(provide.NativeExecutorUnavailable, match="no cargo"):
+        empty.prepare_wheel()
 
 
 def test_bundled_licences_match_cargo_lock():
     """If this fails, run `python node/execution/rust/licenses.py`."""
     licenses = load("licenses")
-    assert licenses.cargo_lock_digest() in licenses.OUTPUT_PATH.read_text()
+    assert (
+        licenses.cargo_lock_digest() in licenses.THIRD_PARTY_LICENSES_PATH.read_text()
+    )
 
 
 SOURCES_BY_VERSION = {
@@ -254,14 +260,14 @@ def test_crate_version_is_bumped_when_rust_sources_change():
     """
     workspace = tomllib.loads((RUST / "Cargo.toml").read_text())["workspace"]
     version = workspace["package"]["version"]
-    assert (version, provide.digest_of(RUST)[:16]) == max(
+    assert (version, provide.hash_source_files(RUST)[:16]) == max(
         SOURCES_BY_VERSION.items(), key=lambda row: [*map(int, row[0].split("."))]
     )
 
 
-def test_rebuild_check_covers_every_workspace_crate():
+def test_build_script_lists_every_crate_in_the_cargo_workspace():
     members = tomllib.loads((RUST / "Cargo.toml").read_text())["workspace"]["members"]
-    assert {*provide.PARTS} == {".", *members}
+    assert {*provide.CRATE_FOLDERS} == {".", *members}
 
 
 def test_precompile_crates_are_built_with_optimization():

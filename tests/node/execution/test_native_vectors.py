@@ -69,7 +69,7 @@ def test_native_executor_passes_public_state_tests(folder):
     assert wrong == {}
 
 
-def test_changing_a_vector_pre_state_changes_the_state_root():
+def test_adding_an_account_to_a_state_test_vector_changes_the_post_state_root():
     """One more wei in `pre` changes the result, so the adapter does use its input."""
     case = next((case for case in cases() if "exception" not in case["expect"]), None)
     if case is None:

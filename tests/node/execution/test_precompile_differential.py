@@ -18,9 +18,9 @@ from tests.node.execution.test_trace_differential import executors_at
 from tools import precompile_cpu
 from tools.precompile_cpu import encode_bls12_point, encode_evm_words
 
-CASES = {case.name: case for case in precompile_cpu.most_expensive_cases()}
+CASES = {case.name: case for case in precompile_cpu.costliest_precompile_cases()}
 TRUE, FALSE = encode_evm_words(1), encode_evm_words(0)
-KZG = CASES["kzg point evaluation"].data
+KZG = CASES["kzg point evaluation"].input_data
 
 
 @pytest.fixture(scope="module")
@@ -58,11 +58,11 @@ def damaged(random: Random, data: bytes) -> bytes:
 def compare_damaged(run, rounds: int) -> None:
     random = Random(rounds)
     for case in CASES.values():
-        assert run(case.address, case.data) is not None
-        if case.address > 5 and len(case.data) < 1_000:
+        assert run(case.address, case.input_data) is not None
+        if case.address > 5 and len(case.input_data) < 1_000:
             for _ in range(rounds):
                 gas = random.choice((300_000, 300_000, 300_000, 45_000))
-                run(case.address, damaged(random, case.data), gas)
+                run(case.address, damaged(random, case.input_data), gas)
 
 
 def test_executors_agree_on_valid_and_corrupted_precompile_inputs(run):
@@ -75,7 +75,7 @@ def test_executors_agree_on_many_corrupted_precompile_inputs(run):
 
 
 def bn254_point(generator, scalar: int) -> bytes:
-    x, y = bn128.normalize(bn128.multiply(generator, scalar % bn254.ORDER))
+    x, y = bn128.normalize(bn128.multiply(generator, scalar % bn254.SUBGROUP_ORDER))
     if generator is bn128.G1:
         return encode_evm_words(x.n, y.n)
     return encode_evm_words(*map(int, (*x.coeffs[::-1], *y.coeffs[::-1])))
@@ -86,8 +86,8 @@ def test_bn254_add_and_mul_are_correct_for_infinity_and_boundary_scalars(run):
     assert run(6, point + opposite) == bytes(64)
     assert run(6, point * 2) == bn254_point(bn128.G1, 14)
     assert run(6, point) == run(6, bytes(64) + point) == point
-    assert run(6, encode_evm_words(1 + bn254.PRIME, 2)) is None
-    order = bn254.ORDER
+    assert run(6, encode_evm_words(1 + bn254.FIELD_MODULUS, 2)) is None
+    order = bn254.SUBGROUP_ORDER
     for scalar in (1, 2, 3, order - 2, order - 1, order + 1, order + 2, 2**256 - 1):
         assert run(7, point + encode_evm_words(scalar)) == bn254_point(
             bn128.G1, 7 * scalar
@@ -98,7 +98,7 @@ def test_bn254_add_and_mul_are_correct_for_infinity_and_boundary_scalars(run):
 @pytest.mark.parametrize("seed", range(3))
 def test_bn254_pairing_is_bilinear(run, seed):
     random = Random(seed)
-    a, b, c = (random.randrange(1, bn254.ORDER) for _ in range(3))
+    a, b, c = (random.randrange(1, bn254.SUBGROUP_ORDER) for _ in range(3))
     first = bn254_point(bn128.G1, a * c) + bn254_point(bn128.G2, b)
     second = bn254_point(bn128.G1, -a * b) + bn254_point(bn128.G2, c)
     assert run(8, first + second) == TRUE
@@ -110,9 +110,9 @@ def test_bn254_pairing_refuses_a_point_outside_the_subgroup(run):
     # This is a square root in Fp2 for a prime that is 3 modulo 4.
     x = bn128.FQ2((1, 0))
     square = x**3 + bn128.b2
-    norm = square ** ((bn254.PRIME - 1) // 2)
-    factor = (norm + bn128.FQ2.one()) ** ((bn254.PRIME - 1) // 2)
-    y = factor * square ** ((bn254.PRIME + 1) // 4)
+    norm = square ** ((bn254.FIELD_MODULUS - 1) // 2)
+    factor = (norm + bn128.FQ2.one()) ** ((bn254.FIELD_MODULUS - 1) // 2)
+    y = factor * square ** ((bn254.FIELD_MODULUS + 1) // 4)
     assert y * y == square
     outside = encode_evm_words(0, 1, *map(int, y.coeffs[::-1]))
     assert (
@@ -142,7 +142,7 @@ def test_bls12_precompiles_are_correct_for_infinity_and_boundary_values(run):
         )
         terms = (
             encode_bls12_point(point)
-            + encode_evm_words(bls12_381.ORDER + 6)
+            + encode_evm_words(bls12_381.SUBGROUP_ORDER + 6)
             + zero
             + encode_evm_words(2**256 - 1)
         )
@@ -159,14 +159,14 @@ def test_bls12_precompiles_are_correct_for_infinity_and_boundary_values(run):
     )
     assert run(15, pairs) == run(15, pairs + bytes(384)) == TRUE
     assert run(15, pairs[:384]) == FALSE
-    for value in (0, 1, bls12_381.PRIME - 1, bls12_381.PRIME):
+    for value in (0, 1, bls12_381.FIELD_MODULUS - 1, bls12_381.FIELD_MODULUS):
         element = value.to_bytes(64)
         outputs = run(16, element), run(17, element * 2), run(17, bytes(64) + element)
-        assert (None in outputs) == (value == bls12_381.PRIME)
+        assert (None in outputs) == (value == bls12_381.FIELD_MODULUS)
 
 
 def test_bls12_map_to_g1_precompile_succeeds_on_edge_case_inputs(run):
-    prime = bls12_381.PRIME
+    prime = bls12_381.FIELD_MODULUS
     # The simplified SWU map would divide by zero at the square roots of -1 / 11.
     root = pow(-pow(11, -1, prime), (prime + 1) // 4, prime)
     assert (11 * root * root + 1) % prime == 0
@@ -184,7 +184,7 @@ def evaluation(commitment: bytes, z: int, y: int, proof: bytes) -> bytes:
 
 
 def test_point_evaluation_accepts_only_canonical_valid_proofs(run):
-    identity, proof, order = KZG[96:144], KZG[144:], bls12_381.ORDER
+    identity, proof, order = KZG[96:144], KZG[144:], bls12_381.SUBGROUP_ORDER
     infinity = b"\xc0" + bytes(47)
     assert run(10, evaluation(identity, 5, 5, proof)) == encode_evm_words(4_096, order)
     assert run(10, evaluation(infinity, 5, 0, infinity)) == encode_evm_words(

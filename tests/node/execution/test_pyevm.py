@@ -7,11 +7,11 @@ from shutil import copytree
 import pytest
 
 from chandlery.node.chain.block import Block, decode_receipt
-from chandlery.node.chain.contracts import VALIDATOR_CONTRACT
+from chandlery.node.chain.contracts import VALIDATOR_CONTRACT_ADDRESS
 from chandlery.node.chain.genesis import compute_state_root
-from chandlery.node.chain.transaction import TxInfo
+from chandlery.node.chain.transaction import TxSummary
 from chandlery.node.execution.executor import (
-    MAX_PENDING_BLOCKS,
+    MAX_UNCOMMITTED_BLOCKS,
     BlockInvalid,
     BuildLimits,
     ErrorKind,
@@ -57,13 +57,13 @@ def test_the_genesis_state_has_the_root_of_the_genesis_header(chain, genesis):
     assert genesis.header.state_root == compute_state_root(genesis.alloc)
     assert chain.executor.head == (0, genesis.digest)
     assert chain.view().balance(address_of("alice")) == PURSE
-    assert chain.view().code(VALIDATOR_CONTRACT)
+    assert chain.view().code(VALIDATOR_CONTRACT_ADDRESS)
 
 
 def test_sender_recovery_returns_transaction_sender_nonce_gas_and_fees(executor):
     raw = Draft(address_of("bob"), 7, value=5, gas=30_000).sign("alice")
     info, error = executor.recover_senders([raw, b"\xff"])
-    assert info == TxInfo(
+    assert info == TxSummary(
         keccak256(raw),
         address_of("alice"),
         7,
@@ -135,7 +135,7 @@ def test_commit_discards_sibling_blocks(chain):
         chain.executor.commit(first.execution_result.digest)
 
 
-def test_commit_and_discard_are_idempotent(chain):
+def test_recommitting_or_discarding_a_committed_block_keeps_its_state(chain):
     built = chain.build([pay("alice")])
     chain.commit(built)
     chain.executor.commit(built.execution_result.digest)
@@ -144,7 +144,7 @@ def test_commit_and_discard_are_idempotent(chain):
     assert chain.view().nonce(address_of("alice")) == 1
 
 
-def test_uncommitted_block_has_no_state_view(chain):
+def test_reading_the_state_of_an_uncommitted_block_raises_an_error(chain):
     built = chain.build([])
     with pytest.raises(UnknownState):
         chain.executor.view(built.execution_result.digest)
@@ -158,8 +158,10 @@ def _on_unknown_parent(block: bytes) -> bytes:
     return Block(header, decoded.transactions).encode()
 
 
-def test_oldest_pending_block_is_evicted_at_the_limit(chain):
-    built = [chain.build([pay("alice", value=n)]) for n in range(MAX_PENDING_BLOCKS)]
+def test_oldest_uncommitted_block_is_evicted_when_too_many_are_built(chain):
+    built = [
+        chain.build([pay("alice", value=n)]) for n in range(MAX_UNCOMMITTED_BLOCKS)
+    ]
     chain.build([])
     with pytest.raises(UnknownState):
         chain.executor.commit(built[0].execution_result.digest)
@@ -250,9 +252,15 @@ def test_build_skips_invalid_transactions_and_reports_rejected_ones(chain):
 
 def test_build_respects_gas_and_byte_limits(chain):
     raws = [pay("alice"), pay("carol"), pay("dave")]
-    assert chain.build(raws, _limits(gas=42_000)).included_transaction_indexes == (0, 1)
+    assert chain.build(raws, _limits(max_gas=42_000)).included_transaction_indexes == (
+        0,
+        1,
+    )
     room = len(raws[0]) + len(raws[2])
-    assert len(chain.build(raws, _limits(bytes=room)).included_transaction_indexes) == 2
+    assert (
+        len(chain.build(raws, _limits(max_bytes=room)).included_transaction_indexes)
+        == 2
+    )
     assert chain.build(raws, _limits(timeout_ms=0)).included_transaction_indexes == ()
 
 
@@ -261,7 +269,7 @@ def test_build_skips_transaction_that_exceeds_the_time_limit(chain):
     endless = Draft(at, gas=29_000_000).sign("bob")
     built = chain.build([endless, pay("carol")], _limits(timeout_ms=100))
     assert [error.kind for _, error in built.refused_transactions] == [
-        ErrorKind.UNBUILDABLE
+        ErrorKind.TIMED_OUT_OR_CRASHED
     ]
     both = chain.build([pay("carol"), endless], _limits(timeout_ms=100))
     assert both.included_transaction_indexes == (0,)
@@ -312,7 +320,7 @@ def test_blocks_below_the_head_can_be_executed_again(chain):
     chain.add(pay("alice", 2))
 
 
-def test_old_states_stay_readable(chain):
+def test_state_of_earlier_blocks_stays_readable_after_new_commits(chain):
     headers = [chain.header]
     for nonce in range(3):
         chain.add(pay("alice", nonce))
@@ -324,7 +332,7 @@ def test_old_states_stay_readable(chain):
     assert nonces == [0, 1, 2, 3]
 
 
-def test_a_state_of_another_network_is_refused(tmp_path, genesis):
+def test_opening_a_state_database_with_a_different_genesis_fails(tmp_path, genesis):
     PyEvmExecutor(tmp_path / "state", genesis).close()
     with pytest.raises(ExecutorFailed, match="another network"):
         PyEvmExecutor(tmp_path / "state", genesis_for(validators=("v2",)))

@@ -20,7 +20,9 @@ def without(*absent: str):
     return lambda name: None if name in absent else object()
 
 
-def test_auto_prefers_native_executor_and_falls_back_to_py_evm(monkeypatch):
+def test_automatic_executor_selection_prefers_native_and_falls_back_to_py_evm(
+    monkeypatch,
+):
     monkeypatch.setattr(select, "find_spec", without())
     assert choose_executor("auto") == "native"
     monkeypatch.setattr(select, "find_spec", without("chandlery_native"))
@@ -51,7 +53,7 @@ def test_outdated_native_build_is_not_used(monkeypatch):
         choose_executor("native")
 
 
-def test_verifying_an_executor_with_itself_is_rejected(tmp_path):
+def test_cross_checking_an_executor_against_the_same_kind_is_rejected(tmp_path):
     with pytest.raises(ExecutorUnavailable, match="cannot verify itself"):
         open_executor("pyevm", tmp_path, genesis_for(), verify_with="pyevm")
     again = open_executor("pyevm", tmp_path, genesis_for())  # The failure closed it.

@@ -72,7 +72,7 @@ def context_of(env: dict[str, str]) -> BlockContext:
         base_fee_per_gas=int(env["currentBaseFee"], 16),
         mix_hash=to_bytes(env.get("currentRandom", "0x")).rjust(32, b"\0"),
         chain_id=CHAIN_ID,
-        block_hash_at=lambda height: ancestor_of(env, height),
+        block_hash_at_height=lambda height: ancestor_of(env, height),
         difficulty=int(env.get("currentDifficulty", "0x0"), 16),
         excess_blob_gas=int(env.get("currentExcessBlobGas", "0x0"), 16),
     )
@@ -86,11 +86,11 @@ def run(case: dict[str, Any]) -> tuple[str, str]:
     rules = EvmRules(Hardfork[case["fork"].upper()])
     context = replace(context_of(case["env"]), rules=rules)
     tx, sender = transaction_of(case["tx"])
-    account = world.get(sender)
+    account = world.account_or_empty(sender)
     logs = ()
     try:
-        validation.validate_stateless(tx, rules)
-        validation.validate_stateful(
+        validation.validate_tx_stateless(tx, rules)
+        validation.validate_tx_stateful(
             tx,
             (account.nonce, account.balance, world.code(sender)),
             context.base_fee_per_gas,

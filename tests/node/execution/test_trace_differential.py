@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from web3 import Web3
 
-from chandlery.common.ports import free_ports
+from chandlery.common.ports import find_free_ports
 from chandlery.node.chain.genesis import ConsensusConfig
 from chandlery.node.chain.hardforks import ForkActivation, Hardfork
 from chandlery.node.execution.executor import (
@@ -23,7 +23,10 @@ from chandlery.node.execution.executor import (
 )
 from chandlery.node.execution.select import open_dev_executor
 from chandlery.node.primitives.types import hex_data
-from chandlery.node.rpc.methods.tracing import convert_trace, executor_tracer_for
+from chandlery.node.rpc.methods.tracing import (
+    convert_to_tracer_format,
+    to_executor_tracer,
+)
 from tests import programs
 from tests.node.execution.assembler import call_to, code
 from tests.node.execution.faulty_programs import (
@@ -51,7 +54,7 @@ class BothExecutors:
     """Traces calls on both executors, and asserts that the traces are equal."""
 
     def __init__(self, fork: Hardfork) -> None:
-        schedule = (ForkActivation(0, fork.label),)
+        schedule = (ForkActivation(0, fork.lowercase_name),)
         genesis = genesis_for(consensus=ConsensusConfig(fork_schedule=schedule))
         self.env = BlockEnv.from_header(genesis.header)
         self.executors = [open_dev_executor(n, genesis) for n in ("pyevm", "native")]
@@ -60,10 +63,12 @@ class BothExecutors:
     def trace(self, case: Scenario, tracer: TracerConfig) -> Any:
         call, asked = (
             replace(case.call, timeout_ms=600_000),
-            executor_tracer_for(tracer),
+            to_executor_tracer(tracer),
         )
         first, second = (
-            convert_trace(tracer, view.trace_call(call, self.env, case.accounts, asked))
+            convert_to_tracer_format(
+                tracer, view.trace_call(call, self.env, case.accounts, asked)
+            )
             for view in self.views
         )
         assert_same(first, second, case)
@@ -102,15 +107,15 @@ def compare_seeds(fork: Hardfork, seeds: range) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("fork", Hardfork, ids=lambda fork: fork.label)
+@pytest.mark.parametrize("fork", Hardfork, ids=lambda fork: fork.lowercase_name)
 def test_executors_give_the_same_traces_of_failing_programs(fork):
     compare_seeds(fork, range(fork * 60, (fork + 1) * 60))
 
 
 @pytest.mark.long
 @pytest.mark.timeout(3_600)
-@pytest.mark.parametrize("fork", Hardfork, ids=lambda fork: fork.label)
-def test_executors_give_the_same_traces_for_many_seeds(fork):
+@pytest.mark.parametrize("fork", Hardfork, ids=lambda fork: fork.lowercase_name)
+def test_executors_give_the_same_traces_of_many_random_programs(fork):
     compare_seeds(fork, range((fork + 1) * 10_000, (fork + 1) * 10_000 + 3_000))
 
 
@@ -227,7 +232,7 @@ def geth(both, tmp_path) -> Iterator[Web3]:
     (tmp_path / "genesis.json").write_text(json.dumps(genesis))
     command = [programs.geth(), f"--datadir={tmp_path}", "--verbosity=1"]
     subprocess.run([*command, "init", tmp_path / "genesis.json"], check=True)
-    port, engine_port = free_ports(2)
+    port, engine_port = find_free_ports(2)
     command += [
         "--nodiscover",
         "--maxpeers=0",

@@ -134,7 +134,7 @@ def test_block_rejected_by_both_executors_is_invalid(first, beside):
 
 
 @pytest.mark.slow
-def test_build_times_out_when_verifying_executor_is_too_slow(tmp_path):
+def test_block_building_times_out_if_the_cross_check_executor_is_too_slow(tmp_path):
     """The driver then retries with fewer transactions, and finally without this one."""
     first = Patient(tmp_path / "first", GENESIS)
     both = VerifyingExecutor(first, PyEvmExecutor(tmp_path / "second", GENESIS))
@@ -153,7 +153,7 @@ def test_executors_disagreeing_on_a_transaction_halt_the_node(beside):
         both.recover_senders([pay()])
 
 
-def test_lagging_executor_catches_up_after_a_crash(first, tmp_path):
+def test_lagging_cross_check_executor_catches_up_by_replaying_blocks(first, tmp_path):
     chain = LocalChain(first, GENESIS)
     for nonce in range(3):
         chain.add(pay(nonce))

@@ -19,7 +19,7 @@ from chandlery.node.chain.validators import (
 )
 from chandlery.node.gossip import block_sync
 from chandlery.node.gossip.block_sync import (
-    MAX_PEERS,
+    MAX_SYNC_PEERS,
     ApplyBlock,
     BlockRefused,
     BlockSync,
@@ -32,7 +32,7 @@ from chandlery.node.gossip.block_sync import (
 )
 from chandlery.node.gossip.messages import MAX_BLOCKS_PER_RESPONSE, Blocks
 from chandlery.node.primitives.secp256k1 import PrivateKey
-from chandlery.node.primitives.trie import list_root
+from chandlery.node.primitives.trie import ordered_trie_root
 from chandlery.node.primitives.types import Address, Hash32
 from tests.node.storage.samples import GENESIS, child_of
 
@@ -72,7 +72,7 @@ class Link:
 
 def seal(height: int, digest: Hash32, keys: list[PrivateKey]) -> bytes:
     """Return an encoded certificate signed with these keys."""
-    signed = DOMAIN.digest(MessageCode.COMMIT, commit_payload(height, 0, digest))
+    signed = DOMAIN.hash_to_sign(MessageCode.COMMIT, commit_payload(height, 0, digest))
     seals = tuple(key.sign(signed) for key in keys)
     return CommitCertificate(height, 0, digest, seals).encode()
 
@@ -89,7 +89,7 @@ def chain(length: int, change_at: int = 0) -> list[Link]:
             parent,
             base_fee_per_gas=0,
             prev_randao=derive_prev_randao(parent.digest, height),
-            transactions_root=list_root(raws),
+            transactions_root=ordered_trie_root(raws),
             withdrawals_root=GENESIS.withdrawals_root,
             extra_data=set_of(following).digest,
         )
@@ -100,7 +100,9 @@ def chain(length: int, change_at: int = 0) -> list[Link]:
     return links
 
 
-LIMITS = SyncLimits(sync_start_delay_ms=300, request_timeout_ms=3_000, backoff_ms=1_000)
+LIMITS = SyncLimits(
+    sync_start_delay_ms=300, request_timeout_ms=3_000, initial_backoff_ms=1_000
+)
 PEERS = [Address(bytes([n]) * 20) for n in range(1, 7)]
 
 
@@ -146,7 +148,7 @@ class World:
     def apply(self, effect: ApplyBlock) -> list[SyncEffect]:
         block = effect.certified_block.block
         if not body_matches_header(block):
-            return self.machine.on_apply_failed("forged body", self.now_ms)
+            return self.machine.on_apply_block_failed("forged body", self.now_ms)
         link = self.truth[block.header.number - 1]
         assert link.header == block.header
         self.applied.append(link)
@@ -155,7 +157,7 @@ class World:
     def wait(self, until_ms: int) -> None:
         """Advance the clock, firing every deadline on the way."""
         while True:
-            deadline = self.machine.deadline_ms()
+            deadline = self.machine.next_tick_at_ms()
             if deadline is None or deadline > until_ms:
                 break
             self.now_ms = max(self.now_ms, deadline)
@@ -164,7 +166,7 @@ class World:
 
     @property
     def height(self) -> int:
-        return self.machine.head.number
+        return self.machine.head_header.number
 
 
 @pytest.fixture(scope="module")
@@ -183,10 +185,10 @@ def test_no_blocks_are_requested_when_no_peer_is_ahead(world: World) -> None:
     world.announce(PEERS[0], [])
     world.wait(60_000)
     assert world.asked == []
-    assert world.machine.deadline_ms() is None
+    assert world.machine.next_tick_at_ms() is None
 
 
-def test_blocks_are_synced_in_order_after_the_grace_period(
+def test_blocks_announced_by_a_peer_are_synced_in_order_after_the_start_delay(
     world: World, links: list[Link]
 ) -> None:
     world.announce(PEERS[0], links)
@@ -194,7 +196,7 @@ def test_blocks_are_synced_in_order_after_the_grace_period(
     world.wait(LIMITS.sync_start_delay_ms)
     assert world.applied == links
     assert world.blamed == []
-    assert not world.machine.is_active
+    assert not world.machine.is_sync_in_progress
 
 
 def test_sync_does_not_start_while_consensus_keeps_up(
@@ -259,7 +261,7 @@ def test_block_request_times_out_even_if_peer_sends_status_at_the_deadline(
     world.wait(LIMITS.sync_start_delay_ms)
     world.now_ms += LIMITS.request_timeout_ms
     world.announce(PEERS[0], links)
-    assert world.machine.deadline_ms() == world.now_ms
+    assert world.machine.next_tick_at_ms() == world.now_ms
     world.announce(PEERS[1], links)
     world.wait(world.now_ms)
     assert [ask.peer for ask in world.asked] == [PEERS[0], PEERS[1]]
@@ -278,15 +280,15 @@ def test_sync_switches_to_another_peer_after_disconnect(
     assert world.applied == links
 
 
-def test_claimed_height_without_blocks_does_not_raise_sync_target(
+def test_sync_target_ignores_the_height_of_a_peer_that_serves_no_blocks(
     world: World, links: list[Link]
 ) -> None:
     world.chains[PEERS[0]] = []
     world.perform(world.machine.on_status(PEERS[0], 10**18, 0))
     world.wait(LIMITS.sync_start_delay_ms)
     assert world.blamed == []
-    assert world.machine.lacks_next_block(PEERS[0])
-    assert world.machine.target == 0
+    assert world.machine.peer_lacks_next_block(PEERS[0])
+    assert world.machine.target_height == 0
     world.announce(PEERS[1], links)
     world.wait(world.now_ms + LIMITS.sync_start_delay_ms)
     assert world.applied == links
@@ -343,7 +345,7 @@ def test_buffered_blocks_from_a_penalized_peer_are_discarded(
     world.announce(PEERS[0], told)
     world.wait(LIMITS.sync_start_delay_ms)
     assert world.height == 10
-    assert world.machine._buffer == {}
+    assert world.machine._buffered_blocks_by_height == {}
 
 
 def test_sync_verifies_blocks_across_a_validator_set_change(world: World) -> None:
@@ -351,7 +353,7 @@ def test_sync_verifies_blocks_across_a_validator_set_change(world: World) -> Non
     world.announce(PEERS[0], changing)
     world.wait(LIMITS.sync_start_delay_ms)
     assert world.applied == changing
-    assert world.machine.validators == set_of(LATER)
+    assert world.machine.next_block_validators == set_of(LATER)
 
 
 def test_block_sealed_by_former_validator_set_is_rejected(world: World) -> None:
@@ -394,13 +396,15 @@ def test_block_sync_ignores_unsolicited_and_late_responses(
     assert world.height == 0
 
 
-def test_late_response_does_not_satisfy_a_newer_request(
+def test_response_to_a_timed_out_block_request_is_ignored_after_a_retry(
     world: World, links: list[Link]
 ) -> None:
     world.silent = {PEERS[0]}
     world.announce(PEERS[0], links)
     world.wait(
-        LIMITS.sync_start_delay_ms + LIMITS.request_timeout_ms + LIMITS.backoff_ms
+        LIMITS.sync_start_delay_ms
+        + LIMITS.request_timeout_ms
+        + LIMITS.initial_backoff_ms
     )
     world.announce(PEERS[0], links)
     world.wait(world.now_ms + LIMITS.sync_start_delay_ms)
@@ -424,7 +428,7 @@ def test_blocks_beyond_the_requested_count_are_ignored(
 def test_number_of_tracked_sync_peers_is_bounded(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(block_sync, "MAX_PEERS", 2)
+    monkeypatch.setattr(block_sync, "MAX_SYNC_PEERS", 2)
     for peer in PEERS:
         world.machine.on_status(peer, 0, 0)
     assert len(world.machine._peers) == 2
@@ -522,7 +526,7 @@ def test_a_peer_is_not_asked_for_blocks_that_it_has_pruned(
     world.announce(PEERS[0], links)
     world.wait(60_000)
     assert not world.asked
-    assert world.machine.lacks_next_block(PEERS[0])
+    assert world.machine.peer_lacks_next_block(PEERS[0])
     world.announce(PEERS[1], links[:10])
     world.wait(120_000)
     assert (world.applied, world.blamed) == (links, [])
@@ -531,9 +535,9 @@ def test_a_peer_is_not_asked_for_blocks_that_it_has_pruned(
 def test_sync_prefers_a_validator_over_followers(
     world: World, links: list[Link]
 ) -> None:
-    followers = [Address(n.to_bytes(20, "big")) for n in range(MAX_PEERS + 1)]
+    followers = [Address(n.to_bytes(20, "big")) for n in range(MAX_SYNC_PEERS + 1)]
     world.silent = set(followers)
-    for peer in (*followers, world.machine.validators.addresses[0]):
+    for peer in (*followers, world.machine.next_block_validators.addresses[0]):
         world.announce(peer, links)
     world.wait(LIMITS.sync_start_delay_ms)
     assert world.applied == links

@@ -6,16 +6,16 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 
 from chandlery.node.gossip.gossip import (
-    BACKLOG_CHUNK_SIZE,
+    BACKLOG_TXS_PER_SIZE_CHECK,
     MAX_CONCURRENT_FETCHES,
     MAX_PEER_BACKLOG_TRANSACTIONS,
-    MAX_PENDING_RELAYS,
+    MAX_RELAY_QUEUE_TRANSACTIONS,
     MAX_REQUEST_HASHES,
-    Gossip,
     GossipLimits,
     OutgoingMessage,
     SeenTransactionCache,
     TransactionFetcher,
+    TransactionGossip,
 )
 from chandlery.node.gossip.messages import (
     MAX_BATCH_BYTES,
@@ -64,7 +64,7 @@ class GossipNode:
     def __init__(self, name: int, limits: GossipLimits | None) -> None:
         self.address = Address(bytes([name]) * 20)
         self.pool = ListPool()
-        self.gossip = Gossip(self.pool, limits)
+        self.gossip = TransactionGossip(self.pool, limits)
         self.copies = 0
 
     def admit(self, raws: Iterable[bytes], origin: Address | None, at_ms: int) -> None:
@@ -121,7 +121,9 @@ class GossipMesh:
                     continue
                 assert isinstance(item.message, TransactionBatch)
                 node.copies += len(item.message.transactions)
-                news = node.gossip.filter_unseen(origin, item.message.transactions)
+                news = node.gossip.filter_unseen_transactions(
+                    origin, item.message.transactions
+                )
                 node.admit(news, origin, self.at_ms)
 
 
@@ -156,25 +158,27 @@ def test_promptly_included_transactions_are_not_relayed_again() -> None:
 
 def test_transactions_that_left_the_pool_are_not_scheduled_for_relay() -> None:
     pool = ListPool()
-    gossip = Gossip(pool)
+    gossip = TransactionGossip(pool)
     gossip.on_connected(PEER, 0)
     gossip.on_connected(OTHER, 0)
     pool.put(b"waits")
     for at_ms, raw in ((0, b"final"), (100, b"waits"), (200, b"final too")):
         gossip.on_transactions_admitted([(keccak256(raw), raw)], PEER, at_ms)
     assert gossip.tick(300) == []
-    assert gossip.deadline_ms() == 2_100
+    assert gossip.next_tick_at_ms() == 2_100
     assert gossip.tick(2_100) == [OutgoingMessage(OTHER, TransactionBatch((b"waits",)))]
-    assert (gossip.deadline_ms(), gossip.pending_relay_count) == (None, 0)
+    assert (gossip.next_tick_at_ms(), gossip.pending_relay_count) == (None, 0)
 
 
 def test_transaction_batch_is_broadcast_when_full_or_after_the_maximum_delay() -> None:
     pool = ListPool()
-    gossip = Gossip(pool, GossipLimits(max_batch_delay_ms=5, flush_batch_size=3))
+    gossip = TransactionGossip(
+        pool, GossipLimits(max_batch_delay_ms=5, flush_threshold_transactions=3)
+    )
     gossip.on_connected(PEER, 0)
-    assert gossip.deadline_ms() is None
+    assert gossip.next_tick_at_ms() is None
     gossip.on_transactions_admitted([(ZERO_HASH, b"a")], None, 100)
-    assert gossip.deadline_ms() == 105
+    assert gossip.next_tick_at_ms() == 105
     gossip.on_transactions_admitted([(ZERO_HASH, b"b")], None, 103)
     assert gossip.tick(104) == []
     (sent,) = gossip.tick(105)
@@ -183,15 +187,15 @@ def test_transaction_batch_is_broadcast_when_full_or_after_the_maximum_delay() -
     gossip.on_transactions_admitted(
         [(ZERO_HASH, raw) for raw in (b"c", b"d", b"e")], None, 200
     )
-    assert gossip.deadline_ms() == 200
+    assert gossip.next_tick_at_ms() == 200
     assert len(gossip.tick(200)) == 1
 
 
 def test_flush_now_sends_pending_transactions_without_waiting_for_the_delay() -> None:
-    gossip = Gossip(ListPool(), GossipLimits(max_batch_delay_ms=5))
+    gossip = TransactionGossip(ListPool(), GossipLimits(max_batch_delay_ms=5))
     gossip.on_connected(PEER, 0)
     gossip.on_transactions_admitted([(ZERO_HASH, b"a")], None, 1)
-    gossip.flush_now()
+    gossip.make_local_batch_due()
     (sent,) = gossip.tick(1)
     assert sent.message == TransactionBatch((b"a",))
     gossip.on_transactions_admitted([(ZERO_HASH, b"b")], None, 2)
@@ -199,7 +203,7 @@ def test_flush_now_sends_pending_transactions_without_waiting_for_the_delay() ->
 
 
 def test_a_batch_too_large_for_one_message_is_split() -> None:
-    gossip = Gossip(ListPool())
+    gossip = TransactionGossip(ListPool())
     gossip.on_connected(PEER, 0)
     many = raws(MAX_BATCH_TRANSACTIONS + 1)
     gossip.on_transactions_admitted([(ZERO_HASH, raw) for raw in many], None, 0)
@@ -213,7 +217,7 @@ def test_a_batch_too_large_for_one_message_is_split() -> None:
 
 def test_transaction_is_not_relayed_back_to_its_sender() -> None:
     pool = ListPool()
-    gossip = Gossip(pool, GossipLimits(relay_after_ms=100))
+    gossip = TransactionGossip(pool, GossipLimits(peer_tx_relay_delay_ms=100))
     gossip.on_connected(PEER, 0)
     gossip.on_connected(OTHER, 0)
     pool.put(b"a")
@@ -226,27 +230,29 @@ def test_transaction_is_not_relayed_back_to_its_sender() -> None:
 
 def test_transaction_received_from_two_peers_is_relayed_to_neither() -> None:
     pool = ListPool()
-    gossip = Gossip(pool, GossipLimits(relay_after_ms=100))
+    gossip = TransactionGossip(pool, GossipLimits(peer_tx_relay_delay_ms=100))
     gossip.on_connected(PEER, 0)
     gossip.on_connected(OTHER, 0)
-    assert gossip.filter_unseen(PEER, [b"a", b"b"]) == [b"a", b"b"]
+    assert gossip.filter_unseen_transactions(PEER, [b"a", b"b"]) == [b"a", b"b"]
     pool.put(b"a")
     gossip.on_transactions_admitted([(keccak256(b"a"), b"a")], PEER, 0)
-    assert gossip.filter_unseen(OTHER, [b"a", b"b"]) == [b"b"]
+    assert gossip.filter_unseen_transactions(OTHER, [b"a", b"b"]) == [b"b"]
     assert [item for at in range(0, 3_000, 50) for item in gossip.tick(at)] == []
 
 
-def test_echo_of_own_broadcast_transaction_is_filtered() -> None:
-    gossip = Gossip(ListPool())
+def test_own_transaction_echoed_by_a_peer_is_dropped_as_already_seen() -> None:
+    gossip = TransactionGossip(ListPool())
     gossip.on_connected(PEER, 0)
     gossip.on_transactions_admitted([(ZERO_HASH, b"a")], None, 0)
     gossip.tick(10)
-    assert gossip.filter_unseen(PEER, [b"a"]) == []
+    assert gossip.filter_unseen_transactions(PEER, [b"a"]) == []
 
 
 def test_periodic_resend_skips_peers_that_already_have_the_transaction() -> None:
     pool = ListPool()
-    gossip = Gossip(pool, GossipLimits(relay_after_ms=100, backlog_send_interval_ms=10))
+    gossip = TransactionGossip(
+        pool, GossipLimits(peer_tx_relay_delay_ms=100, backlog_send_interval_ms=10)
+    )
     gossip.on_connected(PEER, 0)
     pool.put(b"a")
     gossip.on_transactions_admitted([(keccak256(b"a"), b"a")], PEER, 0)
@@ -273,7 +279,7 @@ def test_transaction_is_relayed_immediately_to_a_peer_not_linked_to_its_origin()
     mesh = GossipMesh(4)
     mesh.link((0, 1), (0, 2), (1, 2), (1, 3), (2, 3))
     first, last = mesh.nodes[0].address, mesh.nodes[3].address
-    mesh.nodes[1].gossip.relay_routes = {first: (last,)}
+    mesh.nodes[1].gossip.relay_targets_by_origin = {first: (last,)}
     mesh.submit(0, *raws(5))
     mesh.advance(20)
     assert mesh.holders(b"tx0") == [0, 1, 2, 3]
@@ -300,13 +306,13 @@ def test_pool_resend_to_a_new_peer_is_limited_in_transactions_per_interval() -> 
     pool = ListPool()
     for raw in raws(25):
         pool.put(raw)
-    gossip = Gossip(
+    gossip = TransactionGossip(
         pool,
         GossipLimits(max_backlog_batch_transactions=10, backlog_send_interval_ms=100),
     )
     gossip.on_connected(PEER, 0)
     sizes = []
-    while (deadline := gossip.deadline_ms()) is not None:
+    while (deadline := gossip.next_tick_at_ms()) is not None:
         sent = gossip.tick(deadline)
         sizes.append((deadline, sum(len(s.message.transactions) for s in sent)))
     assert sizes == [(0, 10), (100, 10), (200, 5)]
@@ -314,25 +320,26 @@ def test_pool_resend_to_a_new_peer_is_limited_in_transactions_per_interval() -> 
 
 def test_pool_resend_to_a_new_peer_is_limited_in_bytes_per_interval() -> None:
     pool = ListPool()
-    for n in range(3 * BACKLOG_CHUNK_SIZE):
+    for n in range(3 * BACKLOG_TXS_PER_SIZE_CHECK):
         pool.put(bytes([n]) * 1_000)
     limits = GossipLimits(
-        max_backlog_batch_bytes=BACKLOG_CHUNK_SIZE * 1_000, backlog_send_interval_ms=100
+        max_backlog_batch_bytes=BACKLOG_TXS_PER_SIZE_CHECK * 1_000,
+        backlog_send_interval_ms=100,
     )
-    gossip = Gossip(pool, limits)
+    gossip = TransactionGossip(pool, limits)
     gossip.on_connected(PEER, 0)
     counts = [
         sum(len(s.message.transactions) for s in gossip.tick(at_ms))
         for at_ms in (0, 100, 200, 300)
     ]
-    assert counts == [BACKLOG_CHUNK_SIZE] * 3 + [0]
+    assert counts == [BACKLOG_TXS_PER_SIZE_CHECK] * 3 + [0]
 
 
 def test_new_peer_is_not_sent_transactions_that_already_left_the_pool() -> None:
     pool = ListPool()
     for raw in raws(4):
         pool.put(raw)
-    gossip = Gossip(pool)
+    gossip = TransactionGossip(pool)
     gossip.on_connected(PEER, 0)
     del pool.held[keccak256(b"tx1")]
     (sent,) = gossip.tick(0)
@@ -341,7 +348,9 @@ def test_new_peer_is_not_sent_transactions_that_already_left_the_pool() -> None:
 
 def test_node_with_a_large_pool_relays_no_transactions_until_the_pool_shrinks() -> None:
     limits = GossipLimits(
-        relay_after_ms=50, backlog_send_interval_ms=10, max_pool_size_for_relay=8
+        peer_tx_relay_delay_ms=50,
+        backlog_send_interval_ms=10,
+        max_pool_size_for_relay=8,
     )
     mesh = GossipMesh(3, limits)
     mesh.link((0, 1), (1, 2))  # Nodes 0 and 2 are linked only through node 1.
@@ -358,19 +367,19 @@ def test_node_with_a_large_pool_relays_no_transactions_until_the_pool_shrinks() 
 
 def test_pending_relay_queue_is_bounded() -> None:
     pool = ListPool()
-    gossip = Gossip(pool, GossipLimits())
-    for first in range(0, MAX_PENDING_RELAYS + 3_000, 1_000):
+    gossip = TransactionGossip(pool, GossipLimits())
+    for first in range(0, MAX_RELAY_QUEUE_TRANSACTIONS + 3_000, 1_000):
         new = [(keccak256(b"%d" % at), b"%d" % at) for at in range(first, first + 1000)]
         gossip.on_transactions_admitted(new, OTHER, first)
-        assert gossip.pending_relay_count <= MAX_PENDING_RELAYS
-    assert gossip.pending_relay_count > MAX_PENDING_RELAYS - 1_000
+        assert gossip.pending_relay_count <= MAX_RELAY_QUEUE_TRANSACTIONS
+    assert gossip.pending_relay_count > MAX_RELAY_QUEUE_TRANSACTIONS - 1_000
 
 
 def test_pool_is_resent_to_peer_whose_pool_stays_much_smaller() -> None:
     pool = ListPool()
     for raw in raws(4):
         pool.put(raw)
-    gossip = Gossip(pool, GossipLimits(peer_pool_refill_delay_ms=1_000))
+    gossip = TransactionGossip(pool, GossipLimits(missed_tx_resend_delay_ms=1_000))
     gossip.on_connected(PEER, 0)
     gossip.tick(0)
     lacking = Status(9, ZERO_HASH, 1)
@@ -393,15 +402,17 @@ def test_transactions_response_is_truncated_to_byte_limit() -> None:
     *pooled, proposed = [bytes([n]) * MAX_TRANSACTION_BYTES for n in range(fitting + 1)]
     for raw in pooled:
         pool.put(raw)
-    gossip = Gossip(pool)
+    gossip = TransactionGossip(pool)
     hashes = tuple(map(keccak256, pooled))
-    answer = gossip.response_for(
+    answer = gossip.serve_transaction_request(
         GetTransactions(7, (keccak256(b"absent"), *hashes)), {}
     )
     assert answer.request_id == 7
     assert answer.transactions == tuple(pooled)
     body = {keccak256(proposed): proposed}
-    answer = gossip.response_for(GetTransactions(8, (*body, *hashes)), body)
+    answer = gossip.serve_transaction_request(
+        GetTransactions(8, (*body, *hashes)), body
+    )
     assert answer.transactions == (proposed, *pooled[:-1])
 
 
@@ -412,7 +423,7 @@ def test_restarted_peer_is_sent_transactions_again() -> None:
     mesh.advance(10)
     mesh.cut(0, 1)
     mesh.nodes[1].pool.held.clear()  # Simulate a restart with an empty pool.
-    mesh.nodes[1].gossip = Gossip(mesh.nodes[1].pool)
+    mesh.nodes[1].gossip = TransactionGossip(mesh.nodes[1].pool)
     mesh.link((0, 1))
     mesh.advance(300)
     assert mesh.holders(b"tx0") == [0, 1]
@@ -448,7 +459,10 @@ def test_node_forgets_which_pending_transactions_a_reconnected_peer_has_seen() -
     mesh.cut(0, 1)
     mesh.link((0, 1))
     seen = mesh.nodes[0].gossip._seen_transactions
-    assert (seen.peer_mask(b"final"), seen.peer_mask(b"waits")) == (1, 0)
+    assert (
+        seen.mask_of_peers_with_tx(b"final"),
+        seen.mask_of_peers_with_tx(b"waits"),
+    ) == (1, 0)
 
 
 # These tests cover the bounded record of which peers have which transactions.
@@ -459,12 +473,12 @@ def test_seen_cache_remembers_every_peer_that_has_seen_a_transaction() -> None:
     seen.mark_seen([b"a", b"b"], 1)
     seen.mark_seen([b"c"], 1)  # a and b are the old generation now
     seen.mark_seen([b"a"], 2)
-    assert seen.peer_mask(b"a") == 3
-    assert seen.peer_mask(b"b") == 1
+    assert seen.mask_of_peers_with_tx(b"a") == 3
+    assert seen.mask_of_peers_with_tx(b"b") == 1
     assert seen.filter_unseen([b"a", b"c", b"x"], 4) == [b"x"]
-    assert seen.peer_mask(b"a") == 7
-    assert seen.peer_mask(b"c") == 5
-    assert seen.peer_mask(b"x") == 0
+    assert seen.mask_of_peers_with_tx(b"a") == 7
+    assert seen.mask_of_peers_with_tx(b"c") == 5
+    assert seen.mask_of_peers_with_tx(b"x") == 0
 
 
 def test_seen_cache_is_bounded_by_count_and_bytes() -> None:
@@ -472,8 +486,8 @@ def test_seen_cache_is_bounded_by_count_and_bytes() -> None:
     for n in range(1_000):
         seen.mark_seen([b"%d" % n], 1)
         assert len(seen) <= 20
-    assert seen.peer_mask(b"999") == 1
-    assert seen.peer_mask(b"900") == 0
+    assert seen.mask_of_peers_with_tx(b"999") == 1
+    assert seen.mask_of_peers_with_tx(b"900") == 0
     for n in range(100):
         seen.mark_seen([bytes([n]) * 400], 1)
     assert len(seen) <= 4
@@ -483,9 +497,9 @@ def test_clearing_one_peer_from_the_seen_cache_keeps_the_other_peers() -> None:
     seen = SeenTransactionCache(1, 1_000)
     seen.mark_seen([b"a"], 3)
     seen.mark_seen([b"b"], 1)
-    seen.clear_peers([b"a", b"b", b"x"], 1)
-    assert seen.peer_mask(b"a") == 2
-    assert seen.peer_mask(b"b") == 0
+    seen.mark_unseen_by_peers([b"a", b"b", b"x"], 1)
+    assert seen.mask_of_peers_with_tx(b"a") == 2
+    assert seen.mask_of_peers_with_tx(b"b") == 0
     assert seen.filter_unseen([b"a", b"b", b"x"], 0) == [b"x"]
 
 
@@ -514,10 +528,10 @@ def test_missing_transactions_are_requested_from_the_proposer_first() -> None:
     assert (peer, list(hashes)) == (B, HASHES)
     assert fetch.on_response(B, request_id, HASHES, 10, PEERS) == ([BLOCK], [])
     assert len(fetch) == 0
-    assert fetch.deadline_ms() is None
+    assert fetch.next_tick_at_ms() is None
 
 
-def test_fetch_for_the_same_block_is_requested_only_once() -> None:
+def test_missing_transactions_of_a_block_are_not_requested_twice_at_once() -> None:
     fetch = fetcher()
     fetch.start_fetch(BLOCK, HASHES, B, 0)
     assert fetch.start_fetch(BLOCK, HASHES, C, 0) == []
@@ -548,7 +562,7 @@ def test_fetch_tries_next_peer_after_empty_response_or_timeout() -> None:
     _, more = fetch.on_response(B, request_id, [], 10, PEERS)
     peer, _, _ = asked(more)
     assert peer == A
-    assert fetch.deadline_ms() == 110
+    assert fetch.next_tick_at_ms() == 110
     assert fetch.tick(109, PEERS) == []
     peer, _, _ = asked(fetch.tick(110, PEERS))
     assert peer == C
@@ -567,11 +581,11 @@ def test_fetch_waits_before_retrying_when_all_peers_respond_empty() -> None:
         _, sent = fetch.on_response(peer, request_id, [], 1, PEERS)
     assert sent == []
     assert sorted(tried) == PEERS
-    assert fetch.deadline_ms() == 101
+    assert fetch.next_tick_at_ms() == 101
     asked(fetch.tick(101, PEERS))
 
 
-def test_fetcher_ignores_unsolicited_responses() -> None:
+def test_transaction_fetcher_ignores_unsolicited_responses() -> None:
     fetch = fetcher()
     _, request_id, _ = asked(fetch.start_fetch(BLOCK, HASHES, B, 0))
     assert fetch.is_response_expected(B, request_id)
@@ -582,7 +596,7 @@ def test_fetcher_ignores_unsolicited_responses() -> None:
     assert len(fetch) == 1
 
 
-def test_late_fetch_response_is_accepted_after_trying_another_peer() -> None:
+def test_late_reply_with_transactions_is_accepted_after_asking_another_peer() -> None:
     fetch = fetcher()
     _, request_id, _ = asked(fetch.start_fetch(BLOCK, HASHES, B, 0))
     asked(fetch.tick(100, PEERS))
@@ -599,7 +613,7 @@ def test_transactions_arriving_by_gossip_complete_a_pending_fetch() -> None:
     assert fetch.on_transactions_available(HASHES[2:]) == [BLOCK]
 
 
-def test_fetch_request_size_and_pending_block_count_are_bounded() -> None:
+def test_transaction_fetcher_limits_hashes_per_request_and_concurrent_fetches() -> None:
     fetch = fetcher()
     many = [keccak256(b"many%d" % n) for n in range(MAX_REQUEST_HASHES + 1)]
     _, _, hashes = asked(fetch.start_fetch(BLOCK, many, B, 0))
@@ -609,7 +623,7 @@ def test_fetch_request_size_and_pending_block_count_are_bounded() -> None:
     assert len(fetch) == MAX_CONCURRENT_FETCHES
     fetch.cancel_fetch(keccak256(b"block0"))
     assert len(fetch) == MAX_CONCURRENT_FETCHES - 1
-    fetch.clear()
+    fetch.cancel_all_fetches()
     assert fetch.tick(1_000, PEERS) == []
 
 
@@ -620,6 +634,6 @@ def test_node_with_a_large_pool_does_not_rebroadcast_transactions() -> None:
     for raw, copies in ((b"first", 2), (b"second", 3)):
         mesh.submit(0, raw)
         mesh.advance(10)
-        here.gossip.rebroadcast([keccak256(raw)])
+        here.gossip.rebroadcast_transactions([keccak256(raw)])
         mesh.advance(1_000)
         assert there.copies == copies

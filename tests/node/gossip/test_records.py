@@ -5,13 +5,13 @@ import pytest
 from chandlery.common.ethereum import rlp
 from chandlery.node.chain.validators import Secp256k1Verifier, SigningDomain
 from chandlery.node.gossip.records import (
-    FORWARD_DELAY_MS,
     MAX_ENDPOINTS,
-    MAX_FUTURE_SKEW_MS,
+    MAX_FUTURE_TIMESTAMP_SKEW_MS,
     MAX_NON_MEMBER_RECORDS,
     MAX_RECORD_BYTES,
+    MIN_RECORD_FORWARD_INTERVAL_MS,
+    RECORD_FORWARD_DELAY_MS,
     RECORD_TTL_MS,
-    REFORWARD_INTERVAL_MS,
     AddressBook,
     NodeRecord,
     RecordKind,
@@ -32,7 +32,9 @@ VERIFIER = Secp256k1Verifier()
 URL = "https://anna.example"
 
 
-def record(kind: RecordKind = RecordKind.PUBLIC, location: str = URL) -> NodeRecord:
+def record(
+    kind: RecordKind = RecordKind.PUBLIC_RPC_URL, location: str = URL
+) -> NodeRecord:
     return sign_record(KEY, DOMAIN, kind, 1_800_000_000_000, location)
 
 
@@ -58,7 +60,7 @@ def test_address_record_signature_covers_every_field_and_the_genesis_hash() -> N
     fields = (good.address, good.kind, good.at_ms, good.location, good.signature)
     others = (
         KEY.address[::-1],
-        RecordKind.PEERS,
+        RecordKind.PEER_ENDPOINTS,
         good.at_ms + 1,
         URL + "/x",
         b"\x01" * 65,
@@ -72,7 +74,7 @@ def test_address_record_encoding_round_trips() -> None:
     longest = "a" * 63 + ".example:30301"
     for made in (
         record(),
-        record(RecordKind.PEERS, f"{longest} [::2]:1"),
+        record(RecordKind.PEER_ENDPOINTS, f"{longest} [::2]:1"),
         record(location=""),
     ):
         assert decode_record(made.encode()) == made
@@ -88,7 +90,7 @@ def test_address_record_encoding_round_trips() -> None:
     ],
 )
 def test_host_and_port_is_accepted_as_a_peer_address(text: str) -> None:
-    assert is_valid_network_address(RecordKind.PEERS, text)
+    assert is_valid_network_address(RecordKind.PEER_ENDPOINTS, text)
 
 
 @pytest.mark.parametrize(
@@ -108,7 +110,7 @@ def test_host_and_port_is_accepted_as_a_peer_address(text: str) -> None:
     ],
 )
 def test_malformed_host_and_port_is_rejected_as_a_peer_address(text: str) -> None:
-    assert not is_valid_network_address(RecordKind.PEERS, text)
+    assert not is_valid_network_address(RecordKind.PEER_ENDPOINTS, text)
 
 
 @pytest.mark.parametrize(
@@ -126,18 +128,18 @@ def test_malformed_host_and_port_is_rejected_as_a_peer_address(text: str) -> Non
 def test_announced_public_endpoint_must_be_a_well_formed_http_url(
     text: str, is_url: bool
 ) -> None:
-    assert is_valid_network_address(RecordKind.PUBLIC, text) == is_url
+    assert is_valid_network_address(RecordKind.PUBLIC_RPC_URL, text) == is_url
 
 
 @pytest.mark.parametrize(
     ("kind", "location", "is_near"),
     [
-        (RecordKind.PEERS, "127.0.0.1:1", True),
-        (RecordKind.PEERS, "anna.example:1 [::1]:1", True),
-        (RecordKind.PEERS, "0.0.0.0:1", True),
-        (RecordKind.PEERS, "127.0.0.1.example:1", False),
-        (RecordKind.PUBLIC, "http://localhost:8545", True),
-        (RecordKind.PUBLIC, URL, False),
+        (RecordKind.PEER_ENDPOINTS, "127.0.0.1:1", True),
+        (RecordKind.PEER_ENDPOINTS, "anna.example:1 [::1]:1", True),
+        (RecordKind.PEER_ENDPOINTS, "0.0.0.0:1", True),
+        (RecordKind.PEER_ENDPOINTS, "127.0.0.1.example:1", False),
+        (RecordKind.PUBLIC_RPC_URL, "http://localhost:8545", True),
+        (RecordKind.PUBLIC_RPC_URL, URL, False),
     ],
 )
 def test_address_record_with_a_loopback_or_wildcard_host_is_local_only(
@@ -156,7 +158,9 @@ def test_address_record_with_a_loopback_or_wildcard_host_is_local_only(
         ("", ""),
     ],
 )
-def test_observed_ip_address_must_be_in_canonical_form(seen: str, told: str) -> None:
+def test_decoding_an_ip_address_in_non_canonical_form_fails(
+    seen: str, told: str
+) -> None:
     """Peers treat any other form as a protocol violation."""
     assert canonical_ip(seen) == told
     assert decode_ip(told.encode()) == told
@@ -193,33 +197,35 @@ A, B, C = (Address(bytes([n]) * 20) for n in range(1, 4))
 def address_book_record(
     address: Address, at_ms: int = NOW, location: str = "a:1"
 ) -> NodeRecord:
-    return NodeRecord(address, RecordKind.PEERS, at_ms, location, Signature(bytes(65)))
+    return NodeRecord(
+        address, RecordKind.PEER_ENDPOINTS, at_ms, location, Signature(bytes(65))
+    )
 
 
 def book_of(*records: NodeRecord, members: tuple[Address, ...] = (A, B)) -> AddressBook:
     book = AddressBook()
-    book.restore(records)
-    book.set_members(members)
+    book.restore_saved_records(records)
+    book.set_validators_and_candidates(members)
     return book
 
 
 def test_address_book_keeps_only_the_newest_record() -> None:
     book = book_of(address_book_record(A))
-    assert not book.should_store(address_book_record(A), NOW)
-    assert not book.should_store(address_book_record(A, NOW - 1, "old:1"), NOW)
-    assert book.should_store(address_book_record(A, NOW + 1, "new:1"), NOW)
+    assert not book.should_store_record(address_book_record(A), NOW)
+    assert not book.should_store_record(address_book_record(A, NOW - 1, "old:1"), NOW)
+    assert book.should_store_record(address_book_record(A, NOW + 1, "new:1"), NOW)
     book.add_record(address_book_record(A, NOW + 1, "new:1"), None, 0)
-    found = book.get(A, RecordKind.PEERS)
+    found = book.get_record(A, RecordKind.PEER_ENDPOINTS)
     assert found
     assert found.endpoints == ("new:1",)
 
 
-def test_future_dated_record_does_not_block_newer_records() -> None:
+def test_future_dated_address_record_can_be_replaced_by_a_current_one() -> None:
     """This covers new records and those accepted while the clocks were wrong."""
-    far = NOW + MAX_FUTURE_SKEW_MS + 1
-    assert not book_of().should_store(address_book_record(A, far), NOW)
-    assert book_of().should_store(address_book_record(A, far - 1), NOW)
-    assert book_of(address_book_record(A, far)).should_store(
+    far = NOW + MAX_FUTURE_TIMESTAMP_SKEW_MS + 1
+    assert not book_of().should_store_record(address_book_record(A, far), NOW)
+    assert book_of().should_store_record(address_book_record(A, far - 1), NOW)
+    assert book_of(address_book_record(A, far)).should_store_record(
         address_book_record(A), NOW
     )
 
@@ -228,39 +234,39 @@ def test_only_address_records_of_non_members_expire() -> None:
     old = NOW - RECORD_TTL_MS - 1
     book = book_of(address_book_record(A, old), address_book_record(C, old))
     assert book.all_records(NOW) == [address_book_record(A, old)]
-    assert book.should_store(address_book_record(B, old), NOW)
-    assert not book_of().should_store(address_book_record(C, old), NOW)
+    assert book.should_store_record(address_book_record(B, old), NOW)
+    assert not book_of().should_store_record(address_book_record(C, old), NOW)
 
 
 def test_full_address_book_refuses_unknown_nodes_until_old_records_expire() -> None:
     others = [Address(n.to_bytes(20, "big")) for n in range(MAX_NON_MEMBER_RECORDS)]
     book = book_of(*map(address_book_record, others))
-    assert not book.should_store(address_book_record(C), NOW)
-    assert book.should_store(address_book_record(A), NOW)
-    assert book.should_store(address_book_record(others[0], NOW + 1), NOW)
+    assert not book.should_store_record(address_book_record(C), NOW)
+    assert book.should_store_record(address_book_record(A), NOW)
+    assert book.should_store_record(address_book_record(others[0], NOW + 1), NOW)
     # Once the old records expire, there is room again.
     later = NOW + RECORD_TTL_MS + 1
-    assert book.should_store(address_book_record(C, later), later)
+    assert book.should_store_record(address_book_record(C, later), later)
     assert len(book.all_records(later)) == 0
 
 
 def test_new_address_record_is_forwarded_once_after_a_delay() -> None:
     book = book_of()
     book.add_record(address_book_record(A), C, 1_000)
-    assert book.deadline_ms() == 1_000 + FORWARD_DELAY_MS
-    assert book.pop_due_records(1_000 + FORWARD_DELAY_MS - 1) == []
-    assert book.pop_due_records(1_000 + FORWARD_DELAY_MS) == [
+    assert book.next_forward_at_ms() == 1_000 + RECORD_FORWARD_DELAY_MS
+    assert book.pop_records_to_forward(1_000 + RECORD_FORWARD_DELAY_MS - 1) == []
+    assert book.pop_records_to_forward(1_000 + RECORD_FORWARD_DELAY_MS) == [
         (address_book_record(A), C)
     ]
-    assert book.pop_due_records(10**9) == []
-    assert book.deadline_ms() is None
+    assert book.pop_records_to_forward(10**9) == []
+    assert book.next_forward_at_ms() is None
 
 
 def test_forwarding_of_a_frequently_updated_address_record_is_rate_limited() -> None:
     book, told = book_of(), []
-    for now_ms in range(0, 10 * REFORWARD_INTERVAL_MS, 100):
+    for now_ms in range(0, 10 * MIN_RECORD_FORWARD_INTERVAL_MS, 100):
         book.add_record(address_book_record(A, NOW + now_ms), None, now_ms)
-        told += [found.at_ms - NOW for found, _ in book.pop_due_records(now_ms)]
+        told += [found.at_ms - NOW for found, _ in book.pop_records_to_forward(now_ms)]
     assert len(told) == 10
     assert told == sorted(told)
-    assert told[-1] > 9 * REFORWARD_INTERVAL_MS - 100
+    assert told[-1] > 9 * MIN_RECORD_FORWARD_INTERVAL_MS - 100

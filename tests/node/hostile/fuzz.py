@@ -105,8 +105,8 @@ def of_rpc(node: DevNode, runner: asyncio.Runner) -> Target:
     """
     service = RpcService(node.chain, RpcConfig(call_gas_cap=100_000))
     dispatcher = service.dispatcher
-    dispatcher.cache = ResponseCache(node.chain)
-    methods = sorted(dispatcher.methods - {"eth_sendRawTransactionSync"})
+    dispatcher.response_cache = ResponseCache(node.chain)
+    methods = sorted(dispatcher.method_names - {"eth_sendRawTransactionSync"})
 
     def one(raw: bytes) -> None:
         data = atheris.FuzzedDataProvider(raw)
@@ -114,8 +114,10 @@ def of_rpc(node: DevNode, runner: asyncio.Runner) -> Target:
         params = [value_of(data) for _ in range(data.ConsumeIntInRange(0, 4))]
         request = {"jsonrpc": "2.0", "id": 1, "method": method, "params": params}
         body = orjson.dumps([request] if data.ConsumeBool() else request)
-        assert dispatcher.summarize(body).methods == [method]
-        answer = runner.get_loop().run_until_complete(dispatcher.handle(body)) or b""
+        assert dispatcher.summarize_message(body).methods == [method]
+        answer = (
+            runner.get_loop().run_until_complete(dispatcher.handle_message(body)) or b""
+        )
         assert b'"code":%d' % INTERNAL_ERROR not in answer, body
 
     return one, [bytes([n]) * 64 for n in range(256)]

@@ -26,13 +26,16 @@ import orjson
 from chandlery.common.ethereum import rlp
 from chandlery.common.processes.control import ControlServer
 from chandlery.node.chain.block import Block, Header, decode_receipt
-from chandlery.node.chain.transaction import UnsupportedType, decode_transaction
+from chandlery.node.chain.transaction import (
+    UnsupportedTransactionType,
+    decode_transaction,
+)
 from chandlery.node.chain.validators import CommitCertificate, Secp256k1Verifier
 from chandlery.node.cli.main import main as run_command
 from chandlery.node.consensus import codec
 from chandlery.node.devchain.node import DevNode, DevSettings
 from chandlery.node.rpc.errors import INTERNAL_ERROR
-from chandlery.node.transport.frames import FrameError, decode, encode
+from chandlery.node.transport.frames import FrameError, decode_frames, encode_frame
 from chandlery.node.transport.handshake import (
     HandshakeRefused,
     decode_challenge,
@@ -147,7 +150,7 @@ FOR_METHODS = ("a text of lists", "many names", "a long hex text", "a long numbe
 """Shapes for parameters. Deeply nested ones would be rejected before the method."""
 CALL = b'{"jsonrpc":"2.0","id":1,"method":"%b","params":[%b]}'
 AT = b'"0xf39fd6e51aad88f6f4ce6ab8827279cfffb92266"'
-REFUSED = (rlp.RlpError, UnsupportedType, codec.MessageInvalid, FrameError)
+REFUSED = (rlp.RlpError, UnsupportedTransactionType, codec.MessageInvalid, FrameError)
 
 
 class TooSlow(BaseException):
@@ -198,9 +201,9 @@ def parsers(node: DevNode) -> Iterator[Parser]:
         rlp_shapes,
         votes,
     )
-    small = [frame for frame in map(encode, MESSAGES) if len(frame) < 2_000]
+    small = [frame for frame in map(encode_frame, MESSAGES) if len(frame) < 2_000]
     yield Parser(
-        "frames", lambda d: list(decode(d, consensus())), msgpack_shapes, small
+        "frames", lambda d: list(decode_frames(d, consensus())), msgpack_shapes, small
     )
     challenge = server().create_challenge(HELLO, 0).encode()
     proof = proof_for(server()).authorization_header().encode()
@@ -240,7 +243,7 @@ async def feed_rpc(node: DevNode) -> None:
         packed = b'"0x%b"' % gzip.compress(value, 1).hex().encode()
         await ask(node, f"state dump: {name}", CALL % (b"anvil_loadState", packed))
     others = ("evm_", "hardhat_")  # prefixes of method aliases
-    for method in sorted(node.dispatcher.methods):
+    for method in sorted(node.dispatcher.method_names):
         if method.startswith(others):
             continue
         for name, value in json_shapes(PARAMETER_BYTES):
@@ -254,7 +257,7 @@ async def feed_rpc(node: DevNode) -> None:
 async def ask(node: DevNode, name: str, body: bytes) -> None:
     """Assert that the response is valid JSON-RPC and not an internal error."""
     with limited(name, body):
-        answer = orjson.loads(await node.dispatcher.handle(body) or b"[]")
+        answer = orjson.loads(await node.dispatcher.handle_message(body) or b"[]")
         for each in answer if isinstance(answer, list) else [answer]:
             assert each.get("error", {}).get("code") != INTERNAL_ERROR, each
 

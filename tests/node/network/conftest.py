@@ -31,4 +31,4 @@ def cluster(started: Cluster) -> Iterator[Cluster]:
     the test.
     """
     yield started
-    started.heal()
+    started.resume_or_restart_stopped_nodes()

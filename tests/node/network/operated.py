@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 from chandlery.common.jsonrpc import NoResponseError, RpcResponseError, call
-from chandlery.common.ports import free_ports
+from chandlery.common.ports import find_free_ports
 from chandlery.common.timing import wait_until
 from chandlery.node import config
 from chandlery.node.app import chain_verifier, restore, snapshot
@@ -25,9 +25,9 @@ from chandlery.node.chain.genesis import ConsensusConfig
 from chandlery.node.cli.main import main
 from chandlery.node.networks.layout import (
     NetworkPlan,
-    change_settings,
     create_network,
-    read_node,
+    read_node_directory,
+    update_node_toml,
 )
 from chandlery.node.rpc.errors import LIMIT_EXCEEDED
 from chandlery.node.storage.snapshot_file import read_manifest
@@ -52,7 +52,7 @@ def shorten_history(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let nodes keep 32 blocks instead of 512, and snapshots 17 instead of 257. Pruning
     then needs a tenth of the blocks. Only BLOCKHASH needs the real limits.
     """
-    monkeypatch.setattr(config, "MIN_KEPT_BLOCKS", 32)
+    monkeypatch.setattr(config, "MIN_RETAINED_BLOCKS", 32)
     for module in (chain_verifier, restore, snapshot):
         monkeypatch.setattr(module, "ANCESTOR_HASH_COUNT", 17)
 
@@ -84,7 +84,7 @@ def until(condition: Callable[[], Any], what: str) -> Any:
 
 
 def _serve(output: Path, words: list[str], min_kept_blocks: int) -> None:
-    config.MIN_KEPT_BLOCKS = min_kept_blocks
+    config.MIN_RETAINED_BLOCKS = min_kept_blocks
     with output.open("ab") as file:
         for descriptor in (1, 2):
             os.dup2(file.fileno(), descriptor)
@@ -103,7 +103,8 @@ class Server:
             context = multiprocessing.get_context("forkserver")
             context.set_forkserver_preload(PRELOADED)
             self.process = context.Process(
-                target=_serve, args=(self.output, self._words, config.MIN_KEPT_BLOCKS)
+                target=_serve,
+                args=(self.output, self._words, config.MIN_RETAINED_BLOCKS),
             )
             self.process.start()
 
@@ -140,7 +141,10 @@ class Node(Server):
     """A node of the network, and the path of its backup."""
 
     def __init__(self, directory: Path) -> None:
-        place, outside = read_node(directory), directory.parents[1] / directory.name
+        place, outside = (
+            read_node_directory(directory),
+            directory.parents[1] / directory.name,
+        )
         super().__init__(place.rpc_url, outside.with_suffix(".log"), "start", directory)
         self.directory, self.address = directory, f"0x{place.address.hex()}"
         self.backup = outside.with_suffix(".snapshot")
@@ -154,7 +158,7 @@ class Node(Server):
         must(*(paths.get(word, word) for word in command.split()), *flags)
 
     def configure(self, settings: dict[str, Any]) -> None:
-        change_settings(self.directory / "node.toml", settings)
+        update_node_toml(self.directory / "node.toml", settings)
 
     def restart_pruning(self) -> None:
         """Restart the node, so that it keeps as few blocks as it may."""
@@ -162,8 +166,8 @@ class Node(Server):
         self.configure(
             {
                 "storage.archive": False,
-                "storage.keep_blocks": config.MIN_KEPT_BLOCKS,
-                "storage.state_window": min(128, config.MIN_KEPT_BLOCKS),
+                "storage.keep_blocks": config.MIN_RETAINED_BLOCKS,
+                "storage.state_window": min(128, config.MIN_RETAINED_BLOCKS),
                 "executor.checkpoint_blocks": 8,
             }
         )
@@ -227,7 +231,7 @@ class Network:
             if "HEIGHT" in command:
                 values["HEIGHT"] = read_manifest(self.snapshot).height
             if command.startswith("join"):  # The default port may be another test's.
-                command += f" --rpc-port {free_ports(1)[0]}"
+                command += f" --rpc-port {find_free_ports(1)[0]}"
             for node in nodes if "NODE" in command else nodes[:1]:
                 values |= {"NODE": node.directory, "BACKUP": node.backup}
                 must(*(values.get(word, word) for word in command.split()))
@@ -242,7 +246,7 @@ class Network:
             directory,
             "--no-start",
             "--rpc-port",
-            *free_ports(1),
+            *find_free_ports(1),
             *flags,
         )
         self.nodes.append(node := Node(directory))

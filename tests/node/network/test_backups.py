@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.node.app.diagnosis import NEEDS_SNAPSHOT_FINDING_ID, node_findings
+from chandlery.node.app.diagnosis import NEEDS_SNAPSHOT_FINDING_ID, local_node_faults
 from tests.node.network.operated import (
     Network,
     Node,
@@ -40,7 +40,7 @@ def behind_pruned_peers(network: Network, row: str) -> None:
     assert late.call("eth_syncing")
     status = late.call("qbft_status")
     assert not status["ready"]
-    assert [finding.subject for finding in node_findings(status)][:1] == [
+    assert [finding.subject for finding in local_node_faults(status)][:1] == [
         NEEDS_SNAPSHOT_FINDING_ID
     ]
     # A peer that has just connected has not announced its oldest block yet.

@@ -16,10 +16,10 @@ from chandlery.common.timing import wait_until
 from chandlery.node.chain.genesis import load_genesis
 from chandlery.node.config import RpcConfig
 from chandlery.node.gateway.gateway import Gateway
-from chandlery.node.networks.layout import read_node
+from chandlery.node.networks.layout import read_node_directory
 from chandlery.node.testing.network import Validator
 from tests.commands import called
-from tools.cluster import Cluster, chandlery
+from tools.cluster import Cluster, run_chandlery
 
 START_S, CHANGE_S = 60.0, 120.0
 GAS_LIMIT, PERIOD_MS = 25_000_000, 1_500
@@ -40,7 +40,10 @@ class Buyers:
             thread.start()
 
     def _run(self, number: int) -> None:
-        account, node = self._cluster.accounts[number], self._cluster.nodes[number]
+        account, node = (
+            self._cluster.accounts[number],
+            self._cluster.web3_clients[number],
+        )
         nonce = node.eth.get_transaction_count(account.address)
         while not self._stopping.is_set():
             raw = self._cluster.sign_transfer(account, nonce)
@@ -65,7 +68,7 @@ def network(tmp_path: Path) -> Iterator[Cluster]:
 
 def run(cluster: Cluster, at: int, *words: str) -> str:
     node = str(cluster.directory / cluster.node_names[at])
-    ended = called("changes", *words, "--node", node, "--rpc", cluster.urls[at])
+    ended = called("changes", *words, "--node", node, "--rpc", cluster.rpc_urls[at])
     assert ended.returncode == 0, ended.stderr
     return ended.stdout
 
@@ -83,22 +86,22 @@ def test_node_joining_after_a_settings_change_syncs_to_the_new_settings(
     assert "1 of 3 votes" in run(network, 0, "propose", "--at", "+500", *wanted)
     run(network, 1, "vote")
     assert "decided" in run(network, 2, "vote")
-    listed = json.loads(called("changes", "list", network.urls[3], "--json").stdout)
+    listed = json.loads(called("changes", "list", network.rpc_urls[3], "--json").stdout)
     height = listed["next"]["height"]
     assert listed["next"]["gas_limit"] == GAS_LIMIT
-    told = called("doctor", network.urls[3]).stdout
+    told = called("doctor", network.rpc_urls[3]).stdout
     assert f"from block {height} on" in told
 
     network.wait_for_height(height + 5)
     sent = buyers.stop()
-    first = network.nodes[0].eth
+    first = network.web3_clients[0].eth
     assert first.get_block(height - 1)["gasLimit"] != GAS_LIMIT
     assert first.get_block(height)["gasLimit"] == GAS_LIMIT
     assert len(sent) > 20
     for digest in sent:
         assert first.get_transaction_receipt(digest)["status"] == 1
     network.assert_agreement()
-    assert network.status(1)["head"]["expected_s"] == PERIOD_MS / 1000
+    assert network.node_qbft_status(1)["head"]["expected_s"] == PERIOD_MS / 1000
 
     fifth = follower_of(network)
     fifth.start()
@@ -124,10 +127,10 @@ def test_node_joining_after_a_settings_change_syncs_to_the_new_settings(
 def follower_of(network: Cluster) -> Validator:
     """Add a follower to the network. It retains only a few states."""
     new = network.directory / "node5"
-    chandlery("join", str(network.directory), "--dir", str(new), "--no-start")
+    run_chandlery("join", str(network.directory), "--dir", str(new), "--no-start")
     with (new / "node.toml").open("a") as file:
         file.write("\n[storage]\narchive = false\nstate_window = 16\n")
-    place = read_node(new)
+    place = read_node_directory(new)
     for name in network.node_names:
         called(
             *("peers", "allow", str(network.directory / name)),
@@ -141,11 +144,13 @@ async def told_by_gateway(network: Cluster, height: int) -> tuple[Any, ...]:
     and after the fork.
     """
     genesis = load_genesis(network.directory)
-    gateway = await Gateway.open(genesis, network.urls, RpcConfig(port=0))
+    gateway = await Gateway.open(genesis, network.rpc_urls, RpcConfig(port=0))
     try:
-        node = Web3(Web3.HTTPProvider(f"http://127.0.0.1:{gateway.rpc.port}")).eth
+        node = Web3(
+            Web3.HTTPProvider(f"http://127.0.0.1:{gateway.rpc_service.port}")
+        ).eth
         calls = [asyncio.to_thread(counted, node, at) for at in (height - 1, height)]
-        return gateway.chain.head.gas_limit, *await asyncio.gather(*calls)
+        return gateway.chain.head_header.gas_limit, *await asyncio.gather(*calls)
     finally:
         await gateway.close()
 

@@ -10,7 +10,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 import pytest
 
 from chandlery.common.timing import wait_until
-from tools.cluster import Cluster, chandlery
+from tools.cluster import Cluster, run_chandlery
 
 TRIED_ROUNDS = 2
 RESUME_S = 30.0
@@ -20,53 +20,53 @@ ACKNOWLEDGED_BEFORE_DEATH = 3
 
 def commit_something(cluster: Cluster, at: int) -> None:
     """Send a transfer through one node and wait until it is final."""
-    node = cluster.nodes[at]
+    node = cluster.web3_clients[at]
     sent = node.eth.send_raw_transaction(next_transfer(cluster, at))
     node.eth.wait_for_transaction_receipt(sent, timeout=RESUME_S)
 
 
 def next_transfer(cluster: Cluster, at: int) -> bytes:
     sender = cluster.accounts[0]
-    nonce = cluster.nodes[at].eth.get_transaction_count(sender.address)
+    nonce = cluster.web3_clients[at].eth.get_transaction_count(sender.address)
     return cluster.sign_transfer(sender, nonce)
 
 
 def test_four_validators_tolerate_one_crash_and_halt_on_two(cluster: Cluster) -> None:
     commit_something(cluster, 0)
-    chandlery("fault", str(cluster.directory), "kill", "node4")
+    run_chandlery("fault", str(cluster.directory), "kill", "node4")
     for _ in range(4):
         commit_something(cluster, 0)
 
-    cluster.fault("kill", "node3")
+    cluster.apply_fault_action("kill", "node3")
     wait_until(
-        lambda: len(cluster.status(0)["peers"]) == 1,
+        lambda: len(cluster.node_qbft_status(0)["peers"]) == 1,
         "node1 notices that two are gone",
         RESUME_S,
     )
-    before = cluster.height(0)
-    sent = cluster.nodes[0].eth.send_raw_transaction(next_transfer(cluster, 0))
+    before = cluster.node_height(0)
+    sent = cluster.web3_clients[0].eth.send_raw_transaction(next_transfer(cluster, 0))
     wait_until(
-        lambda: cluster.status(0)["consensus"]["round"] >= TRIED_ROUNDS,
+        lambda: cluster.node_qbft_status(0)["consensus"]["round"] >= TRIED_ROUNDS,
         "node1 tries in vain, round after round",
         RESUME_S,
     )
-    assert cluster.height(0) == before
+    assert cluster.node_height(0) == before
 
-    doctor = chandlery("doctor", cluster.urls[0], check=False)
+    doctor = run_chandlery("doctor", cluster.rpc_urls[0], check=False)
     assert doctor.returncode == 1
     assert "no quorum: 2 of 4 validators" in doctor.stdout
     missing = [
         row["address"]
-        for row in cluster.status(0)["validators"]
+        for row in cluster.node_qbft_status(0)["validators"]
         if not row["connected"]
     ]
     assert len(missing) == 2
     assert all(address in doctor.stdout for address in missing)
 
-    cluster.fault("restart", "node3")
-    cluster.fault("restart", "node4")
-    cluster.nodes[0].eth.wait_for_transaction_receipt(sent, timeout=RESUME_S)
-    cluster.wait_for_height(cluster.nodes[0].eth.block_number)
+    cluster.apply_fault_action("restart", "node3")
+    cluster.apply_fault_action("restart", "node4")
+    cluster.web3_clients[0].eth.wait_for_transaction_receipt(sent, timeout=RESUME_S)
+    cluster.wait_for_height(cluster.web3_clients[0].eth.block_number)
     cluster.assert_agreement()
 
 
@@ -80,7 +80,7 @@ class Load:
 
     def run(self) -> None:
         """Send transfers. One counts as acknowledged once its receipt is returned."""
-        node = self._cluster.nodes[0]
+        node = self._cluster.web3_clients[0]
         nonce = node.eth.get_transaction_count(self._sender.address)
         with contextlib.suppress(OSError):
             while True:
@@ -123,15 +123,15 @@ def kill_all_under_load(cluster: Cluster, times: int) -> None:
                 lambda: not cluster.pids_by_node_name(), "all are dead", RESUME_S
             )
             for name in cluster.node_names:
-                cluster.fault("restart", name)
+                cluster.apply_fault_action("restart", name)
             cluster.wait_for_height(1)
-    for at in range(len(cluster.nodes)):
+    for at in range(len(cluster.web3_clients)):
         assert_has_all(cluster, at, load.acknowledged)
     cluster.assert_agreement()
 
 
 def assert_has_all(cluster: Cluster, at: int, hashes: list[bytes]) -> None:
-    node = cluster.nodes[at]
+    node = cluster.web3_clients[at]
     for transaction_hash in hashes:
         receipt = node.eth.wait_for_transaction_receipt(transaction_hash, RESUME_S)
         assert receipt["status"] == 1
@@ -152,21 +152,21 @@ def test_acknowledged_transactions_survive_killing_all_nodes_20_times(
 
 
 def test_restarted_node_catches_up(cluster: Cluster) -> None:
-    cluster.fault("kill", "node2")
+    cluster.apply_fault_action("kill", "node2")
     for _ in range(3):
         commit_something(cluster, 0)
-    cluster.fault("restart", "node2")
-    cluster.wait_for_height(cluster.nodes[0].eth.block_number)
+    cluster.apply_fault_action("restart", "node2")
+    cluster.wait_for_height(cluster.web3_clients[0].eth.block_number)
     cluster.assert_agreement()
 
 
 def test_paused_validator_resumes_and_agrees_with_the_others(
     cluster: Cluster,
 ) -> None:
-    cluster.fault("pause", "node3")
+    cluster.apply_fault_action("pause", "node3")
     for _ in range(3):
         commit_something(cluster, 0)
-    cluster.fault("resume", "node3")
-    cluster.wait_for_height(cluster.nodes[0].eth.block_number)
+    cluster.apply_fault_action("resume", "node3")
+    cluster.wait_for_height(cluster.web3_clients[0].eth.block_number)
     cluster.assert_agreement()
     assert_has_all(cluster, 2, [])

@@ -14,7 +14,7 @@ from web3 import Web3
 from web3.types import RPCEndpoint
 
 from chandlery.common.ethereum.keccak import keccak256
-from chandlery.common.ports import free_ports
+from chandlery.common.ports import find_free_ports
 from chandlery.node.chain.genesis import load_genesis
 from chandlery.node.config import RpcConfig
 from chandlery.node.devchain.fork_client import RpcRequest, UpstreamRpcClient
@@ -22,7 +22,7 @@ from chandlery.node.execution.dev import RemoteChainError
 from chandlery.node.gateway import chain as chain_module
 from chandlery.node.gateway import gateway as gateway_module
 from chandlery.node.gateway.chain import VerifiedChain, parse_hex_data
-from chandlery.node.gateway.gateway import Gateway, GatewayChain
+from chandlery.node.gateway.gateway import Gateway, GatewayChainAdapter
 from chandlery.node.gateway.nodes import UpstreamNodes
 from chandlery.node.rpc.params import BlockId
 from tests.node.network.liar import Liar
@@ -42,14 +42,16 @@ class Running:
         self._loop = asyncio.new_event_loop()
         self.thread = threading.Thread(target=self._loop.run_forever, daemon=True)
         self.thread.start()
-        self.liar = Liar(cluster.urls[0])
+        self.liar = Liar(cluster.rpc_urls[0])
         self.do(self.liar.start())
         genesis = load_genesis(cluster.directory)
         # The second URL has a reserved port on which nothing listens.
-        gone = f"http://127.0.0.1:{free_ports(1)[0]}"
-        urls = [self.liar.url, gone, cluster.urls[1]]
+        gone = f"http://127.0.0.1:{find_free_ports(1)[0]}"
+        urls = [self.liar.url, gone, cluster.rpc_urls[1]]
         self.gateway: Gateway = self.do(Gateway.open(genesis, urls, RpcConfig(port=0)))
-        self.w3 = Web3(Web3.HTTPProvider(f"http://127.0.0.1:{self.gateway.rpc.port}"))
+        self.w3 = Web3(
+            Web3.HTTPProvider(f"http://127.0.0.1:{self.gateway.rpc_service.port}")
+        )
 
     def do(self, work: Any) -> Any:
         return asyncio.run_coroutine_threadsafe(work, self._loop).result(60)
@@ -78,7 +80,7 @@ def test_gateway_ignores_inflated_pending_nonce_from_one_node(
     cluster: Cluster, running: Running
 ) -> None:
     buyer = cluster.accounts[3].address
-    true = cluster.nodes[1].eth.get_transaction_count(buyer, "pending")
+    true = cluster.web3_clients[1].eth.get_transaction_count(buyer, "pending")
     running.liar.lies = {"eth_getTransactionCount": lambda *_: hex(true + 3)}
     assert running.w3.eth.get_transaction_count(buyer, "pending") == true
     assert running.liar.told["eth_getTransactionCount"]
@@ -87,7 +89,7 @@ def test_gateway_ignores_inflated_pending_nonce_from_one_node(
 def test_gateway_returns_correct_results_despite_byzantine_node(
     cluster: Cluster, running: Running
 ) -> None:
-    w3, liar, honest = running.w3, running.liar, cluster.nodes[1]
+    w3, liar, honest = running.w3, running.liar, cluster.web3_clients[1]
     buyer = cluster.accounts[5]
     true_balance = honest.eth.get_balance(buyer.address)
     rich = {"balance": "0xffffffffffffffff", "accountProof": []}
@@ -125,7 +127,9 @@ def test_gateway_returns_correct_results_despite_byzantine_node(
     gas = w3.eth.estimate_gas({"to": at, "from": buyer.address, "data": data})
     assert 40_000 < gas < 60_000
     nonce = w3.eth.get_transaction_count(buyer.address)
-    raw = cluster.sign(buyer, {"to": at, "data": data, "gas": 2 * gas}, nonce)
+    raw = cluster.sign_transaction(
+        buyer, {"to": at, "data": data, "gas": 2 * gas}, nonce
+    )
     receipt = w3.eth.wait_for_transaction_receipt(w3.eth.send_raw_transaction(raw), 60)
     assert receipt["status"] == 1
     # After a client has seen a receipt, its reads reflect that transaction.
@@ -140,7 +144,7 @@ def test_gateway_returns_correct_results_despite_byzantine_node(
     assert w3.eth.get_block(number, True) == honest.eth.get_block(number, True)
     # Falsify only an intermediate lookup that leads to the provable result.
     liar.lies = {"eth_getBlockTransactionCountByNumber": lambda *_: "0x0"}
-    nodes = UpstreamNodes([liar.url, cluster.urls[1]])
+    nodes = UpstreamNodes([liar.url, cluster.rpc_urls[1]])
     chain = VerifiedChain(load_genesis(cluster.directory), nodes)
     assert chain.block(number).transaction_hashes() == [receipt["transactionHash"]]
     nodes.close()
@@ -154,7 +158,7 @@ def test_gateway_send_raw_transaction_sync_waits_for_the_receipt(
 ) -> None:
     """Some clients use `eth_sendRawTransactionSync` for this."""
     sender = cluster.accounts[4]
-    nonce = cluster.nodes[1].eth.get_transaction_count(sender.address)
+    nonce = cluster.web3_clients[1].eth.get_transaction_count(sender.address)
     raw = "0x" + cluster.sign_transfer(sender, nonce).hex()
     method = RPCEndpoint("eth_sendRawTransactionSync")
     answer = running.w3.provider.make_request(method, [raw])
@@ -163,8 +167,10 @@ def test_gateway_send_raw_transaction_sync_waits_for_the_receipt(
     late = cluster.sign_transfer(sender, nonce + 2)  # This leaves a nonce gap.
     refused = running.w3.provider.make_request(method, [f"0x{late.hex()}", "0x1"])
     assert refused["error"]["code"] == 4
-    cluster.nodes[1].eth.send_raw_transaction(cluster.sign_transfer(sender, nonce + 1))
-    cluster.nodes[1].eth.wait_for_transaction_receipt(HexBytes(keccak256(late)))
+    cluster.web3_clients[1].eth.send_raw_transaction(
+        cluster.sign_transfer(sender, nonce + 1)
+    )
+    cluster.web3_clients[1].eth.wait_for_transaction_receipt(HexBytes(keccak256(late)))
 
 
 def test_no_gateway_method_blocks_the_event_loop(
@@ -183,7 +189,7 @@ def test_no_gateway_method_blocks_the_event_loop(
     monkeypatch.setattr(UpstreamRpcClient, "start_batch", watched)
     # A cache hit would hide an upstream request.
     monkeypatch.setattr(gateway_module, "MAX_CACHED_STATES", 0)
-    sender, node = cluster.accounts[4], cluster.nodes[1].eth
+    sender, node = cluster.accounts[4], cluster.web3_clients[1].eth
     nonce = node.get_transaction_count(sender.address)
     sent = node.send_raw_transaction(cluster.sign_transfer(sender, nonce))
     receipt = running.w3.eth.wait_for_transaction_receipt(sent, 60)
@@ -207,7 +213,9 @@ def test_no_gateway_method_blocks_the_event_loop(
         [{"blockStateCalls": [{"calls": [call]}]}, number],
     ]
     answered = set()
-    methods = set(running.gateway.rpc.dispatcher.methods) - {"eth_sendRawTransaction"}
+    methods = set(running.gateway.rpc_service.dispatcher.method_names) - {
+        "eth_sendRawTransaction"
+    }
     for method in sorted(methods):
         for params in kinds:
             answer = running.w3.provider.make_request(RPCEndpoint(method), params)
@@ -220,17 +228,17 @@ def test_no_gateway_method_blocks_the_event_loop(
 def test_gateway_still_serves_genesis_and_head_after_its_cache_overflows(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(chain_module, "MAX_CACHE_ENTRIES", 1)
-    sender, node = cluster.accounts[4], cluster.nodes[1].eth
+    monkeypatch.setattr(chain_module, "MAX_ENTRIES_PER_CACHE", 1)
+    sender, node = cluster.accounts[4], cluster.web3_clients[1].eth
     while node.block_number < 3:
         raw = cluster.sign_transfer(sender, node.get_transaction_count(sender.address))
         node.wait_for_transaction_receipt(node.send_raw_transaction(raw))
-    nodes = UpstreamNodes(cluster.urls[1:2])
+    nodes = UpstreamNodes(cluster.rpc_urls[1:2])
     proven = VerifiedChain(load_genesis(cluster.directory), nodes)
-    chain = GatewayChain(proven)
+    chain = GatewayChainAdapter(proven)
     try:
         proven.update_head()
-        proven.prefetch([1, 2])
+        proven.prefetch_blocks_and_receipts([1, 2])
         balance = chain.state_after(chain.head).balance(parse_hex_data(sender.address))
         assert balance == node.get_balance(sender.address, chain.head.number)
         assert chain.require_block(BlockId(number=0)).digest == proven.genesis.digest
@@ -243,12 +251,12 @@ def test_node_lacking_a_block_is_not_reported_as_dishonest(
     cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     cluster.wait_for_height(1)
-    nodes = UpstreamNodes(cluster.urls[:2])
+    nodes = UpstreamNodes(cluster.rpc_urls[:2])
     chain = VerifiedChain(load_genesis(cluster.directory), nodes)
     with pytest.raises(RemoteChainError):
         chain.header(10**6)
     chain.update_head()
-    assert chain.head.number > 0
+    assert chain.head_header.number > 0
     nodes.close()
     assert "false response" not in caplog.text
 
@@ -264,4 +272,4 @@ def test_gateway_rejects_nodes_of_another_chain(
     (tmp_path / "genesis.json").write_text(json.dumps(data))
     other = load_genesis(tmp_path)
     with pytest.raises(Exception, match="genesis file"):
-        asyncio.run(Gateway.open(other, cluster.urls[:1], RpcConfig(port=0)))
+        asyncio.run(Gateway.open(other, cluster.rpc_urls[:1], RpcConfig(port=0)))

@@ -21,13 +21,13 @@ from chandlery.common.processes.control import (
     send_blocking_request,
 )
 from chandlery.common.timing import wait_until
-from chandlery.node.app.main import _open_driver_dependencies
+from chandlery.node.app.main import _open_stores_executor_and_mesh
 from chandlery.node.chain.genesis import ConsensusConfig, load_genesis
 from chandlery.node.config import load_config
 from chandlery.node.networks.layout import NetworkPlan, create_network
 from chandlery.node.networks.repair import repair_network
 from chandlery.node.storage.keystore import load_node_key
-from tools.cluster import chandlery
+from tools.cluster import run_chandlery
 
 NODE = "node4"
 NOT_MENDED = ("key.json", "password", "safety.log", "blocks.db")
@@ -52,14 +52,14 @@ async def opened(node: Path) -> str:
     async with AsyncExitStack() as stack:
         try:
             genesis, key = load_genesis(node), load_node_key(node)
-            ports, *_ = _open_driver_dependencies(
+            ports, *_ = _open_stores_executor_and_mesh(
                 stack, load_config(node), genesis, key
             )
         except Exception as error:
             if getattr(error, "exit_code", None) is None:
                 raise  # This is a bug, not a user-facing error.
             return str(error)
-        can_sign = ports.safety.load().can_sign
+        can_sign = ports.safety_log.load().can_sign
         return "" if can_sign else "safety.log is missing: `chandlery recover`"
 
 
@@ -117,7 +117,7 @@ def test_network_starts_and_takes_orders_after_losing_any_one_file(
                         BACK_S,
                     )
             finally:
-                chandlery("network", "down", str(network))
+                run_chandlery("network", "down", str(network))
             print(f"{file} {damage.__name__}: {said.strip() or 'back'}", flush=True)
             shutil.rmtree(network)
 
@@ -136,19 +136,19 @@ def test_validator_signs_again_after_recovering_from_a_lost_disk(
         backup.mkdir()
         for name in ("key.json", "password"):
             shutil.copy2(lost / name, backup)
-        chandlery("fault", str(network), "kill", NODE)
+        run_chandlery("fault", str(network), "kill", NODE)
         shutil.rmtree(lost)
         key = str(backup / "key.json")
-        ended = chandlery(
+        ended = run_chandlery(
             *("join", str(network), "--dir", str(lost), "--key", key), check=False
         )
         assert ended.returncode == 0, ended.stderr
         wait_until(lambda: signing(network) == "yes", "it signs again", BACK_S)
         assert (lost / "safety.log").exists()
-        chandlery("fault", str(network), "kill", "node1")
+        run_chandlery("fault", str(network), "kill", "node1")
         sell(network, at=1)  # The quorum now depends on the repaired node.
     finally:
-        chandlery("network", "down", str(network))
+        run_chandlery("network", "down", str(network))
 
 
 def kill_all(network: Path) -> None:
@@ -156,7 +156,7 @@ def kill_all(network: Path) -> None:
     for node in network.glob("node*"):
         socket = network / CONTROL_SOCKET_FILE
         send_blocking_request(socket, "kill", component=node.name, restart_after_s=-1)
-    chandlery("network", "down", str(network))
+    run_chandlery("network", "down", str(network))
 
 
 def signing(network: Path, at: int = 3) -> str:
@@ -169,7 +169,7 @@ def signing(network: Path, at: int = 3) -> str:
 
 def up(network: Path, *options: str) -> str:
     """Start the network and return its stderr, which reports damaged files."""
-    ended = chandlery("network", "up", str(network), *options, check=False)
+    ended = run_chandlery("network", "up", str(network), *options, check=False)
     assert ended.returncode in (0, 1), ended.stderr
     return ended.stderr
 

@@ -16,7 +16,7 @@ import yaml
 
 from chandlery.common.timing import wait_until
 from chandlery.node.config import load_config
-from chandlery.node.metrics import COUNTER_LABELS
+from chandlery.node.metrics import COUNTER_DEFINITIONS
 from tests.common.wording import code_blocks, mentions
 from tests.programs import judged
 from tools.cluster import Cluster
@@ -24,7 +24,7 @@ from tools.cluster import Cluster
 FOLDER = Path(__file__).parents[3] / "docs" / "monitoring"
 HEIGHT = "chandlery_height"
 """A gauge that only grows."""
-LABELS_THERE = {"instance", "le", *(label for label, _ in COUNTER_LABELS.values())}
+LABELS_THERE = {"instance", "le", *(label for label, _ in COUNTER_DEFINITIONS.values())}
 METRIC = re.compile(r"\bchandlery_[a-z_]+")
 
 
@@ -84,19 +84,19 @@ def test_dashboard_and_alert_queries_use_existing_metrics_and_labels(
             assert names <= LABELS_THERE, query
 
 
-def test_peer_list_and_metrics_show_a_validator_missing_blocks(
+def test_killed_validator_leaves_peer_list_and_its_missed_blocks_are_counted(
     cluster: Cluster,
 ) -> None:
-    ids = [cluster.call(at, "admin_nodeInfo")["id"] for at in range(4)]
+    ids = [cluster.call_node_rpc(at, "admin_nodeInfo")["id"] for at in range(4)]
 
     def peers() -> set[str]:
-        return {peer["id"] for peer in cluster.call(0, "admin_peers")}
+        return {peer["id"] for peer in cluster.call_node_rpc(0, "admin_peers")}
 
     wait_until(lambda: peers() == set(ids[1:]), "all peers", 60)
-    cluster.fault("kill", cluster.node_names[3])
-    first = (cluster.height(0) or 0) + 2
+    cluster.apply_fault_action("kill", cluster.node_names[3])
+    first = (cluster.node_height(0) or 0) + 2
     cluster.wait_for_height(first + 4, [0])
-    rows = cluster.call(0, "qbft_getSignerMetrics", hex(first), hex(first + 4))
+    rows = cluster.call_node_rpc(0, "qbft_getSignerMetrics", hex(first), hex(first + 4))
     [dead] = [row for row in rows if row["address"] == ids[3]]
     assert sum(int(row["proposedBlockCount"], 16) for row in rows) == 4
     assert dead["proposedBlockCount"] == "0x0"

@@ -18,7 +18,7 @@ from web3 import Web3
 from web3.contract import Contract
 
 from chandlery.shop_contract.artifact import load_artifact
-from tools.cluster import Cluster, chandlery
+from tools.cluster import Cluster, run_chandlery
 
 TRANSFERS = ORDERS = 200
 ORDER_GAS = 300_000
@@ -28,18 +28,18 @@ BATCH = 50  # requests per JSON-RPC batch
 
 @pytest.fixture
 def shop(cluster: Cluster) -> Contract:
-    answer = chandlery(
-        *("shop", "deploy", "--rpc", cluster.urls[0], "--json", "--stock", "1000"),
+    answer = run_chandlery(
+        *("shop", "deploy", "--rpc", cluster.rpc_urls[0], "--json", "--stock", "1000"),
         *("--accounts", str(cluster.directory / "accounts.json")),
     )
     address = json.loads(answer.stdout)["address"]
     abi = load_artifact().abi
-    return cluster.nodes[0].eth.contract(address=address, abi=abi)
+    return cluster.web3_clients[0].eth.contract(address=address, abi=abi)
 
 
 def send_all(cluster: Cluster, raws: list[bytes]) -> list[str]:
     """Send the transactions, spread over all nodes, and return their hashes."""
-    count = len(cluster.nodes)
+    count = len(cluster.web3_clients)
     hashes = []
     for at in range(count):
         share = ["0x" + raw.hex() for raw in raws[at::count]]
@@ -49,7 +49,7 @@ def send_all(cluster: Cluster, raws: list[bytes]) -> list[str]:
 
 def ask_all(cluster: Cluster, at: int, method: str, values: list[str]) -> list[Any]:
     """Call the method for each value, in batches, and return the results."""
-    provider: Any = cluster.nodes[at].provider
+    provider: Any = cluster.web3_clients[at].provider
     results = []
     for start in range(0, len(values), BATCH):
         batch = [(method, [value]) for value in values[start : start + BATCH]]
@@ -61,13 +61,13 @@ def ask_all(cluster: Cluster, at: int, method: str, values: list[str]) -> list[A
 
 def assert_final_everywhere(cluster: Cluster, hashes: list[str]) -> list[Any]:
     """Assert that every node has the same receipts, and return them."""
-    node = cluster.nodes[0]
+    node = cluster.web3_clients[0]
     for transaction_hash in hashes:
         node.eth.wait_for_transaction_receipt(HexBytes(transaction_hash))
     cluster.wait_for_height(node.eth.block_number)
     first, *others = (
         ask_all(cluster, at, "eth_getTransactionReceipt", hashes)
-        for at in range(len(cluster.nodes))
+        for at in range(len(cluster.web3_clients))
     )
     assert {receipt["status"] for receipt in first} == {"0x1"}
     assert all(receipts == first for receipts in others)
@@ -76,7 +76,9 @@ def assert_final_everywhere(cluster: Cluster, hashes: list[str]) -> list[Any]:
 
 def test_200_transfers_are_finalized_on_every_node(cluster: Cluster) -> None:
     senders = cluster.accounts[1:5]
-    first = [cluster.nodes[0].eth.get_transaction_count(s.address) for s in senders]
+    first = [
+        cluster.web3_clients[0].eth.get_transaction_count(s.address) for s in senders
+    ]
     raws = [
         cluster.sign_transfer(sender, first[at] + nonce)
         for nonce in range(TRANSFERS // len(senders))
@@ -91,14 +93,16 @@ def test_200_orders_are_finalized_on_every_node(
     buyers = cluster.accounts[5:9]
     price = shop.functions.sku(0, 0, 0).call()
     unit = price[0] if isinstance(price, list | tuple) else price
-    nonces = [cluster.nodes[0].eth.get_transaction_count(b.address) for b in buyers]
+    nonces = [
+        cluster.web3_clients[0].eth.get_transaction_count(b.address) for b in buyers
+    ]
     raws = []
     for count in range(1, ORDERS + 1):
         at = count % len(buyers)
         reference = count.to_bytes(32, "big")
         data = shop.encode_abi("place", [0, 0, 0, 1, unit, reference, DELIVERY])
         fields = {"to": shop.address, "data": data, "value": unit, "gas": ORDER_GAS}
-        raws.append(cluster.sign(buyers[at], fields, nonces[at]))
+        raws.append(cluster.sign_transaction(buyers[at], fields, nonces[at]))
         nonces[at] += 1
     for receipt in assert_final_everywhere(cluster, send_all(cluster, raws)):
         assert {log["address"] for log in receipt["logs"]} == {shop.address.lower()}
@@ -111,13 +115,15 @@ def test_all_nodes_agree_on_every_block(cluster: Cluster) -> None:
 def test_commit_certificates_pass_independent_verification(
     cluster: Cluster,
 ) -> None:
-    genesis_hash = bytes(cluster.nodes[0].eth.get_block(0)["hash"])
-    newest = cluster.nodes[0].eth.block_number
+    genesis_hash = bytes(cluster.web3_clients[0].eth.get_block(0)["hash"])
+    newest = cluster.web3_clients[0].eth.block_number
     cluster.wait_for_height(newest)
     for height in range(1, newest + 1):
-        members = _validators(cluster.nodes[0], height - 1)
-        block_hash = bytes(cluster.nodes[1].eth.get_block(height)["hash"])
-        certificate = _ask(cluster.nodes[2], "qbft_getCommitCertificate", hex(height))
+        members = _validators(cluster.web3_clients[0], height - 1)
+        block_hash = bytes(cluster.web3_clients[1].eth.get_block(height)["hash"])
+        certificate = _ask(
+            cluster.web3_clients[2], "qbft_getCommitCertificate", hex(height)
+        )
         signers = _signers(certificate, cluster.chain_id, genesis_hash, block_hash)
         assert len(signers) >= -(-2 * len(members) // 3)
         assert signers <= members
@@ -151,9 +157,9 @@ def _signers(
 def test_raw_header_hashes_to_the_reported_block_hash(
     cluster: Cluster,
 ) -> None:
-    raw = _ask(cluster.nodes[0], "debug_getRawHeader", "latest")
+    raw = _ask(cluster.web3_clients[0], "debug_getRawHeader", "latest")
     number = int.from_bytes(rlp.decode(bytes.fromhex(raw[2:]))[8], "big")
-    block = cluster.nodes[0].eth.get_block(number)
+    block = cluster.web3_clients[0].eth.get_block(number)
     assert keccak(bytes.fromhex(raw[2:])) == bytes(block["hash"])
 
 
@@ -161,7 +167,7 @@ def test_total_balance_plus_burned_fees_equals_the_genesis_supply(
     cluster: Cluster,
 ) -> None:
     """The total balance changes only by the burned base fees."""
-    node = cluster.nodes[0]
+    node = cluster.web3_clients[0]
     head = node.eth.block_number
     genesis: dict[str, Any] = json.loads(
         Path(cluster.directory / "genesis.json").read_text()

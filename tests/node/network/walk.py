@@ -14,14 +14,14 @@ from random import Random
 from typing import Any
 
 from chandlery.common.jsonrpc import RpcResponseError
-from chandlery.common.keystore import public_key_bytes
-from chandlery.common.ports import free_ports
+from chandlery.common.keystore import uncompressed_public_key
+from chandlery.common.ports import find_free_ports
 from chandlery.node import config
 from chandlery.node.execution.reference.store import FLUSH_THRESHOLD_BLOCKS
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.shop_contract.artifact import (
     decode_event,
-    decode_result,
+    decode_return_value,
     encode_call,
     event_topic,
 )
@@ -31,8 +31,8 @@ from chandlery.shop_contract.deploy import (
     write_shop_json,
 )
 from chandlery.shop_contract.keys import (
-    decrypt_delivery,
-    encrypt_delivery,
+    decrypt_delivery_address,
+    encrypt_delivery_address,
     load_demo_accounts,
     load_or_make_delivery_key,
 )
@@ -70,7 +70,7 @@ class Customer:
         return receipt
 
     def make_blocks_until_pruned(self, height: int, pruning: Sequence[Node]) -> None:
-        node, end = self.network.newest(), height + config.MIN_KEPT_BLOCKS + 16
+        node, end = self.network.newest(), height + config.MIN_RETAINED_BLOCKS + 16
         if any(one.call("qbft_status")["executor"] == "pyevm" for one in pruning):
             end += FLUSH_THRESHOLD_BLOCKS  # Pruning waits until the state is on disk.
         while int(self.send(node, self.account.address)["blockNumber"], 16) < end:
@@ -86,7 +86,7 @@ class Shop(Customer):
         owner = load_demo_accounts(network.directory / "accounts.json")[1]
         self._key = load_or_make_delivery_key(network.directory / "delivery.pem")
         self._public_key, staff = (
-            public_key_bytes(self._key.public_key()),
+            uncompressed_public_key(self._key.public_key()),
             (self.account.address,),
         )
         opening = InitialShopState(default_catalogue(), staff, staff, self._public_key)
@@ -97,7 +97,7 @@ class Shop(Customer):
         self.receipts: list[Any] = []
 
     def sealed(self, address: str) -> bytes:
-        return encrypt_delivery(address, self._public_key, self._context)
+        return encrypt_delivery_address(address, self._public_key, self._context)
 
     def order(self) -> None:
         number = len(self.receipts) + 1
@@ -122,7 +122,7 @@ class Shop(Customer):
             "to": self.address,
             "data": f"0x{encode_call(function, *arguments).hex()}",
         }
-        return decode_result(
+        return decode_return_value(
             function, bytes.fromhex(server.call("eth_call", request, block)[2:])
         )
 
@@ -142,7 +142,7 @@ class Shop(Customer):
                 node.call("chandlery_getPreimage", f"0x{digest.hex()}")[2:]
             )
             assert (
-                decrypt_delivery(envelope, self._key, self._context)
+                decrypt_delivery_address(envelope, self._key, self._context)
                 == f"{number} Wick Lane"
             )
 
@@ -225,7 +225,7 @@ class Walk:
         self.network.assert_healthy()
 
     def _check_gateway(self) -> None:
-        directory, [port] = self.network.directory, free_ports(1)
+        directory, [port] = self.network.directory, find_free_ports(1)
         words = ("gateway", "--trust", directory / "genesis.json", "--port", port)
         node = self.random.choice(self.network.nodes)
         gateway = Server(

@@ -10,21 +10,21 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.common.ports import free_ports, is_port_in_use
+from chandlery.common.ports import find_free_ports, is_port_in_use
 from chandlery.node.chain.genesis import ConsensusConfig, GenesisError, load_genesis
 from chandlery.node.cli.main import main
 from chandlery.node.config import AUTO_DETECT_P2P_ADDRESS, load_config
 from chandlery.node.networks.calibration import (
-    GAS_LIMITS,
+    CANDIDATE_BLOCK_GAS_LIMITS,
     MAX_ROUND_TIMEOUT_MS,
     MIN_ROUND_TIMEOUT_MS,
-    Calibration,
-    calibrate,
+    ExecutorCalibration,
+    benchmark_executor,
 )
 from chandlery.node.networks.founding import (
     create_node,
     parse_founders,
-    read_own_founder_entry,
+    read_address_and_endpoint,
 )
 from chandlery.node.networks.layout import (
     NetworkError,
@@ -191,7 +191,7 @@ def test_init_command_gives_a_node_a_valid_peer_address_with_the_chosen_port(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     run(capsys, "init", tmp_path / "net", "--validators", 1, "--p2p-port", 30305)
-    line = read_own_founder_entry(tmp_path / "net/node1").peer_line
+    line = read_address_and_endpoint(tmp_path / "net/node1").peer_line
     assert line.endswith("@127.0.0.1:30305")
     assert parse_founders([line])[0].peer_line == line
 
@@ -215,18 +215,20 @@ def test_node_is_not_created_in_a_directory_with_other_files(tmp_path: Path) -> 
     assert (rest / ".gitignore").read_text() == "*\n"
 
 
-def test_node_with_auto_address_listens_on_all_interfaces(
+def test_node_that_auto_detects_its_p2p_address_listens_on_all_interfaces(
     tmp_path: Path,
 ) -> None:
     create_node(tmp_path / "me", AUTO_DETECT_P2P_ADDRESS)
     settings = load_config(tmp_path / "me", environment={}).p2p
     assert (settings.host, settings.address) == ("0.0.0.0", AUTO_DETECT_P2P_ADDRESS)
-    address, _, place = read_own_founder_entry(tmp_path / "me").peer_line.partition("@")
+    address, _, place = read_address_and_endpoint(tmp_path / "me").peer_line.partition(
+        "@"
+    )
     assert address == "0x" + load_node_key(tmp_path / "me").address.hex()
     assert place == f"HOST:{settings.port}", "nobody is there to be reached"
 
 
-def test_join_reuses_a_node_directory_that_has_the_old_default_name(
+def test_join_command_reuses_a_node_directory_with_the_legacy_default_name(
     tmp_path: Path,
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
@@ -278,7 +280,7 @@ def test_settings_given_at_network_creation_override_the_node_defaults(
 
 
 def test_metrics_port_is_rpc_port_plus_1000(tmp_path: Path) -> None:
-    first = free_ports(1)[0]
+    first = find_free_ports(1)[0]
     plan = NetworkPlan(validators=2, rpc_port=first, p2p_port=0, accounts=1)
     configs = [
         load_config(place.directory, environment={})
@@ -308,27 +310,34 @@ def test_metrics_port_moves_when_default_is_in_use() -> None:
 def test_calibrated_gas_limit_and_timeouts_stay_within_bounds(
     gas_per_s: float, validators: int
 ) -> None:
-    fitted = Calibration("x", gas_per_s).tune_consensus(ConsensusConfig(), validators)
-    assert fitted.gas_limit in GAS_LIMITS
+    fitted = ExecutorCalibration("x", gas_per_s).tune_gas_limit_and_timeouts(
+        ConsensusConfig(), validators
+    )
+    assert fitted.gas_limit in CANDIDATE_BLOCK_GAS_LIMITS
     assert MIN_ROUND_TIMEOUT_MS <= fitted.round_timeout_ms <= MAX_ROUND_TIMEOUT_MS
     assert fitted.build_time_ms < fitted.round_timeout_ms
 
 
-def test_a_faster_executor_gets_larger_blocks_and_shorter_rounds() -> None:
-    slow = Calibration("x", 1e7).tune_consensus(ConsensusConfig(), 4)
-    fast = Calibration("x", 1e9).tune_consensus(ConsensusConfig(), 4)
+def test_calibration_gives_faster_executor_more_gas_and_shorter_round_timeout() -> None:
+    slow = ExecutorCalibration("x", 1e7).tune_gas_limit_and_timeouts(
+        ConsensusConfig(), 4
+    )
+    fast = ExecutorCalibration("x", 1e9).tune_gas_limit_and_timeouts(
+        ConsensusConfig(), 4
+    )
     assert fast.gas_limit > slow.gas_limit
     assert fast.round_timeout_ms < slow.round_timeout_ms
 
 
 def test_calibrated_full_block_executes_within_maximum_round_timeout() -> None:
     config = ConsensusConfig()
-    fitted = Calibration("x", 5e7).tune_consensus(config, 4)
+    fitted = ExecutorCalibration("x", 5e7).tune_gas_limit_and_timeouts(config, 4)
     capped_s = fitted.round_timeout_ms * config.round_timeout_cap_factor / 1000
     assert (
-        fitted.gas_limit / 5e7 * 4 / 2 < capped_s or fitted.gas_limit == GAS_LIMITS[0]
+        fitted.gas_limit / 5e7 * 4 / 2 < capped_s
+        or fitted.gas_limit == CANDIDATE_BLOCK_GAS_LIMITS[0]
     )
 
 
 def test_calibration_measures_py_evm_gas_per_second() -> None:
-    assert 0 < calibrate("pyevm").gas_per_s < float("inf")
+    assert 0 < benchmark_executor("pyevm").gas_per_s < float("inf")

@@ -7,7 +7,11 @@ import pytest
 from chandlery.common.commands import CommandError
 from chandlery.node.cli.link_faults import parse_delay_ms, parse_partition_groups
 from chandlery.node.networks.layout import LocalNode
-from chandlery.node.networks.link_faults import FaultRelays, InvalidRequest, LinkFaults
+from chandlery.node.networks.link_faults import (
+    InvalidNodeOrFault,
+    LinkFaultInjector,
+    LinkFaults,
+)
 from chandlery.node.primitives.types import Address
 from chandlery.node.transport.routes import PeerRouteFile
 
@@ -27,14 +31,14 @@ def test_partition_groups_are_parsed_in_common_notations(words: list[str]) -> No
     assert parse_partition_groups(words) == [["node1", "node2"], ["node3"]]
 
 
-def test_a_delay_is_in_milliseconds_unless_it_has_a_unit() -> None:
+def test_injected_latency_is_parsed_as_milliseconds_unless_it_has_a_unit() -> None:
     assert {parse_delay_ms(t) for t in ("200", "200ms", "200 MS", "0.2s", ".2s")} == {
         200
     }
     for text in ("0.2", "-1", "0.5ms", "1e3", "nan", "node2", ""):
         with pytest.raises(CommandError, match="milliseconds"):
             parse_delay_ms(text)
-    with pytest.raises(InvalidRequest, match="between 0 and 1000"):
+    with pytest.raises(InvalidNodeOrFault, match="between 0 and 1000"):
         LinkFaults().with_delay(1_001, [])
 
 
@@ -50,7 +54,7 @@ def test_a_delay_is_in_milliseconds_unless_it_has_a_unit() -> None:
 def test_partition_with_one_group_or_duplicate_or_unknown_nodes_is_rejected(
     groups: list[list[str]], cause: str
 ) -> None:
-    with pytest.raises(InvalidRequest, match=cause):
+    with pytest.raises(InvalidNodeOrFault, match=cause):
         LinkFaults().with_partition(groups, NAMES)
 
 
@@ -61,12 +65,16 @@ def test_removing_injected_latency_from_one_node_keeps_other_network_faults() ->
     faults = faults.with_delay(0, ["node2"])
     assert faults.delay_between("node1", "node2") == 50
     assert faults.delay_between("node2", "node3") == 0
-    assert faults.is_partitioned("node1", "node4")
+    assert faults.is_link_cut("node1", "node4")
     assert LinkFaults(**faults.as_json()) == faults
 
 
-def test_partition_is_updated_when_nodes_are_added_or_removed() -> None:
-    faults = LinkFaults().with_partition([["node4"]], NAMES).with_node("node5", "node2")
+def test_added_node_joins_a_partition_group_and_removed_node_leaves_its_group() -> None:
+    faults = (
+        LinkFaults()
+        .with_partition([["node4"]], NAMES)
+        .with_node_in_neighbor_group("node5", "node2")
+    )
     assert faults.largest_connected_group([*NAMES, "node5"]) == [*NAMES[:3], "node5"]
     assert faults.without_node("node4") == LinkFaults()
 
@@ -78,19 +86,21 @@ async def test_only_links_with_an_injected_fault_are_routed_through_a_relay(
         LocalNode(name, tmp_path / name, Address(bytes([at]) * 20), "", "127.0.0.1:1")
         for at, name in enumerate(NAMES)
     ]
-    relays = FaultRelays(tmp_path)
+    relays = LinkFaultInjector(tmp_path)
     routes = PeerRouteFile(str(relays.routes_file_path("node1")))
 
     def routed() -> list[str]:
-        return [place.name for place in places if routes.endpoints(place.address)]
+        return [
+            place.name for place in places if routes.endpoints_for_peer(place.address)
+        ]
 
-    await relays.apply(LinkFaults().with_partition([["node4"]], NAMES), places)
+    await relays.apply_faults(LinkFaults().with_partition([["node4"]], NAMES), places)
     assert routed() == ["node4"]
-    await relays.apply(LinkFaults().with_delay(10, ["node2"]), places)
+    await relays.apply_faults(LinkFaults().with_delay(10, ["node2"]), places)
     assert routed() == ["node2"]
     relays.routes_file_path("node1").write_text("damaged")
     assert routed() == ["node2"]
-    await relays.apply(LinkFaults(), places)
+    await relays.apply_faults(LinkFaults(), places)
     assert routed() == []
-    assert not any(relays.routes.values())
+    assert not any(relays.relay_routes_by_node.values())
     assert not list(tmp_path.iterdir())

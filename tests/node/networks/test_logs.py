@@ -40,6 +40,6 @@ def test_log_tailing_loses_no_entry_on_partial_lines_rotation_or_new_nodes(
     assert [entry["message"] for entry in logs.read_new_entries()] == ["3"]
 
 
-def test_every_printed_line_names_its_node_and_has_no_control_characters() -> None:
+def test_formatted_log_lines_name_their_node_and_have_no_control_characters() -> None:
     text = format_entry({"node": "node1", "message": "a\x1b[2J\nb", "height": 7})
     assert text.splitlines() == ["node1  a [2J", "node1  b height=7"]

@@ -17,12 +17,12 @@ import yaml
 
 from chandlery.central_baseline.manifests.image import image_tag
 from chandlery.common.jsonrpc import NoResponseError, call
-from chandlery.common.ports import free_ports
+from chandlery.common.ports import find_free_ports
 from chandlery.common.timing import wait_until
 from chandlery.node.cli.main import main
 from chandlery.node.config import load_config
 from chandlery.node.networks.layout import NetworkPlan, create_network
-from chandlery.node.storage.directory import HALTED_FILE, write_halt_marker
+from chandlery.node.storage.directory import HALT_MARKER_FILE, write_halt_marker
 from tests.containers import composed, docker
 from tests.kubernetes_api import api_server
 from tests.programs import judged
@@ -35,7 +35,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Create a node whose path has a space, a quote, a dollar sign and a
     percent sign.
     """
-    ports = free_ports(2)
+    ports = find_free_ports(2)
     plan = NetworkPlan(validators=1, rpc_port=ports[0], p2p_port=ports[1], accounts=1)
     made = create_network(tmp_path_factory.mktemp("net") / "n", plan)[0].directory
     return made.rename(made.parent / "Anna's 100% $HOME node")
@@ -100,7 +100,7 @@ def test_docker_node_stays_down_until_its_halt_marker_file_is_removed(
         end()
         wait_until(lambda: "two histories" in compose("logs"), "a refusal", START_S)
         assert not height()
-        (node / HALTED_FILE).unlink()
+        (node / HALT_MARKER_FILE).unlink()
         wait_until(lambda: height() > before, "the node, with its blocks", START_S)
 
 

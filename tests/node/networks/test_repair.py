@@ -10,25 +10,28 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.node.cli.network import _quorum_messages
+from chandlery.node.cli.network import _quorum_status_lines
 from chandlery.node.config import load_config
 from chandlery.node.networks.layout import (
     LocalNode,
     NetworkError,
     NetworkPlan,
-    change_settings,
     create_network,
     nodes_from_descriptor,
     read_network,
-    update_moved_descriptor,
+    rewrite_descriptor_if_moved,
+    update_node_toml,
 )
 from chandlery.node.networks.repair import (
     addresses_for_new_node,
-    lost_node_messages,
+    lost_node_recovery_hints,
     reassign_busy_ports,
     repair_network,
 )
-from chandlery.node.networks.supervisor import start_background, stop_background
+from chandlery.node.networks.supervisor import (
+    start_background_network,
+    stop_background_network,
+)
 from chandlery.node.storage.directory import has_lost_safety_log_marker
 from chandlery.node.storage.keystore import create_node_key
 from tests.commands import called
@@ -101,16 +104,16 @@ def test_message_about_a_lost_node_directory_gives_the_command_to_rejoin(
 ) -> None:
     lost: LocalNode = read_network(network)[3]
     shutil.rmtree(lost.directory)
-    (sentence,) = lost_node_messages(network)
+    (sentence,) = lost_node_recovery_hints(network)
     assert f"chandlery join {network} --dir {network}/node4 --key" in sentence
     place = addresses_for_new_node(network, lost.directory)
     assert place is not None
-    assert place.endpoint == lost.p2p_address
-    assert len(place.peers) == 3
+    assert place.p2p_endpoint == lost.p2p_address
+    assert len(place.peer_lines) == 3
 
 
 @pytest.mark.parametrize("has_copy", [True, False])
-def test_join_recreates_lost_node_with_the_same_ports(
+def test_join_command_recreates_a_deleted_node_directory_with_the_same_ports(
     network: Path, tmp_path: Path, has_copy: bool
 ) -> None:
     lost, backup = read_network(network)[3], tmp_path / "backup"
@@ -159,7 +162,7 @@ def test_changing_a_setting_preserves_other_settings_and_comments(
     path = tmp_path / "node.toml"
     path.write_text(written)
     before = tomllib.loads(written)
-    change_settings(path, {"p2p.peers": ["0xab@h:1"]})
+    update_node_toml(path, {"p2p.peers": ["0xab@h:1"]})
     after = tomllib.loads(path.read_text())
     assert after.pop("p2p") == {**before.pop("p2p"), "peers": ["0xab@h:1"]}
     assert after == before
@@ -208,7 +211,7 @@ def test_network_does_not_start_when_its_port_is_in_use(tmp_path: Path) -> None:
         socket.create_server(address),
         pytest.raises(NetworkError, match=r"--rpc-port 0 --p2p-port 0"),
     ):
-        start_background(tmp_path / "net", places, keep_alive=False)
+        start_background_network(tmp_path / "net", places, keep_alive=False)
     assert not (tmp_path / "net" / "supervisor.log").exists()
 
 
@@ -226,15 +229,15 @@ def test_network_starts_with_a_damaged_node_if_a_quorum_remains(tmp_path: Path) 
     plan = NetworkPlan(validators=4, rpc_port=0, p2p_port=0, accounts=1)
     places = create_network(net, plan)
     damage(places[3].directory)
-    (sentence,) = start_background(net, places, keep_alive=False)
+    (sentence,) = start_background_network(net, places, keep_alive=False)
     try:
         assert sentence.startswith("node4: ")
         assert "state" in sentence
     finally:
-        assert stop_background(net) == ["node1", "node2", "node3"]
+        assert stop_background_network(net) == ["node1", "node2", "node3"]
     damage(places[2].directory)
     with pytest.raises(NetworkError, match=r"(?s)node3: .*node4: |node4: .*node3: "):
-        start_background(net, places, keep_alive=False)
+        start_background_network(net, places, keep_alive=False)
 
 
 def test_running_nodes_that_cannot_sign_do_not_count_toward_quorum(
@@ -248,14 +251,14 @@ def test_running_nodes_that_cannot_sign_do_not_count_toward_quorum(
         }
         for n in range(1, 5)
     ]
-    said = list(_quorum_messages(tmp_path, rows))
+    said = list(_quorum_status_lines(tmp_path, rows))
     assert mentions(said[0], "node1", "does not sign", "its log is lost")
     assert mentions(said[-1], "no quorum", "2 of 4", "3")
     assert f"`chandlery doctor {tmp_path}`" in said[-1]
     rows[0]["silent"] = None
-    assert mentions(list(_quorum_messages(tmp_path, rows))[-1], "form a quorum")
+    assert mentions(list(_quorum_status_lines(tmp_path, rows))[-1], "form a quorum")
     assert not list(
-        _quorum_messages(tmp_path, [{**row, "silent": None} for row in rows])
+        _quorum_status_lines(tmp_path, [{**row, "silent": None} for row in rows])
     )
 
 
@@ -266,7 +269,7 @@ def test_paths_in_network_description_are_updated_after_its_directory_moves(
     create_network(tmp_path / "net", plan)
     before = json.loads((tmp_path / "net/descriptor.json").read_text())
     moved = (tmp_path / "net").rename(tmp_path / "moved")
-    update_moved_descriptor(moved, read_network(moved))
+    rewrite_descriptor_if_moved(moved, read_network(moved))
     after = json.loads((moved / "descriptor.json").read_text())
     assert after["control"] == str(moved.resolve() / "control.sock")
     assert after["chain"]["genesis"] == str(moved.resolve() / "genesis.json")

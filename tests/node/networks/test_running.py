@@ -10,14 +10,17 @@ from typing import Any
 
 import pytest
 
-from chandlery.common.install_info import RUN_MODULE_COMMAND
+from chandlery.common.install_info import RUN_PYTHON_MODULE_ARGV
 from chandlery.common.jsonrpc import RpcResponseError, call
-from chandlery.common.node_urls import configured_url
+from chandlery.common.node_urls import rpc_url_from_node_config
 from chandlery.common.timing import wait_until
 from chandlery.node.config import load_config
-from chandlery.node.networks.layout import read_node
+from chandlery.node.networks.layout import read_node_directory
 from chandlery.node.networks.membership import node_status
-from chandlery.node.networks.supervisor import is_running, stop_background
+from chandlery.node.networks.supervisor import (
+    is_supervisor_running,
+    stop_background_network,
+)
 from chandlery.node.networks.voting import VoteReader
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
@@ -33,7 +36,7 @@ class Network:
 
     def command(self, line: str) -> list[str]:
         words = line.replace("NET", str(self.directory)).split()
-        return [*RUN_MODULE_COMMAND, "chandlery", *words]
+        return [*RUN_PYTHON_MODULE_ARGV, "chandlery", *words]
 
     def run(self, line: str, code: int = 0) -> str:
         done = subprocess.run(
@@ -60,7 +63,7 @@ class Network:
             process.kill()
 
     def url(self, name: str) -> str:
-        return configured_url(self.directory / name)
+        return rpc_url_from_node_config(self.directory / name)
 
     def status(self, name: str) -> Any:
         return call(self.url(name), "qbft_status")
@@ -82,8 +85,8 @@ def net() -> Iterator[Network]:
     with tempfile.TemporaryDirectory(prefix="net-") as folder:
         network = Network(Path(folder, "net"))
         yield network
-        if is_running(network.directory):
-            stop_background(network.directory)
+        if is_supervisor_running(network.directory):
+            stop_background_network(network.directory)
 
 
 def test_injected_faults_can_overlap_while_network_membership_changes(
@@ -203,7 +206,7 @@ def test_follower_running_outside_the_supervisor_cannot_be_removed(
     net.run("fault NET kill node2")
     with subprocess.Popen(net.command("start NET/node2")) as node:
         try:
-            place = read_node(net.directory / "node2")
+            place = read_node_directory(net.directory / "node2")
             wait_until(lambda: node_status(place), "node2", DEADLINE_S)
             assert "stop it first" in net.run("network remove NET node2", code=3)
         finally:

@@ -8,14 +8,14 @@ from typing import Any
 
 import pytest
 
-from chandlery.node.chain.contracts import VALIDATOR_CONTRACT
+from chandlery.node.chain.contracts import VALIDATOR_CONTRACT_ADDRESS
 from chandlery.node.chain.genesis import GenesisAccount, load_genesis
 from chandlery.node.config import load_config
 from chandlery.node.networks import layout
 from chandlery.node.networks.alloc import read_alloc
 from chandlery.node.networks.mnemonic import DEFAULT_MNEMONIC
 from chandlery.node.networks.planning import check_matches_existing_network
-from chandlery.node.networks.settings import read_balances, read_settings
+from chandlery.node.networks.settings import read_balances, read_network_settings
 from chandlery.node.primitives.keccak import parse_address
 from chandlery.node.testing.network import QbftNetwork
 from tests.commands import called
@@ -75,11 +75,11 @@ def test_network_config_file_is_applied_to_the_genesis_and_each_node(
     assert list(genesis.validators.addresses) == [places[0].address]
     assert [place.role for place in places] == ["validator", "follower"]
     assert [load_config(p.directory).rpc.max_batch for p in places] == [7, 9]
-    check_matches_existing_network(network, read_settings(config, {}))
+    check_matches_existing_network(network, read_network_settings(config, {}))
 
 
 def test_command_line_flags_override_the_network_config_file(config: Path) -> None:
-    values = read_settings(config, {"followers": 0, "validators": None}).values
+    values = read_network_settings(config, {"followers": 0, "validators": None}).values
     assert (values.validators, values.followers) == (1, 0)
 
 
@@ -101,7 +101,9 @@ def test_setting_that_differs_from_the_existing_network_is_rejected(
     network: Path, key: str, value: object
 ) -> None:
     with pytest.raises(layout.NetworkError, match=f"another {key}"):
-        check_matches_existing_network(network, read_settings(None, {key: value}))
+        check_matches_existing_network(
+            network, read_network_settings(None, {key: value})
+        )
 
 
 def test_changed_genesis_alloc_is_rejected_for_existing_network(
@@ -110,7 +112,7 @@ def test_changed_genesis_alloc_is_rejected_for_existing_network(
     (tmp_path / "new.json").write_text(json.dumps({CONTRACT: {"balance": 1000}}))
     with pytest.raises(layout.NetworkError, match=f"another alloc .*{CONTRACT}"):
         check_matches_existing_network(
-            network, read_settings(None, {"alloc": tmp_path / "new.json"})
+            network, read_network_settings(None, {"alloc": tmp_path / "new.json"})
         )
 
 
@@ -135,9 +137,11 @@ def test_alloc_file_is_read_the_same_in_every_encoding(
     assert read_alloc(tmp_path / "state") == {parse_address(CONTRACT): ACCOUNT}
 
 
-def test_alloc_from_another_network_omits_its_validator_contract(network: Path) -> None:
+def test_reading_alloc_from_a_genesis_file_omits_the_validator_contract(
+    network: Path,
+) -> None:
     accounts = read_alloc(network / "genesis.json")
-    assert VALIDATOR_CONTRACT not in accounts
+    assert VALIDATOR_CONTRACT_ADDRESS not in accounts
     assert accounts[parse_address(CONTRACT)] == ACCOUNT
 
 
@@ -160,7 +164,7 @@ def test_balance_amounts_are_parsed_exactly_in_every_unit(amount: object) -> Non
         (f'fund.{FRIEND} = "1,5"', {}, FRIEND),
         (f"fund.{FRIEND} = {10**18}", {}, "for wei"),
         (f"fund.{'ab' * 32} = 1", {}, "entry 1"),
-        (f"fund.{VALIDATOR_CONTRACT.hex()} = 1", {}, "system contract"),
+        (f"fund.{VALIDATOR_CONTRACT_ADDRESS.hex()} = 1", {}, "system contract"),
         ("nodes.node9.rpc.max_batch = 1", {}, "no node9"),
         ("nodes.node1.rpc.max_batch = -1", {}, "node1 [rpc] max_batch"),
         ('nodes.all.rpc.token = "zoo"', {}, "all [rpc] token"),
@@ -170,7 +174,7 @@ def test_balance_amounts_are_parsed_exactly_in_every_unit(amount: object) -> Non
         ("", {FRIEND: {"balance": "1.5"}}, f"{FRIEND}.balance"),
         ("", {FRIEND: {"nonce": hex(2**64)}}, f"{FRIEND}.nonce"),
         ("", {FRIEND: {"code": "0xef01"}}, f"{FRIEND}.code"),
-        ("", {VALIDATOR_CONTRACT.hex(): {"code": "0x00"}}, "system contract"),
+        ("", {VALIDATOR_CONTRACT_ADDRESS.hex(): {"code": "0x00"}}, "system contract"),
     ],
 )
 def test_invalid_setting_is_reported_and_no_directory_is_created(

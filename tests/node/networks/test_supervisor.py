@@ -14,7 +14,7 @@ from typing import Any
 import psutil
 import pytest
 
-from chandlery.common.processes.children import ControlError
+from chandlery.common.processes.children import ControlRequestError
 from chandlery.common.processes.control import (
     CONTROL_SOCKET_FILE,
     send_blocking_request,
@@ -124,9 +124,9 @@ async def test_a_paused_node_can_be_killed(running: Running) -> None:
 async def test_supervisor_rejects_an_unknown_node_name_or_command(
     running: Running,
 ) -> None:
-    with pytest.raises(ControlError, match="there are: node1, node2"):
+    with pytest.raises(ControlRequestError, match="there are: node1, node2"):
         await running.call("kill", component="node9")
-    with pytest.raises(ControlError, match="unknown op 'dance'"):
+    with pytest.raises(ControlRequestError, match="unknown op 'dance'"):
         await running.call("dance")
 
 
@@ -134,7 +134,7 @@ async def test_second_supervisor_in_the_same_directory_is_rejected(
     running: Running,
 ) -> None:
     second = Running(running.socket.parent, process(running.socket.parent, "node1"))
-    with pytest.raises(ControlError, match="another supervisor runs"):
+    with pytest.raises(ControlRequestError, match="another supervisor runs"):
         await asyncio.wait_for(second.task, DEADLINE_S)
 
 
@@ -226,7 +226,7 @@ async def test_node_exits_when_its_supervisor_is_killed(tmp_path: Path) -> None:
             try:
                 answer = await asyncio.to_thread(send_blocking_request, socket, "list")
                 pid = answer["components"][0]["pid"]
-            except ControlError:
+            except ControlRequestError:
                 await asyncio.sleep(0)
         parent.kill()
         await parent.wait()
@@ -235,5 +235,5 @@ async def test_node_exits_when_its_supervisor_is_killed(tmp_path: Path) -> None:
 
 
 def test_without_a_supervisor_the_error_says_how_to_start_one(tmp_path: Path) -> None:
-    with pytest.raises(ControlError, match="chandlery network up"):
+    with pytest.raises(ControlRequestError, match="chandlery network up"):
         send_blocking_request(tmp_path / CONTROL_SOCKET_FILE, "list")

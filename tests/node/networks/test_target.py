@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.node.networks.layout import NetworkPlan, change_settings, create_network
+from chandlery.node.networks.layout import NetworkPlan, create_network, update_node_toml
 from tests.commands import called
 
 
@@ -24,7 +24,7 @@ def test_exported_network_description_lists_each_node_once_with_its_latest_url(
 ) -> None:
     out = tmp_path / "out"
     for name, host in (("node1", "old"), ("node2", "two"), ("node1", "one")):
-        change_settings(net / name / "node.toml", {"public.port": 8080})
+        update_node_toml(net / name / "node.toml", {"public.port": 8080})
         assert (
             add(net / name, out, "--host", host, "--format", "compose").returncode == 0
         )

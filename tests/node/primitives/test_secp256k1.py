@@ -7,11 +7,11 @@ from hypothesis import strategies as st
 
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.secp256k1 import (
+    CURVE_ORDER,
     HALF_CURVE_ORDER,
-    ORDER,
     PrivateKey,
     SignatureError,
-    recover,
+    recover_signer_address,
 )
 
 KEY = PrivateKey(bytes.fromhex("45" * 32))
@@ -25,7 +25,7 @@ def test_keccak256_of_empty_input_matches_ethereum() -> None:
     )
 
 
-@given(st.integers(1, ORDER - 1))
+@given(st.integers(1, CURVE_ORDER - 1))
 def test_derived_addresses_match_eth_account(secret: int) -> None:
     raw = secret.to_bytes(32, "big")
     expected = Account.from_key(raw).address
@@ -38,9 +38,9 @@ def test_signature_recovers_the_signer_address(message: bytes) -> None:
     signature = KEY.sign(digest)
     assert len(signature) == 65
     assert int.from_bytes(signature[32:64], "big") <= HALF_CURVE_ORDER
-    assert recover(digest, signature) == KEY.address
-    assert recover(digest, signature, KEY.address) == KEY.address
-    assert recover(digest, signature, OTHER.address) == KEY.address
+    assert recover_signer_address(digest, signature) == KEY.address
+    assert recover_signer_address(digest, signature, KEY.address) == KEY.address
+    assert recover_signer_address(digest, signature, OTHER.address) == KEY.address
 
 
 def test_signing_is_deterministic_and_matches_eth_account() -> None:
@@ -53,16 +53,18 @@ def test_signing_is_deterministic_and_matches_eth_account() -> None:
 
 
 def test_recovery_with_another_digest_gives_another_address() -> None:
-    assert recover(keccak256(b"another"), KEY.sign(DIGEST)) != KEY.address
+    assert (
+        recover_signer_address(keccak256(b"another"), KEY.sign(DIGEST)) != KEY.address
+    )
 
 
 def test_signature_with_high_s_value_is_rejected() -> None:
     signature = KEY.sign(DIGEST)
-    s = ORDER - int.from_bytes(signature[32:64], "big")
+    s = CURVE_ORDER - int.from_bytes(signature[32:64], "big")
     upper = signature[:32] + s.to_bytes(32, "big") + bytes([1 - signature[64]])
     for likely in (None, KEY.address):
         with pytest.raises(SignatureError, match="upper half"):
-            recover(DIGEST, upper, likely)
+            recover_signer_address(DIGEST, upper, likely)
 
 
 @pytest.mark.parametrize(
@@ -81,12 +83,12 @@ def test_signature_with_high_s_value_is_rejected() -> None:
 def test_malformed_signature_is_rejected(signature: bytes) -> None:
     for likely in (None, KEY.address):
         with pytest.raises(SignatureError):
-            recover(DIGEST, signature, likely)
+            recover_signer_address(DIGEST, signature, likely)
 
 
 @pytest.mark.parametrize(
     "secret",
-    [b"", bytes(31), bytes(33), bytes(32), ORDER.to_bytes(32, "big")],
+    [b"", bytes(31), bytes(33), bytes(32), CURVE_ORDER.to_bytes(32, "big")],
     ids=["empty", "short", "long", "zero", "the order"],
 )
 def test_invalid_private_key_is_rejected(secret: bytes) -> None:
@@ -99,5 +101,5 @@ def test_private_key_repr_hides_the_secret() -> None:
     assert KEY.address.hex() in repr(KEY)
 
 
-def test_generated_keys_differ() -> None:
+def test_two_generated_private_keys_have_different_addresses() -> None:
     assert PrivateKey.generate().address != PrivateKey.generate().address

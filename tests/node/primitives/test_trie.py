@@ -11,14 +11,14 @@ from chandlery.common.ethereum import rlp
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.trie import (
     EMPTY_TRIE_ROOT,
-    get,
-    join_node,
-    list_root,
-    prove,
-    split_node,
-    update,
+    apply_changes,
+    build_merkle_proof,
+    encode_trie_node,
+    get_value,
+    ordered_trie_root,
+    split_encoded_node,
 )
-from chandlery.node.primitives.types import address, hash32
+from chandlery.node.primitives.types import address_from_bytes, hash32_from_bytes
 from tests.vectors import PUBLIC_VECTORS
 
 VECTORS = PUBLIC_VECTORS / "trie"
@@ -41,10 +41,10 @@ class Store:
         return self.nodes[digest]
 
     def update(self, changes: dict) -> None:
-        self.root = update(self.load, self.root, changes, self.nodes)
+        self.root = apply_changes(self.load, self.root, changes, self.nodes)
 
     def get(self, key: bytes) -> bytes:
-        return get(self.load, self.root, key)
+        return get_value(self.load, self.root, key)
 
 
 def oracle_root(content: dict) -> bytes:
@@ -75,13 +75,13 @@ def test_trie_nodes_round_trip_and_are_keyed_by_their_hash(batches):
     for changes in batches:
         store.update(changes)
     for digest, node in store.nodes.items():
-        assert keccak256(join_node(node)) == digest
-        assert split_node(join_node(node)) == node
+        assert keccak256(encode_trie_node(node)) == digest
+        assert split_encoded_node(encode_trie_node(node)) == node
 
 
 @given(BATCHES)
 @pytest.mark.slow
-def test_older_roots_stay_readable(batches):
+def test_values_under_earlier_trie_roots_stay_readable_after_updates(batches):
     store = Store()
     history: list[tuple] = []
     content: dict = {}
@@ -91,7 +91,7 @@ def test_older_roots_stay_readable(batches):
         history.append((store.root, content))
     for root, then in history:
         for key, value in then.items():
-            assert get(store.load, root, key) == value
+            assert get_value(store.load, root, key) == value
 
 
 @given(
@@ -103,7 +103,9 @@ def test_py_trie_verifies_inclusion_and_exclusion_proofs(content, key):
     store = Store()
     store.update(hashed)
     for wanted in [*hashed, keccak256(key)]:
-        nodes = [rlp.decode(n) for n in prove(store.load, store.root, wanted)]
+        nodes = [
+            rlp.decode(n) for n in build_merkle_proof(store.load, store.root, wanted)
+        ]
         if not content:
             assert nodes == []
             continue
@@ -120,7 +122,7 @@ def test_deleting_all_keys_gives_the_empty_trie_root():
     assert store.root == EMPTY_TRIE_ROOT
 
 
-def test_a_missing_node_is_an_error_and_not_an_empty_value():
+def test_trie_lookup_raises_key_error_if_a_trie_node_is_missing():
     store = Store()
     store.update({keccak256(bytes((n,))): b"x" * 40 for n in range(50)})
     del store.nodes[store.root]
@@ -128,13 +130,13 @@ def test_a_missing_node_is_an_error_and_not_an_empty_value():
         store.get(keccak256(b"\0"))
 
 
-def test_list_root_equals_root_of_trie_keyed_by_index():
+def test_merkle_root_of_a_list_matches_py_trie_keyed_by_rlp_encoded_index():
     items = [bytes((n,)) * 50 for n in range(200)]
     oracle = HexaryTrie({})
     for at, item in enumerate(items):
         oracle[rlp.encode(rlp.from_int(at))] = item
-    assert list_root(items) == oracle.root_hash
-    assert list_root([]) == EMPTY_TRIE_ROOT
+    assert ordered_trie_root(items) == oracle.root_hash
+    assert ordered_trie_root([]) == EMPTY_TRIE_ROOT
 
 
 def _bytes_of(text: str | None) -> bytes:
@@ -172,12 +174,12 @@ def test_trie_roots_match_public_vectors(name, secure):
 
 
 def test_hash32_and_address_accept_correct_lengths() -> None:
-    assert hash32(bytes(32)) == bytes(32)
-    assert address(bytes(20)) == bytes(20)
+    assert hash32_from_bytes(bytes(32)) == bytes(32)
+    assert address_from_bytes(bytes(20)) == bytes(20)
 
 
 def test_hash32_and_address_reject_wrong_lengths() -> None:
     with pytest.raises(ValueError, match="32 bytes, got 31"):
-        hash32(bytes(31))
+        hash32_from_bytes(bytes(31))
     with pytest.raises(ValueError, match="20 bytes, got 21"):
-        address(bytes(21))
+        address_from_bytes(bytes(21))

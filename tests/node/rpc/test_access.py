@@ -13,17 +13,17 @@ from typing import Any, cast
 import aiohttp
 import pytest
 
-from chandlery.common.ports import free_ports
-from chandlery.node.config import PublicConfig, RpcConfig
+from chandlery.common.ports import find_free_ports
+from chandlery.node.config import PublicRpcConfig, RpcConfig
 from chandlery.node.devchain.node import DevNode, DevSettings
-from chandlery.node.driver.heads import Topic
+from chandlery.node.driver.heads import PubSubTopic
 from chandlery.node.rpc.access import (
     CertificateUnusable,
     HostAllowlist,
     ReloadingCertificate,
 )
 from chandlery.node.rpc.dispatch import Dispatcher
-from chandlery.node.rpc.gate import SMALL_RESPONSE_BYTES
+from chandlery.node.rpc.gate import MAX_ALWAYS_ALLOWED_RESPONSE_BYTES
 from chandlery.node.rpc.server import RpcServer
 from chandlery.node.rpc.service import RpcService
 from chandlery.node.transport.certificates import create_certificate
@@ -74,7 +74,7 @@ class Served:
 
     async def reset(self, params: Any) -> str:
         self.resets += 1
-        return "0x" * (SMALL_RESPONSE_BYTES if params else 1)
+        return "0x" * (MAX_ALWAYS_ALLOWED_RESPONSE_BYTES if params else 1)
 
     async def post(
         self, headers: dict[str, str], kind: str | None, body: bytes = ASK
@@ -92,7 +92,7 @@ class Served:
 class Quiet:
     """A backend that publishes no events."""
 
-    heads = removed_blocks = admitted_transactions = Topic[Any]()
+    new_heads_topic = removed_blocks_topic = admitted_txs_topic = PubSubTopic[Any]()
 
 
 @contextlib.asynccontextmanager
@@ -171,7 +171,10 @@ async def test_allowed_origin_gets_cors_headers_on_every_response(
             await served.post({**headers, "Host": "other.example"}, "text/plain"),
         ]
         assert [answer.status for answer in answers] == [200, 200, 413, 403]
-        assert int(answers[1].headers["Content-Length"]) > SMALL_RESPONSE_BYTES
+        assert (
+            int(answers[1].headers["Content-Length"])
+            > MAX_ALWAYS_ALLOWED_RESPONSE_BYTES
+        )
         for answer in answers:
             assert answer.headers["Access-Control-Allow-Origin"] == origin
             assert answer.headers["Vary"] == "Origin"
@@ -250,7 +253,7 @@ def test_host_allowlist_ignores_case_port_trailing_dot_and_ipv6_notation(
         "localhost..",
     ],
 )
-def test_unlisted_host_names_are_rejected(host: str) -> None:
+def test_default_rpc_host_allowlist_rejects_unlisted_host_names(host: str) -> None:
     assert not HostAllowlist(RpcConfig().allowed_hosts).is_allowed(host)
 
 
@@ -262,7 +265,9 @@ OTHER = {"Origin": "https://shop.example", "Host": "node.example"}
 async def service(tmp_path: Path) -> AsyncIterator[RpcService]:
     """Yield a node's two RPC ports. The public one uses HTTPS."""
     create_certificate(tmp_path / "tls")
-    public = PublicConfig("127.0.0.1", free_ports(1)[0], "tls/cert.pem", "tls/key.pem")
+    public = PublicRpcConfig(
+        "127.0.0.1", find_free_ports(1)[0], "tls/cert.pem", "tls/key.pem"
+    )
     node = await DevNode.open(DevSettings(executor="pyevm"))
     rpc = RpcConfig(port=0, token=TOKEN)
     service = RpcService(node.chain, rpc, tmp_path, public)
@@ -347,6 +352,6 @@ def test_unusable_tls_certificate_error_names_the_cause(tmp_path: Path) -> None:
     create_certificate(tmp_path / "one")
     create_certificate(tmp_path / "two")
     for key, said in (("two/key.pem", "do not match"), ("none.pem", "No such file")):
-        public = PublicConfig(certificate="one/cert.pem", key=key)
+        public = PublicRpcConfig(certificate="one/cert.pem", key=key)
         with pytest.raises(CertificateUnusable, match=said):
             ReloadingCertificate(tmp_path, public)

@@ -11,10 +11,10 @@ import pytest
 
 from chandlery.node.config import RpcConfig
 from chandlery.node.rpc.dispatch import Dispatcher
-from chandlery.node.rpc.gate import RequestGate
+from chandlery.node.rpc.gate import AdmissionController
 from chandlery.node.rpc.scheduler import (
     MAX_PRIORITIZED_READS_PER_BATCH,
-    Priority,
+    RequestPriority,
     RequestScheduler,
     RequestTicket,
     urgent_call_indices,
@@ -35,13 +35,13 @@ class HeldScheduler(RequestScheduler):
 
     def __init__(self) -> None:
         super().__init__(sheds_load=True)
-        self.refused: set[Priority] = set()
+        self.refused: set[RequestPriority] = set()
         self.released = asyncio.Event()
 
     async def admit(self, ticket: RequestTicket) -> bool:
         if ticket.priority in self.refused:
             return False
-        if ticket.priority is not Priority.TRANSACTION:
+        if ticket.priority is not RequestPriority.TRANSACTION:
             await self.released.wait()
         return True
 
@@ -55,7 +55,7 @@ class Node:
         names = (*OF_ETHERS, "eth_call", "eth_getTransactionCount")
         methods = {name: partial(self._run, name) for name in names}
         self.dispatcher = Dispatcher(methods, MAX_BATCH)
-        self.gate = RequestGate(self.dispatcher, 100_000, scheduler)
+        self.gate = AdmissionController(self.dispatcher, 100_000, scheduler)
 
     async def _run(self, name: str, _: Any) -> str:
         self.ran.append(name)
@@ -106,7 +106,7 @@ async def post(
     await server.stop()
 
 
-async def test_ethers_js_send_batch_is_answered_while_other_reads_are_queued(
+async def test_ethers_js_batch_with_a_transaction_is_answered_while_reads_are_queued(
     post: Post,
 ) -> None:
     assert outcomes(await post(batch(*OF_ETHERS))) == OF_ETHERS
@@ -128,7 +128,7 @@ async def test_transaction_in_a_batch_does_not_wait_for_the_eth_calls_in_it(
 async def test_overloaded_node_refuses_reads_in_a_batch_but_runs_its_transaction(
     post: Post, node: Node, scheduler: HeldScheduler
 ) -> None:
-    scheduler.refused = {Priority.READ}
+    scheduler.refused = {RequestPriority.READ}
     counts = ["eth_getTransactionCount"] * 40
     found = outcomes(await post(batch("eth_call", *counts, *OF_ETHERS)))
     assert (found[0], found[-3:]) == (-32005, OF_ETHERS)
@@ -141,18 +141,24 @@ async def test_overloaded_node_refuses_reads_in_a_batch_but_runs_its_transaction
 
 
 @pytest.mark.parametrize(
-    ("refused", "retry_after_s"), [({Priority.READ}, 0), (set(Priority), 1)]
+    ("refused", "retry_after_s"),
+    [({RequestPriority.READ}, 0), (set(RequestPriority), 1)],
 )
 async def test_retry_after_is_set_only_if_no_call_in_the_batch_was_executed(
-    node: Node, scheduler: HeldScheduler, refused: set[Priority], retry_after_s: int
+    node: Node,
+    scheduler: HeldScheduler,
+    refused: set[RequestPriority],
+    retry_after_s: int,
 ) -> None:
     scheduler.refused = refused
-    reply = await node.gate.handle(json.dumps(batch(SEND, "eth_call")).encode(), "")
+    reply = await node.gate.handle_message(
+        json.dumps(batch(SEND, "eth_call")).encode(), ""
+    )
     assert reply.retry_after_s == retry_after_s
     assert node.ran == ([] if retry_after_s else [SEND])
 
 
-async def test_transaction_batch_answers_invalid_requests_but_not_notifications(
+async def test_batch_with_a_transaction_answers_invalid_calls_but_not_notifications(
     post: Post, scheduler: HeldScheduler
 ) -> None:
     scheduler.released.set()
@@ -172,14 +178,14 @@ async def test_batch_with_a_transaction_runs_ahead_of_queued_read_requests() -> 
     node = Node(RequestScheduler(sheds_load=True))
     messages = [*batch(*["eth_call"] * 200), batch("eth_call", *OF_ETHERS)]
     await asyncio.gather(
-        *(node.gate.handle(json.dumps(each).encode(), "") for each in messages)
+        *(node.gate.handle_message(json.dumps(each).encode(), "") for each in messages)
     )
     assert node.ran.index(SEND) < 100
 
 
 async def test_batch_runs_in_request_order_when_load_shedding_is_off() -> None:
     node = Node(RequestScheduler())
-    await node.gate.handle(json.dumps(batch("eth_call", SEND)).encode(), "")
+    await node.gate.handle_message(json.dumps(batch("eth_call", SEND)).encode(), "")
     assert node.ran == ["eth_call", SEND]
 
 

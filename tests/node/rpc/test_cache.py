@@ -25,7 +25,7 @@ class Chain:
         self.dispatcher = Dispatcher(
             {"eth_call": self.call, "eth_getTransactionReceipt": self.call}, max_batch=9
         )
-        self.dispatcher.cache = ResponseCache(self)  # type: ignore[arg-type]
+        self.dispatcher.response_cache = ResponseCache(self)  # type: ignore[arg-type]
 
     @property
     def head(self) -> Any:
@@ -42,7 +42,7 @@ class Chain:
 
     async def ask(self, *params: Any, name: str = "eth_call") -> Any:
         request = {"jsonrpc": "2.0", "id": "a", "method": name, "params": params}
-        answer = await self.dispatcher.handle(json.dumps(request).encode())
+        answer = await self.dispatcher.handle_message(json.dumps(request).encode())
         assert answer is not None
         told = json.loads(answer)
         return told.get("result", told.get("error"))
@@ -53,7 +53,9 @@ def chain() -> Chain:
     return Chain()
 
 
-async def test_repeated_request_is_computed_once_per_block(chain: Chain) -> None:
+async def test_repeated_rpc_request_is_served_from_the_cache_until_the_next_block(
+    chain: Chain,
+) -> None:
     first = await chain.ask(ASKED, "latest")
     assert await chain.ask(dict(ASKED), "latest") == first
     assert len(chain.computed) == 1
@@ -83,7 +85,7 @@ async def test_result_computed_for_an_earlier_block_is_not_cached(chain: Chain) 
     assert await chain.ask(ASKED) == "0x3202"
 
 
-async def test_errors_are_not_cached(chain: Chain) -> None:
+async def test_rpc_error_responses_are_not_cached(chain: Chain) -> None:
     for _ in range(2):
         assert (await chain.ask("bad"))["message"] == "execution reverted"
     assert len(chain.computed) == 2
@@ -103,13 +105,13 @@ async def test_only_the_uncached_calls_in_a_batch_are_executed(chain: Chain) -> 
         return [await chain.call(raw) or "" for raw in raws]
 
     chain.dispatcher = Dispatcher({"eth_call": chain.call}, 9, {"eth_call": call_many})
-    chain.dispatcher.cache = ResponseCache(chain)  # type: ignore[arg-type]
+    chain.dispatcher.response_cache = ResponseCache(chain)  # type: ignore[arg-type]
     first = await chain.ask(ASKED)
     request = {"jsonrpc": "2.0", "method": "eth_call"}
     known, new = {"id": 1, "params": [ASKED]}, {"id": 2, "params": ["new"]}
     batch = json.dumps([{**request, **known}, {**request, **new}]).encode()
     for _ in range(2):
-        answers = json.loads(await chain.dispatcher.handle(batch) or b"")
+        answers = json.loads(await chain.dispatcher.handle_message(batch) or b"")
         assert [answer["result"] for answer in answers] == [first, "0x3102"]
     assert chain.computed == [[ASKED], ["new"]]
 
@@ -139,10 +141,10 @@ async def test_a_cached_result_gives_the_same_response_as_a_computed_one(
         return params
 
     plain, cached = (Dispatcher({"eth_call": echo}, 9) for _ in range(2))
-    cached.cache = ResponseCache(Chain())  # type: ignore[arg-type]
+    cached.response_cache = ResponseCache(Chain())  # type: ignore[arg-type]
     for text in IDS * 2:
         body = form.replace("CALL", CALL).replace("ID", text).encode()
-        assert await cached.handle(body) == await plain.handle(body)
+        assert await cached.handle_message(body) == await plain.handle_message(body)
     assert cached.request_counts == plain.request_counts
 
 
@@ -154,7 +156,7 @@ def brief_calls(chain: Chain) -> list[bytes]:
         tried.append(params)
         return b'"0x%b"' % chain.block if b"data" in params else None
 
-    chain.dispatcher.cache = ResponseCache(chain, call)  # type: ignore[arg-type]
+    chain.dispatcher.response_cache = ResponseCache(chain, call)  # type: ignore[arg-type]
     return tried
 
 
@@ -176,15 +178,15 @@ async def test_batch_response_size_limit_applies_to_cached_results(
     chain: Chain, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     request = {"jsonrpc": "2.0", "id": 1, "method": "eth_call", "params": [ASKED]}
-    one = await chain.dispatcher.handle(json.dumps(request).encode()) or b""
+    one = await chain.dispatcher.handle_message(json.dumps(request).encode()) or b""
     monkeypatch.setattr(dispatch, "MAX_BATCH_RESPONSE_BYTES", 2 * len(one))
     body = json.dumps([request] * 3).encode()
-    last = json.loads(await chain.dispatcher.handle(body) or b"")[-1]
+    last = json.loads(await chain.dispatcher.handle_message(body) or b"")[-1]
     assert last["error"]["message"] == "response too large"
 
 
 @pytest.mark.parametrize("pending", ["pending", {"blockNumber": "pending"}])
-def test_the_pending_block_is_never_cached_however_it_is_spelt(
+def test_requests_for_the_pending_block_by_tag_or_object_are_not_cacheable(
     chain: Chain, pending: Any
 ) -> None:
     keys = ResponseCache(chain)  # type: ignore[arg-type]

@@ -11,8 +11,13 @@ import pytest
 from chandlery.node.rpc import dispatch
 from chandlery.node.rpc.dispatch import Dispatcher
 from chandlery.node.rpc.errors import INVALID_PARAMS, RpcError
-from chandlery.node.rpc.methods.transactions import receipt_timeout_ms
-from chandlery.node.rpc.params import BlockId, Params, parse_block_id, parse_slot
+from chandlery.node.rpc.methods.transactions import parse_receipt_timeout_ms
+from chandlery.node.rpc.params import (
+    BlockId,
+    Params,
+    parse_block_id,
+    parse_storage_word,
+)
 
 
 async def echo(params: Any) -> Any:
@@ -34,7 +39,7 @@ def dispatcher() -> Dispatcher:
 
 async def ask(dispatcher: Dispatcher, body: Any) -> Any:
     raw = body if isinstance(body, bytes) else orjson.dumps(body)
-    answer = await dispatcher.handle(raw)
+    answer = await dispatcher.handle_message(raw)
     return None if answer is None else orjson.loads(answer)
 
 
@@ -94,7 +99,9 @@ async def test_unknown_method_error_names_the_method(dispatcher: Dispatcher) -> 
     }
 
 
-async def test_method_error_response_includes_its_data(dispatcher: Dispatcher) -> None:
+async def test_rpc_error_from_a_handler_is_returned_with_code_message_and_data(
+    dispatcher: Dispatcher,
+) -> None:
     answer = await ask(dispatcher, request("refuse"))
     assert answer["error"] == {"code": -32000, "message": "no", "data": "0x01"}
 
@@ -107,7 +114,9 @@ async def test_unexpected_exception_returns_internal_error(
     assert answer["error"]["code"] == -32603
 
 
-async def test_one_bad_element_does_not_fail_a_batch(dispatcher: Dispatcher) -> None:
+async def test_invalid_request_in_a_batch_does_not_affect_the_other_requests(
+    dispatcher: Dispatcher,
+) -> None:
     answers = await ask(dispatcher, [request(id=1), 5, request("refuse", id=2)])
     assert [answer.get("id") for answer in answers] == [1, None, 2]
     assert [answer.get("error", {}).get("code") for answer in answers] == [
@@ -152,7 +161,7 @@ async def test_batch_yields_to_other_work_before_each_call() -> None:
         steps.append("proceed")
 
     body = orjson.dumps([request("call", id=number) for number in range(100)])
-    await Dispatcher({"call": call}, 100).handle(body, None, proceed)
+    await Dispatcher({"call": call}, 100).handle_message(body, None, proceed)
     assert steps.count("call") == 100
     assert ("call", "call") not in pairwise(steps)
 
@@ -172,7 +181,7 @@ async def explode(params: list[Any]) -> list[Any]:
     raise ZeroDivisionError
 
 
-async def test_batched_calls_to_a_bulk_handler_are_answered_in_request_order() -> None:
+async def test_batch_responses_keep_request_order_when_grouped_by_method() -> None:
     dispatcher = Dispatcher({"echo": echo, "many": echo}, 5, {"many": ones})
     notice = request("many", params=[9])
     del notice["id"]
@@ -193,7 +202,7 @@ async def test_batched_calls_to_a_bulk_handler_are_answered_in_request_order() -
     assert dispatcher.request_counts == {"many": 3, "echo": 1}
 
 
-async def test_bulk_handler_exception_fails_each_request_with_internal_error(
+async def test_exception_in_a_batch_handler_fails_each_request_with_internal_error(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     dispatcher = Dispatcher({"many": echo}, 5, {"many": explode})
@@ -221,7 +230,7 @@ async def deep(params: Any) -> Any:
 async def test_deeply_nested_call_trace_is_serialized(depth: int) -> None:
     dispatcher = Dispatcher({"deep": deep}, 3)
     body = orjson.dumps(request("deep", params=[depth]))
-    answer = await dispatcher.handle(body)
+    answer = await dispatcher.handle_message(body)
     assert answer is not None
     # Unwrap it manually, as no parser goes this deep.
     for at in reversed(range(1, depth)):
@@ -299,18 +308,18 @@ def test_malformed_block_id_is_rejected(value: Any) -> None:
 
 @pytest.mark.parametrize(("value", "slot"), [("0x0", 0), ("0x" + "0" * 63 + "5", 5)])
 def test_storage_keys_of_odd_length_are_accepted(value: str, slot: int) -> None:
-    assert parse_slot(value, "key") == slot
+    assert parse_storage_word(value, "key") == slot
 
 
 def test_a_storage_key_above_32_bytes_is_refused() -> None:
     with pytest.raises(RpcError, match="storage key too long"):
-        parse_slot("0x" + "0" * 66, "storage key")
+        parse_storage_word("0x" + "0" * 66, "storage key")
 
 
 @pytest.mark.parametrize("value", ["0x123", "12", "0xzz", 5, None, "0x12\n"])
 def test_data_parameter_must_be_prefixed_hex_of_even_length(value: Any) -> None:
     with pytest.raises(RpcError, match="argument 0"):
-        Params([value], 1).data(0)
+        Params([value], 1).hex_bytes(0)
 
 
 def test_address_parameter_must_be_20_bytes() -> None:
@@ -321,7 +330,7 @@ def test_address_parameter_must_be_20_bytes() -> None:
 
 def test_missing_or_extra_arguments_are_reported() -> None:
     with pytest.raises(RpcError, match="missing value for required argument 1"):
-        Params([ADDRESS], 2).data(1)
+        Params([ADDRESS], 2).hex_bytes(1)
     with pytest.raises(RpcError, match="too many arguments, want at most 1"):
         Params([1, 2], 1)
     with pytest.raises(RpcError, match="non-array args"):
@@ -336,10 +345,10 @@ def test_out_of_range_receipt_timeout_falls_back_to_default(
     given: Any, waits_ms: int
 ) -> None:
     """EIP-7966 specifies this behaviour."""
-    assert receipt_timeout_ms(Params(["0x", given], 2)) == waits_ms
+    assert parse_receipt_timeout_ms(Params(["0x", given], 2)) == waits_ms
 
 
-def test_quantity_above_its_maximum_is_rejected() -> None:
+def test_hex_integer_parameter_above_its_maximum_is_rejected() -> None:
     assert Params(["0xff"], 1).quantity(0, 255) == 255
     with pytest.raises(RpcError, match="out of range"):
         Params(["0x100"], 1).quantity(0, 255)

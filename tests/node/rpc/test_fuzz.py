@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from chandlery.node.rpc.dispatch import Methods
+from chandlery.node.rpc.dispatch import HandlersByMethod
 from chandlery.node.rpc.websocket import Subscriptions
 from tests.node.devchain.asking import Asker, dev_chain
 from tests.node.devchain.conftest import executor
@@ -294,8 +294,8 @@ REVERTED = 3
 NAMED = [*range(-32700, -32599), *range(-32099, -31999), *range(-38099, -37999)]
 
 
-async def check(ask: Asker, raw: bytes, extra: Methods) -> None:
-    answer = await ask.node.dispatcher.handle(raw, extra)
+async def check(ask: Asker, raw: bytes, extra: HandlersByMethod) -> None:
+    answer = await ask.node.dispatcher.handle_message(raw, extra)
     if answer is None:
         return  # a notification
     found = json.loads(answer)
@@ -320,14 +320,14 @@ async def test_fuzzed_requests_never_cause_an_internal_error(executor: str) -> N
         # Include the two extra methods of WebSocket connections.
         subscriptions = Subscriptions(ask.node.chain, lambda _: None, BODIES)
         extra = subscriptions.method_table()
-        methods = sorted({*ask.node.dispatcher.methods, *extra})
+        methods = sorted({*ask.node.dispatcher.method_names, *extra})
         for at in range(BODIES):
             raw = body(random, methods)
             try:
                 await check(ask, raw, extra)
             except AssertionError as error:
                 raise AssertionError(f"body {at}: {error}: {raw[:2_000]!r}") from None
-        head = await ask.node.dispatcher.handle(
+        head = await ask.node.dispatcher.handle_message(
             b'{"jsonrpc":"2.0","id":1,"method":"eth_blockNumber"}'
         )
     assert head is not None

@@ -14,8 +14,12 @@ from chandlery.node.config import RpcConfig
 from chandlery.node.devchain.node import DevNode, DevSettings
 from chandlery.node.rpc import gate as gate_module
 from chandlery.node.rpc.dispatch import Dispatcher
-from chandlery.node.rpc.gate import RequestGate
-from chandlery.node.rpc.scheduler import Priority, RequestScheduler, RequestTicket
+from chandlery.node.rpc.gate import AdmissionController
+from chandlery.node.rpc.scheduler import (
+    RequestPriority,
+    RequestScheduler,
+    RequestTicket,
+)
 from tests.node.rpc.test_access import ASK, Served, serving
 
 TOKEN = "a-token-that-nobody-guesses"
@@ -44,7 +48,7 @@ async def test_rate_limit_counts_each_batch_call_and_sets_retry_after() -> None:
         found = [(each["id"], each["error"]["code"]) for each in await refused.json()]
         assert found == [("a", -32005), (7, -32005)]
         assert served.resets == 9
-        assert served.server.gate.refusal_counts == {"rate": 1}
+        assert served.server.admission_controller.refusal_counts == {"rate": 1}
 
 
 async def test_websocket_rate_and_memory_limit_errors_include_the_request_id(
@@ -56,7 +60,7 @@ async def test_websocket_rate_and_memory_limit_errors_include_the_request_id(
         serving(rate_per_s=2) as served,
         served.session.ws_connect(served.url) as socket,
     ):
-        gate = served.server.gate
+        gate = served.server.admission_controller
         # held for another client
         gate.request_memory_budget.held_bytes = (
             gate.response_memory_budget.held_bytes
@@ -79,25 +83,27 @@ class Full(RequestScheduler):
 
     def __init__(self) -> None:
         super().__init__()
-        self.asked: list[Priority] = []
+        self.asked: list[RequestPriority] = []
 
     async def admit(self, ticket: RequestTicket) -> bool:
         self.asked.append(ticket.priority)
         return False
 
 
-async def test_request_priority_is_taken_only_from_the_method_field() -> None:
+async def test_method_name_used_as_request_id_does_not_raise_the_request_priority() -> (
+    None
+):
     scheduler = Full()
-    gate = RequestGate(Dispatcher({}, 9), 99, scheduler)
+    gate = AdmissionController(Dispatcher({}, 9), 99, scheduler)
     sending = call(1, "eth_sendRawTransaction", "0x" + "00" * 500)
     for message in (
         call("eth_sendRawTransaction", "eth_getBalance"),
         {"params": sending["params"], **sending},
     ):
-        reply = await gate.handle(json.dumps(message).encode(), "")
+        reply = await gate.handle_message(json.dumps(message).encode(), "")
         assert reply.retry_after_s == 1
         assert json.loads(reply.body or b"")["id"] == message["id"]
-    assert scheduler.asked == [Priority.READ, Priority.TRANSACTION]
+    assert scheduler.asked == [RequestPriority.READ, RequestPriority.TRANSACTION]
 
 
 @pytest.mark.parametrize(

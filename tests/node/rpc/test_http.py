@@ -15,9 +15,9 @@ from chandlery.node.devchain.node import DevNode, DevSettings
 from chandlery.node.rpc import gate as gate_module
 from chandlery.node.rpc import http as http_module
 from chandlery.node.rpc.gate import (
+    MAX_ALWAYS_ALLOWED_RESPONSE_BYTES,
     MAX_UNREAD_RESPONSE_BYTES,
-    SMALL_REQUEST_BYTES,
-    SMALL_RESPONSE_BYTES,
+    UNMETERED_BYTES_PER_REQUEST,
     ResponseMemoryBudget,
 )
 from tests.node.rpc.test_access import Served, serving
@@ -171,7 +171,7 @@ async def test_http_1_0_keep_alive_is_used_only_when_requested(client: Client) -
     assert (await client.reader.read()).endswith(b"}")
 
 
-MOST = 4 * SMALL_REQUEST_BYTES
+MOST = 4 * UNMETERED_BYTES_PER_REQUEST
 HEAD = f"POST / HTTP/1.1\r\nHost: localhost\r\nContent-Length: {MOST}\r\n\r\n".encode()
 
 
@@ -179,10 +179,10 @@ async def test_total_memory_of_partial_request_bodies_is_bounded(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(
-        gate_module, "MAX_IN_FLIGHT_REQUEST_BYTES", 3 * SMALL_REQUEST_BYTES
+        gate_module, "MAX_IN_FLIGHT_REQUEST_BYTES", 3 * UNMETERED_BYTES_PER_REQUEST
     )
     async with serving(max_body_bytes=MOST) as served:
-        bodies = served.server.gate.request_memory_budget
+        bodies = served.server.admission_controller.request_memory_budget
 
         async def until_held(count: int) -> None:
             async with asyncio.timeout(10):
@@ -194,10 +194,10 @@ async def test_total_memory_of_partial_request_bodies_is_bounded(
             return (await served.post({}, "application/json", body)).status
 
         _, slow = await asyncio.open_connection("127.0.0.1", served.server.port)
-        slow.write(HEAD + bytes(3 * SMALL_REQUEST_BYTES))
-        await until_held(2 * SMALL_REQUEST_BYTES)
+        slow.write(HEAD + bytes(3 * UNMETERED_BYTES_PER_REQUEST))
+        await until_held(2 * UNMETERED_BYTES_PER_REQUEST)
         assert await post(MOST) == 429
-        assert await post(SMALL_REQUEST_BYTES) == 200
+        assert await post(UNMETERED_BYTES_PER_REQUEST) == 200
         slow.close()
         await until_held(0)
         assert await post(MOST) == 200
@@ -208,8 +208,10 @@ async def test_total_memory_of_partial_request_bodies_is_bounded(
 async def test_large_request_counts_toward_memory_limit_until_answered(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(gate_module, "MAX_IN_FLIGHT_REQUEST_BYTES", SMALL_REQUEST_BYTES)
-    size = 2 * SMALL_REQUEST_BYTES
+    monkeypatch.setattr(
+        gate_module, "MAX_IN_FLIGHT_REQUEST_BYTES", UNMETERED_BYTES_PER_REQUEST
+    )
+    size = 2 * UNMETERED_BYTES_PER_REQUEST
     body = b'{"jsonrpc":"2.0","id":1,"method":"wait","params":["%b"]}' % (b"a" * size)
     async with serving() as served:
         first = asyncio.create_task(served.post({}, "application/json", body))
@@ -237,7 +239,7 @@ ROOM = 1_000
 async def held() -> AsyncIterator[tuple[ResponseMemoryBudget, str]]:
     """Yield the unread-response tracker and URL of a server that returns any size."""
     async with serving() as served:
-        yield served.server.gate.response_memory_budget, served.url
+        yield served.server.admission_controller.response_memory_budget, served.url
 
 
 def asking(size: int) -> bytes:
@@ -264,15 +266,17 @@ async def test_large_response_gets_429_while_too_much_response_data_is_unread(
     held: tuple[ResponseMemoryBudget, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
-        gate_module, "MAX_UNREAD_RESPONSE_BYTES", LARGE + SMALL_RESPONSE_BYTES
+        gate_module,
+        "MAX_UNREAD_RESPONSE_BYTES",
+        LARGE + MAX_ALWAYS_ALLOWED_RESPONSE_BYTES,
     )
     counted, url = held
     idle = await ask(url, LARGE)
     await until_held(counted, LARGE)
     async with aiohttp.ClientSession() as http:
         for size, status in (
-            (SMALL_RESPONSE_BYTES - ROOM, 200),
-            (SMALL_RESPONSE_BYTES, 429),
+            (MAX_ALWAYS_ALLOWED_RESPONSE_BYTES - ROOM, 200),
+            (MAX_ALWAYS_ALLOWED_RESPONSE_BYTES, 429),
         ):
             async with http.post(url, data=asking(size)) as response:
                 assert response.status == status
@@ -286,7 +290,7 @@ async def test_large_response_gets_429_while_too_much_response_data_is_unread(
 async def test_client_that_stops_reading_is_disconnected(
     held: tuple[ResponseMemoryBudget, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(http_module, "CHUNK_TIMEOUT_S", 0.1)
+    monkeypatch.setattr(http_module, "SLOW_READER_TIMEOUT_S", 0.1)
     counted, url = held
     idle = await ask(url, LARGE)
     await until_held(counted, LARGE)
@@ -400,13 +404,15 @@ async def test_server_frees_connection_and_memory_after_a_malformed_request(
 ) -> None:
     await told(served.server.port, NO_REQUESTS[name])
     await eventually(lambda: not served.server.connection_count)
-    assert served.server.gate.request_memory_budget.held_bytes == 0
+    assert served.server.admission_controller.request_memory_budget.held_bytes == 0
 
 
 async def test_internal_exception_is_logged_and_returns_status_500(
     served: Served, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(served.server.gate, "handle", lambda *_: 1 // 0)
+    monkeypatch.setattr(
+        served.server.admission_controller, "handle_message", lambda *_: 1 // 0
+    )
     status, answer = await told(served.server.port, post(body(1)))
     assert (status, json.loads(answer)["error"]["code"]) == (500, -32603)
     assert "ZeroDivisionError" in caplog.text
@@ -429,7 +435,7 @@ async def test_gzip_body_counts_toward_memory_limit_at_its_decompressed_size(
     assert (await told(served.server.port, packed))[0] == 429
     served.may_respond.set()
     assert (await client.answer())[0] == 200
-    assert served.server.gate.request_memory_budget.held_bytes == 0
+    assert served.server.admission_controller.request_memory_budget.held_bytes == 0
 
 
 async def test_server_survives_fuzzed_http_requests(port: int) -> None:

@@ -37,7 +37,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 @pytest.fixture(scope="module")
 def w3(cluster: Cluster) -> Web3:
-    return cluster.nodes[0]
+    return cluster.web3_clients[0]
 
 
 @pytest.fixture(scope="module")
@@ -50,7 +50,7 @@ def shop(cluster: Cluster, w3: Web3, owner: LocalAccount) -> Contract:
     artifact = load_artifact()
     fields = {"data": artifact.bytecode, "gas": DEPLOY_GAS}
     nonce = w3.eth.get_transaction_count(owner.address)
-    sent = w3.eth.send_raw_transaction(cluster.sign(owner, fields, nonce))
+    sent = w3.eth.send_raw_transaction(cluster.sign_transaction(owner, fields, nonce))
     receipt = w3.eth.wait_for_transaction_receipt(sent)
     assert receipt["status"] == 1
     return w3.eth.contract(address=receipt["contractAddress"], abi=artifact.abi)
@@ -64,9 +64,9 @@ def add_option(cluster: Cluster, shop: Contract, name: str) -> Any:
         "data": shop.encode_abi("add_option", [0, name]),
         "gas": 200_000,
     }
-    w3 = cluster.nodes[0]
+    w3 = cluster.web3_clients[0]
     nonce = w3.eth.get_transaction_count(owner.address, "pending")
-    sent = w3.eth.send_raw_transaction(cluster.sign(owner, fields, nonce))
+    sent = w3.eth.send_raw_transaction(cluster.sign_transaction(owner, fields, nonce))
     receipt = w3.eth.wait_for_transaction_receipt(sent)
     assert receipt["status"] == 1
     return receipt
@@ -120,7 +120,7 @@ def test_filters_return_changes_since_the_last_poll(
 async def test_subscriptions_deliver_heads_logs_and_pending_transactions(
     cluster: Cluster, shop: Contract
 ) -> None:
-    url = cluster.urls[0].replace("http", "ws")
+    url = cluster.rpc_urls[0].replace("http", "ws")
     async with AsyncWeb3(WebSocketProvider(url)) as w3:
         heads = await w3.eth.subscribe("newHeads")
         logs = await w3.eth.subscribe("logs", {"address": shop.address})
@@ -144,7 +144,7 @@ async def test_request_in_a_binary_websocket_frame_is_answered(
 ) -> None:
     async with (
         aiohttp.ClientSession() as session,
-        session.ws_connect(cluster.urls[0] + "/ws") as socket_,
+        session.ws_connect(cluster.rpc_urls[0] + "/ws") as socket_,
     ):
         await socket_.send_bytes(b'{"jsonrpc":"2.0","id":5,"method":"eth_chainId"}')
         answer = await socket_.receive_json(timeout=10)
@@ -192,7 +192,7 @@ def test_transaction_succeeds_with_estimated_gas(
     owner = cluster.accounts[0]
     nonce = w3.eth.get_transaction_count(owner.address)
     fields = {"to": shop.address, "data": data, "gas": gas}
-    sent = w3.eth.send_raw_transaction(cluster.sign(owner, fields, nonce))
+    sent = w3.eth.send_raw_transaction(cluster.sign_transaction(owner, fields, nonce))
     assert w3.eth.wait_for_transaction_receipt(sent)["status"] == 1
 
 
@@ -208,7 +208,9 @@ def invalid_transactions(cluster: Cluster) -> list[tuple[str, bytes, str]]:
     rich, poor = cluster.accounts[3], Account.create()
 
     def sign(fields: dict[str, Any], nonce: int = 0, sender: Any = rich) -> bytes:
-        return cluster.sign(sender, {"to": "0x" + "11" * 20, **fields}, nonce)
+        return cluster.sign_transaction(
+            sender, {"to": "0x" + "11" * 20, **fields}, nonce
+        )
 
     good = sign({})
     legacy = {
@@ -304,7 +306,7 @@ def test_balance_can_be_read_at_an_older_block(cluster: Cluster, w3: Web3) -> No
     before = w3.eth.block_number
     sender = cluster.accounts[6]
     for nonce in range(2):
-        raw = cluster.sign(sender, {"to": target, "value": 5}, nonce)
+        raw = cluster.sign_transaction(sender, {"to": target, "value": 5}, nonce)
         w3.eth.wait_for_transaction_receipt(w3.eth.send_raw_transaction(raw))
     assert w3.eth.get_balance(target, before) == 0
     assert w3.eth.get_balance(target) == 10
@@ -329,7 +331,7 @@ def post(url: str, body: bytes, **headers: str) -> tuple[int, dict[str, Any]]:
 def test_malformed_requests_get_errors_and_node_keeps_serving(
     cluster: Cluster, w3: Web3
 ) -> None:
-    url = cluster.urls[0]
+    url = cluster.rpc_urls[0]
     bodies = [
         b"null",
         b"",
@@ -355,29 +357,29 @@ def test_malformed_requests_get_errors_and_node_keeps_serving(
 
 def test_unlisted_host_header_is_rejected(cluster: Cluster) -> None:
     body = b'{"jsonrpc":"2.0","id":1,"method":"eth_chainId"}'
-    status, answer = post(cluster.urls[0], body, Host="evil.example")
+    status, answer = post(cluster.rpc_urls[0], body, Host="evil.example")
     assert status == 403
     assert "allowed_hosts" in answer["error"]["message"]
 
 
-async def test_a_page_of_another_origin_cannot_open_a_websocket(
+async def test_cross_origin_websocket_handshake_is_rejected_with_403(
     cluster: Cluster,
 ) -> None:
     async with aiohttp.ClientSession() as session:
         with pytest.raises(aiohttp.WSServerHandshakeError) as caught:
-            await session.ws_connect(cluster.urls[0], origin="http://evil.example")
+            await session.ws_connect(cluster.rpc_urls[0], origin="http://evil.example")
     assert caught.value.status == 403
 
 
 def test_get_request_succeeds_with_a_hint_to_use_post(cluster: Cluster) -> None:
-    with urllib.request.urlopen(cluster.urls[0], timeout=10) as answer:
+    with urllib.request.urlopen(cluster.rpc_urls[0], timeout=10) as answer:
         assert b"POST" in answer.read()
 
 
 def test_incomplete_request_does_not_block_other_clients(
     cluster: Cluster, w3: Web3
 ) -> None:
-    host, port = cluster.urls[0].removeprefix("http://").split(":")
+    host, port = cluster.rpc_urls[0].removeprefix("http://").split(":")
     with socket.create_connection((host, int(port))) as slow:
         slow.sendall(
             b"POST / HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Length: 50\r\n\r\n{"

@@ -12,7 +12,7 @@ from aiohttp.test_utils import make_mocked_request
 from chandlery.node.config import RpcConfig
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.rpc.dispatch import Dispatcher
-from chandlery.node.rpc.pages import Pages, published_pages
+from chandlery.node.rpc.pages import WebPageRouter, published_pages
 from chandlery.node.rpc.server import RpcServer
 
 FACTS = {"world": "chain", "rpc": "/", "chain_id": 7_101}
@@ -21,7 +21,7 @@ FACTS = {"world": "chain", "rpc": "/", "chain_id": 7_101}
 @pytest.fixture
 async def url(tmp_path: Path) -> AsyncIterator[str]:
     """Serve the pages without any RPC methods. Their notes are stored in `tmp_path`."""
-    pages, backend = Pages(FACTS, tmp_path), cast("Any", None)
+    pages, backend = WebPageRouter(FACTS, tmp_path), cast("Any", None)
     server = RpcServer(backend, Dispatcher({}, 1), RpcConfig(port=0), pages=pages)
     await server.start()
     yield f"http://127.0.0.1:{server.port}"
@@ -71,7 +71,7 @@ async def test_page_url_without_trailing_slash_is_redirected(url: str) -> None:
 @pytest.mark.parametrize(
     "path", ["/shop/no", "/shop/../node.toml", "/shop/%2e%2e/key.json", "/shop/static/"]
 )
-async def test_unpublished_paths_return_404(
+async def test_unknown_paths_and_path_traversal_attempts_return_404(
     url: str, tmp_path: Path, path: str
 ) -> None:
     (tmp_path / "node.toml").write_text("[rpc]")
@@ -109,10 +109,10 @@ async def test_contract_abis_are_indexed_by_selector_and_topic(
     assert (paused["type"], paused["indexed"]) == ("bool", False)
 
 
-async def test_content_security_policy_allows_published_node_urls() -> None:
+async def test_content_security_policy_allows_connections_to_public_rpc_urls() -> None:
     published = ["http://anna.example:8080/rpc", "https://ben.example"]
-    pages = Pages(FACTS, None, public_urls=lambda: published)
-    answer = pages.find(make_mocked_request("GET", "/shop/"))
+    pages = WebPageRouter(FACTS, None, public_urls=lambda: published)
+    answer = pages.route_request(make_mocked_request("GET", "/shop/"))
     assert answer is not None
     policy = answer.headers["Content-Security-Policy"]
     assert policy.endswith("; connect-src 'self' http://anna.example:8080 https:")

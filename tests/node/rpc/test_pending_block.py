@@ -89,14 +89,19 @@ async def made(ask: Asker) -> Block:
 
 async def test_pending_block_equals_the_next_mined_block(ask: Asker) -> None:
     pending = await ask.node.chain.pending()
-    assert pending.head.block.header.state_root == pending.view.root({})
-    assert len(pending.head.block.transactions) == 8
-    assert pending.head.block == await made(ask)
-    assert pending.head.receipts == ask.node.chain.mined_blocks[-1].receipts
+    assert (
+        pending.block_and_receipts.block.header.state_root
+        == pending.state_view.root({})
+    )
+    assert len(pending.block_and_receipts.block.transactions) == 8
+    assert pending.block_and_receipts.block == await made(ask)
+    assert (
+        pending.block_and_receipts.receipts == ask.node.chain.mined_blocks[-1].receipts
+    )
 
 
 async def test_pending_block_build_skips_invalid_transactions(ask: Asker) -> None:
-    parent, env, raws, limits = ask.node.chain.draft_block().build.args
+    parent, env, raws, limits = ask.node.chain.draft_block().build_block.args
     view = ask.node.chain.view(parent.digest)
     built, after = view.build(parent, env, [raws[0], b"\x02", *raws[1:3]], limits)
     assert Block.decode(built.block).transactions == raws[:3]
@@ -105,7 +110,7 @@ async def test_pending_block_build_skips_invalid_transactions(ask: Asker) -> Non
         ask.node.chain.view(built.execution_result.digest)
 
 
-async def test_pending_tag_results_match_those_after_mining(
+async def test_queries_of_the_pending_block_match_their_results_after_it_is_mined(
     ask: Asker,
 ) -> None:
     async def answers(tag: str) -> dict[str, Any]:

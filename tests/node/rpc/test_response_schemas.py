@@ -232,7 +232,7 @@ async def ask() -> AsyncIterator[Asker]:
 
 
 async def test_every_method_in_the_spec_examples_is_implemented(ask: Asker) -> None:
-    known = set(ask.node.dispatcher.methods)
+    known = set(ask.node.dispatcher.method_names)
     assert {path.parent.name for path in EXAMPLES} <= known
 
 

@@ -7,12 +7,12 @@ import pytest
 from chandlery.node.rpc import scheduler as scheduler_module
 from chandlery.node.rpc.scheduler import (
     MAX_QUEUE_DELAY_S,
-    MIN_EVENT_LOOP_TIME_FRACTION,
-    OVERLOAD_WINDOW_S,
-    REQUESTS_PER_SLICE,
+    MIN_RPC_SHARE_OF_LOOP_TIME,
+    OVERLOAD_DETECTION_WINDOW_S,
+    REQUESTS_PER_TIME_SLICE,
     TARGET_EVENT_LOOP_LAG_S,
     TIME_SLICE_S,
-    Priority,
+    RequestPriority,
     RequestScheduler,
     RequestTicket,
     request_priority,
@@ -38,13 +38,17 @@ class Loop:
         self.now_s += seconds
         self.done.append(name)
 
-    async def request(self, name: str, priority: Priority = Priority.READ) -> bool:
+    async def request(
+        self, name: str, priority: RequestPriority = RequestPriority.READ
+    ) -> bool:
         is_admitted = await self.scheduler.admit(RequestTicket(priority))
         if is_admitted:
             self.work(name, REQUEST_S)
         return is_admitted
 
-    def burst(self, count: int, priority: Priority) -> "asyncio.Future[list[bool]]":
+    def burst(
+        self, count: int, priority: RequestPriority
+    ) -> "asyncio.Future[list[bool]]":
         return asyncio.gather(*(self.request("r", priority) for _ in range(count)))
 
     async def consensus(self, each_s: float, until: asyncio.Future) -> None:
@@ -61,11 +65,13 @@ def loop(monkeypatch: pytest.MonkeyPatch) -> Loop:
 
 
 def test_batch_with_a_transaction_gets_read_priority_if_it_has_an_eth_call() -> None:
-    assert request_priority(["eth_sendRawTransaction"]) is Priority.TRANSACTION
+    assert request_priority(["eth_sendRawTransaction"]) is RequestPriority.TRANSACTION
     of_ethers = ["eth_blockNumber", "eth_sendRawTransaction", "eth_chainId"]
-    assert request_priority(of_ethers) is Priority.TRANSACTION
-    assert request_priority(["eth_sendRawTransaction", "eth_call"]) is Priority.READ
-    assert request_priority([""]) is Priority.READ
+    assert request_priority(of_ethers) is RequestPriority.TRANSACTION
+    assert (
+        request_priority(["eth_sendRawTransaction", "eth_call"]) is RequestPriority.READ
+    )
+    assert request_priority([""]) is RequestPriority.READ
 
 
 async def test_queued_transactions_run_before_polls_and_polls_before_reads(
@@ -73,30 +79,33 @@ async def test_queued_transactions_run_before_polls_and_polls_before_reads(
 ) -> None:
     await asyncio.gather(
         *(loop.request(name) for name in "abcdefghijk"),
-        *(loop.request(name, Priority.POLL) for name in "12"),
-        *(loop.request(name, Priority.TRANSACTION) for name in "AB"),
+        *(loop.request(name, RequestPriority.STATUS_POLL) for name in "12"),
+        *(loop.request(name, RequestPriority.TRANSACTION) for name in "AB"),
     )
     assert "".join(loop.done) == "abcd" + "AB12" + "efghijk"  # four fit the first slice
 
 
 async def test_consensus_waits_at_most_one_time_slice_for_rpc_work(loop: Loop) -> None:
-    reads = loop.burst(200, Priority.READ)
+    reads = loop.burst(200, RequestPriority.READ)
     await loop.consensus(TIME_SLICE_S / 10, reads)
     assert all(reads.result())
     assert max(map(len, "".join(loop.done).split("c"))) == 4
 
 
 async def test_requests_get_minimum_cpu_share_when_event_loop_lags(loop: Loop) -> None:
-    began_s, sent = loop.now_s, loop.burst(500, Priority.TRANSACTION)
+    began_s, sent = loop.now_s, loop.burst(500, RequestPriority.TRANSACTION)
     await loop.consensus(4 * TARGET_EVENT_LOOP_LAG_S, sent)
     assert all(sent.result())
-    assert 500 * REQUEST_S / (loop.now_s - began_s) > 0.7 * MIN_EVENT_LOOP_TIME_FRACTION
+    assert 500 * REQUEST_S / (loop.now_s - began_s) > 0.7 * MIN_RPC_SHARE_OF_LOOP_TIME
 
 
 async def test_overloaded_node_refuses_queued_reads_but_still_answers_polls(
     loop: Loop,
 ) -> None:
-    reads, polls = loop.burst(250, Priority.READ), loop.burst(250, Priority.POLL)
+    reads, polls = (
+        loop.burst(250, RequestPriority.READ),
+        loop.burst(250, RequestPriority.STATUS_POLL),
+    )
     await loop.consensus(2 * TARGET_EVENT_LOOP_LAG_S, asyncio.gather(reads, polls))
     assert all(polls.result())
     assert sum(reads.result()) < 10
@@ -107,9 +116,11 @@ async def test_overloaded_node_refuses_queued_reads_but_still_answers_polls(
     assert not loop.scheduler.is_overloaded
 
 
-@pytest.mark.parametrize("priority", [Priority.POLL, Priority.READ])
+@pytest.mark.parametrize(
+    "priority", [RequestPriority.STATUS_POLL, RequestPriority.READ]
+)
 async def test_requests_per_event_loop_iteration_stay_bounded_in_a_retry_storm(
-    loop: Loop, priority: Priority
+    loop: Loop, priority: RequestPriority
 ) -> None:
     """Receiving a request and sending a refusal take time outside the slice."""
 
@@ -126,13 +137,17 @@ async def test_requests_per_event_loop_iteration_stay_bounded_in_a_retry_storm(
     readers.cancel()
     await asyncio.gather(readers, return_exceptions=True)
     iterations = "".join(loop.done).split("c")
-    assert 0 < max(each.count("h") for each in iterations) <= 2 * REQUESTS_PER_SLICE
+    assert (
+        0 < max(each.count("h") for each in iterations) <= 2 * REQUESTS_PER_TIME_SLICE
+    )
 
 
 async def test_lagging_event_loop_serves_one_read_per_iteration_if_many_are_queued(
     loop: Loop,
 ) -> None:
-    reads = loop.burst(2 * scheduler_module.LONG_QUEUE_LENGTH, Priority.READ)
+    reads = loop.burst(
+        2 * scheduler_module.THROTTLE_ABOVE_QUEUE_LENGTH, RequestPriority.READ
+    )
     for _ in range(8):
         loop.work("c", 2 * TARGET_EVENT_LOOP_LAG_S)
         await asyncio.sleep(0)
@@ -143,9 +158,9 @@ async def test_lagging_event_loop_serves_one_read_per_iteration_if_many_are_queu
 async def test_single_event_loop_stall_does_not_cause_requests_to_be_refused(
     loop: Loop,
 ) -> None:
-    reads = loop.burst(100, Priority.READ)
+    reads = loop.burst(100, RequestPriority.READ)
     await asyncio.sleep(0)
-    loop.work("c", 3 * OVERLOAD_WINDOW_S)
+    loop.work("c", 3 * OVERLOAD_DETECTION_WINDOW_S)
     assert all(await reads)
 
 
@@ -155,7 +170,7 @@ async def test_requests_over_the_queue_delay_limit_are_shed(
 ) -> None:
     loop.scheduler = RequestScheduler(sheds_load)
     fitting = round(MAX_QUEUE_DELAY_S / REQUEST_S)
-    served = sum(await loop.burst(fitting + 500, Priority.TRANSACTION))
+    served = sum(await loop.burst(fitting + 500, RequestPriority.TRANSACTION))
     assert served == pytest.approx(fitting if sheds_load else fitting + 500, abs=10)
 
 
@@ -163,18 +178,18 @@ async def test_a_long_request_yields_to_transactions_but_not_to_later_reads(
     loop: Loop,
 ) -> None:
     async def batch() -> None:
-        ticket = RequestTicket(Priority.READ)
+        ticket = RequestTicket(RequestPriority.READ)
         for _ in range(12):
-            await loop.scheduler.wait_for_slice(ticket)
+            await loop.scheduler.wait_for_time_slice(ticket)
             loop.work("b", REQUEST_S)
 
-    later = loop.request("r"), loop.request("T", Priority.TRANSACTION)
+    later = loop.request("r"), loop.request("T", RequestPriority.TRANSACTION)
     await asyncio.gather(batch(), *later)
     assert "".join(loop.done) == "bbbbTbbbbbbbbr"
 
 
 async def test_cancelled_requests_do_not_block_the_queue(loop: Loop) -> None:
-    sent = loop.burst(50, Priority.TRANSACTION)
+    sent = loop.burst(50, RequestPriority.TRANSACTION)
     await asyncio.sleep(0)
     sent.cancel()
     await asyncio.gather(sent, return_exceptions=True)

@@ -9,7 +9,7 @@ from eth_account import Account
 from chandlery.node.chain.transaction import decode_transaction
 from chandlery.node.config import RpcConfig
 from chandlery.node.primitives.keccak import keccak256
-from chandlery.node.primitives.secp256k1 import recover
+from chandlery.node.primitives.secp256k1 import recover_signer_address
 from chandlery.node.rpc.signing import encode_signed_transaction, signing_payload
 from tests.node.devchain.asking import GWEI, Asked, Asker, dev_chain
 from tests.node.devchain.conftest import executor
@@ -44,7 +44,7 @@ def test_signed_transaction_reencodes_to_the_same_bytes(fields: dict[str, Any]) 
     tx = decode_transaction(raw)
     assert encode_signed_transaction(tx, tx.y_parity, tx.r, tx.s) == raw
     words = tx.r.to_bytes(32, "big") + tx.s.to_bytes(32, "big") + bytes((tx.y_parity,))
-    sender = recover(keccak256(signing_payload(tx)), words)
+    sender = recover_signer_address(keccak256(signing_payload(tx)), words)
     assert "0x" + sender.hex() == account.address.lower()
 
 
@@ -120,7 +120,9 @@ async def test_maximum_value_transfer_fails_with_insufficient_funds(ask: Asker) 
         assert said.startswith("insufficient funds for gas * price + value"), method
 
 
-async def test_missing_signer_is_reported_before_insufficient_funds(ask: Asker) -> None:
+async def test_unknown_unfunded_sender_gets_no_signer_error_not_insufficient_funds(
+    ask: Asker,
+) -> None:
     request = {"from": STRANGER, "to": AT, "value": "0x1"}
     for method in ("eth_sendTransaction", "eth_signTransaction"):
         assert (await refusal(ask, method, request)).startswith("no signer available")

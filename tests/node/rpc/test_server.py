@@ -19,7 +19,7 @@ import uvloop
 from chandlery.node.config import RpcConfig
 from chandlery.node.devchain.node import DevChainExposedError, DevNode, DevSettings
 from chandlery.node.rpc import server as server_module
-from chandlery.node.rpc.access import TokenTooShort
+from chandlery.node.rpc.access import BearerTokenTooShort
 from chandlery.node.rpc.dispatch import Dispatcher
 from chandlery.node.rpc.http import HttpServer
 from chandlery.node.rpc.server import (
@@ -29,12 +29,12 @@ from chandlery.node.rpc.server import (
     RpcAddressTaken,
     RpcServer,
     connection_limit,
-    listen,
+    listen_with_connection_limit,
 )
 from chandlery.node.transport.certificates import (
-    client_context,
+    client_tls_context,
     create_certificate,
-    server_context,
+    server_tls_context,
 )
 from tests.node.rpc.test_access import Quiet
 from tests.node.transport.loopback import eventually
@@ -135,7 +135,7 @@ async def test_port_in_use_error_names_address_and_suggests_port_0() -> None:
 
 
 async def test_server_refuses_to_start_with_an_auth_token_under_16_characters() -> None:
-    with pytest.raises(TokenTooShort, match="at least 16"):
+    with pytest.raises(BearerTokenTooShort, match="at least 16"):
         async with serving(token="secret"):
             pass
 
@@ -225,7 +225,7 @@ def test_connection_over_the_limit_gets_an_error_response() -> None:
 
     async def scenario() -> None:
         served = site()
-        server = await listen(served, "127.0.0.1", 0, 2)
+        server = await listen_with_connection_limit(served, "127.0.0.1", 0, 2)
         try:
             kept = [await connect(server) for _ in range(2)]
             assert [line for line, _ in kept] == [b"HTTP/1.1 204 No Content\r\n"] * 2
@@ -259,15 +259,17 @@ def test_idle_connections_before_tls_handshake_are_evicted_at_limit(
 
     async def scenario() -> None:
         served = site()
-        server = await listen(served, "127.0.0.1", 0, most, server_context(tmp_path))
+        server = await listen_with_connection_limit(
+            served, "127.0.0.1", 0, most, server_tls_context(tmp_path)
+        )
         port = server.sockets[0].getsockname()[1]
-        line, kept = await connect(server, client_context())
+        line, kept = await connect(server, client_tls_context())
         assert line.startswith(b"HTTP/1.1 204 ")
         silent = [
             await asyncio.open_connection("127.0.0.1", port) for _ in range(room + 9)
         ]
         try:
-            line, last = await connect(server, client_context())
+            line, last = await connect(server, client_tls_context())
             last.transport.abort()
             assert line.startswith(b"HTTP/1.1 503 " if is_full else b"HTTP/1.1 204 ")
             await eventually(lambda: all(r.at_eof() for r, _ in silent[:10]))
@@ -313,7 +315,7 @@ def test_closed_connection_is_freed_without_garbage_collection(
 ) -> None:
     """Thousands of clients could connect before the next garbage collection."""
     create_certificate(tmp_path)
-    ours, theirs = server_context(tmp_path), client_context()
+    ours, theirs = server_tls_context(tmp_path), client_tls_context()
 
     async def visit(served: HttpServer, port: int) -> None:
         tls = theirs if has_tls else None
@@ -322,11 +324,13 @@ def test_closed_connection_is_freed_without_garbage_collection(
             writer.write(part)
             await asyncio.sleep(0.05)
         writer.transport.abort()
-        await eventually(lambda: not served.open)
+        await eventually(lambda: not served.open_connections)
 
     async def scenario() -> None:
         served = site()
-        server = await listen(served, "127.0.0.1", 0, 9, ours if has_tls else None)
+        server = await listen_with_connection_limit(
+            served, "127.0.0.1", 0, 9, ours if has_tls else None
+        )
         port = server.sockets[0].getsockname()[1]
         await visit(served, port)  # Warm up lazy imports.
         gc.disable()
@@ -345,7 +349,7 @@ def test_closed_connection_is_freed_without_garbage_collection(
 
 async def test_connection_slot_is_freed_when_a_client_disconnects() -> None:
     served = site()
-    server = await listen(served, "127.0.0.1", 0, 1)
+    server = await listen_with_connection_limit(served, "127.0.0.1", 0, 1)
     try:
         _, writer = await connect(server)
         line, other = await connect(server)
@@ -381,7 +385,7 @@ def test_connection_limit_leaves_half_the_file_descriptors_free(
 def test_wildcard_listener_also_accepts_ipv6() -> None:
     async def scenario() -> None:
         served = site()
-        server = await listen(served, "0.0.0.0", 0, 2)
+        server = await listen_with_connection_limit(served, "0.0.0.0", 0, 2)
         port = server.sockets[0].getsockname()[1]
         try:
             for host in ("127.0.0.1", "::1")[: 1 + socket.has_dualstack_ipv6()]:

@@ -11,7 +11,11 @@ import pytest
 from chandlery.node.config import RpcConfig
 from chandlery.node.devchain.node import DevNode, DevSettings
 from chandlery.node.rpc import websocket as websocket_module
-from chandlery.node.rpc.websocket import BACKPRESSURE_BYTES, MAX_QUEUED_BYTES, SendQueue
+from chandlery.node.rpc.websocket import (
+    BACKPRESSURE_THRESHOLD_BYTES,
+    MAX_QUEUED_BYTES,
+    SendQueue,
+)
 from tests.node.devchain.asking import Asker
 
 AT = "0x" + "77" * 20
@@ -76,7 +80,7 @@ async def connected(ask: Asker) -> AsyncIterator[Client]:
     sock = socket.socket()
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4_096)
     sock.setblocking(False)
-    address = "127.0.0.1", ask.node.rpc.port
+    address = "127.0.0.1", ask.node.rpc_service.port
     await asyncio.get_running_loop().sock_connect(sock, address)
     reader, writer = await asyncio.open_connection(sock=sock, limit=4_096)
     try:
@@ -134,22 +138,24 @@ async def test_slow_reader_gets_all_responses_with_bounded_buffering(
         answers = [json.loads(await client.receive()) for _ in range(requests)]
     assert sorted(answer["id"] for answer in answers) == list(range(requests))
     assert all(len(a["result"]) == 2 + 2 * RETURNS for a in answers)
-    assert Watched.most < BACKPRESSURE_BYTES + (IN_FLIGHT + 1) * 2 * (RETURNS + 100)
+    assert Watched.most < BACKPRESSURE_THRESHOLD_BYTES + (IN_FLIGHT + 1) * 2 * (
+        RETURNS + 100
+    )
 
 
 async def test_send_queue_is_first_in_first_out() -> None:
     outbox = SendQueue()
     outbox.put(b"first")
-    assert outbox.try_put(b"second")
+    assert outbox.try_put_notification(b"second")
     for expected in (b"first", b"second"):
-        assert await outbox.next_message() == expected
+        assert await outbox.peek_next_message() == expected
         outbox.mark_sent()
     assert outbox.queued_bytes == 0
 
 
 async def test_waiting_on_empty_send_queue_returns_the_next_message() -> None:
     outbox = SendQueue()
-    waiting = asyncio.ensure_future(outbox.next_message())
+    waiting = asyncio.ensure_future(outbox.peek_next_message())
     await asyncio.sleep(0)
     assert not waiting.done()
     outbox.put(b"late")
@@ -158,7 +164,7 @@ async def test_waiting_on_empty_send_queue_returns_the_next_message() -> None:
 
 async def test_full_send_queue_has_room_again_after_sending() -> None:
     outbox = SendQueue()
-    outbox.put(bytes(BACKPRESSURE_BYTES - 1))
+    outbox.put(bytes(BACKPRESSURE_THRESHOLD_BYTES - 1))
     assert not outbox.is_full
     outbox.put(b"x")
     assert outbox.is_full
@@ -172,9 +178,9 @@ async def test_full_send_queue_has_room_again_after_sending() -> None:
 
 async def test_send_queue_byte_limit_applies_only_to_notifications() -> None:
     outbox = SendQueue()
-    assert outbox.try_put(bytes(MAX_QUEUED_BYTES - 1))
-    assert not outbox.try_put(b"xx")
-    assert outbox.try_put(b"x")
+    assert outbox.try_put_notification(bytes(MAX_QUEUED_BYTES - 1))
+    assert not outbox.try_put_notification(b"xx")
+    assert outbox.try_put_notification(b"x")
     outbox.put(b"an answer")
     assert outbox.queued_bytes == MAX_QUEUED_BYTES + 9
 
@@ -184,7 +190,7 @@ async def test_send_queue_rejects_notifications_over_its_message_limit(
 ) -> None:
     monkeypatch.setattr(websocket_module, "MAX_QUEUED_MESSAGES", 2)
     outbox = SendQueue()
-    assert [outbox.try_put(b"x") for _ in range(3)] == [True, True, False]
-    await outbox.next_message()
+    assert [outbox.try_put_notification(b"x") for _ in range(3)] == [True, True, False]
+    await outbox.peek_next_message()
     outbox.mark_sent()
-    assert outbox.try_put(b"x")
+    assert outbox.try_put_notification(b"x")

@@ -10,16 +10,24 @@ from chandlery.node.chain.validators import MessageCode
 from chandlery.node.simulation.machine.disk import PowerCutTiming
 from chandlery.node.simulation.machine.ledger import (
     CHAIN_SETTINGS_CHOICES,
-    SETTINGS_CHANGE_NOTICE_BLOCKS,
+    SETTINGS_CHANGE_DELAY_BLOCKS,
 )
 from chandlery.node.simulation.machine.virtual_time import (
-    OWNER,
+    CURRENT_HOST_NAME,
     START_UNIX_TIME_S,
     VirtualLoop,
 )
-from chandlery.node.simulation.plan import Fault, FaultKind, Plan, base_plan
+from chandlery.node.simulation.plan import (
+    Fault,
+    FaultKind,
+    SimulationPlan,
+    plan_with_independent_faults,
+)
 from chandlery.node.simulation.run import simulate, simulate_with_setup
-from chandlery.node.simulation.world import World, simulation_consensus_config
+from chandlery.node.simulation.world import (
+    SimulatedCluster,
+    simulation_consensus_config,
+)
 from tests.common.wording import mentions
 from tests.node.simulation.test_partial_meshes import calm
 from tests.node.simulation.test_seeds import complaint
@@ -28,28 +36,30 @@ from tests.node.simulation.test_seeds import complaint
 
 VALUES = {
     PowerCutTiming.BEFORE: 0.0,
-    PowerCutTiming.AT: 0.25,
+    PowerCutTiming.DURING: 0.25,
     PowerCutTiming.AFTER: 0.5,
 }
 SCRIPT = replace(
-    base_plan(1, 4),
+    plan_with_independent_faults(1, 4),
     joining_validator="",
     misbehaviours_by_host=(),
     duplicated_validators=(),
     clock_rates=(1.0,) * 5,
-    pool_limit=100,
+    max_pool_transactions=100,
     client_count=2,
     faults=(),
-    heal_at_s=6.0,
+    faults_end_at_s=6.0,
 )
 FIRST_WRITES = 25
 """Number of writes until all four validators have proposed and the pattern repeats."""
 LATER_WRITES = 46
 
 
-def crashing(write: int, moment: PowerCutTiming) -> Plan:
+def crashing(write: int, moment: PowerCutTiming) -> SimulationPlan:
     """Return the script with a power failure of A at its `write`-th durable write."""
-    fault = Fault(0.0, 3.0, FaultKind.WRITE, ("A",), write + VALUES[moment])
+    fault = Fault(
+        0.0, 3.0, FaultKind.POWER_CUT_AT_WRITE, ("A",), write + VALUES[moment]
+    )
     return replace(SCRIPT, faults=(fault,))
 
 
@@ -70,7 +80,7 @@ def test_new_network_finalizes_first_block_within_a_second() -> None:
 
 @pytest.mark.parametrize("moment", list(PowerCutTiming))
 @pytest.mark.slow
-def test_crash_during_any_of_the_first_disk_writes_loses_no_data(
+def test_power_cut_at_any_disk_write_early_in_a_simulation_loses_no_data(
     moment: PowerCutTiming,
 ) -> None:
     assert_nothing_lost(range(1, FIRST_WRITES), moment)
@@ -78,7 +88,7 @@ def test_crash_during_any_of_the_first_disk_writes_loses_no_data(
 
 @pytest.mark.long
 @pytest.mark.parametrize("moment", list(PowerCutTiming))
-def test_crash_during_any_of_the_later_disk_writes_loses_no_data(
+def test_power_cut_at_any_disk_write_later_in_a_simulation_loses_no_data(
     moment: PowerCutTiming,
 ) -> None:
     assert_nothing_lost(range(FIRST_WRITES, LATER_WRITES), moment)
@@ -98,7 +108,9 @@ def test_network_recovers_when_all_nodes_crash_at_the_same_write(
 ) -> None:
     for write in range(2, FIRST_WRITES, 3):
         faults = tuple(
-            Fault(0.0, 3.0, FaultKind.WRITE, (name,), write + VALUES[moment])
+            Fault(
+                0.0, 3.0, FaultKind.POWER_CUT_AT_WRITE, (name,), write + VALUES[moment]
+            )
             for name in SCRIPT.validators
         )
         outcome = simulate(replace(SCRIPT, faults=faults))
@@ -109,7 +121,7 @@ def test_node_survives_a_crash_during_recovery() -> None:
     """The first durable writes after a restart belong to the recovery."""
     for write in range(1, 5):
 
-        def cut_at_restart(world: World, write: int = write) -> None:
+        def cut_at_restart(world: SimulatedCluster, write: int = write) -> None:
             host = world.hosts["A"]
 
             def cut() -> None:
@@ -134,15 +146,15 @@ def test_node_survives_a_crash_during_recovery() -> None:
 HOUR_S = 3_600.0
 
 
-def all_ahead(until_s: float, *more: Fault) -> Plan:
+def all_ahead(until_s: float, *more: Fault) -> SimulationPlan:
     """Return a plan in which every clock is an hour ahead from 2 s until `until_s`."""
-    ahead = Fault(2.0, until_s, FaultKind.JUMP, SCRIPT.validators, HOUR_S)
+    ahead = Fault(2.0, until_s, FaultKind.CLOCK_JUMP, SCRIPT.validators, HOUR_S)
     return replace(SCRIPT, faults=(ahead, *more))
 
 
-def timestamps(plan: Plan) -> list[tuple[int, int]]:
+def timestamps(plan: SimulationPlan) -> list[tuple[int, int]]:
     """Return, for each block, the time at which A finalized it and its timestamp."""
-    held: list[World] = []
+    held: list[SimulatedCluster] = []
     assert not complaint(simulate_with_setup(plan, held.append))
     finals = [f for f in held[0].history.final_blocks if f.host == "A"]
     return [(f.at_ms, f.block.header.timestamp) for f in finals]
@@ -160,7 +172,9 @@ def test_chain_continues_after_fast_clocks_are_corrected() -> None:
 @pytest.mark.parametrize("until_s", [3.7, 4.4])
 def test_a_block_prepared_while_clocks_were_ahead_becomes_final(until_s: float) -> None:
     """COMMITs are lost in the meantime, so the block must be proposed again later."""
-    lost = Fault(1.9, until_s + 0.2, FaultKind.MUTE, (), float(MessageCode.COMMIT))
+    lost = Fault(
+        1.9, until_s + 0.2, FaultKind.DROP_MESSAGE_TYPE, (), float(MessageCode.COMMIT)
+    )
     made = timestamps(all_ahead(until_s, lost))
     assert any(at_ms > 5_000 for at_ms, _ in made)
 
@@ -178,7 +192,7 @@ def test_no_block_is_made_before_genesis_time_if_two_clocks_briefly_jump_ahead()
     """Two clocks are an hour ahead for a second, and two validators are not
     a quorum.
     """
-    ahead = Fault(0.5, 1.5, FaultKind.JUMP, SCRIPT.validators[:2], HOUR_S)
+    ahead = Fault(0.5, 1.5, FaultKind.CLOCK_JUMP, SCRIPT.validators[:2], HOUR_S)
     made = timestamps(replace(SCRIPT, genesis_at_s=4, faults=(ahead,)))
     assert made[0][0] >= 4_000
 
@@ -191,24 +205,24 @@ PAUSED = Fault(2.0, 5.0, FaultKind.PAUSE, ("A",))
 def test_callbacks_of_paused_process_run_in_order_on_resume() -> None:
     loop = VirtualLoop()
     owned = copy_context()
-    owned.run(OWNER.set, "A")
+    owned.run(CURRENT_HOST_NAME.set, "A")
     seen: list[tuple[str, float]] = []
 
     def note(what: str) -> None:
         seen.append((what, loop.time()))
 
-    loop.call_at(1.0, loop.pause, "A")
+    loop.call_at(1.0, loop.pause_host, "A")
     loop.call_at(3.0, note, "late", context=owned)
     loop.call_at(2.0, note, "early", context=owned)
     loop.call_at(2.5, note, "other")
-    loop.call_at(4.0, loop.resume, "A")
+    loop.call_at(4.0, loop.resume_host, "A")
     loop.run_until_complete(asyncio.wait_for(asyncio.sleep(5), 6))
     loop.close()
     assert seen == [("other", 2.5), ("early", 4.0), ("late", 4.0)]
 
 
-def test_a_paused_host_neither_sends_nor_signs_nor_stores() -> None:
-    held: list[World] = []
+def test_paused_node_sends_and_signs_no_messages_and_finalizes_no_blocks() -> None:
+    held: list[SimulatedCluster] = []
     outcome = simulate_with_setup(replace(SCRIPT, faults=(PAUSED,)), held.append)
     assert not complaint(outcome)
     history = held[0].history
@@ -233,8 +247,8 @@ def test_a_host_killed_while_it_is_paused_starts_again() -> None:
 
 # Hosts that change address find each other through their peers, without manual edits.
 
-MOVES = tuple(Fault(3.0, 3.0, FaultKind.MOVE, (name,)) for name in "AB")
-PLAN = replace(calm(4), faults=MOVES, heal_at_s=4.0)
+MOVES = tuple(Fault(3.0, 3.0, FaultKind.IP_CHANGE, (name,)) for name in "AB")
+PLAN = replace(calm(4), faults=MOVES, faults_end_at_s=4.0)
 
 
 def test_two_nodes_changing_address_simultaneously_reconnect() -> None:
@@ -242,7 +256,7 @@ def test_two_nodes_changing_address_simultaneously_reconnect() -> None:
 
 
 def test_checker_detects_nodes_that_moved_without_announcing_their_address() -> None:
-    def silence(world: World) -> None:
+    def silence(world: SimulatedCluster) -> None:
         world.network.deliver_reliably = lambda *_: None
 
     outcome = simulate_with_setup(PLAN, silence)
@@ -252,18 +266,18 @@ def test_checker_detects_nodes_that_moved_without_announcing_their_address() -> 
 
 # These tests change the chain's settings while faults are active.
 
-CHANGE = Fault(2.0, 16.0, FaultKind.CHANGE, (), 1.0)
+CHANGE = Fault(2.0, 16.0, FaultKind.SETTINGS_CHANGE, (), 1.0)
 FIRST = simulation_consensus_config(4).gas_limit
 
 
 def gas_limits(*faults: Fault) -> list[int]:
     """Return the distinct gas limits of the blocks in a run without violations."""
-    held: list[World] = []
+    held: list[SimulatedCluster] = []
     plan = replace(calm(4), faults=(CHANGE, *faults))
     assert not complaint(simulate_with_setup(plan, held.append))
     finals = [f.block.header for f in held[0].history.final_blocks if f.host == "A"]
     found = [header.gas_limit for header in finals]
-    assert found.index(CHAIN_SETTINGS_CHOICES[1][-1]) > SETTINGS_CHANGE_NOTICE_BLOCKS
+    assert found.index(CHAIN_SETTINGS_CHOICES[1][-1]) > SETTINGS_CHANGE_DELAY_BLOCKS
     return list(dict.fromkeys(found))
 
 
@@ -271,8 +285,8 @@ def gas_limits(*faults: Fault) -> list[int]:
     "fault",
     [
         Fault(2.5, 9.0, FaultKind.KILL, ("A",)),
-        Fault(2.5, 9.0, FaultKind.SPLIT, ("A",)),
-        Fault(2.9, 4.0, FaultKind.BLACKOUT),
+        Fault(2.5, 9.0, FaultKind.PARTITION, ("A",)),
+        Fault(2.9, 4.0, FaultKind.POWER_CUT_ALL_HOSTS),
     ],
     ids=lambda fault: str(fault.kind),
 )
@@ -281,7 +295,7 @@ def test_node_that_misses_a_chain_parameter_change_catches_up(fault: Fault) -> N
 
 
 def test_successive_block_gas_limit_changes_take_effect_in_order() -> None:
-    later = Fault(8.0, 16.0, FaultKind.CHANGE, (), 2.0)
+    later = Fault(8.0, 16.0, FaultKind.SETTINGS_CHANGE, (), 2.0)
     assert gas_limits(later) == [
         FIRST,
         CHAIN_SETTINGS_CHOICES[1][-1],
@@ -293,6 +307,9 @@ def test_some_random_fault_schedules_include_chain_parameter_changes() -> None:
     changed = [
         seed
         for seed in range(40)
-        if any(fault.kind is FaultKind.CHANGE for fault in base_plan(seed).faults)
+        if any(
+            fault.kind is FaultKind.SETTINGS_CHANGE
+            for fault in plan_with_independent_faults(seed).faults
+        )
     ]
     assert 2 < len(changed) < 20

@@ -20,9 +20,9 @@ from chandlery.node.simulation.machine.ledger import (
     TX_KIND_PAY,
     encode_transaction,
 )
-from chandlery.node.simulation.plan import base_plan
+from chandlery.node.simulation.plan import plan_with_independent_faults
 from chandlery.node.simulation.run import simulate_with_setup
-from chandlery.node.simulation.world import World
+from chandlery.node.simulation.world import SimulatedCluster
 from tests.node.simulation.test_seeds import complaint
 
 Link = tuple[str, str]
@@ -57,7 +57,7 @@ class Shop:
         self.rounds: list[int] = []
         """The round that committed each block."""
         self._dead, self._lossy = dead, lossy
-        calm = base_plan(1, 4)
+        calm = plan_with_independent_faults(1, 4)
         outcome = simulate_with_setup(
             replace(
                 calm,
@@ -71,12 +71,12 @@ class Shop:
         )
         assert not complaint(outcome)
 
-    def _prepare(self, world: World) -> None:
+    def _prepare(self, world: SimulatedCluster) -> None:
         self._world, wire = world, world.network
         links = permutations(world.plan.validators, 2)
         wire.jitter_s, ways_s = 0.0, dict.fromkeys(links, self.way_ms / 1000)
         wire.one_way_delays_s = Lossy(ways_s, self._lossy) if self._lossy else ways_s
-        world.run_before_healing = self._sell
+        world.run_fault_phase = self._sell
 
     async def _sell(self) -> None:
         await asyncio.sleep(1)
@@ -99,7 +99,7 @@ class Shop:
         )
         digest, driver, final = keccak256(raw), host.driver, asyncio.Event()
         assert driver is not None
-        stop = driver.heads.subscribe(
+        stop = driver.new_head_topic.subscribe(
             lambda news: final.set() if digest in news.block.transaction_hashes() else 0
         )
         head, began_s = driver.head, self._world.loop.time()

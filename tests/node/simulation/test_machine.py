@@ -19,13 +19,13 @@ from chandlery.node.execution.executor import (
 from chandlery.node.primitives.types import Hash32
 from chandlery.node.simulation.clients import PAYEE_ADDRESS, client_account_address
 from chandlery.node.simulation.machine.disk import Disk, PowerCutTiming, PowerLost
-from chandlery.node.simulation.machine.keys import host_address
+from chandlery.node.simulation.machine.keys import host_signer_address
 from chandlery.node.simulation.machine.ledger import (
     MAX_CACHED_EXECUTIONS,
     TX_KIND_PAY,
     CachedBlockExecution,
     ExecutionCache,
-    Ledger,
+    LedgerExecutor,
     PersistedLedgerStates,
     encode_transaction,
 )
@@ -68,7 +68,9 @@ def test_process_kill_keeps_unsynced_writes() -> None:
 
 
 @pytest.mark.parametrize("moment", list(PowerCutTiming))
-def test_power_cut_happens_at_the_configured_write(moment: PowerCutTiming) -> None:
+def test_simulated_disk_loses_power_at_the_scheduled_write(
+    moment: PowerCutTiming,
+) -> None:
     disk, file = written(2)
     disk.scheduled_power_cut = (disk.write_count + 2, moment)
     disk.pwrite(file, b"1", 7)
@@ -99,9 +101,9 @@ def test_store_commit_interrupted_by_power_cut_is_atomic() -> None:
     happened = set()
     for seed in range(50):
         disk, done = Disk(Random(seed)), list[int]()
-        disk.scheduled_power_cut = (1, PowerCutTiming.AT)
+        disk.scheduled_power_cut = (1, PowerCutTiming.DURING)
         with pytest.raises(PowerLost):
-            disk.commit(lambda done=done: done.append(1))  # type: ignore[misc]
+            disk.commit_transaction(lambda done=done: done.append(1))  # type: ignore[misc]
         happened.add(len(done))
     assert happened == {0, 1}
 
@@ -112,13 +114,13 @@ def test_simulated_full_and_failing_disks_raise_errors() -> None:
     with pytest.raises(OSError, match="no room"):
         disk.pwrite(file, b"more", 7)
     with pytest.raises(DiskFull):
-        disk.commit(lambda: None)
+        disk.commit_transaction(lambda: None)
     disk.is_full, disk.remaining_sync_failures = False, 2
     with pytest.raises(OSError, match="failed to sync"):
         disk.sync(file)
     with pytest.raises(StorageFailed):
-        disk.commit(lambda: None)
-    disk.commit(lambda: None)
+        disk.commit_transaction(lambda: None)
+    disk.commit_transaction(lambda: None)
 
 
 # Ledgers that share execution results must behave like independent ones.
@@ -126,17 +128,17 @@ def test_simulated_full_and_failing_disks_raise_errors() -> None:
 GENESIS = simulation_genesis(4)
 
 
-def ledger(shared: ExecutionCache | None = None) -> Ledger:
-    return Ledger(GENESIS, PersistedLedgerStates(), shared)
+def ledger(shared: ExecutionCache | None = None) -> LedgerExecutor:
+    return LedgerExecutor(GENESIS, PersistedLedgerStates(), shared)
 
 
-def build(one: Ledger, nonce: int = 0) -> BuiltBlock:
+def build(one: LedgerExecutor, nonce: int = 0) -> BuiltBlock:
     """Build a block with one transfer on top of the genesis block."""
     rules = GENESIS.consensus.header_rules
     env = BlockEnv(
         number=1,
         timestamp=START_UNIX_TIME_S,
-        coinbase=host_address("A"),
+        coinbase=host_signer_address("A"),
         gas_limit=rules.gas_limit,
         base_fee_per_gas=rules.base_fee_after(GENESIS.header),
         prev_randao=derive_prev_randao(GENESIS.digest, 1),
@@ -147,7 +149,7 @@ def build(one: Ledger, nonce: int = 0) -> BuiltBlock:
     return one.build(GENESIS.header, env, [raw], BuildLimits(10**6, 10**6, 1_000))
 
 
-def test_hosts_share_cached_block_execution_results() -> None:
+def test_block_execution_gives_the_same_result_with_or_without_a_shared_cache() -> None:
     shared = ExecutionCache()
     one, other, alone = ledger(shared), ledger(shared), ledger()
     built = build(one)
@@ -170,7 +172,7 @@ def test_cached_execution_applies_only_to_the_same_parent_state() -> None:
     built = build(ledger(shared))
     elsewhere = ledger(shared)
     poorer = replace(elsewhere._latest_state, accounts={})
-    elsewhere._states = {poorer.digest: poorer}
+    elsewhere._states = {poorer.block_hash: poorer}
     with pytest.raises(BlockInvalid):
         elsewhere.execute(built.block)
     elsewhere._states = {}
@@ -178,7 +180,7 @@ def test_cached_execution_applies_only_to_the_same_parent_state() -> None:
         elsewhere.execute(built.block)
 
 
-def test_invalid_block_results_are_not_cached() -> None:
+def test_execution_of_a_block_with_a_wrong_state_root_is_not_cached() -> None:
     shared = ExecutionCache()
     block = Block.decode(build(ledger()).block)
     header = replace(block.header, state_root=Hash32(bytes(32)))

@@ -7,12 +7,12 @@ from typing import Any
 
 from chandlery.node.chain.block import HEADER_FIELD_NAMES, Block
 from chandlery.node.chain.validators import SigningDomain
-from chandlery.node.consensus.codec import sign_draft
+from chandlery.node.consensus.codec import sign_draft_message
 from chandlery.node.consensus.messages import BlockReference, Proposal, ProposalDraft
 from chandlery.node.gossip.messages import BlockByDigest
-from chandlery.node.simulation.machine.keys import SimulatedSigner, host_address
-from chandlery.node.simulation.machine.network import encode_and_decode
-from chandlery.node.simulation.mutations import Mutator
+from chandlery.node.simulation.machine.keys import SimulatedSigner, host_signer_address
+from chandlery.node.simulation.machine.network import round_trip_message
+from chandlery.node.simulation.mutations import MessageMutator
 from chandlery.node.simulation.world import CHAIN_ID, simulation_genesis
 from chandlery.node.transport.frames import FrameError
 
@@ -24,18 +24,18 @@ DRAFT = ProposalDraft(
 
 
 def mutations_by_a(message: object, count: int) -> list[Any]:
-    mutator = Mutator(Random(1), DOMAIN, SimulatedSigner("A"))
-    return [mutator.mutate(message) for _ in range(count)]
+    mutator = MessageMutator(Random(1), DOMAIN, SimulatedSigner("A"))
+    return [mutator.mutate_random_field(message) for _ in range(count)]
 
 
 def received_proposals(author: str, count: int) -> list[Any]:
     """Return what peers decode after A has mutated a PROPOSAL by `author`."""
     found = []
     for made in mutations_by_a(
-        sign_draft(DRAFT, DOMAIN, SimulatedSigner(author)), count
+        sign_draft_message(DRAFT, DOMAIN, SimulatedSigner(author)), count
     ):
         with suppress(FrameError):
-            found.append(encode_and_decode(made, DOMAIN))
+            found.append(round_trip_message(made, DOMAIN))
     return found
 
 
@@ -55,12 +55,12 @@ def test_mutator_changes_one_field_at_a_time_in_any_message_type() -> None:
     assert changed == {("number",), ("flag",), ("items",)}
 
 
-def test_proposal_mutated_by_its_author_in_any_header_field_is_validly_signed() -> None:
+def test_fuzzer_can_alter_and_re_sign_every_header_field_of_its_own_proposal() -> None:
     changed = {
         name
         for message in received_proposals("A", 3_000)
         for name in HEADER_FIELD_NAMES
-        if message.signed.author == host_address("A")
+        if message.signed.author == host_signer_address("A")
         and getattr(message.block.header, name) != getattr(HEADER, name)
     }
     assert changed == set(HEADER_FIELD_NAMES)
@@ -68,7 +68,9 @@ def test_proposal_mutated_by_its_author_in_any_header_field_is_validly_signed() 
 
 def test_mutator_cannot_forge_signed_payload_of_another_validator() -> None:
     by_b = [
-        m for m in received_proposals("B", 300) if m.signed.author == host_address("B")
+        m
+        for m in received_proposals("B", 300)
+        if m.signed.author == host_signer_address("B")
     ]
     assert {message.signed.payload for message in by_b} == {DRAFT.payload}
     assert any(message.block != DRAFT.block for message in by_b)

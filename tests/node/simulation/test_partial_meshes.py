@@ -18,13 +18,13 @@ from chandlery.node.simulation.history import CONSENSUS_MESSAGE_TYPES, describe_
 from chandlery.node.simulation.machine.keys import HOST_NAMES
 from chandlery.node.simulation.machine.network import NetworkPort
 from chandlery.node.simulation.plan import (
-    Plan,
-    base_plan,
+    SimulationPlan,
     max_byzantine_validators,
+    plan_with_independent_faults,
     quorum_size,
 )
 from chandlery.node.simulation.run import simulate_with_setup
-from chandlery.node.simulation.world import World
+from chandlery.node.simulation.world import SimulatedCluster
 from tests.node.simulation.test_seeds import complaint
 
 Link = tuple[str, str]
@@ -33,10 +33,10 @@ BOUND_S = 25.0
 """Maximum recovery time: f + 1 capped timeouts, one block time and some slack."""
 
 
-def calm(size: int, seed: int = 0) -> Plan:
+def calm(size: int, seed: int = 0) -> SimulationPlan:
     """Return a plan without any random faults."""
     return replace(
-        base_plan(seed, size),
+        plan_with_independent_faults(seed, size),
         joining_validator="",
         misbehaviours_by_host=(),
         duplicated_validators=(),
@@ -90,11 +90,11 @@ class Tour:
         self.steps = steps
         self.stuck: list[str] = []
 
-    def prepare(self, world: World) -> None:
+    def prepare(self, world: SimulatedCluster) -> None:
         """Install the tour. Call this before the simulation starts."""
         self._world = world
         self._cut = set[Link]()
-        world.run_before_healing = self._run
+        world.run_fault_phase = self._run
 
     async def _run(self) -> None:
         names = self._world.plan.validators
@@ -189,7 +189,7 @@ def test_no_messages_are_relayed_in_a_full_mesh() -> None:
     """
     strange: list[str] = []
 
-    def prepare(world: World) -> None:
+    def prepare(world: SimulatedCluster) -> None:
         carry = world.network.deliver_with_faults
 
         def watched(

@@ -19,6 +19,6 @@ def test_validator_resumes_signing_automatically_after_its_storage_is_repaired(
 
 
 def test_all_validators_resume_signing_after_backup_restore_in_commit_phase() -> None:
-    _, world = run(Fault(2.0, 2.5, FaultKind.RESTORE_ALL, (), 0.5, "COMMIT"))
+    _, world = run(Fault(2.0, 2.5, FaultKind.RESTORE_ALL_HOSTS, (), 0.5, "COMMIT"))
     assert sum("restored at" in line for line in world.history.log_lines) == 4
     assert all(signed_by(world, name, 5_000) for name in "ABCD")

@@ -10,9 +10,19 @@ import pytest
 
 from chandlery.node.consensus.messages import Commit
 from chandlery.node.simulation.history import SentMessageRecord
-from chandlery.node.simulation.plan import Fault, FaultKind, Plan, plan_from_seed
-from chandlery.node.simulation.run import Outcome, shrink, simulate, simulate_with_setup
-from chandlery.node.simulation.world import World
+from chandlery.node.simulation.plan import (
+    Fault,
+    FaultKind,
+    SimulationPlan,
+    plan_from_seed,
+)
+from chandlery.node.simulation.run import (
+    SimulationResult,
+    find_minimal_failing_faults,
+    simulate,
+    simulate_with_setup,
+)
+from chandlery.node.simulation.world import SimulatedCluster
 from tests.common.wording import mentions
 from tests.node.simulation.test_faults import SCRIPT
 from tests.node.simulation.test_seeds import complaint
@@ -43,9 +53,9 @@ def test_event_logs_do_not_depend_on_python_hash_seed() -> None:
 @pytest.mark.slow
 def test_same_seed_gives_identical_runs_in_one_process() -> None:
     first, second = simulate(plan_from_seed(5)), simulate(plan_from_seed(5))
-    assert first.digest == second.digest
+    assert first.event_log_digest == second.event_log_digest
     assert first.log_lines == second.log_lines
-    assert simulate(plan_from_seed(6)).digest != first.digest
+    assert simulate(plan_from_seed(6)).event_log_digest != first.event_log_digest
 
 
 # Shrinking keeps only the faults that a failure needs, and reports their positions.
@@ -57,10 +67,10 @@ def test_shrinking_keeps_only_faults_needed_for_the_failure() -> None:
     )
     needed = (plan.faults[1], plan.faults[4])
 
-    def is_failing(candidate: Plan) -> bool:
+    def is_failing(candidate: SimulationPlan) -> bool:
         return all(fault in candidate.faults for fault in needed)
 
-    kept = shrink(plan, is_failing)
+    kept = find_minimal_failing_faults(plan, is_failing)
     assert plan.with_faults(kept).faults == needed
     assert plan.with_faults(kept).misbehaviours_by_host == ()
 
@@ -68,24 +78,28 @@ def test_shrinking_keeps_only_faults_needed_for_the_failure() -> None:
 def test_random_plans_have_at_most_f_faulty_validators() -> None:
     for seed in range(300):
         plan = plan_from_seed(seed)
-        assert len(plan.possible_equivocators) <= (plan.size - 1) // 3
+        assert len(plan.possible_equivocators) <= (plan.validator_count - 1) // 3
         assert plan_from_seed(seed) == plan
 
 
 # These tests cover `recover` with lost, foreign, outdated and copied safety logs.
 
-CALM = replace(SCRIPT, heal_at_s=10.0)
+CALM = replace(SCRIPT, faults_end_at_s=10.0)
 
 
-def run(*faults: Fault, plan: Plan = CALM) -> tuple[Outcome, World]:
+def run(
+    *faults: Fault, plan: SimulationPlan = CALM
+) -> tuple[SimulationResult, SimulatedCluster]:
     """Run the plan with these faults and assert that no checker fails."""
-    held: list[World] = []
+    held: list[SimulatedCluster] = []
     outcome = simulate_with_setup(replace(plan, faults=faults), held.append)
     assert not complaint(outcome)
     return outcome, held[0]
 
 
-def signed_by(world: World, name: str, from_ms: int) -> list[SentMessageRecord]:
+def signed_by(
+    world: SimulatedCluster, name: str, from_ms: int
+) -> list[SentMessageRecord]:
     return [
         s
         for s in world.history.signed_messages
@@ -93,7 +107,7 @@ def signed_by(world: World, name: str, from_ms: int) -> list[SentMessageRecord]:
     ]
 
 
-def ends(world: World) -> list[tuple[str, object]]:
+def ends(world: SimulatedCluster) -> list[tuple[str, object]]:
     """Return the name and exit code of each host that exited on its own."""
     codes = [
         getattr(ended.error, "exit_code", None) for ended in world.history.node_exits
@@ -102,7 +116,9 @@ def ends(world: World) -> list[tuple[str, object]]:
     return list(zip(names, codes, strict=True))
 
 
-@pytest.mark.parametrize("kind", [FaultKind.LOST_LOG, FaultKind.FOREIGN_LOG])
+@pytest.mark.parametrize(
+    "kind", [FaultKind.LOST_SAFETY_LOG, FaultKind.FOREIGN_SAFETY_LOG]
+)
 def test_validator_without_its_own_safety_log_keeps_running_but_stops_signing(
     kind: FaultKind,
 ) -> None:
@@ -112,13 +128,15 @@ def test_validator_without_its_own_safety_log_keeps_running_but_stops_signing(
     assert ends(world) == []
 
 
-@pytest.mark.parametrize("kind", [FaultKind.LOST_LOG, FaultKind.FOREIGN_LOG])
+@pytest.mark.parametrize(
+    "kind", [FaultKind.LOST_SAFETY_LOG, FaultKind.FOREIGN_SAFETY_LOG]
+)
 def test_validator_signs_only_at_new_heights_after_safety_log_recovery(
     kind: FaultKind,
 ) -> None:
     lost, recover = (
         Fault(2.0, 2.5, kind, ("A", "B")),
-        Fault(4.0, 4.3, FaultKind.RECOVER, "A"),
+        Fault(4.0, 4.3, FaultKind.RECOVER_SAFETY_LOG, "A"),
     )
     _, world = run(lost, replace(recover, hosts=("A",)))
     [by] = world.history.safety_log_recoveries
@@ -133,7 +151,7 @@ def test_validator_signs_only_at_new_heights_after_safety_log_recovery(
 
 
 def wipe(*names: str) -> Fault:
-    return Fault(2.0, 2.5, FaultKind.WIPE, names)
+    return Fault(2.0, 2.5, FaultKind.WIPE_SAFETY_LOGS, names)
 
 
 def test_chain_stalls_when_two_of_four_validators_lose_their_safety_logs() -> None:
@@ -160,7 +178,7 @@ def test_chain_resumes_after_all_validators_recover_from_wiped_disks() -> None:
 
 
 def test_sole_validator_that_lost_its_safety_log_exits_with_code_3() -> None:
-    single = replace(CALM, size=1)
+    single = replace(CALM, validator_count=1)
     _, world = run(wipe("A"), plan=single)
     assert ends(world) == [("A", 3)]
     assert 8_000 < world.history.node_exits[0].at_ms < 10_000
@@ -170,13 +188,15 @@ def test_cloned_validator_stops_signing_and_chain_continues() -> None:
     """Both hosts stop signing once they sign different payloads, here blocks with
     different timestamps. Until then they are indistinguishable and harmless.
     """
-    ahead = Fault(4.3, CALM.heal_at_s, FaultKind.JUMP, ("B",), 5.0)
-    outcome, world = run(Fault(4.1, 4.2, FaultKind.CLONE, ("B",)), ahead)
+    ahead = Fault(4.3, CALM.faults_end_at_s, FaultKind.CLOCK_JUMP, ("B",), 5.0)
+    outcome, world = run(Fault(4.1, 4.2, FaultKind.CLONE_HOST, ("B",)), ahead)
     assert "B2" in world.hosts
     assert outcome.recovery_duration_s < 10
     logs = [world.hosts[name].driver for name in ("B", "B2")]
     bans = [
-        d._context.ports.safety.load().sign_above_height for d in logs if d is not None
+        d._context.ports.safety_log.load().sign_above_height
+        for d in logs
+        if d is not None
     ]
     assert max(bans) > 0
 
@@ -185,7 +205,7 @@ def test_cloned_validator_stops_signing_and_chain_continues() -> None:
 
 
 def test_host_can_restart_after_crashing_during_startup() -> None:
-    def prepare(world: World) -> None:
+    def prepare(world: SimulatedCluster) -> None:
         host = world.hosts["A"]
 
         def begin() -> None:

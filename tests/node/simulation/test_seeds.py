@@ -8,13 +8,17 @@ from weakref import ref
 import pytest
 
 from chandlery.node.simulation.plan import (
-    MIN_SEED_FOR_LAN,
+    MIN_SEED_FOR_LAN_LATENCY,
     FaultKind,
-    Plan,
-    base_plan,
+    SimulationPlan,
     plan_from_seed,
+    plan_with_independent_faults,
 )
-from chandlery.node.simulation.run import Outcome, simulate, simulate_with_setup
+from chandlery.node.simulation.run import (
+    SimulationResult,
+    simulate,
+    simulate_with_setup,
+)
 
 CHUNK = 10
 CHUNKS = 200
@@ -27,12 +31,13 @@ LONG_FROM = 100_000
 FAILED_ONCE = Path(__file__).with_name("failing_seeds.txt")
 
 
-def complaint(outcome: Outcome) -> str:
+def complaint(outcome: SimulationResult) -> str:
     """Return a failure report with the details for debugging, or "" for a clean run."""
     if outcome.verdict.is_clean:
         return ""
     command = (
-        f"chandlery simulate --seed {outcome.plan.seed} --size {outcome.plan.size}"
+        f"chandlery simulate --seed {outcome.plan.seed} "
+        f"--size {outcome.plan.validator_count}"
     )
     parts = [command, *outcome.plan.fault_descriptions(), *outcome.verdict.findings]
     return "\n".join(parts)
@@ -45,7 +50,9 @@ def test_random_simulations_pass_all_checks(chunk: int) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("chunk", range(QUICK_CHUNKS, CHUNKS))
-def test_additional_random_simulations_pass_all_checks(chunk: int) -> None:
+def test_simulations_over_an_extended_seed_range_violate_no_invariant(
+    chunk: int,
+) -> None:
     assert_clean(chunk)
 
 
@@ -61,9 +68,11 @@ def test_seeds_known_to_expose_rare_bugs_pass_all_checks(seed: int) -> None:
 
 @pytest.mark.slow
 def test_low_latency_network_simulations_pass_all_checks() -> None:
-    plans = map(plan_from_seed, count(MIN_SEED_FOR_LAN))
+    plans = map(plan_from_seed, count(MIN_SEED_FOR_LAN_LATENCY))
     near = (
-        plan for plan in plans if any(f.kind is FaultKind.NEAR for f in plan.faults)
+        plan
+        for plan in plans
+        if any(f.kind is FaultKind.LAN_LATENCY for f in plan.faults)
     )
     for plan in islice(near, CHUNK):
         assert not complaint(simulate(plan))
@@ -73,7 +82,7 @@ def test_low_latency_network_simulations_pass_all_checks() -> None:
 def test_simulated_networks_of_up_to_ten_validators_produce_blocks(size: int) -> None:
     outcome = simulate(plan_from_seed(50_000, size))
     assert not complaint(outcome)
-    assert outcome.plan.size == size
+    assert outcome.plan.validator_count == size
     assert outcome.height > 0
     assert outcome.acknowledged_transaction_count > 0
 
@@ -101,11 +110,13 @@ def test_long_run_of_random_simulations_passes_all_checks(chunk: int) -> None:
         assert not complaint(simulate(plan_from_seed(seed, 4 if seed % 2 else 7)))
 
 
-def kept_seeds() -> list[tuple[Plan, tuple[int, ...] | None]]:
+def kept_seeds() -> list[tuple[SimulationPlan, tuple[int, ...] | None]]:
     """Return the plan and fault positions of each seed that once failed."""
-    found: list[tuple[Plan, tuple[int, ...] | None]] = []
+    found: list[tuple[SimulationPlan, tuple[int, ...] | None]] = []
     for line in FAILED_ONCE.read_text().splitlines():
-        draw = base_plan if line.startswith("base") else plan_from_seed
+        draw = (
+            plan_with_independent_faults if line.startswith("base") else plan_from_seed
+        )
         words = line.removeprefix("base").split("#")[0].split()
         if words:
             kept = tuple(map(int, words[1].split(","))) if len(words) > 1 else None

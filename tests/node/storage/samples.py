@@ -66,7 +66,7 @@ def final_after(parent: Header, transactions: tuple[bytes, ...] = ()) -> FinalBl
     block = Block(child_of(parent, logs_bloom=bloom), transactions)
     return FinalBlock(
         block=block,
-        encoded=block.encode(),
+        encoded_block=block.encode(),
         certificate=b"certificate of " + block.digest,
         receipts=tuple(b"receipt of " + raw for raw in transactions),
         transaction_hashes=tuple(block.transaction_hashes()),

@@ -104,7 +104,10 @@ def test_appended_blocks_are_found_by_height_and_hash(store: BlockStore) -> None
         height, digest = final.header.number, final.header.digest
         found = store.block_at(height)
         assert found is not None
-        assert (found.block, found.certificate) == (final.encoded, final.certificate)
+        assert (found.block, found.certificate) == (
+            final.encoded_block,
+            final.certificate,
+        )
         assert store.height_of(digest) == height
         assert store.header_at(height) == final.header
         assert store.receipts(height) == final.receipts
@@ -130,7 +133,7 @@ def test_block_range_respects_byte_limit_but_returns_at_least_one(
         store.append(final)
     assert [b.height for b in store.blocks(2, 10, 1_000_000)] == [2, 3, 4]
     assert [b.height for b in store.blocks(2, 2, 1_000_000)] == [2, 3]
-    size = len(made[1].encoded) + len(made[1].certificate)
+    size = len(made[1].encoded_block) + len(made[1].certificate)
     assert [b.height for b in store.blocks(2, 10, 2 * size)] == [2, 3]
     assert [b.height for b in store.blocks(2, 10, 1)] == [2]
     assert store.blocks(5, 10, 1_000_000) == []
@@ -199,15 +202,17 @@ def test_store_remembers_former_validators_across_reopen(tmp_path: Path) -> None
     again.close()
 
 
-def test_prepared_body_is_deleted_once_its_height_is_final(store: BlockStore) -> None:
+def test_prepared_block_body_is_deleted_once_its_height_is_finalized(
+    store: BlockStore,
+) -> None:
     first, second = finals(2)
-    store.put_body(1, first.header.digest, first.encoded)
-    store.put_body(1, first.header.digest, first.encoded)
-    store.put_body(2, second.header.digest, second.encoded)
-    assert store.body(first.header.digest) == first.encoded
+    store.put_body(1, first.header.digest, first.encoded_block)
+    store.put_body(1, first.header.digest, first.encoded_block)
+    store.put_body(2, second.header.digest, second.encoded_block)
+    assert store.body(first.header.digest) == first.encoded_block
     store.append(first)
     assert store.body(first.header.digest) is None
-    assert store.body(second.header.digest) == second.encoded
+    assert store.body(second.header.digest) == second.encoded_block
 
 
 def test_reopened_store_keeps_prepared_bodies_only_for_unfinalized_blocks(
@@ -217,17 +222,21 @@ def test_reopened_store_keeps_prepared_bodies_only_for_unfinalized_blocks(
     *usual, third, fourth, prepared = made = finals(5)
     with closing(SqliteBlockStore.open(folder, GENESIS_HASH)) as store:
         for final in made:
-            store.put_body(final.header.number, final.header.digest, final.encoded)
+            store.put_body(
+                final.header.number, final.header.digest, final.encoded_block
+            )
         for final in (*usual, *(replace(f, validators=fewer) for f in (third, fourth))):
             store.append(final)
     with closing(SqliteBlockStore.open(folder, GENESIS_HASH)) as store:
         assert store.validators_by_hash(fewer.digest) == fewer
         bodies = [store.body(final.header.digest) for final in made]
-        assert bodies == [None] * 4 + [prepared.encoded]
+        assert bodies == [None] * 4 + [prepared.encoded_block]
 
 
 @pytest.mark.parametrize("count", [0, 1, 3_000])
-def test_the_index_has_a_row_for_each_transaction(folder: Path, count: int) -> None:
+def test_transaction_index_maps_each_hash_to_block_height_and_position(
+    folder: Path, count: int
+) -> None:
     hashes = tuple(Hash32(at.to_bytes(32, "big")) for at in range(count))
     with closing(SqliteBlockStore.open(folder, GENESIS_HASH)) as store:
         store.stage(replace(finals(1)[0], transaction_hashes=hashes))
@@ -299,7 +308,9 @@ def test_lost_or_damaged_transaction_index_can_be_rebuilt(
         assert store.transaction_location(final.transaction_hashes[1]) == (1, 1)
 
 
-def test_a_store_of_another_network_is_refused(folder: Path) -> None:
+def test_opening_a_block_store_with_a_different_genesis_hash_fails(
+    folder: Path,
+) -> None:
     with pytest.raises(StorageFailed, match="another network"):
         SqliteBlockStore.open(folder, keccak256(b"other"))
 
@@ -354,7 +365,7 @@ def test_torn_write_ahead_log_loses_only_the_unacknowledged_block(
 
 def test_append_on_full_disk_rolls_back_and_can_be_retried(folder: Path) -> None:
     first, second = finals(2)
-    large = replace(second, encoded=bytes(range(256)) * 4_000)
+    large = replace(second, encoded_block=bytes(range(256)) * 4_000)
     with closing(SqliteBlockStore.open(folder, GENESIS_HASH)) as store:
         store.append(first)
         store._writer.execute("PRAGMA max_page_count = 20")
@@ -384,7 +395,11 @@ def empty_final(parent: Header) -> FinalBlock:
     signatures = tuple(Signature(joined[n * 64 :][:64] + b"\1") for n in range(3))
     certificate = CommitCertificate(block.header.number, 0, block.digest, signatures)
     return FinalBlock(
-        block, (), VALIDATORS, encoded=block.encode(), certificate=certificate.encode()
+        block,
+        (),
+        VALIDATORS,
+        encoded_block=block.encode(),
+        certificate=certificate.encode(),
     )
 
 
@@ -392,19 +407,25 @@ def test_block_compression_round_trips() -> None:
     first, *others = finals(4)
     known = first.header.encoded
     for final in (first, *others):
-        header, block = compress_block(final.header.encoded, final.encoded, known)
+        header, block = compress_block(final.header.encoded, final.encoded_block, known)
         assert len(header) < 200
         assert decompress_header(header, known) == final.header.encoded
         assert decompress_block(header, block, known) == (
             final.header.encoded,
-            final.encoded,
+            final.encoded_block,
         )
 
 
 def test_block_compression_round_trips_malformed_input() -> None:
     first, second = finals(2)
     known, header = first.header.encoded, second.header.encoded
-    for block in (b"", b"\xc0", header, b"\0" + second.encoded, second.encoded + b"\0"):
+    for block in (
+        b"",
+        b"\xc0",
+        header,
+        b"\0" + second.encoded_block,
+        second.encoded_block + b"\0",
+    ):
         assert decompress_block(*compress_block(header, block, known), known) == (
             header,
             block,
@@ -454,7 +475,7 @@ def write_as_layout_1(folder: Path, written: list[FinalBlock]) -> None:
             row = (header.number, header.digest, header.encoded, final.certificate)
             connection.execute(
                 "INSERT INTO blocks VALUES (?, ?, ?, ?, ?, ?)",
-                (*row, receipts, final.encoded),
+                (*row, receipts, final.encoded_block),
             )
 
 
@@ -471,7 +492,7 @@ def test_block_store_in_format_version_1_is_readable_and_accepts_new_blocks(
         for height, final in enumerate(made, start=1):
             found = store.block_at(height)
             assert found is not None
-            assert found.block == final.encoded
+            assert found.block == final.encoded_block
             assert store.header_at(height) == final.header
             assert store.receipts(height) == final.receipts
         assert store.blooms(1, 9) == [
@@ -479,7 +500,9 @@ def test_block_store_in_format_version_1_is_readable_and_accepts_new_blocks(
         ]
 
 
-def test_corrupted_row_is_reported_as_damaged(tmp_path: Path) -> None:
+def test_reading_a_block_with_a_corrupted_header_raises_a_storage_error(
+    tmp_path: Path,
+) -> None:
     SqliteBlockStore.create(tmp_path, GENESIS_HASH, bytes(16))
     with closing(SqliteBlockStore.open(tmp_path, GENESIS_HASH)) as store:
         for final in finals(3):

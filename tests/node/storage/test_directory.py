@@ -12,21 +12,21 @@ import pytest
 from chandlery.node.app.journals import KNOWN_NODES_FILE, POOL_JOURNAL_FILE
 from chandlery.node.chain.validators import MessageCode
 from chandlery.node.cli.main import main
-from chandlery.node.consensus.safety import SafetyState
+from chandlery.node.consensus.safety import SafetyLogContents
 from chandlery.node.driver.ports import StorageFailed
 from chandlery.node.networks.layout import NetworkPlan, create_network
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import ZERO_HASH
 from chandlery.node.storage.block_store import BLOCKS_FILE
 from chandlery.node.storage.directory import (
-    HALTED_FILE,
-    VERSION,
+    DIRECTORY_FORMAT_VERSION,
+    HALT_MARKER_FILE,
     DirectoryInUse,
     NodeHalted,
     StateDirectory,
     WrongFileOwner,
     check_file_access,
-    check_not_halted,
+    check_no_halt_marker,
     chown_to_directory_owner,
     has_lost_safety_log_marker,
     write_halt_marker,
@@ -46,8 +46,8 @@ def test_new_directory_has_a_safety_log_that_allows_signing(path: Path) -> None:
     with closing(StateDirectory.open(path)) as directory:
         store, safety = directory.open_stores(GENESIS_HASH, OWNER)
         assert safety.load().can_sign
-        assert directory.state.is_dir()
-        assert directory.logs.is_dir()
+        assert directory.account_state_path.is_dir()
+        assert directory.log_files_path.is_dir()
         store.close()
         safety.close()
 
@@ -106,12 +106,14 @@ def test_directory_locked_by_another_process_is_rejected(path: Path) -> None:
 
 
 def test_newer_directory_layout_version_is_rejected(path: Path) -> None:
-    (path / "VERSION").write_text(f"{VERSION + 1}\n")
+    (path / "VERSION").write_text(f"{DIRECTORY_FORMAT_VERSION + 1}\n")
     with pytest.raises(StorageFailed, match="upgrade"):
         StateDirectory.open(path)
 
 
-def test_an_older_layout_is_migrated_step_by_step(path: Path) -> None:
+def test_opening_an_old_data_directory_runs_each_migration_once_in_order(
+    path: Path,
+) -> None:
     (path / "VERSION").write_text("1\n")
     steps: list[int] = []
     migrations = {n: lambda _, n=n: steps.append(n) for n in (1, 2)}
@@ -124,7 +126,11 @@ def test_an_older_layout_is_migrated_step_by_step(path: Path) -> None:
 
 def test_layout_version_without_a_migration_is_rejected(path: Path) -> None:
     with pytest.raises(StorageFailed, match="too old"):
-        StateDirectory.open(path, VERSION + 2, {VERSION + 1: lambda _: None})
+        StateDirectory.open(
+            path,
+            DIRECTORY_FORMAT_VERSION + 2,
+            {DIRECTORY_FORMAT_VERSION + 1: lambda _: None},
+        )
     (path / "VERSION").write_text("one\n")
     with pytest.raises(StorageFailed, match="not a number"):
         StateDirectory.open(path)
@@ -146,7 +152,7 @@ def test_recovered_safety_log_bans_heights_that_may_have_been_signed(
         found = directory.recover_safety_log(GENESIS_HASH, OWNER, above, "now")
         assert found == (signs_above, path / "safety.log.now")
         store, safety = directory.open_stores(GENESIS_HASH, OWNER)
-        assert safety.load() == SafetyState((), signs_above, can_sign=True)
+        assert safety.load() == SafetyLogContents((), signs_above, can_sign=True)
         store.close()
         safety.close()
 
@@ -164,7 +170,7 @@ def test_recover_recreates_a_missing_safety_log(path: Path) -> None:
         safety.close()
 
 
-def opened(path: Path) -> SafetyState:
+def opened(path: Path) -> SafetyLogContents:
     """Open the directory and return its safety state."""
     with closing(StateDirectory.open(path)) as directory:
         store, safety = directory.open_stores(GENESIS_HASH, OWNER)
@@ -183,7 +189,7 @@ def test_rejoining_validator_cannot_sign_until_its_safety_log_is_recovered(
     with closing(StateDirectory.open(tmp_path)) as directory:
         directory.recover_safety_log(GENESIS_HASH, OWNER, 7, "now")
     assert not has_lost_safety_log_marker(tmp_path)
-    assert opened(tmp_path) == SafetyState((), 7, can_sign=True)
+    assert opened(tmp_path) == SafetyLogContents((), 7, can_sign=True)
 
 
 @pytest.mark.parametrize("damage", ["missing", "empty", "cut", "torn"])
@@ -229,7 +235,7 @@ def test_data_directory_can_switch_genesis_only_before_a_vote_is_recorded(
     with closing(StateDirectory.open(path)) as directory:
         directory.reset_for_genesis(other, OWNER)
         store, safety = directory.open_stores(other, OWNER)
-        assert safety.load() == SafetyState()
+        assert safety.load() == SafetyLogContents()
         safety.append([record(1, 0, MessageCode.PREPARE, ZERO_HASH)])
         store.close()
         safety.close()
@@ -245,7 +251,7 @@ def test_missing_or_empty_version_file_is_restored(path: Path) -> None:
     ):
         damage()
         assert opened(path).can_sign
-        assert (path / "VERSION").read_text() == f"{VERSION}\n"
+        assert (path / "VERSION").read_text() == f"{DIRECTORY_FORMAT_VERSION}\n"
 
 
 # A node that halted for safety stays down until an operator intervenes.
@@ -254,15 +260,15 @@ def test_missing_or_empty_version_file_is_restored(path: Path) -> None:
 def test_halt_marker_blocks_startup_with_its_reason_until_removed(
     tmp_path: Path,
 ) -> None:
-    check_not_halted(tmp_path)
+    check_no_halt_marker(tmp_path)
     write_halt_marker(tmp_path, "a quorum committed block 7, invalid here")
     with pytest.raises(
         NodeHalted, match=r"block 7, invalid here.*remove .*HALTED"
     ) as caught:
-        check_not_halted(tmp_path)
+        check_no_halt_marker(tmp_path)
     assert caught.value.exit_code == 3
-    (tmp_path / HALTED_FILE).unlink()
-    check_not_halted(tmp_path)
+    (tmp_path / HALT_MARKER_FILE).unlink()
+    check_no_halt_marker(tmp_path)
 
 
 # A command run as root must leave no files that the node's user cannot use.

@@ -10,7 +10,11 @@ import pytest
 
 from chandlery.node.chain.block import Log, Receipt, encode_receipt
 from chandlery.node.storage.block_store import TRANSACTION_INDEX_FILE, SqliteBlockStore
-from chandlery.node.storage.log_index import FILE, LogIndex, build_index_entries
+from chandlery.node.storage.log_index import (
+    LOG_INDEX_FILE,
+    LogIndex,
+    build_index_entries,
+)
 from tests.node.storage.samples import BINDING, GENESIS, GENESIS_HASH, final_after
 
 OURS, THEIRS = b"\x01" * 20, b"\x02" * 20
@@ -38,7 +42,9 @@ def write_chain(folder: Path, emitter: bytes, count: int, oldest: int = 1) -> No
             store.set_oldest_height(oldest)
             for final in finals[: oldest - 1]:
                 store.unindex_transactions(final.transaction_hashes)
-                index.remove(build_index_entries(final.header.number, receipts))
+                index.remove_pruned_entries(
+                    build_index_entries(final.header.number, receipts)
+                )
 
 
 def assert_indexes_resume_at(folder: Path, height: int) -> None:
@@ -46,7 +52,7 @@ def assert_indexes_resume_at(folder: Path, height: int) -> None:
         closing(SqliteBlockStore(folder)) as store,
         closing(LogIndex(folder, store)) as index,
     ):
-        assert (store.indexed_height(), index.height) == (height, height)
+        assert (store.indexed_height(), index.indexed_height) == (height, height)
         assert store.transaction_location(THEIRS + (1).to_bytes(12)) is None
         index.index_next_batch()
         assert list(index.candidate_heights([OURS], [], 0, 20)) == list(range(1, 11))
@@ -68,7 +74,7 @@ def test_index_copied_from_another_node_is_kept_only_if_it_matches_the_blocks(
 ) -> None:
     write_chain(tmp_path / "node", OURS, 10)
     write_chain(tmp_path / "other", emitter, count, oldest)
-    for name in (TRANSACTION_INDEX_FILE, FILE):
+    for name in (TRANSACTION_INDEX_FILE, LOG_INDEX_FILE):
         shutil.copy(tmp_path / "other" / name, tmp_path / "node")
     assert_indexes_resume_at(tmp_path / "node", resumes_at)
 
@@ -77,7 +83,7 @@ def test_index_files_written_by_earlier_releases_are_rebuilt(
     tmp_path: Path,
 ) -> None:
     write_chain(tmp_path, OURS, 10)
-    for name, version in ((TRANSACTION_INDEX_FILE, 1), (FILE, 0)):
+    for name, version in ((TRANSACTION_INDEX_FILE, 1), (LOG_INDEX_FILE, 0)):
         with closing(sqlite3.connect(tmp_path / name)) as index:
             index.executescript(f"DROP TABLE coverage; PRAGMA user_version = {version}")
     assert_indexes_resume_at(tmp_path, 0)

@@ -12,7 +12,7 @@ from chandlery.node.storage.keystore import (
     KeyFileError,
     create_node_key,
     load_node_key,
-    node_address,
+    read_node_key_address,
 )
 from tests.vectors import PUBLIC_VECTORS
 
@@ -70,13 +70,19 @@ def test_new_node_key_file_is_owner_only_loadable_and_never_overwritten(
 ) -> None:
     key = create_node_key(tmp_path, LOW_COST)
     assert (tmp_path / "key.json").stat().st_mode & 0o077 == 0
-    assert load_node_key(tmp_path).address == key.address == node_address(tmp_path)
+    assert (
+        load_node_key(tmp_path).address
+        == key.address
+        == read_node_key_address(tmp_path)
+    )
     with pytest.raises(FileExistsError):
         create_node_key(tmp_path, LOW_COST)
 
 
 @pytest.mark.parametrize("name", ["key.json", "password"])
-def test_a_key_that_others_can_read_is_refused(tmp_path: Path, name: str) -> None:
+def test_loading_the_node_key_fails_if_its_files_are_group_readable(
+    tmp_path: Path, name: str
+) -> None:
     create_node_key(tmp_path, LOW_COST)
     (tmp_path / name).chmod(0o640)
     with pytest.raises(KeyFileError, match=r"read by others .*chmod 600"):

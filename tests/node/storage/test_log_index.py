@@ -12,7 +12,7 @@ from chandlery.node.chain.block import Log, Receipt, decode_receipt, encode_rece
 from chandlery.node.rpc.criteria import LogCriteria
 from chandlery.node.storage import log_index
 from chandlery.node.storage.block_store import SqliteBlockStore, SqliteReader
-from chandlery.node.storage.log_index import FILE, LogIndex
+from chandlery.node.storage.log_index import LOG_INDEX_FILE, LogIndex
 from tests.node.storage.samples import BINDING, GENESIS, GENESIS_HASH, final_after
 
 BLOCKS = 300
@@ -64,7 +64,7 @@ def order(index: LogIndex, number: int) -> list[int]:
 
 
 def test_no_block_with_a_matching_log_is_missed(tmp_path, store, monkeypatch):
-    monkeypatch.setattr(log_index, "PAGE_SIZE", 5)
+    monkeypatch.setattr(log_index, "HEIGHTS_PER_QUERY_PAGE", 5)
     logs = {
         height: [
             log for raw in store.receipts(height) for log in decode_receipt(raw).logs
@@ -80,7 +80,7 @@ def test_no_block_with_a_matching_log_is_missed(tmp_path, store, monkeypatch):
                 for _ in range(chance.randrange(4))
             )
             first, last = sorted(chance.sample(range(1, BLOCKS + 1), 2))
-            is_match = LogCriteria(addresses, topics).is_match
+            is_match = LogCriteria(addresses, topics).matches_log
             wanted = {
                 at for at in range(first, last + 1) if any(map(is_match, logs[at]))
             }
@@ -90,7 +90,7 @@ def test_no_block_with_a_matching_log_is_missed(tmp_path, store, monkeypatch):
 
 
 def test_rare_topic_query_reads_few_index_rows(tmp_path, store, monkeypatch):
-    monkeypatch.setattr(log_index, "PAGE_SIZE", 5)
+    monkeypatch.setattr(log_index, "HEIGHTS_PER_QUERY_PAGE", 5)
     with built(tmp_path, store) as index:
         rows, read = SqliteReader.fetch_rows, []
         monkeypatch.setattr(
@@ -105,11 +105,11 @@ def test_rare_topic_query_reads_few_index_rows(tmp_path, store, monkeypatch):
 def test_partly_built_log_index_still_finds_logs_in_unindexed_blocks(
     tmp_path, store, monkeypatch
 ):
-    monkeypatch.setattr(log_index, "BLOCKS_PER_BATCH", 100)
+    monkeypatch.setattr(log_index, "MAX_BLOCKS_PER_INDEX_BATCH", 100)
     with closing(LogIndex(tmp_path, store)) as index:
         assert index.index_next_batch()
     with closing(LogIndex(tmp_path, store)) as index:
-        assert index.height == 100
+        assert index.indexed_height == 100
         assert 50 in order(index, 50)
         assert 250 in order(index, 250)
     with built(tmp_path, store) as index:
@@ -119,7 +119,7 @@ def test_partly_built_log_index_still_finds_logs_in_unindexed_blocks(
 @pytest.mark.parametrize("damage", ["removed", "cut", "overwritten", "inner pages"])
 def test_damaged_or_missing_index_file_is_rebuilt(tmp_path, store, damage):
     built(tmp_path, store).thing.close()
-    path = tmp_path / FILE
+    path = tmp_path / LOG_INDEX_FILE
     content = path.read_bytes()
     path.unlink()
     if damage != "removed":

@@ -14,8 +14,8 @@ from chandlery.node.primitives.types import Hash32
 from chandlery.node.storage.block_export import open_block_export
 from chandlery.node.storage.block_store import (
     BLOCKS_FILE,
-    FileDamaged,
     SqliteBlockStore,
+    StorageFileCorrupt,
 )
 from tests.node.storage.samples import GENESIS_HASH, VALIDATORS, finals
 
@@ -42,7 +42,7 @@ def opened(folder: Path) -> closing[SqliteBlockStore]:
 
 
 def prepare(store: SqliteBlockStore, final: FinalBlock) -> None:
-    store.put_body(final.header.number, final.header.digest, final.encoded)
+    store.put_body(final.header.number, final.header.digest, final.encoded_block)
 
 
 def stored_heights(folder: Path) -> list[int]:
@@ -76,15 +76,19 @@ def test_a_prepared_block_is_exported_although_the_newest_block_is_damaged(
     table_leaf = 0x0D
     for start in range(0, len(data), 4096):
         page = data[start : start + 4096]
-        if page[0] == table_leaf and newest in page and prepared.encoded not in page:
+        if (
+            page[0] == table_leaf
+            and newest in page
+            and prepared.encoded_block not in page
+        ):
             data[start : start + 4096] = bytes(4096)
     (folder / BLOCKS_FILE).write_bytes(data)
     genesis: Any = SimpleNamespace(validators=VALIDATORS)
     with open_block_export(folder, genesis) as export:
-        with pytest.raises(FileDamaged):
+        with pytest.raises(StorageFileCorrupt):
             export.newest_height()
         assert export.prepared_bodies() == [
-            (60, prepared.header.digest, prepared.encoded)
+            (60, prepared.header.digest, prepared.encoded_block)
         ]
 
 
@@ -101,7 +105,7 @@ def test_storing_a_prepared_block_keeps_other_blocks_of_the_same_height(
         store.put_body(4, rival, b"of a later round")
     with opened(folder) as store:
         prepare(store, prepared)
-        assert store.body(prepared.header.digest) == prepared.encoded
+        assert store.body(prepared.header.digest) == prepared.encoded_block
         assert store.body(rival) == b"of a later round"
     assert stored_heights(folder) == [4, 4]
 
@@ -122,7 +126,7 @@ def test_a_torn_write_keeps_the_earlier_prepared_block(
             crashed = shutil.copytree(folder, tmp_path / str(length))
             (crashed / WAL).write_bytes((folder / WAL).read_bytes()[:length])
             with opened(crashed) as recovered:
-                assert recovered.body(second.header.digest) == second.encoded
+                assert recovered.body(second.header.digest) == second.encoded_block
                 assert (recovered.body(large) is not None) == (length == whole)
 
 

@@ -47,7 +47,9 @@ def test_empty_safety_log_allows_signing(tmp_path: Path) -> None:
     assert (state.records, state.sign_above_height, state.can_sign) == ((), 0, True)
 
 
-def test_records_are_reloaded_with_their_prepared_certificate(tmp_path: Path) -> None:
+def test_reopened_safety_log_restores_votes_and_the_prepared_certificate(
+    tmp_path: Path,
+) -> None:
     log = created(tmp_path)
     append(log, [PREPARE], [COMMIT])
     state = reload(log).load()
@@ -63,7 +65,9 @@ def test_load_returns_only_records_of_the_newest_height(tmp_path: Path) -> None:
     assert reload(log).load().records == (later,)
 
 
-def test_in_memory_state_matches_file_after_appends(tmp_path: Path) -> None:
+def test_safety_log_state_in_memory_matches_its_file_after_appends(
+    tmp_path: Path,
+) -> None:
     opened = FileSafetyLog(created(tmp_path), BINDING)
     opened.append([PREPARE])
     opened.append([COMMIT])
@@ -96,7 +100,7 @@ def test_missing_safety_log_disables_signing_and_is_not_recreated(
         opened.append([PREPARE])
 
 
-@pytest.mark.parametrize("field", ["store_id", "validator", "genesis_hash"])
+@pytest.mark.parametrize("field", ["store_id", "validator_address", "genesis_hash"])
 def test_safety_log_of_another_node_does_not_allow_signing(
     tmp_path: Path, field: str
 ) -> None:
@@ -119,7 +123,7 @@ def test_create_does_not_overwrite_an_existing_log(tmp_path: Path) -> None:
         FileSafetyLog.create(log, BINDING)
 
 
-def test_a_last_record_torn_at_any_byte_is_dropped(tmp_path: Path) -> None:
+def test_safety_log_drops_a_last_record_truncated_at_any_byte(tmp_path: Path) -> None:
     log = created(tmp_path)
     append(log, [PREPARE])
     before = log.stat().st_size
@@ -133,7 +137,7 @@ def test_a_last_record_torn_at_any_byte_is_dropped(tmp_path: Path) -> None:
         assert log.read_bytes() == whole
 
 
-def test_last_record_with_zero_filled_tail_is_dropped(tmp_path: Path) -> None:
+def test_safety_log_drops_a_last_record_with_a_zero_filled_tail(tmp_path: Path) -> None:
     """The file has its new length, but the last bytes were never written and read as
     zeros.
     """
@@ -149,7 +153,7 @@ def test_last_record_with_zero_filled_tail_is_dropped(tmp_path: Path) -> None:
         assert reload(log).load().records == (PREPARE,), size
 
 
-def test_batch_with_zero_filled_tail_keeps_its_complete_records(
+def test_safety_log_with_a_zero_filled_tail_keeps_its_complete_records(
     tmp_path: Path,
 ) -> None:
     """The zeros may start at any sector, including within a frame or checksum."""
@@ -172,14 +176,18 @@ def test_batch_with_zero_filled_tail_keeps_its_complete_records(
     assert in_checksum
 
 
-def test_a_torn_batch_keeps_its_complete_records(tmp_path: Path) -> None:
+def test_safety_log_keeps_the_complete_records_of_a_partly_written_batch(
+    tmp_path: Path,
+) -> None:
     log = created(tmp_path)
     append(log, [PREPARE, COMMIT])
     log.write_bytes(log.read_bytes()[:-1])
     assert reload(log).load().records == (PREPARE,)
 
 
-def test_any_flipped_bit_is_detected_as_corruption(tmp_path: Path) -> None:
+def test_bit_flip_in_any_byte_of_the_safety_log_is_detected_as_corruption(
+    tmp_path: Path,
+) -> None:
     log = created(tmp_path)
     append(log, [PREPARE], [COMMIT])
     whole = log.read_bytes()
@@ -193,7 +201,9 @@ def test_any_flipped_bit_is_detected_as_corruption(tmp_path: Path) -> None:
         assert log.read_bytes() == damaged
 
 
-def test_missing_record_is_detected_as_corruption(tmp_path: Path) -> None:
+def test_safety_log_missing_its_first_record_is_rejected_as_corrupt(
+    tmp_path: Path,
+) -> None:
     log = created(tmp_path)
     append(log, [PREPARE])
     first_end = log.stat().st_size
@@ -205,7 +215,9 @@ def test_missing_record_is_detected_as_corruption(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("size", [0, 10, HEADER_BYTES - 1])
-def test_a_log_without_its_header_is_refused(tmp_path: Path, size: int) -> None:
+def test_safety_log_with_a_truncated_header_is_rejected_as_corrupt(
+    tmp_path: Path, size: int
+) -> None:
     log = created(tmp_path)
     log.write_bytes(log.read_bytes()[:size])
     with pytest.raises(SafetyLogCorrupt, match="header"):
@@ -293,11 +305,13 @@ def test_in_memory_safety_log_survives_simulated_restart() -> None:
     log = MemorySafetyLog(BINDING)
     log.append([PREPARE, COMMIT])
     log.forbid_signing(4)
-    again = MemorySafetyLog(BINDING, log.data)
+    again = MemorySafetyLog(BINDING, log.log_bytes)
     assert again.load() == log.load()
     assert again.load().records == (PREPARE, COMMIT)
-    stranger = SafetyLogOwner(bytes(16), BINDING.validator, BINDING.genesis_hash)
-    assert not MemorySafetyLog(stranger, log.data).load().can_sign
+    stranger = SafetyLogOwner(
+        bytes(16), BINDING.validator_address, BINDING.genesis_hash
+    )
+    assert not MemorySafetyLog(stranger, log.log_bytes).load().can_sign
 
 
 def test_clearing_the_prepared_block_keeps_the_records_of_signed_votes(

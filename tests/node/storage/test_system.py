@@ -25,7 +25,7 @@ async def test_offloaded_work_runs_in_order_on_one_thread():
 
 async def test_disk_work_never_runs_on_the_event_loop():
     lanes, close = start_worker_threads()
-    threads = {await lanes.disk(threading.get_ident) for _ in range(50)}
+    threads = {await lanes.run_on_disk_thread(threading.get_ident) for _ in range(50)}
     close()
     assert threading.get_ident() not in threads
 
@@ -46,7 +46,12 @@ async def test_worker_threads_have_descriptive_os_names():
     lanes, close = start_worker_threads()
     shown = [
         await lane(own_name)
-        for lane in (lanes.executor, lanes.disk, lanes.admission, lanes.background)
+        for lane in (
+            lanes.run_on_executor_thread,
+            lanes.run_on_disk_thread,
+            lanes.run_on_tx_admission_thread,
+            lanes.run_on_background_thread,
+        )
     ]
     close()
     assert shown == ["executor", "disk", "admission", "background"]

@@ -93,7 +93,9 @@ def test_transaction_value_accepts_amounts_with_ether_units(vault: Contract) -> 
             vault.deposit(value=wrong)
 
 
-def test_events_are_listed_by_event_name(vault: Contract) -> None:
+def test_emitted_contract_events_are_listed_in_order_under_their_event_name(
+    vault: Contract,
+) -> None:
     assert vault.events.Deposited == []
     vault.deposit(value=20)
     vault.deposit(value=30)
@@ -142,7 +144,9 @@ def test_reverts_helper_catches_reverts_of_web3_transactions(
         1 / 0  # noqa: B018
 
 
-def test_any_address_can_be_the_sender(chain: DevChain, vault: Contract) -> None:
+def test_contract_transaction_can_be_sent_from_an_address_without_its_key(
+    chain: DevChain, vault: Contract
+) -> None:
     stranger = "0x" + "ab" * 20
     chain.set_balance(stranger, 10**18)
     vault.deposit(value=10, sender=stranger)

@@ -8,20 +8,20 @@ from typing import Any
 
 import pytest
 
-from chandlery.node.devchain.sources.project import Sources
+from chandlery.node.devchain.sources.project import ContractRegistry
 from chandlery.node.devchain.sources.source_map import SourceMap
 from chandlery.node.testing.gas_coverage import (
     DEPLOYMENT_LABEL,
     Branch,
     GasCoverageRecorder,
-    all_branches,
     branches_taken,
     coverage_report_lines,
     executed_program_counters,
-    function_branch_summary,
+    format_function_and_branch_totals,
     gas_report_lines,
     lcov,
     line_hit_counts,
+    zeroed_branch_counts,
 )
 from tests.node.devchain.asking import dev_chain
 from tests.node.devchain.sources.test_solidity import BUILD_INFO
@@ -85,17 +85,19 @@ def test_steps_after_a_nested_call_ends_are_attributed_to_the_caller() -> None:
 
 
 def test_gas_and_coverage_data_of_workers_is_merged() -> None:
-    recorders = [GasCoverageRecorder(Sources(), with_lines=True) for _ in range(2)]
+    recorders = [
+        GasCoverageRecorder(ContractRegistry(), with_lines=True) for _ in range(2)
+    ]
     for gas, recorder in enumerate(recorders, 7):
         recorder.gas["Shop", DEPLOYMENT_LABEL, "transaction"] = Counter({gas: 1, 9: 2})
         recorder.lines["Shop.vy", 3] = gas
-        recorder.untraced_count = 1
+        recorder.untraced_call_count = 1
     first, second = recorders
-    first.merge(second.data())
+    first.merge_worker_data(second.data())
     assert first.gas == {
         ("Shop", DEPLOYMENT_LABEL, "transaction"): Counter({7: 1, 8: 1, 9: 4})
     }
-    assert (first.lines, first.untraced_count) == ({("Shop.vy", 3): 15}, 2)
+    assert (first.lines, first.untraced_call_count) == ({("Shop.vy", 3): 15}, 2)
 
 
 def contract(path: str, *lines: int) -> SourceMap:
@@ -103,7 +105,9 @@ def contract(path: str, *lines: int) -> SourceMap:
 
 
 def test_coverage_report_shows_missed_lines_as_ranges() -> None:
-    sources = Sources([contract("a.vy", 3, 4, 9, 11, 12, 20), contract("long.vy", 1)])
+    sources = ContractRegistry(
+        [contract("a.vy", 3, 4, 9, 11, 12, 20), contract("long.vy", 1)]
+    )
     ran = Counter({("a.vy", 11): 2, ("long.vy", 1): 1, ("elsewhere.vy", 1): 1})
     hits = line_hit_counts(sources, ran)
     assert list(coverage_report_lines(hits)) == [
@@ -122,7 +126,7 @@ def test_coverage_excludes_dependency_sources() -> None:
         "/x/site-packages/a.vy",
         "src/lib.sol",
     )
-    sources = Sources([contract(path, 1) for path in paths])
+    sources = ContractRegistry([contract(path, 1) for path in paths])
     assert list(line_hit_counts(sources, {})) == ["src/lib.sol"]
 
 
@@ -251,14 +255,15 @@ def test_branch_coverage_counts_only_taken_branches(
     Path("a.vy").write_text(SOURCE)
     known = SourceMap("a.vy", bytes(9), {4: 3}, {}, (), branches_by_pc={4: (4, 8)})
     fell, jumped = Branch("a.vy", 3, 4, False), Branch("a.vy", 3, 4, True)
-    branches = Counter(all_branches(Sources([known])))
+    branches = Counter(zeroed_branch_counts(ContractRegistry([known])))
     assert branches == {fell: 0, jumped: 0}
     branches.update(branches_taken(known, {3, 4, 8}))
     branches.update(branches_taken(known, {3, 4, 8}))
     assert branches == {fell: 0, jumped: 2}
     hits = {"a.vy": {3: 2, 6: 0}}
     assert (
-        function_branch_summary(hits, branches) == "functions 1 of 2, branches 1 of 2"
+        format_function_and_branch_totals(hits, branches)
+        == "functions 1 of 2, branches 1 of 2"
     )
     record = lcov(hits, branches).split()
     assert {"FN:2,ran", "FNDA:2,ran", "FNDA:0,idle", "FNH:1"} <= set(record)

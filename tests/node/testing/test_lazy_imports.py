@@ -66,14 +66,14 @@ def test_py_evm_loads_pairing_modules_on_first_use() -> None:
         """
         import sys
         from chandlery.node.testing import lazy_imports
-        with lazy_imports.defer_pairing_imports():
+        with lazy_imports.defer_ecc_pairing_imports():
             from eth.precompiles.ecpairing import ecpairing
             from eth.precompiles.bls12_381 import bls12_381_pairing
-        assert not set(lazy_imports.PAIRING_MODULES) & set(sys.modules)
+        assert not set(lazy_imports.ECC_PAIRING_MODULES) & set(sys.modules)
         from py_ecc import optimized_bls12_381 as bls, optimized_bn128 as bn
         assert bls12_381_pairing.pairing(bls.Z2, bls.G1) == bls.FQ12.one()
         assert bn.pairing(bn.Z2, bn.G1) == bn.FQ12.one()
-        assert set(lazy_imports.PAIRING_MODULES) <= set(sys.modules)
+        assert set(lazy_imports.ECC_PAIRING_MODULES) <= set(sys.modules)
         """
     )
 

@@ -6,7 +6,7 @@ import subprocess
 import sys
 from contextlib import suppress
 
-from chandlery.node.networks.relays import Link
+from chandlery.node.networks.relays import PeerLinkRelay
 from tests.common.test_relay import PATIENCE_S, ask, echo, is_silent
 
 
@@ -14,7 +14,7 @@ async def test_healing_a_partition_closes_old_tcp_connections_and_allows_new_one
     None
 ):
     async with echo() as (port, heard):
-        link = Link(0, 1, "127.0.0.1", port)
+        link = PeerLinkRelay(0, 1, "127.0.0.1", port)
         await link.open()
         streams = await asyncio.open_connection("127.0.0.1", link.port)
         assert await ask(streams, b"first") == b"first"
@@ -61,6 +61,8 @@ def test_child_process_terminates_when_its_stdin_closes() -> None:
         assert process.wait(TIMEOUT_S) == -signal.SIGTERM
 
 
-def test_child_process_exits_with_the_exit_code_of_its_module() -> None:
+def test_subprocess_wrapper_returns_the_exit_code_of_the_python_module_it_runs() -> (
+    None
+):
     with tied("compileall", "--no-such-option") as process:
         assert process.wait(TIMEOUT_S) == 2

@@ -140,7 +140,7 @@ def test_report_of_a_failed_simulation_test_shows_its_fault_schedule_and_seed(
             qbft_simulation.faults_by_seed()
             outcome = qbft_simulation.run()
             qbft_simulation.faults_by_seed()
-            assert qbft_simulation.run().digest != outcome.digest
+            assert qbft_simulation.run().event_log_digest != outcome.event_log_digest
 
         def test_that_is_wrong(qbft_simulation):
             with pytest.raises(TypeError, match="at_s < until_s"):
@@ -358,7 +358,7 @@ def test_misspelt_pytest_marker_argument_gives_an_error_listing_valid_names(
     result.stdout.fnmatch_lines(["*validator*known*", "*automin*known*automine*"])
 
 
-def test_mark_overrides_fork_settings_of_the_ini_file(
+def test_pytest_marker_overrides_the_fork_block_set_in_the_ini_file(
     suite: pytest.Pytester, monkeypatch: pytest.MonkeyPatch, origin: InProcessChain
 ) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(suite.path))

@@ -44,7 +44,9 @@ def run(project, *words, plugins=(OURS,)):
         ("other", [OURS, "other"]),
     ],
 )
-def test_a_project_keeps_its_own_fork_url_option(project, file, plugins, given):
+def test_plugin_does_not_override_a_user_defined_fork_url_pytest_option(
+    project, file, plugins, given
+):
     test = READS_OWN_OPTION.format("given" if given else "default")
     project.makepyfile(**{file: OWN_OPTION, "tests/test_it": test})
     run(project, *given, plugins=plugins).assert_outcomes(passed=1)

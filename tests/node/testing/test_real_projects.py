@@ -12,7 +12,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from chandlery.node.devchain.sources.project import Project
+from chandlery.node.devchain.sources.project import SmartContractProject
 from chandlery.testing import DevChain, Reverted
 from tests import programs
 
@@ -227,7 +227,7 @@ def test_uniswap_swap_multisig_call_and_proxy_upgrade_succeed_on_qbft_network(
     root, qbft_network
 ):
     network = qbft_network
-    network.project = Project(root, network.sources)
+    network.project = SmartContractProject(root, network.sources)
     uniswap_swap(network, lambda: None)
     safe_transaction(network, lambda: None)
     proxy_upgrade(network, lambda: network.kill(0))

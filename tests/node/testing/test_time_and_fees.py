@@ -92,7 +92,9 @@ def test_unknown_clock_mode_error_lists_the_valid_modes():
 
 @on_both_executors
 @pytest.mark.parametrize("wei", [None, 0, 10**18])
-def test_views_calls_and_transactions_see_the_same_fees(project_chain, make, wei):
+def test_contract_sees_same_base_fee_and_gas_price_in_calls_and_transactions(
+    project_chain, make, wei
+):
     chain, words = project_chain, "uint256, uint256, uint256"
     box = make(FEES, function("view", "", words, "view"), function("go", "", words))
     sender = chain.accounts[1] if wei is None else POOR

@@ -106,7 +106,9 @@ def test_locally_signed_transaction_is_accepted_after_a_gasless_one(
     )
 
 
-def test_the_receipt_has_the_gas_and_the_fee(project_chain, make):
+def test_receipt_reports_gas_used_and_the_fee_deducted_from_the_sender(
+    project_chain, make
+):
     box, me = make(STOP, function("go")), project_chain.accounts[1]
     assert project_chain.last_receipt.raw["contractAddress"] == box
     before = project_chain.balance(me)

@@ -13,7 +13,11 @@ from chandlery.node.devchain.sources.interfaces import AbiEntry
 from chandlery.node.devchain.sources.vyper import make_abi_only_contract
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.testing.abi import make_struct
-from chandlery.node.testing.comparable import Bytes, HexString, Integer
+from chandlery.node.testing.comparable import (
+    AmountComparableInt,
+    HexComparableBytes,
+    HexString,
+)
 from chandlery.testing import ArgumentError, Contract
 from tests.node.testing.handmade import (
     ECHO,
@@ -265,11 +269,11 @@ def test_using_an_uncalled_getter_as_a_value_raises_type_error(make):
         assert vault.paused != 0
 
 
-def test_bytes_slice_equals_hex_string_and_wei_remainder_equals_ether_string():
-    output = Bytes.fromhex("08c379a000ff")
+def test_abi_values_still_compare_equal_to_strings_after_slicing_or_modulo():
+    output = HexComparableBytes.fromhex("08c379a000ff")
     assert output[:4] == "0x08c379a0"
     assert (output[4:], output[-1]) == (b"\0\xff", 255)
-    assert Integer(25 * 10**17) % 10**18 == "0.5 ether"
+    assert AmountComparableInt(25 * 10**17) % 10**18 == "0.5 ether"
 
 
 def test_transaction_hash_compares_equal_to_mock_any():
@@ -280,7 +284,7 @@ def test_transaction_hash_compares_equal_to_mock_any():
 
 
 def test_in_operator_finds_a_struct_string_field_that_starts_with_a_digit():
-    order = make_struct(("price", "title"), (Integer(10**18), "3 candles"))
+    order = make_struct(("price", "title"), (AmountComparableInt(10**18), "3 candles"))
     assert "3 candles" in order
     assert "4 candles" not in order
     assert "1 ether" in order

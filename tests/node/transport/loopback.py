@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from chandlery.node.chain.contracts import VALIDATOR_CONTRACT
+from chandlery.node.chain.contracts import VALIDATOR_CONTRACT_ADDRESS
 from chandlery.node.chain.genesis import ConsensusConfig, Genesis, GenesisAccount
 from chandlery.node.config import P2pConfig
 from chandlery.node.driver.ports import WireMessage
@@ -31,7 +31,7 @@ def genesis_of(
     addresses = sorted(int.from_bytes(key.address, "big") for key in keys)
     slots = {0: len(keys)} | {at + 1: word for at, word in enumerate(addresses)}
     contract = GenesisAccount(code=b"\x00", storage=slots)
-    alloc = {VALIDATOR_CONTRACT: contract}
+    alloc = {VALIDATOR_CONTRACT_ADDRESS: contract}
     consensus = ConsensusConfig(open_to_followers=is_open)
     return Genesis(chain_id, consensus, alloc, 1_700_000_000, 10**9)
 

@@ -19,7 +19,7 @@ from chandlery.node.transport.admission import (
     PeerAdmission,
 )
 from chandlery.node.transport.limits import MAX_TRACKED_ADDRESSES
-from chandlery.node.transport.rate_limits import BAN_DURATION_MS, BAN_SCORE
+from chandlery.node.transport.rate_limits import BAN_DURATION_MS, BAN_SCORE_THRESHOLD
 from chandlery.node.transport.settings import DialTarget, MeshSettings
 from tests.node.transport.loopback import (
     KEYS,
@@ -33,7 +33,7 @@ from tests.node.transport.loopback import (
 A, B, C, D = (Address(bytes([n]) * 20) for n in range(1, 5))
 
 
-def test_only_members_and_observers_may_connect() -> None:
+def test_only_network_members_and_allowlisted_peers_may_connect() -> None:
     admission = PeerAdmission([D])
     assert not admission.may_connect(A)
     admission.set_members([A, B])
@@ -53,7 +53,7 @@ def test_removed_member_is_neither_dialled_nor_accepted_until_readded() -> None:
     assert admission.may_dial(B)
 
 
-def test_open_network_accepts_a_removed_member_but_does_not_dial_it() -> None:
+def test_permissionless_node_accepts_a_removed_member_but_does_not_dial_it() -> None:
     admission = PeerAdmission([], is_open=True)
     admission.set_members([A, B])
     admission.set_members([A])
@@ -69,11 +69,13 @@ def test_open_network_accepts_a_removed_member_but_does_not_dial_it() -> None:
 def test_bans_of_unknown_peers_do_not_evict_a_member_ban() -> None:
     admission = PeerAdmission([], is_open=True)
     admission.set_members([A])
-    assert admission.penalize(A, BAN_SCORE, 0)
+    assert admission.penalize(A, BAN_SCORE_THRESHOLD, 0)
     strangers = [
         Address(n.to_bytes(20, "big")) for n in range(MAX_TRACKED_ADDRESSES + 10)
     ]
-    assert all(admission.penalize(stranger, BAN_SCORE, 0) for stranger in strangers)
+    assert all(
+        admission.penalize(stranger, BAN_SCORE_THRESHOLD, 0) for stranger in strangers
+    )
     assert admission.ban_remaining_ms(A, 0) == BAN_DURATION_MS
     remembered = sum(admission.ban_remaining_ms(one, 0) > 0 for one in strangers)
     assert remembered == MAX_TRACKED_ADDRESSES - 1
@@ -81,7 +83,7 @@ def test_bans_of_unknown_peers_do_not_evict_a_member_ban() -> None:
 
 def test_accumulated_penalties_lead_to_a_temporary_ban() -> None:
     admission = PeerAdmission([])
-    assert not admission.penalize(A, BAN_SCORE - 1, 0)
+    assert not admission.penalize(A, BAN_SCORE_THRESHOLD - 1, 0)
     assert admission.ban_remaining_ms(A, 0) == 0
     assert admission.penalize(A, 1, 0)
     assert admission.ban_remaining_ms(A, 0) == BAN_DURATION_MS
@@ -95,7 +97,7 @@ def test_peer_penalty_score_decays_over_time() -> None:
     admission = PeerAdmission([])
     for at_ms in range(0, 1_000_000, 10_000):
         assert not admission.penalize(A, 10, at_ms)
-    assert admission.penalize(A, BAN_SCORE, 2_000_000)
+    assert admission.penalize(A, BAN_SCORE_THRESHOLD, 2_000_000)
 
 
 # Peers are found after they move, and followers find slots without loading validators.
@@ -109,7 +111,9 @@ def tell(node: TestNode, network: Loopback, *others: tuple[PrivateKey, int]) -> 
     domain, at_ms = SigningDomain(genesis.chain_id, genesis.digest), time.time_ns()
     for key, port in others:
         place = f"127.0.0.1:{port}"
-        record = sign_record(key, domain, RecordKind.PEERS, at_ms // 10**6, place)
+        record = sign_record(
+            key, domain, RecordKind.PEER_ENDPOINTS, at_ms // 10**6, place
+        )
         node.mesh.address_book.add_record(record, None, 0)
     node.mesh.address_book.on_change()
 
@@ -186,14 +190,14 @@ class Follower:
         domain = SigningDomain(7_001, ZERO_HASH)
         for key in keys:
             at_ms, place = time.time_ns() // 10**6, f"10.0.0.{key.address[0]}:1"
-            record = sign_record(key, domain, RecordKind.PEERS, at_ms, place)
+            record = sign_record(key, domain, RecordKind.PEER_ENDPOINTS, at_ms, place)
             self.book.add_record(record, None, 0)
 
     def connect(self, key: PrivateKey, inbound: bool = False) -> None:
         self.links[key.address] = SimpleNamespace(inbound=inbound)
 
     def spares_validator(self, now_s: float) -> bool:
-        return self.slots.is_dial_unneeded(VALIDATOR.address, now_s)
+        return self.slots.should_skip_dialling_peer(VALIDATOR.address, now_s)
 
 
 OWN = KEYS[-1].address
@@ -206,23 +210,23 @@ def test_follower_does_not_dial_validators_while_other_followers_supply_blocks()
     assert not node.spares_validator(0)  # It knows no other node.
     node.hear(*FOLLOWERS[:3])
     assert node.spares_validator(0)
-    assert not node.spares_validator(limits.DIAL_FOLLOWERS_FIRST_DURATION_S)
+    assert not node.spares_validator(limits.STARTUP_VALIDATOR_DIAL_DELAY_S)
     chosen = {
-        node.slots.next_extra_dial_target(0),
-        node.slots.next_extra_dial_target(0),
+        node.slots.next_discovered_peer_to_dial(0),
+        node.slots.next_discovered_peer_to_dial(0),
     }
     assert (
         len({target and target.address for target in chosen})
         == MIN_OUTBOUND_CONNECTIONS
     )
-    assert node.slots.next_extra_dial_target(0) is None
+    assert node.slots.next_discovered_peer_to_dial(0) is None
     for target in chosen:
         assert target
         node.links[target.address] = SimpleNamespace(inbound=False)
     node.slots.on_peer_height(7, 10)
-    assert node.spares_validator(10 + limits.STALE_PEERS_AFTER_S - 1)
+    assert node.spares_validator(10 + limits.MIN_PEER_STALENESS_TIMEOUT_S - 1)
     # The other followers may have lost their own connections.
-    assert not node.spares_validator(10 + limits.STALE_PEERS_AFTER_S)
+    assert not node.spares_validator(10 + limits.MIN_PEER_STALENESS_TIMEOUT_S)
     node.slots.on_peer_height(7, 30)
     assert not node.spares_validator(30)
 
@@ -234,7 +238,7 @@ def test_follower_with_only_inbound_peers_still_dials_another_peer() -> None:
         node.connect(key, inbound=True)
     node.slots.on_peer_height(7, 10)
     assert not node.spares_validator(10)
-    target = node.slots.next_extra_dial_target(10)
+    target = node.slots.next_discovered_peer_to_dial(10)
     assert target
     assert target.address == FOLLOWERS[2].address
 
@@ -242,14 +246,19 @@ def test_follower_with_only_inbound_peers_still_dials_another_peer() -> None:
 def test_isolated_follower_dials_a_validator() -> None:
     node = Follower()
     node.hear(VALIDATOR)
-    assert node.slots.next_extra_dial_target(0) is None
-    target = node.slots.next_extra_dial_target(limits.ISOLATED_AFTER_S + 1)
+    assert node.slots.next_discovered_peer_to_dial(0) is None
+    target = node.slots.next_discovered_peer_to_dial(
+        limits.FOLLOWER_ISOLATION_TIMEOUT_S + 1
+    )
     assert target
     assert target.endpoint == f"10.0.0.{VALIDATOR.address[0]}:1"
     node.slots.on_dial_ended(target)
-    assert node.slots.next_extra_dial_target(limits.ISOLATED_AFTER_S + 2) is None
-    assert node.slots.next_extra_dial_target(
-        limits.BACKOFF_PEER_FULL_S + limits.ISOLATED_AFTER_S + 2
+    assert (
+        node.slots.next_discovered_peer_to_dial(limits.FOLLOWER_ISOLATION_TIMEOUT_S + 2)
+        is None
+    )
+    assert node.slots.next_discovered_peer_to_dial(
+        limits.BACKOFF_AFTER_PEER_LIMIT_S + limits.FOLLOWER_ISOLATION_TIMEOUT_S + 2
     )
 
 
@@ -259,9 +268,9 @@ def test_redirect_to_loopback_address_from_remote_peer_is_ignored() -> None:
     node.slots.on_suggested_peers(
         asked, [*lines, "nonsense", f"0x{OWN.hex()}@10.0.0.9:1"]
     )
-    assert node.slots.next_extra_dial_target(0) is None
+    assert node.slots.next_discovered_peer_to_dial(0) is None
     node.slots.on_suggested_peers(asked, [f"0x{FOLLOWERS[0].address.hex()}@10.0.0.9:1"])
-    assert node.slots.next_extra_dial_target(0)
+    assert node.slots.next_discovered_peer_to_dial(0)
 
 
 async def test_allowlisted_followers_cannot_take_peer_slots_reserved_for_validators(
@@ -286,10 +295,10 @@ def test_stale_head_threshold_scales_with_configured_block_period() -> None:
     for key in FOLLOWERS[:2]:
         node.connect(key)
     node.slots.on_peer_height(7, 0)
-    assert not node.spares_validator(limits.STALE_PEERS_AFTER_S)
-    period_ms = int(1_000 * limits.STALE_PEERS_AFTER_S)
+    assert not node.spares_validator(limits.MIN_PEER_STALENESS_TIMEOUT_S)
+    period_ms = int(1_000 * limits.MIN_PEER_STALENESS_TIMEOUT_S)
     node.slots.apply_settings(ConsensusConfig(empty_block_period_ms=period_ms))
-    assert node.spares_validator(3 * limits.STALE_PEERS_AFTER_S - 1)
-    assert not node.spares_validator(3 * limits.STALE_PEERS_AFTER_S)
+    assert node.spares_validator(3 * limits.MIN_PEER_STALENESS_TIMEOUT_S - 1)
+    assert not node.spares_validator(3 * limits.MIN_PEER_STALENESS_TIMEOUT_S)
     node.slots.apply_settings(ConsensusConfig())
-    assert not node.spares_validator(limits.STALE_PEERS_AFTER_S)
+    assert not node.spares_validator(limits.MIN_PEER_STALENESS_TIMEOUT_S)

@@ -12,7 +12,11 @@ from hypothesis import strategies as st
 
 from chandlery.node.chain.contracts import MAX_VALIDATORS
 from chandlery.node.chain.validators import Secp256k1Verifier, SigningDomain
-from chandlery.node.consensus.codec import MessageInvalid, encode_message, sign_draft
+from chandlery.node.consensus.codec import (
+    MessageInvalid,
+    encode_message,
+    sign_draft_message,
+)
 from chandlery.node.consensus.messages import (
     BlockReference,
     Commit,
@@ -33,7 +37,7 @@ from chandlery.node.gossip.messages import (
     MAX_BATCH_TRANSACTIONS,
     MAX_BLOCKS_PER_RESPONSE,
     MAX_SIGNATURE_COLLECT_WAIT_MS,
-    MAX_STRIPPED_MESSAGE_BYTES,
+    MAX_STRIPPED_QBFT_MESSAGE_BYTES,
     BlockByDigest,
     Blocks,
     CollectedSignatures,
@@ -55,7 +59,7 @@ from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import ZERO_HASH, Address, Hash32
 from chandlery.node.transport import limits, rate_limits
 from chandlery.node.transport.frames import (
-    FIELD_COUNTS,
+    FIELD_COUNTS_BY_FRAME_KIND,
     MAX_FRAME_INTEGER,
     READ_CHUNK_BYTES,
     ConsensusDecoder,
@@ -63,14 +67,14 @@ from chandlery.node.transport.frames import (
     FrameKind,
     MsgpackReader,
     PeerConsensusDecoder,
-    decode,
-    encode,
+    decode_frames,
+    encode_frame,
 )
 from chandlery.node.transport.limits import MAX_FRAME_BYTES, MAX_FRAMES_PER_MESSAGE
 from chandlery.node.transport.rate_limits import (
-    COLLECT_SIGNATURES_COST,
-    REQUEST_COST,
-    VOTE_COST,
+    COLLECT_SIGNATURES_TOKEN_COST,
+    DATA_REQUEST_TOKEN_COST,
+    VOTE_TOKEN_COST,
 )
 from tests.node.transport.loopback import genesis_of
 
@@ -79,12 +83,12 @@ KEY = PrivateKey(b"\x01" * 32)
 DIGEST = Hash32(bytes(range(32)))
 ADDRESS = Address(b"\xaa" * 20)
 
-RECORD = sign_record(KEY, DOMAIN, RecordKind.PEERS, 5, "a.example:1")
+RECORD = sign_record(KEY, DOMAIN, RecordKind.PEER_ENDPOINTS, 5, "a.example:1")
 
 MESSAGES: list[WireMessage] = [
-    sign_draft(PrepareDraft(Prepare(5, 1, DIGEST)), DOMAIN, KEY),
-    sign_draft(CommitDraft(Commit(5, 1, DIGEST)), DOMAIN, KEY),
-    sign_draft(RoundChangeDraft(RoundChange(5, 2)), DOMAIN, KEY),
+    sign_draft_message(PrepareDraft(Prepare(5, 1, DIGEST)), DOMAIN, KEY),
+    sign_draft_message(CommitDraft(Commit(5, 1, DIGEST)), DOMAIN, KEY),
+    sign_draft_message(RoundChangeDraft(RoundChange(5, 2)), DOMAIN, KEY),
     TransactionBatch((b"a", b"", b"b" * 1_000)),
     TransactionBatch(()),
     GetTransactions(1, (DIGEST, Hash32(bytes(32)))),
@@ -116,39 +120,42 @@ def consensus() -> ConsensusDecoder:
 
 
 def decoded(data: bytes) -> list[WireMessage]:
-    return [item.message for item in decode(data, consensus())]
+    return [item.message for item in decode_frames(data, consensus())]
 
 
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda m: type(m).__name__)
 def test_message_round_trips_through_frame_encoding(message: WireMessage) -> None:
-    assert decoded(encode(message)) == [message]
+    assert decoded(encode_frame(message)) == [message]
 
 
 def test_several_frames_share_one_websocket_message() -> None:
-    data = b"".join(encode(message) for message in MESSAGES)
+    data = b"".join(encode_frame(message) for message in MESSAGES)
     assert decoded(data) == MESSAGES
-    sizes = [item.size for item in decode(data, consensus())]
-    assert sizes == [len(encode(message)) for message in MESSAGES]
+    sizes = [item.size_bytes for item in decode_frames(data, consensus())]
+    assert sizes == [len(encode_frame(message)) for message in MESSAGES]
 
 
 def test_concatenated_status_and_vote_frames_decode_in_order_with_their_sizes() -> None:
     status, vote = Status(7, DIGEST, 3), MESSAGES[0]
-    found = list(decode(encode(status) + encode(vote), consensus()))
+    found = list(decode_frames(encode_frame(status) + encode_frame(vote), consensus()))
     assert [item.message for item in found] == [status, vote]
-    assert [item.size for item in found] == [len(encode(status)), len(encode(vote))]
+    assert [item.size_bytes for item in found] == [
+        len(encode_frame(status)),
+        len(encode_frame(vote)),
+    ]
 
 
 def test_each_message_type_is_charged_its_defined_rate_limit_cost() -> None:
     costs = {
         type(item.message): item.rate_limit_cost
         for message in MESSAGES
-        for item in decode(encode(message), consensus())
+        for item in decode_frames(encode_frame(message), consensus())
     }
     votes = (PrepareMessage, CommitMessage, RoundChangeMessage)
-    assert [costs.pop(kind) for kind in votes] == [VOTE_COST] * 3
+    assert [costs.pop(kind) for kind in votes] == [VOTE_TOKEN_COST] * 3
     questions = (GetTransactions, GetBlocks, GetBlockByDigest, GetSignatures)
-    assert [costs.pop(kind) for kind in questions] == [REQUEST_COST] * 4
-    assert costs.pop(CollectSignatures) == COLLECT_SIGNATURES_COST
+    assert [costs.pop(kind) for kind in questions] == [DATA_REQUEST_TOKEN_COST] * 4
+    assert costs.pop(CollectSignatures) == COLLECT_SIGNATURES_TOKEN_COST
     assert costs.pop(NodeRecords) == 3  # Each record may need a signature check.
     assert set(costs.values()) == {1}
 
@@ -157,16 +164,16 @@ def test_frames_are_decoded_lazily() -> None:
     """Decoding is lazy, so a reader that stops early never parses the
     remaining frames.
     """
-    found = decode(encode(MESSAGES[0]) + b"\xc1", consensus())
+    found = decode_frames(encode_frame(MESSAGES[0]) + b"\xc1", consensus())
     assert next(found).message == MESSAGES[0]
     with pytest.raises(FrameError):
         next(found)
 
 
 def test_frame_kinds_have_fixed_wire_numbers() -> None:
-    kinds = {msgpack.unpackb(encode(message))[0] for message in MESSAGES}
+    kinds = {msgpack.unpackb(encode_frame(message))[0] for message in MESSAGES}
     assert sorted(kinds) == [kind.value for kind in FrameKind] == list(range(16))
-    status = encode(Status(7, DIGEST, 3, has_log=False)).hex()
+    status = encode_frame(Status(7, DIGEST, 3, has_log=False)).hex()
     assert status == "950407c420" + DIGEST.hex() + "0300"
 
 
@@ -230,7 +237,7 @@ MALFORMED = {
     ),
     "count without items": (b"\x92\x01\xdc\x10\x00", "malformed msgpack"),
     "an observed message with more than itself": (
-        frame(FrameKind.SIGNATURES, 1, [bytes(MAX_STRIPPED_MESSAGE_BYTES + 1)]),
+        frame(FrameKind.SIGNATURES, 1, [bytes(MAX_STRIPPED_QBFT_MESSAGE_BYTES + 1)]),
         "at most 2000 bytes",
     ),
     "large transaction": (
@@ -252,7 +259,10 @@ MALFORMED = {
     ),
     "half a log": (frame(FrameKind.STATUS, 1, DIGEST, 0, 2), "number from 0 to 1"),
     "no number": (frame(FrameKind.STATUS, True, DIGEST, 0, 1), "number from 0"),
-    "trailing byte": (encode(Status(1, DIGEST, 0)) + b"\x00", "expected an array"),
+    "trailing byte": (
+        encode_frame(Status(1, DIGEST, 0)) + b"\x00",
+        "expected an array",
+    ),
     "no consensus message": (frame(FrameKind.CONSENSUS, b"\xc0"), "consensus message"),
     "too large at all": (b"\xc4" * (MAX_FRAME_BYTES + 1), "longer than"),
 }
@@ -267,7 +277,7 @@ def test_malformed_frame_is_rejected_with_a_reason(name: str) -> None:
 
 def test_truncated_frame_is_rejected() -> None:
     for message in MESSAGES[:4]:
-        data = encode(message)
+        data = encode_frame(message)
         for end in range(len(data)):
             with pytest.raises(FrameError):
                 decoded(data[:end])
@@ -277,7 +287,7 @@ def test_frames_spanning_read_chunks_decode_correctly() -> None:
     """The frames straddle the boundaries of the chunks that the decoder copies."""
     sizes = (1, READ_CHUNK_BYTES - 20, 50, 3 * READ_CHUNK_BYTES, 0, READ_CHUNK_BYTES)
     messages = [BlockByDigest(size, b"\x91" * size) for size in sizes]
-    data = b"".join(map(encode, messages))
+    data = b"".join(map(encode_frame, messages))
     assert decoded(data) == messages
     for end in (READ_CHUNK_BYTES + 30, 2 * READ_CHUNK_BYTES, len(data) - 1):
         with pytest.raises(FrameError):
@@ -285,7 +295,7 @@ def test_frames_spanning_read_chunks_decode_correctly() -> None:
 
 
 def test_too_many_frames_in_one_message_are_rejected() -> None:
-    one = encode(Status(1, DIGEST, 0))
+    one = encode_frame(Status(1, DIGEST, 0))
     assert len(decoded(one * MAX_FRAMES_PER_MESSAGE)) == MAX_FRAMES_PER_MESSAGE
     with pytest.raises(FrameError, match="frames at once"):
         decoded(one * (MAX_FRAMES_PER_MESSAGE + 1))
@@ -293,7 +303,7 @@ def test_too_many_frames_in_one_message_are_rejected() -> None:
 
 def test_encoding_an_oversized_message_raises_frame_error() -> None:
     with pytest.raises(FrameError, match="at most"):
-        encode(BlockByDigest(1, bytes(MAX_FRAME_BYTES)))
+        encode_frame(BlockByDigest(1, bytes(MAX_FRAME_BYTES)))
 
 
 @pytest.mark.parametrize("filling", [b"\x90", b"\x91", b"\x80", b"\xc0"])
@@ -320,12 +330,12 @@ def test_random_bytes_either_decode_or_raise_frame_error(data: bytes) -> None:
         messages = decoded(data)
     except FrameError:
         return
-    assert decoded(b"".join(map(encode, messages))) == messages
+    assert decoded(b"".join(map(encode_frame, messages))) == messages
 
 
 @given(st.data())
 def test_corrupted_frame_raises_only_frame_error(data: st.DataObject) -> None:
-    good = bytearray(encode(data.draw(st.sampled_from(MESSAGES[:-3]))))
+    good = bytearray(encode_frame(data.draw(st.sampled_from(MESSAGES[:-3]))))
     at = data.draw(st.integers(0, len(good) - 1))
     good[at] ^= data.draw(st.integers(1, 255))
     with contextlib.suppress(FrameError):
@@ -335,7 +345,7 @@ def test_corrupted_frame_raises_only_frame_error(data: st.DataObject) -> None:
 def test_msgpack_reader_rejects_input_over_its_size_limit() -> None:
     with pytest.raises(FrameError, match="longer than 3 bytes"):
         MsgpackReader(bytes(4), 3)
-    assert len(FIELD_COUNTS) == len(FrameKind)
+    assert len(FIELD_COUNTS_BY_FRAME_KIND) == len(FrameKind)
 
 
 OTHER = PrivateKey(b"\x02" * 32)
@@ -355,18 +365,20 @@ class Counting:
 
 
 def vote(height: int, key: PrivateKey = KEY) -> Message:
-    return sign_draft(PrepareDraft(Prepare(height, 0, ZERO_HASH)), DOMAIN, key)
+    return sign_draft_message(PrepareDraft(Prepare(height, 0, ZERO_HASH)), DOMAIN, key)
 
 
 def change(signatures: int) -> Message:
     prepare = vote(1).signed
     draft = RoundChangeDraft(RoundChange(1, 1, 0, ZERO_HASH), (prepare,) * signatures)  # type: ignore[arg-type]
-    return sign_draft(draft, DOMAIN, KEY)
+    return sign_draft_message(draft, DOMAIN, KEY)
 
 
 def proposal(hashes: int) -> Message:
     block = BlockReference(HEADER, (ZERO_HASH,) * hashes)
-    return sign_draft(ProposalDraft(Proposal(1, 0, block.digest), block), DOMAIN, KEY)
+    return sign_draft_message(
+        ProposalDraft(Proposal(1, 0, block.digest), block), DOMAIN, KEY
+    )
 
 
 def intake_of(verifier: Counting) -> PeerConsensusDecoder:
@@ -384,7 +396,7 @@ def test_repeated_message_is_cached_and_skips_signature_recovery(
     again, cost = intake.decode(bytes(bytearray(data)))  # an equal but distinct object
     assert first == again == message
     assert verifier.count == recovered > 0
-    assert cost == rate_limits.DUPLICATE_MESSAGE_COST
+    assert cost == rate_limits.DUPLICATE_MESSAGE_TOKEN_COST
 
 
 def test_message_with_altered_signature_misses_the_cache() -> None:
@@ -394,10 +406,10 @@ def test_message_with_altered_signature_misses_the_cache() -> None:
     forged = data[:-1] + bytes([data[-1] ^ 1])  # the signature's last bit
     message, cost = intake.decode(forged)
     assert message.signed.author != KEY.address
-    assert cost == rate_limits.RELAYED_MESSAGE_COST
+    assert cost == rate_limits.RELAYED_MESSAGE_TOKEN_COST
 
 
-def test_malformed_message_is_rejected_every_time() -> None:
+def test_malformed_consensus_message_is_rejected_again_when_repeated() -> None:
     intake = intake_of(Counting())
     for _ in range(2):
         with pytest.raises(MessageInvalid):
@@ -409,12 +421,12 @@ def test_rate_limit_charges_more_for_relayed_or_larger_consensus_messages() -> N
         intake_of(Counting()).decode(encode_message(message))[1]
         for message in (vote(1), vote(1, OTHER), change(3), proposal(320))
     ]
-    own, foreign = rate_limits.VOTE_COST, rate_limits.RELAYED_MESSAGE_COST
+    own, foreign = rate_limits.VOTE_TOKEN_COST, rate_limits.RELAYED_MESSAGE_TOKEN_COST
     assert costs == [
         own,
         foreign,
-        own + 3 * rate_limits.JUSTIFICATION_COST,
-        own + 320 // rate_limits.ITEMS_PER_TOKEN,
+        own + 3 * rate_limits.EMBEDDED_SIGNATURE_TOKEN_COST,
+        own + 320 // rate_limits.TXS_OR_HASHES_PER_RATE_LIMIT_TOKEN,
     ]
     assert own < foreign
 
@@ -422,14 +434,16 @@ def test_rate_limit_charges_more_for_relayed_or_larger_consensus_messages() -> N
 def test_message_cache_evicts_oldest_entry_when_full() -> None:
     verifier = Counting()
     intake = intake_of(verifier)
-    votes = [encode_message(vote(n)) for n in range(limits.MAX_CACHED_MESSAGES + 1)]
+    votes = [
+        encode_message(vote(n)) for n in range(limits.MAX_CONSENSUS_CACHE_MESSAGES + 1)
+    ]
     for data in votes:
         intake.decode(data)
     before = verifier.count
     for data in votes[1:]:
-        assert intake.decode(data)[1] == rate_limits.DUPLICATE_MESSAGE_COST
+        assert intake.decode(data)[1] == rate_limits.DUPLICATE_MESSAGE_TOKEN_COST
     assert verifier.count == before
-    assert intake.decode(votes[0])[1] == rate_limits.VOTE_COST
+    assert intake.decode(votes[0])[1] == rate_limits.VOTE_TOKEN_COST
 
 
 def test_message_cache_is_bounded_in_bytes() -> None:
@@ -438,15 +452,15 @@ def test_message_cache_is_bounded_in_bytes() -> None:
     for data in large:
         intake.decode(data)
     costs = [intake.decode(data)[1] for data in reversed(large)]
-    assert costs[:2] == [rate_limits.DUPLICATE_MESSAGE_COST] * 2
-    assert costs[2] > rate_limits.VOTE_COST
+    assert costs[:2] == [rate_limits.DUPLICATE_MESSAGE_TOKEN_COST] * 2
+    assert costs[2] > rate_limits.VOTE_TOKEN_COST
 
 
 def test_message_larger_than_the_cache_evicts_nothing() -> None:
     intake = intake_of(Counting())
     small, large = encode_message(vote(1)), encode_message(proposal(16_000))
-    assert len(large) > limits.MAX_CACHED_BYTES
+    assert len(large) > limits.MAX_CONSENSUS_CACHE_BYTES
     intake.decode(small)
     intake.decode(large)
-    assert intake.decode(small)[1] == rate_limits.DUPLICATE_MESSAGE_COST
-    assert intake.decode(large)[1] > rate_limits.VOTE_COST
+    assert intake.decode(small)[1] == rate_limits.DUPLICATE_MESSAGE_TOKEN_COST
+    assert intake.decode(large)[1] > rate_limits.VOTE_TOKEN_COST

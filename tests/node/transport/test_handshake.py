@@ -6,7 +6,7 @@ from pathlib import Path
 import msgpack
 import pytest
 
-from chandlery.node.chain.changes import MIN_WIRE_VERSION_BY_FORK, SettingsChange
+from chandlery.node.chain.changes import MIN_WIRE_VERSION_BY_FORK, ChainSettingsChange
 from chandlery.node.chain.genesis import ConsensusConfig
 from chandlery.node.chain.hardforks import Hardfork
 from chandlery.node.chain.validators import Secp256k1Verifier
@@ -81,7 +81,7 @@ def test_handshake_authenticates_both_sides() -> None:
         ({"genesis_hash": Hash32(bytes(32))}, "different genesis"),
     ],
 )
-def test_hello_from_another_network_is_rejected_naming_the_mismatch(
+def test_handshake_from_another_network_is_rejected_naming_the_mismatch(
     change: dict[str, object], reason: str
 ) -> None:
     theirs = replace(IDENTITY, **change)  # type: ignore[arg-type]
@@ -118,7 +118,7 @@ def test_client_rejects_a_server_with_an_unexpected_key() -> None:
 
 
 @pytest.mark.parametrize("field", ["nonce", "certificate_fingerprint", "signature"])
-def test_tampered_challenge_is_rejected(field: str) -> None:
+def test_tampered_handshake_challenge_is_rejected(field: str) -> None:
     challenge = server().create_challenge(HELLO, 0)
     changed = bytes([getattr(challenge, field)[0] ^ 1]) + getattr(challenge, field)[1:]
     with pytest.raises(HandshakeRefused, match="the signature"):
@@ -131,7 +131,7 @@ def test_tampered_challenge_is_rejected(field: str) -> None:
         )
 
 
-def test_challenge_is_bound_to_the_hello_nonce() -> None:
+def test_handshake_challenge_made_for_another_client_nonce_is_rejected() -> None:
     challenge = server().create_challenge(HELLO, 0)
     other = replace(HELLO, nonce=b"\x02" * 32)
     with pytest.raises(HandshakeRefused, match="not match the claimed address"):
@@ -287,14 +287,14 @@ def test_advertised_protocol_version_identifies_the_supported_hardfork() -> None
         == LATEST_WIRE_VERSION
         >= max(MIN_WIRE_VERSION_BY_FORK.values())
     )
-    change = SettingsChange.from_consensus(ConsensusConfig(), 50)
+    change = ChainSettingsChange.from_consensus_config(ConsensusConfig(), 50)
     for fork in (Hardfork.PRAGUE, Hardfork.OSAKA):
         told = parse_wire_version(
             USER_AGENT_FORMAT.format(advertised_wire_version(fork))
         )
-        assert change.is_supported_by(told)
+        assert change.is_supported_by_wire_version(told)
         osaka = change._replace(fork=Hardfork.OSAKA)
-        assert osaka.is_supported_by(told) == (fork == Hardfork.OSAKA)
+        assert osaka.is_supported_by_wire_version(told) == (fork == Hardfork.OSAKA)
 
 
 async def test_node_advertises_configured_wire_version_as_client_and_server(
@@ -310,7 +310,7 @@ async def test_node_advertises_configured_wire_version_as_client_and_server(
         await other.inbox.until(lambda: other.sees(older))
         third = await network.start(KEYS[2])
         target = DialTarget(third.address, "127.0.0.1", third.mesh.port)
-        older.mesh._dialer.add_target(target)
+        older.mesh._dialer.start_dialling_peer(target)
         await third.inbox.until(lambda: third.sees(older))
         for node in (other, third):
             [told] = [peer.wire_version for peer in node.mesh.peers()]

@@ -22,11 +22,14 @@ import uvloop
 from chandlery.common.connections import (
     SmallBufferTlsProtocol,
     UvloopTls,
-    clear_tracebacks,
+    clear_exception_tracebacks,
 )
 from chandlery.node.chain.validators import Secp256k1Verifier, SigningDomain
 from chandlery.node.config import P2pConfig
-from chandlery.node.consensus.codec import MAX_JUSTIFICATION_MESSAGES, sign_draft
+from chandlery.node.consensus.codec import (
+    MAX_JUSTIFICATION_MESSAGES,
+    sign_draft_message,
+)
 from chandlery.node.consensus.messages import (
     Prepare,
     PrepareDraft,
@@ -40,11 +43,11 @@ from chandlery.node.primitives.types import ZERO_HASH, Address, Hash32
 from chandlery.node.transport import limits, rate_limits
 from chandlery.node.transport.certificates import (
     KEY_EXCHANGE_GROUP,
-    client_context,
+    client_tls_context,
     create_certificate,
-    server_context,
+    server_tls_context,
 )
-from chandlery.node.transport.frames import FrameKind, encode
+from chandlery.node.transport.frames import FrameKind, encode_frame
 from chandlery.node.transport.handshake import (
     HELLO_FIELD_COUNT,
     ChainIdentity,
@@ -138,7 +141,7 @@ class Hostile:
 @contextlib.asynccontextmanager
 async def hostile(network: Loopback, node: TestNode) -> AsyncIterator[Hostile]:
     """Yield a hostile client and close it afterwards."""
-    connector = aiohttp.TCPConnector(ssl=client_context(), force_close=True)
+    connector = aiohttp.TCPConnector(ssl=client_tls_context(), force_close=True)
     async with aiohttp.ClientSession(connector=connector) as session:
         client = Hostile(network, node, session)
         yield client
@@ -148,7 +151,7 @@ async def hostile(network: Loopback, node: TestNode) -> AsyncIterator[Hostile]:
 
 def be_strict(monkeypatch: pytest.MonkeyPatch) -> None:
     """Lower the rate limits, so that even a slow test's traffic counts as a flood."""
-    monkeypatch.setattr(rate_limits, "FRAMES_PER_S", 100)
+    monkeypatch.setattr(rate_limits, "MAX_PEER_FRAMES_PER_S", 100)
     monkeypatch.setattr(rate_limits, "FLOOD_DISCONNECT_AFTER_S", 0.2)
 
 
@@ -216,7 +219,7 @@ async def be_refused(network: Loopback, node: TestNode, way: str) -> None:
         async with hostile(network, node) as client:
             await client.post(b"\x91" * 100)
         return
-    tls = client_context() if way.endswith("in TLS") else None
+    tls = client_tls_context() if way.endswith("in TLS") else None
     reader, writer = await asyncio.open_connection("127.0.0.1", node.mesh.port, ssl=tls)
     await asyncio.sleep(0.05)  # Send this separately from the TLS handshake.
     is_junk, is_endless = way.startswith("junk"), way.startswith("endless")
@@ -227,7 +230,9 @@ async def be_refused(network: Loopback, node: TestNode, way: str) -> None:
         try:
             await reader.read()
         except OSError as error:
-            clear_tracebacks(error)  # The traceback would keep the client alive.
+            clear_exception_tracebacks(
+                error
+            )  # The traceback would keep the client alive.
     writer.transport.abort()
 
 
@@ -274,7 +279,7 @@ ENDS = {
     "too large": b"\x82\xff" + bytes([0, 0, 0, 1, 0, 0, 0, 0]) + bytes(4 + LARGE),
     "in pieces": b"\x02\x81" + bytes(5),
     "text": b"\x81\x81" + bytes(5),
-    "floods": frame(BINARY, encode(STATUS) * 4_000) * 5,
+    "floods": frame(BINARY, encode_frame(STATUS) * 4_000) * 5,
 }
 
 
@@ -298,7 +303,7 @@ def test_disconnected_peer_is_freed_without_garbage_collection(
                     if way.startswith("hangs up"):
                         transport.close()
                     await node.inbox.until(lambda: node.inbox.disconnections != [])
-                clear_tracebacks(
+                clear_exception_tracebacks(
                     client.sockets[0].exception()
                 )  # the client's own traceback
                 del client, transport
@@ -307,7 +312,9 @@ def test_disconnected_peer_is_freed_without_garbage_collection(
     uvloop.run(scenario())
 
 
-async def test_oversized_or_unbounded_hello_is_rejected(tmp_path: Path) -> None:
+async def test_oversized_handshake_hello_is_rejected_even_if_streamed(
+    tmp_path: Path,
+) -> None:
     async def endless() -> object:
         for _ in range(100):
             yield b"x" * 100
@@ -333,7 +340,8 @@ def test_banned_peer_socket_is_closed_even_if_peer_keeps_it_open(
                 transport = transport_of(websocket)
                 transport.pause_reading()  # It ignores the close frame.
                 for _ in range(
-                    rate_limits.BAN_SCORE // rate_limits.INVALID_MESSAGE_PENALTY
+                    rate_limits.BAN_SCORE_THRESHOLD
+                    // rate_limits.INVALID_MESSAGE_PENALTY
                 ):
                     node.mesh.report(KEYS[2].address, "sent nonsense")
                 await none_is_open(node)
@@ -475,8 +483,8 @@ BAD_FRAMES = {
     "missing field": msgpack.packb([FrameKind.STATUS, 1, ZERO_HASH]),
     "wrong type": msgpack.packb([FrameKind.STATUS, "1", ZERO_HASH, 0]),
     "negative": msgpack.packb([FrameKind.STATUS, -1, ZERO_HASH, 0]),
-    "cut short": encode(STATUS)[:-1],
-    "trailing": encode(STATUS) + b"\x00",
+    "cut short": encode_frame(STATUS)[:-1],
+    "trailing": encode_frame(STATUS) + b"\x00",
     "deep": DEEP,
     "bomb": BOMB,
     "no consensus message": msgpack.packb([FrameKind.CONSENSUS, b"\xc0"]),
@@ -538,8 +546,8 @@ async def test_flood_of_valid_frames_disconnects_the_peer(
         node = await network.start(KEYS[1])
         async with hostile(network, node) as client:
             websocket = await client.connect(KEYS[2])
-            frames = encode(STATUS) * 1_000
-            for _ in range(1 + rate_limits.FRAMES_BURST // 1_000):
+            frames = encode_frame(STATUS) * 1_000
+            for _ in range(1 + rate_limits.FRAME_BUCKET_CAPACITY // 1_000):
                 await websocket.send_bytes(frames)
             await node.inbox.until(lambda: node.inbox.disconnections != [])
             assert logged.count("frames a second") > 0
@@ -548,9 +556,9 @@ async def test_flood_of_valid_frames_disconnects_the_peer(
 
 FOLLOWER = KEYS[4]
 BURSTS = {
-    "many frames": (encode(STATUS) * 200, 200),
-    "many transactions": (encode(TransactionBatch((b"x",) * 64)) * 4, 4),
-    "a long message": (encode(Blocks(1, ((bytes(2_000_000), b""),))), 1),
+    "many frames": (encode_frame(STATUS) * 200, 200),
+    "many transactions": (encode_frame(TransactionBatch((b"x",) * 64)) * 4, 4),
+    "a long message": (encode_frame(Blocks(1, ((bytes(2_000_000), b""),))), 1),
 }
 """Each value is one WebSocket message and the frames that it contains."""
 
@@ -559,7 +567,7 @@ BURSTS = {
 async def test_bursts_are_throttled_for_followers_but_not_validators(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, burst: str
 ) -> None:
-    monkeypatch.setattr(rate_limits, "BURST_LIMIT_TOKENS_PER_S", 1e-3)
+    monkeypatch.setattr(rate_limits, "NON_VALIDATOR_TOKENS_PER_S", 1e-3)
     data, count = BURSTS[burst]
     async with loopback(tmp_path, KEYS[:3]) as network:
         node = await network.start(KEYS[1], invited=lambda: [FOLLOWER.address])
@@ -574,7 +582,9 @@ async def test_bursts_are_throttled_for_followers_but_not_validators(
             await validator.send_bytes(data)
             await node.inbox.until(lambda: heard(KEYS[2]) == count)
             await is_alive(network, node)
-            assert heard(FOLLOWER) < min(count, rate_limits.BURST_LIMIT_CAPACITY + 2)
+            assert heard(FOLLOWER) < min(
+                count, rate_limits.NON_VALIDATOR_BUCKET_CAPACITY + 2
+            )
             assert node.inbox.disconnections == []
             follower.abort()
 
@@ -592,7 +602,7 @@ def test_throttled_follower_burst_is_delivered_completely(
                 websocket = await client.connect(FOLLOWER)
                 await websocket.send_bytes(data)
                 await node.inbox.until(lambda: len(node.inbox.messages) == count)
-            assert b"".join(encode(got) for _, got in node.inbox.messages) == data
+            assert b"".join(encode_frame(got) for _, got in node.inbox.messages) == data
 
     uvloop.run(scenario())
 
@@ -604,7 +614,7 @@ async def test_follower_is_throttled_for_rejected_transactions(tmp_path: Path) -
             sockets = {key: await client.connect(key) for key in (FOLLOWER, KEYS[2])}
             for key, websocket in sockets.items():
                 node.mesh.on_rejected_transactions(key.address, 10**9)
-                await websocket.send_bytes(encode(STATUS) * 2)
+                await websocket.send_bytes(encode_frame(STATUS) * 2)
             await is_alive(network, node)
             await node.inbox.until(
                 lambda: node.inbox.messages.count((KEYS[2].address, STATUS)) == 2
@@ -619,7 +629,7 @@ async def test_large_transaction_batch_from_follower_is_split(tmp_path: Path) ->
         node = await network.start(KEYS[1], invited=lambda: [FOLLOWER.address])
         async with hostile(network, node) as client:
             websocket = await client.connect(FOLLOWER)
-            await websocket.send_bytes(encode(TransactionBatch(raws)))
+            await websocket.send_bytes(encode_frame(TransactionBatch(raws)))
             await node.inbox.until(lambda: len(node.inbox.messages) == 3)
         parts = [TransactionBatch(raws[at : at + 64]) for at in (0, 64, 128)]
         assert [message for _, message in node.inbox.messages] == parts
@@ -629,7 +639,7 @@ async def test_large_transaction_batch_from_follower_is_split(tmp_path: Path) ->
 async def test_bursts_from_an_outbound_peer_or_validator_candidate_are_not_throttled(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, why: str
 ) -> None:
-    monkeypatch.setattr(rate_limits, "BURST_LIMIT_TOKENS_PER_S", 1e-3)
+    monkeypatch.setattr(rate_limits, "NON_VALIDATOR_TOKENS_PER_S", 1e-3)
     async with loopback(tmp_path, KEYS[:3]) as network:
         invited = [FOLLOWER.address, KEYS[5].address].copy
         if why == "it was dialled":
@@ -658,7 +668,7 @@ async def test_ping_flood_disconnects_the_peer(
         async with hostile(network, node) as client:
             websocket = await client.connect(KEYS[2])
             with contextlib.suppress(ConnectionError):
-                for _ in range(2 * rate_limits.FRAMES_BURST):
+                for _ in range(2 * rate_limits.FRAME_BUCKET_CAPACITY):
                     await websocket.ping()
             await node.inbox.until(lambda: node.inbox.disconnections != [])
             assert logged.count("frames a second") > 0
@@ -720,7 +730,9 @@ OTHER_CHAIN = SigningDomain(7_001, Hash32(b"\x01" * 32))
 def prepare_of(
     key: PrivateKey, height: int = 1, domain: SigningDomain = DOMAIN
 ) -> PrepareMessage:
-    message = sign_draft(PrepareDraft(Prepare(height, 0, ZERO_HASH)), domain, key)
+    message = sign_draft_message(
+        PrepareDraft(Prepare(height, 0, ZERO_HASH)), domain, key
+    )
     assert isinstance(message, PrepareMessage)
     return message
 
@@ -729,35 +741,37 @@ def justified_by_many(round_: int) -> bytes:
     """Return a ROUND_CHANGE with the most PREPAREs, which is 100 times as costly."""
     prepares = (prepare_of(KEYS[2]).signed,) * MAX_JUSTIFICATION_MESSAGES
     draft = RoundChangeDraft(RoundChange(1, round_, 0, ZERO_HASH), prepares)
-    return encode(sign_draft(draft, DOMAIN, KEYS[2]))
+    return encode_frame(sign_draft_message(draft, DOMAIN, KEYS[2]))
 
 
 COSTLY: dict[str, tuple[Callable[[int], bytes], int]] = {
     "justified": (
         justified_by_many,
-        rate_limits.JUSTIFICATION_COST * MAX_JUSTIFICATION_MESSAGES,
+        rate_limits.EMBEDDED_SIGNATURE_TOKEN_COST * MAX_JUSTIFICATION_MESSAGES,
     ),
     "repeated": (
-        lambda _: encode(prepare_of(KEYS[2])),
-        rate_limits.DUPLICATE_MESSAGE_COST,
+        lambda _: encode_frame(prepare_of(KEYS[2])),
+        rate_limits.DUPLICATE_MESSAGE_TOKEN_COST,
     ),
     "foreign": (
-        lambda n: encode(prepare_of(KEYS[0], n)),
-        rate_limits.RELAYED_MESSAGE_COST,
+        lambda n: encode_frame(prepare_of(KEYS[0], n)),
+        rate_limits.RELAYED_MESSAGE_TOKEN_COST,
     ),
 }
 """Each value is a function that builds the n-th frame, and that frame's cost."""
 
 
 @pytest.mark.parametrize("name", list(COSTLY))
-async def test_costly_consensus_messages_hit_the_rate_limit_sooner(
+async def test_costly_consensus_messages_disconnect_a_peer_below_the_frame_limit(
     tmp_path: Path, logged: LogWatch, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
-    """Costly messages count as a flood even if there are fewer than FRAMES_BURST."""
+    """Costly messages count as a flood even if there are fewer than
+    FRAME_BUCKET_CAPACITY.
+    """
     be_strict(monkeypatch)
     made, cost = COSTLY[name]
-    count = 2 + 2 * rate_limits.FRAMES_BURST // cost
-    assert count < rate_limits.FRAMES_BURST
+    count = 2 + 2 * rate_limits.FRAME_BUCKET_CAPACITY // cost
+    assert count < rate_limits.FRAME_BUCKET_CAPACITY
     async with loopback(tmp_path, KEYS[:3]) as network:
         node = await network.start(KEYS[1])
         async with hostile(network, node) as client:
@@ -773,21 +787,21 @@ async def test_follower_votes_are_dropped_but_count_toward_rate_limit(
     tmp_path: Path, logged: LogWatch, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     be_strict(monkeypatch)
-    monkeypatch.setattr(rate_limits, "FRAMES_BURST", 100)
-    vote = encode(prepare_of(KEYS[0]))
+    monkeypatch.setattr(rate_limits, "FRAME_BUCKET_CAPACITY", 100)
+    vote = encode_frame(prepare_of(KEYS[0]))
     async with loopback(tmp_path, KEYS[:3]) as network:
         node = await network.start(KEYS[1], invited=lambda: [FOLLOWER.address])
         async with hostile(network, node) as client:
             websocket = await client.connect(FOLLOWER)
             await websocket.send_bytes(vote)
-            await websocket.send_bytes(vote + encode(STATUS))
+            await websocket.send_bytes(vote + encode_frame(STATUS))
             await websocket.send_bytes(vote * limits.MAX_FRAMES_PER_MESSAGE)
             await node.inbox.until(lambda: node.inbox.disconnections != [])
             assert logged.count("frames a second") > 0
         assert node.inbox.messages == [(FOLLOWER.address, STATUS)]
 
 
-async def test_repeated_votes_from_a_validator_stay_within_rate_limit(
+async def test_burst_of_240_duplicate_votes_from_a_validator_is_delivered_in_full(
     tmp_path: Path,
 ) -> None:
     """It sends as many repeats as would queue up while this node is paused for a
@@ -795,15 +809,15 @@ async def test_repeated_votes_from_a_validator_stay_within_rate_limit(
     """
     vote, count = prepare_of(KEYS[2]), 4 * 60
     allowed = (
-        rate_limits.FRAMES_BURST
-        + rate_limits.FRAMES_PER_S * rate_limits.FLOOD_DISCONNECT_AFTER_S
+        rate_limits.FRAME_BUCKET_CAPACITY
+        + rate_limits.MAX_PEER_FRAMES_PER_S * rate_limits.FLOOD_DISCONNECT_AFTER_S
     )
-    assert rate_limits.DUPLICATE_MESSAGE_COST * count < allowed
+    assert rate_limits.DUPLICATE_MESSAGE_TOKEN_COST * count < allowed
     async with loopback(tmp_path, KEYS[:3]) as network:
         node = await network.start(KEYS[1])
         async with hostile(network, node) as client:
             websocket = await client.connect(KEYS[2])
-            await websocket.send_bytes(encode(vote) * count)
+            await websocket.send_bytes(encode_frame(vote) * count)
             await node.inbox.until(lambda: len(node.inbox.messages) == count)
         assert node.inbox.messages == [(KEYS[2].address, vote)] * count
 
@@ -818,7 +832,9 @@ async def test_vote_signed_for_another_chain_is_not_attributed_to_its_signer(
         node = await network.start(KEYS[1])
         async with hostile(network, node) as client:
             websocket = await client.connect(KEYS[2])
-            await websocket.send_bytes(encode(prepare_of(KEYS[2], domain=OTHER_CHAIN)))
+            await websocket.send_bytes(
+                encode_frame(prepare_of(KEYS[2], domain=OTHER_CHAIN))
+            )
             await node.inbox.until(lambda: node.inbox.messages != [])
             ((peer, message),) = node.inbox.messages
             assert peer == KEYS[2].address
@@ -832,7 +848,7 @@ async def test_man_in_the_middle_fails_certificate_pinning(
     async with loopback(tmp_path, KEYS[:3]) as network:
         node = await network.start(KEYS[1])
         create_certificate(tmp_path / "relay")
-        context = server_context(tmp_path / "relay")
+        context = server_tls_context(tmp_path / "relay")
 
         relays: list[asyncio.Task[None]] = []
 
@@ -851,7 +867,7 @@ async def test_man_in_the_middle_fails_certificate_pinning(
         ) -> None:
             relays.append(asyncio.current_task())
             there, back = await asyncio.open_connection(
-                "127.0.0.1", node.mesh.port, ssl=client_context()
+                "127.0.0.1", node.mesh.port, ssl=client_tls_context()
             )
             await asyncio.gather(pipe(reader, back), pipe(there, writer))
 
@@ -935,7 +951,7 @@ async def test_unauthenticated_client_over_byte_limit_is_disconnected() -> None:
     assert here.heard.data == bytes(MOST)
 
 
-async def test_byte_limit_is_lifted_after_authentication() -> None:
+async def test_authenticated_peer_may_send_more_than_the_handshake_byte_limit() -> None:
     async with meeting() as here:
         here.writer.write(b"proof")
         await here.heard.until(5)
@@ -955,7 +971,7 @@ async def test_unauthenticated_connection_is_closed_after_handshake_timeout(
         assert here.ends[0] == "no proof in time"
 
 
-async def test_refusal_counters_stay_bounded_under_varied_bad_hellos(
+async def test_rejected_handshakes_are_counted_by_reason_not_by_client_input(
     tmp_path: Path,
 ) -> None:
     """The table stays bounded, whatever addresses, networks or garbage clients send."""
@@ -1004,7 +1020,7 @@ def test_unauthenticated_flood_is_disconnected_after_bounded_reads(
             before = bytes_read()
             for _ in range(5):
                 _, writer = await asyncio.open_connection(
-                    "127.0.0.1", node.mesh.port, ssl=client_context()
+                    "127.0.0.1", node.mesh.port, ssl=client_tls_context()
                 )
                 with pytest.raises(ConnectionError):
                     await flood(writer)
@@ -1030,7 +1046,7 @@ def test_rejected_client_that_keeps_socket_open_is_disconnected(
         async with loopback(tmp_path, KEYS[:3]) as network:
             node = await network.start(KEYS[1])
             reader, writer = await asyncio.open_connection(
-                "127.0.0.1", node.mesh.port, ssl=client_context()
+                "127.0.0.1", node.mesh.port, ssl=client_tls_context()
             )
             writer.write(LONG_HELLO)
             assert b"403" in await reader.readline()
@@ -1054,11 +1070,11 @@ async def test_stalled_handshakes_are_closed_after_timeout(
         half, half_writer = await asyncio.open_connection("127.0.0.1", port)
         half_writer.write(b"\x16\x03\x01")  # the start of a TLS handshake
         drip, drip_writer = await asyncio.open_connection(
-            "127.0.0.1", port, ssl=client_context()
+            "127.0.0.1", port, ssl=client_tls_context()
         )
         drip_writer.write(b"POST /hello HTTP/1.1\r\nHost: x\r\nContent-Le")
         body, body_writer = await asyncio.open_connection(
-            "127.0.0.1", port, ssl=client_context()
+            "127.0.0.1", port, ssl=client_tls_context()
         )
         body_writer.write(
             b"POST /hello HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\n1"
@@ -1092,7 +1108,7 @@ async def test_listening_socket_limits_syn_ack_retries(
 async def test_oldest_unauthenticated_connection_is_evicted_at_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "MAX_UNAUTHENTICATED_PER_ADDRESS", 3)
+    monkeypatch.setattr(limits, "MAX_PENDING_HANDSHAKES_PER_IP", 3)
     monkeypatch.setattr(limits, "HANDSHAKE_TIMEOUT_S", 60.0)
     async with loopback(tmp_path, KEYS[:3]) as network:
         node = await network.start(KEYS[1])
@@ -1112,7 +1128,7 @@ async def shakes_hands(
     node: TestNode, source: str = "127.0.0.1", group: str = KEY_EXCHANGE_GROUP
 ) -> bool:
     """Return whether an unauthenticated client completes the TLS handshake."""
-    context = client_context()
+    context = client_tls_context()
     context.set_ecdh_curve(group)
     try:
         _, writer = await asyncio.open_connection(
@@ -1137,7 +1153,7 @@ async def test_tls_handshake_with_expensive_key_exchange_is_rejected(
 async def test_handshake_rate_limit_is_per_source_address(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(rate_limits, "HANDSHAKES_BURST", 3)
+    monkeypatch.setattr(rate_limits, "HANDSHAKE_BUCKET_CAPACITY", 3)
     monkeypatch.setattr(rate_limits, "HANDSHAKES_PER_S", 1e-6)
     monkeypatch.setattr(rate_limits, "HANDSHAKE_QUEUE_TIMEOUT_S", 0.2)
     async with loopback(tmp_path, KEYS[:3]) as network:
@@ -1153,7 +1169,7 @@ async def test_handshake_rate_limit_is_per_source_address(
 async def test_peer_that_disconnects_at_once_counts_against_the_handshake_rate_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, turns: int, left: int
 ) -> None:
-    monkeypatch.setattr(rate_limits, "HANDSHAKES_BURST", turns)
+    monkeypatch.setattr(rate_limits, "HANDSHAKE_BUCKET_CAPACITY", turns)
     monkeypatch.setattr(rate_limits, "HANDSHAKES_PER_S", 1e-6)
     monkeypatch.setattr(limits, "EARLY_DISCONNECT_THRESHOLD_S", 3600.0)
     monkeypatch.setattr(rate_limits, "HANDSHAKE_QUEUE_TIMEOUT_S", 0.2)
@@ -1161,8 +1177,8 @@ async def test_peer_that_disconnects_at_once_counts_against_the_handshake_rate_l
         node = await network.start(KEYS[1])
         async with hostile(network, node) as client:
             await (await client.connect(KEYS[2])).close()
-            ration = node.mesh._listener._throttle.buckets["127.0.0.1"]
-            await eventually(lambda: not ration.is_half_full)
+            ration = node.mesh._listener._throttle.token_buckets["127.0.0.1"]
+            await eventually(lambda: not ration.is_at_least_half_full)
         assert sum([await shakes_hands(node) for _ in range(2)]) == left
 
 
@@ -1170,7 +1186,7 @@ async def test_peer_that_disconnects_at_once_counts_against_the_handshake_rate_l
 async def test_throttled_handshake_does_not_delay_other_addresses(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(rate_limits, "HANDSHAKES_BURST", 1)
+    monkeypatch.setattr(rate_limits, "HANDSHAKE_BUCKET_CAPACITY", 1)
     monkeypatch.setattr(rate_limits, "HANDSHAKES_PER_S", 1e-3)
     monkeypatch.setattr(rate_limits, "HANDSHAKE_QUEUE_TIMEOUT_S", 3600.0)
     async with loopback(tmp_path, KEYS[:3]) as network:
@@ -1186,7 +1202,7 @@ async def test_throttled_handshake_does_not_delay_other_addresses(
 async def test_handshakes_beyond_the_burst_limit_are_queued_then_served(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(rate_limits, "HANDSHAKES_BURST", 1)
+    monkeypatch.setattr(rate_limits, "HANDSHAKE_BUCKET_CAPACITY", 1)
     async with loopback(tmp_path, KEYS[:3]) as network:
         node = await network.start(KEYS[1])
         assert all(await asyncio.gather(*(shakes_hands(node) for _ in range(4))))
@@ -1202,9 +1218,9 @@ async def test_accept_loop_pauses_in_proportion_to_accepted_connections(
 
     noting = SimpleNamespace(**{**vars(asyncio), "sleep": sleep})
     monkeypatch.setattr("chandlery.node.transport.listener.asyncio", noting)
-    monkeypatch.setattr(rate_limits, "HANDSHAKES_BURST", 1)
+    monkeypatch.setattr(rate_limits, "HANDSHAKE_BUCKET_CAPACITY", 1)
     monkeypatch.setattr(rate_limits, "HANDSHAKES_PER_S", 1e-6)
-    counts = [1, rate_limits.ACCEPT_BATCH_SIZE, rate_limits.ACCEPT_BATCH_SIZE]
+    counts = [1, rate_limits.ACCEPTS_BETWEEN_SLEEPS, rate_limits.ACCEPTS_BETWEEN_SLEEPS]
     async with loopback(tmp_path, KEYS[:3]) as network:
         node = await network.start(KEYS[1])
         for _ in range(sum(counts)):
@@ -1218,7 +1234,7 @@ async def test_successful_handshakes_do_not_use_up_the_handshake_rate_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """There is one spare token, and the bucket does not refill over time."""
-    monkeypatch.setattr(rate_limits, "HANDSHAKES_BURST", 4)
+    monkeypatch.setattr(rate_limits, "HANDSHAKE_BUCKET_CAPACITY", 4)
     monkeypatch.setattr(rate_limits, "HANDSHAKES_PER_S", 1e-6)
     monkeypatch.setattr(rate_limits, "HANDSHAKE_QUEUE_TIMEOUT_S", 3600.0)
     async with loopback(tmp_path, KEYS[:4]) as network:

@@ -72,7 +72,7 @@ class Node:
         self.address, self.crowd = address, crowd
         self.links: dict[Address, Any] = {}
         self.book, admission = AddressBook(), PeerAdmission([], is_open=True)
-        self.book.set_members(crowd.validators)
+        self.book.set_validators_and_candidates(crowd.validators)
         admission.set_members(crowd.validators)
         self.endpoint = f"10.0.0.{address[-1]}:{1 + address[-2]}"
         lines = (f"0x{a.hex()}@10.0.0.{a[-1]}:1" for a in crowd.validators)
@@ -80,24 +80,30 @@ class Node:
         settings = MeshSettings.from_config(config, address)
         rest = admission, self.book, self.links, 1.0
         self.slots = FollowerConnectionLimiter(address, settings, *rest)
-        self.targets = settings.targets
+        self.targets = settings.dial_targets
         self.rests_until_s = dict.fromkeys(crowd.validators, 0.0)
 
     def introduce(self, other: "Node") -> None:
         """Copy the other node's address and address book."""
-        own = (other.address, RecordKind.PEERS, 1, other.endpoint, Signature(bytes(65)))
-        self.book.restore([NodeRecord(*own)])
-        self.book.restore(other.book.all_records(0))
+        own = (
+            other.address,
+            RecordKind.PEER_ENDPOINTS,
+            1,
+            other.endpoint,
+            Signature(bytes(65)),
+        )
+        self.book.restore_saved_records([NodeRecord(*own)])
+        self.book.restore_saved_records(other.book.all_records(0))
 
     def act(self, now_s: float) -> None:
         """Simulate one second of the dialer's work."""
         for target in self.targets:
             is_due = now_s >= self.rests_until_s[target.address]
-            is_wanted = not self.slots.is_dial_unneeded(target.address, now_s)
+            is_wanted = not self.slots.should_skip_dialling_peer(target.address, now_s)
             if target.address not in self.links and is_due and is_wanted:
                 self.dial(target, now_s)
         for _ in range(MIN_OUTBOUND_CONNECTIONS):
-            server = self.slots.next_extra_dial_target(now_s)
+            server = self.slots.next_discovered_peer_to_dial(now_s)
             if server is not None:
                 self.dial(server, now_s)
                 self.slots.on_dial_ended(server)
@@ -105,10 +111,14 @@ class Node:
     def dial(self, target: DialTarget, now_s: float) -> None:
         other = self.crowd.nodes[target.address]
         try:
-            other.slots.reserve_slot(self.address, self.slots.has_upstream, now_s)
+            other.slots.reserve_inbound_slot(
+                self.address, self.slots.is_follower_with_outbound_peer, now_s
+            )
         except PeerLimitReached as full:
             self.slots.on_suggested_peers(target, list(full.alternative_peers))
-            self.rests_until_s[target.address] = now_s + limits.BACKOFF_PEER_FULL_S
+            self.rests_until_s[target.address] = (
+                now_s + limits.BACKOFF_AFTER_PEER_LIMIT_S
+            )
             return
         self.links[other.address] = SimpleNamespace(inbound=False)
         other.links[self.address] = SimpleNamespace(inbound=True)

@@ -11,10 +11,10 @@ import pytest
 
 from chandlery.node.chain.validators import SigningDomain
 from chandlery.node.config import P2pConfig
-from chandlery.node.consensus.codec import sign_draft
+from chandlery.node.consensus.codec import sign_draft_message
 from chandlery.node.consensus.messages import Prepare, PrepareDraft
 from chandlery.node.gossip.messages import Blocks, Status, TransactionBatch
-from chandlery.node.metrics import COUNTER_LABELS
+from chandlery.node.metrics import COUNTER_DEFINITIONS
 from chandlery.node.primitives.types import ZERO_HASH, Address
 from chandlery.node.transport import limits, rate_limits
 from chandlery.node.transport.handshake import HandshakeRefused
@@ -26,7 +26,7 @@ from chandlery.node.transport.mesh import (
     error_to_metric_label,
 )
 from chandlery.node.transport.peer import Peer
-from chandlery.node.transport.settings import MeshError, PeerInvitations
+from chandlery.node.transport.settings import MeshError, PeerAllowlist
 from tests.node.transport.loopback import (
     KEYS,
     LogWatch,
@@ -66,7 +66,7 @@ async def test_peer_height_is_inferred_from_its_own_votes(tmp_path: Path) -> Non
         domain = SigningDomain(network.genesis.chain_id, network.genesis.digest)
         for height, key in ((8, KEYS[0]), (5, KEYS[0]), (20, KEYS[2])):
             vote = PrepareDraft(Prepare(height, 0, ZERO_HASH))
-            a.mesh.broadcast(sign_draft(vote, domain, key))
+            a.mesh.broadcast(sign_draft_message(vote, domain, key))
         await b.inbox.until(lambda: len(b.inbox.messages) == 3)
         assert [info.height for info in b.mesh.peers()] == [7]
 
@@ -159,7 +159,7 @@ async def test_peers_dialling_each_other_keep_the_connection_of_the_lower_addres
 def introduce_often(monkeypatch: pytest.MonkeyPatch) -> None:
     """Ping frequently and at no cost, so that a long wait never counts as a flood."""
     monkeypatch.setattr(limits, "VERSION_ANNOUNCE_INTERVAL_S", 0.05)
-    monkeypatch.setattr(rate_limits, "PING_COST", 0)
+    monkeypatch.setattr(rate_limits, "PING_TOKEN_COST", 0)
 
 
 async def test_peers_exchange_version_and_clock_offset(
@@ -203,7 +203,7 @@ async def test_peer_details_report_why_dialling_failed(tmp_path: Path) -> None:
         await eventually(lambda: gone.address in node.mesh.peer_details())
         endpoint = f"127.0.0.1:{gone.mesh.port}"
         found = node.mesh.peer_details()[gone.address]
-        assert found.unreachable == f"{endpoint}: Connection refused"
+        assert found.unreachable_reason == f"{endpoint}: Connection refused"
 
 
 @pytest.mark.slow
@@ -278,7 +278,9 @@ async def test_removed_validator_stays_connected_if_on_the_peer_allowlist(
         assert a.inbox.disconnections == []
 
 
-async def test_configured_observer_may_connect(tmp_path: Path) -> None:
+async def test_non_validator_listed_as_observer_in_the_p2p_config_may_connect(
+    tmp_path: Path,
+) -> None:
     async with loopback(tmp_path) as network:
         observer = KEYS[4]
         config = P2pConfig(observers=(f"0x{observer.address.hex()}",))
@@ -304,7 +306,7 @@ async def test_peer_access_of_a_removed_validator_can_be_revoked_and_restored(
     tmp_path: Path, is_inbound: bool
 ) -> None:
     async with loopback(tmp_path) as network:
-        invitations = PeerInvitations(tmp_path)
+        invitations = PeerAllowlist(tmp_path)
         lists: Any = {
             "invited": lambda: [KEYS[1].address],
             "revoked": invitations.revoked_peers,
@@ -315,17 +317,17 @@ async def test_peer_access_of_a_removed_validator_can_be_revoked_and_restored(
         else:
             b = await network.start(KEYS[1])
             a = await network.start(KEYS[0], dial=[b], **lists)
-        invitations.revoke(b.address)
+        invitations.revoke_invitation(b.address)
         await a.inbox.until(lambda: a.sees(b))
         a.mesh.validate_member(b.address)  # A validator cannot be shut out.
-        invitations.allow(b.address)
+        invitations.invite_peer(b.address)
         a.mesh.set_allowed_validators([a.address])
         assert a.sees(b)
-        invitations.revoke(b.address)
+        invitations.revoke_invitation(b.address)
         await a.inbox.until(lambda: not a.sees(b))
         with pytest.raises(HandshakeRefused):
             a.mesh.validate_member(b.address)
-        invitations.allow(b.address)
+        invitations.invite_peer(b.address)
         a.mesh.validate_member(b.address)
 
 
@@ -334,7 +336,7 @@ async def test_follower_removed_from_the_peer_allowlist_is_disconnected(
     tmp_path: Path,
 ) -> None:
     async with loopback(tmp_path) as network:
-        invitations, other = PeerInvitations(tmp_path), f"0x{'ab' * 20}  # stays\n"
+        invitations, other = PeerAllowlist(tmp_path), f"0x{'ab' * 20}  # stays\n"
         invitations.path.write_text(f"{other}0x{KEYS[4].address.hex().upper()}\n")
         a = await network.start(KEYS[0], invited=invitations)
         b = await network.start(KEYS[4], dial=[a])
@@ -344,7 +346,7 @@ async def test_follower_removed_from_the_peer_allowlist_is_disconnected(
         assert invitations.path.read_text() == other
 
 
-async def test_open_network_limits_followers_but_accepts_every_member(
+async def test_open_network_node_at_its_peer_limit_accepts_validators_not_followers(
     tmp_path: Path, logged: LogWatch
 ) -> None:
     async with loopback(tmp_path) as network:
@@ -414,7 +416,7 @@ async def test_peer_repeatedly_reported_for_misbehaviour_is_banned(
 ) -> None:
     async with loopback(tmp_path) as network:
         a, b = await network.start_all()
-        times = rate_limits.BAN_SCORE // rate_limits.INVALID_MESSAGE_PENALTY
+        times = rate_limits.BAN_SCORE_THRESHOLD // rate_limits.INVALID_MESSAGE_PENALTY
         for _ in range(times - 1):
             a.mesh.report(b.address, "sent nonsense")
         assert a.sees(b)
@@ -433,7 +435,7 @@ async def test_a_peer_that_does_not_read_is_dropped_when_its_queue_is_full(
         a, b = await network.start_all()
         large = Blocks(1, ((b"b" * 4_000_000, b"c"),))
         # Send without yielding to the event loop, so the queue cannot drain.
-        for _ in range(1 + limits.MAX_QUEUE_BYTES // 4_000_000):
+        for _ in range(1 + limits.MAX_SEND_QUEUE_BYTES // 4_000_000):
             a.mesh.send(b.address, large)
         await a.inbox.until(lambda: a.inbox.disconnections == [b.address])
 
@@ -444,16 +446,16 @@ async def test_transactions_to_slow_peer_are_dropped_without_disconnecting(
     async with loopback(tmp_path) as network:
         a, b = await network.start_all()
         batch = TransactionBatch((b"t" * 100_000,))
-        count = 2 * limits.MAX_QUEUE_BYTES // 100_000
+        count = 2 * limits.MAX_SEND_QUEUE_BYTES // 100_000
         for _ in range(count):
             a.mesh.send(b.address, batch)
         a.mesh.send(b.address, STATUS)
         await b.inbox.until(lambda: (a.address, STATUS) in b.inbox.messages)
         # The status overtook the queued batches, and the excess batches were dropped.
         before = b.inbox.messages.index((a.address, STATUS))
-        assert before < limits.GOSSIP_DROP_QUEUE_BYTES // 100_000
+        assert before < limits.GOSSIP_DROP_THRESHOLD_BYTES // 100_000
         sent = a.mesh.counters()["peer_messages_sent"]["TransactionBatch"]
-        assert limits.GOSSIP_DROP_QUEUE_BYTES // 100_000 <= sent < count
+        assert limits.GOSSIP_DROP_THRESHOLD_BYTES // 100_000 <= sent < count
         await b.inbox.until(lambda: len(b.inbox.messages) == sent + 1)
         assert a.inbox.disconnections == []
 
@@ -509,7 +511,7 @@ async def test_peer_port_negotiates_tls_1_3(tmp_path: Path) -> None:
 # These tests cover the mesh's counters.
 
 
-def test_messages_and_bytes_are_counted_by_kind() -> None:
+def test_peer_traffic_counters_sum_messages_and_bytes_by_message_type() -> None:
     counters = MeshCounters()
     counters.record_sent(Status(1, ZERO_HASH, 0), 40, copies=3)
     counters.record_received(Status(1, ZERO_HASH, 0), 40)
@@ -520,7 +522,7 @@ def test_messages_and_bytes_are_counted_by_kind() -> None:
         "peer_bytes_received": {"Status": 40},
         "peer_refusals": {},
     }
-    assert set(counters.counts_by_metric_family()) <= set(COUNTER_LABELS)
+    assert set(counters.counts_by_metric_family()) <= set(COUNTER_DEFINITIONS)
 
 
 def test_metric_label_omits_numbers_and_details_of_the_refusal_reason() -> None:
@@ -539,23 +541,23 @@ def test_refusals_with_different_details_are_counted_under_one_metric_label() ->
     assert counters.record_refusal("cannot connect", "to a")
     assert counters.record_refusal("cannot connect", "to b")
     assert not counters.record_refusal("cannot connect", "to a")
-    assert counters.refusals == {"cannot connect": 3}
+    assert counters.refusal_counts == {"cannot connect": 3}
 
 
-def test_refusal_reasons_are_logged_once_and_bounded_in_number() -> None:
+def test_connection_refusal_reasons_are_logged_once_and_bounded_in_number() -> None:
     counters = MeshCounters()
     assert counters.record_refusal("no proof")
     assert not counters.record_refusal("no proof")
     news = sum(counters.record_refusal(f"junk {n}") for n in range(1_000))
     assert news == MAX_LOGGED_REFUSALS
-    assert len(counters.refusals) == MAX_LOGGED_REFUSALS + 1
-    assert sum(counters.refusals.values()) == 1_002
+    assert len(counters.refusal_counts) == MAX_LOGGED_REFUSALS + 1
+    assert sum(counters.refusal_counts.values()) == 1_002
 
 
 def test_clock_offset_estimate_compensates_for_round_trip_time() -> None:
     peer = Peer(KEYS[0].address, "there:1", False, cast("Any", None))
     peer._on_pong(f"chandlery/1 at {time.time_ns() // 10**6 - 10_000}".encode())
     assert abs((peer.clock_ahead_ms or 0) + 10_000) < 5_000
-    peer._last_ping = b"a ping", time.monotonic() - 20
+    peer._last_ping_payload_and_time = b"a ping", time.monotonic() - 20
     peer._on_pong(b"a ping")
     assert abs(peer.clock_ahead_ms or 0) < 5_000

@@ -12,14 +12,14 @@ from chandlery.node.transport.certificates import (
     TlsCertificateError,
     certificate_fingerprint,
     create_certificate,
-    server_context,
+    server_tls_context,
 )
 from chandlery.node.transport.settings import (
-    FILE,
+    INVITED_PEERS_FILE,
     MeshError,
     MeshSettings,
-    PeerInvitations,
-    parse_peer,
+    PeerAllowlist,
+    parse_dial_target,
 )
 
 A = Address(b"\xaa" * 20)
@@ -27,11 +27,11 @@ B = Address(b"\xbb" * 20)
 
 
 def test_peer_entry_parses_into_address_host_and_port() -> None:
-    target = parse_peer(f"0x{A.hex()}@10.0.0.1:30301")
+    target = parse_dial_target(f"0x{A.hex()}@10.0.0.1:30301")
     assert (target.address, target.host, target.port) == (A, "10.0.0.1", 30301)
     assert target.endpoint == "10.0.0.1:30301"
-    assert parse_peer(f"{A.hex()}@[::1]:1").endpoint == "[::1]:1"
-    assert parse_peer(f"0x{A.hex()}@node.example:65535").host == "node.example"
+    assert parse_dial_target(f"{A.hex()}@[::1]:1").endpoint == "[::1]:1"
+    assert parse_dial_target(f"0x{A.hex()}@node.example:65535").host == "node.example"
 
 
 @pytest.mark.parametrize(
@@ -51,7 +51,7 @@ def test_peer_entry_parses_into_address_host_and_port() -> None:
 )
 def test_malformed_peer_entry_raises_error_with_exit_code_2(text: str) -> None:
     with pytest.raises(MeshError, match=r"p2p\.peers: ") as error:
-        parse_peer(text)
+        parse_dial_target(text)
     assert error.value.exit_code == 2
 
 
@@ -63,8 +63,8 @@ def test_peer_list_omits_own_address_and_duplicates() -> None:
         observers=(f"0x{B.hex()}",),
     )
     settings = MeshSettings.from_config(config, A)
-    assert [target.address for target in settings.targets] == [B]
-    assert settings.observers == (B,)
+    assert [target.address for target in settings.dial_targets] == [B]
+    assert settings.observer_addresses == (B,)
     with pytest.raises(MeshError, match=r"p2p\.observers: 'x' is not"):
         MeshSettings.from_config(P2pConfig(observers=("x",)), A)
 
@@ -77,7 +77,7 @@ def test_certificate_fingerprints_are_unique_and_stable(
 ) -> None:
     for name in ("a", "b"):
         create_certificate(tmp_path / name)
-        server_context(tmp_path / name)
+        server_tls_context(tmp_path / name)
     first = certificate_fingerprint(tmp_path / "a")
     assert len(first) == 32
     assert certificate_fingerprint(tmp_path / "a") == first
@@ -98,19 +98,21 @@ def test_tls_key_readable_by_other_users_is_rejected(tmp_path: Path) -> None:
     create_certificate(tmp_path)
     (tmp_path / "key.pem").chmod(0o640)
     with pytest.raises(TlsCertificateError, match="chmod 600") as error:
-        server_context(tmp_path)
+        server_tls_context(tmp_path)
     assert error.value.exit_code == 3
 
 
-def test_missing_or_damaged_certificate_error_suggests_init(tmp_path: Path) -> None:
+def test_missing_or_damaged_tls_certificate_error_suggests_the_init_command(
+    tmp_path: Path,
+) -> None:
     with pytest.raises(TlsCertificateError, match="chandlery init"):
-        server_context(tmp_path)
+        server_tls_context(tmp_path)
     with pytest.raises(TlsCertificateError, match="chandlery init"):
         certificate_fingerprint(tmp_path)
     create_certificate(tmp_path)
     (tmp_path / "cert.pem").write_text("damaged")
     with pytest.raises(TlsCertificateError, match="chandlery init"):
-        server_context(tmp_path)
+        server_tls_context(tmp_path)
     with pytest.raises(TlsCertificateError, match="chandlery init"):
         certificate_fingerprint(tmp_path)
 
@@ -121,12 +123,12 @@ def test_missing_or_damaged_certificate_error_suggests_init(tmp_path: Path) -> N
 def test_peer_allowlist_is_reloaded_when_an_address_is_added_to_its_file(
     tmp_path: Path,
 ) -> None:
-    invited = PeerInvitations(tmp_path)
+    invited = PeerAllowlist(tmp_path)
     assert invited() == frozenset()
-    assert PeerInvitations(tmp_path).add(A)
+    assert PeerAllowlist(tmp_path).add(A)
     assert invited() == {A}
-    assert PeerInvitations(tmp_path).add(B)
-    assert not PeerInvitations(tmp_path).add(A)
+    assert PeerAllowlist(tmp_path).add(B)
+    assert not PeerAllowlist(tmp_path).add(A)
     assert invited() == {A, B}
 
 
@@ -134,19 +136,19 @@ def test_peer_allowlist_file_tolerates_comments_upper_case_bom_and_crlf(
     tmp_path: Path,
 ) -> None:
     text = f"\ufeff# friends\r\n\r\n  {A.hex().upper()}  # Anna\r\n0X{B.hex()}"
-    (tmp_path / FILE).write_bytes(text.encode())
-    assert PeerInvitations(tmp_path).read() == {A, B}
+    (tmp_path / INVITED_PEERS_FILE).write_bytes(text.encode())
+    assert PeerAllowlist(tmp_path).read() == {A, B}
 
 
 def test_previous_peer_allowlist_is_kept_if_its_file_has_a_malformed_line(
     tmp_path: Path,
 ) -> None:
-    invited = PeerInvitations(tmp_path)
+    invited = PeerAllowlist(tmp_path)
     invited.add(A)
     assert invited() == {A}
-    with (tmp_path / FILE).open("a") as file:
+    with (tmp_path / INVITED_PEERS_FILE).open("a") as file:
         file.write("0x12\n")
-    os.utime(tmp_path / FILE, (1, 1))
+    os.utime(tmp_path / INVITED_PEERS_FILE, (1, 1))
     assert invited() == {A}
     with pytest.raises(UnreadableInputError, match=r"line 2, is not a node address"):
         invited.add(B)

@@ -26,7 +26,13 @@ class Port:
 
     def accept(self, *addresses: str) -> list[bool]:
         self.sockets += [socket.socket() for _ in addresses]
-        return list(map(self.throttle.add, self.sockets[-len(addresses) :], addresses))
+        return list(
+            map(
+                self.throttle.admit_or_queue_connection,
+                self.sockets[-len(addresses) :],
+                addresses,
+            )
+        )
 
     @property
     def closed(self) -> list[int]:
@@ -35,7 +41,7 @@ class Port:
 
 @pytest.fixture
 def port(monkeypatch: pytest.MonkeyPatch) -> Iterator[Port]:
-    monkeypatch.setattr(rate_limits, "HANDSHAKES_BURST", 2)
+    monkeypatch.setattr(rate_limits, "HANDSHAKE_BUCKET_CAPACITY", 2)
     monkeypatch.setattr(rate_limits, "HANDSHAKES_PER_S", 1e-6)
     monkeypatch.setattr(rate_limits, "HANDSHAKE_QUEUE_TIMEOUT_S", 3600.0)
     made = Port()
@@ -77,7 +83,9 @@ async def test_connection_that_times_out_in_the_queue_does_not_use_the_rate_limi
     assert port.accept(HERE, HERE, HERE) == [True, True, False]
 
 
-async def test_closing_throttle_closes_all_queued_connections(port: Port) -> None:
+async def test_closing_the_handshake_rate_limiter_closes_all_queued_connections(
+    port: Port,
+) -> None:
     port.accept(HERE, HERE, HERE, THERE, THERE, THERE)
     port.throttle.close()
     port.throttle.on_authenticated(HERE)

@@ -2,7 +2,7 @@
 
 from typing import TypeAlias
 
-from chandlery.node.chain.transaction import TxInfo
+from chandlery.node.chain.transaction import TxSummary
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.txpool.pool import TxPool
 from chandlery.node.txpool.queues import PoolLimits
@@ -12,7 +12,7 @@ BOB = Address(b"\xbb" * 20)
 CAROL = Address(b"\xcc" * 20)
 RICH = 10**18
 
-Transaction: TypeAlias = tuple[TxInfo, bytes]
+Transaction: TypeAlias = tuple[TxSummary, bytes]
 
 
 class Bench:
@@ -29,11 +29,11 @@ class Bench:
 
     def add(self, *transactions: Transaction, is_local: bool = False) -> list[str]:
         """Add one batch. Return each rejection message, or "" if admitted."""
-        result = self.pool.add(
+        result = self.pool.add_transactions(
             transactions, self.accounts, self.base_fee, self.at_ms, is_local
         )
         self.dropped += [(d.hash, d.reason.name) for d in result.dropped_transactions]
-        return [a.refusal.value if a.refusal else "" for a in result.admissions]
+        return [a.refusal.value if a.refusal else "" for a in result.admission_results]
 
     def selected(self, gas: int = 10**12, max_bytes: int = 10**9) -> list[bytes]:
         """Return the hashes that would be selected for a block, in order."""
@@ -55,7 +55,7 @@ def tx(
     serial = next(_serial)
     priority = fee if tip is None else tip
     tx_hash = Hash32(serial.to_bytes(32, "big"))
-    info = TxInfo(tx_hash, sender, nonce, gas, fee, priority, cost)
+    info = TxSummary(tx_hash, sender, nonce, gas, fee, priority, cost)
     return info, b"raw %d" % serial + b"." * (serial % 5)
 
 

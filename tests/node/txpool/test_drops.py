@@ -2,7 +2,7 @@
 
 from chandlery.node.primitives.types import Hash32
 from chandlery.node.txpool.drops import MAX_RECENT_DROPS, RecentDrops
-from chandlery.node.txpool.pool import MAX_RESEND_AGE_MS
+from chandlery.node.txpool.pool import MAX_TX_AGE_FOR_RESEND_MS
 from chandlery.node.txpool.queues import (
     QUARANTINE_DURATION_MS,
     DroppedTransaction,
@@ -29,7 +29,7 @@ def test_drop_reason_of_an_expired_transaction_names_the_missing_nonce() -> None
     bench, late = Bench(), tx(ALICE, 3)
     bench.add(late)
     bench.at_ms = bench.pool.limits.nonce_gapped_lifetime_ms
-    [dropped] = bench.pool.on_block((), (), bench.at_ms)
+    [dropped] = bench.pool.on_block_finalized((), (), bench.at_ms)
     assert dropped.raw_transaction == late[1]
     assert drop_of(bench, late).reason is DropReason.EXPIRED
     assert "nonce 0" in drop_of(bench, late).message
@@ -47,7 +47,7 @@ def test_adding_a_transaction_drops_others_its_sender_can_no_longer_afford() -> 
 def test_a_lower_gas_limit_drops_the_transactions_above_it() -> None:
     bench, large, small = Bench(), tx(ALICE, 0, gas=900_000), tx(BOB, 0)
     bench.add(large, small)
-    bench.pool.set_gas_limit(500_000)
+    bench.pool.set_max_transaction_gas(500_000)
     assert drop_of(bench, large).reason is DropReason.INVALID
     assert bench.selected() == [hash_of(small)]
 
@@ -66,15 +66,17 @@ def test_pool_explains_why_a_transaction_is_not_executable() -> None:
     bench = Bench()
     cheap, behind, gapped = tx(ALICE, 0, fee=5), tx(ALICE, 1, fee=50), tx(BOB, 4)
     bench.add(cheap, behind, gapped)
-    assert bench.pool.exclusion_reason(behind[0].hash, 5) == ""
-    assert "base fee of 9" in bench.pool.exclusion_reason(behind[0].hash, 9)
-    assert "nonce 0 is missing" in bench.pool.exclusion_reason(gapped[0].hash, 0)
+    assert bench.pool.next_block_exclusion_reason(behind[0].hash, 5) == ""
+    assert "base fee of 9" in bench.pool.next_block_exclusion_reason(behind[0].hash, 9)
+    assert "nonce 0 is missing" in bench.pool.next_block_exclusion_reason(
+        gapped[0].hash, 0
+    )
 
 
 def test_list_of_recent_pool_transactions_excludes_those_too_old_to_resend() -> None:
     bench, old, new = Bench(), tx(ALICE, 1), tx(BOB, 1)
     bench.add(old)
-    bench.at_ms = MAX_RESEND_AGE_MS + 1
+    bench.at_ms = MAX_TX_AGE_FOR_RESEND_MS + 1
     bench.add(new)
     assert bench.pool.recent(10, bench.at_ms) == [hash_of(new)]
 

@@ -9,7 +9,7 @@ from collections import deque
 
 import pytest
 
-from chandlery.node.chain.transaction import TxInfo
+from chandlery.node.chain.transaction import TxSummary
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.txpool.pool import TxPool
 from chandlery.node.txpool.queues import (
@@ -23,7 +23,7 @@ VALIDATORS, CUSTOMERS = 4, 40
 BLOCK, OFFERED, BATCH = 24, 72, 6
 GAS = 21_000
 RICH = 10**18
-LIMITS = PoolLimits(transactions=800)
+LIMITS = PoolLimits(max_transactions=800)
 
 
 class Customer:
@@ -33,9 +33,9 @@ class Customer:
         self.address = Address(number.to_bytes(20, "big"))
         self.head = self.next = 0
 
-    def order(self) -> TxInfo:
+    def order(self) -> TxSummary:
         digest = Hash32(self.address + self.next.to_bytes(12, "big"))
-        return TxInfo(digest, self.address, self.next, GAS, 10, 1, 1_000)
+        return TxSummary(digest, self.address, self.next, GAS, 10, 1, 1_000)
 
 
 class Overload:
@@ -72,10 +72,10 @@ class Overload:
             customer.head = max(customer.head, int.from_bytes(digest[20:], "big") + 1)
         rows = [(customer.address, customer.head, RICH) for customer in touched]
         for pool in self.pools:
-            self.dropped += pool.on_block(chosen, rows, self.at_ms)
+            self.dropped += pool.on_block_finalized(chosen, rows, self.at_ms)
         return len(chosen)
 
-    def _offer(self, at: int) -> list[TxInfo]:
+    def _offer(self, at: int) -> list[TxSummary]:
         news = []
         turns = self.turns[at]
         for _ in range(OFFERED // VALIDATORS // BATCH):
@@ -93,13 +93,13 @@ class Overload:
         return news
 
     def _add(
-        self, pool: TxPool, infos: list[TxInfo], is_local: bool
+        self, pool: TxPool, infos: list[TxSummary], is_local: bool
     ) -> list[AdmissionResult]:
         heads = {c.address: (c.head, RICH) for c in self.customers}
         entries = [(info, b"raw") for info in infos]
-        result = pool.add(entries, heads, 0, self.at_ms, is_local)
+        result = pool.add_transactions(entries, heads, 0, self.at_ms, is_local)
         self.dropped += result.dropped_transactions
-        return result.admissions
+        return result.admission_results
 
 
 def test_overload_keeps_blocks_full_and_drops_no_admitted_transaction() -> None:
@@ -129,17 +129,17 @@ def test_new_senders_do_not_evict_accepted_transactions_during_overload() -> Non
 
 @pytest.mark.parametrize("is_local", [True, False], ids=["clients", "peers"])
 def test_local_submissions_cannot_use_space_reserved_for_peers(is_local: bool) -> None:
-    pool = TxPool(PoolLimits(transactions=80, bytes=8_000))
+    pool = TxPool(PoolLimits(max_transactions=80, max_total_bytes=8_000))
     alice = Address(b"\xaa" * 20)
     infos = [
-        TxInfo(Hash32(n.to_bytes(32, "big")), alice, n, GAS, 10, 1, 1_000)
+        TxSummary(Hash32(n.to_bytes(32, "big")), alice, n, GAS, 10, 1, 1_000)
         for n in range(100)
     ]
     entries = [(info, b"r" * 10) for info in infos]
-    result = pool.add(entries, {alice: (0, RICH)}, 0, 0, is_local)
-    admitted = [admission.refusal is None for admission in result.admissions]
+    result = pool.add_transactions(entries, {alice: (0, RICH)}, 0, 0, is_local)
+    admitted = [admission.refusal is None for admission in result.admission_results]
     assert sum(admitted) == len(pool) == (70 if is_local else 80)
     large = [(info, b"r" * 100) for info in infos]
-    again = TxPool(PoolLimits(transactions=1_000, bytes=8_000))
-    again.add(large, {alice: (0, RICH)}, 0, 0, is_local)
+    again = TxPool(PoolLimits(max_transactions=1_000, max_total_bytes=8_000))
+    again.add_transactions(large, {alice: (0, RICH)}, 0, 0, is_local)
     assert again.size_bytes == (7_000 if is_local else 8_000)

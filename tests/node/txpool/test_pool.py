@@ -3,13 +3,13 @@
 from collections.abc import Iterator
 from typing import Any
 
-from chandlery.node.chain.block import LOWEST_BASE_FEE
+from chandlery.node.chain.block import MIN_BASE_FEE_WEI
 from chandlery.node.primitives.types import Address
 from chandlery.node.txpool import pool
 from chandlery.node.txpool.queues import (
-    EXPIRE_INTERVAL_MS,
     MAX_EVICTION_EXEMPT_TX_BYTES,
     MAX_QUARANTINED_TRANSACTIONS,
+    TX_EXPIRY_CHECK_INTERVAL_MS,
     DropReason,
     EvictionRank,
     PoolLimits,
@@ -55,15 +55,17 @@ def test_nonce_too_low_error_names_the_next_nonce() -> None:
     bench = Bench()
     bench.accounts[ALICE] = (5, RICH)
     info, raw = tx(ALICE, 4)
-    result = bench.pool.add([(info, raw)], bench.accounts, 0, 0)
-    assert result.admissions[0].refusal is RefusalReason.NONCE_TOO_LOW
-    assert result.admissions[0].message == ("nonce too low: next nonce 5, tx nonce 4")
+    result = bench.pool.add_transactions([(info, raw)], bench.accounts, 0, 0)
+    assert result.admission_results[0].refusal is RefusalReason.NONCE_TOO_LOW
+    assert result.admission_results[0].message == (
+        "nonce too low: next nonce 5, tx nonce 4"
+    )
 
 
 def test_max_fee_below_lowest_possible_base_fee_is_rejected() -> None:
     bench = Bench()
     bench.base_fee = 10**9
-    free, least = tx(ALICE, 0, fee=0), tx(ALICE, 0, fee=LOWEST_BASE_FEE)
+    free, least = tx(ALICE, 0, fee=0), tx(ALICE, 0, fee=MIN_BASE_FEE_WEI)
     assert bench.add(free, least) == ["transaction underpriced", ""]
 
 
@@ -133,13 +135,16 @@ def test_transactions_over_per_sender_limit_are_rejected() -> None:
 
 def test_nonce_gapped_transactions_are_limited_per_sender_and_in_total() -> None:
     limits = PoolLimits(
-        transactions=8, max_nonce_gapped_per_sender=1, max_nonce_gapped_share=0.25
+        max_transactions=8, max_nonce_gapped_per_sender=1, max_nonce_gapped_share=0.25
     )
     bench = Bench(limits)
-    assert bench.add(tx(ALICE, 2), tx(ALICE, 3)) == ["", RefusalReason.GAP_LIMIT]
+    assert bench.add(tx(ALICE, 2), tx(ALICE, 3)) == [
+        "",
+        RefusalReason.TOO_MANY_NONCE_GAPPED,
+    ]
     assert bench.add(tx(BOB, 2)) == [""]
     bench.accounts[b"\x01" * 20] = (0, RICH)
-    assert bench.add(tx(b"\x01" * 20, 7)) == [RefusalReason.GAP_LIMIT]
+    assert bench.add(tx(b"\x01" * 20, 7)) == [RefusalReason.TOO_MANY_NONCE_GAPPED]
     assert bench.add(tx(b"\x01" * 20, 0)) == [""]
 
 
@@ -147,27 +152,29 @@ def test_new_block_removes_included_and_promotes_queued_transactions() -> None:
     bench = Bench()
     zero, one, three = tx(ALICE, 0), tx(ALICE, 1), tx(ALICE, 3)
     bench.add(zero, one, three)
-    dropped = bench.pool.on_block([hash_of(zero)], [(ALICE, 1, RICH)], 10)
+    dropped = bench.pool.on_block_finalized([hash_of(zero)], [(ALICE, 1, RICH)], 10)
     assert dropped == []
     assert bench.selected() == [hash_of(one)]
     assert bench.pool.pending_and_queued_counts == (1, 1)
     # Nonces 1 and 2 were used through another node: 3 is next.
-    dropped = bench.pool.on_block([], [(ALICE, 3, RICH)], 20)
+    dropped = bench.pool.on_block_finalized([], [(ALICE, 3, RICH)], 20)
     assert [(d.hash, d.reason) for d in dropped] == [
         (hash_of(one), DropReason.NONCE_USED)
     ]
     assert bench.selected() == [hash_of(three)]
-    bench.pool.on_block([hash_of(three)], [(ALICE, 4, RICH)], 30)
+    bench.pool.on_block_finalized([hash_of(three)], [(ALICE, 4, RICH)], 30)
     assert len(bench.pool) == 0
     assert bench.pool.size_bytes == 0
     assert bench.pool.next_nonce(ALICE) is None
 
 
-def test_block_can_include_a_transaction_queued_behind_a_nonce_gap() -> None:
+def test_mined_nonce_gapped_transaction_leaves_pool_without_counting_as_a_drop() -> (
+    None
+):
     bench = Bench()
     two, five = tx(ALICE, 2), tx(ALICE, 5)
     bench.add(two, five)
-    dropped = bench.pool.on_block([hash_of(two)], [(ALICE, 4, RICH)], 10)
+    dropped = bench.pool.on_block_finalized([hash_of(two)], [(ALICE, 4, RICH)], 10)
     assert dropped == []
     assert bench.pool.pending_and_queued_counts == (0, 1)
     bench.add(tx(ALICE, 4))
@@ -178,7 +185,7 @@ def test_new_block_drops_transaction_its_sender_can_no_longer_pay() -> None:
     bench = Bench()
     cheap, dear, last = tx(ALICE, 0), tx(ALICE, 1, cost=9_000), tx(ALICE, 2)
     bench.add(cheap, dear, last)
-    dropped = bench.pool.on_block([], [(ALICE, 0, 5_000)], 10)
+    dropped = bench.pool.on_block_finalized([], [(ALICE, 0, 5_000)], 10)
     assert [(d.hash, d.reason) for d in dropped] == [
         (hash_of(dear), DropReason.UNPAYABLE)
     ]
@@ -188,7 +195,7 @@ def test_new_block_drops_transaction_its_sender_can_no_longer_pay() -> None:
 def test_stale_account_state_does_not_lower_the_pool_nonce() -> None:
     bench = Bench()
     bench.add(tx(ALICE, 0), tx(ALICE, 1))
-    bench.pool.on_block([], [(ALICE, 1, RICH)], 10)
+    bench.pool.on_block_finalized([], [(ALICE, 1, RICH)], 10)
     assert bench.add(tx(ALICE, 0)) == ["nonce too low"]
     assert bench.pool.next_nonce(ALICE) == 2
 
@@ -216,7 +223,7 @@ def test_quarantined_transaction_is_removed_and_not_readmitted() -> None:
     assert bench.pool.pending_and_queued_counts == (2, 0)
 
 
-def test_quarantine_list_is_bounded() -> None:
+def test_oldest_quarantined_transaction_is_accepted_once_quarantine_overflows() -> None:
     bench = Bench()
     first = tx(ALICE, 0)
     bench.pool.quarantine(hash_of(first), "old")
@@ -226,28 +233,34 @@ def test_quarantine_list_is_bounded() -> None:
 
 
 def test_nonce_gapped_transactions_expire_sooner_than_executable_ones() -> None:
-    limits = PoolLimits(lifetime_ms=100_000, nonce_gapped_lifetime_ms=50_000)
+    limits = PoolLimits(
+        transaction_lifetime_ms=100_000, nonce_gapped_lifetime_ms=50_000
+    )
     bench = Bench(limits)
     ready, gapped = tx(ALICE, 0), tx(BOB, 1)
     bench.add(ready, gapped)
-    dropped = bench.pool.expire(50_000)
+    dropped = bench.pool.expire_transactions(50_000)
     assert [(d.hash, d.reason) for d in dropped] == [
         (hash_of(gapped), DropReason.EXPIRED)
     ]
-    assert bench.pool.expire(50_000 + EXPIRE_INTERVAL_MS - 1) == []
-    dropped = bench.pool.on_block([], [], 100_000)
+    assert (
+        bench.pool.expire_transactions(50_000 + TX_EXPIRY_CHECK_INTERVAL_MS - 1) == []
+    )
+    dropped = bench.pool.on_block_finalized([], [], 100_000)
     assert [d.hash for d in dropped] == [hash_of(ready)]
     assert len(bench.pool) == 0
 
 
 def test_expiry_that_opens_a_nonce_gap_evicts_transactions_over_queue_limit() -> None:
-    limits = PoolLimits(transactions=8, max_nonce_gapped_share=0.25, lifetime_ms=10_000)
+    limits = PoolLimits(
+        max_transactions=8, max_nonce_gapped_share=0.25, transaction_lifetime_ms=10_000
+    )
     bench = Bench(limits)
     first, *others = [tx(ALICE, nonce) for nonce in range(6)]
     bench.add(first)
     bench.at_ms = 5_000
     bench.add(*others)
-    dropped = bench.pool.expire(10_001)
+    dropped = bench.pool.expire_transactions(10_001)
     assert [(d.hash, d.reason) for d in dropped] == [
         (hash_of(first), DropReason.EXPIRED),
         *((hash_of(late), DropReason.EVICTED) for late in others[:1:-1]),
@@ -267,21 +280,21 @@ def test_pool_supports_lookup_by_hash_age_and_sender() -> None:
     ]
     assert hash_of(zero) in bench.pool
     assert absent not in bench.pool
-    entry = bench.pool.get(hash_of(zero))
+    entry = bench.pool.get_entry(hash_of(zero))
     assert entry is not None
     assert entry.info is zero[0]
-    content = bench.pool.content()
+    content = bench.pool.pending_and_queued_by_sender()
     assert [e.info.nonce for e in content.pending[ALICE]] == [0]
     assert [e.info.nonce for e in content.queued[ALICE]] == [2]
     assert list(content.pending) == [ALICE, BOB]
-    assert bench.pool.content_from(BOB).queued == {}
-    assert bench.pool.content_from(b"\x01" * 20).pending == {}
+    assert bench.pool.pending_and_queued_for_sender(BOB).queued == {}
+    assert bench.pool.pending_and_queued_for_sender(b"\x01" * 20).pending == {}
 
 
 # These tests check which transactions a full pool evicts, and that it reports them.
 
 DAVE = Address(b"\xdd" * 20)
-FOUR = PoolLimits(transactions=4)
+FOUR = PoolLimits(max_transactions=4)
 
 
 def test_higher_fee_transaction_evicts_another_from_a_full_pool() -> None:
@@ -329,14 +342,14 @@ def test_transaction_evicted_within_its_own_batch_is_reported_rejected() -> None
 
 def test_full_pool_evicts_nothing_if_senders_have_similar_transaction_counts() -> None:
     """Senders with similar numbers of transactions do not evict each other."""
-    bench = Bench(PoolLimits(transactions=6))
+    bench = Bench(PoolLimits(max_transactions=6))
     bench.add(*(tx(ALICE, nonce) for nonce in range(4)), tx(BOB, 0), tx(CAROL, 0))
     assert bench.add(tx(BOB, 1)) == ["txpool is full"]
     assert bench.dropped == []
 
 
 def test_nonce_gapped_transactions_are_evicted_before_executable_ones() -> None:
-    bench = Bench(PoolLimits(transactions=4, max_nonce_gapped_share=0.5))
+    bench = Bench(PoolLimits(max_transactions=4, max_nonce_gapped_share=0.5))
     gapped = tx(ALICE, 5, fee=100)
     bench.add(gapped, tx(BOB, 0, fee=1), tx(BOB, 1, fee=1), tx(BOB, 2, fee=1))
     assert bench.add(tx(CAROL, 0, fee=1)) == [""]
@@ -353,17 +366,17 @@ def test_sender_that_fills_the_pool_cannot_add_more() -> None:
 
 
 def test_pool_enforces_its_byte_limit() -> None:
-    bench = Bench(PoolLimits(bytes=20))
+    bench = Bench(PoolLimits(max_total_bytes=20))
     ten = b"x" * 10
     assert bench.add((tx(ALICE, 0)[0], ten), (tx(BOB, 0)[0], ten)) == ["", ""]
     assert bench.add((tx(CAROL, 0)[0], ten)) == ["txpool is full"]
     assert bench.add((tx(CAROL, 0, fee=2)[0], ten)) == [""]
     assert len(bench.pool) == 2
-    assert bench.pool.size_bytes <= bench.pool.limits.bytes
+    assert bench.pool.size_bytes <= bench.pool.limits.max_total_bytes
 
 
 def test_eviction_frees_a_configured_share_of_the_pool() -> None:
-    bench = Bench(PoolLimits(transactions=64, eviction_batch_share=0.125))
+    bench = Bench(PoolLimits(max_transactions=64, share_evicted_per_batch=0.125))
     bench.add(*(tx(ALICE, nonce) for nonce in range(64)))
     bench.add(tx(BOB, 0))
     assert len(bench.pool) == 64 - 8 + 1
@@ -394,7 +407,7 @@ def test_failed_eviction_search_is_not_repeated_until_next_block(monkeypatch) ->
     assert bench.add(tx(CAROL, 1, fee=6)) == [""]
     assert searches == [5, 6]
     assert bench.add(tx(ALICE, 1, fee=5)) == full
-    bench.pool.on_block([], [], 0)
+    bench.pool.on_block_finalized([], [], 0)
     assert bench.add(tx(ALICE, 1, fee=5)) == full
     assert searches == [5, 6, 5, 5]
 
@@ -410,7 +423,7 @@ def test_full_pool_accepts_a_higher_fee_after_rejecting_a_lower_fee() -> None:
 
 # These tests cover transactions that the node accepted from its own clients.
 
-HALF_RESERVED = PoolLimits(transactions=8, share_reserved_for_peers=0.5)
+HALF_RESERVED = PoolLimits(max_transactions=8, share_reserved_for_peers=0.5)
 
 
 def test_pool_admits_a_new_sender_after_another_fills_the_local_quota() -> None:
@@ -434,7 +447,7 @@ def test_local_transaction_evicts_one_peer_transaction_from_a_flooded_pool() -> 
 
 
 def test_local_transaction_is_evicted_only_for_a_higher_fee() -> None:
-    bench = Bench(PoolLimits(transactions=4, share_reserved_for_peers=0))
+    bench = Bench(PoolLimits(max_transactions=4, share_reserved_for_peers=0))
     flood = [tx(ALICE, nonce) for nonce in range(4)]
     bench.add(*flood, is_local=True)
     assert bench.add(tx(BOB, 0), tx(BOB, 0, fee=2)) == ["txpool is full", ""]
@@ -443,7 +456,9 @@ def test_local_transaction_is_evicted_only_for_a_higher_fee() -> None:
 
 def test_local_transaction_behind_a_nonce_gap_is_evicted_only_if_large() -> None:
     bench = Bench(
-        PoolLimits(transactions=2, share_reserved_for_peers=0, max_nonce_gapped_share=1)
+        PoolLimits(
+            max_transactions=2, share_reserved_for_peers=0, max_nonce_gapped_share=1
+        )
     )
     small = tx(ALICE, 1)[0], bytes(MAX_EVICTION_EXEMPT_TX_BYTES)
     large = tx(BOB, 1)[0], bytes(MAX_EVICTION_EXEMPT_TX_BYTES + 1)
@@ -459,8 +474,8 @@ def test_only_old_executable_local_transactions_are_listed_as_overdue() -> None:
     bench.add(tx(BOB, 0))
     bench.at_ms = 1
     bench.add(tx(CAROL, 0), is_local=True)
-    bench.pool.on_block([hash_of(included)], [(ALICE, 1, RICH)], 1)
-    assert list(bench.pool.overdue_hashes(0)) == [hash_of(waiting)]
+    bench.pool.on_block_finalized([hash_of(included)], [(ALICE, 1, RICH)], 1)
+    assert list(bench.pool.long_pending_tx_hashes(0)) == [hash_of(waiting)]
 
 
 # These tests cover replacing a pending transaction.
@@ -470,8 +485,8 @@ def test_ten_percent_bump_on_both_fees_replaces_transaction() -> None:
     bench = Bench()
     old, new = tx(ALICE, 0, fee=100, tip=10), tx(ALICE, 0, fee=110, tip=11)
     bench.add(old, tx(ALICE, 1))
-    result = bench.pool.add([new], bench.accounts, 0, 0)
-    assert result.admissions[0].replaced_hash == hash_of(old)
+    result = bench.pool.add_transactions([new], bench.accounts, 0, 0)
+    assert result.admission_results[0].replaced_hash == hash_of(old)
     assert [(d.hash, d.reason.name) for d in result.dropped_transactions] == [
         (hash_of(old), "REPLACED")
     ]

@@ -11,12 +11,12 @@ from tests.node.txpool.factory import Transaction, tx
 
 SENDERS = [Address(bytes([n]) * 20) for n in (1, 2, 3)]
 LIMITS = PoolLimits(
-    transactions=12,
-    bytes=10_000,
+    max_transactions=12,
+    max_total_bytes=10_000,
     max_transactions_per_sender=6,
     max_nonce_gapped_per_sender=3,
     max_nonce_gapped_share=0.5,
-    eviction_batch_share=0.0,
+    share_evicted_per_batch=0.0,
 )
 
 senders = st.sampled_from(SENDERS)
@@ -62,13 +62,13 @@ class PoolMachine(RuleBasedStateMachine):
         info, raw = tx(sender, max(0, nonce + ahead), fee=fee, cost=cost)
         mine = self.model_of(sender)
         spent = sum(self.held[h][0].max_cost for h in mine.values())
-        full = len(self.held) >= LIMITS.transactions
+        full = len(self.held) >= LIMITS.max_transactions
         gap = info.nonce != nonce + len(self.model_ready(sender))
-        result = self.pool.add([(info, raw)], self.accounts, 0, self.at_ms)
+        result = self.pool.add_transactions([(info, raw)], self.accounts, 0, self.at_ms)
         for dropped in result.dropped_transactions:
             del self.held[dropped.hash]
-        (admission,) = result.admissions
-        if admission.ok:
+        (admission,) = result.admission_results
+        if admission.is_admitted:
             assert info.nonce >= nonce
             self.held[info.hash] = (info, raw)
             return
@@ -89,7 +89,7 @@ class PoolMachine(RuleBasedStateMachine):
                     assert needed - freed + cost > balance
             case RefusalReason.SENDER_LIMIT:
                 assert len(mine) == LIMITS.max_transactions_per_sender
-            case RefusalReason.GAP_LIMIT:
+            case RefusalReason.TOO_MANY_NONCE_GAPPED:
                 assert gap
             case RefusalReason.POOL_FULL:
                 assert full
@@ -119,7 +119,7 @@ class PoolMachine(RuleBasedStateMachine):
 
     def report(self, included: list[bytes]) -> None:
         touched = [(sender, *self.accounts[sender]) for sender in SENDERS]
-        for dropped in self.pool.on_block(included, touched, self.at_ms):
+        for dropped in self.pool.on_block_finalized(included, touched, self.at_ms):
             info, _ = self.held.pop(dropped.hash)
             nonce, balance = self.accounts[info.sender]
             assert info.nonce < nonce or info.max_cost > balance
@@ -134,7 +134,7 @@ class PoolMachine(RuleBasedStateMachine):
     @rule(by=st.sampled_from([10_000, 700_000, 20_000_000]))
     def wait(self, by: int) -> None:
         self.at_ms += by
-        for dropped in self.pool.expire(self.at_ms):
+        for dropped in self.pool.expire_transactions(self.at_ms):
             del self.held[dropped.hash]
 
     @invariant()
@@ -148,7 +148,7 @@ class PoolMachine(RuleBasedStateMachine):
         count = sum(map(len, ready.values()))
         assert self.pool.pending_and_queued_counts == (count, len(self.held) - count)
         assert self.pool.has_executable_transaction(0) == (count > 0)
-        content = self.pool.content()
+        content = self.pool.pending_and_queued_by_sender()
         for sender in SENDERS:
             pending = [e.info.hash for e in content.pending.get(sender, [])]
             assert pending == ready[sender]
@@ -158,7 +158,7 @@ class PoolMachine(RuleBasedStateMachine):
 
     @invariant()
     def stays_within_its_limits(self) -> None:
-        assert len(self.pool) <= LIMITS.transactions
+        assert len(self.pool) <= LIMITS.max_transactions
         for sender in SENDERS:
             assert len(self.model_of(sender)) <= LIMITS.max_transactions_per_sender
 

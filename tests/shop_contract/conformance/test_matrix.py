@@ -6,8 +6,11 @@ The contract and the rules must give the same result, balances and stock.
 import pytest
 
 from chandlery.shop_contract.conformance import ContractAdapter, ModelAdapter
-from chandlery.shop_contract.conformance.runner import VectorRun, run_setup_steps
-from chandlery.shop_contract.rules.orders import Action
+from chandlery.shop_contract.conformance.runner import (
+    ConformanceVectorRunner,
+    run_setup_steps,
+)
+from chandlery.shop_contract.rules.orders import OrderAction
 from chandlery.shop_contract.rules.reasons import CLAIM_WINDOW_S, DELIVERY_WINDOW_S
 from tests.shop_contract.chain_shop import EvmShop
 
@@ -22,7 +25,7 @@ WAYS = {
     "refunded": [("refund", "owner")],
     "expired": [("wait", LATE), ("expire", "alice")],
 }
-ACTIONS = [a for a in Action if a not in {Action.PAY, Action.REDIRECT}]
+ACTIONS = [a for a in OrderAction if a not in {OrderAction.PAY, OrderAction.REDIRECT}]
 ACTORS = ("alice", "bob", "owner", "moulder", "courier")
 WAITS = (0, LATE, LATE + CLAIM_WINDOW_S)
 
@@ -34,7 +37,7 @@ def brought_to(status: str, wait_s: int) -> tuple[EvmShop, ModelAdapter]:
     chain, model = EvmShop(), ModelAdapter()
     for shop in (ContractAdapter(chain), model):
         run_setup_steps(shop)
-        run = VectorRun(shop)
+        run = ConformanceVectorRunner(shop)
         run.perform_operation({**PLACED, "reference": "a"})
         run.perform_operation({**PLACED, "by": "bob", "reference": "b"})
         for step, by in WAYS[status]:

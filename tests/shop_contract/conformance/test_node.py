@@ -4,14 +4,14 @@ import pytest
 from eth_account import Account
 
 from chandlery.shop_contract.conformance import (
-    ConformanceVector,
+    ConformanceTestVector,
     ContractAdapter,
     load_vectors,
     run_vector,
 )
 from chandlery.shop_contract.conformance.adapter import (
-    REAL_CHAIN_CAPABILITIES,
-    NodeBackend,
+    JSON_RPC_BACKEND_CAPABILITIES,
+    JsonRpcContractBackend,
 )
 from chandlery.shop_contract.jsonrpc import ShopError
 from tests.shop_contract.rpc_node import RpcNode
@@ -28,26 +28,27 @@ CHOSEN = {
 VECTORS = [vector for vector in load_vectors() if vector.name in CHOSEN]
 
 
-def test_conformance_vectors_run_over_rpc_need_only_real_chain_capabilities() -> None:
+def test_conformance_vectors_chosen_for_rpc_need_no_test_only_chain_features() -> None:
     assert len(VECTORS) == len(CHOSEN)
     assert all(
-        vector.required_capabilities <= REAL_CHAIN_CAPABILITIES for vector in VECTORS
+        vector.required_capabilities <= JSON_RPC_BACKEND_CAPABILITIES
+        for vector in VECTORS
     )
 
 
 @pytest.mark.parametrize("vector", VECTORS, ids=str)
 def test_contract_passes_the_conformance_vectors_over_json_rpc(
-    vector: ConformanceVector,
+    vector: ConformanceTestVector,
 ) -> None:
     with RpcNode() as node:
         adapter = ContractAdapter(
-            NodeBackend(node.url, ACCOUNTS), REAL_CHAIN_CAPABILITIES
+            JsonRpcContractBackend(node.url, ACCOUNTS), JSON_RPC_BACKEND_CAPABILITIES
         )
         assert run_vector(vector, adapter) == []
 
 
 def test_conformance_rpc_backend_raises_when_it_runs_out_of_funded_accounts() -> None:
     with RpcNode() as node:
-        backend = NodeBackend(node.url, ACCOUNTS[:1])
+        backend = JsonRpcContractBackend(node.url, ACCOUNTS[:1])
         with pytest.raises(ShopError, match="more funded accounts"):
             backend.address("alice")

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from chandlery.shop_contract.conformance import (
-    ConformanceVector,
+    ConformanceTestVector,
     ContractAdapter,
     ModelAdapter,
     load_vectors,
@@ -13,18 +13,18 @@ from chandlery.shop_contract.conformance import (
 )
 from chandlery.shop_contract.conformance.random_vectors import generate_random_vector
 from chandlery.shop_contract.conformance.runner import parse_integer, parse_vectors
-from chandlery.shop_contract.rules import Action, Reason
+from chandlery.shop_contract.rules import OrderAction, RejectionReason
 from tests.shop_contract.chain_shop import EvmShop
 
 VECTORS = load_vectors()
 # No vector can trigger these reasons. Hostile receivers are tested in test_hostile.py,
 # and the zero address in test_contract.py.
-OUT_OF_REACH = {Reason.PAYMENT_FAILED, Reason.INVALID_ACCOUNT}
+OUT_OF_REACH = {RejectionReason.PAYMENT_FAILED, RejectionReason.INVALID_ACCOUNT}
 
 
 @pytest.mark.parametrize("vector", VECTORS, ids=str)
 def test_reference_model_passes_the_conformance_vectors(
-    vector: ConformanceVector,
+    vector: ConformanceTestVector,
 ) -> None:
     assert run_vector(vector, ModelAdapter()) == []
 
@@ -38,7 +38,7 @@ def test_reference_model_passes_the_conformance_vectors(
     ],
     ids=str,
 )
-def test_contract_passes_the_conformance_vectors(vector: ConformanceVector) -> None:
+def test_contract_passes_the_conformance_vectors(vector: ConformanceTestVector) -> None:
     assert run_vector(vector, ContractAdapter(EvmShop())) == []
 
 
@@ -49,10 +49,10 @@ def test_vectors_cover_every_reachable_rejection_reason() -> None:
         for step in vector.steps
         if step.get("expect", "ok") != "ok"
     }
-    assert expected == set(Reason) - OUT_OF_REACH
+    assert expected == set(RejectionReason) - OUT_OF_REACH
 
 
-def test_contract_skips_only_the_two_step_payment_vectors() -> None:
+def test_contract_supports_all_conformance_vectors_except_deferred_payment() -> None:
     left_out = [
         v
         for v in VECTORS
@@ -67,7 +67,7 @@ LENGTH = 50
 SEEDS = range(8)
 
 
-def test_random_vector_is_deterministic_for_a_seed() -> None:
+def test_random_conformance_vector_is_deterministic_for_a_seed() -> None:
     assert generate_random_vector(7, 30) == generate_random_vector(7, 30)
     assert generate_random_vector(7, 30) != generate_random_vector(8, 30)
 
@@ -79,7 +79,7 @@ def test_random_vectors_include_accepted_and_rejected_operations() -> None:
     ]
     taken = {step["op"] for step in steps if "expect" not in step}
     refused = {step["op"] for step in steps if "expect" in step}
-    assert set(Action) < taken & refused
+    assert set(OrderAction) < taken & refused
     assert {"place", "place_batch", "place_unpaid", "withdraw"} < taken & refused
     assert {"transfer_ownership", "accept_ownership"} < taken & refused
 
@@ -116,7 +116,7 @@ def parse(step: dict[str, Any]) -> None:
         ),
     ],
 )
-def test_vector_step_with_an_invalid_field_is_rejected(
+def test_conformance_vector_with_a_misspelt_field_or_operation_is_rejected(
     step: dict[str, Any], told: str
 ) -> None:
     parse(PLACE)

@@ -11,8 +11,8 @@ import pytest
 from chandlery.shop_contract.rules import (
     Design,
     Quote,
-    Reason,
-    Rejected,
+    Rejection,
+    RejectionReason,
     default_catalogue,
     quote,
 )
@@ -26,7 +26,7 @@ def document() -> dict[str, Any]:
     return found
 
 
-def test_every_design_of_the_default_catalogue_is_on_sale() -> None:
+def test_every_product_variant_in_the_default_catalogue_is_for_sale() -> None:
     catalogue = default_catalogue()
     sizes = [len(catalogue.shapes), len(catalogue.sizes), len(catalogue.scents)]
     assert sizes == [5, 3, 6]
@@ -35,7 +35,7 @@ def test_every_design_of_the_default_catalogue_is_on_sale() -> None:
         assert isinstance(quote(catalogue.sku(design), 1), Quote)
 
 
-def test_design_price_is_base_price_plus_scent_surcharge() -> None:
+def test_candle_price_is_base_price_plus_scent_surcharge() -> None:
     catalogue = default_catalogue()
     shape, size = catalogue.shapes.index("jar"), catalogue.sizes.index("large")
     scent = catalogue.scents.index("honey")
@@ -48,17 +48,17 @@ def test_out_of_range_shape_size_or_scent_is_rejected_as_unknown_option() -> Non
     catalogue = default_catalogue()
     for design in (Design(5, 0, 0), Design(0, 3, 0), Design(0, 0, 6), Design(-1, 0, 0)):
         assert catalogue.sku(design) is None
-    assert quote(None, 1) == Rejected(Reason.UNKNOWN_OPTION)
+    assert quote(None, 1) == Rejection(RejectionReason.UNKNOWN_OPTION)
 
 
-def test_design_without_a_price_is_rejected_as_not_for_sale() -> None:
+def test_product_without_a_price_is_rejected_as_not_for_sale() -> None:
     catalogue = Catalogue(("a",), ("b",), ("c",))
     sku = catalogue.sku(Design(0, 0, 0))
     assert sku == Sku(Design(0, 0, 0), 0, 0)
-    assert quote(sku, 1) == Rejected(Reason.NOT_FOR_SALE)
+    assert quote(sku, 1) == Rejection(RejectionReason.NOT_FOR_SALE)
 
 
-def test_maximum_order_total_fits_its_storage_types() -> None:
+def test_maximum_order_total_fits_in_128_bits() -> None:
     assert MAX_PRICE * MAX_QUANTITY < 2**128 < 10**39
     sku = Sku(Design(0, 0, 0), MAX_PRICE, MAX_STOCK)
     assert quote(sku, MAX_QUANTITY) == Quote(MAX_PRICE, MAX_PRICE * MAX_QUANTITY)
@@ -66,7 +66,7 @@ def test_maximum_order_total_fits_its_storage_types() -> None:
 
 def test_negative_quantity_is_rejected_as_zero_quantity() -> None:
     sku = Sku(Design(0, 0, 0), 5, 10)
-    assert quote(sku, -1) == Rejected(Reason.ZERO_QUANTITY)
+    assert quote(sku, -1) == Rejection(RejectionReason.ZERO_QUANTITY)
 
 
 def test_invalid_catalogue_error_names_the_problem() -> None:

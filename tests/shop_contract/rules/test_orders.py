@@ -9,18 +9,18 @@ from itertools import product
 import pytest
 
 from chandlery.shop_contract.rules import (
-    Action,
     Actor,
     Design,
     Order,
+    OrderAction,
     OrderRequest,
-    Party,
+    OrderStatus,
     PlacedOrder,
     PurchaseContext,
-    Reason,
-    Rejected,
+    Rejection,
+    RejectionReason,
+    ShopRole,
     Sku,
-    Status,
     TransitionResult,
     apply_order_action,
     pay,
@@ -44,12 +44,12 @@ from chandlery.shop_contract.rules.reasons import (
 
 DEADLINE_S = 5_000_000
 BUYER = Actor("alice")
-OWNER = Actor("olga", frozenset({Party.OWNER}))
-MOULDER = Actor("max", frozenset({Party.MOULDER}))
-COURIER = Actor("cora", frozenset({Party.COURIER}))
+OWNER = Actor("olga", frozenset({ShopRole.OWNER}))
+MOULDER = Actor("max", frozenset({ShopRole.MOULDER}))
+COURIER = Actor("cora", frozenset({ShopRole.COURIER}))
 STRANGER = Actor("bob")
 ACTORS = (BUYER, OWNER, MOULDER, COURIER, STRANGER)
-OPEN = tuple(status for status in Status if status not in FINAL_STATUSES)
+OPEN = tuple(status for status in OrderStatus if status not in FINAL_STATUSES)
 MOMENTS = (
     0,
     DEADLINE_S,
@@ -59,7 +59,7 @@ MOMENTS = (
 )
 
 
-def order(status: Status) -> Order:
+def order(status: OrderStatus) -> Order:
     return Order(
         buyer="alice",
         reference=b"\x01" * 32,
@@ -73,9 +73,9 @@ def order(status: Status) -> Order:
     )
 
 
-def accepted(status: Status, now_s: int, actor: Actor) -> set[Action]:
+def accepted(status: OrderStatus, now_s: int, actor: Actor) -> set[OrderAction]:
     found = set()
-    for action in Action:
+    for action in OrderAction:
         if isinstance(
             apply_order_action(order(status), action, actor, now_s), TransitionResult
         ):
@@ -85,51 +85,62 @@ def accepted(status: Status, now_s: int, actor: Actor) -> set[Action]:
 
 @pytest.mark.parametrize(("status", "actor"), list(product(FINAL_STATUSES, ACTORS)))
 def test_order_in_a_final_status_accepts_no_action(
-    status: Status, actor: Actor
+    status: OrderStatus, actor: Actor
 ) -> None:
     for now_s in MOMENTS:
         assert accepted(status, now_s, actor) == set()
 
 
 @pytest.mark.parametrize(("status", "now_s"), list(product(OPEN, MOMENTS)))
-def test_unrelated_account_cannot_act_on_an_order(status: Status, now_s: int) -> None:
+def test_unrelated_account_cannot_act_on_an_order(
+    status: OrderStatus, now_s: int
+) -> None:
     assert accepted(status, now_s, STRANGER) == set()
 
 
 @pytest.mark.parametrize("status", OPEN)
-def test_buyer_or_owner_can_always_finish_an_overdue_order(status: Status) -> None:
+def test_buyer_and_owner_can_each_close_an_order_after_all_its_deadlines(
+    status: OrderStatus,
+) -> None:
     """After all deadlines, either the buyer or the owner can end the order alone."""
     late = DEADLINE_S + CLAIM_WINDOW_S + 1
     for actor in (BUYER, OWNER):
         ends = {
-            TRANSITION_RULES[action].target for action in accepted(status, late, actor)
+            TRANSITION_RULES[action].target_status
+            for action in accepted(status, late, actor)
         }
         assert ends & set(FINAL_STATUSES)
 
 
 @pytest.mark.parametrize("status", OPEN)
 def test_after_order_deadline_staff_cannot_act_and_buyer_can_expire_the_order(
-    status: Status,
+    status: OrderStatus,
 ) -> None:
     for actor in (MOULDER, COURIER):
         assert accepted(status, DEADLINE_S + 1, actor) == set()
     for now_s in (0, DEADLINE_S):
-        assert Action.EXPIRE not in accepted(status, now_s, BUYER)
-    assert Action.EXPIRE in accepted(status, DEADLINE_S + 1, BUYER)
+        assert OrderAction.EXPIRE not in accepted(status, now_s, BUYER)
+    assert OrderAction.EXPIRE in accepted(status, DEADLINE_S + 1, BUYER)
 
 
-@pytest.mark.parametrize("action", Action)
-def test_money_and_stock_movements_match_the_new_order_status(action: Action) -> None:
+@pytest.mark.parametrize("action", OrderAction)
+def test_delivery_pays_the_owner_and_cancellation_or_expiry_refunds_the_buyer(
+    action: OrderAction,
+) -> None:
     for status, actor, now_s in product(OPEN, ACTORS, MOMENTS):
         moved = apply_order_action(order(status), action, actor, now_s)
-        if isinstance(moved, Rejected):
+        if isinstance(moved, Rejection):
             continue
         end = moved.order.status
-        escrowed = 0 if status is Status.PLACED else 300
-        assert moved.owner_proceeds == (300 if end is Status.DELIVERED else 0)
-        given_back = end in (Status.CANCELLED, Status.REFUNDED, Status.EXPIRED)
+        escrowed = 0 if status is OrderStatus.PLACED else 300
+        assert moved.owner_proceeds == (300 if end is OrderStatus.DELIVERED else 0)
+        given_back = end in (
+            OrderStatus.CANCELLED,
+            OrderStatus.REFUNDED,
+            OrderStatus.EXPIRED,
+        )
         assert moved.refund_amount == (escrowed if given_back else 0)
-        unmoulded = status in (Status.PLACED, Status.PAID)
+        unmoulded = status in (OrderStatus.PLACED, OrderStatus.PAID)
         assert moved.restock_quantity == (3 if given_back and unmoulded else 0)
         assert (moved.order.deadline_s == 0) == (end in FINAL_STATUSES)
 
@@ -138,37 +149,54 @@ def test_order_action_checks_existence_then_caller_then_status_then_deadline() -
     """The checks run in this sequence: order, caller, status, time."""
     late = DEADLINE_S + 1
 
-    def reason(status: Status | None, action: Action, actor: Actor) -> Reason:
+    def reason(
+        status: OrderStatus | None, action: OrderAction, actor: Actor
+    ) -> RejectionReason:
         subject = None if status is None else order(status)
         answer = apply_order_action(subject, action, actor, late)
-        assert isinstance(answer, Rejected)
+        assert isinstance(answer, Rejection)
         return answer.reason
 
-    assert reason(None, Action.MOULD, STRANGER) is Reason.UNKNOWN_ORDER
-    assert reason(Status.SHIPPED, Action.MOULD, STRANGER) is Reason.NOT_AUTHORIZED
-    assert reason(Status.SHIPPED, Action.CANCEL, OWNER) is Reason.NOT_YOUR_ORDER
-    assert reason(Status.SHIPPED, Action.MOULD, MOULDER) is Reason.WRONG_STATUS
-    assert reason(Status.PAID, Action.MOULD, MOULDER) is Reason.DEADLINE_PASSED
-    assert reason(Status.SHIPPED, Action.RELEASE, OWNER) is Reason.TOO_EARLY
+    assert reason(None, OrderAction.MOULD, STRANGER) is RejectionReason.UNKNOWN_ORDER
+    assert (
+        reason(OrderStatus.SHIPPED, OrderAction.MOULD, STRANGER)
+        is RejectionReason.NOT_AUTHORIZED
+    )
+    assert (
+        reason(OrderStatus.SHIPPED, OrderAction.CANCEL, OWNER)
+        is RejectionReason.NOT_YOUR_ORDER
+    )
+    assert (
+        reason(OrderStatus.SHIPPED, OrderAction.MOULD, MOULDER)
+        is RejectionReason.WRONG_STATUS
+    )
+    assert (
+        reason(OrderStatus.PAID, OrderAction.MOULD, MOULDER)
+        is RejectionReason.DEADLINE_PASSED
+    )
+    assert (
+        reason(OrderStatus.SHIPPED, OrderAction.RELEASE, OWNER)
+        is RejectionReason.TOO_EARLY
+    )
 
 
 @pytest.mark.parametrize("amount", [0, 299, 301, -300, 2**256])
 def test_payment_other_than_the_order_total_is_rejected(amount: int) -> None:
-    answer = pay(order(Status.PLACED), amount, BUYER, 0)
-    assert answer == Rejected(Reason.WRONG_PAYMENT)
-    assert isinstance(pay(order(Status.PLACED), 300, BUYER, 0), TransitionResult)
+    answer = pay(order(OrderStatus.PLACED), amount, BUYER, 0)
+    assert answer == Rejection(RejectionReason.WRONG_PAYMENT)
+    assert isinstance(pay(order(OrderStatus.PLACED), 300, BUYER, 0), TransitionResult)
 
 
 def test_delivery_address_change_keeps_status_and_deadline() -> None:
-    moved = redirect_delivery(order(Status.MOULDING), b"sealed", BUYER, 0)
-    assert moved == TransitionResult(order(Status.MOULDING))
+    moved = redirect_delivery(order(OrderStatus.MOULDING), b"sealed", BUYER, 0)
+    assert moved == TransitionResult(order(OrderStatus.MOULDING))
 
 
 def test_an_account_that_is_buyer_and_courier_has_the_rights_of_both() -> None:
-    both = Actor("alice", frozenset({Party.COURIER}))
+    both = Actor("alice", frozenset({ShopRole.COURIER}))
     late = DEADLINE_S + 1
     assert isinstance(
-        apply_order_action(order(Status.SHIPPED), Action.DELIVER, both, late),
+        apply_order_action(order(OrderStatus.SHIPPED), OrderAction.DELIVER, both, late),
         TransitionResult,
     )
 
@@ -191,7 +219,7 @@ def test_batch_purchase_marks_every_order_paid_with_a_deadline() -> None:
     assert [placed.stock_decrement for placed in bought] == [2, 1]
     for placed in bought:
         assert isinstance(placed, PlacedOrder)
-        assert placed.order.status is Status.PAID
+        assert placed.order.status is OrderStatus.PAID
         assert placed.order.deadline_s == 100 + MOULD_WINDOW_S
         assert placed.order.catalogue_version == 7
 
@@ -199,20 +227,24 @@ def test_batch_purchase_marks_every_order_paid_with_a_deadline() -> None:
 @pytest.mark.parametrize(
     ("requests", "payment", "reason"),
     [
-        ([], 0, Reason.EMPTY_BATCH),
-        ([want(n) for n in range(1, MAX_BATCH_ORDERS + 2)], 0, Reason.BATCH_TOO_LARGE),
-        ([want(1, 3), want(2, 3)], 60, Reason.OUT_OF_STOCK),
-        ([want(1), want(1)], 20, Reason.ALREADY_PLACED),
-        ([want(1), want(2)], 19, Reason.WRONG_PAYMENT),
-        ([want(1), want(2)], 21, Reason.WRONG_PAYMENT),
+        ([], 0, RejectionReason.EMPTY_BATCH),
+        (
+            [want(n) for n in range(1, MAX_BATCH_ORDERS + 2)],
+            0,
+            RejectionReason.BATCH_TOO_LARGE,
+        ),
+        ([want(1, 3), want(2, 3)], 60, RejectionReason.OUT_OF_STOCK),
+        ([want(1), want(1)], 20, RejectionReason.ALREADY_PLACED),
+        ([want(1), want(2)], 19, RejectionReason.WRONG_PAYMENT),
+        ([want(1), want(2)], 21, RejectionReason.WRONG_PAYMENT),
         # The first invalid order determines the reason, before the payment is checked.
-        ([want(1, 0), want(1)], 0, Reason.ZERO_QUANTITY),
+        ([want(1, 0), want(1)], 0, RejectionReason.ZERO_QUANTITY),
     ],
 )
 def test_invalid_batch_of_orders_is_rejected_with_the_matching_reason(
-    requests: list[OrderRequest], payment: int, reason: Reason
+    requests: list[OrderRequest], payment: int, reason: RejectionReason
 ) -> None:
-    assert purchase(requests, "alice", SEEN, payment, 100) == Rejected(reason)
+    assert purchase(requests, "alice", SEEN, payment, 100) == Rejection(reason)
 
 
 def test_batch_with_the_maximum_number_of_orders_is_accepted() -> None:
@@ -227,7 +259,7 @@ def test_batch_with_the_maximum_number_of_orders_is_accepted() -> None:
 def test_batch_of_orders_with_an_already_used_idempotency_key_is_rejected() -> None:
     seen = replace(SEEN, used_order_references=frozenset((want(2).reference,)))
     answer = purchase([want(1), want(2)], "alice", seen, 20, 100)
-    assert answer == Rejected(Reason.ALREADY_PLACED)
+    assert answer == Rejection(RejectionReason.ALREADY_PLACED)
     assert isinstance(purchase([want(1), want(3)], "alice", seen, 20, 100), list)
 
 
@@ -239,7 +271,7 @@ def test_purchase_does_not_mutate_the_stock_passed_in() -> None:
 
 # Ownership is offered, and only the named account can accept it.
 
-REFUSED = Rejected(Reason.NOT_AUTHORIZED)
+REFUSED = Rejection(RejectionReason.NOT_AUTHORIZED)
 
 
 def test_ownership_offer_can_be_accepted_only_once() -> None:
@@ -282,22 +314,26 @@ def shop() -> ModelShop:
     return ModelShop(owner="olga", now_s=0, catalogue=default_catalogue())
 
 
-def test_rejected_batch_leaves_the_shop_state_unchanged(shop: ModelShop) -> None:
+def test_rejected_batch_of_orders_leaves_the_shop_state_unchanged(
+    shop: ModelShop,
+) -> None:
     shop.place("alice", request(1), PRICE)
     before = deepcopy(shop)
     for requests, payment, reason in (
-        ([request(2), request(1)], 2 * PRICE, Reason.ALREADY_PLACED),
-        ([request(2), request(3)], 2 * PRICE - 1, Reason.WRONG_PAYMENT),
-        ([request(2), request(3, quantity=0)], PRICE, Reason.ZERO_QUANTITY),
+        ([request(2), request(1)], 2 * PRICE, RejectionReason.ALREADY_PLACED),
+        ([request(2), request(3)], 2 * PRICE - 1, RejectionReason.WRONG_PAYMENT),
+        ([request(2), request(3, quantity=0)], PRICE, RejectionReason.ZERO_QUANTITY),
     ):
         answer = shop.place_batch("alice", requests, payment)
-        assert answer == Rejected(reason)
+        assert answer == Rejection(reason)
         assert shop == before
 
 
 def test_order_with_a_too_short_idempotency_key_is_rejected(shop: ModelShop) -> None:
     short = OrderRequest(Design(0, 0, 0), 1, PRICE, b"short", b"sealed")
-    assert shop.place("alice", short, PRICE) == Rejected(Reason.MISSING_REFERENCE)
+    assert shop.place("alice", short, PRICE) == Rejection(
+        RejectionReason.MISSING_REFERENCE
+    )
 
 
 def test_cancelled_order_moves_money_from_escrow_to_withdrawable_credit(
@@ -305,18 +341,18 @@ def test_cancelled_order_moves_money_from_escrow_to_withdrawable_credit(
 ) -> None:
     shop.place("alice", request(1, quantity=2), 2 * PRICE)
     assert (shop.escrowed_amount, shop.amounts_owed_by_account) == (2 * PRICE, {})
-    shop.act("alice", Action.CANCEL, 1)
+    shop.act("alice", OrderAction.CANCEL, 1)
     assert (shop.escrowed_amount, shop.amounts_owed_by_account) == (
         0,
         {"alice": 2 * PRICE},
     )
     assert shop.withdraw("alice") == 2 * PRICE
-    assert shop.withdraw("alice") == Rejected(Reason.NOTHING_OWED)
+    assert shop.withdraw("alice") == Rejection(RejectionReason.NOTHING_OWED)
 
 
 def test_orders_are_numbered_from_one(shop: ModelShop) -> None:
-    assert shop.order(1) is None
+    assert shop.order_by_id(1) is None
     assert shop.place("alice", request(1), PRICE) == 1
     assert shop.place_batch("bob", [request(1), request(2)], 2 * PRICE) == 2
-    assert shop.order(0) is None
-    assert shop.order(3) is not None
+    assert shop.order_by_id(0) is None
+    assert shop.order_by_id(3) is not None

@@ -15,7 +15,7 @@ import pytest
 
 from chandlery.central_baseline import daemon
 from chandlery.central_baseline.config import DeploymentSettings
-from chandlery.common.ports import free_ports
+from chandlery.common.ports import find_free_ports
 from chandlery.common.timing import wait_until
 from chandlery.shop_contract.jsonrpc import JsonRpcClient
 from tests.browser import (
@@ -71,7 +71,7 @@ class ChainShop:
 
 def open_to_everybody(node: Path) -> str:
     """Give a node a published HTTPS port and return its URL."""
-    (port,) = free_ports(1)
+    (port,) = find_free_ports(1)
     url = f"https://127.0.0.1:{port}"
     with (node / "node.toml").open("a") as file:
         file.write(

@@ -14,7 +14,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from threading import Thread
 from typing import Any, Self
 
-from chandlery.common.pages import CONTENT_TYPES, SECURITY
+from chandlery.common.pages import BASE_SECURITY_HEADERS, CONTENT_TYPES
 from chandlery.shop_contract.storefront import directory
 
 Lie = Callable[[str, list[Any], Any], Any]
@@ -86,7 +86,8 @@ class Liar:
         """
         nodes: Sequence[Any] = self.config.get("shop", {}).get("nodes", ())
         places = " ".join(["'self'", *(node["url"] for node in nodes)])
-        return f"{SECURITY[POLICY]}; img-src 'self' data:; connect-src {places}"
+        base_policy = BASE_SECURITY_HEADERS[POLICY]
+        return f"{base_policy}; img-src 'self' data:; connect-src {places}"
 
 
 def _handler(liar: Liar) -> type[BaseHTTPRequestHandler]:

@@ -11,15 +11,15 @@ from pathlib import Path
 import pytest
 from eth_account import Account
 
-from chandlery.common.keystore import public_key_bytes
+from chandlery.common.keystore import uncompressed_public_key
 from chandlery.common.timing import wait_until
 from chandlery.shop_contract.artifact import encode_call
 from chandlery.shop_contract.deploy import TransactionSender
 from chandlery.shop_contract.keys import (
     MAX_ADDRESS_TEXT_BYTES,
-    DeliveryEncryptionError,
-    decrypt_delivery,
-    encrypt_delivery,
+    DeliveryAddressEncryptionError,
+    decrypt_delivery_address,
+    encrypt_delivery_address,
     load_or_make_delivery_key,
 )
 from tests.browser import DEADLINE_S, Shopper
@@ -50,12 +50,12 @@ def test_storefront_and_python_library_decrypt_each_others_delivery_addresses(
 ) -> None:
     pem = tmp_path / "delivery.pem"
     key = load_or_make_delivery_key(pem)
-    public = public_key_bytes(key.public_key())
+    public = uncompressed_public_key(key.public_key())
     context = secrets.token_bytes(40)
     for text in ("a", "Zoë Dŵr\n1 Ćrnogorska", "x" * MAX_ADDRESS_TEXT_BYTES):
         sealed = in_modules(SEAL, text, public.hex(), context.hex())
-        assert decrypt_delivery(bytes.fromhex(sealed[2:]), key, context) == text
-        ours = encrypt_delivery(text, public, context)
+        assert decrypt_delivery_address(bytes.fromhex(sealed[2:]), key, context) == text
+        ours = encrypt_delivery_address(text, public, context)
         assert len(ours) == len(bytes.fromhex(sealed[2:]))
         assert in_modules(UNSEAL, ours.hex(), pem.read_text(), context.hex()) == text
 
@@ -66,8 +66,8 @@ def test_storefront_cannot_decrypt_address_with_wrong_key_or_cipher_context(
     key = load_or_make_delivery_key(tmp_path / "delivery.pem")
     other = load_or_make_delivery_key(tmp_path / "other.pem")
     context = bytes(40)
-    sealed = encrypt_delivery(
-        "12 Tallow Lane", public_key_bytes(key.public_key()), context
+    sealed = encrypt_delivery_address(
+        "12 Tallow Lane", uncompressed_public_key(key.public_key()), context
     )
     pem = (tmp_path / "delivery.pem").read_text()
     wrong = (tmp_path / "other.pem").read_text()
@@ -76,15 +76,18 @@ def test_storefront_cannot_decrypt_address_with_wrong_key_or_cipher_context(
         UNSEAL, sealed.hex(), wrong, context.hex()
     )
     by_page = in_modules(
-        SEAL, "12 Tallow Lane", public_key_bytes(key.public_key()).hex(), "02" * 40
+        SEAL,
+        "12 Tallow Lane",
+        uncompressed_public_key(key.public_key()).hex(),
+        "02" * 40,
     )
-    with pytest.raises(DeliveryEncryptionError):
-        decrypt_delivery(bytes.fromhex(by_page[2:]), key, context)
-    with pytest.raises(DeliveryEncryptionError):
-        decrypt_delivery(bytes.fromhex(by_page[2:]), other, b"\x02" * 40)
+    with pytest.raises(DeliveryAddressEncryptionError):
+        decrypt_delivery_address(bytes.fromhex(by_page[2:]), key, context)
+    with pytest.raises(DeliveryAddressEncryptionError):
+        decrypt_delivery_address(bytes.fromhex(by_page[2:]), other, b"\x02" * 40)
 
 
-def test_page_rejects_an_overlong_delivery_address(in_modules: Run) -> None:
+def test_storefront_rejects_an_overlong_delivery_address(in_modules: Run) -> None:
     said = in_modules(SEAL, "x" * (MAX_ADDRESS_TEXT_BYTES + 1), "04" * 65, "00")
     assert f"1 to {MAX_ADDRESS_TEXT_BYTES} bytes" in said
 

@@ -136,7 +136,7 @@ def test_catalogue_editor_keeps_unsaved_edits_and_reports_invalid_rows(
     assert central_shop.ask("/api/catalogue", token)["skus"] == before
 
 
-def test_customer_cannot_see_the_staff_board(
+def test_customer_cannot_see_the_staff_dashboard(
     chain_shop: ChainShop, buyer: Shopper
 ) -> None:
     buyer.go("board")

@@ -89,7 +89,7 @@ def test_catalogue_loads_in_one_request_unless_it_has_grown(
     assert again == [1, 24, 2]
 
 
-def test_page_skips_busy_nodes_and_retries_when_all_are_busy(
+def test_storefront_skips_overloaded_nodes_and_retries_if_all_are_overloaded(
     in_modules: Callable[..., Any],
 ) -> None:
     for status in (429, 503):

@@ -6,7 +6,7 @@ import urllib.request
 from collections.abc import Callable
 from pathlib import Path
 
-from chandlery.central_baseline.operations import request_reset_code
+from chandlery.central_baseline.operations import request_password_reset_code
 from chandlery.common.processes.control import send_blocking_request
 from chandlery.common.timing import wait_until
 from tests.browser import PHONE
@@ -90,7 +90,7 @@ def test_buyer_can_cancel_an_order_and_withdraw_the_refund_on_a_phone_screen(
         assert shopper.width_overflow() <= 0, view
 
 
-def test_page_reports_a_wrong_password_and_a_taken_name(
+def test_storefront_reports_a_wrong_password_and_a_taken_username(
     central_shop: CentralShop, visit: Visit
 ) -> None:
     shopper = visit(central_shop.url + "/", "#account")
@@ -121,9 +121,9 @@ def test_customer_can_reset_the_password_and_close_the_account(
     notice(shopper, "signed-in")
     shopper.click("#leave")
     notice(shopper, "signed-out")
-    code = request_reset_code(central_shop.directory, "Mary.Snuffer@example.org")[
-        "code"
-    ]
+    code = request_password_reset_code(
+        central_shop.directory, "Mary.Snuffer@example.org"
+    )["code"]
     shopper.click("#change summary")
     shopper.type("#password-of", "Mary.Snuffer@example.org")
     shopper.type("#present-password", code)
@@ -183,7 +183,7 @@ def test_double_click_on_buy_places_only_one_order(
     assert central_shop.orders(token) == [number]
 
 
-def test_page_loads_while_the_server_is_down_and_recovers_automatically(
+def test_storefront_reloads_while_its_server_is_down_and_recovers_on_restart(
     central_shop: CentralShop, visit: Visit
 ) -> None:
     descriptor = json.loads((central_shop.directory / "descriptor.json").read_text())
@@ -211,7 +211,7 @@ def is_there(shop: CentralShop) -> bool:
         return False
 
 
-def test_page_shows_all_order_steps_and_tabs_share_the_session(
+def test_second_browser_tab_shares_the_login_and_shows_order_status_history(
     central_shop: CentralShop, visit: Visit
 ) -> None:
     shopper = visit(central_shop.url + "/", "", PHONE)

@@ -8,7 +8,11 @@ from pathlib import Path
 import pytest
 from eth_account import Account
 
-from chandlery.shop_contract.artifact import decode_result, encode_call, event_topic
+from chandlery.shop_contract.artifact import (
+    decode_return_value,
+    encode_call,
+    event_topic,
+)
 from chandlery.shop_contract.deploy import GAS_PER_CATALOGUE_CHANGE, TransactionSender
 from tests.browser import PHONE, Shopper
 from tests.common.wording import figures_in, mentions
@@ -35,7 +39,7 @@ ADDRESS = "Ada Wick\n12 Tallow Lane"
 def order_on_chain(shop: ChainShop, number: int) -> dict[str, int]:
     call = {"to": shop.shop, "data": "0x" + encode_call("order", number).hex()}
     answer = shop.rpc.call("eth_call", call, "latest")
-    found: dict[str, int] = decode_result("order", bytes.fromhex(answer[2:]))
+    found: dict[str, int] = decode_return_value("order", bytes.fromhex(answer[2:]))
     return found
 
 
@@ -209,7 +213,7 @@ def test_contract_rejections_are_shown_in_plain_language(
     buyer = visit(chain_shop.urls[0] + "/shop/", key, before=NO_POLLING)
     design(buyer, "tealight", "large", "orange", 1)
     buyer.type("#address", ADDRESS)
-    price = decode_result(
+    price = decode_return_value(
         "sku",
         bytes.fromhex(
             chain_shop.rpc.call(
@@ -360,7 +364,7 @@ window.setInterval = (work, wait) => (intervals.push(wait), start(work, wait));
 """
 
 
-def test_open_page_polls_at_most_once_per_second(
+def test_storefront_polling_intervals_are_at_least_one_second(
     chain_shop: ChainShop, visit: Visit
 ) -> None:
     owner = f"#key={chain_shop.keys[0]}"
@@ -373,7 +377,7 @@ def test_open_page_polls_at_most_once_per_second(
         assert all(isinstance(ms, int) and ms >= 1_000 for ms in waits), (view, waits)
 
 
-def test_page_reports_a_missing_shop_contract(
+def test_storefront_reports_that_the_shop_address_has_no_contract(
     chain_shop: ChainShop, visit: Visit
 ) -> None:
     nobody = "0x" + "ab" * 20

@@ -160,7 +160,7 @@ def quickest_liar(nodes: list[Liar]) -> Iterator[Liar]:
         other.lie = truth
 
 
-def test_page_shows_correct_data_despite_a_byzantine_node(
+def test_storefront_reads_correct_data_despite_a_byzantine_node(
     ask: Ask, quickest_liar: Liar
 ) -> None:
     true = ask(FACTS)

@@ -286,7 +286,7 @@ def test_failures_are_shown_in_plain_words_and_unexpected_ones_are_logged(
         assert "'" not in notice(stranger, reason)
 
 
-def test_new_visitor_can_correct_a_rejected_first_order(
+def test_new_visitor_can_lower_the_quantity_and_buy_after_insufficient_funds(
     chain_shop: ChainShop, visit: Visit
 ) -> None:
     shopper = visit(chain_shop.urls[0] + "/shop/")

@@ -43,7 +43,7 @@ def sold(
     return rpc.call("qbft_getReceiptProof", transaction), anchor, receipt
 
 
-def test_page_accepts_valid_finality_proofs_and_rejects_forgeries(
+def test_storefront_accepts_valid_finality_proofs_and_rejects_forgeries(
     sold: tuple[dict[str, Any], dict[str, Any], dict[str, Any]],
     in_modules: Callable[..., Any],
 ) -> None:

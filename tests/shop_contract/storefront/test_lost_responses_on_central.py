@@ -79,7 +79,7 @@ def test_rejected_retry_after_a_lost_response_still_yields_one_order(
     assert mentions(said, "this attempt")
 
 
-def test_basket_with_a_lost_response_is_paid_once(
+def test_retrying_checkout_after_a_lost_response_orders_each_basket_item_once(
     central_shop: CentralShop, visit: Visit, token: str
 ) -> None:
     shopper = come(visit, central_shop, token)
@@ -199,7 +199,7 @@ def test_failure_to_load_a_placed_order_causes_no_duplicate(
     assert shopper.find("#open-purchases:not([hidden])") is None
 
 
-def test_editing_a_pending_purchase_causes_no_unintended_order(
+def test_retrying_an_unconfirmed_purchase_with_new_quantity_adds_no_duplicate(
     central_shop: CentralShop, visit: Visit, token: str
 ) -> None:
     shopper = come(visit, central_shop, token)

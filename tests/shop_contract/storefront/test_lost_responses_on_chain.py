@@ -62,7 +62,7 @@ def test_node_failure_before_the_receipt_causes_no_duplicate_order(
     assert order_number(shopper) == order_count(chain_shop) == before + 1
 
 
-def test_basket_with_a_lost_response_is_paid_once(
+def test_retrying_checkout_after_a_lost_response_orders_each_basket_item_once(
     chain_shop: ChainShop, shopper: Shopper
 ) -> None:
     before = order_count(chain_shop)
@@ -78,7 +78,7 @@ def test_basket_with_a_lost_response_is_paid_once(
     assert order_count(chain_shop) == before + 2
 
 
-def test_page_looks_up_a_transaction_whose_response_was_lost(
+def test_storefront_confirms_an_order_whose_transaction_response_was_lost(
     chain_shop: ChainShop, shopper: Shopper
 ) -> None:
     before = order_count(chain_shop)

@@ -12,7 +12,7 @@ import pytest
 from chandlery.node.testing.chain import InProcessChain
 from chandlery.shop_contract.artifact import event_topic
 from chandlery.shop_contract.jsonrpc import RpcRejectedError
-from chandlery.shop_contract.receipt import _order_logs
+from chandlery.shop_contract.receipt import _fetch_order_event_logs
 from tests.shop_contract.storefront.conftest import Visit
 
 HEAD = 1_000_000
@@ -90,7 +90,7 @@ def test_storefront_finds_an_old_order_with_few_log_queries(
 
 
 @nodes
-def test_the_explorer_finds_an_old_order(
+def test_block_explorer_finds_events_of_an_old_order_with_bounded_log_queries(
     devchain: InProcessChain, visit: Visit, node: dict[str, int]
 ) -> None:
     # A view that refreshes itself would send its own requests to the fake node.
@@ -103,7 +103,9 @@ def test_the_explorer_finds_an_old_order(
 
 
 @nodes
-def test_the_receipt_command_finds_an_old_order(node: dict[str, int]) -> None:
+def test_receipt_command_finds_events_of_an_old_order_with_bounded_log_queries(
+    node: dict[str, int],
+) -> None:
     queries = []
 
     class Rpc:
@@ -119,5 +121,5 @@ def test_the_receipt_command_finds_an_old_order(node: dict[str, int]) -> None:
                 raise RpcRejectedError("block range is too wide", None)
             return [log for log in LOGS if first <= int(log["blockNumber"], 16) <= last]
 
-    assert _order_logs(Rpc(), SHOP, 7) == LOGS
+    assert _fetch_order_event_logs(Rpc(), SHOP, 7) == LOGS
     assert len(queries) <= node["most_queries"]

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from chandlery.common.jsonrpc import RpcResponseError, call
-from chandlery.common.ports import free_ports
+from chandlery.common.ports import find_free_ports
 from chandlery.shop_contract.keys import load_demo_accounts
 from tests.node.network.operated import GUIDE, Network, must, until
 from tests.node.network.walk import Shop
@@ -44,7 +44,7 @@ def proxy(network: Network) -> Iterator[str]:
     section = GUIDE.read_text().split("\n### Behind a proxy\n")[1].split("\n#")[0]
     settings, location = re.findall(r"(?:^    .*\n)+", section, re.MULTILINE)
     public = tomllib.loads(textwrap.dedent(settings))["public"]
-    (port, upstream), [node] = free_ports(2), network.nodes
+    (port, upstream), [node] = find_free_ports(2), network.nodes
     location = location.replace(f":{public['port']}/", f":{upstream}/")
     assert f":{upstream}/" in location
     public["port"] = upstream

@@ -24,8 +24,8 @@ from chandlery.common.processes.control import (
     send_blocking_request,
 )
 from chandlery.common.timing import wait_until
-from chandlery.shop_contract.artifact import decode_result, encode_call
-from chandlery.shop_contract.deploy import CALL_GAS, TransactionSender
+from chandlery.shop_contract.artifact import decode_return_value, encode_call
+from chandlery.shop_contract.deploy import SETUP_CALL_GAS_LIMIT, TransactionSender
 from chandlery.shop_contract.jsonrpc import JsonRpcClient, ShopError
 from tests.browser import set_size
 from tests.shop_contract.storefront.conftest import CentralShop, ask, chandlery
@@ -153,7 +153,9 @@ class Chain(Server):
         if stock_change:
             calls.append(encode_call("adjust_stock", [(*design, stock_change)]))
         contract = bytes.fromhex(self._address[2:])
-        for sent in [owner.send(contract, call, CALL_GAS) for call in calls]:
+        for sent in [
+            owner.send(contract, call, SETUP_CALL_GAS_LIMIT) for call in calls
+        ]:
             owner.wait_for_receipt(sent)
 
     def sales(self) -> tuple[list[Order], int]:
@@ -175,7 +177,7 @@ class Chain(Server):
         data = "0x" + encode_call(function, *values).hex()
         call = {"to": self._address, "data": data}
         answer = self._rpc.call("eth_call", call, "latest")
-        return decode_result(function, bytes.fromhex(answer[2:]))
+        return decode_return_value(function, bytes.fromhex(answer[2:]))
 
 
 @pytest.fixture(params=["central", "chain"])

@@ -64,7 +64,7 @@ return entries.filter(({ name }) => name.endsWith("/config.json"))[0].initiatorT
 
 @pytest.mark.parametrize("world", ["chain", "central"])
 @pytest.mark.parametrize("is_known", [False, True])
-def test_page_shows_prices_within_three_round_trips(
+def test_storefront_shows_prices_within_three_network_round_trips(
     chain_shop: ChainShop,
     central_shop: CentralShop,
     visit: Visit,

@@ -20,10 +20,10 @@ from chandlery.shop_contract.rules import reasons as limits
 from chandlery.shop_contract.rules.orders import (
     FINAL_STATUSES,
     TRANSITION_RULES,
-    Action,
-    Status,
+    OrderAction,
+    OrderStatus,
 )
-from chandlery.shop_contract.rules.reasons import Reason
+from chandlery.shop_contract.rules.reasons import RejectionReason
 from chandlery.shop_contract.storefront import directory
 
 STATIC = directory() / "static"
@@ -68,7 +68,7 @@ def signatures(kind: str) -> dict[str, str]:
     }
 
 
-def test_page_function_signatures_match_the_contract_abi() -> None:
+def test_function_signatures_in_the_storefront_match_the_contract_abi() -> None:
     text = source("chain/contract.js")
     (order,) = re.findall(r'const ORDER =\s*"([^"]+)"', text)
     block = text.partition("const FUNCTIONS = {")[2].partition("};")[0]
@@ -80,7 +80,7 @@ def test_page_function_signatures_match_the_contract_abi() -> None:
         assert known[signature] == plain, signature
 
 
-def test_page_event_signatures_match_the_contract_abi() -> None:
+def test_event_signatures_in_the_storefront_match_the_contract_abi() -> None:
     block = source("chain/contract.js").partition("EVENTS = {")[2].partition("};")[0]
     declared = re.findall(r'(\w+):\s*"([^"]+)"', block)
     assert len(declared) == 4
@@ -89,7 +89,7 @@ def test_page_event_signatures_match_the_contract_abi() -> None:
         assert signature.startswith(name + "(")
 
 
-def test_page_storage_slots_match_the_contract_layout() -> None:
+def test_storage_slots_read_by_the_storefront_match_the_contract_layout() -> None:
     text = source("chain/storage.js")
     block = text.partition("SLOTS = {")[2].partition("};")[0]
     slots = {name: int(slot) for name, slot in re.findall(r"(\w+): (\d+)", block)}
@@ -114,11 +114,11 @@ def test_storefront_shifts_storage_slots_by_one_for_bytecode_for_older_evms(
     assert to_checksum_address(owner[12:]) == devchain_w3.eth.accounts[3]
 
 
-def test_javascript_rules_table_matches_the_python_rules() -> None:
+def test_order_transitions_and_limits_are_the_same_in_javascript_and_python() -> None:
     text = source("rules.js").partition("export default ")[2].rstrip().rstrip(";")
     quoted = re.sub(r"(\w+):", r'"\1":', text)
     assert json.loads(re.sub(r",(\s*[}\]])", r"\1", quoted)) == {
-        "statuses": [status.value for status in Status],
+        "statuses": [status.value for status in OrderStatus],
         "final": [status.value for status in FINAL_STATUSES],
         "windows_s": {
             "paid": limits.MOULD_WINDOW_S,
@@ -133,7 +133,7 @@ def test_javascript_rules_table_matches_the_python_rules() -> None:
             action.value: {
                 "sources": [status.value for status in rule.source_statuses],
                 "parties": {
-                    p.value: t.value for p, t in rule.deadline_rules_by_party.items()
+                    p.value: t.value for p, t in rule.deadline_rules_by_role.items()
                 },
             }
             for action, rule in TRANSITION_RULES.items()
@@ -146,10 +146,14 @@ def words(table: str) -> set[str]:
     return set(re.findall(r"^  (\w+):", block.partition("\n};")[0], re.MULTILINE))
 
 
-def test_every_reason_status_and_action_has_display_text() -> None:
-    assert {reason.value for reason in Reason} <= words("REASONS")
-    assert {status.value for status in Status} == words("STATUSES") == words("STEPS")
-    assert {action.value for action in Action} == words("ACTIONS")
+def test_storefront_has_text_for_each_rejection_reason_order_status_and_action() -> (
+    None
+):
+    assert {reason.value for reason in RejectionReason} <= words("REASONS")
+    assert (
+        {status.value for status in OrderStatus} == words("STATUSES") == words("STEPS")
+    )
+    assert {action.value for action in OrderAction} == words("ACTIONS")
 
 
 @pytest.mark.parametrize("path", OURS, ids=name_of)

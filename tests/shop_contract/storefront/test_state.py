@@ -55,7 +55,7 @@ def followed(
     return in_modules(FOLLOW, *given.values(), anchor, accepted)
 
 
-def test_page_follows_validator_set_changes_and_rejects_forged_ones(
+def test_storefront_follows_validator_set_changes_and_rejects_forged_ones(
     in_modules: Callable[..., Any],
 ) -> None:
     chain = MadeChain()
@@ -70,7 +70,7 @@ def test_page_follows_validator_set_changes_and_rejects_forged_ones(
     assert signers == [hex_data(member) for member in chain.validators(0)]
 
 
-def test_page_trusts_a_chain_recovered_from_quorum_loss_only_if_user_accepts(
+def test_storefront_trusts_chain_recovered_from_quorum_loss_only_with_consent(
     in_modules: Callable[..., Any],
 ) -> None:
     chain = continued_chain()

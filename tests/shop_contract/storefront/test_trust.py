@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 import pytest
 
 from chandlery.shop_contract.jsonrpc import ShopError
-from chandlery.shop_contract.page import render_single_file_page, write_page
+from chandlery.shop_contract.page import render_single_file_page, write_storefront_html
 from tests.shop_contract.storefront.conftest import (
     ChainShop,
     Visit,
@@ -56,10 +56,12 @@ def test_storefront_opened_from_disk_places_an_order_with_one_node_down(
     out = tmp_path / "shop.html"
     shop = {"address": chain_shop.shop}
     with pytest.raises(ShopError, match="none of these nodes"):
-        write_page(chain_shop.urls[0], shop, [], out)
+        write_storefront_html(chain_shop.urls[0], shop, [], out)
     with Liar(chain_shop.urls[1]) as node:
         with Liar(chain_shop.urls[0]) as gone:
-            told = write_page(chain_shop.urls[0], shop, [gone.url, node.url], out)
+            told = write_storefront_html(
+                chain_shop.urls[0], shop, [gone.url, node.url], out
+            )
         assert told[-1].endswith(hashlib.sha256(out.read_bytes()).hexdigest())
         names = [urlsplit(url).netloc for url in (gone.url, node.url)]
         shopper = visit(out.as_uri(), f"#key={chain_shop.keys[4]}")
@@ -73,7 +75,9 @@ def test_storefront_opened_from_disk_places_an_order_with_one_node_down(
         notice(shopper, "placed")
 
 
-def test_single_file_page_allows_only_its_own_scripts() -> None:
+def test_content_security_policy_of_exported_storefront_allows_scripts_by_hash() -> (
+    None
+):
     nodes = [{"name": "a", "url": "https://a.example"}]
     page = render_single_file_page({"shop": {"nodes": nodes}, "text": "</script><b>"})
     (policy,) = re.findall('Content-Security-Policy" content="([^"]+)"', page)

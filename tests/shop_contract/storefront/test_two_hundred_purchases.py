@@ -28,14 +28,16 @@ from eth_account import Account
 from chandlery.bench.running.browser import sign_in_with_account, sign_in_with_key
 from chandlery.central_baseline import daemon
 from chandlery.central_baseline.config import DeploymentSettings
-from chandlery.central_baseline.db.database import STATEMENT_FAILURES
+from chandlery.central_baseline.db.database import STATEMENT_ERROR_TYPES
 from chandlery.central_baseline.errors import CentralError
 from chandlery.central_baseline.servers.patroni import fetch_replication_status
 from chandlery.central_baseline.web.sessions import SESSION_COOKIE
-from chandlery.common.processes.children import ControlError
-from chandlery.common.processes.control import request_once as ask_supervisor
+from chandlery.common.processes.children import ControlRequestError
+from chandlery.common.processes.control import (
+    request_over_new_connection as ask_supervisor,
+)
 from chandlery.common.processes.control import send_blocking_request
-from chandlery.shop_contract.artifact import decode_result, encode_call
+from chandlery.shop_contract.artifact import decode_return_value, encode_call
 from chandlery.shop_contract.jsonrpc import JsonRpcClient, ShopError
 from tests.browser import Chromium
 from tests.shop_contract.storefront.conftest import ChainShop, notice
@@ -258,7 +260,7 @@ async def _from_primary(dsn: str, sql: str, *values: Any) -> list[Any] | None:
                 return list(await connection.fetch(sql, *values))
             finally:
                 connection.terminate()
-    except STATEMENT_FAILURES:
+    except STATEMENT_ERROR_TYPES:
         return None
 
 
@@ -386,7 +388,7 @@ class ChainBooks:
             "data": "0x" + encode_call(function, *values).hex(),
         }
         answer = heights[max(heights)].call("eth_call", call, "latest")
-        return decode_result(function, bytes.fromhex(answer[2:]))
+        return decode_return_value(function, bytes.fromhex(answer[2:]))
 
     def orders(self) -> dict[int, Candles]:
         found = {}
@@ -424,7 +426,7 @@ class NodeFaultInjector(FaultInjector):
         shopper.click_buy()
 
     def _ask(self, op: str, component: str, **more: Any) -> None:
-        with contextlib.suppress(ControlError):  # It may already be down.
+        with contextlib.suppress(ControlRequestError):  # It may already be down.
             send_blocking_request(self._control, op, component=component, **more)
 
 

@@ -8,7 +8,7 @@ from urllib.parse import urlsplit
 import pytest
 
 from chandlery.shop_contract.artifact import encode_call
-from chandlery.shop_contract.page import write_page
+from chandlery.shop_contract.page import write_storefront_html
 from tests.browser import Shopper
 from tests.common.wording import mentions
 from tests.shop_contract.storefront.conftest import (
@@ -153,7 +153,7 @@ def test_a_wallet_stays_connected_without_a_prompt_until_its_owner_signs_out(
     assert asked(shopper, "eth_accounts") == []
 
 
-def test_page_updates_when_the_wallet_switches_account_or_disconnects(
+def test_storefront_reports_when_the_wallet_switches_account_or_disconnects(
     shopper: Shopper,
 ) -> None:
     shopper.click("#wallet")
@@ -225,13 +225,13 @@ def test_rpc_urls_sent_to_the_wallet_list_secure_ones_first(
     ]
 
 
-def test_page_opened_from_disk_gives_the_wallet_http_node_urls(
+def test_storefront_opened_from_disk_gives_the_wallet_only_http_rpc_urls(
     chain_shop: ChainShop, visit: Visit, tmp_path: Path
 ) -> None:
     out = tmp_path / "shop.html"
     only = f"window.ethereum = new Wallet('{ONE}', {ELSEWHERE});"
     with Liar(chain_shop.urls[0]) as node:
-        write_page(node.url, {"address": chain_shop.shop}, [node.url], out)
+        write_storefront_html(node.url, {"address": chain_shop.shop}, [node.url], out)
         shopper = visit(out.as_uri(), "#account", before=WALLETS + only)
         shopper.others.add(urlsplit(node.url).netloc)
         shopper.click("#wallet")

@@ -8,7 +8,7 @@ import pytest
 
 from chandlery.central_baseline.db.accounts import token_digest
 from chandlery.central_baseline.web.openapi import build_openapi_document
-from chandlery.central_baseline.web.orders import ACTIONS_BY_NAME
+from chandlery.central_baseline.web.orders import BODYLESS_ORDER_ACTIONS_BY_NAME
 from tests.central_baseline.client import DESIGN, Client, fresh_reference
 from tests.central_baseline.web_shop import superuser_dsn
 
@@ -170,7 +170,7 @@ async def test_ownership_transfer_leaves_earlier_proceeds_with_the_old_owner(
     assert again.status == 403
 
 
-async def test_ownership_offer_can_be_withdrawn_and_needs_a_valid_account(
+async def test_shop_ownership_transfer_can_be_cancelled_and_needs_a_valid_recipient(
     shop: Client,
 ) -> None:
     owner = (await shop.provision(roles=["owner"]))[0]
@@ -264,7 +264,9 @@ async def test_no_route_lets_a_customer_access_another_customers_order(
     waiting = await shop.ask("POST", "/api/orders", unpaid, alice)
     for before in (order.body, waiting.body):
         for method, path in OF_AN_ORDER:
-            actions = sorted(ACTIONS_BY_NAME) if "{action}" in path else [""]
+            actions = (
+                sorted(BODYLESS_ORDER_ACTIONS_BY_NAME) if "{action}" in path else [""]
+            )
             for action in actions:
                 target = at(path, before["id"], action)
                 body = STRANGERS.get(path)

@@ -112,7 +112,7 @@ async def test_client_following_only_the_openapi_document_can_buy(shop: Client) 
     assert (await call("/api/orders", purchase)).status == 201
 
 
-async def test_error_responses_401_and_405_include_required_headers(
+async def test_401_has_a_www_authenticate_header_and_405_has_an_allow_header(
     shop: Client,
 ) -> None:
     """See RFC 9110, sections 15.5.2 and 15.5.6."""
@@ -190,7 +190,9 @@ async def test_admin_routes_require_the_admin_token(shop: Client) -> None:
         assert reply.status == 401
 
 
-async def test_provisioning_twice_returns_the_same_accounts(shop: Client) -> None:
+async def test_repeated_bulk_account_creation_returns_the_same_accounts(
+    shop: Client,
+) -> None:
     body = {"prefix": "keep-", "count": 2}
     first = (await shop.admin("POST", "/admin/provision", body)).body["accounts"]
     second = (await shop.admin("POST", "/admin/provision", body)).body["accounts"]
@@ -204,7 +206,7 @@ async def test_provisioning_twice_returns_the_same_accounts(shop: Client) -> Non
 async def test_access_log_is_json_and_contains_no_secrets(shop: Client) -> None:
     token = (await shop.provision())[0]
     reply = await shop.buy(token)
-    log = shop.rung.layout.log("app1")
+    log = shop.rung.layout.log_file("app1")
     await until(lambda: reply.headers["X-Request-ID"] in log.read_text())
     text = log.read_text()
     assert token not in text

@@ -7,7 +7,7 @@ import pytest
 from argon2 import PasswordHasher
 
 from chandlery.central_baseline.errors import UsageError
-from chandlery.central_baseline.operations import request_reset_code
+from chandlery.central_baseline.operations import request_password_reset_code
 from tests.central_baseline.client import Answer, Client
 from tests.central_baseline.web.routes.test_accounts import PASSWORD, fresh_name
 from tests.central_baseline.web_shop import superuser_dsn
@@ -124,8 +124,8 @@ async def test_a_new_password_ends_all_other_sessions(shop: Client) -> None:
 async def test_password_reset_code_works_only_once(shop: Client) -> None:
     name = fresh_name()
     await register(shop, name)
-    first = request_reset_code(shop.rung.folder, name)
-    code = request_reset_code(shop.rung.folder, name.upper())
+    first = request_password_reset_code(shop.rung.folder, name)
+    code = request_password_reset_code(shop.rung.folder, name.upper())
     assert code["name"] == name
     body = {"name": name, "password": first["code"], "new_password": ACCENTS}
     assert (await shop.ask("PUT", "/api/password", body)).status == 403
@@ -137,13 +137,13 @@ async def test_password_reset_code_works_only_once(shop: Client) -> None:
     again = await shop.ask("PUT", "/api/password", {**body, "password": typed})
     assert (again.status, again.reason) == (403, "wrong_password")
     with pytest.raises(UsageError, match="no open account"):
-        request_reset_code(shop.rung.folder, fresh_name())
+        request_password_reset_code(shop.rung.folder, fresh_name())
 
 
 async def test_expired_password_reset_code_is_rejected(shop: Client) -> None:
     name = fresh_name()
     await register(shop, name)
-    code = request_reset_code(shop.rung.folder, name)["code"]
+    code = request_password_reset_code(shop.rung.folder, name)["code"]
     sql = await asyncpg.connect(superuser_dsn(shop.rung.layout, shop.rung.admin["dsn"]))
     left = "SELECT code_expires_at - now() FROM accounts WHERE name = $1"
     assert 23 < (await sql.fetchval(left, name)).total_seconds() / 3600 <= 24
@@ -181,7 +181,7 @@ async def test_reusing_a_closed_account_name_gives_no_access_to_its_orders(
     assert (await shop.ask("GET", "/api/profile", token=token)).status == 401
     assert (await sign_in(shop, name)).status == 401
     with pytest.raises(UsageError, match="no open account"):
-        request_reset_code(shop.rung.folder, name)
+        request_password_reset_code(shop.rung.folder, name)
     kept = [each for each in await shop.all_orders() if each["id"] == order["id"]]
     assert [each["buyer"] for each in kept] == [made["account"]]
     assert (await shop.admin("GET", "/admin/ledger")).body["conserved"] is True

@@ -15,8 +15,8 @@ import pytest
 from aiohttp.test_utils import TestServer
 
 from chandlery.central_baseline.db import database
-from chandlery.central_baseline.db.database import OutcomeUnknown
-from chandlery.central_baseline.web.app import make_services, public_app
+from chandlery.central_baseline.db.database import WriteOutcomeUnknown
+from chandlery.central_baseline.web.app import make_shared_services, public_app
 from chandlery.central_baseline.web.settings import WebSettings
 from tests.central_baseline.client import DESIGN, Answer, Client, fresh_reference
 from tests.central_baseline.waiting import DEADLINE_S, POLL_S
@@ -86,7 +86,7 @@ async def hasty(shop: Client, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[
     monkeypatch.setattr(database, "LOCK_TIMEOUT_MS", LOCK_TIMEOUT_MS)
     place = shop.rung.admin["dsn"].rpartition("@")[2]
     dsn = f"postgresql://shop:{shop.rung.layout.secrets().shop}@{place}"
-    services = make_services(WebSettings("test", "", 0, "", 0, "", dsn))
+    services = make_shared_services(WebSettings("test", "", 0, "", 0, "", dsn))
     server = TestServer(public_app(services))
     await server.start_server()
     client = Client(shop.rung, shop.http)
@@ -94,7 +94,7 @@ async def hasty(shop: Client, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[
     yield client
     await server.close()
     await services.read_router.close()
-    await services.primary.close()
+    await services.primary_database.close()
     services.password_verifier.close()
 
 
@@ -234,7 +234,7 @@ async def test_payment_reports_unknown_outcome_while_the_order_row_is_locked(
         await clock.execute("UPDATE shop_state SET frozen_at_s = NULL")
 
 
-async def test_cancelled_replication_wait_is_detected_in_any_server_language(
+async def test_cancelled_replication_wait_is_detected_with_a_non_english_locale(
     outage: Outage, sql: Connect, shop: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """PostgreSQL reports the cancellation as a warning, which is in German here."""
@@ -255,6 +255,6 @@ async def test_cancelled_replication_wait_is_detected_in_any_server_language(
         while not await other.fetchval(waits, pid):  # noqa: ASYNC110 - no event tells
             await asyncio.sleep(POLL_S)
     await other.execute("SELECT pg_cancel_backend($1)", pid)
-    with pytest.raises(OutcomeUnknown, match="synchrone Replikation"):
+    with pytest.raises(WriteOutcomeUnknown, match="synchrone Replikation"):
         await commit
     await one.close()

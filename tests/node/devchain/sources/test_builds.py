@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from chandlery.node.devchain.sources.imports import ImportResolver, read_solidity
-from chandlery.node.devchain.sources.project import Project
+from chandlery.node.devchain.sources.project import SmartContractProject
 from chandlery.node.devchain.sources.source_map import SourcesError
 from chandlery.testing import DevChain
 from tests import programs
@@ -122,25 +122,25 @@ class TestWithoutACompiler:
     ):
         sources = {"Vault.sol": VAULT % "./Rates.sol", "Rates.sol": RATES % 1}
         write(tmp_path, sources | {"Vault.json": OUTPUTS[kind]})
-        project = Project(tmp_path)
-        assert project.find("Vault").creation_code_hex == "6001"
+        project = SmartContractProject(tmp_path)
+        assert project.find_contract("Vault").creation_code_hex == "6001"
         make_newer(tmp_path / edited)
         with pytest.raises(SourcesError, match=f"{edited} was changed"):
-            project.find("Vault")
+            project.find_contract("Vault")
 
     def test_stale_build_output_is_rejected_when_given_by_path(self, tmp_path):
         write(tmp_path, {"Vault.sol": "contract Vault {}"})
         write(tmp_path, {"Vault.json": OUTPUTS["combined"]})
         make_newer(tmp_path / "Vault.sol")
         with pytest.raises(SourcesError, match="was changed"):
-            Project(tmp_path).find("Vault.json")
+            SmartContractProject(tmp_path).find_contract("Vault.json")
 
     def test_the_old_build_of_a_moved_source_is_refused(self, tmp_path):
         old = OUTPUTS["hardhat"] | {"sourceName": "contracts/Vault.sol"}
         write(tmp_path, {"old/Vault.json": old, "src/Vault.sol": "contract Vault {}"})
         make_newer(tmp_path / "src/Vault.sol")
         with pytest.raises(SourcesError, match=r"src/Vault\.sol is not compiled"):
-            Project(tmp_path).find("Vault")
+            SmartContractProject(tmp_path).find_contract("Vault")
 
     @pytest.mark.needs("git")
     def test_checkout_file_timestamps_do_not_mark_build_output_as_stale(self, tmp_path):
@@ -149,24 +149,27 @@ class TestWithoutACompiler:
         for words in ("init", "add .", "commit -m first"):
             subprocess.run([*git, *words.split()], cwd=tmp_path, check=True)
         make_newer(tmp_path / "Vault.sol")
-        assert Project(tmp_path).find("Vault").creation_code_hex == "6001"
+        assert (
+            SmartContractProject(tmp_path).find_contract("Vault").creation_code_hex
+            == "6001"
+        )
         write(tmp_path, {"Vault.sol": "contract Vault { uint a; }"})
         make_newer(tmp_path / "Vault.sol")
         with pytest.raises(SourcesError, match="was changed"):
-            Project(tmp_path).find("Vault")
+            SmartContractProject(tmp_path).find_contract("Vault")
 
-    def test_ambiguous_artifacts_are_rejected_unless_one_is_from_build_tool(
+    def test_conflicting_artifacts_are_rejected_unless_one_is_build_tool_output(
         self, tmp_path
     ):
-        old, project = OUTPUTS["hardhat"], Project(tmp_path)
+        old, project = OUTPUTS["hardhat"], SmartContractProject(tmp_path)
         write(tmp_path, {"a/Vault.json": old, "b/Vault.json": old})
-        assert project.find("Vault").creation_code_hex == "6001"
+        assert project.find_contract("Vault").creation_code_hex == "6001"
         write(tmp_path, {"artifacts/Vault.sol/Vault.json": old | {"bin": "6002"}})
         with pytest.raises(SourcesError, match=r"a/Vault.json or artifacts/"):
-            project.find("Vault")
-        assert project.find("a/Vault.json").creation_code_hex == "6001"
+            project.find_contract("Vault")
+        assert project.find_contract("a/Vault.json").creation_code_hex == "6001"
         (tmp_path / "hardhat.config.js").touch()
-        assert project.find("Vault").creation_code_hex == "6002"
+        assert project.find_contract("Vault").creation_code_hex == "6002"
 
     def test_the_artifact_of_a_removed_source_is_refused(self, tmp_path):
         artifact = {"sourceName": "src/Vault.sol", **CODE}
@@ -179,15 +182,15 @@ class TestWithoutACompiler:
             },
         )
         with pytest.raises(SourcesError, match=r"Vault\.sol was removed"):
-            Project(tmp_path).find("Vault")
+            SmartContractProject(tmp_path).find_contract("Vault")
 
     def test_missing_library_error_names_the_library(self, tmp_path):
         links = {"src/Rates.sol": {"Rates": [{"start": 1, "length": 20}]}}
         code = {"abi": [], "bytecode": f"0x73__${'1' * 34}$__", "linkReferences": links}
         write(tmp_path, {"node_modules/vault/Vault.json": code})
-        project = Project(tmp_path)
+        project = SmartContractProject(tmp_path)
         with pytest.raises(SourcesError, match=r"library src/Rates\.sol:Rates"):
-            project.linked_libraries(project.find("vault/Vault.json"))
+            project.linked_libraries(project.find_contract("vault/Vault.json"))
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
@@ -199,14 +202,17 @@ def test_imports_and_contracts_in_comments_and_strings_are_ignored(
     abstract contract D { string s = "//contract E"; } library F {}"""
     (tmp_path / "x.sol").write_text(text, encoding)
     found = read_solidity(tmp_path / "x.sol")
-    assert (found.imports, found.definitions) == (["./b.sol"], {"D": False, "F": True})
+    assert (found.import_paths, found.is_deployable_by_contract_name) == (
+        ["./b.sol"],
+        {"D": False, "F": True},
+    )
 
 
 def test_the_remapping_with_the_longest_context_and_prefix_applies(tmp_path):
     write(
         tmp_path, {"remappings.txt": "a/b/=y/\na/=x/\nold:a/=z/", "lib/c/src/C.sol": ""}
     )
-    resolve = ImportResolver(tmp_path).resolve
+    resolve = ImportResolver(tmp_path).resolve_import_path
     assert resolve("a/b/A.sol", "src/M.sol") == "y/A.sol"
     assert resolve("a/b/A.sol", "old/M.sol") == "z/b/A.sol"
     assert (

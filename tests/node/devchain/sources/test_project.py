@@ -10,12 +10,15 @@ from eth_abi import encode
 from chandlery.node.devchain.sources.interfaces import (
     AbiDecoder,
     AbiParameter,
-    format_value,
+    format_scalar_value,
 )
-from chandlery.node.devchain.sources.project import Project, Sources
+from chandlery.node.devchain.sources.project import (
+    ContractRegistry,
+    SmartContractProject,
+)
 from chandlery.node.devchain.sources.solidity import (
     disassemble,
-    unreliable_program_counters,
+    pcs_with_unreliable_source_range,
 )
 from chandlery.node.devchain.sources.source_map import SourcesError
 from chandlery.node.primitives.keccak import keccak256
@@ -102,7 +105,7 @@ def project(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
 def test_contract_lookup_returns_bytecode_and_a_source_map_covering_imports(
     project: Path, name: str
 ) -> None:
-    found = Project(project).find(name)
+    found = SmartContractProject(project).find_contract(name)
     assert (found.path, found.name) == (BOX, "Box")
     assert found.creation_code_hex == CODES["bytecode"]["object"]
     assert (
@@ -114,7 +117,11 @@ def test_contract_lookup_returns_bytecode_and_a_source_map_covering_imports(
 def test_artifact_directory_is_read_ignoring_unrelated_files(project: Path) -> None:
     [folder] = [at for at in (project / "out", project / "artifacts") if at.exists()]
     write(folder / "notes.json", {"by": "somebody else"})
-    boxes = [made for made in Sources.read([folder]).contracts if made.name == "Box"]
+    boxes = [
+        made
+        for made in ContractRegistry.from_artifact_paths([folder]).contracts
+        if made.name == "Box"
+    ]
     assert [
         set(box.source_map.statement_locations_by_pc().values()) for box in boxes
     ] == [STATEMENTS | IMPORTED]
@@ -124,18 +131,18 @@ def test_an_artifact_older_than_its_source_is_refused(project: Path) -> None:
     source = project / BOX
     source.write_text(source.read_text() + "// changed\n")
     with pytest.raises(SourcesError, match=r"Box\.sol was changed.*run `(forge|npx)"):
-        Project(project).find("Box")
+        SmartContractProject(project).find_contract("Box")
 
 
 def test_uncompiled_source_error_suggests_the_build_command(project: Path) -> None:
     (project / "src/Lid.sol").write_text("contract Lid {}")
     with pytest.raises(SourcesError, match=r"Lid\.sol is not compiled yet: run `"):
-        Project(project).find("Lid")
+        SmartContractProject(project).find_contract("Lid")
 
 
 def test_misspelt_contract_name_suggests_the_closest_artifact(project: Path) -> None:
     with pytest.raises(SourcesError, match=r"no contract called Bax in .*'Box'"):
-        Project(project).find("Bax")
+        SmartContractProject(project).find_contract("Bax")
 
 
 def test_duplicate_contract_name_is_resolved_by_qualified_path(
@@ -147,8 +154,11 @@ def test_duplicate_contract_name_is_resolved_by_qualified_path(
     codes = {"bytecode": "0x60", "deployedBytecode": "0x60"}
     write(artifact.parents[2] / "old/Box.sol/Box.json", {**other, **codes})
     with pytest.raises(SourcesError, match=r"use old/Box.sol:Box or src/Box.sol:Box"):
-        Project(project).find("Box")
-    assert Project(project).find("old/Box.sol:Box").creation_code_hex == "60"
+        SmartContractProject(project).find_contract("Box")
+    assert (
+        SmartContractProject(project).find_contract("old/Box.sol:Box").creation_code_hex
+        == "60"
+    )
 
 
 def test_project_finds_contracts_in_json_files_with_arbitrary_names(
@@ -157,21 +167,24 @@ def test_project_finds_contracts_in_json_files_with_arbitrary_names(
     (tmp_path / "my project").mkdir()
     write(tmp_path / "my project" / "build.json", BUILD)
     write(tmp_path / "IBox.json", ENTRY["abi"])
-    found = Project(tmp_path)
-    assert found.find("Box").creation_code_hex == CODES["bytecode"]["object"]
-    assert (found.find("IBox").creation_code_hex, len(found.find("IBox").abi)) == (
+    found = SmartContractProject(tmp_path)
+    assert found.find_contract("Box").creation_code_hex == CODES["bytecode"]["object"]
+    assert (
+        found.find_contract("IBox").creation_code_hex,
+        len(found.find_contract("IBox").abi),
+    ) == (
         "",
         8,
     )
 
 
-def test_source_outside_a_project_suggests_a_solc_command(
+def test_error_for_uncompiled_source_without_a_build_tool_suggests_solc(
     tmp_path: Path,
 ) -> None:
     (tmp_path / "my shop").mkdir()
     (tmp_path / "my shop" / "Lid.sol").write_text("contract Lid {}")
     with pytest.raises(SourcesError, match=r"srcmap-runtime 'my shop/Lid.sol' > Lid.j"):
-        Project(tmp_path).find("Lid")
+        SmartContractProject(tmp_path).find_contract("Lid")
 
 
 # ABIs decode the inputs and outputs of contracts.
@@ -245,8 +258,8 @@ def test_abi_formatter_escapes_control_characters_and_truncates_long_values() ->
     text = "\x1b[2J\x9b1m\u202e\n"
     found = AbiDecoder([]).format_values(kinds, encode(["string"], [text]))
     assert found == '"\\x1b[2J\\x9b1m\\u202e\\n"'
-    assert len(format_value("x" * 9_999)) < 300
-    assert format_value(bytes(9_999)).endswith("(9,999 bytes)")
+    assert len(format_scalar_value("x" * 9_999)) < 300
+    assert format_scalar_value(bytes(9_999)).endswith("(9,999 bytes)")
 
 
 # These tests check which optimized instructions have an unambiguous source position.
@@ -254,7 +267,7 @@ def test_abi_formatter_escapes_control_characters_and_truncates_long_values() ->
 
 def unclear(raw: bytes, marks: str = "", helpers: frozenset[int] = frozenset()) -> str:
     """Return the ambiguous program counters. `marks` come from the source map."""
-    found = unreliable_program_counters(list(disassemble(raw)), marks, helpers)
+    found = pcs_with_unreliable_source_range(list(disassemble(raw)), marks, helpers)
     return " ".join(map(str, sorted(found)))
 
 

@@ -11,7 +11,10 @@ from typing import Any
 
 import pytest
 
-from chandlery.node.devchain.sources.project import Sources, last_program_counters
+from chandlery.node.devchain.sources.project import (
+    ContractRegistry,
+    last_program_counters_at_depth,
+)
 from chandlery.node.devchain.sources.source_map import SourcesError
 from chandlery.node.primitives.keccak import keccak256
 from tests.node.devchain.asking import dev_chain
@@ -88,7 +91,9 @@ def test_bytecode_maps_to_source_lines_for_every_compiler_output_format(
     path = project / "compiled.json"
     path.write_text(json.dumps(form(build)))
     box = next(
-        found for found in Sources.read([path]).source_maps if found.name == "Box"
+        found
+        for found in ContractRegistry.from_artifact_paths([path]).source_maps
+        if found.name == "Box"
     )
     assert set(box.statement_locations_by_pc().values()) == lines
     assert box.creation_source_map is not None
@@ -107,7 +112,7 @@ async def test_failure_in_deployed_contract_maps_to_its_source_line(
 ) -> None:
     code = build["output"]["contracts"][BOX]["Box"]["evm"]["bytecode"]["object"]
     limit = LIMIT if value < 2**255 else 2**256 - 1
-    sources = Sources.read([BUILD_INFO])
+    sources = ContractRegistry.from_artifact_paths([BUILD_INFO])
     async with dev_chain() as ask:
         made = await ask.send(data=f"0x{code}{limit:064x}")
         sent = await ask.send(
@@ -116,7 +121,8 @@ async def test_failure_in_deployed_contract_maps_to_its_source_line(
         trace = await ask("debug_traceTransaction", sent["transactionHash"], {})
         deployed = await ask("eth_getCode", made["contractAddress"], "latest")
     found = sources.describe_failing_line(
-        bytes.fromhex(deployed[2:]), last_program_counters(trace["structLogs"], 0)
+        bytes.fromhex(deployed[2:]),
+        last_program_counters_at_depth(trace["structLogs"], 0),
     )
     assert found is not None
     assert found.startswith(line)
@@ -127,7 +133,7 @@ async def test_failure_in_code_merged_by_optimizer_never_maps_to_a_wrong_line() 
     statements when it optimizes for size or compiles via IR.
     """
     build = json.loads(SHARED_CODE.read_text())
-    sources, found = Sources.read([SHARED_CODE]), []
+    sources, found = ContractRegistry.from_artifact_paths([SHARED_CODE]), []
     async with dev_chain() as ask:
         for path, source in build["input"]["sources"].items():
             [entry] = build["output"]["contracts"][path].values()
@@ -142,7 +148,7 @@ async def test_failure_in_code_merged_by_optimizer_never_maps_to_a_wrong_line() 
                 if trace["failed"] and number == "0":
                     break  # there are no more functions
                 if trace["failed"]:
-                    steps = last_program_counters(trace["structLogs"], 0)
+                    steps = last_program_counters_at_depth(trace["structLogs"], 0)
                     output = bytes.fromhex(trace["returnValue"].removeprefix("0x"))
                     said = sources.describe_failing_line(deployed, steps, output)
                     assert said is None or said.startswith(f"{path}:{wanted[number]} ")
@@ -158,7 +164,7 @@ def test_contract_from_an_abi_only_file_is_named_after_the_file(
     for at, document in enumerate((abi, {"abi": abi})):
         path = project / f"Box{at}.json"
         path.write_text(json.dumps(document))
-        [found] = Sources.read([path]).source_maps
+        [found] = ContractRegistry.from_artifact_paths([path]).source_maps
         assert (found.name, list(found.abi)) == (f"Box{at}", abi)
         assert not found.matches_code(bytes(1_000))
 
@@ -166,7 +172,7 @@ def test_contract_from_an_abi_only_file_is_named_after_the_file(
 def test_foundry_build_index_file_is_ignored(project: Path) -> None:
     path = project / "0f3a.json"
     path.write_text('{"id": "0f3a", "source_id_to_path": {"0": "src/Box.sol"}}')
-    assert not Sources.read([path])
+    assert not ContractRegistry.from_artifact_paths([path])
 
 
 @pytest.mark.parametrize(
@@ -183,4 +189,4 @@ def test_damaged_compiler_output_error_names_the_file(project: Path, text: str) 
     path = project / "damaged.json"
     path.write_text(text)
     with pytest.raises(SourcesError, match=r"damaged\.json.*solc"):
-        Sources.read([path])
+        ContractRegistry.from_artifact_paths([path])

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from chandlery.node.devchain.sources.project import Sources
+from chandlery.node.devchain.sources.project import ContractRegistry
 from chandlery.node.devchain.sources.source_map import SourcesError
 from tests.node.devchain.asking import dev_chain
 
@@ -69,7 +69,9 @@ async def test_failure_is_logged_with_its_vyper_source_line(
     monkeypatch.chdir(compiled.parent)
     caplog.set_level(logging.INFO, "chandlery.dev")
     code = bytecode_of(compiled) + f"{7:064x}"
-    async with dev_chain(sources=Sources.read([compiled])) as ask:
+    async with dev_chain(
+        sources=ContractRegistry.from_artifact_paths([compiled])
+    ) as ask:
         at = (await ask.send(data=code))["contractAddress"]
         selector = (await ask("web3_sha3", "0x" + b"use(uint256)".hex()))[:10]
         data = selector + f"{amount:064x}"
@@ -98,9 +100,9 @@ def test_error_for_invalid_vyper_output_suggests_the_combined_json_format(
     path = tmp_path / "x.json"
     path.write_text(text)
     with pytest.raises(SourcesError, match="combined_json"):
-        Sources.read([path])
+        ContractRegistry.from_artifact_paths([path])
     with pytest.raises(SourcesError, match="combined_json"):
-        Sources.read([tmp_path / "none.json"])
+        ContractRegistry.from_artifact_paths([tmp_path / "none.json"])
 
 
 def test_failure_in_imported_module_names_its_file_and_line(
@@ -120,7 +122,7 @@ def test_failure_in_imported_module_names_its_file_and_line(
     monkeypatch.chdir(tmp_path)
     words = ["-f", "combined_json", "main.vy", "-o", "main.json"]
     subprocess.run([sys.executable, "-m", "vyper", *words], check=True)
-    [found] = Sources.read([Path("main.json")]).source_maps
+    [found] = ContractRegistry.from_artifact_paths([Path("main.json")]).source_maps
     assert found.creation_source_map is not None
     lines = {("main.vy", 11), ("main.vy", 15), ("parts/sums.vy", 3)}
     assert set(found.statement_locations_by_pc().values()) == lines

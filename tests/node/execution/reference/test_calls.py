@@ -118,7 +118,7 @@ def test_infinite_loop_ends_with_execution_timeout(chain):
     assert chain.view().estimate_gas(endless, chain.env(), {}).error == late
 
 
-def test_pairing_too_slow_for_the_time_limit_returns_timeout(chain):
+def test_call_to_the_pairing_precompile_times_out_if_it_exceeds_the_time_limit(chain):
     pairing = Address(bytes(19) + b"\x08")
     result = call(chain, pairing, bytes(192 * 100), gas=20_000_000, timeout_ms=200)
     assert "execution timeout" in result.error
@@ -267,7 +267,7 @@ def test_account_and_storage_proofs_verify_against_state_root(chain):
     chain.send("alice", _stores(at, 0, 9))
     proof = chain.view().proof(at, [0, 1, 50])
     leaf = _proven(chain.header.state_root, keccak256(at), proof.account_proof)
-    nonce, balance, root, code_hash = rlp.to_list(rlp.decode(leaf))
+    nonce, balance, root, code_hash = rlp.require_list(rlp.decode(leaf))
     assert (rlp.to_int(nonce), rlp.to_int(balance)) == (proof.nonce, proof.balance)
     assert (root, code_hash) == (proof.storage_root, proof.code_hash)
     assert code_hash == keccak256(STORE)

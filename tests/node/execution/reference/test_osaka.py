@@ -113,7 +113,7 @@ def test_p256verify_returns_output_only_for_valid_signatures(
 ) -> None:
     frame = Frame(data)
     osaka.p256verify(frame)
-    assert frame.output == (osaka.VALID_SIGNATURE_OUTPUT if is_valid else b"")
+    assert frame.output == (osaka.P256VERIFY_SUCCESS_OUTPUT if is_valid else b"")
     assert frame.get_gas_remaining() == 100_000 - 6_900
     with pytest.raises(OutOfGas):
         osaka.p256verify(Frame(data, gas=6_899))

@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from chandlery.node.chain.hardforks import MAX_INITCODE_BYTES
-from chandlery.node.chain.transaction import SET_CODE
+from chandlery.node.chain.transaction import SET_CODE_TX_TYPE
 from chandlery.node.execution.pyevm import PyEvmExecutor
 from chandlery.node.execution.validation import DELEGATION_PREFIX
 from chandlery.node.primitives.types import Address
@@ -79,7 +79,7 @@ def test_invalid_opcode_consumes_all_gas_but_revert_does_not(chain):
 def delegate(chain: LocalChain, target: Address, nonce: int, chain_id: int = 0) -> int:
     """Delegate bob's account to the target and return the gas used."""
     signed = authorization("bob", target, nonce, chain_id)
-    draft = Draft(CLOSED_PORT, type=SET_CODE, authorizations=[signed])
+    draft = Draft(CLOSED_PORT, type=SET_CODE_TX_TYPE, authorizations=[signed])
     return gas_of(chain, "alice", draft)
 
 

@@ -10,12 +10,12 @@ from chandlery.node.execution.executor import ExecutorFailed
 from chandlery.node.execution.reference import store as store_module
 from chandlery.node.execution.reference.store import (
     DATABASE_FILE_NAME,
-    FORMAT_VERSION,
+    DATABASE_FORMAT_VERSION,
     StateStore,
     StoredBlockRecord,
 )
 from chandlery.node.primitives.keccak import keccak256
-from chandlery.node.primitives.trie import EMPTY_TRIE_ROOT, get, update
+from chandlery.node.primitives.trie import EMPTY_TRIE_ROOT, apply_changes, get_value
 from chandlery.node.primitives.types import Hash32
 
 GENESIS = Hash32(b"\x01" * 32)
@@ -34,7 +34,7 @@ def add(store: StateStore, height: int, value: bytes) -> StoredBlockRecord:
     newest = store.newest_head
     root = newest.state_root if newest else EMPTY_TRIE_ROOT
     nodes: dict = {}
-    root = update(store.node, root, dict.fromkeys(KEYS, value), nodes)
+    root = apply_changes(store.node, root, dict.fromkeys(KEYS, value), nodes)
     code = b"code of " + value
     digest = keccak256(height.to_bytes(8, "big"))
     head = StoredBlockRecord(height, digest, root, b"extra")
@@ -42,7 +42,7 @@ def add(store: StateStore, height: int, value: bytes) -> StoredBlockRecord:
     return head
 
 
-def test_added_state_is_readable_before_and_after_flush(tmp_path):
+def test_state_store_keeps_flushed_and_buffered_state_after_close_and_reopen(tmp_path):
     store = StateStore(tmp_path, GENESIS)
     assert store.newest_head is None
     first = add(store, 0, b"a" * 40)
@@ -53,9 +53,9 @@ def test_added_state_is_readable_before_and_after_flush(tmp_path):
     store.close()
     again = StateStore(tmp_path, GENESIS)
     for head, value in ((first, b"a" * 40), (second, b"b" * 40)):
-        assert again.head_by_digest(head.digest) == head
-        assert again.digest_at(head.height) == head.digest
-        assert get(again.node, head.state_root, KEYS[3]) == value
+        assert again.head_by_digest(head.block_hash) == head
+        assert again.digest_at(head.height) == head.block_hash
+        assert get_value(again.node, head.state_root, KEYS[3]) == value
         code = b"code of " + value
         assert again.code(keccak256(code)) == code
     again.close()
@@ -104,7 +104,9 @@ def test_corrupted_trie_node_is_detected(tmp_path):
 
 
 @pytest.mark.parametrize("keep", [10, 100, 5_000])
-def test_truncated_state_file_is_rejected_with_advice(tmp_path, keep):
+def test_error_for_a_truncated_state_database_suggests_removing_the_file(
+    tmp_path, keep
+):
     store = StateStore(tmp_path, GENESIS)
     head = add(store, 0, b"a" * 40)
     store.close()
@@ -118,7 +120,7 @@ def read_all(directory: Path, head: StoredBlockRecord) -> None:
     store = StateStore(directory, GENESIS)
     try:
         for key in KEYS:
-            get(store.node, head.state_root, key)
+            get_value(store.node, head.state_root, key)
     finally:
         store.close()
 
@@ -132,13 +134,13 @@ def test_file_that_is_not_a_database_is_rejected(tmp_path):
 def test_state_store_with_a_newer_format_version_is_rejected(tmp_path):
     StateStore(tmp_path, GENESIS).close()
     db = sqlite3.connect(tmp_path / DATABASE_FILE_NAME)
-    db.execute(f"PRAGMA user_version = {FORMAT_VERSION + 1}")
+    db.execute(f"PRAGMA user_version = {DATABASE_FORMAT_VERSION + 1}")
     db.close()
     with pytest.raises(ExecutorFailed, match="newer than"):
         StateStore(tmp_path, GENESIS)
 
 
-def test_another_networks_state_is_refused(tmp_path):
+def test_state_database_with_a_different_genesis_hash_is_rejected(tmp_path):
     StateStore(tmp_path, GENESIS).close()
     with pytest.raises(ExecutorFailed, match="another network"):
         StateStore(tmp_path, Hash32(b"\x02" * 32))
@@ -161,7 +163,9 @@ def test_state_is_buffered_on_full_disk_and_written_later(store, monkeypatch):
     store._db.execute(f"PRAGMA max_page_count = {pages}")
     for height in range(2, 8):
         newest = add(store, height, bytes([height]) * 400)
-        assert get(store.node, newest.state_root, KEYS[3]) == bytes([height]) * 400
+        assert (
+            get_value(store.node, newest.state_root, KEYS[3]) == bytes([height]) * 400
+        )
     assert store.durable_head == durable
     store._db.execute("PRAGMA max_page_count = 1000000")
     newest = add(store, 8, b"c" * 400)
@@ -170,7 +174,7 @@ def test_state_is_buffered_on_full_disk_and_written_later(store, monkeypatch):
 
 def test_buffered_state_on_full_disk_is_bounded(store, monkeypatch):
     monkeypatch.setattr(store_module, "FLUSH_THRESHOLD_BLOCKS", 1)
-    monkeypatch.setattr(store_module, "MAX_PENDING_NODES", 300)
+    monkeypatch.setattr(store_module, "MAX_UNFLUSHED_TRIE_NODES", 300)
     add(store, 0, b"a" * 40)
     store._db.execute("PRAGMA max_page_count = 1")
     add(store, 1, b"b" * 400)

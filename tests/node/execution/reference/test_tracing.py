@@ -105,7 +105,9 @@ def test_trace_of_an_invalid_jump_reports_the_error_in_its_last_step(chain):
 def test_trace_is_truncated_at_the_requested_limit_and_fails_above_max_steps(
     chain, monkeypatch
 ):
-    monkeypatch.setattr("chandlery.node.execution.reference.tracers.MAX_STEPS", 50)
+    monkeypatch.setattr(
+        "chandlery.node.execution.reference.tracers.MAX_STRUCT_LOG_STEPS", 50
+    )
     at = chain.deploy(code(":again", "@again", "JUMP"))
     limited = trace_call(chain, at, TracerConfig("", {"limit": 5}), gas=30_000)
     assert len(limited["structLogs"]) == 5

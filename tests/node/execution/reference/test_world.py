@@ -97,7 +97,7 @@ def test_reverting_account_deletion_restores_its_storage():
     world.delete_account(ADDRESSES[0])
     world.revert(mark)
     assert world.slot(ADDRESSES[0], 0) == 7
-    assert world.compute_root_and_new_nodes().root == world.root
+    assert world.compute_root_and_new_nodes().root == world.base_state_root
 
 
 @given(st.lists(steps, max_size=40))
@@ -120,7 +120,7 @@ def test_world_state_matches_a_reference_model_after_random_edits_and_reverts(hi
     assert world.compute_root_and_new_nodes().root == model.root()
     for at in ADDRESSES:
         known = model.accounts.get(at)
-        assert (world.find(at) is not None) == (known is not None)
+        assert (world.find_account(at) is not None) == (known is not None)
         if known:
             assert world.code(at) == known["code"]
             for slot in range(4):
@@ -140,8 +140,8 @@ def test_touched_empty_accounts_are_deleted_at_end_of_transaction(world):
     world.add_balance(third, 0)
     world.revert(mark)
     world.end_transaction()
-    assert world.find(at) is None
-    assert world.find(other) == Account(balance=1)
+    assert world.find_account(at) is None
+    assert world.find_account(other) == Account(balance=1)
 
 
 def test_original_slot_value_is_from_start_of_transaction(world):
@@ -153,16 +153,16 @@ def test_original_slot_value_is_from_start_of_transaction(world):
     mark = world.snapshot()
     world.set_slot(at, 0, 7)
     world.revert(mark)
-    assert (world.slot(at, 0), world.original_slot(at, 0)) == (6, 5)
+    assert (world.slot(at, 0), world.original_slot_value(at, 0)) == (6, 5)
     world.end_transaction()
-    assert world.original_slot(at, 0) == 6
+    assert world.original_slot_value(at, 0) == 6
 
 
 def test_warm_set_and_transient_storage_are_cleared_per_transaction(world):
-    world.put_journaled(world.warm_addresses_and_slots, ADDRESSES[0], True)
-    world.put_journaled(world.transient_storage, (ADDRESSES[0], 1), b"\1")
+    world.set_item_with_undo(world.warm_addresses_and_slots, ADDRESSES[0], True)
+    world.set_item_with_undo(world.transient_storage, (ADDRESSES[0], 1), b"\1")
     mark = world.snapshot()
-    world.put_journaled(world.warm_addresses_and_slots, ADDRESSES[1], True)
+    world.set_item_with_undo(world.warm_addresses_and_slots, ADDRESSES[1], True)
     world.revert(mark)
     assert list(world.warm_addresses_and_slots) == [ADDRESSES[0]]
     world.end_transaction()
@@ -181,4 +181,4 @@ def test_abandoned_transaction_leaves_state_unchanged(world):
     world.delete_account(at)
     world.abandon_transaction()
     assert world.compute_root_and_new_nodes().root == before
-    assert world.original_slot(at, 0) == 5
+    assert world.original_slot_value(at, 0) == 5

@@ -43,7 +43,7 @@ async def outputs(ask: Asker, *calls: list[Any]) -> list[Any]:
         {"jsonrpc": "2.0", "id": at, "method": "eth_call", "params": params}
         for at, params in enumerate(calls)
     ]
-    raw = await dispatcher.handle(orjson.dumps(batch))
+    raw = await dispatcher.handle_message(orjson.dumps(batch))
     answers = orjson.loads(raw or b"")
     assert [answer["id"] for answer in answers] == list(range(len(calls)))
     return [a["result"] if "result" in a else a["error"]["message"] for a in answers]
@@ -57,7 +57,7 @@ async def test_batched_eth_calls_share_one_worker_thread_dispatch(
     ask: Asker, trips: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
-        state, "TIME_SLICE_S", 60.0
+        state, "CALL_BATCH_TIME_SLICE_S", 60.0
     )  # Make the slice outlast any delay.
     failing = [{"to": next(iter(FAILING))}, "latest", FAILING]
     found = await outputs(ask, echo("0x01"), failing, [5], echo("0x02"))
@@ -70,7 +70,7 @@ async def test_batched_eth_calls_share_one_worker_thread_dispatch(
 async def test_eth_call_batch_obeys_its_time_and_response_size_limits(
     ask: Asker, trips: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(state, "TIME_SLICE_S", 0)
+    monkeypatch.setattr(state, "CALL_BATCH_TIME_SLICE_S", 0)
     assert await outputs(ask, *map(echo, ("0x01", "0x02"))) == ["0x01", "0x02"]
     assert len(trips) == 2
     monkeypatch.setattr(state, "MAX_BATCH_RESPONSE_BYTES", 0)

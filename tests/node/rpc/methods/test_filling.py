@@ -9,7 +9,7 @@ import pytest
 from eth_account import Account
 
 from chandlery.node.chain.hardforks import ForkActivation
-from chandlery.node.rpc.methods.chain import FillAndConfigMethods
+from chandlery.node.rpc.methods.chain import EthUtilityMethods
 from tests.node.devchain.asking import GWEI, Asked, Asker, dev_chain
 
 TO = "0x" + "11" * 20
@@ -106,7 +106,7 @@ async def configured(height: int) -> dict[str, Any]:
         block=lambda number: block(number) if number <= height else None,
         read=read,
     )
-    return await FillAndConfigMethods(chain, 0).config([])
+    return await EthUtilityMethods(chain, 0).fork_config([])
 
 
 async def test_eth_config_reports_current_next_and_last_hardfork() -> None:

@@ -11,8 +11,8 @@ from chandlery.node.rpc import websocket as subscriptions_module
 from chandlery.node.rpc.methods import logs
 from chandlery.node.rpc.websocket import (
     MAX_LOG_FILTER_CRITERIA,
-    PendingSubscriptions,
     Subscriptions,
+    UnconfirmedSubscriptions,
 )
 from tests.node.devchain.asking import Asked, Asker, dev_chain
 
@@ -168,13 +168,13 @@ async def test_notifications_are_held_until_subscription_id_is_returned(
 
         async def batch(
             *requests: tuple[str, list[Any]],
-        ) -> tuple[PendingSubscriptions, list[Any]]:
-            opening = PendingSubscriptions(subscriptions)
+        ) -> tuple[UnconfirmedSubscriptions, list[Any]]:
+            opening = UnconfirmedSubscriptions(subscriptions)
             body = [
                 {"jsonrpc": "2.0", "id": at, "method": method, "params": params}
                 for at, (method, params) in enumerate(requests)
             ]
-            answer = await ask.node.dispatcher.handle(
+            answer = await ask.node.dispatcher.handle_message(
                 orjson.dumps(body), opening.method_table()
             )
             return opening, [each["result"] for each in orjson.loads(answer or b"")]
@@ -197,7 +197,7 @@ async def test_unpolled_filter_is_evicted_when_filter_memory_is_full(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(
-        logs, "MAX_FILTERS_BYTES", BLOCKS * logs.ESTIMATED_HASH_MEMORY_BYTES
+        logs, "MAX_TOTAL_FILTER_MEMORY_BYTES", BLOCKS * logs.ESTIMATED_HASH_MEMORY_BYTES
     )
     async with dev_chain() as ask:
         forgotten = await ask("eth_newBlockFilter")
@@ -253,7 +253,7 @@ async def test_get_logs_is_limited_by_block_range_result_count_and_time(
         await ask("evm_mine")
         with pytest.raises(Asked, match="range is too wide: 4 blocks, at most 3"):
             await ask("eth_getLogs", everything)
-        monkeypatch.setattr(logs, "SCAN_TIME_LIMIT_S", -1.0)
+        monkeypatch.setattr(logs, "LOG_SCAN_TIME_LIMIT_S", -1.0)
         with pytest.raises(Asked, match="query timeout exceeded: 0 blocks of 2"):
             await ask("eth_getLogs", {"fromBlock": "0x2"})
 

@@ -8,7 +8,7 @@ import pytest
 from chandlery.node.devchain.chain import VALIDATOR_KEY
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address
-from chandlery.node.rpc.formats import contract_address, hex_data
+from chandlery.node.rpc.formats import created_contract_address, hex_data
 from tests.node.devchain.asking import ETHER, Asked, Asker, dev_chain
 
 KEPT, UNTOUCHED = "0x" + "71" * 20, "0x" + "73" * 20
@@ -56,7 +56,9 @@ async def test_prestate_lists_accounts_and_slots_the_transaction_uses(
     assert prestate[KEPT] == {"balance": "0x0", **coded(RUNS), "storage": storage}
 
 
-async def test_diff_mode_lists_only_changed_state(ask: Asker) -> None:
+async def test_prestate_tracer_in_diff_mode_lists_only_changed_state(
+    ask: Asker,
+) -> None:
     receipt = await ask.send(to=KEPT, value="0x3")
     coinbase = "0x" + VALIDATOR_KEY.address.hex()
     sender = ask.accounts[0]
@@ -86,7 +88,7 @@ async def test_contract_created_at_funded_address_has_balance_in_pre_state(
     ask: Asker,
 ) -> None:
     sender = Address(bytes.fromhex(ask.accounts[0][2:]))
-    at = hex_data(contract_address(sender, 0))
+    at = hex_data(created_contract_address(sender, 0))
     await ask("anvil_setBalance", at, "0x5")
     receipt = await ask.send(data="0x60016000f3", value="0x2")
     assert receipt["contractAddress"] == at
@@ -112,7 +114,7 @@ async def test_selfdestruct_diff_moves_balance_and_keeps_code(
     assert found["post"][UNTOUCHED] == {"balance": "0xd"}
 
 
-async def test_contract_created_and_destroyed_in_one_transaction_is_omitted(
+async def test_prestate_omits_a_contract_created_and_destroyed_in_one_transaction(
     ask: Asker,
 ) -> None:
     # Creates a contract whose initcode is SELFDESTRUCT(CALLER), with the value.
@@ -134,7 +136,7 @@ async def test_contract_created_and_destroyed_in_one_transaction_is_omitted(
         ("0x", {}),
     ],
 )
-async def test_diff_mode_omits_accessed_but_unchanged_storage(
+async def test_prestate_tracer_in_diff_mode_omits_accessed_but_unchanged_storage(
     ask: Asker, runs: str, slots: dict[str, str]
 ) -> None:
     await ask("anvil_setCode", KEPT, runs)
@@ -150,7 +152,9 @@ async def test_diff_mode_omits_accessed_but_unchanged_storage(
     assert KEPT not in found["post"]
 
 
-async def test_cleared_slot_is_omitted_from_post_state(ask: Asker) -> None:
+async def test_prestate_diff_omits_a_cleared_storage_slot_from_the_post_state(
+    ask: Asker,
+) -> None:
     await ask("anvil_setCode", KEPT, "0x5f60015500")
     found = await traced(ask, await ask.send(to=KEPT), diffMode=True)
     assert found["pre"][KEPT]["storage"] == {WORD[1]: WORD[5]}
@@ -169,7 +173,7 @@ async def test_prestate_omits_a_storage_slot_whose_write_ran_out_of_gas(
     assert "storage" not in (await traced(ask, receipt))[KEPT]
 
 
-async def test_precompiles_and_empty_accounts_appear_with_include_empty(
+async def test_prestate_lists_precompiles_and_empty_accounts_only_with_include_empty(
     ask: Asker,
 ) -> None:
     # BALANCE(0xabab...), then CALL(precompile 4).

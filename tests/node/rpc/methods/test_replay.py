@@ -133,7 +133,9 @@ async def test_batch_of_250_indexer_requests_succeeds(ask: Asker) -> None:
         {"jsonrpc": "2.0", "id": at, "method": method, "params": params}
         for at, (method, params) in enumerate(chosen)
     ]
-    answers = orjson.loads(await ask.node.dispatcher.handle(orjson.dumps(batch)) or b"")
+    answers = orjson.loads(
+        await ask.node.dispatcher.handle_message(orjson.dumps(batch)) or b""
+    )
     assert [answer["id"] for answer in answers] == list(range(250))
     assert [answer["error"] for answer in answers if "error" in answer] == []
     assert RpcConfig().max_batch >= 250

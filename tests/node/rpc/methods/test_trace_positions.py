@@ -40,7 +40,9 @@ def with_code(at: str, runtime: bytes) -> dict[str, Any]:
     return {at: {"code": "0x" + (runtime + RETURNS_TOP).hex()}}
 
 
-async def test_a_call_with_tx_index_sees_only_the_earlier_transactions(ask):
+async def test_trace_call_with_tx_index_sees_only_earlier_transactions_of_the_block(
+    ask,
+):
     counts = [await output(ask, COUNTER, txIndex=hex(at)) for at in range(4)]
     assert (counts, await output(ask, COUNTER)) == ([0, 1, 1, 2], 3)
     created = (await ask("eth_getBlockReceipts", "0x1"))[1]["contractAddress"]
@@ -59,14 +61,14 @@ async def test_overrides_of_a_traced_call_do_not_affect_earlier_transactions(ask
     assert await output(ask, COUNTER, txIndex=1, stateOverrides=slots) == 9
 
 
-async def test_tx_index_zero_sees_state_after_system_calls(ask):
+async def test_trace_call_at_tx_index_zero_sees_the_state_after_system_calls(ask):
     found = await output(
         ask, "0x" + BLOCK_HASH_HISTORY_CONTRACT.hex(), f"0x{0:064x}", txIndex=0
     )
     assert found == int((await ask.block("0x0"))["hash"], 16)
 
 
-async def test_tx_index_outside_the_block_is_rejected(ask):
+async def test_trace_call_rejects_a_tx_index_outside_the_block(ask):
     await ask("evm_mine")
     assert await ask("debug_traceCall", {"to": COUNTER}, "0x2", {"txIndex": "0x0"})
     for block, index, cause in (

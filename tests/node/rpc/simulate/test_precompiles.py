@@ -56,7 +56,9 @@ async def test_moved_precompile_runs_only_at_its_new_address(
     assert found == [(SIGNER, "0x644c"), ("0x", "0x6266")]
 
 
-async def test_precompile_overrides_last_for_one_block(ask: Asker) -> None:
+async def test_precompile_overrides_apply_to_only_one_simulated_block(
+    ask: Asker,
+) -> None:
     accounts = {
         IDENTITY: move(PLACE, code=FORTY_TWO),
         CONTRACT: {"code": FORTY_TWO},

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from chandlery.node.primitives.types import Address
-from chandlery.node.rpc.formats import contract_address, hex_data
+from chandlery.node.rpc.formats import created_contract_address, hex_data
 from tests.node.devchain.asking import ETHER, Asked, Asker, dev_chain
 
 POOR, OTHER = "0x" + "c0" * 20, "0x" + "c1" * 20
@@ -148,7 +148,7 @@ async def test_trace_transfers_adds_no_log_for_call_without_value(ask: Asker) ->
 
 
 async def test_selfdestructed_account_is_gone_for_later_calls(ask: Asker) -> None:
-    made = hex_data(contract_address(Address(bytes.fromhex(OTHER[2:])), 1))
+    made = hex_data(created_contract_address(Address(bytes.fromhex(OTHER[2:])), 1))
     accounts = {
         OTHER: {"code": CREATES_AND_DESTROYS, "nonce": "0x1"},
         made: {"balance": "0x5"},  # funded before its creation
@@ -175,7 +175,7 @@ async def test_simulated_call_pays_fees_when_gas_price_is_given(ask: Asker) -> N
     assert count_of(block["calls"][1]) == ETHER - 21_000 * 100
 
 
-async def test_return_full_transactions_gives_objects_instead_of_hashes(
+async def test_eth_simulate_returns_full_transactions_instead_of_hashes_on_request(
     ask: Asker,
 ) -> None:
     call = {"from": ask.accounts[0], "to": OTHER, "value": "0x5"}
@@ -209,7 +209,9 @@ async def test_eth_simulate_with_validation_rejects_invalid_transactions(
     assert caught.value.code == code, caught.value
 
 
-async def test_validation_mode_rejects_sender_with_maximum_nonce(ask: Asker) -> None:
+async def test_eth_simulate_with_validation_rejects_a_sender_with_the_maximum_nonce(
+    ask: Asker,
+) -> None:
     accounts = {POOR: {"nonce": "0xffffffffffffffff"}}
     request = calls({"from": POOR, "to": OTHER}, stateOverrides=accounts)
     with pytest.raises(Asked, match="nonce has max value") as caught:
