@@ -152,7 +152,9 @@ def _require_admin_token(request: web.Request) -> SharedServices:
     services = get_shared_services(request)
     header = request.headers.get("Authorization", "")
     expected = f"Bearer {services.settings.admin_token}"
-    if not hmac.compare_digest(header.encode(), expected.encode()):
+    if not hmac.compare_digest(
+        header.encode(errors="surrogateescape"), expected.encode()
+    ):
         raise ApiError(401, "not_signed_in", "send the admin token from admin.json")
     return services
 

@@ -69,6 +69,7 @@ class SessionStore:
         # the count from the last poll, or None before the first poll.
         self._last_seen_account_change_count: int | None = None
         self._account_changed_at_s = -READ_PRIMARY_AFTER_AUTH_CHANGE_S
+        self._eviction_count = 0
 
     async def poll_account_changes_loop(self) -> None:
         """Poll for sessions ended and roles changed on other servers."""
@@ -100,6 +101,7 @@ class SessionStore:
         # accounts are unknown. Clear the whole session cache in that case.
         if not 0 <= new_count <= len(recent_ids):
             self._account_and_expiry_by_token.clear()
+            self._eviction_count += 1
         for account_id in (
             recent_ids[len(recent_ids) - new_count :] if new_count > 0 else ()
         ):
@@ -114,6 +116,7 @@ class SessionStore:
         token = _session_token(request)
         account = self._cached_account(token)
         if account is None:
+            evictions_before_lookup = self._eviction_count
             # Shortly after a logout or a role change, look up the session on the
             # primary database. A replica may still have the old data.
             may_use_replica = (
@@ -140,7 +143,9 @@ class SessionStore:
                     )
             if account is None:
                 raise not_signed_in_error("this session has ended or is unknown")
-            self._cache_account(token, account)
+            # A logout or role change during the lookup may have made the result stale.
+            if self._eviction_count == evictions_before_lookup:
+                self._cache_account(token, account)
         request[ACCOUNT_ID_REQUEST_KEY] = account.id
         return account
 
@@ -171,6 +176,7 @@ class SessionStore:
         for token in tokens:
             del self._account_and_expiry_by_token[token]
         self._account_changed_at_s = time.monotonic()
+        self._eviction_count += 1
 
     def _cached_account(self, token: str) -> Account | None:
         account, expires_s = self._account_and_expiry_by_token.get(token, (None, 0.0))
@@ -207,19 +213,23 @@ def set_session_cookie(response: web.Response, token: str) -> None:
     )
 
 
+def _is_well_formed_token(token: str) -> bool:
+    return 1 <= len(token) <= MAX_TOKEN_LENGTH and token.isascii()
+
+
 def _session_token(request: web.Request) -> str:
     header = request.headers.get("Authorization")
     if header is not None:
         scheme, _, token = header.partition(" ")
-        if scheme.lower() != "bearer" or not 1 <= len(token) <= MAX_TOKEN_LENGTH:
+        if scheme.lower() != "bearer" or not _is_well_formed_token(token):
             raise not_signed_in_error("send 'Authorization: Bearer TOKEN'")
         return token
     token = request.cookies.get(SESSION_COOKIE, "")
-    if not 1 <= len(token) <= MAX_TOKEN_LENGTH:
+    if not _is_well_formed_token(token):
         raise not_signed_in_error("log in first: POST /api/session")
     if request.method not in SAFE_METHODS:
-        csrf_header = request.headers.get(CSRF_HEADER, "")
-        if not hmac.compare_digest(csrf_header.encode(), csrf_token(token).encode()):
+        csrf_header = request.headers.get(CSRF_HEADER, "").encode(errors="replace")
+        if not hmac.compare_digest(csrf_header, csrf_token(token).encode()):
             raise ApiError(
                 403,
                 "csrf_token_missing",
@@ -286,6 +296,9 @@ class PasswordVerifier:
         is_match = await self._run_in_thread(
             self._any_encoding_matches_hash, encoded or self._dummy_hash, password
         )
+        # Concurrent guesses may have reached the limit during hashing. A correct
+        # password is refused too, so that the response does not reveal the result.
+        self._enforce_login_failure_limit(name)
         if is_match and encoded is not None:
             self._login_failures_by_name.pop(name, None)
             return True

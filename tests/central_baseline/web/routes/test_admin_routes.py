@@ -2,13 +2,16 @@
 admin address.
 """
 
+import asyncio
 import json
 import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
 import jsonschema
+import pytest
 
 from chandlery.central_baseline.web.openapi import build_openapi_document
 from tests.central_baseline.client import DESIGN, Answer, Client, fresh_reference
@@ -213,3 +216,25 @@ async def test_access_log_is_json_and_contains_no_secrets(shop: Client) -> None:
     lines = [json.loads(line) for line in text.splitlines() if line.startswith("{")]
     mine = [x for x in lines if x["request"] == reply.headers["X-Request-ID"]]
     assert [(line["method"], line["status"]) for line in mine] == [("POST", 201)]
+
+
+@pytest.mark.parametrize(
+    ("route", "headers", "status"),
+    [
+        ("GET /admin/ledger", "Authorization: Bearer \xff", 401),
+        ("GET /api/profile", "Authorization: Bearer \xff", 401),
+        ("POST /api/withdraw", 'Cookie: session="\xff"', 401),
+        ("POST /api/withdraw", "Cookie: session=a\r\nX-CSRF-Token: \xff", 403),
+    ],
+    ids=["admin", "bearer", "cookie", "csrf"],
+)
+async def test_credential_with_a_non_utf8_byte_is_refused(
+    shop: Client, route: str, headers: str, status: int
+) -> None:
+    url = urlsplit(shop.rung.admin["urls"][0] if "/admin" in route else shop.url)
+    reader, writer = await asyncio.open_connection(url.hostname, url.port)
+    request = f"{route} HTTP/1.1\r\nHost: {url.netloc}\r\n{headers}\r\n\r\n"
+    writer.write(request.encode("latin-1"))
+    status_line = await reader.readline()
+    writer.close()
+    assert int(status_line.split()[1]) == status
