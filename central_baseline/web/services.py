@@ -306,7 +306,7 @@ async def request_middleware(
 ) -> web.StreamResponse:
     """Shed load, turn exceptions into error responses, and record each request.
 
-    This is the web tier's only middleware.
+    This is the outermost middleware, so it also handles errors from the others.
     """
     services = get_shared_services(request)
     started_s = time.perf_counter()
