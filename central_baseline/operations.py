@@ -82,15 +82,14 @@ def deployment_status(folder: Path) -> dict[str, Any]:
         return {"up": False, "urls": [], "components": [], "meaning": []}
     components = send_blocking_request(layout.control_socket, "list")["components"]
     urls: list[str] = []
-    patroni_urls: dict[str, str] = {}
+    admin_config: dict[str, Any] = {}
     descriptor = read_json_if_exists(layout.deployment_descriptor_file)
     # The file descriptor.json, which lists the shop's URLs, does not exist until all
     # servers have started.
     if descriptor is not None:
         urls = [endpoint["url"] for endpoint in descriptor["endpoints"]]
-        patroni_urls = (read_json_if_exists(layout.admin_config_file) or {}).get(
-            "agents", {}
-        )
+        admin_config = read_json_if_exists(layout.admin_config_file) or {}
+    patroni_urls = admin_config.get("agents", {})
     status = {"up": True, "urls": urls, "components": components}
     replication = (
         asyncio.run(fetch_replication_status(patroni_urls)) if patroni_urls else None
@@ -100,7 +99,13 @@ def deployment_status(folder: Path) -> dict[str, Any]:
     if replication is not None and replication.primary in alive:
         standbys = [name for name in replication.synchronous_standbys if name in alive]
         status |= {"primary": replication.primary, "copies": standbys}
-    return {**status, "meaning": describe_outage_impact(components, replication)}
+    meaning = describe_outage_impact(
+        components,
+        replication,
+        leader_lease_s=admin_config.get("leader_lease_s", LEADER_LEASE_S),
+        dcs=admin_config.get("dcs", "raft"),
+    )
+    return {**status, "meaning": meaning}
 
 
 def status_lines(rung: str, found: dict[str, Any]) -> list[str]:
@@ -127,12 +132,17 @@ def status_lines(rung: str, found: dict[str, Any]) -> list[str]:
 
 
 def describe_outage_impact(
-    components: Sequence[Mapping[str, Any]], copies: ReplicationStatus | None = None
+    components: Sequence[Mapping[str, Any]],
+    copies: ReplicationStatus | None = None,
+    *,
+    leader_lease_s: int = LEADER_LEASE_S,
+    dcs: str = "raft",
 ) -> list[str]:
     """Describe the impact of the current outages, as sentences for the operator.
 
     The sentences cover stopped servers and missing standby databases. `components`
-    lists the servers and their states, as reported by the process supervisor.
+    lists the servers and their states, as reported by the process supervisor. `dcs`
+    names the store that holds the leader lease: "raft" or "etcd3".
     """
     roles: dict[str, dict[str, bool]] = defaultdict(dict)
     for entry in components:
@@ -152,7 +162,9 @@ def describe_outage_impact(
                 sentence.format(dead=_format_english_list(down), kept=cache_note)
             )
     return sentences + (
-        _describe_cluster_health(nodes, copies) if len(nodes) > 1 else []
+        _describe_cluster_health(nodes, copies, leader_lease_s, dcs)
+        if len(nodes) > 1
+        else []
     )
 
 
@@ -186,15 +198,19 @@ _OUTAGE_MESSAGES = {
 
 
 def _describe_cluster_health(
-    nodes: HealthByComponent, replication: ReplicationStatus | None
+    nodes: HealthByComponent,
+    replication: ReplicationStatus | None,
+    leader_lease_s: int,
+    dcs: str,
 ) -> list[str]:
     """Return sentences that explain whether the database cluster can accept orders.
 
-    Accepting orders requires a primary and one synchronous standby. Electing a primary
-    requires a majority of the nodes.
+    Accepting orders requires a primary and one synchronous standby. With Raft, holding
+    the leader lease also requires a majority of the nodes. An external etcd does not.
     """
     alive = [name for name, is_up in nodes.items() if is_up]
-    quorum = len(nodes) // 2 + 1
+    majority = len(nodes) // 2 + 1
+    quorum = majority if dcs == "raft" else 2
     if len(alive) < quorum:
         return [
             f"{len(alive)} of {len(nodes)} database nodes are running, but orders "
@@ -208,9 +224,14 @@ def _describe_cluster_health(
         or replication.primary is None
         or not nodes.get(replication.primary)
     ):
+        if len(alive) < majority:
+            return [
+                "no primary: no order is accepted until a standby takes over, which "
+                "may need more database nodes to be back"
+            ]
         return [
             "no primary: a standby will take over, at the latest when the lease "
-            f"expires ({LEADER_LEASE_S} s); until then no order is accepted, but reads "
+            f"expires ({leader_lease_s} s); until then no order is accepted, but reads "
             "continue"
         ]
     standbys = [name for name in replication.synchronous_standbys if nodes.get(name)]

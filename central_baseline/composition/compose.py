@@ -122,7 +122,7 @@ def build_deployment_plan(
         software_versions=software,
         scaler_by_role=graph.scalers,
         periodic_tasks=graph.periodic_tasks,
-        admin_config=_build_admin_config(tier, edges),
+        admin_config=_build_admin_config(tier, edges, settings.dcs),
     )
     # If the shop has several hosts, the benchmark waits until it serves.
     if not addressing.cluster_placement:
@@ -143,15 +143,20 @@ def _local_startup_groups(
     ]
 
 
-def _build_admin_config(tier: WebTier, edges: EdgeTier) -> dict[str, object]:
+def _build_admin_config(tier: WebTier, edges: EdgeTier, dcs: str) -> dict[str, object]:
     """Return the content of admin.json."""
     database, addressing = tier.database, tier.listen_addresses
+    cluster: dict[str, object] = {
+        "agents": database.patroni_urls,
+        "dcs": dcs,
+        "leader_lease_s": tier.detection_timeouts.leader_lease_duration_s,
+    }
     return {
         "token": tier.secrets.admin_token,
         "urls": tier.admin_urls,
         "dsn": database.audit_dsn,
         **({"service": True} if tier.topology.runs_custom_app else {}),
-        **({"agents": database.patroni_urls} if database.patroni_urls else {}),
+        **(cluster if database.patroni_urls else {}),
         **({"dns": edges.dns_admin_config} if edges.dns_admin_config else {}),
         **(
             {"access_key": addressing.password_if_multi_host("access")}

@@ -188,6 +188,8 @@ def test_failure_detection_time_sets_the_patroni_ttl_and_replication_timeouts(
         2,
         6.375,
     ]
+    assert plan.admin_config["leader_lease_s"] == 25
+    assert plan.admin_config["dcs"] == "raft"
 
 
 def test_settings_file_from_an_older_release_still_loads(tmp_path: Path) -> None:

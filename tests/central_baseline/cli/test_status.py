@@ -1,7 +1,12 @@
 """Tests of what `status` reports when a component is down."""
 
+import json
+from pathlib import Path
+
 import pytest
 
+from chandlery.central_baseline import operations
+from chandlery.central_baseline.config import DirectoryLayout
 from chandlery.central_baseline.operations import (
     ReplicationStatus,
     describe_outage_impact,
@@ -83,3 +88,47 @@ def test_status_does_not_count_lagging_standby_as_synchronous() -> None:
     # A standby that the agents still list may already be down.
     assert nobody in said({"db3"}, ReplicationStatus("db1", ("db3",)))
     assert "no primary" in said(set(), None)
+
+
+@pytest.mark.parametrize(
+    ("admin_config", "running_count", "expected"),
+    [
+        ({}, 3, "(20 s)"),
+        ({}, 2, "need 3"),
+        ({"leader_lease_s": 45}, 3, "(45 s)"),
+        ({"dcs": "etcd3"}, 1, "need 2"),
+        ({"dcs": "etcd3"}, 2, "no primary"),
+    ],
+)
+def test_status_of_five_database_nodes_uses_the_deployed_lease_and_dcs(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    admin_config: dict[str, object],
+    running_count: int,
+    expected: str,
+) -> None:
+    states = ["running"] * running_count + ["dead"] * (5 - running_count)
+    rows = [
+        {"name": f"db{n}", "role": "database", "state": state}
+        for n, state in enumerate(states)
+    ]
+    layout = DirectoryLayout(tmp_path)
+    layout.deployment_descriptor_file.write_text('{"endpoints": []}')
+    layout.admin_config_file.write_text(json.dumps(admin_config))
+    monkeypatch.setattr(DirectoryLayout, "is_locked", lambda _: True)
+    monkeypatch.setattr(
+        operations, "send_blocking_request", lambda *_: {"components": rows}
+    )
+    [sentence] = operations.deployment_status(tmp_path)["meaning"]
+    assert expected in sentence
+
+
+def test_status_promises_no_failover_without_a_majority_of_database_nodes() -> None:
+    rows = [
+        {"name": f"db{n}", "role": "database", "state": "running" if n < 3 else "dead"}
+        for n in range(1, 6)
+    ]
+    [serving] = describe_outage_impact(rows, WHOLE, dcs="etcd3")
+    assert "everything is served" in serving
+    [leaderless] = describe_outage_impact(rows, None, dcs="etcd3")
+    assert "will take over" not in leaderless
