@@ -18,6 +18,7 @@ responses to `MAX_RESPONSE_BYTES` bytes, and concurrent connections to `MAX_CLIE
 import asyncio
 import json
 import os
+import re
 import socket
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack, suppress
@@ -336,9 +337,10 @@ def _up_or_down_command_line(path: Path, verb: str) -> str:
     with suppress(UnreadableInputError, LookupError, TypeError):
         stored_name = read_json(folder / "rung.json")["rung"]
         # The file rung.json holds the deployment topology's name. Use the name in the
-        # suggested shell command only if it consists of letters, because the file could
-        # contain anything.
-        topology_name = stored_name if str(stored_name).isalpha() else topology_name
+        # suggested shell command only if it consists of letters and hyphens, because
+        # the file could contain anything.
+        if re.fullmatch(r"[a-z][a-z-]*", stored_name):
+            topology_name = stored_name
     return f"chandlery central {verb} {topology_name} --dir {quote(str(folder))}"
 
 

@@ -108,12 +108,21 @@ async def test_response_to_cancelled_request_is_not_given_to_the_next_one(
     await server.close()
 
 
+@pytest.mark.parametrize(
+    ("stored", "shown"),
+    [
+        ("cached", "cached"),
+        ("multi-region", "multi-region"),
+        ("a; b", "RUNG"),
+        ("--help", "RUNG"),
+    ],
+)
 async def test_request_to_stopped_deployment_suggests_the_up_command(
-    tmp_path: Path,
+    tmp_path: Path, stored: str, shown: str
 ) -> None:
     (tmp_path / "run").mkdir()
-    (tmp_path / "rung.json").write_text('{"format": 1, "rung": "cached"}')
+    (tmp_path / "rung.json").write_text(f'{{"format": 1, "rung": "{stored}"}}')
     with pytest.raises(
-        ControlRequestError, match=f"central up cached --dir {tmp_path}"
+        ControlRequestError, match=f"central up {shown} --dir {tmp_path}"
     ):
         await request_over_new_connection(control_socket_path(tmp_path), "list")
