@@ -90,6 +90,7 @@ class TokenBucket:
     @property
     def is_at_least_half_full(self) -> bool:
         """True if the token bucket is at least half full."""
+        self.take_with_overdraft(0)
         return self._available_tokens >= self._capacity / 2
 
 

@@ -58,3 +58,11 @@ def test_taking_more_tokens_than_available_fails_and_takes_none() -> None:
 def test_default_bucket_capacity_is_one_second_of_tokens() -> None:
     bucket = TokenBucket(2)
     assert [bucket.try_take() for _ in range(3)] == [True, True, False]
+
+
+def test_empty_token_bucket_is_half_full_after_enough_idle_time() -> None:
+    now_s = 0.0
+    bucket = TokenBucket(1, 10, lambda: now_s)
+    bucket.take_with_overdraft(10)
+    now_s = 5.0
+    assert bucket.is_at_least_half_full
