@@ -119,6 +119,7 @@ def parse_hex_bytes(value: Any, name: str) -> bytes:
             if HEX_PATTERN.match(value):
                 message = f"invalid {name}: hex string of odd length"
                 raise invalid_params(message) from None
+            raise invalid_params(f"invalid {name}: invalid hex string") from None
     raise invalid_params(f"invalid {name}: hex string without 0x prefix")
 
 

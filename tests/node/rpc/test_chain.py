@@ -121,6 +121,11 @@ async def test_invalid_storage_key_error_names_the_cause(ask: Asker) -> None:
     assert await misuse(ask, "eth_getStorageValues", {}, "latest") == "empty request"
 
 
+async def test_hex_data_with_non_hex_digits_is_reported_as_invalid(ask: Asker) -> None:
+    said = await misuse(ask, "eth_sendRawTransaction", "0xzz")
+    assert "invalid hex string" in said
+
+
 async def test_hex_parameters_without_0x_prefix_are_rejected(ask: Asker) -> None:
     said = await misuse(ask, "debug_getRawBlock", "2")
     assert said == "invalid argument 0: hex string without 0x prefix"
