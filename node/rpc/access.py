@@ -354,7 +354,7 @@ class ReloadingCertificate:
         try:
             context.load_cert_chain(certificate, key, password=_reject_encrypted_key)
         except (OSError, ValueError) as error:
-            reason = getattr(error, "strerror", None) or "it is not a PEM file"
+            reason = getattr(error, "strerror", None) or str(error)
             if isinstance(error, ssl.SSLError):
                 reason = "they do not match, or are not PEM files"
             raise CertificateUnusable(

@@ -12,6 +12,7 @@ from typing import Any, cast
 
 import aiohttp
 import pytest
+from cryptography.hazmat.primitives import serialization
 
 from chandlery.common.ports import find_free_ports
 from chandlery.node.config import PublicRpcConfig, RpcConfig
@@ -355,3 +356,19 @@ def test_unusable_tls_certificate_error_names_the_cause(tmp_path: Path) -> None:
         public = PublicRpcConfig(certificate="one/cert.pem", key=key)
         with pytest.raises(CertificateUnusable, match=said):
             ReloadingCertificate(tmp_path, public)
+
+
+def test_encrypted_tls_key_is_reported_as_encrypted(tmp_path: Path) -> None:
+    create_certificate(tmp_path / "tls")
+    path = tmp_path / "tls/key.pem"
+    key = serialization.load_pem_private_key(path.read_bytes(), None)
+    path.write_bytes(
+        key.private_bytes(
+            serialization.Encoding.PEM,
+            serialization.PrivateFormat.PKCS8,
+            serialization.BestAvailableEncryption(b"secret"),
+        )
+    )
+    public = PublicRpcConfig(certificate="tls/cert.pem", key="tls/key.pem")
+    with pytest.raises(CertificateUnusable, match="key is encrypted"):
+        ReloadingCertificate(tmp_path, public)
