@@ -17,7 +17,7 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from itertools import count
-from typing import Any, TypeVar, cast
+from typing import Any, Generic, Protocol, TypeVar, cast
 
 from chandlery.node.chain.block import Block, Header
 from chandlery.node.chain.genesis import Genesis
@@ -82,13 +82,36 @@ node. The override is needed because the sender may have funds only on the local
 """
 
 
-class LazyForkExecutor:
+class RemoteStateSource(Protocol):
+    """Supplies another chain's state to a `LazyForkExecutor`."""
+
+    @property
+    def fork_block_number(self) -> int:
+        """The height of the block whose state is supplied."""
+
+    def cached_state(self) -> FetchedRemoteState:
+        """Return the state that is available without network I/O."""
+
+    def fetch_missing_state(self, missing: MissingRemoteState) -> FetchedRemoteState:
+        """Fetch accounts, slots and block hashes. Raises RemoteChainError."""
+
+    def request_batch_with_cache(self, questions: Sequence[RpcRequest]) -> list[Any]:
+        """Return one result for each request. Raises RemoteChainError."""
+
+    def close(self) -> None:
+        """Release the connections and caches that this source owns."""
+
+
+SourceT = TypeVar("SourceT", bound=RemoteStateSource)
+
+
+class LazyForkExecutor(Generic[SourceT]):
     """A `DevExecutor` that fetches missing state and retries.
 
     Attributes that are not defined here are delegated to the inner executor.
     """
 
-    def __init__(self, inner: ForkedExecutor, origin: UpstreamChain) -> None:
+    def __init__(self, inner: ForkedExecutor, origin: SourceT) -> None:
         self._wrapped_executor = inner
         self.upstream_chain = origin
         self._fetched_state_lock = threading.Lock()
@@ -309,7 +332,7 @@ class LazyForkExecutor:
 class LazyForkStateView:
     """A `StateView` whose reads and calls fetch missing state and retry."""
 
-    def __init__(self, executor: LazyForkExecutor, inner: StateView) -> None:
+    def __init__(self, executor: LazyForkExecutor[Any], inner: StateView) -> None:
         self._executor, self._wrapped_view = executor, inner
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
@@ -351,7 +374,9 @@ class LazyForkScratchState:
     Each attempt runs on its own copy, so an incomplete attempt leaves no changes.
     """
 
-    def __init__(self, executor: LazyForkExecutor, inner: WritableStateCopy) -> None:
+    def __init__(
+        self, executor: LazyForkExecutor[Any], inner: WritableStateCopy
+    ) -> None:
         self._executor, self._wrapped_state = executor, inner
         self.max_gas = inner.max_gas
 
@@ -383,7 +408,7 @@ def _extract_contract_calls(call_args: Sequence[Any]) -> list[Call]:
 class AccessListPrefetcher:
     """Asks the upstream node for the access lists of calls."""
 
-    def __init__(self, origin: UpstreamChain) -> None:
+    def __init__(self, origin: RemoteStateSource) -> None:
         self._upstream_chain = origin
         self._consecutive_failure_count = 0
         self._supports_state_overrides = True
