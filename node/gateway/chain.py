@@ -382,6 +382,8 @@ class VerifiedChain:
             try:
                 number = int(responses[0]["blockNumber"], 16)
                 position = int(responses[0]["transactionIndex"], 16)
+                if position < 0:
+                    continue
                 if self.block(number).transaction_hashes()[position] == transaction:
                     return number, position
             except (RemoteChainError, LookupError, ValueError, TypeError):

@@ -410,8 +410,8 @@ class GatewayChainAdapter(Chain):
         )
         for response in self._verified_chain.upstream_nodes.query_all_nodes([request]):
             raw = b""
-            if isinstance(response[0], str):
-                raw = bytes.fromhex(response[0].removeprefix("0x"))
+            with suppress(ValueError):
+                raw = parse_hex_data(response[0])
             if raw and keccak256(raw) == transaction_hash:
                 [info] = self.executor.recover_senders([raw])
                 if isinstance(info, TxSummary):
@@ -455,15 +455,12 @@ class GatewayChainAdapter(Chain):
             "eth_getTransactionCount",
             ["0x" + sender.hex(), "pending"],
         )
-        reported_nonces = [
-            results[0]
-            for results in self._verified_chain.upstream_nodes.query_all_nodes(
-                [request]
-            )
-        ]
-        counts = [int(n, 16) for n in reported_nonces if isinstance(n, str)] or [0]
+        counts = []
+        for results in self._verified_chain.upstream_nodes.query_all_nodes([request]):
+            with suppress(TypeError, ValueError):
+                counts.append(int(results[0], 16))
         verified_nonce = self.state_after(self.head).nonce(sender)
-        return max(verified_nonce, median_low(counts))
+        return max(verified_nonce, median_low(counts or [0]))
 
 
 def _combine_submit_results(
@@ -490,7 +487,9 @@ class VerifiedState:
         self._chain, self._header = chain, header
         self._genesis_consensus_config = proven.genesis.consensus
         self._state_fetcher = VerifyingStateFetcher(proven, header)
-        self._executors_by_hardfork: dict[Hardfork, LazyForkExecutor] = {}
+        self._executors_by_hardfork: dict[
+            Hardfork, LazyForkExecutor[VerifyingStateFetcher]
+        ] = {}
         """The EVM executors for this state, by hard fork. A second executor is needed
         if a new hard fork starts with the next block.
         """
@@ -504,7 +503,7 @@ class VerifiedState:
         executor = self._executors_by_hardfork.get(consensus.initial_evm_rules.fork)
         if executor is None:
             inner = self._chain.open_executor(self._header, consensus)
-            executor = LazyForkExecutor(inner, self._state_fetcher)  # type: ignore[arg-type]
+            executor = LazyForkExecutor(inner, self._state_fetcher)
             self._executors_by_hardfork[consensus.initial_evm_rules.fork] = executor
         return executor.view(self._header.digest)
 

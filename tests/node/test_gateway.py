@@ -4,20 +4,23 @@ unresponsive nodes.
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from dataclasses import replace
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from aiohttp import ClientSession, web
 
 from chandlery.common.timing import wait_until
+from chandlery.node.chain.block import Block
 from chandlery.node.config import RpcConfig
 from chandlery.node.devchain.fork_settings import ForkSettings
 from chandlery.node.execution.dev import RemoteChainError
 from chandlery.node.gateway.chain import VerifiedChain
-from chandlery.node.gateway.gateway import Gateway
+from chandlery.node.gateway.gateway import Gateway, GatewayChainAdapter
 from chandlery.node.gateway.nodes import UpstreamNodes
+from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Hash32
 from chandlery.node.rpc.formats import header_json, hex_data
 from tests.node.chain.made_chain import BUYER, RECORD, MadeChain, continued_chain
@@ -243,3 +246,37 @@ async def test_gateway_skips_an_unresponsive_upstream_node_until_it_recovers(
                     in_a_row = in_a_row + 1 if are_both else 0
         finally:
             await asyncio.to_thread(nodes.close)
+
+
+def chain_with_answers(*answers: Any) -> VerifiedChain:
+    """Return a chain with one fake upstream node for each answer."""
+
+    class Nodes(UpstreamNodes):
+        def query_all_nodes(self, questions: object) -> Iterator[list[Any]]:
+            return ([answer] for answer in answers)
+
+    return VerifiedChain(continued_chain().genesis, Nodes([]))
+
+
+def test_next_nonce_ignores_a_non_hex_answer(monkeypatch: pytest.MonkeyPatch) -> None:
+    adapter = GatewayChainAdapter(chain_with_answers("oops", "0x7"))
+    state = SimpleNamespace(nonce=lambda _: 3)
+    monkeypatch.setattr(adapter, "state_after", lambda _: state)
+    assert adapter.next_nonce(BUYER) == 7
+    adapter.close()
+
+
+def test_pooled_transaction_lookup_ignores_a_non_hex_answer() -> None:
+    chain_id = continued_chain().genesis.chain_id
+    raw = Draft(to=BUYER, value=1, chain_id=chain_id).sign("alice")
+    adapter = GatewayChainAdapter(chain_with_answers("oops", hex_data(raw)))
+    assert adapter.pooled_transaction(keccak256(raw)) is not None
+    adapter.close()
+
+
+def test_transaction_lookup_ignores_a_negative_index() -> None:
+    raw = Draft(to=BUYER, value=1).sign("alice")
+    receipts = [{"blockNumber": "0x1", "transactionIndex": i} for i in ("-0x1", "0x0")]
+    chain = chain_with_answers(*receipts)
+    chain.block_cache.put(1, Block(continued_chain().header(1), (raw,)))
+    assert chain.locate_transaction(keccak256(raw)) == (1, 0)
