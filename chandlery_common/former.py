@@ -17,6 +17,7 @@ top-level name such as `node` only if no other installed package has that name.
 
 import sys
 from collections.abc import Mapping, Sequence
+from enum import EnumType
 from functools import wraps
 from importlib import import_module
 from importlib.abc import InspectLoader
@@ -65,8 +66,12 @@ class Table:
         """
         for module, names in self.names.items():
             current_path = self.paths.get(module) or present(module)
-            for name, new in names.items():
-                self.additions.setdefault(current_path, {}).setdefault(name, new)
+            aliases = self.additions.get(current_path, {})
+            # A module's own names take precedence over those of modules merged into it.
+            has_moved = module in self.paths
+            self.additions[current_path] = (
+                names | aliases if has_moved else aliases | names
+            )
 
 
 def present(path: str) -> str:
@@ -172,11 +177,65 @@ class _AliasAddingLoader(SourceFileLoader):
 
 
 def _add_member_aliases(owner: Any, renames: Names) -> None:
-    """Give a class's members their former names too, and accept the former names of
-    dataclass fields as keywords of the constructor.
+    """Give a class's members their former names too: as attributes, as keys of an enum,
+    and as keywords for the fields of a dataclass or named tuple.
     """
     for old, new in renames.items():
         setattr(owner, old, _MemberAlias(new))
+        if isinstance(owner, EnumType) and new in owner.__members__:
+            # Python has no public way to add an alias before 3.13.
+            owner._member_map_[old] = owner[new]
+    if issubclass(owner, tuple):
+        _accept_former_named_tuple_keywords(owner, renames)
+    else:
+        _accept_former_dataclass_keywords(owner, renames)
+
+
+def _accept_former_named_tuple_keywords(owner: Any, renames: Names) -> None:
+    fields = getattr(owner, "_fields", ())
+    renamed_fields = {old: new for old, new in renames.items() if new in fields}
+    if not renamed_fields:
+        return
+    construct, replace, new_tuple = owner.__new__, owner._replace, tuple.__new__
+    former_names = frozenset(renamed_fields)
+    defaults_by_argument_count: dict[int, tuple[Any, ...]] = {}
+    if "_fields" in vars(owner):  # A subclass may have a constructor of its own.
+        defaults = tuple(owner._field_defaults.values())
+        for given in range(len(defaults) + 1):
+            omitted = defaults[given:]
+            defaults_by_argument_count[len(fields) - len(omitted)] = omitted
+
+    def rename_keywords(keywords: dict[str, Any]) -> None:
+        for old in former_names.intersection(keywords):
+            new = renamed_fields[old]
+            if new in keywords:
+                raise TypeError(f"{owner.__name__} got multiple values for {new!r}")
+            keywords[new] = keywords.pop(old)
+
+    @wraps(construct)
+    def construct_with_former_keywords(
+        cls: Any, /, *positional: Any, **keywords: Any
+    ) -> Any:
+        if not keywords:
+            # Building the tuple here saves positional construction a second call.
+            remaining = defaults_by_argument_count.get(len(positional))
+            if remaining is not None:
+                return new_tuple(cls, positional + remaining)
+        elif not former_names.isdisjoint(keywords):
+            rename_keywords(keywords)
+        return construct(cls, *positional, **keywords)
+
+    @wraps(replace)
+    def replace_with_former_keywords(instance: Any, /, **keywords: Any) -> Any:
+        if not former_names.isdisjoint(keywords):
+            rename_keywords(keywords)
+        return replace(instance, **keywords)
+
+    owner.__new__ = staticmethod(construct_with_former_keywords)
+    owner._replace = owner.__replace__ = replace_with_former_keywords
+
+
+def _accept_former_dataclass_keywords(owner: Any, renames: Names) -> None:
     fields = getattr(owner, "__dataclass_fields__", ())
     renamed_fields = {old: new for old, new in renames.items() if new in fields}
     if not renamed_fields:

@@ -1,5 +1,6 @@
 """Tests that importing by a former path returns the current module."""
 
+import pickle
 import runpy
 import subprocess
 import sys
@@ -16,6 +17,8 @@ from chandlery.common import former
 TABLE = """\
 shop_that_moved.adapters shop_that_moved.clients
 shop_that_moved.adapters.http shop_that_moved.clients.http
+shop_that_moved.adapters.wire shop_that_moved.clients.http
+shop_that_moved.adapters.wire:BOUND shop_that_moved.run:PACE_LIMIT
 shop_that_moved.adapters.trial shop_that_moved.run
 shop_that_moved.adapters.trial:start shop_that_moved.run:begin
 shop_that_moved.clients.http:BOUND shop_that_moved.run:LIMIT
@@ -23,6 +26,10 @@ shop_that_moved.clients.pool:Pool.most shop_that_moved.clients.pool:Pool.size
 shop_that_moved.clients.pool:Pool.room shop_that_moved.clients.pool:Pool.free
 shop_that_moved.clients.pool:Span.a shop_that_moved.clients.pool:Span.start
 shop_that_moved.clients.pool:Span.b shop_that_moved.clients.pool:Span.end
+shop_that_moved.clients.pool:State.FREE shop_that_moved.clients.pool:State.IDLE
+shop_that_moved.clients.pool:State.label shop_that_moved.clients.pool:State.describe
+shop_that_moved.clients.pool:Peer.h shop_that_moved.clients.pool:Peer.host
+shop_that_moved.clients.pool:Peer.index shop_that_moved.clients.pool:Peer.port
 shop_that_moved.instrument shop_that_moved.tool
 shop_that_moved.instrument.__main__ shop_that_moved.tool.__main__
 shop_that_moved.run.pace shop_that_moved.run
@@ -34,6 +41,15 @@ FILES = {
     "clients/http.py": "class Client: ...",
     "clients/pool.py": """\
 from dataclasses import dataclass
+from enum import IntEnum
+from typing import NamedTuple
+class State(IntEnum):
+    IDLE = 0
+    def describe(self): return self.name.lower()
+class Peer(NamedTuple):
+    host: str
+    port: int = 80
+    scheme: str = "http"
 @dataclass(slots=True)
 class Pool:
     size: int
@@ -92,6 +108,54 @@ def test_constructor_accepts_the_old_names_of_several_renamed_fields(shop):
     span = import_module(f"{shop}.clients.pool").Span
     assert span(a=1, b=2) == span(1, b=2) == span(a=1, end=2) == span(1, 2)
     assert not hasattr(span.__init__.__wrapped__, "__wrapped__")
+
+
+def test_renamed_enum_member_is_found_by_its_former_name(shop):
+    state = import_module(f"{shop}.clients.pool").State
+    assert state["FREE"] is state.FREE is state.IDLE
+    assert [member.label() for member in state] == ["idle"]
+    with pytest.raises(KeyError):
+        state["label"]
+
+
+def test_renamed_named_tuple_fields_work_under_their_former_names(shop):
+    peer_type = import_module(f"{shop}.clients.pool").Peer
+    peer = peer_type(h="a", index=1)
+    assert peer == peer_type("a", index=1) == peer_type(host="a", port=1)
+    assert (peer.h, peer.index) == ("a", 1)
+    assert peer._replace(h="b", port=2) == ("b", 2, "http")
+    assert pickle.loads(pickle.dumps(peer)).h == "a"
+
+
+def test_named_tuple_with_renamed_fields_keeps_its_defaults(shop):
+    peer_type = import_module(f"{shop}.clients.pool").Peer
+    assert peer_type("a") == peer_type(h="a") == ("a", 80, "http")
+    assert peer_type("a", 1) == peer_type("a", 1, "http") == ("a", 1, "http")
+
+
+@pytest.mark.parametrize(
+    ("positional", "keywords"),
+    [
+        ((), {}),
+        (("a", 1, "http", 2), {}),
+        (("a",), {"h": "b"}),
+        ((), {"h": "a", "host": "b"}),
+        (("a",), {"unknown": 1}),
+    ],
+)
+def test_named_tuple_with_renamed_fields_rejects_wrong_arguments(
+    shop, positional, keywords
+):
+    with pytest.raises(TypeError):
+        import_module(f"{shop}.clients.pool").Peer(*positional, **keywords)
+
+
+@pytest.mark.parametrize("package", ["shop_that_moved", NOW])
+def test_own_alias_of_a_module_takes_precedence_over_that_of_a_merged_module(
+    shop, package
+):
+    assert import_module(f"{package}.clients.http").BOUND == 3
+    assert import_module(f"{package}.adapters.wire").BOUND == 4
 
 
 def test_old_package_path_exposes_its_moved_modules(shop: str) -> None:
