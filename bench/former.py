@@ -2,8 +2,10 @@
 
 import json
 import random
+import re
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from importlib import import_module
 from pathlib import Path
@@ -28,6 +30,24 @@ RECOVERY_WATCH_S = 120.0
 SCENARIO_LINK_FAULTS = (*PACKET_FAULTS, "delay")
 REQUEST_TIMEOUT_MS = 30_000.0
 SIGNIFICANT_DIGITS = 3
+GENERATOR_START_DELAY_S = 0.5
+FAILURES_TABLE_HEADER = (
+    "target",
+    "unserved",
+    "why",
+    "while nothing was broken",
+    "from the first fault on",
+)
+SETTING_TABLE_HEADER = (
+    "target",
+    "cores it may use",
+    "it took",
+    "the load generator took",
+    "other programs took",
+    "a block every",
+    "a cache before it",
+)
+AsyncRequest = Callable[[], Awaitable[Any]]
 
 
 def entering(component: str) -> Callable[[], None] | None:
@@ -158,3 +178,45 @@ def remote_connections() -> Iterator[CountedBytes]:
     for c in read_connections():
         if c.source_host != c.destination_host_port[0]:
             yield CountedBytes(c.cookie, c.inode, c.bytes_acked)
+
+
+def table_as_html(
+    header: Sequence[str],
+    rows: Sequence[Sequence[Any]],
+    sortable: bool = True,
+    labelled: bool = False,
+) -> str:
+    """Render a table whose cells are strings or `ReportCell`s, even without rows."""
+    from chandlery.bench.results.document import ReportTable, as_html
+
+    # `as_html` omits an empty table, so render a blank row and remove it afterwards.
+    blank_row = [""] * len(header)
+    html = as_html([ReportTable(header, rows or [blank_row], sortable, labelled)])
+    return html if rows else re.sub("<tbody>.*</tbody>", "<tbody></tbody>", html)
+
+
+def read_arrival_rates(fields: Any, requests_per_session: float) -> tuple[Any, ...]:
+    """Return the points of the arrival rate that a scenario's table describes."""
+    from chandlery.bench.workload.reading import _read_arrivals
+
+    return _read_arrivals(fields, requests_per_session, ())[0]
+
+
+@asynccontextmanager
+async def open_testbed(plan: Any, progress: Any) -> AsyncIterator[Any]:
+    """Open a steady load session whose `control` and `injector` are its supervisor
+    client and its fault injector. In other sessions, they are factory methods.
+    """
+    from chandlery.bench.running.session import (
+        SteadyLoadSession,
+        open_steady_load_session,
+    )
+
+    async with open_steady_load_session(plan, progress) as session:
+
+        class Testbed(SteadyLoadSession):
+            control = session.supervisor
+            injector = session._injector
+
+        session.__class__ = Testbed
+        yield session

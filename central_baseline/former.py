@@ -1,8 +1,11 @@
 """Functions and constants kept only so that code written for earlier releases works."""
 
+import re
 from collections.abc import Sequence
 from typing import Any
 
+AMOUNT_TEXT_PATTERN = re.compile("[0-9]{1,78}")
+INTEGER_TEXT_PATTERN = re.compile("-?[0-9]{1,78}")
 _BY_REFERENCE = "SELECT * FROM orders WHERE account_id = $1 AND reference = $2"
 
 

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 CALL_TIME_S = 5.0
+KNOWN_ALREADY = ("already known", "nonce too low")
 NEAR = ("localhost", "127.", "::1")
 SECRET_SETTINGS = ("rpc.token",)
 TIMED_OUT = f"execution timeout: the call ran longer than {CALL_TIME_S:g} s"

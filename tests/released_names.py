@@ -7,7 +7,9 @@ the public names that it defined in any release, and to released_signatures.txt,
 lists the parameters of its documented functions and methods.
 
 If a name has several possible new locations, add the row
-`old.module:Name new.module:Name` to former.txt and run this again.
+`old.module:Name new.module:Name` to former.txt and run this again. Names are matched by
+spelling, so check that each new row leads to the same thing. Correct a wrong row, or
+remove both the row and its name in released_names.txt.
 
 A name that no longer exists is dropped if no released document mentioned it.
 Otherwise its package's `former.py` needs a replacement for it.
@@ -201,8 +203,9 @@ def rows_of(
     near = Counter(
         place for home, name in wanted.values() for place in tree.find(name, home)
     )
-    now = was
-    if was not in tree.defined:
+    # Python imports a module that exists, so a row cannot redirect it.
+    now = module if module in tree.defined else was
+    if now not in tree.defined:
         while now not in tree.defined:
             now = now.rpartition(".")[0]
         now = max(near, key=near.__getitem__, default=now)
