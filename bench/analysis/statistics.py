@@ -343,6 +343,9 @@ def estimate_trials_needed(
     """
     if verdict.interval is None or verdict.ratio is None:
         return TRIALS_FOR_INTERVAL_MIN
+    if verdict.interval.low <= 0:
+        # The interval is infinitely wide on a log scale, so it cannot be extrapolated.
+        return 2 * trials
     log_ratio, interval = math.log(verdict.ratio), verdict.interval
     half_width = max(
         math.log(interval.high) - log_ratio, log_ratio - math.log(interval.low)

@@ -14,6 +14,7 @@ from chandlery.bench.analysis.statistics import (
     corrected_confidence_bound_ranks,
     coverage_probability,
     disjoint_intervals_probability,
+    estimate_trials_needed,
     median_interval,
     median_ratio_interval,
     nearest_rank_quantile_ms,
@@ -302,3 +303,10 @@ def test_confidence_intervals_widen_with_the_number_of_comparisons() -> None:
         <= 0.05
     )
     assert corrected_confidence_bound_ranks(6, 6, 1000) == (1, 1), "wider there is none"
+
+
+@pytest.mark.parametrize("zeros", [1, 5])
+def test_trial_estimate_doubles_if_the_ratio_interval_reaches_zero(zeros: int) -> None:
+    verdict = compare_medians([0.0] * zeros + [2.0] * (6 - zeros), [1.0] * 6, MARGIN)
+    assert verdict.outcome is ComparisonOutcome.NOT_SIGNIFICANT
+    assert estimate_trials_needed(verdict, 6, MARGIN) == 12
