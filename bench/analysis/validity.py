@@ -343,9 +343,13 @@ def measure_machine_load(
         for g in validity_checks(raw, measured, phases, DEFAULT_VALIDITY_LIMITS)
         if not g.passes
     ]
-    # An interruption or a failed command does not indicate a busy machine. Only those
-    # validity checks have a non-empty `words` field.
-    load_checks = tuple(check for check in failed_checks if not check.words)
+    # Disturbances and errors in the workload's code do not indicate a busy machine.
+    disturbances = _trial_disturbance_checks(raw)
+    load_checks = tuple(
+        check
+        for check in failed_checks
+        if check not in disturbances and check.name != WORKLOAD_ERRORS_CHECK_NAME
+    )
     busy_seconds = {
         line["second"]
         for line in raw.generator_lag_samples

@@ -1,6 +1,7 @@
 """Tests of maximum sustained throughput as shown in the report's table."""
 
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
@@ -12,7 +13,8 @@ from chandlery.bench.analysis.run import (
     rates_with_majority_verdict,
 )
 from chandlery.bench.analysis.validity import ValidityCheck
-from tests.bench.made_run import make_series
+from chandlery.bench.results.folder import MANUAL_ACTIONS_FILE
+from tests.bench.made_run import make_run, make_series
 from tests.bench.report.test_headline import cell
 
 FULL = [ValidityCheck("generator CPU", 0.93, 0.8, "of a core")]
@@ -68,3 +70,11 @@ def test_report_shows_max_throughput_for_each_latency_limit(
     run = replace(result, targets=[target])
     labels = ("p95 within 100 ms", "p95 within 3 s", "Limited by")
     assert tuple(cell(run, label, "single") for label in labels) == shown
+
+
+def test_manual_fault_does_not_mark_the_machine_as_busy(tmp_path: Path) -> None:
+    run = make_run(tmp_path)
+    (run.trial_folder("single", 1) / MANUAL_ACTIONS_FILE).write_text("{}\n")
+    trial = analyse_run(run).targets[0].trials[0]
+    assert not trial.is_valid
+    assert not trial.busy.is_busy
