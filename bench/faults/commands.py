@@ -213,9 +213,9 @@ def command_and_external_target_errors(
                 f"{where}.fault[{number}].targets: commands are for external targets; "
                 f"{hint}"
             )
-    declared_targets = [e.target for e in scenario.externals or () if e.target]
+    declared_targets = [e.target for e in scenario.externals or ()]
     for number, name in enumerate(declared_targets):
-        if name not in external or name in declared_targets[:number]:
+        if name and (name not in external or name in declared_targets[:number]):
             errors.append(
                 f"{where}.external[{number}].target: name one external target, once; "
                 f"{hint}"

@@ -4,7 +4,7 @@ import asyncio
 import json
 import subprocess
 import sys
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 
 import pytest
@@ -19,7 +19,7 @@ from chandlery.bench.faults.commands import (
     restore_fault_commands,
 )
 from chandlery.bench.workload.reading import parse_scenario
-from chandlery.bench.workload.scenario import Fault
+from chandlery.bench.workload.scenario import ExternalChain, Fault
 from chandlery.common.timing import wait_until
 
 MINE = "mine:chain=http://127.0.0.1:1"
@@ -179,3 +179,10 @@ def test_scenario_settings_that_do_not_match_the_targets_are_reported(
 def test_inject_command_requires_a_heal_command_and_a_target(key) -> None:
     with pytest.raises(BenchError, match=key):
         parse_scenario(TEXT.replace(f"\n{key}", "\n#"), "own.toml")
+
+
+def test_external_table_index_in_an_error_counts_tables_without_a_target() -> None:
+    externals = (ExternalChain(""), ExternalChain("yours"))
+    scenario = replace(parse_scenario(TEXT, "own"), externals=externals)
+    [error] = target_and_fault_errors(scenario, [MINE], "own")
+    assert error.startswith("own.external[1].target")
