@@ -47,6 +47,9 @@ class BackgroundErrors:
             return
         self._message_by_task[work] = sentence
         logger.error("%s", sentence, exc_info=error)
+        self._save_messages()
+
+    def _save_messages(self) -> None:
         if self._error_file_folder is not None:
             (self._error_file_folder / BACKGROUND_ERRORS_FILE).write_text(
                 self.messages, encoding="utf-8"
@@ -64,7 +67,8 @@ class BackgroundErrors:
         except Exception as error:
             self.record_error(work, error)
         else:
-            self._message_by_task.pop(work, None)
+            if self._message_by_task.pop(work, None):
+                self._save_messages()
 
     def watch_task(self, task: asyncio.Task[Any], work: str) -> None:
         """If `task` ends with an exception, record it as a failure under the name

@@ -12,7 +12,10 @@ import pytest
 from aiohttp.test_utils import TestClient, TestServer
 
 from chandlery.bench.analysis.run import analyse_run
-from chandlery.bench.live.background_errors import BackgroundErrors
+from chandlery.bench.live.background_errors import (
+    BackgroundErrors,
+    read_background_errors,
+)
 from chandlery.bench.live.server import ArrivalRate, make_app
 from chandlery.bench.results.folder import (
     HISTORY_FILE,
@@ -187,3 +190,14 @@ def test_ctrl_c_exits_the_arena_command_with_130_and_leaves_no_child_process(
     assert "Traceback" not in errors
     assert len(family) >= 3, "supervisor, server, and the page's own process"
     assert psutil.wait_procs(family, timeout=10)[1] == []
+
+
+def test_background_error_is_removed_from_the_file_when_its_task_succeeds(
+    tmp_path: Path,
+) -> None:
+    errors = BackgroundErrors(tmp_path)
+    for work in ("Reading", "Counting"):
+        errors.record_error(work, OSError("no relay"))
+    with errors.recording_errors("Reading"):
+        pass
+    assert read_background_errors(tmp_path) == "Counting failed: no relay."
