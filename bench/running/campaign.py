@@ -677,8 +677,8 @@ class Campaign:
         if (rate := next_probe_rate(self._scenario, state.sweep_probes)) is None:
             self._finish_sweep(state)
             return
-        # Wait for any background package installation to finish. It would otherwise
-        # keep running and distort the throughput measurements.
+        # Let a background installation finish first, so that a chain starts with the
+        # native executor.
         await self._wait_for_package_install()
         self._show_time_estimate(
             f"{state.spec.name}, load sweep", self._estimate_remaining_run_s()
@@ -694,7 +694,7 @@ class Campaign:
     async def _run_sweep(self, state: TargetState, target: RunningTarget) -> None:
         state.metadata[SWEEP_FINISHED_KEY] = False
         save_target_state(self._folder, state)
-        with ExitStack() as stack:
+        with self.background_install.pausing_processes(), ExitStack() as stack:
             limiter = None
             if self._cpu_allowance.method:
                 size = state.spec.size
@@ -845,8 +845,7 @@ class Campaign:
                 self._show_time_estimate(
                     f"{trial.target}, load sweep", self._estimate_remaining_run_s()
                 )
-                with self.background_install.pausing_processes():
-                    await self._run_sweep(state, target)
+                await self._run_sweep(state, target)
                 self._targets_with_finished_sweep.add(trial.target)
 
     async def _wait_for_package_install(self) -> None:

@@ -4,6 +4,7 @@ import asyncio
 import io
 import os
 import re
+import signal
 import sys
 from itertools import pairwise
 from pathlib import Path
@@ -572,3 +573,18 @@ def test_background_install_must_not_share_the_process_group_of_the_benchmark() 
     for group in (os.getpgrp(), 1, -1):
         with pytest.raises(BenchError, match="--beside is the process group"):
             BackgroundPackageInstall(group)
+
+
+def test_background_install_is_paused_during_a_standalone_load_sweep(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    events: list[object] = []
+
+    async def failing_probe(*_: object) -> None:
+        events.append("probe")
+        raise BenchError("the probe failed")
+
+    monkeypatch.setattr("chandlery.bench.running.campaign.run_probe", failing_probe)
+    monkeypatch.setattr(BackgroundPackageInstall, "_send_signal", events.append)
+    campaign(tiny(HALF), tmp_path)
+    assert events == [signal.SIGSTOP, "probe", signal.SIGCONT]
