@@ -812,7 +812,7 @@ class ChildProcess:
 
     def read_json_output(self) -> str:
         """Return the JSON object that the process printed, or raise TargetError."""
-        text = self._log_path.read_text(errors="replace")
+        text = self.read_output()
         start = text.find("{")
         try:
             return json.dumps(parse_json(text[start:], self.command_line))
@@ -823,11 +823,7 @@ class ChildProcess:
 
     def log_tail(self) -> str:
         """Return the last lines of the process's log, for an error message."""
-        text = (
-            self._log_path.read_text(errors="replace")
-            if self._log_path.exists()
-            else ""
-        )
+        text = self.read_output() if self._log_path.exists() else ""
         lines = [line.strip() for line in text.splitlines() if line.strip(" ^~")]
         tail = " | ".join(lines[-LOG_TAIL_LINES_MAX:]) or "(nothing)"
         return (

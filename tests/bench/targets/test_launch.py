@@ -101,3 +101,15 @@ def test_client_side_verification_does_not_change_the_chain_startup_options() ->
     assert chain_network_cli_options(spec) == chain_network_cli_options(
         parse_target("validators-4-native")
     )
+
+
+@pytest.mark.parametrize("method", ["log_tail", "read_json_output"])
+async def test_child_output_excludes_earlier_content_of_its_log(
+    tmp_path: Path, method: str
+) -> None:
+    log = tmp_path / "log"
+    log.write_text('{"start": 1}\n')
+    child = ChildProcess(["echo", '{"start": 2}'], log)
+    await child.start()
+    await child.wait(60)
+    assert getattr(child, method)() == '{"start": 2}'
