@@ -61,9 +61,7 @@ def diagram_as_text_lines(
         drawing = _draw_diagram_row_as_text(lanes, row)
         lines.append(f"{row.timestamp_s:8.3f}  {drawing} {row.label}".rstrip())
     if len(steps) > DIAGRAM_ROWS_MAX:
-        lines.append(
-            f"{'':10}... and {len(steps) - DIAGRAM_ROWS_MAX} more, in the files"
-        )
+        lines.append(f"{'':10}... and {len(steps) - DIAGRAM_ROWS_MAX} more, not shown")
     return lines
 
 

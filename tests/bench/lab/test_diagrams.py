@@ -76,7 +76,7 @@ def test_svg_is_well_formed_and_escaped() -> None:
 def test_long_diagram_is_truncated_with_a_note() -> None:
     lines = diagram_as_text_lines(LANES, [TOLD] * (DIAGRAM_ROWS_MAX + 7))
     assert len(lines) == DIAGRAM_ROWS_MAX + 2
-    assert "7 more" in lines[-1]
+    assert mentions(lines[-1], "7 more", "not shown")
 
 
 # The diagram of a server lesson shows the fault and the requests around it.
