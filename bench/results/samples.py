@@ -113,10 +113,14 @@ def decode_record(line: bytes, where: str) -> OperationRecord:
             **data, amount=None if amount is None else int(amount), attempts=attempts
         )
     except (ValueError, TypeError, KeyError, AttributeError) as error:
-        raise BenchError(
-            f"{where} is not a sample ({error}); restore the run's folder from a copy",
-            ExitCode.STORAGE_ERROR,
-        ) from None
+        raise _corrupt_sample_error(where, str(error)) from None
+
+
+def _corrupt_sample_error(where: str, reason: str) -> BenchError:
+    return BenchError(
+        f"{where} is not a sample ({reason}); restore the run's folder from a copy",
+        ExitCode.STORAGE_ERROR,
+    )
 
 
 WRITE_BUFFER_BYTES = 1 << 16
@@ -180,8 +184,23 @@ def iterate_records(path: Path) -> Iterator[OperationRecord]:
 
 
 def read_json_lines(path: Path) -> list[dict[str, Any]]:
-    """Return the complete JSON lines of a file, or none if it does not exist."""
-    return [orjson.loads(line) for line in _iterate_complete_lines(path)]
+    """Return the complete JSON lines of a file, or none if it does not exist. Raises
+    BenchError if a line is not a JSON object.
+    """
+    return [
+        _decode_object(line, f"{path.name}, line {number}")
+        for number, line in enumerate(_iterate_complete_lines(path), 1)
+    ]
+
+
+def _decode_object(line: bytes, where: str) -> dict[str, Any]:
+    try:
+        data = orjson.loads(line)
+    except orjson.JSONDecodeError as error:
+        raise _corrupt_sample_error(where, str(error)) from None
+    if not isinstance(data, dict):
+        raise _corrupt_sample_error(where, "expected a JSON object")
+    return data
 
 
 def _iterate_complete_lines(path: Path) -> Iterator[bytes]:

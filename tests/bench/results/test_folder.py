@@ -247,3 +247,13 @@ def test_filtering_columnar_history_matches_filtering_a_list(
         assert [r.session for r in late] == [41, 43, 44, 46, 47, 49]
         assert [r.session for r in late[1:3]] == [43, 44]
         assert len(records) == 50
+
+
+@pytest.mark.parametrize("line", [b'{"half', b"\xff", b"7"])
+def test_corrupt_json_line_raises_an_error_that_names_file_and_line(
+    tmp_path: Path, line: bytes
+) -> None:
+    path = tmp_path / "events.jsonl"
+    path.write_bytes(b"{}\n" + line + b"\n")
+    with pytest.raises(BenchError, match=r"events\.jsonl, line 2"):
+        read_json_lines(path)
