@@ -327,7 +327,7 @@ def _interrupted_trial_metadata(
         "cpu_s": sum(line["generator_cpu_ms"] for line in lag) / 1000,
         "wall_s": end_s,
     }
-    reason = "the run was interrupted before they were"
+    reason = "the run was interrupted before the audit"
     return {
         **read_json(folder / TRIAL_START_FILE),
         "load": load,

@@ -7,7 +7,13 @@ import pytest
 
 from chandlery.bench.analysis.run import analyse_run
 from chandlery.bench.errors import BenchError, ExitCode
-from chandlery.bench.results.folder import MANIFEST_FILE, read_json, write_json
+from chandlery.bench.results.folder import (
+    MANIFEST_FILE,
+    TRIAL_START_FILE,
+    read_json,
+    write_json,
+)
+from chandlery.bench.results.history import read_trial
 from chandlery.bench.results.records import (
     Manifest,
     TrialMetadata,
@@ -66,3 +72,8 @@ def test_a_damaged_manifest_is_refused_with_its_path(tmp_path: Path) -> None:
         analyse_run(run)
     assert str(path) in str(raised.value)
     assert raised.value.exit_code is ExitCode.STORAGE_ERROR
+
+
+def test_interrupted_trial_explains_its_missing_audit(tmp_path: Path) -> None:
+    (tmp_path / TRIAL_START_FILE).write_text("{}")
+    assert "before the audit" in read_trial(tmp_path).metadata["audit_error"]
