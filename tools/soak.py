@@ -267,17 +267,19 @@ def memory_growth_mb_by_node(
     samples: Sequence[ResourceSample], blocks: int
 ) -> dict[str, float]:
     """Return each node's memory growth in MB, from a tenth of the way through the run
-    to its end.
+    to its end. Nodes that lack a sample at either point are omitted.
     """
     memory: dict[str, tuple[list[float], list[float]]] = defaultdict(lambda: ([], []))
     for sample in samples:
         before, after = memory[sample.node]
-        if 0.10 <= sample.height / blocks < 0.15:
+        if 0.10 * blocks <= sample.height < 0.15 * blocks:
             before.append(sample.usage_per_resource[0])
-        elif sample.height / blocks >= 0.95:
+        elif sample.height >= 0.95 * blocks:
             after.append(sample.usage_per_resource[0])
     return {
-        name: median(after) - median(before) for name, (before, after) in memory.items()
+        name: median(after) - median(before)
+        for name, (before, after) in memory.items()
+        if before and after
     }
 
 
@@ -318,8 +320,11 @@ def main(hours: float, directory: Path, blocks: int = 0) -> int:
         height = max(sample.height for sample in samples)
         growth = memory_growth_mb_by_node(samples, min(height, blocks))
         text = ", ".join(f"{name} {mb:.1f} MB" for name, mb in growth.items())
-        print(f"memory gained since the first tenth: {text}")
-        failures = memory_growth_violations(growth)
+        print(f"memory gained since the first tenth: {text or 'unknown'}")
+        failures = memory_growth_violations(growth) + [
+            f"{name}: too few samples, so memory growth is unknown: run more blocks"
+            for name in sorted({sample.node for sample in samples} - growth.keys())
+        ]
         if height < blocks:
             failures.append(f"time was up at block {height:,} of {blocks:,}")
     print("\n".join(failures) or "memory is stable")

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import pytest
 
+from tools import soak
 from tools.soak import (
     MILLION,
     ResourceSample,
@@ -92,3 +93,15 @@ def test_memory_growth_ignores_the_first_tenth_of_the_run() -> None:
         memory_growth_mb_by_node([*filling, *growing], 10_000)
     )
     assert sentence.startswith("node2 gained 17.")
+
+
+@pytest.mark.parametrize("heights", [(60, 120), (0,)])
+def test_soak_run_with_too_few_blocks_fails_as_inconclusive(
+    heights, monkeypatch, tmp_path, capsys
+) -> None:
+    async def run(*_: object) -> list[ResourceSample]:
+        return [ResourceSample("node1", 1, height, (70, 0, 0, 0)) for height in heights]
+
+    monkeypatch.setattr(soak, "run_soak_test_until_height", run)
+    assert soak.main(1, tmp_path, blocks=100) == 1
+    assert "node1: too few samples" in capsys.readouterr().out
