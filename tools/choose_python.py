@@ -2,7 +2,7 @@
 
     python3 -I tools/choose_python.py
 
-The choice is `python3`, unless that is unoptimized or unsupported and PATH holds an
+The choice is `python3`, unless that is unoptimized or older than 3.11 and PATH holds an
 optimized build that can install and compile everything. This script runs before
 anything is installed, so it uses only the standard library and also runs on Python 3.7.
 """

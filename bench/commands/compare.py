@@ -704,9 +704,9 @@ def stored_target_specs(path: Path, manifest: BenchFieldReader) -> list[TargetSp
 def reopen_run(path: Path) -> tuple[RunFolder, Scenario, dict[str, Any]]:
     """Open an interrupted run in order to resume it.
 
-    Raises BenchError if library versions have changed since the run began. The
-    exception is a change of chandlery's own version: the run is then resumed, and the
-    report mentions the change.
+    Raises BenchError if library versions have changed since the run began while
+    chandlery's own version has not. If chandlery's version has changed, the run is
+    resumed whatever else changed, and the manifest records the new versions.
     """
     folder = RunFolder.open(path)
     manifest = read_json(path / MANIFEST_FILE)

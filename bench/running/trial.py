@@ -71,7 +71,7 @@ from chandlery.bench.workload.shop import SHOP_WORKLOAD
 # After Ctrl-C, the time limit for undoing faults, and also for reading the stored
 # orders.
 ABORTED_TRIAL_CLEANUP_TIMEOUT_S = 30.0
-PROGRESS_UPDATE_INTERVAL_S = 1.0  # the interval of progress lines and resource samples
+PROGRESS_UPDATE_INTERVAL_S = 1.0
 SLO_CHECK_INTERVAL_S = 0.25
 # Seconds to wait after latency is added between sites, so that adaptive timeouts can
 # adjust.

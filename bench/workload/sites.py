@@ -187,6 +187,9 @@ def choose_lowest_latency_sites(sites: Sequence[Site], count: int) -> list[int]:
 
 
 def _mean_round_trip_ms(sites: Sequence[Site], entry_sites: Sequence[int]) -> float:
+    """Return the share-weighted sum of the round-trip times to the nearest entry site.
+    Shares need not add up to 1, so this is only proportional to the mean.
+    """
     return sum(s.share * min(s.round_trips_ms[n] for n in entry_sites) for s in sites)
 
 
