@@ -1,5 +1,5 @@
 """`chandlery simulate` runs networks in virtual time, with faults generated from a
-seed. `chandlery replay` steps through the event log of such a run.
+seed. `chandlery replay` steps through the event log of such a run, or of a real node.
 """
 
 import argparse
@@ -236,6 +236,10 @@ def format_event_log_steps(path: str, host: str | None) -> Iterator[tuple[int, s
                     if host in (None, document["host"]):
                         entry = format_log_entry(document["entry"])
                         yield number, f"{document['host']:<2} {entry}"
+                elif "type" in document:
+                    # A real node's log (`log.events`) has bare entries.
+                    if host is None:
+                        yield number, format_log_entry(document)
                 elif "line" not in document:
                     raise ValueError("it has neither a line nor an entry")
             except (ValueError, KeyError, TypeError, AttributeError) as error:
@@ -244,9 +248,8 @@ def format_event_log_steps(path: str, host: str | None) -> Iterator[tuple[int, s
                     "`chandlery simulate --seed N --log FILE` writes such a log"
                 ) from error
     if host is not None and host not in hosts:
-        raise CommandError(
-            f"{path} has no host '{host}'; {did_you_mean_hint(host, hosts)}"
-        )
+        hint = did_you_mean_hint(host, hosts) if hosts else "leave out --host"
+        raise CommandError(f"{path} has no host '{host}'; {hint}")
 
 
 def format_log_entry(entry: dict[str, Any]) -> str:

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from chandlery.common.commands import CommandError
+from chandlery.node.app.logs import ConsensusEventLog
 from chandlery.node.cli import simulate
 
 
@@ -88,3 +89,16 @@ def test_simulator_commands_reject_a_malformed_log_file_or_invalid_options(
     for words in (("--count", "0"), ("--size", "40"), ("--keep", "x")):
         with pytest.raises(CommandError):
             simulate.run(parsed("--seed", "1", *words))
+
+
+def test_replay_prints_the_event_log_of_a_real_node(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    path = tmp_path / "events.jsonl"
+    log = ConsensusEventLog(path)
+    log.write({"type": "SetTimer", "height": 3})
+    log.close()
+    assert simulate.run_replay(replayed(str(path))) == 0
+    assert capsys.readouterr().out.split() == ["1", "SetTimer", "height=3"]
+    with pytest.raises(CommandError, match="leave out --host"):
+        simulate.run_replay(replayed(str(path), "--host", "A"))
