@@ -197,6 +197,8 @@ def _decode_typed_transaction(
 
 
 def _decode_recipient(raw: rlp.DecodedItem) -> Address | None:
+    # An empty list also counts as no recipient, because a stored block may have one.
+    # `validate_recipient_encoding` keeps it out of the blocks that this node builds.
     return Address(rlp.require_bytes(raw, 20)) if raw else None
 
 

@@ -79,6 +79,7 @@ from chandlery.node.execution.validation import (
     ValidatedTransaction,
     decode_and_validate_tx,
     to_tx_error,
+    validate_recipient_encoding,
     validate_tx_stateless,
 )
 from chandlery.node.primitives.trie import EMPTY_TRIE_ROOT, TrieNode
@@ -163,6 +164,7 @@ class PyEvmExecutor:
                 break
             try:
                 validated = self._decode_tx_under_block_rules(execution, raw)
+                validate_recipient_encoding(validated.tx, raw)
                 execution.validate_gas_limit_and_fees(validated)
                 gas = execution.total_gas_used + validated.tx.gas_limit
                 fits = gas <= limits.max_gas and execution.has_room_for_transaction(

@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from chandlery.common.ethereum import rlp
 from chandlery.node.chain.hardforks import EvmRules, Hardfork
 from chandlery.node.chain.transaction import (
+    ACCESS_LIST_TX_TYPE,
     BLOB_TX_TYPE,
     LEGACY_TX_TYPE,
     SET_CODE_TX_TYPE,
@@ -168,6 +169,20 @@ def validate_tx_stateless(tx: Transaction, rules: EvmRules = PRAGUE_RULES) -> No
             ErrorKind.FLOOR_GAS,
             f"gas limit {tx.gas_limit} is below the data's floor of {required_gas}",
         )
+
+
+def validate_recipient_encoding(tx: Transaction, raw: bytes) -> None:
+    """Raise TransactionError if a creation's `to` is an RLP list instead of a string.
+
+    The Rust executor cannot decode such a transaction. The reference executor runs this
+    check only when it builds a block, so that the blocks it has stored stay valid.
+    """
+    if tx.to is not None:
+        return
+    fields = rlp.split_list(raw if tx.type == LEGACY_TX_TYPE else raw[1:])
+    recipient_index = {LEGACY_TX_TYPE: 3, ACCESS_LIST_TX_TYPE: 4}.get(tx.type, 5)
+    if fields[recipient_index] != EMPTY_RLP_ITEM:
+        raise TransactionError(ErrorKind.MALFORMED, "the recipient is an RLP list")
 
 
 def _validate_blobs(tx: Transaction, rules: EvmRules) -> None:
