@@ -462,7 +462,8 @@ def _run_validator_network(arguments: argparse.Namespace) -> int:
 
     _validate_arguments(arguments)
     for name in DEV_CHAIN_ONLY_OPTIONS:
-        if getattr(arguments, name):
+        value = getattr(arguments, name)
+        if value or type(value) in (int, float):  # Zero counts as given.
             flag = flag_name(name)
             raise CommandError(
                 f"{flag} is for the dev chain; --validators runs a real network"

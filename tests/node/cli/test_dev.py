@@ -269,3 +269,11 @@ def test_secret_in_fork_url_is_not_printed(text: str) -> None:
     except InvalidForkSettings as error:
         told = str(error)
     assert not found_in(told.encode())
+
+
+@pytest.mark.parametrize("flag", ["--base-fee", "--balance", "--block-time"])
+def test_dev_chain_option_of_zero_is_rejected_with_validators(flag: str) -> None:
+    # The hard fork is checked later, so no network starts if the option is accepted.
+    refused = called("dev", "--validators", "2", "--hardfork", "paris", flag, "0")
+    assert refused.returncode == 2
+    assert f"{flag} is for the dev chain" in refused.stderr
