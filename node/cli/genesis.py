@@ -209,7 +209,9 @@ def parse_timestamp(text: str) -> int:
                 f"ones: {text}Z is UTC, and {text}+01:00 is an hour ahead of UTC"
             )
         seconds = int(parsed.timestamp())
-    if not 0 < seconds < time.time() + MAX_CHAIN_START_DELAY_S:
+    if seconds <= 0:
+        raise CommandError("--time must be after the start of 1970")
+    if seconds >= time.time() + MAX_CHAIN_START_DELAY_S:
         raise CommandError("--time is more than a year ahead; are these milliseconds?")
     return seconds
 

@@ -172,6 +172,8 @@ def test_conflicting_or_malformed_addresses_of_initial_validators_are_rejected(
     [
         ("2027-01-31T18:00", "needs a time zone"),
         ("1900000000000", "milliseconds"),
+        ("0", "after the start of 1970"),
+        ("1969-01-31T18:00Z", "after the start of 1970"),
         ("tomorrow", "be a date such as"),
     ],
 )
