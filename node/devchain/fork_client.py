@@ -303,12 +303,12 @@ class UpstreamRpcClient:
         """Return the parts of the URL and headers to mask in error messages."""
         parts = urlsplit(self.settings.url)
         url_parts = re.split(r"[/&=]", f"{parts.path}/{parts.query}")
-        url_parts += [
-            parts.username or "",
-            parts.password or "",
-            *self._headers.values(),
-        ]
-        return [part for part in url_parts if len(part) >= MIN_SECRET_LENGTH_TO_MASK]
+        secrets = [*url_parts, parts.username or "", parts.password or ""]
+        for value in self._headers.values():
+            secrets += [value, *re.split(r'[\s,;="]', value)]
+        # Mask the longest first, because one secret may contain another.
+        secrets.sort(key=len, reverse=True)
+        return [part for part in secrets if len(part) >= MIN_SECRET_LENGTH_TO_MASK]
 
     async def _post(self, request: Any) -> tuple[int, bytes, Mapping[str, str]]:
         """Send a request and return the response's status, body and headers.

@@ -269,3 +269,16 @@ async def test_cache_is_refreshed_after_upstream_chain_is_reset(
         assert await ask.block() == await origin.block()
         await ask.send(to=counter)
         assert await ask.number("eth_getStorageAt", counter, "0x0", "latest") == 2
+
+
+@pytest.mark.parametrize(
+    "header", ["Authorization: Bearer {}", 'Cookie: a=b; key="{}"; c=d']
+)
+async def test_token_within_header_echoed_by_upstream_is_redacted(
+    door: Door, header: str
+) -> None:
+    token = f"{KEY}-and/more"
+    door.instead = errors(-32000, f"token {token} has expired")
+    with pytest.raises(RemoteChainError, match=re.escape("token *** has expired")):
+        async with dev_chain(fork=quick(door, headers=(header.format(token),))):
+            pass
