@@ -308,6 +308,7 @@ class PreForkRequestRouter:
         if (
             name == "eth_getFilterLogs"
             and params
+            and isinstance(params[0], str)
             and params[0] in self._log_criteria_by_filter_id
         ):
             local_logs = await handler(params)

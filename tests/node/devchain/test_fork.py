@@ -291,3 +291,15 @@ async def test_traces_and_state_dumps_on_a_fork_reflect_upstream_contract_storag
         assert (await ask("anvil_nodeInfo"))["forkConfig"]["forkBlockNumber"] == 2
         forked = (await ask("anvil_metadata"))["forkedNetwork"]
         assert forked["forkBlockHash"] == (await origin.block())["hash"]
+
+
+@pytest.mark.parametrize("filter_id", [[], {}])
+async def test_fork_rejects_non_string_filter_id_like_an_unforked_chain(
+    origin: Asker, door: Door, filter_id: Any
+) -> None:
+    with pytest.raises(Asked) as expected:
+        await origin("eth_getFilterLogs", filter_id)
+    async with dev_chain(fork=fork(door, 0)) as ask:
+        with pytest.raises(Asked) as refused:
+            await ask("eth_getFilterLogs", filter_id)
+    assert refused.value.code == expected.value.code != -32603
