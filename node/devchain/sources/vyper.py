@@ -389,9 +389,12 @@ def _run_vyper(name: str, root: Path) -> dict[str, Any]:
         command = [program]
     is_interface = name.endswith(".vyi")
     command += ["-f", "abi" if is_interface else "combined_json", name]
-    completed = subprocess.run(
-        command, cwd=root, capture_output=True, text=True, timeout=COMPILE_TIMEOUT_S
-    )
+    try:
+        completed = subprocess.run(
+            command, cwd=root, capture_output=True, text=True, timeout=COMPILE_TIMEOUT_S
+        )
+    except (OSError, subprocess.TimeoutExpired) as error:
+        raise SourcesError(f"{name} cannot be compiled: {error}") from None
     if completed.returncode:
         raise SourcesError(f"{name} cannot be compiled:\n{completed.stderr.strip()}")
     output = parse_json(completed.stdout, f"Vyper's output for {name}", MAX_JSON_DEPTH)

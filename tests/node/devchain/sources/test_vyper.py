@@ -12,6 +12,7 @@ import pytest
 
 from chandlery.node.devchain.sources.project import ContractRegistry
 from chandlery.node.devchain.sources.source_map import SourcesError
+from chandlery.node.devchain.sources.vyper import compile_vyper
 from tests.node.devchain.asking import dev_chain
 
 SOURCE = """# pragma version 0.4.3
@@ -134,3 +135,13 @@ def test_failure_in_imported_module_names_its_file_and_line(
     ]
     ran = [found.bytecode.index(b"\xfd"), *range(max(marked), -1, -1)]
     assert found.describe_failure(ran) == "parts/sums.vy:3 (safeadd) return a + 1"
+
+
+def test_compiler_timeout_raises_sources_error(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("chandlery.node.devchain.sources.vyper.COMPILE_TIMEOUT_S", 0)
+    source = tmp_path / "Slow.vy"
+    source.write_text("count: public(uint256)\n")
+    with pytest.raises(SourcesError, match="timed out"):
+        compile_vyper(source, tmp_path, ())
