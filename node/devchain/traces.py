@@ -74,7 +74,9 @@ def format_console_call(data: bytes) -> str:
         values: Sequence[Any] = decode(types, data[4:])
         if types == ("string", "bytes"):
             tuple_type, encoded = values
-            components = parse(tuple_type).components
+            components = getattr(parse(tuple_type), "components", None)
+            if components is None:
+                raise DecodingError
             values = decode([kind.to_type_str() for kind in components], encoded)
     except (DecodingError, ParseError, ValueError, UnicodeDecodeError, OverflowError):
         return "0x" + data.hex()

@@ -194,3 +194,9 @@ async def test_console_output_of_transactions_and_calls_is_logged(
         assert told == ["in a transaction", "in a call", "before a failure"]
     for text in told:
         assert f"    {text}\n" in caplog.text
+
+
+@pytest.mark.parametrize("text", ["uint256", "hello", "(hello)", "()", "(bool)[]"])
+def test_console_log_of_bytes_without_a_tuple_type_is_shown_as_hex(text: str) -> None:
+    data = logged(["string", "bytes"], text, b"\x07" * 32)
+    assert format_console_call(data) == "0x" + data.hex()
