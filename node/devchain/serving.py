@@ -127,5 +127,6 @@ def _format_slow_executor_hint(settings: DevSettings) -> str:
 
 def _describe_mining_mode(settings: DevSettings) -> str:
     if settings.block_time_s:
-        return f"every {settings.block_time_s:g} s"
+        prefix = "on every transaction, and " if settings.mixed_mining else ""
+        return f"{prefix}every {settings.block_time_s:g} s"
     return ("on every transaction") if settings.automine else ("manual (evm_mine)")

@@ -7,7 +7,9 @@ from typing import Any
 import pytest
 from eth_abi import encode
 
+from chandlery.node.devchain.node import DevSettings
 from chandlery.node.devchain.output import failing_frame_and_depth
+from chandlery.node.devchain.serving import _describe_mining_mode
 from tests.node.devchain.asking import dev_chain
 
 AT = "0x" + "77" * 20
@@ -87,3 +89,8 @@ def test_revert_is_not_attributed_to_an_inner_call_whose_revert_was_caught() -> 
         failed("0x01", failed("0x01"), {"output": "0x"}),
     ):
         assert failing_frame_and_depth(trace) == (trace, 0)
+
+
+def test_banner_with_mixed_mining_names_both_triggers() -> None:
+    settings = DevSettings(block_time_s=2, mixed_mining=True)
+    assert _describe_mining_mode(settings) == "on every transaction, and every 2 s"
