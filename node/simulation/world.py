@@ -32,7 +32,7 @@ from chandlery.node.simulation.clients import (
 from chandlery.node.simulation.history import CONSENSUS_MESSAGE_TYPES, SimulationHistory
 from chandlery.node.simulation.host import Host, SharedHostEnvironment
 from chandlery.node.simulation.machine.disk import PowerCutTiming
-from chandlery.node.simulation.machine.keys import host_signer_address
+from chandlery.node.simulation.machine.keys import HOST_NAMES, host_signer_address
 from chandlery.node.simulation.machine.ledger import (
     TX_KIND_ADD_VALIDATOR,
     TX_KIND_CHANGE_SETTINGS,
@@ -119,7 +119,7 @@ def simulation_genesis(size: int, founded_s: int = -10) -> Genesis:
     """Return the genesis of a network with `size` validators and funded clients."""
     return make_genesis(
         chain_id=CHAIN_ID,
-        validators=[host_signer_address(name) for name in "ABCDEFGHIJKLMNOP"[:size]],
+        validators=[host_signer_address(name) for name in HOST_NAMES[:size]],
         balances={client_account_address(number): 10**24 for number in range(8)},
         consensus=simulation_consensus_config(size),
         timestamp=START_UNIX_TIME_S + founded_s,

@@ -200,3 +200,7 @@ def test_execution_cache_evicts_the_oldest_result() -> None:
         shared.put(b"%d" % number, found)
     assert shared.get(made.block) is None
     assert shared.get(b"0") is found
+
+
+def test_genesis_of_the_largest_simulation_lists_every_validator() -> None:
+    assert len(simulation_genesis(21).validators) == 21
