@@ -465,7 +465,10 @@ class HostObserver:
         now_ms = self._history.now_ms()
         # A long gap between two checks means that the process was paused. Do not count
         # the pause as a failure to resend messages.
-        if now_ms - self._retransmit_checked_at_ms > MAX_RETRANSMIT_INTERVAL_MS:
+        if (
+            self._last_consensus_send_at_ms is not None
+            and now_ms - self._retransmit_checked_at_ms > MAX_RETRANSMIT_INTERVAL_MS
+        ):
             self._last_consensus_send_at_ms = now_ms
         self._retransmit_checked_at_ms = now_ms
         last_sent_ms = (

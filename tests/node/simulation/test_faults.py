@@ -20,6 +20,7 @@ from chandlery.node.simulation.machine.virtual_time import (
 from chandlery.node.simulation.plan import (
     Fault,
     FaultKind,
+    Misbehaviour,
     SimulationPlan,
     plan_with_independent_faults,
 )
@@ -313,3 +314,12 @@ def test_some_random_fault_schedules_include_chain_parameter_changes() -> None:
         )
     ]
     assert 2 < len(changed) < 20
+
+
+def test_paused_byzantine_host_is_not_reported_for_missed_retransmission() -> None:
+    plan = replace(
+        SCRIPT,
+        misbehaviours_by_host=(("A", (Misbehaviour.BAD_GAS,)),),
+        faults=(PAUSED, Fault(5.0, 15.0, FaultKind.PARTITION, ("A", "B"))),
+    )
+    assert not complaint(simulate(plan))
