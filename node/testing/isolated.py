@@ -67,6 +67,8 @@ class RestorableChain(JsonRpcChain, Protocol):
 class _AccountDelta:
     """The net changes to one account."""
 
+    balance_override: int | None = None
+    """The balance that was last set directly. If set, `balance_delta` adds to it."""
     balance_delta: int = 0
     nonce: int = 0
     code: str | None = None
@@ -121,7 +123,8 @@ class FixtureChanges:
 
     def _add_account_override(self, address: str, change: Any) -> None:
         account = self._account_deltas[address]
-        account.balance_delta += change.balance or 0
+        if change.balance is not None:
+            account.balance_override, account.balance_delta = change.balance, 0
         account.nonce = max(account.nonce, change.nonce or 0)
         if change.code is not None:
             account.code = f"0x{change.code.hex()}"
@@ -140,7 +143,10 @@ class FixtureChanges:
         self, chain: JsonRpcChain
     ) -> Iterator[tuple[str, ...]]:
         for address, account in self._account_deltas.items():
-            if account.balance_delta:
+            if account.balance_override is not None:
+                balance = max(0, account.balance_override + account.balance_delta)
+                yield "anvil_setBalance", address, hex(balance)
+            elif account.balance_delta:
                 current_balance = int(
                     chain.request("eth_getBalance", address, "latest"), 16
                 )

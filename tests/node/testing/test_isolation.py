@@ -224,3 +224,19 @@ def test_session_fixtures_use_the_chain_settings_of_pytest_marker_or_ini_file(
     result = suite.runpytest_inprocess("-v", *words)
     result.assert_outcomes(passed=4)
     result.stdout.fnmatch_lines(["*::test_of_the_module PASSED*"])
+
+
+def test_preserved_balance_override_stays_absolute_when_replay_fails(
+    project_chain, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    chain, account = project_chain, "0x" + "ab" * 20
+    monkeypatch.setattr(chain, "replay_steps", lambda _: False)
+    for balance in (100, 0):
+        chain.set_balance(account, 1_000)
+        with chain.isolated() as isolation:
+            chain.request("evm_mine")
+            with isolation.preserve_changes():
+                chain.request("eth_sendTransaction", {"to": account, "value": "0x5"})
+                chain.set_balance(account, balance)
+                chain.request("eth_sendTransaction", {"to": account, "value": "0x7"})
+        assert chain.request("eth_getBalance", account, "latest") == hex(balance + 7)
