@@ -157,9 +157,9 @@ async def test_newly_connected_peer_is_sent_the_known_node_addresses() -> None:
 
 async def test_node_without_configured_address_publishes_no_address_record() -> None:
     node = Node()
-    node.connect(ANNA, "10.0.0.2", wire=3)
+    node.connect(ANNA, "10.0.0.2")
     node.pass_ms(RECORD_RENEWAL_INTERVAL_MS)
-    assert node.network.sent == []
+    assert node.network.sent == [(ANNA.address, NodeRecords("10.0.0.2", ()))]
     assert node.book.all_records(WALL_S * 1000) == []
 
 
