@@ -141,6 +141,9 @@ def is_node_endpoint_reachable(status: NodeStatusJson) -> bool:
     An inbound connection from another machine counts as proof. Otherwise this function
     tries to connect to the node's announced endpoint. That test can fail wrongly behind
     a router without NAT hairpinning.
+
+    Also return True if the node announces no endpoint, because there is nothing to
+    test. `why_peers_cannot_dial_node` reports that case.
     """
     endpoint = str(status.get("endpoint") or "").partition(" ")[0]
     if not endpoint or any(

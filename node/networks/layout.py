@@ -289,7 +289,7 @@ def write_gitignore(directory: Path) -> None:
 
 def _executor_threads_per_node(node_count: int) -> int:
     """Return the number of executor threads per node, dividing this machine's cores
-    among the validators. A result of 0 means one thread per core.
+    among the validators and followers. A result of 0 means one thread per core.
     """
     cores = os.cpu_count() or 1
     return 0 if node_count == 1 else max(1, cores // node_count)

@@ -3,9 +3,10 @@
     nodeN/{node.toml, key.json, tls/, safety.log, blocks/, state/, logs/, VERSION, LOCK}
 
 The safety log records what the validator has signed, so that it never signs conflicting
-messages. Only `create` and `recover_safety_log` create one. `open` locks the directory
-for the lifetime of the process. It refuses a directory format that is newer than this
-program, and migrates older formats one version at a time.
+messages. `create` and `reset_for_genesis` write an empty one; `recover_safety_log` and
+`replace_safety_log` write a replacement. `open` locks the directory for the lifetime of
+the process. It refuses a directory format that is newer than this program, and migrates
+older formats one version at a time.
 
 If a validator's safety log was lost, a marker file named `returning` replaces it. The
 node then follows the chain without signing. It signs again once the chain has passed

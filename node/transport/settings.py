@@ -220,8 +220,8 @@ class PeerAllowlist(NodeAddressListFile):
         return self.add(address)
 
     def revoke_invitation(self, address: Address) -> bool:
-        """Revoke a node's invitation; return False if it was already revoked. Raises
-        UnreadableInputError.
+        """Record a node as revoked, even if it was never invited, and remove any
+        invitation. Return False if nothing changed. Raises UnreadableInputError.
         """
         # Raise UnreadableInputError now if the `invited` file is damaged, before either
         # file is changed.
