@@ -30,7 +30,7 @@ class BenchFieldReader(settings.FieldReader):
 
 
 @contextmanager
-def converting_read_errors(
+def read_errors_as_bench_errors(
     exit_code: ExitCode = ExitCode.USAGE_ERROR,
 ) -> Iterator[None]:
     """Convert file-reading errors in the `with` block to BenchError."""

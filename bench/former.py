@@ -11,22 +11,22 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, overload
 
-ANSWER_BYTES_MAX = 1 << 20
-CATCH_UP_ATTEMPTS = 60
-CATCH_UP_PAUSE_S = 0.5
-CLOCK_OFFSET = "clock-offset"
+MAX_CONTROL_RESPONSE_BYTES = 1 << 20
+NODE_CATCH_UP_ATTEMPTS = 60
+NODE_CATCH_UP_POLL_INTERVAL_S = 0.5
+CLOCK_OFFSET_FAULT = "clock-offset"
 DAY_S = 86_400
-DEAD_TIMEOUT_S = 10.0
-DISK_FULL = "disk-full"
-FSYNC_ERROR = "fsync-error"
-ENDS_PROCESSES = (DISK_FULL, FSYNC_ERROR)
-GIFT_WEI = 900 * 10**18
-NOTICED_S = 1.0
+PROCESS_EXIT_TIMEOUT_S = 10.0
+DISK_FULL_FAULT = "disk-full"
+FSYNC_ERROR_FAULT = "fsync-error"
+FAULTS_THAT_END_PROCESSES = (DISK_FULL_FAULT, FSYNC_ERROR_FAULT)
+FUNDING_PER_ACCOUNT_WEI = 900 * 10**18
+NOTICEABLE_DELAY_S = 1.0
 PACKET_FAULTS = ("partition", "one-way", "loss")
 LINK_FAULTS = ("partition", "split", "one-way", "loss", "delay")
 PROCESS_FAULTS = ("kill", "crash", "pause")
-READY_TIMEOUT_S = 30.0
-RECOVERY_WATCH_S = 120.0
+SHOP_STARTUP_TIMEOUT_S = 30.0
+RECOVERY_TIMEOUT_S = 120.0
 SCENARIO_LINK_FAULTS = (*PACKET_FAULTS, "delay")
 REQUEST_TIMEOUT_MS = 30_000.0
 SIGNIFICANT_DIGITS = 3
@@ -50,7 +50,7 @@ SETTING_TABLE_HEADER = (
 AsyncRequest = Callable[[], Awaitable[Any]]
 
 
-def entering(component: str) -> Callable[[], None] | None:
+def make_cgroup_join_callback(component: str) -> Callable[[], None] | None:
     """Return a function that moves the calling process into a component's cgroup, or
     None if the component has none.
     """
@@ -74,20 +74,20 @@ def serve_synthetic_shop() -> None:
     target.serve_shop(Path(config["folder"]), config["port"], truth)
 
 
-def running_elsewhere(manifest: dict[str, Any]) -> list[str]:
+def list_external_targets(manifest: dict[str, Any]) -> list[str]:
     """Return the targets of a run that the benchmark did not start or stop."""
     texts = manifest.get("target_texts", manifest["targets"])
     named = zip(manifest["targets"], texts, strict=False)
     return [name for name, text in named if "=" in text]
 
 
-def remote_generators(manifest: dict[str, Any]) -> dict[str, Any] | None:
+def find_remote_load_generators(manifest: dict[str, Any]) -> dict[str, Any] | None:
     """Return a manifest's description of remote load generators, if it has any."""
     pool: dict[str, Any] | None = manifest.get("generators")
     return pool if pool and pool["where"] == "workers of a scheduler" else None
 
 
-class ThinnedPlan(Sequence[Any]):
+class RandomlySampledSessions(Sequence[Any]):
     """A sequence of planned client sessions that yields only a random fraction of them
     when iterated. That fraction, `share`, may be changed at any time.
     """
@@ -113,7 +113,7 @@ class ThinnedPlan(Sequence[Any]):
         return self._plan[at]
 
 
-async def funded_accounts_file(
+async def find_or_write_funded_accounts_file(
     url: str, named: str, beside: Path | None, folder: Path, limits: Any = None
 ) -> Path:
     """Return the path of a file of accounts that have money, or raise TargetError.
@@ -138,11 +138,11 @@ async def funded_accounts_file(
     return path
 
 
-DUMPED = 0x300
+NETLINK_DUMP_FLAG = 0x300
 
 
 @dataclass(frozen=True, slots=True)
-class CountedSegments:
+class TcpSegmentCounts:
     """A TCP connection with the data segments that it has sent and received."""
 
     key: bytes
@@ -153,7 +153,7 @@ class CountedSegments:
 
 
 @dataclass(frozen=True, slots=True)
-class CountedBytes:
+class TcpBytesSent:
     """A TCP connection with the bytes that it has sent."""
 
     cookie: int
@@ -161,23 +161,31 @@ class CountedBytes:
     sent_bytes: int
 
 
-def ask_kernel(keys: Sequence[bytes], flags: int = 0) -> Iterator[CountedSegments]:
-    """Yield the TCP connections with the socket ids `keys`, or all with `DUMPED`."""
+def read_tcp_segment_counts(
+    keys: Sequence[bytes], flags: int = 0
+) -> Iterator[TcpSegmentCounts]:
+    """Yield the TCP connections with the socket ids `keys`, or all with
+    `NETLINK_DUMP_FLAG`.
+    """
     from chandlery.common.tcp_counters import read_connections
 
     for c in read_connections(None if flags else keys):
-        yield CountedSegments(
-            c.socket_id, c.destination_host_port, c.inode, c.segments_out, c.segments_in
+        yield TcpSegmentCounts(
+            c.socket_id,
+            c.destination_host_and_port,
+            c.inode,
+            c.segments_out,
+            c.segments_in,
         )
 
 
-def remote_connections() -> Iterator[CountedBytes]:
+def read_remote_tcp_connections() -> Iterator[TcpBytesSent]:
     """Yield the TCP connections whose two ends differ in address."""
     from chandlery.common.tcp_counters import read_connections
 
     for c in read_connections():
-        if c.source_host != c.destination_host_port[0]:
-            yield CountedBytes(c.cookie, c.inode, c.bytes_acked)
+        if c.source_host != c.destination_host_and_port[0]:
+            yield TcpBytesSent(c.cookie, c.inode, c.bytes_acked)
 
 
 def table_as_html(

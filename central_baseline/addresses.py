@@ -16,7 +16,7 @@ from chandlery.central_baseline.dsn import (
 )
 from chandlery.central_baseline.errors import UnsafeOperationError, UsageError
 from chandlery.common.ports import LOOPBACK_HOST, find_bind_error, find_free_ports
-from chandlery.common.settings import FieldReader, FieldValidator
+from chandlery.common.settings import FieldCheck, FieldReader
 
 MAX_HOSTNAME_LENGTH = 253  # This is the length limit of a DNS name.
 
@@ -63,7 +63,7 @@ def is_port(value: object) -> bool:
     return type(value) is int and 1 <= value <= 65_535
 
 
-PORT_VALIDATOR = FieldValidator(is_port, "a port from 1 to 65535")
+PORT_FIELD_CHECK = FieldCheck(is_port, "a port from 1 to 65535")
 
 
 class ServerSettingsReader(FieldReader):
@@ -111,15 +111,15 @@ def unix_socket_directory(dsn: str) -> str | None:
 
 EDGE_HEALTH_PATH = "/edge-health"
 HEALTH_PROBE_TIMEOUT_S = 1.0
-SERVICE_PROBE_TIMEOUT_S = 2.0  # The load balancer waits equally long.
+CUSTOM_APP_PROBE_TIMEOUT_S = 2.0  # The load balancer waits equally long.
 MAX_RESPONSE_HEAD_BYTES = 4096
 
 
-async def is_service_healthy(host: str, port: int, path: str) -> bool:
+async def is_custom_app_healthy(host: str, port: int, path: str) -> bool:
     """Return True if a GET request gets a status below 500. A user's service therefore
     passes without implementing the route.
     """
-    status = await fetch_http_status(host, port, path, SERVICE_PROBE_TIMEOUT_S)
+    status = await fetch_http_status(host, port, path, CUSTOM_APP_PROBE_TIMEOUT_S)
     return status is not None and status < 500
 
 

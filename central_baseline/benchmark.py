@@ -121,7 +121,7 @@ LOAD_GENERATOR_ROLE = "generator"
 
 
 @dataclass(frozen=True)
-class PricedDesign:
+class CandleDesignWithPrice:
     """A candle design (shape, size and scent) and its price."""
 
     shape: int
@@ -173,7 +173,7 @@ class DeploymentClient:
         self.password = layout.secrets().shop
         # Each entry is (account id, session token).
         self.accounts: list[tuple[int, str]] = []
-        self.designs: list[PricedDesign] = []
+        self.designs: list[CandleDesignWithPrice] = []
         self.catalogue_version = 0
 
     async def prepare_accounts_and_designs(self, shoppers: int) -> None:
@@ -200,7 +200,8 @@ class DeploymentClient:
             :CANDLE_DESIGN_COUNT
         ]
         self.designs = [
-            PricedDesign(**sku["design"], price=int(sku["price"])) for sku in top_skus
+            CandleDesignWithPrice(**sku["design"], price=int(sku["price"]))
+            for sku in top_skus
         ]
 
     async def connect(self) -> HttpClient:
@@ -223,8 +224,8 @@ class DeploymentClient:
 STATIC_ROUTE = "static"
 ORDER_ROUTE = "order"
 ROUTE_BENCHMARK_CLIENT_COUNT = 8
-MEASUREMENT_PER_ROUTE_S = 1.5
-WARMUP_PER_ROUTE_S = 0.3
+ROUTE_MEASUREMENT_DURATION_S = 1.5
+ROUTE_WARMUP_DURATION_S = 0.3
 
 # CPU microseconds per request, keyed by HTTP route and then by server role.
 CpuCostsByRoute = Mapping[str, Mapping[str, float]]
@@ -232,7 +233,7 @@ RequestSender = Callable[[HttpClient], Awaitable[tuple[int, bytes]]]
 
 
 def measure_cpu_per_route(
-    folder: Path, seconds: float = MEASUREMENT_PER_ROUTE_S
+    folder: Path, seconds: float = ROUTE_MEASUREMENT_DURATION_S
 ) -> CpuCostsByRoute:
     """Measure the CPU time per request of each HTTP route.
 
@@ -248,7 +249,7 @@ async def _measure_cpu_per_route(
     costs = {}
     await deployment.prepare_accounts_and_designs(ROUTE_BENCHMARK_CLIENT_COUNT)
     for route in (STATIC_ROUTE, "browse", "quote", "profile", "track", ORDER_ROUTE):
-        await run_load_test_on_route(deployment, route, WARMUP_PER_ROUTE_S)
+        await run_load_test_on_route(deployment, route, ROUTE_WARMUP_DURATION_S)
         before = await deployment.cpu_s_by_role()
         count = await run_load_test_on_route(deployment, route, seconds)
         after = await deployment.cpu_s_by_role()
@@ -500,7 +501,7 @@ def _run_pgbench(deployment: DeploymentClient, duration_s: float) -> float:
     return float(rate[1])
 
 
-def _pgbench_script(client: DeploymentClient, design: PricedDesign) -> str:
+def _pgbench_script(client: DeploymentClient, design: CandleDesignWithPrice) -> str:
     """Return a pgbench script with the purchase statement that the web tier sends."""
     first = min(account for account, _ in client.accounts)
     last = max(account for account, _ in client.accounts)

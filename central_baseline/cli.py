@@ -86,7 +86,7 @@ def _add_up_command(commands: Subparsers) -> None:
         "horizontal)",
     )
     _add_database_name_option(up)
-    _add_service_options(up)
+    _add_custom_app_options(up)
     up.add_argument(
         "--detection-s",
         type=float,
@@ -102,7 +102,7 @@ def _add_up_command(commands: Subparsers) -> None:
     up.set_defaults(run=run_up)
 
 
-def _add_service_options(up: argparse.ArgumentParser) -> None:
+def _add_custom_app_options(up: argparse.ArgumentParser) -> None:
     up.add_argument(
         "--service",
         metavar="COMMAND",

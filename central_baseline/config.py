@@ -29,7 +29,7 @@ from chandlery.central_baseline.errors import (
 from chandlery.central_baseline.rungs import RUNGS, find_topology
 from chandlery.common.documents import UnreadableInputError, read_json, write_json
 from chandlery.common.ports import LOOPBACK_HOST, find_free_ports
-from chandlery.common.processes.children import why_command_needs_shell
+from chandlery.common.processes.children import explain_why_shell_is_needed
 from chandlery.common.processes.placement import MultiHostPlacement
 
 MAX_APP_SERVERS = 8
@@ -133,7 +133,7 @@ class DeploymentSettings:
             if self.service_dir is not None or self.service_health is not None:
                 raise UsageError("--service-dir and --service-health need --service")
             return
-        split_service_command(self.service)
+        split_custom_app_command(self.service)
         if not re.fullmatch(r"/[\w.~/?=&%:-]*", self.service_health or "/", re.ASCII):
             raise UsageError("the service's health check must be a path like /health")
         if find_topology(self.rung).has_cache:
@@ -161,7 +161,7 @@ class DeploymentSettings:
         return cls(**{**fields, "folder": Path(fields["folder"])})
 
 
-def split_service_command(command: str) -> list[str]:
+def split_custom_app_command(command: str) -> list[str]:
     """Split a service's command into words. Errors do not quote the command, because it
     may contain a secret.
     """
@@ -171,7 +171,7 @@ def split_service_command(command: str) -> list[str]:
         raise UsageError(f"the service's command cannot be parsed: {error}") from None
     if not argv:
         raise UsageError("--service needs a command, such as 'node server.js'")
-    if reason := why_command_needs_shell(argv):
+    if reason := explain_why_shell_is_needed(argv):
         raise UsageError(f"the service's command {reason}")
     return argv
 
@@ -367,7 +367,7 @@ class DirectoryLayout:
         write_json(self._secrets_file, asdict(new_secrets))
         return new_secrets
 
-    def persistent_ports(self, name: str, count: int) -> list[int]:
+    def load_or_allocate_ports(self, name: str, count: int) -> list[int]:
         """Return the ports of the named server. Free ports are chosen at the server's
         first start, and every later start reuses them.
         """

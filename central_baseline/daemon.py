@@ -26,7 +26,7 @@ from chandlery.central_baseline.errors import (
 )
 from chandlery.central_baseline.supervisor import DeploymentPlan, Supervisor
 from chandlery.common.documents import parse_json, write_json
-from chandlery.common.install_info import RUN_PYTHON_MODULE_ARGV
+from chandlery.common.install_info import PYTHON_MODULE_COMMAND
 from chandlery.common.processes.children import ProcessManager
 from chandlery.common.processes.control import send_blocking_request
 from chandlery.common.processes.descriptor import write_deployment_descriptor
@@ -56,7 +56,7 @@ def start_daemon(settings: DeploymentSettings, timeout_s: float) -> dict[str, An
     settings.save(layout.settings_file)
     read_fd, write_fd = os.pipe()
     argv = [
-        *RUN_PYTHON_MODULE_ARGV,
+        *PYTHON_MODULE_COMMAND,
         "chandlery.central_baseline.daemon",
         str(layout.settings_file),
         str(write_fd),

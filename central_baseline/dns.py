@@ -45,7 +45,7 @@ from dnslib import (
 
 from chandlery.central_baseline.addresses import (
     EDGE_HEALTH_PATH,
-    PORT_VALIDATOR,
+    PORT_FIELD_CHECK,
     ServerSettingsReader,
     fetch_http_status,
     is_port,
@@ -57,7 +57,7 @@ from chandlery.common.documents import (
     read_json,
 )
 from chandlery.common.ports import describe_bind_error
-from chandlery.common.settings import FieldValidator
+from chandlery.common.settings import FieldCheck
 
 # The DNS TTL is short so that clients quickly stop using the address of a failed
 # server.
@@ -71,24 +71,24 @@ def _is_ipv4(value: object) -> bool:
         return False
 
 
-IPV4_VALIDATOR = FieldValidator(_is_ipv4, "an IPv4 address, such as 203.0.113.7,")
-PORT_NUMBER_VALIDATOR = FieldValidator(
+IPV4_FIELD_CHECK = FieldCheck(_is_ipv4, "an IPv4 address, such as 203.0.113.7,")
+PORT_NUMBER_FIELD_CHECK = FieldCheck(
     lambda port: str(port).isdecimal() and is_port(int(port)),
-    PORT_VALIDATOR.valid_value_description,
+    PORT_FIELD_CHECK.valid_value_description,
 )
-SECONDS_VALIDATOR = FieldValidator(
+SECONDS_FIELD_CHECK = FieldCheck(
     lambda value: isinstance(value, int | float) and not isinstance(value, bool),
     "a number of seconds",
 )
-LISTEN_HOST_VALIDATOR = FieldValidator(
+LISTEN_HOST_FIELD_CHECK = FieldCheck(
     lambda value: isinstance(value, str) and value.strip() != "",
     "an address to listen on",
 )
-REGIONS_VALIDATOR = FieldValidator(
+REGIONS_FIELD_CHECK = FieldCheck(
     lambda value: isinstance(value, dict) and value != {},
     "each region and its nearest ones",
 )
-CLIENT_NETWORKS_VALIDATOR = FieldValidator(
+CLIENT_NETWORKS_FIELD_CHECK = FieldCheck(
     lambda value: isinstance(value, dict),
     "regions by network, such as 203.0.113.0/24,",
 )
@@ -101,8 +101,8 @@ class EdgeAddress:
     """
 
     region: str
-    host: Annotated[str, IPV4_VALIDATOR]
-    port: Annotated[int, PORT_NUMBER_VALIDATOR]
+    host: Annotated[str, IPV4_FIELD_CHECK]
+    port: Annotated[int, PORT_NUMBER_FIELD_CHECK]
 
 
 @dataclass(frozen=True)
@@ -110,20 +110,20 @@ class ZoneSettings:
     """The settings of one name server."""
 
     name: Annotated[
-        str, FieldValidator(lambda name: isinstance(name, str), "the shop's name")
+        str, FieldCheck(lambda name: isinstance(name, str), "the shop's name")
     ]
-    host: Annotated[str, LISTEN_HOST_VALIDATOR]
-    port: Annotated[int, PORT_NUMBER_VALIDATOR]
+    host: Annotated[str, LISTEN_HOST_FIELD_CHECK]
+    port: Annotated[int, PORT_NUMBER_FIELD_CHECK]
     edges: tuple[EdgeAddress, ...]
     # This maps each network, in CIDR notation, to its region.
-    networks: Annotated[Mapping[str, str], CLIENT_NETWORKS_VALIDATOR]
+    networks: Annotated[Mapping[str, str], CLIENT_NETWORKS_FIELD_CHECK]
     # For each region, this lists the regions from nearest to farthest.
-    distances: Annotated[Mapping[str, tuple[str, ...]], REGIONS_VALIDATOR]
+    distances: Annotated[Mapping[str, tuple[str, ...]], REGIONS_FIELD_CHECK]
     default_region: str
-    origin_host: Annotated[str, IPV4_VALIDATOR]
+    origin_host: Annotated[str, IPV4_FIELD_CHECK]
     # Seconds between health checks of the edge servers.
-    look_every_s: Annotated[float, SECONDS_VALIDATOR] = 0.5
-    look_patience_s: Annotated[float, SECONDS_VALIDATOR] = 1.0
+    look_every_s: Annotated[float, SECONDS_FIELD_CHECK] = 0.5
+    look_patience_s: Annotated[float, SECONDS_FIELD_CHECK] = 1.0
 
     @cached_property
     def networks_by_prefix_length(

@@ -505,10 +505,10 @@ PG_DUMP_RETRY_TIMEOUT_S = 40.0
 # This table is left out when copying a shop's data, because the target database has its
 # own record of applied migrations.
 SCHEMA_VERSIONS_TABLE = "schema_versions"
-COPY_TARGET_HAS_ORDERS_MESSAGE = "it has orders of its own"
+DESTINATION_NOT_EMPTY_MESSAGE = "it has orders of its own"
 TRUNCATE_TARGET_DATABASE_SQL = f"""DO $$ BEGIN
     IF EXISTS (SELECT FROM orders) THEN
-        RAISE EXCEPTION '{COPY_TARGET_HAS_ORDERS_MESSAGE}';
+        RAISE EXCEPTION '{DESTINATION_NOT_EMPTY_MESSAGE}';
     END IF;
     EXECUTE (SELECT 'TRUNCATE ' || string_agg(quote_ident(tablename), ', ')
         FROM pg_tables WHERE schemaname = 'public'
@@ -516,7 +516,7 @@ TRUNCATE_TARGET_DATABASE_SQL = f"""DO $$ BEGIN
 END $$"""
 COUNT_ORDERS_SQL = "SELECT count(*) FROM public.orders"
 PSQL_QUIET_OPTIONS = ("--no-psqlrc", "--quiet", "--tuples-only", "--no-align")
-PSQL_ATOMIC_OPTIONS = ("--single-transaction", "--set=ON_ERROR_STOP=1")
+PSQL_SINGLE_TRANSACTION_OPTIONS = ("--single-transaction", "--set=ON_ERROR_STOP=1")
 
 
 def copy_orders_between_deployments(source: Path, target: Path) -> int:
@@ -541,12 +541,12 @@ def copy_orders_between_deployments(source: Path, target: Path) -> int:
             DirectoryLayout(target),
             "psql",
             *PSQL_QUIET_OPTIONS,
-            *PSQL_ATOMIC_OPTIONS,
+            *PSQL_SINGLE_TRANSACTION_OPTIONS,
             *steps,
         )
-    if COPY_TARGET_HAS_ORDERS_MESSAGE in result.stderr:
+    if DESTINATION_NOT_EMPTY_MESSAGE in result.stderr:
         raise UnsafeOperationError(
-            f"{target} was left as it is: {COPY_TARGET_HAS_ORDERS_MESSAGE}"
+            f"{target} was left as it is: {DESTINATION_NOT_EMPTY_MESSAGE}"
         )
     if result.returncode:
         raise CentralError(f"{target} was left as it is: {result.stderr.strip()}")

@@ -27,7 +27,7 @@ class WebServerSizing:
     # worker also has one pool of this size for each replica.
     db_pool_size: int = 16
     # Size of each worker's connection pool for reads from the primary database.
-    primary_read_pool_size: int = 8
+    pool_size_for_reads_on_primary: int = 8
 
     def scaled_to_cores(self, cores: float) -> "WebServerSizing":
         """Return this size with smaller pools if `cores` is a fraction. A small server
@@ -35,9 +35,11 @@ class WebServerSizing:
         """
         write_size, read_size = (
             max(MIN_DB_POOL_SIZE, math.ceil(size * min(1.0, cores)))
-            for size in (self.db_pool_size, self.primary_read_pool_size)
+            for size in (self.db_pool_size, self.pool_size_for_reads_on_primary)
         )
-        return replace(self, db_pool_size=write_size, primary_read_pool_size=read_size)
+        return replace(
+            self, db_pool_size=write_size, pool_size_for_reads_on_primary=read_size
+        )
 
 
 @dataclass(frozen=True)
@@ -174,7 +176,7 @@ def _max_connections_for_workers(count: int) -> int:
     including spare connections for administration.
     """
     size = WebServerSizing()
-    return 25 + count * (size.db_pool_size + size.primary_read_pool_size)
+    return 25 + count * (size.db_pool_size + size.pool_size_for_reads_on_primary)
 
 
 HORIZONTAL_TOPOLOGY = Topology(

@@ -37,7 +37,7 @@ class ComponentRegistry(Protocol):
         """Stop a component and remove it."""
 
 
-class ServerCountScaler(Protocol):
+class ServerScaler(Protocol):
     """Changes the number of running servers of one kind, such as app servers."""
 
     async def scale(self, fleet: ComponentRegistry, count: int) -> None:
@@ -55,7 +55,7 @@ class PublicEndpoint:
 
 
 @dataclass(frozen=True)
-class ServerNetworkLink:
+class LinkBetweenServers:
     """A network connection from one server to another. `target_address` is the target's
     host:port.
     """
@@ -89,10 +89,10 @@ class DeploymentPlan:
     rung: str
     parallel_startup_groups: Sequence[StartupStages]
     endpoints: Sequence[PublicEndpoint]
-    network_links: Sequence[ServerNetworkLink]
+    network_links: Sequence[LinkBetweenServers]
     durability_description: str
     software_versions: Mapping[str, str]
-    scaler_by_role: dict[str, ServerCountScaler] = field(default_factory=dict)
+    scaler_by_role: dict[str, ServerScaler] = field(default_factory=dict)
     # Background tasks, such as autoscaling. The supervisor calls each task once per
     # second while the shop is running.
     periodic_tasks: Sequence[Callable[[ComponentRegistry], Awaitable[None]]] = ()
@@ -180,7 +180,7 @@ class Supervisor(ComponentSupervisor):
             task.cancel()
         return super().stop()
 
-    def stop_order(self) -> list[list[Component]]:
+    def groups_in_shutdown_order(self) -> list[list[Component]]:
         """Return the groups of servers to stop, in the reverse of their start order.
 
         Servers added by scaling are not in the start plan. Each of them is stopped

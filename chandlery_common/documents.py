@@ -40,7 +40,7 @@ _TOML_UNICODE_SPACE_PATTERN = re.compile(
     r'"(?:\\.|[^"\\\n])*")|' + _UNICODE_SPACE_PATTERN.pattern
 )
 _CURLY_QUOTE_PATTERN = re.compile("[\\u2018\\u2019\\u201c-\\u201e]")
-_NON_SECRET_JSON_KEY_PATTERN = re.compile(r"[A-Za-z_ -]{1,40}")
+_SAFE_TO_SHOW_KEY_PATTERN = re.compile(r"[A-Za-z_ -]{1,40}")
 
 # Byte-order marks and their encodings. UTF-32 must come before UTF-16, because the
 # UTF-32 little-endian mark begins with the same two bytes as the UTF-16 little-endian
@@ -244,7 +244,7 @@ def _reject_duplicate_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
         # else could be a private key or a password.
         key_note = (
             f" ('{duplicate}')"
-            if _NON_SECRET_JSON_KEY_PATTERN.fullmatch(duplicate)
+            if _SAFE_TO_SHOW_KEY_PATTERN.fullmatch(duplicate)
             else ""
         )
         raise ValueError(f"a key appears twice in one object{key_note}")

@@ -1,7 +1,7 @@
 """Emulated network links that delay and drop real packets between kernel TCP sockets.
 
     network = await EmulatedNetwork.open()  # Raises OSError if unsupported.
-    relay = network.create_relay_over_new_link("a>b", host, port)
+    relay = network.create_emulated_relay("a>b", host, port)
     await relay.start()  # The client connects to relay.port instead of to the server.
     relay.link_to_server.one_way_delay_s = relay.link_to_client.one_way_delay_s = 0.04
 
@@ -34,7 +34,7 @@ from collections import deque
 from contextlib import suppress
 from ipaddress import IPv4Address
 
-from chandlery.common.install_info import RUN_PYTHON_MODULE_ARGV
+from chandlery.common.install_info import PYTHON_MODULE_COMMAND
 from chandlery.common.relay import (
     OneWayLink,
     ServerAddressLookup,
@@ -61,7 +61,7 @@ MAX_PACKETS_PER_READ = 256
 EARLY_DELIVERY_TOLERANCE_S = 0.0005
 # A helper process creates sockets inside the network namespace. This is the number of
 # sockets that it returns per request.
-SOCKETS_PER_HELPER_REQUEST = 32
+SPARE_SOCKETS_PER_REFILL = 32
 NAMESPACE_HELPER_TIMEOUT_S = 60.0
 # TCP congestion control algorithm for the emulated links. It is fixed to the Linux
 # default, so that results do not depend on this machine's configuration.
@@ -145,7 +145,7 @@ class EmulatedNetwork:
         await instance._forwarding_server.start(socket.socket(fileno=listener_fd))
         return instance
 
-    def create_relay_over_new_link(
+    def create_emulated_relay(
         self, name: str, host: str, port: int, find: ServerAddressLookup | None = None
     ) -> TcpRelay:
         """Return a `TcpRelay` whose traffic crosses a new emulated network link.
@@ -260,7 +260,7 @@ class _NamespaceHelperProcess:
         self._control_socket.settimeout(NAMESPACE_HELPER_TIMEOUT_S)
         with child_socket:
             self._process = subprocess.Popen(
-                [*RUN_PYTHON_MODULE_ARGV, __name__],
+                [*PYTHON_MODULE_COMMAND, __name__],
                 stdin=child_socket.fileno(),
                 start_new_session=True,
             )
@@ -271,7 +271,7 @@ class _NamespaceHelperProcess:
 
     def receive_fds(self) -> list[int]:
         message, fds, _, _ = socket.recv_fds(
-            self._control_socket, 1024, SOCKETS_PER_HELPER_REQUEST
+            self._control_socket, 1024, SPARE_SOCKETS_PER_REFILL
         )
         if not fds:
             raise OSError(
@@ -349,7 +349,7 @@ def _run_namespace_helper(channel: socket.socket) -> None:
     socket.send_fds(channel, [b" "], [tun_fd, listener.detach()])
     while channel.recv(16):
         sockets = [
-            _new_socket_for_emulated_link() for _ in range(SOCKETS_PER_HELPER_REQUEST)
+            _new_socket_for_emulated_link() for _ in range(SPARE_SOCKETS_PER_REFILL)
         ]
         socket.send_fds(channel, [b" "], [s.fileno() for s in sockets])
         for sock in sockets:

@@ -32,7 +32,7 @@ SOURCE_ROOT = Path(__file__).resolve().parent.parent
 """The root directory of the source checkout. If chandlery was installed from a wheel,
 this is the installed package's directory instead.
 """
-RUN_PYTHON_MODULE_ARGV = (sys.executable, "-P", "-m")
+PYTHON_MODULE_COMMAND = (sys.executable, "-P", "-m")
 """Command prefix that runs a module without putting the working directory on
 `sys.path`.
 """

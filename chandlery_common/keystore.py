@@ -194,7 +194,7 @@ def decrypt(keystore: object, password: str | Iterable[bytes]) -> bytes:
 
     `password` is either a string or a sequence of byte strings to try in order.
     """
-    fields = _with_lowercase_field_names(keystore)
+    fields = _convert_field_names_to_lowercase(keystore)
     version = fields.get("version")
     if version not in (3, "3"):
         version_label = (
@@ -259,7 +259,7 @@ def _build_kdf(kdf: object, parameters: dict[str, Any]) -> KeyDerivationFunction
     )
 
 
-def _with_lowercase_field_names(table: object) -> dict[str, Any]:
+def _convert_field_names_to_lowercase(table: object) -> dict[str, Any]:
     """Return a keystore's JSON object with all field names in lower case.
 
     This is needed because old wallets wrote "Crypto" instead of "crypto".
@@ -267,7 +267,7 @@ def _with_lowercase_field_names(table: object) -> dict[str, Any]:
     if not isinstance(table, dict):
         raise KeystoreError("it is not a v3 keystore, which is one JSON object")
     return {
-        str(name).lower(): _with_lowercase_field_names(value)
+        str(name).lower(): _convert_field_names_to_lowercase(value)
         if isinstance(value, dict)
         else value
         for name, value in table.items()

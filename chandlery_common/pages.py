@@ -201,7 +201,7 @@ def _wrap_module_in_function(name: str, source: str) -> str:
         specifiers = (
             f"default: {default_name}"
             if default_name
-            else _import_to_destructuring(specifiers or "")
+            else _convert_import_to_destructuring(specifiers or "")
         )
         binding = namespace or f"{{ {specifiers} }}"
         return (
@@ -230,7 +230,7 @@ def _split_import_list(name_list: str) -> list[str]:
     return [part.strip() for part in name_list.split(",") if part.strip()]
 
 
-def _import_to_destructuring(specifiers: str) -> str:
+def _convert_import_to_destructuring(specifiers: str) -> str:
     return ", ".join(
         part.replace(" as ", ": ") for part in _split_import_list(specifiers)
     )

@@ -28,7 +28,7 @@ def find_free_ports(count: int, host: str = LOOPBACK_HOST) -> list[int]:
     ports = []
     for _ in range(count):
         with _bind_free_port(host) as sock:
-            _reserve_port_via_time_wait(sock)
+            _reserve_port_temporarily(sock)
             ports.append(sock.getsockname()[1])
     return ports
 
@@ -115,7 +115,7 @@ def _bind_free_port(host: str) -> socket.socket:
     return sock
 
 
-def _reserve_port_via_time_wait(sock: socket.socket) -> None:
+def _reserve_port_temporarily(sock: socket.socket) -> None:
     """Reserve a socket's port for about a minute by leaving a connection in TIME_WAIT.
 
     During that minute, other calls of `find_free_ports` cannot bind the port and skip

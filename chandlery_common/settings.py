@@ -3,7 +3,7 @@
     fields = FieldReader(read_toml(path), path.name)
     rate = fields.read_number("rate", low=0.1)
     phases = fields.read_table("phases").read_dataclass(PhaseDurations)
-    fields.reject_unknown()
+    fields.reject_unknown_fields()
 
 A dataclass's annotations define the allowed values, and a field with a default is
 optional:
@@ -12,7 +12,7 @@ optional:
     class Phases:
         warmup_s: Annotated[float, NumberRange(0, 3600)]
         kind: Annotated[str, OneOf("kill", "pause")]
-        host: Annotated[str, FieldValidator(is_host, "a host name")] = "localhost"
+        host: Annotated[str, FieldCheck(is_host, "a host name")] = "localhost"
         steps: tuple[str, ...] = ()
         parts: tuple[Part, ...] = ()  # a list of tables
 
@@ -48,7 +48,7 @@ from chandlery.common.documents import UnreadableInputError, did_you_mean_hint
 # Error messages may quote a setting's value only if it is a number or short plain text.
 # URLs and long strings are never quoted, because they may contain secrets.
 _NUMBER_PATTERN = re.compile(r"-?[0-9]+(?:\.[0-9]+)?")
-_NON_SECRET_VALUE_PATTERN = re.compile(r"(?!.*\w{32})[\w .,:=+%/-]{0,60}")
+_SAFE_TO_SHOW_VALUE_PATTERN = re.compile(r"(?!.*\w{32})[\w .,:=+%/-]{0,60}")
 _cached_type_hints: Callable[..., dict[str, Any]] = cache(get_type_hints)
 DataclassT = TypeVar("DataclassT")
 
@@ -80,7 +80,7 @@ class OneOf(tuple[str, ...]):
 
 
 @dataclass(frozen=True, slots=True)
-class FieldValidator:
+class FieldCheck:
     """A validation rule for a settings field. `is_valid` tests a value, and
     `valid_value_description` describes the valid values for use in error messages. With
     `is_secret`, an error never shows the value.
@@ -228,10 +228,10 @@ class FieldReader:
             values[field.name] = self._read_annotated_field(
                 field.name, hints[field.name], default
             )
-        self.reject_unknown()
+        self.reject_unknown_fields()
         return kind(**values)
 
-    def reject_unknown(self) -> None:
+    def reject_unknown_fields(self) -> None:
         """Raise an error if the table has an unknown field, meaning one that was
         neither read nor declared as expected.
         """
@@ -258,7 +258,7 @@ class FieldReader:
                 if is_none
                 else self._read_annotated_field(name, inner_type, default)
             )
-        if isinstance(rule, FieldValidator):
+        if isinstance(rule, FieldCheck):
             value = self.read_raw_value(name, default)
             if not rule.is_valid(value):
                 if rule.is_secret:
@@ -356,7 +356,7 @@ def format_redacted_value(value: object) -> str:
     match value:
         case None | bool() | int() | float():
             return repr(value)
-        case str() if _NON_SECRET_VALUE_PATTERN.fullmatch(value):
+        case str() if _SAFE_TO_SHOW_VALUE_PATTERN.fullmatch(value):
             return repr(value)
         case str():
             return "the given text"

@@ -1,7 +1,7 @@
 """Reads the Linux kernel's counters of TCP connections, and finds their processes.
 
     for connection in read_connections():
-        print(connection.destination_host_port, connection.bytes_acked)
+        print(connection.destination_host_and_port, connection.bytes_acked)
 
 The counters are read over netlink, which needs no privileges and does not slow the
 connections.
@@ -48,7 +48,7 @@ class TcpConnection:
     cookie: int
     inode: int
     source_host: str
-    destination_host_port: tuple[str, int]
+    destination_host_and_port: tuple[str, int]
     bytes_acked: int
     segments_in: int
     segments_out: int

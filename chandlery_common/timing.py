@@ -12,17 +12,17 @@ import time
 from collections.abc import Callable
 from typing import TypeVar
 
-T = TypeVar("T")
+ResultT = TypeVar("ResultT")
 
 POLL_INTERVAL_S = 0.05
 
 
 def wait_until(
-    probe: Callable[[], T | None],
+    probe: Callable[[], ResultT | None],
     what: str,
     within_s: float,
     poll_s: float = POLL_INTERVAL_S,
-) -> T:
+) -> ResultT:
     """Call `probe` repeatedly and return its first truthy result.
 
     Raises TimeoutError after `within_s` seconds. The parameter `what` describes the

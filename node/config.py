@@ -29,8 +29,8 @@ from chandlery.common.documents import (
     read_toml,
 )
 from chandlery.common.settings import (
+    FieldCheck,
     FieldReader,
-    FieldValidator,
     NumberRange,
     OneOf,
     ZeroMeansDefaultRange,
@@ -109,20 +109,20 @@ def _is_ip_network_list(value: Any) -> bool:
         return False
 
 
-Host = Annotated[str, FieldValidator(_is_host, "a host without its port")]
+Host = Annotated[str, FieldCheck(_is_host, "a host without its port")]
 Port = Annotated[int, NumberRange(0, 65_535)]
 NonNegativeCount = Annotated[int, NumberRange(0, math.inf)]
 LimitOrZeroForDefault = Annotated[int, ZeroMeansDefaultRange()]
-Secret = Annotated[str, FieldValidator(_is_string, "a quoted string", is_secret=True)]
+Secret = Annotated[str, FieldCheck(_is_string, "a quoted string", is_secret=True)]
 StringList = Annotated[
-    tuple[str, ...], FieldValidator(_is_string_list, "a list of quoted strings")
+    tuple[str, ...], FieldCheck(_is_string_list, "a list of quoted strings")
 ]
 IpNetworkList = Annotated[
     tuple[str, ...],
-    FieldValidator(_is_ip_network_list, "a list of IP addresses or CIDR ranges"),
+    FieldCheck(_is_ip_network_list, "a list of IP addresses or CIDR ranges"),
 ]
 ExecutorKind = Annotated[str, OneOf("auto", "native", "pyevm")]
-ValueAndSourceBySetting = dict[str, tuple[Any, str]]
+SettingsWithSources = dict[str, tuple[Any, str]]
 """Maps a key such as `rpc.port` to its value and the place where it was set."""
 
 
@@ -393,7 +393,7 @@ def load_config(
     return build_config(directory, values)
 
 
-def build_config(directory: Path, values: ValueAndSourceBySetting) -> NodeConfig:
+def build_config(directory: Path, values: SettingsWithSources) -> NodeConfig:
     """Validate settings, and fill in the defaults. Raises ConfigError."""
     sections = {}
     for section, section_class in CONFIG_SECTION_CLASSES.items():
@@ -467,7 +467,7 @@ def _known_environment_variables() -> list[str]:
     return [*settings, *NON_CONFIG_ENV_VAR_NAMES]
 
 
-def _read_toml(path: Path) -> ValueAndSourceBySetting:
+def _read_toml(path: Path) -> SettingsWithSources:
     if not path.exists():
         raise ConfigError(
             f"{path.parent} is not a node directory: it has no node.toml; create one "
@@ -479,7 +479,7 @@ def _read_toml(path: Path) -> ValueAndSourceBySetting:
         raise ConfigError(str(error)) from None
 
 
-def flatten_sections(data: Mapping[str, Any], source: str) -> ValueAndSourceBySetting:
+def flatten_sections(data: Mapping[str, Any], source: str) -> SettingsWithSources:
     """Return the settings in the tables of a node.toml. Raises ConfigError for an
     unknown section or key.
     """

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from chandlery.common.documents import read_json
-from chandlery.common.install_info import RUN_PYTHON_MODULE_ARGV
+from chandlery.common.install_info import PYTHON_MODULE_COMMAND
 from chandlery.shop_contract.jsonrpc import ShopError
 
 if TYPE_CHECKING:
@@ -109,7 +109,7 @@ def _wait_for_interrupt(stop: threading.Event) -> None:
 
 
 def _run_chandlery(*cli_args: str) -> None:
-    command = [*RUN_PYTHON_MODULE_ARGV, "chandlery", *cli_args]
+    command = [*PYTHON_MODULE_COMMAND, "chandlery", *cli_args]
     completed = subprocess.run(command, capture_output=True, text=True, check=False)
     if completed.returncode:
         error_text = completed.stderr.strip().removeprefix("chandlery: ")

@@ -95,7 +95,7 @@ def _fetch_order_event_logs(
     topics = ["0x" + event_topic(name).hex() for name in ("OrderPlaced", "OrderMoved")]
     log_filter = {"address": shop, "topics": [topics, f"0x{order_id:064x}"]}
     logs: list[dict[str, Any]] = []
-    for page in _log_pages_newest_first(rpc, log_filter):
+    for page in _fetch_log_pages_newest_first(rpc, log_filter):
         logs = page + logs
         if logs and logs[0]["topics"][0] == topics[0]:
             return logs
@@ -105,7 +105,7 @@ def _fetch_order_event_logs(
     )
 
 
-def _log_pages_newest_first(
+def _fetch_log_pages_newest_first(
     rpc: JsonRpcClient, log_filter: dict[str, Any]
 ) -> Iterator[list[dict[str, Any]]]:
     """Yield the matching logs one block range at a time, starting with the newest

@@ -57,7 +57,7 @@ BLOCKING_EPOLL_PATTERN = re.compile(r" epoll_p?wait\((?:\w+, ){3}0x")
 """Matches a poll whose timeout is not zero, which lets the event loop sleep."""
 FSYNC_SYSCALLS = ("fsync", "fdatasync")
 COUNTS_FILE_TIMEOUT_S = 120.0
-MIN_SHOWN_COUNT_PER_BLOCK = 0.5
+MIN_COUNT_PER_BLOCK_TO_SHOW = 0.5
 """Details that occur less often than this per block are left out of the table."""
 VOTE_BYTES, SEAL_BYTES, BLOCK_HEADER_BYTES, ORDER_WITH_RECEIPT_BYTES = (
     40,
@@ -189,7 +189,7 @@ def _read_integer_from_proc_file(path: Path, name: str) -> int:
 
 
 @dataclass(frozen=True, slots=True)
-class RequiredOperationCounts:
+class MinimumOperationsPerBlock:
     """The operations that QBFT requires for one block, summed over all validators."""
 
     validator_count: int
@@ -252,7 +252,7 @@ class RequiredOperationCounts:
 
 
 def format_counts_table(
-    counts: OperationCounts, blocks: int, required: RequiredOperationCounts
+    counts: OperationCounts, blocks: int, required: MinimumOperationsPerBlock
 ) -> str:
     """Format the counts per block beside the numbers that the protocol requires."""
     lines = [f"  {'counts per block':<32}{'measured':>10}{'required':>10}"]
@@ -269,7 +269,7 @@ def format_counts_table(
         lines += [
             f"      {detail:<28}{n:>10,.1f}"
             for detail, n in details
-            if detail and n >= MIN_SHOWN_COUNT_PER_BLOCK
+            if detail and n >= MIN_COUNT_PER_BLOCK_TO_SHOW
         ]
     return "\n".join(lines)
 

@@ -30,7 +30,7 @@ from typing import Any
 
 from chandlery.bench.clients.nodes import NodeClient
 from chandlery.bench.faults.injector import LinkRelays
-from chandlery.bench.targets.launch import proxy_peer_connections
+from chandlery.bench.targets.launch import route_peers_through_proxies
 from tools.client import open_node_client, rpc_result_or_none
 from tools.cluster import Cluster, network_init_arguments, run_chandlery
 
@@ -124,7 +124,7 @@ class ChaosRun:
         await asyncio.sleep(THROUGHPUT_WINDOW_S)
         return (len(self.receipt_time_s_by_tx_hash) - old_count) / THROUGHPUT_WINDOW_S
 
-    async def wait_until_or_record_timeout(
+    async def measure_time_until(
         self, probe: Callable[[], Awaitable[bool]], what: str
     ) -> float:
         """Poll until `probe` returns True, and return the elapsed seconds. A timeout is
@@ -151,9 +151,7 @@ class ChaosRun:
         """
         first, second = number % 4, (number + 1) % 4
         observer = (number + 2) % 4
-        await self.wait_until_or_record_timeout(
-            self.are_all_nodes_in_sync, "all nodes in sync"
-        )
+        await self.measure_time_until(self.are_all_nodes_in_sync, "all nodes in sync")
         healthy_rate = await self.measure_throughput()
         await self.apply_fault_action("kill", first)
         await asyncio.sleep(DELAY_AFTER_FAULT_S)
@@ -165,18 +163,14 @@ class ChaosRun:
             "killed", observer, lambda: self._restart_node(second)
         )
         await self.apply_fault_action("restart", first)
-        await self.wait_until_or_record_timeout(
-            self.are_all_nodes_in_sync, "all nodes in sync"
-        )
+        await self.measure_time_until(self.are_all_nodes_in_sync, "all nodes in sync")
         for index in (first, second):
             await self.apply_fault_action("pause", index)
         await self._check_halt_without_quorum(
             "paused", observer, lambda: self.apply_fault_action("resume", second)
         )
         await self.apply_fault_action("resume", first)
-        await self.wait_until_or_record_timeout(
-            self.are_all_nodes_in_sync, "all nodes in sync"
-        )
+        await self.measure_time_until(self.are_all_nodes_in_sync, "all nodes in sync")
         self.link_relays.partition_components(
             {self.cluster.node_names[first], self.cluster.node_names[second]}
         )
@@ -191,7 +185,7 @@ class ChaosRun:
         async def responds() -> bool:
             return await self.node_height(index) >= 0
 
-        await self.wait_until_or_record_timeout(
+        await self.measure_time_until(
             responds, f"{self.cluster.node_names[index]} answers"
         )
 
@@ -214,14 +208,14 @@ class ChaosRun:
         async def has_new_block() -> bool:
             return await self.node_height(observer) > halt_height
 
-        recovery_s = await self.wait_until_or_record_timeout(
+        recovery_s = await self.measure_time_until(
             has_new_block, f"a block after {kind}"
         )
         self.recovery_durations_s.setdefault(kind, []).append(recovery_s)
 
     async def run_final_checks(self) -> list[str]:
         """Run the final checks and return all violations."""
-        await self.wait_until_or_record_timeout(
+        await self.measure_time_until(
             self.are_all_nodes_in_sync, "all nodes in sync at the end"
         )
         for index, name in enumerate(self.cluster.node_names):
@@ -269,7 +263,7 @@ async def run(directory: Path, minutes: float) -> ChaosRun:
     await asyncio.to_thread(
         run_chandlery, "init", *network_init_arguments(directory, 4, CHAIN_ID)
     )
-    relays = await proxy_peer_connections(directory)
+    relays = await route_peers_through_proxies(directory)
     cluster = await asyncio.to_thread(Cluster, directory, 4, CHAIN_ID)
     deadline_s = time.monotonic() + minutes * 60
     try:

@@ -25,14 +25,14 @@ RUNNING_PYTHON_VERSION = sysconfig.get_python_version()
 REQUIRED_MODULES = ("venv", "ensurepip", "ssl", "sqlite3", "ctypes", "zlib")
 """Parts of the standard library that chandlery needs and that a build may lack."""
 PROBE_TIMEOUT_S = 30
-BUILD_DETECTOR_PATH = (
+INTERPRETER_CHECK_SCRIPT = (
     Path(__file__).resolve().parents[1] / "chandlery_common" / "interpreter.py"
 )
 
 
 def is_optimized_python_build() -> bool:
     """Return whether the running interpreter is an optimized build."""
-    return bool(runpy.run_path(str(BUILD_DETECTOR_PATH))["is_optimized"]())
+    return bool(runpy.run_path(str(INTERPRETER_CHECK_SCRIPT))["is_optimized"]())
 
 
 def meets_build_requirements() -> bool:

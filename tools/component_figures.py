@@ -36,7 +36,7 @@ EXECUTOR_BENCHMARK_CASES = (
 number of blocks to measure.
 """
 DEVCHAIN_ORDER_COUNT = 2_000
-SNAPSHOT_RESET_COUNT = 2_000
+SNAPSHOT_REVERT_COUNT = 2_000
 SHORT_CHAIN_ORDER_COUNT, LONG_CHAIN_ORDER_COUNT = 40_000, 200_000
 """The shorter chain has a block for each query, so that no query is repeated."""
 
@@ -55,7 +55,7 @@ def measure_executors() -> Iterator[ComponentMeasurement]:
     """Measure the CPU time that each executor needs for an order."""
     for kind, name, slots, blocks in EXECUTOR_BENCHMARK_CASES:
         with engine_figures.temporary_chain(
-            kind, engine_figures.CPU_TEST_EXECUTOR_BUDGET_MIB
+            kind, engine_figures.RAM_BUDGET_FOR_CPU_TEST_MIB
         ) as (chain, orders):
             chain.fill_storage(orders, slots)
             *_, process_us = engine_figures.measure_cpu_us_per_order(
@@ -92,7 +92,7 @@ def measure_devchain() -> Iterator[ComponentMeasurement]:
             dev, client, orders.next_orders(DEVCHAIN_ORDER_COUNT)
         )
     yield figure("sequential orders over HTTP", rate.orders_per_s, "orders/s")
-    resets = asyncio.run(tool.measure_snapshot_resets("native", SNAPSHOT_RESET_COUNT))
+    resets = asyncio.run(tool.measure_snapshot_reverts("native", SNAPSHOT_REVERT_COUNT))
     yield figure("reset between two tests, p50", resets.p50_ms, "ms")
 
 

@@ -12,7 +12,7 @@ from chandlery.node.chain.validators import ValidatorSet
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.secp256k1 import PrivateKey, recover_signer_address
 from chandlery.node.primitives.types import Address
-from tools.block_counts import RequiredOperationCounts
+from tools.block_counts import MinimumOperationsPerBlock
 
 VALIDATOR_COUNT = 4
 QUORUM = ValidatorSet(tuple(Address(bytes([n]) * 20) for n in range(4))).quorum
@@ -44,12 +44,12 @@ def measure_required_operation_costs(
     """
     key, digest = PrivateKey(b"\x01" * 32), keccak256(b"floor")
     seal = key.sign(digest)
-    required = RequiredOperationCounts(VALIDATOR_COUNT, QUORUM, orders)
+    required = MinimumOperationsPerBlock(VALIDATOR_COUNT, QUORUM, orders)
     recoveries = required.consensus_message_count + orders * VALIDATOR_COUNT
     signatures = 1 + required.vote_count
     with (
-        open_fsync_benchmark(directory) as flush,
-        open_tcp_loopback_benchmark() as send,
+        set_up_fsync_benchmark(directory) as flush,
+        set_up_tcp_loopback_benchmark() as send,
     ):
         return [
             ProtocolOperationCost(
@@ -95,7 +95,7 @@ def measure_call_cpu_us(work: Callable[[], object]) -> float:
 
 
 @contextmanager
-def open_fsync_benchmark(directory: Path) -> Iterator[Callable[[], object]]:
+def set_up_fsync_benchmark(directory: Path) -> Iterator[Callable[[], object]]:
     """Provide a function that appends to a file and flushes it to disk."""
     with (directory / "floor").open("ab", buffering=0) as file:
 
@@ -107,7 +107,7 @@ def open_fsync_benchmark(directory: Path) -> Iterator[Callable[[], object]]:
 
 
 @contextmanager
-def open_tcp_loopback_benchmark() -> Iterator[Callable[[], object]]:
+def set_up_tcp_loopback_benchmark() -> Iterator[Callable[[], object]]:
     """Provide a function that sends and receives a message over loopback TCP."""
     with (
         socket.create_server(("127.0.0.1", 0)) as server,

@@ -51,7 +51,7 @@ from chandlery.node.chain.genesis import NEW_NETWORK_CONSENSUS_CONFIG, Consensus
 from chandlery.node.compiled.loading import FORCE_INTERPRETED_ENV_VAR
 from chandlery.node.networks.layout import LocalNode, NetworkPlan, create_network
 from tools import block_counts
-from tools.block_counts import OperationCounts, RequiredOperationCounts
+from tools.block_counts import MinimumOperationsPerBlock, OperationCounts
 from tools.client import open_node_client
 from tools.cluster import (
     ChildProcess,
@@ -68,7 +68,7 @@ from tools.cpu_floor import (
     measure_required_operation_costs,
 )
 
-EMPTY_BLOCKS_CONSENSUS_CONFIG = ConsensusConfig(
+CONSENSUS_CONFIG_FOR_EMPTY_BLOCKS = ConsensusConfig(
     empty_block_period_ms=50, min_block_interval_ms=1, gathering_ms=0
 )
 WARM_UP_BLOCKS = 40
@@ -231,7 +231,7 @@ def cpu_breakdown_between_readings(
 
 def measure_empty_block(directory: Path, seconds: float) -> CpuBreakdown:
     """Measure the cost of a block in a network that produces only empty blocks."""
-    with running_network(directory, EMPTY_BLOCKS_CONSENSUS_CONFIG) as network:
+    with running_network(directory, CONSENSUS_CONFIG_FOR_EMPTY_BLOCKS) as network:
         wait_until(
             lambda: network.first_node_height() >= WARM_UP_BLOCKS,
             "the end of the warm-up",
@@ -259,12 +259,12 @@ def measure_one_order(directory: Path, seconds: float) -> CpuBreakdown:
     return cpu_breakdown_between_readings(before, after, count, idle)
 
 
-def measure_operation_counts_table(directory: Path, seconds: float, orders: int) -> str:
+def tabulate_operations_per_block(directory: Path, seconds: float, orders: int) -> str:
     """Count the operations per block, and return them as a table. `orders` is 0 for
     empty blocks, or 1 for orders that arrive one at a time.
     """
     consensus = (
-        NEW_NETWORK_CONSENSUS_CONFIG if orders else EMPTY_BLOCKS_CONSENSUS_CONFIG
+        NEW_NETWORK_CONSENSUS_CONFIG if orders else CONSENSUS_CONFIG_FOR_EMPTY_BLOCKS
     )
     with running_network(
         directory, consensus, block_counts.start_instrumented_node
@@ -290,7 +290,7 @@ def measure_operation_counts_table(directory: Path, seconds: float, orders: int)
             network.first_node_height() - start_height,
         )
     return block_counts.format_counts_table(
-        counts, blocks, RequiredOperationCounts(VALIDATOR_COUNT, QUORUM, orders)
+        counts, blocks, MinimumOperationsPerBlock(VALIDATOR_COUNT, QUORUM, orders)
     )
 
 
@@ -308,7 +308,7 @@ def compiled_to_interpreted_cpu_ratio(directory: Path, seconds: float) -> float 
         ]
         if [status["compiled"] for status in statuses] != [True, False, True, False]:
             return None
-        return _cpu_ratio_of_network_halves(network, seconds)
+        return _cpu_ratio_of_even_to_odd_nodes(network, seconds)
 
 
 def compare_interpreters(directory: Path, seconds: float, python: str) -> str:
@@ -327,7 +327,7 @@ def compare_interpreters(directory: Path, seconds: float, python: str) -> str:
         other_build, this_build = (
             _describe_compilation_and_executor(node) for node in network.local_nodes[:2]
         )
-        ratio = _cpu_ratio_of_network_halves(network, seconds)
+        ratio = _cpu_ratio_of_even_to_odd_nodes(network, seconds)
     return (
         f"its nodes ({other_build}) take {ratio:.2f} of the CPU of these ({this_build})"
     )
@@ -339,7 +339,7 @@ def _describe_compilation_and_executor(node: LocalNode) -> str:
     return f"{mode}, {status['executor']}"
 
 
-def _cpu_ratio_of_network_halves(network: ValidatorNetwork, seconds: float) -> float:
+def _cpu_ratio_of_even_to_odd_nodes(network: ValidatorNetwork, seconds: float) -> float:
     workload = send_orders(
         network, deploy_and_warm_up_shop(network), int(seconds / ORDER_INTERVAL_S)
     )
@@ -501,7 +501,7 @@ def main(seconds: float, python: str | None = None, only: str | None = None) -> 
             if only != "cpu":
                 counts_dir = directory / f"counts{orders}"
                 print(
-                    measure_operation_counts_table(counts_dir, seconds, orders),
+                    tabulate_operations_per_block(counts_dir, seconds, orders),
                     flush=True,
                 )
         if not only and (

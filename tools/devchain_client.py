@@ -15,7 +15,7 @@ from urllib.parse import urlsplit
 import orjson
 import psutil
 
-from chandlery.common.install_info import RUN_PYTHON_MODULE_ARGV
+from chandlery.common.install_info import PYTHON_MODULE_COMMAND
 from tools.sample_orders import CHAIN_ID
 
 READ_BUFFER_BYTES = 1 << 16
@@ -156,7 +156,7 @@ class DevChainProcess:
 
 def chandlery_dev_command(executor: str) -> list[str]:
     """Return the command that starts `chandlery dev` on a free port."""
-    command = [*RUN_PYTHON_MODULE_ARGV, "chandlery", "dev", "--executor", executor]
+    command = [*PYTHON_MODULE_COMMAND, "chandlery", "dev", "--executor", executor]
     return [*command, "--port", "0", "--chain-id", str(CHAIN_ID)]
 
 

@@ -24,7 +24,7 @@ from pathlib import Path
 import psutil
 
 from chandlery.bench.analysis.statistics import nearest_rank_quantile_ms
-from chandlery.common.install_info import RUN_PYTHON_MODULE_ARGV
+from chandlery.common.install_info import PYTHON_MODULE_COMMAND
 from chandlery.node.devchain.node import DevNode, DevSettings
 from tools.devchain_client import (
     RESPONSE_TIMEOUT_S,
@@ -65,7 +65,7 @@ class OrderThroughput:
 
 
 @dataclass(frozen=True, slots=True)
-class SnapshotResetResult:
+class SnapshotRevertStats:
     """The results of repeatedly reverting the chain to a snapshot: the latency per
     revert, and the total memory growth.
     """
@@ -95,27 +95,30 @@ def time_single_pytest_run() -> tuple[float, float]:
     with tempfile.TemporaryDirectory() as folder:
         (Path(folder) / "test_first.py").write_text(SAMPLE_TEST_SOURCE)
         command = [
-            *RUN_PYTHON_MODULE_ARGV,
+            *PYTHON_MODULE_COMMAND,
             "pytest",
             "-q",
             "-p",
             "chandlery.node.testing.plugin",
         ]
         for _ in range(STARTUP_SAMPLE_COUNT):
-            start_cpu_s, start_s = _cpu_of_children_s(), time.perf_counter()
+            start_cpu_s, start_s = _child_processes_cpu_time_s(), time.perf_counter()
             result = subprocess.run(
                 command, cwd=folder, env=env, capture_output=True, text=True
             )
             if result.returncode:
                 raise DevChainClientError(f"the test did not pass: {result.stdout}")
             timings.append(
-                (time.perf_counter() - start_s, _cpu_of_children_s() - start_cpu_s)
+                (
+                    time.perf_counter() - start_s,
+                    _child_processes_cpu_time_s() - start_cpu_s,
+                )
             )
     wall_times, cpu_times = zip(*timings, strict=True)
     return statistics.median(wall_times), statistics.median(cpu_times)
 
 
-def _cpu_of_children_s() -> float:
+def _child_processes_cpu_time_s() -> float:
     times = os.times()
     return times.children_user + times.children_system
 
@@ -175,7 +178,7 @@ async def measure_in_process_orders(executor: str, count: int) -> OrderThroughpu
     return _compute_throughput(count, *timings)
 
 
-async def measure_snapshot_resets(executor: str, count: int) -> SnapshotResetResult:
+async def measure_snapshot_reverts(executor: str, count: int) -> SnapshotRevertStats:
     """Measure the time to reset the chain between two tests, by reverting to a snapshot
     and taking a new one. Between resets, a simulated test changes a balance and sends
     an order.
@@ -183,7 +186,7 @@ async def measure_snapshot_resets(executor: str, count: int) -> SnapshotResetRes
     node, orders = await _open_dev_node(executor)
     handler = node.dispatcher.handle_message
     try:
-        bodies = _order_requests_with_nonce_zero(orders, count)
+        bodies = _make_orders_for_fresh_chain(orders, count)
         durations_ns: list[int] = []
         process = psutil.Process()
         start_rss = 0
@@ -215,7 +218,7 @@ async def measure_snapshot_resets(executor: str, count: int) -> SnapshotResetRes
     p50_ms, p95_ms = (
         nearest_rank_quantile_ms(durations_ns, q) or 0.0 for q in (0.5, 0.95)
     )
-    return SnapshotResetResult(p50_ms, p95_ms, growth)
+    return SnapshotRevertStats(p50_ms, p95_ms, growth)
 
 
 def set_up_contract_and_senders(
@@ -253,7 +256,7 @@ async def _open_dev_node(executor: str) -> tuple[DevNode, OrderGenerator]:
     return node, orders
 
 
-def _order_requests_with_nonce_zero(orders: OrderGenerator, count: int) -> list[bytes]:
+def _make_orders_for_fresh_chain(orders: OrderGenerator, count: int) -> list[bytes]:
     """Return `count` distinct JSON-RPC requests that each send an order. All orders use
     nonce 0, so each is valid on a chain that has just been reset.
     """
@@ -345,7 +348,7 @@ def main(arguments: Sequence[str]) -> int:
     _print_labelled_value(
         "orders one by one, in the process", _format_throughput_and_cpu(throughput)
     )
-    resets = asyncio.run(measure_snapshot_resets(executor, options.resets))
+    resets = asyncio.run(measure_snapshot_reverts(executor, options.resets))
     _print_labelled_value(f"{options.resets:,} resets, p50", f"{resets.p50_ms:.3f} ms")
     _print_labelled_value(f"{options.resets:,} resets, p95", f"{resets.p95_ms:.3f} ms")
     growth = resets.memory_growth_bytes / MIB

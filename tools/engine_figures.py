@@ -182,7 +182,7 @@ EXECUTOR_CLASS_BY_NAME: dict[
 
 
 SLOTS_PER_FILL_TRANSACTION = 10_000
-FIRST_FILLED_SLOT = 1_000_000
+FIRST_STORAGE_SLOT_TO_FILL = 1_000_000
 BLOCK_BUILD_LIMITS = BuildLimits(
     max_gas=BLOCK_GAS_LIMIT, max_bytes=1 << 30, timeout_ms=3_600_000
 )
@@ -234,7 +234,8 @@ class BenchmarkChain:
             self.append_block(
                 [
                     orders.storage_fill_transaction(
-                        FIRST_FILLED_SLOT + self.filled_storage_slot_count, count
+                        FIRST_STORAGE_SLOT_TO_FILL + self.filled_storage_slot_count,
+                        count,
                     )
                 ]
             )
@@ -257,7 +258,7 @@ def temporary_chain(
 
 
 MAX_BLOCKS_PER_MEASUREMENT = 128
-SENDER_RECOVERY_ORDER_COUNT = 1_000
+SENDER_RECOVERY_SAMPLE_SIZE = 1_000
 SENDER_RECOVERY_REPEATS = 5
 MEMORY_TEST_ORDERS = 1_000_000
 MEMORY_TEST_ORDERS_PER_BLOCK = 1_000
@@ -265,8 +266,8 @@ MEMORY_REPORT_ROW_COUNT = 20
 PROGRESS_INTERVAL_S = 10.0
 # The executor's memory limit for `--memory`. It is deliberately smaller than the state,
 # which reaches about 700 MiB after a million orders.
-MEMORY_TEST_EXECUTOR_BUDGET_MIB = 256
-CPU_TEST_EXECUTOR_BUDGET_MIB = 2_048
+RAM_BUDGET_FOR_MEMORY_TEST_MIB = 256
+RAM_BUDGET_FOR_CPU_TEST_MIB = 2_048
 REQUIRED_MODULE_BY_EXECUTOR = {"native": "chandlery_native", "pyevm": "eth"}
 MIB = 1 << 20
 
@@ -332,7 +333,7 @@ def report_cpu_by_block_size(
             )
             sys.stdout.flush()
         if kind == "native":
-            count = min(SENDER_RECOVERY_ORDER_COUNT, options.orders)
+            count = min(SENDER_RECOVERY_SAMPLE_SIZE, options.orders)
             bulk, single = measure_sender_recovery(chain, orders, count)
             print(
                 f"{kind:8}recovery: {bulk:.1f} of {count:,} at once, "
@@ -439,7 +440,7 @@ def main(arguments: Sequence[str]) -> int:
         "--memory-mib",
         type=int,
         help="the executor's memory limit in MiB (default: "
-        f"{CPU_TEST_EXECUTOR_BUDGET_MIB}, or {MEMORY_TEST_EXECUTOR_BUDGET_MIB} "
+        f"{RAM_BUDGET_FOR_CPU_TEST_MIB}, or {RAM_BUDGET_FOR_MEMORY_TEST_MIB} "
         "with --memory)",
     )
     parser.add_argument(
@@ -453,9 +454,9 @@ def main(arguments: Sequence[str]) -> int:
     )
     options = parser.parse_args(arguments)
     options.memory_mib = options.memory_mib or (
-        MEMORY_TEST_EXECUTOR_BUDGET_MIB
+        RAM_BUDGET_FOR_MEMORY_TEST_MIB
         if options.memory
-        else CPU_TEST_EXECUTOR_BUDGET_MIB
+        else RAM_BUDGET_FOR_CPU_TEST_MIB
     )
     kinds = [
         kind

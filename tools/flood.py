@@ -69,17 +69,17 @@ MAX_PRE_AUTH_MEMORY_GROWTH_MIB = 32.0
 """Allowed memory growth of a node during a flood of unauthenticated connections. It
 allows half a megabyte per connection.
 """
-MAX_FLOOD_CONNECTION_LIFETIME_S = 9.0
+MAX_TIME_TO_DISCONNECT_FLOODER_S = 9.0
 """Seconds within which a node must close a flooding or idle connection."""
 DELAY_BETWEEN_MEASUREMENTS_S = 2.0
 LOWEST_PRIORITY_NICENESS = 19
 LONGEST_SCHEDULER_SLICE_NS = 100_000_000
-LOST_TRANSFER_LATENCY_NS = round(1e9 * REQUEST_TIMEOUT_S)
+LATENCY_OF_UNANSWERED_TRANSFER_NS = round(1e9 * REQUEST_TIMEOUT_S)
 """The latency that is recorded for a transfer without a receipt."""
 
 
 @dataclass(frozen=True)
-class TransferLoadMeasurements:
+class MeasurementsUnderLoad:
     """The measurements of one period of load."""
 
     p99_latency_ms: float
@@ -98,8 +98,8 @@ class FloodResult:
     """The results for one kind of flood."""
 
     flood_name: str
-    result_before_flood: TransferLoadMeasurements
-    result_during_flood: TransferLoadMeasurements
+    result_before_flood: MeasurementsUnderLoad
+    result_during_flood: MeasurementsUnderLoad
     connection_stats: ConnectionStats
 
     @property
@@ -147,7 +147,7 @@ class FloodResult:
             messages.append("no connection was made")
         if (
             FLOODS[self.flood_name].must_be_disconnected
-            and self.connection_stats.longest_s > MAX_FLOOD_CONNECTION_LIFETIME_S
+            and self.connection_stats.longest_s > MAX_TIME_TO_DISCONNECT_FLOODER_S
         ):
             messages.append(
                 f"a connection lived for {self.connection_stats.longest_s:.1f} s"
@@ -202,7 +202,7 @@ def steal_time_s() -> float:
     return float(getattr(psutil.cpu_times(), "steal", 0)) / (os.cpu_count() or 1)
 
 
-class TransferLoad:
+class SteadyTransferSender:
     """Sends transfers at a steady rate, and measures the time until each has a
     receipt.
     """
@@ -218,7 +218,7 @@ class TransferLoad:
         self.target_node_indexes = list(range(len(cluster.rpc_urls)))
         """The indexes of the nodes that receive transfers."""
 
-    async def free_validator_key_for_flooder(self) -> None:
+    async def release_validator_key_to_flooder(self) -> None:
         """Prepare for a flood that authenticates with the last validator's key.
 
         The first call kills that validator. Each flood gets the key banned by the other
@@ -236,14 +236,16 @@ class TransferLoad:
         else:
             await asyncio.sleep(BAN_DURATION_MS / 1000)
 
-    async def measure_period(self, seconds: float) -> TransferLoadMeasurements:
+    async def measure_period(self, seconds: float) -> MeasurementsUnderLoad:
         """Send transfers for `seconds`, wait for all of them and return the results."""
         latencies_ns: list[int] = []
 
         async def send(number: int, due_s: float) -> None:
             is_final = await self._send_transfer(number)
             latency_ns = round(1e9 * (time.monotonic() - due_s))
-            latencies_ns.append(latency_ns if is_final else LOST_TRANSFER_LATENCY_NS)
+            latencies_ns.append(
+                latency_ns if is_final else LATENCY_OF_UNANSWERED_TRANSFER_NS
+            )
 
         peaks: dict[str, float] = {}
         memory_task = asyncio.create_task(self._sample_memory(peaks))
@@ -261,11 +263,11 @@ class TransferLoad:
             memory_task.cancel()
         steal_share = (steal_time_s() - start_steal_s) / (time.monotonic() - start_s)
         await asyncio.gather(memory_task, return_exceptions=True)
-        lost_count = sum(ns >= LOST_TRANSFER_LATENCY_NS for ns in latencies_ns)
+        lost_count = sum(ns >= LATENCY_OF_UNANSWERED_TRANSFER_NS for ns in latencies_ns)
         p50_ms, p99_ms = (
             nearest_rank_quantile_ms(latencies_ns, q) or 0.0 for q in (0.5, 0.99)
         )
-        return TransferLoadMeasurements(
+        return MeasurementsUnderLoad(
             p99_ms, lost_count, peaks, await fsync_task, steal_share, p50_ms
         )
 
@@ -345,11 +347,13 @@ def _minimize_own_cpu_priority() -> None:
             Path("/proc/self/autogroup").write_text(str(LOWEST_PRIORITY_NICENESS))
 
 
-async def measure_flood(load: TransferLoad, kind: str, seconds: float) -> FloodResult:
+async def measure_flood(
+    load: SteadyTransferSender, kind: str, seconds: float
+) -> FloodResult:
     """Measure the load without the flood, then with it."""
     directory = load.cluster.directory
     if FLOODS[kind].auth_key_kind == "validator":
-        await load.free_validator_key_for_flooder()
+        await load.release_validator_key_to_flooder()
     before = await load.measure_period(seconds)
     flood_task = await start_flooder(
         directory, kind, seconds + 2 * DELAY_BETWEEN_MEASUREMENTS_S
@@ -370,7 +374,7 @@ async def run(directory: Path, seconds: float, kinds: list[str]) -> list[FloodRe
     rows = []
     try:
         async with open_node_client(cluster.rpc_urls) as client:
-            load = TransferLoad(cluster, client)
+            load = SteadyTransferSender(cluster, client)
             await load.measure_period(3)
             # Exempt the existing objects from garbage collection. Otherwise 50 ms
             # collection pauses in this process would be measured as latency.

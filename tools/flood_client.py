@@ -28,7 +28,7 @@ from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import ZERO_ADDRESS, Address, Hash32
 from chandlery.node.transport.certificates import client_tls_context
 from chandlery.node.transport.frames import (
-    PeerConsensusDecoder,
+    CachingConsensusDecoder,
     decode_frames,
     encode_frame,
 )
@@ -41,7 +41,7 @@ from chandlery.node.transport.handshake import (
 
 RETRY_DELAY_S = 0.05
 SLOW_SEND_INTERVAL_S = 1.0
-RECENT_VOTES_MAX = 200
+MAX_RECENT_VOTES = 200
 SIGNATURE_VERIFIER = Secp256k1Verifier()
 TLS_CLIENT_CONTEXT = client_tls_context()
 
@@ -58,7 +58,7 @@ class ConnectionStats:
     sent_mb: float = 0.0
 
 
-class NullVerifier:
+class NoOpSignatureVerifier:
     """A verifier that skips signature recovery, to save the flooder's CPU time."""
 
     def recover_signer(self, _: Hash32, __: bytes) -> Address:
@@ -66,7 +66,7 @@ class NullVerifier:
         return ZERO_ADDRESS
 
 
-class TransportExposingConnector(aiohttp.TCPConnector):
+class ConnectorWithRawTransport(aiohttp.TCPConnector):
     """An aiohttp connector that exposes the transport of its newest connection, so that
     raw bytes can be written to it.
     """
@@ -92,12 +92,12 @@ class Flooder:
         self.port = int(port)
         self.key = PrivateKey.generate()
         self.signing_domain = SigningDomain(genesis.chain_id, genesis.digest)
-        self.consensus_decoder = PeerConsensusDecoder(
-            node.address, self.signing_domain, NullVerifier()
+        self.consensus_decoder = CachingConsensusDecoder(
+            node.address, self.signing_domain, NoOpSignatureVerifier()
         )
-        self.tcp_connector: TransportExposingConnector
+        self.tcp_connector: ConnectorWithRawTransport
         self.next_block_height = 1
-        self.recent_votes: deque[bytes] = deque(maxlen=RECENT_VOTES_MAX)
+        self.recent_votes: deque[bytes] = deque(maxlen=MAX_RECENT_VOTES)
         """The most recent votes received from the node, as encoded frames."""
         self.vote_received_event = asyncio.Event()
 
@@ -144,7 +144,7 @@ class Flooder:
     @contextlib.asynccontextmanager
     async def http_session(self) -> AsyncIterator[aiohttp.ClientSession]:
         """Yield an HTTP session that opens a new connection for each request."""
-        self.tcp_connector = TransportExposingConnector(
+        self.tcp_connector = ConnectorWithRawTransport(
             ssl=TLS_CLIENT_CONTEXT, force_close=True
         )
         async with aiohttp.ClientSession(connector=self.tcp_connector) as session:

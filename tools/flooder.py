@@ -26,7 +26,7 @@ from urllib.parse import urlsplit
 import aiohttp
 import uvloop
 
-from chandlery.bench.clients.wallets import Account, Fees, TransactionCall
+from chandlery.bench.clients.wallets import Account, Fees, UnsignedTransaction
 from chandlery.node.chain.genesis import load_genesis
 from chandlery.node.consensus.codec import sign_draft_message
 from chandlery.node.consensus.messages import (
@@ -60,7 +60,7 @@ from tools.flood_client import (
 POLL_INTERVAL_S = 0.001
 """Interval at which a socket is polled for free space in its write buffer."""
 WRITE_CHUNK_BYTES = 262_144
-UNSIGNED_TRANSFER = TransactionCall(to=b"\x11" * 20, value=1, data=b"", gas=21_000)
+UNSIGNED_TRANSFER = UnsignedTransaction(to=b"\x11" * 20, value=1, data=b"", gas=21_000)
 
 
 async def request_latest_block_repeatedly(flooder: Flooder) -> None:
@@ -253,7 +253,7 @@ OVERSIZED_FRAME = b"x" * (limits.MAX_FRAME_BYTES + 1)
 DEEPLY_NESTED_HELLO_REQUEST = (
     b"POST /hello HTTP/1.1\r\nHost: x\r\nContent-Length: 512\r\n\r\n" + b"\x91" * 512
 )
-ENDLESS_HELLO_REQUEST = (
+OVERSIZED_HELLO_REQUEST = (
     b"POST /hello HTTP/1.1\r\nHost: x\r\nContent-Length: 1000000000\r\n\r\n"
 ) + bytes(WRITE_CHUNK_BYTES)
 GET_BLOCK_REQUEST_BODY = json.dumps(
@@ -315,7 +315,7 @@ FLOODS = {
         _unauthenticated_attack(lambda: os.urandom(WRITE_CHUNK_BYTES), False), 8
     ),
     "endless hellos": FloodSpec(
-        _unauthenticated_attack(lambda: ENDLESS_HELLO_REQUEST, True), 100
+        _unauthenticated_attack(lambda: OVERSIZED_HELLO_REQUEST, True), 100
     ),
     "deep hellos": FloodSpec(
         _unauthenticated_attack(lambda: DEEPLY_NESTED_HELLO_REQUEST, True), 4

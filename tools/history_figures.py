@@ -41,7 +41,7 @@ from chandlery.node.networks.founding import (
     install_genesis,
     read_address_and_endpoint,
 )
-from chandlery.node.storage.index_coverage import IndexCoverage
+from chandlery.node.storage.index_coverage import IndexedBlockRange
 from chandlery.node.storage.keystore import load_node_key
 from tools.chain_writer import ChainWriter
 from tools.client import open_node_client
@@ -57,7 +57,7 @@ from tools.sample_orders import CHAIN_ID, ORDER_CONTRACT_ADDRESS, OrderGenerator
 
 ORDERS_PER_BLOCK = 100
 HISTORICAL_QUERY_COUNT = 400
-LOG_INDEX_TEST_ORDERS = 10_000
+ORDERS_IN_INDEXING_TEST = 10_000
 LOG_INDEXING_TIMEOUT_S = 1_200.0
 MEASUREMENT_STEP_NAMES = ("write", "reads", "replay", "snapshots", "index")
 ORDER_CONTRACT_BYTECODE = bytes.fromhex(
@@ -116,7 +116,7 @@ class NodeProcess:
     def cpu_time_used_s(self) -> float:
         return float(sum(self._psutil_process.cpu_times()[:2]))
 
-    def log_index_cpu_s(self) -> float:
+    def cpu_time_spent_indexing_s(self) -> float:
         """Return the CPU seconds used by the node's thread that writes the log
         index.
         """
@@ -140,7 +140,7 @@ class NodeProcess:
                 suppress(NoResponseError, sqlite3.Error),
                 closing(sqlite3.connect(path)) as db,
             ):
-                if IndexCoverage.load(db).last_height >= height:
+                if IndexedBlockRange.load(db).last_height >= height:
                     call_rpc(self.url, "eth_blockNumber")
                     return
         raise RuntimeError(f"{self.directory} did not reach block {height}")
@@ -208,8 +208,8 @@ def measure_sync_cpu_s(source: NodeProcess, height: int, *args: object) -> float
         return node.cpu_time_used_s()
 
 
-def log_index_cpu_fraction(node: NodeProcess, count: int) -> float:
-    """Send `LOG_INDEX_TEST_ORDERS` more orders, and return the fraction of the node's
+def measure_indexing_cpu_fraction(node: NodeProcess, count: int) -> float:
+    """Send `ORDERS_IN_INDEXING_TEST` more orders, and return the fraction of the node's
     CPU time that went into writing the log index.
     """
     orders, url = OrderGenerator(), node.url
@@ -217,15 +217,15 @@ def log_index_cpu_fraction(node: NodeProcess, count: int) -> float:
     nonces = (call_rpc(url, "eth_getTransactionCount", a, "latest") for a in accounts)
     orders.sender_nonces = [int(nonce, 16) for nonce in nonces]
     orders.generated_order_count = max(count, sum(orders.sender_nonces))
-    batches = [orders.next_orders(500) for _ in range(LOG_INDEX_TEST_ORDERS // 500)]
-    total_cpu_s, index_cpu_s = node.cpu_time_used_s(), node.log_index_cpu_s()
+    batches = [orders.next_orders(500) for _ in range(ORDERS_IN_INDEXING_TEST // 500)]
+    total_cpu_s, index_cpu_s = node.cpu_time_used_s(), node.cpu_time_spent_indexing_s()
     for raw_txs in batches:
         params = [[f"0x{raw.hex()}"] for raw in raw_txs]
         last_hash = _call_rpc_in_batches(url, "eth_sendRawTransaction", params)[-1]
         while not (receipt := call_rpc(url, "eth_getTransactionReceipt", last_hash)):
             time.sleep(0.02)
     node.wait_until_indexed(int(receipt["blockNumber"], 16))
-    return (node.log_index_cpu_s() - index_cpu_s) / (
+    return (node.cpu_time_spent_indexing_s() - index_cpu_s) / (
         node.cpu_time_used_s() - total_cpu_s
     )
 
@@ -286,8 +286,8 @@ def _measure_long_chain(node: NodeProcess, count: int, steps: Sequence[str]) -> 
         print(f"join from a snapshot with {name} ({size / 1e6:.0f} MB): {cpu_s:.1f} s")
     if "index" in steps:
         print(
-            f"log index: {log_index_cpu_fraction(node, count):.1%} of the CPU time "
-            "under load"
+            f"log index: {measure_indexing_cpu_fraction(node, count):.1%} of the CPU "
+            "time under load"
         )
 
 

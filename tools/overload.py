@@ -49,7 +49,11 @@ from chandlery.bench.running.session import run_event_loop
 from chandlery.bench.running.trial import TrialPlan, run_trial
 from chandlery.bench.targets.launch import Launcher, RunningTarget
 from chandlery.bench.workload.reading import find_scenario, load_scenario
-from chandlery.bench.workload.scenario import Scenario, SessionKind, trial_scenario
+from chandlery.bench.workload.scenario import (
+    Scenario,
+    SessionKind,
+    derive_scenario_for_trial,
+)
 
 MAX_TIME_BETWEEN_BLOCKS_S = 5.0
 """Longest allowed time between blocks. At the default settings, a longer gap means that
@@ -64,7 +68,7 @@ MAX_SESSION_START_LAG_S = 1.0
 """Maximum seconds by which the load generator may start a client session late. A
 session that starts later does not count as delivered load.
 """
-MIN_ON_TIME_SESSION_SHARE = 0.99
+MIN_SHARE_OF_SESSIONS_ON_TIME = 0.99
 CGROUP_PROCS_FILE = "cgroup.procs"
 RESULTS_TABLE_HEADER = (
     f"{'load':<18}visits/s  came  orders/s  kept  p50 ms  ratio  no block for  lost"
@@ -103,7 +107,7 @@ def scenarios_by_load_level(
     standard = load_scenario(find_scenario("standard"))
     baseline = replace(standard, phases=replace(standard.phases, baseline_s=seconds))
     scenarios = {
-        f"{factor:g} times": trial_scenario(
+        f"{factor:g} times": derive_scenario_for_trial(
             baseline, target, factor * session_rate, False
         )
         for factor in (1, *sorted(factors))
@@ -212,9 +216,13 @@ def summarize_trial(name: str, raw: RawTrial, scenario: Scenario) -> LoadLevelRe
         {order.reference for order in raw.audit.orders} if raw.audit else accepted_refs
     )
     block_gap_s = None
-    if result.blocks is not None:
+    if result.block_statistics is not None:
         first_s, last_s = scenario.phases.warmup_s, scenario.phases.load_duration_s
-        times_s = [first_s, *(s for s in result.blocks.final_s if s > first_s), last_s]
+        times_s = [
+            first_s,
+            *(s for s in result.block_statistics.block_arrival_times_s if s > first_s),
+            last_s,
+        ]
         block_gap_s = max(later - earlier for earlier, later in pairwise(times_s))
     rss_bytes = (
         component.get("rss_bytes") or 0
@@ -226,14 +234,18 @@ def summarize_trial(name: str, raw: RawTrial, scenario: Scenario) -> LoadLevelRe
         session_rate=scenario.arrivals[0].sessions_per_s,
         on_time_session_share=on_time_count / (load["sessions"] + load["dropped"]),
         orders_per_s=result.goodput_orders_per_s,
-        latency_ms_p50=result.operations["place_order"].distribution.quantile_ms(0.5)
+        latency_ms_p50=result.operations["place_order"].latency_histogram.quantile_ms(
+            0.5
+        )
         or 0,
         longest_block_gap_s=block_gap_s,
         lost_order_count=len(accepted_refs - stored_refs),
-        failed_checks=tuple(c.name for c in result.checks if c.passed is False),
+        failed_checks=tuple(
+            c.name for c in result.correctness_checks if c.passed is False
+        ),
         target_and_generator_cpu_cores=(
-            result.busy.target_cores or 0,
-            result.busy.generator_cores or 0,
+            result.machine_load.cores_used_by_target or 0,
+            result.machine_load.cores_used_by_load_generator or 0,
         ),
         peak_memory_mib=max(rss_bytes, default=0) / 2**20,
     )
@@ -319,7 +331,7 @@ def main(
     ]
     print(RESULTS_TABLE_HEADER, *(format_row(row, rows[0]) for row in rows), sep="\n")
     for row in rows:
-        if row.on_time_session_share < MIN_ON_TIME_SESSION_SHARE:
+        if row.on_time_session_share < MIN_SHARE_OF_SESSIONS_ON_TIME:
             print(
                 f"{row.load_level_name}: the generator delivered only "
                 f"{row.on_time_session_share:.1%} of the load"

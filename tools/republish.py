@@ -35,9 +35,9 @@ from chandlery.bench.report.page import (
     publish_report,
     release_label,
 )
-from chandlery.bench.report.sections import SHOP_TRUST_TABLE_NOTE
+from chandlery.bench.report.sections import TRUST_NOTE_FOR_SHOP
 from chandlery.bench.report.summary import plain_target_description
-from chandlery.bench.report.throughput import cpu_allowance_sentence, throughput_cell
+from chandlery.bench.report.throughput import describe_cpu_allowance, throughput_cell
 from chandlery.bench.report.trust import trust_table
 from chandlery.bench.results.document import (
     NOT_AVAILABLE,
@@ -155,7 +155,7 @@ def render_index_page(runs: RunsByScenario) -> str:
             Section(
                 "Trust",
                 [
-                    Paragraph(SHOP_TRUST_TABLE_NOTE),
+                    Paragraph(TRUST_NOTE_FOR_SHOP),
                     replace(trust[0], rows=[*by_target.values()]),
                 ],
             ),
@@ -236,7 +236,7 @@ def _tail_latency_percentile_label(run: RunResult) -> str:
 
 def _readme_results_row(run: RunResult, target: TargetResult) -> ReportRow:
     trials = target.valid_trials_at(run.equal_rate_load_names[0])
-    audits = [trial.orders for trial in target.trials]
+    audits = [trial.order_verdict for trial in target.trials]
     outage = next(
         (e.worst_outage(target.name) for e in group_fault_experiments(run)), None
     )
@@ -265,7 +265,7 @@ def _run_conditions_text(run: RunResult) -> str:
         f"a {quantile_name(slo.order_quantile)} latency within "
         f"{format_milliseconds(slo.order_latency_ms)} to the first rate that missed "
         "it.",
-        cpu_allowance_sentence(run.cpu_allowance),
+        describe_cpu_allowance(run.cpu_allowance),
         "Latencies are medians over trials at "
         f"{format_number(median_offered_orders_per_s(trials))} orders/s, with "
         "confidence intervals in brackets."

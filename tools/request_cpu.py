@@ -5,7 +5,7 @@
 CONNECTION_COUNT concurrent clients call `eth_chainId` over HTTP, with a new id each
 time. They call one node of a four-node network, and a bare server that only parses
 requests (httptools on uvloop) and responds. The servers alternate every
-REQUESTS_PER_CLIENT_PER_BATCH requests per client, so that both see the same machine
+BATCH_SIZE_PER_CLIENT requests per client, so that both see the same machine
 conditions. With `--python`, a node from another environment (such as another commit) is
 measured too. Linux only.
 """
@@ -38,7 +38,7 @@ from tools.cpu_parts import (
 
 HOST = "127.0.0.1"
 CONNECTION_COUNT = 64
-REQUESTS_PER_CLIENT_PER_BATCH = 50
+BATCH_SIZE_PER_CLIENT = 50
 RESPONSE_TIMEOUT_S = 30.0
 REQUEST_BODY = b'{"jsonrpc":"2.0","id":%d,"method":"eth_chainId","params":[]}'
 HEADERS_AND_BODY_TEMPLATE = (
@@ -126,7 +126,7 @@ def cpu_us_per_request(
     number of requests to measure; an initial warm-up batch is not counted.
     """
     batches, ids = (
-        -(-requests // (REQUESTS_PER_CLIENT_PER_BATCH * CONNECTION_COUNT)),
+        -(-requests // (BATCH_SIZE_PER_CLIENT * CONNECTION_COUNT)),
         count(),
     )
     cpu_totals = dict.fromkeys(servers, 0.0)
@@ -143,10 +143,10 @@ def cpu_us_per_request(
         for batch in range(1 + batches):
             for name, server in servers.items():
                 before_s = server.cpu_time_used_s
-                for _ in range(REQUESTS_PER_CLIENT_PER_BATCH):
+                for _ in range(BATCH_SIZE_PER_CLIENT):
                     send_requests(clients[name], ids)
                 cpu_totals[name] += server.cpu_time_used_s - before_s if batch else 0.0
-    request_count = batches * REQUESTS_PER_CLIENT_PER_BATCH * CONNECTION_COUNT
+    request_count = batches * BATCH_SIZE_PER_CLIENT * CONNECTION_COUNT
     return {name: 1e6 * cpu_s / request_count for name, cpu_s in cpu_totals.items()}
 
 

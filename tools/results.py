@@ -200,7 +200,7 @@ class PythonModuleRunner:
         return code
 
 
-def measure_component_figure_group(
+def measure_group_of_components(
     group: str, folder: Path, run: PythonModuleRunner
 ) -> None:
     """Measure one group of component figures into `folder`. Raises BenchError."""
@@ -256,7 +256,7 @@ def run_unfinished_measurements(
         step = (
             measure_scenario
             if name in PUBLISHED_SCENARIO_NAMES
-            else measure_component_figure_group
+            else measure_group_of_components
         )
         step(name, folder, run)
         record_or_verify_provenance(root, work_dir)

@@ -153,7 +153,7 @@ def _group_samples_by_process(
     ]
 
 
-def memory_leak_messages(
+def describe_memory_leaks(
     slopes: dict[str, dict[str, ResourceGrowthSlope]],
 ) -> list[str]:
     """Return a message for each node whose memory growth exceeds the limit by more than
@@ -168,7 +168,7 @@ def memory_leak_messages(
     ]
 
 
-def too_few_samples_messages(
+def describe_undersampled_nodes(
     slopes: dict[str, dict[str, ResourceGrowthSlope]],
 ) -> list[str]:
     """Return a message for each node with too few samples to estimate memory growth."""
@@ -311,7 +311,7 @@ def main(hours: float, directory: Path, blocks: int = 0) -> int:
     if not blocks:
         samples = asyncio.run(run_soak_test_with_restarts(directory, hours * 3_600))
         slopes = report_growth_slopes(samples)
-        failures = memory_leak_messages(slopes) + too_few_samples_messages(slopes)
+        failures = describe_memory_leaks(slopes) + describe_undersampled_nodes(slopes)
     else:
         samples = asyncio.run(
             run_soak_test_until_height(directory, hours * 3_600, blocks)

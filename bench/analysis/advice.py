@@ -33,15 +33,15 @@ from chandlery.bench.analysis.faults import FaultTimeline
 from chandlery.bench.analysis.metrics import METRICS_BY_NAME, metric_values
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.statistics import (
-    TRIALS_FOR_INTERVAL_MIN,
+    CONFIDENCE_INTERVAL_TRIALS_MIN,
     ComparisonOutcome,
     compare_medians,
 )
 from chandlery.bench.analysis.trial import TrialResult
-from chandlery.bench.results.descriptor import WHOLE_SITE_FAULT_ROLE, TargetDescriptor
+from chandlery.bench.results.descriptor import ROLE_FOR_WHOLE_SITE, TargetDescriptor
 from chandlery.bench.results.folder import COMMAND_FAULT_LABEL
 from chandlery.bench.workload.chain_settings import BFT_PROTOCOL
-from chandlery.bench.workload.scenario import load_levels
+from chandlery.bench.workload.scenario import get_load_levels
 
 CLEAR_DIFFERENCE_RATIO_MIN = 2.0
 """When there are too few trials for a confidence interval, two medians count as
@@ -80,8 +80,8 @@ class FailureSeverity(IntEnum):
 class TargetSummary:
     """One target's results, as input to the recommendation. None means unknown.
 
-    `latencies_ms` (median order latency) and `cpu_ms_per_order` (CPU time per order)
-    hold one value for each trial at the scenario's first load level.
+    `latencies_ms` (median order latency) and `cpu_ms_per_order` hold one value for each
+    trial at the scenario's first load level.
     """
 
     name: str
@@ -125,7 +125,7 @@ class RankingCriterion(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class TargetSelection:
+class RankingResult:
     """The winning targets (several if the run cannot distinguish them), and the targets
     that each criterion eliminated.
     """
@@ -138,15 +138,13 @@ class TargetSelection:
 class Advice:
     """The recommendation of a report.
 
-    `best_if_operator_trusted` is the best choice if a single operator can be trusted,
-    and `best_if_operator_untrusted` is the best choice if not. `unmeasured_targets`
-    lists the targets that lack valid measurements, or for `AdviceKind.TRUST_UNKNOWN`
-    the chains whose validators are unknown.
+    `unmeasured_targets` lists the targets that lack valid measurements, or for
+    `AdviceKind.TRUST_UNKNOWN` the chains whose validators are unknown.
     """
 
     kind: AdviceKind
-    best_if_operator_trusted: TargetSelection = TargetSelection()
-    best_if_operator_untrusted: TargetSelection = TargetSelection()
+    best_if_operator_trusted: RankingResult = RankingResult()
+    best_if_operator_untrusted: RankingResult = RankingResult()
     unmeasured_targets: tuple[str, ...] = ()
 
 
@@ -189,7 +187,7 @@ def advise(standings: Sequence[TargetSummary], margin: float = 1.1) -> Advice:
             known_trust = tuple(
                 name for name in trusted_choice.winner_names if name not in unknown
             )
-            best = TargetSelection(
+            best = RankingResult(
                 known_trust or trusted_choice.winner_names,
                 trusted_choice.eliminated_by_criterion,
             )
@@ -206,7 +204,7 @@ def advise(standings: Sequence[TargetSummary], margin: float = 1.1) -> Advice:
     names = tuple(sorted(target.name for target in others))
     return Advice(
         AdviceKind.BY_TRUST,
-        TargetSelection(names, trusted_choice.eliminated_by_criterion),
+        RankingResult(names, trusted_choice.eliminated_by_criterion),
         bft_choice,
     )
 
@@ -257,7 +255,7 @@ def _select_best_targets(
     candidates: Sequence[TargetSummary],
     margin: float,
     criteria: Sequence[RankingCriterion],
-) -> TargetSelection:
+) -> RankingResult:
     remaining = sorted(candidates, key=lambda target: target.name)
     eliminations = []
     for criterion in criteria:
@@ -273,7 +271,7 @@ def _select_best_targets(
             )
             eliminations.append((criterion, losers))
         remaining = survivors
-    return TargetSelection(
+    return RankingResult(
         tuple(target.name for target in remaining), tuple(eliminations)
     )
 
@@ -300,7 +298,7 @@ def is_clearly_lower(
     """Return whether the per-trial values `ours` are clearly lower than `theirs`."""
     if not ours or not theirs:
         return False
-    if min(len(ours), len(theirs)) >= TRIALS_FOR_INTERVAL_MIN:
+    if min(len(ours), len(theirs)) >= CONFIDENCE_INTERVAL_TRIALS_MIN:
         return compare_medians(ours, theirs, margin).outcome is ComparisonOutcome.LOWER
     return max(ours) < min(theirs) and median(
         theirs
@@ -326,8 +324,8 @@ COMPARATOR_BY_CRITERION: dict[
 # Summarizing each target for the recommendation. Only valid trials count, except that a
 # lost or altered order disqualifies a target even in an invalid trial.
 #
-# VERIFIED_READS_MODE is the value of a trial's `reads` field if the clients verified
-# the nodes' responses.
+# VERIFIED_READS_MODE is the value of a trial's `read_verification_method` field if the
+# clients verified the nodes' responses.
 VERIFIED_READS_MODE = "proof"
 
 
@@ -336,7 +334,9 @@ def summarize_target(result: RunResult, target: TargetResult) -> TargetSummary:
     descriptor = target.descriptor
     trials = target.valid_trials_at(result.load_level_names[0])
     faulted = [
-        t for t in target.fault_trials if any(f.not_run is None for f in t.faults)
+        t
+        for t in target.fault_trials
+        if any(f.not_injected_reason is None for f in t.faults)
     ]
     latencies_ms = metric_values(trials, METRICS_BY_NAME["order_latency_ms_p50"])
     return TargetSummary(
@@ -367,7 +367,7 @@ def is_chain_target(result: RunResult, target: TargetResult) -> bool:
     """
     if target.descriptor is not None:
         return target.descriptor.world == "chain"
-    text = result.typed_manifest.requested_target_text(target.name)
+    text = result.typed_manifest.target_as_requested(target.name)
     return text.startswith("validators-") or "chain=" in text.partition("://")[0]
 
 
@@ -399,7 +399,7 @@ def byzantine_faults_tolerated(descriptor: TargetDescriptor) -> int:
 
 def has_verified_responses(trial: TrialResult) -> bool:
     """Return whether the trial's clients verified the nodes' responses."""
-    return trial.typed_metadata.reads == VERIFIED_READS_MODE
+    return trial.typed_metadata.read_verification_method == VERIFIED_READS_MODE
 
 
 def disqualification_of(
@@ -426,7 +426,7 @@ def slo_verdict(trials: Sequence[TrialResult]) -> bool | None:
     The result is False if any trial missed the SLO, and None if no trial could be
     judged.
     """
-    verdicts = [trial.objective.held for trial in trials]
+    verdicts = [trial.slo_verdict.is_met for trial in trials]
     return False if False in verdicts else any(verdicts) or None
 
 
@@ -436,7 +436,7 @@ def fixed_rate_load_names(result: RunResult) -> list[str]:
     The SLO is judged only at these levels. The other levels depend on each target's
     maximum throughput, and saturate the target on purpose.
     """
-    loads = load_levels(result.scenario)
+    loads = get_load_levels(result.scenario)
     fixed = [load.name for load in loads if load.of_knee is None]
     return fixed or [loads[0].name]
 
@@ -464,7 +464,7 @@ def worst_failure_severity(
         for trial in target.fault_trials
         if trial.is_valid
         for fault in trial.faults
-        if fault.not_run is None
+        if fault.not_injected_reason is None
     ]
     return max(severities, default=None)
 
@@ -479,18 +479,22 @@ def _fault_severity(
     component. A permanent failure would have kept such a shop closed. "crash" faults
     are exempt from this rule, because a crashed process restarts automatically.
     """
-    recovery = fault.recovery
+    recovery = fault.recovery_times
     rto_s = None if recovery is None else recovery.availability_rto_s
     windows = () if recovery is None else recovery.windows
-    if rto_s is None and windows and not windows[-1].ok:
+    if rto_s is None and windows and not windows[-1].success_count:
         return FailureSeverity.STAYS_DOWN
-    if fault.sells_again is False and fault.impact is not None and fault.impact.left:
+    if (
+        fault.accepts_orders_at_end is False
+        and fault.impact is not None
+        and fault.impact.unserved_buyer_count
+    ):
         return FailureSeverity.STAYS_DOWN
     was_restarted = (
-        has_no_backup and fault.running_s is not None and fault.kind != "crash"
+        has_no_backup and fault.running_again_at_s is not None and fault.kind != "crash"
     )
-    if was_restarted and recovery is not None and fault.worst_second_share == 0:
-        downtime_s = (fault.running_s or 0.0) - (fault.asked_s or 0.0)
+    if was_restarted and recovery is not None and fault.worst_1s_success_rate == 0:
+        downtime_s = (fault.running_again_at_s or 0.0) - (fault.injected_at_s or 0.0)
         if rto_s is None or rto_s >= downtime_s - recovery.resolution_s:
             return FailureSeverity.STAYS_DOWN
     abandoned, buyers = count_abandoning_buyers(fault)
@@ -504,8 +508,8 @@ def _fault_severity(
 def count_abandoning_buyers(fault: FaultTimeline) -> tuple[int, int]:
     """Return the number of buyers who got no order, and the number of all buyers."""
     if fault.impact is None:
-        return fault.shoppers - fault.shoppers_served, fault.shoppers
-    return fault.impact.left, fault.impact.buyers
+        return fault.session_count - fault.successful_session_count, fault.session_count
+    return fault.impact.unserved_buyer_count, fault.impact.buyer_count
 
 
 def _hits_all_components_of_role(
@@ -521,11 +525,13 @@ def _hits_all_components_of_role(
     ):
         counts = len(descriptor.components), len(descriptor.endpoints)
         return max(*counts, validator_count(descriptor)) == 1
-    if fault.role == WHOLE_SITE_FAULT_ROLE:
-        from chandlery.bench.workload.sites import roles_only_at_site
+    if fault.role == ROLE_FOR_WHOLE_SITE:
+        from chandlery.bench.workload.sites import find_roles_confined_to_site
 
         roles = {component.name: component.role for component in descriptor.components}
-        return bool(roles_only_at_site(result.scenario.sites, roles, fault.component))
+        return bool(
+            find_roles_confined_to_site(result.scenario.sites, roles, fault.component)
+        )
     return [component.role for component in descriptor.components].count(
         fault.role
     ) == 1

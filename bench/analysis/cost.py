@@ -18,14 +18,14 @@ Source: Denning and Buzen, "The Operational Analysis of Queueing Network Models"
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated, Any
 
 from chandlery.bench.errors import (
     BenchError,
     BenchFieldReader,
-    converting_read_errors,
+    read_errors_as_bench_errors,
     suggest_closest_name,
 )
 from chandlery.bench.results.descriptor import COMPONENT_ROLES
@@ -44,6 +44,7 @@ from chandlery.bench.results.document import (
     number_cell,
 )
 from chandlery.bench.results.folder import read_typed_json, to_json_data, write_json
+from chandlery.bench.results.json_keys import JsonKey, as_json_dict
 from chandlery.common.documents import parse_toml, read_text
 from chandlery.common.settings import NumberRange
 
@@ -88,7 +89,7 @@ def load_prices(path: Path | None) -> Prices:
     is invalid or if a price is given for an unknown component role.
     """
     path = path or DEFAULT_PRICES_PATH
-    with converting_read_errors():
+    with read_errors_as_bench_errors():
         prices = parse_prices(read_text(path, PRICE_FILE_BYTES_MAX), path.name)
     roles = sorted(COMPONENT_ROLES)
     for role in prices.per_machine_hour:
@@ -104,7 +105,7 @@ def parse_prices(text: str, where: str) -> Prices:
     """Parse a price list. Role names are not checked, because a list stored with an old
     run may use roles that no longer exist.
     """
-    with converting_read_errors():
+    with read_errors_as_bench_errors():
         fields = BenchFieldReader(parse_toml(text, where), where)
     fields.declare_field_names(("currency", "machine_hour", "used", "machine"))
     role_prices = fields.read_raw_value("machine_hour")
@@ -121,7 +122,7 @@ def parse_prices(text: str, where: str) -> Prices:
         else 2
     )
     currency = fields.read_string("currency")
-    fields.reject_unknown()
+    fields.reject_unknown_fields()
     sent, written = usage.gigabyte_sent, usage.gigabyte_written
     return Prices(currency, machine_hour, usage.core_hour, sent, written, cores, text)
 
@@ -188,9 +189,8 @@ def usage_between(
 class ComponentResourceDemand:
     """One component's resource use per order at the measured load.
 
-    The `*_per_order` fields divide the total use, including idle use, by the
-    number of orders. `demand_s` is the extra CPU seconds per order, excluding idle use.
-    `rest_cpu_share` is the idle CPU use in cores.
+    `marginal_cpu_s_per_order` excludes idle use. The other `*_per_order` fields include
+    it.
     """
 
     name: str
@@ -199,22 +199,22 @@ class ComponentResourceDemand:
     written_bytes_per_order: float
     sent_bytes_per_order: float | None
     fsyncs_per_order: float | None
-    demand_s: float
-    rest_cpu_share: float
+    marginal_cpu_s_per_order: Annotated[float, JsonKey("demand_s")]
+    idle_cpu_cores: Annotated[float, JsonKey("rest_cpu_share")]
 
 
 @dataclass(frozen=True, slots=True)
 class TargetResourceDemand:
-    """The resource use of all components of a target, over `orders` orders."""
+    """The resource use of all components of a target, over `order_count` orders."""
 
-    seconds: float
-    orders: int
+    duration_s: Annotated[float, JsonKey("seconds")]
+    order_count: Annotated[int, JsonKey("orders")]
     components: tuple[ComponentResourceDemand, ...]
 
     @property
     def orders_per_s(self) -> float:
         """The number of orders completed per second during the measurement."""
-        return self.orders / self.seconds
+        return self.order_count / self.duration_s
 
     def sum_over_components(self, figure: str) -> float | None:
         """Sum the field named `figure` over all components. Return None if it was not
@@ -257,16 +257,15 @@ def compute_resource_demand(
 class OrderCost:
     """The cost of one order, in the price list's currency.
 
-    `used` is the cost of the resources consumed. `without` names the resources that
-    were not measured and are missing from `used`. `by_day` maps a number of orders per
-    day to the cost per order on machines rented by the hour.
+    `resource_usage_cost` leaves out the `unmeasured_resources`.
+    `cost_by_daily_order_count` gives the cost per order on machines rented by the hour.
     """
 
-    machines_per_hour: float
-    used: float
-    without: tuple[str, ...]
-    at_measured_rate: float
-    by_day: dict[int, float]
+    hourly_machine_cost: Annotated[float, JsonKey("machines_per_hour")]
+    resource_usage_cost: Annotated[float, JsonKey("used")]
+    unmeasured_resources: Annotated[tuple[str, ...], JsonKey("without")]
+    cost_at_measured_rate: Annotated[float, JsonKey("at_measured_rate")]
+    cost_by_daily_order_count: Annotated[dict[int, float], JsonKey("by_day")]
 
 
 def compute_order_cost(demand: TargetResourceDemand, prices: Prices) -> OrderCost:
@@ -299,23 +298,25 @@ SCHEMA_VERSION = 1
 
 @dataclass(frozen=True, slots=True)
 class CostResult:
-    """One target's cost measurement. If the measurement failed, `missing` is the
-    reason. `not_measured` maps each counter that could not be read to the reason.
-    """
+    """One target's cost measurement, or the reason why it failed."""
 
     target: str
-    missing: str | None = None
+    failure_reason: Annotated[str | None, JsonKey("missing")] = None
     durability: str = ""
-    demand: TargetResourceDemand | None = None
-    not_measured: dict[str, str] = field(default_factory=dict)
-    mix: dict[str, int] = field(default_factory=dict)
-    unserved: int = 0
+    resource_demand: Annotated[TargetResourceDemand | None, JsonKey("demand")] = None
+    read_errors_by_counter: Annotated[dict[str, str], JsonKey("not_measured")] = field(
+        default_factory=dict
+    )
+    success_counts_by_operation: Annotated[dict[str, int], JsonKey("mix")] = field(
+        default_factory=dict
+    )
+    unsuccessful_operation_count: Annotated[int, JsonKey("unserved")] = 0
 
 
 @dataclass(frozen=True, slots=True)
 class _CostFile:
     targets: list[CostResult]
-    prices: str
+    price_list_toml: Annotated[str, JsonKey("prices")]
 
 
 def save_costs(path: Path, results: Sequence[CostResult], price_list: str) -> None:
@@ -329,7 +330,7 @@ def save_costs(path: Path, results: Sequence[CostResult], price_list: str) -> No
 def load_costs(path: Path) -> tuple[list[CostResult], str]:
     """Read the results and the price list from a file, or raise BenchError."""
     cost_file: _CostFile = read_typed_json(path, _CostFile, "holds no costs")
-    return cost_file.targets, cost_file.prices
+    return cost_file.targets, cost_file.price_list_toml
 
 
 COST_TABLE_HEADER = (
@@ -390,17 +391,19 @@ def price_report_blocks(run_folder: Path) -> list[ReportBlock]:
         return []
     currency, rows = prices.currency, []
     for result in results:
-        if result.demand is None:
+        if result.resource_demand is None:
             continue
-        price = compute_order_cost(result.demand, prices)
+        price = compute_order_cost(result.resource_demand, prices)
         caveat = (
-            f" without {join_with_and(list(price.without))}" if price.without else ""
+            f" without {join_with_and(list(price.unmeasured_resources))}"
+            if price.unmeasured_resources
+            else ""
         )
-        by_day = price.by_day.values()
+        by_day = price.cost_by_daily_order_count.values()
         rows.append(
             [
-                *(result.target, format_number(price.machines_per_hour)),
-                format_number(price.used * 1000) + caveat,
+                *(result.target, format_number(price.hourly_machine_cost)),
+                format_number(price.resource_usage_cost * 1000) + caveat,
                 *(format_number(cost * 1000) for cost in by_day),
             ]
         )
@@ -428,40 +431,50 @@ def _load_run_costs(run_folder: Path) -> tuple[list[CostResult], Prices | None]:
 
 
 def _target_cost_report_blocks(result: CostResult, prices: Prices) -> list[ReportBlock]:
-    if result.demand is None:
-        reason = result.missing or "no order became final while it was measured"
+    if result.resource_demand is None:
+        reason = result.failure_reason or "no order became final while it was measured"
         return [Paragraph(f"not measured: {reason}")]
-    table = ReportTable(COST_TABLE_HEADER, _component_rows(result.demand))
+    table = ReportTable(COST_TABLE_HEADER, _component_rows(result.resource_demand))
     return [table, BulletList(price_sentences(result, prices))]
 
 
 def price_sentences(result: CostResult, prices: Prices) -> list[str]:
     """Describe a target's prices, with their caveats."""
-    demand = result.demand
+    demand = result.resource_demand
     assert demand is not None
     price = compute_order_cost(demand, prices)
     currency = prices.currency
     result_lines = [
-        f"Measured: {demand.orders} orders in {format_number(demand.seconds)} s "
+        f"Measured: {demand.order_count} orders in "
+        f"{format_number(demand.duration_s)} s "
         f"({format_number(demand.orders_per_s)} a second); "
-        + join_with_and([f"{count} {name}" for name, count in result.mix.items()])
-        + f"; {result.unserved} not served."
+        + join_with_and(
+            [
+                f"{count} {name}"
+                for name, count in result.success_counts_by_operation.items()
+            ]
+        )
+        + f"; {result.unsuccessful_operation_count} not served."
     ]
-    caveat = f" (without {join_with_and(list(price.without))})" if price.without else ""
+    caveat = (
+        f" (without {join_with_and(list(price.unmeasured_resources))})"
+        if price.unmeasured_resources
+        else ""
+    )
     result_lines.append(
-        f"By use: {format_number(price.used * 1000)} {currency} for 1,000 "
-        f"orders{caveat}. "
-        f"Machines: {format_number(price.machines_per_hour)} {currency} an hour, so "
-        f"{format_number(price.at_measured_rate * 1000)} {currency} for 1,000 orders "
-        "at the measured rate."
+        f"By use: {format_number(price.resource_usage_cost * 1000)} {currency} for "
+        f"1,000 orders{caveat}. "
+        f"Machines: {format_number(price.hourly_machine_cost)} {currency} an hour, so "
+        f"{format_number(price.cost_at_measured_rate * 1000)} {currency} for 1,000 "
+        "orders at the measured rate."
     )
     result_lines += [
         _daily_cost_sentence(orders, cost, currency)
-        for orders, cost in price.by_day.items()
+        for orders, cost in price.cost_by_daily_order_count.items()
     ]
     result_lines += [
         f"Not measured: {counter} ({reason})."
-        for counter, reason in result.not_measured.items()
+        for counter, reason in result.read_errors_by_counter.items()
     ]
     return result_lines
 
@@ -477,21 +490,23 @@ def cost_as_json(result: CostResult, prices: Prices) -> dict[str, Any]:
     """Return a target's demand and prices as JSON data. The keys of the former
     projection are kept for the programs that read them, but have no values.
     """
-    if result.demand is None:
-        return {"target": result.target, "missing": result.missing}
-    price = compute_order_cost(result.demand, prices)
+    if result.resource_demand is None:
+        return {"target": result.target, "missing": result.failure_reason}
+    price = compute_order_cost(result.resource_demand, prices)
     return {
         "target": result.target,
-        "orders_per_s": result.demand.orders_per_s,
-        "components": [asdict(component) for component in result.demand.components],
-        "not_measured": result.not_measured,
+        "orders_per_s": result.resource_demand.orders_per_s,
+        "components": [
+            as_json_dict(component) for component in result.resource_demand.components
+        ],
+        "not_measured": result.read_errors_by_counter,
         "projection": {
             "cores": prices.cores,
             "orders_per_s_max_apart": None,
             "full_first": None,
             "orders_per_s_max_together": None,
         },
-        "price": {"currency": prices.currency, **asdict(price)},
+        "price": {"currency": prices.currency, **as_json_dict(price)},
     }
 
 
@@ -501,8 +516,8 @@ def _component_rows(demand: TargetResourceDemand) -> list[ReportRow]:
     for c in demand.components:
         figures = [
             c.cpu_s_per_order * 1000,
-            c.demand_s * 1000,
-            c.rest_cpu_share,
+            c.marginal_cpu_s_per_order * 1000,
+            c.idle_cpu_cores,
             c.sent_bytes_per_order,
             c.fsyncs_per_order,
             c.written_bytes_per_order,
@@ -510,12 +525,12 @@ def _component_rows(demand: TargetResourceDemand) -> list[ReportRow]:
         rows.append([c.name, *map(number_cell, figures)])
     cpu, added = (
         demand.sum_over_components("cpu_s_per_order"),
-        demand.sum_over_components("demand_s"),
+        demand.sum_over_components("marginal_cpu_s_per_order"),
     )
     totals = [
         None if cpu is None else cpu * 1000,
         None if added is None else added * 1000,
-        demand.sum_over_components("rest_cpu_share"),
+        demand.sum_over_components("idle_cpu_cores"),
         demand.sum_over_components("sent_bytes_per_order"),
         demand.sum_over_components("fsyncs_per_order"),
         demand.sum_over_components("written_bytes_per_order"),

@@ -7,6 +7,7 @@ module defines it. This module also decides whether the target recovered at all.
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from typing import Annotated
 
 from chandlery.bench.analysis.faults import (
     CustomerImpact,
@@ -19,9 +20,10 @@ from chandlery.bench.analysis.trial import TrialResult
 from chandlery.bench.results.descriptor import (
     DETECTION_TIMEOUTS_KEY,
     PRIMARY,
+    ROLE_FOR_WHOLE_SITE,
     STANDBY,
-    WHOLE_SITE_FAULT_ROLE,
 )
+from chandlery.bench.results.json_keys import JsonKey
 from chandlery.bench.results.records import DetectionTimeout
 
 DETECTION_TIMEOUT_NAMES_BY_ROLE = {
@@ -31,7 +33,7 @@ DETECTION_TIMEOUT_NAMES_BY_ROLE = {
     "web": ("balancer",),
     "edge": ("name servers",),
     "validator": ("round timer",),
-    WHOLE_SITE_FAULT_ROLE: ("lease", "round timer"),
+    ROLE_FOR_WHOLE_SITE: ("lease", "round timer"),
 }
 """The names of the timeouts that detect a component's failure, by the component's role.
 The names match those in the target's descriptor.json.
@@ -46,12 +48,10 @@ class Outage:
     trial: TrialResult
     fault: FaultTimeline
     impact: CustomerImpact
-    observed_s: float
-    seconds: float | None
-    """The total time outside the SLO, or None if the target did not recover within
-    `observed_s`.
-    """
-    start_s: float
+    observation_duration_s: Annotated[float, JsonKey("observed_s")]
+    time_outside_slo_s: float | None
+    """None if the target did not recover within `observation_duration_s`."""
+    start_after_fault_s: float
     """Seconds from the injection to the start of the outage."""
 
     @property
@@ -59,11 +59,13 @@ class Outage:
         """The periods outside the SLO, in seconds since the injection. Results of
         earlier releases kept only the longest one.
         """
-        at_s = self.impact.at_s
+        at_s = self.impact.fault_injected_at_s
         periods = [(a - at_s, b - at_s) for a, b in _outage_periods(self.impact)]
-        if self.seconds is None:
-            earlier = [period for period in periods if period[1] <= self.start_s]
-            return [*earlier, (self.start_s, self.observed_s)]
+        if self.time_outside_slo_s is None:
+            earlier = [
+                period for period in periods if period[1] <= self.start_after_fault_s
+            ]
+            return [*earlier, (self.start_after_fault_s, self.observation_duration_s)]
         return periods
 
     @property
@@ -71,28 +73,32 @@ class Outage:
         """Seconds from the injection until the last affected buyer was done, or None if
         the target did not recover.
         """
-        if self.seconds is None:
+        if self.time_outside_slo_s is None:
             return None
-        return (self.impact.blocked_to_s or self.impact.at_s) - self.impact.at_s
+        return (
+            self.impact.last_affected_at_s or self.impact.fault_injected_at_s
+        ) - self.impact.fault_injected_at_s
 
     @property
     def longest_stall_s(self) -> float | None:
         """The longest time without a completed order, or None if it was not stored."""
         stall_s = self.impact.longest_stall_s
-        return None if stall_s is None else min(stall_s, self.observed_s)
+        return None if stall_s is None else min(stall_s, self.observation_duration_s)
 
     @property
-    def ends_slow_without_failures(self) -> bool:
+    def is_still_slow_but_not_failing(self) -> bool:
         """True if orders were still too slow at the end, but none of them failed."""
-        return self.seconds is None and not self.impact.left
+        return self.time_outside_slo_s is None and not self.impact.unserved_buyer_count
 
     @property
     def orders_lost(self) -> int | None:
         """Acknowledged orders lost (RPO); None if they could not be read back."""
-        if self.trial.orders is None:
+        if self.trial.order_verdict is None:
             return None
         fault_losses = self.fault.orders_lost
-        return len(self.trial.orders.lost) if fault_losses is None else fault_losses
+        return (
+            len(self.trial.order_verdict.lost) if fault_losses is None else fault_losses
+        )
 
     @property
     def detection_timeout(self) -> DetectionTimeout | None:
@@ -113,9 +119,15 @@ class Outage:
 
 
 def _outage_periods(impact: CustomerImpact) -> Sequence[TimeInterval]:
-    if impact.periods_s is not None:
-        return impact.periods_s
-    return [impact.disruption_s or (impact.at_s, impact.blocked_to_s or impact.at_s)]
+    if impact.periods_outside_slo_s is not None:
+        return impact.periods_outside_slo_s
+    return [
+        impact.longest_disruption_period_s
+        or (
+            impact.fault_injected_at_s,
+            impact.last_affected_at_s or impact.fault_injected_at_s,
+        )
+    ]
 
 
 def outages_in_trial(target: TargetResult, trial: TrialResult) -> list[Outage]:
@@ -124,24 +136,36 @@ def outages_in_trial(target: TargetResult, trial: TrialResult) -> list[Outage]:
     outages = []
     for fault, impact in injected:
         later_faults_s = [
-            other.at_s for _, other in injected if other.at_s > impact.at_s
+            other.fault_injected_at_s
+            for _, other in injected
+            if other.fault_injected_at_s > impact.fault_injected_at_s
         ]
-        end_s = min(later_faults_s, default=trial.load_s)
+        end_s = min(later_faults_s, default=trial.load_duration_s)
         periods = _outage_periods(impact)
-        from_s, to_s = merge_outage_periods(impact.at_s, periods)[-1]
+        from_s, to_s = merge_outage_periods(impact.fault_injected_at_s, periods)[-1]
         # Ignore a short disruption at the very end of the observation period. Such a
         # disruption does not show that the target failed to recover.
-        is_lasting = from_s == impact.at_s or end_s - from_s >= OUTAGE_MERGE_GAP_S
+        is_lasting = (
+            from_s == impact.fault_injected_at_s or end_s - from_s >= OUTAGE_MERGE_GAP_S
+        )
         # A broken target may reject requests immediately, so that no buyer is seen
         # waiting. Therefore also check whether the last orders failed.
         still_fails = (
-            not later_faults_s and fault.sells_again is False and impact.left > 0
+            not later_faults_s
+            and fault.accepts_orders_at_end is False
+            and impact.unserved_buyer_count > 0
         )
-        is_down = still_fails or (impact.blocked > 0 and to_s >= end_s and is_lasting)
-        seconds = None if is_down else impact.blocked_s
+        is_down = still_fails or (
+            impact.failed_or_late_buyer_count > 0 and to_s >= end_s and is_lasting
+        )
+        seconds = None if is_down else impact.time_outside_slo_s
         if periods and not is_down:
             from_s = periods[0][0]
-        times = end_s - impact.at_s, seconds, from_s - impact.at_s
+        times = (
+            end_s - impact.fault_injected_at_s,
+            seconds,
+            from_s - impact.fault_injected_at_s,
+        )
         outages.append(Outage(target, trial, fault, impact, *times))
     return outages
 
@@ -174,9 +198,9 @@ class FaultExperiment:
             ),
             key=lambda outage: (
                 figure(outage),
-                outage.seconds is None,
-                outage.seconds,
-                outage.impact.blocked,
+                outage.time_outside_slo_s is None,
+                outage.time_outside_slo_s,
+                outage.impact.failed_or_late_buyer_count,
                 outage.longest_stall_s or 0.0,
             ),
             default=None,

@@ -1,7 +1,8 @@
 """Computes the timeline of each fault, and its effect on clients who came to buy.
 
     for fault in fault_timelines(raw, scenario, baseline):
-        fault.dead_s, fault.recovery, fault.impact.blocked, fault.impact.left
+        fault.component_down_at_s, fault.recovery_times
+        fault.impact.failed_or_late_buyer_count, fault.impact.unserved_buyer_count
 
 A fault is observed from its injection until the next fault or the end of the load.
 Faults that begin together share one observation, and so have the same impact.
@@ -21,7 +22,7 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from heapq import nlargest
 from statistics import median
-from typing import Any
+from typing import Annotated, Any
 
 from chandlery.bench.analysis.outage import OUTAGE_MERGE_GAP_S as OUTAGE_MERGE_GAP_S
 from chandlery.bench.analysis.outage import (
@@ -42,42 +43,48 @@ from chandlery.bench.analysis.statistics import (
     worst_success_rate,
 )
 from chandlery.bench.analysis.terms import (
-    includes_throughput_operation,
+    any_counts_toward_throughput,
 )
 from chandlery.bench.results.history import RawTrial
+from chandlery.bench.results.json_keys import JsonKey
 from chandlery.bench.results.samples import NS_PER_MS, NS_PER_S, OperationRecord
 from chandlery.bench.workload.scenario import Scenario, ServiceLevelObjective
 
 # A target counts as selling again if any of this many most recent order requests
 # succeeded.
-RECOVERY_CHECK_REQUEST_COUNT = 10
+RECOVERY_CHECK_SAMPLE_SIZE = 10
 
 
 @dataclass(frozen=True, slots=True)
 class CustomerImpact:
     """The effect of one fault on buyers, until the next fault or the end of the load.
 
-    A buyer is blocked if the purchase fails or misses the SLO. `at_s` is the injection
-    time, in seconds since the start of the load. `blocked_s` is the total time outside
-    the SLO, as `outage` defines it. `blocked_to_s` is when the last blocked buyer was
-    done. Latencies run from an order's scheduled start to its acknowledgement, or to
-    the moment when the buyer gave up. An optional field is None if there is no buyer to
-    compute it from.
+    The `*_at_s` fields are seconds since the start of the load. `last_affected_at_s` is
+    when the last buyer who failed or missed the SLO was done. The module `outage`
+    defines `time_outside_slo_s`. Latencies run from an order's scheduled start to its
+    acknowledgement, or to the moment when the buyer gave up. An optional field is None
+    if there is no buyer to compute it from.
     """
 
-    at_s: float
-    buyers: int
-    blocked: int
-    left: int
-    blocked_s: float
-    blocked_to_s: float | None
-    median_wait_ms: float | None
-    longest_wait_ms: float | None
-    patience_of_who_left_ms: float | None
-    disruption_s: tuple[float, float] | None = None
+    fault_injected_at_s: Annotated[float, JsonKey("at_s")]
+    buyer_count: Annotated[int, JsonKey("buyers")]
+    failed_or_late_buyer_count: Annotated[int, JsonKey("blocked")]
+    unserved_buyer_count: Annotated[int, JsonKey("left")]
+    time_outside_slo_s: Annotated[float, JsonKey("blocked_s")]
+    last_affected_at_s: Annotated[float | None, JsonKey("blocked_to_s")]
+    median_order_latency_ms: Annotated[float | None, JsonKey("median_wait_ms")]
+    max_order_latency_ms: Annotated[float | None, JsonKey("longest_wait_ms")]
+    median_time_to_give_up_ms: Annotated[
+        float | None, JsonKey("patience_of_who_left_ms")
+    ]
+    longest_disruption_period_s: Annotated[
+        tuple[float, float] | None, JsonKey("disruption_s")
+    ] = None
     """Start and end of the longest disruption; None in results of earlier releases."""
-    periods_s: tuple[TimeInterval, ...] | None = None
-    """The periods outside the SLO; None in results of earlier releases."""
+    periods_outside_slo_s: Annotated[
+        tuple[TimeInterval, ...] | None, JsonKey("periods_s")
+    ] = None
+    """None in results of earlier releases."""
     longest_stall_s: float | None = None
     """The longest time in which buyers waited and no order was completed; None in
     results of earlier releases.
@@ -86,7 +93,7 @@ class CustomerImpact:
     @property
     def served_buyer_count(self) -> int:
         """Number of buyers who got their order, whether late or in time."""
-        return self.buyers - self.left
+        return self.buyer_count - self.unserved_buyer_count
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,7 +106,7 @@ class _BuyerWait:
 
     began_at_ns: int
     ended_at_ns: int
-    has_bought: bool
+    has_placed_order: bool
 
 
 def customer_impacts(
@@ -157,7 +164,7 @@ def _buyer_waits(
     buyer_kinds = {
         k.name
         for k in scenario.sessions
-        if includes_throughput_operation(workload, k.steps)
+        if any_counts_toward_throughput(workload, k.steps)
     }
     waits = []
     # Operations that came before the order and missed the SLO, by session number.
@@ -186,7 +193,7 @@ def _has_order_in_remaining_steps(
     if record.visit not in buyer_kinds:
         return False
     (steps,) = (k.steps for k in scenario.sessions if k.name == record.visit)
-    return includes_throughput_operation(scenario.workload, steps[record.step :])
+    return any_counts_toward_throughput(scenario.workload, steps[record.step :])
 
 
 def _customer_impact(
@@ -198,29 +205,33 @@ def _customer_impact(
     blocked = [
         buyer
         for buyer in buyers
-        if not objective.is_met(buyer.has_bought, buyer.ended_at_ns - buyer.began_at_ns)
+        if not objective.is_met(
+            buyer.has_placed_order, buyer.ended_at_ns - buyer.began_at_ns
+        )
     ]
-    bought_ns = [b.ended_at_ns - b.began_at_ns for b in buyers if b.has_bought]
-    abandoned_ns = [b.ended_at_ns - b.began_at_ns for b in buyers if not b.has_bought]
+    bought_ns = [b.ended_at_ns - b.began_at_ns for b in buyers if b.has_placed_order]
+    abandoned_ns = [
+        b.ended_at_ns - b.began_at_ns for b in buyers if not b.has_placed_order
+    ]
     return CustomerImpact(
-        at_s=at_ns / NS_PER_S,
-        buyers=len(buyers),
-        blocked=len(blocked),
-        left=len(abandoned_ns),
-        blocked_s=outage.outside_slo_s,
-        blocked_to_s=outage.periods_outside_slo_s[-1][1]
+        fault_injected_at_s=at_ns / NS_PER_S,
+        buyer_count=len(buyers),
+        failed_or_late_buyer_count=len(blocked),
+        unserved_buyer_count=len(abandoned_ns),
+        time_outside_slo_s=outage.outside_slo_s,
+        last_affected_at_s=outage.periods_outside_slo_s[-1][1]
         if outage.periods_outside_slo_s
         else None,
-        median_wait_ms=median(bought_ns) / NS_PER_MS if bought_ns else None,
-        longest_wait_ms=max(bought_ns) / NS_PER_MS if bought_ns else None,
-        patience_of_who_left_ms=median(abandoned_ns) / NS_PER_MS
+        median_order_latency_ms=median(bought_ns) / NS_PER_MS if bought_ns else None,
+        max_order_latency_ms=max(bought_ns) / NS_PER_MS if bought_ns else None,
+        median_time_to_give_up_ms=median(abandoned_ns) / NS_PER_MS
         if abandoned_ns
         else None,
-        disruption_s=max(
+        longest_disruption_period_s=max(
             merge_outage_periods(at_ns / NS_PER_S, outage.periods_outside_slo_s),
             key=lambda period: period[1] - period[0],
         ),
-        periods_s=outage.periods_outside_slo_s,
+        periods_outside_slo_s=outage.periods_outside_slo_s,
         longest_stall_s=outage.longest_stall_s,
     )
 
@@ -245,30 +256,30 @@ class FaultTimeline:
     """The timeline of one fault.
 
     Times are seconds since the start of the load, or None if the event was not
-    observed. If the fault could not be injected, `not_run` is the reason, and the other
-    fields say nothing about the target's fault tolerance.
+    observed. If `not_injected_reason` is set, the other fields say nothing about the
+    target's fault tolerance.
     """
 
     kind: str
     component: str
     role: str
-    asked_s: float | None
-    dead_s: float | None
-    running_s: float | None
-    not_run: str | None
-    recovery: RecoveryTimes | None
-    requests_failed: int
-    operations_unserved: int
-    last_failure_s: float | None
-    worst_second_share: float | None
-    worst_10_s_share: float | None
-    worst_60_s_share: float | None
-    shoppers: int
-    shoppers_served: int
-    slowest_order_ms: float | None
+    injected_at_s: Annotated[float | None, JsonKey("asked_s")]
+    component_down_at_s: Annotated[float | None, JsonKey("dead_s")]
+    running_again_at_s: Annotated[float | None, JsonKey("running_s")]
+    not_injected_reason: Annotated[str | None, JsonKey("not_run")]
+    recovery_times: Annotated[RecoveryTimes | None, JsonKey("recovery")]
+    failed_request_count: Annotated[int, JsonKey("requests_failed")]
+    unsuccessful_operation_count: Annotated[int, JsonKey("operations_unserved")]
+    last_request_failure_at_s: Annotated[float | None, JsonKey("last_failure_s")]
+    worst_1s_success_rate: Annotated[float | None, JsonKey("worst_second_share")]
+    worst_10s_success_rate: Annotated[float | None, JsonKey("worst_10_s_share")]
+    worst_60s_success_rate: Annotated[float | None, JsonKey("worst_60_s_share")]
+    session_count: Annotated[int, JsonKey("shoppers")]
+    successful_session_count: Annotated[int, JsonKey("shoppers_served")]
+    max_order_latency_ms: Annotated[float | None, JsonKey("slowest_order_ms")]
     impact: CustomerImpact | None = None
     """The fault's effect on buyers, or None if it was not injected."""
-    sells_again: bool | None = None
+    accepts_orders_at_end: Annotated[bool | None, JsonKey("sells_again")] = None
     """Whether any of the last order requests succeeded.
 
     Other operations are ignored, because reads can succeed while writing is still
@@ -313,13 +324,15 @@ def fault_timelines(
     )
     return [
         timeline
-        if timeline.not_run
-        or timeline.asked_s is None
-        or timeline.asked_s not in start_of
+        if timeline.not_injected_reason
+        or timeline.injected_at_s is None
+        or timeline.injected_at_s not in start_of
         else dataclasses.replace(
             timeline,
-            impact=impact_by_time[start_of[timeline.asked_s]],
-            orders_lost=None if lost is None else losses[start_of[timeline.asked_s]],
+            impact=impact_by_time[start_of[timeline.injected_at_s]],
+            orders_lost=None
+            if lost is None
+            else losses[start_of[timeline.injected_at_s]],
         )
         for timeline in timelines
     ]
@@ -379,34 +392,34 @@ def _build_timeline(
         kind=events[0]["fault"],
         component=events[0]["component"],
         role=first_events.get("asked", {}).get("role", ""),
-        asked_s=injected_s,
-        dead_s=dead_s,
-        running_s=running_s,
-        not_run=not_run,
-        recovery=_measure_recovery_times(
+        injected_at_s=injected_s,
+        component_down_at_s=dead_s,
+        running_again_at_s=running_s,
+        not_injected_reason=not_run,
+        recovery_times=_measure_recovery_times(
             scenario, baseline, requests, injected_s, end_s
         ),
-        requests_failed=sum(not sample.ok for sample in requests),
-        operations_unserved=sum(record.outcome != "ok" for record in records),
-        last_failure_s=_last_failure_time_s(requests),
-        worst_second_share=worst_success_rate(requests, 1.0),
-        worst_10_s_share=worst_success_rate(requests, 10.0)
+        failed_request_count=sum(not sample.ok for sample in requests),
+        unsuccessful_operation_count=sum(record.outcome != "ok" for record in records),
+        last_request_failure_at_s=_last_failure_time_s(requests),
+        worst_1s_success_rate=worst_success_rate(requests, 1.0),
+        worst_10s_success_rate=worst_success_rate(requests, 10.0)
         if end_s - start_s >= 10
         else None,
-        worst_60_s_share=worst_success_rate(requests, 60.0)
+        worst_60s_success_rate=worst_success_rate(requests, 60.0)
         if end_s - start_s >= 60
         else None,
-        shoppers=len(session_ok),
-        shoppers_served=sum(session_ok.values()),
-        slowest_order_ms=max(orders_ms, default=None),
-        sells_again=_accepts_orders_at_end(orders),
+        session_count=len(session_ok),
+        successful_session_count=sum(session_ok.values()),
+        max_order_latency_ms=max(orders_ms, default=None),
+        accepts_orders_at_end=_accepts_orders_at_end(orders),
     )
 
 
 def _accepts_orders_at_end(orders: Sequence[OperationRecord]) -> bool | None:
     requests = request_samples(orders)
     last = nlargest(
-        RECOVERY_CHECK_REQUEST_COUNT,
+        RECOVERY_CHECK_SAMPLE_SIZE,
         requests,
         key=lambda request: request.started_at_ns,
     )

@@ -34,9 +34,7 @@ MetricExtractor = Callable[[TrialResult], float | None]
 
 @dataclass(frozen=True, slots=True)
 class Metric:
-    """A metric that reports show. `label` is its label, and `extract_value` computes
-    its value from a trial's results.
-    """
+    """A metric that reports show, computed from each trial's results."""
 
     name: str
     label: str
@@ -62,7 +60,9 @@ def _latency_extractor(quantile: float, operation: str = "") -> MetricExtractor:
 
 
 def _cpu_ms_per_order(trial: TrialResult) -> float | None:
-    return None if trial.cost is None else trial.cost.cpu_ms_per_order
+    return (
+        None if trial.resource_usage is None else trial.resource_usage.cpu_ms_per_order
+    )
 
 
 def _cores_used_when_idle(trial: TrialResult) -> float | None:
@@ -77,17 +77,21 @@ def _rounded_cores_used_when_idle(trial: TrialResult) -> float | None:
 
 
 def _marginal_cpu_ms_per_order(trial: TrialResult) -> float | None:
-    cost, idle = trial.cost, _cores_used_when_idle(trial)
-    if cost is None or idle is None or not cost.orders:
+    cost, idle = trial.resource_usage, _cores_used_when_idle(trial)
+    if cost is None or idle is None or not cost.order_count:
         return None
-    additional_s = cost.cpu_s - idle * cost.seconds
+    additional_s = cost.cpu_s - idle * cost.duration_s
     # At a very low load, noise in the idle CPU use can exceed the CPU time of the
     # orders. The difference may then be negative.
-    return additional_s * 1000 / cost.orders if additional_s > 0 else None
+    return additional_s * 1000 / cost.order_count if additional_s > 0 else None
 
 
 def _written_kb_per_order(trial: TrialResult) -> float | None:
-    written = None if trial.cost is None else trial.cost.written_bytes_per_order
+    written = (
+        None
+        if trial.resource_usage is None
+        else trial.resource_usage.written_bytes_per_order
+    )
     return None if written is None else written / 1000
 
 
@@ -209,5 +213,5 @@ def pooled_latency(trials: Sequence[TrialResult], operation: str) -> LatencySumm
     """Summarize an operation's latencies over all trials as one distribution."""
     total = LatencyHistogram()
     for trial in trials:
-        total.merge(trial.operations[operation].distribution)
+        total.merge(trial.operations[operation].latency_histogram)
     return summarize_latency(total)

@@ -23,7 +23,7 @@ from bisect import bisect_right
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from operator import itemgetter
-from typing import Any, NamedTuple
+from typing import Annotated, Any, NamedTuple
 
 from chandlery.bench.analysis.statistics import nearest_rank_quantile_ms
 from chandlery.bench.analysis.terms import (
@@ -31,6 +31,7 @@ from chandlery.bench.analysis.terms import (
     workload_wording,
 )
 from chandlery.bench.results.history import filter_records
+from chandlery.bench.results.json_keys import JsonKey
 from chandlery.bench.results.samples import (
     NS_PER_S,
     WORKLOAD_ERROR_PREFIX,
@@ -67,16 +68,15 @@ UNKNOWN_FAILURE_REASON = "no reason given"
 
 @dataclass(frozen=True, slots=True)
 class FailureCount:
-    """The number of times that one kind of operation failed for one reason. `quiet`
-    counts the failures before the first injected fault, and `broken` counts the later
-    ones.
+    """The number of times that one kind of operation failed for one reason, before and
+    after the first injected fault.
     """
 
     operation: str
     reason: str
-    quiet: int
-    broken: int
-    is_own: bool = False
+    count_before_fault: Annotated[int, JsonKey("quiet")]
+    count_after_fault: Annotated[int, JsonKey("broken")]
+    is_caused_by_load_generator: Annotated[bool, JsonKey("is_own")] = False
 
 
 def count_failures(
@@ -102,14 +102,24 @@ def merge_failure_counts(failures: Iterable[FailureCount]) -> list[FailureCount]
     """Merge failures with the same operation and reason, the most frequent first."""
     counts: dict[tuple[str, str, bool], list[int]] = {}
     for failure in failures:
-        key = (failure.operation, failure.reason, failure.is_own)
+        key = (failure.operation, failure.reason, failure.is_caused_by_load_generator)
         before, after = counts.get(key, (0, 0))
-        counts[key] = [before + failure.quiet, after + failure.broken]
+        counts[key] = [
+            before + failure.count_before_fault,
+            after + failure.count_after_fault,
+        ]
     merged = [
         FailureCount(operation, reason, before, after, by_generator)
         for (operation, reason, by_generator), (before, after) in counts.items()
     ]
-    return sorted(merged, key=lambda f: (-f.quiet - f.broken, f.operation, f.reason))
+    return sorted(
+        merged,
+        key=lambda f: (
+            -f.count_before_fault - f.count_after_fault,
+            f.operation,
+            f.reason,
+        ),
+    )
 
 
 def failure_reason(record: OperationRecord) -> str:
@@ -169,7 +179,7 @@ def _match_generator_error(error: str) -> str | None:
     return next((text for text in GENERATOR_ERRORS if text in lowered), None)
 
 
-GENERATOR_STALL_FRACTION_OF_SLO = 0.1
+STALL_THRESHOLD_FRACTION_OF_SLO = 0.1
 """A stall of the load generator matters if it lasts at least this fraction of the SLO's
 latency limit. Operations that overlap such a stall are not judged against the SLO.
 """
@@ -185,25 +195,25 @@ class SuccessAndLatencyStats:
     """
 
     count: int
-    ok: int
-    quantile_ms: float | None
+    success_count: Annotated[int, JsonKey("ok")]
+    latency_at_slo_quantile_ms: Annotated[float | None, JsonKey("quantile_ms")]
 
     @property
     def success_fraction(self) -> float:
         """The fraction of the orders or sessions that succeeded."""
-        return self.ok / self.count if self.count else 0.0
+        return self.success_count / self.count if self.count else 0.0
 
 
 @dataclass(frozen=True, slots=True)
 class SloVerdict:
-    """The SLO verdict. `held` is None if the measurement is inconclusive. `misses`
-    describes what was missed, or why there is no verdict.
+    """The SLO verdict. `is_met` is None if the measurement is inconclusive.
+    `reasons_not_met` describes what was missed, or why there is no verdict.
     """
 
-    held: bool | None
-    orders: SuccessAndLatencyStats
-    visits: SuccessAndLatencyStats
-    misses: tuple[str, ...] = ()
+    is_met: Annotated[bool | None, JsonKey("held")]
+    order_stats: Annotated[SuccessAndLatencyStats, JsonKey("orders")]
+    session_stats: Annotated[SuccessAndLatencyStats, JsonKey("visits")]
+    reasons_not_met: Annotated[tuple[str, ...], JsonKey("misses")] = ()
 
 
 def evaluate_slo(
@@ -216,7 +226,7 @@ def evaluate_slo(
     generator's per-second samples of its own scheduling delay.
     """
     stalls = generator_stalls(
-        lag, GENERATOR_STALL_FRACTION_OF_SLO * objective.order_latency_ms
+        lag, STALL_THRESHOLD_FRACTION_OF_SLO * objective.order_latency_ms
     )
     usable = filter_records(
         records,
@@ -240,7 +250,7 @@ def evaluate_slo(
         reason = "the load generator stalled or could not send"
         return SloVerdict(None, orders, session_totals, (reason,))
     misses = []
-    if any(r.operation in counted for r in records) or not session_totals.ok:
+    if any(r.operation in counted for r in records) or not session_totals.success_count:
         misses += _describe_slo_misses(
             objective,
             orders,
@@ -336,8 +346,8 @@ def _describe_slo_misses(
     """Describe each way in which the orders or sessions missed the SLO."""
     misses = []
     if not totals.count or totals.success_fraction < objective.success_share:
-        misses.append(f"{totals.ok:,} of {totals.count:,} {noun} served")
-    latency_ms = totals.quantile_ms
+        misses.append(f"{totals.success_count:,} of {totals.count:,} {noun} served")
+    latency_ms = totals.latency_at_slo_quantile_ms
     if latency_ms is not None and latency_ms > objective.order_latency_ms:
         misses.append(
             f"p{objective.order_quantile * 100:g} latency {latency_ms:,.0f} ms "

@@ -4,9 +4,11 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from itertools import pairwise
 from statistics import median
-from typing import Any
+from typing import Annotated, Any
 
+from chandlery.bench.results.folder import from_json_data
 from chandlery.bench.results.history import RawTrial
+from chandlery.bench.results.json_keys import JsonKey
 
 
 @dataclass(frozen=True, slots=True)
@@ -15,14 +17,16 @@ class BlockStatistics:
     client had both the block and its receipts, in seconds since the start of the load.
     """
 
-    final_s: list[float]
+    block_arrival_times_s: Annotated[list[float], JsonKey("final_s")]
     median_interval_s: float | None
     longest_gap_s: float | None
-    longest_gap_from_s: float | None
-    largest: int
-    transactions: int
-    signed_anew: int
-    verifying_cpu_s: float | None = None
+    longest_gap_start_s: Annotated[float | None, JsonKey("longest_gap_from_s")]
+    max_transactions_per_block: Annotated[int, JsonKey("largest")]
+    transaction_count: Annotated[int, JsonKey("transactions")]
+    re_signed_transaction_count: Annotated[int, JsonKey("signed_anew")]
+    response_verification_cpu_s: Annotated[float | None, JsonKey("verifying_cpu_s")] = (
+        None
+    )
     """CPU seconds used by the client-side proxy that verifies node responses, if any.
     """
 
@@ -65,27 +69,33 @@ def _response_verification_cpu_s(
 
 
 @dataclass(frozen=True, slots=True)
-class LimitHit:
+class LimitHitCount:
     """The number of requests of a load that one limit of the target refused, delayed or
     split, and the first of its messages.
     """
 
-    limit: str
-    requests: int
+    limit_name: Annotated[str, JsonKey("limit")]
+    affected_request_count: Annotated[int, JsonKey("requests")]
     message: str
 
 
-def merge_limit_hits(hits: Iterable[LimitHit]) -> list[LimitHit]:
+def merge_limit_hits(hits: Iterable[LimitHitCount]) -> list[LimitHitCount]:
     """Add up the requests that hit the same limit."""
-    by_limit: dict[str, LimitHit] = {}
+    by_limit: dict[str, LimitHitCount] = {}
     for hit in hits:
-        first = by_limit.get(hit.limit, replace(hit, requests=0))
-        by_limit[hit.limit] = replace(first, requests=first.requests + hit.requests)
+        first = by_limit.get(hit.limit_name, replace(hit, affected_request_count=0))
+        by_limit[hit.limit_name] = replace(
+            first,
+            affected_request_count=first.affected_request_count
+            + hit.affected_request_count,
+        )
     return list(by_limit.values())
 
 
-def trial_limit_hits(raw: RawTrial) -> list[LimitHit]:
+def limits_hit_in_trial(raw: RawTrial) -> list[LimitHitCount]:
     """Return the limits that a trial's load hit, over all load generators."""
     return merge_limit_hits(
-        LimitHit(**line) for line in raw.client_observations if "limit" in line
+        from_json_data(LimitHitCount, line)
+        for line in raw.client_observations
+        if "limit" in line
     )

@@ -3,8 +3,8 @@
 - lost: acknowledged to a client, but not stored.
 - duplicated: several writes are stored for one idempotency key (reference).
 - unexpected: stored, although nobody requested it or its request certainly failed.
-- recovered: the outcome was unknown to the client, and the write is stored (allowed).
-- unknown: the outcome was unknown, and the write is not stored (allowed).
+- in doubt but stored ("recovered"): the client never learned the outcome (allowed).
+- in doubt and not stored ("unknown"): the client never learned the outcome (allowed).
 - altered: a shop's order was stored with another amount, quantity or customer.
 
 The check compares two lists after the run and never queries the target. The terms
@@ -14,12 +14,14 @@ follow the set checkers of Maelstrom and Jepsen.
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from typing import Annotated
 
 from chandlery.bench.analysis.terms import (
     WorkloadWording,
     replace_control_characters,
     workload_wording,
 )
+from chandlery.bench.results.json_keys import JsonKey, get_by_json_key
 from chandlery.bench.results.samples import (
     AuditSnapshot,
     OperationRecord,
@@ -40,23 +42,23 @@ class OrderVerdict:
     references in each category (lost, duplicated and so on).
     """
 
-    acknowledged: int
-    there: int
+    acknowledged_count: Annotated[int, JsonKey("acknowledged")]
+    stored_count: Annotated[int, JsonKey("there")]
     lost: tuple[str, ...]
     duplicated: tuple[str, ...]
     unexpected: tuple[str, ...]
     altered: tuple[str, ...]
-    recovered: tuple[str, ...]
-    unknown: tuple[str, ...]
+    in_doubt_but_stored: Annotated[tuple[str, ...], JsonKey("recovered")]
+    in_doubt_and_not_stored: Annotated[tuple[str, ...], JsonKey("unknown")]
 
     @property
     def counts_by_category(self) -> dict[str, int]:
         """The number of orders in each category, for JSON output."""
         return {
-            "acknowledged": self.acknowledged,
-            "there": self.there,
+            "acknowledged": self.acknowledged_count,
+            "there": self.stored_count,
             **{
-                name: len(getattr(self, name))
+                name: len(get_by_json_key(self, name))
                 for name in (*ANOMALY_CATEGORIES, *UNKNOWN_OUTCOME_CATEGORIES)
             },
         }
@@ -85,8 +87,8 @@ def check_orders(
     acknowledged, unknown = by_outcome["ok"], by_outcome["unknown"]
     present = set(stored)
     return OrderVerdict(
-        acknowledged=len(acknowledged),
-        there=len(orders),
+        acknowledged_count=len(acknowledged),
+        stored_count=len(orders),
         lost=_sorted_order_references(acknowledged - present),
         duplicated=_sorted_order_references(
             {ref for ref, copies in stored.items() if len(copies) > 1}
@@ -104,8 +106,8 @@ def check_orders(
                 )
             }
         ),
-        recovered=_sorted_order_references(unknown & present),
-        unknown=_sorted_order_references(unknown - present),
+        in_doubt_but_stored=_sorted_order_references(unknown & present),
+        in_doubt_and_not_stored=_sorted_order_references(unknown - present),
     )
 
 
@@ -146,23 +148,25 @@ def run_correctness_checks(
     )
     loss_label = f"no acknowledged {wording.singular_noun} lost"
     checks = [
-        _anomaly_check(loss_label, verdict.lost, verdict.acknowledged),
+        _anomaly_check(loss_label, verdict.lost, verdict.acknowledged_count),
         _anomaly_check(
-            f"no {wording.singular_noun} twice", verdict.duplicated, verdict.there
+            f"no {wording.singular_noun} twice",
+            verdict.duplicated,
+            verdict.stored_count,
         ),
     ]
     if not workload.compares_values:
         name = f"no unexpected {wording.singular_noun}"
-        checks.append(_anomaly_check(name, verdict.unexpected, verdict.there))
+        checks.append(_anomaly_check(name, verdict.unexpected, verdict.stored_count))
         return verdict, checks + (
-            [_check_replica_agreement(audit, wording)] if audit.witnesses else []
+            [_check_replica_agreement(audit, wording)] if audit.replica_states else []
         )
     return verdict, [
         *checks,
         _anomaly_check(
-            "no order that nobody placed", verdict.unexpected, verdict.there
+            "no order that nobody placed", verdict.unexpected, verdict.stored_count
         ),
-        _anomaly_check("no order altered", verdict.altered, verdict.acknowledged),
+        _anomaly_check("no order altered", verdict.altered, verdict.acknowledged_count),
         _check_money_conserved(audit),
         _check_stock_matches_orders(audit),
         _check_replica_agreement(audit, wording),
@@ -181,24 +185,29 @@ def _anomaly_check(name: str, anomalies: Sequence[str], total: int) -> CheckResu
 def _check_money_conserved(audit: AuditSnapshot) -> CheckResult:
     """Check that the paid orders add up to the money that the target holds."""
     name = "money conserved"
-    if audit.held is None:
+    if audit.total_funds_held is None:
         return CheckResult(name, None, "the target does not tell what it holds")
     owed = sum(
         o.amount for o in audit.orders if o.status not in ("placed", "cancelled")
     )
-    return CheckResult(name, owed == audit.held, f"orders {owed}, held {audit.held}")
+    return CheckResult(
+        name,
+        owed == audit.total_funds_held,
+        f"orders {owed}, held {audit.total_funds_held}",
+    )
 
 
 def _check_stock_matches_orders(audit: AuditSnapshot) -> CheckResult:
     name = "stock matches orders"
-    if audit.stock_taken is None or audit.stock_lowest is None:
+    if audit.sold_item_count is None or audit.lowest_stock_level is None:
         return CheckResult(name, None, "the target does not tell its stock")
     sold = sum(order.quantity for order in audit.orders if order.status != "cancelled")
-    passed = sold == audit.stock_taken and audit.stock_lowest >= 0
+    passed = sold == audit.sold_item_count and audit.lowest_stock_level >= 0
     return CheckResult(
         name,
         passed,
-        f"sold {sold}, taken {audit.stock_taken}, lowest stock {audit.stock_lowest}",
+        f"sold {sold}, taken {audit.sold_item_count}, "
+        f"lowest stock {audit.lowest_stock_level}",
     )
 
 
@@ -207,11 +216,11 @@ def _check_replica_agreement(
 ) -> CheckResult:
     """Check that all nodes or replicas report the same state."""
     name = "all copies agree"
-    all_report = all(replica.orders >= 0 for replica in audit.witnesses)
-    if all_report and len(audit.witnesses) < 2:
+    all_report = all(replica.order_count >= 0 for replica in audit.replica_states)
+    if all_report and len(audit.replica_states) < 2:
         return CheckResult(name, None, "there is only one copy to ask")
     names_by_state: dict[ReplicaState, list[str]] = {}
-    for replica in audit.witnesses:
+    for replica in audit.replica_states:
         names_by_state.setdefault(replace(replica, component=""), []).append(
             replica.component
         )
@@ -226,9 +235,9 @@ def _check_replica_agreement(
 
 def _describe_replica_state(replica: ReplicaState, wording: WorkloadWording) -> str:
     """Describe a component's reported state, or why it reported none."""
-    if replica.orders < 0:
-        return replica.position
+    if replica.order_count < 0:
+        return replica.replication_position
     return (
-        f"{replica.orders} {wording.plural_noun} at {replica.position} "
-        f"{replica.digest[:10]}"
+        f"{replica.order_count} {wording.plural_noun} at "
+        f"{replica.replication_position} {replica.digest[:10]}"
     )

@@ -32,14 +32,20 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from statistics import mean
+from typing import Annotated
 
 from chandlery.bench.analysis.run import RunResult, TargetResult, target_capacity
 from chandlery.bench.analysis.sweep import ProbeResult, ServerLoad
 from chandlery.bench.results.folder import CPU_MS_PER_READ_KEY
-from chandlery.bench.workload.scenario import HOLIDAY_LOAD_CURVE, Scenario, load_levels
+from chandlery.bench.results.json_keys import JsonKey
+from chandlery.bench.workload.scenario import (
+    HOLIDAY_LOAD_CURVE,
+    Scenario,
+    get_load_levels,
+)
 
 PROJECTED_DAILY_VISITS = (100_000, 1_000_000, 10_000_000)
-PEAK_SESSION_RATE_PER_DAILY_VISIT = (
+DAILY_VISITS_TO_PEAK_RATE_FACTOR = (
     max(HOLIDAY_LOAD_CURVE) / mean(HOLIDAY_LOAD_CURVE) / 86_400
 )
 """The sessions per second at the holiday curve's peak, for each visit per day."""
@@ -49,7 +55,7 @@ LOAD_SHARING_ROLES = ("web", "balancer", "edge", "dns")
 SCALABLE_ROLES = ("web", FOLLOWER_ROLE)
 """The roles of which a growing shop adds more servers."""
 PROJECTED_SERVERS_MAX = 1000
-NUMBER_IN_TARGET_NAME_PATTERN = re.compile(r"-(?:[a-z]+-)?\d+s?\b")
+TARGET_NUMERIC_SUFFIX_PATTERN = re.compile(r"-(?:[a-z]+-)?\d+s?\b")
 """A count, size or timeout in a target's name, such as "-4" or "-web-2"."""
 
 ServerCounts = Mapping[str, int]
@@ -70,7 +76,7 @@ class RoleCpuDemand:
 
 
 @dataclass(frozen=True, slots=True)
-class ThroughputLimit:
+class ProjectedMaxThroughput:
     """A projected throughput, and the role that is saturated at it."""
 
     orders_per_s: float
@@ -97,12 +103,14 @@ class CapacityModel:
         """The target's name without its numbers, such as "validators-pyevm". Targets
         that differ in it have different demands, even if their servers' roles agree.
         """
-        return NUMBER_IN_TARGET_NAME_PATTERN.sub("", self.target)
+        return TARGET_NUMERIC_SUFFIX_PATTERN.sub("", self.target)
 
-    def project_throughput(self, counts: ServerCounts, cores: float) -> ThroughputLimit:
+    def project_throughput(
+        self, counts: ServerCounts, cores: float
+    ) -> ProjectedMaxThroughput:
         """Project the throughput of servers with these counts and this many cores."""
-        limits = [ThroughputLimit(math.inf, "")]
-        for role, demand in self._role_demands_for_server_counts(counts).items():
+        limits = [ProjectedMaxThroughput(math.inf, "")]
+        for role, demand in self._project_cpu_demand_by_role(counts).items():
             free_cores = (
                 self.usable_cpu_fraction * cores
                 - demand.server_cpu_s_per_event * self.events_per_s
@@ -111,10 +119,12 @@ class CapacityModel:
                 per_order_s := demand.server_cpu_s_per_order
                 + demand.shared_cpu_s_per_order / counts[role]
             ) > 0:
-                limits.append(ThroughputLimit(max(0.0, free_cores) / per_order_s, role))
+                limits.append(
+                    ProjectedMaxThroughput(max(0.0, free_cores) / per_order_s, role)
+                )
         return min(limits, key=lambda limit: limit.orders_per_s)
 
-    def _role_demands_for_server_counts(
+    def _project_cpu_demand_by_role(
         self, counts: ServerCounts
     ) -> dict[str, RoleCpuDemand]:
         demands = dict(self.cpu_demand_by_role)
@@ -133,7 +143,7 @@ class CapacityModel:
             )
         return demands
 
-    def can_project_to_setup(self, other: "CapacityModel") -> bool:
+    def is_resized_version_of(self, other: "CapacityModel") -> bool:
         """Return whether `other` has this architecture, but other counts or sizes."""
         is_same_setup = (other.server_counts, other.cores) == (
             self.server_counts,
@@ -168,7 +178,9 @@ class _CpuSample:
         """Return the CPU use of one server of a role. Of databases, only the primary
         matters, which is the busiest.
         """
-        cores = [server.cores for server in self.server_loads if server.role == role]
+        cores = [
+            server.used_cores for server in self.server_loads if server.role == role
+        ]
         return max(cores) if role == "database" else mean(cores)
 
 
@@ -178,13 +190,15 @@ def fit_capacity_model(result: RunResult, target: TargetResult) -> CapacityModel
     """
     capacity = target_capacity(result, target)
     bottleneck = capacity.bottleneck if capacity else None
-    if capacity is None or bottleneck is None or not bottleneck.allowance:
+    if capacity is None or bottleneck is None or not bottleneck.allowed_cores:
         return None
-    probes = [probe for probe in target.probes if probe.sustained and probe.servers]
+    probes = [
+        probe for probe in target.probes if probe.sustained and probe.server_loads
+    ]
     top_probes = [p for p in probes if p.sessions_per_s == capacity.sessions_per_s]
     if not top_probes:
         return None
-    counts = Counter(server.role for server in top_probes[0].servers)
+    counts = Counter(server.role for server in top_probes[0].server_loads)
     is_chain = VALIDATOR_ROLE in counts
     at_limit = [_cpu_sample_from_probe(probe, is_chain) for probe in top_probes]
     samples = [_cpu_sample_from_probe(probe, is_chain) for probe in probes]
@@ -210,28 +224,35 @@ def fit_capacity_model(result: RunResult, target: TargetResult) -> CapacityModel
     ):
         return None
     events_per_s = mean(sample.events_per_s for sample in at_limit)
-    usable = min(1.0, bottleneck.cores / bottleneck.allowance)
+    usable = min(1.0, bottleneck.used_cores / bottleneck.allowed_cores)
     return CapacityModel(
-        target.name, dict(counts), bottleneck.allowance, demands, events_per_s, usable
+        target.name,
+        dict(counts),
+        bottleneck.allowed_cores,
+        demands,
+        events_per_s,
+        usable,
     )
 
 
 def _cpu_sample_from_probe(probe: ProbeResult, is_chain: bool) -> _CpuSample:
     events_per_s = probe.blocks_per_s if is_chain else 1.0
-    return _CpuSample(probe.orders_per_s, events_per_s, probe.servers)
+    return _CpuSample(probe.orders_per_s, events_per_s, probe.server_loads)
 
 
 def _cpu_samples_from_trials(
     scenario: Scenario, target: TargetResult, is_chain: bool
 ) -> Iterator[_CpuSample]:
     """Yield a sample from the first trial of each load that has the sweep's mix."""
-    for load in (load for load in load_levels(scenario) if not load.steps):
-        for cost in (trial.cost for trial in target.valid_trials_at(load.name)[:1]):
+    for load in (load for load in get_load_levels(scenario) if not load.steps):
+        for cost in (
+            trial.resource_usage for trial in target.valid_trials_at(load.name)[:1]
+        ):
             if cost is not None:
-                seconds = cost.seconds
+                seconds = cost.duration_s
                 yield _CpuSample(
-                    cost.orders / seconds,
-                    cost.blocks / seconds if is_chain else 1.0,
+                    cost.order_count / seconds,
+                    cost.block_count / seconds if is_chain else 1.0,
                     [
                         ServerLoad(c.name, c.role, c.cpu_s / seconds)
                         for c in cost.components
@@ -283,7 +304,7 @@ class ProjectionAccuracy:
     """
 
     target: str
-    fitted_on: str
+    fitted_on_target: Annotated[str, JsonKey("fitted_on")]
     projected_orders_per_s: float
     measured_orders_per_s: float
 
@@ -298,31 +319,36 @@ def check_projection_accuracy(result: RunResult) -> Iterator[ProjectionAccuracy]
     models, targets = fit_capacity_models(result), {t.name: t for t in result.targets}
     for index, model in enumerate(models):
         source = next(
-            (m for m in models[:index] if m.can_project_to_setup(model)), None
+            (m for m in models[:index] if m.is_resized_version_of(model)), None
         )
         capacity = target_capacity(result, targets[model.target])
-        if source is not None and capacity is not None and capacity.refused_per_s:
+        if (
+            source is not None
+            and capacity is not None
+            and capacity.unsustained_orders_per_s
+        ):
             projected = source.project_throughput(
                 model.server_counts, model.cores
             ).orders_per_s
-            middle = (capacity.orders_per_s + capacity.refused_per_s) / 2
+            middle = (capacity.orders_per_s + capacity.unsustained_orders_per_s) / 2
             yield ProjectionAccuracy(model.target, source.target, projected, middle)
 
 
 @dataclass(frozen=True, slots=True)
 class CapacityProjection:
-    """What one architecture can carry on servers with `cores` cores.
+    """What one architecture can carry on servers with `cores_per_server` cores.
 
-    `servers` maps each of PROJECTED_DAILY_VISITS to the number of servers that its
-    holiday peak needs, or to None if no number is enough. At `visits_per_day_max`, the
-    role `bottleneck` is saturated, and adding servers gains nothing.
+    `server_count_by_daily_visits` maps each of PROJECTED_DAILY_VISITS to the number of
+    servers that its holiday peak needs, or to None if no number is enough. At
+    `max_visits_per_day`, the role `bottleneck_role` is saturated, and adding servers
+    gains nothing.
     """
 
     target: str
-    cores: float
-    servers: dict[int, int | None]
-    visits_per_day_max: float
-    bottleneck: str
+    cores_per_server: Annotated[float, JsonKey("cores")]
+    server_count_by_daily_visits: Annotated[dict[int, int | None], JsonKey("servers")]
+    max_visits_per_day: Annotated[float, JsonKey("visits_per_day_max")]
+    bottleneck_role: Annotated[str, JsonKey("bottleneck")]
 
 
 def project_architectures(
@@ -338,7 +364,7 @@ def project_architectures(
             frozenset(model.scaled_server_counts(1).items()),
         )
         groups.setdefault(architecture, []).append(model)
-    peak_orders = PEAK_SESSION_RATE_PER_DAILY_VISIT * result.scenario.orders_per_session
+    peak_orders = DAILY_VISITS_TO_PEAK_RATE_FACTOR * result.scenario.orders_per_session
     for models in groups.values():
         model = max(models, key=lambda m: m.cores * sum(m.server_counts.values()))
         scalable_counts = [

@@ -61,7 +61,7 @@ PUBLISHED_METADATA_KEYS = (
     "detection",
     "timeouts",
 )
-"""The keys of a trial's `facts` metadata that are kept when a run is published."""
+"""The keys of a trial's `raw_metadata` that are kept when a run is published."""
 TRIAL_KEYS_WITHOUT_TIME_SERIES = ("workload", "operations", "facts")
 """The keys of a trial whose values are not searched for time series."""
 
@@ -76,26 +76,28 @@ def save_results(result: RunResult, folder: Path) -> None:
             trials=[
                 replace(
                     trial,
-                    order_points=[],
-                    goodput_per_second=trial.goodput_per_second if trial.faults else [],
+                    order_latency_samples=[],
+                    completed_orders_by_second=trial.completed_orders_by_second
+                    if trial.faults
+                    else [],
                 )
                 for trial in target.trials
             ],
         )
         for target in result.targets
     ]
-    data = {"schema": 1, "targets": _without_time_series(to_json_data(targets))}
+    data = {"schema": 1, "targets": _strip_time_series(to_json_data(targets))}
     (folder / RESULTS_FILE).write_bytes(orjson.dumps(data) + b"\n")
 
 
-def _without_time_series(data: Any) -> Any:
+def _strip_time_series(data: Any) -> Any:
     """Remove the time series, and the workload, which the manifest describes."""
     if isinstance(data, list):
-        return [_without_time_series(item) for item in data]
+        return [_strip_time_series(item) for item in data]
     if not isinstance(data, dict):
         return data
     slim = {
-        name: _without_time_series(v)
+        name: _strip_time_series(v)
         for name, v in data.items()
         if name not in TRIAL_KEYS_WITHOUT_TIME_SERIES
     }
@@ -105,7 +107,7 @@ def _without_time_series(data: Any) -> Any:
     if "operations" in data:  # Its keys are the user's names, and may be any of these.
         operations = data["operations"].items()
         slim["operations"] = {
-            name: _without_time_series(result) for name, result in operations
+            name: _strip_time_series(result) for name, result in operations
         }
     if "facts" in data:
         slim["facts"] = {
@@ -130,7 +132,7 @@ def read_run(folder: RunFolder) -> RunResult:
             list[TargetResult], read_json(path / RESULTS_FILE)["targets"]
         )
         targets = [
-            _target_with_workload(target, scenario.workload) for target in targets
+            _attach_workload_to_trials(target, scenario.workload) for target in targets
         ]
         return RunResult(
             path, manifest, scenario, [*map(_recompute_max_sustained_rate, targets)]
@@ -144,7 +146,7 @@ def read_run(folder: RunFolder) -> RunResult:
     return RunResult(path, manifest, scenario, targets, has_only_medians=True)
 
 
-def _target_with_workload(
+def _attach_workload_to_trials(
     target: TargetResult, workload: WorkloadProfile
 ) -> TargetResult:
     trials = [replace(trial, workload=workload) for trial in target.trials]
@@ -159,7 +161,7 @@ def _recompute_max_sustained_rate(target: TargetResult) -> TargetResult:
     """
     return replace(
         target,
-        knee_sessions_per_s=max_sustained_rate(
+        max_sustained_sessions_per_s=max_sustained_rate(
             rates_with_majority_verdict(target.probes)
         ),
     )
@@ -223,8 +225,8 @@ def _trial_from_figures_json(
         seed=trial["seed"],
         load_name=trial["load"],
         repetition=trial["repetition"],
-        gates=[],
-        sessions=0,
+        validity_checks=[],
+        session_count=0,
         offered_orders_per_s=0.0,
         goodput_orders_per_s=values["goodput_orders_per_s"],
         operations={
@@ -235,21 +237,23 @@ def _trial_from_figures_json(
             )
             for name in names
         },
-        journey=_operation_from_figures_json("journey", {}),
-        shopper_success_share=0.0,
-        cost=None if cpu_ms is None else BaselineResourceUsage(0.0, 1, (component,)),
+        buyer_session_result=_operation_from_figures_json("journey", {}),
+        operation_success_rate=0.0,
+        resource_usage=None
+        if cpu_ms is None
+        else BaselineResourceUsage(0.0, 1, (component,)),
         faults=[],
-        orders=None,
-        checks=[],
-        goodput_per_second=[],
-        order_points=[],
-        load_s=0.0,
-        requests_per_s_max=0.0,
-        blocks=None,
-        busy=MachineLoad(None, None, None, ()),
-        facts={},
-        objective=SloVerdict(False if is_late else None, empty, empty, (reason,)),
-        failures=[],
+        order_verdict=None,
+        correctness_checks=[],
+        completed_orders_by_second=[],
+        order_latency_samples=[],
+        load_duration_s=0.0,
+        peak_requests_per_s=0.0,
+        block_statistics=None,
+        machine_load=MachineLoad(None, None, None, ()),
+        raw_metadata={},
+        slo_verdict=SloVerdict(False if is_late else None, empty, empty, (reason,)),
+        failure_counts=[],
     )
 
 
@@ -276,10 +280,10 @@ def _probe_from_figures_json(number: int, probe: dict[str, Any]) -> ProbeResult:
         offered_orders_per_s=probe["offered_orders_per_s"],
         goodput_orders_per_s=probe["goodput_orders_per_s"],
         order_p50_ms=None,
-        order_quantile_ms=probe["order_quantile_ms"],
-        backlog_first=0.0,
-        backlog_last=0.0,
-        given_up_s=None,
-        gates=failed,
-        reasons=probe["reasons"],
+        latency_at_slo_quantile_ms=probe["order_quantile_ms"],
+        backlog_in_first_third=0.0,
+        min_backlog_in_last_third=0.0,
+        aborted_at_s=None,
+        validity_checks=failed,
+        reasons_not_sustained=probe["reasons"],
     )

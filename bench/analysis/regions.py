@@ -2,10 +2,12 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import Annotated
 
 from chandlery.bench.analysis.statistics import (
     LatencyHistogram,
 )
+from chandlery.bench.results.json_keys import JsonKey
 from chandlery.bench.results.samples import OperationRecord
 from chandlery.bench.workload.scenario import (
     Scenario,
@@ -17,18 +19,17 @@ from chandlery.bench.workload.schedule import shard_of_customer
 class SiteResult:
     """The results for the customers at one geographic site.
 
-    Latencies are from before any fault, and are None with too few samples.
-    `after_fault` counts the sessions from the first fault on. `served_after` counts how
-    many of those sessions fully succeeded.
+    Latencies are from before any fault, and are None with too few samples. Sessions are
+    counted from the first fault on, and count as served only if they fully succeeded.
     """
 
     name: str
-    orders: int
-    look_ms: float | None
-    order_ms: float | None
+    order_count: Annotated[int, JsonKey("orders")]
+    read_p50_ms: Annotated[float | None, JsonKey("look_ms")]
+    order_p50_ms: Annotated[float | None, JsonKey("order_ms")]
     order_p95_ms: float | None
-    after_fault: int
-    served_after: int
+    sessions_after_fault: Annotated[int, JsonKey("after_fault")]
+    sessions_served_after_fault: Annotated[int, JsonKey("served_after")]
 
 
 def site_results(

@@ -5,10 +5,11 @@ is attributed to the workload's counted operations, which the fields call orders
 """
 
 from dataclasses import dataclass
-from typing import Any
+from typing import Annotated, Any
 
 from chandlery.bench.analysis.cost import usage_between
 from chandlery.bench.results.history import RawTrial
+from chandlery.bench.results.json_keys import JsonKey
 from chandlery.bench.workload.profile import WorkloadProfile
 from chandlery.bench.workload.shop import SHOP_WORKLOAD
 
@@ -31,15 +32,16 @@ class ComponentResourceUsage:
 @dataclass(frozen=True, slots=True)
 class BaselineResourceUsage:
     """All components' resource use during the measured phase before any fault.
-    `seconds` is the length of that phase. `is_partial` means that the target also has
-    an external database, whose use is unknown. There are then no totals per order.
+
+    With `excludes_external_database`, that database's use is unknown, so there are no
+    totals per order.
     """
 
-    seconds: float
-    orders: int
+    duration_s: Annotated[float, JsonKey("seconds")]
+    order_count: Annotated[int, JsonKey("orders")]
     components: tuple[ComponentResourceUsage, ...]
-    is_partial: bool = False
-    blocks: int = 0
+    excludes_external_database: Annotated[bool, JsonKey("is_partial")] = False
+    block_count: Annotated[int, JsonKey("blocks")] = 0
     """Number of blocks that a chain finalized in that phase."""
 
     @property
@@ -50,16 +52,16 @@ class BaselineResourceUsage:
     @property
     def cpu_ms_per_order(self) -> float | None:
         """The CPU milliseconds per order of all components, or None without orders."""
-        if self.is_partial or not self.orders:
+        if self.excludes_external_database or not self.order_count:
             return None
-        return self.cpu_s * 1000 / self.orders
+        return self.cpu_s * 1000 / self.order_count
 
     @property
     def written_bytes_per_order(self) -> float | None:
         """The bytes written per order by all components, or None without orders."""
-        if self.is_partial or not self.orders:
+        if self.excludes_external_database or not self.order_count:
             return None
-        return sum(c.written_bytes for c in self.components) / self.orders
+        return sum(c.written_bytes for c in self.components) / self.order_count
 
 
 def baseline_resource_usage(
@@ -68,7 +70,7 @@ def baseline_resource_usage(
     """Return the resource use and the number of completed orders in the measured phase
     before any fault. Return None if its first or last resource sample is missing.
     """
-    samples = baseline_boundary_samples(raw)
+    samples = baseline_start_and_end_samples(raw)
     if samples is None:
         return None
     first, last = samples
@@ -99,10 +101,10 @@ def baseline_resource_usage(
         for line in raw.client_observations
     )
     seconds = (last["at_ns"] - first["at_ns"]) / 1e9
-    return BaselineResourceUsage(seconds, orders, components, blocks=blocks)
+    return BaselineResourceUsage(seconds, orders, components, block_count=blocks)
 
 
-def baseline_boundary_samples(
+def baseline_start_and_end_samples(
     raw: RawTrial,
 ) -> tuple[dict[str, Any], dict[str, Any]] | None:
     """Return the resource samples taken at the start and end of the measured phase

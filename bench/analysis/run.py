@@ -16,12 +16,12 @@ from dataclasses import dataclass, field, replace
 from math import comb
 from pathlib import Path
 from statistics import median
-from typing import Any
+from typing import Annotated, Any
 
 from chandlery.bench.analysis.metrics import Metric, workload_metrics
-from chandlery.bench.analysis.observations import LimitHit, merge_limit_hits
+from chandlery.bench.analysis.observations import LimitHitCount, merge_limit_hits
 from chandlery.bench.analysis.sweep import (
-    Capacity,
+    MaxSustainedThroughput,
     ProbeResult,
     capacity_from_probes,
     judge_probe,
@@ -34,7 +34,7 @@ from chandlery.bench.analysis.terms import (
     workload_wording,
 )
 from chandlery.bench.analysis.trial import TrialResult, analyse_trial
-from chandlery.bench.errors import ExitCode, converting_read_errors
+from chandlery.bench.errors import ExitCode, read_errors_as_bench_errors
 from chandlery.bench.results.allowance import CpuAllowance
 from chandlery.bench.results.descriptor import TargetDescriptor, parse_descriptor
 from chandlery.bench.results.folder import (
@@ -48,6 +48,7 @@ from chandlery.bench.results.folder import (
     read_typed_json,
 )
 from chandlery.bench.results.history import read_trial
+from chandlery.bench.results.json_keys import JsonKey
 from chandlery.bench.results.records import (
     Manifest,
     TargetMetadata,
@@ -56,9 +57,9 @@ from chandlery.bench.workload.profile import WorkloadProfile
 from chandlery.bench.workload.reading import parse_scenario
 from chandlery.bench.workload.scenario import (
     Scenario,
+    derive_scenario_for_stored_trial,
     faults_for_target,
-    load_levels,
-    scenario_of_stored_trial,
+    get_load_levels,
 )
 from chandlery.common.documents import read_text
 
@@ -74,17 +75,17 @@ ALL_COMPONENTS_LABEL, EXTERNAL_DATABASE_LABEL = (
 
 @dataclass(frozen=True, slots=True)
 class TargetResult:
-    """One target's results. `missing` is the reason if it could not be measured
-    completely. `knee_sessions_per_s` is its maximum sustained rate, if one was found.
-    """
+    """One target's results. They are incomplete if `failure_reason` is set."""
 
     name: str
     descriptor: TargetDescriptor | None
-    missing: str | None
-    start_s: float | None
+    failure_reason: Annotated[str | None, JsonKey("missing")]
+    startup_duration_s: Annotated[float | None, JsonKey("start_s")]
     trials: list[TrialResult]
     probes: list[ProbeResult] = field(default_factory=list)
-    knee_sessions_per_s: float | None = None
+    max_sustained_sessions_per_s: Annotated[
+        float | None, JsonKey("knee_sessions_per_s")
+    ] = None
     is_sweep_aborted: bool = False
 
     @property
@@ -114,13 +115,21 @@ class TargetResult:
         """The part of the target whose CPU time and disk writes were not measured:
         ALL_COMPONENTS_LABEL, EXTERNAL_DATABASE_LABEL, or "" if there is none.
         """
-        costs = [trial.cost for trial in self.trials if trial.cost is not None]
+        costs = [
+            trial.resource_usage
+            for trial in self.trials
+            if trial.resource_usage is not None
+        ]
         if self.descriptor is not None and self.trials and not costs:
             return ALL_COMPONENTS_LABEL
-        return EXTERNAL_DATABASE_LABEL if any(cost.is_partial for cost in costs) else ""
+        return (
+            EXTERNAL_DATABASE_LABEL
+            if any(cost.excludes_external_database for cost in costs)
+            else ""
+        )
 
     @property
-    def limits_hit(self) -> list[LimitHit]:
+    def limits_hit(self) -> list[LimitHitCount]:
         """The target's limits that the load hit, in all trials and probes."""
         hits = [hit for trial in self.trials for hit in trial.limits_hit]
         return merge_limit_hits(
@@ -139,16 +148,20 @@ class TargetResult:
         the median over the trials.
         """
         shares = [
-            trial.busy.machine_cpu_fraction for trial in self.valid_trials_at(load_name)
+            trial.machine_load.machine_cpu_fraction
+            for trial in self.valid_trials_at(load_name)
         ]
         known_shares = [share for share in shares if share is not None]
         return median(known_shares) if known_shares else None
 
     @property
-    def max_sustained_probe(self) -> ProbeResult | None:
+    def probe_at_max_sustained_rate(self) -> ProbeResult | None:
         """The first successful load sweep measurement at the maximum sustained rate."""
         for probe in self.probes:
-            if probe.sustained and probe.sessions_per_s == self.knee_sessions_per_s:
+            if (
+                probe.sustained
+                and probe.sessions_per_s == self.max_sustained_sessions_per_s
+            ):
                 return probe
         return None
 
@@ -203,19 +216,19 @@ class RunResult:
     @property
     def load_level_names(self) -> list[str]:
         """The names of the scenario's load levels, in order."""
-        return [load.name for load in load_levels(self.scenario)]
+        return [load.name for load in get_load_levels(self.scenario)]
 
     @property
     def equal_rate_load_names(self) -> list[str]:
         """The names of the load levels that offer every target the same rate."""
         return [
-            load.name for load in load_levels(self.scenario) if load.of_knee is None
+            load.name for load in get_load_levels(self.scenario) if load.of_knee is None
         ]
 
     @property
     def cpu_allowance(self) -> CpuAllowance:
         """The CPU that each server had during the load sweep."""
-        return self.typed_manifest.allowance
+        return self.typed_manifest.cpu_allowance
 
     def is_machine_busy(self, load_name: str) -> bool:
         """Return whether the machine was too busy at a load to compare latencies."""
@@ -242,7 +255,7 @@ class RunResult:
         and fault, and a load sweep if the scenario has one.
         """
         return all(
-            target.missing is None
+            target.failure_reason is None
             and all(target.valid_trials_at(name) for name in self.load_level_names)
             and all(target.valid_trials_at(trial.load_name) for trial in target.trials)
             and (self.scenario.knee is None or target.has_valid_sweep)
@@ -257,7 +270,7 @@ class RunResult:
         return all(
             len(target.valid_trials_at(load.name)) >= (load.trials or required)
             for target in self.targets
-            for load in load_levels(self.scenario)
+            for load in get_load_levels(self.scenario)
         ) and all(
             len(target.valid_trials_at(name)) >= fault.repeats
             for target in self.targets
@@ -270,7 +283,7 @@ class RunResult:
     def is_audited(self) -> bool:
         """True if there are trials, and the writes of every trial were read back."""
         trials = [trial for target in self.targets for trial in target.trials]
-        return bool(trials) and all(trial.orders is not None for trial in trials)
+        return bool(trials) and all(trial.order_verdict is not None for trial in trials)
 
     @property
     def passes_all_checks(self) -> bool:
@@ -293,7 +306,7 @@ def analyse_run(folder: RunFolder) -> RunResult:
 def read_manifest_and_scenario(path: Path) -> tuple[dict[str, Any], Scenario]:
     """Read a run's manifest and scenario."""
     manifest = read_json(path / MANIFEST_FILE)
-    with converting_read_errors(ExitCode.STORAGE_ERROR):
+    with read_errors_as_bench_errors(ExitCode.STORAGE_ERROR):
         text = read_text(path / "scenario.toml")
     return manifest, parse_scenario(text, "scenario.toml")
 
@@ -311,12 +324,12 @@ def analyse_target(folder: RunFolder, name: str, scenario: Scenario) -> TargetRe
     trials, probes = read_trials(folder, name, scenario)
     trials += _interrupted_trials(folder, name, scenario, trials)
     if descriptor is not None and descriptor.has_external_database:
-        trials = [*map(_without_resource_totals, trials)]
+        trials = [*map(_drop_resource_totals, trials)]
     return TargetResult(
         name,
         descriptor,
-        record.missing,
-        record.start_s,
+        record.failure_reason,
+        record.startup_duration_s,
         trials,
         probes,
         max_sustained_rate(rates_with_majority_verdict(probes)),
@@ -343,7 +356,7 @@ def _is_sweep_aborted(
     return bool(record.failures) and has_more
 
 
-def _without_resource_totals(trial: TrialResult) -> TrialResult:
+def _drop_resource_totals(trial: TrialResult) -> TrialResult:
     """Drop the sums over a target's components, because they would lack its external
     database. The figures of the single components remain.
     """
@@ -352,9 +365,10 @@ def _without_resource_totals(trial: TrialResult) -> TrialResult:
         provisioning.pop(key, None)
     return replace(
         trial,
-        cost=trial.cost and replace(trial.cost, is_partial=True),
-        busy=replace(trial.busy, target_cores=None),
-        facts={**trial.facts, "provisioning": provisioning},
+        resource_usage=trial.resource_usage
+        and replace(trial.resource_usage, excludes_external_database=True),
+        machine_load=replace(trial.machine_load, cores_used_by_target=None),
+        raw_metadata={**trial.raw_metadata, "provisioning": provisioning},
     )
 
 
@@ -365,7 +379,7 @@ def read_trials(
     trials = []
     for number, trial in folder.finished_measurement_folders(name, TRIAL_FOLDER_PREFIX):
         raw = read_trial(trial)
-        trial_scenario = scenario_of_stored_trial(scenario, name, raw.metadata)
+        trial_scenario = derive_scenario_for_stored_trial(scenario, name, raw.metadata)
         trials.append(analyse_trial(raw, trial_scenario, number))
     probes = [
         judge_probe(read_trial(probe), scenario, number)
@@ -387,9 +401,9 @@ def _interrupted_trials(
     results = []
     for number, path in folder.interrupted_trials(name):
         raw = read_trial(path)
-        trial_scenario = scenario_of_stored_trial(scenario, name, raw.metadata)
+        trial_scenario = derive_scenario_for_stored_trial(scenario, name, raw.metadata)
         phases = trial_scenario.phases.truncated_at(
-            raw.typed_metadata.interrupted_s or 0.0
+            raw.typed_metadata.interrupted_at_s or 0.0
         )
         if phases.baseline_s <= 0:
             continue  # the trial was interrupted during its warm-up
@@ -403,7 +417,7 @@ def _interrupted_trials(
 
 def target_capacity(
     result: RunResult, target: TargetResult, latency_ms: float = math.inf
-) -> Capacity | None:
+) -> MaxSustainedThroughput | None:
     """Return the target's maximum throughput within both the SLO and the latency limit
     `latency_ms`. Return None if no measured rate qualifies, or the sweep was aborted.
     """

@@ -18,11 +18,11 @@ target, so that anybody can evaluate them again.
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from pathlib import Path
 from statistics import median
-from typing import Any
+from typing import Annotated, Any
 
 from chandlery.bench.analysis.outage import (
     ORDER_OPERATION,
@@ -31,7 +31,7 @@ from chandlery.bench.analysis.outage import (
 )
 from chandlery.bench.analysis.statistics import (
     RECOVERED_P99_RATIO_MAX,
-    RECOVERY_SUCCESS_SHARE,
+    RECOVERED_SUCCESS_RATE_MIN,
     nearest_rank_quantile_ms,
 )
 from chandlery.bench.results.document import (
@@ -47,6 +47,7 @@ from chandlery.bench.results.document import (
 )
 from chandlery.bench.results.document import ReportCell as TableCell
 from chandlery.bench.results.folder import read_typed_json, to_json_data, write_json
+from chandlery.bench.results.json_keys import JsonKey, as_json_dict
 from chandlery.bench.results.samples import (
     BROWSER_ACTION_KINDS,
     BrowserAction,
@@ -55,7 +56,7 @@ from chandlery.bench.results.samples import (
 
 NOTICEABLE_DELAY_MS = 250.0
 # Minimum number of failed requests for the verdict "stops"; one failure is not proof.
-FAILURES_FOR_STOPS_VERDICT_MIN = 2
+OUTAGE_FAILURE_COUNT_MIN = 2
 SLO_MS = 3000.0
 """The latency limit of `steady.toml`, the load of `spof` and the lab."""
 NS_PER_S = 1_000_000_000
@@ -73,13 +74,13 @@ class OperationImpact(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class OperationVerdict:
-    """The verdict on one operation during a fault. `asked` and `ok` count requests.
-    The times are those of `measure_outage`, and include the recovery after the fault.
+    """The verdict on one operation during a fault. The times are those of
+    `measure_outage`, and include the recovery after the fault.
     """
 
-    word: OperationImpact
-    asked: int
-    ok: int
+    impact: Annotated[OperationImpact, JsonKey("word")]
+    request_count: Annotated[int, JsonKey("asked")]
+    success_count: Annotated[int, JsonKey("ok")]
     p99_ms: float | None
     outage_s: float
     last_affected_s: float | None = None
@@ -88,7 +89,7 @@ class OperationVerdict:
 
     def as_json(self) -> dict[str, Any]:
         """Return the verdict as JSON data."""
-        return {**asdict(self), "word": self.word.value}
+        return {**as_json_dict(self), "word": self.impact.value}
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,12 +164,12 @@ def _classify_impact(
         return OperationImpact.STOPS
     last_third_s = span.ended_at_s - (span.ended_at_s - span.began_at_s) / 3
     failures = sum(sent_s > served_s[-1] for sent_s, _ in outcomes)
-    if served_s[-1] < last_third_s and failures >= FAILURES_FOR_STOPS_VERDICT_MIN:
+    if served_s[-1] < last_third_s and failures >= OUTAGE_FAILURE_COUNT_MIN:
         return OperationImpact.STOPS
     p99_ms, limit_ms = p99_and_limit_ms
     is_quick = p99_ms is not None and p99_ms <= limit_ms
     if (
-        sum(ok for _, ok in outcomes) >= RECOVERY_SUCCESS_SHARE * len(outcomes)
+        sum(ok for _, ok in outcomes) >= RECOVERED_SUCCESS_RATE_MIN * len(outcomes)
         and is_quick
     ):
         return OperationImpact.WORKS
@@ -214,7 +215,7 @@ def baseline_p99s_ms(
     return p99s_ms
 
 
-def with_data_loss_verdict(
+def mark_data_loss_in_verdicts(
     verdicts: Mapping[str, OperationVerdict], lost: Sequence[str]
 ) -> dict[str, OperationVerdict]:
     """Return the verdicts, with that of the shop's order changed to "loses data" if any
@@ -223,7 +224,7 @@ def with_data_loss_verdict(
     updated = dict(verdicts)
     if lost and ORDER_OPERATION in updated:
         updated[ORDER_OPERATION] = replace(
-            updated[ORDER_OPERATION], word=OperationImpact.LOSES_DATA
+            updated[ORDER_OPERATION], impact=OperationImpact.LOSES_DATA
         )
     return updated
 
@@ -232,17 +233,16 @@ def with_data_loss_verdict(
 class BrowserImpact:
     """What browser users experienced during one fault.
 
-    `without_s` is the longest extra delay of each kind of action. `pages_lost` counts
-    the actions during which the page failed to load.
+    `failed_page_load_count` counts the actions during which the page failed to load.
     """
 
-    without_s: dict[str, float]
-    pages_lost: int = 0
-    orders_doubled: int = 0
+    max_extra_delay_s_by_action: Annotated[dict[str, float], JsonKey("without_s")]
+    failed_page_load_count: Annotated[int, JsonKey("pages_lost")] = 0
+    orders_duplicated: Annotated[int, JsonKey("orders_doubled")] = 0
     orders_lost: int = 0
 
 
-def baseline_action_times_s(
+def baseline_browser_durations_s(
     acts: Sequence[BrowserAction], quiet: TimeSpan
 ) -> dict[str, float]:
     """Return the median duration of each kind of browser action in the fault-free
@@ -250,11 +250,11 @@ def baseline_action_times_s(
     """
     durations = {
         kind: [
-            action.ended_s - action.began_s
+            action.ended_at_s - action.began_at_s
             for action in acts
             if action.kind == kind
-            and action.ended_s is not None
-            and quiet.began_at_s <= action.began_s < quiet.ended_at_s
+            and action.ended_at_s is not None
+            and quiet.began_at_s <= action.began_at_s < quiet.ended_at_s
         ]
         for kind in BROWSER_ACTION_KINDS
     }
@@ -271,14 +271,14 @@ def browser_impact(
     overlapping = [
         action
         for action in acts
-        if action.began_s < span.ended_at_s
-        and (action.ended_s is None or action.ended_s > span.began_at_s)
+        if action.began_at_s < span.ended_at_s
+        and (action.ended_at_s is None or action.ended_at_s > span.began_at_s)
     ]
     delays_s = {
         kind: max(
             (
-                (until_s if action.ended_s is None else action.ended_s)
-                - max(action.began_s, span.began_at_s)
+                (until_s if action.ended_at_s is None else action.ended_at_s)
+                - max(action.began_at_s, span.began_at_s)
                 - usual[kind]
                 for action in overlapping
                 if action.kind == kind
@@ -289,7 +289,7 @@ def browser_impact(
     }
     return BrowserImpact(
         {kind: max(0.0, seconds) for kind, seconds in delays_s.items()},
-        sum(action.lost_page for action in overlapping),
+        sum(action.has_page_load_failed for action in overlapping),
     )
 
 
@@ -313,38 +313,39 @@ SCHEMA_VERSION = 1
 class FaultResult:
     """The result of injecting one fault into one component.
 
-    `office` is "primary" if the component was the primary database at the time. `asked`
-    is the component name or role by which the component was selected. If the fault
-    could not be injected, `not_run` is the reason. Times are seconds since the start of
-    the load, which restarts whenever the target is replaced.
+    `replication_role` is "primary" if the component was the primary database at the
+    time. `component_selector` is a component name or a role. Times are seconds since
+    the start of the load, which restarts whenever the target is replaced.
     """
 
     component: str
     role: str
-    office: str
-    fault: str
-    asked: str = ""
-    method: str = ""
-    not_run: str | None = None
-    stage: str = ""
-    begun_s: float = 0.0
-    ended_s: float = 0.0
-    watched_to_s: float = 0.0
-    well_again_s: float | None = None
+    replication_role: Annotated[str, JsonKey("office")]
+    fault_kind: Annotated[str, JsonKey("fault")]
+    component_selector: Annotated[str, JsonKey("asked")] = ""
+    injection_method: Annotated[str, JsonKey("method")] = ""
+    not_injected_reason: Annotated[str | None, JsonKey("not_run")] = None
+    stage_folder_name: Annotated[str, JsonKey("stage")] = ""
+    began_at_s: Annotated[float, JsonKey("begun_s")] = 0.0
+    ended_at_s: Annotated[float, JsonKey("ended_s")] = 0.0
+    observed_until_s: Annotated[float, JsonKey("watched_to_s")] = 0.0
+    recovery_time_s: Annotated[float | None, JsonKey("well_again_s")] = None
     """Seconds from the end of the fault to recovery, or None if none was observed."""
-    operations: dict[str, OperationVerdict] = field(default_factory=dict)
-    lost: tuple[str, ...] = ()
-    duplicated: tuple[str, ...] = ()
+    verdicts_by_operation: Annotated[
+        dict[str, OperationVerdict], JsonKey("operations")
+    ] = field(default_factory=dict)
+    lost_orders: Annotated[tuple[str, ...], JsonKey("lost")] = ()
+    duplicated_orders: Annotated[tuple[str, ...], JsonKey("duplicated")] = ()
     # The effect on browser users; measured only with `--shopper browser`.
-    seen: BrowserImpact | None = None
+    browser_impact: Annotated[BrowserImpact | None, JsonKey("seen")] = None
 
     @property
     def has_lost_or_duplicated_orders(self) -> bool:
         """Whether any order was lost or duplicated, through the API or the browser."""
-        wrong_in_browser = self.seen is not None and (
-            self.seen.orders_lost or self.seen.orders_doubled
+        wrong_in_browser = self.browser_impact is not None and (
+            self.browser_impact.orders_lost or self.browser_impact.orders_duplicated
         )
-        return bool(self.lost or self.duplicated or wrong_in_browser)
+        return bool(self.lost_orders or self.duplicated_orders or wrong_in_browser)
 
     @property
     def worst_impact(self) -> OperationImpact:
@@ -356,7 +357,7 @@ class FaultResult:
             OperationImpact.STOPS,
             OperationImpact.LOSES_DATA,
         ]
-        impacts = [verdict.word for verdict in self.operations.values()]
+        impacts = [verdict.impact for verdict in self.verdicts_by_operation.values()]
         return max(impacts, key=order.index, default=OperationImpact.NO_REQUESTS)
 
 
@@ -367,10 +368,14 @@ class SpofMatrix:
     target: str
     durability: str
     operations: tuple[str, ...]
-    cells: tuple[FaultResult, ...]
-    missing: str | None = None
-    usual_p99_ms: dict[str, float | None] = field(default_factory=dict)
-    page_usual_s: dict[str, float] = field(default_factory=dict)
+    fault_results: Annotated[tuple[FaultResult, ...], JsonKey("cells")]
+    failure_reason: Annotated[str | None, JsonKey("missing")] = None
+    baseline_p99_ms_by_operation: Annotated[
+        dict[str, float | None], JsonKey("usual_p99_ms")
+    ] = field(default_factory=dict)
+    baseline_s_by_browser_action: Annotated[
+        dict[str, float], JsonKey("page_usual_s")
+    ] = field(default_factory=dict)
     """The usual duration of each browser action without faults."""
 
     @property
@@ -378,7 +383,9 @@ class SpofMatrix:
         """Components for which at least one fault stopped an operation or lost data."""
         severe = (OperationImpact.STOPS, OperationImpact.LOSES_DATA)
         names = [
-            fault.component for fault in self.cells if fault.worst_impact in severe
+            fault.component
+            for fault in self.fault_results
+            if fault.worst_impact in severe
         ]
         return list(dict.fromkeys(names))
 
@@ -404,11 +411,11 @@ def spof_matrix_as_json(matrix: SpofMatrix) -> dict[str, Any]:
         **to_json_data(matrix),
         "single_points": matrix.single_points_of_failure,
     }
-    if not matrix.page_usual_s:
+    if not matrix.baseline_s_by_browser_action:
         del data["page_usual_s"]
-    for result, entry in zip(matrix.cells, data["cells"], strict=True):
+    for result, entry in zip(matrix.fault_results, data["cells"], strict=True):
         entry["worst"] = result.worst_impact.value
-        if result.seen is None:
+        if result.browser_impact is None:
             del entry["seen"]
     return data
 
@@ -472,10 +479,12 @@ def spof_report_blocks(run_folder: Path) -> list[ReportBlock]:
 
 
 def _matrix_report_blocks(matrix: SpofMatrix) -> list[ReportBlock]:
-    if matrix.missing is not None and not matrix.cells:
-        return [Paragraph(f"not measured: {matrix.missing}")]
+    if matrix.failure_reason is not None and not matrix.fault_results:
+        return [Paragraph(f"not measured: {matrix.failure_reason}")]
     names = [operation.replace("_", " ") for operation in matrix.operations]
-    browser_columns = BROWSER_IMPACT_COLUMNS if matrix.page_usual_s else ()
+    browser_columns = (
+        BROWSER_IMPACT_COLUMNS if matrix.baseline_s_by_browser_action else ()
+    )
     header = [
         "component",
         "fault",
@@ -488,86 +497,98 @@ def _matrix_report_blocks(matrix: SpofMatrix) -> list[ReportBlock]:
     ]
     rows = [
         [
-            *(_component_label(result), result.fault, result.method or "not run"),
-            TableCell(_fault_duration_text(result), result.ended_s - result.begun_s),
+            *(
+                _component_label(result),
+                result.fault_kind,
+                result.injection_method or "not run",
+            ),
+            TableCell(
+                _fault_duration_text(result), result.ended_at_s - result.began_at_s
+            ),
             *[_verdict_cell(result, operation) for operation in matrix.operations],
             TableCell(
                 _recovery_time_text(result),
-                1e9 if result.well_again_s is None else result.well_again_s,
+                1e9 if result.recovery_time_s is None else result.recovery_time_s,
             ),
             *_order_outage_cells(result),
             *_browser_impact_cells(result, len(browser_columns)),
         ]
-        for result in matrix.cells
+        for result in matrix.fault_results
     ]
     return [ReportTable(header, rows), BulletList(_matrix_summary_sentences(matrix))]
 
 
 def _order_outage_cells(result: FaultResult) -> list[str]:
     """Return the table cells for the columns in ORDER_OUTAGE_COLUMNS."""
-    verdict = result.operations.get(ORDER_OPERATION)
+    verdict = result.verdicts_by_operation.get(ORDER_OPERATION)
     times_s = (verdict.last_affected_s, verdict.longest_stall_s) if verdict else ()
     return [format_seconds(round(s, 1)) for s in times_s if s is not None] or ["-", "-"]
 
 
 def _browser_impact_cells(result: FaultResult, columns: int) -> list[str]:
     """Return the table cells for the browser results of one fault."""
-    if result.seen is None:
+    if result.browser_impact is None:
         return ["-"] * columns
-    browser = result.seen
+    browser = result.browser_impact
     return [
         *(
-            format_seconds(round(browser.without_s[kind], 1))
+            format_seconds(round(browser.max_extra_delay_s_by_action[kind], 1))
             for kind in BROWSER_ACTION_KINDS
         ),
-        str(browser.pages_lost),
-        str(browser.orders_doubled),
+        str(browser.failed_page_load_count),
+        str(browser.orders_duplicated),
     ]
 
 
 def _component_label(fault: FaultResult) -> str:
-    return f"{fault.component} ({fault.office})" if fault.office else fault.component
+    return (
+        f"{fault.component} ({fault.replication_role})"
+        if fault.replication_role
+        else fault.component
+    )
 
 
 def _fault_duration_text(fault: FaultResult) -> str:
     return (
         "-"
-        if fault.not_run is not None
-        else format_seconds(fault.ended_s - fault.begun_s)
+        if fault.not_injected_reason is not None
+        else format_seconds(fault.ended_at_s - fault.began_at_s)
     )
 
 
 def _recovery_time_text(result: FaultResult) -> str:
-    if result.not_run is not None:
+    if result.not_injected_reason is not None:
         return "-"
-    if result.well_again_s is None:
+    if result.recovery_time_s is None:
         return "not while watched"
-    return format_seconds(round(result.well_again_s, 1))
+    return format_seconds(round(result.recovery_time_s, 1))
 
 
 def _verdict_cell(result: FaultResult, operation: str) -> TableCell | str:
-    verdict = result.operations.get(operation)
+    verdict = result.verdicts_by_operation.get(operation)
     if verdict is None:
         return "-"
     total_s, stall_s = verdict.outage_s, verdict.longest_stall_s
     if stall_s is None:
         total_s, stall_s = 0.0, total_s
     outage = ""
-    if verdict.word is OperationImpact.DEGRADED and max(total_s, stall_s) >= 0.1:
+    if verdict.impact is OperationImpact.DEGRADED and max(total_s, stall_s) >= 0.1:
         outage = (
             f" ({total_s:.1f} s)" if total_s >= 0.1 else f" (stall {stall_s:.1f} s)"
         )
     return TableCell(
-        f"{verdict.word.value}{outage}", None, CELL_STYLE_BY_IMPACT[verdict.word]
+        f"{verdict.impact.value}{outage}", None, CELL_STYLE_BY_IMPACT[verdict.impact]
     )
 
 
 def _matrix_summary_sentences(matrix: SpofMatrix) -> list[str]:
     """Summarize one target's fault results in sentences."""
-    injected = [fault for fault in matrix.cells if fault.not_run is None]
+    injected = [
+        fault for fault in matrix.fault_results if fault.not_injected_reason is None
+    ]
     sentences = []
-    if matrix.missing is not None:
-        sentences.append(f"not finished: {matrix.missing}")
+    if matrix.failure_reason is not None:
+        sentences.append(f"not finished: {matrix.failure_reason}")
     if not injected:
         return [*sentences, "no fault was run, so nothing is known"]
     spofs = matrix.single_points_of_failure
@@ -583,26 +604,28 @@ def _matrix_summary_sentences(matrix: SpofMatrix) -> list[str]:
             "no single point of failure among "
             f"{format_count(len(components), 'component')} under these faults"
         )
-    lost = sum(len(fault.lost) for fault in injected)
-    duplicates = sum(len(fault.duplicated) for fault in injected)
+    lost = sum(len(fault.lost_orders) for fault in injected)
+    duplicates = sum(len(fault.duplicated_orders) for fault in injected)
     sentences.append(
         f"{format_count(len(injected), 'fault')}: "
         f"{format_count(lost, 'acknowledged order')} lost, {duplicates} there twice"
     )
     sentences += _browser_impact_sentences(matrix, injected)
-    sentences += _skipped_fault_sentences(matrix.cells)
+    sentences += _skipped_fault_sentences(matrix.fault_results)
     return sentences
 
 
 def _browser_impact_sentences(
     matrix: SpofMatrix, faults: Sequence[FaultResult]
 ) -> list[str]:
-    browser_impacts = [fault.seen for fault in faults if fault.seen is not None]
+    browser_impacts = [
+        fault.browser_impact for fault in faults if fault.browser_impact is not None
+    ]
     if not browser_impacts:
         return []
-    baseline_s = matrix.page_usual_s
+    baseline_s = matrix.baseline_s_by_browser_action
     lost = sum(impact.orders_lost for impact in browser_impacts)
-    doubled = sum(impact.orders_doubled for impact in browser_impacts)
+    doubled = sum(impact.orders_duplicated for impact in browser_impacts)
     return [
         f"at the shop's page, in a browser: {format_count(lost, 'named order')} lost, "
         f"{doubled} there twice; undisturbed, buying takes {baseline_s['buy']:.1f} s "
@@ -613,9 +636,9 @@ def _browser_impact_sentences(
 def _skipped_fault_sentences(results: Sequence[FaultResult]) -> list[str]:
     by_reason: dict[str, list[str]] = {}
     for result in results:
-        if result.not_run is not None:
-            by_reason.setdefault(result.not_run, []).append(
-                f"{result.fault} of {result.component}"
+        if result.not_injected_reason is not None:
+            by_reason.setdefault(result.not_injected_reason, []).append(
+                f"{result.fault_kind} of {result.component}"
             )
     return [
         f"not run: {join_with_and(faults)} ({reason})"

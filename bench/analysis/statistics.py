@@ -29,6 +29,9 @@ from enum import StrEnum
 from itertools import accumulate
 from math import comb
 from statistics import median
+from typing import Annotated
+
+from chandlery.bench.results.json_keys import JsonKey
 
 LATENCY_US_MIN = 1
 LATENCY_US_MAX = 3_600_000_000
@@ -133,7 +136,7 @@ class LatencySummary:
     quantiles_ms: dict[float, float | None]
     max_ms: float
     mean_ms: float
-    curve: list[tuple[float, float]]
+    percentile_curve: Annotated[list[tuple[float, float]], JsonKey("curve")]
 
 
 def summarize_latency(histogram: LatencyHistogram) -> LatencySummary:
@@ -149,7 +152,7 @@ def summarize_latency(histogram: LatencyHistogram) -> LatencySummary:
 
 CONFIDENCE = 0.95
 # Fewer trials than this cannot give a 95 % confidence interval for the median.
-TRIALS_FOR_INTERVAL_MIN = 6
+CONFIDENCE_INTERVAL_TRIALS_MIN = 6
 
 
 @dataclass(frozen=True, slots=True)
@@ -233,7 +236,7 @@ def median_interval(values: Sequence[float], rank: int = 0) -> MedianInterval | 
     k-th largest value. Returns None for fewer than six values.
     """
     count = len(values)
-    if count < TRIALS_FOR_INTERVAL_MIN:
+    if count < CONFIDENCE_INTERVAL_TRIALS_MIN:
         return None
     ordered, bound_rank = sorted(values), rank or confidence_bound_rank(count)
     return MedianInterval(
@@ -295,9 +298,8 @@ class ComparisonOutcome(StrEnum):
 class MedianComparison:
     """The comparison of two medians by their ratio.
 
-    `ratio` is the ratio. It is None if a sample is empty or the denominator is not
-    positive. `interval` is the ratio's confidence interval, or None with too few
-    trials.
+    `ratio` is None if a sample is empty or the denominator is not positive. `interval`
+    is the ratio's confidence interval, or None with too few trials.
     """
 
     outcome: ComparisonOutcome
@@ -342,7 +344,7 @@ def estimate_trials_needed(
     count.
     """
     if verdict.interval is None or verdict.ratio is None:
-        return TRIALS_FOR_INTERVAL_MIN
+        return CONFIDENCE_INTERVAL_TRIALS_MIN
     if verdict.interval.low <= 0:
         # The interval is infinitely wide on a log scale, so it cannot be extrapolated.
         return 2 * trials
@@ -356,9 +358,9 @@ def estimate_trials_needed(
 
 NS_PER_S = 1_000_000_000
 RECOVERY_WINDOW_S_MIN = 1.0
-REQUESTS_PER_RECOVERY_WINDOW = 100
+RECOVERY_WINDOW_SAMPLE_SIZE = 100
 STABLE_WINDOWS_FOR_RECOVERY = 5
-RECOVERY_SUCCESS_SHARE = 0.99
+RECOVERED_SUCCESS_RATE_MIN = 0.99
 RECOVERED_P99_RATIO_MAX = 2.0
 
 
@@ -376,15 +378,15 @@ class WindowStatistics:
     """Request statistics for one time window. `p99_ms` is None if it is empty."""
 
     start_s: float
-    width_s: float
-    count: int
-    ok: int
+    duration_s: Annotated[float, JsonKey("width_s")]
+    request_count: Annotated[int, JsonKey("count")]
+    success_count: Annotated[int, JsonKey("ok")]
     p99_ms: float | None
 
     @property
     def success_rate(self) -> float:
         """The share of successful requests; 0 if there were none."""
-        return self.ok / self.count if self.count else 0.0
+        return self.success_count / self.request_count if self.request_count else 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -405,7 +407,7 @@ def recovery_window_width_s(requests_per_s: float) -> float:
     """Return the time that 100 requests take at this rate, but at least 1 s."""
     if requests_per_s <= 0:
         return RECOVERY_WINDOW_S_MIN
-    return max(RECOVERY_WINDOW_S_MIN, REQUESTS_PER_RECOVERY_WINDOW / requests_per_s)
+    return max(RECOVERY_WINDOW_S_MIN, RECOVERY_WINDOW_SAMPLE_SIZE / requests_per_s)
 
 
 def split_into_windows(
@@ -450,7 +452,9 @@ def recovery_times(
     """Compute how long availability and performance took to recover from a fault.
     `windows` must start at the time of the fault.
     """
-    available = [window.success_rate >= RECOVERY_SUCCESS_SHARE for window in windows]
+    available = [
+        window.success_rate >= RECOVERED_SUCCESS_RATE_MIN for window in windows
+    ]
     limit = (
         None if baseline_p99_ms is None else RECOVERED_P99_RATIO_MAX * baseline_p99_ms
     )
@@ -462,9 +466,9 @@ def recovery_times(
         for good, window in zip(available, windows, strict=True)
     ]
     return RecoveryTimes(
-        _time_to_stable_windows(windows, available, injected_s),
-        _time_to_stable_windows(windows, fast, injected_s),
-        windows[0].width_s if windows else RECOVERY_WINDOW_S_MIN,
+        _time_until_stable_s(windows, available, injected_s),
+        _time_until_stable_s(windows, fast, injected_s),
+        windows[0].duration_s if windows else RECOVERY_WINDOW_S_MIN,
         tuple(windows),
     )
 
@@ -486,7 +490,7 @@ def worst_success_rate(
     return min(shares) if shares else None
 
 
-def _time_to_stable_windows(
+def _time_until_stable_s(
     windows: Sequence[WindowStatistics], good: Sequence[bool], injected_s: float
 ) -> float | None:
     streak = 0

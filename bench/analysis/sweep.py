@@ -18,13 +18,14 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from statistics import median
+from typing import Annotated
 
 from chandlery.bench.analysis.cost import usage_between
 from chandlery.bench.analysis.objective import (
-    GENERATOR_STALL_FRACTION_OF_SLO,
+    STALL_THRESHOLD_FRACTION_OF_SLO,
     evaluate_slo,
 )
-from chandlery.bench.analysis.observations import LimitHit, trial_limit_hits
+from chandlery.bench.analysis.observations import LimitHitCount, limits_hit_in_trial
 from chandlery.bench.analysis.statistics import (
     LatencyHistogram,
     nearest_rank_quantile_ms,
@@ -43,18 +44,19 @@ from chandlery.bench.analysis.validity import (
 )
 from chandlery.bench.errors import BenchError, ExitCode
 from chandlery.bench.results.history import RawTrial
+from chandlery.bench.results.json_keys import JsonKey
 from chandlery.bench.results.samples import NS_PER_S, OperationRecord
 from chandlery.bench.workload.scenario import (
+    LoadGeneratorLimits,
     Scenario,
     SweepSettings,
-    TrialValidityLimits,
-    scenario_for_sweep_probe,
+    derive_scenario_for_sweep_step,
 )
 
 RATE_HALVINGS_MAX = 4
 """By default, the sweep goes down to the first rate halved this many times."""
 ACKNOWLEDGED_ORDER_SHARE_MIN = 0.999
-LOW_LATENCY_LIMIT_MS = 100.0
+STRICT_LATENCY_LIMIT_MS = 100.0
 """Reports give the maximum throughput at this latency limit, in addition to the maximum
 throughput at the SLO's limit.
 """
@@ -67,7 +69,7 @@ BACKLOG_THRESHOLD_SIGMAS = 2.0
 """A standing queue counts only if it also exceeds the random variation in the number of
 arrivals by this many standard deviations.
 """
-PROBES_AT_FAILED_RATE_MIN = 3
+PROBES_TO_CONFIRM_FAILURE = 3
 """The upper end of the range needs a majority of at least this many probes, because one
 stall can make a probe miss, whereas nothing makes a target faster by chance.
 """
@@ -81,25 +83,23 @@ class ServerLoad:
 
     name: str
     role: str
-    cores: float
-    allowance: float | None = None
+    used_cores: Annotated[float, JsonKey("cores")]
+    allowed_cores: Annotated[float | None, JsonKey("allowance")] = None
 
     @property
     def utilization(self) -> float | None:
         """The fraction of its allowance that the server used, if it had one."""
-        return self.cores / self.allowance if self.allowance else None
+        return self.used_cores / self.allowed_cores if self.allowed_cores else None
 
 
 @dataclass(frozen=True, slots=True)
 class ProbeResult:
     """The result of a probe, which is one fixed-rate measurement of the load sweep.
 
-    `reasons` says why the rate was not sustained, and is empty if it was.
-    `backlog_first` is the typical number of operations in progress in the first third
-    of the measurement, and `backlog_last` is the smallest number in the last third.
-    `goodput_orders_per_s` counts all acknowledged orders, and `completed_orders_per_s`
-    only those acknowledged before the probe ended. `machine_share` is the fraction of
-    the machine's CPU that all programs used together.
+    The backlog is the number of operations in progress, and `backlog_in_first_third` is
+    a typical value. `goodput_orders_per_s` counts all acknowledged orders, and
+    `completed_orders_per_s` only those acknowledged before the probe ended.
+    `machine_cpu_fraction` covers all programs on the machine.
     """
 
     number: int
@@ -107,29 +107,31 @@ class ProbeResult:
     offered_orders_per_s: float
     goodput_orders_per_s: float
     order_p50_ms: float | None
-    order_quantile_ms: float | None
-    backlog_first: float
-    backlog_last: float
-    given_up_s: float | None
-    gates: list[ValidityCheck]
-    reasons: list[str]
-    limits_hit: list[LimitHit] = field(default_factory=list)
+    latency_at_slo_quantile_ms: Annotated[float | None, JsonKey("order_quantile_ms")]
+    backlog_in_first_third: Annotated[float, JsonKey("backlog_first")]
+    min_backlog_in_last_third: Annotated[float, JsonKey("backlog_last")]
+    aborted_at_s: Annotated[float | None, JsonKey("given_up_s")]
+    validity_checks: Annotated[list[ValidityCheck], JsonKey("gates")]
+    reasons_not_sustained: Annotated[list[str], JsonKey("reasons")]
+    limits_hit: list[LimitHitCount] = field(default_factory=list)
     completed_orders_per_s: float | None = None
-    servers: list[ServerLoad] = field(default_factory=list)
-    machine_share: float | None = None
+    server_loads: Annotated[list[ServerLoad], JsonKey("servers")] = field(
+        default_factory=list
+    )
+    machine_cpu_fraction: Annotated[float | None, JsonKey("machine_share")] = None
     blocks_per_s: float = 0.0
-    unit: str = SHOP_WORDING.rate_unit
+    rate_unit: Annotated[str, JsonKey("unit")] = SHOP_WORDING.rate_unit
 
     @property
     def sustained(self) -> bool:
         """Whether the target sustained the offered rate."""
-        return not self.reasons
+        return not self.reasons_not_sustained
 
-    def meets_latency(self, latency_ms: float) -> bool:
+    def is_sustained_within_latency(self, latency_ms: float) -> bool:
         """True if the rate was sustained and the order latency at the SLO's quantile
         was at most `latency_ms`.
         """
-        return self.sustained and (self.order_quantile_ms or 0.0) <= latency_ms
+        return self.sustained and (self.latency_at_slo_quantile_ms or 0.0) <= latency_ms
 
     @property
     def orders_per_s(self) -> float:
@@ -142,9 +144,9 @@ class ProbeResult:
     @property
     def outcome_text(self) -> str:
         """The rate and its outcome, for progress output."""
-        reason_text = "; ".join(self.reasons)
+        reason_text = "; ".join(self.reasons_not_sustained)
         if self.sustained:
-            reason_text = f"sustained {self.orders_per_s:.0f} {self.unit}"
+            reason_text = f"sustained {self.orders_per_s:.0f} {self.rate_unit}"
         elif not self.is_valid:
             reason_text += f" (invalid: {self.disturbance_reason})"
         return f"{self.sessions_per_s:g} sessions/s: {reason_text}"
@@ -153,13 +155,18 @@ class ProbeResult:
     def generator_cpu_share(self) -> float | None:
         """The load generator's CPU use in its busiest second, in cores."""
         return next(
-            (g.found for g in self.gates if g.name == GENERATOR_CPU_CHECK_NAME), None
+            (
+                g.measured_value
+                for g in self.validity_checks
+                if g.name == GENERATOR_CPU_CHECK_NAME
+            ),
+            None,
         )
 
     @property
     def disturbance_reason(self) -> str:
         """What other than the target may have limited this probe, or ""."""
-        failed = {check.name for check in self.gates if not check.passes}
+        failed = {check.name for check in self.validity_checks if not check.passes}
         if WORKLOAD_ERRORS_CHECK_NAME in failed:
             return WORKLOAD_ERRORS_CHECK_NAME
         if MACHINE_CPU_CHECK_NAME in failed:
@@ -181,12 +188,13 @@ class ProbeResult:
 
 def judge_probe(raw: RawTrial, scenario: Scenario, number: int) -> ProbeResult:
     """Judge whether the target sustained the rate of one load sweep measurement."""
-    rate, given_up_s = raw.typed_metadata.sessions_per_s, raw.typed_metadata.given_up_s
+    rate = raw.typed_metadata.sessions_per_s
+    given_up_s = raw.typed_metadata.aborted_at_s
     if rate is None:
         raise BenchError(
             f"probe {number} does not record its rate", ExitCode.STORAGE_ERROR
         )
-    probe = scenario_for_sweep_probe(scenario, rate)
+    probe = derive_scenario_for_sweep_step(scenario, rate)
     objective = probe.objective
     end_s = probe.phases.load_duration_s if given_up_s is None else given_up_s
     start_s = min(probe.phases.warmup_s, end_s)
@@ -204,17 +212,14 @@ def judge_probe(raw: RawTrial, scenario: Scenario, number: int) -> ProbeResult:
     checks = validity_checks(raw, measured, probe.phases, limits)
     checks += observer_lag_checks(raw, orders, objective)
     reasons = _failure_reasons(probe, given_up_s, (len(orders), ok_count), quantile_ms)
-    reasons = reasons or [*(slo_result.misses if slo_result.held is False else ())]
+    reasons = reasons or [
+        *(slo_result.reasons_not_met if slo_result.is_met is False else ())
+    ]
     if last - first > _allowed_backlog_growth(
         len(measured), seconds, objective.order_latency_ms
     ):
         reasons.append(f"backlog grew from {first:.0f} to {last:.0f} operations")
-    reasons += [
-        check.result_sentence
-        for check in checks
-        if not check.passes
-        and (check.unit == "of all" or check.name == WORKLOAD_ERRORS_CHECK_NAME)
-    ]
+    reasons += _failure_reasons_from_checks(checks)
     servers, machine_share = _server_and_machine_cpu_use(raw, start_ns, end_ns)
     blocks = sum(
         start_ns <= b.get("final_ns", -1) < end_ns for b in raw.client_observations
@@ -225,29 +230,39 @@ def judge_probe(raw: RawTrial, scenario: Scenario, number: int) -> ProbeResult:
         offered_orders_per_s=len(orders) / seconds,
         goodput_orders_per_s=ok_count / seconds,
         order_p50_ms=p50_ms,
-        order_quantile_ms=quantile_ms,
-        backlog_first=first,
-        backlog_last=last,
-        given_up_s=given_up_s,
-        gates=checks + _machine_cpu_checks(servers, machine_share),
-        reasons=reasons,
-        limits_hit=trial_limit_hits(raw),
+        latency_at_slo_quantile_ms=quantile_ms,
+        backlog_in_first_third=first,
+        min_backlog_in_last_third=last,
+        aborted_at_s=given_up_s,
+        validity_checks=checks + _machine_cpu_checks(servers, machine_share),
+        reasons_not_sustained=reasons,
+        limits_hit=limits_hit_in_trial(raw),
         completed_orders_per_s=_completed_orders_per_s(all_orders, start_ns, end_ns),
-        servers=servers,
-        machine_share=machine_share,
+        server_loads=servers,
+        machine_cpu_fraction=machine_share,
         blocks_per_s=blocks / seconds,
-        unit=workload_wording(workload).rate_unit,
+        rate_unit=workload_wording(workload).rate_unit,
     )
 
 
-def _validity_limits_for_probe(latency_limit_ms: float) -> TrialValidityLimits:
+def _failure_reasons_from_checks(checks: list[ValidityCheck]) -> list[str]:
+    """Describe the failed checks that also mean that the rate was not sustained."""
+    return [
+        check.result_sentence
+        for check in checks
+        if not check.passes
+        and (check.unit == "of all" or check.name == WORKLOAD_ERRORS_CHECK_NAME)
+    ]
+
+
+def _validity_limits_for_probe(latency_limit_ms: float) -> LoadGeneratorLimits:
     """Return the validity limits of a probe whose SLO has this latency limit."""
-    # Allow the load generator a scheduling delay of GENERATOR_STALL_FRACTION_OF_SLO
+    # Allow the load generator a scheduling delay of STALL_THRESHOLD_FRACTION_OF_SLO
     # times the SLO's latency limit, whatever the scenario says. A smaller delay could
     # not explain a missed SLO.
     return replace(
         DEFAULT_VALIDITY_LIMITS,
-        lag_p99_ms=GENERATOR_STALL_FRACTION_OF_SLO * latency_limit_ms,
+        lag_p99_ms=STALL_THRESHOLD_FRACTION_OF_SLO * latency_limit_ms,
     )
 
 
@@ -439,18 +454,22 @@ def probes_by_rate(probes: Sequence[ProbeResult]) -> dict[float, list[ProbeResul
     return grouped
 
 
-def passed_minus_failed_probes(
+def count_passes_minus_failures(
     probes: Sequence[ProbeResult], latency_ms: float = math.inf
 ) -> int:
     """Return the number of valid probes that passed, minus the number that failed. To
     pass, a probe must sustain its rate with a latency of at most `latency_ms`.
     """
-    return sum(1 if p.meets_latency(latency_ms) else -1 for p in probes if p.is_valid)
+    return sum(
+        1 if p.is_sustained_within_latency(latency_ms) else -1
+        for p in probes
+        if p.is_valid
+    )
 
 
 def _has_majority_verdict(probes: Sequence[ProbeResult], repeats: int) -> bool:
     """Return whether the majority of up to `repeats` valid probes is known."""
-    return abs(passed_minus_failed_probes(probes)) > max(
+    return abs(count_passes_minus_failures(probes)) > max(
         0, repeats - sum(p.is_valid for p in probes)
     )
 
@@ -460,7 +479,7 @@ def rates_with_majority_verdict(
 ) -> list[OfferedRateOutcome]:
     """Return the rates at which the majority of `repeats` valid probes is known."""
     return [
-        OfferedRateOutcome(rate, passed_minus_failed_probes(group) > 0)
+        OfferedRateOutcome(rate, count_passes_minus_failures(group) > 0)
         for rate, group in probes_by_rate(probes).items()
         if _has_majority_verdict(group, repeats)
     ]
@@ -485,13 +504,13 @@ def next_probe_rate(scenario: Scenario, probes: Sequence[ProbeResult]) -> float 
         return undecided[0]
     # A rate that cannot be measured bounds the search as a missed rate does.
     outcomes = [
-        OfferedRateOutcome(rate, passed_minus_failed_probes(group) > 0)
+        OfferedRateOutcome(rate, count_passes_minus_failures(group) > 0)
         for rate, group in rates.items()
     ]
     if (new_rate := next_untried_rate(sweep, outcomes)) is not None:
         return new_rate
     ends = (
-        (lowest_failed_rate(outcomes), max(PROBES_AT_FAILED_RATE_MIN, sweep.repeats)),
+        (lowest_failed_rate(outcomes), max(PROBES_TO_CONFIRM_FAILURE, sweep.repeats)),
         (max_sustained_rate(outcomes), sweep.repeats),
     )
     return next((r for r, repeats in ends if r and needs_probe(r, repeats)), None)
@@ -501,21 +520,25 @@ def next_probe_rate(scenario: Scenario, probes: Sequence[ProbeResult]) -> float 
 
 
 @dataclass(frozen=True, slots=True)
-class Capacity:
+class MaxSustainedThroughput:
     """The maximum sustained throughput at one latency limit.
 
-    The `refused_*` fields describe the next higher rate, which the target missed. They
-    are None if the throughput is only a lower bound, and `undecided` then says why.
-    `generator_cpu_share` is the load generator's CPU use in cores, if the generator was
-    the reason. `bottleneck` is the busiest server at the limit.
+    The `unsustained_*` fields describe the next higher rate, which the target missed.
+    They are None if the throughput is only a lower bound, and `inconclusive_reason`
+    then says why. `load_generator_cores_used` is set if the generator was the reason.
+    `bottleneck` is the busiest server at the limit.
     """
 
     sessions_per_s: float
     orders_per_s: float
-    refused_sessions_per_s: float | None
-    refused_per_s: float | None
-    generator_cpu_share: float | None = None
-    undecided: str = ""
+    unsustained_sessions_per_s: Annotated[
+        float | None, JsonKey("refused_sessions_per_s")
+    ]
+    unsustained_orders_per_s: Annotated[float | None, JsonKey("refused_per_s")]
+    load_generator_cores_used: Annotated[
+        float | None, JsonKey("generator_cpu_share")
+    ] = None
+    inconclusive_reason: Annotated[str, JsonKey("undecided")] = ""
     bottleneck: ServerLoad | None = None
 
 
@@ -523,7 +546,7 @@ def capacity_from_probes(
     probes: Sequence[ProbeResult],
     orders_per_session: float,
     latency_ms: float = math.inf,
-) -> Capacity | None:
+) -> MaxSustainedThroughput | None:
     """Return the maximum throughput within both the SLO and the latency limit
     `latency_ms`, or None if no measured rate qualifies.
     """
@@ -534,31 +557,33 @@ def capacity_from_probes(
     passing_rates = [
         r
         for r in rates
-        if r <= max_rate and passed_minus_failed_probes(rates[r], latency_ms) > 0
+        if r <= max_rate and count_passes_minus_failures(rates[r], latency_ms) > 0
     ]
     if not passing_rates:
         return None
     rate = max(passing_rates)
     throughput = median(
-        p.orders_per_s for p in rates[rate] if p.meets_latency(latency_ms)
+        p.orders_per_s for p in rates[rate] if p.is_sustained_within_latency(latency_ms)
     )
     next_rate = min((other for other in rates if other > rate), default=None)
     if next_rate is None:
-        return Capacity(
-            rate, throughput, None, None, undecided="no higher rate was tried"
+        return MaxSustainedThroughput(
+            rate, throughput, None, None, inconclusive_reason="no higher rate was tried"
         )
     missed = [
-        probe for probe in rates[next_rate] if not probe.meets_latency(latency_ms)
+        probe
+        for probe in rates[next_rate]
+        if not probe.is_sustained_within_latency(latency_ms)
     ]
     if undecided := why_rate_is_inconclusive(rates[next_rate], latency_ms):
         late = [p for p in missed if p.disturbance_reason.startswith("generator")]
         share = max((p.generator_cpu_share or 0.0 for p in late), default=None)
-        return Capacity(rate, throughput, None, None, share, undecided)
+        return MaxSustainedThroughput(rate, throughput, None, None, share, undecided)
     valid = [probe for probe in missed if probe.is_valid]
     # Arrivals are random, so a probe may have offered more than its nominal rate.
-    offered = (p.offered_orders_per_s for p in valid if p.given_up_s is None)
+    offered = (p.offered_orders_per_s for p in valid if p.aborted_at_s is None)
     upper_bound = max(next_rate * orders_per_session, throughput, *offered)
-    return Capacity(
+    return MaxSustainedThroughput(
         rate, throughput, next_rate, upper_bound, bottleneck=find_bottleneck(valid)
     )
 
@@ -567,11 +592,11 @@ def why_rate_is_inconclusive(probes: Sequence[ProbeResult], latency_ms: float) -
     """Return why the probes at one rate do not show that the target missed it, or "" if
     they do. A probe that was only slower than `latency_ms` must be undisturbed too.
     """
-    passed = sum(probe.meets_latency(latency_ms) for probe in probes)
+    passed = sum(probe.is_sustained_within_latency(latency_ms) for probe in probes)
     reasons = [
         probe.disturbance_reason
         for probe in probes
-        if not probe.meets_latency(latency_ms)
+        if not probe.is_sustained_within_latency(latency_ms)
     ]
     if reasons.count("") > passed:
         return ""
@@ -580,5 +605,5 @@ def why_rate_is_inconclusive(probes: Sequence[ProbeResult], latency_ms: float) -
 
 def find_bottleneck(probes: Sequence[ProbeResult]) -> ServerLoad | None:
     """Return the server that used the most CPU in any of the probes."""
-    servers = (server for probe in probes for server in probe.servers)
-    return max(servers, key=lambda server: server.cores, default=None)
+    servers = (server for probe in probes for server in probe.server_loads)
+    return max(servers, key=lambda server: server.used_cores, default=None)

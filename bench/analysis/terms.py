@@ -63,7 +63,7 @@ def operation_label(workload: WorkloadProfile, operation: str) -> str:
     )
 
 
-def includes_throughput_operation(
+def any_counts_toward_throughput(
     workload: WorkloadProfile, operations: Iterable[str]
 ) -> bool:
     """Return whether any of the operations counts towards the workload's throughput."""

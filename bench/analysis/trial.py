@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
+from typing import Annotated, Any
 
 from chandlery.bench.analysis.faults import FaultTimeline, fault_timelines
 from chandlery.bench.analysis.objective import (
@@ -20,9 +20,9 @@ from chandlery.bench.analysis.objective import (
 )
 from chandlery.bench.analysis.observations import (
     BlockStatistics,
-    LimitHit,
+    LimitHitCount,
+    limits_hit_in_trial,
     summarize_blocks,
-    trial_limit_hits,
 )
 from chandlery.bench.analysis.orders import (
     CheckResult,
@@ -40,7 +40,7 @@ from chandlery.bench.analysis.statistics import (
     summarize_latency,
 )
 from chandlery.bench.analysis.terms import (
-    includes_throughput_operation,
+    any_counts_toward_throughput,
     why_not_audited,
     workload_wording,
 )
@@ -53,6 +53,7 @@ from chandlery.bench.analysis.validity import (
 )
 from chandlery.bench.results.folder import HEAL_FAILED_EVENT
 from chandlery.bench.results.history import RawTrial, filter_records
+from chandlery.bench.results.json_keys import JsonKey
 from chandlery.bench.results.records import (
     TrialMetadata,
 )
@@ -78,25 +79,25 @@ class OperationResult:
 
     operation: str
     count: int
-    ok: int
-    failed: int
-    unknown: int
-    retried: int
+    success_count: Annotated[int, JsonKey("ok")]
+    failure_count: Annotated[int, JsonKey("failed")]
+    unknown_outcome_count: Annotated[int, JsonKey("unknown")]
+    retried_count: Annotated[int, JsonKey("retried")]
     latency: LatencySummary
-    service: LatencySummary
-    accepted: LatencySummary | None
-    distribution: LatencyHistogram
+    service_time: Annotated[LatencySummary, JsonKey("service")]
+    latency_until_accepted: Annotated[LatencySummary | None, JsonKey("accepted")]
+    latency_histogram: Annotated[LatencyHistogram, JsonKey("distribution")]
 
 
 @dataclass(frozen=True, slots=True)
-class PeriodOrderStatistics:
+class OrdersInPeriod:
     """The orders that began in one period of a trial with a varying arrival rate.
 
-    `at_s` is the middle of the period, and `orders_per_s` counts acknowledged orders. A
-    percentile is None if the period has too few orders for it.
+    `orders_per_s` counts acknowledged orders. A percentile is None if the period has
+    too few orders for it.
     """
 
-    at_s: float
+    midpoint_s: Annotated[float, JsonKey("at_s")]
     orders_per_s: float
     p50_ms: float | None
     p95_ms: float | None
@@ -104,39 +105,49 @@ class PeriodOrderStatistics:
 
 @dataclass(frozen=True, slots=True)
 class TrialResult:
-    """The results of one trial. `orders` is None if the stored orders could not be read
-    back from the target; it is then unknown whether any were lost.
+    """The results of one trial. `order_verdict` is None if the stored orders could not
+    be read back from the target; it is then unknown whether any were lost.
     """
 
     number: int
     seed: int
     load_name: str
     repetition: int
-    gates: list[ValidityCheck]
-    sessions: int
+    validity_checks: Annotated[list[ValidityCheck], JsonKey("gates")]
+    session_count: Annotated[int, JsonKey("sessions")]
     offered_orders_per_s: float
     goodput_orders_per_s: float
     operations: dict[str, OperationResult]
-    journey: OperationResult
-    shopper_success_share: float
-    cost: BaselineResourceUsage | None
+    buyer_session_result: Annotated[OperationResult, JsonKey("journey")]
+    operation_success_rate: Annotated[float, JsonKey("shopper_success_share")]
+    resource_usage: Annotated[BaselineResourceUsage | None, JsonKey("cost")]
     faults: list[FaultTimeline]
-    orders: OrderVerdict | None
-    checks: list[CheckResult]
-    goodput_per_second: list[tuple[int, int]]
-    order_points: list[tuple[float, float, str]]
-    load_s: float
-    requests_per_s_max: float
-    blocks: BlockStatistics | None
-    busy: MachineLoad
-    facts: dict[str, Any]
-    objective: SloVerdict
-    failures: list[FailureCount]
-    places: list[SiteResult] = field(default_factory=list)
-    periods: list[PeriodOrderStatistics] = field(default_factory=list)
-    limits_hit: list[LimitHit] = field(default_factory=list)
+    order_verdict: Annotated[OrderVerdict | None, JsonKey("orders")]
+    correctness_checks: Annotated[list[CheckResult], JsonKey("checks")]
+    completed_orders_by_second: Annotated[
+        list[tuple[int, int]], JsonKey("goodput_per_second")
+    ]
+    order_latency_samples: Annotated[
+        list[tuple[float, float, str]], JsonKey("order_points")
+    ]
+    load_duration_s: Annotated[float, JsonKey("load_s")]
+    peak_requests_per_s: Annotated[float, JsonKey("requests_per_s_max")]
+    block_statistics: Annotated[BlockStatistics | None, JsonKey("blocks")]
+    machine_load: Annotated[MachineLoad, JsonKey("busy")]
+    raw_metadata: Annotated[dict[str, Any], JsonKey("facts")]
+    slo_verdict: Annotated[SloVerdict, JsonKey("objective")]
+    failure_counts: Annotated[list[FailureCount], JsonKey("failures")]
+    site_results: Annotated[list[SiteResult], JsonKey("places")] = field(
+        default_factory=list
+    )
+    order_statistics_by_period: Annotated[list[OrdersInPeriod], JsonKey("periods")] = (
+        field(default_factory=list)
+    )
+    limits_hit: list[LimitHitCount] = field(default_factory=list)
     workload: WorkloadProfile = SHOP_WORKLOAD
-    combined: OperationResult | None = None
+    combined_operations_result: Annotated[
+        OperationResult | None, JsonKey("combined")
+    ] = None
     """All counted operations together, if the workload has several."""
 
     @property
@@ -146,30 +157,32 @@ class TrialResult:
 
     @property
     def typed_metadata(self) -> TrialMetadata:
-        """`facts`, typed and with the defaults of earlier releases."""
-        return TrialMetadata.from_json(self.facts)
+        """`raw_metadata`, typed and with the defaults of earlier releases."""
+        return TrialMetadata.from_json(self.raw_metadata)
 
     @property
     def throughput_operations_result(self) -> OperationResult | None:
         """The results of the counted operations, or None if the trial has none."""
-        return self.combined or self.operations.get(self.workload.counted[0])
+        return self.combined_operations_result or self.operations.get(
+            self.workload.counted[0]
+        )
 
     @property
     def is_valid(self) -> bool:
         """True if the trial passed every validity check."""
-        return all(check.passes for check in self.gates)
+        return all(check.passes for check in self.validity_checks)
 
     @property
     def interrupted_at_s(self) -> float | None:
         """The time at which the load was interrupted, or None for a complete trial."""
-        return self.typed_metadata.interrupted_s
+        return self.typed_metadata.interrupted_at_s
 
     @property
     def passes_all_checks(self) -> bool:
         """True if no correctness check failed. In a complete trial, being unable to
         read back the stored orders counts as a failure.
         """
-        return all(c.passed is not False for c in self.checks)
+        return all(c.passed is not False for c in self.correctness_checks)
 
 
 def analyse_trial(raw: RawTrial, scenario: Scenario, number: int) -> TrialResult:
@@ -187,9 +200,9 @@ def analyse_trial(raw: RawTrial, scenario: Scenario, number: int) -> TrialResult
         seed=metadata.seed,
         load_name=metadata.load_name,
         repetition=metadata.repetition,
-        gates=validity_checks(raw, baseline, phases, scenario.validity)
+        validity_checks=validity_checks(raw, baseline, phases, scenario.validity)
         + observer_lag_checks(raw, orders, scenario.objective),
-        sessions=metadata.load.sessions,
+        session_count=metadata.session_totals.started_session_count,
         offered_orders_per_s=len(orders) / phases.baseline_s,
         goodput_orders_per_s=_goodput_per_s(all_orders, phases),
         operations={
@@ -198,32 +211,36 @@ def analyse_trial(raw: RawTrial, scenario: Scenario, number: int) -> TrialResult
             )
             for name in scenario.operations
         },
-        journey=_buyer_session_result(raw.records, baseline, workload),
-        shopper_success_share=_success_rate(raw.records),
-        cost=baseline_resource_usage(raw, workload),
+        buyer_session_result=_summarize_buyer_sessions(raw.records, baseline, workload),
+        operation_success_rate=_success_rate(raw.records),
+        resource_usage=baseline_resource_usage(raw, workload),
         faults=fault_timelines(raw, scenario, baseline, lost),
-        orders=verdict,
-        checks=checks,
-        goodput_per_second=_orders_by_second(all_orders, scenario),
-        order_points=[
+        order_verdict=verdict,
+        correctness_checks=checks,
+        completed_orders_by_second=_orders_by_second(all_orders, scenario),
+        order_latency_samples=[
             (r.intended_ns / 1e9, r.latency_ns / 1e6, r.outcome) for r in all_orders
         ],
-        load_s=phases.load_duration_s,
-        requests_per_s_max=_peak_requests_per_s(raw.records),
-        blocks=summarize_blocks(raw.client_observations, phases.load_duration_s),
-        busy=measure_machine_load(raw, baseline, phases),
-        facts=raw.metadata,
-        objective=evaluate_slo(
+        load_duration_s=phases.load_duration_s,
+        peak_requests_per_s=_peak_requests_per_s(raw.records),
+        block_statistics=summarize_blocks(
+            raw.client_observations, phases.load_duration_s
+        ),
+        machine_load=measure_machine_load(raw, baseline, phases),
+        raw_metadata=raw.metadata,
+        slo_verdict=evaluate_slo(
             scenario.objective, baseline, raw.generator_lag_samples, workload
         ),
-        failures=count_failures(raw.records, _first_fault_at_s(raw)),
-        places=site_results(raw.records, baseline, scenario, _first_fault_at_s(raw)),
-        periods=_order_statistics_by_period(orders, phases)
+        failure_counts=count_failures(raw.records, _first_fault_at_s(raw)),
+        site_results=site_results(
+            raw.records, baseline, scenario, _first_fault_at_s(raw)
+        ),
+        order_statistics_by_period=_summarize_orders_by_period(orders, phases)
         if len(scenario.arrivals) > 1
         else [],
-        limits_hit=trial_limit_hits(raw),
+        limits_hit=limits_hit_in_trial(raw),
         workload=workload,
-        combined=_combined_operations_result(orders, scenario),
+        combined_operations_result=_combined_operations_result(orders, scenario),
     )
 
 
@@ -231,16 +248,16 @@ def _combined_operations_result(
     orders: Sequence[OperationRecord], scenario: Scenario
 ) -> OperationResult | None:
     workload = scenario.workload
-    if len(workload.counted) < 2 or not includes_throughput_operation(
+    if len(workload.counted) < 2 or not any_counts_toward_throughput(
         workload, scenario.operations
     ):
         return None
     return _operation_result(f"all {workload_wording(workload).plural_noun}", orders)
 
 
-def _order_statistics_by_period(
+def _summarize_orders_by_period(
     orders: Sequence[OperationRecord], phases: PhaseDurations
-) -> list[PeriodOrderStatistics]:
+) -> list[OrdersInPeriod]:
     """Divide the baseline's orders into as many periods as a day has hours."""
     length_s = phases.baseline_s / HOURS_PER_DAY
     groups: list[list[OperationRecord]] = [[] for _ in range(HOURS_PER_DAY)]
@@ -255,7 +272,9 @@ def _order_statistics_by_period(
             period_result.latency.quantiles_ms,
         )
         periods.append(
-            PeriodOrderStatistics(at_s, period_result.ok / length_s, ms[0.5], ms[0.95])
+            OrdersInPeriod(
+                at_s, period_result.success_count / length_s, ms[0.5], ms[0.95]
+            )
         )
     return periods
 
@@ -332,7 +351,7 @@ class _SessionTotals:
         self.is_retried |= len(record.attempts) > 1
 
 
-def _buyer_session_result(
+def _summarize_buyer_sessions(
     records: Sequence[OperationRecord],
     baseline: Sequence[OperationRecord],
     workload: WorkloadProfile,
@@ -431,7 +450,7 @@ def _audit_trial(
         return run_correctness_checks(raw.records, raw.audit, workload)
     reason = raw.typed_metadata.audit_error or "no audit was kept"
     is_excused = (
-        raw.typed_metadata.interrupted_s is not None
-        or raw.reasons_of_events_named(HEAL_FAILED_EVENT)
+        raw.typed_metadata.interrupted_at_s is not None
+        or raw.list_reasons_for_event(HEAL_FAILED_EVENT)
     )
     return None, [CheckResult(name, None if is_excused else False, reason)]

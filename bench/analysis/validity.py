@@ -15,7 +15,7 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import accumulate
-from typing import Any
+from typing import Annotated, Any
 
 from chandlery.bench.analysis.cost import usage_between
 from chandlery.bench.analysis.objective import (
@@ -23,25 +23,26 @@ from chandlery.bench.analysis.objective import (
     has_unsent_request,
     is_workload_failure,
 )
-from chandlery.bench.analysis.resources import baseline_boundary_samples
+from chandlery.bench.analysis.resources import baseline_start_and_end_samples
 from chandlery.bench.analysis.statistics import (
     nearest_rank_quantile_ms,
 )
 from chandlery.bench.results.folder import HEAL_FAILED_EVENT, INJECT_FAILED_EVENT
 from chandlery.bench.results.history import RawTrial, filter_records
+from chandlery.bench.results.json_keys import JsonKey
 from chandlery.bench.results.samples import (
     NS_PER_S,
     WORKLOAD_ERROR_PREFIX,
     OperationRecord,
 )
 from chandlery.bench.workload.scenario import (
+    LoadGeneratorLimits,
     PhaseDurations,
     ServiceLevelObjective,
-    TrialValidityLimits,
 )
 from chandlery.bench.workload.schedule import shard_of_customer
 
-HOST_UNRESPONSIVE_S_MAX = 5.0
+UNRESPONSIVE_HOST_LIMIT_S = 5.0
 """Maximum time for which a host of a cluster may leave a ping unanswered."""
 UNSENT_LOAD_SHARE_MAX = 0.01
 """Maximum fraction of the load that may go unsent, whatever the scenario allows."""
@@ -52,26 +53,26 @@ class ValidityCheck:
     """One validity check of a trial: a measured value and its allowed maximum."""
 
     name: str
-    found: float
-    allowed: float
+    measured_value: Annotated[float, JsonKey("found")]
+    max_allowed_value: Annotated[float, JsonKey("allowed")]
     unit: str
-    words: str = ""
+    custom_description: Annotated[str, JsonKey("words")] = ""
     """A description that replaces the generated `result_sentence`, if set."""
 
     @property
     def passes(self) -> bool:
         """True if the measured value is allowed."""
-        return self.found <= self.allowed
+        return self.measured_value <= self.max_allowed_value
 
     @property
     def result_sentence(self) -> str:
         """A one-line description of the check's result."""
-        if self.words:
-            return self.words
+        if self.custom_description:
+            return self.custom_description
         relation = "within" if self.passes else "ABOVE"
         return (
-            f"{self.name} {self.found:.3g} {self.unit}, {relation} the allowed "
-            f"{self.allowed:.3g} {self.unit}"
+            f"{self.name} {self.measured_value:.3g} {self.unit}, {relation} the "
+            f"allowed {self.max_allowed_value:.3g} {self.unit}"
         )
 
 
@@ -79,7 +80,7 @@ def validity_checks(
     raw: RawTrial,
     measured: Sequence[OperationRecord],
     phases: PhaseDurations,
-    limits: TrialValidityLimits,
+    limits: LoadGeneratorLimits,
 ) -> list[ValidityCheck]:
     """Return the checks that decide whether a trial's measurement is valid.
 
@@ -90,7 +91,7 @@ def validity_checks(
     samples = [
         line
         for line in raw.generator_lag_samples
-        if _is_second_in_baseline_phase(line["second"], phases)
+        if _is_within_baseline_phase(line["second"], phases)
     ]
     loads = raw.typed_metadata.totals_per_generator
     count = len(loads)
@@ -174,21 +175,23 @@ def _trial_disturbance_checks(raw: RawTrial) -> list[ValidityCheck]:
     how long a cluster's host was silent, that time is checked too.
     """
     checks = []
-    if errors := raw.reasons_of_events_named(
+    if errors := raw.list_reasons_for_event(
         INJECT_FAILED_EVENT
-    ) + raw.reasons_of_events_named(HEAL_FAILED_EVENT):
+    ) + raw.list_reasons_for_event(HEAL_FAILED_EVENT):
         checks.append(
             ValidityCheck("failed commands", len(errors), 0, "times", "; ".join(errors))
         )
-    if (silence_s := raw.typed_metadata.host_silence_s) is not None:
+    if (silence_s := raw.typed_metadata.host_unresponsive_s) is not None:
         checks.append(
-            ValidityCheck("silence of a host", silence_s, HOST_UNRESPONSIVE_S_MAX, "s")
+            ValidityCheck(
+                "silence of a host", silence_s, UNRESPONSIVE_HOST_LIMIT_S, "s"
+            )
         )
     if raw.manual_action_count:
         checks.append(
             ValidityCheck("parts touched by hand", raw.manual_action_count, 0, "times")
         )
-    if (end_s := raw.typed_metadata.interrupted_s) is not None:
+    if (end_s := raw.typed_metadata.interrupted_at_s) is not None:
         description = (
             f"interrupted after {end_s:.0f} s of load: the trial is incomplete"
         )
@@ -269,14 +272,14 @@ def _generator_lag_p99_ms(
     )
 
 
-def _is_second_in_baseline_phase(second: int, phases: PhaseDurations) -> bool:
+def _is_within_baseline_phase(second: int, phases: PhaseDurations) -> bool:
     end_s = phases.warmup_s + phases.baseline_s
     return phases.warmup_s <= second and second + 1 <= end_s
 
 
 # The default limits on the load generator's lag and CPU use. They are used to detect a
 # busy machine, even if the scenario sets other limits.
-DEFAULT_VALIDITY_LIMITS = TrialValidityLimits(
+DEFAULT_VALIDITY_LIMITS = LoadGeneratorLimits(
     lag_p99_ms=5.0,
     lag_share_of_p99=0.1,
     generator_cpu_share=0.8,
@@ -291,45 +294,53 @@ COMPETING_LOAD_CPU_SHARE_MIN = 0.2
 class MachineLoad:
     """How busy the machine was during a trial.
 
-    The `*_cores` fields are the average cores used by the target, by other programs and
-    by the load generator, or None if not measured. `late` lists the validity checks
-    that the load generator failed under the default limits.
+    The `cores_used_by_*` fields are averages, or None if not measured.
+    `failed_load_generator_checks` is based on the default limits.
     """
 
-    cores: int | None
-    target_cores: float | None
-    other_cores: float | None
-    late: tuple[ValidityCheck, ...]
-    generator_cores: float | None = None
-    full_after_fault_s: int = 0
+    total_cores: Annotated[int | None, JsonKey("cores")]
+    cores_used_by_target: Annotated[float | None, JsonKey("target_cores")]
+    cores_used_by_other_programs: Annotated[float | None, JsonKey("other_cores")]
+    failed_load_generator_checks: Annotated[tuple[ValidityCheck, ...], JsonKey("late")]
+    cores_used_by_load_generator: Annotated[
+        float | None, JsonKey("generator_cores")
+    ] = None
+    load_generator_saturated_s: Annotated[int, JsonKey("full_after_fault_s")] = 0
     """Number of seconds, after the first fault, in which a load generator exceeded its
     CPU limit.
     """
-    busiest_host_share: float = 0.0
+    max_competing_cpu_fraction: Annotated[float, JsonKey("busiest_host_share")] = 0.0
     """The largest fraction of a cluster host's cores used by other programs."""
 
     @property
     def machine_cpu_fraction(self) -> float | None:
         """The fraction of the machine's CPU that all programs used together."""
-        used = self.target_cores, self.other_cores, self.generator_cores
-        return sum(filter(None, used)) / self.cores if self.cores else None
+        used = (
+            self.cores_used_by_target,
+            self.cores_used_by_other_programs,
+            self.cores_used_by_load_generator,
+        )
+        return sum(filter(None, used)) / self.total_cores if self.total_cores else None
 
     @property
     def has_competing_load(self) -> bool:
         """True if other programs used at least COMPETING_LOAD_CPU_SHARE_MIN of the
         machine's cores.
         """
-        if self.cores is None or self.other_cores is None:
+        if self.total_cores is None or self.cores_used_by_other_programs is None:
             return False
         return (
-            max(self.other_cores / self.cores, self.busiest_host_share)
+            max(
+                self.cores_used_by_other_programs / self.total_cores,
+                self.max_competing_cpu_fraction,
+            )
             >= COMPETING_LOAD_CPU_SHARE_MIN
         )
 
     @property
     def is_busy(self) -> bool:
         """True if other programs or an overloaded generator may have skewed results."""
-        return self.has_competing_load or bool(self.late)
+        return self.has_competing_load or bool(self.failed_load_generator_checks)
 
 
 def measure_machine_load(
@@ -356,7 +367,7 @@ def measure_machine_load(
         if phases.fault_at_s <= line["second"] < phases.load_duration_s
         if line["generator_cpu_ms"] > 1000 * DEFAULT_VALIDITY_LIMITS.generator_cpu_share
     }
-    samples = baseline_boundary_samples(raw)
+    samples = baseline_start_and_end_samples(raw)
     if samples is None or any("machine" not in sample for sample in samples):
         return MachineLoad(None, None, None, load_checks, None, len(busy_seconds))
     first, last = samples

@@ -2,7 +2,7 @@
 
     allowance = plan_cpu_allowance(servers=7)
     with CpuLimiter(allowance) as limiter:
-        with limiter.limiting_server_cpu({"db1": pids, "app1": other_pids}):
+        with limiter.limit_server_cpu({"db1": pids, "app1": other_pids}):
             ...  # the load
 
 On one machine, the servers of a large setup would compete for the cores that a small
@@ -25,8 +25,8 @@ from chandlery.bench.capacity.quota import (
     find_hierarchy,
 )
 from chandlery.bench.results.allowance import (
-    CPU_LIMIT_METHOD_AFFINITY,
-    CPU_LIMIT_METHOD_QUOTA,
+    CPU_LIMITED_BY_AFFINITY,
+    CPU_LIMITED_BY_QUOTA,
     CpuAllowance,
 )
 from chandlery.bench.results.machine import usable_cores
@@ -49,13 +49,15 @@ def plan_cpu_allowance(servers: int, cores: float | None = None) -> CpuAllowance
     standard size. `cores` is the allowance that the scenario asks for, if any.
     """
     if not hasattr(os, "sched_setaffinity"):
-        return CpuAllowance(reason="limiting a server's CPU needs Linux")
+        return CpuAllowance(reason_not_limited="limiting a server's CPU needs Linux")
     machine, server_cores = machine_cores(), cores or 1.0
     if cores and cores > machine:
-        return CpuAllowance(reason=f"server_cores is above this machine's {machine:g}")
+        return CpuAllowance(
+            reason_not_limited=f"server_cores is above this machine's {machine:g}"
+        )
     spare = min(len(physical_cores()), machine) - servers * server_cores
     if float(server_cores).is_integer() and spare >= 1:
-        return CpuAllowance(CPU_LIMIT_METHOD_AFFINITY, server_cores, spare, "")
+        return CpuAllowance(CPU_LIMITED_BY_AFFINITY, server_cores, spare, "")
     fair_share = machine * (1 - GENERATOR_CPU_FRACTION) / servers
     steps = math.floor(round(fair_share / QUOTA_STEP_CORES, 6))
     cores = cores or min(1.0, max(QUOTA_CORES_MIN, round(steps * QUOTA_STEP_CORES, 2)))
@@ -63,9 +65,11 @@ def plan_cpu_allowance(servers: int, cores: float | None = None) -> CpuAllowance
         ensure_cpu_quota_available(cores)
     except QuotaUnavailable as unavailable:
         needed = math.ceil(servers * server_cores + 1)
-        return CpuAllowance(reason=f"{unavailable}, and affinity needs {needed} cores")
+        return CpuAllowance(
+            reason_not_limited=f"{unavailable}, and affinity needs {needed} cores"
+        )
     return CpuAllowance(
-        CPU_LIMIT_METHOD_QUOTA, cores, max(0.0, round(machine - servers * cores, 2)), ""
+        CPU_LIMITED_BY_QUOTA, cores, max(0.0, round(machine - servers * cores, 2)), ""
     )
 
 
@@ -105,13 +109,13 @@ class CpuLimiter:
     """
 
     def __init__(self, allowance: CpuAllowance, size: int = 1) -> None:
-        self.cores = allowance.cores * size
-        self._limit_method = allowance.method
+        self.cores = allowance.cores_per_server * size
+        self._limit_method = allowance.limit_method
         self._quota_cgroups: CpuQuotaCgroups | None = None
         self._exit_stack = ExitStack()
 
     def __enter__(self) -> Self:
-        if self._limit_method == CPU_LIMIT_METHOD_QUOTA:
+        if self._limit_method == CPU_LIMITED_BY_QUOTA:
             self._quota_cgroups = self._exit_stack.enter_context(
                 CpuQuotaCgroups(find_hierarchy())
             )
@@ -121,14 +125,14 @@ class CpuLimiter:
         self._exit_stack.close()
 
     @contextmanager
-    def limiting_server_cpu(self, servers: PidsByServer) -> Iterator[None]:
+    def limit_server_cpu(self, servers: PidsByServer) -> Iterator[None]:
         """Limit the servers while the `with` block runs. Raises OSError."""
         with ExitStack() as undo:
             if (groups := self._quota_cgroups) is None:
                 self._pin_servers_to_cores(servers, undo)
             else:
                 for name, pids in servers.items():
-                    for generation in _process_tree_generations(pids):
+                    for generation in _discover_pids_in_process_tree(pids):
                         groups.add_processes(name, generation)
                     undo.callback(groups.set_cpu_limit, name, None)
                     groups.set_cpu_limit(name, self.cores)
@@ -146,7 +150,7 @@ class CpuLimiter:
             _set_affinity(pids, cores[index * per_server : (index + 1) * per_server])
 
 
-def _process_tree_generations(roots: Collection[int]) -> Iterator[set[int]]:
+def _discover_pids_in_process_tree(roots: Collection[int]) -> Iterator[set[int]]:
     """Yield processes and their descendants, and then those forked meanwhile."""
     seen_pids: set[int] = set()
     while True:
@@ -165,7 +169,7 @@ def _process_tree_generations(roots: Collection[int]) -> Iterator[set[int]]:
 
 def _set_affinity(roots: Collection[int], cores: Sequence[int]) -> None:
     """Restrict every thread of the processes and their descendants to `cores`."""
-    for pids in _process_tree_generations(roots):
+    for pids in _discover_pids_in_process_tree(roots):
         for pid in pids:
             with suppress(FileNotFoundError):  # The process has exited.
                 for thread in os.listdir(f"/proc/{pid}/task"):

@@ -4,7 +4,7 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from chandlery.bench.clients.funds import low_priority_fees
+from chandlery.bench.clients.funds import non_urgent_fees
 from chandlery.bench.clients.transactions import GAS_LIMIT_MARGIN_FACTOR
 from chandlery.bench.clients.wallets import TRANSFER_GAS, Fees
 from chandlery.bench.workload.scenario import Scenario
@@ -29,12 +29,12 @@ class WriteCost:
 
     def max_cost_wei(self, fees: Fees) -> int:
         """Return the most that the write and the release can cost."""
-        release_wei = self.escrow_release_gas * low_priority_fees(fees).max_fee
+        release_wei = self.escrow_release_gas * non_urgent_fees(fees).max_fee
         return self.value_wei + self.gas * fees.max_fee + release_wei
 
 
 @dataclass(frozen=True, slots=True)
-class WorkloadChainCosts:
+class OnChainWorkloadCosts:
     """What a workload needs for its deployment, per user, and per write by name."""
 
     deploy_gas: int
@@ -42,19 +42,19 @@ class WorkloadChainCosts:
     cost_by_write: Mapping[str, WriteCost]
 
 
-def assumed_workload_costs(scenario: Scenario | None) -> WorkloadChainCosts:
+def assumed_workload_costs(scenario: Scenario | None) -> OnChainWorkloadCosts:
     """Return typical costs for a user's workload, whose gas is only known once its
     contract is deployed. The real amounts are checked again before users are funded.
     """
     writes = scenario.workload.write_operation_names if scenario else ()
     if not writes:
-        return WorkloadChainCosts(0, WriteCost(0), {})
+        return OnChainWorkloadCosts(0, WriteCost(0), {})
     cost = WriteCost(ASSUMED_WRITE_GAS)
-    return WorkloadChainCosts(ASSUMED_DEPLOY_GAS, cost, dict.fromkeys(writes, cost))
+    return OnChainWorkloadCosts(ASSUMED_DEPLOY_GAS, cost, dict.fromkeys(writes, cost))
 
 
 def required_user_funds_wei(
-    scenario: Scenario, costs: WorkloadChainCosts, fees: Fees
+    scenario: Scenario, costs: OnChainWorkloadCosts, fees: Fees
 ) -> int:
     """Return the wei that a trial's users need at most, including their funding."""
     if not costs.cost_by_write:

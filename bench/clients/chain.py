@@ -36,10 +36,10 @@ from chandlery.bench.clients.wallets import (
     Account,
     Fees,
     SignedTransaction,
-    TransactionCallFactory,
+    UnsignedTransactionFactory,
     Wallets,
 )
-from chandlery.bench.clients.watcher import BlockWatcher, FinalTransaction
+from chandlery.bench.clients.watcher import BlockWatcher, FinalizedTransaction
 from chandlery.bench.results.samples import RequestOutcome
 from chandlery.bench.workload.chain_settings import DeclaredNodeLimits
 from chandlery.common.documents import read_json
@@ -70,7 +70,7 @@ def read_gateway_file(folder: Path) -> Gateway | None:
     return Gateway(**read_json(path)) if path.exists() else None
 
 
-class GatewayMeter:
+class GatewayCpuSampler:
     """Records the CPU time of the `chandlery gateway` process every second."""
 
     def __init__(self, gateway: Gateway | None) -> None:
@@ -130,19 +130,19 @@ class ChainClient:
             write_nodes = [n for n in range(len(urls)) if n not in read_nodes]
             self._node_index_groups = read_nodes, write_nodes
             self._nodes_for_reads, self._nodes_for_writes = (
-                direct.with_node_groups(*self._node_index_groups),
-                direct.with_node_groups(write_nodes),
+                direct.restricted_to_node_groups(*self._node_index_groups),
+                direct.restricted_to_node_groups(write_nodes),
             )
         self._last_write_block: dict[int, int] = {}
         """The block of each customer's last acknowledged write."""
         self._limit_hits_during_load: list[dict[str, Any]] | None = None
         self.read_trust_mode = "node" if gateway is None else "proof"
-        self._gateway_meter = GatewayMeter(gateway)
+        self._gateway_meter = GatewayCpuSampler(gateway)
         self.components = list(components)
         # Use a separate connection pool for fetching blocks and receipts, so that these
         # requests do not queue behind customers' requests under overload.
         self._watched_nodes = (
-            self._nodes.with_own_connection_pool().with_retry_on_limits(
+            self._nodes.with_separate_connection_pool().with_retry_on_limits(
                 is_measured=True
             )
         )
@@ -211,7 +211,9 @@ class ChainClient:
         """
         customer = operation.session.customer
         nodes = (
-            self._read_your_writes_nodes(customer) if is_own else self._nodes_for_reads
+            self._nodes_with_customer_writes(customer)
+            if is_own
+            else self._nodes_for_reads
         )
         send = partial(self._nodes.call_batch, calls=calls)
         try:
@@ -224,7 +226,7 @@ class ChainClient:
     def _preferred_node(self, customer: int) -> int:
         return 0 if self._prefers_first_node else customer
 
-    def _read_your_writes_nodes(self, customer: int) -> NodeClient:
+    def _nodes_with_customer_writes(self, customer: int) -> NodeClient:
         """Return the nodes whose response to a read includes the customer's writes."""
         if not self._node_index_groups:
             return self._nodes_for_reads
@@ -232,7 +234,7 @@ class ChainClient:
         heights = self.watcher.node_heights
         if min(heights) >= min_height:
             return self._nodes_for_reads
-        return self._nodes.with_node_groups(
+        return self._nodes.restricted_to_node_groups(
             *(
                 [n for n in group if heights[n] >= min_height]
                 for group in self._node_index_groups
@@ -240,8 +242,8 @@ class ChainClient:
         )
 
     async def transact(
-        self, operation: Operation, slot: int, make_call: TransactionCallFactory
-    ) -> FinalTransaction:
+        self, operation: Operation, slot: int, make_call: UnsignedTransactionFactory
+    ) -> FinalizedTransaction:
         """Send a transaction and wait for its final block, or raise RequestError. The
         caller cancels this at the attempt's timeout.
 
@@ -256,12 +258,12 @@ class ChainClient:
             )
         except RequestFailed as error:
             result = error.as_attempt_result(is_write=True)
-        if isinstance(result, FinalTransaction):
+        if isinstance(result, FinalizedTransaction):
             return result
         # No node accepted this transaction, but it may still execute. If the customer
         # has a transaction with a higher nonce, the client resends this one to fill the
         # nonce gap.
-        if self.wallets.is_step_blocking_later_nonce(session, slot):
+        if self.wallets.may_have_left_nonce_gap(session, slot):
             result = replace(result, outcome=RequestOutcome.UNKNOWN)
         raise RequestError(result)
 
@@ -269,13 +271,13 @@ class ChainClient:
         self,
         operation: Operation,
         slot: int,
-        make_call: TransactionCallFactory,
+        make_call: UnsignedTransactionFactory,
         node: int,
-    ) -> FinalTransaction | AttemptResult:
+    ) -> FinalizedTransaction | AttemptResult:
         wallets, session = self.wallets, operation.session
         signed = wallets.transaction_for_step(session, slot, make_call)
         future = self.watcher.expect_receipt(signed.tx_hash)
-        with wallets.reserving_nonce(signed):
+        with wallets.reserve_nonce(signed):
             if not future.done():
                 earlier = self._transactions_to_resend(
                     node, session.customer, signed.nonce

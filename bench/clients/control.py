@@ -27,10 +27,10 @@ from chandlery.common.processes import children as errors
 from chandlery.common.processes import control
 from chandlery.common.processes.control import ComponentState, parse_component_state
 
-__all__ = ["ComponentState", "ControlError", "SupervisorClient"]
+__all__ = ["ComponentState", "SupervisorClient", "SupervisorRequestError"]
 
 
-class ControlError(BenchError):
+class SupervisorRequestError(BenchError):
     """The target's process supervisor did not answer a request, or refused it."""
 
 
@@ -38,24 +38,26 @@ class SupervisorClient(control.ControlClient):
     """A connection to a process supervisor, for one request at a time."""
 
     async def request(self, op: str, **fields: object) -> dict[str, Any]:
-        """Send one request and return the response. Raises ControlError on failure."""
+        """Send one request and return the response. Raises SupervisorRequestError on
+        failure.
+        """
         try:
             return await super().request(op, **fields)
         except errors.ControlRequestError as error:
-            raise ControlError(str(error)) from None
+            raise SupervisorRequestError(str(error)) from None
 
 
 PRIMARY_LOOKUP_GRACE_S = 0.1
 """Seconds that other nodes get to respond once the primary is found."""
 PRIMARY_LOOKUP_TIMEOUT_S = 2.0
 
-RoleHolderLocator = Callable[[str], Awaitable[str | None]]
+ComponentByRoleLookup = Callable[[str], Awaitable[str | None]]
 """A function that returns the component that currently holds a role such as "primary",
 or None.
 """
 
 
-def primary_locator(folder: Path) -> RoleHolderLocator | None:
+def make_primary_db_lookup(folder: Path) -> ComponentByRoleLookup | None:
     """Return a function that finds the current primary database, or None if the target
     has no database cluster.
     """
@@ -111,7 +113,7 @@ async def sample_resources(
     """Return each component's cumulative resource use, including exited processes.
 
     Each function in `counters` returns an extra count per component, which is added to
-    the sample under its keyword. Raises ControlError.
+    the sample under its keyword. Raises SupervisorRequestError.
     """
     response = await control.request("list", sampled=True)
     rows = response.get("components", [])

@@ -38,7 +38,7 @@ RECONNECT_TIMEOUT_S = 2.0
 fails the check, but leaves a connection open for the next check. A distant node could
 never both connect and respond within HEALTH_CHECK_TIMEOUT_S.
 """
-T = TypeVar("T")
+ResultT = TypeVar("ResultT")
 
 
 class FailoverEndpoints(ABC):
@@ -56,8 +56,8 @@ class FailoverEndpoints(ABC):
         """Send one health check to a node. May raise RequestFailed."""
 
     async def send_with_failover(
-        self, preferred: int, attempt: int, send: Callable[[int], Awaitable[T]]
-    ) -> T:
+        self, preferred: int, attempt: int, send: Callable[[int], Awaitable[ResultT]]
+    ) -> ResultT:
         """Return `send(node)` for the node that `choose_node` selects. If the
         connection is refused, try the other nodes that are up. Raises RequestFailed.
         """
@@ -81,12 +81,12 @@ class FailoverEndpoints(ABC):
         for offset in range(count):
             node = (first + offset) % count
             if not self._is_down_by_node[node] and (
-                attempt > 1 or not self.rtt_above_nearest_s(node)
+                attempt > 1 or not self.extra_rtt_vs_nearest_node_s(node)
             ):
                 return node
         return first % count
 
-    def rtt_above_nearest_s(self, node: int) -> float:
+    def extra_rtt_vs_nearest_node_s(self, node: int) -> float:
         """Return how many seconds longer the node's round-trip time is than the nearest
         healthy node's. Return 0 if the difference is at most DISTANT_NODE_RTT_MARGIN_S.
         """

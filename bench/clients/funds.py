@@ -18,13 +18,18 @@ from chandlery.bench.clients.transactions import (
     read_next_nonces,
     send_transactions,
 )
-from chandlery.bench.clients.wallets import TRANSFER_GAS, Account, Fees, TransactionCall
+from chandlery.bench.clients.wallets import (
+    TRANSFER_GAS,
+    Account,
+    Fees,
+    UnsignedTransaction,
+)
 from chandlery.bench.clients.watcher import BlockWatcher
-from chandlery.bench.errors import BenchError, converting_read_errors
+from chandlery.bench.errors import BenchError, read_errors_as_bench_errors
 from chandlery.common.documents import read_json
 
 FUNDS_FILE = "funds.json"
-LOW_PRIORITY_FEE_FACTOR = 2
+NON_URGENT_MAX_FEE_FACTOR = 2
 """The fee limit of transactions outside the load, as a multiple of the gas price."""
 LOW_FUNDS_HINT = (
     "Add funds, lower the scenario's customers or arrival rate, or name a file of "
@@ -38,7 +43,7 @@ def account_seed(folder: Path) -> str | None:
     """
     if not (folder / FUNDS_FILE).is_file():
         return None
-    with converting_read_errors():
+    with read_errors_as_bench_errors():
         return str(read_json(folder / FUNDS_FILE)["seed"])
 
 
@@ -51,11 +56,11 @@ def format_ether(wei: int) -> str:
     return f"{digits.rstrip('0').rstrip('.')} ether"
 
 
-def low_priority_fees(fees: Fees) -> Fees:
+def non_urgent_fees(fees: Fees) -> Fees:
     """Convert the fee limits of the load to those of transactions that can wait."""
     if fees.priority_fee is None:
         return fees
-    max_fee = fees.max_fee // MAX_FEE_TO_GAS_PRICE_RATIO * LOW_PRIORITY_FEE_FACTOR
+    max_fee = fees.max_fee // MAX_FEE_TO_GAS_PRICE_RATIO * NON_URGENT_MAX_FEE_FACTOR
     return Fees(fees.chain_id, max_fee, min(fees.priority_fee, max_fee))
 
 
@@ -123,7 +128,7 @@ class FundingAccounts:
         if any(budgets):
             # Some chains charge more than TRANSFER_GAS for a transfer to a new account.
             richest = funders[budgets.index(max(budgets))]
-            sample_call = TransactionCall(next(iter(shortfalls)), 1, b"", gas)
+            sample_call = UnsignedTransaction(next(iter(shortfalls)), 1, b"", gas)
             gas = int(
                 GAS_LIMIT_MARGIN_FACTOR
                 * await estimate_gas(nodes, richest, sample_call)
@@ -133,7 +138,7 @@ class FundingAccounts:
         )
         nonces, transfers = await read_next_nonces(nodes, funders), []
         for funder, address, wei in shares:
-            call = TransactionCall(address, wei, b"", gas)
+            call = UnsignedTransaction(address, wei, b"", gas)
             transfers.append(funders[funder].sign(fees, nonces[funder], call))
             nonces[funder] += 1
         await send_transactions(

@@ -34,7 +34,7 @@ from chandlery.common.redaction import redact_url, redact_urls_in_text
 from chandlery.common.rpc_limits import parse_retry_after_s
 
 CONNECTIONS_MAX = 512
-LIFO_QUEUE_DELAY_THRESHOLD_S = 0.5
+SWITCH_TO_LIFO_AFTER_S = 0.5
 # Maximum length of an error text. TLS errors are long and give their reason at the end.
 ERROR_TEXT_LENGTH_MAX = 240
 KEEP_ALIVE_S = 30.0
@@ -154,7 +154,7 @@ def _is_compressed(response: aiohttp.ClientResponse) -> bool:
     return "Content-Encoding" in response.headers
 
 
-class NotConnected(ConnectionError):
+class ConnectFailedError(ConnectionError):
     """No connection could be made, so the request was not sent."""
 
 
@@ -191,7 +191,7 @@ class HttptoolsTransport:
             origin, target = split_url(url)
             request = encode_request(method, target, origin, headers, data)
             return await self._send_encoded_request(method, origin, request)
-        except NotConnected as error:
+        except ConnectFailedError as error:
             raise RequestFailed(error, sent=False) from None
         except OSError as error:
             raise RequestFailed(error, sent=True) from None
@@ -255,20 +255,20 @@ class HttptoolsTransport:
                 ssl=self._tls_context if origin.uses_tls else None,
             )
         except OSError as error:
-            raise NotConnected(str(error)) from None
+            raise ConnectFailedError(str(error)) from None
         if self._is_closed:
             connection.close()
-            raise NotConnected("the client was closed")
+            raise ConnectFailedError("the client was closed")
         return connection
 
 
 @lru_cache(maxsize=64)
 def split_url(url: str) -> tuple[Origin, str]:
-    """Split a URL into origin and request target, or raise NotConnected."""
+    """Split a URL into origin and request target, or raise ConnectFailedError."""
     slash = url.find("/", len("https://"))
     base, target = (url, "/") if slash < 0 else (url[:slash], url[slash:])
     if INVALID_PATH_CHARACTER_PATTERN.search(target):
-        raise NotConnected(f"{redact_url(base)}: a path must be percent-encoded")
+        raise ConnectFailedError(f"{redact_url(base)}: a path must be percent-encoded")
     return _parse_origin(base), target
 
 
@@ -277,7 +277,9 @@ def _parse_origin(base: str) -> Origin:
     parts = urlsplit(base)
     secure = parts.scheme == "https"
     if parts.hostname is None or parts.scheme not in ("http", "https"):
-        raise NotConnected(f"{redact_url(base)} is not an http:// or https:// URL")
+        raise ConnectFailedError(
+            f"{redact_url(base)} is not an http:// or https:// URL"
+        )
     host_port = parts.netloc.rpartition("@")[2]
     head = (
         f"Host: {host_port}\r\nAccept: */*\r\nAccept-Encoding: gzip, deflate\r\n"
@@ -301,7 +303,7 @@ def encode_request(
     lines = [f"{method} {target} HTTP/1.1\r\n{origin.common_header_lines}"]
     for name, value in headers.items():
         if "\r" in value or "\n" in value:
-            raise NotConnected(f"the header {name} holds a line break")
+            raise ConnectFailedError(f"the header {name} holds a line break")
         lines.append(f"{name}: {value}\r\n")
     if data is not None or method in ("POST", "PUT"):
         lines.append(f"Content-Length: {len(data or b'')}\r\n")
@@ -315,11 +317,11 @@ TRANSPORTS: dict[str, Callable[[], Transport]] = {
 }
 
 
-class ConnectionLimit:
+class InFlightRequestLimiter:
     """A semaphore that limits the requests in flight to CONNECTIONS_MAX.
 
     Waiting requests are served oldest first. Once the oldest has waited
-    LIFO_QUEUE_DELAY_THRESHOLD_S, they are served newest first (adaptive LIFO).
+    SWITCH_TO_LIFO_AFTER_S, they are served newest first (adaptive LIFO).
     Otherwise, in a long queue, every request would be sent just before its timeout and
     would fail even on a fast target. Unlike in asyncio's Semaphore, cancelling a wait
     takes constant time.
@@ -359,7 +361,7 @@ class ConnectionLimit:
         """
         while queue := self._waiting_writes or self._waiting_reads:
             waited_s = time.monotonic() - next(iter(queue.values()))
-            waiter, _ = queue.popitem(last=waited_s > LIFO_QUEUE_DELAY_THRESHOLD_S)
+            waiter, _ = queue.popitem(last=waited_s > SWITCH_TO_LIFO_AFTER_S)
             if not waiter.cancelled():
                 waiter.set_result(None)
                 return
@@ -384,7 +386,7 @@ class HttpClient:
         self._default_headers = dict(headers or {})
         self._transport_name = client
         self._transport: Transport | None = None
-        self._connection_limit = ConnectionLimit()
+        self._connection_limit = InFlightRequestLimiter()
 
     async def open(self) -> None:
         """Make the connection pool."""
@@ -429,7 +431,9 @@ class HttpClient:
         await self._connection_limit.acquire(is_write)
         try:
             if transport is not self._transport:
-                raise RequestFailed(NotConnected("the client was closed"), sent=False)
+                raise RequestFailed(
+                    ConnectFailedError("the client was closed"), sent=False
+                )
             status, response_headers, raw = await transport.exchange(
                 method, url, all_headers, data
             )

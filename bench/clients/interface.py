@@ -106,7 +106,7 @@ class CustomerShard:
 ALL_CUSTOMERS_SHARD = CustomerShard(0, 1)
 
 
-class Adapter(Protocol):
+class TargetAdapter(Protocol):
     """A benchmark client for one target. It is opened before the customers are created,
     and closed after the stored writes have been read back.
 

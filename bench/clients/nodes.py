@@ -111,7 +111,7 @@ class NodeClient(FailoverEndpoints):
         self._allowed_nodes: Sequence[int] = range(len(self.urls))
         self._node_groups: Sequence[Sequence[int]] = ()
 
-    def with_node_groups(self, *groups: Sequence[int]) -> "NodeClient":
+    def restricted_to_node_groups(self, *groups: Sequence[int]) -> "NodeClient":
         """Return a copy of this client that sends customers only to the nodes in
         `groups`, and prefers earlier groups. The copy shares this client's connections
         and the nodes' health status.
@@ -131,7 +131,8 @@ class NodeClient(FailoverEndpoints):
         order = order[first:] + order[:first]
         up = [node for node in order if not self._is_down_by_node[node]] or order
         return next(
-            (n for n in up if attempt > 1 or not self.rtt_above_nearest_s(n)), up[0]
+            (n for n in up if attempt > 1 or not self.extra_rtt_vs_nearest_node_s(n)),
+            up[0],
         )
 
     def restricted_to(self, numbers: Sequence[int]) -> "NodeClient":
@@ -164,7 +165,7 @@ class NodeClient(FailoverEndpoints):
             else HEIGHT_POLL_INTERVAL_S
         )
 
-    def with_own_connection_pool(self) -> "NodeClient":
+    def with_separate_connection_pool(self) -> "NodeClient":
         """Return a copy of this client with a separate connection pool.
 
         Requests of the copy do not queue behind requests of the original. Both clients
@@ -192,7 +193,7 @@ class NodeClient(FailoverEndpoints):
 
     async def call(self, node: int, method: str, *params: Any) -> Any:
         """Call a method on one node. Raises RequestFailed or RpcRefusal."""
-        [result] = await self._collect_results(
+        [result] = await self._send_rpc_requests(
             node, [_build_rpc_request(0, method, params)], True
         )
         if isinstance(result, RpcRefusal):
@@ -209,7 +210,7 @@ class NodeClient(FailoverEndpoints):
         for body in (
             calls if isinstance(calls, PreparedBatch) else PreparedBatch(calls)
         ).request_bodies:
-            results += await self._collect_results(node, body)
+            results += await self._send_rpc_requests(node, body)
         return results
 
     async def stream_batch_results(
@@ -222,11 +223,13 @@ class NodeClient(FailoverEndpoints):
         arrives, so that a cancellation loses none. Raises RpcRefusal.
         """
         for body in PreparedBatch(calls).request_bodies:
-            for result in await self._collect_results(node, body, on_result=on_result):
+            for result in await self._send_rpc_requests(
+                node, body, on_result=on_result
+            ):
                 if isinstance(result, RpcRefusal):
                     raise result
 
-    async def _collect_results(
+    async def _send_rpc_requests(
         self,
         node: int,
         requests: list[dict[str, Any]],
@@ -301,7 +304,7 @@ class NodeClient(FailoverEndpoints):
             _build_rpc_request(n, SEND_TRANSACTION_RPC_METHOD, (raw,))
             for n, raw in enumerate(raws)
         ]
-        results = await self._collect_results(node, requests, len(raws) == 1)
+        results = await self._send_rpc_requests(node, requests, len(raws) == 1)
         return [str(a).lower() if isinstance(a, RpcRefusal) else None for a in results]
 
     async def call_any_node(self, method: str, *params: Any) -> Any:

@@ -15,7 +15,7 @@ from itertools import zip_longest
 from typing import Protocol
 
 from chandlery.bench.clients.funds import (
-    low_priority_fees,
+    non_urgent_fees,
     read_balances,
     read_balances_or_nonces,
 )
@@ -32,7 +32,12 @@ from chandlery.bench.clients.transactions import (
     estimate_gas,
     read_fees,
 )
-from chandlery.bench.clients.wallets import TRANSFER_GAS, Account, Fees, TransactionCall
+from chandlery.bench.clients.wallets import (
+    TRANSFER_GAS,
+    Account,
+    Fees,
+    UnsignedTransaction,
+)
 
 GET_NONCE_RPC_METHOD = "eth_getTransactionCount"
 REFUND_ROUNDS_MAX = 12
@@ -43,7 +48,7 @@ ACCOUNT_SCAN_BATCH_SIZE = 16
 NO_TRANSACTION_INCLUDED_MESSAGE = (
     f"no transaction was included for {NODE_STALL_TIMEOUT_S:g} s"
 )
-TransactionCallsByAccount = dict[Account, list[TransactionCall]]
+UnsignedTransactionsByAccount = dict[Account, list[UnsignedTransaction]]
 
 
 class Escrow(Protocol):
@@ -51,7 +56,7 @@ class Escrow(Protocol):
 
     async def build_refund_calls(
         self, nodes: NodeClient, accounts: Sequence[Account], fees: Fees
-    ) -> TransactionCallsByAccount:
+    ) -> UnsignedTransactionsByAccount:
         """Return the next calls that take money back, or none if none is worth its
         fee. This is asked again after the calls have been executed.
         """
@@ -108,7 +113,7 @@ class AccountRefunder:
             await self._wait_for_pending_transactions(
                 [a for a in addresses if a not in emptied]
             )
-            fees = low_priority_fees(await read_fees(nodes))
+            fees = non_urgent_fees(await read_fees(nodes))
             calls = (
                 await escrow.build_refund_calls(nodes, accounts, fees) if escrow else {}
             )
@@ -118,7 +123,7 @@ class AccountRefunder:
                 continue
             # An account keeps its money for gas while the contract holds more for it.
             drainable = [account for account in accounts if account not in calls]
-            transfers = await self._account_emptying_transfers(drainable, fees)
+            transfers = await self._build_refund_transfers(drainable, fees)
             included = await self._send_transactions_in_batches(
                 transfers, "emptying the accounts", fees
             )
@@ -140,9 +145,9 @@ class AccountRefunder:
             problem,
         )
 
-    async def _account_emptying_transfers(
+    async def _build_refund_transfers(
         self, accounts: Sequence[Account], fees: Fees
-    ) -> TransactionCallsByAccount:
+    ) -> UnsignedTransactionsByAccount:
         """Return the transfer that empties each account that can pay for one."""
         nodes, funders = self._nodes, list(self._initial_balance_by_funder)
         balances = await read_balances(nodes, [account.address for account in accounts])
@@ -155,25 +160,25 @@ class AccountRefunder:
             for a, wei in zip(funders, funder_wei, strict=True)
         }
         gas: dict[str, int] = {}
-        transfers: TransactionCallsByAccount = {}
+        transfers: UnsignedTransactionsByAccount = {}
         for account, balance in zip(accounts, balances, strict=True):
             funder = max(owed, key=owed.__getitem__)
             to = bytes.fromhex(funder[2:])
             if funder not in gas:  # A funder may have code, which costs more gas.
                 gas[funder] = await estimate_gas(
-                    nodes, richest, TransactionCall(to, 1, b"", 0)
+                    nodes, richest, UnsignedTransaction(to, 1, b"", 0)
                 )
             if (wei := balance - gas[funder] * fees.max_fee) > 0:
-                transfers[account] = [TransactionCall(to, wei, b"", gas[funder])]
+                transfers[account] = [UnsignedTransaction(to, wei, b"", gas[funder])]
                 owed[funder] -= wei
         return transfers
 
     async def _send_transactions_in_batches(
         self,
-        calls: TransactionCallsByAccount,
+        calls: UnsignedTransactionsByAccount,
         description: str,
         fees: Fees | None = None,
-    ) -> list[tuple[str, TransactionCall]]:
+    ) -> list[tuple[str, UnsignedTransaction]]:
         """Send calls in waves that fit a transaction pool, and return the included ones
         with their senders. Without `fees`, each wave offers the current gas price.
         """
@@ -185,28 +190,28 @@ class AccountRefunder:
             self._nodes.declared_limits.pending_per_account
             or PENDING_TXS_PER_ACCOUNT_MAX
         )
-        all_included: list[tuple[str, TransactionCall]] = []
+        all_included: list[tuple[str, UnsignedTransaction]] = []
         total = len(interleaved)
         while interleaved:
             self._report_progress(
                 f"{description}: {len(all_included)} of {total} transactions"
             )
-            wave: TransactionCallsByAccount = {}
+            wave: UnsignedTransactionsByAccount = {}
             count = 0
             for account, call in interleaved[:PENDING_TRANSACTIONS_MAX]:
                 if len(wave.setdefault(account, [])) == max_pending:
                     break
                 wave[account].append(call)
                 count += 1
-            wave_fees = fees or low_priority_fees(await read_fees(self._nodes))
+            wave_fees = fees or non_urgent_fees(await read_fees(self._nodes))
             if not (included := await self._send_transaction_batch(wave, wave_fees)):
                 break
             all_included, interleaved = all_included + included, interleaved[count:]
         return all_included
 
     async def _send_transaction_batch(
-        self, wave: TransactionCallsByAccount, fees: Fees
-    ) -> list[tuple[str, TransactionCall]]:
+        self, wave: UnsignedTransactionsByAccount, fees: Fees
+    ) -> list[tuple[str, UnsignedTransaction]]:
         """Send calls from each account's first unused nonce, and return the included
         ones. That nonce replaces a transaction that is stuck at a lower gas price.
         """

@@ -7,12 +7,12 @@ from typing import Any
 
 from chandlery.bench.clients.interface import (
     ALL_CUSTOMERS_SHARD,
-    Adapter,
     AttemptResult,
     CustomerShard,
     Operation,
     ProgressCallback,
     SetupResult,
+    TargetAdapter,
 )
 from chandlery.bench.results.samples import AuditSnapshot
 from chandlery.bench.workload.schedule import (
@@ -33,7 +33,7 @@ class MultiSiteClient:
     used for the benchmark's own reads, such as checking the stored writes.
     """
 
-    def __init__(self, auditor: Adapter, places: Sequence[Adapter]) -> None:
+    def __init__(self, auditor: TargetAdapter, places: Sequence[TargetAdapter]) -> None:
         self._audit_adapter = auditor
         self._site_adapters = places
         self.reads = auditor.reads

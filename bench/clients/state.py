@@ -83,7 +83,9 @@ def largest_agreeing_node_group(
     state_digests = [replica.digest for replica in witnesses]
     digests = Counter(digest for digest in state_digests if digest != NO_BLOCK_HASH)
     if not digests:
-        positions = "; ".join(f"{w.component} {w.position}" for w in witnesses)
+        positions = "; ".join(
+            f"{w.component} {w.replication_position}" for w in witnesses
+        )
         raise BenchError(f"no node shows the chain's newest block: {positions}")
     top_digest = digests.most_common(1)[0][0]
     return nodes.restricted_to(

@@ -15,7 +15,7 @@ from chandlery.bench.clients.wallets import (
     Account,
     Fees,
     SignedTransaction,
-    TransactionCall,
+    UnsignedTransaction,
 )
 from chandlery.bench.clients.watcher import BlockWatcher
 from chandlery.bench.errors import BenchError
@@ -80,7 +80,7 @@ async def read_next_nonces(nodes: NodeClient, accounts: Sequence[Account]) -> li
     return [int(result, 16) for result in results]
 
 
-def eth_call_parameters(sender: Account, call: TransactionCall) -> dict[str, str]:
+def eth_call_parameters(sender: Account, call: UnsignedTransaction) -> dict[str, str]:
     """Return a transaction as the parameter of eth_call or eth_estimateGas."""
     request = {
         "from": sender.address,
@@ -91,7 +91,7 @@ def eth_call_parameters(sender: Account, call: TransactionCall) -> dict[str, str
 
 
 async def estimate_gas(
-    nodes: NodeClient, sender: Account, call: TransactionCall
+    nodes: NodeClient, sender: Account, call: UnsignedTransaction
 ) -> int:
     """Return the gas that a call uses now. Raises RpcRefusal if it reverts."""
     return int(

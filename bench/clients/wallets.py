@@ -78,7 +78,7 @@ class Account:
         return {"address": self.address, "private_key": "0x" + self._private_key.hex()}
 
     def sign(
-        self, fees: Fees, nonce: int, call: "TransactionCall"
+        self, fees: Fees, nonce: int, call: "UnsignedTransaction"
     ) -> SignedTransaction:
         """Sign one transaction."""
         call_fields: RlpItems = [fees.max_fee, call.gas, call.to, call.value, call.data]
@@ -113,7 +113,7 @@ class Account:
 
 
 @dataclass(frozen=True, slots=True)
-class TransactionCall:
+class UnsignedTransaction:
     """The content of a transaction: `to` is 20 bytes, `value` in wei."""
 
     to: bytes
@@ -130,8 +130,8 @@ def _rlp_encode_fields(fields: RlpItems) -> bytes:
 
 
 # Identifies a step by its session number and its index within the session.
-StepKey = tuple[int, int]
-TransactionCallFactory = Callable[[Session, int], TransactionCall]
+SessionStepKey = tuple[int, int]
+UnsignedTransactionFactory = Callable[[Session, int], UnsignedTransaction]
 
 
 def _step_start_times_s(session: Session) -> Iterator[float]:
@@ -150,9 +150,9 @@ class Wallets:
         }
         self._fees = fees
         self._next_nonce = [0] * len(self.accounts)
-        self._presigned_by_step: dict[StepKey, SignedTransaction] = {}
-        self._transaction_by_step: dict[StepKey, SignedTransaction] = {}
-        self._step_by_tx_hash: dict[str, StepKey] = {}
+        self._presigned_by_step: dict[SessionStepKey, SignedTransaction] = {}
+        self._transaction_by_step: dict[SessionStepKey, SignedTransaction] = {}
+        self._step_by_tx_hash: dict[str, SessionStepKey] = {}
         self._unresolved_transactions: list[dict[int, SignedTransaction]] = [
             {} for _ in self.accounts
         ]
@@ -168,7 +168,7 @@ class Wallets:
         self._next_nonce = list(nonces)
 
     def sign_with_next_nonce(
-        self, customer: int, call: TransactionCall
+        self, customer: int, call: UnsignedTransaction
     ) -> SignedTransaction:
         """Sign a transaction that is not in the load's schedule, using the customer's
         next nonce.
@@ -177,11 +177,11 @@ class Wallets:
         self._next_nonce[customer] += 1
         return signed
 
-    def presign_plan(
+    def presign_planned_transactions(
         self,
         plan: Sequence[Session],
         writes: Sequence[str],
-        make_call: TransactionCallFactory,
+        make_call: UnsignedTransactionFactory,
     ) -> None:
         """Sign the first PRESIGNED_TRANSACTIONS_MAX scheduled transactions in advance.
 
@@ -206,7 +206,7 @@ class Wallets:
             nonces[session.customer] += 1
 
     def transaction_for_step(
-        self, session: Session, position: int, make_call: TransactionCallFactory
+        self, session: Session, position: int, make_call: UnsignedTransactionFactory
     ) -> SignedTransaction:
         """Return the signed transaction for a session's step. Retries of the step get
         the same transaction.
@@ -228,7 +228,7 @@ class Wallets:
         return signed
 
     @contextmanager
-    def reserving_nonce(self, signed: SignedTransaction) -> Iterator[None]:
+    def reserve_nonce(self, signed: SignedTransaction) -> Iterator[None]:
         """Reserve a transaction's nonce while the transaction is being sent.
 
         A customer can have several concurrent sessions. Without the reservation,
@@ -285,7 +285,7 @@ class Wallets:
             if node not in self._accepting_nodes_by_hash.get(tx.tx_hash, ())
         ]
 
-    def is_step_blocking_later_nonce(self, session: Session, position: int) -> bool:
+    def may_have_left_nonce_gap(self, session: Session, position: int) -> bool:
         """Return whether this step of the session sent a transaction without a receipt
         so far, although the same customer has since signed a later one.
 
@@ -318,7 +318,7 @@ class Wallets:
             self._next_nonce[customer] = last.nonce
 
     def _sign(
-        self, customer: int, nonce: int, call: TransactionCall
+        self, customer: int, nonce: int, call: UnsignedTransaction
     ) -> SignedTransaction:
         began_ns = time.thread_time_ns()
         signed = self.accounts[customer].sign(self._fees, nonce, call)

@@ -36,7 +36,9 @@ RECONNECT_DELAY_S = 0.5
 FIRST_CONNECTION_TIMEOUT_S = 30.0
 WEBSOCKET_MESSAGE_BYTES_MAX = 8 << 20
 CATCH_UP_BLOCKS_MAX = 10_000
-UNREAD_HEADS_PER_NODE_MAX = 64  # Older headers are fetched again when their turn comes.
+QUEUED_HEADERS_PER_NODE_MAX = (
+    64  # Older headers are fetched again when their turn comes.
+)
 # When a block arrives, wake this many waiting client sessions per event loop iteration.
 # Resuming a session takes a few tenths of a millisecond.
 RECEIPT_DELIVERY_BATCH_SIZE = 3
@@ -48,7 +50,7 @@ LAG_HISTOGRAM_BUCKET_MS = 10  # the resolution of the recorded lag
 
 
 @dataclass(frozen=True, slots=True)
-class FinalTransaction:
+class FinalizedTransaction:
     """A transaction in a final block. `final_at_ns` is the monotonic time at which the
     client received its receipt.
     """
@@ -67,13 +69,13 @@ class BlockWatcher:
 
     def __init__(self, nodes: NodeClient) -> None:
         self._nodes = nodes
-        self._receipt_futures: dict[str, asyncio.Future[FinalTransaction]] = {}
+        self._receipt_futures: dict[str, asyncio.Future[FinalizedTransaction]] = {}
         self._node_watch_tasks: list[asyncio.Task[None]] = []
         self._websocket_session: aiohttp.ClientSession | None = None
         self._block_read_lock = asyncio.Lock()
         self._block_reader = BlockReader(nodes, self._is_receipt_awaited)
         self._unread_heads_by_node: list[deque[dict[str, Any]]] = [
-            deque(maxlen=UNREAD_HEADS_PER_NODE_MAX) for _ in nodes.urls
+            deque(maxlen=QUEUED_HEADERS_PER_NODE_MAX) for _ in nodes.urls
         ]
         self._new_head_events = [asyncio.Event() for _ in nodes.urls]
         self._unread_block_announcements: deque[tuple[int, int]] = deque()
@@ -121,7 +123,7 @@ class BlockWatcher:
         for future in self._receipt_futures.values():
             future.cancel()
 
-    def expect_receipt(self, digest: str) -> asyncio.Future[FinalTransaction]:
+    def expect_receipt(self, digest: str) -> asyncio.Future[FinalizedTransaction]:
         """Return the future for a transaction's receipt, creating it on first use."""
         future = self._receipt_futures.get(digest)
         if future is None:
@@ -273,7 +275,7 @@ class BlockWatcher:
         """
         number = int(head["number"], 16)
         if number > self.last_read_height and (
-            extra_rtt_s := self._nodes.rtt_above_nearest_s(node)
+            extra_rtt_s := self._nodes.extra_rtt_vs_nearest_node_s(node)
         ):
             # This node has a long round-trip time. Wait for a nearer node to announce
             # the same block, because the nearer node can deliver the receipts faster.
@@ -335,7 +337,7 @@ class BlockWatcher:
         future = self._receipt_futures.get(receipt["transactionHash"])
         if future is not None and not future.done():
             future.set_result(
-                FinalTransaction(
+                FinalizedTransaction(
                     succeeded=receipt["status"] == "0x1",
                     logs=receipt["logs"],
                     block_number=int(receipt["blockNumber"], 16),

@@ -35,10 +35,10 @@ from chandlery.bench.targets.launch import (
     ChildProcess,
     TargetError,
     find_chandlery_executable,
-    short_temp_folder,
+    make_temp_folder_for_sockets,
 )
 from chandlery.common.documents import parse_json, write_file_atomically, write_json
-from chandlery.common.install_info import RUN_PYTHON_MODULE_ARGV
+from chandlery.common.install_info import PYTHON_MODULE_COMMAND
 from chandlery.common.ports import describe_bind_error
 from chandlery.common.processes.children import ControlRequestError
 from chandlery.common.processes.control import (
@@ -54,14 +54,14 @@ from chandlery.common.processes.supervisor import kill_leftover_processes
 TARGET_FOLDER_PLACEHOLDER = "{folder}"
 """A placeholder for the target's folder in `LaunchRequest.arguments`."""
 SERVICE_FOLDER_PLACEHOLDER = "{service folder}"
-"""A placeholder for the folder into which `LaunchRequest.service` is extracted."""
+"""A placeholder for the folder where `LaunchRequest.service_archive` is unpacked."""
 LOG_BYTES_MAX = 4 << 20  # Only this much of the end of each log is returned.
 CONNECT_TIMEOUT_S = 3.0
 RTT_SAMPLES = 9
 LISTEN_BACKLOG = 4096
 # Dask sets this variable for its workers. It makes memory allocation slower in all
 # programs except the validators, which set their own threshold.
-UNSET_DASK_MALLOC_ENV_COMMAND = ("env", "-u", "MALLOC_TRIM_THRESHOLD_")
+UNSET_MALLOC_TRIM_COMMAND = ("env", "-u", "MALLOC_TRIM_THRESHOLD_")
 BOOT_ID_PATH = Path("/proc/sys/kernel/random/boot_id")
 
 
@@ -85,7 +85,7 @@ class LaunchRequest:
 
 
 @dataclass(frozen=True, slots=True)
-class RouteCheck:
+class HostReachability:
     """The result of connecting to another host's ports. `round_trip_ms` is the median
     time of a TCP handshake, or None if no port could be reached.
     """
@@ -135,7 +135,7 @@ class HostAgent(Actor):
         module = "chandlery.central_baseline.servers.binaries"
         with tempfile.TemporaryDirectory(dir=self._worker_directory) as temp_dir:
             child = ChildProcess(
-                [*RUN_PYTHON_MODULE_ARGV, module], Path(temp_dir, "log")
+                [*PYTHON_MODULE_COMMAND, module], Path(temp_dir, "log")
             )
             await child.start()
             await child.wait(TARGET_START_TIMEOUT_S)
@@ -159,7 +159,9 @@ class HostAgent(Actor):
                 errors[port] = describe_bind_error(error)
         return errors
 
-    async def routes(self, ports: Mapping[str, Sequence[int]]) -> dict[str, RouteCheck]:
+    async def routes(
+        self, ports: Mapping[str, Sequence[int]]
+    ) -> dict[str, HostReachability]:
         """Call `check_routes` on this host."""
         return await check_routes(ports)
 
@@ -171,7 +173,7 @@ class HostAgent(Actor):
         """
         await self.stop()
         async with self._lifecycle_lock:
-            folder = self._prepare(launch)
+            folder = self._prepare_target_folder(launch)
             service = self._launch_folder / "service"
             if launch.service_archive is None:
                 service.mkdir()
@@ -189,7 +191,7 @@ class HostAgent(Actor):
             log = self._launch_folder / "up.log"
             child = self._supervisor_process = ChildProcess(
                 [
-                    *UNSET_DASK_MALLOC_ENV_COMMAND,
+                    *UNSET_MALLOC_TRIM_COMMAND,
                     *find_chandlery_executable(),
                     *arguments,
                 ],
@@ -219,13 +221,13 @@ class HostAgent(Actor):
                 )
             await asyncio.sleep(READINESS_POLL_INTERVAL_S)
 
-    def _prepare(self, launch: LaunchRequest) -> Path:
+    def _prepare_target_folder(self, launch: LaunchRequest) -> Path:
         """Create the target's folder, files and cgroups, and return the folder."""
         data_dir = Path(
             tempfile.mkdtemp(prefix="chandlery-", dir=self._worker_directory)
         )
         # Unix sockets need short paths, so the data is reached through a short link.
-        link_dir = short_temp_folder("chandlery-host-")
+        link_dir = make_temp_folder_for_sockets("chandlery-host-")
         for folder in (data_dir, link_dir):
             folder.chmod(0o711)
             self._exit_stack.callback(shutil.rmtree, folder, ignore_errors=True)
@@ -330,7 +332,9 @@ class HostAgent(Actor):
         await self.stop()
 
 
-async def check_routes(ports: Mapping[str, Sequence[int]]) -> dict[str, RouteCheck]:
+async def check_routes(
+    ports: Mapping[str, Sequence[int]],
+) -> dict[str, HostReachability]:
     """Connect to the listed ports of each address, and measure the round-trip time."""
     attempts = {
         address: asyncio.gather(
@@ -345,7 +349,7 @@ async def check_routes(ports: Mapping[str, Sequence[int]]) -> dict[str, RouteChe
         rtt_ms = None
         if open_ports := [port for port in host_ports if results[port]]:
             rtt_ms = await asyncio.to_thread(_round_trip_ms, address, open_ports[0])
-        routes[address] = RouteCheck(
+        routes[address] = HostReachability(
             rtt_ms, [port for port in host_ports if not results[port]]
         )
     return routes

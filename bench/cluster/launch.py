@@ -35,7 +35,7 @@ from chandlery.bench.cluster.preflight import ClusterPlan
 from chandlery.bench.errors import BenchError
 from chandlery.bench.faults.equipment import FaultTools
 from chandlery.bench.load.actors import connect_scheduler
-from chandlery.bench.load.workers import WorkerPool, start_pool_on_workers
+from chandlery.bench.load.workers import WorkerPool, start_load_generators
 from chandlery.bench.results.descriptor import (
     Component,
     TargetDescriptor,
@@ -56,8 +56,8 @@ from chandlery.bench.targets.launch import (
     chain_network_cli_options,
     deploy_shop,
     descriptor_with_node_versions,
+    make_temp_folder_for_sockets,
     run_command,
-    short_temp_folder,
     target_start_timeout_s,
     up_command,
     web_server_names,
@@ -73,7 +73,7 @@ CHAIN_ID_REQUEST = {"jsonrpc": "2.0", "id": 1, "method": "eth_chainId", "params"
 CENTRALIZED_TARGET_OUTPUT_FILES = ("descriptor.json", "admin.json", "secrets.json")
 # Every password of a target is 40 hexadecimal digits; account addresses start with 0x.
 PASSWORD_PATTERN = re.compile(r"(?<![0-9a-fx])[0-9a-f]{40}(?![0-9a-f])")
-T = TypeVar("T")
+ResultT = TypeVar("ResultT")
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,15 +97,15 @@ async def open_cluster(plan: ClusterPlan, count: int | None) -> AsyncIterator[Cl
                 for h in plan.hosts.values()
             )
         )
-        pool = await start_pool_on_workers(
+        pool = await start_load_generators(
             actors, dict([*plan.generator_workers.items()][:count])
         )
         yield Cluster(plan, dict(zip(plan.hosts, agents, strict=True)), pool)
 
 
 async def _call_host(
-    host: str, call: Awaitable[T], timeout_s: float = HOST_CALL_TIMEOUT_S
-) -> T:
+    host: str, call: Awaitable[ResultT], timeout_s: float = HOST_CALL_TIMEOUT_S
+) -> ResultT:
     """Await a call to a host's agent. Raises TargetError, which names the host."""
     try:
         async with asyncio.timeout(timeout_s):
@@ -116,8 +116,9 @@ async def _call_host(
 
 
 async def _call_hosts(
-    calls: Iterable[tuple[str, Awaitable[T]]], timeout_s: float = HOST_CALL_TIMEOUT_S
-) -> list[T]:
+    calls: Iterable[tuple[str, Awaitable[ResultT]]],
+    timeout_s: float = HOST_CALL_TIMEOUT_S,
+) -> list[ResultT]:
     """Await calls to several hosts. The first failure cancels the other calls."""
     tasks = [
         asyncio.ensure_future(_call_host(host, call, timeout_s)) for host, call in calls
@@ -235,7 +236,7 @@ class ClusterLauncher:
         self._hosts = list(dict.fromkeys(self._host_by_component.values()))
         self._placement = cluster.plan.placement_for_target(name, secrets.token_hex(32))
         self._has_cgroups = has_cgroups
-        self._temp_folder = short_temp_folder("chandlery-cluster-")
+        self._temp_folder = make_temp_folder_for_sockets("chandlery-cluster-")
         self._target_folder = self._temp_folder / "t"
         self._remote_components = RemoteComponents(cluster, self._host_by_component)
         self._control_socket_path = self._temp_folder / CONTROL_SOCKET_FILE

@@ -20,7 +20,7 @@ from urllib.parse import urlsplit
 import psutil
 
 from chandlery.bench.cluster import placement
-from chandlery.bench.cluster.host import HostAgent, RouteCheck, check_routes
+from chandlery.bench.cluster.host import HostAgent, HostReachability, check_routes
 from chandlery.bench.errors import BenchError, suggest_closest_name
 from chandlery.bench.load.actors import ActorGroup, connect_scheduler
 from chandlery.bench.load.workers import WorkerSettings, measure_clock_offset
@@ -43,11 +43,11 @@ from chandlery.bench.workload.fault_kinds import (
     fault_kinds_injectable_by,
 )
 from chandlery.bench.workload.scenario import Scenario
-from chandlery.bench.workload.settings import ScenarioErrors
+from chandlery.bench.workload.settings import ScenarioErrorCollector
 from chandlery.common.processes.placement import MultiHostPlacement
 from chandlery.common.redaction import format_redacted_error
 
-CHECK_TIMEOUT_S = 120.0
+PREFLIGHT_CHECK_TIMEOUT_S = 120.0
 CLOCK_OFFSET_MS_MAX = 1000.0
 """A larger offset would delay blocks, and let the shop serve stale reads."""
 PROGRAM_BY_ROLE = {
@@ -61,7 +61,7 @@ MEMORY_FILESYSTEMS = ("tmpfs", "ramfs")
 DEFAULT_PORTS = {"http": 80, "https": 443}
 HOST_NAME_PATTERN = r"[A-Za-z][\w.-]{0,62}"
 LOCAL_HOST_LABEL = "this machine"
-T = TypeVar("T")
+ResultT = TypeVar("ResultT")
 
 
 @dataclass(slots=True)
@@ -147,7 +147,7 @@ async def preflight(
     terminal: Terminal,
 ) -> ClusterPlan:
     """Check the cluster and print the placement. Raises BenchError."""
-    problems = ScenarioErrors()
+    problems = ScenarioErrorCollector()
     _check_targets(scenario, specs, problems)
     problems.raise_all()
     terminal("checking the cluster")
@@ -176,7 +176,7 @@ async def preflight(
 
 
 def _check_targets(
-    scenario: Scenario, specs: Sequence[TargetSpec], problems: ScenarioErrors
+    scenario: Scenario, specs: Sequence[TargetSpec], problems: ScenarioErrorCollector
 ) -> None:
     if scenario.sites:
         problems.add("site", "--cluster cannot be used with emulated sites")
@@ -235,7 +235,7 @@ def _plan_placement(
     plan: ClusterPlan,
     scenario: Scenario,
     specs: Sequence[TargetSpec],
-    problems: ScenarioErrors,
+    problems: ScenarioErrorCollector,
 ) -> None:
     names = {host.address: name for name, host in plan.hosts.items()}
     hints: dict[str, list[str]] = {}
@@ -307,7 +307,7 @@ class _PreflightChecks:
         plan: ClusterPlan,
         specs: Sequence[TargetSpec],
         actors: ActorGroup,
-        problems: ScenarioErrors,
+        problems: ScenarioErrorCollector,
     ) -> None:
         self._plan, self._target_specs = plan, specs
         self._actor_group, self._problems = actors, problems
@@ -339,10 +339,10 @@ class _PreflightChecks:
                     name, self._check_target(self._agent_by_host[name], spec)
                 )
 
-    async def _call_host(self, name: str, call: Awaitable[T]) -> T | None:
+    async def _call_host(self, name: str, call: Awaitable[ResultT]) -> ResultT | None:
         """Return a call's result, or record its failure as a problem of this host."""
         try:
-            async with asyncio.timeout(CHECK_TIMEOUT_S):
+            async with asyncio.timeout(PREFLIGHT_CHECK_TIMEOUT_S):
                 return await call
         except (BenchError, OSError) as error:
             self._add_problem(name, str(error) or "it does not answer")
@@ -494,7 +494,7 @@ class _PreflightChecks:
                 raise BenchError(f"it cannot reach {spec.name} at {host}:{port}")
 
     def _record_host_reachability(
-        self, host: Host, routes: Mapping[str, RouteCheck]
+        self, host: Host, routes: Mapping[str, HostReachability]
     ) -> None:
         """Record the round trips to a host, and the ports that cannot be reached."""
         host.system_info["round_trips_ms"] = {

@@ -24,7 +24,9 @@ class SentBytesCounter:
         Raises OSError if the kernel lacks sock_diag.
         """
         remote = [
-            c for c in read_connections() if c.source_host != c.destination_host_port[0]
+            c
+            for c in read_connections()
+            if c.source_host != c.destination_host_and_port[0]
         ]
         owners = socket_owners(pids)
         before, self._acked_bytes_by_socket = self._acked_bytes_by_socket, {}

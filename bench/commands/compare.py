@@ -32,21 +32,21 @@ from chandlery.bench.commands.workload_options import (
     SERVICE_DIGEST_KEY,
     ChosenWorkload,
     WorkloadOptions,
+    apply_workload_to_targets,
     load_chosen_workload,
     load_stored_workload,
-    targets_with_workload,
 )
 from chandlery.bench.errors import (
     BenchError,
     BenchFieldReader,
     ExitCode,
     StorageError,
-    converting_read_errors,
     format_redacted_value,
+    read_errors_as_bench_errors,
     suggest_closest_name,
 )
 from chandlery.bench.faults.commands import (
-    command_and_external_target_errors,
+    find_external_target_errors,
     redact_fault_commands,
     restore_fault_commands,
 )
@@ -62,15 +62,15 @@ from chandlery.bench.load.workers import (
 )
 from chandlery.bench.progress import Terminal
 from chandlery.bench.report.difference import manifest_differences, metric_differences
-from chandlery.bench.report.throughput import cpu_allowance_sentence
+from chandlery.bench.report.throughput import describe_cpu_allowance
 from chandlery.bench.results.allowance import (
     CPU_ALLOWANCE_KEY,
     CpuAllowance,
     cpu_allowance_from_manifest,
 )
 from chandlery.bench.results.descriptor import (
-    COMPONENT_ROLES_AND_PRIMARY,
     PRIMARY,
+    ROLES_INCLUDING_PRIMARY,
     STANDBY,
     VERTICAL_SCALING_TOPOLOGY,
     RoleByComponent,
@@ -81,6 +81,7 @@ from chandlery.bench.results.folder import (
     read_json,
     write_json,
 )
+from chandlery.bench.results.json_keys import as_json_dict
 from chandlery.bench.results.machine import collect_machine_info, package_versions
 from chandlery.bench.running.campaign import (
     BackgroundPackageInstall,
@@ -90,7 +91,7 @@ from chandlery.bench.running.campaign import (
     resume_hint,
 )
 from chandlery.bench.running.session import run_event_loop
-from chandlery.bench.targets.remote import targets_with_accounts_file
+from chandlery.bench.targets.remote import apply_accounts_file_to_targets
 from chandlery.bench.targets.spec import (
     CENTRAL_RUNGS,
     TargetSpec,
@@ -101,7 +102,7 @@ from chandlery.bench.targets.spec import (
     parse_targets,
     spec_with_detection_timeout,
     target_roles_by_component,
-    with_multi_region,
+    upgrade_targets_to_multi_region,
 )
 from chandlery.bench.workload.profile import WorkloadProfile
 from chandlery.bench.workload.reading import (
@@ -117,7 +118,7 @@ from chandlery.bench.workload.scenario import (
     Scenario,
     faults_for_target,
 )
-from chandlery.bench.workload.settings import ScenarioErrors
+from chandlery.bench.workload.settings import ScenarioErrorCollector
 from chandlery.bench.workload.shop import SHOP_WORKLOAD
 from chandlery.common.documents import read_text
 from chandlery.common.redaction import REDACTED
@@ -146,13 +147,13 @@ def run(arguments: argparse.Namespace) -> int:
         return measure_and_report(resumed_run, arguments.resume, arguments.json)
     workload = load_chosen_workload(_workload_options(arguments))
     scenario, targets = _scenario_and_targets(arguments, workload)
-    specs = targets_with_workload(parse_targets(targets), workload)
+    specs = apply_workload_to_targets(parse_targets(targets), workload)
     if not arguments.target and len(targets) < len(scenario.targets) and workload:
         terminal.print_line(
             f"of the scenario's targets, {', '.join(targets)} can run the workload"
         )
     if scenario.sites and not cluster:
-        _check_generators_fit_sites(workers, len(scenario.sites))
+        _validate_multi_site_generators(workers, len(scenario.sites))
         for line in describe_site_placements(scenario.sites, specs):
             terminal.print_line(line)
     if arguments.accounts:
@@ -180,7 +181,7 @@ def run(arguments: argparse.Namespace) -> int:
         is_generator_count_automatic=workers is None,
         workload=workload,
     )
-    request = with_cluster_plan(request, terminal)
+    request = add_cluster_plan(request, terminal)
     folder = create_run_folder(request)
     work = measure_all_targets(request, terminal, folder)
     return measure_and_report(work, folder.path, arguments.json)
@@ -200,7 +201,11 @@ def _scenario_and_targets(
     sites = getattr(arguments, "sites", "")
 
     def choose_targets(scenario: Scenario) -> tuple[str, ...]:
-        defaults = with_multi_region(scenario.targets) if sites else scenario.targets
+        defaults = (
+            upgrade_targets_to_multi_region(scenario.targets)
+            if sites
+            else scenario.targets
+        )
         if workload is not None and not arguments.target:
             return workload.supported_targets(defaults)
         return tuple(arguments.target or defaults)
@@ -217,7 +222,7 @@ def _scenario_and_targets(
 
 
 def _stored_scenario(run: Path) -> Scenario:
-    with converting_read_errors(ExitCode.STORAGE_ERROR):
+    with read_errors_as_bench_errors(ExitCode.STORAGE_ERROR):
         return parse_scenario(
             read_text(RunFolder.open(run).path / SCENARIO_FILE), SCENARIO_FILE
         )
@@ -230,22 +235,22 @@ def default_worker_settings(
     load sweep needs more than this process. Each generator serves one site.
     """
     count = min(default_generator_count(int(machine_cores())), scenario.customers)
-    if allowance.method:
+    if allowance.limit_method:
         # Generators that shared a core would be the limit before any of them had used
         # enough CPU to invalidate a probe.
-        count = min(count, int(allowance.spare_cores))
+        count = min(count, int(allowance.cores_for_load_generator))
     count -= count % max(1, len(scenario.sites))
     return WorkerSettings(count) if scenario.knee and count > 1 else None
 
 
-def with_cluster_plan(request: "RunRequest", terminal: Terminal) -> "RunRequest":
+def add_cluster_plan(request: "RunRequest", terminal: Terminal) -> "RunRequest":
     """Check the cluster, if the run has one, and add its plan to the request."""
     scenario, workers = request.scenario, request.workers
     if workers is None or not workers.is_cluster:
         if scenario.hosts or any(fault.whole_host for fault in scenario.faults):
             raise BenchError("the scenario's [[host]] and whole_host need --cluster")
         return request
-    specs = targets_with_workload(
+    specs = apply_workload_to_targets(
         parse_targets(tuple(request.targets)), request.workload
     )
     plan = run_event_loop(preflight(workers, scenario, specs, terminal))
@@ -266,7 +271,7 @@ def _user_specified_scenario(
     )
 
 
-def _check_generators_fit_sites(
+def _validate_multi_site_generators(
     workers: WorkerSettings | None, site_count: int
 ) -> None:
     """Check that the load generator settings suit a run with several geographic sites.
@@ -342,7 +347,7 @@ def _check_resume_options_unchanged(
         named_scenario = scenario_without_secrets(
             named_scenario, parse_targets(named_scenario.targets)
         )
-        with converting_read_errors():
+        with read_errors_as_bench_errors():
             options["--scenario"] = (
                 named_scenario.source,
                 read_text(run / SCENARIO_FILE),
@@ -403,7 +408,7 @@ def reproduce(arguments: argparse.Namespace) -> int:
             terminal.print_line,
         ),
     )
-    request = with_cluster_plan(request, terminal)
+    request = add_cluster_plan(request, terminal)
     folder = create_run_folder(request)
     work = measure_all_targets(request, terminal, folder)
     code = measure_and_report(work, folder.path, arguments.json)
@@ -443,7 +448,7 @@ class RunRequest:
     serves_live_page: bool = False
     """Whether to serve a web page that shows the run's progress."""
     cluster_plan: ClusterPlan | None = None
-    """The hosts on which the targets run, as `with_cluster_plan` plans them."""
+    """The hosts on which the targets run, as `add_cluster_plan` plans them."""
     is_generator_count_automatic: bool = False
     """Whether the machine's spare cores decide the number of load generators."""
     workload: ChosenWorkload | None = None
@@ -470,10 +475,10 @@ async def measure_all_targets(
     `create_run_folder` and pass it in.
     """
     folder = folder or create_run_folder(request)
-    specs = targets_with_accounts_file(
+    specs = apply_accounts_file_to_targets(
         parse_targets(tuple(request.targets)), request.accounts_file
     )
-    specs = targets_with_workload(specs, request.workload)
+    specs = apply_workload_to_targets(specs, request.workload)
     manifest = new_manifest(request.scenario, specs, request.seed, folder)
     manifest["accounts"] = request.accounts_file
     if request.workload is not None and request.workload.service_digest:
@@ -482,8 +487,8 @@ async def measure_all_targets(
         allowance = choose_run_cpu_allowance(
             request.scenario, specs, request.cluster_plan is not None
         )
-        manifest[CPU_ALLOWANCE_KEY] = asdict(allowance)
-        terminal.print_line(cpu_allowance_sentence(allowance))
+        manifest[CPU_ALLOWANCE_KEY] = as_json_dict(allowance)
+        terminal.print_line(describe_cpu_allowance(allowance))
     allowance, workers = cpu_allowance_from_manifest(manifest), request.workers
     for warning in server_size_warnings(specs, allowance):
         terminal.print_line(warning)
@@ -512,9 +517,9 @@ def server_size_warnings(
     specs: Sequence[TargetSpec], allowance: CpuAllowance
 ) -> Iterator[str]:
     """Yield a warning if a target's name promises larger servers than it gets."""
-    if not allowance.method and any(spec.size > 1 for spec in specs):
+    if not allowance.limit_method and any(spec.size > 1 for spec in specs):
         yield "-size-N has no effect, because no server's CPU is limited"
-    if allowance.method and any(
+    if allowance.limit_method and any(
         spec.text == VERTICAL_SCALING_TOPOLOGY for spec in specs
     ):
         yield (
@@ -537,15 +542,21 @@ def choose_run_cpu_allowance(
     """Choose the CPU allowance that every server of a run gets in the load sweep."""
     cores = scenario.knee.server_cores if scenario.knee else 0
     if is_cluster:
-        return CpuAllowance(reason="the servers ran on the hosts of a cluster")
+        return CpuAllowance(
+            reason_not_limited="the servers ran on the hosts of a cluster"
+        )
     if any(spec.is_remote for spec in specs):
         return CpuAllowance(
-            reason="the servers of an external target cannot be limited"
+            reason_not_limited="the servers of an external target cannot be limited"
         )
     if cores == 0:
-        return CpuAllowance(reason="the scenario lets the servers share the machine")
+        return CpuAllowance(
+            reason_not_limited="the scenario lets the servers share the machine"
+        )
     if any(load.of_knee for load in scenario.loads):
-        return CpuAllowance(reason="a load with of_knee needs a sweep without a limit")
+        return CpuAllowance(
+            reason_not_limited="a load with of_knee needs a sweep without a limit"
+        )
     return plan_cpu_allowance(_largest_server_count(specs), cores)
 
 
@@ -553,15 +564,17 @@ def check_same_cpu_allowance(
     original: CpuAllowance, specs: Sequence[TargetSpec]
 ) -> None:
     """Raise BenchError if a resumed run cannot give its servers the same allowance."""
-    if not original.method:
+    if not original.limit_method:
         return
-    current = plan_cpu_allowance(_largest_server_count(specs), original.cores)
-    if current.method != original.method:
+    current = plan_cpu_allowance(
+        _largest_server_count(specs), original.cores_per_server
+    )
+    if current.limit_method != original.limit_method:
         raise BenchError(
-            f"this run gave each server {original.cores:g} cores by {original.method}, "
-            "which is not possible now "
-            f"({current.reason or 'the machine has changed'}): resume as the same user "
-            "on the same machine, or begin a new run"
+            f"this run gave each server {original.cores_per_server:g} cores by "
+            f"{original.limit_method}, which is not possible now "
+            f"({current.reason_not_limited or 'the machine has changed'}): resume as "
+            "the same user on the same machine, or begin a new run"
         )
 
 
@@ -578,11 +591,11 @@ async def resume(
     folder, stored, manifest = reopen_run(path)
     scenario = restore_fault_commands(stored, named)
     specs = stored_target_specs(path, BenchFieldReader(manifest, MANIFEST_FILE))
-    specs = targets_with_accounts_file(specs, manifest.get("accounts", ""))
+    specs = apply_accounts_file_to_targets(specs, manifest.get("accounts", ""))
     workload = load_stored_workload(
         stored.workload, manifest, path, options, terminal.print_line
     )
-    specs = targets_with_workload(specs, workload)
+    specs = apply_workload_to_targets(specs, workload)
     settings = worker_settings_for_resume(manifest.get("generators"), crew)
     plan = None
     if settings is not None and settings.is_cluster:
@@ -727,7 +740,7 @@ def reopen_run(path: Path) -> tuple[RunFolder, Scenario, dict[str, Any]]:
             "of two versions cannot be mixed: start a new run, or install the "
             "manifest's versions"
         )
-    with converting_read_errors(ExitCode.STORAGE_ERROR):
+    with read_errors_as_bench_errors(ExitCode.STORAGE_ERROR):
         text = read_text(path / SCENARIO_FILE)
     manifest["resumed"].append(time.time())
     # Trials were skipped for lack of time, so give the resumed run a new time budget.
@@ -744,25 +757,23 @@ def target_and_fault_errors(
     scenario: Scenario, texts: Sequence[str], where: str
 ) -> list[str]:
     """Return error messages for invalid target names and for invalid faults."""
-    problems, specs = ScenarioErrors(), []
+    problems, specs = ScenarioErrorCollector(), []
     for text in texts:
-        with problems.collecting_errors("targets"):
+        with problems.catch_and_record_error("targets"):
             specs.append(parse_target(text))
     if has_all_targets := not problems.messages:
         external = [spec.name for spec in specs if spec.is_remote]
-        problems.messages += command_and_external_target_errors(
-            scenario, external, where
-        )
+        problems.messages += find_external_target_errors(scenario, external, where)
     fault_errors = _scenario_fault_errors(
         scenario, specs, where, has_all_targets
     ).messages
     host_errors = [*placement.host_assignment_errors(scenario.hosts or (), where)]
     if has_all_targets and not host_errors:
-        host_errors += _unmatched_placement_errors(scenario, specs, where)
+        host_errors += _unknown_component_errors(scenario, specs, where)
     return [*problems.messages, *fault_errors, *host_errors]
 
 
-def _unmatched_placement_errors(
+def _unknown_component_errors(
     scenario: Scenario, specs: Sequence[TargetSpec], file_name: str
 ) -> Iterator[str]:
     """Yield an error for each name in a `holds` list that is no component or role. The
@@ -805,13 +816,13 @@ def validate_scenario_faults(
 
 def _scenario_fault_errors(
     scenario: Scenario, specs: Sequence[TargetSpec], file_name: str, is_whole: bool
-) -> ScenarioErrors:
+) -> ScenarioErrorCollector:
     """Collect the errors in a scenario's faults.
 
     `is_whole` says whether `specs` contains all targets of the run. Only then is it an
     error for a fault to match no component.
     """
-    problems = ScenarioErrors()
+    problems = ScenarioErrorCollector()
     if not scenario.faults:
         return problems
     target_roles = {spec.name: target_roles_by_component(spec) for spec in specs}
@@ -819,7 +830,7 @@ def _scenario_fault_errors(
         if fault.inject:
             continue  # A command needs no component.
         location = f"{file_name}.fault[{number}]"
-        with problems.collecting_errors("fault"):
+        with problems.catch_and_record_error("fault"):
             for spec in specs:
                 is_affected = fault.site or {*fault.roles} & {
                     *distinct_component_roles([target_roles[spec.name]])
@@ -860,7 +871,7 @@ def _check_fault_targets_and_roles(
                 f"{location}.targets: there is no target '{name}'; this run has "
                 f"{', '.join(target_roles)}{suggest_closest_name(name, known_names)}"
             )
-    roles = COMPONENT_ROLES_AND_PRIMARY.union(
+    roles = ROLES_INCLUDING_PRIMARY.union(
         [STANDBY], distinct_component_roles(target_roles.values())
     )
     for role in fault.roles:

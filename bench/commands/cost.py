@@ -81,7 +81,7 @@ def run(arguments: argparse.Namespace) -> int:
         print(
             f"\n{CAPACITY_PROJECTION_HINT}\nwritten to {(folder / COST_FILE).resolve()}"
         )
-    is_complete = all(result.demand is not None for result in results)
+    is_complete = all(result.resource_demand is not None for result in results)
     return ExitCode.OK if is_complete else ExitCode.INVALID_MEASUREMENT
 
 
@@ -99,7 +99,7 @@ async def measure_target_cost(
                 )
     except (BenchError, OSError) as error:
         terminal.print_line(f"could not be measured: {error}")
-        return CostResult(target, missing=str(error))
+        return CostResult(target, failure_reason=str(error))
 
 
 async def _measure_load_and_idle(

@@ -26,14 +26,14 @@ from chandlery.bench.analysis.spof import (
     FaultResult,
     SpofMatrix,
     TimeSpan,
-    baseline_action_times_s,
+    baseline_browser_durations_s,
     baseline_p99s_ms,
     browser_impact,
+    mark_data_loss_in_verdicts,
     operation_verdict,
     recovery_time_s,
     save_spof_matrices,
     spof_matrix_as_json,
-    with_data_loss_verdict,
 )
 from chandlery.bench.analysis.spof import format_spof_matrix as table_of
 from chandlery.bench.errors import (
@@ -48,7 +48,7 @@ from chandlery.bench.results.descriptor import PRIMARY
 from chandlery.bench.results.folder import open_or_create_results_folder
 from chandlery.bench.results.samples import BrowserAction, OperationRecord
 from chandlery.bench.running.session import (
-    LOST_ORDER_AUDIT_ATTEMPTS_MAX,
+    AUDITS_TO_CONFIRM_LOSS,
     PAUSE_BETWEEN_FAULTS_S,
     RECOVERY_TIMEOUT_S,
     AuditableSession,
@@ -67,7 +67,7 @@ from chandlery.bench.workload.fault_kinds import MACHINE_LOSS_FAULT
 from chandlery.common.install_info import extras_install_hint
 
 if TYPE_CHECKING:
-    from chandlery.bench.running.browser import BrowserLoad
+    from chandlery.bench.running.browser import SimulatedBrowserUsers
 
 # Seconds of load before the first fault, used to measure normal latency.
 BASELINE_DURATION_S = 4.0
@@ -128,10 +128,12 @@ def run(arguments: argparse.Namespace) -> int:
             print("\n".join(["", *table_of(matrix)]))
         print(f"\nwritten to {(folder / SPOF_FILE).resolve()}")
     if any(
-        result.has_lost_or_duplicated_orders for m in matrices for result in m.cells
+        result.has_lost_or_duplicated_orders
+        for m in matrices
+        for result in m.fault_results
     ):
         return ExitCode.CHECK_FAILED
-    if any(matrix.missing is not None for matrix in matrices):
+    if any(matrix.failure_reason is not None for matrix in matrices):
         return ExitCode.INVALID_MEASUREMENT
     return ExitCode.OK
 
@@ -192,19 +194,19 @@ class SpofPlan:
 
 
 @dataclass(slots=True)
-class TargetInstanceResults:
+class ResultsSinceTargetStart:
     """Results collected so far from one instance of the target."""
 
     fault_results: list[FaultResult] = field(default_factory=list)
     fault_free_spans: list[TimeSpan] = field(default_factory=list)
     lost_order_references: set[str] = field(default_factory=set)
     duplicated_order_references: set[str] = field(default_factory=set)
-    browser_load_generator: "BrowserLoad | None" = None
+    browser_load_generator: "SimulatedBrowserUsers | None" = None
 
 
 async def run_fault_matrix(plan: SpofPlan, terminal: Terminal) -> SpofMatrix:
     """Test every pair of component and fault on one target. If the target cannot be
-    measured, the result's `missing` field holds the reason.
+    measured, the result's `failure_reason` field holds the reason.
     """
     results: list[FaultResult] = []
     matrix = SpofMatrix(plan.target, "", (), ())
@@ -214,7 +216,7 @@ async def run_fault_matrix(plan: SpofPlan, terminal: Terminal) -> SpofMatrix:
         while not is_complete:
             number += 1
             count_before = len(results)
-            matrix, is_complete = await _run_faults_on_instance(
+            matrix, is_complete = await _start_target_and_run_faults(
                 plan, number, results, terminal
             )
             if not is_complete:
@@ -225,11 +227,13 @@ async def run_fault_matrix(plan: SpofPlan, terminal: Terminal) -> SpofMatrix:
                 break
     except (BenchError, OSError) as error:
         terminal.print_line(f"could not be measured: {error}")
-        return dataclasses.replace(matrix, cells=tuple(results), missing=str(error))
+        return dataclasses.replace(
+            matrix, fault_results=tuple(results), failure_reason=str(error)
+        )
     return matrix
 
 
-async def _run_faults_on_instance(
+async def _start_target_and_run_faults(
     plan: SpofPlan, number: int, tested: list[FaultResult], terminal: Terminal
 ) -> tuple[SpofMatrix, bool]:
     """Start the target and inject the untested faults, stopping if it fails to recover.
@@ -241,7 +245,7 @@ async def _run_faults_on_instance(
     load = SteadyLoadPlan(
         plan.target, folder, TARGET_LIFETIME_S_MAX, rate, plan.faults, sites=plan.sites
     )
-    instance = TargetInstanceResults()
+    instance = ResultsSinceTargetStart()
     async with AsyncExitStack() as stack:
         session = await stack.enter_async_context(
             open_steady_load_session(load, terminal)
@@ -263,8 +267,10 @@ async def _run_faults_on_instance(
         for component, fault in _untested_faults(plan, session, tested, has_primary):
             terminal(f"{fault} {component}")
             result = await _run_one_fault(plan, session, component, fault, instance)
-            instance.fault_results.append(dataclasses.replace(result, stage=stage_name))
-            if result.not_run is None and result.well_again_s is None:
+            instance.fault_results.append(
+                dataclasses.replace(result, stage_folder_name=stage_name)
+            )
+            if result.not_injected_reason is None and result.recovery_time_s is None:
                 break
     # Evaluate the faults only after the load has ended, because operations in progress
     # have no record yet.
@@ -299,7 +305,7 @@ def _untested_faults(
     "primary" is tested as an extra entry after the named components. It stands for
     whichever database is the primary at that time, which changes with each failover.
     """
-    tested_pairs = {(result.asked, result.fault) for result in tested}
+    tested_pairs = {(result.component_selector, result.fault_kind) for result in tested}
     names = [component.name for component in session.descriptor.components]
     names += [PRIMARY] if has_primary else []
     names += [site.name for site in session.scenario.sites]
@@ -317,7 +323,7 @@ async def _run_one_fault(
     session: SteadyLoadSession,
     component_or_role: str,
     fault: str,
-    instance: TargetInstanceResults,
+    instance: ResultsSinceTargetStart,
 ) -> FaultResult:
     """Inject one fault, undo it, and check for lost or duplicated orders. The effect on
     each operation is added to the result later, by `add_operation_verdicts`.
@@ -330,7 +336,7 @@ async def _run_one_fault(
     result = await inject_and_recover(
         session, component_or_role, fault, limits_s, until
     )
-    if result.not_run is not None:
+    if result.not_injected_reason is not None:
         return result
     lost, duplicated = await find_new_order_anomalies(session, instance)
     browser = None
@@ -339,7 +345,9 @@ async def _run_one_fault(
             {}, 0, *await browser_load.count_order_anomalies(session)
         )
     await session.wait(PAUSE_BETWEEN_FAULTS_S)
-    return dataclasses.replace(result, lost=lost, duplicated=duplicated, seen=browser)
+    return dataclasses.replace(
+        result, lost_orders=lost, duplicated_orders=duplicated, browser_impact=browser
+    )
 
 
 async def inject_and_recover(
@@ -363,11 +371,13 @@ async def inject_and_recover(
     held_role = PRIMARY if primary == component else ""
     result = FaultResult(component, roles.get(component, ""), held_role, fault, asked)
     if component == PRIMARY:
-        return dataclasses.replace(result, not_run="nobody was the primary then")
+        return dataclasses.replace(
+            result, not_injected_reason="nobody was the primary then"
+        )
     try:
         begun_s, method = await session.begin_fault(fault, component)
     except FaultUnavailable as reason:
-        return dataclasses.replace(result, not_run=str(reason))
+        return dataclasses.replace(result, not_injected_reason=str(reason))
     min_s, max_s = limits_s
     await session.wait(min_s)
     if max_s > min_s:
@@ -380,16 +390,16 @@ async def inject_and_recover(
     is_healthy = await session.wait_until_healthy(RECOVERY_TIMEOUT_S) is not None
     return dataclasses.replace(
         result,
-        method=method,
-        begun_s=begun_s,
-        ended_s=ended_s,
-        watched_to_s=session.now_s,
-        well_again_s=0.0 if is_healthy else None,
+        injection_method=method,
+        began_at_s=begun_s,
+        ended_at_s=ended_s,
+        observed_until_s=session.now_s,
+        recovery_time_s=0.0 if is_healthy else None,
     )
 
 
 async def find_new_order_anomalies(
-    source: AuditableSession, shown: TargetInstanceResults
+    source: AuditableSession, shown: ResultsSinceTargetStart
 ) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Return the orders that were lost, and those duplicated, since the last call. If
     orders seem lost, the stored orders are read again, because a node may only be
@@ -397,7 +407,7 @@ async def find_new_order_anomalies(
     """
     records = list(source.records)
     lost, duplicated = set[str](), set[str]()
-    for attempt in range(LOST_ORDER_AUDIT_ATTEMPTS_MAX):
+    for attempt in range(AUDITS_TO_CONFIRM_LOSS):
         if attempt:
             await source.wait(PAUSE_BETWEEN_FAULTS_S)
         verdict = check_orders(records, (await source.audit()).orders)
@@ -419,26 +429,26 @@ def add_operation_verdicts(
     """Add the effect on each kind of operation to the result of one fault. `usual`
     holds each operation's p99 latency without faults.
     """
-    if cell.not_run is not None:
+    if cell.not_injected_reason is not None:
         return cell
-    span = TimeSpan(cell.begun_s, cell.ended_s)
+    span = TimeSpan(cell.began_at_s, cell.ended_at_s)
     verdicts = {
-        name: operation_verdict(records, name, span, usual[name], cell.watched_to_s)
+        name: operation_verdict(records, name, span, usual[name], cell.observed_until_s)
         for name in operations
     }
-    recovery_s = cell.well_again_s
+    recovery_s = cell.recovery_time_s
     if recovery_s is not None:
-        recovery_s = recovery_time_s(records, span, cell.watched_to_s)
+        recovery_s = recovery_time_s(records, span, cell.observed_until_s)
     return dataclasses.replace(
         cell,
-        operations=with_data_loss_verdict(verdicts, cell.lost),
-        well_again_s=recovery_s,
+        verdicts_by_operation=mark_data_loss_in_verdicts(verdicts, cell.lost_orders),
+        recovery_time_s=recovery_s,
     )
 
 
 def _evaluate_operations(
     session: SteadyLoadSession,
-    instance: TargetInstanceResults,
+    instance: ResultsSinceTargetStart,
     baseline_p99s: dict[str, float | None],
 ) -> list[FaultResult]:
     """Return the instance's fault results with a verdict on each kind of operation."""
@@ -451,7 +461,7 @@ def _evaluate_operations(
 
 
 def _evaluate_browser_load(
-    instance: TargetInstanceResults, results: list[FaultResult]
+    instance: ResultsSinceTargetStart, results: list[FaultResult]
 ) -> tuple[list[FaultResult], dict[str, float]]:
     """Return the results with each fault's impact on browser users, if there were any,
     and the baseline seconds of each browser action.
@@ -459,7 +469,7 @@ def _evaluate_browser_load(
     if instance.browser_load_generator is None:
         return results, {}
     actions = instance.browser_load_generator.recorded_actions
-    baseline_s = baseline_action_times_s(actions, instance.fault_free_spans[0])
+    baseline_s = baseline_browser_durations_s(actions, instance.fault_free_spans[0])
     with_impact = [
         _add_browser_impact(result, actions, baseline_s) for result in results
     ]
@@ -470,20 +480,23 @@ def _add_browser_impact(
     result: FaultResult, actions: Sequence[BrowserAction], baseline_s: dict[str, float]
 ) -> FaultResult:
     """Add the delays that browser users experienced to the result of one fault."""
-    if result.seen is None:
+    if result.browser_impact is None:
         return result
-    span = TimeSpan(result.begun_s, result.ended_s)
-    browser = browser_impact(actions, span, baseline_s, result.watched_to_s)
-    counts = result.seen.orders_doubled, result.seen.orders_lost
+    span = TimeSpan(result.began_at_s, result.ended_at_s)
+    browser = browser_impact(actions, span, baseline_s, result.observed_until_s)
+    counts = result.browser_impact.orders_duplicated, result.browser_impact.orders_lost
     return dataclasses.replace(
-        result, seen=BrowserImpact(browser.without_s, browser.pages_lost, *counts)
+        result,
+        browser_impact=BrowserImpact(
+            browser.max_extra_delay_s_by_action, browser.failed_page_load_count, *counts
+        ),
     )
 
 
 def _fault_progress_line(result: FaultResult) -> str:
-    label = f"{result.fault} {result.component}" + (
-        f" ({result.office})" * bool(result.office)
+    label = f"{result.fault_kind} {result.component}" + (
+        f" ({result.replication_role})" * bool(result.replication_role)
     )
-    if result.not_run is not None:
-        return f"{label}: not run, {result.not_run}"
+    if result.not_injected_reason is not None:
+        return f"{label}: not run, {result.not_injected_reason}"
     return f"{label}: {result.worst_impact.value}"

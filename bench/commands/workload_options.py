@@ -21,8 +21,8 @@ from chandlery.bench.harness.loading import (
 )
 from chandlery.bench.targets.spec import (
     TargetSpec,
+    explain_incompatible_targets,
     parse_target,
-    unrunnable_application_errors,
 )
 from chandlery.bench.workload.profile import UserApplication, WorkloadProfile
 
@@ -60,7 +60,10 @@ class ChosenWorkload:
 
     def supports_target_backend(self, spec: TargetSpec) -> bool:
         """Return whether the file has a class for the target's backend."""
-        classes = {"chain": self.loaded_file.chain, "central": self.loaded_file.service}
+        classes = {
+            "chain": self.loaded_file.chain_workload_class,
+            "central": self.loaded_file.service_workload_class,
+        }
         return not spec.backend or classes[spec.backend] is not None
 
     def supported_targets(self, texts: Sequence[str]) -> tuple[str, ...]:
@@ -77,7 +80,7 @@ class ChosenWorkload:
             )
             name = self.loaded_file.source.path.name
             return [f"the target {spec.name} needs a {class_name}, and {name} has none"]
-        return unrunnable_application_errors(
+        return explain_incompatible_targets(
             [replace(spec, application=self.application)]
         )
 
@@ -86,7 +89,7 @@ class ChosenWorkload:
         return [error for spec in specs for error in self._target_errors(spec)]
 
 
-def targets_with_workload(
+def apply_workload_to_targets(
     specs: Sequence[TargetSpec], workload: ChosenWorkload | None
 ) -> list[TargetSpec]:
     """Return the targets with the workload's application. Raises BenchError if one of
@@ -95,7 +98,7 @@ def targets_with_workload(
     errors = (
         workload.compatibility_errors(specs)
         if workload
-        else unrunnable_application_errors(specs)
+        else explain_incompatible_targets(specs)
     )
     if errors:
         raise BenchError("; ".join(errors))
@@ -116,14 +119,16 @@ def load_chosen_workload(options: WorkloadOptions) -> ChosenWorkload | None:
         return None
     file = load_workload(options.path)
     application = UserApplication(file.source.path.parent)
-    if file.service is not None:
+    if file.service_workload_class is not None:
         try:
             command = tuple(
-                shlex.split(options.service_command or file.service.command)
+                shlex.split(
+                    options.service_command or file.service_workload_class.command
+                )
             )
         except ValueError as error:
             raise BenchError(f"the service's command is incomplete: {error}") from None
-        health_path = file.service.health_path
+        health_path = file.service_workload_class.health_path
         application = replace(application, command=command, health_path=health_path)
     elif options.service_command:
         raise BenchError(f"--service: {options.path} defines no ServiceWorkload")

@@ -58,8 +58,8 @@ SOURCE_PORT_OFFSET, DESTINATION_PORT_OFFSET = 20, 22
 BPF_HELPER_MAP_LOOKUP, BPF_HELPER_RANDOM, BPF_HELPER_LOAD_BYTES = 1, 7, 26
 R0, R1, R2, R3, R4, R6, R7, FRAME_POINTER = 0, 1, 2, 3, 4, 6, 7, 10
 
-CGROUP_EMPTY_TIMEOUT_S = 5.0
-CGROUP_EMPTY_POLL_INTERVAL_S = 0.05
+CGROUP_REMOVAL_TIMEOUT_S = 5.0
+CGROUP_REMOVAL_RETRY_DELAY_S = 0.05
 
 SYS_PERF_EVENT_OPEN = {"x86_64": 298, "aarch64": 241}.get(platform.machine())
 PERF_EVENT_TYPE_TRACEPOINT = 2
@@ -325,7 +325,7 @@ class Cgroups:
         self.close()
         _remove_cgroups(self.folder)
 
-    def new_packet_filter_scope(self) -> "Cgroups":
+    def copy_with_separate_filters(self) -> "Cgroups":
         """Return a view of the same cgroups whose filters can be removed separately.
         It is closed together with this object at the latest.
         """
@@ -451,7 +451,7 @@ def _cgroup2_mount() -> Path | None:
 
 def _remove_cgroups(folder: Path) -> None:
     """Remove a folder of cgroups once its last process has ended."""
-    deadline = time.monotonic() + CGROUP_EMPTY_TIMEOUT_S
+    deadline = time.monotonic() + CGROUP_REMOVAL_TIMEOUT_S
     while folder.is_dir():
         for child in [path for path in folder.iterdir() if path.is_dir()]:
             # `rmdir` fails while a process in the cgroup is still exiting.
@@ -464,7 +464,7 @@ def _remove_cgroups(folder: Path) -> None:
             # Leave the cgroup in place. Removing it would require killing processes
             # that this module did not start.
             return
-        time.sleep(CGROUP_EMPTY_POLL_INTERVAL_S)
+        time.sleep(CGROUP_REMOVAL_RETRY_DELAY_S)
 
 
 # Counting fsyncs

@@ -1,6 +1,6 @@
 """Injects and heals a fault with a scenario's shell commands.
 
-    async with injecting_fault_via_shell(fault, log, on_unhealed):
+    async with inject_fault_via_shell(fault, log, on_unhealed):
         await asyncio.sleep(10)
 
 The shell for `heal` starts before `inject`, in its own session, and waits for its
@@ -34,7 +34,7 @@ COMMAND_EXIT_POLL_INTERVAL_S = 0.02
 COMMAND_ENV_VAR = "CHANDLERY_FAULT_COMMAND"
 # The command runs in a subshell and writes to standard error. Only the outer shell
 # holds standard output, so servers that the command leaves running do not inherit it.
-DEFERRED_COMMAND_SCRIPT = (
+WAIT_THEN_RUN_SCRIPT = (
     f"read -r _; _c=${COMMAND_ENV_VAR}; unset {COMMAND_ENV_VAR}; "
     '(eval "$_c") </dev/null >&2; exit $?'
 )
@@ -52,19 +52,19 @@ class CommandFailed(BenchError):
     """A fault's command failed or exceeded its time limit."""
 
 
-class PrestartedShell:
+class DeferredShellCommand:
     """A shell that runs one command as soon as its standard input closes. The shell
     `before` cannot start its command until this one has ended.
     """
 
     def __init__(
-        self, name: str, command: str, before: "PrestartedShell | None" = None
+        self, name: str, command: str, before: "DeferredShellCommand | None" = None
     ) -> None:
         self._command_name, self._command = name, command
         # A pipe would stay open in a server that the command leaves running.
         self._output = tempfile.TemporaryFile()  # noqa: SIM115
         self._process: subprocess.Popen[bytes] = subprocess.Popen(
-            ["/bin/sh", "-c", DEFERRED_COMMAND_SCRIPT],
+            ["/bin/sh", "-c", WAIT_THEN_RUN_SCRIPT],
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL if before is None else before._process.stdin,
             stderr=self._output,
@@ -125,7 +125,7 @@ def redact_output(command: str, output: str) -> str:
 
 
 @asynccontextmanager
-async def injecting_fault_via_shell(
+async def inject_fault_via_shell(
     fault: Fault, log: Path, on_unhealed: Callable[[str], None]
 ) -> AsyncIterator[None]:
     """Run the fault's `inject` command, then the block, then its `heal` command.
@@ -133,9 +133,9 @@ async def injecting_fault_via_shell(
     Raises CommandFailed, after healing, if `inject` fails. If `heal` fails, the
     callback `on_unhealed` receives the cause.
     """
-    heal = PrestartedShell("heal", fault.heal)
+    heal = DeferredShellCommand("heal", fault.heal)
     try:
-        inject = PrestartedShell("inject", fault.inject, before=heal)
+        inject = DeferredShellCommand("inject", fault.inject, before=heal)
         try:
             inject.start_command()
             await inject.wait_for_exit(time.monotonic() + fault.command_timeout_s)
@@ -192,7 +192,7 @@ def restore_fault_commands(stored: Scenario, named: Scenario | None) -> Scenario
     return replace(stored, faults=named.faults)
 
 
-def command_and_external_target_errors(
+def find_external_target_errors(
     scenario: Scenario, external: list[str], where: str
 ) -> list[str]:
     """Return the errors in a scenario's commands and `[[external]]` tables. `external`

@@ -41,12 +41,12 @@ STRACE_ATTACHED_PATTERN = re.compile(rb"Process (\d+) attached|PTRACE_SEIZE, (\d
 PTRACE_SCOPE_PATH = Path("/proc/sys/kernel/yama/ptrace_scope")
 
 TMPFS_DISK_SIZE_MB = 192
-BALLAST_FILE = "ballast"
-BALLAST_CHUNK = bytes(1 << 20)
+DISK_FILLER_FILE = "ballast"
+DISK_FILLER_CHUNK = bytes(1 << 20)
 
 CLOCK_LIBRARY_SOURCE_PATH = Path(__file__).with_name("preload.c")
-PID_CLOCK_OFFSET_STRUCT = struct.Struct("=qq")
-CLOCK_OFFSET_ROWS_MAX = 256
+PID_AND_CLOCK_OFFSET_STRUCT = struct.Struct("=qq")
+SHIFTED_CLOCKS_MAX = 256
 COMPILE_TIMEOUT_S = 60
 
 
@@ -186,16 +186,16 @@ class FillableTmpfsDisk:
 
     def fill(self) -> int:
         """Fill the disk with a ballast file, and return that file's size in bytes."""
-        with (self.folder / BALLAST_FILE).open("ab", buffering=0) as ballast:
+        with (self.folder / DISK_FILLER_FILE).open("ab", buffering=0) as ballast:
             # Write until the disk is full, which raises OSError.
             with suppress(OSError):
                 while True:
-                    ballast.write(BALLAST_CHUNK)
+                    ballast.write(DISK_FILLER_CHUNK)
             return ballast.tell()
 
     def free_up_space(self) -> None:
         """Delete the ballast file to free the disk's space."""
-        (self.folder / BALLAST_FILE).unlink(missing_ok=True)
+        (self.folder / DISK_FILLER_FILE).unlink(missing_ok=True)
 
     def unmount(self) -> None:
         """Unmount the tmpfs, which discards its data."""
@@ -246,12 +246,12 @@ class ClockShifter:
         that `owner` has set.
         """
         self._packed_offsets_by_component[owner] = [
-            PID_CLOCK_OFFSET_STRUCT.pack(pid, int(by_s * 1e9)) for pid in pids
+            PID_AND_CLOCK_OFFSET_STRUCT.pack(pid, int(by_s * 1e9)) for pid in pids
         ]
         rows = [
             row for group in self._packed_offsets_by_component.values() for row in group
         ]
-        self._write_offset_table(b"".join(rows[:CLOCK_OFFSET_ROWS_MAX]))
+        self._write_offset_table(b"".join(rows[:SHIFTED_CLOCKS_MAX]))
 
     def reset(self) -> None:
         """Reset all clocks."""
@@ -265,7 +265,9 @@ class ClockShifter:
         try:
             os.pwrite(
                 table,
-                rows.ljust(CLOCK_OFFSET_ROWS_MAX * PID_CLOCK_OFFSET_STRUCT.size, b"\0"),
+                rows.ljust(
+                    SHIFTED_CLOCKS_MAX * PID_AND_CLOCK_OFFSET_STRUCT.size, b"\0"
+                ),
                 0,
             )
         finally:

@@ -137,10 +137,12 @@ class SiteNetwork:
                 compile_preload_library(REDIRECT_LIBRARY_SOURCE_PATH, folder)
             ),
             "CHANDLERY_DISTANCES": str(path),
-            "CHANDLERY_EDGE_UPSTREAMS": ",".join(self._edge_upstream_addresses()),
+            "CHANDLERY_EDGE_UPSTREAMS": ",".join(
+                self._origin_addresses_for_edge_servers()
+            ),
         }
 
-    def _edge_upstream_addresses(self) -> Iterator[str]:
+    def _origin_addresses_for_edge_servers(self) -> Iterator[str]:
         """Yield "name=address" for each edge server at a different site from the load
         balancer.
 

@@ -109,7 +109,7 @@ async def _simulate_machine_loss(fault: FaultInjection) -> None:
     """
     _restart_components_on_cleanup(fault)
     if fault.injection_tool is InjectionTool.FREEZE_AND_FILTER:
-        await _filter_packets("partition", fault)
+        await _inject_fault_by_dropping_packets("partition", fault)
     await _freeze_or_kill_processes(
         ProcessFaultKind.FREEZE | ProcessFaultKind.KILL, fault
     )
@@ -138,12 +138,12 @@ def drop_packets(cgroups: Cgroups, kind: str, component: str) -> None:
 
 def _packet_filters_for_fault(fault: FaultInjection) -> Cgroups:
     assert fault.fault_tools.cgroups is not None
-    filters = fault.fault_tools.cgroups.new_packet_filter_scope()
+    filters = fault.fault_tools.cgroups.copy_with_separate_filters()
     fault.cleanup_stack.callback(filters.close)
     return filters
 
 
-async def _filter_packets(kind: str, fault: FaultInjection) -> None:
+async def _inject_fault_by_dropping_packets(kind: str, fault: FaultInjection) -> None:
     cluster = fault.fault_tools.cluster_fault_injector
     for name in fault.components:
         if cluster is None:
@@ -153,7 +153,7 @@ async def _filter_packets(kind: str, fault: FaultInjection) -> None:
             await cluster.drop(kind, name, id(fault))
 
 
-def _relays_and_link_ends_for_fault(
+def _prepare_relays_for_fault(
     fault: FaultInjection,
 ) -> tuple[LinkRelays, tuple[str, ...]]:
     """Return the relays for a fault, and the names of the link ends that it hits."""
@@ -170,25 +170,25 @@ def _relays_and_link_ends_for_fault(
 
 async def _degrade_links(conditions: LinkConditions, fault: FaultInjection) -> None:
     if fault.injection_tool is InjectionTool.PACKET_FILTER:
-        await _filter_packets(fault.kind, fault)
+        await _inject_fault_by_dropping_packets(fault.kind, fault)
         return
-    relays, ends = _relays_and_link_ends_for_fault(fault)
+    relays, ends = _prepare_relays_for_fault(fault)
     for end in ends:
         relays.degrade_links(end, conditions, fault)
 
 
 async def _drop_outgoing_traffic(fault: FaultInjection) -> None:
     if fault.injection_tool is InjectionTool.PACKET_FILTER:
-        await _filter_packets(fault.kind, fault)
+        await _inject_fault_by_dropping_packets(fault.kind, fault)
         return
-    relays, ends = _relays_and_link_ends_for_fault(fault)
+    relays, ends = _prepare_relays_for_fault(fault)
     for end in ends:
         relays.drop_outgoing_traffic(end, fault)
 
 
 async def _inject_partition(fault: FaultInjection) -> None:
     if fault.injection_tool is InjectionTool.PACKET_FILTER:
-        await _filter_packets(fault.kind, fault)
+        await _inject_fault_by_dropping_packets(fault.kind, fault)
     else:
         await _inject_network_split(fault)
 
@@ -196,7 +196,7 @@ async def _inject_partition(fault: FaultInjection) -> None:
 async def _inject_network_split(fault: FaultInjection) -> None:
     """Cut the links between the components and all others. Clients reach both sides."""
     if fault.injection_tool is InjectionTool.TCP_PROXY:
-        relays, ends = _relays_and_link_ends_for_fault(fault)
+        relays, ends = _prepare_relays_for_fault(fault)
         if not relays.partition_components(set(ends), fault):
             raise BenchError("no link leads from these components to any other")
         return
@@ -234,7 +234,7 @@ async def _fill_disk(fault: FaultInjection, name: str, cleanup: AsyncExitStack) 
     if (disk := fault.fault_tools.fillable_disk_by_component.get(name)) is None:
         raise BenchError(f"'{name}' has no small disk")
     cleanup.callback(disk.free_up_space)
-    await _apply_fault_across_restarts(
+    await _apply_now_and_after_restarts(
         fault, name, cleanup, lambda _: asyncio.to_thread(disk.fill)
     )
 
@@ -245,7 +245,7 @@ async def _fail_fsync(
     async def attach(pids: Sequence[int]) -> None:
         cleanup.push_async_callback((await FsyncErrorInjector.attach(pids)).detach)
 
-    await _apply_fault_across_restarts(fault, name, cleanup, attach)
+    await _apply_now_and_after_restarts(fault, name, cleanup, attach)
 
 
 async def _inject_clock_offset(
@@ -261,12 +261,12 @@ async def _inject_clock_offset(
 
     cleanup.callback(clocks.set_offset, (), 0.0, name)
     # A program that the component starts later does not inherit the offset.
-    await _apply_fault_across_restarts(
+    await _apply_now_and_after_restarts(
         fault, name, cleanup, shift, lambda state: (state.pid, state.pids)
     )
 
 
-async def _apply_fault_across_restarts(
+async def _apply_now_and_after_restarts(
     fault: FaultInjection,
     name: str,
     cleanup: AsyncExitStack,
@@ -294,11 +294,11 @@ async def _apply_fault_across_restarts(
                     last_identity = await apply_now()
 
     cleanup.push_async_callback(
-        _cancel_task_and_reraise, asyncio.create_task(watch_restarts(await apply_now()))
+        _cancel_and_await_task, asyncio.create_task(watch_restarts(await apply_now()))
     )
 
 
-async def _cancel_task_and_reraise(task: asyncio.Task[None]) -> None:
+async def _cancel_and_await_task(task: asyncio.Task[None]) -> None:
     task.cancel()
     await asyncio.wait({task})
     if not task.cancelled():

@@ -16,8 +16,8 @@ from chandlery.bench.faults.devices import ClockShifter, FillableTmpfsDisk
 from chandlery.bench.faults.processes import ProcessFaultTracker
 from chandlery.bench.results.descriptor import ComponentLink
 from chandlery.bench.results.folder import (
-    LINK_DELAY_METHOD_PACKETS,
-    LINK_DELAY_METHOD_RELAY,
+    LINKS_DELAYED_BY_RELAY,
+    LINKS_DELAYED_PER_PACKET,
 )
 from chandlery.common.ports import LOOPBACK_HOST
 from chandlery.common.relay import (
@@ -42,12 +42,12 @@ class LinkRelays:
     `wires` is given, links between sites delay real packets instead of the byte stream.
     """
 
-    delay_method = LINK_DELAY_METHOD_RELAY
+    delay_method = LINKS_DELAYED_BY_RELAY
 
     def __init__(self, wires: "EmulatedNetwork | None" = None) -> None:
         self._emulated_packet_links = wires
         if wires is not None:
-            self.delay_method = LINK_DELAY_METHOD_PACKETS
+            self.delay_method = LINKS_DELAYED_PER_PACKET
         self._relay_by_link: dict[tuple[str, str], TcpRelay] = {}
         self._active_link_faults: list[tuple[object, LinkFaultFunction]] = []
 
@@ -68,7 +68,7 @@ class LinkRelays:
         sites. Only such links may use packet-level emulation.
         """
         make_relay = (
-            self._emulated_packet_links.create_relay_over_new_link
+            self._emulated_packet_links.create_emulated_relay
             if self._emulated_packet_links is not None and is_far
             else TcpRelay
         )
@@ -214,7 +214,7 @@ class ClusterFaultInjector(Protocol):
         """Stop dropping packets."""
 
 
-class RefCountedFaultEffect:
+class SharedFaultEffect:
     """An effect that the first of several faults applies, and the last one undoes."""
 
     def __init__(self) -> None:
@@ -261,9 +261,9 @@ class FaultTools:
     process_fault_tracker: ProcessFaultTracker = field(
         default_factory=ProcessFaultTracker
     )
-    disk_and_clock_fault_effects: defaultdict[
-        tuple[str, str], RefCountedFaultEffect
-    ] = field(default_factory=lambda: defaultdict(RefCountedFaultEffect))
+    disk_and_clock_fault_effects: defaultdict[tuple[str, str], SharedFaultEffect] = (
+        field(default_factory=lambda: defaultdict(SharedFaultEffect))
+    )
     """The disk and clock faults, by kind and component."""
     active_faults: list[tuple[str, tuple[str, ...]]] = field(default_factory=list)
     """The kind and the components of each fault that is in force."""

@@ -18,7 +18,7 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from chandlery.bench.clients.control import ControlError, SupervisorClient
+from chandlery.bench.clients.control import SupervisorClient, SupervisorRequestError
 from chandlery.bench.errors import BenchError, ExitCode
 from chandlery.bench.faults.cgroups import why_no_cgroups, why_no_fsync_counter
 from chandlery.bench.faults.devices import (
@@ -37,8 +37,8 @@ from chandlery.bench.faults.processes import (
 )
 from chandlery.bench.results.descriptor import TargetDescriptor
 from chandlery.bench.workload.fault_kinds import (
+    CHAIN_ONLY_INJECTION_TOOLS,
     KIND_BY_NAME,
-    VALIDATOR_ONLY_TOOLS,
     FaultScope,
     InjectionTool,
 )
@@ -144,7 +144,7 @@ class FaultInjector:
     async def _are_components_running(self, names: Collection[str] | None) -> bool:
         try:
             states = await self._supervisor_client.components(sampled=False)
-        except ControlError:
+        except SupervisorRequestError:
             if self._supervisor_client.socket_path.exists():
                 return False  # The supervisor is busy, and is asked again.
             raise
@@ -246,7 +246,7 @@ def capabilities() -> list[FaultCapability]:
     faults = [
         FaultCapability(
             kind.name,
-            "validators" if tool in VALIDATOR_ONLY_TOOLS else "any component",
+            "validators" if tool in CHAIN_ONLY_INJECTION_TOOLS else "any component",
             f"{tool.value}: {kind.effect_description}",
             problems.get(tool),
         )

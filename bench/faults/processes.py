@@ -13,8 +13,8 @@ from enum import Flag, auto
 
 from chandlery.bench.clients.control import (
     ComponentState,
-    ControlError,
     SupervisorClient,
+    SupervisorRequestError,
 )
 from chandlery.bench.errors import BenchError
 
@@ -22,7 +22,7 @@ COMPONENT_STATE_POLL_INTERVAL_S = 0.1
 RESTART_TIMEOUT_S = 90.0
 CRASH_RESTART_DELAY_S = 1.0
 """Seconds before a crashed process is restarted, as a service manager would do."""
-RESTART_DELAY_NEVER = -1
+NEVER_RESTART = -1
 
 
 class RestartFailed(BenchError):
@@ -58,7 +58,7 @@ class ProcessFaultTracker:
             if state == "running" or not self.has_active_fault(name):
                 self._components_to_kill_after_freeze.discard(name)
                 if ProcessFaultKind.FREEZE not in hold:
-                    await control.kill(name, RESTART_DELAY_NEVER)
+                    await control.kill(name, NEVER_RESTART)
                 elif state in ("running", "paused"):
                     await control.pause(name)
                 else:
@@ -82,7 +82,7 @@ class ProcessFaultTracker:
                 return
             if (await component_state(control, name)).state == "paused":
                 if name in self._components_to_kill_after_freeze:
-                    await control.kill(name, RESTART_DELAY_NEVER)
+                    await control.kill(name, NEVER_RESTART)
                 else:
                     await control.resume(name)
             self._components_to_kill_after_freeze.discard(name)
@@ -100,7 +100,7 @@ class ProcessFaultTracker:
                     is_dead = (await component_state(control, name)).state == "dead"
                     if is_dead and not self.has_active_fault(name):
                         await control.restart(name)
-                except ControlError as error:
+                except SupervisorRequestError as error:
                     errors.append(str(error))
         if errors:
             raise RestartFailed("; ".join(errors))

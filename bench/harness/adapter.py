@@ -1,9 +1,9 @@
 """Connects a workload's methods to the load generator, for either backend.
 
-`WorkloadAdapter` implements `clients.interface.Adapter`. One attempt at an operation is
-one call of the workload's method, whose requests decide the outcome. A workload with
-special needs, such as the shop, overrides `setup`, `adopt_setup_result`, `provision`
-and `audit`.
+`WorkloadAdapter` implements `clients.interface.TargetAdapter`. One attempt at an
+operation is one call of the workload's method, whose requests decide the outcome. A
+workload with special needs, such as the shop, overrides `setup`, `adopt_setup_result`,
+`provision` and `audit`.
 """
 
 import asyncio
@@ -36,7 +36,7 @@ from chandlery.bench.harness.definition import (
 )
 from chandlery.bench.harness.keys import (
     IDEMPOTENCY_KEY_HEX_DIGITS,
-    BaselineIdempotencyKeys,
+    IdempotencyKeysBeforeLoad,
     normalize_idempotency_keys,
 )
 from chandlery.bench.harness.mistakes import UserCode, WorkloadError
@@ -62,7 +62,7 @@ SETUP_CONCURRENCY = 50
 READ_BACK_ATTEMPTS = 10
 READ_BACK_PAUSE_S = 0.5
 ERROR_TEXT_LENGTH_MAX = 240
-EMPTY_USER_CODE = UserCode()
+NO_USER_CODE = UserCode()
 
 
 class User:
@@ -84,7 +84,7 @@ class User:
         self._has_unknown_write_outcome = False
 
     @contextmanager
-    def _tracking_write_outcome(self) -> Iterator[None]:
+    def _track_write_outcome(self) -> Iterator[None]:
         """Note how a write ends, because the workload may catch its error."""
         self._writes_in_flight += 1
         try:
@@ -149,7 +149,7 @@ class WorkloadAdapter(ABC):
     """Whether other clients may write to the target, even if none has done so yet."""
 
     def __init__(
-        self, workload: Workload[Any, Any], code: UserCode = EMPTY_USER_CODE
+        self, workload: Workload[Any, Any], code: UserCode = NO_USER_CODE
     ) -> None:
         self.workload = workload
         self.code = code
@@ -161,7 +161,7 @@ class WorkloadAdapter(ABC):
         """The keys that the next read-back is about, as `0x` hex."""
         self._key_prefix = ""
         self._setup_idempotency_keys: set[str] = set()
-        self._baseline_idempotency_keys = BaselineIdempotencyKeys()
+        self._baseline_idempotency_keys = IdempotencyKeysBeforeLoad()
         self._must_write: set[str] = set()
         """The audited operations whose writes the target acknowledged in the setup."""
         self._setup_session_count = 0
@@ -201,14 +201,14 @@ class WorkloadAdapter(ABC):
         self.user_ids = await self.create_users(users, progress)
         workload.users = list(self.user_ids)
         progress("running the workload's setup")
-        with self.code.adding_location_to_errors(workload.setup):
+        with self.code.add_location_to_errors(workload.setup):
             await workload.setup(self.target())
         if overrides_hook(type(workload), "setup_user"):
             await self._run_setup_for_each_user(progress)
             await self.wait_for_replication()
-        await self._try_operations_and_read_back(progress)
+        await self._smoke_test_operations(progress)
         self._key_prefix = secrets.token_hex(IDEMPOTENCY_KEY_PREFIX_DIGITS // 2)
-        with self.code.adding_location_to_errors(workload.setup):
+        with self.code.add_location_to_errors(workload.setup):
             return SetupResult(
                 adapter_state=pickle_workload_state(
                     workload, self.state_for_load_generators()
@@ -230,12 +230,12 @@ class WorkloadAdapter(ABC):
                 if isinstance(result, BaseException):
                     raise result
 
-    async def _try_operations_and_read_back(self, progress: ProgressCallback) -> None:
+    async def _smoke_test_operations(self, progress: ProgressCallback) -> None:
         written: dict[str, str] = {}
         for name, definition in self.operations.items():
             progress(f"trying the operation {name}")
             function = definition.function
-            with self.code.refusing_blocking_calls():
+            with self.code.forbid_blocking_calls():
                 user = await self.run_workload_method_once(
                     function, 0, definition.kind == WRITE_OPERATION_KIND, name
                 )
@@ -269,7 +269,7 @@ class WorkloadAdapter(ABC):
             session, 0, step, None, attempt_number=1, idempotency_key=key
         )
         user = self.user_type(self, operation, is_write)
-        with self.code.adding_location_to_errors(function):
+        with self.code.add_location_to_errors(function):
             async with asyncio.timeout(SETUP_TIMEOUT_S):
                 await function(self.workload, user)
         return user
@@ -306,8 +306,10 @@ class WorkloadAdapter(ABC):
             op for op in self.operations.values() if op.kind == WRITE_OPERATION_KIND
         ]
         may_be_exclusive = not self.is_shared and all(w.is_audited for w in writes)
-        self._baseline_idempotency_keys = BaselineIdempotencyKeys.from_setup_read_back(
-            stored_keys, self._setup_idempotency_keys, may_be_exclusive
+        self._baseline_idempotency_keys = (
+            IdempotencyKeysBeforeLoad.from_stored_and_issued_keys(
+                stored_keys, self._setup_idempotency_keys, may_be_exclusive
+            )
         )
 
     async def _wait_for_written_keys(self, written: Mapping[str, str]) -> list[str]:
@@ -343,7 +345,7 @@ class WorkloadAdapter(ABC):
     ) -> None:
         """Take over the result of another adapter's `setup`."""
         self.shard = shard
-        with self.code.adding_location_to_errors(self.workload.setup):
+        with self.code.add_location_to_errors(self.workload.setup):
             vars(self).update(
                 restore_workload_state(self.workload, setup.adapter_state)
             )
@@ -395,7 +397,7 @@ class WorkloadAdapter(ABC):
         else:
             if isinstance(result, AttemptResult):
                 return result
-            if (unacknowledged := self._unacknowledged_result(user)) is None:
+            if (unacknowledged := self._failure_if_write_unacknowledged(user)) is None:
                 if user.acknowledged_at_ns is None:
                     return EMPTY_SUCCESS_RESULT
                 return AttemptResult(
@@ -412,13 +414,13 @@ class WorkloadAdapter(ABC):
         """Return the result of an attempt whose code raised an exception. Only a failed
         `assert`, which checks a response, counts against the target.
         """
-        text = self.code.without_directories_in_errors().describe(error, function)
+        text = self.code.copy_with_directories_hidden().describe_error(error, function)
         prefix = "" if isinstance(error, AssertionError) else WORKLOAD_ERROR_PREFIX
         return AttemptResult(
             RequestOutcome.FAILED, error=(prefix + text)[:ERROR_TEXT_LENGTH_MAX]
         )
 
-    def _unacknowledged_result(self, user: User) -> AttemptResult | None:
+    def _failure_if_write_unacknowledged(self, user: User) -> AttemptResult | None:
         """Return the result of an audited write that returned although the target
         acknowledged nothing. As a success, the audit would report it as lost.
         """
@@ -451,7 +453,7 @@ class WorkloadAdapter(ABC):
             raise BenchError(str(error)) from None
 
     async def _read_back_idempotency_keys(self) -> list[str]:
-        with self.code.adding_location_to_errors(self.workload.read_back):
+        with self.code.add_location_to_errors(self.workload.read_back):
             return normalize_idempotency_keys(
                 await self.workload.read_back(self.target())
             )

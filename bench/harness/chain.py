@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from chandlery.bench.clients.chain import ChainClient, ViewFunctionCall
-from chandlery.bench.clients.funds import format_ether, low_priority_fees
+from chandlery.bench.clients.funds import format_ether, non_urgent_fees
 from chandlery.bench.clients.interface import (
     AttemptResult,
     ProgressCallback,
@@ -42,13 +42,13 @@ from chandlery.bench.clients.transactions import (
 from chandlery.bench.clients.wallets import (
     Account,
     Fees,
-    TransactionCall,
-    TransactionCallFactory,
+    UnsignedTransaction,
+    UnsignedTransactionFactory,
     Wallets,
 )
-from chandlery.bench.clients.watcher import FinalTransaction
+from chandlery.bench.clients.watcher import FinalizedTransaction
 from chandlery.bench.errors import BenchError
-from chandlery.bench.harness.adapter import EMPTY_USER_CODE, User, WorkloadAdapter
+from chandlery.bench.harness.adapter import NO_USER_CODE, User, WorkloadAdapter
 from chandlery.bench.harness.definition import Workload
 from chandlery.bench.harness.mistakes import UserCode
 from chandlery.bench.progress import Terminal
@@ -70,9 +70,9 @@ GAS_LIMIT_MARGIN_FACTOR, GAS_LIMIT_FIXED_MARGIN = 1.5, 60_000
 """A gas limit is this multiple of the estimate, plus the reserve. Later calls can cost
 more than the estimated one, such as when they write a storage slot for the first time.
 """
-GAS_REESTIMATE_CALLDATA_RATIO = 1.25
+CALLDATA_GROWTH_BEFORE_REESTIMATE = 1.25
 """A call is estimated again if its data is this much longer than any before."""
-OUT_OF_GAS_USED_FRACTION = 0.9
+OUT_OF_GAS_THRESHOLD_FRACTION = 0.9
 """A failed transaction that used this share of its limit ran out of gas. Each level of
 nested calls keeps 1/64 of the remaining gas (EIP-150).
 """
@@ -120,7 +120,9 @@ class Chain:
     async def deploy(self, name: str, *arguments: Any, value: int = 0) -> Contract:
         """Deploy a contract by its name or path, as the pytest plugin names it."""
         artifact = await asyncio.to_thread(find_artifact, name, self._workload_folder)
-        call = TransactionCall(b"", value, artifact.encode_deployment(*arguments), 0)
+        call = UnsignedTransaction(
+            b"", value, artifact.encode_deployment(*arguments), 0
+        )
         nonce, _ = await self._send_owner_transaction(
             call, f"deploying {artifact.name}", artifact.abi
         )
@@ -142,7 +144,7 @@ class Chain:
     ) -> Receipt:
         """Send a transaction from `owner`, and wait until it is final."""
         _require_contract_call(call)
-        transaction = TransactionCall(call.to, value, call.data, gas or 0)
+        transaction = UnsignedTransaction(call.to, value, call.data, gas or 0)
         _, final = await self._send_owner_transaction(transaction, call.name, call.abi)
         return Receipt(final.block_number, final.logs)
 
@@ -175,8 +177,8 @@ class Chain:
         return self._adapter.code.files[0].parent
 
     async def _send_owner_transaction(
-        self, call: TransactionCall, name: str, abi: Sequence[Any]
-    ) -> tuple[int, FinalTransaction]:
+        self, call: UnsignedTransaction, name: str, abi: Sequence[Any]
+    ) -> tuple[int, FinalizedTransaction]:
         """Send one of the owner's transactions. Return its nonce and its receipt."""
         nodes, watcher = self._client.direct_node_client, self._client.watcher
         async with self._send_lock:
@@ -189,7 +191,7 @@ class Chain:
                 call = replace(call, gas=estimate + estimate // 10)
             [nonce] = await read_next_nonces(nodes, [self._owner_account])
             # The check of the user's funds assumes this fee limit for the setup.
-            fees = low_priority_fees(await read_fees(nodes))
+            fees = non_urgent_fees(await read_fees(nodes))
             signed = self._owner_account.sign(fees, nonce, call)
             receipt_future = watcher.expect_receipt(signed.tx_hash)
             await send_transactions(nodes, watcher, [signed], name, lambda text: None)
@@ -201,7 +203,7 @@ class ChainUser(User):
 
     _adapter: "ChainWorkloadAdapter"
     _transaction_count = 0
-    _last_revert_gas_used = 0
+    _gas_used_by_last_reverted_tx = 0
 
     @property
     def id(self) -> str:
@@ -220,12 +222,15 @@ class ChainUser(User):
             self, call, value, gas
         )
         try:
-            with self._tracking_write_outcome():
+            with self._track_write_outcome():
                 final = await self.send(lambda session, slot: transaction)
         except RequestError as error:
             if "insufficient funds" in str(error):
                 raise _out_of_funds_error(call) from None
-            if self._last_revert_gas_used >= OUT_OF_GAS_USED_FRACTION * transaction.gas:
+            if (
+                self._gas_used_by_last_reverted_tx
+                >= OUT_OF_GAS_THRESHOLD_FRACTION * transaction.gas
+            ):
                 raise BenchError(
                     f"{call.name} used up its {transaction.gas:,} gas; pass a higher "
                     "gas= to transact()"
@@ -244,7 +249,7 @@ class ChainUser(User):
             raise _refusal_error(result, call.name, call.abi)
         return _decode_contract_call_result(call, result)
 
-    async def send(self, make_call: TransactionCallFactory) -> FinalTransaction:
+    async def send(self, make_call: UnsignedTransactionFactory) -> FinalizedTransaction:
         """Send a transaction that may have been signed before the load."""
         if not self._is_write_operation:
             raise BenchError("a @read cannot send a transaction; mark it with @write")
@@ -252,14 +257,14 @@ class ChainUser(User):
         slot = (
             self.operation.step_index + self._transaction_count * STEPS_PER_SESSION_MAX
         )
-        self._transaction_count, self._last_revert_gas_used = (
+        self._transaction_count, self._gas_used_by_last_reverted_tx = (
             self._transaction_count + 1,
             0,
         )
         final = await self._adapter.client.transact(self.operation, slot, make_call)
         self.acknowledged_at_ns = final.final_at_ns
         if not final.succeeded:
-            self._last_revert_gas_used = final.gas_used
+            self._gas_used_by_last_reverted_tx = final.gas_used
             reverted = AttemptResult(
                 RequestOutcome.FAILED,
                 error="reverted",
@@ -351,7 +356,7 @@ class ChainWorkloadAdapter(WorkloadAdapter):
         client: ChainClient,
         owner: Account | None = None,
         seed: str | None = None,
-        code: UserCode = EMPTY_USER_CODE,
+        code: UserCode = NO_USER_CODE,
     ) -> None:
         super().__init__(workload, code)
         self.client = client
@@ -436,7 +441,7 @@ class ChainWorkloadAdapter(WorkloadAdapter):
 
     async def build_call_with_gas_limit(
         self, user: ChainUser, call: ContractCall, value: int, gas: int | None
-    ) -> TransactionCall:
+    ) -> UnsignedTransaction:
         """Return a user's call with its gas limit. During the setup, also make sure
         that the user can pay for it.
         """
@@ -444,7 +449,7 @@ class ChainWorkloadAdapter(WorkloadAdapter):
             raise ValueError(f"value is a whole number of wei, not {value!r}")
         function, transaction = (
             call.to + call.data[:4],
-            TransactionCall(call.to, value, call.data, 0),
+            UnsignedTransaction(call.to, value, call.data, 0),
         )
         is_setup = user.operation.session.number < 0
         if is_setup and value:
@@ -453,7 +458,7 @@ class ChainWorkloadAdapter(WorkloadAdapter):
             await self._fund_user_for_setup(user, value)
         length = self._estimated_lengths.get(function, 0)
         if not gas and (
-            is_setup or len(call.data) > GAS_REESTIMATE_CALLDATA_RATIO * length
+            is_setup or len(call.data) > CALLDATA_GROWTH_BEFORE_REESTIMATE * length
         ):
             try:
                 limit = await self._estimate_gas(user, call, transaction, is_setup)
@@ -465,7 +470,7 @@ class ChainWorkloadAdapter(WorkloadAdapter):
                 limits, lengths = self._gas_limits, self._estimated_lengths
                 limits[function] = max(limit, limits.get(function, 0))
                 lengths[function] = max(len(call.data), lengths.get(function, 0))
-        transaction = TransactionCall(
+        transaction = UnsignedTransaction(
             call.to, value, call.data, gas or self._gas_limits[function]
         )
         if is_setup:
@@ -476,7 +481,7 @@ class ChainWorkloadAdapter(WorkloadAdapter):
         self,
         user: ChainUser,
         call: ContractCall,
-        transaction: TransactionCall,
+        transaction: UnsignedTransaction,
         is_setup: bool,
     ) -> int:
         account = self.client.wallets.accounts[user.operation.session.customer]
@@ -590,7 +595,7 @@ class ChainWorkloadAdapter(WorkloadAdapter):
         )
         keys = await self.read_trial_idempotency_keys()
         replicas = [
-            replace(w, orders=len(keys)) if w.digest else w for w in node_states
+            replace(w, order_count=len(keys)) if w.digest else w for w in node_states
         ]
         return AuditSnapshot.from_idempotency_keys(keys, tuple(replicas))
 

@@ -11,7 +11,7 @@ from chandlery.bench.workload.profile import READ_OPERATION_KIND, WRITE_OPERATIO
 OPERATION_WEIGHT_MIN = 1e-6
 OPERATION_MARKER_ATTRIBUTE = "_chandlery_operation"
 Function = Callable[..., Awaitable[Any]]
-F = TypeVar("F", bound=Function)
+FunctionT = TypeVar("FunctionT", bound=Function)
 TargetT = TypeVar("TargetT")
 UserT = TypeVar("UserT")
 IdempotencyKey = str | bytes | int
@@ -54,9 +54,9 @@ class OperationDefinition:
 
 
 @overload
-def read(function: F, /) -> F: ...
+def read(function: FunctionT, /) -> FunctionT: ...
 @overload
-def read(weight: float = 1) -> Callable[[F], F]: ...
+def read(weight: float = 1) -> Callable[[FunctionT], FunctionT]: ...
 def read(weight: Any = 1) -> Any:
     """Mark an `async` method as an operation that changes nothing. `weight` is how
     often the operation occurs, relative to the others.
@@ -65,9 +65,11 @@ def read(weight: Any = 1) -> Any:
 
 
 @overload
-def write(function: F, /) -> F: ...
+def write(function: FunctionT, /) -> FunctionT: ...
 @overload
-def write(weight: float = 1, *, audit: bool = True) -> Callable[[F], F]: ...
+def write(
+    weight: float = 1, *, audit: bool = True
+) -> Callable[[FunctionT], FunctionT]: ...
 def write(weight: Any = 1, *, audit: bool = True) -> Any:
     """Mark an `async` method as an operation that changes the target's state.
 

@@ -19,19 +19,19 @@ REQUEST_NUMBER_PATTERN = re.compile(REQUEST_NUMBER_SEPARATOR + r"\d+")
 
 
 @dataclass(frozen=True, slots=True)
-class BaselineIdempotencyKeys:
+class IdempotencyKeysBeforeLoad:
     """What the read-back returned before the load."""
 
-    earlier: frozenset[str] = frozenset()
+    preexisting_keys: frozenset[str] = frozenset()
     known_key_suffixes: frozenset[str] = frozenset()
     """The texts that were appended to the keys of writes that ran without a retry."""
-    is_load_the_only_writer: bool = False
+    are_all_new_keys_from_load: bool = False
     """Whether every later key must come from the load."""
 
     @classmethod
-    def from_setup_read_back(
+    def from_stored_and_issued_keys(
         cls, stored: Collection[str], issued: Collection[str], may_be_exclusive: bool
-    ) -> "BaselineIdempotencyKeys":
+    ) -> "IdempotencyKeysBeforeLoad":
         """Compare the stored keys with those that the setup gave to writes."""
         setup_keys = [
             key for key in stored if key[:IDEMPOTENCY_KEY_HEX_DIGITS] in issued
@@ -54,7 +54,7 @@ class BaselineIdempotencyKeys:
             )
             if base not in planned:
                 keys += [key] * (
-                    self.is_load_the_only_writer and key not in self.earlier
+                    self.are_all_new_keys_from_load and key not in self.preexisting_keys
                 )
             elif suffix and (
                 suffix in self.known_key_suffixes

@@ -16,7 +16,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, TypeVar
 
-from chandlery.bench.errors import BenchError, converting_read_errors
+from chandlery.bench.errors import BenchError, read_errors_as_bench_errors
 from chandlery.bench.harness.chain import ChainWorkload
 from chandlery.bench.harness.definition import (
     OPERATION_MARKER_ATTRIBUTE,
@@ -26,7 +26,7 @@ from chandlery.bench.harness.definition import (
 )
 from chandlery.bench.harness.mistakes import UserCode, WorkloadError
 from chandlery.bench.harness.service import (
-    VALID_HEADERS_DESCRIPTION,
+    EXPECTED_HEADERS_FORMAT,
     ServiceWorkload,
     are_valid_headers,
 )
@@ -44,7 +44,7 @@ SOURCE_BYTES_MAX = 4 << 20
 CONTRACT_FOLDERS = ("", "contracts", "src")
 CONTRACT_SUFFIXES = (".json", ".abi", ".vy", ".sol")
 WORKLOAD_HOOK_NAMES = ("setup", "setup_user", "read_back")
-WORKLOAD_ATTRIBUTE_VALIDATORS: dict[str, tuple[str, Callable[[Any], bool]]] = {
+CHECK_BY_WORKLOAD_ATTRIBUTE: dict[str, tuple[str, Callable[[Any], bool]]] = {
     "noun": ("a string", lambda value: isinstance(value, str)),
     "command": ("a string", lambda value: isinstance(value, str)),
     "health_path": ("a path such as /health", lambda value: str(value)[:1] == "/"),
@@ -52,10 +52,10 @@ WORKLOAD_ATTRIBUTE_VALIDATORS: dict[str, tuple[str, Callable[[Any], bool]]] = {
         "a whole number",
         lambda value: type(value) is int and value >= 0,
     ),
-    "headers": (VALID_HEADERS_DESCRIPTION, are_valid_headers),
+    "headers": (EXPECTED_HEADERS_FORMAT, are_valid_headers),
 }
 """What each class attribute of a workload must be, and the test for that."""
-W = TypeVar("W", bound=Workload[Any, Any])
+WorkloadT = TypeVar("WorkloadT", bound=Workload[Any, Any])
 # The modules that the last workload imported from its folder.
 _workload_helper_modules: list[str] = []
 
@@ -76,11 +76,11 @@ class WorkloadFile:
 
     source: WorkloadSource
     workload_profile: WorkloadProfile
-    chain: type[ChainWorkload] | None
-    service: type[ServiceWorkload] | None
+    chain_workload_class: type[ChainWorkload] | None
+    service_workload_class: type[ServiceWorkload] | None
 
     @property
-    def code(self) -> UserCode:
+    def user_code(self) -> UserCode:
         """The files whose lines error messages name."""
         return _user_code_from_source(self.source)
 
@@ -90,12 +90,12 @@ def load_workload(path: Path) -> WorkloadFile:
     if path.suffix != ".py":
         # Executing another file by mistake could show its secrets in an error.
         raise BenchError("--workload needs a Python file, whose name ends with .py")
-    with converting_read_errors():
+    with read_errors_as_bench_errors():
         data = read_bytes(path, SOURCE_BYTES_MAX)
         text = decode_text(data, str(path))
     path = path.resolve()
     module = _execute_module(path, text)
-    with converting_read_errors():
+    with read_errors_as_bench_errors():
         files = {path.name: data} | {
             sibling.relative_to(path.parent).as_posix(): read_bytes(sibling)
             for sibling in _workload_helper_files()
@@ -113,7 +113,7 @@ def load_workload(path: Path) -> WorkloadFile:
     for workload_class in classes:
         _check_workload_class(workload_class, code)
     if chain is not None and service is not None:
-        _check_backend_operations_match(chain, service, code)
+        _require_same_operations(chain, service, code)
     profile = _build_workload_profile(classes, source)
     extra_files = _service_files(service, path.parent) | _contract_files(
         text, path.parent
@@ -213,17 +213,17 @@ def _execute_module(path: Path, text: str) -> ModuleType:
     module = sys.modules[WORKLOAD_MODULE_NAME] = ModuleType(WORKLOAD_MODULE_NAME)
     module.__file__ = str(path)
     try:
-        with _importing_from_folder(path.parent):
+        with _allow_imports_from_folder(path.parent):
             exec(compile(text, str(path), "exec", dont_inherit=True), vars(module))
     except (Exception, SystemExit) as error:
         # A sibling that failed is not among the imported modules.
         code = UserCode([path, *_workload_helper_files(), *path.parent.glob("*.py")])
-        raise WorkloadError(code.describe(error)) from None
+        raise WorkloadError(code.describe_error(error)) from None
     return module
 
 
 @contextmanager
-def _importing_from_folder(folder: Path) -> Iterator[None]:
+def _allow_imports_from_folder(folder: Path) -> Iterator[None]:
     """Let the `with` block import modules from `folder`, and note which it imports."""
     old_modules, writes_no_bytecode = set(sys.modules), sys.dont_write_bytecode
     sys.path.insert(0, str(folder))
@@ -262,8 +262,8 @@ def _workload_helper_files() -> list[Path]:
 
 
 def _find_workload_class(
-    module: ModuleType, base: type[W], code: UserCode
-) -> type[W] | None:
+    module: ModuleType, base: type[WorkloadT], code: UserCode
+) -> type[WorkloadT] | None:
     """Return the module's subclass of `base`, ignoring the bases of other classes."""
     subclasses = dict.fromkeys(
         value
@@ -302,11 +302,11 @@ def _check_workload_class(workload: type[Any], code: UserCode) -> None:
             f"{code.location_of_definition(workload)}: {name} has no operation; "
             "mark a method with @read or @write"
         )
-    for attribute, (expected, is_valid) in WORKLOAD_ATTRIBUTE_VALIDATORS.items():
+    for attribute, (expected, is_valid) in CHECK_BY_WORKLOAD_ATTRIBUTE.items():
         if hasattr(workload, attribute) and not is_valid(getattr(workload, attribute)):
             location = code.location_of_definition(workload)
             raise WorkloadError(f"{location}: {name}.{attribute} must be {expected}")
-    with code.adding_location_to_errors(workload.__init__):
+    with code.add_location_to_errors(workload.__init__):
         workload()
 
 
@@ -326,7 +326,7 @@ def _why_workload_method_is_invalid(
     return None
 
 
-def _check_backend_operations_match(
+def _require_same_operations(
     first: type[Any], second: type[Any], code: UserCode
 ) -> None:
     """Raise WorkloadError unless both backends would get the same load and audit."""

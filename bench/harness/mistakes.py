@@ -38,7 +38,7 @@ class UserCode:
     """Texts that no message may contain."""
     shows_directory_in_errors: bool = True
 
-    def without_directories_in_errors(self) -> "UserCode":
+    def copy_with_directories_hidden(self) -> "UserCode":
         """Return a copy that names only files, for messages that are published."""
         return replace(self, shows_directory_in_errors=False)
 
@@ -48,7 +48,7 @@ class UserCode:
             text = text.replace(secret, "***")
         return text
 
-    def contains(self, filename: str) -> bool:
+    def contains_file(self, filename: str) -> bool:
         """Return whether a code object's file is one of the user's."""
         return Path(filename) in self.files
 
@@ -72,11 +72,11 @@ class UserCode:
                 line = inspect.getsourcelines(definition)[1]
                 return self.format_location(inspect.getfile(definition), line)
         code = getattr(inspect.unwrap(definition), "__code__", None)
-        if code is None or not self.contains(code.co_filename):
+        if code is None or not self.contains_file(code.co_filename):
             return self.format_location(str(self.files[0]), None)
         return self.format_location(code.co_filename, code.co_firstlineno)
 
-    def describe(self, error: BaseException, function: Any = None) -> str:
+    def describe_error(self, error: BaseException, function: Any = None) -> str:
         """Return an error's message after the innermost line of the user's code that
         led to it. Without such a line, the definition of `function` is named.
         """
@@ -100,10 +100,10 @@ class UserCode:
 
     def _user_frames(self, error: BaseException | None) -> list[traceback.FrameSummary]:
         frames = traceback.extract_tb(error.__traceback__) if error else []
-        return [frame for frame in frames if self.contains(frame.filename)]
+        return [frame for frame in frames if self.contains_file(frame.filename)]
 
     @contextmanager
-    def adding_location_to_errors(self, function: Any = None) -> Iterator[None]:
+    def add_location_to_errors(self, function: Any = None) -> Iterator[None]:
         """Convert an error in the `with` block to a WorkloadError that names a line."""
         try:
             yield
@@ -112,10 +112,10 @@ class UserCode:
         except (Exception, SystemExit) as error:
             if not self.files:
                 raise
-            raise WorkloadError(self.describe(error, function)) from None
+            raise WorkloadError(self.describe_error(error, function)) from None
 
     @contextmanager
-    def refusing_blocking_calls(self) -> Iterator[None]:
+    def forbid_blocking_calls(self) -> Iterator[None]:
         """Raise WorkloadError after the `with` block if the user's code slept, or
         waited for a socket, without `await`.
 
@@ -143,7 +143,7 @@ class UserCode:
         for frame, line in traceback.walk_stack(innermost):
             if frame.f_globals.get("__name__", "").startswith("chandlery."):
                 return
-            if self.contains(frame.f_code.co_filename):
+            if self.contains_file(frame.f_code.co_filename):
                 yield (
                     f"{self.format_location(frame.f_code.co_filename, line)}: in "
                     f"{frame.f_code.co_name}: this line blocks the load generator in "

@@ -26,7 +26,7 @@ from chandlery.bench.clients.interface import (
 )
 from chandlery.bench.clients.service import HEALTH_PATH, ServiceClient
 from chandlery.bench.harness.adapter import (
-    EMPTY_USER_CODE,
+    NO_USER_CODE,
     SETUP_TIMEOUT_S,
     User,
     WorkloadAdapter,
@@ -46,8 +46,8 @@ HEADER_VALUE_PATTERN = re.compile(r"[\t\x20-\x7e]*")
 SECRET_HEADER_PATTERN = re.compile(
     "auth|key|token|secret|cookie|password", re.IGNORECASE
 )
-REDACTED_SECRET_LENGTH_MIN = 8
-VALID_HEADERS_DESCRIPTION = "a dictionary of ASCII strings without line breaks"
+SECRET_LENGTH_TO_REDACT_MIN = 8
+EXPECTED_HEADERS_FORMAT = "a dictionary of ASCII strings without line breaks"
 Headers = Mapping[str, str] | None
 Params = Mapping[str, Any] | None
 
@@ -93,7 +93,7 @@ class Requests(ABC):
         if method.upper() == "HEAD":
             raise ValueError("HEAD is not supported; use GET")
         if headers and not are_valid_headers(headers):
-            raise ValueError(f"headers must be {VALID_HEADERS_DESCRIPTION}")
+            raise ValueError(f"headers must be {EXPECTED_HEADERS_FORMAT}")
         path = quote(path, URL_SAFE_CHARACTERS)
         if params:
             path += ("&" if "?" in path else "?") + urlencode(params, doseq=True)
@@ -193,7 +193,7 @@ class ServiceUser(User, Requests):
                 else self.key
             )
             headers = {IDEMPOTENCY_HEADER: key, **(headers or {})}
-        with self._tracking_write_outcome():
+        with self._track_write_outcome():
             body = await self._fetch_response_body(
                 method, path, json, headers, is_change=True
             )
@@ -266,14 +266,14 @@ class ServiceWorkloadAdapter(WorkloadAdapter):
         self,
         workload: ServiceWorkload,
         client: ServiceClient,
-        code: UserCode = EMPTY_USER_CODE,
+        code: UserCode = NO_USER_CODE,
     ) -> None:
         credentials = [
             word
             for name, value in workload.headers.items()
             if SECRET_HEADER_PATTERN.search(name)
             for word in value.split()
-            if len(word) >= REDACTED_SECRET_LENGTH_MIN
+            if len(word) >= SECRET_LENGTH_TO_REDACT_MIN
         ]
         super().__init__(workload, replace(code, secrets=credentials))
         self.client = client

@@ -2,7 +2,7 @@
 
     failures = BackgroundErrors()
     failures.watch_task(asyncio.create_task(count()), "Counting the orders")
-    with failures.recording_errors("Reading the logs"):
+    with failures.catch_and_record_errors("Reading the logs"):
         ...
     failures.messages  # "Counting the orders failed: the shop does not answer."
 
@@ -56,7 +56,7 @@ class BackgroundErrors:
             )
 
     @contextmanager
-    def recording_errors(self, work: str) -> Iterator[None]:
+    def catch_and_record_errors(self, work: str) -> Iterator[None]:
         """Catch any exception in the `with` block, and record it as a task's failure.
 
         The argument `work` is the task's name. If the block succeeds, the task's

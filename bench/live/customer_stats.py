@@ -38,9 +38,9 @@ from chandlery.bench.workload.shop import SHOP_WORKLOAD
 
 ORDER_OPERATION = SHOP_WORKLOAD.counted[0]
 # Two limits, in seconds, for requests that the load generator sends behind schedule. At
-# most `COUNTED_SEND_LAG_S_MAX` of the sending delay counts as latency. A failed
+# most `SEND_LAG_IN_LATENCY_S_MAX` of the sending delay counts as latency. A failed
 # request is ignored if its sending delay exceeds `LATE_SEND_THRESHOLD_S`.
-COUNTED_SEND_LAG_S_MAX, LATE_SEND_THRESHOLD_S = 0.01, 0.25
+SEND_LAG_IN_LATENCY_S_MAX, LATE_SEND_THRESHOLD_S = 0.01, 0.25
 # Customers are assumed not to notice a wait of fewer seconds than this.
 NOTICEABLE_LATENCY_S = 1.0
 # Minimum seconds without a successful order for the page to call the shop closed. A
@@ -135,7 +135,7 @@ class LiveCustomerStats:
             self.order_count += 1
             self.orders_by_second[int(ended_s)] += 1
         started_s, customer = (
-            max(intended_s, sent_s - COUNTED_SEND_LAG_S_MAX),
+            max(intended_s, sent_s - SEND_LAG_IN_LATENCY_S_MAX),
             record["customer"],
         )
         self._operation_outcomes.append(

@@ -25,9 +25,9 @@ from urllib.parse import urlsplit
 import aiohttp
 
 from chandlery.bench.clients.control import (
-    ControlError,
     SupervisorClient,
-    primary_locator,
+    SupervisorRequestError,
+    make_primary_db_lookup,
 )
 from chandlery.bench.errors import BenchError
 from chandlery.bench.faults.cgroups import Cgroups
@@ -36,7 +36,7 @@ from chandlery.bench.faults.equipment import FaultTools
 from chandlery.bench.live.background_errors import BackgroundErrors
 from chandlery.bench.live.traffic import SocketAddress, TrafficMeter
 from chandlery.bench.results.descriptor import (
-    CUSTOMERS_DIAGRAM_NODE_ID,
+    CUSTOMERS_ID_IN_DIAGRAM,
     PRIMARY,
     component_diagram_entry,
     component_label,
@@ -52,7 +52,7 @@ SUPERVISOR_REQUEST_TIMEOUT_S = 60.0
 ACTION_COMPLETION_WAIT_S = 0.3
 LEADER_POLL_INTERVAL_S = 1.0
 # A component counts as idle if its CPU time has not changed for this many seconds.
-CPU_IDLE_THRESHOLD_S = 2.5
+IDLE_AFTER_NO_CPU_USE_S = 2.5
 LAG_THRESHOLD_BLOCKS = 5
 DISPLAY_STATE_BY_PROCESS_STATE = {
     "running": "up",
@@ -81,7 +81,7 @@ LATEST_BLOCK_REQUEST = {
 }
 
 
-PartitionFunction = Callable[[Collection[str]], Awaitable[None]]
+NetworkPartitioner = Callable[[Collection[str]], Awaitable[None]]
 """The type of a function that partitions the network. The function isolates the named
 components from all other components, and heals any earlier partition.
 """
@@ -108,7 +108,7 @@ class DeploymentObserver:
         self,
         descriptor: Mapping[str, Any],
         cgroups: Path | None = None,
-        split: PartitionFunction | None = None,
+        split: NetworkPartitioner | None = None,
         failures: BackgroundErrors | None = None,
     ) -> None:
         """Create an observer for a running deployment.
@@ -129,7 +129,7 @@ class DeploymentObserver:
         self._supervisor_client = SupervisorClient(
             descriptor["control"], SUPERVISOR_REQUEST_TIMEOUT_S
         )
-        self._locate_role = primary_locator(
+        self._locate_role = make_primary_db_lookup(
             data_directory_of_socket(self._supervisor_client.socket_path)
         )
         self._cgroups = None if cgroups is None else Cgroups(cgroups)
@@ -140,7 +140,7 @@ class DeploymentObserver:
         self._isolated_components: set[str] = set()
         self._component_by_address = component_names_by_address(descriptor)
         self._traffic_meter = TrafficMeter(
-            self._component_by_address, CUSTOMERS_DIAGRAM_NODE_ID
+            self._component_by_address, CUSTOMERS_ID_IN_DIAGRAM
         )
         self._cpu_samples: dict[str, tuple[float, float, float]] = {}
         self._http: aiohttp.ClientSession | None = None
@@ -182,7 +182,7 @@ class DeploymentObserver:
         except TimeoutError:
             # The supervisor is slow to respond. Keep the last known component states.
             pass
-        except ControlError:
+        except SupervisorRequestError:
             self.components = []
         components = self.components
         running = [c.name for c in components if c.state == "running"]
@@ -194,7 +194,7 @@ class DeploymentObserver:
             "title": self._diagram["title"],
             "parts": [
                 component_diagram_entry(
-                    CUSTOMERS_DIAGRAM_NODE_ID, CUSTOMERS_DIAGRAM_NODE_ID
+                    CUSTOMERS_ID_IN_DIAGRAM, CUSTOMERS_ID_IN_DIAGRAM
                 ),
                 *entries,
             ]
@@ -300,7 +300,7 @@ class DeploymentObserver:
         isolated_ends = self._isolated_components.intersection(ends)
         if self._partition_callback is None:
             return bool(isolated_ends)
-        return len(isolated_ends) == 1 and CUSTOMERS_DIAGRAM_NODE_ID not in ends
+        return len(isolated_ends) == 1 and CUSTOMERS_ID_IN_DIAGRAM not in ends
 
     def _diagram_entry(self, component: ComponentState) -> dict[str, Any]:
         name = component.name
@@ -339,7 +339,7 @@ class DeploymentObserver:
             component.name, (now_s, cpu_s, 0.0)
         )
         elapsed_s = now_s - sampled_at_s
-        if cpu_s != last_cpu_s or elapsed_s > CPU_IDLE_THRESHOLD_S:
+        if cpu_s != last_cpu_s or elapsed_s > IDLE_AFTER_NO_CPU_USE_S:
             cores = min(1.0, max(0.0, cpu_s - last_cpu_s) / max(elapsed_s, 1e-3))
             sampled_at_s, last_cpu_s = now_s, cpu_s
         self._cpu_samples[component.name] = (sampled_at_s, last_cpu_s, cores)

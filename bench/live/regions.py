@@ -1,7 +1,7 @@
 """Shows order latency by region on the live page, and partitions regions on request.
 
     region_states(trial, shoppers, picture)  # the data for `static/map.js`
-    async with handling_partition_requests(trial, injector, show):  # in the benchmark
+    async with handle_partition_requests(trial, injector, show):  # in the benchmark
         ...
 
 The benchmark's process controls the network links between the emulated regions (sites),
@@ -33,7 +33,7 @@ from chandlery.bench.workload.schedule import shard_of_customer
 
 REGION_ACTION_POLL_INTERVAL_S = 0.2
 LATENCY_WINDOW_S = 20.0
-ORDERS_PER_LATENCY_MEDIAN = (
+LATENCY_SAMPLE_SIZE = (
     5  # A region's median latency is computed from this many of its latest orders.
 )
 PARTITION_FAULT_KIND = "partition"
@@ -81,7 +81,7 @@ def _region_latencies(
         site = shard_of_customer(customer, count)
         waits_s[site] = max(waits_s[site], stats.now_s - since_ns / NS_PER_S)
     for recent_s, wait_s in zip(latencies_s, waits_s, strict=True):
-        median_s = median(recent_s[:ORDERS_PER_LATENCY_MEDIAN]) if recent_s else None
+        median_s = median(recent_s[:LATENCY_SAMPLE_SIZE]) if recent_s else None
         is_late = wait_s >= max(NOTICEABLE_LATENCY_S, median_s or 0.0)
         latency_ms = 1_000 * round(wait_s) if is_late else median_s and 1_000 * median_s
         label = (
@@ -123,11 +123,11 @@ def check_region_action(trial: Path, place: str, action: str) -> None:
         )
     if (trial / TRIAL_FILE).exists():
         raise BenchError(f"{place} has no load at the moment")
-    if action == "join" and place not in _names_disconnected_by_user(trial):
+    if action == "join" and place not in _manually_disconnected_parts(trial):
         raise BenchError(f"the scenario has broken {place}, and will repair it")
 
 
-def _names_disconnected_by_user(trial: Path) -> set[str]:
+def _manually_disconnected_parts(trial: Path) -> set[str]:
     """Return the components and regions that are currently disconnected because the
     user clicked on them in the live page.
     """
@@ -139,7 +139,7 @@ def _names_disconnected_by_user(trial: Path) -> set[str]:
 
 
 @asynccontextmanager
-async def handling_partition_requests(
+async def handle_partition_requests(
     trial: Path, injector: Callable[[], FaultInjector], show: Callable[[], None]
 ) -> AsyncIterator[None]:
     """Apply the user's requests from the live page to partition or reconnect regions.
@@ -166,7 +166,7 @@ async def _poll_region_actions(
     shown_regions: set[str] = set()
     try:
         while True:
-            requested = _names_disconnected_by_user(trial) & regions
+            requested = _manually_disconnected_parts(trial) & regions
             for region in requested - partitions.keys():
                 partitions[region] = make_injector()
                 await partitions[region].begin(PARTITION_FAULT_KIND, region)

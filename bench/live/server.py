@@ -24,7 +24,7 @@ from typing import Any, ClassVar
 import orjson
 from aiohttp import web
 
-from chandlery.bench.errors import BenchError, converting_read_errors
+from chandlery.bench.errors import BenchError, read_errors_as_bench_errors
 from chandlery.bench.live.background_errors import (
     BackgroundErrors,
     read_background_errors,
@@ -48,10 +48,10 @@ from chandlery.bench.workload.profile import WorkloadProfile
 from chandlery.bench.workload.reading import parse_scenario
 from chandlery.bench.workload.shop import SHOP_WORKLOAD
 from chandlery.common.documents import read_text
-from chandlery.common.install_info import RUN_PYTHON_MODULE_ARGV
+from chandlery.common.install_info import PYTHON_MODULE_COMMAND
 
 CHART_WINDOW_S = 60
-STATUS_TEXT_BY_IDLE_PHASE = {"waiting": "Comes later.", "done": "Measured."}
+STATUS_TEXT_WHEN_NOT_RUNNING = {"waiting": "Comes later.", "done": "Measured."}
 FAILED_COMPONENT_STATES = ("down", "frozen", "cut")
 PAGE_POLL_INTERVAL_S = 1.0  # An open page polls the server at least this often.
 SERVER_START_FAILED_MESSAGE = (
@@ -77,7 +77,7 @@ def _read_run_workload(run: RunFolder) -> WorkloadProfile:
     path = run.path / "scenario.toml"
     if not path.is_file():
         return SHOP_WORKLOAD
-    with converting_read_errors():
+    with read_errors_as_bench_errors():
         return parse_scenario(read_text(path), path.name).workload
 
 
@@ -104,7 +104,7 @@ class WatchedTarget:
         # The deployment's regions. Empty unless it spans several regions.
         self._region_states: list[dict[str, Any]] = []
 
-    async def refresh_samples_and_connection(self) -> None:
+    async def catch_up_with_latest_trial(self) -> None:
         """Read new request samples, and reconnect if the deployment has a new
         supervisor process.
         """
@@ -175,7 +175,7 @@ class WatchedTarget:
 
     async def live_page_state(self) -> dict[str, Any]:
         """Return the data that the live page shows for this deployment."""
-        await self.refresh_samples_and_connection()
+        await self.catch_up_with_latest_trial()
         stats, descriptor = (
             self._customer_stats,
             self._target_metadata.get("descriptor") or {},
@@ -197,7 +197,7 @@ class WatchedTarget:
                 "plural": self._workload.plural,
             }
         impact_text = stats.describe_impact(self._last_fault_at_s)
-        diagram["said"] = STATUS_TEXT_BY_IDLE_PHASE.get(self.phase, impact_text)
+        diagram["said"] = STATUS_TEXT_WHEN_NOT_RUNNING.get(self.phase, impact_text)
         diagram["alarm"] = stats.is_stalled
         latency_s, newest = stats.median_latency_s(), int(now_s)
         seconds = range(max(0, newest - CHART_WINDOW_S + 1), newest + 1)
@@ -519,7 +519,7 @@ async def serve_live_page(folder: Path, terminal: Terminal) -> AsyncIterator[Non
     does not start, the benchmark continues without the live page.
     """
     process = await asyncio.create_subprocess_exec(
-        *(*RUN_PYTHON_MODULE_ARGV, "chandlery.bench.live.server", str(folder)),
+        *(*PYTHON_MODULE_COMMAND, "chandlery.bench.live.server", str(folder)),
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
         start_new_session=True,

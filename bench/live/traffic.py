@@ -57,7 +57,7 @@ class TrafficMeter:
                 self._connections = [
                     conn
                     for conn in read_connections()
-                    if conn.destination_host_port in self._component_by_address
+                    if conn.destination_host_and_port in self._component_by_address
                 ]
                 self._connections_scanned_at_s = now_s
                 self._update_socket_owners(pids)
@@ -73,7 +73,7 @@ class TrafficMeter:
                 conn.inode, self._fallback_component_name
             )
             server, last = (
-                self._component_by_address[conn.destination_host_port],
+                self._component_by_address[conn.destination_host_and_port],
                 before.get(conn.inode, conn),
             )
             sent[client, server] += conn.segments_out - last.segments_out

@@ -58,7 +58,7 @@ class Actor:
         self._release_watch_task = asyncio.create_task(watch())
 
 
-A = TypeVar("A", bound=Actor)
+ActorT = TypeVar("ActorT", bound=Actor)
 
 
 class RemoteWorker:
@@ -134,7 +134,7 @@ class ActorGroup:
         identity = await self.dask_client.scheduler.identity(n_workers=-1)
         return dict(sorted(identity["workers"].items()))
 
-    async def start_actor(self, kind: type[A], worker: str, name: str) -> A:
+    async def start_actor(self, kind: type[ActorT], worker: str, name: str) -> ActorT:
         """Create an actor on the worker with this address. Messages call it `name`."""
         future = self.dask_client.submit(
             kind, actor=True, pure=False, workers=[worker], allow_other_workers=False
@@ -150,7 +150,7 @@ class ActorGroup:
                 "is installed where the scheduler and the workers run"
             ) from None
         self._workers.append(proxy)
-        return cast("A", proxy)
+        return cast("ActorT", proxy)
 
     @property
     def lost_worker_error(self) -> WorkerLost | None:
@@ -163,7 +163,7 @@ class ActorGroup:
             text = "lost the Dask scheduler, or all of its workers"
         return WorkerLost(text, ExitCode.INVALID_MEASUREMENT)
 
-    def pop_longest_ping_wait_s(self) -> float:
+    def read_and_reset_longest_silence_s(self) -> float:
         """Return the longest time for which a worker was silent since the last call."""
         longest_s = max((w.longest_ping_wait_s for w in self._workers), default=0.0)
         for worker in self._workers:

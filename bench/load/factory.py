@@ -3,9 +3,9 @@
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from chandlery.bench.clients.interface import Adapter
+from chandlery.bench.clients.interface import TargetAdapter
 from chandlery.bench.clients.service import ServiceClient
-from chandlery.bench.errors import BenchError, converting_read_errors
+from chandlery.bench.errors import BenchError, read_errors_as_bench_errors
 from chandlery.bench.harness.service import ServiceWorkloadAdapter
 from chandlery.bench.results.descriptor import FOLLOWER, TargetDescriptor
 from chandlery.bench.shop.factory import shop_adapter
@@ -23,7 +23,7 @@ def make_adapter(
     client: str = HTTP_CLIENT_LIBRARIES[0],
     asks_first: bool = False,
     workload: "WorkloadFile | None" = None,
-) -> Adapter:
+) -> TargetAdapter:
     """Return an unopened adapter for a user's workload, or by default for the shop.
 
     `folder` holds the clients' credentials and funded accounts, and `client` names the
@@ -34,17 +34,17 @@ def make_adapter(
         return shop_adapter(descriptor, folder, client, asks_first)
     if descriptor.world == "chain":
         return _chain_adapter(descriptor, folder, client, asks_first, workload)
-    if workload.service is None:
+    if workload.service_workload_class is None:
         raise BenchError(f"{workload.source.path.name} defines no ServiceWorkload")
-    service_workload = workload.service()
-    headers = {**service_workload.headers, **_proxy_access_key_headers(folder)}
+    service_workload = workload.service_workload_class()
+    headers = {**service_workload.headers, **_read_proxy_auth_headers(folder)}
     # A redirect could take the headers to another host, and all users would share the
     # cookies of one.
     health_path = service_workload.health_path
     service = ServiceClient(
         descriptor, client, headers, asks_first, health_path, is_plain=True
     )
-    return ServiceWorkloadAdapter(service_workload, service, workload.code)
+    return ServiceWorkloadAdapter(service_workload, service, workload.user_code)
 
 
 def _chain_adapter(
@@ -53,14 +53,14 @@ def _chain_adapter(
     client: str,
     prefers_first: bool,
     workload: "WorkloadFile",
-) -> Adapter:
+) -> TargetAdapter:
     # These imports are deferred because the signing libraries load slowly.
     from chandlery.bench.clients.chain import ChainClient, read_gateway_file
     from chandlery.bench.clients.funds import account_seed
     from chandlery.bench.clients.transactions import read_funders
     from chandlery.bench.harness.chain import ChainWorkloadAdapter
 
-    if workload.chain is None:
+    if workload.chain_workload_class is None:
         raise BenchError(f"{workload.source.path.name} defines no ChainWorkload")
     owner, *funders = read_funders(folder / "accounts.json")
     chain = ChainClient(
@@ -74,13 +74,15 @@ def _chain_adapter(
         [c.name for c in descriptor.components if c.role == FOLLOWER],
     )
     seed = account_seed(folder)
-    return ChainWorkloadAdapter(workload.chain(), chain, owner, seed, workload.code)
+    return ChainWorkloadAdapter(
+        workload.chain_workload_class(), chain, owner, seed, workload.user_code
+    )
 
 
-def _proxy_access_key_headers(folder: Path) -> dict[str, str]:
+def _read_proxy_auth_headers(folder: Path) -> dict[str, str]:
     """Return the header without which the proxies of a cluster refuse requests."""
     if not (folder / "admin.json").is_file():
         return {}
-    with converting_read_errors():
+    with read_errors_as_bench_errors():
         key = read_json(folder / "admin.json").get("access_key")
     return {SHOP_ACCESS_KEY_HEADER: str(key)} if key else {}

@@ -47,10 +47,10 @@ from typing import Any
 from chandlery.bench.analysis.statistics import nearest_rank_quantile_ms
 from chandlery.bench.clients.http import HttpClient
 from chandlery.bench.clients.interface import (
-    Adapter,
     AttemptResult,
     Operation,
     ProgressCallback,
+    TargetAdapter,
 )
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.samples import (
@@ -64,7 +64,7 @@ from chandlery.bench.results.samples import (
 )
 from chandlery.bench.workload.scenario import ClientRetryPolicy, Scenario
 from chandlery.bench.workload.schedule import Session
-from chandlery.common.install_info import RUN_PYTHON_MODULE_ARGV
+from chandlery.common.install_info import PYTHON_MODULE_COMMAND
 
 CLOCK_MONOTONIC = 1
 TFD_NONBLOCK = os.O_NONBLOCK
@@ -79,7 +79,7 @@ GC_THRESHOLDS = 500, 1, 2_000
 full collection only after minutes.
 """
 
-TIME_SLICE_NS = 100_000
+SCHEDULER_TIME_SLICE_NS = 100_000
 SYSCALL_SCHED_SETATTR = {"x86_64": 314, "aarch64": 274}
 SCHED_ATTR_STRUCT = struct.Struct("=IIQiIQQQ")  # the first version of struct sched_attr
 
@@ -253,7 +253,7 @@ class LoadClock:
 
 
 @contextmanager
-def low_latency_scheduling() -> Iterator[str]:
+def use_low_latency_scheduling() -> Iterator[str]:
     """Give this thread the lowest-latency CPU scheduling policy that the system allows,
     for the duration of the `with` block. Yields the policy's name.
     """
@@ -269,7 +269,7 @@ def low_latency_scheduling() -> Iterator[str]:
         os.sched_setscheduler(0, policy, os.sched_param(1))
         name = REAL_TIME_POLICY
     except OSError:
-        if set_time_slice(TIME_SLICE_NS):
+        if set_time_slice(SCHEDULER_TIME_SLICE_NS):
             name = SHORT_TIME_SLICE_POLICY
     try:
         yield name
@@ -282,7 +282,7 @@ def low_latency_scheduling() -> Iterator[str]:
 
 
 @contextmanager
-def short_gc_pauses() -> Iterator[None]:
+def keep_gc_pauses_short() -> Iterator[None]:
     """Keep garbage collection pauses short during the load.
 
     Existing objects are excluded from collection with `gc.freeze`, and the thresholds
@@ -323,7 +323,7 @@ def new_event_loop() -> asyncio.AbstractEventLoop:
 
 ACTIVE_SESSIONS_MAX = 20_000
 GENERATOR_CPU_FRACTION_MAX = 0.85
-GENERATOR_CPU_BURST_S_MAX = 0.05
+CPU_BURST_ALLOWANCE_S = 0.05
 """CPU seconds that the load generator may use in a burst, beyond its steady allowance
 of GENERATOR_CPU_FRACTION_MAX of a core.
 
@@ -378,7 +378,7 @@ class LoadGenerator:
     def __init__(
         self,
         scenario: Scenario,
-        adapter: Adapter,
+        adapter: TargetAdapter,
         visits: Sequence[Session],
         comes: Callable[[], bool] = lambda: True,
     ) -> None:
@@ -436,7 +436,7 @@ class LoadGenerator:
         self._clock, self._history_writer = clock, history
         lag_monitor = asyncio.create_task(monitor_loop_lag(clock, lag))
         try:
-            with short_gc_pauses(), low_latency_scheduling() as scheduling:
+            with keep_gc_pauses_short(), use_low_latency_scheduling() as scheduling:
                 stats = await self._run_scheduled_sessions()
         finally:
             self._deadlines.close()
@@ -480,9 +480,7 @@ class LoadGenerator:
         """Return whether this process has the capacity for one more session."""
         excess_s = time.thread_time() - GENERATOR_CPU_FRACTION_MAX * time.monotonic()
         self._cpu_burst_baseline_s = min(self._cpu_burst_baseline_s, excess_s)
-        is_over_budget = (
-            excess_s > self._cpu_burst_baseline_s + GENERATOR_CPU_BURST_S_MAX
-        )
+        is_over_budget = excess_s > self._cpu_burst_baseline_s + CPU_BURST_ALLOWANCE_S
         if self._scenario.faults and at_s >= self._scenario.phases.fault_at_s:
             is_over_budget = False
         return (
@@ -503,7 +501,7 @@ class LoadGenerator:
             self.operations_in_flight[session.number] = operation, self._clock.now_ns()
             record = await self._run_operation(operation, intended_ns)
             del self.operations_in_flight[session.number]
-            self._history_writer.record(record)
+            self._history_writer.write_operation(record)
             self.counts.completed_count += 1
             self.counts.slo_miss_count += self._is_slo_miss(record)
             order = record.order or order
@@ -549,7 +547,7 @@ class LoadGenerator:
                 attempts.append(
                     _build_attempt_record(sent_ns, self._clock.now_ns(), result)
                 )
-            self._history_writer.record(
+            self._history_writer.write_operation(
                 self._build_operation_record(
                     operation, INTERRUPTED_RESULT, attempts, intended_ns
                 )
@@ -714,7 +712,7 @@ async def calibrate_http_client(client: str) -> HttpClientCalibration:
     that responds immediately. This takes a second or two.
     """
     server = await asyncio.create_subprocess_exec(
-        *(*RUN_PYTHON_MODULE_ARGV, "chandlery.bench.load.generator"),
+        *(*PYTHON_MODULE_COMMAND, "chandlery.bench.load.generator"),
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
         # Keep Ctrl-C away from the server; this process stops the server itself.

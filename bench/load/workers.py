@@ -56,10 +56,10 @@ from typing import Any, TypeVar
 from chandlery.bench.clients.chain import GATEWAY_FILE
 from chandlery.bench.clients.funds import FUNDS_FILE
 from chandlery.bench.clients.interface import (
-    Adapter,
     CustomerShard,
     ProgressCallback,
     SetupResult,
+    TargetAdapter,
 )
 from chandlery.bench.errors import BenchError
 from chandlery.bench.harness.loading import WorkloadSource, load_workload_from_source
@@ -111,9 +111,9 @@ CLIENT_CONFIG_FILES = (
     FUNDS_FILE,
     GATEWAY_FILE,
 )
-WORKLOAD_COPY_FOLDER = "workload"
+COPIED_WORKLOAD_FOLDER = "workload"
 SAMPLE_FILE_CHUNK_BYTES = 4 << 20
-T = TypeVar("T")
+ResultT = TypeVar("ResultT")
 
 
 @dataclass(frozen=True, slots=True)
@@ -189,7 +189,7 @@ class LoadWorker(Actor):
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
         self._thread.start()
         self._folder = Path(tempfile.mkdtemp(prefix="chandlery-load-"))
-        self._adapter: Adapter | None = None
+        self._adapter: TargetAdapter | None = None
         self._generator: LoadGenerator | None = None
         self._load_task: asyncio.Task[Any] | None = None
         self._is_closed = False
@@ -223,7 +223,7 @@ class LoadWorker(Actor):
     async def interrupt(self) -> dict[str, int]:
         """Cancel the load, and return the sizes of the sample files in bytes."""
         await self._run_in_own_loop(self._cancel_load())
-        return self._sample_file_sizes()
+        return self._sizes_of_sample_files()
 
     async def read(self, name: str, offset: int) -> bytes:
         """Return up to SAMPLE_FILE_CHUNK_BYTES of the sample file `name`, starting at
@@ -238,7 +238,7 @@ class LoadWorker(Actor):
     async def finish(self) -> None:
         """Disconnect from the target and delete the samples."""
         await self._run_in_own_loop(self._disconnect())
-        shutil.rmtree(self._folder / WORKLOAD_COPY_FOLDER, ignore_errors=True)
+        shutil.rmtree(self._folder / COPIED_WORKLOAD_FOLDER, ignore_errors=True)
         for path in self._folder.iterdir():
             path.unlink()
 
@@ -254,7 +254,7 @@ class LoadWorker(Actor):
         self._loop.close()
         shutil.rmtree(self._folder, ignore_errors=True)
 
-    async def _run_in_own_loop(self, work: Coroutine[Any, Any, T]) -> T:
+    async def _run_in_own_loop(self, work: Coroutine[Any, Any, ResultT]) -> ResultT:
         """Run a coroutine in this generator's event loop. Errors become BenchError,
         because not every exception can be sent to another process.
         """
@@ -276,7 +276,7 @@ class LoadWorker(Actor):
         if adapter is not None:
             await adapter.close()
 
-    def _sample_file_sizes(self) -> dict[str, int]:
+    def _sizes_of_sample_files(self) -> dict[str, int]:
         return {
             path.name: path.stat().st_size
             for path in self._folder.iterdir()
@@ -294,7 +294,7 @@ class LoadWorker(Actor):
             (assignment.shard_index, assignment.shard_count),
         )
         descriptors = assignment.site_descriptors or [assignment.target_descriptor]
-        source, copy_dir = assignment.workload, self._folder / WORKLOAD_COPY_FOLDER
+        source, copy_dir = assignment.workload, self._folder / COPIED_WORKLOAD_FOLDER
         adapter = self._adapter = make_adapter(
             descriptors[shard_of_customer(assignment.shard_index, len(descriptors))],
             self._folder,
@@ -348,7 +348,7 @@ class LoadWorker(Actor):
             line for line in self._adapter.observations() if "final_ns" not in line
         ]
         report.client_observations.extend(observations)
-        return WorkerResult(report, self._sample_file_sizes())
+        return WorkerResult(report, self._sizes_of_sample_files())
 
 
 GENERATORS_MAX = 256
@@ -509,7 +509,7 @@ class DistributedLoadGenerator:
     start_delay_s = LOAD_START_DELAY_S
 
     def __init__(
-        self, pool: WorkerPool, assignment: LoadAssignment, adapter: Adapter
+        self, pool: WorkerPool, assignment: LoadAssignment, adapter: TargetAdapter
     ) -> None:
         self._pool = pool
         self._assignment = assignment
@@ -694,8 +694,8 @@ def max_load_duration_s(scenario: Scenario) -> float:
 
 
 async def _call_all_workers(
-    calls: Sequence[Awaitable[T]], timeout_s: float = WORKER_RESPONSE_TIMEOUT_S
-) -> list[T]:
+    calls: Sequence[Awaitable[ResultT]], timeout_s: float = WORKER_RESPONSE_TIMEOUT_S
+) -> list[ResultT]:
     """Await one call per load generator, and return the results in order. The first
     error is raised as a BenchError that names the generator.
     """
@@ -718,8 +718,8 @@ async def _clean_up_workers(calls: Sequence[Awaitable[None]]) -> None:
 
 
 async def _call_worker(
-    call: Awaitable[T], number: int, timeout_s: float = WORKER_RESPONSE_TIMEOUT_S
-) -> T:
+    call: Awaitable[ResultT], number: int, timeout_s: float = WORKER_RESPONSE_TIMEOUT_S
+) -> ResultT:
     """Await a call to a load generator. Raises BenchError on failure or timeout."""
     try:
         async with asyncio.timeout(timeout_s):
@@ -751,7 +751,7 @@ async def _fetch_sample_file(
 
 
 @dataclass(frozen=True, slots=True)
-class ClockPing:
+class RemoteClockReading:
     """One request for a load generator's time; all values are nanoseconds.
 
     `sent_at_ns` and `received_at_ns` are the local monotonic times of the request and
@@ -784,7 +784,7 @@ class ClockOffset:
     uncertainty_ms: float
 
 
-def estimate_clock_offset(pings: Sequence[ClockPing]) -> ClockOffset:
+def estimate_clock_offset(pings: Sequence[RemoteClockReading]) -> ClockOffset:
     """Estimate a clock offset from the fastest ping. The remote clock was read between
     request and response, so the error is at most half the round-trip time.
 
@@ -810,7 +810,9 @@ async def measure_clock_offset(
         # Read the wall clock first. The monotonic reading below ends the round trip, so
         # any pause between the two readings counts towards the error bound.
         wall_ns = time.time_ns()
-        pings.append(ClockPing(sent_ns, time.monotonic_ns(), wall_ns, *remote_times))
+        pings.append(
+            RemoteClockReading(sent_ns, time.monotonic_ns(), wall_ns, *remote_times)
+        )
     return estimate_clock_offset(pings)
 
 
@@ -829,7 +831,7 @@ def merge_histories(folders: Sequence[Path], out: LineWriter) -> int:
     )
     count = 0
     for _, record in heapq.merge(*histories, key=itemgetter(0)):
-        out.record(record)
+        out.write_operation(record)
         count += 1
     return count
 
@@ -913,10 +915,10 @@ async def _wait_for_workers_and_start_pool(
     names = {
         address: f"generator {number}" for number, address in enumerate(addresses, 1)
     }
-    return await start_pool_on_workers(actors, names)
+    return await start_load_generators(actors, names)
 
 
-async def start_pool_on_workers(
+async def start_load_generators(
     actors: ActorGroup, names: Mapping[str, str]
 ) -> WorkerPool:
     """Start a load generator on each worker. `names` maps the workers' addresses to

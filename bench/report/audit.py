@@ -38,19 +38,19 @@ def audit_section(result: RunResult) -> Section:
     is_shop, rows = result.workload.is_builtin, list[ReportRow]()
     title = "Order audit" if is_shop else "Audit"
     if not is_shop and not any(
-        t.orders for target in result.measured_targets for t in target.trials
+        t.order_verdict for target in result.measured_targets for t in target.trials
     ):
         return Section(title, [Paragraph(audit_summary(result))])
     kinds = [kind for kind in ANOMALY_CATEGORIES if is_shop or kind != "altered"]
     for target in result.measured_targets:
-        verdicts = [trial.orders for trial in target.trials]
+        verdicts = [trial.order_verdict for trial in target.trials]
         audits = [v for v in verdicts if v is not None]
         cells = [
-            number_cell(sum(v.acknowledged for v in audits)),
-            number_cell(sum(v.there for v in audits)),
+            number_cell(sum(v.acknowledged_count for v in audits)),
+            number_cell(sum(v.stored_count for v in audits)),
             *[anomaly_count_cell(verdicts, kind, result.wording) for kind in kinds],
-            number_cell(sum(len(v.recovered) for v in audits)),
-            number_cell(sum(len(v.unknown) for v in audits)),
+            number_cell(sum(len(v.in_doubt_but_stored) for v in audits)),
+            number_cell(sum(len(v.in_doubt_and_not_stored) for v in audits)),
         ]
         if not (audits or is_shop):
             cells = [ReportCell(result.wording.not_audited_text, -1.0, "note")] * len(
@@ -75,8 +75,12 @@ def _correctness_check_table(result: RunResult) -> ReportTable:
     """
     rows: list[ReportRow] = []
     for target in result.measured_targets:
-        for name in [check.name for check in target.representative_trial.checks]:
-            checks = [c for t in target.trials for c in t.checks if c.name == name]
+        for name in [
+            check.name for check in target.representative_trial.correctness_checks
+        ]:
+            checks = [
+                c for t in target.trials for c in t.correctness_checks if c.name == name
+            ]
             passed = sum(check.passed is True for check in checks)
             failed = [check for check in checks if check.passed is False]
             verdict_cell = ReportCell("not checked", None, "note")

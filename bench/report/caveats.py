@@ -16,7 +16,7 @@ from chandlery.bench.analysis.run import (
     TargetResult,
 )
 from chandlery.bench.analysis.statistics import (
-    TRIALS_FOR_INTERVAL_MIN,
+    CONFIDENCE_INTERVAL_TRIALS_MIN,
     corrected_confidence_bound_ranks,
     disjoint_intervals_probability,
 )
@@ -117,7 +117,7 @@ def _serious_caveats(result: RunResult) -> Iterator[str]:
         verified = any(map(has_verified_responses, chain.trials))
         risk = describe_operator_risk(chain.descriptor, verified, result.workload)
         yield f"On {chain.name}, {risk}."
-    if unmeasured := _omitted_measurement_labels(result):
+    if unmeasured := _list_omitted_measurements(result):
         yield f"Not measured: {join_with_and(unmeasured)}."
 
 
@@ -130,8 +130,8 @@ def _external_target_caveats(result: RunResult) -> Iterator[str]:
     ]
     for target in external:
         hits = [
-            f"its {hit.limit} limit {format_count(hit.requests, 'time')} "
-            f"({hit.message})"
+            f"its {hit.limit_name} limit "
+            f"{format_count(hit.affected_request_count, 'time')} ({hit.message})"
             for hit in target.limits_hit
         ]
         if hits:
@@ -162,11 +162,13 @@ def _external_target_caveats(result: RunResult) -> Iterator[str]:
 
 
 def _mixed_version_caveats(result: RunResult) -> Iterator[str]:
-    if releases := [r.chandlery for r in result.typed_manifest.resumed_with]:
+    if releases := [
+        r.chandlery_version for r in result.typed_manifest.resumed_with_releases
+    ]:
         yield (
             "The run began with chandlery "
-            f"{result.typed_manifest.packages['chandlery']} and was resumed with "
-            f"{join_with_and(releases)}, so it measured different releases."
+            f"{result.typed_manifest.package_versions['chandlery']} and was resumed "
+            f"with {join_with_and(releases)}, so it measured different releases."
         )
 
 
@@ -190,7 +192,7 @@ def _shared_machine_caveat(result: RunResult) -> str:
         )
     if remote_generators is not None:
         parts.append(
-            f"latency includes the network to {remote_generators.count} remote "
+            f"latency includes the network to {remote_generators.process_count} remote "
             "generators"
         )
     return f"{'; '.join(parts)}."
@@ -208,7 +210,7 @@ def measurement_precision_caveat(result: RunResult) -> str:
         default=0,
     )
     parts = []
-    if min_trials < TRIALS_FOR_INTERVAL_MIN:
+    if min_trials < CONFIDENCE_INTERVAL_TRIALS_MIN:
         parts.append(
             f"{format_count(min_trials, 'valid trial')}, so no confidence intervals"
         )
@@ -228,13 +230,13 @@ def _is_command_fault(experiment: FaultExperiment) -> bool:
     return all(o.fault.component.startswith(COMMAND_FAULT_LABEL) for o in outages)
 
 
-def _omitted_measurement_labels(result: RunResult) -> list[str]:
+def _list_omitted_measurements(result: RunResult) -> list[str]:
     faulted_roles = {
         fault.role
         for target in result.measured_targets
         for trial in target.trials
         for fault in trial.faults
-        if fault.not_run is None
+        if fault.not_injected_reason is None
     }
     descriptors = [t.descriptor for t in result.measured_targets if t.descriptor]
     unmeasured = [] if any(t.probes for t in result.targets) else ["maximum throughput"]
@@ -264,8 +266,8 @@ def executor_names(target: TargetResult) -> list[str]:
 
 def _skipped_trial_caveats(result: RunResult) -> Iterator[str]:
     by_reason: dict[str, list[str]] = {}
-    for trial in result.typed_manifest.left_out:
-        label = f"{trial.target} {trial.load} {trial.repetition}"
+    for trial in result.typed_manifest.skipped_trials:
+        label = f"{trial.target} {trial.load_name} {trial.repetition}"
         by_reason.setdefault(trial.reason, []).append(label)
     for reason, labels in by_reason.items():
         yield (
@@ -282,7 +284,9 @@ def cpu_caveats(result: RunResult) -> list[str]:
     """
     lines, reads = [], []
     for target in result.measured_targets:
-        if busy := [trial.busy for trial in target.trials if _was_machine_busy(trial)]:
+        if busy := [
+            trial.machine_load for trial in target.trials if _was_machine_busy(trial)
+        ]:
             lines.append(
                 f"{target.name}: the machine was busy in {len(busy)} of "
                 f"{format_count(len(target.trials), 'trial')} "
@@ -293,11 +297,17 @@ def cpu_caveats(result: RunResult) -> list[str]:
             f"limit for {saturated_s} s after the fault, which may have caused "
             "timeouts."
             for trial in target.trials
-            if (saturated_s := trial.busy.full_after_fault_s)
+            if (saturated_s := trial.machine_load.load_generator_saturated_s)
         ]
-        blocks = target.representative_trial.blocks
-        if blocks and blocks.verifying_cpu_s is not None and blocks.transactions:
-            cost = format_number(blocks.verifying_cpu_s * 1000 / blocks.transactions)
+        blocks = target.representative_trial.block_statistics
+        if (
+            blocks
+            and blocks.response_verification_cpu_s is not None
+            and blocks.transaction_count
+        ):
+            cost = format_number(
+                blocks.response_verification_cpu_s * 1000 / blocks.transaction_count
+            )
             lines.append(
                 f"{target.name}: clients verify responses through a gateway, which "
                 f"takes {cost} ms of their CPU per transaction, including reads."
@@ -318,16 +328,17 @@ def cpu_caveats(result: RunResult) -> list[str]:
 
 
 def _was_machine_busy(trial: TrialResult) -> bool:
-    return trial.is_valid and trial.busy.is_busy
+    return trial.is_valid and trial.machine_load.is_busy
 
 
 def _describe_machine_overload(busy: MachineLoad) -> str:
     signs = [
-        f"{gate.name} {format_number(gate.found, 2)} {gate.unit}" for gate in busy.late
+        f"{gate.name} {format_number(gate.measured_value, 2)} {gate.unit}"
+        for gate in busy.failed_load_generator_checks
     ]
     if busy.has_competing_load:
-        text = f"other programs used {format_number(busy.other_cores, 2)} cores"
-        signs.insert(0, text)
+        other_cores = format_number(busy.cores_used_by_other_programs, 2)
+        signs.insert(0, f"other programs used {other_cores} cores")
     return "; ".join(signs)
 
 
@@ -340,29 +351,29 @@ def _target_caveats(result: RunResult) -> list[str]:
         shown_trial = target.representative_trial
         texts = [
             f"not checked: {check.name} ({check.detail})"
-            for check in shown_trial.checks
+            for check in shown_trial.correctness_checks
             if check.passed is None
         ]
         texts += [
-            f"the {fault.kind} was not injected: {fault.not_run}"
+            f"the {fault.kind} was not injected: {fault.not_injected_reason}"
             for trial in target.trials
             for fault in trial.faults
-            if fault.not_run is not None
+            if fault.not_injected_reason is not None
         ]
         if durations_s := [
-            fault.dead_s - fault.asked_s
+            fault.component_down_at_s - fault.injected_at_s
             for trial in target.trials
             for fault in trial.faults
             if fault.component.startswith(COMMAND_FAULT_LABEL)
-            and fault.dead_s
-            and fault.asked_s
+            and fault.component_down_at_s
+            and fault.injected_at_s
         ]:
             texts.append(
                 "an outage counts from the start of the inject command, which took up "
                 f"to {format_milliseconds(1000 * max(durations_s))}"
             )
         if (
-            shown_trial.cost is None
+            shown_trial.resource_usage is None
             and target.name not in result.typed_manifest.external_targets
         ):
             texts.append("CPU and disk were not measured")
@@ -447,13 +458,16 @@ def describe_generator_scheduling(result: RunResult) -> str:
     trials = [trial for target in result.measured_targets for trial in target.trials]
     names = {t.typed_metadata.generator_scheduling for t in trials}
     text = f"Scheduling policy of the load generator: {join_with_and(sorted(names))}."
-    if (pool := result.typed_manifest.generators) is None:
+    if (pool := result.typed_manifest.load_generator_pool) is None:
         return text
-    generators = [g for trial in trials for g in trial.typed_metadata.generators or ()]
+    generators = [
+        g for trial in trials for g in trial.typed_metadata.load_generators or ()
+    ]
     offset_ms = max((abs(g.clock_offset_ms) for g in generators), default=0.0)
-    uncertainty_ms = max((g.clock_known_to_ms for g in generators), default=0.0)
+    uncertainty_ms = max((g.clock_uncertainty_ms for g in generators), default=0.0)
     return (
-        f"The load came from {format_count(pool.count, 'generator')} ({pool.where}). "
+        f"The load came from {format_count(pool.process_count, 'generator')} "
+        f"({pool.location}). "
         f"Clock offsets of up to {format_milliseconds(offset_ms)}, known to within "
         f"{format_milliseconds(uncertainty_ms)}, were corrected. {text}"
     )
@@ -463,25 +477,27 @@ def describe_generator_calibration(result: RunResult) -> str:
     """Return a sentence about the load generator's maximum request rate. The sentence
     also says how close the busiest trial came to that maximum.
     """
-    calibration = result.typed_manifest.calibration
+    calibration = result.typed_manifest.http_client_calibration
     if calibration is None:
         return "The load generator's client was not calibrated in this run."
     peak_rate = max(
         (
-            trial.requests_per_s_max
+            trial.peak_requests_per_s
             for t in result.measured_targets
             for trial in t.trials
         ),
         default=0.0,
     )
-    count = pool.count if (pool := result.typed_manifest.generators) else 1
+    count = (
+        pool.process_count if (pool := result.typed_manifest.load_generator_pool) else 1
+    )
     location = " on the coordinating machine" if cluster_manifest_entry(result) else ""
     return (
         f"Against a null server{location}, the client ({result.scenario.client}) sends "
         f"{format_number(calibration.requests_per_cpu_s)} requests per CPU second, "
-        f"with a latency of {format_milliseconds(calibration.floor_ms_p50)} (p99 "
-        f"{format_milliseconds(calibration.floor_ms_p99)}). The busiest second of any "
-        f"trial had {format_number(peak_rate)} requests, "
+        f"with a latency of {format_milliseconds(calibration.overhead_p50_ms)} (p99 "
+        f"{format_milliseconds(calibration.overhead_p99_ms)}). The busiest second of "
+        f"any trial had {format_number(peak_rate)} requests, "
         f"{format_percent(peak_rate / (count * calibration.requests_per_cpu_s))} of "
         f"that rate on {format_count(count, 'core')}."
     )

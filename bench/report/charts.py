@@ -17,7 +17,7 @@ from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.statistics import QUANTILES
 from chandlery.bench.analysis.sweep import (
     ProbeResult,
-    passed_minus_failed_probes,
+    count_passes_minus_failures,
     probes_by_rate,
 )
 from chandlery.bench.analysis.terms import (
@@ -52,7 +52,7 @@ PALETTE = ("#2E86C9", "#E69F00", "#009E73", "#CC79A7", "#56B4E9", "#D55E00")
 FAULT_COLOUR = "#D55E00"
 OUTCOME_COLOURS = {"failed": FAULT_COLOUR, "unknown": "#CC79A7"}
 QUANTILE_TICKS = (0.5, 0.9, 0.99, 0.999, 0.9999)
-TIMELINE_BEFORE_FAULT_S = 5
+SECONDS_SHOWN_BEFORE_FAULT = 5
 """A failure timeline starts this many seconds before the fault."""
 THROUGHPUT_SVG, FAILURE_SVG = "throughput.svg", "failure.svg"
 LATENCY_SVG, DAILY_LOAD_SVG = "latency.svg", "day.svg"
@@ -69,7 +69,7 @@ def target_colours(result: RunResult) -> dict[str, str]:
     }
 
 
-def chart_with_standalone_svg(
+def build_publishable_chart(
     file: str,
     title: str,
     caption: str,
@@ -93,7 +93,7 @@ def load_sweep_chart(result: RunResult) -> Chart | None:
         target.name: [
             (
                 *_median_throughput_and_latencies(probes),
-                passed_minus_failed_probes(probes) > 0,
+                count_passes_minus_failures(probes) > 0,
             )
             for _, probes in sorted(
                 probes_by_rate(_valid_probes(target.probes)).items()
@@ -127,7 +127,7 @@ def load_sweep_chart(result: RunResult) -> Chart | None:
         for name, curve in curves.items()
         for x, p50, tail, ok in curve
     ]
-    return chart_with_standalone_svg(
+    return build_publishable_chart(
         THROUGHPUT_SVG,
         "Latency against throughput",
         f"Solid: {tail_name}. Dashed: p50. A cross marks a rate that was not "
@@ -175,7 +175,11 @@ def _median_throughput_and_latencies(
     measurements at one request rate.
     """
     p50 = [probe.order_p50_ms for probe in probes if probe.order_p50_ms]
-    tail = [probe.order_quantile_ms for probe in probes if probe.order_quantile_ms]
+    tail = [
+        probe.latency_at_slo_quantile_ms
+        for probe in probes
+        if probe.latency_at_slo_quantile_ms
+    ]
     return (
         median(probe.goodput_orders_per_s for probe in probes),
         median(p50) if p50 else None,
@@ -206,7 +210,7 @@ def latency_chart(result: RunResult) -> Chart | None:
     latency = f"{result.wording.latency_label_prefix} latency"
     caption = f"{latency} without faults, as the median over the valid trials."
     title = f"{latency} by percentile"
-    return chart_with_standalone_svg(LATENCY_SVG, title, caption, [plot], colours, data)
+    return build_publishable_chart(LATENCY_SVG, title, caption, [plot], colours, data)
 
 
 def daily_load_chart(result: RunResult) -> Chart | None:
@@ -214,16 +218,18 @@ def daily_load_chart(result: RunResult) -> Chart | None:
     first valid trial. Return None if the arrival rate was constant.
     """
     periods = {
-        target.name: trial.periods
+        target.name: trial.order_statistics_by_period
         for target in result.measured_targets
         for trial in target.valid_trials_at(result.load_level_names[0])[:1]
-        if trial.periods
+        if trial.order_statistics_by_period
     }
     if not periods:
         return None
     wording = result.wording
     points = [(name, p) for name, series in periods.items() for p in series]
-    x = linear_axis("seconds since the start of the load", (p.at_s for _, p in points))
+    x = linear_axis(
+        "seconds since the start of the load", (p.midpoint_s for _, p in points)
+    )
     latencies = (ms for _, p in points for ms in (p.p50_ms, p.p95_ms) if ms)
     latency_plot = Plot(
         x, logarithmic_axis(f"{wording.singular_noun} latency, ms", latencies), 170
@@ -235,19 +241,21 @@ def daily_load_chart(result: RunResult) -> Chart | None:
     for name, target_periods in periods.items():
         colour = colours[name]
         latency_plot.draw_line(
-            [(p.at_s, p.p50_ms) for p in target_periods if p.p50_ms],
+            [(p.midpoint_s, p.p50_ms) for p in target_periods if p.p50_ms],
             colour,
             dashed=True,
         )
         latency_plot.draw_line(
-            [(p.at_s, p.p95_ms) for p in target_periods if p.p95_ms], colour
+            [(p.midpoint_s, p.p95_ms) for p in target_periods if p.p95_ms], colour
         )
-        rate_plot.draw_line([(p.at_s, p.orders_per_s) for p in target_periods], colour)
+        rate_plot.draw_line(
+            [(p.midpoint_s, p.orders_per_s) for p in target_periods], colour
+        )
     rows: list[ReportRow] = [
-        [name, *map(format_number, (p.at_s, p.orders_per_s, p.p50_ms, p.p95_ms))]
+        [name, *map(format_number, (p.midpoint_s, p.orders_per_s, p.p50_ms, p.p95_ms))]
         for name, p in points
     ]
-    return chart_with_standalone_svg(
+    return build_publishable_chart(
         DAILY_LOAD_SVG,
         "Latency and throughput over time",
         "Solid: p95. Dashed: p50. A line leaves out the periods with too few "
@@ -277,12 +285,12 @@ def fault_chart(
     ]
     if not outages:
         return None
-    end_s, wording = max(o.observed_s for o in outages), result.wording
-    x = linear_axis("seconds since the fault", [end_s], -TIMELINE_BEFORE_FAULT_S)
+    end_s, wording = max(o.observation_duration_s for o in outages), result.wording
+    x = linear_axis("seconds since the fault", [end_s], -SECONDS_SHOWN_BEFORE_FAULT)
     # Scale the y axis to twice the normal order rate. The burst of orders after a
     # recovery is clipped, because it would dwarf the other bars.
     offered_rate = max(1, round(max(o.trial.offered_orders_per_s for o in outages)))
-    has_series = any(o.trial.goodput_per_second for o in outages)
+    has_series = any(o.trial.completed_orders_by_second for o in outages)
     ticks = (
         [(0.0, "0"), (offered_rate, f"{offered_rate:,}")]
         if has_series
@@ -291,16 +299,16 @@ def fault_chart(
     plots, rows = [], []
     for outage in outages:
         name, title = outage.target.name, outage_cell(outage).text
-        if outage.seconds is not None:
+        if outage.time_outside_slo_s is not None:
             title = f"outage {title}"
         y = Axis(f"{name}: {title}", 0, 2 * offered_rate, ticks)
         plots.append(plot := Plot(x, y, 44 if has_series else 16))
         _shade_outage(plot, outage, 0.0)
-        if outage.observed_s < end_s - 1:
-            plot.draw_text_label((outage.observed_s + 0.5, 0), "not observed", dy=-3)
-        for second, count in outage.trial.goodput_per_second:
-            at_s = second - outage.impact.at_s
-            if -TIMELINE_BEFORE_FAULT_S <= at_s <= outage.observed_s - 0.9:
+        if (observed_s := outage.observation_duration_s) < end_s - 1:
+            plot.draw_text_label((observed_s + 0.5, 0), "not observed", dy=-3)
+        for second, count in outage.trial.completed_orders_by_second:
+            at_s = second - outage.impact.fault_injected_at_s
+            if -SECONDS_SHOWN_BEFORE_FAULT <= at_s <= observed_s - 0.9:
                 corners = (at_s + 0.08, 0), (at_s + 0.92, min(count, plot.y_max))
                 colour = target_colours(result)[name]
                 plot.draw_box(*corners, colour, words=f"{count} {wording.plural_noun}")
@@ -309,7 +317,7 @@ def fault_chart(
         f"Bars: {wording.plural_noun} completed per second, cut off at "
         f"{2 * offered_rate:,}. "
     )
-    return chart_with_standalone_svg(
+    return build_publishable_chart(
         FAILURE_SVG,
         fault_experiment_title(result, experiment),
         f"{bars * has_series}Shaded: the outage, in which {wording.client_noun}s "
@@ -329,7 +337,9 @@ def _shade_outage(plot: Plot, outage: Outage, at_s: float) -> None:
     """
     label = f"{outage.fault.kind} {outage.fault.component}"
     for from_s, to_s in outage.periods_outside_slo_s:
-        left, right = (at_s + min(s, outage.observed_s) for s in (from_s, to_s))
+        left, right = (
+            at_s + min(s, outage.observation_duration_s) for s in (from_s, to_s)
+        )
         plot.draw_box((left, plot.y_min), (right, plot.y_max), FAULT_COLOUR, 0.2, label)
     plot.draw_vertical_line(at_s, plot.y_min, plot.y_max, FAULT_COLOUR)
 
@@ -340,7 +350,9 @@ def percentile_chart(result: RunResult, operation: str, load: str, title: str) -
     which there are enough samples.
     """
     curves = {
-        target.name: pooled_latency(target.valid_trials_at(load), operation).curve
+        target.name: pooled_latency(
+            target.valid_trials_at(load), operation
+        ).percentile_curve
         for target in result.measured_targets
     }
     colours = target_colours(result)
@@ -361,15 +373,19 @@ def _percentile_plot(
 ) -> tuple[Plot, ReportTable]:
     """Plot each target's (quantile, milliseconds) pairs, and list them in a table."""
     points = [(name, q, ms) for name, curve in curves.items() for q, ms in curve]
-    max_nines = max((_quantile_to_nines(q) for _, q, _ in points), default=1.0) * 1.03
+    max_nines = (
+        max((_count_nines_in_quantile(q) for _, q, _ in points), default=1.0) * 1.03
+    )
     # The label of p95 has room only on an axis that ends before p99.
     labelled = (
-        QUANTILE_TICKS if max_nines >= _quantile_to_nines(0.99) else (0.5, 0.9, 0.95)
+        QUANTILE_TICKS
+        if max_nines >= _count_nines_in_quantile(0.99)
+        else (0.5, 0.9, 0.95)
     )
     ticks = [
-        (_quantile_to_nines(q), f"{q * 100:g} %")
+        (_count_nines_in_quantile(q), f"{q * 100:g} %")
         for q in labelled
-        if _quantile_to_nines(q) <= max_nines
+        if _count_nines_in_quantile(q) <= max_nines
     ]
     plot = Plot(
         Axis("percentile", 0, max_nines, ticks),
@@ -378,13 +394,15 @@ def _percentile_plot(
     )
     for name, curve in curves.items():
         plot.draw_line(
-            [(_quantile_to_nines(q), ms) for q, ms in curve], colours[name], dots=6
+            [(_count_nines_in_quantile(q), ms) for q, ms in curve],
+            colours[name],
+            dots=6,
         )
     rows = [[name, f"{q * 100:g} %", format_number(ms)] for name, q, ms in points]
     return plot, ReportTable(("target", "percentile", "latency, ms"), rows)
 
 
-def _quantile_to_nines(quantile: float) -> float:
+def _count_nines_in_quantile(quantile: float) -> float:
     return -math.log10(1 - quantile)
 
 
@@ -392,7 +410,7 @@ def cost_chart(result: RunResult) -> Chart:
     """Return a chart of the CPU milliseconds per order, by component."""
     load, wording = result.load_level_names[0], result.wording
     costs = {
-        t.name: (t.valid_trials_at(load) or [t.representative_trial])[0].cost
+        t.name: (t.valid_trials_at(load) or [t.representative_trial])[0].resource_usage
         for t in result.measured_targets
     }
     unmetered = {
@@ -453,33 +471,39 @@ def timeline_chart(
 ) -> Chart:
     """Return a chart of order latency and throughput over time, with faults marked."""
     colour, wording = target_colours(result)[target.name], result.wording
-    time_axis = Axis("", 0, trial.load_s, ())
-    counts = [count for _, count in trial.goodput_per_second]
-    x = linear_axis("seconds since the start of the load", [trial.load_s / 1.05])
+    time_axis = Axis("", 0, trial.load_duration_s, ())
+    counts = [count for _, count in trial.completed_orders_by_second]
+    x = linear_axis(
+        "seconds since the start of the load", [trial.load_duration_s / 1.05]
+    )
     latency_plot = Plot(
         time_axis,
         logarithmic_axis(
             f"{wording.singular_noun} latency, ms (log)",
-            (ms for _, ms, _ in trial.order_points),
+            (ms for _, ms, _ in trial.order_latency_samples),
         ),
         150,
     )
     rate_plot = Plot(x, linear_axis(wording.rate_unit, counts), 70)
     for outage in outages_in_trial(target, trial):
-        _shade_outage(latency_plot, outage, outage.impact.at_s)
+        _shade_outage(latency_plot, outage, outage.impact.fault_injected_at_s)
     legend_colours = {}
     for outcome, dot_colour in {"ok": colour, **OUTCOME_COLOURS}.items():
-        points = [(t, ms) for t, ms, status in trial.order_points if status == outcome]
+        points = [
+            (t, ms)
+            for t, ms, status in trial.order_latency_samples
+            if status == outcome
+        ]
         if points:
             legend_colours["acknowledged" if outcome == "ok" else outcome] = dot_colour
             size = 4 if outcome == "ok" else 7
             latency_plot.draw_dots(points, dot_colour, size, 0.7)
-    for second, count in trial.goodput_per_second:
+    for second, count in trial.completed_orders_by_second:
         rate_plot.draw_box((second + 0.05, 0), (second + 0.95, count), colour, 0.55)
-    if trial.blocks is not None:
+    if trial.block_statistics is not None:
         legend_colours["final blocks"] = GREY
         high = max(counts, default=1) * 0.08
-        for at_s in trial.blocks.final_s:
+        for at_s in trial.block_statistics.block_arrival_times_s:
             rate_plot.draw_vertical_line(at_s, 0, high, GREY)
     return Chart(
         f"{target.name}, trial {trial.number}",
@@ -497,14 +521,14 @@ def timeline_chart(
             ),
             [
                 [str(s), str(n), *_timeline_cells_for_second(trial, s)]
-                for s, n in trial.goodput_per_second
+                for s, n in trial.completed_orders_by_second
             ],
         ),
     )
 
 
 def _timeline_cells_for_second(trial: TrialResult, second: int) -> list[str]:
-    points = [p for p in trial.order_points if second <= p[0] < second + 1]
+    points = [p for p in trial.order_latency_samples if second <= p[0] < second + 1]
     slowest = max((ms for _, ms, _ in points), default=None)
     unserved = sum(outcome != "ok" for _, _, outcome in points)
     return [str(len(points)), str(unserved), format_number(slowest)]

@@ -26,7 +26,7 @@ from chandlery.bench.workload.profile import WorkloadProfile
 from chandlery.bench.workload.shop import SHOP_WORKLOAD
 
 # Machine facts that change from minute to minute; not reported as differences.
-VOLATILE_MACHINE_KEYS = ("disk_free_bytes", "load_average_1min", "fsync_ms")
+FLUCTUATING_MACHINE_PROPERTIES = ("disk_free_bytes", "load_average_1min", "fsync_ms")
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,7 +85,10 @@ def metric_differences(a: RunResult, b: RunResult) -> list[MetricDifference]:
         for load in a.load_level_names:
             # A load defined as a fraction of the maximum throughput is comparable only
             # if both runs found the same maximum.
-            max_rates = target.knee_sessions_per_s, other.knee_sessions_per_s
+            max_rates = (
+                target.max_sustained_sessions_per_s,
+                other.max_sustained_sessions_per_s,
+            )
             if load not in a.equal_rate_load_names and max_rates[0] != max_rates[1]:
                 continue
             for metric in a.compared_metrics:
@@ -146,7 +149,7 @@ def _workload_identity(stored: Mapping[str, Any] | None) -> dict[str, str]:
 def _field_differences(
     kind: str, a: Mapping[str, Any], b: Mapping[str, Any]
 ) -> list[str]:
-    names = sorted({*a, *b} - set(VOLATILE_MACHINE_KEYS))
+    names = sorted({*a, *b} - set(FLUCTUATING_MACHINE_PROPERTIES))
     return [
         f"{kind} {name}: {a.get(name, 'none')} and {b.get(name, 'none')}"
         for name in names

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from dataclasses import replace
 
-from chandlery.bench.analysis.failover import group_fault_experiments
+from chandlery.bench.analysis.failover import Outage, group_fault_experiments
 from chandlery.bench.analysis.faults import FaultTimeline
 from chandlery.bench.analysis.objective import FailureCount, merge_failure_counts
 from chandlery.bench.analysis.run import RunResult, TargetResult
@@ -15,7 +15,7 @@ from chandlery.bench.report.cells import milliseconds_cell, percent_cell
 from chandlery.bench.report.headline import (
     fault_experiment_title,
     faulted_component_label,
-    last_affected_client_cell,
+    format_time_to_last_affected_client,
     longest_stall_cell,
     lost_orders_cell,
     outage_cell,
@@ -45,10 +45,10 @@ def total_failures(target: TargetResult) -> list[FailureCount]:
     """
     return merge_failure_counts(
         failure
-        if all(gate.passes for gate in trial.gates)
+        if all(gate.passes for gate in trial.validity_checks)
         else replace(failure, reason=f"{failure.reason}, in an INVALID trial")
         for trial in target.trials
-        for failure in trial.failures
+        for failure in trial.failure_counts
     )
 
 
@@ -61,7 +61,7 @@ def failed_operations_section(result: RunResult) -> Section:
                 operation_label(result.workload, failure.operation),
                 _failure_reason_text(failure),
             ),
-            *(f"{failure.quiet:,}", f"{failure.broken:,}"),
+            *(f"{failure.count_before_fault:,}", f"{failure.count_after_fault:,}"),
         ]
         for target in result.measured_targets
         for failure in total_failures(target)
@@ -81,7 +81,11 @@ def failed_operations_section(result: RunResult) -> Section:
 
 def _failure_reason_text(failure: FailureCount) -> str:
     has_prefix = failure.reason.startswith(WORKLOAD_ERROR_PREFIX)
-    return GENERATOR_ERROR_PREFIX * (failure.is_own and not has_prefix) + failure.reason
+    return (
+        GENERATOR_ERROR_PREFIX
+        * (failure.is_caused_by_load_generator and not has_prefix)
+        + failure.reason
+    )
 
 
 def failures_section(result: RunResult) -> Section:
@@ -94,16 +98,19 @@ def failures_section(result: RunResult) -> Section:
                 name if outage.trial.is_valid else f"{name} (INVALID)",
                 *(
                     faulted_component_label(outage),
-                    f"{outage.observed_s:.0f} s",
+                    f"{outage.observation_duration_s:.0f} s",
                     outage_cell(outage),
                 ),
-                last_affected_client_cell(outage) or NOT_AVAILABLE,
+                format_time_to_last_affected_client(outage) or NOT_AVAILABLE,
                 longest_stall_cell(outage) or NOT_AVAILABLE,
                 outage.detection or NOT_AVAILABLE,
                 *[lost_orders_cell(outage)] * has_writes,
-                *(f"{outage.impact.buyers:,}", f"{outage.impact.left:,}"),
-                f"{outage.impact.blocked - outage.impact.left:,}",
-                format_milliseconds(outage.impact.longest_wait_ms),
+                *(
+                    f"{outage.impact.buyer_count:,}",
+                    f"{outage.impact.unserved_buyer_count:,}",
+                ),
+                f"{_count_late_buyers(outage):,}",
+                format_milliseconds(outage.impact.max_order_latency_ms),
             ]
             for name, outages in experiment.outages_by_target.items()
             for outage in outages
@@ -124,11 +131,16 @@ def failures_section(result: RunResult) -> Section:
         ),
         CollapsedDetails("Availability by request", [_availability_table(result)]),
         CollapsedDetails(f"Every {result.wording.singular_noun} over time", timelines),
-        CollapsedDetails("Blocks", [_chain_block_stats_table(result)]),
+        CollapsedDetails("Blocks", [_block_statistics_table(result)]),
     ]
     return Section(
         "Failures" if rows else "Timelines", blocks, appears_in_markdown=True
     )
+
+
+def _count_late_buyers(outage: Outage) -> int:
+    """Count the buyers who were served, but not within the SLO."""
+    return outage.impact.failed_or_late_buyer_count - outage.impact.unserved_buyer_count
 
 
 def _outage_table_header(result: RunResult) -> Sequence[str]:
@@ -178,28 +190,40 @@ def _availability_table(result: RunResult) -> ReportTable:
 
 
 def _availability_row(name: str, fault: FaultTimeline) -> ReportRow:
-    if fault.not_run is not None:
-        return [name, f"{fault.kind}: not run", fault.not_run, *[NOT_AVAILABLE] * 10]
-    fault_s, recovery = fault.asked_s or 0.0, fault.recovery
-    down_s = None if fault.running_s is None else fault.running_s - fault_s
-    last_s = None if fault.last_failure_s is None else fault.last_failure_s - fault_s
+    if fault.not_injected_reason is not None:
+        return [
+            name,
+            f"{fault.kind}: not run",
+            fault.not_injected_reason,
+            *[NOT_AVAILABLE] * 10,
+        ]
+    fault_s, recovery = fault.injected_at_s or 0.0, fault.recovery_times
+    down_s = (
+        None if fault.running_again_at_s is None else fault.running_again_at_s - fault_s
+    )
+    last_s = (
+        None
+        if fault.last_request_failure_at_s is None
+        else fault.last_request_failure_at_s - fault_s
+    )
     return [
         *(name, f"{fault.kind} {fault.component}", fault.role),
         ReportCell(format_seconds(down_s), down_s),
-        ReportCell(f"{fault.requests_failed:,}", fault.requests_failed),
+        ReportCell(f"{fault.failed_request_count:,}", fault.failed_request_count),
         ReportCell(
             "none" if last_s is None else f"after {format_seconds(last_s)}",
             last_s or 0.0,
         ),
         _recovery_cell(recovery.availability_rto_s if recovery else None),
         _recovery_cell(recovery.performance_rto_s if recovery else None),
-        milliseconds_cell(fault.slowest_order_ms),
+        milliseconds_cell(fault.max_order_latency_ms),
         ReportCell(
-            f"{fault.shoppers_served:,} of {fault.shoppers:,}", fault.shoppers_served
+            f"{fault.successful_session_count:,} of {fault.session_count:,}",
+            fault.successful_session_count,
         ),
-        percent_cell(fault.worst_second_share),
-        percent_cell(fault.worst_10_s_share),
-        percent_cell(fault.worst_60_s_share),
+        percent_cell(fault.worst_1s_success_rate),
+        percent_cell(fault.worst_10s_success_rate),
+        percent_cell(fault.worst_60s_success_rate),
     ]
 
 
@@ -211,10 +235,10 @@ def _recovery_cell(value: float | None) -> ReportCell:
     )
 
 
-def _chain_block_stats_table(result: RunResult) -> ReportTable:
+def _block_statistics_table(result: RunResult) -> ReportTable:
     """Return a table of each chain's block statistics."""
     block_statistics = [
-        (target.name, target.representative_trial.blocks)
+        (target.name, target.representative_trial.block_statistics)
         for target in result.measured_targets
     ]
     header = (
@@ -223,13 +247,16 @@ def _chain_block_stats_table(result: RunResult) -> ReportTable:
     )
     rows: list[ReportRow] = [
         [
-            *(name, number_cell(len(blocks.final_s))),
+            *(name, number_cell(len(blocks.block_arrival_times_s))),
             *(
                 format_seconds(blocks.median_interval_s),
                 format_seconds(blocks.longest_gap_s),
             ),
-            f"at {format_seconds(blocks.longest_gap_from_s)}",
-            *(number_cell(blocks.transactions), number_cell(blocks.largest)),
+            f"at {format_seconds(blocks.longest_gap_start_s)}",
+            *(
+                number_cell(blocks.transaction_count),
+                number_cell(blocks.max_transactions_per_block),
+            ),
         ]
         for name, blocks in block_statistics
         if blocks is not None

@@ -1,6 +1,5 @@
 """Converts a benchmark run's results to the machine-readable `figures.json`."""
 
-from dataclasses import asdict
 from statistics import median
 from typing import Any
 
@@ -28,6 +27,7 @@ from chandlery.bench.report.scaling import capacity_projection_as_json
 from chandlery.bench.report.summary import opening_summary
 from chandlery.bench.report.throughput import cpu_limited_servers, latency_limits_ms
 from chandlery.bench.results.document import quantile_name
+from chandlery.bench.results.json_keys import as_json_dict, get_by_json_key
 
 CLUSTER_MANIFEST_KEYS = ("cluster", "lost_workers")
 TRIAL_SUMMARY_JSON_KEYS = ("trial", "load", "repetition", "seed", "valid")
@@ -36,7 +36,7 @@ TRIAL_SUMMARY_JSON_KEYS = ("trial", "load", "repetition", "seed", "valid")
 def run_as_json(result: RunResult) -> dict[str, Any]:
     """Return all results of a run as JSON data, by target and trial."""
     return {
-        "run": result.typed_manifest.run,
+        "run": result.typed_manifest.run_name,
         "scenario": result.scenario.name,
         **_workload_json(result),
         "size": result.scenario.size,
@@ -44,9 +44,11 @@ def run_as_json(result: RunResult) -> dict[str, Any]:
         "valid": result.is_valid,
         "checks_pass": result.passes_all_checks,
         "complete": result.is_complete,
-        "left_out": [asdict(trial) for trial in result.typed_manifest.left_out],
+        "left_out": [
+            as_json_dict(trial) for trial in result.typed_manifest.skipped_trials
+        ],
         "targets": [_target_json(result, target) for target in result.targets],
-        "allowance": asdict(result.cpu_allowance),
+        "allowance": as_json_dict(result.cpu_allowance),
         "projection": capacity_projection_as_json(result),
         "answer": _recommendation_json(result),
         "ratios": [
@@ -101,13 +103,13 @@ def _recommendation_json(result: RunResult) -> dict[str, str] | None:
 def _target_json(result: RunResult, target: TargetResult) -> dict[str, Any]:
     return {
         "name": target.name,
-        "missing": target.missing,
-        "start_s": target.start_s,
+        "missing": target.failure_reason,
+        "start_s": target.startup_duration_s,
         "executors": executor_names(target),
-        "knee_sessions_per_s": target.knee_sessions_per_s,
+        "knee_sessions_per_s": target.max_sustained_sessions_per_s,
         "is_sweep_aborted": target.is_sweep_aborted,
         "server_cores": {
-            server.name: server.allowance for server in cpu_limited_servers(target)
+            server.name: server.allowed_cores for server in cpu_limited_servers(target)
         },
         "throughput": [
             _throughput_json(result, target, latency_ms)
@@ -142,8 +144,8 @@ def _external_target_json(result: RunResult, target: TargetResult) -> dict[str, 
             RESOURCE_TOTAL_METRIC_NAMES if target.unmetered_components_text else (),
             target.unmetered_components_text,
         ),
-        "limits_hit": [asdict(hit) for hit in target.limits_hit],
-        "consensus": descriptor.consensus and asdict(descriptor.consensus),
+        "limits_hit": [as_json_dict(hit) for hit in target.limits_hit],
+        "consensus": descriptor.consensus and as_json_dict(descriptor.consensus),
         "byzantine_tolerated": "unknown"
         if is_unknown
         else byzantine_faults_tolerated(descriptor),
@@ -158,21 +160,28 @@ def _throughput_json(
         "quantile": result.scenario.slo_for_load_sweep.order_quantile,
         "within_ms": latency_ms,
         "orders_per_s": capacity and capacity.orders_per_s,
-        "missed_at_orders_per_s": capacity and capacity.refused_per_s,
-        "is_lower_bound": capacity is not None and capacity.refused_per_s is None,
-        "generator_cpu_share": capacity and capacity.generator_cpu_share,
-        "bottleneck": capacity and capacity.bottleneck and asdict(capacity.bottleneck),
+        "missed_at_orders_per_s": capacity and capacity.unsustained_orders_per_s,
+        "is_lower_bound": capacity is not None
+        and capacity.unsustained_orders_per_s is None,
+        "generator_cpu_share": capacity and capacity.load_generator_cores_used,
+        "bottleneck": capacity
+        and capacity.bottleneck
+        and as_json_dict(capacity.bottleneck),
     }
 
 
 def _outage_json(outage: Outage) -> dict[str, Any]:
-    timeout = outage.detection_timeout if outage.trial.typed_metadata.timeouts else None
+    timeout = (
+        outage.detection_timeout
+        if outage.trial.typed_metadata.stored_detection_timeouts
+        else None
+    )
     return {
         "trial": outage.trial.number,
         "valid": outage.trial.is_valid,
         "fault": outage.fault.kind,
         **_pick_attributes(outage.fault, "component role"),
-        "outage_s": outage.seconds,
+        "outage_s": outage.time_outside_slo_s,
         **_pick_attributes(outage, "last_affected_s longest_stall_s"),
         **_pick_attributes(outage, "observed_s orders_lost detection"),
         **({} if timeout is None else {"detection_s": timeout.seconds}),
@@ -182,8 +191,8 @@ def _outage_json(outage: Outage) -> dict[str, Any]:
 
 
 def _pick_attributes(value: object, names: str) -> dict[str, Any]:
-    """Return an object's attributes for the space-separated `names`."""
-    return {name: getattr(value, name) for name in names.split()}
+    """Return a record's values for the space-separated JSON keys in `names`."""
+    return {name: get_by_json_key(value, name) for name in names.split()}
 
 
 def _probe_json(probe: ProbeResult) -> dict[str, Any]:
@@ -191,9 +200,9 @@ def _probe_json(probe: ProbeResult) -> dict[str, Any]:
     return {
         **_pick_attributes(probe, f"{rates} order_quantile_ms sustained"),
         "valid": probe.is_valid,
-        "reasons": probe.reasons,
+        "reasons": probe.reasons_not_sustained,
         **_pick_attributes(probe, "completed_orders_per_s machine_share"),
-        "cpu_cores": {server.name: server.cores for server in probe.servers},
+        "cpu_cores": {server.name: server.used_cores for server in probe.server_loads},
     }
 
 
@@ -229,34 +238,40 @@ def _trial_json(trial: TrialResult) -> dict[str, Any]:
         "valid": trial.is_valid,
         "gates": {
             gate.name: _pick_attributes(gate, "found allowed unit")
-            for gate in trial.gates
+            for gate in trial.validity_checks
         },
         **_pick_attributes(trial, "offered_orders_per_s goodput_orders_per_s"),
-        "shopper_success_share": trial.shopper_success_share,
+        "shopper_success_share": trial.operation_success_rate,
         "operations": {
             name: _operation_json(o) for name, o in trial.operations.items()
         },
-        "journey": _operation_json(trial.journey),
-        "objective": asdict(trial.objective),
-        "failures": [asdict(failure) for failure in trial.failures],
+        "journey": _operation_json(trial.buyer_session_result),
+        "objective": as_json_dict(trial.slo_verdict),
+        "failures": [as_json_dict(failure) for failure in trial.failure_counts],
         **_audit_json(trial),
         "checks": {
             check.name: _pick_attributes(check, "passed detail")
-            for check in trial.checks
+            for check in trial.correctness_checks
         },
         "cost": _cost_json(trial),
         "blocks": _blocks_json(trial),
         "machine": _pick_attributes(
-            trial.busy, "cores target_cores generator_cores other_cores"
+            trial.machine_load, "cores target_cores generator_cores other_cores"
         ),
         "faults": [_fault_json(fault) for fault in trial.faults],
         "provisioning": trial.typed_metadata.provisioning,
-        **({"places": [asdict(p) for p in trial.places]} if trial.places else {}),
+        **(
+            {"places": [as_json_dict(p) for p in trial.site_results]}
+            if trial.site_results
+            else {}
+        ),
     }
 
 
 def _audit_json(trial: TrialResult) -> dict[str, Any]:
-    counts = None if trial.orders is None else trial.orders.counts_by_category
+    counts = (
+        None if trial.order_verdict is None else trial.order_verdict.counts_by_category
+    )
     if trial.workload.is_builtin:
         return {"orders": counts}
     if counts is None:
@@ -269,11 +284,11 @@ def _audit_json(trial: TrialResult) -> dict[str, Any]:
 
 
 def _operation_json(operation: OperationResult) -> dict[str, Any]:
-    accepted = operation.accepted
+    accepted = operation.latency_until_accepted
     return {
         **_pick_attributes(operation, "count ok failed unknown retried"),
         "latency_ms": _latency_json(operation.latency),
-        "service_ms": _latency_json(operation.service),
+        "service_ms": _latency_json(operation.service_time),
         "accepted_ms": None if accepted is None else _latency_json(accepted),
     }
 
@@ -284,7 +299,7 @@ def _latency_json(summary: LatencySummary) -> dict[str, float | None]:
 
 
 def _cost_json(trial: TrialResult) -> dict[str, Any] | None:
-    cost = trial.cost
+    cost = trial.resource_usage
     if cost is None:
         return None
     return {
@@ -305,13 +320,13 @@ def _traffic_json(component: ComponentResourceUsage) -> dict[str, float]:
 
 
 def _blocks_json(trial: TrialResult) -> dict[str, Any] | None:
-    blocks = trial.blocks
+    blocks = trial.block_statistics
     if blocks is None:
         return None
-    cpu_s = blocks.verifying_cpu_s
+    cpu_s = blocks.response_verification_cpu_s
     return {
         **({} if cpu_s is None else {"verifying_cpu_s": cpu_s}),
-        "count": len(blocks.final_s),
+        "count": len(blocks.block_arrival_times_s),
         **_pick_attributes(
             blocks, "median_interval_s longest_gap_s longest_gap_from_s"
         ),
@@ -320,7 +335,7 @@ def _blocks_json(trial: TrialResult) -> dict[str, Any] | None:
 
 
 def _fault_json(fault: FaultTimeline) -> dict[str, Any]:
-    recovery = fault.recovery
+    recovery = fault.recovery_times
     times = "availability_rto_s performance_rto_s resolution_s"
     return {
         "fault": fault.kind,
@@ -333,8 +348,8 @@ def _fault_json(fault: FaultTimeline) -> dict[str, Any]:
         **_pick_attributes(
             fault, "worst_10_s_share worst_60_s_share shoppers shoppers_served"
         ),
-        "slowest_order_ms": fault.slowest_order_ms,
-        "impact": None if fault.impact is None else asdict(fault.impact),
+        "slowest_order_ms": fault.max_order_latency_ms,
+        "impact": None if fault.impact is None else as_json_dict(fault.impact),
         **(
             dict.fromkeys(times.split())
             if recovery is None

@@ -43,7 +43,7 @@ from chandlery.bench.workload.shop import SHOP_WORKLOAD
 TOO_FEW_TRIALS_PHRASE = "cannot be decided with"
 
 
-METRIC_NAME_BY_SCENARIO_ALIAS = {
+METRIC_NAME_BY_ALIAS = {
     "place_order_latency_ms": "order_latency_ms_p50",
     "browse_latency_ms": "browse_latency_ms_p50",
     "goodput_orders_per_s": "goodput_orders_per_s",
@@ -53,7 +53,7 @@ METRIC_NAME_BY_SCENARIO_ALIAS = {
 
 
 @dataclass(frozen=True, slots=True)
-class GateCondition:
+class PassFailCondition:
     """One pass/fail condition of `chandlery bench gate`. `holds` is None if the data
     cannot decide the condition. `failure` is the exit code to use if the condition
     fails.
@@ -72,12 +72,12 @@ class GateCondition:
 
 def evaluate_gate_conditions(
     result: RunResult, earlier: RunResult | None, allow_unaudited: bool = False
-) -> list[GateCondition]:
+) -> list[PassFailCondition]:
     """Evaluate the pass/fail conditions of `chandlery bench gate` for a run."""
     conditions = []
     for target in result.targets:
         conditions.append(_fully_measured_condition(result, target))
-        unaudited = _missing_audit_condition(result, target, allow_unaudited)
+        unaudited = _condition_for_unaudited_target(result, target, allow_unaudited)
         if result.workload.audited:
             conditions.append(_correctness_condition(target))
         conditions += filter(None, [unaudited])
@@ -90,7 +90,7 @@ def evaluate_gate_conditions(
     return conditions
 
 
-def gate_exit_code(conditions: list[GateCondition]) -> ExitCode:
+def gate_exit_code(conditions: list[PassFailCondition]) -> ExitCode:
     """Return the exit code of `chandlery bench gate`. A failed check takes precedence
     over invalid measurements and undecided conditions.
     """
@@ -102,14 +102,16 @@ def gate_exit_code(conditions: list[GateCondition]) -> ExitCode:
     return ExitCode.INVALID_MEASUREMENT
 
 
-def _fully_measured_condition(result: RunResult, target: TargetResult) -> GateCondition:
+def _fully_measured_condition(
+    result: RunResult, target: TargetResult
+) -> PassFailCondition:
     names = dict.fromkeys(
         [*result.load_level_names, *(t.load_name for t in target.trials)]
     )
     missing_loads = [name for name in names if not target.valid_trials_at(name)]
     detail = "a valid trial at every load"
-    if target.missing is not None:
-        detail = target.missing
+    if target.failure_reason is not None:
+        detail = target.failure_reason
     elif missing_loads:
         detail = f"no valid trial at: {', '.join(missing_loads)}"
     elif target.is_sweep_aborted:
@@ -118,25 +120,25 @@ def _fully_measured_condition(result: RunResult, target: TargetResult) -> GateCo
         f"{target.name} measured",
         not (missing_loads or target.is_sweep_aborted),
     )
-    return GateCondition(name, holds, detail, ExitCode.INVALID_MEASUREMENT)
+    return PassFailCondition(name, holds, detail, ExitCode.INVALID_MEASUREMENT)
 
 
-def _correctness_condition(target: TargetResult) -> GateCondition:
+def _correctness_condition(target: TargetResult) -> PassFailCondition:
     failed = [
         f"{check.name} ({check.detail})"
         for trial in target.trials
-        for check in trial.checks
+        for check in trial.correctness_checks
         if check.passed is False
     ]
     detail = "; ".join(failed) or f"every check of {len(target.trials)} trial(s) passed"
-    return GateCondition(
+    return PassFailCondition(
         f"{target.name} checks", not failed, detail, ExitCode.CHECK_FAILED
     )
 
 
-def _missing_audit_condition(
+def _condition_for_unaudited_target(
     result: RunResult, target: TargetResult, is_allowed: bool
-) -> GateCondition | None:
+) -> PassFailCondition | None:
     """Return the condition for a target that was not audited, or None if it was. It is
     undecided, unless that is allowed or there are no writes to lose.
     """
@@ -150,33 +152,35 @@ def _missing_audit_condition(
     detail = f"not audited: {reason}"
     if holds is None:
         detail += "; add a read-back, or pass --allow-unaudited"
-    return GateCondition(
+    return PassFailCondition(
         f"{target.name} audit", holds, detail, ExitCode.INVALID_MEASUREMENT
     )
 
 
-def _slo_condition(result: RunResult, name: str, trial: TrialResult) -> GateCondition:
-    slo, slo_result = result.scenario.objective, trial.objective
+def _slo_condition(
+    result: RunResult, name: str, trial: TrialResult
+) -> PassFailCondition:
+    slo, slo_result = result.scenario.objective, trial.slo_verdict
     quantile = f"p{slo.order_quantile * 100:g}"
-    orders = result.wording.count(slo_result.orders.count)
-    sessions = format_count(slo_result.visits.count, "session")
+    orders = result.wording.count(slo_result.order_stats.count)
+    sessions = format_count(slo_result.session_stats.count, "session")
     detail = (
-        f"{_describe_success_and_latency(slo_result.orders, orders, quantile)}; "
-        f"{_describe_success_and_latency(slo_result.visits, sessions, quantile)}; SLO: "
-        f"{format_percent(slo.success_share)}, {quantile} within "
+        f"{_describe_success_and_latency(slo_result.order_stats, orders, quantile)}; "
+        f"{_describe_success_and_latency(slo_result.session_stats, sessions, quantile)}"
+        f"; SLO: {format_percent(slo.success_share)}, {quantile} within "
         f"{format_milliseconds(slo.order_latency_ms)}"
     )
-    if slo_result.held is None:
-        detail = "; ".join(slo_result.misses)
+    if slo_result.is_met is None:
+        detail = "; ".join(slo_result.reasons_not_met)
     name = f"{name} objective, trial {trial.number}"
-    return GateCondition(name, slo_result.held, detail, ExitCode.CHECK_FAILED)
+    return PassFailCondition(name, slo_result.is_met, detail, ExitCode.CHECK_FAILED)
 
 
 def _describe_success_and_latency(
     totals: SuccessAndLatencyStats, total: str, quantile: str
 ) -> str:
     text = f"{format_percent(totals.success_fraction)} of {total} served"
-    latency_ms = totals.quantile_ms
+    latency_ms = totals.latency_at_slo_quantile_ms
     return (
         text
         if latency_ms is None
@@ -195,7 +199,7 @@ def _settings_that_must_match(result: RunResult) -> object:
 
 def _regression_conditions(
     result: RunResult, baseline: RunResult
-) -> list[GateCondition]:
+) -> list[PassFailCondition]:
     if _operation_mix(result.workload) != _operation_mix(baseline.workload):
         raise BenchError(
             "the two runs are of different workloads: their operations or weights "
@@ -207,10 +211,8 @@ def _regression_conditions(
             "comparable; compare them with: chandlery bench diff"
         )
     changes = metric_differences(baseline, result)
-    declared = {
-        METRIC_NAME_BY_SCENARIO_ALIAS.get(name) for name in result.scenario.primary
-    }
-    if METRIC_NAME_BY_SCENARIO_ALIAS["browse_latency_ms"] in declared:
+    declared = {METRIC_NAME_BY_ALIAS.get(name) for name in result.scenario.primary}
+    if METRIC_NAME_BY_ALIAS["browse_latency_ms"] in declared:
         reads = {*result.workload.operation_names} - {
             *result.workload.write_operation_names
         }
@@ -232,11 +234,11 @@ def _regression_conditions(
             label = cpu.name if result.workload.is_builtin else cpu.label
             name, detail = f"{target.name} no worse: {label}", "not measured"
             conditions.append(
-                GateCondition(name, None, detail, ExitCode.INVALID_MEASUREMENT)
+                PassFailCondition(name, None, detail, ExitCode.INVALID_MEASUREMENT)
             )
         if not any(difference.target == target.name for difference in changes):
             conditions.append(
-                GateCondition(
+                PassFailCondition(
                     f"{target.name} no worse",
                     None,
                     "one of the two runs has no valid trial of it to compare",
@@ -254,7 +256,7 @@ def _operation_mix(workload: WorkloadProfile) -> tuple[object, ...]:
 
 def _regression_condition(
     result: RunResult, difference: MetricDifference
-) -> GateCondition:
+) -> PassFailCondition:
     """Return the condition that one metric did not get worse between two runs.
 
     The condition fails if the metric is significantly worse. It holds if the metric is
@@ -285,4 +287,4 @@ def _regression_condition(
             f"{format_count(difference.min_trial_count, 'trial')}, it takes "
             f"{'about ' * (verdict.interval is not None)}{trials_needed} in both runs"
         )
-    return GateCondition(name, holds, detail, ExitCode.CHECK_FAILED)
+    return PassFailCondition(name, holds, detail, ExitCode.CHECK_FAILED)

@@ -39,7 +39,7 @@ from chandlery.bench.report.throughput import (
     throughput_cell,
 )
 from chandlery.bench.report.trust import trust_assumptions
-from chandlery.bench.results.descriptor import WHOLE_SITE_FAULT_ROLE
+from chandlery.bench.results.descriptor import ROLE_FOR_WHOLE_SITE
 from chandlery.bench.results.document import (
     NOT_AVAILABLE,
     NOT_MEASURED,
@@ -71,7 +71,7 @@ def headline_table(result: RunResult) -> ReportTable:
     """
     rows = [
         *_throughput_rows(result),
-        *_sweep_latency_rows(result),
+        *_latency_rows_from_load_sweep(result),
         *_steady_state_rows(result),
     ]
     if experiments := group_fault_experiments(result):
@@ -79,7 +79,7 @@ def headline_table(result: RunResult) -> ReportTable:
         rows += _outage_rows_for_other_faults(result, experiments[1:])
     rows += _rows_under_heading(
         "By design, not measured",
-        _row_across_targets(
+        _build_row_with_cell_per_target(
             result, "Byzantine operators tolerated", _byzantine_tolerance_cell
         ),
     )
@@ -87,7 +87,7 @@ def headline_table(result: RunResult) -> ReportTable:
     return ReportTable(header, rows, is_sortable=False, has_numeric_columns=True)
 
 
-def _row_across_targets(
+def _build_row_with_cell_per_target(
     result: RunResult,
     label: str,
     make_cell: Callable[[TargetResult], ReportCell | str | None],
@@ -119,31 +119,33 @@ def _throughput_rows(result: RunResult) -> list[ReportRow]:
 
     def limit_row(latency_ms: float) -> ReportRow | None:
         label = f"{name} within {format_milliseconds(latency_ms)}"
-        return _row_across_targets(
+        return _build_row_with_cell_per_target(
             result, label, lambda t: throughput_cell(result, t, latency_ms)
         )
 
     title = f"Maximum sustained throughput, {result.wording.rate_unit}"
     limits = latency_limits_ms(result)
-    if not result.cpu_allowance.method:
+    if not result.cpu_allowance.limit_method:
         title += ", not ranked"
-    elif result.cpu_allowance.cores < 1:
+    elif result.cpu_allowance.cores_per_server < 1:
         limits = limits[-1:]  # A fraction of a core lengthens every latency.
     return _rows_under_heading(
         title,
         *map(limit_row, limits),
-        _row_across_targets(result, "Servers", server_count_and_size_cell),
-        _row_across_targets(
+        _build_row_with_cell_per_target(result, "Servers", server_count_and_size_cell),
+        _build_row_with_cell_per_target(
             result, "Per server", lambda t: per_server_throughput_cell(result, t)
         ),
-        _row_across_targets(result, "Limited by", lambda t: bottleneck_cell(result, t)),
+        _build_row_with_cell_per_target(
+            result, "Limited by", lambda t: bottleneck_cell(result, t)
+        ),
     )
 
 
 # Table rows on latency and resource use
 
 
-def _sweep_latency_rows(result: RunResult) -> list[ReportRow]:
+def _latency_rows_from_load_sweep(result: RunResult) -> list[ReportRow]:
     """Return fallback table rows for order latency.
 
     The rows are needed only if the fixed-rate trials yielded no p99 latency. The values
@@ -156,7 +158,7 @@ def _sweep_latency_rows(result: RunResult) -> list[ReportRow]:
         metric_values(target.valid_trials_at(load), p99)
         for target in result.measured_targets
     )
-    if sweep is None or has_p99 or result.cpu_allowance.method:
+    if sweep is None or has_p99 or result.cpu_allowance.limit_method:
         return []
 
     def row(quantile: float, field: str) -> ReportRow | None:
@@ -171,7 +173,7 @@ def _sweep_latency_rows(result: RunResult) -> list[ReportRow]:
             f"{result.wording.latency_label_prefix} latency "
             f"{quantile_name(quantile)}, ms"
         )
-        return _row_across_targets(result, label, cell)
+        return _build_row_with_cell_per_target(result, label, cell)
 
     quantile = result.scenario.slo_for_load_sweep.order_quantile
     rate = sweep.start_sessions_per_s * result.scenario.orders_per_session
@@ -179,7 +181,7 @@ def _sweep_latency_rows(result: RunResult) -> list[ReportRow]:
         f"At {format_number(rate)} {result.wording.rate_unit}, the first rate of the "
         "sweep",
         row(0.5, "order_p50_ms"),
-        row(quantile, "order_quantile_ms") if quantile > 0.5 else None,
+        row(quantile, "latency_at_slo_quantile_ms") if quantile > 0.5 else None,
     )
 
 
@@ -229,7 +231,7 @@ def _steady_state_rows(result: RunResult) -> list[ReportRow]:
 
     def row(name: str) -> ReportRow | None:
         label = f"{result.metrics[name].label}, {result.metrics[name].unit}"
-        return _row_across_targets(
+        return _build_row_with_cell_per_target(
             result, label, lambda target: metric_cell(target, load, name)
         )
 
@@ -258,24 +260,24 @@ def _steady_state_rows(result: RunResult) -> list[ReportRow]:
         op_metrics = []
     return _rows_under_heading(
         title,
-        _row_across_targets(result, "Valid trials", count_cell)
+        _build_row_with_cell_per_target(result, "Valid trials", count_cell)
         if len(counts) > 1
         else None,
         None if all_kept_up else row("goodput_orders_per_s"),
-        median_row or _too_few_samples_row(result, trials, "order_latency_ms_p50"),
+        median_row or _row_for_rare_operation(result, trials, "order_latency_ms_p50"),
         row("order_latency_ms_p99") or row("order_latency_ms_p95"),
         *(
-            row(m.name) or _too_few_samples_row(result, trials, m.name)
+            row(m.name) or _row_for_rare_operation(result, trials, m.name)
             for m in op_metrics
         ),
-        _row_across_targets(result, "Machine's CPU in use", machine_use),
+        _build_row_with_cell_per_target(result, "Machine's CPU in use", machine_use),
         row("idle_cores"),
         row("cpu_ms_per_order"),
         row("disk_kb_per_order"),
     )
 
 
-def _too_few_samples_row(
+def _row_for_rare_operation(
     result: RunResult, trials: Sequence[TrialResult], name: str
 ) -> ReportRow | None:
     """Return the row of a workload's operation that ran too rarely to have a median."""
@@ -287,7 +289,9 @@ def _too_few_samples_row(
     if result.workload.is_builtin or not any(counts):
         return None
     label = f"{metric.label}, {metric.unit}"
-    return _row_across_targets(result, label, lambda target: "too few samples")
+    return _build_row_with_cell_per_target(
+        result, label, lambda target: "too few samples"
+    )
 
 
 def _offered_load_title(result: RunResult, trials: Sequence[TrialResult]) -> str:
@@ -303,7 +307,7 @@ def _offered_load_title(result: RunResult, trials: Sequence[TrialResult]) -> str
     return f"At {rate}{' on average' * varies}"
 
 
-GOODPUT_TO_OFFERED_RATIO_MIN = 0.95
+COMPLETED_ORDER_FRACTION_MIN = 0.95
 """A deployment keeps up with the load if it completes at least this fraction of the
 offered orders. The fraction is below 1 because some orders are still in progress when
 the measurement ends.
@@ -314,7 +318,7 @@ def target_kept_up_with_load(trial: TrialResult) -> bool:
     """Return whether orders were completed as fast as they were offered."""
     return (
         trial.goodput_orders_per_s
-        >= GOODPUT_TO_OFFERED_RATIO_MIN * trial.offered_orders_per_s
+        >= COMPLETED_ORDER_FRACTION_MIN * trial.offered_orders_per_s
     )
 
 
@@ -327,7 +331,7 @@ def fault_experiment_title(result: RunResult, experiment: FaultExperiment) -> st
     """
     name = FAULT_LABEL_BY_KIND[experiment.kind]
     outages = [o for group in experiment.outages_by_target.values() for o in group]
-    if all(o.fault.role == WHOLE_SITE_FAULT_ROLE for o in outages):
+    if all(o.fault.role == ROLE_FOR_WHOLE_SITE for o in outages):
         name = REGION_FAULT_LABEL_BY_KIND.get(experiment.kind, name)
     durations = {
         f.duration_s for f in result.scenario.faults if f.kind == experiment.kind
@@ -353,19 +357,19 @@ def outage_cell(outage: Outage) -> ReportCell:
     """Return a table cell with the duration of an outage, or with a note that the
     target did not recover.
     """
-    if not outage.impact.buyers:
+    if not outage.impact.buyer_count:
         return ReportCell(
             f"no {workload_wording(outage.trial.workload).client_noun} arrived"
         )
-    observed = f"{format_number(outage.observed_s, 2)} s"
-    if outage.ends_slow_without_failures:
+    observed = f"{format_number(outage.observation_duration_s, 2)} s"
+    if outage.is_still_slow_but_not_failing:
         return ReportCell(f"still slow after {observed}", None, "note")
-    if outage.seconds is None:
+    if outage.time_outside_slo_s is None:
         return ReportCell(f"no recovery within {observed}", None, "bad")
-    if outage.seconds >= SHORT_OUTAGE_THRESHOLD_S:
-        return ReportCell(format_seconds(outage.seconds))
+    if outage.time_outside_slo_s >= SHORT_OUTAGE_THRESHOLD_S:
+        return ReportCell(format_seconds(outage.time_outside_slo_s))
     return ReportCell(
-        f"{format_seconds(outage.seconds)} ({longest_stall_text(outage)})"
+        f"{format_seconds(outage.time_outside_slo_s)} ({longest_stall_text(outage)})"
     )
 
 
@@ -373,7 +377,9 @@ def longest_stall_text(outage: Outage) -> str:
     """Describe the longest stall, or the slowest order if no stall was stored."""
     if outage.longest_stall_s is None:
         noun = workload_wording(outage.trial.workload).singular_noun
-        return f"slowest {noun} {format_milliseconds(outage.impact.longest_wait_ms)}"
+        return (
+            f"slowest {noun} {format_milliseconds(outage.impact.max_order_latency_ms)}"
+        )
     return f"longest stall {longest_stall_cell(outage)}"
 
 
@@ -383,13 +389,13 @@ def longest_stall_cell(outage: Outage) -> str | None:
     return None if stall_s is None else format_milliseconds(1000 * stall_s)
 
 
-def last_affected_client_cell(outage: Outage) -> str | None:
+def format_time_to_last_affected_client(outage: Outage) -> str | None:
     """Format the time until the last affected buyer, if the target recovered."""
     if outage.last_affected_s is None:
         return None
     return (
         f"after {format_seconds(outage.last_affected_s)}"
-        if outage.impact.blocked
+        if outage.impact.failed_or_late_buyer_count
         else "none"
     )
 
@@ -398,7 +404,9 @@ def describe_fault_conditions(experiments: Sequence[FaultExperiment]) -> str:
     """Describe the load and the number of trials, such as "at 16 orders/s, 1 trial"."""
     by_target = [group for e in experiments for group in e.outages_by_target.values()]
     rates = [
-        o.impact.buyers / max(1.0, o.observed_s) for group in by_target for o in group
+        o.impact.buyer_count / max(1.0, o.observation_duration_s)
+        for group in by_target
+        for o in group
     ]
     unit = workload_wording(by_target[0][0].trial.workload).rate_unit
     return (
@@ -430,16 +438,16 @@ def lost_orders_cell(outage: Outage) -> ReportCell:
 def faulted_component_label(outage: Outage) -> str:
     """Return the name and role of the component into which the fault was injected."""
     fault = outage.fault
-    is_plain = fault.role in ("", WHOLE_SITE_FAULT_ROLE) or fault.component.startswith(
+    is_plain = fault.role in ("", ROLE_FOR_WHOLE_SITE) or fault.component.startswith(
         fault.role
     )
     return fault.component if is_plain else f"{fault.role} {fault.component}"
 
 
-WORST_TRIAL_SORT_KEYS: dict[
+SEVERITY_KEY_BY_CELL_FORMATTER: dict[
     Callable[[Outage], ReportCell | str | None], Callable[[Outage], float]
 ] = {
-    last_affected_client_cell: lambda o: (
+    format_time_to_last_affected_client: lambda o: (
         math.inf if (s := o.last_affected_s) is None else s
     ),
     longest_stall_cell: lambda o: o.longest_stall_s or 0.0,
@@ -455,7 +463,7 @@ def _outage_row(
     label: str,
     make_cell: Callable[[Outage], ReportCell | str | None],
 ) -> ReportRow | None:
-    sort_key = WORST_TRIAL_SORT_KEYS.get(make_cell, lambda _: 0.0)
+    sort_key = SEVERITY_KEY_BY_CELL_FORMATTER.get(make_cell, lambda _: 0.0)
 
     def target_cell(target: TargetResult) -> ReportCell | str | None:
         if (outage := experiment.worst_outage(target.name, sort_key)) is not None:
@@ -463,10 +471,12 @@ def _outage_row(
         if target.name in experiment.outages_by_target:
             return INVALID_TRIAL_CELL
         faults = (fault for trial in target.trials for fault in trial.faults)
-        is_left_out = any(f.not_run and f.kind == experiment.kind for f in faults)
+        is_left_out = any(
+            f.not_injected_reason and f.kind == experiment.kind for f in faults
+        )
         return NOT_MEASURED if is_left_out and make_cell is outage_cell else None
 
-    return _row_across_targets(result, label, target_cell)
+    return _build_row_with_cell_per_target(result, label, target_cell)
 
 
 def _failure_rows(result: RunResult, experiment: FaultExperiment) -> list[ReportRow]:
@@ -480,7 +490,7 @@ def _failure_rows(result: RunResult, experiment: FaultExperiment) -> list[Report
         for name in experiment.outages_by_target
         if (worst := experiment.worst_outage(name))
     ]
-    windows = {round(o.observed_s) for o in worst_outages}
+    windows = {round(o.observation_duration_s) for o in worst_outages}
     title = fault_experiment_title(result, experiment)
     if len(windows) == 1:
         title += f", observed for {min(windows)} s"
@@ -507,22 +517,26 @@ def _failure_rows(result: RunResult, experiment: FaultExperiment) -> list[Report
         ),
         None
         if len(windows) < 2
-        else row("Observed for", lambda o: f"{o.observed_s:.0f} s"),
+        else row("Observed for", lambda o: f"{o.observation_duration_s:.0f} s"),
         row("Outage (RTO)", outage_cell),
-        row(f"Last affected {wording.client_noun}", last_affected_client_cell),
+        row(
+            f"Last affected {wording.client_noun}", format_time_to_last_affected_client
+        ),
         row("Longest stall", longest_stall_cell),
         row("Detection timeout", lambda o: o.detection),
         row(f"Acknowledged {wording.plural_noun} lost (RPO)", lost_orders_cell)
         if result.workload.write_operation_names
         else None,
-        row(unserved, lambda o: _buyer_count_text(o, o.impact.left)),
+        row(unserved, lambda o: _buyer_count_text(o, o.impact.unserved_buyer_count)),
         row(
             f"{delayed} delayed over {slo}",
-            lambda o: _buyer_count_text(o, o.impact.blocked - o.impact.left),
+            lambda o: _buyer_count_text(
+                o, o.impact.failed_or_late_buyer_count - o.impact.unserved_buyer_count
+            ),
         ),
         row(
             f"Slowest completed {wording.singular_noun}",
-            lambda o: format_milliseconds(o.impact.longest_wait_ms),
+            lambda o: format_milliseconds(o.impact.max_order_latency_ms),
         ),
     )
 
@@ -537,7 +551,7 @@ def _has_same_load_on_all_targets(
 
 
 def _buyer_count_text(outage: Outage, count: int) -> str:
-    return f"{count:,} of {outage.impact.buyers:,}"
+    return f"{count:,} of {outage.impact.buyer_count:,}"
 
 
 def _outage_rows_for_other_faults(
@@ -583,12 +597,12 @@ def trial_progress_line(trial: TrialResult) -> str:
         parts.append(f"p50 {format_milliseconds(p50)}")
     if trial.unaudited_reason:
         parts.append(wording.not_audited_text)
-    elif trial.orders is None:
+    elif trial.order_verdict is None:
         parts.append(f"the {wording.plural_noun} could not be read back")
     else:
-        acknowledged = wording.count(trial.orders.acknowledged)
-        parts.append(f"{len(trial.orders.lost):,} of {acknowledged} lost")
+        acknowledged = wording.count(trial.order_verdict.acknowledged_count)
+        parts.append(f"{len(trial.order_verdict.lost):,} of {acknowledged} lost")
         for kind in ("duplicated", "unexpected"):
-            if keys := getattr(trial.orders, kind):
+            if keys := getattr(trial.order_verdict, kind):
                 parts.append(f"{len(keys):,} {kind}")
     return ", ".join(parts)

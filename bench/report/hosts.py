@@ -129,7 +129,7 @@ def _component_resource_use_table(
         if target.name in placements:
             rows.append(GroupHeading(target.name))
             rows += [
-                [name, host, *_resource_use_per_order_cells(result, target, name)]
+                [name, host, *_format_resource_use_per_order(result, target, name)]
                 for name, host in placements[target.name].items()
             ]
     per = f"per {result.wording.singular_noun}"
@@ -140,13 +140,13 @@ def _component_resource_use_table(
     return ReportTable(header, rows, is_sortable=False)
 
 
-def _resource_use_per_order_cells(
+def _format_resource_use_per_order(
     result: RunResult, target: TargetResult, name: str
 ) -> Iterator[str]:
     costs = [
-        trial.cost
+        trial.resource_usage
         for trial in target.valid_trials_at(result.load_level_names[0])
-        if trial.cost
+        if trial.resource_usage
     ]
     usages = [c for cost in costs for c in cost.components if c.name == name]
     for values, unit in (

@@ -33,10 +33,10 @@ def transform_report_text(
     blocks: Iterable[ReportBlock], transform: Callable[[str], str]
 ) -> list[ReportBlock]:
     """Apply `transform` to all text of the blocks that appears in Markdown."""
-    return [_transform_block_text(block, transform) for block in blocks]
+    return [_transform_text_in_report_block(block, transform) for block in blocks]
 
 
-def _transform_block_text(
+def _transform_text_in_report_block(
     block: ReportBlock, transform: Callable[[str], str]
 ) -> ReportBlock:
     match block:

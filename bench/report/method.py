@@ -40,14 +40,16 @@ def rejected_trials_table(result: RunResult) -> ReportTable:
     for target in result.measured_targets:
         for trial in (trial for trial in target.trials if not trial.is_valid):
             reasons = "; ".join(
-                gate.result_sentence for gate in trial.gates if not gate.passes
+                gate.result_sentence
+                for gate in trial.validity_checks
+                if not gate.passes
             )
             rerun = find_rerun_of_trial(target, trial)
             rerun_text = "no" if rerun is None else f"as trial {rerun.number}"
             rows.append(
                 [target.name, str(trial.number), trial.load_name, reasons, rerun_text]
             )
-    resumed = "yes" if result.typed_manifest.resumed else "no"
+    resumed = "yes" if result.typed_manifest.resumption_timestamps else "no"
     rows += [
         [lost.target, lost.trial, NOT_AVAILABLE, lost.reason, resumed]
         for lost in result.typed_manifest.lost_workers
@@ -95,8 +97,16 @@ def _trial_table(result: RunResult) -> ReportTable:
     rows: list[ReportRow] = []
     for target in result.measured_targets:
         for trial in target.trials:
-            reasons = [gate.result_sentence for gate in trial.gates if not gate.passes]
-            failed = [check.name for check in trial.checks if check.passed is False]
+            reasons = [
+                gate.result_sentence
+                for gate in trial.validity_checks
+                if not gate.passes
+            ]
+            failed = [
+                check.name
+                for check in trial.correctness_checks
+                if check.passed is False
+            ]
             rows.append(
                 [
                     *(target.name, number_cell(trial.number), trial.load_name),
@@ -125,7 +135,7 @@ def _validity_table(result: RunResult) -> ReportTable:
             *(target.name, str(trial.number), gate.name),
             *(
                 f"{format_number(value)} {gate.unit}"
-                for value in (gate.found, gate.allowed)
+                for value in (gate.measured_value, gate.max_allowed_value)
             ),
             ReportCell("holds", None, "good")
             if gate.passes
@@ -133,7 +143,7 @@ def _validity_table(result: RunResult) -> ReportTable:
         ]
         for target in result.measured_targets
         for trial in target.trials
-        for gate in trial.gates
+        for gate in trial.validity_checks
     ]
     return ReportTable(("target", "trial", "gate", "found", "allowed", "verdict"), rows)
 
@@ -145,7 +155,10 @@ def _machine_table(result: RunResult) -> ReportTable:
     rows: list[ReportRow] = [
         *([name.replace("_", " "), str(value)] for name, value in machine.items()),
         ["fsync of 4 KiB", f"median {format_number(fsync['median'])} ms, {worst}"],
-        *([f"package {name}", v] for name, v in result.typed_manifest.packages.items()),
+        *(
+            [f"package {name}", v]
+            for name, v in result.typed_manifest.package_versions.items()
+        ),
         *(
             [f"{target.name}: {name}", version]
             for target in result.targets
@@ -163,7 +176,7 @@ def _provisioning_table(result: RunResult) -> ReportTable:
         [target.name, labels.get(name, name), format_number(value)]
         for target in result.measured_targets
         for name, value in {
-            "start_s": target.start_s,
+            "start_s": target.startup_duration_s,
             **target.representative_trial.typed_metadata.provisioning,
         }.items()
     ]

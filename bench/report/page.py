@@ -241,7 +241,7 @@ def _status_badges(result: RunResult) -> str:
         badges["passed"] = ("all checks pass", "good")
     else:
         is_partly = any(
-            t.orders for target in result.measured_targets for t in target.trials
+            t.order_verdict for target in result.measured_targets for t in target.trials
         )
         badges["unaudited"] = (f"{'in part ' * is_partly}not audited", "note")
     spans = (
@@ -279,7 +279,7 @@ def publish_report(result: RunResult, folder: Path) -> Path:
     if not result.has_only_medians:
         write_json(folder / FIGURES_FILE, medians_as_json(result))
     if folder.resolve() != result.folder.resolve():
-        _redact_published_workload_path(folder, result.workload.file)
+        _hide_workload_directory(folder, result.workload.file)
     published = read_run(RunFolder.open(folder))
     for name in PUBLISHED_SVGS if had_page else ():
         (folder / name).unlink(missing_ok=True)
@@ -290,7 +290,7 @@ def publish_report(result: RunResult, folder: Path) -> Path:
     return page
 
 
-def _redact_published_workload_path(folder: Path, file: str) -> None:
+def _hide_workload_directory(folder: Path, file: str) -> None:
     """Shorten the workload's path in the published data files to the file's name."""
     if not file:
         return

@@ -26,24 +26,24 @@ from chandlery.bench.results.document import (
     format_milliseconds,
 )
 from chandlery.bench.results.folder import (
-    LINK_DELAY_METHOD_PACKETS,
-    LINK_DELAY_METHOD_RELAY,
+    LINKS_DELAYED_BY_RELAY,
+    LINKS_DELAYED_PER_PACKET,
 )
 
 if TYPE_CHECKING:
-    from chandlery.bench.workload.sites import ComponentSitePlacement
+    from chandlery.bench.workload.sites import ComponentToSiteAssignment
 
 
 REGIONS_TITLE = "Latency by region"
 REGIONS_NOTE = "Median latency in the baseline, by the region of the client. "
-NOTE_BY_LINK_DELAY_METHOD = {
-    LINK_DELAY_METHOD_PACKETS: (
+LINK_DELAY_EXPLANATIONS = {
+    LINKS_DELAYED_PER_PACKET: (
         "Every link between two regions, including those within a target, carried "
         "real packets through a network namespace, each delayed by half the "
         "round-trip time. Bandwidth limits, application keepalives and DNS latency "
         "are not modelled."
     ),
-    LINK_DELAY_METHOD_RELAY: (
+    LINKS_DELAYED_BY_RELAY: (
         "Every link between two regions, including those within a target, went "
         "through a relay that delays bytes by half the round-trip time. Slow start, "
         "loss recovery, bandwidth limits and DNS latency are not modelled."
@@ -64,12 +64,13 @@ def regions_section(result: RunResult) -> Section:
     table = regions_table(result)
     trials = (trial for target in result.measured_targets for trial in target.trials)
     uses_packets = all(
-        trial.typed_metadata.links == LINK_DELAY_METHOD_PACKETS for trial in trials
+        trial.typed_metadata.delay_emulation_method == LINKS_DELAYED_PER_PACKET
+        for trial in trials
     )
     note = (
         REGIONS_NOTE
-        + NOTE_BY_LINK_DELAY_METHOD[
-            LINK_DELAY_METHOD_PACKETS if uses_packets else LINK_DELAY_METHOD_RELAY
+        + LINK_DELAY_EXPLANATIONS[
+            LINKS_DELAYED_PER_PACKET if uses_packets else LINKS_DELAYED_BY_RELAY
         ]
     )
     blocks: list[ReportBlock] = [
@@ -93,7 +94,7 @@ def placement_lines(result: RunResult) -> list[str]:
 
 def _target_placements(
     result: RunResult,
-) -> Iterator[tuple[TargetResult, TargetDescriptor, "ComponentSitePlacement"]]:
+) -> Iterator[tuple[TargetResult, TargetDescriptor, "ComponentToSiteAssignment"]]:
     from chandlery.bench.workload.sites import assign_components_to_sites
 
     for target in result.measured_targets:
@@ -114,7 +115,7 @@ def regions_table(result: RunResult) -> ReportTable:
     for index, site in enumerate(result.scenario.sites):
         row: list[ReportCell | str] = [site.name]
         for target in result.measured_targets:
-            for field in ["look_ms"] * has_reads + ["order_ms"]:
+            for field in ["read_p50_ms"] * has_reads + ["order_p50_ms"]:
                 ms = _median_latency_ms(result, target, index, field)
                 row.append(ReportCell(format_milliseconds(ms), ms))
             if _has_faults(target):
@@ -138,7 +139,7 @@ def region_lines(result: RunResult) -> list[str]:
 
 
 def _median_latency_ms(
-    result: RunResult, target: TargetResult, site: int, field: str = "order_ms"
+    result: RunResult, target: TargetResult, site: int, field: str = "order_p50_ms"
 ) -> float | None:
     """Return the median latency of clients in one region, over the valid trials at the
     first load level.
@@ -146,19 +147,25 @@ def _median_latency_ms(
     trials = target.valid_trials_at(result.load_level_names[0]) or [
         target.representative_trial
     ]
-    values = [getattr(trial.places[site], field) for trial in trials if trial.places]
+    values = [
+        getattr(trial.site_results[site], field)
+        for trial in trials
+        if trial.site_results
+    ]
     latencies_ms = [ms for ms in values if ms is not None]
     return median(latencies_ms) if latencies_ms else None
 
 
 def _has_faults(target: TargetResult) -> bool:
-    return any(trial.places and trial.faults for trial in target.trials)
+    return any(trial.site_results and trial.faults for trial in target.trials)
 
 
 def _served_sessions_cell(target: TargetResult, site: int) -> ReportCell:
-    site_results = [trial.places[site] for trial in target.fault_trials if trial.places]
-    session_count = sum(r.after_fault for r in site_results)
-    served = sum(r.served_after for r in site_results)
+    site_results = [
+        trial.site_results[site] for trial in target.fault_trials if trial.site_results
+    ]
+    session_count = sum(r.sessions_after_fault for r in site_results)
+    served = sum(r.sessions_served_after_fault for r in site_results)
     return ReportCell(
         f"{served:,} of {session_count:,}" if session_count else NOT_AVAILABLE, served
     )

@@ -3,7 +3,6 @@ chart, the CPU curve and the projection.
 """
 
 from collections.abc import Iterator
-from dataclasses import asdict
 from statistics import median
 from typing import Any
 
@@ -22,17 +21,17 @@ from chandlery.bench.analysis.sweep import probes_by_rate
 from chandlery.bench.report.charts import (
     PALETTE,
     SCALING_SVG,
-    chart_with_standalone_svg,
+    build_publishable_chart,
     target_colours,
 )
 from chandlery.bench.report.plot import GREY, Plot, Point, legend_html, linear_axis
 from chandlery.bench.report.throughput import (
     bottleneck_cell,
     bottleneck_name,
+    count_servers_weighted_by_size,
     format_core_count,
     per_server_throughput_cell,
     server_count_and_size_cell,
-    size_weighted_server_count,
     throughput_cell,
 )
 from chandlery.bench.results.document import (
@@ -48,7 +47,8 @@ from chandlery.bench.results.document import (
     format_count,
     format_number,
 )
-from chandlery.bench.workload.scenario import load_levels
+from chandlery.bench.results.json_keys import as_json_dict
+from chandlery.bench.workload.scenario import get_load_levels
 
 SIDE_BY_SIDE_TARGETS_MAX = 4
 """A report with more targets than this opens with the scaling chart."""
@@ -56,7 +56,7 @@ SIDE_BY_SIDE_TARGETS_MAX = 4
 
 def is_scaling_run(result: RunResult) -> bool:
     """Return whether a run is about the throughput of many setups on equal servers."""
-    is_ranked = bool(result.cpu_allowance.method) and not result.scenario.faults
+    is_ranked = bool(result.cpu_allowance.limit_method) and not result.scenario.faults
     return is_ranked and len(result.targets) > SIDE_BY_SIDE_TARGETS_MAX
 
 
@@ -83,17 +83,17 @@ def scaling_chart(result: RunResult) -> Chart | None:
     steps = [
         (step, servers, capacity)
         for step, target in enumerate(result.targets, 1)
-        if (servers := size_weighted_server_count(result, target))
+        if (servers := count_servers_weighted_by_size(result, target))
         if (capacity := target_capacity(result, target))
     ]
     if len(steps) < 2:
         return None
-    size = format_core_count(result.cpu_allowance.cores)
+    size = format_core_count(result.cpu_allowance.cores_per_server)
     plot = Plot(
         linear_axis(f"servers of {size}", (servers + 0.5 for _, servers, _ in steps)),
         linear_axis(
             result.wording.rate_unit,
-            (c.refused_per_s or c.orders_per_s for *_, c in steps),
+            (c.unsustained_orders_per_s or c.orders_per_s for *_, c in steps),
         ),
         260,
     )
@@ -106,11 +106,11 @@ def scaling_chart(result: RunResult) -> Chart | None:
         colour = colours.setdefault(name, colour)
         # Steps with equally many servers are drawn side by side.
         x = servers + 0.3 * sum(other[1] == servers for other in steps[:index])
-        low, high = capacity.orders_per_s, capacity.refused_per_s
+        low, high = capacity.orders_per_s, capacity.unsustained_orders_per_s
         plot.draw_vertical_line(x, low, high or low, colour)
         plot.draw_dots([(x, low)], colour, 9)
         plot.draw_text_label((x, low), str(step), "middle", dy=17)
-    return chart_with_standalone_svg(
+    return build_publishable_chart(
         SCALING_SVG,
         "Throughput against servers",
         "Dots: the highest sustained rate of each step, coloured by its bottleneck. "
@@ -169,16 +169,24 @@ def _cpu_chart_points_from_trials(
 ) -> Iterator[Point]:
     if idle := metric_values(target.trials, METRICS_BY_NAME["idle_cores"]):
         yield 0.0, median(idle)
-    for load in (load for load in load_levels(result.scenario) if not load.steps):
+    for load in (load for load in get_load_levels(result.scenario) if not load.steps):
         trials = target.valid_trials_at(load.name)
-        if cores := [t.busy.target_cores for t in trials if t.busy.target_cores]:
+        if cores := [
+            t.machine_load.cores_used_by_target
+            for t in trials
+            if t.machine_load.cores_used_by_target
+        ]:
             yield median(t.goodput_orders_per_s for t in trials), median(cores)
 
 
 def _cpu_chart_points_from_sweep(target: TargetResult) -> Iterator[Point]:
-    sustained = [probe for probe in target.probes if probe.sustained and probe.servers]
+    sustained = [
+        probe for probe in target.probes if probe.sustained and probe.server_loads
+    ]
     for _, probes in sorted(probes_by_rate(sustained).items()):
-        cores = (sum(server.cores for server in probe.servers) for probe in probes)
+        cores = (
+            sum(server.used_cores for server in probe.server_loads) for probe in probes
+        )
         yield median(probe.orders_per_s for probe in probes), median(cores)
 
 
@@ -189,7 +197,7 @@ def _projected_server_sizes(result: RunResult) -> list[float]:
     """Return the server sizes to project: one core, and the measured size. A node's
     event loop cannot use more than one core, so larger sizes are not extrapolated.
     """
-    return sorted({1.0, result.cpu_allowance.cores}, reverse=True)
+    return sorted({1.0, result.cpu_allowance.cores_per_server}, reverse=True)
 
 
 def capacity_projection_section(result: RunResult) -> Section:
@@ -228,10 +236,10 @@ def _capacity_projection_row(projection: CapacityProjection) -> ReportRow:
         projection.target,
         *(
             format_count(n, "server") if n else "no"
-            for n in projection.servers.values()
+            for n in projection.server_count_by_daily_visits.values()
         ),
-        f"{format_number(projection.visits_per_day_max / 1e6, 2)} million",
-        projection.bottleneck,
+        f"{format_number(projection.max_visits_per_day / 1e6, 2)} million",
+        projection.bottleneck_role,
     ]
 
 
@@ -257,7 +265,7 @@ def _projection_accuracy_table(validations: list[ProjectionAccuracy]) -> ReportT
         [
             *(
                 check.target,
-                check.fitted_on,
+                check.fitted_on_target,
                 format_number(check.projected_orders_per_s),
             ),
             *(
@@ -301,12 +309,17 @@ def capacity_projection_as_json(result: RunResult) -> dict[str, Any]:
     """Return the projection and its measured errors as JSON data."""
     return {
         "setups": [
-            asdict(p) | {"servers": {str(v): n for v, n in p.servers.items()}}
+            as_json_dict(p)
+            | {
+                "servers": {
+                    str(v): n for v, n in p.server_count_by_daily_visits.items()
+                }
+            }
             for cores in _projected_server_sizes(result)
             for p in project_architectures(result, cores)
         ],
         "errors": [
-            asdict(check) | {"error": check.relative_error}
+            as_json_dict(check) | {"error": check.relative_error}
             for check in check_projection_accuracy(result)
         ],
     }

@@ -9,7 +9,7 @@ from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.statistics import QUANTILES
 from chandlery.bench.analysis.sweep import ProbeResult, find_bottleneck
 from chandlery.bench.analysis.terms import (
-    includes_throughput_operation,
+    any_counts_toward_throughput,
     operation_label,
 )
 from chandlery.bench.analysis.trial import OperationResult, TrialResult
@@ -58,13 +58,13 @@ from chandlery.bench.results.document import (
     number_cell,
     quantile_name,
 )
-from chandlery.bench.workload.scenario import load_levels
+from chandlery.bench.workload.scenario import get_load_levels
 
-SHOP_TRUST_TABLE_NOTE = (
+TRUST_NOTE_FOR_SHOP = (
     "A chain is needed only if no single operator may be able to change, forge or drop "
     "an order, and it gives that only if its validators have independent operators."
 )
-CUSTOM_WORKLOAD_TRUST_TABLE_NOTE = (
+TRUST_NOTE_FOR_CUSTOM_WORKLOAD = (
     "This table describes the servers and validators. The workload's own code may "
     "promise less: a contract can have a privileged owner, and a service can respond "
     "before it commits."
@@ -72,7 +72,7 @@ CUSTOM_WORKLOAD_TRUST_TABLE_NOTE = (
 # A key of the dictionary `TargetDescriptor.software`. Its value is the number of CPU
 # cores that a deployment may use.
 AVAILABLE_CPU_CORES_KEY = "cores"
-DEFAULT_CORES_TEXT_BY_TOPOLOGY = {
+DEFAULT_CORE_COUNT_LABELS = {
     "single": "1",
     "database": "1 each for web and database",
 }
@@ -88,22 +88,22 @@ def detail_sections(result: RunResult, shared: Collection[str] = ()) -> list[Sec
     if result.has_only_medians:
         return [
             _sweep_section(result),
-            _metric_medians_by_load_section(result),
+            _build_all_metrics_section(result),
             _cost_section(result),
         ]
     extra_caveats = all_caveats(result)[len(main_caveats(result)) :]
     extra_caveats = [line for line in extra_caveats if line not in shared]
     trust_note = (
-        SHOP_TRUST_TABLE_NOTE
+        TRUST_NOTE_FOR_SHOP
         if result.workload.is_builtin
-        else CUSTOM_WORKLOAD_TRUST_TABLE_NOTE
+        else TRUST_NOTE_FOR_CUSTOM_WORKLOAD
     )
     return [
         regions_section(result),
         hosts_section(result),
         capacity_projection_section(result),
         _sweep_section(result),
-        _metric_medians_by_load_section(result),
+        _build_all_metrics_section(result),
         failures_section(result),
         Section("Single points of failure", spof.spof_report_blocks(result.folder)),
         _latency_section(result),
@@ -143,18 +143,26 @@ def _cpu_cores_table(result: RunResult) -> ReportTable:
             default_cores = (
                 "unknown"
                 if is_remote
-                else DEFAULT_CORES_TEXT_BY_TOPOLOGY.get(descriptor.rung, cores)
+                else DEFAULT_CORE_COUNT_LABELS.get(descriptor.rung, cores)
             )
             cores = descriptor.software.get(AVAILABLE_CPU_CORES_KEY, default_cores)
         roles = {c.role for c in descriptor.components} if descriptor else set()
-        intervals = [t.blocks.median_interval_s for t in trials if t.blocks is not None]
+        intervals = [
+            t.block_statistics.median_interval_s
+            for t in trials
+            if t.block_statistics is not None
+        ]
         known_intervals = [gap for gap in intervals if gap is not None]
         rows.append(
             [
                 *(target.name, cores),
                 _cores_used_text(target, trials),
-                _format_median_cores(trial.busy.generator_cores for trial in trials),
-                _format_median_cores(trial.busy.other_cores for trial in trials),
+                _format_median_cores(
+                    trial.machine_load.cores_used_by_load_generator for trial in trials
+                ),
+                _format_median_cores(
+                    trial.machine_load.cores_used_by_other_programs for trial in trials
+                ),
                 format_seconds(median(known_intervals))
                 if known_intervals
                 else "no blocks",
@@ -171,7 +179,9 @@ def _cpu_cores_table(result: RunResult) -> ReportTable:
 def _cores_used_text(target: TargetResult, trials: Sequence[TrialResult]) -> str:
     if target.unmetered_components_text:
         return NOT_MEASURED
-    return _format_median_cores(trial.busy.target_cores for trial in trials)
+    return _format_median_cores(
+        trial.machine_load.cores_used_by_target for trial in trials
+    )
 
 
 def _format_median_cores(values: Iterable[float | None]) -> str:
@@ -186,14 +196,19 @@ def _sweep_section(result: RunResult) -> Section:
         for probe in target.probes:
             outcome_cell = ReportCell("sustained", None, "good")
             if not probe.sustained:
-                outcome_cell = ReportCell("; ".join(probe.reasons), None, "bad")
+                outcome_cell = ReportCell(
+                    "; ".join(probe.reasons_not_sustained), None, "bad"
+                )
             if not probe.is_valid:
                 reasons = "; ".join(
-                    [f"invalid: {probe.disturbance_reason}", *probe.reasons]
+                    [
+                        f"invalid: {probe.disturbance_reason}",
+                        *probe.reasons_not_sustained,
+                    ]
                 )
                 outcome_cell = ReportCell(reasons, None, "note")
             rates = probe.sessions_per_s, probe.goodput_orders_per_s
-            latencies = probe.order_p50_ms, probe.order_quantile_ms
+            latencies = probe.order_p50_ms, probe.latency_at_slo_quantile_ms
             cpu_share = probe.generator_cpu_share
             rows.append(
                 [
@@ -228,18 +243,18 @@ def _sweep_section(result: RunResult) -> Section:
 def _busiest_server_text(probe: ProbeResult) -> str:
     server = find_bottleneck([probe])
     return (
-        f"{server.name}, {format_number(server.cores, 2)} cores"
+        f"{server.name}, {format_number(server.used_cores, 2)} cores"
         if server
         else NOT_AVAILABLE
     )
 
 
-def _metric_medians_by_load_section(result: RunResult) -> Section:
+def _build_all_metrics_section(result: RunResult) -> Section:
     """Return the section with every metric at every load level, and the ratios between
     the deployments.
     """
     rows: list[ReportRow] = []
-    for load in load_levels(result.scenario):
+    for load in get_load_levels(result.scenario):
         trials = [
             target.valid_trials_at(load.name) for target in result.measured_targets
         ]
@@ -261,7 +276,7 @@ def _metric_medians_by_load_section(result: RunResult) -> Section:
             ):
                 label = f"{metric.label}, {metric.unit}"
                 rows.append([label, *(cell or NOT_AVAILABLE for cell in cells)])
-        if not includes_throughput_operation(
+        if not any_counts_toward_throughput(
             result.workload, load.steps or result.scenario.operations
         ):
             cores = (
@@ -291,7 +306,10 @@ def _latency_section(result: RunResult) -> Section:
         )
         for target in result.measured_targets
         for trial in [target.representative_trial]
-        for operation in (*trial.operations.values(), *[trial.journey] * has_steps)
+        for operation in (
+            *trial.operations.values(),
+            *[trial.buyer_session_result] * has_steps,
+        )
     ]
     write_noun = (
         result.wording.singular_noun
@@ -318,14 +336,14 @@ def _latency_section(result: RunResult) -> Section:
 
 
 def _latency_row(name: str, label: str, operation: OperationResult) -> ReportRow:
-    accepted = operation.accepted
+    accepted = operation.latency_until_accepted
     return [
         *(name, label, number_cell(operation.count)),
-        error_count_cell(operation.failed + operation.unknown),
-        number_cell(operation.retried),
+        error_count_cell(operation.failure_count + operation.unknown_outcome_count),
+        number_cell(operation.retried_count),
         *[milliseconds_cell(operation.latency.quantiles_ms[q]) for q in QUANTILES],
         milliseconds_cell(operation.latency.max_ms),
-        milliseconds_cell(operation.service.quantiles_ms[0.5]),
+        milliseconds_cell(operation.service_time.quantiles_ms[0.5]),
         milliseconds_cell(accepted.quantiles_ms[0.5] if accepted else None),
     ]
 
@@ -343,7 +361,9 @@ def _percentile_charts(result: RunResult) -> list[Chart]:
         charts.percentile_chart(
             result, name, load.name, title + f", {load.name}" * is_multi_load
         )
-        for load in (load_levels(result.scenario) if result.measured_targets else ())
+        for load in (
+            get_load_levels(result.scenario) if result.measured_targets else ()
+        )
         for name, title in titles.items()
         if name in (load.steps or result.scenario.operations)
     ]

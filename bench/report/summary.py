@@ -13,7 +13,7 @@ from chandlery.bench.analysis.advice import (
     Advice,
     AdviceKind,
     Disqualification,
-    TargetSelection,
+    RankingResult,
     advise,
     disqualification_of,
     fixed_rate_trials,
@@ -40,12 +40,12 @@ from chandlery.bench.report.throughput import highest_throughput_sentence
 from chandlery.bench.results.descriptor import describe_target
 from chandlery.bench.results.document import format_count, format_number, join_with_and
 
-COMPARED_METRIC_PHRASES = {
+PHRASE_TEMPLATE_BY_METRIC = {
     "order_latency_ms_p50": "the median {} latency",
     "cpu_ms_per_order": "the CPU per {}",
 }
 ANOMALY_PHRASES = {"duplicated": "applied more than once", "unexpected": "unexpected"}
-LISTED_TARGET_NAMES_MAX = 4
+TARGETS_LISTED_BY_NAME_MAX = 4
 MEDIANS_ONLY_NOTE = "Only the medians of this run were kept, so it recommends nothing."
 
 
@@ -90,16 +90,17 @@ def _smoke_run_summary(result: RunResult) -> str:
     outcomes: dict[str, list[str]] = {}
     for target in result.measured_targets if experiments else ():
         outage = experiments[0].worst_outage(target.name)
-        if outage is None or not outage.impact.buyers:
+        if outage is None or not outage.impact.buyer_count:
             continue
-        outcome = f"did not recover within {format_number(outage.observed_s, 2)} s"
-        if outage.ends_slow_without_failures:
+        observed_seconds = format_number(outage.observation_duration_s, 2)
+        outcome = f"did not recover within {observed_seconds} s"
+        if outage.is_still_slow_but_not_failing:
             outcome = (
                 f"served every {result.wording.client_noun} but kept missing the SLO"
             )
-        elif outage.seconds is not None:
-            outcome = f"had an outage of {format_number(outage.seconds)} s"
-            if not outage.seconds:
+        elif outage.time_outside_slo_s is not None:
+            outcome = f"had an outage of {format_number(outage.time_outside_slo_s)} s"
+            if not outage.time_outside_slo_s:
                 outcome = f"kept serving within the SLO ({longest_stall_text(outage)})"
         outcomes.setdefault(outcome, []).append(target.name)
     if outcomes:
@@ -113,7 +114,7 @@ def _smoke_run_summary(result: RunResult) -> str:
         for t in result.measured_targets
         if disqualification_of(result, t) is None
     )
-    if len(met_slo) == len(result.targets) > LISTED_TARGET_NAMES_MAX:
+    if len(met_slo) == len(result.targets) > TARGETS_LISTED_BY_NAME_MAX:
         met_slo = ["every target"]
     return (
         f"In this run, {join_with_and(met_slo) or 'no target'} met the SLO in a valid "
@@ -156,7 +157,7 @@ def _recommendation_sentence(result: RunResult, advice: Advice) -> str:
             )
 
 
-def _format_recommended_targets(result: RunResult, selection: TargetSelection) -> str:
+def _format_recommended_targets(result: RunResult, selection: RankingResult) -> str:
     descriptions = {
         target.name: plain_target_description(target) for target in result.targets
     }
@@ -181,7 +182,7 @@ def _latency_and_cpu_ratio_sentence(result: RunResult, advice: Advice) -> str:
         phrase.format(result.wording.singular_noun): compare_targets(
             result, load, result.metrics[name], winners
         )
-        for name, phrase in COMPARED_METRIC_PHRASES.items()
+        for name, phrase in PHRASE_TEMPLATE_BY_METRIC.items()
     }
     parts = [
         f"{format_number(comparison.verdict.ratio)} times {phrase} "
@@ -215,18 +216,22 @@ def audit_summary(result: RunResult) -> str:
     """Return the sentences that state the result of the audit."""
     wording = result.wording
     trials = [trial for target in result.measured_targets for trial in target.trials]
-    audits = [trial.orders for trial in trials if trial.orders is not None]
+    audits = [
+        trial.order_verdict for trial in trials if trial.order_verdict is not None
+    ]
     sentences = (
         [_data_loss_sentence(audits, result)]
         if audits or result.workload.is_builtin
         else []
     )
-    invalid_count = sum(t.orders is not None and not t.is_valid for t in trials)
+    invalid_count = sum(t.order_verdict is not None and not t.is_valid for t in trials)
     if invalid_count and not result.workload.is_builtin:
         sentences.append(
             f"This includes {format_count(invalid_count, 'invalid trial')}."
         )
-    if unread_count := sum(t.orders is None and not t.unaudited_reason for t in trials):
+    if unread_count := sum(
+        t.order_verdict is None and not t.unaudited_reason for t in trials
+    ):
         text = (
             f"The {wording.plural_noun} of {format_count(unread_count, 'trial')} could "
             "not be read back"
@@ -243,11 +248,15 @@ def audit_summary(result: RunResult) -> str:
 
 def _data_loss_sentence(audits: Sequence[OrderVerdict], result: RunResult) -> str:
     lost_count = sum(len(audit.lost) for audit in audits)
-    total = result.wording.count(sum(a.acknowledged for a in audits), "acknowledged")
+    total = result.wording.count(
+        sum(a.acknowledged_count for a in audits), "acknowledged"
+    )
     text = f"{f'{lost_count:,}' if lost_count else 'None'} of {total} "
     text += "were lost" if lost_count > 1 else "was lost"
     audited_targets = [
-        t.name for t in result.measured_targets if any(x.orders for x in t.trials)
+        t.name
+        for t in result.measured_targets
+        if any(x.order_verdict for x in t.trials)
     ]
     if not result.workload.is_builtin and len(audited_targets) < len(
         result.measured_targets
@@ -270,9 +279,9 @@ def describe_run_problems(result: RunResult) -> list[str]:
         if not result.is_valid
     ]
     for target in () if result.has_only_medians else result.targets:
-        if target.missing is not None:
+        if target.failure_reason is not None:
             state = "was abandoned" if target.trials else "was not measured"
-            lines.append(f"{target.name} {state}: {target.missing}")
+            lines.append(f"{target.name} {state}: {target.failure_reason}")
         elif result.scenario.knee is not None and not target.probes:
             lines.append(f"{target.name}: the load sweep was not run.")
         elif target.probes and not target.has_valid_sweep:
@@ -284,7 +293,7 @@ def describe_run_problems(result: RunResult) -> list[str]:
             trial_label = f"{target.name}, trial {trial.number}"
             lines += [
                 f"{trial_label} FAILED the check '{check.name}': {check.detail}."
-                for check in trial.checks
+                for check in trial.correctness_checks
                 if check.passed is False
             ]
             if trial.interrupted_at_s is not None:
@@ -292,7 +301,7 @@ def describe_run_problems(result: RunResult) -> list[str]:
             elif not target.valid_trials_at(trial.load_name):
                 reason = "; ".join(
                     criterion.result_sentence
-                    for criterion in trial.gates
+                    for criterion in trial.validity_checks
                     if not criterion.passes
                 )
                 lines.append(f"{trial_label} is INVALID: {reason}.")
@@ -301,12 +310,16 @@ def describe_run_problems(result: RunResult) -> list[str]:
 
 def _slo_miss_text(result: RunResult, target: TargetResult) -> str:
     trials = fixed_rate_trials(result, target)
-    missed_trials = [trial for trial in trials if trial.objective.held is False]
-    reasons = [f.reason for f in missed_trials[0].failures if f.quiet and not f.is_own]
+    missed_trials = [trial for trial in trials if trial.slo_verdict.is_met is False]
+    reasons = [
+        f.reason
+        for f in missed_trials[0].failure_counts
+        if f.count_before_fault and not f.is_caused_by_load_generator
+    ]
     return (
         f"missed the SLO before any fault in {len(missed_trials)} of "
         f"{format_count(len(trials), 'trial')}: "
-        f"{join_with_and([*missed_trials[0].objective.misses])}"
+        f"{join_with_and([*missed_trials[0].slo_verdict.reasons_not_met])}"
         + (f" ({reasons[0]})" if reasons else "")
     )
 

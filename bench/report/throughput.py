@@ -5,9 +5,9 @@ from collections.abc import Sequence
 
 from chandlery.bench.analysis.run import RunResult, TargetResult, target_capacity
 from chandlery.bench.analysis.sweep import (
-    LOW_LATENCY_LIMIT_MS,
     SATURATED_CPU_FRACTION,
-    Capacity,
+    STRICT_LATENCY_LIMIT_MS,
+    MaxSustainedThroughput,
     ProbeResult,
     ServerLoad,
     capacity_from_probes,
@@ -17,7 +17,7 @@ from chandlery.bench.analysis.sweep import (
 from chandlery.bench.analysis.terms import (
     workload_wording,
 )
-from chandlery.bench.results.allowance import CPU_LIMIT_METHOD_QUOTA, CpuAllowance
+from chandlery.bench.results.allowance import CPU_LIMITED_BY_QUOTA, CpuAllowance
 from chandlery.bench.results.document import NOT_MEASURED, format_count, format_number
 from chandlery.bench.workload.scenario import Scenario
 
@@ -32,23 +32,23 @@ def format_core_count(cores: float) -> str:
     return f"{format_number(cores)} core{'s' * (cores > 1)}"
 
 
-def cpu_allowance_sentence(allowance: CpuAllowance) -> str:
+def describe_cpu_allowance(allowance: CpuAllowance) -> str:
     """Say how much CPU each server has in the load sweep, or why it is not limited."""
-    if not allowance.method:
+    if not allowance.limit_method:
         return (
             "Throughput is not ranked, because the servers have no equal CPU "
-            f"allowance: {allowance.reason}."
+            f"allowance: {allowance.reason_not_limited}."
         )
     return (
-        f"In the load sweep, each server has {format_core_count(allowance.cores)}, by "
-        f"{allowance.method}."
+        "In the load sweep, each server has "
+        f"{format_core_count(allowance.cores_per_server)}, by {allowance.limit_method}."
     )
 
 
 def cpu_allowance_caveat(allowance: CpuAllowance) -> str:
     """Return what limits the meaning of a run's throughput figures."""
-    caveat = f" {CPU_QUOTA_CAVEAT}" * (allowance.method == CPU_LIMIT_METHOD_QUOTA)
-    return cpu_allowance_sentence(allowance) + caveat
+    caveat = f" {CPU_QUOTA_CAVEAT}" * (allowance.limit_method == CPU_LIMITED_BY_QUOTA)
+    return describe_cpu_allowance(allowance) + caveat
 
 
 def latency_limits_ms(result: RunResult) -> list[float]:
@@ -56,15 +56,19 @@ def latency_limits_ms(result: RunResult) -> list[float]:
     each limit. The last limit is the scenario's latency SLO.
     """
     slo_ms = result.scenario.objective.order_latency_ms
-    return [LOW_LATENCY_LIMIT_MS, slo_ms] if slo_ms > LOW_LATENCY_LIMIT_MS else [slo_ms]
+    return (
+        [STRICT_LATENCY_LIMIT_MS, slo_ms]
+        if slo_ms > STRICT_LATENCY_LIMIT_MS
+        else [slo_ms]
+    )
 
 
-def throughput_range_text(capacity: Capacity, servers: float = 1) -> str:
+def throughput_range_text(capacity: MaxSustainedThroughput, servers: float = 1) -> str:
     """Format a throughput range in orders per second, divided by `servers`."""
     low = format_number(capacity.orders_per_s / servers)
-    if capacity.refused_per_s is None:
+    if capacity.unsustained_orders_per_s is None:
         return f"at least {low}"
-    return f"{low} to {format_number(capacity.refused_per_s / servers)}"
+    return f"{low} to {format_number(capacity.unsustained_orders_per_s / servers)}"
 
 
 def _sweep_result_text(
@@ -117,14 +121,14 @@ def _bottleneck_text(scenario: Scenario, probes: Sequence[ProbeResult]) -> str:
         return why_rate_is_inconclusive(
             min(probes_by_rate(probes).items())[1], math.inf
         )
-    if capacity.undecided or capacity.bottleneck is None:
-        return capacity.undecided
+    if capacity.inconclusive_reason or capacity.bottleneck is None:
+        return capacity.inconclusive_reason
     if (utilization := capacity.bottleneck.utilization) is not None:
         name = bottleneck_name(capacity.bottleneck)
         return f"{name}, {min(utilization, 1) * 100:.0f} % CPU"
-    limit_probes = probes_by_rate(probes)[capacity.refused_sessions_per_s or 0.0]
+    limit_probes = probes_by_rate(probes)[capacity.unsustained_sessions_per_s or 0.0]
     is_saturated = any(
-        (p.machine_share or 0) >= SATURATED_CPU_FRACTION for p in limit_probes
+        (p.machine_cpu_fraction or 0) >= SATURATED_CPU_FRACTION for p in limit_probes
     )
     return "shared machine's CPU" if is_saturated else ""
 
@@ -137,28 +141,30 @@ def bottleneck_name(server: ServerLoad) -> str:
 
 def cpu_limited_servers(target: TargetResult) -> Sequence[ServerLoad]:
     """Return a target's servers, if they had an allowance in its load sweep."""
-    servers = next((probe.servers for probe in target.probes if probe.servers), ())
-    return [server for server in servers if server.allowance]
+    servers = next(
+        (probe.server_loads for probe in target.probes if probe.server_loads), ()
+    )
+    return [server for server in servers if server.allowed_cores]
 
 
-def size_weighted_server_count(result: RunResult, target: TargetResult) -> float:
+def count_servers_weighted_by_size(result: RunResult, target: TargetResult) -> float:
     """Return the number of a target's servers, counting larger ones by their size."""
-    cores = sum(server.allowance or 0.0 for server in cpu_limited_servers(target))
-    return round(cores / (result.cpu_allowance.cores or math.inf), 6)
+    cores = sum(server.allowed_cores or 0.0 for server in cpu_limited_servers(target))
+    return round(cores / (result.cpu_allowance.cores_per_server or math.inf), 6)
 
 
 def server_count_and_size_cell(target: TargetResult) -> str | None:
     """Format the number and size of a target's servers."""
     if not (servers := cpu_limited_servers(target)):
         return None
-    return f"{len(servers)} of {format_core_count(servers[0].allowance or 0.0)}"
+    return f"{len(servers)} of {format_core_count(servers[0].allowed_cores or 0.0)}"
 
 
 def per_server_throughput_cell(result: RunResult, target: TargetResult) -> str | None:
     """Format a target's throughput per server of the standard size."""
     capacity, servers = (
         target_capacity(result, target),
-        size_weighted_server_count(result, target),
+        count_servers_weighted_by_size(result, target),
     )
     return throughput_range_text(capacity, servers) if capacity and servers else None
 
@@ -173,17 +179,19 @@ def highest_throughput_sentence(result: RunResult) -> str:
     ranges = [
         (capacity, target) for capacity, target in capacities if capacity is not None
     ]
-    if not result.cpu_allowance.method or len(ranges) < max(2, len(capacities)):
+    if not result.cpu_allowance.limit_method or len(ranges) < max(2, len(capacities)):
         return ""
     best, target = max(ranges, key=lambda pair: pair[0].orders_per_s)
     upper_bounds = (
-        c.refused_per_s or math.inf for c, other in ranges if other is not target
+        c.unsustained_orders_per_s or math.inf
+        for c, other in ranges
+        if other is not target
     )
     if max(upper_bounds) > best.orders_per_s:
         return ""
     rate = f"{throughput_range_text(best)} {result.wording.rate_unit}"
     sentence = f"{target.name} had the highest throughput: {rate}"
     if servers := cpu_limited_servers(target):
-        size = format_core_count(servers[0].allowance or 0.0)
+        size = format_core_count(servers[0].allowed_cores or 0.0)
         sentence += f", on {format_count(len(servers), 'server')} of {size}"
     return f"In the load sweep, {sentence}."

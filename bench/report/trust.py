@@ -79,7 +79,7 @@ def quorum_size(validators: int) -> int:
     return -(-2 * validators // 3)
 
 
-def colluders_to_halt_and_fork(validators: int) -> tuple[int, int]:
+def count_colluders_to_halt_and_fork(validators: int) -> tuple[int, int]:
     """Return the number of colluding validators needed to halt the chain, and the
     number needed to fork it.
     """
@@ -104,7 +104,7 @@ def describe_operator_risk(
         return "its operators are unknown"
     if not has_bft_consensus(descriptor):
         return f"any one of {count} validators can replace an acknowledged block"
-    halt_count, fork_count = colluders_to_halt_and_fork(count)
+    halt_count, fork_count = count_colluders_to_halt_and_fork(count)
     fork_prefix = "" if halt_count == fork_count else f"{fork_count} can "
     censored_noun = (
         wording.plural_noun if workload.write_operation_names else "transactions"

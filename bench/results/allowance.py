@@ -2,30 +2,32 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Annotated, Any
 
 from chandlery.bench.results.folder import from_json_data
+from chandlery.bench.results.json_keys import JsonKey
 
 CPU_ALLOWANCE_KEY = "allowance"
 """The key of the allowance in a run's manifest."""
 SERVER_CORES_KEY = "server_cores"
 """The key under which a probe stores the allowance of each of its target's servers."""
-CPU_LIMIT_METHOD_AFFINITY, CPU_LIMIT_METHOD_QUOTA = "CPU affinity", "CPU quota"
+CPU_LIMITED_BY_AFFINITY, CPU_LIMITED_BY_QUOTA = "CPU affinity", "CPU quota"
 
 
 @dataclass(frozen=True, slots=True)
 class CpuAllowance:
     """The CPU that each server of the standard size may use during a load sweep.
 
-    `method` is CPU_LIMIT_METHOD_AFFINITY or CPU_LIMIT_METHOD_QUOTA. It is empty if the
-    servers are not limited, and `reason` then says why. `spare_cores` are left to the
-    load generator.
+    `limit_method` is CPU_LIMITED_BY_AFFINITY or CPU_LIMITED_BY_QUOTA, or empty if the
+    servers are not limited.
     """
 
-    method: str = ""
-    cores: float = 0.0
-    spare_cores: float = 0.0
-    reason: str = "they all shared the machine"
+    limit_method: Annotated[str, JsonKey("method")] = ""
+    cores_per_server: Annotated[float, JsonKey("cores")] = 0.0
+    cores_for_load_generator: Annotated[float, JsonKey("spare_cores")] = 0.0
+    reason_not_limited: Annotated[str, JsonKey("reason")] = (
+        "they all shared the machine"
+    )
 
 
 def cpu_allowance_from_manifest(manifest: Mapping[str, Any]) -> CpuAllowance:

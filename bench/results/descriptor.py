@@ -17,8 +17,8 @@ from urllib.parse import urlsplit
 from chandlery.bench.errors import (
     BenchError,
     BenchFieldReader,
-    converting_read_errors,
     format_redacted_value,
+    read_errors_as_bench_errors,
 )
 from chandlery.bench.workload.chain_settings import (
     ConsensusSettings,
@@ -55,7 +55,7 @@ TOPOLOGY_DESCRIPTIONS = {
 """Plain-language descriptions of the topologies, for lay readers."""
 
 
-PHRASE_BY_TARGET_NAME_PATTERN = {
+TARGET_SUFFIX_DESCRIPTIONS = {
     r"(?!horizontal).*-web-1\b": ", 1 web server",
     r"(?!horizontal).*-web-([2-9])\b": r", \1 web servers",
     r".*-replicas-(\d+)\b": r", \1 standbys",
@@ -79,7 +79,7 @@ def describe_target(descriptor: Mapping[str, Any], name: str) -> str:
         return name
     matches = [
         (re.match(pattern, name), phrase)
-        for pattern, phrase in PHRASE_BY_TARGET_NAME_PATTERN.items()
+        for pattern, phrase in TARGET_SUFFIX_DESCRIPTIONS.items()
     ]
     return architecture + "".join(
         match.expand(phrase) for match, phrase in matches if match
@@ -228,7 +228,7 @@ def load_descriptor(path: Path) -> TargetDescriptor:
         raise BenchError(
             f"{path} does not exist; is the target up? Its supervisor writes it"
         )
-    with converting_read_errors():
+    with read_errors_as_bench_errors():
         data = read_json(path)
     return parse_descriptor(data, str(path))
 
@@ -263,7 +263,7 @@ def parse_descriptor(data: object, where: str = "descriptor") -> TargetDescripto
         consensus=_parse_optional_dataclass(fields, "consensus", ConsensusSettings),
         limits=_parse_optional_dataclass(fields, "limits", DeclaredNodeLimits),
     )
-    fields.reject_unknown()
+    fields.reject_unknown_fields()
     if backend == "central" and not descriptor.find_component_by_role(("database",)):
         # This shop uses an external PostgreSQL server, which the benchmark does not
         # control. Drop the network links to that server, because no fault can be
@@ -302,7 +302,7 @@ def _parse_endpoint(fields: BenchFieldReader) -> Endpoint:
     # Request paths are appended to a web API's URL, so it must not end in a slash.
     url = normalize_node_url(url) if protocol == "jsonrpc" else url.rstrip("/")
     endpoint = Endpoint(url, protocol, fields.read_string("component"))
-    fields.reject_unknown()
+    fields.reject_unknown_fields()
     return endpoint
 
 
@@ -312,7 +312,7 @@ def _parse_link(fields: BenchFieldReader) -> ComponentLink:
         fields.read_string("to"),
         fields.read_string("address"),
     )
-    fields.reject_unknown()
+    fields.reject_unknown_fields()
     return link
 
 
@@ -360,7 +360,7 @@ STANDBY = "standby"  # any database of a cluster that is not the primary
 FOLLOWER = "follower"  # a node of a chain that does not vote
 WEB_SERVERS_MAX = 8
 STANDBYS_MAX = 4
-WHOLE_SITE_FAULT_ROLE = (
+ROLE_FOR_WHOLE_SITE = (
     "place"  # The role recorded for a fault that hits a whole geographic site.
 )
 # Maps component names to roles. The current primary database appears as an extra entry
@@ -400,21 +400,21 @@ COMPONENTS_BY_TOPOLOGY: dict[str, RoleByComponent] = {
     "multi-region": {**_REDUNDANT_TOPOLOGY_COMPONENTS, "dns1": "dns", "dns2": "dns"},
 }
 """The components of each centralized topology, with their roles."""
-COMPONENT_ROLES_AND_PRIMARY = frozenset(
+ROLES_INCLUDING_PRIMARY = frozenset(
     {"validator", FOLLOWER}
     | {role for roles in COMPONENTS_BY_TOPOLOGY.values() for role in roles.values()}
 )
-COMPONENT_ROLES = COMPONENT_ROLES_AND_PRIMARY - {PRIMARY}
+COMPONENT_ROLES = ROLES_INCLUDING_PRIMARY - {PRIMARY}
 
 
 # The data from which `bench/live/static/picture.js` draws a target
 VERTICAL_SCALING_TOPOLOGY = "vertical"
-CUSTOMERS_DIAGRAM_NODE_ID = "people"
+CUSTOMERS_ID_IN_DIAGRAM = "people"
 COMPONENT_LABEL_BY_NAME_PREFIX = {
     "app": "Server",
     "db": "Database",
     "dns": "Name server",
-    CUSTOMERS_DIAGRAM_NODE_ID: "Shoppers",
+    CUSTOMERS_ID_IN_DIAGRAM: "Shoppers",
 }
 REGION_LABELS = {"eu": "Europe", "us": "America", "ap": "Asia"}
 
@@ -428,7 +428,7 @@ def topology_diagram(descriptor: Mapping[str, Any]) -> dict[str, Any]:
     links = [(link["from"], link["to"]) for link in descriptor["links"]]
     pairs = [
         *product(
-            [CUSTOMERS_DIAGRAM_NODE_ID],
+            [CUSTOMERS_ID_IN_DIAGRAM],
             names_by_role["dns"] + (names_by_role["edge"] or entry_components),
         ),
         *(pair for pair in links if pair[0] not in names_by_role["dns"]),
@@ -441,7 +441,7 @@ def topology_diagram(descriptor: Mapping[str, Any]) -> dict[str, Any]:
         "parts": [
             component_diagram_entry(name, role, descriptor["rung"])
             for name, role in [
-                (CUSTOMERS_DIAGRAM_NODE_ID, CUSTOMERS_DIAGRAM_NODE_ID),
+                (CUSTOMERS_ID_IN_DIAGRAM, CUSTOMERS_ID_IN_DIAGRAM),
                 *components,
             ]
         ],
@@ -483,13 +483,13 @@ def component_diagram_entry(name: str, role: str, rung: str = "") -> dict[str, A
     kind = (
         role
         if role
-        in (CUSTOMERS_DIAGRAM_NODE_ID, *COMPONENT_ROLES_AND_PRIMARY - {"web", FOLLOWER})
+        in (CUSTOMERS_ID_IN_DIAGRAM, *ROLES_INCLUDING_PRIMARY - {"web", FOLLOWER})
         else "server"
     )
     entry = {"id": name, "kind": kind, "label": component_label(name), "state": "up"}
     return (
         {**entry, "big": True}
-        if rung == VERTICAL_SCALING_TOPOLOGY and role != CUSTOMERS_DIAGRAM_NODE_ID
+        if rung == VERTICAL_SCALING_TOPOLOGY and role != CUSTOMERS_ID_IN_DIAGRAM
         else entry
     )
 

@@ -25,7 +25,7 @@ NUMBER_WITH_UNIT_PATTERN = re.compile(r"[\d.,]*\d (?:m?s\b|%)")
 @dataclass(frozen=True, slots=True)
 class ReportCell:
     """One table cell. `sort_value` is the number to sort by, if the cell is numeric.
-    `highlight_style` selects a highlight style: "good", "note" or "bad".
+    `highlight_style` is "good", "note" or "bad".
     """
 
     text: str
@@ -83,7 +83,7 @@ class ReportTable:
 
 @dataclass(frozen=True, slots=True)
 class Chart:
-    """A chart. `html` is its HTML, and `data_table` is its data as a table.
+    """A chart with a table of its data.
 
     The Markdown output includes the chart only if `svg_file_name` is set. The image in
     `svg` is then published under that file name.

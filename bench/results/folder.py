@@ -55,8 +55,9 @@ from chandlery.bench.errors import (
     BenchError,
     ExitCode,
     StorageError,
-    converting_read_errors,
+    read_errors_as_bench_errors,
 )
+from chandlery.bench.results.json_keys import as_json_dict, field_names_by_json_key
 from chandlery.common import documents
 from chandlery.common.redaction import format_redacted_error
 
@@ -73,7 +74,7 @@ LIVE_STATE_FILE = "now.json"
 MANUAL_ACTIONS_FILE = "by-hand.jsonl"
 SITES_FILE = "places.json"  # the components at each site, if there are sites
 # Names of the two ways to emulate network delay: per byte stream or per packet.
-LINK_DELAY_METHOD_RELAY, LINK_DELAY_METHOD_PACKETS = "relay", "packets"
+LINKS_DELAYED_BY_RELAY, LINKS_DELAYED_PER_PACKET = "relay", "packets"
 AUDIT_FILE = "audit.json"
 # Trial metadata written before the load. An interrupted trial has this file, but no
 # trial.json.
@@ -228,7 +229,7 @@ def read_json(path: Path) -> Any:
             f"{path}: {error.strerror}; the run's folder is incomplete",
             ExitCode.STORAGE_ERROR,
         ) from None
-    with converting_read_errors(ExitCode.STORAGE_ERROR):
+    with read_errors_as_bench_errors(ExitCode.STORAGE_ERROR):
         return documents.read_json(path, min(size, JSON_FILE_BYTES_MAX))
 
 
@@ -243,8 +244,12 @@ get_type_hints = cache(typing.get_type_hints)
 
 def to_json_data(value: object) -> Any:
     """Convert a value to JSON types. Objects such as histograms become null."""
-    option = orjson.OPT_NON_STR_KEYS
-    return orjson.loads(orjson.dumps(value, default=lambda _: None, option=option))
+    encoded = orjson.dumps(
+        value,
+        default=lambda item: as_json_dict(item) if is_dataclass(item) else None,
+        option=orjson.OPT_NON_STR_KEYS | orjson.OPT_PASSTHROUGH_DATACLASS,
+    )
+    return orjson.loads(encoded)
 
 
 def from_json_data(kind: Any, data: Any) -> Any:
@@ -275,9 +280,12 @@ def from_json_data(kind: Any, data: Any) -> Any:
         )
     if isinstance(kind, type) and is_dataclass(kind):
         hints = get_type_hints(kind)
-        field_names = [name for name in hints if name in data]
         return kind(
-            **{name: from_json_data(hints[name], data[name]) for name in field_names}
+            **{
+                name: from_json_data(hints[name], data[key])
+                for key, name in field_names_by_json_key(kind).items()
+                if key in data
+            }
         )
     if kind in (int, float) or (isinstance(kind, type) and issubclass(kind, Enum)):
         return kind(data)
@@ -292,15 +300,15 @@ def read_typed_json(path: Path, kind: Any, what: str) -> Any:
     return convert_json_or_raise(read_json(path), kind, f"{path} {what}")
 
 
-T = TypeVar("T")
+ValueT = TypeVar("ValueT")
 
 
-def convert_json_or_raise(data: Any, value_type: type[T], problem: str) -> T:
+def convert_json_or_raise(data: Any, value_type: type[ValueT], problem: str) -> ValueT:
     """Convert JSON data to type `value_type`. If it does not fit, raise BenchError with
     a message that begins with `problem`.
     """
     try:
-        value: T = from_json_data(value_type, data)
+        value: ValueT = from_json_data(value_type, data)
     except (AttributeError, KeyError, TypeError, ValueError) as error:
         raise BenchError(
             f"{problem}: {format_redacted_error(error)}", ExitCode.STORAGE_ERROR

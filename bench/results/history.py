@@ -4,7 +4,7 @@
     served = filter_records(raw.records, lambda record: record.outcome == "ok")
 
 A day at 100 sessions/s has 22 million operations, which take a kilobyte each as
-objects. Histories longer than COLUMNAR_STORAGE_ABOVE_RECORDS are therefore stored in
+objects. Histories longer than RECORDS_KEPT_AS_OBJECTS_MAX are therefore stored in
 columns, at 112 bytes per record, and a selection from them holds only row indexes.
 """
 
@@ -38,7 +38,7 @@ from chandlery.bench.results.samples import (
     read_json_lines,
 )
 
-COLUMNAR_STORAGE_ABOVE_RECORDS = 200_000
+RECORDS_KEPT_AS_OBJECTS_MAX = 200_000
 NONE_SENTINEL = -1  # stands for None in a column of times or order numbers
 # Placeholder in the integer column of order ids. The real id is not an integer, and is
 # stored separately.
@@ -57,12 +57,12 @@ INTERNED_FIELDS = ("step", "operation", "visit", "outcome", "quantity", "amount"
 
 def read_history(path: Path) -> Sequence[OperationRecord]:
     """Read the operation records of a history.jsonl file. More than
-    COLUMNAR_STORAGE_ABOVE_RECORDS records are stored in columns, to save memory.
+    RECORDS_KEPT_AS_OBJECTS_MAX records are stored in columns, to save memory.
     """
     records, buffer = iterate_records(path), list[OperationRecord]()
     for record in records:
         buffer.append(record)
-        if len(buffer) > COLUMNAR_STORAGE_ABOVE_RECORDS:
+        if len(buffer) > RECORDS_KEPT_AS_OBJECTS_MAX:
             return History.from_records(chain(buffer, records))
     return buffer
 
@@ -165,12 +165,12 @@ def _make_interned_column_property(name: str) -> property:
     return property(get_value)
 
 
-def _accepted_ns_from_columns(row: Any) -> int | None:
+def _read_acceptance_time_ns(row: Any) -> int | None:
     accepted_ns: int = row.columns.integer_columns["accepted_ns"][row.place]
     return None if accepted_ns == NONE_SENTINEL else accepted_ns
 
 
-def _attempts_from_columns(row: Any) -> tuple[RequestAttempt, ...]:
+def _read_request_attempts(row: Any) -> tuple[RequestAttempt, ...]:
     attempts: tuple[RequestAttempt, ...] | None = row.columns.attempts_by_row.get(
         row.place
     )
@@ -196,8 +196,8 @@ _ColumnBackedRecord: Callable[[_RecordColumns, int], OperationRecord] = type(
         "__init__": _init_column_backed_record,
         **{name: _make_integer_column_property(name) for name in INTEGER_FIELDS},
         **{name: _make_interned_column_property(name) for name in INTERNED_FIELDS},
-        "accepted_ns": property(_accepted_ns_from_columns),
-        "attempts": property(_attempts_from_columns),
+        "accepted_ns": property(_read_acceptance_time_ns),
+        "attempts": property(_read_request_attempts),
         "order": property(lambda row: row.columns.order_id_at(row.place)),
         "reference": property(lambda row: row.columns.idempotency_key_at(row.place)),
     },
@@ -286,7 +286,7 @@ class RawTrial:
         """`metadata`, typed and with the defaults of earlier releases."""
         return TrialMetadata.from_json(self.metadata)
 
-    def reasons_of_events_named(self, event: str) -> list[str]:
+    def list_reasons_for_event(self, event: str) -> list[str]:
         """Return the reason of each event with this name."""
         return [line["reason"] for line in self.events if line["event"] == event]
 

@@ -10,17 +10,18 @@ that no reader needs are ignored.
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, Self
+from typing import Annotated, Any, Self
 
 from chandlery.bench.results.allowance import CpuAllowance
 from chandlery.bench.results.folder import REMOTE_WORKERS_LABEL, convert_json_or_raise
+from chandlery.bench.results.json_keys import JsonKey
 
 
 @dataclass(frozen=True, slots=True)
 class MachineInfo:
     """The machine on which the benchmark ran."""
 
-    cpu: str
+    cpu_model: Annotated[str, JsonKey("cpu")]
     cores: int
     kernel: str = ""
 
@@ -30,16 +31,16 @@ class HttpClientCalibration:
     """The speed of the load generator's client against a server that does nothing."""
 
     requests_per_cpu_s: float
-    floor_ms_p50: float | None = None
-    floor_ms_p99: float | None = None
+    overhead_p50_ms: Annotated[float | None, JsonKey("floor_ms_p50")] = None
+    overhead_p99_ms: Annotated[float | None, JsonKey("floor_ms_p99")] = None
 
 
 @dataclass(frozen=True, slots=True)
 class LoadGeneratorPoolInfo:
     """The number of load generator processes, and where they ran."""
 
-    count: int
-    where: str
+    process_count: Annotated[int, JsonKey("count")]
+    location: Annotated[str, JsonKey("where")]
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +48,7 @@ class SkippedTrial:
     """A planned trial that was not run."""
 
     target: str
-    load: str
+    load_name: Annotated[str, JsonKey("load")]
     repetition: int
     reason: str
 
@@ -65,61 +66,71 @@ class LostWorker:
 class RunResumption:
     """The release with which a run was resumed, if it began with another."""
 
-    chandlery: str
+    chandlery_version: Annotated[str, JsonKey("chandlery")]
 
 
 @dataclass(frozen=True, slots=True)
 class Manifest:
     """A run's manifest.json: what was requested, on which machine and release."""
 
-    run: str
+    run_name: Annotated[str, JsonKey("run")]
     started_at: float
     seed: int
     targets: tuple[str, ...]
     machine: MachineInfo
-    packages: dict[str, str] = field(default_factory=dict)
-    target_texts: tuple[str, ...] = ()
+    package_versions: Annotated[dict[str, str], JsonKey("packages")] = field(
+        default_factory=dict
+    )
+    targets_as_requested: Annotated[tuple[str, ...], JsonKey("target_texts")] = ()
     """The targets as they were requested, without secrets."""
-    allowance: CpuAllowance = field(default_factory=CpuAllowance)
-    calibration: HttpClientCalibration | None = None
-    generators: LoadGeneratorPoolInfo | None = None
+    cpu_allowance: Annotated[CpuAllowance, JsonKey("allowance")] = field(
+        default_factory=CpuAllowance
+    )
+    http_client_calibration: Annotated[
+        HttpClientCalibration | None, JsonKey("calibration")
+    ] = None
+    load_generator_pool: Annotated[
+        LoadGeneratorPoolInfo | None, JsonKey("generators")
+    ] = None
     cluster: dict[str, Any] | None = None
-    left_out: tuple[SkippedTrial, ...] = ()
+    skipped_trials: Annotated[tuple[SkippedTrial, ...], JsonKey("left_out")] = ()
     lost_workers: tuple[LostWorker, ...] = ()
-    resumed: tuple[float, ...] = ()
-    resumed_with: tuple[RunResumption, ...] = ()
+    resumption_timestamps: Annotated[tuple[float, ...], JsonKey("resumed")] = ()
+    resumed_with_releases: Annotated[
+        tuple[RunResumption, ...], JsonKey("resumed_with")
+    ] = ()
 
     @classmethod
     def from_json(cls, data: Mapping[str, Any], where: str = "manifest.json") -> Self:
         """Return the record of decoded JSON, or raise BenchError."""
         return convert_json_or_raise(data, cls, f"{where} is not a run's manifest")
 
-    def requested_target_text(self, target: str) -> str:
+    def target_as_requested(self, target: str) -> str:
         """Return a target as it was requested, or its name if that was not stored."""
-        texts = dict(zip(self.targets, self.target_texts, strict=False))
+        texts = dict(zip(self.targets, self.targets_as_requested, strict=False))
         return texts.get(target, target)
 
     @property
     def external_targets(self) -> list[str]:
         """The targets that the benchmark measured, but did not start or stop."""
-        return [
-            name for name in self.targets if "=" in self.requested_target_text(name)
-        ]
+        return [name for name in self.targets if "=" in self.target_as_requested(name)]
 
     @property
     def remote_generator_pool(self) -> LoadGeneratorPoolInfo | None:
         """The load generators, if they ran on other machines than the targets."""
-        pool = self.generators
-        return pool if pool is not None and pool.where == REMOTE_WORKERS_LABEL else None
+        pool = self.load_generator_pool
+        return (
+            pool if pool is not None and pool.location == REMOTE_WORKERS_LABEL else None
+        )
 
 
 @dataclass(frozen=True, slots=True)
 class TargetMetadata:
-    """A target's target.json. `missing` says why it was not measured completely."""
+    """A target's target.json. With a `failure_reason`, its results are incomplete."""
 
     descriptor: dict[str, Any] | None = None
-    missing: str | None = None
-    start_s: float | None = None
+    failure_reason: Annotated[str | None, JsonKey("missing")] = None
+    startup_duration_s: Annotated[float | None, JsonKey("start_s")] = None
     failures: tuple[Any, ...] = ()
     is_sweep_finished: bool | None = None
     """Whether a load sweep that began has also ended; None if that was not stored."""
@@ -155,23 +166,23 @@ def parse_detection_timeouts(text: str) -> tuple[DetectionTimeout, ...]:
 class LoadTotals:
     """The number of sessions that were started, and that had to be dropped."""
 
-    sessions: int = 0
-    dropped: int = 0
+    started_session_count: Annotated[int, JsonKey("sessions")] = 0
+    dropped_session_count: Annotated[int, JsonKey("dropped")] = 0
 
     @property
     def dropped_session_fraction(self) -> float:
         """The fraction of all arrivals that was dropped."""
-        arrivals = self.sessions + self.dropped
-        return self.dropped / arrivals if arrivals else 0.0
+        arrivals = self.started_session_count + self.dropped_session_count
+        return self.dropped_session_count / arrivals if arrivals else 0.0
 
 
 @dataclass(frozen=True, slots=True)
 class LoadGeneratorMetadata:
     """One load generator's share of a trial, and the offset of its clock."""
 
-    load: LoadTotals = LoadTotals()
+    session_totals: Annotated[LoadTotals, JsonKey("load")] = LoadTotals()
     clock_offset_ms: float = 0.0
-    clock_known_to_ms: float = 0.0
+    clock_uncertainty_ms: Annotated[float, JsonKey("clock_known_to_ms")] = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -184,22 +195,25 @@ class TrialMetadata:
     load_name: str = "declared"
     repetition: int = 1
     sessions_per_s: float | None = None
-    load: LoadTotals = LoadTotals()
-    generators: tuple[LoadGeneratorMetadata, ...] | None = None
+    session_totals: Annotated[LoadTotals, JsonKey("load")] = LoadTotals()
+    load_generators: Annotated[
+        tuple[LoadGeneratorMetadata, ...] | None, JsonKey("generators")
+    ] = None
     generator_scheduling: str = "unknown"
     provisioning: dict[str, Any] = field(default_factory=dict)
-    reads: str = ""
+    read_verification_method: Annotated[str, JsonKey("reads")] = ""
     """How the clients checked the responses to their reads."""
-    links: str = ""
+    delay_emulation_method: Annotated[str, JsonKey("links")] = ""
     """How the delays between sites were emulated."""
     server_cores: float | None = None
-    host_silence_s: float | None = None
-    given_up_s: float | None = None
-    interrupted_s: float | None = None
+    host_unresponsive_s: Annotated[float | None, JsonKey("host_silence_s")] = None
+    aborted_at_s: Annotated[float | None, JsonKey("given_up_s")] = None
+    interrupted_at_s: Annotated[float | None, JsonKey("interrupted_s")] = None
     audit_error: str | None = None
-    detection: str | None = None
-    """The failure detection timeouts as text."""
-    timeouts: tuple[DetectionTimeout, ...] = ()
+    detection_timeouts_text: Annotated[str | None, JsonKey("detection")] = None
+    stored_detection_timeouts: Annotated[
+        tuple[DetectionTimeout, ...], JsonKey("timeouts")
+    ] = ()
     """The same timeouts as numbers, which earlier releases did not store."""
 
     @classmethod
@@ -210,10 +224,14 @@ class TrialMetadata:
     @property
     def totals_per_generator(self) -> list[LoadTotals]:
         """The totals of each load generator."""
-        return [generator.load for generator in self.generators or ()] or [self.load]
+        return [
+            generator.session_totals for generator in self.load_generators or ()
+        ] or [self.session_totals]
 
     def detection_timeouts(self, described: str) -> tuple[DetectionTimeout, ...]:
         """Return the trial's detection timeouts. `described` is the descriptor's text,
         which is all that the earliest releases stored.
         """
-        return self.timeouts or parse_detection_timeouts(self.detection or described)
+        return self.stored_detection_timeouts or parse_detection_timeouts(
+            self.detection_timeouts_text or described
+        )

@@ -2,15 +2,16 @@
 
 import gzip
 from collections.abc import Iterable, Iterator
-from dataclasses import asdict, dataclass, fields
+from dataclasses import dataclass, fields
 from enum import StrEnum
 from operator import attrgetter
 from pathlib import Path
-from typing import IO, Any, cast
+from typing import IO, Annotated, Any, cast
 
 import orjson
 
 from chandlery.bench.errors import BenchError, ExitCode, StorageError
+from chandlery.bench.results.json_keys import JsonKey, as_json_dict
 
 NS_PER_S = 1_000_000_000
 NS_PER_MS = 1_000_000
@@ -134,7 +135,7 @@ class LineWriter:
         self._path = path
         self._file = path.open("ab", buffering=WRITE_BUFFER_BYTES)
 
-    def record(self, record: OperationRecord) -> None:
+    def write_operation(self, record: OperationRecord) -> None:
         """Append one operation."""
         self._write_encoded_line(encode_record(record))
 
@@ -235,7 +236,7 @@ class StoredOrder:
     currency's smallest unit.
     """
 
-    order: str
+    order_id: Annotated[str, JsonKey("order")]
     reference: str
     customer: int
     status: str
@@ -250,8 +251,8 @@ class ReplicaState:
     """
 
     component: str
-    orders: int
-    position: str
+    order_count: Annotated[int, JsonKey("orders")]
+    replication_position: Annotated[str, JsonKey("position")]
     digest: str
 
 
@@ -259,15 +260,15 @@ class ReplicaState:
 class AuditSnapshot:
     """The target's state after the run, read through its own interface.
 
-    `held` is the money that the target reports for all orders together; `stock_taken`
-    is the number of items sold, by the target's own stock figures.
+    `total_funds_held` is what the target reports for all orders together, and
+    `sold_item_count` comes from its own stock figures.
     """
 
     orders: tuple[StoredOrder, ...]
-    held: int | None
-    stock_taken: int | None
-    stock_lowest: int | None
-    witnesses: tuple[ReplicaState, ...] = ()
+    total_funds_held: Annotated[int | None, JsonKey("held")]
+    sold_item_count: Annotated[int | None, JsonKey("stock_taken")]
+    lowest_stock_level: Annotated[int | None, JsonKey("stock_lowest")]
+    replica_states: Annotated[tuple[ReplicaState, ...], JsonKey("witnesses")] = ()
 
     @classmethod
     def from_idempotency_keys(
@@ -282,8 +283,10 @@ class AuditSnapshot:
 
 def audit_json(audit: AuditSnapshot) -> dict[str, Any]:
     """Return an `AuditSnapshot` as JSON data for storage, with amounts as strings."""
-    data = asdict(audit)
-    data["held"] = None if audit.held is None else str(audit.held)
+    data = as_json_dict(audit)
+    data["held"] = (
+        None if audit.total_funds_held is None else str(audit.total_funds_held)
+    )
     for order in data["orders"]:
         order["amount"] = str(order["amount"])
     return data
@@ -297,13 +300,12 @@ BROWSER_ACTION_KINDS = ("buy", "look")
 class BrowserAction:
     """One action in the browser, stored as a line of `page.jsonl`.
 
-    Times are seconds since the start of the load. `ended_s` is None if the action never
-    finished. `lost_page` is set if the shop's page failed to load during the action.
-    `order` is the order number that the page showed.
+    Times are seconds since the start of the load. `ended_at_s` is None if the action
+    never finished. `order_number` is the one that the page showed.
     """
 
     kind: str
-    began_s: float
-    ended_s: float | None
-    lost_page: bool = False
-    order: int = 0
+    began_at_s: Annotated[float, JsonKey("began_s")]
+    ended_at_s: Annotated[float | None, JsonKey("ended_s")]
+    has_page_load_failed: Annotated[bool, JsonKey("lost_page")] = False
+    order_number: Annotated[int, JsonKey("order")] = 0

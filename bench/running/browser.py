@@ -17,7 +17,7 @@ import shutil
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from itertools import cycle
 from pathlib import Path
 from threading import Event
@@ -31,6 +31,7 @@ from urllib3.exceptions import HTTPError
 
 from chandlery.bench.analysis.spof import count_duplicated_and_lost_orders
 from chandlery.bench.errors import BenchError
+from chandlery.bench.results.json_keys import as_json_dict
 from chandlery.bench.results.samples import (
     BROWSER_ACTION_KINDS,
     BROWSER_ACTIONS_FILE,
@@ -38,7 +39,7 @@ from chandlery.bench.results.samples import (
     LineWriter,
 )
 from chandlery.bench.running.session import (
-    LOST_ORDER_AUDIT_ATTEMPTS_MAX,
+    AUDITS_TO_CONFIRM_LOSS,
     PAUSE_BETWEEN_FAULTS_S,
     AuditableSession,
     SteadyLoadSession,
@@ -96,7 +97,7 @@ for (const [css, value] of Object.entries(arguments[0])) {
 document.querySelector(arguments[1]).click();
 """
 THINK_TIME_S = 0.5
-BROWSER_ACTION_WAIT_TIMEOUT_S = 120.0
+WAIT_FOR_USERS_TIMEOUT_S = 120.0
 
 
 def browser_paths() -> tuple[str, str]:
@@ -294,14 +295,14 @@ class BrowserUser:
         """Perform the next step of ordering. Return True once the page confirms a new
         order.
         """
-        if number := self.new_order_number_on_page(page):
+        if number := self.find_new_order_number(page):
             self.order_numbers.append(number)
             return True
         if not self._handle_unready_page(page):
             self.advance_checkout(page)
         return False
 
-    def new_order_number_on_page(self, page: PageState) -> int:
+    def find_new_order_number(self, page: PageState) -> int:
         """Return the number of a new order that the page shows, or 0."""
         return 0 if page.order in self.order_numbers else page.order
 
@@ -372,7 +373,7 @@ def sign_in_with_account(name: str = "") -> SignInFunction:
     return sign_in
 
 
-class BrowserLoad:
+class SimulatedBrowserUsers:
     """Two simulated users, of whom one browses and the other buys repeatedly."""
 
     def __init__(self, people: Sequence[BrowserUser], writer: LineWriter) -> None:
@@ -391,7 +392,7 @@ class BrowserLoad:
                 action = await asyncio.to_thread(user.perform_action, kind)
                 self.recorded_actions.append(action)
             self._action_finished_event.set()
-            self._action_log_writer.write_line(asdict(action))
+            self._action_log_writer.write_line(as_json_dict(action))
             await asyncio.sleep(THINK_TIME_S)
 
     async def wait_for_browse_and_purchase(
@@ -403,7 +404,7 @@ class BrowserLoad:
         try:
             async with asyncio.timeout(within_s):
                 while {
-                    a.kind for a in self.recorded_actions if a.began_s > since_s
+                    a.kind for a in self.recorded_actions if a.began_at_s > since_s
                 } != {*BROWSER_ACTION_KINDS}:
                     self._action_finished_event.clear()
                     await self._action_finished_event.wait()
@@ -419,18 +420,22 @@ class BrowserLoad:
         """
         lock, is_buying = self._action_locks["buy"], False
         try:
-            async with asyncio.timeout(BROWSER_ACTION_WAIT_TIMEOUT_S):
+            async with asyncio.timeout(WAIT_FOR_USERS_TIMEOUT_S):
                 await lock.acquire()
         except TimeoutError:
             is_buying = True
         try:
             anomalies = (0, 0)
-            for attempt in range(LOST_ORDER_AUDIT_ATTEMPTS_MAX):
+            for attempt in range(AUDITS_TO_CONFIRM_LOSS):
                 if attempt:
                     await source.wait(PAUSE_BETWEEN_FAULTS_S)
                 orders = (await source.audit()).orders
-                stored_ids = {order.order for order in orders if order.customer == -1}
-                confirmed_ids = {str(a.order) for a in self.recorded_actions if a.order}
+                stored_ids = {
+                    order.order_id for order in orders if order.customer == -1
+                }
+                confirmed_ids = {
+                    str(a.order_number) for a in self.recorded_actions if a.order_number
+                }
                 anomalies = count_duplicated_and_lost_orders(
                     confirmed_ids, stored_ids, is_buying
                 )
@@ -454,11 +459,11 @@ class BrowserLoad:
 @asynccontextmanager
 async def open_browser_load(
     session: SteadyLoadSession, folder: Path
-) -> AsyncIterator[BrowserLoad]:
+) -> AsyncIterator[SimulatedBrowserUsers]:
     """Start two simulated browser users, one who browses and one who buys. Raises
     BenchError if they cannot use the storefront before any fault is injected.
     """
-    url, sign_in = await asyncio.to_thread(storefront_url_and_sign_in_function, session)
+    url, sign_in = await asyncio.to_thread(prepare_storefront_sign_in, session)
 
     def clock() -> float:
         return session.now_s
@@ -471,14 +476,14 @@ async def open_browser_load(
             stack.push_async_callback(asyncio.to_thread, user.close)
         writer = LineWriter(folder / BROWSER_ACTIONS_FILE)
         stack.callback(writer.close)
-        browser_load = BrowserLoad(users, writer)
+        browser_load = SimulatedBrowserUsers(users, writer)
         tasks = [
             asyncio.create_task(browser_load.repeat_action_until_stopped(kind))
             for kind in BROWSER_ACTION_KINDS
         ]
         try:
             if not await browser_load.wait_for_browse_and_purchase(
-                0.0, BROWSER_ACTION_WAIT_TIMEOUT_S
+                0.0, WAIT_FOR_USERS_TIMEOUT_S
             ):
                 raise BenchError("no browser order succeeded before the first fault")
             yield browser_load
@@ -487,7 +492,7 @@ async def open_browser_load(
             await asyncio.gather(*tasks)
 
 
-def storefront_url_and_sign_in_function(
+def prepare_storefront_sign_in(
     session: SteadyLoadSession,
 ) -> tuple[str, SignInFunction]:
     """Return the storefront's URL and the function that signs a user in."""

@@ -80,8 +80,8 @@ from chandlery.bench.running.trial import TrialPlan, check_workload, run_trial
 from chandlery.bench.targets.launch import RunningTarget
 from chandlery.bench.targets.remote import (
     RemoteTarget,
+    apply_external_chain_settings,
     make_launcher,
-    spec_with_external_chain_settings,
 )
 from chandlery.bench.targets.spec import (
     TargetSpec,
@@ -96,11 +96,11 @@ from chandlery.bench.workload.scenario import (
     Fault,
     LoadLevel,
     Scenario,
+    derive_scenario_for_sweep_step,
+    derive_scenario_for_trial,
     faults_for_target,
-    load_levels,
-    scenario_for_sweep_probe,
+    get_load_levels,
     session_rate_for_load,
-    trial_scenario,
 )
 from chandlery.common.processes.meter import is_process_alive
 from chandlery.common.redaction import redact_urls_in_text
@@ -113,7 +113,7 @@ if TYPE_CHECKING:
 TARGET_FAILURES_MAX = (
     2  # Number of failed starts or trials after which a target is abandoned.
 )
-SEED_STRIDE_PER_LOAD_LEVEL = 10_000
+SEED_GAP_BETWEEN_LOAD_LEVELS = 10_000
 SWEEP_SEED_OFFSET = 1_000_000
 # Initial estimate of the seconds that a trial needs in addition to its load: starting
 # the target, creating customers, checking the orders and stopping the target.
@@ -148,7 +148,7 @@ class PlannedTrial:
 
     def scenario(self, whole: Scenario, rate: float | None = None) -> Scenario:
         """Return the scenario of this trial."""
-        return trial_scenario(
+        return derive_scenario_for_trial(
             whole, self.target, rate, self.has_fault, self.load_level.name
         )
 
@@ -162,7 +162,7 @@ def plan_trials(
     affects all targets alike. Each repetition starts with a different target. Each
     repetition of a load has its own random seed, which all targets share.
     """
-    plan, loads, settings = [], load_levels(scenario), scenario.trials
+    plan, loads, settings = [], get_load_levels(scenario), scenario.trials
     counts = [load.trials or settings.count for load in loads]
     are_all_separate = scenario.faults and all(f.trial for f in scenario.faults)
     for repetition in range(1, max(counts) + 1):
@@ -171,7 +171,7 @@ def plan_trials(
                 continue
             with_fault = load.with_fault and repetition <= settings.with_fault
             with_fault = with_fault and not are_all_separate
-            trial_seed = seed + number * SEED_STRIDE_PER_LOAD_LEVEL + repetition - 1
+            trial_seed = seed + number * SEED_GAP_BETWEEN_LOAD_LEVELS + repetition - 1
             shift = (repetition - 1) % len(targets)
             for target in [*targets[shift:], *targets[:shift]]:
                 plan.append(
@@ -189,11 +189,11 @@ def plan_fault_trials(
     """
     trials = []
     for number, name in enumerate(
-        scenario.fault_trial_names, len(load_levels(scenario))
+        scenario.fault_trial_names, len(get_load_levels(scenario))
     ):
         load, trial_seed = (
             LoadLevel(name, None, None, True),
-            seed + number * SEED_STRIDE_PER_LOAD_LEVEL,
+            seed + number * SEED_GAP_BETWEEN_LOAD_LEVELS,
         )
         for spec in specs:
             faults = faults_for_target(scenario, spec.name, name)
@@ -201,7 +201,7 @@ def plan_fault_trials(
             is_affected = any(
                 f.site or f.inject or roles & set(f.roles) for f in faults
             )
-            if is_affected and _target_spec_for_faults(spec, faults) is not None:
+            if is_affected and _adapt_target_to_faults(spec, faults) is not None:
                 trials += [
                     PlannedTrial(spec.name, load, index + 1, True, trial_seed + index)
                     for index in range(max(fault.repeats for fault in faults))
@@ -209,7 +209,7 @@ def plan_fault_trials(
     return sorted(trials, key=lambda trial: trial.repetition)
 
 
-def _target_spec_for_faults(
+def _adapt_target_to_faults(
     spec: TargetSpec, faults: Sequence[Fault]
 ) -> TargetSpec | None:
     return spec_with_detection_timeout(
@@ -217,7 +217,7 @@ def _target_spec_for_faults(
     )
 
 
-def frontload_one_trial_per_backend(
+def reorder_for_early_comparison(
     cells: list[PlannedTrial], is_chain: Mapping[str, bool]
 ) -> list[PlannedTrial]:
     """Reorder the trials so that the first two cover both a chain and a centralized
@@ -246,7 +246,7 @@ async def run_probe(whole: TrialPlan, rate: float, number: int) -> ProbeResult:
         metadata[SERVER_CORES_KEY] = whole.cpu_limiter.cores
     probe_plan = replace(
         whole,
-        scenario=scenario_for_sweep_probe(whole.scenario, rate),
+        scenario=derive_scenario_for_sweep_step(whole.scenario, rate),
         seed=seed_for_sweep_probe(whole.seed, number),
         metadata=metadata,
         is_sweep_probe=True,
@@ -285,7 +285,7 @@ class RunTimeEstimator:
         """Estimate the remaining seconds of a target's load sweep, or return 0."""
         if (sweep := scenario.knee) is None:
             return 0.0
-        probe = scenario_for_sweep_probe(scenario, sweep.start_sessions_per_s)
+        probe = derive_scenario_for_sweep_step(scenario, sweep.start_sessions_per_s)
         probe_count = (
             min(EXPECTED_PROBES_PER_SWEEP, sweep.probes_max) + sweep.repeats // 2
         )
@@ -338,7 +338,7 @@ class BackgroundPackageInstall:
         return False
 
     @contextmanager
-    def pausing_processes(self) -> Iterator[None]:
+    def pause_temporarily(self) -> Iterator[None]:
         """Pause the installation with SIGSTOP while the `with` block runs."""
         self._send_signal(signal.SIGSTOP)
         try:
@@ -365,7 +365,7 @@ class BackgroundPackageInstall:
 
 
 @dataclass
-class TargetState:
+class TargetProgress:
     """The progress of the run on one target.
 
     `attempt_count_by_trial` counts the completed attempts at each trial, valid or not.
@@ -393,9 +393,9 @@ class TargetState:
         return self.metadata.get("missing") is not None
 
 
-def read_target_state(
+def read_target_progress(
     folder: RunFolder, spec: TargetSpec, scenario: Scenario
-) -> TargetState:
+) -> TargetProgress:
     """Read a target's state from the run's folder. Partial trials do not count."""
     path = folder.target_folder(spec.name) / "target.json"
     metadata = read_json(path) if path.exists() else {}
@@ -406,7 +406,7 @@ def read_target_state(
         **metadata,
     }
     # Clear earlier failures, so that a resumed run retries a target that did not start.
-    state = TargetState(spec, {**metadata, "missing": None, "failures": []})
+    state = TargetProgress(spec, {**metadata, "missing": None, "failures": []})
     _rename_interrupted_folders(folder, spec.name)
     result = analyse_target(folder, spec.name, scenario)
     state.sweep_probes = result.probes
@@ -443,7 +443,7 @@ def _rename_folder_as_interrupted(path: Path) -> None:
     path.rename(new_path)
 
 
-def save_target_state(folder: RunFolder, state: TargetState) -> None:
+def save_target_progress(folder: RunFolder, state: TargetProgress) -> None:
     """Write the target's state to its target.json file."""
     write_json(folder.target_folder(state.spec.name) / "target.json", state.metadata)
 
@@ -507,7 +507,7 @@ class Campaign:
         self._cpu_allowance = cpu_allowance_from_manifest(manifest)
         self._targets_with_finished_sweep: set[str] = set()
         self._target_states = {
-            s.name: read_target_state(folder, s, scenario) for s in specs
+            s.name: read_target_progress(folder, s, scenario) for s in specs
         }
         self._planned_trials = plan_trials(
             scenario, list(self._target_states), int(manifest["seed"])
@@ -533,7 +533,7 @@ class Campaign:
             is_chain = {
                 n: s.spec.kind == "validators" for n, s in self._target_states.items()
             }
-            self._planned_trials = frontload_one_trial_per_backend(
+            self._planned_trials = reorder_for_early_comparison(
                 self._planned_trials, is_chain
             )
         actors = self.worker_pool.actors if self.worker_pool is not None else None
@@ -541,7 +541,7 @@ class Campaign:
             async with actors.cancel_on_worker_loss() if actors else nullcontext():
                 await self._check_workload()
                 if any(
-                    load.of_knee is not None for load in load_levels(self._scenario)
+                    load.of_knee is not None for load in get_load_levels(self._scenario)
                 ):
                     await self._run_all_load_sweeps()
                 for number, trial in enumerate(self._planned_trials, 1):
@@ -602,7 +602,7 @@ class Campaign:
         )
 
     async def _handle_target_failure(
-        self, state: TargetState, error: Exception
+        self, state: TargetProgress, error: Exception
     ) -> None:
         """Record an error as the target's failure, or raise it again if later trials
         would fail in the same way.
@@ -667,7 +667,7 @@ class Campaign:
                 await self._start_target_and_run_sweep(state)
                 self._targets_with_finished_sweep.add(state.spec.name)
 
-    async def _start_target_and_run_sweep(self, state: TargetState) -> None:
+    async def _start_target_and_run_sweep(self, state: TargetProgress) -> None:
         """Start a target once, and search for its maximum sustained rate."""
         relative_loads = {load.name for load in self._scenario.loads if load.of_knee}
         if any(name in relative_loads for name, _ in state.attempt_count_by_trial):
@@ -685,18 +685,18 @@ class Campaign:
         )
         try:
             async with self._start_and_stop_target(
-                state, scenario_for_sweep_probe(self._scenario, rate)
+                state, derive_scenario_for_sweep_step(self._scenario, rate)
             ) as target:
                 await self._run_sweep(state, target)
         except (BenchError, OSError) as error:
             await self._handle_target_failure(state, error)
 
-    async def _run_sweep(self, state: TargetState, target: RunningTarget) -> None:
+    async def _run_sweep(self, state: TargetProgress, target: RunningTarget) -> None:
         state.metadata[SWEEP_FINISHED_KEY] = False
-        save_target_state(self._folder, state)
-        with self.background_install.pausing_processes(), ExitStack() as stack:
+        save_target_progress(self._folder, state)
+        with self.background_install.pause_temporarily(), ExitStack() as stack:
             limiter = None
-            if self._cpu_allowance.method:
+            if self._cpu_allowance.limit_method:
                 size = state.spec.size
                 limiter = stack.enter_context(CpuLimiter(self._cpu_allowance, size))
             while (
@@ -708,12 +708,12 @@ class Campaign:
             sweep_progress_line(self._scenario, state.sweep_probes)
         )
 
-    def _finish_sweep(self, state: TargetState) -> None:
+    def _finish_sweep(self, state: TargetProgress) -> None:
         state.metadata["knee_sessions_per_s"] = max_sustained_rate(
             rates_with_majority_verdict(state.sweep_probes)
         )
         state.metadata[SWEEP_FINISHED_KEY] = True
-        save_target_state(self._folder, state)
+        save_target_progress(self._folder, state)
 
     def _should_sweep_after_trial(
         self, trial: PlannedTrial, result: TrialResult
@@ -734,7 +734,7 @@ class Campaign:
 
     async def _run_probe(
         self,
-        state: TargetState,
+        state: TargetProgress,
         target: RunningTarget,
         rate: float,
         limiter: CpuLimiter | None,
@@ -789,7 +789,7 @@ class Campaign:
                     continue
                 return
 
-    async def _run_trial(self, trial: PlannedTrial, state: TargetState) -> None:
+    async def _run_trial(self, trial: PlannedTrial, state: TargetProgress) -> None:
         rate = session_rate_for_load(
             trial.load_level, state.metadata.get("knee_sessions_per_s")
         )
@@ -818,7 +818,7 @@ class Campaign:
                 metadata=metadata,
             )
             async with self._discard_samples_on_worker_loss(folder):
-                with self.background_install.pausing_processes():
+                with self.background_install.pause_temporarily():
                     await run_trial(plan)
             seconds = time.monotonic() - began_s
             self._time_estimator.record_trial(
@@ -829,7 +829,9 @@ class Campaign:
             state.record_attempt(result)
             self._backends_that_ran_workload.add(state.spec.backend)
             reasons = "; ".join(
-                check.result_sentence for check in result.gates if not check.passes
+                check.result_sentence
+                for check in result.validity_checks
+                if not check.passes
             )
             self._terminal.print_line(
                 f"INVALID: {reasons}" if reasons else trial_progress_line(result)
@@ -838,9 +840,9 @@ class Campaign:
                 line := format_error_summary(raw.records)
             ):
                 self._terminal.print_line(line)
-            if raw.reasons_of_events_named(HEAL_FAILED_EVENT):
+            if raw.list_reasons_for_event(HEAL_FAILED_EVENT):
                 state.metadata["missing"] = "its fault may not be healed"
-                save_target_state(self._folder, state)
+                save_target_progress(self._folder, state)
             if self._should_sweep_after_trial(trial, result):
                 self._show_time_estimate(
                     f"{trial.target}, load sweep", self._estimate_remaining_run_s()
@@ -864,7 +866,7 @@ class Campaign:
 
     @asynccontextmanager
     async def _start_and_stop_target(
-        self, state: TargetState, scenario: Scenario, faults: Sequence[Fault] = ()
+        self, state: TargetProgress, scenario: Scenario, faults: Sequence[Fault] = ()
     ) -> AsyncIterator[RunningTarget]:
         """Start a target for `scenario` and for injecting `faults`; stop it on exit."""
         log_folder: Path = self._folder.target_folder(state.spec.name)
@@ -875,9 +877,12 @@ class Campaign:
             f.kind in FAULT_KINDS_USING_CGROUPS and not f.inject
             for f in self._scenario.faults
         )
-        sites, cores = self._scenario.sites, self._cpu_allowance.cores or None
-        spec = _target_spec_for_faults(state.spec, faults) or state.spec
-        full_spec = spec_with_external_chain_settings(spec, self._scenario.externals)
+        sites, cores = (
+            self._scenario.sites,
+            self._cpu_allowance.cores_per_server or None,
+        )
+        spec = _adapt_target_to_faults(state.spec, faults) or state.spec
+        full_spec = apply_external_chain_settings(spec, self._scenario.externals)
         launcher = (
             ClusterLauncher(
                 self.cluster, spec, state.spec.name, log_folder, has_cgroups
@@ -902,7 +907,7 @@ class Campaign:
                 descriptor_json["software"] = state.metadata["descriptor"]["software"]
             state.metadata["descriptor"] = descriptor_json
             state.metadata.setdefault("start_s", startup_s)
-            save_target_state(self._folder, state)
+            save_target_progress(self._folder, state)
             self._time_estimator.startup_durations_s[state.spec.name] = startup_s
             self._terminal.show_status(f"ready after {startup_s:.1f} s")
             yield target
@@ -916,7 +921,7 @@ class Campaign:
             self._terminal("stopping")
             await launcher.stop()
 
-    def _record_target_failure(self, state: TargetState, error: str) -> None:
+    def _record_target_failure(self, state: TargetProgress, error: str) -> None:
         """Record that a target failed to start or to finish a trial.
 
         A target that has never worked is abandoned immediately. Any other target is
@@ -927,7 +932,7 @@ class Campaign:
         has_worked = state.attempt_count_by_trial or state.sweep_probes
         if not has_worked or len(state.metadata["failures"]) >= TARGET_FAILURES_MAX:
             state.metadata["missing"] = error
-        save_target_state(self._folder, state)
+        save_target_progress(self._folder, state)
         self._terminal.print_line(f"could not be measured: {error}")
 
     # The time budget

@@ -13,7 +13,7 @@ from chandlery.bench.faults import commands
 from chandlery.bench.faults.cgroups import why_no_cgroups
 from chandlery.bench.faults.injector import FaultInjector, FaultUnavailable
 from chandlery.bench.faults.processes import RESTART_TIMEOUT_S
-from chandlery.bench.results.descriptor import PRIMARY, STANDBY, WHOLE_SITE_FAULT_ROLE
+from chandlery.bench.results.descriptor import PRIMARY, ROLE_FOR_WHOLE_SITE, STANDBY
 from chandlery.bench.results.folder import (
     COMMAND_FAULT_LABEL,
     HEAL_FAILED_EVENT,
@@ -115,7 +115,7 @@ class FaultSchedule:
             reason = "the target has no control socket, and the fault no inject command"
             self._record_event("not_run", "", fault, reason=reason)
             return
-        name, role = fault.site, WHOLE_SITE_FAULT_ROLE
+        name, role = fault.site, ROLE_FOR_WHOLE_SITE
         if not name:
             name, role = await self._find_live_component(fault.roles, rng)
         if not name:
@@ -206,7 +206,7 @@ class FaultSchedule:
         self._record_event("asked", name, fault, role=next(iter(fault.roles), ""))
         log = self._session.folder / commands.LOG_FILE
         try:
-            async with commands.injecting_fault_via_shell(fault, log, on_heal_error):
+            async with commands.inject_fault_via_shell(fault, log, on_heal_error):
                 self._record_event("dead", name, fault)
                 await self._wait_for_fault_end(fault, start_s)
         except commands.CommandFailed as error:

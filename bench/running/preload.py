@@ -8,7 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from chandlery.bench.clients.interface import Adapter, Operation, ProgressCallback
+from chandlery.bench.clients.interface import Operation, ProgressCallback, TargetAdapter
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.samples import RequestOutcome
 from chandlery.bench.running.session import LoadSession
@@ -83,7 +83,7 @@ def _make_preload_step(
     return SessionStep(operation, 0.0, number % design_count, 1, reference)
 
 
-async def _place_orders(adapter: Adapter, sessions: Sequence[Visit]) -> None:
+async def _place_orders(adapter: TargetAdapter, sessions: Sequence[Visit]) -> None:
     """Place one customer's orders in sequence, with retries."""
     for session in sessions:
         operation = Operation(session, 0, session.steps[0], None)

@@ -40,11 +40,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from chandlery.bench.clients.control import (
-    ControlError,
     SupervisorClient,
-    primary_locator,
+    SupervisorRequestError,
+    make_primary_db_lookup,
 )
-from chandlery.bench.clients.interface import Adapter, Operation, ProgressCallback
+from chandlery.bench.clients.interface import Operation, ProgressCallback, TargetAdapter
 from chandlery.bench.clients.sites import MultiSiteClient
 from chandlery.bench.errors import BenchError
 from chandlery.bench.faults.cgroups import why_no_cgroups
@@ -85,9 +85,9 @@ if TYPE_CHECKING:
 HEALTH_POLL_INTERVAL_S = 0.1
 COMPONENT_STATE_POLL_INTERVAL_S = 0.2
 # The live web page counts a customer as waiting after this many seconds.
-CUSTOMER_SHOWN_WAITING_AFTER_S = 1
+SHOW_AS_WAITING_AFTER_S = 1
 # A target counts as healthy once no operation has failed for this many seconds.
-HEALTHY_DURATION_S_MIN = 2.0
+FAILURE_FREE_DURATION_S_MIN = 2.0
 # A target counts as healthy only if every kind of operation has succeeded within this
 # many seconds.
 RECENT_SUCCESS_WINDOW_S = 3.0
@@ -98,23 +98,23 @@ PAUSE_BETWEEN_FAULTS_S = 1.5
 LOAD_START_DELAY_S = 0.1
 # The stored orders are read up to this many times before a missing order counts as
 # lost.
-LOST_ORDER_AUDIT_ATTEMPTS_MAX = 4
+AUDITS_TO_CONFIRM_LOSS = 4
 AUDIT_ATTEMPTS = 20
 AUDIT_RETRY_PAUSE_S = 1.0
-T = TypeVar("T")
+ResultT = TypeVar("ResultT")
 
 
-class BufferedHistory(LineWriter):
+class HistoryWriterWithCache(LineWriter):
     """A writer for the log of client operations that also keeps them in memory."""
 
     def __init__(self, path: Path) -> None:
         super().__init__(path)
         self.records: list[OperationRecord] = []
 
-    def record(self, record: OperationRecord) -> None:
+    def write_operation(self, record: OperationRecord) -> None:
         """Append one operation."""
         self.records.append(record)
-        super().record(record)
+        super().write_operation(record)
 
 
 class AuditableSession(Protocol):
@@ -162,7 +162,7 @@ class LoadSession:
         self.pending_operations: Mapping[int, tuple[Operation, int]] = {}
         self.sample_writers: dict[str, LineWriter] = {}
         self.clock: LoadClock
-        self._find_role_holder = primary_locator(target_folder)
+        self._find_role_holder = make_primary_db_lookup(target_folder)
         self._exit_stack = AsyncExitStack()
 
     @asynccontextmanager
@@ -200,7 +200,7 @@ class LoadSession:
         # Remove any remaining packet filters when the session ends, so that the target
         # can shut down cleanly.
         if tools.cgroups is not None:
-            cgroups = tools.cgroups.new_packet_filter_scope()
+            cgroups = tools.cgroups.copy_with_separate_filters()
             self._exit_stack.callback(cgroups.close)
             tools = dataclasses.replace(tools, cgroups=cgroups)
         return FaultInjector(control, self.descriptor, tools, no_links)
@@ -218,31 +218,31 @@ class LoadSession:
             stack.callback(timer.close)
             for name in (HISTORY_FILE, GENERATOR_LAG_FILE, EVENTS_FILE, *extra_files):
                 is_buffered = keeps_records and name == HISTORY_FILE
-                writer_class = BufferedHistory if is_buffered else LineWriter
+                writer_class = HistoryWriterWithCache if is_buffered else LineWriter
                 self.sample_writers[name] = writer_class(self.folder / name)
                 stack.callback(self.sample_writers[name].close)
             stack.callback((self.folder / LIVE_STATE_FILE).unlink, missing_ok=True)
             self.clock = LoadClock.with_start_delay(delay_s, timer)
             if self.running_target.site_network is not None:
                 await stack.enter_async_context(
-                    self._expose_sites_on_live_page(self.running_target.site_network)
+                    self._connect_sites_to_live_page(self.running_target.site_network)
                 )
             yield
 
-    def _expose_sites_on_live_page(
+    def _connect_sites_to_live_page(
         self, network: "SiteNetwork"
     ) -> AbstractAsyncContextManager[None]:
         """Tell the live web page which geographic site each component is at, and inject
         the site outages that the user requests on that page.
         """
-        from chandlery.bench.live.regions import handling_partition_requests
+        from chandlery.bench.live.regions import handle_partition_requests
 
         control = self.open_supervisor_client()
         assert control is not None, "what stands in several places was started here"
         layout = self.descriptor.as_json(), network.sites, network.site_by_component
         write_json(self.folder / SITES_FILE, site_diagram_entries(*layout))
         make_injector = partial(self.make_fault_injector, control, "")
-        return handling_partition_requests(
+        return handle_partition_requests(
             self.folder, make_injector, self.update_live_page_files
         )
 
@@ -267,7 +267,7 @@ class LoadSession:
             for op, ns in waiting
             if op.step.operation in counted_ops
         ]
-        cutoff_ns = self.clock.now_ns() - CUSTOMER_SHOWN_WAITING_AFTER_S * NS_PER_S
+        cutoff_ns = self.clock.now_ns() - SHOW_AS_WAITING_AFTER_S * NS_PER_S
         fault_times_ns = [
             e["at_ns"] for e in self.recorded_events if e["event"] == "asked"
         ]
@@ -278,7 +278,7 @@ class LoadSession:
                 (
                     ns
                     for op, ns in waiting
-                    if _session_has_remaining_operation(op, counted_ops)
+                    if _is_any_operation_still_to_run(op, counted_ops)
                 ),
                 None,
             ),
@@ -327,7 +327,7 @@ class LoadSession:
         raise AssertionError("the loop returns or raises")
 
 
-def _session_has_remaining_operation(
+def _is_any_operation_still_to_run(
     operation: Operation, names: Collection[str]
 ) -> bool:
     """Return whether an operation, or a later one of its session, is among `names`."""
@@ -336,11 +336,11 @@ def _session_has_remaining_operation(
 
 
 async def _make_multi_site_adapter(
-    auditor: Adapter,
+    auditor: TargetAdapter,
     target: RunningTarget,
     scenario: Scenario,
     workload: "WorkloadFile | None",
-) -> Adapter:
+) -> TargetAdapter:
     """Return a client that sends each customer's requests from that customer's site."""
     assert target.site_network is not None, "the target stands in several places"
     target.site_network.disable_delays()
@@ -419,7 +419,9 @@ class SteadyLoadSession(LoadSession):
     def records(self) -> Sequence[OperationRecord]:
         """Every completed operation so far."""
         history = self.sample_writers[HISTORY_FILE]
-        assert isinstance(history, BufferedHistory), "asked for in `running_load`"
+        assert isinstance(history, HistoryWriterWithCache), (
+            "asked for in `running_load`"
+        )
         return history.records
 
     @property
@@ -517,16 +519,19 @@ class SteadyLoadSession(LoadSession):
             self.record_event("healed")
 
     async def wait_until_healthy(self, within_s: float) -> float | None:
-        """Wait until every kind of operation has worked for HEALTHY_DURATION_S_MIN
+        """Wait until every kind of operation has worked for FAILURE_FREE_DURATION_S_MIN
         seconds. Return the time of the last failure, or None if `within_s` seconds pass
         first.
         """
         deadline_s = self.now_s + within_s
         while self.now_s < deadline_s:
-            since_s = target_healthy_since_s(
+            since_s = find_start_of_healthy_period_s(
                 self.records, self.operation_names, self.now_s
             )
-            if since_s is not None and self.now_s - since_s >= HEALTHY_DURATION_S_MIN:
+            if (
+                since_s is not None
+                and self.now_s - since_s >= FAILURE_FREE_DURATION_S_MIN
+            ):
                 return since_s
             await asyncio.sleep(HEALTH_POLL_INTERVAL_S)
         return None
@@ -540,7 +545,7 @@ class SteadyLoadSession(LoadSession):
         states: dict[str, str] = {}
         last_primary: str | None = None
         while True:
-            with suppress(ControlError):
+            with suppress(SupervisorRequestError):
                 for status in await control.components(sampled=False):
                     if states.get(status.name, "running") != status.state:
                         self.record_event(status.state, status.name, exit=status.exit)
@@ -553,7 +558,7 @@ class SteadyLoadSession(LoadSession):
             await asyncio.sleep(COMPONENT_STATE_POLL_INTERVAL_S)
 
 
-def target_healthy_since_s(
+def find_start_of_healthy_period_s(
     records: Sequence[OperationRecord], operations: Sequence[str], now_s: float
 ) -> float | None:
     """Return the time of the target's last recent failure, or 0 if it had none.
@@ -564,7 +569,7 @@ def target_healthy_since_s(
     """
     last_failure_s, last_ok_s = 0.0, dict.fromkeys(operations, 0.0)
     for record in reversed(records):
-        if now_s - record.final_ns / NS_PER_S > 20 * HEALTHY_DURATION_S_MIN:
+        if now_s - record.final_ns / NS_PER_S > 20 * FAILURE_FREE_DURATION_S_MIN:
             break
         for attempt in record.attempts:
             ended_s = attempt.ended_ns / NS_PER_S
@@ -620,7 +625,7 @@ def _steady_scenario(plan: SteadyLoadPlan) -> Scenario:
     )
 
 
-def run_event_loop(main: Coroutine[Any, Any, T]) -> T:
+def run_event_loop(main: Coroutine[Any, Any, ResultT]) -> ResultT:
     """Run a coroutine on uvloop if it is installed, and otherwise on asyncio.
 
     SIGTERM and SIGHUP cancel the coroutine, as Ctrl-C does, so that it can stop the
@@ -636,7 +641,9 @@ def run_event_loop(main: Coroutine[Any, Any, T]) -> T:
             raise
 
 
-async def _run_until_signal(main: Coroutine[Any, Any, T], signals: list[int]) -> T:
+async def _run_until_signal(
+    main: Coroutine[Any, Any, ResultT], signals: list[int]
+) -> ResultT:
     task = asyncio.current_task()
     assert task is not None
 

@@ -18,16 +18,16 @@ from typing import Any
 
 from chandlery.bench.capacity.allowance import CpuLimiter
 from chandlery.bench.clients.control import (
-    ControlError,
     SupervisorClient,
+    SupervisorRequestError,
     machine_cores_and_cpu_time,
     sample_resources,
 )
 from chandlery.bench.clients.interface import (
-    Adapter,
     Operation,
     ProgressCallback,
     SetupResult,
+    TargetAdapter,
 )
 from chandlery.bench.errors import BenchError
 from chandlery.bench.faults import commands
@@ -78,11 +78,11 @@ SLO_CHECK_INTERVAL_S = 0.25
 SITE_DELAY_SETTLE_TIME_S = 3.0
 CONCURRENT_READER_COUNT = 4
 READ_OPERATION_TIMEOUT_S = 30.0
-IDLE_CPU_WINDOW_S_MIN, READ_CPU_WINDOW_S = 0.5, 1.0
-IDLE_CPU_WINDOW_TO_BASELINE_RATIO, IDLE_CPU_WINDOW_S_MAX = 0.2, 5.0
-"""The duration of the idle CPU measurement is IDLE_CPU_WINDOW_TO_BASELINE_RATIO times
+IDLE_DURATION_S_MIN, READ_MEASUREMENT_DURATION_S = 0.5, 1.0
+IDLE_DURATION_AS_SHARE_OF_BASELINE, IDLE_DURATION_S_MAX = 0.2, 5.0
+"""The duration of the idle CPU measurement is IDLE_DURATION_AS_SHARE_OF_BASELINE times
 the duration of the fault-free phase. The result is clamped between
-IDLE_CPU_WINDOW_S_MIN and IDLE_CPU_WINDOW_S_MAX seconds.
+IDLE_DURATION_S_MIN and IDLE_DURATION_S_MAX seconds.
 """
 LoadSource = LoadGenerator | DistributedLoadGenerator
 
@@ -157,7 +157,7 @@ async def check_workload(plan: TrialPlan) -> None:
 
 
 async def _set_up_workload(
-    plan: TrialPlan, adapter: Adapter
+    plan: TrialPlan, adapter: TargetAdapter
 ) -> tuple[SetupResult, Sequence[Visit]]:
     """Run the workload's setup, and return its result and the trial's sessions."""
     prior_setup = next(iter(plan.setup_results), None)
@@ -180,7 +180,7 @@ async def _measure_trial(plan: TrialPlan, session: LoadSession) -> None:
         provisioning = await load.provision(plan.report_progress)
         provisioning["provisioning_s"] = monotonic() - began_s
         if not plan.is_sweep_probe:
-            provisioning |= await _measure_idle_and_per_read_cpu(session, sessions)
+            provisioning |= await _measure_cpu_at_idle_and_per_read(session, sessions)
         start_metadata = {
             **plan.metadata,
             "seed": plan.seed,
@@ -195,12 +195,12 @@ async def _measure_trial(plan: TrialPlan, session: LoadSession) -> None:
             plan.report_progress("applying the delays between sites")
             plan.running_target.site_network.enable_delays()
             await asyncio.sleep(SITE_DELAY_SETTLE_TIME_S)
-        _pop_host_downtime_metadata(plan)  # Only silence during the load matters.
+        _collect_longest_host_outage(plan)  # Only silence during the load matters.
         with await _make_cpu_limit_context(plan, session):
             report, aborted_at_s = await _run_load_and_faults(
                 plan, session, sessions, load
             )
-        host_downtime = _pop_host_downtime_metadata(plan)
+        host_downtime = _collect_longest_host_outage(plan)
     finally:
         await load.finish()
     audit_error: str | None = "a probe is not audited"
@@ -210,7 +210,7 @@ async def _measure_trial(plan: TrialPlan, session: LoadSession) -> None:
     start_ns = session.clock.start_ns
     observations = LineWriter(folder / BLOCK_OBSERVATIONS_FILE)
     for line in [*adapter.observations(), *report.client_observations]:
-        observations.write_line(_with_relative_timestamps(start_ns, line))
+        observations.write_line(_make_timestamps_relative(start_ns, line))
     observations.close()
     load_metadata = {
         "started_at": session.clock.start_unix_time_s,
@@ -228,7 +228,7 @@ async def _measure_trial(plan: TrialPlan, session: LoadSession) -> None:
     write_json(folder / TRIAL_FILE, metadata)
 
 
-async def _measure_idle_and_per_read_cpu(
+async def _measure_cpu_at_idle_and_per_read(
     session: LoadSession, sessions: Sequence[Visit]
 ) -> dict[str, float]:
     """Measure the target's idle CPU use, and the CPU time of the main read."""
@@ -236,12 +236,14 @@ async def _measure_idle_and_per_read_cpu(
         return {}
     session.report_progress("measuring idle CPU")
     idle_s = min(
-        IDLE_CPU_WINDOW_TO_BASELINE_RATIO * session.scenario.phases.baseline_s,
-        IDLE_CPU_WINDOW_S_MAX,
+        IDLE_DURATION_AS_SHARE_OF_BASELINE * session.scenario.phases.baseline_s,
+        IDLE_DURATION_S_MAX,
     )
-    idle_cores = await measure_idle_cores(control, max(IDLE_CPU_WINDOW_S_MIN, idle_s))
+    idle_cores = await measure_cores_used_at_idle(
+        control, max(IDLE_DURATION_S_MIN, idle_s)
+    )
     main_read = session.scenario.workload.main_read
-    read_ms = await measure_read_cpu_ms(
+    read_ms = await measure_cpu_ms_per_read(
         session.adapter, control, sessions, idle_cores, main_read
     )
     measurements = {CORES_USED_AT_IDLE_KEY: idle_cores, CPU_MS_PER_READ_KEY: read_ms}
@@ -257,23 +259,26 @@ async def _make_cpu_limit_context(
         or (control := session.open_supervisor_client()) is None
     ):
         return nullcontext()
-    return plan.cpu_limiter.limiting_server_cpu(
+    return plan.cpu_limiter.limit_server_cpu(
         {c.name: c.pids for c in await control.components()}
     )
 
 
-def _pop_host_downtime_metadata(plan: TrialPlan) -> dict[str, float]:
+def _collect_longest_host_outage(plan: TrialPlan) -> dict[str, float]:
     """On a cluster, return the longest time for which a host has not answered since the
     last call. An outage of a host is not the target's fault, and invalidates a trial.
     """
     actors = plan.worker_pool.actors if plan.worker_pool is not None else None
     if actors is None or plan.running_target.fault_tools.cluster_fault_injector is None:
         return {}
-    return {HOST_UNRESPONSIVE_TIME_KEY: actors.pop_longest_ping_wait_s()}
+    return {HOST_UNRESPONSIVE_TIME_KEY: actors.read_and_reset_longest_silence_s()}
 
 
 async def _make_load_source(
-    plan: TrialPlan, adapter: Adapter, sessions: Sequence[Visit], setup: SetupResult
+    plan: TrialPlan,
+    adapter: TargetAdapter,
+    sessions: Sequence[Visit],
+    setup: SetupResult,
 ) -> LoadSource:
     if plan.worker_pool is None:
         return LoadGenerator(plan.scenario, adapter, sessions)
@@ -394,7 +399,7 @@ async def _store_audit(session: LoadSession) -> str | None:
     return None
 
 
-def _with_relative_timestamps(start_ns: int, line: dict[str, Any]) -> dict[str, Any]:
+def _make_timestamps_relative(start_ns: int, line: dict[str, Any]) -> dict[str, Any]:
     """Convert times of the monotonic clock to times since the start of the load."""
     return {
         name: value - start_ns if name.endswith("_ns") else value
@@ -464,7 +469,7 @@ async def _sample_resources_periodically(
         await session.clock.sleep_until(int(time_s * NS_PER_S))
         try:
             line = await sample_resources(control)
-        except ControlError as error:  # record the gap in the samples
+        except SupervisorRequestError as error:  # record the gap in the samples
             line = {
                 "components": [],
                 "error": str(error),
@@ -476,7 +481,9 @@ async def _sample_resources_periodically(
         )
 
 
-async def measure_idle_cores(control: SupervisorClient, seconds: float) -> float | None:
+async def measure_cores_used_at_idle(
+    control: SupervisorClient, seconds: float
+) -> float | None:
     """Measure how many CPU cores the whole target uses without load. Return None if the
     target's process supervisor does not respond.
     """
@@ -486,12 +493,12 @@ async def measure_idle_cores(control: SupervisorClient, seconds: float) -> float
         return max(0.0, await _total_cpu_s(control) - cpu_before) / (
             monotonic() - start_s
         )
-    except ControlError:
+    except SupervisorRequestError:
         return None
 
 
-async def measure_read_cpu_ms(
-    adapter: Adapter,
+async def measure_cpu_ms_per_read(
+    adapter: TargetAdapter,
     control: SupervisorClient,
     plan: Sequence[Visit],
     idle: float | None = None,
@@ -511,10 +518,10 @@ async def measure_read_cpu_ms(
     if not reads:
         return None
     if idle is None:
-        idle = await measure_idle_cores(control, IDLE_CPU_WINDOW_S_MIN) or 0.0
+        idle = await measure_cores_used_at_idle(control, IDLE_DURATION_S_MIN) or 0.0
     try:
         cpu_before, start_s = await _total_cpu_s(control), monotonic()
-        deadline_s = start_s + READ_CPU_WINDOW_S
+        deadline_s = start_s + READ_MEASUREMENT_DURATION_S
         read_counts = await asyncio.gather(
             *(
                 _repeat_read_until_deadline(adapter, reads[n % len(reads)], deadline_s)
@@ -522,7 +529,7 @@ async def measure_read_cpu_ms(
             )
         )
         cpu_after, end_s = await _total_cpu_s(control), monotonic()
-    except ControlError:
+    except SupervisorRequestError:
         return None
     if not all(read_counts):
         return None
@@ -531,7 +538,7 @@ async def measure_read_cpu_ms(
 
 
 async def _repeat_read_until_deadline(
-    adapter: Adapter, operation: Operation, deadline_s: float
+    adapter: TargetAdapter, operation: Operation, deadline_s: float
 ) -> int:
     """Repeat a read until the monotonic time `deadline_s`. Return the number
     of reads, or 0 if one failed.

@@ -60,14 +60,16 @@ from chandlery.bench.shop.data import (
     CandleDesign,
     check_same_catalogue,
     fake_encrypted_address,
-    setup_result_from_designs,
+    make_setup_result,
 )
 from chandlery.bench.workload.schedule import Session
 from chandlery.common.dns import QUERY_TIMEOUT_S, resolve_ipv4_addresses
 from chandlery.common.documents import UnreadableInputError, read_json
 from chandlery.common.processes.placement import SHOP_ACCESS_KEY_HEADER
 
-PROVISION_PAGE_SIZE = 1_000  # Number of accounts to create or sign in with one request.
+ACCOUNTS_PER_REQUEST = (
+    1_000  # Number of accounts to create or sign in with one request.
+)
 LOGIN_RENEWAL_INTERVAL_S = 6 * 3600.0
 LOGIN_RENEWAL_RETRY_INTERVAL_S = 60.0
 
@@ -82,7 +84,7 @@ CATALOGUE_EXPIRY_WAIT_S = 2.5
 SIGNED_OUT_REASON = "not_signed_in"
 # Error reasons that guarantee that the refused request had no effect, so it may be
 # resent. They say nothing about earlier attempts at the same operation.
-NO_EFFECT_ERROR_REASONS = {"overloaded", "database_unavailable", "too_many_attempts"}
+SAFE_TO_RESEND_ERRORS = {"overloaded", "database_unavailable", "too_many_attempts"}
 # Statuses with which a proxy reports that its backend did not answer properly. The
 # request may still have had an effect.
 GATEWAY_ERROR_STATUSES = {502, 504}
@@ -111,8 +113,8 @@ class CustomerLogins:
 
     async def create(self, customers: int, progress: ProgressCallback) -> None:
         """Make accounts with a delivery address, and keep them signed in."""
-        for first in range(0, customers, PROVISION_PAGE_SIZE):
-            count = min(PROVISION_PAGE_SIZE, customers - first)
+        for first in range(0, customers, ACCOUNTS_PER_REQUEST):
+            count = min(ACCOUNTS_PER_REQUEST, customers - first)
             address = "0x" + fake_encrypted_address(first, 0).hex()
             await self._sign_in(first, count, delivery=address)
             progress(f"provisioned {len(self._auth_headers)} of {customers} accounts")
@@ -133,7 +135,9 @@ class CustomerLogins:
             # Skip the sign-in if another task has already replaced the rejected
             # authorization headers.
             if self._auth_headers[customer] is refused:
-                await self._renew_login_batch(customer - customer % PROVISION_PAGE_SIZE)
+                await self._renew_login_batch(
+                    customer - customer % ACCOUNTS_PER_REQUEST
+                )
 
     async def close(self) -> None:
         """Stop renewing the login sessions."""
@@ -149,7 +153,9 @@ class CustomerLogins:
             wait_s = LOGIN_RENEWAL_INTERVAL_S
             try:
                 async with self._renewal_lock:
-                    for first in range(0, len(self._auth_headers), PROVISION_PAGE_SIZE):
+                    for first in range(
+                        0, len(self._auth_headers), ACCOUNTS_PER_REQUEST
+                    ):
                         await self._renew_login_batch(first)
             except BenchError:
                 # Retry soon, because a component of the shop may be down only briefly.
@@ -157,7 +163,7 @@ class CustomerLogins:
 
     async def _renew_login_batch(self, first: int) -> None:
         await self._sign_in(
-            first, min(PROVISION_PAGE_SIZE, len(self._auth_headers) - first)
+            first, min(ACCOUNTS_PER_REQUEST, len(self._auth_headers) - first)
         )
 
     async def _sign_in(self, first: int, count: int, **fields: str) -> None:
@@ -278,12 +284,12 @@ async def read_replica_states(
         for number, replica in enumerate(body["copies"]):
             name = names[number] if number < len(names) else f"replica {number + 1}"
             states.append(_replica_state(name, replica, required_position))
-            if replica is not None and states[-1].orders < 0:
+            if replica is not None and states[-1].order_count < 0:
                 deadline.record_replica_position(number, int(replica["position"]))
             elif replica is None and is_rejoining and await is_rejoining(name):
                 deadline.extend()
-        all_agree = len({(state.orders, state.digest) for state in states}) == 1
-        if (all_agree and states[0].orders >= 0) or deadline.has_expired:
+        all_agree = len({(state.order_count, state.digest) for state in states}) == 1
+        if (all_agree and states[0].order_count >= 0) or deadline.has_expired:
             return tuple(states)
         await asyncio.sleep(CATCH_UP_POLL_INTERVAL_S)
     return ()
@@ -446,7 +452,7 @@ class CentralAdapter(ServiceWorkloadAdapter):
         `audit` can exclude them.
         """
         await super().open()
-        async for page in self._order_pages_after_id(0):
+        async for page in self._fetch_pages_of_orders(0):
             self._last_preexisting_order_id = int(page[-1]["id"])
         ledger = _response_body_or_raise(
             await self._admin_request("GET", "/admin/ledger")
@@ -462,7 +468,7 @@ class CentralAdapter(ServiceWorkloadAdapter):
         self, users: int, progress: ProgressCallback, earlier: SetupResult | None = None
     ) -> SetupResult:
         """Read the catalogue."""
-        return setup_result_from_designs(await self.catalogue())
+        return make_setup_result(await self.catalogue())
 
     async def adopt_setup_result(
         self, setup: SetupResult, shard: CustomerShard
@@ -536,7 +542,7 @@ class CentralAdapter(ServiceWorkloadAdapter):
         escrow = await self._escrow_balance()
         orders = [
             self._parse_stored_order(order)
-            async for page in self._order_pages_after_id(
+            async for page in self._fetch_pages_of_orders(
                 self._last_preexisting_order_id
             )
             for order in page
@@ -546,10 +552,10 @@ class CentralAdapter(ServiceWorkloadAdapter):
             raise BenchError("the shop still commits orders after the load has ended")
         return AuditSnapshot(
             tuple(orders),
-            held=escrow - self._initial_escrow_balance,
-            stock_taken=self._initial_stock - stock,
-            stock_lowest=min_stock,
-            witnesses=replica_states,
+            total_funds_held=escrow - self._initial_escrow_balance,
+            sold_item_count=self._initial_stock - stock,
+            lowest_stock_level=min_stock,
+            replica_states=replica_states,
         )
 
     async def _escrow_balance(self) -> int:
@@ -607,7 +613,7 @@ class CentralAdapter(ServiceWorkloadAdapter):
             )
         return _response_body_or_raise(reply)
 
-    async def _order_pages_after_id(
+    async def _fetch_pages_of_orders(
         self, order_id: int
     ) -> AsyncIterator[list[dict[str, Any]]]:
         """Yield non-empty pages of orders with ids above `order_id`, oldest first."""
@@ -621,7 +627,7 @@ class CentralAdapter(ServiceWorkloadAdapter):
 
     def _parse_stored_order(self, order: dict[str, Any]) -> StoredOrder:
         return StoredOrder(
-            order=str(order["id"]),
+            order_id=str(order["id"]),
             reference=str(order["reference"]).removeprefix("0x"),
             customer=self._customer_by_account.get(str(order["buyer"]), -1),
             status=order["status"],
@@ -659,9 +665,9 @@ def _classify_error_response(reply: JsonResponse, is_write: bool) -> AttemptResu
     if reason == "outcome_unknown" or reply.status in GATEWAY_ERROR_STATUSES:
         outcome = RequestOutcome.UNKNOWN if is_write else RequestOutcome.FAILED
         return AttemptResult(outcome, retryable=True, error=reason)
-    # A 503 whose reason is not in NO_EFFECT_ERROR_REASONS comes from a load balancer
+    # A 503 whose reason is not in SAFE_TO_RESEND_ERRORS comes from a load balancer
     # without a healthy server. Such a request also had no effect, and may be retried.
-    is_retryable = reason in NO_EFFECT_ERROR_REASONS or reply.status == 503
+    is_retryable = reason in SAFE_TO_RESEND_ERRORS or reply.status == 503
     # A success status without a valid body leaves the outcome unknown.
     is_ambiguous = (reply.status >= 500 or reply.status < 300) and not is_retryable
     outcome = (

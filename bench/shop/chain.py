@@ -29,7 +29,7 @@ from chandlery.bench.clients.wallets import (
     Account,
     Fees,
     SignedTransaction,
-    TransactionCall,
+    UnsignedTransaction,
     Wallets,
 )
 from chandlery.bench.clients.watcher import BlockWatcher
@@ -42,7 +42,7 @@ from chandlery.bench.shop.data import (
     CandleDesign,
     check_same_catalogue,
     fake_encrypted_address,
-    setup_result_from_designs,
+    make_setup_result,
 )
 from chandlery.bench.shop.funds import PLACE_ORDER_GAS, customer_budgets_wei
 from chandlery.bench.workload.chain_settings import DeclaredNodeLimits
@@ -135,7 +135,7 @@ class ChainAdapter(ChainWorkloadAdapter):
         self, users: int, progress: ProgressCallback, earlier: SetupResult | None = None
     ) -> SetupResult:
         """Read the catalogue of the shop, which was deployed with the target."""
-        return setup_result_from_designs(await self.catalogue())
+        return make_setup_result(await self.catalogue())
 
     async def adopt_setup_result(
         self, setup: SetupResult, shard: CustomerShard
@@ -196,7 +196,7 @@ class ChainAdapter(ChainWorkloadAdapter):
         ):
             await self._fund_customers(plan, progress)
         progress("signing the planned orders")
-        wallets.presign_plan(
+        wallets.presign_planned_transactions(
             plan, SHOP_WORKLOAD.write_operation_names, self._shop.build_call_for_step
         )
         client.discard_setup_observations()
@@ -242,10 +242,10 @@ class ChainAdapter(ChainWorkloadAdapter):
         min_stock = await audit.read_catalogue(nodes, self._shop, height)
         return AuditSnapshot(
             orders,
-            held=escrow_wei - self._initial_escrow_wei,
-            stock_taken=self._initial_stock - self._shop.total_stock,
-            stock_lowest=min_stock,
-            witnesses=node_states,
+            total_funds_held=escrow_wei - self._initial_escrow_wei,
+            sold_item_count=self._initial_stock - self._shop.total_stock,
+            lowest_stock_level=min_stock,
+            replica_states=node_states,
         )
 
 
@@ -298,7 +298,7 @@ def find_first_order_step(plan: Sequence[Session]) -> tuple[Session, int] | None
 
 
 async def estimate_order_gas(
-    chain: CustomerSetupContext, account: Account, call: TransactionCall
+    chain: CustomerSetupContext, account: Account, call: UnsignedTransaction
 ) -> None:
     """Estimate the gas limit of an order on this chain."""
     await _estimate_gas_limit(chain, "place", account, call)
@@ -308,7 +308,7 @@ async def _estimate_gas_limit(
     context: CustomerSetupContext,
     function: str,
     account: Account,
-    call: TransactionCall,
+    call: UnsignedTransaction,
 ) -> None:
     gas_used = await estimate_gas(context.node_client, account, call)
     context.shop.gas_limit_by_function[function] = int(

@@ -20,7 +20,7 @@ from chandlery.bench.clients.nodes import (
     newest_height,
 )
 from chandlery.bench.clients.state import read_block_hashes, read_logs
-from chandlery.bench.clients.wallets import TransactionCall
+from chandlery.bench.clients.wallets import UnsignedTransaction
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.samples import ReplicaState, StoredOrder
 from chandlery.bench.shop.data import CandleDesign, fake_encrypted_address
@@ -35,7 +35,7 @@ from chandlery.shop_contract.artifact import (
 
 ORDERS_PER_PAGE = 64
 
-ONE_ARGUMENT_VIEW_SELECTORS = {
+SELECTOR_BY_VIEW_FUNCTION = {
     function: "0x" + encode_call(function, key)[:4].hex()
     for function, key in (("order", 0), ("profile", bytes(20)))
 }
@@ -47,7 +47,7 @@ heavy load, when most orders are encoded and signed during the measurement.
 """
 ORDER_PLACED_TOPIC = "0x" + event_topic("OrderPlaced").hex()
 # The hex digits of the order total: the fifth word in the OrderPlaced event's data.
-ORDER_TOTAL_HEX_SLICE = slice(2 + 4 * 64, 2 + 5 * 64)
+ORDER_TOTAL_POSITION_IN_LOG = slice(2 + 4 * 64, 2 + 5 * 64)
 
 
 class ShopContract:
@@ -79,7 +79,7 @@ class ShopContract:
         """Build the eth_call request for a read-only contract function whose one
         argument is a number or an address. This is faster than using the ABI encoder.
         """
-        data = f"{ONE_ARGUMENT_VIEW_SELECTORS[function]}{key:064x}"
+        data = f"{SELECTOR_BY_VIEW_FUNCTION[function]}{key:064x}"
         return "eth_call", ({"to": self.address, "data": data}, "latest")
 
     def decode_result(self, function: str, result: Any) -> Any:
@@ -118,7 +118,9 @@ class ShopContract:
         self.total_stock = sum(stocks)
         return min(stocks, default=0)
 
-    def build_call_for_step(self, session: Session, position: int) -> TransactionCall:
+    def build_call_for_step(
+        self, session: Session, position: int
+    ) -> UnsignedTransaction:
         """Build the contract call for a step that orders or changes an address."""
         step = session.steps[position]
         if step.operation == "change_address":
@@ -135,18 +137,18 @@ class ShopContract:
             + PLACE_ORDER_CALL_TEMPLATE[-64:]
         )
         value = design.price * step.quantity
-        return TransactionCall(
+        return UnsignedTransaction(
             self._address_bytes, value, data, self.gas_limit_by_function["place"]
         )
 
-    def build_set_profile_call(self, envelope: bytes) -> TransactionCall:
+    def build_set_profile_call(self, envelope: bytes) -> UnsignedTransaction:
         """Return the contract call that sets the caller's delivery address."""
         data = encode_call("set_profile", envelope)
-        return TransactionCall(
+        return UnsignedTransaction(
             self._address_bytes, 0, data, self.gas_limit_by_function["set_profile"]
         )
 
-    def order_placed_filter(self, first: int, last: int) -> dict[str, Any]:
+    def build_log_filter_for_orders(self, first: int, last: int) -> dict[str, Any]:
         """Return the log filter for OrderPlaced events in a range of blocks."""
         return {
             "address": self.address,
@@ -172,7 +174,7 @@ def order_from_logs(logs: Sequence[dict[str, Any]]) -> tuple[int, int] | None:
     for log in logs:
         if log["topics"][:1] == [ORDER_PLACED_TOPIC]:
             return int(log["topics"][1], 16), int(
-                log["data"][ORDER_TOTAL_HEX_SLICE], 16
+                log["data"][ORDER_TOTAL_POSITION_IN_LOG], 16
             )
     return None
 
@@ -202,7 +204,10 @@ async def read_orders(
     """
     first_block, height = blocks
     logs = await read_logs(
-        nodes, shop.order_placed_filter(first_block, height), first_block, height
+        nodes,
+        shop.build_log_filter_for_orders(first_block, height),
+        first_block,
+        height,
     )
     events = [event for log in logs if (event := decode_order_placed(log)) is not None]
     block_tag = hex(height)
@@ -218,7 +223,7 @@ async def read_orders(
         )
         orders += shop.decode_result("orders", result)
     return tuple(
-        _order_from_event_and_storage(event, order, customers)
+        _build_stored_order(event, order, customers)
         for event, order in zip(events, orders, strict=True)
     )
 
@@ -230,7 +235,7 @@ async def count_orders(nodes: NodeClient, shop: ShopContract, height: int) -> in
     return count
 
 
-def _order_from_event_and_storage(
+def _build_stored_order(
     event: dict[str, Any], order: dict[str, Any], customers: dict[str, int]
 ) -> StoredOrder:
     """Combine an order's OrderPlaced event with its record in contract storage. If the
@@ -240,7 +245,7 @@ def _order_from_event_and_storage(
         event["total"] == order["total"] and event["buyer"] == order["buyer"]
     )
     return StoredOrder(
-        order=str(event["order_id"]),
+        order_id=str(event["order_id"]),
         reference=event["reference"].hex(),
         customer=customers.get(event["buyer"].lower(), -1),
         status=order_status_name(order["status"]),

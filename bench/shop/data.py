@@ -31,7 +31,7 @@ class CandleDesign:
     price: int
 
 
-def setup_result_from_designs(designs: Sequence[CandleDesign]) -> SetupResult:
+def make_setup_result(designs: Sequence[CandleDesign]) -> SetupResult:
     """Return the result of the shop's setup: the designs that sessions choose from."""
     return SetupResult(tuple(asdict(design) for design in designs))
 

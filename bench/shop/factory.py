@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from chandlery.bench.clients.interface import Adapter
+from chandlery.bench.clients.interface import TargetAdapter
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.descriptor import FOLLOWER, TargetDescriptor
 from chandlery.bench.shop.central import CentralAdapter
@@ -12,7 +12,7 @@ from chandlery.common.documents import read_json
 
 def shop_adapter(
     descriptor: TargetDescriptor, folder: Path, client: str, asks_first: bool
-) -> Adapter:
+) -> TargetAdapter:
     """Return the shop's adapter for the kind of target that the descriptor names."""
     if descriptor.rung == "synthetic":
         return SyntheticAdapter(descriptor, client)

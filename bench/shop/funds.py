@@ -6,12 +6,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from chandlery.bench.clients.budget import WorkloadChainCosts, WriteCost
-from chandlery.bench.clients.funds import LOW_PRIORITY_FEE_FACTOR, read_balances
+from chandlery.bench.clients.budget import OnChainWorkloadCosts, WriteCost
+from chandlery.bench.clients.funds import NON_URGENT_MAX_FEE_FACTOR, read_balances
 from chandlery.bench.clients.nodes import NodeClient, RpcRefusal
-from chandlery.bench.clients.refund import TransactionCallsByAccount
+from chandlery.bench.clients.refund import UnsignedTransactionsByAccount
 from chandlery.bench.clients.transactions import GAS_LIMIT_MARGIN_FACTOR, estimate_gas
-from chandlery.bench.clients.wallets import Account, Fees, TransactionCall
+from chandlery.bench.clients.wallets import Account, Fees, UnsignedTransaction
 from chandlery.bench.shop.contract import (
     ORDERS_PER_PAGE,
     ShopContract,
@@ -28,14 +28,14 @@ PLACE_ORDER_GAS, SET_PROFILE_GAS = 180_000, 70_000
 CANCEL_ORDER_GAS, WITHDRAW_GAS = 120_000, 60_000
 
 
-def shop_workload_costs(quantity_max: int) -> WorkloadChainCosts:
+def shop_workload_costs(quantity_max: int) -> OnChainWorkloadCosts:
     """Return the shop's costs, for mean quantities of the most expensive design."""
     price = max(sku.price for sku in default_catalogue().skus.values())
     order_cost = WriteCost(
         PLACE_ORDER_GAS, price * (1 + quantity_max) // 2, CANCEL_ORDER_GAS
     )
     writes = {"place_order": order_cost, "change_address": WriteCost(SET_PROFILE_GAS)}
-    return WorkloadChainCosts(
+    return OnChainWorkloadCosts(
         DEPLOY_GAS, WriteCost(SET_PROFILE_GAS, 0, WITHDRAW_GAS), writes
     )
 
@@ -76,20 +76,20 @@ class ShopEscrow:
 
     async def build_refund_calls(
         self, nodes: NodeClient, accounts: Sequence[Account], fees: Fees
-    ) -> TransactionCallsByAccount:
+    ) -> UnsignedTransactionsByAccount:
         """Return the cancellations worth their fee, or else the withdrawals."""
         if not await self.held_wei(nodes):
             return {}
         # A call uses about half of its gas limit, at a price below the fee limit.
         gas_price = fees.max_fee // (
-            1 if fees.priority_fee is None else LOW_PRIORITY_FEE_FACTOR
+            1 if fees.priority_fee is None else NON_URGENT_MAX_FEE_FACTOR
         )
         buyers = {account.address: account for account in accounts}
-        calls: TransactionCallsByAccount = {}
+        calls: UnsignedTransactionsByAccount = {}
         for order_id, order in await self._read_open_orders(nodes):
             buyer = buyers.get(order["buyer"].lower())
             if buyer is not None and order["total"] > CANCEL_ORDER_GAS // 2 * gas_price:
-                call = TransactionCall(
+                call = UnsignedTransaction(
                     self._contract_address,
                     0,
                     encode_call("cancel", order_id),
@@ -98,31 +98,33 @@ class ShopEscrow:
                 calls.setdefault(buyer, []).append(call)
         if not calls:
             keys = [(account.address_bytes,) for account in accounts]
-            credits = await self._batch_call_view_function(nodes, "owed", keys)
+            credits = await self._call_view_function_in_batch(nodes, "owed", keys)
             for account, wei in zip(accounts, credits, strict=True):
                 if wei > WITHDRAW_GAS // 2 * gas_price:
                     data = encode_call("withdraw", account.address_bytes)
                     calls[account] = [
-                        TransactionCall(self._contract_address, 0, data, WITHDRAW_GAS)
+                        UnsignedTransaction(
+                            self._contract_address, 0, data, WITHDRAW_GAS
+                        )
                     ]
-        return await _with_sufficient_gas_limits(nodes, calls) if calls else {}
+        return await _raise_gas_limits_if_needed(nodes, calls) if calls else {}
 
     async def _read_open_orders(
         self, nodes: NodeClient
     ) -> list[tuple[int, Mapping[str, Any]]]:
         """Return the paid orders with their ids. Closed ones are read only once."""
-        [count] = await self._batch_call_view_function(nodes, "order_count", [()])
+        [count] = await self._call_view_function_in_batch(nodes, "order_count", [()])
         page_starts = range(self._first_open_order_id, count + 1, ORDERS_PER_PAGE)
         open_orders: list[tuple[int, Mapping[str, Any]]] = []
         for first_id in page_starts:
-            [page] = await self._batch_call_view_function(
+            [page] = await self._call_view_function_in_batch(
                 nodes, "orders", [(first_id, ORDERS_PER_PAGE)]
             )
             open_orders += _paid_orders(page, first_id)
         self._first_open_order_id = open_orders[0][0] if open_orders else count + 1
         return open_orders
 
-    async def _batch_call_view_function(
+    async def _call_view_function_in_batch(
         self, nodes: NodeClient, function: str, arguments: Sequence[tuple[Any, ...]]
     ) -> list[Any]:
         views = [self._shop.build_view_call(function, *args) for args in arguments]
@@ -141,9 +143,9 @@ def _paid_orders(
             yield order_id, order
 
 
-async def _with_sufficient_gas_limits(
-    nodes: NodeClient, calls: TransactionCallsByAccount
-) -> TransactionCallsByAccount:
+async def _raise_gas_limits_if_needed(
+    nodes: NodeClient, calls: UnsignedTransactionsByAccount
+) -> UnsignedTransactionsByAccount:
     """Raise the gas limits of calls of one kind on a chain that charges more."""
     account, (first_call, *_) = next(iter(calls.items()))
     gas = max(

@@ -23,7 +23,7 @@ from chandlery.bench.results.samples import AuditSnapshot, RequestOutcome, Store
 from chandlery.bench.shop.data import (
     CandleDesign,
     check_same_catalogue,
-    setup_result_from_designs,
+    make_setup_result,
 )
 from chandlery.bench.workload.schedule import Session
 
@@ -100,7 +100,7 @@ class SyntheticAdapter(ServiceWorkloadAdapter):
         self, users: int, progress: ProgressCallback, earlier: SetupResult | None = None
     ) -> SetupResult:
         """Read the catalogue."""
-        return setup_result_from_designs(await self.catalogue())
+        return make_setup_result(await self.catalogue())
 
     async def adopt_setup_result(
         self, setup: SetupResult, shard: CustomerShard
@@ -128,7 +128,7 @@ class SyntheticAdapter(ServiceWorkloadAdapter):
         body = (await self._http.request("GET", "/audit")).body
         orders = tuple(
             StoredOrder(
-                order=order["id"],
+                order_id=order["id"],
                 reference=order["reference"],
                 customer=self._customer_by_account.get(order["customer"], -1),
                 status=order["status"],
@@ -137,4 +137,6 @@ class SyntheticAdapter(ServiceWorkloadAdapter):
             )
             for order in body["orders"][self._initial_order_count :]
         )
-        return AuditSnapshot(orders, held=None, stock_taken=None, stock_lowest=None)
+        return AuditSnapshot(
+            orders, total_funds_held=None, sold_item_count=None, lowest_stock_level=None
+        )

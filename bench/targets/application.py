@@ -22,14 +22,14 @@ SERVICE_COMMAND_OPTION_PREFIX = "--service="
 SERVICE_START_TIMEOUT_S = 60.0
 """Seconds that a topology allows each copy of a service for its start."""
 WEB_ROLES = ("web", "server")
-SAVED_SERVICE_LOG_BYTES_MAX = 4 << 20  # Only this much of the end of each log is kept.
+BYTES_SAVED_PER_LOG_MAX = 4 << 20  # Only this much of the end of each log is kept.
 SERVICE_FOLDER_MB_MAX = 200
 SERVICE_FOLDER_FILES_MAX = 100_000
 SKIPPED_PATH_NAMES = (
     *(".git", "__pycache__", ".mypy_cache", ".ruff_cache"),
     *(".ssh", ".gnupg", ".aws", ".kube"),
 )
-SKIPPED_FOLDER_MARKER_FILES = (
+MARKERS_OF_FOLDERS_TO_SKIP = (
     ("pyvenv.cfg",),  # a virtual environment
     ("rung.json",),  # a topology, with its passwords
     ("descriptor.json", "genesis.json"),  # a network, with its keys
@@ -74,7 +74,7 @@ def save_service_logs(target_dir: Path, names: list[str], log_folder: Path) -> N
             for secret in secrets:
                 content = content.replace(secret.encode(), REDACTED.encode())
             with (log_folder / f"service-{name}.log").open("ab") as log:
-                log.write(content[-SAVED_SERVICE_LOG_BYTES_MAX:])
+                log.write(content[-BYTES_SAVED_PER_LOG_MAX:])
 
 
 def service_files(folder: Path, private_files: Collection[Path] = ()) -> list[Path]:
@@ -127,7 +127,7 @@ def _is_path_skipped(path: Path) -> bool:
         path.is_dir()
         and any(
             all((path / n).exists() for n in names)
-            for names in SKIPPED_FOLDER_MARKER_FILES
+            for names in MARKERS_OF_FOLDERS_TO_SKIP
         )
     )
 

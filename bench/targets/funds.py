@@ -19,12 +19,12 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
-from chandlery.bench.clients.budget import WorkloadChainCosts, required_user_funds_wei
+from chandlery.bench.clients.budget import OnChainWorkloadCosts, required_user_funds_wei
 from chandlery.bench.clients.funds import (
     FUNDS_FILE,
     LOW_FUNDS_HINT,
     format_ether,
-    low_priority_fees,
+    non_urgent_fees,
     read_balances,
 )
 from chandlery.bench.clients.nodes import (
@@ -58,12 +58,14 @@ from chandlery.common.redaction import redact_url, redact_urls_in_text
 # Chain ids of development chains: 1337 is geth --dev, and 31337 is anvil, Hardhat and
 # `chandlery dev`.
 DEVELOPMENT_CHAIN_IDS = (1337, 31337)
-LOAN_TO_COST_ESTIMATE_RATIO = 10
+BORROWING_HEADROOM_FACTOR = 10
 """A development node lends this multiple of the estimate, as it may charge more gas."""
 FUNDING_TIMEOUT_S = 30.0
 BALANCE_POLL_INTERVAL_S = 0.1
 BORROWER_ACCOUNT_INDEX = -1  # the number of the generated account that receives a loan
-NEXT_RUN_REFUND_HINT = "the next run on this chain with the same accounts returns them"
+REFUND_ON_NEXT_RUN_HINT = (
+    "the next run on this chain with the same accounts returns them"
+)
 UNREFUNDED_PAYMENTS_WARNING = (
     "funds: the estimate covers typical gas only; ether that the workload sends with "
     "`value` is extra, and is not returned"
@@ -82,7 +84,7 @@ class ExternalChainFunds:
         urls: Sequence[str],
         limits: DeclaredNodeLimits | None,
         accounts: Sequence[Account],
-        costs: WorkloadChainCosts,
+        costs: OnChainWorkloadCosts,
         terminal: Terminal,
         may_borrow: bool = False,
     ) -> None:
@@ -130,14 +132,12 @@ class ExternalChainFunds:
                 dict(zip(addresses, map(str, balances), strict=True)),
             )
             self._save_funds_record()
-            self._write_accounts_and_seed(
-                folder, sum(balances[1:]) > LOAN_TO_COST_ESTIMATE_RATIO * load_wei
+            self._write_account_and_seed_files(
+                folder, sum(balances[1:]) > BORROWING_HEADROOM_FACTOR * load_wei
             )
             self._has_outstanding_funds, self._are_all_funds_returned = True, False
             # Without a scenario the load is unknown, so the loan is generous.
-            reserve_wei = (
-                0 if scenario else sum(balances) // LOAN_TO_COST_ESTIMATE_RATIO
-            )
+            reserve_wei = 0 if scenario else sum(balances) // BORROWING_HEADROOM_FACTOR
             await self._borrow_from_dev_node(nodes, deploy_wei + load_wei + reserve_wei)
 
     def record_shop_address(self, address: str) -> None:
@@ -177,7 +177,7 @@ class ExternalChainFunds:
         finally:
             if self._has_outstanding_funds:
                 self._terminal.print_line(
-                    f"funds are left in generated accounts; {NEXT_RUN_REFUND_HINT}"
+                    f"funds are left in generated accounts; {REFUND_ON_NEXT_RUN_HINT}"
                 )
             if self._funds_record_file is not None:
                 self._funds_record_file.close(self._are_all_funds_returned)
@@ -211,7 +211,7 @@ class ExternalChainFunds:
             if scenario
             else 0
         )
-        return deploy_gas * low_priority_fees(fees).max_fee, load_wei
+        return deploy_gas * non_urgent_fees(fees).max_fee, load_wei
 
     def _check_sufficient_funds(
         self,
@@ -255,7 +255,9 @@ class ExternalChainFunds:
                 "XDG_STATE_HOME to a writable folder"
             )
 
-    def _write_accounts_and_seed(self, folder: Path, do_others_suffice: bool) -> None:
+    def _write_account_and_seed_files(
+        self, folder: Path, do_others_suffice: bool
+    ) -> None:
         """Write the deploying account followed by the funders, and the users' seed."""
         seed = self._root_account.secret_seed(self._funds_record.salt)
         owner, *others = self._accounts
@@ -289,7 +291,7 @@ class ExternalChainFunds:
             BORROWER_ACCOUNT_INDEX,
         ).address
         [balance] = await read_balances(nodes, [self._lender_address])
-        wei = min(LOAN_TO_COST_ESTIMATE_RATIO * needed_wei, (balance + needed_wei) // 2)
+        wei = min(BORROWING_HEADROOM_FACTOR * needed_wei, (balance + needed_wei) // 2)
         loan = {"from": self._lender_address, "to": borrower, "value": hex(wei)}
         try:
             await nodes.call(0, "eth_sendTransaction", loan)
@@ -318,13 +320,13 @@ class ExternalChainFunds:
         record = self._funds_record
         try:
             async with self._connect_most_synced_node() as nodes:
-                result = await self._refund_from_generated_accounts(
+                result = await self._drain_generated_accounts(
                     nodes, record
                 ) or RefundResult(0, 0, 0, "")
                 balances = await read_balances(nodes, list(record.funders))
         except TargetError as error:
             self._terminal.print_line(
-                f"the funds could not be returned: {error}; {NEXT_RUN_REFUND_HINT}"
+                f"the funds could not be returned: {error}; {REFUND_ON_NEXT_RUN_HINT}"
             )
         else:
             spent_wei = sum(map(int, record.funders.values())) - sum(balances)
@@ -336,7 +338,7 @@ class ExternalChainFunds:
             )
         self._has_outstanding_funds = False
 
-    async def _refund_from_generated_accounts(
+    async def _drain_generated_accounts(
         self, nodes: NodeClient, record: FundsRecord
     ) -> RefundResult | None:
         """Return a record's money. The result is None if it has no used accounts."""
@@ -386,7 +388,7 @@ class ExternalChainFunds:
         has_block = await self._is_recorded_block_on_chain(nodes, record)
         if not has_url and not has_block:
             return False
-        result = await self._refund_from_generated_accounts(nodes, record)
+        result = await self._drain_generated_accounts(nodes, record)
         if result is None:
             return has_url and has_block
         if has_url or result.returned_wei or result.incomplete_reason:
@@ -413,7 +415,7 @@ def _refund_summary(result: RefundResult) -> str:
         )
         return (
             f"{line}, {remaining} not returned because {result.incomplete_reason}; "
-            f"{NEXT_RUN_REFUND_HINT}"
+            f"{REFUND_ON_NEXT_RUN_HINT}"
         )
     if result.left_in_escrow_wei:
         in_escrow = format_ether(result.left_in_escrow_wei)

@@ -35,9 +35,9 @@ from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 from chandlery.bench.clients.control import (
-    ControlError,
     SupervisorClient,
-    primary_locator,
+    SupervisorRequestError,
+    make_primary_db_lookup,
 )
 from chandlery.bench.clients.http import HttpClient, RequestFailed
 from chandlery.bench.clients.nodes import NodeClient, RpcRefusal
@@ -79,7 +79,7 @@ from chandlery.bench.workload.fault_kinds import (
 from chandlery.bench.workload.scenario import Scenario
 from chandlery.common.documents import UnreadableInputError, parse_json, read_json
 from chandlery.common.endpoints import NODE_URL_ENV_VAR
-from chandlery.common.install_info import RUN_PYTHON_MODULE_ARGV
+from chandlery.common.install_info import PYTHON_MODULE_COMMAND
 from chandlery.common.ports import LOOPBACK_HOST, find_free_ports
 
 if TYPE_CHECKING:
@@ -154,7 +154,9 @@ class Launcher:
         self._site_network: SiteNetwork | None = None
         # The configuration of a synthetic target, as JSON.
         self._synthetic_settings = truth
-        self._temp_folder = short_temp_folder(f"chandlery-{self.spec.text[:12]}-")
+        self._temp_folder = make_temp_folder_for_sockets(
+            f"chandlery-{self.spec.text[:12]}-"
+        )
         # Let other users enter the folder. Servers that refuse to run as root are
         # started as another user.
         self._temp_folder.chmod(0o711)
@@ -263,7 +265,7 @@ class Launcher:
         """Make sure that the first database is the primary, switching over if
         necessary. The placement of components on sites assumes this.
         """
-        locate = primary_locator(target_dir)
+        locate = make_primary_db_lookup(target_dir)
         first_database = next((name for name in site_of if name.startswith("db")), "")
         if locate is None or await locate(PRIMARY) in (first_database, None):
             return
@@ -336,7 +338,7 @@ class Launcher:
             arguments, self._log_folder / "init.log", NETWORK_INIT_TIMEOUT_S
         )
         if has_relays:
-            tools.relays = await proxy_peer_connections(target_dir)
+            tools.relays = await route_peers_through_proxies(target_dir)
         if has_disks:
             for node in load_descriptor(target_dir / "descriptor.json").components:
                 disk = await asyncio.to_thread(
@@ -390,7 +392,7 @@ class Launcher:
         self._fault_tools_exit_stack.close()
 
 
-def short_temp_folder(prefix: str) -> Path:
+def make_temp_folder_for_sockets(prefix: str) -> Path:
     """Create a private temporary folder whose path is short enough for sockets. It is
     put in /tmp if the user's temporary folder has too long a path.
     """
@@ -424,7 +426,7 @@ def up_command(
     """
     if spec.kind == "synthetic":
         return [
-            *RUN_PYTHON_MODULE_ARGV,
+            *PYTHON_MODULE_COMMAND,
             "chandlery.bench.targets.synthetic_target",
             str(home),
         ]
@@ -485,7 +487,7 @@ async def _is_target_serving(descriptor_path: Path) -> bool:
         control = SupervisorClient(descriptor.control)
         try:
             states = await control.components()
-        except ControlError:
+        except SupervisorRequestError:
             return False
         finally:
             await control.close()
@@ -528,7 +530,7 @@ async def accepts_connection(url: str) -> bool:
     return True
 
 
-async def proxy_peer_connections(folder: Path) -> LinkRelays:
+async def route_peers_through_proxies(folder: Path) -> LinkRelays:
     """Route all peer connections of the network in `folder` through TCP proxies, by
     editing each node's settings. The network must exist but must not be running yet.
     """

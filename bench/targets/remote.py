@@ -266,7 +266,7 @@ def _block_hash_or_unknown(block: Any) -> str:
     return str(block.get("hash", "unknown")) if isinstance(block, dict) else "unknown"
 
 
-def targets_with_accounts_file(
+def apply_accounts_file_to_targets(
     specs: list[TargetSpec], accounts: str
 ) -> list[TargetSpec]:
     """Return the targets, with `accounts` (the path of a file of funded accounts) set
@@ -275,7 +275,7 @@ def targets_with_accounts_file(
     return [replace(s, accounts_file=accounts) if s.is_remote else s for s in specs]
 
 
-def spec_with_external_chain_settings(
+def apply_external_chain_settings(
     spec: TargetSpec, externals: Sequence[ExternalChain]
 ) -> TargetSpec:
     """Return the target with the scenario's `[[external]]` table for it, if any."""

@@ -10,7 +10,7 @@ from chandlery.bench.targets.launch import (
     TargetError,
     accepts_connection,
 )
-from chandlery.bench.targets.spec import TargetSpec, unrunnable_application_errors
+from chandlery.bench.targets.spec import TargetSpec, explain_incompatible_targets
 from chandlery.common.redaction import redact_url
 
 SERVICE_DURABILITY_TEXT = (
@@ -28,7 +28,7 @@ class RemoteService:
 
     async def start(self) -> RunningTarget:
         """Check that every URL accepts connections. Raises TargetError."""
-        for error in unrunnable_application_errors([self._spec]):
+        for error in explain_incompatible_targets([self._spec]):
             raise TargetError(error)
         urls = [url.rstrip("/") for url in self._spec.remote_location.split(",")]
         for url in urls:

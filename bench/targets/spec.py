@@ -29,7 +29,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
-from chandlery.bench.clients.control import primary_locator
+from chandlery.bench.clients.control import make_primary_db_lookup
 from chandlery.bench.errors import (
     BenchError,
     format_redacted_value,
@@ -50,7 +50,7 @@ from chandlery.bench.workload.profile import UserApplication
 from chandlery.bench.workload.scenario import ExternalChain
 from chandlery.common.documents import UnreadableInputError
 from chandlery.common.endpoints import parse_endpoint_url
-from chandlery.common.processes.children import why_command_needs_shell
+from chandlery.common.processes.children import explain_why_shell_is_needed
 from chandlery.common.redaction import redact_url, redact_urls_in_text
 
 if TYPE_CHECKING:
@@ -199,13 +199,13 @@ def parse_target(text: str) -> TargetSpec:
     )
 
 
-def unrunnable_application_errors(specs: Iterable[TargetSpec]) -> list[str]:
+def explain_incompatible_targets(specs: Iterable[TargetSpec]) -> list[str]:
     """Return one message for each target that cannot run its application."""
-    reasons = {spec.name: _why_cannot_run_application(spec) for spec in specs}
+    reasons = {spec.name: _explain_incompatible_target(spec) for spec in specs}
     return [f"{name}: {reason}" for name, reason in reasons.items() if reason]
 
 
-def _why_cannot_run_application(spec: TargetSpec) -> str:
+def _explain_incompatible_target(spec: TargetSpec) -> str:
     if spec.application is None:
         return "service=URL needs --workload FILE" if spec.is_service_url else ""
     if spec.kind == "synthetic":
@@ -219,12 +219,12 @@ def _why_cannot_run_application(spec: TargetSpec) -> str:
             "the workload has no command that starts its service; set `command` in "
             "its ServiceWorkload class, or use --target service=URL"
         )
-    if reason := why_command_needs_shell(spec.application.command):
+    if reason := explain_why_shell_is_needed(spec.application.command):
         return f"the service's command {reason}"
     return ""
 
 
-def with_multi_region(texts: Iterable[str]) -> tuple[str, ...]:
+def upgrade_targets_to_multi_region(texts: Iterable[str]) -> tuple[str, ...]:
     """Replace `redundant` with `multi-region` in a list of target names. This is used
     with `--sites`, so that the centralized shop spans several sites as the chain does.
     """
@@ -285,7 +285,7 @@ def _parse_with_scaling_suffixes(text: str) -> TargetSpec:
     for count_name, digits in SCALING_SUFFIX_PATTERN.findall(text):
         if count_name in counts:
             raise BenchError(f"'{text}' has -{count_name}-N twice")
-        if reason := _why_scaling_suffix_unsupported(spec, count_name):
+        if reason := _explain_unsupported_scaling(spec, count_name):
             raise BenchError(f"'{text}': {reason}")
         low, high = {
             "web": (1, WEB_SERVERS_MAX),
@@ -301,7 +301,7 @@ def _parse_with_scaling_suffixes(text: str) -> TargetSpec:
     return replace(spec, text=text, name=text, **counts)
 
 
-def _why_scaling_suffix_unsupported(spec: TargetSpec, count_name: str) -> str:
+def _explain_unsupported_scaling(spec: TargetSpec, count_name: str) -> str:
     """Return why a target cannot take the count `count_name`, or "" if it can."""
     roles = target_roles_by_component(spec).values()
     if count_name == "web" and "balancer" not in roles:
@@ -462,7 +462,9 @@ def _descriptor_components(path: Path) -> RoleByComponent:
         return {}
     roles = {component.name: component.role for component in descriptor.components}
     return (
-        roles if primary_locator(path.parent) is None else {**roles, PRIMARY: PRIMARY}
+        roles
+        if make_primary_db_lookup(path.parent) is None
+        else {**roles, PRIMARY: PRIMARY}
     )
 
 

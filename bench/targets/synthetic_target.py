@@ -23,7 +23,7 @@ from typing import IO, Any
 
 from aiohttp import web
 
-from chandlery.common.install_info import RUN_PYTHON_MODULE_ARGV
+from chandlery.common.install_info import PYTHON_MODULE_COMMAND
 from chandlery.common.ports import find_free_ports
 from chandlery.common.processes.children import Command, ProcessManager
 from chandlery.common.processes.component import Component, ImmediatelyReadyServer
@@ -107,7 +107,7 @@ class OrderQueue:
         self._busy_until_s = 0.0
         self._stall_window_s: tuple[float, float] | None = None
 
-    def reserve_next_slot_start_s(self, now_s: float) -> float:
+    def schedule_order(self, now_s: float) -> float:
         """Return when an order that arrives at `now_s` is served."""
         settings, start_s = self._settings, max(self._busy_until_s, now_s)
         self._busy_until_s = start_s + 1 / settings.orders_per_s_max
@@ -146,8 +146,7 @@ class FakeShop:
         began_ns, delay_ms = time.monotonic_ns(), self._latency_sequence.next_ms()
         if reference and self._settings.orders_per_s_max:
             delay_ms += (
-                self._queue.reserve_next_slot_start_s(began_ns / 1e9) * 1000
-                - began_ns / 1e6
+                self._queue.schedule_order(began_ns / 1e9) * 1000 - began_ns / 1e6
             )
         if delay_ms:
             await asyncio.sleep(delay_ms / 1000)
@@ -280,7 +279,7 @@ class _SyntheticServerProcess(ImmediatelyReadyServer):
         settings_json = json.dumps(asdict(settings))
         arguments = (SERVE_FLAG, str(folder), str(self.port), settings_json)
         argv = (
-            *RUN_PYTHON_MODULE_ARGV,
+            *PYTHON_MODULE_COMMAND,
             "chandlery.bench.targets.synthetic_target",
             *arguments,
         )

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from chandlery.bench.errors import BenchError, converting_read_errors
+from chandlery.bench.errors import BenchError, read_errors_as_bench_errors
 from chandlery.common.documents import did_you_mean_hint, parse_json, read_json
 from chandlery.common.ethereum.keccak import keccak256
 from chandlery.node.devchain.sources.interfaces import (
@@ -100,12 +100,12 @@ def read_abi(abi: Sequence[Any] | str | Path, folder: Path) -> Abi:
     """
     document: Any = abi
     if isinstance(abi, str) and abi.lstrip().startswith(("[", "{")):
-        with converting_read_errors():
+        with read_errors_as_bench_errors():
             document = parse_json(abi, "the ABI")
     elif isinstance(abi, str | Path):
         document, file = None, folder / abi
         if file.suffix in (".json", ".abi") and file.is_file():
-            with converting_read_errors():
+            with read_errors_as_bench_errors():
                 document = read_json(file)
         if not isinstance(document, list) and "abi" not in (document or ()):
             return find_artifact(str(abi), folder).abi
@@ -135,7 +135,11 @@ class ContractCall:
         Raises ValueError if the data does not fit the ABI.
         """
         outputs = self.entry.outputs
-        if len(outputs) == 1 and outputs[0].kind == "uint256" and len(result) == 32:
+        if (
+            len(outputs) == 1
+            and outputs[0].canonical_type == "uint256"
+            and len(result) == 32
+        ):
             return int.from_bytes(result)
         try:
             values = codec.decode(outputs, result)
@@ -209,7 +213,8 @@ class _ContractFunction:
         self._selector = _signature_hash(self._abi_entry)[:4]
         # The general encoder takes longer than signing, so common types bypass it.
         encoders = [
-            _fast_encoder_for_abi_type(value.kind) for value in self._abi_entry.inputs
+            _fast_encoder_for_abi_type(value.canonical_type)
+            for value in self._abi_entry.inputs
         ]
         is_simple = len(overloads) == 1 and all(encoders)
         self._argument_encoders = [*filter(None, encoders)] if is_simple else None
@@ -247,8 +252,8 @@ def _bind_arguments(
     kinds: dict[int | str, set[str]] = {}
     for item in overloads:
         for position, value in enumerate(AbiEntry.from_json(item).inputs):
-            kinds.setdefault(position, set()).add(value.kind)
-            kinds.setdefault(value.name, set()).add(value.kind)
+            kinds.setdefault(position, set()).add(value.canonical_type)
+            kinds.setdefault(value.name, set()).add(value.canonical_type)
     # An idempotency key is hex text, and also fits a parameter of type uint256.
     positional: list[tuple[Any, Any]] = [(arguments, i) for i in range(len(arguments))]
     for values, slot in [*positional, *((keywords, name) for name in keywords)]:
@@ -304,7 +309,7 @@ def _abi_encode_address(value: Any) -> bytes | None:
         return None
     if (word := _encoded_address_cache.get(value)) is None:
         try:
-            word = codec.encode(_SINGLE_ADDRESS_ABI_INPUTS, [value])
+            word = codec.encode(_ABI_INPUTS_FOR_ONE_ADDRESS, [value])
         except codec.ArgumentError:
             return None
         if len(_encoded_address_cache) < CACHED_ADDRESSES_MAX:
@@ -312,7 +317,7 @@ def _abi_encode_address(value: Any) -> bytes | None:
     return word
 
 
-_SINGLE_ADDRESS_ABI_INPUTS = AbiEntry.from_json(
+_ABI_INPUTS_FOR_ONE_ADDRESS = AbiEntry.from_json(
     {"inputs": [{"type": "address"}]}
 ).inputs
 

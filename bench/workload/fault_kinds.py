@@ -57,7 +57,7 @@ class FaultKind:
         )
 
 
-_NETWORK_TOOLS = (InjectionTool.PACKET_FILTER, InjectionTool.TCP_PROXY)
+_TOOLS_FOR_NETWORK_FAULTS = (InjectionTool.PACKET_FILTER, InjectionTool.TCP_PROXY)
 _ALL_FAULT_KINDS = (
     FaultKind(
         MACHINE_LOSS_FAULT,
@@ -94,28 +94,28 @@ _ALL_FAULT_KINDS = (
         "network partition",
         "all packets are dropped",
         FaultScope.ANY,
-        _NETWORK_TOOLS,
+        _TOOLS_FOR_NETWORK_FAULTS,
     ),
     FaultKind(
         "split",
         "network split",
         "packets between two groups of components are dropped",
         FaultScope.COMPONENT_GROUP,
-        _NETWORK_TOOLS,
+        _TOOLS_FOR_NETWORK_FAULTS,
     ),
     FaultKind(
         "one-way",
         "one-way partition",
         "outgoing packets are dropped",
         FaultScope.ANY,
-        _NETWORK_TOOLS,
+        _TOOLS_FOR_NETWORK_FAULTS,
     ),
     FaultKind(
         "loss",
         "packet loss",
         "random packets are dropped",
         FaultScope.ANY,
-        _NETWORK_TOOLS,
+        _TOOLS_FOR_NETWORK_FAULTS,
     ),
     FaultKind(
         "delay",
@@ -148,7 +148,7 @@ _ALL_FAULT_KINDS = (
 )
 KIND_BY_NAME = {kind.name: kind for kind in _ALL_FAULT_KINDS}
 """The table of fault kinds, from which `FAULT_KINDS` and `KINDS` are derived."""
-VALIDATOR_ONLY_TOOLS = (InjectionTool.TCP_PROXY, InjectionTool.DISK)
+CHAIN_ONLY_INJECTION_TOOLS = (InjectionTool.TCP_PROXY, InjectionTool.DISK)
 """The tools that cannot be set up for the components of the centralized shop."""
 
 
@@ -172,6 +172,6 @@ def fault_kinds_injectable_only_by(*tools: InjectionTool) -> tuple[str, ...]:
 
 
 FAULT_KINDS_USING_CGROUPS = fault_kinds_injectable_by(
-    InjectionTool.FREEZE_AND_FILTER, *_NETWORK_TOOLS
+    InjectionTool.FREEZE_AND_FILTER, *_TOOLS_FOR_NETWORK_FAULTS
 )
 """The kinds for which components are put into cgroups, if the machine allows it."""

@@ -8,17 +8,17 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated
 
-from chandlery.common.settings import FieldValidator, OneOf
+from chandlery.common.settings import FieldCheck, OneOf
 
 READ_OPERATION_KIND, WRITE_OPERATION_KIND = "read", "write"
 AUDIT_UNSUPPORTED_MESSAGE = "the workload has no read-back"
 """The reason that a trial stores instead of an audit."""
-STRING_VALIDATOR = FieldValidator(
+STRING_FIELD_CHECK = FieldCheck(
     is_valid=lambda value: isinstance(value, str), valid_value_description="a string"
 )
-STRING_LIST_VALIDATOR = FieldValidator(
+STRING_LIST_FIELD_CHECK = FieldCheck(
     is_valid=lambda value: (
-        isinstance(value, list) and all(map(STRING_VALIDATOR.is_valid, value))
+        isinstance(value, list) and all(map(STRING_FIELD_CHECK.is_valid, value))
     ),
     valid_value_description="a list of strings",
 )
@@ -53,9 +53,9 @@ class WorkloadProfile:
     operations: tuple[OperationProfile, ...]
     counted: tuple[str, ...]
     """The operations to which throughput, the SLO and outages refer."""
-    audited: Annotated[tuple[str, ...], STRING_LIST_VALIDATOR]
+    audited: Annotated[tuple[str, ...], STRING_LIST_FIELD_CHECK]
     """The writes whose keys are read back. It is empty without a read-back."""
-    main_read: Annotated[str, STRING_VALIDATOR]
+    main_read: Annotated[str, STRING_FIELD_CHECK]
     """The read whose latency and CPU time reports show, or "" if there is no read."""
     noun: str
     """The word for one counted operation, such as "transfer"."""

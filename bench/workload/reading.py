@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeAlias
 from chandlery.bench.errors import (
     BenchError,
     BenchFieldReader,
-    converting_read_errors,
     format_redacted_value,
+    read_errors_as_bench_errors,
     suggest_closest_name,
 )
 from chandlery.bench.workload.adapting import adapt_scenario_to_workload
@@ -30,12 +30,13 @@ from chandlery.bench.workload.scenario import (
     SERVER_CORES_MIN,
     SESSIONS_PER_S_MAX,
     SITE_FAULTS,
-    TOP_LEVEL_KEYS,
+    TOP_LEVEL_SCENARIO_KEYS,
     ArrivalRatePoint,
     ClientRetryPolicy,
     ExternalChain,
     Fault,
     HostAssignment,
+    LoadGeneratorLimits,
     LoadLevel,
     PhaseDurations,
     Scenario,
@@ -44,15 +45,14 @@ from chandlery.bench.workload.scenario import (
     SweepSettings,
     ThinkTime,
     TrialSettings,
-    TrialValidityLimits,
     daily_arrival_curve,
-    load_levels,
-    trial_scenario,
+    derive_scenario_for_trial,
+    get_load_levels,
 )
 from chandlery.bench.workload.settings import (
     SHIPPED_SCENARIOS_DIR,
-    ErrorCollectingReader,
-    ScenarioErrors,
+    ErrorCollectingTomlReader,
+    ScenarioErrorCollector,
     TomlTables,
     fill_in_scenario_defaults,
 )
@@ -94,7 +94,7 @@ def load_scenario(
     sites to add. The callback `check` returns further errors in the scenario's targets
     and faults. Raises one BenchError that lists all errors.
     """
-    with converting_read_errors():
+    with read_errors_as_bench_errors():
         text = read_text(path, SCENARIO_FILE_BYTES_MAX)
         file_tables = parse_toml(text, path.name)
     if "workload" in file_tables:
@@ -118,7 +118,7 @@ def load_scenario(
         text = tomlkit.dumps(
             adapt_scenario_to_workload(tables, path.name, is_shipped, workload)
         )
-    scenario, errors = _parse_and_collect_errors(text, path.name)
+    scenario, errors = _parse_scenario_collecting_errors(text, path.name)
     _run_scenario_checks(scenario, path.name, errors, CHECKS_FOR_NEW_RUNS)
     errors.messages += _conflicting_setting_errors(
         file_tables, scenario, errors.invalid_settings, path.name
@@ -136,7 +136,7 @@ def parse_scenario(text: str, where: str) -> Scenario:
     this allows settings that have no effect. Raises one BenchError that lists all
     errors.
     """
-    scenario, errors = _parse_and_collect_errors(text, where)
+    scenario, errors = _parse_scenario_collecting_errors(text, where)
     errors.raise_all()
     return scenario
 
@@ -203,14 +203,14 @@ class ProductSelectionSettings:
     """
 
 
-def _parse_and_collect_errors(
+def _parse_scenario_collecting_errors(
     text: str, source: str
-) -> tuple[Scenario, ScenarioErrors]:
+) -> tuple[Scenario, ScenarioErrorCollector]:
     """Parse a scenario, and return it with its errors. Invalid settings become None."""
     text, tables, has_workload = _parse_toml_and_fill_defaults(text, source)
-    errors = ScenarioErrors()
-    fields = ErrorCollectingReader.for_table(tables, source, errors, "")
-    fields.declare_field_names((*TOP_LEVEL_KEYS, "extends", "workload"))
+    errors = ScenarioErrorCollector()
+    fields = ErrorCollectingTomlReader.for_table(tables, source, errors, "")
+    fields.declare_field_names((*TOP_LEVEL_SCENARIO_KEYS, "extends", "workload"))
     general = fields.read_dataclass(TopLevelScenarioSettings)
 
     def read_table(name: str, kind: type, **defaults: object) -> Any:
@@ -218,7 +218,9 @@ def _parse_and_collect_errors(
             name, lambda: fields.read_table(name).read_dataclass(kind, **defaults)
         )
 
-    def read_list(name: str, read: Callable[[ErrorCollectingReader], object]) -> Any:
+    def read_list(
+        name: str, read: Callable[[ErrorCollectingTomlReader], object]
+    ) -> Any:
         return fields.read(name, lambda: tuple(map(read, fields.read_tables(name, []))))
 
     sessions = read_list("session", lambda item: item.read_dataclass(SessionKind))
@@ -231,7 +233,8 @@ def _parse_and_collect_errors(
         "arrivals",
         lambda: _read_arrivals(fields.read_table("arrivals"), mean_steps, sites),
     ) or ((), ())
-    repeats, has_field = 1 if general.size == "quick" else 3, fields.has_field
+    repeats = 1 if general.size == "quick" else 3
+    has_trials, has_sweep = fields.has_field("trials"), fields.has_field("knee")
     designs = read_table("designs", ProductSelectionSettings)
     scenario = Scenario(
         **asdict(general),
@@ -243,14 +246,10 @@ def _parse_and_collect_errors(
         sessions=sessions,
         faults=read_list("fault", lambda item: _read_fault(item, bool(sites))),
         objective=read_table("objective", ServiceLevelObjective),
-        validity=read_table("validity", TrialValidityLimits),
-        trials=read_table("trials", TrialSettings)
-        if has_field("trials")
-        else TrialSettings(),
+        validity=read_table("validity", LoadGeneratorLimits),
+        trials=read_table("trials", TrialSettings) if has_trials else TrialSettings(),
         loads=read_list("load", _read_load_level),
-        knee=read_table("knee", SweepSettings, repeats=repeats)
-        if has_field("knee")
-        else None,
+        knee=read_table("knee", SweepSettings, repeats=repeats) if has_sweep else None,
         source=text,
         sites=sites,
         site_arrivals=arrivals[1],
@@ -270,7 +269,7 @@ def _parse_toml_and_fill_defaults(
     """Return a scenario's text and tables with the omitted settings filled in, and
     whether the original text has a `[workload]` table.
     """
-    with converting_read_errors():
+    with read_errors_as_bench_errors():
         file_tables = parse_toml(text, source)
     tables = fill_in_scenario_defaults(file_tables, source)
     if tables != file_tables:
@@ -295,7 +294,7 @@ def _read_sites(tables: dict[str, Any], source: str) -> "tuple[Site, ...]":
     return read_sites(fields.read_tables("site"))
 
 
-def _read_external_chain(fields: ErrorCollectingReader) -> ExternalChain:
+def _read_external_chain(fields: ErrorCollectingTomlReader) -> ExternalChain:
     return fields.read_dataclass(ExternalChain)
 
 
@@ -325,17 +324,17 @@ def _read_arrivals(
         fields.declare_field_names(
             ("sessions_per_s", "curve", "points", "requests_per_day", "day_s")
         )
-        fields.reject_unknown()
+        fields.reject_unknown_fields()
         raise BenchError(f"{fields.table_name}: set sessions_per_s, curve or points")
     if fields.has_field("sessions_per_s"):
         rate = fields.read_number("sessions_per_s", low=0.001, high=SESSIONS_PER_S_MAX)
-        fields.reject_unknown()
+        fields.reject_unknown_fields()
         return (ArrivalRatePoint(0.0, rate),), ()
     if fields.has_field("curve"):
         curve = fields.read_choice("curve", tuple(ARRIVAL_CURVES_BY_NAME))
         per_day = fields.read_number("requests_per_day", low=1.0)
         day_s = fields.read_number("day_s", low=24.0, high=LOAD_DURATION_S_MAX)
-        fields.reject_unknown()
+        fields.reject_unknown_fields()
         if not sites:
             return daily_arrival_curve(curve, per_day, day_s, requests_per_session), ()
         total_share = sum(site.share for site in sites)
@@ -362,7 +361,7 @@ def _read_rate_points(fields: BenchFieldReader) -> tuple[ArrivalRatePoint, ...]:
     points = tuple(
         item.read_dataclass(ArrivalRatePoint) for item in reader.read_tables("points")
     )
-    fields.reject_unknown()
+    fields.reject_unknown_fields()
     times_s = [point.at_s for point in points]
     if not points or times_s != sorted(set(times_s)):
         raise BenchError(
@@ -385,7 +384,7 @@ def _sum_rate_curves(
     )
 
 
-def _read_fault(fields: ErrorCollectingReader, has_sites: bool) -> Fault:
+def _read_fault(fields: ErrorCollectingTomlReader, has_sites: bool) -> Fault:
     roles = (
         ()
         if fields.has_field("site") or fields.has_field("inject")
@@ -420,7 +419,7 @@ def _read_load_level(fields: BenchFieldReader) -> LoadLevel:
 def _run_scenario_checks(
     scenario: Scenario,
     source: str,
-    errors: ScenarioErrors,
+    errors: ScenarioErrorCollector,
     checks: Mapping[ScenarioCheck, str],
 ) -> None:
     for check, prerequisites in checks.items():
@@ -465,7 +464,7 @@ def _check_sessions(scenario: Scenario) -> Iterator[str]:
         yield from _check_steps(kind.steps, scenario.workload, f"session[{number}]")
 
 
-def _check_customers(scenario: Scenario) -> Iterator[str]:
+def _check_customer_count(scenario: Scenario) -> Iterator[str]:
     if scenario.customers < len(scenario.sites):
         yield ".customers: at least one for each [[site]] is needed"
 
@@ -515,7 +514,7 @@ def _check_faults(scenario: Scenario) -> Iterator[str]:
                 f", and their faults are {', '.join(SITE_FAULTS)}"
             )
         target = fault.targets[0] if fault.targets else ""
-        target_scenario = trial_scenario(
+        target_scenario = derive_scenario_for_trial(
             replace(scenario, loads=()), target, None, True, fault.trial
         )
         after_fault_s = target_scenario.phases.after_fault_s
@@ -559,7 +558,7 @@ def _check_scenario_and_session_names(scenario: Scenario) -> Iterator[str]:
 
 
 def _check_faults_take_effect(scenario: Scenario) -> Iterator[str]:
-    loads, trials = load_levels(scenario), scenario.trials
+    loads, trials = get_load_levels(scenario), scenario.trials
     if any(not fault.trial for fault in scenario.faults):
         if not any(load.with_fault for load in loads):
             yield ": no fault would be injected: no [[load]] has with_fault = true"
@@ -602,7 +601,7 @@ def _check_arrivals(scenario: Scenario) -> Iterator[str]:
 CHECKS_FOR_ALL_RUNS: dict[ScenarioCheck, str] = {
     _check_primary_metrics: "primary",
     _check_sessions: "session workload",
-    _check_customers: "customers",
+    _check_customer_count: "customers",
     _check_load_levels: "load knee workload",
     _check_sweep: "knee session load workload",
     _check_faults: "fault phases site",

@@ -1,7 +1,7 @@
 """The types of a scenario, and the scenario of each trial.
 
     scenario = load_scenario(find_scenario("quick"))
-    own = trial_scenario(scenario, "replicated", rate, with_fault=True)
+    own = derive_scenario_for_trial(scenario, "replicated", rate, with_fault=True)
 
 A scenario holds every setting that could bias a comparison, and is published with the
 results. It defines arrival rates, session types, timeouts, retries, faults, and the
@@ -21,7 +21,7 @@ from chandlery.bench.workload.chain_settings import (
     DeclaredNodeLimits,
 )
 from chandlery.bench.workload.fault_kinds import (
-    VALIDATOR_ONLY_TOOLS,
+    CHAIN_ONLY_INJECTION_TOOLS,
     FaultScope,
     fault_kinds_for_scope,
     fault_kinds_injectable_only_by,
@@ -47,7 +47,7 @@ LOAD_GENERATOR_ROLE = (
 )
 DEFAULT_CLUSTER_BASE_PORT = 7300
 # Faults that can be injected into validators, but not into the centralized shop.
-VALIDATOR_ONLY_FAULTS = fault_kinds_injectable_only_by(*VALIDATOR_ONLY_TOOLS)
+VALIDATOR_ONLY_FAULTS = fault_kinds_injectable_only_by(*CHAIN_ONLY_INJECTION_TOOLS)
 
 LOAD_DURATION_S_MAX = 24 * 3600.0
 SESSIONS_PER_S_MAX = 100_000.0
@@ -59,7 +59,7 @@ DEFAULT_FAULT_ROLES = ("primary", "validator", "server", "database")
 """The roles that a fault hits by default, in order of preference. They select the most
 important component of each kind of target.
 """
-FAULT_BASELINE_DURATION_S = 10.0
+MAX_BASELINE_IN_FAULT_TRIAL_S = 10.0
 """Maximum seconds of fault-free measurement in a trial that exists only to test a
 fault. It can be short, because no latency is reported from such a trial.
 """
@@ -75,7 +75,7 @@ PRIMARY_METRICS = (
     "availability_rto_s",
     "orders_lost",
 )
-TOP_LEVEL_KEYS = (
+TOP_LEVEL_SCENARIO_KEYS = (
     *("name", "size", "summary", "seed", "time_budget_s", "customers", "patience_ms"),
     *("primary", "targets", "client", "past_orders"),
     *("phases", "arrivals", "designs", "think"),
@@ -131,11 +131,11 @@ HOLIDAY_LOAD_CURVE = (
 )
 # Hourly load weights for a normal day with a sudden burst at noon.
 BURST_LOAD_CURVE = (*NORMAL_DAY_LOAD_CURVE[:12], 150, 60, *NORMAL_DAY_LOAD_CURVE[14:])
-RAMP_LOAD_CURVE = tuple(range(1, HOURS_PER_DAY + 1))
+RISING_LOAD_CURVE = tuple(range(1, HOURS_PER_DAY + 1))
 CONSTANT_LOAD_CURVE = (1,) * HOURS_PER_DAY
 ARRIVAL_CURVES_BY_NAME = {
     "constant": CONSTANT_LOAD_CURVE,
-    "ramp": RAMP_LOAD_CURVE,
+    "ramp": RISING_LOAD_CURVE,
     "day": NORMAL_DAY_LOAD_CURVE,
     "holiday": HOLIDAY_LOAD_CURVE,
     "burst": BURST_LOAD_CURVE,
@@ -381,7 +381,7 @@ class ServiceLevelObjective:
 
 
 @dataclass(frozen=True, slots=True)
-class TrialValidityLimits:
+class LoadGeneratorLimits:
     """Limits on the load generator. A trial that exceeds any of them is invalid."""
 
     lag_p99_ms: Annotated[float, NumberRange(0.1)]
@@ -515,7 +515,7 @@ class Scenario:
     sessions: tuple[SessionKind, ...]
     faults: tuple[Fault, ...]
     objective: ServiceLevelObjective
-    validity: TrialValidityLimits
+    validity: LoadGeneratorLimits
     primary: tuple[str, ...]
     targets: tuple[str, ...]
     trials: TrialSettings
@@ -578,7 +578,7 @@ class Scenario:
 DEFAULT_LOAD_LEVEL = LoadLevel("declared", None, None, with_fault=True)
 
 
-def load_levels(scenario: Scenario) -> tuple[LoadLevel, ...]:
+def get_load_levels(scenario: Scenario) -> tuple[LoadLevel, ...]:
     """Return the scenario's load levels. If it has none, return a single load that uses
     the rate in `[arrivals]`.
     """
@@ -599,7 +599,7 @@ def faults_for_target(
     return targeted or tuple(fault for fault in faults if not fault.targets)
 
 
-def trial_scenario(
+def derive_scenario_for_trial(
     scenario: Scenario,
     target: str,
     sessions_per_s: float | None,
@@ -616,7 +616,7 @@ def trial_scenario(
     phases = scenario.phases
     if fault_trial:
         phases = replace(
-            phases, baseline_s=min(phases.baseline_s, FAULT_BASELINE_DURATION_S)
+            phases, baseline_s=min(phases.baseline_s, MAX_BASELINE_IN_FAULT_TRIAL_S)
         )
     if not with_fault:
         phases = PhaseDurations(phases.warmup_s, phases.baseline_s, 0.0, 0.0)
@@ -635,7 +635,9 @@ def trial_scenario(
     )
 
 
-def scenario_for_sweep_probe(scenario: Scenario, sessions_per_s: float) -> Scenario:
+def derive_scenario_for_sweep_step(
+    scenario: Scenario, sessions_per_s: float
+) -> Scenario:
     """Return the scenario for one fixed-rate measurement of the load sweep. The
     measurement lasts long enough to estimate the SLO's latency quantile.
     """
@@ -647,21 +649,23 @@ def scenario_for_sweep_probe(scenario: Scenario, sessions_per_s: float) -> Scena
     min_orders = scenario.knee.orders or min_orders
     measured_s = max(scenario.knee.measured_s, min_orders / orders_per_s)
     return replace(
-        trial_scenario(scenario, "", sessions_per_s, with_fault=False),
+        derive_scenario_for_trial(scenario, "", sessions_per_s, with_fault=False),
         phases=PhaseDurations(scenario.knee.warmup_s, measured_s, 0.0, 0.0),
         objective=scenario.slo_for_load_sweep,
         ends_with_load=True,
     )
 
 
-def scenario_of_stored_trial(
+def derive_scenario_for_stored_trial(
     scenario: Scenario, target: str, facts: Mapping[str, Any]
 ) -> Scenario:
     """Return the scenario of a stored trial, from the trial's saved metadata."""
     if "load_name" not in facts:
         return scenario
     rate, with_fault = facts["sessions_per_s"], bool(facts["with_fault"])
-    return trial_scenario(scenario, target, rate, with_fault, facts["load_name"])
+    return derive_scenario_for_trial(
+        scenario, target, rate, with_fault, facts["load_name"]
+    )
 
 
 def session_rate_for_load(

@@ -134,7 +134,7 @@ def _generate_sessions(
         kind = scenario.sessions[_weighted_choice(choice_rng, weights)]
         steps = _generate_steps(scenario, kind, choice_rng, popularity)
         steps = tuple(
-            _with_idempotency_key(step, seed, number, position)
+            _copy_step_with_idempotency_key(step, seed, number, position)
             for position, step in enumerate(steps)
         )
         yield Session(number, start_s, picker.next_customer(start_s), kind.name, steps)
@@ -239,7 +239,7 @@ def _generate_steps(
     return tuple(steps)
 
 
-def _with_idempotency_key(
+def _copy_step_with_idempotency_key(
     step: SessionStep, seed: int, session: int, position: int
 ) -> SessionStep:
     digest = hashlib.sha256(f"{seed}/{session}/{position}".encode()).hexdigest()

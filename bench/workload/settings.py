@@ -16,8 +16,8 @@ from typing import Any, Self, TypeAlias
 from chandlery.bench.errors import (
     BenchError,
     BenchFieldReader,
-    converting_read_errors,
     format_redacted_value,
+    read_errors_as_bench_errors,
     suggest_closest_name,
 )
 from chandlery.common.documents import did_you_mean_hint, parse_toml
@@ -25,7 +25,7 @@ from chandlery.common.documents import did_you_mean_hint, parse_toml
 TomlTables: TypeAlias = dict[str, Any]
 SHIPPED_SCENARIOS_DIR = Path(__file__).parent / "scenarios"
 DEFAULTS_PATH = Path(__file__).with_name("defaults.toml")
-PARTIAL_SCENARIO_DEFAULTS: TomlTables = {
+DEFAULTS_FOR_INCOMPLETE_SCENARIOS: TomlTables = {
     "client": "httptools",
     "retry": {"jitter": 0.5},
 }
@@ -38,18 +38,22 @@ fully specified file gets aiohttp and no retry jitter instead.
 
 def fill_in_scenario_defaults(own: TomlTables, where: str) -> TomlTables:
     """Return the tables with inherited and default settings filled in."""
-    tables = _with_inherited_settings(own, where)
-    defaults = _read_tables(DEFAULTS_PATH) | {"name": Path(where).stem}
+    tables = _merge_inherited_settings(own, where)
+    defaults = _read_toml_tables(DEFAULTS_PATH) | {"name": Path(where).stem}
     if not tables.get("fault"):
         defaults["phases"] |= {"guard_s": 0, "after_fault_s": 0}
     arrivals = tables.get("arrivals")
     if isinstance(arrivals, dict) and type(arrivals.get("day_s")) in (int, float):
         defaults["phases"] |= {"warmup_s": 0, "baseline_s": arrivals["day_s"]}
-    tables = _merge_tables(defaults, tables)
-    return own if tables == own else _merge_tables(PARTIAL_SCENARIO_DEFAULTS, tables)
+    tables = _merge_toml_tables(defaults, tables)
+    return (
+        own
+        if tables == own
+        else _merge_toml_tables(DEFAULTS_FOR_INCOMPLETE_SCENARIOS, tables)
+    )
 
 
-def _with_inherited_settings(file_tables: TomlTables, source: str) -> TomlTables:
+def _merge_inherited_settings(file_tables: TomlTables, source: str) -> TomlTables:
     if "extends" not in file_tables:
         return file_tables
     file_tables = dict(file_tables)
@@ -63,20 +67,20 @@ def _with_inherited_settings(file_tables: TomlTables, source: str) -> TomlTables
             "scenario; choose from "
             f"{', '.join(names)}{suggest_closest_name(str(name), names)}"
         )
-    parent = _with_inherited_settings(
-        _read_tables(SHIPPED_SCENARIOS_DIR / f"{name}.toml"), name
+    parent = _merge_inherited_settings(
+        _read_toml_tables(SHIPPED_SCENARIOS_DIR / f"{name}.toml"), name
     )
     for key in ("name", "summary"):
         parent.pop(key, None)
-    return _merge_tables(parent, file_tables)
+    return _merge_toml_tables(parent, file_tables)
 
 
-def _read_tables(path: Path) -> TomlTables:
-    with converting_read_errors():
+def _read_toml_tables(path: Path) -> TomlTables:
+    with read_errors_as_bench_errors():
         return parse_toml(path.read_text(encoding="utf-8"), path.name)
 
 
-def _merge_tables(base: TomlTables, overrides: TomlTables) -> TomlTables:
+def _merge_toml_tables(base: TomlTables, overrides: TomlTables) -> TomlTables:
     merged = base | overrides
     for key, value in overrides.items():
         base_value = base.get(key)
@@ -91,7 +95,7 @@ def _merge_tables(base: TomlTables, overrides: TomlTables) -> TomlTables:
     return merged
 
 
-class ScenarioErrors:
+class ScenarioErrorCollector:
     """The error messages for one scenario file (`messages`), and the names of the
     top-level settings that have errors (`invalid_settings`).
     """
@@ -101,7 +105,7 @@ class ScenarioErrors:
         self.invalid_settings: set[str] = set()
 
     @contextmanager
-    def collecting_errors(self, setting: str) -> Iterator[None]:
+    def catch_and_record_error(self, setting: str) -> Iterator[None]:
         """Catch a BenchError in the `with` block, and record it as an error in
         `setting`.
         """
@@ -124,19 +128,19 @@ class ScenarioErrors:
             raise BenchError(lines[0])
 
 
-class ErrorCollectingReader(BenchFieldReader):
+class ErrorCollectingTomlReader(BenchFieldReader):
     """A reader for a TOML table that collects errors instead of raising them.
 
     An invalid field is read as None, so check `errors.invalid_settings` before using
     the values.
     """
 
-    errors: ScenarioErrors
+    errors: ScenarioErrorCollector
     setting_name = ""
 
     @classmethod
     def for_table(
-        cls, table: object, where: str, problems: ScenarioErrors, setting: str
+        cls, table: object, where: str, problems: ScenarioErrorCollector, setting: str
     ) -> Self:
         """Return a reader for `table` that records its errors under `setting`."""
         fields = cls(table, where)
@@ -169,7 +173,7 @@ class ErrorCollectingReader(BenchFieldReader):
             self.errors.add(setting, str(error))
             return None
 
-    def reject_unknown(self) -> None:
+    def reject_unknown_fields(self) -> None:
         """Record an "unknown field" error for every field that was never read."""
         known_fields = self._consumed_field_names | self._expected_field_names
         for name in sorted(self._raw_value_by_field.keys() - known_fields):

@@ -60,7 +60,7 @@ class Site:
 
 
 @dataclass(frozen=True, slots=True)
-class ComponentSitePlacement:
+class ComponentToSiteAssignment:
     """The index of each component's site, and an explanation of the placement."""
 
     site_by_component: dict[str, int]
@@ -109,7 +109,7 @@ def read_sites(tables: Iterable[BenchFieldReader]) -> tuple[Site, ...]:
         share = table.read_number("share", 1.0, low=0.0, high=1e6)
         sites.append(Site(name, share, offset_h, (), table.read_strings("holds", ())))
         rtt_tables.append(_read_round_trips(table))
-        table.reject_unknown()
+        table.reject_unknown_fields()
     names = [site.name for site in sites]
     if not 2 <= len(names) <= SITES_MAX or len({*names}) < len(names):
         raise BenchError(
@@ -200,7 +200,7 @@ def sites_by_distance(sites: Sequence[Site], site: int) -> list[int]:
 
 def assign_components_to_sites(
     sites: Sequence[Site], roles: Mapping[str, str]
-) -> ComponentSitePlacement:
+) -> ComponentToSiteAssignment:
     """Assign a target's components to sites. `roles` maps components to roles."""
     centre = lowest_latency_site(sites)
     other_sites = sites_by_distance(sites, centre)[1:]
@@ -229,13 +229,13 @@ def assign_components_to_sites(
             site_numbers = cycle([centre, other_sites[0]])
         site_of |= dict(zip(names, site_numbers, strict=False))
     overrides = _explicit_placements(sites, roles)
-    return ComponentSitePlacement(
+    return ComponentToSiteAssignment(
         site_of | overrides,
         _explain_placement(sites, by_role, site_of | overrides, overrides),
     )
 
 
-def roles_only_at_site(
+def find_roles_confined_to_site(
     sites: Sequence[Site], roles: Mapping[str, str], place: str
 ) -> set[str]:
     """Return the roles whose components are all at the site `place`."""

@@ -38,7 +38,7 @@ from chandlery.central_baseline.config import (
     DeploymentSecrets,
     DeploymentSettings,
     DirectoryLayout,
-    split_service_command,
+    split_custom_app_command,
 )
 from chandlery.central_baseline.db.database import STATEMENT_ERROR_TYPES
 from chandlery.central_baseline.errors import ProcessStartError
@@ -60,9 +60,9 @@ from chandlery.central_baseline.servers.caches import ValkeyServer
 from chandlery.central_baseline.supervisor import (
     ComponentRegistry,
     DeploymentPlan,
+    LinkBetweenServers,
     PublicEndpoint,
-    ServerCountScaler,
-    ServerNetworkLink,
+    ServerScaler,
 )
 from chandlery.common.processes.component import Component
 from chandlery.common.processes.placement import load_multi_host_placement
@@ -90,7 +90,7 @@ def build_deployment_plan(
     if summary := detection.describe(topology):
         software["failure detection"] = summary
     database = _build_database(settings, topology, layout, secrets, addressing)
-    web_cores = _single_core_affinity(0) if topology.is_cpu_pinned else None
+    web_cores = _choose_core_to_pin(0) if topology.is_cpu_pinned else None
     cache = _build_cache_server(layout, addressing) if topology.has_cache else None
     cache_address = cache.client_address if cache is not None else None
     tier_args = topology, layout, secrets, database, web_cores, cache_address, detection
@@ -98,11 +98,11 @@ def build_deployment_plan(
     if settings.service is not None:
         tier = CustomAppTier(
             *tier_args,
-            command_args=split_service_command(settings.service),
+            command_args=split_custom_app_command(settings.service),
             folder=Path(settings.service_dir or "").absolute(),
-            service_health_path=settings.service_health or HEALTH_PATH,
+            custom_app_health_path=settings.service_health or HEALTH_PATH,
         )
-    tier.public_origins = _public_origins(topology, entry_points, port)
+    tier.public_origins = _list_failover_urls(topology, entry_points, port)
     tier.listen_addresses = addressing
     graph = _build_server_graph(settings, topology, tier, entry_points)
     if cache is not None:
@@ -237,12 +237,12 @@ def _build_database(
         topology,
         layout,
         secrets,
-        _single_core_affinity(1) if topology.is_cpu_pinned else None,
+        _choose_core_to_pin(1) if topology.is_cpu_pinned else None,
         addressing,
     )
 
 
-def _public_origins(
+def _list_failover_urls(
     topology: Topology, entry_points: PublicListeners, port: int
 ) -> tuple[str, ...]:
     """Return the shop's public base URLs, between which the browser can fail over.
@@ -261,8 +261,8 @@ class _ServerGraph:
     """
 
     parallel_startup_groups: list[list[list[Component]]]
-    network_links: list[ServerNetworkLink]
-    scalers: dict[str, ServerCountScaler]
+    network_links: list[LinkBetweenServers]
+    scalers: dict[str, ServerScaler]
     periodic_tasks: list[PeriodicTask] = field(default_factory=list)
 
 
@@ -277,7 +277,9 @@ def _build_server_graph(
     if topology.is_single_machine:
         servers = [*database.servers, *tier.build_processes("server", port)]
         return _ServerGraph(
-            [[[tier.component_from_processes("server", "server", servers)]]], [], {}
+            [[[tier.group_processes_into_component("server", "server", servers)]]],
+            [],
+            {},
         )
     if not topology.has_load_balancer:
         app = tier.build_app_server("app1", port)
@@ -288,7 +290,7 @@ def _build_server_graph(
     )
     balanced = build_balanced_tier(tier, count, port, entry_points)
     links = [
-        ServerNetworkLink(balancer.name, name, address)
+        LinkBetweenServers(balancer.name, name, address)
         for balancer in balanced.balancers
         for name, address in balanced.app_addresses.items()
     ]
@@ -337,9 +339,9 @@ def _autoscaler_tasks(
 
 def _app_to_database_links(
     apps: list[Component], database: DatabaseTier
-) -> list[ServerNetworkLink]:
+) -> list[LinkBetweenServers]:
     return [
-        ServerNetworkLink(app.name, name, address)
+        LinkBetweenServers(app.name, name, address)
         for app in apps
         for name, address in database.address_by_component.items()
     ]
@@ -396,6 +398,6 @@ def _software_info(settings: DeploymentSettings, topology: Topology) -> dict[str
     return software
 
 
-def _single_core_affinity(number: int) -> frozenset[int]:
+def _choose_core_to_pin(number: int) -> frozenset[int]:
     cores = sorted(os.sched_getaffinity(0))
     return frozenset({cores[number % len(cores)]})

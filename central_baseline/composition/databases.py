@@ -79,7 +79,7 @@ ETCD_HOSTS_ENV_VAR = "CHANDLERY_ETCD_HOSTS"
 
 
 @dataclass(frozen=True, repr=False)
-class DatabaseAccess:
+class DatabaseConnectionSetup:
     """Describes how one app server connects to the database.
 
     It holds the database URL and any sidecar processes, such as a database proxy.
@@ -105,7 +105,7 @@ class DatabaseTier:
     durability_text: str
     # A function that takes an app server's name and returns the database connection
     # details for that app server.
-    access_for_app_server: Callable[[str], DatabaseAccess]
+    connection_setup_for_app_server: Callable[[str], DatabaseConnectionSetup]
     replica_dsns: tuple[str, ...] = ()
     # Maps each cluster node's name to the URL of its Patroni REST API.
     patroni_urls: dict[str, str] = field(default_factory=dict)
@@ -144,7 +144,7 @@ def build_single_database(
     )
     database, auditor = _database_name(rung), _auditor_credentials(rung, secrets)
     server = PostgresServer(location, secrets, rung.database_sizing, cores, database)
-    access = DatabaseAccess(location.dsn(database, secrets.shop, database))
+    access = DatabaseConnectionSetup(location.dsn(database, secrets.shop, database))
     component = Component("database", "database", [server])
     return DatabaseTier(
         servers=[server],
@@ -152,7 +152,7 @@ def build_single_database(
         address_by_component={"database": f"{location.host}:{location.port}"},
         audit_dsn=location.dsn(*auditor, database),
         durability_text=SINGLE_COPY_DURABILITY_TEXT,
-        access_for_app_server=lambda app: access,
+        connection_setup_for_app_server=lambda app: access,
     )
 
 
@@ -166,7 +166,7 @@ def build_patroni_cluster(
 ) -> DatabaseTier:
     """Build a Patroni cluster with standbys, and a proxy for each app server."""
     replicas = rung.replica_count if settings.replicas is None else settings.replicas
-    nodes = _node_locations(layout, replicas + 1, where)
+    nodes = _build_database_node_configs(layout, replicas + 1, where)
     cluster = PatroniClusterConfig(
         nodes,
         secrets,
@@ -184,7 +184,7 @@ def build_patroni_cluster(
         cluster, not where.is_component_local(nodes[0].name), database
     )
 
-    def make_access(app: str) -> DatabaseAccess:
+    def make_access(app: str) -> DatabaseConnectionSetup:
         port, health_port = find_free_ports(2)
         proxy = DatabaseProxy(
             layout.runtime_dir / f"{app}-proxy",
@@ -196,7 +196,7 @@ def build_patroni_cluster(
         )
         credentials = f"{database}:{secrets.shop}"
         dsn = f"postgresql://{credentials}@{LOOPBACK_HOST}:{port}/{database}"
-        return DatabaseAccess(dsn, [proxy])
+        return DatabaseConnectionSetup(dsn, [proxy])
 
     return DatabaseTier(
         servers=[],
@@ -210,7 +210,7 @@ def build_patroni_cluster(
         audit_dsn=_multi_host_dsn(nodes, *_auditor_credentials(rung, secrets), database)
         + "?target_session_attrs=read-write",
         durability_text=REPLICATED_DURABILITY_TEXT.format(n=replicas),
-        access_for_app_server=make_access,
+        connection_setup_for_app_server=make_access,
         replica_dsns=tuple(
             _multi_host_dsn([node], "shop", secrets.shop) for node in nodes
         ),
@@ -269,7 +269,7 @@ class PatroniClusterInitializer:
         self._is_done = True
 
 
-def _node_locations(
+def _build_database_node_configs(
     layout: DirectoryLayout, count: int, addressing: ListenAddresses
 ) -> list[DatabaseNodeConfig]:
     locations = []
@@ -280,7 +280,7 @@ def _node_locations(
         ports = (
             addressing.allocate_ports(name, 3)
             if addressing.cluster_placement
-            else layout.persistent_ports(name, 3)
+            else layout.load_or_allocate_ports(name, 3)
         )
         postgres, rest, raft = ports
         folder, log, host = (
@@ -344,7 +344,9 @@ def build_tier_for_existing_database(
     invalid.
     """
     server = _parse_server_dsn(dsn)
-    access = DatabaseAccess(names.login_dsn(server, names.web_role, secrets.shop).url)
+    access = DatabaseConnectionSetup(
+        names.login_dsn(server, names.web_role, secrets.shop).url
+    )
     return DatabaseTier(
         servers=[],
         components=[],
@@ -353,7 +355,7 @@ def build_tier_for_existing_database(
         durability_text=EXISTING_SERVER_DURABILITY_TEXT.format(
             place=server.display_address
         ),
-        access_for_app_server=lambda app: access,
+        connection_setup_for_app_server=lambda app: access,
     )
 
 

@@ -26,7 +26,7 @@ MIN_DETECTION_TIMEOUT_S, MAX_DETECTION_TIMEOUT_S = 1.0, 600.0
 # The failure detection timeout is divided into four equal parts. A server counts as
 # failed after two failed health checks. Each check takes two parts: one for the pause
 # before the check, and one for waiting for the response.
-DETECTION_TO_CHECK_TIME_RATIO = 4
+DETECTION_TIME_IN_CHECK_INTERVALS = 4
 
 
 @dataclass(frozen=True)
@@ -61,11 +61,11 @@ class DetectionTimeouts:
             )
         if rung.has_load_balancer:
             timeout_s = self.balancer_health_check_timing.response_timeout_ms / 1000
-            phrases.append(f"balancer {_format_two_check_timeouts(timeout_s)}")
+            phrases.append(f"balancer {_format_time_for_two_checks(timeout_s)}")
         if rung.dns_regions:
             phrases.append(
                 "name servers "
-                f"{_format_two_check_timeouts(self.dns_health_check_timeout_s)}"
+                f"{_format_time_for_two_checks(self.dns_health_check_timeout_s)}"
             )
         return ", ".join(phrases)
 
@@ -101,12 +101,12 @@ def derive_detection_timeouts(
             "that you compare it with"
         )
     checks = HealthCheckTiming.from_failure_detection_time(
-        seconds, DETECTION_TO_CHECK_TIME_RATIO
+        seconds, DETECTION_TIME_IN_CHECK_INTERVALS
     )
-    check_s = seconds / DETECTION_TO_CHECK_TIME_RATIO
+    check_s = seconds / DETECTION_TIME_IN_CHECK_INTERVALS
     return DetectionTimeouts(int(seconds), seconds, checks, checks, check_s, check_s)
 
 
-def _format_two_check_timeouts(seconds: float) -> str:
+def _format_time_for_two_checks(seconds: float) -> str:
     """Format the duration of two consecutive health check timeouts, as in "2 x 1 s"."""
     return f"2 x {seconds:g} s"

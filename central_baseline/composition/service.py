@@ -26,7 +26,7 @@ from urllib.parse import urlsplit
 
 import asyncpg
 
-from chandlery.central_baseline.addresses import is_service_healthy
+from chandlery.central_baseline.addresses import is_custom_app_healthy
 from chandlery.central_baseline.composition.web_tier import WebTier
 from chandlery.central_baseline.db.database import STATEMENT_ERROR_TYPES
 from chandlery.central_baseline.errors import ProcessStartError
@@ -40,7 +40,7 @@ CUSTOM_APP_READY_TIMEOUT_S = 60.0
 """Seconds that a service has to respond to its first request."""
 WAIT_FOR_DATABASE_TIMEOUT_S = 120.0
 """Seconds that the first start waits for the database to be created."""
-WAIT_FOR_PROXY_TIMEOUT_S = 5.0
+WAIT_FOR_DATABASE_PROXY_TIMEOUT_S = 5.0
 """Seconds that a start waits for the database proxy to find the primary."""
 DATABASE_CONNECT_TIMEOUT_S = 5.0
 DATABASE_POLL_INTERVAL_S = 0.1
@@ -53,7 +53,7 @@ ENV_VARIABLE_PATTERN = re.compile(
 ENV_ASSIGNMENT_PATTERN = re.compile(r"\w+=")
 
 
-def expand_service_command(
+def expand_custom_app_command(
     argv: Sequence[str], environment: Mapping[str, str]
 ) -> list[str]:
     """Return a command with `{port}`, `$PORT` and the like replaced by their values,
@@ -78,7 +78,9 @@ def expand_service_command(
     return arguments
 
 
-def service_environment(host: str, port: int, dsn: str, workers: int) -> dict[str, str]:
+def build_custom_app_environment(
+    host: str, port: int, dsn: str, workers: int
+) -> dict[str, str]:
     """Return the variables that tell a service where to listen and to connect."""
     url = urlsplit(dsn)
     return {
@@ -123,7 +125,7 @@ class CustomAppProcess:
     async def prepare(self, run: CommandRunner) -> None:
         """Wait briefly for the proxy, which at first also forwards to the standbys."""
         with suppress(TimeoutError):
-            async with asyncio.timeout(WAIT_FOR_PROXY_TIMEOUT_S):
+            async with asyncio.timeout(WAIT_FOR_DATABASE_PROXY_TIMEOUT_S):
                 for proxy in self.database_proxies:
                     await proxy.wait_until_primary_found()
 
@@ -136,7 +138,7 @@ class CustomAppProcess:
         argv = (
             "env",
             *unset_flags,
-            *expand_service_command(self.command_args, self.environment),
+            *expand_custom_app_command(self.command_args, self.environment),
         )
         return Command(
             argv,
@@ -149,7 +151,7 @@ class CustomAppProcess:
     async def is_ready(self) -> bool:
         host = self.environment["HOST"]
         host = LOOPBACK_HOST if host in WILDCARD_HOSTS else host
-        return await is_service_healthy(
+        return await is_custom_app_healthy(
             host, int(self.environment["PORT"]), self.health_path
         )
 
@@ -182,7 +184,7 @@ class CustomAppComponent(Component):
             if dsn is None:
                 await super().start()
             else:
-                async with startup_lock(dsn):
+                async with hold_startup_lock(dsn):
                     await super().start()
         except ProcessStartError as error:
             text = str(error).replace(self._password, REDACTED)
@@ -195,7 +197,7 @@ class CustomAppComponent(Component):
 
 
 @asynccontextmanager
-async def startup_lock(dsn: str) -> AsyncIterator[None]:
+async def hold_startup_lock(dsn: str) -> AsyncIterator[None]:
     """Wait for the database, and for any other copy that is starting."""
     connection = await _connect_when_database_exists(dsn)
     try:
@@ -246,7 +248,7 @@ class CustomAppTier(WebTier):
     def build_processes(self, name: str, port: int) -> list[ServerProcess]:
         """Return the database proxy, if there is one, and the service."""
         access, addressing = (
-            self.database.access_for_app_server(name),
+            self.database.connection_setup_for_app_server(name),
             self.listen_addresses,
         )
         host = (
@@ -257,7 +259,7 @@ class CustomAppTier(WebTier):
         service = CustomAppProcess(
             self.command_args,
             self.folder,
-            service_environment(
+            build_custom_app_environment(
                 host, port, access.primary_dsn, self.topology.web_sizing.worker_count
             ),
             self.layout.log_file(name),
@@ -266,11 +268,11 @@ class CustomAppTier(WebTier):
             partial(self.wait_until_in_rotation, name)
             if self.wait_until_in_rotation is not None
             else None,
-            self.service_health_path or HEALTH_PATH,
+            self.custom_app_health_path or HEALTH_PATH,
         )
         return [*access.sidecars, service]
 
-    def component_from_processes(
+    def group_processes_into_component(
         self, name: str, role: str, servers: list[ServerProcess]
     ) -> Component:
         # A server that includes its database has no other copy to wait for.

@@ -68,14 +68,14 @@ from chandlery.central_baseline.servers.haproxy import (
 )
 from chandlery.central_baseline.supervisor import (
     ComponentRegistry,
+    LinkBetweenServers,
     PublicEndpoint,
-    ServerCountScaler,
-    ServerNetworkLink,
+    ServerScaler,
 )
 from chandlery.central_baseline.web.settings import WebSettings
 from chandlery.common.dns import resolve_ipv4_addresses
 from chandlery.common.documents import UnreadableInputError, write_json
-from chandlery.common.install_info import RUN_PYTHON_MODULE_ARGV
+from chandlery.common.install_info import PYTHON_MODULE_COMMAND
 from chandlery.common.keystore import load_delivery_key, uncompressed_public_key
 from chandlery.common.ports import LOOPBACK_HOST, find_free_ports
 from chandlery.common.processes.children import Command
@@ -93,13 +93,13 @@ def storefront_config(
         "world": "central",
         "rung": rung,
         "durability": durability,
-        "delivery_key": public_delivery_key(folder),
+        "delivery_key": public_key_for_delivery_addresses(folder),
         **DEFAULT_STOREFRONT_INFO,
         **({"entrances": list(origins)} if origins else {}),
     }
 
 
-def public_delivery_key(folder: Path) -> str:
+def public_key_for_delivery_addresses(folder: Path) -> str:
     """Return the public key with which the storefront encrypts delivery addresses,
     creating the key pair if it is missing.
     """
@@ -138,7 +138,7 @@ class PythonServer:
 
     def command(self) -> Command:
         module = f"chandlery.central_baseline.{self.module}"
-        argv = (*RUN_PYTHON_MODULE_ARGV, module, str(self._settings_file))
+        argv = (*PYTHON_MODULE_COMMAND, module, str(self._settings_file))
         return Command(argv, cpu_affinity=self.cores, log_path=self._log_file)
 
     async def after_ready(self) -> None:
@@ -238,7 +238,7 @@ class WebTier:
     public_origins: tuple[str, ...] = ()
     listen_addresses: ListenAddresses = LOOPBACK_ADDRESSES
     # The path of the health check, if the app servers run a user's service.
-    service_health_path: str | None = None
+    custom_app_health_path: str | None = None
 
     def build_processes(self, name: str, port: int) -> list[ServerProcess]:
         """Return the processes that make up one app server.
@@ -246,7 +246,7 @@ class WebTier:
         These are the web worker processes, which all listen on `port`, and the database
         proxy if there is one.
         """
-        access = self.database.access_for_app_server(name)
+        access = self.database.connection_setup_for_app_server(name)
         size = self.topology.web_sizing
         durability, folder = self.database.durability_text, self.layout.folder
         page_config = storefront_config(
@@ -268,7 +268,7 @@ class WebTier:
                 admin_token=self.secrets.admin_token,
                 primary_dsn=access.primary_dsn,
                 connections=size.db_pool_size,
-                reading_connections=size.primary_read_pool_size,
+                reading_connections=size.pool_size_for_reads_on_primary,
                 drain_s=DRAIN_DURATION_S if self.topology.has_load_balancer else 0.0,
                 share_port=size.worker_count > 1,
                 replica_dsns=self.database.replica_dsns,
@@ -329,11 +329,11 @@ class WebTier:
         """Build one app server as a `Component`, a group of processes that start, stop
         and fail together.
         """
-        return self.component_from_processes(
+        return self.group_processes_into_component(
             name, "web", self.build_processes(name, port)
         )
 
-    def component_from_processes(
+    def group_processes_into_component(
         self, name: str, role: str, servers: list[ServerProcess]
     ) -> Component:
         """Return a component that includes an app server's processes."""
@@ -350,7 +350,7 @@ ResultT = TypeVar("ResultT")
 AppServerFactory = Callable[[str, int], Component]
 
 
-class BalancerGroupClient:
+class AllLoadBalancersClient:
     """A client that sends each HAProxy runtime API call to every load balancer.
 
     Load balancers that are down are skipped. Skipping is safe, because a load balancer
@@ -402,7 +402,7 @@ class AppServerScaler:
     def __init__(
         self,
         members: dict[str, str],
-        balancer: HaproxyRuntimeClient | BalancerGroupClient,
+        balancer: HaproxyRuntimeClient | AllLoadBalancersClient,
         make: AppServerFactory,
     ) -> None:
         """Create the scaler.
@@ -540,8 +540,8 @@ class Autoscaler:
     def __init__(
         self,
         rule: ScalingRule,
-        balancer: HaproxyRuntimeClient | BalancerGroupClient,
-        scaler: ServerCountScaler,
+        balancer: HaproxyRuntimeClient | AllLoadBalancersClient,
+        scaler: ServerScaler,
         bill: Path,
     ) -> None:
         self._algorithm = ScalingAlgorithm(rule)
@@ -587,7 +587,7 @@ class LoadBalancedWebTier:
     balancers: list[Component]
     app_addresses: dict[str, str]
     scaler: AppServerScaler
-    balancer_client: BalancerGroupClient
+    balancer_client: AllLoadBalancersClient
 
     @property
     def first_balancer(self) -> Component:
@@ -618,10 +618,10 @@ def build_balanced_tier(
             tier.detection_timeouts.balancer_health_check_timing,
             partial(tier.topology.is_cross_region, balancer=name),
             tier.topology.haproxy_thread_count,
-            tier.service_health_path,
+            tier.custom_app_health_path,
         )
         haproxies[name] = BalancerServer(settings, app_addresses)
-    client = BalancerGroupClient(
+    client = AllLoadBalancersClient(
         [haproxy.runtime_api for haproxy in haproxies.values()]
     )
     tier.wait_until_in_rotation = client.wait_until_in_rotation
@@ -662,7 +662,7 @@ class EdgeTier:
     edges: list[Component] = field(default_factory=list)
     name_servers: list[Component] = field(default_factory=list)
     endpoints: list[PublicEndpoint] = field(default_factory=list)
-    network_links: list[ServerNetworkLink] = field(default_factory=list)
+    network_links: list[LinkBetweenServers] = field(default_factory=list)
     # The shop's domain name, the name server addresses and the client networks. These
     # values are written to the deployment's admin.json file.
     dns_admin_config: dict[str, object] = field(default_factory=dict)
@@ -703,7 +703,7 @@ def build_edge_tier(
         tier.edges.append(Component(name, "edge", [EdgeServer(location)]))
         tier.endpoints.append(PublicEndpoint(f"http://{host}:{origin_port}", name))
         tier.network_links.append(
-            ServerNetworkLink(name, "balancer", f"{LOOPBACK_HOST}:{origin_port}")
+            LinkBetweenServers(name, "balancer", f"{LOOPBACK_HOST}:{origin_port}")
         )
     _add_name_servers(tier, layout, edges, detection)
     return tier
@@ -770,7 +770,7 @@ def _add_name_servers(
         )
         tier.name_servers.append(Component(name, "dns", [server]))
         tier.network_links += [
-            ServerNetworkLink(name, target, f"{edge.host}:{edge.port}")
+            LinkBetweenServers(name, target, f"{edge.host}:{edge.port}")
             for target, edge in edges.items()
         ]
     tier.dns_admin_config = {

@@ -25,8 +25,8 @@ from chandlery.central_baseline.db.database import (
     Database,
     DatabaseReader,
     Row,
-    lock_timeout_as_unknown_outcome,
     retry_on_conflict,
+    treat_lock_timeout_as_in_progress,
 )
 from chandlery.shop_contract.rules import Rejection, RejectionReason, ShopRole
 from chandlery.shop_contract.rules.orders import (
@@ -38,7 +38,7 @@ from chandlery.shop_contract.rules.orders import (
 
 SESSION_LIFETIME_HOURS = 12
 SESSION_TOKEN_BYTES = 24
-SALES_PROCEEDS_ACCOUNT_NAME = "till"
+REVENUE_ACCOUNT_NAME = "till"
 # This query finds an account that has not been closed, by name. $1 is the name as
 # typed, and $2 is its case-folded form from `normalize_login_name`.
 ACCOUNT_ID_BY_NAME_SQL = """
@@ -124,7 +124,7 @@ async def register_account(
         SESSION_LIFETIME_HOURS,
     )
     try:
-        with lock_timeout_as_unknown_outcome():
+        with treat_lock_timeout_as_in_progress():
             rows = await database.write(_REGISTER_ACCOUNT_SQL, *values)
     except asyncpg.UniqueViolationError as error:
         raise NameTakenError(name) from error
@@ -247,7 +247,7 @@ async def read_withdrawable_balance(database: DatabaseReader, account: Account) 
         "SELECT sum(owed) AS owed FROM accounts WHERE id = $1 OR ($2 AND name = $3)",
         account.id,
         ShopRole.OWNER in account.roles,
-        SALES_PROCEEDS_ACCOUNT_NAME,
+        REVENUE_ACCOUNT_NAME,
     )
     # The query returns NULL if it runs on a standby database that has not received this
     # account yet.
@@ -257,7 +257,7 @@ async def read_withdrawable_balance(database: DatabaseReader, account: Account) 
 
 async def withdraw_balance(database: Database, account: Account) -> int:
     """Pay out the account's whole balance and return the amount, which may be 0."""
-    with lock_timeout_as_unknown_outcome():
+    with treat_lock_timeout_as_in_progress():
         rows = await database.write(
             "SELECT withdraw_owed($1, $2) AS amount",
             account.id,
@@ -532,11 +532,11 @@ async def _transfer_ownership(
         "SELECT FROM accounts WHERE id IN ($1, $2) OR name = $3 ORDER BY id FOR UPDATE",
         old_id,
         new_id,
-        SALES_PROCEEDS_ACCOUNT_NAME,
+        REVENUE_ACCOUNT_NAME,
     )
-    await connection.execute(_REVOKE_OWNER_SQL, old_id, SALES_PROCEEDS_ACCOUNT_NAME)
+    await connection.execute(_REVOKE_OWNER_SQL, old_id, REVENUE_ACCOUNT_NAME)
     await connection.execute(
-        "UPDATE accounts SET owed = 0 WHERE name = $1", SALES_PROCEEDS_ACCOUNT_NAME
+        "UPDATE accounts SET owed = 0 WHERE name = $1", REVENUE_ACCOUNT_NAME
     )
     await connection.execute(
         "UPDATE shop_state SET offered_by = NULL, offered_to = NULL"

@@ -38,7 +38,7 @@ FROM shop_state
 MAX_RECENT_ORDER_IDS = 64
 # asyncpg knows text[], but looks up other array types with a slow query on each new
 # connection.
-_CATALOGUE_WITH_ORDERS_SQL = f"""
+_CATALOGUE_AND_LAST_ORDER_IDS_SQL = f"""
 SELECT *,
     ARRAY(SELECT id FROM orders ORDER BY id DESC LIMIT {MAX_RECENT_ORDER_IDS})::text[]
     AS newest
@@ -93,7 +93,7 @@ async def read_catalogue_and_last_order_ids(
     catalogue come from the same database snapshot. The catalogue's stock levels
     therefore already reflect the listed orders.
     """
-    row = (await database.read(_CATALOGUE_WITH_ORDERS_SQL))[0]
+    row = (await database.read(_CATALOGUE_AND_LAST_ORDER_IDS_SQL))[0]
     return catalogue_from_row(row), row["paused"], [*map(int, row["newest"])]
 
 
@@ -115,7 +115,7 @@ async def change_prices(
             # Update the rows in primary key order. Purchases lock rows in the same
             # order, which avoids deadlocks.
             [
-                (*design_primary_key(design), after.skus[design].price)
+                (*primary_key_of_design(design), after.skus[design].price)
                 for design in sorted({design for design, _ in prices})
             ],
         )
@@ -144,7 +144,7 @@ async def change_stock(
             await connection.execute(
                 "SELECT FROM skus WHERE shape = $1 AND size = $2 AND scent = $3 "
                 "FOR UPDATE",
-                *design_primary_key(design),
+                *primary_key_of_design(design),
             )
         before = catalogue_from_row(await connection.fetchrow(_CATALOGUE_SQL))
         after = adjust_stock(before, changes)
@@ -155,7 +155,7 @@ async def change_stock(
             "INSERT INTO skus (shape, size, scent, price, stock) "
             "VALUES ($1, $2, $3, 0, $4) "
             "ON CONFLICT (shape, size, scent) DO UPDATE SET stock = excluded.stock",
-            [(*design_primary_key(sku.design), sku.stock) for sku in skus],
+            [(*primary_key_of_design(sku.design), sku.stock) for sku in skus],
         )
         if once is not None:
             await once.mark_used(connection)
@@ -220,7 +220,7 @@ def _parse_sku(shape: str, size: str, scent: str, price: str, stock: str) -> Sku
     return Sku(Design(int(shape), int(size), int(scent)), int(price), int(stock))
 
 
-def design_primary_key(design: Design) -> tuple[int, int, int]:
+def primary_key_of_design(design: Design) -> tuple[int, int, int]:
     """Return the primary key (shape, size, scent) of a candle design.
 
     A value that is negative or too large for a smallint column is replaced by -1, which

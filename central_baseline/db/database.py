@@ -71,11 +71,11 @@ class ClosableConnection(Protocol):
 
 ConnectionT = TypeVar("ConnectionT", bound=ClosableConnection)
 
-_TASK_SKIPS_POOL_QUEUE = ContextVar("is_urgent", default=False)
+_HAS_CONNECTION_PRIORITY = ContextVar("is_urgent", default=False)
 
 
 @contextmanager
-def skipping_connection_pool_queue() -> Iterator[None]:
+def prioritize_database_queries() -> Iterator[None]:
     """Give the SQL statements inside this `with` block priority when they wait for a
     pooled connection.
 
@@ -84,11 +84,11 @@ def skipping_connection_pool_queue() -> Iterator[None]:
     database appear dead. A delayed catalogue refresh would hold up every catalogue
     request.
     """
-    token = _TASK_SKIPS_POOL_QUEUE.set(True)
+    token = _HAS_CONNECTION_PRIORITY.set(True)
     try:
         yield
     finally:
-        _TASK_SKIPS_POOL_QUEUE.reset(token)
+        _HAS_CONNECTION_PRIORITY.reset(token)
 
 
 class ConnectionPool(Generic[ConnectionT]):
@@ -154,7 +154,7 @@ class ConnectionPool(Generic[ConnectionT]):
             return
         slot: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiters.insert(
-            0 if _TASK_SKIPS_POOL_QUEUE.get() else len(self._waiters), slot
+            0 if _HAS_CONNECTION_PRIORITY.get() else len(self._waiters), slot
         )
         try:
             async with asyncio.timeout(timeout_s):
@@ -203,7 +203,7 @@ class EarlierRequestInProgressError(WriteOutcomeUnknown):
     """
 
 
-class ClosedIdempotencyKeyError(Exception):
+class UnusableIdempotencyKeyError(Exception):
     """The write was rejected because its idempotency key (called "reference") is no
     longer usable. The key was either cancelled or already used for a different change.
     """
@@ -220,12 +220,12 @@ STALE_READ_SQLSTATE = "SH001"
 _ERROR_BY_SQLSTATE: dict[str, type[Exception]] = {
     STALE_READ_SQLSTATE: StaleReadError,
     "SH002": EarlierRequestInProgressError,
-    "SH003": ClosedIdempotencyKeyError,
+    "SH003": UnusableIdempotencyKeyError,
 }
 # These errors guarantee that the statement did not commit. They occur when the server
 # is starting, stopping, read-only or out of disk space, for example. (If the WAL disk
 # is full, PostgreSQL crashes instead of returning an error.)
-_NOT_COMMITTED_ERRORS = (
+_DATABASE_UNAVAILABLE_ERRORS = (
     asyncpg.DiskFullError,
     asyncpg.OutOfMemoryError,
     asyncpg.CannotConnectNowError,
@@ -251,7 +251,7 @@ _CONNECTION_LOST_ERRORS = (
     TimeoutError,
 )
 CONNECT_ERROR_TYPES = (
-    *_NOT_COMMITTED_ERRORS,
+    *_DATABASE_UNAVAILABLE_ERRORS,
     *_CONNECTION_LOST_ERRORS,
     asyncpg.PostgresError,
 )
@@ -267,7 +267,7 @@ def translate_database_error(error: BaseException) -> Exception | None:
     error_type = _ERROR_BY_SQLSTATE.get(getattr(error, "sqlstate", None) or "")
     if error_type is not None:
         return error_type(str(error))
-    if isinstance(error, _NOT_COMMITTED_ERRORS):
+    if isinstance(error, _DATABASE_UNAVAILABLE_ERRORS):
         return DatabaseUnavailable(str(error))
     if isinstance(error, _LOCK_ERRORS):
         return DatabaseOverloaded(str(error))
@@ -282,7 +282,7 @@ def is_statement_rejected(error: BaseException) -> bool:
     """
     rejections = (
         StaleReadError,
-        ClosedIdempotencyKeyError,
+        UnusableIdempotencyKeyError,
         EarlierRequestInProgressError,
         asyncpg.PostgresError,
     )
@@ -290,7 +290,7 @@ def is_statement_rejected(error: BaseException) -> bool:
 
 
 @contextmanager
-def lock_timeout_as_unknown_outcome() -> Iterator[None]:
+def treat_lock_timeout_as_in_progress() -> Iterator[None]:
     """Raise EarlierRequestInProgressError if a database lock times out inside this
     `with` block.
 
@@ -488,7 +488,7 @@ class Database:
             STATEMENT_TIMEOUT_S, connection.terminate
         )
         try:
-            with _translating_database_errors(connection):
+            with _translate_raised_database_errors(connection):
                 await transaction.start()
                 try:
                     yield connection
@@ -520,7 +520,7 @@ class Database:
         finally:
             if not task.done():
                 self._abandoned_commit_tasks.add(task)
-                task.add_done_callback(self._discard_abandoned_commit_task)
+                task.add_done_callback(self._on_abandoned_commit_done)
         if not task.done():
             raise WriteOutcomeUnknown("the commit timed out")
         return task.result()
@@ -529,7 +529,7 @@ class Database:
         self, connection: asyncpg.Connection, statement: Coroutine[Any, Any, ResultT]
     ) -> ResultT:
         try:
-            with _translating_database_errors(connection):
+            with _translate_raised_database_errors(connection):
                 result = await statement
         finally:
             warning = self._release_connection(connection)
@@ -537,7 +537,7 @@ class Database:
             raise WriteOutcomeUnknown(warning)
         return result
 
-    def _discard_abandoned_commit_task(self, task: asyncio.Task[Any]) -> None:
+    def _on_abandoned_commit_done(self, task: asyncio.Task[Any]) -> None:
         self._abandoned_commit_tasks.discard(task)
         if not task.cancelled():
             # Retrieve the exception so that asyncio does not log it as unhandled.
@@ -643,7 +643,7 @@ class Database:
 
 
 @contextmanager
-def _translating_database_errors(connection: asyncpg.Connection) -> Iterator[None]:
+def _translate_raised_database_errors(connection: asyncpg.Connection) -> Iterator[None]:
     """Convert database errors in this block to exceptions that say whether the write
     may have committed (see `translate_database_error`).
     """
@@ -681,17 +681,17 @@ MAX_REPLICA_STALENESS_S = 3.0
 WAL_POSITION_CHECK_INTERVAL_S = 0.5
 # After a successful replication lag check, a replica may serve reads for this many
 # seconds.
-REPLICA_LAG_CHECK_VALID_FOR_S = 1.0
+REPLICA_FRESHNESS_TTL_S = 1.0
 WAL_POSITION_CHECK_TIMEOUT_S = 0.5  # Timeout for querying a database's WAL position.
 # A database's latency is estimated as the minimum of this many recent measurements.
 LATENCY_SAMPLES_PER_DATABASE = 8
 # A replica is assumed to be in another region if its latency exceeds the primary's by
 # more than this many seconds.
-REMOTE_REPLICA_EXTRA_LATENCY_S = 0.01
+CROSS_REGION_MIN_EXTRA_LATENCY_S = 0.01
 ELECTION_TIMEOUT_S = 30.0
 MAX_FALLBACK_STALENESS_S = 3600.0
 REPLICA_READ_TIMEOUT_S = 1.0
-MAX_TRACKED_WRITER_ACCOUNTS = 50_000
+MAX_ACCOUNTS_WITH_TRACKED_WRITES = 50_000
 ANONYMOUS_ACCOUNT_ID = (
     0  # Placeholder account id for requests from visitors who are not logged in.
 )
@@ -717,7 +717,7 @@ class DatabaseReader(Protocol):
         """Run a read-only statement and return its first row, or None."""
 
 
-class FallbackReader:
+class DatabaseReaderWithFallback:
     """Reads from one database, and from another if that fails."""
 
     def __init__(self, first: Database, second: Database) -> None:
@@ -813,7 +813,7 @@ class ReadRouter:
         """
         self._last_write_time_by_account[account_id] = time.monotonic()
         self._last_write_time_by_account.move_to_end(account_id)
-        while len(self._last_write_time_by_account) > MAX_TRACKED_WRITER_ACCOUNTS:
+        while len(self._last_write_time_by_account) > MAX_ACCOUNTS_WITH_TRACKED_WRITES:
             self._last_write_time_by_account.popitem(last=False)
 
     def choose_reader(
@@ -849,7 +849,9 @@ class ReadRouter:
             if account_id != ANONYMOUS_ACCOUNT_ID
             else self._round_robin_index
         )
-        return FallbackReader(fresh[routing_key % len(fresh)], self._primary)
+        return DatabaseReaderWithFallback(
+            fresh[routing_key % len(fresh)], self._primary
+        )
 
     def freshest_reader(self) -> DatabaseReader:
         """Return a reader that uses the primary, and falls back to an up-to-date
@@ -859,7 +861,7 @@ class ReadRouter:
         if not fresh:
             return self._primary
         self._round_robin_index += 1
-        return FallbackReader(
+        return DatabaseReaderWithFallback(
             self._primary, fresh[self._round_robin_index % len(fresh)]
         )
 
@@ -868,7 +870,7 @@ class ReadRouter:
         return (
             min(self._latency_samples_s[replica])
             > min(self._latency_samples_s[self._primary])
-            + REMOTE_REPLICA_EXTRA_LATENCY_S
+            + CROSS_REGION_MIN_EXTRA_LATENCY_S
         )
 
     def _fresh_replicas(self, now: float) -> list[Database]:
@@ -946,7 +948,7 @@ class ReadRouter:
                 and position >= min_position
             )
             self._replica_fresh_until_s[index] = (
-                now + REPLICA_LAG_CHECK_VALID_FOR_S if is_caught_up else 0.0
+                now + REPLICA_FRESHNESS_TTL_S if is_caught_up else 0.0
             )
 
     def _replicas_caught_up_to_lsn(
@@ -966,7 +968,7 @@ class ReadRouter:
         started_s = time.monotonic()
         try:
             async with asyncio.timeout(WAL_POSITION_CHECK_TIMEOUT_S):
-                with skipping_connection_pool_queue():
+                with prioritize_database_queries():
                     row = await database.read_row(sql)
             self._latency_samples_s[database].append(time.monotonic() - started_s)
             return row

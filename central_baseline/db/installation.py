@@ -156,10 +156,10 @@ class _ShopDatabaseInstaller:
 
     async def create_database_and_roles(self) -> None:
         names = self._database_names
-        database = await self._read_ownership_comments(
+        database = await self._read_comments_on_objects(
             _DATABASE_COMMENTS_SQL, names.database
         )
-        roles = await self._read_ownership_comments(_ROLE_COMMENTS_SQL, *names.roles)
+        roles = await self._read_comments_on_objects(_ROLE_COMMENTS_SQL, *names.roles)
         await self._reject_name_conflicts(database, roles)
         missing_roles = [role for role in names.roles if role not in roles]
         await self._require_privileges(
@@ -170,7 +170,7 @@ class _ShopDatabaseInstaller:
             await self._renew_passwords(owned_roles)
         async with self._connection.transaction():
             for role in missing_roles:
-                await self._set_password("CREATE", role)
+                await self._set_role_password("CREATE", role)
                 await self._mark_as_created_by_chandlery("ROLE", role)
         if not database:
             # Use template0, because template1 may contain the user's own objects or
@@ -183,9 +183,9 @@ class _ShopDatabaseInstaller:
         if names.web_role in missing_roles or (
             names.web_role in owned_roles and not database
         ):
-            await self._set_web_role_session_defaults()
+            await self._set_session_defaults_for_web_role()
 
-    async def _read_ownership_comments(
+    async def _read_comments_on_objects(
         self, query: str, *names: str
     ) -> dict[str, str | None]:
         """Return the COMMENT of each named object that exists."""
@@ -262,9 +262,9 @@ class _ShopDatabaseInstaller:
                 f"For a second shop, {_NAME_CONFLICT_HINT}"
             )
         for role in owned_roles:
-            await self._set_password("ALTER", role)
+            await self._set_role_password("ALTER", role)
 
-    async def _set_password(self, verb: str, role: str) -> None:
+    async def _set_role_password(self, verb: str, role: str) -> None:
         verifier = scram_verifier(self._passwords[role])
         await self._connection.execute(
             f"{verb} ROLE \"{role}\" LOGIN PASSWORD '{verifier}'"
@@ -275,7 +275,7 @@ class _ShopDatabaseInstaller:
             f"COMMENT ON {kind} \"{name}\" IS '{self._ownership_comment}'"
         )
 
-    async def _set_web_role_session_defaults(self) -> None:
+    async def _set_session_defaults_for_web_role(self) -> None:
         """Store the shop's session settings as defaults of the app servers' PostgreSQL
         role.
 

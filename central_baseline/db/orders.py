@@ -12,7 +12,7 @@ from typing import Any
 
 from chandlery.central_baseline.db.catalogue import (
     catalogue_from_row,
-    design_primary_key,
+    primary_key_of_design,
 )
 from chandlery.central_baseline.db.database import (
     Database,
@@ -20,7 +20,7 @@ from chandlery.central_baseline.db.database import (
     DatabaseReader,
     DatabaseUnavailable,
     Row,
-    lock_timeout_as_unknown_outcome,
+    treat_lock_timeout_as_in_progress,
 )
 from chandlery.shop_contract.rules import (
     Design,
@@ -35,7 +35,7 @@ from chandlery.shop_contract.rules import (
 )
 from chandlery.shop_contract.rules.orders import FINAL_STATUSES
 
-_PURCHASE_VALIDATION_DATA_SQL = """
+_DATA_TO_VALIDATE_PURCHASE_SQL = """
 SELECT s.catalogue_version, s.paused, k.price, k.stock,
     EXISTS (SELECT FROM orders WHERE account_id = $1 AND reference = $2) AS placed,
     EXISTS (SELECT FROM accounts WHERE id = $1 AND delivery IS NOT NULL) AS profile,
@@ -134,13 +134,13 @@ class Purchase:
         return self.account_id, self.validated_order.order.reference
 
 
-async def read_purchase_validation_data(
+async def read_data_to_validate_purchase(
     database: DatabaseReader, account_id: int, reference: bytes, design: Design
 ) -> PurchaseValidationData:
     """Read the data needed to validate a purchase, from a single database snapshot."""
-    key = design_primary_key(design)
+    key = primary_key_of_design(design)
     row = (
-        await database.read(_PURCHASE_VALIDATION_DATA_SQL, account_id, reference, *key)
+        await database.read(_DATA_TO_VALIDATE_PURCHASE_SQL, account_id, reference, *key)
     )[0]
     sku = Sku(design, row["price"] or 0, row["stock"] or 0) if row["known"] else None
     return PurchaseValidationData(
@@ -290,7 +290,7 @@ async def read_order_for_update(
     """Wait for any concurrent update of an order to finish. Then return the order and
     the database's current time, or None if the order does not exist.
     """
-    with lock_timeout_as_unknown_outcome():
+    with treat_lock_timeout_as_in_progress():
         rows = await database.write(_ORDER_FOR_UPDATE_SQL, order_id)
     return (order_from_row(rows[0]), rows[0]["now_s"]) if rows else None
 
@@ -313,7 +313,7 @@ async def store_order_transition(
         if action is OrderAction.PAY
         else -(moved.refund_amount + moved.owner_proceeds)
     )
-    with lock_timeout_as_unknown_outcome():
+    with treat_lock_timeout_as_in_progress():
         rows = await database.write(
             _TRANSITION_ORDER_SQL,
             before.id,
@@ -422,7 +422,7 @@ def _orders_from_rows(rows: Sequence[Row]) -> list[StoredOrder]:
 
 
 # This is a single statement so that all values come from one snapshot.
-_ORDER_BATCH_VALIDATION_DATA_SQL = """
+_DATA_TO_VALIDATE_ORDER_BATCH_SQL = """
 SELECT catalogue_version, paused,
     EXISTS (SELECT FROM accounts WHERE id = $1 AND delivery IS NOT NULL) AS profile,
     ARRAY(SELECT reference FROM orders
@@ -439,16 +439,16 @@ _PLACE_ORDER_BATCH_SQL = (
 )
 
 
-async def read_order_batch_validation_data(
+async def read_data_to_validate_order_batch(
     database: Database, account_id: int, requests: Sequence[OrderRequest]
 ) -> PurchaseContext:
     """Read the data needed to validate a batch of purchases, from a single database
     snapshot.
     """
     designs = [request.design for request in requests]
-    keys = [design_primary_key(design) for design in designs]
+    keys = [primary_key_of_design(design) for design in designs]
     rows = await database.read(
-        _ORDER_BATCH_VALIDATION_DATA_SQL,
+        _DATA_TO_VALIDATE_ORDER_BATCH_SQL,
         account_id,
         [request.reference for request in requests],
         *([key[axis] for key in keys] for axis in range(3)),
@@ -493,7 +493,7 @@ async def place_order_batch(
     return [order_from_row(row) for row in rows]
 
 
-async def record_order_batch_retry(
+async def record_retry_of_order_batch(
     database: Database, account_id: int, references: Sequence[bytes]
 ) -> list[StoredOrder]:
     """Return the existing orders for a retried batch of purchases, and increment their

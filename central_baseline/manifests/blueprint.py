@@ -681,7 +681,7 @@ def name_server_deployment_unit(
 # First three octets of a Docker Compose subnet. The shop's public-facing servers get
 # fixed IP addresses in this subnet.
 COMPOSE_SUBNET_PREFIX = "172.28.7."
-FIRST_EDGE_IP_HOST_OCTET, COMPOSE_ORIGIN_SERVER_IP = 11, f"{COMPOSE_SUBNET_PREFIX}10"
+EDGE_IP_START_OFFSET, COMPOSE_ORIGIN_SERVER_IP = 11, f"{COMPOSE_SUBNET_PREFIX}10"
 
 
 def docker_compose_ip_by_region(options: ManifestOptions) -> dict[str, str]:
@@ -697,7 +697,7 @@ def docker_compose_ip_by_region(options: ManifestOptions) -> dict[str, str]:
         else {}
     )
     for octet, region in enumerate(
-        options.topology.dns_regions, start=FIRST_EDGE_IP_HOST_OCTET
+        options.topology.dns_regions, start=EDGE_IP_START_OFFSET
     ):
         addresses[region] = f"{COMPOSE_SUBNET_PREFIX}{octet}"
     return addresses
@@ -916,11 +916,13 @@ class _DeploymentModelBuilder:
     def _web_containers(self, app: str, cores: float | None) -> tuple[Container, ...]:
         workers = self._topology.web_sizing.worker_count
         return tuple(
-            web_container(self._web_settings(app, number, workers), cores)
+            web_container(self._build_web_server_settings(app, number, workers), cores)
             for number in range(workers)
         )
 
-    def _web_settings(self, app: str, index: int, workers: int) -> WebSettings:
+    def _build_web_server_settings(
+        self, app: str, index: int, workers: int
+    ) -> WebSettings:
         topology, secrets = self._topology, self._secrets
         cache = (
             f"valkey://:{secrets.cache}@cache:{CACHE_PORT}"
@@ -936,7 +938,7 @@ class _DeploymentModelBuilder:
             admin_token=secrets.rung.admin_token,
             primary_dsn=self._primary_database_dsn(),
             connections=topology.web_sizing.db_pool_size,
-            reading_connections=topology.web_sizing.primary_read_pool_size,
+            reading_connections=topology.web_sizing.pool_size_for_reads_on_primary,
             drain_s=DRAIN_DURATION_S if topology.has_load_balancer else 0.0,
             share_port=workers > 1,
             replica_dsns=tuple(

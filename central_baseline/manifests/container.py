@@ -116,12 +116,12 @@ def update_patroni_settings(
     nodes: list[tuple[str, int]], token: str, settings: dict[str, Any]
 ) -> None:
     """Store Patroni's settings through the first node that responds. Raises OSError."""
-    from chandlery.central_baseline.servers.patroni import patch_dynamic_config
+    from chandlery.central_baseline.servers.patroni import send_config_change_to_node
 
     problems = []
     for host, port in nodes:
         try:
-            return patch_dynamic_config(host, port, token, settings)
+            return send_config_change_to_node(host, port, token, settings)
         except OSError as error:
             problems.append(f"{host}: {error}")
     raise OSError(f"no node stored Patroni's settings ({'; '.join(problems)})")

@@ -29,7 +29,7 @@ from chandlery.common.processes.descriptor import write_deployment_descriptor
 
 FIRST_ADMIN_PORT = 18_081
 FIRST_KUBECTL_FORWARDED_PORT = 18_001
-PublishedHostPortLookup = Callable[[DeploymentUnit, ContainerPort], int]
+HostPortResolver = Callable[[DeploymentUnit, ContainerPort], int]
 
 
 def admin_ports(blueprint: DeploymentModel) -> dict[str, int]:
@@ -47,7 +47,7 @@ def customer_facing_units(blueprint: DeploymentModel) -> list[DeploymentUnit]:
 def shop_urls_for_compose(
     blueprint: DeploymentModel,
     hosts: tuple[str, ...],
-    published: PublishedHostPortLookup,
+    published: HostPortResolver,
 ) -> dict[str, str]:
     """Return the URL of each entrance on the machine that runs the Compose file."""
     if len(hosts) > 1:

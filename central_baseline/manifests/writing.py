@@ -14,7 +14,9 @@ from pathlib import Path
 
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 
-from chandlery.central_baseline.composition.web_tier import public_delivery_key
+from chandlery.central_baseline.composition.web_tier import (
+    public_key_for_delivery_addresses,
+)
 from chandlery.central_baseline.config import DeploymentSecrets, read_json_object
 from chandlery.central_baseline.errors import UnsafeOperationError, UsageError
 from chandlery.central_baseline.manifests.blueprint import (
@@ -60,7 +62,7 @@ SLEEP_FOREVER_CONTAINER = Container(
 # Port offset that avoids conflicts when several containers publish the same port on one
 # host. The first container keeps the port number, and the others get higher numbers
 # based on this offset.
-FALLBACK_HOST_PORT_OFFSET = 8000
+OFFSET_FOR_CONFLICTING_PORTS = 8000
 LOOPBACK_IP_BY_HOST = {
     LOOPBACK_HOST: LOOPBACK_HOST,
     "localhost": LOOPBACK_HOST,
@@ -101,7 +103,7 @@ JINJA_ENVIRONMENT.globals |= {
 }
 # etcd is not available as a Python wheel, so the Dockerfile copies its static binary
 # from the official etcd image.
-ETCD_DOCKERFILE_LAYER = (
+DOCKERFILE_LINE_TO_INSTALL_ETCD = (
     "COPY --from=quay.io/coreos/etcd:v3.5.21 /usr/local/bin/etcd /usr/local/bin/\n"
 )
 SECRETS_FILE = "secrets.json"
@@ -136,7 +138,9 @@ def write_manifests(options: ManifestOptions, form: str, folder: Path) -> list[P
     )
     folder.mkdir(parents=True, exist_ok=True)
     secrets = _load_or_create_secrets(folder)
-    model = build_deployment_model(options, secrets, public_delivery_key(folder))
+    model = build_deployment_model(
+        options, secrets, public_key_for_delivery_addresses(folder)
+    )
     _write_file_ignoring_umask(folder / ".gitignore", GITIGNORE_TEXT)
     if form == "compose":
         host_port_of = ComposeNetworks(model).published_host_port
@@ -154,7 +158,7 @@ def write_manifests(options: ManifestOptions, form: str, folder: Path) -> list[P
     )
     _write_file_ignoring_umask(
         folder / "Dockerfile",
-        dockerfile() + ETCD_DOCKERFILE_LAYER * options.includes_etcd,
+        dockerfile() + DOCKERFILE_LINE_TO_INSTALL_ETCD * options.includes_etcd,
     )
     if form == "compose":
         return [
@@ -258,7 +262,7 @@ class ComposeNetworks:
         # would contain local addresses, which external clients cannot reach.
         is_taken = unit.role == "dns" and self.has_fixed_addresses
         return (
-            FALLBACK_HOST_PORT_OFFSET + port.public_number + unit_index
+            OFFSET_FOR_CONFLICTING_PORTS + port.public_number + unit_index
             if unit_index or is_taken
             else port.public_number
         )

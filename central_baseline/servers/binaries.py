@@ -110,7 +110,7 @@ def find_executable(program: ServerProgram, data: Iterable[Path] = ()) -> Path:
     major version as any existing data. If no executable is suitable, the UsageError
     explains why each candidate was rejected.
     """
-    major = _data_dir_postgres_major_version(data)
+    major = _read_major_version_from_data_dirs(data)
     if configured_path := os.environ.get(program.path_env_var):
         path = _path_from_env_var(program, configured_path)
         if reason := _why_executable_is_unsuitable(program, path, major):
@@ -199,7 +199,7 @@ def _why_executable_is_unsuitable(
     return ""
 
 
-def _data_dir_postgres_major_version(data_dirs: Iterable[Path]) -> int | None:
+def _read_major_version_from_data_dirs(data_dirs: Iterable[Path]) -> int | None:
     """Return the PostgreSQL major version that created the given data directories, or
     None if none of them is initialized yet.
     """
@@ -271,7 +271,7 @@ def find_non_root_account(program: Path) -> SystemAccount:
     if os.geteuid() != 0:
         return SystemAccount()
     for candidate in (
-        _user_namespace_account(),
+        _nobody_account_via_unshare(),
         SystemAccount(uid=NOBODY_UID, gid=NOBODY_UID),
     ):
         if candidate is not None and _can_account_run_program(candidate, program):
@@ -283,7 +283,7 @@ def find_non_root_account(program: Path) -> SystemAccount:
     )
 
 
-def _user_namespace_account() -> SystemAccount | None:
+def _nobody_account_via_unshare() -> SystemAccount | None:
     unshare = shutil.which("unshare")
     if unshare is None:
         return None
@@ -337,7 +337,7 @@ class ThirdPartyServer:
     async def prepare(self, run: CommandRunner) -> None:
         """Write the configuration files, readable only by the server's user."""
         self.state_dir.mkdir(parents=True, exist_ok=True)
-        self.os_account.take_ownership_of_path(self.state_dir)
+        self.os_account.make_owner_of_path(self.state_dir)
         for name, text in self.config_files().items():
             self.write_config_file(name, text)
 
@@ -348,7 +348,7 @@ class ThirdPartyServer:
     def write_config_file(self, name: str, text: str) -> Path:
         path = self.state_dir / name
         write_file_atomically(path, text)
-        self.os_account.take_ownership_of_path(path)
+        self.os_account.make_owner_of_path(path)
         return path
 
     def build_command(self, *args: str, cores: frozenset[int] | None = None) -> Command:

@@ -56,7 +56,7 @@ class EdgeServer(ThirdPartyServer):
     def config_files(self) -> dict[str, str]:
         for name in ("cache", "temp"):
             (self.state_dir / name).mkdir(exist_ok=True)
-            self.os_account.take_ownership_of_path(self.state_dir / name)
+            self.os_account.make_owner_of_path(self.state_dir / name)
         return {
             "nginx.conf": edge_config(self._settings),
             "static.conf": static_cache_config(self._settings),

@@ -135,7 +135,7 @@ UNAVAILABLE_RESPONSE = _format_503_response_config(
 )
 
 
-def _is_never_backup_server(_: str) -> bool:
+def _treat_no_server_as_backup(_: str) -> bool:
     return False
 
 
@@ -161,7 +161,7 @@ class BalancerSettings:
     health_check_timing: HealthCheckTiming = APP_HEALTH_CHECK_TIMING
     # Given an app server's name, returns True if that server is in another region.
     # HAProxy uses such backup servers only when no server in its own region is healthy.
-    backup_server_predicate: Callable[[str], bool] = _is_never_backup_server
+    backup_server_predicate: Callable[[str], bool] = _treat_no_server_as_backup
     thread_count: int = 0  # With 0, HAProxy runs one thread per core.
     # The path of the health check, if the app servers run a user's service.
     custom_app_health_path: str | None = None
@@ -332,7 +332,7 @@ class HaproxyRuntimeClient:
         self,
         socket: Path,
         checks: HealthCheckTiming = APP_HEALTH_CHECK_TIMING,
-        is_backup: Callable[[str], bool] = _is_never_backup_server,
+        is_backup: Callable[[str], bool] = _treat_no_server_as_backup,
     ) -> None:
         """Create a client for the HAProxy admin socket at the given path.
 

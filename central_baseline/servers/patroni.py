@@ -41,7 +41,7 @@ from chandlery.central_baseline.servers.postgres import (
     base_postgres_settings,
 )
 from chandlery.common.documents import UnreadableInputError, parse_json
-from chandlery.common.install_info import RUN_PYTHON_MODULE_ARGV
+from chandlery.common.install_info import PYTHON_MODULE_COMMAND
 from chandlery.common.processes.children import Command
 
 CLUSTER_NAME = "shop"
@@ -58,7 +58,7 @@ MAX_SLOT_WAL_KEEP_SIZE = "2GB"
 """Maximum WAL that a node keeps for an absent standby. By default, PostgreSQL keeps it
 until the disk is full. A standby that falls further behind must be cloned again.
 """
-SMALL_WAL_SEGMENT_OPTIONS = {"wal-segsize": "1"}
+MULTI_REGION_INITDB_OPTIONS = {"wal-segsize": "1"}
 """The initdb option for a cluster that spans regions, in MB. After a failover, commits
 wait while a standby fetches the current segment from its start, once for each of the
 two timelines. Between regions, that takes many seconds with the default of 16 MB.
@@ -68,7 +68,7 @@ REWIND_USER = "rewinder"
 PGPASS_FILE = "pgpass"
 REST_API_USER = "operator"
 PATRONI_COMMAND = (
-    *RUN_PYTHON_MODULE_ARGV,
+    *PYTHON_MODULE_COMMAND,
     "chandlery.central_baseline.servers.watchdog",
 )
 
@@ -160,11 +160,11 @@ async def update_patroni_dynamic_config(
     """
     token, settings = cluster.secrets.admin_token, patroni_dynamic_config(cluster)
     await asyncio.to_thread(
-        patch_dynamic_config, node.host, node.rest_port, token, settings
+        send_config_change_to_node, node.host, node.rest_port, token, settings
     )
 
 
-def patch_dynamic_config(
+def send_config_change_to_node(
     host: str, port: int, token: str, settings: Mapping[str, Any]
 ) -> None:
     """Change the dynamic configuration through one node's REST API. Raises OSError."""
@@ -330,7 +330,7 @@ def _initdb_options(cluster: PatroniClusterConfig) -> list[str | dict[str, str]]
         {"locale": "C"},
         "data-checksums",
         {"sync-method": INITDB_SYNC_METHOD},
-        *([SMALL_WAL_SEGMENT_OPTIONS] if cluster.web_region_count else []),
+        *([MULTI_REGION_INITDB_OPTIONS] if cluster.web_region_count else []),
     ]
 
 

@@ -154,7 +154,7 @@ def shutdown_without_failover(ha: Any) -> None:
 RaftStoreValue = dict[str, Any]
 
 
-class RaftKeyTtlTracker:
+class RaftLeaseTracker:
     """Records when this node first saw each value in Patroni's Raft key-value store.
 
     The times come from this node's own monotonic clock, and are used to expire leases.
@@ -165,7 +165,7 @@ class RaftKeyTtlTracker:
             str, tuple[RaftStoreValue, float]
         ] = {}
 
-    def record_value_arrival_times(self, data: dict[str, RaftStoreValue]) -> None:
+    def timestamp_new_values(self, data: dict[str, RaftStoreValue]) -> None:
         """Record the current time for each new value in the Raft store's contents,
         `data`.
 
@@ -192,7 +192,7 @@ class RaftKeyTtlTracker:
         ]
 
 
-RAFT_KEY_TTL_TRACKER = RaftKeyTtlTracker()
+RAFT_LEASE_TRACKER = RaftLeaseTracker()
 
 
 def on_raft_tick(store: Any, time_to_wait: float = 0.0) -> None:
@@ -202,7 +202,7 @@ def on_raft_tick(store: Any, time_to_wait: float = 0.0) -> None:
     The Raft leader uses these times to expire leases. Followers record the times too,
     because any follower may become the leader.
     """
-    RAFT_KEY_TTL_TRACKER.record_value_arrival_times(store._KVStoreTTL__data)
+    RAFT_LEASE_TRACKER.timestamp_new_values(store._KVStoreTTL__data)
     _ORIGINAL_ON_RAFT_TICK(store, time_to_wait)
 
 
@@ -219,7 +219,7 @@ def remove_expired_raft_keys(store: Any) -> None:
         if pending_expiry.get(key) is value:
             del pending_expiry[key]
 
-    for key, value in RAFT_KEY_TTL_TRACKER.expired_items():
+    for key, value in RAFT_LEASE_TRACKER.expired_items():
         if pending_expiry.get(key) is not value:
             pending_expiry[key] = value
             store._expire(key, value, callback=partial(on_committed, key, value))

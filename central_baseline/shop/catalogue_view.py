@@ -49,7 +49,7 @@ from chandlery.central_baseline.db.database import (
     DatabaseReader,
     DatabaseUnavailable,
     ReadRouter,
-    skipping_connection_pool_queue,
+    prioritize_database_queries,
 )
 from chandlery.shop_contract.rules import Catalogue, Design
 
@@ -186,7 +186,7 @@ class ReadThroughCache:
         LOG.warning("cache bypassed for %s s: %s", CACHE_BYPASS_DURATION_S, error)
 
 
-class CoalescedRead(Generic[ResultT]):
+class ReadCoalescer(Generic[ResultT]):
     """Lets concurrent callers share one read operation, and caches its result briefly.
 
     At most one read runs at a time. Its result is reused for `length_s` seconds. A
@@ -249,7 +249,7 @@ COALESCED_READ_TTL_S = 0.1
 CATALOGUE_TTL_S = 2.0
 # Margin for comparing timestamps, because clients report the time of their last write
 # in whole milliseconds.
-LAST_WRITE_TIME_RESOLUTION_S = 0.001
+WRITE_TIMESTAMP_RESOLUTION_S = 0.001
 # Timeout for reading the catalogue from a database cluster. After the timeout, an older
 # copy of the catalogue is served.
 CATALOGUE_READ_TIMEOUT_S = 2.0
@@ -264,7 +264,7 @@ CATALOGUE_READ_RETRY_INTERVAL_S = 0.2
 CatalogueSerializer = Callable[[Catalogue, bool], bytes]
 # Type of a function that subtracts a sold quantity from one design's stock in a
 # serialized catalogue.
-SubtractStockCallback = Callable[[bytes, Design, int], bytes]
+ReduceStockCallback = Callable[[bytes, Design, int], bytes]
 MAX_RECENT_SALES = 1024
 """Maximum number of recent sales to keep in memory. The web server uses these sales to
 update the stock levels in its cached catalogue.
@@ -292,7 +292,7 @@ class _CachedCatalogue:
     # Ids of the latest orders at the time when the catalogue was read, highest first.
     newest_order_ids: Sequence[int]
 
-    def is_order_too_old_to_check(self, order_id: int) -> bool:
+    def is_older_than_tracked_orders(self, order_id: int) -> bool:
         """Return True if it is unknown whether the cached stock levels reflect the
         given order.
 
@@ -323,7 +323,7 @@ class CachingCatalogueReader:
         reads: ReadRouter,
         cache: ReadThroughCache,
         draw: CatalogueSerializer,
-        take_stock: SubtractStockCallback | None = None,
+        take_stock: ReduceStockCallback | None = None,
     ) -> None:
         """Create the catalogue reader.
 
@@ -345,10 +345,10 @@ class CachingCatalogueReader:
         self._invalidated_at_s = -math.inf
         # Keep two cached catalogues: one read from the primary database, and one read
         # from the standbys. The standbys' catalogue may be older.
-        self._coalesced_primary_read = CoalescedRead[_CachedCatalogue](
+        self._coalesced_primary_read = ReadCoalescer[_CachedCatalogue](
             COALESCED_READ_TTL_S
         )
-        self._coalesced_replica_read = CoalescedRead[_CachedCatalogue](
+        self._coalesced_replica_read = ReadCoalescer[_CachedCatalogue](
             COALESCED_READ_TTL_S
         )
 
@@ -364,7 +364,7 @@ class CachingCatalogueReader:
         """
         return await self._read_fresh_or_fall_back_to_stale(
             lambda: self._read_through_cache(reader),
-            _last_write_monotonic_time_s(written_ago_s),
+            _convert_age_to_monotonic_time_s(written_ago_s),
         )
 
     async def read_catalogue_coalesced(
@@ -375,7 +375,7 @@ class CachingCatalogueReader:
         One read serves all requests for `COALESCED_READ_TTL_S` seconds. The arguments
         and fallbacks are the same as for the method `read_catalogue_with_fallback`.
         """
-        last_write_s = _last_write_monotonic_time_s(written_ago_s)
+        last_write_s = _convert_age_to_monotonic_time_s(written_ago_s)
         return await self._read_fresh_or_fall_back_to_stale(
             lambda: self._read_coalesced_without_fallback(reader, last_write_s),
             last_write_s,
@@ -385,12 +385,12 @@ class CachingCatalogueReader:
         self, reader: DatabaseReader, last_write_s: float
     ) -> bytes:
         while True:
-            self._require_readable_node()
+            self._require_readable_database()
             shared_read, since = self._coalesced_replica_read, self._invalidated_at_s
             if reader is self._read_router.primary:
                 shared_read, since = (
                     self._coalesced_primary_read,
-                    max(since, last_write_s + LAST_WRITE_TIME_RESOLUTION_S),
+                    max(since, last_write_s + WRITE_TIMESTAMP_RESOLUTION_S),
                 )
             cached = await shared_read.get(
                 lambda: self._load_cacheable_catalogue(reader), since
@@ -402,7 +402,7 @@ class CachingCatalogueReader:
         self, reader: DatabaseReader
     ) -> _CachedCatalogue:
         sale_count = self._total_recorded_sale_count
-        with skipping_connection_pool_queue():
+        with prioritize_database_queries():
             if not self._should_update_cached_stock:
                 return _CachedCatalogue(
                     await self._read_through_cache(reader), sale_count, ()
@@ -429,7 +429,7 @@ class CachingCatalogueReader:
                 if backlog <= len(self._recent_sales)
                 else None
             )
-            if sale is None or cached.is_order_too_old_to_check(sale.order_id):
+            if sale is None or cached.is_older_than_tracked_orders(sale.order_id):
                 self._invalidated_at_s = time.monotonic()
                 return None
             if sale.order_id not in cached.newest_order_ids:
@@ -503,13 +503,13 @@ class CachingCatalogueReader:
             self._fallback_copied_at_s = started_s
 
     async def _read_through_cache(self, reader: DatabaseReader) -> bytes:
-        self._require_readable_node()
+        self._require_readable_database()
         ttl_s = CATALOGUE_TTL_S - COALESCED_READ_TTL_S
         return await self._cache.get_or_load(
             CATALOGUE_CACHE_KEY, ttl_s, lambda: self._read_from_database(reader)
         )
 
-    def _require_readable_node(self) -> None:
+    def _require_readable_database(self) -> None:
         if self._read_router.has_no_readable_node:
             raise DatabaseUnavailable("neither a primary nor a standby answers")
 
@@ -540,5 +540,5 @@ class CachingCatalogueReader:
         return self._serialize_catalogue(catalogue, paused)
 
 
-def _last_write_monotonic_time_s(written_ago_s: float | None) -> float:
+def _convert_age_to_monotonic_time_s(written_ago_s: float | None) -> float:
     return -math.inf if written_ago_s is None else time.monotonic() - written_ago_s

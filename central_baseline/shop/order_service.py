@@ -33,9 +33,9 @@ from chandlery.shop_contract.rules import (
     Design,
     Order,
     OrderAction,
+    OrderPlacementContext,
     OrderRequest,
     PlacedOrder,
-    PlacementContext,
     PurchaseContext,
     Rejection,
     RejectionReason,
@@ -56,7 +56,7 @@ SLOW_COMMIT_THRESHOLD_S = 0.1
 MAX_COMMIT_GROUP_SIZE = 16  # Maximum number of purchases in one commit.
 # When this many purchases are queued, their commit starts immediately, even if the
 # previous commit is still running.
-QUEUED_WRITES_TO_FORCE_COMMIT = MAX_COMMIT_GROUP_SIZE
+QUEUE_LENGTH_THAT_FORCES_COMMIT = MAX_COMMIT_GROUP_SIZE
 MIN_WRITES_TO_DELAY_COMMIT = 4
 GROUP_COMMIT_LINGER_S = 0.01
 # Maximum seconds that a purchase may be queued before its commit starts. This equals
@@ -74,7 +74,7 @@ class GroupCommit(Generic[WriteT, ResultT]):
     waits for a standby. Batching therefore raises throughput under load.
 
     The next batch starts when the current commit ends, or when
-    `QUEUED_WRITES_TO_FORCE_COMMIT` writes are queued. It also starts after
+    `QUEUE_LENGTH_THAT_FORCES_COMMIT` writes are queued. It also starts after
     `SLOW_COMMIT_THRESHOLD_S` seconds, so that a stuck commit does not hold up other
     writes.
 
@@ -123,7 +123,7 @@ class GroupCommit(Generic[WriteT, ResultT]):
         future: asyncio.Future[ResultT] = loop.create_future()
         self._queued_writes[future] = entry, loop.time()
         self._schedule_commit(
-            QUEUED_WRITES_TO_FORCE_COMMIT
+            QUEUE_LENGTH_THAT_FORCES_COMMIT
             if self._commit_tasks
             else self._expected_batch_size
         )
@@ -160,12 +160,12 @@ class GroupCommit(Generic[WriteT, ResultT]):
         if len(self._commit_tasks) < MAX_CONCURRENT_COMMITS:
             self._start_commit()
         else:
-            self._fail_expired_writes(
+            self._fail_timed_out_writes(
                 asyncio.get_running_loop().time() - COMMIT_QUEUE_TIMEOUT_S
             )
-            self._schedule_commit(QUEUED_WRITES_TO_FORCE_COMMIT)
+            self._schedule_commit(QUEUE_LENGTH_THAT_FORCES_COMMIT)
 
-    def _fail_expired_writes(self, cutoff_s: float) -> None:
+    def _fail_timed_out_writes(self, cutoff_s: float) -> None:
         """Fail queued writes with the exception DatabaseOverloaded if they arrived no
         later than the timestamp `cutoff_s`.
         """
@@ -188,7 +188,7 @@ class GroupCommit(Generic[WriteT, ResultT]):
         task = asyncio.create_task(self._commit_and_deliver_results(group))
         self._commit_tasks.add(task)
         task.add_done_callback(self._on_commit_done)
-        self._schedule_commit(QUEUED_WRITES_TO_FORCE_COMMIT)
+        self._schedule_commit(QUEUE_LENGTH_THAT_FORCES_COMMIT)
 
     def _on_commit_done(self, task: asyncio.Task[None]) -> None:
         self._commit_tasks.discard(task)
@@ -303,13 +303,13 @@ class OrderService:
                         pass
                     else:
                         return _to_purchase_result(request, stored)
-            snapshot = await orders.read_purchase_validation_data(
+            snapshot = await orders.read_data_to_validate_purchase(
                 self._primary_database, account.id, request.reference, request.design
             )
             self._cache_price(request.design, snapshot)
             outcome = validate_purchase(account, request, payment, snapshot)
             if isinstance(outcome, Rejection):
-                result = await self._existing_order_or_rejection(
+                result = await self._recheck_rejected_purchase(
                     account, request, outcome
                 )
                 if result is not None:
@@ -324,12 +324,12 @@ class OrderService:
         The results are in the same sequence as `requests`.
         """
         for _ in range(MAX_ORDER_WRITE_ATTEMPTS):
-            context = await orders.read_order_batch_validation_data(
+            context = await orders.read_data_to_validate_order_batch(
                 self._primary_database, account.id, requests
             )
             outcome = purchase(requests, str(account.id), context, payment, now_s=0)
             if isinstance(outcome, Rejection):
-                result = await self._existing_orders_or_rejection(
+                result = await self._recheck_rejected_batch(
                     account, requests, outcome, context
                 )
                 if result is not None:
@@ -425,7 +425,7 @@ class OrderService:
             results[index] = result
         return [result for result in results if result is not None]
 
-    async def _existing_order_or_rejection(
+    async def _recheck_rejected_purchase(
         self, account: Account, request: OrderRequest, rejection: Rejection
     ) -> PurchaseResult | Rejection | None:
         """Decide how to respond to a purchase that the business rules rejected.
@@ -440,9 +440,9 @@ class OrderService:
                 self._primary_database, account.id, request.reference
             )
             return _to_purchase_result(request, stored) if stored else None
-        return await self._rejection_unless_order_exists(account, [request], rejection)
+        return await self._reject_unless_already_placed(account, [request], rejection)
 
-    async def _existing_orders_or_rejection(
+    async def _recheck_rejected_batch(
         self,
         account: Account,
         requests: Sequence[OrderRequest],
@@ -456,13 +456,13 @@ class OrderService:
         final, or None if the caller must validate the batch again.
         """
         if rejection.reason is not RejectionReason.ALREADY_PLACED:
-            return await self._rejection_unless_order_exists(
+            return await self._reject_unless_already_placed(
                 account, requests, rejection
             )
         references = [request.reference for request in requests]
         if len(context.used_order_references) != len(references):
             return rejection
-        stored = await orders.record_order_batch_retry(
+        stored = await orders.record_retry_of_order_batch(
             self._primary_database, account.id, references
         )
         return (
@@ -471,7 +471,7 @@ class OrderService:
             else None
         )
 
-    async def _rejection_unless_order_exists(
+    async def _reject_unless_already_placed(
         self, account: Account, requests: Sequence[OrderRequest], rejection: Rejection
     ) -> Rejection | None:
         references = [request.reference for request in requests]
@@ -529,7 +529,7 @@ def validate_purchase(
     Return the purchase to write, or a rejection. If `payment` is None, the order is
     placed unpaid.
     """
-    context = PlacementContext(
+    context = OrderPlacementContext(
         seen.catalogue_version,
         seen.is_shop_paused,
         seen.is_order_already_placed,

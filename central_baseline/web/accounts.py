@@ -53,11 +53,21 @@ ACCOUNT_NAME_PATTERN = re.compile(r"[^\W_][^\s!-&(-*,/:-?\[-^`{-~]{2,253}")
 # accented letter may consist of two code points.
 ACCOUNT_NAME_FIELD = text_field(2 * MAX_ACCOUNT_NAME_LENGTH)
 PASSWORD_FIELD = text_field(sessions.MAX_PASSWORD_CODE_POINTS)
-CREDENTIALS_BODY_SPEC = {"name": ACCOUNT_NAME_FIELD, "password": PASSWORD_FIELD}
-NEW_PASSWORD_BODY_SPEC = {**CREDENTIALS_BODY_SPEC, "new_password": PASSWORD_FIELD}
-DELIVERY_ADDRESS_BODY_SPEC = {"delivery": DELIVERY_ADDRESS_FIELD}
-ROLE_BODY_SPEC = {"name": TEXT_FIELD, "role": TEXT_FIELD, "enabled": BOOLEAN_FIELD}
-OWNERSHIP_OFFER_BODY_SPEC = {
+BODY_FIELDS_TO_REGISTER_OR_LOG_IN = {
+    "name": ACCOUNT_NAME_FIELD,
+    "password": PASSWORD_FIELD,
+}
+BODY_FIELDS_TO_CHANGE_PASSWORD = {
+    **BODY_FIELDS_TO_REGISTER_OR_LOG_IN,
+    "new_password": PASSWORD_FIELD,
+}
+BODY_FIELDS_TO_SET_DELIVERY_ADDRESS = {"delivery": DELIVERY_ADDRESS_FIELD}
+BODY_FIELDS_TO_SET_ROLE = {
+    "name": TEXT_FIELD,
+    "role": TEXT_FIELD,
+    "enabled": BOOLEAN_FIELD,
+}
+BODY_FIELDS_TO_OFFER_OWNERSHIP = {
     "name": replace(TEXT_FIELD, schema={"type": ["string", "null"]}).optional()
 }
 
@@ -65,7 +75,7 @@ OWNERSHIP_OFFER_BODY_SPEC = {
 async def register_account(request: web.Request) -> web.Response:
     """Create a customer account and sign it in."""
     services = get_shared_services(request)
-    body = await read_body(request, CREDENTIALS_BODY_SPEC)
+    body = await read_body(request, BODY_FIELDS_TO_REGISTER_OR_LOG_IN)
     name = _validate_new_account_name(body["name"])
     password_hash = await services.password_verifier.hash(
         _validate_new_password(body, "password")
@@ -86,7 +96,7 @@ async def log_in(request: web.Request) -> web.Response:
     """Open a session. A failure does not reveal whether the name exists."""
     services = get_shared_services(request)
     account = await _authenticate_with_password(
-        services, **await read_body(request, CREDENTIALS_BODY_SPEC)
+        services, **await read_body(request, BODY_FIELDS_TO_REGISTER_OR_LOG_IN)
     )
     if account is None:
         raise not_signed_in_error("name or password is wrong")
@@ -105,7 +115,7 @@ async def change_password(request: web.Request) -> web.Response:
     sessions of the account.
     """
     services = get_shared_services(request)
-    body = await read_body(request, NEW_PASSWORD_BODY_SPEC)
+    body = await read_body(request, BODY_FIELDS_TO_CHANGE_PASSWORD)
     new_password = _validate_new_password(body, "new_password")
     name, password = body["name"], body["password"]
     account = await accounts.find_account_by_reset_code(
@@ -156,7 +166,9 @@ async def read_profile(request: web.Request) -> web.Response:
 
 async def change_delivery_address(request: web.Request) -> web.Response:
     services, account = await authenticate_request(request)
-    delivery = (await read_body(request, DELIVERY_ADDRESS_BODY_SPEC))["delivery"]
+    delivery = (await read_body(request, BODY_FIELDS_TO_SET_DELIVERY_ADDRESS))[
+        "delivery"
+    ]
     reason = delivery_address_rejection(delivery)
     if reason is not None:
         raise api_error_for_rejection(reason)
@@ -245,7 +257,7 @@ def _login_response(account: Account, token: str, status: int) -> web.Response:
 async def set_role(request: web.Request) -> web.Response:
     """Grant or revoke an account's staff role: moulder (candle maker) or courier."""
     services = await require_owner(request)
-    name, role, enabled = (await read_body(request, ROLE_BODY_SPEC)).values()
+    name, role, enabled = (await read_body(request, BODY_FIELDS_TO_SET_ROLE)).values()
     if role not in {ShopRole.MOULDER, ShopRole.COURIER}:
         raise bad_request_error("'role' must be moulder or courier")
     account = await accounts.change_role(
@@ -262,7 +274,7 @@ async def offer_ownership(request: web.Request) -> web.Response:
     is null, withdraw the pending offer.
     """
     services, account = await authenticate_request(request)
-    name = (await read_body(request, OWNERSHIP_OFFER_BODY_SPEC))["name"]
+    name = (await read_body(request, BODY_FIELDS_TO_OFFER_OWNERSHIP))["name"]
     rejection = await accounts.offer_ownership(services.primary_database, account, name)
     if rejection is not None:
         raise api_error_for_rejection(rejection.reason)

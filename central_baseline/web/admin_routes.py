@@ -39,7 +39,7 @@ from chandlery.shop_contract.rules import RejectionReason, ShopRole
 MAX_PROVISIONED_ACCOUNTS = 5_000
 AUDIT_PAGE_SIZE = 10_000
 MAX_ADMIN_REQUEST_BODY_BYTES = 1024 * 1024
-PROVISION_ACCOUNTS_BODY_SPEC = {
+BODY_FIELDS_TO_PROVISION_ACCOUNTS = {
     "prefix": text_field(48),
     "count": INTEGER_FIELD,
     "roles": text_list_field(len(ShopRole)).optional(()),
@@ -53,7 +53,7 @@ def add_admin_routes(router: web.UrlDispatcher) -> None:
     router.add_post("/admin/codes", issue_password_reset_code)
     router.add_get("/admin/orders", list_all_orders)
     router.add_get("/admin/ledger", read_ledger)
-    router.add_get("/admin/copies", read_orders_digest_per_node)
+    router.add_get("/admin/copies", read_order_checksums_by_node)
     router.add_get("/metrics", serve_metrics)
 
 
@@ -63,7 +63,7 @@ async def provision_accounts(request: web.Request) -> web.Response:
     """
     services = _require_admin_token(request)
     body = await read_body(
-        request, PROVISION_ACCOUNTS_BODY_SPEC, MAX_ADMIN_REQUEST_BODY_BYTES
+        request, BODY_FIELDS_TO_PROVISION_ACCOUNTS, MAX_ADMIN_REQUEST_BODY_BYTES
     )
     prefix, count, roles, delivery = body.values()
     if not 1 <= count <= MAX_PROVISIONED_ACCOUNTS:
@@ -127,7 +127,7 @@ async def read_ledger(request: web.Request) -> web.Response:
     )
 
 
-async def read_orders_digest_per_node(request: web.Request) -> web.Response:
+async def read_order_checksums_by_node(request: web.Request) -> web.Response:
     """Return each database node's WAL position and a checksum of its orders, for
     comparing the replicas with the primary.
 

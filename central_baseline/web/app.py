@@ -46,8 +46,8 @@ from chandlery.central_baseline.web import admin_routes, openapi
 from chandlery.central_baseline.web.listener import TcpListener
 from chandlery.central_baseline.web.messages import (
     MAX_BATCH_BODY_BYTES,
+    reduce_stock_in_catalogue_json,
     serialize_catalogue,
-    subtract_stock_in_catalogue_json,
 )
 from chandlery.central_baseline.web.services import (
     LAST_WRITE_TIME_HEADER,
@@ -122,7 +122,7 @@ def make_shared_services(settings: WebSettings) -> SharedServices:
         PasswordVerifier(),
         cache,
         CachingCatalogueReader(
-            router, cache, serialize_catalogue, subtract_stock_in_catalogue_json
+            router, cache, serialize_catalogue, reduce_stock_in_catalogue_json
         ),
         AccessLog(sys.stderr.buffer),
     )
@@ -136,7 +136,7 @@ async def serve_http_until_shutdown(settings: WebSettings) -> None:
     background = asyncio.gather(
         services.read_router.monitor_replicas(),
         services.catalogue_view.keep_fallback_copy_refreshed(),
-        _poll_account_changes_once_migrated(services),
+        _wait_for_schema_then_poll_accounts(services),
     )
     async with (
         serve_app(
@@ -160,7 +160,7 @@ async def serve_http_until_shutdown(settings: WebSettings) -> None:
         await background
 
 
-async def _poll_account_changes_once_migrated(services: SharedServices) -> None:
+async def _wait_for_schema_then_poll_accounts(services: SharedServices) -> None:
     await wait_for_current_schema(services)
     await services.sessions.poll_account_changes_loop()
 

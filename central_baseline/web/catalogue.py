@@ -34,12 +34,12 @@ from chandlery.central_baseline.web.services import (
     get_shared_services,
     seconds_since_last_write,
 )
-from chandlery.central_baseline.web.sessions import ACCOUNT_ID_REQUEST_KEY
+from chandlery.central_baseline.web.sessions import REQUEST_KEY_FOR_ACCOUNT_ID
 from chandlery.shop_contract.rules import Catalogue, Rejection, quote
 from chandlery.shop_contract.rules.catalogue import OptionKind
 from chandlery.shop_contract.rules.reasons import MAX_CHANGES_PER_CALL
 
-QUOTE_BODY_SPEC = {
+BODY_FIELDS_TO_REQUEST_QUOTE = {
     "design": CANDLE_DESIGN_FIELD,
     "quantity": INTEGER_FIELD,
     "maximum_price": AMOUNT_FIELD.optional(),
@@ -47,7 +47,7 @@ QUOTE_BODY_SPEC = {
 # Maximum number of price or stock changes that are parsed from one request. The
 # business rules later enforce a lower limit, `MAX_CHANGES_PER_CALL`.
 MAX_SKU_CHANGES_PER_REQUEST = 200
-STOCK_BODY_SPEC = {
+BODY_FIELDS_TO_CHANGE_STOCK = {
     "changes": object_list_field(
         {"design": CANDLE_DESIGN_FIELD, "change": INTEGER_FIELD},
         MAX_SKU_CHANGES_PER_REQUEST,
@@ -55,19 +55,19 @@ STOCK_BODY_SPEC = {
     ),
     "reference": IDEMPOTENCY_KEY_FIELD.optional(),
 }
-PRICES_BODY_SPEC = {
+BODY_FIELDS_TO_CHANGE_PRICES = {
     "prices": object_list_field(
         {"design": CANDLE_DESIGN_FIELD, "price": AMOUNT_FIELD},
         MAX_SKU_CHANGES_PER_REQUEST,
         MAX_CHANGES_PER_CALL,
     )
 }
-ADD_CATALOGUE_OPTION_BODY_SPEC = {
+BODY_FIELDS_TO_ADD_CATALOGUE_OPTION = {
     "kind": TEXT_FIELD,
     "name": TEXT_FIELD,
     "reference": IDEMPOTENCY_KEY_FIELD.optional(),
 }
-SET_PAUSED_BODY_SPEC = {"paused": BOOLEAN_FIELD}
+BODY_FIELDS_TO_PAUSE_OR_RESUME_SHOP = {"paused": BOOLEAN_FIELD}
 # Number of entries in two LRU caches, which are keyed by the serialized catalogue. One
 # cache holds the HTTP headers, and the other holds the parsed catalogue. Normally only
 # two catalogue versions are in use at a time.
@@ -90,7 +90,7 @@ async def read_catalogue(request: web.Request) -> web.Response:
 
 async def quote_price_for_design(request: web.Request) -> web.Response:
     """Return the current price of a design, without reserving stock."""
-    body = await read_body(request, QUOTE_BODY_SPEC)
+    body = await read_body(request, BODY_FIELDS_TO_REQUEST_QUOTE)
     snapshot = await _read_catalogue_for_request(request)
     sku = _parse_catalogue_json(snapshot.serialized_json).sku(body.pop("design"))
     result = quote(sku, **body)
@@ -119,7 +119,7 @@ def _parse_catalogue_json(document: bytes) -> Catalogue:
     return catalogue_from_json(orjson.loads(document))
 
 
-def choose_catalogue_reader(
+def choose_database_for_catalogue(
     services: SharedServices, written_ago_s: float | None = None
 ) -> DatabaseReader:
     """Choose the primary database or a replica for reading the catalogue.
@@ -138,7 +138,7 @@ async def _read_catalogue_for_request(request: web.Request) -> CatalogueResponse
         seconds_since_last_write(request),
     )
     return await services.catalogue_view.read_catalogue_coalesced(
-        choose_catalogue_reader(services, since_write_s), since_write_s
+        choose_database_for_catalogue(services, since_write_s), since_write_s
     )
 
 
@@ -154,7 +154,7 @@ def _add_age_header(
 async def change_stock(request: web.Request) -> web.Response:
     """Apply relative changes to stock levels."""
     services = await require_owner(request)
-    body = await read_body(request, STOCK_BODY_SPEC)
+    body = await read_body(request, BODY_FIELDS_TO_CHANGE_STOCK)
     changes = [(entry["design"], entry["change"]) for entry in body["changes"]]
     key = _idempotency_key(request, body["reference"])
     result = await catalogue.change_stock(services.primary_database, changes, key)
@@ -166,7 +166,7 @@ async def change_stock(request: web.Request) -> web.Response:
 
 async def change_prices(request: web.Request) -> web.Response:
     services = await require_owner(request)
-    body = await read_body(request, PRICES_BODY_SPEC)
+    body = await read_body(request, BODY_FIELDS_TO_CHANGE_PRICES)
     prices = [(entry["design"], entry["price"]) for entry in body["prices"]]
     version = await catalogue.change_prices(services.primary_database, prices)
     if isinstance(version, Rejection):
@@ -177,7 +177,7 @@ async def change_prices(request: web.Request) -> web.Response:
 
 async def add_catalogue_option(request: web.Request) -> web.Response:
     services = await require_owner(request)
-    body = await read_body(request, ADD_CATALOGUE_OPTION_BODY_SPEC)
+    body = await read_body(request, BODY_FIELDS_TO_ADD_CATALOGUE_OPTION)
     try:
         kind = OptionKind(body["kind"])
     except ValueError as error:
@@ -196,7 +196,7 @@ async def add_catalogue_option(request: web.Request) -> web.Response:
 
 async def set_shop_paused(request: web.Request) -> web.Response:
     services = await require_owner(request)
-    paused = (await read_body(request, SET_PAUSED_BODY_SPEC))["paused"]
+    paused = (await read_body(request, BODY_FIELDS_TO_PAUSE_OR_RESUME_SHOP))["paused"]
     await catalogue.set_shop_paused(services.primary_database, paused)
     await services.catalogue_view.invalidate()
     return json_response({"paused": paused})
@@ -207,7 +207,7 @@ def _idempotency_key(
 ) -> IdempotencyKey | None:
     """Return the idempotency key of a change, or None if the request has none."""
     return (
-        IdempotencyKey(request[ACCOUNT_ID_REQUEST_KEY], reference)
+        IdempotencyKey(request[REQUEST_KEY_FOR_ACCOUNT_ID], reference)
         if reference
         else None
     )

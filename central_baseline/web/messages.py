@@ -342,7 +342,7 @@ def _parse_candle_design(name: str, value: Any) -> Design:
     if not isinstance(value, dict):
         raise bad_request_error(f"'{name}' must be an object of shape, size and scent")
     return Design(
-        **parse_json_object_fields(value, CANDLE_DESIGN_BODY_SPEC, f"'{name}'")
+        **parse_json_object_fields(value, FIELDS_OF_CANDLE_DESIGN, f"'{name}'")
     )
 
 
@@ -366,7 +366,7 @@ DELIVERY_ADDRESS_FIELD = FieldType(
         "maxLength": 2 + 2 * MAX_ENCRYPTED_ADDRESS_BYTES,
     },
 )
-CANDLE_DESIGN_BODY_SPEC = {
+FIELDS_OF_CANDLE_DESIGN = {
     "shape": INTEGER_FIELD,
     "size": INTEGER_FIELD,
     "scent": INTEGER_FIELD,
@@ -489,7 +489,7 @@ def serialize_catalogue(catalogue: Catalogue, paused: bool) -> bytes:
     return orjson.dumps(_catalogue_to_json(catalogue, paused))
 
 
-def subtract_stock_in_catalogue_json(
+def reduce_stock_in_catalogue_json(
     document: bytes, design: Design, quantity: int
 ) -> bytes:
     """Subtract `quantity` from one candle design's stock in a JSON-serialized

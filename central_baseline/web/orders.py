@@ -35,7 +35,7 @@ from chandlery.central_baseline.web.messages import (
     to_hex,
 )
 from chandlery.central_baseline.web.services import (
-    DATABASE_TIME_MS_REQUEST_KEY,
+    REQUEST_KEY_FOR_DB_TIME_MS,
     authenticate_request,
     choose_read_database,
     get_shared_services,
@@ -58,25 +58,25 @@ special value selects all orders that have reached a final status.
 MAX_ORDER_ID = 2**63 - 1
 IDEMPOTENCY_REPLAYED_HEADER = "Idempotency-Replayed"
 # These body fields correspond to the fields of an `OrderRequest`.
-ORDER_BODY_SPEC = {
+FIELDS_OF_NEW_ORDER = {
     "design": CANDLE_DESIGN_FIELD,
     "quantity": INTEGER_FIELD,
     "maximum_price": AMOUNT_FIELD,
     "reference": PURCHASE_IDEMPOTENCY_KEY_FIELD,
     "delivery": DELIVERY_ADDRESS_FIELD.optional(b""),
 }
-PURCHASE_BODY_SPEC = {**ORDER_BODY_SPEC, "payment": AMOUNT_FIELD.optional()}
+BODY_FIELDS_TO_PLACE_ORDER = {**FIELDS_OF_NEW_ORDER, "payment": AMOUNT_FIELD.optional()}
 # The parser accepts up to twice the maximum batch size. This leeway lets the business
 # rules reject an oversized batch, and their error is more specific than a parse error.
-ORDER_BATCH_BODY_SPEC = {
+BODY_FIELDS_TO_PLACE_ORDER_BATCH = {
     "orders": object_list_field(
-        ORDER_BODY_SPEC, 2 * MAX_BATCH_ORDERS, MAX_BATCH_ORDERS
+        FIELDS_OF_NEW_ORDER, 2 * MAX_BATCH_ORDERS, MAX_BATCH_ORDERS
     ),
     "payment": AMOUNT_FIELD,
 }
-PAYMENT_BODY_SPEC = {"amount": AMOUNT_FIELD}
-DELIVERY_ADDRESS_BODY_SPEC = {"delivery": DELIVERY_ADDRESS_FIELD}
-IDEMPOTENCY_KEY_BODY_SPEC = {"reference": IDEMPOTENCY_KEY_FIELD}
+BODY_FIELDS_TO_PAY_FOR_ORDER = {"amount": AMOUNT_FIELD}
+BODY_FIELDS_TO_SET_DELIVERY_ADDRESS = {"delivery": DELIVERY_ADDRESS_FIELD}
+BODY_FIELDS_TO_CLOSE_IDEMPOTENCY_KEY = {"reference": IDEMPOTENCY_KEY_FIELD}
 BODYLESS_ORDER_ACTIONS_BY_NAME = {
     action.value: action
     for action in OrderAction
@@ -87,13 +87,13 @@ BODYLESS_ORDER_ACTIONS_BY_NAME = {
 async def place_order(request: web.Request) -> web.Response:
     """Place an order. With `payment`, also pay for it in the same transaction."""
     services, account = await authenticate_request(request)
-    purchase = await read_body(request, PURCHASE_BODY_SPEC)
+    purchase = await read_body(request, BODY_FIELDS_TO_PLACE_ORDER)
     payment = purchase.pop("payment")
     started_s = time.perf_counter()
     result = await services.order_service.place_order(
         account, OrderRequest(**purchase), payment
     )
-    request[DATABASE_TIME_MS_REQUEST_KEY] = round(
+    request[REQUEST_KEY_FOR_DB_TIME_MS] = round(
         (time.perf_counter() - started_s) * 1000, 3
     )
     if isinstance(result, Rejection):
@@ -118,7 +118,9 @@ async def place_order(request: web.Request) -> web.Response:
 async def place_order_batch(request: web.Request) -> web.Response:
     """Place and pay for several orders in one transaction."""
     services, account = await authenticate_request(request)
-    body = await read_body(request, ORDER_BATCH_BODY_SPEC, MAX_BATCH_BODY_BYTES)
+    body = await read_body(
+        request, BODY_FIELDS_TO_PLACE_ORDER_BATCH, MAX_BATCH_BODY_BYTES
+    )
     purchases = [OrderRequest(**order) for order in body["orders"]]
     results = await services.order_service.place_order_batch(
         account, purchases, body["payment"]
@@ -173,7 +175,7 @@ async def close_idempotency_key(request: web.Request) -> web.Response:
     one.
     """
     services, account = await authenticate_request(request)
-    body = await read_body(request, IDEMPOTENCY_KEY_BODY_SPEC)
+    body = await read_body(request, BODY_FIELDS_TO_CLOSE_IDEMPOTENCY_KEY)
     matches = await orders.close_idempotency_key(
         services.primary_database, account.id, body["reference"]
     )
@@ -221,7 +223,9 @@ async def _load_authorized_order(
 
 async def pay_order(request: web.Request) -> web.Response:
     _, account = await authenticate_request(request)
-    args = OrderActionArguments(**await read_body(request, PAYMENT_BODY_SPEC))
+    args = OrderActionArguments(
+        **await read_body(request, BODY_FIELDS_TO_PAY_FOR_ORDER)
+    )
     return await _apply_order_action_and_respond(
         request, account, OrderAction.PAY, args
     )
@@ -229,7 +233,9 @@ async def pay_order(request: web.Request) -> web.Response:
 
 async def change_order_delivery_address(request: web.Request) -> web.Response:
     _, account = await authenticate_request(request)
-    args = OrderActionArguments(**await read_body(request, DELIVERY_ADDRESS_BODY_SPEC))
+    args = OrderActionArguments(
+        **await read_body(request, BODY_FIELDS_TO_SET_DELIVERY_ADDRESS)
+    )
     return await _apply_order_action_and_respond(
         request, account, OrderAction.REDIRECT, args
     )

@@ -29,12 +29,12 @@ from prometheus_client.exposition import CONTENT_TYPE_LATEST, generate_latest
 from chandlery.central_baseline.db.accounts import Account
 from chandlery.central_baseline.db.database import (
     ANONYMOUS_ACCOUNT_ID,
-    ClosedIdempotencyKeyError,
     Database,
     DatabaseOverloaded,
     DatabaseReader,
     DatabaseUnavailable,
     ReadRouter,
+    UnusableIdempotencyKeyError,
     WriteOutcomeUnknown,
 )
 from chandlery.central_baseline.shop.catalogue_view import (
@@ -50,7 +50,7 @@ from chandlery.central_baseline.web.messages import (
     json_response,
 )
 from chandlery.central_baseline.web.sessions import (
-    ACCOUNT_ID_REQUEST_KEY,
+    REQUEST_KEY_FOR_ACCOUNT_ID,
     SAFE_METHODS,
     SESSION_COOKIE,
     PasswordVerifier,
@@ -282,7 +282,7 @@ WWW_AUTHENTICATE_CHALLENGE = 'Bearer realm="shop"'
 REQUEST_ID_HEADER = "X-Request-Id"
 # Key for storing a purchase's database time, in milliseconds, on the aiohttp request.
 # The access log reports this value.
-DATABASE_TIME_MS_REQUEST_KEY = web.RequestKey("database_ms", float)
+REQUEST_KEY_FOR_DB_TIME_MS = web.RequestKey("database_ms", float)
 MAX_REQUEST_ID_LENGTH = 64
 # Requests to these health check paths are never rejected because of overload, and never
 # logged.
@@ -324,7 +324,7 @@ async def request_middleware(
         response = await handler(request)
     except ApiError as rejection:
         response = _error_response(rejection)
-    except ClosedIdempotencyKeyError:
+    except UnusableIdempotencyKeyError:
         response = _error_response(closed_idempotency_key_error())
     except (DatabaseUnavailable, WriteOutcomeUnknown, DatabaseOverloaded) as db_error:
         api_error = database_failure_error(db_error)
@@ -352,7 +352,7 @@ async def request_middleware(
         services.in_flight_request_count -= 1
         services.in_flight_read_count -= is_read
     response.headers[REQUEST_ID_HEADER] = request_id
-    _record_client_last_write_time(services, request, response)
+    _record_time_of_last_write(services, request, response)
     if services.is_draining:
         response.force_close()
     is_routine = is_read and response.status < 400 and not services.settings.log_reads
@@ -376,7 +376,7 @@ def _error_response(error: ApiError) -> web.Response:
     return response
 
 
-def _record_client_last_write_time(
+def _record_time_of_last_write(
     services: SharedServices, request: web.Request, response: web.StreamResponse
 ) -> None:
     """Record that a request may have written to the database.
@@ -390,8 +390,8 @@ def _record_client_last_write_time(
     router = services.read_router
     # Record the write even if the request failed, because a failed request may still
     # have committed.
-    if ACCOUNT_ID_REQUEST_KEY in request:
-        router.record_write(request[ACCOUNT_ID_REQUEST_KEY])
+    if REQUEST_KEY_FOR_ACCOUNT_ID in request:
+        router.record_write(request[REQUEST_KEY_FOR_ACCOUNT_ID])
     elif not router.has_replicas:
         # Skip the last-write timestamp for this unauthenticated request (a login or a
         # price quote, for example). There are no replicas, so all reads go to the
@@ -425,8 +425,8 @@ def _record_metrics_and_access_log(
             "status": response.status,
             "ms": round(elapsed_s * 1000, 3),
         }
-        if DATABASE_TIME_MS_REQUEST_KEY in request:
-            line["database_ms"] = request[DATABASE_TIME_MS_REQUEST_KEY]
+        if REQUEST_KEY_FOR_DB_TIME_MS in request:
+            line["database_ms"] = request[REQUEST_KEY_FOR_DB_TIME_MS]
         services.access_log.log_request(line)
 
 

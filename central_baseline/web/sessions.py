@@ -37,14 +37,14 @@ from chandlery.central_baseline.db.database import (
     DatabaseOverloaded,
     DatabaseUnavailable,
     ReadRouter,
-    skipping_connection_pool_queue,
+    prioritize_database_queries,
 )
 from chandlery.central_baseline.web.messages import RETRY_AFTER_S, ApiError
 from chandlery.common.passwords import candidate_password_encodings
 
 SESSION_COOKIE = "session"
 # This request key holds the caller's account id.
-ACCOUNT_ID_REQUEST_KEY = web.RequestKey("account_id", int)
+REQUEST_KEY_FOR_ACCOUNT_ID = web.RequestKey("account_id", int)
 CSRF_HEADER = "X-CSRF-Token"
 SESSION_CACHE_TTL_S = 10.0
 ACCOUNT_CHANGE_POLL_INTERVAL_S = 0.2
@@ -82,7 +82,7 @@ class SessionStore:
         remove those accounts from the session cache.
         """
         try:
-            with skipping_connection_pool_queue():
+            with prioritize_database_queries():
                 change_count, recent_ids = await accounts.read_recent_account_changes(
                     self._read_router.primary
                 )
@@ -134,7 +134,7 @@ class SessionStore:
             with (
                 nullcontext()
                 if request.method in SAFE_METHODS
-                else skipping_connection_pool_queue()
+                else prioritize_database_queries()
             ):
                 account = await accounts.find_account_by_session_token(reader, token)
                 if account is None and reader is not primary:
@@ -146,7 +146,7 @@ class SessionStore:
             # A logout or role change during the lookup may have made the result stale.
             if self._eviction_count == evictions_before_lookup:
                 self._cache_account(token, account)
-        request[ACCOUNT_ID_REQUEST_KEY] = account.id
+        request[REQUEST_KEY_FOR_ACCOUNT_ID] = account.id
         return account
 
     async def open_session(self, account: Account) -> str:

@@ -12,13 +12,13 @@ from pathlib import Path
 from typing import Annotated, Any
 
 from chandlery.central_baseline.addresses import (
-    PORT_VALIDATOR,
+    PORT_FIELD_CHECK,
     ServerSettingsReader,
     check_dsn,
 )
 from chandlery.central_baseline.errors import UsageError
 from chandlery.common.documents import read_json
-from chandlery.common.settings import FieldValidator
+from chandlery.common.settings import FieldCheck
 
 MAX_DB_POOL_SIZE = 1000
 _ORIGIN_PATTERN = re.compile(r"https?://(\[[0-9a-f:.]+\]|[a-z0-9_.-]+)(:[0-9]{1,5})?")
@@ -51,23 +51,23 @@ def _is_storefront_config(value: object) -> bool:
 
 
 _DSN_EXAMPLE = "postgresql://NAME:PASSWORD@HOST:5432/shop (%40 for an @, %2F for a /)"
-DSN_VALIDATOR = FieldValidator(_is_dsn, _DSN_EXAMPLE)
-DSN_LIST_VALIDATOR = FieldValidator(
+DSN_FIELD_CHECK = FieldCheck(_is_dsn, _DSN_EXAMPLE)
+DSN_LIST_FIELD_CHECK = FieldCheck(
     lambda value: isinstance(value, list | tuple) and all(map(_is_dsn, value)),
     f"a list of {_DSN_EXAMPLE}",
 )
-DB_POOL_SIZE_VALIDATOR = FieldValidator(
+POOL_SIZE_FIELD_CHECK = FieldCheck(
     _is_valid_db_pool_size, f"a number from 1 to {MAX_DB_POOL_SIZE}"
 )
-DURATION_VALIDATOR = FieldValidator(_is_valid_duration, "0 to 3600 seconds")
-SECRET_VALIDATOR = FieldValidator(
+DURATION_FIELD_CHECK = FieldCheck(_is_valid_duration, "0 to 3600 seconds")
+SECRET_FIELD_CHECK = FieldCheck(
     lambda value: isinstance(value, str) and value != "", "a secret"
 )
-CACHE_ADDRESS_VALIDATOR = FieldValidator(
+CACHE_ADDRESS_FIELD_CHECK = FieldCheck(
     lambda value: isinstance(value, str),
     "a socket's path, valkey://:PASSWORD@HOST:PORT or null",
 )
-STOREFRONT_CONFIG_VALIDATOR = FieldValidator(
+STOREFRONT_CONFIG_FIELD_CHECK = FieldCheck(
     _is_storefront_config, "an object; its entrances are a list of https://HOST"
 )
 
@@ -78,32 +78,32 @@ class WebSettings:
 
     name: str
     host: str
-    port: Annotated[int, PORT_VALIDATOR]
+    port: Annotated[int, PORT_FIELD_CHECK]
     admin_host: str
-    admin_port: Annotated[int, PORT_VALIDATOR]
-    admin_token: Annotated[str, SECRET_VALIDATOR]
-    primary_dsn: Annotated[str, DSN_VALIDATOR]
+    admin_port: Annotated[int, PORT_FIELD_CHECK]
+    admin_token: Annotated[str, SECRET_FIELD_CHECK]
+    primary_dsn: Annotated[str, DSN_FIELD_CHECK]
     # Size of the connection pool for writes to the primary database. The pool for each
     # replica has the same size.
-    connections: Annotated[int, DB_POOL_SIZE_VALIDATOR] = 16
+    connections: Annotated[int, POOL_SIZE_FIELD_CHECK] = 16
     # Size of the connection pool for reads from the primary database.
-    reading_connections: Annotated[int, DB_POOL_SIZE_VALIDATOR] = 8
+    reading_connections: Annotated[int, POOL_SIZE_FIELD_CHECK] = 8
     # Seconds for which a stopping server keeps serving while it returns 404 on /health.
     # This gives the load balancer time to stop routing to it. Use 0 if there is no load
     # balancer.
-    drain_s: Annotated[float, DURATION_VALIDATOR] = 0.0
+    drain_s: Annotated[float, DURATION_FIELD_CHECK] = 0.0
     share_port: bool = False  # True if several worker processes share the port.
-    replica_dsns: Annotated[tuple[str, ...], DSN_LIST_VALIDATOR] = ()
-    cache_address: Annotated[str, CACHE_ADDRESS_VALIDATOR] | None = None
+    replica_dsns: Annotated[tuple[str, ...], DSN_LIST_FIELD_CHECK] = ()
+    cache_address: Annotated[str, CACHE_ADDRESS_FIELD_CHECK] | None = None
     log_reads: bool = False  # True if successful reads are logged too.
     # This is the content of the storefront's config.json.
-    page: Annotated[dict[str, Any], STOREFRONT_CONFIG_VALIDATOR] = field(
+    page: Annotated[dict[str, Any], STOREFRONT_CONFIG_FIELD_CHECK] = field(
         default_factory=dict
     )
     metrics_need_token: bool = False  # True if the admin port is open to other hosts.
     # If this is set, every request except a health check must send it in the header
     # X-Access-Key. The benchmark sets it for a temporary shop on several hosts.
-    access_key: Annotated[str, SECRET_VALIDATOR] | None = None
+    access_key: Annotated[str, SECRET_FIELD_CHECK] | None = None
 
 
 class _WebSettingsReader(ServerSettingsReader):
@@ -114,8 +114,8 @@ class _WebSettingsReader(ServerSettingsReader):
         secret.
         """
         is_quoted = isinstance(value, str) and expected in (
-            PORT_VALIDATOR.valid_value_description,
-            DB_POOL_SIZE_VALIDATOR.valid_value_description,
+            PORT_FIELD_CHECK.valid_value_description,
+            POOL_SIZE_FIELD_CHECK.valid_value_description,
         )
         hint = ", without quotes" if is_quoted else ""
         return UsageError(f"{self.table_name}: {name}: {expected} is needed{hint}")

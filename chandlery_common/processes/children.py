@@ -66,7 +66,7 @@ class SystemAccount:
     uid: int | None = None
     gid: int | None = None
 
-    def take_ownership_of_path(self, path: Path) -> None:
+    def make_owner_of_path(self, path: Path) -> None:
         """Make this OS user the owner of `path`, so that a server that runs as this
         user can write there.
         """
@@ -210,7 +210,7 @@ class ProcessManager:
                 child.exit_code_future.set_result(os.waitstatus_to_exitcode(status))
 
 
-def why_command_needs_shell(args: Iterable[str]) -> str:
+def explain_why_shell_is_needed(args: Iterable[str]) -> str:
     """Return why a user's command cannot run without a shell, or "" if it can."""
     for arg in args:
         if arg in SHELL_OPERATORS:

@@ -51,7 +51,7 @@ MAX_READY_POLL_INTERVAL_S = 0.25
 POLL_BACKOFF_FACTOR = 1.2
 EXIT_POLL_INTERVAL_S = 0.01
 PAUSE_POLL_INTERVAL_S = 0.005
-MAX_POLLS_UNTIL_PAUSED = 400
+MAX_POLLS_TO_CONFIRM_PAUSE = 400
 EXIT_AFTER_SIGKILL_TIMEOUT_S = 20.0
 # A start error shows this many characters from the end of the server's log.
 LOG_TAIL_CHARS = 1500
@@ -165,7 +165,7 @@ class SharedMemorySegments:
         self.sysv_ids.clear()
 
 
-def _ignore_failure(_: "Component") -> None:
+def _ignore_component_failure(_: "Component") -> None:
     """Do nothing. This is the default `on_failure` callback."""
 
 
@@ -194,7 +194,7 @@ class Component:
         # Seconds for which the component ran before its most recent failure.
         self.last_uptime_s = 0.0
         self.consecutive_failed_starts = 0  # Number of consecutive failed starts.
-        self.on_failure: FailureCallback = _ignore_failure
+        self.on_failure: FailureCallback = _ignore_component_failure
         self._children: dict[str, ChildProcess] = {}
         self._started_at_s = 0.0
         self._state_lock = asyncio.Lock()
@@ -310,7 +310,7 @@ class Component:
             pids = self._resource_meter.scan_component_pids(self.name)
             _signal_processes(pids, signal.SIGSTOP)
             self.state = RunState.PAUSED
-            for _ in range(MAX_POLLS_UNTIL_PAUSED):
+            for _ in range(MAX_POLLS_TO_CONFIRM_PAUSE):
                 if all(map(is_process_paused_or_exited, pids)):
                     break
                 await asyncio.sleep(PAUSE_POLL_INTERVAL_S)

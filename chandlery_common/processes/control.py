@@ -66,8 +66,8 @@ class ControlServer:
         if _is_socket_listening(self._socket_path):
             raise ControlRequestError(
                 "another supervisor runs on "
-                f"{data_directory_of_socket(self._socket_path)}: stop it "
-                f"first with `{_up_or_down_command_line(self._socket_path, 'down')}`"
+                f"{data_directory_of_socket(self._socket_path)}: stop it first with "
+                f"`{_format_start_or_stop_command(self._socket_path, 'down')}`"
             )
         self._socket_path.unlink(missing_ok=True)
         with ExitStack() as cleanup:
@@ -316,7 +316,7 @@ def _no_response_error(path: Path, op: str, error: Exception) -> ControlRequestE
     if isinstance(error, FileNotFoundError | ConnectionRefusedError):
         return ControlRequestError(
             f"no supervisor runs on {data_directory_of_socket(path)}: is the target "
-            f"still up? `{_up_or_down_command_line(path, 'up')}` starts it"
+            f"still up? `{_format_start_or_stop_command(path, 'up')}` starts it"
         )
     reason = str(error) or type(error).__name__
     return ControlRequestError(
@@ -325,7 +325,7 @@ def _no_response_error(path: Path, op: str, error: Exception) -> ControlRequestE
     )
 
 
-def _up_or_down_command_line(path: Path, verb: str) -> str:
+def _format_start_or_stop_command(path: Path, verb: str) -> str:
     """Return a `chandlery` command line that starts or stops a supervisor.
 
     `path` is the supervisor's control socket. `verb` is "up" or "down".

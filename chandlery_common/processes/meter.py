@@ -34,7 +34,7 @@ import psutil
 
 IS_LINUX = sys.platform == "linux"
 CLOCK_TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
-PAGE_BYTES = os.sysconf("SC_PAGESIZE")
+MEMORY_PAGE_BYTES = os.sysconf("SC_PAGESIZE")
 USAGE_SAMPLE_INTERVAL_S = 2.0
 # The supervisor sets this environment variable in every process that it starts, to
 # identify the process later. The value is "DATA_DIRECTORY:COMPONENT_NAME".
@@ -335,7 +335,9 @@ def _read_process_usage(
     # exiting, or if the kernel has no I/O accounting.
     with suppress(OSError, KeyError):
         with open(f"/proc/{pid}/statm", "rb") as file:
-            resident, shared = (int(n) * PAGE_BYTES for n in file.read().split()[1:3])
+            resident, shared = (
+                int(n) * MEMORY_PAGE_BYTES for n in file.read().split()[1:3]
+            )
         with open(f"/proc/{pid}/io", "rb") as file:
             counters = dict(line.split(b": ") for line in file.read().splitlines())
         read_bytes = int(counters[b"read_bytes"])

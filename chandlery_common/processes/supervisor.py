@@ -47,7 +47,7 @@ LogCallback = Callable[[str], None]
 RESTART_DELAY_S = 1.0
 MAX_RESTART_DELAY_S = 30.0
 MAX_CONSECUTIVE_CRASHES = 5
-UPTIME_TO_RESET_CRASH_COUNT_S = 30.0
+MIN_STABLE_UPTIME_S = 30.0
 NO_RESTART_EXIT_CODES = (2, 3, 4)
 
 
@@ -88,7 +88,7 @@ class RestartOnCrash:
         self._crash_counts: Counter[str] = Counter()
 
     def restart_delay_s(self, component: Component) -> float | None:
-        if component.last_uptime_s > UPTIME_TO_RESET_CRASH_COUNT_S:
+        if component.last_uptime_s > MIN_STABLE_UPTIME_S:
             del self._crash_counts[component.name]
         self._crash_counts[component.name] += 1
         code = component.exit_code
@@ -209,7 +209,9 @@ class ComponentSupervisor:
     async def _start_and_log_component(self, component: Component) -> None:
         started_s = time.monotonic()
         await component.start()
-        self.log_callback(self.start_message(component, time.monotonic() - started_s))
+        self.log_callback(
+            self.format_start_message(component, time.monotonic() - started_s)
+        )
 
     def stop(self) -> "asyncio.Future[list[str]]":
         """Begin stopping all components, unless a stop is already in progress. The
@@ -227,7 +229,7 @@ class ComponentSupervisor:
         for name in list(self._restart_tasks):
             self._cancel_restart(name)
         stopped_names: list[str] = []
-        for group in self.stop_order():
+        for group in self.groups_in_shutdown_order():
             running = [c for c in group if c.state is not RunState.STOPPED]
             await asyncio.gather(
                 *(self.stop_component(component) for component in running)
@@ -235,7 +237,7 @@ class ComponentSupervisor:
             stopped_names += [component.name for component in running]
         return stopped_names
 
-    def stop_order(self) -> list[list[Component]]:
+    def groups_in_shutdown_order(self) -> list[list[Component]]:
         """Return groups of components to stop in order, each group concurrently."""
         return [[c for c in self.components.values() if c.pid is not None]]
 
@@ -255,7 +257,11 @@ class ComponentSupervisor:
             # saves CPU time, but the reported usage is then slightly stale.
             if request.get("sampled", True):
                 self._resource_meter.sample_processes()
-            return {"components": [self.describe(c) for c in self.components.values()]}
+            return {
+                "components": [
+                    self.describe_component(c) for c in self.components.values()
+                ]
+            }
         if op == "shutdown":
             # The pid lets the client wait for the supervisor itself to exit.
             return {"stopped": await self.stop(), "pid": os.getpid()}
@@ -289,7 +295,7 @@ class ComponentSupervisor:
             )
         return self.components[name]
 
-    def describe(self, component: Component) -> dict[str, Any]:
+    def describe_component(self, component: Component) -> dict[str, Any]:
         """Return a component's entry in the response to a `list` request."""
         usage = self._resource_meter.component_usage(component.name)
         return {
@@ -307,13 +313,13 @@ class ComponentSupervisor:
             "uptime_s": round(component.uptime_s, 3),
         }
 
-    def start_message(self, component: Component, took_s: float) -> str:
+    def format_start_message(self, component: Component, took_s: float) -> str:
         """Return the log line for a component that has started."""
         if component.restart_count:
             return f"{component.name} is running again"
         return f"{component.name} is up after {took_s:.1f} s"
 
-    def exit_message(self, component: Component, after_s: float | None) -> str:
+    def format_exit_message(self, component: Component, after_s: float | None) -> str:
         """Return the log line for a failed component. `after_s` is the delay before its
         restart, or None if it stays down.
         """
@@ -336,7 +342,7 @@ class ComponentSupervisor:
         await component.stop()
         component.restart_count += 1
         await component.start()
-        self.log_callback(self.start_message(component, component.uptime_s))
+        self.log_callback(self.format_start_message(component, component.uptime_s))
 
     def _on_component_failure(self, component: Component) -> None:
         delay_s = self._requested_restart_delays_s.pop(component.name, None)
@@ -344,7 +350,7 @@ class ComponentSupervisor:
             delay_s = self.restart_policy.restart_delay_s(component)
         elif delay_s < 0:
             delay_s = None
-        self.log_callback(self.exit_message(component, delay_s))
+        self.log_callback(self.format_exit_message(component, delay_s))
         if delay_s is None or self._stop_requested_event.is_set():
             return
         self._cancel_restart(component.name)

@@ -115,7 +115,7 @@ def _estimate_block_memory_bytes(entry: BlockAndReceipts) -> int:
     )
 
 
-T = TypeVar("T")
+ResultT = TypeVar("ResultT")
 
 log = logging.getLogger(__name__)
 
@@ -135,7 +135,7 @@ HISTORY_SCAN_THREADS = 2
 """Number of threads for long-running JSON-RPC work: log searches, traces, and proofs of
 old states.
 """
-MAX_HISTORY_SCAN_QUEUE_WAIT_S = 20.0
+MAX_WAIT_FOR_SCAN_THREAD_S = 20.0
 """Maximum time for which a long-running request, such as a log search or trace, may
 wait for a free thread. After that, the request is refused.
 """
@@ -217,7 +217,7 @@ class NodeChain(Chain):
         return self._consensus_driver.pool
 
     @property
-    def rules(self) -> HeaderRules:
+    def header_rules(self) -> HeaderRules:
         return self._consensus_driver.header_rules
 
     @property
@@ -230,18 +230,21 @@ class NodeChain(Chain):
     def head(self) -> Header:
         return self._consensus_driver.head.header
 
-    def next_env(self) -> BlockEnv:
+    def next_block_env(self) -> BlockEnv:
         """Return the execution environment of the next block (timestamp, base fee,
         coinbase and so on), as if this node were its proposer.
         """
         head = self.head
         timestamp = max(head.timestamp, self._clock.wall_s())
         return BlockEnv.for_next_block(
-            head, self.rules, timestamp=timestamp, coinbase=self._local_node_address
+            head,
+            self.header_rules,
+            timestamp=timestamp,
+            coinbase=self._local_node_address,
         )
 
     @property
-    def oldest(self) -> int:
+    def oldest_block_number(self) -> int:
         return self._store.oldest if self._store.oldest > 1 else 0
 
     def block_and_receipts(self, number: int) -> BlockAndReceipts | None:
@@ -279,7 +282,8 @@ class NodeChain(Chain):
         number = self.resolve_height(block_id)
         if number is None:
             return await super().find_block(block_id)
-        # Light clients need the few blocks that pruning keeps below `oldest`.
+        # Light clients need the few blocks that pruning keeps below
+        # `oldest_block_number`.
         block = await self._load_block(number)
         if block is None:
             self.check_block_not_pruned(number)
@@ -300,7 +304,9 @@ class NodeChain(Chain):
             return await self.run_blocking(lambda: self.require_state(block_id))
         return await super().state_at(block_id)
 
-    async def read_state(self, block_id: BlockId, work: Callable[[StateView], T]) -> T:
+    async def read_state(
+        self, block_id: BlockId, work: Callable[[StateView], ResultT]
+    ) -> ResultT:
         if self._is_historical_block(block_id):
             return await self.run_blocking(
                 lambda: work(self.require_state(block_id)[1])
@@ -335,7 +341,7 @@ class NodeChain(Chain):
     def locate_transaction(self, transaction_hash: Hash32) -> tuple[int, int] | None:
         return self._store.transaction_location(transaction_hash)
 
-    def certificate(self, number: int) -> bytes | None:
+    def commit_certificate_at(self, number: int) -> bytes | None:
         stored = self._store.block_at(number)
         return None if stored is None else stored.certificate
 
@@ -343,30 +349,32 @@ class NodeChain(Chain):
         store = self._store
         return store.preimage(digest) if isinstance(store, SqliteBlockStore) else None
 
-    def run_blocking(self, work: Callable[[], T]) -> Awaitable[T]:
+    def run_blocking(self, work: Callable[[], ResultT]) -> Awaitable[ResultT]:
         return asyncio.get_running_loop().run_in_executor(
             self._rpc_read_pool, _run_translating_state_errors, work
         )
 
-    def read_history(self, work: Callable[[], T]) -> Awaitable[T]:
+    def run_history_read(self, work: Callable[[], ResultT]) -> Awaitable[ResultT]:
         return self.run_blocking(work)
 
-    def run_scan(self, work: Callable[[], T]) -> Awaitable[T]:
-        deadline = time.monotonic() + MAX_HISTORY_SCAN_QUEUE_WAIT_S
+    def run_history_scan(self, work: Callable[[], ResultT]) -> Awaitable[ResultT]:
+        deadline = time.monotonic() + MAX_WAIT_FOR_SCAN_THREAD_S
 
-        def run() -> T:
+        def run() -> ResultT:
             if time.monotonic() > deadline:
                 raise RpcError(LIMIT_EXCEEDED, "too many scans are queued; retry later")
             return _run_translating_state_errors(work)
 
         return asyncio.get_running_loop().run_in_executor(self._history_scan_pool, run)
 
-    async def submit(self, raws: Sequence[bytes]) -> list[Hash32 | TxError]:
+    async def submit_transactions(
+        self, raws: Sequence[bytes]
+    ) -> list[Hash32 | TxError]:
         return await submit_txs_within_gas_cap(self, self._consensus_driver, raws)
 
-    async def pending(self) -> PendingBlock:
+    async def pending_block(self) -> PendingBlock:
         async with self._pending_block_lock:
-            head, env = self.head, self.next_env()
+            head, env = self.head, self.next_block_env()
             selection = self.pool.select_for_block(
                 env.gas_limit, MAX_PENDING_BLOCK_BYTES, env.base_fee_per_gas
             )
@@ -421,7 +429,7 @@ class NodeChain(Chain):
             "disk": disk,
         }
 
-    def evidence(self) -> list[dict[str, Any]]:
+    def equivocation_evidence(self) -> list[dict[str, Any]]:
         return [
             {
                 "validator": "0x" + evidence.first.author.hex(),
@@ -475,7 +483,7 @@ class NodeChain(Chain):
         return super().validators(number)
 
 
-def _run_translating_state_errors(work: Callable[[], T]) -> T:
+def _run_translating_state_errors(work: Callable[[], ResultT]) -> ResultT:
     try:
         return work()
     except StateTooOldToRebuild as error:

@@ -17,9 +17,9 @@ from chandlery.node.chain.validators import (
     SignatureVerifier,
     SigningDomain,
     ValidatorSet,
+    find_validators_for_block,
     validate_certificate,
     validators_after_chain_restart,
-    validators_considering_restarts,
 )
 from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.execution.chunks import ANCESTOR_HASH_COUNT
@@ -104,7 +104,7 @@ class ChainVerifier:
         certificate = CommitCertificate.decode(encoded)
         if (certificate.height, certificate.digest) != (header.number, header.digest):
             raise ValueError("the certificate is of another block")
-        signers = validators_considering_restarts(
+        signers = find_validators_for_block(
             self.genesis.chain_restarts,
             self.last_verified_header.number,
             header.number,

@@ -13,7 +13,7 @@ from math import inf
 from statistics import median_low
 from typing import NamedTuple
 
-from chandlery.node.app.reachability import why_peers_cannot_dial_node
+from chandlery.node.app.reachability import explain_why_node_is_unreachable
 from chandlery.node.app.status_types import (
     ChainSettingsJson,
     NodeStatusJson,
@@ -353,22 +353,22 @@ NETWORK_STATUS_COMMAND_HINT = "`chandlery network status DIR` shows which nodes 
 class Finding(NamedTuple):
     """A diagnosed problem or notice.
 
-    `sentence` is the message for the operator. `subject` is a stable identifier, which
+    `message` is the message for the operator. `stable_id` is a stable identifier, which
     stays the same when the numbers in the message change.
     """
 
-    subject: str
-    sentence: str
+    stable_id: str
+    message: str
 
 
 def describe_faults(status: NodeStatusJson) -> list[str]:
     """Return a message for each problem that the node's status reveals, the most
     serious first.
     """
-    return [finding.sentence for finding in network_and_node_faults(status)]
+    return [finding.message for finding in find_all_faults(status)]
 
 
-def network_and_node_faults(status: NodeStatusJson) -> list[Finding]:
+def find_all_faults(status: NodeStatusJson) -> list[Finding]:
     """Return all problems that the node's status reveals: first those of the whole
     network, then those of this node alone.
     """
@@ -395,7 +395,7 @@ def local_node_faults(status: NodeStatusJson) -> list[Finding]:
         ]
     return [
         *_peer_and_sync_findings(status),
-        *_own_signing_problem_findings(status),
+        *_diagnose_local_signing(status),
         *_disk_and_public_port_findings(status),
         *_double_signing_findings(status),
     ]
@@ -405,7 +405,7 @@ def informational_messages(status: NodeStatusJson) -> list[str]:
     """Return informational messages about the node's status that do not indicate a
     problem.
     """
-    return [notice.sentence for notice in informational_findings(status)]
+    return [notice.message for notice in informational_findings(status)]
 
 
 def informational_findings(status: NodeStatusJson) -> list[Finding]:
@@ -413,7 +413,7 @@ def informational_findings(status: NodeStatusJson) -> list[Finding]:
     identifier, so that it can be logged only once.
     """
     results = [
-        *_before_genesis_findings(status),
+        *_chain_not_started_findings(status),
         *_non_validator_notices(status),
         *_version_mismatch_notices(status),
     ]
@@ -523,7 +523,7 @@ def _describe_quorum_margin(status: NodeStatusJson, margin: int) -> str:
     return f"blocks are still produced, {margin_text}"
 
 
-def is_validator_back_or_removed(address: str, status: NodeStatusJson) -> bool:
+def is_validator_no_longer_missing(address: str, status: NodeStatusJson) -> bool:
     """Return whether a previously missing validator no longer counts as missing.
 
     That is the case if the validator signs blocks again, or if it has been removed from
@@ -611,7 +611,7 @@ def _double_signing_findings(status: NodeStatusJson) -> Iterator[Finding]:
         )
 
 
-def _before_genesis_findings(status: NodeStatusJson) -> Iterator[Finding]:
+def _chain_not_started_findings(status: NodeStatusJson) -> Iterator[Finding]:
     """Before the genesis time, report how long it is until the chain starts and which
     validators are not running yet.
     """
@@ -634,7 +634,7 @@ def _peer_and_sync_findings(status: NodeStatusJson) -> Iterator[Finding]:
     """Report problems with this node's peer connections, and whether the node is still
     downloading old blocks.
     """
-    if _is_validator(status) and (reason := why_peers_cannot_dial_node(status)):
+    if _is_validator(status) and (reason := explain_why_node_is_unreachable(status)):
         yield Finding(NOT_DIALLABLE_FINDING_ID, reason)
     if _is_isolated_follower(status):
         yield Finding(NO_PEERS_FINDING_ID, _explain_why_no_peers(status))
@@ -697,7 +697,7 @@ def _explain_why_no_peers(status: NodeStatusJson) -> str:
     return f"{message}, and has received no block for {age}: {details or no_peers}"
 
 
-def _own_signing_problem_findings(status: NodeStatusJson) -> Iterator[Finding]:
+def _diagnose_local_signing(status: NodeStatusJson) -> Iterator[Finding]:
     signing = status["consensus"]["signing"]
     age_s = status.get("foreign_signature_age_s")
     if (

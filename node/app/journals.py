@@ -25,7 +25,7 @@ _CHECKSUM_SEEDS_BY_RECORD_KIND = {
 log = logging.getLogger(__name__)
 
 
-class FilePoolJournal:
+class TxPoolJournalFile:
     """A journal file of the pending transactions that this node accepted from clients,
     so that they survive even a restart of all nodes.
 

@@ -21,7 +21,7 @@ PLAIN_TEXT_LOG_FORMAT = "%(asctime)s %(levelname)-7s %(message)s"
 REPEATS_BEFORE_THROTTLING = 10
 """Number of times that a message is logged before it is rate-limited."""
 REPEATED_MESSAGE_INTERVAL_S = 60.0
-MAX_MESSAGES_TRACKED_FOR_REPEATS = 1_000
+MAX_TRACKED_LOG_MESSAGES = 1_000
 
 
 class RepeatedMessageFilter(logging.Filter):
@@ -46,7 +46,7 @@ class RepeatedMessageFilter(logging.Filter):
         self._repeat_state_by_message[key] = log_state
         if record.created - log_state.last_seen_at_s >= REPEATED_MESSAGE_INTERVAL_S:
             log_state.occurrence_count = 0
-        if len(self._repeat_state_by_message) > MAX_MESSAGES_TRACKED_FOR_REPEATS:
+        if len(self._repeat_state_by_message) > MAX_TRACKED_LOG_MESSAGES:
             del self._repeat_state_by_message[next(iter(self._repeat_state_by_message))]
         log_state.last_seen_at_s = record.created
         log_state.occurrence_count += 1

@@ -30,14 +30,14 @@ from chandlery.node.app.admin_methods import private_port_rpc_methods
 from chandlery.node.app.chain import NodeChain
 from chandlery.node.app.diagnosis import (
     GenesisCountdownMonitor,
+    find_all_faults,
     local_clock_offset_s,
     min_network_latency_ms,
-    network_and_node_faults,
 )
 from chandlery.node.app.journals import (
     POOL_JOURNAL_FILE,
-    FilePoolJournal,
     KnownNodesFile,
+    TxPoolJournalFile,
 )
 from chandlery.node.app.logs import ConsensusEventLog, configure_logging
 from chandlery.node.app.maintenance import BlockHistoryMaintenance
@@ -336,9 +336,7 @@ async def open_node(
     then start the main loop with `node.driver.run()`.
     """
     async with contextlib.AsyncExitStack() as stack:
-        ports, mesh, maintenance = _open_stores_executor_and_mesh(
-            stack, config, genesis, key
-        )
+        ports, mesh, maintenance = _open_node_components(stack, config, genesis, key)
         driver = _create_driver(config, genesis, ports)
         await driver.start()
         await stack.enter_async_context(maintenance.run_in_background(driver.fail))
@@ -445,7 +443,7 @@ def _unused_cores_warning(config: NodeConfig) -> str:
     )
 
 
-def _open_stores_executor_and_mesh(
+def _open_node_components(
     stack: contextlib.AsyncExitStack,
     config: NodeConfig,
     genesis: Genesis,
@@ -488,7 +486,7 @@ def _open_stores_executor_and_mesh(
         event_log = ConsensusEventLog(directory.log_files_path / "events.jsonl")
         stack.callback(event_log.close)
         on_event = event_log.write
-    journal = FilePoolJournal(config.directory / POOL_JOURNAL_FILE)
+    journal = TxPoolJournalFile(config.directory / POOL_JOURNAL_FILE)
     stack.callback(journal.close)
     ports = DriverPorts(
         *(SystemClock(), workers, store, safety_log, executor, mesh),
@@ -623,7 +621,7 @@ def _metrics_collector(
         chain_status = cast("NodeStatusJson", chain.status())
         return {
             **chain_status,
-            "faults": len(network_and_node_faults(chain_status)),
+            "faults": len(find_all_faults(chain_status)),
             "clock_offset_s": local_clock_offset_s(chain_status),
             "least_wait_ms": min_network_latency_ms(chain_status),
         }

@@ -40,7 +40,7 @@ Steps are kept short, because a new block cannot be written while a step is runn
 
 
 @dataclass(slots=True)
-class _PruneBatch:
+class _BatchToPrune:
     """The old blocks and index entries that one pruning step deletes. All of them lie
     below the block height `end_height`. The `hash_preimages_to_keep` that the blocks
     logged are kept.
@@ -145,7 +145,7 @@ class BlockHistoryMaintenance:
                 partial(store.delete_pruned_blocks, batch.heights, batch.end_height)
             )
 
-    def _next_prune_batch(self, oldest: int) -> _PruneBatch:
+    def _next_prune_batch(self, oldest: int) -> _BatchToPrune:
         """Return the next batch of blocks and index entries to delete below `oldest`.
 
         Block 1 is never deleted, because stored headers are compressed relative to its
@@ -153,7 +153,7 @@ class BlockHistoryMaintenance:
         proofs need them.
         """
         store = self.store
-        batch = _PruneBatch(store.blocks_deleted_below_height)
+        batch = _BatchToPrune(store.blocks_deleted_below_height)
         pinned_heights = {1, *(record.height for record in self.genesis.chain_restarts)}
         parent = (
             store.newest_header_at_or_below(batch.end_height - 1) or self.genesis.header

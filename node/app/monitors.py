@@ -28,10 +28,10 @@ from chandlery.node.app.diagnosis import (
     TLS_CERTIFICATE_FINDING_ID,
     UPGRADE_NEEDED_FINDING_PREFIX,
     clock_skew_findings,
+    find_all_faults,
     format_bytes,
     informational_findings,
-    is_validator_back_or_removed,
-    network_and_node_faults,
+    is_validator_no_longer_missing,
 )
 from chandlery.node.app.status_types import (
     NodeStatusJson,
@@ -85,9 +85,9 @@ class StallMonitor:
             max(age_s, INITIAL_WARNING_INTERVAL_S), MAX_WARNING_INTERVAL_S
         )
         reasons = [
-            f.sentence
-            for f in network_and_node_faults(status)
-            if f.subject != CHAIN_STALL_FINDING_ID
+            f.message
+            for f in find_all_faults(status)
+            if f.stable_id != CHAIN_STALL_FINDING_ID
         ]
         reasons = reasons or [
             f"round {status['consensus']['round']}, all validators are responding"
@@ -165,7 +165,7 @@ def _diagnosed_problems(status: NodeStatusJson) -> Iterator[tuple[str, str]]:
     several missing validators is split up, so that each validator is tracked
     separately.
     """
-    for subject, message in network_and_node_faults(status):
+    for subject, message in find_all_faults(status):
         if subject.startswith(MISSING_VALIDATOR_FINDING_PREFIX):
             for address in subject.removeprefix(MISSING_VALIDATOR_FINDING_PREFIX).split(
                 ", "
@@ -184,7 +184,7 @@ def _is_problem_resolved(subject: str, status: NodeStatusJson) -> bool:
     others = [row for row in status["validators"] if not row.get("self")]
     subject_rows = [row for row in others if row["address"] in subject]
     if subject.startswith(MISSING_VALIDATOR_FINDING_PREFIX):
-        return is_validator_back_or_removed(
+        return is_validator_no_longer_missing(
             subject.removeprefix(MISSING_VALIDATOR_FINDING_PREFIX), status
         )
     if subject.startswith(CLOCK_SKEW_FINDING_PREFIX):
@@ -225,7 +225,7 @@ DISK_SAMPLE_INTERVAL_S, MAX_DISK_SAMPLES = 3_600.0, 25
 """Free disk space is sampled once an hour, and one day of samples is kept to estimate
 how fast the disk is filling.
 """
-MIN_DISK_SAMPLE_SPAN_S = 6 * DISK_SAMPLE_INTERVAL_S
+MIN_HISTORY_FOR_DISK_FORECAST_S = 6 * DISK_SAMPLE_INTERVAL_S
 """Minimum time that the free space samples must cover before the node estimates when
 its disk will be full.
 """
@@ -282,7 +282,9 @@ class DiskSpaceMonitor:
             return
         samples.append((now_s, free))
         since_s, free_before = samples[0]
-        is_filling = now_s - since_s >= MIN_DISK_SAMPLE_SPAN_S and free < free_before
+        is_filling = (
+            now_s - since_s >= MIN_HISTORY_FOR_DISK_FORECAST_S and free < free_before
+        )
         fill_rate = (free_before - free) / (now_s - since_s) if is_filling else 0.0
         self._days_until_full = (
             free / fill_rate / SECONDS_PER_DAY if fill_rate else None

@@ -117,7 +117,7 @@ def _is_dialable(ip: str) -> bool:
     return not (address.is_multicast or needs_scope or ip == "255.255.255.255")
 
 
-def why_peers_cannot_dial_node(status: NodeStatusJson) -> str:
+def explain_why_node_is_unreachable(status: NodeStatusJson) -> str:
     """Return a message that explains why other machines cannot dial this node, and how
     to fix that.
 
@@ -143,7 +143,7 @@ def is_node_endpoint_reachable(status: NodeStatusJson) -> bool:
     a router without NAT hairpinning.
 
     Also return True if the node announces no endpoint, because there is nothing to
-    test. `why_peers_cannot_dial_node` reports that case.
+    test. `explain_why_node_is_unreachable` reports that case.
     """
     endpoint = str(status.get("endpoint") or "").partition(" ")[0]
     if not endpoint or any(

@@ -22,8 +22,8 @@ from chandlery.node.driver.driver import Driver
 from chandlery.node.driver.ports import PeerInfo
 from chandlery.node.primitives.types import Address
 from chandlery.node.rpc.access import (
+    AutoReloadingCertificate,
     CertificateUnusable,
-    ReloadingCertificate,
 )
 from chandlery.node.storage.directory import StateDirectory
 
@@ -47,7 +47,7 @@ LOST_SAFETY_LOG_REASON = (
 )
 
 
-class DriverStatusForRecovery(Protocol):
+class ConsensusStatusForRecovery(Protocol):
     """The fields of `DriverStatus` that `LostSafetyLogRecovery` reads."""
 
     @property
@@ -80,7 +80,9 @@ class LostSafetyLogRecovery:
         """
         self._polls_awaiting_peer_blocks = 0
 
-    def last_height_unsafe_to_sign(self, status: DriverStatusForRecovery) -> int | None:
+    def last_height_unsafe_to_sign(
+        self, status: ConsensusStatusForRecovery
+    ) -> int | None:
         """Return the block height above which this validator can safely sign, or None
         if that height is not known yet.
 
@@ -104,7 +106,7 @@ class LostSafetyLogRecovery:
             return None
         return status.height + 1
 
-    def _track_validator_heights(self, status: DriverStatusForRecovery) -> list[int]:
+    def _track_validator_heights(self, status: ConsensusStatusForRecovery) -> list[int]:
         """Record the validators' heights, and return those that count so far."""
         others = set(status.validators) - {self._own_address}
         heights = {p.address: p.height for p in status.peers if p.address in others}
@@ -186,7 +188,7 @@ def tls_certificate_problem(directory: Path, public: PublicRpcConfig) -> str:
     if not (public.port and public.certificate):
         return ""
     try:
-        ReloadingCertificate(directory, public)
+        AutoReloadingCertificate(directory, public)
     except CertificateUnusable as error:
         return str(error)
     return ""

@@ -21,7 +21,7 @@ from chandlery.node.app.chain_verifier import ChainVerifier as ChainVerifier
 from chandlery.node.app.salvage import (
     DISCARD_OWN_BLOCKS_HINT,
     RestoreRefused,
-    own_state_height_if_intact,
+    find_height_of_reusable_state,
     salvage_blocks,
 )
 from chandlery.node.app.salvage import MAX_HEIGHT as MAX_HEIGHT
@@ -117,9 +117,7 @@ class StagedSnapshot:
                 changes += salvage_blocks(
                     blocks_dir, store, self.chain_verifier, progress
                 )
-                changes.append(
-                    self._choose_own_or_snapshot_state(store, config, progress)
-                )
+                changes.append(self._choose_state_to_keep(store, config, progress))
             if config and config.storage.keep_blocks:
                 # Pruning must revisit old heights.
                 store.delete_pruned_blocks([], deleted_below=1)
@@ -131,7 +129,7 @@ class StagedSnapshot:
             head = store.head()
             return RestorePlan(store.oldest, head.height if head else 0, changes)
 
-    def _choose_own_or_snapshot_state(
+    def _choose_state_to_keep(
         self,
         store: SqliteBlockStore,
         config: NodeConfig | None,
@@ -146,7 +144,7 @@ class StagedSnapshot:
         )
         if config is not None:
             min_height = max(store.oldest, 1 if config.storage.archive else height + 1)
-            local_height = own_state_height_if_intact(
+            local_height = find_height_of_reusable_state(
                 config, self.genesis, store, min_height, temp_dir, progress
             )
             if local_height is not None:

@@ -44,7 +44,7 @@ from chandlery.node.storage.snapshot_file import BlockRecord, SnapshotInvalid
 log = logging.getLogger("chandlery")
 
 MAX_HEIGHT = 2**63 - 1
-MAX_UNREADABLE_HEIGHTS = 20_000
+MAX_CONSECUTIVE_UNREADABLE_BLOCKS = 20_000
 """The search for intact blocks ends after this many consecutive unreadable heights."""
 DISK_FULL_MESSAGES = (
     os.strerror(errno.ENOSPC),
@@ -151,7 +151,9 @@ class _BlockSalvager:
         """Yield the valid blocks after the verifier's head and below `end`."""
         height = last_readable = start = verifier.last_verified_header.number
         first_damaged = 0
-        while (height := height + 1) < min(end, last_readable + MAX_UNREADABLE_HEIGHTS):
+        while (height := height + 1) < min(
+            end, last_readable + MAX_CONSECUTIVE_UNREADABLE_BLOCKS
+        ):
             try:
                 height = last_readable = (
                     local_blocks.first_height_at_or_above(height) or end
@@ -197,7 +199,7 @@ class _BlockSalvager:
             )
 
 
-def own_state_height_if_intact(
+def find_height_of_reusable_state(
     config: NodeConfig,
     genesis: Genesis,
     store: SqliteBlockStore,

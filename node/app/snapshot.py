@@ -78,11 +78,11 @@ def take_snapshot(
                 closing(StateDirectory.open(config.directory))
             )
         except DirectoryInUse:
-            manifest, read_chunk = _open_running_node_state_export(
+            manifest, read_chunk = _start_export_from_running_node(
                 config, genesis, endpoint
             )
         else:
-            manifest, read_chunk = _open_stopped_node_state_export(
+            manifest, read_chunk = _start_export_from_stopped_node(
                 stack, directory, config, genesis
             )
         if not manifest.height:
@@ -136,7 +136,7 @@ def _generate_snapshot_contents(
     yield from map(PreimageChunk, block_export.preimages(below=heights[0]))
 
 
-def _open_stopped_node_state_export(
+def _start_export_from_stopped_node(
     stack: ExitStack, directory: StateDirectory, config: NodeConfig, genesis: Genesis
 ) -> tuple[SnapshotManifest, StateChunkReader]:
     """Open a stopped node's state for export. First execute any stored blocks that the
@@ -162,7 +162,7 @@ def _open_stopped_node_state_export(
     )
 
 
-def _open_running_node_state_export(
+def _start_export_from_running_node(
     config: NodeConfig, genesis: Genesis, endpoint: str | None
 ) -> tuple[SnapshotManifest, StateChunkReader]:
     url = endpoint or local_url(config.rpc.host, config.rpc.port)

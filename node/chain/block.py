@@ -379,14 +379,14 @@ def bloom_bits(logs: Sequence[Log]) -> int:
     """Return the logs' bloom filter as a 2,048-bit integer (yellow paper, 4.4.1)."""
     bloom = 0
     for log in logs:
-        bloom |= address_or_topic_bloom_mask(log.address)
+        bloom |= compute_bloom_mask(log.address)
         for topic in log.topics:
-            bloom |= address_or_topic_bloom_mask(topic)
+            bloom |= compute_bloom_mask(topic)
     return bloom
 
 
 @lru_cache(BLOOM_CACHE_SIZE)
-def address_or_topic_bloom_mask(value: bytes) -> int:
+def compute_bloom_mask(value: bytes) -> int:
     """Return the three bloom filter bits of an address or topic, as a mask."""
     digest = keccak256(value)
     bits = 0

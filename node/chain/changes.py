@@ -130,7 +130,7 @@ class ChainSettingsChange(NamedTuple):
         return {**self._asdict(), "fork": self.fork_name}
 
     @property
-    def storage_word(self) -> int:
+    def as_storage_word(self) -> int:
         """This settings change packed into one storage word. Raises ValueError if a
         value does not fit.
         """

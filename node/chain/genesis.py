@@ -32,7 +32,7 @@ from chandlery.node.chain.contracts import (
     validator_contract_code,
 )
 from chandlery.node.chain.hardforks import (
-    NETWORK_GENESIS_HARDFORKS,
+    HARDFORKS_FOR_NEW_NETWORKS,
     EvmRules,
     ForkActivation,
     genesis_evm_rules,
@@ -274,7 +274,7 @@ class Genesis:
 def parse_genesis(
     text: str | bytes,
     name: str = "genesis file",
-    forks: Iterable[str] = NETWORK_GENESIS_HARDFORKS,
+    forks: Iterable[str] = HARDFORKS_FOR_NEW_NETWORKS,
 ) -> Genesis:
     """Parse and validate a genesis file. Raises GenesisError.
 

@@ -43,9 +43,9 @@ class BlobRules(NamedTuple):
     per block, and the constant that sets how fast the blob base fee changes.
     """
 
-    target: int
-    most: int
-    fraction: int
+    target_blobs_per_block: int
+    max_blobs_per_block: int
+    base_fee_update_fraction: int
 
     @classmethod
     def for_fork(cls, fork: Hardfork) -> "BlobRules":
@@ -59,15 +59,15 @@ class BlobRules(NamedTuple):
 
         It approximates e ** (excess_gas / fraction) in integer arithmetic.
         """
-        total, term, step = 0, self.fraction, 1
+        total, term, step = 0, self.base_fee_update_fraction, 1
         while term > 0:
             total += term
-            term = term * excess_gas // (self.fraction * step)
+            term = term * excess_gas // (self.base_fee_update_fraction * step)
             step += 1
-        return total // self.fraction
+        return total // self.base_fee_update_fraction
 
 
-NETWORK_GENESIS_HARDFORKS = (
+HARDFORKS_FOR_NEW_NETWORKS = (
     Hardfork.PRAGUE.lowercase_name,
     Hardfork.OSAKA.lowercase_name,
 )
@@ -92,14 +92,18 @@ class EvmRules:
         return MAX_INITCODE_BYTES * self.max_code_bytes // MAX_CODE_BYTES
 
     @property
-    def max_gas(self) -> int:
+    def max_transaction_gas(self) -> int:
         """Maximum gas limit of a transaction."""
         return MAX_TRANSACTION_GAS if self.fork >= Hardfork.OSAKA else UNLIMITED_GAS
 
     @property
     def max_blobs_per_transaction(self) -> int:
         """Maximum number of blobs in one transaction (EIP-7594)."""
-        return 6 if self.fork >= Hardfork.OSAKA else BlobRules.for_fork(self.fork).most
+        return (
+            6
+            if self.fork >= Hardfork.OSAKA
+            else BlobRules.for_fork(self.fork).max_blobs_per_block
+        )
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,10 +18,10 @@ from chandlery.node.chain.validators import (
     Secp256k1Verifier,
     SigningDomain,
     ValidatorSet,
+    find_validators_for_block,
     reconstruct_chain_restart,
     validate_certificate,
     validators_after_chain_restart,
-    validators_considering_restarts,
 )
 from chandlery.node.primitives import trie
 from chandlery.node.primitives.keccak import keccak256
@@ -96,7 +96,7 @@ def verify_finality(
         old_set = signers
         if header.number <= height:
             raise ProofInvalid(f"{label} does not follow the one before it")
-        signers = validators_considering_restarts(
+        signers = find_validators_for_block(
             genesis.chain_restarts, height, header.number, signers
         )
         _verify_block(change.certified_header, signers, domain, label)
@@ -106,9 +106,7 @@ def verify_finality(
     if block.header.number <= height:
         raise ProofInvalid(f"{label} is not after the last change of validators")
     number = block.header.number
-    signers = validators_considering_restarts(
-        genesis.chain_restarts, height, number, signers
-    )
+    signers = find_validators_for_block(genesis.chain_restarts, height, number, signers)
     _verify_block(block, signers, domain, label)
     return signers
 
@@ -332,7 +330,8 @@ def decode_order_event(log: Log, header: Header) -> dict[str, Any] | None:
     """
     block_fields = {"block": header.number, "time": header.timestamp}
     data_words = [
-        int.from_bytes(log.data[i : i + 32], "big") for i in _log_data_word_offsets(log)
+        int.from_bytes(log.data[i : i + 32], "big")
+        for i in _word_offsets_in_log_data(log)
     ]
     if log.topics[0] == _ORDER_PLACED_EVENT_TOPIC and (
         len(log.topics),
@@ -502,5 +501,5 @@ def _describe_event_mismatch(claimed: Any, proven: list[dict[str, Any]]) -> str:
     return "they contain more than the proofs show"
 
 
-def _log_data_word_offsets(log: Log) -> range:
+def _word_offsets_in_log_data(log: Log) -> range:
     return range(0, len(log.data), 32) if len(log.data) % 32 == 0 else range(0)

@@ -95,7 +95,7 @@ class ValidatorSet:
             index += 1
         return self.addresses[(index + round_) % len(self.addresses)]
 
-    def skipped_proposers(
+    def validators_that_missed_turn(
         self, parent_coinbase: Address, coinbase: Address
     ) -> list[Address]:
         """Return the validators that missed their turn to propose a block. `coinbase`
@@ -413,7 +413,7 @@ def validators_after_chain_restart(
     return None
 
 
-def validators_considering_restarts(
+def find_validators_for_block(
     continued: Sequence[ChainRestartRecord],
     above: int,
     number: int,

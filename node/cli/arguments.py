@@ -27,7 +27,7 @@ def add_node_argument(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def node_url_or_directory_argument(arguments: argparse.Namespace) -> str | None:
+def get_node_url_or_directory(arguments: argparse.Namespace) -> str | None:
     """Return the value of the argument that `add_node_argument` added."""
     text: str | None = arguments.rpc if arguments.url is None else arguments.url
     return text
@@ -116,7 +116,7 @@ def check_option_in_range(flag: str, value: int | None, least: int, most: int) -
         raise CommandError(f"{flag} must be between {least} and {most}, not {value}")
 
 
-def truthy_arguments_by_name(
+def non_empty_arguments_by_name(
     arguments: argparse.Namespace, names: Iterable[str]
 ) -> dict[str, Any]:
     """Return the named arguments that have a non-empty, non-zero value."""

@@ -40,7 +40,7 @@ from chandlery.node.chain.changes import (
 from chandlery.node.cli.arguments import (
     add_node_argument,
     flag_name,
-    node_url_or_directory_argument,
+    get_node_url_or_directory,
 )
 from chandlery.node.cli.status import validate_node_status
 from chandlery.node.cli.validators import add_vote_sender_arguments
@@ -59,7 +59,7 @@ VOTE_GAS = 2_000_000
 """The gas limit of a vote transaction. It is enough for the contract to count the votes
 of 64 validators.
 """
-KEEP_CURRENT_SETTINGS_VOTE = 0
+VOTE_TO_KEEP_CURRENT_SETTINGS = 0
 NOT_VOTED_SENTINEL = 2**256 - 1
 CHANGEABLE_SETTING_HELP = {
     "gas_limit": ("GAS", "the new block gas limit"),
@@ -139,7 +139,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 def run_list_changes(arguments: argparse.Namespace) -> int:
     """Print the current settings, the scheduled change and the open proposals."""
-    arguments.url = resolve_node_rpc_url(node_url_or_directory_argument(arguments))
+    arguments.url = resolve_node_rpc_url(get_node_url_or_directory(arguments))
     status = _fetch_node_status(arguments.url)
     next_settings = status["next_settings"]
     proposals = [
@@ -249,7 +249,7 @@ def run_vote_for_change(arguments: argparse.Namespace) -> int:
     proposals = [
         ChainSettingsChange.decode(word)
         for word in _votes_by_proposal(arguments.rpc)
-        if word != KEEP_CURRENT_SETTINGS_VOTE
+        if word != VOTE_TO_KEEP_CURRENT_SETTINGS
     ]
     candidates = [
         c for c in proposals if c.height > head and height in (None, c.height)
@@ -275,7 +275,7 @@ def run_withdraw_change(arguments: argparse.Namespace) -> int:
     if not _is_voting_contract_deployed(arguments.rpc):
         raise CommandError("nobody has proposed a change", ExitCode.CHECK_FAILED)
     return _send_vote(
-        arguments, KEEP_CURRENT_SETTINGS_VOTE, "keep the current settings"
+        arguments, VOTE_TO_KEEP_CURRENT_SETTINGS, "keep the current settings"
     )
 
 
@@ -286,7 +286,7 @@ def _vote_for_settings_change(
         _check_validators_support_change(change, status)
         _check_machine_speed(arguments.node, change, status)
     try:
-        word = change.storage_word
+        word = change.as_storage_word
     except ValueError as error:
         raise CommandError(str(error)) from None
     try:
@@ -446,11 +446,11 @@ def _is_proposal_open(word: int, status: NodeStatusJson) -> bool:
     has been accepted, or once the chain has reached the height at which it would apply.
     """
     next_settings = status["next_settings"]
-    if word == KEEP_CURRENT_SETTINGS_VOTE:
+    if word == VOTE_TO_KEEP_CURRENT_SETTINGS:
         return next_settings is not None
     is_decided = (
         next_settings is not None
-        and word == ChainSettingsChange.from_json(next_settings).storage_word
+        and word == ChainSettingsChange.from_json(next_settings).as_storage_word
     )
     return (
         ChainSettingsChange.decode(word).height > status["head"]["height"]
@@ -467,7 +467,7 @@ def _settings_proposal_json(
         validators_not_ready_for_change(status, change),
     )
     description = _describe_settings(settings_json, status)
-    if word == KEEP_CURRENT_SETTINGS_VOTE:
+    if word == VOTE_TO_KEEP_CURRENT_SETTINGS:
         description, outdated = "no change", []
     return {
         **settings_json,

@@ -16,7 +16,7 @@ from chandlery.node.cli.arguments import (
     check_option_in_range,
     first_conflicting_setting,
     flag_name,
-    truthy_arguments_by_name,
+    non_empty_arguments_by_name,
 )
 from chandlery.node.devchain.fork_settings import ForkSettings, split_url_and_block
 from chandlery.node.networks.mnemonic import normalize_mnemonic
@@ -406,7 +406,7 @@ def _check_options_match_saved_chain(
     from chandlery.node.devchain.accounts import derive_accounts
     from chandlery.node.devchain.journal import ChainJournal
 
-    requested = truthy_arguments_by_name(arguments, IMMUTABLE_CHAIN_SETTINGS)
+    requested = non_empty_arguments_by_name(arguments, IMMUTABLE_CHAIN_SETTINGS)
     if arguments.enable_tx_gas_limit:
         requested["enable_tx_gas_limit"] = True
     journal = ChainJournal.open(arguments.dir) if requested and arguments.dir else None
@@ -446,16 +446,16 @@ def _bearer_token(host: str) -> str:
 
 
 def _run_validator_network(arguments: argparse.Namespace) -> int:
-    from chandlery.node.chain.hardforks import NETWORK_GENESIS_HARDFORKS
+    from chandlery.node.chain.hardforks import HARDFORKS_FOR_NEW_NETWORKS
     from chandlery.node.devchain.accounts import DEFAULT_MNEMONIC
     from chandlery.node.devchain.node import DEFAULT_CHAIN_ID
     from chandlery.node.devchain.validators import (
         plan_validator_network,
-        plan_with_listen_host,
+        replace_listen_host,
         run_network,
     )
     from chandlery.node.networks.planning import (
-        check_matches_existing_network,
+        check_settings_match_network,
         plan_network,
     )
     from chandlery.node.networks.settings import read_network_settings
@@ -468,9 +468,9 @@ def _run_validator_network(arguments: argparse.Namespace) -> int:
             raise CommandError(
                 f"{flag} is for the dev chain; --validators runs a real network"
             )
-    if arguments.hardfork not in (None, *NETWORK_GENESIS_HARDFORKS):
+    if arguments.hardfork not in (None, *HARDFORKS_FOR_NEW_NETWORKS):
         raise CommandError(
-            f"a network must start with {' or '.join(NETWORK_GENESIS_HARDFORKS)}, "
+            f"a network must start with {' or '.join(HARDFORKS_FOR_NEW_NETWORKS)}, "
             "because it needs their "
             f"system contracts: --hardfork {arguments.hardfork} is for the dev chain"
         )
@@ -483,12 +483,12 @@ def _run_validator_network(arguments: argparse.Namespace) -> int:
     )
     names = ("validators", "chain_id", "hardfork", "executor")
     settings = read_network_settings(
-        None, truthy_arguments_by_name(arguments, names), flag_name
+        None, non_empty_arguments_by_name(arguments, names), flag_name
     )
     if arguments.dir is not None and (arguments.dir / "descriptor.json").exists():
-        check_matches_existing_network(arguments.dir, settings)
+        check_settings_match_network(arguments.dir, settings)
     plan = plan_network(settings, plan)
-    return run_network(plan_with_listen_host(plan, arguments.host), arguments.dir)
+    return run_network(replace_listen_host(plan, arguments.host), arguments.dir)
 
 
 def add_anvil_arguments(parser: argparse.ArgumentParser) -> None:

@@ -20,7 +20,7 @@ from chandlery.node.cli.arguments import flag_name, parse_account_address
 
 if TYPE_CHECKING:
     from chandlery.node.chain.genesis import Genesis
-    from chandlery.node.networks.founding import Founder
+    from chandlery.node.networks.founding import FoundingValidator
     from chandlery.node.primitives.types import Address
 
 
@@ -170,7 +170,7 @@ def run_derive_shared_genesis(arguments: argparse.Namespace) -> int:
 
 def _print_genesis_summary(
     genesis: "Genesis",
-    founders: "list[Founder]",
+    founders: "list[FoundingValidator]",
     node_dir: Path | None,
     out_path: Path | None,
 ) -> None:
@@ -246,7 +246,7 @@ def _parse_fund_argument(text: str) -> "tuple[Address, int]":
     return parse_account_address(address), int(match[1]) * WEI_PER_ETHER + int(fraction)
 
 
-def _find_local_node_directory(founders: "list[Founder]") -> Path | None:
+def _find_local_node_directory(founders: "list[FoundingValidator]") -> Path | None:
     """Find the user's node: a directory that holds the key of one of `founders`.
 
     The working directory and its direct subdirectories are searched. Return None if
@@ -272,7 +272,9 @@ def _find_local_node_directory(founders: "list[Founder]") -> Path | None:
     return node_dirs[0] if node_dirs else None
 
 
-def _check_node_is_genesis_validator(node_dir: Path, founders: "list[Founder]") -> None:
+def _check_node_is_genesis_validator(
+    node_dir: Path, founders: "list[FoundingValidator]"
+) -> None:
     from chandlery.node.storage.keystore import read_node_key_address
 
     own_address = read_node_key_address(node_dir)

@@ -19,9 +19,9 @@ from chandlery.node.cli.node import add_rpc_arguments, rpc_settings_from_argumen
 
 if TYPE_CHECKING:
     from chandlery.node.chain.genesis import Genesis
-    from chandlery.node.networks.founding import Founder
+    from chandlery.node.networks.founding import FoundingValidator
     from chandlery.node.networks.node_files import FileRestorePlan
-    from chandlery.node.networks.repair import JoiningNodeAddresses
+    from chandlery.node.networks.repair import NewNodePeersAndPorts
     from chandlery.node.primitives.secp256k1 import PrivateKey
 
 
@@ -129,7 +129,7 @@ def run(arguments: argparse.Namespace) -> int:
         )
     if arguments.no_start:
         return 0
-    if addresses is not None and _try_leave_node_to_supervisor(
+    if addresses is not None and _delegate_to_supervisor_if_managed(
         Path(arguments.genesis), directory
     ):
         return 0
@@ -144,8 +144,8 @@ def run(arguments: argparse.Namespace) -> int:
 def _set_up_node_directory(
     arguments: argparse.Namespace,
     directory: Path,
-    addresses: "JoiningNodeAddresses | None",
-    peers: "list[Founder]",
+    addresses: "NewNodePeersAndPorts | None",
+    peers: "list[FoundingValidator]",
     genesis: "Genesis",
 ) -> None:
     """Create whatever the node's directory lacks."""
@@ -161,7 +161,7 @@ def _set_up_node_directory(
             "the node has blocks, so the snapshot is not used; see `chandlery restore`"
         )
         snapshot = None
-    file_plan = _plan_file_restore_from_snapshot(snapshot, directory, key, peers)
+    file_plan = _select_files_to_restore(snapshot, directory, key, peers)
     with ExitStack() as stack:
         # Verify the snapshot before creating the node, so that an invalid snapshot does
         # not leave a half-created node directory.
@@ -209,11 +209,11 @@ def _load_backup_key(path: Path | None, directory: Path) -> "PrivateKey | None":
     return key
 
 
-def _plan_file_restore_from_snapshot(
+def _select_files_to_restore(
     snapshot: Path | None,
     directory: Path,
     key: "PrivateKey | None",
-    peers: "list[Founder]",
+    peers: "list[FoundingValidator]",
 ) -> "FileRestorePlan":
     """Select the files that the node takes from the snapshot: its own settings if it
     made the snapshot, or the shop's address if one of its peers did.
@@ -234,10 +234,10 @@ def _plan_file_restore_from_snapshot(
     selected_files = {
         name: data for name, data in backup.contents_by_path.items() if name in names
     }
-    return node_files.plan_missing_file_restore(selected_files, directory)
+    return node_files.plan_restore_of_missing_files(selected_files, directory)
 
 
-def _try_leave_node_to_supervisor(network_dir: Path, directory: Path) -> bool:
+def _delegate_to_supervisor_if_managed(network_dir: Path, directory: Path) -> bool:
     """Return whether the node belongs to the local network in the directory
     `network_dir`.
 
@@ -267,8 +267,8 @@ def _default_node_directory() -> Path:
 def _create_node(
     arguments: argparse.Namespace,
     directory: Path,
-    addresses: "JoiningNodeAddresses | None",
-    peers: "list[Founder]",
+    addresses: "NewNodePeersAndPorts | None",
+    peers: "list[FoundingValidator]",
     key: "PrivateKey | None",
 ) -> None:
     """Create the node, choosing free ports where the default ones are unavailable."""
@@ -290,7 +290,7 @@ def _create_node(
     create_node(directory, endpoint, settings, key)
 
 
-def _default_p2p_endpoint(peers: "list[Founder]") -> str:
+def _default_p2p_endpoint(peers: "list[FoundingValidator]") -> str:
     """Return the new node's default peer-to-peer endpoint. It is a loopback address if
     all peers run on this machine. Otherwise it is `AUTO_DETECT_P2P_ADDRESS`, which
     means the address at which the peers see this node.

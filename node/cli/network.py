@@ -121,7 +121,7 @@ def run_up(arguments: argparse.Namespace) -> int:
         read_network,
         rewrite_descriptor_if_moved,
     )
-    from chandlery.node.networks.planning import check_matches_existing_network
+    from chandlery.node.networks.planning import check_settings_match_network
     from chandlery.node.networks.supervisor import (
         is_supervisor_running,
         run_network_in_foreground,
@@ -132,7 +132,7 @@ def run_up(arguments: argparse.Namespace) -> int:
     if not directory.exists() or not any(directory.iterdir()):
         create_network(directory, network_plan_from_arguments(arguments))
     elif is_supervisor_running(directory):
-        check_matches_existing_network(
+        check_settings_match_network(
             directory, network_settings_from_arguments(arguments)
         )
     else:
@@ -157,17 +157,20 @@ def _prepare_stopped_network(directory: Path, arguments: argparse.Namespace) -> 
     """Repair the network, check it against the options, and replace busy ports."""
     from chandlery.node.config import ConfigError
     from chandlery.node.networks.layout import NetworkError
-    from chandlery.node.networks.planning import check_matches_existing_network
+    from chandlery.node.networks.planning import check_settings_match_network
     from chandlery.node.networks.repair import (
-        lost_node_recovery_hints,
+        explain_how_to_recover_lost_nodes,
         reassign_busy_ports,
         repair_network,
     )
 
-    for message in (*repair_network(directory), *lost_node_recovery_hints(directory)):
+    for message in (
+        *repair_network(directory),
+        *explain_how_to_recover_lost_nodes(directory),
+    ):
         print(message, file=sys.stderr)
     settings = network_settings_from_arguments(arguments)
-    check_matches_existing_network(directory, settings)
+    check_settings_match_network(directory, settings)
     for section in ("rpc", "p2p"):
         if getattr(settings.values, f"{section}_port") == 0:
             reassign_busy_ports(directory, section)
@@ -255,7 +258,7 @@ def run_status(arguments: argparse.Namespace) -> int:
 def _print_network_status(
     directory: Path, rows: list[dict[str, Any]], faults: "LinkFaults", as_json: bool
 ) -> int:
-    from chandlery.node.networks.roster import partially_added_node_roles
+    from chandlery.node.networks.roster import read_roles_of_partly_added_nodes
 
     halt_message = _describe_halt_by_partition(rows, faults)
     healthy = not halt_message and all(row["height"] is not None for row in rows)
@@ -275,7 +278,7 @@ def _print_network_status(
         *(
             f"{name} is being added; if that was interrupted, run `chandlery network "
             f"add {quote(str(directory))}{' --follower' * (role == 'follower')}`"
-            for name, role in partially_added_node_roles(directory).items()
+            for name, role in read_roles_of_partly_added_nodes(directory).items()
         ),
         *faults.describe(),
         halt_message,
@@ -409,11 +412,11 @@ def configure_fault(parser: argparse.ArgumentParser) -> None:
             "db1",
         )
         add_json_flag(action)
-        action.set_defaults(run=run_component_fault_command, op=name)
+        action.set_defaults(run=run_fault_on_component, op=name)
     add_link_fault_subcommands(actions)
 
 
-def run_component_fault_command(arguments: argparse.Namespace) -> int:
+def run_fault_on_component(arguments: argparse.Namespace) -> int:
     """Ask the supervisor to kill, pause, resume or restart a component."""
     from chandlery.common.documents import did_you_mean_hint
     from chandlery.common.processes.control import (

@@ -5,7 +5,7 @@ from dataclasses import fields, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from chandlery.node.chain.hardforks import NETWORK_GENESIS_HARDFORKS
+from chandlery.node.chain.hardforks import HARDFORKS_FOR_NEW_NETWORKS
 from chandlery.node.cli.arguments import flag_name
 
 if TYPE_CHECKING:
@@ -108,8 +108,8 @@ def _add_chain_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--hardfork",
         metavar="FORK",
-        help=f"the EVM rules: {' or '.join(NETWORK_GENESIS_HARDFORKS)} (default: "
-        f"{NETWORK_GENESIS_HARDFORKS[0]})",
+        help=f"the EVM rules: {' or '.join(HARDFORKS_FOR_NEW_NETWORKS)} (default: "
+        f"{HARDFORKS_FOR_NEW_NETWORKS[0]})",
     )
     parser.add_argument(
         "--zero-base-fee", action="store_true", help="make transactions free"

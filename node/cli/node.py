@@ -343,7 +343,7 @@ def run_compile(arguments: argparse.Namespace) -> int:
     )
 
     files = loading.read_build_sources()
-    build_dir = loading.build_directory_for_sources(files)
+    build_dir = loading.get_build_directory(files)
     try:
         already_built = build_compiled_modules(
             files, build_dir, partial(print, flush=True)

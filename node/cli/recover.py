@@ -141,7 +141,7 @@ def _replace_safety_log(
                 _next_block_validators(store, genesis),
                 store.identity,
             )
-        node = _read_node_height_and_safety_state(directory.resolve(), genesis)
+        node = _read_node_recovery_info(directory.resolve(), genesis)
         log_owner = SafetyLogOwner(store_id, node.address, genesis.digest)
         node = replace(
             node,
@@ -157,9 +157,11 @@ def _replace_safety_log(
         )
         timestamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
         backup_path = state_dir.replace_safety_log(log_owner, state, timestamp)
-    height = max([state.sign_above_height, *(other.height for other in others)]) + 1
+    height = (
+        max([state.signs_only_above_height, *(other.height for other in others)]) + 1
+    )
     return (
-        state.sign_above_height,
+        state.signs_only_above_height,
         backup_path,
         log_recovery.non_signing_validators(others, validators, height),
     )
@@ -241,17 +243,13 @@ def _nodes_in_sibling_directories(
         try:
             is_node = file.with_name("VERSION").exists()
             if is_node and load_genesis(file.parent).digest == genesis.digest:
-                siblings.append(
-                    _read_node_height_and_safety_state(file.parent, genesis)
-                )
+                siblings.append(_read_node_recovery_info(file.parent, genesis))
         except (GenesisError, KeyFileError, OSError) as error:
             print(f"{file.parent} is not taken into account: {error}", file=sys.stderr)
     return siblings
 
 
-def _read_node_height_and_safety_state(
-    directory: Path, genesis: "Genesis"
-) -> "NodeRecoveryInfo":
+def _read_node_recovery_info(directory: Path, genesis: "Genesis") -> "NodeRecoveryInfo":
     """Read the directory of a node, which may be running."""
     from chandlery.node.consensus.safety import SafetyLogContents
     from chandlery.node.driver.ports import StorageFailed

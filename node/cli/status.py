@@ -36,7 +36,7 @@ from chandlery.node.app.status_types import (
 )
 from chandlery.node.cli.arguments import (
     add_node_argument,
-    node_url_or_directory_argument,
+    get_node_url_or_directory,
 )
 
 if TYPE_CHECKING:
@@ -56,7 +56,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     """Print the status of a node, or a table of a local network's nodes."""
-    arguments.url = node_argument_or_default(node_url_or_directory_argument(arguments))
+    arguments.url = node_argument_or_default(get_node_url_or_directory(arguments))
     folder = parse_directory_argument(arguments.url)
     if folder is not None:
         if not is_node_directory(folder):
@@ -181,7 +181,7 @@ def configure_doctor(parser: argparse.ArgumentParser) -> None:
 
 def run_doctor(arguments: argparse.Namespace) -> int:
     """Print the diagnosis. The exit code is 1 if there is a problem."""
-    arguments.url = node_argument_or_default(node_url_or_directory_argument(arguments))
+    arguments.url = node_argument_or_default(get_node_url_or_directory(arguments))
     folder = parse_directory_argument(arguments.url)
     if folder is not None:
         faults, notes = _diagnose_nodes(folder)
@@ -224,11 +224,11 @@ def _diagnose_nodes(directory: Path) -> tuple[list[str], list[str]]:
             statuses, key=lambda item: int(item[1]["head"]["height"])
         )
         faults += [
-            _prefix_addresses_with_names(f.sentence, nodes)
+            _prefix_addresses_with_names(f.message, nodes)
             for f in network_wide_faults(newest_status)
         ]
     for node, status in statuses:
-        faults += [f"{node.name}: {f.sentence}" for f in local_node_faults(status)]
+        faults += [f"{node.name}: {f.message}" for f in local_node_faults(status)]
         notes += [f"{node.name}: {notice}" for notice in informational_messages(status)]
     notes += unoptimized_python_notices(
         {node.name: status for node, status in statuses}

@@ -154,7 +154,7 @@ def _call_tree_lines(
 ) -> Iterator[str]:
     from chandlery.node.devchain.output import describe_failing_source_line
     from chandlery.node.devchain.sources.interfaces import parse_address
-    from chandlery.node.devchain.traces import TraceContractResolver, call_tree_lines
+    from chandlery.node.devchain.traces import ContractsInTrace, call_tree_lines
     from chandlery.node.primitives.keccak import to_checksum_address
 
     block = receipt["blockNumber"]
@@ -163,7 +163,7 @@ def _call_tree_lines(
         entry.name: entry.load()()
         for entry in entry_points(group="chandlery.interfaces")
     }
-    contracts = TraceContractResolver(sources, codes, package_abis)
+    contracts = ContractsInTrace(sources, codes, package_abis)
     state = _colorize("error", "failed") if trace.get("error") else "ok"
     gas = int(receipt["gasUsed"], 16)
     sender = to_checksum_address(parse_address(receipt["from"]))

@@ -25,27 +25,27 @@ from chandlery.common.endpoints import NODE_URL_ENV_VAR, local_url
 from chandlery.common.jsonrpc import NoResponseError, RpcResponseError, call
 from chandlery.common.node_urls import NODE_ARGUMENT_HELP, resolve_node_rpc_url
 from chandlery.node.app.reachability import (
+    explain_why_node_is_unreachable,
     is_node_endpoint_reachable,
-    why_peers_cannot_dial_node,
 )
 from chandlery.node.chain.contracts import VALIDATOR_CONTRACT_ADDRESS
 from chandlery.node.cli.arguments import (
     add_node_argument,
-    node_url_or_directory_argument,
+    get_node_url_or_directory,
     parse_account_address,
 )
 from chandlery.node.networks.voting import (
-    MAX_SYNCED_NODE_LAG_BLOCKS,
-    VoteReader,
-    candidate_funding_wei,
+    SYNC_TOLERANCE_IN_BLOCKS,
+    ValidatorContractReader,
     encode_call_data,
+    estimate_wei_needed_by_candidate,
     send_tx_with_node_key,
 )
 from chandlery.node.primitives.types import Address
 
 POLL_INTERVAL_S = 0.2
 CANDIDATE_READY_TIMEOUT_S = 30.0
-OPEN_PROPOSAL_REVERT_REASON = "your last candidate still waits"
+PROPOSAL_ALREADY_OPEN_MESSAGE = "your last candidate still waits"
 """The contract's revert reason when a validator already has an open proposal."""
 BLOCK_TAGS = ("latest", "earliest", "pending", "safe", "finalized")
 VOTE_COMMANDS = {
@@ -114,7 +114,7 @@ def add_vote_sender_arguments(action: argparse.ArgumentParser) -> None:
 
 def run_list(arguments: argparse.Namespace) -> int:
     """Print the validators and the candidates, with their votes."""
-    arguments.url = resolve_node_rpc_url(node_url_or_directory_argument(arguments))
+    arguments.url = resolve_node_rpc_url(get_node_url_or_directory(arguments))
     members = call(
         arguments.url,
         "qbft_getValidatorsByBlockNumber",
@@ -124,7 +124,9 @@ def run_list(arguments: argparse.Namespace) -> int:
     rows_by_address: dict[str, Any] = {
         row["address"]: row for row in status["validators"]
     }
-    vote_reader = VoteReader(arguments.url, _parse_block_argument(arguments.block))
+    vote_reader = ValidatorContractReader(
+        arguments.url, _parse_block_argument(arguments.block)
+    )
     rows = [
         {
             "address": member,
@@ -196,7 +198,7 @@ def _print_candidate(row: dict[str, Any], quorum: int) -> None:
         print("  may accept: `chandlery validators accept --node DIR` on its machine")
     if not row["connected"]:
         print("  its node is not connected to this one")
-    elif row["behind"] > MAX_SYNCED_NODE_LAG_BLOCKS:
+    elif row["behind"] > SYNC_TOLERANCE_IN_BLOCKS:
         print(f"  its node is {row['behind']} blocks behind")
     else:
         print("  its node has all blocks")
@@ -272,7 +274,7 @@ def _why_candidate_is_not_ready(arguments: argparse.Namespace) -> str:
     members = {row.get("address") for row in status["validators"]}
     peers = [peer for peer in status.get("peers", ()) if peer["address"] in members]
     height = max([height, *(peer["height"] for peer in peers)])
-    if status["head"]["height"] < height - MAX_SYNCED_NODE_LAG_BLOCKS:
+    if status["head"]["height"] < height - SYNC_TOLERANCE_IN_BLOCKS:
         return f"the node has {status['head']['height']} of {height} blocks"
     others = [row for row in status["validators"] if not row["self"]]
     connected_count = sum(row["connected"] for row in others)
@@ -282,7 +284,7 @@ def _why_candidate_is_not_ready(arguments: argparse.Namespace) -> str:
             f"the node reaches {connected_count} of {len(others)} validators, but "
             f"needs {needed}"
         )
-    return why_peers_cannot_dial_node(status)
+    return explain_why_node_is_unreachable(status)
 
 
 def run_leave_validator_set(arguments: argparse.Namespace) -> int:
@@ -292,7 +294,7 @@ def run_leave_validator_set(arguments: argparse.Namespace) -> int:
     own_address = "0x" + read_node_key_address(arguments.node).hex()
     arguments.signature, arguments.address = VOTE_COMMANDS["remove"][0], own_address
     code = run_vote(arguments)
-    vote_reader = VoteReader(arguments.rpc, "latest")
+    vote_reader = ValidatorContractReader(arguments.rpc, "latest")
     members = call(arguments.rpc, "qbft_getValidatorsByBlockNumber", "latest")
     if own_address in members and not arguments.json:
         votes_needed = vote_reader.quorum() - vote_reader.vote_count(own_address)
@@ -320,7 +322,7 @@ def run_vote(arguments: argparse.Namespace) -> int:
             arguments.rpc, arguments.node, VALIDATOR_CONTRACT_ADDRESS, data
         )
     except RpcResponseError as error:
-        if OPEN_PROPOSAL_REVERT_REASON not in str(error):
+        if PROPOSAL_ALREADY_OPEN_MESSAGE not in str(error):
             raise
         raise CommandError(
             f"{error}: see `chandlery validators list`; remove a mistaken candidate "
@@ -346,7 +348,7 @@ def _retract_own_vote(arguments: argparse.Namespace, candidate: str) -> None:
     from chandlery.node.storage.keystore import read_node_key_address
 
     members = call(arguments.rpc, "qbft_getValidatorsByBlockNumber", "latest")
-    voters = VoteReader(arguments.rpc, "latest").validators_who_voted(
+    voters = ValidatorContractReader(arguments.rpc, "latest").validators_who_voted(
         candidate, members
     )
     own_address = "0x" + read_node_key_address(arguments.node).hex()
@@ -368,7 +370,7 @@ def _fund_candidate(arguments: argparse.Namespace, candidate: str) -> None:
     """Send ether from the proposing validator to the candidate. The candidate needs the
     ether to pay transaction fees when it accepts its election and when it votes later.
     """
-    wei = candidate_funding_wei(arguments.rpc)
+    wei = estimate_wei_needed_by_candidate(arguments.rpc)
     if int(call(arguments.rpc, "eth_getBalance", candidate, "latest"), 16) < wei:
         print(
             f"sending {candidate} {wei / 10**18:g} ether from this node's account "

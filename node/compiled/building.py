@@ -22,7 +22,7 @@ from chandlery.common.install_info import extras_install_hint
 from chandlery.node.compiled.loading import (
     CHECKSUM_FILE,
     MODULES,
-    MYPYC_COMPILATION_GROUP_NAME,
+    MYPYC_GROUP_NAME,
     compute_build_checksum,
     extension_path,
 )
@@ -40,7 +40,7 @@ MYPYC_TRANSLATION_SCRIPT = f"""
 import json, sys
 from mypyc.build import mypycify
 made = mypycify(sys.argv[1:], multi_file=True, \
-group_name={MYPYC_COMPILATION_GROUP_NAME!r})
+group_name={MYPYC_GROUP_NAME!r})
 print(json.dumps([made[0].include_dirs, {{m.name: m.sources for m in made}}]))
 """
 SMOKE_TEST_SCRIPT = """

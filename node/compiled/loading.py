@@ -25,8 +25,8 @@ PACKAGE_DIRECTORY = Path(chandlery.__file__).parent
 COMPILED_BUILDS_DIRECTORY = Path(sys.prefix) / "compiled"
 FORCE_INTERPRETED_ENV_VAR = "CHANDLERY_INTERPRETED"
 """The environment variable that, if set and not empty, disables compiled modules."""
-MYPYC_COMPILATION_GROUP_NAME = "chandlery_node"
-SHARED_LIBRARY_MODULE = f"{MYPYC_COMPILATION_GROUP_NAME}__mypyc"
+MYPYC_GROUP_NAME = "chandlery_node"
+SHARED_LIBRARY_MODULE = f"{MYPYC_GROUP_NAME}__mypyc"
 """The shared library with all compiled code. The per-module files are only shims."""
 CHECKSUM_FILE = "crc32"
 COMPILED_MODULES_BY_PACKAGE = {
@@ -73,7 +73,7 @@ def read_build_sources(package: Path = PACKAGE_DIRECTORY) -> dict[str, bytes]:
     return source_files
 
 
-def build_directory_for_sources(files: dict[str, bytes]) -> Path:
+def get_build_directory(files: dict[str, bytes]) -> Path:
     """Return the build directory for these sources and this interpreter."""
     digest = hashlib.sha256(sys.version.encode())
     for name, content in sorted(files.items()):
@@ -139,7 +139,7 @@ def enable_compiled_modules() -> bool:
         return is_running_compiled_modules()
     try:
         if COMPILED_BUILDS_DIRECTORY.is_dir():
-            load(build_directory_for_sources(read_build_sources()))
+            load(get_build_directory(read_build_sources()))
     # The build is missing, unreadable or for another machine.
     except (OSError, ImportError):
         return False

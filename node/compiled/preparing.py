@@ -41,7 +41,7 @@ def rewrite_for_mypyc(source: str, path: str) -> str:
     one of those blank lines is missing.
     """
     tree, rewriter = ast.parse(source), _MypycSourceRewriter(source)
-    rewriter.fill_blank_line(
+    rewriter.replace_blank_line(
         _line_number_after_statement(tree.body[0]), INJECTED_IMPORTS
     )
     for item in tree.body:
@@ -65,7 +65,7 @@ class _MypycSourceRewriter:
         self.lines_to_interpret = [""] * len(self.lines_to_compile)
         self.lines_to_interpret[1] = "from __future__ import annotations"
 
-    def fill_blank_line(self, number: int, text: str) -> None:
+    def replace_blank_line(self, number: int, text: str) -> None:
         if (
             number >= len(self.lines_to_compile)
             or self.lines_to_compile[number].strip()
@@ -85,7 +85,7 @@ class _MypycSourceRewriter:
         if decorator and not decorator.startswith("dataclass"):
             raise ValueError(f"the class {item.name} has another decorator")
         if item.name in CLASSES_WITH_PYTHON_SUBCLASSES:
-            self.fill_blank_line(
+            self.replace_blank_line(
                 item.lineno - 1 - len(item.decorator_list), SUBCLASSABLE_DECORATOR
             )
             # Declare the fields in `__slots__`. Otherwise a dataclass subclass would
@@ -94,7 +94,7 @@ class _MypycSourceRewriter:
             self.lines_to_compile.append(f"setattr({item.name}, '__slots__', {slots})")
         elif bases - {"Generic"}:
             if not decorator:
-                self.fill_blank_line(item.lineno - 1, NON_NATIVE_CLASS_DECORATOR)
+                self.replace_blank_line(item.lineno - 1, NON_NATIVE_CLASS_DECORATOR)
         elif decorator in DATACLASS_DECORATOR_REPLACEMENTS and _is_simple_dataclass(
             item
         ):
@@ -108,7 +108,7 @@ class _MypycSourceRewriter:
         fields, name = _annotated_fields(item, is_shared=False), item.name
         parameters = ", ".join(["self", *fields.values()])
         body = "; ".join(f"self.{field} = {field}" for field in fields) or "pass"
-        self.fill_blank_line(
+        self.replace_blank_line(
             _line_number_after_statement(item),
             f"    def __init__({parameters}) -> None: {body}",
         )

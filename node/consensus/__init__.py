@@ -41,7 +41,7 @@ model). This implementation differs from it as follows:
 10. Message storage is bounded (`round_state`). If a validator sends two conflicting
     messages, the first counts and both are kept as evidence.
 11. The network need not be a full mesh. Each message is relayed once to the peers that
-    have no link to its author (`round_state.MessageRelayRouter`), even by a node that
+    have no link to its author (`round_state.RelayPeerSelector`), even by a node that
     has already left the message's round.
 """
 

@@ -163,7 +163,7 @@ class VoteDecoder:
             message = decode_message(data, self._signing_domain, verifier)
             payload = message.signed.payload
             if isinstance(payload, Proposal):
-                self.precache_votes(payload)
+                self.cache_expected_votes(payload)
             elif isinstance(payload, Prepare | Commit):
                 self._cache_vote(payload)
             return message
@@ -177,7 +177,7 @@ class VoteDecoder:
             return PrepareMessage(Signed(payload, author, seal))
         return CommitMessage(Signed(payload, author, seal))
 
-    def precache_votes(self, proposal: Proposal) -> None:
+    def cache_expected_votes(self, proposal: Proposal) -> None:
         """Cache the PREPARE and COMMIT payloads that will follow `proposal`."""
         vote_key = proposal.height, proposal.round, proposal.digest
         self._cache_vote(Prepare(*vote_key))
@@ -373,9 +373,9 @@ class _MessageDecoder:
             raise MessageInvalid("a message needs a code, a payload and a signature")
         code = _decode_message_code(rlp.decode(parts[0]))
         extra_fields = parts[3:]
-        if len(extra_fields) != FIELD_COUNT_AFTER_SIGNATURE[code]:
+        if len(extra_fields) != EXTRA_FIELD_COUNT_BY_MESSAGE_CODE[code]:
             raise MessageInvalid(
-                f"{code.name} has {FIELD_COUNT_AFTER_SIGNATURE[code]} attachments"
+                f"{code.name} has {EXTRA_FIELD_COUNT_BY_MESSAGE_CODE[code]} attachments"
             )
         if code is MessageCode.PROPOSAL:
             return self._decode_proposal_message(parts)
@@ -453,7 +453,7 @@ def _decode_hash(raw: rlp.DecodedItem) -> Hash32:
 
 def _decode_message_code(raw: rlp.DecodedItem) -> MessageCode:
     number = rlp.to_int(raw, 1)
-    if number not in FIELD_COUNT_AFTER_SIGNATURE:
+    if number not in EXTRA_FIELD_COUNT_BY_MESSAGE_CODE:
         raise rlp.RlpError(f"unknown message code {number}")
     return MessageCode(number)
 
@@ -519,7 +519,7 @@ PAYLOAD_DECODERS: dict[MessageCode, Callable[[rlp.DecodedItem], ConsensusPayload
     MessageCode.COMMIT: _decode_commit_payload,
     MessageCode.ROUND_CHANGE: _decode_round_change_payload,
 }
-FIELD_COUNT_AFTER_SIGNATURE = {
+EXTRA_FIELD_COUNT_BY_MESSAGE_CODE = {
     MessageCode.PROPOSAL: 4,
     MessageCode.PREPARE: 0,
     MessageCode.COMMIT: 0,

@@ -28,13 +28,13 @@ from chandlery.node.consensus.events import (
     TimerKind,
     TransactionsPending,
 )
-from chandlery.node.consensus.height import HeightConsensus
+from chandlery.node.consensus.height import SingleHeightConsensus
 from chandlery.node.consensus.messages import AnySigned, Commit, Message, Prepare
 from chandlery.node.consensus.round_state import (
+    ConsensusMessageStore,
     EffectCollector,
     FutureMessageBuffer,
     HeightState,
-    MessageLog,
     RoundPhase,
 )
 from chandlery.node.consensus.safety import SafetyLogContents, SigningGuard
@@ -104,7 +104,7 @@ class QbftEngine:
         """Hashes of the latest final blocks, newest first. Enough are kept to cover one
         block from every validator.
         """
-        self._height_consensus: HeightConsensus | None = None
+        self._height_consensus: SingleHeightConsensus | None = None
 
     def step(self, event: Event) -> list[Effect]:
         """Process one event and return the effects to perform, in order."""
@@ -124,7 +124,7 @@ class QbftEngine:
                     self._on_height_event(event, self._height_consensus)
         return self._outbox.drain()
 
-    def _on_height_event(self, event: Event, consensus: HeightConsensus) -> None:
+    def _on_height_event(self, event: Event, consensus: SingleHeightConsensus) -> None:
         match event:
             case TransactionsPending():
                 consensus.round_manager.on_transactions_pending()
@@ -163,7 +163,7 @@ class QbftEngine:
         )
         backoff_exponent = self._round_timeout_backoff_exponent(event)
         self._recent_finalized_block_hashes.appendleft(event.parent.digest)
-        self._record_whether_turn_was_missed(event.parent)
+        self._record_whether_proposer_missed_turn(event.parent)
         self._proposer_timeout_tracker.forget_former_validators(validators)
         wait_ms = self._proposer_timeout_tracker.proposal_wait_ms(
             self._config, proposer, missed_turns, backoff_exponent
@@ -174,12 +174,14 @@ class QbftEngine:
             started_at_ms=event.at_ms,
             may_sign=not refusal,
             signing_refusal_reason=refusal,
-            proposer_missed_turn_count=missed_turns,
+            turns_missed_by_proposer=missed_turns,
             timeout_backoff_exponent=backoff_exponent,
-            message_log=MessageLog(validators),
+            message_log=ConsensusMessageStore(validators),
             proposal_timeout_ms=wait_ms,
         )
-        self._height_consensus = HeightConsensus(self._config, state, self._outbox)
+        self._height_consensus = SingleHeightConsensus(
+            self._config, state, self._outbox
+        )
         self._height_consensus.round_manager.begin_or_resume_height(event.pending)
         for peer, message in self._future_messages.pop_messages_for_height(number):
             self._height_consensus.on_message(peer, message)
@@ -199,12 +201,12 @@ class QbftEngine:
             return 0
         if previous.accepted_proposal.block.digest != event.parent.digest:
             return 0
-        exponent = self._config.backoff_exponent_for_block_time(
+        exponent = self._config.timeout_doublings_needed(
             event.at_ms - previous.proposal_accepted_at_ms
         )
         return min(exponent, previous.timeout_backoff_exponent + 1)
 
-    def _record_whether_turn_was_missed(self, parent: Header) -> None:
+    def _record_whether_proposer_missed_turn(self, parent: Header) -> None:
         """Record whether the new final block `parent` came from the validator that was
         first in line to propose it. If not, that validator missed its turn.
         """
@@ -259,13 +261,13 @@ class QbftEngine:
     def _on_message(self, peer: Address | None, message: Message) -> None:
         signed = message.signed
         if peer is not None and signed.author == self._config.own:
-            self._check_own_signature_in_safety_log(signed)
+            self._stop_signing_if_not_in_safety_log(signed)
         current_height = (
             self._height_consensus.state.height
             if self._height_consensus is not None
             else 0
         )
-        if self._height_consensus and self._message_shows_author_is_active(
+        if self._height_consensus and self._is_proof_of_validator_activity(
             signed, self._height_consensus.state
         ):
             self._proposer_timeout_tracker.on_validator_signed(
@@ -279,7 +281,7 @@ class QbftEngine:
         elif peer is not None and signed.payload.height > current_height:
             self._future_messages.add(peer, message)
 
-    def _message_shows_author_is_active(
+    def _is_proof_of_validator_activity(
         self, signed: AnySigned, state: HeightState
     ) -> bool:
         """Return whether the message `signed` shows that its author is an active
@@ -294,7 +296,7 @@ class QbftEngine:
             or payload.digest in self._recent_finalized_block_hashes
         )
 
-    def _check_own_signature_in_safety_log(self, signed: AnySigned) -> None:
+    def _stop_signing_if_not_in_safety_log(self, signed: AnySigned) -> None:
         """Check a message that came from a peer but has this node's own signature.
 
         Stop signing if the message is missing from the local log of signed messages. In

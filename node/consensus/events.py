@@ -13,7 +13,7 @@ from chandlery.node.consensus.messages import BlockReference, Message
 from chandlery.node.consensus.timers import EngineConfig
 from chandlery.node.primitives.types import Address, Hash32
 
-PROPOSER_HISTORY_BLOCKS = 64
+MAX_RECENT_PROPOSERS = 64
 """Maximum number of recent blocks whose coinbase (proposer address) is listed in a
 NewHeight event.
 """

@@ -68,10 +68,10 @@ from chandlery.node.consensus.round_state import (
 )
 from chandlery.node.consensus.timers import (
     ABANDONED_ROUND_TIMEOUT_DIVISOR,
+    FAILED_ROTATIONS_BEFORE_ROUND_SKIP,
     MAX_ROUNDS_SKIPPED_PER_TIMEOUT,
-    PROPOSER_CYCLES_BEFORE_ROUND_JUMP,
     EngineConfig,
-    block_size_halving_count,
+    times_to_halve_block_limits,
 )
 from chandlery.node.primitives.types import Address, Hash32
 
@@ -94,7 +94,7 @@ def is_prepare_quorum(
     return all_match and is_quorum(prepares, validators)
 
 
-def prepare_claimed_by_round_change(claim: RoundChange) -> Prepare | None:
+def get_claimed_prepare_payload(claim: RoundChange) -> Prepare | None:
     """Return the PREPARE payload for the block that the ROUND_CHANGE `claim` reports as
     prepared, or None if it reports no prepared block.
     """
@@ -112,7 +112,7 @@ def is_justified_round_change(
     claim = message.signed.payload
     if claim.round == 0:
         return False
-    expected = prepare_claimed_by_round_change(claim)
+    expected = get_claimed_prepare_payload(claim)
     if expected is None:
         return claim.prepared_digest is None and not message.prepares
     if expected.round >= claim.round:
@@ -175,7 +175,7 @@ def is_justified_proposal(
         proposal.height, highest.payload.prepared_round or 0, proposal.digest
     )
     is_claimed = any(
-        prepare_claimed_by_round_change(signed.payload) == expected
+        get_claimed_prepare_payload(signed.payload) == expected
         for signed in message.round_changes
     )
     return is_claimed and is_prepare_quorum(message.prepares, expected, validators)
@@ -275,16 +275,16 @@ class RoundManager:
             self._start_first_round()
         elif kind is TimerKind.ROUND:
             was_live = (
-                state.has_quorum_reached_round or state.accepted_proposal is not None
+                state.is_quorum_in_current_round or state.accepted_proposal is not None
             )
-            state.active_round_timeout_count = (
-                state.active_round_timeout_count + 1 if was_live else 0
+            state.timed_out_active_round_count = (
+                state.timed_out_active_round_count + 1 if was_live else 0
             )
             round_ = self._choose_round_after_timeout()
             if round_ > state.round + 1:
-                state.unconfirmed_round_skip_target = round_
+                state.round_entered_speculatively = round_
             self._send_round_change(round_)
-            self._broadcast_round_skip_evidence()
+            self._broadcast_evidence_of_later_round()
         else:
             self._resend_round_messages()
 
@@ -301,7 +301,7 @@ class RoundManager:
         """
         state = self._state
         upcoming_rounds = [
-            r for r in self._live_validator_rounds() if r >= state.round - 1
+            r for r in self._rounds_of_live_validators() if r >= state.round - 1
         ]
         rounds = sorted([state.round, *upcoming_rounds])
         next_round = state.round + 1
@@ -319,13 +319,13 @@ class RoundManager:
             next_round, min(target_round, state.round + MAX_ROUNDS_SKIPPED_PER_TIMEOUT)
         )
 
-    def _broadcast_round_skip_evidence(self) -> None:
+    def _broadcast_evidence_of_later_round(self) -> None:
         """Broadcast the messages that made this node skip rounds.
 
         A Byzantine validator may have shown its round to this node alone. The others
         must count it too, or they would not follow under the f+1 rule.
         """
-        log, round_ = self._state.message_log, self._state.unconfirmed_round_skip_target
+        log, round_ = self._state.message_log, self._state.round_entered_speculatively
         if round_ is None:
             return
         justification = []
@@ -342,21 +342,21 @@ class RoundManager:
 
     @property
     def _failed_rounds_before_jump(self) -> int:
-        return PROPOSER_CYCLES_BEFORE_ROUND_JUMP * len(self._state.validators)
+        return FAILED_ROTATIONS_BEFORE_ROUND_SKIP * len(self._state.validators)
 
     def _resend_round_messages(self) -> None:
         """Retransmit this round's messages, in case they were lost."""
         for message in self._state.own_messages.values():
             if message.signed.payload.round == self._state.round:
                 self._outbox.emit(Broadcast(message))
-        self._broadcast_round_skip_evidence()
+        self._broadcast_evidence_of_later_round()
         self._outbox.relay_router.begin_resend_interval()
         self.relay_latest_messages(self._outbox.relay_router.target_peers_by_author)
         self._outbox.set_timer(
             TimerKind.RESEND, self._config.message_resend_interval_ms, self._state
         )
 
-    def _live_validator_rounds(self) -> list[int]:
+    def _rounds_of_live_validators(self) -> list[int]:
         return self._state.message_log.rounds_of_online_validators(
             self._liveness_cutoff_ms, self._config.own
         )
@@ -453,7 +453,7 @@ class RoundManager:
             RoundChangeDraft(change, certificate.prepares), state
         )
 
-    def adjust_timer_to_validator_rounds(self) -> None:
+    def restart_or_shorten_round_timer(self) -> None:
         """Adjust the round timer after learning which rounds the other validators are
         in.
 
@@ -464,9 +464,9 @@ class RoundManager:
         state, quorum = self._state, self._state.validators.quorum
         if state.round == 0 or not state.may_sign:
             return
-        rounds = [state.round, *self._live_validator_rounds()]
+        rounds = [state.round, *self._rounds_of_live_validators()]
         if rounds.count(state.round) >= quorum:
-            if not state.has_quorum_reached_round:
+            if not state.is_quorum_in_current_round:
                 self._on_quorum_in_current_round()
         elif sum(r >= state.round for r in rounds) >= quorum:
             timeout_ms = self._config.round_timeout_with_backoff_ms(
@@ -501,9 +501,9 @@ class RoundManager:
         These doublings are skipped if this round's proposer appears to be offline.
         """
         state, config = self._state, self._config
-        state.has_quorum_reached_round = True
-        state.unconfirmed_round_skip_target = None
-        self._restart_round_timer(state.active_round_timeout_count)
+        state.is_quorum_in_current_round = True
+        state.round_entered_speculatively = None
+        self._restart_round_timer(state.timed_out_active_round_count)
         proposer, since_ms = state.proposer(state.round), self._liveness_cutoff_ms
         is_proposer_live = (
             proposer == config.own
@@ -593,8 +593,8 @@ class RoundManager:
     def _request_block_build(self, justification: ProposalJustification) -> None:
         state = self._state
         state.own_proposal_justification = justification
-        halvings = block_size_halving_count(
-            state.round, state.proposer_missed_turn_count
+        halvings = times_to_halve_block_limits(
+            state.round, state.turns_missed_by_proposer
         )
         effect = BuildBlock(
             state.height, state.round, halvings, state.timeout_backoff_exponent
@@ -605,7 +605,7 @@ class RoundManager:
         """Propose the block that was just built. If building failed, or the round has
         already ended, propose nothing.
         """
-        justification = self._justification_if_proposing()
+        justification = self._justification_for_own_proposal()
         if event.block is None or event.round != self._state.round:
             return
         if justification is not None and justification.reproposed_block_hash is None:
@@ -626,7 +626,7 @@ class RoundManager:
         if state.phase is RoundPhase.PROPOSAL:
             self.propose_if_justified()
 
-    def _justification_if_proposing(self) -> ProposalJustification | None:
+    def _justification_for_own_proposal(self) -> ProposalJustification | None:
         """Return the ROUND_CHANGEs and PREPAREs to include in this node's upcoming
         PROPOSAL. Return None if this node is not about to propose.
         """
@@ -651,7 +651,7 @@ class RoundManager:
         )
 
 
-class HeightConsensus:
+class SingleHeightConsensus:
     """Consensus on the block of one height."""
 
     def __init__(
@@ -751,7 +751,7 @@ class HeightConsensus:
         # Most heights finish in round 0 and can skip these round change checks.
         if state.round or state.message_log.highest_round:
             self.round_manager.skip_to_later_round()
-            self.round_manager.adjust_timer_to_validator_rounds()
+            self.round_manager.restart_or_shorten_round_timer()
         if state.phase is RoundPhase.PROPOSAL:
             self.round_manager.propose_if_justified()
         elif state.phase is RoundPhase.PREPARE and state.may_sign:
@@ -775,7 +775,7 @@ class HeightConsensus:
             return False
         is_first = proposal.round == state.round and state.accepted_proposal is None
         if proposal.round <= state.round and not is_first:
-            self._on_proposal_too_late_to_vote(message)
+            self._on_late_proposal(message)
             return True
         if not is_justified_proposal(message, state.validators, state.parent):
             self._outbox.report_peer_violation(peer, "its PROPOSAL is not justified")
@@ -783,7 +783,7 @@ class HeightConsensus:
         self._accept_proposal(peer, message)
         return True
 
-    def _on_proposal_too_late_to_vote(self, message: ProposalMessage) -> None:
+    def _on_late_proposal(self, message: ProposalMessage) -> None:
         """Keep a PROPOSAL that arrived too late for this node to vote on.
 
         Other validators may still commit the proposed block. They may also depend on

@@ -1,11 +1,11 @@
 """The consensus engine's state at the current height: received messages, the current
 round, and the actions to perform.
 
-Message storage is bounded. `MessageLog` keeps each validator's PROPOSALs, PREPAREs and
-COMMITs from its latest MAX_RETAINED_ROUNDS rounds, and its latest ROUND_CHANGE. A
-second, different message of the same type and round is recorded as evidence of double
-signing and otherwise ignored. Messages for later heights are buffered per authenticated
-peer, so a flooding peer fills only its own buffer.
+Message storage is bounded. `ConsensusMessageStore` keeps each validator's PROPOSALs,
+PREPAREs and COMMITs from its latest MAX_RETAINED_ROUNDS rounds, and its latest
+ROUND_CHANGE. A second, different message of the same type and round is recorded as
+evidence of double signing and otherwise ignored. Messages for later heights are
+buffered per authenticated peer, so a flooding peer fills only its own buffer.
 
 Every signature is requested through `EffectCollector.request_sign_and_broadcast`. That
 method refuses to sign a message that conflicts with an earlier one, and has each
@@ -61,7 +61,7 @@ MAX_PEERS_WITH_BUFFERED_MESSAGES = 256
 VoteT = TypeVar("VoteT", Prepare, Commit)
 
 
-class MessageLog:
+class ConsensusMessageStore:
     """The messages received from the validators at one height."""
 
     def __init__(self, validators: ValidatorSet) -> None:
@@ -91,7 +91,7 @@ class MessageLog:
         """Store a PROPOSAL and return None. If its author already sent a different
         PROPOSAL in the same round, return that earlier one instead.
         """
-        return _store_message_or_get_conflict(
+        return _store_message_unless_conflicting(
             self._proposals.setdefault(signed.author, {}), signed
         )
 
@@ -99,7 +99,7 @@ class MessageLog:
         """Store a PREPARE and return None. If its author already sent a different
         PREPARE in the same round, return that earlier one instead.
         """
-        return _store_message_or_get_conflict(
+        return _store_message_unless_conflicting(
             self._prepares.setdefault(signed.author, {}), signed
         )
 
@@ -107,7 +107,7 @@ class MessageLog:
         """Store a COMMIT and return None. If its author already sent a different COMMIT
         in the same round, return that earlier one instead.
         """
-        return _store_message_or_get_conflict(
+        return _store_message_unless_conflicting(
             self._commits.setdefault(signed.author, {}), signed
         )
 
@@ -216,7 +216,7 @@ class MessageLog:
         )
 
 
-def _store_message_or_get_conflict(
+def _store_message_unless_conflicting(
     rounds: dict[int, Signed[PayloadT]], signed: Signed[PayloadT]
 ) -> Signed[PayloadT] | None:
     """Store the message `signed` under its round and return None. If a different
@@ -346,14 +346,14 @@ class HeightState:
     """
     signing_refusal_reason: str
     """The reason why this node may not sign at this height; empty if it may."""
-    proposer_missed_turn_count: int
+    turns_missed_by_proposer: int
     """Number of consecutive recent turns that the proposer of round 0 has missed. A
     validator misses its turn when it is first in line to propose but another
     validator's block becomes final.
     """
     timeout_backoff_exponent: int
     """Number of times that every timeout is doubled because the last block was slow."""
-    message_log: MessageLog
+    message_log: ConsensusMessageStore
     proposal_timeout_ms: int
     """Milliseconds to wait for a PROPOSAL in round 0 before the round times out."""
     round_zero_started_at_ms: int | None = None
@@ -382,11 +382,11 @@ class HeightState:
     """The prepared blocks that were requested in this round and have not arrived."""
     own_messages: dict[MessageCode, Message] = field(default_factory=dict)
     """This node's latest message of each type, kept for retransmission."""
-    has_quorum_reached_round: bool = False
+    is_quorum_in_current_round: bool = False
     """Whether a quorum of validators has reached the current round (see
-    `RoundManager.adjust_timer_to_validator_rounds`).
+    `RoundManager.restart_or_shorten_round_timer`).
     """
-    active_round_timeout_count: int = 0
+    timed_out_active_round_count: int = 0
     """Number of consecutive rounds that timed out despite being active. A round is
     active once a quorum of validators has reached it or its PROPOSAL has been accepted.
     """
@@ -400,7 +400,7 @@ class HeightState:
     online. Validators that are two or more rounds behind this node do not count as
     online.
     """
-    unconfirmed_round_skip_target: int | None = None
+    round_entered_speculatively: int | None = None
     """The round to which this node skipped on the word of fewer than f+1 validators.
     None once a quorum has joined this node.
     """
@@ -422,7 +422,7 @@ class HeightState:
         self.phase = RoundPhase.PROPOSAL
         self.accepted_proposal = None
         self.own_proposal_justification = None
-        self.has_quorum_reached_round = False
+        self.is_quorum_in_current_round = False
         self.requested_block_hashes.clear()
 
     def has_block_body(self, digest: Hash32) -> bool:
@@ -451,7 +451,7 @@ class HeightState:
         self.fetched_block_hashes.pop(oldest, None)
 
 
-class MessageRelayRouter:
+class RelayPeerSelector:
     """Chooses the peers to which a consensus message is relayed: those with no direct
     connection to the message's author.
 
@@ -510,7 +510,7 @@ class EffectCollector:
 
     def __init__(self, guard: SigningGuard) -> None:
         self.signing_guard = guard
-        self.relay_router = MessageRelayRouter()
+        self.relay_router = RelayPeerSelector()
         self.now_ms = 0
         self.timer_deadlines_ms: dict[TimerKind, int] = {}
         """When each timer that is set expires, in monotonic milliseconds."""

@@ -61,15 +61,15 @@ class SafetyLogContents:
 
     `records` holds the entries of the latest height, oldest first.
 
-    The validator may sign only at heights above `sign_above_height`. That height is
-    raised when the log turns out to be an old or duplicated copy.
+    The validator may sign only at heights above `signs_only_above_height`. That height
+    is raised when the log turns out to be an old or duplicated copy.
 
     `can_sign` is False if the log is missing or belongs to another validator or chain.
     The node then does not vote.
     """
 
     records: tuple[SafetyRecord, ...] = ()
-    sign_above_height: int = 0
+    signs_only_above_height: int = 0
     can_sign: bool = True
 
     @property
@@ -99,7 +99,7 @@ class SigningDecision(Enum):
 
     LOG_THEN_SIGN = "new"  # The message may be signed once it has been logged to disk.
     # The identical message is already logged, so it may be signed again.
-    SIGN_ALREADY_LOGGED = "again"
+    SIGN_WITHOUT_LOGGING_AGAIN = "again"
     REFUSE = "never"
 
 
@@ -110,7 +110,7 @@ class SigningGuard:
 
     def __init__(self, safety: SafetyLogContents) -> None:
         self._can_sign = safety.can_sign
-        self._signing_banned_through_height = safety.sign_above_height
+        self._signing_banned_through_height = safety.signs_only_above_height
         self.height = safety.height
         self.prepared_certificate = safety.prepared_certificate
         records = [r for r in safety.records if r.height == self.height]
@@ -155,7 +155,7 @@ class SigningGuard:
         if payload.code in self._signed_payloads_in_round:
             is_same_payload = self._signed_payloads_in_round[payload.code] == payload
             return (
-                SigningDecision.SIGN_ALREADY_LOGGED
+                SigningDecision.SIGN_WITHOUT_LOGGING_AGAIN
                 if is_same_payload
                 else SigningDecision.REFUSE
             )
@@ -169,7 +169,7 @@ class SigningGuard:
         is_later = MESSAGE_SIGNING_ORDER.index(payload.code) > last_index
         return (
             SigningDecision.LOG_THEN_SIGN
-            if is_later and self._matches_block_signed_in_round(payload)
+            if is_later and self._agrees_with_own_votes_in_round(payload)
             else SigningDecision.REFUSE
         )
 
@@ -254,7 +254,7 @@ class SigningGuard:
             elif isinstance(payload, Commit):
                 yield CommitDraft(payload)
 
-    def _matches_block_signed_in_round(self, payload: ConsensusPayload) -> bool:
+    def _agrees_with_own_votes_in_round(self, payload: ConsensusPayload) -> bool:
         """Return whether `payload` names the same block as this round's other votes."""
         if isinstance(payload, RoundChange):
             return True

@@ -23,7 +23,7 @@ MAX_MISSED_PROPOSER_TURNS = 3
 """Maximum number of times that the timeout for a PROPOSAL is halved. It is halved once
 for each turn that the proposer has recently missed.
 """
-OFFLINE_PROPOSER_WAIT_MARGIN_MS = 25
+OFFLINE_PROPOSER_GRACE_MS = 25
 """Safety margin in the timeout for a PROPOSAL from a validator that seems to be
 offline. The timeout is this margin plus 1.5 times the longest observed wait for a
 PROPOSAL.
@@ -32,7 +32,7 @@ MAX_BLOCK_SIZE_HALVINGS = 4
 """Maximum number of times that a new block's gas, size and build time limits are
 halved. The smallest limits are therefore a sixteenth of the normal ones.
 """
-LIVENESS_WINDOW_IN_ROUND_TIMEOUTS = 2
+ROUND_TIMEOUTS_UNTIL_OFFLINE = 2
 """A validator is considered live for this number of round timeouts after its last
 message.
 """
@@ -45,7 +45,7 @@ MAX_ROUNDS_SKIPPED_PER_TIMEOUT = 1_000
 """Maximum number of rounds that a validator skips after one timeout. The limit stops a
 Byzantine validator from leading the others to the largest possible round number.
 """
-PROPOSER_CYCLES_BEFORE_ROUND_JUMP = 2
+FAILED_ROTATIONS_BEFORE_ROUND_SKIP = 2
 """A validator jumps to the highest round of any live validator after this number of
 failed proposer rotations. A rotation is one round per validator. Only rounds that
 failed although a quorum was live are counted.
@@ -127,7 +127,7 @@ class EngineConfig:
         short_ms = full_ms >> min(missed_turns, MAX_MISSED_PROPOSER_TURNS)
         return min(full_ms, max(short_ms, floor_ms))
 
-    def backoff_exponent_for_block_time(self, needed_ms: int) -> int:
+    def timeout_doublings_needed(self, needed_ms: int) -> int:
         """Return how many times to double the round timeouts after a slow block.
 
         `needed_ms` is the time that the last block took from its PROPOSAL to finality.
@@ -154,7 +154,7 @@ class EngineConfig:
     @property
     def validator_liveness_window_ms(self) -> int:
         """The time for which a validator is considered live after its last message."""
-        return self.round_timeout_ms * LIVENESS_WINDOW_IN_ROUND_TIMEOUTS
+        return self.round_timeout_ms * ROUND_TIMEOUTS_UNTIL_OFFLINE
 
 
 def produces_blocks_on_demand(consensus: ConsensusConfig) -> bool:
@@ -255,7 +255,11 @@ class ProposerTimeouts:
                 del table[address]
 
     def proposal_wait_ms(
-        self, config: EngineConfig, proposer: Address, missed: int, patience: int
+        self,
+        config: EngineConfig,
+        proposer: Address,
+        missed: int,
+        patience: int,
     ) -> int:
         """Return how many milliseconds to wait for the PROPOSAL of `proposer` in round
         0.
@@ -264,9 +268,7 @@ class ProposerTimeouts:
         """
         full_ms = config.proposal_timeout_ms(0, patience)
         longest_ms = max(self._proposal_delays_ms.values(), default=0)
-        shortened_ms = min(
-            full_ms, 3 * longest_ms // 2 + OFFLINE_PROPOSER_WAIT_MARGIN_MS
-        )
+        shortened_ms = min(full_ms, 3 * longest_ms // 2 + OFFLINE_PROPOSER_GRACE_MS)
         if not missed:
             return full_ms
         if self._last_signed_height_by_validator.get(
@@ -278,7 +280,7 @@ class ProposerTimeouts:
         return max(shortened_ms, config.proposal_timeout_ms(missed, patience))
 
 
-def block_size_halving_count(round_: int, missed: int) -> int:
+def times_to_halve_block_limits(round_: int, missed: int) -> int:
     """Return how many times to halve the gas, size and build time limits of a new
     block.
 

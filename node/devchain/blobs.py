@@ -43,7 +43,7 @@ MIN_RLP_LIST_PREFIX = 0xC0
 """An RLP item is a list if its first byte is at least this value."""
 
 
-class BlobsRefused(ValueError):
+class BlobVerificationError(ValueError):
     """The blobs do not match their transaction, or cannot be verified."""
 
 
@@ -60,7 +60,7 @@ def verify_and_strip_sidecar(raw: bytes) -> bytes | TxError:
     try:
         signed_tx, *fields = rlp.split_list(raw[1:], FIELD_COUNTS_BY_TYPE[BLOB_TX_TYPE])
         if signed_tx[0] < MIN_RLP_LIST_PREFIX:
-            raise BlobsRefused("blob transaction without its blobs")
+            raise BlobVerificationError("blob transaction without its blobs")
         if len(fields) == SIDECAR_FIELD_COUNT + 1 and fields[0] == SIDECAR_VERSION:
             del fields[0]
         if len(fields) != SIDECAR_FIELD_COUNT:
@@ -72,7 +72,7 @@ def verify_and_strip_sidecar(raw: bytes) -> bytes | TxError:
         )
     except rlp.RlpError as error:
         return TxError(keccak256(raw), ErrorKind.MALFORMED, f"not decodable: {error}")
-    except BlobsRefused as error:
+    except BlobVerificationError as error:
         return TxError(keccak256(raw), ErrorKind.INVALID_BLOBS, str(error))
     return BLOB_TRANSACTION_TYPE_PREFIX + signed_tx
 
@@ -101,7 +101,7 @@ class Sidecar(NamedTuple):
             else:
                 sidecar = cls(blobs, commitments, proofs)
                 sidecar.verify_against_hashes(sidecar.versioned_hashes)
-        except BlobsRefused as error:
+        except BlobVerificationError as error:
             raise invalid_params(str(error)) from None
         listed_hashes = _parse_hex_bytes_list(request, BLOB_HASHES_FIELD)
         if listed_hashes and listed_hashes != list(sidecar.versioned_hashes):
@@ -110,7 +110,10 @@ class Sidecar(NamedTuple):
 
     @classmethod
     def from_blobs(cls, blobs: Sequence[bytes]) -> "Sidecar":
-        """Compute the commitments and proofs of `blobs`. Raises BlobsRefused."""
+        """Compute the commitments and proofs of `blobs`.
+
+        Raises BlobVerificationError.
+        """
         _check_sidecar_part_sizes("blob", blobs, BLOB_BYTES)
         ckzg, setup = _load_kzg()
         try:
@@ -118,7 +121,7 @@ class Sidecar(NamedTuple):
             pairs = zip(blobs, commitments, strict=True)
             proofs = [ckzg.compute_blob_kzg_proof(*pair, setup) for pair in pairs]
         except (ValueError, RuntimeError) as error:
-            raise BlobsRefused(f"invalid blob: {error}") from None
+            raise BlobVerificationError(f"invalid blob: {error}") from None
         return cls(blobs, commitments, proofs)
 
     @property
@@ -132,22 +135,24 @@ class Sidecar(NamedTuple):
         )
 
     def verify_against_hashes(self, hashes: Sequence[Hash32]) -> None:
-        """Raise BlobsRefused unless the sidecar is valid and matches `hashes`."""
+        """Raise BlobVerificationError unless the sidecar is valid and matches
+        `hashes`.
+        """
         count = len(self.blobs)
         if not count == len(self.commitments) == len(hashes):
-            raise BlobsRefused(
+            raise BlobVerificationError(
                 f"{count} blobs and {len(self.commitments)} commitments for "
                 f"{len(hashes)} blob hashes"
             )
         if len(self.proofs) not in (count, CELLS_PER_BLOB * count):
-            raise BlobsRefused(f"{len(self.proofs)} proofs for {count} blobs")
+            raise BlobVerificationError(f"{len(self.proofs)} proofs for {count} blobs")
         if self.versioned_hashes != tuple(hashes):
-            raise BlobsRefused("a blob hash does not match its commitment")
+            raise BlobVerificationError("a blob hash does not match its commitment")
         _check_sidecar_part_sizes("blob", self.blobs, BLOB_BYTES)
         _check_sidecar_part_sizes("commitment", self.commitments, KZG_POINT_BYTES)
         _check_sidecar_part_sizes("proof", self.proofs, KZG_POINT_BYTES)
         if not self._has_valid_proofs():
-            raise BlobsRefused(
+            raise BlobVerificationError(
                 "invalid KZG proof: a blob does not match its commitment"
             )
 
@@ -167,7 +172,7 @@ class Sidecar(NamedTuple):
                 )
             )
         except (ValueError, RuntimeError) as error:
-            raise BlobsRefused(f"invalid KZG proof: {error}") from None
+            raise BlobVerificationError(f"invalid KZG proof: {error}") from None
 
     def network_encoding(self, signed: bytes) -> bytes:
         """Return the network encoding of a signed transaction with this sidecar."""
@@ -189,12 +194,14 @@ def _check_sidecar_part_sizes(label: str, parts: Sequence[bytes], size: int) -> 
     if len(parts) > MAX_BLOBS_PER_REQUEST * CELLS_PER_BLOB or (
         label == "blob" and len(parts) > MAX_BLOBS_PER_REQUEST
     ):
-        raise BlobsRefused(
+        raise BlobVerificationError(
             f"{len(parts)} {label}s: at most {MAX_BLOBS_PER_REQUEST} blobs are accepted"
         )
     for index, part in enumerate(parts):
         if len(part) != size:
-            raise BlobsRefused(f"{label} {index} has {len(part)} bytes, not {size}")
+            raise BlobVerificationError(
+                f"{label} {index} has {len(part)} bytes, not {size}"
+            )
 
 
 @cache
@@ -204,7 +211,7 @@ def _load_kzg() -> tuple[Any, Any]:
         import ckzg
         from eth_account.typed_transactions.base import TRUSTED_SETUP
     except ImportError as error:
-        raise BlobsRefused(
+        raise BlobVerificationError(
             f"blobs cannot be checked without ckzg ({error}): "
             f"{pip_install_hint('ckzg')}"
         ) from None

@@ -15,7 +15,7 @@ from chandlery.node.driver.heads import BlockAndReceipts
 from chandlery.node.execution.dev import DevExecutor
 from chandlery.node.execution.executor import BuiltBlock, TxError
 from chandlery.node.primitives.types import Address, Hash32
-from chandlery.node.txpool.queues import BlockTransactionSelection
+from chandlery.node.txpool.queues import TransactionsForBlock
 
 BLOB_BASE_COST = 2**13
 """The reserve price of one blob, in units of execution gas (EIP-7918)."""
@@ -171,7 +171,7 @@ class BlockDraft:
 
     pre_state_snapshot_id: int
     timestamp: int
-    selected_transactions: BlockTransactionSelection
+    selected_transactions: TransactionsForBlock
     senders: tuple[Address, ...]
     build_block: partial[BuiltBlock]
     """A function that executes the selected transactions and returns the new block."""
@@ -205,7 +205,7 @@ class BlockSettings:
 
 
 @dataclass(frozen=True, slots=True)
-class DevHeaderRules(HeaderRules):
+class DevChainHeaderRules(HeaderRules):
     """The rules for a dev chain's block headers. Unlike the standard rules, they
     support blobs and let the user set the next block's base fee.
     """
@@ -233,14 +233,18 @@ class DevHeaderRules(HeaderRules):
         below the reserve price of EIP-7918.
         """
         rules = BlobRules.for_fork(self.hardfork)
-        used, target = parent.blob_gas_used, rules.target * GAS_PER_BLOB
+        used, target = parent.blob_gas_used, rules.target_blobs_per_block * GAS_PER_BLOB
         excess = parent.excess_blob_gas + used - target
         if excess < 0:
             return 0
         price = rules.base_fee_per_blob_gas(parent.excess_blob_gas)
         reserve = parent.base_fee_per_gas * BLOB_BASE_COST
         if self.hardfork >= Hardfork.OSAKA and reserve > GAS_PER_BLOB * price:
-            increase = used * (rules.most - rules.target) // rules.most
+            increase = (
+                used
+                * (rules.max_blobs_per_block - rules.target_blobs_per_block)
+                // rules.max_blobs_per_block
+            )
             return parent.excess_blob_gas + increase
         return excess
 
@@ -249,7 +253,7 @@ class ChainRestorePoint(NamedTuple):
     """A point in the chain's history: block height, state snapshot id and chain id."""
 
     height: int
-    mark: int
+    state_snapshot_id: int
     chain_id: int
 
 
@@ -262,13 +266,13 @@ class ChainStartingPoint(NamedTuple):
 
     genesis: Genesis
     executor: DevExecutor
-    forked: Header | None
+    forked_block_header: Header | None
     """The header of the block at which another chain was forked; None if this chain
     starts from its own genesis.
     """
-    sealed: MinedBlocks
-    first: ChainRestorePoint
-    first_environment: BlockSettings
+    mined_blocks: MinedBlocks
+    initial_restore_point: ChainRestorePoint
+    initial_block_settings: BlockSettings
 
     @classmethod
     def create(

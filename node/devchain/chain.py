@@ -33,7 +33,7 @@ from chandlery.node.devchain.blocks import (
     ChainChange,
     ChainRestorePoint,
     ChainStartingPoint,
-    DevHeaderRules,
+    DevChainHeaderRules,
     MinedBlocks,  # noqa: F401
     SealedBlock,
     genesis_with_block_number,  # noqa: F401
@@ -72,7 +72,7 @@ from chandlery.node.txpool.queues import (
     PoolLimits,
 )
 
-T = TypeVar("T")
+ResultT = TypeVar("ResultT")
 
 log = logging.getLogger("chandlery.dev")
 
@@ -90,7 +90,7 @@ SubmitResult = Hash32 | TxError
 SubmitResultsFuture = asyncio.Future[list[SubmitResult]]
 MAX_BLOCKS_PER_MINE_REQUEST = 10**10
 """Maximum number of blocks that one JSON-RPC request may mine."""
-MAX_EXECUTED_EMPTY_BLOCKS = 1_000
+MAX_EMPTY_BLOCKS_TO_EXECUTE = 1_000
 """Maximum number of empty blocks that one mining request executes one by one. A longer
 series is added to the chain without execution (see `SkippedBlocks`).
 """
@@ -116,10 +116,12 @@ signatures on blocks prove nothing.
 """
 
 
-class InlineExecutor(Protocol):
+class NonFetchingExecutor(Protocol):
     """The methods of `fork.LazyForkExecutor` that run work without network I/O."""
 
-    def try_without_fetch(self, work: Callable[[], T]) -> tuple[T] | None: ...
+    def try_without_fetch(
+        self, work: Callable[[], ResultT]
+    ) -> tuple[ResultT] | None: ...
 
     def build_without_fetch(
         self, number: int, timestamp: int, build: Callable[[], BuiltBlock]
@@ -178,7 +180,7 @@ class MiningChain(Chain):
         the latest checkpoint. A reset to another fork does not close this executor,
         because restoring the checkpoint needs it.
         """
-        self.transaction_intake = TransactionIntake(self)
+        self.transaction_intake = TransactionBatcher(self)
 
     def _apply_starting_point(self, base: ChainStartingPoint) -> None:
         self.genesis, self._executor, self.forked_block_header, self.mined_blocks = (
@@ -228,7 +230,7 @@ class MiningChain(Chain):
         return self._pool
 
     @property
-    def has_blobs(self) -> bool:  # type: ignore[override]
+    def supports_blobs(self) -> bool:  # type: ignore[override]
         """Whether blob transactions are allowed, which needs Cancun or later."""
         return self.genesis.consensus.initial_evm_rules.fork >= Hardfork.CANCUN
 
@@ -250,7 +252,7 @@ class MiningChain(Chain):
     def block_settings(self, environment: BlockSettings) -> None:
         self._block_settings = environment
         consensus = self.genesis.consensus
-        self._header_rules = DevHeaderRules(
+        self._header_rules = DevChainHeaderRules(
             gas_limit=environment.gas_limit,
             zero_base_fee=consensus.zero_base_fee,
             max_clock_drift_s=consensus.max_clock_drift_s,
@@ -259,7 +261,7 @@ class MiningChain(Chain):
         )
 
     @property
-    def rules(self) -> HeaderRules:
+    def header_rules(self) -> HeaderRules:
         return self._header_rules
 
     def block_and_receipts(self, number: int) -> SealedBlock | None:
@@ -299,7 +301,7 @@ class MiningChain(Chain):
     def locate_transaction(self, transaction_hash: Hash32) -> tuple[int, int] | None:
         return self.mined_blocks.locate_transaction(transaction_hash)
 
-    def certificate(self, number: int) -> bytes | None:
+    def commit_certificate_at(self, number: int) -> bytes | None:
         """Return a commit certificate for a block, signed on demand."""
         block = self.block(number)
         if block is None or number == self.mined_blocks.first_height:
@@ -342,18 +344,20 @@ class MiningChain(Chain):
         """The current block height, state snapshot id and chain id."""
         return ChainRestorePoint(self.head.number, self.executor.mark(), self.chain_id)
 
-    async def read(self, work: Callable[[], T]) -> T:
+    async def read(self, work: Callable[[], ResultT]) -> ResultT:
         if self.forked_block_header is None:
             return work()
-        inline_result = cast("InlineExecutor", self.executor).try_without_fetch(work)
+        inline_result = cast("NonFetchingExecutor", self.executor).try_without_fetch(
+            work
+        )
         return inline_result[0] if inline_result else await asyncio.to_thread(work)
 
-    async def run_blocking(self, work: Callable[[], T]) -> T:
+    async def run_blocking(self, work: Callable[[], ResultT]) -> ResultT:
         """Run `work` on the worker thread, holding the state lock."""
         async with self.lock:
-            return await self.run_on_worker(work)
+            return await self.run_on_worker_thread(work)
 
-    async def run_on_worker(self, work: Callable[[], T]) -> T:
+    async def run_on_worker_thread(self, work: Callable[[], ResultT]) -> ResultT:
         """Run `work` on the worker thread. The caller must hold the state lock."""
         if self.runs_blocking_work_inline and self.forked_block_header is None:
             return work()
@@ -363,7 +367,9 @@ class MiningChain(Chain):
 
     # -- transactions
 
-    async def submit(self, raws: Sequence[bytes]) -> list[Hash32 | TxError]:
+    async def submit_transactions(
+        self, raws: Sequence[bytes]
+    ) -> list[Hash32 | TxError]:
         if not any(is_impersonated(raw) or has_blobs(raw) for raw in raws):
             return await self.submit_allowing_unsigned(raws)
         stripped_txs = [await _strip_blobs(raw) for raw in raws]
@@ -374,7 +380,9 @@ class MiningChain(Chain):
     async def submit_allowing_unsigned(
         self, raws: Sequence[bytes]
     ) -> list[Hash32 | TxError]:
-        """Submit like `submit`, but also accept unsigned (impersonated) senders."""
+        """Submit like `submit_transactions`, but also accept unsigned (impersonated)
+        senders.
+        """
         # Fetch the senders' accounts from the upstream node now. The pool reads them on
         # the event loop, where a network request would block.
         if self.forked_block_header is not None:
@@ -397,7 +405,7 @@ class MiningChain(Chain):
         # `next_base_fee`.
         async with self.lock:
             if self.block_settings.waived_base_fee is None:
-                fee = self.rules.base_fee_after(self.head)
+                fee = self.header_rules.base_fee_after(self.head)
                 self.block_settings = replace(self.block_settings, waived_base_fee=fee)
             self.block_settings = replace(self.block_settings, next_base_fee=0)
             waiter = self.transaction_intake.submit([raw])
@@ -425,7 +433,7 @@ class MiningChain(Chain):
         public chain would keep it until the base fee falls. A dev chain mines only on
         demand, so the transaction could stay pending forever.
         """
-        base_fee = self.rules.base_fee_after(self.head)
+        base_fee = self.header_rules.base_fee_after(self.head)
         infos = [
             TxError(
                 info.hash,
@@ -453,7 +461,7 @@ class MiningChain(Chain):
         if isinstance(info, TxError) or not has_blobs(raw):
             return info
         max_fee = decode_transaction(raw).blob_fee
-        price = self.blob_base_fee(self.rules.excess_blob_gas_after(self.head))
+        price = self.blob_base_fee(self.header_rules.excess_blob_gas_after(self.head))
         if max_fee >= price:
             return info
         reason = f"maxFeePerBlobGas: {max_fee}, blobBaseFee: {price}"
@@ -470,7 +478,7 @@ class MiningChain(Chain):
         ]
         accounts, fee = (
             self._sender_accounts(infos),
-            self.rules.base_fee_after(self.head),
+            self.header_rules.base_fee_after(self.head),
         )
         admissions = self.pool.add_transactions(
             entries, accounts, fee, _now_ms()
@@ -485,7 +493,7 @@ class MiningChain(Chain):
         view = self.view(self.head.digest)
         return dict(zip(senders, view.accounts(list(senders)), strict=True))
 
-    def should_run_pending_first(self, sender: Address) -> bool:
+    def should_run_pending_txs_first(self, sender: Address) -> bool:
         """Return whether a gas estimate or other simulation of a new transaction should
         execute the pending transactions first.
 
@@ -498,7 +506,7 @@ class MiningChain(Chain):
     def has_minable_transaction(self) -> bool:
         """Return whether the next block would contain a transaction."""
         return self.pool.has_executable_transaction(
-            self.rules.base_fee_after(self.head)
+            self.header_rules.base_fee_after(self.head)
         )
 
     @property
@@ -577,7 +585,7 @@ class MiningChain(Chain):
                 # settings, such as a fixed timestamp. The last block advances the clock
                 # and is announced as the new head.
                 is_idle = index and (is_empty or not self.has_minable_transaction())
-                is_long = blocks - index > MAX_EXECUTED_EMPTY_BLOCKS
+                is_long = blocks - index > MAX_EMPTY_BLOCKS_TO_EXECUTE
                 # Skipped blocks would raise a base fee of zero after a full block.
                 keeps_fee = self.head.base_fee_per_gas or not self.head.gas_used
                 if is_idle and is_long and keeps_fee and self.executor.can_skip:
@@ -612,7 +620,7 @@ class MiningChain(Chain):
         draft = self.draft_block(is_empty)
         built = self._try_build_block_synchronously(draft)
         if built is None:
-            built = await self.run_on_worker(draft.build_block)
+            built = await self.run_on_worker_thread(draft.build_block)
         self._commit_built_block(draft, built)
 
     async def mine_pending_transactions(self) -> None:
@@ -652,25 +660,25 @@ class MiningChain(Chain):
             return None
         if self.forked_block_header is None:
             return draft.build_block()
-        executor = cast("InlineExecutor", self.executor)
+        executor = cast("NonFetchingExecutor", self.executor)
         return executor.build_without_fetch(
             self.head.number + 1, draft.timestamp, draft.build_block
         )
 
-    def next_env(self) -> BlockEnv:
+    def next_block_env(self) -> BlockEnv:
         timestamp = self.clock.next_timestamp(self.head.timestamp)
         coinbase, randao = (
             self.block_settings.coinbase,
             self.block_settings.next_prev_randao,
         )
         env = BlockEnv.for_next_block(
-            self.head, self.rules, timestamp=timestamp, coinbase=coinbase
+            self.head, self.header_rules, timestamp=timestamp, coinbase=coinbase
         )
         return replace(env, prev_randao=randao) if randao else env
 
     def draft_block(self, is_empty: bool = False) -> BlockDraft:
         """Select the next block's transactions, without building the block yet."""
-        env = self.next_env()
+        env = self.next_block_env()
         gas = 0 if is_empty else env.gas_limit
         selection = self.pool.select_for_block(
             gas, MAX_BUILT_BLOCK_BYTES, env.base_fee_per_gas
@@ -737,17 +745,19 @@ class MiningChain(Chain):
             (), [(sender, *account) for sender, account in sender_states], _now_ms()
         )
 
-    async def pending(self) -> PendingBlock:
+    async def pending_block(self) -> PendingBlock:
         async with self.lock:
             draft = self.draft_block()
-            key = self.next_env(), tuple(draft.selected_transactions.hashes)
+            key = self.next_block_env(), tuple(draft.selected_transactions.hashes)
             if self._pending_block_cache is None or self._pending_block_cache[0] != key:
                 build = partial(
                     self.view(self.head.digest).build, *draft.build_block.args
                 )
                 self._pending_block_cache = (
                     key,
-                    PendingBlock.from_built_block(*await self.run_on_worker(build)),
+                    PendingBlock.from_built_block(
+                        *await self.run_on_worker_thread(build)
+                    ),
                 )
             return self._pending_block_cache[1]
 
@@ -761,7 +771,7 @@ class MiningChain(Chain):
             if self.forked_block_header is None:
                 self.executor.edit(changes)
             else:
-                await self.run_on_worker(partial(self.executor.edit, changes))
+                await self.run_on_worker_thread(partial(self.executor.edit, changes))
             self._on_state_edited(changes)
 
     async def merge_dumped_accounts(
@@ -785,7 +795,7 @@ class MiningChain(Chain):
             return changes
 
         async with self.lock:
-            self._on_state_edited(await self.run_on_worker(edit))
+            self._on_state_edited(await self.run_on_worker_thread(edit))
 
     def _on_state_edited(self, changes: Mapping[Address, AccountOverride]) -> None:
         self.publish_chain_change(("edit", changes))
@@ -914,7 +924,7 @@ class MiningChain(Chain):
             old.executor.close()
 
 
-class TransactionIntake:
+class TransactionBatcher:
     """Accepts submitted transactions. Transactions that arrive together are mined in
     one block.
 

@@ -59,11 +59,11 @@ send milliseconds instead of seconds. This limit is in the distant future in bot
 """
 MAX_BLOCK_INTERVAL_S = 365 * 24 * 3600
 MAX_REORG_BLOCKS = 10_000
-MINE_DETAILED_MAX_BLOCKS = 100_000
+MAX_BLOCKS_MINED_WITH_DETAILS = 100_000
 CHEAT_METHOD_PREFIXES = ("anvil_", "hardhat_", "evm_")
 
 
-def with_cheat_method_prefixes(
+def add_cheat_method_prefixes(
     table: dict[str, RpcMethodHandler],
 ) -> dict[str, RpcMethodHandler]:
     """Return a copy of `table` with each method name prefixed in three ways: anvil_,
@@ -105,7 +105,7 @@ class MiningMethods:
             "reorg": self.reorg,
         }
         return {
-            **with_cheat_method_prefixes(common),
+            **add_cheat_method_prefixes(common),
             "anvil_mine": self.mine,
             "hardhat_mine": self.hardhat_mine,
             "evm_mine": self.evm_mine,
@@ -152,7 +152,7 @@ class MiningMethods:
     async def mine_and_return_blocks(self, raw: Any) -> list[dict[str, Any]]:
         """Mine like evm_mine, and return the blocks with their transactions."""
         first = self._chain.head.number + 1
-        await self._mine_with_options(Params(raw, 1), MINE_DETAILED_MAX_BLOCKS)
+        await self._mine_with_options(Params(raw, 1), MAX_BLOCKS_MINED_WITH_DETAILS)
         blocks = []
         for number in range(first, self._chain.head.number + 1):
             block = self._chain.block(number)
@@ -387,7 +387,7 @@ class CheatMethods:
         hardhat_only: dict[str, RpcMethodHandler] = {
             "hardhat_dropTransaction": self.hardhat_drop_transaction
         }
-        return {**with_cheat_method_prefixes(handlers), **hardhat_only}
+        return {**add_cheat_method_prefixes(handlers), **hardhat_only}
 
     # -- accounts
 
@@ -645,7 +645,7 @@ class CheatMethods:
         """
         Params(raw, 0)
         head = self._chain.head
-        base_fee = self._chain.rules.base_fee_after(head)
+        base_fee = self._chain.header_rules.base_fee_after(head)
         return {
             "currentBlockNumber": hex(head.number),
             "currentBlockTimestamp": head.timestamp,

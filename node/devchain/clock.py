@@ -31,10 +31,10 @@ class ClockState:
     offset_s: int = 0
     next_block_timestamp_s: int | None = None
     timestamp_interval_s: int | None = None
-    last_set_timestamp_s: int = 0
+    user_set_timestamp_s: int = 0
     """The Unix time to which the user last moved the clock. With a fixed interval,
     the next block's timestamp is at least
-    `last_set_timestamp_s + timestamp_interval_s`.
+    `user_set_timestamp_s + timestamp_interval_s`.
     """
     is_adjusted_since_last_block: bool = False
     """Whether the user has changed the clock since the latest block was mined."""
@@ -104,7 +104,7 @@ class DevClock:
             return state.next_block_timestamp_s
         if state.timestamp_interval_s is not None:
             return (
-                max(parent_s, state.last_set_timestamp_s) + state.timestamp_interval_s
+                max(parent_s, state.user_set_timestamp_s) + state.timestamp_interval_s
             )
         return max(
             parent_s + self._min_timestamp_interval_s, self._now_s() + state.offset_s
@@ -130,7 +130,7 @@ class DevClock:
                 self.state,
                 next_block_timestamp_s=None,
                 offset_s=offset,
-                last_set_timestamp_s=0,
+                user_set_timestamp_s=0,
             )
         if self.state.is_adjusted_since_last_block:
             self.state = replace(self.state, is_adjusted_since_last_block=False)
@@ -152,7 +152,7 @@ class DevClock:
         if state.timestamp_interval_s is not None:
             state = replace(
                 state,
-                last_set_timestamp_s=max(parent_s, state.last_set_timestamp_s) + by_s,
+                user_set_timestamp_s=max(parent_s, state.user_set_timestamp_s) + by_s,
             )
         if state.next_block_timestamp_s is not None and state.virtual_now_s is not None:
             state = replace(

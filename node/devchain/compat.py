@@ -121,11 +121,11 @@ class DevChainRpcMethods:
         """
         head, tip = self._chain.head, int(await self._get_priority_fee(raw), 16)
         if not head.base_fee_per_gas:
-            tip += self._chain.rules.base_fee_after(head)
+            tip += self._chain.header_rules.base_fee_after(head)
         return hex(tip)
 
 
-RPC_PREFIXES_WITH_BLOCK_TAGS = ("eth_", "debug_", "trace_")
+NAMESPACES_ACCEPTING_BLOCK_TAGS = ("eth_", "debug_", "trace_")
 EPOCHS_BEHIND_HEAD_BY_TAG = {"safe": 1, "finalized": 2}
 """Number of epochs by which each block tag lags the head."""
 EARLIEST_BLOCK_TAG = "earliest"
@@ -166,7 +166,7 @@ def add_block_tag_resolution(
     names = [
         name
         for name in dispatcher.method_names
-        if name.startswith(RPC_PREFIXES_WITH_BLOCK_TAGS)
+        if name.startswith(NAMESPACES_ACCEPTING_BLOCK_TAGS)
     ]
     handlers = dispatcher.handlers(names)
     dispatcher.add_handlers(
@@ -181,7 +181,7 @@ addresses come from later hard forks.
 """
 
 
-class PrePragueEthConfigAdapter:
+class EthConfigBeforePrague:
     """Adjusts the eth_config response (EIP-7910) for hard forks before Prague."""
 
     def __init__(self, fork: Hardfork, config: RpcMethodHandler) -> None:

@@ -33,10 +33,10 @@ MAX_COMPRESSED_DUMP_BYTES = 125_000_000
 """Maximum size of a gzipped dump. In a JSON-RPC request the dump is hex-encoded, so it
 takes twice this size.
 """
-JSON_VALUE_COUNT_ALLOWANCE = 1_000_000
+BASE_LIMIT_ON_JSON_VALUES = 1_000_000
 MIN_BYTES_PER_JSON_VALUE = 16
 """Limits the number of JSON values in a state dump. The maximum is
-JSON_VALUE_COUNT_ALLOWANCE plus the dump's size divided by MIN_BYTES_PER_JSON_VALUE.
+BASE_LIMIT_ON_JSON_VALUES plus the dump's size divided by MIN_BYTES_PER_JSON_VALUE.
 
 The limit bounds the memory used for parsing. For example, an empty list takes two bytes
 in JSON but seventy bytes in memory.
@@ -57,7 +57,7 @@ class StateFileError(Exception):
 
 def dump_state(chain: MiningChain) -> bytes:
     """Return a gzipped dump of the latest state. Raises DumpTooLarge."""
-    head, rules = chain.head, chain.rules
+    head, rules = chain.head, chain.header_rules
     # A genesis account may have been deleted since the chain started. Write it as an
     # empty account, so that loading the dump deletes the account again.
     genesis_alloc = {} if chain.forked_block_header else chain.genesis.alloc
@@ -119,7 +119,7 @@ async def merge_dump(chain: MiningChain, dump: StateDump) -> None:
     if 0 < block_gap <= MAX_BLOCKS_MINED_ON_DUMP_LOAD:
         await chain.mine(block_gap, is_empty=True)
     await chain.merge_dumped_accounts(dump.accounts)
-    if dump.timestamp_s >= chain.next_env().timestamp:
+    if dump.timestamp_s >= chain.next_block_env().timestamp:
         chain.clock.set_time(dump.timestamp_s + 1)
 
 
@@ -204,7 +204,7 @@ def _decompress_dump(data: bytes) -> bytes:
     if len(text) > MAX_DUMP_BYTES:
         raise ValueError(f"it is larger than {MAX_DUMP_BYTES:,} bytes")
     value_count = sum(map(text.count, (b",", b"[", b"{")))
-    if value_count > JSON_VALUE_COUNT_ALLOWANCE + len(text) // MIN_BYTES_PER_JSON_VALUE:
+    if value_count > BASE_LIMIT_ON_JSON_VALUES + len(text) // MIN_BYTES_PER_JSON_VALUE:
         raise ValueError(
             f"it has too many values ({value_count:,} in {len(text):,} bytes)"
         )

@@ -83,7 +83,7 @@ class StateViewWithGasPrice:
         self, call: Call, env: BlockEnv, overrides: StateOverrides
     ) -> int | CallResult:
         """Return the lowest sufficient gas limit, or else the failed result."""
-        scratch = _GasEstimateScratchState(
+        scratch = _StateForGasEstimate(
             self, env, overrides, self._state_view.scratch(env).max_gas
         )
         return estimate_gas(
@@ -91,7 +91,7 @@ class StateViewWithGasPrice:
         )
 
 
-class _GasEstimateScratchState:
+class _StateForGasEstimate:
     """The part of `WritableStateCopy` that a gas estimate uses. Every run starts
     afresh.
     """
@@ -106,7 +106,7 @@ class _GasEstimateScratchState:
         self._state_view, self._block_env, self._state_overrides = view, env, overrides
         self.max_gas = max_gas
 
-    def copy(self) -> "_GasEstimateScratchState":
+    def copy(self) -> "_StateForGasEstimate":
         return self
 
     def run(self, call: Call) -> CallResult:
@@ -148,7 +148,7 @@ async def fill_transaction_with_fees(
     return tx
 
 
-class FeeAwareCallMethods(StateMethods):
+class EthCallHandlersWithFees(StateMethods):
     """A dev chain's eth_estimateGas and eth_call.
 
     An estimate without fee fields sees the default fees of eth_sendTransaction.
@@ -178,15 +178,17 @@ class FeeAwareCallMethods(StateMethods):
             for name in ("gasPrice", EIP1559_FEE_FIELDS[0])
         ):
             return prepared_call
-        chain, env = self._chain, prepared_call.env
+        chain, env = self._chain, prepared_call.block_env
         overridden = params.object(3, optional=True).keys()
         is_latest = block_id is not None and block_id.tag == "latest"
         if is_latest and overridden.isdisjoint(("baseFee", "baseFeePerGas")):
-            env = replace(env, base_fee_per_gas=chain.rules.base_fee_after(chain.head))
+            env = replace(
+                env, base_fee_per_gas=chain.header_rules.base_fee_after(chain.head)
+            )
         view = StateViewWithGasPrice(
-            prepared_call.view, env.base_fee_per_gas + SUGGESTED_PRIORITY_FEE_WEI
+            prepared_call.state_view, env.base_fee_per_gas + SUGGESTED_PRIORITY_FEE_WEI
         )
-        return prepared_call._replace(view=cast("StateView", view), env=env)
+        return prepared_call._replace(state_view=cast("StateView", view), block_env=env)
 
     async def trace_call_or_estimate(
         self, raw: Any, is_estimate: bool, tracer: TracerConfig
@@ -202,8 +204,8 @@ class FeeAwareCallMethods(StateMethods):
             prepared_call = await self._prepare_call_from_params(raw)
         try:
             return await self._chain.run_blocking(
-                lambda: prepared_call.view.trace_call(
-                    *prepared_call.state_view_call_args, tracer
+                lambda: prepared_call.state_view.trace_call(
+                    *prepared_call.args_for_state_view, tracer
                 )
             )
         except ValueError as error:

@@ -56,7 +56,7 @@ from chandlery.node.execution.executor import (
 from chandlery.node.execution.select import open_forked_executor
 from chandlery.node.primitives.types import Address, Hash32
 
-T = TypeVar("T")
+ResultT = TypeVar("ResultT")
 
 EIP7685_REQUEST_CONTRACTS = (
     WITHDRAWAL_REQUEST_CONTRACT,
@@ -169,10 +169,10 @@ class LazyForkExecutor(Generic[SourceT]):
 
     def run_and_fetch_missing_state(
         self,
-        run: Callable[[], T],
+        run: Callable[[], ResultT],
         calls: Callable[[], Sequence[Call]] = tuple,
-        undo: Callable[[T], object] | None = None,
-    ) -> T:
+        undo: Callable[[ResultT], object] | None = None,
+    ) -> ResultT:
         """Call `run`, fetch any state that it lacked, and repeat until nothing is
         missing. Return the result of the last attempt.
 
@@ -202,8 +202,10 @@ class LazyForkExecutor(Generic[SourceT]):
         raise AssertionError("the loop has no end")
 
     def try_without_fetch(
-        self, work: Callable[[], T], undo: Callable[[T], object] | None = None
-    ) -> tuple[T] | None:
+        self,
+        work: Callable[[], ResultT],
+        undo: Callable[[ResultT], object] | None = None,
+    ) -> tuple[ResultT] | None:
         """Run `work` without fetching, and return its result in a 1-tuple.
 
         If upstream state was missing, pass the result to `undo` and return None.

@@ -24,7 +24,7 @@ from chandlery.node.rpc.params import BlockId, parse_block_id, parse_quantity
 UpstreamRequestSender = Callable[[str, list[Any]], Awaitable[Any]]
 """A function that sends one request to the upstream node and returns its result."""
 
-LOG_RANGE_LIMIT_ERROR_PHRASES = (
+RANGE_TOO_WIDE_ERROR_PHRASES = (
     "range",
     "limit",
     "too many",
@@ -85,7 +85,7 @@ async def _fetch_logs(
     except RpcError as error:
         message = error.message.lower()
         is_too_wide = error.code == LIMIT_EXCEEDED or any(
-            w in message for w in LOG_RANGE_LIMIT_ERROR_PHRASES
+            w in message for w in RANGE_TOO_WIDE_ERROR_PHRASES
         )
         if not is_too_wide or first == last:
             raise
@@ -94,7 +94,7 @@ async def _fetch_logs(
     return lower + await _fetch_logs(call_upstream, criteria, middle + 1, last)
 
 
-async def fetch_fee_history_across_fork(
+async def fetch_local_and_upstream_fee_history(
     ask: UpstreamRequestSender,
     heights: tuple[int, int],
     params: list[Any],
@@ -124,7 +124,7 @@ async def fetch_fee_history_across_fork(
     return history
 
 
-async def fetch_traces_across_fork(
+async def fetch_local_and_upstream_traces(
     ask: UpstreamRequestSender,
     heights: tuple[int, int],
     request: Mapping[str, Any],
@@ -319,11 +319,11 @@ class PreForkRequestRouter:
             return upstream_logs + local_logs
         if name == "eth_feeHistory" and len(params) > 1:
             heights = upstream.fork_block_number, head
-            return await fetch_fee_history_across_fork(
+            return await fetch_local_and_upstream_fee_history(
                 call_upstream, heights, params, handler
             )
         if name == "trace_filter" and len(params) == 1 and isinstance(params[0], dict):
-            return await fetch_traces_across_fork(
+            return await fetch_local_and_upstream_traces(
                 call_upstream, (upstream.fork_block_number, head), params[0], handler
             )
         return await self._forward_if_pre_fork_block(upstream, name, params)

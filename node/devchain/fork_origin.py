@@ -367,7 +367,7 @@ def _hex_to_bytes(text: str) -> bytes:
     return bytes.fromhex(text[2:])
 
 
-BLOCK_INDEPENDENT_CACHE_KEY = -1
+PLACEHOLDER_BLOCK_NUMBER = -1
 """A placeholder block number for the cache. It is used for responses that do not depend
 on a block, such as the chain id.
 """
@@ -375,7 +375,7 @@ DEFAULT_BASE_FEE = 10**9
 """The base fee assumed for an upstream block that has none."""
 MAX_UINT64 = 2**64 - 1
 LATEST_BLOCK_TAG = "latest"
-CLZ_OPCODE_PROBE_BYTECODE = "0x60011e60005260206000f3"
+BYTECODE_TO_DETECT_CLZ_OPCODE = "0x60011e60005260206000f3"
 """Contract creation code that runs the CLZ (count leading zeros) opcode on 1. It is
 used to test whether the upstream chain supports that opcode.
 """
@@ -506,7 +506,7 @@ class UpstreamChain:
         if self._may_have_stale_cache():
             self._cache.clear()
         request: RpcRequest = "eth_getTransactionByHash", [tx_hash]
-        [cached] = self._cache.get_results(BLOCK_INDEPENDENT_CACHE_KEY, [request])
+        [cached] = self._cache.get_results(PLACEHOLDER_BLOCK_NUMBER, [request])
         [tx_json] = (
             [orjson.loads(cached)] if cached else self.client.request_batch([request])
         )
@@ -517,9 +517,9 @@ class UpstreamChain:
                 f"the chain at {self.client.masked_url} has no block with the "
                 f"transaction {tx_hash}: is it on another chain, or still pending?"
             )
-        self._cache.put_results(BLOCK_INDEPENDENT_CACHE_KEY, [(request, tx_json)])
+        self._cache.put_results(PLACEHOLDER_BLOCK_NUMBER, [(request, tx_json)])
         request = "eth_getBlockByHash", [tx_json["blockHash"], True]
-        [block] = self.request_batch_with_cache([request], BLOCK_INDEPENDENT_CACHE_KEY)
+        [block] = self.request_batch_with_cache([request], PLACEHOLDER_BLOCK_NUMBER)
         with self._translate_parse_errors(request[0], block):
             end = [tx["hash"] for tx in block["transactions"]].index(
                 tx_json["hash"]
@@ -566,7 +566,7 @@ class UpstreamChain:
         """
         request: RpcRequest = (
             "eth_call",
-            [{"data": CLZ_OPCODE_PROBE_BYTECODE}, hex(self.fork_block_number)],
+            [{"data": BYTECODE_TO_DETECT_CLZ_OPCODE}, hex(self.fork_block_number)],
         )
         [cached] = self._cache.get_results(self.fork_block_number, [request])
         result = None if cached is None else orjson.loads(cached)
@@ -578,7 +578,7 @@ class UpstreamChain:
 
     def _find_chain_id(self) -> int:
         [result] = self.request_batch_with_cache(
-            [("eth_chainId", [])], BLOCK_INDEPENDENT_CACHE_KEY
+            [("eth_chainId", [])], PLACEHOLDER_BLOCK_NUMBER
         )
         with self._translate_parse_errors("eth_chainId", result):
             return int(result, 16)

@@ -87,7 +87,7 @@ class ForkSettings:
         return headers
 
 
-def settings_from_keywords(
+def fork_settings_from_kwargs(
     named: Mapping[str, Any], own_chain_id: int | None
 ) -> ForkSettings:
     """Build ForkSettings from the `fork_*` keyword arguments of a test's dev chain.

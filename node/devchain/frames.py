@@ -42,14 +42,14 @@ class FailedCall(NamedTuple):
             if not frame.get("to") or (address := called_address(frame)) in codes:
                 continue
             if not is_creation(frame):
-                codes[address] = code_following_delegation(address, code_of)
+                codes[address] = resolve_delegated_code(address, code_of)
             elif not frame.get("error"):
                 # The failure has removed this contract from the state.
                 codes[address] = frame_output(frame)
         return cls(call_tree, steps, codes)
 
 
-def code_following_delegation(
+def resolve_delegated_code(
     address: Address, code_of: Callable[[Address], bytes]
 ) -> bytes:
     """Return the code that a call to `address` runs, following EIP-7702 delegation."""
@@ -97,7 +97,7 @@ def frame_that_caused_revert(frame: CallFrame) -> CallFrame:
     return frame
 
 
-class _FrameProgramCounters:
+class _CallFrameTrace:
     """The program counters of one frame."""
 
     def __init__(self, frame: CallFrame) -> None:
@@ -127,14 +127,14 @@ def source_lines_by_frame_id(
 
     It is the line that failed or made the failing call, or else the last one that ran.
     """
-    runs = [_FrameProgramCounters(failed_call.call_tree)]
+    runs = [_CallFrameTrace(failed_call.call_tree)]
     stack = runs[:]
     subcall: CallFrame | None = None
     for step in failed_call.opcode_steps:
         if step["depth"] > len(stack):
             if subcall is None:  # The two traces disagree, so any line could be wrong.
                 return {}
-            runs.append(_FrameProgramCounters(subcall))
+            runs.append(_CallFrameTrace(subcall))
             stack.append(runs[-1])
         del stack[step["depth"] :]
         run = stack[-1]

@@ -45,7 +45,7 @@ MAX_SNAPSHOTS = 10_000
 MAX_REPLAYED_BLOCK_GAS = 2**53 - 1
 MAX_REPLAYED_BLOCK_BYTES = 2**30
 REPLAY_TIME_LIMIT_MS = 600_000
-MAX_FILLER_BLOCKS_BEFORE_REPLAY = 1_000
+MAX_EMPTY_BLOCKS_TO_FILL_GAP = 1_000
 """Maximum number of empty blocks to mine before a replayed block. The empty blocks fill
 the gap, so that the replayed block keeps its original number.
 """
@@ -187,7 +187,9 @@ class Snapshots:
         chain = self.chain
         async with chain.lock:
             first = chain.initial_restore_point
-            chain.apply_and_publish_change(("rewind", (first.height, first.mark)))
+            chain.apply_and_publish_change(
+                ("rewind", (first.height, first.state_snapshot_id))
+            )
             chain.apply_and_publish_change(("chain_id", first.chain_id))
             self.snapshots_by_number = {}
             chain.reset_settings_clock_and_pool()
@@ -207,23 +209,23 @@ class CheckpointRestoreError(Exception):
 
 class _HistoryEntry(NamedTuple):
     """One entry in the linked list of changes to the chain.
-    `restore_point_after_change` is the chain's height, state snapshot id and chain id
+    `resulting_restore_point` is the chain's height, state snapshot id and chain id
     after the change.
     """
 
     previous_entry: "_HistoryEntry | None"
     step: ChainChange
-    restore_point_after_change: ChainRestorePoint
+    resulting_restore_point: ChainRestorePoint
     history_length: int
 
 
 class Checkpoint(NamedTuple):
     """The data that `Checkpoints.restore` needs."""
 
-    now: Snapshot
-    numbered: Mapping[int, Snapshot]
-    newest: _HistoryEntry | None
-    base: ChainStartingPoint
+    current_snapshot: Snapshot
+    snapshots_by_number: Mapping[int, Snapshot]
+    newest_history_entry: _HistoryEntry | None
+    starting_point: ChainStartingPoint
 
 
 class Checkpoints:
@@ -251,7 +253,11 @@ class Checkpoints:
             self._on_starting_point_replaced(*content)
             return
         position, newest = self._chain.current_restore_point, self._newest_history_entry
-        while newest and newest.restore_point_after_change.mark > position.mark:
+        while (
+            newest
+            and newest.resulting_restore_point.state_snapshot_id
+            > position.state_snapshot_id
+        ):
             newest = newest.previous_entry
         if kind == "chain_id" and newest and newest.step[0] == kind:
             # Of two consecutive chain id changes, keep only the later one.
@@ -307,19 +313,19 @@ class Checkpoints:
         """
         chain = self._chain
         async with chain.lock:
-            if chain.executor is not kept.base.executor:
-                chain.replace_blocks_and_state(kept.base)
+            if chain.executor is not kept.starting_point.executor:
+                chain.replace_blocks_and_state(kept.starting_point)
             common, undone_changes = _find_where_histories_diverge(
-                self._newest_history_entry, kept.newest
+                self._newest_history_entry, kept.newest_history_entry
             )
             position = (
-                common.restore_point_after_change
+                common.resulting_restore_point
                 if common
                 else self._initial_restore_point
             )
             try:
                 await self._rewind_and_replay(position, undone_changes)
-                if chain.executor.mark() != kept.now.state_snapshot_id:
+                if chain.executor.mark() != kept.current_snapshot.state_snapshot_id:
                     raise ExecutorFailed("replaying the steps gave a different state")
             except (BlockInvalid, ExecutorFailed) as error:
                 raise CheckpointRestoreError(
@@ -327,21 +333,23 @@ class Checkpoints:
                     f"reorg ({error}): give this test a chain of its own, with a mark "
                     "like devchain(chain_id=7)"
                 ) from error
-            self._snapshots.restore_settings_and_pool(kept.now)
-            self._snapshots.snapshots_by_number = dict(kept.numbered)
+            self._snapshots.restore_settings_and_pool(kept.current_snapshot)
+            self._snapshots.snapshots_by_number = dict(kept.snapshots_by_number)
         # The chain is back at the checkpoint, so adopt the checkpoint's change history.
-        self._newest_history_entry = kept.newest
+        self._newest_history_entry = kept.newest_history_entry
 
     async def _rewind_and_replay(
         self, position: ChainRestorePoint, changes: Sequence[ChainChange]
     ) -> None:
         """Rewind the chain to `position`, then apply `changes`."""
         chain = self._chain
-        chain.apply_and_publish_change(("rewind", (position.height, position.mark)))
+        chain.apply_and_publish_change(
+            ("rewind", (position.height, position.state_snapshot_id))
+        )
         if changes:
             chain.apply_and_publish_change(("chain_id", position.chain_id))
         for change in changes:
-            await chain.run_on_worker(partial(chain.apply_chain_change, change))
+            await chain.run_on_worker_thread(partial(chain.apply_chain_change, change))
             chain.publish_chain_change(change)
 
 
@@ -370,7 +378,7 @@ def _find_where_histories_diverge(
 class RecordedChainChange(NamedTuple):
     """A change to the chain. If the change is a block, its receipts are included."""
 
-    step: ChainChange
+    change: ChainChange
     receipts: tuple[bytes, ...]
 
 
@@ -437,7 +445,9 @@ async def replay_chain_changes(
             for record in made:
                 await _replay_chain_change(chain, record)
         except BlockInvalid:
-            chain.apply_and_publish_change(("rewind", (start.height, start.mark)))
+            chain.apply_and_publish_change(
+                ("rewind", (start.height, start.state_snapshot_id))
+            )
             return False
         finally:
             chain.rebuild_pool(chain.pending_transactions)
@@ -445,13 +455,15 @@ async def replay_chain_changes(
 
 
 async def _replay_chain_change(chain: MiningChain, record: RecordedChainChange) -> None:
-    kind, content = record.step
+    kind, content = record.change
     if kind != "block":
-        await chain.run_on_worker(partial(chain.apply_chain_change, record.step))
-        chain.publish_chain_change(record.step)
+        await chain.run_on_worker_thread(
+            partial(chain.apply_chain_change, record.change)
+        )
+        chain.publish_chain_change(record.change)
         return
     template, raw_txs = content.header, content.transactions
-    if not 0 < template.number - chain.head.number <= MAX_FILLER_BLOCKS_BEFORE_REPLAY:
+    if not 0 < template.number - chain.head.number <= MAX_EMPTY_BLOCKS_TO_FILL_GAP:
         raise BlockInvalid("the block would get a different number")
     while chain.head.number + 1 < template.number:
         number, time_s = chain.head.number + 1, chain.head.timestamp + 1
@@ -459,11 +471,11 @@ async def _replay_chain_change(chain: MiningChain, record: RecordedChainChange) 
             template, number=number, timestamp=min(time_s, template.timestamp)
         )
         await _remine_and_append_block(chain, filler_header, ())
-    nonces = await chain.run_on_worker(
+    nonces = await chain.run_on_worker_thread(
         partial(_nonce_overrides_for_replay, chain, raw_txs)
     )
     if nonces:
-        await chain.run_on_worker(partial(chain.executor.edit, nonces))
+        await chain.run_on_worker_thread(partial(chain.executor.edit, nonces))
         chain.publish_chain_change(("edit", nonces))
     if await _remine_and_append_block(chain, template, raw_txs) != record.receipts:
         raise BlockInvalid("the block has different receipts")
@@ -473,7 +485,7 @@ async def _remine_and_append_block(
     chain: MiningChain, template: Header, raw_txs: Sequence[bytes]
 ) -> tuple[bytes, ...]:
     work = partial(remine_block, chain.executor, chain.head, template, raw_txs)
-    sealed = await chain.run_on_worker(work)
+    sealed = await chain.run_on_worker_thread(work)
     chain.mined_blocks.add(sealed)
     chain.publish_chain_change(("block", sealed.block))
     return sealed.receipts

@@ -34,7 +34,7 @@ from chandlery.node.devchain.cheats import (
     AnvilResetHandler,
     CheatMethods,
     MiningMethods,
-    with_cheat_method_prefixes,
+    add_cheat_method_prefixes,
 )
 from chandlery.node.devchain.clock import (
     AUTO_CLOCK_MODE,
@@ -49,23 +49,23 @@ from chandlery.node.devchain.clock import (
 from chandlery.node.devchain.compat import (
     HARDHAT_COMPAT_MODE,
     DevChainRpcMethods,
-    PrePragueEthConfigAdapter,
+    EthConfigBeforePrague,
     add_block_tag_resolution,
     add_hardhat_compat_handlers,
 )
 from chandlery.node.devchain.dump import MAX_COMPRESSED_DUMP_BYTES
-from chandlery.node.devchain.fees import FeeAwareCallMethods
+from chandlery.node.devchain.fees import EthCallHandlersWithFees
 from chandlery.node.devchain.fork_settings import ForkSettings
 from chandlery.node.devchain.history import Snapshots
 from chandlery.node.devchain.journal import ChainJournal
 from chandlery.node.devchain.output import (
     RPC_METHODS_TRACED_ON_FAILURE,
-    CallLoggingMethods,
     ChainActivityLogger,
+    EthCallLogger,
     print_traces,
 )
 from chandlery.node.devchain.sources.project import ContractRegistry
-from chandlery.node.devchain.transact import TransactRpcMethods
+from chandlery.node.devchain.transact import ChandleryTransactHandler
 from chandlery.node.devchain.wallet import WalletMethods
 from chandlery.node.execution.executor import (
     BEACON_ROOTS_CONTRACT,
@@ -202,7 +202,7 @@ class DevSettings:
         return self.enable_tx_gas_limit or self.hardfork is not None
 
 
-class DevChainExposedError(Exception):
+class MissingAccessTokenError(Exception):
     """The dev chain would listen on a non-loopback address without an access token."""
 
     exit_code = 3
@@ -226,8 +226,10 @@ class DevNode:
         self.dispatcher = self.rpc_service.dispatcher
         wallet = WalletMethods(self.chain, keys, settings.rpc.call_gas_cap)
         limits = settings.rpc.call_gas_cap, settings.rpc.call_timeout_ms
-        self.eth_call_methods = FeeAwareCallMethods(chain, *limits)
-        self.transact_rpc_methods = TransactRpcMethods(chain, keys, wallet, limits[0])
+        self.eth_call_methods = EthCallHandlersWithFees(chain, *limits)
+        self.transact_rpc_methods = ChandleryTransactHandler(
+            chain, keys, wallet, limits[0]
+        )
         for table in (
             {
                 "eth_call": self.eth_call_methods.call,
@@ -247,10 +249,10 @@ class DevNode:
             (*RPC_METHODS_TRACED_ON_FAILURE, ETH_CONFIG_METHOD)
         )
         self.dispatcher.add_handlers(
-            PrePragueEthConfigAdapter(fork, handlers[ETH_CONFIG_METHOD]).method_table()
+            EthConfigBeforePrague(fork, handlers[ETH_CONFIG_METHOD]).method_table()
         )
         sender = "0x" + keys[0].address.hex()
-        calls = CallLoggingMethods(
+        calls = EthCallLogger(
             self.activity_logger, handlers, sender, self.eth_call_methods
         )
         self.dispatcher.add_handlers(calls.method_table())
@@ -305,7 +307,7 @@ class DevNode:
             reset.unforked_chain_factory = partial(
                 starting_point_from_genesis, settings, self.account_private_keys
             )
-        self.dispatcher.add_handlers(with_cheat_method_prefixes({"reset": reset}))
+        self.dispatcher.add_handlers(add_cheat_method_prefixes({"reset": reset}))
         reset.fork_opened_topic.subscribe(self._on_forked)
         if settings.fork is not None:
             self._on_forked(settings.fork)
@@ -363,13 +365,13 @@ class DevNode:
     async def serve(self) -> str:
         """Start the JSON-RPC server and return its URL.
 
-        Raises RpcAddressTaken, DevChainExposedError or BearerTokenTooShort.
+        Raises RpcPortUnavailableError, MissingAccessTokenError or BearerTokenTooShort.
         """
         # Imported here, because in-process chains need no HTTP.
         from chandlery.node.rpc.access import is_loopback_host
 
         if not (is_loopback_host(self._host) or self._has_rpc_token):
-            raise DevChainExposedError(
+            raise MissingAccessTokenError(
                 f"anyone who can reach {self._host} could control this dev chain: set "
                 "[rpc] token"
             )

@@ -21,7 +21,7 @@ from chandlery.node.chain.transaction import decode_transaction
 from chandlery.node.devchain.blocks import ChainChange
 from chandlery.node.devchain.chain import MiningChain
 from chandlery.node.devchain.cheats import CheatMethods
-from chandlery.node.devchain.fees import FeeAwareCallMethods
+from chandlery.node.devchain.fees import EthCallHandlersWithFees
 from chandlery.node.devchain.frames import (
     FailedCall,
     OpcodeSteps,
@@ -40,7 +40,7 @@ from chandlery.node.devchain.sources.project import (
 )
 from chandlery.node.devchain.traces import (
     CONSOLE_ADDRESS_SUFFIX,
-    TraceContractResolver,
+    ContractsInTrace,
     call_tree_lines,
     extract_console_log_lines,
 )
@@ -65,18 +65,18 @@ OPCODE_TRACER = TracerConfig("", {"disableStack": True, "disableStorage": True})
 MAX_OPCODE_TRACE_GAS = 3_000_000
 """A call that runs out of gas after more than this is not traced opcode by opcode."""
 
-TraceCallFunction = Callable[[TracerConfig], Awaitable[Any]]
+TracedCallRunner = Callable[[TracerConfig], Awaitable[Any]]
 """A function that runs a call with the given tracer and returns the trace."""
 
 
 class ExecutionExplanation(NamedTuple):
     """A transaction's console output, and its failure reason ("" if it succeeded)."""
 
-    printed: list[str]
-    failure: str = ""
-    line: str | None = None
+    console_output: list[str]
+    failure_reason: str = ""
+    failing_source_line: str | None = None
     """The source line at which the failure began, if the source is known."""
-    hints: tuple[str, ...] = ()
+    hardfork_hints: tuple[str, ...] = ()
     """A hint for each opcode or precompile that failed because it needs a later hard
     fork.
     """
@@ -87,11 +87,11 @@ class ExecutionExplanation(NamedTuple):
 class CapturedTrace(NamedTuple):
     """The trace of a mined transaction or of a call."""
 
-    digest: Hash32
+    block_hash: Hash32
     """The hash of the block from whose state the contracts' code is read."""
-    calls: Mapping[str, Any]
+    call_trace: Mapping[str, Any]
     """The result of callTracer."""
-    steps: Sequence[Mapping[str, Any]] | None
+    opcode_steps: Sequence[Mapping[str, Any]] | None
     """The opcode-level trace; None if it was not needed or was too long."""
     is_transaction: bool
 
@@ -122,7 +122,7 @@ class ExecutionExplainer:
         self._trace_subscriber, self._subscriber_needs_opcode_trace = call, with_steps
 
     @property
-    def traces_successful_calls(self) -> bool:
+    def must_trace_successful_calls(self) -> bool:
         """Whether successful transactions and calls must be traced as well."""
         return (
             self.uses_console_log
@@ -193,7 +193,7 @@ class ExecutionExplainer:
             for trace, tx_steps in zip(traces, steps, strict=True)
         ]
 
-    async def explain_call(self, trace: TraceCallFunction) -> ExecutionExplanation:
+    async def explain_call(self, trace: TracedCallRunner) -> ExecutionExplanation:
         """Return a call's console output and failure reason. Raises RpcError.
 
         `trace` is a function that re-executes the call with the given tracer.
@@ -254,7 +254,7 @@ def explain_trace(
         hardfork_upgrade_hints(fork, trace, steps) if fork < max(Hardfork) else ()
     )
     if not trace.get("error"):
-        return ExecutionExplanation(lines, hints=fork_hints)
+        return ExecutionExplanation(lines, hardfork_hints=fork_hints)
     output = bytes.fromhex(str(trace.get("output", "0x"))[2:])
     failed_call = FailedCall.from_trace(trace, steps, code_of)
     line = describe_failing_source_line(
@@ -358,15 +358,15 @@ def print_traces(
         if not trace.is_transaction:
             return
         try:
-            view = chain.view(trace.digest)
+            view = chain.view(trace.block_hash)
         except UnknownState:
             return
         codes = {
             address: view.code(address)
-            for address in set(_called_addresses(trace.calls))
+            for address in set(_called_addresses(trace.call_trace))
         }
-        contracts = TraceContractResolver(sources, codes, {})
-        lines = call_tree_lines(trace.calls, contracts, lambda _, text: text)
+        contracts = ContractsInTrace(sources, codes, {})
+        lines = call_tree_lines(trace.call_trace, contracts, lambda _, text: text)
         log.info("%s", "\n".join(f"  {line}" for line in lines))
 
     explainer.subscribe_to_traces(log_call_tree, with_steps=False)
@@ -426,17 +426,17 @@ class ChainActivityLogger:
         `source` is the transaction's hash or the JSON-RPC method's name.
         """
         self.explanation_topic.publish((source, explained))
-        for hint in explained.hints:
+        for hint in explained.hardfork_hints:
             if self.should_log_hints and hint not in self._logged_hints:
                 self._logged_hints.add(hint)
                 log.warning("warning: %s", hint)
         if not self._is_logging_enabled:
             return
-        self._buffer_lines(*(f"    {text}" for text in explained.printed))
-        if explained.failure:
-            self._buffer_lines(f"  {source}: {explained.failure}")
-        if explained.line:
-            self._buffer_lines(f"    {explained.line}")
+        self._buffer_lines(*(f"    {text}" for text in explained.console_output))
+        if explained.failure_reason:
+            self._buffer_lines(f"  {source}: {explained.failure_reason}")
+        if explained.failing_source_line:
+            self._buffer_lines(f"    {explained.failing_source_line}")
 
     @property
     def _is_logging_enabled(self) -> bool:
@@ -444,7 +444,7 @@ class ChainActivityLogger:
 
     def _on_new_block(self, head: BlockAndReceipts) -> None:
         if not self._is_logging_enabled:
-            if self.explainer.traces_successful_calls and head.block.transactions:
+            if self.explainer.must_trace_successful_calls and head.block.transactions:
                 hashes = self._chain.mined_blocks[-1].transaction_hashes
                 self._spawn_task(self._log_block_explanations(head, hashes))
             return
@@ -468,7 +468,7 @@ class ChainActivityLogger:
             )
         self._buffer_lines(*lines)
         has_failed = any(not receipt.succeeded for receipt in receipts)
-        if receipts and (has_failed or self.explainer.traces_successful_calls):
+        if receipts and (has_failed or self.explainer.must_trace_successful_calls):
             self._spawn_task(
                 self._log_block_explanations(head, sealed.transaction_hashes)
             )
@@ -521,7 +521,7 @@ RPC_METHODS_TRACED_ON_FAILURE = (
 )
 
 
-class CallLoggingMethods:
+class EthCallLogger:
     """Wraps `eth_call` and similar methods to log console output and failures."""
 
     def __init__(
@@ -529,7 +529,7 @@ class CallLoggingMethods:
         report: ChainActivityLogger,
         methods: Mapping[str, RpcMethodHandler],
         sender: str,
-        calls: FeeAwareCallMethods,
+        calls: EthCallHandlersWithFees,
     ) -> None:
         """Wrap the JSON-RPC handlers that are listed in RPC_METHODS_TRACED_ON_FAILURE.
 
@@ -558,7 +558,7 @@ class CallLoggingMethods:
                 result = await handler(raw)
             except RpcError as error:
                 can_explain = (
-                    explainer.traces_successful_calls or explainer.has_source_maps
+                    explainer.must_trace_successful_calls or explainer.has_source_maps
                 )
                 is_invalid = error.message.startswith(INVALID_OPCODE_MESSAGE)
                 is_halt = error.message.startswith(
@@ -571,7 +571,7 @@ class CallLoggingMethods:
                     if hints and is_invalid:
                         raise server_error(f"{error.message}: {hints[0]}") from None
                 raise
-            if name == ETH_CALL_METHOD and explainer.traces_successful_calls:
+            if name == ETH_CALL_METHOD and explainer.must_trace_successful_calls:
                 await self._trace_and_log_call(name, raw)
             return result
 
@@ -592,5 +592,5 @@ class CallLoggingMethods:
                 )
             )
             self._activity_logger.log_explanation(name, explanation)
-            return explanation.hints
+            return explanation.hardfork_hints
         return ()

@@ -177,7 +177,7 @@ class _TreeLine(NamedTuple):
     call_frame: Mapping[str, Any] | None = None
 
 
-class TraceContractResolver:
+class ContractsInTrace:
     """Names and interfaces of the contracts in a trace, found by their code."""
 
     def __init__(
@@ -240,7 +240,7 @@ class TraceContractResolver:
 
 def call_tree_lines(
     trace: Mapping[str, Any],
-    contracts: TraceContractResolver,
+    contracts: ContractsInTrace,
     paint: Colorizer,
     source_lines: Mapping[int, str] | None = None,
 ) -> Iterator[str]:
@@ -256,7 +256,7 @@ def call_tree_lines(
 class _CallTreePrinter:
     def __init__(
         self,
-        contracts: TraceContractResolver,
+        contracts: ContractsInTrace,
         colorize: Colorizer,
         source_lines: Mapping[int, str],
     ) -> None:

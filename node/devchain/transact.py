@@ -64,7 +64,7 @@ same block may change the state and make this one more expensive.
 """
 
 
-class TransactRpcMethods:
+class ChandleryTransactHandler:
     """Implements the method `chandlery_transact`."""
 
     def __init__(
@@ -92,13 +92,13 @@ class TransactRpcMethods:
         chain, request = self._chain, dict(Params(raw, 1).object(0))
         call, has_gas = (
             parse_call(request, self._gas_cap),
-            "gas" in _without_nulls(request),
+            "gas" in _drop_null_fields(request),
         )
         if call.sender not in self._addresses_with_private_key:
             chain.impersonated_accounts |= {call.sender}
         async with self._wallet.sender_locks.lock_for_sender(call.sender):
             env, view = await chain.state_for_next_transaction(call.sender)
-            full_request = {"gas": hex(call.gas), **_without_nulls(request)}
+            full_request = {"gas": hex(call.gas), **_drop_null_fields(request)}
             _, tx = await fill_transaction(chain, full_request, self._gas_cap)
             tx, payer = await chain.run_blocking(
                 partial(self._plan_gas_and_payer, call, tx, env, view, has_gas)
@@ -149,7 +149,7 @@ class TransactRpcMethods:
                 return tx, FEE_PAYER_SENDER
         free_result = _run_call_with_storage_trace(view, call, env, {})
         if self._chain.automine and not len(self._chain.pool):
-            expected = expected or _run_sponsored_call(view, call, env, price)
+            expected = expected or _run_call_with_gas_prepaid(view, call, env, price)
             return (
                 tx,
                 FEE_PAYER_NONE
@@ -212,7 +212,7 @@ class TransactRpcMethods:
         RpcError if the call fails.
         """
         call = replace(call, gas=min(call.gas, view.scratch(env).max_gas))
-        max_gas_outcome = _run_sponsored_call(view, call, env, price)
+        max_gas_outcome = _run_call_with_gas_prepaid(view, call, env, price)
         # Rerun the call without a tracer to get the standard error message.
         if max_gas_outcome.error:
             raise_on_call_failure(
@@ -226,7 +226,7 @@ class TransactRpcMethods:
         )
         while gas < call.gas and not self._chain.automine:
             if (
-                _run_sponsored_call(view, replace(call, gas=gas), env, price)
+                _run_call_with_gas_prepaid(view, replace(call, gas=gas), env, price)
                 == max_gas_outcome
             ):
                 return replace(call, gas=gas), max_gas_outcome
@@ -234,11 +234,11 @@ class TransactRpcMethods:
         return call, max_gas_outcome
 
 
-def _without_nulls(request: Mapping[str, Any]) -> dict[str, Any]:
+def _drop_null_fields(request: Mapping[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in request.items() if value is not None}
 
 
-def _run_sponsored_call(
+def _run_call_with_gas_prepaid(
     view: StateView, call: Call, env: BlockEnv, price: int
 ) -> CallResult:
     """Return a call's outcome at a gas price that the sender does not have to pay."""

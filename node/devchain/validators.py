@@ -61,6 +61,6 @@ def plan_validator_network(
     )
 
 
-def plan_with_listen_host(plan: NetworkPlan, host: str) -> NetworkPlan:
+def replace_listen_host(plan: NetworkPlan, host: str) -> NetworkPlan:
     """Return a copy of `plan` whose nodes listen on `host`."""
     return replace(plan, host=host)

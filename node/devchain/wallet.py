@@ -23,7 +23,7 @@ from chandlery.node.chain.transaction import (
 from chandlery.node.devchain.blobs import Sidecar
 from chandlery.node.devchain.chain import MiningChain
 from chandlery.node.devchain.fees import fill_transaction_with_fees
-from chandlery.node.execution.dev import IMPERSONATION_SIGNATURE_S
+from chandlery.node.execution.dev import IMPERSONATED_TX_S_VALUE
 from chandlery.node.execution.executor import TxError
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.secp256k1 import PrivateKey
@@ -302,24 +302,26 @@ class WalletMethods:
 
         Raises RpcError.
         """
-        sender = parse_address(self._with_default_sender(request)["from"], "from")
+        sender = parse_address(self._fill_in_default_sender(request)["from"], "from")
         if not self._is_impersonated(sender):
             # Look up the sender's key now. An unknown sender is then reported as such,
             # instead of causing an error about funds or gas.
             self._private_key_for(sender)
             has_blobs = request.get("blobs") is not None
             if (
-                self._chain.has_blobs
+                self._chain.supports_blobs
                 and request.get(BLOB_HASHES_FIELD)
                 and not has_blobs
             ):
                 raise invalid_params("blob transaction without its blobs")
-        return await self._submit_with_sender_lock(request, self.encode_raw_transaction)
+        return await self._submit_tx_under_sender_lock(
+            request, self.encode_raw_transaction
+        )
 
     async def send_unsigned_transaction(self, raw: Any) -> str:
         """Send a transaction from any account, without a signature."""
         return _transaction_hash_or_raise(
-            await self._submit_with_sender_lock(
+            await self._submit_tx_under_sender_lock(
                 Params(raw, 1).object(0), _encode_impersonated_transaction
             )
         )
@@ -330,12 +332,12 @@ class WalletMethods:
         In anvil compatibility mode, return only the raw transaction. A missing nonce is
         set to the sender's next nonce, which is not reserved.
         """
-        request = self._with_default_sender(Params(raw, 1).object(0))
+        request = self._fill_in_default_sender(Params(raw, 1).object(0))
         sender = parse_address(request["from"], "from")
         key = self._private_key_for(sender)
         sidecar = await self._parse_sidecar(request)
         async with self.sender_locks.lock_for_sender(sender):
-            request = _with_blob_hashes(request, sidecar)
+            request = _fill_in_blob_hashes(request, sidecar)
             tx = await fill_transaction_with_fees(self._chain, request, self._gas_cap)
         raw_tx = _sign_and_encode_transaction(tx, key)
         tx_json = transaction_json(
@@ -347,14 +349,14 @@ class WalletMethods:
             return hex_data(raw_tx)
         return {"raw": hex_data(raw_tx), "tx": tx_json}
 
-    async def _submit_with_sender_lock(
+    async def _submit_tx_under_sender_lock(
         self,
         request: Mapping[str, Any],
         encode: TransactionEncoder,
     ) -> Hash32 | TxError:
-        request = self._with_default_sender(request)
+        request = self._fill_in_default_sender(request)
         sender = parse_address(request["from"], "from")
-        request = _with_blob_hashes(request, await self._parse_sidecar(request))
+        request = _fill_in_blob_hashes(request, await self._parse_sidecar(request))
         if request.get("nonce") is not None:
             return await self._fill_and_submit_transaction(request, sender, encode)
         # Hold the sender's lock until this transaction is mined or in the pool. The
@@ -375,7 +377,7 @@ class WalletMethods:
 
     async def _parse_sidecar(self, request: Mapping[str, Any]) -> Sidecar | None:
         """Return the request's verified blob sidecar, if any. Raises RpcError."""
-        if not self._chain.has_blobs or request.get("blobs") is None:
+        if not self._chain.supports_blobs or request.get("blobs") is None:
             return None
         return await asyncio.to_thread(Sidecar.from_request, request)
 
@@ -424,13 +426,13 @@ class WalletMethods:
             )
         return key
 
-    def _with_default_sender(self, request: Mapping[str, Any]) -> Mapping[str, Any]:
+    def _fill_in_default_sender(self, request: Mapping[str, Any]) -> Mapping[str, Any]:
         if request.get("from") is None:
             return {**request, "from": hex_data(next(iter(self._keys)))}
         return request
 
 
-def _with_blob_hashes(
+def _fill_in_blob_hashes(
     request: Mapping[str, Any], sidecar: Sidecar | None
 ) -> Mapping[str, Any]:
     """Return a copy of the transaction request with `blobVersionedHashes` filled in
@@ -461,7 +463,7 @@ def _encode_impersonated_transaction(tx: Transaction, sender: Address) -> bytes:
         else DYNAMIC_FEE_TX_TYPE,
     )
     return encode_signed_transaction(
-        typed_tx, 0, int.from_bytes(sender, "big"), IMPERSONATION_SIGNATURE_S
+        typed_tx, 0, int.from_bytes(sender, "big"), IMPERSONATED_TX_S_VALUE
     )
 
 

@@ -19,7 +19,7 @@ refresh is costly, because it reads the account of every sender in the pool.
 """
 
 
-class PoolAccountRefresher:
+class NonceAndBalanceRefresher:
     """Reads the nonces and balances of the pool's senders after new blocks."""
 
     def __init__(self, context: DriverContext, on_changed: Callable[[], None]) -> None:

@@ -30,7 +30,7 @@ from chandlery.node.driver.context import (
 )
 from chandlery.node.gossip.gossip import OutgoingMessage, TransactionFetcher
 from chandlery.node.gossip.messages import (
-    VERIFIED_RELAY_WIRE_VERSION,
+    FIRST_VERSION_VERIFYING_BEFORE_RELAY,
     BlockByDigest,
     GetBlockByDigest,
     Transactions,
@@ -38,14 +38,14 @@ from chandlery.node.gossip.messages import (
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address, Hash32
 
-POOL_ADMISSION_POLL_INTERVAL_S, EXPECTED_TXS_ADMITTED_PER_POLL = 0.005, 16
+TX_QUEUE_POLL_INTERVAL_S, EXPECTED_TXS_ADMITTED_PER_POLL = 0.005, 16
 """An estimate of the pool's speed: even a busy machine adds
-EXPECTED_TXS_ADMITTED_PER_POLL transactions in POOL_ADMISSION_POLL_INTERVAL_S seconds.
+EXPECTED_TXS_ADMITTED_PER_POLL transactions in TX_QUEUE_POLL_INTERVAL_S seconds.
 
 A proposed block's missing transactions may still be queued for the pool. The node uses
 this estimate to wait for that queue before asking peers.
 """
-MAX_POLLS_FOR_QUEUED_TRANSACTIONS = 20
+MAX_TX_QUEUE_POLLS = 20
 TIMEOUTS_BEFORE_FULL_BLOCK_FETCH = 2
 """Number of request timeouts to wait for a block's missing transactions. After that
 time, the node also requests the whole block.
@@ -170,12 +170,12 @@ class BodyFetcher:
             pending_body = self._pending_bodies.get(message.block.digest)
             if (
                 pending_body is not None
-                and self._proposers_tx_list_if_different(pending_body.block_reference)
+                and self._find_conflicting_tx_list(pending_body.block_reference)
                 is not None
             ):
                 pending_body.fetch_ended_event.set()
 
-    def _proposers_tx_list_if_different(
+    def _find_conflicting_tx_list(
         self, reference: BlockReference
     ) -> BlockReference | None:
         """Return the list of the block's builder, if it differs from `reference`."""
@@ -194,14 +194,14 @@ class BodyFetcher:
         is penalized if the transaction hashes in it are wrong.
         """
         fetch = partial(self._fetch_block_by_tx_hashes, reference, first)
-        verified = await self._get_or_fetch_block_once(reference.digest, fetch)
+        verified = await self._get_or_fetch_block(reference.digest, fetch)
         hashes_match = (
             verified.reference.transaction_hashes == reference.transaction_hashes
         )
         if (
             not hashes_match
             and sender
-            and self._should_peer_know_true_tx_hashes(sender, reference.header)
+            and self._is_peer_accountable_for_tx_hashes(sender, reference.header)
         ):
             reason = "its PROPOSAL lists transactions other than those of the block"
             self._context.ports.network.report(sender, reason)
@@ -209,7 +209,7 @@ class BodyFetcher:
 
     async def obtain_block(self, height: int, digest: Hash32) -> VerifiedBlock:
         """Return the block with this digest, from this node or from any peer."""
-        return await self._get_or_fetch_block_once(
+        return await self._get_or_fetch_block(
             digest, partial(self._fetch_block_by_hash, height, digest, None)
         )
 
@@ -235,16 +235,18 @@ class BodyFetcher:
             proposal = replace(newest, block=verified.reference)
             self._context.ports.network.send(peer, proposal)
 
-    def _should_peer_know_true_tx_hashes(self, sender: Address, header: Header) -> bool:
+    def _is_peer_accountable_for_tx_hashes(
+        self, sender: Address, header: Header
+    ) -> bool:
         """Return whether an honest `sender` knows the true hashes of this block."""
         return any(
             sender == header.coinbase
-            or peer.wire_version >= VERIFIED_RELAY_WIRE_VERSION
+            or peer.wire_version >= FIRST_VERSION_VERIFYING_BEFORE_RELAY
             for peer in self._context.ports.network.peers()
             if peer.address == sender
         )
 
-    async def _get_or_fetch_block_once(
+    async def _get_or_fetch_block(
         self, digest: Hash32, fetch: Callable[[], Awaitable[VerifiedBlock]]
     ) -> VerifiedBlock:
         """Return a block, and call `fetch` unless it is here or already on its way."""
@@ -276,9 +278,7 @@ class BodyFetcher:
         header = reference.header
         verified = await self._assemble_block(reference, first_peer)
         corrected = (
-            self._proposers_tx_list_if_different(reference)
-            if verified is None
-            else None
+            self._find_conflicting_tx_list(reference) if verified is None else None
         )
         if corrected is not None:
             first_peer = header.coinbase
@@ -299,14 +299,14 @@ class BodyFetcher:
         queued_count = self._context.queued_transaction_count() if missing else 0
         polls_left = min(
             math.ceil(queued_count / EXPECTED_TXS_ADMITTED_PER_POLL),
-            MAX_POLLS_FOR_QUEUED_TRANSACTIONS,
+            MAX_TX_QUEUE_POLLS,
         )
         while missing and polls_left:
-            await asyncio.sleep(POOL_ADMISSION_POLL_INTERVAL_S)
+            await asyncio.sleep(TX_QUEUE_POLL_INTERVAL_S)
             admitted, missing = self._find_transactions_locally(missing)
             txs_by_hash |= admitted
             polls_left -= 1
-        if missing and self._proposers_tx_list_if_different(reference) is None:
+        if missing and self._find_conflicting_tx_list(reference) is None:
             fetched = await self._fetch_missing_transactions(
                 reference, missing, first_peer
             )
@@ -387,7 +387,7 @@ class BodyFetcher:
         delay.
         """
         peers, validators = (
-            self._peers_with_preferred_first(first_peer),
+            self._list_peers_starting_with(first_peer),
             self._context.head.validators,
         )
         preferred = [peer for peer in peers if peer == first_peer or peer in validators]
@@ -437,7 +437,7 @@ class BodyFetcher:
         self._stop_waiting_for_transactions(list(self._pending_bodies))
         digest = reference.digest
         pending_body = self._pending_bodies[digest] = _PendingBody(reference, missing)
-        first_peer = next(iter(self._peers_with_preferred_first(proposer)), proposer)
+        first_peer = next(iter(self._list_peers_starting_with(proposer)), proposer)
         now_ms = self._context.now_ms
         self._send_transaction_requests(
             self._transaction_fetcher.start_fetch(digest, missing, first_peer, now_ms)
@@ -540,7 +540,7 @@ class BodyFetcher:
         peers = [peer.address for peer in self._context.ports.network.peers()]
         return sorted(peers, key=lambda peer: peer not in validators)
 
-    def _peers_with_preferred_first(self, first: Address | None) -> list[Address]:
+    def _list_peers_starting_with(self, first: Address | None) -> list[Address]:
         """Return all connected peers, with the peer `first` at the front if it is
         connected.
         """

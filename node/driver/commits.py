@@ -12,7 +12,7 @@ import logging
 from collections.abc import Callable
 from functools import partial
 
-from chandlery.node.chain.block import Block, address_or_topic_bloom_mask
+from chandlery.node.chain.block import Block, compute_bloom_mask
 from chandlery.node.chain.changes import SETTINGS_CONTRACT_ADDRESS
 from chandlery.node.chain.validators import (
     CommitCertificate,
@@ -49,7 +49,7 @@ BLOCKS_PER_TX_INDEX_FLUSH = MAX_UNINDEXED_BLOCKS // 2
 smaller batch is written after TX_INDEX_FLUSH_DELAY_S. Batching helps because each write
 touches pages all over the index.
 """
-SETTINGS_CONTRACT_BLOOM_MASK = address_or_topic_bloom_mask(SETTINGS_CONTRACT_ADDRESS)
+BLOOM_MASK_FOR_SETTINGS_VOTES = compute_bloom_mask(SETTINGS_CONTRACT_ADDRESS)
 """The bits that are set in a block's logs bloom when the block contains a validator's
 vote to change the chain's settings.
 """
@@ -228,8 +228,8 @@ class BlockCommitter:
         )
         context.head, context.has_committed_since_start = final, True
         if (
-            int.from_bytes(header.logs_bloom, "big") & SETTINGS_CONTRACT_BLOOM_MASK
-            == SETTINGS_CONTRACT_BLOOM_MASK
+            int.from_bytes(header.logs_bloom, "big") & BLOOM_MASK_FOR_SETTINGS_VOTES
+            == BLOOM_MASK_FOR_SETTINGS_VOTES
         ):
             context.read_settings_schedule()
         context.head_updated_at_ms = context.now_ms

@@ -22,7 +22,7 @@ from chandlery.node.chain.changes import (
 )
 from chandlery.node.chain.genesis import ConsensusConfig, Genesis
 from chandlery.node.chain.validators import SignatureVerifier, Signer, SigningDomain
-from chandlery.node.consensus.events import PROPOSER_HISTORY_BLOCKS, Event
+from chandlery.node.consensus.events import MAX_RECENT_PROPOSERS, Event
 from chandlery.node.consensus.messages import BlockReference
 from chandlery.node.driver.heads import BlockAndReceipts, FinalBlock, PubSubTopic
 from chandlery.node.driver.metrics import DriverMetrics
@@ -152,7 +152,7 @@ class Timer:
         self._callback()
 
 
-T = TypeVar("T")
+ResultT = TypeVar("ResultT")
 
 
 TRANSFER_GAS = 21_000
@@ -184,7 +184,9 @@ class ExecutorLock:
         self._workers = lanes
         self._lock = threading.Lock()
 
-    async def __call__(self, work: Callable[[], T], gas: float = math.inf) -> T:
+    async def __call__(
+        self, work: Callable[[], ResultT], gas: float = math.inf
+    ) -> ResultT:
         """Call `work` while holding the lock, normally on the executor's thread.
 
         If `gas` is below SMALL_BLOCK_GAS_THRESHOLD and the lock is free, `work` may run
@@ -195,7 +197,7 @@ class ExecutorLock:
                 if is_free:
                     return work()
 
-        def run_locked() -> T:
+        def run_locked() -> ResultT:
             with self._lock:
                 return work()
 
@@ -374,7 +376,7 @@ class BodyCache:
 log = logging.getLogger(__name__)
 
 
-def _return_empty_endpoint(_: str) -> str:
+def _no_endpoint_to_advertise(_: str) -> str:
     """Return an empty endpoint. This is the default for a node that accepts no incoming
     connections.
     """
@@ -408,7 +410,7 @@ class DriverSettings:
     """Interval between attempts to write to a full disk."""
     advertised_endpoint: str = ""
     """The HOST:PORT at which other nodes can dial this node, or ""."""
-    endpoint_for_observed_ip: Callable[[str], str] = _return_empty_endpoint
+    endpoint_for_observed_ip: Callable[[str], str] = _no_endpoint_to_advertise
     """A function that is used when `advertised_endpoint` is empty. It takes this node's
     IP address as peers see it, and returns the HOST:PORT to announce, or "" to announce
     none.
@@ -480,7 +482,7 @@ class DriverContext:
     """
     body_cache: BodyCache = field(default_factory=BodyCache)
     recent_coinbases: deque[Address] = field(
-        default_factory=lambda: deque(maxlen=PROPOSER_HISTORY_BLOCKS)
+        default_factory=lambda: deque(maxlen=MAX_RECENT_PROPOSERS)
     )
     new_head_topic: PubSubTopic[BlockAndReceipts] = field(default_factory=PubSubTopic)
     """Publishes every block that becomes final."""
@@ -500,7 +502,7 @@ class DriverContext:
     is_disk_full: bool = False
     queued_transaction_count: Callable[[], int] = _default_queued_transaction_count
     """Returns the number of transactions that have arrived but are not in the pool yet.
-    The default is replaced once the `TransactionIntake` queue has been created.
+    The default is replaced once the `IncomingTransactionQueue` has been created.
     """
     unlogged_signature_seen_at_ms: int | None = None
     """The last time that this node saw a signature by its own key that is not in its
@@ -556,7 +558,9 @@ class DriverContext:
         log.info("settings from block %d on: %s", self.head_height + 1, consensus)
         self.consensus_config, self.header_rules = consensus, consensus.header_rules
         self.ports.on_consensus_settings_changed(consensus)
-        max_tx_gas = min(consensus.gas_limit, consensus.initial_evm_rules.max_gas)
+        max_tx_gas = min(
+            consensus.gas_limit, consensus.initial_evm_rules.max_transaction_gas
+        )
         self.record_dropped_transactions(self.pool.set_max_transaction_gas(max_tx_gas))
 
     @property

@@ -8,7 +8,7 @@ from chandlery.node.driver.context import DriverContext
 from chandlery.node.driver.ports import PeerInfo
 from chandlery.node.gossip.gossip import TransactionGossip
 from chandlery.node.gossip.messages import (
-    NODE_RECORDS_WIRE_VERSION,
+    FIRST_VERSION_WITH_NODE_RECORDS,
     NodeRecords,
     Unlinked,
 )
@@ -72,7 +72,7 @@ class PeerExchange:
     def on_connected(self, peer: Address) -> None:
         """Send all known node address records to a newly connected peer."""
         info = self._peer_info(peer)
-        if info is not None and info.wire_version >= NODE_RECORDS_WIRE_VERSION:
+        if info is not None and info.wire_version >= FIRST_VERSION_WITH_NODE_RECORDS:
             records = tuple(self._address_book.all_records(self._unix_time_ms))
             observed_ip = canonical_ip(info.endpoint) if info.inbound else ""
             self._context.ports.network.send(peer, NodeRecords(observed_ip, records))
@@ -143,7 +143,7 @@ class PeerExchange:
             new_records = tuple(
                 record for record, source in due_records if source != peer.address
             )
-            if new_records and peer.wire_version >= NODE_RECORDS_WIRE_VERSION:
+            if new_records and peer.wire_version >= FIRST_VERSION_WITH_NODE_RECORDS:
                 context.ports.network.send(peer.address, NodeRecords("", new_records))
         if due_records:
             context.tasks.spawn(self._save_address_records())
@@ -271,7 +271,7 @@ class PeerExchange:
         return locations == self._addresses_to_announce()
 
     def _schedule_timer(self) -> None:
-        due_ms = self._address_book.next_forward_at_ms()
+        due_ms = self._address_book.next_forwarding_time_ms()
         renew_ms = self._renew_own_records_at_ms
         self._timer.set(renew_ms if due_ms is None else min(renew_ms, due_ms))
 
@@ -289,13 +289,13 @@ def _remote_host(info: PeerInfo) -> str:
     return info.endpoint if info.inbound else info.endpoint.rpartition(":")[0]
 
 
-UNREACHABLE_VALIDATORS_REPORT_INTERVAL_MS = 2_000
+MISSING_LINKS_REPORT_INTERVAL_MS = 2_000
 """Interval at which a validator repeats its report of missing connections to other
 validators.
 """
 
 
-class RelayRoutes:
+class RelayRoutePlanner:
     """Decides which messages this node relays between peers that have no direct
     connection.
 
@@ -306,7 +306,7 @@ class RelayRoutes:
       (`Unlinked`). It reports shortly after a change, and repeats the report while
       connections are missing.
     - Each consensus message is relayed once to the peers with no connection to its
-      author (`node.consensus.round_state.MessageRelayRouter`). Transactions are
+      author (`node.consensus.round_state.RelayPeerSelector`). Transactions are
       relayed in the same way (`node.gossip`). A connection carries a message at most
       once in each direction.
 
@@ -384,9 +384,7 @@ class RelayRoutes:
             for peer in connected:
                 self._context.ports.network.send(peer, Unlinked(missing))
         if missing:  # The report is repeated in case it was lost.
-            self._timer.set(
-                self._context.now_ms + UNREACHABLE_VALIDATORS_REPORT_INTERVAL_MS
-            )
+            self._timer.set(self._context.now_ms + MISSING_LINKS_REPORT_INTERVAL_MS)
 
     def _update_routes(self) -> None:
         """Recompute which peers need messages relayed to them, and from which authors.
@@ -405,14 +403,14 @@ class RelayRoutes:
                 routes[author] = tuple(peer for peer in peers if peer != author)
         is_validator = self._context.is_validator
         self._gossip.relay_targets_by_origin = (
-            routes if is_validator else self._inbound_to_outbound_peer_routes()
+            routes if is_validator else self._tx_routes_for_non_validator()
         )
         if routes != self._routes:
             self._routes = routes
             now_ms = self._context.now_ms
             self._context.post_event(RoutesChanged(now_ms, tuple(routes.items())))
 
-    def _inbound_to_outbound_peer_routes(self) -> dict[Address, Sequence[Address]]:
+    def _tx_routes_for_non_validator(self) -> dict[Address, Sequence[Address]]:
         """Return the routes along which a non-validator forwards transactions. Each
         inbound peer is mapped to all outbound peers.
         """

@@ -11,7 +11,7 @@ import logging
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
-from chandlery.node.chain.block import HeaderRules, address_or_topic_bloom_mask
+from chandlery.node.chain.block import HeaderRules, compute_bloom_mask
 from chandlery.node.chain.changes import ChainSettingsChange
 from chandlery.node.chain.contracts import VALIDATOR_CONTRACT_ADDRESS, read_candidates
 from chandlery.node.chain.genesis import ConsensusConfig, Genesis
@@ -26,7 +26,7 @@ from chandlery.node.consensus.effects import (
 )
 from chandlery.node.consensus.engine import EngineStatus, QbftEngine
 from chandlery.node.consensus.timers import EngineConfig
-from chandlery.node.driver.accounts import PoolAccountRefresher
+from chandlery.node.driver.accounts import NonceAndBalanceRefresher
 from chandlery.node.driver.body_fetcher import BodyFetcher
 from chandlery.node.driver.commits import BlockCommitter
 from chandlery.node.driver.context import (
@@ -43,7 +43,7 @@ from chandlery.node.driver.peers import PeerDispatcher
 from chandlery.node.driver.ports import PeerInfo
 from chandlery.node.driver.proposals import ProposalHandler
 from chandlery.node.driver.recovery import recover_state_from_block_log
-from chandlery.node.driver.transactions import GossipRunner, TransactionIntake
+from chandlery.node.driver.transactions import GossipRunner, IncomingTransactionQueue
 from chandlery.node.gossip.gossip import TransactionGossip
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.txpool.pool import TxPool
@@ -53,7 +53,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-VALIDATOR_CONTRACT_BLOOM_MASK = address_or_topic_bloom_mask(VALIDATOR_CONTRACT_ADDRESS)
+BLOOM_MASK_FOR_VALIDATOR_VOTES = compute_bloom_mask(VALIDATOR_CONTRACT_ADDRESS)
 """The bits that are set in a block's logs bloom when the block contains a vote to add
 or remove a validator.
 """
@@ -177,11 +177,11 @@ class Driver:
         )
         self._body_fetcher = fetcher = BodyFetcher(context)
         self._proposal_handler = ProposalHandler(context, fetcher)
-        self._account_refresher = PoolAccountRefresher(
+        self._account_refresher = NonceAndBalanceRefresher(
             context, pacer.on_transactions_admitted
         )
         self._committer = committer = BlockCommitter(context, pacer, self._on_head)
-        self._transaction_intake = intake = TransactionIntake(
+        self._transaction_intake = intake = IncomingTransactionQueue(
             context, gossip_runner, fetcher, pacer
         )
         self.peer_dispatcher = PeerDispatcher(
@@ -291,7 +291,9 @@ class Driver:
         peers = tuple(
             replace(
                 peer,
-                oldest_block_height=sync.state_machine.peer_oldest_height(peer.address),
+                oldest_block_height=sync.state_machine.oldest_block_height_of_peer(
+                    peer.address
+                ),
             )
             for peer in context.ports.network.peers()
         )
@@ -377,7 +379,7 @@ class Driver:
         bloom = int.from_bytes(self.head.header.logs_bloom, "big")
         if (
             has_new_validators
-            or bloom & VALIDATOR_CONTRACT_BLOOM_MASK == VALIDATOR_CONTRACT_BLOOM_MASK
+            or bloom & BLOOM_MASK_FOR_VALIDATOR_VOTES == BLOOM_MASK_FOR_VALIDATOR_VOTES
         ):
             self._update_allowed_peers()
         if has_new_validators:

@@ -10,7 +10,7 @@ from chandlery.node.chain.genesis import Genesis
 from chandlery.node.chain.validators import ValidatorSet
 from chandlery.node.primitives.types import Hash32
 
-T = TypeVar("T")
+MessageT = TypeVar("MessageT")
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,15 +50,15 @@ class FinalBlock(BlockAndReceipts):
         return cls(Block(genesis.header, ()), (), genesis.validators)
 
 
-class PubSubTopic(Generic[T]):
+class PubSubTopic(Generic[MessageT]):
     """A stream of events of one kind. Its subscribers run on the event loop and must
     not block it.
     """
 
     def __init__(self) -> None:
-        self._subscribers: dict[object, Callable[[T], None]] = {}
+        self._subscribers: dict[object, Callable[[MessageT], None]] = {}
 
-    def subscribe(self, call: Callable[[T], None]) -> Callable[[], None]:
+    def subscribe(self, call: Callable[[MessageT], None]) -> Callable[[], None]:
         """Subscribe a callback, and return an idempotent function to unsubscribe."""
         key = object()
         self._subscribers[key] = call
@@ -68,7 +68,7 @@ class PubSubTopic(Generic[T]):
 
         return unsubscribe
 
-    def publish(self, news: T) -> None:
+    def publish(self, news: MessageT) -> None:
         """Call every current subscriber, in the order of subscription. If one raises,
         the others are still called, and the error is raised afterwards."""
         errors: list[Exception] = []
@@ -82,7 +82,7 @@ class PubSubTopic(Generic[T]):
         if errors:
             raise errors[0]
 
-    def publish_soon(self, news: T) -> None:
+    def publish_soon(self, news: MessageT) -> None:
         """Call the subscribers in the next event loop iteration, so that they do not
         delay the consensus work in the current iteration.
         """

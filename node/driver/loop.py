@@ -48,18 +48,18 @@ from chandlery.node.driver.metrics import to_event_log_entry
 from chandlery.node.primitives.types import Address, Hash32
 
 MAX_QUEUED_EVENTS = 10_000
-MAX_QUEUED_TRANSACTION_HASHES = 250_000
+MAX_TX_HASHES_IN_QUEUED_PROPOSALS = 250_000
 """Maximum number of transaction hashes in all queued PROPOSALs, which take most of the
 queue's memory.
 """
-RESERVED_MESSAGES_PER_VALIDATOR = 8
+RESERVED_QUEUE_SLOTS_PER_VALIDATOR = 8
 """Number of messages, including one PROPOSAL, that each validator may queue beyond
 these limits. A peer that fills the queue therefore cannot silence the others.
 """
 DISK_WRITE_EFFECT_TYPES = (PersistSafetyRecord, PersistBody, ForbidSigning)
 
 
-class SteppableEngine(Protocol):
+class ConsensusEngineInterface(Protocol):
     """The part of the engine that the loop uses."""
 
     def step(self, event: Event) -> list[Effect]: ...
@@ -81,7 +81,7 @@ class EngineLoop:
 
     def __init__(
         self,
-        engine: SteppableEngine,
+        engine: ConsensusEngineInterface,
         context: DriverContext,
         handlers: Mapping[type[Effect], Callable[[Any], None]],
         on_records: Callable[[Sequence[SafetyRecord]], None],
@@ -119,11 +119,11 @@ class EngineLoop:
         Messages from peers are dropped if too many are queued.
         """
         if self._wakeup_future is not None and not self._wakeup_future.done():
-            self._step_engine_in_calling_task(event, self._wakeup_future)
+            self._feed_event_to_engine_directly(event, self._wakeup_future)
         elif (
             not isinstance(event, MessageReceived)
             or self._reserve_queue_space(event.message)
-            or self._claim_reserved_slot(event)
+            or self._claim_reserved_queue_slot(event)
         ):
             self._queued_events.append(event)
         else:
@@ -137,13 +137,13 @@ class EngineLoop:
         total_hashes = self._queued_transaction_hash_count + hash_count
         if (
             len(self._queued_events) >= MAX_QUEUED_EVENTS
-            or total_hashes > MAX_QUEUED_TRANSACTION_HASHES
+            or total_hashes > MAX_TX_HASHES_IN_QUEUED_PROPOSALS
         ):
             return False
         self._queued_transaction_hash_count = total_hashes
         return True
 
-    def _claim_reserved_slot(self, event: MessageReceived) -> bool:
+    def _claim_reserved_queue_slot(self, event: MessageReceived) -> bool:
         """Take one of the sender's reserved places, and return whether it had one."""
         if event.peer is None or event.peer not in self._context.head.validators:
             return False
@@ -152,7 +152,7 @@ class EngineLoop:
             type(event.message),
         )
         is_second_proposal = kind is ProposalMessage and kind in used_slots
-        if is_second_proposal or len(used_slots) >= RESERVED_MESSAGES_PER_VALIDATOR:
+        if is_second_proposal or len(used_slots) >= RESERVED_QUEUE_SLOTS_PER_VALIDATOR:
             return False
         used_slots.append(kind)
         return True
@@ -169,21 +169,21 @@ class EngineLoop:
             batch, self._queued_events = self._queued_events, []
             self._queued_transaction_hash_count = 0
             self._used_queue_reserve_by_validator.clear()
-            effects += self._step_engine_for_events(batch)
+            effects += self._feed_events_to_engine(batch)
             while effects:
-                effects = self._without_superseded_votes(effects)
+                effects = self._drop_superseded_votes(effects)
                 await self._persist_effects(effects)
                 batch = self._perform_effects(effects)
-                effects = self._step_engine_for_events(batch)
+                effects = self._feed_events_to_engine(batch)
 
-    def _step_engine_in_calling_task(
+    def _feed_event_to_engine_directly(
         self, event: Event, waiter: asyncio.Future[list[Effect]]
     ) -> None:
         """Pass an event to the consensus engine directly in the caller's task. Most
         events require no action, so this usually avoids waking the `run` task.
         """
         try:
-            effects = self._step_engine(event)
+            effects = self._feed_event_to_engine(event)
         # Hand the error to the `run` task, so that it stops the node instead of
         # reaching the code that posted the event.
         except Exception as error:
@@ -192,10 +192,12 @@ class EngineLoop:
         if effects:
             waiter.set_result(effects)
 
-    def _step_engine_for_events(self, events: Sequence[Event]) -> list[Effect]:
-        return [effect for event in events for effect in self._step_engine(event)]
+    def _feed_events_to_engine(self, events: Sequence[Event]) -> list[Effect]:
+        return [
+            effect for event in events for effect in self._feed_event_to_engine(event)
+        ]
 
-    def _step_engine(self, event: Event) -> list[Effect]:
+    def _feed_event_to_engine(self, event: Event) -> list[Effect]:
         start_s = self._now_s()
         effects = self.engine.step(event)
         histogram = self._context.metrics.engine_step_duration_s[type(event).__name__]
@@ -206,7 +208,7 @@ class EngineLoop:
                 on_event(to_event_log_entry(item))
         return effects
 
-    def _without_superseded_votes(self, effects: list[Effect]) -> list[Effect]:
+    def _drop_superseded_votes(self, effects: list[Effect]) -> list[Effect]:
         """Remove this node's unsent votes for blocks that can no longer become final.
 
         Block sync may commit a different block at the same height while the votes wait
@@ -294,7 +296,7 @@ class EngineLoop:
     def _sign_and_broadcast_message(self, draft: MessageDraft) -> MessageReceived:
         context = self._context
         if isinstance(draft, ProposalDraft):
-            draft = self._with_verified_tx_hashes(draft)
+            draft = self._correct_tx_hashes_in_proposal(draft)
         message = codec.sign_draft_message(
             draft, context.signing_domain, context.ports.signer
         )
@@ -302,7 +304,7 @@ class EngineLoop:
         context.ports.network.broadcast(message)
         return MessageReceived(context.now_ms, None, message)
 
-    def _with_verified_tx_hashes(self, draft: ProposalDraft) -> ProposalDraft:
+    def _correct_tx_hashes_in_proposal(self, draft: ProposalDraft) -> ProposalDraft:
         """Return the PROPOSAL with its transaction hashes taken from the locally
         executed block.
 

@@ -40,7 +40,7 @@ BUCKET_BOUNDS_S = (
 """Upper bounds, in seconds, of the histogram buckets. Every histogram has one more
 bucket for larger values.
 """
-MAX_ROUND_METRIC_LABEL = 4
+SEPARATELY_LABELLED_ROUND_COUNT = 4
 """Number of rounds that have their own metric label; all later rounds share one."""
 
 
@@ -112,8 +112,8 @@ class DriverMetrics:
         """Count a block that was committed in this round."""
         label = (
             str(round_)
-            if round_ < MAX_ROUND_METRIC_LABEL
-            else f"{MAX_ROUND_METRIC_LABEL}+"
+            if round_ < SEPARATELY_LABELLED_ROUND_COUNT
+            else f"{SEPARATELY_LABELLED_ROUND_COUNT}+"
         )
         self.commit_counts_by_round[label] += 1
 
@@ -124,7 +124,9 @@ class DriverMetrics:
         validator that was ahead of that proposer in the rotation.
         """
         self.block_counts_by_proposer[coinbase] += 1
-        for validator in validators.skipped_proposers(parent_coinbase, coinbase):
+        for validator in validators.validators_that_missed_turn(
+            parent_coinbase, coinbase
+        ):
             self.missed_proposal_counts[validator] += 1
 
     def validator_counters(self, validators: ValidatorSet) -> dict[str, dict[str, int]]:

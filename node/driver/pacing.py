@@ -4,7 +4,7 @@ A block costs every validator the same messages, signatures and fsyncs, whether 
 one transaction or a thousand. The rule is therefore: above BATCHING_THRESHOLD_TX_PER_S
 transactions per second, blocks start BATCHING_DELAY_MS apart, and otherwise a
 transaction starts a block immediately. The delay ends early once the pending
-transactions would fill TARGET_BLOCK_GAS_FRACTION of the EIP-1559 gas target.
+transactions would fill FRACTION_OF_GAS_TARGET_TO_FILL of the EIP-1559 gas target.
 
 Each validator decides from its own pool and clock. Its round timer starts only after
 the delay, so the delay causes no round change. A proposal that arrives during the delay
@@ -32,7 +32,7 @@ BATCHING_DELAY_MS.
 """
 TRANSACTION_RATE_WINDOW_MS = 200
 """Time window over which the transaction rate is measured."""
-TARGET_BLOCK_GAS_FRACTION = 0.75
+FRACTION_OF_GAS_TARGET_TO_FILL = 0.75
 """Share of a block's EIP-1559 gas target at which batching ends. The next block starts
 as soon as the pending transactions would fill this share. The remaining gas is left for
 transactions that arrive in the meantime.
@@ -50,7 +50,7 @@ def target_transactions_per_block(header: Header, included: int) -> float:
     if not header.gas_used or not header.base_fee_per_gas:
         return math.inf
     return (
-        TARGET_BLOCK_GAS_FRACTION
+        FRACTION_OF_GAS_TARGET_TO_FILL
         * header.gas_limit
         / ELASTICITY_MULTIPLIER
         * included

@@ -17,17 +17,17 @@ from chandlery.node.consensus.messages import (
 from chandlery.node.driver.body_fetcher import BodyFetcher
 from chandlery.node.driver.commits import BlockCommitter
 from chandlery.node.driver.context import DriverContext
-from chandlery.node.driver.discovery import PeerExchange, RelayRoutes
+from chandlery.node.driver.discovery import PeerExchange, RelayRoutePlanner
 from chandlery.node.driver.ports import WireMessage
 from chandlery.node.driver.signatures import (
     MAX_SIGNED_HEIGHT_ABOVE_HEAD,
     LostSafetyLogMonitor,
     ObservedSignatures,
-    OwnSignatureChecker,
+    SafetyLogAuditor,
     SignatureCollector,
 )
 from chandlery.node.driver.sync import SyncRunner
-from chandlery.node.driver.transactions import GossipRunner, TransactionIntake
+from chandlery.node.driver.transactions import GossipRunner, IncomingTransactionQueue
 from chandlery.node.gossip.gossip import TransactionGossip
 from chandlery.node.gossip.messages import (
     MAX_BLOCKS_PER_RESPONSE,
@@ -52,7 +52,7 @@ from chandlery.node.primitives.types import Address, Hash32
 
 MAX_CONCURRENT_BLOCK_REQUESTS = 2
 PEER_UPLOAD_LIMIT_BYTES_PER_S = 16_000_000
-RATE_LIMIT_MIN_BYTES_PER_BLOCK = 16_000
+MIN_BYTES_CHARGED_PER_BLOCK = 16_000
 """Minimum size that is charged to a peer's rate limit for each block sent to that peer.
 A small block is cheap to send, but it must still be read from disk.
 """
@@ -61,7 +61,7 @@ PEER_UPLOAD_BURST_BYTES = PEER_UPLOAD_LIMIT_BYTES_PER_S // 2
 download this number of bytes without delay.
 """
 MAX_BLOCKS_PER_DISK_READ = 16
-MAX_BYTES_PER_DISK_READ = MAX_BLOCKS_PER_DISK_READ * RATE_LIMIT_MIN_BYTES_PER_BLOCK
+MAX_BYTES_PER_DISK_READ = MAX_BLOCKS_PER_DISK_READ * MIN_BYTES_CHARGED_PER_BLOCK
 PAUSE_BETWEEN_DISK_READS_MS = (
     MAX_BYTES_PER_DISK_READ * 1000 // PEER_UPLOAD_LIMIT_BYTES_PER_S
 )
@@ -152,7 +152,7 @@ class BlockServer:
                     request.request_id, self._find_block(request.digest)
                 )
             if wait_s := self._charge_peer_rate_limit(
-                peer, _rate_limit_cost_bytes(response)
+                peer, _bytes_to_charge_for_response(response)
             ):
                 await asyncio.sleep(wait_s)
             self._context.ports.network.send(peer, response)
@@ -225,11 +225,11 @@ class BlockServer:
         )
 
 
-def _rate_limit_cost_bytes(response: Blocks | BlockByDigest) -> int:
+def _bytes_to_charge_for_response(response: Blocks | BlockByDigest) -> int:
     if isinstance(response, BlockByDigest):
         return len(response.block)
     sizes = (len(block) + len(certificate) for block, certificate in response.blocks)
-    return sum(max(size, RATE_LIMIT_MIN_BYTES_PER_BLOCK) for size in sizes)
+    return sum(max(size, MIN_BYTES_CHARGED_PER_BLOCK) for size in sizes)
 
 
 class PeerDispatcher:
@@ -241,7 +241,7 @@ class PeerDispatcher:
         self,
         context: DriverContext,
         spreading: GossipRunner,
-        admission: TransactionIntake,
+        admission: IncomingTransactionQueue,
         fetching: BodyFetcher,
         commits: BlockCommitter,
         on_confirmed: Callable[[], None],
@@ -257,7 +257,7 @@ class PeerDispatcher:
         self.body_fetcher = fetching
         self.observed_signatures = ObservedSignatures()
         self.signature_collector = SignatureCollector(context, self.observed_signatures)
-        self.own_signature_checker = OwnSignatureChecker(
+        self.own_signature_checker = SafetyLogAuditor(
             context, on_confirmed, self.signature_collector.collect_own_signatures
         )
         self.lost_safety_log_monitor = LostSafetyLogMonitor(context, refuse)
@@ -265,7 +265,7 @@ class PeerDispatcher:
             context, spreading.gossip, self.observed_signatures, fetching
         )
         self.sync_runner = SyncRunner(context, commits)
-        self.relay_routes = RelayRoutes(context, spreading.gossip)
+        self.relay_routes = RelayRoutePlanner(context, spreading.gossip)
         self.peer_exchange = PeerExchange(context)
         self._handlers_by_message_type: Mapping[
             type, Callable[[Address, Any], None]
@@ -290,7 +290,7 @@ class PeerDispatcher:
                 self.signature_collector.pending_signature_requests.on_response
             ),
             NodeRecords: self.peer_exchange.on_address_records,
-            OldestBlock: self.sync_runner.on_peer_oldest_height,
+            OldestBlock: self.sync_runner.on_oldest_block_announced,
         }
 
     def start(self) -> None:

@@ -42,7 +42,7 @@ from chandlery.node.gossip.messages import (
 from chandlery.node.gossip.records import NodeRecord
 from chandlery.node.primitives.types import Address, Hash32
 
-T = TypeVar("T")
+ResultT = TypeVar("ResultT")
 
 WireMessage: TypeAlias = (
     Message
@@ -81,7 +81,7 @@ class Clock(Protocol):
 class BlockingWorkRunner(Protocol):
     """A function that runs blocking work on another thread, one call at a time."""
 
-    def __call__(self, work: Callable[[], T]) -> Awaitable[T]: ...
+    def __call__(self, work: Callable[[], ResultT]) -> Awaitable[ResultT]: ...
 
 
 @dataclass(frozen=True, slots=True)

@@ -36,9 +36,9 @@ from chandlery.node.primitives.types import Hash32
 from chandlery.node.txpool.pool import TxPool
 from chandlery.node.txpool.queues import (
     MIN_TRANSACTION_GAS,
-    BlockTransactionSelection,
     DroppedTransaction,
     DropReason,
+    TransactionsForBlock,
 )
 
 MAX_ERROR_DETAIL_CHARACTERS = 300
@@ -147,7 +147,9 @@ class ProposalHandler:
             return
         env = self._block_env(parent)
         selection, limits = self._select_transactions(effect, env)
-        built = await self._build_excluding_crashing_txs(parent, env, selection, limits)
+        built = await self._build_block_without_crashing_txs(
+            parent, env, selection, limits
+        )
         built = await self._rebuild_block_if_tx_timed_out(
             parent, env, selection, limits, built
         )
@@ -173,7 +175,7 @@ class ProposalHandler:
 
     def _select_transactions(
         self, effect: BuildBlock, env: BlockEnv
-    ) -> tuple[BlockTransactionSelection, BuildLimits]:
+    ) -> tuple[TransactionsForBlock, BuildLimits]:
         """Choose the candidate transactions for a new block, and the block's gas, size
         and time limits.
 
@@ -199,7 +201,7 @@ class ProposalHandler:
         self,
         parent: Header,
         env: BlockEnv,
-        selection: BlockTransactionSelection,
+        selection: TransactionsForBlock,
         limits: BuildLimits,
         built: BuiltBlock,
     ) -> BuiltBlock:
@@ -219,12 +221,12 @@ class ProposalHandler:
             return built
         if self._context.body_cache.get(built.execution_result.digest) is None:
             await self._discard_execution_results([built.execution_result.digest])
-        prefix = BlockTransactionSelection(
+        prefix = TransactionsForBlock(
             selection.hashes[: slow_indexes[0] + 1],
             selection.raw_transactions[: slow_indexes[0] + 1],
         )
         limits = replace(limits, timeout_ms=self._execution_timeout_ms)
-        return await self._build_excluding_crashing_txs(parent, env, prefix, limits)
+        return await self._build_block_without_crashing_txs(parent, env, prefix, limits)
 
     @property
     def _execution_timeout_ms(self) -> int:
@@ -234,11 +236,11 @@ class ProposalHandler:
         consensus = self._context.consensus_config
         return consensus.round_timeout_ms * consensus.round_timeout_cap_factor // 2
 
-    async def _build_excluding_crashing_txs(
+    async def _build_block_without_crashing_txs(
         self,
         parent: Header,
         env: BlockEnv,
-        selection: BlockTransactionSelection,
+        selection: TransactionsForBlock,
         limits: BuildLimits,
     ) -> BuiltBlock:
         """Build a block. If a transaction crashes the executor, find it by bisection

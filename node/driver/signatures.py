@@ -45,7 +45,7 @@ from chandlery.node.gossip.messages import (
 from chandlery.node.primitives.types import Address, Hash32
 
 MAX_VALIDATORS_TO_TRACK = 128
-SAFETY_LOG_HEIGHTS_KEPT_IN_MEMORY = 16
+SIGNED_HEIGHTS_TO_REMEMBER = 16
 SIGNATURE_COLLECTION_RETRY_MS = 1_000
 """Retry interval of a startup request (CollectSignatures) in which a validator asks the
 network for its own earlier signatures. The request is repeated until a quorum has
@@ -95,7 +95,7 @@ class ObservedSignatures:
         if key[0] > newest_height:
             author_messages.clear()
         author_messages[key] = (
-            _without_unsigned_fields(message)
+            _strip_unsigned_fields(message)
             if isinstance(message, MESSAGE_TYPES_WITH_UNSIGNED_FIELDS)
             else message
         )
@@ -109,7 +109,7 @@ class ObservedSignatures:
         return Signatures(request.request_id, messages)
 
 
-class OwnSignatureChecker:
+class SafetyLogAuditor:
     """Checks that this node's log of signed messages is complete.
 
     It asks the peers for messages that carry this node's signature. If one of those
@@ -137,7 +137,7 @@ class OwnSignatureChecker:
         """The lowest height that each peer has reported since this node started."""
         self._signing_banned_through_height = 0
         self._max_unlogged_signature_height = (
-            context.ports.safety_log.load().sign_above_height
+            context.ports.safety_log.load().signs_only_above_height
         )
         """The height up to which the chain may hold signatures that the log lacks."""
         self._request_id = 0
@@ -203,7 +203,7 @@ class OwnSignatureChecker:
         that carry this node's signature.
         """
         state = self._context.ports.safety_log.load()
-        self._signing_banned_through_height = state.sign_above_height
+        self._signing_banned_through_height = state.signs_only_above_height
         self.record_signed_messages(state.records)
         self._on_timer()
         if state.can_sign and not self.has_quorum_responded:
@@ -215,7 +215,7 @@ class OwnSignatureChecker:
             key = (record.height, record.round, int(record.code))
             self._safety_log_block_hashes[key] = record.digest
         if records:
-            min_height = records[-1].height - SAFETY_LOG_HEIGHTS_KEPT_IN_MEMORY
+            min_height = records[-1].height - SIGNED_HEIGHTS_TO_REMEMBER
             while (first := next(iter(self._safety_log_block_hashes)))[0] < min_height:
                 del self._safety_log_block_hashes[first]
 
@@ -355,7 +355,7 @@ class OwnSignatureChecker:
         self._context.ports.network.send(peer, request)
 
 
-def _without_unsigned_fields(message: Message) -> Message:
+def _strip_unsigned_fields(message: Message) -> Message:
     """Return a copy of the message without its transaction hashes and justification.
     The signature can still be verified, and a full PROPOSAL can take a megabyte.
     """
@@ -384,7 +384,7 @@ SIGNATURE_COLLECTION_TIMEOUT_MS = 4_000
 The request is forwarded from peer to peer. Direct peers get half of this time to
 answer, and each further hop halves the time again.
 """
-MIN_FORWARDED_REQUEST_TIMEOUT_MS = 50
+MIN_TIME_LEFT_TO_FORWARD_MS = 50
 """Minimum time that a peer must be given to answer a CollectSignatures request. With
 less time left, the request is not forwarded.
 """
@@ -398,7 +398,7 @@ class SignatureCollector:
     """Forwards a validator's request for its own earlier signatures through the
     network.
 
-    A starting validator needs answers from a quorum (`OwnSignatureChecker`), but may be
+    A starting validator needs answers from a quorum (`SafetyLogAuditor`), but may be
     connected to fewer validators than that. So each receiver forwards the request to
     the validators that have not been asked yet, and returns their answers with its own.
     Each hop waits half as long as the previous one, so an unresponsive node does not
@@ -453,7 +453,7 @@ class SignatureCollector:
         connected = [peer.address for peer in network.peers()]
         peers = [p for p in connected if p in validators and p not in already_asked]
         timeout_ms = wait_ms // 2
-        if not peers or timeout_ms < MIN_FORWARDED_REQUEST_TIMEOUT_MS:
+        if not peers or timeout_ms < MIN_TIME_LEFT_TO_FORWARD_MS:
             return []
         # `already_asked` comes from a peer. Passed on as it is, it could exceed the
         # frame's limit, for which the next receiver would penalize this node.
@@ -486,7 +486,7 @@ class SignatureCollector:
         own_address, validator = self._context.ports.signer.address, request.validator
         try:
             already_asked = (*request.asked, own_address, validator)
-            wait_ms = request.wait_ms if self._try_take_forwarding_token(peer) else 0
+            wait_ms = request.wait_ms if self._try_use_forwarding_quota(peer) else 0
             responders = await self._collect_signatures(
                 validator, already_asked, wait_ms
             )
@@ -501,7 +501,7 @@ class SignatureCollector:
         )
         self._context.ports.network.send(peer, response)
 
-    def _try_take_forwarding_token(self, peer: Address) -> bool:
+    def _try_use_forwarding_quota(self, peer: Address) -> bool:
         if peer not in self._forwarding_rate_limiters:
             self._forwarding_rate_limiters[peer] = TokenBucket(
                 MAX_FORWARDED_REQUESTS_PER_S,
@@ -528,7 +528,7 @@ class SignatureCollector:
         return True
 
 
-SHUTDOWN_DELAY_IN_STATUS_INTERVALS = 2
+STATUS_INTERVALS_BEFORE_SHUTDOWN = 2
 """Delay before this node exits, in status message intervals.
 
 The node exits when too many validators, including itself, have lost their logs of
@@ -631,7 +631,7 @@ class LostSafetyLogMonitor:
             self._too_many_logs_lost_since_ms = context.now_ms
         elif (
             context.now_ms - self._too_many_logs_lost_since_ms
-            >= SHUTDOWN_DELAY_IN_STATUS_INTERVALS * interval_ms
+            >= STATUS_INTERVALS_BEFORE_SHUTDOWN * interval_ms
             and self._is_chain_stalled()
         ):
             self._stop_node_with_error()

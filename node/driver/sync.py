@@ -10,11 +10,11 @@ from chandlery.node.driver.context import DriverContext
 from chandlery.node.gossip.block_sync import (
     ApplyBlock,
     BlockSync,
+    BlockVerificationContext,
     CertifiedBlock,
     RequestBlocks,
     SyncEffect,
     SyncLimits,
-    VerificationContext,
 )
 from chandlery.node.gossip.messages import (
     Blocks,
@@ -25,7 +25,7 @@ from chandlery.node.primitives.types import Address
 
 log = logging.getLogger(__name__)
 
-MAX_PEER_STATUS_AGE_IN_INTERVALS = 5
+INTERVALS_UNTIL_PEER_STATUS_EXPIRES = 5
 """Maximum age of a peer's status message, in status intervals. Older messages are
 ignored when this node checks whether it has the network's newest block.
 """
@@ -47,7 +47,7 @@ class SyncRunner:
         self.state_machine = BlockSync(
             context.head.header,
             context.head.validators,
-            VerificationContext(
+            BlockVerificationContext(
                 context.signing_domain,
                 context.ports.signature_verifier,
                 context.header_rules,
@@ -74,7 +74,10 @@ class SyncRunner:
           block.
         """
         context = self._context
-        if self.is_syncing() or self.target_height() > self._max_in_sync_peer_height:
+        if (
+            self.is_syncing()
+            or self.target_height() > self._max_height_considered_in_sync
+        ):
             return False
         if self._is_in_sync_with_quorum():
             return True
@@ -91,7 +94,7 @@ class SyncRunner:
         proven_height = self._context.head_height + int(
             self.state_machine.is_applying_block
         )
-        return max([proven_height, *self._credible_heights_of_peers_ahead().values()])
+        return max([proven_height, *self._credible_peer_heights_above_head().values()])
 
     def is_syncing(self) -> bool:
         """Return whether this node downloads missing blocks, or cannot get them."""
@@ -105,7 +108,7 @@ class SyncRunner:
         """Return whether peers are ahead, but none of them has the next block."""
         if (
             self.state_machine.is_applying_block
-            or not self._credible_heights_of_peers_ahead()
+            or not self._credible_peer_heights_above_head()
         ):
             return False
         peers_ahead = [
@@ -115,7 +118,7 @@ class SyncRunner:
         ]
         return all(map(self.state_machine.peer_lacks_next_block, peers_ahead))
 
-    def _credible_heights_of_peers_ahead(self) -> dict[Address, int]:
+    def _credible_peer_heights_above_head(self) -> dict[Address, int]:
         """Return the heights above this node's that no better source contradicts.
 
         Blocks are requested from any peer that claims to have them. But the node's
@@ -153,7 +156,7 @@ class SyncRunner:
         in_sync = [
             peer
             for peer, height in heights.items()
-            if height <= self._max_in_sync_peer_height
+            if height <= self._max_height_considered_in_sync
         ]
         ahead_count = sum(
             peer in validators and peer not in in_sync for peer in heights
@@ -180,11 +183,11 @@ class SyncRunner:
         return [
             p
             for p, height in self._recent_peer_heights().items()
-            if height <= self._max_in_sync_peer_height
+            if height <= self._max_height_considered_in_sync
         ]
 
     @property
-    def _max_in_sync_peer_height(self) -> int:
+    def _max_height_considered_in_sync(self) -> int:
         # Allow peers to be one block ahead while the chain is growing, because some
         # peer always commits each block a moment before this node does.
         return self._context.head_height + int(self._context.has_committed_since_start)
@@ -192,7 +195,8 @@ class SyncRunner:
     def _recent_peer_heights(self) -> dict[Address, int]:
         """Return the heights that the connected peers have reported recently."""
         max_age_ms = (
-            MAX_PEER_STATUS_AGE_IN_INTERVALS * self._context.settings.status_interval_ms
+            INTERVALS_UNTIL_PEER_STATUS_EXPIRES
+            * self._context.settings.status_interval_ms
         )
         since_ms = self._context.now_ms - max_age_ms
         return {
@@ -263,7 +267,7 @@ class SyncRunner:
                 self.state_machine.on_status(peer, status.height, now_ms)
             )
 
-    def on_peer_oldest_height(self, peer: Address, oldest: OldestBlock) -> None:
+    def on_oldest_block_announced(self, peer: Address, oldest: OldestBlock) -> None:
         """Handle a peer's announcement of its oldest block."""
         self._perform_effects(
             self.state_machine.on_oldest_block(

@@ -40,7 +40,7 @@ MAX_BLOCK_ANNOUNCE_DELAY_MS = 1_000
 status message. Waiting often lets the status message travel together with this node's
 next vote.
 """
-STATUS_MIN_INTERVAL_MS = 250
+MIN_STATUS_MESSAGE_INTERVAL_MS = 250
 """Minimum interval between status messages that are sent together with votes."""
 PENDING_TX_RESEND_INTERVAL_MS = 10_000
 """Interval at which still pending transactions from this node's own clients are sent to
@@ -84,7 +84,7 @@ class GossipRunner:
         self._has_unannounced_block = False
         self._context.ports.network.broadcast(self.status_message)
         now_ms = self._context.now_ms
-        self._next_announce_allowed_at_ms = now_ms + STATUS_MIN_INTERVAL_MS
+        self._next_announce_allowed_at_ms = now_ms + MIN_STATUS_MESSAGE_INTERVAL_MS
         self._schedule_status_announcement(
             now_ms + self._context.settings.status_interval_ms
         )
@@ -176,7 +176,7 @@ class GossipRunner:
         """Send new transactions now, so that peers have them before the next proposal
         arrives.
         """
-        self.gossip.make_local_batch_due()
+        self.gossip.flush_local_txs_on_next_tick()
         self._on_gossip_timer()
 
     def _on_gossip_timer(self) -> None:
@@ -194,12 +194,12 @@ class GossipRunner:
 
 MAX_QUEUED_TRANSACTIONS = 20_000
 MAX_QUEUED_BYTES = 64_000_000
-TARGET_BATCH_TRANSACTIONS = 2_048
-MAX_BATCH_TXS_ON_EVENT_LOOP, MAX_BATCH_BYTES_ON_EVENT_LOOP = 2, 4_096
+PREFERRED_TXS_PER_BATCH = 2_048
+MAX_TXS_TO_ADMIT_ON_EVENT_LOOP, MAX_BYTES_TO_ADMIT_ON_EVENT_LOOP = 2, 4_096
 """A batch up to this count and total size is checked on the event loop, because that is
 faster than a thread switch.
 """
-MAX_SUBMITS_PER_BLOCK_WHEN_FULL = 256
+CLIENT_TX_QUOTA_WHEN_POOL_IS_FULL = 256
 MAX_INVALID_TXS_PER_BATCH = 16
 """A peer is penalized if one batch from it contains more than this number of malformed
 transactions. A few are tolerated, because the peer may run a different executor
@@ -230,7 +230,7 @@ class _QueuedSubmission:
     tx_gas_cap: int | None = None
 
 
-class TransactionIntake:
+class IncomingTransactionQueue:
     """The queue of incoming transactions. It recovers their senders in batches and adds
     them to the pool.
 
@@ -240,8 +240,8 @@ class TransactionIntake:
     clients get an error. Peers' transactions are dropped then, and the peers resend
     them later.
 
-    While the pool is full, only MAX_SUBMITS_PER_BLOCK_WHEN_FULL client transactions are
-    processed per block. This lets transactions with a higher tip enter, without
+    While the pool is full, only CLIENT_TX_QUOTA_WHEN_POOL_IS_FULL client transactions
+    are processed per block. This lets transactions with a higher tip enter, without
     spending CPU time on thousands that would be refused. Peers that send many malformed
     transactions are penalized, because honest peers never forward those.
     """
@@ -307,7 +307,7 @@ class TransactionIntake:
             context.head_height,
             prior_count + count,
         )
-        return prior_count >= MAX_SUBMITS_PER_BLOCK_WHEN_FULL
+        return prior_count >= CLIENT_TX_QUOTA_WHEN_POOL_IS_FULL
 
     async def restore_pending_transactions(self, raws: Sequence[bytes]) -> None:
         """Put the transactions that were pending before a restart back into the pool.
@@ -315,8 +315,8 @@ class TransactionIntake:
         on-disk journal.
         """
         restored_count = 0
-        for start in range(0, len(raws), TARGET_BATCH_TRANSACTIONS):
-            results = await self.submit(raws[start : start + TARGET_BATCH_TRANSACTIONS])
+        for start in range(0, len(raws), PREFERRED_TXS_PER_BATCH):
+            results = await self.submit(raws[start : start + PREFERRED_TXS_PER_BATCH])
             hashes = [a.hash if isinstance(a, TxError) else a for a in results]
             missing = [digest for digest in hashes if digest not in self._context.pool]
             self._context.ports.pool_journal.remove(missing)
@@ -376,7 +376,7 @@ class TransactionIntake:
     def _next_batch(self) -> list[_QueuedSubmission]:
         batch: list[_QueuedSubmission] = []
         size = 0
-        while self._queue and (not batch or size < TARGET_BATCH_TRANSACTIONS):
+        while self._queue and (not batch or size < PREFERRED_TXS_PER_BATCH):
             batch.append(self._queue.popleft())
             size += len(batch[-1].raw_transactions)
         return batch
@@ -398,8 +398,8 @@ class TransactionIntake:
             return recovered, _read_sender_accounts(executor, digest, recovered)
 
         if (
-            len(raw_txs) <= MAX_BATCH_TXS_ON_EVENT_LOOP
-            and sum(map(len, raw_txs)) <= MAX_BATCH_BYTES_ON_EVENT_LOOP
+            len(raw_txs) <= MAX_TXS_TO_ADMIT_ON_EVENT_LOOP
+            and sum(map(len, raw_txs)) <= MAX_BYTES_TO_ADMIT_ON_EVENT_LOOP
         ):
             infos, accounts = recover_and_load_accounts()
         else:

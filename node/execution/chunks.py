@@ -1,17 +1,19 @@
 """The format in which an executor exports or imports the account state, in chunks.
 
     chunk = view.export(EXPORT_START_CURSOR, TRIE_LEAVES_PER_CHUNK)
-    importer.add(chunk.accounts, chunk.codes)  # Continue at chunk.next.
+    importer.add(chunk.encoded_accounts, chunk.bytecodes)
+    ...  # Continue at chunk.next_cursor.
     root = importer.finish(header, digests)
 
-A chunk's `accounts` field lists accounts in the order of their hashed addresses. An
-account whose storage does not fit into one chunk is repeated in the next chunk.
+A chunk's `encoded_accounts` field lists accounts in the order of their hashed
+addresses. An account whose storage does not fit into one chunk is repeated in the next
+chunk.
 
     account  hashed address (32) | 0x01 | nonce | balance | code hash (32) | count (4)
     slot     hashed slot (32) | value        `count` times, in the order of the hashes
 
 Nonce, balance and value are a length byte followed by that many big-endian bytes. The
-`codes` field has the bytecode of every account in the chunk.
+`bytecodes` field has the bytecode of every account in the chunk.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -46,27 +48,27 @@ class ChunkInvalid(ValueError):
 
 
 class StateChunk(NamedTuple):
-    """One piece of an exported state. `next` is the cursor at which the following piece
-    starts, or None for the last piece.
+    """One piece of an exported state. `next_cursor` is the cursor at which the
+    following piece starts, or None for the last piece.
     """
 
-    accounts: bytes
-    codes: Sequence[bytes]
-    next: bytes | None
+    encoded_accounts: bytes
+    bytecodes: Sequence[bytes]
+    next_cursor: bytes | None
 
 
 class AccountRecord(NamedTuple):
     """An account in one chunk of an exported state.
 
-    `slots` holds (hashed slot, value) pairs. A large account's storage is split across
-    several chunks, so `slots` may be only part of it.
+    `storage_slots` holds (hashed slot, value) pairs. A large account's storage is split
+    across several chunks, so `storage_slots` may be only part of it.
     """
 
-    key: bytes
+    hashed_address: bytes
     nonce: int
     balance: int
     code_hash: bytes
-    slots: list[tuple[bytes, int]]
+    storage_slots: list[tuple[bytes, int]]
 
 
 @runtime_checkable
@@ -104,7 +106,7 @@ class StateImporter(Protocol):
 
 
 def encode_accounts(records: Iterable[AccountRecord]) -> bytes:
-    """Encode account records as the `accounts` field of a chunk."""
+    """Encode account records as the `encoded_accounts` field of a chunk."""
     parts = []
     for key, nonce, balance, code_hash, slots in records:
         parts += [
@@ -120,7 +122,7 @@ def encode_accounts(records: Iterable[AccountRecord]) -> bytes:
 
 
 def decode_accounts(data: bytes) -> Iterator[AccountRecord]:
-    """Decode the `accounts` field of a chunk. Raises ChunkInvalid."""
+    """Decode the `encoded_accounts` field of a chunk. Raises ChunkInvalid."""
     offset = 0
 
     def take(size: int) -> bytes:

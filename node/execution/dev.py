@@ -75,7 +75,7 @@ class EvmRulesWithoutTxGasCap(EvmRules):
     """A hard fork's rules without the per-transaction gas cap (EIP-7825)."""
 
     @property
-    def max_gas(self) -> int:
+    def max_transaction_gas(self) -> int:
         return UNLIMITED_GAS
 
 
@@ -158,22 +158,22 @@ class ForkedExecutor(DevExecutor, Protocol):
 
 
 # A development chain can impersonate an account, that is, send its transactions without
-# its key. In place of a signature, such a transaction has s = IMPERSONATION_SIGNATURE_S
+# its key. In place of a signature, such a transaction has s = IMPERSONATED_TX_S_VALUE
 # and r = the sender's address. Nobody can produce a real signature with this s. The
 # chain accepts these transactions only from its own RPC methods.
 
-IMPERSONATION_SIGNATURE_S = (
+IMPERSONATED_TX_S_VALUE = (
     int.from_bytes(keccak256(b"chandlery/impersonated/1"), "big") >> 2
 )
 """The signature value `s` that marks an impersonated transaction. It is below half the
 curve order, so it passes the range check for signatures.
 """
-IMPERSONATED_TX_SUFFIX = IMPERSONATION_SIGNATURE_S.to_bytes(32, "big")
+IMPERSONATED_TX_SUFFIX = IMPERSONATED_TX_S_VALUE.to_bytes(32, "big")
 
 
 def is_impersonated(raw: bytes) -> bool:
     """Return whether a raw transaction is impersonated, that is, has
-    IMPERSONATION_SIGNATURE_S in place of a real signature's `s`.
+    IMPERSONATED_TX_S_VALUE in place of a real signature's `s`.
     """
     return raw.endswith(IMPERSONATED_TX_SUFFIX)
 
@@ -181,6 +181,6 @@ def is_impersonated(raw: bytes) -> bool:
 def decode_impersonated(raw: bytes) -> tuple[Transaction, Address]:
     """Return an impersonated transaction and its sender. Raises ValueError."""
     tx = decode_transaction(raw)
-    if tx.s != IMPERSONATION_SIGNATURE_S or tx.r >= 1 << 160:
+    if tx.s != IMPERSONATED_TX_S_VALUE or tx.r >= 1 << 160:
         raise ValueError("the impersonation marker is malformed")
     return tx, Address(tx.r.to_bytes(20, "big"))

@@ -139,7 +139,7 @@ INVALID_OPCODE = 0xFE
 MAX_OPERANDS = 7
 STACK_LIMIT = 1_024
 
-MEMORY_RANGE_OPERAND_INDEXES = {
+OFFSET_AND_SIZE_OPERANDS_BY_OPCODE = {
     **dict.fromkeys(("KECCAK256", "RETURN", "REVERT"), ((0, 1),)),
     **{f"LOG{n}": ((0, 1),) for n in range(5)},
     **dict.fromkeys(("CALLDATACOPY", "CODECOPY", "RETURNDATACOPY"), ((0, 2),)),
@@ -152,9 +152,9 @@ MEMORY_RANGE_OPERAND_INDEXES = {
 """The positions on the stack of the offset and the size of each memory range that an
 instruction accesses.
 """
-MEMORY_ACCESS_BYTES_BY_OPCODE = {"MLOAD": 32, "MSTORE": 32, "MSTORE8": 1}
+MEMORY_BYTES_ACCESSED_BY_OPCODE = {"MLOAD": 32, "MSTORE": 32, "MSTORE8": 1}
 MAX_ADDRESSABLE_BYTES = 2**64 - 32
-MAX_PRICED_MEMORY_BYTES = 0x1FFFFFFFE0
+MAX_MEMORY_BYTES_BEFORE_GAS_OVERFLOW = 0x1FFFFFFFE0
 """The largest memory size whose gas cost geth can compute in 64 bits."""
 
 CALL_OPCODES = ("CALL", "CALLCODE", "DELEGATECALL", "STATICCALL")
@@ -194,7 +194,9 @@ def opcode_name(opcode: int, fork: Hardfork) -> str:
     return "INVALID" if opcode == INVALID_OPCODE else f"opcode {opcode:#x} not defined"
 
 
-def failed_step_trace_fields(fault: InstructionFault, refund: int) -> dict[str, Any]:
+def trace_fields_for_failed_step(
+    fault: InstructionFault, refund: int
+) -> dict[str, Any]:
     """Return `gasCost`, `error` and any `refund` of a failed step in the struct logger.
     `refund` is the refund counter before the step.
 
@@ -260,7 +262,7 @@ def instruction_gas_and_error(fault: InstructionFault) -> tuple[int, str]:
         return cost, f"stack limit reached {size} ({limit})"
     if cost > fault.gas:
         return cost, OUT_OF_GAS_ERROR
-    memory_bytes = max(_memory_access_end_offsets(name, fault.operands), default=0)
+    memory_bytes = max(_end_offsets_of_memory_accesses(name, fault.operands), default=0)
     if memory_bytes > MAX_ADDRESSABLE_BYTES:
         return cost, GAS_OVERFLOW_ERROR
     if reason := _dynamic_gas_error(name, fault, fault.gas - cost, memory_bytes):
@@ -271,10 +273,12 @@ def instruction_gas_and_error(fault: InstructionFault) -> tuple[int, str]:
     return cost, OUT_OF_GAS_ERROR if cost > fault.gas else ""
 
 
-def _memory_access_end_offsets(name: str, operands: tuple[int, ...]) -> Iterator[int]:
-    if name in MEMORY_ACCESS_BYTES_BY_OPCODE:
-        yield operands[0] + MEMORY_ACCESS_BYTES_BY_OPCODE[name]
-    for offset_index, size_index in MEMORY_RANGE_OPERAND_INDEXES.get(name, ()):
+def _end_offsets_of_memory_accesses(
+    name: str, operands: tuple[int, ...]
+) -> Iterator[int]:
+    if name in MEMORY_BYTES_ACCESSED_BY_OPCODE:
+        yield operands[0] + MEMORY_BYTES_ACCESSED_BY_OPCODE[name]
+    for offset_index, size_index in OFFSET_AND_SIZE_OPERANDS_BY_OPCODE.get(name, ()):
         if operands[size_index]:
             yield operands[offset_index] + operands[size_index]
 
@@ -300,7 +304,7 @@ def _dynamic_gas_error(
         and gas < GAS_COLD_ACCOUNT - GAS_WARM_ACCESS
     ):
         return OUT_OF_GAS_ERROR
-    if memory_bytes > MAX_PRICED_MEMORY_BYTES:
+    if memory_bytes > MAX_MEMORY_BYTES_BEFORE_GAS_OVERFLOW:
         return GAS_OVERFLOW_ERROR
     if name in CREATE_OPCODES and fault.fork >= Hardfork.SHANGHAI:
         size, limit = fault.operands[2], fault.max_initcode_bytes
@@ -326,7 +330,7 @@ def _operand_dependent_gas(name: str, fault: InstructionFault) -> int:
         return GAS_KECCAK256_WORD * _size_in_words(operands[1])
     if name.endswith("COPY"):
         return GAS_COPY_WORD * _size_in_words(
-            operands[MEMORY_RANGE_OPERAND_INDEXES[name][0][1]]
+            operands[OFFSET_AND_SIZE_OPERANDS_BY_OPCODE[name][0][1]]
         )
     if name.startswith("LOG"):
         return GAS_LOG * (1 + int(name[-1])) + GAS_LOG_BYTE * operands[1]

@@ -48,12 +48,12 @@ from chandlery.node.execution.executor import (
 )
 from chandlery.node.execution.faults import (
     InstructionFault,
-    failed_step_trace_fields,
     frame_error_message,
+    trace_fields_for_failed_step,
 )
 from chandlery.node.primitives.types import ZERO_HASH, Address, Hash32
 
-T = TypeVar("T")
+ResultT = TypeVar("ResultT")
 
 log = logging.getLogger("chandlery")
 
@@ -204,12 +204,14 @@ class NativeExecutor:
         native_view = self._open_native_view(opener, digest)
         if getattr(native_view, "has_trie", True):
             return NativeStateView(native_view)
-        open_recent = cache(partial(self._recent_trie_view, digest))
+        open_recent = cache(partial(self._open_view_with_trie_if_recent, digest))
         return NativeStateView(
-            native_view, cache(partial(self._rewound_view, digest)), open_recent
+            native_view,
+            cache(partial(self._rebuild_historical_state_view, digest)),
+            open_recent,
         )
 
-    def _recent_trie_view(self, digest: Hash32) -> Any:
+    def _open_view_with_trie_if_recent(self, digest: Hash32) -> Any:
         """Return a Rust view with a trie, or None if the block is too old for one."""
         opener = partial(
             self._native_executor.view_within, changes=MAX_STATE_CHANGES_TO_REWIND
@@ -219,7 +221,7 @@ class NativeExecutor:
         except StateTooOldToRebuild:
             return None
 
-    def _rewound_view(self, digest: Hash32) -> Any:
+    def _rebuild_historical_state_view(self, digest: Hash32) -> Any:
         if not _REWIND_LOCK.acquire(timeout=REWIND_LOCK_TIMEOUT_S):
             raise StateTooOldToRebuild(
                 "the node is busy with other old proofs; retry later"
@@ -439,7 +441,7 @@ class NativeWritableStateCopy:
         )
 
 
-class NativeImporter:
+class NativeSnapshotImporter:
     """Imports a state snapshot into the Rust executor's storage."""
 
     def __init__(self, directory: Path, genesis: Hash32) -> None:
@@ -497,7 +499,7 @@ def _native_build_arguments(
     return parent.encoded, _to_native_block_env(env), raw_txs, native_limits
 
 
-def _call_native(function: Callable[[], T]) -> T:
+def _call_native(function: Callable[[], ResultT]) -> ResultT:
     """Call a function of the Rust package, and convert its exceptions to UnknownState
     or ExecutorFailed.
     """
@@ -572,7 +574,7 @@ def _convert_fault_to_geth_fields(entry: dict[str, Any]) -> dict[str, Any]:
         return entry
     fault = InstructionFault.from_json(entry.pop("fault"))
     if "op" in entry:
-        return entry | failed_step_trace_fields(fault, entry.get("refund", 0))
+        return entry | trace_fields_for_failed_step(fault, entry.get("refund", 0))
     return entry | {"error": frame_error_message(fault)}
 
 

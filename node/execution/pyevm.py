@@ -62,7 +62,7 @@ from chandlery.node.execution.reference.store import (
     StateStore,
     StoredBlockRecord,
 )
-from chandlery.node.execution.reference.view import ReferenceView, apply_overrides
+from chandlery.node.execution.reference.view import PyEvmStateView, apply_overrides
 from chandlery.node.execution.reference.world import (
     EMPTY_CODE_HASH,
     WIPED_STORAGE_TRIE_NODES,
@@ -200,7 +200,7 @@ class PyEvmExecutor:
             # The block hash covers only the header, so compare the bodies too.
             if pending.block.transactions != decoded.transactions:
                 raise BlockInvalid("the transactions are not those of the header")
-            return pending.executed
+            return pending.execution_result
         head = self._require_block_with_state(header.parent_hash)
         execution = self._begin_block(head, BlockEnv.from_header(header))
         deadline = inf if time_ms is None else time.monotonic() + time_ms / 1000
@@ -236,16 +236,18 @@ class PyEvmExecutor:
 
     def _store_block_state(self, entry: UncommittedBlock) -> None:
         """Add a block's state to the store."""
-        self._store.add(
-            entry.block_record, entry.sealed.nodes, dict(entry.sealed.codes)
+        self._store.add_block(
+            entry.block_record,
+            entry.trie_update.nodes,
+            dict(entry.trie_update.bytecodes_by_hash),
         )
 
     def discard(self, digest: Hash32) -> None:
         self._uncommitted_blocks.pop(digest, None)
 
-    def view(self, digest: Hash32) -> ReferenceView:
+    def view(self, digest: Hash32) -> PyEvmStateView:
         record = self._require_block_with_state(digest)
-        return ReferenceView(
+        return PyEvmStateView(
             self._store,
             record,
             self._chain_id,
@@ -262,12 +264,12 @@ class PyEvmExecutor:
         if additions.root != header.state_root:
             raise ExecutorFailed("the genesis state does not have its header's root")
         head = StoredBlockRecord(0, header.digest, additions.root, header.extra_data)
-        self._store.add(head, additions.nodes, dict(additions.codes))
+        self._store.add_block(head, additions.nodes, dict(additions.bytecodes_by_hash))
         self._store.flush()
 
     def _stored_block_record(self, digest: Hash32) -> StoredBlockRecord:
         try:
-            return self._store.head_by_digest(digest)
+            return self._store.block_record_by_hash(digest)
         except KeyError:
             raise UnknownState(f"no state of block 0x{digest.hex()}") from None
 
@@ -316,7 +318,7 @@ class PyEvmExecutor:
         return validated
 
     def _begin_block(self, parent: StoredBlockRecord, env: BlockEnv) -> BlockExecution:
-        world = self._store.world(parent.state_root)
+        world = self._store.world_state_at(parent.state_root)
         for record in self._chain_restart_records:
             if record.parent == parent.block_hash:
                 for slot, word in record.validator_contract_storage.items():
@@ -453,11 +455,11 @@ class MemoryStore(StateStore):
         """Return bytecode by its hash. Raises KeyError."""
         return b"" if digest == EMPTY_CODE_HASH else self._bytecode_by_hash[digest]
 
-    def head_by_digest(self, digest: Hash32) -> StoredBlockRecord:
+    def block_record_by_hash(self, digest: Hash32) -> StoredBlockRecord:
         """Return the record of a committed block by hash. Raises KeyError."""
         return self._block_records_by_height[self._heights_by_block_hash[digest]]
 
-    def digest_at(self, height: int) -> Hash32:
+    def block_hash_at(self, height: int) -> Hash32:
         """Return the block hash at a height. Raises KeyError."""
         return self._block_records_by_height[height].block_hash
 
@@ -465,7 +467,7 @@ class MemoryStore(StateStore):
         """Return the genesis rules, since a dev chain never changes its hard fork."""
         return self.rules
 
-    def add(
+    def add_block(
         self,
         head: StoredBlockRecord,
         nodes: dict[bytes, TrieNode],
@@ -483,7 +485,7 @@ class MemoryStore(StateStore):
         codes: Mapping[bytes, bytes],
         names: Iterator[AccountOrSlotKey],
     ) -> None:
-        """Commit like `add`, and also record the changed addresses and slots."""
+        """Commit like `add_block`, and also record the changed addresses and slots."""
         version = _StateVersion(
             head,
             tuple(key for key in nodes if key not in self._trie_nodes_by_hash),
@@ -500,7 +502,7 @@ class MemoryStore(StateStore):
     def with_block(self, head: StoredBlockRecord, sealed: StateTrieUpdate) -> Self:
         clone = copy(self)
         clone._trie_nodes_by_hash = ChainMap(sealed.nodes, self._trie_nodes_by_hash)
-        clone._bytecode_by_hash = {**self._bytecode_by_hash, **sealed.codes}
+        clone._bytecode_by_hash = {**self._bytecode_by_hash, **sealed.bytecodes_by_hash}
         clone._block_records_by_height = {
             **self._block_records_by_height,
             head.height: head,
@@ -564,11 +566,11 @@ class ForkedChainStore(MemoryStore):
         self.remote = RemoteStateCache()
         self._trie_nodes_by_hash.update(WIPED_STORAGE_TRIE_NODES)
 
-    def world(self, root: Hash32) -> WorldState:
+    def world_state_at(self, root: Hash32) -> WorldState:
         return ForkedWorldState(self, root)
 
     def account(self, root: Hash32, at: Address) -> Account | None:
-        return self.world(root).find_account(at)
+        return self.world_state_at(root).find_account(at)
 
     def code(self, digest: bytes) -> bytes:
         """Return bytecode by its hash, whether it was deployed locally or fetched from
@@ -577,13 +579,13 @@ class ForkedChainStore(MemoryStore):
         remote_code = self.remote.codes.get(digest)
         return super().code(digest) if remote_code is None else remote_code
 
-    def digest_at(self, height: int) -> Hash32:
+    def block_hash_at(self, height: int) -> Hash32:
         """Return the block hash at a height. Hashes from before the fork point come
         from the remote chain. Raises KeyError.
         """
         if height < min(self._block_records_by_height):
             return Hash32(self.remote.block_hash(height))
-        return super().digest_at(height)
+        return super().block_hash_at(height)
 
 
 class PyEvmDevExecutor(PyEvmExecutor):
@@ -611,20 +613,23 @@ class PyEvmDevExecutor(PyEvmExecutor):
 
     def edit(self, changes: Mapping[Address, AccountOverride]) -> None:
         newest = self._latest_block_record()
-        world = self._memory_store.world(newest.state_root)
+        world = self._memory_store.world_state_at(newest.state_root)
         apply_overrides(world, changes)
         remove_empty_accounts(world, changes)
         additions = world.compute_root_and_new_nodes()
         head = replace(newest, state_root=additions.root)
         self._memory_store.add_block_with_state_keys(
-            head, additions.nodes, additions.codes, _changed_state_keys(world)
+            head,
+            additions.nodes,
+            additions.bytecodes_by_hash,
+            _changed_state_keys(world),
         )
         self._uncommitted_blocks.clear()
 
     def skip_to(self, number: int, digests: Sequence[Hash32]) -> None:
         newest = self._latest_block_record()
         for height, digest in enumerate(digests, number - len(digests) + 1):
-            self._memory_store.add(
+            self._memory_store.add_block(
                 replace(newest, height=height, block_hash=digest), {}, {}
             )
         self._uncommitted_blocks.clear()
@@ -646,7 +651,7 @@ class PyEvmDevExecutor(PyEvmExecutor):
 
     def dump(self) -> dict[Address, GenesisAccount]:
         root = self._latest_block_record().state_root
-        world = self._memory_store.world(root)
+        world = self._memory_store.world_state_at(root)
         storages: dict[Address, dict[int, int]] = {}
         for address, slot in self._memory_store.state_keys:
             account_storage = storages.setdefault(address, {})
@@ -668,9 +673,12 @@ class PyEvmDevExecutor(PyEvmExecutor):
         self._decoded_transaction_cache.clear()
 
     def _store_block_state(self, entry: UncommittedBlock) -> None:
-        additions, state_keys = entry.sealed, _changed_state_keys(entry.world)
+        additions, state_keys = (
+            entry.trie_update,
+            _changed_state_keys(entry.world_state),
+        )
         self._memory_store.add_block_with_state_keys(
-            entry.block_record, additions.nodes, additions.codes, state_keys
+            entry.block_record, additions.nodes, additions.bytecodes_by_hash, state_keys
         )
 
     def _init_genesis(self, genesis: Genesis) -> None:
@@ -738,7 +746,7 @@ class ForkedPyEvmExecutor(PyEvmDevExecutor):
         head = StoredBlockRecord(
             header.number, header.digest, EMPTY_TRIE_ROOT, header.extra_data
         )
-        self._forked_store.add(head, {}, {})
+        self._forked_store.add_block(head, {}, {})
 
 
 def _changed_state_keys(world: WorldState) -> Iterator[AccountOrSlotKey]:

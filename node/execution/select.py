@@ -28,7 +28,7 @@ STATE_CORRUPTION_MESSAGES = (
     "failed to fill whole buffer",  # This error means that the file is truncated.
 )
 
-NO_BLOCK_NUMBER_OFFSET_WARNING = (
+ROLLUP_BLOCK_NUMBERS_WARNING = (
     "contracts see the rollup's own block numbers, not those of the chain below: for "
     "these take a newer build of the native executor, or the executor pyevm"
 )
@@ -86,12 +86,12 @@ def open_snapshot_importer(
     """
     resolved_kind = choose_executor(kind)
     if resolved_kind == "native":
-        from chandlery.node.execution.native import NativeImporter
+        from chandlery.node.execution.native import NativeSnapshotImporter
 
-        return NativeImporter(directory / resolved_kind, genesis.digest)
-    from chandlery.node.execution.reference.snapshot import ReferenceImporter
+        return NativeSnapshotImporter(directory / resolved_kind, genesis.digest)
+    from chandlery.node.execution.reference.snapshot import PyEvmSnapshotImporter
 
-    return ReferenceImporter(directory / resolved_kind, genesis.digest)
+    return PyEvmSnapshotImporter(directory / resolved_kind, genesis.digest)
 
 
 def open_dev_executor(
@@ -134,7 +134,7 @@ def open_forked_executor(
             kind = "pyevm"
         else:
             logging.getLogger("chandlery.dev").warning(
-                "fork: %s", NO_BLOCK_NUMBER_OFFSET_WARNING
+                "fork: %s", ROLLUP_BLOCK_NUMBERS_WARNING
             )
             number_ahead = 0
     if choose_executor(kind) == "native":
@@ -293,7 +293,7 @@ def ordered_trie_root(items: Sequence[bytes]) -> Hash32:
     return Hash32(getattr(native, "list_root", trie.ordered_trie_root)(items))
 
 
-def native_receipts_json(
+def encode_receipts_as_json_in_rust(
     block: Block, receipts: Sequence[bytes], senders: Sequence[Address]
 ) -> bytes | None:
     """Encode a block's receipts as the JSON result of `eth_getBlockReceipts`.

@@ -153,10 +153,11 @@ def validate_tx_stateless(tx: Transaction, rules: EvmRules = PRAGUE_RULES) -> No
         )
     if max_transaction_cost(tx) > MAX_WORD:
         raise TransactionError(ErrorKind.OVERFLOW, "value and gas exceed 256 bits")
-    if tx.gas_limit > rules.max_gas:
+    if tx.gas_limit > rules.max_transaction_gas:
         raise TransactionError(
             ErrorKind.GAS_LIMIT_TOO_HIGH,
-            f"gas limit {tx.gas_limit} is above a transaction's {rules.max_gas}",
+            f"gas limit {tx.gas_limit} is above a transaction's "
+            f"{rules.max_transaction_gas}",
         )
     required_gas = intrinsic_gas(tx, rules.fork)
     if tx.gas_limit < required_gas:

@@ -28,12 +28,12 @@ from chandlery.node.execution.executor import (
 )
 from chandlery.node.primitives.types import Hash32
 
-VERIFY_TO_BUILD_TIMEOUT_RATIO = 2
+VERIFICATION_TIMEOUT_MULTIPLIER = 2
 """One executor builds a block, and a second executor verifies it. The time limit for
 verifying is this multiple of the time limit for building.
 """
 
-T = TypeVar("T")
+ResultT = TypeVar("ResultT")
 
 
 class ExecutorsDisagree(ExecutorFailed):
@@ -79,8 +79,8 @@ class VerifyingExecutor:
         which case the caller should retry with fewer transactions.
         """
         built = self._primary_executor.build(parent, env, raws, limits)
-        timeout_ms = VERIFY_TO_BUILD_TIMEOUT_RATIO * limits.timeout_ms
-        theirs = _catch_block_invalid(
+        timeout_ms = VERIFICATION_TIMEOUT_MULTIPLIER * limits.timeout_ms
+        theirs = _catch_invalid_block_error(
             lambda: self._secondary_executor.execute(built.block, timeout_ms)
         )
         self._compare_results(
@@ -95,11 +95,11 @@ class VerifyingExecutor:
         number = _decode_block_number(block)
         if number <= self._initial_head_heights[0]:
             return self._secondary_executor.execute(block, time_ms)
-        ours = _catch_block_invalid(
+        ours = _catch_invalid_block_error(
             lambda: self._primary_executor.execute(block, time_ms)
         )
         if number > self._initial_head_heights[1]:
-            theirs = _catch_block_invalid(
+            theirs = _catch_invalid_block_error(
                 lambda: self._secondary_executor.execute(block, time_ms)
             )
             self._compare_results(f"block {number}", ours, theirs)
@@ -149,7 +149,7 @@ class VerifyingExecutor:
         )
 
 
-def _catch_block_invalid(run: Callable[[], T]) -> T | BlockInvalid:
+def _catch_invalid_block_error(run: Callable[[], ResultT]) -> ResultT | BlockInvalid:
     try:
         return run()
     except BlockInvalid as error:

@@ -40,8 +40,8 @@ from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.trie import EMPTY_TRIE_ROOT, ordered_trie_root
 from chandlery.node.primitives.types import Address, Hash32
 
-K = TypeVar("K")
-V = TypeVar("V")
+KeyT = TypeVar("KeyT")
+ValueT = TypeVar("ValueT")
 
 MIN_TRANSACTION_GAS = 21_000
 """The gas that the cheapest transaction uses."""
@@ -74,12 +74,12 @@ HEADER_QUANTITY_FIELDS = {
 }
 
 
-class BoundedCache(OrderedDict[K, V]):
+class BoundedCache(OrderedDict[KeyT, ValueT]):
     """A cache that holds only the most recently added entries, at most
     MAX_ENTRIES_PER_CACHE of them.
     """
 
-    def put(self, key: K, value: V) -> V:
+    def put(self, key: KeyT, value: ValueT) -> ValueT:
         """Store and return `value`, evicting the oldest entry at the limit."""
         self[key] = value
         if len(self) > MAX_ENTRIES_PER_CACHE:
@@ -231,7 +231,7 @@ class VerifiedChain:
         self, number: int, send_batch: RpcBatchSender
     ) -> tuple[Header, CommitCertificate]:
         header, certificate = _parse_certified_header(
-            number, send_batch(_header_requests(number))
+            number, send_batch(_build_header_requests(number))
         )
         self._check_signers(header, certificate, send_batch)
         return header, certificate
@@ -272,7 +272,8 @@ class VerifiedChain:
             validators_request = ("qbft_getValidatorsByBlockNumber", [hex(height)])
             changes.append(
                 _parse_validator_set_change(
-                    height, send_batch([*_header_requests(height), validators_request])
+                    height,
+                    send_batch([*_build_header_requests(height), validators_request]),
                 )
             )
         verify_finality(block, changes, self.genesis)
@@ -303,7 +304,7 @@ class VerifiedChain:
             ):
                 raise ProofInvalid(f"block {number} cannot have {count} transactions")
             return _verify_block_body(
-                header, send_batch(_raw_transaction_requests(number, count))
+                header, send_batch(_build_raw_transaction_requests(number, count))
             )
 
         return self.block_cache.put(
@@ -348,7 +349,7 @@ class VerifiedChain:
     ) -> list[tuple[Block, tuple[bytes, ...]]]:
         requests: list[RpcRequest] = []
         for number in numbers:
-            requests += _header_requests(number)
+            requests += _build_header_requests(number)
             requests.append(("eth_getBlockReceipts", [hex(number)]))
         responses = iter(send_batch(requests))
         headers, receipts, tx_requests = [], [], list[RpcRequest]()
@@ -359,7 +360,7 @@ class VerifiedChain:
             self._check_signers(header, certificate, send_batch)
             headers.append(self._cache_verified_header(header, certificate))
             receipts.append(_verify_receipts(header, next(responses)))
-            tx_requests += _raw_transaction_requests(number, len(receipts[-1]))
+            tx_requests += _build_raw_transaction_requests(number, len(receipts[-1]))
         raw_txs = iter(send_batch(tx_requests) if tx_requests else ())
         return [
             (
@@ -413,7 +414,7 @@ def _parse_height(text: Any) -> int:
         return 0
 
 
-def _header_requests(number: int) -> list[RpcRequest]:
+def _build_header_requests(number: int) -> list[RpcRequest]:
     block_tag = hex(number)
     return [
         ("eth_getBlockByNumber", [block_tag, False]),
@@ -421,7 +422,7 @@ def _header_requests(number: int) -> list[RpcRequest]:
     ]
 
 
-def _raw_transaction_requests(number: int, count: int) -> list[RpcRequest]:
+def _build_raw_transaction_requests(number: int, count: int) -> list[RpcRequest]:
     method = "eth_getRawTransactionByBlockNumberAndIndex"
     return [(method, [hex(number), hex(index)]) for index in range(count)]
 

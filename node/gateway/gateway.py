@@ -72,7 +72,7 @@ from chandlery.node.rpc.service import RpcService
 from chandlery.node.txpool.pool import TxPool
 from chandlery.node.txpool.queues import DroppedTransaction, DropReason, PoolLimits
 
-T = TypeVar("T")
+ResultT = TypeVar("ResultT")
 
 NEW_BLOCK_POLL_INTERVAL_S = 0.5
 MAX_INITIAL_SYNC_ATTEMPTS = 3
@@ -127,7 +127,7 @@ class Gateway:
     ) -> "Gateway":
         """Verify the latest block and start listening.
 
-        Raises RemoteChainError or RpcAddressTaken.
+        Raises RemoteChainError or RpcPortUnavailableError.
         """
         chain = VerifiedChain(genesis, UpstreamNodes(urls))
         try:
@@ -247,10 +247,10 @@ class GatewayChainAdapter(Chain):
             self._verified_chain.verified_receipts(number),
         )
 
-    async def read(self, work: Callable[[], T]) -> T:
+    async def read(self, work: Callable[[], ResultT]) -> ResultT:
         return await self.run_blocking(work)
 
-    async def run_blocking(self, work: Callable[[], T]) -> T:
+    async def run_blocking(self, work: Callable[[], ResultT]) -> ResultT:
         return await asyncio.get_running_loop().run_in_executor(self._thread_pool, work)
 
     # -- the chain
@@ -268,7 +268,7 @@ class GatewayChainAdapter(Chain):
         return self._empty_tx_pool
 
     @property
-    def rules(self) -> HeaderRules:
+    def header_rules(self) -> HeaderRules:
         """The rules for block headers. The gas limit is taken from the latest block,
         because the validators may have voted to change it.
         """
@@ -314,11 +314,11 @@ class GatewayChainAdapter(Chain):
     def head(self) -> Header:
         return self._verified_chain.head_header
 
-    def next_env(self) -> BlockEnv:
+    def next_block_env(self) -> BlockEnv:
         head = self.head
         timestamp = max(head.timestamp, int(time.time()))
         return BlockEnv.for_next_block(
-            head, self.rules, timestamp=timestamp, coinbase=head.coinbase
+            head, self.header_rules, timestamp=timestamp, coinbase=head.coinbase
         )
 
     def block(self, number: int) -> Block | None:
@@ -346,7 +346,7 @@ class GatewayChainAdapter(Chain):
     def locate_transaction(self, transaction_hash: Hash32) -> tuple[int, int] | None:
         return self._verified_chain.locate_transaction(transaction_hash)
 
-    def certificate(self, number: int) -> bytes | None:
+    def commit_certificate_at(self, number: int) -> bytes | None:
         block_exists = 0 < number <= self.head.number
         return self._verified_chain.certificate(number) if block_exists else None
 
@@ -379,7 +379,9 @@ class GatewayChainAdapter(Chain):
 
     # -- pending transactions
 
-    async def submit(self, raws: Sequence[bytes]) -> list[Hash32 | TxError]:
+    async def submit_transactions(
+        self, raws: Sequence[bytes]
+    ) -> list[Hash32 | TxError]:
         """Send transactions to every node, so that no single node can censor them."""
         if self._verified_chain.untrusted_chain_restart_error:
             return [
@@ -418,7 +420,9 @@ class GatewayChainAdapter(Chain):
                     return PooledTransaction(info, raw, is_executable=True)
         return None
 
-    def drop_record(self, transaction_hash: Hash32) -> DroppedTransaction | None:
+    def find_dropped_transaction(
+        self, transaction_hash: Hash32
+    ) -> DroppedTransaction | None:
         """Return why a transaction was dropped, according to the first node that gives
         a reason. The reason cannot be verified.
         """
@@ -434,7 +438,7 @@ class GatewayChainAdapter(Chain):
                 )
         return None
 
-    async def pending(self) -> PendingBlock:
+    async def pending_block(self) -> PendingBlock:
         """Return the latest block in place of a pending block, because pending
         transactions cannot be verified.
         """

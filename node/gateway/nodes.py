@@ -28,7 +28,7 @@ from chandlery.node.devchain.fork_settings import ForkSettings
 from chandlery.node.execution.dev import RemoteChainError
 from chandlery.node.rpc.errors import PRUNED_HISTORY_ERROR_CODE
 
-T = TypeVar("T")
+ResultT = TypeVar("ResultT")
 RpcBatchSender = Callable[[Sequence[RpcRequest]], list[Any]]
 """A function that sends a batch of requests to one node and returns the results. It
 raises DataUnavailable or HistoryPruned if any result is null or an error.
@@ -67,7 +67,7 @@ class UpstreamNodes:
         for client in self._clients:
             client.close()
 
-    def try_each_node(self, prove: Callable[[RpcBatchSender], T]) -> T:
+    def try_each_node(self, prove: Callable[[RpcBatchSender], ResultT]) -> ResultT:
         """Call `prove` for each node in turn, and return the first successful result.
 
         The callback `prove` fetches data from one node, and raises if the data is
@@ -102,8 +102,8 @@ class UpstreamNodes:
         raise RemoteChainError(str(restart_error or reason)) from restart_error
 
     def query_until_valid(
-        self, questions: Sequence[RpcRequest], check: Callable[[list[Any]], T]
-    ) -> T:
+        self, questions: Sequence[RpcRequest], check: Callable[[list[Any]], ResultT]
+    ) -> ResultT:
         """Send `questions` to each node in turn, until `check` accepts a node's
         results.
 

@@ -36,7 +36,7 @@ class BlockRefused(ValueError):
 
 
 @dataclass(frozen=True, slots=True)
-class VerificationContext:
+class BlockVerificationContext:
     """The chain parameters that are needed to verify a block, in addition to its
     parent.
     """
@@ -64,7 +64,7 @@ def verify_certified_block(
     raw_certificate: bytes,
     parent: Header,
     validators: ValidatorSet,
-    checks: VerificationContext,
+    checks: BlockVerificationContext,
 ) -> CertifiedBlock:
     """Verify the header and commit certificate of the block that follows `parent`.
     Raises BlockRefused.
@@ -182,12 +182,12 @@ class BlockSync:
 
     head_header: Header
     next_block_validators: ValidatorSet
-    verification_context: VerificationContext
+    verification_context: BlockVerificationContext
     limits: SyncLimits = field(default_factory=SyncLimits)
     _peers: dict[Address, _PeerSyncState] = field(default_factory=dict)
     _buffered_blocks_by_height: dict[int, _BufferedBlock] = field(default_factory=dict)
     _block_being_applied: _BufferedBlock | None = None
-    _behind_peers_since_ms: int | None = None
+    _fell_behind_peers_at_ms: int | None = None
     _next_request_id: int = 1
     _now_ms: int = 0
 
@@ -219,7 +219,7 @@ class BlockSync:
         """Return whether a block with a verified certificate is being applied."""
         return self._block_being_applied is not None
 
-    def peer_oldest_height(self, peer: Address) -> int:
+    def oldest_block_height_of_peer(self, peer: Address) -> int:
         """Return the oldest block that the peer announced, or 1."""
         return self._peers[peer].oldest_block_height if peer in self._peers else 1
 
@@ -244,9 +244,9 @@ class BlockSync:
         ]
         wakeups_ms: list[int] = []
         if self.is_behind:
-            if self._behind_peers_since_ms is not None:
+            if self._fell_behind_peers_at_ms is not None:
                 wakeups_ms.append(
-                    self._behind_peers_since_ms + self.limits.sync_start_delay_ms
+                    self._fell_behind_peers_at_ms + self.limits.sync_start_delay_ms
                 )
             wakeups_ms += [
                 peer.backoff_until_ms
@@ -331,7 +331,7 @@ class BlockSync:
         ):
             self._peers[self._block_being_applied.source_peer].failure_count = 0
         self._block_being_applied = None
-        self._behind_peers_since_ms = at_ms if self.is_behind else None
+        self._fell_behind_peers_at_ms = at_ms if self.is_behind else None
         self._buffered_blocks_by_height = {
             h: b for h, b in self._buffered_blocks_by_height.items() if h > head.number
         }
@@ -362,10 +362,12 @@ class BlockSync:
         effects = self._apply_next_block(at_ms)
         is_behind = self.is_behind
         if not is_behind:
-            self._behind_peers_since_ms = None
-        elif self._behind_peers_since_ms is None:
-            self._behind_peers_since_ms = at_ms
-        waited_ms = at_ms - (at_ms if (s := self._behind_peers_since_ms) is None else s)
+            self._fell_behind_peers_at_ms = None
+        elif self._fell_behind_peers_at_ms is None:
+            self._fell_behind_peers_at_ms = at_ms
+        waited_ms = at_ms - (
+            at_ms if (s := self._fell_behind_peers_at_ms) is None else s
+        )
         if self.is_sync_in_progress or (
             is_behind and waited_ms >= self.limits.sync_start_delay_ms
         ):

@@ -9,7 +9,7 @@ The protocol is designed for a full mesh of validators:
    to that peer (`relay_targets_by_origin`).
 3. Repair. Transactions are sent to peers that may have missed them, at a limited rate
    per peer. There are three cases:
-   - A transaction from a peer is still pending after `peer_tx_relay_delay_ms`. It is
+   - A transaction from a peer is still pending after `delay_before_relaying_ms`. It is
      relayed to the peers that are not known to have it. Relaying stops while the pool
      exceeds `max_pool_size_for_relay`, because load then explains the delay.
    - A peer has just connected. It gets the oldest pending transactions.
@@ -49,7 +49,7 @@ MAX_REQUEST_HASHES = MAX_BATCH_TRANSACTIONS
 MAX_CONCURRENT_FETCHES = 16
 """Maximum number of blocks whose missing transactions are requested concurrently."""
 
-MAX_RELAY_QUEUE_TRANSACTIONS = 32_768
+MAX_TXS_AWAITING_RELAY = 32_768
 """Maximum length of the queue of peers' transactions that are waiting to be relayed.
 When the queue is full, the oldest entries are dropped.
 """
@@ -62,9 +62,9 @@ MAX_UNANSWERED_REQUESTS = 8
 late response to a remembered request is still accepted.
 """
 
-BACKLOG_TXS_PER_SIZE_CHECK = 16
+TXS_BETWEEN_BATCH_SIZE_CHECKS = 16
 """Number of transactions between two checks of the byte limit
-(`max_backlog_batch_bytes`) while missed transactions are resent to a peer.
+(`max_bytes_per_backlog_batch`) while missed transactions are resent to a peer.
 """
 
 
@@ -76,11 +76,11 @@ class GossipLimits:
     """Maximum time for which a transaction from this node's own clients is held back,
     so that it can be sent to peers in a batch with others.
     """
-    flush_threshold_transactions: int = 256
+    txs_per_full_batch: int = 256
     """Batch size for transactions from this node's own clients. A full batch is sent to
     the peers immediately.
     """
-    peer_tx_relay_delay_ms: int = 2_000
+    delay_before_relaying_ms: int = 2_000
     """Time after which a transaction received from a peer is relayed to other peers, if
     it is still pending.
     """
@@ -91,16 +91,16 @@ class GossipLimits:
     A pool this large means that transactions are waiting because of load instead.
     """
     backlog_send_interval_ms: int = 250
-    max_backlog_batch_transactions: int = 256
+    max_txs_per_backlog_batch: int = 256
     """Maximum number of missed transactions that are sent to one peer per
     `backlog_send_interval_ms`.
     """
-    max_backlog_batch_bytes: int = 1_000_000
+    max_bytes_per_backlog_batch: int = 1_000_000
     """Maximum total size of the missed transactions that are sent to one peer per
     `backlog_send_interval_ms`. The limit may be exceeded by up to
-    BACKLOG_TXS_PER_SIZE_CHECK transactions.
+    TXS_BETWEEN_BATCH_SIZE_CHECKS transactions.
     """
-    missed_tx_resend_delay_ms: int = 5_000
+    delay_before_resending_ms: int = 5_000
     """Delay before recent transactions are resent to a peer that seems to have lost
     them. Throughout the delay, the peer's pool must stay less than half the size of
     this node's pool.
@@ -228,7 +228,7 @@ class OutgoingMessage:
 
 @dataclass(slots=True)
 class _PeerGossipState:
-    peer_mask_bit: int
+    bit_in_peer_mask: int
     backlog: deque[Hash32] = field(
         default_factory=lambda: deque(maxlen=MAX_PEER_BACKLOG_TRANSACTIONS)
     )
@@ -236,7 +236,7 @@ class _PeerGossipState:
     """Whether to send the transactions in `backlog` even if the peer is believed to
     have them already.
     """
-    pool_lagging_since_ms: int | None = None
+    seems_to_lack_txs_since_ms: int | None = None
 
 
 class TransactionGossip:
@@ -320,10 +320,10 @@ class TransactionGossip:
         for peer in self.relay_targets_by_origin.get(origin, ()):
             if peer in self._peers:
                 self._peers[peer].backlog.extend(tx_hash for tx_hash, _ in admitted)
-        due_ms = at_ms + self._limits.peer_tx_relay_delay_ms
+        due_ms = at_ms + self._limits.delay_before_relaying_ms
         self._relay_queue.append((due_ms, [tx_hash for tx_hash, _ in admitted]))
         self.pending_relay_count += len(admitted)
-        while self.pending_relay_count > MAX_RELAY_QUEUE_TRANSACTIONS:
+        while self.pending_relay_count > MAX_TXS_AWAITING_RELAY:
             self.pending_relay_count -= len(self._relay_queue.popleft()[1])
 
     def on_status(self, peer: Address, theirs: Status, height: int, at_ms: int) -> bool:
@@ -331,7 +331,7 @@ class TransactionGossip:
         that peer.
 
         Recent transactions are queued again if the peer seems to have lost them. Two
-        conditions must hold for `missed_tx_resend_delay_ms`: the peer is within one
+        conditions must hold for `delay_before_resending_ms`: the peer is within one
         block of this node's `height`, and the peer's pool is less than half the size of
         this node's pool.
         """
@@ -340,14 +340,14 @@ class TransactionGossip:
             return False
         is_near_head = abs(theirs.height - height) <= 1
         if not is_near_head or theirs.pool_size * 2 >= len(self._pool):
-            entry.pool_lagging_since_ms = None
-        elif entry.pool_lagging_since_ms is None:
-            entry.pool_lagging_since_ms = at_ms
+            entry.seems_to_lack_txs_since_ms = None
+        elif entry.seems_to_lack_txs_since_ms is None:
+            entry.seems_to_lack_txs_since_ms = at_ms
         elif (
-            at_ms - entry.pool_lagging_since_ms
-            >= self._limits.missed_tx_resend_delay_ms
+            at_ms - entry.seems_to_lack_txs_since_ms
+            >= self._limits.delay_before_resending_ms
         ):
-            entry.pool_lagging_since_ms = at_ms
+            entry.seems_to_lack_txs_since_ms = at_ms
             entry.should_resend_backlog = True
             entry.backlog.clear()
             entry.backlog.extend(
@@ -376,7 +376,7 @@ class TransactionGossip:
             entry.should_resend_backlog = True
             entry.backlog.extend(overdue)
 
-    def make_local_batch_due(self) -> None:
+    def flush_local_txs_on_next_tick(self) -> None:
         """Make the next `tick` send the current batch of local clients' transactions,
         even if the batch is not full.
 
@@ -388,9 +388,7 @@ class TransactionGossip:
         """Return when `tick` must be called next, or None if nothing is scheduled."""
         deadlines = []
         if self._unsent_local_txs:
-            is_full = (
-                len(self._unsent_local_txs) >= self._limits.flush_threshold_transactions
-            )
+            is_full = len(self._unsent_local_txs) >= self._limits.txs_per_full_batch
             wait_ms = 0 if is_full else self._limits.max_batch_delay_ms
             deadlines.append(self._local_batch_started_at_ms + wait_ms)
         if self._relay_queue and self._peers:
@@ -405,7 +403,7 @@ class TransactionGossip:
         """Return the messages that are due."""
         outgoing = self._flush_local_batch(at_ms)
         if at_ms >= self._next_backlog_send_at_ms and self._peers:
-            self._move_due_relays_to_backlogs(at_ms)
+            self._queue_due_txs_for_peers(at_ms)
             outgoing += self._build_backlog_messages(at_ms)
         return outgoing
 
@@ -439,10 +437,7 @@ class TransactionGossip:
         is_flush_due = (
             at_ms - self._local_batch_started_at_ms >= self._limits.max_batch_delay_ms
         )
-        if (
-            not is_flush_due
-            and len(raw_txs) < self._limits.flush_threshold_transactions
-        ):
+        if not is_flush_due and len(raw_txs) < self._limits.txs_per_full_batch:
             return []
         self._unsent_local_txs = []
         self._seen_transactions.mark_seen(raw_txs, self._all_peers_mask())
@@ -453,7 +448,7 @@ class TransactionGossip:
             for batch in _split_into_batches(raw_txs)
         ]
 
-    def _move_due_relays_to_backlogs(self, at_ms: int) -> None:
+    def _queue_due_txs_for_peers(self, at_ms: int) -> None:
         """Take the transactions whose relay delay has expired, and queue each one for
         the peers that are not known to have it.
         """
@@ -482,14 +477,14 @@ class TransactionGossip:
                 if mask & all_peer_bits == all_peer_bits:
                     continue
                 for entry in self._peers.values():
-                    if not mask & entry.peer_mask_bit:
+                    if not mask & entry.bit_in_peer_mask:
                         entry.backlog.append(tx_hash)
 
     def _build_backlog_messages(self, at_ms: int) -> list[OutgoingMessage]:
         outgoing = []
         for peer, entry in self._peers.items():
             raw_txs = self._next_backlog_batch(entry)
-            self._seen_transactions.mark_seen(raw_txs, entry.peer_mask_bit)
+            self._seen_transactions.mark_seen(raw_txs, entry.bit_in_peer_mask)
             outgoing += [
                 OutgoingMessage(peer, TransactionBatch(batch))
                 for batch in _split_into_batches(raw_txs)
@@ -509,15 +504,15 @@ class TransactionGossip:
         batch: list[bytes] = []
         size = 0
         backlog = entry.backlog
-        while backlog and size < self._limits.max_backlog_batch_bytes:
+        while backlog and size < self._limits.max_bytes_per_backlog_batch:
             capacity_left = min(
-                len(backlog), self._limits.max_backlog_batch_transactions - len(batch)
+                len(backlog), self._limits.max_txs_per_backlog_batch - len(batch)
             )
             if not capacity_left:
                 break
             hashes = [
                 backlog.popleft()
-                for _ in range(min(capacity_left, BACKLOG_TXS_PER_SIZE_CHECK))
+                for _ in range(min(capacity_left, TXS_BETWEEN_BATCH_SIZE_CHECKS))
             ]
             for raw in self._pool.get_many(hashes):
                 if raw is None:
@@ -525,7 +520,7 @@ class TransactionGossip:
                 if (
                     entry.should_resend_backlog
                     or not self._seen_transactions.mask_of_peers_with_tx(raw)
-                    & entry.peer_mask_bit
+                    & entry.bit_in_peer_mask
                 ):
                     batch.append(raw)
                     size += len(raw)
@@ -535,10 +530,10 @@ class TransactionGossip:
 
     def _peer_bit(self, peer: Address) -> int:
         entry = self._peers.get(peer)
-        return entry.peer_mask_bit if entry is not None else 0
+        return entry.bit_in_peer_mask if entry is not None else 0
 
     def _all_peers_mask(self) -> int:
-        return sum(entry.peer_mask_bit for entry in self._peers.values())
+        return sum(entry.bit_in_peer_mask for entry in self._peers.values())
 
 
 def _split_into_batches(raw_txs: Sequence[bytes]) -> list[tuple[bytes, ...]]:

@@ -8,11 +8,11 @@ from chandlery.node.primitives.types import Address, Hash32
 MAX_BATCH_TRANSACTIONS = 4_096
 MAX_BATCH_BYTES = 1_000_000
 MAX_NODE_RECORDS_PER_MESSAGE = 1_024
-NODE_RECORDS_WIRE_VERSION = 4
+FIRST_VERSION_WITH_NODE_RECORDS = 4
 """The first version of the peer protocol that supports the NodeRecords message."""
-OLDEST_BLOCK_WIRE_VERSION = 6
+FIRST_VERSION_REPORTING_OLDEST_BLOCK = 6
 """The first version of the peer protocol that supports the OldestBlock message."""
-VERIFIED_RELAY_WIRE_VERSION = 6
+FIRST_VERSION_VERIFYING_BEFORE_RELAY = 6
 """The first version of the peer protocol in which a node checks a PROPOSAL's
 transaction hashes before it passes them on.
 """
@@ -96,7 +96,7 @@ MAX_STRIPPED_QBFT_MESSAGE_BYTES = 2_000
 """Maximum size of a stripped consensus message. A stripped message keeps its signature,
 but has no transaction hashes and no embedded ROUND_CHANGEs or PREPAREs.
 """
-MAX_SIGNATURE_COLLECT_WAIT_MS = 10_000
+MAX_WAIT_FOR_SIGNATURES_MS = 10_000
 """Maximum value of `CollectSignatures.wait_ms`."""
 
 

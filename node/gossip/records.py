@@ -295,7 +295,7 @@ class AddressBook:
             return record.at_ms > existing.at_ms or existing.at_ms > latest_ms
         return self.is_validator_or_candidate(
             record.address
-        ) or self._has_non_member_capacity(wall_ms)
+        ) or self._has_room_for_non_member(wall_ms)
 
     def next_record_timestamp_ms(
         self, address: Address, kind: RecordKind, wall_ms: int
@@ -327,7 +327,7 @@ class AddressBook:
         )
         self._record_forward_schedule[key] = due_ms, source
 
-    def next_forward_at_ms(self) -> int | None:
+    def next_forwarding_time_ms(self) -> int | None:
         """Return when the next record is due to be forwarded, or None."""
         return min(
             (due_ms for due_ms, _ in self._record_forward_schedule.values()),
@@ -351,7 +351,7 @@ class AddressBook:
         is_old = record.at_ms < wall_ms - RECORD_TTL_MS
         return is_old and not self.is_validator_or_candidate(record.address)
 
-    def _has_non_member_capacity(self, wall_ms: int) -> bool:
+    def _has_room_for_non_member(self, wall_ms: int) -> bool:
         """Return whether the table has room for another address record. The limit does
         not count records of validators and candidates.
 

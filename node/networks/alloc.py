@@ -34,7 +34,7 @@ from chandlery.node.primitives.types import Address, hex_data
 
 GZIP_MAGIC = b"\x1f\x8b"
 MAX_NONCE = 2**64 - 1
-_HEX_GZIP_DUMP_PATTERN = re.compile(r'\s*"?0x(1f8b[0-9a-f]*)"?\s*')
+_ANVIL_STATE_DUMP_PATTERN = re.compile(r'\s*"?0x(1f8b[0-9a-f]*)"?\s*')
 """The result of `anvil_dumpState`: a gzipped dump in hex."""
 _DELEGATION_CODE_PATTERN = re.compile(b"\xef\x01\x00.{20}", re.DOTALL)
 
@@ -75,7 +75,7 @@ def _decompressed_text(path: Path) -> str:
     hex_match = None
     if not data.startswith(GZIP_MAGIC):
         text = decode_text(data, str(path))
-        if not (hex_match := _HEX_GZIP_DUMP_PATTERN.fullmatch(text)):
+        if not (hex_match := _ANVIL_STATE_DUMP_PATTERN.fullmatch(text)):
             return text
     try:
         compressed = bytes.fromhex(hex_match[1]) if hex_match else data

@@ -59,7 +59,7 @@ from chandlery.node.transport.certificates import create_certificate
 from chandlery.node.transport.settings import DialTarget, MeshError, parse_dial_target
 
 DEFAULT_P2P_PORT = 30301
-NODE_DIRECTORY_ENTRY_NAMES = {
+KNOWN_NAMES_IN_NODE_DIRECTORY = {
     *("node.toml", "genesis.json", "accounts.json", "shop.json", "password", "tls"),
     *("safety.log", "returning", "blocks", "state", "logs", "pool.journal"),
     *("known_nodes", "VERSION", "LOCK", "HALTED", "lost+found"),
@@ -84,7 +84,7 @@ _HOST_PATTERN = re.compile(
 
 
 @dataclass(frozen=True, slots=True)
-class Founder:
+class FoundingValidator:
     """A founding validator's address and endpoint."""
 
     address: Address
@@ -103,7 +103,7 @@ def create_node(
     endpoint: str,
     settings: Mapping[str, Any] | None = None,
     key: PrivateKey | None = None,
-) -> Founder:
+) -> FoundingValidator:
     """Create the key, certificate and node.toml of a node that has no network yet.
 
     `endpoint` is the HOST[:PORT] at which other nodes reach this one, or
@@ -149,7 +149,7 @@ def create_node(
         render_toml({**p2p_settings, **(settings or {})})
     )
     write_gitignore(directory)
-    return Founder(key.address, target.endpoint.lower())
+    return FoundingValidator(key.address, target.endpoint.lower())
 
 
 def _default_or_free_port() -> int:
@@ -168,7 +168,7 @@ def _require_unused_directory(directory: Path) -> None:
     foreign_names = [
         name
         for name in names
-        if name.partition(".")[0] and name not in NODE_DIRECTORY_ENTRY_NAMES
+        if name.partition(".")[0] and name not in KNOWN_NAMES_IN_NODE_DIRECTORY
         if not name.startswith(("safety.log.", "blocks.", "state."))
     ]
     if foreign_names:
@@ -178,7 +178,7 @@ def _require_unused_directory(directory: Path) -> None:
         )
 
 
-def outbound_ip_for_peers(peers: Sequence[str]) -> str | None:
+def find_local_ip_to_reach_peers(peers: Sequence[str]) -> str | None:
     """Return the local IP address from which this machine would reach the peers, or
     None if it has no route to any of them. No packet is sent to the peers.
     """
@@ -194,14 +194,14 @@ def outbound_ip_for_peers(peers: Sequence[str]) -> str | None:
     return None
 
 
-def read_address_and_endpoint(directory: Path) -> Founder:
+def read_address_and_endpoint(directory: Path) -> FoundingValidator:
     """Return the address and endpoint of the node in `directory`. Raises NetworkError,
     KeyFileError or ConfigError.
     """
     config = load_config(directory, environment={}).p2p
     if config.address == AUTO_DETECT_P2P_ADDRESS:
-        host = outbound_ip_for_peers(config.peers) or HOST_PLACEHOLDER
-        return Founder(
+        host = find_local_ip_to_reach_peers(config.peers) or HOST_PLACEHOLDER
+        return FoundingValidator(
             read_node_key_address(directory), format_host_port(host, config.port)
         )
     endpoint = config.address or format_host_port(config.host, config.port)
@@ -210,21 +210,21 @@ def read_address_and_endpoint(directory: Path) -> Founder:
             f"{directory / 'node.toml'} does not say at which address others reach "
             'this node: add address = "HOST:PORT" below [p2p]'
         )
-    return Founder(read_node_key_address(directory), endpoint)
+    return FoundingValidator(read_node_key_address(directory), endpoint)
 
 
-def parse_founders(words: Iterable[str]) -> list[Founder]:
+def parse_founders(words: Iterable[str]) -> list[FoundingValidator]:
     """Parse the founding validators. Each item of `words` is either text with lines of
     the form `0x<address>@HOST:PORT`, or the name of a file with such lines.
 
     Whitespace, case, order, comments (#) and surrounding text are ignored. Raises
     NetworkError for duplicate or conflicting lines.
     """
-    founders: dict[Address, Founder] = {}
-    endpoints: dict[str, Founder] = {}
+    founders: dict[Address, FoundingValidator] = {}
+    endpoints: dict[str, FoundingValidator] = {}
     for line in _collect_peer_lines(words):
         target = _parse_dial_target(line)
-        new_founder = Founder(target.address, target.endpoint.lower())
+        new_founder = FoundingValidator(target.address, target.endpoint.lower())
         duplicate = founders.get(new_founder.address)
         if duplicate is not None:
             text = f"the line {new_founder.peer_line} is there twice"
@@ -249,7 +249,7 @@ def parse_founders(words: Iterable[str]) -> list[Founder]:
 
 
 def build_founding_genesis(
-    founders: Sequence[Founder],
+    founders: Sequence[FoundingValidator],
     timestamp: int,
     chain_id: int,
     funded: Mapping[Address, int],
@@ -273,7 +273,7 @@ def build_founding_genesis(
 def install_genesis(
     directory: Path,
     genesis: Genesis,
-    peers: Sequence[Founder],
+    peers: Sequence[FoundingValidator],
     is_returning: bool = False,
 ) -> None:
     """Write the network's genesis and peers into a node's directory.

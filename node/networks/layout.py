@@ -74,7 +74,7 @@ VALIDATOR_ROLE = "validator"
 FOLLOWER_ROLE = "follower"
 REMOVED_NODES_FOLDER = "removed"
 """The subdirectory that keeps the directories of removed nodes."""
-JOINING_MARKER_FILE = "joining"
+UNFINISHED_JOIN_MARKER_FILE = "joining"
 """The file that holds a node's intended role until `network add` has finished."""
 
 
@@ -417,7 +417,9 @@ def read_network(directory: Path) -> list[LocalNode]:
 
 def _infer_node_role(node_dir: Path) -> str:
     return (
-        FOLLOWER_ROLE if (node_dir / JOINING_MARKER_FILE).exists() else VALIDATOR_ROLE
+        FOLLOWER_ROLE
+        if (node_dir / UNFINISHED_JOIN_MARKER_FILE).exists()
+        else VALIDATOR_ROLE
     )
 
 

@@ -87,7 +87,7 @@ class LinkFaults:
             return self.with_delay(request["delay_ms"], request["nodes"])
         return LinkFaults()
 
-    def with_node_in_neighbor_group(self, name: str, neighbor: str) -> "LinkFaults":
+    def with_node_added_to_partition(self, name: str, neighbor: str) -> "LinkFaults":
         """Put a node that is in no group into the group of the node `neighbor`."""
         if not self.partition or self._partition_group_index(name) is not None:
             return self
@@ -190,7 +190,7 @@ class LinkFaultInjector:
                 link.cut()
                 link.abort_connections()
         self.relay_routes_by_node = {
-            p.name: self._relay_mesh.relayed_peer_lines(number)
+            p.name: self._relay_mesh.peer_addresses_via_relays(number)
             for number, p in nodes.items()
         }
         if not pairs:

@@ -19,7 +19,7 @@ from pathlib import Path
 from shlex import quote
 from string import Template
 
-from chandlery.common.install_info import RUN_PYTHON_MODULE_ARGV
+from chandlery.common.install_info import PYTHON_MODULE_COMMAND
 from chandlery.node.config import NodeConfig, load_config
 from chandlery.node.networks.layout import NetworkError
 
@@ -229,7 +229,7 @@ def _has_privileged_port(config: NodeConfig) -> bool:
 
 
 def _systemd_unit(directory: Path, config: NodeConfig) -> str:
-    argv = (*RUN_PYTHON_MODULE_ARGV, "chandlery", "start", str(directory))
+    argv = (*PYTHON_MODULE_COMMAND, "chandlery", "start", str(directory))
     is_in_tmp = any(arg.startswith(("/tmp/", "/var/tmp/")) for arg in argv)
     has_low_port = _has_privileged_port(config)
     return Template(SYSTEMD_TEMPLATE).substitute(

@@ -33,8 +33,8 @@ from chandlery.node.chain.validators import quorum
 from chandlery.node.networks import roster
 from chandlery.node.networks.layout import (
     FOLLOWER_ROLE,
-    JOINING_MARKER_FILE,
     REMOVED_NODES_FOLDER,
+    UNFINISHED_JOIN_MARKER_FILE,
     VALIDATOR_ROLE,
     LocalNode,
     NetworkError,
@@ -44,11 +44,11 @@ from chandlery.node.networks.layout import (
 from chandlery.node.networks.link_faults import require_known_node_names
 from chandlery.node.networks.supervisor import active_link_faults, node_exit_reason
 from chandlery.node.networks.voting import (
-    MAX_SYNCED_NODE_LAG_BLOCKS,
     RECEIPT_TIMEOUT_S,
-    VoteReader,
-    candidate_funding_wei,
+    SYNC_TOLERANCE_IN_BLOCKS,
+    ValidatorContractReader,
     encode_call_data,
+    estimate_wei_needed_by_candidate,
     send_tx_with_node_key,
 )
 from chandlery.node.primitives.types import hex_data
@@ -159,7 +159,7 @@ class RunningNetwork:
             nodes, key=lambda node: self._statuses_by_node[node.name]["head"]["height"]
         )
         self._rpc_url = rpc_url_from_node_config(self._rpc_target_node.directory)
-        self._vote_reader = VoteReader(self._rpc_url, "latest")
+        self._vote_reader = ValidatorContractReader(self._rpc_url, "latest")
 
     # Adding
 
@@ -178,9 +178,9 @@ class RunningNetwork:
             self._require_voting_quorum(f"vote {name} in")
             self._require_candidate_can_sign(self._statuses_by_node.get(name), name)
         source_name = self._rpc_target_node.name
-        if self._link_faults.with_node_in_neighbor_group(name, source_name).is_link_cut(
+        if self._link_faults.with_node_added_to_partition(
             name, source_name
-        ):
+        ).is_link_cut(name, source_name):
             raise self._unsafe_membership_change_error(
                 f"a partition separates {name} from the validators"
             )
@@ -191,7 +191,7 @@ class RunningNetwork:
             )
             self._nodes_by_name[name] = node
         elif not is_member:
-            (node.directory / JOINING_MARKER_FILE).write_text(role)
+            (node.directory / UNFINISHED_JOIN_MARKER_FILE).write_text(role)
         roster.add_node_to_peer_lists(self._directory, node)
         self._publish_node_list()
         self._call_supervisor("add", component=name, beside=source_name)
@@ -199,7 +199,7 @@ class RunningNetwork:
         if role == VALIDATOR_ROLE:
             self._vote_validator_in(node)
         self._publish_node_list()
-        (node.directory / JOINING_MARKER_FILE).unlink(missing_ok=True)
+        (node.directory / UNFINISHED_JOIN_MARKER_FILE).unlink(missing_ok=True)
         return node
 
     def _vote_validator_in(self, node: LocalNode) -> None:
@@ -221,7 +221,8 @@ class RunningNetwork:
                 proposer, "propose(address)", node, "proposes"
             )
         wei = min(
-            candidate_funding_wei(self._rpc_url), self._account_balance(richest[0]) // 2
+            estimate_wei_needed_by_candidate(self._rpc_url),
+            self._account_balance(richest[0]) // 2,
         )
         if self._account_balance(node) < wei // 2:
             self._report_progress(
@@ -261,7 +262,7 @@ class RunningNetwork:
             )
 
     def _wait_until_synced(
-        self, node: LocalNode, role: str, behind_max: int = MAX_SYNCED_NODE_LAG_BLOCKS
+        self, node: LocalNode, role: str, behind_max: int = SYNC_TOLERANCE_IN_BLOCKS
     ) -> None:
         """Wait until a node has the chain's present blocks and, to be a validator, is
         connected to a quorum. The time limit restarts with each block it gets.

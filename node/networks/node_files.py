@@ -256,10 +256,10 @@ def plan_file_restore(backup: NodeFilesBackup, directory: Path) -> FileRestorePl
             {},
             ["the snapshot's settings are another node's, and are not used"],
         )
-    return plan_missing_file_restore(contents, directory)
+    return plan_restore_of_missing_files(contents, directory)
 
 
-def plan_missing_file_restore(
+def plan_restore_of_missing_files(
     contents: Mapping[str, bytes], directory: Path
 ) -> FileRestorePlan:
     """Select those of the given files that the directory lacks."""

@@ -15,7 +15,7 @@ from chandlery.node.chain.genesis import (
     load_genesis,
 )
 from chandlery.node.chain.hardforks import ForkActivation
-from chandlery.node.config import ValueAndSourceBySetting, build_config, load_config
+from chandlery.node.config import SettingsWithSources, build_config, load_config
 from chandlery.node.networks.layout import (
     FOLLOWER_ROLE,
     MAX_NODES,
@@ -95,7 +95,7 @@ def apply_consensus_settings(
 
 def _node_settings(
     settings: NetworkSettingsWithSources, name: str
-) -> ValueAndSourceBySetting:
+) -> SettingsWithSources:
     """Return what the settings put into one node's node.toml."""
     values, source = settings
     nodes = values.nodes or {}
@@ -140,7 +140,7 @@ def _check_configured_nodes_exist(
             )
 
 
-def check_matches_existing_network(
+def check_settings_match_network(
     directory: Path, settings: NetworkSettingsWithSources
 ) -> None:
     """Raise NetworkError for a setting that contradicts the network in `directory`."""
@@ -183,7 +183,7 @@ SettingConflicts = Iterator[tuple[str, object]]
 """The keys that contradict a network, each with what the network has instead."""
 
 
-def _settings_differing_from_actual(
+def _find_conflicting_settings(
     values: NetworkSettings, actual: Mapping[str, object]
 ) -> SettingConflicts:
     for key, value in _explicitly_set_values(values, list(actual)).items():
@@ -216,7 +216,7 @@ def _node_count_conflicts(
         initial_followers = (nodes & genesis.alloc.keys()) - set(
             genesis.validators.addresses
         )
-        yield from _settings_differing_from_actual(
+        yield from _find_conflicting_settings(
             values, {"followers": len(initial_followers)}
         )
 
@@ -230,7 +230,7 @@ def _chain_config_conflicts(
         "chain_id": genesis.chain_id,
         "hardfork": consensus.initial_evm_rules.fork.lowercase_name,
     }
-    yield from _settings_differing_from_actual(values, actual)
+    yield from _find_conflicting_settings(values, actual)
     if (
         apply_consensus_settings(
             NetworkSettings(block_time=values.block_time), consensus
@@ -248,7 +248,7 @@ def _funded_account_conflicts(
     if values.accounts is None and values.mnemonic is None:
         return
     rows = read_json(directory / "accounts.json", MAX_GENESIS_FILE_BYTES)
-    yield from _settings_differing_from_actual(values, {"accounts": len(rows)})
+    yield from _find_conflicting_settings(values, {"accounts": len(rows)})
     if values.mnemonic is not None and rows:
         (first,) = derive_accounts(values.mnemonic, 1)
         if rows[0]["address"].lower() != hex_data(first.address):
@@ -291,7 +291,7 @@ def _listener_conflicts(
 
 
 def _check_settings_match_node_toml(
-    node: LocalNode, values: ValueAndSourceBySetting
+    node: LocalNode, values: SettingsWithSources
 ) -> None:
     expected_config = build_config(node.directory, values)
     actual = load_config(node.directory, environment={})

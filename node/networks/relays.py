@@ -90,7 +90,7 @@ class RelayMesh:
         """Close all relays and their connections."""
         await self.reconcile_relays({})
 
-    def relayed_peer_lines(self, node: int) -> list[str]:
+    def peer_addresses_via_relays(self, node: int) -> list[str]:
         """Return the peer lines with which a node dials the others through relays."""
         return [
             f"0x{self._nodes[link.target].address.hex()}@{LOOPBACK_HOST}:{link.port}"

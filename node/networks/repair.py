@@ -1,6 +1,7 @@
 """Repairs a local network's directory: lost files, lost nodes and port conflicts.
 
-    for sentence in (*repair_network(directory), *lost_node_recovery_hints(directory)):
+    repairs = repair_network(directory)
+    for sentence in (*repairs, *explain_how_to_recover_lost_nodes(directory)):
         print(sentence)
     reassign_busy_ports(directory, "rpc")
 
@@ -36,7 +37,7 @@ from chandlery.node.networks.layout import (
     write_descriptor,
     write_node_toml,
 )
-from chandlery.node.networks.roster import majority_node_settings
+from chandlery.node.networks.roster import settings_shared_by_most_nodes
 from chandlery.node.storage.keystore import read_node_key_address
 
 
@@ -48,7 +49,7 @@ def repair_network(directory: Path) -> list[str]:
     return [*_repair_genesis([directory, *nodes]), *_repair_settings(directory, nodes)]
 
 
-def lost_node_recovery_hints(directory: Path) -> list[str]:
+def explain_how_to_recover_lost_nodes(directory: Path) -> list[str]:
     """Return a message with recovery steps for each node whose folder is missing."""
     quoted_dir = quote(str(directory))
     return [
@@ -144,7 +145,7 @@ def _settings_from_peers(others: list[NodeConfig], node: LocalNode) -> dict[str,
     peer_entry = f"0x{read_node_key_address(other.directory).hex()}@{host_port}"
     own_prefix = f"0x{node.address.hex()}@"
     peers = [peer for peer in other.p2p.peers if not peer.startswith(own_prefix)]
-    common = majority_node_settings(others)
+    common = settings_shared_by_most_nodes(others)
     # A guess about pruning would delete the history of a node that kept it.
     inherited = {k: v for k, v in common.items() if not k.startswith("storage.")}
     return inherited | {
@@ -158,7 +159,7 @@ def _settings_from_peers(others: list[NodeConfig], node: LocalNode) -> dict[str,
 
 
 @dataclass(frozen=True, slots=True)
-class JoiningNodeAddresses:
+class NewNodePeersAndPorts:
     """The peers and ports of a node that joins a local network."""
 
     peer_lines: tuple[str, ...]
@@ -170,7 +171,7 @@ class JoiningNodeAddresses:
 
 def addresses_for_new_node(
     network: Path, directory: Path
-) -> JoiningNodeAddresses | None:
+) -> NewNodePeersAndPorts | None:
     """Return the peers and ports for a node that joins a local network.
 
     `network` is the network's directory, and `directory` is the new node's directory.
@@ -185,8 +186,8 @@ def addresses_for_new_node(
     peers = tuple(f"0x{node.address.hex()}@{node.p2p_address}" for node in others)
     lost_node = nodes_from_descriptor(network).get(directory.name)
     if lost_node is None or directory.parent.resolve() != network.resolve():
-        return JoiningNodeAddresses(peers, "127.0.0.1:0", 0)
-    return JoiningNodeAddresses(
+        return NewNodePeersAndPorts(peers, "127.0.0.1:0", 0)
+    return NewNodePeersAndPorts(
         peers, lost_node.p2p_address, int(lost_node.rpc_url.rpartition(":")[2])
     )
 

@@ -20,11 +20,11 @@ from chandlery.node.chain.genesis import load_genesis
 from chandlery.node.config import CONFIG_SECTION_CLASSES, NodeConfig, load_config
 from chandlery.node.networks.layout import (
     FOLLOWER_ROLE,
-    JOINING_MARKER_FILE,
     MAX_NODES,
     MAX_PORT,
     NODE_NAME_PATTERN,
     REMOVED_NODES_FOLDER,
+    UNFINISHED_JOIN_MARKER_FILE,
     VALIDATOR_ROLE,
     LocalNode,
     NetworkError,
@@ -43,7 +43,7 @@ from chandlery.node.transport.settings import PeerAllowlist
 
 NEW_NODE_STAGING_FOLDER = ".adding"
 """The subdirectory in which a new node is built, so that it appears whole."""
-LISTENER_SECTIONS = ("p2p", "rpc", "metrics")
+CONFIG_SECTIONS_WITH_PORTS = ("p2p", "rpc", "metrics")
 PER_NODE_SETTING_PREFIXES = ("p2p.peers", "p2p.address", "p2p.routes", "public.")
 
 
@@ -55,13 +55,13 @@ def known_nodes(directory: Path) -> list[LocalNode]:
     return [nodes[name] for name in sorted(nodes, key=node_number)]
 
 
-def partially_added_node_roles(directory: Path) -> dict[str, str]:
+def read_roles_of_partly_added_nodes(directory: Path) -> dict[str, str]:
     """Return the intended role of each node whose addition has not finished."""
     return {
         path.parent.name: FOLLOWER_ROLE
         if path.read_text() == FOLLOWER_ROLE
         else VALIDATOR_ROLE
-        for path in sorted(directory.glob(f"node*/{JOINING_MARKER_FILE}"))
+        for path in sorted(directory.glob(f"node*/{UNFINISHED_JOIN_MARKER_FILE}"))
     }
 
 
@@ -75,7 +75,7 @@ def resolve_new_node_name(directory: Path, name: str | None, role: str) -> str:
         if NODE_NAME_PATTERN.match(p.name)
     ]
     if name is None:
-        for other, pending_role in partially_added_node_roles(directory).items():
+        for other, pending_role in read_roles_of_partly_added_nodes(directory).items():
             if pending_role == role:
                 return other
             flag = " --follower" if pending_role == FOLLOWER_ROLE else ""
@@ -127,7 +127,7 @@ def create_node(
             _copy_state_via_snapshot(source, node_dir)
         if (shop := source.directory / "shop.json").exists():
             shutil.copyfile(shop, node_dir / shop.name)
-        (node_dir / JOINING_MARKER_FILE).write_text(role)
+        (node_dir / UNFINISHED_JOIN_MARKER_FILE).write_text(role)
         node_dir.rename(directory / name)
     finally:
         shutil.rmtree(staging)
@@ -142,7 +142,7 @@ def _load_node_config(node: LocalNode) -> NodeConfig:
     return load_config(node.directory, environment={})
 
 
-def majority_node_settings(configs: Collection[NodeConfig]) -> dict[str, Any]:
+def settings_shared_by_most_nodes(configs: Collection[NodeConfig]) -> dict[str, Any]:
     """Return the settings that most of these nodes have. If at least half of them
     require a token but do not share one, the result has a new token.
     """
@@ -166,13 +166,13 @@ def majority_node_settings(configs: Collection[NodeConfig]) -> dict[str, Any]:
 def _new_node_settings(others: Sequence[LocalNode], name: str) -> dict[str, Any]:
     """Return the settings that most nodes have, with ports of the new node's own."""
     configs = {node_number(node.name): _load_node_config(node) for node in others}
-    settings = majority_node_settings(configs.values())
+    settings = settings_shared_by_most_nodes(configs.values())
     used_ports = {
         getattr(config, section).port
         for config in configs.values()
-        for section in (*LISTENER_SECTIONS, "public")
+        for section in (*CONFIG_SECTIONS_WITH_PORTS, "public")
     }
-    for section in LISTENER_SECTIONS:
+    for section in CONFIG_SECTIONS_WITH_PORTS:
         host = settings.get(f"{section}.host", CONFIG_SECTION_CLASSES[section]().host)
         # Consecutive ports are continued, so that node5 listens after node4.
         base_ports = {

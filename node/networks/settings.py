@@ -17,15 +17,15 @@ from typing import Annotated, Any, NamedTuple
 from chandlery.common.documents import read_toml
 from chandlery.common.settings import NumberRange, OneOf
 from chandlery.node.chain.genesis import GenesisAccount
-from chandlery.node.chain.hardforks import NETWORK_GENESIS_HARDFORKS
+from chandlery.node.chain.hardforks import HARDFORKS_FOR_NEW_NETWORKS
 from chandlery.node.config import (
     ConfigError,
     ExecutorKind,
     Host,
     Port,
     Secret,
+    SettingsWithSources,
     ValidatedConfigSection,
-    ValueAndSourceBySetting,
     build_config,
     flatten_sections,
 )
@@ -42,7 +42,7 @@ from chandlery.node.primitives.types import Address, hex_data
 MAX_ACCOUNTS = 100_000
 ALL_NODES_KEY = "all"
 DECIMALS_BY_ETHER_UNIT = {"ether": 18, "eth": 18, "gwei": 9, "wei": 0}
-MAX_UNITLESS_AMOUNT_DIGITS = 15
+MAX_DIGITS_WITHOUT_UNIT = 15
 """An amount with more digits and no unit is probably meant in wei, so it is refused."""
 _AMOUNT_PATTERN = re.compile(
     r"([0-9]{1,78})(?:\.([0-9]{1,78}))? *(ether|eth|gwei|wei)?"
@@ -87,7 +87,7 @@ class NetworkSettings:
     block_time: Annotated[float, NumberRange(0.2, 3_600)] | None = None
     """Seconds from one block to the proposal of the next, with or without transactions.
     """
-    hardfork: Annotated[str, OneOf(*NETWORK_GENESIS_HARDFORKS)] | None = None
+    hardfork: Annotated[str, OneOf(*HARDFORKS_FOR_NEW_NETWORKS)] | None = None
     """The EVM rules from block 0."""
     gas_limit: Annotated[int, NumberRange(21_000, 2**63 - 1)] | None = None
     """The block gas limit."""
@@ -101,7 +101,7 @@ class NetworkSettings:
     """The nodes' EVM implementation."""
     no_peer_tls: bool | None = None
     """Whether TLS between peers is disabled."""
-    nodes: Mapping[str, ValueAndSourceBySetting] | None = None
+    nodes: Mapping[str, SettingsWithSources] | None = None
     """Sections of node.toml for one node, such as `[nodes.node2.storage]`, or for every
     node, such as `[nodes.all.rpc]`.
     """
@@ -221,7 +221,7 @@ def _parse_wei(amount: object) -> int:
     if not (match := _AMOUNT_PATTERN.fullmatch(text)):
         raise ValueError('an amount is needed, such as 1.5 (ether) or "100 wei"')
     integer_part, fraction, unit = match[1], (match[2] or "").rstrip("0"), match[3]
-    if unit is None and len(integer_part) > MAX_UNITLESS_AMOUNT_DIGITS:
+    if unit is None and len(integer_part) > MAX_DIGITS_WITHOUT_UNIT:
         raise ValueError(
             'a number is in ether; for wei, write a string such as "1 wei"'
         )
@@ -234,7 +234,7 @@ def _parse_wei(amount: object) -> int:
 
 def _parse_per_node_settings(
     tables: object, source: str
-) -> dict[str, ValueAndSourceBySetting]:
+) -> dict[str, SettingsWithSources]:
     if not isinstance(tables, dict):
         raise ConfigError(f"{source}: tables such as [nodes.node2.rpc] are needed")
     nodes = {}

@@ -19,7 +19,7 @@ from pathlib import Path
 from shlex import quote
 from typing import Any
 
-from chandlery.common.install_info import RUN_PYTHON_MODULE_ARGV
+from chandlery.common.install_info import PYTHON_MODULE_COMMAND
 from chandlery.common.jsonrpc import NoResponseError, call
 from chandlery.common.log_files import reopen_logs_on_sighup
 from chandlery.common.ports import is_port_in_use
@@ -118,15 +118,15 @@ class Supervisor(ComponentSupervisor):
             raise ControlRequestError(f"{name} is not running; restart it first")
         return await super().handle_request(op, request)
 
-    def describe(self, component: Component) -> dict[str, Any]:
+    def describe_component(self, component: Component) -> dict[str, Any]:
         """Return a component's row for the control socket's `list` operation."""
-        row = super().describe(component)
+        row = super().describe_component(component)
         return row if row["pid"] is None else {**row, "exit": None}
 
-    def start_message(self, component: Component, took_s: float) -> str:
+    def format_start_message(self, component: Component, took_s: float) -> str:
         return f"{component.name}: started, pid {component.pid}"
 
-    def exit_message(self, component: Component, after_s: float | None) -> str:
+    def format_exit_message(self, component: Component, after_s: float | None) -> str:
         name = component.name
         consequence = (
             f"stays down; see logs/ of {name}, start it with the control op `restart`"
@@ -159,7 +159,7 @@ class NetworkSupervisor(Supervisor):
             name=node.name,
             role=node.role,
             command=[
-                *RUN_PYTHON_MODULE_ARGV,
+                *PYTHON_MODULE_COMMAND,
                 "chandlery",
                 "start",
                 str(node.directory),
@@ -231,7 +231,7 @@ class NetworkSupervisor(Supervisor):
             self._nodes[name] = nodes[name]
             self.register(self._make_node_process(nodes[name]))
         await self._apply_faults(
-            self._link_faults.with_node_in_neighbor_group(name, source_name)
+            self._link_faults.with_node_added_to_partition(name, source_name)
         )
         if self.components[name].state in (RunState.STOPPED, RunState.DEAD):
             self._cancel_restart(name)
@@ -305,7 +305,7 @@ def start_background_network(
             f"`chandlery network down {quote(str(directory))}`"
         )
     _raise_if_a_port_is_taken(directory, places)
-    command = [*RUN_PYTHON_MODULE_ARGV, "chandlery", "network", "up", str(directory)]
+    command = [*PYTHON_MODULE_COMMAND, "chandlery", "network", "up", str(directory)]
     command += ["--foreground"] + (["--keep-alive"] if keep_alive else [])
     log_path = directory / "supervisor.log"
     with log_path.open("ab") as log:

@@ -38,7 +38,9 @@ def add_node_to_deployment(
     """
     directory = directory.resolve()
     text, genesis = render_manifest(directory, form), load_genesis(directory)
-    url = benchmark_rpc_url(load_config(directory, environment={}), form, host)
+    url = choose_rpc_url_for_benchmark(
+        load_config(directory, environment={}), form, host
+    )
     name, address = service_name(directory), read_node_key_address(directory)
     role = "validator" if address in genesis.validators else "node"
     node_entry = {"name": name, "role": role, "address": hex_data(address)}
@@ -79,7 +81,9 @@ def add_node_to_deployment(
     return paths
 
 
-def benchmark_rpc_url(config: NodeConfig, form: str, host: str | None) -> str:
+def choose_rpc_url_for_benchmark(
+    config: NodeConfig, form: str, host: str | None
+) -> str:
     """Return the URL at which the benchmark reaches a node that runs from a manifest.
     Raises NetworkError if no port of the node would accept its requests.
     """

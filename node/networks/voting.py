@@ -22,7 +22,7 @@ VALIDATOR_CONTRACT_HEX = "0x" + VALIDATOR_CONTRACT_ADDRESS.hex()
 WORD_HEX_DIGITS = 64
 
 
-class VoteReader:
+class ValidatorContractReader:
     """Reads the candidates and votes from the validator contract at one block."""
 
     def __init__(self, url: str, block: str) -> None:
@@ -115,18 +115,16 @@ def split_abi_words(data: str) -> list[str]:
 VOTE_GAS_LIMIT = 500_000
 RECEIPT_TIMEOUT_S = 60.0
 RECEIPT_POLL_INTERVAL_S = 0.2
-VOTES_FUNDED_PER_CANDIDATE = 100
-MAX_SYNCED_NODE_LAG_BLOCKS = 3
+VOTES_TO_BUDGET_GAS_FOR = 100
+SYNC_TOLERANCE_IN_BLOCKS = 3
 """Number of blocks by which a node may lag and still count as synced, because the
 newest blocks may be in transit.
 """
 
 
-def candidate_funding_wei(url: str) -> int:
+def estimate_wei_needed_by_candidate(url: str) -> int:
     """Return the wei with which a candidate can pay for accepting and for voting."""
-    return (
-        VOTES_FUNDED_PER_CANDIDATE * VOTE_GAS_LIMIT * int(call(url, "eth_gasPrice"), 16)
-    )
+    return VOTES_TO_BUDGET_GAS_FOR * VOTE_GAS_LIMIT * int(call(url, "eth_gasPrice"), 16)
 
 
 def send_tx_with_node_key(

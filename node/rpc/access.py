@@ -32,7 +32,7 @@ JSON_CONTENT_TYPES = (
     "application/jsonrequest",
 )
 SAFE_HTTP_METHODS = ("GET", "HEAD", "OPTIONS")
-CROSS_ORIGIN_FETCH_SITES = ("cross-site", "same-site")
+CROSS_ORIGIN_SEC_FETCH_VALUES = ("cross-site", "same-site")
 """The Sec-Fetch-Site values of cross-origin requests. A page on another port of this
 machine is "same-site", but has a different origin.
 """
@@ -169,7 +169,7 @@ class OriginPolicy:
         if not origin:
             site = request.headers.get("sec-fetch-site")
             return (
-                site not in CROSS_ORIGIN_FETCH_SITES
+                site not in CROSS_ORIGIN_SEC_FETCH_VALUES
                 or WILDCARD in self._allowed_origins
             )
         is_same_origin = (
@@ -309,7 +309,7 @@ def public_port_settings(rpc: RpcConfig, public: PublicRpcConfig) -> RpcConfig:
     )
 
 
-class ReloadingCertificate:
+class AutoReloadingCertificate:
     """A TLS context that reloads its certificate when the files on disk change."""
 
     def __init__(self, directory: Path, public: PublicRpcConfig) -> None:
@@ -433,7 +433,7 @@ _ORIGIN_PATTERN = re.compile(
 )
 
 
-class WebPageFallbackNodes:
+class FallbackNodesForWebPages:
     """The fallback nodes for this node's web pages. A page switches to one of them if
     this node fails.
 

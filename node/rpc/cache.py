@@ -40,7 +40,7 @@ the "pending" block must not be cached. None means that no check is needed.
 """
 MAX_CACHE_BYTES = 8 << 20
 """Maximum total size of keys and results. Results that do not fit are not cached."""
-MAX_CALL_BYTES_ON_EVENT_LOOP = 16_384
+MAX_CALL_BYTES_TO_EXECUTE_INLINE = 16_384
 """An eth_call whose encoded parameters exceed this size is never executed directly on
 the event loop.
 """
@@ -71,7 +71,7 @@ class ResponseCache:
             return None
         return name, orjson.dumps(params)
 
-    def cached_or_fast_path_result(self, key: CacheKey) -> bytes | None:
+    def get_result_if_cached_or_cheap(self, key: CacheKey) -> bytes | None:
         """Return the cached, encoded result for the key, or None. An eth_call that is
         not cached is executed immediately if it is cheap enough.
         """
@@ -80,7 +80,7 @@ class ResponseCache:
         if (
             result is None
             and name == "eth_call"
-            and len(params) <= MAX_CALL_BYTES_ON_EVENT_LOOP
+            and len(params) <= MAX_CALL_BYTES_TO_EXECUTE_INLINE
         ):
             result = self._run_eth_call_inline(params)
             if result is not None:

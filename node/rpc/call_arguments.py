@@ -2,8 +2,8 @@
 limits, and state and block overrides.
 
     asked = await prepare_call(chain, limits, request, block_id, overrides)
-    arguments = asked.state_view_call_args
-    result = await chain.run_blocking(lambda: asked.view.call(*arguments))
+    arguments = asked.args_for_state_view
+    result = await chain.run_blocking(lambda: asked.state_view.call(*arguments))
 
 Sources: go-ethereum internal/ethapi/transaction_args.go (CallDefaults, ToMessage) and
 internal/ethapi/override/override.go; execution-apis, the examples of eth_simulateV1.
@@ -49,7 +49,7 @@ from chandlery.node.rpc.params import (
     parse_storage_word,
 )
 
-BLOB_TX_TYPE_JSON_VALUES = (3, "0x3", "0x03")
+SPELLINGS_OF_BLOB_TX_TYPE = (3, "0x3", "0x03")
 BLOB_HASHES_FIELD = "blobVersionedHashes"
 BLOB_FEE_FIELD = "maxFeePerBlobGas"
 SIDECAR_FIELDS = ("blobs", "commitments", "proofs")
@@ -61,7 +61,7 @@ def refuse_blob_transaction(request: Mapping[str, Any]) -> None:
     has_blobs = any(
         request.get(name) is not None for name in (BLOB_HASHES_FIELD, *SIDECAR_FIELDS)
     )
-    if has_blobs or request.get("type") in BLOB_TX_TYPE_JSON_VALUES:
+    if has_blobs or request.get("type") in SPELLINGS_OF_BLOB_TX_TYPE:
         raise _unsupported_type_error(
             "it has blobs (EIP-4844), and this chain has none"
         )
@@ -103,7 +103,7 @@ def has_blob_hashes(request: Mapping[str, Any]) -> bool:
     return hashes is not None and bool(_blob_hashes(hashes))
 
 
-def refuse_if_uses_blobhash(
+def refuse_call_that_uses_blobhash(
     view: StateView,
     call: Call,
     env: BlockEnv,
@@ -130,7 +130,7 @@ def _unsupported_type_error(reason: str) -> RpcError:
     return server_error(f"transaction type not supported: {reason}")
 
 
-PRECOMPILE_SELF_MOVE_ERROR_CODE = -38022
+PRECOMPILE_MOVED_TO_SELF_ERROR_CODE = -38022
 PRAGUE_PRECOMPILE_ADDRESSES = frozenset(
     Address(bytes(19) + bytes((number,))) for number in range(1, 18)
 )
@@ -211,7 +211,7 @@ def _parse_precompile_moves(accounts: Mapping[str, Any]) -> dict[Address, Addres
             raise server_error(f"account {address_text} is not a precompile")
         if target == source:
             message = f"account 0x{source.hex()} is moved to itself"
-            raise RpcError(PRECOMPILE_SELF_MOVE_ERROR_CODE, message)
+            raise RpcError(PRECOMPILE_MOVED_TO_SELF_ERROR_CODE, message)
         if target in overridden:
             address_text = to_checksum_address(target)
             raise server_error(f"account {address_text} is already overridden")
@@ -263,22 +263,22 @@ class CallLimits(NamedTuple):
 class PreparedCall(NamedTuple):
     """A parsed call, with the state and the block environment in which it will run."""
 
-    view: StateView
+    state_view: StateView
     call: Call
-    env: BlockEnv
+    block_env: BlockEnv
     overrides: Mapping[Address, AccountOverride]
 
     @property
-    def state_view_call_args(
+    def args_for_state_view(
         self,
     ) -> tuple[Call, BlockEnv, Mapping[Address, AccountOverride]]:
         """The positional arguments for `StateView.call`, `estimate_gas` and similar
         methods.
         """
-        return self.call, self.env, self.overrides
+        return self.call, self.block_env, self.overrides
 
 
-MAX_PARSE_BYTES_ON_EVENT_LOOP = 16_384
+MAX_CALL_BYTES_TO_PARSE_INLINE = 16_384
 """Calls whose JSON exceeds this size are parsed on a worker thread. Parsing the largest
 calls would block the event loop for almost a second.
 """
@@ -304,7 +304,7 @@ async def prepare_call(
         return call, parse_state_overrides(overrides[0])
 
     is_large = (
-        len(orjson.dumps((request, overrides[0]))) > MAX_PARSE_BYTES_ON_EVENT_LOOP
+        len(orjson.dumps((request, overrides[0]))) > MAX_CALL_BYTES_TO_PARSE_INLINE
     )
     call, changes = await chain.run_blocking(parse) if is_large else parse()
     if block_id is None:
@@ -313,13 +313,13 @@ async def prepare_call(
         header, view = await chain.state_at(block_id)
         env = BlockEnv.from_header(header)
     env = apply_block_overrides(env, overrides[1])
-    if chain.has_blobs:
+    if chain.supports_blobs:
         call = apply_blob_fields_to_call(call, request)
     prepared_call = PreparedCall(
         view, apply_effective_gas_price(call, request, env), env, changes
     )
-    if not chain.has_blobs and has_blob_hashes(request):
-        await chain.run_blocking(lambda: refuse_if_uses_blobhash(*prepared_call))
+    if not chain.supports_blobs and has_blob_hashes(request):
+        await chain.run_blocking(lambda: refuse_call_that_uses_blobhash(*prepared_call))
     return prepared_call
 
 

@@ -41,7 +41,7 @@ does so only if the pool holds at most this many. Without the limit, a burst of
 thousands of estimates would take quadratic time.
 """
 
-T = TypeVar("T")
+ResultT = TypeVar("ResultT")
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +77,7 @@ class Chain(ABC):
     """
 
     client_version: str
-    has_blobs = False
+    supports_blobs = False
     """Whether transactions may have blobs (EIP-4844)."""
 
     def __init__(self) -> None:
@@ -98,7 +98,7 @@ class Chain(ABC):
 
     @property
     @abstractmethod
-    def rules(self) -> HeaderRules:
+    def header_rules(self) -> HeaderRules:
         """The rules, such as for the base fee, that the next block's header must
         follow.
         """
@@ -125,7 +125,7 @@ class Chain(ABC):
         """The header of the latest finalized block."""
 
     @abstractmethod
-    def next_env(self) -> BlockEnv:
+    def next_block_env(self) -> BlockEnv:
         """Return the environment of the next block if it were built now."""
 
     @abstractmethod
@@ -141,23 +141,25 @@ class Chain(ABC):
         """Return the block height and index of an included transaction, or None."""
 
     @abstractmethod
-    def certificate(self, number: int) -> bytes | None:
+    def commit_certificate_at(self, number: int) -> bytes | None:
         """Return a block's encoded commit certificate (the validator signatures that
         finalized it), or None for the genesis block.
         """
 
     @abstractmethod
-    def run_blocking(self, work: Callable[[], T]) -> Awaitable[T]:
+    def run_blocking(self, work: Callable[[], ResultT]) -> Awaitable[ResultT]:
         """Run slow work off the event loop."""
 
     @abstractmethod
-    def submit(self, raws: Sequence[bytes]) -> Awaitable[list[Hash32 | TxError]]:
+    def submit_transactions(
+        self, raws: Sequence[bytes]
+    ) -> Awaitable[list[Hash32 | TxError]]:
         """Submit transactions to the pool; return a hash or an error for each, in
         order.
         """
 
     @abstractmethod
-    def pending(self) -> Awaitable[PendingBlock]:
+    def pending_block(self) -> Awaitable[PendingBlock]:
         """Return a preview of the next block, made by executing the pool's transactions
         on the latest state.
         """
@@ -168,7 +170,7 @@ class Chain(ABC):
         method.
         """
 
-    def evidence(self) -> list[dict[str, Any]]:
+    def equivocation_evidence(self) -> list[dict[str, Any]]:
         """Return the recorded evidence of equivocation (double signing)."""
         return []
 
@@ -184,27 +186,29 @@ class Chain(ABC):
 
     # -- Reading blocks and state
 
-    async def read(self, work: Callable[[], T]) -> T:
+    async def read(self, work: Callable[[], ResultT]) -> ResultT:
         """Call `work`, a function that briefly reads chain data, and return its result.
         It runs on the event loop if the data is local, and on a thread if the data must
         be fetched over the network.
         """
         return work()
 
-    async def read_state(self, block_id: BlockId, work: Callable[[StateView], T]) -> T:
+    async def read_state(
+        self, block_id: BlockId, work: Callable[[StateView], ResultT]
+    ) -> ResultT:
         """Call `work` with the state after the given block, and return its result.
         `work` must be quick. Raises RpcError.
         """
         _, view = await self.state_at(block_id)
         return await self.read(lambda: work(view))
 
-    def read_history(self, work: Callable[[], T]) -> Awaitable[T]:
+    def run_history_read(self, work: Callable[[], ResultT]) -> Awaitable[ResultT]:
         """Call `work`, a function that reads many blocks, and return its result. A
         network node overrides this method to use a worker thread.
         """
         return self.read(work)
 
-    def run_scan(self, work: Callable[[], T]) -> Awaitable[T]:
+    def run_history_scan(self, work: Callable[[], ResultT]) -> Awaitable[ResultT]:
         """Run an expensive query, such as a log scan or a trace, off the event loop. A
         network node limits these queries separately, so that they cannot starve
         eth_call requests.
@@ -212,16 +216,17 @@ class Chain(ABC):
         return self.run_blocking(work)
 
     @property
-    def oldest(self) -> int:
+    def oldest_block_number(self) -> int:
         """The height of the oldest block that has not been pruned."""
         return 0
 
     def check_block_not_pruned(self, number: int) -> None:
         """Raise RpcError with geth's code and message if the block is pruned."""
-        if number < self.oldest:
+        if number < self.oldest_block_number:
             raise RpcError(
                 PRUNED_HISTORY_ERROR_CODE,
-                f"pruned history unavailable: the oldest block here is {self.oldest}",
+                "pruned history unavailable: the oldest block here is "
+                f"{self.oldest_block_number}",
             )
 
     def view(self, digest: Hash32) -> StateView:
@@ -317,7 +322,7 @@ class Chain(ABC):
         tag is supported. Raises RpcError.
         """
         if block_id.tag == "pending":
-            return (await self.pending()).block_and_receipts
+            return (await self.pending_block()).block_and_receipts
         return await self.read(lambda: self._lookup_block(block_id))
 
     def _lookup_block(self, block_id: BlockId) -> BlockAndReceipts | None:
@@ -353,7 +358,7 @@ class Chain(ABC):
         supported. Raises RpcError.
         """
         if block_id.tag == "pending":
-            pending = await self.pending()
+            pending = await self.pending_block()
             return pending.block_and_receipts.block.header, pending.state_view
         return await self.read(lambda: self.require_state(block_id))
 
@@ -371,10 +376,10 @@ class Chain(ABC):
         included if the sender has a pending transaction and the pool holds at most
         MAX_PENDING_TXS_FOR_GAS_ESTIMATE transactions.
         """
-        if self.should_run_pending_first(sender):
+        if self.should_run_pending_txs_first(sender):
             header, view = await self.state_at(PENDING_BLOCK)
             return BlockEnv.from_header(header), view
-        return self.next_env(), self.state_after(self.head)
+        return self.next_block_env(), self.state_after(self.head)
 
     # -- The transaction pool
 
@@ -387,7 +392,9 @@ class Chain(ABC):
         is_executable = next_nonce is not None and entry.info.nonce < next_nonce
         return PooledTransaction(entry.info, entry.raw, is_executable)
 
-    def drop_record(self, transaction_hash: Hash32) -> DroppedTransaction | None:
+    def find_dropped_transaction(
+        self, transaction_hash: Hash32
+    ) -> DroppedTransaction | None:
         """Return why a transaction recently left the pool without being included."""
         return self.pool.recent_drops.get(transaction_hash)
 
@@ -398,7 +405,7 @@ class Chain(ABC):
             content.queued, False
         )
 
-    def should_run_pending_first(self, sender: Address) -> bool:
+    def should_run_pending_txs_first(self, sender: Address) -> bool:
         """Return whether to execute the pool's transactions before estimating gas for
         this sender.
 

@@ -12,7 +12,7 @@ from chandlery.node.chain.block import (
     BLOOM_BYTES,
     Block,
     Log,
-    address_or_topic_bloom_mask,
+    compute_bloom_mask,
     count_receipt_logs,
     decode_receipt,
 )
@@ -26,7 +26,7 @@ MAX_TOPICS_PER_POSITION = 1_000
 MAX_TOPIC_POSITIONS = 4
 EMPTY_BLOOM = bytes(BLOOM_BYTES)
 CRITERIA_CACHE_SIZE = 64
-MAX_RECEIPT_PREFILTER_TERMS = 8
+MAX_TERMS_TO_SEARCH_IN_RAW_RECEIPTS = 8
 """Before receipts are decoded, their raw bytes are searched for a log filter's
 addresses and topics. This shortcut is used only for a list of at most this many
 addresses or topics.
@@ -73,11 +73,7 @@ def _bloom_masks(criteria: LogCriteria) -> list[list[int]]:
     every list.
     """
     groups = (criteria.addresses, *criteria.topics)
-    return [
-        [address_or_topic_bloom_mask(item) for item in group]
-        for group in groups
-        if group
-    ]
+    return [[compute_bloom_mask(item) for item in group] for group in groups if group]
 
 
 @dataclass(frozen=True, slots=True)
@@ -188,7 +184,7 @@ def matching_logs(
     # First discard the receipts whose raw bytes lack the wanted addresses or topics. A
     # substring search is much faster than decoding every receipt.
     for group in reversed((criteria.addresses, *criteria.topics)):
-        if 0 < len(group) <= MAX_RECEIPT_PREFILTER_TERMS:
+        if 0 < len(group) <= MAX_TERMS_TO_SEARCH_IN_RAW_RECEIPTS:
             candidates = {i for item in group for i in positions if item in receipts[i]}
             positions = sorted(candidates)
     if not positions:

@@ -64,7 +64,7 @@ SLOW_METHODS = frozenset(
         "eth_simulateV1",
     }
 )
-SLOW_REQUEST_GROUP_KEY = "one by one"
+GROUP_KEY_FOR_SLOW_REQUESTS = "one by one"
 MAX_JSON_VALUES = 100_000
 """Maximum number of JSON values in one request or batch. The limit bounds memory: a
 value that takes two bytes as text can take seventy bytes once it is parsed.
@@ -73,14 +73,14 @@ MAX_ERRORS_PER_OVERSIZED_BATCH = 10_000
 """Maximum number of error responses to an oversized batch. Each request in the batch
 gets its own error, up to this number.
 """
-MAX_BATCH_TASKS_BEFORE_YIELD = 32
+MAX_CALLS_STARTED_AT_ONCE = 32
 """Maximum number of a batch's calls that start in one iteration of the event loop."""
 MAX_SLOW_REQUESTS_PER_CHUNK = 32
 """Maximum number of slow requests, such as eth_call, that are passed to a handler in
 one group. The group must be small, because the handler blocks the event loop while it
 parses the requests.
 """
-MAX_JSON_FRAGMENT_DEPTH = 100
+MAX_JSON_DEPTH_ENCODED_AT_ONCE = 100
 """Deeply nested JSON is encoded in pieces of at most this many levels, because the
 orjson library cannot encode more than 254 levels.
 """
@@ -231,9 +231,9 @@ class Dispatcher:
             if (cached := self._cached_response(request)) is not None:
                 batch.set_response(index, cached)
             else:
-                groups.setdefault(self._batch_group_key(request) or index, []).append(
-                    index
-                )
+                groups.setdefault(
+                    self._choose_group_for_request(request) or index, []
+                ).append(index)
         # With only one group of requests, avoid the overhead of creating a task.
         if len(groups) == 1:
             await self._handle_request_group(*groups.popitem(), batch)
@@ -241,22 +241,22 @@ class Dispatcher:
             async with asyncio.TaskGroup() as tasks:
                 for number, (name, group) in enumerate(groups.items(), 1):
                     tasks.create_task(self._handle_request_group(name, group, batch))
-                    if number % MAX_BATCH_TASKS_BEFORE_YIELD == 0:
+                    if number % MAX_CALLS_STARTED_AT_ONCE == 0:
                         await asyncio.sleep(0)
                         await batch.yield_to_event_loop()
 
-    def _batch_group_key(self, request: Any) -> str:
+    def _choose_group_for_request(self, request: Any) -> str:
         """Return a key that says how to run a request within its batch.
 
         - The method name: all requests for this method go to its handler together.
-        - SLOW_REQUEST_GROUP_KEY: the request is slow, and runs in sequence with
+        - GROUP_KEY_FOR_SLOW_REQUESTS: the request is slow, and runs in sequence with
           other slow requests.
         - "": the request runs independently.
         """
         name = _method_name(request)
         if name in self._bulk_handlers:
             return _method_name_if_valid(request)
-        return SLOW_REQUEST_GROUP_KEY if _is_slow_method(name) else ""
+        return GROUP_KEY_FOR_SLOW_REQUESTS if _is_slow_method(name) else ""
 
     async def _handle_request_group(
         self, name: str | int, group: list[int], batch: "_RequestBatch"
@@ -376,7 +376,7 @@ class Dispatcher:
             if name in self._handlers_by_method
             else None
         )
-        result = key and self.response_cache.cached_or_fast_path_result(key)
+        result = key and self.response_cache.get_result_if_cached_or_cheap(key)
         if not result:
             return None
         self._count_requests(name)
@@ -595,13 +595,13 @@ def _encode_response(response: Any) -> bytes:
     try:
         return orjson.dumps(response)
     except orjson.JSONEncodeError:  # The value is nested too deeply for orjson.
-        return orjson.dumps(_pre_encode_deep_subtrees(response))
+        return orjson.dumps(_make_deep_json_encodable(response))
 
 
-def _pre_encode_deep_subtrees(value: Any) -> Any:
+def _make_deep_json_encodable(value: Any) -> Any:
     """Make a deeply nested value encodable by orjson, which limits nesting depth. At
-    every MAX_JSON_FRAGMENT_DEPTH levels, the subtrees are replaced in place by their
-    encoded JSON.
+    every MAX_JSON_DEPTH_ENCODED_AT_ONCE levels, the subtrees are replaced in place by
+    their encoded JSON.
 
     Recursion is avoided, because a call trace can be two thousand levels deep.
     """
@@ -616,7 +616,7 @@ def _pre_encode_deep_subtrees(value: Any) -> Any:
             for key, member in members:
                 if isinstance(member, dict | list):
                     next_level.append(member)
-                    if depth % MAX_JSON_FRAGMENT_DEPTH == 0:
+                    if depth % MAX_JSON_DEPTH_ENCODED_AT_ONCE == 0:
                         subtrees.append((parent, key, member))
         level = next_level
     for parent, key, member in reversed(subtrees):

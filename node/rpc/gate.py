@@ -30,8 +30,8 @@ from chandlery.node.rpc.dispatch import (
 from chandlery.node.rpc.errors import LIMIT_EXCEEDED, RpcError
 from chandlery.node.rpc.scheduler import (
     RequestPriority,
+    RequestQueueTicket,
     RequestScheduler,
-    RequestTicket,
     request_priority,
     urgent_call_indices,
 )
@@ -44,7 +44,7 @@ MAX_IN_FLIGHT_REQUEST_BYTES = 64_000_000
 UNMETERED_BYTES_PER_REQUEST of each body are not counted, so small requests are still
 accepted when large ones have used up this limit.
 """
-MAX_ALWAYS_ALLOWED_RESPONSE_BYTES = 65_536
+SMALL_RESPONSE_THRESHOLD_BYTES = 65_536
 MAX_UNREAD_RESPONSE_BYTES = 128_000_000
 """Maximum memory for all responses that clients have not read yet."""
 
@@ -100,7 +100,7 @@ class ResponseMemoryBudget:
         A response may be buffered if it is small, if it fits within the memory limit,
         or if no other response is buffered.
         """
-        is_small = len(answer) <= MAX_ALWAYS_ALLOWED_RESPONSE_BYTES
+        is_small = len(answer) <= SMALL_RESPONSE_THRESHOLD_BYTES
         all_bytes = self.held_bytes + len(answer)
         return is_small or not self.held_bytes or all_bytes <= MAX_UNREAD_RESPONSE_BYTES
 
@@ -147,15 +147,15 @@ class AdmissionController:
             # The client has exceeded its rate limit. Delay the error response by
             # passing it through the request queue. An immediate error would let the
             # client retry fast enough to saturate the event loop.
-            await self.request_scheduler.admit(RequestTicket(RequestPriority.READ))
+            await self.request_scheduler.admit(RequestQueueTicket(RequestPriority.READ))
             return self._refusal_reply(summary, "rate", math.ceil(wait_s))
         if groups := self._split_batch_by_urgency(summary):
             return await self._handle_batch_by_priority(body, summary, groups, extra)
-        ticket = RequestTicket(request_priority(summary.methods))
+        ticket = RequestQueueTicket(request_priority(summary.methods))
         if not await self.request_scheduler.admit(ticket):
             return self._refusal_reply(summary, "overload")
         yield_to_loop = partial(self.request_scheduler.wait_for_time_slice, ticket)
-        return self._reply_within_memory_budget(
+        return self._reply_or_refuse_if_memory_full(
             summary, await self._dispatcher.handle_message(body, extra, yield_to_loop)
         )
 
@@ -190,7 +190,7 @@ class AdmissionController:
         refused_groups: list[list[int]] = []
 
         async def handle_group(indices: list[int]) -> None:
-            ticket = RequestTicket(
+            ticket = RequestQueueTicket(
                 request_priority(summary.methods[i] for i in indices)
             )
             if not await self.request_scheduler.admit(ticket):
@@ -212,11 +212,11 @@ class AdmissionController:
             errors = refuse_batch_subset(body, indices, self._count_refusal("overload"))
             for index, response in zip(indices, errors, strict=True):
                 responses[index] = response
-        return self._reply_within_memory_budget(
+        return self._reply_or_refuse_if_memory_full(
             summary, join_batch_responses(responses)
         )
 
-    def _reply_within_memory_budget(
+    def _reply_or_refuse_if_memory_full(
         self, summary: RequestSummary, response: bytes | None
     ) -> RpcReply:
         if response is not None and not self.response_memory_budget.can_buffer_response(
@@ -225,7 +225,7 @@ class AdmissionController:
             return self._refusal_reply(summary, "response_memory")
         return RpcReply(response)
 
-    async def memory_limit_error_reply(self, body: bytes) -> RpcReply:
+    async def refuse_request_for_lack_of_memory(self, body: bytes) -> RpcReply:
         """Return the error response for a message that is refused because unanswered
         requests already use too much memory.
         """
@@ -242,7 +242,7 @@ class AdmissionController:
         """
         if len(body) > UNMETERED_BYTES_PER_REQUEST:
             await self.request_scheduler.wait_for_time_slice(
-                RequestTicket(RequestPriority.STATUS_POLL)
+                RequestQueueTicket(RequestPriority.STATUS_POLL)
             )
         return self._dispatcher.summarize_message(body)
 

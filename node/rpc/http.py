@@ -26,12 +26,12 @@ from chandlery.node.rpc.errors import (
     encode_error_response,
 )
 from chandlery.node.rpc.gate import (
-    MAX_ALWAYS_ALLOWED_RESPONSE_BYTES,
     REFUSAL_MESSAGES,
+    SMALL_RESPONSE_THRESHOLD_BYTES,
     AdmissionController,
 )
 from chandlery.node.rpc.params import truncate_for_error
-from chandlery.node.rpc.scheduler import RequestPriority, RequestTicket
+from chandlery.node.rpc.scheduler import RequestPriority, RequestQueueTicket
 
 logger = logging.getLogger(__name__)
 
@@ -135,7 +135,7 @@ class HttpServer(web.Server):
 def _new_request(
     message: Any, payload: Any, protocol: web.RequestHandler, writer: Any, task: Any
 ) -> web.BaseRequest:
-    cast("HttpConnection", protocol).set_read_allowance(math.inf)
+    cast("HttpConnection", protocol).limit_further_incoming_bytes(math.inf)
     return web.BaseRequest(message, payload, protocol, writer, task, task.get_loop())
 
 
@@ -168,7 +168,7 @@ class HttpConnection(web.RequestHandler):
         self._read_allowance_bytes: float = MAX_REQUEST_HEAD_BYTES
         self._slow_reader_timer: asyncio.TimerHandle | None = None
 
-    def set_read_allowance(self, size: float, is_idle: bool = False) -> None:
+    def limit_further_incoming_bytes(self, size: float, is_idle: bool = False) -> None:
         """Allow the client to send `size` more bytes before it is disconnected.
         `is_idle` means that no request is in progress.
         """
@@ -312,10 +312,12 @@ class HttpConnection(web.RequestHandler):
             # after the response. Before closing, the server discards the rest of the
             # body for up to LINGER_TIMEOUT_S seconds.
             resp.force_close()
-        self.set_read_allowance(MAX_PIPELINED_BYTES if has_ended else math.inf)
+        self.limit_further_incoming_bytes(
+            MAX_PIPELINED_BYTES if has_ended else math.inf
+        )
         result = await super().finish_response(request, resp, start_time)
         if has_ended:
-            self.set_read_allowance(MAX_REQUEST_HEAD_BYTES, is_idle=True)
+            self.limit_further_incoming_bytes(MAX_REQUEST_HEAD_BYTES, is_idle=True)
         return result
 
     def handle_error(
@@ -341,7 +343,7 @@ class HttpConnection(web.RequestHandler):
         raise ConnectionError("the connection is closed")
 
 
-class BodyRefused(Exception):
+class RequestBodyRejectedError(Exception):
     """Raised when a request body is refused. `response` is the HTTP error to send."""
 
     def __init__(self, response: web.Response) -> None:
@@ -352,28 +354,28 @@ class BodyRefused(Exception):
 async def read_body(
     request: web.BaseRequest, gate: AdmissionController, most: int
 ) -> bytes:
-    """Read and decompress a request body. Raise BodyRefused if it is invalid or larger
-    than `most` bytes.
+    """Read and decompress a request body. Raise RequestBodyRejectedError if it is
+    invalid or larger than `most` bytes.
 
     The body's size is added to the memory counter `gate.request_memory_budget` as it
     arrives. The caller must subtract that size again when the request is answered.
     """
     too_large = f"the body is larger than {most} bytes"
     if (request.content_length or 0) > most:
-        raise BodyRefused(error_response(413, too_large))
+        raise RequestBodyRejectedError(error_response(413, too_large))
     _handle_expect_header(request)
     chunks: list[bytes] = []
     size = 0
     try:
         async for chunk in _decoded_body_chunks(request, gate, most):
             if size + len(chunk) > most:
-                raise BodyRefused(error_response(413, too_large))
+                raise RequestBodyRejectedError(error_response(413, too_large))
             if not gate.request_memory_budget.resize_reservation(
                 size, size + len(chunk)
             ):
                 gate.refusal_counts["request_memory"] += 1
                 message = REFUSAL_MESSAGES["request_memory"]
-                raise BodyRefused(
+                raise RequestBodyRejectedError(
                     retry_later_response(encode_error_response(LIMIT_EXCEEDED, message))
                 )
             chunks.append(chunk)
@@ -383,7 +385,9 @@ async def read_body(
         # Free the body now, because the traceback keeps local variables alive.
         chunks.clear()
         raise
-    cast("HttpConnection", request.protocol).set_read_allowance(MAX_PIPELINED_BYTES)
+    cast("HttpConnection", request.protocol).limit_further_incoming_bytes(
+        MAX_PIPELINED_BYTES
+    )
     return b"".join(chunks)
 
 
@@ -392,7 +396,9 @@ def _handle_expect_header(request: web.BaseRequest) -> None:
     if expected is None or request.transport is None:
         return
     if expected.lower() != "100-continue":
-        raise BodyRefused(error_response(417, "only 100-continue can be expected"))
+        raise RequestBodyRejectedError(
+            error_response(417, "only 100-continue can be expected")
+        )
     request.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
 
 
@@ -408,16 +414,18 @@ async def _body_chunks(
             async with asyncio.timeout_at(deadline_s):
                 chunk = await content.readany()
             if content.total_bytes > max_bytes:
-                raise BodyRefused(
+                raise RequestBodyRejectedError(
                     error_response(413, f"the body is larger than {max_bytes} bytes")
                 )
             yield chunk
         yield content.read_nowait()
     except TimeoutError:
         message = f"the body did not come within {BODY_TIMEOUT_S:g} s"
-        raise BodyRefused(error_response(408, message)) from None
+        raise RequestBodyRejectedError(error_response(408, message)) from None
     except web.RequestPayloadError:
-        raise BodyRefused(error_response(400, "the body is malformed")) from None
+        raise RequestBodyRejectedError(
+            error_response(400, "the body is malformed")
+        ) from None
 
 
 def _decoded_body_chunks(
@@ -430,7 +438,7 @@ def _decoded_body_chunks(
         message = (
             f"the encoding {truncate_for_error(encoding)!r} is not supported; use gzip"
         )
-        raise BodyRefused(error_response(415, message))
+        raise RequestBodyRejectedError(error_response(415, message))
     return _decompressed_chunks(
         _body_chunks(request, max_bytes), encoding == "deflate", admission
     )
@@ -439,7 +447,7 @@ def _decoded_body_chunks(
 async def _decompressed_chunks(
     chunks: AsyncIterator[bytes], is_deflate: bool, admission: AdmissionController
 ) -> AsyncIterator[bytes]:
-    stream, ticket = None, RequestTicket(RequestPriority.STATUS_POLL)
+    stream, ticket = None, RequestQueueTicket(RequestPriority.STATUS_POLL)
     try:
         async for compressed in chunks:
             if stream is None and compressed:
@@ -456,9 +464,13 @@ async def _decompressed_chunks(
                 rest = stream.unconsumed_tail
                 yield chunk
     except zlib.error as error:
-        raise BodyRefused(error_response(400, f"cannot decompress: {error}")) from None
+        raise RequestBodyRejectedError(
+            error_response(400, f"cannot decompress: {error}")
+        ) from None
     if stream is None or not stream.eof:
-        raise BodyRefused(error_response(400, "the compressed body ends too early"))
+        raise RequestBodyRejectedError(
+            error_response(400, "the compressed body ends too early")
+        )
 
 
 async def send_response(
@@ -480,7 +492,7 @@ async def send_response(
             body = await asyncio.to_thread(gzip.compress, body, 1, mtime=0)
             response.body = body
             response.headers["Content-Encoding"] = "gzip"
-        if len(body) <= MAX_ALWAYS_ALLOWED_RESPONSE_BYTES or request.method == "HEAD":
+        if len(body) <= SMALL_RESPONSE_THRESHOLD_BYTES or request.method == "HEAD":
             return response
         stream = web.StreamResponse(status=response.status, headers=response.headers)
         stream.content_length = len(body)

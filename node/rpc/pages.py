@@ -33,12 +33,12 @@ from chandlery.common.pages import (
     load_static_files,
 )
 from chandlery.node.primitives.keccak import keccak256
-from chandlery.node.rpc.access import WebPageFallbackNodes
+from chandlery.node.rpc.access import FallbackNodesForWebPages
 from chandlery.node.rpc.http import JSON_CONTENT_TYPE
 
 CONTRACT_ABI_ENTRY_POINT_GROUP = "chandlery.interfaces"
-MAX_PAGE_SETTINGS_BYTES = 64 * 1024
-MAX_CSP_NODE_URLS = 16
+MAX_FRONT_END_CONFIG_BYTES = 64 * 1024
+MAX_NODE_URLS_IN_CSP_HEADER = 16
 """Maximum number of other nodes' public URLs in a web page's Content-Security-Policy.
 The shop's web page queries no more nodes than this.
 """
@@ -55,7 +55,7 @@ SECURITY_HEADERS = {
 logger = logging.getLogger(__name__)
 
 
-def published_pages() -> Mapping[str, Mapping[str, StaticFile]]:
+def load_installed_web_pages() -> Mapping[str, Mapping[str, StaticFile]]:
     """Return the files of every page, keyed by page name and then by relative path."""
     return {
         e.name: load_static_files(e.name)
@@ -64,7 +64,7 @@ def published_pages() -> Mapping[str, Mapping[str, StaticFile]]:
 
 
 @cache
-def published_contract_abis() -> Mapping[str, Any]:
+def load_installed_contract_abis() -> Mapping[str, Any]:
     """Return each contract's ABI as {"functions": {selector: entry}, "events": {topic:
     entry}}. An entry has a name and inputs with canonical types.
     """
@@ -97,7 +97,7 @@ class WebPageRouter:
             self._genesis = genesis.read_bytes()
         self._pages = {
             name: _WebPage(name, files, facts, directory, public_urls)
-            for name, files in published_pages().items()
+            for name, files in load_installed_web_pages().items()
             if name not in without
         }
 
@@ -138,7 +138,7 @@ class _WebPage:
         self._get_public_rpc_urls = public_urls
         self._config_json_values = page_config
         self._settings_path = None if directory is None else directory / f"{name}.json"
-        self._fallback_nodes = WebPageFallbackNodes(directory)
+        self._fallback_nodes = FallbackNodesForWebPages(directory)
 
     def respond(
         self, request: web.BaseRequest, path: str, is_folder: bool
@@ -157,14 +157,14 @@ class _WebPage:
             return web.Response(status=308, headers={"Location": location})
         if path == "static/config.json":
             response = _json_response(
-                {**self._config_json_values, **self._page_settings()}
+                {**self._config_json_values, **self._read_front_end_config()}
             )
             # Send the Content-Security-Policy with config.json. The page's JavaScript
             # reads this header to find out which URLs the browser allows.
             response.headers[CSP_HEADER] = self._content_security_policy()
             return response
         if path == "static/interfaces.json":
-            return _json_response(published_contract_abis())
+            return _json_response(load_installed_contract_abis())
         static_file = self._files.get(path or "index.html")
         if static_file is None:
             return web.Response(text="there is no such page\n", status=404)
@@ -195,7 +195,8 @@ class _WebPage:
             url for url in self._get_public_rpc_urls() if url.startswith("http:")
         ]
         origins = [
-            f"http://{urlsplit(url).netloc}" for url in http_urls[:MAX_CSP_NODE_URLS]
+            f"http://{urlsplit(url).netloc}"
+            for url in http_urls[:MAX_NODE_URLS_IN_CSP_HEADER]
         ]
         connect_sources = " ".join(("'self'", *self._fallback_nodes.origins, *origins))
         directives = f"img-src 'self' data:; connect-src {connect_sources} https:"
@@ -206,14 +207,14 @@ class _WebPage:
         )
         return "; ".join(filter(None, parts))
 
-    def _page_settings(self) -> dict[str, Any]:
+    def _read_front_end_config(self) -> dict[str, Any]:
         """Read the page's settings file, such as shop.json, from the node's directory.
         The file is read on every request, so that changes need no restart.
         """
         if self._settings_path is None or not self._settings_path.exists():
             return {}
         try:
-            document = read_json(self._settings_path, MAX_PAGE_SETTINGS_BYTES)
+            document = read_json(self._settings_path, MAX_FRONT_END_CONFIG_BYTES)
         except UnreadableInputError as error:
             logger.warning("%s", error)
             return {}

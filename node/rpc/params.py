@@ -15,7 +15,7 @@ from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.rpc.errors import invalid_params
 
 HEX_PREFIX = "0x"
-HEX_WORD_CHARACTERS = 66
+BYTES32_HEX_LENGTH = 66
 MAX_QUOTED_INPUT_CHARACTERS = 100
 HEX_PATTERN = re.compile(r"0x[0-9a-fA-F]*\Z")
 BLOCK_TAGS = ("latest", "earliest", "pending", "safe", "finalized")
@@ -172,7 +172,7 @@ def parse_storage_word(value: Any, name: str) -> int:
             raise invalid_params(
                 f'invalid hex in {name}: "{truncate_for_error(value)}"'
             )
-        if len(value) > HEX_WORD_CHARACTERS:
+        if len(value) > BYTES32_HEX_LENGTH:
             raise invalid_params(
                 f"{name} too long (want at most 32 bytes): "
                 f'"{truncate_for_error(value)}"'
@@ -201,7 +201,7 @@ def parse_block_id(value: Any, name: str) -> BlockId:
         if number is None:
             raise invalid_params(f"invalid {name}: needs blockNumber or blockHash")
         value, name = number, "blockNumber"
-        if isinstance(value, str) and len(value) == HEX_WORD_CHARACTERS:
+        if isinstance(value, str) and len(value) == BYTES32_HEX_LENGTH:
             raise invalid_params(f"invalid {name}: number is out of range")
     if isinstance(value, str) and value in BLOCK_TAGS:
         return BlockId(tag=value)

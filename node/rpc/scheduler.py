@@ -1,6 +1,6 @@
 """Shares the event loop between JSON-RPC clients and consensus, and sheds load.
 
-    ticket = RequestTicket(request_priority(methods))
+    ticket = RequestQueueTicket(request_priority(methods))
     if not await scheduler.admit(ticket): ...  # refuse the request
     await scheduler.wait_for_time_slice(ticket)  # between the steps of a long request
 
@@ -36,7 +36,7 @@ REQUESTS_PER_TIME_SLICE = 16
 """Maximum number of requests that are started in one time slice of TIME_SLICE_S
 seconds. About this many cached reads can be served in that time.
 """
-THROTTLE_ABOVE_QUEUE_LENGTH = 256
+LONG_QUEUE_THRESHOLD = 256
 """A request queue counts as long above this many entries. While the event loop lags,
 long queues are served more slowly. One WebSocket client may have this many requests in
 flight.
@@ -121,7 +121,7 @@ def request_priority(methods: Iterable[str]) -> RequestPriority:
     return max(priorities, default=RequestPriority.READ)
 
 
-class RequestTicket:
+class RequestQueueTicket:
     """A request's priority and arrival order. A long request reuses its ticket for each
     step, so that it keeps its place in the queue.
     """
@@ -135,12 +135,12 @@ class RequestTicket:
         self.arrived_at_s = time.monotonic()
 
 
-_QueuedRequest = tuple[int, int, RequestTicket, "asyncio.Future[None]"]
+_QueuedRequest = tuple[int, int, RequestQueueTicket, "asyncio.Future[None]"]
 """An entry of a request queue, with four fields:
 
 - The request's arrival number.
 - A counter that orders the calls within one batch.
-- The request's `RequestTicket`.
+- The request's `RequestQueueTicket`.
 - The future that wakes the request.
 """
 
@@ -172,7 +172,7 @@ class RequestScheduler:
         self._queue_entry_counter = count()
         self._throttled_dequeue_limit = REQUESTS_PER_TIME_SLICE
         """Number of requests that a long queue may start per event loop iteration. A
-        queue is long above THROTTLE_ABOVE_QUEUE_LENGTH entries. The number drops to one
+        queue is long above LONG_QUEUE_THRESHOLD entries. The number drops to one
         after a slow iteration, and grows by one after each fast iteration.
         """
         self._time_slice_s = TIME_SLICE_S
@@ -191,7 +191,7 @@ class RequestScheduler:
             and time.monotonic() - since_s >= OVERLOAD_DETECTION_WINDOW_S
         )
 
-    async def admit(self, ticket: RequestTicket) -> bool:
+    async def admit(self, ticket: RequestQueueTicket) -> bool:
         """Wait until a new request may run. Return False if it must be refused."""
         is_first = not any(self._waiting_counts_by_priority[: ticket.priority + 1])
         if (
@@ -203,7 +203,7 @@ class RequestScheduler:
             return True
         return await self._wait_in_queue(ticket, may_expire=True)
 
-    async def wait_for_time_slice(self, ticket: RequestTicket) -> None:
+    async def wait_for_time_slice(self, ticket: RequestQueueTicket) -> None:
         """Wait until a request that was admitted may take its next step."""
         if (
             any(self._waiting_counts_by_priority[: ticket.priority])
@@ -211,7 +211,9 @@ class RequestScheduler:
         ):
             await self._wait_in_queue(ticket, may_expire=False)
 
-    async def _wait_in_queue(self, ticket: RequestTicket, may_expire: bool) -> bool:
+    async def _wait_in_queue(
+        self, ticket: RequestQueueTicket, may_expire: bool
+    ) -> bool:
         loop, queue = (
             asyncio.get_running_loop(),
             self._queues_by_priority[ticket.priority],
@@ -233,7 +235,7 @@ class RequestScheduler:
         finally:
             self._waiting_counts_by_priority[ticket.priority] -= 1
 
-    def _has_request_expired(self, ticket: RequestTicket) -> bool:
+    def _has_request_expired(self, ticket: RequestQueueTicket) -> bool:
         is_shed = ticket.priority is RequestPriority.READ and self.is_overloaded
         limit_s = OVERLOAD_DETECTION_WINDOW_S if is_shed else MAX_QUEUE_DELAY_S
         return self.sheds_load and time.monotonic() - ticket.arrived_at_s > limit_s
@@ -303,7 +305,7 @@ class RequestScheduler:
         for queue in read_queues:
             slot_count = (
                 self._throttled_dequeue_limit
-                if len(queue) > THROTTLE_ABOVE_QUEUE_LENGTH
+                if len(queue) > LONG_QUEUE_THRESHOLD
                 else REQUESTS_PER_TIME_SLICE
             )
             for _ in range(min(slot_count, len(queue))):

@@ -26,10 +26,10 @@ from chandlery.node.config import RpcConfig
 from chandlery.node.rpc.access import (
     RPC_PATHS,
     BearerTokenAuth,
+    FallbackNodesForWebPages,
     HostAllowlist,
     OriginPolicy,
     TrustedProxies,
-    WebPageFallbackNodes,
     is_ip_literal,
     is_loopback_host,
 )
@@ -39,9 +39,9 @@ from chandlery.node.rpc.errors import LIMIT_EXCEEDED, encode_error_response
 from chandlery.node.rpc.gate import AdmissionController
 from chandlery.node.rpc.http import (
     MAX_PIPELINED_BYTES,
-    BodyRefused,
     HttpConnection,
     HttpServer,
+    RequestBodyRejectedError,
     error_response,
     json_response,
     raw_error_response,
@@ -51,15 +51,15 @@ from chandlery.node.rpc.http import (
 )
 from chandlery.node.rpc.pages import WebPageRouter
 from chandlery.node.rpc.params import truncate_for_error
-from chandlery.node.rpc.scheduler import RequestPriority, RequestTicket
+from chandlery.node.rpc.scheduler import RequestPriority, RequestQueueTicket
 from chandlery.node.rpc.websocket import WebSocketSession, new_websocket
 
 MAX_CONNECTIONS = 4_000
-FILE_LIMIT_TO_CONNECTIONS_DIVISOR = 3
+FILE_DESCRIPTOR_LIMIT_DIVISOR = 3
 """Each JSON-RPC port may use one third of the process's file descriptors. With both the
 private and the public port open, one third remains for peer connections and files.
 """
-MIN_CONCURRENT_HANDSHAKES = 16
+RESERVED_TLS_HANDSHAKE_SLOTS = 16
 """Number of concurrent TLS handshakes that the server allows even when it is at its
 connection limit. The server can send its "too many connections" error only after a
 completed handshake.
@@ -75,7 +75,7 @@ def connection_limit() -> int:
     descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if descriptors == resource.RLIM_INFINITY:
         return MAX_CONNECTIONS
-    return min(MAX_CONNECTIONS, descriptors // FILE_LIMIT_TO_CONNECTIONS_DIVISOR)
+    return min(MAX_CONNECTIONS, descriptors // FILE_DESCRIPTOR_LIMIT_DIVISOR)
 
 
 async def listen_with_connection_limit(
@@ -131,7 +131,7 @@ class _TlsHandshakeLimiter(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         while len(self._unserved_connections) >= max(
-            self._count_free_connection_slots(), MIN_CONCURRENT_HANDSHAKES
+            self._count_free_connection_slots(), RESERVED_TLS_HANDSHAKE_SLOTS
         ):
             oldest = next(iter(self._unserved_connections))
             del self._unserved_connections[oldest]
@@ -174,7 +174,7 @@ class _TooManyConnectionsProtocol(asyncio.Protocol):
 
 
 SHUTDOWN_TIMEOUT_S = 3.0
-ROOT_REDIRECT_PAGE_NAMES = ("explorer", "shop")
+HOME_PAGE_CANDIDATES = ("explorer", "shop")
 """The web pages to which the path / redirects, in order of preference. The first
 available page is used.
 """
@@ -182,7 +182,7 @@ PORT_IN_USE_HINT = "end what uses the port, or choose another; port 0 takes a fr
 USAGE_HINT = "use POST for JSON-RPC, or GET to open a WebSocket"
 
 
-class RpcAddressTaken(Exception):
+class RpcPortUnavailableError(Exception):
     """The JSON-RPC port cannot be bound. The message tells the user what to do."""
 
     exit_code = 2
@@ -199,10 +199,10 @@ class RpcServer:
         dispatcher: Dispatcher,
         config: RpcConfig,
         tls: ssl.SSLContext | None = None,
-        siblings: WebPageFallbackNodes | None = None,
+        siblings: FallbackNodesForWebPages | None = None,
         pages: WebPageRouter | None = None,
         gate: AdmissionController | None = None,
-        front_pages: tuple[str, ...] = ROOT_REDIRECT_PAGE_NAMES,
+        front_pages: tuple[str, ...] = HOME_PAGE_CANDIDATES,
     ) -> None:
         """Raise BearerTokenTooShort if the configured token is too short."""
         self._root_redirect_page_names = front_pages
@@ -214,7 +214,7 @@ class RpcServer:
         self._listens_beyond_loopback = not is_loopback_host(config.host)
         self._origin_policy = OriginPolicy(
             config.cors_origins,
-            (siblings or WebPageFallbackNodes(None)).is_local_origin,
+            (siblings or FallbackNodesForWebPages(None)).is_local_origin,
         )
         self._token_auth = BearerTokenAuth(config.token)
         self._trusted_proxies = TrustedProxies(config.trusted_proxies)
@@ -232,7 +232,7 @@ class RpcServer:
         return len(self._http_server.open_connections) if self._http_server else 0
 
     async def start(self) -> None:
-        """Bind and serve. Raises RpcAddressTaken."""
+        """Bind and serve. Raises RpcPortUnavailableError."""
         host, port = self._config.host, self._config.port
         self._http_server = HttpServer(self._handle_request)
         try:
@@ -241,7 +241,7 @@ class RpcServer:
                 self._http_server, host, port, limit, self._tls_context
             )
         except OSError as error:
-            raise RpcAddressTaken(
+            raise RpcPortUnavailableError(
                 f"JSON-RPC cannot listen on {host}:{port} "
                 f"({describe_bind_error(error)}): "
                 + bind_error_advice(error, PORT_IN_USE_HINT)
@@ -267,7 +267,7 @@ class RpcServer:
             response = await self._serve_rpc(request)
         else:
             if request.content.is_eof():
-                cast("HttpConnection", request.protocol).set_read_allowance(
+                cast("HttpConnection", request.protocol).limit_further_incoming_bytes(
                     MAX_PIPELINED_BYTES
                 )
             is_probe = _is_health_check(request)
@@ -276,7 +276,7 @@ class RpcServer:
             # Page loads, health checks and WebSocket upgrades are served even under
             # overload.
             await self.admission_controller.request_scheduler.admit(
-                RequestTicket(priority)
+                RequestQueueTicket(priority)
             )
             if is_probe:
                 response = _health_response(request)
@@ -316,7 +316,7 @@ class RpcServer:
             body = await read_body(
                 request, self.admission_controller, self._config.max_body_bytes
             )
-        except BodyRefused as error:
+        except RequestBodyRejectedError as error:
             return error.response
         try:
             reply = await self.admission_controller.handle_message(
@@ -371,7 +371,7 @@ class RpcServer:
             response.headers["Sec-WebSocket-Version"] = "13"
             return response
         connection = cast("HttpConnection", request.protocol)
-        connection.set_read_allowance(math.inf)
+        connection.limit_further_incoming_bytes(math.inf)
         address = self._trusted_proxies.client_address(request)
         self._websockets.add(socket)
         try:

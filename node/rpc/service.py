@@ -91,8 +91,11 @@ class RpcService:
         self.port, self.public_port = config.port, 0
 
     async def start(self) -> None:
-        """Start listening, and set `port` to the bound port. Raises RpcAddressTaken."""
-        from chandlery.node.rpc.access import WebPageFallbackNodes
+        """Start listening, and set `port` to the bound port.
+
+        Raises RpcPortUnavailableError.
+        """
+        from chandlery.node.rpc.access import FallbackNodesForWebPages
         from chandlery.node.rpc.pages import WebPageRouter
         from chandlery.node.rpc.server import RpcServer
 
@@ -106,7 +109,7 @@ class RpcService:
         folder = self._directory
         server = RpcServer(
             *(self._chain, self.dispatcher, self._config),
-            siblings=WebPageFallbackNodes(folder),
+            siblings=FallbackNodesForWebPages(folder),
             pages=WebPageRouter(page_config, folder, (), self._public_rpc_urls),
             gate=self._new_admission_controller(self.dispatcher, self._config),
         )
@@ -131,7 +134,7 @@ class RpcService:
         self, public: PublicRpcConfig, pages: "WebPageRouter"
     ) -> "RpcServer":
         from chandlery.node.rpc.access import (
-            ReloadingCertificate,
+            AutoReloadingCertificate,
             public_port_settings,
             select_public_rpc_methods,
         )
@@ -146,7 +149,7 @@ class RpcService:
         dispatcher.response_cache = self.dispatcher.response_cache
         tls = None
         if public.certificate:
-            tls = ReloadingCertificate(
+            tls = AutoReloadingCertificate(
                 self._directory or Path(), public
             ).listener_tls_context
         settings = public_port_settings(self._config, public)

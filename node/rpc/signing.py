@@ -25,7 +25,7 @@ from chandlery.node.execution.validation import blob_hash_error_message
 from chandlery.node.primitives.types import ZERO_HASH, Address, Hash32
 from chandlery.node.rpc.call_arguments import (
     BLOB_FEE_FIELD,
-    BLOB_TX_TYPE_JSON_VALUES,
+    SPELLINGS_OF_BLOB_TX_TYPE,
     apply_blob_fields_to_call,
     check_chain_id,
     parse_call,
@@ -114,10 +114,10 @@ async def fill_transaction(
     base fee plus the suggested tip, and an estimated gas limit. Raises RpcError.
     """
     check_chain_id(chain.chain_id, request)
-    if not chain.has_blobs:
+    if not chain.supports_blobs:
         refuse_blob_transaction(request)
     call = parse_call(request, min(gas_cap, chain.head.gas_limit))
-    if chain.has_blobs:
+    if chain.supports_blobs:
         call = _fill_blob_fields(chain, call, request)
     if call.to is None and not call.data:
         raise invalid_params("contract creation without any data provided")
@@ -147,7 +147,7 @@ def _fill_blob_fields(chain: Chain, call: Call, request: Mapping[str, Any]) -> C
         raise server_error(problem)
     if request.get(BLOB_FEE_FIELD) is not None:
         return call
-    price = chain.blob_base_fee(chain.rules.excess_blob_gas_after(chain.head))
+    price = chain.blob_base_fee(chain.header_rules.excess_blob_gas_after(chain.head))
     return replace(call, max_fee_per_blob_gas=FEE_HEADROOM_FACTOR * price)
 
 
@@ -185,8 +185,8 @@ def _resolve_fees(chain: Chain, request: Mapping[str, Any]) -> tuple[int, int]:
     if request.get("gasPrice") is not None:
         price = parse_quantity(request["gasPrice"], "gasPrice", MAX_FEE_WEI)
         return price, price
-    base_fee = chain.rules.base_fee_after(chain.head)
-    tip = 0 if chain.rules.zero_base_fee else SUGGESTED_PRIORITY_FEE_WEI
+    base_fee = chain.header_rules.base_fee_after(chain.head)
+    tip = 0 if chain.header_rules.zero_base_fee else SUGGESTED_PRIORITY_FEE_WEI
     max_fee = None
     if request.get("maxFeePerGas") is not None:
         max_fee = parse_quantity(request["maxFeePerGas"], "maxFeePerGas", MAX_FEE_WEI)
@@ -205,7 +205,7 @@ def infer_transaction_type(request: Mapping[str, Any], call: Call) -> int:
     """Return the transaction type that the request's fields require."""
     if call.authorizations:
         return SET_CODE_TX_TYPE
-    if call.blob_hashes or request.get("type") in BLOB_TX_TYPE_JSON_VALUES:
+    if call.blob_hashes or request.get("type") in SPELLINGS_OF_BLOB_TX_TYPE:
         return BLOB_TX_TYPE
     if request.get("gasPrice") is not None:
         return (

@@ -139,7 +139,7 @@ def parse_simulation_request(raw: Mapping[str, Any], base: Header) -> Simulation
             TOO_MANY_BLOCKS, f"too many calls: at most {MAX_SIMULATED_CALLS}"
         )
     return SimulationRequest(
-        _number_and_timestamp_blocks(blocks, base),
+        _assign_block_numbers_and_times(blocks, base),
         raw.get("validation", False),
         raw.get("traceTransfers", False),
         raw.get("returnFullTransactions", False),
@@ -179,7 +179,7 @@ def _parse_optional_object(raw: Mapping[str, Any], name: str) -> Mapping[str, An
     return value
 
 
-def _number_and_timestamp_blocks(
+def _assign_block_numbers_and_times(
     blocks: list[RequestedBlock], base: Header
 ) -> tuple[RequestedBlock, ...]:
     """Assign numbers and timestamps to the simulated blocks. If the request skips block
@@ -655,11 +655,11 @@ class SimulationMethods:
                 lambda: parse_simulation_request(options, header)
             ),
             base_header=header,
-            header_rules=self._chain.rules,
+            header_rules=self._chain.header_rules,
             chain_id=self._chain.chain_id,
             gas_left=self._gas_cap,
             base_state_view=view,
             time_limit_s=self._time_limit_s,
-            has_blobs=self._chain.has_blobs,
+            has_blobs=self._chain.supports_blobs,
         )
         return await self._chain.run_blocking(simulation.run)

@@ -339,7 +339,7 @@ class Subscriptions:
             self._send_notification(message)
 
 
-class UnconfirmedSubscriptions:
+class SubscriptionsCreatedByRequest:
     """The subscriptions that one request or batch creates. Their notifications are held
     back until the response is queued, because the client learns the subscription ids
     from that response.
@@ -370,7 +370,7 @@ class UnconfirmedSubscriptions:
 logger = logging.getLogger(__name__)
 
 MAX_REQUESTS_IN_FLIGHT = 256
-FRAMES_PER_LOOP_ITERATION = 64
+MAX_FRAMES_BEFORE_YIELDING = 64
 """Maximum number of WebSocket frames that are read or written for one client before
 yielding to other tasks.
 """
@@ -434,7 +434,7 @@ class WebSocketSession:
                 if isinstance(message.data, BaseException):
                     clear_exception_tracebacks(message.data)
                 return
-            if number % FRAMES_PER_LOOP_ITERATION == 0:
+            if number % MAX_FRAMES_BEFORE_YIELDING == 0:
                 await asyncio.sleep(0)
 
     async def _start_request(self, body: bytes, subscriptions: Subscriptions) -> None:
@@ -447,14 +447,18 @@ class WebSocketSession:
 
         if budget.resize_reservation(0, size):
             task = self._spawn_task(
-                self._handle_message(body, UnconfirmedSubscriptions(subscriptions))
+                self._handle_message(body, SubscriptionsCreatedByRequest(subscriptions))
             )
             task.add_done_callback(release)
         else:
             self._request_semaphore.release()
             await self._outbox.wait_for_space()
             self._queue_response(
-                (await self._admission_controller.memory_limit_error_reply(body)).body
+                (
+                    await self._admission_controller.refuse_request_for_lack_of_memory(
+                        body
+                    )
+                ).body
             )
 
     def _spawn_task(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
@@ -464,7 +468,7 @@ class WebSocketSession:
         return task
 
     async def _handle_message(
-        self, body: bytes, pending: UnconfirmedSubscriptions
+        self, body: bytes, pending: SubscriptionsCreatedByRequest
     ) -> None:
         """Process one JSON-RPC message and queue its response. If the client's send
         queue is full, wait for it to drain first.
@@ -500,7 +504,7 @@ class WebSocketSession:
             with contextlib.suppress(ConnectionError):
                 await self._socket.send_frame(message, WSMsgType.TEXT)
             self._outbox.mark_sent()
-            if number % FRAMES_PER_LOOP_ITERATION == 0:
+            if number % MAX_FRAMES_BEFORE_YIELDING == 0:
                 await asyncio.sleep(0)
 
     async def _disconnect(self) -> None:

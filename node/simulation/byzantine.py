@@ -217,15 +217,15 @@ class ByzantineNode:
         elif variant == 2:
             prepares = prepares[:-1]
         elif variant == 3:
-            changes = self._swap_in_wrong_round_vote(changes)
+            changes = self._substitute_vote_from_wrong_round(changes)
         elif variant == 6:
-            changes = self._swap_in_non_validator_vote(changes, payload)
+            changes = self._substitute_vote_by_non_validator(changes, payload)
         elif variant == 7:
             block, changes, prepares = self._forge_stale_justification(message)
         else:
             block, prepares = self._conflicting_block(block.header) or block, ()
             if variant == 5 and payload.round > 0:
-                changes = self._swap_in_false_round_change(
+                changes = self._substitute_false_round_change(
                     changes, payload, block.digest
                 )
                 prepares = self._sign_previous_round_prepare(payload, block.digest)
@@ -256,7 +256,7 @@ class ByzantineNode:
         )
         return self._sign_message(RoundChangeDraft(claim))
 
-    def _swap_in_non_validator_vote(
+    def _substitute_vote_by_non_validator(
         self, changes: tuple[Signed[RoundChange], ...], payload: Proposal
     ) -> tuple[Signed[RoundChange], ...]:
         """Replace the last ROUND_CHANGE with one signed by a non-validator."""
@@ -299,7 +299,7 @@ class ByzantineNode:
             return block, (*other_changes, signed), seen_message.prepares  # type: ignore[arg-type]
         return message.block, changes, message.prepares[:-1]
 
-    def _swap_in_wrong_round_vote(
+    def _substitute_vote_from_wrong_round(
         self, changes: tuple[Signed[RoundChange], ...]
     ) -> tuple[Signed[RoundChange], ...]:
         """Replace one ROUND_CHANGE with one from a different round."""
@@ -317,7 +317,7 @@ class ByzantineNode:
         rest = [signed for signed in changes if signed.author != other.author]
         return (*rest[: len(changes) - 1], other)
 
-    def _swap_in_false_round_change(
+    def _substitute_false_round_change(
         self,
         changes: tuple[Signed[RoundChange], ...],
         payload: Proposal,

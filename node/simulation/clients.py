@@ -17,13 +17,13 @@ from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.simulation.history import SimulationHistory
 from chandlery.node.simulation.machine.ledger import (
-    PRIORITY_FEE_LEVEL_COUNT,
+    DISTINCT_PRIORITY_FEE_COUNT,
     TX_KIND_PAY,
     encode_transaction,
 )
 
 FINALITY_POLL_INTERVAL_S = 0.2
-TRANSACTION_RESEND_AFTER_S = 3.0
+TRANSACTION_RESEND_DELAY_S = 3.0
 SUBMIT_TIMEOUT_S = 1.0
 PAYEE_ADDRESS = Address(b"\x5a" * 20)
 MAX_THINK_TIME_S = 1.5
@@ -34,7 +34,7 @@ def client_account_address(number: int) -> Address:
     return Address(bytes([0x10 + number]) * 20)
 
 
-class ClientFacingHost(Protocol):
+class HostAsSeenByClient(Protocol):
     """A host from the clients' point of view."""
 
     @property
@@ -56,7 +56,7 @@ class SimulatedClient:
 
     account_address: Address
     random: Random
-    get_running_hosts: Callable[[], Sequence[ClientFacingHost]]
+    get_running_hosts: Callable[[], Sequence[HostAsSeenByClient]]
     """Returns the honest hosts that are currently up."""
     history: SimulationHistory
     nonce: int = 0
@@ -87,7 +87,7 @@ class SimulatedClient:
             self.nonce,
             kind,
             argument,
-            PRIORITY_FEE_LEVEL_COUNT - 1,
+            DISTINCT_PRIORITY_FEE_COUNT - 1,
         )
         self.pending_transaction = raw
         digest = keccak256(raw)
@@ -98,7 +98,7 @@ class SimulatedClient:
 
     async def _submit_and_await_finality(self, raw: bytes, digest: Hash32) -> bool:
         """Submit the transaction `raw` to a random host. Return whether it appeared in
-        a final block within TRANSACTION_RESEND_AFTER_S.
+        a final block within TRANSACTION_RESEND_DELAY_S.
         """
         servers = self.get_running_hosts()
         if not servers:
@@ -112,7 +112,7 @@ class SimulatedClient:
                 await server.submit([raw])
         except TimeoutError:
             return False
-        for _ in range(int(TRANSACTION_RESEND_AFTER_S / FINALITY_POLL_INTERVAL_S)):
+        for _ in range(int(TRANSACTION_RESEND_DELAY_S / FINALITY_POLL_INTERVAL_S)):
             if server.driver is not driver:
                 return False
             location = server.location(digest)
@@ -125,7 +125,7 @@ class SimulatedClient:
 
 
 async def submit_transaction_burst(
-    server: ClientFacingHost, account: Address, count: int, random: Random
+    server: HostAsSeenByClient, account: Address, count: int, random: Random
 ) -> None:
     """Submit a batch of transactions with random fees, without awaiting finality."""
     driver = server.driver
@@ -138,7 +138,7 @@ async def submit_transaction_burst(
             nonce + i,
             TX_KIND_PAY,
             PAYEE_ADDRESS,
-            random.randrange(PRIORITY_FEE_LEVEL_COUNT),
+            random.randrange(DISTINCT_PRIORITY_FEE_COUNT),
         )
         for i in range(count)
     ]

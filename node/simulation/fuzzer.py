@@ -16,7 +16,7 @@ from chandlery.node.gossip.messages import CollectedSignatures, Signatures
 from chandlery.node.primitives.types import Address
 from chandlery.node.simulation.history import CONSENSUS_MESSAGE_TYPES
 from chandlery.node.simulation.machine.keys import host_name
-from chandlery.node.simulation.machine.network import round_trip_message
+from chandlery.node.simulation.machine.network import encode_and_decode_message
 from chandlery.node.simulation.mutations import MessageMutator
 from chandlery.node.transport.frames import FrameError, encode_frame
 
@@ -132,7 +132,7 @@ class Fuzzer:
         for _ in range(MAX_MUTATION_ATTEMPTS):
             mutated = self._mutator.mutate_random_field(message)
             try:
-                mutated = round_trip_message(mutated, self._signing_domain)
+                mutated = encode_and_decode_message(mutated, self._signing_domain)
             except FrameError:
                 if self._random.random() >= SEND_MALFORMED_PROBABILITY:
                     continue

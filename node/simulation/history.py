@@ -152,7 +152,7 @@ class SimulationHistory:
     peer_penalties: list[PeerPenaltyRecord] = field(default_factory=list)
     hosts_banned_from_signing: dict[str, None] = field(default_factory=dict)
     """The hosts that stopped signing because their safety log seemed outdated."""
-    restarted_after_restore_at_ms: dict[str, int] = field(default_factory=dict)
+    restart_time_ms_by_restored_host: dict[str, int] = field(default_factory=dict)
     """The time at which each restored validator was started again."""
 
     def log_event(self, host: str, what: str) -> None:

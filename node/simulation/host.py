@@ -25,7 +25,7 @@ from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.simulation.byzantine import ByzantineNode
 from chandlery.node.simulation.checkers.evidence import (
     EquivocationRecorder,
-    forget_unstored_equivocations,
+    excuse_evidence_lost_in_crash,
 )
 from chandlery.node.simulation.fuzzer import Fuzzer
 from chandlery.node.simulation.history import (
@@ -42,7 +42,10 @@ from chandlery.node.simulation.machine.ledger import (
     LedgerExecutor,
     PersistedLedgerStates,
 )
-from chandlery.node.simulation.machine.network import NetworkPort, SimulatedNetwork
+from chandlery.node.simulation.machine.network import (
+    HostNetworkInterface,
+    SimulatedNetwork,
+)
 from chandlery.node.simulation.machine.virtual_time import (
     CURRENT_HOST_NAME,
     NodeClock,
@@ -67,7 +70,7 @@ SAFETY_LOG_COMPACTION_BYTES = 4_000
 """The size at which the safety log is compacted. It is small, so that compaction
 happens every few heights.
 """
-POOL_TRANSACTION_LIFETIMES_MS = 8_000, 3_000
+TX_LIFETIMES_IN_POOL_MS = 8_000, 3_000
 """How long a transaction may stay in the pool, in ms. The first value applies to any
 transaction, the second to one that waits for a missing earlier nonce.
 """
@@ -151,7 +154,7 @@ class Host:
         self._peer_address_records: Sequence[NodeRecord] = ()
         self._workers: list[SimulatedWorker] = []
         self._tasks: list[asyncio.Task[None]] = []
-        self._network_port: NetworkPort | None = None
+        self._network_port: HostNetworkInterface | None = None
         self._current_startup_id: object | None = None
         """A unique object that identifies the startup in progress, or None. A crash
         resets it to None.
@@ -257,7 +260,7 @@ class Host:
             self.execution_time_model or ledger.execution_time_model
         )
         self.ledger = ledger
-        port = NetworkPort(
+        port = HostNetworkInterface(
             self.name, environment.network, environment.history, self.callback_context
         )
         record = environment.record_trace_entry
@@ -285,7 +288,7 @@ class Host:
         )
         await driver.start()
         port.inbox = driver.peer_dispatcher
-        self._attach_observers_and_tamperers(driver, port, ledger)
+        self._attach_checks_and_misbehaviours(driver, port, ledger)
         self.driver, self._network_port = driver, port
         self._tasks = [environment.loop.create_task(driver.run())]
         self._tasks[0].add_done_callback(self._on_driver_task_done)
@@ -296,7 +299,7 @@ class Host:
         environment.network.attach_host(port)
 
     def _make_transaction_pool(self) -> TxPool:
-        lifetime_ms, gapped_ms = POOL_TRANSACTION_LIFETIMES_MS
+        lifetime_ms, gapped_ms = TX_LIFETIMES_IN_POOL_MS
         return TxPool(
             PoolLimits(
                 max_transactions=self._environment.max_pool_transactions,
@@ -313,8 +316,8 @@ class Host:
         self.repair_commands.resume_signing(safe_height)
         self._tasks = [self._environment.loop.create_task(self.start())]
 
-    def _attach_observers_and_tamperers(
-        self, driver: Driver, port: NetworkPort, ledger: LedgerExecutor
+    def _attach_checks_and_misbehaviours(
+        self, driver: Driver, port: HostNetworkInterface, ledger: LedgerExecutor
     ) -> None:
         """Attach the checks to a node, and its misbehaviour to a Byzantine one."""
         environment, is_byzantine = (
@@ -366,7 +369,7 @@ class Host:
         ]
         if self.execution_time_model:
             executor.last_job_duration_s = (
-                self.execution_time_model.take_elapsed_seconds
+                self.execution_time_model.read_and_reset_elapsed_seconds
             )
         # A slow block is a large one, which a node never executes on its event loop.
         return WorkerThreads(
@@ -386,7 +389,7 @@ class Host:
         if self.observer is not None:
             self.observer.close()
             stored_evidence = self.block_store.evidence()
-            forget_unstored_equivocations(
+            excuse_evidence_lost_in_crash(
                 self._environment.history, self.name, stored_evidence
             )
         if self._network_port is not None:
@@ -437,7 +440,7 @@ class Host:
         )
         self.repair_commands.recover_blocks()
         self._persisted_states = PersistedLedgerStates()
-        forget_unstored_equivocations(self._environment.history, self.name, ())
+        excuse_evidence_lost_in_crash(self._environment.history, self.name, ())
 
     def copy_disk_from(self, other: "Host") -> None:
         """Copy another host's whole disk, like a wrongly restored backup."""

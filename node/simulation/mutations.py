@@ -23,13 +23,13 @@ from chandlery.node.consensus.messages import ProposalMessage, RoundChange, Sign
 from chandlery.node.gossip.records import NodeRecord, sign_record
 from chandlery.node.simulation.machine.keys import SimulatedVerifier
 
-T = TypeVar("T")
+MessageT = TypeVar("MessageT")
 DecoderEncoderPair = tuple[Callable[[bytes], Any], Callable[[Any], bytes]]
 
 MAX_SAMPLES_PER_FIELD = 8
 """Maximum number of earlier values that are kept per field name."""
 LARGE_NUMBERS = (1_000, 2**32, 2**63 - 1)
-LIST_PADDING_ITEM_COUNT = 600
+COPIES_TO_MAKE_LIST_OVERSIZED = 600
 """Number of copies with which a list is padded. That many transactions exceed the size
 limit of a simulated block.
 """
@@ -69,25 +69,25 @@ class MessageMutator:
         """Remember the values in a message, for use in later changes."""
         if isinstance(value, tuple):
             for item in value[:2]:
-                self._samples_for_field_suffix(name).append(item)
+                self._samples_of_similarly_named_fields(name).append(item)
         elif value is not None:
-            self._samples_for_field_suffix(name).append(value)
+            self._samples_of_similarly_named_fields(name).append(value)
         if isinstance(value, Signed):
             # A vote is also a possible item of the lists named after its type.
-            self._samples_for_field_suffix(
+            self._samples_of_similarly_named_fields(
                 f"{value.payload.code.name.lower()}s"
             ).append(value)
         if is_dataclass(value):
             for field_name in transmitted_field_names(value.__class__):
                 self.collect_field_samples(getattr(value, field_name), field_name)
 
-    def mutate_random_field(self, message: T) -> T:
+    def mutate_random_field(self, message: MessageT) -> MessageT:
         """Return a copy of `message` with one random field changed."""
         self.mutated_field_path = [type(message).__name__]
-        mutated: T = self._mutate_dataclass(message)
+        mutated: MessageT = self._mutate_dataclass(message)
         return mutated
 
-    def _samples_for_field_suffix(self, name: str) -> deque[Any]:
+    def _samples_of_similarly_named_fields(self, name: str) -> deque[Any]:
         """Return earlier values of the fields whose names end in the same word, such
         as `digest` and `prepared_digest`.
         """
@@ -102,7 +102,7 @@ class MessageMutator:
         if value is None or self._random.random() < (
             0.6 if _is_short_byte_string(value) else 0.1
         ):
-            samples = self._samples_for_field_suffix(name)
+            samples = self._samples_of_similarly_named_fields(name)
             same_type = [
                 s
                 for s in samples
@@ -160,14 +160,14 @@ class MessageMutator:
             0.2 if _is_short_byte_string(items[index]) else 0.7
         ):
             return (*before, self._mutate_value(items[index], name), *after)
-        if not (samples := self._samples_for_field_suffix(name) or items):
+        if not (samples := self._samples_of_similarly_named_fields(name) or items):
             return items
         item = random.choice(samples)
         options = [(*items, item)]
         if isinstance(item, bytes):
             options += [
                 (*items, b""),
-                items + (selected or (item,)) * LIST_PADDING_ITEM_COUNT,
+                items + (selected or (item,)) * COPIES_TO_MAKE_LIST_OVERSIZED,
             ] * 2
         if items:
             shorter = random.choice(((), before + after))

@@ -39,7 +39,7 @@ from chandlery.node.gossip.block_sync import MAX_BUFFERED_BLOCKS, MAX_SYNC_PEERS
 from chandlery.node.gossip.gossip import (
     MAX_CONCURRENT_FETCHES,
     MAX_PEER_BACKLOG_TRANSACTIONS,
-    MAX_RELAY_QUEUE_TRANSACTIONS,
+    MAX_TXS_AWAITING_RELAY,
 )
 from chandlery.node.gossip.messages import (
     MAX_BLOCKS_PER_RESPONSE,
@@ -65,7 +65,7 @@ from chandlery.node.txpool.queues import DroppedTransaction
 BufferSizeAndLimit = tuple[str, int, int]
 MAX_CACHED_SIGNATURES = 4_096
 """Maximum number of signatures that a node may cache for its own messages. The cache
-covers the last SAFETY_LOG_HEIGHTS_KEPT_IN_MEMORY heights. The limit is high because one
+covers the last SIGNED_HEIGHTS_TO_REMEMBER heights. The limit is high because one
 height can take many rounds during an outage.
 """
 MAX_TASKS_PER_NODE = 4_096
@@ -84,7 +84,7 @@ def find_buffer_overflows(driver: Driver) -> list[str]:
     return [f"{name}: {size}, limit {cap}" for name, size, cap in rows if size > cap]
 
 
-def describe_round_lag(driver: Driver) -> str:
+def describe_if_stuck_in_old_round(driver: Driver) -> str:
     """Return a description of the problem if the node is stuck in an old consensus
     round. Otherwise return "".
 
@@ -119,8 +119,8 @@ def describe_round_lag(driver: Driver) -> str:
 def must_retransmit_own_messages(driver: Driver) -> bool:
     """Return whether the node should currently be resending its consensus messages.
 
-    A node must resend every `EngineConfig.message_resend_interval_ms` if its current
-    round is above 0 and it has signed a message in that round.
+    A node must resend every `EngineConfig.message_resend_interval_ms` if its
+    current round is above 0 and it has signed a message in that round.
     """
     consensus = driver._engine._height_consensus
     if consensus is None or consensus.state.round == 0 or driver._context.is_disk_full:
@@ -235,7 +235,7 @@ def _peer_buffer_sizes(driver: Driver) -> Iterator[BufferSizeAndLimit]:
     window = MAX_BUFFERED_BLOCKS + MAX_BLOCKS_PER_RESPONSE
     yield "blocks of sync", len(machine._buffered_blocks_by_height), window
     gossip = inbox.gossip.gossip
-    yield "relays", gossip.pending_relay_count, MAX_RELAY_QUEUE_TRANSACTIONS
+    yield "relays", gossip.pending_relay_count, MAX_TXS_AWAITING_RELAY
     longest = _largest_collection_size(peer.backlog for peer in gossip._peers.values())
     yield "backlog of a peer", longest, MAX_PEER_BACKLOG_TRANSACTIONS
 
@@ -252,7 +252,7 @@ interval, `message_resend_interval_ms`.
 """
 
 
-class SyncedSafetyLogReader:
+class OnDiskSafetyLogReader:
     """Incrementally reads the synced part of a host's safety log, the file in which the
     host records the messages that it signs.
     """
@@ -272,7 +272,7 @@ class SyncedSafetyLogReader:
             for record in reversed(self._signing_record_fields)
         )
 
-    def lock_at_height(self, height: int) -> PreparedCertificate | None:
+    def read_prepared_certificate(self, height: int) -> PreparedCertificate | None:
         """Return the lock that the node's startup code restores from the records of
         this height.
         """
@@ -322,7 +322,7 @@ class HostObserver:
         self._host_name = name
         self._driver = driver
         self._block_store = store
-        self._safety_log_reader = SyncedSafetyLogReader(disk)
+        self._safety_log_reader = OnDiskSafetyLogReader(disk)
         self._history = history
         self._own_address = driver.peer_dispatcher.context.ports.signer.address
         self._sent_consensus_payloads: dict[object, None] = {}
@@ -362,7 +362,7 @@ class HostObserver:
         if isinstance(message, ProposalMessage):
             self.on_proposal(message)
         if isinstance(message, RoundChangeMessage):
-            self._record_round_lag()
+            self._record_if_stuck_in_old_round()
         self._history.signed_messages.append(
             SentMessageRecord(
                 self._history.now_ms(),
@@ -382,7 +382,7 @@ class HostObserver:
         state = consensus.state
         return (
             not state.may_sign
-            or self._safety_log_reader.lock_at_height(height)
+            or self._safety_log_reader.read_prepared_certificate(height)
             == state.prepared_certificate
         )
 
@@ -426,7 +426,7 @@ class HostObserver:
         history = self._history
         for text in find_buffer_overflows(self._driver):
             history.buffer_overflows.append(f"{self._host_name}: {text}")
-        self._record_round_lag()
+        self._record_if_stuck_in_old_round()
         self._record_missed_retransmission()
         self._record_signing_ban()
         missing = {
@@ -454,8 +454,8 @@ class HostObserver:
         if self._driver._context.unlogged_signature_seen_at_ms is not None:
             self._history.hosts_banned_from_signing[self._host_name] = None
 
-    def _record_round_lag(self) -> None:
-        if lag := describe_round_lag(self._driver):
+    def _record_if_stuck_in_old_round(self) -> None:
+        if lag := describe_if_stuck_in_old_round(self._driver):
             self._history.round_progress_violations.append(f"{self._host_name} {lag}")
 
     def _record_missed_retransmission(self) -> None:

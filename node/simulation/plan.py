@@ -34,7 +34,7 @@ SETTINGS_CHANGE_PROBABILITY = 0.2
 """The probability that the chain's settings change during a simulation."""
 CLOCK_JUMP_PROBABILITY = 0.1
 """The probability that a simulation sets all clocks far ahead for a while."""
-CORRELATED_FAULTS_ONLY_PROBABILITY, SMALL_VALIDATOR_COUNT_CHOICES = 0.45, (4, 4, 7)
+SINGLE_INCIDENT_PROBABILITY, VALIDATOR_COUNTS_OF_SMALL_NETWORKS = 0.45, (4, 4, 7)
 """The probability that a small network has only the correlated faults of one incident.
 Many faults at once tend to mask each other.
 """
@@ -64,13 +64,13 @@ IP_CHANGE_PROBABILITY = 0.12
 """The probability that some hosts change their IP address during a simulation."""
 
 
-WAN_PROBABILITY, MAX_WAN_DELAY_MS = 0.2, 150
-"""WAN_PROBABILITY is the probability that a simulation has geographically distant
-hosts. MAX_WAN_DELAY_MS is the maximum one-way delay between them.
+WAN_LATENCY_PROBABILITY, MAX_WAN_DELAY_MS = 0.2, 150
+"""WAN_LATENCY_PROBABILITY is the probability that a simulation has geographically
+distant hosts. MAX_WAN_DELAY_MS is the maximum one-way delay between them.
 """
-LAN_PROBABILITY, MIN_SEED_FOR_LAN_LATENCY = 0.3, 1_000
-"""LAN_PROBABILITY is the probability that all hosts are on one local network. It
-applies only if the simulation has no distant hosts and its seed is at least
+LAN_LATENCY_PROBABILITY, MIN_SEED_FOR_LAN_LATENCY = 0.3, 1_000
+"""LAN_LATENCY_PROBABILITY is the probability that all hosts are on one local network.
+It applies only if the simulation has no distant hosts and its seed is at least
 MIN_SEED_FOR_LAN_LATENCY. Lower seeds are excluded because tests and tutorials depend on
 their exact faults.
 """
@@ -347,8 +347,8 @@ def plan_from_seed(seed: int, size: int | None = None) -> SimulationPlan:
     """Return the plan for `seed`; `size` fixes the number of validators."""
     random = Random(f"{seed}/incident")
     style = random.random()
-    if style < CORRELATED_FAULTS_ONLY_PROBABILITY:
-        small_size = random.choice(SMALL_VALIDATOR_COUNT_CHOICES)
+    if style < SINGLE_INCIDENT_PROBABILITY:
+        small_size = random.choice(VALIDATOR_COUNTS_OF_SMALL_NETWORKS)
         plan = plan_with_independent_faults(seed, size or small_size)
         plan = replace(
             plan,
@@ -367,7 +367,7 @@ def plan_from_seed(seed: int, size: int | None = None) -> SimulationPlan:
     at_s = round(random.uniform(FAULTS_START_AT_S, FAULTS_END_AT_S - 4), 3)
     for draw in (
         _fuzzer_faults,
-        _random_restore_faults,
+        _plan_random_storage_restores,
         _permanent_faults,
         _random_slowdown_faults,
         _mid_round_power_cuts,
@@ -386,7 +386,7 @@ def plan_with_independent_faults(seed: int, size: int | None = None) -> Simulati
     faulty = (
         random.sample(names, random.randrange(max_faulty + 1)) if max_faulty else []
     )
-    byzantine, twins, bad_log_hosts = _assign_faulty_roles(faulty, random)
+    byzantine, twins, bad_log_hosts = _split_validators_by_fault_type(faulty, random)
     honest = [name for name in names if name not in faulty]
     joiner = HOST_NAMES[count] if count >= 4 and random.random() < 0.4 else ""
     faults = [
@@ -398,12 +398,12 @@ def plan_with_independent_faults(seed: int, size: int | None = None) -> Simulati
     )
     if proposes_unjustified and random.random() < 0.7:
         faults.append(_random_vote_loss(random))
-    faults += _power_cuts_during_vote_loss(random, faults)
+    faults += _plan_power_cuts_during_vote_loss(random, faults)
     for name in bad_log_hosts:
         faults += _random_safety_log_faults(random, name, names)
     if not faulty and random.random() < SAFETY_LOG_WIPE_PROBABILITY:
-        faults.append(_safety_log_wipe_fault(random, names))
-    faults += _clock_jump_fault(seed, names)
+        faults.append(_plan_wipe_of_safety_logs(random, names))
+    faults += _plan_clock_jump(seed, names)
     if joiner:
         faults += _random_validator_changes(random, joiner, honest)
     faults.sort(key=lambda fault: fault.at_s)
@@ -441,10 +441,12 @@ def _random_vote_loss(random: Random) -> Fault:
     return Fault(at_s, until_s, FaultKind.DROP_COMMITS_AND_PREPARES, (), 0.3)
 
 
-def _power_cuts_during_vote_loss(random: Random, faults: list[Fault]) -> list[Fault]:
+def _plan_power_cuts_during_vote_loss(
+    random: Random, faults: list[Fault]
+) -> list[Fault]:
     """Return power cuts of all hosts during some of the faults that drop votes."""
     power_cuts = [
-        _all_hosts_power_cut(random, fault)
+        _plan_power_cut_on_all_hosts(random, fault)
         for fault in faults
         if fault.kind is FaultKind.DROP_COMMITS_AND_PREPARES
     ]
@@ -544,8 +546,11 @@ def _random_link_delays(seed: int, names: list[str]) -> Iterator[Fault]:
     or keep the default delays.
     """
     random = Random(f"{seed}/places")
-    if random.random() >= WAN_PROBABILITY:
-        if seed >= MIN_SEED_FOR_LAN_LATENCY and random.random() < LAN_PROBABILITY:
+    if random.random() >= WAN_LATENCY_PROBABILITY:
+        if (
+            seed >= MIN_SEED_FOR_LAN_LATENCY
+            and random.random() < LAN_LATENCY_PROBABILITY
+        ):
             yield Fault(0.0, FAULTS_END_AT_S, FaultKind.LAN_LATENCY)
         return
     sites_ms = [0, MAX_WAN_DELAY_MS, random.randrange(MAX_WAN_DELAY_MS)]
@@ -561,7 +566,7 @@ def _random_link_delays(seed: int, names: list[str]) -> Iterator[Fault]:
             )
 
 
-def _assign_faulty_roles(
+def _split_validators_by_fault_type(
     faulty: list[str], random: Random
 ) -> tuple[list[tuple[str, tuple[Misbehaviour, ...]]], list[str], list[str]]:
     """Randomly divide the faulty validators into three groups.
@@ -616,7 +621,7 @@ def _random_safety_log_faults(
     return faults
 
 
-def _all_hosts_power_cut(random: Random, vote_loss: Fault) -> Fault:
+def _plan_power_cut_on_all_hosts(random: Random, vote_loss: Fault) -> Fault:
     """Return a power cut of all hosts, at a random time during the fault `vote_loss`.
 
     The fault `vote_loss` drops COMMIT messages, so a block may be prepared but not
@@ -628,7 +633,7 @@ def _all_hosts_power_cut(random: Random, vote_loss: Fault) -> Fault:
     )
 
 
-def _clock_jump_fault(seed: int, names: list[str]) -> list[Fault]:
+def _plan_clock_jump(seed: int, names: list[str]) -> list[Fault]:
     """With probability CLOCK_JUMP_PROBABILITY, return a fault that sets all clocks
     ahead.
     """
@@ -641,7 +646,7 @@ def _clock_jump_fault(seed: int, names: list[str]) -> list[Fault]:
     return [Fault(at_s, until_s, FaultKind.CLOCK_JUMP, tuple(names), ahead_s)]
 
 
-def _safety_log_wipe_fault(random: Random, names: list[str]) -> Fault:
+def _plan_wipe_of_safety_logs(random: Random, names: list[str]) -> Fault:
     lost_count = random.randrange(
         max_byzantine_validators(len(names)) + 1, len(names) + 1
     )
@@ -697,7 +702,7 @@ def _random_benign_fault(random: Random, names: list[str], honest: list[str]) ->
         value = float(random.choice((-3600, -60, -5, 5, 14, 60, 3600)))
         # This jump exceeds the allowed clock drift, so apply it to only one host. The
         # other hosts must still form a quorum that accepts block timestamps. A jump of
-        # all clocks together is a separate fault (see `_clock_jump_fault`).
+        # all clocks together is a separate fault (see `_plan_clock_jump`).
         if value > 14:
             hosts, value = (honest[0],), value if len(names) >= 4 else 14.0
     elif kind is FaultKind.DROP_COMMITS_AND_PREPARES:
@@ -763,7 +768,7 @@ allows four seconds for executing a proposed block.
 """
 
 
-def _validators_certain_to_vote(plan: SimulationPlan) -> list[str]:
+def _list_reliable_validators(plan: SimulationPlan) -> list[str]:
     """Return the validators that are certain to vote after the temporary faults."""
     lost = plan.hosts_with_fault(
         FaultKind.LOST_SAFETY_LOG, FaultKind.FOREIGN_SAFETY_LOG, *RESTORE_FAULTS
@@ -780,7 +785,7 @@ def _validators_certain_to_vote(plan: SimulationPlan) -> list[str]:
 def _validators_allowed_to_fail(plan: SimulationPlan, needed: int) -> list[str]:
     """Return the validators of which one more may fail if `needed` must remain."""
     reliable, leaving = (
-        _validators_certain_to_vote(plan),
+        _list_reliable_validators(plan),
         plan.hosts_with_fault(FaultKind.REMOVE_VALIDATOR),
     )
     # In these plans, the validators depend on each other to stay connected or to be
@@ -819,7 +824,7 @@ def _fuzzer_faults(plan: SimulationPlan, random: Random, _: float) -> Iterator[F
         yield Fault(0.0, math.inf, FaultKind.BAN_EVASION)
 
 
-def _random_restore_faults(
+def _plan_random_storage_restores(
     plan: SimulationPlan, random: Random, at_s: float
 ) -> Iterator[Fault]:
     """Sometimes yield a restore of one validator or of the whole network.
@@ -834,7 +839,7 @@ def _random_restore_faults(
         random.choice(CRASH_TRIGGER_MESSAGE_TYPES),
     )
     is_intact = (
-        len(_validators_certain_to_vote(plan)) == plan.validator_count
+        len(_list_reliable_validators(plan)) == plan.validator_count
         and not plan.byzantine_hosts
     )
     if candidates and random.random() < (0.7 if plan.possible_equivocators else 0.2):
@@ -879,7 +884,7 @@ def _random_slowdown_faults(
     """Sometimes yield a slow disk and slow execution."""
     for kind, durations_s in SLOWDOWN_DURATIONS_S.items():
         if random.random() < (0.8 if plan.permanently_faulty_hosts else 0.25):
-            name = random.choice(_validators_certain_to_vote(plan) or plan.validators)
+            name = random.choice(_list_reliable_validators(plan) or plan.validators)
             until_s = round(at_s + random.uniform(1, 4), 3)
             yield Fault(at_s, until_s, kind, (name,), random.choice(durations_s))
 

@@ -89,7 +89,7 @@ class StorageRepairCommands:
             )
             state = plan_safety_log_recovery(node, validators.addresses, above, others)
             state_dir.replace_safety_log(owner, state, "old")
-        return state.sign_above_height
+        return state.signs_only_above_height
 
     def recover_blocks(self) -> None:
         """Run `chandlery recover --blocks`."""

@@ -39,7 +39,7 @@ from chandlery.node.simulation.machine.ledger import (
     TX_KIND_REMOVE_VALIDATOR,
     ExecutionCache,
     ExecutionTimeModel,
-    settings_change_argument,
+    encode_settings_choice,
 )
 from chandlery.node.simulation.machine.network import (
     IpReachabilityModel,
@@ -65,7 +65,7 @@ OPERATOR_ACCOUNT_INDEX, TRANSACTION_BURST_ACCOUNT_INDEX, FIRST_CLIENT_ACCOUNT_IN
     1,
     2,
 )
-POST_FAULT_LOAD_DURATION_S = 2.0
+LOAD_DURATION_AFTER_FAULTS_S = 2.0
 FAULT_RECOVERY_SLACK_S = 6.0
 """Seconds added to the deadline by which the network must recover after the faults end.
 They allow for reconnects, sync timeouts and clock drift.
@@ -247,10 +247,10 @@ class SimulatedCluster:
         )
         return [host for host in hosts if host.is_up]
 
-    def restored_hosts_not_signing(self) -> list[str]:
+    def find_hosts_silent_since_restore(self) -> list[str]:
         """Return the restored validators that have signed nothing new since."""
         silent = []
-        for name, at_ms in self.history.restarted_after_restore_at_ms.items():
+        for name, at_ms in self.history.restart_time_ms_by_restored_host.items():
             signed_by_host = [
                 record for record in self.history.signed_messages if record.host == name
             ]
@@ -278,7 +278,7 @@ class SimulatedCluster:
         await self.run_fault_phase()
         healed_s = self.loop.time()
         await self._end_temporary_faults()
-        await asyncio.sleep(POST_FAULT_LOAD_DURATION_S)
+        await asyncio.sleep(LOAD_DURATION_AFTER_FAULTS_S)
         for client in (*self.clients, self.admin_client):
             client.is_stopping = True
         deadline_s = healed_s + fault_recovery_timeout_s(self.plan)
@@ -293,7 +293,7 @@ class SimulatedCluster:
                     f"account {client.account_address[0]:x} "
                     f"waits for nonce {client.nonce}"
                 )
-        self._record_finalization_resumed()
+        self._record_when_finalization_resumed()
 
     async def _wait_until_faults_end(self) -> None:
         await asyncio.sleep(self.plan.faults_end_at_s - self.loop.time())
@@ -338,7 +338,7 @@ class SimulatedCluster:
             del copies[:-SAFETY_LOG_BACKUP_COUNT]
         if self.network.ip_reachability is not None:
             self.network.redial_all()
-        self._record_finalization_resumed()
+        self._record_when_finalization_resumed()
         self._restart_after_disk_errors()
         self.loop.call_later(HOST_CHECK_INTERVAL_S, self._check_hosts_periodically)
 
@@ -429,7 +429,7 @@ class SimulatedCluster:
                     (TX_KIND_REMOVE_VALIDATOR, address)
                 )
             case FaultKind.SETTINGS_CHANGE:
-                argument = settings_change_argument(int(fault.numeric_parameter))
+                argument = encode_settings_choice(int(fault.numeric_parameter))
                 self.admin_client.admin_transaction_queue.append(
                     (TX_KIND_CHANGE_SETTINGS, argument)
                 )
@@ -516,7 +516,7 @@ class SimulatedCluster:
             case _ if fault.kind not in IRREVERSIBLE_FAULT_KINDS:
                 self._toggle_network_fault(fault, -1)
 
-    def _longest_chain_prefix(self, share: float) -> Sequence[FinalBlock]:
+    def _first_blocks_of_longest_chain(self, share: float) -> Sequence[FinalBlock]:
         """Return the first part of the longest chain."""
         chain = max(
             (host.block_store.final_blocks for host in self.hosts.values()), key=len
@@ -530,16 +530,18 @@ class SimulatedCluster:
         if fault.kind is FaultKind.LOST_DISK:
             host.overwrite_safety_log(None)
         if fault.kind is FaultKind.RESTORE_SNAPSHOT:
-            host.restore_snapshot(self._longest_chain_prefix(fault.numeric_parameter))
+            host.restore_snapshot(
+                self._first_blocks_of_longest_chain(fault.numeric_parameter)
+            )
         else:
             host.wipe_block_store()
-        self.history.restarted_after_restore_at_ms[host.name] = self.loop.now_ms
+        self.history.restart_time_ms_by_restored_host[host.name] = self.loop.now_ms
         self._restart_host(host)
 
     def _restore_all_hosts(self, fault: Fault) -> None:
         """Restore every honest host, and let it sign above the newest block."""
         self._crash_all_hosts(True, fault.kind)
-        snapshot = self._longest_chain_prefix(fault.numeric_parameter)
+        snapshot = self._first_blocks_of_longest_chain(fault.numeric_parameter)
         max_height = max(host.height for host in self.hosts.values())
         for host in self.honest_hosts:
             host.restore_snapshot(snapshot)
@@ -747,7 +749,7 @@ class SimulatedCluster:
 
     # --- detecting recovery after the faults end ---
 
-    def _record_finalization_resumed(self) -> None:
+    def _record_when_finalization_resumed(self) -> None:
         history = self.history
         if not history.faults_healed_at_ms:
             return
@@ -767,21 +769,21 @@ class SimulatedCluster:
         All clients must be done. The healthy hosts must have finalized a new block, be
         connected, and be within one block of each other.
         """
-        self._record_finalization_resumed()
+        self._record_when_finalization_resumed()
         clients = (*self.clients, self.admin_client)
         if any(
             client.pending_transaction is not None or client.admin_transaction_queue
             for client in clients
         ):
             return False
-        if self.restored_hosts_not_signing():
+        if self.find_hosts_silent_since_restore():
             return False
         hosts = [host for host in self.healthy_hosts if not host.fatal_exit_reason]
         if not all(
             host.name in self.history.finalization_resumed_at_ms for host in hosts
         ):
             return False
-        if self.network.disconnected_pairs_after_ip_change(
+        if self.network.find_host_pairs_not_reconnected(
             host.name for host in self.honest_hosts
         ):
             return False

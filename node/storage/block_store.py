@@ -35,7 +35,10 @@ from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.driver.ports import DiskFull, StorageFailed, StoredBlock
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address, Hash32
-from chandlery.node.storage.index_coverage import INDEX_COVERAGE_SCHEMA, IndexCoverage
+from chandlery.node.storage.index_coverage import (
+    INDEXED_BLOCK_RANGE_SCHEMA,
+    IndexedBlockRange,
+)
 from chandlery.node.storage.preimages import extract_preimages
 
 log = logging.getLogger(__name__)
@@ -188,7 +191,7 @@ def block_store_recovery_advice(path: Path) -> str:
 
 def initialize_index_schema(
     connection: sqlite3.Connection, path: Path, schema: str
-) -> IndexCoverage:
+) -> IndexedBlockRange:
     """Create an index's tables if its file is new, and return the blocks that it
     covers. Raises StorageFailed if the file is truncated or has another format.
     """
@@ -196,11 +199,11 @@ def initialize_index_schema(
     if not connection.execute("SELECT 1 FROM sqlite_master").fetchall():
         version = f"PRAGMA user_version = {INDEX_SCHEMA_VERSION};"
         connection.executescript(
-            f"BEGIN; {schema} {INDEX_COVERAGE_SCHEMA} {version} COMMIT"
+            f"BEGIN; {schema} {INDEXED_BLOCK_RANGE_SCHEMA} {version} COMMIT"
         )
     if connection.execute("PRAGMA user_version").fetchone()[0] != INDEX_SCHEMA_VERSION:
         raise StorageFailed("it has the format of another release")
-    return IndexCoverage.load(connection)
+    return IndexedBlockRange.load(connection)
 
 
 def discard_index(path: Path, cause: object) -> None:
@@ -251,7 +254,7 @@ class TransactionIndex:
         version is replaced by an empty one, because the index can be rebuilt from the
         stored blocks.
         """
-        self.flushed_coverage = self._staged_coverage = IndexCoverage()
+        self.flushed_coverage = self._staged_coverage = IndexedBlockRange()
         self._path = path
         self._lock = Lock()
         self._staged_hashes_by_height: dict[int, tuple[Hash32, ...]] = {}
@@ -288,7 +291,7 @@ class TransactionIndex:
                 )
             self._staged_hashes_by_height[height] = hashes
             if height > self._staged_coverage.last_height:
-                self._staged_coverage = IndexCoverage(
+                self._staged_coverage = IndexedBlockRange(
                     last_height=height, last_block_hash=header.digest
                 )
             locations = zip(repeat(height), range(len(hashes)))
@@ -442,7 +445,7 @@ BLOCKS_FILE = "blocks.db"
 TRANSACTION_INDEX_FILE = "index.db"
 STORE_ID_BYTES = 16
 MAX_EVIDENCE_RECORDS = 1_000
-RECEIPT_CACHE_BLOCKS = 16
+MAX_BLOCKS_IN_RECEIPT_CACHE = 16
 """Number of blocks whose decoded receipts are cached."""
 # Receipts are mostly zero bytes because of their Bloom filters, so even the fastest
 # compression level shrinks them about tenfold. The ISA-L library produces zlib's format
@@ -527,12 +530,7 @@ class SqliteBlockStore:
         class method `open`, which checks that.
         """
         self._path = folder / BLOCKS_FILE
-        if not self._path.is_file() or not self._path.stat().st_size:
-            raise StorageFailed(
-                f"{self._path} is missing or empty; "
-                f"{block_store_recovery_advice(self._path)}. "
-                "A new network is made with `chandlery init`"
-            )
+        self._require_database_file()
         with ExitStack() as exit_stack:
             self._writer = exit_stack.enter_context(
                 closing(connect_sqlite(self._path, "FULL"))
@@ -553,13 +551,13 @@ class SqliteBlockStore:
             """
             index = TransactionIndex(folder / TRANSACTION_INDEX_FILE)
             self._transaction_index = exit_stack.enter_context(closing(index))
-            if reason := index.flushed_coverage.block_store_mismatch_reason(
+            if reason := index.flushed_coverage.explain_mismatch_with_store(
                 self.oldest, self.height_of
             ):
                 index.reset(reason)
             # Cache each block's decoded receipts, because clients request them one
             # transaction at a time.
-            self._read_receipts_cached = lru_cache(RECEIPT_CACHE_BLOCKS)(
+            self._read_receipts_cached = lru_cache(MAX_BLOCKS_IN_RECEIPT_CACHE)(
                 self._read_receipts
             )
             first_row = self._fetch_row("SELECT header FROM blocks WHERE height = 1")
@@ -583,6 +581,15 @@ class SqliteBlockStore:
                 self._writer.execute(PREIMAGES_SCHEMA)
                 self._writer.execute(DELETE_OBSOLETE_BODIES_TRIGGER)
             self._exit_stack = exit_stack.pop_all()
+
+    def _require_database_file(self) -> None:
+        """Raise StorageFailed if the database file is missing or empty."""
+        if not self._path.is_file() or not self._path.stat().st_size:
+            raise StorageFailed(
+                f"{self._path} is missing or empty; "
+                f"{block_store_recovery_advice(self._path)}. "
+                "A new network is made with `chandlery init`"
+            )
 
     @classmethod
     def create(cls, folder: Path, genesis_hash: Hash32, identity: bytes) -> None:

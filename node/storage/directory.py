@@ -49,10 +49,10 @@ from chandlery.node.storage.log_recovery import (
 )
 from chandlery.node.storage.log_recovery import SAFETY_LOG_FILE as SAFETY_LOG_FILE
 from chandlery.node.storage.log_recovery import (
+    build_contents_of_new_safety_log,
     install_safety_log,
     read_merged_safety_state,
     read_safety_state,
-    safety_state_for_new_log,
     set_aside_pre_restore_log,
 )
 from chandlery.node.storage.safety_log import (
@@ -83,7 +83,7 @@ LOST_SAFETY_LOG_MARKER_TEXT = (
     "again by itself once the others have made blocks without it. Leave this file.\n"
 )
 RESTORE_STAGING_FOLDER = "blocks.restoring"
-RESTORE_COMMITTED_FOLDER = "blocks.restored"
+COMMITTED_RESTORE_FOLDER = "blocks.restored"
 RESTORED_FOLDERS = ("blocks", "state")
 
 
@@ -185,7 +185,7 @@ class StateDirectory:
                 ):
                     _fsync_path(path)
         _fsync_path(staged)
-        staged.rename(self.path / RESTORE_COMMITTED_FOLDER)
+        staged.rename(self.path / COMMITTED_RESTORE_FOLDER)
         OS_FILE_SYSTEM.sync_folder(self.path)
         return _complete_restore(self.path)
 
@@ -271,8 +271,12 @@ class StateDirectory:
             head = store.head()
             owner = SafetyLogOwner(store.identity, validator, genesis_hash)
         known_votes = read_merged_safety_state(self.path, owner)
-        state = safety_state_for_new_log(known_votes, head.height if head else 0, above)
-        return state.sign_above_height, self.replace_safety_log(owner, state, stamp)
+        state = build_contents_of_new_safety_log(
+            known_votes, head.height if head else 0, above
+        )
+        return state.signs_only_above_height, self.replace_safety_log(
+            owner, state, stamp
+        )
 
     def replace_safety_log(
         self, owner: SafetyLogOwner, state: SafetyLogContents, suffix: str
@@ -365,7 +369,7 @@ def restore_staging_folder(directory: Path) -> Iterator[Path]:
     Unless the restore is committed, all folders that were created for it are removed
     afterwards. Raises DirectoryInUse and StorageFailed.
     """
-    if (directory / RESTORE_COMMITTED_FOLDER).exists():
+    if (directory / COMMITTED_RESTORE_FOLDER).exists():
         StateDirectory.open(directory).close()
     folder, targets = (
         directory / RESTORE_STAGING_FOLDER,
@@ -412,7 +416,7 @@ def _complete_restore(path: Path) -> list[Path]:
     """Move the data of a committed restore into place, if there is one, and return the
     folders that hold the previous data. This is safe to repeat after a crash.
     """
-    committed = path / RESTORE_COMMITTED_FOLDER
+    committed = path / COMMITTED_RESTORE_FOLDER
     if not committed.exists():
         return []
     if (committed / LOST_SAFETY_LOG_MARKER).exists():

@@ -10,13 +10,13 @@ from typing import NamedTuple
 
 from chandlery.node.primitives.types import ZERO_HASH, Hash32
 
-INDEX_COVERAGE_SCHEMA = """
+INDEXED_BLOCK_RANGE_SCHEMA = """
 CREATE TABLE coverage (first INTEGER NOT NULL, last INTEGER NOT NULL, digest BLOB);
 INSERT INTO coverage VALUES (1, 0, zeroblob(32));
 """
 
 
-class IndexCoverage(NamedTuple):
+class IndexedBlockRange(NamedTuple):
     """The first and last height that an index covers, and the last block's hash."""
 
     first_height: int = 1
@@ -24,7 +24,7 @@ class IndexCoverage(NamedTuple):
     last_block_hash: Hash32 = ZERO_HASH
 
     @classmethod
-    def load(cls, connection: Connection) -> "IndexCoverage":
+    def load(cls, connection: Connection) -> "IndexedBlockRange":
         """Read an index's coverage. Raises sqlite3.Error."""
         return cls(*connection.execute("SELECT * FROM coverage").fetchone())
 
@@ -32,7 +32,7 @@ class IndexCoverage(NamedTuple):
         """Write the coverage, in the transaction that changes the index's entries."""
         connection.execute("UPDATE coverage SET first = ?, last = ?, digest = ?", self)
 
-    def block_store_mismatch_reason(
+    def explain_mismatch_with_store(
         self, oldest: int, height_of: Callable[[Hash32], int | None]
     ) -> str:
         """Return why the index does not match a block store, or "" if it does.

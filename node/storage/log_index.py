@@ -33,14 +33,14 @@ from chandlery.node.storage.block_store import (
     sqlite_transaction,
     translate_sqlite_errors,
 )
-from chandlery.node.storage.index_coverage import IndexCoverage
+from chandlery.node.storage.index_coverage import IndexedBlockRange
 
 LOG_INDEX_FILE = "logs.db"
 SCHEMA = "CREATE TABLE logs (entry INTEGER PRIMARY KEY);"
 HEIGHT_BITS = 32
 HEIGHT_MASK = (1 << HEIGHT_BITS) - 1
 INDEX_KEY_MASK = (1 << 31) - 1
-ANY_LOG_INDEX_KEY = 0
+KEY_FOR_BLOCKS_WITH_LOGS = 0
 """A special index key that lists every block with at least one log. It is used for
 queries that name no address or topic.
 """
@@ -49,7 +49,7 @@ MAX_ENTRIES_PER_INDEX_BATCH = 100_000
 """Approximate limits on the number of blocks and of index rows that one call of
 `index_next_batch` processes.
 """
-HEIGHTS_PER_QUERY_PAGE = 64
+MAX_HEIGHTS_PER_SQL_QUERY = 64
 """Number of block heights to read from the index in one SQL query, per address or
 topic.
 """
@@ -66,7 +66,7 @@ class LogIndex:
         self._is_file_damaged = False
         self.indexed_height = 0
         """The number of the last indexed block."""
-        self._saved_coverage = IndexCoverage()
+        self._saved_coverage = IndexedBlockRange()
         """The coverage recorded on disk, which may end below `indexed_height`."""
         try:
             self._open()
@@ -106,7 +106,7 @@ class LogIndex:
             self._write_index_rows(
                 insert,
                 entries,
-                IndexCoverage(last_height=last, last_block_hash=header.digest),
+                IndexedBlockRange(last_height=last, last_block_hash=header.digest),
             )
         self.indexed_height = last
         return last < head.height or self._is_file_damaged
@@ -143,7 +143,7 @@ class LogIndex:
         ):
             try:
                 matched_heights, searched_to = self._next_page_of_heights(
-                    groups or [{ANY_LOG_INDEX_KEY}], first, indexed
+                    groups or [{KEY_FOR_BLOCKS_WITH_LOGS}], first, indexed
                 )
             except StorageFileCorrupt:
                 self._is_file_damaged = True
@@ -187,7 +187,7 @@ class LogIndex:
         self, keys: set[int], first: int, last: int
     ) -> tuple[set[int], int]:
         """Return the lowest block heights that the index lists under any of `keys`, and
-        the last height that was searched. At most HEIGHTS_PER_QUERY_PAGE heights are
+        the last height that was searched. At most MAX_HEIGHTS_PER_SQL_QUERY heights are
         returned.
         """
         query = "SELECT entry FROM logs WHERE entry BETWEEN ? AND ? ORDER BY 1 LIMIT ?"
@@ -195,16 +195,16 @@ class LogIndex:
         for key in keys:
             base = key << HEIGHT_BITS
             rows = self._reader.fetch_rows(
-                query, base | first, base | last, HEIGHTS_PER_QUERY_PAGE
+                query, base | first, base | last, MAX_HEIGHTS_PER_SQL_QUERY
             )
             heights.update(entry & HEIGHT_MASK for (entry,) in rows)
-            if len(heights) >= HEIGHTS_PER_QUERY_PAGE:
-                ordered = sorted(heights)[:HEIGHTS_PER_QUERY_PAGE]
+            if len(heights) >= MAX_HEIGHTS_PER_SQL_QUERY:
+                ordered = sorted(heights)[:MAX_HEIGHTS_PER_SQL_QUERY]
                 heights, last = set(ordered), ordered[-1]
         return heights, last
 
     def _write_index_rows(
-        self, statement: str, entries: list[int], coverage: IndexCoverage
+        self, statement: str, entries: list[int], coverage: IndexedBlockRange
     ) -> None:
         """Insert or delete index rows with `statement`, and save the coverage.
 
@@ -227,7 +227,7 @@ class LogIndex:
                 closing(connect_sqlite(self._path, "NORMAL"))
             )
             coverage = initialize_index_schema(self._writer, self._path, SCHEMA)
-            if reason := coverage.block_store_mismatch_reason(
+            if reason := coverage.explain_mismatch_with_store(
                 self._block_store.oldest, self._block_store.height_of
             ):
                 raise StorageFailed(reason)
@@ -259,7 +259,7 @@ def build_index_entries(height: int, receipts: Iterable[bytes]) -> list[int]:
         offset, end = _rlp_payload_span(raw, offset)
         while offset < end:
             start, offset = _rlp_payload_span(raw, offset)
-            keys.add(ANY_LOG_INDEX_KEY)
+            keys.add(KEY_FOR_BLOCKS_WITH_LOGS)
             keys.add(crc32(raw[start + 1 : start + 21]) & INDEX_KEY_MASK)
             first, last = _rlp_payload_span(raw, start + 21)
             for position, topic in enumerate(range(first + 1, last, 33), 1):

@@ -62,12 +62,12 @@ class NodeRecoveryInfo:
         state = self.safety_state
         return (
             state.can_sign
-            and state.sign_above_height < height
+            and state.signs_only_above_height < height
             and state.height <= height
         )
 
 
-def safety_state_for_new_log(
+def build_contents_of_new_safety_log(
     old_state: SafetyLogContents, head_height: int, above_height: int | None
 ) -> SafetyLogContents:
     """Return the contents of a new log that keeps the known votes and signing ban.
@@ -79,7 +79,7 @@ def safety_state_for_new_log(
     limit = max(
         head_height + 1 if above_height is None else above_height,
         head_height,
-        old_state.sign_above_height,
+        old_state.signs_only_above_height,
     )
     return SafetyLogContents(
         old_state.records if old_state.height > limit else (), limit
@@ -102,12 +102,12 @@ def plan_safety_log_recovery(
     known_votes = node.safety_state
     if above_height is not None:
         known_votes = SafetyLogContents(() if discard else known_votes.records)
-    state = safety_state_for_new_log(known_votes, node.height, above_height)
+    state = build_contents_of_new_safety_log(known_votes, node.height, above_height)
     if above_height is not None:
-        _validate_voted_blocks_exist(state, node, others)
+        _refuse_votes_for_missing_blocks(state, node, others)
     if node.address in validators:
-        limit = None if above_height is None else state.sign_above_height
-        _check_signing_ban_keeps_quorum(node, validators, limit, others)
+        limit = None if above_height is None else state.signs_only_above_height
+        _refuse_ban_that_breaks_quorum(node, validators, limit, others)
     return state
 
 
@@ -124,7 +124,7 @@ def non_signing_validators(
     ]
 
 
-def _validate_voted_blocks_exist(
+def _refuse_votes_for_missing_blocks(
     state: SafetyLogContents, node: NodeRecoveryInfo, others: Sequence[NodeRecoveryInfo]
 ) -> None:
     """Refuse if the votes refer to blocks that may be gone, because the validator would
@@ -135,7 +135,7 @@ def _validate_voted_blocks_exist(
         lock.digest in info.prepared_block_hashes or info.height >= state.height
         for info in (node, *others)
     )
-    if is_block_lost or state.height > state.sign_above_height + 1:
+    if is_block_lost or state.height > state.signs_only_above_height + 1:
         raise RecoveryRefused(
             f"this validator signed at height {state.height}, but its blocks end at "
             f"{node.height}. {RESTORE_FROM_NEWEST_NODE_HINT}. Only if no node has "
@@ -143,7 +143,7 @@ def _validate_voted_blocks_exist(
         )
 
 
-def _check_signing_ban_keeps_quorum(
+def _refuse_ban_that_breaks_quorum(
     node: NodeRecoveryInfo,
     validators: Sequence[Address],
     limit: int | None,
@@ -201,7 +201,7 @@ def read_merged_safety_state(
     ]
     latest = max(states, key=_safety_state_sort_key)
     return SafetyLogContents(
-        latest.records, max(state.sign_above_height for state in states)
+        latest.records, max(state.signs_only_above_height for state in states)
     )
 
 
@@ -233,7 +233,7 @@ def install_safety_log(
     files.remove(temp_path)
     FileSafetyLog.create(temp_path, owner, files)
     with closing(FileSafetyLog(temp_path, owner, files)) as log:
-        log.forbid_signing(state.sign_above_height)
+        log.forbid_signing(state.signs_only_above_height)
         log.append(state.records)
     backup_path = _rename_if_present(
         path, folder / f"{SAFETY_LOG_FILE}.{suffix}", files

@@ -189,20 +189,20 @@ class MemorySafetyLog:
             header, self._last_checksum = encode_header(self._owner)
             self.log_bytes[:] = header
             payloads = [
-                encode_signing_ban(self._safety_state.sign_above_height),
+                encode_signing_ban(self._safety_state.signs_only_above_height),
                 *payloads,
             ]
         self._append_payloads(payloads)
         records = [*self._safety_state.records, *records]
         newest_records = tuple(record for record in records if record.height == newest)
         self._safety_state = SafetyLogContents(
-            newest_records, self._safety_state.sign_above_height
+            newest_records, self._safety_state.signs_only_above_height
         )
 
     def forbid_signing(self, height: int) -> None:
         """Forbid signing at this height or below."""
         self._raise_injected_failure()
-        if height > self._safety_state.sign_above_height:
+        if height > self._safety_state.signs_only_above_height:
             self._append_payloads([encode_signing_ban(height)])
             self._safety_state = SafetyLogContents(self._safety_state.records, height)
 

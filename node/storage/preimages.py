@@ -16,7 +16,7 @@ from chandlery.node.primitives.keccak import keccak256
 
 MAX_PREIMAGE_BYTES = 1_024
 """Longer values are pruned with their blocks."""
-PREIMAGE_ABI_OFFSET_WORD = (64).to_bytes(32)
+ABI_ENCODED_PREIMAGE_OFFSET = (64).to_bytes(32)
 """The second word of the log's data: the position of the value's length."""
 
 
@@ -25,7 +25,7 @@ def extract_preimages(receipts: Iterable[bytes]) -> list[bytes]:
     return [
         value
         for raw in receipts
-        if PREIMAGE_ABI_OFFSET_WORD
+        if ABI_ENCODED_PREIMAGE_OFFSET
         in raw  # This test is much faster than decoding the receipt.
         for log in decode_receipt(raw).logs
         if (value := _preimage_from_log_data(log.data))
@@ -34,7 +34,7 @@ def extract_preimages(receipts: Iterable[bytes]) -> list[bytes]:
 
 def _preimage_from_log_data(data: bytes) -> bytes | None:
     length = int.from_bytes(data[64:96])
-    if data[32:64] != PREIMAGE_ABI_OFFSET_WORD or length > MAX_PREIMAGE_BYTES:
+    if data[32:64] != ABI_ENCODED_PREIMAGE_OFFSET or length > MAX_PREIMAGE_BYTES:
         return None
     value = data[96 : 96 + length]
     return value if keccak256(value) == data[:32] else None

@@ -275,17 +275,20 @@ class FileSafetyLog:
             and not newest_records
         ):
             self._rewrite(
-                [encode_signing_ban(self._safety_state.sign_above_height), *payloads]
+                [
+                    encode_signing_ban(self._safety_state.signs_only_above_height),
+                    *payloads,
+                ]
             )
         else:
             self._append_payloads(payloads)
         self._safety_state = SafetyLogContents(
-            (*newest_records, *new_records), self._safety_state.sign_above_height
+            (*newest_records, *new_records), self._safety_state.signs_only_above_height
         )
 
     def forbid_signing(self, height: int) -> None:
         """Durably forbid signing for this height or below."""
-        if height > self._safety_state.sign_above_height:
+        if height > self._safety_state.signs_only_above_height:
             self._append_payloads([encode_signing_ban(height)])
             self._safety_state = SafetyLogContents(self._safety_state.records, height)
 
@@ -308,10 +311,10 @@ class FileSafetyLog:
             for record in stripped_records
         ]
         self._rewrite(
-            [encode_signing_ban(self._safety_state.sign_above_height), *records]
+            [encode_signing_ban(self._safety_state.signs_only_above_height), *records]
         )
         self._safety_state = SafetyLogContents(
-            tuple(stripped_records), self._safety_state.sign_above_height
+            tuple(stripped_records), self._safety_state.signs_only_above_height
         )
 
     def close(self) -> None:

@@ -16,7 +16,7 @@ from typing import Any, Protocol, TypeAlias, TypeVar
 
 from chandlery.node.driver.ports import WorkerThreads
 
-T = TypeVar("T")
+ResultT = TypeVar("ResultT")
 _Job: TypeAlias = (
     "tuple[Callable[[], Any], asyncio.AbstractEventLoop, asyncio.Future[Any]]"
 )
@@ -58,12 +58,12 @@ class BlockingWorkThread:
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         self._thread.start()
 
-    def __call__(self, work: Callable[[], T]) -> Awaitable[T]:
+    def __call__(self, work: Callable[[], ResultT]) -> Awaitable[ResultT]:
         """Run `work` on the worker thread, and return an awaitable for its result."""
         if self._is_closed:
             raise RuntimeError(f"the thread {self._name!r} has ended")
         loop = asyncio.get_running_loop()
-        future: asyncio.Future[T] = loop.create_future()
+        future: asyncio.Future[ResultT] = loop.create_future()
         self._job_queue.put((work, loop, future))
         return future
 
@@ -89,8 +89,8 @@ class BlockingWorkThread:
 
 
 def _capture_result_or_exception(
-    work: Callable[[], T],
-) -> tuple[T | None, BaseException | None]:
+    work: Callable[[], ResultT],
+) -> tuple[ResultT | None, BaseException | None]:
     """Run the work and return (result, None) or (None, exception)."""
     try:
         return work(), None

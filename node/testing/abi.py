@@ -237,15 +237,15 @@ def encode(parameters: Sequence[AbiParameter], values: Sequence[Any]) -> bytes:
 
 def contains_amount_string(parameter: AbiParameter, value: Any) -> bool:
     """Return whether a valid argument gives any integer as text, like "1 ether"."""
-    if parameter.kind.endswith("]"):
+    if parameter.canonical_type.endswith("]"):
         return any(
             contains_amount_string(_array_item_type(parameter)[0], item)
             for item in value
         )
-    if parameter.parts:
-        fields = _validate_struct_fields(parameter_names(parameter.parts), value)
-        return any(map(contains_amount_string, parameter.parts, fields))
-    return "int" in parameter.kind and isinstance(value, str)
+    if parameter.components:
+        fields = _validate_struct_fields(parameter_names(parameter.components), value)
+        return any(map(contains_amount_string, parameter.components, fields))
+    return "int" in parameter.canonical_type and isinstance(value, str)
 
 
 def hash_indexed_argument(parameter: AbiParameter, value: Any) -> bytes:
@@ -255,7 +255,7 @@ def hash_indexed_argument(parameter: AbiParameter, value: Any) -> bytes:
     documentation.
     """
     valid_value = _validate_argument(parameter, value, parameter.name)
-    is_raw = parameter.kind in ("string", "bytes")
+    is_raw = parameter.canonical_type in ("string", "bytes")
     return keccak.keccak256(
         valid_value if is_raw else _encode_for_topic_hash(parameter, valid_value)
     )
@@ -264,14 +264,14 @@ def hash_indexed_argument(parameter: AbiParameter, value: Any) -> bytes:
 def _encode_for_topic_hash(parameter: AbiParameter, value: Any) -> bytes:
     from eth_abi.abi import encode
 
-    if parameter.kind.endswith("]"):
+    if parameter.canonical_type.endswith("]"):
         return b"".join(
             _encode_for_topic_hash(_array_item_type(parameter)[0], item)
             for item in value
         )
-    if parameter.parts:
-        return b"".join(map(_encode_for_topic_hash, parameter.parts, value))
-    if parameter.kind in ("string", "bytes"):
+    if parameter.components:
+        return b"".join(map(_encode_for_topic_hash, parameter.components, value))
+    if parameter.canonical_type in ("string", "bytes"):
         return bytes(value) + bytes(-len(value) % 32)
     return encode(_eth_abi_type_names([parameter]), [value])
 
@@ -295,7 +295,7 @@ def _eth_abi_type_names(parameters: Sequence[AbiParameter]) -> list[str]:
         re.sub(
             "string|function",
             lambda match: ABI_TYPES_ENCODED_AS_BYTES[match[0]],
-            parameter.kind,
+            parameter.canonical_type,
         )
         for parameter in parameters
     ]
@@ -305,22 +305,22 @@ def _array_item_type(array: AbiParameter) -> tuple[AbiParameter, str]:
     """Return an array type's item type and its length as a string. The length is "" for
     a dynamic array.
     """
-    kind, _, length = array.kind[:-1].rpartition("[")
-    return array._replace(kind=kind), length
+    kind, _, length = array.canonical_type[:-1].rpartition("[")
+    return array._replace(canonical_type=kind), length
 
 
 def _to_python_value(parameter: AbiParameter, value: Any) -> Any:
-    if parameter.kind.endswith("]"):
+    if parameter.canonical_type.endswith("]"):
         item, _ = _array_item_type(parameter)
         return DecodedArray(_to_python_value(item, element) for element in value)
-    if parameter.parts:
-        values = list(map(_to_python_value, parameter.parts, value))
-        return make_struct(parameter_names(parameter.parts), values)
-    if parameter.kind == "string":
+    if parameter.components:
+        values = list(map(_to_python_value, parameter.components, value))
+        return make_struct(parameter_names(parameter.components), values)
+    if parameter.canonical_type == "string":
         return value.decode(errors="surrogateescape")
     if isinstance(value, bytes):
         return HexComparableBytes(value)
-    if parameter.kind == "address":
+    if parameter.canonical_type == "address":
         return to_address(value)
     return AmountComparableInt(value) if _is_integer(value) else value
 
@@ -331,27 +331,30 @@ def _validate_argument(parameter: AbiParameter, value: Any, path: str) -> Any:
     `path` is the argument's name in error messages.
     """
     try:
-        if parameter.kind.endswith("]"):
+        if parameter.canonical_type.endswith("]"):
             item, length = _array_item_type(parameter)
             items = _validate_list_argument(value, int(length) if length else None)
             return [
                 _validate_argument(item, v, f"{path}[{i}]") for i, v in enumerate(items)
             ]
-        if parameter.parts:
-            keys = parameter_names(parameter.parts)
+        if parameter.components:
+            keys = parameter_names(parameter.components)
             fields = zip(
-                parameter.parts, _validate_struct_fields(keys, value), keys, strict=True
+                parameter.components,
+                _validate_struct_fields(keys, value),
+                keys,
+                strict=True,
             )
             return [
                 _validate_argument(part, v, f"{path}.{key}") for part, v, key in fields
             ]
-        return _validate_scalar_argument(parameter.kind, value)
+        return _validate_scalar_argument(parameter.canonical_type, value)
     except ArgumentError:
         raise
     except ValueError as error:
         raise ArgumentError(
-            f"argument {path} of type {parameter.kind} cannot be {short_repr(value)}: "
-            f"{error}"
+            f"argument {path} of type {parameter.canonical_type} cannot be "
+            f"{short_repr(value)}: {error}"
         ) from None
 
 

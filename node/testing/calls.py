@@ -82,7 +82,9 @@ def bind_arguments(
 
 def _format_parameter_list(item: Mapping[str, Any]) -> str:
     inputs = AbiEntry.from_json(item).inputs
-    return f"({', '.join(f'{arg.kind} {arg.name}'.strip() for arg in inputs)})"
+    return (
+        f"({', '.join(f'{arg.canonical_type} {arg.name}'.strip() for arg in inputs)})"
+    )
 
 
 def _bind_to_overload(
@@ -187,7 +189,7 @@ def decode_return_data(outputs: Abi, data: str) -> Any:
     try:
         values = abi.decode(parameters, raw)
     except ValueError as error:
-        kinds = ",".join(parameter.kind for parameter in parameters)
+        kinds = ",".join(parameter.canonical_type for parameter in parameters)
         description = f"{format_scalar_value(raw)} ({error})" if raw else "no data"
         raise make_client_side_error(
             f"the contract returned {description}, but its ABI declares ({kinds}): is "

@@ -156,7 +156,7 @@ class InProcessChain(ContractApiMixin):
             return response["result"]
         if not is_execution_failure(response["error"]):
             raise DevChainError(response["error"])
-        explanation = next((trace for trace in traces if trace.failure), None)
+        explanation = next((trace for trace in traces if trace.failure_reason), None)
         raise self.to_reverted_error(response["error"], explanation)
 
     @property
@@ -266,7 +266,10 @@ class InProcessChain(ContractApiMixin):
         lines = [_format_execution_failure(*failure) for failure in all_failures]
         if all_failures and (failed_call := all_failures[-1][1].failed_call):
             lines.append(
-                textwrap.indent(self._known_contracts.call_tree(failed_call)(), "    ")
+                textwrap.indent(
+                    self._known_contracts.make_call_tree_formatter(failed_call)(),
+                    "    ",
+                )
             )
         return "\n".join(lines)
 
@@ -296,7 +299,7 @@ class InProcessChain(ContractApiMixin):
         """Save the chain's current state; pass the result to `restore_state` later."""
         if (
             self._last_saved_state is None
-            or self._last_saved_state.asked != self._request_count
+            or self._last_saved_state.request_count_when_saved != self._request_count
             or self._can_state_change_externally
         ):
             self._last_saved_state = self._background_loop.run(
@@ -308,9 +311,14 @@ class InProcessChain(ContractApiMixin):
 
     def restore_state(self, rest: SavedChainState) -> None:
         """Restore a state that `save_state` returned. Raises CheckpointRestoreError."""
-        if rest.asked != self._request_count or self._can_state_change_externally:
+        if (
+            rest.request_count_when_saved != self._request_count
+            or self._can_state_change_externally
+        ):
             self._background_loop.run(self._restore_saved_state(rest))
-            self._last_saved_state = rest._replace(asked=self._request_count)
+            self._last_saved_state = rest._replace(
+                request_count_when_saved=self._request_count
+            )
         self._web3_client = self.last_receipt = None
 
     def is_in_state(self, rest: SavedChainState) -> bool:
@@ -359,13 +367,13 @@ class InProcessChain(ContractApiMixin):
     async def _restore_saved_state(self, state: SavedChainState) -> None:
         chain, miner = self._node.chain, self._node.interval_miner
         await self._node.activity_logger.wait_until_idle()
-        if miner.interval_s != state.interval_s:
-            miner.set_interval(state.interval_s)
+        if miner.interval_s != state.mining_interval_s:
+            miner.set_interval(state.mining_interval_s)
         chain.automine, chain.impersonates_all_accounts = (
             state.automine,
-            state.impersonates_all,
+            state.impersonates_all_accounts,
         )
-        await self._checkpoints.restore(state.kept)
+        await self._checkpoints.restore(state.checkpoint)
 
     # -- internals
 
@@ -400,17 +408,17 @@ class InProcessChain(ContractApiMixin):
         self, labelled_trace: tuple[str, ExecutionExplanation]
     ) -> None:
         source, explanation = labelled_trace
-        self._console_lines += explanation.printed
+        self._console_lines += explanation.console_output
         traces = CURRENT_REQUEST_TRACES.get()
         if traces is not None:
             traces.append(explanation)
-        if explanation.failure:
+        if explanation.failure_reason:
             self.last_execution_failure = explanation
         # Issue hard fork hints as warnings only if the call succeeded. A failed call
         # already has the hints in its exception.
         else:
-            self._queued_warnings += explanation.hints
-        if explanation.failure and source in RPC_METHODS_TRACED_ON_FAILURE:
+            self._queued_warnings += explanation.hardfork_hints
+        if explanation.failure_reason and source in RPC_METHODS_TRACED_ON_FAILURE:
             self._failed_calls.append((source, explanation))
 
     def _flush_console_output(self) -> None:
@@ -441,9 +449,9 @@ class InProcessChain(ContractApiMixin):
         `transaction` is its hash as a hex string.
         """
         explanation = self.explain_transaction(transaction)
-        return explanation.line if explanation else None
+        return explanation.failing_source_line if explanation else None
 
-    def first_failure_since(self, height: int) -> str | None:
+    def first_failed_tx_hash_after(self, height: int) -> str | None:
         """Return the hash of the first failed transaction above `height`, or None."""
         for block in self._node.chain.mined_blocks.blocks_above(height):
             for transaction, receipt in zip(
@@ -465,7 +473,7 @@ class InProcessChain(ContractApiMixin):
             transaction in self._node.transact_rpc_methods.sponsored_transaction_hashes
         )
 
-    def view_overrides(self) -> dict[str, str]:
+    def block_overrides_for_calls(self) -> dict[str, str]:
         chain = self._node.chain
         if not chain.clock.state.is_adjusted_since_last_block:
             return {}
@@ -500,7 +508,7 @@ class InProcessChain(ContractApiMixin):
             for transaction, explanation in zip(
                 mined_block.transaction_hashes, explanations, strict=False
             ):
-                if explanation.failure:
+                if explanation.failure_reason:
                     failures.append((f"0x{transaction.hex()}", explanation))
         return failures
 
@@ -546,11 +554,13 @@ def is_failed_receipt(receipt: bytes) -> bool:
 
 def _format_execution_failure(source: str, explanation: ExecutionExplanation) -> str:
     source = ETH_SEND_TRANSACTION_METHOD if source == TRANSACT_METHOD else source
-    details = filter(None, (explanation.line, *explanation.hints))
-    return "\n    ".join((f"{source}: {explanation.failure}", *details))
+    details = filter(
+        None, (explanation.failing_source_line, *explanation.hardfork_hints)
+    )
+    return "\n    ".join((f"{source}: {explanation.failure_reason}", *details))
 
 
-def nest_fork_settings(settings: dict[str, Any]) -> dict[str, Any]:
+def group_fork_settings(settings: dict[str, Any]) -> dict[str, Any]:
     """Return the settings with all `fork_*` entries combined into one `fork` entry."""
     fork_options = {
         name.removeprefix(FORK_SETTING_PREFIX): value
@@ -559,12 +569,12 @@ def nest_fork_settings(settings: dict[str, Any]) -> dict[str, Any]:
     }
     if not fork_options:
         return settings
-    from chandlery.node.devchain.fork_settings import settings_from_keywords
+    from chandlery.node.devchain.fork_settings import fork_settings_from_kwargs
 
     rest = {k: v for k, v in settings.items() if not k.startswith(FORK_SETTING_PREFIX)}
     return {
         **rest,
-        "fork": settings_from_keywords(fork_options, settings.get("chain_id")),
+        "fork": fork_settings_from_kwargs(fork_options, settings.get("chain_id")),
     }
 
 
@@ -573,7 +583,7 @@ def build_dev_settings(named: dict[str, Any]) -> DevSettings:
 
     Raises TypeError for an unknown setting or a value of the wrong type.
     """
-    settings = nest_fork_settings(named)
+    settings = group_fork_settings(named)
     unknown = sorted(set(settings) - SETTING_NAMES)
     if unknown:
         setting_names = ", ".join(sorted(SETTING_NAMES))
@@ -618,7 +628,7 @@ class ChainCache:
     def get(self, **settings: Any) -> InProcessChain:
         """Return the chain with these DevSettings fields, creating it if necessary."""
         __tracebackhide__ = True  # Otherwise --showlocals would print the mnemonic.
-        settings = nest_fork_settings(settings)
+        settings = group_fork_settings(settings)
         key = tuple(sorted(settings.items()))
         chain = self._chains.get(key)
         if chain is None:

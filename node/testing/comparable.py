@@ -31,7 +31,7 @@ def parse_hex_bytes(text: str) -> bytes | None:
     return bytes.fromhex(match[1]) if match else None
 
 
-def _accept_amount_strings(
+def _wrap_comparison_operator(
     method: Callable[[int, Any], Any],
 ) -> Callable[[int, Any], Any]:
     def compare(self: int, other: Any) -> Any:
@@ -58,7 +58,7 @@ def _parse_int_or_ether_amount(text: str) -> int | str:
         ) from None
 
 
-def _keep_result_amount_comparable(method: Callable[..., Any]) -> Callable[..., Any]:
+def _wrap_arithmetic_operator(method: Callable[..., Any]) -> Callable[..., Any]:
     def compute(*operands: Any) -> Any:
         result = method(*operands)
         return result if result is NotImplemented else AmountComparableInt(result)
@@ -76,39 +76,39 @@ class AmountComparableInt(int):
     __slots__ = ()
 
     __eq__, __ne__ = (
-        _accept_amount_strings(int.__eq__),
-        _accept_amount_strings(int.__ne__),
+        _wrap_comparison_operator(int.__eq__),
+        _wrap_comparison_operator(int.__ne__),
     )
     __lt__, __le__ = (
-        _accept_amount_strings(int.__lt__),
-        _accept_amount_strings(int.__le__),
+        _wrap_comparison_operator(int.__lt__),
+        _wrap_comparison_operator(int.__le__),
     )
     __gt__, __ge__ = (
-        _accept_amount_strings(int.__gt__),
-        _accept_amount_strings(int.__ge__),
+        _wrap_comparison_operator(int.__gt__),
+        _wrap_comparison_operator(int.__ge__),
     )
     __hash__ = int.__hash__
     __add__, __radd__ = (
-        _keep_result_amount_comparable(int.__add__),
-        _keep_result_amount_comparable(int.__radd__),
+        _wrap_arithmetic_operator(int.__add__),
+        _wrap_arithmetic_operator(int.__radd__),
     )
     __sub__, __rsub__ = (
-        _keep_result_amount_comparable(int.__sub__),
-        _keep_result_amount_comparable(int.__rsub__),
+        _wrap_arithmetic_operator(int.__sub__),
+        _wrap_arithmetic_operator(int.__rsub__),
     )
     __mul__, __rmul__ = (
-        _keep_result_amount_comparable(int.__mul__),
-        _keep_result_amount_comparable(int.__rmul__),
+        _wrap_arithmetic_operator(int.__mul__),
+        _wrap_arithmetic_operator(int.__rmul__),
     )
-    __floordiv__ = _keep_result_amount_comparable(int.__floordiv__)
-    __rfloordiv__ = _keep_result_amount_comparable(int.__rfloordiv__)
+    __floordiv__ = _wrap_arithmetic_operator(int.__floordiv__)
+    __rfloordiv__ = _wrap_arithmetic_operator(int.__rfloordiv__)
     __mod__, __rmod__ = (
-        _keep_result_amount_comparable(int.__mod__),
-        _keep_result_amount_comparable(int.__rmod__),
+        _wrap_arithmetic_operator(int.__mod__),
+        _wrap_arithmetic_operator(int.__rmod__),
     )
     __neg__, __abs__ = (
-        _keep_result_amount_comparable(int.__neg__),
-        _keep_result_amount_comparable(int.__abs__),
+        _wrap_arithmetic_operator(int.__neg__),
+        _wrap_arithmetic_operator(int.__abs__),
     )
 
 

@@ -100,7 +100,7 @@ __all__ = [
     "NOT_MINED_MESSAGE",
     "READ_ONLY_MUTABILITIES",
     "REVERT_ERROR_CODE",
-    "TOP_CALL_TRACER",
+    "TRACER_WITHOUT_SUBCALLS",
     "UNIT_DECIMALS",
     "Account",
     "Amount",
@@ -119,7 +119,10 @@ __all__ = [
     "to_wei",
 ]
 
-TOP_CALL_TRACER = {"tracer": "callTracer", "tracerConfig": {"onlyTopCall": True}}
+TRACER_WITHOUT_SUBCALLS = {
+    "tracer": "callTracer",
+    "tracerConfig": {"onlyTopCall": True},
+}
 NOT_MINED_MESSAGE = (
     "the transaction is not in a block yet: call mine() first, or use automine"
 )
@@ -299,17 +302,17 @@ class Function:
         return f"<function {self._display_name}>"
 
     def __bool__(self) -> bool:
-        self._raise_if_uncalled_getter()
+        self._raise_if_getter_used_as_value()
         return True
 
     def __eq__(self, other: object) -> bool:
         if other is not None and not isinstance(other, Function):
-            self._raise_if_uncalled_getter()
+            self._raise_if_getter_used_as_value()
         return self is other
 
     __hash__ = object.__hash__
 
-    def _raise_if_uncalled_getter(self) -> None:
+    def _raise_if_getter_used_as_value(self) -> None:
         """Raise TypeError if a getter is used as a value without being called.
 
         Otherwise `assert vault.paused`, without parentheses, would always pass.
@@ -469,7 +472,7 @@ class Receipt:
         if not self.status:
             raise self._chain.revert_error_for_transaction(self.hash)
         trace = self._chain.request(
-            "debug_traceTransaction", self.hash, TOP_CALL_TRACER
+            "debug_traceTransaction", self.hash, TRACER_WITHOUT_SUBCALLS
         )
         return decode_return_data(self._abi_outputs, trace.get("output", "0x"))
 
@@ -507,7 +510,7 @@ class ContractApiMixin(ABC):
         """The address of the first account, which sends by default."""
 
     @abstractmethod
-    def view_overrides(self) -> dict[str, str]:
+    def block_overrides_for_calls(self) -> dict[str, str]:
         """Return the block overrides for an eth_call of a view function.
 
         If the test has moved the clock since the latest block, the overrides set the
@@ -521,7 +524,7 @@ class ContractApiMixin(ABC):
         """
 
     @abstractmethod
-    def first_failure_since(self, height: int) -> str | None:
+    def first_failed_tx_hash_after(self, height: int) -> str | None:
         """Return the hash of the first failed transaction above `height`, or None."""
 
     @cached_property
@@ -720,7 +723,7 @@ class ContractApiMixin(ABC):
     def run_eth_call(self, request: Mapping[str, Any], is_view: bool) -> str:
         """Run a call on the latest or else the pending block; return its output."""
         if is_view:
-            overrides = self.view_overrides()
+            overrides = self.block_overrides_for_calls()
             return str(self.request("eth_call", request, "latest", None, overrides))
         return str(self.request("eth_call", request, "pending"))
 
@@ -746,7 +749,9 @@ class ContractApiMixin(ABC):
     ) -> Reverted:
         """Build the Reverted exception for a JSON-RPC error from a failed contract."""
         output = bytes.fromhex(str(error.get("data") or "0x")[2:])
-        line, hints = (why.line, why.hints) if why else (None, ())
+        line, hints = (
+            (why.failing_source_line, why.hardfork_hints) if why else (None, ())
+        )
         if why is None or (failure := why.failed_call) is None:
             return Reverted(error, self.sources.error_decoder_for(output), line, hints)
         emitters, emitter_decoder, decoder = (
@@ -757,11 +762,11 @@ class ContractApiMixin(ABC):
         if is_custom_error(failure, (ERROR_STRING_SELECTOR, PANIC_SELECTOR)):
             emitter_decoder = find_custom_error_decoder(emitters, output)
             decoder = emitter_decoder or find_custom_error_decoder(
-                self._known_contracts.all(), output
+                self._known_contracts.iter_contracts(), output
             )
         if line is None and emitters:
             line = failing_source_line(failure, emitters[0])
-        tree = self._known_contracts.call_tree(failure)
+        tree = self._known_contracts.make_call_tree_formatter(failure)
         reverted = Reverted(error, decoder or AbiDecoder(()), line, hints, tree)
         address = reverting_address(failure)
         reverted.emitter = to_address(address) if address else None
@@ -770,7 +775,9 @@ class ContractApiMixin(ABC):
 
     def revert_error_for_transaction(self, transaction: str) -> Reverted:
         """Build the Reverted exception for a mined transaction that failed."""
-        trace = self.request("debug_traceTransaction", transaction, TOP_CALL_TRACER)
+        trace = self.request(
+            "debug_traceTransaction", transaction, TRACER_WITHOUT_SUBCALLS
+        )
         message, data = trace.get("error", "failed"), trace.get("output", "0x")
         error = {"code": REVERT_ERROR_CODE, "message": message, "data": data}
         return self.to_reverted_error(error, self.explain_transaction(transaction))
@@ -809,7 +816,7 @@ class ContractApiMixin(ABC):
         # A transaction with an explicit gas limit is mined even if it fails. So search
         # the new blocks for a failed transaction.
         if revert is None:
-            if (tx_hash := self.first_failure_since(height)) is None:
+            if (tx_hash := self.first_failed_tx_hash_after(height)) is None:
                 raise AssertionError("nothing reverted")
             revert = self.revert_error_for_transaction(tx_hash)
         caught.value = revert

@@ -15,10 +15,10 @@ from chandlery.node.devchain.frames import (
     CallFrame,
     FailedCall,
     called_address,
-    code_following_delegation,
     frame_output,
     frame_that_caused_revert,
     is_creation,
+    resolve_delegated_code,
     source_lines_by_frame_id,
     walk_frames,
 )
@@ -32,7 +32,7 @@ from chandlery.node.devchain.sources.source_map import (
     CompiledContract,
     SourceMap,
 )
-from chandlery.node.devchain.traces import TraceContractResolver, call_tree_lines
+from chandlery.node.devchain.traces import ContractsInTrace, call_tree_lines
 from chandlery.node.primitives.types import Address
 from chandlery.node.testing.events import Log
 from chandlery.node.testing.reverts import DevChainError
@@ -116,7 +116,7 @@ class KnownContracts:
         if code not in self._contracts_by_code:
             identified = _contracts_with_runtime_code(
                 code, loaded
-            ) or _contracts_with_runtime_code(code, self.all())
+            ) or _contracts_with_runtime_code(code, self.iter_contracts())
             self._contracts_by_code[code] = identified
         return self._contracts_by_code[code]
 
@@ -127,7 +127,7 @@ class KnownContracts:
         entries = self._attached_abis_by_address.get(address, ())
         return [contract for old_code, contract in entries if code in (None, old_code)]
 
-    def all(self) -> Iterator[CompiledContract]:
+    def iter_contracts(self) -> Iterator[CompiledContract]:
         """Yield the loaded contracts, and then all others of the project."""
         yield from self._contract_registry.contracts
         yield from self._get_project().contracts()
@@ -143,7 +143,7 @@ class KnownContracts:
         frame = frame_that_caused_revert(failure.call_tree)
         if is_creation(frame):
             code = bytes.fromhex(frame["input"][2:])
-            return [c for c in self.all() if _matches_creation_code(c, code)]
+            return [c for c in self.iter_contracts() if _matches_creation_code(c, code)]
         address = called_address(frame)
         code = failure.code_by_address.get(address, b"")
         return (
@@ -151,7 +151,7 @@ class KnownContracts:
             or self.abis_attached_to_address(address, code)[:1]
         )
 
-    def call_tree(self, failed: FailedCall) -> Callable[[], str]:
+    def make_call_tree_formatter(self, failed: FailedCall) -> Callable[[], str]:
         """Return a function that formats the call tree of a failure.
 
         The contracts are identified now, because the chain may be reverted before a
@@ -183,7 +183,7 @@ class KnownContracts:
                     else None
                 )
 
-            contracts = TraceContractResolver(
+            contracts = ContractsInTrace(
                 self._contract_registry, failed.code_by_address, {}, maps
             )
             lines = source_lines_by_frame_id(failed, source_map_for)
@@ -318,7 +318,7 @@ class LogAbiResolver:
         if code and may_delegatecall(code):
             delegates = (
                 self._identify_contracts_at_address(delegate)
-                for delegate in self._emitting_code_addresses(log) - {address}
+                for delegate in self._find_addresses_of_emitting_code(log) - {address}
             )
             yield [contract.abi for contract in chain.from_iterable(delegates)]
         yield target_abis
@@ -336,9 +336,9 @@ class LogAbiResolver:
         """Return the ABIs that describe no particular contract, such as IERC20."""
         return [contract.abi for contract in self._known_contracts.abi_only_contracts()]
 
-    def others(self) -> Iterator[Abi]:
+    def iter_known_abis(self) -> Iterator[Abi]:
         """Yield the ABIs of all known contracts."""
-        return (contract.abi for contract in self._known_contracts.all())
+        return (contract.abi for contract in self._known_contracts.iter_contracts())
 
     def is_proxy(self) -> bool:
         """Return whether the test's contract may emit the events of other code."""
@@ -362,14 +362,14 @@ class LogAbiResolver:
 
         if address not in self._code_by_address:
             try:
-                self._code_by_address[address] = code_following_delegation(
+                self._code_by_address[address] = resolve_delegated_code(
                     address, code_of
                 )
             except DevChainError:  # The block was reverted or pruned.
                 self._code_by_address[address] = None
         return self._code_by_address[address]
 
-    def _emitting_code_addresses(self, log: Log) -> set[Address]:
+    def _find_addresses_of_emitting_code(self, log: Log) -> set[Address]:
         """Return the addresses of the code that emitted a log."""
         transaction = log["transactionHash"]
         if transaction not in self._call_frames_by_transaction:

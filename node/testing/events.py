@@ -118,7 +118,7 @@ class _DeclaredEvent:
     """One event of an ABI."""
 
     def __init__(self, item: Mapping[str, Any]) -> None:
-        self.entry = entry = AbiEntry.from_json(item)
+        self.abi_entry = entry = AbiEntry.from_json(item)
         is_anonymous = item.get("anonymous")
         digest = keccak256(entry.signature.encode())
         self.topic = None if is_anonymous else f"0x{digest.hex()}"
@@ -155,7 +155,9 @@ class _DeclaredEvent:
         except ValueError as error:
             if self.topic is None:
                 return None
-            message = f"a log does not fit the event {self.entry.signature}: {error}"
+            message = (
+                f"a log does not fit the event {self.abi_entry.signature}: {error}"
+            )
             raise ValueError(message) from None
         if (
             self.topic is None
@@ -163,15 +165,19 @@ class _DeclaredEvent:
         ):
             return None
         sources = iter(data_values), iter(indexed)
-        values = [next(sources[field.is_indexed]) for field in self.entry.inputs]
-        keys = abi.parameter_names(self.entry.inputs)
+        values = [next(sources[field.is_indexed]) for field in self.abi_entry.inputs]
+        keys = abi.parameter_names(self.abi_entry.inputs)
         return Event(
-            self.entry.name, dict(zip(keys, values, strict=True)), log.get("address")
+            self.abi_entry.name,
+            dict(zip(keys, values, strict=True)),
+            log.get("address"),
         )
 
 
 def _decode_indexed_argument(field: AbiParameter, word: bytes) -> Any:
-    is_hashed = field.kind in ("string", "bytes") or field.kind[-1] in ")]"
+    is_hashed = (
+        field.canonical_type in ("string", "bytes") or field.canonical_type[-1] in ")]"
+    )
     return (
         HashedIndexedArgument(word, field)
         if is_hashed
@@ -183,14 +189,16 @@ class _EventDecoder:
     """The events of one ABI."""
 
     def __init__(self, entries: Abi) -> None:
-        self.entries = entries
+        self.abi_entries = entries
         self.events = [
             _DeclaredEvent(item) for item in entries if item.get("type") == "event"
         ]
 
-    def named(self, name: str) -> list[_DeclaredEvent]:
+    def find_events_by_name(self, name: str) -> list[_DeclaredEvent]:
         """Return the events with this name or signature."""
-        return [e for e in self.events if name in (e.entry.name, e.entry.signature)]
+        return [
+            e for e in self.events if name in (e.abi_entry.name, e.abi_entry.signature)
+        ]
 
     def events_matching_log(
         self, log: Log, with_anonymous: bool = True
@@ -227,7 +235,10 @@ def decode_declared_event(entries: Abi, name: str, log: Log) -> Event | None:
 
     Raises ValueError if the topics match the event but the data does not.
     """
-    decoded = (event.decode(log) for event in _event_decoder_for(entries).named(name))
+    decoded = (
+        event.decode(log)
+        for event in _event_decoder_for(entries).find_events_by_name(name)
+    )
     return next((event for event in decoded if event is not None), None)
 
 
@@ -238,7 +249,7 @@ class LogAbiSource(Protocol):
 
     def interface_abis(self) -> Sequence[Abi]: ...
 
-    def others(self) -> Iterable[Abi]: ...
+    def iter_known_abis(self) -> Iterable[Abi]: ...
 
     def is_proxy(self) -> bool: ...
 
@@ -274,10 +285,10 @@ class Events:
             raise TypeError("events are selected by name, as in events.Transfer[-1]")
         name = name.replace(" ", "")
         resolver = self.__emitters() if self.__emitters else None
-        named_events = self.__own.named(name)
+        named_events = self.__own.find_events_by_name(name)
         if not (named_events or self.__is_foreign(name, resolver)):
             signatures = dict.fromkeys(
-                event.entry.signature for event in self.__own.events
+                event.abi_entry.signature for event in self.__own.events
             )
             raise AttributeError(
                 f"there is no event {name}; known: {', '.join(signatures)}"
@@ -298,7 +309,7 @@ class Events:
         return self[name]
 
     def __dir__(self) -> list[str]:
-        return [event.entry.name for event in self.__own.events]
+        return [event.abi_entry.name for event in self.__own.events]
 
     def __bool__(self) -> bool:
         return bool(self.__logs(None))
@@ -315,7 +326,8 @@ class Events:
         if resolver is None or not (self.__is_receipt or resolver.is_proxy()):
             return False
         return any(
-            _event_decoder_for(entries).named(name) for entries in resolver.others()
+            _event_decoder_for(entries).find_events_by_name(name)
+            for entries in resolver.iter_known_abis()
         )
 
     def __matching(
@@ -334,7 +346,7 @@ class Events:
         if matches := _events_matching_topics(log, resolver.interface_abis()):
             return matches, True
         return _events_matching_topics(
-            log, [self.__own.entries, *resolver.others()]
+            log, [self.__own.abi_entries, *resolver.iter_known_abis()]
         ), False
 
 
@@ -353,12 +365,12 @@ def _decode_log_as_event(
 
     If the `matching` events differ in their field names, the fields get no names.
     """
-    if not any(name in (e.entry.name, e.entry.signature) for e in matching):
+    if not any(name in (e.abi_entry.name, e.abi_entry.signature) for e in matching):
         return None
-    if len(signatures := {e.entry.signature for e in matching}) > 1:
+    if len(signatures := {e.abi_entry.signature for e in matching}) > 1:
         names = " or ".join(sorted(signatures))
         raise ValueError(f"an anonymous log may be {names}: read the raw logs")
-    entries = {e.entry for e in matching}
+    entries = {e.abi_entry for e in matching}
     if len({tuple(field.is_indexed for field in e.inputs) for e in entries}) > 1:
         raise ValueError(
             f"the known contracts index different fields of {name}, and no ABI is "
@@ -369,4 +381,4 @@ def _decode_log_as_event(
     if event is None or (has_names and len(entries) == 1):
         return event
     fields = {f"_{i}": value for i, value in enumerate(vars(event).values())}
-    return Event(matching[0].entry.name, fields, log["address"], has_names=False)
+    return Event(matching[0].abi_entry.name, fields, log["address"], has_names=False)

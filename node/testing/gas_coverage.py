@@ -37,24 +37,24 @@ FUNCTION_HEADER_PATTERN = re.compile(
 class Branch(NamedTuple):
     """One outcome of a condition in a contract, for branch coverage.
 
-    Each `if`, loop or check has two outcomes. `is_jump` is True for the outcome in
-    which the EVM takes the conditional jump.
+    Each `if`, loop or check has two outcomes. `is_jump_taken` is True for the outcome
+    in which the EVM takes the conditional jump.
     """
 
     path: str
     line: int
     column: int
-    is_jump: bool
+    is_jump_taken: bool
 
 
-class CoveredFunction(NamedTuple):
-    """A contract function in the coverage report. `calls` is the hit count of the
+class FunctionCoverage(NamedTuple):
+    """A contract function in the coverage report. `call_count` is the hit count of the
     function's most executed line.
     """
 
     line: int
     name: str
-    calls: int
+    call_count: int
 
 
 def zeroed_branch_counts(sources: ContractRegistry) -> dict[Branch, int]:
@@ -87,7 +87,9 @@ def branches_taken(known: SourceMap, counters: Set[int]) -> Counter[Branch]:
     return branch_counts
 
 
-def covered_functions(path: str, lines: Mapping[int, int]) -> Iterator[CoveredFunction]:
+def covered_functions(
+    path: str, lines: Mapping[int, int]
+) -> Iterator[FunctionCoverage]:
     """Yield the functions of a file that have code, given its hit counts by line."""
     source_path = find_source(path, Path("x"))
     try:
@@ -104,13 +106,13 @@ def covered_functions(path: str, lines: Mapping[int, int]) -> Iterator[CoveredFu
         counts = [count for line, count in lines.items() if start <= line < end]
         if counts:
             name = next(name for name in match.groups() if name)
-            yield CoveredFunction(start, name, max(counts))
+            yield FunctionCoverage(start, name, max(counts))
 
 
 DEPLOYMENT_LABEL = "(deployment)"
 CALL_OPCODES = ("CALL", "CALLCODE", "DELEGATECALL", "STATICCALL", "CREATE", "CREATE2")
 """The opcodes that start a subcall."""
-CALL_NOT_STARTED_ERRORS = (
+ERRORS_BEFORE_CALL_STARTS = (
     *("insufficient balance for transfer", "max call depth exceeded"),
     *("nonce uint64 overflow", "contract address collision"),
 )
@@ -132,13 +134,13 @@ class GasCoverageRecorder:
         self._records_line_coverage = with_lines
         self._abi_decoders: dict[int, AbiDecoder] = {}
         self._statement_lines_cache: dict[int, dict[int, SourceLineKey]] = {}
-        self.gas: dict[GasReportRowKey, Counter[int]] = {}
+        self.gas_histograms_by_function: dict[GasReportRowKey, Counter[int]] = {}
         """A histogram of gas usage for each contract function. Each histogram maps an
         amount of gas to a number of calls.
         """
-        self.lines: Counter[SourceLineKey] = Counter()
+        self.line_hit_counts: Counter[SourceLineKey] = Counter()
         """The number of calls that executed each line."""
-        self.branches: Counter[Branch] = Counter()
+        self.branch_hit_counts: Counter[Branch] = Counter()
         """The number of calls that took each branch."""
         self.executable_lines_from_workers: set[SourceLineKey] = set()
         """The executable source lines that pytest-xdist workers reported."""
@@ -151,34 +153,36 @@ class GasCoverageRecorder:
 
         def record_trace(trace: CapturedTrace) -> None:
             try:
-                view = node.chain.view(trace.digest)
+                view = node.chain.view(trace.block_hash)
             except UnknownState:
                 self.untraced_call_count += 1
                 return
-            self.add(trace, view)
+            self.record_gas_and_coverage(trace, view)
 
         node.activity_logger.explainer.subscribe_to_traces(
             record_trace, self._records_line_coverage
         )
 
-    def add(self, traced: CapturedTrace, view: StateView) -> None:
+    def record_gas_and_coverage(self, traced: CapturedTrace, view: StateView) -> None:
         """Record the gas and coverage of one trace."""
         maps = _SourceMapLookup(self._contract_registry, view)
         if traced.is_transaction:
-            self._record_call_gas(traced.calls, maps, "transaction")
+            self._record_call_gas(traced.call_trace, maps, "transaction")
         if not self._records_line_coverage:
             return
-        if traced.steps is None:
+        if traced.opcode_steps is None:
             self.untraced_call_count += 1
             return
         for call, pcs in executed_program_counters(
-            traced.calls, traced.steps, maps.did_call_execute_code
+            traced.call_trace, traced.opcode_steps, maps.did_call_execute_code
         ):
             source_map = maps.source_map_for_call(call)
             if source_map is not None:
                 statements = self._statement_lines(source_map)
-                self.lines.update({statements[pc] for pc in pcs & statements.keys()})
-                self.branches.update(branches_taken(source_map, pcs))
+                self.line_hit_counts.update(
+                    {statements[pc] for pc in pcs & statements.keys()}
+                )
+                self.branch_hit_counts.update(branches_taken(source_map, pcs))
 
     def _record_call_gas(
         self, call: Mapping[str, Any], maps: "_SourceMapLookup", call_kind: str
@@ -196,7 +200,9 @@ class GasCoverageRecorder:
                     call_kind,
                 )
                 gas_used = int(call["gasUsed"], 16)
-                self.gas.setdefault(row, Counter())[gas_used] += 1
+                self.gas_histograms_by_function.setdefault(row, Counter())[
+                    gas_used
+                ] += 1
 
     def _function_name(
         self, source_map: SourceMap | None, call: Mapping[str, Any]
@@ -227,15 +233,18 @@ class GasCoverageRecorder:
             if self._records_line_coverage
             else {}
         )
-        return declared | dict(self.branches)
+        return declared | dict(self.branch_hit_counts)
 
     # -- merging results across processes
 
-    def data(self) -> dict[str, Any]:
+    def export_worker_data(self) -> dict[str, Any]:
         """Return the data as plain lists and numbers, for `merge_worker_data`."""
         return {
-            "gas": [[*row, list(counts.items())] for row, counts in self.gas.items()],
-            "lines": [[*line, count] for line, count in self.lines.items()],
+            "gas": [
+                [*row, list(counts.items())]
+                for row, counts in self.gas_histograms_by_function.items()
+            ],
+            "lines": [[*line, count] for line, count in self.line_hit_counts.items()],
             "known": sorted(
                 set(self._contract_registry.statement_locations())
                 if self._records_line_coverage
@@ -246,14 +255,16 @@ class GasCoverageRecorder:
         }
 
     def merge_worker_data(self, data: Mapping[str, Any]) -> None:
-        """Add the result of another process's `data`."""
+        """Add the result of another process's `export_worker_data`."""
         for contract, function, call_kind, histogram in data["gas"]:
             row = (contract, function, call_kind)
-            self.gas.setdefault(row, Counter()).update(dict(histogram))
+            self.gas_histograms_by_function.setdefault(row, Counter()).update(
+                dict(histogram)
+            )
         for path, line, count in data["lines"]:
-            self.lines[path, line] += count
+            self.line_hit_counts[path, line] += count
         for *branch, count in data["branches"]:
-            self.branches[Branch(*branch)] += count
+            self.branch_hit_counts[Branch(*branch)] += count
         self.executable_lines_from_workers.update(
             (path, line) for path, line in data["known"]
         )
@@ -296,7 +307,7 @@ class _SourceMapLookup:
 
     def did_call_execute_code(self, call: Mapping[str, Any]) -> bool:
         """Return whether a call executed any instructions."""
-        if call.get("error") in CALL_NOT_STARTED_ERRORS:
+        if call.get("error") in ERRORS_BEFORE_CALL_STARTS:
             return False
         if call["type"].startswith("CREATE"):
             return len(call["input"]) > len("0x")
@@ -319,13 +330,13 @@ class _ActiveCallFrame:
     """
 
     def __init__(self, call: Mapping[str, Any]) -> None:
-        self.call = call
+        self.call_trace = call
         self.program_counters: set[int] = set()
         self.started_subcall_count = 0
 
     def next_subcall(self) -> Mapping[str, Any] | None:
         """Return the subcall that the next call instruction starts, if any."""
-        subcalls = self.call.get("calls", ())
+        subcalls = self.call_trace.get("calls", ())
         return (
             subcalls[self.started_subcall_count]
             if self.started_subcall_count < len(subcalls)
@@ -355,7 +366,7 @@ def executed_program_counters(
         depth = step["depth"]
         while len(calls) > depth:
             finished_call = calls.pop()
-            yield finished_call.call, finished_call.program_counters
+            yield finished_call.call_trace, finished_call.program_counters
         last = calls[-1]
         if last is caller and (subcall := last.next_subcall()) is not None:
             is_entered = depth > len(calls)
@@ -365,7 +376,7 @@ def executed_program_counters(
         calls[-1].program_counters.add(step["pc"])
         caller = calls[-1] if step["op"] in CALL_OPCODES else None
     for finished_call in calls:
-        yield finished_call.call, finished_call.program_counters
+        yield finished_call.call_trace, finished_call.program_counters
 
 
 GAS_COLUMN_TITLES = ("", "by", "times", "min", "mean", "median", "max")
@@ -490,7 +501,7 @@ def format_function_and_branch_totals(
     """Return the summary line of function and branch coverage."""
     functions = [fn for path in hits for fn in covered_functions(path, hits[path])]
     branch_counts = [count for b, count in branches.items() if b.path in hits]
-    called_count = sum(1 for fn in functions if fn.calls)
+    called_count = sum(1 for fn in functions if fn.call_count)
     taken_count = sum(1 for count in branch_counts if count)
     return (
         f"functions {called_count} of {len(functions)}, branches {taken_count} of "
@@ -516,13 +527,14 @@ def _lcov_record(
         yield f"FNDA:{calls},{name}"
     if functions:
         yield f"FNF:{len(functions)}"
-        yield f"FNH:{sum(1 for fn in functions if fn.calls)}"
+        yield f"FNH:{sum(1 for fn in functions if fn.call_count)}"
     file_branches = sorted(
         (b, count) for b, count in branches.items() if b.path == path
     )
     for branch, count in file_branches:
         count_text = count if lines.get(branch.line) else "-"
-        yield f"BRDA:{branch.line},{branch.column},{int(branch.is_jump)},{count_text}"
+        branch_number = int(branch.is_jump_taken)
+        yield f"BRDA:{branch.line},{branch.column},{branch_number},{count_text}"
     if file_branches:
         yield f"BRF:{len(file_branches)}"
         yield f"BRH:{sum(1 for _, count in file_branches if count)}"
@@ -569,7 +581,7 @@ class GasCoveragePlugin:
         """In a pytest-xdist worker, pass the recorded data to the controller."""
         output = getattr(self._config, "workeroutput", None)
         if output is not None:
-            output[XDIST_WORKER_OUTPUT_KEY] = self._recorder.data()
+            output[XDIST_WORKER_OUTPUT_KEY] = self._recorder.export_worker_data()
 
     @pytest.hookimpl(optionalhook=True)
     def pytest_testnodedown(self, node: _XdistWorker) -> None:
@@ -587,7 +599,7 @@ class GasCoveragePlugin:
         write_line, recorder = terminalreporter.write_line, self._recorder
         if self._shows_gas_report:
             terminalreporter.section("gas used on dev chains")
-            for line in gas_report_lines(recorder.gas):
+            for line in gas_report_lines(recorder.gas_histograms_by_function):
                 write_line(line)
         has_sources = bool(self._contract_registry) or bool(
             recorder.executable_lines_from_workers
@@ -596,7 +608,7 @@ class GasCoveragePlugin:
             terminalreporter.section("lines run on dev chains")
             hits = line_hit_counts(
                 self._contract_registry,
-                recorder.lines,
+                recorder.line_hit_counts,
                 recorder.executable_lines_from_workers,
             )
             for line in coverage_report_lines(hits):

@@ -35,15 +35,15 @@ class JsonRpcChain(Protocol):
 
 
 class SavedChainState(NamedTuple):
-    """A saved chain state. `asked` is the number of requests that the chain had
-    received when the state was saved.
+    """A saved chain state. `request_count_when_saved` is the number of requests that
+    the chain had received when the state was saved.
     """
 
-    asked: int
-    kept: Checkpoint
+    request_count_when_saved: int
+    checkpoint: Checkpoint
     automine: bool
-    interval_s: float
-    impersonates_all: bool
+    mining_interval_s: float
+    impersonates_all_accounts: bool
 
 
 class RestorableChain(JsonRpcChain, Protocol):
@@ -75,7 +75,7 @@ class _AccountDelta:
     storage_writes: dict[str, str] = field(default_factory=dict)
 
 
-class FixtureChanges:
+class ChainChangesByFixture:
     """The changes that a shared pytest fixture made to a chain in the middle of a test.
 
     pytest reuses the fixture in later tests, so the fixture's changes must persist. But
@@ -169,7 +169,7 @@ class Isolated:
     def __init__(self, chain: RestorableChain) -> None:
         self._chain = chain
         self._state_to_restore: SavedChainState | None = None
-        self._permanent_changes: list[FixtureChanges] = []
+        self._permanent_changes: list[ChainChangesByFixture] = []
 
     def __enter__(self) -> "Isolated":
         self._state_to_restore = self._chain.save_state()
@@ -216,4 +216,4 @@ class Isolated:
             return
         steps = chain.steps[len(prior_steps) :]
         if steps:
-            self._permanent_changes.append(FixtureChanges(chain, steps))
+            self._permanent_changes.append(ChainChangesByFixture(chain, steps))

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from chandlery.common.endpoints import NO_PROXY_KWARGS
-from chandlery.common.install_info import RUN_PYTHON_MODULE_ARGV
+from chandlery.common.install_info import PYTHON_MODULE_COMMAND
 from chandlery.common.jsonrpc import RpcResponseError, call
 from chandlery.common.timing import wait_until
 from chandlery.node.chain.genesis import ConsensusConfig
@@ -95,7 +95,7 @@ class Validator:
         # The child_process wrapper makes the node exit when the test process exits,
         # even if the test process is killed.
         command = [
-            *RUN_PYTHON_MODULE_ARGV,
+            *PYTHON_MODULE_COMMAND,
             "chandlery.node.testing.child_process",
             *entry_args,
         ]
@@ -282,7 +282,7 @@ NETWORK_SETTING_NAMES = (
         if key.name not in HOST_AND_PORT_SETTING_NAMES
     ),
 )
-NODE_LISTENER_OVERRIDES = {
+NODE_ENDPOINT_OVERRIDES = {
     **dict.fromkeys(("rpc.host", "p2p.host", "metrics.host"), HOST),
     **dict.fromkeys(("rpc.port", "p2p.port", "metrics.port", "public.port"), 0),
     **dict.fromkeys(("rpc.token", "p2p.address"), ""),
@@ -309,7 +309,7 @@ def _build_network_plan(
         ),
     )
     nodes = {
-        name: {**node_values, **NODE_LISTENER_OVERRIDES}
+        name: {**node_values, **NODE_ENDPOINT_OVERRIDES}
         for name, node_values in plan.node_settings.items()
     }
     return replace(plan, node_settings=nodes)
@@ -426,7 +426,7 @@ class QbftNetwork(NetworkContractApiMixin):
             self._tcp_relay_mesh.reconcile_relays(dict(enumerate(nodes)))
         )
         for index, local_node in enumerate(nodes):
-            peers = self._tcp_relay_mesh.relayed_peer_lines(index)
+            peers = self._tcp_relay_mesh.peer_addresses_via_relays(index)
             update_node_toml(local_node.directory / "node.toml", {"p2p.peers": peers})
         self.nodes = [Validator(local) for local in nodes]
         for node in self.nodes:

@@ -87,20 +87,20 @@ class NetworkContractApiMixin(ContractApiMixin):
             else DevChainError(error)
         )
 
-    def view_overrides(self) -> dict[str, str]:
+    def block_overrides_for_calls(self) -> dict[str, str]:
         return {}
 
     def run_eth_call(self, request: Mapping[str, Any], is_view: bool) -> str:
         simulation = _TransactionSimulation(
             self, request, "latest" if is_view else "pending"
         )
-        trace = self._trace_call_or_raise_revert(simulation, simulation.gas)
+        trace = self._trace_simulated_transaction(simulation, simulation.gas_limit)
         return str(trace.get("output", "0x"))
 
     def send(self, request: Mapping[str, Any]) -> str:
         simulation = _TransactionSimulation(self, request, "pending")
         gas = (
-            simulation.gas
+            simulation.gas_limit
             if "gas" in request
             else self._sufficient_gas_limit(simulation)
         )
@@ -125,25 +125,27 @@ class NetworkContractApiMixin(ContractApiMixin):
 
     def _sufficient_gas_limit(self, simulation: "_TransactionSimulation") -> int:
         """Return a gas limit with which the transaction runs as with ample gas."""
-        max_gas_outcome = self._trace_call_or_raise_revert(simulation, simulation.gas)
+        max_gas_outcome = self._trace_simulated_transaction(
+            simulation, simulation.gas_limit
+        )
         gas = int(max_gas_outcome["gasUsed"], 16) * 3 // 2 + EXTRA_GAS_ADDED_TO_ESTIMATE
-        while gas < simulation.gas:
+        while gas < simulation.gas_limit:
             trace = simulation.trace(gas, CALL_TRACER_OPTIONS)
             if all(
                 trace.get(k) == max_gas_outcome.get(k) for k in ("gasUsed", "error")
             ):
                 return gas
             gas *= 2
-        return simulation.gas
+        return simulation.gas_limit
 
-    def _trace_call_or_raise_revert(
+    def _trace_simulated_transaction(
         self, simulation: "_TransactionSimulation", gas: int
     ) -> Mapping[str, Any]:
         """Return the call tree of a simulation. Raises Reverted if it fails."""
         trace: Mapping[str, Any] = simulation.trace(gas, CALL_TRACER_OPTIONS)
         explanation = self._explain_call_trace(trace, partial(simulation.trace, gas))
         if not trace.get("error"):
-            for line in explanation.printed:
+            for line in explanation.console_output:
                 print(line)
             return trace
         data = trace.get("output", "0x")
@@ -175,7 +177,7 @@ class NetworkContractApiMixin(ContractApiMixin):
         except DevChainError:
             return None
 
-    def first_failure_since(self, height: int) -> str | None:
+    def first_failed_tx_hash_after(self, height: int) -> str | None:
         for number in range(height + 1, int(self.request("eth_blockNumber"), 16) + 1):
             for receipt in self.request("eth_getBlockReceipts", hex(number)):
                 if not int(receipt["status"], 16):
@@ -196,11 +198,14 @@ class _TransactionSimulation:
         )
         header = network.request("eth_getBlockByNumber", "pending", False)
         self._base_fee = int(header["baseFeePerGas"], 16)
-        consensus, self.gas = network._consensus_config, int(header["gasLimit"], 16)
+        consensus, self.gas_limit = (
+            network._consensus_config,
+            int(header["gasLimit"], 16),
+        )
         if consensus.initial_evm_rules.fork >= Hardfork.OSAKA:
-            self.gas = min(self.gas, MAX_TRANSACTION_GAS)
+            self.gas_limit = min(self.gas_limit, MAX_TRANSACTION_GAS)
         if "gas" in request:
-            self.gas = int(request["gas"], 16)
+            self.gas_limit = int(request["gas"], 16)
         self._priority_fee = (
             0 if consensus.zero_base_fee else SUGGESTED_PRIORITY_FEE_WEI
         )

@@ -51,7 +51,7 @@ TEST_SCOPE_DEPTH = 4
 """
 
 
-class _ScopeChainSnapshots:
+class _SavedChainsForScope:
     """The saved dev chain states of one pytest scope: a test, class, module or package.
 
     The states are restored when the scope ends.
@@ -59,7 +59,7 @@ class _ScopeChainSnapshots:
 
     def __init__(self, depth: int) -> None:
         self.depth = depth
-        self.isolated: dict[InProcessChain, Isolated] = {}
+        self.isolation_by_chain: dict[InProcessChain, Isolated] = {}
         self.is_isolation_suspended = False
         """True while pytest sets up a fixture that outlives this scope."""
 
@@ -69,12 +69,12 @@ class _ScopeChainSnapshots:
         """
         module = sys.modules.get("chandlery.node.testing.chain")
         for chain in module.OPEN_CHAINS if module else ():
-            if chain not in self.isolated:
-                self.isolated[chain] = chain.isolated().__enter__()
+            if chain not in self.isolation_by_chain:
+                self.isolation_by_chain[chain] = chain.isolated().__enter__()
 
     def end(self) -> None:
         """Restore each dev chain to its state at the start of this pytest scope."""
-        for isolated in reversed(self.isolated.values()):
+        for isolated in reversed(self.isolation_by_chain.values()):
             isolated.__exit__(None, None, None)
 
     @contextmanager
@@ -84,7 +84,7 @@ class _ScopeChainSnapshots:
         The fixture's changes to dev chains are not undone when this scope ends.
         """
         with ExitStack() as exit_stack:
-            for isolated in self.isolated.values():
+            for isolated in self.isolation_by_chain.values():
                 exit_stack.enter_context(isolated.preserve_changes())
             self.is_isolation_suspended = True
             try:
@@ -103,7 +103,7 @@ class IsolationPlugin:
 
     def __init__(self) -> None:
         self._snapshots_by_scope: dict[
-            pytest.Item | pytest.Collector, _ScopeChainSnapshots
+            pytest.Item | pytest.Collector, _SavedChainsForScope
         ] = {}
 
     @property
@@ -114,7 +114,7 @@ class IsolationPlugin:
             for scope in self._snapshots_by_scope.values()
             if scope.depth == TEST_SCOPE_DEPTH
         ]
-        return [chain for scope in scopes for chain in scope.isolated]
+        return [chain for scope in scopes for chain in scope.isolation_by_chain]
 
     @pytest.hookimpl(wrapper=True)
     def pytest_fixture_setup(
@@ -148,7 +148,7 @@ class IsolationPlugin:
     def _begin_scope(self, node: pytest.Item | pytest.Collector) -> None:
         depth = _scope_depth(node)
         if depth and node not in self._snapshots_by_scope:
-            scope = self._snapshots_by_scope[node] = _ScopeChainSnapshots(depth)
+            scope = self._snapshots_by_scope[node] = _SavedChainsForScope(depth)
             scope.begin()
             node.addfinalizer(lambda: self._snapshots_by_scope.pop(node).end())
 
@@ -168,7 +168,7 @@ FIXTURE_OVERRIDES_PLUGIN_NAME = "chandlery-overridden-fixtures"
 CONFTEST_FILE_NAME = "conftest.py"
 FORK_URL_OPTION = "--fork-url"
 HYPOTHESIS_SETTINGS_ATTRIBUTE = "_hypothesis_internal_use_settings"
-HIDDEN_MODULE_PREFIXES = (
+MODULES_HIDDEN_FROM_TRACEBACKS = (
     "web3.",
     "chandlery.node.testing.",
     "chandlery.node.devchain.sources.",
@@ -228,7 +228,7 @@ def pytest_configure(config: pytest.Config) -> None:
     """Register the marks, and enable the gas and coverage reports if requested."""
     for mark in PYTEST_MARKER_DEFINITIONS:
         config.addinivalue_line("markers", mark)
-    _prefer_other_plugins_fixtures(config.pluginmanager)
+    _let_other_plugins_override_fixtures(config.pluginmanager)
     config.pluginmanager.register(IsolationPlugin(), ISOLATION_PLUGIN_NAME)
     if config.getoption("chandlery_gas") or config.getoption("chandlery_coverage"):
         from chandlery.node.devchain.sources.source_map import SourcesError
@@ -255,14 +255,14 @@ def _disable_assert_rewriting(plugins: pytest.PytestPluginManager) -> None:
     getattr(hook, "_marked_for_rewrite_cache", {}).clear()
 
 
-def _prefer_other_plugins_fixtures(plugins: pytest.PytestPluginManager) -> None:
+def _let_other_plugins_override_fixtures(plugins: pytest.PytestPluginManager) -> None:
     """Let another plugin's fixture override a chandlery fixture of the same name.
 
     pytest uses the fixture that was registered last. So the conflicting fixtures of
     plugins loaded before chandlery are registered a second time.
     """
     plugin_fixtures = {
-        name for name, value in globals().items() if _fixture_name_or_empty(value)
+        name for name, value in globals().items() if _get_name_if_fixture(value)
     }
     overrides_module = ModuleType(FIXTURE_OVERRIDES_PLUGIN_NAME)
     for plugin_name, plugin in plugins.list_name_plugin():
@@ -274,13 +274,13 @@ def _prefer_other_plugins_fixtures(plugins: pytest.PytestPluginManager) -> None:
         owners = [plugin] if isinstance(plugin, ModuleType) else type(plugin).__mro__
         for owner in owners:
             for attribute, value in vars(owner).items():
-                if (name := _fixture_name_or_empty(value)) in plugin_fixtures:
+                if (name := _get_name_if_fixture(value)) in plugin_fixtures:
                     setattr(overrides_module, name, getattr(plugin, attribute))
     if not plugin_fixtures.isdisjoint(vars(overrides_module)):
         plugins.register(overrides_module, FIXTURE_OVERRIDES_PLUGIN_NAME)
 
 
-def _fixture_name_or_empty(value: object) -> str:
+def _get_name_if_fixture(value: object) -> str:
     """Return the name of a fixture function, or "" for any other value."""
     if type(value) is not type(devchain):
         return ""
@@ -481,7 +481,7 @@ def hide_library_traceback_frames() -> Iterator[None]:
     namespaces = [
         vars(module)
         for name, module in list(sys.modules.items())
-        if name.startswith(HIDDEN_MODULE_PREFIXES)
+        if name.startswith(MODULES_HIDDEN_FROM_TRACEBACKS)
         and "__tracebackhide__" not in vars(module)
     ]
     for namespace in namespaces:

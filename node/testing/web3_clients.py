@@ -82,7 +82,7 @@ def _sort_responses_by_id(responses: Any) -> Any:
 
 
 SEND_TRANSACTION_METHOD = "eth_sendTransaction"
-GOSSIP_WAIT_S = 2.0
+TX_PROPAGATION_TIMEOUT_S = 2.0
 """Seconds to wait for a transaction to propagate between nodes.
 
 The wait happens when an account switches to a different node. If the account's previous
@@ -166,7 +166,9 @@ class AccountSigner:
         last_url, min_nonce = self._url_and_next_nonce_by_account.get(sender, (url, 0))
         if last_url != url:
             with contextlib.suppress(TimeoutError):
-                wait_until(lambda: count() >= min_nonce, "gossip", GOSSIP_WAIT_S)
+                wait_until(
+                    lambda: count() >= min_nonce, "gossip", TX_PROPAGATION_TIMEOUT_S
+                )
         return count()
 
 

@@ -31,7 +31,7 @@ from chandlery.node.transport.settings import (
     parse_dial_target,
 )
 
-T = TypeVar("T")
+ValueT = TypeVar("ValueT")
 
 
 class PeerAdmission:
@@ -143,7 +143,7 @@ class PeerAdmission:
         return True
 
     def _insert_into_bounded_table(
-        self, table: dict[Address, T], address: Address, value: T
+        self, table: dict[Address, ValueT], address: Address, value: ValueT
     ) -> None:
         """Store a value for a node's address, and evict the oldest entry if the table
         is too large. Entries of validators, candidates and allowlisted nodes are
@@ -162,14 +162,14 @@ MIN_OUTBOUND_CONNECTIONS = 2
 """Number of outbound connections that a non-validator node (a follower) maintains."""
 
 
-class PeerLink(Protocol):
+class ConnectedPeer(Protocol):
     """The attributes of a connected peer that the connection limits depend on."""
 
     @property
     def inbound(self) -> bool: ...
 
 
-class FollowerConnectionLimiter:
+class FollowerConnectionPolicy:
     """Limits the connections of followers, so that hundreds of them cannot overload the
     validators. A follower is a node that is neither a validator nor a candidate.
 
@@ -190,7 +190,7 @@ class FollowerConnectionLimiter:
         settings: MeshSettings,
         admission: PeerAdmission,
         book: AddressBook,
-        links: Mapping[Address, PeerLink],
+        links: Mapping[Address, ConnectedPeer],
         block_period_s: float,
     ) -> None:
         """`block_period_s` is the longest expected interval between two blocks."""
@@ -338,7 +338,7 @@ class FollowerConnectionLimiter:
         age_s = now_s - self._last_new_block_at_s
         if (
             self._highest_peer_height == 0
-            and age_s < limits.STARTUP_VALIDATOR_DIAL_DELAY_S
+            and age_s < limits.WAIT_BEFORE_DIALLING_VALIDATORS_S
         ):
             # Just after startup, a non-validator prefers to dial other non-validators.
             # Skip this validator while any non-validator is left to try.
@@ -413,8 +413,7 @@ class FollowerConnectionLimiter:
             self._without_peers_since_s = now_s
         return (
             self._without_peers_since_s is not None
-            and now_s - self._without_peers_since_s
-            > limits.FOLLOWER_ISOLATION_TIMEOUT_S
+            and now_s - self._without_peers_since_s > limits.MAX_TIME_WITHOUT_PEERS_S
         )
 
     def _outbound_peers(self) -> list[Address]:

@@ -23,12 +23,12 @@ from chandlery.node.primitives.types import Address
 from chandlery.node.transport import limits
 from chandlery.node.transport.admission import (
     MIN_OUTBOUND_CONNECTIONS,
-    FollowerConnectionLimiter,
+    FollowerConnectionPolicy,
 )
 from chandlery.node.transport.certificates import client_tls_context
 from chandlery.node.transport.handshake import (
     ALTERNATIVE_PEERS_HEADER,
-    LOW_PRIORITY_USER_AGENT_TAG,
+    LOW_PRIORITY_PEER_TAG,
     NONCE_BYTES,
     USER_AGENT,
     ChainIdentity,
@@ -48,7 +48,7 @@ from chandlery.node.transport.settings import DialTarget, MeshSettings
 class DialerCallbacks(Protocol):
     """The methods of the connection manager (`Mesh`) that the dialer uses."""
 
-    slots: FollowerConnectionLimiter
+    slots: FollowerConnectionPolicy
     settings: MeshSettings
 
     async def wait_until_dialable(self, address: Address) -> None:
@@ -126,7 +126,7 @@ class Dialer:
         while True:
             await self._mesh.wait_until_dialable(target.address)
             if self._signer.address > target.address:
-                await asyncio.sleep(limits.DIAL_TIE_BREAK_DELAY_S)
+                await asyncio.sleep(limits.WAIT_FOR_PEER_TO_DIAL_FIRST_S)
                 await self._mesh.wait_until_dialable(target.address)
             delay_s = await self._try_each_endpoint(target)
             if delay_s is None:
@@ -186,7 +186,7 @@ class Dialer:
         proof, fingerprint = await self._authenticate(target)
         agent = self._mesh.settings.user_agent or USER_AGENT
         if self._mesh.slots.is_follower_with_outbound_peer:
-            agent = f"{agent} {LOW_PRIORITY_USER_AGENT_TAG}"
+            agent = f"{agent} {LOW_PRIORITY_PEER_TAG}"
         headers = {"Authorization": proof.authorization_header(), "User-Agent": agent}
         async with asyncio.timeout(limits.HANDSHAKE_TIMEOUT_S):
             link, response = await WebSocketLink.dial(

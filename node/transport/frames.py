@@ -41,14 +41,14 @@ from chandlery.node.consensus.messages import (
 from chandlery.node.driver.ports import WireMessage
 from chandlery.node.gossip.gossip import MAX_REQUEST_HASHES
 from chandlery.node.gossip.messages import (
+    FIRST_VERSION_REPORTING_OLDEST_BLOCK,
+    FIRST_VERSION_WITH_NODE_RECORDS,
     MAX_BATCH_TRANSACTIONS,
     MAX_BLOCKS_PER_RESPONSE,
     MAX_NODE_RECORDS_PER_MESSAGE,
-    MAX_SIGNATURE_COLLECT_WAIT_MS,
     MAX_SIGNATURES_PER_RESPONSE,
     MAX_STRIPPED_QBFT_MESSAGE_BYTES,
-    NODE_RECORDS_WIRE_VERSION,
-    OLDEST_BLOCK_WIRE_VERSION,
+    MAX_WAIT_FOR_SIGNATURES_MS,
     BlockByDigest,
     Blocks,
     CollectedSignatures,
@@ -209,8 +209,8 @@ MIN_WIRE_VERSION_BY_MESSAGE_TYPE: dict[type, int] = {
     Unlinked: 3,
     CollectSignatures: 3,
     CollectedSignatures: 3,
-    NodeRecords: NODE_RECORDS_WIRE_VERSION,
-    OldestBlock: OLDEST_BLOCK_WIRE_VERSION,
+    NodeRecords: FIRST_VERSION_WITH_NODE_RECORDS,
+    OldestBlock: FIRST_VERSION_REPORTING_OLDEST_BLOCK,
 }
 """For each message type that older releases lack, the peer protocol version that
 introduced it.
@@ -350,7 +350,9 @@ def _decode_leading_status(data: bytes) -> ReceivedFrame | None:
     return ReceivedFrame(status, unpacker.tell(), 1)
 
 
-def peer_claimed_height(last_height: int, peer: Address, message: WireMessage) -> int:
+def height_claimed_by_peer(
+    last_height: int, peer: Address, message: WireMessage
+) -> int:
     """Return the height that `peer` claims after sending `message`, given its previous
     claim. Its PREPAREs count too, because they arrive more often than its status.
     """
@@ -521,7 +523,7 @@ def _read_collect_signatures_request(reader: MsgpackReader) -> CollectSignatures
         request_id,
         validator,
         already_asked,
-        reader.read_int(MAX_SIGNATURE_COLLECT_WAIT_MS),
+        reader.read_int(MAX_WAIT_FOR_SIGNATURES_MS),
     )
 
 
@@ -590,7 +592,7 @@ DECODERS_BY_FRAME_KIND: dict[int, Callable[[MsgpackReader], WireMessage]] = {
 }
 
 
-class PeerConsensusDecoder:
+class CachingConsensusDecoder:
     """Decodes the consensus messages from one peer, and computes their cost in rate
     limit tokens. No I/O.
 

@@ -75,7 +75,7 @@ USER_AGENT = USER_AGENT_FORMAT.format(LATEST_WIRE_VERSION)
 advertises this node's peer protocol version. The first release of chandlery neither
 sends nor reads a version in these headers.
 """
-LOW_PRIORITY_USER_AGENT_TAG = "spare"
+LOW_PRIORITY_PEER_TAG = "spare"
 """A word that a non-validator appends to its User-Agent header if it already has
 another connection. The server then gives it a lower priority when connection slots are
 scarce.

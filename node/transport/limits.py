@@ -25,7 +25,7 @@ MAX_BATCHED_TRANSACTION_BYTES = MAX_TRANSACTION_BYTES
 
 # Unauthenticated connections
 
-MAX_UNAUTHENTICATED_BYTES = 16_384
+MAX_BYTES_BEFORE_AUTHENTICATION = 16_384
 """Maximum number of bytes read from a connection before it is authenticated, including
 the TLS handshake. An honest peer sends about 3,000. Together with
 MAX_UNAUTHENTICATED_CONNECTIONS, this limits the memory that unauthenticated clients can
@@ -141,7 +141,7 @@ MAX_STORED_SUGGESTED_PEERS = 64
 """Maximum number of suggested nodes that a non-validator remembers. A peer with no free
 connection slot suggests other nodes to dial instead.
 """
-STARTUP_VALIDATOR_DIAL_DELAY_S = 2.0
+WAIT_BEFORE_DIALLING_VALIDATORS_S = 2.0
 """Time after startup during which a non-validator tries other non-validators before it
 dials any validator.
 """
@@ -150,11 +150,11 @@ MIN_PEER_STALENESS_TIMEOUT_S = 15.0
 The non-validator then dials the validators in its configuration. If three of the
 chain's empty block periods are longer than this time, they apply instead.
 """
-FOLLOWER_ISOLATION_TIMEOUT_S = 5.0
+MAX_TIME_WITHOUT_PEERS_S = 5.0
 """A non-validator that has had no peer for this long dials any validator whose endpoint
 it knows.
 """
-DIAL_TIE_BREAK_DELAY_S = 0.3
+WAIT_FOR_PEER_TO_DIAL_FIRST_S = 0.3
 """When two nodes should connect, the one with the higher address waits this long before
 dialling. This avoids duplicate connections, because the other node dials first.
 """

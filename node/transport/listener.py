@@ -4,7 +4,7 @@ connection manager (`Mesh`).
 Several limits keep unauthenticated connections cheap:
 
 - Their number is bounded; at the limit, the oldest is closed.
-- Each must authenticate within HANDSHAKE_TIMEOUT_S and MAX_UNAUTHENTICATED_BYTES.
+- Each must authenticate within HANDSHAKE_TIMEOUT_S and MAX_BYTES_BEFORE_AUTHENTICATION.
 - HTTP headers and bodies must be small, and nothing is decompressed.
 - The WebSocket is created only after authentication.
 - A refused client has CLOSE_TIMEOUT_S to disconnect.
@@ -37,7 +37,7 @@ from chandlery.node.primitives.types import Address
 from chandlery.node.transport import limits, rate_limits
 from chandlery.node.transport.handshake import (
     ALTERNATIVE_PEERS_HEADER,
-    LOW_PRIORITY_USER_AGENT_TAG,
+    LOW_PRIORITY_PEER_TAG,
     USER_AGENT,
     HandshakeRefused,
     PeerLimitReached,
@@ -56,7 +56,7 @@ class UnauthenticatedConnection(asyncio.BufferedProtocol):
     """An asyncio protocol wrapper that limits a connection until the client has
     authenticated.
 
-    The connection is aborted if it exceeds MAX_UNAUTHENTICATED_BYTES or
+    The connection is aborted if it exceeds MAX_BYTES_BEFORE_AUTHENTICATION or
     HANDSHAKE_TIMEOUT_S. `inner` is the wrapped protocol: TLS, or HTTP if TLS is off.
 
     Bytes are counted before they reach the TLS layer. That layer keeps reading even
@@ -76,8 +76,8 @@ class UnauthenticatedConnection(asyncio.BufferedProtocol):
         self.remote_ip = address
         self._inner_protocol = inner
         self._on_handshake_ended = on_end
-        self._buffer = bytearray(limits.MAX_UNAUTHENTICATED_BYTES + 1)
-        self._remaining_byte_allowance = limits.MAX_UNAUTHENTICATED_BYTES
+        self._buffer = bytearray(limits.MAX_BYTES_BEFORE_AUTHENTICATION + 1)
+        self._remaining_byte_allowance = limits.MAX_BYTES_BEFORE_AUTHENTICATION
         self._is_aborted = False
         self._transport: asyncio.Transport | None = None
         loop = asyncio.get_running_loop()
@@ -192,7 +192,7 @@ class Listener:
         self._unauthenticated_connections: dict[object, UnauthenticatedConnection] = {}
         """Unauthenticated connections, keyed by their HTTP protocol, oldest first."""
         self._throttle = HandshakeThrottle(
-            self._on_connection_admitted, self._on_throttle_wait_expired
+            self._on_connection_admitted, self._on_queued_connection_timed_out
         )
         self._tls_handshake_tasks: set[asyncio.Task[None]] = set()
         self._socket: socket.socket | None = None
@@ -273,7 +273,7 @@ class Listener:
             accept_count += 1
             if (
                 self._throttle.admit_or_queue_connection(sock, address)
-                or accept_count == rate_limits.ACCEPTS_BETWEEN_SLEEPS
+                or accept_count == rate_limits.CONNECTIONS_ACCEPTED_PER_BATCH
             ):
                 await asyncio.sleep(accept_count / rate_limits.MAX_ACCEPTS_PER_S)
                 accept_count = 0
@@ -283,7 +283,7 @@ class Listener:
         self._tls_handshake_tasks.add(task)
         task.add_done_callback(self._tls_handshake_tasks.discard)
 
-    def _on_throttle_wait_expired(self, address: str) -> None:
+    def _on_queued_connection_timed_out(self, address: str) -> None:
         self._mesh.on_refused(address, HandshakeRefused("it connects too often"))
 
     async def _run_tls_handshake(self, sock: socket.socket, address: str) -> None:
@@ -383,9 +383,7 @@ class Listener:
         self._mesh.validate_member(proof.hello.address)
         address = self._handshake.verify_client_proof(proof, _now_ms())
         agent = request.headers.get("User-Agent", "")
-        self._mesh.validate_inbound(
-            address, LOW_PRIORITY_USER_AGENT_TAG in agent.split()
-        )
+        self._mesh.validate_inbound(address, LOW_PRIORITY_PEER_TAG in agent.split())
         connection.mark_authenticated()
         try:
             link = WebSocketLink.accept(

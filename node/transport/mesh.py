@@ -22,7 +22,7 @@ the node with the lower address is kept. A newer connection in the same directio
 replaces the older one, because a restarted peer reconnects before its old connection
 times out.
 
-`FollowerConnectionLimiter` limits the number of connected non-validators. A validator
+`FollowerConnectionPolicy` limits the number of connected non-validators. A validator
 or candidate that has moved is dialled at the endpoint that it last announced.
 """
 
@@ -54,7 +54,7 @@ from chandlery.node.gossip.records import AddressBook, RecordKind
 from chandlery.node.primitives.types import Address
 from chandlery.node.transport import limits, rate_limits
 from chandlery.node.transport.admission import (
-    FollowerConnectionLimiter,
+    FollowerConnectionPolicy,
     PeerAdmission,
     known_endpoints_of_peer,
 )
@@ -66,12 +66,12 @@ from chandlery.node.transport.dialer import Dialer
 from chandlery.node.transport.frames import (
     FRAME_PRIORITIES,
     MIN_WIRE_VERSION_BY_MESSAGE_TYPE,
+    CachingConsensusDecoder,
     FrameError,
     FramePriority,
-    PeerConsensusDecoder,
     decode_frames,
     encode_frame,
-    peer_claimed_height,
+    height_claimed_by_peer,
     skip_consensus_message,
 )
 from chandlery.node.transport.handshake import (
@@ -151,7 +151,7 @@ class MeshCounters:
         }
 
 
-class RepeatedPeerEventDetector:
+class RecentEventsByPeer:
     """Detects when an event, such as a replaced connection, happens repeatedly for the
     same peer.
     """
@@ -171,7 +171,7 @@ class RepeatedPeerEventDetector:
         max_events = limits.DUPLICATE_KEY_RECONNECT_THRESHOLD
         recent.setdefault(address, deque(maxlen=max_events)).append(now_s)
 
-    def has_reached_event_threshold(self, address: Address) -> bool:
+    def has_too_many_events(self, address: Address) -> bool:
         """Return whether this peer has at least DUPLICATE_KEY_RECONNECT_THRESHOLD
         events, recorded with `record_event`, in the last DUPLICATE_KEY_WINDOW_S
         seconds.
@@ -250,13 +250,13 @@ class Mesh:
         """
         self.address_book.on_change = self._dial_known_members
         block_period_s = genesis.consensus.empty_block_period_ms / 1000
-        self.slots = FollowerConnectionLimiter(
+        self.slots = FollowerConnectionPolicy(
             *(signer.address, self.settings, self._admission, self.address_book),
             *(self._peers, block_period_s),
         )
         self._peers_changed_event = asyncio.Event()
-        self._replaced_connection_detector = RepeatedPeerEventDetector()
-        self._early_disconnect_detector = RepeatedPeerEventDetector()
+        self._replaced_connection_detector = RecentEventsByPeer()
+        self._early_disconnect_detector = RecentEventsByPeer()
         self._dial_failures: dict[Address, str] = {}
         self._inbox: PeerEventHandler | None = None
         tls = self.settings.uses_tls
@@ -317,7 +317,7 @@ class Mesh:
 
     def broadcast(self, message: WireMessage) -> None:
         if isinstance(message, ProposalMessage):
-            self._vote_decoder.precache_votes(message.signed.payload)
+            self._vote_decoder.cache_expected_votes(message.signed.payload)
         elif isinstance(message, Status):
             self._own_height = message.height
         if self._peers:
@@ -353,7 +353,7 @@ class Mesh:
                 clock_ahead_s=None if ahead_ms is None else ahead_ms / 1000,
                 round_trip_ms=peer.round_trip_ms if peer else None,
                 round_trips_ms=self._rtts_ms_reported_by_peer(peer) if peer else {},
-                is_doubled=self._replaced_connection_detector.has_reached_event_threshold(
+                is_doubled=self._replaced_connection_detector.has_too_many_events(
                     address
                 ),
                 unreachable_reason="" if peer else self._dial_failures.get(address, ""),
@@ -368,7 +368,7 @@ class Mesh:
                 )
         if any(
             map(
-                self._early_disconnect_detector.has_reached_event_threshold,
+                self._early_disconnect_detector.has_too_many_events,
                 self._early_disconnect_detector.event_timestamps_s,
             )
         ):
@@ -409,7 +409,7 @@ class Mesh:
         schedule the next reload.
         """
         self._reload_invited_and_revoked_peers()
-        for peer in self._peer_route_file.peers_dialled_at_wrong_endpoint(self._peers):
+        for peer in self._peer_route_file.find_misrouted_peers(self._peers):
             self._remove_peer(peer, "its route has changed")
         loop = asyncio.get_running_loop()
         self._invitations_poll_timer = loop.call_later(
@@ -438,7 +438,7 @@ class Mesh:
         inbound non-validator peers have that limit.
         """
         if connection := self._peers.get(peer):
-            connection.charge_follower_burst_limit(
+            connection.apply_burst_limit_if_follower(
                 transactions * rate_limits.REFUSED_TRANSACTION_TOKEN_COST
             )
 
@@ -531,7 +531,7 @@ class Mesh:
         """Register a connection and serve it until it ends."""
         if not self._register_peer(peer):
             peer.disconnect("connected already")
-        decoder = PeerConsensusDecoder(
+        decoder = CachingConsensusDecoder(
             peer.address, self._signing_domain, self._verifier, self._vote_decoder
         )
         peer.rtts_to_report = self._member_rtts_ms
@@ -639,7 +639,7 @@ class Mesh:
             self._inbox.on_disconnected(peer.address)
 
     def _decode_and_deliver_frames(
-        self, peer: Peer, decoder: PeerConsensusDecoder, data: bytes
+        self, peer: Peer, decoder: CachingConsensusDecoder, data: bytes
     ) -> Iterator[int]:
         """Decode one WebSocket message and deliver its frames. Yield each frame's cost
         in rate limit tokens.
@@ -652,7 +652,7 @@ class Mesh:
         for frame in decode_frames(
             data, skip_consensus_message if peer.is_inbound_follower else decoder.decode
         ):
-            inbox = self._inbox_if_peer_connected(peer)
+            inbox = self._get_handler_if_peer_connected(peer)
             if inbox is None:
                 break
             message = frame.message
@@ -660,7 +660,7 @@ class Mesh:
                 yield frame.rate_limit_cost
                 continue
             self.metrics.record_received(message, frame.size_bytes)
-            peer.height = peer_claimed_height(peer.height, peer.address, message)
+            peer.height = height_claimed_by_peer(peer.height, peer.address, message)
             if isinstance(message, Status):
                 # A peer's height counts as progress only while blocks follow it.
                 height = min(message.height, self._own_height + 1)
@@ -680,17 +680,17 @@ class Mesh:
         the caller can pause if the peer exceeds its rate limit.
         """
         for offset in range(0, len(raw_txs), rate_limits.FOLLOWER_TXS_PER_CHUNK):
-            inbox = self._inbox_if_peer_connected(peer)
+            inbox = self._get_handler_if_peer_connected(peer)
             if inbox is None:
                 break
             chunk = raw_txs[offset : offset + rate_limits.FOLLOWER_TXS_PER_CHUNK]
             inbox.on_message(peer.address, TransactionBatch(chunk))
-            peer.charge_follower_burst_limit(
+            peer.apply_burst_limit_if_follower(
                 len(chunk) / rate_limits.TXS_PER_BURST_LIMIT_TOKEN
             )
             yield 0
 
-    def _inbox_if_peer_connected(self, peer: Peer) -> PeerEventHandler | None:
+    def _get_handler_if_peer_connected(self, peer: Peer) -> PeerEventHandler | None:
         """Return the handler to which this peer's messages are delivered, or None if
         the peer's connection has been closed or replaced.
         """

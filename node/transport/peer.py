@@ -31,11 +31,13 @@ from chandlery.node.transport import limits, rate_limits
 from chandlery.node.transport.frames import FrameError, FramePriority
 from chandlery.node.transport.link import WebSocketLink
 
-VERSION_PONG_PATTERN = re.compile(rb"chandlery/([\w.+-]{1,32}) at ([0-9]{1,15})")
+VERSION_ANNOUNCEMENT_PATTERN = re.compile(
+    rb"chandlery/([\w.+-]{1,32}) at ([0-9]{1,15})"
+)
 """The format of the WebSocket pong payload in which a peer announces its software
 version and its current Unix time in milliseconds.
 """
-RTT_PONG_PATTERN = re.compile(rb"round trips( [0-9a-f]{8}:[0-9]{1,6}){1,8}")
+RTT_REPORT_PATTERN = re.compile(rb"round trips( [0-9a-f]{8}:[0-9]{1,6}){1,8}")
 """The format of the WebSocket pong payload in which a peer reports its round-trip times
 to other nodes. Each entry is a node's address prefix and a time in milliseconds.
 """
@@ -203,7 +205,7 @@ class Peer:
 
     def _on_read(self, size: int) -> None:
         """Handle the arrival of `size` bytes."""
-        wait_s = self.charge_follower_burst_limit(
+        wait_s = self.apply_burst_limit_if_follower(
             size / rate_limits.BYTES_PER_BURST_LIMIT_TOKEN
         )
         if self._resume_reading_timer is not None or not self._is_reading:
@@ -252,9 +254,9 @@ class Peer:
                 total_cost += cost
                 wait_s = max(
                     self._charge_frame_rate_limit(cost),
-                    self.charge_follower_burst_limit(cost),
+                    self.apply_burst_limit_if_follower(cost),
                 )
-                if wait_s or total_cost >= rate_limits.MAX_TOKENS_PER_LOOP_ITERATION:
+                if wait_s or total_cost >= rate_limits.MAX_FRAME_COST_BEFORE_YIELDING:
                     return wait_s
             frame = self._link.next_frame()
             if frame is None:
@@ -301,7 +303,7 @@ class Peer:
         for which to pause reading.
 
         Raises FrameError if the peer has exceeded the limit for longer than
-        FLOOD_DISCONNECT_AFTER_S.
+        MAX_TIME_OVER_RATE_LIMIT_S.
         """
         wait_s = self._frame_limiter.take_with_overdraft(cost)
         if not wait_s:
@@ -318,14 +320,15 @@ class Peer:
         if self._over_rate_limit_since_s is None:
             self._over_rate_limit_since_s = now_s
         elif (
-            now_s - self._over_rate_limit_since_s > rate_limits.FLOOD_DISCONNECT_AFTER_S
+            now_s - self._over_rate_limit_since_s
+            > rate_limits.MAX_TIME_OVER_RATE_LIMIT_S
         ):
             raise FrameError(
                 f"more than {rate_limits.MAX_PEER_FRAMES_PER_S} frames a second"
             )
         return wait_s if wait_s > rate_limits.MIN_READ_PAUSE_S else 0.0
 
-    def charge_follower_burst_limit(self, cost: float) -> float:
+    def apply_burst_limit_if_follower(self, cost: float) -> float:
         """Take `cost` tokens from the peer's burst rate limit, and return the seconds
         for which to pause reading.
 
@@ -375,12 +378,12 @@ class Peer:
             self._last_ping_payload_and_time = b"", 0.0
             self._rtt_samples_ms.append(round((time.monotonic() - ping_sent_s) * 1000))
             self.round_trip_ms = min(self._rtt_samples_ms)
-        elif match := VERSION_PONG_PATTERN.fullmatch(data):
+        elif match := VERSION_ANNOUNCEMENT_PATTERN.fullmatch(data):
             self.software_version = match[1].decode()
             # Network delay makes the peer's clock appear further behind than it is, so
             # `clock_ahead_ms` uses the largest of these samples.
             self._clock_offsets_ms.append(int(match[2]) - _wall_clock_now_ms())
-        elif RTT_PONG_PATTERN.fullmatch(data):
+        elif RTT_REPORT_PATTERN.fullmatch(data):
             rtt_pairs = [entry.split(":") for entry in data.decode().split()[2:]]
             self.reported_rtts_ms |= {prefix: int(ms) for prefix, ms in rtt_pairs}
             while len(self.reported_rtts_ms) > limits.MAX_STORED_RTTS:

@@ -8,7 +8,7 @@ Sizes, queue lengths and timeouts are in `limits.py`.
 MAX_ACCEPTS_PER_S = 64
 """Maximum number of connections accepted per second, so that TLS handshakes cannot
 saturate the CPU. Further connections wait in the kernel's backlog."""
-ACCEPTS_BETWEEN_SLEEPS = 8
+CONNECTIONS_ACCEPTED_PER_BATCH = 8
 """Number of connections that the rate-limited accept loop takes between two sleeps. A
 sleep after every connection would cost more CPU time than accepting the connection.
 """
@@ -43,7 +43,7 @@ BYTE_BUCKET_CAPACITY = 32_000_000
 """Token bucket rate and capacity for the bytes received from one peer. When the bucket
 is empty, reading from the peer pauses.
 """
-FLOOD_DISCONNECT_AFTER_S = 3.0
+MAX_TIME_OVER_RATE_LIMIT_S = 3.0
 """A peer that exceeds the frame rate limit for longer than this time is disconnected.
 
 An honest peer can exceed the limit briefly, because its frames pile up while this node
@@ -53,7 +53,7 @@ MIN_READ_PAUSE_S = 0.01
 """Minimum time for which reading from a rate-limited peer is paused. Shorter delays are
 added up until they reach this value.
 """
-MAX_TOKENS_PER_LOOP_ITERATION = 32
+MAX_FRAME_COST_BEFORE_YIELDING = 32
 """Maximum amount of one peer's input, in rate limit tokens, that is processed before
 the node yields to the event loop. Most frames cost one token.
 """

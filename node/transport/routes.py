@@ -35,7 +35,7 @@ class PeerRouteFile:
         route = self._current_routes().get(address)
         return [] if route is None else [route]
 
-    def peers_dialled_at_wrong_endpoint(self, peers: dict[Address, Peer]) -> list[Peer]:
+    def find_misrouted_peers(self, peers: dict[Address, Peer]) -> list[Peer]:
         """Return the peers that this node dialled elsewhere than at their route."""
         return [
             peer

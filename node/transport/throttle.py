@@ -19,7 +19,7 @@ from collections.abc import Callable
 from chandlery.common.timing import TokenBucketMap
 from chandlery.node.transport import limits, rate_limits
 
-EXPIRY_INTERVAL_S = 0.25
+TIMEOUT_CHECK_INTERVAL_S = 0.25
 """Maximum interval between checks for queued connections that have exceeded
 HANDSHAKE_QUEUE_TIMEOUT_S.
 """
@@ -93,7 +93,7 @@ class HandshakeThrottle:
                 bucket.take_with_overdraft(-1)
                 loop, wait_s = (
                     asyncio.get_running_loop(),
-                    min(wait_s, EXPIRY_INTERVAL_S),
+                    min(wait_s, TIMEOUT_CHECK_INTERVAL_S),
                 )
                 self._retry_timers_by_ip[address] = loop.call_later(
                     wait_s, self._admit_or_expire_connections, address

@@ -21,7 +21,6 @@ from chandlery.node.txpool.queues import (
     TX_EXPIRY_CHECK_INTERVAL_MS,
     AddTransactionsResult,
     AdmissionResult,
-    BlockTransactionSelection,
     DroppedTransaction,
     DropReason,
     EvictionRank,
@@ -31,12 +30,13 @@ from chandlery.node.txpool.queues import (
     RefusalReason,
     ReplacementRule,
     SenderQueue,
+    TransactionsForBlock,
     can_evict_for_new_transaction,
     eviction_candidates,
     eviction_rank,
     lowest_eviction_rank,
+    mark_just_evicted_txs_as_refused,
     next_tx_covers_base_fee,
-    refuse_txs_evicted_in_same_batch,
     select_best_transactions,
 )
 
@@ -51,7 +51,7 @@ would get it back from another node.
 """
 
 
-class _AdmissionBatch:
+class _TxAdmissionContext:
     """The state that is shared by all transactions of one `TxPool.add_transactions`
     call.
     """
@@ -84,7 +84,7 @@ class TxPool:
         self._replacement_rule = ReplacementRule(
             zero_base_fee,
             self.limits.price_bump_percent,
-            self.limits.same_fee_replace_after_ms,
+            self.limits.min_age_to_replace_at_same_fee_ms,
         )
         self._entries: dict[Hash32, PoolEntry] = {}
         self._sender_queues: dict[Address, SenderQueue] = {}
@@ -144,7 +144,7 @@ class TxPool:
         (`PoolLimits.max_count_and_bytes`). Once in the pool, local transactions are
         harder to evict (`eviction_candidates`).
         """
-        batch = _AdmissionBatch(base_fee, at_ms, is_local, self.limits)
+        batch = _TxAdmissionContext(base_fee, at_ms, is_local, self.limits)
         batch.dropped_transactions += self._drop_expired(at_ms)
         admissions = []
         for info, raw in entries:
@@ -166,19 +166,23 @@ class TxPool:
                 self._sender_queues[info.sender] = queue
             else:
                 self._sender_queues.pop(info.sender, None)
-        dropped = refuse_txs_evicted_in_same_batch(
+        dropped = mark_just_evicted_txs_as_refused(
             entries, admissions, batch.dropped_transactions
         )
         return AddTransactionsResult(admissions, self._record_drops(dropped))
 
     def _admit_transaction(
-        self, info: TxSummary, raw: bytes, queue: SenderQueue, batch: _AdmissionBatch
+        self,
+        info: TxSummary,
+        raw: bytes,
+        queue: SenderQueue,
+        batch: _TxAdmissionContext,
     ) -> AdmissionResult:
         nonce = info.nonce
         if nonce < queue.nonce:
             detail = f"next nonce {queue.nonce}, tx nonce {nonce}"
             return AdmissionResult(RefusalReason.NONCE_TOO_LOW, detail)
-        if refusal := self.limits.refusal_if_never_includable(
+        if refusal := self.limits.refusal_if_unfit_for_any_block(
             info, len(raw), batch.base_fee
         ):
             return refusal
@@ -192,13 +196,13 @@ class TxPool:
         can_afford = queue.total_cost_wei + info.max_cost <= queue.balance
         if not (
             can_afford
-            or self._drop_gapped_txs_to_free_funds(queue, nonce, info.max_cost, batch)
+            or self._drop_later_txs_to_free_funds(queue, nonce, info.max_cost, batch)
         ):
             return queue.insufficient_funds_refusal(info.max_cost)
         if len(queue.txs) >= self.limits.max_transactions_per_sender:
             detail = f"the sender has {len(queue.txs)} pending transactions"
             return AdmissionResult(RefusalReason.SENDER_LIMIT, detail)
-        if nonce != queue.first_missing_nonce and self._is_nonce_gapped_limit_reached(
+        if nonce != queue.first_missing_nonce and self._is_queued_tx_limit_reached(
             queue
         ):
             detail = f"nonce {queue.first_missing_nonce} is missing, tx nonce {nonce}"
@@ -214,7 +218,7 @@ class TxPool:
         return ADMITTED_RESULT
 
     def _create_and_index_entry(
-        self, info: TxSummary, raw: bytes, batch: _AdmissionBatch
+        self, info: TxSummary, raw: bytes, batch: _TxAdmissionContext
     ) -> PoolEntry:
         self._last_arrival_number += 1
         entry = self._entries[info.hash] = PoolEntry(
@@ -231,15 +235,13 @@ class TxPool:
         info: TxSummary,
         raw: bytes,
         queue: SenderQueue,
-        batch: _AdmissionBatch,
+        batch: _TxAdmissionContext,
     ) -> AdmissionResult:
         if not self._replacement_rule.outbids(info, old, batch.submitted_at_ms):
             detail = f"tx nonce {info.nonce} is taken by 0x{old.info.hash.hex()}"
             return AdmissionResult(RefusalReason.REPLACEMENT_UNDERPRICED, detail)
         extra_cost = info.max_cost - old.info.max_cost
-        if not self._drop_gapped_txs_to_free_funds(
-            queue, info.nonce, extra_cost, batch
-        ):
+        if not self._drop_later_txs_to_free_funds(queue, info.nonce, extra_cost, batch):
             return queue.insufficient_funds_refusal(extra_cost)
         if self._size_bytes + len(raw) - len(old.raw) > self.limits.max_total_bytes:
             return AdmissionResult(RefusalReason.POOL_FULL, f"{self._size_bytes} bytes")
@@ -253,8 +255,12 @@ class TxPool:
         )
         return AdmissionResult(replaced_hash=old.info.hash)
 
-    def _drop_gapped_txs_to_free_funds(
-        self, queue: SenderQueue, nonce: int, extra_cost: int, batch: _AdmissionBatch
+    def _drop_later_txs_to_free_funds(
+        self,
+        queue: SenderQueue,
+        nonce: int,
+        extra_cost: int,
+        batch: _TxAdmissionContext,
     ) -> bool:
         """Try to free enough of the sender's balance for a new transaction, and return
         whether that succeeded.
@@ -272,7 +278,7 @@ class TxPool:
             )
         return displaced is not None
 
-    def _is_nonce_gapped_limit_reached(self, queue: SenderQueue) -> bool:
+    def _is_queued_tx_limit_reached(self, queue: SenderQueue) -> bool:
         return (
             queue.nonce_gapped_count >= self.limits.max_nonce_gapped_per_sender
             or self._nonce_gapped_count >= self.limits.max_nonce_gapped_transactions
@@ -285,13 +291,17 @@ class TxPool:
         )
 
     def _evict_to_make_room(
-        self, info: TxSummary, raw: bytes, queue: SenderQueue, batch: _AdmissionBatch
+        self,
+        info: TxSummary,
+        raw: bytes,
+        queue: SenderQueue,
+        batch: _TxAdmissionContext,
     ) -> bool:
         """Evict lower-priority transactions from the full pool, and return whether the
         new transaction now fits.
 
         Finding transactions to evict requires a scan of all senders, so scans are kept
-        rare. One scan evicts several transactions (`share_evicted_per_batch`). If a
+        rare. One scan evicts several transactions (`fraction_evicted_per_batch`). If a
         scan finds nothing to evict, that result is cached until the next block.
         """
         is_first = not queue.txs and info.nonce == queue.nonce
@@ -313,7 +323,7 @@ class TxPool:
         ):
             return False
         others = (other for other in self._sender_queues.values() if other is not queue)
-        min_evictions = int(len(self._entries) * self.limits.share_evicted_per_batch)
+        min_evictions = int(len(self._entries) * self.limits.fraction_evicted_per_batch)
         evicted_count = 0
         for victim_queue, victim in eviction_candidates(
             new_rank, others, batch.base_fee, self._local_entries
@@ -339,7 +349,7 @@ class TxPool:
 
     def select_for_block(
         self, gas: int, max_bytes: int, base_fee: int
-    ) -> BlockTransactionSelection:
+    ) -> TransactionsForBlock:
         """Return the best transactions for the next block, in execution order (see
         `queues.select_best_transactions`). They stay in the pool until
         `on_block_finalized` reports them as included.
@@ -489,7 +499,7 @@ class TxPool:
             dropped.append(
                 DroppedTransaction.from_entry(entry, DropReason.UNPAYABLE, detail)
             )
-        return dropped + self._evict_excess_nonce_gapped_txs(queue)
+        return dropped + self._evict_excess_txs_after_nonce_gap(queue)
 
     def drop(
         self, tx_hash: Hash32, reason: DropReason, detail: str = ""
@@ -504,7 +514,7 @@ class TxPool:
         self._remove_entry(queue, entry)
         dropped = [
             DroppedTransaction.from_entry(entry, reason, detail),
-            *self._evict_excess_nonce_gapped_txs(queue),
+            *self._evict_excess_txs_after_nonce_gap(queue),
         ]
         if not queue.txs:
             del self._sender_queues[queue.address]
@@ -579,7 +589,7 @@ class TxPool:
         for queue, entry in expired:
             self._remove_entry(queue, entry)
         for queue, _ in expired:
-            dropped += self._evict_excess_nonce_gapped_txs(queue)
+            dropped += self._evict_excess_txs_after_nonce_gap(queue)
         if expired:
             self._remove_empty_queues()
         return dropped
@@ -604,7 +614,7 @@ class TxPool:
             self._local_entries.pop(info.hash, None)
             self._size_bytes -= len(raw)
 
-    def _evict_excess_nonce_gapped_txs(
+    def _evict_excess_txs_after_nonce_gap(
         self, queue: SenderQueue
     ) -> list[DroppedTransaction]:
         """Evict a sender's transactions, highest nonce first, until the number of

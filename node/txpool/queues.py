@@ -133,7 +133,7 @@ class AddTransactionsResult:
 
 
 @dataclass(frozen=True, slots=True)
-class BlockTransactionSelection:
+class TransactionsForBlock:
     """Transactions for a block in execution order; both lists have the same length."""
 
     hashes: list[Hash32]
@@ -183,13 +183,13 @@ class PoolLimits:
     max_total_bytes: int = 64_000_000
     max_transactions_per_sender: int = 2_048
     max_nonce_gapped_per_sender: int = 1_024
-    max_nonce_gapped_share: float = 0.25
+    max_nonce_gapped_fraction: float = 0.25
     """Maximum share of the pool's capacity that may be taken by transactions that are
     waiting for a missing earlier nonce.
     """
     transaction_lifetime_ms: int = 3 * 3_600_000
     nonce_gapped_lifetime_ms: int = 600_000
-    same_fee_replace_after_ms: int = 3_000
+    min_age_to_replace_at_same_fee_ms: int = 3_000
     """On a chain with a zero base fee, a transaction that has been pending for this
     long can be replaced without paying a higher fee.
     """
@@ -202,7 +202,7 @@ class PoolLimits:
     """Maximum size of a single transaction. It is normally the maximum size of a block
     body.
     """
-    share_reserved_for_peers: float = 1 / 8
+    fraction_reserved_for_peers: float = 1 / 8
     """Share of the pool's capacity (count and bytes) that is reserved for transactions
     from peers.
 
@@ -210,7 +210,7 @@ class PoolLimits:
     sender has nothing else pending. The exception keeps a few flooding senders from
     locking out new senders.
     """
-    share_evicted_per_batch: float = 1 / 256
+    fraction_evicted_per_batch: float = 1 / 256
     """Share of a full pool's transactions that is evicted in one batch. The batch is
     smaller if fewer transactions have a lower priority than the incoming transaction.
     """
@@ -225,9 +225,9 @@ class PoolLimits:
         from a peer. `is_first` means that its sender has no other pending transaction.
         """
         reserved_share = (
-            self.share_reserved_for_peers / 2
+            self.fraction_reserved_for_peers / 2
             if is_first
-            else self.share_reserved_for_peers
+            else self.fraction_reserved_for_peers
         )
         share = 1 - reserved_share if is_local else 1
         return int(self.max_transactions * share), int(self.max_total_bytes * share)
@@ -237,9 +237,9 @@ class PoolLimits:
         """Return the maximum number of transactions behind nonce gaps, over all
         senders.
         """
-        return int(self.max_transactions * self.max_nonce_gapped_share)
+        return int(self.max_transactions * self.max_nonce_gapped_fraction)
 
-    def refusal_if_never_includable(
+    def refusal_if_unfit_for_any_block(
         self, info: TxSummary, size: int, base_fee: int
     ) -> AdmissionResult | None:
         """Return a refusal if no block could ever include the transaction, and
@@ -451,7 +451,7 @@ class SenderQueue:
 
 def select_best_transactions(
     queues: Iterable[SenderQueue], gas: int, max_bytes: int, base_fee: int
-) -> BlockTransactionSelection:
+) -> TransactionsForBlock:
     """Return the best executable transactions that could fit into a block.
 
     Only execution shows how much gas a transaction uses, so each one is counted with
@@ -463,7 +463,7 @@ def select_best_transactions(
     the earlier arrival wins. So even with free gas, a flood from one sender cannot
     delay another sender's first transaction.
     """
-    selection = BlockTransactionSelection([], [])
+    selection = TransactionsForBlock([], [])
     # Heap items are (-tip, position among the sender's transactions, arrival number,
     # nonce, queue, entry). Arrival numbers are unique, so the fields after them are
     # never compared.
@@ -613,7 +613,7 @@ def _eviction_heap_item(
     return (executable, tip, count), -entry.seq, queue
 
 
-def refuse_txs_evicted_in_same_batch(
+def mark_just_evicted_txs_as_refused(
     entries: Sequence[tuple[TxSummary, bytes]],
     admissions: list[AdmissionResult],
     dropped: Sequence[DroppedTransaction],
@@ -645,12 +645,13 @@ class ReplacementRule:
     `price_bump_percent`. On a chain with a zero base fee, fees may be zero, so a
     percentage cannot apply. There, neither fee may fall and one must rise by at least
     one wei. Senders on such a chain may have no ether at all, so equal fees are also
-    accepted once the old transaction has been pending for `same_fee_replace_after_ms`.
+    accepted once the old transaction has been pending for
+    `min_age_to_replace_at_same_fee_ms`.
     """
 
     has_zero_base_fee: bool
     price_bump_percent: int
-    same_fee_replace_after_ms: int
+    min_age_to_replace_at_same_fee_ms: int
 
     def outbids(self, info: TxSummary, old: PoolEntry, at_ms: int) -> bool:
         """Return whether the new transaction `info` may replace the pending transaction
@@ -663,7 +664,7 @@ class ReplacementRule:
         if self.has_zero_base_fee:
             return (
                 any(fee_increases)
-                or at_ms - old.at_ms >= self.same_fee_replace_after_ms
+                or at_ms - old.at_ms >= self.min_age_to_replace_at_same_fee_ms
             )
         factor = 100 + self.price_bump_percent
         return (

@@ -88,16 +88,12 @@ def parse_vectors(
     for item in document["vectors"]:
         for number, step in enumerate(item["steps"], start=1):
             label = f"{source}: {item['name']}: step {number}"
-            _require_known_op_or_field(
-                step["op"], STEP_FIELDS, f"{label}: no operation"
-            )
+            _require_known_name(step["op"], STEP_FIELDS, f"{label}: no operation")
             fields = f"{COMMON_STEP_FIELDS} {STEP_FIELDS[step['op']]}".split()
             for name in step:
-                _require_known_op_or_field(
-                    name, fields, f"{label}: {step['op']} has no field"
-                )
+                _require_known_name(name, fields, f"{label}: {step['op']} has no field")
             for name in (name for order in step.get("orders", ()) for name in order):
-                _require_known_op_or_field(
+                _require_known_name(
                     name, ORDER_FIELDS.split(), f"{label}: an order has no field"
                 )
     return [
@@ -112,7 +108,7 @@ def parse_vectors(
     ]
 
 
-def _require_known_op_or_field(
+def _require_known_name(
     name: str, known_keys: Collection[str], error_prefix: str
 ) -> None:
     if name not in known_keys:

@@ -21,11 +21,11 @@ from chandlery.shop_contract.rules.orders import (
     Actor,
     Order,
     OrderAction,
+    OrderPlacementContext,
     OrderRequest,
     OrderStatus,
     Ownership,
     PlacedOrder,
-    PlacementContext,
     PurchaseContext,
     ShopRole,
     TransitionResult,
@@ -84,7 +84,7 @@ class ModelShop:
 
     def place_unpaid(self, buyer: str, request: OrderRequest) -> int | Rejection:
         """Place an order to be paid later, and return its id."""
-        context = PlacementContext(
+        context = OrderPlacementContext(
             catalogue_version=self.catalogue.version,
             paused=self.paused,
             is_already_placed=(buyer, request.reference) in self.order_ids_by_reference,

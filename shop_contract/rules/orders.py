@@ -370,7 +370,7 @@ class OrderRequest:
 
 
 @dataclass(frozen=True, slots=True)
-class PlacementContext:
+class OrderPlacementContext:
     """The shop state that `place_unpaid_order` needs to check one order request."""
 
     catalogue_version: int
@@ -423,7 +423,7 @@ def place_unpaid_order(
     request: OrderRequest,
     buyer: str,
     sku: Sku | None,
-    situation: PlacementContext,
+    situation: OrderPlacementContext,
     now_s: int,
 ) -> PlacedOrder | Rejection:
     """Place an unpaid order.
@@ -509,7 +509,7 @@ def _place_unpaid_orders(
     seen_references: set[bytes] = set()
     placements = []
     for request in requests:
-        order_context = PlacementContext(
+        order_context = OrderPlacementContext(
             catalogue_version=context.catalogue_version,
             paused=context.paused,
             is_already_placed=request.reference in context.used_order_references

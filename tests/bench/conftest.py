@@ -5,8 +5,8 @@ import pytest
 SHORT = {
     "chandlery.bench.load.generator.CALIBRATION_DURATION_S": 0.1,
     "chandlery.bench.load.generator.CALIBRATION_SEQUENTIAL_REQUESTS": 50,
-    "chandlery.bench.running.trial.IDLE_CPU_WINDOW_S_MIN": 0.05,
-    "chandlery.bench.running.trial.READ_CPU_WINDOW_S": 0.1,
+    "chandlery.bench.running.trial.IDLE_DURATION_S_MIN": 0.05,
+    "chandlery.bench.running.trial.READ_MEASUREMENT_DURATION_S": 0.1,
 }
 
 

@@ -141,8 +141,8 @@ def add_target(
             amount=None,
             reference=f"{order + 10**6:064x}",
         )
-        history.record(item)
-        history.record(browse)
+        history.write_operation(item)
+        history.write_operation(browse)
         if not down:
             facts.append(
                 StoredOrder(str(order), item.reference, order % 7, "paid", 100, 1)
@@ -198,10 +198,12 @@ def add_target(
     )
     audit = AuditSnapshot(
         tuple(facts),
-        held=100 * len(facts),
-        stock_taken=len(facts),
-        stock_lowest=9,
-        witnesses=tuple(ReplicaState(n, len(facts), "block 9", "0xaa") for n in names),
+        total_funds_held=100 * len(facts),
+        sold_item_count=len(facts),
+        lowest_stock_level=9,
+        replica_states=tuple(
+            ReplicaState(n, len(facts), "block 9", "0xaa") for n in names
+        ),
     )
     write_json(folder / "audit.json", audit_json(audit))
     write_json(

@@ -30,9 +30,9 @@ from chandlery.bench.running.campaign import (
     BackgroundPackageInstall,
     RunTimeEstimator,
     expected_run_minutes,
-    frontload_one_trial_per_backend,
     plan_fault_trials,
     plan_trials,
+    reorder_for_early_comparison,
     run_probe,
     seed_for_sweep_probe,
 )
@@ -43,7 +43,7 @@ from chandlery.bench.workload.reading import (
     load_scenario,
     parse_scenario,
 )
-from chandlery.bench.workload.scenario import Scenario, scenario_for_sweep_probe
+from chandlery.bench.workload.scenario import Scenario, derive_scenario_for_sweep_step
 from chandlery.bench.workload.schedule import fault_times_s
 from tests.bench import made_run
 from tests.closed_port import CLOSED_PORT
@@ -113,13 +113,16 @@ def campaign(scenario: Scenario, out: Path, *targets: str) -> RunResult:
 def test_campaign_runs_load_sweep_and_trials_and_writes_report(tmp_path: Path) -> None:
     result = campaign(tiny(LOW + HALF, steps=ORDER_FIRST), tmp_path)
     (target,) = result.targets
-    assert target.knee_sessions_per_s == 80
+    assert target.max_sustained_sessions_per_s == 80
     assert [p.sessions_per_s for p in target.probes] == [40, 80]
     low, half = target.trials
     assert (low.load_name, half.load_name) == ("low", "half")
-    assert (low.facts["sessions_per_s"], half.facts["sessions_per_s"]) == (20, 40)
+    assert (
+        low.raw_metadata["sessions_per_s"],
+        half.raw_metadata["sessions_per_s"],
+    ) == (20, 40)
     assert low.seed != half.seed
-    assert all(trial.cost is not None for trial in target.trials)
+    assert all(trial.resource_usage is not None for trial in target.trials)
     assert result.is_valid
     assert result.passes_all_checks
     page = write_html_report(result, tmp_path / "report.html").read_text()
@@ -152,9 +155,14 @@ def test_load_sweep_aborted_by_an_error_can_be_completed_by_resuming(
     assert result.targets[0].probes[0].sustained
     assert (result.targets[0].is_sweep_aborted, result.is_valid) == (True, False)
     result = analyse_run(run_event_loop(resume(result.folder, Terminal(io.StringIO()))))
-    assert (result.targets[0].knee_sessions_per_s, result.is_valid) == (80, True)
-    allowances = {s.allowance for p in result.targets[0].probes for s in p.servers}
-    assert allowances == {result.cpu_allowance.cores or None}
+    assert (result.targets[0].max_sustained_sessions_per_s, result.is_valid) == (
+        80,
+        True,
+    )
+    allowances = {
+        s.allowed_cores for p in result.targets[0].probes for s in p.server_loads
+    }
+    assert allowances == {result.cpu_allowance.cores_per_server or None}
 
 
 def test_terminal_shows_a_progress_bar_and_one_line_per_result(tmp_path: Path) -> None:
@@ -224,8 +232,10 @@ def test_interrupted_trial_is_reported_and_kept_on_resume(
     assert part.interrupted_at_s is not None
     assert 0 < part.interrupted_at_s < 100
     assert part.operations["browse"].count > 0
-    assert part.orders is not None, "they were read back before the target was stopped"
-    assert result.passes_all_checks, part.checks
+    assert part.order_verdict is not None, (
+        "they were read back before the target was stopped"
+    )
+    assert result.passes_all_checks, part.correctness_checks
     assert not result.is_valid
     told = "\n".join(summary_lines(result))
     assert mentions(told, "was interrupted")
@@ -246,9 +256,9 @@ def test_preloaded_orders_are_excluded_from_the_audit(tmp_path: Path) -> None:
     result = campaign(tiny(baseline_s="0.3", past_orders="120"), tmp_path)
     (target,) = result.targets
     (trial,) = target.trials
-    assert trial.orders is not None
-    assert 0 < trial.orders.there < 120
-    assert result.passes_all_checks, trial.checks
+    assert trial.order_verdict is not None
+    assert 0 < trial.order_verdict.stored_count < 120
+    assert result.passes_all_checks, trial.correctness_checks
 
 
 def test_run_with_different_library_versions_cannot_be_resumed(tmp_path: Path) -> None:
@@ -325,8 +335,8 @@ def test_unreachable_target_is_reported_missing_and_others_are_measured(
     result = campaign(tiny(baseline_s="0.3"), tmp_path, nobody, "synthetic")
     missing, synthetic = result.targets
     assert missing.name == f"chain-{CLOSED_PORT.replace(':', '-')}"
-    assert missing.missing is not None
-    assert "Ethereum node" in missing.missing
+    assert missing.failure_reason is not None
+    assert "Ethereum node" in missing.failure_reason
     assert len(synthetic.trials) == 1
     assert not result.is_valid
 
@@ -455,7 +465,7 @@ def test_report_includes_dedicated_fault_trials_and_read_only_loads(tmp_path) ->
     low, only_reads, crashed = result.targets[0].trials
     assert [*only_reads.operations] == ["browse"]
     assert (low.faults, crashed.load_name) == ([], "server")
-    assert [fault.not_run for fault in crashed.faults] == [None]
+    assert [fault.not_injected_reason for fault in crashed.faults] == [None]
     assert result.is_valid
     page = write_html_report(result, tmp_path / "report.html").read_text()
     assert mentions(page, "reads: 30 sessions/s", "Outage (RTO)")
@@ -465,11 +475,11 @@ def test_quick_run_starts_with_one_centralized_and_one_blockchain_trial() -> Non
     quick = load_scenario(find_scenario("quick"))
     kinds = {name: name.startswith("validators") for name in quick.targets}
     cells = plan_trials(quick, quick.targets, 5)
-    ordered = frontload_one_trial_per_backend(cells, kinds)
+    ordered = reorder_for_early_comparison(cells, kinds)
     assert [c.target for c in ordered] == ["single", "validators-4", "redundant"]
     assert sorted(map(str, ordered)) == sorted(map(str, cells))
     alone = plan_trials(quick, ["single", "redundant"], 5)
-    assert frontload_one_trial_per_backend(alone, kinds) == alone
+    assert reorder_for_early_comparison(alone, kinds) == alone
 
 
 def test_quick_run_has_one_trial_per_target_with_the_given_seed() -> None:
@@ -522,7 +532,9 @@ def test_quick_scenario_load_sweep_takes_under_a_minute_at_any_capacity(
     tried: list[OfferedRateOutcome] = []
     while rate := next_untried_rate(QUICK.knee, tried):
         tried.append(OfferedRateOutcome(rate, rate <= capacity))
-    probes = (scenario_for_sweep_probe(QUICK, one.sessions_per_s) for one in tried)
+    probes = (
+        derive_scenario_for_sweep_step(QUICK, one.sessions_per_s) for one in tried
+    )
     assert sum(probe.phases.load_duration_s for probe in probes) < 55
 
 
@@ -547,7 +559,7 @@ async def test_background_install_is_paused_during_measurement_and_then_awaited(
         start_new_session=True,
     )
     beside = BackgroundPackageInstall(build.pid)
-    with beside.pausing_processes():
+    with beside.pause_temporarily():
         await asyncio.to_thread(os.waitid, os.P_PID, build.pid, os.WSTOPPED)
         assert [beside.is_running] == [True]
     await asyncio.to_thread(os.waitid, os.P_PID, build.pid, os.WCONTINUED)
@@ -558,13 +570,13 @@ async def test_background_install_is_paused_during_measurement_and_then_awaited(
     assert await waiting
     assert [beside.is_running] == [False]
     await build.wait()
-    with beside.pausing_processes():
+    with beside.pause_temporarily():
         """Freezing succeeds even when no process is left."""
 
 
 async def test_waiting_for_a_background_install_returns_if_none_is_running() -> None:
     nobody = BackgroundPackageInstall()
-    with nobody.pausing_processes():
+    with nobody.pause_temporarily():
         assert not nobody.is_running
     await nobody.wait_for_exit()
 

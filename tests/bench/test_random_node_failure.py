@@ -19,7 +19,7 @@ from chandlery.bench.analysis.spof import count_duplicated_and_lost_orders
 from chandlery.bench.commands.spof import DEFAULT_FAULTS
 from chandlery.bench.running.browser import (
     BrowserUser,
-    storefront_url_and_sign_in_function,
+    prepare_storefront_sign_in,
 )
 from chandlery.bench.running.session import (
     SteadyLoadPlan,
@@ -62,8 +62,8 @@ class Drill:
     async def want(self, kind: str) -> float:
         """Browse or buy, and return the duration in seconds."""
         act = await asyncio.to_thread(self._shopper.perform_action, kind)
-        assert act.ended_s is not None
-        return act.ended_s - act.began_s
+        assert act.ended_at_s is not None
+        return act.ended_at_s - act.began_at_s
 
     async def suffer(self, number: int) -> None:
         """Inject one fault during an order, then order again and reload."""
@@ -83,7 +83,7 @@ class Drill:
         """Check the orders. This waits for all nodes to catch up, so faults never
         overlap.
         """
-        there = {o.order for o in (await self._session.audit()).orders}
+        there = {o.order_id for o in (await self._session.audit()).orders}
         named = {str(number) for number in self._shopper.order_numbers}
         assert count_duplicated_and_lost_orders(named, there, is_open=False) == (
             0,
@@ -109,7 +109,7 @@ def test_every_order_is_stored_once_whichever_node_fails(
         )
         async with open_steady_load_session(plan, lambda _: None) as session:
             shopper = await asyncio.to_thread(
-                lambda: BrowserUser(*storefront_url_and_sign_in_function(session))
+                lambda: BrowserUser(*prepare_storefront_sign_in(session))
             )
             try:
                 drill = Drill(session, shopper, say)

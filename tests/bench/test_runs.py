@@ -168,7 +168,7 @@ def test_regression_gate_is_inconclusive_if_the_baseline_has_no_valid_trials(
     run = series(tmp_path, single=STEADY)
     (target,) = run.targets
     nothing = dataclasses.replace(
-        run, targets=[dataclasses.replace(target, trials=[], missing="gone")]
+        run, targets=[dataclasses.replace(target, trials=[], failure_reason="gone")]
     )
     assert "no valid trial" in undecided(run, nothing)["single no worse"]
     assert code(run, nothing) is ExitCode.INVALID_MEASUREMENT
@@ -224,7 +224,9 @@ def test_reproduce_repeats_a_run_and_compares_it_with_the_original(
     assert again.scenario.source == before.scenario.source
     assert again.targets[0].trials[0].seed == before.targets[0].trials[0].seed
     assert (
-        again.targets[0].trials[0].sessions == before.targets[0].trials[0].sessions > 0
+        again.targets[0].trials[0].session_count
+        == before.targets[0].trials[0].session_count
+        > 0
     )
 
 
@@ -233,7 +235,7 @@ def test_published_results_name_the_hardware_and_the_software_version(
 ) -> None:
     waits = {"single": STEADY, "validators-4": [9 * wait for wait in STEADY]}
     run = make_series(tmp_path / "runs", waits)
-    costs = [CostResult("single", demand=demand()), CostResult("none")]
+    costs = [CostResult("single", resource_demand=demand()), CostResult("none")]
     save_costs(run.path / COST_FILE, costs, load_prices(None).toml_text)
     ran = bench("publish", str(run.path), "--to", str(tmp_path / "docs"))
     assert ran.returncode == 0, ran.stderr

@@ -87,15 +87,20 @@ def test_report_spof_matrix_and_live_page_show_the_same_outage_duration(
     (outage,) = outages_in_trial(
         TargetResult("synthetic", None, None, None, [trial]), trial
     )
-    report = outage.seconds, outage.last_affected_s, outage.longest_stall_s
+    report = outage.time_outside_slo_s, outage.last_affected_s, outage.longest_stall_s
 
     cell = FaultResult(
-        "server", "server", "", "pause", begun_s=outage.impact.at_s, ended_s=99
+        "server",
+        "server",
+        "",
+        "pause",
+        began_at_s=outage.impact.fault_injected_at_s,
+        ended_at_s=99,
     )
     judged = add_operation_verdicts(
         cell, raw.records, ["place_order"], {"place_order": None}
     )
-    spof = judged.operations["place_order"].as_json()
+    spof = judged.verdicts_by_operation["place_order"].as_json()
 
     print(report)
     assert [spof[key] for key in KEYS] == pytest.approx(report)
@@ -103,6 +108,12 @@ def test_report_spof_matrix_and_live_page_show_the_same_outage_duration(
     lag_s = max(record.send_lag_ns for record in raw.records) / 1e9
     assert [live[key] for key in KEYS] == pytest.approx(report, abs=0.01 + 3 * lag_s)
     stalls_s = FIRST_STALL_S, *LATER_STALLS_S
-    assert outage.seconds >= sum(stall_s - ARRIVAL_GAP_S for stall_s in stalls_s)
+    assert outage.time_outside_slo_s >= sum(
+        stall_s - ARRIVAL_GAP_S for stall_s in stalls_s
+    )
     assert outage.last_affected_s >= sum(stalls_s) + 2 * BETWEEN_S
-    assert max(stalls_s) - ARRIVAL_GAP_S <= outage.longest_stall_s < outage.seconds
+    assert (
+        max(stalls_s) - ARRIVAL_GAP_S
+        <= outage.longest_stall_s
+        < outage.time_outside_slo_s
+    )

@@ -14,7 +14,7 @@ from chandlery.bench.errors import BenchError
 from chandlery.bench.targets.spec import (
     parse_target,
     target_roles_by_component,
-    with_multi_region,
+    upgrade_targets_to_multi_region,
 )
 from chandlery.bench.workload.reading import (
     find_scenario,
@@ -226,7 +226,7 @@ def test_placement_warns_that_two_sites_cannot_keep_a_quorum() -> None:
 
 def test_multi_site_run_replaces_the_redundant_topology_with_multi_region() -> None:
     named = ("single", "redundant", "redundant-detect-20s", "multi-region")
-    assert with_multi_region(named) == (
+    assert upgrade_targets_to_multi_region(named) == (
         "single",
         "multi-region",
         "multi-region-detect-20s",

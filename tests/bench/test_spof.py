@@ -11,8 +11,8 @@ import pytest
 from chandlery.bench.analysis.spof import OperationImpact, SpofMatrix
 from chandlery.bench.cli import configure_spof
 from chandlery.bench.commands.spof import (
+    ResultsSinceTargetStart,
     SpofPlan,
-    TargetInstanceResults,
     find_new_order_anomalies,
     run_fault_matrix,
 )
@@ -29,7 +29,9 @@ from tests.common.wording import mentions
 def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("chandlery.bench.commands.spof.BASELINE_DURATION_S", 1.0)
     monkeypatch.setattr("chandlery.bench.commands.spof.PAUSE_BETWEEN_FAULTS_S", 0.2)
-    monkeypatch.setattr("chandlery.bench.running.session.HEALTHY_DURATION_S_MIN", 0.5)
+    monkeypatch.setattr(
+        "chandlery.bench.running.session.FAILURE_FREE_DURATION_S_MIN", 0.5
+    )
 
 
 def test_fault_injection_identifies_a_lone_server_as_a_single_point_of_failure(
@@ -45,26 +47,28 @@ def test_fault_injection_identifies_a_lone_server_as_a_single_point_of_failure(
     )
     matrix = run_event_loop(run_fault_matrix(plan, Terminal()))
     assert isinstance(matrix, SpofMatrix)
-    assert matrix.missing is None
-    killed, cut, delayed = matrix.cells
-    assert killed.method == "supervisor"
-    words = {name: verdict.word for name, verdict in killed.operations.items()}
+    assert matrix.failure_reason is None
+    killed, cut, delayed = matrix.fault_results
+    assert killed.injection_method == "supervisor"
+    words = {
+        name: verdict.impact for name, verdict in killed.verdicts_by_operation.items()
+    }
     # Whether any client had an order to track is random. All other operations must
     # stop.
     words.pop("track")
     assert set(words.values()) == {OperationImpact.STOPS}
-    assert killed.lost == killed.duplicated == ()
-    assert killed.well_again_s is not None
+    assert killed.lost_orders == killed.duplicated_orders == ()
+    assert killed.recovery_time_s is not None
     assert matrix.single_points_of_failure == ["server"]
     if why_no_cgroups() is None:
-        assert cut.method == "kernel"
-        assert cut.operations["browse"].word is OperationImpact.STOPS
-        assert cut.operations["browse"].ok == 0
-        assert cut.well_again_s is not None
+        assert cut.injection_method == "kernel"
+        assert cut.verdicts_by_operation["browse"].impact is OperationImpact.STOPS
+        assert cut.verdicts_by_operation["browse"].success_count == 0
+        assert cut.recovery_time_s is not None
     else:
-        assert cut.not_run is not None
-    assert delayed.not_run is not None
-    assert delayed.operations == {}
+        assert cut.not_injected_reason is not None
+    assert delayed.not_injected_reason is not None
+    assert delayed.verdicts_by_operation == {}
     assert (tmp_path / "stage-1" / "history.jsonl").stat().st_size > 0
 
 
@@ -74,8 +78,8 @@ def test_spof_analysis_of_an_unknown_component_lists_the_valid_components(
     plan = SpofPlan("synthetic", tmp_path, ("kill",), components=("nobody",))
     matrix = run_event_loop(run_fault_matrix(plan, Terminal()))
     assert isinstance(matrix, SpofMatrix)
-    assert matrix.cells == ()
-    assert mentions(matrix.missing, "synthetic", "'nobody'", "['server']")
+    assert matrix.fault_results == ()
+    assert mentions(matrix.failure_reason, "synthetic", "'nobody'", "['server']")
 
 
 def acknowledged(reference: str) -> OperationRecord:
@@ -106,7 +110,7 @@ class Books:
 
 async def test_missing_order_is_not_reported_as_lost_if_a_recheck_finds_it() -> None:
     books = Books("ab", [there("a")], [there("a"), there("b")])
-    assert await find_new_order_anomalies(books, TargetInstanceResults()) == (
+    assert await find_new_order_anomalies(books, ResultsSinceTargetStart()) == (
         (),
         (),
     )
@@ -114,14 +118,14 @@ async def test_missing_order_is_not_reported_as_lost_if_a_recheck_finds_it() -> 
 
 
 async def test_missing_order_is_reported_as_lost_only_once_across_audits() -> None:
-    books, shown = Books("ab", [there("a")]), TargetInstanceResults()
+    books, shown = Books("ab", [there("a")]), ResultsSinceTargetStart()
     assert await find_new_order_anomalies(books, shown) == (("b",), ())
     assert await find_new_order_anomalies(books, shown) == ((), ())
 
 
 async def test_altered_order_counts_as_lost_and_repeated_order_as_duplicated() -> None:
     books = Books("ab", [there("a", 4), there("b"), there("b")])
-    assert await find_new_order_anomalies(books, TargetInstanceResults()) == (
+    assert await find_new_order_anomalies(books, ResultsSinceTargetStart()) == (
         ("a",),
         ("b",),
     )

@@ -90,18 +90,18 @@ def test_every_order_submission_is_counted_as_accepted_refused_or_unanswered():
     pool = Pool([FULL, "0x1", broken, "with it", FULL, FULL])
     load, crowd = attempt(pool)
     assert load.refusal_counts_by_reason == {"txpool is full": 3}
-    assert sum(load.unanswered_counts_by_error.values()) == 2
-    assert load.attempt_count == len(load.accepted_order_due_times_s) + 3 + 2
+    assert sum(load.unanswered_orders_by_error.values()) == 2
+    assert load.attempt_count == len(load.due_time_s_by_accepted_order) + 3 + 2
     assert len(pool.offered) == load.attempt_count
     left = sum(len(customer.orders) for customer in crowd.customers)
-    assert left == 40 - len(load.accepted_order_due_times_s)
+    assert left == 40 - len(load.due_time_s_by_accepted_order)
 
 
 def test_order_refused_by_a_full_txpool_is_resent_before_the_next_nonce():
     pool = Pool([FULL] * 4)
     load, crowd = attempt(pool)
     assert pool.offered[4:8] == pool.offered[:4]
-    assert len(set(pool.offered)) == len(load.accepted_order_due_times_s)
+    assert len(set(pool.offered)) == len(load.due_time_s_by_accepted_order)
     for customer in crowd.customers:
         nonces = [order.nonce for order in customer.orders]
         assert nonces == list(range(10 - len(nonces), 10))
@@ -110,13 +110,13 @@ def test_order_refused_by_a_full_txpool_is_resent_before_the_next_nonce():
 def test_order_already_known_to_the_node_counts_as_accepted():
     load, _ = attempt(Pool([KNOWN, KNOWN]))
     assert not load.refusal_counts_by_reason
-    assert len(load.accepted_order_due_times_s) == load.attempt_count
+    assert len(load.due_time_s_by_accepted_order) == load.attempt_count
 
 
 def test_load_generator_signs_more_orders_when_presigned_ones_run_out():
     pool = Pool([])
     load, crowd = attempt(pool, orders=4)
-    assert len(load.accepted_order_due_times_s) == load.attempt_count > 4
+    assert len(load.due_time_s_by_accepted_order) == load.attempt_count > 4
     assert len(set(pool.offered)) == load.attempt_count
     assert sum(customer.nonce for customer in crowd.customers) == load.attempt_count
 
@@ -136,9 +136,9 @@ def load_of(
     load = LoadPhase(rate, progress, began_at_s=100.0, ended_at_s=110.0)
     for number in range(accepted):
         digest = f"{rate}/{number}"
-        load.accepted_order_due_times_s[digest] = 101.0
+        load.due_time_s_by_accepted_order[digest] = 101.0
         if number < finals:
-            progress.finalized_at_s_by_hash[digest] = 102.0 + 8 * number / finals
+            progress.finality_time_s_by_order[digest] = 102.0 + 8 * number / finals
     return load
 
 
@@ -287,9 +287,9 @@ def test_orders_blocked_by_a_nonce_gap_are_counted_separately() -> None:
     for account, told in ((one, answers), (other, {7: "0x1"})):
         for nonce, answer in told.items():
             order = sign_order(account, Fees(1, 100, 1), nonce, SHOP, 1)
-            progress.due_at_s_by_hash[order.tx_hash] = 0.0
+            progress.due_time_s_by_order[order.tx_hash] = 0.0
             progress.record_response(order, answer)
-    assert (progress.pending_order_count, progress.nonce_blocked_order_count) == (5, 2)
+    assert (progress.pending_order_count, progress.stuck_order_count) == (5, 2)
 
 
 async def through_a_line(pool: Pool, at_once: int) -> tuple[list[int], OrderProgress]:

@@ -26,7 +26,7 @@ from chandlery.bench.running.trial import TrialPlan, run_trial
 from chandlery.bench.targets.launch import Launcher, RunningTarget
 from chandlery.bench.targets.synthetic_target import SyntheticSettings
 from chandlery.bench.workload.reading import parse_scenario
-from chandlery.bench.workload.scenario import Scenario, trial_scenario
+from chandlery.bench.workload.scenario import Scenario, derive_scenario_for_trial
 from tests.bench.made_run import QUICK
 from tests.bench.test_cli import bench
 
@@ -69,7 +69,7 @@ def scenario(changes: dict[str, str], faults: bool) -> Scenario:
         if name in changes:
             lines[index] = f"{name} = {changes[name]}"
     whole = parse_scenario("\n".join(lines), "truth.toml")
-    return trial_scenario(whole, "synthetic", None, with_fault=faults)
+    return derive_scenario_for_trial(whole, "synthetic", None, with_fault=faults)
 
 
 async def measure(
@@ -200,26 +200,26 @@ def test_harness_adds_little_overhead_to_the_injected_latencies(outage) -> None:
 def test_measured_recovery_time_matches_when_the_target_resumed_serving(outage) -> None:
     log, raw, result = outage.log, outage.raw, outage.result
     (course,) = result.faults
-    assert course.asked_s is not None
-    assert course.recovery is not None
+    assert course.injected_at_s is not None
+    assert course.recovery_times is not None
     serving = [line["at"] for line in log if line.get("serving")]
     assert len(serving) == 2, "the server was started twice"
-    assert course.recovery.availability_rto_s is not None
-    back_s = course.asked_s + course.recovery.availability_rto_s
+    assert course.recovery_times.availability_rto_s is not None
+    back_s = course.injected_at_s + course.recovery_times.availability_rto_s
     # The target started listening between its first log line and its first order.
     taken = min(line["at"] for line in log if line.get("at", 0) > serving[1])
     earliest_s, latest_s = (
         (at_ns - raw.metadata["started_ns"]) / 1e9 for at_ns in (serving[1], taken)
     )
     # A window in which the generator was stalled does not count as served.
-    for window in course.recovery.windows:
-        if not window.count and window.start_s < back_s:
+    for window in course.recovery_times.windows:
+        if not window.request_count and window.start_s < back_s:
             latest_s = max(latest_s, window.start_s)
-    within_s = course.recovery.resolution_s + 0.1
+    within_s = course.recovery_times.resolution_s + 0.1
     assert earliest_s - within_s <= back_s <= latest_s + within_s
-    assert course.requests_failed > 0
+    assert course.failed_request_count > 0
     assert result.passes_all_checks, [
-        check for check in result.checks if not check.passed
+        check for check in result.correctness_checks if not check.passed
     ]
 
 
@@ -262,13 +262,15 @@ def test_audit_finds_exactly_the_injected_anomalies(tmp_path: Path) -> None:
             planted.setdefault(line["plant"], set()).add(line["reference"])
     counts = Counter({name: len(refs) for name, refs in planted.items()})
     assert min(counts[n] for n in ("lost", "duplicated", "orphaned", "vanished")) >= 5
-    assert set(result.orders.lost) == planted["lost"]
-    assert set(result.orders.duplicated) == planted["duplicated"]
-    assert set(result.orders.recovered) == planted["orphaned"]
-    assert set(result.orders.unknown) == planted["vanished"]
-    assert result.orders.unexpected == ()
-    assert result.orders.altered == ()
-    failed = {check.name for check in result.checks if check.passed is False}
+    assert set(result.order_verdict.lost) == planted["lost"]
+    assert set(result.order_verdict.duplicated) == planted["duplicated"]
+    assert set(result.order_verdict.in_doubt_but_stored) == planted["orphaned"]
+    assert set(result.order_verdict.in_doubt_and_not_stored) == planted["vanished"]
+    assert result.order_verdict.unexpected == ()
+    assert result.order_verdict.altered == ()
+    failed = {
+        check.name for check in result.correctness_checks if check.passed is False
+    }
     assert failed == {"no acknowledged order lost", "no order twice"}
 
 
@@ -309,9 +311,9 @@ def test_faults_are_skipped_for_a_target_without_a_control_socket(
     run_event_loop(by_url_alone())
     result = result_of(tmp_path, plan)
     (course,) = result.faults
-    assert "control socket" in course.not_run
-    assert course.recovery is None
-    assert result.cost is None
+    assert "control socket" in course.not_injected_reason
+    assert course.recovery_times is None
+    assert result.resource_usage is None
     assert result.passes_all_checks
 
 

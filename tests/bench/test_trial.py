@@ -16,11 +16,11 @@ from chandlery.bench.results.history import read_audit, read_history
 from chandlery.bench.results.samples import RequestOutcome, read_json_lines
 from chandlery.bench.running import trial as module
 from chandlery.bench.running.session import run_event_loop
-from chandlery.bench.running.trial import TrialPlan, measure_read_cpu_ms, run_trial
+from chandlery.bench.running.trial import TrialPlan, measure_cpu_ms_per_read, run_trial
 from chandlery.bench.targets.remote import make_launcher
 from chandlery.bench.targets.spec import parse_target
 from chandlery.bench.workload.reading import parse_scenario
-from chandlery.bench.workload.scenario import Scenario, trial_scenario
+from chandlery.bench.workload.scenario import Scenario, derive_scenario_for_trial
 from chandlery.bench.workload.schedule import Session, SessionStep
 from tests.bench.made_run import QUICK
 
@@ -61,7 +61,7 @@ def scenario(settings: dict[str, float], text_of: str, *kinds: str) -> Scenario:
         if name in settings:
             lines[index] = f"{name} = {settings[name]}"
     whole = parse_scenario("\n".join(lines), "cut.toml")
-    return trial_scenario(whole, "synthetic", None, with_fault=True)
+    return derive_scenario_for_trial(whole, "synthetic", None, with_fault=True)
 
 
 async def trial(
@@ -188,7 +188,7 @@ def plan_of(*steps: str) -> list[Session]:
 
 
 async def cost(shop: Shop, plan: list[Session]) -> float | None:
-    return await measure_read_cpu_ms(cast("Any", shop), cast("Any", shop), plan)
+    return await measure_cpu_ms_per_read(cast("Any", shop), cast("Any", shop), plan)
 
 
 async def test_cpu_time_per_read_is_measured_from_catalogue_reads_only(

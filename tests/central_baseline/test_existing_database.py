@@ -243,7 +243,7 @@ async def test_shop_connects_with_its_own_role_and_database_for_each_libpq_url_f
     await install_shop(url, secrets, names)
     dsn = (
         build_tier_for_existing_database(url, secrets, names)
-        .access_for_app_server("app1")
+        .connection_setup_for_app_server("app1")
         .primary_dsn
     )
     database = Database(dsn, 1, "test", is_primary=True)

@@ -13,14 +13,14 @@ from chandlery.central_baseline import daemon, operations
 from chandlery.central_baseline.composition.service import (
     CustomAppComponent,
     CustomAppProcess,
-    expand_service_command,
-    service_environment,
-    startup_lock,
+    build_custom_app_environment,
+    expand_custom_app_command,
+    hold_startup_lock,
 )
 from chandlery.central_baseline.config import (
     DeploymentSettings,
     DirectoryLayout,
-    split_service_command,
+    split_custom_app_command,
 )
 from chandlery.central_baseline.errors import ProcessStartError, UsageError
 from chandlery.common.ports import LOOPBACK_HOST, find_free_ports
@@ -75,15 +75,20 @@ def test_invalid_settings_for_a_custom_app_server_are_rejected_with_a_reason(
 def test_host_port_and_database_url_are_substituted_in_the_app_start_command(
     command: str, words: list[str]
 ) -> None:
-    environment = service_environment(LOOPBACK_HOST, 80, DSN, 1)
-    assert expand_service_command(split_service_command(command), environment) == words
+    environment = build_custom_app_environment(LOOPBACK_HOST, 80, DSN, 1)
+    assert (
+        expand_custom_app_command(split_custom_app_command(command), environment)
+        == words
+    )
 
 
 async def start_error(folder: Path, command: str, timeout_s: float = 60) -> str:
     """Start a service that must fail, and return the error's text."""
-    environment = service_environment(LOOPBACK_HOST, find_free_ports(1)[0], DSN, 1)
+    environment = build_custom_app_environment(
+        LOOPBACK_HOST, find_free_ports(1)[0], DSN, 1
+    )
     process = CustomAppProcess(
-        split_service_command(command), folder, environment, folder / "log"
+        split_custom_app_command(command), folder, environment, folder / "log"
     )
     process.start_timeout_s = timeout_s
     component = CustomAppComponent("app1", "web", [process], None, PASSWORD)
@@ -153,7 +158,7 @@ class TestReplicatedService:
         events = []
 
         async def start() -> None:
-            async with startup_lock(rung.admin["dsn"]):
+            async with hold_startup_lock(rung.admin["dsn"]):
                 events.append("begin")
                 await asyncio.sleep(0.3)
                 events.append("end")

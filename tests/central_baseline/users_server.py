@@ -43,7 +43,7 @@ def running(
     """Run a program as a non-root user, with its output in the folder's `log`."""
     account = find_non_root_account(Path(str(argv[0])))
     for path in (folder, *folder.iterdir()):
-        account.take_ownership_of_path(path)
+        account.make_owner_of_path(path)
     with (folder / "log").open("ab") as log:
         process = subprocess.Popen(
             [*account.switch_user_argv, *map(str, argv)],

@@ -35,7 +35,7 @@ async def wired(
 ) -> AsyncIterator[tuple[TcpRelay, StreamPair, list[bytes]]]:
     """Yield a link in front of an echo server, and a working connection through it."""
     async with echo() as (port, heard):
-        relay = wires.create_relay_over_new_link("a>b", "127.0.0.1", port)
+        relay = wires.create_emulated_relay("a>b", "127.0.0.1", port)
         relay.link_to_server.one_way_delay_s = relay.link_to_client.one_way_delay_s = (
             WAY_S
         )
@@ -128,9 +128,7 @@ async def test_data_sent_before_close_arrives_before_end_of_stream(
         await writer.wait_closed()
 
     async with await asyncio.start_server(tell, "127.0.0.1", 0) as server:
-        relay = wires.create_relay_over_new_link(
-            "a>b", *server.sockets[0].getsockname()
-        )
+        relay = wires.create_emulated_relay("a>b", *server.sockets[0].getsockname())
         relay.link_to_server.one_way_delay_s = relay.link_to_client.one_way_delay_s = (
             0.005
         )
@@ -146,7 +144,7 @@ async def test_emulated_link_closes_the_connection_when_the_server_is_down(
     wires: EmulatedNetwork,
 ) -> None:
     async with echo() as (port, _):
-        relay = wires.create_relay_over_new_link("a>b", "127.0.0.1", port)
+        relay = wires.create_emulated_relay("a>b", "127.0.0.1", port)
     await relay.start()
     reader, writer = await asyncio.open_connection("127.0.0.1", relay.port)
     async with asyncio.timeout(PATIENCE_S):
@@ -166,7 +164,7 @@ async def test_many_concurrent_clients_each_get_their_own_connection(
             streams[1].close()
 
     words = [
-        b"%d" % number for number in range(2 * module.SOCKETS_PER_HELPER_REQUEST + 1)
+        b"%d" % number for number in range(2 * module.SPARE_SOCKETS_PER_REFILL + 1)
     ]
     async with wired(wires) as (relay, _, _):
         assert await asyncio.gather(*(visit(relay.port, w) for w in words)) == words

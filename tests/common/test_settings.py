@@ -6,7 +6,7 @@ from typing import Annotated
 import pytest
 
 from chandlery.common.documents import UnreadableInputError
-from chandlery.common.settings import FieldReader, FieldValidator, NumberRange, OneOf
+from chandlery.common.settings import FieldCheck, FieldReader, NumberRange, OneOf
 from tests.common.wording import mentions
 
 KEY = "ac0974bec39a17e36ba4a6b4d238ff944bacb478cbed5efcae784d7bf4f2ff80"
@@ -24,7 +24,7 @@ class Machine:
 
     kind: Annotated[str, OneOf("kill", "pause")]
     count: Annotated[int, NumberRange(1, 5)]
-    host: Annotated[str, FieldValidator(lambda host: host != "", "a host")] = "here"
+    host: Annotated[str, FieldCheck(lambda host: host != "", "a host")] = "here"
     main: Part | None = None
     limit: Annotated[float, NumberRange(0, 9)] | None = None
     parts: tuple[Part, ...] = ()
@@ -97,7 +97,7 @@ def test_missing_field_error_does_not_report_a_similar_valid_key_as_a_typo() -> 
 
 def test_unknown_field_error_suggests_the_closest_name() -> None:
     with pytest.raises(UnreadableInputError, match=r"'mod'.*'mode'"):
-        table(mod="fast").reject_unknown()
+        table(mod="fast").reject_unknown_fields()
 
 
 @pytest.mark.parametrize(

@@ -64,7 +64,7 @@ class MadeNode:
         if asked["method"] == "eth_getBlockByNumber":
             return header_json(self.chain.header(number))
         if asked["method"] == "qbft_getCommitCertificate":
-            return {"raw": hex_data(self.chain.certificate(number) or b"")}
+            return {"raw": hex_data(self.chain.commit_certificate_at(number) or b"")}
         return [hex_data(member) for member in self.chain.validators(number)]
 
 

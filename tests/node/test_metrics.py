@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from chandlery.node.driver.metrics import (
-    MAX_ROUND_METRIC_LABEL,
+    SEPARATELY_LABELLED_ROUND_COUNT,
     DriverMetrics,
     Histogram,
 )
@@ -41,11 +41,13 @@ def test_consensus_round_counts_and_durations_are_exported_to_prometheus() -> No
     measures.record_commit(1)
     measures.record_round_end(1_430)
     measures.record_round_end(1_500)
-    measures.record_commit(MAX_ROUND_METRIC_LABEL + 20)
+    measures.record_commit(SEPARATELY_LABELLED_ROUND_COUNT + 20)
     found = scraped(measures)
     assert found['chandlery_commit_rounds_total{round="1"}'] == 1
     assert (
-        found[f'chandlery_commit_rounds_total{{round="{MAX_ROUND_METRIC_LABEL}+"}}']
+        found[
+            f'chandlery_commit_rounds_total{{round="{SEPARATELY_LABELLED_ROUND_COUNT}+"}}'
+        ]
         == 1
     )
     assert found["chandlery_round_seconds_count"] == 2

@@ -14,14 +14,16 @@ from tools.block_counts import (
     FSYNCS_LABEL,
     SYSTEM_CALLS_LABEL,
     THREAD_HAND_OFFS_LABEL,
+    MinimumOperationsPerBlock,
     OperationCounts,
-    RequiredOperationCounts,
     count_traced_syscalls,
     format_counts_table,
 )
 
 BLOCKS = 20
-NO_TIMEOUTS = replace(cpu_parts.EMPTY_BLOCKS_CONSENSUS_CONFIG, round_timeout_ms=600_000)
+NO_TIMEOUTS = replace(
+    cpu_parts.CONSENSUS_CONFIG_FOR_EMPTY_BLOCKS, round_timeout_ms=600_000
+)
 """Settings under which no round times out, however busy the machine is."""
 
 
@@ -48,7 +50,9 @@ def test_report_shows_frames_and_fsyncs_per_block_beside_theoretical_minimum() -
         {(FRAMES_SENT_LABEL, "PrepareMessage"): 120, (FRAMES_SENT_LABEL, "Status"): 30}
     )
     shown = format_counts_table(
-        counts, 10, RequiredOperationCounts(validator_count=4, quorum_size=3, orders=0)
+        counts,
+        10,
+        MinimumOperationsPerBlock(validator_count=4, quorum_size=3, orders=0),
     )
     rows = [line.split() for line in shown.splitlines()]
     assert ["frames", "sent", "15.0", "18"] in rows

@@ -38,7 +38,7 @@ def test_nodes_answer_transfers_with_bounded_memory_under_every_flood_attack(
 
 
 def row_of(kind: str, ratio: float, unanswered: int = 0) -> flood.FloodResult:
-    before = flood.TransferLoadMeasurements(20, 0, {"node1": 100}, 1, 0)
+    before = flood.MeasurementsUnderLoad(20, 0, {"node1": 100}, 1, 0)
     during = replace(
         before, p99_latency_ms=20 * ratio, unanswered_transfer_count=unanswered
     )

@@ -111,7 +111,7 @@ def test_nodes_that_fail_to_start_in_time_are_killed(
 
     with pytest.raises(TimeoutError):
         cpu_parts.ValidatorNetwork(
-            tmp_path / "net", cpu_parts.EMPTY_BLOCKS_CONSENSUS_CONFIG, start
+            tmp_path / "net", cpu_parts.CONSENSUS_CONFIG_FOR_EMPTY_BLOCKS, start
         )
     assert [process.returncode for process in started] == [-9] * 4
 

@@ -6,7 +6,7 @@ from typing import Annotated
 
 import pytest
 
-from chandlery.bench.workload.scenario import TOP_LEVEL_KEYS
+from chandlery.bench.workload.scenario import TOP_LEVEL_SCENARIO_KEYS
 from chandlery.common.commands import RedactingArgumentParser
 from chandlery.common.settings import NumberRange, OneOf
 from chandlery.node.chain.genesis import ConsensusConfig, make_genesis
@@ -83,6 +83,6 @@ def test_special_characters_in_table_cells_are_escaped():
 @pytest.mark.lint
 def test_scenario_file_documentation_lists_every_top_level_key_and_table():
     page = (REFERENCE_DOCS_DIR / "scenario.md").read_text("utf-8")
-    assert set(TOP_LEVEL_KEYS) <= set(
+    assert set(TOP_LEVEL_SCENARIO_KEYS) <= set(
         re.findall(r"^(?:\||###) `\[*(\w+)", page, re.MULTILINE)
     )

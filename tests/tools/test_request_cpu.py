@@ -22,7 +22,7 @@ from tools.request_cpu import (
 def test_node_cpu_time_per_request_is_reported_relative_to_a_minimal_server(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(request_cpu, "REQUESTS_PER_CLIENT_PER_BATCH", 2)
+    monkeypatch.setattr(request_cpu, "BATCH_SIZE_PER_CLIENT", 2)
     lines = measure_servers(tmp_path / "net", 200, sys.executable)
     form = r"(.+?) +(\d+\.\d) us of CPU a request, (\d+\.\d\d) times"
     rows = [re.fullmatch(form, line).groups() for line in lines]

@@ -11,12 +11,12 @@ from tools import soak
 from tools.soak import (
     MILLION,
     ResourceSample,
+    describe_memory_leaks,
+    describe_undersampled_nodes,
     fit_growth_slopes_by_node,
     fit_resource_growth_slope,
     memory_growth_mb_by_node,
     memory_growth_violations,
-    memory_leak_messages,
-    too_few_samples_messages,
 )
 
 KILOBYTE_A_BLOCK = 1_000.0
@@ -49,20 +49,20 @@ def test_memory_leak_of_one_kilobyte_per_block_is_detected() -> None:
     assert found.per_million_blocks == pytest.approx(
         KILOBYTE_A_BLOCK, abs=3 * found.standard_error
     )
-    (sentence,) = memory_leak_messages(slopes)
+    (sentence,) = describe_memory_leaks(slopes)
     assert sentence.startswith("node1: a million blocks add ")
 
 
 def test_soak_analysis_reports_no_leak_if_disk_use_grows_but_memory_is_steady() -> None:
     slopes = fit_growth_slopes_by_node(samples(0.0))
-    assert memory_leak_messages(slopes) == too_few_samples_messages(slopes) == []
+    assert describe_memory_leaks(slopes) == describe_undersampled_nodes(slopes) == []
     assert slopes["node1"]["disk"].per_million_blocks == pytest.approx(400)
     assert slopes["node1"]["logs"].per_million_blocks == pytest.approx(0)
     assert slopes["node1"]["files"].per_million_blocks == pytest.approx(0)
 
 
 def test_short_soak_run_is_reported_as_inconclusive() -> None:
-    (sentence,) = too_few_samples_messages(
+    (sentence,) = describe_undersampled_nodes(
         fit_growth_slopes_by_node(samples(KILOBYTE_A_BLOCK, each=30))
     )
     assert "give it more HOURS" in sentence
@@ -72,7 +72,7 @@ def test_no_memory_leak_is_reported_from_a_single_sample_per_process() -> None:
     (first, *_) = samples(KILOBYTE_A_BLOCK)
     assert fit_resource_growth_slope([[(1, 2)]]).standard_error == float("inf")
     assert (
-        memory_leak_messages(
+        describe_memory_leaks(
             fit_growth_slopes_by_node([first, replace(first, pid=9, height=900)])
         )
         == []

@@ -56,7 +56,12 @@ DOCUMENTED_CLASSES: tuple[type, ...] = (
 )
 INTERNAL_MEMBER_NAMES = {
     *("attach_receipts", "batch", "client", "decode_custom_error", "default_sender"),
-    *("explain_transaction", "first_failure_since", "first_local_block", "is_in_state"),
+    *(
+        "explain_transaction",
+        "first_failed_tx_hash_after",
+        "first_local_block",
+        "is_in_state",
+    ),
     *("is_gas_sponsored", "log_abi_resolver", "matches", "project", "replay_steps"),
     *(
         "require_contract_deployed",
@@ -66,7 +71,11 @@ INTERNAL_MEMBER_NAMES = {
         "send",
     ),
     *("send_sigterm", "steps", "terminate", "title", "to_reverted_error"),
-    *("transact_with_contract", "revert_error_for_transaction", "view_overrides"),
+    *(
+        "transact_with_contract",
+        "revert_error_for_transaction",
+        "block_overrides_for_calls",
+    ),
 }
 """Class members that the API reference omits, because only the pytest plugin uses them.
 """

@@ -23,7 +23,7 @@ CLASS_BY_TOML_TABLE: dict[str, type] = {
     "[[session]]": scenario.SessionKind,
     "[[fault]]": scenario.Fault,
     "[objective]": scenario.ServiceLevelObjective,
-    "[validity]": scenario.TrialValidityLimits,
+    "[validity]": scenario.LoadGeneratorLimits,
     "[trials]": scenario.TrialSettings,
     "[[load]]": scenario.LoadLevel,
     "[knee]": scenario.SweepSettings,
@@ -75,6 +75,9 @@ def _table_default_values(name: str) -> dict[str, Any]:
     """Return the default values of the keys in the scenario file's TOML table `name`,
     or of the top-level keys if `name` is "".
     """
-    sources = read_toml(settings.DEFAULTS_PATH), settings.PARTIAL_SCENARIO_DEFAULTS
+    sources = (
+        read_toml(settings.DEFAULTS_PATH),
+        settings.DEFAULTS_FOR_INCOMPLETE_SCENARIOS,
+    )
     tables = (source.get(name) if name else source for source in sources)
     return {k: v for t in tables if isinstance(t, dict) for k, v in t.items()}

@@ -16,7 +16,7 @@ should be near the network's maximum. The second uses FACTOR times that rate. Ea
 customer waits for a response before sending the next order, and retries refused orders.
 Retries count towards the rate. Throughput is measured from the end of the warm-up (the
 first fifth of the load) to the last attempt. The test passes if the second load keeps
-the fraction OVERLOAD_THROUGHPUT_RATIO_MIN of the first load's throughput, every refusal
+the fraction THROUGHPUT_FRACTION_KEPT_MIN of the first load's throughput, every refusal
 gives a reason, and every accepted order becomes final.
 """
 

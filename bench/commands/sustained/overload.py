@@ -23,7 +23,7 @@ from chandlery.bench.clients.wallets import (
     Account,
     Fees,
     SignedTransaction,
-    TransactionCall,
+    UnsignedTransaction,
 )
 from chandlery.bench.commands.sustained.sending import (
     FINALITY_TIMEOUT_S,
@@ -37,19 +37,19 @@ from chandlery.bench.commands.sustained.sending import (
     refusal_kind,
     run_load,
     sign_order,
-    tracking_receipts,
+    track_receipts,
 )
 from chandlery.bench.errors import BenchError
 
 CUSTOMERS_MAX = 1_000
 CUSTOMER_BALANCE_WEI = 10**20
-OVERLOAD_THROUGHPUT_RATIO_MIN = 0.8
+THROUGHPUT_FRACTION_KEPT_MIN = 0.8
 WARMUP_SHARE = 0.2
 # Number of extra orders to sign in advance, enough to fill the nodes' transaction
 # pools.
 TX_POOL_CAPACITY = 25_000
 FUNDING_POLL_INTERVAL_S = 0.2
-DUPLICATE_REFUSALS = ("already known", "nonce too low")
+ALREADY_SUBMITTED_MESSAGES = ("already known", "nonce too low")
 
 
 @dataclass(slots=True)
@@ -63,7 +63,7 @@ class Customer:
     def sign_next_order(self, terms: "OrderParameters") -> None:
         """Sign one more order."""
         order = sign_order(
-            self.account, terms.fees, self.nonce, terms.shop, terms.price
+            self.account, terms.fees, self.nonce, terms.shop_address, terms.price_wei
         )
         self.orders.append(order)
         self.nonce += 1
@@ -73,8 +73,8 @@ class OrderParameters(NamedTuple):
     """The fees, shop address and price in wei that all orders of a load share."""
 
     fees: Fees
-    shop: str
-    price: int
+    shop_address: str
+    price_wei: int
 
 
 @dataclass(slots=True)
@@ -86,24 +86,24 @@ class LoadPhase:
     offered_orders_per_s: float
     order_progress: OrderProgress
     attempt_count: int = 0
-    accepted_order_due_times_s: dict[str, float] = field(default_factory=dict)
+    due_time_s_by_accepted_order: dict[str, float] = field(default_factory=dict)
     """Maps the hash of each accepted order to the scheduled time of the successful
     submission, on the `time.monotonic` clock.
     """
     refusal_counts_by_reason: Counter[str] = field(default_factory=Counter)
-    unanswered_counts_by_error: Counter[str] = field(default_factory=Counter)
+    unanswered_orders_by_error: Counter[str] = field(default_factory=Counter)
     began_at_s: float = 0.0
     ended_at_s: float = 0.0
-    nodes_cpu_s: float = 0.0
+    all_nodes_cpu_s: float = 0.0
 
     @property
     def finalized_orders_per_s(self) -> float:
         """The orders per second that became final after the warm-up."""
-        finalized, end_s = self.order_progress.finalized_at_s_by_hash, self.ended_at_s
+        finalized, end_s = self.order_progress.finality_time_s_by_order, self.ended_at_s
         start_s = self.began_at_s + WARMUP_SHARE * (end_s - self.began_at_s)
         count = sum(
             start_s <= finalized[h] <= end_s
-            for h in self.accepted_order_due_times_s
+            for h in self.due_time_s_by_accepted_order
             if h in finalized
         )
         return count / (end_s - start_s)
@@ -121,7 +121,7 @@ async def run_overload_test(plan: MeasurementPlan, factor: float) -> dict[str, A
         baseline, overload = (
             LoadPhase(plan.orders_per_s * scale, progress) for scale in (1, factor)
         )
-        async with tracking_receipts(target.nodes, progress):
+        async with track_receipts(target.nodes, progress):
             for load in (baseline, overload):
                 await _run_load_phase(plan, target, customer_pool, load)
     return overload_verdict(baseline, overload)
@@ -141,7 +141,7 @@ def overload_verdict(best: LoadPhase, over: LoadPhase) -> dict[str, Any]:
         "kept": round(retained_share, 3),
         "accepted_but_not_final": lost_count,
         "reverted": best.order_progress.reverted_count,
-        "holds": retained_share >= OVERLOAD_THROUGHPUT_RATIO_MIN
+        "holds": retained_share >= THROUGHPUT_FRACTION_KEPT_MIN
         and lost_count == 0
         and "" not in over.refusal_counts_by_reason,
     }
@@ -170,7 +170,7 @@ class CustomerPool:
         calls = []
         for number, account in enumerate(accounts):
             index = number % len(funders)
-            call = TransactionCall(
+            call = UnsignedTransaction(
                 account.address_bytes, CUSTOMER_BALANCE_WEI, b"", TRANSFER_GAS
             )
             signed = funders[index].sign(fees, nonces[index], call)
@@ -215,7 +215,7 @@ async def _run_load_phase(
     params = OrderParameters(await read_fees(nodes), plan.shop_address, price)
     customer_pool.presign_orders(params, int(min(attempts, expected)))
     sender = CustomerOrderSender(nodes, customer_pool, params, load, plan.batch_size)
-    load.began_at_s, load.ended_at_s, load.nodes_cpu_s = await run_load(
+    load.began_at_s, load.ended_at_s, load.all_nodes_cpu_s = await run_load(
         plan, target, load.offered_orders_per_s, sender
     )
 
@@ -259,12 +259,12 @@ async def _send_next_orders(
     load.attempt_count += len(customers)
     calls = build_order_batch(customer.orders[0] for customer in customers)
     for order in (customer.orders[0] for customer in customers):
-        load.order_progress.due_at_s_by_hash.setdefault(order.tx_hash, due_s)
+        load.order_progress.due_time_s_by_order.setdefault(order.tx_hash, due_s)
     try:
         responses = await nodes.call_batch(node, calls)
     # The orders stay in their customers' queues and will be resent.
     except RequestFailed as error:
-        load.unanswered_counts_by_error[str(error)] += len(customers)
+        load.unanswered_orders_by_error[str(error)] += len(customers)
         responses = []
     except RpcRefusal as refusal:
         responses = [refusal] * len(customers)
@@ -276,8 +276,8 @@ def _record_order_response(
     load: LoadPhase, customer: Customer, response: Any, due_s: float
 ) -> None:
     reason = str(response) if isinstance(response, RpcRefusal) else None
-    if reason is None or reason.startswith(DUPLICATE_REFUSALS):
-        load.accepted_order_due_times_s.setdefault(
+    if reason is None or reason.startswith(ALREADY_SUBMITTED_MESSAGES):
+        load.due_time_s_by_accepted_order.setdefault(
             customer.orders.popleft().tx_hash, due_s
         )
     else:
@@ -288,16 +288,16 @@ def _unfinalized_order_hashes(load: LoadPhase) -> list[str]:
     """Return the orders that a node accepted but that no block contains."""
     return [
         digest
-        for digest in load.accepted_order_due_times_s
-        if digest not in load.order_progress.finalized_at_s_by_hash
+        for digest in load.due_time_s_by_accepted_order
+        if digest not in load.order_progress.finality_time_s_by_order
     ]
 
 
 def _summarize_phase(load: LoadPhase) -> dict[str, Any]:
-    finalized = load.order_progress.finalized_at_s_by_hash
+    finalized = load.order_progress.finality_time_s_by_order
     latencies_s = [
-        finalized[h] - load.accepted_order_due_times_s[h]
-        for h in load.accepted_order_due_times_s
+        finalized[h] - load.due_time_s_by_accepted_order[h]
+        for h in load.due_time_s_by_accepted_order
         if h in finalized
     ]
     if not latencies_s:
@@ -308,11 +308,11 @@ def _summarize_phase(load: LoadPhase) -> dict[str, Any]:
     return {
         "offered_per_s": load.offered_orders_per_s,
         "attempts_per_s": round(load.attempt_count / wall_s, 1),
-        "accepted": len(load.accepted_order_due_times_s),
+        "accepted": len(load.due_time_s_by_accepted_order),
         "refused": dict(load.refusal_counts_by_reason),
-        "unanswered": dict(load.unanswered_counts_by_error),
+        "unanswered": dict(load.unanswered_orders_by_error),
         "final_per_s": round(load.finalized_orders_per_s, 1),
         **finality_latency_percentiles(latencies_s),
         "accepted_but_not_final": len(_unfinalized_order_hashes(load)),
-        "cpu_cores": round(load.nodes_cpu_s / wall_s, 2),
+        "cpu_cores": round(load.all_nodes_cpu_s / wall_s, 2),
     }

@@ -47,7 +47,9 @@ class CounterSnapshot:
         default_factory=dict
     )
     """The resource use of each thread, by component."""
-    phase_cpu_s_by_node: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
+    cpu_s_by_node_and_phase: Mapping[str, Mapping[str, float]] = field(
+        default_factory=dict
+    )
     """CPU seconds in each phase of transaction execution, by component."""
     base_fee: int = 0
     """The base fee of the latest block, in wei."""
@@ -86,24 +88,24 @@ def resource_use_per_order(
         previous = before.thread_usage_by_node.get(name, {})
         usages = {t: current[t] - previous.get(t, ThreadUsage()) for t in current}
         if all(usage.cpu_s >= 0 for usage in usages.values()):
-            threads[name] = _usage_rows_by_cpu_time(usages, orders)
+            threads[name] = _tabulate_usage_per_order(usages, orders)
     phases = {
         name: {
             phase: round(
                 1e6
-                * (current[phase] - before.phase_cpu_s_by_node[name].get(phase, 0))
+                * (current[phase] - before.cpu_s_by_node_and_phase[name].get(phase, 0))
                 / orders,
                 1,
             )
             for phase in current
         }
-        for name, current in after.phase_cpu_s_by_node.items()
+        for name, current in after.cpu_s_by_node_and_phase.items()
         if name in threads
     }
     return {"threads_per_order": threads, "phases_us_per_order": phases}
 
 
-def _usage_rows_by_cpu_time(
+def _tabulate_usage_per_order(
     usages: Mapping[str, ThreadUsage], orders: int
 ) -> dict[str, dict[str, float]]:
     rows = {

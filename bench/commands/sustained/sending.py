@@ -31,11 +31,11 @@ from chandlery.bench.clients.wallets import (
     Account,
     Fees,
     SignedTransaction,
-    TransactionCall,
+    UnsignedTransaction,
 )
 from chandlery.bench.commands.sustained.resources import CounterSnapshot, thread_usage
 from chandlery.bench.errors import BenchError
-from chandlery.bench.load.generator import short_gc_pauses
+from chandlery.bench.load.generator import keep_gc_pauses_short
 from chandlery.bench.load.pacing import send_requests_at_fixed_rate
 from chandlery.common.redaction import format_redacted_error
 from chandlery.shop_contract.artifact import decode_return_value, encode_call
@@ -64,9 +64,9 @@ class MeasurementPlan:
 class OrderProgress:
     """The state of all orders, by transaction hash. Times are monotonic seconds."""
 
-    due_at_s_by_hash: dict[str, float] = field(default_factory=dict)
+    due_time_s_by_order: dict[str, float] = field(default_factory=dict)
     """The planned submission time of each order."""
-    finalized_at_s_by_hash: dict[str, float] = field(default_factory=dict)
+    finality_time_s_by_order: dict[str, float] = field(default_factory=dict)
     refusal_messages: list[str] = field(default_factory=list)
     reverted_count: int = 0
     block_count: int = 0
@@ -86,22 +86,22 @@ class OrderProgress:
             self.accepted_orders.append(order)
 
     @property
-    def nonce_blocked_order_count(self) -> int:
+    def stuck_order_count(self) -> int:
         """The number of accepted orders that can never execute, because an earlier
         nonce of their sender was permanently refused.
         """
         return sum(
             order.nonce > self.nonce_gap_by_sender.get(order.sender, order.nonce)
             for order in self.accepted_orders
-            if order.tx_hash not in self.finalized_at_s_by_hash
+            if order.tx_hash not in self.finality_time_s_by_order
         )
 
     @property
     def pending_order_count(self) -> int:
         """The number of orders that were neither refused nor included in a block."""
         return (
-            len(self.due_at_s_by_hash)
-            - len(self.finalized_at_s_by_hash)
+            len(self.due_time_s_by_order)
+            - len(self.finality_time_s_by_order)
             - len(self.refusal_messages)
         )
 
@@ -196,14 +196,14 @@ class OrderSendingPeriod(NamedTuple):
 
     began_at_s: float
     ended_at_s: float
-    nodes_cpu_s: float
+    all_nodes_cpu_s: float
 
 
 async def run_load(
     plan: MeasurementPlan, target: RunningNetwork, rate: float, sender: OrderSender
 ) -> OrderSendingPeriod:
     """Offer `rate` orders per second, and wait for them to become final. Call this
-    within `tracking_receipts`, which records the receipts.
+    within `track_receipts`, which records the receipts.
     """
     before = await sample_resources(target.supervisor_client)
     start_s = time.monotonic()
@@ -214,7 +214,7 @@ async def run_load(
 
 
 @asynccontextmanager
-async def tracking_receipts(
+async def track_receipts(
     nodes: NodeClient, progress: OrderProgress
 ) -> AsyncIterator[None]:
     """Record the receipts of new blocks in `progress` during the `with` block."""
@@ -222,7 +222,7 @@ async def tracking_receipts(
     height = int(await nodes.call_any_node("eth_blockNumber"), 16)
     watcher = asyncio.create_task(_follow_new_blocks(nodes, progress, height))
     try:
-        with short_gc_pauses():
+        with keep_gc_pauses_short():
             yield
     finally:
         watcher.cancel()
@@ -245,8 +245,8 @@ async def _follow_new_blocks(
             height = number
             progress.block_count += 1
             for receipt in receipts:
-                if receipt["transactionHash"] in progress.due_at_s_by_hash:
-                    progress.finalized_at_s_by_hash[receipt["transactionHash"]] = (
+                if receipt["transactionHash"] in progress.due_time_s_by_order:
+                    progress.finality_time_s_by_order[receipt["transactionHash"]] = (
                         seen_at_s
                     )
                     progress.reverted_count += receipt["status"] != "0x1"
@@ -294,7 +294,9 @@ def sign_order(
     reference = secrets.token_bytes(32)
     data = encode_call("place", 0, 0, 0, 1, price, reference, DUMMY_ENCRYPTED_ADDRESS)
     return account.sign(
-        fees, nonce, TransactionCall(bytes.fromhex(shop[2:]), price, data, ORDER_GAS)
+        fees,
+        nonce,
+        UnsignedTransaction(bytes.fromhex(shop[2:]), price, data, ORDER_GAS),
     )
 
 

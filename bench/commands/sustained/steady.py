@@ -33,7 +33,7 @@ from chandlery.bench.commands.sustained.sending import (
     refusal_kind,
     run_load,
     sign_order,
-    tracking_receipts,
+    track_receipts,
 )
 from chandlery.bench.errors import BenchError
 
@@ -121,7 +121,7 @@ class ResendQueue:
             heappush(self._waiting_orders, entry)
 
 
-class QueueingOrderSender:
+class RetryingOrderSender:
     """Sends every pre-signed order on schedule, through its node's retry queue."""
 
     def __init__(
@@ -137,33 +137,33 @@ class QueueingOrderSender:
     async def send_order_batch(self, node: int, planned: float) -> None:
         """Send the node's next batch of orders."""
         orders = list(islice(self._orders[node], self._batch_size))
-        self.progress.due_at_s_by_hash.update(
+        self.progress.due_time_s_by_order.update(
             (order.tx_hash, planned) for order in orders
         )
         await self._resend_queue_by_node[node].submit_orders(orders)
 
     def are_orders_settled(self) -> bool:
         """Return whether every order that can still execute is final."""
-        return self.progress.pending_order_count <= self._nonce_blocked_order_count
+        return self.progress.pending_order_count <= self._stuck_order_count
 
     @cached_property
-    def _nonce_blocked_order_count(self) -> int:
-        return self.progress.nonce_blocked_order_count
+    def _stuck_order_count(self) -> int:
+        return self.progress.stuck_order_count
 
 
 async def measure_constant_rate(plan: MeasurementPlan) -> dict[str, Any]:
     """Run the plan and return its results as JSON data. Raises BenchError."""
     async with connect_to_running_network(plan) as target:
         nodes = target.nodes
-        sender = QueueingOrderSender(
+        sender = RetryingOrderSender(
             nodes, await _presign_orders(plan, nodes), plan.batch_size
         )
         progress, ecrecover_us = sender.progress, [measure_ecrecover_us()]
         before = await target.read_counters(plan.is_profiled)
-        async with tracking_receipts(nodes, progress):
+        async with track_receipts(nodes, progress):
             period = await run_load(plan, target, plan.orders_per_s, sender)
         wall_s = (
-            max(progress.finalized_at_s_by_hash.values(), default=time.monotonic())
+            max(progress.finality_time_s_by_order.values(), default=time.monotonic())
             - period.began_at_s
         )
         after = await target.read_counters(plan.is_profiled)
@@ -207,13 +207,13 @@ def _summarize_measurement(
 ) -> dict[str, Any]:
     before, after = readings
     usages = usage_between(before.resource_sample, after.resource_sample)
-    ok_count = len(progress.finalized_at_s_by_hash) - progress.reverted_count
+    ok_count = len(progress.finality_time_s_by_order) - progress.reverted_count
     if ok_count <= 0:
         raise BenchError(
             f"no order became final; refused: {progress.refusal_messages[:1]}"
         )
     per_order_us = 1e6 * sum(usage.cpu_s for usage in usages.values()) / ok_count
-    final, due_s = progress.finalized_at_s_by_hash, progress.due_at_s_by_hash
+    final, due_s = progress.finality_time_s_by_order, progress.due_time_s_by_order
     return {
         "offered_per_s": plan.orders_per_s,
         "orders": ok_count,
@@ -227,7 +227,7 @@ def _summarize_measurement(
         ),
         "reverted": progress.reverted_count,
         "not_final": progress.pending_order_count,
-        "not_final_behind_a_refusal": progress.nonce_blocked_order_count,
+        "not_final_behind_a_refusal": progress.stuck_order_count,
         **finality_latency_percentiles(
             final[digest] - due_s[digest] for digest in final
         ),

@@ -194,7 +194,7 @@ def shop_diagram_rows(
     rows = [step for line in happened if (step := _event_row(line)) is not None]
     for operation in OPERATIONS_SHOWN_IN_DIAGRAM:
         for span in spans:
-            rows += _request_rows_around_fault(records, operation, entrance, span)
+            rows += _build_rows_showing_fault_impact(records, operation, entrance, span)
     return sorted(rows, key=lambda row: row.timestamp_s)
 
 
@@ -226,7 +226,7 @@ def _event_row(line: dict[str, Any]) -> DiagramRow | None:
     return None
 
 
-def _request_rows_around_fault(
+def _build_rows_showing_fault_impact(
     records: Sequence[OperationRecord],
     operation: str,
     entry_component: str,
@@ -432,7 +432,7 @@ def consensus_diagram_rows(
 
 
 @dataclass(frozen=True, slots=True)
-class FinalizedHeight:
+class BlockFinalization:
     """A block height that was finalized.
 
     `finalized_at_s` is the time at which the first node finalized it, and `round` is
@@ -445,21 +445,24 @@ class FinalizedHeight:
     block_digests: frozenset[str]
 
 
-def finalized_heights(heard: Sequence[ConsensusLogEntry]) -> dict[int, FinalizedHeight]:
+def finalized_heights(
+    heard: Sequence[ConsensusLogEntry],
+) -> dict[int, BlockFinalization]:
     """Return each block height that the nodes' logs show as finalized."""
-    by_height: dict[int, FinalizedHeight] = {}
+    by_height: dict[int, BlockFinalization] = {}
     for item in heard:
         if item.event_label == FINALIZED_LABEL:
             previous = by_height.get(
-                item.height, FinalizedHeight(item.timestamp_s, item.round, frozenset())
+                item.height,
+                BlockFinalization(item.timestamp_s, item.round, frozenset()),
             )
             first_s = min(previous.finalized_at_s, item.timestamp_s)
             digests = previous.block_digests | {item.block_digest}
-            by_height[item.height] = FinalizedHeight(first_s, previous.round, digests)
+            by_height[item.height] = BlockFinalization(first_s, previous.round, digests)
     return by_height
 
 
-def finalized_heights_json(found: Mapping[int, FinalizedHeight]) -> dict[str, Any]:
+def finalized_heights_json(found: Mapping[int, BlockFinalization]) -> dict[str, Any]:
     """Return the final heights as JSON data."""
     return {
         str(height): {

@@ -47,9 +47,9 @@ from chandlery.bench.running.session import (
 )
 from chandlery.bench.targets.launch import find_chandlery_executable
 from chandlery.bench.teaching.lab.diagrams import (
+    BlockFinalization,
     ConsensusLogEntry,
     DiagramRow,
-    FinalizedHeight,
     consensus_diagram_rows,
     finalized_heights,
     finalized_heights_json,
@@ -102,7 +102,7 @@ class LessonResults:
     baseline_p99_ms: dict[str, float | None]
     fault_results: tuple[FaultResult, ...]
     orders: OrderVerdict
-    finalization_by_height: dict[int, FinalizedHeight]
+    finalization_by_height: dict[int, BlockFinalization]
 
     @property
     def forked_heights(self) -> list[int]:
@@ -148,7 +148,7 @@ async def run_lesson(
     load = SteadyLoadPlan(
         lesson.target, folder, LOAD_DURATION_S_MAX, fault_kinds=faults
     )
-    with consensus_logs_enabled():
+    with enable_consensus_logs_temporarily():
         async with open_steady_load_session(load, progress) as session:
             if await session.wait_until_healthy(INITIAL_HEALTH_TIMEOUT_S) is None:
                 raise BenchError(
@@ -168,8 +168,8 @@ async def run_lesson(
                 )
                 if result.component == PRIMARY:
                     raise BenchError("no database is the primary; see the logs")
-                if result.not_run is not None:
-                    raise BenchError(result.not_run)
+                if result.not_injected_reason is not None:
+                    raise BenchError(result.not_injected_reason)
                 results.append(result)
                 await session.wait(BASELINE_DURATION_S / 2)
             progress("the last shoppers leave; reading every order back")
@@ -195,7 +195,7 @@ async def run_lesson(
 
 
 @contextmanager
-def consensus_logs_enabled() -> Iterator[None]:
+def enable_consensus_logs_temporarily() -> Iterator[None]:
     """Enable consensus event logs (`log.events`) for nodes that are started inside the
     `with` block.
     """
@@ -249,14 +249,14 @@ def results_table(found: LessonResults) -> list[str]:
     """Return a table with one row per fault and operation."""
     rows: list[Sequence[object]] = [RESULTS_TABLE_HEADER]
     for number, fault in enumerate(found.fault_results, 1):
-        for name, verdict in fault.operations.items():
+        for name, verdict in fault.verdicts_by_operation.items():
             rows.append(
                 [
                     number,
                     name.replace("_", " "),
-                    verdict.word.value,
-                    verdict.ok,
-                    verdict.asked,
+                    verdict.impact.value,
+                    verdict.success_count,
+                    verdict.request_count,
                     format_milliseconds(verdict.p99_ms),
                     format_milliseconds(found.baseline_p99_ms[name]),
                     format_seconds(round(verdict.outage_s, 1)),
@@ -288,36 +288,41 @@ def result_sentences(found: LessonResults) -> list[str]:
 
 def _describe_fault_impact(result: FaultResult) -> str:
     by_impact: dict[OperationImpact, list[str]] = {}
-    for name, verdict in result.operations.items():
-        by_impact.setdefault(verdict.word, []).append(name.replace("_", " "))
+    for name, verdict in result.verdicts_by_operation.items():
+        by_impact.setdefault(verdict.impact, []).append(name.replace("_", " "))
     impacts = "; ".join(
         f"{impact.value}: {', '.join(by_impact[impact])}" for impact in by_impact
     )
-    max_stall_s = max(v.longest_stall_s or 0.0 for v in result.operations.values())
+    max_stall_s = max(
+        v.longest_stall_s or 0.0 for v in result.verdicts_by_operation.values()
+    )
     recovery = "not well again while it was watched"
-    if result.well_again_s is not None:
-        recovery = (
-            f"well again {format_seconds(round(result.well_again_s, 1))} after its end"
-        )
+    if result.recovery_time_s is not None:
+        recovery_time = format_seconds(round(result.recovery_time_s, 1))
+        recovery = f"well again {recovery_time} after its end"
     return (
-        f"{result.fault} of {result.component} for "
-        f"{format_seconds(round(result.ended_s - result.begun_s, 1))} (by "
-        f"{result.method}): {impacts}. Longest stall, in which an operation was "
-        f"requested and not served: {format_seconds(round(max_stall_s, 1))}; "
+        f"{result.fault_kind} of {result.component} for "
+        f"{format_seconds(round(result.ended_at_s - result.began_at_s, 1))} (by "
+        f"{result.injection_method}): {impacts}. Longest stall, in which an operation "
+        f"was requested and not served: {format_seconds(round(max_stall_s, 1))}; "
         f"{recovery}."
     )
 
 
 def _describe_blocks_during_fault(
-    final_heights: dict[int, FinalizedHeight], fault: FaultResult
+    final_heights: dict[int, BlockFinalization], fault: FaultResult
 ) -> str:
     blocks = [
         f
         for f in final_heights.values()
-        if fault.begun_s <= f.finalized_at_s < fault.ended_s
+        if fault.began_at_s <= f.finalized_at_s < fault.ended_at_s
     ]
     round_changes = sum(f.round > 0 for f in blocks)
-    times_s = [fault.begun_s, *sorted(f.finalized_at_s for f in blocks), fault.ended_s]
+    times_s = [
+        fault.began_at_s,
+        *sorted(f.finalized_at_s for f in blocks),
+        fault.ended_at_s,
+    ]
     max_gap_s = max(after - before for before, after in pairwise(times_s))
     return (
         f"Meanwhile {format_count(len(blocks), 'block')} became final, {round_changes} "
@@ -328,10 +333,11 @@ def _describe_blocks_during_fault(
 
 def _describe_order_audit(orders: OrderVerdict) -> str:
     return (
-        f"{format_count(orders.acknowledged, 'order')} acknowledged: "
+        f"{format_count(orders.acknowledged_count, 'order')} acknowledged: "
         f"{len(orders.lost)} lost, {len(orders.duplicated)} there twice, "
         f"{len(orders.altered)} altered. Of those without an answer, "
-        f"{len(orders.recovered)} are there and {len(orders.unknown)} are not."
+        f"{len(orders.in_doubt_but_stored)} are there and "
+        f"{len(orders.in_doubt_and_not_stored)} are not."
     )
 
 
@@ -343,14 +349,15 @@ def lesson_results_as_json(course: LessonRun, found: LessonResults) -> dict[str,
         "usual_p99_ms": found.baseline_p99_ms,
         "acts": [
             {
-                "fault": result.fault,
+                "fault": result.fault_kind,
                 "component": result.component,
-                "method": result.method,
-                "begun_s": result.begun_s,
-                "ended_s": result.ended_s,
-                "well_again_s": result.well_again_s,
+                "method": result.injection_method,
+                "begun_s": result.began_at_s,
+                "ended_s": result.ended_at_s,
+                "well_again_s": result.recovery_time_s,
                 "operations": {
-                    name: v.as_json() for name, v in result.operations.items()
+                    name: v.as_json()
+                    for name, v in result.verdicts_by_operation.items()
                 },
             }
             for result in found.fault_results
@@ -371,7 +378,7 @@ def lesson_diagram(
         heights = block_heights_for_diagram(course, found)
         return names, consensus_diagram_rows(course.log_entries, heights)
     entry_component = course.descriptor.endpoints[0].component
-    spans = [(fault.begun_s, fault.ended_s) for fault in course.fault_results]
+    spans = [(fault.began_at_s, fault.ended_at_s) for fault in course.fault_results]
     rows = shop_diagram_rows(
         course.events, course.operation_records, spans, entry_component
     )
@@ -385,7 +392,7 @@ def block_heights_for_diagram(course: LessonRun, found: LessonResults) -> list[i
     fault. For the later block, the first one with several consensus rounds is
     preferred. Otherwise the first block after the fault is used.
     """
-    begun_s = course.fault_results[0].begun_s
+    begun_s = course.fault_results[0].began_at_s
     before_fault = [
         h for h, f in found.finalization_by_height.items() if f.finalized_at_s < begun_s
     ]
@@ -425,7 +432,7 @@ class EquivocationFindings:
     """
 
     has_passed_simulator_checks: bool
-    finalization_by_height: dict[int, FinalizedHeight]
+    finalization_by_height: dict[int, BlockFinalization]
     # Maps a block height to the hashes of the faulty validator's conflicting proposals.
     conflicting_proposals: dict[int, tuple[str, ...]]
     # How many proofs of double signing each node recorded.

@@ -77,7 +77,7 @@ class ByzantineSimulation:
             await asyncio.wait({self._simulation_task})
 
     async def _simulate(self) -> None:
-        with self._background_errors.recording_errors("The simulation"):
+        with self._background_errors.catch_and_record_errors("The simulation"):
             self._folder.mkdir(parents=True, exist_ok=True)
             results = await asyncio.to_thread(run_equivocation, self._folder)
             *self._narration_lines, self._status_message = describe_equivocation(

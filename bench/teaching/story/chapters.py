@@ -65,7 +65,7 @@ class Chapter:
 
 
 @dataclass(frozen=True, slots=True)
-class ClosingQuestionAnswer:
+class AnswerToClosingQuestion:
     """One possible answer to the question at the end of the tour, and the advice shown
     for that answer.
     """
@@ -80,9 +80,9 @@ class TourContent:
 
     chapter: tuple[Chapter, ...]
     question: str
-    choice: tuple[ClosingQuestionAnswer, ...]
+    choice: tuple[AnswerToClosingQuestion, ...]
 
-    def main_chapter_index_at_or_before(self, number: int) -> int:
+    def find_main_chapter_index(self, number: int) -> int:
         """Return the index of the chapter that starts the given chapter's shop.
 
         Most chapters start their own shop. An optional chapter reuses the shop of an

@@ -163,7 +163,7 @@ def _shop_unavailable_response() -> web.Response:
 
 
 @asynccontextmanager
-async def serving_classroom(
+async def run_classroom_proxy(
     open_shops: ShopUrlsGetter, host: str, port: int
 ) -> AsyncIterator[str]:
     """Run the proxy, and yield the URL that pupils open. Raises BenchError if the proxy

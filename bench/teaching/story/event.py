@@ -24,8 +24,14 @@ from dataclasses import dataclass
 
 from chandlery.bench.live.customer_stats import LiveCustomerStats
 
-SHOP_STILL_OPEN_OUTCOMES = ("unharmed", "harmed", "recovered")
-ALLOWED_EXPECTED_OUTCOMES = ("unharmed", "recovered", "repaired", "one-order", "caught")
+OUTCOMES_LEAVING_SHOP_OPEN = ("unharmed", "harmed", "recovered")
+OUTCOMES_A_CHAPTER_MAY_EXPECT = (
+    "unharmed",
+    "recovered",
+    "repaired",
+    "one-order",
+    "caught",
+)
 """The outcomes that a chapter may declare as the expected result of an experiment."""
 
 
@@ -58,7 +64,7 @@ class PresenterAction:
             True,
             shoppers.classify_fault_impact(self.began_at_s),
         )
-        if self._outcome_before_repair in SHOP_STILL_OPEN_OUTCOMES:
+        if self._outcome_before_repair in OUTCOMES_LEAVING_SHOP_OPEN:
             self.freeze_outcome(
                 self._outcome_before_repair, shoppers.describe_impact(self.began_at_s)
             )

@@ -63,8 +63,8 @@ def trace_order(
     folder, descriptor = session.running_target.folder, session.descriptor
     if descriptor.world == "central":
         start_s = session.clock.start_unix_time_s
-        lines = list(_purchase_log_lines(folder / "logs", descriptor))
-        steps = central_trace_steps(descriptor, record, lines, start_s, primary)
+        lines = list(_read_logged_purchases(folder / "logs", descriptor))
+        steps = trace_order_through_servers(descriptor, record, lines, start_s, primary)
     else:
         start_ns = session.clock.start_ns
         blocks = session.adapter.observations()
@@ -78,7 +78,7 @@ def trace_order(
             if heights
             else []
         )
-        steps = chain_trace_steps(
+        steps = trace_order_through_chain(
             record, [e for e in entries if e.height == heights[0]]
         )
     if not steps:
@@ -88,7 +88,7 @@ def trace_order(
     )
 
 
-def central_trace_steps(
+def trace_order_through_servers(
     descriptor: TargetDescriptor,
     record: OperationRecord,
     lines: Sequence[Mapping[str, Any]],
@@ -148,7 +148,7 @@ def central_trace_steps(
     ]
 
 
-def chain_trace_steps(
+def trace_order_through_chain(
     record: OperationRecord, heard: Sequence[ConsensusLogEntry]
 ) -> list[TraceStep]:
     """Return an order's steps through a blockchain shop.
@@ -205,7 +205,7 @@ def _ns_to_ms(nanoseconds: int) -> float:
     return nanoseconds / NS_PER_MS
 
 
-def _purchase_log_lines(
+def _read_logged_purchases(
     logs: Path, descriptor: TargetDescriptor
 ) -> Iterator[dict[str, Any]]:
     """Yield the servers' latest log lines about successful purchases."""

@@ -22,7 +22,7 @@ from chandlery.bench.errors import StorageError
 from chandlery.bench.teaching.story.story import Story
 from chandlery.common.pages import InlinedPage
 
-RECORDING_SCRIPT_TAG_TEMPLATE = (
+EMBEDDED_RECORDING_TEMPLATE = (
     '<script type="application/gzip" id="recording">{}</script>\n  </head>'
 )
 CSP_META_TAG = '<meta http-equiv="Content-Security-Policy" content="{}" />\n    <title>'
@@ -79,4 +79,4 @@ def standalone_page(page: Mapping[str, Traversable], story: dict[str, Any]) -> s
         f"default-src 'none'; {inlined.content_security_policy}"
     )
     text = inlined.html.replace("<title>", policy, 1)
-    return text.replace("</head>", RECORDING_SCRIPT_TAG_TEMPLATE.format(data), 1)
+    return text.replace("</head>", EMBEDDED_RECORDING_TEMPLATE.format(data), 1)

@@ -26,7 +26,7 @@ from chandlery.bench.live.server import (
     require_local_origin,
 )
 from chandlery.bench.progress import Terminal
-from chandlery.bench.teaching.lab.lesson_run import consensus_logs_enabled
+from chandlery.bench.teaching.lab.lesson_run import enable_consensus_logs_temporarily
 from chandlery.bench.teaching.story.chapters import load_tour_content
 from chandlery.bench.teaching.story.recording import record_story
 from chandlery.bench.teaching.story.story import Story, running_story
@@ -157,14 +157,14 @@ async def run_story(
     async with AsyncExitStack() as stack:
         # Enable the nodes' consensus event logs. The tour's page needs these logs to
         # show the steps of a purchase.
-        stack.enter_context(consensus_logs_enabled())
+        stack.enter_context(enable_consensus_logs_temporarily())
         story = await stack.enter_async_context(
             running_story(load_tour_content(), folder, terminal)
         )
         if host:
-            from chandlery.bench.teaching.story.classroom import serving_classroom
+            from chandlery.bench.teaching.story.classroom import run_classroom_proxy
 
-            proxy = serving_classroom(story.shop_urls_by_backend, host, shop_port)
+            proxy = run_classroom_proxy(story.shop_urls_by_backend, host, shop_port)
             classroom_url = await stack.enter_async_context(proxy)
         page = serve_story_page(story, port, classroom_url)
         server, address = await stack.enter_async_context(page)

@@ -66,7 +66,7 @@ LOAD_DURATION_S = 365 * 86_400.0
 TRACE_INTERVAL_S = 10.0
 # Number of recent orders from which one is picked for tracing. The order with the
 # median latency is picked.
-TRACE_CANDIDATE_COUNT = 3
+ORDERS_SAMPLED_FOR_TRACING = 3
 # Minimum seconds between the presenter's action and the check for lost orders.
 AUDIT_DELAY_AFTER_ACTION_S = 2.0
 FAULT_PHRASES = {
@@ -157,7 +157,7 @@ class RunningShop:
         diagram = await self._deployment_observer.read_diagram_state()
         leaders = [c["id"] for c in diagram["parts"] if c.get("leads")]
         if (order := next(self._recent_orders(), None)) is not None:
-            with self._background_errors.recording_errors("Tracing an order"):
+            with self._background_errors.catch_and_record_errors("Tracing an order"):
                 await self._trace_recent_order(leaders[0] if leaders else None)
             self._audit_if_due(order)
         action, latency_s = self._last_action, stats.median_latency_s()
@@ -173,12 +173,12 @@ class RunningShop:
             "said": action.headline(stats) if action else stats.describe_impact(),
             "outcome": action.outcome(stats) if action else "",
             "counted": action.order_audit_sentence if action else "",
-            "fate": self._open_or_shut_status(),
+            "fate": self._availability_since_last_action(),
             "way": self._order_trace and self._order_trace.as_json(),
             "page": self._storefront.url + self._storefront.sign_in_url_fragment,
         }
 
-    def _open_or_shut_status(self) -> str:
+    def _availability_since_last_action(self) -> str:
         """Return "shut" if the shop is down after the presenter's latest action, "open"
         if it is taking orders, or "" if that is not yet known.
         """
@@ -208,11 +208,11 @@ class RunningShop:
         """
         if self._session.now_s - self._last_order_traced_at_s < TRACE_INTERVAL_S:
             return
-        newest = [*islice(self._recent_orders(), TRACE_CANDIDATE_COUNT)]
-        if len(newest) < TRACE_CANDIDATE_COUNT:
+        newest = [*islice(self._recent_orders(), ORDERS_SAMPLED_FOR_TRACING)]
+        if len(newest) < ORDERS_SAMPLED_FOR_TRACING:
             return
         median_order = sorted(newest, key=lambda order: order.latency_ns)[
-            TRACE_CANDIDATE_COUNT // 2
+            ORDERS_SAMPLED_FOR_TRACING // 2
         ]
         trace = await asyncio.to_thread(
             trace_order, self._session, median_order, leader
@@ -252,7 +252,7 @@ class RunningShop:
         earlier_records = [r for r in self._session.records if r.final_ns <= before_ns]
         verdict = check_orders(earlier_records, (await self._session.audit()).orders)
         sentence = describe_order_audit(
-            verdict.acknowledged, len(verdict.lost), action.short_name
+            verdict.acknowledged_count, len(verdict.lost), action.short_name
         )
         action.record_lost_orders(len(verdict.lost), sentence, self._customer_stats)
 
@@ -444,10 +444,10 @@ class RunningChapter:
             "is_open": is_open,
             "error": self.error,
             "shops": shops,
-            "kept": self._migration_sentence() if is_open else "",
+            "kept": self._describe_migrated_orders() if is_open else "",
         }
 
-    def _migration_sentence(self) -> str:
+    def _describe_migrated_orders(self) -> str:
         """Return a sentence about the orders carried over from the previous shop."""
         if self._migrated_order_count:
             orders = format_count(self._migrated_order_count, "order")
@@ -489,7 +489,9 @@ class RunningChapter:
             if self._previous_chapter is not None:
                 # If copying fails, the error is shown and the new shop opens without
                 # the old orders.
-                with self.background_errors.recording_errors("Copying the orders"):
+                with self.background_errors.catch_and_record_errors(
+                    "Copying the orders"
+                ):
                     self._migrated_order_count = await self._previous_chapter.shops[
                         0
                     ].migrate_orders(target)

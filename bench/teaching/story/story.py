@@ -24,7 +24,7 @@ from chandlery.bench.teaching.story.shops import RunningChapter
 REFRESH_INTERVAL_S, FAST_REFRESH_INTERVAL_S = 1.0, 0.25
 # Seconds to wait after opening a chapter. The next chapter's shops then start in the
 # background.
-NEXT_CHAPTER_PRESTART_DELAY_S = 3.0
+PREPARE_NEXT_CHAPTER_AFTER_S = 3.0
 
 
 class Story:
@@ -65,7 +65,7 @@ class Story:
         self._presenter_actions.clear()
         if self._chapter_switch_task is not None:
             self._chapter_switch_task.cancel()
-        main_index = self.tour_content.main_chapter_index_at_or_before(number)
+        main_index = self.tour_content.find_main_chapter_index(number)
         self._start_chapter(main_index)
         if not self._running_chapters[main_index].can_migrate_orders or main_index < (
             self._index_of_chapter_with_orders or 0
@@ -92,9 +92,7 @@ class Story:
             index, shops = (
                 self.chapter_index,
                 self._running_chapters[
-                    self.tour_content.main_chapter_index_at_or_before(
-                        self.chapter_index
-                    )
+                    self.tour_content.find_main_chapter_index(self.chapter_index)
                 ].visible_shops,
             )
             if not 0 <= shop < len(shops):
@@ -110,7 +108,7 @@ class Story:
         or "chain").
         """
         chapter = self._running_chapters.get(
-            self.tour_content.main_chapter_index_at_or_before(self.chapter_index)
+            self.tour_content.find_main_chapter_index(self.chapter_index)
         )
         shops = chapter.shops if chapter is not None and chapter.visible_shops else ()
         descriptors = [shop.descriptor for shop in shops]
@@ -145,10 +143,10 @@ class Story:
             if self.page_state.get("at") == self.chapter_index
             else {"at": self.chapter_index}
         )
-        with self.background_errors.recording_errors("Updating the page"):
+        with self.background_errors.catch_and_record_errors("Updating the page"):
             state = await self._collect_page_state()
         chapter = self._running_chapters.get(
-            self.tour_content.main_chapter_index_at_or_before(self.chapter_index)
+            self.tour_content.find_main_chapter_index(self.chapter_index)
         )
         failure = (
             f"{self.background_errors.messages} "
@@ -182,7 +180,7 @@ class Story:
         next_chapter = self.tour_content.next_main_chapter_index(index)
         self._close_chapters_except(index, next_chapter)
         self._refresh_requested_event.set()
-        await asyncio.sleep(NEXT_CHAPTER_PRESTART_DELAY_S)
+        await asyncio.sleep(PREPARE_NEXT_CHAPTER_AFTER_S)
         self._start_chapter(next_chapter)
 
     def _start_chapter(self, index: int) -> None:
@@ -217,9 +215,7 @@ class Story:
         task.add_done_callback(self._closing_tasks.discard)
 
     async def _collect_page_state(self) -> dict[str, Any]:
-        main_index = self.tour_content.main_chapter_index_at_or_before(
-            self.chapter_index
-        )
+        main_index = self.tour_content.find_main_chapter_index(self.chapter_index)
         current = self._running_chapters.get(main_index)
         next_chapter = self._running_chapters.get(
             self.tour_content.next_main_chapter_index(main_index)

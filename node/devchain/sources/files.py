@@ -102,13 +102,13 @@ def is_source_newer_than_output(source: Path, output: Path) -> bool:
     if source.stat().st_mtime_ns <= output.stat().st_mtime_ns:
         return False
     revisions = file_revision(source) + file_revision(output)
-    return not _unchanged_since_output_was_committed(
+    return not _both_match_last_commit_of_output(
         source.absolute(), output.absolute(), revisions
     )
 
 
 @lru_cache(1_000)
-def _unchanged_since_output_was_committed(
+def _both_match_last_commit_of_output(
     source: Path, output: Path, _revisions: FileRevision
 ) -> bool:
     """Return whether both files are as they were in the last commit of `output`."""

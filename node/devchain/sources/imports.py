@@ -40,7 +40,7 @@ class SolidityFile(NamedTuple):
 
     text: str
     import_paths: list[str]
-    is_deployable_by_contract_name: dict[str, bool]
+    deployability_by_contract: dict[str, bool]
     """Maps the name of each contract to whether it has code to deploy."""
 
 

@@ -25,9 +25,9 @@ AddressNameLookup = Callable[[Address], str]
 class AbiParameter(NamedTuple):
     """An ABI parameter: its canonical type, its name and any tuple components."""
 
-    kind: str
+    canonical_type: str
     name: str
-    parts: "tuple[AbiParameter, ...]"
+    components: "tuple[AbiParameter, ...]"
     is_indexed: bool = False
 
 
@@ -49,7 +49,7 @@ class AbiEntry(NamedTuple):
     @property
     def signature(self) -> str:
         """The canonical signature, whose hash gives the selector or the event topic."""
-        return f"{self.name}({','.join(param.kind for param in self.inputs)})"
+        return f"{self.name}({','.join(param.canonical_type for param in self.inputs)})"
 
 
 class AbiDecoder:
@@ -157,7 +157,10 @@ class AbiDecoder:
         """Format an indexed event argument. Strings, bytes, arrays and structs appear
         as a hash, because the log stores only their hash.
         """
-        is_hashed = param.kind in ("string", "bytes") or param.kind[-1] in ")]"
+        is_hashed = (
+            param.canonical_type in ("string", "bytes")
+            or param.canonical_type[-1] in ")]"
+        )
         decoded = None if is_hashed else _try_decode_abi_values([param], word)
         return (
             f"0x{word.hex()}"
@@ -166,15 +169,17 @@ class AbiDecoder:
         )
 
     def _format_decoded_value(self, param: AbiParameter, item: Any) -> str:
-        if param.kind.endswith("]"):
-            inner = param._replace(kind=param.kind[: param.kind.rindex("[")])
+        if param.canonical_type.endswith("]"):
+            inner = param._replace(
+                canonical_type=param.canonical_type[: param.canonical_type.rindex("[")]
+            )
             elements = (self._format_decoded_value(inner, element) for element in item)
             return f"[{', '.join(elements)}]"
-        if param.parts:
-            pairs = zip(param.parts, item, strict=True)
+        if param.components:
+            pairs = zip(param.components, item, strict=True)
             members = [self._format_decoded_value(*pair) for pair in pairs]
-            return f"({_join_named_values(param.parts, members)})"
-        if param.kind == "address":
+            return f"({_join_named_values(param.components, members)})"
+        if param.canonical_type == "address":
             return self._look_up_address_name(parse_address(item))
         return format_scalar_value(item)
 
@@ -214,9 +219,8 @@ def _parse_parameters(items: Iterable[Mapping[str, Any]]) -> tuple[AbiParameter,
 def _parse_parameter(item: Mapping[str, Any]) -> AbiParameter:
     kind, components = str(item["type"]), _parse_parameters(item.get("components", ()))
     if kind.startswith("tuple"):
-        kind = (
-            f"({','.join(member.kind for member in components)}){kind[len('tuple') :]}"
-        )
+        member_types = ",".join(member.canonical_type for member in components)
+        kind = f"({member_types}){kind[len('tuple') :]}"
     return AbiParameter(
         kind, str(item.get("name", "")), components, bool(item.get("indexed"))
     )
@@ -229,7 +233,7 @@ def _try_decode_abi_values(
     from eth_abi.exceptions import DecodingError, ParseError
 
     try:
-        return decode([param.kind for param in params], data)
+        return decode([param.canonical_type for param in params], data)
     except (DecodingError, ParseError, ValueError, OverflowError):
         return None
 

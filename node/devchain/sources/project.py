@@ -75,7 +75,7 @@ QUALIFIED_NAME_PATTERN = re.compile(r"(?P<path>.+\.(?:sol|vyi?))(?::(?P<own>\w+)
 """Matches a source path with an optional contract name, as in src/Vault.sol:Vault."""
 ARTIFACT_PATH_PATTERN = re.compile(r"(?P<path>.+\.json)(?::(?P<own>\w+))?")
 LIBRARY_PLACEHOLDER_PATTERN = re.compile(r"__(.{36})__")
-CONTRACT_JSON_KEYS_PATTERN = re.compile(
+ABI_OR_BYTECODE_KEY_PATTERN = re.compile(
     rb'"(?:abi|inputs|outputs|bin|bytecode|deployedBytecode)"'
 )
 """A JSON file without any of these keys is not worth parsing."""
@@ -132,7 +132,7 @@ class SmartContractProject:
             if contract.artifact_path
         }
         for package in sorted(filter(None, packages)):
-            yield from _read_artifact_files(_package_json_files(package))
+            yield from _read_artifact_files(_json_files_in_package(package))
 
     def error_decoder(self) -> AbiDecoder:
         """Return an interface with the custom errors of all compiled contracts."""
@@ -323,7 +323,7 @@ class SmartContractProject:
             return bool(self._source_units_defining_contract(path, contract_name))
         builds = [build for build in candidates if build.creation_code_hex]
         return any(
-            read_solidity(source).is_deployable_by_contract_name[contract_name]
+            read_solidity(source).deployability_by_contract[contract_name]
             and not any(_is_path_suffix_of(build.path, source) for build in builds)
             and all(
                 is_source_newer_than_output(source, build.artifact_path)
@@ -349,7 +349,7 @@ class SmartContractProject:
             file
             for file in files
             if _is_path_suffix_of(path, file)
-            and contract_name in read_solidity(file).is_deployable_by_contract_name
+            and contract_name in read_solidity(file).deployability_by_contract
         ]
 
     def _source_units_defining_contract(
@@ -364,7 +364,7 @@ class SmartContractProject:
         ):
             return (
                 [name]
-                if contract_name in read_solidity(file).is_deployable_by_contract_name
+                if contract_name in read_solidity(file).deployability_by_contract
                 else []
             )
         if sources := self._project_files_defining_contract(path, contract_name):
@@ -376,7 +376,7 @@ class SmartContractProject:
             source
             for source in files
             if _is_path_suffix_of(path, source)
-            and contract_name in files[source].is_deployable_by_contract_name
+            and contract_name in files[source].deployability_by_contract
         ]
 
     def _find_contract_outside_project(
@@ -437,7 +437,7 @@ class SmartContractProject:
         names = (
             self._path_relative_to_root(file)
             for file in source_files
-            if read_solidity(file).is_deployable_by_contract_name[contract.name]
+            if read_solidity(file).deployability_by_contract[contract.name]
         )
         files = [
             name
@@ -562,7 +562,7 @@ class SmartContractProject:
         defined_names = (
             f"{self._path_relative_to_root(file)}:{name}"
             for file in self._file_index[".sol"]
-            for name in read_solidity(file).is_deployable_by_contract_name
+            for name in read_solidity(file).deployability_by_contract
         )
         for name in chain(compiled_names, defined_names):
             digest = f"${keccak256(name.encode()).hex()[:34]}$"
@@ -628,7 +628,7 @@ class SmartContractProject:
         for source in sources:
             is_solidity = source.suffix == ".sol"
             names.update(
-                read_solidity(self.root / source).is_deployable_by_contract_name
+                read_solidity(self.root / source).deployability_by_contract
                 if is_solidity
                 else [source.stem]
             )
@@ -715,14 +715,14 @@ def _installed_npm_dependencies(folder: Path) -> list[Path]:
 _cached_package_file_index = lru_cache(1_000)(FileIndex)
 
 
-def _package_json_files(package: Path) -> list[Path]:
+def _json_files_in_package(package: Path) -> list[Path]:
     return _cached_package_file_index(package).rescan_if_changed()[".json"]
 
 
 def _find_contracts_in_packages(
     packages: Iterable[Path], contract_name: str
 ) -> Iterator[CompiledContract]:
-    files = chain.from_iterable(map(_package_json_files, packages))
+    files = chain.from_iterable(map(_json_files_in_package, packages))
     return _read_artifact_files(file for file in files if file.stem == contract_name)
 
 
@@ -744,7 +744,7 @@ def _read_artifact_at_revision(
         # Without its zero bytes, the keys of a UTF-16 file match too.
         content = read_bytes(path, MAX_ARTIFACT_FILE_BYTES).replace(b"\0", b"")
         return (
-            read_contracts(path) if CONTRACT_JSON_KEYS_PATTERN.search(content) else []
+            read_contracts(path) if ABI_OR_BYTECODE_KEY_PATTERN.search(content) else []
         )
     except (UnreadableInputError, SourcesError):  # The file is not compiler output.
         return []

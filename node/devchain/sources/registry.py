@@ -37,7 +37,7 @@ MAX_STEPS_TO_SEARCH_FOR_FAILURE = 1000
 search goes backward from the failure.
 """
 SOURCE_MAP_CACHE_SIZE = 1_000
-BUILD_INDEX_MARKER_KEYS = frozenset({"source_id_to_path", "buildInfo"})
+KEYS_IDENTIFYING_INDEX_FILES = frozenset({"source_id_to_path", "buildInfo"})
 """Keys that mark Foundry's and Hardhat's index files, which are not artifacts."""
 MAX_ARTIFACTS = 20_000
 """Maximum number of JSON files in a folder of artifacts."""
@@ -216,7 +216,7 @@ def _parse_compiler_output(path: Path) -> list[CompiledContract]:
             return contracts_from_solc_output(document, path)
         if is_artifact(document):
             return [contract_from_artifact(document, path)]
-        if isinstance(document, dict) and not BUILD_INDEX_MARKER_KEYS.isdisjoint(
+        if isinstance(document, dict) and not KEYS_IDENTIFYING_INDEX_FILES.isdisjoint(
             document
         ):
             return []

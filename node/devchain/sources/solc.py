@@ -49,7 +49,7 @@ OUTPUT_SELECTION = [
 ]
 OPTIMIZER_SETTINGS: dict[str, Any] = {"optimizer": {"enabled": True, "runs": 200}}
 SOLC_VERSION_MISMATCH_MESSAGE = "requires different compiler version"
-NEEDS_OPTIMIZER_PATTERN = re.compile("Stack too deep|Contract code size")
+OPTIMIZER_NEEDED_ERROR_PATTERN = re.compile("Stack too deep|Contract code size")
 MAX_LOADED_BUILDS = 200
 
 
@@ -184,7 +184,7 @@ def _run_solc_build(
 def _parse_solc_output(request: str, output: Any, root: Path) -> _SolcBuildResult:
     messages = output.get("errors", ())
     needs_optimizer = any(
-        NEEDS_OPTIMIZER_PATTERN.search(entry["message"]) for entry in messages
+        OPTIMIZER_NEEDED_ERROR_PATTERN.search(entry["message"]) for entry in messages
     )
     errors = [
         entry.get("formattedMessage", entry["message"])

@@ -64,10 +64,10 @@ JUMP_INTO_FUNCTION, JUMP_OUT_OF_FUNCTION = "i", "o"
 class Instruction(NamedTuple):
     """An EVM instruction, with the size and value of its operand if it is a PUSH."""
 
-    at: int
+    program_counter: int
     opcode: int
-    size: int
-    pushed: int
+    operand_size: int
+    operand_value: int
 
 
 @dataclass(slots=True)
@@ -81,7 +81,7 @@ class _BasicBlock:
     predecessor_pcs: list[int] = field(default_factory=list)
     """The program counters of the instructions that jump or fall through to this block.
     """
-    return_address_push_pcs: list[int] = field(default_factory=list)
+    pcs_of_calls_returning_here: list[int] = field(default_factory=list)
     """The program counters of the calls that return to this block."""
 
 
@@ -123,10 +123,10 @@ def pcs_with_unreliable_source_range(
     shared = {
         start
         for start, block in blocks.items()
-        if len(block.return_address_push_pcs) > 1
+        if len(block.pcs_of_calls_returning_here) > 1
         or (
-            len(block.predecessor_pcs + block.return_address_push_pcs) > 1
-            and _block_always_reverts(start, blocks)
+            len(block.predecessor_pcs + block.pcs_of_calls_returning_here) > 1
+            and _basic_block_always_reverts(start, blocks)
         )
     }
     while shared:
@@ -136,16 +136,18 @@ def pcs_with_unreliable_source_range(
         shared = {
             start
             for start, block in blocks.items()
-            if (block.predecessor_pcs or block.return_address_push_pcs)
+            if (block.predecessor_pcs or block.pcs_of_calls_returning_here)
             and start not in unreliable
             and unreliable.issuperset(
-                (*block.predecessor_pcs, *block.return_address_push_pcs)
+                (*block.predecessor_pcs, *block.pcs_of_calls_returning_here)
             )
         }
     return frozenset(unreliable)
 
 
-def _block_always_reverts(start: int | None, blocks: dict[int, _BasicBlock]) -> bool:
+def _basic_block_always_reverts(
+    start: int | None, blocks: dict[int, _BasicBlock]
+) -> bool:
     """Return whether the block at `start` leads unconditionally to a failure."""
     seen = set()
     while start in blocks and start not in seen:
@@ -160,7 +162,7 @@ def _basic_blocks(
     instructions: Sequence[Instruction], jumps: Sequence[str]
 ) -> tuple[dict[int, _BasicBlock], set[int]]:
     """Return the basic blocks by start offset, and the functions' entry points."""
-    starts = {op.at for op in instructions if op.opcode == JUMPDEST}
+    starts = {op.program_counter for op in instructions if op.opcode == JUMPDEST}
     blocks: dict[int, _BasicBlock] = defaultdict(_BasicBlock)
     entries = set()
     start = 0
@@ -170,20 +172,30 @@ def _basic_blocks(
             opcode == JUMPDEST or previous.opcode in {JUMPI, *TERMINATING_OPCODES}
         ):
             if previous.opcode not in TERMINATING_OPCODES:
-                blocks[pc].predecessor_pcs.append(previous.at)
+                blocks[pc].predecessor_pcs.append(previous.program_counter)
                 blocks[start].successor_pc = None if previous.opcode == JUMPI else pc
             start = pc
         blocks[start].program_counters.append(pc)
         blocks[start].last_opcode = opcode
-        if previous is None or not previous.size or previous.pushed not in starts:
+        if (
+            previous is None
+            or not previous.operand_size
+            or previous.operand_value not in starts
+        ):
             continue
         if opcode not in (JUMP, JUMPI):
-            blocks[previous.pushed].return_address_push_pcs.append(previous.at)
+            blocks[previous.operand_value].pcs_of_calls_returning_here.append(
+                previous.program_counter
+            )
         elif index < len(jumps) and jumps[index] == JUMP_INTO_FUNCTION:
-            entries.add(previous.pushed)
+            entries.add(previous.operand_value)
         else:
-            blocks[previous.pushed].predecessor_pcs.append(previous.at)
-            blocks[start].successor_pc = previous.pushed if opcode == JUMP else None
+            blocks[previous.operand_value].predecessor_pcs.append(
+                previous.program_counter
+            )
+            blocks[start].successor_pc = (
+                previous.operand_value if opcode == JUMP else None
+            )
     return blocks, entries
 
 
@@ -219,8 +231,8 @@ COMMENT_OR_STRING_PREFIXES = (b"/", b'"', b"'")
 class BytecodeWithSourceMap(NamedTuple):
     """Bytecode in hex, with its compressed source map."""
 
-    hex: str
-    positions: str
+    bytecode_hex: str
+    source_map: str
     library_placeholders: tuple[tuple[str, str], ...] = ()
     """Each link placeholder, with the full name of its library."""
 
@@ -390,7 +402,7 @@ class SourceFiles:
 PUSH0 = 0x5F
 CONDITION_KEYWORD_PATTERN = re.compile(rb"\b(?:require|assert|if|while)\s*\(")
 BOOL_DECLARATION_PATTERN = re.compile(rb"\(?\s*bool\s+(\w+)\s*[=,]")
-PANIC_SOURCE_PATTERNS = {
+SOURCE_PATTERN_BY_PANIC_CODE = {
     0x01: re.compile(rb"\bassert\b"),
     0x11: re.compile(rb"[-+*]"),
     0x12: re.compile(rb"[/%]|mod\b"),
@@ -407,25 +419,29 @@ class SourceRange(NamedTuple):
 
     start: int
     length: int
-    file: int
+    file_index: int
 
     def contains(self, other: "SourceRange") -> bool:
         """Return whether this range contains `other`."""
         rest = self.start + self.length - other.start - other.length
-        return self.file == other.file and self.start <= other.start and rest >= 0
+        return (
+            self.file_index == other.file_index
+            and self.start <= other.start
+            and rest >= 0
+        )
 
 
 class MappedInstruction(NamedTuple):
     """An instruction with its source range and its jump type from the source map."""
 
-    code: Instruction
-    place: SourceRange
-    jump: str
+    instruction: Instruction
+    source_range: SourceRange
+    jump_type: str
 
     @property
     def is_push(self) -> bool:
         """Whether the instruction is a PUSH."""
-        return PUSH0 <= self.code.opcode <= PUSH32
+        return PUSH0 <= self.instruction.opcode <= PUSH32
 
 
 def is_reached_by_fallthrough(
@@ -434,12 +450,16 @@ def is_reached_by_fallthrough(
     """Return whether execution fell through to `label` instead of jumping to it."""
     if not earlier:
         return False
-    last = earlier[0].code
+    last = earlier[0].instruction
     is_jump = last.opcode in (JUMP, JUMPI)
-    return not is_jump and last.at + 1 + last.size == label.code.at
+    return (
+        not is_jump
+        and last.program_counter + 1 + last.operand_size
+        == label.instruction.program_counter
+    )
 
 
-class _AmbiguousFailure(Exception):
+class _AmbiguousFailureLocation(Exception):
     """The failure could belong to more than one statement."""
 
 
@@ -463,7 +483,7 @@ class _FailureLocator:
         files: SourceFiles,
         abi: Sequence[Mapping[str, Any]],
     ) -> None:
-        self._instructions_by_pc = {op.code.at: op for op in code}
+        self._instructions_by_pc = {op.instruction.program_counter: op for op in code}
         self._files = files
         self._abi = abi
         self._statements_by_pattern: dict[re.Pattern[bytes], list[SourceRange]] = {}
@@ -481,28 +501,30 @@ class _FailureLocator:
         failure_range: SourceRange | None
         try:
             failure_range = self._last_user_written_source_range(counters)
-        except _AmbiguousFailure:
+        except _AmbiguousFailureLocation:
             failure_range = candidates[0] if len(candidates) == 1 else None
         if (
             failure_range
             and self._enclosing_statement(failure_range) not in candidates
-            and self._find_require_checking_variable(failure_range) in candidates
+            and self._find_require_for_assignment(failure_range) in candidates
         ):
-            failure_range = self._find_require_checking_variable(failure_range)
+            failure_range = self._find_require_for_assignment(failure_range)
         source = (
-            self._files.get_by_source_id(failure_range.file) if failure_range else None
+            self._files.get_by_source_id(failure_range.file_index)
+            if failure_range
+            else None
         )
         if failure_range is None or source is None:
             return None
         statement = self._enclosing_statement(failure_range)
         if candidates and (
             statement not in candidates
-            or self._has_other_candidate_statement(counters, statement, candidates)
+            or self._may_have_failed_elsewhere(counters, statement, candidates)
         ):
             return None
         return source.decoded_source_file, source.line_number_at(failure_range.start)
 
-    def _has_other_candidate_statement(
+    def _may_have_failed_elsewhere(
         self,
         pcs: Sequence[int],
         failure_range: SourceRange,
@@ -516,7 +538,9 @@ class _FailureLocator:
         not in `failure_range`.
         """
         steps = [self._instructions_by_pc[pc] for pc in pcs]
-        jumpi_indexes = (i for i, step in enumerate(steps) if step.code.opcode == JUMPI)
+        jumpi_indexes = (
+            i for i, step in enumerate(steps) if step.instruction.opcode == JUMPI
+        )
         condition = self._jump_condition_source_range(
             steps, next(jumpi_indexes, len(steps))
         )
@@ -526,20 +550,20 @@ class _FailureLocator:
     # -- helpers for byte ranges in source files
 
     def _source_text(self, source_range: SourceRange) -> bytes:
-        source = self._files.get_by_source_id(source_range.file)
+        source = self._files.get_by_source_id(source_range.file_index)
         end = source_range.start + source_range.length
         return source.content[source_range.start : end] if source else b""
 
     def _is_usable_source_range(self, source_range: SourceRange) -> bool:
         """Return whether a range is in a readable file and is not a whole contract."""
-        source = self._files.get_by_source_id(source_range.file)
+        source = self._files.get_by_source_id(source_range.file_index)
         return source is not None and not source.is_contract_definition_at(
             source_range.start
         )
 
     def _is_in_function_body(self, source_range: SourceRange) -> bool:
         """Return whether a range is inside a function body."""
-        source = self._files.get_by_source_id(source_range.file)
+        source = self._files.get_by_source_id(source_range.file_index)
         return source is not None and source.is_in_function_body(
             source_range.start, source_range.length
         )
@@ -550,26 +574,26 @@ class _FailureLocator:
         """Return whether the instruction `step` and the source range `other` are in
         different functions.
         """
-        if other is None or step.place.file != other.file:
+        if other is None or step.source_range.file_index != other.file_index:
             return other is not None
-        source = self._files.get_by_source_id(other.file)
+        source = self._files.get_by_source_id(other.file_index)
         return source is None or not source.are_offsets_in_same_function(
-            step.place.start, other.start
+            step.source_range.start, other.start
         )
 
     def _enclosing_statement(self, source_range: SourceRange) -> SourceRange:
         """Return the range of the whole statement that contains `source_range`."""
-        source = self._files.get_by_source_id(source_range.file)
+        source = self._files.get_by_source_id(source_range.file_index)
         if source is None:
             return source_range
         start, end = source.statement_at(source_range.start)
-        return SourceRange(start, end - start, source_range.file)
+        return SourceRange(start, end - start, source_range.file_index)
 
     # -- finding the failed statement from the revert data
 
     def _statements_matching_revert_data(self, output: bytes) -> list[SourceRange]:
         """Return the statements that could have produced this revert data."""
-        pattern = self._revert_source_pattern(output)
+        pattern = self._source_pattern_for_revert_data(output)
         if pattern is None:
             return []
         if pattern not in self._statements_by_pattern:
@@ -586,19 +610,23 @@ class _FailureLocator:
         """All statements in the contract's source files, even those optimized away."""
         return [
             SourceRange(start, end - start, source_id)
-            for source_id in {op.place.file for op in self._instructions_by_pc.values()}
+            for source_id in {
+                op.source_range.file_index for op in self._instructions_by_pc.values()
+            }
             if (source := self._files.get_by_source_id(source_id))
             for start, end in source.statements()
         ]
 
-    def _revert_source_pattern(self, output: bytes) -> re.Pattern[bytes] | None:
+    def _source_pattern_for_revert_data(
+        self, output: bytes
+    ) -> re.Pattern[bytes] | None:
         """Return a regex that finds the source of the revert data `output`.
 
         The regex matches the revert reason, the custom error's name, or code that can
         cause the panic. Return None if the revert data gives no clue.
         """
         if output.startswith(PANIC_SELECTOR):
-            return PANIC_SOURCE_PATTERNS.get(
+            return SOURCE_PATTERN_BY_PANIC_CODE.get(
                 int.from_bytes(output[len(PANIC_SELECTOR) :], "big")
             )
         reason = revert_reason(output)
@@ -617,17 +645,19 @@ class _FailureLocator:
     def _last_user_written_source_range(self, pcs: Sequence[int]) -> SourceRange:
         """Return the source range of the last user-written code before the failure.
 
-        Compiler-generated helper functions are skipped. Raises _AmbiguousFailure.
+        Compiler-generated helper functions are skipped. Raises
+        _AmbiguousFailureLocation.
         """
         for steps, call in self._internal_call_stack(pcs):
-            entry = steps[-1].place
+            entry = steps[-1].source_range
             if call is None:
                 return self._last_executed_source_range(steps)
             if self._is_usable_source_range(entry):
-                if not self._may_call_function(call.place, entry):
-                    raise _AmbiguousFailure  # The optimizer merged identical functions.
+                if not self._may_call_function(call.source_range, entry):
+                    # The optimizer merged identical functions.
+                    raise _AmbiguousFailureLocation
                 return self._last_executed_source_range(steps)
-        raise _AmbiguousFailure
+        raise _AmbiguousFailureLocation
 
     def _may_call_function(self, call: SourceRange, function: SourceRange) -> bool:
         """Return whether the source code at `call` could be calling `function`.
@@ -653,12 +683,12 @@ class _FailureLocator:
         skip_depth = 0
         for pc in pcs:
             step = self._instructions_by_pc[pc]
-            if step.jump == JUMP_OUT_OF_FUNCTION:
+            if step.jump_type == JUMP_OUT_OF_FUNCTION:
                 skip_depth += 1
             elif skip_depth:
-                skip_depth -= step.jump == JUMP_INTO_FUNCTION
+                skip_depth -= step.jump_type == JUMP_INTO_FUNCTION
             else:
-                if step.jump == JUMP_INTO_FUNCTION and steps:
+                if step.jump_type == JUMP_INTO_FUNCTION and steps:
                     yield steps, step
                     steps = []
                 steps.append(step)
@@ -668,11 +698,14 @@ class _FailureLocator:
         self, steps: Sequence[MappedInstruction]
     ) -> SourceRange:
         """Return the source range that a function executed last. Raises
-        _AmbiguousFailure.
+        _AmbiguousFailureLocation.
         """
-        last_range, in_revert_block = None, steps[0].code.opcode in FAILING_OPCODES
+        last_range, in_revert_block = (
+            None,
+            steps[0].instruction.opcode in FAILING_OPCODES,
+        )
         for index, step in enumerate(steps):
-            in_revert_block = in_revert_block and step.code.opcode not in (
+            in_revert_block = in_revert_block and step.instruction.opcode not in (
                 JUMPDEST,
                 JUMPI,
             )
@@ -682,13 +715,14 @@ class _FailureLocator:
                 and self._has_reliable_source_range(step)
                 and self._are_in_different_functions(step, last_range)
             ):
-                raise _AmbiguousFailure  # The optimizer merged identical reverts.
-            if last_range and step.code.opcode == JUMPDEST:
-                last_range = self._resolve_optimizer_merged_range(
+                # The optimizer merged identical reverts.
+                raise _AmbiguousFailureLocation
+            if last_range and step.instruction.opcode == JUMPDEST:
+                last_range = self._locate_failure_in_merged_code(
                     steps, index, last_range
                 )
         if last_range is None:
-            raise _AmbiguousFailure
+            raise _AmbiguousFailureLocation
         return last_range
 
     def _has_reliable_source_range(self, step: MappedInstruction) -> bool:
@@ -697,7 +731,7 @@ class _FailureLocator:
 
         The instruction must be inside a function body and must not push a constant.
         """
-        return self._is_in_function_body(step.place) and not step.is_push
+        return self._is_in_function_body(step.source_range) and not step.is_push
 
     def _reliable_source_range(
         self, steps: Sequence[MappedInstruction], index: int
@@ -705,19 +739,21 @@ class _FailureLocator:
         """Return the source range of the instruction `steps[index]`, or None if the
         range is unreliable.
 
-        Raises _AmbiguousFailure if the instruction is a conditional jump from an
-        unknown statement.
+        Raises _AmbiguousFailureLocation if the instruction is a conditional jump from
+        an unknown statement.
         """
         step = steps[index]
         if self._has_reliable_source_range(step):
-            return step.place
-        if step.jump == JUMP_INTO_FUNCTION and self._is_usable_source_range(step.place):
-            return step.place
-        if step.code.opcode != JUMPI:
+            return step.source_range
+        if step.jump_type == JUMP_INTO_FUNCTION and self._is_usable_source_range(
+            step.source_range
+        ):
+            return step.source_range
+        if step.instruction.opcode != JUMPI:
             return None
         if condition := self._jump_condition_source_range(steps, index):
             return condition
-        raise _AmbiguousFailure
+        raise _AmbiguousFailureLocation
 
     def _jump_condition_source_range(
         self, steps: Sequence[MappedInstruction], index: int
@@ -728,19 +764,19 @@ class _FailureLocator:
         """
         # Skip the JUMPI and the PUSH of its target.
         for instruction in steps[index + 2 :]:
-            if instruction.code.opcode != ISZERO or self._is_in_function_body(
-                instruction.place
+            if instruction.instruction.opcode != ISZERO or self._is_in_function_body(
+                instruction.source_range
             ):
-                if self._is_in_condition_that_may_revert(instruction):
-                    return instruction.place
+                if self._is_in_guard_condition(instruction):
+                    return instruction.source_range
                 return (
-                    self._find_require_checking_variable(instruction.place)
+                    self._find_require_for_assignment(instruction.source_range)
                     if self._has_reliable_source_range(instruction)
                     else None
                 )
         return None
 
-    def _find_require_checking_variable(
+    def _find_require_for_assignment(
         self, source_range: SourceRange
     ) -> SourceRange | None:
         """Find the `require(ok)` that belongs to a statement like `bool ok = ...`.
@@ -751,7 +787,7 @@ class _FailureLocator:
         """
         statement, source = (
             self._enclosing_statement(source_range),
-            self._files.get_by_source_id(source_range.file),
+            self._files.get_by_source_id(source_range.file_index),
         )
         name = BOOL_DECLARATION_PATTERN.match(self._source_text(statement))
         if name is None or source is None:
@@ -760,7 +796,7 @@ class _FailureLocator:
         uses = [
             other
             for other in self._all_statement_ranges
-            if other.file == statement.file
+            if other.file_index == statement.file_index
             and other != statement
             and source.are_offsets_in_same_function(other.start, statement.start)
             and re.search(rb"\b%b\b" % identifier, self._source_text(other))
@@ -774,20 +810,22 @@ class _FailureLocator:
             else None
         )
 
-    def _is_in_condition_that_may_revert(self, step: MappedInstruction) -> bool:
+    def _is_in_guard_condition(self, step: MappedInstruction) -> bool:
         """Return whether an instruction belongs to a check that can reject a call.
 
         Such a check is the condition of a `require`, `assert`, `if` or `while`, or a
         check that the compiler inserts before a function's body.
         """
-        if step.is_push or not self._is_usable_source_range(step.place):
+        if step.is_push or not self._is_usable_source_range(step.source_range):
             return False
-        statement = self._enclosing_statement(step.place)
-        before = self._source_text(statement)[: step.place.start - statement.start]
-        is_inside = self._is_in_function_body(step.place)
+        statement = self._enclosing_statement(step.source_range)
+        before = self._source_text(statement)[
+            : step.source_range.start - statement.start
+        ]
+        is_inside = self._is_in_function_body(step.source_range)
         return not is_inside or CONDITION_KEYWORD_PATTERN.search(before) is not None
 
-    def _resolve_optimizer_merged_range(
+    def _locate_failure_in_merged_code(
         self, steps: Sequence[MappedInstruction], index: int, failure_range: SourceRange
     ) -> SourceRange | None:
         """Check whether the failure really belongs to the source range `failure_range`.
@@ -798,69 +836,95 @@ class _FailureLocator:
         - If the jump is consistent with `failure_range`, return `failure_range`.
         - If the jump is in another statement, return that statement's range.
         - If the jump has no usable source range, return None.
-        - If several statements are possible, raise _AmbiguousFailure.
+        - If several statements are possible, raise _AmbiguousFailureLocation.
         """
         label, *earlier = steps[index:]
         if self._has_single_predecessor(label):
             return failure_range
-        pushes = (op for op in earlier if op.code.size)
-        label_pushes = (op for op in pushes if op.code.pushed == label.code.at)
+        pushes = (op for op in earlier if op.instruction.operand_size)
+        label_pushes = (
+            op
+            for op in pushes
+            if op.instruction.operand_value == label.instruction.program_counter
+        )
         jump_site = (
             label
             if is_reached_by_fallthrough(earlier, label)
             else next(label_pushes, label)
         )
-        if not self._is_usable_source_range(label.place):
-            jump_sites = self._push_instructions_by_operand[label.code.at]
+        if not self._is_usable_source_range(label.source_range):
+            jump_sites = self._instructions_by_pushed_value[
+                label.instruction.program_counter
+            ]
             if len(jump_sites) > 1 and all(
-                e.code.opcode != JUMPI for e in steps[:index]
+                e.instruction.opcode != JUMPI for e in steps[:index]
             ):
                 return None  # Several statements jump to this revert.
-            body_sites = [
-                site for site in jump_sites if self._is_in_function_body(site.place)
-            ]
-            in_other_function = (
-                jump_site in body_sites
-                and self._are_in_different_functions(jump_site, failure_range)
-            )
-            if (
-                in_other_function
-                or len({self._enclosing_statement(site.place) for site in body_sites})
-                > 1
-            ):
-                raise _AmbiguousFailure
+            if self._is_jump_origin_ambiguous(jump_site, jump_sites, failure_range):
+                raise _AmbiguousFailureLocation
             return failure_range
-        statement = self._enclosing_statement(label.place)
+        statement = self._enclosing_statement(label.source_range)
         is_loop = self._source_text(statement).startswith(b"for")
         same_statement = is_loop or statement == self._enclosing_statement(
-            jump_site.place
+            jump_site.source_range
         )
         encloses_label = self._is_usable_source_range(
-            jump_site.place
-        ) and jump_site.place.contains(label.place)
-        if same_statement or encloses_label or label.place.contains(jump_site.place):
+            jump_site.source_range
+        ) and jump_site.source_range.contains(label.source_range)
+        if (
+            same_statement
+            or encloses_label
+            or label.source_range.contains(jump_site.source_range)
+        ):
             return failure_range
         if statement != self._enclosing_statement(failure_range):
-            raise _AmbiguousFailure
+            raise _AmbiguousFailureLocation
         return (
-            jump_site.place if self._is_usable_source_range(jump_site.place) else None
+            jump_site.source_range
+            if self._is_usable_source_range(jump_site.source_range)
+            else None
         )
+
+    def _is_jump_origin_ambiguous(
+        self,
+        jump_site: MappedInstruction,
+        jump_sites: Sequence[MappedInstruction],
+        failure_range: SourceRange,
+    ) -> bool:
+        """Return whether the executed `jump_site` is in a different function than
+        `failure_range`, or the label's `jump_sites` are in several statements. Only
+        sites in a function body count.
+        """
+        body_sites = [
+            site for site in jump_sites if self._is_in_function_body(site.source_range)
+        ]
+        if jump_site in body_sites and self._are_in_different_functions(
+            jump_site, failure_range
+        ):
+            return True
+        statements = {
+            self._enclosing_statement(site.source_range) for site in body_sites
+        }
+        return len(statements) > 1
 
     def _has_single_predecessor(self, label: MappedInstruction) -> bool:
         """Return whether only one jump leads to the JUMPDEST `label`. If so, the
         optimizer did not merge code from several statements there.
         """
-        previous = self._instructions_by_pc.get(label.code.at - 1)
+        previous = self._instructions_by_pc.get(label.instruction.program_counter - 1)
         no_fallthrough = (
-            previous is not None and previous.code.opcode in TERMINATING_OPCODES
+            previous is not None and previous.instruction.opcode in TERMINATING_OPCODES
         )
         return (
             no_fallthrough
-            and len(self._push_instructions_by_operand[label.code.at]) == 1
+            and len(
+                self._instructions_by_pushed_value[label.instruction.program_counter]
+            )
+            == 1
         )
 
     @cached_property
-    def _push_instructions_by_operand(
+    def _instructions_by_pushed_value(
         self,
     ) -> Mapping[int, Sequence[MappedInstruction]]:
         """The contract's PUSH instructions, grouped by the value that they push.
@@ -869,13 +933,13 @@ class _FailureLocator:
         """
         pushes = defaultdict(list)
         for instruction in self._instructions_by_pc.values():
-            if instruction.code.size:
-                pushes[instruction.code.pushed].append(instruction)
+            if instruction.instruction.operand_size:
+                pushes[instruction.instruction.operand_value].append(instruction)
         return pushes
 
 
-CREATION_CODE_KEYS = ("bytecode", "bin", "deploymentBytecode")
-RUNTIME_CODE_KEYS = ("deployedBytecode", "bin-runtime", "runtimeBytecode")
+CREATION_CODE_JSON_KEYS = ("bytecode", "bin", "deploymentBytecode")
+RUNTIME_CODE_JSON_KEYS = ("deployedBytecode", "bin-runtime", "runtimeBytecode")
 """The JSON keys under which an artifact stores its bytecode. Foundry and Hardhat use
 the first key, `solc --combined-json` uses the second, and Ape uses the third.
 """
@@ -1080,7 +1144,7 @@ def make_compiled_contract(
     Raises ValueError if the bytecode is not valid hex.
     """
     for code in (creation, runtime):
-        bytes.fromhex(_zero_out_library_placeholders(code.hex))
+        bytes.fromhex(_zero_out_library_placeholders(code.bytecode_hex))
 
     def build_source_map() -> SourceMap:
         base_map = SourceMap(path, b"", {}, {}, (), name=name, abi=abi)
@@ -1091,7 +1155,7 @@ def make_compiled_contract(
         )
 
     creation_hex, runtime_hex = (
-        code.hex.removeprefix("0x") for code in (creation, runtime)
+        code.bytecode_hex.removeprefix("0x") for code in (creation, runtime)
     )
     return CompiledContract(
         path,
@@ -1114,10 +1178,10 @@ def _zero_out_library_placeholders(code: str) -> str:
 def _build_source_map(
     base_map: SourceMap, code: BytecodeWithSourceMap, files: SourceFiles
 ) -> SourceMap:
-    bytecode = bytes.fromhex(_zero_out_library_placeholders(code.hex))
+    bytecode = bytes.fromhex(_zero_out_library_placeholders(code.bytecode_hex))
     instructions = list(disassemble(bytecode))
     # The data that follows the code has no source positions.
-    positions = zip(instructions, _parse_source_map(code.positions), strict=False)
+    positions = zip(instructions, _parse_source_map(code.source_map), strict=False)
     mapped_ops = [MappedInstruction(op, span, jump) for op, (span, jump) in positions]
     lines, files_by_pc, header_pcs, helpers = {}, {}, set(), set()
     branches, last_operand = {}, 0
@@ -1154,9 +1218,9 @@ def _build_source_map(
             if jump_pc not in header_pcs
         },
         placeholder_byte_ranges=tuple(
-            (op.at + 1, op.at + 1 + op.size)
+            (op.program_counter + 1, op.program_counter + 1 + op.operand_size)
             for op in instructions
-            if op.opcode in (PUSH20, PUSH32) and not op.pushed
+            if op.opcode in (PUSH20, PUSH32) and not op.operand_value
         ),
     )
 
@@ -1214,10 +1278,10 @@ def contract_from_artifact(document: Mapping[str, Any], near: Path) -> CompiledC
     name = document.get("contractName") or target.get(path, near.stem)
     codes = [
         _bytecode_from_artifact(document, names)
-        for names in (CREATION_CODE_KEYS, RUNTIME_CODE_KEYS)
+        for names in (CREATION_CODE_JSON_KEYS, RUNTIME_CODE_JSON_KEYS)
     ]
     if str(document.get("_format", "")).startswith("hh"):
-        return _with_hardhat_source_map(
+        return _attach_hardhat_source_map(
             document,
             near,
             make_compiled_contract(
@@ -1244,9 +1308,9 @@ def _bytecode_from_artifact(
     """
     for table in (document, document.get("evm") or {}):
         for key in keys:
-            if (code := read_bytecode_with_source_map(table.get(key))).hex:
+            if (code := read_bytecode_with_source_map(table.get(key))).bytecode_hex:
                 link_refs = code.library_placeholders or tuple(
-                    _find_library_placeholders(code.hex, document)
+                    _find_library_placeholders(code.bytecode_hex, document)
                 )
                 return code._replace(library_placeholders=link_refs)
     return BytecodeWithSourceMap("", "")
@@ -1256,11 +1320,11 @@ def is_artifact(document: object) -> bool:
     """Return whether `document` describes one contract with its code."""
     if not isinstance(document, dict):
         return False
-    has_code = not {*CREATION_CODE_KEYS, "evm"}.isdisjoint(document)
+    has_code = not {*CREATION_CODE_JSON_KEYS, "evm"}.isdisjoint(document)
     return "deployedBytecode" in document or ("abi" in document and has_code)
 
 
-def _with_hardhat_source_map(
+def _attach_hardhat_source_map(
     document: Mapping[str, Any], artifact_path: Path, contract: CompiledContract
 ) -> CompiledContract:
     """Return a copy of the contract `contract` with a lazily loaded source map.

@@ -14,7 +14,7 @@ from typing import Any
 
 from chandlery.node.devchain.sources.files import NPM_PACKAGES_FOLDER
 
-MAX_STEPS_SEARCHED_BEFORE_REVERT = 16
+MAX_REVERT_LOOKBACK_STEPS = 16
 """Number of executed instructions before a revert to search for the failed check.
 
 All checks in a contract jump to the same REVERT instruction, so that instruction does
@@ -159,7 +159,7 @@ class SourceMap:
             if pc in self.line_numbers_by_pc
             and pc not in self.pcs_outside_function_bodies
         )
-        last_pc = next(body_pcs, self._last_function_header_pc(pcs))
+        last_pc = next(body_pcs, self._last_pc_in_function_header(pcs))
         if last_pc is None or last_pc not in self.line_numbers_by_pc:
             return None
         return _format_location(
@@ -175,7 +175,7 @@ class SourceMap:
         """
         is_revert = bool(pcs) and self.bytecode[pcs[0]] in FAILING_OPCODES
         if self.failure_kinds_by_pc and is_revert:
-            recent_pcs = pcs[:MAX_STEPS_SEARCHED_BEFORE_REVERT]
+            recent_pcs = pcs[:MAX_REVERT_LOOKBACK_STEPS]
             candidates = (
                 pc
                 for pc in recent_pcs
@@ -185,9 +185,9 @@ class SourceMap:
         else:
             body_pcs = self.line_numbers_by_pc.keys() - self.pcs_outside_function_bodies
             candidates = (pc for pc in pcs if pc in body_pcs)
-        return next(candidates, self._last_function_header_pc(pcs))
+        return next(candidates, self._last_pc_in_function_header(pcs))
 
-    def _last_function_header_pc(self, pcs: Sequence[int]) -> int | None:
+    def _last_pc_in_function_header(self, pcs: Sequence[int]) -> int | None:
         """Return the last executed program counter that maps to a function's header.
 
         A call fails in the header if its arguments are invalid, or if it sends ether to
@@ -295,28 +295,28 @@ class CompiledContract:
         return self.build_source_map()
 
     @cached_property
-    def _bytecodes_before_placeholders(self) -> tuple[bytes, bytes]:
-        return _code_before_placeholders(
+    def _constant_bytecode_prefixes(self) -> tuple[bytes, bytes]:
+        return _constant_bytecode_prefix(
             self.runtime_code_hex
-        ), _code_before_placeholders(self.creation_code_hex)
+        ), _constant_bytecode_prefix(self.creation_code_hex)
 
     def matches_runtime_code(self, code: bytes) -> bool:
         """Return whether `code` is the deployed code of this contract."""
         has_prefix = bool(self.runtime_code_hex) and code.startswith(
-            self._bytecodes_before_placeholders[0]
+            self._constant_bytecode_prefixes[0]
         )
         return has_prefix and self.source_map.matches_code(code)
 
     def matches_creation_code(self, code: bytes) -> bool:
         """Return whether `code` is this contract's creation code plus any arguments."""
         creation_map = (
-            code.startswith(self._bytecodes_before_placeholders[1])
+            code.startswith(self._constant_bytecode_prefixes[1])
             and self.source_map.creation_source_map
         )
         return bool(creation_map and creation_map.matches_code(code))
 
 
-def _code_before_placeholders(code: str) -> bytes:
+def _constant_bytecode_prefix(code: str) -> bytes:
     """Return the part of the bytecode before the first placeholder for a library or an
     immutable. That part is the same in every deployment.
     """

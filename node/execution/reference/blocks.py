@@ -49,8 +49,8 @@ from chandlery.node.execution.reference.machine import (
     RECURSION_LIMIT_RAISER,
     BlockContext,
     CodeTooLarge,
+    PyEvmStateAdapter,
     ReferenceComputation,
-    ReferenceState,
     TimeLimitExceeded,
 )
 from chandlery.node.execution.reference.opcodes import Message
@@ -100,16 +100,16 @@ class TransactionOutcome(NamedTuple):
 
     gas_used: int
     logs: tuple[Log, ...]
-    created: bytes
+    created_contract_address: bytes
     """The address of the created contract, or empty bytes."""
     output: bytes
     error: str
     """Empty on success, and otherwise "revert" or the EVM's error message."""
-    frame: Any
+    call_frame: Any
 
 
 def run_transaction(
-    state: ReferenceState, admitted: ValidatedTransaction
+    state: PyEvmStateAdapter, admitted: ValidatedTransaction
 ) -> TransactionOutcome:
     """Execute a valid transaction and finalize its state changes."""
     with RECURSION_LIMIT_RAISER:
@@ -117,7 +117,7 @@ def run_transaction(
 
 
 def _execute_transaction(
-    state: ReferenceState, validated: ValidatedTransaction
+    state: PyEvmStateAdapter, validated: ValidatedTransaction
 ) -> TransactionOutcome:
     tx, sender = validated.tx, validated.sender
     world = state.world
@@ -143,7 +143,7 @@ def _credit_balance(world: WorldState, address: Address, amount: int) -> None:
 
 
 def run_message(
-    state: ReferenceState, admitted: ValidatedTransaction, price: int
+    state: PyEvmStateAdapter, admitted: ValidatedTransaction, price: int
 ) -> Any:
     """Run a transaction's call or contract creation, and return the finished call
     frame. The caller must already have charged the sender for gas and incremented the
@@ -193,7 +193,7 @@ def gas_used_after_refunds(
 
 
 def _prewarm_addresses_and_slots(
-    state: ReferenceState, tx: Transaction, sender: Address
+    state: PyEvmStateAdapter, tx: Transaction, sender: Address
 ) -> None:
     state.mark_address_warm(sender)
     if state.execution_context.rules.fork >= Hardfork.SHANGHAI:
@@ -208,7 +208,7 @@ def _prewarm_addresses_and_slots(
 
 
 def _build_evm_message(
-    state: ReferenceState, tx: Transaction, sender: Address, refund: int
+    state: PyEvmStateAdapter, tx: Transaction, sender: Address, refund: int
 ) -> Message:
     fork = state.execution_context.rules.fork
     gas = tx.gas_limit - intrinsic_gas(tx, fork)
@@ -228,7 +228,7 @@ def _build_evm_message(
     return message
 
 
-def _apply_authorization(state: ReferenceState, authorization: Authorization) -> int:
+def _apply_authorization(state: PyEvmStateAdapter, authorization: Authorization) -> int:
     """Apply one EIP-7702 authorization and return its gas refund. An invalid
     authorization is skipped.
     """
@@ -310,7 +310,7 @@ class BlockExecution:
     bloom: int = 0
 
     def __post_init__(self) -> None:
-        self.evm_state = ReferenceState(self.world_state, self.context)
+        self.evm_state = PyEvmStateAdapter(self.world_state, self.context)
         self._run_system_call(BEACON_ROOTS_CONTRACT, PARENT_BEACON_BLOCK_ROOT)
         self._run_system_call(BLOCK_HASH_HISTORY_CONTRACT, self.parent_hash)
 
@@ -341,7 +341,10 @@ class BlockExecution:
 
     def has_room_for_transaction(self, admitted: ValidatedTransaction) -> bool:
         """Return whether the block has enough gas and blob space for a transaction."""
-        tx, max_blobs = admitted.tx, BlobRules.for_fork(self.context.rules.fork).most
+        tx, max_blobs = (
+            admitted.tx,
+            BlobRules.for_fork(self.context.rules.fork).max_blobs_per_block,
+        )
         if self.blob_gas_used + tx.blob_gas > max_blobs * GAS_PER_BLOB:
             return False
         return self.total_gas_used + tx.gas_limit <= self.context.gas_limit
@@ -367,7 +370,7 @@ class BlockExecution:
         )
         self.receipts.append(encode_receipt(receipt))
         self.gas_used_per_transaction.append(outcome.gas_used)
-        self.created_contract_addresses.append(outcome.created)
+        self.created_contract_addresses.append(outcome.created_contract_address)
         self.senders[admitted.sender] = None
         return outcome
 
@@ -459,7 +462,7 @@ class BlockExecution:
 
 
 def call_system_contract(
-    state: ReferenceState, at: Address, data: bytes
+    state: PyEvmStateAdapter, at: Address, data: bytes
 ) -> Exception | None:
     """Call a system contract and return its error, if any.
 
@@ -492,7 +495,7 @@ class BlockOutcome(NamedTuple):
     """
 
     validators: tuple[Address, ...] | None
-    touched: tuple[tuple[Address, int, int], ...]
+    sender_nonces_and_balances: tuple[tuple[Address, int, int], ...]
 
 
 class UncommittedBlock(NamedTuple):
@@ -501,16 +504,16 @@ class UncommittedBlock(NamedTuple):
     """
 
     block: Block
-    sealed: StateTrieUpdate
-    world: WorldState
-    executed: ExecutionResult
+    trie_update: StateTrieUpdate
+    world_state: WorldState
+    execution_result: ExecutionResult
 
     @property
     def block_record(self) -> StoredBlockRecord:
         """The record that the store will keep for this block once it is committed."""
         header = self.block.header
         return StoredBlockRecord(
-            header.number, header.digest, self.sealed.root, header.extra_data
+            header.number, header.digest, self.trie_update.root, header.extra_data
         )
 
 
@@ -521,7 +524,7 @@ def block_context(
 
     def block_hash_at(height: int) -> bytes:
         try:
-            return store.digest_at(height - store.block_number_offset)
+            return store.block_hash_at(height - store.block_number_offset)
         except KeyError:
             return b""
 
@@ -550,7 +553,7 @@ def to_execution_result(
         gas_used=tuple(execution.gas_used_per_transaction),
         created=tuple(execution.created_contract_addresses),
         validators=finished.validators,
-        touched=finished.touched,
+        touched=finished.sender_nonces_and_balances,
     )
 
 

@@ -31,7 +31,7 @@ from eth.vm.memory import Memory
 
 from chandlery.node.chain.hardforks import BlobRules, EvmRules
 from chandlery.node.execution.reference.opcodes import (
-    FrameCode,
+    BytecodeStream,
     GasMeter,
     Message,
     Stack,
@@ -78,7 +78,7 @@ class BlockContext:
     """
 
 
-class ReferenceState(PragueState):
+class PyEvmStateAdapter(PragueState):
     """Adapts a `WorldState` to the state interface that py-evm's opcodes use.
 
     It omits py-evm's checks of argument types and lengths, because all arguments come
@@ -283,14 +283,14 @@ class ReferenceComputation(PragueComputation):
 
     def __init__(
         self,
-        state: ReferenceState,
+        state: PyEvmStateAdapter,
         message: Message,
         transaction_context: TransactionContextAPI,
     ) -> None:
         self.state = state
         self.msg = message
         self.transaction_context = transaction_context
-        self.code = FrameCode(message.code)
+        self.code = BytecodeStream(message.code)
         self.opcodes = state.opcodes
         self.children: list[Any] = []
         self.accounts_to_delete: list[Any] = []
@@ -357,7 +357,7 @@ class ReferenceComputation(PragueComputation):
     @classmethod
     def apply_message(
         cls,
-        state: ReferenceState,
+        state: PyEvmStateAdapter,
         message: Message,
         transaction_context: TransactionContextAPI,
         parent_computation: ComputationAPI | None = None,
@@ -386,7 +386,7 @@ class ReferenceComputation(PragueComputation):
     @classmethod
     def apply_create_message(
         cls,
-        state: ReferenceState,
+        state: PyEvmStateAdapter,
         message: Message,
         transaction_context: TransactionContextAPI,
         parent_computation: ComputationAPI | None = None,
@@ -419,7 +419,7 @@ class ReferenceComputation(PragueComputation):
     @classmethod
     def apply_computation(
         cls,
-        state: ReferenceState,
+        state: PyEvmStateAdapter,
         message: Message,
         transaction_context: TransactionContextAPI,
         parent_computation: ComputationAPI | None = None,
@@ -480,4 +480,4 @@ def _memory_gas(words: int) -> int:
     return words * GAS_MEMORY_WORD + words * words // MEMORY_GAS_QUADRATIC_DIVISOR
 
 
-ReferenceState.computation_class = ReferenceComputation
+PyEvmStateAdapter.computation_class = ReferenceComputation

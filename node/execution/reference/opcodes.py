@@ -132,7 +132,7 @@ class Message:
         return self.data
 
 
-class FrameCode:
+class BytecodeStream:
     """A frame's code and program counter, with py-evm's interface."""
 
     __slots__ = ("bytecode", "jump_targets", "padded_code", "program_counter")
@@ -168,7 +168,7 @@ class FrameCode:
         return position in self.jump_targets
 
     @contextmanager
-    def seek(self, program_counter: int) -> Iterator["FrameCode"]:
+    def seek(self, program_counter: int) -> Iterator["BytecodeStream"]:
         """Move the program counter for the duration of a `with` block. py-evm's
         CODECOPY uses this to read the code.
         """
@@ -613,7 +613,7 @@ def patch_precompiles(precompiles: Precompiles) -> Precompiles:
                 else OutOfGas("MODEXP")
             )
         modexp(frame)
-        power = _modexp_of_empty_base(frame.msg.data_as_bytes)
+        power = _modexp_result_if_base_is_empty(frame.msg.data_as_bytes)
         if power is not None:
             frame.output = power
         return frame
@@ -640,7 +640,7 @@ def precompiles_for_fork(fork: Hardfork) -> Precompiles:
     return patch_precompiles(ShanghaiComputation.get_precompiles())
 
 
-def _modexp_of_empty_base(data: bytes) -> bytes | None:
+def _modexp_result_if_base_is_empty(data: bytes) -> bytes | None:
     """Return MODEXP's result for an empty base, or None if the base is not empty.
 
     The caller must charge the gas first. The gas cost is what keeps the operands from

@@ -61,7 +61,7 @@ def export_state_chunk(
     return StateChunk(encode_accounts(records), list(codes.values()), next_cursor)
 
 
-class ReferenceImporter:
+class PyEvmSnapshotImporter:
     """Imports a state snapshot into the py-evm executor's storage."""
 
     def __init__(self, directory: Path, genesis: Hash32) -> None:
@@ -93,7 +93,7 @@ class ReferenceImporter:
             record = StoredBlockRecord(
                 header.number - age, digest, root, header.extra_data
             )
-            self._store.add(record, {}, {})
+            self._store.add_block(record, {}, {})
         self._store.flush()
         return self._state_root
 

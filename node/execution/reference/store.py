@@ -169,7 +169,7 @@ class StateStore:
             self._bytecode_cache[digest] = code
         return code
 
-    def world(self, root: Hash32) -> WorldState:
+    def world_state_at(self, root: Hash32) -> WorldState:
         """Return a mutable, in-memory state that starts from the state with
         this root.
         """
@@ -187,7 +187,7 @@ class StateStore:
         account = self.account(root, SETTINGS_CONTRACT_ADDRESS)
         if account is None or account.code_hash != SETTINGS_CONTRACT_CODE_HASH:
             return self.rules
-        world = self.world(root)
+        world = self.world_state_at(root)
         try:
             fork = active_hardfork_from_storage(
                 lambda slot: world.slot(SETTINGS_CONTRACT_ADDRESS, slot), height
@@ -196,7 +196,7 @@ class StateStore:
             raise ExecutorFailed(str(error)) from error
         return self.rules if fork is None else replace(self.rules, fork=fork)
 
-    def head_by_digest(self, digest: Hash32) -> StoredBlockRecord:
+    def block_record_by_hash(self, digest: Hash32) -> StoredBlockRecord:
         """Return the record of a committed block by hash. Raises KeyError."""
         record = self._block_record_cache.get(digest)
         if record is None:
@@ -208,7 +208,7 @@ class StateStore:
             record = self._block_record_cache[digest] = _to_block_record(row)
         return record
 
-    def digest_at(self, height: int) -> Hash32:
+    def block_hash_at(self, height: int) -> Hash32:
         """Return the block hash at a height. Raises KeyError."""
         with self._lock:
             record = self._unflushed_block_records.get(height)
@@ -218,7 +218,7 @@ class StateStore:
             self._fetch_blob("SELECT digest FROM heads WHERE height = ?", height)
         )
 
-    def add(
+    def add_block(
         self,
         head: StoredBlockRecord,
         nodes: dict[bytes, TrieNode],
@@ -259,7 +259,10 @@ class StateStore:
         """Return a readable copy of this store with one uncommitted block added."""
         clone = copy(self)
         clone._unflushed_trie_nodes = sealed.nodes | self._unflushed_trie_nodes
-        clone._unflushed_bytecodes = {**self._unflushed_bytecodes, **sealed.codes}
+        clone._unflushed_bytecodes = {
+            **self._unflushed_bytecodes,
+            **sealed.bytecodes_by_hash,
+        }
         clone._unflushed_block_records = {
             **self._unflushed_block_records,
             head.height: head,

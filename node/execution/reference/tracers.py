@@ -29,8 +29,8 @@ from chandlery.node.execution.reference.blocks import (
 )
 from chandlery.node.execution.reference.machine import (
     RESERVED_CODE_PREFIX,
+    PyEvmStateAdapter,
     ReferenceComputation,
-    ReferenceState,
     TimeLimitExceeded,
 )
 from chandlery.node.execution.reference.opcodes import OpcodeHandler
@@ -84,7 +84,7 @@ class Tracer(Protocol):
 
     computation_class: type[ReferenceComputation]
 
-    def begin(self, state: ReferenceState, admitted: ValidatedTransaction) -> None:
+    def begin(self, state: PyEvmStateAdapter, admitted: ValidatedTransaction) -> None:
         """Prepare for the transaction, before any gas has been paid."""
         ...
 
@@ -95,19 +95,19 @@ class Tracer(Protocol):
         ...
 
 
-class StatelessTracer:
+class TracerWithoutPrestate:
     """Base class of tracers that do not need to read the state before the transaction
     runs.
     """
 
-    def begin(self, state: ReferenceState, admitted: ValidatedTransaction) -> None:
+    def begin(self, state: PyEvmStateAdapter, admitted: ValidatedTransaction) -> None:
         """Do nothing, because this tracer needs no initial state."""
 
 
 OpcodeStepHandler = Callable[[Any, int, OpcodeHandler], None]
 FrameSnapshot = tuple[int, int, list[int], int, tuple[bool, int, int]]
 """A frame's gas, stack size, topmost stack items and memory size, and the result of
-`_cold_access_and_slot_values`. Taking it is cheaper than building an `InstructionFault`
+`_inspect_state_access`. Taking it is cheaper than building an `InstructionFault`
 for every instruction.
 """
 
@@ -119,11 +119,11 @@ def _take_frame_snapshot(frame: Any, opcode: int) -> FrameSnapshot:
         len(values),
         values[-faults.MAX_OPERANDS :],
         len(frame._memory._bytes),
-        _cold_access_and_slot_values(frame, opcode, values),
+        _inspect_state_access(frame, opcode, values),
     )
 
 
-def _cold_access_and_slot_values(
+def _inspect_state_access(
     frame: Any, opcode: int, values: list[int]
 ) -> tuple[bool, int, int]:
     """Return whether an opcode accesses a cold account or slot, and for SSTORE the
@@ -190,7 +190,7 @@ def _is_option_enabled(options: Mapping[str, Any], feature: str) -> bool:
     )
 
 
-def make_stepping_computation_class(
+def make_evm_class_with_opcode_hook(
     step: OpcodeStepHandler,
 ) -> type[ReferenceComputation]:
     """Return an EVM frame class that delegates the execution of every opcode to the
@@ -234,7 +234,7 @@ GETH_OPCODE_NAMES = {
 """The opcodes that geth names differently from py-evm."""
 
 
-class StructLogger(StatelessTracer):
+class StructLogger(TracerWithoutPrestate):
     """geth's default tracer (the "struct logger"). It records each opcode with its gas
     and stack, and optionally memory, storage and return data, for up to
     MAX_STRUCT_LOG_STEPS steps.
@@ -252,7 +252,7 @@ class StructLogger(StatelessTracer):
         self._max_steps = int(options.get("limit") or 0)
         self._accessed_storage_by_address: dict[bytes, dict[str, str]] = {}
         self._steps: list[dict[str, Any]] = []
-        self.computation_class = make_stepping_computation_class(self._trace_opcode)
+        self.computation_class = make_evm_class_with_opcode_hook(self._trace_opcode)
 
     def result(self, outcome: TransactionOutcome) -> dict[str, Any]:
         """Return the trace in geth's format."""
@@ -279,7 +279,7 @@ class StructLogger(StatelessTracer):
             entry |= _step_gas_cost_and_refund(frame, refund)
             raise
         except VMError:
-            entry |= faults.failed_step_trace_fields(
+            entry |= faults.trace_fields_for_failed_step(
                 _build_instruction_fault(frame), refund
             )
             raise
@@ -350,11 +350,11 @@ def _memory_as_hex_words(memory: bytearray) -> list[str]:
 
 
 LOG_OPCODES = range(0xA0, 0xA5)
-TRACE_BYTES_PER_CALL = 1_000
+TRACE_OVERHEAD_BYTES_PER_CALL = 1_000
 """Bytes that each call adds to the trace size, in addition to its data."""
 
 
-class CallTracer(StatelessTracer):
+class CallTracer(TracerWithoutPrestate):
     """geth's callTracer, which records the tree of calls and, with the `withLog`
     option, their logs.
 
@@ -377,13 +377,13 @@ class CallTracer(StatelessTracer):
         self._log_count = earlier_logs
         """The number of logs in the block so far, without those of failed frames."""
         self._log_counts_at_call_entry: list[int] = []
-        self.computation_class = _make_call_tracing_computation(self)
+        self.computation_class = _make_evm_class_for_call_tracer(self)
 
     def result(self, outcome: TransactionOutcome) -> dict[str, Any]:
         """Return the call tree in geth's format."""
         if not self._root_call:  # A creation at an occupied address never starts.
-            self.enter_call(outcome.frame.msg, None)
-            self.leave_call(outcome.frame, outcome.frame.msg)
+            self.enter_call(outcome.call_frame.msg, None)
+            self.leave_call(outcome.call_frame, outcome.call_frame.msg)
         root = self._root_call
         root["gas"] = hex(self._tx_gas_limit)
         root["gasUsed"] = hex(outcome.gas_used)
@@ -395,7 +395,7 @@ class CallTracer(StatelessTracer):
         """Record the start of a call frame."""
         opcode = getattr(parent, "current", None)
         self._size_budget.consume(
-            TRACE_BYTES_PER_CALL
+            TRACE_OVERHEAD_BYTES_PER_CALL
             + len(message.code if message.is_create else message.data)
         )
         node = _build_call_tree_node(message, parent, opcode)
@@ -440,8 +440,10 @@ class CallTracer(StatelessTracer):
 
     def record_refused_call(self, frame: Any) -> None:
         """Record a call or creation that failed before its frame could start."""
-        node = _refused_call_trace_fields(frame)
-        self._size_budget.consume(TRACE_BYTES_PER_CALL + len(node["input"]) // 2)
+        node = _describe_refused_call(frame)
+        self._size_budget.consume(
+            TRACE_OVERHEAD_BYTES_PER_CALL + len(node["input"]) // 2
+        )
         self._open_calls[-1].setdefault("calls", []).append(node)
 
     def record_selfdestruct(self, frame: Any, beneficiary: int, balance: int) -> None:
@@ -460,7 +462,7 @@ class CallTracer(StatelessTracer):
         )
 
 
-def _make_call_tracing_computation(tracer: CallTracer) -> type[ReferenceComputation]:
+def _make_evm_class_for_call_tracer(tracer: CallTracer) -> type[ReferenceComputation]:
     """Return an EVM frame class that reports calls, logs and self-destructs to the
     tracer.
     """
@@ -485,7 +487,7 @@ def _make_call_tracing_computation(tracer: CallTracer) -> type[ReferenceComputat
         ) == child_count:
             tracer.record_refused_call(frame)
 
-    base = make_stepping_computation_class(step)
+    base = make_evm_class_with_opcode_hook(step)
 
     class CallingComputation(base):  # type: ignore[valid-type, misc]
         @classmethod
@@ -557,13 +559,15 @@ def _frame_error_message(frame: Any) -> str:
     return geth_error_message(frame._error)
 
 
-def _refused_call_trace_fields(frame: Any) -> dict[str, Any]:
+def _describe_refused_call(frame: Any) -> dict[str, Any]:
     """Describe the call or creation that a frame's latest instruction failed to start.
     py-evm creates no frame for it, but geth reports it.
     """
     fault, message = _build_instruction_fault(frame), frame.msg
     kind, operands = faults.opcode_name(fault.opcode, fault.fork), fault.operands
-    offset, size = (operands[i] for i in faults.MEMORY_RANGE_OPERAND_INDEXES[kind][0])
+    offset, size = (
+        operands[i] for i in faults.OFFSET_AND_SIZE_OPERANDS_BY_OPCODE[kind][0]
+    )
     node = {
         "type": kind,
         "from": hex_data(message.storage_address),
@@ -572,7 +576,7 @@ def _refused_call_trace_fields(frame: Any) -> dict[str, Any]:
         "error": "insufficient balance for transfer",
     }
     if fault.opcode in CREATE_OPCODES:
-        node |= _refused_creation_trace_fields(frame, fault)
+        node |= _describe_refused_creation(frame, fault)
     else:
         node |= {
             "to": hex_data(_word_to_address(operands[1])),
@@ -587,7 +591,7 @@ def _refused_call_trace_fields(frame: Any) -> dict[str, Any]:
     return node
 
 
-def _refused_creation_trace_fields(
+def _describe_refused_creation(
     frame: Any, fault: faults.InstructionFault
 ) -> dict[str, str]:
     gas_left, value = (
@@ -633,7 +637,7 @@ class FourByteTracer(CallTracer):
 
     def result(self, outcome: TransactionOutcome) -> dict[str, Any]:
         """Return the counts as {"selector-size": count}, without precompiles."""
-        precompiles = set(map(hex_data, outcome.frame.state.precompiles))
+        precompiles = set(map(hex_data, outcome.call_frame.state.precompiles))
         counts: Counter[str] = Counter()
         stack = [super().result(outcome)]
         while stack:
@@ -651,7 +655,7 @@ class FourByteTracer(CallTracer):
         return dict(counts)
 
 
-class NoopTracer(StatelessTracer):
+class NoopTracer(TracerWithoutPrestate):
     """geth's noopTracer, which records nothing."""
 
     computation_class = ReferenceComputation
@@ -680,9 +684,9 @@ class TouchedStateTracer:
         self._tx_gas_limit = gas_limit
         self._original_accounts: dict[Address, dict[str, str]] = {}
         self._original_slot_values: dict[Address, dict[int, int]] = {}
-        self.computation_class = make_stepping_computation_class(self.step)
+        self.computation_class = make_evm_class_with_opcode_hook(self.step)
 
-    def begin(self, state: ReferenceState, admitted: ValidatedTransaction) -> None:
+    def begin(self, state: PyEvmStateAdapter, admitted: ValidatedTransaction) -> None:
         """Record the initial values of the accounts that a transaction always accesses.
         These are the sender, the recipient, the coinbase and the EIP-7702 signers.
         """
@@ -698,12 +702,14 @@ class TouchedStateTracer:
             with contextlib.suppress(SignatureError):
                 self.record_account(state, recover_authority(authorization))
 
-    def record_account(self, state: ReferenceState, at: Address) -> None:
+    def record_account(self, state: PyEvmStateAdapter, at: Address) -> None:
         """Record an account's current values, unless they are already recorded."""
         if at not in self._original_accounts:
             self._original_accounts[at] = _account_to_json(state, at)
 
-    def _record_called_account(self, state: ReferenceState, address: Address) -> None:
+    def _record_called_account(
+        self, state: PyEvmStateAdapter, address: Address
+    ) -> None:
         """Record a called account and its delegation target, if any (EIP-7702)."""
         self.record_account(state, address)
         code = state.get_code(address)
@@ -746,8 +752,8 @@ class TouchedStateTracer:
         return lambda: _remove_dict_keys(self._original_accounts, new_accounts)
 
     def result(self, outcome: TransactionOutcome) -> dict[str, Any]:
-        state = outcome.frame.state
-        gas = self._tx_gas_limit - outcome.frame._gas_meter.gas_remaining
+        state = outcome.call_frame.state
+        gas = self._tx_gas_limit - outcome.call_frame._gas_meter.gas_remaining
         accounts = {
             hex_data(address): {
                 "before": before,
@@ -788,7 +794,7 @@ def _predict_contract_address(frame: Any, kind: str) -> Address | None:
     return Address(generate_safe_contract_address(creator, salt, code))
 
 
-def _account_to_json(state: ReferenceState, address: Address) -> dict[str, str]:
+def _account_to_json(state: PyEvmStateAdapter, address: Address) -> dict[str, str]:
     return {
         "balance": hex(state.get_balance(address)),
         "nonce": hex(state.get_nonce(address)),
@@ -814,9 +820,9 @@ class AccessListTracer:
     def __init__(self) -> None:
         self._warm_addresses: set[bytes] = set()
         self._accessed_slots: dict[bytes, set[int]] = {}
-        self.computation_class = make_stepping_computation_class(self._trace_opcode)
+        self.computation_class = make_evm_class_with_opcode_hook(self._trace_opcode)
 
-    def begin(self, state: ReferenceState, admitted: ValidatedTransaction) -> None:
+    def begin(self, state: PyEvmStateAdapter, admitted: ValidatedTransaction) -> None:
         """Record the addresses that are already warm: the sender, the recipient, the
         coinbase (EIP-3651), the precompiles and the signers of authorizations.
         """

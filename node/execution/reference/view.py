@@ -55,7 +55,7 @@ from chandlery.node.execution.reference.blocks import (
 from chandlery.node.execution.reference.machine import (
     RECURSION_LIMIT_RAISER,
     BlockContext,
-    ReferenceState,
+    PyEvmStateAdapter,
     TimeLimitExceeded,
 )
 from chandlery.node.execution.reference.snapshot import export_state_chunk
@@ -81,7 +81,7 @@ from chandlery.node.primitives.types import ZERO_HASH, Address, Hash32
 
 
 @dataclass(slots=True)
-class ReferenceScratchState:
+class PyEvmWritableState:
     """The py-evm executor's implementation of `WritableStateCopy`, a disposable,
     writable copy of a state.
     """
@@ -102,7 +102,7 @@ class ReferenceScratchState:
     def max_gas(self) -> int:
         return min(
             self.current_block_context.gas_limit,
-            self.current_block_context.rules.max_gas,
+            self.current_block_context.rules.max_transaction_gas,
         )
 
     def balance(self, account: Address) -> int:
@@ -147,7 +147,7 @@ class ReferenceScratchState:
             return _failed_call_result(f"authorization is not decodable: {error}")
         if problem := _call_validation_error(self.world_state, call, tx, context):
             return _failed_call_result(problem)
-        state = ReferenceState(self.world_state, context)
+        state = PyEvmStateAdapter(self.world_state, context)
         state.deadline = time.monotonic() + call.timeout_ms / 1_000
         state.precompile_at = self.moved_precompiles
         validated_tx = ValidatedTransaction(tx, call.sender)
@@ -188,7 +188,9 @@ class ReferenceScratchState:
         have replaced the contract's code.
         """
         call_system_contract(
-            ReferenceState(self.world_state, self.current_block_context), address, data
+            PyEvmStateAdapter(self.world_state, self.current_block_context),
+            address,
+            data,
         )
 
     def _extend_block_hash_lookup(
@@ -211,7 +213,7 @@ class ReferenceScratchState:
             self.world_state, self.world_state.compute_root_and_new_nodes()
         )
 
-    def copy(self) -> "ReferenceScratchState":
+    def copy(self) -> "PyEvmWritableState":
         return replace(self, world_state=self.world_state.copy())
 
 
@@ -275,7 +277,7 @@ def _to_call_result(
         gas_used=outcome.gas_used,
         error=outcome.error,
         logs=tuple((log.address, log.topics, log.data) for log in outcome.logs),
-        gas_used_before_refunds=call.gas - outcome.frame._gas_meter.gas_remaining,
+        gas_used_before_refunds=call.gas - outcome.call_frame._gas_meter.gas_remaining,
         trace=trace,
     )
 
@@ -332,7 +334,7 @@ stored.
 TRACE_TIME_LIMIT_S = 30.0
 
 
-class ReferenceView(BaseStateView):
+class PyEvmStateView(BaseStateView):
     """The py-evm executor's read-only view of the state after one block."""
 
     def __init__(
@@ -410,23 +412,23 @@ class ReferenceView(BaseStateView):
             ),
         )
 
-    def scratch(self, env: BlockEnv) -> ReferenceScratchState:
+    def scratch(self, env: BlockEnv) -> PyEvmWritableState:
         context = self._block_context(env)
-        return ReferenceScratchState(
+        return PyEvmWritableState(
             self._world_state(), context, self._block_context, self._block_record.height
         )
 
     def build(
         self, parent: Header, env: BlockEnv, raws: Sequence[bytes], limits: BuildLimits
-    ) -> tuple[BuiltBlock, "ReferenceView"]:
+    ) -> tuple[BuiltBlock, "PyEvmStateView"]:
         built, post_state = self._build_block(
             self._block_record, parent, env, raws, limits
         )
         store, head = (
-            self._store.with_block(post_state.block_record, post_state.sealed),
+            self._store.with_block(post_state.block_record, post_state.trie_update),
             post_state.block_record,
         )
-        return built, ReferenceView(
+        return built, PyEvmStateView(
             store, head, self._chain_id, self._validate_transaction, self._build_block
         )
 
@@ -470,7 +472,7 @@ class ReferenceView(BaseStateView):
         )
 
     def _world_state(self) -> WorldState:
-        return self._store.world(self._block_record.state_root)
+        return self._store.world_state_at(self._block_record.state_root)
 
     def _block_context(self, env: BlockEnv) -> BlockContext:
         context = block_context(

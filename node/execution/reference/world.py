@@ -355,7 +355,7 @@ class StateTrieUpdate(NamedTuple):
 
     root: Hash32
     nodes: dict[bytes, TrieNode]
-    codes: Mapping[bytes, bytes]
+    bytecodes_by_hash: Mapping[bytes, bytes]
 
 
 def load_account(source: TrieNodeSource, root: Hash32, at: Address) -> Account | None:
@@ -486,7 +486,7 @@ class RemoteStateCache:
         self._clear_cache_misses()
 
 
-class ForkedTrieNodeSource(TrieNodeSource, Protocol):
+class ForkedStateSource(TrieNodeSource, Protocol):
     """A source of trie nodes and bytecode for a forked chain. `remote` caches the
     values that were fetched from the remote chain.
     """
@@ -505,7 +505,7 @@ class ForkedWorldState(WorldState):
 
     wiped_root = WIPED_STORAGE_ROOT
     is_forked = True
-    source: ForkedTrieNodeSource
+    source: ForkedStateSource
 
     def _load_account(self, address: Address) -> Account | None:
         local_account = super()._load_account(address)

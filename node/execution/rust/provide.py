@@ -38,7 +38,7 @@ PYEVM_FALLBACK_NOTE = "The nodes run on py-evm: slower, same results."
 PROGRESS_REPORT_INTERVAL_S = 60.0
 ESTIMATED_CRATE_COUNT = 150
 """Approximate number of crates that a build compiles, used to report progress."""
-MAX_RETRYABLE_BUILD_DURATION_S = 30.0
+RETRY_IF_BUILD_FAILS_WITHIN_S = 30.0
 """A build that fails within this many seconds is retried, as it may be a network error.
 """
 PIP_COMMAND = (sys.executable, "-m", "pip", "--disable-pip-version-check")
@@ -166,7 +166,7 @@ class NativeExecutorInstaller:
         )
         if wheel is not None:
             return wheel
-        if time.monotonic() - started_s > MAX_RETRYABLE_BUILD_DURATION_S:
+        if time.monotonic() - started_s > RETRY_IF_BUILD_FAILS_WITHIN_S:
             self._save_install_record(
                 LastInstallAttempt(self._source_digest, self._wheel_location, toolchain)
             )

@@ -18,7 +18,7 @@ from chandlery.node.chain.block import (
 from chandlery.node.chain.hardforks import GAS_PER_BLOB, BlobRules, hardfork_at_height
 from chandlery.node.chain.transaction import decode_transaction
 from chandlery.node.driver.heads import BlockAndReceipts
-from chandlery.node.execution.select import native_receipts_json
+from chandlery.node.execution.select import encode_receipts_as_json_in_rust
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.rpc.chain import Chain
 from chandlery.node.rpc.dispatch import HandlersByMethod
@@ -50,23 +50,23 @@ so few signatures, that is faster than using a worker thread.
 """
 MAX_CACHED_BLOCKS = 64
 
-T = TypeVar("T")
+ValueT = TypeVar("ValueT")
 
 
-class PerBlockCache(Generic[T]):
+class PerBlockCache(Generic[ValueT]):
     """A thread-safe cache of one value per block, for at most MAX_CACHED_BLOCKS
     blocks.
     """
 
     def __init__(self) -> None:
-        self._values: dict[Hash32, T] = {}
+        self._values: dict[Hash32, ValueT] = {}
         self._lock = Lock()
 
-    def get(self, digest: Hash32) -> T | None:
+    def get(self, digest: Hash32) -> ValueT | None:
         """Return the cached value for a block, or None."""
         return self._values.get(digest)
 
-    def put(self, digest: Hash32, value: T) -> None:
+    def put(self, digest: Hash32, value: ValueT) -> None:
         """Cache a value, and evict the oldest one if the cache is full."""
         with self._lock:
             self._values[digest] = value
@@ -291,7 +291,7 @@ class BlockMethods:
         if senders is None:
             senders = await self._recover_senders(block.transactions)
             self._sender_cache.put(block.digest, senders)
-        encoded = native_receipts_json(block, receipts, senders)
+        encoded = encode_receipts_as_json_in_rust(block, receipts, senders)
         if encoded is not None:
             return orjson.Fragment(encoded)
         return receipts_json(block, receipts, senders, self._blob_base_fee(block))
@@ -327,11 +327,11 @@ class BlockMethods:
         percentiles = _parse_percentiles(params.raw_value(2))
         last = newest.block.header.number
         first = max(0, last - count + 1) if count else last + 1
-        first = max(first, min(self._chain.oldest, last))
+        first = max(first, min(self._chain.oldest_block_number, last))
         is_short = (
             count <= MAX_INLINE_FEE_HISTORY_BLOCKS and last >= self._chain.head.number
         )
-        read = self._chain.read if is_short else self._chain.read_history
+        read = self._chain.read if is_short else self._chain.run_history_read
         earlier_blocks = await read(
             lambda: [self._chain.block(number) for number in range(first, last)]
         )
@@ -352,13 +352,13 @@ class BlockMethods:
             ],
         }
         if blocks:
-            excess = self._chain.rules.excess_blob_gas_after(blocks[-1].header)
+            excess = self._chain.header_rules.excess_blob_gas_after(blocks[-1].header)
             price = self._chain.blob_base_fee(excess, blocks[-1].header.number + 1)
             history["baseFeePerBlobGas"].append(hex(price))
-            fees.append(self._chain.rules.base_fee_after(blocks[-1].header))
+            fees.append(self._chain.header_rules.base_fee_after(blocks[-1].header))
             history["baseFeePerGas"] = [hex(fee) for fee in fees]
         if percentiles is not None and blocks:
-            tips = await self._chain.read_history(
+            tips = await self._chain.run_history_read(
                 lambda: [
                     self._tip_percentiles(block, newest, percentiles)
                     for block in blocks
@@ -372,7 +372,7 @@ class BlockMethods:
         if not header.blob_gas_used:
             return 0.0
         rules = BlobRules.for_fork(hardfork_at_height(self._chain.forks, header.number))
-        return header.blob_gas_used / (rules.most * GAS_PER_BLOB)
+        return header.blob_gas_used / (rules.max_blobs_per_block * GAS_PER_BLOB)
 
     async def _resolve_fee_history_end_block(
         self, block_id: BlockId

@@ -144,10 +144,12 @@ class ChainMethods:
         return hex(self._suggested_tip())
 
     def _suggested_tip(self) -> int:
-        return 0 if self._chain.rules.zero_base_fee else SUGGESTED_PRIORITY_FEE_WEI
+        return (
+            0 if self._chain.header_rules.zero_base_fee else SUGGESTED_PRIORITY_FEE_WEI
+        )
 
     def _next_base_fee(self) -> int:
-        return self._chain.rules.base_fee_after(self._chain.head)
+        return self._chain.header_rules.base_fee_after(self._chain.head)
 
     async def base_fee(self, raw: Any) -> str:
         """Return the next block's base fee, in wei."""
@@ -158,7 +160,9 @@ class ChainMethods:
         """Return the next block's blob base fee, in wei."""
         Params(raw, 0)
         chain = self._chain
-        return hex(chain.blob_base_fee(chain.rules.excess_blob_gas_after(chain.head)))
+        return hex(
+            chain.blob_base_fee(chain.header_rules.excess_blob_gas_after(chain.head))
+        )
 
     async def capabilities(self, raw: Any) -> dict[str, Any]:
         """Return which block history this node can serve, as {head, blocks, tx,
@@ -169,7 +173,7 @@ class ChainMethods:
         Params(raw, 0)
         head = self._chain.head
         earliest = self._chain.resolve_height(BlockId(tag="earliest")) or 0
-        oldest = max(earliest, self._chain.oldest)
+        oldest = max(earliest, self._chain.oldest_block_number)
         retention = {"disabled": False, "oldestBlock": hex(oldest)}
         return {
             "head": {"number": hex(head.number), "hash": hex_data(head.digest)},
@@ -222,14 +226,18 @@ class ChainMethods:
 
         def find() -> bytes | None:
             number = self._chain.resolve_height(block_id)
-            raw_certificate = self._chain.certificate(number) if number else None
+            raw_certificate = (
+                self._chain.commit_certificate_at(number) if number else None
+            )
             if number and raw_certificate is None:
                 self._chain.check_block_not_pruned(number)
             return raw_certificate
 
         # An older certificate is read from disk with its block, which may be large.
         read = (
-            self._chain.read if block_id == LATEST_BLOCK else self._chain.read_history
+            self._chain.read
+            if block_id == LATEST_BLOCK
+            else self._chain.run_history_read
         )
         encoded = await read(find)
         if encoded is None:
@@ -271,11 +279,11 @@ class ChainMethods:
         def find() -> tuple[int, tuple[Address, ...]]:
             number = self._chain.resolve_height(block_id)
             # A pruned block is gone, but its validators are still known.
-            if number is None or number >= self._chain.oldest:
+            if number is None or number >= self._chain.oldest_block_number:
                 number = self._chain.require_block(block_id).header.number
             return number, self._chain.validators(number)
 
-        number, addresses = await self._chain.read_history(find)
+        number, addresses = await self._chain.run_history_read(find)
         if not addresses:
             raise server_error(f"no validator set is known at block {number}")
         return [hex_data(address) for address in addresses]
@@ -297,7 +305,10 @@ class ChainMethods:
         # Start no earlier than the second-oldest stored block, because a block's
         # expected proposer is derived from its parent.
         earliest = BlockId(
-            number=max(self._chain.oldest + 1, head - DEFAULT_SIGNER_METRICS_BLOCKS)
+            number=max(
+                self._chain.oldest_block_number + 1,
+                head - DEFAULT_SIGNER_METRICS_BLOCKS,
+            )
         )
         ids = params.block_id(0, earliest), params.block_id(1)
         heights = await self._chain.read(
@@ -310,7 +321,7 @@ class ChainMethods:
             raise invalid_params(
                 f"at most {MAX_SIGNER_METRICS_BLOCKS} blocks per request"
             )
-        return await self._chain.run_scan(
+        return await self._chain.run_history_scan(
             lambda: self._compute_signer_metrics(max(1, first), end)
         )
 
@@ -326,7 +337,7 @@ class ChainMethods:
         for number in range(first, end):
             header = self._require_header(number)
             if members := chain.validators(number - 1):
-                skipped = ValidatorSet(members).skipped_proposers(
+                skipped = ValidatorSet(members).validators_that_missed_turn(
                     parent.coinbase, header.coinbase
                 )
                 missed.update(skipped)
@@ -353,7 +364,7 @@ class ChainMethods:
         - `raw`: both signed messages, encoded.
         """
         Params(raw, 0)
-        return self._chain.evidence()
+        return self._chain.equivocation_evidence()
 
     async def node_status(self, raw: Any) -> dict[str, Any]:
         """Return the node's status, on which `chandlery status` and `doctor` rely.
@@ -416,7 +427,7 @@ class ChainMethods:
         blocks with `eth_getLogs` first.
         """
         digest = Params(raw, 1).hash(0)
-        stored_preimage = await self._chain.read_history(
+        stored_preimage = await self._chain.run_history_read(
             lambda: self._chain.preimage_of_hash(digest)
         )
         return None if stored_preimage is None else hex_data(stored_preimage)
@@ -425,7 +436,11 @@ class ChainMethods:
 # Methods that fill in a transaction's missing fields and describe the chain's rules.
 
 MAX_STORAGE_SLOTS_PER_REQUEST = 1_024
-BLOBS_DISABLED_SCHEDULE = {"baseFeeUpdateFraction": 5_007_716, "max": 0, "target": 0}
+BLOB_SCHEDULE_WHEN_DISABLED = {
+    "baseFeeUpdateFraction": 5_007_716,
+    "max": 0,
+    "target": 0,
+}
 """The `blobSchedule` that eth_config reports for a chain without blobs. The update
 fraction is that of the Prague hard fork (EIP-7691).
 """
@@ -533,8 +548,8 @@ class EthUtilityMethods:
         }
 
     def _blob_schedule(self, fork: ForkActivation) -> dict[str, int]:
-        if not self._chain.has_blobs:
-            return BLOBS_DISABLED_SCHEDULE
+        if not self._chain.supports_blobs:
+            return BLOB_SCHEDULE_WHEN_DISABLED
         target, max_blobs, fraction = BlobRules.for_fork(Hardfork[fork.fork.upper()])
         return {"baseFeeUpdateFraction": fraction, "max": max_blobs, "target": target}
 
@@ -609,7 +624,7 @@ class ProofMethods:
             lambda: prove_receipt(stored_block.receipts, position)
         )
         return {
-            **await self._chain.read_history(
+            **await self._chain.run_history_read(
                 lambda: self._finality_proof(stored_block.header.number)
             ),
             "transactionIndex": hex(position),
@@ -618,8 +633,8 @@ class ProofMethods:
 
     def _finality_proof(self, number: int) -> dict[str, Any]:
         heights = validator_set_changes(self._next_validator_set_hash, number)
-        changes = [self._validator_set_change(height) for height in heights]
-        return {**self._certified_header(number), "changes": changes}
+        changes = [self._build_proof_of_validator_change(height) for height in heights]
+        return {**self._get_header_with_certificate(number), "changes": changes}
 
     def _next_validator_set_hash(self, number: int) -> bytes:
         """Return the hash of the validator set that signs block `number + 1`.
@@ -635,15 +650,18 @@ class ProofMethods:
             else self._require_header(number).extra_data
         )
 
-    def _validator_set_change(self, number: int) -> dict[str, Any]:
+    def _build_proof_of_validator_change(self, number: int) -> dict[str, Any]:
         members = self._chain.validators(number)
         if not members:
             raise server_error(f"the state after block {number} is pruned on this node")
         member_addresses = [hex_data(member) for member in members]
-        return {**self._certified_header(number), "validators": member_addresses}
+        return {
+            **self._get_header_with_certificate(number),
+            "validators": member_addresses,
+        }
 
-    def _certified_header(self, number: int) -> dict[str, str]:
-        certificate = self._chain.certificate(number)
+    def _get_header_with_certificate(self, number: int) -> dict[str, str]:
+        certificate = self._chain.commit_certificate_at(number)
         if certificate is None:
             raise server_error(
                 f"block {number} has no commit certificate: on a development chain "

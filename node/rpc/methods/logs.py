@@ -57,7 +57,7 @@ ESTIMATED_HASH_MEMORY_BYTES, ESTIMATED_LOG_OR_TX_MEMORY_BYTES = 128, 2_000
 a hash. ESTIMATED_LOG_OR_TX_MEMORY_BYTES is for a log or transaction, excluding its
 `data` or `input` field.
 """
-FILTER_MEMORY_PER_JSON_BYTE = 4
+FILTER_MEMORY_OVERHEAD_FACTOR = 4
 """A filter's memory use is estimated as this multiple of the size of its JSON request,
 because its addresses and topics are stored both as text and as bytes.
 """
@@ -77,7 +77,7 @@ class _Filter:
     @property
     def criteria_memory_bytes(self) -> int:
         """The estimated memory of the filter without its buffered items."""
-        return FILTER_MEMORY_PER_JSON_BYTE * len(orjson.dumps(self.raw_filter_params))
+        return FILTER_MEMORY_OVERHEAD_FACTOR * len(orjson.dumps(self.raw_filter_params))
 
 
 class LogMethods:
@@ -121,12 +121,12 @@ class LogMethods:
             request = {**request, "toBlock": "pending"}
         if request.get("toBlock") != "pending":
             head = self._chain.head.number
-            return await self._chain.run_scan(
+            return await self._chain.run_history_scan(
                 lambda: self._scan_blocks_for_logs(request, head, criteria)
             )
-        pending_block = (await self._chain.pending()).block_and_receipts
+        pending_block = (await self._chain.pending_block()).block_and_receipts
         head = pending_block.block.header.number - 1
-        matched_logs = await self._chain.run_scan(
+        matched_logs = await self._chain.run_history_scan(
             lambda: self._scan_blocks_for_logs(request, head, criteria)
         )
         return matched_logs + matching_logs(
@@ -183,7 +183,11 @@ class LogMethods:
         height = self._chain.resolve_height(block_id)
         if height is None:
             raise server_error("unknown block")
-        return max(height, self._chain.oldest) if block_id.tag == "earliest" else height
+        return (
+            max(height, self._chain.oldest_block_number)
+            if block_id.tag == "earliest"
+            else height
+        )
 
     def _scan_blocks_for_logs(
         self, request: Mapping[str, Any], head: int, criteria: LogCriteria
@@ -226,8 +230,11 @@ class LogMethods:
                     "ask for smaller ranges",
                 )
         # Blocks may have been pruned during the scan.
-        if request.get("fromBlock") == "earliest" and first < self._chain.oldest:
-            first = self._chain.oldest
+        if (
+            request.get("fromBlock") == "earliest"
+            and first < self._chain.oldest_block_number
+        ):
+            first = self._chain.oldest_block_number
             logs = [log for log in logs if int(log["blockNumber"], 16) >= first]
         self._chain.check_block_not_pruned(first)
         return logs

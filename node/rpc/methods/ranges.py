@@ -7,7 +7,7 @@ from chandlery.node.rpc.criteria import LogCriteria
 
 
 @runtime_checkable
-class EmptyBlockSkippingChain(Protocol):
+class ChainWithNonEmptyBlockIndex(Protocol):
     """A chain that can list which blocks have transactions, so that a search can skip
     millions of empty blocks.
     """
@@ -29,6 +29,6 @@ class ChainWithLogIndex(Protocol):
 def heights_to_search(chain: object, first: int, last: int) -> Sequence[int]:
     """Return the heights from `first` to `last`, skipping blocks known to be empty."""
     heights = range(first, last + 1)
-    if isinstance(chain, EmptyBlockSkippingChain):
+    if isinstance(chain, ChainWithNonEmptyBlockIndex):
         return chain.heights_with_transactions(heights)
     return heights

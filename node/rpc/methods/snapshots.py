@@ -28,7 +28,7 @@ from chandlery.node.rpc.formats import hex_data
 from chandlery.node.rpc.params import Params, parse_hex_bytes
 
 MAX_CONCURRENT_STATE_EXPORTS = 4
-EXPORT_IDLE_TIMEOUT_S = 60.0
+STATE_EXPORT_IDLE_TIMEOUT_S = 60.0
 """A state export is cancelled after this many seconds without a request, because it
 keeps the exported state in memory.
 """
@@ -92,24 +92,24 @@ class SnapshotMethods:
         view, _ = self._state_exports_by_id[export_id]
         self._keep_export_alive(export_id, view)
         try:
-            chunk = await self._chain.run_scan(
+            chunk = await self._chain.run_history_scan(
                 lambda: view.export(cursor, TRIE_LEAVES_PER_CHUNK)
             )
         except ExecutorFailed as error:
             self._end_export(export_id)
             raise server_error(str(error)) from error
-        if chunk.next is None:
+        if chunk.next_cursor is None:
             self._end_export(export_id)
         return {
-            "accounts": b64encode(chunk.accounts).decode(),
-            "codes": [b64encode(code).decode() for code in chunk.codes],
-            "next": chunk.next and hex_data(chunk.next),
+            "accounts": b64encode(chunk.encoded_accounts).decode(),
+            "codes": [b64encode(code).decode() for code in chunk.bytecodes],
+            "next": chunk.next_cursor and hex_data(chunk.next_cursor),
         }
 
     def _keep_export_alive(self, export_id: str, view: ExportableState) -> None:
         self._end_export(export_id)
         timer = asyncio.get_running_loop().call_later(
-            EXPORT_IDLE_TIMEOUT_S, self._end_export, export_id
+            STATE_EXPORT_IDLE_TIMEOUT_S, self._end_export, export_id
         )
         self._state_exports_by_id[export_id] = view, timer
 

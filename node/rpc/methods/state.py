@@ -38,7 +38,7 @@ from chandlery.node.rpc.errors import (
 from chandlery.node.rpc.formats import hex_data
 from chandlery.node.rpc.params import BlockId, Params, parse_storage_word
 
-T = TypeVar("T")
+ResultT = TypeVar("ResultT")
 
 RECENT_STATE_WINDOW_BLOCKS = 128
 MAX_PROOF_SLOTS = 1_024
@@ -147,8 +147,8 @@ class StateMethods:
         return await self._read_trie_off_event_loop(header.number, read)
 
     def _read_trie_off_event_loop(
-        self, number: int, work: Callable[[], T]
-    ) -> Awaitable[T]:
+        self, number: int, work: Callable[[], ResultT]
+    ) -> Awaitable[ResultT]:
         """Run the function `work` off the event loop. `work` reads the state trie of
         block `number`.
 
@@ -157,7 +157,9 @@ class StateMethods:
         """
         is_recent = self._chain.head.number - number < RECENT_STATE_WINDOW_BLOCKS
         return (
-            self._chain.run_blocking(work) if is_recent else self._chain.run_scan(work)
+            self._chain.run_blocking(work)
+            if is_recent
+            else self._chain.run_history_scan(work)
         )
 
     async def get_account_info(self, raw: Any) -> dict[str, str]:
@@ -265,7 +267,7 @@ class StateMethods:
                     RpcError(BATCH_RESPONSE_TOO_LARGE, "response too large")
                 ] * remaining
             else:
-                batch_outputs = await self._run_calls_for_time_slice(
+                batch_outputs = await self._run_calls_until_time_limit(
                     calls[len(outputs) :]
                 )
                 size += sum(
@@ -274,7 +276,7 @@ class StateMethods:
                 outputs += batch_outputs
         return outputs
 
-    async def _run_calls_for_time_slice(
+    async def _run_calls_until_time_limit(
         self, calls: Sequence[PreparedCall]
     ) -> list[str | RpcError]:
         """Run calls from the start of the list on a worker thread for about
@@ -282,7 +284,7 @@ class StateMethods:
         """
         try:
             return await self._chain.run_blocking(
-                partial(_run_calls_for_time_slice, calls)
+                partial(_run_calls_until_time_limit, calls)
             )
         # One error has failed the whole group of calls. For example, a forked chain
         # could not reach its remote node. Retry with only the first call.
@@ -290,7 +292,7 @@ class StateMethods:
             return (
                 [error]
                 if len(calls) == 1
-                else await self._run_calls_for_time_slice(calls[:1])
+                else await self._run_calls_until_time_limit(calls[:1])
             )
 
     async def _prepare_call_from_params(self, raw: Any) -> PreparedCall:
@@ -306,7 +308,9 @@ class StateMethods:
         block_id = None if params.raw_value(1) is None else params.block_id(1)
         prepared_call = await self._prepare_call(params, block_id)
         result = await self._chain.run_blocking(
-            lambda: prepared_call.view.estimate_gas(*prepared_call.state_view_call_args)
+            lambda: prepared_call.state_view.estimate_gas(
+                *prepared_call.args_for_state_view
+            )
         )
         if isinstance(result, CallResult):
             raise_on_call_failure(result)
@@ -326,7 +330,9 @@ class StateMethods:
         params = Params(raw, 3)
         prepared_call = await self._prepare_call(params, params.block_id(1))
         result, access_list = await self._chain.run_blocking(
-            lambda: prepared_call.view.access_list(*prepared_call.state_view_call_args)
+            lambda: prepared_call.state_view.access_list(
+                *prepared_call.args_for_state_view
+            )
         )
         response: dict[str, Any] = {
             "accessList": [
@@ -359,7 +365,7 @@ def _parse_simple_call(params: bytes, gas: int) -> Call | None:
     return None
 
 
-def _run_calls_for_time_slice(calls: Sequence[PreparedCall]) -> list[str | RpcError]:
+def _run_calls_until_time_limit(calls: Sequence[PreparedCall]) -> list[str | RpcError]:
     """Run calls in order until CALL_BATCH_TIME_SLICE_S seconds have passed, and return
     their outputs.
     """
@@ -377,7 +383,7 @@ def _run_calls_for_time_slice(calls: Sequence[PreparedCall]) -> list[str | RpcEr
 
 def _run_call(prepared_call: PreparedCall) -> str:
     """Run a call and return its output as hex. Raises RpcError if it fails."""
-    result = prepared_call.view.call(*prepared_call.state_view_call_args)
+    result = prepared_call.state_view.call(*prepared_call.args_for_state_view)
     raise_on_call_failure(result)
     return hex_data(result.output)
 

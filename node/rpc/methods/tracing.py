@@ -221,7 +221,7 @@ def flatten_call_tree(
     return rows
 
 
-def traces_with_block_position(
+def add_tx_position_to_traces(
     rows: list[dict[str, Any]], block: Block, position: int
 ) -> list[dict[str, Any]]:
     """Add the block hash, block number, transaction hash and transaction index to each
@@ -426,7 +426,7 @@ class TracingMethods:
             return []
         block, position = location[0].block, location[1]
         [(rows, _)] = await self._parity_traces(block, position)
-        return traces_with_block_position(rows, block, position)
+        return add_tx_position_to_traces(rows, block, position)
 
     async def parity_trace_block(self, raw: Any) -> list[dict[str, Any]]:
         """Return the call traces of all transactions in a block. Params: [block]."""
@@ -440,7 +440,7 @@ class TracingMethods:
             for index, (rows, _) in enumerate(
                 await self._parity_traces(full_block.block)
             )
-            for row in traces_with_block_position(rows, full_block.block, index)
+            for row in add_tx_position_to_traces(rows, full_block.block, index)
         ]
 
     async def parity_trace_get(self, raw: Any) -> dict[str, Any] | None:
@@ -461,7 +461,7 @@ class TracingMethods:
         """
         request = Params(raw, 1).object(0)
         is_wanted, page = (
-            _build_from_to_address_filter(request),
+            _build_address_filter_for_traces(request),
             pagination_slice(request),
         )
         first = await self._resolve_range_bound(request.get("fromBlock"), "earliest")
@@ -472,7 +472,7 @@ class TracingMethods:
             self._chain, first, min(last, self._chain.head.number)
         )
         if len(heights) > MAX_TRACE_FILTER_BLOCKS:
-            raise _trace_filter_limit_error(
+            raise _make_query_too_large_error(
                 f"more than {MAX_TRACE_FILTER_BLOCKS} blocks"
             )
         matched_rows: list[dict[str, Any]] = []
@@ -481,7 +481,7 @@ class TracingMethods:
             if page.stop is not None and len(matched_rows) >= page.stop:
                 break
             if time.monotonic() > deadline_s:
-                raise _trace_filter_limit_error(
+                raise _make_query_too_large_error(
                     f"more than {TRACE_FILTER_TIME_LIMIT_S:g} s"
                 )
             # Let other tasks run. Reading an empty block does not suspend this task, so
@@ -491,7 +491,7 @@ class TracingMethods:
                 is_wanted, await self.parity_trace_block([hex(height)])
             )
             if len(matched_rows) > MAX_TRACE_FILTER_RESULTS:
-                raise _trace_filter_limit_error(
+                raise _make_query_too_large_error(
                     f"more than {MAX_TRACE_FILTER_RESULTS} traces"
                 )
         return matched_rows[page]
@@ -503,7 +503,11 @@ class TracingMethods:
             raise server_error("unknown block")
         if height is None:  # The block does not exist yet.
             return block_id.number or self._chain.head.number + 1
-        return max(height, self._chain.oldest) if block_id.tag == "earliest" else height
+        return (
+            max(height, self._chain.oldest_block_number)
+            if block_id.tag == "earliest"
+            else height
+        )
 
     async def replay_transaction(self, raw: Any) -> dict[str, Any]:
         """Re-execute a transaction, and return its call traces, its state changes or
@@ -609,9 +613,9 @@ class TracingMethods:
         _, view = await self._chain.state_at(parent)
         encoded = block.encode()
         try:
-            raw_traces = await self._chain.run_scan(
+            raw_traces = await self._chain.run_history_scan(
                 lambda: view.trace_block(
-                    encoded, to_executor_tracer(tracer), only_index
+                    encoded, choose_underlying_tracer(tracer), only_index
                 )
             )
         except (BlockInvalid, UnknownState) as error:
@@ -624,7 +628,7 @@ class TracingMethods:
         if tracer.name != FLAT_CALL_TRACER:
             return traces
         return [
-            traces_with_block_position(rows, block, index)
+            add_tx_position_to_traces(rows, block, index)
             for index, rows in enumerate(traces, only_index or 0)
         ]
 
@@ -650,12 +654,12 @@ class TracingMethods:
         if position is not None:
             parent = BlockId(digest=position[0].header.parent_hash)
             prepared_call = prepared_call._replace(
-                view=(await self._chain.state_at(parent))[1]
+                state_view=(await self._chain.state_at(parent))[1]
             )
         try:
-            trace = await self._chain.run_scan(
+            trace = await self._chain.run_history_scan(
                 lambda: _trace_prepared_call(
-                    prepared_call, to_executor_tracer(tracer), position
+                    prepared_call, choose_underlying_tracer(tracer), position
                 )
             )
         except (BlockInvalid, UnknownState) as error:
@@ -664,7 +668,7 @@ class TracingMethods:
             raise server_error(str(error)) from None
         return (
             await self._convert_to_tracer_format(
-                tracer, [trace], prepared_call.env.number
+                tracer, [trace], prepared_call.block_env.number
             )
         )[0]
 
@@ -699,7 +703,7 @@ class TracingMethods:
         if tracer.name == FLAT_CALL_TRACER:
             forks = await self._chain.read(lambda: self._chain.forks)
             fork = hardfork_at_height(forks, height)
-        return await self._chain.read_history(
+        return await self._chain.run_history_read(
             lambda: [convert_to_tracer_format(tracer, trace, fork) for trace in traces]
         )
 
@@ -713,10 +717,12 @@ def _trace_prepared_call(
     the parent block.
     """
     if position is None:
-        return prepared_call.view.trace_call(
-            *prepared_call.state_view_call_args, tracer
+        return prepared_call.state_view.trace_call(
+            *prepared_call.args_for_state_view, tracer
         )
-    scratch = state_before_transaction(prepared_call.view, *position, prepared_call.env)
+    scratch = state_before_transaction(
+        prepared_call.state_view, *position, prepared_call.block_env
+    )
     scratch.edit(prepared_call.overrides)
     return trace_call(scratch, prepared_call.call, tracer)
 
@@ -730,7 +736,7 @@ def pagination_slice(request: Mapping[str, Any]) -> slice:
     )
 
 
-def _build_from_to_address_filter(
+def _build_address_filter_for_traces(
     request: Mapping[str, Any],
 ) -> Callable[[Mapping[str, Any]], bool]:
     """Return a predicate that selects traces by the `fromAddress` and `toAddress` lists
@@ -765,11 +771,11 @@ def _parse_addresses(request: Mapping[str, Any], name: str) -> set[str]:
     return {hex_data(parse_address(item, name)) for item in value}
 
 
-def _trace_filter_limit_error(label: str) -> RpcError:
+def _make_query_too_large_error(label: str) -> RpcError:
     return RpcError(LIMIT_EXCEEDED, f"the query takes {label}; ask for smaller ranges")
 
 
-def to_executor_tracer(tracer: TracerConfig) -> TracerConfig:
+def choose_underlying_tracer(tracer: TracerConfig) -> TracerConfig:
     """Return the tracer that the executor must run to serve a client's request for
     `tracer`.
 

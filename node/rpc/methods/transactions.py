@@ -26,13 +26,13 @@ DEFAULT_RECEIPT_TIMEOUT_MS = 30_000
 MAX_RECEIPT_TIMEOUT_MS = 300_000
 MAX_RECEIPT_WAITERS = 10_000
 
-GetReceipt = Callable[[Hash32], Awaitable[dict[str, Any] | None]]
+ReceiptGetter = Callable[[Hash32], Awaitable[dict[str, Any] | None]]
 
 
 class TransactionMethods:
     """Handlers for sending transactions and inspecting the pool."""
 
-    def __init__(self, chain: Chain, receipt: GetReceipt) -> None:
+    def __init__(self, chain: Chain, receipt: ReceiptGetter) -> None:
         self._chain = chain
         self._get_receipt = receipt
         self._receipt_waiters: dict[Hash32, list[asyncio.Future[None]]] = defaultdict(
@@ -86,12 +86,16 @@ class TransactionMethods:
         are rejected without reaching the pool.
         """
         type_errors = [
-            unsupported_type_message(raw, self._chain.has_blobs) for raw in raw_txs
+            unsupported_type_message(raw, self._chain.supports_blobs) for raw in raw_txs
         ]
         supported_txs = [
             raw for raw, error in zip(raw_txs, type_errors, strict=True) if not error
         ]
-        results = iter(await self._chain.submit(supported_txs) if supported_txs else ())
+        results = iter(
+            await self._chain.submit_transactions(supported_txs)
+            if supported_txs
+            else ()
+        )
         return [
             TxError(keccak256(raw), ErrorKind.UNSUPPORTED_TYPE, error)
             if error
@@ -168,14 +172,14 @@ class TransactionMethods:
                 return {"status": "included", "blockNumber": hex(location[0])}
             if entry := chain.pooled_transaction(tx_hash):
                 return {"status": "pending" if entry.is_executable else "queued"}
-            if drop := chain.drop_record(tx_hash):
+            if drop := chain.find_dropped_transaction(tx_hash):
                 code = drop.reason.name.lower()
                 return {"status": "dropped", "reason": code, "message": drop.message}
             return {"status": "unknown"}
 
         lookup = await chain.read(find)
         blocker = chain.pool.next_block_exclusion_reason(
-            tx_hash, chain.rules.base_fee_after(chain.head)
+            tx_hash, chain.header_rules.base_fee_after(chain.head)
         )
         return {
             "reason": None,

@@ -28,7 +28,7 @@ from chandlery.node.simulation.machine.keys import SimulatedVerifier, host_name
 
 class EquivocationRecorder:
     """Wraps a host's consensus engine and records the conflicting messages that the
-    engine receives. It implements `node.driver.loop.SteppableEngine`.
+    engine receives. It implements `node.driver.loop.ConsensusEngineInterface`.
     """
 
     def __init__(
@@ -94,7 +94,7 @@ def _logged_messages_by_validator(
     return (log._proposals, log._prepares, log._commits)[kind]
 
 
-def forget_unstored_equivocations(
+def excuse_evidence_lost_in_crash(
     history: SimulationHistory, host: str, kept: Iterable[Evidence]
 ) -> None:
     """Excuse a crashed host for the equivocation evidence that it lost in the crash.

@@ -29,7 +29,7 @@ MAX_PLAUSIBLE_ROUND = 100_000
 ValidatorSetsByHeight = Mapping[int, tuple[Address, ...]]
 
 
-def exclude_forgotten_signatures(
+def exclude_messages_erased_by_recovery(
     signed: Sequence[SentMessageRecord], recovered: Sequence[SafetyLogRecoveryRecord]
 ) -> list[SentMessageRecord]:
     """Return the signed messages that must be checked for conflicts.

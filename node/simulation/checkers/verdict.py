@@ -41,7 +41,7 @@ def _collect_violations(cluster: SimulatedCluster) -> Iterator[str]:
     honest = [host.name for host in cluster.honest_hosts]
     finals = [f for f in history.final_blocks if f.host in honest]
     signed = [s for s in history.signed_messages if s.host in honest]
-    signed = signatures.exclude_forgotten_signatures(
+    signed = signatures.exclude_messages_erased_by_recovery(
         signed, history.safety_log_recoveries
     )
     yield from agreement.check_agreement(finals)
@@ -88,9 +88,9 @@ def check_liveness(world: SimulatedCluster) -> Iterator[str]:
         resumed_ms = history.finalization_resumed_at_ms.get(host.name)
         if resumed_ms is None:
             yield (f"liveness: {host.name} finalized no block in {timeout_s:g} s")
-    for name in world.restored_hosts_not_signing():
+    for name in world.find_hosts_silent_since_restore():
         yield f"liveness: {name} was restored and did not sign again in {timeout_s:g} s"
-    for pair in world.network.disconnected_pairs_after_ip_change(
+    for pair in world.network.find_host_pairs_not_reconnected(
         host.name for host in world.honest_hosts
     ):
         yield f"addresses: {pair} have not found each other again"

@@ -13,7 +13,7 @@ from chandlery.node.primitives.types import Address, Hash32, Signature
 HOST_NAMES = "ABCDEFGHIJKLMNOPQRSTUV"
 FOLLOWER_HOST_NAMES = ("X", "Y")
 """The names of hosts that never become validators."""
-SIGNATURE_HASH_KEY = b"simulated signatures"
+KEY_FOR_SIMULATED_SIGNATURES = b"simulated signatures"
 
 
 def host_signer_address(name: str) -> Address:
@@ -36,7 +36,9 @@ def host_name(address: Address) -> str:
 # Cached, because every receiving host verifies the same signature.
 @lru_cache(maxsize=1024)
 def _keyed_hash(address: Address, digest: Hash32) -> bytes:
-    return blake2b(address + digest, key=SIGNATURE_HASH_KEY, digest_size=44).digest()
+    return blake2b(
+        address + digest, key=KEY_FOR_SIMULATED_SIGNATURES, digest_size=44
+    ).digest()
 
 
 class SimulatedSigner:

@@ -30,7 +30,7 @@ from hashlib import blake2b
 from typing import Any, NamedTuple
 from zlib import crc32
 
-from chandlery.node.chain.block import Block, Header, address_or_topic_bloom_mask
+from chandlery.node.chain.block import Block, Header, compute_bloom_mask
 from chandlery.node.chain.changes import SETTINGS_CONTRACT_ADDRESS, ChainSettingsChange
 from chandlery.node.chain.contracts import settings_contract_code
 from chandlery.node.chain.genesis import Genesis
@@ -72,7 +72,7 @@ stays valid.
 """
 
 
-def settings_change_argument(number: int) -> Address:
+def encode_settings_choice(number: int) -> Address:
     """Return the argument with which a TX_KIND_CHANGE_SETTINGS transaction selects
     CHAIN_SETTINGS_CHOICES[number].
     """
@@ -139,7 +139,7 @@ class LedgerStateView:
             return 0
         return [
             len(self._settings_changes),
-            *(change.storage_word for change in self._settings_changes),
+            *(change.as_storage_word for change in self._settings_changes),
         ][slot]
 
 
@@ -155,9 +155,9 @@ EMPTY_RECEIPT_RLP = b"\xc0"
 MAX_FEE_PER_GAS_WEI = 10**12
 RETAINED_STATE_COUNT = 8
 MAX_CACHED_EXECUTIONS = 64
-PRIORITY_FEE_LEVEL_COUNT = 8
+DISTINCT_PRIORITY_FEE_COUNT = 8
 """Number of distinct priority fees. A simulated transaction's priority fee is derived
-from the amount it transfers: 1 + amount % PRIORITY_FEE_LEVEL_COUNT wei.
+from the amount it transfers: 1 + amount % DISTINCT_PRIORITY_FEE_COUNT wei.
 """
 
 AccountStatesByAddress = dict[Address, tuple[int, int]]
@@ -168,10 +168,10 @@ def encode_transaction(
 ) -> bytes:
     """Encode a transaction in the simulation's simplified format."""
     head = b"\x02" + sender + nonce.to_bytes(8, "big") + bytes([kind])
-    return _with_checksum(head + argument + amount.to_bytes(8, "big"))
+    return _append_checksum(head + argument + amount.to_bytes(8, "big"))
 
 
-def _with_checksum(content: bytes) -> bytes:
+def _append_checksum(content: bytes) -> bytes:
     return content + crc32(content).to_bytes(4, "big")
 
 
@@ -194,10 +194,10 @@ class StateTransitionResult(NamedTuple):
 
     accounts: AccountStatesByAddress
     validators: tuple[Address, ...]
-    touched: tuple[Address, ...]
+    sender_addresses: tuple[Address, ...]
     root: Hash32
     """A hash of the accounts, validators and changes."""
-    changes: tuple[ChainSettingsChange, ...]
+    settings_changes: tuple[ChainSettingsChange, ...]
 
 
 @dataclass(slots=True)
@@ -252,7 +252,7 @@ class ExecutionTimeModel:
     _block_durations_s: dict[bytes, float] = field(default_factory=dict)
     _accumulated_duration_s: float = 0.0
 
-    def charge_block_execution(self, block: bytes, limit_ms: int | None) -> None:
+    def add_execution_time_of_block(self, block: bytes, limit_ms: int | None) -> None:
         """Account for one execution of `block`. Raises ExecutionTimeout."""
         if self.slow_block_duration_s:
             self._block_durations_s.setdefault(block, self.slow_block_duration_s)
@@ -262,7 +262,7 @@ class ExecutionTimeModel:
             raise ExecutionTimeout(f"not executed within {limit_ms} ms")
         self._accumulated_duration_s += cost_s
 
-    def take_elapsed_seconds(self) -> float:
+    def read_and_reset_elapsed_seconds(self) -> float:
         """Return the time charged since the previous call."""
         spent_s, self._accumulated_duration_s = self._accumulated_duration_s, 0.0
         return spent_s
@@ -352,7 +352,7 @@ class LedgerExecutor:
         """Execute a block on its parent's committed state. Raises BlockInvalid or
         ExecutionTimeout.
         """
-        self.execution_time_model.charge_block_execution(block, time_ms)
+        self.execution_time_model.add_execution_time_of_block(block, time_ms)
         return self._execute_with_cache(block)
 
     def _execute_with_cache(self, block: bytes) -> ExecutionResult:
@@ -488,7 +488,7 @@ def _logs_bloom(raw_txs: Sequence[bytes]) -> bytes:
         _decode_transaction_fields(raw)[0] == TX_KIND_CHANGE_SETTINGS for raw in raw_txs
     )
     return (
-        address_or_topic_bloom_mask(SETTINGS_CONTRACT_ADDRESS) if has_change else 0
+        compute_bloom_mask(SETTINGS_CONTRACT_ADDRESS) if has_change else 0
     ).to_bytes(256, "big")
 
 
@@ -498,7 +498,7 @@ def _state_root(
     changes: tuple[ChainSettingsChange, ...],
 ) -> Hash32:
     parts: list[bytes] = [*validators]
-    parts += [change.storage_word.to_bytes(32, "big") for change in changes]
+    parts += [change.as_storage_word.to_bytes(32, "big") for change in changes]
     for account in sorted(accounts):
         nonce, balance = accounts[account]
         parts += account, (nonce << 128 | balance).to_bytes(24, "big")
@@ -538,7 +538,7 @@ def _make_block_execution(
         header.digest,
         accounts,
         transition.validators,
-        transition.changes,
+        transition.settings_changes,
     )
     result = ExecutionResult(
         digest=header.digest,
@@ -547,20 +547,22 @@ def _make_block_execution(
         gas_used=(GAS_PER_TRANSACTION,) * count,
         created=(b"",) * count,
         validators=transition.validators,
-        touched=tuple((address, *accounts[address]) for address in transition.touched),
+        touched=tuple(
+            (address, *accounts[address]) for address in transition.sender_addresses
+        ),
     )
     return CachedBlockExecution(parent, header.parent_hash, post_state, result)
 
 
 def _summarize_transaction(raw: bytes) -> TxSummary | TxError:
     digest = keccak256(raw)
-    if len(raw) != TRANSACTION_BYTES or raw != _with_checksum(raw[:-4]):
+    if len(raw) != TRANSACTION_BYTES or raw != _append_checksum(raw[:-4]):
         return TxError(digest, ErrorKind.MALFORMED, "not a transaction of the ledger")
     sender, nonce = Address(raw[1:21]), int.from_bytes(raw[21:29], "big")
     _, _, amount = _decode_transaction_fields(raw)
     cost, priority = (
         GAS_PER_TRANSACTION * MAX_FEE_PER_GAS_WEI + amount,
-        1 + amount % PRIORITY_FEE_LEVEL_COUNT,
+        1 + amount % DISTINCT_PRIORITY_FEE_COUNT,
     )
     return TxSummary(
         digest, sender, nonce, GAS_PER_TRANSACTION, MAX_FEE_PER_GAS_WEI, priority, cost

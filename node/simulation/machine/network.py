@@ -1,10 +1,10 @@
 """The simulated network: delay, loss, duplication, reordering and partitions.
 
-A `NetworkPort` is one host's `node.driver.ports.Network`. Messages pass through the
-real frame codec, and penalties and bans through the real `PeerAdmission`. Without
-faults, messages between two hosts keep their order, as on a TCP connection. A link
-failure is either noticed by both ends (the connection breaks) or by neither (messages
-are silently lost).
+A `HostNetworkInterface` is one host's `node.driver.ports.Network`. Messages pass
+through the real frame codec, and penalties and bans through the real `PeerAdmission`.
+Without faults, messages between two hosts keep their order, as on a TCP connection. A
+link failure is either noticed by both ends (the connection breaks) or by neither
+(messages are silently lost).
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -50,7 +50,7 @@ MAX_CODEC_CACHE_ENTRIES = 256
 """Maximum number of entries in the message encoding and decoding caches. Caching helps
 because the same message is often sent several times.
 """
-LOW_LATENCY_HOST_DELAY_S = 0.0005
+MESSAGE_DELAY_ON_FAST_LINK_S = 0.0005
 RECONNECT_DELAY_S = 0.5
 
 
@@ -64,7 +64,9 @@ def _decode_frame(frame: bytes, domain: SigningDomain) -> WireMessage:
     return received.message
 
 
-def round_trip_message(message: WireMessage, domain: SigningDomain) -> WireMessage:
+def encode_and_decode_message(
+    message: WireMessage, domain: SigningDomain
+) -> WireMessage:
     """Return `message` as its receiver decodes it. Raises FrameError."""
     return _decode_frame(frames.encode_frame(message), domain)
 
@@ -124,7 +126,7 @@ class SimulatedNetwork:
         """The hosts whose links are faster than all others and lose nothing."""
         self.ban_exempt_peers: list[Address] = []
         """The Byzantine nodes that are never disconnected for misbehaviour."""
-        self.ports_by_host: dict[str, NetworkPort] = {}
+        self.ports_by_host: dict[str, HostNetworkInterface] = {}
         self.message_loss_rate = 0.0
         self.message_duplication_rate = 0.0
         self.drop_rates_by_message_type: dict[int, list[float]] = {}
@@ -153,19 +155,21 @@ class SimulatedNetwork:
         Otherwise None, and every host knows how to reach every other host.
         """
 
-    def attach_host(self, port: "NetworkPort") -> None:
+    def attach_host(self, port: "HostNetworkInterface") -> None:
         """Connect a host that has just started to all reachable hosts."""
         self.ports_by_host[port.name] = port
         for other in list(self.ports_by_host.values()):
             self.connect(port, other)
 
-    def detach_host(self, port: "NetworkPort") -> None:
+    def detach_host(self, port: "HostNetworkInterface") -> None:
         """Break the connections of a host that has stopped."""
         self.ports_by_host.pop(port.name, None)
         for other in list(self.ports_by_host.values()):
             other.drop_connection(port)
 
-    def connect(self, one: "NetworkPort", other: "NetworkPort") -> None:
+    def connect(
+        self, one: "HostNetworkInterface", other: "HostNetworkInterface"
+    ) -> None:
         """Connect two hosts, unless a fault blocks their link or they share a key."""
         if one.address == other.address or self.severed_links.get(
             (one.name, other.name)
@@ -173,8 +177,9 @@ class SimulatedNetwork:
             return
         if one.has_banned_peer(other.address) or other.has_banned_peer(one.address):
             return
-        if other.name not in one.connected_ports_by_host and self._try_dial_either_way(
-            one, other
+        if (
+            other.name not in one.connected_ports_by_host
+            and self._try_dial_in_both_directions(one, other)
         ):
             one.connected_ports_by_host[other.name] = other
             other.connected_ports_by_host[one.name] = one
@@ -187,7 +192,9 @@ class SimulatedNetwork:
                     context=local_end.callback_context,
                 )
 
-    def disconnect(self, port: "NetworkPort", peer: Address, redial_s: float) -> None:
+    def disconnect(
+        self, port: "HostNetworkInterface", peer: Address, redial_s: float
+    ) -> None:
         """Close a host's connections to `peer`, and dial again after `redial_s`."""
         for other in port.connected_ports_for_peer(peer):
             del port.connected_ports_by_host[other.name]
@@ -196,7 +203,9 @@ class SimulatedNetwork:
             port.on_connection_broken(peer)
         self._loop.call_later(redial_s, self.redial_all, context=Context())
 
-    def _try_dial_either_way(self, port: "NetworkPort", other: "NetworkPort") -> bool:
+    def _try_dial_in_both_directions(
+        self, port: "HostNetworkInterface", other: "HostNetworkInterface"
+    ) -> bool:
         """Return whether either host can dial the other, and record which one did."""
         if self.ip_reachability is None:
             return True
@@ -224,7 +233,7 @@ class SimulatedNetwork:
             for other in ports[:index]:
                 self.connect(other, port)
 
-    def disconnected_pairs_after_ip_change(self, names: Iterable[str]) -> list[str]:
+    def find_host_pairs_not_reconnected(self, names: Iterable[str]) -> list[str]:
         """Return the pairs of these hosts that have not reconnected after an IP address
         change.
         """
@@ -286,7 +295,9 @@ class SimulatedNetwork:
         else:
             losses.remove(loss)
 
-    def notify_host_of_disconnect(self, port: "NetworkPort", gone: Address) -> None:
+    def notify_host_of_disconnect(
+        self, port: "HostNetworkInterface", gone: Address
+    ) -> None:
         """Notify a host's process that a connection broke."""
         self._loop.call_soon(
             port.on_connection_broken, gone, context=port.callback_context
@@ -302,8 +313,8 @@ class SimulatedNetwork:
 
     def deliver_with_faults(
         self,
-        source: "NetworkPort",
-        targets: Iterable["NetworkPort"],
+        source: "HostNetworkInterface",
+        targets: Iterable["HostNetworkInterface"],
         message: WireMessage,
     ) -> None:
         """Deliver a message to each target, subject to delay, loss and duplication."""
@@ -323,7 +334,7 @@ class SimulatedNetwork:
         random, last_delivery_s, schedule = (
             self._random.random,
             self._last_delivery_at_s,
-            self._loop.call_at_uncancellable,
+            self._loop.schedule_uncancellable_call,
         )
         now_s, name = self._loop.time(), source.name
         is_undisturbed, jitter_s, one_way_delays_s = (
@@ -337,7 +348,7 @@ class SimulatedNetwork:
                 continue
             if name in self.low_latency_hosts or target.name in self.low_latency_hosts:
                 schedule(
-                    now_s + LOW_LATENCY_HOST_DELAY_S,
+                    now_s + MESSAGE_DELAY_ON_FAST_LINK_S,
                     partial(target.receive_in_host_context, source, message),
                 )
                 continue
@@ -358,8 +369,8 @@ class SimulatedNetwork:
 
     def deliver_reliably(
         self,
-        source: "NetworkPort",
-        targets: Iterable["NetworkPort"],
+        source: "HostNetworkInterface",
+        targets: Iterable["HostNetworkInterface"],
         message: WireMessage,
     ) -> None:
         """Deliver a message reliably for as long as the connection lasts.
@@ -376,7 +387,7 @@ class SimulatedNetwork:
                 )
             else:
                 at_s = self._loop.time() + JITTER_S
-                self._loop.call_at_uncancellable(
+                self._loop.schedule_uncancellable_call(
                     at_s, partial(target.receive_in_host_context, source, message)
                 )
 
@@ -391,18 +402,21 @@ class SimulatedNetwork:
             )
         return self.message_loss_rate
 
-    def round_trip_through_codec(
+    def try_encode_and_decode_message(
         self, source: str, message: WireMessage
     ) -> WireMessage | None:
         """Return a message as its receiver decodes it, or None if it is malformed."""
         try:
-            return round_trip_message(message, self._signing_domain)
+            return encode_and_decode_message(message, self._signing_domain)
         except frames.FrameError as error:
             self._history.log_event(source, f"refused by the codec: {error}")
             return None
 
     def encode_and_deliver(
-        self, source: "NetworkPort", targets: list["NetworkPort"], message: WireMessage
+        self,
+        source: "HostNetworkInterface",
+        targets: list["HostNetworkInterface"],
+        message: WireMessage,
     ) -> None:
         """Encode, decode and carry a message. The targets reject a malformed one."""
         frame = self._encode_message_cached(message)
@@ -443,7 +457,7 @@ class SimulatedNetwork:
         return delay_s
 
 
-class NetworkPort:
+class HostNetworkInterface:
     """A running host's connection to the network; a restart creates a new one."""
 
     def __init__(
@@ -460,7 +474,7 @@ class NetworkPort:
         """
         self.receive_in_host_context = partial(context.run, self.receive_message)  # type: ignore[call-arg]
         self.address = host_signer_address(name)
-        self.connected_ports_by_host: dict[str, NetworkPort] = {}
+        self.connected_ports_by_host: dict[str, HostNetworkInterface] = {}
         self.dialled_hosts: dict[str, None] = {}
         self.address_book = AddressBook()
         self.inbox: PeerEventHandler | None = None
@@ -533,7 +547,7 @@ class NetworkPort:
 
     # --- called by SimulatedNetwork ---
 
-    def connected_ports_for_peer(self, peer: Address) -> list["NetworkPort"]:
+    def connected_ports_for_peer(self, peer: Address) -> list["HostNetworkInterface"]:
         """Return the connected hosts that have the key of `peer`."""
         return [
             port
@@ -545,7 +559,9 @@ class NetworkPort:
         """Return whether this host currently refuses connections with `peer`."""
         return self._peer_admission.ban_remaining_ms(peer, self._history.now_ms()) > 0
 
-    def reject_malformed_frame(self, source: "NetworkPort", reason: str) -> None:
+    def reject_malformed_frame(
+        self, source: "HostNetworkInterface", reason: str
+    ) -> None:
         """Penalize and disconnect the sender of a malformed frame."""
         if (
             self.inbox is not None
@@ -569,7 +585,9 @@ class NetworkPort:
                 self, peer, BAN_DURATION_MS / 1000 + RECONNECT_DELAY_S
             )
 
-    def receive_message(self, source: "NetworkPort", message: WireMessage) -> None:
+    def receive_message(
+        self, source: "HostNetworkInterface", message: WireMessage
+    ) -> None:
         """Deliver the message if both ends are still connected."""
         if (
             self.inbox is None
@@ -588,12 +606,12 @@ class NetworkPort:
                 return
             message = stripped
         known_height = self.claimed_peer_heights.get(peer, 0)
-        self.claimed_peer_heights[peer] = frames.peer_claimed_height(
+        self.claimed_peer_heights[peer] = frames.height_claimed_by_peer(
             known_height, peer, message
         )
         self.inbox.on_message(peer, message)
 
-    def notify_connected(self, other: "NetworkPort") -> None:
+    def notify_connected(self, other: "HostNetworkInterface") -> None:
         """Notify the node of a new connection, if that connection still exists."""
         if (
             self.inbox is not None
@@ -601,7 +619,7 @@ class NetworkPort:
         ):
             self.inbox.on_connected(other.address)
 
-    def drop_connection(self, other: "NetworkPort") -> None:
+    def drop_connection(self, other: "HostNetworkInterface") -> None:
         """Drop the connection to `other`, and notify the node when it next runs."""
         if (
             self.connected_ports_by_host.pop(other.name, None)
@@ -616,13 +634,13 @@ class NetworkPort:
             self.inbox.on_disconnected(peer)
 
     def send_untampered(
-        self, targets: list["NetworkPort"], message: WireMessage
+        self, targets: list["HostNetworkInterface"], message: WireMessage
     ) -> None:
         """Send a message to `targets` without tampering with it."""
         self._network.encode_and_deliver(self, targets, message)
 
     def _send_with_tampering(
-        self, targets: list["NetworkPort"], message: WireMessage
+        self, targets: list["HostNetworkInterface"], message: WireMessage
     ) -> None:
         if self.message_tamperer is None and self.fuzzer is None:
             self.send_untampered(targets, message)
@@ -667,15 +685,17 @@ class IpReachabilityModel:
         host = (
             f"{name.lower()}.example"
             if name in self._hosts_with_dns_name
-            else _host_ip_after_changes(name, 0)
+            else _derive_host_ip(name, 0)
         )
         return f"{host}:{P2P_PORT}"
 
     def current_host_ip(self, name: str) -> str:
         """Return the host's current IP address."""
-        return _host_ip_after_changes(name, self._ip_change_counts.get(name, 0))
+        return _derive_host_ip(name, self._ip_change_counts.get(name, 0))
 
-    def can_dial(self, one: "NetworkPort", other: "NetworkPort") -> bool:
+    def can_dial(
+        self, one: "HostNetworkInterface", other: "HostNetworkInterface"
+    ) -> bool:
         """Return whether the host `one` knows a current address of the host `other`."""
         record = one.address_book.get_record(other.address, RecordKind.PEER_ENDPOINTS)
         advertised = record.endpoints if record else ()
@@ -686,7 +706,9 @@ class IpReachabilityModel:
             (self.configured_endpoint(other.name), *advertised)
         )
 
-    def peer_info(self, one: "NetworkPort", other: "NetworkPort") -> PeerInfo:
+    def peer_info(
+        self, one: "HostNetworkInterface", other: "HostNetworkInterface"
+    ) -> PeerInfo:
         """Return how the host `one` sees its connection to the host `other`."""
         ip, is_inbound = (
             self.current_host_ip(other.name),
@@ -699,5 +721,5 @@ class IpReachabilityModel:
         )
 
 
-def _host_ip_after_changes(name: str, change_count: int) -> str:
+def _derive_host_ip(name: str, change_count: int) -> str:
     return f"10.{len(name)}.{change_count}.{HOST_NAMES.index(name[0]) + 1}"

@@ -18,7 +18,7 @@ from itertools import count
 from operator import attrgetter
 from typing import TypeVar, TypeVarTuple
 
-T = TypeVar("T")
+ResultT = TypeVar("ResultT")
 Ts = TypeVarTuple("Ts")
 CURRENT_HOST_NAME: ContextVar[str] = ContextVar("CURRENT_HOST_NAME", default="")
 """The name of the host that owns a callback; "" for the simulation itself."""
@@ -134,7 +134,7 @@ class VirtualLoop(base_events.BaseEventLoop):
         heapq.heappush(self._timers, (when, self._next_timer_id(), timer))
         return timer  # type: ignore[return-value]
 
-    def call_at_uncancellable(self, when: float, call: partial[object]) -> None:
+    def schedule_uncancellable_call(self, when: float, call: partial[object]) -> None:
         """Schedule `call` at the time `when`. This is faster than `call_at`, but the
         call cannot be cancelled.
 
@@ -225,7 +225,7 @@ class SimulatedWorker:
         self.last_job_duration_s: Callable[[], float] = float
         """Returns how long the job that has just run keeps the thread busy."""
 
-    def __call__(self, work: Callable[[], T]) -> Awaitable[T]:
+    def __call__(self, work: Callable[[], ResultT]) -> Awaitable[ResultT]:
         """Queue `work` and return an awaitable for its result."""
         return self._run_job(work)
 
@@ -233,7 +233,7 @@ class SimulatedWorker:
         """Cancel all queued and future jobs."""
         self._is_cancelled = True
 
-    async def _run_job(self, work: Callable[[], T]) -> T:
+    async def _run_job(self, work: Callable[[], ResultT]) -> ResultT:
         self._check_cancelled()
         await self._lock.acquire()
         try:

@@ -79,10 +79,10 @@ def test_unmeasured_counters_are_none_instead_of_zero() -> None:
 
 def test_cpu_demand_per_order_excludes_idle_cpu_use() -> None:
     app, database = demand().components
-    assert app.demand_s == pytest.approx(0.005)
+    assert app.marginal_cpu_s_per_order == pytest.approx(0.005)
     assert database.cpu_s_per_order == pytest.approx(0.04)
-    assert database.demand_s == pytest.approx((4.0 - 2.0) / 100)
-    assert database.rest_cpu_share == pytest.approx(0.1)
+    assert database.marginal_cpu_s_per_order == pytest.approx((4.0 - 2.0) / 100)
+    assert database.idle_cpu_cores == pytest.approx(0.1)
     assert database.fsyncs_per_order == pytest.approx(1.5)
     assert demand().orders_per_s == pytest.approx(5.0)
 
@@ -93,12 +93,12 @@ def test_resource_demand_per_order_is_none_without_completed_orders() -> None:
 
 def test_order_cost_is_resource_usage_multiplied_by_the_listed_prices() -> None:
     price = compute_order_cost(demand(), PRICES)
-    assert price.machines_per_hour == pytest.approx(1.08)
+    assert price.hourly_machine_cost == pytest.approx(1.08)
     # 45 ms of CPU at 0.36 an hour, 20 kB sent at 2 a GB, 20 kB written at 4 a GB.
     used = 0.045 * 0.36 / 3600 + 20_000 * 2e-9 + 20_000 * 4e-9
-    assert price.used == pytest.approx(used)
-    assert price.at_measured_rate == pytest.approx(1.08 / 3600 / 5)
-    assert price.by_day[1_000] == pytest.approx(1.08 * 24 / 1_000)
+    assert price.resource_usage_cost == pytest.approx(used)
+    assert price.cost_at_measured_rate == pytest.approx(1.08 / 3600 / 5)
+    assert price.cost_by_daily_order_count[1_000] == pytest.approx(1.08 * 24 / 1_000)
 
 
 def test_price_list_with_the_legacy_machine_section_is_still_accepted() -> None:
@@ -174,12 +174,20 @@ MIX = {"browse": 120, "place_order": 100}
 
 
 def result(**changes: object) -> CostResult:
-    facts = {"target": "single", "demand": demand(), "mix": MIX, **changes}
+    facts = {
+        "target": "single",
+        "resource_demand": demand(),
+        "success_counts_by_operation": MIX,
+        **changes,
+    }
     return CostResult(**facts)  # type: ignore[arg-type]
 
 
 def test_cost_results_round_trip_through_their_file(tmp_path: Path) -> None:
-    made = [result(not_measured={"fsyncs": "needs root"}), result(demand=None)]
+    made = [
+        result(read_errors_by_counter={"fsyncs": "needs root"}),
+        result(resource_demand=None),
+    ]
     save_costs(tmp_path / COST_FILE, made, "the list")
     assert load_costs(tmp_path / COST_FILE) == (made, "the list")
 
@@ -194,14 +202,15 @@ def test_cost_table_shows_a_total_row_and_no_maximum_throughput_estimate() -> No
 def test_cost_output_names_unmeasured_counters_with_the_reason() -> None:
     text = "\n".join(
         format_costs(
-            result(not_measured={"fsyncs": "it needs root"}), load_prices(None)
+            result(read_errors_by_counter={"fsyncs": "it needs root"}),
+            load_prices(None),
         )
     )
     assert mentions(text, "not measured", "fsyncs", "it needs root")
 
 
 def test_cost_output_says_why_a_target_could_not_be_benchmarked() -> None:
-    gone = result(demand=None, missing="no nginx")
+    gone = result(resource_demand=None, failure_reason="no nginx")
     assert format_costs(gone, load_prices(None)) == [
         "single",
         "  not measured: no nginx",
@@ -214,7 +223,7 @@ def test_report_shows_the_costs_stored_in_the_run_folder(tmp_path: Path) -> None
     prices = load_prices(None)
     save_costs(
         tmp_path / COST_FILE,
-        [result(target="<x>"), result(demand=None)],
+        [result(target="<x>"), result(resource_demand=None)],
         prices.toml_text,
     )
     html = as_html(cost_report_blocks(tmp_path))

@@ -54,11 +54,17 @@ def after_one(*records: OperationRecord) -> CustomerImpact:
 def test_outage_spans_the_time_in_which_at_least_one_buyer_is_blocked() -> None:
     # The shop is down from 10 s to 18 s, and all waiting orders complete at 18 s.
     found = after_one(step(5, 0.1), *(step(10 + n, 8 - n) for n in range(8)))
-    assert (found.buyers, found.left, found.served_buyer_count) == (8, 0, 8)
-    assert found.blocked == 5, "who came in its last 3 s waited no longer than allowed"
-    assert (found.blocked_s, found.blocked_to_s) == (8, 18)
-    assert (found.median_wait_ms, found.longest_wait_ms) == (4500, 8000)
-    assert found.patience_of_who_left_ms is None
+    assert (
+        found.buyer_count,
+        found.unserved_buyer_count,
+        found.served_buyer_count,
+    ) == (8, 0, 8)
+    assert found.failed_or_late_buyer_count == 5, (
+        "who came in its last 3 s waited no longer than allowed"
+    )
+    assert (found.time_outside_slo_s, found.last_affected_at_s) == (8, 18)
+    assert (found.median_order_latency_ms, found.max_order_latency_ms) == (4500, 8000)
+    assert found.median_time_to_give_up_ms is None
 
 
 def test_buyer_whose_catalogue_read_fails_counts_as_having_given_up() -> None:
@@ -69,59 +75,72 @@ def test_buyer_whose_catalogue_read_fails_counts_as_having_given_up() -> None:
         step(14, 10, "failed", "browse", visit="window shopper"),
         step(15, 10, "failed", "track"),
     )
-    assert (found.buyers, found.blocked, found.left, found.served_buyer_count) == (
+    assert (
+        found.buyer_count,
+        found.failed_or_late_buyer_count,
+        found.unserved_buyer_count,
+        found.served_buyer_count,
+    ) == (
         2,
         2,
         2,
         0,
     )
-    assert (found.blocked_s, found.blocked_to_s) == (11, 22)
-    assert found.median_wait_ms is None
-    assert found.patience_of_who_left_ms == 10_000
+    assert (found.time_outside_slo_s, found.last_affected_at_s) == (11, 22)
+    assert found.median_order_latency_ms is None
+    assert found.median_time_to_give_up_ms == 10_000
 
 
 def test_fault_without_slow_orders_blocks_no_buyer() -> None:
     found = after_one(step(9.9, 0.2), step(11, 0.1))
-    assert (found.buyers, found.blocked, found.blocked_s) == (2, 0, 0)
-    assert found.blocked_to_s is None
-    assert found.longest_wait_ms == pytest.approx(200)
+    assert (
+        found.buyer_count,
+        found.failed_or_late_buyer_count,
+        found.time_outside_slo_s,
+    ) == (2, 0, 0)
+    assert found.last_affected_at_s is None
+    assert found.max_order_latency_ms == pytest.approx(200)
 
 
 def test_blocked_time_of_a_buyer_excludes_waiting_before_the_fault() -> None:
-    assert after_one(step(8, 7)).blocked_s == 5
+    assert after_one(step(8, 7)).time_outside_slo_s == 5
 
 
 def test_blocked_buyers_are_counted_separately_for_each_fault() -> None:
     records = [step(10, 4), step(11, 3.5), step(30, 10, "failed"), step(50, 0.1)]
     first, second, third = customer_impacts(records, QUICK, [30.0, 10.0, 45.0])
-    assert [d.at_s for d in (first, second, third)] == [10, 30, 45]
-    assert [d.blocked for d in (first, second, third)] == [2, 1, 0]
-    assert [d.left for d in (first, second, third)] == [0, 1, 0]
+    assert [d.fault_injected_at_s for d in (first, second, third)] == [10, 30, 45]
+    assert [d.failed_or_late_buyer_count for d in (first, second, third)] == [2, 1, 0]
+    assert [d.unserved_buyer_count for d in (first, second, third)] == [0, 1, 0]
 
 
 def test_buyers_blocked_by_one_fault_are_not_counted_again_for_the_next() -> None:
     # Both arrived before the second failure, but only one had waited too long by then.
     records = [step(11, 10, "failed"), step(14, 10, "failed")]
     first, second = customer_impacts(records, QUICK, [10.0, 16.0])
-    assert (first.left, second.left) == (1, 1)
-    assert (first.blocked_s, second.blocked_s) == (10, 8)
+    assert (first.unserved_buyer_count, second.unserved_buyer_count) == (1, 1)
+    assert (first.time_outside_slo_s, second.time_outside_slo_s) == (10, 8)
 
 
 def test_fault_impact_excludes_a_buyer_interrupted_by_the_end_of_the_run() -> None:
     record = step(11, 5, "unknown")
     attempts = (RequestAttempt(11 * S, 16 * S, "unknown", INTERRUPTED_ERROR_TEXT),)
-    assert after_one(dataclasses.replace(record, attempts=attempts)).buyers == 0
+    assert after_one(dataclasses.replace(record, attempts=attempts)).buyer_count == 0
 
 
 def test_session_without_a_user_profile_is_a_buyer_only_if_it_tries_to_order() -> None:
     found = after_one(
         step(11, 10, "failed", "browse", visit=""), step(12, 10, "failed", visit="")
     )
-    assert (found.buyers, found.left) == (1, 1)
+    assert (found.buyer_count, found.unserved_buyer_count) == (1, 1)
 
 
 def test_buyer_with_a_slow_catalogue_read_counts_as_one_blocked_buyer() -> None:
     browse, order = step(11, 6, "ok", "browse"), step(18, 0.1)
     found = after_one(browse, dataclasses.replace(order, session=browse.session))
-    assert (found.buyers, found.blocked, found.left) == (1, 1, 0)
-    assert found.blocked_to_s == 17
+    assert (
+        found.buyer_count,
+        found.failed_or_late_buyer_count,
+        found.unserved_buyer_count,
+    ) == (1, 1, 0)
+    assert found.last_affected_at_s == 17

@@ -35,23 +35,23 @@ def failed(one: OperationRecord, error: str) -> OperationRecord:
 
 def test_slo_is_met_when_all_orders_succeed_in_time() -> None:
     found = evaluate_slo(ASKED, orders(), QUIET)
-    assert found.held
-    assert found.misses == ()
-    assert found.orders.quantile_ms == pytest.approx(10)
+    assert found.is_met
+    assert found.reasons_not_met == ()
+    assert found.order_stats.latency_at_slo_quantile_ms == pytest.approx(10)
 
 
 def test_refused_orders_miss_the_slo_and_have_no_latency() -> None:
     found = evaluate_slo(ASKED, [failed(one, "paused") for one in orders()], QUIET)
-    assert found.held is False
-    assert found.orders.quantile_ms is None
-    assert found.misses[0] == "0 of 100 orders served"
+    assert found.is_met is False
+    assert found.order_stats.latency_at_slo_quantile_ms is None
+    assert found.reasons_not_met[0] == "0 of 100 orders served"
 
 
 def test_slo_allows_2_percent_late_orders_but_not_10_percent() -> None:
     late = {ms: orders(90) + orders(100, ms)[90:] for ms in (2900.0, 3100.0)}
-    assert evaluate_slo(ASKED, late[2900.0], QUIET).held
-    assert evaluate_slo(ASKED, late[3100.0], QUIET).held is False
-    assert evaluate_slo(ASKED, orders(98) + orders(100, 3100.0)[98:], QUIET).held
+    assert evaluate_slo(ASKED, late[2900.0], QUIET).is_met
+    assert evaluate_slo(ASKED, late[3100.0], QUIET).is_met is False
+    assert evaluate_slo(ASKED, orders(98) + orders(100, 3100.0)[98:], QUIET).is_met
 
 
 def test_slow_catalogue_read_misses_the_slo_despite_fast_orders() -> None:
@@ -60,21 +60,21 @@ def test_slow_catalogue_read_misses_the_slo_despite_fast_orders() -> None:
         for one in orders(90) + orders(100, 4000.0)[90:]
     ]
     found = evaluate_slo(ASKED, orders() + looks, QUIET)
-    assert found.orders.quantile_ms == pytest.approx(10)
-    (miss,) = found.misses
+    assert found.order_stats.latency_at_slo_quantile_ms == pytest.approx(10)
+    (miss,) = found.reasons_not_met
     assert mentions(miss, "p95", "4,000 ms", "step")
 
 
 def test_slo_is_missed_if_catalogue_reads_fail_and_no_order_is_attempted() -> None:
     looks = [replace(failed(one, "http_500"), operation="browse") for one in orders()]
-    assert evaluate_slo(ASKED, looks, QUIET).held is False
+    assert evaluate_slo(ASKED, looks, QUIET).is_met is False
 
 
 def test_requests_the_generator_could_not_send_are_excluded_from_slo() -> None:
     mixed = orders(80) + [failed(one, FULL) for one in orders(100)[80:]]
     found = evaluate_slo(ASKED, mixed, QUIET)
-    assert found.held
-    assert found.orders.count == 80
+    assert found.is_met
+    assert found.order_stats.count == 80
 
 
 def test_slo_verdict_excludes_requests_delayed_by_a_load_generator_stall() -> None:
@@ -85,11 +85,11 @@ def test_slo_verdict_excludes_requests_delayed_by_a_load_generator_stall() -> No
         else one
         for one in orders(70)
     ] + orders(120)[70:]
-    assert evaluate_slo(ASKED, late, QUIET).held is False
+    assert evaluate_slo(ASKED, late, QUIET).is_met is False
     stalled = [{**QUIET[7], "lags_us": [4_000_000, 3_990_000, 200]}]
-    assert evaluate_slo(ASKED, late, [*QUIET[:7], *stalled]).held
+    assert evaluate_slo(ASKED, late, [*QUIET[:7], *stalled]).is_met
     found = evaluate_slo(ASKED, late[:80], [*QUIET[:7], *stalled])
-    assert found.held is None, "too little is left to judge by"
+    assert found.is_met is None, "too little is left to judge by"
 
 
 def test_adjacent_generator_stalls_are_merged() -> None:
@@ -109,7 +109,7 @@ def test_adjacent_generator_stalls_are_merged() -> None:
 
 
 def test_slo_verdict_is_inconclusive_without_sessions() -> None:
-    assert evaluate_slo(ASKED, [], QUIET).held is None
+    assert evaluate_slo(ASKED, [], QUIET).is_met is None
 
 
 def unserved(

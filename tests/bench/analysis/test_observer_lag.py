@@ -33,7 +33,7 @@ def test_a_trial_is_invalid_if_over_a_tenth_of_its_receipts_were_read_late(
 ) -> None:
     trial = analyse_trial(samples(10, *histograms), SCENARIO, 1)
     assert trial.is_valid is is_valid
-    for gate in (gate for gate in trial.gates if not gate.passes):
+    for gate in (gate for gate in trial.validity_checks if not gate.passes):
         assert gate.name == OBSERVER_LAG_CHECK_NAME
         assert "observer fell behind" in gate.result_sentence
 

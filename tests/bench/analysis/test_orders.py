@@ -45,7 +45,7 @@ def held(reference: str, **changes: object) -> StoredOrder:
 def test_audit_passes_when_stored_orders_match_acknowledged_orders() -> None:
     verdict = check_orders([placed("a"), placed("b")], [held("a"), held("b")])
     assert verdict.passes
-    assert (verdict.acknowledged, verdict.there) == (2, 2)
+    assert (verdict.acknowledged_count, verdict.stored_count) == (2, 2)
 
 
 def test_audit_reports_an_acknowledged_order_missing_from_storage_as_lost() -> None:
@@ -55,7 +55,7 @@ def test_audit_reports_an_acknowledged_order_missing_from_storage_as_lost() -> N
 
 
 def test_audit_reports_two_orders_with_one_idempotency_key_as_duplicated() -> None:
-    verdict = check_orders([placed("a")], [held("a"), held("a", order="2")])
+    verdict = check_orders([placed("a")], [held("a"), held("a", order_id="2")])
     assert verdict.duplicated == ("a",)
     assert not verdict.passes
 
@@ -70,7 +70,10 @@ def test_audit_flags_stored_orders_that_the_client_never_placed_successfully() -
 def test_audit_passes_whether_or_not_an_order_with_unknown_outcome_was_stored() -> None:
     records = [placed("u", "unknown"), placed("v", "unknown")]
     verdict = check_orders(records, [held("u")])
-    assert (verdict.recovered, verdict.unknown) == (("u",), ("v",))
+    assert (verdict.in_doubt_but_stored, verdict.in_doubt_and_not_stored) == (
+        ("u",),
+        ("v",),
+    )
     assert verdict.passes
 
 
@@ -89,7 +92,9 @@ def test_audit_ignores_operations_other_than_orders() -> None:
 
 
 def audit(**changes: object) -> AuditSnapshot:
-    whole = AuditSnapshot((held("a"),), held=200, stock_taken=2, stock_lowest=5)
+    whole = AuditSnapshot(
+        (held("a"),), total_funds_held=200, sold_item_count=2, lowest_stock_level=5
+    )
     return dataclasses.replace(whole, **changes)  # type: ignore[arg-type]
 
 
@@ -100,36 +105,36 @@ def failed(**changes: object) -> list[str]:
 
 def test_audit_fails_if_money_or_stock_does_not_match_the_orders() -> None:
     assert failed() == []
-    assert failed(held=199) == ["money conserved"]
-    assert failed(stock_taken=3) == ["stock matches orders"]
-    assert failed(stock_lowest=-1) == ["stock matches orders"]
+    assert failed(total_funds_held=199) == ["money conserved"]
+    assert failed(sold_item_count=3) == ["stock matches orders"]
+    assert failed(lowest_stock_level=-1) == ["stock matches orders"]
 
 
 def test_audit_fails_when_replicas_disagree() -> None:
     one, same = (ReplicaState(name, 1, "block 9", "0xaa") for name in ("n1", "n2"))
     other = dataclasses.replace(one, component="n3", digest="0xbb")
-    assert failed(witnesses=(one, same)) == []
-    assert failed(witnesses=(one, same, other)) == ["all copies agree"]
+    assert failed(replica_states=(one, same)) == []
+    assert failed(replica_states=(one, same, other)) == ["all copies agree"]
     behind = ReplicaState("n3", -1, "is behind, at block 4 of 9", "")
     _, checks = run_correctness_checks(
-        [placed("a")], audit(witnesses=(one, same, behind))
+        [placed("a")], audit(replica_states=(one, same, behind))
     )
     agreeing, lagging = checks[-1].detail.split("; ")
     assert mentions(agreeing, "n1, n2", "1 order", "block 9", "0xaa")
-    assert mentions(lagging, "n3", behind.position)
+    assert mentions(lagging, "n3", behind.replication_position)
 
 
 def test_replica_agreement_check_fails_if_no_replica_is_reachable() -> None:
     silent = tuple(
         ReplicaState(name, -1, "does not answer", "") for name in ("db1", "db2")
     )
-    assert failed(witnesses=silent) == ["all copies agree"]
-    assert failed(witnesses=silent[:1]) == ["all copies agree"]
+    assert failed(replica_states=silent) == ["all copies agree"]
+    assert failed(replica_states=silent[:1]) == ["all copies agree"]
 
 
 def test_money_stock_and_replica_checks_are_inconclusive_without_audit_data() -> None:
     _, checks = run_correctness_checks(
-        [placed("a")], audit(held=None, stock_taken=None)
+        [placed("a")], audit(total_funds_held=None, sold_item_count=None)
     )
     assert [c.name for c in checks if c.passed is None] == [
         "money conserved",

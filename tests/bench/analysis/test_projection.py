@@ -3,12 +3,11 @@
 import dataclasses
 import json
 import shutil
-from dataclasses import asdict
 
 import pytest
 
 from chandlery.bench.analysis.projection import (
-    PEAK_SESSION_RATE_PER_DAILY_VISIT,
+    DAILY_VISITS_TO_PEAK_RATE_FACTOR,
     check_projection_accuracy,
     project_architectures,
 )
@@ -29,10 +28,11 @@ from chandlery.bench.report.scaling import capacity_projection_section, scaling_
 from chandlery.bench.report.summary import describe_run_problems, opening_summary
 from chandlery.bench.results.allowance import (
     CPU_ALLOWANCE_KEY,
-    CPU_LIMIT_METHOD_QUOTA,
+    CPU_LIMITED_BY_QUOTA,
     CpuAllowance,
 )
 from chandlery.bench.results.document import as_markdown
+from chandlery.bench.results.json_keys import as_json_dict
 from chandlery.bench.workload.scenario import SweepSettings
 from tests.bench.analysis.test_sweep import made_probe, swept
 from tests.bench.made_run import make_series
@@ -72,7 +72,7 @@ def measured(target, scenario):
 
     def measure(rate, _):
         servers = [ServerLoad(n, r, min(c, CORES), CORES) for n, r, c in use(rate / 2)]
-        is_sustained = all(server.cores < CORES for server in servers)
+        is_sustained = all(server.used_cores < CORES for server in servers)
         probe = made_probe(rate, is_sustained, servers=servers)
         return dataclasses.replace(probe, blocks_per_s=BLOCKS_PER_S)
 
@@ -80,13 +80,17 @@ def measured(target, scenario):
     parts = tuple(
         ComponentResourceUsage(n, r, 10 * c, 0, 0, None, None) for n, r, c in light
     )
-    cost = BaselineResourceUsage(10.0, 100, parts, blocks=100)
+    cost = BaselineResourceUsage(10.0, 100, parts, block_count=100)
     probes = swept(scenario, measure)
     return dataclasses.replace(
         target,
-        trials=[dataclasses.replace(trial, cost=cost) for trial in target.trials],
+        trials=[
+            dataclasses.replace(trial, resource_usage=cost) for trial in target.trials
+        ],
         probes=probes,
-        knee_sessions_per_s=max_sustained_rate(rates_with_majority_verdict(probes)),
+        max_sustained_sessions_per_s=max_sustained_rate(
+            rates_with_majority_verdict(probes)
+        ),
     )
 
 
@@ -94,8 +98,8 @@ def measured(target, scenario):
 def result(tmp_path_factory):
     run = make_series(tmp_path_factory.mktemp("run"), {n: [5.0] for n in SETUPS})
     manifest = json.loads((run.path / "manifest.json").read_text())
-    manifest[CPU_ALLOWANCE_KEY] = asdict(
-        CpuAllowance(CPU_LIMIT_METHOD_QUOTA, CORES, 0.6, "")
+    manifest[CPU_ALLOWANCE_KEY] = as_json_dict(
+        CpuAllowance(CPU_LIMITED_BY_QUOTA, CORES, 0.6, "")
     )
     (run.path / "manifest.json").write_text(json.dumps(manifest))
     made = analyse_run(run)
@@ -107,7 +111,7 @@ def result(tmp_path_factory):
 
 def test_throughput_of_larger_setups_is_projected_from_the_smallest_setup(result):
     found = {one.target: one for one in check_projection_accuracy(result)}
-    assert {name: one.fitted_on for name, one in found.items()} == {
+    assert {name: one.fitted_on_target for name, one in found.items()} == {
         "horizontal-web-2": "horizontal-web-1",
         "horizontal-web-4": "horizontal-web-1",
         "validators-7": "validators-4",
@@ -119,11 +123,18 @@ def test_throughput_of_larger_setups_is_projected_from_the_smallest_setup(result
 
 def test_the_projection_adds_web_servers_until_the_database_is_saturated(result):
     shop, four, seven = project_architectures(result, CORES)
-    assert shop.servers == {100_000: 3, 1_000_000: 3, 10_000_000: 5}
-    assert shop.bottleneck == "database"
-    peak_orders_per_s = shop.visits_per_day_max * PEAK_SESSION_RATE_PER_DAILY_VISIT / 2
+    assert shop.server_count_by_daily_visits == {
+        100_000: 3,
+        1_000_000: 3,
+        10_000_000: 5,
+    }
+    assert shop.bottleneck_role == "database"
+    peak_orders_per_s = shop.max_visits_per_day * DAILY_VISITS_TO_PEAK_RATE_FACTOR / 2
     assert peak_orders_per_s == pytest.approx(120, rel=0.01)
-    assert (four.servers[10_000_000], seven.servers[10_000_000]) == (4, None)
+    assert (
+        four.server_count_by_daily_visits[10_000_000],
+        seven.server_count_by_daily_visits[10_000_000],
+    ) == (4, None)
 
 
 @pytest.mark.parametrize("name", ["validators-7-pyevm", "validators-4-plain"])
@@ -144,7 +155,7 @@ def test_throughput_is_not_projected_if_cpu_use_falls_as_the_load_rises(result):
     def falling(probe):
         cores = CORES - (probe.sessions_per_s / 1000) ** 2
         servers = [ServerLoad("server", "server", cores, CORES)]
-        return dataclasses.replace(probe, servers=servers)
+        return dataclasses.replace(probe, server_loads=servers)
 
     first = result.targets[0]
     first = dataclasses.replace(first, trials=[], probes=[*map(falling, first.probes)])
@@ -195,7 +206,7 @@ def test_targets_are_ranked_by_throughput_only_under_equal_cpu_limits(result):
     assert "horizontal-web-4 had the highest throughput" in opening_summary(result)[1]
     assert "on 6 servers of 0.2 core" in opening_summary(result)[1]
     manifest = result.manifest | {
-        CPU_ALLOWANCE_KEY: asdict(CpuAllowance(reason="no root"))
+        CPU_ALLOWANCE_KEY: as_json_dict(CpuAllowance(reason_not_limited="no root"))
     }
     shared = dataclasses.replace(result, manifest=manifest)
     assert "highest throughput" not in opening_summary(shared)[1]
@@ -216,10 +227,14 @@ def test_latency_is_not_compared_if_over_half_of_the_host_cpu_was_busy(
 ):
     (trial,) = result.targets[0].trials
     busy = dataclasses.replace(
-        trial.busy, cores=2, target_cores=cores_used, other_cores=0, generator_cores=0
+        trial.machine_load,
+        total_cores=2,
+        cores_used_by_target=cores_used,
+        cores_used_by_other_programs=0,
+        cores_used_by_load_generator=0,
     )
     first = dataclasses.replace(
-        result.targets[0], trials=[dataclasses.replace(trial, busy=busy)]
+        result.targets[0], trials=[dataclasses.replace(trial, machine_load=busy)]
     )
     changed = dataclasses.replace(result, targets=[first, *result.targets[1:]])
     metrics = {pair.metric.name for pair in pairwise_comparisons(changed)}

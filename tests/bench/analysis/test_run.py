@@ -27,12 +27,12 @@ def probe(rate: float, p95_ms: float = 20, gates=(), why: str = "") -> ProbeResu
         offered_orders_per_s=rate / 2,
         goodput_orders_per_s=rate / 2,
         order_p50_ms=10.0,
-        order_quantile_ms=p95_ms,
-        backlog_first=1.0,
-        backlog_last=1.0,
-        given_up_s=None,
-        gates=[*gates],
-        reasons=[why] if why else [],
+        latency_at_slo_quantile_ms=p95_ms,
+        backlog_in_first_third=1.0,
+        min_backlog_in_last_third=1.0,
+        aborted_at_s=None,
+        validity_checks=[*gates],
+        reasons_not_sustained=[why] if why else [],
     )
 
 
@@ -66,7 +66,9 @@ def test_report_shows_max_throughput_for_each_latency_limit(
     result: RunResult, probes: list[ProbeResult], shown: tuple[str, ...]
 ) -> None:
     knee = max_sustained_rate(rates_with_majority_verdict(probes))
-    target = replace(result.targets[0], probes=probes, knee_sessions_per_s=knee)
+    target = replace(
+        result.targets[0], probes=probes, max_sustained_sessions_per_s=knee
+    )
     run = replace(result, targets=[target])
     labels = ("p95 within 100 ms", "p95 within 3 s", "Limited by")
     assert tuple(cell(run, label, "single") for label in labels) == shown
@@ -77,4 +79,4 @@ def test_manual_fault_does_not_mark_the_machine_as_busy(tmp_path: Path) -> None:
     (run.trial_folder("single", 1) / MANUAL_ACTIONS_FILE).write_text("{}\n")
     trial = analyse_run(run).targets[0].trials[0]
     assert not trial.is_valid
-    assert not trial.busy.is_busy
+    assert not trial.machine_load.is_busy

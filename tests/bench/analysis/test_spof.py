@@ -16,17 +16,17 @@ from chandlery.bench.analysis.spof import (
     OperationVerdict,
     SpofMatrix,
     TimeSpan,
-    baseline_action_times_s,
+    baseline_browser_durations_s,
     baseline_p99s_ms,
     browser_impact,
     count_duplicated_and_lost_orders,
     format_spof_matrix,
     load_spof_matrices,
+    mark_data_loss_in_verdicts,
     operation_verdict,
     recovery_time_s,
     save_spof_matrices,
     spof_report_blocks,
-    with_data_loss_verdict,
 )
 from chandlery.bench.commands.spof import add_operation_verdicts
 from chandlery.bench.errors import BenchError
@@ -72,9 +72,10 @@ def matrix(*cells: FaultResult) -> SpofMatrix:
 
 def test_spof_matrix_round_trips_through_its_file(tmp_path: Path) -> None:
     plain = cell("db1", OperationImpact.WORKS, OperationImpact.LOSES_DATA)
-    lossy = replace(plain, office="primary", lost=("ab",))
+    lossy = replace(plain, replication_role="primary", lost_orders=("ab",))
     made = matrix(
-        lossy, FaultResult("db2", "database", "", "delay", not_run="no relay")
+        lossy,
+        FaultResult("db2", "database", "", "delay", not_injected_reason="no relay"),
     )
     save_spof_matrices(tmp_path / SPOF_FILE, [made])
     assert load_spof_matrices(tmp_path / SPOF_FILE) == [made]
@@ -107,9 +108,11 @@ def test_spof_table_shows_the_fault_impact_measured_in_a_browser(
 ) -> None:
     seen = BrowserImpact({"buy": 2.31, "look": 0.0}, 1, 0)
     killed = replace(
-        cell("node1", OperationImpact.WORKS, OperationImpact.WORKS), seen=seen
+        cell("node1", OperationImpact.WORKS, OperationImpact.WORKS), browser_impact=seen
     )
-    made = replace(matrix(killed), page_usual_s={"buy": 0.8, "look": 0.2})
+    made = replace(
+        matrix(killed), baseline_s_by_browser_action={"buy": 0.8, "look": 0.2}
+    )
     save_spof_matrices(tmp_path / SPOF_FILE, [made])
     assert load_spof_matrices(tmp_path / SPOF_FILE) == [made]
     title, row, *rest = format_spof_matrix(made)[1:]
@@ -124,7 +127,7 @@ def test_spof_table_shows_the_fault_impact_measured_in_a_browser(
     assert "no buying" in as_html(spof_report_blocks(tmp_path))
     assert not killed.has_lost_or_duplicated_orders
     assert replace(
-        killed, seen=replace(seen, orders_doubled=1)
+        killed, browser_impact=replace(seen, orders_duplicated=1)
     ).has_lost_or_duplicated_orders
     assert "buying" not in "\n".join(
         format_spof_matrix(matrix(cell("a", *2 * (OperationImpact.WORKS,))))
@@ -134,14 +137,18 @@ def test_spof_table_shows_the_fault_impact_measured_in_a_browser(
 def test_skipped_fault_is_listed_with_the_reason_it_was_not_run() -> None:
     text = "\n".join(
         format_spof_matrix(
-            matrix(FaultResult("db1", "database", "", "delay", not_run="why"))
+            matrix(
+                FaultResult("db1", "database", "", "delay", not_injected_reason="why")
+            )
         )
     )
     assert mentions(text, "no fault was run")
     assert not mentions(text, "no single point")
     ran = matrix(
         cell("db1", OperationImpact.WORKS, OperationImpact.WORKS),
-        FaultResult("db1", "database", "", "delay", not_run="it takes a relay"),
+        FaultResult(
+            "db1", "database", "", "delay", not_injected_reason="it takes a relay"
+        ),
     )
     assert mentions(
         "\n".join(format_spof_matrix(ran)),
@@ -209,7 +216,7 @@ def every(
 
 
 def word(records: Iterable[OperationRecord]) -> OperationImpact:
-    return operation_verdict(list(records), "browse", SPAN, USUAL_MS).word
+    return operation_verdict(list(records), "browse", SPAN, USUAL_MS).impact
 
 
 def test_operation_is_rated_working_when_all_requests_succeed() -> None:
@@ -231,9 +238,12 @@ def test_fast_operation_is_rated_degraded_if_a_fault_slows_it_beyond_250_ms() ->
 
 def test_slow_operation_is_rated_degraded_above_twice_its_baseline_latency() -> None:
     slow = every(0.5, 10, 40, took_ms=1500.0)
-    assert operation_verdict(slow, "browse", SPAN, 800.0).word is OperationImpact.WORKS
     assert (
-        operation_verdict(slow, "browse", SPAN, 700.0).word is OperationImpact.DEGRADED
+        operation_verdict(slow, "browse", SPAN, 800.0).impact is OperationImpact.WORKS
+    )
+    assert (
+        operation_verdict(slow, "browse", SPAN, 700.0).impact
+        is OperationImpact.DEGRADED
     )
 
 
@@ -244,7 +254,7 @@ def test_operation_that_recovers_during_the_fault_is_rated_degraded() -> None:
         *every(0.1, 29, 60),
     ]
     verdict = operation_verdict(records, "browse", SPAN, USUAL_MS)
-    assert verdict.word is OperationImpact.DEGRADED
+    assert verdict.impact is OperationImpact.DEGRADED
     assert 18.9 < verdict.outage_s < 19.2
 
 
@@ -274,7 +284,7 @@ def test_operation_that_hangs_until_the_fault_ends_is_rated_stopped() -> None:
     # While the component is paused, every request hangs until it resumes.
     hanging = [request(at_s, (40.5 - at_s) * 1000) for at_s in range(10, 40)]
     verdict = operation_verdict(hanging, "browse", SPAN, USUAL_MS)
-    assert (verdict.word, verdict.ok) == (OperationImpact.STOPS, 0)
+    assert (verdict.impact, verdict.success_count) == (OperationImpact.STOPS, 0)
     assert verdict.outage_s == 30.0
 
 
@@ -285,13 +295,13 @@ def test_outage_duration_excludes_failures_caused_by_the_next_fault() -> None:
         *every(0.1, 50, 60, outcome="failed"),
     ]
     watched = replace(
-        cell("db1", OperationImpact.WORKS, OperationImpact.WORKS), watched_to_s=46.0
+        cell("db1", OperationImpact.WORKS, OperationImpact.WORKS), observed_until_s=46.0
     )
     found = add_operation_verdicts(
         watched, records, ["browse"], {"browse": USUAL_MS}
-    ).operations
+    ).verdicts_by_operation
     verdict = found["browse"]
-    assert verdict.word is OperationImpact.STOPS
+    assert verdict.impact is OperationImpact.STOPS
     figures = verdict.outage_s, verdict.last_affected_s, verdict.longest_stall_s
     assert figures == pytest.approx((33, 33, 33), abs=0.2)
 
@@ -308,16 +318,19 @@ def test_operation_without_requests_during_the_fault_has_no_verdict() -> None:
 def test_gap_between_requests_is_not_an_outage() -> None:
     records = [*every(0.1, 10, 20), *every(0.1, 30, 40)]
     verdict = operation_verdict(records, "browse", SPAN, USUAL_MS)
-    assert (verdict.word, verdict.outage_s) == (OperationImpact.WORKS, 0.0)
+    assert (verdict.impact, verdict.outage_s) == (OperationImpact.WORKS, 0.0)
 
 
 def test_lost_order_gives_a_data_loss_verdict_to_ordering_but_not_to_browsing() -> None:
     verdict = operation_verdict(every(0.1, 10, 40), "browse", SPAN, USUAL_MS)
-    found = with_data_loss_verdict({"place_order": verdict, "browse": verdict}, ["ab"])
-    assert found["place_order"].word is OperationImpact.LOSES_DATA
-    assert found["browse"].word is OperationImpact.WORKS
+    found = mark_data_loss_in_verdicts(
+        {"place_order": verdict, "browse": verdict}, ["ab"]
+    )
+    assert found["place_order"].impact is OperationImpact.LOSES_DATA
+    assert found["browse"].impact is OperationImpact.WORKS
     assert (
-        with_data_loss_verdict({"place_order": verdict}, [])["place_order"] == verdict
+        mark_data_loss_in_verdicts({"place_order": verdict}, [])["place_order"]
+        == verdict
     )
 
 
@@ -351,7 +364,7 @@ def test_baseline_duration_of_browser_actions_is_measured_before_any_fault() -> 
         BrowserAction("buy", 6, 8),
         BrowserAction("buy", 11, 30),
     ]
-    assert baseline_action_times_s(
+    assert baseline_browser_durations_s(
         [*acts, BrowserAction("look", 3, None)], TimeSpan(0, 10)
     ) == {"buy": 2, "look": 0}
 
@@ -363,19 +376,19 @@ def test_browser_downtime_excludes_baseline_duration_and_time_before_the_fault()
         BrowserAction("buy", 2, 3),  # ended before the fault
         BrowserAction("buy", 9, 16),  # in flight when the fault began at 10
         BrowserAction("look", 11, 11.5),
-        BrowserAction("look", 12, 15, lost_page=True),
+        BrowserAction("look", 12, 15, has_page_load_failed=True),
         BrowserAction("buy", 21, 30),  # began after the fault
     ]
     seen = browser_impact(acts, TimeSpan(10, 20), USUAL, until_s=40)
-    assert seen.without_s == {"buy": 5.0, "look": 2.5}
-    assert seen.pages_lost == 1
+    assert seen.max_extra_delay_s_by_action == {"buy": 5.0, "look": 2.5}
+    assert seen.failed_page_load_count == 1
 
 
 def test_unfinished_browser_action_counts_as_downtime_until_measurement_ends() -> None:
     seen = browser_impact(
         [BrowserAction("buy", 12, None)], TimeSpan(10, 20), USUAL, until_s=40
     )
-    assert seen.without_s == {"buy": 27.0, "look": 0.0}
+    assert seen.max_extra_delay_s_by_action == {"buy": 27.0, "look": 0.0}
 
 
 def test_browser_audit_counts_extra_orders_as_duplicates_and_missing_as_lost() -> None:

@@ -122,7 +122,7 @@ def test_percentile_is_omitted_when_there_are_too_few_samples() -> None:
 def test_latency_percentile_curve_of_1000_samples_ends_at_p99() -> None:
     curve = summarize_latency(
         LatencyHistogram.from_latencies(range(1_000_000, 2_000_000, 1_000))
-    ).curve
+    ).percentile_curve
     assert curve[0][0] == 0.1
     assert curve[-1][0] == 0.99
     assert [ms for _, ms in curve] == sorted(ms for _, ms in curve)
@@ -144,7 +144,7 @@ def test_histogram_mean_matches_the_sample_mean() -> None:
 def test_empty_histogram_has_no_quantiles_and_no_curve() -> None:
     empty = summarize_latency(LatencyHistogram())
     assert set(empty.quantiles_ms.values()) == {None}
-    assert empty.curve == []
+    assert empty.percentile_curve == []
 
 
 def test_median_interval_of_six_trials_spans_their_minimum_to_maximum() -> None:

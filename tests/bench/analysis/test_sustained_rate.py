@@ -67,37 +67,40 @@ def test_rate_served_within_the_slo_is_sustained() -> None:
     assert found.sustained
     assert found.offered_orders_per_s == pytest.approx(40)
     assert found.goodput_orders_per_s == pytest.approx(40)
-    assert found.order_quantile_ms == pytest.approx(200, rel=0.001)
+    assert found.latency_at_slo_quantile_ms == pytest.approx(200, rel=0.001)
     # By Little's law, 40 orders/s at 0.2 s each means eight in flight.
-    assert found.backlog_first == pytest.approx(8, abs=0.5)
-    assert found.backlog_last == pytest.approx(8, abs=0.5)
+    assert found.backlog_in_first_third == pytest.approx(8, abs=0.5)
+    assert found.min_backlog_in_last_third == pytest.approx(8, abs=0.5)
 
 
 def test_load_step_tolerates_one_unacknowledged_order_in_1200_but_not_two() -> None:
     one = probe(lambda at_s: 200.0, lambda n: "failed" if n == 500 else "ok")
     assert one.sustained
     two = probe(lambda at_s: 200.0, lambda n: "unknown" if n in (500, 600) else "ok")
-    (reason,) = two.reasons
+    (reason,) = two.reasons_not_sustained
     assert mentions(reason, "1198 of 1200", "acknowledged")
 
 
 def test_load_step_fails_when_p99_latency_exceeds_the_slo() -> None:
     found = probe(lambda at_s: 1200.0 if int(at_s * 40) % 50 == 0 else 200.0)
-    assert found.reasons == ["p99 1200 ms, beyond 1000 ms"]
+    assert found.reasons_not_sustained == ["p99 1200 ms, beyond 1000 ms"]
 
 
 def test_load_step_fails_on_a_growing_backlog_even_if_latency_meets_the_slo() -> None:
     strict = dataclasses.replace(STANDARD.objective, order_latency_ms=6000)
     scenario = dataclasses.replace(STANDARD, objective=strict)
     found = probe(lambda at_s: 10.0 + 170.0 * at_s, scenario=scenario)
-    assert found.order_quantile_ms < 6000
-    (reason,) = found.reasons
+    assert found.latency_at_slo_quantile_ms < 6000
+    (reason,) = found.reasons_not_sustained
     assert reason.startswith("backlog grew from")
 
 
 def test_load_step_passes_if_the_backlog_grows_by_only_a_few_requests() -> None:
     found = probe(lambda at_s: 17.0 if at_s < 20 else 170.0)
-    assert (found.backlog_first, found.backlog_last) == pytest.approx((0.7, 6.8), 0.1)
+    assert (
+        found.backlog_in_first_third,
+        found.min_backlog_in_last_third,
+    ) == pytest.approx((0.7, 6.8), 0.1)
     assert found.sustained
 
 
@@ -115,12 +118,14 @@ def test_load_step_fails_with_too_few_orders_to_estimate_the_slo_percentile() ->
     records = [record(n, 10.0) for n in range(400)]
     facts = {"sessions_per_s": RATE, "load": {"sessions": 400, "dropped": 0}}
     found = judge_probe(RawTrial(records, [], [], [], [], None, facts), scenario, 1)
-    assert any(mentions(reason, "too few", "p99.9") for reason in found.reasons)
+    assert any(
+        mentions(reason, "too few", "p99.9") for reason in found.reasons_not_sustained
+    )
 
 
 def test_failure_reason_of_an_aborted_load_step_says_when_it_was_aborted() -> None:
     found = probe(lambda at_s: 3000.0, given_up_s=9.0)
-    assert found.reasons[0].startswith("given up after 9 s")
+    assert found.reasons_not_sustained[0].startswith("given up after 9 s")
 
 
 def test_failed_load_step_is_invalid_if_the_load_generator_lagged() -> None:
@@ -169,7 +174,7 @@ def test_single_stall_does_not_count_as_backlog_growth() -> None:
     def wait_ms(at_s: float) -> float:
         return 1000 * (25.02 - at_s) if 24.05 < at_s < 25 else 5.0
 
-    assert probe(wait_ms).reasons == []
+    assert probe(wait_ms).reasons_not_sustained == []
 
 
 def test_backlog_counts_started_but_unfinished_operations() -> None:

@@ -18,7 +18,10 @@ from chandlery.bench.results.allowance import SERVER_CORES_KEY
 from chandlery.bench.results.history import RawTrial
 from chandlery.bench.targets.synthetic_target import OrderQueue, SyntheticSettings
 from chandlery.bench.workload.reading import find_scenario, load_scenario
-from chandlery.bench.workload.scenario import ArrivalRatePoint, scenario_for_sweep_probe
+from chandlery.bench.workload.scenario import (
+    ArrivalRatePoint,
+    derive_scenario_for_sweep_step,
+)
 from chandlery.bench.workload.schedule import arrival_times
 from tests.bench.made_run import record
 
@@ -29,7 +32,7 @@ LATE_GENERATOR = ValidityCheck("generator CPU", 0.95, 0.8, "of a core")
 
 def simulated_probe(scenario, truth, rate, number):
     """Return the samples of a probe whose orders pass through the synthetic queue."""
-    own = scenario_for_sweep_probe(scenario, rate)
+    own = derive_scenario_for_sweep_step(scenario, rate)
     random = Random(f"{truth.seed}/{number}")
     orders = [ArrivalRatePoint(0.0, rate * own.orders_per_session)]
     starts_s = arrival_times(random, orders, own.phases.load_duration_s)
@@ -39,7 +42,7 @@ def simulated_probe(scenario, truth, rate, number):
             record(session, 0),
             intended_ns=int(at_s * 1e9),
             sent_ns=int(at_s * 1e9),
-            final_ns=int((queue.reserve_next_slot_start_s(at_s) + 0.005) * 1e9),
+            final_ns=int((queue.schedule_order(at_s) + 0.005) * 1e9),
         )
         for session, at_s in enumerate(starts_s)
     ]
@@ -64,7 +67,7 @@ def planted_range(scenario, capacity, seed):
         return judge_probe(raw, scenario, number)
 
     found = capacity_from_probes(swept(scenario, measure), scenario.orders_per_session)
-    return found.orders_per_s, found.refused_per_s
+    return found.orders_per_s, found.unsustained_orders_per_s
 
 
 @pytest.mark.slow
@@ -82,7 +85,7 @@ def made_probe(rate, sustained=True, gates=(), servers=()):
     orders = rate / 2
     return ProbeResult(
         *(1, rate, orders, orders, 5.0, 20.0, 1.0, 1.0, None, [*gates], reasons),
-        servers=[*servers],
+        server_loads=[*servers],
     )
 
 
@@ -97,7 +100,7 @@ def test_one_spuriously_failed_load_step_does_not_lower_the_measured_capacity():
         return made_probe(rate, rate <= 500 and number != 2)
 
     found = capacity_from_probes(swept(QUICK, measure), 0.5)
-    assert found.orders_per_s <= 250 < found.refused_per_s
+    assert found.orders_per_s <= 250 < found.unsustained_orders_per_s
 
 
 def test_capacity_is_only_a_lower_bound_if_the_load_generator_is_too_slow():
@@ -106,17 +109,19 @@ def test_capacity_is_only_a_lower_bound_if_the_load_generator_is_too_slow():
 
     probes = swept(STANDARD, measure)
     found = capacity_from_probes(probes, 0.5)
-    assert (found.orders_per_s, found.refused_per_s) == (100, None)
-    assert found.generator_cpu_share == 0.95
+    assert (found.orders_per_s, found.unsustained_orders_per_s) == (100, None)
+    assert found.load_generator_cores_used == 0.95
     assert max(Counter(probe.sessions_per_s for probe in probes).values()) == 2
 
 
 def test_invalid_measurement_does_not_count_towards_failing_a_request_rate():
     tied = [made_probe(200), made_probe(200, False)]
     probes = [made_probe(100), *tied, made_probe(200, False, [LATE_GENERATOR])]
-    assert capacity_from_probes(probes, 0.5).refused_per_s is None
+    assert capacity_from_probes(probes, 0.5).unsustained_orders_per_s is None
     assert (
-        capacity_from_probes([*probes, made_probe(200, False)], 0.5).refused_per_s
+        capacity_from_probes(
+            [*probes, made_probe(200, False)], 0.5
+        ).unsustained_orders_per_s
         == 100
     )
 

@@ -16,10 +16,14 @@ def test_block_statistics_give_median_interval_and_longest_gap() -> None:
     seen = [block(s) for s in (-1, 1, 2, 3, 7.5, 8.5)] + [block(9.5, 8), block(99)]
     blocks = summarize_blocks([*seen, {"signed_anew": 2}], load_s=50)
     assert blocks is not None
-    assert len(blocks.final_s) == 6
+    assert len(blocks.block_arrival_times_s) == 6
     assert blocks.median_interval_s == 1.0
-    assert (blocks.longest_gap_s, blocks.longest_gap_from_s) == (4.5, 3.0)
-    assert (blocks.transactions, blocks.largest, blocks.signed_anew) == (23, 8, 2)
+    assert (blocks.longest_gap_s, blocks.longest_gap_start_s) == (4.5, 3.0)
+    assert (
+        blocks.transaction_count,
+        blocks.max_transactions_per_block,
+        blocks.re_signed_transaction_count,
+    ) == (23, 8, 2)
 
 
 def test_block_statistics_are_none_without_blocks() -> None:
@@ -33,10 +37,10 @@ def test_client_cpu_time_for_verification_excludes_time_outside_the_load_phase()
     lines = [{"at_ns": int(s * 1e9), "verifying_cpu_s": cpu} for s, cpu in spent]
     blocks = summarize_blocks([block(1), *lines], load_s=50)
     assert blocks is not None
-    assert blocks.verifying_cpu_s == 2.5
+    assert blocks.response_verification_cpu_s == 2.5
     bare = summarize_blocks([block(1)], load_s=50)
     assert bare is not None
-    assert bare.verifying_cpu_s is None
+    assert bare.response_verification_cpu_s is None
 
 
 def sample(label: str, at_s: float, cpu_s: dict[str, float]) -> dict[str, object]:
@@ -70,7 +74,7 @@ def test_cost_per_order_is_computed_from_the_baseline_phase_only() -> None:
         )
     )
     assert cost is not None
-    assert (cost.seconds, cost.orders) == (4.0, 40)
+    assert (cost.duration_s, cost.order_count) == (4.0, 40)
     assert cost.cpu_s == pytest.approx(0.8)
     assert cost.cpu_ms_per_order == pytest.approx(20.0)
     assert cost.written_bytes_per_order == pytest.approx(20.0)

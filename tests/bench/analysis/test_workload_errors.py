@@ -25,16 +25,16 @@ def samples(error: str) -> RawTrial:
 
 def test_bug_in_the_workload_script_makes_the_trial_invalid() -> None:
     trial = analyse_trial(samples(f"workload: {ERROR}"), SCENARIO, 1)
-    [failed] = [gate for gate in trial.gates if not gate.passes]
+    [failed] = [gate for gate in trial.validity_checks if not gate.passes]
     assert ERROR in failed.result_sentence
-    assert trial.objective.held is not False
+    assert trial.slo_verdict.is_met is not False
 
 
 def test_failed_workload_assertion_counts_as_a_failure_of_the_target() -> None:
     trial = analyse_trial(samples(ERROR), SCENARIO, 1)
     assert trial.is_valid
-    assert trial.objective.held is False
-    assert [failure.reason for failure in trial.failures] == [ERROR]
+    assert trial.slo_verdict.is_met is False
+    assert [failure.reason for failure in trial.failure_counts] == [ERROR]
 
 
 def test_bug_in_the_workload_script_makes_the_load_sweep_step_invalid() -> None:

@@ -24,8 +24,8 @@ from chandlery.bench.commands.compare import (
 )
 from chandlery.bench.load import workers
 from chandlery.bench.results.allowance import (
-    CPU_LIMIT_METHOD_AFFINITY,
-    CPU_LIMIT_METHOD_QUOTA,
+    CPU_LIMITED_BY_AFFINITY,
+    CPU_LIMITED_BY_QUOTA,
     CpuAllowance,
 )
 from chandlery.bench.targets.spec import parse_target
@@ -48,14 +48,14 @@ def machine(monkeypatch, cores, threads=None, has_quota=True, inherited=None):
 @pytest.mark.parametrize(
     ("described", "servers", "asked", "method", "cores"),
     [
-        ({"cores": 2}, 7, None, CPU_LIMIT_METHOD_QUOTA, 0.2),
-        ({"cores": 2}, 30, None, CPU_LIMIT_METHOD_QUOTA, 0.1),
-        ({"cores": 2}, 1, None, CPU_LIMIT_METHOD_AFFINITY, 1),
-        ({"cores": 8, "has_quota": False}, 7, None, CPU_LIMIT_METHOD_AFFINITY, 1),
-        ({"cores": 4, "threads": 8}, 7, None, CPU_LIMIT_METHOD_QUOTA, 0.85),
-        ({"cores": 16}, 7, 2, CPU_LIMIT_METHOD_AFFINITY, 2),
-        ({"cores": 16}, 7, 0.5, CPU_LIMIT_METHOD_QUOTA, 0.5),
-        ({"cores": 64, "inherited": 2.0}, 7, None, CPU_LIMIT_METHOD_QUOTA, 0.2),
+        ({"cores": 2}, 7, None, CPU_LIMITED_BY_QUOTA, 0.2),
+        ({"cores": 2}, 30, None, CPU_LIMITED_BY_QUOTA, 0.1),
+        ({"cores": 2}, 1, None, CPU_LIMITED_BY_AFFINITY, 1),
+        ({"cores": 8, "has_quota": False}, 7, None, CPU_LIMITED_BY_AFFINITY, 1),
+        ({"cores": 4, "threads": 8}, 7, None, CPU_LIMITED_BY_QUOTA, 0.85),
+        ({"cores": 16}, 7, 2, CPU_LIMITED_BY_AFFINITY, 2),
+        ({"cores": 16}, 7, 0.5, CPU_LIMITED_BY_QUOTA, 0.5),
+        ({"cores": 64, "inherited": 2.0}, 7, None, CPU_LIMITED_BY_QUOTA, 0.2),
         ({"cores": 7, "has_quota": False}, 7, None, "", 0),
         ({"cores": 2}, 1, 4, "", 0),
     ],
@@ -65,8 +65,8 @@ def test_cpu_limit_uses_core_pinning_if_cores_suffice_and_a_quota_otherwise(
 ):
     machine(monkeypatch, **described)
     planned = plan_cpu_allowance(servers, asked)
-    assert (planned.method, planned.cores) == (method, cores)
-    assert bool(planned.reason) == (not method)
+    assert (planned.limit_method, planned.cores_per_server) == (method, cores)
+    assert bool(planned.reason_not_limited) == (not method)
 
 
 @pytest.mark.parametrize(
@@ -102,7 +102,7 @@ def test_benchmark_is_pinned_to_all_hyperthreads_of_the_unused_cores(
     monkeypatch.setattr(
         allowance, "_set_affinity", lambda pids, cores: pinned.update({pids[0]: cores})
     )
-    with CpuLimiter(CpuAllowance(CPU_LIMIT_METHOD_AFFINITY, 1.0)).limiting_server_cpu(
+    with CpuLimiter(CpuAllowance(CPU_LIMITED_BY_AFFINITY, 1.0)).limit_server_cpu(
         {"db1": [-1], "app1": [-2]}
     ):
         assert pinned == {-1: [0], -2: [1], os.getpid(): [2, 5]}
@@ -111,9 +111,9 @@ def test_benchmark_is_pinned_to_all_hyperthreads_of_the_unused_cores(
 @pytest.mark.parametrize(
     ("target", "method", "is_warned"),
     [
-        ("vertical", CPU_LIMIT_METHOD_QUOTA, True),
+        ("vertical", CPU_LIMITED_BY_QUOTA, True),
         ("vertical", "", False),
-        ("vertical-size-2", CPU_LIMIT_METHOD_QUOTA, False),
+        ("vertical-size-2", CPU_LIMITED_BY_QUOTA, False),
         ("vertical-size-2", "", True),
     ],
 )
@@ -162,8 +162,8 @@ def wait_until(condition):
 
 def test_cpu_quota_throttles_a_process_tree_until_it_is_released(hierarchy, server):
     before = [hierarchy.cgroup_of(pid) for pid in (*server, os.getpid())]
-    with CpuLimiter(CpuAllowance(CPU_LIMIT_METHOD_QUOTA, 0.05)) as limiter:
-        with limiter.limiting_server_cpu({"db1": server[:1]}):
+    with CpuLimiter(CpuAllowance(CPU_LIMITED_BY_QUOTA, 0.05)) as limiter:
+        with limiter.limit_server_cpu({"db1": server[:1]}):
             (group,) = {hierarchy.cgroup_of(pid) for pid in server}
             assert hierarchy.cgroup_of(os.getpid()) == before[-1]
             wait_until(lambda: throttled_periods(group) > 2)
@@ -193,8 +193,8 @@ def test_server_and_benchmark_are_temporarily_pinned_to_separate_cores(server):
     cores, before = allowance.physical_cores(), os.sched_getaffinity(0)
     if len(cores) < 2:
         pytest.skip("this needs two physical cores")
-    with CpuLimiter(CpuAllowance(CPU_LIMIT_METHOD_AFFINITY, 1.0)) as limiter:
-        with limiter.limiting_server_cpu({"server": server[:1]}):
+    with CpuLimiter(CpuAllowance(CPU_LIMITED_BY_AFFINITY, 1.0)) as limiter:
+        with limiter.limit_server_cpu({"server": server[:1]}):
             assert [*map(os.sched_getaffinity, server)] == [{cores[0]}] * 2
             assert os.sched_getaffinity(0) & {*cores} == {*cores[1:]}
         assert [*map(os.sched_getaffinity, (*server, 0))] == [before] * 3

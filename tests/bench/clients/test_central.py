@@ -163,7 +163,7 @@ class Shop:
 
 async def told(shop: Shop, catch_up_s: float = 5.0) -> dict[str, tuple[int, str]]:
     found = await read_replica_states(shop, NAMES, catch_up_s)
-    return {one.component: (one.orders, one.digest) for one in found}
+    return {one.component: (one.order_count, one.digest) for one in found}
 
 
 async def test_audit_waits_for_lagging_replicas_to_replay_the_wal() -> None:
@@ -181,15 +181,15 @@ async def test_stale_and_unreachable_replicas_are_named_with_the_reason() -> Non
     shop = Shop([copy(100), copy(90, 4, "6"), None, None])
     found = await read_replica_states(shop, NAMES, 0.0)
     assert [one.component for one in found] == [*NAMES, "replica 4"]
-    assert [one.orders for one in found] == [5, -1, -1, -1]
-    assert "behind" in found[1].position
-    assert "does not answer" in found[2].position
+    assert [one.order_count for one in found] == [5, -1, -1, -1]
+    assert "behind" in found[1].replication_position
+    assert "does not answer" in found[2].replication_position
 
 
 async def test_audit_keeps_waiting_for_a_replica_that_is_still_rejoining() -> None:
     shop = Shop(*[[copy(100), None]] * 4, [copy(100), copy(100)])
     found = await read_replica_states(shop, NAMES, 1.0, AsyncMock(return_value=True))
-    assert [one.orders for one in found] == [5, 5]
+    assert [one.order_count for one in found] == [5, 5]
 
 
 async def test_replicas_are_not_called_stale_when_the_primary_wal_position_drops() -> (
@@ -199,7 +199,7 @@ async def test_replicas_are_not_called_stale_when_the_primary_wal_position_drops
         {"primary": copy(at), "copies": [copy(at), copy(100)]} for at in (900, 100)
     ]
     found = await read_replica_states(AsyncMock(side_effect=bodies), NAMES)
-    assert [one.orders for one in found] == [5, 5]
+    assert [one.order_count for one in found] == [5, 5]
 
 
 async def test_single_database_shop_reports_no_replicas() -> None:

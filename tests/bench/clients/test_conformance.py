@@ -19,7 +19,7 @@ import pytest
 from aiohttp import web
 
 from chandlery.bench.analysis.orders import run_correctness_checks
-from chandlery.bench.clients.interface import Adapter, Operation
+from chandlery.bench.clients.interface import Operation, TargetAdapter
 from chandlery.bench.errors import BenchError
 from chandlery.bench.load.factory import make_adapter
 from chandlery.bench.results.samples import (
@@ -51,7 +51,7 @@ QUICK = dataclasses.replace(load_scenario(find_scenario("quick")), customers=CUS
 @asynccontextmanager
 async def shopping(
     running: RunningTarget, client: str
-) -> AsyncIterator[tuple[Adapter, list[Session]]]:
+) -> AsyncIterator[tuple[TargetAdapter, list[Session]]]:
     """Yield an open adapter for a running target, provisioned for a few sessions."""
     adapter = make_adapter(running.descriptor, running.folder, client)
     await adapter.open()
@@ -69,7 +69,7 @@ async def shopping(
 
 
 async def act(
-    adapter: Adapter,
+    adapter: TargetAdapter,
     session: Session,
     position: int,
     order: str | None,
@@ -138,7 +138,7 @@ async def shop_at(running: RunningTarget, client: str) -> None:
         audit = await adapter.audit()
         verdict, checks = run_correctness_checks(records, audit)
         assert verdict.passes, (name, verdict)
-        assert (verdict.acknowledged, verdict.there) == (3, 3)
+        assert (verdict.acknowledged_count, verdict.stored_count) == (3, 3)
         assert [c for c in checks if c.passed is False] == []
         assert {c.name for c in checks if c.passed} >= {
             "money conserved",

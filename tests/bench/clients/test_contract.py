@@ -20,10 +20,10 @@ from chandlery.bench.clients.nodes import (
     wait_for_height_on_all_nodes,
 )
 from chandlery.bench.clients.state import largest_agreeing_node_group, read_logs
-from chandlery.bench.clients.wallets import Account, Fees, TransactionCall, Wallets
+from chandlery.bench.clients.wallets import Account, Fees, UnsignedTransaction, Wallets
 from chandlery.bench.commands.sustained.sending import (
     OrderProgress,
-    tracking_receipts,
+    track_receipts,
     wait_until_orders_settled,
 )
 from chandlery.bench.errors import BenchError
@@ -134,7 +134,9 @@ async def test_audit_waits_for_a_restarted_node_to_catch_up(
     height = await read_highest_block_number(nodes)
     assert height == 9
     told = await read_node_states(nodes, SHOP, NAMES, height)
-    assert {(w.orders, w.position, w.digest) for w in told} == {(9, "block 9", "0xa9")}
+    assert {(w.order_count, w.replication_position, w.digest) for w in told} == {
+        (9, "block 9", "0xa9")
+    }
 
 
 @pytest.mark.parametrize(("start_s", "is_found"), [(60, True), (100, False)])
@@ -167,7 +169,7 @@ async def test_chain_height_is_never_below_the_height_seen_on_a_now_dead_node() 
 async def test_orders_are_read_from_the_largest_group_of_agreeing_nodes() -> None:
     nodes = Catching(now=[4, 9, 9], last=[4, 9, 9])
     told = await read_node_states(nodes, SHOP, NAMES, 9)
-    assert mentions(told[0].position, "behind", "4 of 9")
+    assert mentions(told[0].replication_position, "behind", "4 of 9")
     nodes.read.clear()
     await largest_agreeing_node_group(nodes, told).call_any_node(
         "eth_getBlockByNumber", "0x9"
@@ -203,22 +205,22 @@ async def test_receipt_tracking_fails_over_without_counting_blocks_twice() -> No
     nodes = Catching(now=[4, 2], last=[6, 8])
 
     progress = OrderProgress(
-        due_at_s_by_hash={hex(number): 0.0 for number in (5, 6, 7, 8)}
+        due_time_s_by_order={hex(number): 0.0 for number in (5, 6, 7, 8)}
     )
     real = nodes.call
 
     async def call(node: int, method: str, *params: Any) -> Any:
-        if "0x6" in progress.finalized_at_s_by_hash:
+        if "0x6" in progress.finality_time_s_by_order:
             nodes.dead.add(0)
         return await real(node, method, *params)
 
     nodes.call = call  # type: ignore[method-assign]
-    async with tracking_receipts(nodes, progress):
+    async with track_receipts(nodes, progress):
         await wait_until_orders_settled(
-            lambda: len(progress.finalized_at_s_by_hash) == 4, 30
+            lambda: len(progress.finality_time_s_by_order) == 4, 30
         )
     assert progress.block_count == 4
-    assert sorted(progress.finalized_at_s_by_hash) == ["0x5", "0x6", "0x7", "0x8"]
+    assert sorted(progress.finality_time_s_by_order) == ["0x5", "0x6", "0x7", "0x8"]
 
 
 # Each transaction gets its own nonce, whatever happens to the previous one.
@@ -226,8 +228,8 @@ async def test_receipt_tracking_fails_over_without_counting_blocks_twice() -> No
 STEP = SessionStep("place_order", 0.0, 0, 1, "ab")
 
 
-def call_of(session: Session, position: int) -> TransactionCall:
-    return TransactionCall(bytes(20), session.number, b"", 21_000)
+def call_of(session: Session, position: int) -> UnsignedTransaction:
+    return UnsignedTransaction(bytes(20), session.number, b"", 21_000)
 
 
 def visits(*numbers: int) -> list[Session]:
@@ -237,7 +239,7 @@ def visits(*numbers: int) -> list[Session]:
 
 def wallets(plan: list[Session]) -> Wallets:
     made = Wallets([Account.from_seed("seed", 0)], Fees(1, 100, 1))
-    made.presign_plan(plan, ("place_order",), call_of)
+    made.presign_planned_transactions(plan, ("place_order",), call_of)
     return made
 
 
@@ -277,7 +279,7 @@ def test_concurrent_sessions_never_share_a_nonce() -> None:
     first, second = plan = visits(1, 2)
     made = wallets(plan)
     one = made.transaction_for_step(first, 0, call_of)
-    with made.reserving_nonce(one):
+    with made.reserve_nonce(one):
         # The first session's request is still unanswered.
         other = made.transaction_for_step(second, 0, call_of)
     assert (one.nonce, other.nonce) == (0, 1)
@@ -287,7 +289,7 @@ def test_nonce_is_reused_after_its_transaction_was_definitely_rejected() -> None
     first, second = plan = visits(1, 2)
     made = wallets(plan)
     one = made.transaction_for_step(first, 0, call_of)
-    with made.reserving_nonce(one):
+    with made.reserve_nonce(one):
         pass  # The transaction was definitely rejected.
     other = made.transaction_for_step(second, 0, call_of)
     assert other.nonce == one.nonce == 0
@@ -328,7 +330,7 @@ async def test_unsent_order_outcome_is_unknown_if_another_session_may_resend_it(
     try:
         operation = Operation(first, 0, STEP, None, attempt_number=1)
         assert (await adapter.perform(operation)).outcome == RequestOutcome.FAILED
-        with made.reserving_nonce(made.transaction_for_step(first, 0, call_of)):
+        with made.reserve_nonce(made.transaction_for_step(first, 0, call_of)):
             made.transaction_for_step(second, 0, call_of)
         answer = await adapter.perform(operation)
         assert (answer.outcome, answer.retryable) == (RequestOutcome.UNKNOWN, True)
@@ -500,7 +502,7 @@ FEES = Fees(chain_id=7101, max_fee=50 * 10**9, priority_fee=10**9)
 @pytest.mark.parametrize("nonce", [0, 1, 127, 128, 70_000])
 def test_signed_transaction_matches_the_reference_library(nonce: int) -> None:
     secret = bytes(range(1, 33))
-    call = TransactionCall(b"\x11" * 20, 10**15 + nonce, b"\x00\x01data", 210_000)
+    call = UnsignedTransaction(b"\x11" * 20, 10**15 + nonce, b"\x00\x01data", 210_000)
     mine = Account(secret).sign(FEES, nonce, call)
     theirs = Reference.from_key(secret).sign_transaction(
         {
@@ -521,7 +523,7 @@ def test_signed_transaction_matches_the_reference_library(nonce: int) -> None:
 
 def test_pre_london_chain_gets_a_legacy_transaction() -> None:
     secret = bytes(range(1, 33))
-    call = TransactionCall(b"\x11" * 20, 10**15, b"\x00\x01data", 210_000)
+    call = UnsignedTransaction(b"\x11" * 20, 10**15, b"\x00\x01data", 210_000)
     mine = Account(secret).sign(Fees(7101, 10**9, None), 3, call)
     theirs = Reference.from_key(secret).sign_transaction(
         {

@@ -12,9 +12,9 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from chandlery.bench.clients.control import (
-    ControlError,
     SupervisorClient,
-    primary_locator,
+    SupervisorRequestError,
+    make_primary_db_lookup,
 )
 
 STATE = {"name": "a", "role": "web", "state": "running", "pid": 1, "cpu_seconds": 2.5}
@@ -70,7 +70,7 @@ async def test_rejected_supervisor_request_raises_with_the_supervisors_error_mes
     answers = {"pause": {"ok": False, "error": "it is dead; restart it"}}
     async with supervisor(tmp_path / "c", answers):
         control = SupervisorClient(str(tmp_path / "c"))
-        with pytest.raises(ControlError, match="it is dead; restart it"):
+        with pytest.raises(SupervisorRequestError, match="it is dead; restart it"):
             await control.pause("a")
         await control.close()
 
@@ -81,14 +81,14 @@ async def test_closed_control_connection_raises_and_next_request_reconnects(
     answers: dict[str, Any] = {"list": {"ok": True, "components": []}}
     async with supervisor(tmp_path / "c", answers):
         control = SupervisorClient(str(tmp_path / "c"))
-        with pytest.raises(ControlError, match="does not answer 'resume'"):
+        with pytest.raises(SupervisorRequestError, match="does not answer 'resume'"):
             await control.resume("a")
         assert await control.components() == []
         await control.close()
 
 
 async def test_missing_supervisor_raises_an_error_with_a_hint(tmp_path: Path) -> None:
-    with pytest.raises(ControlError, match="is the target still up"):
+    with pytest.raises(SupervisorRequestError, match="is the target still up"):
         await SupervisorClient(str(tmp_path / "absent")).components()
 
 
@@ -115,7 +115,7 @@ async def test_primary_lookup_returns_the_database_that_patroni_reports_as_prima
             "db2": str(two.make_url("")).rstrip("/"),
         }
         (tmp_path / "admin.json").write_text(json.dumps({"agents": agents}))
-        locate = primary_locator(tmp_path)
+        locate = make_primary_db_lookup(tmp_path)
         assert locate is not None
         assert await locate("primary") == "db2"
         assert await locate("web") is None
@@ -124,6 +124,6 @@ async def test_primary_lookup_returns_the_database_that_patroni_reports_as_prima
 
 
 def test_primary_database_lookup_is_unavailable_without_patroni(tmp_path: Path) -> None:
-    assert primary_locator(tmp_path) is None
+    assert make_primary_db_lookup(tmp_path) is None
     (tmp_path / "admin.json").write_text("{}")
-    assert primary_locator(tmp_path) is None
+    assert make_primary_db_lookup(tmp_path) is None

@@ -43,7 +43,7 @@ def readers(adapter: ChainAdapter, step: SessionStep) -> list[int]:
     client = adapter.client
     if step is BROWSE:
         return [client._nodes_for_reads.choose_node(n) for n in range(8)]
-    return [client._read_your_writes_nodes(n).choose_node(n) for n in range(8)]
+    return [client._nodes_with_customer_writes(n).choose_node(n) for n in range(8)]
 
 
 def test_reads_are_spread_evenly_over_followers_and_writes_over_validators(
@@ -103,7 +103,7 @@ async def test_order_status_read_fails_over_when_the_only_follower_node_is_kille
             )
             track = operation_of(TRACK, order=placed.order_id)
             async with asyncio.timeout(60):
-                while client.client._read_your_writes_nodes(0).choose_node(0) != 1:  # noqa: ASYNC110
+                while client.client._nodes_with_customer_writes(0).choose_node(0) != 1:  # noqa: ASYNC110
                     await asyncio.sleep(0.05)
             assert (await client.perform(track)).outcome is RequestOutcome.OK
             await control.request("kill", component="node2")

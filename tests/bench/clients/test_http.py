@@ -478,12 +478,12 @@ async def test_request_error_omits_the_secrets_of_its_url(client: str) -> None:
 
 async def in_line(
     count: int, monkeypatch: pytest.MonkeyPatch
-) -> tuple[http.ConnectionLimit, list[asyncio.Task[None]], SimpleNamespace]:
+) -> tuple[http.InFlightRequestLimiter, list[asyncio.Task[None]], SimpleNamespace]:
     """Queue requests for a single connection, starting at time 0 of a fake clock."""
     clock = SimpleNamespace(monotonic=lambda: 0.0)
     monkeypatch.setattr(http, "time", clock)
     monkeypatch.setattr(http, "CONNECTIONS_MAX", 1)
-    limit = http.ConnectionLimit()
+    limit = http.InFlightRequestLimiter()
     await limit.acquire()
     waiting = [asyncio.create_task(limit.acquire()) for _ in range(count)]
     await asyncio.sleep(0)

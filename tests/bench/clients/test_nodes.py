@@ -209,7 +209,7 @@ async def test_rpc_client_with_its_own_connection_pool_is_not_blocked_by_a_full_
     monkeypatch.setattr("chandlery.bench.clients.http.CONNECTIONS_MAX", 1)
     async with two_nodes() as (known, servers):
         crowd = NodeClient(known.urls, client)
-        apart = crowd.with_own_connection_pool()
+        apart = crowd.with_separate_connection_pool()
         await asyncio.gather(crowd.open(), apart.open())
         servers[0].thawed.clear()
         waiting = asyncio.create_task(crowd.call(0, "eth_blockNumber"))

@@ -18,7 +18,7 @@ from chandlery.bench.clients.wallets import (
     Account,
     Fees,
     SignedTransaction,
-    TransactionCall,
+    UnsignedTransaction,
 )
 from chandlery.bench.errors import BenchError
 from chandlery.bench.progress import Terminal
@@ -92,7 +92,9 @@ class FakeChain:
 
     def spend(self, account: Account, nonce: int, wei: int) -> None:
         self.add(
-            account.sign(FEES, nonce, TransactionCall(ELSEWHERE, wei, b"", FEE)).raw_hex
+            account.sign(
+                FEES, nonce, UnsignedTransaction(ELSEWHERE, wei, b"", FEE)
+            ).raw_hex
         )
 
     async def refund(self, *before: int) -> RefundResult:

@@ -246,7 +246,7 @@ class Full:
 
     urls = ("http://one", "http://two")
 
-    def rtt_above_nearest_s(self, node: int) -> float:
+    def extra_rtt_vs_nearest_node_s(self, node: int) -> float:
         return 0.0
 
     async def call(self, node: int, method: str, *params: Any) -> list[Any]:

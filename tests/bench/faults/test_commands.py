@@ -13,7 +13,7 @@ from chandlery.bench.commands.compare import target_and_fault_errors
 from chandlery.bench.errors import BenchError
 from chandlery.bench.faults.commands import (
     CommandFailed,
-    injecting_fault_via_shell,
+    inject_fault_via_shell,
     redact_fault_commands,
     redact_output,
     restore_fault_commands,
@@ -46,7 +46,7 @@ async def test_inject_and_heal_commands_run_in_order_with_their_output_logged(
     tmp_path,
 ) -> None:
     log = tmp_path / "log"
-    async with injecting_fault_via_shell(
+    async with inject_fault_via_shell(
         fault("echo down; touch broken", "rm broken; echo up >&2"), log, pytest.fail
     ):
         assert (tmp_path / "broken").exists()
@@ -57,7 +57,7 @@ async def test_inject_and_heal_commands_run_in_order_with_their_output_logged(
 
 async def test_heal_command_runs_even_if_the_inject_command_fails(tmp_path) -> None:
     with pytest.raises(CommandFailed, match="inject command exited with code 3"):
-        async with injecting_fault_via_shell(
+        async with inject_fault_via_shell(
             fault("exit 3"), tmp_path / "log", pytest.fail
         ):
             pytest.fail("the fault was not injected")
@@ -68,9 +68,7 @@ async def test_hanging_fault_injection_and_heal_commands_time_out(tmp_path) -> N
     unhealed: list[str] = []
     hanging = fault("sleep 600", "sleep 600", 0.1)
     with pytest.raises(CommandFailed, match="inject command exceeded"):
-        async with injecting_fault_via_shell(
-            hanging, tmp_path / "log", unhealed.append
-        ):
+        async with inject_fault_via_shell(hanging, tmp_path / "log", unhealed.append):
             pass
     assert ["heal command exceeded" in reason for reason in unhealed] == [True]
 
@@ -80,9 +78,7 @@ async def test_heal_command_runs_when_the_fault_task_is_cancelled(
     tmp_path, inject
 ) -> None:
     async def hold() -> None:
-        async with injecting_fault_via_shell(
-            fault(inject), tmp_path / "log", pytest.fail
-        ):
+        async with inject_fault_via_shell(fault(inject), tmp_path / "log", pytest.fail):
             await asyncio.Event().wait()
 
     task = asyncio.create_task(hold())
@@ -94,12 +90,12 @@ async def test_heal_command_runs_when_the_fault_task_is_cancelled(
 
 KILLED = """
 import asyncio, pathlib
-from chandlery.bench.faults.commands import injecting_fault_via_shell
+from chandlery.bench.faults.commands import inject_fault_via_shell
 from chandlery.bench.workload.scenario import Fault
 inject = "touch began; until [ -e go ]; do sleep 0.05; done; touch broken"
 async def main():
     fault = Fault("kill", (), 0, inject=inject, heal="mv broken healed")
-    async with injecting_fault_via_shell(fault, pathlib.Path("log"), print):
+    async with inject_fault_via_shell(fault, pathlib.Path("log"), print):
         pass
 asyncio.run(main())
 """

@@ -31,7 +31,7 @@ from chandlery.bench.faults.effects import (
 from chandlery.bench.faults.equipment import FaultTools, LinkRelays, Sites
 from chandlery.bench.faults.injector import KINDS, FaultInjector, FaultUnavailable
 from chandlery.bench.faults.processes import component_state
-from chandlery.bench.targets.launch import short_temp_folder
+from chandlery.bench.targets.launch import make_temp_folder_for_sockets
 from chandlery.bench.workload.fault_kinds import (
     InjectionTool,
     fault_kinds_injectable_by,
@@ -123,7 +123,7 @@ async def target(
     monkeypatch.setattr("chandlery.bench.faults.devices.TMPFS_DISK_SIZE_MB", 1)
     monkeypatch.setattr("chandlery.bench.faults.processes.CRASH_RESTART_DELAY_S", 0.05)
     folder, equipment, ports = (
-        short_temp_folder("probe-"),
+        make_temp_folder_for_sockets("probe-"),
         FaultTools(),
         find_free_ports(2),
     )

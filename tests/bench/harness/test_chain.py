@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.bench.clients.interface import Adapter, CustomerShard, Operation
+from chandlery.bench.clients.interface import CustomerShard, Operation, TargetAdapter
 from chandlery.bench.harness.loading import load_workload
 from chandlery.bench.harness.mistakes import WorkloadError
 from chandlery.bench.load.factory import make_adapter
@@ -90,7 +90,7 @@ PLAN = [
 @asynccontextmanager
 async def opened(
     running: RunningTarget, folder: Path, text: str
-) -> AsyncIterator[Adapter]:
+) -> AsyncIterator[TargetAdapter]:
     workload = load_workload(saved(folder, text))
     adapter = make_adapter(running.descriptor, running.folder, workload=workload)
     await adapter.open()

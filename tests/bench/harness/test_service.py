@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.bench.clients.interface import Adapter, CustomerShard, Operation
+from chandlery.bench.clients.interface import CustomerShard, Operation, TargetAdapter
 from chandlery.bench.harness import adapter as harness
 from chandlery.bench.harness.loading import load_workload
 from chandlery.bench.harness.mistakes import WorkloadError
@@ -47,7 +47,7 @@ async def service(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[NotesService
 @asynccontextmanager
 async def opened(
     service: NotesService, folder: Path, text: str = NOTES
-) -> AsyncIterator[Adapter]:
+) -> AsyncIterator[TargetAdapter]:
     endpoints = (Endpoint(service.url, "http", "web1"),)
     descriptor = TargetDescriptor(
         "central", "by URL", endpoints, None, (), (), None, "", {}
@@ -64,7 +64,7 @@ async def opened(
 @asynccontextmanager
 async def ready(
     service: NotesService, folder: Path, text: str = NOTES
-) -> AsyncIterator[Adapter]:
+) -> AsyncIterator[TargetAdapter]:
     async with opened(service, folder, text) as adapter:
         await adapter.setup(4, print)
         await adapter.prepare_for_sessions(PLAN, print)

@@ -17,11 +17,11 @@ from tests.common.wording import mentions
 
 DEAD = FaultResult(
     *("node2", "validator", "", "kill"),
-    method="supervisor",
-    begun_s=10.0,
-    ended_s=20.0,
-    watched_to_s=25.0,
-    well_again_s=0.0,
+    injection_method="supervisor",
+    began_at_s=10.0,
+    ended_at_s=20.0,
+    observed_until_s=25.0,
+    recovery_time_s=0.0,
 )
 CHAIN = TargetDescriptor(
     "chain",

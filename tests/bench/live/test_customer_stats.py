@@ -24,7 +24,7 @@ def written(folder: Path, *records: OperationRecord) -> LiveCustomerStats:
     """Write the records, and return their statistics once the load has ended."""
     writer = LineWriter(folder / HISTORY_FILE)
     for one in records:
-        writer.record(one)
+        writer.write_operation(one)
     writer.close()
     shoppers = LiveCustomerStats(folder)
     shoppers.read_new_operation_records()

@@ -15,7 +15,7 @@ from chandlery.bench.faults.injector import FaultInjector, FaultTools, LinkRelay
 from chandlery.bench.live.customer_stats import LiveCustomerStats
 from chandlery.bench.live.regions import (
     check_region_action,
-    handling_partition_requests,
+    handle_partition_requests,
     region_states,
 )
 from chandlery.bench.results.descriptor import site_diagram_entries
@@ -59,7 +59,7 @@ def test_each_region_shows_the_latency_of_its_own_customers(trial: Path) -> None
         order = attempted(
             "place_order", 10.0, ended_s, customer=customer, session=number
         )
-        history.record(order)
+        history.write_operation(order)
     history.close()
     now = {"began_at": time.time() - 12, "faults": [], "buying": []}
     write_json(trial / LIVE_STATE_FILE, now)
@@ -105,7 +105,7 @@ async def test_regions_partitioned_from_the_dashboard_reconnect_when_the_trial_e
             == bool(cut)
         )
 
-    async with handling_partition_requests(trial, injector, lambda: shown.append(1)):
+    async with handle_partition_requests(trial, injector, lambda: shown.append(1)):
         click(trial, "london", "cut")
         await until("london")
         click(trial, "tokyo", "cut")

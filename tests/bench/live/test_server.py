@@ -57,8 +57,8 @@ async def test_dashboard_counts_orders_as_they_are_appended_to_the_history_file(
     assert (before["phase"], before["sold"]) == ("running", 0)
     writer = LineWriter(trial / HISTORY_FILE)
     for number in range(20):
-        writer.record(record(number, 10.0))
-    writer.record(record(20, 10.0, "failed"))
+        writer.write_operation(record(number, 10.0))
+    writer.write_operation(record(20, 10.0, "failed"))
     writer.flush()
     with (trial / HISTORY_FILE).open("ab") as file:
         file.write(b'{"half a li')  # The writer has not finished this line.
@@ -78,7 +78,7 @@ async def test_dashboard_shows_a_target_as_running_during_its_load_sweep(
     assert (await state_of(client, "single"))["phase"] == "done"
     probe = run.sweep_probe_folder("single", 99)
     writer = LineWriter(probe / HISTORY_FILE)
-    writer.record(record(0, 10.0))
+    writer.write_operation(record(0, 10.0))
     writer.close()
     found = await state_of(client, "single")
     assert (found["phase"], found["sold"]) == ("running", 1)
@@ -117,7 +117,7 @@ async def break_by_hand(
     assert (await state_of(client, "single"))["by_hand"] == ["kill server1"]
     trial = analyse_run(run).targets[0].trials[0]
     assert not trial.is_valid
-    assert any(gate.name == "parts touched by hand" for gate in trial.gates)
+    assert any(gate.name == "parts touched by hand" for gate in trial.validity_checks)
     for wrong in ({**click, "part": "x"}, {**click, "action": "erase"}):
         assert (await client.post("/act", json=wrong)).status == 409
 
@@ -198,6 +198,6 @@ def test_background_error_is_removed_from_the_file_when_its_task_succeeds(
     errors = BackgroundErrors(tmp_path)
     for work in ("Reading", "Counting"):
         errors.record_error(work, OSError("no relay"))
-    with errors.recording_errors("Reading"):
+    with errors.catch_and_record_errors("Reading"):
         pass
     assert read_background_errors(tmp_path) == "Counting failed: no relay."

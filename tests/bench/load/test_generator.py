@@ -30,8 +30,8 @@ from chandlery.bench.load.generator import (
     LoadGenerator,
     PreciseTimer,
     _backoff_ms,
-    low_latency_scheduling,
-    short_gc_pauses,
+    keep_gc_pauses_short,
+    use_low_latency_scheduling,
 )
 from chandlery.bench.results.history import RawTrial, read_history
 from chandlery.bench.results.samples import (
@@ -455,7 +455,7 @@ def test_each_garbage_collection_during_the_load_scans_few_objects() -> None:
             looked_at.append(sum(len(gc.get_objects(age)) for age in ages))
 
     gc.collect()
-    with short_gc_pauses():
+    with keep_gc_pauses_short():
         gone = weakref.ref(Knot())
         gc.callbacks.append(note)
         try:
@@ -534,7 +534,7 @@ async def test_sleep_until_a_past_time_returns_immediately(timer: PreciseTimer) 
 
 def test_scheduling_policy_is_restored_after_the_load() -> None:
     usual = os.sched_getscheduler(0)
-    with low_latency_scheduling() as name:
+    with use_low_latency_scheduling() as name:
         assert name in (
             REAL_TIME_POLICY,
             SHORT_TIME_SLICE_POLICY,
@@ -553,13 +553,13 @@ def test_denied_real_time_scheduling_falls_back_to_an_unprivileged_policy(
         raise PermissionError
 
     monkeypatch.setattr(module.os, "sched_setscheduler", refuse)
-    with low_latency_scheduling() as name:
+    with use_low_latency_scheduling() as name:
         assert name in (SHORT_TIME_SLICE_POLICY, DEFAULT_SCHEDULING_POLICY)
 
 
 def test_child_process_does_not_inherit_the_scheduling_policy() -> None:
     usual = os.sched_getscheduler(0)
-    with low_latency_scheduling():
+    with use_low_latency_scheduling():
         child = os.fork()
         if child == 0:
             os._exit(0 if os.sched_getscheduler(0) == usual else 1)

@@ -29,8 +29,8 @@ from chandlery.bench.commands.compare import RunRequest, measure_all_targets, re
 from chandlery.bench.errors import BenchError
 from chandlery.bench.faults.devices import why_no_preload_library
 from chandlery.bench.load.workers import (
-    ClockPing,
     LoadWorker,
+    RemoteClockReading,
     WorkerPool,
     WorkerResult,
     WorkerSettings,
@@ -123,12 +123,12 @@ def test_three_load_generators_together_run_each_planned_request_once(
     counts = Counter({name: len(refs) for name, refs in planted.items()})
     assert min(counts[n] for n in ("lost", "duplicated", "orphaned", "vanished")) >= 5
     result = analyse_trial(raw, plan, 1)
-    assert set(result.orders.lost) == planted["lost"]
-    assert set(result.orders.duplicated) == planted["duplicated"]
-    assert set(result.orders.recovered) == planted["orphaned"]
-    assert set(result.orders.unknown) == planted["vanished"]
-    assert result.orders.unexpected == ()
-    assert result.orders.altered == (), "every order has its own customer"
+    assert set(result.order_verdict.lost) == planted["lost"]
+    assert set(result.order_verdict.duplicated) == planted["duplicated"]
+    assert set(result.order_verdict.in_doubt_but_stored) == planted["orphaned"]
+    assert set(result.order_verdict.in_doubt_and_not_stored) == planted["vanished"]
+    assert result.order_verdict.unexpected == ()
+    assert result.order_verdict.altered == (), "every order has its own customer"
 
     generators = raw.metadata["generators"]
     assert sum(one["load"]["sessions"] for one in generators) == len(whole)
@@ -215,12 +215,12 @@ AHEAD_NS = 12_345 * MS
 WALL_AHEAD_NS = -250 * MS
 
 
-def ping(asked_ms: float, there_ms: float, back_ms: float) -> ClockPing:
+def ping(asked_ms: float, there_ms: float, back_ms: float) -> RemoteClockReading:
     """Return a ping to a clock that is offset by the constants above."""
     read_ns = int((asked_ms + there_ms) * MS)
     answered_ns = read_ns + int(back_ms * MS)
     wall_zero_ns = 1_800_000_000 * 1000 * MS
-    return ClockPing(
+    return RemoteClockReading(
         int(asked_ms * MS),
         answered_ns,
         wall_zero_ns + answered_ns,
@@ -259,7 +259,7 @@ def shard_folder(root: Path, shard: int, records: list[OperationRecord]) -> Path
         LineWriter(folder / GENERATOR_LAG_FILE),
     )
     for item in records:
-        history.record(item)
+        history.write_operation(item)
     for second in range(2):
         lag.write_line(
             {"second": second, "lags_us": [shard], "generator_cpu_ms": shard}

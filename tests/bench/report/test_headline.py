@@ -118,9 +118,9 @@ def test_outage_and_lost_orders_are_reported_separately_for_each_of_two_faults(
     two_faults: RunResult,
 ) -> None:
     crash, kill = two_faults.targets[0].trials[0].faults
-    assert (crash.requests_failed, kill.requests_failed) == (120, 320)
-    assert crash.last_failure_s < KILL_S + 6.1
-    assert (crash.sells_again, kill.sells_again) == (True, False)
+    assert (crash.failed_request_count, kill.failed_request_count) == (120, 320)
+    assert crash.last_request_failure_at_s < KILL_S + 6.1
+    assert (crash.accepts_orders_at_end, kill.accepts_orders_at_end) == (True, False)
     outages = run_as_json(two_faults)["targets"][0]["outages"]
     assert [(o["outage_s"], o["observed_s"], o["orders_lost"]) for o in outages] == [
         (pytest.approx(5.91), 20, 1),
@@ -178,7 +178,7 @@ def test_shaded_width_in_the_timeline_chart_equals_the_outage_duration(
     shaded_s = {
         title.text.split()[0]: float(box.get("width"))
         / 100
-        * single.representative_trial.load_s
+        * single.representative_trial.load_duration_s
         for box in ElementTree.fromstring(f"<p>{drawing}</p>").iter("rect")
         for title in box
         if title.text

@@ -150,7 +150,7 @@ def test_acknowledged_order_missing_from_the_audit_file_is_reported_as_lost(
     write_json(path, audit)
     result = analyse_run(run)
     assert not result.passes_all_checks
-    assert len(result.targets[0].trials[0].orders.lost) == 1
+    assert len(result.targets[0].trials[0].order_verdict.lost) == 1
     assert mentions(audit_summary(result), "1 of 1,460", "lost")
     assert badges_on(page_of(run)) & {"passed", "failed"} == {"failed"}
     assert any(mentions(line, "FAILED", "order lost") for line in summary_lines(result))

@@ -110,7 +110,7 @@ def test_run_with_a_daily_load_curve_is_published_with_a_time_series_chart(
     path.write_text(path.read_text().replace("sessions_per_s = 32", day))
     folder = publish_report(analyse_run(run), tmp_path / "page").parent
     published = read_run(RunFolder.open(folder))
-    periods = published.targets[0].trials[0].periods
+    periods = published.targets[0].trials[0].order_statistics_by_period
     assert len(periods) == 24
     assert mean(p.orders_per_s for p in periods) == pytest.approx(ORDERS_PER_S)
     assert (folder / "day.svg").read_text() == daily_load_chart(published).svg

@@ -10,7 +10,7 @@ from chandlery.bench.analysis.advice import FailureSeverity, worst_failure_sever
 from chandlery.bench.analysis.regions import site_results
 from chandlery.bench.analysis.run import RunResult, analyse_run
 from chandlery.bench.report.regions import (
-    NOTE_BY_LINK_DELAY_METHOD,
+    LINK_DELAY_EXPLANATIONS,
     region_lines,
     regions_section,
     regions_table,
@@ -18,8 +18,8 @@ from chandlery.bench.report.regions import (
 from chandlery.bench.report.summary import opening_summary
 from chandlery.bench.results.document import Chart, as_html
 from chandlery.bench.results.folder import (
-    LINK_DELAY_METHOD_PACKETS,
-    LINK_DELAY_METHOD_RELAY,
+    LINKS_DELAYED_BY_RELAY,
+    LINKS_DELAYED_PER_PACKET,
 )
 from chandlery.bench.workload.reading import load_scenario
 from chandlery.bench.workload.sites import parse_sites_option, site_toml_for_cities
@@ -48,11 +48,15 @@ def test_latency_is_attributed_to_the_region_of_the_customer(tmp_path: Path) -> 
     ]
     left = attempted("browse", 40, 41, "failed", customer=1, session=99)
     london, tokyo = site_results([*records, left], records, scenario, 35.0)
-    assert (london.name, london.orders) == ("london", 60)
-    assert (tokyo.name, tokyo.orders) == ("tokyo", 30)
-    assert london.order_ms == pytest.approx(100, rel=0.01)
-    assert tokyo.order_ms == pytest.approx(300, rel=0.01)
-    assert (london.after_fault, tokyo.after_fault, tokyo.served_after) == (0, 1, 0)
+    assert (london.name, london.order_count) == ("london", 60)
+    assert (tokyo.name, tokyo.order_count) == ("tokyo", 30)
+    assert london.order_p50_ms == pytest.approx(100, rel=0.01)
+    assert tokyo.order_p50_ms == pytest.approx(300, rel=0.01)
+    assert (
+        london.sessions_after_fault,
+        tokyo.sessions_after_fault,
+        tokyo.sessions_served_after_fault,
+    ) == (0, 1, 0)
 
 
 def test_region_table_has_a_row_per_region(result: RunResult) -> None:
@@ -72,12 +76,12 @@ def test_report_claims_packet_level_network_delay_only_if_all_trials_used_it(
         trial for target in result.measured_targets for trial in target.trials
     ]
     for trial in others:
-        trial.facts["links"] = "packets"
-    assert escape(NOTE_BY_LINK_DELAY_METHOD[LINK_DELAY_METHOD_RELAY]) in as_html(
+        trial.raw_metadata["links"] = "packets"
+    assert escape(LINK_DELAY_EXPLANATIONS[LINKS_DELAYED_BY_RELAY]) in as_html(
         regions_section(result).blocks
     )
-    last.facts["links"] = "packets"
-    assert escape(NOTE_BY_LINK_DELAY_METHOD[LINK_DELAY_METHOD_PACKETS]) in as_html(
+    last.raw_metadata["links"] = "packets"
+    assert escape(LINK_DELAY_EXPLANATIONS[LINKS_DELAYED_PER_PACKET]) in as_html(
         regions_section(result).blocks
     )
 
@@ -104,7 +108,12 @@ def test_shop_is_down_during_the_outage_of_its_only_region(
     [trial] = target.trials
     [fault] = trial.faults
     trial.faults[:] = [
-        replace(fault, role="place", component=dark, running_s=fault.asked_s + 10)
+        replace(
+            fault,
+            role="place",
+            component=dark,
+            running_again_at_s=fault.injected_at_s + 10,
+        )
     ]
     result = replace(result, scenario=replace(result.scenario, sites=sites))
     assert worst_failure_severity(result, target) is death

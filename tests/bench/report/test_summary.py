@@ -26,7 +26,7 @@ from chandlery.bench.report.page import (
 from chandlery.bench.report.ratios import compare_targets
 from chandlery.bench.report.summary import opening_summary
 from chandlery.bench.report.trust import (
-    colluders_to_halt_and_fork,
+    count_colluders_to_halt_and_fork,
     describe_operator_risk,
     quorum_size,
     trust_assumptions,
@@ -221,7 +221,7 @@ def test_number_of_validators_needed_to_halt_or_fork_matches_the_qbft_quorum() -
     assert [quorum_size(n) for n in range(1, 30)] == [
         quorum_of_nodes(n) for n in range(1, 30)
     ]
-    needed = {count: colluders_to_halt_and_fork(count) for count in (2, 3, 4, 7)}
+    needed = {count: count_colluders_to_halt_and_fork(count) for count in (2, 3, 4, 7)}
     assert needed == {2: (1, 2), 3: (2, 1), 4: (2, 2), 7: (3, 3)}
     assert mentions(harm(1), "operator", "rewrite")
     assert [figures_in(harm(n)) for n in (2, 3, 4)] == [[1, 2, 2], [2, 3, 1], [2, 4]]
@@ -236,7 +236,7 @@ def test_failures_in_invalid_trials_are_listed_separately(tmp_path: Path) -> Non
     single = analyse_run(make_run(tmp_path)).targets[0]
     late = replace(
         single.representative_trial,
-        gates=[ValidityCheck("generator lag p99", 90.0, 5.0, "ms")],
+        validity_checks=[ValidityCheck("generator lag p99", 90.0, 5.0, "ms")],
     )
     both = total_failures(replace(single, trials=[late, single.representative_trial]))
     valid = total_failures(single)

@@ -115,7 +115,7 @@ def stored_run(
         (trial / name).unlink()
     history = LineWriter(trial / "history.jsonl")
     for record in records:
-        history.record(record)
+        history.write_operation(record)
     history.close()
     if workload.audited:
         written = [r for r in records if r.operation in workload.audited]

@@ -114,7 +114,7 @@ def write(path: Path, count: int) -> list[OperationRecord]:
     records = [dataclasses.replace(RECORD, session=n) for n in range(count)]
     writer = LineWriter(path)
     for record in records:
-        writer.record(record)
+        writer.write_operation(record)
     writer.close()
     return records
 
@@ -169,7 +169,7 @@ def test_missing_sample_file_reads_as_empty(tmp_path: Path) -> None:
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="no /dev/full here")
 def test_full_disk_error_names_the_file() -> None:
     writer = LineWriter(Path("/dev/full"))
-    writer.record(RECORD)
+    writer.write_operation(RECORD)
     with pytest.raises(StorageError, match="/dev/full: No space left on device"):
         writer.flush()
     with pytest.raises(StorageError, match="/dev/full"):
@@ -233,11 +233,11 @@ def test_filtering_columnar_history_matches_filtering_a_list(
 ) -> None:  # type: ignore[no-untyped-def]
     writer = LineWriter(tmp_path / "history.jsonl")
     for number in range(50):
-        writer.record(record(number))
+        writer.write_operation(record(number))
     writer.close()
     few = read_history(tmp_path / "history.jsonl")
     monkeypatch.setattr(
-        "chandlery.bench.results.history.COLUMNAR_STORAGE_ABOVE_RECORDS", 10
+        "chandlery.bench.results.history.RECORDS_KEPT_AS_OBJECTS_MAX", 10
     )
     many = read_history(tmp_path / "history.jsonl")
     assert (type(few), type(many)) == (list, History)

@@ -33,9 +33,9 @@ EARLIEST = {
 
 def test_fields_missing_from_old_manifests_and_trial_records_get_defaults() -> None:
     manifest = Manifest.from_json(EARLIEST)
-    assert manifest.requested_target_text("single") == "single"
+    assert manifest.target_as_requested("single") == "single"
     assert manifest.external_targets == []
-    assert not manifest.allowance.method
+    assert not manifest.cpu_allowance.limit_method
     assert manifest.remote_generator_pool is None
     trial = TrialMetadata.from_json({"seed": 1, "load": {"sessions": 3, "dropped": 1}})
     assert (trial.load_name, trial.repetition) == (DEFAULT_LOAD_LEVEL.name, 1)

@@ -5,7 +5,7 @@ import pytest
 from chandlery.bench.targets.spec import parse_target, target_roles_by_component
 from chandlery.bench.teaching.lab.lesson_run import BYZANTINE_NODE
 from chandlery.bench.teaching.story.chapters import Chapter, load_tour_content
-from chandlery.bench.teaching.story.event import ALLOWED_EXPECTED_OUTCOMES
+from chandlery.bench.teaching.story.event import OUTCOMES_A_CHAPTER_MAY_EXPECT
 
 BOOK = load_tour_content()
 CHAPTERS = BOOK.chapter
@@ -16,14 +16,14 @@ ACTIONS = {"kill", "cut", "double", "lie"}
 def test_tutorial_experiments_refer_only_to_existing_components_and_actions(
     chapter: Chapter,
 ) -> None:
-    home = CHAPTERS[BOOK.main_chapter_index_at_or_before(CHAPTERS.index(chapter))]
+    home = CHAPTERS[BOOK.find_main_chapter_index(CHAPTERS.index(chapter))]
     parts = [target_roles_by_component(parse_target(target)) for target in home.targets]
     parts = parts or [[BYZANTINE_NODE]]
     for trial in chapter.trial:
         assert {trial.part, *trial.also} <= {*parts[trial.shop]}
         assert trial.right < len(trial.guesses)
         assert trial.action in ACTIONS
-        assert trial.expect in ALLOWED_EXPECTED_OUTCOMES
+        assert trial.expect in OUTCOMES_A_CHAPTER_MAY_EXPECT
 
 
 def test_every_main_tutorial_chapter_but_the_last_introduces_the_next_one() -> None:

@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from chandlery.bench.teaching.story.chapters import (
+    AnswerToClosingQuestion,
     Chapter,
     ChapterExperiment,
-    ClosingQuestionAnswer,
     TourContent,
 )
 from chandlery.bench.teaching.story.server import serve_story_page
@@ -32,7 +32,7 @@ SHOP = Chapter(
 )
 CLOSER = Chapter("closer", "A closer look", ("The same shop.",), beside=True)
 LAST = Chapter("last", "Another server", ("A shop.",), ("synthetic",))
-CHOICE = ClosingQuestionAnswer("This one", "Then take it.")
+CHOICE = AnswerToClosingQuestion("This one", "Then take it.")
 BOOK = TourContent((SHOP, CLOSER, LAST), "Which would you take?", (CHOICE,))
 
 

@@ -20,7 +20,7 @@ from chandlery.bench.teaching.story.chapters import (
     TourContent,
     load_tour_content,
 )
-from chandlery.bench.teaching.story.classroom import serving_classroom
+from chandlery.bench.teaching.story.classroom import run_classroom_proxy
 from chandlery.bench.teaching.story.recording import record_story
 from chandlery.bench.teaching.story.server import page_files, serve_story_page
 from chandlery.bench.teaching.story.shops import (
@@ -354,7 +354,7 @@ async def test_classroom_visitors_can_buy_but_cannot_reach_admin_functions(
     try:
         async with (
             running_story(book, tmp_path, lambda _: None) as story,
-            serving_classroom(story.shop_urls_by_backend, "127.0.0.1", 0) as url,
+            run_classroom_proxy(story.shop_urls_by_backend, "127.0.0.1", 0) as url,
             aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=False)) as http,
         ):
             for number, name in enumerate(("pupil", "")):

@@ -10,8 +10,8 @@ import pytest
 
 from chandlery.bench.commands.workload_options import (
     WorkloadOptions,
+    apply_workload_to_targets,
     load_chosen_workload,
-    targets_with_workload,
 )
 from chandlery.bench.errors import BenchError
 from chandlery.bench.targets import application as applications
@@ -26,13 +26,13 @@ from chandlery.bench.targets.launch import (
     TargetError,
     up_command,
 )
-from chandlery.bench.targets.remote import make_launcher, targets_with_accounts_file
+from chandlery.bench.targets.remote import apply_accounts_file_to_targets, make_launcher
 from chandlery.bench.targets.spec import (
     TargetSpec,
+    explain_incompatible_targets,
     parse_target,
     parse_targets,
     spec_with_detection_timeout,
-    unrunnable_application_errors,
 )
 from chandlery.bench.workload.profile import UserApplication
 from chandlery.common.ports import LOOPBACK_HOST, find_free_ports
@@ -59,7 +59,7 @@ def target(text: str, application: UserApplication | None = SERVICE) -> TargetSp
 def test_target_that_cannot_run_the_user_supplied_app_is_rejected(
     text: str, application: UserApplication | None, reason: str
 ) -> None:
-    (error,) = unrunnable_application_errors(
+    (error,) = explain_incompatible_targets(
         [target(text, application), target("redundant")]
     )
     assert reason in error
@@ -153,9 +153,9 @@ def test_service_archive_omits_key_files_and_benchmark_output(
         (source / name).write_text(name)
     (source / "workload.py").write_text(EXAMPLE.read_text())
     specs = parse_targets(("single", "chain=http://127.0.0.1:1"))
-    specs = targets_with_accounts_file(specs, str(source / "app/../keys.json"))
+    specs = apply_accounts_file_to_targets(specs, str(source / "app/../keys.json"))
     chosen = load_chosen_workload(WorkloadOptions(source / "workload.py", "serve"))
-    application = targets_with_workload(specs, chosen)[0].application
+    application = apply_workload_to_targets(specs, chosen)[0].application
     assert application is not None
     unpack_service(pack_service(application.folder, application.private_files), copy)
     copied = {path.name for path in copy.rglob("*") if path.is_file()}

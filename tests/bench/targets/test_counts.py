@@ -13,7 +13,7 @@ from chandlery.bench.targets.spec import (
     parse_target,
     spec_with_detection_timeout,
     target_roles_by_component,
-    with_multi_region,
+    upgrade_targets_to_multi_region,
 )
 from chandlery.bench.workload.sites import (
     assign_components_to_sites,
@@ -123,7 +123,9 @@ def test_server_counts_in_a_target_name_are_kept_when_other_options_change() -> 
     timed = spec_with_detection_timeout(parse_target("cached-web-4-detect-20s"), 30)
     assert timed is not None
     assert (timed.name, timed.topology) == ("cached-web-4-detect-30s", "cached")
-    assert with_multi_region(["redundant-web-4"]) == ("multi-region-web-4",)
+    assert upgrade_targets_to_multi_region(["redundant-web-4"]) == (
+        "multi-region-web-4",
+    )
 
 
 def test_followers_are_placed_at_sites_without_a_validator() -> None:
@@ -169,7 +171,7 @@ def test_database_connection_limit_exceeds_the_total_size_of_all_pools(
     name: str, cores: float
 ) -> None:
     rung = RUNGS[name].sized_for_cpu_quota(cores)
-    each = rung.web_sizing.db_pool_size + rung.web_sizing.primary_read_pool_size
+    each = rung.web_sizing.db_pool_size + rung.web_sizing.pool_size_for_reads_on_primary
     assert (
         rung.database_sizing.max_connections
         > rung.app_server_count * rung.web_sizing.worker_count * each

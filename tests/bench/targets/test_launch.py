@@ -11,7 +11,7 @@ from chandlery.bench.targets.launch import (
     Launcher,
     TargetError,
     chain_network_cli_options,
-    short_temp_folder,
+    make_temp_folder_for_sockets,
     up_command,
 )
 from chandlery.bench.targets.spec import parse_target
@@ -48,7 +48,7 @@ def test_long_temp_directory_is_avoided_so_socket_paths_fit(
     deep = tmp_path / ("d" * TEMP_ROOT_PATH_BYTES_MAX)
     deep.mkdir()
     monkeypatch.setattr("tempfile.tempdir", str(deep))
-    found = short_temp_folder("chandlery-validators-4-")
+    found = make_temp_folder_for_sockets("chandlery-validators-4-")
     try:
         longest = found / "t/run/lb/ha.sock.1234567.tmp"
         assert len(str(longest)) <= 107

@@ -16,13 +16,13 @@ from chandlery.bench.workload.reading import (
 from chandlery.bench.workload.scenario import (
     ARRIVAL_CURVES_BY_NAME,
     SHIPPED_SCENARIOS_DIR,
-    TOP_LEVEL_KEYS,
+    TOP_LEVEL_SCENARIO_KEYS,
     Scenario,
     daily_arrival_curve,
+    derive_scenario_for_sweep_step,
+    derive_scenario_for_trial,
     faults_for_target,
-    scenario_for_sweep_probe,
     session_rate_for_load,
-    trial_scenario,
 )
 from chandlery.bench.workload.schedule import generate_session_list
 from tests.bench.made_run import QUICK
@@ -188,7 +188,7 @@ def test_all_errors_in_a_scenario_file_are_reported_together(tmp_path: Path) -> 
 def test_scenario_value_of_the_wrong_type_does_not_crash_the_parser(
     tmp_path, value
 ) -> None:
-    for name in (*TOP_LEVEL_KEYS, "extends"):
+    for name in (*TOP_LEVEL_SCENARIO_KEYS, "extends"):
         with suppress(BenchError):
             scenario = written(tmp_path, f"{name} = {value}")
             assert parse_scenario(scenario.source, "stored") == scenario
@@ -238,14 +238,14 @@ def test_fault_restricted_to_one_target_is_not_applied_to_other_targets() -> Non
 
 
 def test_trial_is_extended_for_a_target_with_a_longer_fault() -> None:
-    single = trial_scenario(STANDARD, "single", 10.0, True)
-    replicated = trial_scenario(STANDARD, "replicated", 10.0, True)
+    single = derive_scenario_for_trial(STANDARD, "single", 10.0, True)
+    replicated = derive_scenario_for_trial(STANDARD, "replicated", 10.0, True)
     assert single.phases.after_fault_s == STANDARD.phases.after_fault_s
     assert replicated.phases.after_fault_s == 42
 
 
 def test_trial_without_a_fault_ends_after_the_baseline_phase() -> None:
-    trial = trial_scenario(STANDARD, "single", 10.0, False)
+    trial = derive_scenario_for_trial(STANDARD, "single", 10.0, False)
     assert trial.faults == ()
     assert (
         trial.phases.load_duration_s == trial.phases.warmup_s + trial.phases.baseline_s
@@ -257,7 +257,7 @@ def test_trial_without_a_fault_ends_after_the_baseline_phase() -> None:
 def test_load_sweep_step_runs_long_enough_to_estimate_the_slo_percentile(
     rate: float,
 ) -> None:
-    probe = scenario_for_sweep_probe(STANDARD, rate)
+    probe = derive_scenario_for_sweep_step(STANDARD, rate)
     orders = rate * STANDARD.orders_per_session * probe.phases.baseline_s
     assert orders >= 10 / (1 - STANDARD.objective.order_quantile)
     assert probe.phases.baseline_s >= 30

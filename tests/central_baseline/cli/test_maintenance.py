@@ -114,7 +114,7 @@ async def test_benchmark_runs_pgbench_and_shop_against_one_database(
 async def test_route_benchmark_measures_each_route_and_a_static_baseline(
     shop: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(benchmark, "WARMUP_PER_ROUTE_S", 0.01)
+    monkeypatch.setattr(benchmark, "ROUTE_WARMUP_DURATION_S", 0.01)
     costs = await asyncio.to_thread(
         lambda: benchmark.measure_cpu_per_route(shop.rung.folder, seconds=0.1)
     )

@@ -11,9 +11,9 @@ import pytest
 from chandlery.central_baseline.db import accounts, orders
 from chandlery.central_baseline.db.accounts import Account
 from chandlery.central_baseline.db.database import (
-    ClosedIdempotencyKeyError,
     Database,
     StaleReadError,
+    UnusableIdempotencyKeyError,
 )
 from chandlery.central_baseline.db.orders import Purchase
 from chandlery.central_baseline.shop.order_service import (
@@ -56,7 +56,7 @@ async def request_for(shop: Client, design: Design) -> OrderRequest:
 async def purchase_of(
     database: Database, buyer: Account, request: OrderRequest
 ) -> Purchase:
-    seen = await orders.read_purchase_validation_data(
+    seen = await orders.read_data_to_validate_purchase(
         database, buyer.id, request.reference, request.design
     )
     payment = request.maximum_price * request.quantity
@@ -128,7 +128,7 @@ async def test_revoked_idempotency_key_rolls_back_the_whole_batch_insert(
             )
             == []
         )
-    with pytest.raises(ClosedIdempotencyKeyError):
+    with pytest.raises(UnusableIdempotencyKeyError):
         await orders.insert_purchase(database, both[1])
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from chandlery.central_baseline.db.database import (
     ConnectionPool,
-    skipping_connection_pool_queue,
+    prioritize_database_queries,
 )
 
 PATIENCE_S = 0.05
@@ -147,7 +147,7 @@ async def test_high_priority_waiter_gets_the_next_free_pool_connection(
 
     held = await pool.acquire(3600)
     waiting = [asyncio.create_task(use(name)) for name in ("first", "gone", "second")]
-    with skipping_connection_pool_queue():
+    with prioritize_database_queries():
         waiting.append(asyncio.create_task(use("urgent")))
     await asyncio.sleep(0)
     waiting[1].cancel()

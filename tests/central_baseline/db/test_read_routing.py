@@ -8,7 +8,7 @@ from chandlery.central_baseline.db import database
 from chandlery.central_baseline.db.database import (
     MAX_REPLICA_STALENESS_S,
     Database,
-    FallbackReader,
+    DatabaseReaderWithFallback,
     ReadRouter,
 )
 from tests.central_baseline.db.nodes import Node
@@ -47,7 +47,7 @@ def primary() -> Node:
 def chosen(reads: ReadRouter, account: int) -> Database:
     """Return the replica that serves the account's reads."""
     found = reads.choose_reader(account)
-    assert isinstance(found, FallbackReader)
+    assert isinstance(found, DatabaseReaderWithFallback)
     return found.preferred_database
 
 
@@ -63,7 +63,7 @@ async def test_replica_serves_reads_after_health_checks_show_it_caught_up(
     await reads.check_replicas()  # This poll records the primary's position.
     assert reads.choose_reader(7) is primary
     await reads.check_replicas()  # This poll sees that the replica has caught up.
-    assert isinstance(reads.choose_reader(7), FallbackReader)
+    assert isinstance(reads.choose_reader(7), DatabaseReaderWithFallback)
 
 
 async def test_lagging_replica_is_removed_from_read_rotation(primary: Node) -> None:
@@ -73,7 +73,7 @@ async def test_lagging_replica_is_removed_from_read_rotation(primary: Node) -> N
     await reads.check_replicas()
     primary.position = 200
     await reads.check_replicas()  # records 200; until now, 100 was enough
-    assert isinstance(reads.choose_reader(7), FallbackReader)
+    assert isinstance(reads.choose_reader(7), DatabaseReaderWithFallback)
     await reads.check_replicas()
     assert reads.choose_reader(7) is primary
 
@@ -95,12 +95,12 @@ async def test_account_that_recently_wrote_reads_from_the_primary(
     await reads.check_replicas()
     reads.record_write(7)
     assert reads.choose_reader(7) is primary
-    assert isinstance(reads.choose_reader(8), FallbackReader)
+    assert isinstance(reads.choose_reader(8), DatabaseReaderWithFallback)
     # A write that the client reports from another server also counts.
     assert reads.choose_reader(8, written_ago_s=MAX_REPLICA_STALENESS_S / 2) is primary
     assert isinstance(
         reads.choose_reader(8, written_ago_s=MAX_REPLICA_STALENESS_S * 2),
-        FallbackReader,
+        DatabaseReaderWithFallback,
     )
 
 
@@ -108,7 +108,7 @@ async def test_reads_go_to_the_primary_once_the_last_replica_lag_check_expires(
     primary: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     reads = ReadRouter(primary, [Node(100)])
-    monkeypatch.setattr(database, "REPLICA_LAG_CHECK_VALID_FOR_S", 0.0)
+    monkeypatch.setattr(database, "REPLICA_FRESHNESS_TTL_S", 0.0)
     await reads.check_replicas()
     await reads.check_replicas()
     assert reads.choose_reader(7) is primary
@@ -121,7 +121,7 @@ async def test_replica_serves_reads_without_a_primary_until_the_election_timeout
     await reads.check_replicas()
     primary.position = None
     await reads.check_replicas()
-    assert isinstance(reads.choose_reader(7), FallbackReader)
+    assert isinstance(reads.choose_reader(7), DatabaseReaderWithFallback)
     monkeypatch.setattr(database, "ELECTION_TIMEOUT_S", 0.0)
     await reads.check_replicas()
     assert reads.choose_reader(7) is primary
@@ -149,7 +149,7 @@ async def test_most_advanced_replica_serves_reads_during_election(
 
 async def test_failed_replica_read_falls_back_to_the_primary(primary: Node) -> None:
     dead = Node(None)
-    either = FallbackReader(dead, primary)
+    either = DatabaseReaderWithFallback(dead, primary)
     assert (await either.read_row("SELECT 1")) is not None
     assert (dead.asked, primary.asked) == (1, 1)
 
@@ -229,7 +229,7 @@ class Far(Node):
     async def read(self, sql: str, *values: object) -> list[dict[str, object]]:
         rows = await super().read(sql, *values)
         await asyncio.sleep(0)  # Let the nearby nodes respond first.
-        self._clock.now_s += 3 * database.REMOTE_REPLICA_EXTRA_LATENCY_S
+        self._clock.now_s += 3 * database.CROSS_REGION_MIN_EXTRA_LATENCY_S
         return rows
 
 
@@ -245,5 +245,5 @@ async def test_remote_replica_is_only_a_fallback_for_the_primary(
     near.position = None
     await reads.check_replicas()
     found = reads.choose_reader(7)
-    assert isinstance(found, FallbackReader)
+    assert isinstance(found, DatabaseReaderWithFallback)
     assert (found.preferred_database, found.fallback_database) == (primary, far)

@@ -150,7 +150,7 @@ async def test_migration_keeps_existing_orders_and_allows_new_ones(
     ]
     bought = []
     for request in requests:
-        seen = await orders.read_purchase_validation_data(
+        seen = await orders.read_data_to_validate_purchase(
             database, buyer[0]["id"], request.reference, request.design
         )
         alice = Account(buyer[0]["id"], "alice", frozenset())

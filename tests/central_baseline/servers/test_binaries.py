@@ -35,7 +35,7 @@ from chandlery.central_baseline.servers.patroni import (
     PatroniClusterConfig,
     patroni_config,
 )
-from chandlery.central_baseline.servers.patroni_patches import RaftKeyTtlTracker
+from chandlery.central_baseline.servers.patroni_patches import RaftLeaseTracker
 from chandlery.central_baseline.servers.postgres import (
     PostgresInstanceConfig,
     PostgresServer,
@@ -231,7 +231,7 @@ def store(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[KVStoreTT
     """Yield a single-node store, which elects itself leader."""
     for name in ("_onTick", "_KVStoreTTL__expire_keys"):  # Restore these afterwards.
         monkeypatch.setattr(KVStoreTTL, name, getattr(KVStoreTTL, name))
-    monkeypatch.setattr(patroni_patches, "RAFT_KEY_TTL_TRACKER", RaftKeyTtlTracker())
+    monkeypatch.setattr(patroni_patches, "RAFT_LEASE_TRACKER", RaftLeaseTracker())
     patroni_patches.patch_raft_lease_expiry()
     address = f"127.0.0.1:{find_free_ports(1)[0]}"
     found = KVStoreTTL(
@@ -275,10 +275,10 @@ def test_leader_lease_expires_when_not_renewed(store: KVStoreTTL) -> None:
 def test_renewing_a_lease_restarts_its_ttl(monkeypatch: pytest.MonkeyPatch) -> None:
     now = [100.0]
     monkeypatch.setattr(time, "monotonic", lambda: now[0])
-    sightings, lease = RaftKeyTtlTracker(), {"updated": 5.0, "expire": 25.0}
+    sightings, lease = RaftLeaseTracker(), {"updated": 5.0, "expire": 25.0}
     for at in (100.0, 119.0):
         now[0] = at
-        sightings.record_value_arrival_times(
+        sightings.timestamp_new_values(
             {"/leader": lease if at == 100.0 else dict(lease)}
         )
         assert sightings.expired_items() == []
@@ -286,5 +286,5 @@ def test_renewing_a_lease_restarts_its_ttl(monkeypatch: pytest.MonkeyPatch) -> N
     assert sightings.expired_items() == []
     now[0] = 139.0
     assert sightings.expired_items() == [("/leader", lease)]
-    sightings.record_value_arrival_times({})
+    sightings.timestamp_new_values({})
     assert sightings.expired_items() == []

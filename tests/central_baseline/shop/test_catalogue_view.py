@@ -18,8 +18,8 @@ from chandlery.central_baseline.shop.catalogue_view import (
 )
 from chandlery.central_baseline.web.app import make_shared_services, public_app
 from chandlery.central_baseline.web.messages import (
+    reduce_stock_in_catalogue_json,
     serialize_catalogue,
-    subtract_stock_in_catalogue_json,
 )
 from chandlery.central_baseline.web.settings import WebSettings
 from chandlery.shop_contract.rules import Catalogue, Design
@@ -68,7 +68,7 @@ def long_timers(monkeypatch: pytest.MonkeyPatch) -> None:
     """Lengthen the timers, so that none expires on a slow machine."""
     monkeypatch.setattr(catalogue_view, "COALESCED_READ_TTL_S", 60.0)
     monkeypatch.setattr(catalogue_view, "CATALOGUE_READ_TIMEOUT_S", 60.0)
-    monkeypatch.setattr(database, "REPLICA_LAG_CHECK_VALID_FOR_S", 60.0)
+    monkeypatch.setattr(database, "REPLICA_FRESHNESS_TTL_S", 60.0)
     monkeypatch.setattr(database, "WAL_POSITION_CHECK_TIMEOUT_S", 60.0)
 
 
@@ -263,7 +263,7 @@ class Shelf(Node):
             ReadRouter(self),
             ReadThroughCache(None),
             serialize_catalogue,
-            subtract_stock_in_catalogue_json,
+            reduce_stock_in_catalogue_json,
         )
 
     async def read(self, sql: str, *values: object) -> list[object]:

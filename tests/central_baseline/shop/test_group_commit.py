@@ -10,7 +10,7 @@ from chandlery.central_baseline.shop import order_service
 from chandlery.central_baseline.shop.order_service import (
     MAX_COMMIT_GROUP_SIZE,
     MIN_WRITES_TO_DELAY_COMMIT,
-    QUEUED_WRITES_TO_FORCE_COMMIT,
+    QUEUE_LENGTH_THAT_FORCES_COMMIT,
     GroupCommit,
 )
 
@@ -88,7 +88,7 @@ async def test_only_a_full_batch_starts_committing_before_the_previous_commit_en
     await commits.next()
     assert commits.groups == [[0], [2, 4]]
     # A full group starts without waiting.
-    more = range(6, 6 + 2 * QUEUED_WRITES_TO_FORCE_COMMIT, 2)
+    more = range(6, 6 + 2 * QUEUE_LENGTH_THAT_FORCES_COMMIT, 2)
     sent += [asyncio.create_task(gathered.submit(number)) for number in more]
     await commits.next()
     assert commits.groups == [[0], [2, 4], [*more]]

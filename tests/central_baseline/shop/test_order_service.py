@@ -9,17 +9,17 @@ import pytest
 
 from chandlery.central_baseline.db.accounts import Account
 from chandlery.central_baseline.db.orders import Purchase, PurchaseValidationData
-from chandlery.central_baseline.shop.catalogue_view import CoalescedRead
+from chandlery.central_baseline.shop.catalogue_view import ReadCoalescer
 from chandlery.central_baseline.shop.order_service import (
     can_read_order,
     validate_purchase,
 )
 from chandlery.shop_contract.rules import (
     Design,
+    OrderPlacementContext,
     OrderRequest,
     OrderStatus,
     PlacedOrder,
-    PlacementContext,
     Rejection,
     RejectionReason,
     ShopRole,
@@ -77,7 +77,7 @@ def test_purchase_that_breaks_a_business_rule_is_rejected(
 
 def test_only_buyer_and_staff_can_read_an_order() -> None:
     placed = place_unpaid_order(
-        REQUEST, "7", SEEN.sku, PlacementContext(3, has_saved_address=True), 0
+        REQUEST, "7", SEEN.sku, OrderPlacementContext(3, has_saved_address=True), 0
     )
     assert isinstance(placed, PlacedOrder)
     assert can_read_order(ALICE, placed.order)
@@ -116,7 +116,7 @@ async def source() -> Source:
 async def test_concurrent_cache_misses_are_coalesced_into_one_load(
     source: Source,
 ) -> None:
-    moment = CoalescedRead[int](60)
+    moment = ReadCoalescer[int](60)
     readers = [asyncio.create_task(moment.get(source.read, ANY)) for _ in range(100)]
     await asyncio.sleep(0)
     source.may_end.set()
@@ -126,14 +126,14 @@ async def test_concurrent_cache_misses_are_coalesced_into_one_load(
 
 async def test_cached_value_is_reloaded_after_its_ttl(source: Source) -> None:
     source.may_end.set()
-    moment = CoalescedRead[int](0)
+    moment = ReadCoalescer[int](0)
     assert [await moment.get(source.read, ANY) for _ in range(3)] == [1, 2, 3]
 
 
 async def test_cache_load_started_before_a_write_is_not_reused_after_the_write(
     source: Source,
 ) -> None:
-    moment = CoalescedRead[int](60)
+    moment = ReadCoalescer[int](60)
     early = asyncio.create_task(moment.get(source.read, ANY))
     await asyncio.sleep(0)
     event = time.monotonic()
@@ -148,7 +148,7 @@ async def test_cache_load_started_before_a_write_is_not_reused_after_the_write(
 async def test_cancelling_one_caller_does_not_cancel_the_cache_load_for_others(
     source: Source,
 ) -> None:
-    moment = CoalescedRead[int](60)
+    moment = ReadCoalescer[int](60)
     first, second = (asyncio.create_task(moment.get(source.read, ANY)) for _ in "12")
     await asyncio.sleep(0)
     first.cancel()
@@ -160,7 +160,7 @@ async def test_failed_cache_load_raises_for_all_callers_and_is_not_cached(
     source: Source,
 ) -> None:
     source.began = 12
-    moment = CoalescedRead[int](60)
+    moment = ReadCoalescer[int](60)
     readers = [asyncio.create_task(moment.get(source.read, ANY)) for _ in range(2)]
     await asyncio.sleep(0)
     source.may_end.set()

@@ -7,9 +7,9 @@ import pytest
 from chandlery.node.app.diagnosis import (
     CHAIN_STALL_FINDING_ID,
     describe_faults,
+    find_all_faults,
     informational_messages,
     min_network_latency_ms,
-    network_and_node_faults,
 )
 from tests.common.wording import mentions
 from tests.node.app.statuses import LATER, MEMBERS, early, follower, standing, well
@@ -195,10 +195,10 @@ def test_node_behind_pruned_peers_is_advised_to_restore_a_snapshot() -> None:
 
 
 def test_diagnosis_lists_the_stalled_chain_before_the_missing_validators() -> None:
-    stall, missing = network_and_node_faults(FAULTS["no quorum"][0])
-    assert stall.subject == CHAIN_STALL_FINDING_ID
-    assert mentions(stall.sentence, "no quorum")
-    assert mentions(missing.subject, "0xbb", "0xcc")
+    stall, missing = find_all_faults(FAULTS["no quorum"][0])
+    assert stall.stable_id == CHAIN_STALL_FINDING_ID
+    assert mentions(stall.message, "no quorum")
+    assert mentions(missing.stable_id, "0xbb", "0xcc")
 
 
 def test_validator_key_used_on_two_machines_is_diagnosed_as_a_single_fault() -> None:

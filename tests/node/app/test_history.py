@@ -121,12 +121,12 @@ async def test_stuck_history_scans_do_not_block_a_balance_request(folder, monkey
     release = threading.Event()
     async with opened(folder) as node:
         stuck = [
-            node.chain.run_scan(release.wait)
+            node.chain.run_history_scan(release.wait)
             for _ in range(node_chain.HISTORY_SCAN_THREADS)
         ]
         try:
-            monkeypatch.setattr(node_chain, "MAX_HISTORY_SCAN_QUEUE_WAIT_S", -1)
-            queued = node.chain.run_scan(lambda: None)
+            monkeypatch.setattr(node_chain, "MAX_WAIT_FOR_SCAN_THREAD_S", -1)
+            queued = node.chain.run_history_scan(lambda: None)
             assert await rpc(node, "eth_getBalance", CONTRACT, "0x5") == "0x0"
         finally:
             release.set()

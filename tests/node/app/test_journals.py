@@ -10,8 +10,8 @@ import pytest
 from chandlery.node.app.journals import (
     COMPACTION_THRESHOLD_BYTES,
     KNOWN_NODES_FILE,
-    FilePoolJournal,
     KnownNodesFile,
+    TxPoolJournalFile,
 )
 from chandlery.node.chain.validators import Secp256k1Verifier, SigningDomain
 from chandlery.node.gossip.records import RecordKind, sign_record
@@ -26,8 +26,8 @@ def named(*raws: bytes) -> dict[Hash32, bytes]:
     return {keccak256(raw): raw for raw in raws}
 
 
-def written(path: Path, *raws: bytes) -> FilePoolJournal:
-    journal = FilePoolJournal(path)
+def written(path: Path, *raws: bytes) -> TxPoolJournalFile:
+    journal = TxPoolJournalFile(path)
     journal.add(named(*raws))
     journal.write()
     return journal
@@ -40,9 +40,9 @@ def test_transaction_added_to_the_pool_journal_reaches_disk_only_when_flushed(
     journal = written(path, RAWS[0])
     journal.add(named(RAWS[1]))
     assert journal.has_unwritten_changes
-    assert FilePoolJournal(path).load() == [RAWS[0]]
+    assert TxPoolJournalFile(path).load() == [RAWS[0]]
     journal.write()
-    assert FilePoolJournal(path).load() == [RAWS[0], RAWS[1]]
+    assert TxPoolJournalFile(path).load() == [RAWS[0], RAWS[1]]
     journal.close()
 
 
@@ -53,7 +53,7 @@ def test_journal_loads_transactions_in_accepted_order(tmp_path: Path) -> None:
     assert journal.has_unwritten_changes
     journal.write()  # Omitting `close` simulates a killed process.
     assert not journal.has_unwritten_changes
-    assert FilePoolJournal(path).load() == RAWS[:4]
+    assert TxPoolJournalFile(path).load() == RAWS[:4]
 
 
 def test_transactions_removed_from_the_pool_journal_are_not_reloaded(
@@ -63,7 +63,7 @@ def test_transactions_removed_from_the_pool_journal_are_not_reloaded(
     journal = written(path, *RAWS)
     journal.remove([keccak256(RAWS[1]), keccak256(b"of another node's clients")])
     journal.close()
-    assert FilePoolJournal(path).load() == [RAWS[0], *RAWS[2:]]
+    assert TxPoolJournalFile(path).load() == [RAWS[0], *RAWS[2:]]
 
 
 def test_torn_journal_tail_loses_only_the_last_record(tmp_path: Path) -> None:
@@ -74,18 +74,18 @@ def test_torn_journal_tail_loses_only_the_last_record(tmp_path: Path) -> None:
     three = path.read_bytes()
     for length in range(len(two), len(three)):
         path.write_bytes(three[:length])
-        assert FilePoolJournal(path).load() == RAWS[:2], length
+        assert TxPoolJournalFile(path).load() == RAWS[:2], length
 
 
 def test_records_appended_after_a_torn_tail_are_loaded(tmp_path: Path) -> None:
     path = tmp_path / "journal"
     written(path, *RAWS[:2])
     path.write_bytes(path.read_bytes()[:-1])
-    again = FilePoolJournal(path)
+    again = TxPoolJournalFile(path)
     assert again.load() == RAWS[:1]
     again.add(named(RAWS[4]))
     again.write()
-    assert FilePoolJournal(path).load() == [RAWS[0], RAWS[4]]
+    assert TxPoolJournalFile(path).load() == [RAWS[0], RAWS[4]]
 
 
 def test_corrupted_journal_record_is_not_loaded(tmp_path: Path) -> None:
@@ -94,7 +94,7 @@ def test_corrupted_journal_record_is_not_loaded(tmp_path: Path) -> None:
     damaged = bytearray(path.read_bytes())
     damaged[40] ^= 1
     path.write_bytes(damaged)
-    assert FilePoolJournal(path).load() == []
+    assert TxPoolJournalFile(path).load() == []
 
 
 def test_journal_is_compacted_as_transactions_are_removed(tmp_path: Path) -> None:
@@ -107,7 +107,7 @@ def test_journal_is_compacted_as_transactions_are_removed(tmp_path: Path) -> Non
         journal.remove([keccak256(raw)])
         assert path.stat().st_size < COMPACTION_THRESHOLD_BYTES + 300_000
     journal.close()
-    assert FilePoolJournal(path).load() == [RAWS[0]]
+    assert TxPoolJournalFile(path).load() == [RAWS[0]]
 
 
 def test_failed_journal_write_is_logged_and_retried(
@@ -120,7 +120,7 @@ def test_failed_journal_write_is_logged_and_retried(
     path.parent.mkdir()
     journal.add(named(RAWS[1]))
     journal.write()
-    assert FilePoolJournal(path).load() == RAWS[:2]
+    assert TxPoolJournalFile(path).load() == RAWS[:2]
 
 
 DOMAIN = SigningDomain(7_001, ZERO_HASH)

@@ -49,9 +49,7 @@ async def maintain(folder: Path, begin, settings: dict) -> None:
     log_index.MAX_BLOCKS_PER_INDEX_BATCH = maintenance.MAX_BLOCKS_PER_PRUNE_STEP = 10
     config, genesis = load_config(folder, settings), load_genesis(folder)
     with ExitStack() as stack:
-        *_, work = main._open_stores_executor_and_mesh(
-            stack, config, genesis, key_of("v1")
-        )
+        *_, work = main._open_node_components(stack, config, genesis, key_of("v1"))
         if not work.retained_block_count:
             begin()
         while work.log_index.index_next_batch():

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from chandlery.node.app.main import (
-    _open_stores_executor_and_mesh,
+    _open_node_components,
     _unused_cores_warning,
     open_executor_state,
 )
@@ -62,7 +62,7 @@ async def test_p2p_layer_is_subscribed_to_rejected_transactions_and_settings_cha
     plan = NetworkPlan(validators=1, rpc_port=0, p2p_port=0, accounts=1)
     folder = create_network(tmp_path / "net", plan)[0].directory
     async with AsyncExitStack() as stack:
-        ports, mesh, _ = _open_stores_executor_and_mesh(
+        ports, mesh, _ = _open_node_components(
             stack, load_config(folder), load_genesis(folder), load_node_key(folder)
         )
         assert ports.on_rejected_transactions == mesh.on_rejected_transactions

@@ -9,11 +9,11 @@ from chandlery.node.app import reachability as own_addresses
 from chandlery.node.app.diagnosis import describe_faults
 from chandlery.node.app.reachability import (
     ListenAddressMissing,
+    explain_why_node_is_unreachable,
     is_local_address,
     is_node_endpoint_reachable,
     make_public_endpoint_finder,
     wait_for_listen_addresses,
-    why_peers_cannot_dial_node,
 )
 from chandlery.node.config import AUTO_DETECT_P2P_ADDRESS, P2pConfig
 from tests.common.wording import mentions
@@ -40,7 +40,7 @@ def test_validator_without_announced_address_is_advised_to_set_one() -> None:
 def test_node_with_local_or_announced_address_is_not_reported_unreachable(
     fine: dict[str, object],
 ) -> None:
-    assert why_peers_cannot_dial_node(fine) == ""
+    assert explain_why_node_is_unreachable(fine) == ""
     assert describe_faults(fine) == []
 
 

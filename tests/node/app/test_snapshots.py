@@ -122,7 +122,7 @@ async def test_partial_snapshot_is_verified_across_validator_set_changes(
         assert run(*join, "--snapshot", short, "--no-start") == 0
     assert head_and_signing(joined) == (HEIGHT, True)
     async with opened(joined, **{"rpc.port": 0, "metrics.port": 0}) as node:
-        assert node.chain.oldest == HEIGHT - 256
+        assert node.chain.oldest_block_number == HEIGHT - 256
         assert node.consensus_driver.store.block_at(CHANGE_HEIGHT)
         assert not node.consensus_driver.store.block_at(CHANGE_HEIGHT + 1)
     assert run("snapshot", joined, again) == 0

@@ -148,7 +148,7 @@ class MadeChain:
         whole = BlockAndReceipts(self.block(number), self.receipts(number))
         return whole, position
 
-    def certificate(self, number: int) -> bytes | None:
+    def commit_certificate_at(self, number: int) -> bytes | None:
         return self._certificates[number]
 
     def validators(self, number: int) -> tuple[Address, ...]:
@@ -157,7 +157,7 @@ class MadeChain:
     async def read(self, work: Callable[[], T]) -> T:
         return work()
 
-    run_blocking = read_history = read
+    run_blocking = run_history_read = read
 
 
 def continued_chain() -> MadeChain:

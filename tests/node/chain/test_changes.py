@@ -94,7 +94,7 @@ class Votes:
 
     def want(self, word: str, change: ChainSettingsChange | int) -> str:
         """Vote in a new block. Return the revert reason, or "" on success."""
-        number = change if isinstance(change, int) else change.storage_word
+        number = change if isinstance(change, int) else change.as_storage_word
         data = WANT + number.to_bytes(32, "big")
         draft = Draft(SETTINGS_CONTRACT_ADDRESS, data=data, gas=2_000_000)
         _, receipt = self.chain.send(word, draft)
@@ -200,7 +200,7 @@ def test_vote_for_invalid_settings_is_rejected(votes, wrong, reason):
 
 
 def test_vote_with_malformed_change_encoding_is_rejected(votes):
-    assert votes.want("v1", LATER.storage_word | 1 << 240) == "no change"
+    assert votes.want("v1", LATER.as_storage_word | 1 << 240) == "no change"
 
 
 def test_hardfork_downgrade_is_rejected(votes):
@@ -235,7 +235,7 @@ def test_consensus_settings_change_applies_from_its_height_until_the_next_one():
 def test_scheduled_hardfork_activates_exactly_at_its_block_height():
     osaka = LATER._replace(fork=Hardfork.OSAKA, height=60)
     changes = (LATER, osaka, osaka._replace(gas_limit=5_000_000, height=90))
-    words = (len(changes), *(change.storage_word for change in changes))
+    words = (len(changes), *(change.as_storage_word for change in changes))
     schedule = SettingsSchedule(CONSENSUS, changes)
     for height in (1, 39, 40, 59, 60, 89, 90, 1_000):
         fork = schedule.settings_at(height).initial_evm_rules.fork
@@ -262,14 +262,14 @@ def test_unknown_hardfork_raises_an_error_only_at_its_activation_height():
 
 
 def test_settings_change_round_trips_through_an_evm_storage_word_and_json():
-    assert ChainSettingsChange.decode(LATER.storage_word) == LATER
+    assert ChainSettingsChange.decode(LATER.as_storage_word) == LATER
     assert (
         ChainSettingsChange.from_json(json.loads(json.dumps(LATER.to_json()))) == LATER
     )
     strange = LATER._replace(fork=77)
     assert ChainSettingsChange.from_json(strange.to_json()) == strange
     with pytest.raises(ValueError, match="40 bits"):
-        _ = LATER._replace(gas_limit=1 << 40).storage_word
+        _ = LATER._replace(gas_limit=1 << 40).as_storage_word
 
 
 def test_settings_changes_are_not_read_from_a_contract_with_unexpected_code():
@@ -278,7 +278,7 @@ def test_settings_changes_are_not_read_from_a_contract_with_unexpected_code():
             return b"\x60"
 
         def slot(self, _, slot):
-            return LATER.storage_word if slot else 1
+            return LATER.as_storage_word if slot else 1
 
     assert read_settings_changes(Foreign()) == ()
     assert settings_changes_from_storage(lambda slot: Foreign().slot(b"", slot)) == (

@@ -42,7 +42,7 @@ from tests.node.chain.made_chain import (
 
 
 def certified(chain: MadeChain, number: int) -> CertifiedHeader:
-    raw = chain.certificate(number)
+    raw = chain.commit_certificate_at(number)
     assert raw is not None
     return CertifiedHeader(chain.header(number), CommitCertificate.decode(raw))
 

@@ -18,7 +18,7 @@ from chandlery.node.networks.calibration import ExecutorCalibration
 from tests.common.wording import mentions
 from tests.node.app.statuses import LATER, MEMBERS, well
 
-WORD = ChainSettingsChange.from_json(LATER).storage_word
+WORD = ChainSettingsChange.from_json(LATER).as_storage_word
 OLD = {"wire_version": 3}
 
 
@@ -110,8 +110,8 @@ def test_vote_command_requires_an_activation_height_if_several_proposals_exist(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    other = ChainSettingsChange.from_json({**LATER, "height": 60}).storage_word
-    over = ChainSettingsChange.from_json({**LATER, "height": 5}).storage_word
+    other = ChainSettingsChange.from_json({**LATER, "height": 60}).as_storage_word
+    over = ChainSettingsChange.from_json({**LATER, "height": 5}).as_storage_word
     wishes = {WORD: ["0xaa"], other: ["0xbb"], over: ["0xcc"], 0: ["0xdd"]}
     show(monkeypatch, well(), wishes)
     assert run("vote") == 1
@@ -125,7 +125,7 @@ def test_vote_too_close_to_activation_height_is_not_sent(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    soon = ChainSettingsChange.from_json({**LATER, "height": 29}).storage_word
+    soon = ChainSettingsChange.from_json({**LATER, "height": 29}).as_storage_word
     show(monkeypatch, well(), {soon: ["0xaa"]})
     assert run("vote") == 1
     assert mentions(capsys.readouterr().err, "block 29", "too soon", "9")
@@ -174,8 +174,8 @@ def test_changes_list_command_shows_only_open_proposals_with_vote_counts(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    other = ChainSettingsChange.from_json({**LATER, "height": 60}).storage_word
-    over = ChainSettingsChange.from_json({**LATER, "height": 5}).storage_word
+    other = ChainSettingsChange.from_json({**LATER, "height": 60}).as_storage_word
+    over = ChainSettingsChange.from_json({**LATER, "height": 5}).as_storage_word
     wishes = {WORD: ["0xaa", "0xbb"], other: ["0xcc"], over: ["0xdd"]}
     show(monkeypatch, well(next_settings=LATER, rows={"0xbb": OLD}), wishes)
     assert main(["changes", "list"]) == 0
@@ -243,7 +243,7 @@ def test_list_shows_validators_that_a_proposed_hardfork_would_stop(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    osaka = ChainSettingsChange.from_json({**LATER, "fork": "osaka"}).storage_word
+    osaka = ChainSettingsChange.from_json({**LATER, "fork": "osaka"}).as_storage_word
     rows = {**NEW, "0xdd": {"wire_version": 4}}
     show(monkeypatch, well(rows=rows), {osaka: ["0xaa"]})
     assert main(["changes", "list"]) == 0

@@ -110,7 +110,7 @@ def test_validator_candidate_can_be_dropped_only_if_no_one_else_votes_for_it(
         return {"blockNumber": "0x7"}
 
     monkeypatch.setattr(validators, "call", lambda *_, **__: [])
-    monkeypatch.setattr(validators, "VoteReader", Votes)
+    monkeypatch.setattr(validators, "ValidatorContractReader", Votes)
     monkeypatch.setattr(validators, "send_tx_with_node_key", send)
     words = ["validators", "drop", VOTED, "--node", str(tmp_path / "me")]
     assert main([*words, "--rpc", THERE]) == (2 if others else 0)

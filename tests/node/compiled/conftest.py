@@ -11,7 +11,7 @@ def place(monkeypatch: pytest.MonkeyPatch) -> Path:
     use it.
     """
     monkeypatch.delenv(loading.FORCE_INTERPRETED_ENV_VAR, raising=False)
-    found = loading.build_directory_for_sources(loading.read_build_sources())
+    found = loading.get_build_directory(loading.read_build_sources())
     if not found.is_dir():
         pytest.skip("the node is not compiled")
     return found

@@ -85,9 +85,9 @@ def test_build_directory_changes_with_any_source_or_python_version(monkeypatch):
     names = [module.partition(".")[2].replace(".", "/") for module in loading.MODULES]
     names += ["node/transport/limits", "node/compiled/preparing"]
     changed = [files | {f"{name}.py": files[f"{name}.py"] + b"#"} for name in names]
-    places = {loading.build_directory_for_sources(each) for each in (files, *changed)}
+    places = {loading.get_build_directory(each) for each in (files, *changed)}
     monkeypatch.setattr(sys, "version", "3.99.0")
-    assert len({*places, loading.build_directory_for_sources(files)}) == len(names) + 2
+    assert len({*places, loading.get_build_directory(files)}) == len(names) + 2
 
 
 def test_up_to_date_build_is_not_recompiled(place, monkeypatch, capsys):

@@ -37,7 +37,7 @@ from chandlery.node.consensus.effects import (
     ValidateBlock,
 )
 from chandlery.node.consensus.events import (
-    PROPOSER_HISTORY_BLOCKS,
+    MAX_RECENT_PROPOSERS,
     BlockBuilt,
     BlockObtained,
     BlockValidated,
@@ -157,9 +157,7 @@ class Cluster:
         return [n for n in self.nodes.values() if n.name not in self.twins]
 
     def new_height(self, node: Node) -> NewHeight:
-        recent = [
-            header.coinbase for header, _ in node.chain[-PROPOSER_HISTORY_BLOCKS:]
-        ]
+        recent = [header.coinbase for header, _ in node.chain[-MAX_RECENT_PROPOSERS:]]
         pending = self.always_pending
         return NewHeight(node.now_ms, node.head, self.set, tuple(recent), pending)
 

@@ -264,7 +264,7 @@ def test_node_does_not_sign_while_chain_is_behind_safety_log() -> None:
 
 
 def test_node_signs_only_above_the_signing_ban_height() -> None:
-    stage = Stage("B", safety=SafetyLogContents(sign_above_height=1)).begin(
+    stage = Stage("B", safety=SafetyLogContents(signs_only_above_height=1)).begin(
         pending=True
     )
     stage.receive(A.proposal(0, BLOCK))

@@ -9,8 +9,8 @@ from chandlery.node.consensus.round_state import (
     MAX_FUTURE_PROPOSALS_PER_PEER,
     MAX_PEERS_WITH_BUFFERED_MESSAGES,
     MAX_RETAINED_ROUNDS,
+    ConsensusMessageStore,
     FutureMessageBuffer,
-    MessageLog,
 )
 from chandlery.node.primitives.types import Address
 from tests.node.consensus.one_engine import block, certificate, peers, validators, who
@@ -19,8 +19,8 @@ A, B, C, D = peers("ABCD")
 X, Y = block("A", "x"), block("A", "y")
 
 
-def log() -> MessageLog:
-    return MessageLog(validators())
+def log() -> ConsensusMessageStore:
+    return ConsensusMessageStore(validators())
 
 
 def test_message_log_keeps_only_the_latest_rounds_of_each_validators_votes() -> None:

@@ -40,7 +40,11 @@ def guard(
     ("signed", "asked", "expected"),
     [
         ([], Prepare(1, 0, X), SigningDecision.LOG_THEN_SIGN),
-        ([Prepare(1, 0, X)], Prepare(1, 0, X), SigningDecision.SIGN_ALREADY_LOGGED),
+        (
+            [Prepare(1, 0, X)],
+            Prepare(1, 0, X),
+            SigningDecision.SIGN_WITHOUT_LOGGING_AGAIN,
+        ),
         ([Prepare(1, 0, X)], Prepare(1, 0, Y), SigningDecision.REFUSE),
         ([Prepare(1, 0, X)], Commit(1, 0, X), SigningDecision.LOG_THEN_SIGN),
         ([Prepare(1, 0, X)], Commit(1, 0, Y), SigningDecision.REFUSE),
@@ -100,7 +104,7 @@ def test_signing_guard_resumes_at_the_highest_block_height_in_its_log() -> None:
     assert (made.height, made.round, made.prepared_certificate) == (2, 0, None)
     assert (
         made.decide_whether_to_sign(Prepare(2, 0, Y))
-        is SigningDecision.SIGN_ALREADY_LOGGED
+        is SigningDecision.SIGN_WITHOUT_LOGGING_AGAIN
     )
     assert made.decide_whether_to_sign(Prepare(1, 8, X)) is SigningDecision.REFUSE
 

@@ -12,11 +12,11 @@ from chandlery.node.consensus.events import TimerKind
 from chandlery.node.consensus.timers import (
     MAX_BLOCK_SIZE_HALVINGS,
     MAX_MISSED_PROPOSER_TURNS,
-    OFFLINE_PROPOSER_WAIT_MARGIN_MS,
+    OFFLINE_PROPOSER_GRACE_MS,
     EngineConfig,
     ProposerTimeouts,
-    block_size_halving_count,
     count_missed_proposer_turns,
+    times_to_halve_block_limits,
 )
 from tests.node.consensus.one_engine import (
     CONFIG,
@@ -99,8 +99,7 @@ def turns_of_b(*, signed: int, passed: tuple[int, ...]) -> ProposerTimeouts:
 def test_offline_proposer_timeout_is_derived_from_observed_proposal_latency() -> None:
     dead = turns_of_b(signed=4, passed=(6,))
     assert (
-        dead.proposal_wait_ms(CONFIG, who("B"), 1, 0)
-        == 150 + OFFLINE_PROPOSER_WAIT_MARGIN_MS
+        dead.proposal_wait_ms(CONFIG, who("B"), 1, 0) == 150 + OFFLINE_PROPOSER_GRACE_MS
     )
     assert dead.proposal_wait_ms(CONFIG, who("A"), 0, 0) == CONFIG.round_timeout_ms
 
@@ -121,9 +120,17 @@ def test_proposal_timeout_shrinks_for_an_online_validator_that_never_proposes() 
 
 
 def test_block_size_halves_per_round_down_to_one_sixteenth() -> None:
-    assert [block_size_halving_count(r, 0) for r in range(7)] == [0, 0, 1, 2, 3, 4, 4]
-    assert block_size_halving_count(10**12, 0) == MAX_BLOCK_SIZE_HALVINGS
-    assert block_size_halving_count(0, 2) == 2
+    assert [times_to_halve_block_limits(r, 0) for r in range(7)] == [
+        0,
+        0,
+        1,
+        2,
+        3,
+        4,
+        4,
+    ]
+    assert times_to_halve_block_limits(10**12, 0) == MAX_BLOCK_SIZE_HALVINGS
+    assert times_to_halve_block_limits(0, 2) == 2
 
 
 def test_default_block_interval_adds_no_delay_in_the_consensus_engine() -> None:

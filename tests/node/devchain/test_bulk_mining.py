@@ -41,7 +41,7 @@ async def test_blocks_state_and_logs_are_readable_after_mining_a_year_of_blocks(
 async def test_bulk_mined_blocks_have_same_base_fees_as_executed_blocks(monkeypatch):
     found = []
     for most in (1_000, 3):
-        monkeypatch.setattr(chain_module, "MAX_EXECUTED_EMPTY_BLOCKS", most)
+        monkeypatch.setattr(chain_module, "MAX_EMPTY_BLOCKS_TO_EXECUTE", most)
         async with dev_chain(base_fee=100) as ask:
             await ask("anvil_mine", 40)
             found.append((await ask("eth_feeHistory", 40, "latest"))["baseFeePerGas"])

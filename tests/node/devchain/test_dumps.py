@@ -195,7 +195,7 @@ async def test_oversized_dump_is_rejected_on_load(
     ask: Asker, monkeypatch: pytest.MonkeyPatch, document: Any, reason: str
 ) -> None:
     monkeypatch.setattr(dumps, "MAX_DUMP_BYTES", 1_000)
-    monkeypatch.setattr(dumps, "JSON_VALUE_COUNT_ALLOWANCE", 100)
+    monkeypatch.setattr(dumps, "BASE_LIMIT_ON_JSON_VALUES", 100)
     with pytest.raises(Asked, match=f"not a state dump: .*{reason}") as caught:
         await ask("anvil_loadState", packed(document))
     assert caught.value.code == -32602

@@ -11,7 +11,7 @@ from eth_abi.abi import encode as encode_abi
 from chandlery.node.devchain.sources.project import ContractRegistry
 from chandlery.node.devchain.sources.source_map import SourceMap
 from chandlery.node.devchain.traces import (
-    TraceContractResolver,
+    ContractsInTrace,
     call_tree_lines,
     format_console_call,
     format_wei_amount,
@@ -56,7 +56,7 @@ def event(position: int) -> dict[str, Any]:
 def lines(trace: dict[str, Any]) -> list[str]:
     shop = SourceMap("Shop.vy", CODE, {}, {}, (), name="Shop", abi=ABI)
     codes = {SHOP: CODE, OTHER: CODE + b"\1", PAYER: b""}
-    contracts = TraceContractResolver(ContractRegistry([shop]), codes, {})
+    contracts = ContractsInTrace(ContractRegistry([shop]), codes, {})
     return list(call_tree_lines(trace, contracts, lambda _, text: text))
 
 
@@ -179,7 +179,7 @@ async def test_console_output_of_transactions_and_calls_is_logged(
     async with dev_chain() as ask:
         told: list[str] = []
         ask.node.activity_logger.explanation_topic.subscribe(
-            lambda news: told.extend(news[1].printed)
+            lambda news: told.extend(news[1].console_output)
         )
         await ask.send(to=PRINTER)
         assert (

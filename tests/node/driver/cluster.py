@@ -16,7 +16,7 @@ from typing import TypeVar
 from eth_account import Account
 from eth_utils.address import to_checksum_address
 
-from chandlery.node.app.journals import POOL_JOURNAL_FILE, FilePoolJournal
+from chandlery.node.app.journals import POOL_JOURNAL_FILE, TxPoolJournalFile
 from chandlery.node.chain.genesis import ConsensusConfig, Genesis, make_genesis
 from chandlery.node.chain.validators import Secp256k1Verifier, SigningDomain
 from chandlery.node.consensus import codec
@@ -270,7 +270,7 @@ class TestNode:
             self.key,
             Secp256k1Verifier(),
             self.events.append,
-            FilePoolJournal(self.path / POOL_JOURNAL_FILE)
+            TxPoolJournalFile(self.path / POOL_JOURNAL_FILE)
             if self.keeps_pool
             else NullPoolJournal(),
             on_rejected_transactions=lambda *told: self.mesh.wasted.append(told),

@@ -79,7 +79,7 @@ async def decide(nodes: list[TestNode], **settings: int) -> ChainSettingsChange:
     change = ChainSettingsChange.from_consensus_config(FREE, height)._replace(
         **settings
     )
-    data = keccak256(b"want(uint256)")[:4] + change.storage_word.to_bytes(32, "big")
+    data = keccak256(b"want(uint256)")[:4] + change.as_storage_word.to_bytes(32, "big")
     votes = [
         signed(node, int(node is first), SETTINGS_CONTRACT_ADDRESS, data)
         for node in nodes[:3]
@@ -163,7 +163,7 @@ async def test_node_stops_one_block_before_a_hardfork_that_it_does_not_support(
             FREE, node.driver.head.header.number + MIN_ACTIVATION_DELAY_BLOCKS + 5
         )
         data = keccak256(b"want(uint256)")[:4]
-        data += change._replace(fork=fork).storage_word.to_bytes(32, "big")
+        data += change._replace(fork=fork).as_storage_word.to_bytes(32, "big")
         await node.include([signed(node, 1, SETTINGS_CONTRACT_ADDRESS, data)])
         await grow(node, change.height - 2)
         await node.driver.submit_transactions([signed(node, 2, CREATE2_DEPLOYER, b"")])

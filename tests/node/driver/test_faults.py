@@ -355,8 +355,10 @@ async def test_validator_restored_with_an_old_safety_log_does_not_sign_twice(
         for file in (last.path / "state").iterdir():
             file.unlink()
         await last.start()
-        await until(lambda: last.safety.load().sign_above_height > signed_at, [last])
-        await last.reach(last.safety.load().sign_above_height + 2)
+        await until(
+            lambda: last.safety.load().signs_only_above_height > signed_at, [last]
+        )
+        await last.reach(last.safety.load().signs_only_above_height + 2)
         assert witness.contradictions == []
 
 
@@ -396,7 +398,7 @@ async def test_outdated_safety_log_is_detected_even_after_all_peers_restart(
         for node in cluster.nodes:
             await node.start()
         await until(lambda: last.safety.load().height > signed_at + 1, [last])
-        bans = [node.safety.load().sign_above_height for node in cluster.nodes]
+        bans = [node.safety.load().signs_only_above_height for node in cluster.nodes]
         assert bans[:3] == [0, 0, 0]
         assert bans[3] == 0 if restored == "nothing" else bans[3] >= signed_at
         assert witness.contradictions == []

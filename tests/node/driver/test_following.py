@@ -88,7 +88,7 @@ async def test_follower_resends_transactions_evicted_by_validators(
         await follower.start()
         await follower.reach(1)
         validator.pool.limits = PoolLimits(
-            3, max_nonce_gapped_share=1, share_reserved_for_peers=0
+            3, max_nonce_gapped_fraction=1, fraction_reserved_for_peers=0
         )
         await validator.driver.submit_transactions([transfer(2, 8), transfer(2, 9)])
         admitted, order = (

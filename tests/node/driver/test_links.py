@@ -21,7 +21,7 @@ from chandlery.node.driver.context import (
 from chandlery.node.driver.discovery import (
     MIN_ADDRESS_REANNOUNCE_DELAY_MS,
     PeerExchange,
-    RelayRoutes,
+    RelayRoutePlanner,
 )
 from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.driver.ports import PeerInfo, WireMessage, WorkerThreads
@@ -347,8 +347,10 @@ async def test_restored_validator_avoids_double_signing_by_asking_indirect_peers
         backup.rename(last.path)
         await neighbour.start()
         await last.start()
-        await until(lambda: last.safety.load().sign_above_height > signed_at, [last])
-        await last.reach(last.safety.load().sign_above_height + 2)
+        await until(
+            lambda: last.safety.load().signs_only_above_height > signed_at, [last]
+        )
+        await last.reach(last.safety.load().signs_only_above_height + 2)
         assert witness.contradictions == []
 
 
@@ -389,7 +391,7 @@ class Neighbourhood:
             head=FinalBlock.from_genesis(genesis),
         )
         self.gossip = TransactionGossip(pool)
-        self.routes = RelayRoutes(self.context, self.gossip)
+        self.routes = RelayRoutePlanner(self.context, self.gossip)
 
     def connect(self, *peers: Address) -> None:
         for peer in peers:

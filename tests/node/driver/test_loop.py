@@ -393,7 +393,7 @@ async def test_validator_has_reserved_queue_slots_when_another_peer_floods(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(loop_module, "MAX_QUEUED_EVENTS", 2)
-    world, reserve = World({}), loop_module.RESERVED_MESSAGES_PER_VALIDATOR
+    world, reserve = World({}), loop_module.RESERVED_QUEUE_SLOTS_PER_VALIDATOR
     message = PrepareMessage(
         Signed(Prepare(1, 0, DIGEST), KEY.address, Signature(bytes(65)))
     )
@@ -405,7 +405,7 @@ async def test_validator_has_reserved_queue_slots_when_another_peer_floods(
 async def test_proposals_are_dropped_if_the_queue_holds_too_many_transaction_hashes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(loop_module, "MAX_QUEUED_TRANSACTION_HASHES", 5)
+    monkeypatch.setattr(loop_module, "MAX_TX_HASHES_IN_QUEUED_PROPOSALS", 5)
     world = World({})
     header = finals(1)[0].header
     payload = Proposal(1, 0, header.digest)

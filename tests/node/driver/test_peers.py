@@ -18,7 +18,7 @@ from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.driver.peers import (
     PEER_UPLOAD_LIMIT_BYTES_PER_S,
     BlockServer,
-    _rate_limit_cost_bytes,
+    _bytes_to_charge_for_response,
 )
 from chandlery.node.driver.ports import StoredBlock, WireMessage, WorkerThreads
 from chandlery.node.driver.signatures import ObservedSignatures
@@ -52,7 +52,7 @@ SECOND = PEER_UPLOAD_LIMIT_BYTES_PER_S
 
 def test_tiny_blocks_count_as_a_minimum_size_in_the_block_serving_rate_limit() -> None:
     empty, full = (b"header", b"seals"), (bytes(SECOND // 2), b"")
-    assert _rate_limit_cost_bytes(Blocks(1, (empty,) * 500 + (full,))) == SECOND
+    assert _bytes_to_charge_for_response(Blocks(1, (empty,) * 500 + (full,))) == SECOND
 
 
 class Served:

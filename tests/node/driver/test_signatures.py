@@ -28,7 +28,7 @@ from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.driver.ports import PeerInfo, WireMessage, WorkerThreads
 from chandlery.node.driver.signatures import (
     ObservedSignatures,
-    OwnSignatureChecker,
+    SafetyLogAuditor,
 )
 from chandlery.node.gossip.messages import (
     MAX_SIGNATURES_PER_RESPONSE,
@@ -125,7 +125,7 @@ class Asking:
             post_event=unused,
             head=FinalBlock.from_genesis(genesis),
         )
-        self.own = OwnSignatureChecker(self.context, self._on_enough)
+        self.own = SafetyLogAuditor(self.context, self._on_enough)
 
     def _on_enough(self) -> None:
         self.begun_after.append(self.answers)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.node.app.journals import POOL_JOURNAL_FILE, FilePoolJournal
+from chandlery.node.app.journals import POOL_JOURNAL_FILE, TxPoolJournalFile
 from chandlery.node.chain.transaction import TxSummary
 from chandlery.node.driver import transactions as admission
 from chandlery.node.execution.executor import (
@@ -97,7 +97,7 @@ async def test_transactions_submitted_while_a_block_commits_stay_executable(
         object.__setattr__(lanes, "run_on_tx_admission_thread", late)
         later = [
             transfer(0, nonce)
-            for nonce in range(1, admission.MAX_BATCH_TXS_ON_EVENT_LOOP + 2)
+            for nonce in range(1, admission.MAX_TXS_TO_ADMIT_ON_EVENT_LOOP + 2)
         ]
         answers = await node.driver.submit_transactions(later)
         assert set(map(kind_of, answers)) == {None}
@@ -178,7 +178,7 @@ async def test_transactions_overflowing_the_intake_queue_are_rejected_as_pool_fu
 async def test_full_pool_limits_signature_checks_until_next_block(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(admission, "MAX_SUBMITS_PER_BLOCK_WHEN_FULL", 2)
+    monkeypatch.setattr(admission, "CLIENT_TX_QUOTA_WHEN_POOL_IS_FULL", 2)
     calls: list[int] = []
 
     class Counting(PyEvmExecutor):
@@ -223,7 +223,7 @@ async def test_pending_submissions_are_rejected_when_node_stops(tmp_path: Path) 
         object.__setattr__(lanes, "run_on_tx_admission_thread", stuck)
         raws = [
             transfer(0, nonce)
-            for nonce in range(admission.MAX_BATCH_TXS_ON_EVENT_LOOP + 1)
+            for nonce in range(admission.MAX_TXS_TO_ADMIT_ON_EVENT_LOOP + 1)
         ]
         waiting = asyncio.ensure_future(node.driver.submit_transactions(raws))
         await asyncio.sleep(0)
@@ -250,13 +250,14 @@ async def test_small_transaction_batch_is_validated_without_a_worker_thread(
 
         object.__setattr__(lanes, "run_on_tx_admission_thread", counted)
         few = [
-            transfer(0, nonce) for nonce in range(admission.MAX_BATCH_TXS_ON_EVENT_LOOP)
+            transfer(0, nonce)
+            for nonce in range(admission.MAX_TXS_TO_ADMIT_ON_EVENT_LOOP)
         ]
         assert set(map(kind_of, await node.driver.submit_transactions(few))) == {None}
         journal = len(woken)
         more = [
             transfer(1, nonce)
-            for nonce in range(admission.MAX_BATCH_TXS_ON_EVENT_LOOP + 1)
+            for nonce in range(admission.MAX_TXS_TO_ADMIT_ON_EVENT_LOOP + 1)
         ]
         assert set(map(kind_of, await node.driver.submit_transactions(more))) == {None}
         assert len(woken) == 2 * journal + 1
@@ -283,7 +284,7 @@ async def test_accepted_transactions_survive_restart_of_all_nodes(
     await other.kill()
     last = transfer(0, 3)
     assert await one.driver.submit_transactions([last]) == [keccak256(last)]
-    assert FilePoolJournal(one.path / POOL_JOURNAL_FILE).load() == [last], (
+    assert TxPoolJournalFile(one.path / POOL_JOURNAL_FILE).load() == [last], (
         "it stays small"
     )
     await one.kill()
@@ -339,7 +340,7 @@ async def test_transactions_are_accepted_even_if_state_is_pruned_during_their_ch
         )
         raws = [
             transfer(0, nonce)
-            for nonce in range(admission.MAX_BATCH_TXS_ON_EVENT_LOOP + 1)
+            for nonce in range(admission.MAX_TXS_TO_ADMIT_ON_EVENT_LOOP + 1)
         ]
         assert {*map(kind_of, await node.driver.submit_transactions(raws))} == {None}
         assert gone

@@ -18,7 +18,7 @@ import pytest
 
 from chandlery.node.chain.genesis import ConsensusConfig
 from chandlery.node.chain.validators import Secp256k1Verifier, SigningDomain
-from chandlery.node.driver.body_fetcher import POOL_ADMISSION_POLL_INTERVAL_S
+from chandlery.node.driver.body_fetcher import TX_QUEUE_POLL_INTERVAL_S
 from chandlery.node.driver.commits import (
     BLOCKS_PER_TX_INDEX_FLUSH,
     TX_INDEX_FLUSH_DELAY_S,
@@ -29,7 +29,7 @@ from chandlery.node.driver.heads import BlockAndReceipts
 from chandlery.node.driver.ports import WireMessage, WorkerThreads
 from chandlery.node.driver.transactions import (
     MAX_BLOCK_ANNOUNCE_DELAY_MS,
-    STATUS_MIN_INTERVAL_MS,
+    MIN_STATUS_MESSAGE_INTERVAL_MS,
 )
 from chandlery.node.execution.pyevm import PyEvmExecutor
 from chandlery.node.gossip.gossip import TransactionGossip
@@ -252,7 +252,7 @@ def test_validator_does_not_fetch_proposed_transactions_it_is_still_checking(
         return False
 
     async def slowly(work: Callable[[], object]) -> object:
-        await asyncio.sleep(2.5 * POOL_ADMISSION_POLL_INTERVAL_S)
+        await asyncio.sleep(2.5 * TX_QUEUE_POLL_INTERVAL_S)
         return work()
 
     async def scenario(drivers: list[Driver]) -> None:
@@ -335,10 +335,10 @@ def test_status_broadcasts_keep_a_minimum_interval_between_them(
     for news in told.values():
         gaps_ms = [round(b[0] - a[0]) for a, b in pairwise(news[:-1])]
         assert (
-            STATUS_MIN_INTERVAL_MS
+            MIN_STATUS_MESSAGE_INTERVAL_MS
             <= min(gaps_ms)
             <= max(gaps_ms)
-            <= STATUS_MIN_INTERVAL_MS + 60
+            <= MIN_STATUS_MESSAGE_INTERVAL_MS + 60
         )
         assert news[-1][1] == 20
 

@@ -11,7 +11,7 @@ from chandlery.common.ethereum import rlp
 from chandlery.node.chain.block import Block, Header, derive_prev_randao
 from chandlery.node.chain.genesis import ConsensusConfig, Genesis, GenesisAccount
 from chandlery.node.chain.hardforks import ForkActivation, Hardfork
-from chandlery.node.execution.dev import IMPERSONATION_SIGNATURE_S, DevExecutor
+from chandlery.node.execution.dev import IMPERSONATED_TX_S_VALUE, DevExecutor
 from chandlery.node.execution.executor import (
     AccountOverride,
     BlockEnv,
@@ -52,7 +52,7 @@ def marked(sender: Address, draft: Draft) -> bytes:
     words: list[rlp.RlpItem] = [
         b"",
         sender.lstrip(b"\0"),
-        rlp.from_int(IMPERSONATION_SIGNATURE_S),
+        rlp.from_int(IMPERSONATED_TX_S_VALUE),
     ]
     fields: Any = [*signed[:-3], *words]
     return bytes((draft.type,)) + rlp.encode(fields)

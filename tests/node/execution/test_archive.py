@@ -125,7 +125,9 @@ def test_old_state_is_readable_without_rebuilding_its_trie(
     monkeypatch.setattr(
         "chandlery.node.execution.native.MAX_STATE_CHANGES_TO_REWIND", 1
     )
-    monkeypatch.setattr(executor, "_rewound_view", lambda _: pytest.fail("rewound"))
+    monkeypatch.setattr(
+        executor, "_rebuild_historical_state_view", lambda _: pytest.fail("rewound")
+    )
     with closing(executor):
         views = [executor.view(header.digest) for header in headers(chain)[:-1]]
         assert [[v.storage_root(at) for at in accounts] for v in views] == roots
@@ -184,7 +186,7 @@ def chunks_of(view, leaves: int) -> Iterator[StateChunk]:
     cursor = EXPORT_START_CURSOR
     while cursor is not None:
         yield (chunk := view.export(cursor, leaves))
-        cursor = chunk.next
+        cursor = chunk.next_cursor
 
 
 @pytest.mark.parametrize(("source", "target"), list(product(KINDS, KINDS)))
@@ -199,7 +201,7 @@ def test_executor_can_execute_later_blocks_on_top_of_an_imported_state(
             open_snapshot_importer(target, tmp_path / "b", genesis)
         ) as importer:
             for chunk in chunks_of(chain.view(), 97):
-                importer.add(chunk.accounts, chunk.codes)
+                importer.add(chunk.encoded_accounts, chunk.bytecodes)
             digests = [header.digest for header in reversed(known)][
                 :ANCESTOR_HASH_COUNT
             ]
@@ -237,6 +239,6 @@ def test_snapshot_import_rejects_a_truncated_chunk_or_missing_contract_code(
         [chunk] = chunks_of(executor.view(genesis.digest), 10_000)
     with closing(open_snapshot_importer(kind, tmp_path / "b", genesis)) as importer:
         with pytest.raises(ChunkInvalid):
-            importer.add(chunk.accounts[:-1], chunk.codes)
+            importer.add(chunk.encoded_accounts[:-1], chunk.bytecodes)
         with pytest.raises(ChunkInvalid):
-            importer.add(chunk.accounts, chunk.codes[1:])
+            importer.add(chunk.encoded_accounts, chunk.bytecodes[1:])

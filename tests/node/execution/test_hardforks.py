@@ -85,7 +85,7 @@ def genesis_until(height: int, codes: list[bytes], fork: int = 5) -> Genesis:
     word = (
         ChainSettingsChange.from_consensus_config(genesis.consensus, height)
         ._replace(fork=fork)
-        .storage_word
+        .as_storage_word
     )
     contract = GenesisAccount(
         nonce=1, code=settings_contract_code(), storage={0: 1, 1: word}

@@ -33,7 +33,7 @@ from chandlery.node.primitives.secp256k1 import SignatureError, recover_signer_a
 from chandlery.node.primitives.types import Address, Hash32
 from tests.node.execution.local_chain import LocalChain, genesis_for
 from tests.node.execution.signing import Draft, address_of, legacy, with_access_list
-from tools.engine_figures import FIRST_FILLED_SLOT, temporary_chain
+from tools.engine_figures import FIRST_STORAGE_SLOT_TO_FILL, temporary_chain
 from tools.sample_orders import ORDER_CONTRACT_ADDRESS
 
 pytest.importorskip("chandlery_native", reason="the native executor is not installed")
@@ -298,12 +298,16 @@ def test_proof_request_for_a_very_old_state_is_refused():
         grown.fill_storage(orders, 200_000)
         genesis = grown.genesis.digest
         assert (
-            executor.view(genesis).slot(ORDER_CONTRACT_ADDRESS, FIRST_FILLED_SLOT + 1)
+            executor.view(genesis).slot(
+                ORDER_CONTRACT_ADDRESS, FIRST_STORAGE_SLOT_TO_FILL + 1
+            )
             == 0
         )
         grown.fill_storage(orders, 1_020_000)
         assert (
-            executor.view(genesis).slot(ORDER_CONTRACT_ADDRESS, FIRST_FILLED_SLOT + 1)
+            executor.view(genesis).slot(
+                ORDER_CONTRACT_ADDRESS, FIRST_STORAGE_SLOT_TO_FILL + 1
+            )
             == 0
         )
         with pytest.raises(UnknownState, match=r"block 0 lies too far back.*newer"):

@@ -7,7 +7,7 @@ import pytest
 
 from chandlery.node.chain.block import Block
 from chandlery.node.chain.transaction import SET_CODE_TX_TYPE
-from chandlery.node.execution.select import native_receipts_json
+from chandlery.node.execution.select import encode_receipts_as_json_in_rust
 from chandlery.node.primitives.types import Address
 from chandlery.node.rpc.formats import receipts_json
 from tests.node.execution.assembler import code, initcode
@@ -63,7 +63,7 @@ def block_of_all_kinds(chain: LocalChain) -> Parts:
 
 def test_native_and_python_receipt_json_match_for_all_transaction_types(chain):
     block, receipts, senders = block_of_all_kinds(chain)
-    encoded = native_receipts_json(block, receipts, senders)
+    encoded = encode_receipts_as_json_in_rust(block, receipts, senders)
     assert encoded is not None
     written = orjson.loads(encoded)
     assert written == receipts_json(block, receipts, senders)
@@ -75,15 +75,15 @@ def test_native_and_python_receipt_json_match_for_all_transaction_types(chain):
 def test_empty_block_receipts_encode_as_empty_list(chain):
     chain.commit(chain.build([]))
     block = Block.decode(chain.blocks[-1])
-    assert native_receipts_json(block, (), []) == b"[]"
+    assert encode_receipts_as_json_in_rust(block, (), []) == b"[]"
 
 
 def test_receipt_encoder_rejects_a_wrong_receipt_count_or_a_malformed_receipt(chain):
     block, receipts, senders = block_of_all_kinds(chain)
     with pytest.raises(ValueError, match="as many receipts"):
-        native_receipts_json(block, receipts[1:], senders)
+        encode_receipts_as_json_in_rust(block, receipts[1:], senders)
     with pytest.raises(ValueError, match="receipt 0"):
-        native_receipts_json(block, (b"\x02\xc0", *receipts[1:]), senders)
+        encode_receipts_as_json_in_rust(block, (b"\x02\xc0", *receipts[1:]), senders)
 
 
 def test_native_receipt_encoder_returns_none_if_rust_extension_is_not_loaded(
@@ -91,4 +91,4 @@ def test_native_receipt_encoder_returns_none_if_rust_extension_is_not_loaded(
 ):
     block, receipts, senders = block_of_all_kinds(chain)
     monkeypatch.delitem(sys.modules, "chandlery_native")
-    assert native_receipts_json(block, receipts, senders) is None
+    assert encode_receipts_as_json_in_rust(block, receipts, senders) is None

@@ -11,7 +11,7 @@ import pytest
 from chandlery.node.chain.hardforks import EvmRules, Hardfork
 from chandlery.node.execution import validation
 from chandlery.node.execution.reference import blocks as runner
-from chandlery.node.execution.reference.machine import BlockContext, ReferenceState
+from chandlery.node.execution.reference.machine import BlockContext, PyEvmStateAdapter
 from chandlery.node.execution.reference.world import (
     EMPTY_CODE_HASH,
     Account,
@@ -59,7 +59,7 @@ def world_of(pre: dict[str, Any]) -> WorldState:
             world.set_slot(at, slot, value)
     sealed = world.compute_root_and_new_nodes()
     source.nodes.update(sealed.nodes)
-    source.codes.update(sealed.codes)
+    source.codes.update(sealed.bytecodes_by_hash)
     return WorldState(source, sealed.root)
 
 
@@ -99,7 +99,7 @@ def run(case: dict[str, Any]) -> tuple[str, str]:
     except TransactionError:
         assert "exception" in case["expect"]
     else:
-        state = ReferenceState(world, context)
+        state = PyEvmStateAdapter(world, context)
         logs = runner.run_transaction(state, ValidatedTransaction(tx, sender)).logs
     return "0x" + world.compute_root_and_new_nodes().root.hex(), "0x" + logs_hash(
         logs

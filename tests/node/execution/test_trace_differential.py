@@ -24,8 +24,8 @@ from chandlery.node.execution.executor import (
 from chandlery.node.execution.select import open_dev_executor
 from chandlery.node.primitives.types import hex_data
 from chandlery.node.rpc.methods.tracing import (
+    choose_underlying_tracer,
     convert_to_tracer_format,
-    to_executor_tracer,
 )
 from tests import programs
 from tests.node.execution.assembler import call_to, code
@@ -63,7 +63,7 @@ class BothExecutors:
     def trace(self, case: Scenario, tracer: TracerConfig) -> Any:
         call, asked = (
             replace(case.call, timeout_ms=600_000),
-            to_executor_tracer(tracer),
+            choose_underlying_tracer(tracer),
         )
         first, second = (
             convert_to_tracer_format(

@@ -23,10 +23,10 @@ from chandlery.node.gossip.block_sync import (
     ApplyBlock,
     BlockRefused,
     BlockSync,
+    BlockVerificationContext,
     RequestBlocks,
     SyncEffect,
     SyncLimits,
-    VerificationContext,
     body_matches_header,
     verify_certified_block,
 )
@@ -39,7 +39,7 @@ from tests.node.storage.samples import GENESIS, child_of
 # The test chains have real keys and seals, and empty blocks.
 
 DOMAIN = SigningDomain(7_001, GENESIS.digest)
-CHECKS = VerificationContext(
+CHECKS = BlockVerificationContext(
     DOMAIN, Secp256k1Verifier(), HeaderRules(30_000_000, True, 15)
 )
 KEYS = [PrivateKey(bytes([3]) * 31 + bytes([n])) for n in range(1, 8)]

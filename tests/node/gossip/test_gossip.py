@@ -6,11 +6,11 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 
 from chandlery.node.gossip.gossip import (
-    BACKLOG_TXS_PER_SIZE_CHECK,
     MAX_CONCURRENT_FETCHES,
     MAX_PEER_BACKLOG_TRANSACTIONS,
-    MAX_RELAY_QUEUE_TRANSACTIONS,
     MAX_REQUEST_HASHES,
+    MAX_TXS_AWAITING_RELAY,
+    TXS_BETWEEN_BATCH_SIZE_CHECKS,
     GossipLimits,
     OutgoingMessage,
     SeenTransactionCache,
@@ -173,7 +173,7 @@ def test_transactions_that_left_the_pool_are_not_scheduled_for_relay() -> None:
 def test_transaction_batch_is_broadcast_when_full_or_after_the_maximum_delay() -> None:
     pool = ListPool()
     gossip = TransactionGossip(
-        pool, GossipLimits(max_batch_delay_ms=5, flush_threshold_transactions=3)
+        pool, GossipLimits(max_batch_delay_ms=5, txs_per_full_batch=3)
     )
     gossip.on_connected(PEER, 0)
     assert gossip.next_tick_at_ms() is None
@@ -195,7 +195,7 @@ def test_flush_now_sends_pending_transactions_without_waiting_for_the_delay() ->
     gossip = TransactionGossip(ListPool(), GossipLimits(max_batch_delay_ms=5))
     gossip.on_connected(PEER, 0)
     gossip.on_transactions_admitted([(ZERO_HASH, b"a")], None, 1)
-    gossip.make_local_batch_due()
+    gossip.flush_local_txs_on_next_tick()
     (sent,) = gossip.tick(1)
     assert sent.message == TransactionBatch((b"a",))
     gossip.on_transactions_admitted([(ZERO_HASH, b"b")], None, 2)
@@ -217,7 +217,7 @@ def test_a_batch_too_large_for_one_message_is_split() -> None:
 
 def test_transaction_is_not_relayed_back_to_its_sender() -> None:
     pool = ListPool()
-    gossip = TransactionGossip(pool, GossipLimits(peer_tx_relay_delay_ms=100))
+    gossip = TransactionGossip(pool, GossipLimits(delay_before_relaying_ms=100))
     gossip.on_connected(PEER, 0)
     gossip.on_connected(OTHER, 0)
     pool.put(b"a")
@@ -230,7 +230,7 @@ def test_transaction_is_not_relayed_back_to_its_sender() -> None:
 
 def test_transaction_received_from_two_peers_is_relayed_to_neither() -> None:
     pool = ListPool()
-    gossip = TransactionGossip(pool, GossipLimits(peer_tx_relay_delay_ms=100))
+    gossip = TransactionGossip(pool, GossipLimits(delay_before_relaying_ms=100))
     gossip.on_connected(PEER, 0)
     gossip.on_connected(OTHER, 0)
     assert gossip.filter_unseen_transactions(PEER, [b"a", b"b"]) == [b"a", b"b"]
@@ -251,7 +251,7 @@ def test_own_transaction_echoed_by_a_peer_is_dropped_as_already_seen() -> None:
 def test_periodic_resend_skips_peers_that_already_have_the_transaction() -> None:
     pool = ListPool()
     gossip = TransactionGossip(
-        pool, GossipLimits(peer_tx_relay_delay_ms=100, backlog_send_interval_ms=10)
+        pool, GossipLimits(delay_before_relaying_ms=100, backlog_send_interval_ms=10)
     )
     gossip.on_connected(PEER, 0)
     pool.put(b"a")
@@ -308,7 +308,7 @@ def test_pool_resend_to_a_new_peer_is_limited_in_transactions_per_interval() -> 
         pool.put(raw)
     gossip = TransactionGossip(
         pool,
-        GossipLimits(max_backlog_batch_transactions=10, backlog_send_interval_ms=100),
+        GossipLimits(max_txs_per_backlog_batch=10, backlog_send_interval_ms=100),
     )
     gossip.on_connected(PEER, 0)
     sizes = []
@@ -320,10 +320,10 @@ def test_pool_resend_to_a_new_peer_is_limited_in_transactions_per_interval() -> 
 
 def test_pool_resend_to_a_new_peer_is_limited_in_bytes_per_interval() -> None:
     pool = ListPool()
-    for n in range(3 * BACKLOG_TXS_PER_SIZE_CHECK):
+    for n in range(3 * TXS_BETWEEN_BATCH_SIZE_CHECKS):
         pool.put(bytes([n]) * 1_000)
     limits = GossipLimits(
-        max_backlog_batch_bytes=BACKLOG_TXS_PER_SIZE_CHECK * 1_000,
+        max_bytes_per_backlog_batch=TXS_BETWEEN_BATCH_SIZE_CHECKS * 1_000,
         backlog_send_interval_ms=100,
     )
     gossip = TransactionGossip(pool, limits)
@@ -332,7 +332,7 @@ def test_pool_resend_to_a_new_peer_is_limited_in_bytes_per_interval() -> None:
         sum(len(s.message.transactions) for s in gossip.tick(at_ms))
         for at_ms in (0, 100, 200, 300)
     ]
-    assert counts == [BACKLOG_TXS_PER_SIZE_CHECK] * 3 + [0]
+    assert counts == [TXS_BETWEEN_BATCH_SIZE_CHECKS] * 3 + [0]
 
 
 def test_new_peer_is_not_sent_transactions_that_already_left_the_pool() -> None:
@@ -348,7 +348,7 @@ def test_new_peer_is_not_sent_transactions_that_already_left_the_pool() -> None:
 
 def test_node_with_a_large_pool_relays_no_transactions_until_the_pool_shrinks() -> None:
     limits = GossipLimits(
-        peer_tx_relay_delay_ms=50,
+        delay_before_relaying_ms=50,
         backlog_send_interval_ms=10,
         max_pool_size_for_relay=8,
     )
@@ -368,18 +368,18 @@ def test_node_with_a_large_pool_relays_no_transactions_until_the_pool_shrinks() 
 def test_pending_relay_queue_is_bounded() -> None:
     pool = ListPool()
     gossip = TransactionGossip(pool, GossipLimits())
-    for first in range(0, MAX_RELAY_QUEUE_TRANSACTIONS + 3_000, 1_000):
+    for first in range(0, MAX_TXS_AWAITING_RELAY + 3_000, 1_000):
         new = [(keccak256(b"%d" % at), b"%d" % at) for at in range(first, first + 1000)]
         gossip.on_transactions_admitted(new, OTHER, first)
-        assert gossip.pending_relay_count <= MAX_RELAY_QUEUE_TRANSACTIONS
-    assert gossip.pending_relay_count > MAX_RELAY_QUEUE_TRANSACTIONS - 1_000
+        assert gossip.pending_relay_count <= MAX_TXS_AWAITING_RELAY
+    assert gossip.pending_relay_count > MAX_TXS_AWAITING_RELAY - 1_000
 
 
 def test_pool_is_resent_to_peer_whose_pool_stays_much_smaller() -> None:
     pool = ListPool()
     for raw in raws(4):
         pool.put(raw)
-    gossip = TransactionGossip(pool, GossipLimits(missed_tx_resend_delay_ms=1_000))
+    gossip = TransactionGossip(pool, GossipLimits(delay_before_resending_ms=1_000))
     gossip.on_connected(PEER, 0)
     gossip.tick(0)
     lacking = Status(9, ZERO_HASH, 1)
@@ -435,9 +435,7 @@ def test_peer_replacing_a_disconnected_peer_still_receives_all_transactions() ->
     """
     mesh = GossipMesh(
         3,
-        GossipLimits(
-            max_pool_size_for_relay=10_000, max_backlog_batch_transactions=10_000
-        ),
+        GossipLimits(max_pool_size_for_relay=10_000, max_txs_per_backlog_batch=10_000),
     )
     raws = [b"tx%d" % n for n in range(MAX_PEER_BACKLOG_TRANSACTIONS + 1)]
     mesh.link((0, 1))

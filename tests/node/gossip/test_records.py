@@ -253,13 +253,13 @@ def test_full_address_book_refuses_unknown_nodes_until_old_records_expire() -> N
 def test_new_address_record_is_forwarded_once_after_a_delay() -> None:
     book = book_of()
     book.add_record(address_book_record(A), C, 1_000)
-    assert book.next_forward_at_ms() == 1_000 + RECORD_FORWARD_DELAY_MS
+    assert book.next_forwarding_time_ms() == 1_000 + RECORD_FORWARD_DELAY_MS
     assert book.pop_records_to_forward(1_000 + RECORD_FORWARD_DELAY_MS - 1) == []
     assert book.pop_records_to_forward(1_000 + RECORD_FORWARD_DELAY_MS) == [
         (address_book_record(A), C)
     ]
     assert book.pop_records_to_forward(10**9) == []
-    assert book.next_forward_at_ms() is None
+    assert book.next_forwarding_time_ms() is None
 
 
 def test_forwarding_of_a_frequently_updated_address_record_is_rate_limited() -> None:

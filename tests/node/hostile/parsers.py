@@ -172,7 +172,7 @@ def parsers(node: DevNode) -> Iterator[Parser]:
     chain = MadeChain()
     receipt = receipt_of(placed_log(7))
     chain.add(receipt)
-    block, certificate = chain.block(1), chain.certificate(1)
+    block, certificate = chain.block(1), chain.commit_certificate_at(1)
     assert block is not None
     assert certificate is not None
     slots = [(bytes(20), [1, 2, 3])] * 3

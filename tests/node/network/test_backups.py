@@ -40,7 +40,7 @@ def behind_pruned_peers(network: Network, row: str) -> None:
     assert late.call("eth_syncing")
     status = late.call("qbft_status")
     assert not status["ready"]
-    assert [finding.subject for finding in local_node_faults(status)][:1] == [
+    assert [finding.stable_id for finding in local_node_faults(status)][:1] == [
         NEEDS_SNAPSHOT_FINDING_ID
     ]
     # A peer that has just connected has not announced its oldest block yet.

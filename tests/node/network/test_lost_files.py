@@ -21,7 +21,7 @@ from chandlery.common.processes.control import (
     send_blocking_request,
 )
 from chandlery.common.timing import wait_until
-from chandlery.node.app.main import _open_stores_executor_and_mesh
+from chandlery.node.app.main import _open_node_components
 from chandlery.node.chain.genesis import ConsensusConfig, load_genesis
 from chandlery.node.config import load_config
 from chandlery.node.networks.layout import NetworkPlan, create_network
@@ -52,9 +52,7 @@ async def opened(node: Path) -> str:
     async with AsyncExitStack() as stack:
         try:
             genesis, key = load_genesis(node), load_node_key(node)
-            ports, *_ = _open_stores_executor_and_mesh(
-                stack, load_config(node), genesis, key
-            )
+            ports, *_ = _open_node_components(stack, load_config(node), genesis, key)
         except Exception as error:
             if getattr(error, "exit_code", None) is None:
                 raise  # This is a bug, not a user-facing error.

@@ -73,7 +73,7 @@ def test_added_node_joins_a_partition_group_and_removed_node_leaves_its_group() 
     faults = (
         LinkFaults()
         .with_partition([["node4"]], NAMES)
-        .with_node_in_neighbor_group("node5", "node2")
+        .with_node_added_to_partition("node5", "node2")
     )
     assert faults.largest_connected_group([*NAMES, "node5"]) == [*NAMES[:3], "node5"]
     assert faults.without_node("node4") == LinkFaults()

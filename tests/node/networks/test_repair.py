@@ -24,7 +24,7 @@ from chandlery.node.networks.layout import (
 )
 from chandlery.node.networks.repair import (
     addresses_for_new_node,
-    lost_node_recovery_hints,
+    explain_how_to_recover_lost_nodes,
     reassign_busy_ports,
     repair_network,
 )
@@ -104,7 +104,7 @@ def test_message_about_a_lost_node_directory_gives_the_command_to_rejoin(
 ) -> None:
     lost: LocalNode = read_network(network)[3]
     shutil.rmtree(lost.directory)
-    (sentence,) = lost_node_recovery_hints(network)
+    (sentence,) = explain_how_to_recover_lost_nodes(network)
     assert f"chandlery join {network} --dir {network}/node4 --key" in sentence
     place = addresses_for_new_node(network, lost.directory)
     assert place is not None

@@ -36,7 +36,9 @@ def test_added_node_gets_a_new_rpc_token_when_tokens_are_per_node(
 ) -> None:
     own = {name: {"rpc.token": TOKEN + name} for name in ("node1", "node2")}
     places = created(tmp_path, 2, node_settings=own)
-    settings = roster.majority_node_settings([load_config(p.directory) for p in places])
+    settings = roster.settings_shared_by_most_nodes(
+        [load_config(p.directory) for p in places]
+    )
     assert len(settings["rpc.token"]) >= 16
     assert TOKEN not in settings["rpc.token"]
 

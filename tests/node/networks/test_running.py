@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from chandlery.common.install_info import RUN_PYTHON_MODULE_ARGV
+from chandlery.common.install_info import PYTHON_MODULE_COMMAND
 from chandlery.common.jsonrpc import RpcResponseError, call
 from chandlery.common.node_urls import rpc_url_from_node_config
 from chandlery.common.timing import wait_until
@@ -21,7 +21,7 @@ from chandlery.node.networks.supervisor import (
     is_supervisor_running,
     stop_background_network,
 )
-from chandlery.node.networks.voting import VoteReader
+from chandlery.node.networks.voting import ValidatorContractReader
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
 DEADLINE_S = 120.0
@@ -36,7 +36,7 @@ class Network:
 
     def command(self, line: str) -> list[str]:
         words = line.replace("NET", str(self.directory)).split()
-        return [*RUN_PYTHON_MODULE_ARGV, "chandlery", *words]
+        return [*PYTHON_MODULE_COMMAND, "chandlery", *words]
 
     def run(self, line: str, code: int = 0) -> str:
         done = subprocess.run(
@@ -156,7 +156,7 @@ def test_interrupted_node_addition_or_removal_can_be_completed_or_undone(
 
     net.interrupt("network add NET", at="sends node3 ether")
     net.run("network remove NET node3")
-    assert VoteReader(net.url("node1"), "latest").candidates() == []
+    assert ValidatorContractReader(net.url("node1"), "latest").candidates() == []
 
     net.interrupt("network remove NET node1", at="votes to remove")
     net.run("network remove NET node1")
@@ -201,7 +201,7 @@ def test_follower_running_outside_the_supervisor_cannot_be_removed(
     (net.directory / "node2/safety.log").unlink()
     net.run("network up NET")
     assert "cannot sign" in net.run("network add NET node2", code=3)
-    assert VoteReader(net.url("node1"), "latest").candidates() == []
+    assert ValidatorContractReader(net.url("node1"), "latest").candidates() == []
 
     net.run("fault NET kill node2")
     with subprocess.Popen(net.command("start NET/node2")) as node:

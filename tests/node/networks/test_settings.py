@@ -14,7 +14,7 @@ from chandlery.node.config import load_config
 from chandlery.node.networks import layout
 from chandlery.node.networks.alloc import read_alloc
 from chandlery.node.networks.mnemonic import DEFAULT_MNEMONIC
-from chandlery.node.networks.planning import check_matches_existing_network
+from chandlery.node.networks.planning import check_settings_match_network
 from chandlery.node.networks.settings import read_balances, read_network_settings
 from chandlery.node.primitives.keccak import parse_address
 from chandlery.node.testing.network import QbftNetwork
@@ -75,7 +75,7 @@ def test_network_config_file_is_applied_to_the_genesis_and_each_node(
     assert list(genesis.validators.addresses) == [places[0].address]
     assert [place.role for place in places] == ["validator", "follower"]
     assert [load_config(p.directory).rpc.max_batch for p in places] == [7, 9]
-    check_matches_existing_network(network, read_network_settings(config, {}))
+    check_settings_match_network(network, read_network_settings(config, {}))
 
 
 def test_command_line_flags_override_the_network_config_file(config: Path) -> None:
@@ -101,9 +101,7 @@ def test_setting_that_differs_from_the_existing_network_is_rejected(
     network: Path, key: str, value: object
 ) -> None:
     with pytest.raises(layout.NetworkError, match=f"another {key}"):
-        check_matches_existing_network(
-            network, read_network_settings(None, {key: value})
-        )
+        check_settings_match_network(network, read_network_settings(None, {key: value}))
 
 
 def test_changed_genesis_alloc_is_rejected_for_existing_network(
@@ -111,7 +109,7 @@ def test_changed_genesis_alloc_is_rejected_for_existing_network(
 ) -> None:
     (tmp_path / "new.json").write_text(json.dumps({CONTRACT: {"balance": 1000}}))
     with pytest.raises(layout.NetworkError, match=f"another alloc .*{CONTRACT}"):
-        check_matches_existing_network(
+        check_settings_match_network(
             network, read_network_settings(None, {"alloc": tmp_path / "new.json"})
         )
 

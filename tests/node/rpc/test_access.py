@@ -19,12 +19,12 @@ from chandlery.node.config import PublicRpcConfig, RpcConfig
 from chandlery.node.devchain.node import DevNode, DevSettings
 from chandlery.node.driver.heads import PubSubTopic
 from chandlery.node.rpc.access import (
+    AutoReloadingCertificate,
     CertificateUnusable,
     HostAllowlist,
-    ReloadingCertificate,
 )
 from chandlery.node.rpc.dispatch import Dispatcher
-from chandlery.node.rpc.gate import MAX_ALWAYS_ALLOWED_RESPONSE_BYTES
+from chandlery.node.rpc.gate import SMALL_RESPONSE_THRESHOLD_BYTES
 from chandlery.node.rpc.server import RpcServer
 from chandlery.node.rpc.service import RpcService
 from chandlery.node.transport.certificates import create_certificate
@@ -75,7 +75,7 @@ class Served:
 
     async def reset(self, params: Any) -> str:
         self.resets += 1
-        return "0x" * (MAX_ALWAYS_ALLOWED_RESPONSE_BYTES if params else 1)
+        return "0x" * (SMALL_RESPONSE_THRESHOLD_BYTES if params else 1)
 
     async def post(
         self, headers: dict[str, str], kind: str | None, body: bytes = ASK
@@ -173,8 +173,7 @@ async def test_allowed_origin_gets_cors_headers_on_every_response(
         ]
         assert [answer.status for answer in answers] == [200, 200, 413, 403]
         assert (
-            int(answers[1].headers["Content-Length"])
-            > MAX_ALWAYS_ALLOWED_RESPONSE_BYTES
+            int(answers[1].headers["Content-Length"]) > SMALL_RESPONSE_THRESHOLD_BYTES
         )
         for answer in answers:
             assert answer.headers["Access-Control-Allow-Origin"] == origin
@@ -355,7 +354,7 @@ def test_unusable_tls_certificate_error_names_the_cause(tmp_path: Path) -> None:
     for key, said in (("two/key.pem", "do not match"), ("none.pem", "No such file")):
         public = PublicRpcConfig(certificate="one/cert.pem", key=key)
         with pytest.raises(CertificateUnusable, match=said):
-            ReloadingCertificate(tmp_path, public)
+            AutoReloadingCertificate(tmp_path, public)
 
 
 def test_encrypted_tls_key_is_reported_as_encrypted(tmp_path: Path) -> None:
@@ -371,4 +370,4 @@ def test_encrypted_tls_key_is_reported_as_encrypted(tmp_path: Path) -> None:
     )
     public = PublicRpcConfig(certificate="tls/cert.pem", key="tls/key.pem")
     with pytest.raises(CertificateUnusable, match="key is encrypted"):
-        ReloadingCertificate(tmp_path, public)
+        AutoReloadingCertificate(tmp_path, public)

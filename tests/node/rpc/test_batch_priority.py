@@ -15,8 +15,8 @@ from chandlery.node.rpc.gate import AdmissionController
 from chandlery.node.rpc.scheduler import (
     MAX_PRIORITIZED_READS_PER_BATCH,
     RequestPriority,
+    RequestQueueTicket,
     RequestScheduler,
-    RequestTicket,
     urgent_call_indices,
 )
 from chandlery.node.rpc.server import RpcServer
@@ -38,7 +38,7 @@ class HeldScheduler(RequestScheduler):
         self.refused: set[RequestPriority] = set()
         self.released = asyncio.Event()
 
-    async def admit(self, ticket: RequestTicket) -> bool:
+    async def admit(self, ticket: RequestQueueTicket) -> bool:
         if ticket.priority in self.refused:
             return False
         if ticket.priority is not RequestPriority.TRANSACTION:

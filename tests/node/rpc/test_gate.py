@@ -17,8 +17,8 @@ from chandlery.node.rpc.dispatch import Dispatcher
 from chandlery.node.rpc.gate import AdmissionController
 from chandlery.node.rpc.scheduler import (
     RequestPriority,
+    RequestQueueTicket,
     RequestScheduler,
-    RequestTicket,
 )
 from tests.node.rpc.test_access import ASK, Served, serving
 
@@ -85,7 +85,7 @@ class Full(RequestScheduler):
         super().__init__()
         self.asked: list[RequestPriority] = []
 
-    async def admit(self, ticket: RequestTicket) -> bool:
+    async def admit(self, ticket: RequestQueueTicket) -> bool:
         self.asked.append(ticket.priority)
         return False
 

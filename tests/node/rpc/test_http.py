@@ -15,8 +15,8 @@ from chandlery.node.devchain.node import DevNode, DevSettings
 from chandlery.node.rpc import gate as gate_module
 from chandlery.node.rpc import http as http_module
 from chandlery.node.rpc.gate import (
-    MAX_ALWAYS_ALLOWED_RESPONSE_BYTES,
     MAX_UNREAD_RESPONSE_BYTES,
+    SMALL_RESPONSE_THRESHOLD_BYTES,
     UNMETERED_BYTES_PER_REQUEST,
     ResponseMemoryBudget,
 )
@@ -268,15 +268,15 @@ async def test_large_response_gets_429_while_too_much_response_data_is_unread(
     monkeypatch.setattr(
         gate_module,
         "MAX_UNREAD_RESPONSE_BYTES",
-        LARGE + MAX_ALWAYS_ALLOWED_RESPONSE_BYTES,
+        LARGE + SMALL_RESPONSE_THRESHOLD_BYTES,
     )
     counted, url = held
     idle = await ask(url, LARGE)
     await until_held(counted, LARGE)
     async with aiohttp.ClientSession() as http:
         for size, status in (
-            (MAX_ALWAYS_ALLOWED_RESPONSE_BYTES - ROOM, 200),
-            (MAX_ALWAYS_ALLOWED_RESPONSE_BYTES, 429),
+            (SMALL_RESPONSE_THRESHOLD_BYTES - ROOM, 200),
+            (SMALL_RESPONSE_THRESHOLD_BYTES, 429),
         ):
             async with http.post(url, data=asking(size)) as response:
                 assert response.status == status

@@ -12,7 +12,7 @@ from aiohttp.test_utils import make_mocked_request
 from chandlery.node.config import RpcConfig
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.rpc.dispatch import Dispatcher
-from chandlery.node.rpc.pages import WebPageRouter, published_pages
+from chandlery.node.rpc.pages import WebPageRouter, load_installed_web_pages
 from chandlery.node.rpc.server import RpcServer
 
 FACTS = {"world": "chain", "rpc": "/", "chain_id": 7_101}
@@ -53,7 +53,7 @@ async def test_shop_page_is_served_with_strict_content_security_policy(
 async def test_static_files_have_content_type_and_support_etag(
     url: str,
 ) -> None:
-    for path, file in published_pages()["shop"].items():
+    for path, file in load_installed_web_pages()["shop"].items():
         answer, body = await get(url, f"/shop/{path}")
         assert (answer.status, answer.content_type) == (200, file.content_type)
         assert body == file.body

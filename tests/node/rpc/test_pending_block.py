@@ -88,7 +88,7 @@ async def made(ask: Asker) -> Block:
 
 
 async def test_pending_block_equals_the_next_mined_block(ask: Asker) -> None:
-    pending = await ask.node.chain.pending()
+    pending = await ask.node.chain.pending_block()
     assert (
         pending.block_and_receipts.block.header.state_root
         == pending.state_view.root({})

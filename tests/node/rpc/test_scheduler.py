@@ -13,8 +13,8 @@ from chandlery.node.rpc.scheduler import (
     TARGET_EVENT_LOOP_LAG_S,
     TIME_SLICE_S,
     RequestPriority,
+    RequestQueueTicket,
     RequestScheduler,
-    RequestTicket,
     request_priority,
 )
 
@@ -41,7 +41,7 @@ class Loop:
     async def request(
         self, name: str, priority: RequestPriority = RequestPriority.READ
     ) -> bool:
-        is_admitted = await self.scheduler.admit(RequestTicket(priority))
+        is_admitted = await self.scheduler.admit(RequestQueueTicket(priority))
         if is_admitted:
             self.work(name, REQUEST_S)
         return is_admitted
@@ -145,9 +145,7 @@ async def test_requests_per_event_loop_iteration_stay_bounded_in_a_retry_storm(
 async def test_lagging_event_loop_serves_one_read_per_iteration_if_many_are_queued(
     loop: Loop,
 ) -> None:
-    reads = loop.burst(
-        2 * scheduler_module.THROTTLE_ABOVE_QUEUE_LENGTH, RequestPriority.READ
-    )
+    reads = loop.burst(2 * scheduler_module.LONG_QUEUE_THRESHOLD, RequestPriority.READ)
     for _ in range(8):
         loop.work("c", 2 * TARGET_EVENT_LOOP_LAG_S)
         await asyncio.sleep(0)
@@ -178,7 +176,7 @@ async def test_a_long_request_yields_to_transactions_but_not_to_later_reads(
     loop: Loop,
 ) -> None:
     async def batch() -> None:
-        ticket = RequestTicket(RequestPriority.READ)
+        ticket = RequestQueueTicket(RequestPriority.READ)
         for _ in range(12):
             await loop.scheduler.wait_for_time_slice(ticket)
             loop.work("b", REQUEST_S)

@@ -17,16 +17,16 @@ import pytest
 import uvloop
 
 from chandlery.node.config import RpcConfig
-from chandlery.node.devchain.node import DevChainExposedError, DevNode, DevSettings
+from chandlery.node.devchain.node import DevNode, DevSettings, MissingAccessTokenError
 from chandlery.node.rpc import server as server_module
 from chandlery.node.rpc.access import BearerTokenTooShort
 from chandlery.node.rpc.dispatch import Dispatcher
 from chandlery.node.rpc.http import HttpServer
 from chandlery.node.rpc.server import (
-    FILE_LIMIT_TO_CONNECTIONS_DIVISOR,
+    FILE_DESCRIPTOR_LIMIT_DIVISOR,
     MAX_CONNECTIONS,
-    MIN_CONCURRENT_HANDSHAKES,
-    RpcAddressTaken,
+    RESERVED_TLS_HANDSHAKE_SLOTS,
+    RpcPortUnavailableError,
     RpcServer,
     connection_limit,
     listen_with_connection_limit,
@@ -114,7 +114,7 @@ async def test_static_pages_need_no_token() -> None:
 
 
 async def test_dev_chain_needs_a_token_to_listen_on_all_interfaces() -> None:
-    with pytest.raises(DevChainExposedError, match="set \\[rpc\\] token"):
+    with pytest.raises(MissingAccessTokenError, match="set \\[rpc\\] token"):
         async with serving(host="0.0.0.0"):
             pass
     async with serving(host="0.0.0.0", token=TOKEN) as url:
@@ -128,7 +128,7 @@ async def test_port_in_use_error_names_address_and_suggests_port_0() -> None:
         node = await DevNode.open(DevSettings(executor="pyevm", rpc=config))
         said = rf"127.0.0.1:{port} \(address already in use\): .* port 0 takes a free"
         try:
-            with pytest.raises(RpcAddressTaken, match=said):
+            with pytest.raises(RpcPortUnavailableError, match=said):
                 await node.serve()
         finally:
             await node.close()
@@ -254,8 +254,8 @@ def test_idle_connections_before_tls_handshake_are_evicted_at_limit(
 ) -> None:
     """Otherwise idle connections could hold all file descriptors for a minute each."""
     create_certificate(tmp_path)
-    most = 1 if is_full else MIN_CONCURRENT_HANDSHAKES + 5
-    room = max(most - 1, MIN_CONCURRENT_HANDSHAKES)
+    most = 1 if is_full else RESERVED_TLS_HANDSHAKE_SLOTS + 5
+    room = max(most - 1, RESERVED_TLS_HANDSHAKE_SLOTS)
 
     async def scenario() -> None:
         served = site()
@@ -369,7 +369,7 @@ async def test_connection_slot_is_freed_when_a_client_disconnects() -> None:
 @pytest.mark.parametrize(
     ("descriptors", "connections"),
     [
-        (1_024, 1_024 // FILE_LIMIT_TO_CONNECTIONS_DIVISOR),
+        (1_024, 1_024 // FILE_DESCRIPTOR_LIMIT_DIVISOR),
         (1_000_000, MAX_CONNECTIONS),
         (resource.RLIM_INFINITY, MAX_CONNECTIONS),
     ],

@@ -16,7 +16,7 @@ from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.simulation.clients import PAYEE_ADDRESS, client_account_address
 from chandlery.node.simulation.host import Host
 from chandlery.node.simulation.machine.ledger import (
-    PRIORITY_FEE_LEVEL_COUNT,
+    DISTINCT_PRIORITY_FEE_COUNT,
     TX_KIND_PAY,
     encode_transaction,
 )
@@ -95,7 +95,7 @@ class Shop:
             nonce,
             TX_KIND_PAY,
             PAYEE_ADDRESS,
-            PRIORITY_FEE_LEVEL_COUNT - 1,
+            DISTINCT_PRIORITY_FEE_COUNT - 1,
         )
         digest, driver, final = keccak256(raw), host.driver, asyncio.Event()
         assert driver is not None

@@ -11,7 +11,7 @@ from chandlery.node.consensus.codec import sign_draft_message
 from chandlery.node.consensus.messages import BlockReference, Proposal, ProposalDraft
 from chandlery.node.gossip.messages import BlockByDigest
 from chandlery.node.simulation.machine.keys import SimulatedSigner, host_signer_address
-from chandlery.node.simulation.machine.network import round_trip_message
+from chandlery.node.simulation.machine.network import encode_and_decode_message
 from chandlery.node.simulation.mutations import MessageMutator
 from chandlery.node.simulation.world import CHAIN_ID, simulation_genesis
 from chandlery.node.transport.frames import FrameError
@@ -35,7 +35,7 @@ def received_proposals(author: str, count: int) -> list[Any]:
         sign_draft_message(DRAFT, DOMAIN, SimulatedSigner(author)), count
     ):
         with suppress(FrameError):
-            found.append(round_trip_message(made, DOMAIN))
+            found.append(encode_and_decode_message(made, DOMAIN))
     return found
 
 

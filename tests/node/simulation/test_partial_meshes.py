@@ -16,7 +16,7 @@ from chandlery.node.driver.ports import WireMessage
 from chandlery.node.gossip.messages import CollectSignatures, Unlinked
 from chandlery.node.simulation.history import CONSENSUS_MESSAGE_TYPES, describe_message
 from chandlery.node.simulation.machine.keys import HOST_NAMES
-from chandlery.node.simulation.machine.network import NetworkPort
+from chandlery.node.simulation.machine.network import HostNetworkInterface
 from chandlery.node.simulation.plan import (
     SimulationPlan,
     max_byzantine_validators,
@@ -193,7 +193,9 @@ def test_no_messages_are_relayed_in_a_full_mesh() -> None:
         carry = world.network.deliver_with_faults
 
         def watched(
-            source: NetworkPort, targets: list[NetworkPort], message: WireMessage
+            source: HostNetworkInterface,
+            targets: list[HostNetworkInterface],
+            message: WireMessage,
         ) -> None:
             if isinstance(message, CONSENSUS_MESSAGE_TYPES):
                 is_strange = message.signed.author != source.address

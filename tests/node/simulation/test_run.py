@@ -194,7 +194,7 @@ def test_cloned_validator_stops_signing_and_chain_continues() -> None:
     assert outcome.recovery_duration_s < 10
     logs = [world.hosts[name].driver for name in ("B", "B2")]
     bans = [
-        d._context.ports.safety_log.load().sign_above_height
+        d._context.ports.safety_log.load().signs_only_above_height
         for d in logs
         if d is not None
     ]

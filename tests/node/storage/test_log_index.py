@@ -64,7 +64,7 @@ def order(index: LogIndex, number: int) -> list[int]:
 
 
 def test_no_block_with_a_matching_log_is_missed(tmp_path, store, monkeypatch):
-    monkeypatch.setattr(log_index, "HEIGHTS_PER_QUERY_PAGE", 5)
+    monkeypatch.setattr(log_index, "MAX_HEIGHTS_PER_SQL_QUERY", 5)
     logs = {
         height: [
             log for raw in store.receipts(height) for log in decode_receipt(raw).logs
@@ -90,7 +90,7 @@ def test_no_block_with_a_matching_log_is_missed(tmp_path, store, monkeypatch):
 
 
 def test_rare_topic_query_reads_few_index_rows(tmp_path, store, monkeypatch):
-    monkeypatch.setattr(log_index, "HEIGHTS_PER_QUERY_PAGE", 5)
+    monkeypatch.setattr(log_index, "MAX_HEIGHTS_PER_SQL_QUERY", 5)
     with built(tmp_path, store) as index:
         rows, read = SqliteReader.fetch_rows, []
         monkeypatch.setattr(

@@ -44,7 +44,11 @@ def reload(log: Path) -> FileSafetyLog:
 
 def test_empty_safety_log_allows_signing(tmp_path: Path) -> None:
     state = reload(created(tmp_path)).load()
-    assert (state.records, state.sign_above_height, state.can_sign) == ((), 0, True)
+    assert (state.records, state.signs_only_above_height, state.can_sign) == (
+        (),
+        0,
+        True,
+    )
 
 
 def test_reopened_safety_log_restores_votes_and_the_prepared_certificate(
@@ -85,7 +89,7 @@ def test_minimum_signing_height_survives_restart_and_never_decreases(
     opened.forbid_signing(7)
     opened.append([PREPARE])
     opened.close()
-    assert reload(log).load().sign_above_height == 12
+    assert reload(log).load().signs_only_above_height == 12
 
 
 def test_missing_safety_log_disables_signing_and_is_not_recreated(
@@ -240,7 +244,7 @@ def test_compaction_drops_records_of_old_heights(
     state = reload(log).load()
     assert state.records[-1] == prepared_record(39, 0)
     assert len(state.records) == 2
-    assert state.sign_above_height == 3
+    assert state.signs_only_above_height == 3
 
 
 def test_compaction_keeps_all_records_of_the_current_height(

@@ -89,15 +89,20 @@ def test_gas_and_coverage_data_of_workers_is_merged() -> None:
         GasCoverageRecorder(ContractRegistry(), with_lines=True) for _ in range(2)
     ]
     for gas, recorder in enumerate(recorders, 7):
-        recorder.gas["Shop", DEPLOYMENT_LABEL, "transaction"] = Counter({gas: 1, 9: 2})
-        recorder.lines["Shop.vy", 3] = gas
+        recorder.gas_histograms_by_function["Shop", DEPLOYMENT_LABEL, "transaction"] = (
+            Counter({gas: 1, 9: 2})
+        )
+        recorder.line_hit_counts["Shop.vy", 3] = gas
         recorder.untraced_call_count = 1
     first, second = recorders
-    first.merge_worker_data(second.data())
-    assert first.gas == {
+    first.merge_worker_data(second.export_worker_data())
+    assert first.gas_histograms_by_function == {
         ("Shop", DEPLOYMENT_LABEL, "transaction"): Counter({7: 1, 8: 1, 9: 4})
     }
-    assert (first.lines, first.untraced_call_count) == ({("Shop.vy", 3): 15}, 2)
+    assert (first.line_hit_counts, first.untraced_call_count) == (
+        {("Shop.vy", 3): 15},
+        2,
+    )
 
 
 def contract(path: str, *lines: int) -> SourceMap:

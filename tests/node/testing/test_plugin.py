@@ -42,7 +42,9 @@ import pytest
 
 @pytest.fixture(autouse=True)
 def patience(monkeypatch):
-    monkeypatch.setattr("chandlery.node.testing.web3_clients.GOSSIP_WAIT_S", 30.0)
+    monkeypatch.setattr(
+        "chandlery.node.testing.web3_clients.TX_PROPAGATION_TIMEOUT_S", 30.0
+    )
 """
 
 

@@ -15,7 +15,7 @@ from chandlery.node.primitives.types import ZERO_HASH, Address
 from chandlery.node.transport import limits
 from chandlery.node.transport.admission import (
     MIN_OUTBOUND_CONNECTIONS,
-    FollowerConnectionLimiter,
+    FollowerConnectionPolicy,
     PeerAdmission,
 )
 from chandlery.node.transport.limits import MAX_TRACKED_ADDRESSES
@@ -181,7 +181,7 @@ class Follower:
         admission.set_members([VALIDATOR.address])
         line = f"0x{VALIDATOR.address.hex()}@10.0.0.1:1"
         settings = MeshSettings.from_config(P2pConfig(peers=(line,)), OWN)
-        self.slots = FollowerConnectionLimiter(
+        self.slots = FollowerConnectionPolicy(
             OWN, settings, admission, self.book, self.links, 1.0
         )
 
@@ -210,7 +210,7 @@ def test_follower_does_not_dial_validators_while_other_followers_supply_blocks()
     assert not node.spares_validator(0)  # It knows no other node.
     node.hear(*FOLLOWERS[:3])
     assert node.spares_validator(0)
-    assert not node.spares_validator(limits.STARTUP_VALIDATOR_DIAL_DELAY_S)
+    assert not node.spares_validator(limits.WAIT_BEFORE_DIALLING_VALIDATORS_S)
     chosen = {
         node.slots.next_discovered_peer_to_dial(0),
         node.slots.next_discovered_peer_to_dial(0),
@@ -248,17 +248,17 @@ def test_isolated_follower_dials_a_validator() -> None:
     node.hear(VALIDATOR)
     assert node.slots.next_discovered_peer_to_dial(0) is None
     target = node.slots.next_discovered_peer_to_dial(
-        limits.FOLLOWER_ISOLATION_TIMEOUT_S + 1
+        limits.MAX_TIME_WITHOUT_PEERS_S + 1
     )
     assert target
     assert target.endpoint == f"10.0.0.{VALIDATOR.address[0]}:1"
     node.slots.on_dial_ended(target)
     assert (
-        node.slots.next_discovered_peer_to_dial(limits.FOLLOWER_ISOLATION_TIMEOUT_S + 2)
+        node.slots.next_discovered_peer_to_dial(limits.MAX_TIME_WITHOUT_PEERS_S + 2)
         is None
     )
     assert node.slots.next_discovered_peer_to_dial(
-        limits.BACKOFF_AFTER_PEER_LIMIT_S + limits.FOLLOWER_ISOLATION_TIMEOUT_S + 2
+        limits.BACKOFF_AFTER_PEER_LIMIT_S + limits.MAX_TIME_WITHOUT_PEERS_S + 2
     )
 
 

@@ -36,8 +36,8 @@ from chandlery.node.driver.ports import WireMessage
 from chandlery.node.gossip.messages import (
     MAX_BATCH_TRANSACTIONS,
     MAX_BLOCKS_PER_RESPONSE,
-    MAX_SIGNATURE_COLLECT_WAIT_MS,
     MAX_STRIPPED_QBFT_MESSAGE_BYTES,
+    MAX_WAIT_FOR_SIGNATURES_MS,
     BlockByDigest,
     Blocks,
     CollectedSignatures,
@@ -62,11 +62,11 @@ from chandlery.node.transport.frames import (
     FIELD_COUNTS_BY_FRAME_KIND,
     MAX_FRAME_INTEGER,
     READ_CHUNK_BYTES,
+    CachingConsensusDecoder,
     ConsensusDecoder,
     FrameError,
     FrameKind,
     MsgpackReader,
-    PeerConsensusDecoder,
     decode_frames,
     encode_frame,
 )
@@ -116,7 +116,7 @@ MESSAGES: list[WireMessage] = [
 
 def consensus() -> ConsensusDecoder:
     """Return the consensus decoder of a newly connected peer."""
-    return PeerConsensusDecoder(KEY.address, DOMAIN, Secp256k1Verifier()).decode
+    return CachingConsensusDecoder(KEY.address, DOMAIN, Secp256k1Verifier()).decode
 
 
 def decoded(data: bytes) -> list[WireMessage]:
@@ -203,7 +203,7 @@ MALFORMED = {
             1,
             ADDRESS,
             b"",
-            MAX_SIGNATURE_COLLECT_WAIT_MS + 1,
+            MAX_WAIT_FOR_SIGNATURES_MS + 1,
         ),
         "from 0 to 10000",
     ),
@@ -381,8 +381,8 @@ def proposal(hashes: int) -> Message:
     )
 
 
-def intake_of(verifier: Counting) -> PeerConsensusDecoder:
-    return PeerConsensusDecoder(KEY.address, DOMAIN, verifier)
+def intake_of(verifier: Counting) -> CachingConsensusDecoder:
+    return CachingConsensusDecoder(KEY.address, DOMAIN, verifier)
 
 
 @pytest.mark.parametrize("message", [vote(1), change(3), proposal(100)])

@@ -152,7 +152,7 @@ async def hostile(network: Loopback, node: TestNode) -> AsyncIterator[Hostile]:
 def be_strict(monkeypatch: pytest.MonkeyPatch) -> None:
     """Lower the rate limits, so that even a slow test's traffic counts as a flood."""
     monkeypatch.setattr(rate_limits, "MAX_PEER_FRAMES_PER_S", 100)
-    monkeypatch.setattr(rate_limits, "FLOOD_DISCONNECT_AFTER_S", 0.2)
+    monkeypatch.setattr(rate_limits, "MAX_TIME_OVER_RATE_LIMIT_S", 0.2)
 
 
 def transport_of(websocket: aiohttp.ClientWebSocketResponse) -> asyncio.Transport:
@@ -225,7 +225,7 @@ async def be_refused(network: Loopback, node: TestNode, way: str) -> None:
     is_junk, is_endless = way.startswith("junk"), way.startswith("endless")
     writer.write(b"\x00 \r\n\r\n" if is_junk else b"P" if tls else b"\x16")
     if is_endless:
-        writer.write(b"P" * limits.MAX_UNAUTHENTICATED_BYTES)
+        writer.write(b"P" * limits.MAX_BYTES_BEFORE_AUTHENTICATION)
     if not way.startswith("hangs up"):
         try:
             await reader.read()
@@ -810,7 +810,7 @@ async def test_burst_of_240_duplicate_votes_from_a_validator_is_delivered_in_ful
     vote, count = prepare_of(KEYS[2]), 4 * 60
     allowed = (
         rate_limits.FRAME_BUCKET_CAPACITY
-        + rate_limits.MAX_PEER_FRAMES_PER_S * rate_limits.FLOOD_DISCONNECT_AFTER_S
+        + rate_limits.MAX_PEER_FRAMES_PER_S * rate_limits.MAX_TIME_OVER_RATE_LIMIT_S
     )
     assert rate_limits.DUPLICATE_MESSAGE_TOKEN_COST * count < allowed
     async with loopback(tmp_path, KEYS[:3]) as network:
@@ -886,7 +886,7 @@ async def test_man_in_the_middle_fails_certificate_pinning(
 
 # These tests check how much is read from unauthenticated connections.
 
-MOST = limits.MAX_UNAUTHENTICATED_BYTES
+MOST = limits.MAX_BYTES_BEFORE_AUTHENTICATION
 
 
 class Heard(asyncio.Protocol):
@@ -1025,7 +1025,9 @@ def test_unauthenticated_flood_is_disconnected_after_bounded_reads(
                 with pytest.raises(ConnectionError):
                     await flood(writer)
             # The factor of two allows for what the clients read in this process.
-            assert bytes_read() - before < 2 * 5 * limits.MAX_UNAUTHENTICATED_BYTES
+            assert (
+                bytes_read() - before < 2 * 5 * limits.MAX_BYTES_BEFORE_AUTHENTICATION
+            )
             assert logged.count("more bytes than a handshake has") == 1
             await none_is_open(node)
 
@@ -1220,7 +1222,11 @@ async def test_accept_loop_pauses_in_proportion_to_accepted_connections(
     monkeypatch.setattr("chandlery.node.transport.listener.asyncio", noting)
     monkeypatch.setattr(rate_limits, "HANDSHAKE_BUCKET_CAPACITY", 1)
     monkeypatch.setattr(rate_limits, "HANDSHAKES_PER_S", 1e-6)
-    counts = [1, rate_limits.ACCEPTS_BETWEEN_SLEEPS, rate_limits.ACCEPTS_BETWEEN_SLEEPS]
+    counts = [
+        1,
+        rate_limits.CONNECTIONS_ACCEPTED_PER_BATCH,
+        rate_limits.CONNECTIONS_ACCEPTED_PER_BATCH,
+    ]
     async with loopback(tmp_path, KEYS[:3]) as network:
         node = await network.start(KEYS[1])
         for _ in range(sum(counts)):

@@ -1,6 +1,6 @@
 """Tests that hundreds of followers find slots without loading the validators.
 
-Each node uses the real `FollowerConnectionLimiter`, but connections are table entries,
+Each node uses the real `FollowerConnectionPolicy`, but connections are table entries,
 so 200 nodes run in a second. tests/node/app/test_followers.py runs complete nodes.
 """
 
@@ -16,7 +16,7 @@ from chandlery.node.primitives.types import Address, Signature
 from chandlery.node.transport import limits
 from chandlery.node.transport.admission import (
     MIN_OUTBOUND_CONNECTIONS,
-    FollowerConnectionLimiter,
+    FollowerConnectionPolicy,
     PeerAdmission,
 )
 from chandlery.node.transport.handshake import PeerLimitReached
@@ -79,7 +79,7 @@ class Node:
         config = P2pConfig(peers=tuple(lines), max_followers=BOUND)
         settings = MeshSettings.from_config(config, address)
         rest = admission, self.book, self.links, 1.0
-        self.slots = FollowerConnectionLimiter(address, settings, *rest)
+        self.slots = FollowerConnectionPolicy(address, settings, *rest)
         self.targets = settings.dial_targets
         self.rests_until_s = dict.fromkeys(crowd.validators, 0.0)
 

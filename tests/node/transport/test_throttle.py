@@ -73,7 +73,7 @@ async def test_successful_handshake_does_not_unblock_connections_from_other_ips(
 async def test_connection_that_times_out_in_the_queue_does_not_use_the_rate_limit(
     port: Port, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(throttle, "EXPIRY_INTERVAL_S", 0.01)
+    monkeypatch.setattr(throttle, "TIMEOUT_CHECK_INTERVAL_S", 0.01)
     port.accept(*[HERE] * 4)
     monkeypatch.setattr(rate_limits, "HANDSHAKE_QUEUE_TIMEOUT_S", 0.02)
     await eventually(lambda: port.closed == [2, 3])

@@ -135,7 +135,9 @@ def test_transactions_over_per_sender_limit_are_rejected() -> None:
 
 def test_nonce_gapped_transactions_are_limited_per_sender_and_in_total() -> None:
     limits = PoolLimits(
-        max_transactions=8, max_nonce_gapped_per_sender=1, max_nonce_gapped_share=0.25
+        max_transactions=8,
+        max_nonce_gapped_per_sender=1,
+        max_nonce_gapped_fraction=0.25,
     )
     bench = Bench(limits)
     assert bench.add(tx(ALICE, 2), tx(ALICE, 3)) == [
@@ -253,7 +255,9 @@ def test_nonce_gapped_transactions_expire_sooner_than_executable_ones() -> None:
 
 def test_expiry_that_opens_a_nonce_gap_evicts_transactions_over_queue_limit() -> None:
     limits = PoolLimits(
-        max_transactions=8, max_nonce_gapped_share=0.25, transaction_lifetime_ms=10_000
+        max_transactions=8,
+        max_nonce_gapped_fraction=0.25,
+        transaction_lifetime_ms=10_000,
     )
     bench = Bench(limits)
     first, *others = [tx(ALICE, nonce) for nonce in range(6)]
@@ -349,7 +353,7 @@ def test_full_pool_evicts_nothing_if_senders_have_similar_transaction_counts() -
 
 
 def test_nonce_gapped_transactions_are_evicted_before_executable_ones() -> None:
-    bench = Bench(PoolLimits(max_transactions=4, max_nonce_gapped_share=0.5))
+    bench = Bench(PoolLimits(max_transactions=4, max_nonce_gapped_fraction=0.5))
     gapped = tx(ALICE, 5, fee=100)
     bench.add(gapped, tx(BOB, 0, fee=1), tx(BOB, 1, fee=1), tx(BOB, 2, fee=1))
     assert bench.add(tx(CAROL, 0, fee=1)) == [""]
@@ -376,7 +380,7 @@ def test_pool_enforces_its_byte_limit() -> None:
 
 
 def test_eviction_frees_a_configured_share_of_the_pool() -> None:
-    bench = Bench(PoolLimits(max_transactions=64, share_evicted_per_batch=0.125))
+    bench = Bench(PoolLimits(max_transactions=64, fraction_evicted_per_batch=0.125))
     bench.add(*(tx(ALICE, nonce) for nonce in range(64)))
     bench.add(tx(BOB, 0))
     assert len(bench.pool) == 64 - 8 + 1
@@ -423,7 +427,7 @@ def test_full_pool_accepts_a_higher_fee_after_rejecting_a_lower_fee() -> None:
 
 # These tests cover transactions that the node accepted from its own clients.
 
-HALF_RESERVED = PoolLimits(max_transactions=8, share_reserved_for_peers=0.5)
+HALF_RESERVED = PoolLimits(max_transactions=8, fraction_reserved_for_peers=0.5)
 
 
 def test_pool_admits_a_new_sender_after_another_fills_the_local_quota() -> None:
@@ -447,7 +451,7 @@ def test_local_transaction_evicts_one_peer_transaction_from_a_flooded_pool() -> 
 
 
 def test_local_transaction_is_evicted_only_for_a_higher_fee() -> None:
-    bench = Bench(PoolLimits(max_transactions=4, share_reserved_for_peers=0))
+    bench = Bench(PoolLimits(max_transactions=4, fraction_reserved_for_peers=0))
     flood = [tx(ALICE, nonce) for nonce in range(4)]
     bench.add(*flood, is_local=True)
     assert bench.add(tx(BOB, 0), tx(BOB, 0, fee=2)) == ["txpool is full", ""]
@@ -457,7 +461,9 @@ def test_local_transaction_is_evicted_only_for_a_higher_fee() -> None:
 def test_local_transaction_behind_a_nonce_gap_is_evicted_only_if_large() -> None:
     bench = Bench(
         PoolLimits(
-            max_transactions=2, share_reserved_for_peers=0, max_nonce_gapped_share=1
+            max_transactions=2,
+            fraction_reserved_for_peers=0,
+            max_nonce_gapped_fraction=1,
         )
     )
     small = tx(ALICE, 1)[0], bytes(MAX_EVICTION_EXEMPT_TX_BYTES)
@@ -529,7 +535,9 @@ def test_one_wei_bump_replaces_transaction_when_base_fee_is_zero() -> None:
 
 
 def test_with_a_zero_base_fee_a_stuck_free_transaction_can_be_replaced() -> None:
-    bench = Bench(PoolLimits(same_fee_replace_after_ms=3_000), zero_base_fee=True)
+    bench = Bench(
+        PoolLimits(min_age_to_replace_at_same_fee_ms=3_000), zero_base_fee=True
+    )
     bench.add(tx(ALICE, 0, fee=0))
     bench.at_ms = 2_999
     assert bench.add(tx(ALICE, 0, fee=0)) == ["replacement transaction underpriced"]

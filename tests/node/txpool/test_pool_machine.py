@@ -15,8 +15,8 @@ LIMITS = PoolLimits(
     max_total_bytes=10_000,
     max_transactions_per_sender=6,
     max_nonce_gapped_per_sender=3,
-    max_nonce_gapped_share=0.5,
-    share_evicted_per_batch=0.0,
+    max_nonce_gapped_fraction=0.5,
+    fraction_evicted_per_batch=0.0,
 )
 
 senders = st.sampled_from(SENDERS)

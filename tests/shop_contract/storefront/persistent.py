@@ -157,7 +157,7 @@ class PersistentShopper(BrowserUser):
         self._tell(f"{page.title!r} says {page.said!r}; open: {page.unknown!r}")
         return page
 
-    def new_order_number_on_page(self, page: PageState) -> int:
+    def find_new_order_number(self, page: PageState) -> int:
         """Return the order number that the page shows for these candles, or 0. Either
         result is checked against the shop's records.
         """
@@ -165,7 +165,7 @@ class PersistentShopper(BrowserUser):
         if page.listed:
             number = next((n for n in page.listed if n not in self.order_numbers), 0)
         elif self.wanted.words in page.text:
-            number = super().new_order_number_on_page(page)
+            number = super().find_new_order_number(page)
         if number:
             self._check_bought(number)
         else:

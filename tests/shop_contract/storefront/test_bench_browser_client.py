@@ -22,8 +22,8 @@ def test_benchmark_browser_client_browses_and_buys_on_both_backends(
     for url, enter in (chain, (f"{central_shop.url}/", sign_in_with_account())):
         shopper = BrowserUser(url, enter)
         try:
-            assert shopper.perform_action("look").ended_s is not None
-            orders = [shopper.perform_action("buy").order for _ in range(2)]
+            assert shopper.perform_action("look").ended_at_s is not None
+            orders = [shopper.perform_action("buy").order_number for _ in range(2)]
         finally:
             shopper.close()
         assert 0 < orders[0] < orders[1]

@@ -47,7 +47,7 @@ def followed(
     """Return the heights that the page verified, and the resulting validator set."""
     heights = range(height + 1)
     blocks = [header_json(chain.header(at)) for at in heights]
-    certificates = [hex_data(chain.certificate(at) or b"") for at in heights]
+    certificates = [hex_data(chain.commit_certificate_at(at) or b"") for at in heights]
     sets = [[hex_data(member) for member in chain.validators(at)] for at in heights]
     genesis = hex_data(chain.genesis.digest)
     anchor = {"chainId": 7_101, "genesis": genesis, "validators": sets[0]}

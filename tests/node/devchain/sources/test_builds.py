@@ -202,7 +202,7 @@ def test_imports_and_contracts_in_comments_and_strings_are_ignored(
     abstract contract D { string s = "//contract E"; } library F {}"""
     (tmp_path / "x.sol").write_text(text, encoding)
     found = read_solidity(tmp_path / "x.sol")
-    assert (found.import_paths, found.is_deployable_by_contract_name) == (
+    assert (found.import_paths, found.deployability_by_contract) == (
         ["./b.sol"],
         {"D": False, "F": True},
     )

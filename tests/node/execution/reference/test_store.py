@@ -38,7 +38,7 @@ def add(store: StateStore, height: int, value: bytes) -> StoredBlockRecord:
     code = b"code of " + value
     digest = keccak256(height.to_bytes(8, "big"))
     head = StoredBlockRecord(height, digest, root, b"extra")
-    store.add(head, nodes, {keccak256(code): code})
+    store.add_block(head, nodes, {keccak256(code): code})
     return head
 
 
@@ -53,8 +53,8 @@ def test_state_store_keeps_flushed_and_buffered_state_after_close_and_reopen(tmp
     store.close()
     again = StateStore(tmp_path, GENESIS)
     for head, value in ((first, b"a" * 40), (second, b"b" * 40)):
-        assert again.head_by_digest(head.block_hash) == head
-        assert again.digest_at(head.height) == head.block_hash
+        assert again.block_record_by_hash(head.block_hash) == head
+        assert again.block_hash_at(head.height) == head.block_hash
         assert get_value(again.node, head.state_root, KEYS[3]) == value
         code = b"code of " + value
         assert again.code(keccak256(code)) == code
@@ -62,11 +62,11 @@ def test_state_store_keeps_flushed_and_buffered_state_after_close_and_reopen(tmp
 
 
 def test_looking_up_an_unknown_trie_node_code_or_block_raises_key_error(store):
-    for look_up in (store.node, store.code, store.head_by_digest):
+    for look_up in (store.node, store.code, store.block_record_by_hash):
         with pytest.raises(KeyError):
             look_up(Hash32(b"\x07" * 32))
     with pytest.raises(KeyError):
-        store.digest_at(5)
+        store.block_hash_at(5)
 
 
 def test_state_is_flushed_to_disk_once_enough_blocks_are_buffered(store, monkeypatch):

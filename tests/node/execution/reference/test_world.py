@@ -83,7 +83,7 @@ def sealed(source: MemorySource, world: WorldState) -> WorldState:
     """Commit the world state and return the one for the next block."""
     result = world.compute_root_and_new_nodes()
     source.nodes.update(result.nodes)
-    source.codes.update(result.codes)
+    source.codes.update(result.bytecodes_by_hash)
     return WorldState(source, result.root)
 
 

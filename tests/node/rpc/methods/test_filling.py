@@ -101,7 +101,7 @@ async def configured(height: int) -> dict[str, Any]:
     chain: Any = SimpleNamespace(
         chain_id=7,
         forks=forks,
-        has_blobs=False,
+        supports_blobs=False,
         head=SimpleNamespace(number=height),
         block=lambda number: block(number) if number <= height else None,
         read=read,

@@ -12,7 +12,7 @@ from chandlery.node.rpc.methods import logs
 from chandlery.node.rpc.websocket import (
     MAX_LOG_FILTER_CRITERIA,
     Subscriptions,
-    UnconfirmedSubscriptions,
+    SubscriptionsCreatedByRequest,
 )
 from tests.node.devchain.asking import Asked, Asker, dev_chain
 
@@ -168,8 +168,8 @@ async def test_notifications_are_held_until_subscription_id_is_returned(
 
         async def batch(
             *requests: tuple[str, list[Any]],
-        ) -> tuple[UnconfirmedSubscriptions, list[Any]]:
-            opening = UnconfirmedSubscriptions(subscriptions)
+        ) -> tuple[SubscriptionsCreatedByRequest, list[Any]]:
+            opening = SubscriptionsCreatedByRequest(subscriptions)
             body = [
                 {"jsonrpc": "2.0", "id": at, "method": method, "params": params}
                 for at, (method, params) in enumerate(requests)
