@@ -17,8 +17,6 @@ top-level name such as `node` only if no other installed package has that name.
 
 import sys
 from collections.abc import Mapping, Sequence
-from enum import EnumType
-from functools import wraps
 from importlib import import_module
 from importlib.abc import InspectLoader
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
@@ -27,6 +25,7 @@ from pathlib import Path
 from types import CodeType, ModuleType
 from typing import Any
 
+from chandlery.common.member_aliases import add_member_aliases
 from chandlery.released import TODAY
 
 Names = Mapping[str, str]
@@ -167,105 +166,13 @@ def add_former_names(module: ModuleType) -> None:
         owner, _, name = old.partition(".")
         renames_by_class.setdefault(owner, {})[name] = new
     for owner, renames in renames_by_class.items():
-        _add_member_aliases(getattr(module, owner), renames)
+        add_member_aliases(getattr(module, owner), renames)
 
 
 class _AliasAddingLoader(SourceFileLoader):
     def exec_module(self, module: ModuleType) -> None:
         super().exec_module(module)
         add_former_names(module)
-
-
-def _add_member_aliases(owner: Any, renames: Names) -> None:
-    """Give a class's members their former names too: as attributes, as keys of an enum,
-    and as keywords for the fields of a dataclass or named tuple.
-    """
-    for old, new in renames.items():
-        setattr(owner, old, _MemberAlias(new))
-        if isinstance(owner, EnumType) and new in owner.__members__:
-            # Python has no public way to add an alias before 3.13.
-            owner._member_map_[old] = owner[new]
-    if issubclass(owner, tuple):
-        _accept_former_named_tuple_keywords(owner, renames)
-    else:
-        _accept_former_dataclass_keywords(owner, renames)
-
-
-def _accept_former_named_tuple_keywords(owner: Any, renames: Names) -> None:
-    fields = getattr(owner, "_fields", ())
-    renamed_fields = {old: new for old, new in renames.items() if new in fields}
-    if not renamed_fields:
-        return
-    construct, replace, new_tuple = owner.__new__, owner._replace, tuple.__new__
-    former_names = frozenset(renamed_fields)
-    defaults_by_argument_count: dict[int, tuple[Any, ...]] = {}
-    if "_fields" in vars(owner):  # A subclass may have a constructor of its own.
-        defaults = tuple(owner._field_defaults.values())
-        for given in range(len(defaults) + 1):
-            omitted = defaults[given:]
-            defaults_by_argument_count[len(fields) - len(omitted)] = omitted
-
-    def rename_keywords(keywords: dict[str, Any]) -> None:
-        for old in former_names.intersection(keywords):
-            new = renamed_fields[old]
-            if new in keywords:
-                raise TypeError(f"{owner.__name__} got multiple values for {new!r}")
-            keywords[new] = keywords.pop(old)
-
-    @wraps(construct)
-    def construct_with_former_keywords(
-        cls: Any, /, *positional: Any, **keywords: Any
-    ) -> Any:
-        if not keywords:
-            # Building the tuple here saves positional construction a second call.
-            remaining = defaults_by_argument_count.get(len(positional))
-            if remaining is not None:
-                return new_tuple(cls, positional + remaining)
-        elif not former_names.isdisjoint(keywords):
-            rename_keywords(keywords)
-        return construct(cls, *positional, **keywords)
-
-    @wraps(replace)
-    def replace_with_former_keywords(instance: Any, /, **keywords: Any) -> Any:
-        if not former_names.isdisjoint(keywords):
-            rename_keywords(keywords)
-        return replace(instance, **keywords)
-
-    owner.__new__ = staticmethod(construct_with_former_keywords)
-    owner._replace = owner.__replace__ = replace_with_former_keywords
-
-
-def _accept_former_dataclass_keywords(owner: Any, renames: Names) -> None:
-    fields = getattr(owner, "__dataclass_fields__", ())
-    renamed_fields = {old: new for old, new in renames.items() if new in fields}
-    if not renamed_fields:
-        return
-    initialize = owner.__init__
-
-    @wraps(initialize)
-    def initialize_with_former_keywords(*positional: Any, **keywords: Any) -> None:
-        if keywords:
-            for old in renamed_fields.keys() & keywords.keys():
-                keywords[renamed_fields[old]] = keywords.pop(old)
-        initialize(*positional, **keywords)
-
-    owner.__init__ = initialize_with_former_keywords
-
-
-class _MemberAlias:
-    """A descriptor that forwards a member's former name to its current name."""
-
-    def __init__(self, name: str) -> None:
-        self._target_name = name
-
-    def __get__(self, instance: object, owner: type | None = None) -> Any:
-        return getattr(owner if instance is None else instance, self._target_name)
-
-    def __set__(self, instance: object, value: object) -> None:
-        setattr(instance, self._target_name, value)
-
-    def __delete__(self, instance: object) -> None:
-        delattr(instance, self._target_name)
 
 
 class _MovedModuleLoader(InspectLoader):

@@ -18,7 +18,11 @@ TODAY = {
     "node": "chandlery.node",
     "shop_contract": "chandlery.shop_contract",
 }
-_OWN = ("chandlery.common", "chandlery.common.former")
+_OWN = (
+    "chandlery.common",
+    "chandlery.common.former",
+    "chandlery.common.member_aliases",
+)
 
 
 class ReleasedNames:

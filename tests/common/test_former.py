@@ -110,6 +110,37 @@ def test_constructor_accepts_the_old_names_of_several_renamed_fields(shop):
     assert not hasattr(span.__init__.__wrapped__, "__wrapped__")
 
 
+def test_subclass_overrides_a_renamed_method_under_its_former_name(shop):
+    class Reserving(import_module(f"{shop}.clients.pool").Pool):
+        def room(self, used):
+            return super().room(used) - 1
+
+    class Halving(Reserving):
+        def room(self, used):
+            return super().room(used) // 2
+
+    assert Reserving(9).free(2) == Reserving(9).room(2) == 6
+    assert Halving(9).free(2) == Halving(9).room(2) == 3
+
+
+def test_former_method_name_calls_an_override_with_the_current_name(shop):
+    class Full(import_module(f"{shop}.clients.pool").Pool):
+        def free(self, used):
+            return 0
+
+    assert Full(9).room(2) == 0
+
+
+def test_subclass_implements_a_renamed_abstract_method_under_its_former_name():
+    from chandlery.node.rpc.chain import Chain
+
+    class ReleasedChain(Chain):
+        async def submit(self, raws): ...
+
+    implemented = Chain.__abstractmethods__ - ReleasedChain.__abstractmethods__
+    assert implemented == {"submit_transactions"}
+
+
 def test_renamed_enum_member_is_found_by_its_former_name(shop):
     state = import_module(f"{shop}.clients.pool").State
     assert state["FREE"] is state.FREE is state.IDLE
