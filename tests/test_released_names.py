@@ -152,3 +152,13 @@ def test_every_alias_of_a_renamed_class_member_resolves_to_an_existing_member():
             if not hasattr(owner, new) and not re.search(rf"\b{new}\b", source(owner)):
                 missing.append(f"{path}:{old}")
     assert not missing
+
+
+def test_subclass_implements_a_renamed_abstract_method_under_its_former_name():
+    from chandlery.node.rpc.chain import Chain
+
+    class ReleasedChain(Chain):
+        async def submit(self, raws): ...
+
+    implemented = Chain.__abstractmethods__ - ReleasedChain.__abstractmethods__
+    assert implemented == {"submit_transactions"}

@@ -131,16 +131,6 @@ def test_former_method_name_calls_an_override_with_the_current_name(shop):
     assert Full(9).room(2) == 0
 
 
-def test_subclass_implements_a_renamed_abstract_method_under_its_former_name():
-    from chandlery.node.rpc.chain import Chain
-
-    class ReleasedChain(Chain):
-        async def submit(self, raws): ...
-
-    implemented = Chain.__abstractmethods__ - ReleasedChain.__abstractmethods__
-    assert implemented == {"submit_transactions"}
-
-
 def test_renamed_enum_member_is_found_by_its_former_name(shop):
     state = import_module(f"{shop}.clients.pool").State
     assert state["FREE"] is state.FREE is state.IDLE
