@@ -132,6 +132,25 @@ def decode_transaction(raw: bytes) -> Transaction:
     )
 
 
+def has_list_recipient(raw: bytes) -> bool:
+    """Return whether `raw` is a transaction whose `to` is an empty RLP list.
+
+    Any bytes may be passed. The other fields are not checked.
+    """
+    if not raw:
+        return False
+    tx_type, payload = (LEGACY_TX_TYPE, raw) if raw[0] >= 0xC0 else (raw[0], raw[1:])
+    if tx_type not in FIELD_COUNTS_BY_TYPE:
+        return False
+    count = FIELD_COUNTS_BY_TYPE[tx_type]
+    try:
+        fields = rlp.split_list(payload, count)
+    except rlp.RlpError:
+        return False
+    index = {LEGACY_TX_TYPE: 3, ACCESS_LIST_TX_TYPE: 4}.get(tx_type, 5)
+    return len(fields) == count and fields[index] == b"\xc0"
+
+
 def _decode_legacy_transaction(
     fields: list[rlp.DecodedItem], raw: bytes
 ) -> Transaction:
@@ -198,7 +217,7 @@ def _decode_typed_transaction(
 
 def _decode_recipient(raw: rlp.DecodedItem) -> Address | None:
     # An empty list also counts as no recipient, because a stored block may have one.
-    # `validate_recipient_encoding` keeps it out of the blocks that this node builds.
+    # The callers of `has_list_recipient` keep it out of the pool and of new blocks.
     return Address(rlp.require_bytes(raw, 20)) if raw else None
 
 

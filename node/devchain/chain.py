@@ -53,6 +53,7 @@ from chandlery.node.execution.executor import (
     StateView,
     TxError,
 )
+from chandlery.node.execution.validation import recover_senders_for_admission
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import Address, Hash32
@@ -442,7 +443,7 @@ class MiningChain(Chain):
             )
             if isinstance(info, TxSummary) and info.max_fee < base_fee
             else info
-            for info in self.executor.recover_senders(raws)
+            for info in recover_senders_for_admission(self.executor, raws)
         ]
         if any(map(has_blobs, raws)):
             pairs = zip(raws, infos, strict=True)

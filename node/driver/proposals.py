@@ -13,7 +13,7 @@ from chandlery.node.chain.block import (
     Header,
     HeaderInvalid,
 )
-from chandlery.node.chain.transaction import TxSummary
+from chandlery.node.chain.transaction import TxSummary, has_list_recipient
 from chandlery.node.consensus.codec import MAX_PROPOSAL_TRANSACTIONS
 from chandlery.node.consensus.effects import BuildBlock, ObtainBlock, ValidateBlock
 from chandlery.node.consensus.events import BlockBuilt, BlockObtained, BlockValidated
@@ -32,6 +32,7 @@ from chandlery.node.execution.executor import (
     ExecutorFailed,
     TxError,
 )
+from chandlery.node.execution.validation import may_accept_list_recipient
 from chandlery.node.primitives.types import Hash32
 from chandlery.node.txpool.pool import TxPool
 from chandlery.node.txpool.queues import (
@@ -91,6 +92,12 @@ def _has_quorum_voted_for_block(effect: ValidateBlock) -> bool:
     block, because the validators may be unable to agree on any other.
     """
     return effect.certified or effect.prepared
+
+
+def _contains_list_recipient(verified: VerifiedBlock) -> bool:
+    # The limit bounds the scan of a block that is refused for its size.
+    raw_txs = verified.block.transactions[:MAX_PROPOSAL_TRANSACTIONS]
+    return any(map(has_list_recipient, raw_txs))
 
 
 class ProposalHandler:
@@ -341,18 +348,30 @@ class ProposalHandler:
             if digest != self._block_hash_awaiting_validation:
                 return
             has_quorum = _has_quorum_voted_for_block(self._active_validations[digest])
-            violation = (
-                "" if has_quorum else verified.size_limit_violation(self._context)
-            )
+            violation = "" if has_quorum else self._new_proposal_violation(verified)
             try:
                 reason = violation or await self._execute_block(verified)
-                self._post_validation_result(self._active_validations[digest], reason)
+                # An honest proposer of an earlier release may include a list as
+                # recipient, so it is not penalized.
+                is_excused = bool(reason) and _contains_list_recipient(verified)
+                self._post_validation_result(
+                    self._active_validations[digest], reason, is_excused
+                )
             except ExecutionTimeout as error:
                 # A timeout does not prove that the block is invalid, because other
                 # nodes may be faster. So the proposer is not penalized.
                 self._post_validation_result(
                     self._active_validations[digest], str(error), True
                 )
+
+    def _new_proposal_violation(self, verified: VerifiedBlock) -> str:
+        """Return why a block that no quorum has voted for is refused, or ""."""
+        if violation := verified.size_limit_violation(self._context):
+            return violation
+        executor = self._context.ports.executor
+        if may_accept_list_recipient(executor) and _contains_list_recipient(verified):
+            return "a transaction's recipient is an RLP list"
+        return ""
 
     async def _execute_block(self, verified: VerifiedBlock) -> str:
         """Execute the block and keep the result. Return why it is invalid, or ""."""

@@ -9,7 +9,7 @@ from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING
 
-from chandlery.node.chain.transaction import TxSummary
+from chandlery.node.chain.transaction import TxSummary, has_list_recipient
 from chandlery.node.execution.executor import (
     ErrorKind,
     Executor,
@@ -17,6 +17,7 @@ from chandlery.node.execution.executor import (
     TxError,
     UnknownState,
 )
+from chandlery.node.execution.validation import recover_senders_for_admission
 from chandlery.node.gossip.gossip import TransactionGossip
 from chandlery.node.gossip.messages import Status
 from chandlery.node.primitives.keccak import keccak256
@@ -428,7 +429,7 @@ class IncomingTransactionQueue:
                 infos[offset:end],
                 accounts,
             )
-            self._penalize_sending_peer(submission.origin_peer, admissions)
+            self._penalize_sending_peer(submission, admissions)
             offset = end
         self._block_pacer.on_transactions_admitted()
         if from_clients and context.ports.pool_journal.has_unwritten_changes:
@@ -506,16 +507,20 @@ class IncomingTransactionQueue:
         return outcomes
 
     def _penalize_sending_peer(
-        self, origin: Address | None, results: list[SubmitResult]
+        self, submission: _QueuedSubmission, results: list[SubmitResult]
     ) -> None:
+        origin = submission.origin_peer
         refusals = [result.kind for result in results if isinstance(result, TxError)]
         if origin is None or not refusals:
             return
         self._context.ports.on_rejected_transactions(origin, len(refusals))
-        if (
-            sum(kind in PENALIZED_TX_ERROR_KINDS for kind in refusals)
-            > MAX_INVALID_TXS_PER_BATCH
-        ):
+        # An honest peer of an earlier release may forward a list as recipient.
+        malformed_count = sum(
+            result.kind in PENALIZED_TX_ERROR_KINDS and not has_list_recipient(raw)
+            for result, raw in zip(results, submission.raw_transactions, strict=True)
+            if isinstance(result, TxError)
+        )
+        if malformed_count > MAX_INVALID_TXS_PER_BATCH:
             reason = "it sent many malformed transactions"
             self._context.ports.network.report(origin, reason)
 
@@ -570,7 +575,7 @@ def _recover_senders(
     that raises.
     """
     try:
-        return executor.recover_senders(raw_txs)
+        return recover_senders_for_admission(executor, raw_txs)
     except ExecutorFailed:
         raise
     # A hostile transaction may raise any exception, which must not stop the node.

@@ -20,7 +20,6 @@ from dataclasses import dataclass
 from chandlery.common.ethereum import rlp
 from chandlery.node.chain.hardforks import EvmRules, Hardfork
 from chandlery.node.chain.transaction import (
-    ACCESS_LIST_TX_TYPE,
     BLOB_TX_TYPE,
     LEGACY_TX_TYPE,
     SET_CODE_TX_TYPE,
@@ -28,10 +27,12 @@ from chandlery.node.chain.transaction import (
     TxSummary,
     UnsupportedTransactionType,
     decode_transaction,
+    has_list_recipient,
 )
 from chandlery.node.execution.executor import (
     MAX_TRANSACTION_BYTES,
     ErrorKind,
+    Executor,
     TxError,
 )
 from chandlery.node.primitives.keccak import keccak256
@@ -47,6 +48,7 @@ MAX_NONCE = 2**64 - 1
 MAX_FEE_PER_GAS = 2**128 - 1
 MAX_WORD = 2**256 - 1
 EMPTY_RLP_ITEM = b"\x80"
+LIST_RECIPIENT_MESSAGE = "the recipient is an RLP list"
 
 GAS_TRANSACTION = 21_000
 GAS_CREATE = 32_000
@@ -178,12 +180,33 @@ def validate_recipient_encoding(tx: Transaction, raw: bytes) -> None:
     The Rust executor cannot decode such a transaction. The reference executor runs this
     check only when it builds a block, so that the blocks it has stored stay valid.
     """
-    if tx.to is not None:
-        return
-    fields = rlp.split_list(raw if tx.type == LEGACY_TX_TYPE else raw[1:])
-    recipient_index = {LEGACY_TX_TYPE: 3, ACCESS_LIST_TX_TYPE: 4}.get(tx.type, 5)
-    if fields[recipient_index] != EMPTY_RLP_ITEM:
-        raise TransactionError(ErrorKind.MALFORMED, "the recipient is an RLP list")
+    if tx.to is None and has_list_recipient(raw):
+        raise TransactionError(ErrorKind.MALFORMED, LIST_RECIPIENT_MESSAGE)
+
+
+def may_accept_list_recipient(executor: Executor) -> bool:
+    """Return whether new transactions need the `has_list_recipient` check before this
+    executor sees them. The Rust executor refuses them itself, at no extra cost.
+    """
+    return executor.name != "native"
+
+
+def recover_senders_for_admission(
+    executor: Executor, raws: Sequence[bytes]
+) -> list[TxSummary | TxError]:
+    """Like `executor.recover_senders`, but refuse an RLP list as recipient, which the
+    reference executor accepts for the sake of stored blocks.
+    """
+    if not may_accept_list_recipient(executor):
+        return executor.recover_senders(raws)
+    refused = set(filter(has_list_recipient, raws))
+    infos = iter(executor.recover_senders([raw for raw in raws if raw not in refused]))
+    return [
+        TxError(keccak256(raw), ErrorKind.MALFORMED, LIST_RECIPIENT_MESSAGE)
+        if raw in refused
+        else next(infos)
+        for raw in raws
+    ]
 
 
 def _validate_blobs(tx: Transaction, rules: EvmRules) -> None:
