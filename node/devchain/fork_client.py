@@ -65,6 +65,8 @@ request reached a node that does not have the block yet.
 """
 BATCH_REFUSED_ERROR_CODE = -32600
 PROGRESS_LOG_INTERVAL_S = 2.0
+MAX_ERROR_DATA_DEPTH = 32
+"""Anything nested deeper in an upstream error's `data` is masked as a whole."""
 MIN_SECRET_LENGTH_TO_MASK = 8
 """Minimum length of a secret, such as an API key. Error messages mask any part of the
 upstream URL or of a header value that is at least this long. Shorter parts, such as
@@ -291,13 +293,10 @@ class UpstreamRpcClient:
 
     def _parse_failure(self, error: Any) -> RpcFailure:
         table = error if isinstance(error, Mapping) else {"message": str(error)}
-        code = table.get("code")
-        message = redact_urls_in_text(str(table.get("message", "no reason given")))
-        for secret in self._secrets_to_mask():
-            message = message.replace(secret, "***")
-        return RpcFailure(
-            code if type(code) is int else -32000, message, table.get("data")
-        )
+        code, secrets = table.get("code"), self._secrets_to_mask()
+        message = _mask_secrets(str(table.get("message", "no reason given")), secrets)
+        data = _mask_secrets(table.get("data"), secrets)
+        return RpcFailure(code if type(code) is int else -32000, message, data)
 
     def _secrets_to_mask(self) -> list[str]:
         """Return the parts of the URL and headers to mask in error messages."""
@@ -342,6 +341,25 @@ class UpstreamRpcClient:
             ) from None
         except (aiohttp.ClientError, OSError):
             raise _RetryableError("closes the connection") from None
+
+
+def _mask_secrets(value: Any, secrets: Sequence[str], depth: int = 0) -> Any:
+    """Return a JSON value with URLs and `secrets` masked in all of its strings."""
+    if depth > MAX_ERROR_DATA_DEPTH:
+        return "***"
+    if isinstance(value, list):
+        return [_mask_secrets(item, secrets, depth + 1) for item in value]
+    if isinstance(value, dict):
+        return {
+            _mask_secrets(key, secrets): _mask_secrets(item, secrets, depth + 1)
+            for key, item in value.items()
+        }
+    if isinstance(value, str):
+        # Revert data can be long, and needs no search for URLs.
+        value = value if value.isalnum() else redact_urls_in_text(value)
+        for secret in secrets:
+            value = value.replace(secret, "***")
+    return value
 
 
 async def _read_response_body(response: aiohttp.ClientResponse) -> bytes:

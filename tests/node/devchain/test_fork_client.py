@@ -6,6 +6,7 @@ import os
 import re
 from base64 import b64encode
 from collections.abc import Callable
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -14,6 +15,7 @@ import psutil
 import pytest
 from aiohttp import web
 
+from chandlery.node.devchain.fork_client import UpstreamRpcClient
 from chandlery.node.devchain.fork_settings import ForkSettings, InvalidForkSettings
 from chandlery.node.devchain.node import DevNode, DevSettings
 from chandlery.node.execution.dev import RemoteChainError
@@ -282,3 +284,21 @@ async def test_token_within_header_echoed_by_upstream_is_redacted(
     with pytest.raises(RemoteChainError, match=re.escape("token *** has expired")):
         async with dev_chain(fork=quick(door, headers=(header.format(token),))):
             pass
+
+
+@pytest.mark.parametrize(
+    ("data", "expected"),
+    [
+        (f"key {KEY}", "key ***"),
+        ({KEY: [{"key": KEY}, 7, None]}, {"***": [{"key": "***"}, 7, None]}),
+        ("0x08c379a0", "0x08c379a0"),
+    ],
+)
+async def test_upstream_error_data_is_kept_with_secrets_masked(
+    door: Door, data: Any, expected: Any
+) -> None:
+    error = {"code": 3, "message": "refused", "data": data}
+    door.instead = lambda _: web.json_response({"id": 0, "error": error})
+    with closing(UpstreamRpcClient(quick(door))) as client:
+        [failure] = await asyncio.to_thread(client.request_batch, [("eth_call", [])])
+    assert failure.data == expected
