@@ -173,8 +173,12 @@ MAX_PRINTED_VALUE_CHARS = 16
 
 def configure_replay(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `chandlery replay`."""
-    parser.description = "Step through the event log of a simulated network."
-    parser.add_argument("log", help="a file written by `chandlery simulate --log`")
+    parser.description = "Step through the event log of a simulation or of a node."
+    parser.add_argument(
+        "log",
+        help="a file written by `chandlery simulate --log`, or the events.jsonl of a "
+        "node with `log.events` on",
+    )
     parser.add_argument(
         "--host", help="show only the events and effects of this host, such as A"
     )
