@@ -47,7 +47,7 @@ from chandlery.node.simulation.plan import Misbehaviour, quorum_size
 
 MIN_FAR_FUTURE_ROUND = 1 << 40
 NON_VALIDATOR_HOST_NAMES = "PQRSTUV"
-"""Names of simulated signers that are never validators, used for invalid signatures."""
+"""Names of the signers of invalid signatures, in networks of up to 15 validators."""
 MAX_REMEMBERED_MESSAGES = 64
 
 
@@ -256,13 +256,21 @@ class ByzantineNode:
         )
         return self._sign_message(RoundChangeDraft(claim))
 
+    def _non_validator_signers(self) -> list[SimulatedSigner]:
+        """Return signers that are not in the validator set."""
+        signers = [SimulatedSigner(name) for name in NON_VALIDATOR_HOST_NAMES]
+        if any(signer.address in self.driver.head.validators for signer in signers):
+            # No host has a lowercase name.
+            return [SimulatedSigner(name) for name in NON_VALIDATOR_HOST_NAMES.lower()]
+        return signers
+
     def _substitute_vote_by_non_validator(
         self, changes: tuple[Signed[RoundChange], ...], payload: Proposal
     ) -> tuple[Signed[RoundChange], ...]:
         """Replace the last ROUND_CHANGE with one signed by a non-validator."""
         draft = RoundChangeDraft(RoundChange(payload.height, payload.round))
         outsider_vote = sign_draft_message(
-            draft, self.signing_domain, SimulatedSigner(NON_VALIDATOR_HOST_NAMES[0])
+            draft, self.signing_domain, self._non_validator_signers()[0]
         ).signed
         return (*changes[: max(0, len(changes) - 1)], outsider_vote)  # type: ignore[arg-type]
 
@@ -431,7 +439,7 @@ class ByzantineNode:
             : max(1, quorum_size(len(self.driver.head.validators)) - 1)
         ]
         outsider_seal = self._sign_commit_seal(
-            SimulatedSigner(NON_VALIDATOR_HOST_NAMES[0]), genuine.height, genuine.digest
+            self._non_validator_signers()[0], genuine.height, genuine.digest
         )
         extra_seals = self.random.choice(((), (), partial_seals[:1], (outsider_seal,)))
         return replace(genuine, seals=(*partial_seals, *extra_seals)).encode()
@@ -476,12 +484,9 @@ class ByzantineNode:
         if variant == 1:
             seals = (own_seal,) * len(self.driver.head.validators)
         elif variant == 2:
-            non_validators = [
-                SimulatedSigner(name) for name in NON_VALIDATOR_HOST_NAMES
-            ]
             others = [
                 self._sign_commit_seal(signer, number, digest)
-                for signer in non_validators
+                for signer in self._non_validator_signers()
             ]
             seals = (own_seal, *others)[: len(self.driver.head.validators)]
         elif variant > 2:
