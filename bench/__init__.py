@@ -8,6 +8,6 @@ the raw samples in a run's folder.
 """
 
 if __name__ == "bench":  # imported from a checkout under its former top-level name
-    from chandlery.common.former import hand_over
+    from chandlery.common.former import redirect_former_package
 
-    hand_over(__name__)
+    redirect_former_package(__name__)

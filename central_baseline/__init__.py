@@ -7,6 +7,6 @@ Each architecture is a deployment topology. The code and the commands call a top
 # Earlier releases imported this package as `central_baseline`. Redirect such an import
 # to `chandlery.central_baseline`.
 if __name__ == "central_baseline":
-    from chandlery.common.former import hand_over
+    from chandlery.common.former import redirect_former_package
 
-    hand_over(__name__)
+    redirect_former_package(__name__)

@@ -7,6 +7,6 @@ Every package may import this one, and it imports none of them.
 # Earlier releases imported this package as `chandlery_common`. Redirect such an import
 # to `chandlery.common`.
 if __name__ == "chandlery_common":
-    from chandlery.common.former import hand_over
+    from chandlery.common.former import redirect_former_package
 
-    hand_over(__name__)
+    redirect_former_package(__name__)

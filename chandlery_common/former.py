@@ -28,13 +28,13 @@ from typing import Any
 from chandlery.common.member_aliases import add_member_aliases
 from chandlery.released import TODAY
 
-Names = Mapping[str, str]
+NewLocationByOldName = Mapping[str, str]
 MemberRenames = dict[str, str]
 """Maps `Class.old_name` to the member's current name."""
-TABLE = Path(__file__).with_name("former.txt")
+RENAME_TABLE_PATH = Path(__file__).with_name("former.txt")
 
 
-class Table:
+class RenameTable:
     """The parsed `former.txt`, which maps the module paths and names of older releases
     to their current locations.
     """
@@ -51,12 +51,12 @@ class Table:
             old, new = row.split()
             module, _, name = old.partition(":")
             if "." in name:
-                renames = self.members.setdefault(present(module), {})
+                renames = self.members.setdefault(to_installed_path(module), {})
                 renames[name] = new.rpartition(".")[2]
             elif name:
-                self.names.setdefault(module, {})[name] = present(new)
+                self.names.setdefault(module, {})[name] = to_installed_path(new)
             else:
-                self.paths[module] = present(new)
+                self.paths[module] = to_installed_path(new)
         old_modules = [*self.paths, *self.names]
         self.packages = {m[: m.rindex(".")] for m in old_modules if "." in m}
         self.additions: dict[str, dict[str, str]] = {}
@@ -64,7 +64,7 @@ class Table:
         module must still provide.
         """
         for module, names in self.names.items():
-            current_path = self.paths.get(module) or present(module)
+            current_path = self.paths.get(module) or to_installed_path(module)
             aliases = self.additions.get(current_path, {})
             # A module's own names take precedence over those of modules merged into it.
             has_moved = module in self.paths
@@ -73,7 +73,7 @@ class Table:
             )
 
 
-def present(path: str) -> str:
+def to_installed_path(path: str) -> str:
     """Convert a directory-based module path to the installed import path.
 
     For example, `chandlery_common.dns` becomes `chandlery.common.dns`.
@@ -82,7 +82,7 @@ def present(path: str) -> str:
     return TODAY.get(package, package) + dot + rest
 
 
-def released(path: str) -> str:
+def to_source_tree_path(path: str) -> str:
     """Convert an installed import path to the directory-based module path.
 
     For example, `chandlery.common.dns` becomes `chandlery_common.dns`.
@@ -93,10 +93,10 @@ def released(path: str) -> str:
     return path
 
 
-table = Table(TABLE.read_text())
+rename_table = RenameTable(RENAME_TABLE_PATH.read_text())
 
 
-def spec_of(fullname: str) -> ModuleSpec | None:
+def spec_for_former_path(fullname: str) -> ModuleSpec | None:
     """Return an import spec that redirects a module path from an older release to the
     current module.
 
@@ -104,15 +104,15 @@ def spec_of(fullname: str) -> ModuleSpec | None:
     project.
     """
     parent, _, _ = fullname.rpartition(".")
-    old = released(fullname)
+    old = to_source_tree_path(fullname)
     if old != fullname:
-        current_path = table.paths.get(old)
+        current_path = rename_table.paths.get(old)
     elif getattr(sys.modules.get(parent), "__file__", None):
         return None
     else:
-        current_path = table.paths.get(old) or present(old)
+        current_path = rename_table.paths.get(old) or to_installed_path(old)
     spec = find_spec(current_path) if current_path else None
-    if spec is None and old not in table.packages:
+    if spec is None and old not in rename_table.packages:
         return None
     loader = _MovedModuleLoader(spec, old)
     # Set the import spec's `origin` to the current module's file path. `python -m`
@@ -131,9 +131,9 @@ def spec_with_former_names(
     The aliases are the module's attribute names from older releases. Return None if the
     module needs no aliases.
     """
-    names = table.additions.get(fullname, {})
-    was_package = released(fullname) in table.packages
-    has_aliases = names or was_package or fullname in table.members
+    names = rename_table.additions.get(fullname, {})
+    was_package = to_source_tree_path(fullname) in rename_table.packages
+    has_aliases = names or was_package or fullname in rename_table.members
     spec = PathFinder.find_spec(fullname, path) if has_aliases else None
     if spec and isinstance(spec.loader, SourceFileLoader):
         spec.loader = _AliasAddingLoader(spec.loader.name, spec.loader.path)
@@ -143,7 +143,7 @@ def spec_with_former_names(
     return None
 
 
-def hand_over(package: str) -> None:
+def redirect_former_package(package: str) -> None:
     """Redirect an old top-level package name to the current package.
 
     For example, `chandlery_common` is redirected to `chandlery.common`. A source
@@ -151,7 +151,7 @@ def hand_over(package: str) -> None:
     `__init__` then calls this function.
     """
     del sys.modules[package]
-    spec = spec_of(package)
+    spec = spec_for_former_path(package)
     assert spec is not None
     assert spec.loader is not None
     module = sys.modules[package] = module_from_spec(spec)
@@ -160,9 +160,9 @@ def hand_over(package: str) -> None:
 
 def add_former_names(module: ModuleType) -> None:
     """Give an executed module, and its classes, their names from older releases."""
-    _install_alias_getattr(module, table.additions.get(module.__name__, {}))
+    _install_alias_getattr(module, rename_table.additions.get(module.__name__, {}))
     renames_by_class: dict[str, dict[str, str]] = {}
-    for old, new in table.members.get(module.__name__, {}).items():
+    for old, new in rename_table.members.get(module.__name__, {}).items():
         owner, _, name = old.partition(".")
         renames_by_class.setdefault(owner, {})[name] = new
     for owner, renames in renames_by_class.items():
@@ -181,7 +181,7 @@ class _MovedModuleLoader(InspectLoader):
     def __init__(self, current_spec: ModuleSpec | None, old_path: str) -> None:
         self._current_spec = current_spec
         self._old_module_path = old_path
-        self._new_location_by_old_name = table.names.get(old_path, {})
+        self._new_location_by_old_name = rename_table.names.get(old_path, {})
 
     def create_module(self, spec: ModuleSpec) -> ModuleType | None:
         if self._current_spec is None or self.is_package(spec.name):
@@ -190,7 +190,7 @@ class _MovedModuleLoader(InspectLoader):
             # now be in several different packages.
             return None
         module = import_module(self._current_spec.name)
-        aliases = table.additions.get(self._current_spec.name, {})
+        aliases = rename_table.additions.get(self._current_spec.name, {})
         if any(
             n in vars(module) or aliases[n] != new
             for n, new in self._new_location_by_old_name.items()
@@ -211,7 +211,7 @@ class _MovedModuleLoader(InspectLoader):
             _install_alias_getattr(module, self._new_location_by_old_name, current_name)
 
     def is_package(self, fullname: str) -> bool:
-        if self._old_module_path in table.packages or self._current_spec is None:
+        if self._old_module_path in rename_table.packages or self._current_spec is None:
             return True
         return bool(self._current_spec.submodule_search_locations)
 
@@ -234,7 +234,7 @@ class _MovedModuleLoader(InspectLoader):
 
 
 def _install_alias_getattr(
-    module: ModuleType, names: Names, fallback_module: str = ""
+    module: ModuleType, names: NewLocationByOldName, fallback_module: str = ""
 ) -> None:
     """Add a module-level `__getattr__` that resolves attribute names from older
     releases.
@@ -256,3 +256,7 @@ def _install_alias_getattr(
         raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
 
     vars(module)["__getattr__"] = module_getattr
+
+
+# The import hook depends on this module, so it cannot add this module's aliases.
+add_former_names(sys.modules[__name__])

@@ -5,6 +5,6 @@ storefront are shared by the PostgreSQL and blockchain backends.
 # True if a source checkout was imported as `shop_contract`, the former name of
 # `chandlery.shop_contract`.
 if __name__ == "shop_contract":
-    from chandlery.common.former import hand_over
+    from chandlery.common.former import redirect_former_package
 
-    hand_over(__name__)
+    redirect_former_package(__name__)

@@ -20,7 +20,7 @@ import pytest
 from chandlery.bench.errors import BenchFieldReader
 from chandlery.bench.running import session as sessions
 from chandlery.bench.workload.scenario import ArrivalRatePoint
-from chandlery.common.former import present, table
+from chandlery.common.former import rename_table, to_installed_path
 from tests.released_names import PACKAGES, SIGNATURES, Tree, rows_of
 
 RELEASED = Path(__file__).with_name("released_names.txt").read_text().splitlines()
@@ -69,9 +69,9 @@ def test_symbols_of_earlier_releases_still_import_from_their_original_modules(
                     continue
                 raise
             missing += [f"{path}.{name}" for name in names if not hasattr(module, name)]
-            prefixed = import_module(present(path))
+            prefixed = import_module(to_installed_path(path))
             different += [
-                f"{present(path)}.{name}"
+                f"{to_installed_path(path)}.{name}"
                 for name in names
                 if getattr(prefixed, name, ...) is not getattr(module, name, ...)
             ]
@@ -145,7 +145,7 @@ def test_documented_functions_still_accept_the_parameters_of_earlier_releases():
 
 def test_every_alias_of_a_renamed_class_member_resolves_to_an_existing_member():
     missing = []
-    for path, members in table.members.items():
+    for path, members in rename_table.members.items():
         for old, new in members.items():
             owner = getattr(import_module(path), old.partition(".")[0])
             # Instance attributes exist only in the source of the class.

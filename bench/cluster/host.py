@@ -91,7 +91,7 @@ class HostReachability:
     """
 
     round_trip_ms: float | None
-    closed: list[int]
+    unreachable_ports: list[int]
 
 
 class HostAgent(Actor):
@@ -112,7 +112,7 @@ class HostAgent(Actor):
 
     # Preflight
 
-    async def facts(self) -> dict[str, Any]:
+    async def read_system_info(self) -> dict[str, Any]:
         """Return the host's hardware and package versions."""
         mounts = psutil.disk_partitions(all=True)
         parent_mounts = [
@@ -130,7 +130,7 @@ class HostAgent(Actor):
             "no_partitions": why_no_cgroups(),
         }
 
-    async def programs(self) -> dict[str, dict[str, str]]:
+    async def check_server_programs(self) -> dict[str, dict[str, str]]:
         """Return the "version" or the "problem" of each server program."""
         module = "chandlery.central_baseline.servers.binaries"
         with tempfile.TemporaryDirectory(dir=self._worker_directory) as temp_dir:
@@ -148,7 +148,9 @@ class HostAgent(Actor):
         """Return whether the host has a program that a user's service needs."""
         return shutil.which(program) is not None
 
-    async def listen(self, address: str, ports: Sequence[int]) -> dict[int, str]:
+    async def listen_on_ports(
+        self, address: str, ports: Sequence[int]
+    ) -> dict[int, str]:
         """Listen on these ports until `stop`. Return the errors by port."""
         errors = {}
         for port in ports:
@@ -159,7 +161,7 @@ class HostAgent(Actor):
                 errors[port] = describe_bind_error(error)
         return errors
 
-    async def routes(
+    async def check_reachability(
         self, ports: Mapping[str, Sequence[int]]
     ) -> dict[str, HostReachability]:
         """Call `check_routes` on this host."""
@@ -258,7 +260,9 @@ class HostAgent(Actor):
             return set()  # The supervisor is not listening yet.
         return {component["state"] for component in response["components"]}
 
-    async def control(self, op: str, fields: dict[str, Any]) -> dict[str, Any]:
+    async def send_supervisor_request(
+        self, op: str, fields: dict[str, Any]
+    ) -> dict[str, Any]:
         """Pass a request to the supervisor. Raises ControlRequestError.
 
         The response to `list` also gets the bytes that each component has sent.
@@ -278,11 +282,11 @@ class HostAgent(Actor):
                     row["sent_bytes"] = sent_bytes[row["name"]]
         return response
 
-    async def machine(self) -> dict[str, float]:
+    async def read_cores_and_cpu_time(self) -> dict[str, float]:
         """Return the number of cores, and the CPU seconds used by all programs."""
         return machine_cores_and_cpu_time()
 
-    async def drop(self, kind: str, component: str, fault: int) -> None:
+    async def drop_packets(self, kind: str, component: str, fault: int) -> None:
         """Drop a component's packets until `heal` is called with the same `fault`."""
         if self._cgroups is None:
             raise BenchError(

@@ -160,7 +160,9 @@ class RemoteComponents:
             if op == "list":
                 return await self._list_components(fields)
             host = self._host_of_component(str(fields.get("component")))
-            await _call_host(host, self._agents[host].control(op, fields))
+            await _call_host(
+                host, self._agents[host].send_supervisor_request(op, fields)
+            )
         except BenchError as error:
             raise ControlRequestError(str(error)) from None
         return {}
@@ -169,10 +171,11 @@ class RemoteComponents:
         hosts = dict.fromkeys(self.host_of.values())
         listings, machines = await asyncio.gather(
             _call_hosts(
-                (host, self._agents[host].control("list", fields)) for host in hosts
+                (host, self._agents[host].send_supervisor_request("list", fields))
+                for host in hosts
             ),
             _call_hosts(
-                (host, self._agents[host].machine())
+                (host, self._agents[host].read_cores_and_cpu_time())
                 for host in self._cpu_sample_host_by_machine.values()
             ),
         )
@@ -205,7 +208,7 @@ class RemoteComponents:
         filter packets.
         """
         host = self._host_of_component(component)
-        await _call_host(host, self._agents[host].drop(kind, component, fault))
+        await _call_host(host, self._agents[host].drop_packets(kind, component, fault))
 
     async def heal(self, component: str, fault: int) -> None:
         """Undo a network fault on a component's host."""

@@ -370,7 +370,7 @@ class _PreflightChecks:
         agent = await self._actor_group.start_actor(
             HostAgent, host.workers[0], host.name
         )
-        host.system_info = await agent.facts()
+        host.system_info = await agent.read_system_info()
         self._agent_by_host[host.name] = agent
         needed = {
             PROGRAM_BY_ROLE[role]
@@ -379,7 +379,7 @@ class _PreflightChecks:
             for role in target_roles_by_component(spec).values()
             if role in PROGRAM_BY_ROLE
         }
-        programs = await agent.programs() if needed else {}
+        programs = await agent.check_server_programs() if needed else {}
         for name in sorted(needed):
             if "problem" in programs[name]:
                 self._add_problem(host.name, programs[name]["problem"])
@@ -453,7 +453,7 @@ class _PreflightChecks:
         open_ports: dict[str, list[int]] = {}
         for host in hosts:
             host_ports = sorted(ports[host.address])
-            listen_call = self._agent_by_host[host.name].listen(
+            listen_call = self._agent_by_host[host.name].listen_on_ports(
                 host.address, host_ports
             )
             errors = await self._call_host(host.name, listen_call) or {}
@@ -464,7 +464,7 @@ class _PreflightChecks:
                 port for port in host_ports if port not in errors
             ]
         route_checks = {
-            host.name: self._agent_by_host[host.name].routes(open_ports)
+            host.name: self._agent_by_host[host.name].check_reachability(open_ports)
             for host in hosts
         }
         results = await asyncio.gather(
@@ -490,7 +490,7 @@ class _PreflightChecks:
             ]
         for url in map(urlsplit, urls):
             host, port = str(url.hostname), url.port or DEFAULT_PORTS[url.scheme]
-            if (await agent.routes({host: [port]}))[host].closed:
+            if (await agent.check_reachability({host: [port]}))[host].unreachable_ports:
                 raise BenchError(f"it cannot reach {spec.name} at {host}:{port}")
 
     def _record_host_reachability(
@@ -502,8 +502,12 @@ class _PreflightChecks:
             for name, route in routes.items()
             if name not in (LOCAL_HOST_LABEL, host.name)
         }
-        if failing := [name for name, route in routes.items() if route.closed]:
-            closed = sorted({port for name in failing for port in routes[name].closed})
+        if failing := [
+            name for name, route in routes.items() if route.unreachable_ports
+        ]:
+            closed = sorted(
+                {port for name in failing for port in routes[name].unreachable_ports}
+            )
             self._add_problem(
                 host.name,
                 f"{join_with_and(failing)} cannot reach {host.address} on TCP "

@@ -35,7 +35,7 @@ from chandlery.bench.faults.devices import (
     compile_preload_library,
     why_no_preload_library,
 )
-from chandlery.bench.faults.equipment import LinkRelays, Sites
+from chandlery.bench.faults.equipment import LinkRelays, SiteFaultTools
 from chandlery.bench.results.descriptor import Endpoint, TargetDescriptor
 from chandlery.bench.workload.sites import SITES_MAX, Site, sites_by_distance
 from chandlery.common.emulated_network import EmulatedNetwork
@@ -216,12 +216,12 @@ class SiteNetwork:
         )
 
     @property
-    def site_fault_tools(self) -> Sites:
+    def site_fault_tools(self) -> SiteFaultTools:
         """The geographic sites with their components, for injecting site faults."""
         names_by_site = {site.name: list[str]() for site in self.sites}
         for name, site in self.site_by_component.items():
             names_by_site[self.sites[site].name].append(name)
-        return Sites(self.relays, names_by_site)
+        return SiteFaultTools(self.relays, names_by_site)
 
     async def stop(self) -> None:
         """Close all the proxies that delay traffic between sites."""

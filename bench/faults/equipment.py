@@ -187,7 +187,7 @@ def _combine_link_conditions(faults: Sequence[LinkConditions]) -> LinkConditions
 
 
 @dataclass(frozen=True, slots=True)
-class Sites:
+class SiteFaultTools:
     """The geographic sites of a target, for faults that hit a whole site. It holds each
     site's components and the TCP proxies between the sites.
     """
@@ -256,7 +256,7 @@ class FaultTools:
     )
     clock_shifter: ClockShifter | None = None
     cgroups: Cgroups | None = None
-    sites: Sites | None = None
+    sites: SiteFaultTools | None = None
     cluster_fault_injector: ClusterFaultInjector | None = None
     process_fault_tracker: ProcessFaultTracker = field(
         default_factory=ProcessFaultTracker

@@ -15,8 +15,8 @@ import asyncio
 import json
 from collections.abc import Collection, Sequence
 from contextlib import suppress
-from dataclasses import asdict, dataclass
-from typing import Any
+from dataclasses import dataclass
+from typing import Annotated, Any
 
 from chandlery.bench.clients.control import SupervisorClient, SupervisorRequestError
 from chandlery.bench.errors import BenchError, ExitCode
@@ -29,13 +29,14 @@ from chandlery.bench.faults.devices import (
 from chandlery.bench.faults.effects import FaultInjection
 from chandlery.bench.faults.equipment import FaultTools as FaultTools
 from chandlery.bench.faults.equipment import LinkRelays as LinkRelays
-from chandlery.bench.faults.equipment import Sites as Sites
+from chandlery.bench.faults.equipment import SiteFaultTools as SiteFaultTools
 from chandlery.bench.faults.processes import (
     COMPONENT_STATE_POLL_INTERVAL_S,
     RESTART_TIMEOUT_S,
     RestartFailed,
 )
 from chandlery.bench.results.descriptor import TargetDescriptor
+from chandlery.bench.results.json_keys import JsonKey, as_json_dict
 from chandlery.bench.workload.fault_kinds import (
     CHAIN_ONLY_INJECTION_TOOLS,
     KIND_BY_NAME,
@@ -217,18 +218,18 @@ SIMULATOR_ONLY_REASON_PREFIX = "only in `chandlery simulate`: "
 class FaultCapability:
     """One kind of fault or measurement, for `chandlery bench faults`.
 
-    `on` says which components it applies to, and `means` says how it is implemented. If
-    this machine does not support it, `why_not` is the reason.
+    `applies_to` names the components, and `mechanism` says how it is implemented.
+    `unavailable_reason` is set if this machine does not support it.
     """
 
     name: str
-    on: str
-    means: str
-    why_not: str | None = None
+    applies_to: Annotated[str, JsonKey("on")]
+    mechanism: Annotated[str, JsonKey("means")]
+    unavailable_reason: Annotated[str | None, JsonKey("why_not")] = None
 
     def as_json(self) -> dict[str, Any]:
         """Return the fields as a dictionary."""
-        return asdict(self)
+        return as_json_dict(self)
 
 
 def capabilities() -> list[FaultCapability]:
@@ -276,8 +277,15 @@ def format_capabilities() -> list[str]:
     """Format the faults that this machine can inject as a table for the terminal."""
     rows = [["fault", "on", "here", "by, or why not"]]
     for item in capabilities():
-        available = "no" if item.why_not is not None else "yes"
-        rows.append([item.name, item.on, available, item.why_not or item.means])
+        available = "no" if item.unavailable_reason is not None else "yes"
+        rows.append(
+            [
+                item.name,
+                item.applies_to,
+                available,
+                item.unavailable_reason or item.mechanism,
+            ]
+        )
     widths = [max(len(row[column]) for row in rows) for column in range(3)]
     return [
         "  ".join([*(w.ljust(n) for w, n in zip(row, widths, strict=False)), row[3]])

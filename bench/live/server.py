@@ -30,8 +30,7 @@ from chandlery.bench.live.background_errors import (
     read_background_errors,
 )
 from chandlery.bench.live.customer_stats import LiveCustomerStats
-from chandlery.bench.live.observer import ACTIONS as ACTIONS
-from chandlery.bench.live.observer import DeploymentObserver
+from chandlery.bench.live.observer import COMPONENT_ACTIONS, DeploymentObserver
 from chandlery.bench.progress import Terminal
 from chandlery.bench.results.descriptor import describe_target, topology_diagram
 from chandlery.bench.results.folder import (
@@ -314,7 +313,11 @@ class WatchedTarget:
             await self.live_page_state()
         is_region = part in {region["name"] for region in self._region_states}
         is_known = is_region or part in {c["name"] for c in self._component_states()}
-        if self._deployment_observer is None or action not in ACTIONS or not is_known:
+        if (
+            self._deployment_observer is None
+            or action not in COMPONENT_ACTIONS
+            or not is_known
+        ):
             raise BenchError(
                 f"{self.name} has no {part} that could be told to {action}"
             )

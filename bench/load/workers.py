@@ -180,8 +180,8 @@ def read_client_config_files(folder: Path) -> dict[str, bytes]:
 
 
 class LoadWorker(Actor):
-    """One load generator of a pool. Each trial calls `prepare`, `run`, `read` and
-    `finish`, in that order.
+    """One load generator of a pool. Each trial calls `prepare`, `run`,
+    `read_sample_file_chunk` and `finish`, in that order.
     """
 
     def __init__(self) -> None:
@@ -225,7 +225,7 @@ class LoadWorker(Actor):
         await self._run_in_own_loop(self._cancel_load())
         return self._sizes_of_sample_files()
 
-    async def read(self, name: str, offset: int) -> bytes:
+    async def read_sample_file_chunk(self, name: str, offset: int) -> bytes:
         """Return up to SAMPLE_FILE_CHUNK_BYTES of the sample file `name`, starting at
         `offset`.
         """
@@ -739,7 +739,9 @@ async def _fetch_sample_file(
     """Fetch one file of samples."""
     with path.open("wb") as file:
         while file.tell() < size:
-            chunk = await _call_worker(worker.read(path.name, file.tell()), number)
+            chunk = await _call_worker(
+                worker.read_sample_file_chunk(path.name, file.tell()), number
+            )
             if not chunk:
                 raise BenchError(
                     f"{path.name} ended after {file.tell()} of {size} bytes"

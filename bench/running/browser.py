@@ -65,26 +65,28 @@ PAGE_HANG_TIMEOUT_S = 20.0
 DELIVERY_ADDRESS = "12 Tallow Lane"
 READ_PAGE_SCRIPT = """
 const at = (css) => document.querySelector(css);
-const is_stranger = !!at("form.workbench a[href='#account']");
+const needs_sign_in = !!at("form.workbench a[href='#account']");
 const text = (css) => (at(css)?.checkVisibility() ? at(css).innerText : "");
 return {
-  is_there: location.protocol !== "chrome-error:",
-  is_shop: !!at("#main"),
+  is_reachable: location.protocol !== "chrome-error:",
+  is_storefront: !!at("#main"),
   is_loaded: document.readyState === "complete",
   is_busy: !!at("[aria-busy]"),
   title: text("#main h1"),
-  view: at("#main h1")?.dataset.view ?? "",
-  order: Number(at("#main h1[data-view='order']")?.dataset.number ?? 0),
+  view_name: at("#main h1")?.dataset.view ?? "",
+  shown_order_number: Number(at("#main h1[data-view='order']")?.dataset.number ?? 0),
   text: text("#main"),
-  said: text("#status"),
-  reason: at("#status [data-reason], #main [data-reason]")?.dataset.reason ?? "",
-  unknown: text("#open-purchases"),
-  found: Number(at("#open-purchases a[href^='#order/']")?.hash.slice(7) ?? 0),
-  listed: [...document.querySelectorAll("[data-order]")].map((e) => +e.dataset.order),
+  status_message: text("#status"),
+  error_reason: at("#status [data-reason], #main [data-reason]")?.dataset.reason ?? "",
+  unconfirmed_purchases_text: text("#open-purchases"),
+  recovered_order_number:
+    Number(at("#open-purchases a[href^='#order/']")?.hash.slice(7) ?? 0),
+  listed_order_numbers:
+    [...document.querySelectorAll("[data-order]")].map((e) => +e.dataset.order),
   shows_price: /\\d/.test(at("#price")?.innerText ?? ""),
-  has_button: !!at("#buy"),
-  is_stranger,
-  can_buy: !!at("#buy:enabled") && !is_stranger,
+  has_buy_button: !!at("#buy"),
+  needs_sign_in,
+  can_buy: !!at("#buy:enabled") && !needs_sign_in,
   can_retry: !!at("#again"),
 };
 """
@@ -160,34 +162,34 @@ def close_chromium(opened: Chrome) -> None:
 class PageState:
     """A snapshot of the page's state."""
 
-    is_there: bool = False  # False on the browser's own error page
-    is_shop: bool = True
+    is_reachable: bool = False  # False on the browser's own error page
+    is_storefront: bool = True
     is_loaded: bool = False
     is_busy: bool = False
     title: str = ""
     text: str = ""
-    said: str = ""
-    reason: str = ""
-    unknown: str = ""
+    status_message: str = ""
+    error_reason: str = ""
+    unconfirmed_purchases_text: str = ""
     """The page's text about purchases whose outcome is unknown."""
-    found: int = 0
+    recovered_order_number: int = 0
     """The id of an order that the storefront found after the order's confirmation was
     lost. 0 if there is no such order.
     """
-    listed: Sequence[int] = ()
+    listed_order_numbers: Sequence[int] = ()
     shows_price: bool = False
-    has_button: bool = False
-    is_stranger: bool = False
+    has_buy_button: bool = False
+    needs_sign_in: bool = False
     can_buy: bool = False
     can_retry: bool = False
-    view: str = ""
-    order: int = 0
+    view_name: str = ""
+    shown_order_number: int = 0
     """The number of the order that is shown, or 0."""
 
     @property
     def is_shop_open(self) -> bool:
         """Whether the page shows the shop, rather than nothing or a "closed" notice."""
-        return self.view not in ("", "closed")
+        return self.view_name not in ("", "closed")
 
 
 SignInFunction = Callable[["BrowserUser"], None]
@@ -242,7 +244,7 @@ class BrowserUser:
         )
         self._page_hang_timeout_s = PAGE_HANG_TIMEOUT_S
         began_s, ended_s = self._clock(), None
-        if kind == "look" or not self.read_page().is_there:
+        if kind == "look" or not self.read_page().is_reachable:
             self.reload_page()
         step = self._step_by_action_kind[kind]
         while not self.stop_requested.wait(PAGE_POLL_INTERVAL_S):
@@ -259,7 +261,7 @@ class BrowserUser:
         try:
             return PageState(**self.driver.execute_script(READ_PAGE_SCRIPT))
         except DRIVER_ERRORS:
-            return PageState(is_there=True, is_busy=True)
+            return PageState(is_reachable=True, is_busy=True)
 
     def reload_page(self, fragment: str = "") -> None:
         """Reload the page, ignoring errors. The next `read_page` reveals a
@@ -304,13 +306,20 @@ class BrowserUser:
 
     def find_new_order_number(self, page: PageState) -> int:
         """Return the number of a new order that the page shows, or 0."""
-        return 0 if page.order in self.order_numbers else page.order
+        return (
+            0
+            if page.shown_order_number in self.order_numbers
+            else page.shown_order_number
+        )
 
     def advance_checkout(self, page: PageState) -> None:
         """Take the next step towards an order: sign in, open the form or submit it."""
-        if page.found and page.found not in self.order_numbers:
-            self.navigate(f"order/{page.found}")
-        elif page.is_stranger:
+        if (
+            page.recovered_order_number
+            and page.recovered_order_number not in self.order_numbers
+        ):
+            self.navigate(f"order/{page.recovered_order_number}")
+        elif page.needs_sign_in:
             self._sign_in(self)
         elif page.can_buy:
             self._pause_before_retry()
@@ -327,22 +336,22 @@ class BrowserUser:
         Return False if the page is ready for use.
         """
         now_s = time.monotonic()
-        if page.is_there and (page.is_busy or not page.is_shop_open):
+        if page.is_reachable and (page.is_busy or not page.is_shop_open):
             self._page_busy_since_s = self._page_busy_since_s or now_s
             if now_s - self._page_busy_since_s > self._page_hang_timeout_s:
-                self._has_page_load_failed |= not page.is_shop
+                self._has_page_load_failed |= not page.is_storefront
                 self._page_hang_timeout_s *= 2
                 self.reload_page()
             return True
         self._page_busy_since_s = None
-        if not page.is_there:
+        if not page.is_reachable:
             self._has_page_load_failed = True
             self._pause_before_retry()
             self.reload_page()
         elif page.can_retry:
             self._pause_before_retry()
             self.submit_form({}, "#again")
-        return not page.is_there or page.can_retry
+        return not page.is_reachable or page.can_retry
 
     def _pause_before_retry(self) -> None:
         """Wait before each attempt except the first."""

@@ -108,13 +108,11 @@ class ContainerPort:
 
 @dataclass(frozen=True)
 class HealthProbe:
-    """A health check of kind "http", "tcp", "dns" or "postgres". `subject` is the HTTP
-    path or the DNS name to query.
-    """
+    """A health check of kind "http", "tcp", "dns" or "postgres"."""
 
     kind: str
     port: int
-    subject: str = ""
+    path_or_dns_name: str = ""
 
     @property
     def command(self) -> list[str]:
@@ -126,7 +124,7 @@ class HealthProbe:
                 f"--username={SUPERUSER}",
             ]
             return [f"{POSTGRES_BIN_DIR}/pg_isready", *server_args]
-        probe_args = ["127.0.0.1", str(self.port), self.subject]
+        probe_args = ["127.0.0.1", str(self.port), self.path_or_dns_name]
         return [*CONTAINER_HELPER_COMMAND, self.kind, *filter(None, probe_args)]
 
 
@@ -148,14 +146,14 @@ class Container:
     probe: HealthProbe | None = None
     files: tuple[ConfigFile, ...] = ()
     # True if the container has a persistent volume, mounted at the path `STATE_DIR`.
-    keeps: bool = False
-    cores: float | None = None  # None means no CPU limit.
+    has_persistent_volume: bool = False
+    cpu_limit_cores: float | None = None  # None means no CPU limit.
     memory_mb: int = 256
     stop_signal: Signals = SIGTERM  # This signal triggers a graceful shutdown.
     # Seconds allowed for a graceful shutdown, after which the container is killed.
-    grace_s: int = 30
+    stop_grace_period_s: int = 30
     # A stricter check for Kubernetes readiness. If it is set, `probe` checks liveness.
-    readiness: HealthProbe | None = None
+    readiness_probe: HealthProbe | None = None
 
     @property
     def non_secret_files(self) -> list[ConfigFile]:
@@ -192,7 +190,7 @@ class DeploymentUnit:
 
     @property
     def has_persistent_volume(self) -> bool:
-        return any(container.keeps for container in self.containers)
+        return any(container.has_persistent_volume for container in self.containers)
 
     @property
     def config_digest(self) -> str:
@@ -415,7 +413,7 @@ def web_container(settings: WebSettings, cores: float | None) -> Container:
                 f"{name}.json", json.dumps(asdict(settings), indent=2), secret=True
             ),
         ),
-        cores=cores,
+        cpu_limit_cores=cores,
         memory_mb=WEB_MEMORY_MB,
     )
 
@@ -486,12 +484,12 @@ def database_container(
         (*CONTAINER_HELPER_COMMAND, f"{CONFIG_DIR}/place.json"),
         HealthProbe("tcp", POSTGRES_PORT),
         (ConfigFile("place.json", json.dumps(settings, indent=2), secret=True),),
-        keeps=True,
-        cores=cores,
+        has_persistent_volume=True,
+        cpu_limit_cores=cores,
         memory_mb=database_memory_mb(size),
         stop_signal=PostgresServer.stop_signal,
-        grace_s=60,
-        readiness=HealthProbe("postgres", POSTGRES_PORT),
+        stop_grace_period_s=60,
+        readiness_probe=HealthProbe("postgres", POSTGRES_PORT),
     )
 
 
@@ -521,11 +519,11 @@ def database_node_deployment_unit(
         ),
         HealthProbe("http", PATRONI_API_PORT, "/liveness"),
         (ConfigFile("patroni.json", config, secret=True),),
-        keeps=True,
+        has_persistent_volume=True,
         memory_mb=database_memory_mb(size) + 128,
-        grace_s=60,
+        stop_grace_period_s=60,
         # /liveness also succeeds while PostgreSQL is stopped or is being cloned.
-        readiness=HealthProbe("http", PATRONI_API_PORT, "/readiness"),
+        readiness_probe=HealthProbe("http", PATRONI_API_PORT, "/readiness"),
     )
     ports: tuple[ContainerPort, ...] = (
         ContainerPort("postgres", POSTGRES_PORT),
@@ -586,7 +584,10 @@ def etcd_deployment_unit(name: str) -> DeploymentUnit:
         ContainerPort("peers", ETCD_PEER_PORT),
     )
     return DeploymentUnit(
-        name, "etcd", (Container("etcd", command, probe, keeps=True),), ports
+        name,
+        "etcd",
+        (Container("etcd", command, probe, has_persistent_volume=True),),
+        ports,
     )
 
 

@@ -54,10 +54,10 @@ from chandlery.central_baseline.manifests.target import (
 from chandlery.common.documents import write_file_atomically, write_json
 
 NETWORK_NAMESPACE_CONTAINER = Container(
-    "address", ("sleep", "infinity"), memory_mb=16, grace_s=1
+    "address", ("sleep", "infinity"), memory_mb=16, stop_grace_period_s=1
 )
 SLEEP_FOREVER_CONTAINER = Container(
-    "done", ("sleep", "infinity"), memory_mb=16, grace_s=1
+    "done", ("sleep", "infinity"), memory_mb=16, stop_grace_period_s=1
 )
 # Port offset that avoids conflicts when several containers publish the same port on one
 # host. The first container keeps the port number, and the others get higher numbers

@@ -38,9 +38,9 @@ class ReleasedNames:
         package = fullname.partition(".")[0]
         if package not in (*TODAY, "chandlery") or fullname in _OWN:
             return None
-        from chandlery.common.former import spec_of
+        from chandlery.common.former import spec_for_former_path
 
-        return spec_of(fullname)
+        return spec_for_former_path(fullname)
 
 
 class FormerNames:

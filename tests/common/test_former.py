@@ -81,9 +81,9 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     chandlery.__path__.append(str(folder))
     invalidate_caches()
     released.TODAY["shop_that_moved"] = NOW
-    table, former.table = former.table, former.Table(TABLE)
+    table, former.rename_table = former.rename_table, former.RenameTable(TABLE)
     yield "shop_that_moved"
-    former.table = table
+    former.rename_table = table
     del released.TODAY["shop_that_moved"]
     chandlery.__path__.remove(str(folder))
 

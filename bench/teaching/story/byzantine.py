@@ -41,7 +41,7 @@ class ByzantineSimulation:
         self._status_message, self._outcome = ALL_NODES_HONEST_MESSAGE, ""
         self._narration_lines: list[str] = []
 
-    async def act(self, part: str, action: str) -> int:
+    async def apply_action(self, part: str, action: str) -> int:
         """Start the simulation in which one node proposes conflicting blocks. Return
         how many times the simulation has been started. Any other action raises
         BenchError.

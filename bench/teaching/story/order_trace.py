@@ -7,14 +7,15 @@ machine and share its clock.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
 import orjson
 
 from chandlery.bench.live.observer import component_label
 from chandlery.bench.results.descriptor import TargetDescriptor
+from chandlery.bench.results.json_keys import JsonKey, as_json_dict
 from chandlery.bench.results.samples import NS_PER_MS, NS_PER_S, OperationRecord
 from chandlery.bench.running.session import SteadyLoadSession
 from chandlery.bench.teaching.lab.diagrams import (
@@ -34,9 +35,9 @@ STORAGE_ROLES = ("database", "server")
 class TraceStep:
     """One component's step in a purchase, and its duration."""
 
-    who: str
-    does: str
-    ms: float
+    component_label: Annotated[str, JsonKey("who")]
+    description: Annotated[str, JsonKey("does")]
+    duration_ms: Annotated[float, JsonKey("ms")]
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +50,7 @@ class OrderTrace:
 
     def as_json(self) -> dict[str, Any]:
         """Return the trace as JSON data."""
-        return asdict(self)
+        return as_json_dict(self)
 
 
 def trace_order(

@@ -29,8 +29,11 @@ from chandlery.bench.clients.interface import ProgressCallback
 from chandlery.bench.errors import BenchError
 from chandlery.bench.live.background_errors import BackgroundErrors
 from chandlery.bench.live.customer_stats import LiveCustomerStats
-from chandlery.bench.live.observer import ACTIONS as ACTIONS
-from chandlery.bench.live.observer import DeploymentObserver, component_label
+from chandlery.bench.live.observer import (
+    COMPONENT_ACTIONS,
+    DeploymentObserver,
+    component_label,
+)
 from chandlery.bench.results.descriptor import PRIMARY
 from chandlery.bench.results.document import format_count
 from chandlery.bench.results.samples import NS_PER_S, OperationRecord
@@ -276,7 +279,7 @@ class RunningShop:
             *(DOUBLE_SPEND_PREVENTED_OUTCOME if has_one_winner else ("other", ""))
         )
 
-    async def act(self, part: str, action: str) -> int:
+    async def apply_action(self, part: str, action: str) -> int:
         """Apply the presenter's action to a component: break it, repair it, or attempt
         a double spend.
 
@@ -285,7 +288,9 @@ class RunningShop:
         """
         names = [c.name for c in self.descriptor.components]
         is_chain = self.descriptor.world == "chain"
-        is_known = action in ACTIONS or (action == DOUBLE_SPEND_ACTION and is_chain)
+        is_known = action in COMPONENT_ACTIONS or (
+            action == DOUBLE_SPEND_ACTION and is_chain
+        )
         if not is_known or part not in names:
             raise BenchError(f"there is no {part} that could be told to {action}")
         if action != DOUBLE_SPEND_ACTION:

@@ -97,7 +97,7 @@ class Story:
             )
             if not 0 <= shop < len(shops):
                 raise BenchError("this shop is not open yet")
-            action_number = await shops[shop].act(part, action)
+            action_number = await shops[shop].apply_action(part, action)
             if index == self.chapter_index:
                 self._presenter_actions.append(f"{action} {shop} {part}")
             await self._publish_page_state()

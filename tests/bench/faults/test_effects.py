@@ -28,7 +28,7 @@ from chandlery.bench.faults.effects import (
     INJECTED_LINK_DELAY_S,
     PACKET_LOSS_FRACTION,
 )
-from chandlery.bench.faults.equipment import FaultTools, LinkRelays, Sites
+from chandlery.bench.faults.equipment import FaultTools, LinkRelays, SiteFaultTools
 from chandlery.bench.faults.injector import KINDS, FaultInjector, FaultUnavailable
 from chandlery.bench.faults.processes import component_state
 from chandlery.bench.targets.launch import make_temp_folder_for_sockets
@@ -242,7 +242,7 @@ async def test_kill_fault_closes_the_port_while_pause_fault_keeps_the_process(
 async def test_paused_server_stays_paused_when_an_outage_of_its_region_ends(
     target: Target,
 ) -> None:
-    target.equipment.sites = Sites(LinkRelays(), {"tokyo": ["server"]})
+    target.equipment.sites = SiteFaultTools(LinkRelays(), {"tokyo": ["server"]})
     longer = await target.begin("pause")
     await (await target.begin("machine-loss", "tokyo")).end()
     assert await target.symptoms() == {"paused"}

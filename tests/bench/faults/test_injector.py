@@ -12,12 +12,14 @@ def test_list_of_fault_injection_capabilities_includes_every_fault_kind() -> Non
 
 def test_each_fault_kind_states_how_it_is_injected_or_why_it_is_unavailable() -> None:
     for item in capabilities():
-        assert item.means or item.why_not, item.name
+        assert item.mechanism or item.unavailable_reason, item.name
 
 
 def test_kernel_faults_are_offered_only_when_cgroups_work() -> None:
     offered = {
-        item.why_not for item in capabilities() if item.means.startswith("kernel")
+        item.unavailable_reason
+        for item in capabilities()
+        if item.mechanism.startswith("kernel")
     }
     assert why_no_cgroups() in offered
 

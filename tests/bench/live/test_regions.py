@@ -11,7 +11,12 @@ import pytest
 
 from chandlery.bench.errors import BenchError
 from chandlery.bench.faults.devices import why_no_preload_library
-from chandlery.bench.faults.injector import FaultInjector, FaultTools, LinkRelays, Sites
+from chandlery.bench.faults.injector import (
+    FaultInjector,
+    FaultTools,
+    LinkRelays,
+    SiteFaultTools,
+)
 from chandlery.bench.live.customer_stats import LiveCustomerStats
 from chandlery.bench.live.regions import (
     check_region_action,
@@ -86,7 +91,7 @@ async def test_regions_partitioned_from_the_dashboard_reconnect_when_the_trial_e
     trial: Path,
 ) -> None:
     relays = LinkRelays()
-    places = Sites(relays, {"london": ["server1"], "tokyo": []})
+    places = SiteFaultTools(relays, {"london": ["server1"], "tokyo": []})
     await relays.add_relay("tokyo", "london", "127.0.0.1", 9)
     (link,) = relays.relays_between("london", "tokyo")
     shown: list[int] = []

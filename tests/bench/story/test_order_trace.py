@@ -28,8 +28,8 @@ def line(at_s: float) -> dict[str, Any]:
 def test_order_latency_breakdown_is_computed_from_the_server_log() -> None:
     lines = [line(4.9), line(5.04), line(6.0)]
     steps = trace_order_through_servers(SHOP, ORDER, lines, WALL_S, "database1")
-    assert [step.ms for step in steps] == pytest.approx([20.0, 10.0, 20.0])
-    assert "balancer" in steps[0].does
+    assert [step.duration_ms for step in steps] == pytest.approx([20.0, 10.0, 20.0])
+    assert "balancer" in steps[0].description
 
 
 def test_log_tail_is_parsed_when_it_starts_mid_line(tmp_path: Path) -> None:
@@ -58,8 +58,10 @@ def test_order_trace_uses_the_consensus_round_that_finalized_the_block() -> None
         ConsensusLogEntry(5.095, "node1", FINALIZED_LABEL, 9, 1, "aa"),
     ]
     steps = trace_order_through_chain(order, heard)
-    assert [step.ms for step in steps] == pytest.approx([10.0, 40.0, 40.0, 10.0])
-    assert steps[1].who == "Node 3"
+    assert [step.duration_ms for step in steps] == pytest.approx(
+        [10.0, 40.0, 40.0, 10.0]
+    )
+    assert steps[1].component_label == "Node 3"
 
 
 def test_single_node_trace_has_no_broadcast_step() -> None:
@@ -67,8 +69,8 @@ def test_single_node_trace_has_no_broadcast_step() -> None:
     steps = trace_order_through_chain(
         order, [ConsensusLogEntry(5.09, "node1", FINALIZED_LABEL, 9, 0, "aa")]
     )
-    assert "signature" in steps[0].does
-    assert not any("others" in step.does for step in steps)
+    assert "signature" in steps[0].description
+    assert not any("others" in step.description for step in steps)
 
 
 def test_order_whose_block_is_not_logged_has_no_trace() -> None:

@@ -149,12 +149,15 @@ class PersistentShopper(BrowserUser):
         while True:
             page = super().read_page()
             is_settled = page.is_loaded and not page.is_busy
-            is_opening = page.is_shop and not page.title
+            is_opening = page.is_storefront and not page.title
             if is_settled and not is_opening:
                 break
             assert time.monotonic() < deadline, self._told(f"it goes on: {page}")
             time.sleep(LOOK_S)
-        self._tell(f"{page.title!r} says {page.said!r}; open: {page.unknown!r}")
+        self._tell(
+            f"{page.title!r} says {page.status_message!r}; "
+            f"open: {page.unconfirmed_purchases_text!r}"
+        )
         return page
 
     def find_new_order_number(self, page: PageState) -> int:
@@ -162,8 +165,10 @@ class PersistentShopper(BrowserUser):
         result is checked against the shop's records.
         """
         number = 0
-        if page.listed:
-            number = next((n for n in page.listed if n not in self.order_numbers), 0)
+        if page.listed_order_numbers:
+            number = next(
+                (n for n in page.listed_order_numbers if n not in self.order_numbers), 0
+            )
         elif self.wanted.words in page.text:
             number = super().find_new_order_number(page)
         if number:
@@ -180,10 +185,10 @@ class PersistentShopper(BrowserUser):
             self.wanted = replace(self.wanted, shape=shape)
             self._tell(f"wants {self.wanted.words} instead")
         doubts = self._clicks and page.can_buy and not self._has_looked
-        if doubts and page.unknown and dice.random() < 0.5:
+        if doubts and page.unconfirmed_purchases_text and dice.random() < 0.5:
             self._look_closer(page)
         # The page is fresh, so look for the order.
-        elif doubts and not (page.unknown or page.said):
+        elif doubts and not (page.unconfirmed_purchases_text or page.status_message):
             self._look_under_my_orders()
         else:
             super().advance_checkout(page)
@@ -231,8 +236,8 @@ class PersistentShopper(BrowserUser):
         assert found.keys() <= {*self.order_numbers, number}, told
 
     def _check_denials(self, page: PageState) -> None:
-        if page.said:
-            self.messages[page.reason or page.said[:40]] += 1
+        if page.status_message:
+            self.messages[page.error_reason or page.status_message[:40]] += 1
         if self._is_certain_no(page):
             there = self._new_orders()
             assert not there, self._told(f"but there is {there}")
@@ -240,8 +245,8 @@ class PersistentShopper(BrowserUser):
     def _is_certain_no(self, page: PageState) -> bool:
         """Return whether the page says that nothing was or will be ordered."""
         denials = ("did nothing", "ordered nothing", "sent nothing", "can arrive any")
-        denied = any(words in page.said for words in denials)
-        return denied and not page.unknown and page.can_buy
+        denied = any(words in page.status_message for words in denials)
+        return denied and not page.unconfirmed_purchases_text and page.can_buy
 
     def _new_orders(self) -> dict[int, Candles]:
         found = self._truth.orders()
