@@ -2,6 +2,6 @@
 
 # True if a source checkout was imported as `node`, the former name of `chandlery.node`.
 if __name__ == "node":
-    from chandlery.common.former import hand_over
+    from chandlery.common.former import redirect_former_package
 
-    hand_over(__name__)
+    redirect_former_package(__name__)
