@@ -447,7 +447,12 @@ METHODOLOGY_NOTE = (
     "Loses data: an acknowledged order is not there afterwards."
 )
 ORDER_OUTAGE_COLUMNS = ("last affected buyer", "longest stall")
-BROWSER_IMPACT_COLUMNS = ("no buying", "no looking", "pages lost", "orders twice")
+BROWSER_IMPACT_COLUMNS = (
+    "purchase delay",
+    "browsing delay",
+    "failed page loads",
+    "duplicate orders",
+)
 """Column headings for the browser results. The first two headings must be in the same
 order as the actions in BROWSER_ACTION_KINDS.
 """

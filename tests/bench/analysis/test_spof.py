@@ -117,14 +117,14 @@ def test_spof_table_shows_the_fault_impact_measured_in_a_browser(
     assert load_spof_matrices(tmp_path / SPOF_FILE) == [made]
     title, row, *rest = format_spof_matrix(made)[1:]
     assert title.split("  ")[-4:] == [
-        "no buying",
-        "no looking",
-        "pages lost",
-        "orders twice",
+        "purchase delay",
+        "browsing delay",
+        "failed page loads",
+        "duplicate orders",
     ]
     assert row.split()[-6:] == ["2.3", "s", "0", "s", "1", "0"]
     assert mentions("\n".join(rest), "0 named orders lost", "twice")
-    assert "no buying" in as_html(spof_report_blocks(tmp_path))
+    assert "purchase delay" in as_html(spof_report_blocks(tmp_path))
     assert not killed.has_lost_or_duplicated_orders
     assert replace(
         killed, browser_impact=replace(seen, orders_duplicated=1)
