@@ -55,8 +55,8 @@ class BlockingWorkThread:
         self._name = name
         self._job_queue: SimpleQueue[_Job | None] = SimpleQueue()
         self._is_closed = False
-        self._thread = threading.Thread(target=self._run, name=name, daemon=True)
-        self._thread.start()
+        self._worker_thread = threading.Thread(target=self._run, name=name, daemon=True)
+        self._worker_thread.start()
 
     def __call__(self, work: Callable[[], ResultT]) -> Awaitable[ResultT]:
         """Run `work` on the worker thread, and return an awaitable for its result."""
@@ -71,7 +71,7 @@ class BlockingWorkThread:
         """Finish the submitted work and stop the thread."""
         self._is_closed = True
         self._job_queue.put(None)
-        self._thread.join()
+        self._worker_thread.join()
 
     def _run(self) -> None:
         set_os_thread_name(self._name)
