@@ -103,8 +103,7 @@ class BlockValidated:
     depends_on_clock: bool = False
     """Whether the block was rejected only because of a local time check: its timestamp
     disagrees with this node's clock, or executing it took too long. The proposer is not
-    penalized in that case. The flag also excuses a block with an RLP list as a
-    transaction's recipient, which an earlier release may propose.
+    penalized in that case.
     """
 
 

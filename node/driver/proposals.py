@@ -94,12 +94,6 @@ def _has_quorum_voted_for_block(effect: ValidateBlock) -> bool:
     return effect.certified or effect.prepared
 
 
-def _contains_list_recipient(verified: VerifiedBlock) -> bool:
-    # The limit bounds the scan of a block that is refused for its size.
-    raw_txs = verified.block.transactions[:MAX_PROPOSAL_TRANSACTIONS]
-    return any(map(has_list_recipient, raw_txs))
-
-
 class ProposalHandler:
     """Builds, validates and fetches blocks when the consensus engine requests it
     (BuildBlock, ValidateBlock and ObtainBlock).
@@ -351,12 +345,7 @@ class ProposalHandler:
             violation = "" if has_quorum else self._new_proposal_violation(verified)
             try:
                 reason = violation or await self._execute_block(verified)
-                # An honest proposer of an earlier release may include a list as
-                # recipient, so it is not penalized.
-                is_excused = bool(reason) and _contains_list_recipient(verified)
-                self._post_validation_result(
-                    self._active_validations[digest], reason, is_excused
-                )
+                self._post_validation_result(self._active_validations[digest], reason)
             except ExecutionTimeout as error:
                 # A timeout does not prove that the block is invalid, because other
                 # nodes may be faster. So the proposer is not penalized.
@@ -369,7 +358,9 @@ class ProposalHandler:
         if violation := verified.size_limit_violation(self._context):
             return violation
         executor = self._context.ports.executor
-        if may_accept_list_recipient(executor) and _contains_list_recipient(verified):
+        if may_accept_list_recipient(executor) and any(
+            map(has_list_recipient, verified.block.transactions)
+        ):
             return "a transaction's recipient is an RLP list"
         return ""
 

@@ -9,7 +9,7 @@ from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING
 
-from chandlery.node.chain.transaction import TxSummary, has_list_recipient
+from chandlery.node.chain.transaction import TxSummary
 from chandlery.node.execution.executor import (
     ErrorKind,
     Executor,
@@ -429,7 +429,7 @@ class IncomingTransactionQueue:
                 infos[offset:end],
                 accounts,
             )
-            self._penalize_sending_peer(submission, admissions)
+            self._penalize_sending_peer(submission.origin_peer, admissions)
             offset = end
         self._block_pacer.on_transactions_admitted()
         if from_clients and context.ports.pool_journal.has_unwritten_changes:
@@ -507,20 +507,16 @@ class IncomingTransactionQueue:
         return outcomes
 
     def _penalize_sending_peer(
-        self, submission: _QueuedSubmission, results: list[SubmitResult]
+        self, origin: Address | None, results: list[SubmitResult]
     ) -> None:
-        origin = submission.origin_peer
         refusals = [result.kind for result in results if isinstance(result, TxError)]
         if origin is None or not refusals:
             return
         self._context.ports.on_rejected_transactions(origin, len(refusals))
-        # An honest peer of an earlier release may forward a list as recipient.
-        malformed_count = sum(
-            result.kind in PENALIZED_TX_ERROR_KINDS and not has_list_recipient(raw)
-            for result, raw in zip(results, submission.raw_transactions, strict=True)
-            if isinstance(result, TxError)
-        )
-        if malformed_count > MAX_INVALID_TXS_PER_BATCH:
+        if (
+            sum(kind in PENALIZED_TX_ERROR_KINDS for kind in refusals)
+            > MAX_INVALID_TXS_PER_BATCH
+        ):
             reason = "it sent many malformed transactions"
             self._context.ports.network.report(origin, reason)
 

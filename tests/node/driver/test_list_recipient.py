@@ -56,7 +56,7 @@ def mixed_cluster(path, monkeypatch, executors):
 
 
 @pytest.mark.parametrize("executor_of", [PyEvmExecutor, native, verifying])
-async def test_list_recipient_is_refused_at_admission_without_penalty(
+async def test_list_recipient_is_refused_at_admission_and_the_peer_is_reported(
     tmp_path, executor_of
 ):
     raws = [
@@ -73,7 +73,7 @@ async def test_list_recipient_is_refused_at_admission_without_penalty(
         assert not node.running.done()
         assert kinds == [None, *[ErrorKind.MALFORMED] * len(raws), None]
         assert node.mesh.wasted == [(PAYEE, len(raws))]
-        assert node.mesh.reports == []
+        assert [peer for peer, _ in node.mesh.reports] == [PAYEE]
 
 
 async def test_dev_chain_refuses_list_recipient_at_admission(monkeypatch):
@@ -87,7 +87,7 @@ async def test_dev_chain_refuses_list_recipient_at_admission(monkeypatch):
 
 
 @pytest.mark.parametrize("executor_of", [PyEvmExecutor, native, verifying])
-async def test_new_proposal_with_list_recipient_gets_no_vote_and_no_penalty(
+async def test_new_proposal_with_list_recipient_is_refused_and_reported(
     tmp_path, monkeypatch, executor_of
 ):
     executors = [EarlierRelease, *[executor_of] * 3]
@@ -97,7 +97,7 @@ async def test_new_proposal_with_list_recipient_gets_no_vote_and_no_penalty(
         for node in others:
             await node.reach(5)
             assert not any(node.store.header_at(h).gas_used for h in range(1, 6))
-            assert not any("invalid block" in why for _, why in node.mesh.reports)
+            assert any("invalid block" in why for _, why in node.mesh.reports)
         assert len(old.pool) == 1
 
 
