@@ -67,7 +67,7 @@ class SessionStore:
         )
         # The database counts all changes to sessions and roles. This attribute holds
         # the count from the last poll, or None before the first poll.
-        self._last_seen_account_change_count: int | None = None
+        self._last_seen_account_change_count = 0
         self._account_changed_at_s = -READ_PRIMARY_AFTER_AUTH_CHANGE_S
         self._eviction_count = 0
 
@@ -90,17 +90,14 @@ class SessionStore:
             # Skip this poll. Sessions and roles cannot change while the primary
             # database is unavailable.
             return
-        new_count = (
-            0
-            if self._last_seen_account_change_count is None
-            else change_count - self._last_seen_account_change_count
-        )
+        new_count = change_count - self._last_seen_account_change_count
         self._last_seen_account_change_count = change_count
         # The list `recent_ids` holds only the most recently changed accounts. If there
         # were more changes than that, or if the database was replaced, the changed
         # accounts are unknown. Clear the whole session cache in that case.
         if not 0 <= new_count <= len(recent_ids):
             self._account_and_expiry_by_token.clear()
+            self._account_changed_at_s = time.monotonic()
             self._eviction_count += 1
         for account_id in (
             recent_ids[len(recent_ids) - new_count :] if new_count > 0 else ()

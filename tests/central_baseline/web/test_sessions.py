@@ -100,3 +100,20 @@ async def test_concurrent_guesses_beyond_the_failure_limit_get_429() -> None:
 async def test_concurrent_correct_logins_all_succeed() -> None:
     count = 2 * MAX_LOGIN_FAILURES
     assert await log_in_concurrently(["right"] * count) == [True] * count
+
+
+@pytest.mark.parametrize("is_first_poll", [True, False], ids=["startup", "restore"])
+async def test_lagging_replica_does_not_revive_a_session_after_unknown_changes(
+    is_first_poll,
+):
+    replica = OneSession()
+    replica.primary = primary = OneSession()
+    sessions = SessionStore(primary, replica)
+    if not is_first_poll:
+        await sessions.evict_changed_accounts()
+        sessions._account_changed_at_s -= 3_600
+    primary.sessions.clear()
+    primary.changes, primary.changed = 1, [1]
+    await sessions.evict_changed_accounts()
+    with pytest.raises(ApiError, match="ended"):
+        await sessions.authenticate(REQUEST)
