@@ -21,7 +21,7 @@ from collections.abc import Mapping, Sequence
 from concurrent.futures import CancelledError, Future
 from dataclasses import dataclass
 from typing import Any, TypeAlias
-from urllib.parse import urlsplit
+from urllib.parse import unquote, urlsplit
 
 import aiohttp
 import orjson
@@ -303,8 +303,12 @@ class UpstreamRpcClient:
         parts = urlsplit(self.settings.url)
         url_parts = re.split(r"[/&=]", f"{parts.path}/{parts.query}")
         secrets = [*url_parts, parts.username or "", parts.password or ""]
+        secrets += [unquote(part) for part in secrets]
+        # Masking these words would hide which kind of error a message reports.
+        error_words = " ".join([*RATE_LIMIT_PHRASES, *QUERY_TOO_LARGE_ERROR_PHRASES])
         for value in self._headers.values():
-            secrets += [value, *re.split(r'[\s,;="]', value)]
+            words = re.split(r'[\s,;="]', value)
+            secrets += [value, *(w for w in words if w.lower() not in error_words)]
         # Mask the longest first, because one secret may contain another.
         secrets.sort(key=len, reverse=True)
         return [part for part in secrets if len(part) >= MIN_SECRET_LENGTH_TO_MASK]
@@ -355,8 +359,10 @@ def _mask_secrets(value: Any, secrets: Sequence[str], depth: int = 0) -> Any:
             for key, item in value.items()
         }
     if isinstance(value, str):
-        # Revert data can be long, and needs no search for URLs.
-        value = value if value.isalnum() else redact_urls_in_text(value)
+        if re.fullmatch("0x[0-9a-fA-F]*", value):
+            # Revert data may contain a secret's digits by chance, and must stay valid.
+            return "***" if value in secrets or value[2:] in secrets else value
+        value = redact_urls_in_text(value)
         for secret in secrets:
             value = value.replace(secret, "***")
     return value

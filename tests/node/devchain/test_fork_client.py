@@ -302,3 +302,25 @@ async def test_upstream_error_data_is_kept_with_secrets_masked(
     with closing(UpstreamRpcClient(quick(door))) as client:
         [failure] = await asyncio.to_thread(client.request_batch, [("eth_call", [])])
     assert failure.data == expected
+
+
+def parse_upstream_error(error, url="http://127.0.0.1:1", headers=()):
+    with closing(UpstreamRpcClient(ForkSettings(url, headers=headers))) as client:
+        return client._parse_failure(error)
+
+
+def test_percent_encoded_key_is_masked_if_upstream_echoes_it_decoded():
+    url = "http://127.0.0.1:1/?key=abc%2Bdef%2Fghi123"
+    failure = parse_upstream_error({"message": "bad key abc+def/ghi123"}, url)
+    assert failure.message == "bad key ***"
+
+
+def test_revert_data_is_not_masked_if_it_contains_a_part_of_the_url():
+    panic = f"0x4e487b71{0x11:064x}"
+    failure = parse_upstream_error({"data": panic}, "http://127.0.0.1:1/00000000")
+    assert failure.data == panic
+
+
+def test_rate_limit_is_recognized_if_a_header_shares_a_word_with_its_message():
+    error = {"message": "too many requests"}
+    assert parse_upstream_error(error, headers=("X-Client: my requests",)).is_rate_limit
