@@ -27,8 +27,16 @@ def add_member_aliases(owner: Any, renames: NewNameByOldName) -> None:
     _forward_overrides_of_former_names(owner, renames)
 
 
+def _is_users_class(cls: type) -> bool:
+    # Our own classes may use a former name for something else.
+    return not cls.__module__.startswith("chandlery.")
+
+
 def _forward_overrides_of_former_names(owner: Any, renames: NewNameByOldName) -> None:
-    """Let a user's subclass override a method or property under its former name."""
+    """Let a user's subclass override a method or property under its former name.
+
+    The user's classes in one hierarchy must all use the same name for a member.
+    """
     fields = getattr(owner, "__dataclass_fields__", ())
     overridable = {
         old: new
@@ -44,11 +52,11 @@ def _forward_overrides_of_former_names(owner: Any, renames: NewNameByOldName) ->
             super(owner, subclass).__init_subclass__(**keywords)
         else:
             own_hook.__func__(subclass, **keywords)
-        # Our own subclasses may use a former name for something else.
-        if not subclass.__module__.startswith("chandlery."):
+        if _is_users_class(subclass):
             for old, new in overridable.items():
-                if old in vars(subclass) and new not in vars(subclass):
-                    setattr(subclass, new, vars(subclass)[old])
+                base = next(c for c in subclass.__mro__ if vars(c).keys() & {old, new})
+                if new not in vars(base) and _is_users_class(base):
+                    setattr(subclass, new, vars(base)[old])
 
     owner.__init_subclass__ = classmethod(init_subclass)
 
@@ -124,9 +132,10 @@ class _MemberAlias:
     def __get__(self, instance: object, owner: type | None = None) -> Any:
         receiver = owner if instance is None else instance
         classes: tuple[Any, ...] = (owner or type(instance)).__mro__
+        forwarded = [vars(cls).get(self._target_name) for cls in classes]
         for cls in reversed(classes):
             override = vars(cls).get(self._former_name)
-            if override is not None and override is vars(cls).get(self._target_name):
+            if override is not None and any(override is item for item in forwarded):
                 # An override under the former name has called super(). It also has the
                 # current name, so skip it, or it would call itself.
                 return getattr(super(cls, receiver), self._target_name)

@@ -123,6 +123,16 @@ def test_subclass_overrides_a_renamed_method_under_its_former_name(shop):
     assert Halving(9).free(2) == Halving(9).room(2) == 3
 
 
+def test_mixin_overrides_a_renamed_method_under_its_former_name(shop):
+    class Reserving:
+        def room(self, used):
+            return super().room(used) - 1
+
+    class Pool(Reserving, import_module(f"{shop}.clients.pool").Pool): ...
+
+    assert Pool(9).free(2) == Pool(9).room(2) == 6
+
+
 def test_former_method_name_calls_an_override_with_the_current_name(shop):
     class Full(import_module(f"{shop}.clients.pool").Pool):
         def free(self, used):
