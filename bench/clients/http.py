@@ -154,7 +154,7 @@ def _is_compressed(response: aiohttp.ClientResponse) -> bool:
     return "Content-Encoding" in response.headers
 
 
-class ConnectFailedError(ConnectionError):
+class NotConnected(ConnectionError):
     """No connection could be made, so the request was not sent."""
 
 
@@ -191,7 +191,7 @@ class HttptoolsTransport:
             origin, target = split_url(url)
             request = encode_request(method, target, origin, headers, data)
             return await self._send_encoded_request(method, origin, request)
-        except ConnectFailedError as error:
+        except NotConnected as error:
             raise RequestFailed(error, sent=False) from None
         except OSError as error:
             raise RequestFailed(error, sent=True) from None
@@ -255,20 +255,20 @@ class HttptoolsTransport:
                 ssl=self._tls_context if origin.uses_tls else None,
             )
         except OSError as error:
-            raise ConnectFailedError(str(error)) from None
+            raise NotConnected(str(error)) from None
         if self._is_closed:
             connection.close()
-            raise ConnectFailedError("the client was closed")
+            raise NotConnected("the client was closed")
         return connection
 
 
 @lru_cache(maxsize=64)
 def split_url(url: str) -> tuple[Origin, str]:
-    """Split a URL into origin and request target, or raise ConnectFailedError."""
+    """Split a URL into origin and request target, or raise NotConnected."""
     slash = url.find("/", len("https://"))
     base, target = (url, "/") if slash < 0 else (url[:slash], url[slash:])
     if INVALID_PATH_CHARACTER_PATTERN.search(target):
-        raise ConnectFailedError(f"{redact_url(base)}: a path must be percent-encoded")
+        raise NotConnected(f"{redact_url(base)}: a path must be percent-encoded")
     return _parse_origin(base), target
 
 
@@ -277,9 +277,7 @@ def _parse_origin(base: str) -> Origin:
     parts = urlsplit(base)
     secure = parts.scheme == "https"
     if parts.hostname is None or parts.scheme not in ("http", "https"):
-        raise ConnectFailedError(
-            f"{redact_url(base)} is not an http:// or https:// URL"
-        )
+        raise NotConnected(f"{redact_url(base)} is not an http:// or https:// URL")
     host_port = parts.netloc.rpartition("@")[2]
     head = (
         f"Host: {host_port}\r\nAccept: */*\r\nAccept-Encoding: gzip, deflate\r\n"
@@ -303,7 +301,7 @@ def encode_request(
     lines = [f"{method} {target} HTTP/1.1\r\n{origin.common_header_lines}"]
     for name, value in headers.items():
         if "\r" in value or "\n" in value:
-            raise ConnectFailedError(f"the header {name} holds a line break")
+            raise NotConnected(f"the header {name} holds a line break")
         lines.append(f"{name}: {value}\r\n")
     if data is not None or method in ("POST", "PUT"):
         lines.append(f"Content-Length: {len(data or b'')}\r\n")
@@ -431,9 +429,7 @@ class HttpClient:
         await self._connection_limit.acquire(is_write)
         try:
             if transport is not self._transport:
-                raise RequestFailed(
-                    ConnectFailedError("the client was closed"), sent=False
-                )
+                raise RequestFailed(NotConnected("the client was closed"), sent=False)
             status, response_headers, raw = await transport.exchange(
                 method, url, all_headers, data
             )

@@ -12,6 +12,7 @@ from chandlery.bench.analysis.objective import (
     generator_stalls,
     is_generator_failure,
 )
+from chandlery.bench.clients.http import NotConnected, RequestFailed
 from chandlery.bench.results.samples import OperationRecord, RequestAttempt
 from chandlery.bench.workload.scenario import ServiceLevelObjective
 from tests.bench.made_run import record
@@ -164,3 +165,10 @@ def test_failures_are_counted_separately_before_and_after_the_fault() -> None:
         FailureCount("place_order", "timed out", 0, 1),
     ]
     assert count_failures(paused, None) == [FailureCount("place_order", "paused", 3, 0)]
+
+
+def test_client_error_before_connecting_is_reported_as_connection_refused():
+    error = RequestFailed(NotConnected("No route to host"), sent=False)
+    attempt = RequestAttempt(0, 1, "failed", str(error))
+    failed = replace(record(0, 1.0, "failed"), attempts=(attempt,))
+    assert failure_reason(failed) == "connection refused"
