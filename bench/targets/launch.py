@@ -603,7 +603,7 @@ async def copy_orders_between_shops(
     return int(json.loads(child.read_json_output())["orders"])
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, repr=False)
 class StorefrontAccess:
     """The URL of the storefront. On a chain, `demo_private_key` is the private key of a
     funded demo account. It is empty for the centralized shop, where customers register
