@@ -25,7 +25,7 @@ from chandlery.node.primitives.types import Address, hex_data
 from chandlery.node.transport.handshake import LATEST_WIRE_VERSION
 from chandlery.node.transport.mesh import PeerDetails
 
-CHANDLERY_VERSION = version("chandlery")
+PACKAGE_VERSION = version("chandlery")
 EMPTY_PEER_DETAILS = PeerDetails()
 BLOCK_PERIODS_UNTIL_OVERDUE = 3
 """An idle chain produces an empty block at a fixed interval. After this number of
@@ -62,7 +62,7 @@ def status_json(
     return {
         "node": hex_data(own),
         "role": _node_role(status, own),
-        "version": CHANDLERY_VERSION,
+        "version": PACKAGE_VERSION,
         "chain_id": genesis.chain_id,
         "genesis_hash": hex_data(genesis.digest),
         "executor": status.executor_name,
@@ -227,7 +227,7 @@ def _validators_json(
                 "signed_age_s": _ms_to_seconds(age_ms),
                 "has_log": member not in status.validators_without_safety_log
                 and (member != own_address or status.can_sign),
-                "version": CHANDLERY_VERSION if member == own_address else peer.version,
+                "version": PACKAGE_VERSION if member == own_address else peer.version,
                 "wire_version": wire_versions.get(member),
                 "clock_ahead_s": 0.0 if member == own_address else peer.clock_ahead_s,
                 "round_trip_ms": 0 if member == own_address else peer.round_trip_ms,
