@@ -66,7 +66,7 @@ class SessionStore:
             OrderedDict()
         )
         # The database counts all changes to sessions and roles. This attribute holds
-        # the count from the last poll, or None before the first poll.
+        # the count from the last poll, or 0 before the first poll.
         self._last_seen_account_change_count = 0
         self._account_changed_at_s = -READ_PRIMARY_AFTER_AUTH_CHANGE_S
         self._eviction_count = 0
