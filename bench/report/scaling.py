@@ -207,7 +207,7 @@ def capacity_projection_section(result: RunResult) -> Section:
         if projections := [*project_architectures(result, cores)]:
             rows.append(GroupHeading(f"Servers of {format_core_count(cores)}"))
             rows += map(_capacity_projection_row, projections)
-    if not rows:
+    if not rows or not any(check_projection_accuracy(result)):
         return Section("Projection", [])
     header = (
         "architecture of",
