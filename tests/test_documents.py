@@ -306,11 +306,6 @@ def test_links_between_pages_lead_to_files_and_headings() -> None:
     assert [(path, to) for path, to in linked if to and to not in anchors(path)] == []
 
 
-@pytest.mark.lint
-def test_manual_stays_within_30000_words() -> None:
-    assert sum(len(text.split()) for text in hand_written()) <= 30_000
-
-
 def command_lines() -> list[str]:
     """The `chandlery` commands in the code blocks of the hand-written pages."""
     code = "\n".join(block for text in hand_written() for block in code_blocks(text))

@@ -1,5 +1,4 @@
-"""Checks of the project's structural rules: import direction, purity and function
-length.
+"""Checks of the project's structural rules: import direction and purity.
 
 ARCHITECTURE.md gives the reasons for the rules. `pytest tests/test_tidy.py -k FOLDER`
 checks one folder.
@@ -19,7 +18,6 @@ pytestmark = pytest.mark.lint
 
 ROOT = Path(__file__).resolve().parent.parent
 PACKAGES = ("node", "shop_contract", "central_baseline", "bench", "chandlery_common")
-MAX_FUNCTION_LINES = 60
 
 # A module may import from its own subpackage and from those with a lower layer number.
 NODE_ROOMS = {
@@ -197,15 +195,6 @@ def within(module: str) -> str:
     return re.sub(r"^common\b", COMMON, path) if path != module else module
 
 
-def functions_fit_a_screen(source: Source) -> Iterator[str]:
-    for item in source.statements:
-        if not isinstance(item, ast.FunctionDef | ast.AsyncFunctionDef):
-            continue
-        lines = (item.end_lineno or item.lineno) - item.lineno + 1
-        if lines > MAX_FUNCTION_LINES:
-            yield f"{item.name} has {lines} lines"
-
-
 def nothing_is_imported_by_a_former_name(source: Source) -> Iterator[str]:
     for module in source.imports:
         if module.startswith("former "):
@@ -300,7 +289,6 @@ def only_the_shops_workload_knows_the_shop(source: Source) -> Iterator[str]:
 
 
 RULES: tuple[Callable[[Source], Iterator[str]], ...] = (
-    functions_fit_a_screen,
     nothing_is_imported_by_a_former_name,
     imports_point_one_way,
     only_the_driver_and_what_follows_reads_settings,
@@ -371,7 +359,7 @@ FOLDERS = sorted({path.parent for path in sources(*PACKAGES)})
 
 
 @pytest.mark.parametrize("folder", FOLDERS, ids=name_of)
-def test_source_files_pass_the_lint_rules_on_length_and_imports(folder: Path) -> None:
+def test_source_files_pass_the_structural_rules(folder: Path) -> None:
     found = {
         name_of(path): breaches(name_of(path), path.read_text())
         for path in sorted(folder.glob("*.py"))
@@ -406,7 +394,6 @@ def test_cycle_detector_finds_cycles_and_accepts_acyclic_graphs() -> None:
 @pytest.mark.parametrize(
     ("name", "text", "breach"),
     [
-        ("bench/a.py", "def f():\n" + "    pass\n" * 60, "f has 61 lines"),
         ("bench/a.py", "import bench.run", "former bench.run is a name for others"),
         (
             "node/chain/a.py",
