@@ -13,13 +13,14 @@ misses its turns as proposer. The cost of a missed turn is the extra latency of 
 orders that needed more than one consensus round, ignoring the first such order. Then
 that validator is restarted, and the link between two other validators drops 10 % of its
 packets in both directions. All results are medians. Each delay takes about 90 seconds
-to measure.
+to measure. A figure is "n/a" if no order of its kind occurred; raise `--seconds` then.
 """
 
 import argparse
 import asyncio
+import math
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
@@ -193,31 +194,58 @@ async def measure_latency_at_link_delay(
         limiter.load_session = session
         await limiter.orders(WARMUP_DURATION_S)
         baseline = await limiter.orders(seconds)
-        baseline_ms = median(order.latency_ms for order in baseline)
-        round_changes = (
-            f"{sum(order.consensus_round > 0 for order in baseline)} of {len(baseline)}"
-        )
-        row = f"{delay_ms:4.0f} ms{baseline_ms:9.0f} ms"
-        row += f"{baseline_ms - NETWORK_HOPS_PER_ORDER * delay_ms:11.0f} ms"
-        row += f"{round_changes:>16}"
+        row = baseline_cells(delay_ms, baseline)
         if (network := session.running_target.site_network) is None:
             return row
         await session.begin_fault("kill", REGION_NAMES[-1])
-        _, *late_orders = [
-            o for o in await limiter.orders(seconds) if o.consensus_round
-        ]
-        missed_turn_ms = median(order.latency_ms for order in late_orders) - baseline_ms
+        after_kill = await limiter.orders(seconds)
         await session.end_fault()
         await limiter.orders(WARMUP_DURATION_S)
         for relay in network.relays.relays_between(*REGION_NAMES[:2]):
             relay.link_to_server.conditions = relay.link_to_client.conditions = (
                 LOSSY_LINK_CONDITIONS
             )
-        lossy_ms = median(order.latency_ms for order in await limiter.orders(seconds))
-        return (
-            f"{row}{lossy_ms:11.0f} ms{missed_turn_ms:11.0f} ms"
-            f"{missed_turn_ms / (2 * delay_ms):13.1f}  {network.delay_method}"
-        )
+        lossy = await limiter.orders(seconds)
+        row += fault_cells(delay_ms, baseline, after_kill, lossy)
+        return f"{row}  {network.delay_method}"
+
+
+def baseline_cells(delay_ms: float, orders: Sequence[OrderMeasurement]) -> str:
+    """Return the table cells for the orders that were placed without a fault."""
+    latency_ms = _median_latency_ms(orders)
+    overhead_ms = latency_ms - NETWORK_HOPS_PER_ORDER * delay_ms
+    round_changes = sum(order.consensus_round > 0 for order in orders)
+    return (
+        _cell(delay_ms, 7)
+        + _cell(latency_ms, 12)
+        + _cell(overhead_ms, 14)
+        + f"{round_changes} of {len(orders)}".rjust(16)
+    )
+
+
+def fault_cells(
+    delay_ms: float,
+    baseline: Sequence[OrderMeasurement],
+    after_kill: Sequence[OrderMeasurement],
+    lossy: Sequence[OrderMeasurement],
+) -> str:
+    """Return the table cells for the lossy link and for the killed validator."""
+    late_orders = [order for order in after_kill if order.consensus_round]
+    missed_turn_ms = _median_latency_ms(late_orders[1:]) - _median_latency_ms(baseline)
+    return (
+        _cell(_median_latency_ms(lossy), 14)
+        + _cell(missed_turn_ms, 14)
+        + _cell(missed_turn_ms / (2 * delay_ms), 13, "{:.1f}")
+    )
+
+
+def _median_latency_ms(orders: Sequence[OrderMeasurement]) -> float:
+    """Return the median latency, or NaN if there are no orders."""
+    return median(order.latency_ms for order in orders) if orders else math.nan
+
+
+def _cell(value: float, width: int, template: str = "{:.0f} ms") -> str:
+    return ("n/a" if math.isnan(value) else template.format(value)).rjust(width)
 
 
 def main() -> None:
@@ -238,6 +266,8 @@ def main() -> None:
         help="duration of each measurement (default: 20)",
     )
     options = parser.parse_args()
+    if options.seconds < 1 or min(options.ways) < 0:
+        parser.error("--seconds must be at least 1, and --ways at least 0")
     print(
         "one way    an order    beyond four    round changed   with losses"
         "   a dead turn  round trips  links",
