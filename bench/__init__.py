@@ -7,6 +7,10 @@ never imports the node or the centralized shop. Every reported result is compute
 the raw samples in a run's folder.
 """
 
+from chandlery.released import disable_assert_rewriting
+
+disable_assert_rewriting()
+
 if __name__ == "bench":  # imported from a checkout under its former top-level name
     from chandlery.common.former import redirect_former_package
 

@@ -4,6 +4,10 @@ Each architecture is a deployment topology. The code and the commands call a top
 "rung".
 """
 
+from chandlery.released import disable_assert_rewriting
+
+disable_assert_rewriting()
+
 # Earlier releases imported this package as `central_baseline`. Redirect such an import
 # to `chandlery.central_baseline`.
 if __name__ == "central_baseline":

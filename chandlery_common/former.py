@@ -7,16 +7,18 @@ visible under both.
 `former.txt` in this directory lists the renames, one per line, as `old.module
 new.module` or `old.module:Old new.module:New`. A renamed method or attribute is listed
 under its class's current name, as `module:Class.old module:Class.new`.
-`python -m tests.released_names` generates that file, and `tests/test_released_names.py`
-checks that every name from an older release can be imported. Code that has no current
-equivalent is kept in the `former.py` of its package.
+The table is closed: it gets no new rows, and it holds only inner names. A name that a
+release documented is ordinary source in its module. Code that has no current equivalent
+is kept in the `former.py` of its package.
 
 The import hook in `chandlery.released` calls this module. The hook handles an old
 top-level name such as `node` only if no other installed package has that name.
 """
 
+import mmap
 import sys
-from collections.abc import Mapping, Sequence
+from bisect import bisect_left
+from collections.abc import Iterator, Mapping, Sequence
 from importlib import import_module
 from importlib.abc import InspectLoader
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
@@ -35,42 +37,66 @@ RENAME_TABLE_PATH = Path(__file__).with_name("former.txt")
 
 
 class RenameTable:
-    """The parsed `former.txt`, which maps the module paths and names of older releases
-    to their current locations.
+    """Looks up the rows of one module in the text of `former.txt`.
+
+    The rows are sorted, so a binary search finds them without parsing the others. Each
+    `module` argument is a directory-based path, such as `chandlery_common.dns`.
     """
 
-    def __init__(self, text: str) -> None:
-        self.paths: dict[str, str] = {}
-        self.names: dict[str, dict[str, str]] = {}
-        """Maps each old module path to a dict from its old attribute names to their
-        current locations ("module:name").
-        """
-        self.members: dict[str, MemberRenames] = {}
-        """Maps each current module to the renamed members of its classes."""
-        for row in text.splitlines():
-            old, new = row.split()
-            module, _, name = old.partition(":")
-            if "." in name:
-                renames = self.members.setdefault(to_installed_path(module), {})
-                renames[name] = new.rpartition(".")[2]
-            elif name:
-                self.names.setdefault(module, {})[name] = to_installed_path(new)
-            else:
-                self.paths[module] = to_installed_path(new)
-        old_modules = [*self.paths, *self.names]
-        self.packages = {m[: m.rindex(".")] for m in old_modules if "." in m}
-        self.additions: dict[str, dict[str, str]] = {}
-        """Maps each current module to the attribute names from older releases that the
-        module must still provide.
-        """
-        for module, names in self.names.items():
-            current_path = self.paths.get(module) or to_installed_path(module)
-            aliases = self.additions.get(current_path, {})
-            # A module's own names take precedence over those of modules merged into it.
-            has_moved = module in self.paths
-            self.additions[current_path] = (
-                names | aliases if has_moved else aliases | names
-            )
+    def __init__(self, text: str | mmap.mmap) -> None:
+        self._text = text.encode() if isinstance(text, str) else text
+
+    @classmethod
+    def open(cls, path: Path) -> "RenameTable":
+        """Map a table into memory, so that only the pages in use are read."""
+        if path.stat().st_size == 0:  # An empty file cannot be mapped.
+            return cls("")
+        with path.open("rb") as file:
+            return cls(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
+
+    def moved_to(self, module: str) -> str | None:
+        """Return the current import path of a module that has moved."""
+        for _, new in self._rows(f"{module} "):
+            return to_installed_path(new)
+        return None
+
+    def was_package(self, module: str) -> bool:
+        """Return whether the module had submodules in a release."""
+        return any(self._rows(f"{module}."))
+
+    def has_renames(self, module: str) -> bool:
+        """Return whether a name in the module, or in one of its classes, changed."""
+        return any(self._rows(f"{module}:"))
+
+    def names(self, module: str) -> dict[str, str]:
+        """Map the module's old names to their current locations ("module:name")."""
+        return {
+            old: to_installed_path(new)
+            for old, new in self._rows(f"{module}:")
+            if "." not in old
+        }
+
+    def members(self, module: str) -> MemberRenames:
+        """Return the renamed members of the module's classes."""
+        return {
+            old: new.rpartition(".")[2]
+            for old, new in self._rows(f"{module}:")
+            if "." in old
+        }
+
+    def _rows(self, prefix: str) -> Iterator[tuple[str, str]]:
+        """Yield both columns of each row that starts with `prefix`, without it."""
+        wanted = prefix.encode()
+        offset = bisect_left(range(len(self._text)), wanted, key=self._row_at)
+        while (row := self._row_at(offset)).startswith(wanted):
+            old, new = row.decode().split()
+            yield old[len(prefix) :], new
+            offset += len(row)
+
+    def _row_at(self, offset: int) -> bytes:
+        start = self._text.rfind(b"\n", 0, offset) + 1
+        end = self._text.find(b"\n", offset) + 1
+        return self._text[start:end]
 
 
 def to_installed_path(path: str) -> str:
@@ -93,7 +119,11 @@ def to_source_tree_path(path: str) -> str:
     return path
 
 
-rename_table = RenameTable(RENAME_TABLE_PATH.read_text())
+rename_table = RenameTable.open(RENAME_TABLE_PATH)
+_merged_names: dict[str, dict[str, str]] = {}
+"""Maps a current module to the old names that it took over when a program imported it
+by the path of a module that was merged into it.
+"""
 
 
 def spec_for_former_path(fullname: str) -> ModuleSpec | None:
@@ -106,13 +136,13 @@ def spec_for_former_path(fullname: str) -> ModuleSpec | None:
     parent, _, _ = fullname.rpartition(".")
     old = to_source_tree_path(fullname)
     if old != fullname:
-        current_path = rename_table.paths.get(old)
+        current_path = rename_table.moved_to(old)
     elif getattr(sys.modules.get(parent), "__file__", None):
         return None
     else:
-        current_path = rename_table.paths.get(old) or to_installed_path(old)
+        current_path = rename_table.moved_to(old) or to_installed_path(old)
     spec = find_spec(current_path) if current_path else None
-    if spec is None and old not in rename_table.packages:
+    if spec is None and not rename_table.was_package(old):
         return None
     loader = _MovedModuleLoader(spec, old)
     # Set the import spec's `origin` to the current module's file path. `python -m`
@@ -131,9 +161,9 @@ def spec_with_former_names(
     The aliases are the module's attribute names from older releases. Return None if the
     module needs no aliases.
     """
-    names = rename_table.additions.get(fullname, {})
-    was_package = to_source_tree_path(fullname) in rename_table.packages
-    has_aliases = names or was_package or fullname in rename_table.members
+    source_path = to_source_tree_path(fullname)
+    was_package = rename_table.was_package(source_path)
+    has_aliases = was_package or rename_table.has_renames(source_path)
     spec = PathFinder.find_spec(fullname, path) if has_aliases else None
     if spec and isinstance(spec.loader, SourceFileLoader):
         spec.loader = _AliasAddingLoader(spec.loader.name, spec.loader.path)
@@ -160,13 +190,27 @@ def redirect_former_package(package: str) -> None:
 
 def add_former_names(module: ModuleType) -> None:
     """Give an executed module, and its classes, their names from older releases."""
-    _install_alias_getattr(module, rename_table.additions.get(module.__name__, {}))
+    source_path = to_source_tree_path(module.__name__)
+    _install_alias_getattr(module, rename_table.names(source_path))
     renames_by_class: dict[str, dict[str, str]] = {}
-    for old, new in rename_table.members.get(module.__name__, {}).items():
+    for old, new in rename_table.members(source_path).items():
         owner, _, name = old.partition(".")
         renames_by_class.setdefault(owner, {})[name] = new
     for owner, renames in renames_by_class.items():
         add_member_aliases(getattr(module, owner), renames)
+
+
+def resolve_former_name(module: str, name: str) -> Any:
+    """Return what an old name of a module refers to now, or raise AttributeError."""
+    location = rename_table.names(to_source_tree_path(module)).get(name)
+    if location is None:
+        raise AttributeError(f"module {module!r} has no attribute {name!r}")
+    return _import_name(location)
+
+
+def _import_name(location: str) -> Any:
+    module, _, name = location.rpartition(":")
+    return getattr(import_module(module), name)
 
 
 class _AliasAddingLoader(SourceFileLoader):
@@ -181,7 +225,7 @@ class _MovedModuleLoader(InspectLoader):
     def __init__(self, current_spec: ModuleSpec | None, old_path: str) -> None:
         self._current_spec = current_spec
         self._old_module_path = old_path
-        self._new_location_by_old_name = rename_table.names.get(old_path, {})
+        self._new_location_by_old_name = rename_table.names(old_path)
 
     def create_module(self, spec: ModuleSpec) -> ModuleType | None:
         if self._current_spec is None or self.is_package(spec.name):
@@ -190,15 +234,18 @@ class _MovedModuleLoader(InspectLoader):
             # now be in several different packages.
             return None
         module = import_module(self._current_spec.name)
-        aliases = rename_table.additions.get(self._current_spec.name, {})
+        merged = _merged_names.setdefault(module.__name__, {})
+        aliases = merged | rename_table.names(to_source_tree_path(module.__name__))
         if any(
-            n in vars(module) or aliases[n] != new
+            n in vars(module) or aliases.get(n, new) != new
             for n, new in self._new_location_by_old_name.items()
         ):
             # An old attribute name has a different meaning in the current module, so
             # the old module path cannot be a plain alias. Return None, so that Python
             # creates a separate module.
             return None
+        merged.update(self._new_location_by_old_name)
+        _install_alias_getattr(module, self._new_location_by_old_name)
         return module
 
     def exec_module(self, module: ModuleType) -> None:
@@ -211,7 +258,9 @@ class _MovedModuleLoader(InspectLoader):
             _install_alias_getattr(module, self._new_location_by_old_name, current_name)
 
     def is_package(self, fullname: str) -> bool:
-        if self._old_module_path in rename_table.packages or self._current_spec is None:
+        if self._current_spec is None or rename_table.was_package(
+            self._old_module_path
+        ):
             return True
         return bool(self._current_spec.submodule_search_locations)
 
@@ -247,8 +296,7 @@ def _install_alias_getattr(
 
     def module_getattr(name: str) -> Any:
         if name in names:
-            module_path, _, new = names[name].rpartition(":")
-            return getattr(import_module(module_path), new)
+            return _import_name(names[name])
         if fallback_module and not name.startswith("__"):
             return getattr(import_module(fallback_module), name)
         if original_getattr is not None:

@@ -2,6 +2,10 @@
 storefront are shared by the PostgreSQL and blockchain backends.
 """
 
+from chandlery.released import disable_assert_rewriting
+
+disable_assert_rewriting()
+
 # True if a source checkout was imported as `shop_contract`, the former name of
 # `chandlery.shop_contract`.
 if __name__ == "shop_contract":

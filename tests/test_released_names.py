@@ -1,9 +1,8 @@
 """Tests that every released name can still be imported from its original module.
 
 `released_names.txt` lists one module per line with its public names from all releases.
-`python -m tests.released_names COMMIT` adds a release, and `chandlery.common.former`
-resolves moved modules. A name may leave the list only if its feature is gone and no
-document, message or example ever showed it.
+A name may leave the list only if its feature is gone and no document, message or
+example ever showed it. Its rows in `former.txt` leave with it.
 """
 
 import re
@@ -20,9 +19,11 @@ import pytest
 from chandlery.bench.errors import BenchFieldReader
 from chandlery.bench.running import session as sessions
 from chandlery.bench.workload.scenario import ArrivalRatePoint
-from chandlery.common.former import rename_table, to_installed_path
-from tests.released_names import PACKAGES, SIGNATURES, Tree, rows_of
+from chandlery.common.former import RENAME_TABLE_PATH, to_installed_path
+from chandlery.released import TODAY
 
+SIGNATURES = Path(__file__).with_name("released_signatures.txt")
+ROWS = RENAME_TABLE_PATH.read_text().splitlines()
 RELEASED = Path(__file__).with_name("released_names.txt").read_text().splitlines()
 source = cache(getsource)
 SUCCESSORS = {
@@ -50,10 +51,10 @@ SUCCESSORS = {
     "node.rpc.methods.repeated_calls:MAX_BYTES": "node.rpc.cache:MAX_CACHE_BYTES",
     "node.storage.lookups:SCHEMA": "node.storage.block_store:TRANSACTION_INDEX_SCHEMA",
 }
-"""Names that the generator cannot follow, because it matches by spelling."""
+"""Names whose spelling is now used for something else."""
 
 
-@pytest.mark.parametrize("room", PACKAGES)
+@pytest.mark.parametrize("room", TODAY)
 def test_symbols_of_earlier_releases_still_import_from_their_original_modules(
     room: str,
 ) -> None:
@@ -125,11 +126,9 @@ async def test_session_opened_by_a_former_name_has_control_and_injector_objects(
         assert isinstance(testbed, resolve_name("bench.run.testbed:Testbed"))
 
 
-def test_generator_replaces_the_row_of_a_module_that_exists_again_with_name_rows():
-    old = {"bench.former": "node.former"}
-    names = {"NEAR", "DAY_S"}
-    rows = rows_of("bench.former", names, Tree({"bench.former": names}, old), old)
-    assert dict(rows) == {"bench.former:NEAR": "node.former:NEAR"}
+def test_rename_table_is_sorted_for_binary_search_and_does_not_grow():
+    assert sorted(ROWS) == ROWS
+    assert len(ROWS) <= 11_126
 
 
 def test_documented_functions_still_accept_the_parameters_of_earlier_releases():
@@ -145,12 +144,15 @@ def test_documented_functions_still_accept_the_parameters_of_earlier_releases():
 
 def test_every_alias_of_a_renamed_class_member_resolves_to_an_existing_member():
     missing = []
-    for path, members in rename_table.members.items():
-        for old, new in members.items():
-            owner = getattr(import_module(path), old.partition(".")[0])
+    for old, new in map(str.split, ROWS):
+        if "." in old.partition(":")[2]:
+            owner = resolve_name(to_installed_path(old.rpartition(".")[0]))
+            name = new.rpartition(".")[2]
             # Instance attributes exist only in the source of the class.
-            if not hasattr(owner, new) and not re.search(rf"\b{new}\b", source(owner)):
-                missing.append(f"{path}:{old}")
+            if not hasattr(owner, name) and not re.search(
+                rf"\b{name}\b", source(owner)
+            ):
+                missing.append(old)
     assert not missing
 
 

@@ -48,6 +48,7 @@ NODE_ROOMS = {
 BENCH_ROOMS = {
     "errors": 0,
     "progress": 0,
+    "machine": 1,
     "workload": 1,
     "cli": 2,
     "results": 2,

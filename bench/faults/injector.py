@@ -78,6 +78,8 @@ class FaultInjector:
         """
         return self._select_injection_tool(kind).value
 
+    method = injection_method_for  # An earlier release documented this name.
+
     async def begin(self, kind: str, component: str | Sequence[str]) -> str:
         """Inject a fault, and return the name of the injection method. Raises
         FaultUnavailable if the target or this machine does not support the fault.
@@ -300,3 +302,7 @@ def run(arguments: argparse.Namespace) -> int:
     else:
         print("\n".join(format_capabilities()))
     return ExitCode.OK
+
+
+# Earlier releases documented this name.
+NotRun = FaultUnavailable

@@ -606,3 +606,7 @@ def trial_progress_line(trial: TrialResult) -> str:
             if keys := getattr(trial.order_verdict, kind):
                 parts.append(f"{len(keys):,} {kind}")
     return ", ".join(parts)
+
+
+# Earlier releases documented this name.
+FAULT_NAMES = FAULT_LABEL_BY_KIND

@@ -359,3 +359,7 @@ class QbftEngine:
             may_sign=state.may_sign,
             signing_refusal_reason=state.signing_refusal_reason,
         )
+
+
+# Earlier releases documented this name.
+Engine = QbftEngine

@@ -511,3 +511,7 @@ def _nonce_overrides_for_replay(
         )
         if current < nonce
     }
+
+
+# Earlier releases documented this name.
+CannotBringBack = CheckpointRestoreError

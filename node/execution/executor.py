@@ -542,3 +542,7 @@ class StateSettings:
     def is_state_available_at(self, height: int, newest: int) -> bool:
         """Return whether the state after block `height` can still be queried."""
         return self.is_archive_node or newest - height < self.state_retention_blocks
+
+
+# Earlier releases documented this name.
+Scratch = WritableStateCopy

@@ -21,6 +21,11 @@ from enum import StrEnum
 from itertools import combinations
 from random import Random
 
+from chandlery.common.released_fields import (
+    ReleasedFields,
+    mirror_released_fields,
+    released_field,
+)
 from chandlery.node.simulation.machine.keys import FOLLOWER_HOST_NAMES, HOST_NAMES
 
 VALIDATOR_COUNT_CHOICES = (1, 4, 4, 4, 4, 5, 6, 7, 7, 10)
@@ -168,6 +173,16 @@ class Misbehaviour(StrEnum):
     WITHHOLD_BLOCK_BODIES = "withholds bodies"
     FORGED_SYNC_BLOCKS = "forged blocks to sync"
 
+    # Earlier releases used these names.
+    BAD_ROOT = BAD_STATE_ROOT
+    BAD_SEAL = BAD_VALIDATOR_SET_HASH
+    BAD_TIME = FUTURE_TIMESTAMP
+    FALSE_SYNC = FORGED_SYNC_BLOCKS
+    FAR_ROUND = FAR_FUTURE_ROUND
+    OTHER_CHAIN = WRONG_CHAIN_SIGNATURE
+    UNJUSTIFIED = UNJUSTIFIED_PROPOSAL
+    WITHHOLD = WITHHOLD_BLOCK_BODIES
+
 
 BYZANTINE_BEHAVIOURS = (
     *Misbehaviour,
@@ -180,8 +195,9 @@ variants are listed several times, so that they are drawn more often.
 """
 
 
+@mirror_released_fields
 @dataclass(frozen=True, slots=True)
-class Fault:
+class Fault(ReleasedFields):
     """One fault; the meaning of `numeric_parameter` depends on the kind."""
 
     at_s: float
@@ -193,6 +209,9 @@ class Fault:
     """A consensus message type, such as "COMMIT". If set, the fault is postponed until
     one of `hosts` broadcasts such a message, or any host if `hosts` is empty.
     """
+
+    # Earlier releases used this name.
+    value: float = released_field("numeric_parameter")
 
     @property
     def is_permanent(self) -> bool:
@@ -211,8 +230,9 @@ class Fault:
         return f"{self.at_s:6.2f}-{until}  {self.kind}{host_list}{value}{trigger}"
 
 
+@mirror_released_fields
 @dataclass(frozen=True, slots=True)
-class SimulationPlan:
+class SimulationPlan(ReleasedFields):
     """The network and the faults of one simulation.
 
     `joining_validator` is the name of an extra node that becomes a validator during the
@@ -235,6 +255,19 @@ class SimulationPlan:
     faults: tuple[Fault, ...]
     faults_end_at_s: float = FAULTS_END_AT_S
     genesis_at_s: int = -10  # The genesis time, relative to the simulation's start.
+
+    # Earlier releases used these names.
+    clients: int = released_field("client_count")
+    founded_s: int = released_field("genesis_at_s")
+    heal_s: float = released_field("faults_end_at_s")
+    liars: tuple[tuple[str, tuple[Misbehaviour, ...]], ...] = released_field(
+        "misbehaviours_by_host"
+    )
+    pool_limit: int = released_field("max_pool_transactions")
+    rates: tuple[float, ...] = released_field("clock_rates")
+    size: int = released_field("validator_count")
+    spare: str = released_field("joining_validator")
+    twins: tuple[str, ...] = released_field("duplicated_validators")
 
     @property
     def validators(self) -> tuple[str, ...]:
@@ -904,3 +937,10 @@ def _mid_round_power_cuts(
             hosts,
             trigger_message_type=random.choice(CRASH_TRIGGER_MESSAGE_TYPES),
         )
+
+
+# Earlier releases documented these names.
+HEAL_S = FAULTS_END_AT_S
+Kind = FaultKind
+Lie = Misbehaviour
+Plan = SimulationPlan

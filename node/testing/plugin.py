@@ -33,7 +33,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from chandlery.common.former import add_former_names
+from chandlery.released import disable_assert_rewriting
 
 if TYPE_CHECKING:
     from eth_account.signers.local import LocalAccount
@@ -243,18 +243,6 @@ def pytest_configure(config: pytest.Config) -> None:
         )
 
 
-def _disable_assert_rewriting(plugins: pytest.PytestPluginManager) -> None:
-    """Stop pytest from rewriting the assert statements in chandlery's own modules.
-
-    pytest rewrites every package that ships a plugin. For chandlery, that would take a
-    sixth of the time until the first test runs. pytest's import hook would also bypass
-    the aliases that keep old import paths working.
-    """
-    hook = getattr(plugins, "rewrite_hook", None)
-    getattr(hook, "_must_rewrite", set()).discard("chandlery")
-    getattr(hook, "_marked_for_rewrite_cache", {}).clear()
-
-
 def _let_other_plugins_override_fixtures(plugins: pytest.PytestPluginManager) -> None:
     """Let another plugin's fixture override a chandlery fixture of the same name.
 
@@ -295,8 +283,8 @@ def pytest_addoption(
     parser: pytest.Parser, pluginmanager: pytest.PytestPluginManager
 ) -> None:
     """Add the command-line options and ini keys."""
-    # This must run before any conftest.py imports a chandlery module.
-    _disable_assert_rewriting(pluginmanager)
+    # A program may have imported chandlery's packages before it started pytest.
+    disable_assert_rewriting()
     group = parser.getgroup("chandlery")
     group.addoption(
         "--chandlery-gas",
@@ -712,5 +700,10 @@ def _qbft_mark_arguments(request: pytest.FixtureRequest) -> dict[str, Any]:
     return arguments
 
 
-# pytest loads this module with its own import hook, which adds no aliases.
-add_former_names(sys.modules[__name__])
+def __getattr__(name: str) -> Any:
+    """Provide the inner names of earlier releases, which are looked up on demand."""
+    if name.startswith(("_", "pytest")):  # pytest probes every plugin for such names.
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    from chandlery.common.former import resolve_former_name
+
+    return resolve_former_name(__name__, name)

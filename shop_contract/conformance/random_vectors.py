@@ -391,3 +391,7 @@ class _StepGenerator:
             "by": self._random_admin_account(),
             "to": recipient,
         }
+
+
+# Earlier releases documented this name.
+made_vector = generate_random_vector

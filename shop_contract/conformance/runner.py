@@ -13,6 +13,11 @@ from importlib.resources import files
 from typing import Any
 
 from chandlery.common.documents import did_you_mean_hint, parse_json
+from chandlery.common.released_fields import (
+    ReleasedFields,
+    mirror_released_fields,
+    released_field,
+)
 from chandlery.shop_contract.conformance.adapter import (
     OrderId,
     ShopAdapter,
@@ -47,8 +52,9 @@ STEP_FIELDS = {
 }
 
 
+@mirror_released_fields
 @dataclass(frozen=True)
-class ConformanceTestVector:
+class ConformanceTestVector(ReleasedFields):
     """A test vector: a sequence of operations with their expected results, to run on a
     freshly set-up shop.
     """
@@ -56,6 +62,9 @@ class ConformanceTestVector:
     name: str
     required_capabilities: frozenset[ShopCapability]
     steps: Sequence[Mapping[str, Any]]
+
+    # Earlier releases used this name.
+    needs: frozenset[ShopCapability] = released_field("required_capabilities")
 
     def __str__(self) -> str:
         return self.name
@@ -369,3 +378,7 @@ class ConformanceVectorRunner:
 
 def _parse_catalogue_changes(changes: Mapping[str, Any]) -> list[Any]:
     return [(parse_design(key), parse_integer(value)) for key, value in changes.items()]
+
+
+# Earlier releases documented this name.
+Vector = ConformanceTestVector

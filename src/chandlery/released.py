@@ -23,6 +23,24 @@ _OWN = (
     "chandlery.common.former",
     "chandlery.common.member_aliases",
 )
+_LOADED_BY_PYTEST = (
+    "chandlery.node",
+    "chandlery.node.testing",
+    "chandlery.node.testing.plugin",
+)
+"""Every pytest run imports these modules, so they must not open the rename table."""
+
+
+def disable_assert_rewriting() -> None:
+    """Stop pytest from importing chandlery's modules with its own hook.
+
+    pytest rewrites the assertions of every package that ships a plugin, even if the
+    plugin is disabled. That would slow down its start, and bypass `FormerNames`. Each
+    subpackage calls this before its modules are imported.
+    """
+    for hook in sys.meta_path:
+        getattr(hook, "_must_rewrite", set()).discard("chandlery")
+        getattr(hook, "_marked_for_rewrite_cache", {}).clear()
 
 
 class ReleasedNames:
@@ -54,6 +72,8 @@ class FormerNames:
     ) -> ModuleSpec | None:
         """Return the spec for a module that has former names, or else None."""
         if not fullname.startswith("chandlery.") or fullname in _OWN:
+            return None
+        if fullname in _LOADED_BY_PYTEST:
             return None
         from chandlery.common.former import spec_with_former_names
 

@@ -25,18 +25,41 @@
 The pytest plugin provides fixtures for it (see docs/testing.md).
 """
 
-from chandlery.node.testing.abi import Address, ArgumentError
-from chandlery.node.testing.chain import DevChain, HardforkWarning
-from chandlery.node.testing.contracts import Contract, Receipt
-from chandlery.node.testing.reverts import DevChainError, Reverted
+from chandlery.node.devchain.fork_settings import ForkSettings, InvalidForkSettings
+from chandlery.node.devchain.history import CheckpointRestoreError
+from chandlery.node.devchain.node import DevSettings
+from chandlery.node.devchain.sources.source_map import SourcesError
+from chandlery.node.execution.dev import RemoteChainError
+from chandlery.node.testing.abi import Account, Address, Amount, ArgumentError, Struct
+from chandlery.node.testing.chain import DevChain, HardforkWarning, InProcessChain
+from chandlery.node.testing.contracts import Contract, Function, Receipt
+from chandlery.node.testing.events import Event, Events
+from chandlery.node.testing.isolated import Isolated
+from chandlery.node.testing.reverts import CaughtRevert, DevChainError, Reason, Reverted
 
 __all__ = [
+    "Account",
     "Address",
+    "Amount",
     "ArgumentError",
+    "CaughtRevert",
+    "CheckpointRestoreError",
     "Contract",
     "DevChain",
     "DevChainError",
+    "DevSettings",
+    "Event",
+    "Events",
+    "ForkSettings",
+    "Function",
     "HardforkWarning",
+    "InProcessChain",
+    "InvalidForkSettings",
+    "Isolated",
+    "Reason",
     "Receipt",
+    "RemoteChainError",
     "Reverted",
+    "SourcesError",
+    "Struct",
 ]

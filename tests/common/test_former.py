@@ -81,7 +81,8 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     chandlery.__path__.append(str(folder))
     invalidate_caches()
     released.TODAY["shop_that_moved"] = NOW
-    table, former.rename_table = former.rename_table, former.RenameTable(TABLE)
+    table = former.rename_table
+    former.rename_table = former.RenameTable("".join(sorted(TABLE.splitlines(True))))
     yield "shop_that_moved"
     former.rename_table = table
     del released.TODAY["shop_that_moved"]

@@ -8,20 +8,12 @@ from collections.abc import Iterator
 from dataclasses import MISSING, fields
 from typing import Any, Self, cast
 
-from chandlery import testing, workload
+from chandlery import extensions, qbft, testing, workload
 from chandlery.bench.harness import definition
 from chandlery.node.cli import main
 from chandlery.node.devchain.fork_settings import ForkSettings
 from chandlery.node.devchain.node import DevSettings
-from chandlery.node.testing import (
-    abi,
-    contracts,
-    events,
-    network,
-    plugin,
-    reverts,
-    simulated,
-)
+from chandlery.node.testing import plugin
 from tools.reference.markdown import format_table
 from tools.reference.source import (
     FunctionDefNode,
@@ -34,25 +26,26 @@ from tools.reference.source import (
     read_docstring,
 )
 
+PUBLIC_MODULES = (testing, qbft, workload, extensions)
 DOCUMENTED_CLASSES: tuple[type, ...] = (
     testing.DevChain,
     testing.Contract,
-    contracts.Function,
+    testing.Function,
     testing.Receipt,
-    events.Events,
-    events.Event,
-    abi.Struct,
+    testing.Events,
+    testing.Event,
+    testing.Struct,
     testing.Address,
-    reverts.CaughtRevert,
-    network.QbftNetwork,
-    network.Validator,
-    simulated.QbftSimulation,
+    testing.CaughtRevert,
+    qbft.QbftNetwork,
+    qbft.Validator,
+    qbft.QbftSimulation,
     testing.Reverted,
     testing.DevChainError,
     testing.ArgumentError,
     testing.HardforkWarning,
-    network.NetworkFailed,
-    simulated.SimulationFailed,
+    qbft.NetworkFailed,
+    qbft.SimulationFailed,
 )
 INTERNAL_MEMBER_NAMES = {
     *("attach_receipts", "batch", "client", "decode_custom_error", "default_sender"),
@@ -101,6 +94,11 @@ imported from `chandlery` itself."""
 def markdown_blocks() -> Iterator[str]:
     """Yield the Markdown blocks of the Python API reference."""
     yield INTRODUCTION
+    exports = [
+        (f"`{module.__name__}`", ", ".join(f"`{name}`" for name in module.__all__))
+        for module in PUBLIC_MODULES
+    ]
+    yield format_table(("Module", "Names"), exports)
     yield from _pytest_plugin_blocks()
     yield "## Dev chain settings"
     yield "These are the keywords of `DevChain` and of the `devchain` mark."
@@ -119,8 +117,15 @@ def markdown_blocks() -> Iterator[str]:
     rows = []
     for path, names in EXTENSION_POINTS_BY_MODULE.items():
         texts = docstrings_by_name(importlib.import_module(path))
-        rows += [(f"`{path}.{name}`", docstring_summary(texts[name])) for name in names]
-    yield format_table(("Name", "Description"), rows)
+        rows += [
+            (
+                f"`{extensions.__name__}.{name}`",
+                f"`{path}`",
+                docstring_summary(texts[name]),
+            )
+            for name in names
+        ]
+    yield format_table(("Name", "Defined in", "Description"), rows)
 
 
 def _workload_api_blocks() -> Iterator[str]:
@@ -195,7 +200,7 @@ def _devchain_setting_table_rows(
 def _render_class_section(class_: type, module: str = "") -> Iterator[str]:
     """Yield a class's section, with the public methods that it defines or inherits."""
     name = class_.__name__
-    default_module = testing.__name__ if name in testing.__all__ else class_.__module__
+    default_module = testing.__name__ if name in testing.__all__ else qbft.__name__
     is_workload, module = bool(module), module or default_module
     yield f"### {name}"
     yield f"`{module}.{name}`"

@@ -16,9 +16,9 @@ from chandlery.common.timing import wait_until
 from chandlery.node.chain.genesis import ConsensusConfig
 from chandlery.node.networks.layout import LocalNode, NetworkPlan, create_network
 from chandlery.node.testing.network import Validator
+from tests.lint.sources import ROOT
 from tests.node.driver.cluster import CHAIN_ID, CUSTOMERS, transfer
 from tests.node.network.test_mixed_executors import ask
-from tests.released_names import ROOT
 
 RELEASE = "3af6467"
 DEADLINE_S = 240.0

@@ -13,8 +13,8 @@ import pytest
 
 from chandlery.common.timing import wait_until
 from chandlery.node.storage.directory import has_lost_safety_log_marker
+from tests.lint.sources import ROOT
 from tests.node.network.computers import Computer, internet
-from tests.released_names import RELEASES, ROOT
 
 WAIT_S = 90.0
 UNIT = "chandlery-me.service"
@@ -142,7 +142,7 @@ def open_to_everybody(anna: Computer, reader: Computer) -> None:
 
 def former_release() -> bytes:
     """Return the previous release's sources as an archive."""
-    words = ("git", "-C", str(ROOT), "archive", RELEASES[-1])
+    words = ("git", "-C", str(ROOT), "archive", "27a93e0f")
     ended = subprocess.run(words, capture_output=True)
     if ended.returncode:
         pytest.skip("an upgrade needs the history of the repository")
