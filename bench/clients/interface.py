@@ -9,12 +9,17 @@ an effect, and must never be reported as `failed`.
 Source of the three outcomes: Jepsen's ok, fail and info.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
+from chandlery.bench.clients.retries import RequestJournal
 from chandlery.bench.errors import BenchError
-from chandlery.bench.results.samples import AuditSnapshot, RequestOutcome
+from chandlery.bench.results.samples import (
+    AuditSnapshot,
+    OperationRecord,
+    RequestOutcome,
+)
 from chandlery.bench.workload.schedule import Session, SessionStep
 
 ProgressCallback = Callable[[str], None]
@@ -39,6 +44,8 @@ class Operation:
     accepted_at_ns: int | None = None
     state_across_attempts: dict[str, Any] = field(default_factory=dict)
     idempotency_key: str = ""
+    journal: RequestJournal | None = None
+    """If set, the adapter retries single requests, and `perform` is called once."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,6 +166,11 @@ class TargetAdapter(Protocol):
 
     async def perform(self, operation: Operation) -> AttemptResult:
         """Make one attempt at an operation. Raises nothing except cancellation."""
+
+    def adopt_history(self, records: Iterable[OperationRecord]) -> None:
+        """Learn what all load generators have sent, which `audit` then looks for. The
+        shop does not need this.
+        """
 
     async def audit(self) -> AuditSnapshot:
         """Read back the writes that the target has stored."""

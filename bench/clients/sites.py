@@ -1,7 +1,7 @@
 """A composite client that wraps a separate client for each geographic site."""
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -14,7 +14,7 @@ from chandlery.bench.clients.interface import (
     SetupResult,
     TargetAdapter,
 )
-from chandlery.bench.results.samples import AuditSnapshot
+from chandlery.bench.results.samples import AuditSnapshot, OperationRecord
 from chandlery.bench.workload.schedule import (
     Session,
     count_customers_in_shard,
@@ -134,6 +134,10 @@ class MultiSiteClient:
                 site_operation.accepted_at_ns,
                 site_operation.idempotency_key,
             )
+
+    def adopt_history(self, records: Iterable[OperationRecord]) -> None:
+        """Learn what the clients of all sites have sent."""
+        self._audit_adapter.adopt_history(records)
 
     async def audit(self) -> AuditSnapshot:
         """Read back the stored writes."""

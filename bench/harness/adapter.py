@@ -10,7 +10,7 @@ import asyncio
 import hashlib
 import secrets
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import cached_property
@@ -44,6 +44,7 @@ from chandlery.bench.harness.state import pickle_workload_state, restore_workloa
 from chandlery.bench.results.samples import (
     WORKLOAD_ERROR_PREFIX,
     AuditSnapshot,
+    OperationRecord,
     RequestOutcome,
 )
 from chandlery.bench.workload.profile import WRITE_OPERATION_KIND
@@ -434,6 +435,14 @@ class WorkloadAdapter(ABC):
         return failure or self._result_of_exception(error, function)
 
     # After the load
+
+    def adopt_history(self, records: Iterable[OperationRecord]) -> None:
+        """Learn what all load generators have sent."""
+        self.keys = [
+            "0x" + record.reference
+            for record in records
+            if self.operations[record.operation].is_audited
+        ]
 
     async def audit(self) -> AuditSnapshot:
         """Read back the keys of this trial's writes."""

@@ -84,6 +84,13 @@ class WorkloadFile:
         """The files whose lines error messages name."""
         return _user_code_from_source(self.source)
 
+    def is_audited_on(self, backend: str) -> bool:
+        """Return whether writes can be audited. Only a service needs a read-back."""
+        service = self.service_workload_class
+        if backend == "chain" or service is None:
+            return True
+        return overrides_hook(service, "read_back")
+
 
 def load_workload(path: Path) -> WorkloadFile:
     """Execute a workload's file. Raises BenchError, with the line if there is one."""

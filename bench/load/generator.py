@@ -41,7 +41,6 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from itertools import count
-from random import Random
 from typing import Any
 
 from chandlery.bench.analysis.statistics import nearest_rank_quantile_ms
@@ -52,6 +51,7 @@ from chandlery.bench.clients.interface import (
     ProgressCallback,
     TargetAdapter,
 )
+from chandlery.bench.clients.retries import RequestJournal, backoff_ms
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.samples import (
     INTERRUPTED_ERROR_TEXT,
@@ -62,7 +62,7 @@ from chandlery.bench.results.samples import (
     RequestAttempt,
     RequestOutcome,
 )
-from chandlery.bench.workload.scenario import ClientRetryPolicy, Scenario
+from chandlery.bench.workload.scenario import Scenario
 from chandlery.bench.workload.schedule import Session
 from chandlery.common.install_info import PYTHON_MODULE_COMMAND
 
@@ -527,6 +527,8 @@ class LoadGenerator:
         """Attempt an operation until it succeeds or the customer gives up."""
         deadline_ns = intended_ns + int(self._scenario.patience_ms * NS_PER_MS)
         deadline_ns = min(deadline_ns, self._response_deadline_ns)
+        if not self._scenario.workload.is_builtin:
+            return await self._run_workload_method(operation, intended_ns, deadline_ns)
         attempts: list[RequestAttempt] = []
         sent_ns, result = intended_ns, INTERRUPTED_RESULT
         try:
@@ -555,6 +557,40 @@ class LoadGenerator:
             raise
         return self._build_operation_record(operation, result, attempts, intended_ns)
 
+    async def _run_workload_method(
+        self, operation: Operation, intended_ns: int, deadline_ns: int
+    ) -> OperationRecord:
+        """Run an operation of a user's workload, which retries single requests."""
+        clock = self._clock
+        journal = RequestJournal(
+            self._scenario.retry, clock.start_ns, deadline_ns, clock.now_ns()
+        )
+        operation.journal = journal
+        operation.attempt_number = 1
+
+        def build_record(result: AttemptResult, ended_ns: int) -> OperationRecord:
+            last = _build_attempt_record(journal.attempt_began_ns, ended_ns, result)
+            attempts = [*journal.retried_attempts, last]
+            return self._build_operation_record(
+                operation, result, attempts, intended_ns
+            )
+
+        try:
+            with self._deadlines.timeout((deadline_ns - clock.now_ns()) / NS_PER_S):
+                result = await self._adapter.perform(operation)
+            ended_ns = self._attempt_ended_at_ns(result)
+            if result.retryable:
+                # No retry fitted in, so the latency covers the client's whole timeout.
+                await clock.sleep_until(deadline_ns)
+        except TimeoutError:
+            timeout = AttemptResult(RequestOutcome.UNKNOWN, error="timeout")
+            return build_record(timeout, clock.now_ns())
+        except asyncio.CancelledError:
+            record = build_record(INTERRUPTED_RESULT, clock.now_ns())
+            self._history_writer.write_operation(record)
+            raise
+        return build_record(result, ended_ns)
+
     async def _attempt_operation(
         self, operation: Operation, left_ns: int
     ) -> AttemptResult:
@@ -578,7 +614,9 @@ class LoadGenerator:
         rule = self._scenario.retry
         if operation.attempt_number >= rule.attempts_max:
             return False
-        retry_ns = self._clock.now_ns() + int(_backoff_ms(rule, operation) * NS_PER_MS)
+        key = operation.step.idempotency_key
+        delay_ms = backoff_ms(rule, key, operation.attempt_number)
+        retry_ns = self._clock.now_ns() + int(delay_ms * NS_PER_MS)
         if retry_ns >= deadline_ns:
             # The next retry would start after the operation's deadline. Wait until that
             # deadline anyway, so that the recorded latency covers the client's whole
@@ -627,6 +665,7 @@ class LoadGenerator:
             amount=result.order_amount,
             attempts=tuple(attempts),
             visit=operation.session.kind,
+            writes=tuple(operation.journal.writes) if operation.journal else (),
         )
 
 
@@ -634,16 +673,6 @@ def _build_attempt_record(
     sent_ns: int, ended_ns: int, result: AttemptResult
 ) -> RequestAttempt:
     return RequestAttempt(sent_ns, ended_ns, result.outcome.value, result.error)
-
-
-def _backoff_ms(rule: ClientRetryPolicy, operation: Operation) -> float:
-    """Return the delay before the next attempt. Its jitter is seeded by the operation,
-    so every target gets the same delays.
-    """
-    if not rule.jitter:
-        return rule.backoff_ms
-    random = Random(f"{operation.step.idempotency_key}/{operation.attempt_number}")
-    return rule.backoff_ms * (1 - rule.jitter * random.random())
 
 
 async def monitor_loop_lag(clock: LoadClock, out: LineWriter) -> None:

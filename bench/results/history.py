@@ -34,6 +34,7 @@ from chandlery.bench.results.samples import (
     AuditSnapshot,
     OperationRecord,
     RequestAttempt,
+    WriteRecord,
     iterate_records,
     read_json_lines,
 )
@@ -108,6 +109,7 @@ class _RecordColumns:
         self.overflow_idempotency_keys: dict[int, str] = {}
         self.attempts_by_row: dict[int, tuple[RequestAttempt, ...]] = {}
         """The attempts of operations that had retries or errors, by row."""
+        self.writes_by_row: dict[int, tuple[WriteRecord, ...]] = {}
 
     def __len__(self) -> int:
         return len(self.orders)
@@ -128,6 +130,8 @@ class _RecordColumns:
         )
         if record.attempts != (sole_attempt,):
             self.attempts_by_row[row_index] = record.attempts
+        if record.writes:
+            self.writes_by_row[row_index] = record.writes
         for name, column in self.integer_columns.items():
             number = getattr(record, name)
             column.append(NONE_SENTINEL if number is None else number)
@@ -198,6 +202,7 @@ _ColumnBackedRecord: Callable[[_RecordColumns, int], OperationRecord] = type(
         **{name: _make_interned_column_property(name) for name in INTERNED_FIELDS},
         "accepted_ns": property(_read_acceptance_time_ns),
         "attempts": property(_read_request_attempts),
+        "writes": property(lambda row: row.columns.writes_by_row.get(row.place, ())),
         "order": property(lambda row: row.columns.order_id_at(row.place)),
         "reference": property(lambda row: row.columns.idempotency_key_at(row.place)),
     },

@@ -2,7 +2,7 @@
 
 import gzip
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, field, fields
 from enum import StrEnum
 from operator import attrgetter
 from pathlib import Path
@@ -17,6 +17,8 @@ NS_PER_S = 1_000_000_000
 NS_PER_MS = 1_000_000
 # The error text of a request that was cancelled because the run was stopped.
 INTERRUPTED_ERROR_TEXT = "interrupted"
+AUDIT_FORMAT_VERSION = 2
+"""Version 1 has no number, and no `writes` in the audit or in the trial's history."""
 WORKLOAD_ERROR_PREFIX = "workload: "
 """Starts the error text of an attempt that failed because of the workload's code."""
 
@@ -31,6 +33,25 @@ class RequestAttempt:
     error: str | None
 
 
+@dataclass(slots=True)
+class WriteRecord:
+    """One write request of a user's workload: an HTTP request or a transaction."""
+
+    request: str
+    """The contract function, or the HTTP method and route, as in `PUT /notes/*`."""
+    outcome: str = "failed"
+    unanswered: int = 0
+    """Number of sends that may have been applied without an acknowledgement."""
+    header_suffix: str | None = None
+    """What follows the operation's key in the header `Idempotency-Key`."""
+    content_suffixes: list[str] = field(default_factory=list)
+    """What follows the operation's key wherever the workload put it in the request."""
+    ids: list[str | int] = field(default_factory=list)
+    """The ids that the server gave to the records that this request created."""
+    transaction_hash: str = ""
+    gas_used: int = 0
+
+
 @dataclass(frozen=True, slots=True)
 class OperationRecord:
     """One operation of one client session, stored as a line of `history.jsonl`.
@@ -41,7 +62,8 @@ class OperationRecord:
     `intended_ns` is the scheduled start, and `sent_ns` the time of the first request.
     `accepted_ns` is when the target first confirmed receipt, or None if it did not.
     `final_ns` is when the outcome was known or the customer gave up. `visit` is the
-    session type, which is "" in records of earlier releases.
+    session type, which is "" in records of earlier releases. `writes` is stored only
+    for a user's workload, because each of the shop's operations is a single request.
     """
 
     session: int
@@ -59,6 +81,7 @@ class OperationRecord:
     amount: int | None
     attempts: tuple[RequestAttempt, ...]
     visit: str = ""
+    writes: tuple[WriteRecord, ...] = ()
 
     @property
     def latency_ns(self) -> int:
@@ -101,6 +124,8 @@ def encode_record(record: OperationRecord) -> bytes:
         for a in record.attempts
     ]
     data["amount"] = None if record.amount is None else str(record.amount)
+    if not record.writes:
+        del data["writes"]
     return orjson.dumps(data, option=orjson.OPT_APPEND_NEWLINE)
 
 
@@ -110,6 +135,8 @@ def decode_record(line: bytes, where: str) -> OperationRecord:
         data: dict[str, Any] = orjson.loads(line)
         amount = data.pop("amount")
         attempts = tuple(RequestAttempt(**attempt) for attempt in data.pop("attempts"))
+        if "writes" in data:
+            data["writes"] = tuple(WriteRecord(**write) for write in data["writes"])
         return OperationRecord(
             **data, amount=None if amount is None else int(amount), attempts=attempts
         )
@@ -257,6 +284,23 @@ class ReplicaState:
 
 
 @dataclass(frozen=True, slots=True)
+class AuditedWrite:
+    """A write of a user's workload that the audit looked for."""
+
+    reference: str
+    """The key, id or transaction hash under which the target stores the write."""
+    outcome: str
+    copies: int
+    """Number of times that the target has applied the write."""
+    request: str = ""
+    operation: str = ""
+    operation_key: str = ""
+    """The `reference` of the operation's record, or "" if the operation is unknown."""
+    user: int = -1
+    sent_ns: int = 0
+
+
+@dataclass(frozen=True, slots=True)
 class AuditSnapshot:
     """The target's state after the run, read through its own interface.
 
@@ -269,6 +313,12 @@ class AuditSnapshot:
     sold_item_count: Annotated[int | None, JsonKey("stock_taken")]
     lowest_stock_level: Annotated[int | None, JsonKey("stock_lowest")]
     replica_states: Annotated[tuple[ReplicaState, ...], JsonKey("witnesses")] = ()
+    writes: tuple[AuditedWrite, ...] | None = None
+    """The audited requests, or None if each operation counts as one write."""
+    unidentified_count: int = 0
+    """Number of acknowledged writes whose operation ended before it gave their ids."""
+    findings: tuple[str, ...] = ()
+    """The warnings of the check before the load."""
 
     @classmethod
     def from_idempotency_keys(
@@ -287,6 +337,7 @@ def audit_json(audit: AuditSnapshot) -> dict[str, Any]:
     data["held"] = (
         None if audit.total_funds_held is None else str(audit.total_funds_held)
     )
+    data["format"] = AUDIT_FORMAT_VERSION
     for order in data["orders"]:
         order["amount"] = str(order["amount"])
     return data

@@ -70,9 +70,11 @@ from chandlery.bench.results.samples import (
     AuditSnapshot,
     LineWriter,
     OperationRecord,
+    iterate_records,
 )
 from chandlery.bench.targets.launch import Launcher, RunningTarget
 from chandlery.bench.workload.fault_kinds import MACHINE_LOSS_FAULT
+from chandlery.bench.workload.profile import AUDIT_UNSUPPORTED_MESSAGE
 from chandlery.bench.workload.reading import parse_scenario
 from chandlery.bench.workload.scenario import ArrivalRatePoint, Scenario
 from chandlery.bench.workload.schedule import Session as Visit
@@ -317,6 +319,10 @@ class LoadSession:
         """Read all stored orders from the target. Failed reads are retried, because the
         target may still be recovering from a fault.
         """
+        if self._workload is not None:
+            if not self._workload.is_audited_on(self.descriptor.world):
+                raise BenchError(AUDIT_UNSUPPORTED_MESSAGE)
+            self.adapter.adopt_history(iterate_records(self.folder / HISTORY_FILE))
         for attempt in range(AUDIT_ATTEMPTS):
             try:
                 return await self.adapter.audit()

@@ -38,6 +38,7 @@ from chandlery.bench.workload.scenario import (
     HostAssignment,
     LoadGeneratorLimits,
     LoadLevel,
+    OperationThreshold,
     PhaseDurations,
     Scenario,
     ServiceLevelObjective,
@@ -254,6 +255,9 @@ def _parse_scenario_collecting_errors(
         sites=sites,
         site_arrivals=arrivals[1],
         hosts=read_list("host", lambda item: item.read_dataclass(HostAssignment)),
+        thresholds=read_list(
+            "threshold", lambda item: item.read_dataclass(OperationThreshold)
+        ),
         externals=read_list("external", _read_external_chain),
         workload=read_table("workload", WorkloadProfile)
         if has_workload
@@ -443,6 +447,17 @@ def _check_primary_metrics(scenario: Scenario) -> Iterator[str]:
     return _unknown_name_errors(scenario.primary, PRIMARY_METRICS, "primary")
 
 
+def _check_thresholds(scenario: Scenario) -> Iterator[str]:
+    names = scenario.workload.operation_names
+    for number, threshold in enumerate(scenario.thresholds):
+        location = f"threshold[{number}]"
+        yield from _unknown_name_errors(
+            [threshold.operation], names, f"{location}.operation"
+        )
+        if threshold.latency_ms is None and threshold.success_share is None:
+            yield f".{location}: set latency_ms, success_share or both"
+
+
 def _check_steps(
     steps: Sequence[str], workload: WorkloadProfile, location: str
 ) -> Iterator[str]:
@@ -601,6 +616,7 @@ def _check_arrivals(scenario: Scenario) -> Iterator[str]:
 CHECKS_FOR_ALL_RUNS: dict[ScenarioCheck, str] = {
     _check_primary_metrics: "primary",
     _check_sessions: "session workload",
+    _check_thresholds: "threshold workload",
     _check_customer_count: "customers",
     _check_load_levels: "load knee workload",
     _check_sweep: "knee session load workload",

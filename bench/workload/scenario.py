@@ -80,7 +80,7 @@ TOP_LEVEL_SCENARIO_KEYS = (
     *("primary", "targets", "client", "past_orders"),
     *("phases", "arrivals", "designs", "think"),
     *("retry", "session", "fault", "objective", "validity", "trials", "load", "knee"),
-    *("site", "host", "first_port", "external"),
+    *("site", "host", "first_port", "external", "threshold"),
 )
 SCENARIO_FILE_BYTES_MAX = 1024 * 1024
 SCENARIO_NAME_LENGTH_MAX = 60
@@ -224,7 +224,7 @@ class ThinkTime:
 
 @dataclass(frozen=True, slots=True)
 class ClientRetryPolicy:
-    """How a client retries a failed operation. Retries use the same idempotency key,
+    """How a client retries a failed request. Retries use the same idempotency key,
     and stop when `patience_ms` has passed.
     """
 
@@ -378,6 +378,22 @@ class ServiceLevelObjective:
     def is_met(self, is_served: bool, waited_ns: int) -> bool:
         """Return whether an order was acknowledged within the latency limit."""
         return is_served and waited_ns <= self.order_latency_ms * NS_PER_MS
+
+
+@dataclass(frozen=True, slots=True)
+class OperationThreshold:
+    """A limit for one operation, which `bench gate` checks before any fault in each
+    trial at a fixed rate. Set `latency_ms`, `success_share` or both.
+    """
+
+    operation: str
+    """The name of the operation. Required."""
+    latency_ms: Annotated[float, NumberRange(0.001)] | None = None
+    """Maximum latency at `quantile`."""
+    quantile: Annotated[float, NumberRange(0.5, 0.99999)] = 0.95
+    """The quantile to which the latency limit applies."""
+    success_share: Annotated[float, NumberRange(0, 1)] | None = None
+    """Minimum fraction of these operations that must succeed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -537,6 +553,7 @@ class Scenario:
     first_port: int = DEFAULT_CLUSTER_BASE_PORT
     externals: tuple[ExternalChain, ...] = ()
     workload: WorkloadProfile = SHOP_WORKLOAD
+    thresholds: tuple[OperationThreshold, ...] = ()
 
     @property
     def slo_for_load_sweep(self) -> ServiceLevelObjective:

@@ -23,6 +23,7 @@ CLASS_BY_TOML_TABLE: dict[str, type] = {
     "[[session]]": scenario.SessionKind,
     "[[fault]]": scenario.Fault,
     "[objective]": scenario.ServiceLevelObjective,
+    "[[threshold]]": scenario.OperationThreshold,
     "[validity]": scenario.LoadGeneratorLimits,
     "[trials]": scenario.TrialSettings,
     "[[load]]": scenario.LoadLevel,

@@ -19,6 +19,7 @@ import pytest
 
 from chandlery.bench.analysis.validity import validity_checks
 from chandlery.bench.clients.interface import AttemptResult, Operation, ProgressCallback
+from chandlery.bench.clients.retries import backoff_ms
 from chandlery.bench.load import generator as module
 from chandlery.bench.load.generator import (
     DEFAULT_SCHEDULING_POLICY,
@@ -29,7 +30,6 @@ from chandlery.bench.load.generator import (
     LoadClock,
     LoadGenerator,
     PreciseTimer,
-    _backoff_ms,
     keep_gc_pauses_short,
     use_low_latency_scheduling,
 )
@@ -419,7 +419,9 @@ async def test_retry_waits_at_least_its_deterministic_jittered_backoff(
     operation = Operation(visits(1, 1)[0], 0, visits(1, 1)[0].steps[0], None)
     for attempt, (before, after) in enumerate(pairwise(record.attempts), 1):
         operation.attempt_number = attempt
-        wanted_ms = _backoff_ms(rule, operation)
+        wanted_ms = backoff_ms(
+            rule, operation.step.idempotency_key, operation.attempt_number
+        )
         assert 30 <= wanted_ms <= 60
         assert after.sent_ns - before.ended_ns >= wanted_ms * MS
 
