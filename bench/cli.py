@@ -298,8 +298,15 @@ def _add_run_arguments(parser: argparse.ArgumentParser) -> None:
         "--generators",
         type=int,
         metavar="N",
-        help="generate load from N local processes (default: from this process; with a "
-        "load sweep on six cores or more, up to one process per three cores)",
+        help="generate load from N local processes (default: as many as the "
+        "throughput measurement needs and the machine has spare cores for)",
+    )
+    parser.add_argument(
+        "--server-cores",
+        type=float,
+        metavar="CORES",
+        help="the CPU of each server while throughput is measured, or 0 for no limit "
+        "(default: the scenario's, or else 0.2 as in the published results)",
     )
     parser.add_argument(
         "--workers",

@@ -585,7 +585,11 @@ def run_bench(arguments: argparse.Namespace) -> int:
         result = benchmark.run_benchmark(folder)
         costs = benchmark.measure_cpu_per_route(folder)
     else:
-        with tempfile.TemporaryDirectory(prefix="chandlery-bench-") as temp_dir:
+        from chandlery.common.disks import find_data_root
+
+        with tempfile.TemporaryDirectory(
+            prefix="chandlery-bench-", dir=find_data_root()
+        ) as temp_dir:
             deployment_dir = Path(temp_dir) / "rung"
             daemon.start_daemon(
                 DeploymentSettings(topology, deployment_dir), SHOP_STARTUP_TIMEOUT_S

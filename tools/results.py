@@ -32,6 +32,7 @@ from chandlery.bench.results.folder import MANIFEST_FILE, read_json, write_json
 from chandlery.bench.results.machine import collect_machine_info, package_versions
 from chandlery.bench.running.campaign import expected_run_minutes
 from chandlery.bench.workload.reading import find_scenario, load_scenario
+from chandlery.common.disks import find_data_root
 from tools import republish
 from tools.republish import PUBLISHED_SCENARIO_NAMES, REPOSITORY_ROOT
 
@@ -85,7 +86,7 @@ def record_or_verify_provenance(root: Path, work_dir: Path) -> dict[str, Any]:
     )
     if dirty := git(root, "status", "--porcelain", *pathspecs):
         raise BenchError(f"commit or remove these uncommitted changes first:\n{dirty}")
-    machine, packages = collect_machine_info(work_dir), package_versions()
+    machine, packages = collect_machine_info(find_data_root()), package_versions()
     # The kernel reports a slightly different amount of memory after each boot.
     machine["memory_gib"] = round(machine.pop("memory_bytes") / 2**30)
     # chandlery's own version also changes with commits that only edit documents.
@@ -163,6 +164,8 @@ class PythonModuleRunner:
             for k, v in os.environ.items()
             if not SETTING_ENV_VAR_PATTERN.fullmatch(k)
         }
+        # Every measurement uses the disk that the provenance describes.
+        env["TMPDIR"] = str(find_data_root())
         stop_signals = [
             s for s in STOP_SIGNALS if signal.getsignal(s) is not signal.SIG_IGN
         ]

@@ -298,7 +298,7 @@ class MachineLoad:
     `failed_load_generator_checks` is based on the default limits.
     """
 
-    total_cores: Annotated[int | None, JsonKey("cores")]
+    total_cores: Annotated[float | None, JsonKey("cores")]
     cores_used_by_target: Annotated[float | None, JsonKey("target_cores")]
     cores_used_by_other_programs: Annotated[float | None, JsonKey("other_cores")]
     failed_load_generator_checks: Annotated[tuple[ValidityCheck, ...], JsonKey("late")]

@@ -7,36 +7,36 @@
 
 On one machine, the servers of a large setup would compete for the cores that a small
 setup has to itself. With an equal allowance, each server behaves like a machine of its
-own, as Mininet's CPU-limited hosts do. A server gets whole cores if the machine has
-enough of them, and otherwise a fraction of a core through the kernel's CPU quota.
+own, as Mininet's CPU-limited hosts do. Fractions of a core are enforced by the kernel's
+CPU quota, and whole cores by CPU affinity.
 """
 
-import math
 import os
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from pathlib import Path
+from dataclasses import replace
 from typing import Self
 
-from chandlery.bench.capacity.quota import (
-    CpuQuotaCgroups,
-    QuotaUnavailable,
-    ensure_cpu_quota_available,
-    find_hierarchy,
+from chandlery.bench.capacity.delegation import quota_remedy
+from chandlery.bench.capacity.placement import (
+    GENERATOR_CPU_FRACTION as GENERATOR_CPU_FRACTION,
 )
+from chandlery.bench.capacity.placement import QUOTA_STEP_CORES as QUOTA_STEP_CORES
+from chandlery.bench.capacity.placement import largest_server_cores, place_servers
+from chandlery.bench.capacity.quota import CpuQuotaCgroups, ensure_cpu_quota_available
+from chandlery.bench.machine.cgroups import QuotaUnavailable, find_hierarchy
+from chandlery.bench.machine.cpu import CPU_TOPOLOGY_DIR, MachineCpu, read_machine_cpu
 from chandlery.bench.results.allowance import (
     CPU_LIMITED_BY_AFFINITY,
     CPU_LIMITED_BY_QUOTA,
     CpuAllowance,
 )
-from chandlery.bench.results.machine import usable_cores
 from chandlery.common.processes.meter import read_process_table
 
-CPU_TOPOLOGY_DIR = Path("/sys/devices/system/cpu")
-GENERATOR_CPU_FRACTION = 0.25
-"""The fraction of the machine that quotas leave to the load generator."""
-QUOTA_STEP_CORES = 0.05
-"""Quotas are rounded down to a multiple of this, so that similar runs agree."""
+DEFAULT_SERVER_CORES = 0.2
+"""The allowance of the published results. Larger machines use it too, so that they
+repeat the same experiment.
+"""
 QUOTA_CORES_MIN = 0.1
 """The smallest automatic quota. Below it, health checks would use most of a server."""
 
@@ -46,30 +46,47 @@ PidsByServer = Mapping[str, Collection[int]]
 
 def plan_cpu_allowance(servers: int, cores: float | None = None) -> CpuAllowance:
     """Choose the allowance for a run whose largest target has `servers` servers of the
-    standard size. `cores` is the allowance that the scenario asks for, if any.
+    standard size. `cores` is the allowance that the user asks for, if any.
     """
     if not hasattr(os, "sched_setaffinity"):
         return CpuAllowance(reason_not_limited="limiting a server's CPU needs Linux")
-    machine, server_cores = machine_cores(), cores or 1.0
-    if cores and cores > machine:
+    cpu = read_machine_cpu(CPU_TOPOLOGY_DIR)
+    largest = largest_server_cores(cpu, servers)
+    size = cores or max(QUOTA_CORES_MIN, min(DEFAULT_SERVER_CORES, largest))
+    if float(size).is_integer() and (
+        pinned := _fit_allowance(cpu, servers, size, CPU_LIMITED_BY_AFFINITY)
+    ):
+        return pinned
+    allowance = _fit_allowance(cpu, servers, size, CPU_LIMITED_BY_QUOTA)
+    if allowance is None or (not cores and size > largest):
         return CpuAllowance(
-            reason_not_limited=f"server_cores is above this machine's {machine:g}"
+            reason_not_limited=f"{servers} server(s) of {size:g} core and the load "
+            f"generator do not fit this machine, which allows {largest:g} per server"
         )
-    spare = min(len(physical_cores()), machine) - servers * server_cores
-    if float(server_cores).is_integer() and spare >= 1:
-        return CpuAllowance(CPU_LIMITED_BY_AFFINITY, server_cores, spare, "")
-    fair_share = machine * (1 - GENERATOR_CPU_FRACTION) / servers
-    steps = math.floor(round(fair_share / QUOTA_STEP_CORES, 6))
-    cores = cores or min(1.0, max(QUOTA_CORES_MIN, round(steps * QUOTA_STEP_CORES, 2)))
     try:
-        ensure_cpu_quota_available(cores)
-    except QuotaUnavailable as unavailable:
-        needed = math.ceil(servers * server_cores + 1)
-        return CpuAllowance(
-            reason_not_limited=f"{unavailable}, and affinity needs {needed} cores"
-        )
+        ensure_cpu_quota_available(size)
+    except QuotaUnavailable as error:
+        fallback = None
+        if not cores and largest >= 1:
+            fallback = _fit_allowance(cpu, servers, 1.0, CPU_LIMITED_BY_AFFINITY)
+        allowance = fallback or CpuAllowance(reason_not_limited=str(error))
+        return replace(allowance, remedy=quota_remedy(error))
+    return allowance
+
+
+def _fit_allowance(
+    cpu: MachineCpu, servers: int, cores: float, method: str
+) -> CpuAllowance | None:
+    placement = place_servers(cpu, servers * cores, method == CPU_LIMITED_BY_QUOTA)
+    if placement is None:
+        return None
     return CpuAllowance(
-        CPU_LIMITED_BY_QUOTA, cores, max(0.0, round(machine - servers * cores, 2)), ""
+        limit_method=method,
+        cores_per_server=cores,
+        cores_for_load_generator=placement.generator_cores,
+        reason_not_limited="",
+        server_count=servers,
+        core_kind=placement.core_kind,
     )
 
 
@@ -77,30 +94,14 @@ def machine_cores() -> float:
     """Return the CPU that this process and its children may use. In a container, that
     can be far less than the cores that are visible.
     """
-    return min(len(usable_cores()), _inherited_quota() or math.inf)
-
-
-def _inherited_quota() -> float | None:
-    try:
-        return find_hierarchy().inherited_quota_cores()
-    except (QuotaUnavailable, OSError):
-        return None
+    return read_machine_cpu(CPU_TOPOLOGY_DIR).capacity_cores
 
 
 def physical_cores() -> list[int]:
     """Return one usable hardware thread of each physical core. Two threads of one core
     slow each other down, so they cannot serve as separate machines.
     """
-    return [threads[0] for threads in _threads_by_core()]
-
-
-def _threads_by_core() -> list[list[int]]:
-    threads: dict[str, list[int]] = {}
-    for cpu in sorted(usable_cores()):
-        siblings = CPU_TOPOLOGY_DIR / f"cpu{cpu}" / "topology" / "thread_siblings_list"
-        core = siblings.read_text() if siblings.exists() else str(cpu)
-        threads.setdefault(core, []).append(cpu)
-    return list(threads.values())
+    return [core[0] for core in read_machine_cpu(CPU_TOPOLOGY_DIR).cores]
 
 
 class CpuLimiter:
@@ -111,6 +112,8 @@ class CpuLimiter:
     def __init__(self, allowance: CpuAllowance, size: int = 1) -> None:
         self.cores = allowance.cores_per_server * size
         self._limit_method = allowance.limit_method
+        self._total_server_cores = allowance.total_server_cores
+        self._cpu = read_machine_cpu(CPU_TOPOLOGY_DIR)
         self._quota_cgroups: CpuQuotaCgroups | None = None
         self._exit_stack = ExitStack()
 
@@ -128,9 +131,8 @@ class CpuLimiter:
     def limit_server_cpu(self, servers: PidsByServer) -> Iterator[None]:
         """Limit the servers while the `with` block runs. Raises OSError."""
         with ExitStack() as undo:
-            if (groups := self._quota_cgroups) is None:
-                self._pin_servers_to_cores(servers, undo)
-            else:
+            self._pin_servers_to_cores(servers, undo)
+            if (groups := self._quota_cgroups) is not None:
                 for name, pids in servers.items():
                     for generation in _discover_pids_in_process_tree(pids):
                         groups.add_processes(name, generation)
@@ -139,15 +141,28 @@ class CpuLimiter:
             yield
 
     def _pin_servers_to_cores(self, servers: PidsByServer, undo: ExitStack) -> None:
-        """Give each server its own cores, and the rest to the benchmark itself."""
-        cores, per_server = physical_cores(), int(self.cores)
-        benchmark_pids, usable = [os.getpid()], sorted(usable_cores())
-        undo.callback(_set_affinity, benchmark_pids, usable)
-        spare = _threads_by_core()[len(servers) * per_server :]
-        _set_affinity(benchmark_pids, [thread for core in spare for thread in core])
+        """Move the servers to their cores, and the benchmark itself to the others."""
+        has_quota = self._limit_method == CPU_LIMITED_BY_QUOTA
+        if has_quota and not self._total_server_cores:
+            return
+        # The largest target decides, so that all targets get the same kind of core.
+        total = self._total_server_cores or len(servers) * self.cores
+        placement = place_servers(self._cpu, total, has_quota)
+        if placement is None:
+            raise OSError("the machine no longer has enough cores for equal servers")
+        if placement.server_threads == self._cpu.threads:
+            return
+        undo.callback(_set_affinity, [os.getpid()], self._cpu.threads)
+        _set_affinity([os.getpid()], placement.generator_threads)
+        all_pids = [pid for pids in servers.values() for pid in pids]
+        undo.callback(_set_affinity, all_pids, self._cpu.threads)
+        threads = placement.server_threads
+        if has_quota:
+            _set_affinity(all_pids, threads)
+            return
+        count = int(self.cores)
         for index, pids in enumerate(servers.values()):
-            undo.callback(_set_affinity, pids, usable)
-            _set_affinity(pids, cores[index * per_server : (index + 1) * per_server])
+            _set_affinity(pids, threads[index * count : (index + 1) * count])
 
 
 def _discover_pids_in_process_tree(roots: Collection[int]) -> Iterator[set[int]]:

@@ -18,10 +18,9 @@ from time import monotonic_ns
 from typing import Any
 
 import aiohttp
-import psutil
 
 from chandlery.bench.errors import BenchError
-from chandlery.bench.results.machine import usable_cores
+from chandlery.bench.machine.cpu import read_machine_cpu
 from chandlery.common.documents import UnreadableInputError, read_json
 from chandlery.common.processes import children as errors
 from chandlery.common.processes import control
@@ -130,20 +129,15 @@ async def sample_resources(
     }
 
 
-_MACHINE_CORES = usable_cores()
+_MACHINE_CPU = read_machine_cpu()
 """Read once, because a load sweep may later restrict this process to a few cores."""
 
 
 def machine_cores_and_cpu_time() -> dict[str, float]:
-    """Return the number of usable cores and the CPU seconds that all programs have used
-    on them. Time stolen by a hypervisor counts as used.
+    """Return the machine's capacity in cores, and the CPU seconds that all programs
+    have used of it. In a container with a CPU limit, that limit is the capacity.
     """
-    cores, used_s = _MACHINE_CORES, 0.0
-    times = psutil.cpu_times(percpu=True)
-    for number, core in enumerate(times):
-        if number in cores:
-            idle_s = core.idle + getattr(core, "iowait", 0.0)
-            # Linux already includes the time of virtual machine guests in user time.
-            guest_s = getattr(core, "guest", 0.0) + getattr(core, "guest_nice", 0.0)
-            used_s += sum(core) - idle_s - guest_s
-    return {"cores": len(cores), "cpu_s": used_s}
+    return {
+        "cores": _MACHINE_CPU.capacity_cores,
+        "cpu_s": _MACHINE_CPU.read_used_cpu_s(),
+    }

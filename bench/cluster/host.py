@@ -16,8 +16,6 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
-import psutil
-
 from chandlery.bench.clients.control import machine_cores_and_cpu_time
 from chandlery.bench.cluster.traffic import SentBytesCounter
 from chandlery.bench.errors import BenchError
@@ -114,17 +112,8 @@ class HostAgent(Actor):
 
     async def read_system_info(self) -> dict[str, Any]:
         """Return the host's hardware and package versions."""
-        mounts = psutil.disk_partitions(all=True)
-        parent_mounts = [
-            m
-            for m in mounts
-            if self._worker_directory.resolve().is_relative_to(m.mountpoint)
-        ]
         return {
             **await asyncio.to_thread(collect_machine_info, self._worker_directory),
-            "filesystem": max(
-                reversed(parent_mounts), key=lambda m: len(m.mountpoint)
-            ).fstype,
             "packages": package_versions(),
             "boot_id": BOOT_ID_PATH.read_text().strip(),
             "no_partitions": why_no_cgroups(),

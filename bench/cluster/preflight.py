@@ -44,6 +44,7 @@ from chandlery.bench.workload.fault_kinds import (
 )
 from chandlery.bench.workload.scenario import Scenario
 from chandlery.bench.workload.settings import ScenarioErrorCollector
+from chandlery.common.disks import MEMORY_FILESYSTEMS
 from chandlery.common.processes.placement import MultiHostPlacement
 from chandlery.common.redaction import format_redacted_error
 
@@ -57,7 +58,6 @@ PROGRAM_BY_ROLE = {
     "cache": "valkey-server",
 }
 """The server program of each role. A target's hosts need all of its programs."""
-MEMORY_FILESYSTEMS = ("tmpfs", "ramfs")
 DEFAULT_PORTS = {"http": 80, "https": 443}
 HOST_NAME_PATTERN = r"[A-Za-z][\w.-]{0,62}"
 LOCAL_HOST_LABEL = "this machine"

@@ -16,12 +16,22 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-from chandlery.bench.capacity.allowance import machine_cores, plan_cpu_allowance
+from chandlery.bench.capacity.delegation import logout_warning
 from chandlery.bench.cli import DEFAULT_SCENARIO
 from chandlery.bench.clients.transactions import read_funders
 from chandlery.bench.cluster import placement
 from chandlery.bench.cluster.launch import open_cluster
 from chandlery.bench.cluster.preflight import ClusterPlan, preflight
+from chandlery.bench.commands.machine_plan import (
+    allowance_notices,
+    check_same_cpu_allowance,
+    check_same_filesystem,
+    choose_run_cpu_allowance,
+    default_worker_settings,
+    describe_data_root,
+    server_size_warnings,
+    validate_server_cores,
+)
 from chandlery.bench.commands.runs import (
     format_list_with_heading,
     read_run_result,
@@ -55,7 +65,6 @@ from chandlery.bench.load.actors import WorkerLost
 from chandlery.bench.load.generator import calibrate_http_client
 from chandlery.bench.load.workers import (
     WorkerSettings,
-    default_generator_count,
     open_worker_pool,
     worker_settings,
     worker_settings_for_resume,
@@ -65,14 +74,12 @@ from chandlery.bench.report.difference import manifest_differences, metric_diffe
 from chandlery.bench.report.throughput import describe_cpu_allowance
 from chandlery.bench.results.allowance import (
     CPU_ALLOWANCE_KEY,
-    CpuAllowance,
     cpu_allowance_from_manifest,
 )
 from chandlery.bench.results.descriptor import (
     PRIMARY,
     ROLES_INCLUDING_PRIMARY,
     STANDBY,
-    VERTICAL_SCALING_TOPOLOGY,
     RoleByComponent,
 )
 from chandlery.bench.results.folder import (
@@ -120,6 +127,7 @@ from chandlery.bench.workload.scenario import (
 )
 from chandlery.bench.workload.settings import ScenarioErrorCollector
 from chandlery.bench.workload.shop import SHOP_WORKLOAD
+from chandlery.common.disks import find_data_root
 from chandlery.common.documents import read_text
 from chandlery.common.redaction import REDACTED
 
@@ -131,6 +139,8 @@ SIGNAL_EXIT_BASE = 128  # Exit codes from 128 up mean that a signal stopped the 
 def run(arguments: argparse.Namespace) -> int:
     """Start or resume a run, and print its report."""
     terminal = Terminal()
+    if warning := logout_warning():
+        terminal.print_line(warning)
     cluster = getattr(arguments, "cluster", "")
     workers = worker_settings(arguments.generators, arguments.workers, cluster)
     if getattr(arguments, "resume", None) is not None:
@@ -163,6 +173,9 @@ def run(arguments: argparse.Namespace) -> int:
     seed = scenario.seed if arguments.seed is None else arguments.seed
     if abs(seed) > SEED_MAX:
         raise BenchError("--seed must be an integer of at most 2^63")
+    server_cores = getattr(arguments, "server_cores", None)
+    if server_cores is not None:
+        validate_server_cores(server_cores, scenario, specs, bool(cluster))
     terminal.print_line(
         f"scenario {scenario.name} ({scenario.size}), seed {seed}, "
         f"{len(targets)} target(s), about {expected_run_minutes(scenario, targets)} min"
@@ -180,6 +193,7 @@ def run(arguments: argparse.Namespace) -> int:
         serves_live_page=hasattr(arguments, "resume"),
         is_generator_count_automatic=workers is None,
         workload=workload,
+        server_cores=server_cores,
     )
     request = add_cluster_plan(request, terminal)
     folder = create_run_folder(request)
@@ -226,21 +240,6 @@ def _stored_scenario(run: Path) -> Scenario:
         return parse_scenario(
             read_text(RunFolder.open(run).path / SCENARIO_FILE), SCENARIO_FILE
         )
-
-
-def default_worker_settings(
-    scenario: Scenario, allowance: CpuAllowance
-) -> WorkerSettings | None:
-    """Return the load generator processes for a run whose options name none. Only a
-    load sweep needs more than this process. Each generator serves one site.
-    """
-    count = min(default_generator_count(int(machine_cores())), scenario.customers)
-    if allowance.limit_method:
-        # Generators that shared a core would be the limit before any of them had used
-        # enough CPU to invalidate a probe.
-        count = min(count, int(allowance.cores_for_load_generator))
-    count -= count % max(1, len(scenario.sites))
-    return WorkerSettings(count) if scenario.knee and count > 1 else None
 
 
 def add_cluster_plan(request: "RunRequest", terminal: Terminal) -> "RunRequest":
@@ -342,6 +341,10 @@ def _check_resume_options_unchanged(
         "--target": (arguments.target, stored_targets),
         "--seed": (arguments.seed, manifest.get("seed")),
         "--accounts": (arguments.accounts or None, manifest.get("accounts")),
+        "--server-cores": (
+            getattr(arguments, "server_cores", None),
+            cpu_allowance_from_manifest(manifest).cores_per_server,
+        ),
     }
     if named_scenario is not None:
         named_scenario = scenario_without_secrets(
@@ -378,10 +381,12 @@ def reproduce(arguments: argparse.Namespace) -> int:
     seed = fields.read_integer("seed", low=-SEED_MAX, high=SEED_MAX)
     current = {
         "packages": package_versions(),
-        "machine": collect_machine_info(path.parent),
+        "machine": collect_machine_info(find_data_root()),
     }
     run_changes = manifest_differences({k: manifest[k] for k in current}, current)
     terminal = Terminal()
+    if warning := logout_warning():
+        terminal.print_line(warning)
     heading = "This run differs from the original in"
     differences = format_list_with_heading(heading, run_changes, "nothing recorded")
     terminal.print_line(differences.strip())
@@ -407,6 +412,7 @@ def reproduce(arguments: argparse.Namespace) -> int:
             _workload_options(arguments),
             terminal.print_line,
         ),
+        server_cores=cpu_allowance_from_manifest(manifest).cores_per_server,
     )
     request = add_cluster_plan(request, terminal)
     folder = create_run_folder(request)
@@ -453,6 +459,8 @@ class RunRequest:
     """Whether the machine's spare cores decide the number of load generators."""
     workload: ChosenWorkload | None = None
     """The user's workload. The default is the built-in shop."""
+    server_cores: float | None = None
+    """The CPU allowance of each server, if it overrides the scenario's."""
 
 
 def create_run_folder(request: RunRequest) -> RunFolder:
@@ -485,7 +493,10 @@ async def measure_all_targets(
         manifest[SERVICE_DIGEST_KEY] = request.workload.service_digest
     if request.scenario.knee is not None:
         allowance = choose_run_cpu_allowance(
-            request.scenario, specs, request.cluster_plan is not None
+            request.scenario,
+            specs,
+            request.cluster_plan is not None,
+            request.server_cores,
         )
         manifest[CPU_ALLOWANCE_KEY] = as_json_dict(allowance)
         terminal.print_line(describe_cpu_allowance(allowance))
@@ -494,6 +505,10 @@ async def measure_all_targets(
         terminal.print_line(warning)
     if request.is_generator_count_automatic:
         workers = default_worker_settings(request.scenario, allowance)
+    for notice in allowance_notices(allowance, workers):
+        terminal.print_line(notice)
+    if request.cluster_plan is None and not all(spec.is_remote for spec in specs):
+        terminal.print_line(describe_data_root())
     page = (
         serve_live_page(folder.path, terminal)
         if request.serves_live_page
@@ -511,71 +526,6 @@ async def measure_all_targets(
         campaign.workload = request.workload.loaded_file if request.workload else None
         await _run_remaining_trials(campaign, workers, manifest, request.cluster_plan)
     return folder
-
-
-def server_size_warnings(
-    specs: Sequence[TargetSpec], allowance: CpuAllowance
-) -> Iterator[str]:
-    """Yield a warning if a target's name promises larger servers than it gets."""
-    if not allowance.limit_method and any(spec.size > 1 for spec in specs):
-        yield "-size-N has no effect, because no server's CPU is limited"
-    if allowance.limit_method and any(
-        spec.text == VERTICAL_SCALING_TOPOLOGY for spec in specs
-    ):
-        yield (
-            f"{VERTICAL_SCALING_TOPOLOGY} gets the same CPU allowance as the other "
-            f"targets; for larger servers, use {VERTICAL_SCALING_TOPOLOGY}-size-2"
-        )
-
-
-def _largest_server_count(specs: Sequence[TargetSpec]) -> int:
-    """Return the number of standard-size servers in the largest target."""
-    return max(
-        len(target_roles_by_component(spec).keys() - {PRIMARY}) * spec.size
-        for spec in specs
-    )
-
-
-def choose_run_cpu_allowance(
-    scenario: Scenario, specs: Sequence[TargetSpec], is_cluster: bool
-) -> CpuAllowance:
-    """Choose the CPU allowance that every server of a run gets in the load sweep."""
-    cores = scenario.knee.server_cores if scenario.knee else 0
-    if is_cluster:
-        return CpuAllowance(
-            reason_not_limited="the servers ran on the hosts of a cluster"
-        )
-    if any(spec.is_remote for spec in specs):
-        return CpuAllowance(
-            reason_not_limited="the servers of an external target cannot be limited"
-        )
-    if cores == 0:
-        return CpuAllowance(
-            reason_not_limited="the scenario lets the servers share the machine"
-        )
-    if any(load.of_knee for load in scenario.loads):
-        return CpuAllowance(
-            reason_not_limited="a load with of_knee needs a sweep without a limit"
-        )
-    return plan_cpu_allowance(_largest_server_count(specs), cores)
-
-
-def check_same_cpu_allowance(
-    original: CpuAllowance, specs: Sequence[TargetSpec]
-) -> None:
-    """Raise BenchError if a resumed run cannot give its servers the same allowance."""
-    if not original.limit_method:
-        return
-    current = plan_cpu_allowance(
-        _largest_server_count(specs), original.cores_per_server
-    )
-    if current.limit_method != original.limit_method:
-        raise BenchError(
-            f"this run gave each server {original.cores_per_server:g} cores by "
-            f"{original.limit_method}, which is not possible now "
-            f"({current.reason_not_limited or 'the machine has changed'}): resume as "
-            "the same user on the same machine, or begin a new run"
-        )
 
 
 async def resume(
@@ -601,6 +551,8 @@ async def resume(
     if settings is not None and settings.is_cluster:
         plan = await preflight(settings, scenario, specs, terminal)
         plan.check_matches_manifest(manifest["cluster"])
+    elif not all(spec.is_remote for spec in specs):
+        check_same_filesystem(manifest["machine"])
     check_same_cpu_allowance(cpu_allowance_from_manifest(manifest), specs)
     terminal.print_line("reading what was measured")
     campaign = Campaign(scenario, specs, folder, manifest, terminal)
@@ -651,7 +603,7 @@ def new_manifest(
         "targets": [spec.name for spec in specs],
         "target_texts": [spec.redacted_text for spec in specs],
         "seed": seed,
-        "machine": collect_machine_info(folder.path),
+        "machine": collect_machine_info(find_data_root()),
         "packages": package_versions(),
         "scenario": data,
         "scenario_source": source,

@@ -31,9 +31,8 @@ import socket
 import struct
 import subprocess
 import tempfile
-import time
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import ExitStack
 from dataclasses import dataclass
 from enum import IntEnum
 from functools import cache
@@ -41,6 +40,14 @@ from pathlib import Path
 from typing import Any
 
 from chandlery.bench.errors import BenchError
+from chandlery.bench.machine.cgroups import find_mounted_hierarchy
+from chandlery.bench.machine.cleanup import (
+    CGROUP_REMOVAL_RETRY_DELAY_S as CGROUP_REMOVAL_RETRY_DELAY_S,
+)
+from chandlery.bench.machine.cleanup import (
+    CGROUP_REMOVAL_TIMEOUT_S as CGROUP_REMOVAL_TIMEOUT_S,
+)
+from chandlery.bench.machine.cleanup import temporary_cgroup
 from chandlery.common.processes.children import CGROUP_ENV_VAR
 
 SYS_BPF = {"x86_64": 321, "aarch64": 280}.get(platform.machine())
@@ -58,8 +65,6 @@ SOURCE_PORT_OFFSET, DESTINATION_PORT_OFFSET = 20, 22
 BPF_HELPER_MAP_LOOKUP, BPF_HELPER_RANDOM, BPF_HELPER_LOAD_BYTES = 1, 7, 26
 R0, R1, R2, R3, R4, R6, R7, FRAME_POINTER = 0, 1, 2, 3, 4, 6, 7, 10
 
-CGROUP_REMOVAL_TIMEOUT_S = 5.0
-CGROUP_REMOVAL_RETRY_DELAY_S = 0.05
 
 SYS_PERF_EVENT_OPEN = {"x86_64": 298, "aarch64": 241}.get(platform.machine())
 PERF_EVENT_TYPE_TRACEPOINT = 2
@@ -298,6 +303,7 @@ class Cgroups:
         self._sent_byte_counters: dict[str, tuple[int, _AttachedProgram]] = {}
         self._previous_cgroup_env_value: str | None = None
         self._packet_filter_scopes: list[Cgroups] = []
+        self._exit_stack = ExitStack()
 
     @classmethod
     def with_unique_folder(cls) -> "Cgroups":
@@ -307,12 +313,12 @@ class Cgroups:
         reason = why_no_cgroups()
         if reason is not None:
             raise BenchError(reason)
-        root = _cgroup2_mount()
+        root = _own_cgroup2()
         assert root is not None
         return cls(root / f"chandlery-{secrets.token_hex(4)}")
 
     def __enter__(self) -> "Cgroups":
-        self.folder.mkdir()
+        self._exit_stack.enter_context(temporary_cgroup(self.folder))
         self._previous_cgroup_env_value = os.environ.get(CGROUP_ENV_VAR)
         os.environ[CGROUP_ENV_VAR] = str(self.folder)
         return self
@@ -322,8 +328,8 @@ class Cgroups:
             os.environ.pop(CGROUP_ENV_VAR, None)
         else:
             os.environ[CGROUP_ENV_VAR] = self._previous_cgroup_env_value
-        self.close()
-        _remove_cgroups(self.folder)
+        with self._exit_stack:
+            self.close()
 
     def copy_with_separate_filters(self) -> "Cgroups":
         """Return a view of the same cgroups whose filters can be removed separately.
@@ -425,7 +431,7 @@ def why_no_cgroups() -> str | None:
     """Return why cgroup filters are unavailable, or None if they are available."""
     if os.geteuid() != 0:
         return "cutting links in the kernel needs root"
-    root = _cgroup2_mount()
+    root = _own_cgroup2()
     if root is None:
         return "no cgroup2 file system is mounted here"
     if not os.access(root, os.W_OK):
@@ -437,34 +443,18 @@ def why_no_cgroups() -> str | None:
     return None
 
 
-def _cgroup2_mount() -> Path | None:
-    """Return the mount point of cgroup2, or None."""
+def _own_cgroup2() -> Path | None:
+    """Return this process's cgroup2 folder, or None. Components in cgroups below it
+    stay within the limits of this process's container or service, and stop with it.
+    """
+    if (hierarchy := find_mounted_hierarchy()) is None:
+        return None
     try:
-        lines = Path("/proc/self/mounts").read_text().splitlines()
+        folder = hierarchy.cgroup_of(os.getpid())
     except OSError:
         return None
-    mount_points = [
-        fields[1] for line in lines if (fields := line.split())[2] == "cgroup2"
-    ]
-    return Path(mount_points[0]) if mount_points else None
-
-
-def _remove_cgroups(folder: Path) -> None:
-    """Remove a folder of cgroups once its last process has ended."""
-    deadline = time.monotonic() + CGROUP_REMOVAL_TIMEOUT_S
-    while folder.is_dir():
-        for child in [path for path in folder.iterdir() if path.is_dir()]:
-            # `rmdir` fails while a process in the cgroup is still exiting.
-            with suppress(OSError):
-                child.rmdir()
-        with suppress(OSError):
-            folder.rmdir()
-            return
-        if time.monotonic() > deadline:
-            # Leave the cgroup in place. Removing it would require killing processes
-            # that this module did not start.
-            return
-        time.sleep(CGROUP_REMOVAL_RETRY_DELAY_S)
+    # A container may see a path of its host, which its own mount does not have.
+    return folder if (folder / "cgroup.procs").exists() else hierarchy.mount_point
 
 
 # Counting fsyncs

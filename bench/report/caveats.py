@@ -24,6 +24,11 @@ from chandlery.bench.analysis.terms import replace_control_characters
 from chandlery.bench.analysis.trial import TrialResult
 from chandlery.bench.analysis.validity import MachineLoad
 from chandlery.bench.report.hosts import cluster_caveats, cluster_manifest_entry
+from chandlery.bench.report.machine import (
+    describe_cores,
+    hybrid_cpu_caveats,
+    storage_caveats,
+)
 from chandlery.bench.report.ratios import pairwise_comparisons
 from chandlery.bench.report.throughput import cpu_allowance_caveat
 from chandlery.bench.report.trust import describe_operator_risk
@@ -68,6 +73,7 @@ def all_caveats(result: RunResult) -> list[str]:
 def _serious_caveats(result: RunResult) -> Iterator[str]:
     if not result.measured_targets:
         return
+    yield from storage_caveats(result)
     yield from _mixed_version_caveats(result)
     yield from _external_target_caveats(result)
     if busy := [
@@ -93,6 +99,7 @@ def _serious_caveats(result: RunResult) -> Iterator[str]:
         if any(target.probes for target in result.targets):
             yield cpu_allowance_caveat(result.cpu_allowance)
         yield _shared_machine_caveat(result)
+        yield from hybrid_cpu_caveats(result)
     if caveat := measurement_precision_caveat(result):
         yield caveat
     experiments = group_fault_experiments(result)
@@ -173,9 +180,7 @@ def _mixed_version_caveats(result: RunResult) -> Iterator[str]:
 
 
 def _shared_machine_caveat(result: RunResult) -> str:
-    machine = (
-        f"one machine with {format_count(result.typed_manifest.machine.cores, 'core')}"
-    )
+    machine = f"one machine with {describe_cores(result.typed_manifest.machine)}"
     remote, remote_generators = (
         result.typed_manifest.external_targets,
         result.typed_manifest.remote_generator_pool,

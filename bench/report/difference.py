@@ -120,12 +120,22 @@ def manifest_differences(a: Mapping[str, Any], b: Mapping[str, Any]) -> list[str
             "scenario", *settings
         )
         lines = lines or ["scenario: the same settings in another text"]
-    for name in ("seed", "targets", CPU_ALLOWANCE_KEY):
+    for name in ("seed", "targets"):
         if a.get(name) != b.get(name):
             lines.append(f"{name}: {a.get(name)} and {b.get(name)}")
+    allowances = [manifest.get(CPU_ALLOWANCE_KEY, {}) for manifest in (a, b)]
+    lines += _field_differences("allowance", *_shared_fields(*allowances))
     lines += _field_differences("package", a.get("packages", {}), b.get("packages", {}))
-    lines += _field_differences("machine", a.get("machine", {}), b.get("machine", {}))
+    machines = [manifest.get("machine", {}) for manifest in (a, b)]
+    lines += _field_differences("machine", *_shared_fields(*machines))
     return lines
+
+
+def _shared_fields(a: Mapping[str, Any], b: Mapping[str, Any]) -> list[dict[str, Any]]:
+    """Leave out advice to the user, and fields that only one release recorded."""
+    names = a.keys() & b.keys() if a and b else a.keys() | b.keys()
+    names.discard("remedy")
+    return [{name: side[name] for name in names & side.keys()} for side in (a, b)]
 
 
 def _workload_identity(stored: Mapping[str, Any] | None) -> dict[str, str]:

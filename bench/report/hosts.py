@@ -59,8 +59,6 @@ def cluster_caveats(result: RunResult, cluster: Mapping[str, Any]) -> Iterator[s
     hosts = [cluster["hosts"][name] for name in used_hosts]
     if len({(host["cpu"], host["cores"]) for host in hosts}) > 1:
         yield "The hosts' hardware differs, so the placement affects the comparison."
-    if any(host["filesystem"] in ("tmpfs", "ramfs") for host in hosts):
-        yield "Some hosts kept their data in memory, where fsync costs nothing."
 
 
 def hosts_section(result: RunResult) -> Section:

@@ -12,6 +12,7 @@ from chandlery.bench.report.caveats import (
     describe_generator_scheduling,
 )
 from chandlery.bench.report.hosts import cluster_manifest_entry
+from chandlery.bench.report.machine import describe_cores
 from chandlery.bench.results.document import (
     METRIC_LABELS,
     NOT_AVAILABLE,
@@ -150,6 +151,9 @@ def _validity_table(result: RunResult) -> ReportTable:
 
 def _machine_table(result: RunResult) -> ReportTable:
     machine = dict(result.manifest["machine"])
+    machine["cores"] = describe_cores(result.typed_manifest.machine)
+    machine.pop("cores_by_kind", None)
+    machine.pop("quota_cores", None)
     fsync = machine.pop("fsync_ms")
     worst = f"worst of 40 {format_number(fsync['worst'])} ms"
     rows: list[ReportRow] = [

@@ -40,6 +40,7 @@ from chandlery.bench.report.charts import (
 from chandlery.bench.report.figures import medians_as_json
 from chandlery.bench.report.headline import headline_table
 from chandlery.bench.report.hosts import cluster_manifest_entry, hardware_summary
+from chandlery.bench.report.machine import describe_cores, memory_filesystems
 from chandlery.bench.report.markdown import escape_markdown, transform_report_text
 from chandlery.bench.report.regions import region_lines
 from chandlery.bench.report.scaling import is_scaling_run, scaling_chart, scaling_table
@@ -62,10 +63,15 @@ from chandlery.bench.results.document import (
     as_html,
     as_markdown,
     as_terminal_lines,
-    format_count,
     join_with_and,
 )
-from chandlery.bench.results.folder import MANIFEST_FILE, RunFolder, write_json
+from chandlery.bench.results.folder import (
+    MANIFEST_FILE,
+    RunFolder,
+    from_json_data,
+    write_json,
+)
+from chandlery.bench.results.records import MachineInfo
 
 SMOKE_RUN_LABEL = "Smoke run: one trial per target"
 TOPOLOGIES_TITLE = "Topologies"
@@ -121,8 +127,8 @@ def release_label(manifest: Mapping[str, Any]) -> str:
 
 def machine_label(manifest: Mapping[str, Any]) -> str:
     """Name the processor of a run's machine and its number of cores."""
-    machine = manifest["machine"]
-    return f"{format_count(machine['cores'], 'core')} of {machine['cpu']}"
+    machine = from_json_data(MachineInfo, manifest["machine"])
+    return f"{describe_cores(machine)} of {machine.cpu_model}"
 
 
 def _run_conditions_text(result: RunResult) -> str:
@@ -244,6 +250,8 @@ def _status_badges(result: RunResult) -> str:
             t.order_verdict for target in result.measured_targets for t in target.trials
         )
         badges["unaudited"] = (f"{'in part ' * is_partly}not audited", "note")
+    if memory_filesystems(result):
+        badges["memory"] = ("data in memory, not on a disk", "bad")
     spans = (
         f'<span class="badge {tone}" data-badge="{name}">{escape(text)}</span>'
         for name, (text, tone) in badges.items()

@@ -28,6 +28,17 @@ class CpuAllowance:
     reason_not_limited: Annotated[str, JsonKey("reason")] = (
         "they all shared the machine"
     )
+    server_count: int = 0
+    """The number of standard-size servers in the largest target, or 0 if unknown."""
+    core_kind: int | None = None
+    """The servers' kind of core, where 0 is the machine's fastest."""
+    remedy: str = ""
+    """How to enable CPU quotas, if the run wanted them and they were unavailable."""
+
+    @property
+    def total_server_cores(self) -> float:
+        """The CPU of all servers of the largest target together."""
+        return round(self.server_count * self.cores_per_server, 6)
 
 
 def cpu_allowance_from_manifest(manifest: Mapping[str, Any]) -> CpuAllowance:

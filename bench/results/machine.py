@@ -11,6 +11,10 @@ from typing import Any
 
 import psutil
 
+from chandlery.bench.machine.cpu import read_machine_cpu
+from chandlery.bench.machine.cpu import usable_cores as usable_cores
+from chandlery.common.disks import filesystem_of
+
 # Machine information for the run's manifest. It covers only what affects the results,
 # and includes no host or user names.
 RECORDED_PACKAGES = (
@@ -28,25 +32,26 @@ FSYNC_SAMPLE_COUNT = 40
 
 
 def collect_machine_info(folder: Path) -> dict[str, Any]:
-    """Return the CPU, memory and kernel, and the fsync latency in `folder`."""
+    """Return the CPU, memory and kernel, and the disk that holds `folder`.
+
+    "cores" counts hardware threads. "cores_by_kind" counts physical cores, fastest kind
+    first.
+    """
+    cpu = read_machine_cpu()
     return {
         "cpu": cpu_model(),
-        "cores": len(usable_cores()),
+        "cores": len(cpu.threads),
+        "cores_by_kind": [len(kind) for kind in cpu.kinds],
+        "quota_cores": cpu.quota_cores,
         "memory_bytes": psutil.virtual_memory().total,
         "kernel": f"{platform.system()} {platform.release()}",
         "machine": platform.machine(),
         "python": platform.python_version(),
+        "filesystem": filesystem_of(folder),
         "disk_free_bytes": shutil.disk_usage(folder).free,
         "load_average_1min": os.getloadavg()[0],
         "fsync_ms": measure_fsync_latency(folder),
     }
-
-
-def usable_cores() -> set[int]:
-    """Return the numbers of the cores on which this process may run."""
-    if hasattr(os, "sched_getaffinity"):
-        return os.sched_getaffinity(0)
-    return set(range(os.cpu_count() or 1))
 
 
 def package_versions() -> dict[str, str]:

@@ -23,7 +23,14 @@ class MachineInfo:
 
     cpu_model: Annotated[str, JsonKey("cpu")]
     cores: int
+    """The number of usable hardware threads."""
     kernel: str = ""
+    cores_by_kind: tuple[int, ...] = ()
+    """The number of physical cores of each kind, fastest first, if recorded."""
+    quota_cores: float | None = None
+    """The CPU limit of the benchmark's container or service."""
+    filesystem: str = ""
+    """The type of the file system on which local targets kept their data."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,10 +7,10 @@
 This module also deploys the shop, copies orders and prepares the storefront.
 
 Every target is started with the commands that users type, in a new temporary folder
-(control sockets need short paths) that is deleted afterwards. The target's process
-supervisor runs in its own process group. Ctrl-C therefore reaches only the benchmark,
-which then stops the target cleanly. If the benchmark is killed, Linux sends the
-supervisor SIGTERM (PR_SET_PDEATHSIG).
+on a disk, which is deleted afterwards. The target's process supervisor runs in its own
+process group. Ctrl-C therefore reaches only the benchmark, which then stops the target
+cleanly. If the benchmark is killed, Linux sends the supervisor SIGTERM
+(PR_SET_PDEATHSIG), and the folder is deleted once the supervisor has exited.
 
 Fault injection is prepared before the start. To inject network faults into a chain, TCP
 proxies ("relays") can be put between its nodes by replacing the peer addresses in each
@@ -50,6 +50,10 @@ from chandlery.bench.faults.devices import (
     why_no_tmpfs,
 )
 from chandlery.bench.faults.equipment import FaultTools, LinkRelays
+from chandlery.bench.machine.cleanup import (
+    remove_abandoned_folders,
+    remove_folder_if_killed,
+)
 from chandlery.bench.results.descriptor import (
     DETECTION_TIMEOUTS_KEY,
     PRIMARY,
@@ -77,6 +81,8 @@ from chandlery.bench.workload.fault_kinds import (
     fault_kinds_injectable_only_by,
 )
 from chandlery.bench.workload.scenario import Scenario
+from chandlery.common.disks import TEMP_ROOT_PATH_BYTES_MAX as TEMP_ROOT_PATH_BYTES_MAX
+from chandlery.common.disks import find_data_root
 from chandlery.common.documents import UnreadableInputError, parse_json, read_json
 from chandlery.common.endpoints import NODE_URL_ENV_VAR
 from chandlery.common.install_info import PYTHON_MODULE_COMMAND
@@ -90,9 +96,6 @@ TARGET_START_TIMEOUT_S = 120.0
 TCP_CONNECT_TIMEOUT_S = 2.0
 READINESS_POLL_INTERVAL_S = 0.1
 LISTENING_URL_PATTERN = re.compile(r"^(http://127\.0\.0\.1:[0-9]+)$", re.MULTILINE)
-# Maximum length of the temporary folder's path. A Unix socket path may have 107 bytes,
-# and the path of HAProxy's socket adds up to 66 bytes to the folder's path.
-TEMP_ROOT_PATH_BYTES_MAX = 40
 NETWORK_INIT_TIMEOUT_S = 90.0
 # Matches a peer in the [p2p] section of node.toml: "0x<address>@host:port".
 PEER_ADDRESS_PATTERN = re.compile(r'"(0x[0-9a-fA-F]{40})@([^:"]+):(\d+)"')
@@ -168,10 +171,14 @@ class Launcher:
         self._verifying_gateway_process: ChildProcess | None = None
         self._environment: dict[str, str] = {}
         self._fault_tools = FaultTools()
-        self._fault_tools_exit_stack = ExitStack()
+        self._exit_stack = ExitStack()
 
     async def start(self) -> RunningTarget:
         """Start the target and wait until it is ready, or raise TargetError."""
+        folder_in_use_fd = self._exit_stack.enter_context(
+            remove_folder_if_killed(self._temp_folder)
+        )
+        await asyncio.to_thread(remove_abandoned_folders, self._temp_folder.parent)
         target_dir = self._temp_folder / "t"
         if self.spec.kind == "synthetic":
             target_dir.mkdir()
@@ -187,7 +194,7 @@ class Launcher:
             argv.append(self._synthetic_settings)
         log = self._log_folder / "up.log"
         child = self._target_process = ChildProcess(argv, log, self._environment)
-        await child.start()
+        await child.start(pass_fds=[folder_in_use_fd])
         await self._wait_until_serving(child, target_dir)
         descriptor = load_descriptor(target_dir / "descriptor.json")
         if (relays := self._fault_tools.relays) is not None:
@@ -300,9 +307,7 @@ class Launcher:
         """
         tools, faults = self._fault_tools, set(self._fault_kinds)
         if self._has_cgroups and why_no_cgroups() is None:
-            tools.cgroups = self._fault_tools_exit_stack.enter_context(
-                Cgroups.with_unique_folder()
-            )
+            tools.cgroups = self._exit_stack.enter_context(Cgroups.with_unique_folder())
         if (
             faults.intersection(fault_kinds_injectable_by(InjectionTool.CLOCK))
             and why_no_preload_library() is None
@@ -389,17 +394,14 @@ class Launcher:
         for relays in (tools.relays, self._site_network):
             if relays is not None:
                 await relays.stop()
-        self._fault_tools_exit_stack.close()
+        self._exit_stack.close()
 
 
 def make_temp_folder_for_sockets(prefix: str) -> Path:
-    """Create a private temporary folder whose path is short enough for sockets. It is
-    put in /tmp if the user's temporary folder has too long a path.
+    """Create a private temporary folder on the disk that reports describe. Its path is
+    short enough for sockets.
     """
-    temp_root = Path(tempfile.gettempdir()).absolute()
-    is_too_long = len(os.fsencode(temp_root)) > TEMP_ROOT_PATH_BYTES_MAX
-    parent = Path("/tmp") if is_too_long and Path("/tmp").is_dir() else temp_root
-    return Path(tempfile.mkdtemp(prefix=prefix, dir=parent))
+    return Path(tempfile.mkdtemp(prefix=prefix, dir=find_data_root()))
 
 
 def web_server_names(spec: TargetSpec) -> list[str]:
@@ -739,8 +741,8 @@ class ChildProcess:
         self._process: asyncio.subprocess.Process | None = None
         self._log_size_at_start = 0
 
-    async def start(self) -> None:
-        """Start the process."""
+    async def start(self, pass_fds: Sequence[int] = ()) -> None:
+        """Start the process, which inherits the file descriptors `pass_fds`."""
         with self._log_path.open("ab") as log:
             self._log_size_at_start = log.tell()
             self._process = await asyncio.create_subprocess_exec(
@@ -749,6 +751,7 @@ class ChildProcess:
                 stdout=log,
                 stderr=log,
                 env={**os.environ, **self._environment},
+                pass_fds=pass_fds,
                 start_new_session=True,
                 preexec_fn=_die_with_parent,
             )

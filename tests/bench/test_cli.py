@@ -172,17 +172,17 @@ def test_ctrl_c_stops_the_target_and_leaves_no_process(tmp_path: Path) -> None:
     assert mentions(errors, "interrupted", "being stopped")
     gone, alive = psutil.wait_procs(family, timeout=10)
     assert alive == []
-    assert len(gone) == 2
+    assert len(gone) == 3
 
 
 def _wait_for_family(pid: int) -> list[psutil.Process]:
-    """Wait until the load has started, and return the supervisor and
-    server processes.
+    """Wait until the load has started, and return the supervisor, the server and the
+    watcher of their folder.
     """
     deadline = time.monotonic() + DEADLINE_S
     while time.monotonic() < deadline:
         family = psutil.Process(pid).children(recursive=True)
-        if len(family) == 2:
+        if len(family) == 3:
             return family
         os.sched_yield()
     raise AssertionError("the target never came up")

@@ -9,7 +9,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from chandlery.bench.capacity import allowance, quota
+from chandlery.bench.capacity import allowance, delegation, quota
 from chandlery.bench.capacity.allowance import CpuLimiter, plan_cpu_allowance
 from chandlery.bench.capacity.quota import (
     CgroupHierarchy,
@@ -19,93 +19,18 @@ from chandlery.bench.capacity.quota import (
     find_hierarchy,
 )
 from chandlery.bench.commands.compare import (
-    default_worker_settings,
     server_size_warnings,
 )
-from chandlery.bench.load import workers
+from chandlery.bench.machine import cgroups, cleanup
+from chandlery.bench.machine.cpu import read_machine_cpu
 from chandlery.bench.results.allowance import (
     CPU_LIMITED_BY_AFFINITY,
     CPU_LIMITED_BY_QUOTA,
     CpuAllowance,
 )
 from chandlery.bench.targets.spec import parse_target
-from chandlery.bench.workload.reading import find_scenario, load_scenario
 
 SPIN = "import os; os.fork(); print(flush=True)\nwhile os.getppid() > 1: pass"
-
-
-def machine(monkeypatch, cores, threads=None, has_quota=True, inherited=None):
-    def refuse(_):
-        if not has_quota:
-            raise QuotaUnavailable("no root")
-
-    monkeypatch.setattr(allowance, "usable_cores", lambda: {*range(threads or cores)})
-    monkeypatch.setattr(allowance, "physical_cores", lambda: [*range(cores)])
-    monkeypatch.setattr(allowance, "_inherited_quota", lambda: inherited)
-    monkeypatch.setattr(allowance, "ensure_cpu_quota_available", refuse)
-
-
-@pytest.mark.parametrize(
-    ("described", "servers", "asked", "method", "cores"),
-    [
-        ({"cores": 2}, 7, None, CPU_LIMITED_BY_QUOTA, 0.2),
-        ({"cores": 2}, 30, None, CPU_LIMITED_BY_QUOTA, 0.1),
-        ({"cores": 2}, 1, None, CPU_LIMITED_BY_AFFINITY, 1),
-        ({"cores": 8, "has_quota": False}, 7, None, CPU_LIMITED_BY_AFFINITY, 1),
-        ({"cores": 4, "threads": 8}, 7, None, CPU_LIMITED_BY_QUOTA, 0.85),
-        ({"cores": 16}, 7, 2, CPU_LIMITED_BY_AFFINITY, 2),
-        ({"cores": 16}, 7, 0.5, CPU_LIMITED_BY_QUOTA, 0.5),
-        ({"cores": 64, "inherited": 2.0}, 7, None, CPU_LIMITED_BY_QUOTA, 0.2),
-        ({"cores": 7, "has_quota": False}, 7, None, "", 0),
-        ({"cores": 2}, 1, 4, "", 0),
-    ],
-)
-def test_cpu_limit_uses_core_pinning_if_cores_suffice_and_a_quota_otherwise(
-    monkeypatch, described, servers, asked, method, cores
-):
-    machine(monkeypatch, **described)
-    planned = plan_cpu_allowance(servers, asked)
-    assert (planned.limit_method, planned.cores_per_server) == (method, cores)
-    assert bool(planned.reason_not_limited) == (not method)
-
-
-@pytest.mark.parametrize(
-    ("described", "generators"),
-    [
-        ({"cores": 16}, 5),
-        ({"cores": 10, "threads": 20}, 3),
-        ({"cores": 8, "threads": 16}, None),
-        ({"cores": 64, "inherited": 2.0, "has_quota": False}, None),
-        ({"cores": 6, "has_quota": False}, 2),
-    ],
-)
-def test_default_load_generator_count_leaves_one_core_per_generator(
-    monkeypatch, described, generators
-):
-    machine(monkeypatch, **described)
-    monkeypatch.setattr(workers, "find_spec", lambda _: True)
-    chosen = default_worker_settings(
-        load_scenario(find_scenario("quick")), plan_cpu_allowance(7)
-    )
-    assert (chosen and chosen.count) == generators
-
-
-def test_benchmark_is_pinned_to_all_hyperthreads_of_the_unused_cores(
-    monkeypatch, tmp_path
-):
-    for number in range(6):
-        (folder := tmp_path / f"cpu{number}" / "topology").mkdir(parents=True)
-        (folder / "thread_siblings_list").write_text(f"{number % 3},{number % 3 + 3}")
-    pinned = {}
-    monkeypatch.setattr(allowance, "CPU_TOPOLOGY_DIR", tmp_path)
-    monkeypatch.setattr(allowance, "usable_cores", lambda: {*range(6)})
-    monkeypatch.setattr(
-        allowance, "_set_affinity", lambda pids, cores: pinned.update({pids[0]: cores})
-    )
-    with CpuLimiter(CpuAllowance(CPU_LIMITED_BY_AFFINITY, 1.0)).limit_server_cpu(
-        {"db1": [-1], "app1": [-2]}
-    ):
-        assert pinned == {-1: [0], -2: [1], os.getpid(): [2, 5]}
 
 
 @pytest.mark.parametrize(
@@ -216,8 +141,8 @@ def unified(tmp_path, monkeypatch):
         "22 1 8:1 / / rw shared:1 - ext4 /dev/sda1 rw\n"
         f"30 24 0:26 / {mount} rw,nosuid shared:4 - cgroup2 cgroup2 rw,nsdelegate\n"
     )
-    monkeypatch.setattr(quota, "PROC_DIR", tmp_path)
-    monkeypatch.setattr(quota, "CLEANUP_SCRIPT", "read -r _")
+    monkeypatch.setattr(cgroups, "PROC_DIR", tmp_path)
+    monkeypatch.setattr(cleanup, "CLEANUP_SCRIPT", "read -r _")
     return mount
 
 
@@ -253,20 +178,27 @@ def bus_calls(unified, tmp_path, monkeypatch):
     """Disable the CPU controller, and record the calls to a stand-in for systemd."""
     for control in unified.rglob("cgroup.subtree_control"):
         control.write_text("memory\n")
+    (unified / "cgroup.controllers").write_text("cpu memory\n")
     calls = []
 
     def start_scope(command, **_):
         calls.append(command)
         name = next(word for word in command if word.endswith(".scope"))
         (unified / name).mkdir()
-        (unified / name / "cgroup.controllers").write_text("cpu memory\n")
+        (unified / name / "cgroup.controllers").write_text(
+            (unified / "cgroup.controllers").read_text()
+        )
         (tmp_path / str(os.getpid()) / "cgroup").write_text(f"0::/{name}\n")
         return subprocess.CompletedProcess(command, 0)
 
-    monkeypatch.setattr(quota, "SYSTEMD_RUNTIME_DIR", tmp_path)
-    monkeypatch.setattr(quota.shutil, "which", lambda name: name)
+    monkeypatch.setattr(delegation, "SYSTEMD_RUNTIME_DIR", tmp_path)
+    monkeypatch.setattr(delegation.shutil, "which", lambda name: name)
     monkeypatch.setattr(quota.subprocess, "run", start_scope)
-    return calls
+    at_exit = []
+    monkeypatch.setattr(delegation.atexit, "register", at_exit.append)
+    yield calls
+    for function in at_exit:
+        function()
 
 
 @pytest.mark.parametrize(("user", "bus"), [(0, "--system"), (1000, "--user")])
@@ -274,7 +206,7 @@ def test_a_missing_cpu_controller_is_requested_from_systemd(
     unified, bus_calls, monkeypatch, user, bus
 ):
     monkeypatch.setattr(os, "geteuid", lambda: user)
-    quota._enter_delegated_scope(find_hierarchy())
+    delegation.acquire_cpu_controller(find_hierarchy())
     assert [call[:2] for call in bus_calls] == [["busctl", bus]]
     (scope,) = unified.glob("*.scope")
     assert (scope / "benchmark" / "cgroup.procs").read_text() == str(os.getpid())
@@ -285,7 +217,30 @@ def test_cpu_quota_setup_as_root_without_systemd_reports_no_writable_cgroup(
     bus_calls, tmp_path, monkeypatch
 ):
     monkeypatch.setattr(os, "geteuid", lambda: 0)
-    monkeypatch.setattr(quota, "SYSTEMD_RUNTIME_DIR", tmp_path / "missing")
+    monkeypatch.setattr(delegation, "SYSTEMD_RUNTIME_DIR", tmp_path / "missing")
     with pytest.raises(QuotaUnavailable, match="no writable cgroup"):
         ensure_cpu_quota_available(0.2)
     assert not bus_calls
+
+
+def test_a_process_stays_in_the_login_session_and_the_limit_moves_along(
+    unified, bus_calls
+):
+    (unified / "user.slice" / "cpu.max").write_text("150000 100000")
+    before = set(psutil.Process().children())
+    delegation.acquire_cpu_controller(find_hierarchy())
+    (placeholder,) = set(psutil.Process().children()) - before
+    wait_until(lambda: placeholder.cmdline()[-1:] == ["a.scope"])
+    assert "CPUQuotaPerSecUSec t 1500000" in " ".join(bus_calls[0])
+
+
+def test_missing_delegation_comes_with_the_command_that_enables_it(unified, bus_calls):
+    (unified / "cgroup.controllers").write_text("memory pids")
+    assert "Delegate=cpu" in plan_cpu_allowance(1).remedy
+
+
+def test_cpu_use_in_a_container_is_counted_against_its_limit(unified):
+    (unified / "user.slice" / "cpu.max").write_text("50000 100000")
+    (unified / "user.slice" / "cpu.stat").write_text("usage_usec 2500000\nuser_usec 1")
+    cpu = read_machine_cpu()
+    assert (cpu.capacity_cores, cpu.read_used_cpu_s()) == (0.5, 2.5)

@@ -13,7 +13,7 @@ from chandlery.bench.report.caveats import (
     measurement_precision_caveat,
 )
 from chandlery.bench.report.figures import run_as_json
-from chandlery.bench.report.page import summary_lines
+from chandlery.bench.report.page import summary_lines, write_html_report
 from chandlery.bench.results.folder import RunFolder, read_json, write_json
 from tests.bench.made_run import QUICK, SCENARIO, make_run, make_series
 from tests.common.wording import figures_in, mentions
@@ -157,3 +157,20 @@ def test_client_verification_cpu_is_reported_separately(run: RunFolder) -> None:
     spent = [{"at_ns": at, "verifying_cpu_s": float(at)} for at in (0, 2)]
     path.write_text("".join(json.dumps(line) + "\n" for line in [block, *spent]))
     assert mentions(told(run), "verify", "50 ms", "CPU")
+
+
+@pytest.mark.parametrize("filesystem", ["ext4", "tmpfs"])
+def test_first_screen_describes_the_cpu_and_flags_data_in_memory(run, filesystem):
+    path = run.path / "manifest.json"
+    manifest = json.loads(path.read_text())
+    manifest["machine"].update(
+        cores=12, cores_by_kind=[2, 8], quota_cores=1.5, filesystem=filesystem
+    )
+    path.write_text(json.dumps(manifest))
+    result = analyse_run(run)
+    page = write_html_report(result, run.path / "report.html").read_text()
+    top = page.partition('class="lead"')[0]
+    assert mentions(top, "10 cores", "2 fast", "12 threads", "limit 1.5")
+    assert ('data-badge="memory"' in top) == (filesystem == "tmpfs")
+    assert ("in memory" in main_caveats(result)[0]) == (filesystem == "tmpfs")
+    assert any("slow cores" in line for line in all_caveats(result))

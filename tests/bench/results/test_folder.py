@@ -74,6 +74,9 @@ def test_machine_metadata_describes_hardware_without_identifying_the_user(
     assert set(facts) == {
         "cpu",
         "cores",
+        "cores_by_kind",
+        "quota_cores",
+        "filesystem",
         "memory_bytes",
         "kernel",
         "machine",
