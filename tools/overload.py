@@ -33,19 +33,18 @@ from pathlib import Path
 import psutil
 
 from chandlery.bench.analysis.sweep import (
-    ProbeResult,
-    max_sustained_rate,
-    next_probe_rate,
-    rates_with_majority_verdict,
+    knee_sessions_per_s,
 )
 from chandlery.bench.analysis.trial import analyse_trial
 from chandlery.bench.clients.control import SupervisorClient
+from chandlery.bench.errors import BenchError
 from chandlery.bench.progress import Terminal
+from chandlery.bench.results.folder import RunFolder
 from chandlery.bench.results.history import RawTrial, read_trial
 from chandlery.bench.results.samples import NS_PER_S
-from chandlery.bench.running.campaign import run_probe
 from chandlery.bench.running.preload import preload_orders
 from chandlery.bench.running.session import run_event_loop
+from chandlery.bench.running.sweep import TargetSweep
 from chandlery.bench.running.trial import TrialPlan, run_trial
 from chandlery.bench.targets.launch import Launcher, RunningTarget
 from chandlery.bench.workload.reading import find_scenario, load_scenario
@@ -85,7 +84,8 @@ class LoadLevelResult:
     on_time_session_share: float
     """The fraction of the planned sessions that started on time."""
     orders_per_s: float
-    latency_ms_p50: float
+    latency_ms_p50: float | None
+    """None if the run had too few orders for a median."""
     longest_block_gap_s: float | None
     """The longest time without a new block, or None for a centralized shop."""
     lost_order_count: int
@@ -182,21 +182,19 @@ async def find_max_sustained_session_rate(
     terminal: Terminal,
     cgroup: Path | None = None,
 ) -> float | None:
-    """Search for the highest rate that the deployment sustains. Return it in sessions
+    """Run a load sweep, and return the highest rate that it sustained in sessions
     per second, or None if no rate was sustained.
     """
-    probes: list[ProbeResult] = []
+    sweep = TargetSweep(scenario, RunFolder(folder), target, terminal.print_line)
     async with running_deployment(
         target, scenario, folder, terminal, cgroup
     ) as deployment:
-        while rate := next_probe_rate(scenario, probes):
-            number = len(probes) + 1
-            probe_dir = folder / f"probe-{number}"
-            probe_dir.mkdir()
-            plan = TrialPlan(scenario, scenario.seed, deployment, probe_dir, terminal)
-            probes.append(await run_probe(plan, rate, number))
-            terminal.print_line(probes[-1].outcome_text)
-    return max_sustained_rate(rates_with_majority_verdict(probes))
+        plan = TrialPlan(scenario, scenario.seed, deployment, folder, terminal)
+        for round_number in sweep.pending_rounds:
+            await sweep.run_round(plan, round_number)
+    if not all(audit.passes_all_checks for audit in sweep.loads.audits):
+        raise BenchError(f"{target} failed the audit of its load sweep")
+    return knee_sessions_per_s(sweep.loads.probes)
 
 
 def summarize_trial(name: str, raw: RawTrial, scenario: Scenario) -> LoadLevelResult:
@@ -236,8 +234,7 @@ def summarize_trial(name: str, raw: RawTrial, scenario: Scenario) -> LoadLevelRe
         orders_per_s=result.goodput_orders_per_s,
         latency_ms_p50=result.operations["place_order"].latency_histogram.quantile_ms(
             0.5
-        )
-        or 0,
+        ),
         longest_block_gap_s=block_gap_s,
         lost_order_count=len(accepted_refs - stored_refs),
         failed_checks=tuple(
@@ -265,13 +262,14 @@ def format_row(row: LoadLevelResult, baseline: LoadLevelResult) -> str:
     block_gap = (
         "" if row.longest_block_gap_s is None else f"{row.longest_block_gap_s:.2f} s"
     )
-    ratio = (
-        row.latency_ms_p50 / baseline.latency_ms_p50 if baseline.latency_ms_p50 else 0.0
-    )
+    p50 = "n/a" if row.latency_ms_p50 is None else f"{row.latency_ms_p50:.1f}"
+    ratio = "n/a"
+    if row.latency_ms_p50 is not None and baseline.latency_ms_p50:
+        ratio = f"{row.latency_ms_p50 / baseline.latency_ms_p50:.2f}"
     return (
         f"{row.load_level_name:<18}{row.session_rate:8.0f}{row.on_time_session_share:6.0%}"
         f"{row.orders_per_s:10.0f}{throughput_relative_to_baseline(row, baseline):6.2f}"
-        f"{row.latency_ms_p50:8.0f}{ratio:7.2f}{block_gap:>14}"
+        f"{p50:>8}{ratio:>7}{block_gap:>14}"
         f"{row.lost_order_count:6}{row.peak_memory_mib:6.0f}{row.target_and_generator_cpu_cores[0]:13.2f}"
         f"{row.target_and_generator_cpu_cores[1]:6.2f}"
     )

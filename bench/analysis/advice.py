@@ -408,7 +408,7 @@ def disqualification_of(
     """Return why a target cannot be recommended, or None if it can."""
     if not target.trials:
         return Disqualification.NOT_MEASURED
-    if not all(trial.passes_all_checks for trial in target.trials):
+    if not all(load.passes_all_checks for load in target.audited_loads):
         return Disqualification.FAILED_CORRECTNESS_CHECK
     met_slo = slo_verdict(fixed_rate_trials(result, target))
     if met_slo is False:

@@ -31,8 +31,7 @@ from chandlery.bench.analysis.statistics import (
 )
 from chandlery.bench.analysis.sweep import (
     ProbeResult,
-    max_sustained_rate,
-    rates_with_majority_verdict,
+    knee_sessions_per_s,
 )
 from chandlery.bench.analysis.trial import OperationResult, TrialResult
 from chandlery.bench.analysis.validity import MachineLoad, ValidityCheck
@@ -86,7 +85,7 @@ def save_results(result: RunResult, folder: Path) -> None:
         )
         for target in result.targets
     ]
-    data = {"schema": 1, "targets": _strip_time_series(to_json_data(targets))}
+    data = {"schema": 2, "targets": _strip_time_series(to_json_data(targets))}
     (folder / RESULTS_FILE).write_bytes(orjson.dumps(data) + b"\n")
 
 
@@ -159,12 +158,10 @@ def _recompute_max_sustained_rate(target: TargetResult) -> TargetResult:
     A rate counts as sustained only if most of its measurements passed. Results
     published by earlier releases accepted a rate after a single pass.
     """
-    return replace(
-        target,
-        max_sustained_sessions_per_s=max_sustained_rate(
-            rates_with_majority_verdict(target.probes)
-        ),
-    )
+    if target.sweep_audits:
+        return target
+    knee = knee_sessions_per_s(target.probes)
+    return replace(target, max_sustained_sessions_per_s=knee)
 
 
 def _target_from_figures_json(

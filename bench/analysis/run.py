@@ -11,7 +11,6 @@ its code is executed.
 
 import dataclasses
 import math
-from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from math import comb
 from pathlib import Path
@@ -20,20 +19,28 @@ from typing import Annotated, Any
 
 from chandlery.bench.analysis.metrics import Metric, workload_metrics
 from chandlery.bench.analysis.observations import LimitHitCount, merge_limit_hits
+from chandlery.bench.analysis.orders import CheckResult, OrderVerdict
+from chandlery.bench.analysis.peak import (
+    Peak,
+    PeakRound,
+    count_peak_round,
+    peak_of_rounds,
+)
 from chandlery.bench.analysis.sweep import (
     MaxSustainedThroughput,
     ProbeResult,
     capacity_from_probes,
     judge_probe,
+    knee_sessions_per_s,
+    lowest_failed_rate,
     max_sustained_rate,
-    next_untried_rate,
     rates_with_majority_verdict,
 )
 from chandlery.bench.analysis.terms import (
     WorkloadWording,
     workload_wording,
 )
-from chandlery.bench.analysis.trial import TrialResult, analyse_trial
+from chandlery.bench.analysis.trial import TrialResult, analyse_trial, audit_trial
 from chandlery.bench.errors import ExitCode, read_errors_as_bench_errors
 from chandlery.bench.results.allowance import CpuAllowance
 from chandlery.bench.results.descriptor import TargetDescriptor, parse_descriptor
@@ -47,7 +54,7 @@ from chandlery.bench.results.folder import (
     read_json,
     read_typed_json,
 )
-from chandlery.bench.results.history import read_trial
+from chandlery.bench.results.history import RawTrial, read_trial
 from chandlery.bench.results.json_keys import JsonKey
 from chandlery.bench.results.records import (
     Manifest,
@@ -74,6 +81,44 @@ ALL_COMPONENTS_LABEL, EXTERNAL_DATABASE_LABEL = (
 
 
 @dataclass(frozen=True, slots=True)
+class SweepAudit:
+    """The audit of one load of a sweep, with the fields that a trial has for it."""
+
+    number: int
+    order_verdict: OrderVerdict | None
+    correctness_checks: list[CheckResult]
+
+    @property
+    def passes_all_checks(self) -> bool:
+        """True if no correctness check failed."""
+        return all(check.passed is not False for check in self.correctness_checks)
+
+
+@dataclass(slots=True)
+class SweepLoads:
+    """The results of the loads of one target's sweep."""
+
+    rounds: list[PeakRound] = field(default_factory=list)
+    probes: list[ProbeResult] = field(default_factory=list)
+    audits: list[SweepAudit] = field(default_factory=list)
+
+    def add(self, raw: RawTrial, scenario: Scenario, number: int) -> None:
+        """Analyse and audit the sweep's next load."""
+        metadata = raw.typed_metadata
+        if metadata.closed_loop is None:
+            self.probes.append(judge_probe(raw, scenario, number))
+            if metadata.peak_fraction is None:
+                return  # Earlier releases did not audit their probes.
+        else:
+            # A resumed run replaces the unfinished sweep of an earlier release.
+            self.probes = [p for p in self.probes if p.peak_fraction is not None]
+            if counted := count_peak_round(raw, scenario, number):
+                self.rounds.append(counted)
+        verdict, checks = audit_trial(raw, scenario.workload)
+        self.audits.append(SweepAudit(number, verdict, checks))
+
+
+@dataclass(frozen=True, slots=True)
 class TargetResult:
     """One target's results. They are incomplete if `failure_reason` is set."""
 
@@ -87,6 +132,36 @@ class TargetResult:
         float | None, JsonKey("knee_sessions_per_s")
     ] = None
     is_sweep_aborted: bool = False
+    peak_rounds: list[PeakRound] = field(default_factory=list)
+    sweep_audits: list[SweepAudit] = field(default_factory=list)
+
+    @property
+    def audited_loads(self) -> list[TrialResult | SweepAudit]:
+        """All loads whose writes were to be read back: trials, rounds and steps."""
+        return [*self.trials, *self.sweep_audits]
+
+    @property
+    def has_sweep(self) -> bool:
+        """Whether any load of a sweep was completed."""
+        return bool(self.probes or self.peak_rounds or self.sweep_audits)
+
+    @property
+    def no_throughput_reason(self) -> str:
+        """Why the target's sweep gives no figure although it ran, or ""."""
+        verdicts = [load.order_verdict for load in self.audited_loads]
+        if self.sweep_audits and any(v is not None and v.lost for v in verdicts):
+            return "lost writes"
+        if not all(audit.passes_all_checks for audit in self.sweep_audits):
+            return "failed the audit"
+        return "aborted" if self.is_sweep_aborted else ""
+
+    def peak(self, mix: str | None = None) -> Peak | None:
+        """Return the peak throughput under a mix, by default the scenario's own. Return
+        None if it was not counted, or if the target gets no figure.
+        """
+        if self.no_throughput_reason or not self.peak_rounds:
+            return None
+        return peak_of_rounds(self.peak_rounds, mix or self.peak_rounds[0].mix)
 
     @property
     def representative_trial(self) -> TrialResult:
@@ -130,18 +205,25 @@ class TargetResult:
 
     @property
     def limits_hit(self) -> list[LimitHitCount]:
-        """The target's limits that the load hit, in all trials and probes."""
+        """The target's limits that the load hit, in all trials and its sweep."""
         hits = [hit for trial in self.trials for hit in trial.limits_hit]
+        hits += [hit for counted in self.peak_rounds for hit in counted.limits_hit]
         return merge_limit_hits(
             hits + [hit for p in self.probes for hit in p.limits_hit]
         )
 
     @property
     def has_valid_sweep(self) -> bool:
-        """Whether the load sweep ran to its end, and decided at least one rate."""
-        return not self.is_sweep_aborted and bool(
-            rates_with_majority_verdict(self.probes)
-        )
+        """Whether the load sweep ran to its end with a result. A failed audit is a
+        result about the target, not a flaw of the measurement.
+        """
+        if self.is_sweep_aborted:
+            return False
+        if self.no_throughput_reason:
+            return True
+        if self.peak_rounds:
+            return all(self.peak(counted.mix) for counted in self.peak_rounds)
+        return bool(rates_with_majority_verdict(self.probes))
 
     def machine_cpu_fraction(self, load_name: str) -> float | None:
         """Return the fraction of the machine's CPU that all programs used at a load, as
@@ -281,18 +363,24 @@ class RunResult:
 
     @property
     def is_audited(self) -> bool:
-        """True if there are trials, and the writes of every trial were read back."""
-        trials = [trial for target in self.targets for trial in target.trials]
-        return bool(trials) and all(trial.order_verdict is not None for trial in trials)
+        """True if there are loads, and the writes of every load were read back."""
+        loads = [load for target in self.targets for load in target.audited_loads]
+        return bool(loads) and all(load.order_verdict is not None for load in loads)
 
     @property
     def passes_all_checks(self) -> bool:
-        """True if no check of any trial failed."""
+        """True if no check of any trial or load sweep failed."""
         return all(
-            trial.passes_all_checks
+            load.passes_all_checks
             for target in self.targets
-            for trial in target.trials
+            for load in target.audited_loads
         )
+
+    @property
+    def machine_speeds(self) -> list[float]:
+        """The machine's speed at the reference task before each round of the sweep."""
+        rounds = [counted for target in self.targets for counted in target.peak_rounds]
+        return [counted.machine_speed for counted in rounds if counted.machine_speed]
 
 
 def analyse_run(folder: RunFolder) -> RunResult:
@@ -321,20 +409,26 @@ def analyse_target(folder: RunFolder, name: str, scenario: Scenario) -> TargetRe
     )
     stored = record.descriptor
     descriptor = None if stored is None else parse_descriptor(stored, name)
-    trials, probes = read_trials(folder, name, scenario)
+    trials = _completed_trials(folder, name, scenario)
+    sweep = read_sweep_loads(folder, name, scenario)
     trials += _interrupted_trials(folder, name, scenario, trials)
     if descriptor is not None and descriptor.has_external_database:
         trials = [*map(_drop_resource_totals, trials)]
-    return TargetResult(
+    target = TargetResult(
         name,
         descriptor,
         record.failure_reason,
         record.startup_duration_s,
         trials,
-        probes,
-        max_sustained_rate(rates_with_majority_verdict(probes)),
-        _is_sweep_aborted(record, scenario, probes),
+        sweep.probes,
+        knee_sessions_per_s(sweep.probes),
+        _is_sweep_aborted(record, scenario, sweep),
+        sweep.rounds,
+        sweep.audits,
     )
+    if sweep.audits and target.no_throughput_reason:
+        return replace(target, max_sustained_sessions_per_s=None)
+    return target
 
 
 SWEEP_FINISHED_KEY = "is_sweep_finished"
@@ -342,18 +436,26 @@ SWEEP_FINISHED_KEY = "is_sweep_finished"
 
 
 def _is_sweep_aborted(
-    record: TargetMetadata, scenario: Scenario, probes: Sequence[ProbeResult]
+    record: TargetMetadata, scenario: Scenario, sweep: SweepLoads
 ) -> bool:
-    if scenario.knee is None or not probes:
+    settings = scenario.knee
+    if settings is None or not (sweep.probes or sweep.audits):
         return False
     if record.is_sweep_finished is not None:
         return not record.is_sweep_finished
-    # Earlier releases recorded only the error that ended a sweep.
-    has_more = (
-        next_untried_rate(scenario.knee, rates_with_majority_verdict(probes))
-        is not None
+    # Earlier releases recorded only the error that ended a sweep. Their sweeps were
+    # complete once they had reached a limit or narrowed the range far enough.
+    outcomes = rates_with_majority_verdict(sweep.probes)
+    sustained = max_sustained_rate(outcomes) or 0.0
+    missed = lowest_failed_rate(outcomes) or math.inf
+    lowest = settings.sessions_per_s_min or settings.start_sessions_per_s / 16
+    is_complete = (
+        len(outcomes) >= settings.probes_max
+        or sustained >= settings.sessions_per_s_max
+        or missed <= round(sustained * settings.resolution, 9)
+        or (not sustained and missed / settings.factor < lowest)
     )
-    return bool(record.failures) and has_more
+    return bool(record.failures) and not is_complete
 
 
 def _drop_resource_totals(trial: TrialResult) -> TrialResult:
@@ -375,19 +477,29 @@ def _drop_resource_totals(trial: TrialResult) -> TrialResult:
 def read_trials(
     folder: RunFolder, name: str, scenario: Scenario
 ) -> tuple[list[TrialResult], list[ProbeResult]]:
-    """Return the results of a target's completed trials and load sweep measurements."""
+    """Return the results of a target's completed trials and open-loop steps."""
+    trials = _completed_trials(folder, name, scenario)
+    return trials, read_sweep_loads(folder, name, scenario).probes
+
+
+def _completed_trials(
+    folder: RunFolder, name: str, scenario: Scenario
+) -> list[TrialResult]:
     trials = []
     for number, trial in folder.finished_measurement_folders(name, TRIAL_FOLDER_PREFIX):
         raw = read_trial(trial)
         trial_scenario = derive_scenario_for_stored_trial(scenario, name, raw.metadata)
         trials.append(analyse_trial(raw, trial_scenario, number))
-    probes = [
-        judge_probe(read_trial(probe), scenario, number)
-        for number, probe in folder.finished_measurement_folders(
-            name, SWEEP_PROBE_FOLDER_PREFIX
-        )
-    ]
-    return trials, probes
+    return trials
+
+
+def read_sweep_loads(folder: RunFolder, name: str, scenario: Scenario) -> SweepLoads:
+    """Return the results of the completed loads of a target's sweep."""
+    loads = SweepLoads()
+    folders = folder.finished_measurement_folders(name, SWEEP_PROBE_FOLDER_PREFIX)
+    for number, path in folders:
+        loads.add(read_trial(path), scenario, number)
+    return loads
 
 
 def _interrupted_trials(
@@ -419,9 +531,10 @@ def target_capacity(
     result: RunResult, target: TargetResult, latency_ms: float = math.inf
 ) -> MaxSustainedThroughput | None:
     """Return the target's maximum throughput within both the SLO and the latency limit
-    `latency_ms`. Return None if no measured rate qualifies, or the sweep was aborted.
+    `latency_ms`. Return None if no measured rate qualifies, or the target gets no
+    figure.
     """
-    if target.is_sweep_aborted:
+    if target.no_throughput_reason:
         return None
     return capacity_from_probes(
         target.probes, result.scenario.orders_per_session, latency_ms

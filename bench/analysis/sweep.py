@@ -1,14 +1,13 @@
-"""Judges the probes of a load sweep, and chooses the rate of the next one.
+"""Judges the open-loop steps ("probes") of a load sweep.
 
-    while (rate := next_probe_rate(scenario, probes)) is not None:
-        probes.append(judge_probe(measure(rate), scenario, len(probes) + 1))
+    probes = [judge_probe(read_trial(path), scenario, n) for n, path in folders]
     capacity = capacity_from_probes(probes, scenario.orders_per_session)
 
-The sweep finds the maximum sustained throughput (the "knee") with short measurements at
-fixed rates ("probes"). A probe is sustained if 99.9 % of its orders were acknowledged,
-orders and whole sessions met the latency SLO, and no standing queue built up. The
-result is a range from the highest sustained rate to the lowest missed one. Only valid
-probes vote, and only the two ends of the range are measured repeatedly.
+Each probe offers a fixed fraction of the target's peak (see `peak`). It is sustained if
+99.9 % of its orders were acknowledged, orders and whole sessions met the latency SLO,
+and no standing queue built up. The highest sustained rate is the throughput within the
+SLO (the "knee"). A stored sweep without a peak may hold several probes of one rate, and
+is read by their majority.
 
 Source: Nichols and Jacobson, "Controlling Queue Delay", 2012 (a standing queue shows in
 the minimum queue length, which bursts do not raise).
@@ -49,12 +48,9 @@ from chandlery.bench.results.samples import NS_PER_S, OperationRecord
 from chandlery.bench.workload.scenario import (
     LoadGeneratorLimits,
     Scenario,
-    SweepSettings,
     derive_scenario_for_sweep_step,
 )
 
-RATE_HALVINGS_MAX = 4
-"""By default, the sweep goes down to the first rate halved this many times."""
 ACKNOWLEDGED_ORDER_SHARE_MIN = 0.999
 STRICT_LATENCY_LIMIT_MS = 100.0
 """Reports give the maximum throughput at this latency limit, in addition to the maximum
@@ -69,12 +65,6 @@ BACKLOG_THRESHOLD_SIGMAS = 2.0
 """A standing queue counts only if it also exceeds the random variation in the number of
 arrivals by this many standard deviations.
 """
-PROBES_TO_CONFIRM_FAILURE = 3
-"""The upper end of the range needs a majority of at least this many probes, because one
-stall can make a probe miss, whereas nothing makes a target faster by chance.
-"""
-INVALID_PROBES_PER_RATE_MAX = 2
-"""After this many invalid probes, a rate counts as not measurable on this machine."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,6 +111,8 @@ class ProbeResult:
     machine_cpu_fraction: Annotated[float | None, JsonKey("machine_share")] = None
     blocks_per_s: float = 0.0
     rate_unit: Annotated[str, JsonKey("unit")] = SHOP_WORDING.rate_unit
+    peak_fraction: float | None = None
+    """The entry of `knee.steps`, or None in a stored sweep without a peak."""
 
     @property
     def sustained(self) -> bool:
@@ -166,14 +158,7 @@ class ProbeResult:
     @property
     def disturbance_reason(self) -> str:
         """What other than the target may have limited this probe, or ""."""
-        failed = {check.name for check in self.validity_checks if not check.passes}
-        if WORKLOAD_ERRORS_CHECK_NAME in failed:
-            return WORKLOAD_ERRORS_CHECK_NAME
-        if MACHINE_CPU_CHECK_NAME in failed:
-            return "machine out of CPU"
-        if OBSERVER_LAG_CHECK_NAME in failed:
-            return "block observer fell behind"
-        return "generator at its limit" if failed else ""
+        return disturbance_from_checks(self.validity_checks)
 
     @property
     def is_valid(self) -> bool:
@@ -181,6 +166,18 @@ class ProbeResult:
         neither a late load generator nor a busy machine makes a target faster.
         """
         return self.sustained or not self.disturbance_reason
+
+
+def disturbance_from_checks(checks: Sequence[ValidityCheck]) -> str:
+    """Return what other than the target may have limited a load, or ""."""
+    failed = {check.name for check in checks if not check.passes}
+    if WORKLOAD_ERRORS_CHECK_NAME in failed:
+        return WORKLOAD_ERRORS_CHECK_NAME
+    if MACHINE_CPU_CHECK_NAME in failed:
+        return "machine out of CPU"
+    if OBSERVER_LAG_CHECK_NAME in failed:
+        return "block observer fell behind"
+    return "generator at its limit" if failed else ""
 
 
 # Judging one probe
@@ -208,7 +205,7 @@ def judge_probe(raw: RawTrial, scenario: Scenario, number: int) -> ProbeResult:
     p50_ms, quantile_ms = _p50_and_slo_quantile_ms(orders, probe)
     slo_result = evaluate_slo(objective, measured, raw.generator_lag_samples, workload)
     first, last = backlog_at_start_and_end(raw.records, start_s, end_s)
-    limits = _validity_limits_for_probe(objective.order_latency_ms)
+    limits = validity_limits_for_sweep(objective.order_latency_ms)
     checks = validity_checks(raw, measured, probe.phases, limits)
     checks += observer_lag_checks(raw, orders, objective)
     reasons = _failure_reasons(probe, given_up_s, (len(orders), ok_count), quantile_ms)
@@ -220,10 +217,7 @@ def judge_probe(raw: RawTrial, scenario: Scenario, number: int) -> ProbeResult:
     ):
         reasons.append(f"backlog grew from {first:.0f} to {last:.0f} operations")
     reasons += _failure_reasons_from_checks(checks)
-    servers, machine_share = _server_and_machine_cpu_use(raw, start_ns, end_ns)
-    blocks = sum(
-        start_ns <= b.get("final_ns", -1) < end_ns for b in raw.client_observations
-    )
+    servers, machine_share = server_and_machine_cpu_use(raw, start_ns, end_ns)
     return ProbeResult(
         number=number,
         sessions_per_s=rate,
@@ -234,15 +228,23 @@ def judge_probe(raw: RawTrial, scenario: Scenario, number: int) -> ProbeResult:
         backlog_in_first_third=first,
         min_backlog_in_last_third=last,
         aborted_at_s=given_up_s,
-        validity_checks=checks + _machine_cpu_checks(servers, machine_share),
+        validity_checks=checks + machine_cpu_checks(servers, machine_share),
         reasons_not_sustained=reasons,
         limits_hit=limits_hit_in_trial(raw),
         completed_orders_per_s=_completed_orders_per_s(all_orders, start_ns, end_ns),
         server_loads=servers,
         machine_cpu_fraction=machine_share,
-        blocks_per_s=blocks / seconds,
+        blocks_per_s=blocks_per_s_between(raw, start_ns, end_ns),
+        peak_fraction=raw.typed_metadata.peak_fraction,
         rate_unit=workload_wording(workload).rate_unit,
     )
+
+
+def blocks_per_s_between(raw: RawTrial, start_ns: float, end_ns: float) -> float:
+    """Return the rate at which a chain finalized blocks in a period."""
+    times_ns = (line.get("final_ns", -1) for line in raw.client_observations)
+    blocks = sum(start_ns <= at_ns < end_ns for at_ns in times_ns)
+    return blocks * NS_PER_S / max(end_ns - start_ns, 1)
 
 
 def _failure_reasons_from_checks(checks: list[ValidityCheck]) -> list[str]:
@@ -255,7 +257,7 @@ def _failure_reasons_from_checks(checks: list[ValidityCheck]) -> list[str]:
     ]
 
 
-def _validity_limits_for_probe(latency_limit_ms: float) -> LoadGeneratorLimits:
+def validity_limits_for_sweep(latency_limit_ms: float) -> LoadGeneratorLimits:
     """Return the validity limits of a probe whose SLO has this latency limit."""
     # Allow the load generator a scheduling delay of STALL_THRESHOLD_FRACTION_OF_SLO
     # times the SLO's latency limit, whatever the scenario says. A smaller delay could
@@ -352,7 +354,7 @@ def backlog_at_start_and_end(
     return median(averages[:third]), min(averages[-max(2, third) :])
 
 
-def _server_and_machine_cpu_use(
+def server_and_machine_cpu_use(
     raw: RawTrial, start_ns: float, end_ns: float
 ) -> tuple[list[ServerLoad], float | None]:
     """Return each server's CPU use in a period, and how busy the machine was."""
@@ -378,7 +380,7 @@ def _server_and_machine_cpu_use(
     return servers, busy_s / seconds / last["machine"]["cores"]
 
 
-def _machine_cpu_checks(
+def machine_cpu_checks(
     servers: Sequence[ServerLoad], machine_share: float | None
 ) -> list[ValidityCheck]:
     """Return the check that the machine could supply the servers' allowances. It fails
@@ -397,7 +399,7 @@ def _machine_cpu_checks(
     ]
 
 
-# Choosing the next rate
+# The verdict on each rate
 
 
 @dataclass(frozen=True, slots=True)
@@ -424,28 +426,6 @@ def lowest_failed_rate(tried: Sequence[OfferedRateOutcome]) -> float | None:
     return min((t.sessions_per_s for t in tried if not t.is_sustained), default=None)
 
 
-def next_untried_rate(
-    search: SweepSettings, tried: Sequence[OfferedRateOutcome]
-) -> float | None:
-    """Return the next new rate to try, or None if the range is narrow enough."""
-    if not tried:
-        return search.start_sessions_per_s
-    if len(tried) >= search.probes_max:
-        return None
-    max_rate, failed_rate = max_sustained_rate(tried), lowest_failed_rate(tried)
-    if failed_rate is None:
-        assert max_rate is not None, "what was not refused was sustained"
-        if max_rate >= search.sessions_per_s_max:
-            return None
-        return min(search.factor * max_rate, search.sessions_per_s_max)
-    if max_rate is None:
-        lower = failed_rate / search.factor
-        floor = search.start_sessions_per_s / 2**RATE_HALVINGS_MAX
-        return lower if lower >= (search.sessions_per_s_min or floor) else None
-    is_close = round(failed_rate / max_rate, 9) <= search.resolution
-    return None if is_close else (max_rate + failed_rate) / 2
-
-
 def probes_by_rate(probes: Sequence[ProbeResult]) -> dict[float, list[ProbeResult]]:
     """Group the load sweep's measurements by rate, in the order of the sweep."""
     grouped: dict[float, list[ProbeResult]] = {}
@@ -467,53 +447,24 @@ def count_passes_minus_failures(
     )
 
 
-def _has_majority_verdict(probes: Sequence[ProbeResult], repeats: int) -> bool:
-    """Return whether the majority of up to `repeats` valid probes is known."""
-    return abs(count_passes_minus_failures(probes)) > max(
-        0, repeats - sum(p.is_valid for p in probes)
-    )
-
-
 def rates_with_majority_verdict(
-    probes: Sequence[ProbeResult], repeats: int = 1
+    probes: Sequence[ProbeResult],
 ) -> list[OfferedRateOutcome]:
-    """Return the rates at which the majority of `repeats` valid probes is known."""
+    """Return the rates that their valid probes show to be sustained or missed."""
     return [
-        OfferedRateOutcome(rate, count_passes_minus_failures(group) > 0)
+        OfferedRateOutcome(rate, margin > 0)
         for rate, group in probes_by_rate(probes).items()
-        if _has_majority_verdict(group, repeats)
+        if (margin := count_passes_minus_failures(group))
     ]
 
 
-def next_probe_rate(scenario: Scenario, probes: Sequence[ProbeResult]) -> float | None:
-    """Return the rate of the sweep's next probe, or None if the sweep is finished.
-
-    One valid probe per rate narrows the range. Its two ends are then repeated, and the
-    search continues if that overturns one of them.
+def knee_sessions_per_s(probes: Sequence[ProbeResult]) -> float | None:
+    """Return the highest sustained rate, or None. A missed step below it does not lower
+    it, because one stall can fail a step, whereas no target is faster by chance.
     """
-    sweep, rates = scenario.knee, probes_by_rate(probes)
-    assert sweep is not None, "the scenario was checked when it was read"
-
-    def needs_probe(rate: float, repeats: int) -> bool:
-        invalid = sum(not probe.is_valid for probe in rates[rate])
-        return invalid < INVALID_PROBES_PER_RATE_MAX and not _has_majority_verdict(
-            rates[rate], repeats
-        )
-
-    if undecided := [rate for rate in rates if needs_probe(rate, 1)]:
-        return undecided[0]
-    # A rate that cannot be measured bounds the search as a missed rate does.
-    outcomes = [
-        OfferedRateOutcome(rate, count_passes_minus_failures(group) > 0)
-        for rate, group in rates.items()
-    ]
-    if (new_rate := next_untried_rate(sweep, outcomes)) is not None:
-        return new_rate
-    ends = (
-        (lowest_failed_rate(outcomes), max(PROBES_TO_CONFIRM_FAILURE, sweep.repeats)),
-        (max_sustained_rate(outcomes), sweep.repeats),
-    )
-    return next((r for r, repeats in ends if r and needs_probe(r, repeats)), None)
+    if any(probe.peak_fraction is None for probe in probes):
+        return max_sustained_rate(rates_with_majority_verdict(probes))
+    return max((p.sessions_per_s for p in probes if p.sustained), default=None)
 
 
 # The result of a sweep
@@ -552,7 +503,7 @@ def capacity_from_probes(
     """
     rates, max_rate = (
         probes_by_rate(probes),
-        max_sustained_rate(rates_with_majority_verdict(probes)) or 0.0,
+        knee_sessions_per_s(probes) or 0.0,
     )
     passing_rates = [
         r

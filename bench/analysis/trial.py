@@ -193,7 +193,7 @@ def analyse_trial(raw: RawTrial, scenario: Scenario, number: int) -> TrialResult
     baseline = records_in_phase(raw.records, scenario, "baseline")
     all_orders = filter_records(raw.records, lambda r: r.operation in workload.counted)
     orders = records_in_phase(all_orders, scenario, "baseline")
-    verdict, checks = _audit_trial(raw, workload)
+    verdict, checks = audit_trial(raw, workload)
     lost = None if verdict is None else set(verdict.lost)
     return TrialResult(
         number=number,
@@ -433,7 +433,7 @@ def _success_rate(records: Sequence[OperationRecord]) -> float:
     return sum(r.outcome == "ok" for r in records) / len(records) if records else 0.0
 
 
-def _audit_trial(
+def audit_trial(
     raw: RawTrial, workload: WorkloadProfile
 ) -> tuple[OrderVerdict | None, list[CheckResult]]:
     """Audit a trial's writes. A read-back that exists but was not made fails its check,

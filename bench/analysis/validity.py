@@ -101,7 +101,7 @@ def validity_checks(
     # After a stall, one sample can cover more than a second, so cap CPU use at one
     # core.
     cpu_shares = (min(1.0, line["generator_cpu_ms"] / 1000) for line in samples)
-    extra_checks = _trial_disturbance_checks(raw)
+    extra_checks = trial_disturbance_checks(raw)
     unsent_max = min(limits.dropped_share, UNSENT_LOAD_SHARE_MAX)
     after_fault = filter_records(
         raw.records, lambda r: r.intended_ns >= phases.fault_at_s * NS_PER_S
@@ -115,7 +115,7 @@ def validity_checks(
         )
     return [
         *extra_checks,
-        *_workload_error_checks(raw.records),
+        *workload_error_checks(raw.records),
         ValidityCheck(
             "generator lag p99",
             lag_ms,
@@ -155,7 +155,7 @@ WORKLOAD_ERRORS_CHECK_NAME = "errors in the workload"
 WORKLOAD_ERROR_SHARE_MAX = 0.001
 
 
-def _workload_error_checks(records: Sequence[OperationRecord]) -> list[ValidityCheck]:
+def workload_error_checks(records: Sequence[OperationRecord]) -> list[ValidityCheck]:
     """Return a check of the operations that failed in the workload's code, if any."""
     reasons = Counter(map(failure_reason, filter(is_workload_failure, records)))
     if not reasons:
@@ -169,7 +169,7 @@ def _workload_error_checks(records: Sequence[OperationRecord]) -> list[ValidityC
     return [ValidityCheck(WORKLOAD_ERRORS_CHECK_NAME, count, allowed, "times", message)]
 
 
-def _trial_disturbance_checks(raw: RawTrial) -> list[ValidityCheck]:
+def trial_disturbance_checks(raw: RawTrial) -> list[ValidityCheck]:
     """Return the extra validity checks of a trial in which a fault's command failed, a
     user injected faults manually, or the load was interrupted. If the trial recorded
     how long a cluster's host was silent, that time is checked too.
@@ -355,7 +355,7 @@ def measure_machine_load(
         if not g.passes
     ]
     # Disturbances and errors in the workload's code do not indicate a busy machine.
-    disturbances = _trial_disturbance_checks(raw)
+    disturbances = trial_disturbance_checks(raw)
     load_checks = tuple(
         check
         for check in failed_checks

@@ -391,11 +391,14 @@ class LoadGenerator:
         self._scheduled_sessions = visits
         self._clock: LoadClock
         self._history_writer: LineWriter
-        self._active_session_tasks: set[asyncio.Task[None]] = set()
+        self._active_session_tasks: set[asyncio.Task[bool]] = set()
         self._arrivals_stopped = False
-        self._step_start_deadline_ns = self._response_deadline_ns = sys.maxsize
+        # No operation starts after this time. Those in progress still run to their end,
+        # so that none is applied after the audit.
+        self._step_start_deadline_ns = sys.maxsize
         if scenario.ends_with_load:
-            self._set_load_end_time(int(scenario.phases.load_duration_s * NS_PER_S))
+            load_s = scenario.phases.load_duration_s
+            self._step_start_deadline_ns = int(load_s * NS_PER_S)
         self._deadlines = DeadlineQueue()
         self._cpu_burst_baseline_s = math.inf
         self.counts = OperationCounts()
@@ -413,21 +416,9 @@ class LoadGenerator:
         """Stop new arrivals, and let the sessions in progress finish."""
         self._arrivals_stopped = True
         if self._scenario.ends_with_load:
-            self._set_load_end_time(
-                min(self._step_start_deadline_ns, self._clock.now_ns())
+            self._step_start_deadline_ns = min(
+                self._step_start_deadline_ns, self._clock.now_ns()
             )
-
-    def _set_load_end_time(self, end_ns: int) -> None:
-        """Stop starting new operations at `end_ns`.
-
-        Operations in progress then get twice the SLO's latency limit to finish. A later
-        response would miss the SLO anyway.
-        """
-        slo_ns = int(self._scenario.objective.order_latency_ms * NS_PER_MS)
-        self._step_start_deadline_ns, self._response_deadline_ns = (
-            end_ns,
-            end_ns + 2 * slo_ns,
-        )
 
     async def run(
         self, clock: LoadClock, history: LineWriter, lag: LineWriter
@@ -487,15 +478,17 @@ class LoadGenerator:
             not is_over_budget and len(self._active_session_tasks) < ACTIVE_SESSIONS_MAX
         )
 
-    async def _run_session(self, session: Session) -> None:
-        """Run one client session, pausing for a think time between its steps."""
+    async def _run_session(self, session: Session) -> bool:
+        """Run one client session, pausing for a think time between its steps. Return
+        whether all of its steps succeeded.
+        """
         intended_ns = int(session.start_s * NS_PER_S)
         order: str | None = None
         for position, step in enumerate(session.steps):
             if position:
                 intended_ns = self._clock.now_ns() + int(step.think_ms * NS_PER_MS)
                 if intended_ns >= self._step_start_deadline_ns:
-                    return
+                    return False
                 await self._clock.sleep_until(intended_ns)
             operation = Operation(session, position, step, order)
             self.operations_in_flight[session.number] = operation, self._clock.now_ns()
@@ -507,7 +500,8 @@ class LoadGenerator:
             order = record.order or order
             if record.outcome != RequestOutcome.OK:
                 self.counts.unsuccessful_count += 1
-                return
+                return False
+        return True
 
     def _is_slo_miss(self, record: OperationRecord) -> bool:
         """Return whether `record` is a counted operation that missed the SLO, ignoring
@@ -526,7 +520,6 @@ class LoadGenerator:
     ) -> OperationRecord:
         """Attempt an operation until it succeeds or the customer gives up."""
         deadline_ns = intended_ns + int(self._scenario.patience_ms * NS_PER_MS)
-        deadline_ns = min(deadline_ns, self._response_deadline_ns)
         if not self._scenario.workload.is_builtin:
             return await self._run_workload_method(operation, intended_ns, deadline_ns)
         attempts: list[RequestAttempt] = []

@@ -28,6 +28,7 @@ credentials and funded accounts are sent as bytes, not as paths.
 import asyncio
 import gc
 import heapq
+import math
 import platform
 import shutil
 import signal
@@ -69,6 +70,12 @@ from chandlery.bench.load.actors import (
     connect_scheduler,
     import_distributed,
 )
+from chandlery.bench.load.closed_loop import (
+    ClientStatus,
+    ClosedLoopGenerator,
+    combine_client_statuses,
+    make_load_generator,
+)
 from chandlery.bench.load.factory import make_adapter
 from chandlery.bench.load.generator import (
     GeneratorStats,
@@ -95,7 +102,7 @@ from chandlery.bench.results.samples import (
     iterate_records,
     read_json_lines,
 )
-from chandlery.bench.workload.scenario import Scenario
+from chandlery.bench.workload.scenario import LOAD_DURATION_S_MAX, Scenario
 from chandlery.bench.workload.schedule import (
     count_customers_in_shard,
     global_customer_number,
@@ -220,6 +227,12 @@ class LoadWorker(Actor):
             self._generator.stop_arrivals()
         return self._generator.counts
 
+    async def set_clients(self, count: int) -> ClientStatus:
+        """Set the number of this generator's clients under a closed loop."""
+        if not isinstance(self._generator, ClosedLoopGenerator):
+            raise BenchError("this generator has not prepared a closed loop")
+        return await self._run_in_own_loop(self._generator.set_clients(count))
+
     async def interrupt(self) -> dict[str, int]:
         """Cancel the load, and return the sizes of the sample files in bytes."""
         await self._run_in_own_loop(self._cancel_load())
@@ -307,7 +320,7 @@ class LoadWorker(Actor):
         await adapter.open()
         plan = make_schedule(scenario, assignment.seed, assignment.workload_item_count)
         sessions: Sequence[Any] = renumbered_sessions_of_shard(plan, *shard)
-        self._generator = LoadGenerator(scenario, adapter, sessions)
+        self._generator = make_load_generator(scenario, adapter, sessions)
         if not sessions[:1]:
             return ProvisionedCustomers({}, {})
         await adapter.adopt_setup_result(
@@ -522,6 +535,14 @@ class DistributedLoadGenerator:
         """Stop new arrivals. The workers are notified at the next poll."""
         self._arrivals_stopped = True
 
+    async def set_clients(self, count: int) -> ClientStatus:
+        """Divide a closed loop's clients among the generators, rounding up, and return
+        their status. 0 ends the load.
+        """
+        share = math.ceil(count / len(self._pool))
+        calls = [worker.set_clients(share) for worker in self._pool.load_workers]
+        return combine_client_statuses(await _call_all_workers(calls))
+
     async def provision(self, progress: ProgressCallback) -> dict[str, float]:
         """Let each load generator create its customers. Then pass all accounts to this
         process's client, which needs them to check the stored orders.
@@ -680,6 +701,8 @@ def sum_provision_stats(prepared: Sequence[ProvisionedCustomers]) -> dict[str, f
 
 def max_load_duration_s(scenario: Scenario) -> float:
     """Return the maximum duration of the load, including its last session."""
+    if scenario.is_closed_loop:
+        return LOAD_DURATION_S_MAX  # The calls that steer it notice a silent generator.
     steps = max(len(kind.steps) for kind in scenario.sessions)
     session_s = steps * (scenario.patience_ms + scenario.think.max_ms) / 1000
     return (

@@ -43,7 +43,7 @@ def audit_section(result: RunResult) -> Section:
         return Section(title, [Paragraph(audit_summary(result))])
     kinds = [kind for kind in ANOMALY_CATEGORIES if is_shop or kind != "altered"]
     for target in result.measured_targets:
-        verdicts = [trial.order_verdict for trial in target.trials]
+        verdicts = [load.order_verdict for load in target.audited_loads]
         audits = [v for v in verdicts if v is not None]
         cells = [
             number_cell(sum(v.acknowledged_count for v in audits)),
@@ -75,12 +75,9 @@ def _correctness_check_table(result: RunResult) -> ReportTable:
     """
     rows: list[ReportRow] = []
     for target in result.measured_targets:
-        for name in [
-            check.name for check in target.representative_trial.correctness_checks
-        ]:
-            checks = [
-                c for t in target.trials for c in t.correctness_checks if c.name == name
-            ]
+        all_checks = [c for t in target.audited_loads for c in t.correctness_checks]
+        for name in dict.fromkeys(check.name for check in all_checks):
+            checks = [check for check in all_checks if check.name == name]
             passed = sum(check.passed is True for check in checks)
             failed = [check for check in checks if check.passed is False]
             verdict_cell = ReportCell("not checked", None, "note")

@@ -29,6 +29,7 @@ from chandlery.bench.report.machine import (
     hybrid_cpu_caveats,
     storage_caveats,
 )
+from chandlery.bench.report.peak import machine_drift
 from chandlery.bench.report.ratios import pairwise_comparisons
 from chandlery.bench.report.throughput import cpu_allowance_caveat
 from chandlery.bench.report.trust import describe_operator_risk
@@ -96,7 +97,7 @@ def _serious_caveats(result: RunResult) -> Iterator[str]:
     if (cluster := cluster_manifest_entry(result)) is not None:
         yield from cluster_caveats(result, cluster)
     else:
-        if any(target.probes for target in result.targets):
+        if any(target.has_sweep for target in result.targets):
             yield cpu_allowance_caveat(result.cpu_allowance)
         yield _shared_machine_caveat(result)
         yield from hybrid_cpu_caveats(result)
@@ -206,8 +207,8 @@ def _shared_machine_caveat(result: RunResult) -> str:
 def measurement_precision_caveat(result: RunResult) -> str:
     """Return a caveat about the precision of the results, or "" if there is none.
 
-    Two things can limit the precision: too few trials, and the step size of the search
-    for the maximum throughput.
+    It is limited by too few trials, by short steps of the load sweep, and by drift in
+    the machine's speed.
     """
     load = (result.equal_rate_load_names or result.load_level_names)[0]
     min_trials = min(
@@ -219,13 +220,11 @@ def measurement_precision_caveat(result: RunResult) -> str:
         parts.append(
             f"{format_count(min_trials, 'valid trial')}, so no confidence intervals"
         )
-    if (sweep := result.scenario.knee) is not None:
-        probes = (
-            f" and {sweep.orders:,}+ {result.wording.plural_noun}"
-            if sweep.orders
-            else ""
-        )
-        parts.append(f"sweep steps of {(sweep.resolution - 1) * 100:.0f} %{probes}")
+    sweep = result.scenario.knee
+    if sweep and sweep.orders and any(target.probes for target in result.targets):
+        parts.append(f"sweep steps of {sweep.orders:,}+ {result.wording.plural_noun}")
+    if (drift := machine_drift(result)) is not None:
+        parts.append(f"the machine's speed drifted by {drift * 100:.0f} %")
     text = "; ".join(parts)
     return text and f"Precision: {text}."
 
@@ -244,7 +243,9 @@ def _list_omitted_measurements(result: RunResult) -> list[str]:
         if fault.not_injected_reason is None
     }
     descriptors = [t.descriptor for t in result.measured_targets if t.descriptor]
-    unmeasured = [] if any(t.probes for t in result.targets) else ["maximum throughput"]
+    unmeasured = (
+        [] if any(t.has_sweep for t in result.targets) else ["maximum throughput"]
+    )
     if not faulted_roles:
         unmeasured.append("failures")
     elif "balancer" not in faulted_roles and any(

@@ -100,7 +100,7 @@ def load_sweep_chart(result: RunResult) -> Chart | None:
             )
         ]
         for target in result.targets
-        if _valid_probes(target.probes)
+        if _valid_probes(target.probes) and not target.no_throughput_reason
     }
     if not curves:
         return None

@@ -22,6 +22,7 @@ from chandlery.bench.analysis.sweep import ProbeResult
 from chandlery.bench.analysis.terms import workload_wording
 from chandlery.bench.analysis.trial import OperationResult, TrialResult
 from chandlery.bench.report.caveats import executor_names
+from chandlery.bench.report.peak import machine_speed_as_json, peak_as_json
 from chandlery.bench.report.ratios import TargetComparison, pairwise_comparisons
 from chandlery.bench.report.scaling import capacity_projection_as_json
 from chandlery.bench.report.summary import opening_summary
@@ -49,6 +50,7 @@ def run_as_json(result: RunResult) -> dict[str, Any]:
         ],
         "targets": [_target_json(result, target) for target in result.targets],
         "allowance": as_json_dict(result.cpu_allowance),
+        "machine_speed": machine_speed_as_json(result),
         "projection": capacity_projection_as_json(result),
         "answer": _recommendation_json(result),
         "ratios": [
@@ -108,12 +110,27 @@ def _target_json(result: RunResult, target: TargetResult) -> dict[str, Any]:
         "executors": executor_names(target),
         "knee_sessions_per_s": target.max_sustained_sessions_per_s,
         "is_sweep_aborted": target.is_sweep_aborted,
+        "no_throughput_reason": target.no_throughput_reason or None,
+        "peak": peak_as_json(target.peak()),
+        "peak_by_mix": {
+            mix.name: peak_as_json(target.peak(mix.name))
+            for mix in result.scenario.mixes
+        },
+        "sweep_audits": [
+            {
+                "load": audit.number,
+                "checks_pass": audit.passes_all_checks,
+                "orders": audit.order_verdict
+                and audit.order_verdict.counts_by_category,
+            }
+            for audit in target.sweep_audits
+        ],
         "server_cores": {
             server.name: server.allowed_cores for server in cpu_limited_servers(target)
         },
         "throughput": [
             _throughput_json(result, target, latency_ms)
-            for latency_ms in (latency_limits_ms(result) if target.probes else ())
+            for latency_ms in (latency_limits_ms(result) if target.has_sweep else ())
         ],
         "outages": [
             _outage_json(outage)

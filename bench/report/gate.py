@@ -126,8 +126,8 @@ def _fully_measured_condition(
 def _correctness_condition(target: TargetResult) -> PassFailCondition:
     failed = [
         f"{check.name} ({check.detail})"
-        for trial in target.trials
-        for check in trial.correctness_checks
+        for load in target.audited_loads
+        for check in load.correctness_checks
         if check.passed is False
     ]
     detail = "; ".join(failed) or f"every check of {len(target.trials)} trial(s) passed"

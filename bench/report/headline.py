@@ -34,6 +34,7 @@ from chandlery.bench.report.ratios import format_confidence_interval
 from chandlery.bench.report.throughput import (
     bottleneck_cell,
     latency_limits_ms,
+    peak_cell,
     per_server_throughput_cell,
     server_count_and_size_cell,
     throughput_cell,
@@ -123,7 +124,15 @@ def _throughput_rows(result: RunResult) -> list[ReportRow]:
             result, label, lambda t: throughput_cell(result, t, latency_ms)
         )
 
-    title = f"Maximum sustained throughput, {result.wording.rate_unit}"
+    def peak_row(mix: str) -> ReportRow | None:
+        label = f"Peak, {mix}" if result.scenario.mixes else "Peak (range of rounds)"
+        return _build_row_with_cell_per_target(
+            result, label, lambda t: peak_cell(result, t, mix)
+        )
+
+    peak_rows = [peak_row(mix) for mix in result.scenario.mix_names]
+    subject = "Throughput" if any(peak_rows) else "Maximum sustained throughput"
+    title = f"{subject}, {result.wording.rate_unit}"
     limits = latency_limits_ms(result)
     if not result.cpu_allowance.limit_method:
         title += ", not ranked"
@@ -131,6 +140,7 @@ def _throughput_rows(result: RunResult) -> list[ReportRow]:
         limits = limits[-1:]  # A fraction of a core lengthens every latency.
     return _rows_under_heading(
         title,
+        *peak_rows[:1],
         *map(limit_row, limits),
         _build_row_with_cell_per_target(result, "Servers", server_count_and_size_cell),
         _build_row_with_cell_per_target(
@@ -139,6 +149,7 @@ def _throughput_rows(result: RunResult) -> list[ReportRow]:
         _build_row_with_cell_per_target(
             result, "Limited by", lambda t: bottleneck_cell(result, t)
         ),
+        *peak_rows[1:],
     )
 
 
@@ -149,7 +160,7 @@ def _latency_rows_from_load_sweep(result: RunResult) -> list[ReportRow]:
     """Return fallback table rows for order latency.
 
     The rows are needed only if the fixed-rate trials yielded no p99 latency. The values
-    come from the search for the maximum throughput, at its first request rate. A sweep
+    come from a stored sweep without a peak, whose first rate all targets share. A sweep
     under a CPU allowance has no comparable latencies.
     """
     sweep, load = result.scenario.knee, result.load_level_names[0]
@@ -159,6 +170,8 @@ def _latency_rows_from_load_sweep(result: RunResult) -> list[ReportRow]:
         for target in result.measured_targets
     )
     if sweep is None or has_p99 or result.cpu_allowance.limit_method:
+        return []
+    if any(target.peak_rounds for target in result.targets):
         return []
 
     def row(quantile: float, field: str) -> ReportRow | None:

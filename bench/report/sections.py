@@ -30,6 +30,7 @@ from chandlery.bench.report.headline import (
 )
 from chandlery.bench.report.hosts import hosts_section
 from chandlery.bench.report.method import method_section, rejected_trials_table
+from chandlery.bench.report.peak import peak_section
 from chandlery.bench.report.ratios import target_comparison_table
 from chandlery.bench.report.regions import regions_section
 from chandlery.bench.report.scaling import (
@@ -102,6 +103,7 @@ def detail_sections(result: RunResult, shared: Collection[str] = ()) -> list[Sec
         regions_section(result),
         hosts_section(result),
         capacity_projection_section(result),
+        peak_section(result),
         _sweep_section(result),
         _build_all_metrics_section(result),
         failures_section(result),
@@ -193,6 +195,8 @@ def _sweep_section(result: RunResult) -> Section:
     percentile = quantile_name(result.scenario.slo_for_load_sweep.order_quantile)
     rows: list[ReportRow] = []
     for target in result.targets:
+        if target.sweep_audits and target.no_throughput_reason:
+            continue
         for probe in target.probes:
             outcome_cell = ReportCell("sustained", None, "good")
             if not probe.sustained:
@@ -227,10 +231,9 @@ def _sweep_section(result: RunResult) -> Section:
         *("generator CPU", "busiest server", "result"),
     )
     explanation = (
-        f"A probe is sustained if 99.9 % of its {wording.plural_noun} are "
+        f"An open-loop step is sustained if 99.9 % of its {wording.plural_noun} are "
         f"acknowledged, {charts.slo_operation_names(result, 'and')} meet the latency "
-        "SLO, and the backlog does not grow. A rate is sustained if most of its valid "
-        "probes are."
+        "SLO, and the backlog does not grow."
     )
     blocks: list[ReportBlock] = (
         [ReportTable(header, rows), Paragraph(explanation, "soft")] if rows else []

@@ -216,9 +216,8 @@ def audit_summary(result: RunResult) -> str:
     """Return the sentences that state the result of the audit."""
     wording = result.wording
     trials = [trial for target in result.measured_targets for trial in target.trials]
-    audits = [
-        trial.order_verdict for trial in trials if trial.order_verdict is not None
-    ]
+    loads = [load for target in result.targets for load in target.audited_loads]
+    audits = [load.order_verdict for load in loads if load.order_verdict is not None]
     sentences = (
         [_data_loss_sentence(audits, result)]
         if audits or result.workload.is_builtin
@@ -256,7 +255,7 @@ def _data_loss_sentence(audits: Sequence[OrderVerdict], result: RunResult) -> st
     audited_targets = [
         t.name
         for t in result.measured_targets
-        if any(x.order_verdict for x in t.trials)
+        if any(x.order_verdict for x in t.audited_loads)
     ]
     if not result.workload.is_builtin and len(audited_targets) < len(
         result.measured_targets
@@ -282,13 +281,23 @@ def describe_run_problems(result: RunResult) -> list[str]:
         if target.failure_reason is not None:
             state = "was abandoned" if target.trials else "was not measured"
             lines.append(f"{target.name} {state}: {target.failure_reason}")
-        elif result.scenario.knee is not None and not target.probes:
+        elif result.scenario.knee is not None and not target.has_sweep:
             lines.append(f"{target.name}: the load sweep was not run.")
-        elif target.probes and not target.has_valid_sweep:
+        elif target.has_sweep and not target.has_valid_sweep:
             reason = "was aborted" if target.is_sweep_aborted else "had no valid probe"
+            errors = (counted.invalid_reason for counted in target.peak_rounds)
+            if not target.is_sweep_aborted and (error := max(errors, default="")):
+                reason = f"had no valid round ({error})"
             lines.append(f"{target.name}: the load sweep is INVALID: it {reason}.")
         if disqualification_of(result, target) is Disqualification.MISSED_SLO:
             lines.append(f"{target.name} {_slo_miss_text(result, target)}.")
+        lines += [
+            f"{target.name}, load {audit.number} of the sweep FAILED the check "
+            f"'{check.name}': {check.detail}."
+            for audit in target.sweep_audits
+            for check in audit.correctness_checks
+            if check.passed is False
+        ]
         for trial in target.trials:
             trial_label = f"{target.name}, trial {trial.number}"
             lines += [

@@ -1,8 +1,9 @@
-"""Describes the result of a load sweep: its range, its servers and its bottleneck."""
+"""Describes a load sweep: its peak, its range, its servers and its bottleneck."""
 
 import math
 from collections.abc import Sequence
 
+from chandlery.bench.analysis.peak import Peak
 from chandlery.bench.analysis.run import RunResult, TargetResult, target_capacity
 from chandlery.bench.analysis.sweep import (
     SATURATED_CPU_FRACTION,
@@ -71,6 +72,47 @@ def throughput_range_text(capacity: MaxSustainedThroughput, servers: float = 1) 
     return f"{low} to {format_number(capacity.unsustained_orders_per_s / servers)}"
 
 
+def peak_text(peak: Peak) -> str:
+    """Format a peak's median, followed by its lowest and highest round."""
+    text = _median_peak_text(peak)
+    if len(peak.rounds) == 1:
+        return text
+    lowest, highest = peak.spread()
+    return f"{text} ({format_number(lowest)} to {format_number(highest)})"
+
+
+def _median_peak_text(peak: Peak, servers: float = 1) -> str:
+    text = format_number(peak.orders_per_s / servers)
+    return f"at least {text}" if peak.lower_bound_reason else text
+
+
+def peak_cell(
+    result: RunResult, target: TargetResult, mix: str | None = None
+) -> str | None:
+    """Format a target's peak under a mix, or say why it has none. Return None if no
+    round was run.
+    """
+    if not (target.peak_rounds or target.sweep_audits):
+        return None
+    if (peak := target.peak(mix)) is None:
+        return target.no_throughput_reason or NOT_MEASURED
+    return peak_text(peak)
+
+
+def peak_limit_text(peak: Peak) -> str:
+    """Name what limited a peak, or return "" if that is unknown."""
+    if peak.lower_bound_reason:
+        return peak.lower_bound_reason
+    server = peak.bottleneck
+    if server is not None and server.utilization is not None:
+        text = f"{server.role}, {min(server.utilization, 1) * 100:.0f} % CPU"
+        is_saturated = server.utilization >= SATURATED_CPU_FRACTION
+        return text if is_saturated else f"busiest: {text}"
+    if (peak.machine_cpu_fraction or 0) >= SATURATED_CPU_FRACTION:
+        return "shared machine's CPU"
+    return ""
+
+
 def _sweep_result_text(
     scenario: Scenario, probes: Sequence[ProbeResult], latency_ms: float
 ) -> str:
@@ -87,29 +129,38 @@ def throughput_cell(
     result: RunResult, target: TargetResult, latency_ms: float = math.inf
 ) -> str | None:
     """Format the range of a target's maximum throughput within `latency_ms`. Return
-    None if the target had no load sweep.
+    None if the target had no open-loop steps.
     """
     if not target.probes:
         return None
-    if target.is_sweep_aborted:
-        return "aborted"
+    if target.no_throughput_reason:
+        return target.no_throughput_reason
     return _sweep_result_text(result.scenario, target.probes, latency_ms)
 
 
-def sweep_progress_line(scenario: Scenario, probes: Sequence[ProbeResult]) -> str:
-    """Return the progress line for a load sweep that has just ended."""
-    text = _sweep_result_text(scenario, probes, math.inf)
-    line = (
-        text
-        if text == NOT_MEASURED
-        else f"{text} {workload_wording(scenario.workload).rate_unit}"
-    )
-    bottleneck = _bottleneck_text(scenario, probes)
-    return f"{line}; limited by: {bottleneck}" if bottleneck else line
+def sweep_result_lines(scenario: Scenario, target: TargetResult) -> list[str]:
+    """Return one progress line per mix for a load sweep that has just ended."""
+    if target.no_throughput_reason:
+        return [f"no throughput figure: the target {target.no_throughput_reason}"]
+    unit = workload_wording(scenario.workload).rate_unit
+    lines = []
+    for mix in scenario.mix_names:
+        peak = target.peak(mix)
+        line = f"peak {peak_text(peak)} {unit}" if peak else "no valid round"
+        if target.probes and mix == scenario.mix_names[0]:
+            within_slo = _sweep_result_text(scenario, target.probes, math.inf)
+            line += f"; within the SLO: {within_slo}"
+        lines.append(f"{mix}: {line}" if scenario.mixes else line)
+    return lines
 
 
-def bottleneck_cell(result: RunResult, target: TargetResult) -> str | None:
+def bottleneck_cell(
+    result: RunResult, target: TargetResult, mix: str | None = None
+) -> str | None:
     """Name what limited a target's throughput, or return None if that is unknown."""
+    if target.peak_rounds:
+        peak = target.peak(mix)
+        return None if peak is None else peak_limit_text(peak) or None
     if not target.probes or target.is_sweep_aborted:
         return None
     return _bottleneck_text(result.scenario, target.probes) or None
@@ -141,9 +192,9 @@ def bottleneck_name(server: ServerLoad) -> str:
 
 def cpu_limited_servers(target: TargetResult) -> Sequence[ServerLoad]:
     """Return a target's servers, if they had an allowance in its load sweep."""
-    servers = next(
-        (probe.server_loads for probe in target.probes if probe.server_loads), ()
-    )
+    loads = [counted.server_loads for counted in target.peak_rounds]
+    loads += [probe.server_loads for probe in target.probes]
+    servers = next(filter(None, loads), ())
     return [server for server in servers if server.allowed_cores]
 
 
@@ -162,10 +213,10 @@ def server_count_and_size_cell(target: TargetResult) -> str | None:
 
 def per_server_throughput_cell(result: RunResult, target: TargetResult) -> str | None:
     """Format a target's throughput per server of the standard size."""
-    capacity, servers = (
-        target_capacity(result, target),
-        count_servers_weighted_by_size(result, target),
-    )
+    servers = count_servers_weighted_by_size(result, target)
+    if servers and (peak := target.peak()):
+        return _median_peak_text(peak, servers)
+    capacity = target_capacity(result, target)
     return throughput_range_text(capacity, servers) if capacity and servers else None
 
 
@@ -173,25 +224,34 @@ def highest_throughput_sentence(result: RunResult) -> str:
     """Name the target with the highest throughput. Return "" unless the servers had an
     equal allowance, and that target's range lies above those of all others.
     """
-    capacities = [
-        (target_capacity(result, target), target) for target in result.targets
-    ]
     ranges = [
-        (capacity, target) for capacity, target in capacities if capacity is not None
+        (bounds, target)
+        for target in result.targets
+        if (bounds := _throughput_bounds(result, target))
     ]
-    if not result.cpu_allowance.limit_method or len(ranges) < max(2, len(capacities)):
+    is_complete = len(ranges) >= max(2, len(result.targets))
+    if not result.cpu_allowance.limit_method or not is_complete:
         return ""
-    best, target = max(ranges, key=lambda pair: pair[0].orders_per_s)
-    upper_bounds = (
-        c.unsustained_orders_per_s or math.inf
-        for c, other in ranges
-        if other is not target
-    )
-    if max(upper_bounds) > best.orders_per_s:
+    (lowest, _), best = max(ranges, key=lambda pair: pair[0])
+    if any(high > lowest for (_, high), other in ranges if other is not best):
         return ""
-    rate = f"{throughput_range_text(best)} {result.wording.rate_unit}"
-    sentence = f"{target.name} had the highest throughput: {rate}"
-    if servers := cpu_limited_servers(target):
+    peak = best.peak()
+    figure = _median_peak_text(peak) if peak else throughput_cell(result, best)
+    rate = f"{figure} {result.wording.rate_unit}"
+    sentence = f"{best.name} had the highest throughput: {rate}"
+    if servers := cpu_limited_servers(best):
         size = format_core_count(servers[0].allowed_cores or 0.0)
         sentence += f", on {format_count(len(servers), 'server')} of {size}"
     return f"In the load sweep, {sentence}."
+
+
+def _throughput_bounds(
+    result: RunResult, target: TargetResult
+) -> tuple[float, float] | None:
+    """Return the spread of a target's peak, or the range of a sweep without one."""
+    if (peak := target.peak()) is not None:
+        lowest, highest = peak.spread()
+        return lowest, math.inf if peak.lower_bound_reason else highest
+    if (capacity := target_capacity(result, target)) is None:
+        return None
+    return capacity.orders_per_s, capacity.unsustained_orders_per_s or math.inf

@@ -4,7 +4,7 @@
     runs/ID/secrets.json             target URLs that contain secrets, if any
     runs/ID/scenario.toml            the scenario, as it was read
     runs/ID/targets/NAME/target.json status, descriptor and provisioning figures
-    runs/ID/targets/NAME/knee-N/     raw samples of the load sweep's probes
+    runs/ID/targets/NAME/knee-N/     raw samples of the load sweep's rounds and steps
     runs/ID/targets/NAME/trial-N/    raw samples: history, lag, components, events, ...
     runs/ID/targets/NAME/*.log       the output of the target's commands
     runs/ID/targets/NAME/hosts/      the logs from each host, with --cluster

@@ -193,6 +193,21 @@ class LoadGeneratorMetadata:
 
 
 @dataclass(frozen=True, slots=True)
+class ClosedLoopMetadata:
+    """The course of a closed-loop load, which counts a target's peak throughput."""
+
+    mix: str
+    round_number: int
+    clients: int = 0
+    """The number of clients that saturates the target, or 0 while it is unknown."""
+    machine_speed: float | None = None
+    counted_period_s: tuple[float, float] | None = None
+    """When the count began and ended, or None if the planned sessions ran out."""
+    limited_by: str = ""
+    """The limit of the benchmark's own that the load reached, if any."""
+
+
+@dataclass(frozen=True, slots=True)
 class TrialMetadata:
     """The trial.json of a trial or of a load sweep's probe. Published results keep only
     some of its keys.
@@ -213,6 +228,9 @@ class TrialMetadata:
     delay_emulation_method: Annotated[str, JsonKey("links")] = ""
     """How the delays between sites were emulated."""
     server_cores: float | None = None
+    closed_loop: ClosedLoopMetadata | None = None
+    peak_fraction: float | None = None
+    """The entry of `knee.steps` for which an open-loop step was run."""
     host_unresponsive_s: Annotated[float | None, JsonKey("host_silence_s")] = None
     aborted_at_s: Annotated[float | None, JsonKey("given_up_s")] = None
     interrupted_at_s: Annotated[float | None, JsonKey("interrupted_s")] = None

@@ -1,10 +1,9 @@
 """Runs all trials of a benchmark run, in order and within the run's time budget.
 
 Each trial uses a freshly started target, and the trials of different targets are
-interleaved. Afterwards each target gets a load sweep: a series of short measurements
-("probes") at different rates, which finds its maximum sustained throughput. The sweeps
-run first if a trial's load is defined as a fraction of that maximum. During a probe,
-each server is held to the run's CPU allowance.
+interleaved. The rounds of the load sweep (see `sweep`) follow, and alternate between
+the targets too. They run first if a trial's load is defined as a fraction of the
+throughput within the SLO.
 
 An INVALID trial is repeated as often as the scenario and the time budget allow, and its
 samples are kept. A target that cannot be started is recorded as missing, with its
@@ -38,14 +37,12 @@ from typing import TYPE_CHECKING, Any
 
 import psutil
 
-from chandlery.bench.analysis.run import SWEEP_FINISHED_KEY, analyse_target
-from chandlery.bench.analysis.sweep import (
-    ProbeResult,
-    judge_probe,
-    max_sustained_rate,
-    next_probe_rate,
-    rates_with_majority_verdict,
+from chandlery.bench.analysis.run import (
+    SWEEP_FINISHED_KEY,
+    TargetResult,
+    analyse_target,
 )
+from chandlery.bench.analysis.sweep import knee_sessions_per_s
 from chandlery.bench.analysis.trial import TrialResult, analyse_trial
 from chandlery.bench.capacity.allowance import CpuLimiter
 from chandlery.bench.cluster.launch import Cluster, ClusterLauncher
@@ -54,9 +51,8 @@ from chandlery.bench.harness.mistakes import WorkloadError, format_error_summary
 from chandlery.bench.load.actors import WorkerLost
 from chandlery.bench.progress import Terminal
 from chandlery.bench.report.headline import trial_progress_line
-from chandlery.bench.report.throughput import sweep_progress_line
+from chandlery.bench.report.throughput import sweep_result_lines
 from chandlery.bench.results.allowance import (
-    SERVER_CORES_KEY,
     cpu_allowance_from_manifest,
 )
 from chandlery.bench.results.descriptor import DETECTION_TIMEOUTS_KEY
@@ -76,6 +72,9 @@ from chandlery.bench.results.history import read_trial
 from chandlery.bench.results.machine import package_versions
 from chandlery.bench.results.records import parse_detection_timeouts
 from chandlery.bench.running.preload import preload_orders
+from chandlery.bench.running.sweep import SWEEP_SEED_OFFSET as SWEEP_SEED_OFFSET
+from chandlery.bench.running.sweep import TargetSweep, expected_round_duration_s
+from chandlery.bench.running.sweep import seed_for_sweep_probe as seed_for_sweep_probe
 from chandlery.bench.running.trial import TrialPlan, check_workload, run_trial
 from chandlery.bench.targets.launch import RunningTarget
 from chandlery.bench.targets.remote import (
@@ -92,11 +91,9 @@ from chandlery.bench.targets.spec import (
 )
 from chandlery.bench.workload.fault_kinds import FAULT_KINDS_USING_CGROUPS
 from chandlery.bench.workload.scenario import (
-    SWEEP_LOAD_LEVEL_NAME,
     Fault,
     LoadLevel,
     Scenario,
-    derive_scenario_for_sweep_step,
     derive_scenario_for_trial,
     faults_for_target,
     get_load_levels,
@@ -114,15 +111,9 @@ TARGET_FAILURES_MAX = (
     2  # Number of failed starts or trials after which a target is abandoned.
 )
 SEED_GAP_BETWEEN_LOAD_LEVELS = 10_000
-SWEEP_SEED_OFFSET = 1_000_000
 # Initial estimate of the seconds that a trial needs in addition to its load: starting
 # the target, creating customers, checking the orders and stopping the target.
 EXPECTED_TRIAL_OVERHEAD_S = 16.0
-# Estimated seconds to prepare one measurement of a load sweep and await its last
-# responses.
-EXPECTED_DRAIN_DURATION_S = 2.0
-# Typical number of rates that a load sweep tries; used for time estimates.
-EXPECTED_PROBES_PER_SWEEP = 5
 PACKAGE_INSTALL_POLL_INTERVAL_S = 0.5
 PACKAGE_INSTALL_TIMEOUT_S = 150.0
 TrialKey = tuple[str, int]  # A trial's load name and repetition number.
@@ -230,38 +221,11 @@ def reorder_for_early_comparison(
     return cells
 
 
-def seed_for_sweep_probe(seed: int, number: int) -> int:
-    """Return the random seed for measurement `number` of a load sweep. Each measurement
-    needs its own seed, or it would reuse the order references of earlier ones.
-    """
-    return seed + SWEEP_SEED_OFFSET + number
-
-
-async def run_probe(whole: TrialPlan, rate: float, number: int) -> ProbeResult:
-    """Run one measurement of the load sweep at `rate`, and judge whether the rate was
-    sustained. `whole` supplies the run's scenario and seed.
-    """
-    metadata = {"load_name": SWEEP_LOAD_LEVEL_NAME, "sessions_per_s": rate}
-    if whole.cpu_limiter is not None:
-        metadata[SERVER_CORES_KEY] = whole.cpu_limiter.cores
-    probe_plan = replace(
-        whole,
-        scenario=derive_scenario_for_sweep_step(whole.scenario, rate),
-        seed=seed_for_sweep_probe(whole.seed, number),
-        metadata=metadata,
-        is_sweep_probe=True,
-    )
-    await run_trial(probe_plan)
-    return judge_probe(read_trial(whole.folder), whole.scenario, number)
-
-
 @dataclass
 class RunTimeEstimator:
     """An estimator of run time that learns each target's overhead per trial."""
 
     trial_overheads_s: dict[str, list[float]] = field(default_factory=dict)
-    probe_durations_s: dict[str, list[float]] = field(default_factory=dict)
-    """The duration of each target's probes so far, including their setup."""
     startup_durations_s: dict[str, float] = field(default_factory=dict)
     """The time that each target's latest start took."""
 
@@ -281,20 +245,18 @@ class RunTimeEstimator:
             EXPECTED_TRIAL_OVERHEAD_S, startup_s + EXPECTED_TRIAL_OVERHEAD_S / 2
         )
 
-    def remaining_sweep_duration_s(self, scenario: Scenario, target: str = "") -> float:
-        """Estimate the remaining seconds of a target's load sweep, or return 0."""
+    def remaining_sweep_duration_s(
+        self, scenario: Scenario, target: str = "", rounds: Sequence[int] | None = None
+    ) -> float:
+        """Estimate the seconds of some rounds of a target's sweep, by default all."""
         if (sweep := scenario.knee) is None:
             return 0.0
-        probe = derive_scenario_for_sweep_step(scenario, sweep.start_sessions_per_s)
-        probe_count = (
-            min(EXPECTED_PROBES_PER_SWEEP, sweep.probes_max) + sweep.repeats // 2
-        )
-        if measured_s := self.probe_durations_s.get(target):
-            return max(1, probe_count - len(measured_s)) * mean(measured_s)
-        startup_s = 0.0 if sweep.after_trial else EXPECTED_TRIAL_OVERHEAD_S / 2
-        return startup_s + probe_count * (
-            probe.phases.load_duration_s + EXPECTED_DRAIN_DURATION_S
-        )
+        if rounds is None:
+            rounds = range(1, sweep.rounds + 1)
+        startup_s = self.startup_durations_s.get(target, EXPECTED_TRIAL_OVERHEAD_S / 2)
+        starts = sum(number > 1 or not sweep.after_trial for number in rounds)
+        loads_s = sum(expected_round_duration_s(scenario, number) for number in rounds)
+        return starts * startup_s + loads_s
 
 
 def expected_run_minutes(scenario: Scenario, targets: Sequence[str]) -> int:
@@ -374,14 +336,15 @@ class TargetProgress:
 
     spec: TargetSpec
     metadata: dict[str, Any]
-    sweep_probes: list[ProbeResult] = field(default_factory=list)
+    has_sweep_results: bool = False
     attempt_count_by_trial: dict[TrialKey, int] = field(default_factory=dict)
     valid_trial_keys: set[TrialKey] = field(default_factory=set)
     last_trial_number: int = 0
-    last_probe_number: int = 0
+    trials: list[TrialResult] = field(default_factory=list)
 
     def record_attempt(self, trial: TrialResult) -> None:
         """Count a completed attempt at a trial, and mark the trial done if valid."""
+        self.trials.append(trial)
         key = (trial.load_name, trial.repetition)
         self.attempt_count_by_trial[key] = self.attempt_count_by_trial.get(key, 0) + 1
         if trial.is_valid:
@@ -409,17 +372,15 @@ def read_target_progress(
     state = TargetProgress(spec, {**metadata, "missing": None, "failures": []})
     _rename_interrupted_folders(folder, spec.name)
     result = analyse_target(folder, spec.name, scenario)
-    state.sweep_probes = result.probes
+    state.has_sweep_results = result.has_sweep
+    if result.probes and "knee_sessions_per_s" in metadata:
+        # Earlier releases recorded the end of a sweep only by its result.
+        state.metadata.setdefault(SWEEP_FINISHED_KEY, True)
     for trial in result.trials:
         if trial.interrupted_at_s is None:
             state.record_attempt(trial)
-    state.last_trial_number, state.last_probe_number = (
-        max(
-            (number for number, _ in folder.numbered_folders(spec.name, prefix)),
-            default=0,
-        )
-        for prefix in (TRIAL_FOLDER_PREFIX, SWEEP_PROBE_FOLDER_PREFIX)
-    )
+    folders = folder.numbered_folders(spec.name, TRIAL_FOLDER_PREFIX)
+    state.last_trial_number = max((number for number, _ in folders), default=0)
     return state
 
 
@@ -505,9 +466,16 @@ class Campaign:
         self._elapsed_before_resume_s = float(manifest["spent_s"])
         self._time_estimator = RunTimeEstimator()
         self._cpu_allowance = cpu_allowance_from_manifest(manifest)
-        self._targets_with_finished_sweep: set[str] = set()
         self._target_states = {
             s.name: read_target_progress(folder, s, scenario) for s in specs
+        }
+        # The sweeps that are neither finished nor aborted, by target.
+        self._open_sweeps = {
+            name: TargetSweep(
+                scenario, folder, name, terminal.show_status, self._run_sweep_load
+            )
+            for name, state in self._target_states.items()
+            if scenario.knee and not state.metadata.get(SWEEP_FINISHED_KEY)
         }
         self._planned_trials = plan_trials(
             scenario, list(self._target_states), int(manifest["seed"])
@@ -610,7 +578,7 @@ class Campaign:
         has_worked = (
             state.spec.backend in self._backends_that_ran_workload
             or state.attempt_count_by_trial
-            or state.sweep_probes
+            or state.has_sweep_results
         )
         if isinstance(error, WorkloadError) and not has_worked:
             raise WorkloadError(f"{error} (on {state.spec.name})") from None
@@ -659,104 +627,99 @@ class Campaign:
     # The load sweep
 
     async def _run_all_load_sweeps(self) -> None:
-        for state in self._target_states.values() if self._scenario.knee else ():
-            if (
-                not state.is_abandoned
-                and state.spec.name not in self._targets_with_finished_sweep
-            ):
-                await self._start_target_and_run_sweep(state)
-                self._targets_with_finished_sweep.add(state.spec.name)
+        """Run the missing rounds. Each target's rounds are spread over the whole sweep,
+        so that drift in the machine's speed affects all targets alike.
+        """
+        rounds = self._scenario.knee.rounds if self._scenario.knee else 0
+        for round_number in range(1, rounds + 1):
+            for name, sweep in list(self._open_sweeps.items()):
+                state = self._target_states[name]
+                if not sweep.pending_rounds:
+                    self._finish_sweep(state)
+                elif round_number in sweep.pending_rounds and not state.is_abandoned:
+                    await self._start_target_and_run_round(state, round_number)
+                    self.save_manifest()
 
-    async def _start_target_and_run_sweep(self, state: TargetProgress) -> None:
-        """Start a target once, and search for its maximum sustained rate."""
-        relative_loads = {load.name for load in self._scenario.loads if load.of_knee}
-        if any(name in relative_loads for name, _ in state.attempt_count_by_trial):
-            # Do not search again. Earlier trials derived their rates from the maximum
-            # throughput, so that value must not change.
-            return
-        if (rate := next_probe_rate(self._scenario, state.sweep_probes)) is None:
-            self._finish_sweep(state)
-            return
+    async def _start_target_and_run_round(
+        self, state: TargetProgress, round_number: int
+    ) -> None:
         # Let a background installation finish first, so that a chain starts with the
         # native executor.
         await self._wait_for_package_install()
-        self._show_time_estimate(
-            f"{state.spec.name}, load sweep", self._estimate_remaining_run_s()
-        )
+        self._show_round(state, round_number)
+        sweep = self._open_sweeps[state.spec.name]
+        first_load = sweep.closed_loop_scenario(self._scenario.mix_names[0])
         try:
-            async with self._start_and_stop_target(
-                state, derive_scenario_for_sweep_step(self._scenario, rate)
-            ) as target:
-                await self._run_sweep(state, target)
+            async with self._start_and_stop_target(state, first_load) as target:
+                await self._run_round(state, target, round_number)
         except (BenchError, OSError) as error:
+            self._open_sweeps.pop(state.spec.name, None)
             await self._handle_target_failure(state, error)
 
-    async def _run_sweep(self, state: TargetProgress, target: RunningTarget) -> None:
+    def _show_round(self, state: TargetProgress, round_number: int) -> None:
+        label = f"{state.spec.name}, load sweep round {round_number}"
+        self._show_time_estimate(label, self._estimate_remaining_run_s())
+
+    async def _run_round(
+        self, state: TargetProgress, target: RunningTarget, round_number: int
+    ) -> None:
+        sweep = self._open_sweeps[state.spec.name]
         state.metadata[SWEEP_FINISHED_KEY] = False
         save_target_progress(self._folder, state)
+        folder = self._folder.target_folder(state.spec.name)
+        seed = int(self._manifest["seed"])
+        plan = self._trial_plan(self._scenario, seed, target, folder)
         with self.background_install.pause_temporarily(), ExitStack() as stack:
             limiter = None
             if self._cpu_allowance.limit_method:
                 size = state.spec.size
                 limiter = stack.enter_context(CpuLimiter(self._cpu_allowance, size))
-            while (
-                rate := next_probe_rate(self._scenario, state.sweep_probes)
-            ) is not None:
-                await self._run_probe(state, target, rate, limiter)
-        self._finish_sweep(state)
-        self._terminal.print_line(
-            sweep_progress_line(self._scenario, state.sweep_probes)
-        )
+            await sweep.run_round(replace(plan, cpu_limiter=limiter), round_number)
+        state.has_sweep_results = True
+        if not sweep.pending_rounds:
+            self._finish_sweep(state)
+
+    async def _run_sweep_load(self, plan: TrialPlan) -> None:
+        async with self._discard_samples_on_worker_loss(plan.folder):
+            await run_trial(plan)
 
     def _finish_sweep(self, state: TargetProgress) -> None:
-        state.metadata["knee_sessions_per_s"] = max_sustained_rate(
-            rates_with_majority_verdict(state.sweep_probes)
+        name = state.spec.name
+        loads = self._open_sweeps.pop(name).loads
+        result = TargetResult(
+            name,
+            descriptor=None,
+            failure_reason=None,
+            startup_duration_s=None,
+            trials=state.trials,
+            probes=loads.probes,
+            peak_rounds=loads.rounds,
+            sweep_audits=loads.audits,
+        )
+        state.metadata["knee_sessions_per_s"] = (
+            None if result.no_throughput_reason else knee_sessions_per_s(loads.probes)
         )
         state.metadata[SWEEP_FINISHED_KEY] = True
         save_target_progress(self._folder, state)
+        self._terminal.activity_prefix = f"{name}, load sweep: "
+        for line in sweep_result_lines(self._scenario, result):
+            self._terminal.print_line(line)
 
     def _should_sweep_after_trial(
         self, trial: PlannedTrial, result: TrialResult
     ) -> bool:
-        """Return whether to run the load sweep right after this trial, without
+        """Return whether to run the sweep's first round right after this trial, without
         restarting the target. The trial must be valid and pass its checks, which shows
         that every component has recovered and caught up.
         """
-        sweep = self._scenario.knee
-        if (
-            sweep is None
-            or not sweep.after_trial
-            or trial.target in self._targets_with_finished_sweep
-        ):
+        settings = self._scenario.knee
+        sweep = self._open_sweeps.get(trial.target)
+        if settings is None or not settings.after_trial:
+            return False
+        if sweep is None or 1 not in sweep.pending_rounds:
             return False
         is_separate = trial.load_level.name in self._scenario.fault_trial_names
         return result.is_valid and result.passes_all_checks and not is_separate
-
-    async def _run_probe(
-        self,
-        state: TargetProgress,
-        target: RunningTarget,
-        rate: float,
-        limiter: CpuLimiter | None,
-    ) -> None:
-        state.last_probe_number += 1
-        folder = self._folder.sweep_probe_folder(
-            state.spec.name, state.last_probe_number
-        )
-        base_plan = self._trial_plan(
-            self._scenario, int(self._manifest["seed"]), target, folder
-        )
-        base_plan = replace(base_plan, cpu_limiter=limiter)
-        name, began_s = state.spec.name, time.monotonic()
-        async with self._discard_samples_on_worker_loss(base_plan.folder):
-            probe = await run_probe(base_plan, rate, state.last_probe_number)
-        state.sweep_probes.append(probe)
-        seconds = time.monotonic() - began_s
-        self._time_estimator.probe_durations_s.setdefault(name, []).append(seconds)
-        self._show_time_estimate(
-            f"{name}, load sweep", self._estimate_remaining_run_s()
-        )
-        self._terminal.show_status(probe.outcome_text)
 
     # The trials
 
@@ -844,11 +807,8 @@ class Campaign:
                 state.metadata["missing"] = "its fault may not be healed"
                 save_target_progress(self._folder, state)
             if self._should_sweep_after_trial(trial, result):
-                self._show_time_estimate(
-                    f"{trial.target}, load sweep", self._estimate_remaining_run_s()
-                )
-                await self._run_sweep(state, target)
-                self._targets_with_finished_sweep.add(trial.target)
+                self._show_round(state, 1)
+                await self._run_round(state, target, 1)
 
     async def _wait_for_package_install(self) -> None:
         """Wait for an installation in the background."""
@@ -929,7 +889,7 @@ class Campaign:
         """
         error = redact_urls_in_text(error)
         state.metadata["failures"].append(error)
-        has_worked = state.attempt_count_by_trial or state.sweep_probes
+        has_worked = state.attempt_count_by_trial or state.has_sweep_results
         if not has_worked or len(state.metadata["failures"]) >= TARGET_FAILURES_MAX:
             state.metadata["missing"] = error
         save_target_progress(self._folder, state)
@@ -981,9 +941,11 @@ class Campaign:
             and not self._target_states[trial.target].is_abandoned
         )
         return trials_s + sum(
-            self._time_estimator.remaining_sweep_duration_s(self._scenario, name)
-            for name, state in self._target_states.items()
-            if name not in self._targets_with_finished_sweep and not state.is_abandoned
+            self._time_estimator.remaining_sweep_duration_s(
+                self._scenario, name, sweep.pending_rounds
+            )
+            for name, sweep in self._open_sweeps.items()
+            if not self._target_states[name].is_abandoned
         )
 
     def _expected_trial_duration_s(self, trial: PlannedTrial) -> float:

@@ -30,7 +30,7 @@ async def preload_orders(
 ) -> None:
     """Fill a fresh target with `scenario.past_orders` orders, because real shops are
     not empty. The orders go through the normal API; raises BenchError if they are
-    refused.
+    refused or lost.
 
     A PostgreSQL database is then vacuumed and checkpointed. The measurement therefore
     includes the full-page writes that follow every checkpoint in a long-running shop.
@@ -56,6 +56,9 @@ async def preload_orders(
                     )
         except BaseExceptionGroup as errors:
             raise errors.exceptions[0] from None
+        stored = {order.reference for order in (await session.audit()).orders}
+    if lost := sum(s.steps[0].idempotency_key not in stored for s in sessions):
+        raise BenchError(f"it lost {lost} of the {order_count} preloaded orders")
     await _vacuum(running.folder)
 
 

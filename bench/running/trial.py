@@ -16,6 +16,7 @@ from pathlib import Path
 from time import monotonic
 from typing import Any
 
+from chandlery.bench.analysis.peak import CLIENT_LIMIT_REASON, RATE_LIMIT_REASON
 from chandlery.bench.capacity.allowance import CpuLimiter
 from chandlery.bench.clients.control import (
     SupervisorClient,
@@ -23,6 +24,7 @@ from chandlery.bench.clients.control import (
     machine_cores_and_cpu_time,
     sample_resources,
 )
+from chandlery.bench.clients.http import CONNECTIONS_MAX
 from chandlery.bench.clients.interface import (
     Operation,
     ProgressCallback,
@@ -32,6 +34,7 @@ from chandlery.bench.clients.interface import (
 from chandlery.bench.errors import BenchError
 from chandlery.bench.faults import commands
 from chandlery.bench.harness.loading import WorkloadFile
+from chandlery.bench.load.closed_loop import ClosedLoopGenerator, make_load_generator
 from chandlery.bench.load.generator import LoadGenerator, LoadReport
 from chandlery.bench.load.workers import (
     DistributedLoadGenerator,
@@ -53,6 +56,7 @@ from chandlery.bench.results.folder import (
     TRIAL_START_FILE,
     write_json,
 )
+from chandlery.bench.results.records import ClosedLoopMetadata
 from chandlery.bench.results.samples import (
     NS_PER_S,
     LineWriter,
@@ -60,10 +64,11 @@ from chandlery.bench.results.samples import (
     audit_json,
 )
 from chandlery.bench.running.fault_schedule import FaultSchedule
+from chandlery.bench.running.saturation import ClientController, OutOfSessions
 from chandlery.bench.running.session import LoadSession
 from chandlery.bench.targets.launch import RunningTarget
 from chandlery.bench.workload.profile import AUDIT_UNSUPPORTED_MESSAGE
-from chandlery.bench.workload.scenario import Scenario
+from chandlery.bench.workload.scenario import CLIENTS_MAX, Scenario
 from chandlery.bench.workload.schedule import Session as Visit
 from chandlery.bench.workload.schedule import make_schedule
 from chandlery.bench.workload.shop import SHOP_WORKLOAD
@@ -84,6 +89,10 @@ IDLE_DURATION_AS_SHARE_OF_BASELINE, IDLE_DURATION_S_MAX = 0.2, 5.0
 the duration of the fault-free phase. The result is clamped between
 IDLE_DURATION_S_MIN and IDLE_DURATION_S_MAX seconds.
 """
+WARMUP_CLIENTS_FACTOR = 4
+"""A closed loop warms up with this multiple of `knee.start_clients`, so that the target
+opens all of its pooled connections.
+"""
 LoadSource = LoadGenerator | DistributedLoadGenerator
 
 
@@ -92,9 +101,10 @@ class TrialPlan:
     """The inputs of a trial.
 
     Raw samples are written to `folder`, and `metadata` identifies the trial within its
-    run. `is_sweep_probe` marks a short measurement of the search for the maximum
-    throughput. Such a measurement stops once it has missed the SLO, and its stored
-    orders are not checked. The workers in `worker_pool` generate the load; without a
+    run. `is_sweep_probe` marks an open-loop step of the load sweep, which stops once it
+    has missed the SLO. `closed_loop` is set for a round of the load sweep instead.
+
+    The workers in `worker_pool` generate the load; without a
     pool, this process does. `cpu_limiter` holds the target's servers to their CPU
     allowance during the load. `workload` is the user's workload; the default is the
     built-in shop. `setup_results` holds the result of an earlier setup on the same
@@ -112,6 +122,12 @@ class TrialPlan:
     cpu_limiter: CpuLimiter | None = None
     workload: WorkloadFile | None = None
     setup_results: list[SetupResult] = field(default_factory=list)
+    closed_loop: ClosedLoopMetadata | None = None
+
+    @property
+    def is_part_of_sweep(self) -> bool:
+        """Whether this is a round or a step of the load sweep."""
+        return self.is_sweep_probe or self.closed_loop is not None
 
     @property
     def has_lost_a_worker(self) -> bool:
@@ -137,7 +153,7 @@ async def run_trial(plan: TrialPlan) -> None:
         try:
             await _measure_trial(plan, session)
         except asyncio.CancelledError:
-            needs_audit = not plan.is_sweep_probe and not plan.has_lost_a_worker
+            needs_audit = not plan.is_part_of_sweep and not plan.has_lost_a_worker
             if needs_audit and (plan.folder / TRIAL_START_FILE).exists():
                 await _audit_after_interrupt(session)
             raise
@@ -179,7 +195,7 @@ async def _measure_trial(plan: TrialPlan, session: LoadSession) -> None:
         began_s = monotonic()
         provisioning = await load.provision(plan.report_progress)
         provisioning["provisioning_s"] = monotonic() - began_s
-        if not plan.is_sweep_probe:
+        if not plan.is_part_of_sweep:
             provisioning |= await _measure_cpu_at_idle_and_per_read(session, sessions)
         start_metadata = {
             **plan.metadata,
@@ -196,17 +212,19 @@ async def _measure_trial(plan: TrialPlan, session: LoadSession) -> None:
             plan.running_target.site_network.enable_delays()
             await asyncio.sleep(SITE_DELAY_SETTLE_TIME_S)
         _collect_longest_host_outage(plan)  # Only silence during the load matters.
-        with await _make_cpu_limit_context(plan, session):
-            report, aborted_at_s = await _run_load_and_faults(
-                plan, session, sessions, load
-            )
+        aborted_at_s = None
+        if plan.closed_loop is not None:
+            report = await _run_closed_loop(plan, session, load)
+        else:
+            with await _make_cpu_limit_context(plan, session):
+                report, aborted_at_s = await _run_load_and_faults(
+                    plan, session, sessions, load
+                )
         host_downtime = _collect_longest_host_outage(plan)
     finally:
         await load.finish()
-    audit_error: str | None = "a probe is not audited"
-    if not plan.is_sweep_probe:
-        plan.report_progress(f"reading the {plan.scenario.workload.plural} back")
-        audit_error = await _store_audit(session)
+    plan.report_progress(f"reading the {plan.scenario.workload.plural} back")
+    audit_error = await _store_audit(session)
     start_ns = session.clock.start_ns
     observations = LineWriter(folder / BLOCK_OBSERVATIONS_FILE)
     for line in [*adapter.observations(), *report.client_observations]:
@@ -281,7 +299,7 @@ async def _make_load_source(
     setup: SetupResult,
 ) -> LoadSource:
     if plan.worker_pool is None:
-        return LoadGenerator(plan.scenario, adapter, sessions)
+        return make_load_generator(plan.scenario, adapter, sessions)
     files = read_client_config_files(plan.running_target.folder)
     descriptor, network = (
         plan.running_target.descriptor,
@@ -447,6 +465,97 @@ async def _stop_load_when_slo_missed(
     return session.now_s
 
 
+# The closed loop
+
+
+async def _run_closed_loop(
+    plan: TrialPlan, session: LoadSession, load: LoadSource
+) -> LoadReport:
+    """Run a closed loop while steering its clients, and return the load's report."""
+    assert isinstance(load, ClosedLoopGenerator | DistributedLoadGenerator)
+    activity = ""
+
+    def show_activity(text: str) -> None:
+        nonlocal activity
+        activity = text
+
+    async def show_progress() -> None:
+        while True:
+            await asyncio.sleep(PROGRESS_UPDATE_INTERVAL_S)
+            session.report_progress(f"{activity}, {load.counts.completed_count} done")
+            session.update_live_page_files()
+
+    controller = ClientController(load.set_clients, plan.scenario, show_activity)
+    async with session.recording_samples(load.start_delay_s, COMPONENT_SAMPLES_FILE):
+        history = session.sample_writers[HISTORY_FILE]
+        lag = session.sample_writers[GENERATOR_LAG_FILE]
+        try:
+            async with asyncio.TaskGroup() as group:
+                load_task = group.create_task(load.run(session.clock, history, lag))
+                await session.clock.sleep_until(0)
+                progress_task = group.create_task(show_progress())
+                course = await _saturate_and_count(plan, session, controller)
+                await load.set_clients(0)
+                progress_task.cancel()
+        except BaseExceptionGroup as errors:
+            raise errors.exceptions[0] from None
+    report = load_task.result()
+    report.trial_metadata["closed_loop"] = asdict(course)
+    return report
+
+
+async def _saturate_and_count(
+    plan: TrialPlan, session: LoadSession, controller: ClientController
+) -> ClosedLoopMetadata:
+    """Warm the target up without a CPU limit, and then keep it saturated under its
+    limit for the counted period.
+    """
+    course = plan.closed_loop
+    settings = plan.scenario.knee
+    assert course is not None, "checked by the caller"
+    assert settings is not None, "a closed loop is part of a load sweep"
+    control = session.open_supervisor_client()
+    clients = course.clients
+    try:
+        warmup_clients = WARMUP_CLIENTS_FACTOR * settings.start_clients
+        await controller.warm_up(max(clients, warmup_clients))
+        with await _make_cpu_limit_context(plan, session):
+            clients = clients or await controller.find_saturation()
+            await controller.settle(clients)
+            start_s = session.now_s
+            if control is not None:
+                await _store_resource_sample(session, control, "baseline_start")
+            counted = await controller.hold_for_count(clients)
+            if control is not None:
+                await _store_resource_sample(session, control, "baseline_end")
+            end_s = session.now_s
+            # The sessions that cross the end of the period must finish under full load.
+            await controller.observe(clients, 0.0)
+    except OutOfSessions:
+        return replace(course, clients=clients)
+    limited_by = ""
+    if counted.is_rate_limited:
+        limited_by = RATE_LIMIT_REASON
+    elif _exceeds_generator_concurrency(plan, clients):
+        limited_by = CLIENT_LIMIT_REASON
+    return replace(
+        course,
+        clients=clients,
+        counted_period_s=(start_s, end_s),
+        limited_by=limited_by,
+    )
+
+
+def _exceeds_generator_concurrency(plan: TrialPlan, clients: int) -> bool:
+    """Return whether the generators, not the target, kept more clients from helping."""
+    if 2 * clients > CLIENTS_MAX:
+        return True
+    if plan.running_target.descriptor.world == "chain":
+        return False  # A client that waits for a block holds no connection.
+    generators = 1 if plan.worker_pool is None else len(plan.worker_pool)
+    return clients > generators * CONNECTIONS_MAX
+
+
 # Resource use
 
 
@@ -467,18 +576,22 @@ async def _sample_resources_periodically(
     seconds = (float(second) for second in range(int(phases.load_duration_s) + 1))
     for time_s in sorted({*label_by_time, *seconds}):
         await session.clock.sleep_until(int(time_s * NS_PER_S))
-        try:
-            line = await sample_resources(control)
-        except SupervisorRequestError as error:  # record the gap in the samples
-            line = {
-                "components": [],
-                "error": str(error),
-                "machine": machine_cores_and_cpu_time(),
-            }
-        line["at_ns"] = session.clock.now_ns()
-        session.sample_writers[COMPONENT_SAMPLES_FILE].write_line(
-            {"label": label_by_time.get(time_s, ""), **line}
-        )
+        await _store_resource_sample(session, control, label_by_time.get(time_s, ""))
+
+
+async def _store_resource_sample(
+    session: LoadSession, control: SupervisorClient, label: str
+) -> None:
+    try:
+        line = await sample_resources(control)
+    except SupervisorRequestError as error:  # record the gap in the samples
+        line = {
+            "components": [],
+            "error": str(error),
+            "machine": machine_cores_and_cpu_time(),
+        }
+    line["at_ns"] = session.clock.now_ns()
+    session.sample_writers[COMPONENT_SAMPLES_FILE].write_line({"label": label, **line})
 
 
 async def measure_cores_used_at_idle(

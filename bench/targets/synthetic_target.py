@@ -13,6 +13,7 @@ benchmark's results with that log; the benchmark itself never reads it.
 
 import asyncio
 import json
+import math
 import sys
 import time
 from contextlib import suppress
@@ -35,6 +36,7 @@ from chandlery.common.processes.supervisor import AlwaysRestart, ComponentSuperv
 SERVE_FLAG = "--serve"
 CANDLE_UNIT_PRICE = 100
 CANDLE_DESIGN_COUNT = 12
+COLD_SPEED_FRACTION = 0.1
 
 # Errors are injected in a cycle of this many orders. For example, the n-th new order is
 # lost if n % ORDERS_PER_ANOMALY_CYCLE equals LOST_ORDER_CYCLE_INDEX.
@@ -58,7 +60,9 @@ class SyntheticSettings:
     Latency is log-normal with `latency_median_ms` and `latency_sigma`. `plants` turns
     on deliberate errors, such as lost orders. `orders_per_s_max` limits the throughput
     by queueing orders; 0 means no limit. The queue also stalls at random, on average
-    every `stall_every_s` seconds, for up to `stall_ms`.
+    every `stall_every_s` seconds, for up to `stall_ms`. It has a cold start, during
+    which its speed rises from a tenth, for its first `cold_orders` orders. If `batch_s`
+    is set, it answers only at that interval, like a chain with slow blocks.
     """
 
     latency_median_ms: float = 0.0
@@ -68,6 +72,8 @@ class SyntheticSettings:
     orders_per_s_max: float = 0.0
     stall_every_s: float = 0.0
     stall_ms: float = 0.0
+    cold_orders: int = 0
+    batch_s: float = 0.0
 
     def anomaly_for_nth_order(self, arrival: int) -> str:
         """Return the error to inject into the n-th new order (n = `arrival`), or ""."""
@@ -105,12 +111,24 @@ class OrderQueue:
         self._settings = settings
         self._random = Random(f"{settings.seed}/stalls")
         self._busy_until_s = 0.0
+        self._order_count = 0
         self._stall_window_s: tuple[float, float] | None = None
 
     def schedule_order(self, now_s: float) -> float:
         """Return when an order that arrives at `now_s` is served."""
-        settings, start_s = self._settings, max(self._busy_until_s, now_s)
-        self._busy_until_s = start_s + 1 / settings.orders_per_s_max
+        settings = self._settings
+        self._order_count += 1
+        warmth = min(1.0, self._order_count / max(1, settings.cold_orders))
+        orders_per_s = max(COLD_SPEED_FRACTION, warmth) * settings.orders_per_s_max
+        start_s = max(self._busy_until_s, now_s)
+        self._busy_until_s = start_s + 1 / orders_per_s
+        served_s = self._delay_by_stall(start_s, now_s)
+        if settings.batch_s:
+            return math.ceil(served_s / settings.batch_s) * settings.batch_s
+        return served_s
+
+    def _delay_by_stall(self, start_s: float, now_s: float) -> float:
+        settings = self._settings
         if not settings.stall_every_s:
             return start_s
         begin_s, end_s = self._stall_window_s or (now_s, now_s)

@@ -28,6 +28,8 @@ def adapt_scenario_to_workload(
     tables = fill_in_scenario_defaults(own, where) | {"past_orders": 0}
     if "session" not in user_tables:
         tables["session"] = _adapt_sessions_to_workload(tables["session"], workload)
+    if "mix" not in user_tables:
+        tables.pop("mix", None)  # A shipped mix names the shop's operations.
     if "load" in tables and "load" not in user_tables:
         loads = [_adapt_load_to_workload(load, workload) for load in tables["load"]]
         tables["load"] = [load for load in loads if load.get("steps") != []]

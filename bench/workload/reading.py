@@ -43,6 +43,7 @@ from chandlery.bench.workload.scenario import (
     Scenario,
     ServiceLevelObjective,
     SessionKind,
+    SessionMix,
     SweepSettings,
     ThinkTime,
     TrialSettings,
@@ -151,9 +152,7 @@ class TopLevelScenarioSettings:
     name.
     """
     size: Annotated[str, OneOf(*SCENARIO_SIZES)]
-    """A label for the scenario's length, which reports show. It also determines the
-    default of `knee.repeats`.
-    """
+    """A label for the scenario's length, which reports show."""
     summary: str
     """A one-sentence description for reports."""
     seed: Annotated[int, NumberRange(0, SEED_MAX)]
@@ -234,7 +233,6 @@ def _parse_scenario_collecting_errors(
         "arrivals",
         lambda: _read_arrivals(fields.read_table("arrivals"), mean_steps, sites),
     ) or ((), ())
-    repeats = 1 if general.size == "quick" else 3
     has_trials, has_sweep = fields.has_field("trials"), fields.has_field("knee")
     designs = read_table("designs", ProductSelectionSettings)
     scenario = Scenario(
@@ -250,7 +248,8 @@ def _parse_scenario_collecting_errors(
         validity=read_table("validity", LoadGeneratorLimits),
         trials=read_table("trials", TrialSettings) if has_trials else TrialSettings(),
         loads=read_list("load", _read_load_level),
-        knee=read_table("knee", SweepSettings, repeats=repeats) if has_sweep else None,
+        knee=read_table("knee", SweepSettings) if has_sweep else None,
+        mixes=read_list("mix", lambda item: item.read_dataclass(SessionMix)),
         source=text,
         sites=sites,
         site_arrivals=arrivals[1],
@@ -496,19 +495,28 @@ def _check_load_levels(scenario: Scenario) -> Iterator[str]:
 def _check_sweep(scenario: Scenario) -> Iterator[str]:
     if (sweep := scenario.knee) is None:
         return
-    if sweep.start_sessions_per_s > sweep.sessions_per_s_max:
-        yield ".knee: the sweep starts above its own maximum"
-    if sweep.start_sessions_per_s < (sweep.sessions_per_s_min or 0):
-        yield ".knee: the sweep starts below its own minimum"
     if 0 < (sweep.server_cores or 0) < SERVER_CORES_MIN:
         yield f".knee.server_cores: set at least {SERVER_CORES_MIN}, or 0 for no limit"
     if sweep.server_cores and any(load.of_knee for load in scenario.loads):
         yield ".knee.server_cores: a load with of_knee needs a sweep without a limit"
-    if sweep.repeats % 2 == 0:
-        yield ".knee.repeats: a majority needs an odd number"
+    if not sweep.steps and any(load.of_knee for load in scenario.loads):
+        yield ".knee.steps: a load with of_knee needs at least one step"
     if scenario.orders_per_session <= 0:
         step_names = " or ".join(scenario.workload.counted)
         yield f".knee: no session has a step to judge by; add {step_names}"
+
+
+def _check_mixes(scenario: Scenario) -> Iterator[str]:
+    if len(set(scenario.mix_names)) < len(scenario.mix_names):
+        yield ": two mixes have the same name"
+    counted = scenario.workload.counted
+    for number, mix in enumerate(scenario.mixes):
+        for index, kind in enumerate(mix.session):
+            location = f"mix[{number}].session[{index}]"
+            yield from _check_steps(kind.steps, scenario.workload, location)
+        if not any(step in counted for kind in mix.session for step in kind.steps):
+            step_names = " or ".join(counted)
+            yield f".mix[{number}]: no session has a step to count; add {step_names}"
 
 
 def _check_faults(scenario: Scenario) -> Iterator[str]:
@@ -620,6 +628,7 @@ CHECKS_FOR_ALL_RUNS: dict[ScenarioCheck, str] = {
     _check_customer_count: "customers",
     _check_load_levels: "load knee workload",
     _check_sweep: "knee session load workload",
+    _check_mixes: "mix knee workload",
     _check_faults: "fault phases site",
     _check_fault_commands: "fault",
 }
@@ -642,6 +651,8 @@ def _conflicting_setting_errors(
     for number, load in enumerate(file_value("load", [])):
         if "of_knee" in load and "sessions_per_s" in load:
             yield f"{source}.load[{number}]: set sessions_per_s or of_knee, not both"
+    if file_value("mix", []) and "knee" not in invalid_keys and scenario.knee is None:
+        yield f"{source}.mix: no effect without a load sweep; add [knee]"
     timeout_ms = file_value("retry", {}).get("attempt_timeout_ms", 0)
     if "patience_ms" not in invalid_keys and timeout_ms > scenario.patience_ms:
         yield f"{source}.retry.attempt_timeout_ms: no effect above patience_ms"

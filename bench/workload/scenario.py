@@ -31,7 +31,7 @@ from chandlery.bench.workload.settings import (
     SHIPPED_SCENARIOS_DIR as SHIPPED_SCENARIOS_DIR,
 )
 from chandlery.bench.workload.shop import SHOP_WORKLOAD
-from chandlery.common.settings import NumberRange, OneOf
+from chandlery.common.settings import FieldCheck, NumberRange, OneOf
 
 if TYPE_CHECKING:
     from chandlery.bench.workload.sites import Site
@@ -52,6 +52,8 @@ VALIDATOR_ONLY_FAULTS = fault_kinds_injectable_only_by(*CHAIN_ONLY_INJECTION_TOO
 LOAD_DURATION_S_MAX = 24 * 3600.0
 SESSIONS_PER_S_MAX = 100_000.0
 FAULT_REPETITIONS_MAX = 100
+CLIENTS_MAX = 16_384
+PLANNED_SESSIONS_MIN = 100
 SERVER_CORES_MIN = 0.05  # The kernel accepts no quota below 1 ms per period.
 NS_PER_MS = 1_000_000
 SWEEP_LOAD_LEVEL_NAME = "knee"
@@ -80,7 +82,7 @@ TOP_LEVEL_SCENARIO_KEYS = (
     *("primary", "targets", "client", "past_orders"),
     *("phases", "arrivals", "designs", "think"),
     *("retry", "session", "fault", "objective", "validity", "trials", "load", "knee"),
-    *("site", "host", "first_port", "external", "threshold"),
+    *("site", "host", "first_port", "external", "threshold", "mix"),
 )
 SCENARIO_FILE_BYTES_MAX = 1024 * 1024
 SCENARIO_NAME_LENGTH_MAX = 60
@@ -459,54 +461,85 @@ class TrialSettings:
 
 
 @dataclass(frozen=True, slots=True)
+class SessionMix:
+    """A further mix of sessions under which the load sweep counts the peak throughput.
+    Trials and open-loop steps use only the scenario's own `[[session]]` tables.
+    """
+
+    name: str
+    """A unique name for the mix. Required."""
+    session: tuple[SessionKind, ...]
+    """Its types of session, with the keys of `[[session]]`. Required."""
+
+
+PEAK_FRACTIONS_CHECK = FieldCheck(
+    is_valid=lambda value: (
+        isinstance(value, list | tuple)
+        and all(type(item) in (int, float) and 0.01 <= item <= 1 for item in value)
+    ),
+    valid_value_description="a list of numbers from 0.01 to 1",
+)
+
+
+@dataclass(frozen=True, slots=True)
 class SweepSettings:
-    """The load sweep, which finds each target's maximum sustained throughput (the
-    knee). It makes short fixed-rate measurements, called probes. It raises the rate
-    until the target misses the SLO, and then bisects. If the first rate fails, the
-    sweep lowers it. A scenario without this table has no sweep.
+    """The load sweep. It counts each target's peak throughput under a closed loop, in
+    rounds that alternate between the targets. Open-loop steps at fractions of the peak
+    then give the latency curve and the throughput within the SLO (the knee). A scenario
+    without this table has no sweep.
     """
 
     start_sessions_per_s: Annotated[float, NumberRange(0.1, SESSIONS_PER_S_MAX)] = 100.0
-    """The first arrival rate to try."""
-    sessions_per_s_max: Annotated[float, NumberRange(0.1, SESSIONS_PER_S_MAX)] = 3200.0
-    """The highest rate to try."""
-    resolution: Annotated[float, NumberRange(1.01, 2)] = 1.25
-    """The search ends when the lowest failed rate is at most this many times the
-    highest sustained rate.
+    """A rough guess at the peak. The first round plans and funds sessions for four
+    times this rate, and is repeated with more if they run out.
     """
+    sessions_per_s_max: Annotated[float, NumberRange(0.1, SESSIONS_PER_S_MAX)] = 3200.0
+    """The highest rate to send. A peak at this rate is reported as a lower bound."""
+    resolution: Annotated[float, NumberRange(1.01, 2)] = 1.25
+    """Accepted for older scenarios, and has no effect. See `steps`."""
     warmup_s: Seconds = 3.0
-    """The warm-up before each measurement of the sweep."""
+    """The warm-up before each round and each step. A round's warm-up continues while
+    the target still gets faster.
+    """
     measured_s: PositiveSeconds = 30.0
-    """Minimum duration of each measurement of the sweep. A measurement runs longer if
-    it needs more orders to estimate the SLO's latency quantile.
+    """The measured time of each round and each step. A step runs longer if it needs
+    more orders to estimate the SLO's latency quantile.
     """
     probes_max: Annotated[int, NumberRange(1, 40)] = 12
-    """Maximum number of rates to try."""
+    """Accepted for older scenarios, and has no effect. See `steps`."""
     factor: Annotated[float, NumberRange(1.01, 10)] = 2.0
-    """The factor by which the rate is raised from step to step, until a rate fails."""
+    """Accepted for older scenarios, and has no effect. See `steps`."""
     repeats: Annotated[int, NumberRange(1, 9)] = 1
-    """Maximum number of valid measurements at each end of the final range, which must
-    be odd. Their majority decides. The default is 3 unless `size` is `quick`. The
-    missed end may always get 3.
-    """
+    """Accepted for older scenarios, and has no effect. See `rounds`."""
     sessions_per_s_min: SessionsPerSecond | None = None
-    """The lowest rate to try. The default is a sixteenth of the first rate."""
+    """Accepted for older scenarios, and has no effect. See `steps`."""
     order_quantile: Annotated[float, NumberRange(0.5, 0.99999)] | None = None
     """A replacement for `objective.order_quantile` during the sweep."""
     orders: Annotated[int, NumberRange(20, 1_000_000)] | None = None
-    """Number of orders that each measurement of the sweep needs. By default, it is
-    enough to estimate the SLO's latency quantile. Set a lower number only for a smoke
-    test.
+    """Number of orders that each step needs. By default, it is enough to estimate the
+    SLO's latency quantile. Set a lower number only for a smoke test.
     """
     after_trial: bool = False
-    """Whether to run the sweep right after the target's first valid trial, reusing its
-    processes once they have recovered. Otherwise the sweep starts new processes.
+    """Whether to run the first round right after the target's first valid trial,
+    reusing its processes once they have recovered. Other rounds start new processes.
     """
     server_cores: Annotated[float, NumberRange(0, 1024)] | None = None
     """The CPU allowance of each server during the sweep, in cores: at least 0.05, or 0
-    to let the servers share the machine. The default is one core if the machine has
-    enough of them, and otherwise the largest fraction that it can give every server.
+    to let the servers share the machine. The default is 0.2, as in the published
+    results, or less if the machine is too small. `--server-cores` overrides it.
     """
+    rounds: Annotated[int, NumberRange(1, 100)] = 3
+    """Number of times that each target's peak is counted. Reports give the median."""
+    start_clients: Annotated[int, NumberRange(1, CLIENTS_MAX // 4)] = 8
+    """The number of concurrent clients that the first round doubles until the target is
+    saturated. The warm-up uses at least four times as many.
+    """
+    steps: Annotated[tuple[float, ...], PEAK_FRACTIONS_CHECK] = (0.25, 0.5, 0.75, 0.9)
+    """The rates of the open-loop steps, as fractions of the peak. With an empty list,
+    only the peak is measured.
+    """
+    mix: str = "default"
+    """The name of the scenario's own mix of sessions, if it has `[[mix]]` tables."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -554,6 +587,25 @@ class Scenario:
     externals: tuple[ExternalChain, ...] = ()
     workload: WorkloadProfile = SHOP_WORKLOAD
     thresholds: tuple[OperationThreshold, ...] = ()
+    mixes: tuple[SessionMix, ...] = ()
+    is_closed_loop: bool = False
+    """Whether a set number of clients run the sessions one after another. `arrivals`
+    then only limits their rate, and together with `phases` their number.
+    """
+
+    @property
+    def mix_names(self) -> list[str]:
+        """The names of the load sweep's mixes, beginning with the scenario's own."""
+        if self.knee is None:
+            return []
+        return [self.knee.mix, *(mix.name for mix in self.mixes)]
+
+    def with_mix(self, name: str) -> "Scenario":
+        """Return this scenario with the sessions of one of `mix_names`."""
+        for mix in self.mixes:
+            if mix.name == name:
+                return replace(self, sessions=mix.session)
+        return self
 
     @property
     def slo_for_load_sweep(self) -> ServiceLevelObjective:
@@ -670,6 +722,21 @@ def derive_scenario_for_sweep_step(
         phases=PhaseDurations(scenario.knee.warmup_s, measured_s, 0.0, 0.0),
         objective=scenario.slo_for_load_sweep,
         ends_with_load=True,
+    )
+
+
+def derive_scenario_for_closed_loop(scenario: Scenario, sessions: float) -> Scenario:
+    """Return the scenario of a closed loop that has about `sessions` sessions to run.
+    They have no think time, which would only raise the number of clients needed.
+    """
+    assert scenario.knee is not None, "a closed loop is part of a load sweep"
+    rate = scenario.knee.sessions_per_s_max
+    sessions = max(sessions, PLANNED_SESSIONS_MIN)
+    return replace(
+        derive_scenario_for_trial(scenario, "", rate, with_fault=False),
+        phases=PhaseDurations(0.0, sessions / rate, 0.0, 0.0),
+        think=ThinkTime(0.0, 0.0),
+        is_closed_loop=True,
     )
 
 

@@ -27,6 +27,7 @@ from chandlery.bench.workload.scenario import (
 # Maximum number of sessions to keep in memory, at 800 bytes each. Longer schedules are
 # generated on demand.
 IN_MEMORY_SESSIONS_MAX = 100_000
+GOLDEN_RATIO = (1 + math.sqrt(5)) / 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,7 +132,10 @@ def _generate_sessions(
     for number, start_s in enumerate(
         arrival_times(arrival_rng, scenario.arrivals, scenario.phases.load_duration_s)
     ):
-        kind = scenario.sessions[_weighted_choice(choice_rng, weights)]
+        if scenario.is_closed_loop:
+            kind = scenario.sessions[_evenly_spread_choice(number, weights)]
+        else:
+            kind = scenario.sessions[_weighted_choice(choice_rng, weights)]
         steps = _generate_steps(scenario, kind, choice_rng, popularity)
         steps = tuple(
             _copy_step_with_idempotency_key(step, seed, number, position)
@@ -252,6 +256,14 @@ def _weighted_choice(random: Random, cumulative: Sequence[float]) -> int:
     return bisect_right(
         cumulative, random.random() * cumulative[-1], 0, len(cumulative) - 1
     )
+
+
+def _evenly_spread_choice(number: int, cumulative: Sequence[float]) -> int:
+    """Choose by a low-discrepancy sequence. Unlike random choices, it gives even a few
+    seconds of load the exact mix, so that the share of buyers adds no noise to a peak.
+    """
+    point = number * GOLDEN_RATIO % 1 * cumulative[-1]
+    return bisect_right(cumulative, point, 0, len(cumulative) - 1)
 
 
 # Dividing the customers into shards, one per load generator. All sessions of a customer

@@ -28,6 +28,7 @@ CLASS_BY_TOML_TABLE: dict[str, type] = {
     "[trials]": scenario.TrialSettings,
     "[[load]]": scenario.LoadLevel,
     "[knee]": scenario.SweepSettings,
+    "[[mix]]": scenario.SessionMix,
     "[[site]]": Site,
     "[[host]]": scenario.HostAssignment,
     "[[external]]": scenario.ExternalChain,

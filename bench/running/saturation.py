@@ -1,0 +1,168 @@
+"""Steers the clients of a closed loop, so that a target runs at its peak throughput.
+
+    controller = ClientController(load.set_clients, scenario, progress)
+    await controller.warm_up(32)
+    clients = await controller.find_saturation()
+
+The estimates made here only choose the number of clients. The peak itself is counted
+afterwards, from the samples (see `analysis.peak`). Throughput is flat beyond the point
+of saturation, so a noisy estimate hardly changes it.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+
+from chandlery.bench.clients.interface import ProgressCallback
+from chandlery.bench.load.closed_loop import ClientStatus
+from chandlery.bench.workload.scenario import CLIENTS_MAX, Scenario
+
+POLL_INTERVAL_S = 0.1
+OBSERVATION_S = 1.0
+"""The time for which goodput is estimated, unless `knee.measured_s` is shorter."""
+SETTLE_S = 0.2
+"""Minimum time for which the target adjusts to a change before it is observed."""
+WARMING_GAIN = 1.25
+"""A target is still warming up while its goodput grows by this factor."""
+EXTRA_WARMUP_OBSERVATIONS_MAX = 10
+RISING_GAIN = 1.1
+"""Goodput has risen if more clients raise it by this factor."""
+FLAT_DOUBLINGS = 2
+"""The target is saturated after this many doublings without a rise. One is not enough,
+because a stall can hide a rise.
+"""
+UNQUEUED_GAIN = 1.5
+"""If twice the clients raise goodput by this factor, their latency is not due to
+queueing. A chain with slow blocks exceeds the SLO long before it is saturated.
+"""
+
+
+class OutOfSessions(Exception):
+    """The target was faster than expected, and has used up the planned sessions."""
+
+
+@dataclass(frozen=True, slots=True)
+class Observation:
+    """How a target performed for a short time with a fixed number of clients."""
+
+    clients: int
+    sessions_per_s: float
+    is_beyond_slo: bool
+    """Whether most orders missed the SLO."""
+    is_rate_limited: bool
+    """Whether `knee.sessions_per_s_max` held back most sessions."""
+
+
+class ClientController:
+    """Sets the number of clients of one running load. Any method may raise
+    OutOfSessions.
+    """
+
+    def __init__(
+        self,
+        set_clients: Callable[[int], Awaitable[ClientStatus]],
+        scenario: Scenario,
+        progress: ProgressCallback,
+    ) -> None:
+        assert scenario.knee is not None, "a closed loop is part of a load sweep"
+        self._set_clients = set_clients
+        self._settings = scenario.knee
+        self._orders_per_session = scenario.orders_per_session
+        self._observation_s = min(OBSERVATION_S, scenario.knee.measured_s)
+        self._progress = progress
+
+    async def warm_up(self, clients: int) -> None:
+        """Load the target for `knee.warmup_s`, and then while it still gets faster."""
+        warmup_s = self._settings.warmup_s
+        if not warmup_s:
+            return
+        self._progress(f"warming up with {clients} clients")
+        window_s = min(OBSERVATION_S, warmup_s / 2)
+        earlier = await self.observe(clients, warmup_s - window_s)
+        for _ in range(1 + EXTRA_WARMUP_OBSERVATIONS_MAX):
+            later = await self.observe(clients, window_s)
+            is_warming = later.sessions_per_s > WARMING_GAIN * earlier.sessions_per_s
+            if later.is_rate_limited or not is_warming:
+                return
+            earlier = later
+
+    async def find_saturation(self) -> int:
+        """Double the clients until goodput stops rising, or until queueing pushes the
+        latency beyond the SLO. Return the number of clients with which to count.
+        """
+        latest = await self._try_clients(self._settings.start_clients)
+        last_rise = latest
+        flat: list[Observation] = []
+        while len(flat) < FLAT_DOUBLINGS and 2 * latest.clients <= CLIENTS_MAX:
+            if latest.is_rate_limited:
+                # Spare clients are idle, and let the target catch up after a stall.
+                return min(4 * latest.clients, CLIENTS_MAX)
+            previous = latest
+            latest = await self._try_clients(2 * previous.clients)
+            if _is_queued_beyond_slo(previous, latest):
+                # One stall looks the same, so observe once more before stopping.
+                latest = await self.observe(latest.clients, self._observation_s)
+            if latest.sessions_per_s > RISING_GAIN * last_rise.sessions_per_s:
+                last_rise = latest
+                flat.clear()
+            else:
+                flat.append(latest)
+            if _is_queued_beyond_slo(previous, latest):
+                break
+        # Stay one doubling beyond the last rise, unless that overloads the target.
+        if flat and RISING_GAIN * flat[0].sessions_per_s > last_rise.sessions_per_s:
+            return flat[0].clients
+        return last_rise.clients
+
+    async def hold_for_count(self, clients: int) -> Observation:
+        """Keep `clients` busy for `knee.measured_s`."""
+        self._progress(f"counting with {clients} clients")
+        return await self.observe(clients, self._settings.measured_s)
+
+    async def _try_clients(self, clients: int) -> Observation:
+        self._progress(f"trying {clients} clients")
+        await self.settle(clients)
+        return await self.observe(clients, self._observation_s)
+
+    async def settle(self, clients: int) -> None:
+        """Set the number of clients, and wait until their queues are steady."""
+        await self._read_status(clients)
+        await asyncio.sleep(SETTLE_S)
+        await self.observe(clients, 0.0)
+
+    async def observe(self, clients: int, seconds: float) -> Observation:
+        """Keep `clients` busy for `seconds`, and until the sessions that were in
+        progress have ended. The latter adapts the time to a target with slow blocks.
+        """
+        clock = asyncio.get_running_loop().time
+        first = await self._read_status(clients)
+        began_s = clock()
+        while True:
+            await asyncio.sleep(POLL_INTERVAL_S)
+            elapsed_s = clock() - began_s
+            last = await self._read_status(clients)
+            if elapsed_s >= max(seconds, last.session_age_s):
+                break
+        successful = last.successful_sessions - first.successful_sessions
+        busy_s = last.session_time_s - first.session_time_s
+        orders = (last.ended_sessions - first.ended_sessions) * self._orders_per_session
+        started = last.started_sessions - first.started_sessions
+        rate_limited = last.rate_limited_sessions - first.rate_limited_sessions
+        return Observation(
+            clients,
+            # Little's law gives the rate however many batches fall into the period.
+            sessions_per_s=last.clients * successful / busy_s if busy_s else 0.0,
+            is_beyond_slo=last.slo_misses - first.slo_misses > orders / 2,
+            is_rate_limited=rate_limited > started / 2,
+        )
+
+    async def _read_status(self, clients: int) -> ClientStatus:
+        status = await self._set_clients(clients)
+        if status.is_out_of_sessions:
+            raise OutOfSessions
+        return status
+
+
+def _is_queued_beyond_slo(previous: Observation, doubled: Observation) -> bool:
+    is_queued = doubled.sessions_per_s <= UNQUEUED_GAIN * previous.sessions_per_s
+    return is_queued and doubled.is_beyond_slo
