@@ -116,6 +116,8 @@ def _smoke_run_summary(result: RunResult) -> str:
     )
     if len(met_slo) == len(result.targets) > TARGETS_LISTED_BY_NAME_MAX:
         met_slo = ["every target"]
+    if not result.passes_all_checks and not met_slo:
+        return "In this run, no target both met the SLO and passed the audit."
     return (
         f"In this run, {join_with_and(met_slo) or 'no target'} met the SLO in a valid "
         "trial."

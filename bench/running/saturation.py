@@ -22,6 +22,10 @@ OBSERVATION_S = 1.0
 """The time for which goodput is estimated, unless `knee.measured_s` is shorter."""
 SETTLE_S = 0.2
 """Minimum time for which the target adjusts to a change before it is observed."""
+WARMUP_CLIENTS_FACTOR = 4
+"""The warm-up has at least this multiple of `knee.start_clients`, so that the target
+opens all of its pooled connections.
+"""
 WARMING_GAIN = 1.25
 """A target is still warming up while its goodput grows by this factor."""
 EXTRA_WARMUP_OBSERVATIONS_MAX = 10
@@ -76,6 +80,7 @@ class ClientController:
         warmup_s = self._settings.warmup_s
         if not warmup_s:
             return
+        clients = max(clients, WARMUP_CLIENTS_FACTOR * self._settings.start_clients)
         self._progress(f"warming up with {clients} clients")
         window_s = min(OBSERVATION_S, warmup_s / 2)
         earlier = await self.observe(clients, warmup_s - window_s)
@@ -153,7 +158,7 @@ class ClientController:
             # Little's law gives the rate however many batches fall into the period.
             sessions_per_s=last.clients * successful / busy_s if busy_s else 0.0,
             is_beyond_slo=last.slo_misses - first.slo_misses > orders / 2,
-            is_rate_limited=rate_limited > started / 2,
+            is_rate_limited=rate_limited >= started / 2,
         )
 
     async def _read_status(self, clients: int) -> ClientStatus:

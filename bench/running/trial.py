@@ -89,10 +89,6 @@ IDLE_DURATION_AS_SHARE_OF_BASELINE, IDLE_DURATION_S_MAX = 0.2, 5.0
 the duration of the fault-free phase. The result is clamped between
 IDLE_DURATION_S_MIN and IDLE_DURATION_S_MAX seconds.
 """
-WARMUP_CLIENTS_FACTOR = 4
-"""A closed loop warms up with this multiple of `knee.start_clients`, so that the target
-opens all of its pooled connections.
-"""
 LoadSource = LoadGenerator | DistributedLoadGenerator
 
 
@@ -511,14 +507,11 @@ async def _saturate_and_count(
     limit for the counted period.
     """
     course = plan.closed_loop
-    settings = plan.scenario.knee
     assert course is not None, "checked by the caller"
-    assert settings is not None, "a closed loop is part of a load sweep"
     control = session.open_supervisor_client()
     clients = course.clients
     try:
-        warmup_clients = WARMUP_CLIENTS_FACTOR * settings.start_clients
-        await controller.warm_up(max(clients, warmup_clients))
+        await controller.warm_up(clients)
         with await _make_cpu_limit_context(plan, session):
             clients = clients or await controller.find_saturation()
             await controller.settle(clients)

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING
 import pytest
 
 from chandlery.bench.analysis.run import RunResult, analyse_run
-from chandlery.bench.analysis.sweep import OfferedRateOutcome, next_untried_rate
 from chandlery.bench.commands.compare import RunRequest, measure_all_targets, resume
 from chandlery.bench.errors import BenchError
 from chandlery.bench.progress import Terminal
@@ -33,17 +32,17 @@ from chandlery.bench.running.campaign import (
     plan_fault_trials,
     plan_trials,
     reorder_for_early_comparison,
-    run_probe,
     seed_for_sweep_probe,
 )
 from chandlery.bench.running.session import run_event_loop
+from chandlery.bench.running.trial import run_trial
 from chandlery.bench.targets.spec import parse_targets
 from chandlery.bench.workload.reading import (
     find_scenario,
     load_scenario,
     parse_scenario,
 )
-from chandlery.bench.workload.scenario import Scenario, derive_scenario_for_sweep_step
+from chandlery.bench.workload.scenario import Scenario
 from chandlery.bench.workload.schedule import fault_times_s
 from tests.bench import made_run
 from tests.closed_port import CLOSED_PORT
@@ -65,10 +64,11 @@ of_knee = 0.5
 [knee]
 start_sessions_per_s = 40
 sessions_per_s_max = 80
-resolution = 1.5
+rounds = 1
 warmup_s = 0.2
 measured_s = 0.8
-probes_max = 4
+steps = [0.4, 0.8]
+server_cores = 0
 """
 # The order comes first, because a pause could otherwise delay it past the end of a
 # probe and leave the probe with too few orders.
@@ -126,7 +126,7 @@ def test_campaign_runs_load_sweep_and_trials_and_writes_report(tmp_path: Path) -
     assert result.is_valid
     assert result.passes_all_checks
     page = write_html_report(result, tmp_path / "report.html").read_text()
-    assert "Maximum sustained throughput" in page
+    assert "Peak throughput" in page
 
 
 def test_load_sweep_can_reuse_the_target_already_started_for_the_trial(
@@ -143,14 +143,15 @@ def test_load_sweep_can_reuse_the_target_already_started_for_the_trial(
 def test_load_sweep_aborted_by_an_error_can_be_completed_by_resuming(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def fail_second(whole, rate, number):
-        if number == 2:
+    async def fail_second(plan):
+        if plan.metadata.get("peak_fraction") == 0.8:
             raise BenchError("the server is gone")
-        return await run_probe(whole, rate, number)
+        await run_trial(plan)
 
-    scenario = tiny(HALF[HALF.index("[knee]") :], steps=ORDER_FIRST)
+    sweep = HALF[HALF.index("[knee]") :].replace("cores = 0", "cores = 0.9")
+    scenario = tiny(sweep, steps=ORDER_FIRST)
     with monkeypatch.context() as patched:
-        patched.setattr("chandlery.bench.running.campaign.run_probe", fail_second)
+        patched.setattr("chandlery.bench.running.campaign.run_trial", fail_second)
         result = campaign(scenario, tmp_path)
     assert result.targets[0].probes[0].sustained
     assert (result.targets[0].is_sweep_aborted, result.is_valid) == (True, False)
@@ -502,10 +503,8 @@ def test_published_scenario_budgets_at_least_twice_its_expected_run_time(
     assert scenario.time_budget_s >= 2 * expected_s
 
 
-def test_run_time_estimate_grows_after_slow_startups_and_load_sweep_steps() -> None:
-    pace = RunTimeEstimator(
-        startup_durations_s={"single": 100.0}, probe_durations_s={"single": [60.0]}
-    )
+def test_run_time_estimate_grows_after_slow_startups() -> None:
+    pace = RunTimeEstimator(startup_durations_s={"single": 100.0})
     assert pace.expected_trial_duration_s("single", 30.0) > 130
     assert pace.expected_trial_duration_s("other", 30.0) > 130
     assert pace.remaining_sweep_duration_s(
@@ -525,17 +524,8 @@ def test_trial_time_estimate_uses_the_durations_of_completed_trials() -> None:
         ) < pace.expected_trial_duration_s("other", longer)
 
 
-@pytest.mark.parametrize("capacity", [0, 120, 250, 700, 1400, 10**6])
-def test_quick_scenario_load_sweep_takes_under_a_minute_at_any_capacity(
-    capacity: float,
-) -> None:
-    tried: list[OfferedRateOutcome] = []
-    while rate := next_untried_rate(QUICK.knee, tried):
-        tried.append(OfferedRateOutcome(rate, rate <= capacity))
-    probes = (
-        derive_scenario_for_sweep_step(QUICK, one.sessions_per_s) for one in tried
-    )
-    assert sum(probe.phases.load_duration_s for probe in probes) < 55
+def test_quick_scenario_is_estimated_to_take_at_most_seven_minutes() -> None:
+    assert expected_run_minutes(QUICK, QUICK.targets) <= 7
 
 
 def test_quick_scenario_injects_the_same_machine_loss_on_every_target() -> None:
@@ -596,7 +586,7 @@ def test_background_install_is_paused_during_a_standalone_load_sweep(
         events.append("probe")
         raise BenchError("the probe failed")
 
-    monkeypatch.setattr("chandlery.bench.running.campaign.run_probe", failing_probe)
+    monkeypatch.setattr("chandlery.bench.running.campaign.run_trial", failing_probe)
     monkeypatch.setattr(BackgroundPackageInstall, "_send_signal", events.append)
     campaign(tiny(HALF), tmp_path)
     assert events == [signal.SIGSTOP, "probe", signal.SIGCONT]

@@ -331,8 +331,8 @@ fault = [{kind = "pause", duration_s = 3}, {kind = "kill", at_s = 20, duration_s
 
 [knee]
 start_sessions_per_s = 25
-factor = 4
-resolution = 2
+rounds = 1
+steps = [0.6]
 warmup_s = 1
 measured_s = 4
 """
@@ -359,7 +359,8 @@ def test_report_matches_the_capacity_latency_and_outages_of_a_simulated_target(
     (target,) = json.loads(ran.stdout)["targets"]
     fast, within_slo = target["throughput"]
     assert fast["orders_per_s"] is None, "no order takes less than 100 ms"
-    assert 20 < within_slo["orders_per_s"] <= 50 < within_slo["missed_at_orders_per_s"]
+    assert 20 < within_slo["orders_per_s"] <= 50
+    assert target["peak"]["orders_per_s"] == pytest.approx(50, rel=0.1)
     p50 = target["medians"]["declared"]["order_latency_ms_p50"]["median"]
     assert p50 == pytest.approx(200, rel=0.15)
     pause, kill = target["outages"]
@@ -368,30 +369,3 @@ def test_report_matches_the_capacity_latency_and_outages_of_a_simulated_target(
     down_s = restarted["running_s"] - restarted["asked_s"]
     assert kill["outage_s"] == pytest.approx(down_s + 1, abs=1.5)
     assert (pause["orders_lost"], kill["orders_lost"]) == (0, 0)
-
-
-@pytest.mark.long
-def test_quick_load_sweep_brackets_the_true_capacity_of_a_stalling_target(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """This measures real time, so it needs an idle machine."""
-    (path := tmp_path / "stalls.toml").write_text(
-        'extends = "quick"\ntargets = ["synthetic"]\npast_orders = 0\nfault = []\n'
-        "phases = { warmup_s = 0, baseline_s = 1 }\nknee = { server_cores = 0 }\n"
-    )
-    ranges = []
-    for seed in range(20):
-        truth = SyntheticSettings(
-            seed=seed, orders_per_s_max=50, stall_every_s=3, stall_ms=400
-        )
-        planted = json.dumps(vars_of(truth))
-        monkeypatch.setattr(
-            campaign,
-            "make_launcher",
-            lambda spec, folder, *_, truth=planted: Launcher(spec.text, folder, truth),
-        )
-        ran = bench("run", str(path), f"--out={tmp_path}", f"--seed={seed}", "--json")
-        found = json.loads(ran.stdout)["targets"][0]["throughput"][-1]
-        ranges.append((found["orders_per_s"], found["missed_at_orders_per_s"]))
-    print(ranges)
-    assert sum(bool(high) and low <= 50 <= high for low, high in ranges) >= 19

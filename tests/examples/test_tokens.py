@@ -42,7 +42,8 @@ fault = [{ kind = "kill" }]
 SWEEP = """
 [knee]
 start_sessions_per_s = 20
-sessions_per_s_min = 2
+rounds = 1
+steps = [0.8]
 sessions_per_s_max = 20
 measured_s = 3
 orders = 20

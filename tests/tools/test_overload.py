@@ -51,6 +51,13 @@ def test_poor_throughput_and_latency_do_not_fail_the_overload_test() -> None:
     assert len(format_row(row, USUAL)) == len(RESULTS_TABLE_HEADER)
 
 
+def test_run_that_is_too_short_for_a_median_shows_no_latency(raw: RawTrial) -> None:
+    row = summarize_trial("it", replace(raw, records=[*raw.records][-10:]), SHORT)
+    assert row.latency_ms_p50 is None
+    assert format_row(row, USUAL).count("n/a") == 2
+    assert format_row(USUAL, row).count("n/a") == 1
+
+
 @pytest.mark.parametrize(
     ("row", "words"),
     [
@@ -96,7 +103,7 @@ def test_maximum_throughput_search_runs_the_system_under_test_in_a_cgroup(
     brief = replace(
         baseline,
         past_orders=0,
-        knee=SweepSettings(40, 80, 2, 1, 1, probes_max=2 if found else 1),
+        knee=SweepSettings(40, 80, warmup_s=0, measured_s=1, rounds=1, steps=(1,)),
         think=replace(baseline.think, mean_ms=1, max_ms=2),
         objective=replace(
             baseline.objective, order_latency_ms=within_ms, order_quantile=0.5

@@ -12,8 +12,6 @@ from chandlery.bench.analysis.sweep import (
     backlog_at_start_and_end,
     judge_probe,
     max_sustained_rate,
-    next_probe_rate,
-    next_untried_rate,
     rates_with_majority_verdict,
 )
 from chandlery.bench.results.history import RawTrial
@@ -26,7 +24,9 @@ if TYPE_CHECKING:
     from chandlery.bench.results.samples import OperationRecord
 
 
-STANDARD = load_scenario(find_scenario("standard"))
+STANDARD = dataclasses.replace(
+    load_scenario(find_scenario("standard")), knee=SweepSettings()
+)
 RATE = 80.0  # sessions per second, half of which place an order
 ORDERS = 40 * 33
 
@@ -141,28 +141,17 @@ def test_failed_load_step_is_invalid_if_the_load_generator_lagged() -> None:
 
 def test_request_rate_counts_as_sustained_if_most_of_its_measurements_pass() -> None:
     late, fine = probe(lambda at_s: 1200.0), probe(lambda at_s: 200.0)
-    for unsettled in ([late], [fine], [late, fine]):
-        assert rates_with_majority_verdict(unsettled, 3) == []
     assert rates_with_majority_verdict([late, fine]) == []
-    assert rates_with_majority_verdict([late, late], 3) == [
+    assert rates_with_majority_verdict([late, late]) == [
         OfferedRateOutcome(RATE, False)
     ]
-    assert rates_with_majority_verdict([fine, fine], 3) == [
-        OfferedRateOutcome(RATE, True)
-    ]
-    assert rates_with_majority_verdict([fine, late, late], 3) == [
+    assert rates_with_majority_verdict([fine, fine]) == [OfferedRateOutcome(RATE, True)]
+    assert rates_with_majority_verdict([fine, late, late]) == [
         OfferedRateOutcome(RATE, False)
     ]
-    assert rates_with_majority_verdict([late, fine, fine], 3) == [
+    assert rates_with_majority_verdict([late, fine, fine]) == [
         OfferedRateOutcome(RATE, True)
     ]
-
-
-def test_load_sweep_remeasures_a_failed_rate_even_when_limited_to_one_step() -> None:
-    once = dataclasses.replace(STANDARD, knee=SweepSettings(RATE, RATE, probes_max=1))
-    late, fine = probe(lambda at_s: 1200.0), probe(lambda at_s: 200.0)
-    assert next_probe_rate(once, [late]) == next_probe_rate(once, [late, fine]) == RATE
-    assert next_probe_rate(once, [late, late]) is next_probe_rate(once, [fine]) is None
 
 
 def test_a_rate_that_the_generator_did_not_deliver_is_not_sustained() -> None:
@@ -183,47 +172,6 @@ def test_backlog_counts_started_but_unfinished_operations() -> None:
     assert (first, last) == pytest.approx((25, 25), abs=1)
 
 
-SEARCH = SweepSettings(10.0, 640.0, 1.25, 1.0, 30.0, 20)
-
-
-def search(limit: float, rule: SweepSettings = SEARCH) -> list[OfferedRateOutcome]:
-    """Return the rates tried against a target that sustains exactly `limit`."""
-    tried: list[OfferedRateOutcome] = []
-    while (rate := next_untried_rate(rule, tried)) is not None:
-        tried.append(OfferedRateOutcome(rate, rate <= limit))
-    return tried
-
-
-def test_sweep_doubles_the_rate_and_then_bisects() -> None:
-    rates = [t.sessions_per_s for t in search(100.0)]
-    assert rates == [10, 20, 40, 80, 160, 120, 100]
-
-
-@pytest.mark.parametrize("limit", [1.3, 7.0, 10.0, 33.0, 99.0, 320.0, 639.0])
-def test_sweep_brackets_the_capacity_within_its_resolution(
-    limit: float,
-) -> None:
-    tried = search(limit)
-    knee = max_sustained_rate(tried)
-    assert knee is not None
-    assert OfferedRateOutcome(knee, True) in tried
-    refused = min(t.sessions_per_s for t in tried if not t.is_sustained)
-    assert knee <= limit < refused
-    assert refused / knee <= SEARCH.resolution
-
-
-def test_sweep_ends_at_the_maximum_rate_if_every_rate_passes() -> None:
-    tried = search(1e9)
-    assert max_sustained_rate(tried) == SEARCH.sessions_per_s_max
-    assert all(t.is_sustained for t in tried)
-
-
-def test_sweep_terminates_without_result_if_every_rate_fails() -> None:
-    tried = search(0.0)
-    assert max_sustained_rate(tried) is None
-    assert len(tried) == 5
-
-
 def test_max_sustained_rate_ignores_passing_rates_above_a_failed_rate() -> None:
     tried = [
         OfferedRateOutcome(10, True),
@@ -231,8 +179,3 @@ def test_max_sustained_rate_ignores_passing_rates_above_a_failed_rate() -> None:
         OfferedRateOutcome(40, True),
     ]
     assert max_sustained_rate(tried) == 10
-
-
-def test_load_sweep_stops_at_the_configured_maximum_number_of_steps() -> None:
-    rule = SweepSettings(10.0, 640.0, 1.01, 1.0, 30.0, 6)
-    assert len(search(99.0, rule)) == 6

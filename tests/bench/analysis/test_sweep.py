@@ -1,7 +1,6 @@
-"""Tests of whole load sweeps, against a queue of known capacity in virtual time."""
+"""Tests of open-loop steps, against a queue of known capacity in virtual time."""
 
 import dataclasses
-from collections import Counter
 from random import Random
 
 import pytest
@@ -11,7 +10,6 @@ from chandlery.bench.analysis.sweep import (
     ServerLoad,
     capacity_from_probes,
     judge_probe,
-    next_probe_rate,
 )
 from chandlery.bench.analysis.validity import ValidityCheck
 from chandlery.bench.results.allowance import SERVER_CORES_KEY
@@ -26,7 +24,6 @@ from chandlery.bench.workload.schedule import arrival_times
 from tests.bench.made_run import record
 
 QUICK = load_scenario(find_scenario("quick"))
-STANDARD = load_scenario(find_scenario("standard"))
 LATE_GENERATOR = ValidityCheck("generator CPU", 0.95, 0.8, "of a core")
 
 
@@ -50,36 +47,6 @@ def simulated_probe(scenario, truth, rate, number):
     return RawTrial(records, [], [], [], [], None, facts)
 
 
-def swept(scenario, measure):
-    probes = []
-    while (rate := next_probe_rate(scenario, probes)) is not None:
-        probes.append(measure(rate, len(probes) + 1))
-    return probes
-
-
-def planted_range(scenario, capacity, seed):
-    truth = SyntheticSettings(
-        seed=seed, orders_per_s_max=capacity, stall_every_s=3, stall_ms=400
-    )
-
-    def measure(rate, number):
-        raw = simulated_probe(scenario, truth, rate, number)
-        return judge_probe(raw, scenario, number)
-
-    found = capacity_from_probes(swept(scenario, measure), scenario.orders_per_session)
-    return found.orders_per_s, found.unsustained_orders_per_s
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("scenario", "capacity"), [(QUICK, 27), (QUICK, 62)])
-def test_load_sweep_brackets_the_true_capacity_despite_random_stalls(
-    scenario, capacity
-):
-    ranges = [planted_range(scenario, capacity, seed) for seed in range(20)]
-    assert sum(low <= capacity <= high for low, high in ranges) >= 19
-    assert all(capacity / 1.6 < low < high < capacity * 1.6 for low, high in ranges)
-
-
 def made_probe(rate, sustained=True, gates=(), servers=()):
     reasons = [] if sustained else ["p99 2000 ms, beyond 1000 ms"]
     orders = rate / 2
@@ -89,29 +56,20 @@ def made_probe(rate, sustained=True, gates=(), servers=()):
     )
 
 
-def test_sweep_repeats_only_the_highest_passing_and_lowest_failing_rate():
-    probes = swept(STANDARD, lambda rate, _: made_probe(rate, rate <= 500))
-    counts = Counter(probe.sessions_per_s for probe in probes)
-    assert counts == {80: 1, 160: 1, 320: 1, 640: 1, 480: 2, 560: 1, 520: 2}
-
-
 def test_one_spuriously_failed_load_step_does_not_lower_the_measured_capacity():
-    def measure(rate, number):
-        return made_probe(rate, rate <= 500 and number != 2)
-
-    found = capacity_from_probes(swept(QUICK, measure), 0.5)
-    assert found.orders_per_s <= 250 < found.unsustained_orders_per_s
+    probes = [
+        dataclasses.replace(made_probe(rate, sustained), peak_fraction=rate / 500)
+        for rate, sustained in [(100, True), (200, False), (300, True), (400, False)]
+    ]
+    found = capacity_from_probes(probes, 0.5)
+    assert (found.orders_per_s, found.unsustained_orders_per_s) == (150, 200)
 
 
 def test_capacity_is_only_a_lower_bound_if_the_load_generator_is_too_slow():
-    def measure(rate, _):
-        return made_probe(rate, rate <= 200, [LATE_GENERATOR] * (rate > 200))
-
-    probes = swept(STANDARD, measure)
+    probes = [made_probe(200), made_probe(300, False, [LATE_GENERATOR])]
     found = capacity_from_probes(probes, 0.5)
     assert (found.orders_per_s, found.unsustained_orders_per_s) == (100, None)
     assert found.load_generator_cores_used == 0.95
-    assert max(Counter(probe.sessions_per_s for probe in probes).values()) == 2
 
 
 def test_invalid_measurement_does_not_count_towards_failing_a_request_rate():

@@ -44,7 +44,8 @@ phases = { warmup_s = 1, baseline_s = 6, guard_s = 1, after_fault_s = 36 }
 
 [knee]
 start_sessions_per_s = 10
-sessions_per_s_min = 2
+rounds = 1
+steps = [0.8]
 sessions_per_s_max = 10
 orders = 20
 order_quantile = 0.5

@@ -226,8 +226,8 @@ def test_funder_is_refunded_even_if_the_workload_fails(
 def test_unspent_ether_is_refunded_after_every_step_of_a_load_sweep(
     url: str, tmp_path: Path
 ) -> None:
-    knee = "start_sessions_per_s = 4, probes_max = 2, orders = 20, after_trial = true"
-    more = f"{BUYERS}\nknee = {{ {knee}, warmup_s = 0, measured_s = 2 }}"
+    knee = "sessions_per_s_max = 8, rounds = 1, steps = [1], after_trial = true"
+    more = f"{BUYERS}\nknee = {{ {knee}, orders = 20, warmup_s = 0, measured_s = 2 }}"
     ledger = Ledger(url)
     with benchmark(tmp_path, url, "--generators=2", more=more) as run:
         assert run.wait() == 0

@@ -275,7 +275,7 @@ def test_load_is_a_fixed_rate_or_a_share_of_max_throughput() -> None:
     [
         ("of_knee = 0.5", "of_knee = 1.5", "of_knee: a number from 0.01 to 1"),
         ('name = "half"', 'name = "low"', "two .*load.* have the same name"),
-        ("start_sessions_per_s = 160", "start_sessions_per_s = 9000", "above its own"),
+        ("start_sessions_per_s = 160", "steps = []", "needs at least one step"),
         ("with_fault = true", 'with_fault = "yes"', "with_fault: true or false"),
         ("hold_s = 42", "hold_s = 5", "or the fault's hold_s"),
         ("equivalence_ratio = 1.1", "equivalence_ratio = 9", "from 1 to 2"),

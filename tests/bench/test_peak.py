@@ -1,0 +1,194 @@
+"""Tests of whole load sweeps on the synthetic target, and of how they are reported."""
+
+import json
+from dataclasses import asdict, replace
+
+import pytest
+
+from chandlery.bench.analysis.peak import Peak, PeakRound
+from chandlery.bench.analysis.published import read_run, save_results
+from chandlery.bench.errors import BenchError
+from chandlery.bench.report.figures import run_as_json
+from chandlery.bench.report.gate import evaluate_gate_conditions, gate_exit_code
+from chandlery.bench.report.page import summary_lines
+from chandlery.bench.report.throughput import peak_text
+from chandlery.bench.results.folder import RunFolder
+from chandlery.bench.results.history import read_trial
+from chandlery.bench.targets.launch import Launcher
+from chandlery.bench.targets.synthetic_target import SyntheticSettings
+from chandlery.bench.workload.reading import parse_scenario
+from tests.bench.test_campaign import ORDER_FIRST, campaign, tiny
+from tests.common.wording import mentions
+
+SWEEP = """
+[knee]
+sessions_per_s_max = 100
+warmup_s = 0
+measured_s = 0.5
+rounds = 2
+steps = [0.8]
+orders = 20
+server_cores = 0
+"""
+BROWSING = """
+[[mix]]
+name = "browsing"
+session = [{ name = "a", weight = 1, steps = ["browse", "browse", "place_order"] }]
+"""
+QUICK_SWEEP = """
+extends = "quick"
+past_orders = 0
+fault = []
+phases = { warmup_s = 0, baseline_s = 1 }
+knee = { server_cores = 0, steps = [], after_trial = false }
+"""
+
+
+def plant(monkeypatch, truths):
+    """Give each start of a target the next of these settings."""
+    remaining = iter(truths)
+
+    def make_launcher(spec, folder, *_):
+        return Launcher("synthetic", folder, json.dumps(asdict(next(remaining))))
+
+    monkeypatch.setattr("chandlery.bench.running.campaign.make_launcher", make_launcher)
+
+
+@pytest.fixture(scope="module")
+def result(tmp_path_factory):
+    scenario = tiny(SWEEP + "after_trial = true\n" + BROWSING, steps=ORDER_FIRST)
+    with pytest.MonkeyPatch.context() as patch:
+        plant(patch, [SyntheticSettings()] * 10)
+        out = tmp_path_factory.mktemp("peak")
+        return campaign(scenario, out, "synthetic", "validators-1-pyevm")
+
+
+@pytest.mark.slow
+def test_rounds_alternate_between_the_targets(result):
+    started = []
+    for target in result.targets:
+        for counted in target.peak().rounds:
+            folder = result.folder / "targets" / target.name / f"knee-{counted.number}"
+            started.append((read_trial(folder).metadata["started_at"], target.name))
+    assert [name for _, name in sorted(started)] == [t.name for t in result.targets] * 2
+
+
+@pytest.mark.slow
+def test_every_acknowledged_order_of_the_run_is_audited(result):
+    acknowledged = sum(
+        record.operation == "place_order" and record.outcome == "ok"
+        for path in result.folder.glob("targets/*/*/trial.json")
+        for record in read_trial(path.parent).records
+    )
+    assert f"None of {acknowledged:,} " in run_as_json(result)["answer"]["reason"]
+    assert result.passes_all_checks
+
+
+@pytest.mark.slow
+def test_json_has_a_peak_for_each_mix_and_the_machine_drift(result):
+    figures = run_as_json(result)
+    own = figures["targets"][0]["peak"]
+    browsing = figures["targets"][0]["peak_by_mix"]["browsing"]
+    assert own["orders_per_s_min"] <= own["orders_per_s"] <= own["orders_per_s_max"]
+    assert own["requests_per_s"] == pytest.approx(2 * own["orders_per_s"])
+    assert browsing["requests_per_s"] == pytest.approx(3 * browsing["orders_per_s"])
+    assert figures["machine_speed"]["drift"] >= 0
+
+
+@pytest.mark.slow
+def test_published_results_keep_the_rounds_and_their_audits(result, tmp_path):
+    for name in ("manifest.json", "scenario.toml"):
+        (tmp_path / name).write_bytes((result.folder / name).read_bytes())
+    (tmp_path / "figures.json").write_text("{}")
+    save_results(result, tmp_path)
+    published = read_run(RunFolder(tmp_path)).targets[0]
+    assert published.peak_rounds == result.targets[0].peak_rounds
+    assert published.sweep_audits == result.targets[0].sweep_audits
+
+
+@pytest.mark.slow
+def test_target_that_loses_orders_in_a_later_round_gets_no_figure(
+    tmp_path, monkeypatch
+):
+    sound = SyntheticSettings()
+    plant(monkeypatch, [sound, sound, SyntheticSettings(plants=True)])
+    scenario = tiny(SWEEP, steps=ORDER_FIRST, attempts_max="1", reruns_max="0")
+    result = campaign(scenario, tmp_path)
+    assert result.targets[0].trials[0].passes_all_checks
+    figures = run_as_json(result)
+    (target,) = figures["targets"]
+    assert not figures["checks_pass"]
+    assert target["peak"] is target["knee_sessions_per_s"] is None
+    assert {row["orders_per_s"] for row in target["throughput"]} == {None}
+    assert gate_exit_code(evaluate_gate_conditions(result, None)) == 1
+    assert mentions(" ".join(summary_lines(result)), "FAILED", "lost writes")
+
+
+@pytest.mark.slow
+def test_round_that_runs_out_of_sessions_is_audited_and_repeated(tmp_path):
+    scenario = tiny(SWEEP, steps=ORDER_FIRST)
+    text = scenario.source.replace("rounds = 2", "rounds = 1\nstart_sessions_per_s = 1")
+    text = text.replace("measured_s = 0.5", "measured_s = 2").replace("[0.8]", "[]")
+    (target,) = campaign(parse_scenario(text, "few.toml"), tmp_path).targets
+    assert len(target.sweep_audits) > len(target.peak().rounds) == 1
+
+
+@pytest.mark.slow
+def test_target_that_loses_preloaded_orders_is_not_measured(tmp_path, monkeypatch):
+    plant(monkeypatch, [SyntheticSettings(plants=True)])
+    (target,) = campaign(tiny(past_orders="10"), tmp_path).targets
+    assert "lost 1 of the 10" in target.failure_reason
+
+
+@pytest.mark.parametrize(
+    ("limited", "text"), [(300, "120 (90 to 300)"), (90, "at least 120 (90 to 300)")]
+)
+def test_median_is_a_lower_bound_only_if_a_limited_round_could_raise_it(limited, text):
+    rounds = [
+        PeakRound(1, "", 1, 8, rate, rate, rate, lower_bound_reason=reason)
+        for rate in (120, 300, 90)
+        for reason in ["generator" if rate == limited else ""]
+    ]
+    assert peak_text(Peak(rounds)) == text
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "words"),
+    [
+        ("[0.8]", "[80]", "steps: a list of numbers from 0.01 to 1"),
+        ('"browsing"', '"default"', "two mixes have the same name"),
+        ('"place_order"', '"browse"', "no session has a step to count"),
+        ('["browse"', '["brwose"', r"mix\[0\].session\[0\].steps"),
+    ],
+)
+def test_mistake_in_steps_or_mixes_is_named(old, new, words):
+    with pytest.raises(BenchError, match=words):
+        parse_scenario((SWEEP + BROWSING).replace(old, new), "mine.toml")
+
+
+def measured_peak(monkeypatch, out, truth):
+    plant(monkeypatch, (replace(truth, seed=100 * truth.seed + n) for n in range(9)))
+    (target,) = campaign(parse_scenario(QUICK_SWEEP, "planted.toml"), out).targets
+    print(truth.seed, peak_text(target.peak()), target.peak_rounds[0].clients)
+    return target.peak().orders_per_s
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1800)
+def test_peak_of_a_cold_and_stalling_target_is_right_in_nine_of_ten_seeds(
+    tmp_path, monkeypatch
+):
+    truth = SyntheticSettings(
+        orders_per_s_max=80, cold_orders=80, stall_every_s=3, stall_ms=400
+    )
+    peaks = [
+        measured_peak(monkeypatch, tmp_path, replace(truth, seed=seed))
+        for seed in range(10)
+    ]
+    assert sum(peak == pytest.approx(80, rel=0.1) for peak in peaks) >= 9
+
+
+@pytest.mark.long
+def test_peak_of_a_target_that_answers_once_a_second_is_right(tmp_path, monkeypatch):
+    truth = SyntheticSettings(orders_per_s_max=150, batch_s=1)
+    assert measured_peak(monkeypatch, tmp_path, truth) == pytest.approx(150, rel=0.1)

@@ -1,0 +1,133 @@
+"""Tests of the closed loop against a queue of known capacity, in virtual time."""
+
+import asyncio
+from dataclasses import asdict, replace
+from types import SimpleNamespace
+
+import pytest
+
+from chandlery.bench.analysis.peak import RATE_LIMIT_REASON, Peak, count_peak_round
+from chandlery.bench.clients.interface import AttemptResult
+from chandlery.bench.load.closed_loop import ClosedLoopGenerator
+from chandlery.bench.results.history import RawTrial
+from chandlery.bench.results.records import ClosedLoopMetadata
+from chandlery.bench.results.samples import RequestOutcome
+from chandlery.bench.running.saturation import ClientController, OutOfSessions
+from chandlery.bench.targets.synthetic_target import OrderQueue, SyntheticSettings
+from chandlery.bench.workload.reading import find_scenario, load_scenario
+from chandlery.bench.workload.scenario import derive_scenario_for_closed_loop
+from chandlery.bench.workload.schedule import make_schedule
+from tests.node.driver.test_virtual_time import VirtualLoop
+
+QUICK = load_scenario(find_scenario("quick"))
+
+
+class VirtualClock:
+    def __init__(self):
+        self.time = asyncio.get_running_loop().time
+        self.start_s = self.time()
+
+    def now_ns(self):
+        return round((self.time() - self.start_s) * 1e9)
+
+    async def sleep_until(self, moment_ns):
+        if moment_ns > self.now_ns():
+            await asyncio.sleep((moment_ns - self.now_ns()) / 1e9)
+
+
+class QueueAdapter:
+    def __init__(self, truth, outcome):
+        self.queue = OrderQueue(truth)
+        self.outcome = outcome
+
+    async def perform(self, operation):
+        now_s = asyncio.get_running_loop().time()
+        served_s = now_s
+        if operation.step.operation == "place_order":
+            served_s = self.queue.schedule_order(now_s)
+        await asyncio.sleep(served_s - now_s + 0.002)
+        return AttemptResult(self.outcome)
+
+
+def counted_round(truth, clients=0, sessions=10**6, outcome=RequestOutcome.OK, **knee):
+    whole = replace(QUICK, knee=replace(QUICK.knee, **knee))
+    scenario = derive_scenario_for_closed_loop(whole, sessions)
+    records = []
+    writer = SimpleNamespace(write_operation=records.append, write_line=len)
+
+    async def run():
+        schedule = make_schedule(scenario, truth.seed, 1, kept_max=0)
+        load = ClosedLoopGenerator(scenario, QueueAdapter(truth, outcome), schedule)
+        clock = VirtualClock()
+        task = asyncio.create_task(load.run(clock, writer, writer))
+        controller = ClientController(load.set_clients, scenario, len)
+        try:
+            await controller.warm_up(clients)
+            found = clients or await controller.find_saturation()
+            await controller.settle(found)
+            start_s = clock.now_ns() / 1e9
+            counted = await controller.hold_for_count(found)
+            period_s = (start_s, clock.now_ns() / 1e9)
+            await controller.observe(found, 0)
+        finally:
+            await load.set_clients(0)
+            await task
+        limit = RATE_LIMIT_REASON if counted.is_rate_limited else ""
+        return ClosedLoopMetadata("default", 1, found, None, period_s, limit)
+
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        metadata = {"closed_loop": asdict(runner.run(run()))}
+    return count_peak_round(RawTrial(records, [], [], [], [], None, metadata), whole, 1)
+
+
+@pytest.fixture(autouse=True)
+def ordinary_scheduling(monkeypatch):
+    """Virtual time never sleeps, so real-time priority would starve other tests."""
+    monkeypatch.setattr("os.sched_setscheduler", lambda *_: None, raising=False)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(10))
+def test_peak_is_within_a_tenth_of_the_capacity_despite_cold_start_and_stalls(seed):
+    truth = SyntheticSettings(
+        seed=seed, orders_per_s_max=60, stall_every_s=3, stall_ms=400, cold_orders=60
+    )
+    first = counted_round(truth)
+    others = [
+        counted_round(replace(truth, seed=seed + offset), first.clients)
+        for offset in (100, 200)
+    ]
+    assert Peak([first, *others]).orders_per_s == pytest.approx(60, rel=0.1)
+
+
+@pytest.mark.parametrize(("capacity", "batch_s"), [(20, 1), (150, 1), (50, 3)])
+def test_target_with_slow_batches_gets_enough_clients_to_fill_them(capacity, batch_s):
+    found = counted_round(SyntheticSettings(orders_per_s_max=capacity, batch_s=batch_s))
+    assert found.clients > capacity * batch_s
+    assert found.orders_per_s == pytest.approx(capacity, rel=0.03)
+    assert not found.lower_bound_reason
+
+
+def test_clients_are_not_doubled_further_once_their_queue_exceeds_the_slo():
+    found = counted_round(SyntheticSettings(orders_per_s_max=10))
+    assert found.clients <= 32
+    assert found.orders_per_s == pytest.approx(10, rel=0.05)
+
+
+def test_closed_loop_keeps_to_the_highest_rate_and_gives_a_lower_bound():
+    truth = SyntheticSettings(orders_per_s_max=1000)
+    found = counted_round(truth, sessions_per_s_max=200)
+    assert found.sessions_per_s == pytest.approx(200, rel=0.1)
+    assert found.lower_bound_reason == RATE_LIMIT_REASON
+
+
+def test_refusals_do_not_count_as_throughput():
+    truth = SyntheticSettings(orders_per_s_max=50)
+    found = counted_round(truth, outcome=RequestOutcome.FAILED)
+    assert found.requests_per_s == 0 < found.failed_requests_per_s
+    assert found.invalid_reason
+
+
+def test_load_that_uses_up_its_sessions_is_not_counted():
+    with pytest.raises(OutOfSessions):
+        counted_round(SyntheticSettings(orders_per_s_max=50), sessions=400)
