@@ -1,7 +1,7 @@
 """The client interface through which the load generator drives every workload.
 
 An adapter turns one attempt at an operation into the requests that a real client would
-send. The load generator handles timeouts and retries, so they are the same for every
+send. Timeouts and retries follow the scenario, so they are the same for every
 target. An attempt has one of three outcomes. `ok` means that the target acknowledged
 it. `failed` means that it certainly had no effect. `unknown` means that it may have had
 an effect, and must never be reported as `failed`.
@@ -74,8 +74,13 @@ class RequestError(BenchError):
     """A request of a workload failed, was refused or reverted.
 
     `status` is the HTTP status of a service's response, or None. Unless the workload
-    catches this error, `answer` becomes the result of the attempt.
+    catches this error, `answer` becomes the result of the operation.
     """
+
+    response: Any = None
+    """The service's `Response`, if one arrived."""
+    retry_after_s: float | None = None
+    """The delay that the response's `Retry-After` header asks for."""
 
     def __init__(
         self, answer: AttemptResult, text: str = "", status: int | None = None

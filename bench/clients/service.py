@@ -8,6 +8,7 @@ from functools import partial
 
 from chandlery.bench.clients.failover import FailoverEndpoints, HealthChecker
 from chandlery.bench.clients.http import HttpClient, JsonResponse
+from chandlery.bench.clients.web import WebClient
 from chandlery.bench.results.descriptor import TargetDescriptor
 
 HEALTH_PATH = "/health"
@@ -61,6 +62,8 @@ class ServiceClient:
         self.endpoints = ServiceEndpoints(
             descriptor, self.health_check_http_client, health_path
         )
+        self.web_client = WebClient(urls, headers)
+        """Sends the requests of a user's workload; the shop uses `http_client`."""
         self.prefers_first_endpoint = prefers_first
         self._health_checker = HealthChecker(self.endpoints)
 
@@ -75,6 +78,7 @@ class ServiceClient:
         await self._health_checker.close()
         await self.health_check_http_client.close()
         await self.http_client.close()
+        await self.web_client.close()
 
     def preferred_endpoint(self, customer: int) -> int:
         """Return the index of the entrance that a user prefers. With several geographic

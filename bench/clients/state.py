@@ -5,12 +5,21 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any
 
-from chandlery.bench.clients.nodes import NodeClient, RpcRefusal, wait_for_height
+from chandlery.bench.clients.http import RequestFailed
+from chandlery.bench.clients.nodes import (
+    BATCH_CALLS_MAX,
+    SETUP_RESPONSE_TIMEOUT_S,
+    NodeClient,
+    RpcRefusal,
+    wait_for_height,
+)
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.samples import ReplicaState
 from chandlery.common.rpc_limits import LIMIT_KIND_RATE
 
 BLOCKS_PER_LOG_QUERY = 500
+RECEIPT_READ_ATTEMPTS = 8
+RECEIPT_READ_PAUSE_S = 0.1
 NO_BLOCK_HASH = ""
 StoredWriteCountReader = Callable[[int], Awaitable[int]]
 """Returns the number of writes that the node with this index has stored."""
@@ -45,6 +54,49 @@ async def _query_logs_in_block_range(
     return earlier + await _query_logs_in_block_range(
         nodes, log_filter, middle + 1, last
     )
+
+
+async def find_applied_transactions(
+    nodes: NodeClient, node: int, hashes: Sequence[str], height: int
+) -> set[str]:
+    """Return the transactions for which one node has a successful receipt, up to a
+    block height. Raises BenchError if the node keeps failing, which proves no loss.
+    """
+    applied = set()
+    for start in range(0, len(hashes), BATCH_CALLS_MAX):
+        batch = hashes[start : start + BATCH_CALLS_MAX]
+        for digest, receipt in (await _read_receipts(nodes, node, batch)).items():
+            is_success = receipt is not None and receipt["status"] == "0x1"
+            if is_success and int(receipt["blockNumber"], 16) <= height:
+                applied.add(digest)
+    return applied
+
+
+async def _read_receipts(
+    nodes: NodeClient, node: int, hashes: Sequence[str]
+) -> dict[str, Any]:
+    receipts: dict[str, Any] = {}
+    problem = ""
+    for _ in range(RECEIPT_READ_ATTEMPTS):
+        missing = [digest for digest in hashes if digest not in receipts]
+        calls = [("eth_getTransactionReceipt", (digest,)) for digest in missing]
+        try:
+            async with asyncio.timeout(SETUP_RESPONSE_TIMEOUT_S):
+                results = await nodes.call_batch(node, calls)
+        except TimeoutError:
+            problem = "no response arrived in time"
+            break
+        except RequestFailed as error:
+            results = [error] * len(missing)
+        for digest, result in zip(missing, results, strict=True):
+            if isinstance(result, BenchError):
+                problem = str(result)
+            else:
+                receipts[digest] = result
+        if len(receipts) == len(hashes):
+            return receipts
+        await asyncio.sleep(RECEIPT_READ_PAUSE_S)
+    raise BenchError(f"node {node + 1} does not return receipts: {problem}")
 
 
 async def read_block_hashes(

@@ -1,7 +1,7 @@
 """Connects a workload's methods to the load generator, for either backend.
 
-`WorkloadAdapter` implements `clients.interface.TargetAdapter`. One attempt at an
-operation is one call of the workload's method, whose requests decide the outcome. A
+`WorkloadAdapter` implements `clients.interface.TargetAdapter`. An operation of a
+user's workload is one call of its method, whose requests decide the outcome. A
 workload with special needs, such as the shop, overrides `setup`, `adopt_setup_result`,
 `provision` and `audit`.
 """
@@ -9,12 +9,11 @@ workload with special needs, such as the shop, overrides `setup`, `adopt_setup_r
 import asyncio
 import hashlib
 import secrets
+import time
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections import Counter
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
-from functools import cached_property
-from random import Random
 from typing import Any
 
 from chandlery.bench.clients.interface import (
@@ -27,6 +26,7 @@ from chandlery.bench.clients.interface import (
     RequestError,
     SetupResult,
 )
+from chandlery.bench.clients.retries import RequestJournal
 from chandlery.bench.errors import BenchError
 from chandlery.bench.harness.definition import (
     Function,
@@ -36,22 +36,28 @@ from chandlery.bench.harness.definition import (
 )
 from chandlery.bench.harness.keys import (
     IDEMPOTENCY_KEY_HEX_DIGITS,
-    IdempotencyKeysBeforeLoad,
     normalize_idempotency_keys,
 )
+from chandlery.bench.harness.matching import AuditRules, SentOperation, WriteMatcher
 from chandlery.bench.harness.mistakes import UserCode, WorkloadError
+from chandlery.bench.harness.precheck import READ_BACK_ATTEMPTS as READ_BACK_ATTEMPTS
+from chandlery.bench.harness.precheck import READ_BACK_PAUSE_S as READ_BACK_PAUSE_S
+from chandlery.bench.harness.precheck import Precheck
 from chandlery.bench.harness.state import pickle_workload_state, restore_workload_state
+from chandlery.bench.harness.user import User as User
+from chandlery.bench.progress import Terminal
 from chandlery.bench.results.samples import (
+    NS_PER_S,
     WORKLOAD_ERROR_PREFIX,
     AuditSnapshot,
     OperationRecord,
     RequestOutcome,
 )
 from chandlery.bench.workload.profile import WRITE_OPERATION_KIND
+from chandlery.bench.workload.scenario import ClientRetryPolicy
 from chandlery.bench.workload.schedule import (
     Session,
     SessionStep,
-    global_customer_number,
 )
 
 IDEMPOTENCY_KEY_PREFIX_DIGITS = 16
@@ -60,85 +66,14 @@ from the seed, and alone would repeat on a target that outlives a trial.
 """
 SETUP_TIMEOUT_S = 120.0
 SETUP_CONCURRENCY = 50
-READ_BACK_ATTEMPTS = 10
-READ_BACK_PAUSE_S = 0.5
+SETUP_RETRY_POLICY = ClientRetryPolicy(
+    attempts_max=8, attempt_timeout_ms=SETUP_TIMEOUT_S * 1000, backoff_ms=100
+)
+"""The retries of requests outside the load that are known to have worked before."""
+CONFIRM_LOSS_AFTER_S = 2.0
+"""Seconds in which a cache or replica may catch up before a write counts as lost."""
 ERROR_TEXT_LENGTH_MAX = 240
 NO_USER_CODE = UserCode()
-
-
-class User:
-    """A simulated user during one attempt at an operation."""
-
-    def __init__(self, adapter: Any, operation: Operation, is_write: bool) -> None:
-        self._adapter = adapter
-        self._is_write_operation = is_write
-        self.operation = operation
-        """The scheduled step, for workloads whose sessions have several steps."""
-        self.requests = 0
-        """The number of requests in this attempt so far."""
-        self.writes = 0
-        """The number of those requests that the target acknowledged as writes."""
-        self.acknowledged_at_ns: int | None = None
-        """When the last response arrived, if that was before the request returned."""
-        self._writes_in_flight = 0
-        self._failed_write: AttemptResult | None = None
-        self._has_unknown_write_outcome = False
-
-    @contextmanager
-    def _track_write_outcome(self) -> Iterator[None]:
-        """Note how a write ends, because the workload may catch its error."""
-        self._writes_in_flight += 1
-        try:
-            yield
-        except RequestError as error:
-            self._failed_write = error.answer
-            self._has_unknown_write_outcome |= (
-                error.answer.outcome is RequestOutcome.UNKNOWN
-            )
-            raise
-        except asyncio.CancelledError:
-            self._has_unknown_write_outcome = True
-            raise
-        finally:
-            self._writes_in_flight -= 1
-
-    @property
-    def _may_have_written(self) -> bool:
-        return bool(
-            self.writes or self._writes_in_flight or self._has_unknown_write_outcome
-        )
-
-    @property
-    def number(self) -> int:
-        """The user's index in the workload's `users`."""
-        shard: CustomerShard = self._adapter.shard
-        return global_customer_number(
-            self.operation.session.customer, shard.index, shard.count
-        )
-
-    @property
-    def id(self) -> str:
-        """A name that is unique to this user and to this setup."""
-        user_id: str = self._adapter.user_ids[self.number]
-        return user_id
-
-    @property
-    def key(self) -> str:
-        """The operation's idempotency key: 32 bytes as `0x` hex. Retries keep it."""
-        return "0x" + self.operation.idempotency_key
-
-    @property
-    def state(self) -> dict[str, Any]:
-        """The workload's own data about this user, which outlives the operation."""
-        states: dict[int, dict[str, Any]] = self._adapter.user_states
-        return states.setdefault(self.number, {})
-
-    @cached_property
-    def random(self) -> Random:
-        """A random generator that gives the same values on retries and on every
-        target.
-        """
-        return Random(self.operation.step.idempotency_key)
 
 
 class WorkloadAdapter(ABC):
@@ -148,6 +83,10 @@ class WorkloadAdapter(ABC):
     user_type: type[User]
     is_shared = False
     """Whether other clients may write to the target, even if none has done so yet."""
+    is_private = False
+    """Whether the target was started for the benchmark, and has no other clients."""
+    entrance_count = 1
+    """Number of addresses at which the check before the load tries each operation."""
 
     def __init__(
         self, workload: Workload[Any, Any], code: UserCode = NO_USER_CODE
@@ -160,11 +99,12 @@ class WorkloadAdapter(ABC):
         self.user_states: dict[int, dict[str, Any]] = {}
         self.keys: list[str] = []
         """The keys that the next read-back is about, as `0x` hex."""
+        self.ids: list[str | int] = []
+        """The server's ids that the next read-back is about."""
+        self.audit_rules = AuditRules()
         self._key_prefix = ""
-        self._setup_idempotency_keys: set[str] = set()
-        self._baseline_idempotency_keys = IdempotencyKeysBeforeLoad()
-        self._must_write: set[str] = set()
-        """The audited operations whose writes the target acknowledged in the setup."""
+        self._plan: Sequence[Session] = ()
+        self._sent: list[SentOperation] | None = None
         self._setup_session_count = 0
         self._customer_by_account: dict[str, int] = {}
 
@@ -197,7 +137,9 @@ class WorkloadAdapter(ABC):
         """
         if earlier is not None:
             await self.adopt_setup_result(earlier, ALL_CUSTOMERS_SHARD)
-            return earlier
+            # Writes of the earlier load may still be arriving.
+            self.audit_rules.stored_before = None
+            return self._finish_setup()
         workload = self.workload
         self.user_ids = await self.create_users(users, progress)
         workload.users = list(self.user_ids)
@@ -207,7 +149,18 @@ class WorkloadAdapter(ABC):
         if overrides_hook(type(workload), "setup_user"):
             await self._run_setup_for_each_user(progress)
             await self.wait_for_replication()
-        await self._smoke_test_operations(progress)
+        await self.check_before_load(progress)
+        warn = progress.print_line if isinstance(progress, Terminal) else progress
+        for finding in self.audit_rules.findings:
+            warn(f"warning: {finding}")
+        return self._finish_setup()
+
+    async def check_before_load(self, progress: ProgressCallback) -> None:
+        """Try the operations and the read-back, and fill in `audit_rules`."""
+        await Precheck(self, progress).run()
+
+    def _finish_setup(self) -> SetupResult:
+        workload = self.workload
         self._key_prefix = secrets.token_hex(IDEMPOTENCY_KEY_PREFIX_DIGITS // 2)
         with self.code.add_location_to_errors(workload.setup):
             return SetupResult(
@@ -231,114 +184,47 @@ class WorkloadAdapter(ABC):
                 if isinstance(result, BaseException):
                     raise result
 
-    async def _smoke_test_operations(self, progress: ProgressCallback) -> None:
-        written: dict[str, str] = {}
-        for name, definition in self.operations.items():
-            progress(f"trying the operation {name}")
-            function = definition.function
-            with self.code.forbid_blocking_calls():
-                user = await self.run_workload_method_once(
-                    function, 0, definition.kind == WRITE_OPERATION_KIND, name
-                )
-            if not user.requests:
-                raise WorkloadError(
-                    f"{self.code.location_of_definition(function)}: {name} sent no "
-                    "request through `user`; is an `await` missing?"
-                )
-            await self.wait_for_replication()
-            if definition.is_audited:
-                written[user.operation.idempotency_key] = name
-                self._must_write.update([name] * user.writes)
-        if overrides_hook(type(self.workload), "read_back"):
-            progress("trying the read-back")
-            await self._validate_read_back_hook(written)
-        else:
-            self._must_write.clear()
-
     async def run_workload_method_once(
         self, function: Function, number: int, is_write: bool, name: str = ""
     ) -> User:
         """Call one of the workload's methods outside the load, without retries."""
+        user = self.make_setup_user(number, is_write, name)
+        await self.run_outside_load(function, user)
+        return user
+
+    def make_setup_user(
+        self, number: int, is_write: bool, name: str = "", repetition: int = 0
+    ) -> User:
+        """Return a user for one method call before the load. Only a repetition of an
+        operation retries its requests, so that a mistake is reported immediately.
+        """
         self._setup_session_count += 1
-        seed = hashlib.sha256(f"setup/{number}/{name}".encode()).hexdigest()
-        step = SessionStep(name, 0.0, 0, 1, seed)
+        seed = hashlib.sha256(f"setup/{repetition or number}/{name}".encode())
+        step = SessionStep(name, 0.0, 0, 1, seed.hexdigest())
         session = Session(-self._setup_session_count, 0.0, number, "setup", (step,))
         key = secrets.token_hex(IDEMPOTENCY_KEY_HEX_DIGITS // 2)
         if is_write:
-            self._setup_idempotency_keys.add(key)
+            self.audit_rules.setup_keys.add(key)
         operation = Operation(
             session, 0, step, None, attempt_number=1, idempotency_key=key
         )
-        user = self.user_type(self, operation, is_write)
+        if repetition:
+            operation.journal = RequestJournal(
+                SETUP_RETRY_POLICY, time.monotonic_ns(), int(SETUP_TIMEOUT_S * NS_PER_S)
+            )
+        return self.user_type(self, operation, is_write)
+
+    async def run_outside_load(self, function: Function, user: User) -> None:
+        """Call one of the workload's methods. Raises WorkloadError if it fails."""
         with self.code.add_location_to_errors(function):
             async with asyncio.timeout(SETUP_TIMEOUT_S):
-                await function(self.workload, user)
-        return user
-
-    async def _validate_read_back_hook(self, written: Mapping[str, str]) -> None:
-        """Raise WorkloadError unless the read-back finds each of the given writes
-        once, and copes with a key that was never written. Otherwise the audit would
-        blame the target for a mistake in the workload, or miss every loss.
-        """
-        stored_keys = await self._wait_for_written_keys(written)
-        location = self.code.location_of_definition(self.workload.read_back)
-        for key, name in written.items():
-            if (count := stored_keys.count(key)) > 1:
-                raise WorkloadError(
-                    f"{location}: read_back returned the key of one {name} {count} "
-                    "times, although it was not retried. Either the target applied it "
-                    f"{count} times, or read_back must return one key per {name}"
-                )
-        unwritten = secrets.token_hex(IDEMPOTENCY_KEY_HEX_DIGITS // 2)
-        self.keys.append("0x" + unwritten)
-        try:
-            is_invented = unwritten in await self._read_back_idempotency_keys()
-        except WorkloadError as error:
-            raise WorkloadError(
-                f"{error}. `keys` also lists writes that failed, so catch RequestError "
-                "and skip a key that is not stored"
-            ) from None
-        if is_invented:
-            raise WorkloadError(
-                f"{location}: read_back returned a key that was never written; return "
-                "only those of `keys` that the target has stored"
-            )
-        writes = [
-            op for op in self.operations.values() if op.kind == WRITE_OPERATION_KIND
-        ]
-        may_be_exclusive = not self.is_shared and all(w.is_audited for w in writes)
-        self._baseline_idempotency_keys = (
-            IdempotencyKeysBeforeLoad.from_stored_and_issued_keys(
-                stored_keys, self._setup_idempotency_keys, may_be_exclusive
-            )
-        )
-
-    async def _wait_for_written_keys(self, written: Mapping[str, str]) -> list[str]:
-        self.keys = ["0x" + key for key in written]
-        for _ in range(READ_BACK_ATTEMPTS):
-            stored_keys = await self._read_back_idempotency_keys()
-            if not (missing := written.keys() - stored_keys):
-                return stored_keys
-            await asyncio.sleep(READ_BACK_PAUSE_S)
-        key = min(missing)
-        example = (
-            f", such as {stored_keys[-1][:IDEMPOTENCY_KEY_HEX_DIGITS]!r}"
-            if stored_keys
-            else ""
-        )
-        raise WorkloadError(
-            f"{self.code.location_of_definition(self.workload.read_back)}: read_back "
-            f"did not return the key 0x{key} of an acknowledged {written[key]}; it "
-            f"returned {len(stored_keys)} key(s){example}. Either the target lost the "
-            f"write, or {written[key]} does not store `user.key`; such a write needs "
-            "@write(audit=False)"
-        )
+                await user._run(function(self.workload, user))
 
     def state_for_load_generators(self) -> dict[str, Any]:
         """Return the adapter's attributes that `adopt_setup_result` sets in other load
         generators.
         """
-        names = "user_ids", "user_states", "_key_prefix", "_must_write"
+        names = "user_ids", "user_states", "_key_prefix", "audit_rules"
         return {name: getattr(self, name) for name in names}
 
     async def adopt_setup_result(
@@ -354,14 +240,8 @@ class WorkloadAdapter(ABC):
     async def prepare_for_sessions(
         self, plan: Sequence[Session], progress: ProgressCallback
     ) -> None:
-        """Note the keys of the planned writes, which the audit is about."""
-        if self._key_prefix:
-            self.keys = [
-                "0x" + self._idempotency_key(step)
-                for session in plan
-                for step in session.steps
-                if self.operations[step.operation].is_audited
-            ]
+        """Note the planned sessions, which an audit without a history is about."""
+        self._plan = plan
 
     async def provision(
         self, plan: Sequence[Session], customers: int, progress: ProgressCallback
@@ -375,6 +255,13 @@ class WorkloadAdapter(ABC):
 
     def adopt(self, accounts: dict[str, int]) -> None:
         """Use the accounts that other adapters created, so that `audit` knows them."""
+        if self.audit_rules.needs_generator_state:
+            location = self.code.location_of_definition(self.workload.read_back)
+            raise WorkloadError(
+                f"{location}: read_back relies on what the operations keep in memory, "
+                "but they run in other load generators. Let each write return the "
+                "server's id, and read_back the stored ids"
+            )
         self._customer_by_account = dict(accounts)
 
     # The load
@@ -383,18 +270,19 @@ class WorkloadAdapter(ABC):
         return self._key_prefix + step.idempotency_key[len(self._key_prefix) :]
 
     async def perform(self, operation: Operation) -> AttemptResult:
-        """Make one attempt at an operation."""
+        """Call an operation's method once."""
         definition = self.operations[operation.step.operation]
         operation.idempotency_key = self._idempotency_key(operation.step)
         user = self.user_type(self, operation, definition.kind == WRITE_OPERATION_KIND)
         try:
-            result = await definition.function(self.workload, user)
+            method = definition.function(self.workload, user)
+            result = await (user._run(method) if self.code.files else method)
         except RequestError as error:
             failure = error.answer
         except Exception as error:
             if not self.code.files:
                 raise
-            failure = self._result_of_exception(error, definition.function)
+            failure = self._result_of_exception(error, user)
         else:
             if isinstance(result, AttemptResult):
                 return result
@@ -405,67 +293,139 @@ class WorkloadAdapter(ABC):
                     RequestOutcome.OK, acknowledged_at_ns=user.acknowledged_at_ns
                 )
             failure = unacknowledged
-        if user._may_have_written:
+        if user.writes or any(write.unanswered for write in user._write_records):
             return replace(failure, outcome=RequestOutcome.UNKNOWN)
         return failure
 
-    def _result_of_exception(
-        self, error: Exception, function: Function
-    ) -> AttemptResult:
+    def _result_of_exception(self, error: Exception, user: User) -> AttemptResult:
         """Return the result of an attempt whose code raised an exception. Only a failed
         `assert`, which checks a response, counts against the target.
         """
-        text = self.code.copy_with_directories_hidden().describe_error(error, function)
+        function = self.operations[user.operation.step.operation].function
+        code = replace(
+            self.code, secrets=[*self.code.secrets, *self._user_secrets(user)]
+        )
+        text = code.copy_with_directories_hidden().describe_error(error, function)
         prefix = "" if isinstance(error, AssertionError) else WORKLOAD_ERROR_PREFIX
         return AttemptResult(
             RequestOutcome.FAILED, error=(prefix + text)[:ERROR_TEXT_LENGTH_MAX]
         )
 
+    def _user_secrets(self, user: User) -> list[str]:
+        """Return a user's credentials, which must not be stored with an error."""
+        return []
+
     def _failure_if_write_unacknowledged(self, user: User) -> AttemptResult | None:
         """Return the result of an audited write that returned although the target
-        acknowledged nothing. As a success, the audit would report it as lost.
+        acknowledged nothing, because it must not count as served.
         """
-        name, failure = user.operation.step.operation, user._failed_write
-        if user.writes or name not in self._must_write:
+        name = user.operation.step.operation
+        failure = user._failed_write
+        rules = self.audit_rules
+        must_write = name in rules.keyed_operations or name in rules.id_operations
+        if user.writes or not must_write:
             return None
-        if user.operation.attempt_number > 1 and not (failure and failure.retryable):
-            return None  # A retry may find that an earlier attempt was applied.
-        function = self.operations[name].function
+        if failure is not None and failure.outcome is RequestOutcome.FAILED:
+            was_sent_before = any(write.unanswered for write in user._write_records)
+            if was_sent_before and not failure.retryable:
+                return None  # A retry may find that an earlier attempt was applied.
         error = BenchError("an audited @write returned without an acknowledged write")
-        return failure or self._result_of_exception(error, function)
+        return failure or self._result_of_exception(error, user)
 
     # After the load
 
     def adopt_history(self, records: Iterable[OperationRecord]) -> None:
         """Learn what all load generators have sent."""
-        self.keys = [
-            "0x" + record.reference
-            for record in records
-            if self.operations[record.operation].is_audited
+        self._sent = [
+            SentOperation(
+                r.operation, r.reference, r.outcome, r.writes, r.customer, r.sent_ns
+            )
+            for r in records
+            if self.operations[r.operation].is_audited
         ]
 
     async def audit(self) -> AuditSnapshot:
-        """Read back the keys of this trial's writes."""
-        return AuditSnapshot.from_idempotency_keys(
-            await self.read_trial_idempotency_keys()
-        )
-
-    async def read_trial_idempotency_keys(self) -> list[str]:
-        """Return the read-back's keys, without those that are not this trial's."""
-        planned = {key[2:] for key in self.keys}
+        """Look for this trial's writes. Raises BenchError if they cannot be read."""
+        sent = self._sent
+        if sent is None:
+            sent = [
+                SentOperation(step.operation, self._idempotency_key(step), "unknown")
+                for session in self._plan
+                for step in session.steps
+                if self.operations[step.operation].is_audited
+            ]
         try:
-            return self._baseline_idempotency_keys.keys_written_in_trial(
-                await self._read_back_idempotency_keys(), planned
-            )
+            matcher = await self._match_and_confirm_losses(sent)
         except WorkloadError as error:
             # The read-back worked before the load, so the target is the likely cause.
             raise BenchError(str(error)) from None
+        references = (w.reference for w in matcher.writes for _ in range(w.copies))
+        return replace(
+            AuditSnapshot.from_idempotency_keys(references),
+            writes=None if self._sent is None else tuple(matcher.writes),
+            unidentified_count=matcher.unidentified_count,
+            findings=tuple(self.audit_rules.findings),
+        )
 
-    async def _read_back_idempotency_keys(self) -> list[str]:
+    async def _match_and_confirm_losses(
+        self, sent: Sequence[SentOperation]
+    ) -> WriteMatcher:
+        """Read the target until no write is missing, or two reads miss the same."""
+        stored = Counter[str]()
+        transactions: set[str] = set()
+        wanted = sent
+        missing = None
+        for _ in range(READ_BACK_ATTEMPTS):
+            transactions |= await self.find_transactions(wanted)
+            stored |= await self.find_stored(wanted)
+            matcher = WriteMatcher(self.audit_rules, sent, stored, transactions)
+            if not matcher.lost or matcher.lost == missing:
+                return matcher
+            missing = matcher.lost
+            keys = {write.operation_key for write in missing}
+            wanted = [operation for operation in sent if operation.key in keys]
+            await asyncio.sleep(CONFIRM_LOSS_AFTER_S)
+            await self.require_healthy_target()
+        raise BenchError("the target is still storing writes that it has acknowledged")
+
+    async def require_healthy_target(self) -> None:  # noqa: B027
+        """Raise BenchError unless the target is fit to confirm a loss."""
+
+    async def find_transactions(self, sent: Sequence[SentOperation]) -> set[str]:
+        """Return the hashes of the operations' transactions that were applied."""
+        return set()
+
+    async def find_stored(self, sent: Sequence[SentOperation]) -> Counter[str]:
+        """Count the keys and ids that the read-back returns for these operations."""
+        if not overrides_hook(type(self.workload), "read_back"):
+            return Counter()
+        ids = {id_: None for op in sent for write in op.writes for id_ in write.ids}
+        keyed = [op for op in sent if op.name not in self.audit_rules.id_operations]
+        stored = await self.read_back([op.key for op in keyed], list(ids))
+        # Suffixes need a call of their own, because a read-back that searches by prefix
+        # would otherwise return their records twice.
+        with_suffix = [
+            operation.key + suffix
+            for operation in keyed
+            for suffix in operation.carriers_by_suffix()
+            if suffix and operation.key + suffix not in stored
+        ]
+        if with_suffix and self.audit_rules.accepts_suffixes:
+            found = await self.read_back(with_suffix)
+            stored.update({key: found[key] for key in with_suffix if key in found})
+        return stored
+
+    async def read_back(
+        self, keys: Sequence[str], ids: Sequence[str | int] = ()
+    ) -> Counter[str]:
+        """Call the workload's read-back once. Raises WorkloadError."""
+        self.keys = ["0x" + key for key in keys]
+        self.ids = list(ids)
         with self.code.add_location_to_errors(self.workload.read_back):
-            return normalize_idempotency_keys(
-                await self.workload.read_back(self.target())
-            )
+            return Counter(normalize_idempotency_keys(await self._call_read_back()))
+
+    async def _call_read_back(self) -> object:
+        return await self.workload.read_back(self.target())
 
     def observations(self) -> list[dict[str, Any]]:
         """Return extra data collected during the load."""

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from chandlery.bench.clients.chain import ChainClient, ViewFunctionCall
-from chandlery.bench.clients.funds import format_ether, non_urgent_fees
+from chandlery.bench.clients.funds import format_ether
 from chandlery.bench.clients.interface import (
     AttemptResult,
     ProgressCallback,
@@ -28,6 +28,7 @@ from chandlery.bench.clients.nodes import (
     wait_for_height_on_all_nodes,
 )
 from chandlery.bench.clients.state import (
+    find_applied_transactions,
     largest_agreeing_node_group,
     read_block_hashes,
     read_logs,
@@ -37,7 +38,6 @@ from chandlery.bench.clients.transactions import (
     estimate_gas,
     read_fees,
     read_next_nonces,
-    send_transactions,
 )
 from chandlery.bench.clients.wallets import (
     Account,
@@ -50,9 +50,23 @@ from chandlery.bench.clients.watcher import FinalizedTransaction
 from chandlery.bench.errors import BenchError
 from chandlery.bench.harness.adapter import NO_USER_CODE, User, WorkloadAdapter
 from chandlery.bench.harness.definition import Workload
+from chandlery.bench.harness.keys import find_key_suffixes
+from chandlery.bench.harness.matching import SentOperation
 from chandlery.bench.harness.mistakes import UserCode
+from chandlery.bench.harness.owner import (
+    GAS_LIMIT_FIXED_MARGIN as GAS_LIMIT_FIXED_MARGIN,
+)
+from chandlery.bench.harness.owner import (
+    GAS_LIMIT_MARGIN_FACTOR as GAS_LIMIT_MARGIN_FACTOR,
+)
+from chandlery.bench.harness.owner import OwnerTransactions, gas_limit_with_margin
+from chandlery.bench.harness.reverts import (
+    ERROR_TEXT_LENGTH_MAX,
+    explain_revert,
+    refusal_error,
+)
 from chandlery.bench.progress import Terminal
-from chandlery.bench.results.samples import AuditSnapshot, RequestOutcome
+from chandlery.bench.results.samples import AuditSnapshot, RequestOutcome, WriteRecord
 from chandlery.bench.workload.contracts import (
     Contract,
     ContractCall,
@@ -60,16 +74,11 @@ from chandlery.bench.workload.contracts import (
     event_topic,
     find_artifact,
     read_abi,
-    revert_reason,
 )
 from chandlery.bench.workload.schedule import Session
 from chandlery.common.ethereum import rlp
 from chandlery.common.ethereum.keccak import keccak256
 
-GAS_LIMIT_MARGIN_FACTOR, GAS_LIMIT_FIXED_MARGIN = 1.5, 60_000
-"""A gas limit is this multiple of the estimate, plus the reserve. Later calls can cost
-more than the estimated one, such as when they write a storage slot for the first time.
-"""
 CALLDATA_GROWTH_BEFORE_REESTIMATE = 1.25
 """A call is estimated again if its data is this much longer than any before."""
 OUT_OF_GAS_THRESHOLD_FRACTION = 0.9
@@ -77,7 +86,15 @@ OUT_OF_GAS_THRESHOLD_FRACTION = 0.9
 nested calls keeps 1/64 of the remaining gas (EIP-150).
 """
 STEPS_PER_SESSION_MAX = 1 << 20  # more than any session has steps
-ERROR_TEXT_LENGTH_MAX = 120
+
+
+class Event(dict[str, Any]):
+    """The fields of an event, and the `transaction_hash` and `block` of its log."""
+
+    def __init__(self, contract: Contract, name: str, log: dict[str, Any]) -> None:
+        super().__init__(decode_event(contract, name, log))
+        self.transaction_hash: str = log["transactionHash"]
+        self.block = int(log["blockNumber"], 16)
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,12 +105,16 @@ class Receipt:
     """The number of the block."""
     logs: Sequence[dict[str, Any]]
     """The transaction's logs, in the format of JSON-RPC."""
+    transaction_hash: str = ""
+    """The transaction's hash, as `0x` hex."""
+    gas_used: int = 0
+    """The gas that the transaction used, or 0 if the node gave only its logs."""
 
-    def events(self, contract: Contract, name: str) -> list[dict[str, Any]]:
+    def events(self, contract: Contract, name: str) -> list[Event]:
         """Return the fields of each event `name` that the contract emitted."""
         topic, address = event_topic(contract, name), contract.address.lower()
         return [
-            decode_event(contract, name, log)
+            Event(contract, name, log)
             for log in self.logs
             if log["topics"][:1] == [topic] and log["address"].lower() == address
         ]
@@ -103,32 +124,36 @@ class Chain:
     """The chain, as `setup` and `read_back` see it. Its requests are not measured.
 
     `owner` is the address that deploys contracts and sends this object's transactions.
+    Those that are started together, as with `asyncio.gather`, can share a block.
     """
 
     def __init__(self, adapter: "ChainWorkloadAdapter", owner: Account) -> None:
         self._adapter = adapter
-        self._client = adapter.client
         self._owner_account = owner
-        self._send_lock = asyncio.Lock()
+        self._sender = OwnerTransactions(adapter.client, owner)
         self.owner = owner.address
 
     @property
     def keys(self) -> Sequence[str]:
-        """The keys of all planned writes, for a read-back that looks each one up."""
+        """The keys that writes have sent, for a read-back that looks each one up."""
         return self._adapter.keys
 
     async def deploy(self, name: str, *arguments: Any, value: int = 0) -> Contract:
         """Deploy a contract by its name or path, as the pytest plugin names it."""
-        artifact = await asyncio.to_thread(find_artifact, name, self._workload_folder)
+        # With the lock, concurrent deployments are all compiled before one is sent.
+        async with self._sender.lock:
+            artifact = await asyncio.to_thread(
+                find_artifact, name, self._workload_folder
+            )
         call = UnsignedTransaction(
             b"", value, artifact.encode_deployment(*arguments), 0
         )
-        nonce, _ = await self._send_owner_transaction(
+        signed, _ = await self._sender.send(
             call, f"deploying {artifact.name}", artifact.abi
         )
         creation = [
             rlp.encode(self._owner_account.address_bytes),
-            rlp.encode_int(nonce),
+            rlp.encode_int(signed.nonce),
         ]
         address = keccak256(rlp.encode_list(creation))[-20:]
         return Contract("0x" + address.hex(), artifact.abi, artifact.name)
@@ -145,8 +170,8 @@ class Chain:
         """Send a transaction from `owner`, and wait until it is final."""
         _require_contract_call(call)
         transaction = UnsignedTransaction(call.to, value, call.data, gas or 0)
-        _, final = await self._send_owner_transaction(transaction, call.name, call.abi)
-        return Receipt(final.block_number, final.logs)
+        signed, final = await self._sender.send(transaction, call.name, call.abi)
+        return Receipt(final.block_number, final.logs, signed.tx_hash, final.gas_used)
 
     async def call(self, call: ContractCall) -> Any:
         """Return the result of a read-only contract function."""
@@ -154,10 +179,10 @@ class Chain:
         try:
             result = await self._adapter.trusted_nodes.call_any_node(method, *params)
         except RpcRefusal as refusal:
-            raise _refusal_error(refusal, call.name, call.abi) from None
+            raise refusal_error(refusal, call.name, call.abi) from None
         return _decode_contract_call_result(call, result)
 
-    async def events(self, contract: Contract, name: str) -> list[dict[str, Any]]:
+    async def events(self, contract: Contract, name: str) -> list[Event]:
         """Return the fields of each event `name` that the contract has emitted since
         the setup began, oldest first.
         """
@@ -170,32 +195,11 @@ class Chain:
         logs = await read_logs(
             nodes, log_filter, self._adapter.setup_start_height, height
         )
-        return [decode_event(contract, name, log) for log in logs]
+        return [Event(contract, name, log) for log in logs]
 
     @property
     def _workload_folder(self) -> Path:
         return self._adapter.code.files[0].parent
-
-    async def _send_owner_transaction(
-        self, call: UnsignedTransaction, name: str, abi: Sequence[Any]
-    ) -> tuple[int, FinalizedTransaction]:
-        """Send one of the owner's transactions. Return its nonce and its receipt."""
-        nodes, watcher = self._client.direct_node_client, self._client.watcher
-        async with self._send_lock:
-            if not call.gas:
-                try:
-                    estimate = await estimate_gas(nodes, self._owner_account, call)
-                except RpcRefusal as refusal:
-                    raise _refusal_error(refusal, name, abi) from None
-                # Nothing runs between the estimate and this transaction.
-                call = replace(call, gas=estimate + estimate // 10)
-            [nonce] = await read_next_nonces(nodes, [self._owner_account])
-            # The check of the user's funds assumes this fee limit for the setup.
-            fees = non_urgent_fees(await read_fees(nodes))
-            signed = self._owner_account.sign(fees, nonce, call)
-            receipt_future = watcher.expect_receipt(signed.tx_hash)
-            await send_transactions(nodes, watcher, [signed], name, lambda text: None)
-            return nonce, await receipt_future
 
 
 class ChainUser(User):
@@ -203,7 +207,6 @@ class ChainUser(User):
 
     _adapter: "ChainWorkloadAdapter"
     _transaction_count = 0
-    _gas_used_by_last_reverted_tx = 0
 
     @property
     def id(self) -> str:
@@ -218,53 +221,101 @@ class ChainUser(User):
         RequestError if it is refused or reverts. A retry sends the same signed bytes.
         """
         _require_contract_call(call)
-        transaction = await self._adapter.build_call_with_gas_limit(
-            self, call, value, gas
+        adapter = self._adapter
+        client = adapter.client
+        slot = self._next_slot()
+        transaction = await self._retry(
+            lambda attempt: adapter.build_call_with_gas_limit(self, call, value, gas)
         )
+        write = WriteRecord(call.name)
+        key = self.operation.idempotency_key
+        if bytes.fromhex(key) in call.data:
+            write.content_suffixes = [""]
+        else:
+            write.content_suffixes = find_key_suffixes(key, call.data)
+
+        def make_call(session: Session, slot: int) -> UnsignedTransaction:
+            return transaction
+
+        async def send(attempt: int) -> FinalizedTransaction:
+            session = self.operation.session
+            # The hash changes only if no node has accepted the earlier attempt.
+            signed = client.wallets.transaction_for_step(session, slot, make_call)
+            write.transaction_hash = signed.tx_hash
+            return await client.transact(self.operation, slot, make_call)
+
         try:
-            with self._track_write_outcome():
-                final = await self.send(lambda session, slot: transaction)
+            final = await self._write(write, send)
         except RequestError as error:
             if "insufficient funds" in str(error):
                 raise _out_of_funds_error(call) from None
-            if (
-                self._gas_used_by_last_reverted_tx
-                >= OUT_OF_GAS_THRESHOLD_FRACTION * transaction.gas
-            ):
-                raise BenchError(
-                    f"{call.name} used up its {transaction.gas:,} gas; pass a higher "
-                    "gas= to transact()"
-                ) from None
             raise RequestError(error.answer, f"{call.name}: {error}") from None
-        return Receipt(final.block_number, final.logs)
+        # The receipt settles all earlier attempts, which sent the same transaction.
+        write.unanswered = 0
+        write.gas_used = final.gas_used
+        self.acknowledged_at_ns = final.final_at_ns
+        if not final.succeeded:
+            write.outcome = RequestOutcome.FAILED
+            raise await self._revert_error(call, transaction, final)
+        self.writes += 1
+        return Receipt(
+            final.block_number, final.logs, write.transaction_hash, final.gas_used
+        )
+
+    async def _revert_error(
+        self,
+        call: ContractCall,
+        transaction: UnsignedTransaction,
+        final: FinalizedTransaction,
+    ) -> BenchError:
+        if final.gas_used >= OUT_OF_GAS_THRESHOLD_FRACTION * transaction.gas:
+            return BenchError(
+                f"{call.name} used up its {transaction.gas:,} gas; pass a higher gas= "
+                "to transact()"
+            )
+        client = self._adapter.client
+        account = client.wallets.accounts[self.operation.session.customer]
+        error = await explain_revert(
+            client, account, transaction, final, call.name, call.abi
+        )
+        self._failed_write = error.answer
+        return error
 
     async def call(self, call: ContractCall) -> Any:
         """Return the result of a read-only contract function, from a node that has this
         user's writes. Raises RequestError if the function reverts.
         """
         view = _build_eth_call_request(self.id, call)
-        self.requests, self.acknowledged_at_ns = self.requests + 1, None
-        [result] = await self._adapter.client.send_read_calls(self.operation, [view])
-        if isinstance(result, RpcRefusal):
-            raise _refusal_error(result, call.name, call.abi)
-        return _decode_contract_call_result(call, result)
+        self.requests += 1
+        self.acknowledged_at_ns = None
 
-    async def send(self, make_call: UnsignedTransactionFactory) -> FinalizedTransaction:
-        """Send a transaction that may have been signed before the load."""
+        async def send(attempt: int) -> Any:
+            [result] = await self._adapter.client.send_read_calls(
+                self.operation, [view]
+            )
+            if isinstance(result, RpcRefusal):
+                raise refusal_error(result, call.name, call.abi)
+            return result
+
+        return _decode_contract_call_result(call, await self._retry(send))
+
+    def _next_slot(self) -> int:
+        """Return the number that identifies a new transaction within the session."""
         if not self._is_write_operation:
             raise BenchError("a @read cannot send a transaction; mark it with @write")
         self.requests += 1
         slot = (
             self.operation.step_index + self._transaction_count * STEPS_PER_SESSION_MAX
         )
-        self._transaction_count, self._gas_used_by_last_reverted_tx = (
-            self._transaction_count + 1,
-            0,
-        )
+        self._transaction_count += 1
+        return slot
+
+    async def send(self, make_call: UnsignedTransactionFactory) -> FinalizedTransaction:
+        """Send a transaction of the shop, which may have been signed before the load."""
+        slot = self._next_slot()
         final = await self._adapter.client.transact(self.operation, slot, make_call)
         self.acknowledged_at_ns = final.final_at_ns
         if not final.succeeded:
-            self._gas_used_by_last_reverted_tx = final.gas_used
             reverted = AttemptResult(
                 RequestOutcome.FAILED,
                 error="reverted",
@@ -318,19 +369,6 @@ def _decode_contract_call_result(call: ContractCall, result: Any) -> Any:
     return call.decode(bytes.fromhex(str(result).removeprefix("0x")))
 
 
-def _refusal_error(refusal: RpcRefusal, name: str, abi: Sequence[Any]) -> RequestError:
-    """Return the error for a refused call or estimate. Only a revert is permanent."""
-    data = refusal.data.get("data") if isinstance(refusal.data, dict) else refusal.data
-    text, is_revert = str(refusal), "revert" in str(refusal).lower()
-    if is_revert and isinstance(data, str) and data.startswith("0x"):
-        reason = revert_reason(bytes.fromhex(data[2:]), abi)
-        text = f"reverted: {reason}" if reason else "reverted"
-    result = AttemptResult(
-        RequestOutcome.FAILED, not is_revert, error=text[:ERROR_TEXT_LENGTH_MAX]
-    )
-    return RequestError(result, f"{name}: {text}")
-
-
 class ChainWorkload(Workload[Chain, ChainUser]):
     """An application's operations on a chain."""
 
@@ -375,6 +413,9 @@ class ChainWorkloadAdapter(WorkloadAdapter):
         """The wei that each operation of each user has needed during the setup."""
         self._paid_wei_by_operation: Counter[str] = Counter()
         """The wei that each operation sent to contracts during the setup."""
+        self._audit_height = 0
+        self._applied_by_node: dict[int, set[str]] = {}
+        """The hashes that each responding node has shown during the audit."""
         self._funding_lock = asyncio.Lock()
         self._report_progress: ProgressCallback = lambda text: None
 
@@ -463,7 +504,7 @@ class ChainWorkloadAdapter(WorkloadAdapter):
             try:
                 limit = await self._estimate_gas(user, call, transaction, is_setup)
             except RequestError:
-                # The node may lag, or this is a retry of a call that has been applied.
+                # The node may lag behind the state that the call needs.
                 if is_setup or not length:
                     raise
             else:
@@ -488,20 +529,24 @@ class ChainWorkloadAdapter(WorkloadAdapter):
         if is_setup and user.writes:
             # The call may depend on the previous one.
             await self.wait_for_common_height()
+        nodes = self.client.direct_node_client
+        if not is_setup:
+            # The node with the newest block is up, and has the user's earlier writes.
+            heights = self.client.watcher.node_heights
+            numbers = range(len(heights))
+            nodes = nodes.restricted_to(sorted(numbers, key=lambda n: -heights[n]))
         try:
-            estimate = await estimate_gas(
-                self.client.direct_node_client, account, transaction
-            )
+            estimate = await estimate_gas(nodes, account, transaction)
         except RpcRefusal as refusal:
             if "insufficient funds" in str(refusal).lower():
                 raise _out_of_funds_error(call) from None
-            raise _refusal_error(refusal, call.name, call.abi) from None
+            raise refusal_error(refusal, call.name, call.abi) from None
         except BenchError as error:  # No node responds.
             text = str(error)[:ERROR_TEXT_LENGTH_MAX]
             raise RequestError(
                 AttemptResult(RequestOutcome.FAILED, True, error=text)
             ) from None
-        return int(GAS_LIMIT_MARGIN_FACTOR * estimate) + GAS_LIMIT_FIXED_MARGIN
+        return gas_limit_with_margin(estimate)
 
     async def _fund_user_for_setup(self, user: ChainUser, wei: int) -> None:
         """Add to what a user needs during the setup, and provide it."""
@@ -536,7 +581,7 @@ class ChainWorkloadAdapter(WorkloadAdapter):
     async def prepare_for_sessions(
         self, plan: Sequence[Session], progress: ProgressCallback
     ) -> None:
-        """Note the keys of the planned writes, and fund the users for them."""
+        """Fund the users for their planned writes."""
         await super().prepare_for_sessions(plan, progress)
         if not self._required_setup_wei:
             return
@@ -579,8 +624,8 @@ class ChainWorkloadAdapter(WorkloadAdapter):
     # After the load
 
     async def audit(self) -> AuditSnapshot:
-        """Compare all nodes at one block height, and then run the read-back on the
-        largest group of nodes that agree.
+        """Compare all nodes at one block height, and look for every transaction on each
+        of them. A read-back runs on the largest group of nodes that agree.
         """
         client = self.client
         client.limit_hits_during_load()
@@ -593,11 +638,41 @@ class ChainWorkloadAdapter(WorkloadAdapter):
         self.trusted_nodes = largest_agreeing_node_group(
             client.direct_node_client, node_states
         )
-        keys = await self.read_trial_idempotency_keys()
-        replicas = [
-            replace(w, order_count=len(keys)) if w.digest else w for w in node_states
-        ]
-        return AuditSnapshot.from_idempotency_keys(keys, tuple(replicas))
+        self._audit_height = height
+        self._applied_by_node = {
+            node: set() for node, state in enumerate(node_states) if state.digest
+        }
+        audit = await super().audit()
+        replicas = list(node_states)
+        for node, applied in self._applied_by_node.items():
+            replicas[node] = replace(replicas[node], order_count=len(applied))
+        return replace(audit, replica_states=tuple(replicas))
+
+    async def find_transactions(self, sent: Sequence[SentOperation]) -> set[str]:
+        """Return the hashes that most nodes show as successful. A node that differs
+        from the others fails the comparison of the copies.
+        """
+        hashes = {
+            write.transaction_hash: None
+            for operation in sent
+            for write in operation.writes
+            if write.outcome != RequestOutcome.FAILED
+        }
+
+        async def ask(node: int) -> None:
+            applied = self._applied_by_node[node]
+            missing = [digest for digest in hashes if digest not in applied]
+            applied |= await find_applied_transactions(
+                self.client.direct_node_client, node, missing, self._audit_height
+            )
+
+        lookups = map(ask, self._applied_by_node)
+        for error in await asyncio.gather(*lookups, return_exceptions=True):
+            if error is not None:
+                raise error
+        answers = self._applied_by_node.values()
+        votes = Counter(digest for applied in answers for digest in applied)
+        return {digest for digest, count in votes.items() if 2 * count > len(answers)}
 
     def observations(self) -> list[dict[str, Any]]:
         """Return the blocks seen during the load, and the limits that it hit."""

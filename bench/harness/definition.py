@@ -3,7 +3,7 @@
 import inspect
 import math
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from typing import Any, Generic, TypeVar, overload
 
 from chandlery.bench.workload.profile import READ_OPERATION_KIND, WRITE_OPERATION_KIND
@@ -37,8 +37,8 @@ class Workload(Generic[TargetT, UserT]):
         """Prepare one user before the load, such as by signing in."""
 
     async def read_back(self, target: TargetT, /) -> Iterable[IdempotencyKey]:
-        """Return the idempotency key of every write that the target has applied, once
-        for each time that it was applied. Without this method, a run is not audited.
+        """Return the key or id of every write that the target has applied, once for
+        each time that it was applied. Without this method, a service is not audited.
         """
         raise NotImplementedError
 
@@ -51,6 +51,8 @@ class OperationDefinition:
     kind: str
     weight: float
     is_audited: bool
+    is_idempotent: bool = field(default=True, compare=False)
+    """This may differ between backends, because a transaction can always be resent."""
 
 
 @overload
@@ -68,20 +70,24 @@ def read(weight: Any = 1) -> Any:
 def write(function: FunctionT, /) -> FunctionT: ...
 @overload
 def write(
-    weight: float = 1, *, audit: bool = True
+    weight: float = 1, *, audit: bool = True, idempotent: bool = True
 ) -> Callable[[FunctionT], FunctionT]: ...
-def write(weight: Any = 1, *, audit: bool = True) -> Any:
+def write(weight: Any = 1, *, audit: bool = True, idempotent: bool = True) -> Any:
     """Mark an `async` method as an operation that changes the target's state.
 
-    The write must pass `user.key` to the target, so that a retry is recognized and the
-    read-back can find it. Set `audit=False` for a write that stores no key.
+    For the audit, a write to a service stores `user.key`, or returns the id or ids of
+    the records that it created. `audit=False` leaves a write out of the audit. With
+    `idempotent=False`, an HTTP request that may have been applied is not sent again,
+    and its outcome counts as unknown.
     """
-    return _operation_decorator(WRITE_OPERATION_KIND, weight, audit)
+    return _operation_decorator(WRITE_OPERATION_KIND, weight, audit, idempotent)
 
 
-def _operation_decorator(kind: str, weight: Any, is_audited: bool) -> Any:
+def _operation_decorator(
+    kind: str, weight: Any, is_audited: bool, is_idempotent: bool = True
+) -> Any:
     if callable(weight):  # The decorator was used without parentheses.
-        return _operation_decorator(kind, 1, is_audited)(weight)
+        return _operation_decorator(kind, 1, is_audited, is_idempotent)(weight)
     if (
         not isinstance(weight, int | float)
         or not OPERATION_WEIGHT_MIN <= weight < math.inf
@@ -94,7 +100,9 @@ def _operation_decorator(kind: str, weight: Any, is_audited: bool) -> Any:
                 f"@{kind} needs an `async def` method without `yield`, because all "
                 "users share one event loop"
             )
-        definition = OperationDefinition(function, kind, float(weight), is_audited)
+        definition = OperationDefinition(
+            function, kind, float(weight), is_audited, is_idempotent
+        )
         setattr(function, OPERATION_MARKER_ATTRIBUTE, definition)
         return function
 
@@ -107,7 +115,7 @@ def workload_operations(workload: type[Any]) -> dict[str, OperationDefinition]:
     for base in reversed(workload.__mro__):
         members |= vars(base)
     return {
-        name: OperationDefinition(member, op.kind, op.weight, op.is_audited)
+        name: replace(op, function=member)
         for name, member in members.items()
         if inspect.isfunction(member)
         and (op := getattr(member, OPERATION_MARKER_ATTRIBUTE, None))

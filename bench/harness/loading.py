@@ -24,12 +24,9 @@ from chandlery.bench.harness.definition import (
     overrides_hook,
     workload_operations,
 )
+from chandlery.bench.harness.http import EXPECTED_HEADERS_FORMAT, are_valid_headers
 from chandlery.bench.harness.mistakes import UserCode, WorkloadError
-from chandlery.bench.harness.service import (
-    EXPECTED_HEADERS_FORMAT,
-    ServiceWorkload,
-    are_valid_headers,
-)
+from chandlery.bench.harness.service import ServiceWorkload
 from chandlery.bench.workload.profile import (
     READ_OPERATION_KIND,
     WRITE_OPERATION_KIND,
@@ -334,10 +331,10 @@ def _why_workload_method_is_invalid(
 
 
 def _require_same_operations(
-    first: type[Any], second: type[Any], code: UserCode
+    chain: type[Any], service: type[Any], code: UserCode
 ) -> None:
     """Raise WorkloadError unless both backends would get the same load and audit."""
-    for cls, other in ((first, second), (second, first)):
+    for cls, other in ((chain, service), (service, chain)):
         other_operations = workload_operations(other)
         for name, definition in workload_operations(cls).items():
             if name not in other_operations or definition != replace(
@@ -348,11 +345,11 @@ def _require_same_operations(
                     f"{other.__name__} needs an operation {name} with the same "
                     "decorator and weight, so that both backends get the same load"
                 )
-        if overrides_hook(cls, "read_back") and not overrides_hook(other, "read_back"):
-            raise WorkloadError(
-                f"{code.location_of_definition(cls.read_back)}: {other.__name__} needs "
-                "a read_back too, so that both backends are audited alike"
-            )
+    if overrides_hook(chain, "read_back") and not overrides_hook(service, "read_back"):
+        raise WorkloadError(
+            f"{code.location_of_definition(chain.read_back)}: {service.__name__} needs "
+            "a read_back too, so that both backends are audited alike"
+        )
 
 
 def _build_workload_profile(
@@ -369,7 +366,10 @@ def _build_workload_profile(
     default_noun = counted[0].replace("_", " ") if len(counted) == 1 else ""
     noun = next((cls.noun for cls in classes if cls.noun), default_noun)
     noun = noun or (WRITE_OPERATION_KIND if writes else READ_OPERATION_KIND)
-    has_read_back = overrides_hook(classes[0], "read_back")
+    can_audit = any(
+        issubclass(cls, ChainWorkload) or overrides_hook(cls, "read_back")
+        for cls in classes
+    )
     return WorkloadProfile(
         name=source.path.stem,
         operations=tuple(
@@ -377,7 +377,7 @@ def _build_workload_profile(
             for name, op in operations.items()
         ),
         counted=counted,
-        audited=tuple(n for n in writes if has_read_back and operations[n].is_audited),
+        audited=tuple(n for n in writes if can_audit and operations[n].is_audited),
         main_read=max(reads, key=lambda name: operations[name].weight, default=""),
         noun=noun,
         plural=_pluralize(noun),

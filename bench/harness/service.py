@@ -1,126 +1,150 @@
-"""Workloads for an HTTP service.
-
-A status of 400 to 499 means that a request failed without an effect. After a status of
-500 or more, or a broken connection, a write may have had an effect; the operation is
-then retried with the same idempotency key.
-"""
+"""Workloads for an HTTP service."""
 
 import asyncio
-import random
 import re
 import secrets
-from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
+from functools import cached_property, partial
 from http import HTTPStatus
 from typing import Any, ClassVar
-from urllib.parse import quote, urlencode
+from urllib.parse import unquote, unquote_to_bytes
 
-import orjson
-
-from chandlery.bench.clients.http import IDEMPOTENT_METHODS, JsonResponse, RequestFailed
-from chandlery.bench.clients.interface import (
-    AttemptResult,
-    ProgressCallback,
-    RequestError,
-)
+from chandlery.bench.clients.http import JsonResponse, RequestFailed
+from chandlery.bench.clients.interface import ProgressCallback, RequestError
 from chandlery.bench.clients.service import HEALTH_PATH, ServiceClient
+from chandlery.bench.clients.web import (
+    FORM_CONTENT_TYPE,
+    ClientState,
+    Response,
+    WebRequest,
+)
 from chandlery.bench.harness.adapter import (
     NO_USER_CODE,
+    SETUP_RETRY_POLICY,
     SETUP_TIMEOUT_S,
-    User,
     WorkloadAdapter,
 )
+from chandlery.bench.harness.database import expect_database_use
 from chandlery.bench.harness.definition import Workload
-from chandlery.bench.harness.keys import REQUEST_NUMBER_SEPARATOR
+from chandlery.bench.harness.http import BODY_TEXT_LENGTH_MAX as BODY_TEXT_LENGTH_MAX
+from chandlery.bench.harness.http import (
+    EXPECTED_HEADERS_FORMAT as EXPECTED_HEADERS_FORMAT,
+)
+from chandlery.bench.harness.http import HEADER_NAME_PATTERN as HEADER_NAME_PATTERN
+from chandlery.bench.harness.http import HEADER_VALUE_PATTERN as HEADER_VALUE_PATTERN
+from chandlery.bench.harness.http import (
+    REDIRECTS_AFTER_WRITE,
+    REDIRECTS_MAX,
+    REDIRECTS_OF_REQUEST,
+    SAFE_METHODS,
+    Headers,
+    RequestRules,
+    Requests,
+    StatusError,
+    describe_route,
+    redirect_error,
+)
+from chandlery.bench.harness.http import RETRIED_STATUSES as RETRIED_STATUSES
+from chandlery.bench.harness.http import URL_SAFE_CHARACTERS as URL_SAFE_CHARACTERS
+from chandlery.bench.harness.http import Params as Params
+from chandlery.bench.harness.http import are_valid_headers as are_valid_headers
+from chandlery.bench.harness.ids import IdLocator, parse_ids
+from chandlery.bench.harness.keys import (
+    REQUEST_NUMBER_SEPARATOR,
+    find_key_suffixes,
+    normalize_reference,
+)
 from chandlery.bench.harness.mistakes import UserCode
-from chandlery.bench.results.samples import RequestOutcome
+from chandlery.bench.harness.user import TIMEOUT_RESULT, Sender, User
+from chandlery.bench.results.samples import RequestOutcome, WriteRecord
+from chandlery.bench.workload.profile import WRITE_OPERATION_KIND
+from chandlery.common.redaction import redact_url
 
 IDEMPOTENCY_HEADER = "Idempotency-Key"
-SAFE_METHODS = ("GET", "OPTIONS")
-RETRIED_STATUSES = (HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_MANY_REQUESTS)
-URL_SAFE_CHARACTERS = "%/?&=:@!$'()*+,;[]~"
-BODY_TEXT_LENGTH_MAX = 200
-HEADER_NAME_PATTERN = re.compile(r"[-!#$%&'*+.^_`|~0-9A-Za-z]+")
-HEADER_VALUE_PATTERN = re.compile(r"[\t\x20-\x7e]*")
 SECRET_HEADER_PATTERN = re.compile(
     "auth|key|token|secret|cookie|password", re.IGNORECASE
 )
 SECRET_LENGTH_TO_REDACT_MIN = 8
-EXPECTED_HEADERS_FORMAT = "a dictionary of ASCII strings without line breaks"
-Headers = Mapping[str, str] | None
-Params = Mapping[str, Any] | None
+SERVICE_CLIENT_NUMBER = -1
+"""Stands for `setup` and `read_back` among the users' numbers."""
+REFUSED_HOST_STATUSES = (
+    HTTPStatus.BAD_REQUEST,
+    HTTPStatus.FORBIDDEN,
+    HTTPStatus.MISDIRECTED_REQUEST,
+)
 
 
-def are_valid_headers(headers: object) -> bool:
-    """Return whether both HTTP transports can send these headers unchanged."""
-    return isinstance(headers, Mapping) and all(
-        isinstance(name, str)
-        and isinstance(value, str)
-        and HEADER_NAME_PATTERN.fullmatch(name)
-        and HEADER_VALUE_PATTERN.fullmatch(value)
-        for name, value in headers.items()
-    )
+class _ServiceRequests(Requests):
+    """Sends requests to the entrances of the adapter's service."""
 
+    _adapter: "ServiceWorkloadAdapter"
+    _entrance: int | None = None
 
-class Requests(ABC):
-    """HTTP requests to the service. `path` starts with a slash, `json` is the body, and
-    `params` is the query string.
-
-    Each method returns the response's JSON, or None if the body is not JSON. It raises
-    RequestError unless the status is 2xx. Redirects are not followed, and cookies are
-    not kept.
-    """
-
-    @abstractmethod
-    async def _send_request(
-        self, method: str, path: str, json: object, headers: Headers
-    ) -> Any:
-        """Send one request whose path is already encoded."""
-
-    async def request(
+    async def _attempt(
         self,
-        method: str,
-        path: str,
-        json: object = None,
-        *,
-        headers: Headers = None,
-        params: Params = None,
-    ) -> Any:
-        """Send a request with any method except HEAD."""
-        if not path.startswith("/"):
-            raise ValueError("a path starts with a slash; --target names the server")
-        if method.upper() == "HEAD":
-            raise ValueError("HEAD is not supported; use GET")
-        if headers and not are_valid_headers(headers):
-            raise ValueError(f"headers must be {EXPECTED_HEADERS_FORMAT}")
-        path = quote(path, URL_SAFE_CHARACTERS)
-        if params:
-            path += ("&" if "?" in path else "?") + urlencode(params, doseq=True)
-        return await self._send_request(method.upper(), path, json, headers)
+        request: WebRequest,
+        rules: RequestRules,
+        is_write: bool,
+        home: int,
+        attempt: int,
+    ) -> Response:
+        """Send a request once, by the failover rule. Raises RequestError."""
+        send = partial(self._send_to_entrance, request, rules, is_write)
+        endpoints = self._adapter.client.endpoints
+        try:
+            if self._entrance is not None:
+                return await send(self._entrance)
+            return await endpoints.send_with_failover(home, attempt, send)
+        except RequestFailed as failure:
+            raise RequestError(failure.as_attempt_result(is_write)) from None
 
-    async def get(self, path: str, **options: Any) -> Any:
-        """Send a GET request."""
-        return await self.request("GET", path, **options)
+    async def _send_to_entrance(
+        self, request: WebRequest, rules: RequestRules, is_write: bool, entrance: int
+    ) -> Response:
+        adapter = self._adapter
+        client = adapter.client
+        state = self._client_state
+        for _ in range(REDIRECTS_MAX):
+            response = await client.web_client.send(request, state, is_write, entrance)
+            has_moved = response.status in REDIRECTS_OF_REQUEST
+            if not (has_moved and rules.follows_redirects):
+                break
+            path = self._redirect_path(request, response)
+            request = replace(request, path=path, is_redirected=True)
+        if response.status < 500:
+            client.endpoints.record_activity(entrance)
+        if rules.accepts(request, response):
+            return response
+        own_secrets = [*_find_secrets(request.headers.items()), *_state_secrets(state)]
+        code = replace(adapter.code, secrets=[*adapter.code.secrets, *own_secrets])
+        error = StatusError(request, response, is_write, code.redact)
+        if entrance:
+            text = f"{error}, at the entrance {redact_url(client.endpoints.urls[entrance])}"
+            if response.status in REFUSED_HOST_STATUSES:
+                text += (
+                    "; the service must accept every entrance's address as its Host "
+                    "(in Django, set ALLOWED_HOSTS), and share its sessions"
+                )
+            error.args = (text,)
+        raise error
 
-    async def post(self, path: str, json: object = None, **options: Any) -> Any:
-        """Send a POST request."""
-        return await self.request("POST", path, json, **options)
-
-    async def put(self, path: str, json: object = None, **options: Any) -> Any:
-        """Send a PUT request."""
-        return await self.request("PUT", path, json, **options)
-
-    async def patch(self, path: str, json: object = None, **options: Any) -> Any:
-        """Send a PATCH request."""
-        return await self.request("PATCH", path, json, **options)
-
-    async def delete(self, path: str, json: object = None, **options: Any) -> Any:
-        """Send a DELETE request."""
-        return await self.request("DELETE", path, json, **options)
+    def _redirect_path(self, request: WebRequest, response: Response) -> str:
+        headers = {**self._adapter.workload.headers, **self.headers, **request.headers}
+        host = {name.lower(): value for name, value in headers.items()}.get("host", "")
+        path = self._adapter.client.web_client.redirect_path(response, host)
+        if path is None:
+            # Following it would send the load and the user's headers to a third party.
+            raise redirect_error(
+                request,
+                "redirects to another site; to accept that, pass allow_redirects=False "
+                f"and expect={response.status}",
+            )
+        return path
 
 
-class Service(Requests):
+class Service(_ServiceRequests):
     """The service, as `setup` and `read_back` see it. Its requests are not measured."""
 
     def __init__(self, adapter: "ServiceWorkloadAdapter") -> None:
@@ -128,32 +152,94 @@ class Service(Requests):
 
     @property
     def keys(self) -> Sequence[str]:
-        """The keys of all planned writes, for a read-back that looks each one up."""
+        """The keys that writes have sent, for a read-back that looks each one up."""
         return self._adapter.keys
 
-    async def _send_request(
-        self, method: str, path: str, json: object, headers: Headers
-    ) -> Any:
-        client = self._adapter.client
+    @property
+    def ids(self) -> Sequence[str | int]:
+        """The ids that writes have returned, in all load generators."""
+        return self._adapter.ids
+
+    @property
+    def _client_state(self) -> ClientState:
+        return self._adapter.client_states[SERVICE_CLIENT_NUMBER]
+
+    async def _send_request(self, request: WebRequest, rules: RequestRules) -> Response:
+        return await self._send_once(request, rules, 1)
+
+    async def _send_once(
+        self, request: WebRequest, rules: RequestRules, attempt: int
+    ) -> Response:
+        is_write = request.method not in SAFE_METHODS
         try:
             async with asyncio.timeout(SETUP_TIMEOUT_S):
-                reply = await client.request(0, 1, method, path, json, headers)
-        except RequestFailed as failure:
-            raise RequestError(
-                failure.as_attempt_result(method not in SAFE_METHODS)
-            ) from None
-        code = self._adapter.code
-        return _response_body_or_raise(
-            reply, method, path, method not in SAFE_METHODS, code
-        )
+                return await self._attempt(request, rules, is_write, 0, attempt)
+        except TimeoutError:
+            raise RequestError(TIMEOUT_RESULT, "no response arrived in time") from None
 
 
-class ServiceUser(User, Requests):
-    """A simulated user of the service. The requests of a write carry `key` in the
-    header `Idempotency-Key`, with `-part2`, `-part3` and so on after the first one.
+class _ReadBackService(Service):
+    """The service during a read-back. It remembers a failed request, because a workload
+    that catches the error would make a stored write look lost.
+    """
+
+    failure: RequestError | None = None
+
+    async def _send_request(self, request: WebRequest, rules: RequestRules) -> Response:
+        adapter = self._adapter
+        attempt = 0
+        while self.failure is None:
+            attempt += 1
+            try:
+                return await self._send_once(request, rules, attempt)
+            except RequestError as error:
+                if error.status and not error.answer.retryable:
+                    if adapter.is_checking:
+                        adapter.statuses_of_missing_records.add(error.status)
+                    if error.status in adapter.statuses_of_missing_records:
+                        raise
+                is_last = attempt == SETUP_RETRY_POLICY.attempts_max
+                if (
+                    is_last
+                    or error.answer is TIMEOUT_RESULT
+                    or not error.answer.retryable
+                ):
+                    self.failure = error
+                    raise
+                pause_s = error.retry_after_s or SETUP_RETRY_POLICY.backoff_ms / 1000
+                await asyncio.sleep(min(pause_s, SETUP_TIMEOUT_S))
+        raise RequestError(self.failure.answer, str(self.failure), self.failure.status)
+
+
+class ServiceUser(User, _ServiceRequests):
+    """A simulated user of the service, with its own cookies and headers. The requests
+    of a write carry `key` in the header `Idempotency-Key`, with `-part2`, `-part3` and
+    so on after the first one.
     """
 
     _adapter: "ServiceWorkloadAdapter"
+    _used_key_count = 0
+
+    @property
+    def _client_state(self) -> ClientState:
+        return self._adapter.client_states[self.number]
+
+    @cached_property
+    def _acknowledged(self) -> list[tuple[WriteRecord, Response]]:
+        return []
+
+    @cached_property
+    def _repeatable(self) -> list[tuple[WriteRecord, Sender[Response]]]:
+        return []
+
+    def record_id(self, record_id: str | int) -> None:
+        """Give the audit the id of the record that the latest write created. Unlike a
+        returned id, this always counts if the operation fails later.
+        """
+        if not self._acknowledged or not (ids := parse_ids(record_id)):
+            raise ValueError("record_id needs a str or int, after a successful write")
+        write, _ = self._acknowledged[-1]
+        write.ids += ids
 
     async def send(
         self,
@@ -178,68 +264,103 @@ class ServiceUser(User, Requests):
                 failure.as_attempt_result(self._is_write_operation)
             ) from None
 
-    async def _send_request(
-        self, method: str, path: str, json: object, headers: Headers
-    ) -> Any:
-        if not self._is_write_operation or method in SAFE_METHODS:
-            return await self._fetch_response_body(
-                method, path, json, headers, is_change=False
-            )
-        if IDEMPOTENCY_HEADER.lower() not in map(str.lower, headers or ()):
-            prior_writes = self.writes + self._writes_in_flight
-            key = (
-                f"{self.key}{REQUEST_NUMBER_SEPARATOR}{prior_writes + 1}"
-                if prior_writes
-                else self.key
-            )
-            headers = {IDEMPOTENCY_HEADER: key, **(headers or {})}
-        with self._track_write_outcome():
-            body = await self._fetch_response_body(
-                method, path, json, headers, is_change=True
-            )
-        self.writes += 1
-        return body
+    async def _send_request(self, request: WebRequest, rules: RequestRules) -> Response:
+        self.requests += 1
+        home = await self._adapter.preferred_endpoint(self.operation.session.customer)
+        if self._is_write_operation and request.method not in SAFE_METHODS:
+            return await self._send_write(request, rules, home)
+        send = partial(self._attempt, request, rules, False, home)
+        return await self._retry(send)
 
-    async def _fetch_response_body(
-        self, method: str, path: str, json: object, headers: Headers, is_change: bool
-    ) -> Any:
+    async def _send_write(
+        self, request: WebRequest, rules: RequestRules, home: int
+    ) -> Response:
+        write = WriteRecord(describe_route(request))
+        write.content_suffixes = find_key_suffixes(
+            self.operation.idempotency_key, _searchable_content(request)
+        )
+        self._used_key_count += 1
+        number = self._used_key_count
+        if IDEMPOTENCY_HEADER.lower() not in map(str.lower, request.headers):
+            suffix = f"{REQUEST_NUMBER_SEPARATOR}{number}" if number > 1 else ""
+            write.header_suffix = suffix
+            headers = {IDEMPOTENCY_HEADER: self.key + suffix, **request.headers}
+            request = replace(request, headers=headers)
+        is_idempotent = rules.is_idempotent
+        if is_idempotent is None:
+            definition = self._adapter.operations.get(self.operation.step.operation)
+            is_idempotent = definition is None or definition.is_idempotent
+        send = partial(self._attempt, request, rules, True, home)
         try:
-            reply = await self.send(method, path, json, headers)
-        except RequestError as error:
-            if is_change and method in IDEMPOTENT_METHODS:
-                # The HTTP library resends such a request if a kept connection breaks,
-                # so a refused connection does not prove that nothing was sent.
-                error.answer = replace(error.answer, outcome=RequestOutcome.UNKNOWN)
+            response = await self._write(write, send, is_idempotent)
+        except RequestError:
+            if not write.unanswered and number == self._used_key_count:
+                self._used_key_count -= 1  # The refused request has left its key free.
             raise
-        if wait_s := reply.retry_after_s:
-            # The jitter keeps users from retrying at the same moment.
-            await asyncio.sleep(wait_s * random.uniform(1, 2))
-        return _response_body_or_raise(
-            reply, method, path, self._is_write_operation, self._adapter.code
-        )
+        if response.status >= 300 and response.status not in REDIRECTS_AFTER_WRITE:
+            # The workload expects this refusal, but it acknowledges nothing.
+            self._failed_write = StatusError(request, response, True, str).answer
+            if self._failed_write.outcome is RequestOutcome.UNKNOWN:
+                write.unanswered += 1
+            write.outcome = "unknown" if write.unanswered else "failed"
+            return response
+        self.writes += 1
+        self._acknowledged.append((write, response))
+        if is_idempotent and self._adapter.is_checking:
+            self._repeatable.append((write, send))
+        return response
+
+    def _on_method_end(self, result: object) -> None:
+        adapter = self._adapter
+        name = self.operation.step.operation
+        has_ids = adapter.is_checking or name in adapter.audit_rules.id_operations
+        if not (has_ids and self._acknowledged):
+            return
+        locator = adapter.id_locators[name]
+        if ids := parse_ids(result):
+            locator.assign(ids, self._acknowledged)
+            return
+        for write, response in self._acknowledged:
+            write.ids = write.ids or locator.locate(write.request, response)
+
+    async def _repeat_write(self, write: WriteRecord) -> list[str] | None:
+        send = next((send for sent, send in self._repeatable if sent is write), None)
+        if send is None:
+            return None
+        try:
+            async with asyncio.timeout(SETUP_TIMEOUT_S):
+                response = await send(1)
+        except (RequestError, TimeoutError):
+            return []  # Refusing a repeat is safe if the read-back shows no new record.
+        name = self.operation.step.operation
+        if name not in self._adapter.audit_rules.id_operations:
+            return []
+        ids = self._adapter.id_locators[name].locate(write.request, response)
+        return [normalize_reference(id_) for id_ in ids]
 
 
-def _response_body_or_raise(
-    reply: JsonResponse, method: str, path: str, is_write: bool, code: UserCode
-) -> Any:
-    status = reply.status
-    if status < 300:
-        return reply.body
-    # A redirect may follow a write that was applied, as after a submitted form.
-    is_refused = 400 <= status < 500
-    result = AttemptResult(
-        RequestOutcome.UNKNOWN
-        if is_write and not is_refused
-        else RequestOutcome.FAILED,
-        retryable=status >= 500 or status in RETRIED_STATUSES,
-        error=f"http_{status}",
-    )
-    text = f"{method} {path.partition('?')[0]} returned HTTP status {status}"
-    if reply.body is not None:
-        text += (
-            f": {code.redact(orjson.dumps(reply.body).decode())[:BODY_TEXT_LENGTH_MAX]}"
-        )
-    raise RequestError(result, text, status)
+def _searchable_content(request: WebRequest) -> bytes:
+    """Return all parts of a request in which the workload may have put its key."""
+    body = request.body or b""
+    if request.content_type == FORM_CONTENT_TYPE:
+        body = unquote_to_bytes(body.replace(b"+", b" "))
+    texts = [unquote(request.path.replace("/", " ")), *request.headers.values()]
+    return " ".join(texts).encode() + b" " + body
+
+
+def _find_secrets(headers: Iterable[tuple[str, str]]) -> list[str]:
+    return [
+        word
+        for name, value in headers
+        if SECRET_HEADER_PATTERN.search(str(name)) and name != IDEMPOTENCY_HEADER
+        for word in str(value).split()
+        if len(word) >= SECRET_LENGTH_TO_REDACT_MIN
+    ]
+
+
+def _state_secrets(state: ClientState) -> list[str]:
+    cookies = [("Cookie", cookie.value) for cookie in state.jar]
+    return _find_secrets([*state.headers.items(), *cookies])
 
 
 class ServiceWorkload(Workload[Service, ServiceUser]):
@@ -261,22 +382,31 @@ class ServiceWorkloadAdapter(WorkloadAdapter):
 
     reads = "server"
     user_type = ServiceUser
+    workload: ServiceWorkload
 
     def __init__(
         self,
         workload: ServiceWorkload,
         client: ServiceClient,
         code: UserCode = NO_USER_CODE,
+        database_dsn: str = "",
     ) -> None:
-        credentials = [
-            word
-            for name, value in workload.headers.items()
-            if SECRET_HEADER_PATTERN.search(name)
-            for word in value.split()
-            if len(word) >= SECRET_LENGTH_TO_REDACT_MIN
-        ]
+        """`database_dsn` names the database that the service was given, if any."""
+        credentials = _find_secrets(workload.headers.items())
         super().__init__(workload, replace(code, secrets=credentials))
         self.client = client
+        self.entrance_count = len(client.endpoints.urls)
+        self.is_private = bool(database_dsn)
+        self._database_dsn = database_dsn
+        self.is_checking = False
+        """Whether the check before the load is running."""
+        self.client_states: dict[int, ClientState] = defaultdict(ClientState)
+        self.id_locators: dict[str, IdLocator] = defaultdict(IdLocator)
+        self.statuses_of_missing_records: set[int] = {
+            HTTPStatus.NOT_FOUND,
+            HTTPStatus.GONE,
+        }
+        """The errors that a read-back may catch, with those seen before the load."""
 
     async def open(self) -> None:
         """Connect to the service."""
@@ -294,6 +424,43 @@ class ServiceWorkloadAdapter(WorkloadAdapter):
         """Return names that a service which outlives the trial has not seen before."""
         run_id = secrets.token_hex(4)
         return [f"user-{run_id}-{number}" for number in range(count)]
+
+    async def check_before_load(self, progress: ProgressCallback) -> None:
+        """Try the workload, and verify that the service uses its database."""
+        self.is_checking = True
+        if self._database_dsn:
+            kinds = {operation.kind for operation in self.operations.values()}
+            async with expect_database_use(
+                self._database_dsn,
+                WRITE_OPERATION_KIND in kinds,
+                self.audit_rules.findings,
+            ):
+                await super().check_before_load(progress)
+        else:
+            await super().check_before_load(progress)
+        self.is_checking = False
+
+    def state_for_load_generators(self) -> dict[str, Any]:
+        """Return the attributes that `adopt_setup_result` sets in other generators."""
+        return super().state_for_load_generators() | {
+            "client_states": self.client_states,
+            "id_locators": self.id_locators,
+            "statuses_of_missing_records": self.statuses_of_missing_records,
+        }
+
+    def _user_secrets(self, user: User) -> list[str]:
+        return _state_secrets(self.client_states[user.number])
+
+    async def _call_read_back(self) -> object:
+        service = _ReadBackService(self)
+        stored = await self.workload.read_back(service)
+        if service.failure is not None:
+            raise service.failure
+        return stored
+
+    async def require_healthy_target(self) -> None:
+        """Raise BenchError unless the service passes its health check."""
+        await _ReadBackService(self).get(self.workload.health_path, expect=range(500))
 
     async def preferred_endpoint(self, customer: int) -> int:
         """Return the index of the entrance that a user prefers."""

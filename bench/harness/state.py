@@ -7,7 +7,8 @@ of the workload's file. A generator executes the file anew, so it needs all thre
 import inspect
 import pickle
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any
 
 from chandlery.bench.errors import BenchError
@@ -40,6 +41,25 @@ def restore_workload_state(workload: object, state: bytes) -> Mapping[str, Any]:
         for name, value in variables.items():
             setattr(owner, name, value)
     return dict(harness)
+
+
+@contextmanager
+def temporary_state(workload: object, state: bytes) -> Iterator[None]:
+    """Give a workload a saved state during the `with` block."""
+    owners = _workload_module_and_classes(workload)
+    attributes = dict(vars(workload))
+    shared = [dict(vars(owner)) for owner in owners]
+    vars(workload).clear()
+    try:
+        restore_workload_state(workload, state)
+        yield
+    finally:
+        vars(workload).clear()
+        vars(workload).update(attributes)
+        for owner, variables in zip(owners, shared, strict=True):
+            for name, value in variables.items():
+                if vars(owner).get(name) is not value:
+                    setattr(owner, name, value)
 
 
 def _workload_module_and_classes(workload: object) -> list[object]:

@@ -1,7 +1,7 @@
 """Creates the client that runs a workload against a running target."""
 
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from chandlery.bench.clients.interface import TargetAdapter
 from chandlery.bench.clients.service import ServiceClient
@@ -37,14 +37,22 @@ def make_adapter(
     if workload.service_workload_class is None:
         raise BenchError(f"{workload.source.path.name} defines no ServiceWorkload")
     service_workload = workload.service_workload_class()
-    headers = {**service_workload.headers, **_read_proxy_auth_headers(folder)}
-    # A redirect could take the headers to another host, and all users would share the
-    # cookies of one.
+    admin = _read_admin_config(folder)
+    headers = dict(service_workload.headers)
+    if key := admin.get("access_key"):
+        # The proxies of a cluster refuse requests without this header.
+        headers[SHOP_ACCESS_KEY_HEADER] = str(key)
+    # Health checks follow no redirect, which could take the headers to another host.
     health_path = service_workload.health_path
     service = ServiceClient(
         descriptor, client, headers, asks_first, health_path, is_plain=True
     )
-    return ServiceWorkloadAdapter(service_workload, service, workload.user_code)
+    return ServiceWorkloadAdapter(
+        service_workload,
+        service,
+        workload.user_code,
+        admin.get("dsn", "") if admin.get("service") else "",
+    )
 
 
 def _chain_adapter(
@@ -79,10 +87,9 @@ def _chain_adapter(
     )
 
 
-def _read_proxy_auth_headers(folder: Path) -> dict[str, str]:
-    """Return the header without which the proxies of a cluster refuse requests."""
+def _read_admin_config(folder: Path) -> dict[str, Any]:
+    """Return a topology's admin.json. A service that is given by URL has none."""
     if not (folder / "admin.json").is_file():
         return {}
     with read_errors_as_bench_errors():
-        key = read_json(folder / "admin.json").get("access_key")
-    return {SHOP_ACCESS_KEY_HEADER: str(key)} if key else {}
+        return dict(read_json(folder / "admin.json"))

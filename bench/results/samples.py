@@ -17,6 +17,8 @@ NS_PER_S = 1_000_000_000
 NS_PER_MS = 1_000_000
 # The error text of a request that was cancelled because the run was stopped.
 INTERRUPTED_ERROR_TEXT = "interrupted"
+REPEATED_WRITE_OUTCOME = "repeated"
+"""Marks a stored record that only the retry of another write can have created."""
 AUDIT_FORMAT_VERSION = 2
 """Version 1 has no number, and no `writes` in the audit or in the trial's history."""
 WORKLOAD_ERROR_PREFIX = "workload: "

@@ -54,7 +54,7 @@ class WorkloadProfile:
     counted: tuple[str, ...]
     """The operations to which throughput, the SLO and outages refer."""
     audited: Annotated[tuple[str, ...], STRING_LIST_FIELD_CHECK]
-    """The writes whose keys are read back. It is empty without a read-back."""
+    """The writes that the audit looks for. On a service, that needs a read-back."""
     main_read: Annotated[str, STRING_FIELD_CHECK]
     """The read whose latency and CPU time reports show, or "" if there is no read."""
     noun: str

@@ -17,21 +17,25 @@
             return [note["key"] for note in await service.get("/notes")]
 
 A file defines a `ChainWorkload`, a `ServiceWorkload` or one of each. The benchmark does
-the timing, signing, nonces, retries and failover. A retry calls the method again with
-the same `user.key` and the same values from `user.random`.
+the timing, signing, nonces, retries and failover. A method runs once per operation, and
+only a request that fails is sent again.
 """
 
 from chandlery.bench.clients.interface import RequestError
+from chandlery.bench.clients.web import Response
 from chandlery.bench.harness.chain import Chain, ChainUser, ChainWorkload, Receipt
 from chandlery.bench.harness.definition import read, write
+from chandlery.bench.harness.http import HttpSession
 from chandlery.bench.harness.service import Service, ServiceUser, ServiceWorkload
 
 __all__ = [
     "Chain",
     "ChainUser",
     "ChainWorkload",
+    "HttpSession",
     "Receipt",
     "RequestError",
+    "Response",
     "Service",
     "ServiceUser",
     "ServiceWorkload",

@@ -1,0 +1,284 @@
+"""Matches the write requests that clients sent with what the target has stored.
+
+A write is identified by a key that it carries, by an id that the server gave it, or by
+its transaction hash. A request may carry a key without storing it, as the request that
+opens a shopping cart does. A missing key therefore counts against a request only if the
+read-back has shown that requests of its kind store their keys.
+
+Nothing here talks to the target.
+"""
+
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass, field, replace
+from typing import NamedTuple
+
+from chandlery.bench.harness.keys import (
+    IDEMPOTENCY_KEY_HEX_DIGITS,
+    REQUEST_NUMBER_PATTERN,
+    mask_numbers,
+    normalize_reference,
+)
+from chandlery.bench.results.samples import (
+    REPEATED_WRITE_OUTCOME,
+    AuditedWrite,
+    WriteRecord,
+)
+
+OUTCOMES_BY_CERTAINTY = ("failed", "unknown", "ok")
+
+
+class KeyCarrier(NamedTuple):
+    """A kind of request, and the way in which it carries its operation's key."""
+
+    operation: str
+    request: str
+    is_header: bool
+    suffix: str
+
+    def without_numbers(self) -> "KeyCarrier":
+        """Return what the rounds of a loop over such requests have in common."""
+        return self._replace(suffix=mask_numbers(self.suffix))
+
+
+@dataclass(frozen=True, slots=True)
+class SentOperation:
+    """An audited operation and its write requests."""
+
+    name: str
+    key: str
+    outcome: str
+    writes: Sequence[WriteRecord] = ()
+    user: int = 0
+    sent_ns: int = 0
+
+    @property
+    def ids(self) -> list[str]:
+        """The normalized ids of all records that the operation created."""
+        return [normalize_reference(id_) for write in self.writes for id_ in write.ids]
+
+    def carriers_by_suffix(self) -> dict[str, dict[int, KeyCarrier]]:
+        """Map each suffix of the key to the writes that carry it, by their index."""
+        carriers: dict[str, dict[int, KeyCarrier]] = defaultdict(dict)
+        for index, write in enumerate(self.writes):
+            for suffix in (write.header_suffix, *write.content_suffixes):
+                if suffix is not None:
+                    is_header = suffix not in write.content_suffixes
+                    carriers[suffix][index] = KeyCarrier(
+                        self.name, write.request, is_header, suffix
+                    )
+        return carriers
+
+
+@dataclass(slots=True)
+class AuditRules:
+    """What the check before the load has found out about the read-back."""
+
+    setup_keys: set[str] = field(default_factory=set)
+    """The keys of the writes before the load."""
+    keyed_operations: set[str] = field(default_factory=set)
+    """The operations that store `user.key`."""
+    id_operations: set[str] = field(default_factory=set)
+    creating_requests: set[tuple[str, str]] = field(default_factory=set)
+    """The operation and request of each write that got an id from the server."""
+    storing_carriers: set[KeyCarrier] = field(default_factory=set)
+    early_carriers: set[KeyCarrier] = field(default_factory=set)
+    """Requests whose key was stored only after a later request."""
+    unseen_carriers: set[KeyCarrier] = field(default_factory=set)
+    """Requests whose key the read-back did not return."""
+    known_suffixes: set[str] = field(default_factory=set)
+    """The suffixes that were stored without a retry. Any other suffix that no request
+    carried marks a write that was stored again under another key.
+    """
+    accepts_suffixes: bool = True
+    """Whether the read-back can be asked for a key with a suffix."""
+    needs_generator_state: bool = False
+    """Whether the read-back relies on what operations keep in the workload's memory."""
+    stored_before: Counter[str] | None = None
+    """What was stored before the load, or None if later records may come from others."""
+    findings: list[str] = field(default_factory=list)
+
+
+class WriteMatcher:
+    """Matches one trial's writes. `stored` counts what the read-back returned, and
+    `transactions` holds the hashes that the chain has applied.
+    """
+
+    def __init__(
+        self,
+        rules: AuditRules,
+        operations: Sequence[SentOperation],
+        stored: Counter[str],
+        transactions: Collection[str] = (),
+    ) -> None:
+        self._rules = rules
+        self._operations = operations
+        self._transactions = transactions
+        self._suffix_counts = {op.key: Counter[str]() for op in operations}
+        self._unmatched = Counter[str]()
+        for reference, copies in stored.items():
+            key = reference[:IDEMPOTENCY_KEY_HEX_DIGITS]
+            if key in self._suffix_counts:
+                self._suffix_counts[key][reference[len(key) :]] = copies
+            elif key not in rules.setup_keys:
+                self._unmatched[reference] = copies
+        self._storing = rules.storing_carriers | set(
+            self._sole_carriers_of_stored_keys()
+        )
+        self._storing -= rules.early_carriers
+        self._storing_kinds = {carrier.without_numbers() for carrier in self._storing}
+        self.writes: list[AuditedWrite] = []
+        self.unidentified_count = 0
+        for operation in operations:
+            if operation.name not in rules.id_operations:
+                self._match_keys_and_hashes(operation)
+        self._match_ids()
+        self._explain_unmatched_records()
+
+    @property
+    def lost(self) -> list[AuditedWrite]:
+        """The acknowledged writes that are not stored."""
+        return [w for w in self.writes if w.outcome == "ok" and not w.copies]
+
+    def _sole_carriers_of_stored_keys(self) -> Iterable[KeyCarrier]:
+        """Find the storing requests on paths that the check before the load missed."""
+        for operation in self._operations:
+            if operation.outcome == "ok":
+                for suffix, carriers in operation.carriers_by_suffix().items():
+                    if (
+                        len(carriers) == 1
+                        and self._suffix_counts[operation.key][suffix]
+                    ):
+                        yield from carriers.values()
+
+    def _stores_key(self, carrier: KeyCarrier) -> bool:
+        if carrier in self._storing:
+            return True
+        rules = self._rules
+        if carrier in rules.early_carriers or carrier in rules.unseen_carriers:
+            return False
+        return carrier.without_numbers() in self._storing_kinds
+
+    def _match_keys_and_hashes(self, operation: SentOperation) -> None:
+        writes = operation.writes
+        carriers = {"": {}, **operation.carriers_by_suffix()}
+        copies_by_suffix = self._count_copies(operation.key, carriers)
+        may_have_written = operation.outcome != "failed"
+        matched = set()
+        for suffix, candidates in carriers.items():
+            reference = operation.key + suffix
+            copies = copies_by_suffix[suffix]
+            storing = [i for i, kind in candidates.items() if self._stores_key(kind)]
+            if not storing and not suffix and self._must_have_stored_key(operation):
+                storing = [len(writes) - 1]
+            if storing:
+                index = max(
+                    storing,
+                    key=lambda i: OUTCOMES_BY_CERTAINTY.index(writes[i].outcome),
+                )
+                matched.add(index)
+                write = writes[index]
+                digest = write.transaction_hash
+                if (
+                    write.outcome == "ok"
+                    and digest
+                    and digest not in self._transactions
+                ):
+                    copies = 0
+                self._add(operation, write, reference, copies)
+            elif copies:
+                outcome = "unknown" if may_have_written else "failed"
+                self._add(operation, WriteRecord("", outcome), reference, copies)
+        for index, write in enumerate(writes):
+            digest = write.transaction_hash
+            if digest and index not in matched and write.outcome != "failed":
+                self._add(operation, write, digest, int(digest in self._transactions))
+
+    def _count_copies(self, key: str, carried: Collection[str]) -> Counter[str]:
+        counts = Counter[str]()
+        for suffix, copies in self._suffix_counts[key].items():
+            if suffix in carried:
+                counts[suffix] += copies
+            elif suffix in self._rules.known_suffixes or (
+                REQUEST_NUMBER_PATTERN.fullmatch(suffix)
+            ):
+                # The target derived this record, so only its repetitions count.
+                counts[""] += copies - 1
+            else:
+                counts[""] += copies
+        return counts
+
+    def _must_have_stored_key(self, operation: SentOperation) -> bool:
+        """Return whether the key is due, whichever request may have carried it."""
+        outcomes = {write.outcome for write in operation.writes}
+        is_complete = operation.outcome == "ok" and outcomes == {"ok"}
+        return is_complete and operation.name in self._rules.keyed_operations
+
+    def _match_ids(self) -> None:
+        claims = defaultdict(list)
+        for operation in self._operations:
+            for write in operation.writes:
+                for id_ in write.ids:
+                    claims[normalize_reference(id_)].append((operation, write))
+        before = self._rules.stored_before or Counter()
+        for reference, claimants in claims.items():
+            copies = self._unmatched.pop(reference, 0)
+            surplus = max(0, copies - len(claimants) - before[reference])
+            # A server that has lost a record may give its id to a later one.
+            for rank, (operation, write) in enumerate(reversed(claimants)):
+                self._add(operation, write, reference, int(rank < copies) + surplus)
+                surplus = 0
+
+    def _explain_unmatched_records(self) -> None:
+        """Account for the records whose ids no client received. Such a record cannot be
+        traced to its request, so the most harmless explanations are used up first.
+        """
+        before = self._rules.stored_before
+        records = [] if before is None else [*(self._unmatched - before).elements()]
+        creating = {
+            (op.name, write.request)
+            for op in self._operations
+            for write in op.writes
+            if write.ids
+        }
+        creating |= self._rules.creating_requests
+        repeats = 0
+        for operation in self._operations:
+            if operation.name not in self._rules.id_operations:
+                continue
+            for index, write in enumerate(operation.writes):
+                if (operation.name, write.request) not in creating:
+                    continue
+                repeats += write.unanswered
+                if write.outcome == "unknown":
+                    repeats -= 1
+                    reference = f"{operation.key}/{index}"
+                    self._add(operation, write, reference, len(records[-1:]))
+                    del records[-1:]
+                elif write.outcome == "ok" and not write.ids:
+                    if operation.outcome != "ok" or not operation.ids:
+                        self.unidentified_count += 1
+                        del records[-1:]
+        for number, reference in enumerate(records):
+            outcome = REPEATED_WRITE_OUTCOME if number < repeats else "failed"
+            self.writes.append(AuditedWrite(reference, outcome, copies=1))
+
+    def _add(
+        self, operation: SentOperation, write: WriteRecord, reference: str, copies: int
+    ) -> None:
+        if write.outcome == "failed" and not copies:
+            return
+        audited = AuditedWrite(
+            reference,
+            str(write.outcome),
+            copies,
+            write.request,
+            operation.name,
+            operation.key,
+            operation.user,
+            operation.sent_ns,
+        )
+        if write.transaction_hash not in ("", reference):
+            request = f"{write.request} {write.transaction_hash}"
+            audited = replace(audited, request=request)
+        self.writes.append(audited)

@@ -1,0 +1,380 @@
+"""The check before the load, which tries each operation and the read-back.
+
+A mistake in the workload raises WorkloadError, because the audit would otherwise blame
+the target for it, or miss every loss. What only limits the audit becomes a finding.
+"""
+
+import asyncio
+import secrets
+import sys
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Protocol
+
+from chandlery.bench.clients.interface import ProgressCallback
+from chandlery.bench.harness.definition import (
+    Function,
+    OperationDefinition,
+    Workload,
+    overrides_hook,
+)
+from chandlery.bench.harness.keys import (
+    IDEMPOTENCY_KEY_HEX_DIGITS,
+    REQUEST_NUMBER_SEPARATOR,
+)
+from chandlery.bench.harness.matching import AuditRules, SentOperation
+from chandlery.bench.harness.mistakes import UserCode, WorkloadError
+from chandlery.bench.harness.state import pickle_workload_state, temporary_state
+from chandlery.bench.harness.user import User
+from chandlery.bench.results.samples import WriteRecord
+from chandlery.bench.workload.profile import WRITE_OPERATION_KIND
+
+READ_BACK_ATTEMPTS = 10
+READ_BACK_PAUSE_S = 0.5
+UNUSED_ID_OFFSET = 10**9
+
+
+class CheckedAdapter(Protocol):
+    """The part of `WorkloadAdapter` that the check uses."""
+
+    workload: Workload[Any, Any]
+    code: UserCode
+    operations: dict[str, OperationDefinition]
+    user_ids: Sequence[str]
+    audit_rules: AuditRules
+    entrance_count: int
+    is_shared: bool
+    is_private: bool
+
+    def make_setup_user(
+        self, number: int, is_write: bool, name: str = "", repetition: int = 0
+    ) -> User: ...
+
+    async def run_outside_load(self, function: Function, user: User) -> None: ...
+
+    async def wait_for_replication(self) -> None: ...
+
+    async def read_back(
+        self, keys: Sequence[str], ids: Sequence[str | int] = ()
+    ) -> Counter[str]: ...
+
+    async def find_stored(self, sent: Sequence[SentOperation]) -> Counter[str]: ...
+
+
+@dataclass(slots=True)
+class _TriedOperation:
+    user: User
+    sent: SentOperation
+    stored_after: dict[int, Counter[str]] = field(default_factory=dict)
+    """What the read-back returned after this number of the operation's writes."""
+    audited_writes: list[WriteRecord] = field(default_factory=list)
+
+    @property
+    def needs_read_back(self) -> bool:
+        """False for transactions without a key, which are audited by hash alone."""
+        return not self.sent.writes or any(
+            write.content_suffixes or not write.transaction_hash
+            for write in self.sent.writes
+        )
+
+
+class Precheck:
+    """Checks a workload on one target, and fills in the adapter's `audit_rules`."""
+
+    def __init__(self, adapter: CheckedAdapter, progress: ProgressCallback) -> None:
+        self._adapter = adapter
+        self._progress = progress
+        self._code = adapter.code
+        self._rules = adapter.audit_rules
+        self._has_read_back = overrides_hook(type(adapter.workload), "read_back")
+        self._sent: list[SentOperation] = []
+
+    async def run(self) -> None:
+        """Run all checks. Raises WorkloadError."""
+        adapter = self._adapter
+        with self._code.add_location_to_errors(adapter.workload.setup):
+            initial_state = pickle_workload_state(adapter.workload, {})
+        tried = [await self._try_operation(name) for name in adapter.operations]
+        audited = [t for t in tried if adapter.operations[t.sent.name].is_audited]
+        if not self._has_read_back:
+            await self._try_other_entrances()
+            return
+        self._progress("trying the read-back")
+        await self._wait_until_stored([t.sent for t in audited if t.needs_read_back])
+        await self._try_unwritten_references()
+        first_stored = await adapter.find_stored(self._sent)
+        for operation in audited:
+            self._learn_how_writes_are_stored(operation, first_stored)
+        await self._detect_generator_state(initial_state, first_stored)
+        await self._try_other_entrances()
+        self._require_distinct_ids()
+        stored = await adapter.find_stored(self._sent)
+        is_exclusive = self._has_only_own_records(first_stored, stored)
+        for operation in audited:
+            stored = await self._repeat_one_write(operation, stored, is_exclusive)
+        if is_exclusive:
+            # A service that stores writes with a delay may not show all of them yet.
+            own = [id_ for sent in self._sent for id_ in sent.ids]
+            self._rules.stored_before = stored | Counter(own)
+        elif self._rules.id_operations:
+            self._rules.findings.append(
+                "read_back also returns records of other origins, so a write that is "
+                "stored again under a new id is not noticed; return only the records "
+                "of this run's audited writes, or store `user.key`"
+            )
+
+    async def _try_operation(self, name: str, repetition: int = 0) -> _TriedOperation:
+        adapter = self._adapter
+        definition = adapter.operations[name]
+        self._progress(f"trying the operation {name}")
+        number = repetition % len(adapter.user_ids)
+        is_write = definition.kind == WRITE_OPERATION_KIND
+        user = adapter.make_setup_user(number, is_write, name, repetition)
+        user._entrance = repetition % adapter.entrance_count
+        key = user.operation.idempotency_key
+        tried = _TriedOperation(
+            user, SentOperation(name, key, "ok", user._write_records)
+        )
+        if definition.is_audited:
+            self._sent.append(tried.sent)
+            if self._has_read_back and not repetition:
+                user._before_write = partial(self._read_between_writes, tried)
+        with self._code.forbid_blocking_calls():
+            await adapter.run_outside_load(definition.function, user)
+        if not user.requests:
+            raise WorkloadError(
+                f"{self._location(name)}: {name} sent no request through `user`; is an "
+                "`await` missing?"
+            )
+        await adapter.wait_for_replication()
+        return tried
+
+    async def _try_other_entrances(self) -> None:
+        """Run the operations at every further entrance. A write that returns ids runs
+        at least twice, which shows whether they differ.
+        """
+        for name in self._adapter.operations:
+            runs = 2 if name in self._rules.id_operations else 1
+            for repetition in range(1, max(runs, self._adapter.entrance_count)):
+                await self._try_operation(name, repetition)
+
+    async def _read_between_writes(self, tried: _TriedOperation) -> None:
+        *earlier, _ = tried.sent.writes
+        if not earlier or earlier[-1].outcome != "ok":
+            return
+        # Unlike an operation, the read-back may block.
+        profiler = sys.getprofile()
+        sys.setprofile(None)
+        try:
+            await self._adapter.wait_for_replication()
+            tried.stored_after[len(earlier)] = Counter()
+            # The read-back may need a complete operation. If it is broken, the read
+            # after the operation reports that.
+            with suppress(WorkloadError):
+                stored = await self._adapter.find_stored([tried.sent])
+                tried.stored_after[len(earlier)] = stored
+        finally:
+            sys.setprofile(profiler)
+
+    async def _wait_until_stored(self, operations: Sequence[SentOperation]) -> None:
+        keys = [operation.key for operation in operations]
+        ids = [id_ for op in operations for write in op.writes for id_ in write.ids]
+        for _ in range(READ_BACK_ATTEMPTS):
+            stored = await self._adapter.read_back(keys, ids)
+            missing = [op for op in operations if not _is_stored(op, stored)]
+            if missing:
+                # A read-back that cannot look up suffixes gets the message below.
+                with suppress(WorkloadError):
+                    stored |= await self._adapter.find_stored(missing)
+                missing = [op for op in missing if not _is_stored(op, stored)]
+            if not missing:
+                return
+            await asyncio.sleep(READ_BACK_PAUSE_S)
+        operation = missing[0]
+        wanted = f"the key 0x{operation.key}"
+        if operation.ids:
+            wanted += f" or the ids {operation.ids}"
+        returned = f"{stored.total()} key(s)"
+        if stored:
+            returned += f", such as {[*stored][-1][:IDEMPOTENCY_KEY_HEX_DIGITS]!r}"
+        raise self._read_back_error(
+            f"did not return {wanted} of an acknowledged {operation.name}; it returned "
+            f"{returned}. Either the target lost the write, or {operation.name} must "
+            "store `user.key`, return the new record's id, or use @write(audit=False)"
+        )
+
+    async def _try_unwritten_references(self) -> None:
+        key = secrets.token_hex(IDEMPOTENCY_KEY_HEX_DIGITS // 2)
+        ids = [id_ for op in self._sent for write in op.writes for id_ in write.ids]
+        unused_ids = [_unused_id_like(id_) for id_ in ids[:1]]
+        try:
+            stored = await self._adapter.read_back([key], unused_ids)
+        except WorkloadError as error:
+            raise WorkloadError(
+                f"{error}. `keys` and `ids` also list writes that failed or were lost, "
+                "so catch RequestError and skip one that is not stored"
+            ) from None
+        if any(str(reference) in stored for reference in (key, *unused_ids)):
+            raise self._read_back_error(
+                "returned a key or id that was never written; return only those that "
+                "the target has stored"
+            )
+        try:
+            await self._adapter.read_back([f"{key}{REQUEST_NUMBER_SEPARATOR}2"])
+        except WorkloadError:
+            self._rules.accepts_suffixes = False
+
+    def _learn_how_writes_are_stored(
+        self, tried: _TriedOperation, stored: Counter[str]
+    ) -> None:
+        sent = tried.sent
+        rules = self._rules
+        own_keys = [key for key in stored if key.startswith(sent.key)]
+        if (count := max((stored[key] for key in own_keys), default=0)) > 1:
+            raise self._read_back_error(
+                f"returned the key of one {sent.name} {count} times, although it was "
+                f"not retried. Either the target applied it {count} times, or "
+                "read_back must return one key per write"
+            )
+        if own_keys:
+            rules.known_suffixes.update(key.removeprefix(sent.key) for key in own_keys)
+            if sent.key in stored:
+                rules.keyed_operations.add(sent.name)
+            self._learn_key_carriers(tried, stored)
+        elif sent.ids:
+            rules.id_operations.add(sent.name)
+            tried.audited_writes = [write for write in sent.writes if write.ids]
+            rules.creating_requests.update(
+                (sent.name, write.request) for write in tried.audited_writes
+            )
+        unaudited = dict.fromkeys(
+            write.request
+            for write in sent.writes
+            if write.outcome == "ok"
+            and not write.transaction_hash
+            and write not in tried.audited_writes
+        )
+        if unaudited:
+            rules.findings.append(
+                f"{', '.join(unaudited)} in {sent.name} is not audited by itself; if it "
+                "stores a record, let read_back return its key or id"
+            )
+
+    def _learn_key_carriers(self, tried: _TriedOperation, stored: Counter[str]) -> None:
+        """Find the request after which each key appeared in the read-back."""
+        sent = tried.sent
+        reads = {0: Counter[str](), **tried.stored_after, len(sent.writes): stored}
+        for suffix, carriers in sent.carriers_by_suffix().items():
+            key = sent.key + suffix
+            if key not in stored:
+                self._rules.unseen_carriers.update(carriers.values())
+                continue
+            start = max(count for count, found in reads.items() if key not in found)
+            end = min(count for count in reads if count > start)
+            self._rules.early_carriers.update(
+                carrier for index, carrier in carriers.items() if index < start
+            )
+            candidates = [
+                index
+                for index in carriers
+                if start <= index < end and sent.writes[index].outcome == "ok"
+            ]
+            if len(candidates) > 1:  # The requests were concurrent.
+                candidates = [i for i in candidates if not carriers[i].is_header]
+            if len(candidates) == 1:
+                self._rules.storing_carriers.add(carriers[candidates[0]])
+                tried.audited_writes.append(sent.writes[candidates[0]])
+
+    async def _detect_generator_state(self, state: bytes, stored: Counter[str]) -> None:
+        """Try the read-back as a process would that has not run any operation."""
+        with temporary_state(self._adapter.workload, state):
+            try:
+                found = await self._adapter.find_stored(self._sent)
+            except WorkloadError:
+                found = Counter()
+        self._rules.needs_generator_state = any(
+            _is_stored(sent, stored) and not _is_stored(sent, found)
+            for sent in self._sent
+        )
+
+    def _require_distinct_ids(self) -> None:
+        for name in self._rules.id_operations:
+            first, second, *_ = (sent.ids for sent in self._sent if sent.name == name)
+            if first == second:
+                raise WorkloadError(
+                    f"{self._location(name)}: {name} returned the same id twice; return "
+                    "the id of a new record, or use @write(audit=False)"
+                )
+
+    def _has_only_own_records(self, first: Counter[str], last: Counter[str]) -> bool:
+        """Return whether every later record must come from an audited write."""
+        adapter = self._adapter
+        if adapter.is_shared or any(
+            operation.kind == WRITE_OPERATION_KIND and not operation.is_audited
+            for operation in adapter.operations.values()
+        ):
+            return False
+        # On a target without other clients, the first records come from the setup.
+        skips_first = adapter.is_private and self._rules.id_operations
+        return all(
+            self._belongs_to_setup(record)
+            for record in (last - first if skips_first else last)
+        )
+
+    async def _repeat_one_write(
+        self, tried: _TriedOperation, before: Counter[str], is_exclusive: bool
+    ) -> Counter[str]:
+        """Send a write again, as a retry would. Return what is stored afterwards."""
+        sent = tried.sent
+        if not tried.audited_writes:
+            return before
+        write = tried.audited_writes[0]
+        if (ids := await tried.user._repeat_write(write)) is None:
+            return before
+        after = await self._adapter.find_stored(self._sent)
+        new_ids = Counter(id_ for id_ in ids if id_ not in sent.ids)
+        after |= new_ids
+        if new_ids or any(
+            record.startswith(sent.key)
+            or (is_exclusive and not self._belongs_to_setup(record))
+            for record in after - before
+        ):
+            self._rules.findings.append(
+                f"{write.request} in {sent.name} was applied twice when it was sent "
+                "twice, so retries will cause duplicates; make the service apply each "
+                "Idempotency-Key once, or use @write(idempotent=False)"
+            )
+        return after
+
+    def _belongs_to_setup(self, record: str) -> bool:
+        key = record[:IDEMPOTENCY_KEY_HEX_DIGITS]
+        return key in self._rules.setup_keys or any(
+            record in sent.ids for sent in self._sent
+        )
+
+    def _location(self, name: str) -> str:
+        function = self._adapter.operations[name].function
+        return self._code.location_of_definition(function)
+
+    def _read_back_error(self, problem: str) -> WorkloadError:
+        location = self._code.location_of_definition(self._adapter.workload.read_back)
+        return WorkloadError(f"{location}: read_back {self._code.redact(problem)}")
+
+
+def _is_stored(operation: SentOperation, stored: Counter[str]) -> bool:
+    suffixes = ["", *operation.carriers_by_suffix()]
+    if any(operation.key + suffix in stored for suffix in suffixes):
+        return True
+    return bool(operation.ids) and all(id_ in stored for id_ in operation.ids)
+
+
+def _unused_id_like(id_: str | int) -> str | int:
+    """Return an id in the same format, such as a number or a UUID, that no record has."""
+    if isinstance(id_, int):
+        return id_ + UNUSED_ID_OFFSET
+    if id_.isdecimal():
+        return str(int(id_) + UNUSED_ID_OFFSET)
+    return id_[:-8] + secrets.token_hex(4)
