@@ -317,10 +317,12 @@ def fault_timelines(
     impact_by_time = dict(zip(faults_s, impacts, strict=True))
     # Attribute each lost order to the first fault after the order was sent. If no fault
     # followed, attribute it to the last fault.
+    lost_counts = Counter(lost or ())
     losses = Counter(
         faults_s[min(bisect_left(faults_s, r.sent_ns / 1e9), len(faults_s) - 1)]
         for r in (raw.records if lost and faults_s else ())
-        if r.operation in scenario.workload.audited and r.reference in (lost or ())
+        if r.operation in scenario.workload.audited
+        for _ in range(lost_counts[r.reference])
     )
     return [
         timeline

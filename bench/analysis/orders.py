@@ -12,7 +12,7 @@ follow the set checkers of Maelstrom and Jepsen.
 """
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Annotated
 
@@ -23,6 +23,8 @@ from chandlery.bench.analysis.terms import (
 )
 from chandlery.bench.results.json_keys import JsonKey, get_by_json_key
 from chandlery.bench.results.samples import (
+    REPEATED_WRITE_OUTCOME,
+    AuditedWrite,
     AuditSnapshot,
     OperationRecord,
     ReplicaState,
@@ -33,6 +35,7 @@ from chandlery.bench.workload.profile import WorkloadProfile
 from chandlery.bench.workload.shop import SHOP_WORKLOAD
 
 ANOMALY_CATEGORIES = ("lost", "duplicated", "unexpected", "altered")
+REFERENCES_SHOWN_MAX = 3
 UNKNOWN_OUTCOME_CATEGORIES = ("recovered", "unknown")
 
 
@@ -50,6 +53,19 @@ class OrderVerdict:
     altered: tuple[str, ...]
     in_doubt_but_stored: Annotated[tuple[str, ...], JsonKey("recovered")]
     in_doubt_and_not_stored: Annotated[tuple[str, ...], JsonKey("unknown")]
+    anomalies: tuple[tuple[str, AuditedWrite], ...] = ()
+    """The category and the request of each anomaly in a user's workload."""
+    has_several_writes_per_operation: bool = False
+    unidentified_count: int = 0
+    """Number of acknowledged writes that could not be looked up, for lack of an id."""
+    findings: tuple[str, ...] = ()
+    """The warnings of the check before the load."""
+
+    @property
+    def lost_operation_keys(self) -> list[str]:
+        """The reference of the operation to which each lost write belongs."""
+        keys = [write.operation_key for kind, write in self.anomalies if kind == "lost"]
+        return keys or list(self.lost)
 
     @property
     def counts_by_category(self) -> dict[str, int]:
@@ -111,6 +127,49 @@ def check_orders(
     )
 
 
+def check_writes(audit: AuditSnapshot) -> OrderVerdict:
+    """Classify the single write requests of a user's workload."""
+    writes = audit.writes or ()
+    found = {
+        "lost": [w for w in writes if w.outcome == "ok" and not w.copies],
+        "duplicated": [
+            w for w in writes if w.copies > 1 or w.outcome == REPEATED_WRITE_OUTCOME
+        ],
+        "unexpected": [w for w in writes if w.outcome == "failed" and w.copies],
+    }
+    in_doubt = [write for write in writes if write.outcome == "unknown"]
+    acknowledged = [write.operation_key for write in writes if write.outcome == "ok"]
+
+    def references(selected: Iterable[AuditedWrite]) -> tuple[str, ...]:
+        return tuple(sorted(write.reference for write in selected))
+
+    return OrderVerdict(
+        acknowledged_count=len(acknowledged),
+        stored_count=sum(write.copies for write in writes),
+        lost=references(found["lost"]),
+        duplicated=references(found["duplicated"]),
+        unexpected=references(found["unexpected"]),
+        altered=(),
+        in_doubt_but_stored=references(w for w in in_doubt if w.copies),
+        in_doubt_and_not_stored=references(w for w in in_doubt if not w.copies),
+        anomalies=tuple((kind, write) for kind in found for write in found[kind]),
+        has_several_writes_per_operation=len(set(acknowledged)) < len(acknowledged),
+        unidentified_count=audit.unidentified_count,
+        findings=audit.findings,
+    )
+
+
+def audit_wording(
+    wording: WorkloadWording, verdicts: Iterable[OrderVerdict]
+) -> WorkloadWording:
+    """Return the words for what the verdicts count. An approval and its swap are two
+    writes, but not two swaps.
+    """
+    if any(verdict.has_several_writes_per_operation for verdict in verdicts):
+        return replace(wording, singular_noun="write", plural_noun="writes")
+    return wording
+
+
 def _is_order_altered(record: OperationRecord, order: StoredOrder) -> bool:
     return (
         (record.amount is not None and record.amount != order.amount)
@@ -142,10 +201,11 @@ def run_correctness_checks(
     """Check the target's stored writes and replicas, and the shop's money and stock.
     Return the classification of the writes, and the result of each check.
     """
-    verdict, wording = (
-        check_orders(records, audit.orders, workload),
-        workload_wording(workload),
-    )
+    wording = workload_wording(workload)
+    if audit.writes is None:
+        verdict = check_orders(records, audit.orders, workload)
+    else:
+        verdict = check_writes(audit)
     loss_label = f"no acknowledged {wording.singular_noun} lost"
     checks = [
         _anomaly_check(loss_label, verdict.lost, verdict.acknowledged_count),
@@ -158,9 +218,17 @@ def run_correctness_checks(
     if not workload.compares_values:
         name = f"no unexpected {wording.singular_noun}"
         checks.append(_anomaly_check(name, verdict.unexpected, verdict.stored_count))
-        return verdict, checks + (
-            [_check_replica_agreement(audit, wording)] if audit.replica_states else []
-        )
+        if verdict.unidentified_count:
+            detail = (
+                f"not audited: the ids of {verdict.unidentified_count} acknowledged "
+                "write(s) are unknown; call user.record_id() right after the request"
+            )
+            checks.append(CheckResult("every write identified", None, detail))
+        if audit.replica_states:
+            if audit.writes is not None:
+                wording = replace(wording, plural_noun="transactions")
+            checks.append(_check_replica_agreement(audit, wording))
+        return verdict, checks
     return verdict, [
         *checks,
         _anomaly_check(
@@ -177,8 +245,10 @@ def _anomaly_check(name: str, anomalies: Sequence[str], total: int) -> CheckResu
     detail = f"{len(anomalies)} of {total}"
     if anomalies:
         detail += ": " + ", ".join(
-            replace_control_characters(key[:16]) for key in anomalies[:5]
+            replace_control_characters(key) for key in anomalies[:REFERENCES_SHOWN_MAX]
         )
+        if len(anomalies) > REFERENCES_SHOWN_MAX:
+            detail += f" and {len(anomalies) - REFERENCES_SHOWN_MAX} more"
     return CheckResult(name, not anomalies, detail)
 
 

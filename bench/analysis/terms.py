@@ -75,9 +75,11 @@ def throughput_excludes_reads(workload: WorkloadProfile) -> bool:
     return bool(workload.main_read) and workload.main_read not in workload.counted
 
 
-def why_not_audited(workload: WorkloadProfile) -> str:
-    """Return why a workload has no audit at all, or "" if it has one."""
-    if workload.audited:
+def why_not_audited(workload: WorkloadProfile, audit_error: str | None = None) -> str:
+    """Return why a workload has no audit at all, or "" if it has one. A trial's
+    `audit_error` tells whether that holds on its target, as a chain needs no read-back.
+    """
+    if workload.audited and audit_error != AUDIT_UNSUPPORTED_MESSAGE:
         return ""
     return (
         AUDIT_UNSUPPORTED_MESSAGE

@@ -7,7 +7,7 @@
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Annotated, Any
 
@@ -87,6 +87,8 @@ class OperationResult:
     service_time: Annotated[LatencySummary, JsonKey("service")]
     latency_until_accepted: Annotated[LatencySummary | None, JsonKey("accepted")]
     latency_histogram: Annotated[LatencyHistogram, JsonKey("distribution")]
+    mean_gas: float | None = None
+    """The gas of all transactions of a successful operation in a user's workload."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,7 +155,7 @@ class TrialResult:
     @property
     def unaudited_reason(self) -> str:
         """Why the workload cannot be audited, or "" if it can."""
-        return why_not_audited(self.workload)
+        return why_not_audited(self.workload, self.raw_metadata.get("audit_error"))
 
     @property
     def typed_metadata(self) -> TrialMetadata:
@@ -194,7 +196,7 @@ def analyse_trial(raw: RawTrial, scenario: Scenario, number: int) -> TrialResult
     all_orders = filter_records(raw.records, lambda r: r.operation in workload.counted)
     orders = records_in_phase(all_orders, scenario, "baseline")
     verdict, checks = audit_trial(raw, workload)
-    lost = None if verdict is None else set(verdict.lost)
+    lost = None if verdict is None else verdict.lost_operation_keys
     return TrialResult(
         number=number,
         seed=metadata.seed,
@@ -314,7 +316,7 @@ def _operation_result(name: str, records: Sequence[OperationRecord]) -> Operatio
         for record in not_failed
         if record.accepted_ns is not None
     ]
-    return _build_operation_result(
+    result = _build_operation_result(
         name,
         (record.outcome for record in records),
         sum(len(record.attempts) > 1 for record in records),
@@ -326,6 +328,19 @@ def _operation_result(name: str, records: Sequence[OperationRecord]) -> Operatio
         if accepted_ns
         else None,
     )
+    return replace(result, mean_gas=_mean_gas(records))
+
+
+def _mean_gas(records: Sequence[OperationRecord]) -> float | None:
+    """Return the mean gas of the successful operations whose receipts all gave it."""
+    totals = [
+        sum(write.gas_used for write in record.writes)
+        for record in records
+        if record.writes
+        and record.outcome == "ok"
+        and all(write.gas_used for write in record.writes)
+    ]
+    return sum(totals) / len(totals) if totals else None
 
 
 @dataclass(slots=True)
@@ -444,7 +459,7 @@ def audit_trial(
         if workload.write_operation_names
         else "audit"
     )
-    if reason := why_not_audited(workload):
+    if reason := why_not_audited(workload, raw.typed_metadata.audit_error):
         return None, [CheckResult(name, None, f"not audited: {reason}")]
     if raw.audit is not None:
         return run_correctness_checks(raw.records, raw.audit, workload)

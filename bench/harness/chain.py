@@ -311,7 +311,7 @@ class ChainUser(User):
         return slot
 
     async def send(self, make_call: UnsignedTransactionFactory) -> FinalizedTransaction:
-        """Send a transaction of the shop, which may have been signed before the load."""
+        """Send a transaction of the shop, which may have been signed in advance."""
         slot = self._next_slot()
         final = await self._adapter.client.transact(self.operation, slot, make_call)
         self.acknowledged_at_ns = final.final_at_ns

@@ -34,7 +34,7 @@ class IdLocator:
     def __init__(self) -> None:
         self._always_returned: dict[str, set[FieldPath]] = {}
         self._unambiguous: set[tuple[str, FieldPath]] = set()
-        """Fields that once held an id which was in no other response of its operation."""
+        """Fields that once held an id which was in no other write's response."""
 
     def assign(
         self, ids: Sequence[ServerId], writes: Sequence[tuple[WriteRecord, Response]]

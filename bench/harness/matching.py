@@ -95,7 +95,7 @@ class AuditRules:
     needs_generator_state: bool = False
     """Whether the read-back relies on what operations keep in the workload's memory."""
     stored_before: Counter[str] | None = None
-    """What was stored before the load, or None if later records may come from others."""
+    """What was stored before the load, or None if others may add records."""
     findings: list[str] = field(default_factory=list)
 
 
@@ -246,6 +246,7 @@ class WriteMatcher:
         for operation in self._operations:
             if operation.name not in self._rules.id_operations:
                 continue
+            gave_all_ids = operation.outcome == "ok" and bool(operation.ids)
             for index, write in enumerate(operation.writes):
                 if (operation.name, write.request) not in creating:
                     continue
@@ -255,10 +256,9 @@ class WriteMatcher:
                     reference = f"{operation.key}/{index}"
                     self._add(operation, write, reference, len(records[-1:]))
                     del records[-1:]
-                elif write.outcome == "ok" and not write.ids:
-                    if operation.outcome != "ok" or not operation.ids:
-                        self.unidentified_count += 1
-                        del records[-1:]
+                elif write.outcome == "ok" and not write.ids and not gave_all_ids:
+                    self.unidentified_count += 1
+                    del records[-1:]
         for number, reference in enumerate(records):
             outcome = REPEATED_WRITE_OUTCOME if number < repeats else "failed"
             self.writes.append(AuditedWrite(reference, outcome, copies=1))

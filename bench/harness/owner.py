@@ -1,4 +1,4 @@
-"""Sends the transactions of a workload's setup, so that concurrent ones share a block."""
+"""Sends the transactions of a workload's setup; concurrent ones share a block."""
 
 import asyncio
 from collections import deque

@@ -259,8 +259,8 @@ class Precheck:
         )
         if unaudited:
             rules.findings.append(
-                f"{', '.join(unaudited)} in {sent.name} is not audited by itself; if it "
-                "stores a record, let read_back return its key or id"
+                f"{', '.join(unaudited)} in {sent.name} is not audited by itself; if "
+                "it stores a record, let read_back return its key or id"
             )
 
     def _learn_key_carriers(self, tried: _TriedOperation, stored: Counter[str]) -> None:
@@ -305,8 +305,8 @@ class Precheck:
             first, second, *_ = (sent.ids for sent in self._sent if sent.name == name)
             if first == second:
                 raise WorkloadError(
-                    f"{self._location(name)}: {name} returned the same id twice; return "
-                    "the id of a new record, or use @write(audit=False)"
+                    f"{self._location(name)}: {name} returned the same id twice; "
+                    "return the id of a new record, or use @write(audit=False)"
                 )
 
     def _has_only_own_records(self, first: Counter[str], last: Counter[str]) -> bool:
@@ -372,7 +372,7 @@ def _is_stored(operation: SentOperation, stored: Counter[str]) -> bool:
 
 
 def _unused_id_like(id_: str | int) -> str | int:
-    """Return an id in the same format, such as a number or a UUID, that no record has."""
+    """Return an unused id in the same format, such as a number or a UUID."""
     if isinstance(id_, int):
         return id_ + UNUSED_ID_OFFSET
     if id_.isdecimal():

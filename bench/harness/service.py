@@ -121,7 +121,8 @@ class _ServiceRequests(Requests):
         code = replace(adapter.code, secrets=[*adapter.code.secrets, *own_secrets])
         error = StatusError(request, response, is_write, code.redact)
         if entrance:
-            text = f"{error}, at the entrance {redact_url(client.endpoints.urls[entrance])}"
+            url = redact_url(client.endpoints.urls[entrance])
+            text = f"{error}, at the entrance {url}"
             if response.status in REFUSED_HOST_STATUSES:
                 text += (
                     "; the service must accept every entrance's address as its Host "

@@ -28,7 +28,7 @@ from chandlery.bench.workload.schedule import global_customer_number
 TIMEOUT_RESULT = AttemptResult(RequestOutcome.UNKNOWN, retryable=True, error="timeout")
 ResultT = TypeVar("ResultT")
 Sender = Callable[[int], Awaitable[ResultT]]
-"""Sends a request once. Its argument is the attempt's number, which selects a server."""
+"""Sends a request once, given the attempt's number, which selects a server."""
 
 
 class User:

@@ -1,12 +1,13 @@
 """Builds a report's section on lost, duplicated and unexpected writes."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from chandlery.bench.analysis.orders import ANOMALY_CATEGORIES, OrderVerdict
 from chandlery.bench.analysis.run import RunResult
 from chandlery.bench.analysis.terms import (
     SHOP_WORDING,
     WorkloadWording,
+    replace_control_characters,
 )
 from chandlery.bench.report.cells import error_count_cell
 from chandlery.bench.report.summary import audit_summary
@@ -19,6 +20,9 @@ from chandlery.bench.results.document import (
     Section,
     number_cell,
 )
+from chandlery.bench.results.samples import NS_PER_S, AuditedWrite
+
+ANOMALIES_LISTED_MAX = 200
 
 
 def anomaly_count_cell(
@@ -64,7 +68,45 @@ def audit_section(result: RunResult) -> Section:
         "soft",
     )
     checks = CollapsedDetails("Every check", [_correctness_check_table(result)])
-    return Section(title, [ReportTable(header, rows), note, checks])
+    details = [*_finding_paragraphs(result), *_anomaly_lists(result)]
+    return Section(title, [ReportTable(header, rows), note, *details, checks])
+
+
+def _finding_paragraphs(result: RunResult) -> list[Paragraph]:
+    texts = dict.fromkeys(
+        f"Before the load on {target.name}: {replace_control_characters(finding)}."
+        for target in result.measured_targets
+        for trial in target.trials
+        if trial.order_verdict is not None
+        for finding in trial.order_verdict.findings
+    )
+    return [Paragraph(text) for text in texts]
+
+
+def _anomaly_lists(result: RunResult) -> Iterator[CollapsedDetails]:
+    """Yield a list of the lost, duplicated and unexpected writes of each trial."""
+    header = ("result", "key, id or hash", "operation", "request", "user", "began at")
+    for target in result.measured_targets:
+        for trial in target.trials:
+            anomalies = trial.order_verdict.anomalies if trial.order_verdict else ()
+            if not anomalies:
+                continue
+            rows = [_anomaly_row(*item) for item in anomalies[:ANOMALIES_LISTED_MAX]]
+            title = (
+                f"Writes that failed the audit on {target.name}, trial {trial.number}"
+            )
+            if len(rows) < len(anomalies):
+                title += f": {len(rows)} of {len(anomalies):,}; its audit.json has all"
+            yield CollapsedDetails(title, [ReportTable(header, rows)])
+
+
+def _anomaly_row(kind: str, write: AuditedWrite) -> ReportRow:
+    texts = [kind, write.reference, write.operation, write.request]
+    if write.operation:
+        texts += [str(write.user), f"{write.sent_ns / NS_PER_S:.3f} s"]
+    else:
+        texts += ["", ""]
+    return [replace_control_characters(text) for text in texts]
 
 
 def _correctness_check_table(result: RunResult) -> ReportTable:

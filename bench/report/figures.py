@@ -307,6 +307,7 @@ def _operation_json(operation: OperationResult) -> dict[str, Any]:
         "latency_ms": _latency_json(operation.latency),
         "service_ms": _latency_json(operation.service_time),
         "accepted_ms": None if accepted is None else _latency_json(accepted),
+        **({} if operation.mean_gas is None else {"gas": operation.mean_gas}),
     }
 
 

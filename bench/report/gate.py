@@ -7,6 +7,7 @@ returns one exit code:
 - The workload's writes were audited, unless `--allow-unaudited` is given.
 - The SLO was met before any fault. Loads defined as a fraction of the maximum
   throughput are exempt, because they saturate the target on purpose.
+- Each operation stayed within the scenario's thresholds, in the same trials.
 - Compared with an earlier run, no metric is significantly worse, and the scenario's
   primary metrics are shown to be no worse.
 
@@ -15,6 +16,7 @@ many trials are needed.
 """
 
 import dataclasses
+from collections.abc import Iterator
 from dataclasses import dataclass
 
 from chandlery.bench.analysis.advice import fixed_rate_trials
@@ -23,12 +25,13 @@ from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.statistics import (
     ComparisonOutcome,
     estimate_trials_needed,
+    samples_needed_for_quantile,
 )
 from chandlery.bench.analysis.terms import (
     unaudited_write_names,
     why_not_audited,
 )
-from chandlery.bench.analysis.trial import TrialResult
+from chandlery.bench.analysis.trial import OperationResult, TrialResult
 from chandlery.bench.errors import BenchError, ExitCode
 from chandlery.bench.report.difference import MetricDifference, metric_differences
 from chandlery.bench.results.document import (
@@ -38,6 +41,7 @@ from chandlery.bench.results.document import (
     join_with_and,
 )
 from chandlery.bench.workload.profile import WorkloadProfile
+from chandlery.bench.workload.scenario import OperationThreshold
 from chandlery.bench.workload.shop import SHOP_WORKLOAD
 
 TOO_FEW_TRIALS_PHRASE = "cannot be decided with"
@@ -85,6 +89,8 @@ def evaluate_gate_conditions(
             _slo_condition(result, target.name, trial)
             for trial in fixed_rate_trials(result, target)
         ]
+        for threshold in result.scenario.thresholds:
+            conditions += _threshold_conditions(result, target, threshold)
     if earlier is not None:
         conditions += _regression_conditions(result, earlier)
     return conditions
@@ -142,7 +148,14 @@ def _condition_for_unaudited_target(
     """Return the condition for a target that was not audited, or None if it was. It is
     undecided, unless that is allowed or there are no writes to lose.
     """
-    reason = why_not_audited(result.workload)
+    reasons = [why_not_audited(result.workload)]
+    reasons += [trial.unaudited_reason for trial in target.trials]
+    reason = next(filter(None, reasons), "")
+    advice = "add a read-back"
+    verdicts = filter(None, (trial.order_verdict for trial in target.trials))
+    if count := sum(verdict.unidentified_count for verdict in verdicts):
+        reason = f"{format_count(count, 'acknowledged write')} without an id"
+        advice = "call user.record_id()"
     if names := not reason and unaudited_write_names(result.workload):
         # The workload excludes these writes from its audit on purpose.
         reason, is_allowed = join_with_and(names), True
@@ -151,7 +164,7 @@ def _condition_for_unaudited_target(
     holds = is_allowed or not result.workload.write_operation_names or None
     detail = f"not audited: {reason}"
     if holds is None:
-        detail += "; add a read-back, or pass --allow-unaudited"
+        detail += f"; {advice}, or pass --allow-unaudited"
     return PassFailCondition(
         f"{target.name} audit", holds, detail, ExitCode.INVALID_MEASUREMENT
     )
@@ -176,6 +189,50 @@ def _slo_condition(
     return PassFailCondition(name, slo_result.is_met, detail, ExitCode.CHECK_FAILED)
 
 
+def _threshold_conditions(
+    result: RunResult, target: TargetResult, threshold: OperationThreshold
+) -> list[PassFailCondition]:
+    name = f"{target.name} threshold of {threshold.operation}"
+    conditions = [
+        PassFailCondition(
+            f"{name}, trial {trial.number}", holds, detail, ExitCode.CHECK_FAILED
+        )
+        for trial in fixed_rate_trials(result, target)
+        if (operation := trial.operations.get(threshold.operation)) and operation.count
+        for holds, detail in _judge_threshold(threshold, operation)
+    ]
+    detail = "no valid trial at a fixed rate measured this operation"
+    return conditions or [PassFailCondition(name, None, detail, ExitCode.CHECK_FAILED)]
+
+
+def _judge_threshold(
+    threshold: OperationThreshold, operation: OperationResult
+) -> Iterator[tuple[bool | None, str]]:
+    """Yield whether each of a threshold's limits holds, with its figures."""
+    if threshold.success_share is not None:
+        share = operation.success_count / operation.count
+        detail = (
+            f"{operation.success_count:,} of {operation.count:,} served; at least "
+            f"{format_percent(threshold.success_share)} must be"
+        )
+        yield share >= threshold.success_share, detail
+    if threshold.latency_ms is None:
+        return
+    label = f"p{threshold.quantile * 100:g}"
+    histogram = operation.latency_histogram
+    if (latency_ms := histogram.quantile_ms(threshold.quantile)) is None:
+        needed = samples_needed_for_quantile(threshold.quantile)
+        detail = (
+            f"{label} needs {needed:,} samples, not {histogram.count:,}; lengthen the "
+            "baseline or lower the quantile"
+        )
+        yield None, detail
+    else:
+        limit = format_milliseconds(threshold.latency_ms)
+        detail = f"{label} {format_milliseconds(latency_ms)}; the limit is {limit}"
+        yield latency_ms <= threshold.latency_ms, detail
+
+
 def _describe_success_and_latency(
     totals: SuccessAndLatencyStats, total: str, quantile: str
 ) -> str:
@@ -194,7 +251,9 @@ def _settings_that_must_match(result: RunResult) -> object:
     """
     if result.workload.is_builtin:
         return result.scenario.source
-    return dataclasses.replace(result.scenario, source="", workload=SHOP_WORKLOAD)
+    return dataclasses.replace(
+        result.scenario, source="", thresholds=(), workload=SHOP_WORKLOAD
+    )
 
 
 def _regression_conditions(

@@ -19,6 +19,7 @@ from chandlery.bench.analysis.metrics import (
     metric_values,
     workload_metrics,
 )
+from chandlery.bench.analysis.orders import audit_wording
 from chandlery.bench.analysis.run import (
     BUSY_MACHINE_CPU_FRACTION,
     RunResult,
@@ -613,6 +614,7 @@ def trial_progress_line(trial: TrialResult) -> str:
     elif trial.order_verdict is None:
         parts.append(f"the {wording.plural_noun} could not be read back")
     else:
+        wording = audit_wording(wording, [trial.order_verdict])
         acknowledged = wording.count(trial.order_verdict.acknowledged_count)
         parts.append(f"{len(trial.order_verdict.lost):,} of {acknowledged} lost")
         for kind in ("duplicated", "unexpected"):

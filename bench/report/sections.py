@@ -334,8 +334,28 @@ def _latency_section(result: RunResult) -> Section:
     )
     return Section(
         "Latency",
-        [ReportTable(header, rows), explanation, *_percentile_charts(result)],
+        [
+            ReportTable(header, rows),
+            explanation,
+            *_gas_tables(result),
+            *_percentile_charts(result),
+        ],
     )
+
+
+def _gas_tables(result: RunResult) -> list[ReportTable]:
+    rows: list[ReportRow] = [
+        [
+            target.name,
+            operation_label(result.workload, name),
+            number_cell(round(operation.mean_gas)),
+        ]
+        for target in result.measured_targets
+        for name, operation in target.representative_trial.operations.items()
+        if operation.mean_gas is not None
+    ]
+    header = ("target", "operation", "mean gas per operation")
+    return [ReportTable(header, rows)] if rows else []
 
 
 def _latency_row(name: str, label: str, operation: OperationResult) -> ReportRow:

@@ -20,7 +20,7 @@ from chandlery.bench.analysis.advice import (
     summarize_target,
 )
 from chandlery.bench.analysis.failover import group_fault_experiments
-from chandlery.bench.analysis.orders import OrderVerdict
+from chandlery.bench.analysis.orders import OrderVerdict, audit_wording
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.terms import (
     unaudited_write_names,
@@ -244,12 +244,26 @@ def audit_summary(result: RunResult) -> str:
         sentences.append(f"The run was not audited: {reason}.")
     elif names := unaudited_write_names(result.workload):
         sentences.append(f"Writes of {join_with_and(names)} were not audited.")
+    without_read_back = [
+        target.name
+        for target in result.measured_targets
+        if any(trial.unaudited_reason for trial in target.trials)
+    ]
+    if without_read_back and not reason:
+        sentences.append(
+            f"Writes on {join_with_and(without_read_back)} were not audited: a service "
+            "needs a read-back."
+        )
+    if unidentified := sum(audit.unidentified_count for audit in audits):
+        sentences.append(
+            f"Not audited, for lack of an id: {format_count(unidentified, 'write')}."
+        )
     return " ".join(sentences)
 
 
 def _data_loss_sentence(audits: Sequence[OrderVerdict], result: RunResult) -> str:
     lost_count = sum(len(audit.lost) for audit in audits)
-    total = result.wording.count(
+    total = audit_wording(result.wording, audits).count(
         sum(a.acknowledged_count for a in audits), "acknowledged"
     )
     text = f"{f'{lost_count:,}' if lost_count else 'None'} of {total} "

@@ -23,15 +23,25 @@ only a request that fails is sent again.
 
 from chandlery.bench.clients.interface import RequestError
 from chandlery.bench.clients.web import Response
-from chandlery.bench.harness.chain import Chain, ChainUser, ChainWorkload, Receipt
+from chandlery.bench.harness.chain import (
+    Chain,
+    ChainUser,
+    ChainWorkload,
+    Event,
+    Receipt,
+)
 from chandlery.bench.harness.definition import read, write
 from chandlery.bench.harness.http import HttpSession
 from chandlery.bench.harness.service import Service, ServiceUser, ServiceWorkload
+from chandlery.bench.workload.contracts import Contract, ContractCall
 
 __all__ = [
     "Chain",
     "ChainUser",
     "ChainWorkload",
+    "Contract",
+    "ContractCall",
+    "Event",
     "HttpSession",
     "Receipt",
     "RequestError",

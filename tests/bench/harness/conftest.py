@@ -1,8 +1,16 @@
-"""Keeps the folders of loaded workloads from staying on the module search path."""
+"""Restores the module search path, and shortens the audit's pauses."""
 
 import sys
 
 import pytest
+
+from chandlery.bench.harness import adapter, precheck
+
+
+@pytest.fixture(autouse=True)
+def short_pauses(monkeypatch):
+    monkeypatch.setattr(precheck, "READ_BACK_PAUSE_S", 0)
+    monkeypatch.setattr(adapter, "CONFIRM_LOSS_AFTER_S", 0)
 
 
 @pytest.fixture(autouse=True)

@@ -1,11 +1,22 @@
 """Workload files and a small service for the tests of the harness."""
 
+import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from itertools import count
 from pathlib import Path
 from typing import Any
 
 from aiohttp import web
+
+from chandlery.bench.analysis.orders import check_writes
+from chandlery.bench.clients.interface import Operation
+from chandlery.bench.clients.retries import RequestJournal
+from chandlery.bench.results.samples import OperationRecord, RequestAttempt
+from chandlery.bench.workload.scenario import ClientRetryPolicy
+from chandlery.bench.workload.schedule import Session, SessionStep
+
+SESSION_NUMBERS = count(100)
 
 NOTES = """\
 from chandlery.workload import ServiceWorkload, read, write
@@ -90,13 +101,56 @@ class NotesService:
 @asynccontextmanager
 async def notes_service() -> AsyncIterator[NotesService]:
     """Run a NotesService on a free loopback port."""
-    service, application = NotesService(), web.Application()
-    application.router.add_route("*", "/{path:.*}", service.handle)
-    runner = web.AppRunner(application)
+    service = NotesService()
+    async with serving(service.handle) as service.url:
+        yield service
+
+
+@asynccontextmanager
+async def serving(handler):
+    """Serve every path on a free loopback port, and yield the URL."""
+    application = web.Application()
+    application.router.add_route("*", "/{path:.*}", handler)
+    runner = web.AppRunner(application, shutdown_timeout=0.1)
     await runner.setup()
     try:
         await web.TCPSite(runner, "127.0.0.1", 0).start()
-        service.url = f"http://127.0.0.1:{runner.addresses[0][1]}"
-        yield service
+        yield f"http://127.0.0.1:{runner.addresses[0][1]}"
     finally:
         await runner.cleanup()
+
+
+async def perform(adapter, name, user=0):
+    """Run one operation with up to three attempts per request. Return its record."""
+    number = next(SESSION_NUMBERS)
+    step = SessionStep(name, 0.0, 0, 1, f"{number:064x}")
+    policy = ClientRetryPolicy(attempts_max=3, attempt_timeout_ms=60_000, backoff_ms=0)
+    journal = RequestJournal(policy, time.monotonic_ns(), deadline_ns=10**12)
+    session = Session(number, 0.0, user, name, (step,))
+    operation = Operation(session, 0, step, None, attempt_number=1, journal=journal)
+    result = await adapter.perform(operation)
+    return OperationRecord(
+        session=number,
+        step=0,
+        customer=user,
+        operation=name,
+        reference=operation.idempotency_key,
+        quantity=1,
+        intended_ns=0,
+        sent_ns=0,
+        accepted_ns=None,
+        final_ns=0,
+        outcome=result.outcome,
+        order=None,
+        amount=None,
+        attempts=(
+            *journal.retried_attempts,
+            RequestAttempt(0, 0, result.outcome, result.error),
+        ),
+        writes=tuple(journal.writes),
+    )
+
+
+async def verdict_of(adapter, *records):
+    adapter.adopt_history(records)
+    return check_writes(await adapter.audit())

@@ -17,7 +17,7 @@ from chandlery.bench.targets.remote import make_launcher
 from chandlery.bench.targets.spec import parse_target
 from chandlery.bench.workload.profile import UserApplication
 from chandlery.bench.workload.schedule import Session, SessionStep
-from tests.bench.harness.files import line_of, saved
+from tests.bench.harness.files import line_of, perform, saved, verdict_of
 
 pytestmark = pytest.mark.system
 
@@ -140,6 +140,50 @@ async def check_costlier_calls(running: RunningTarget, folder: Path) -> None:
         else:
             assert f"workload: workload.py:{line_of(text, call)}:" in str(error)
             assert cause in str(error)
+
+
+WITHOUT_KEYS = """\
+from asyncio import gather
+from chandlery.workload import ChainWorkload, write
+
+
+class Deposits(ChainWorkload):
+    async def setup(self, chain):
+        self.vault, other = await gather(chain.deploy("Vault"), chain.deploy("Vault"))
+        assert self.vault.address != other.address
+        calls = [other.enrol(), other.announce(), other.deposit(bytes(32))]
+        self.receipts = await gather(*map(chain.transact, calls))
+        self.events = await chain.events(other, "Deposited")
+
+    @write
+    async def deposit(self, user):
+        await user.transact(self.vault.enrol())
+        if not user.number:
+            await user.transact(self.vault.announce())
+        await user.transact(self.vault.deposit(bytes(32)))
+"""
+
+
+async def test_contract_without_keys_is_audited_by_hash_and_explains_reverts(tmp_path):
+    saved(tmp_path / "contracts", VAULT, "Vault.vy")
+    spec = parse_target("validators-1-blocks-1000ms")
+    spec = replace(spec, application=UserApplication(tmp_path))
+    launcher = make_launcher(spec, tmp_path)
+    try:
+        async with opened(await launcher.start(), tmp_path, WITHOUT_KEYS) as adapter:
+            await adapter.setup(2, print)
+            record = await perform(adapter, "deposit", user=1)
+            verdict = await verdict_of(adapter, record)
+    finally:
+        await launcher.stop()
+    first, second, dependent = adapter.workload.receipts
+    assert first.block == second.block < dependent.block
+    [event] = adapter.workload.events
+    assert event == {"key": bytes(32)}
+    assert event.transaction_hash == dependent.transaction_hash
+    assert record.attempts[-1].error == "reverted: not announced"
+    assert [write.outcome for write in record.writes] == ["ok", "failed"]
+    assert verdict.acknowledged_count == verdict.stored_count == 1
 
 
 async def test_contract_workload_applies_retried_writes_only_once(

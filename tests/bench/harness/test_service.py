@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 from chandlery.bench.clients.interface import CustomerShard, Operation, TargetAdapter
-from chandlery.bench.harness import adapter as harness
 from chandlery.bench.harness.loading import load_workload
 from chandlery.bench.harness.mistakes import WorkloadError
 from chandlery.bench.load.factory import make_adapter
@@ -22,6 +21,7 @@ from tests.bench.harness.files import (
     NotesService,
     line_of,
     notes_service,
+    perform,
     saved,
 )
 
@@ -38,8 +38,7 @@ LOOK_UP = 'await service.get(f"/notes/{key}")'
 
 
 @pytest.fixture
-async def service(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[NotesService]:
-    monkeypatch.setattr(harness, "READ_BACK_PAUSE_S", 0)
+async def service() -> AsyncIterator[NotesService]:
     async with notes_service() as running:
         yield running
 
@@ -227,17 +226,17 @@ async def test_audit_by_key_lookup_returns_only_the_keys_that_the_service_stored
 
 
 @pytest.mark.parametrize(
-    ("status", "count", "outcome"),
-    [(409, 1, "failed"), (409, 2, "ok"), (503, 1, "unknown"), (503, 2, "unknown")],
+    ("statuses", "outcome"),
+    [([409], "failed"), ([503, 409], "ok"), ([503, 503, 503], "unknown")],
 )
 async def test_write_whose_error_the_workload_catches_is_not_acknowledged(
-    service: NotesService, tmp_path: Path, status: int, count: int, outcome: str
+    service: NotesService, tmp_path: Path, statuses: list[int], outcome: str
 ) -> None:
     text = NOTES.replace(POST, f"with suppress(Exception): {POST}")
     text += "from contextlib import suppress\n"
     async with ready(service, tmp_path, text) as adapter:
-        service.statuses = [(status, False)]
-        assert (await adapter.perform(attempt(0, count))).outcome == outcome
+        service.statuses = [(status, False) for status in statuses]
+        assert (await perform(adapter, "add_note")).outcome == outcome
 
 
 async def test_concurrent_requests_of_one_write_get_different_idempotency_keys(
@@ -334,7 +333,7 @@ async def test_report_of_a_custom_workload_run_does_not_execute_the_workload_fil
     written = {r["reference"]: r for r in records if r["operation"] == "add_note"}
     stored = json.loads((trial / "audit.json").read_text())["orders"]
     assert sorted(fact["reference"] for fact in stored) == sorted(written) != []
-    for note in service.notes[1:]:
+    for note in service.notes[2:]:  # The check before the load repeats its write.
         assert note["by"].endswith(f"-{written[note['key'][2:]]['customer']}")
 
     first = trial.resolve()
