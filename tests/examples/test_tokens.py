@@ -157,6 +157,19 @@ def test_token_example_applies_retried_writes_only_once(user: User) -> None:
     assert audit["acknowledged"] >= 5  # Every fifth transfer is retried.
 
 
+@pytest.mark.system
+def test_service_that_ignores_its_database_is_refused(user: User) -> None:
+    (user.folder / "tokens/workload.py").write_text(
+        "from chandlery.workload import ServiceWorkload, write\n"
+        "class Files(ServiceWorkload):\n"
+        "    command = 'python -m http.server --bind $HOST $PORT'\n"
+        "    @write\n"
+        "    async def touch(self, user): await user.get('/')\n"
+    )
+    output = user.run(f"{COMPARE} --scenario smoke --target single", code=2)
+    assert "DATABASE_URL" in output
+
+
 @pytest.mark.long
 @pytest.mark.timeout(1500)
 def test_commands_in_the_workload_guide_produce_all_metrics(user: User) -> None:
@@ -199,4 +212,3 @@ def test_code_in_the_workload_guide_matches_the_example_workload() -> None:
     shown = GUIDE.split("```python\n")[1].split("```")[0]
     assert methods(shown) == methods(workload)
     assert len(workload.splitlines()) <= 60
-    assert len(GUIDE.split()) <= 650

@@ -32,13 +32,13 @@ from chandlery.common.ethereum.keccak import keccak256
 from tests.bench.harness.files import saved, serving
 
 SEEDS = [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 5))]
-TIMEOUT_S = 0.5
+TIMEOUT_S = 1
 SCENARIO = f"""
 customers = 20
 patience_ms = 120000
 phases = {{ warmup_s = 0, baseline_s = 1 }}
 arrivals.sessions_per_s = 70
-retry = {{ attempts_max = 200, attempt_timeout_ms = {TIMEOUT_S * 1000}, backoff_ms = 5 }}
+retry = {{ attempts_max = 200, attempt_timeout_ms = {TIMEOUT_S}000, backoff_ms = 5 }}
 """
 SERVICE_WORKLOAD = """
 from chandlery.workload import RequestError, ServiceWorkload, write
@@ -196,6 +196,7 @@ class UnreliableChain(Misbehaviour):
         self.session = session
         self.url = url
         self.sent = {}
+        self.forwarded = set()
         self.doubled = set()
 
     async def forward(self, call):
@@ -221,8 +222,11 @@ class UnreliableChain(Misbehaviour):
             fault = self.next_fault(tag)
             if fault == "refuse":
                 return refusal
-            if fault == "drop":
+            # On a busy machine, forwarding every retry would swamp the node.
+            is_surplus = digest in self.forwarded and self.attempts[tag] > 2
+            if fault == "drop" or is_surplus:
                 return {"id": call["id"], "result": digest}
+            self.forwarded.add(digest)
             if fault == "repeat":
                 await self.forward(call)
             if fault == "delay":

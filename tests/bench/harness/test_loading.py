@@ -99,13 +99,21 @@ def test_error_in_a_workload_file_is_reported_with_its_line_number(
 
 @pytest.mark.parametrize(
     ("old", "new"),
-    [("weight=2", "weight=3"), ("count_notes", "other"), ("read_back", "x")],
+    [("weight=2", "weight=3"), ("count_notes", "other")],
 )
 def test_workload_whose_backends_define_different_operations_is_rejected(
     tmp_path: Path, old: str, new: str
 ) -> None:
     with pytest.raises(BenchError, match=r"workload.py:\d+: \w+ needs"):
         load_workload(saved(tmp_path, NOTES + CHAIN_HALF.replace(old, new)))
+
+
+def test_only_a_service_needs_a_read_back_to_be_audited(tmp_path: Path) -> None:
+    text = (NOTES + CHAIN_HALF).replace("read_back", "unused")
+    workload = load_workload(saved(tmp_path, text))
+    assert workload.workload_profile.audited == ("add_note",)
+    assert workload.is_audited_on("chain")
+    assert not workload.is_audited_on("central")
 
 
 def test_non_python_workload_file_is_rejected_without_showing_its_content(

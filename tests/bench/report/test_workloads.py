@@ -31,6 +31,7 @@ from chandlery.bench.report.page import (
 from chandlery.bench.report.summary import audit_summary
 from chandlery.bench.results.folder import MANIFEST_FILE, RunFolder, write_json
 from chandlery.bench.results.samples import (
+    AuditedWrite,
     AuditSnapshot,
     LineWriter,
     audit_json,
@@ -247,6 +248,40 @@ def test_ci_gate_fails_a_run_with_unaudited_writes_unless_explicitly_allowed(
         main(["gate", str(stored_run(tmp_path, profile("read", "a", "b")).path)])
         == ExitCode.OK
     )
+
+
+@pytest.mark.parametrize(
+    ("operation", "limit", "code"),
+    [
+        ("transfer", "quantile = 0.5\nlatency_ms = 20", ExitCode.OK),
+        ("get_balance", "quantile = 0.5\nlatency_ms = 20", ExitCode.CHECK_FAILED),
+        ("get_balance", "success_share = 1", ExitCode.OK),
+        ("transfer", "quantile = 0.999\nlatency_ms = 20", ExitCode.INVALID_MEASUREMENT),
+    ],
+)
+def test_gate_judges_each_operation_by_its_threshold(tmp_path, operation, limit, code):
+    path = stored_run(tmp_path, TOKENS).path
+    with (path / "scenario.toml").open("a") as scenario:
+        scenario.write(f'\n[[threshold]]\noperation = "{operation}"\n{limit}\n')
+    assert main(["gate", str(path)]) == code
+
+
+def test_threshold_needs_a_known_operation_and_a_limit():
+    with pytest.raises(BenchError, match=r"(?s)brwose.*set latency_ms"):
+        parse_scenario('threshold = [{ operation = "brwose" }]', "limits.toml")
+
+
+def test_report_lists_a_lost_request_with_its_id_as_text(tmp_path):
+    run = stored_run(tmp_path, TOKENS)
+    kept = AuditedWrite("1", "ok", 1, "POST /notes", "transfer", "a" * 64, 3)
+    lost = replace(kept, reference="<b>2", copies=0, request="POST /tags")
+    audit = replace(AuditSnapshot.from_idempotency_keys(["1"]), writes=(kept, lost))
+    write_json(run.trial_folder("single", 1) / "audit.json", audit_json(audit))
+    assert main(["report", str(run.path)]) == ExitCode.CHECK_FAILED
+    page = (run.path / "report.html").read_text()
+    assert "1 of 2 acknowledged writes was lost" in page
+    assert "POST /tags" in page
+    assert "&lt;b&gt;2" in page
 
 
 def test_audit_summary_names_write_operations_that_were_not_audited(
