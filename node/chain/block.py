@@ -137,6 +137,8 @@ def derive_prev_randao(parent_hash: Hash32, number: int) -> Hash32:
 
 ELASTICITY_MULTIPLIER = 2
 BASE_FEE_CHANGE_DENOMINATOR = 8
+MAX_BASE_FEE_WEI = 2**64 - 1
+"""The base fee rises no further, because the Rust executor stores it in 64 bits."""
 MIN_BASE_FEE_WEI = BASE_FEE_CHANGE_DENOMINATOR - 1
 """The lowest value to which the EIP-1559 base fee can fall, in wei per gas. The fee
 drops by at most an eighth per block, rounded down, and an eighth of 7 rounds down to
@@ -173,6 +175,9 @@ class HeaderRules:
         If `zero_base_fee` is set, the fee is always 0. The EIP's formula is then
         skipped, because it would raise the fee to 1 after a busy block.
         """
+        return min(self._uncapped_base_fee_after(parent), MAX_BASE_FEE_WEI)
+
+    def _uncapped_base_fee_after(self, parent: Header) -> int:
         if self.zero_base_fee:
             return 0
         target = parent.gas_limit // ELASTICITY_MULTIPLIER
@@ -209,7 +214,12 @@ class HeaderRules:
             raise HeaderInvalid(f"gas limit is not {self.gas_limit}")
         if header.gas_used > header.gas_limit:
             raise HeaderInvalid("gas used is above the limit")
-        if header.base_fee_per_gas != self.base_fee_after(parent):
+        # Earlier releases did not cap the base fee, and their final blocks stay valid.
+        # The executors refuse a new proposal whose base fee is above the cap.
+        base_fee = self.base_fee_after(parent)
+        if header.base_fee_per_gas > MAX_BASE_FEE_WEI:
+            base_fee = self._uncapped_base_fee_after(parent)
+        if header.base_fee_per_gas != base_fee:
             raise HeaderInvalid("base fee does not follow the parent's")
         if header.prev_randao != derive_prev_randao(parent.digest, header.number):
             raise HeaderInvalid("prevRandao does not follow the parent's")

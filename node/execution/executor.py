@@ -489,6 +489,10 @@ class Executor(Protocol):
         """Execute a block on its parent's committed state. If the block was already
         built or executed and awaits its commit, return the earlier result.
 
+        A new proposal needs `time_ms`; omit it only if a quorum has voted for the
+        block. Such a block is also valid with the result that this executor computed in
+        earlier releases, which did not check balances and fees for overflow.
+
         Raises BlockInvalid, UnknownState, or ExecutionTimeout after `time_ms`.
         """
         ...

@@ -74,6 +74,17 @@ _REWIND_LOCK = threading.Lock()
 sys.setrecursionlimit(max(sys.getrecursionlimit(), 4_000))
 
 
+def _warn_if_balances_may_overflow(genesis: Genesis) -> None:
+    if hasattr(chandlery_native, "CHECKS_OVERFLOW"):
+        return
+    if sum(account.balance for account in genesis.alloc.values()) > MAX_WORD:
+        log.warning(
+            "a balance on this chain can exceed 256 bits, and this older build of the "
+            "native executor then loses ether and disagrees with other nodes: %s",
+            rust_extension_install_hint(),
+        )
+
+
 class NativeExecutor:
     """The `Executor` implementation in Rust, which is based on the revm library."""
 
@@ -92,6 +103,7 @@ class NativeExecutor:
         another chain.
         """
         state_settings = settings or StateSettings()
+        _warn_if_balances_may_overflow(genesis)
         try:
             self._native_executor = chandlery_native.Executor(
                 directory,

@@ -14,6 +14,7 @@ starts no threads, and any thread may read its state views.
 import time
 from collections import ChainMap
 from collections.abc import Iterator, Mapping, MutableMapping, Sequence
+from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass, replace
 from math import inf
@@ -23,7 +24,7 @@ from typing import Self
 from lru import LRU
 
 from chandlery.common.ethereum.rlp import RlpError
-from chandlery.node.chain.block import Block, Header
+from chandlery.node.chain.block import MAX_BASE_FEE_WEI, Block, Header
 from chandlery.node.chain.contracts import VALIDATOR_CONTRACT_ADDRESS
 from chandlery.node.chain.genesis import Genesis, GenesisAccount
 from chandlery.node.chain.hardforks import EvmRules, Hardfork
@@ -201,8 +202,23 @@ class PyEvmExecutor:
             if pending.block.transactions != decoded.transactions:
                 raise BlockInvalid("the transactions are not those of the header")
             return pending.execution_result
+        try:
+            return self._execute_once(decoded, time_ms, uses_current_rules=True)
+        except BlockInvalid:
+            if time_ms is None:
+                with suppress(BlockInvalid):
+                    return self._execute_once(decoded, None, uses_current_rules=False)
+            raise
+
+    def _execute_once(
+        self, decoded: Block, time_ms: int | None, uses_current_rules: bool
+    ) -> ExecutionResult:
+        header = decoded.header
+        if uses_current_rules and header.base_fee_per_gas > MAX_BASE_FEE_WEI:
+            raise BlockInvalid("the base fee is wider than 64 bits")
         head = self._require_block_with_state(header.parent_hash)
         execution = self._begin_block(head, BlockEnv.from_header(header))
+        execution.evm_state.uses_current_rules = uses_current_rules
         deadline = inf if time_ms is None else time.monotonic() + time_ms / 1000
         with execution.enforce_deadline(deadline):
             for position, raw in enumerate(decoded.transactions):

@@ -49,6 +49,7 @@ MAX_FEE_PER_GAS = 2**128 - 1
 MAX_WORD = 2**256 - 1
 EMPTY_RLP_ITEM = b"\x80"
 LIST_RECIPIENT_MESSAGE = "the recipient is an RLP list"
+GAS_COST_OVERFLOW_MESSAGE = "gas limit times maximum fee exceeds 128 bits"
 
 GAS_TRANSACTION = 21_000
 GAS_CREATE = 32_000
@@ -316,6 +317,13 @@ def is_delegation_code(code: bytes) -> bool:
 def max_transaction_cost(tx: Transaction) -> int:
     """Return the balance in wei that the sender needs for this transaction."""
     return tx.value + tx.gas_limit * tx.max_fee + tx.blob_gas * tx.blob_fee
+
+
+def has_gas_cost_overflow(tx: Transaction) -> bool:
+    """Return whether a transaction offers more for its gas than the Rust executor,
+    which computes fees in 128 bits, can charge.
+    """
+    return tx.gas_limit * tx.max_fee >= 2**128
 
 
 def to_tx_error(raw: bytes, error: TransactionError) -> TxError:

@@ -58,10 +58,12 @@ from chandlery.node.execution.reference.store import StateStore, StoredBlockReco
 from chandlery.node.execution.reference.world import StateTrieUpdate, WorldState
 from chandlery.node.execution.validation import (
     DELEGATION_PREFIX,
+    GAS_COST_OVERFLOW_MESSAGE,
     MAX_NONCE,
     TransactionError,
     ValidatedTransaction,
     calldata_floor_gas,
+    has_gas_cost_overflow,
     intrinsic_gas,
     is_delegation_code,
     validate_for_block,
@@ -125,21 +127,24 @@ def _execute_transaction(
     price = tx.effective_gas_price(base_fee)
     blob_fee = tx.blob_gas * state.blob_base_fee
     world.add_balance(sender, -tx.gas_limit * price - blob_fee)
+    state.prepaid_gas_wei = {sender: tx.gas_limit * price}
     state.increment_nonce(sender)
     frame = run_message(state, validated, price)
     gas_used = gas_used_after_refunds(tx, frame, state.execution_context.rules.fork)
-    _credit_balance(world, sender, (tx.gas_limit - gas_used) * price)
-    _credit_balance(world, state.coinbase, gas_used * (price - base_fee))
+    _credit_balance(state, sender, (tx.gas_limit - gas_used) * price)
+    _credit_balance(state, state.coinbase, gas_used * (price - base_fee))
     for address in frame.get_accounts_for_deletion():
         world.delete_account(address)
     world.end_transaction()
     return frame_outcome(frame, gas_used)
 
 
-def _credit_balance(world: WorldState, address: Address, amount: int) -> None:
-    world.add_balance(
-        address, min(amount, MAX_WORD - world.account_or_empty(address).balance)
-    )
+def _credit_balance(state: PyEvmStateAdapter, address: Address, amount: int) -> None:
+    """Pay a gas refund or a tip. A tip that does not fit is burned."""
+    room = MAX_WORD - state.get_balance(address)
+    if amount > room:
+        amount = 0 if state.uses_current_rules else room
+    state.world.add_balance(address, amount)
 
 
 def run_message(
@@ -338,6 +343,10 @@ class BlockExecution:
             self.context.gas_limit,
             self.evm_state.blob_base_fee,
         )
+        if self.evm_state.uses_current_rules and has_gas_cost_overflow(admitted.tx):
+            raise TransactionError(
+                ErrorKind.INSUFFICIENT_FUNDS, GAS_COST_OVERFLOW_MESSAGE
+            )
 
     def has_room_for_transaction(self, admitted: ValidatedTransaction) -> bool:
         """Return whether the block has enough gas and blob space for a transaction."""

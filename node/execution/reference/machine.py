@@ -31,6 +31,7 @@ from eth.vm.memory import Memory
 
 from chandlery.node.chain.hardforks import BlobRules, EvmRules
 from chandlery.node.execution.reference.opcodes import (
+    BalanceOverflow,
     BytecodeStream,
     GasMeter,
     Message,
@@ -45,15 +46,9 @@ from chandlery.node.primitives.trie import EMPTY_TRIE_ROOT
 from chandlery.node.primitives.types import Address, Hash32
 
 BLOCKHASH_WINDOW = 256
+RIPEMD_ADDRESS = Address((3).to_bytes(20, "big"))
 MAX_WORD = 2**256 - 1
-"""The largest possible balance. Only a development chain can reach it.
-
-An overflow of the recipient's balance is handled as in the Rust executor:
-
-- SELFDESTRUCT wraps the balance around.
-- A transfer fails.
-- A gas fee is lost.
-"""
+"""The largest possible balance."""
 
 
 @dataclass(slots=True)
@@ -93,6 +88,12 @@ class PyEvmStateAdapter(PragueState):
         self.precompile_at: Mapping[Address, Address] = {}
         """Precompiles that a state override has moved, as {new address: original
         address}.
+        """
+        self.uses_current_rules = True
+        """False only to replay a block of an earlier release (see `Executor.execute`).
+        """
+        self.prepaid_gas_wei: Mapping[Address, int] = {}
+        """The amount that the current transaction's sender has paid for its gas limit.
         """
         self.opcodes = opcode_table(context.rules)
         self.precompiles = precompiles_for_fork(context.rules.fork)
@@ -139,6 +140,15 @@ class PyEvmStateAdapter(PragueState):
 
     def get_balance(self, address: Address) -> int:
         return self.world.account_or_empty(address).balance
+
+    def can_receive(self, address: Address, value: int) -> bool:
+        """Return whether an account can hold `value` more wei. The transaction's sender
+        must leave room for the refund of its unused gas.
+        """
+        reserved = (
+            self.prepaid_gas_wei.get(address, 0) if self.uses_current_rules else 0
+        )
+        return self.get_balance(address) + value + reserved <= MAX_WORD
 
     def set_balance(self, address: Address, balance: int) -> None:
         self.world.set_balance(address, balance)
@@ -221,7 +231,11 @@ class PyEvmStateAdapter(PragueState):
         return self.world.snapshot()
 
     def revert(self, snapshot: int) -> None:
+        # A touch of this one precompile survives a revert, as in geth and revm.
+        stays_touched = self.world.was_empty_account_touched(RIPEMD_ADDRESS, snapshot)
         self.world.revert(snapshot)
+        if stays_touched and self.uses_current_rules:
+            self.touch_account(RIPEMD_ADDRESS)
 
     def commit(self, snapshot: int) -> None:
         """Do nothing, because changes persist unless they are reverted."""
@@ -281,6 +295,9 @@ class TimeLimitExceeded(Exception):
 class ReferenceComputation(PragueComputation):
     """One EVM call frame."""
 
+    code_source: bytes | None = None
+    """The address whose code the running CALLCODE or DELEGATECALL has named."""
+
     def __init__(
         self,
         state: PyEvmStateAdapter,
@@ -331,8 +348,11 @@ class ReferenceComputation(PragueComputation):
         )
         message.depth = parent_msg.depth + 1
         message.storage_address = kwargs.get("create_address") or to
-        is_delegation = kwargs.get("is_delegation", False)
-        message.code_address = to if is_delegation else kwargs.get("code_address") or to
+        if not kwargs.get("is_delegation", False):
+            message.code_address = kwargs.get("code_address") or to
+        elif self.code_source and self.state.uses_current_rules:
+            # A precompile runs even if the genesis has put a delegation at its address.
+            message.code_address = Address(self.code_source)
         message.should_transfer_value = kwargs.get("should_transfer_value", True)
         message.is_static = kwargs.get("is_static", False)
         return message
@@ -367,10 +387,10 @@ class ReferenceComputation(PragueComputation):
             if state.get_balance(message.sender) < message.value:
                 raise InsufficientFunds("the balance does not cover the value")
             state.delta_balance(message.sender, -message.value)
-            if state.get_balance(message.storage_address) + message.value > MAX_WORD:
+            if not state.can_receive(message.storage_address, message.value):
                 state.revert(snapshot)
                 frame = cls(state, message, transaction_context)
-                frame._error = VMError("the receiver's balance overflows")
+                frame._error = BalanceOverflow("the receiver's balance overflows")
                 frame._gas_meter.gas_remaining = 0
                 return frame
             state.delta_balance(message.storage_address, message.value)

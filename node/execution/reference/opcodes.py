@@ -37,6 +37,7 @@ from eth import constants
 from eth.abc import OpcodeAPI
 from eth.exceptions import (
     FullStack,
+    Halt,
     InsufficientStack,
     InvalidJumpDestination,
     OutOfGas,
@@ -376,6 +377,9 @@ POP, JUMP, JUMPI, JUMPDEST, PUSH0, DUP1, SWAP1 = (
     0x90,
 )
 CREATE, CREATE2 = 0xF0, 0xF5
+CALLCODE = 0xF2
+DELEGATECALL = 0xF4
+SELFDESTRUCT = 0xFF
 GAS_BASE, GAS_VERY_LOW, GAS_MID, GAS_HIGH, GAS_JUMPDEST = 2, 3, 8, 10, 1
 
 
@@ -470,6 +474,49 @@ def _jumpdest(frame: Any) -> None:
     """Execute JUMPDEST, which has no effect."""
 
 
+def _wrap_with_code_source(call: OpcodeHandler) -> OpcodeHandler:
+    """Record the address that CALLCODE or DELEGATECALL names, because py-evm passes on
+    only the target of that address's delegation.
+    """
+
+    def run(frame: Any) -> None:
+        stack = frame._stack.values
+        if len(stack) >= 2:
+            frame.code_source = stack[-2].to_bytes(32, "big")[-20:]
+        call(frame)
+        frame.code_source = None
+
+    return run
+
+
+class BalanceOverflow(VMError):
+    """An account cannot hold the ether that is sent to it."""
+
+
+def _wrap_with_overflow_check(selfdestruct: OpcodeHandler) -> OpcodeHandler:
+    """Make SELFDESTRUCT fail if the beneficiary cannot hold the contract's balance."""
+
+    def run(frame: Any) -> None:
+        state = frame.state
+        contract = frame.msg.storage_address
+        stack = frame._stack.values
+        beneficiary = stack[-1].to_bytes(32, "big")[-20:] if stack else contract
+        overflows = (
+            state.uses_current_rules
+            and beneficiary != contract
+            and not state.can_receive(beneficiary, state.get_balance(contract))
+        )
+        try:
+            selfdestruct(frame)
+        except Halt:
+            # Other errors, such as a lack of gas, take precedence.
+            if overflows:
+                raise BalanceOverflow("the beneficiary's balance overflows") from None
+            raise
+
+    return run
+
+
 def _check_initcode_size(data: CreateOpcodeStackData, max_bytes: int) -> None:
     if data.memory_length > max_bytes:
         raise OutOfGas("initcode is too large")
@@ -532,6 +579,9 @@ def opcode_table(rules: EvmRules) -> list[OpcodeHandler]:
     table[JUMP] = _wrap_with_gas_charge(_jump, GAS_MID)
     table[JUMPI] = _wrap_with_gas_charge(_jumpi, GAS_HIGH)
     table[JUMPDEST] = _wrap_with_gas_charge(_jumpdest, GAS_JUMPDEST)
+    for value in (CALLCODE, DELEGATECALL):
+        table[value] = _wrap_with_code_source(table[value])
+    table[SELFDESTRUCT] = _wrap_with_overflow_check(table[SELFDESTRUCT])
     if rules.fork >= Hardfork.OSAKA:
         table[CLZ] = _wrap_with_gas_charge(clz, GAS_CLZ)
     if rules.fork >= Hardfork.SHANGHAI:

@@ -237,7 +237,8 @@ GETH_OPCODE_NAMES = {
 class StructLogger(TracerWithoutPrestate):
     """geth's default tracer (the "struct logger"). It records each opcode with its gas
     and stack, and optionally memory, storage and return data, for up to
-    MAX_STRUCT_LOG_STEPS steps.
+    MAX_STRUCT_LOG_STEPS steps. The option `skipSteps`, which geth lacks, omits that
+    many steps at the start, and adds the total `stepCount` to the result.
 
     Source: go-ethereum eth/tracers/logger/logger.go.
     """
@@ -250,45 +251,54 @@ class StructLogger(TracerWithoutPrestate):
         self._with_return_data = _is_option_enabled(options, "ReturnData")
         self._gas_refund = 0
         self._max_steps = int(options.get("limit") or 0)
+        self._steps_to_skip: int | None = options.get("skipSteps")
+        self._step_count = 0
         self._accessed_storage_by_address: dict[bytes, dict[str, str]] = {}
         self._steps: list[dict[str, Any]] = []
         self.computation_class = make_evm_class_with_opcode_hook(self._trace_opcode)
 
     def result(self, outcome: TransactionOutcome) -> dict[str, Any]:
         """Return the trace in geth's format."""
-        return {
+        trace: dict[str, Any] = {
             "gas": outcome.gas_used,
             "failed": bool(outcome.error),
             "returnValue": "0x" + outcome.output.hex(),
             "structLogs": self._steps,
         }
+        if self._steps_to_skip is not None:
+            trace["stepCount"] = self._step_count
+        return trace
 
     def _trace_opcode(self, frame: Any, opcode: int, execute: OpcodeHandler) -> None:
-        if not self._steps:
+        if not self._step_count:
             self._gas_refund = frame.msg.refund
+        self._step_count += 1
         entry = self._build_log_entry(frame, opcode)
-        if entry is None:
-            execute(frame)
-            return
-        frame.latest = _take_frame_snapshot(frame, opcode)
+        if entry is not None:
+            frame.latest = _take_frame_snapshot(frame, opcode)
         refund, frame_refund = self._gas_refund, frame._gas_meter.gas_refunded
         child_count = len(frame.children)
         try:
             execute(frame)
         except (Halt, Revert):
-            entry |= _step_gas_cost_and_refund(frame, refund)
+            if entry is not None:
+                entry |= _step_gas_cost_and_refund(frame, refund)
             raise
         except VMError:
-            entry |= faults.trace_fields_for_failed_step(
-                _build_instruction_fault(frame), refund
-            )
+            if entry is not None:
+                entry |= faults.trace_fields_for_failed_step(
+                    _build_instruction_fault(frame), refund
+                )
             raise
         refund += frame._gas_meter.gas_refunded - frame_refund
-        entry |= _step_gas_cost_and_refund(frame, refund)
+        if entry is not None:
+            entry |= _step_gas_cost_and_refund(frame, refund)
         if len(frame.children) == child_count or frame.children[-1].is_error:
             self._gas_refund = refund
 
     def _build_log_entry(self, frame: Any, opcode: int) -> dict[str, Any] | None:
+        if self._step_count <= (self._steps_to_skip or 0):
+            return None
         if self._max_steps and len(self._steps) >= self._max_steps:
             return None
         if len(self._steps) >= MAX_STRUCT_LOG_STEPS:

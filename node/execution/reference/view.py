@@ -70,8 +70,10 @@ from chandlery.node.execution.reference.world import (
     remove_empty_accounts,
 )
 from chandlery.node.execution.validation import (
+    GAS_COST_OVERFLOW_MESSAGE,
     ValidatedTransaction,
     calldata_floor_gas,
+    has_gas_cost_overflow,
     intrinsic_gas,
     max_transaction_cost,
 )
@@ -309,6 +311,8 @@ def _call_validation_error(
             "insufficient funds for gas * price + value: "
             f"the sender has {balance}, the call wants {cost}"
         )
+    if has_gas_cost_overflow(tx):
+        return GAS_COST_OVERFLOW_MESSAGE
     if call.to is None and len(call.data) > rules.max_initcode_bytes:
         return f"max initcode size exceeded: {len(call.data)} bytes"
     required_gas = max(

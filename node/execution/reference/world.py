@@ -126,6 +126,18 @@ class WorldState:
             else:
                 mapping[key] = old
 
+    def was_empty_account_touched(self, at: Address, snapshot: int) -> bool:
+        """Return whether an account that is stored, but empty, was written since the
+        snapshot.
+        """
+        stored = self.accounts_before_block.get(at)
+        if stored is None or not stored.is_empty:
+            return False
+        return any(
+            mapping is self.accounts and key == at
+            for mapping, key, _ in self._journal[snapshot:]
+        )
+
     def set_item_with_undo(
         self, mapping: MutableMapping[Any, Any], key: Any, value: Any
     ) -> None:

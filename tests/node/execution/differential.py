@@ -59,7 +59,12 @@ class Pair:
         self, plans: Sequence[Planned], limits: BuildLimits = LIMITS
     ) -> BuiltBlock:
         """Build on both executors, compare, and return the first one's block."""
-        raws = self._sign(plans)
+        return self.build_signed(self._sign(plans), limits)
+
+    def build_signed(
+        self, raws: Sequence[bytes], limits: BuildLimits = LIMITS
+    ) -> BuiltBlock:
+        """Like `build`, but for signed transactions."""
         self._compare_recovered(raws)
         chain = self.chain
         ours = chain.build(raws, limits)
@@ -71,7 +76,9 @@ class Pair:
     def commit(self, ours: BuiltBlock) -> ExecutionResult:
         """Execute the first executor's block on the second, commit it and compare."""
         chain = self.chain
-        assert self.second.execute(ours.block) == ours.execution_result
+        assert (
+            self.second.execute(ours.block, LIMITS.timeout_ms) == ours.execution_result
+        )
         self._compare_traces(ours)
         chain.commit(ours)
         self.second.commit(ours.execution_result.digest)

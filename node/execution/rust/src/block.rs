@@ -158,6 +158,11 @@ impl<'a> Execution<'a> {
         Ok(execution)
     }
 
+    /// Leaves overflowing balances to revm, as the blocks of earlier releases did.
+    pub fn skip_overflow_checks(&mut self) {
+        self.machine.skip_overflow_checks();
+    }
+
     /// Returns the state changes made before the first transaction.
     pub fn opened(mut self) -> EvmState {
         self.machine.finalize()
@@ -320,10 +325,12 @@ fn failure(error: EVMError<Fault>, tx: &Tx) -> Failed {
             Kind::NonceTooHigh,
             format!("nonce {tx}, the account is at {state}"),
         ),
-        // revm computes fees in 128 bits, so an overflow is reported as insufficient
-        // funds.
-        InvalidTransaction::LackOfFundForMaxFee { .. }
-        | InvalidTransaction::OverflowPaymentInTransaction => Refusal::new(
+        // revm computes fees in 128 bits, so no balance pays for more.
+        InvalidTransaction::OverflowPaymentInTransaction => Refusal::new(
+            Kind::InsufficientFunds,
+            "gas limit times maximum fee exceeds 128 bits",
+        ),
+        InvalidTransaction::LackOfFundForMaxFee { .. } => Refusal::new(
             Kind::InsufficientFunds,
             format!("needs {} wei, the sender has less", tx.max_cost),
         ),

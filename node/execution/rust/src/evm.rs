@@ -3,7 +3,7 @@
 //! revm treats an address as free if it has neither a nonce nor code. No transaction
 //! can leave storage at such an address, but a genesis or a test can. `Machine`
 //! delegates to revm except for the start of a contract creation, precompiles moved by
-//! state overrides, and the KECCAK256 opcode.
+//! state overrides, the KECCAK256 opcode, and balances that would overflow.
 //!
 //! There is a single `Machine` type for all states and inspectors, because compiling
 //! revm once per type took a fifth of the build time.
@@ -11,7 +11,7 @@
 use std::ops::{Deref, DerefMut};
 
 use alloy_primitives::{Address, Bytes, U256};
-use revm::bytecode::opcode::KECCAK256;
+use revm::bytecode::opcode::{KECCAK256, SELFDESTRUCT};
 use revm::context::{BlockEnv, ContextSetters, ContextTr, Evm, FrameStack, TxEnv};
 use revm::context_interface::JournalTr;
 use revm::context_interface::result::{
@@ -24,7 +24,7 @@ use revm::handler::{
     ItemOrResult, MainnetHandler, PrecompileProvider, SystemCallTx,
 };
 use revm::inspector::{InspectEvm, InspectorEvmTr, InspectorHandler};
-use revm::interpreter::instructions::system;
+use revm::interpreter::instructions::{host, system};
 use revm::interpreter::interpreter::EthInterpreter;
 use revm::interpreter::{
     CallInputs, FrameInput, Host, Instruction, InstructionContext,
@@ -40,6 +40,7 @@ use revm::{Database, ExecuteEvm, MainBuilder, SystemCallEvm};
 use crate::database::{Context, StateSource};
 use crate::error::Fault;
 use crate::keccak::{self, hash_of_pair};
+use crate::overflow;
 use crate::watch::Watch;
 
 type Instructions<'a> = EthInstructions<EthInterpreter, Context<'a>>;
@@ -97,7 +98,10 @@ fn hash_memory(
 }
 
 /// An EVM over a state.
-pub struct Machine<'a>(Inner<'a>);
+pub struct Machine<'a> {
+    evm: Inner<'a>,
+    checks_overflow: bool,
+}
 
 impl<'a> Machine<'a> {
     /// Creates a machine. `watch` is only called in inspected runs.
@@ -105,13 +109,22 @@ impl<'a> Machine<'a> {
         let mut machine = context.build_mainnet_with_inspector(watch);
         machine.instruction.instruction_table_mut()[usize::from(KECCAK256)] =
             Instruction::new(hash_memory);
+        machine.instruction.instruction_table_mut()[usize::from(SELFDESTRUCT)] =
+            Instruction::new(overflow::selfdestruct);
         let precompiles = Precompiles(machine.precompiles.clone());
-        Self(machine.with_precompiles(precompiles))
+        Self { evm: machine.with_precompiles(precompiles), checks_overflow: true }
+    }
+
+    /// Leaves overflowing balances to revm, as the blocks of earlier releases did.
+    pub fn skip_overflow_checks(&mut self) {
+        self.checks_overflow = false;
+        self.evm.instruction.instruction_table_mut()[usize::from(SELFDESTRUCT)] =
+            Instruction::new(host::selfdestruct);
     }
 
     /// Returns the state that this machine reads.
     pub fn source(&mut self) -> &mut (dyn StateSource<'a> + 'a) {
-        &mut *self.0.ctx.journaled_state.database
+        &mut *self.evm.ctx.journaled_state.database
     }
 
     /// Returns a creation's target address if the creation reaches the collision check
@@ -123,7 +136,7 @@ impl<'a> Machine<'a> {
         let FrameInput::Create(inputs) = &init.frame_input else {
             return Ok(None);
         };
-        let journal = &mut self.0.ctx.journaled_state;
+        let journal = &mut self.evm.ctx.journaled_state;
         let caller = journal.load_account(inputs.caller())?.info.clone();
         let address = inputs.created_address(caller.nonce);
         journal.database.basic(address)?;
@@ -147,7 +160,7 @@ impl<'a> Machine<'a> {
         address: Address,
     ) -> Result<FrameResult, ContextDbError<Context<'a>>> {
         self.show_nonce(address, 1);
-        let result = match self.0.frame_init(init)? {
+        let result = match self.evm.frame_init(init)? {
             ItemOrResult::Result(result) => result,
             ItemOrResult::Item(_) => unreachable!("an account with a nonce is taken"),
         };
@@ -156,7 +169,7 @@ impl<'a> Machine<'a> {
     }
 
     fn show_nonce(&mut self, address: Address, nonce: u64) {
-        if let Some(account) = self.0.ctx.journaled_state.state.get_mut(&address) {
+        if let Some(account) = self.evm.ctx.journaled_state.state.get_mut(&address) {
             account.info.nonce = nonce;
         }
     }
@@ -164,7 +177,7 @@ impl<'a> Machine<'a> {
     /// Applies EIP-161 at the end of a transaction: touched empty accounts lose their
     /// storage.
     fn forget_emptied(&mut self) {
-        let journal = &mut self.0.ctx.journaled_state;
+        let journal = &mut self.evm.ctx.journaled_state;
         let (database, inner) = (&mut journal.database, &journal.inner);
         database.state().storage_only_accounts.retain(|address| {
             let account = inner.state.get(address);
@@ -177,13 +190,13 @@ impl<'a> Deref for Machine<'a> {
     type Target = Inner<'a>;
 
     fn deref(&self) -> &Self::Target {
-        &self.0
+        &self.evm
     }
 }
 
 impl DerefMut for Machine<'_> {
     fn deref_mut(&mut self) -> &mut Self::Target {
-        &mut self.0
+        &mut self.evm
     }
 }
 
@@ -196,7 +209,7 @@ impl<'a> EvmTr for Machine<'a> {
     fn all(
         &self,
     ) -> (&Context<'a>, &Instructions<'a>, &Precompiles, &FrameStack<Frame>) {
-        self.0.all()
+        self.evm.all()
     }
 
     fn all_mut(
@@ -207,15 +220,20 @@ impl<'a> EvmTr for Machine<'a> {
         &mut Precompiles,
         &mut FrameStack<Frame>,
     ) {
-        self.0.all_mut()
+        self.evm.all_mut()
     }
 
     fn frame_init(
         &mut self,
         init: FrameInit,
     ) -> Result<FrameInitResult<'_, Frame>, ContextDbError<Context<'a>>> {
+        if self.checks_overflow
+            && let Some(result) = overflow::failed_call(&self.evm.ctx, &init)
+        {
+            return Ok(ItemOrResult::Result(result));
+        }
         match self.taken(&init)? {
-            None => self.0.frame_init(init),
+            None => self.evm.frame_init(init),
             Some(address) => self.collided(init, address).map(ItemOrResult::Result),
         }
     }
@@ -223,14 +241,14 @@ impl<'a> EvmTr for Machine<'a> {
     fn frame_run(
         &mut self,
     ) -> Result<FrameInitOrResult<Frame>, ContextDbError<Context<'a>>> {
-        self.0.frame_run()
+        self.evm.frame_run()
     }
 
     fn frame_return_result(
         &mut self,
         result: <Frame as FrameTr>::FrameResult,
     ) -> Result<Option<FrameResult>, ContextDbError<Context<'a>>> {
-        self.0.frame_return_result(result)
+        self.evm.frame_return_result(result)
     }
 }
 
@@ -241,7 +259,7 @@ impl<'a> InspectorEvmTr for Machine<'a> {
         &self,
     ) -> (&Context<'a>, &Instructions<'a>, &Precompiles, &FrameStack<Frame>, &Watch)
     {
-        self.0.all_inspector()
+        self.evm.all_inspector()
     }
 
     fn all_mut_inspector(
@@ -253,7 +271,7 @@ impl<'a> InspectorEvmTr for Machine<'a> {
         &mut FrameStack<Frame>,
         &mut Watch,
     ) {
-        self.0.all_mut_inspector()
+        self.evm.all_mut_inspector()
     }
 }
 
@@ -265,24 +283,24 @@ impl ExecuteEvm for Machine<'_> {
     type Block = BlockEnv;
 
     fn set_block(&mut self, block: BlockEnv) {
-        self.0.ctx.set_block(block);
+        self.evm.ctx.set_block(block);
     }
 
     fn transact_one(&mut self, tx: TxEnv) -> Result<Self::ExecutionResult, Failure> {
-        self.0.ctx.set_tx(tx);
+        self.evm.ctx.set_tx(tx);
         let ran = MainnetHandler::default().run(self);
         self.forget_emptied();
         ran
     }
 
     fn finalize(&mut self) -> EvmState {
-        self.0.finalize()
+        self.evm.finalize()
     }
 
     fn replay(
         &mut self,
     ) -> Result<ExecResultAndState<Self::ExecutionResult, EvmState>, Failure> {
-        let tx = self.0.ctx.tx().clone();
+        let tx = self.evm.ctx.tx().clone();
         self.transact(tx)
     }
 }
@@ -291,11 +309,11 @@ impl InspectEvm for Machine<'_> {
     type Inspector = Watch;
 
     fn set_inspector(&mut self, inspector: Watch) {
-        self.0.inspector = inspector;
+        self.evm.inspector = inspector;
     }
 
     fn inspect_one_tx(&mut self, tx: TxEnv) -> Result<Self::ExecutionResult, Failure> {
-        self.0.ctx.set_tx(tx);
+        self.evm.ctx.set_tx(tx);
         let ran = MainnetHandler::default().inspect_run(self);
         self.forget_emptied();
         ran
@@ -309,7 +327,7 @@ impl SystemCallEvm for Machine<'_> {
         contract: Address,
         data: Bytes,
     ) -> Result<Self::ExecutionResult, Failure> {
-        self.0.ctx.set_tx(TxEnv::new_system_tx_with_caller(caller, contract, data));
+        self.evm.ctx.set_tx(TxEnv::new_system_tx_with_caller(caller, contract, data));
         MainnetHandler::default().run_system_call(self)
     }
 }

@@ -113,10 +113,31 @@ pub trait Chain {
     ///
     /// Returns `Trouble::Late` if the optional time limit expires. The limit is checked
     /// between transactions, and within those that have a high gas limit.
+    ///
+    /// A block without a time limit has the votes of a quorum. It is also valid with the
+    /// result of an earlier release, which did not check balances for overflow.
     fn execute(
         &self,
         block: &[u8],
         time: Option<Duration>,
+    ) -> Result<Arc<Executed>, Trouble> {
+        match self.execute_once(block, time, true) {
+            Err(Trouble::Invalid(reason)) if time.is_none() => {
+                match self.execute_once(block, None, false) {
+                    Err(Trouble::Invalid(_)) => Err(Trouble::Invalid(reason)),
+                    result => result,
+                }
+            }
+            result => result,
+        }
+    }
+
+    /// Executes a block with or without the checks of `overflow`.
+    fn execute_once(
+        &self,
+        block: &[u8],
+        time: Option<Duration>,
+        checks_overflow: bool,
     ) -> Result<Arc<Executed>, Trouble> {
         let end = time.and_then(|time| Instant::now().checked_add(time));
         let Block { header, transactions } =
@@ -139,6 +160,9 @@ pub trait Chain {
         }
         let fork = self.checker().fork_at(&parent.state, number)?;
         let mut execution = begin(self, &parent, header.env(), fork)?;
+        if !checks_overflow {
+            execution.skip_overflow_checks();
+        }
         let checked = self.checker().check_for(&raws, fork);
         for (at, checked) in checked.into_iter().enumerate() {
             let refused = |refusal: Refusal| {

@@ -374,6 +374,9 @@ impl Scratch {
                  call wants {cost}"
             )));
         }
+        if call.gas_price.checked_mul(call.gas.into()).is_none() {
+            return Ok(Some("gas limit times maximum fee exceeds 128 bits".into()));
+        }
         if call.to.is_none() && call.data.len() > self.fork.max_initcode_bytes() {
             return Ok(Some(format!(
                 "max initcode size exceeded: {} bytes",

@@ -39,6 +39,8 @@ const LATER: [u8; 5] = [CLZ, SLOTNUM, DUPN, SWAPN, EXCHANGE];
 struct Shown {
     /// The maximum number of steps to log, or 0 for no limit.
     limit: usize,
+    /// The number of steps before the first logged one. This option is not in geth.
+    skip_steps: Option<usize>,
     has_stack: bool,
     has_memory: bool,
     has_return_data: bool,
@@ -69,14 +71,16 @@ impl StructLogger {
             let default = is_left_out.is_some_and(|is_left_out| !is_left_out);
             Ok::<_, String>(flag(options, &format!("enable{name}"))?.unwrap_or(default))
         };
-        let limit = match &options["limit"] {
-            Value::Null => 0,
-            limit => limit
-                .as_u64()
-                .ok_or_else(|| format!("limit is {limit}, not a number of steps"))?,
+        let step_count = |name: &str| match &options[name] {
+            Value::Null => Ok(None),
+            value => match value.as_u64() {
+                Some(count) => Ok(Some(usize::try_from(count).unwrap_or(usize::MAX))),
+                None => Err(format!("{name} is {value}, not a number of steps")),
+            },
         };
         let shown = Shown {
-            limit: usize::try_from(limit).unwrap_or(usize::MAX),
+            limit: step_count("limit")?.unwrap_or(0),
+            skip_steps: step_count("skipSteps")?,
             has_stack: !flag(options, "disableStack")?.unwrap_or_default(),
             has_memory: is_wanted("Memory")?,
             has_return_data: is_wanted("ReturnData")?,
@@ -101,6 +105,9 @@ impl StructLogger {
         object.plain("gas", result.tx_gas_used());
         object.plain("failed", !result.is_success());
         object.data("returnValue", result.output().map_or(&[], |data| data));
+        if self.shown.skip_steps.is_some() {
+            object.plain("stepCount", self.steps);
+        }
         object.name("structLogs");
         object.out.push(b'[');
         object.out.append(&mut self.out);
@@ -226,10 +233,14 @@ impl Tracer for StructLogger {
             return;
         }
         self.steps += 1;
-        if self.shown.limit != 0 && self.steps > self.shown.limit {
+        let logged = self.steps.saturating_sub(self.shown.skip_steps.unwrap_or(0));
+        if logged == 0 {
+            return self.count_refund(interpreter);
+        }
+        if self.shown.limit != 0 && logged > self.shown.limit {
             return;
         }
-        if self.steps > MAX_STEPS {
+        if logged > MAX_STEPS {
             return end(TOO_LONG, interpreter, context);
         }
         self.write(interpreter, context);
