@@ -292,6 +292,15 @@ class Chain(ABC):
             return head
         return block_id.number if block_id.number <= head else None
 
+    def resolve_height_at(self, block_id: BlockId, head: int) -> int | None:
+        """Like `resolve_height`, but ignore the blocks after `head`. A request that
+        names several blocks reads the head once, because blocks arrive while it runs.
+        """
+        if block_id.tag in ("latest", "safe", "finalized"):
+            return head
+        height = self.resolve_height(block_id)
+        return height if height is not None and height <= head else None
+
     def require_block(self, block_id: BlockId) -> Block:
         """Return the block, or raise RpcError if it does not exist."""
         number = self.resolve_height(block_id)

@@ -185,7 +185,8 @@ class BlockMethods:
         location = await self._chain.read(
             lambda: self._chain.locate_transaction(tx_hash)
         )
-        if location is not None:
+        # A block is stored just before it becomes the head and leaves the pool.
+        if location is not None and location[0] <= self._chain.head.number:
             return await self._transaction_by_index(
                 BlockId(number=location[0]), location[1]
             )
@@ -377,13 +378,12 @@ class BlockMethods:
     async def _resolve_fee_history_end_block(
         self, block_id: BlockId
     ) -> BlockAndReceipts:
-        full_block = await self._chain.find_block(block_id)
-        if full_block is None and block_id.number is not None:
-            head = self._chain.head.number
+        head = self._chain.head.number
+        if block_id.number is not None and block_id.number > head:
             raise server_error(
                 f"request beyond head block: requested {block_id.number}, head {head}"
             )
-        return full_block or await self._chain.require_block_and_receipts(block_id)
+        return await self._chain.require_block_and_receipts(block_id)
 
     def _tip_percentiles(
         self, block: Block, newest: BlockAndReceipts, percentiles: list[float]

@@ -279,8 +279,10 @@ class ChainMethods:
         def find() -> tuple[int, tuple[Address, ...]]:
             number = self._chain.resolve_height(block_id)
             # A pruned block is gone, but its validators are still known.
-            if number is None or number >= self._chain.oldest_block_number:
+            if number is None:
                 number = self._chain.require_block(block_id).header.number
+            elif number >= self._chain.oldest_block_number:
+                self._require_header(number)
             return number, self._chain.validators(number)
 
         number, addresses = await self._chain.run_history_read(find)
@@ -312,7 +314,7 @@ class ChainMethods:
         )
         ids = params.block_id(0, earliest), params.block_id(1)
         heights = await self._chain.read(
-            lambda: list(map(self._chain.resolve_height, ids))
+            lambda: [self._chain.resolve_height_at(block_id, head) for block_id in ids]
         )
         first, end = (head if height is None else height for height in heights)
         if first > end:

@@ -137,7 +137,7 @@ class LogMethods:
         """Return the first and last block of the request's range. Raises RpcError."""
         if not is_block_range_filter(request):
             digest = parse_hash(request["blockHash"], "blockHash")
-            number = self._chain.block_number_by_hash(digest)
+            number = self._chain.resolve_height_at(BlockId(digest=digest), head)
             if number is None:
                 raise server_error("unknown block")
             return number, number
@@ -180,7 +180,7 @@ class LogMethods:
             return block_id.number
         if block_id.tag == "pending":
             return head + 1
-        height = self._chain.resolve_height(block_id)
+        height = self._chain.resolve_height_at(block_id, head)
         if height is None:
             raise server_error("unknown block")
         return (

@@ -182,12 +182,13 @@ class StateMethods:
         if not isinstance(keys, list) or len(keys) > MAX_PROOF_SLOTS:
             raise invalid_params(f"invalid argument 1: at most {MAX_PROOF_SLOTS} keys")
         slots = [parse_storage_word(key, "storage key") for key in keys]
-        header, view = await self._chain.state_at(params.block_id(2))
-        if header.number > self._chain.head.number:
+        block_id = params.block_id(2)
+        if block_id.tag == "pending":
             raise server_error(
                 "a proof needs a block that is final, not the pending one: name "
                 '"latest"'
             )
+        header, view = await self._chain.state_at(block_id)
         proof = await self._read_trie_off_event_loop(
             header.number, lambda: view.proof(account, slots)
         )

@@ -464,13 +464,14 @@ class TracingMethods:
             _build_address_filter_for_traces(request),
             pagination_slice(request),
         )
-        first = await self._resolve_range_bound(request.get("fromBlock"), "earliest")
-        last = await self._resolve_range_bound(request.get("toBlock"), "latest")
+        head = self._chain.head.number
+        first = await self._resolve_range_bound(
+            request.get("fromBlock"), "earliest", head
+        )
+        last = await self._resolve_range_bound(request.get("toBlock"), "latest", head)
         if first > last:
             raise invalid_params("invalid block range: fromBlock is above toBlock")
-        heights = heights_to_search(
-            self._chain, first, min(last, self._chain.head.number)
-        )
+        heights = heights_to_search(self._chain, first, min(last, head))
         if len(heights) > MAX_TRACE_FILTER_BLOCKS:
             raise _make_query_too_large_error(
                 f"more than {MAX_TRACE_FILTER_BLOCKS} blocks"
@@ -496,13 +497,15 @@ class TracingMethods:
                 )
         return matched_rows[page]
 
-    async def _resolve_range_bound(self, value: Any, default: str) -> int:
+    async def _resolve_range_bound(self, value: Any, default: str, head: int) -> int:
         block_id = parse_block_id(default if value is None else value, "block")
-        height = await self._chain.read(lambda: self._chain.resolve_height(block_id))
+        height = await self._chain.read(
+            lambda: self._chain.resolve_height_at(block_id, head)
+        )
         if height is None and block_id.digest is not None:
             raise server_error("unknown block")
         if height is None:  # The block does not exist yet.
-            return block_id.number or self._chain.head.number + 1
+            return block_id.number or head + 1
         return (
             max(height, self._chain.oldest_block_number)
             if block_id.tag == "earliest"
@@ -816,9 +819,9 @@ def parse_tracer(options: Mapping[str, Any]) -> TracerConfig:
         if key not in COMMON_TRACE_CONFIG_KEYS
     }
     for key, value in tracer_options.items():
-        if key == "limit":
+        if key in ("limit", "skipSteps"):
             if not isinstance(value, int) or value < 0:
-                raise invalid_params("invalid limit: expected a number of steps")
+                raise invalid_params(f"invalid {key}: expected a number of steps")
         elif not isinstance(value, bool):
             raise invalid_params(f"invalid {key}: expected a boolean")
     return TracerConfig("", tracer_options)
