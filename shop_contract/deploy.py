@@ -18,6 +18,7 @@ from eth_account.signers.local import LocalAccount
 from eth_utils.address import to_canonical_address, to_checksum_address
 
 from chandlery.common.documents import UnreadableInputError, read_json
+from chandlery.common.user_files import write_with_backup
 from chandlery.shop_contract.artifact import encode_call, load_artifact
 from chandlery.shop_contract.jsonrpc import (
     JsonRpcClient,
@@ -293,7 +294,7 @@ def write_shop_json(
     text = json.dumps(config) + "\n"
     nodes = [path.parent for path in network.glob("*/node.toml")]
     for folder in (network, *nodes):
-        (folder / "shop.json").write_text(text)
+        write_with_backup(folder / "shop.json", text.encode())
 
 
 def storefront_url(network: Path) -> str:

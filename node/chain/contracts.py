@@ -37,6 +37,20 @@ def predeploys() -> tuple[Predeploy, ...]:
     )
 
 
+def padded_predeploys() -> tuple[Predeploy, ...]:
+    """Return `predeploys` with two unreachable zero bytes after the code of EIP-7251.
+    These bytes are part of the genesis hash that `genesis agree` derives in every
+    release.
+    """
+    address = bytes.fromhex("0000bbddc7ce488642fb579f8b00f3a590007251")
+    return tuple(
+        entry._replace(code=entry.code + bytes(2))
+        if entry.address == address
+        else entry
+        for entry in predeploys()
+    )
+
+
 @cache
 def validator_contract_artifact() -> dict[str, Any]:
     """Return the artifact of Validators.vy: its ABI, bytecode and storage layout."""

@@ -8,11 +8,13 @@ validator set that signs block 1. That set is read from the validator contract's
 in `alloc` (see `node.chain.contracts`).
 """
 
+import hashlib
 import json
 import logging
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, fields, replace
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -21,16 +23,21 @@ from chandlery.common.documents import (
     did_you_mean_hint,
     parse_json,
     read_bytes,
+    write_file_atomically,
 )
-from chandlery.common.ethereum import rlp
+from chandlery.common.user_files import write_with_backup
 from chandlery.node.chain.block import Header, HeaderRules
 from chandlery.node.chain.contracts import (
     MAX_VALIDATORS,
     VALIDATOR_CONTRACT_ADDRESS,
+    padded_predeploys,
     predeploys,
     read_validators,
     validator_contract_code,
 )
+from chandlery.node.chain.genesis_state import GenesisAccount as GenesisAccount
+from chandlery.node.chain.genesis_state import GenesisState, ProgressCallback
+from chandlery.node.chain.genesis_state import compute_state_root as compute_state_root
 from chandlery.node.chain.hardforks import (
     HARDFORKS_FOR_NEW_NETWORKS,
     EvmRules,
@@ -43,7 +50,7 @@ from chandlery.node.primitives.keccak import (
     parse_address,
     to_checksum_address,
 )
-from chandlery.node.primitives.trie import EMPTY_TRIE_ROOT, secure_trie_root
+from chandlery.node.primitives.trie import EMPTY_TRIE_ROOT
 from chandlery.node.primitives.types import ZERO_ADDRESS, ZERO_HASH, Address, Hash32
 
 logger = logging.getLogger(__name__)
@@ -53,6 +60,11 @@ MAX_BLOCK_BYTES = 7_000_000
 certificate must fit into one peer-to-peer message.
 """
 MAX_GENESIS_FILE_BYTES = 64 * 1024 * 1024
+STATE_ROOT_CACHE_FILE = ".genesis-root"
+"""Holds the state root of a large genesis.json beside it, and then the SHA-256 hash of
+that root and that file. It is ignored unless the hash matches.
+"""
+MIN_BYTES_TO_CACHE_STATE_ROOT = 1_000_000
 MAX_EXACT_FLOAT_INTEGER = 2**53
 """A JSON floating-point number represents every integer up to this value exactly."""
 _NUMBER_PATTERN = re.compile(r"\s*(?:[0-9]{1,78}|0[xX][0-9a-fA-F]{1,64})\s*")
@@ -142,6 +154,11 @@ class ConsensusConfig:
         return table
 
     @property
+    def digest(self) -> Hash32:
+        """The hash of these settings, which block 0 has as its prevRandao."""
+        return keccak256(self.canonical_json())
+
+    @property
     def initial_evm_rules(self) -> EvmRules:
         """The EVM rules of the first entry in the fork schedule."""
         return genesis_evm_rules(self.fork_schedule, self.max_code_bytes)
@@ -159,21 +176,7 @@ of the hash that `genesis agree` derives.
 """
 
 
-@dataclass(frozen=True, slots=True)
-class GenesisAccount:
-    """One account of the genesis state."""
-
-    balance: int = 0
-    """The balance in wei."""
-    nonce: int = 0
-    """The account's nonce."""
-    code: bytes = b""
-    """The contract's runtime bytecode."""
-    storage: Mapping[int, int] = field(default_factory=dict)
-    """The contract's storage, as a map from slots to values."""
-
-
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Genesis:
     """A parsed genesis file; `header` is block 0."""
 
@@ -190,7 +193,6 @@ class Genesis:
     chain with a `ChainRestartRecord` record. A record listed here is trusted even if
     the genesis file does not contain it.
     """
-    header: Header = field(init=False, repr=False)
     validators: ValidatorSet = field(init=False, repr=False)
 
     def __post_init__(self) -> None:
@@ -202,18 +204,28 @@ class Genesis:
         object.__setattr__(
             self, "validators", ValidatorSet.from_addresses(stored_members)
         )
-        object.__setattr__(self, "header", self._make_header())
+        if not isinstance(self.alloc, GenesisState):
+            object.__setattr__(self, "alloc", GenesisState(self.alloc))
+
+    def state_root(self, progress: ProgressCallback | None = None) -> Hash32:
+        """Return the root of the initial state, which only the first call computes."""
+        assert isinstance(self.alloc, GenesisState)
+        if self.alloc.root is None:
+            self.alloc.root = compute_state_root(self.alloc, progress)
+        return self.alloc.root
 
     @property
     def digest(self) -> Hash32:
         """The genesis hash."""
         return self.header.digest
 
-    def _make_header(self) -> Header:
+    @cached_property
+    def header(self) -> Header:
+        """The header of block 0."""
         return Header(
             parent_hash=ZERO_HASH,
             coinbase=ZERO_ADDRESS,
-            state_root=compute_state_root(self.alloc),
+            state_root=self.state_root(logger.info),
             transactions_root=EMPTY_TRIE_ROOT,
             receipts_root=EMPTY_TRIE_ROOT,
             logs_bloom=bytes(256),
@@ -222,7 +234,7 @@ class Genesis:
             gas_used=0,
             timestamp=self.timestamp,
             extra_data=self.validators.digest,
-            prev_randao=keccak256(self.consensus.canonical_json()),
+            prev_randao=self.consensus.digest,
             base_fee_per_gas=self.base_fee_per_gas,
         )
 
@@ -254,13 +266,18 @@ class Genesis:
             "gasLimit": hex(self.consensus.gas_limit),
             "baseFeePerGas": hex(self.base_fee_per_gas),
             "difficulty": "0x0",
-            "mixHash": "0x" + self.header.prev_randao.hex(),
-            "extraData": "0x" + self.header.extra_data.hex(),
+            "mixHash": "0x" + self.consensus.digest.hex(),
+            "extraData": "0x" + self.validators.digest.hex(),
             "alloc": {
                 to_checksum_address(address): _account_json(account)
                 for address, account in sorted(self.alloc.items())
             },
         }
+
+    @cached_property
+    def encoded(self) -> bytes:
+        """The content of genesis.json."""
+        return json.dumps(self.to_json(), indent=1).encode() + b"\n"
 
     def _config_json(self) -> dict[str, Any]:
         records = [record.to_json() for record in self.chain_restarts]
@@ -275,10 +292,12 @@ def parse_genesis(
     text: str | bytes,
     name: str = "genesis file",
     forks: Iterable[str] = HARDFORKS_FOR_NEW_NETWORKS,
+    state_root: Hash32 | None = None,
 ) -> Genesis:
     """Parse and validate a genesis file. Raises GenesisError.
 
     `name` identifies the file in error messages, and `forks` lists the allowed forks.
+    `state_root` is the root of the file's accounts, if it was computed before.
     """
     try:
         data = parse_json(text, name)
@@ -286,10 +305,13 @@ def parse_genesis(
         raise GenesisError(str(error)) from None
     try:
         config = _require_config_with_qbft(_require_object(data, "the file"))
+        table = _require_object(_require_field(data, "alloc"), "alloc")
+        alloc = GenesisState(parse_alloc(table))
+        alloc.root = state_root
         genesis = Genesis(
             chain_id=_parse_int(_require_field(config, "chainId"), "config.chainId"),
             consensus=_parse_consensus(_require_object(config["qbft"], "config.qbft")),
-            alloc=parse_alloc(_require_object(_require_field(data, "alloc"), "alloc")),
+            alloc=alloc,
             timestamp=_parse_int(_require_field(data, "timestamp"), "timestamp"),
             base_fee_per_gas=_parse_int(
                 _require_field(data, "baseFeePerGas"), "baseFeePerGas"
@@ -341,9 +363,32 @@ def load_genesis(directory: Path) -> Genesis:
             f"{path} is missing: copy it from another node of the network"
         )
     try:
-        return parse_genesis(read_bytes(path, MAX_GENESIS_FILE_BYTES), str(path))
+        content = read_bytes(path, MAX_GENESIS_FILE_BYTES)
     except UnreadableInputError as error:
         raise GenesisError(str(error)) from None
+    root = _cached_state_root(directory, content)
+    return parse_genesis(content, str(path), state_root=root)
+
+
+def save_genesis(directory: Path, genesis: Genesis) -> None:
+    """Write genesis.json into a directory, and keep a backup of a different one."""
+    write_with_backup(directory / "genesis.json", genesis.encoded)
+    if len(genesis.encoded) >= MIN_BYTES_TO_CACHE_STATE_ROOT:
+        entry = _state_root_cache_entry(genesis.state_root(), genesis.encoded)
+        write_file_atomically(directory / STATE_ROOT_CACHE_FILE, entry, 0o644)
+
+
+def _state_root_cache_entry(root: Hash32, content: bytes) -> bytes:
+    return root + hashlib.sha256(root + content).digest()
+
+
+def _cached_state_root(directory: Path, content: bytes) -> Hash32 | None:
+    try:
+        entry = (directory / STATE_ROOT_CACHE_FILE).read_bytes()
+    except OSError:
+        return None  # The root is then computed again.
+    root = Hash32(entry[:32])
+    return root if entry == _state_root_cache_entry(root, content) else None
 
 
 def _validate_genesis(
@@ -360,8 +405,8 @@ def _validate_genesis(
         if entry.fork not in forks:
             raise ValueError(f"unknown fork {entry.fork!r}")
     for name, actual in (
-        ("mixHash", genesis.header.prev_randao),
-        ("extraData", genesis.header.extra_data),
+        ("mixHash", genesis.consensus.digest),
+        ("extraData", genesis.validators.digest),
     ):
         if name in data and _parse_bytes(data[name], name) != actual:
             raise ValueError(
@@ -398,30 +443,6 @@ def _require_config_with_qbft(data: Mapping[str, Any]) -> Mapping[str, Any]:
         kind = "a genesis file of another client, such as geth or Besu"
     raise ValueError(
         f"it is {kind}: config.qbft is missing or was not written by `chandlery init`"
-    )
-
-
-def compute_state_root(alloc: Mapping[Address, GenesisAccount]) -> Hash32:
-    """Return the state root of the accounts in `alloc`."""
-    leaves: dict[bytes, bytes] = {}
-    for address, account in alloc.items():
-        fields = (
-            rlp.from_int(account.nonce),
-            rlp.from_int(account.balance),
-            _storage_root(account.storage),
-            keccak256(account.code),
-        )
-        leaves[keccak256(address)] = rlp.encode(fields)
-    return secure_trie_root(leaves)
-
-
-def _storage_root(storage: Mapping[int, int]) -> Hash32:
-    return secure_trie_root(
-        {
-            keccak256(slot.to_bytes(32, "big")): rlp.encode(rlp.from_int(value))
-            for slot, value in storage.items()
-            if value
-        }
     )
 
 
@@ -564,16 +585,19 @@ def make_genesis(
     balances: Mapping[Address, int],
     consensus: ConsensusConfig,
     timestamp: int,
+    exact_predeploys: bool = False,
 ) -> Genesis:
     """Return a genesis with the given balances and the system contracts.
 
     Balances are in wei and the timestamp is in seconds. Equal arguments give the same
-    genesis hash. Use `Genesis.to_json` to save the result. Raises GenesisError.
+    genesis hash in every release, so the default is `padded_predeploys`. Set
+    `exact_predeploys` unless others must derive the same hash. Use `save_genesis` to
+    save the result. Raises GenesisError.
     """
     alloc = {address: GenesisAccount(balance=wei) for address, wei in balances.items()}
     system_accounts = {
         entry.address: GenesisAccount(nonce=entry.nonce, code=entry.code)
-        for entry in predeploys()
+        for entry in (predeploys() if exact_predeploys else padded_predeploys())
     }
     system_accounts[VALIDATOR_CONTRACT_ADDRESS] = GenesisAccount(
         nonce=1,

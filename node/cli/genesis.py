@@ -16,6 +16,7 @@ from shlex import quote
 from typing import TYPE_CHECKING, Any
 
 from chandlery.common.commands import CommandError, ExitCode, add_json_flag, print_json
+from chandlery.common.user_files import write_with_backup
 from chandlery.node.cli.arguments import flag_name, parse_account_address
 
 if TYPE_CHECKING:
@@ -152,7 +153,7 @@ def run_derive_shared_genesis(arguments: argparse.Namespace) -> int:
             has_begun and may_have_unlogged_signatures(node_dir),
         )
     if arguments.out is not None:
-        _write_genesis_file(arguments.out, genesis)
+        write_with_backup(arguments.out, genesis.encoded)
     digest = "0x" + genesis.digest.hex()
     if arguments.json:
         print_json(
@@ -283,12 +284,6 @@ def _check_node_is_genesis_validator(
             f"the node in {node_dir} (0x{own_address.hex()}) is not among the lines: "
             f"add its line, which `chandlery node line {quote(str(node_dir))}` prints"
         )
-
-
-def _write_genesis_file(path: Path, genesis: "Genesis") -> None:
-    import json
-
-    path.write_text(json.dumps(genesis.to_json(), indent=1) + "\n")
 
 
 CHAIN_RESTART_WARNING = """\

@@ -112,7 +112,7 @@ def run(arguments: argparse.Namespace) -> int:
     _confirm_genesis(genesis, arguments.hash, is_file="://" not in arguments.genesis)
     _set_up_node_directory(arguments, directory, addresses, peers, genesis)
     if shop_config is not None:
-        (directory / "shop.json").write_text(json.dumps(shop_config) + "\n")
+        _save_shop_config(directory / "shop.json", shop_config)
     config = load_config(directory)
     url = local_url(config.rpc.host, config.rpc.port)
     address = f"0x{read_node_key_address(directory).hex()}"
@@ -139,6 +139,15 @@ def run(arguments: argparse.Namespace) -> int:
         flush=True,
     )
     return run_node(config)
+
+
+def _save_shop_config(path: Path, shop_config: dict[str, Any]) -> None:
+    """Write shop.json, but keep one that already describes this shop."""
+    from chandlery.common.user_files import write_with_backup
+
+    address = shop_config["address"].lower().encode()
+    if not path.exists() or address not in path.read_bytes().lower():
+        write_with_backup(path, json.dumps(shop_config).encode() + b"\n")
 
 
 def _set_up_node_directory(
@@ -273,9 +282,14 @@ def _create_node(
 ) -> None:
     """Create the node, choosing free ports where the default ones are unavailable."""
     from chandlery.common.ports import find_free_ports, is_port_in_use
+    from chandlery.node.config import AUTO_DETECT_P2P_ADDRESS, load_config
     from chandlery.node.networks.founding import create_node
 
     settings = rpc_settings_from_arguments(arguments)
+    # A node that has lost only its key keeps the addresses in its node.toml.
+    existing = load_config(directory, environment={}, may_be_new=True)
+    if existing.rpc.port != DEFAULT_RPC_PORT:
+        settings.setdefault("rpc.port", existing.rpc.port)
     if addresses is not None and addresses.rpc_port:
         settings.setdefault("rpc.port", addresses.rpc_port)
     host = settings.get("rpc.host", "127.0.0.1")
@@ -284,6 +298,8 @@ def _create_node(
     endpoint = arguments.address or (
         addresses.p2p_endpoint if addresses else _default_p2p_endpoint(peers)
     )
+    if existing.p2p.peers and not arguments.address:
+        endpoint = AUTO_DETECT_P2P_ADDRESS
     if endpoint.endswith(":0"):
         host = endpoint.removesuffix(":0")
         endpoint = f"{host}:{find_free_ports(1, host.strip('[]'))[0]}"

@@ -1,6 +1,7 @@
 """The options that shape a new local network, for `init` and `network up`."""
 
 import argparse
+import sys
 from dataclasses import fields, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -151,8 +152,10 @@ def network_settings_from_arguments(
 
 def network_plan_from_arguments(arguments: argparse.Namespace) -> "NetworkPlan":
     """Return the plan of a new network. Unless they were given, its gas limit and round
-    timeout suit the speed of its slowest executor on this machine.
+    timeout suit the speed of its slowest executor on this machine. Print what the plan
+    takes from an `--alloc` file.
     """
+    from chandlery.node.networks.alloc import ImportedState, describe_import
     from chandlery.node.networks.calibration import benchmark_executor
     from chandlery.node.networks.layout import NetworkPlan
     from chandlery.node.networks.planning import apply_consensus_settings, plan_network
@@ -166,6 +169,8 @@ def network_plan_from_arguments(arguments: argparse.Namespace) -> "NetworkPlan":
     tuned_config = slowest.tune_gas_limit_and_timeouts(
         plan.consensus, len(plan.node_names)
     )
-    return replace(
-        plan, consensus=apply_consensus_settings(settings.values, tuned_config)
-    )
+    consensus = apply_consensus_settings(settings.values, tuned_config)
+    if isinstance(settings.values.alloc, ImportedState):
+        for line in describe_import(settings.values.alloc, plan.chain_id, consensus):
+            print(line, file=sys.stderr)
+    return replace(plan, consensus=consensus)

@@ -11,7 +11,6 @@ genesis on every machine, whatever the order of the lines. Endpoints are not par
 genesis, so that nodes can move.
 """
 
-import json
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -20,30 +19,42 @@ from pathlib import Path
 from socket import SOCK_DGRAM, getaddrinfo, socket
 from typing import Any
 
-from chandlery.common.documents import UnreadableInputError, decode_text, read_bytes
+from chandlery.common.documents import (
+    UnreadableInputError,
+    decode_text,
+    read_bytes,
+    read_toml,
+)
 from chandlery.common.endpoints import format_host_port
 from chandlery.common.ports import find_free_ports, is_port_in_use
+from chandlery.common.user_files import BACKUP_SUFFIX
 from chandlery.node.chain.block import Block
 from chandlery.node.chain.genesis import (
     ConsensusConfig,
     Genesis,
     load_genesis,
     make_genesis,
+    save_genesis,
 )
 from chandlery.node.chain.validators import (
     ChainRestartRecord,
     ValidatorSet,
     validators_after_chain_restart,
 )
-from chandlery.node.config import AUTO_DETECT_P2P_ADDRESS, RpcConfig, load_config
+from chandlery.node.config import (
+    AUTO_DETECT_P2P_ADDRESS,
+    RpcConfig,
+    flatten_sections,
+    load_config,
+)
 from chandlery.node.gossip.records import is_local_host
 from chandlery.node.networks.layout import (
     INITIAL_NODE_BALANCE_WEI,
     NetworkError,
     metrics_ports,
-    render_toml,
     update_node_toml,
     write_gitignore,
+    write_node_toml,
 )
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import Address, Hash32
@@ -108,7 +119,8 @@ def create_node(
 
     `endpoint` is the HOST[:PORT] at which other nodes reach this one, or
     AUTO_DETECT_P2P_ADDRESS to use the address that they observe. `settings` are written
-    to node.toml. `key` is an existing key to reuse. Raises NetworkError.
+    to node.toml, and an existing node.toml keeps its other settings. `key` is an
+    existing key to reuse. Raises NetworkError or ConfigError.
     """
     if (directory / KEY_FILE).exists():
         raise NetworkError(
@@ -118,6 +130,9 @@ def create_node(
     if directory.exists() and not directory.is_dir():
         raise NetworkError(f"{directory} is a file; name a directory")
     _require_unused_directory(directory)
+    config_path = directory / "node.toml"
+    if config_path.exists():
+        load_config(directory, environment={})
     is_explicit = endpoint != AUTO_DETECT_P2P_ADDRESS
     if not is_explicit:
         endpoint = f"localhost:{_default_or_free_port()}"
@@ -145,9 +160,14 @@ def create_node(
         "p2p.peers": [],
         "metrics.port": metrics_ports([rpc_port], are_fixed=True)[0],
     }
-    (directory / "node.toml").write_text(
-        render_toml({**p2p_settings, **(settings or {})})
-    )
+    if config_path.exists():
+        existing = flatten_sections(read_toml(config_path), str(config_path))
+        requested = ("p2p.port", "p2p.address") if is_explicit else ()
+        for name in existing.keys() - requested:
+            p2p_settings.pop(name, None)
+        update_node_toml(config_path, {**p2p_settings, **(settings or {})})
+    else:
+        write_node_toml(directory, {**p2p_settings, **(settings or {})})
     write_gitignore(directory)
     return FoundingValidator(key.address, target.endpoint.lower())
 
@@ -170,6 +190,7 @@ def _require_unused_directory(directory: Path) -> None:
         for name in names
         if name.partition(".")[0] and name not in KNOWN_NAMES_IN_NODE_DIRECTORY
         if not name.startswith(("safety.log.", "blocks.", "state."))
+        if not name.endswith(BACKUP_SUFFIX)
     ]
     if foreign_names:
         raise NetworkError(
@@ -279,31 +300,36 @@ def install_genesis(
     """Write the network's genesis and peers into a node's directory.
 
     This function may be called again. While the node has no blocks, a later call may
-    even pass a different genesis.
+    even pass a different genesis. Peers that the operator has added are kept.
 
     Set `is_returning` if the node reuses a validator key whose log of signed
     messages is lost. Raises NetworkError.
     """
     own_address = read_node_key_address(directory)
-    _remove_stale_databases(directory, genesis)
-    text = json.dumps(genesis.to_json(), indent=1) + "\n"
-    (directory / "genesis.json").write_text(text)
+    old_lines = load_config(directory, environment={}).p2p.peers
+    former_founders = _remove_stale_databases(directory, genesis)
+    save_genesis(directory, genesis)
+    replaced = {*former_founders, *(peer.address for peer in peers)}
     peer_lines = [peer.peer_line for peer in peers if peer.address != own_address]
+    peer_lines += [
+        line for line in old_lines if _parse_dial_target(line).address not in replaced
+    ]
     update_node_toml(directory / "node.toml", {"p2p.peers": peer_lines})
     if not (directory / "VERSION").exists():
         StateDirectory.create(directory, genesis.digest, own_address, is_returning)
     chown_to_directory_owner(directory)
 
 
-def _remove_stale_databases(directory: Path, genesis: Genesis) -> None:
+def _remove_stale_databases(directory: Path, genesis: Genesis) -> Sequence[Address]:
     """Delete the node's databases if they were created for a different genesis, such as
-    one with a mistyped start time. Raises NetworkError if they contain blocks.
+    one with a mistyped start time, and return the validators of that genesis. Raises
+    NetworkError if the databases contain blocks.
     """
     if not (directory / "VERSION").exists():
-        return
+        return ()
     old_genesis = load_genesis(directory)
     if old_genesis.digest == genesis.digest:
-        return
+        return ()
     # Opening the directory takes its lock, which ensures that no running node is using
     # it.
     state_dir = StateDirectory.open(directory)
@@ -324,6 +350,7 @@ def _remove_stale_databases(directory: Path, genesis: Genesis) -> None:
         delete_blocks_and_state(directory)
     finally:
         state_dir.close()
+    return old_genesis.validators.addresses
 
 
 def _collect_peer_lines(arguments: Iterable[str]) -> list[str]:
@@ -395,8 +422,7 @@ def resume_without_lost_validators(
             c for c in genesis.chain_restarts if c.parent != record.parent
         ]
         new_genesis = replace(genesis, chain_restarts=(*earlier_restarts, record))
-        text = json.dumps(new_genesis.to_json(), indent=1) + "\n"
-        (directory / "genesis.json").write_text(text)
+        save_genesis(directory, new_genesis)
     finally:
         state_dir.close()
     return record

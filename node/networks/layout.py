@@ -13,6 +13,7 @@ import json
 import os
 import re
 import shutil
+import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -32,6 +33,7 @@ from chandlery.common.endpoints import format_host_port, local_url
 from chandlery.common.ports import describe_bind_error, find_free_ports, is_port_in_use
 from chandlery.common.processes.control import CONTROL_SOCKET_FILE
 from chandlery.common.processes.descriptor import write_deployment_descriptor
+from chandlery.common.user_files import add_to_gitignore, rewrite_file
 from chandlery.node.chain.genesis import (
     MAX_GENESIS_FILE_BYTES,
     NEW_NETWORK_CONSENSUS_CONFIG,
@@ -40,6 +42,7 @@ from chandlery.node.chain.genesis import (
     GenesisAccount,
     load_genesis,
     make_genesis,
+    save_genesis,
 )
 from chandlery.node.chain.validators import max_faulty, quorum
 from chandlery.node.config import (
@@ -145,11 +148,12 @@ def create_network(directory: Path, plan: NetworkPlan) -> list[LocalNode]:
     demo_keys = list(plan.account_keys)
     demo_keys = demo_keys or [PrivateKey.generate() for _ in range(plan.accounts)]
     genesis = _build_genesis(plan, [key.address for key in keys.values()], demo_keys)
-    text = json.dumps(genesis.to_json(), indent=1) + "\n"
-    if len(text) > MAX_GENESIS_FILE_BYTES:
+    if len(genesis.encoded) > MAX_GENESIS_FILE_BYTES:
         raise NetworkError(
-            f"alloc: the genesis would exceed {MAX_GENESIS_FILE_BYTES:,} bytes"
+            f"alloc: genesis.json would have {len(genesis.encoded):,} bytes, and the "
+            f"limit is {MAX_GENESIS_FILE_BYTES:,}"
         )
+    genesis.state_root(lambda message: print(message, file=sys.stderr))
     peer_lines = {
         name: f"0x{keys[name].address.hex()}@"
         + format_host_port(values["p2p.host"], values["p2p.port"])
@@ -158,7 +162,7 @@ def create_network(directory: Path, plan: NetworkPlan) -> list[LocalNode]:
     followers = plan.node_names[plan.validators :]
     with _create_directory_or_roll_back(directory):
         write_gitignore(directory)
-        (directory / "genesis.json").write_text(text)
+        save_genesis(directory, genesis)
         _write_accounts(directory / "accounts.json", demo_keys, genesis)
         for name, key in keys.items():
             peers = {
@@ -202,9 +206,7 @@ def write_node_directory(
     node_dir.mkdir()
     create_node_key(node_dir, key=key)
     write_node_toml(node_dir, settings)
-    (node_dir / "genesis.json").write_text(
-        json.dumps(genesis.to_json(), indent=1) + "\n"
-    )
+    save_genesis(node_dir, genesis)
     create_certificate(node_dir / "tls")
     StateDirectory.create(node_dir, genesis.digest, key.address)
 
@@ -230,6 +232,7 @@ def _build_genesis(
         balances={address: wei for address, wei in balances.items() if wei},
         consensus=plan.consensus,
         timestamp=int(time.time()),
+        exact_predeploys=True,
     )
     imported = {
         address: replace(account, balance=balances[address])
@@ -284,7 +287,7 @@ def _check_ports_differ(nodes: Mapping[str, Mapping[str, Any]]) -> None:
 
 def write_gitignore(directory: Path) -> None:
     """Write a .gitignore, so that `git add .` never stages the directory's keys."""
-    (directory / ".gitignore").write_text("*\n")
+    add_to_gitignore(directory, ["*"])
 
 
 def _executor_threads_per_node(node_count: int) -> int:
@@ -374,7 +377,7 @@ def update_node_toml(path: Path, settings: Mapping[str, Any]) -> None:
     """Update settings in a node.toml and preserve the rest of the file. Raises
     NetworkError.
     """
-    path.write_text(toml_with_updated_settings(path, settings), encoding="utf-8")
+    rewrite_file(path, toml_with_updated_settings(path, settings))
 
 
 def toml_with_updated_settings(path: Path, settings: Mapping[str, Any]) -> str:

@@ -5,12 +5,14 @@
         print(sentence)
     reassign_busy_ports(directory, "rpc")
 
-A lost genesis.json is copied from another node. A lost node.toml is rebuilt from
-the others' settings and the network's descriptor.json. Keys, safety logs and blocks
-are never touched: if they are damaged, the node itself prints recovery instructions.
-A node's port is changed only if another program has taken it, so that URLs stay valid.
+A lost genesis.json is copied from another node. A lost node.toml is rebuilt from the
+others' settings and the network's descriptor.json. A file that is merely invalid may
+hold a user's edits, so it is reported and kept. Keys, safety logs and blocks are never
+touched: if they are damaged, the node itself prints recovery instructions. A node's
+port is changed only if another program has taken it, so that URLs stay valid.
 """
 
+import secrets
 from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass
@@ -18,7 +20,7 @@ from pathlib import Path
 from shlex import quote
 from typing import Any
 
-from chandlery.common.documents import read_toml
+from chandlery.common.documents import read_text, read_toml
 from chandlery.common.endpoints import format_host_port
 from chandlery.common.ports import find_free_ports, is_port_in_use
 from chandlery.common.processes.children import ControlRequestError
@@ -26,8 +28,9 @@ from chandlery.common.processes.control import (
     CONTROL_SOCKET_FILE,
     send_blocking_request,
 )
+from chandlery.common.user_files import rewrite_file
 from chandlery.node.chain.genesis import Genesis, GenesisError, load_genesis
-from chandlery.node.config import ConfigError, NodeConfig, load_config
+from chandlery.node.config import NodeConfig, load_config
 from chandlery.node.networks.layout import (
     NODE_NAME_PATTERN,
     LocalNode,
@@ -37,12 +40,17 @@ from chandlery.node.networks.layout import (
     write_descriptor,
     write_node_toml,
 )
-from chandlery.node.networks.roster import settings_shared_by_most_nodes
+from chandlery.node.networks.roster import (
+    invalid_settings_messages,
+    settings_shared_by_most_nodes,
+)
 from chandlery.node.storage.keystore import read_node_key_address
 
 
 def repair_network(directory: Path) -> list[str]:
-    """Restore the lost files of a stopped network, and return a message per repair."""
+    """Restore the lost files of a stopped network. Return a message for each of them,
+    and for each invalid file.
+    """
     nodes = sorted(
         path for path in directory.iterdir() if NODE_NAME_PATTERN.match(path.name)
     )
@@ -81,57 +89,75 @@ def genesis_with_restart_records(
     return max(same_chain, key=lambda copy: len(copy.chain_restarts))
 
 
+def _read_if_present(path: Path) -> bytes:
+    return path.read_bytes() if path.exists() else b""
+
+
 def _repair_genesis(folders: list[Path]) -> list[str]:
-    digests: dict[Path, bytes] = {}
+    # Parsing a large genesis is slow, so equal copies are parsed at most once.
+    copies: dict[bytes, list[Path]] = {}
     for folder in folders:
-        try:
-            digests[folder] = load_genesis(folder).digest
-        except GenesisError:
-            continue
-    damaged_dirs = [folder for folder in folders if folder not in digests]
-    if not digests or not damaged_dirs:
+        copies.setdefault(_read_if_present(folder / "genesis.json"), []).append(folder)
+    if len(copies) == 1:
         return []
-    ((majority_digest, _),) = Counter(digests.values()).most_common(1)
-    source_folder = max(
-        (folder for folder, digest in digests.items() if digest == majority_digest),
-        key=lambda folder: len(load_genesis(folder).chain_restarts),
+    valid: dict[bytes, Genesis] = {}
+    errors: dict[bytes, GenesisError] = {}
+    votes = Counter[bytes]()
+    for content, holders in copies.items():
+        try:
+            valid[content] = load_genesis(holders[0])
+            votes[valid[content].digest] += len(holders)
+        except GenesisError as error:
+            errors[content] = error
+    if not valid:
+        return []
+    intact = max(
+        valid, key=lambda c: (votes[valid[c].digest], len(valid[c].chain_restarts))
     )
-    text = (source_folder / "genesis.json").read_bytes()
-    for folder in damaged_dirs:
-        (folder / "genesis.json").write_bytes(text)
-    return [
-        f"{folder / 'genesis.json'} was damaged, and is copied from "
-        f"{source_folder.name}"
-        for folder in damaged_dirs
-    ]
-
-
-def _repair_settings(directory: Path, nodes: list[Path]) -> list[str]:
-    configs = {node: _read_node_settings(node) for node in nodes}
-    intact_configs = [
-        config for config in configs.values() if config and config.p2p.peers
-    ]
+    source = copies[intact][0].name
     messages = []
-    for node, config in configs.items():
-        listed_node = nodes_from_descriptor(directory).get(node.name)
-        if config or not (intact_configs and listed_node):
-            continue
-        write_node_toml(node, _settings_from_peers(intact_configs, listed_node))
-        messages.append(
-            f"{node / 'node.toml'} was damaged, and was rebuilt from the settings of "
-            "the other nodes: reapply any changes of your own"
-        )
+    for content, reason in errors.items():
+        for folder in copies[content]:
+            path = folder / "genesis.json"
+            # Completing a missing or truncated copy loses nothing.
+            if intact.startswith(content):
+                path.write_bytes(intact)
+                messages.append(f"{path} was damaged, and is copied from {source}")
+            else:
+                messages.append(
+                    f"{reason}\nCorrect {path}, or move it away so that `chandlery "
+                    f"network up` copies it from {source}."
+                )
     return messages
 
 
-def _read_node_settings(node: Path) -> NodeConfig | None:
-    """Return a node's settings, or None if its node.toml is unreadable or cut short."""
-    try:
-        config = load_config(node, environment={})
-    except ConfigError:
-        return None
-    # A network's only node has an empty list, also while a second one is being added.
-    return config if "peers" in read_toml(node / "node.toml").get("p2p", {}) else None
+def _repair_settings(directory: Path, nodes: list[Path]) -> list[str]:
+    # A file is rebuilt only from complete knowledge of the others' access control.
+    if messages := invalid_settings_messages(directory):
+        return messages
+    lost = [node for node in nodes if not _read_if_present(node / "node.toml")]
+    configs = [load_config(node, environment={}) for node in nodes if node not in lost]
+    for config in configs:
+        path = config.directory / "node.toml"
+        if len(nodes) > 1 and "peers" not in read_toml(path).get("p2p", {}):
+            messages.append(
+                f"{path} has no [p2p] peers. If it is truncated, move it away so that "
+                "`chandlery network up` rebuilds it."
+            )
+    others = [config for config in configs if config.p2p.peers]
+    for node in lost:
+        listed_node = nodes_from_descriptor(directory).get(node.name)
+        if not (others and listed_node):
+            continue
+        settings = _settings_from_peers(others, listed_node)
+        write_node_toml(node, settings)
+        token = "with" if settings.get("rpc.token") else "without"
+        messages.append(
+            f"{node / 'node.toml'} was missing or empty, and was rebuilt from the "
+            f"settings of the other nodes, {token} an [rpc] token: reapply any changes "
+            "of your own"
+        )
+    return messages
 
 
 def _settings_from_peers(others: list[NodeConfig], node: LocalNode) -> dict[str, Any]:
@@ -148,11 +174,12 @@ def _settings_from_peers(others: list[NodeConfig], node: LocalNode) -> dict[str,
     common = settings_shared_by_most_nodes(others)
     # A guess about pruning would delete the history of a node that kept it.
     inherited = {k: v for k, v in common.items() if not k.startswith("storage.")}
+    if any(config.rpc.token for config in others):
+        inherited.setdefault("rpc.token", secrets.token_hex(16))
     return inherited | {
         "p2p.host": other.p2p.host,
         "p2p.port": int(node.p2p_address.rpartition(":")[2]),
         "p2p.peers": [peer_entry, *peers],
-        "rpc.host": other.rpc.host,
         "rpc.port": int(node.rpc_url.rpartition(":")[2]),
         "metrics.port": 0,
     }
@@ -217,7 +244,7 @@ def reassign_busy_ports(directory: Path, section: str) -> None:
     """Move each node to a free port if its configured port is in use. `section` selects
     the port: "rpc", "p2p" or "metrics". Raises NetworkError.
     """
-    nodes = [node.directory for node in read_network(directory)]
+    nodes = [node.directory for node in read_network(directory) if not node.fault]
     replacements: dict[str, str] = {}
     for node in nodes:
         settings = getattr(load_config(node, environment={}), section)
@@ -232,19 +259,17 @@ def reassign_busy_ports(directory: Path, section: str) -> None:
         )
     if not replacements:
         return
-    for node in nodes:
-        if section == "p2p":
-            _replace_endpoints_in_file(node / "node.toml", replacements)
-        # shop.json lists the nodes' JSON-RPC URLs for the storefront, so update it as
-        # well.
-        elif (node / "shop.json").exists():
-            _replace_endpoints_in_file(node / "shop.json", replacements)
+    for node in filter(_is_node_directory_name, directory.iterdir()):
+        # shop.json lists the nodes' JSON-RPC URLs for the storefront.
+        path = node / ("node.toml" if section == "p2p" else "shop.json")
+        if path.exists():
+            _replace_endpoints_in_file(path, replacements)
     write_descriptor(directory, read_network(directory), load_genesis(nodes[0]))
 
 
 def _replace_endpoints_in_file(path: Path, replacements: dict[str, str]) -> None:
     """Replace each old node address in a file with its new one from `replacements`."""
-    text = path.read_text(encoding="utf-8")
+    text = read_text(path)
     for old, new in replacements.items():
         text = text.replace(old, new)
-    path.write_text(text, encoding="utf-8")
+    rewrite_file(path, text)

@@ -12,12 +12,17 @@ from pathlib import Path
 from shlex import quote
 from typing import Any
 
-from chandlery.common.documents import read_json, write_file_atomically, write_json
+from chandlery.common.documents import read_json, write_json
 from chandlery.common.jsonrpc import RpcResponseError, call
 from chandlery.common.node_urls import rpc_url_from_node_config
 from chandlery.common.ports import find_free_ports, is_port_in_use
 from chandlery.node.chain.genesis import load_genesis
-from chandlery.node.config import CONFIG_SECTION_CLASSES, NodeConfig, load_config
+from chandlery.node.config import (
+    CONFIG_SECTION_CLASSES,
+    ConfigError,
+    NodeConfig,
+    load_config,
+)
 from chandlery.node.networks.layout import (
     FOLLOWER_ROLE,
     MAX_NODES,
@@ -33,7 +38,7 @@ from chandlery.node.networks.layout import (
     nodes_from_descriptor,
     read_network,
     read_node_directory,
-    toml_with_updated_settings,
+    update_node_toml,
     write_descriptor,
     write_node_directory,
 )
@@ -107,6 +112,9 @@ def create_node(
 ) -> LocalNode:
     """Create the directory of a new node beside the running node `source`."""
     directory = source.directory.parent
+    # The new node inherits the others' settings, and must not miss a token among them.
+    if problems := invalid_settings_messages(directory):
+        raise NetworkError("\n".join(problems))
     staging, others = (
         directory / NEW_NODE_STAGING_FOLDER,
         _nodes_with_readable_config(directory),
@@ -132,6 +140,23 @@ def create_node(
     finally:
         shutil.rmtree(staging)
     return replace(read_node_directory(directory / name), role=FOLLOWER_ROLE)
+
+
+def invalid_settings_messages(directory: Path) -> list[str]:
+    """Return the error of each node of a network whose node.toml is invalid."""
+    messages = []
+    for path in sorted(directory.glob("node*/node.toml")):
+        if not NODE_NAME_PATTERN.match(path.parent.name):
+            continue
+        try:
+            load_config(path.parent, environment={})
+        except ConfigError as error:
+            reason = str(error) if str(path) in str(error) else f"{path}: {error}"
+            messages.append(
+                f"{reason}\nCorrect that file, or move it away so that `chandlery "
+                "network up` rebuilds it."
+            )
+    return messages
 
 
 def _nodes_with_readable_config(directory: Path) -> list[LocalNode]:
@@ -231,10 +256,11 @@ def add_node_to_peer_lists(directory: Path, new_node: LocalNode) -> None:
 
 def retire_node(directory: Path, old_node: LocalNode) -> None:
     """Make the other nodes forget a stopped node, and move its directory away."""
-    for node in _nodes_with_readable_config(directory):
+    for node in read_network(directory):
         if node.name != old_node.name:
             PeerAllowlist(node.directory).revoke_invitation(old_node.address)
-            _update_peer_list(node, old_node, is_listed=False)
+            if not node.fault:
+                _update_peer_list(node, old_node, is_listed=False)
     if old_node.directory.exists():
         (directory / REMOVED_NODES_FOLDER).mkdir(exist_ok=True)
         old_node.directory.rename(directory / REMOVED_NODES_FOLDER / old_node.name)
@@ -245,10 +271,7 @@ def _update_peer_list(node: LocalNode, peer: LocalNode, is_listed: bool) -> None
     others = [line for line in old_peers if not line.lower().startswith(prefix)]
     if (len(others) < len(old_peers)) != is_listed:
         peers = [*others, peer.peer_line] if is_listed else others
-        path = (node.directory / "node.toml").resolve()
-        # Replacing the file keeps it whole after an interruption or on a full disk.
-        text = toml_with_updated_settings(path, {"p2p.peers": peers})
-        write_file_atomically(path, text, path.stat().st_mode & 0o777)
+        update_node_toml(node.directory / "node.toml", {"p2p.peers": peers})
 
 
 def publish_node_list(

@@ -11,6 +11,7 @@ import asyncio
 import json
 import signal
 import subprocess
+import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -267,6 +268,9 @@ def active_link_faults(directory: Path) -> LinkFaults:
 
 
 START_TIMEOUT_S = 60.0
+START_TIMEOUT_S_PER_GENESIS_MB = 10.0
+"""Extra time for each megabyte that a node must load as its initial state."""
+START_PROGRESS_INTERVAL_S = 15.0
 STOP_TIMEOUT_S = 20.0
 START_STOP_POLL_INTERVAL_S = 0.1
 LOG_TAIL_LINES = 12
@@ -378,7 +382,11 @@ def _raise_if_a_port_is_taken(directory: Path, nodes: Sequence[LocalNode]) -> No
 def _wait_until_nodes_respond(
     directory: Path, nodes: Sequence[LocalNode], supervisor: "subprocess.Popen[bytes]"
 ) -> list[str]:
-    deadline = time.monotonic() + START_TIMEOUT_S
+    genesis_files = directory.glob("node*/genesis.json")
+    genesis_mb = sum(path.stat().st_size // 1_000_000 for path in genesis_files)
+    timeout_s = START_TIMEOUT_S + START_TIMEOUT_S_PER_GENESIS_MB * genesis_mb
+    deadline = time.monotonic() + timeout_s
+    next_progress = time.monotonic() + START_PROGRESS_INTERVAL_S
     pending, errors = list(nodes), dict[str, str]()
     validators = {node.name for node in nodes if node.role == VALIDATOR_ROLE}
     while pending:
@@ -390,10 +398,17 @@ def _wait_until_nodes_respond(
         if time.monotonic() > deadline:
             for node in pending:
                 tail = _log_tail(node.directory / "logs" / "node.log")
-                errors.setdefault(node.name, f"{node.name} does not answer:\n{tail}")
+                errors.setdefault(
+                    node.name,
+                    f"{node.name} does not answer after {timeout_s:.0f} s:\n{tail}",
+                )
         if errors and len(validators - errors.keys()) < quorum(len(validators)):
             raise NetworkError("\n".join(errors.values()))
         pending = [node for node in pending if node.name not in errors]
+        if genesis_mb and pending and time.monotonic() > next_progress:
+            next_progress = time.monotonic() + START_PROGRESS_INTERVAL_S
+            names = ", ".join(node.name for node in pending)
+            print(f"waiting for {names} to load the genesis state", file=sys.stderr)
         time.sleep(START_STOP_POLL_INTERVAL_S)
     return list(errors.values())
 

@@ -9,9 +9,14 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
-from chandlery.common.documents import read_bytes, read_json, write_file_atomically
+from chandlery.common.documents import read_bytes, read_json
 from chandlery.common.endpoints import format_host_port
 from chandlery.common.processes.descriptor import write_deployment_descriptor
+from chandlery.common.user_files import (
+    BACKUP_SUFFIX,
+    add_to_gitignore,
+    write_with_backup,
+)
 from chandlery.node.chain.genesis import load_genesis
 from chandlery.node.config import NodeConfig, load_config
 from chandlery.node.networks.layout import NetworkError, describe_durability
@@ -52,11 +57,9 @@ def add_node_to_deployment(
     # The directory is private, because the descriptor's URLs may hold tokens.
     folder.mkdir(parents=True, exist_ok=True)
     folder.chmod(0o700)
-    write_file_atomically(
-        folder / ".gitignore", "accounts.json\ndescriptor.json\n", 0o644
-    )
+    add_to_gitignore(folder, ["accounts.json", "descriptor.json", f"*{BACKUP_SUFFIX}"])
     paths = [folder / f"{name}{MANIFEST_SUFFIXES[form]}", folder / "descriptor.json"]
-    write_file_atomically(paths[0], text, 0o644)
+    write_with_backup(paths[0], text.encode(), 0o644)
     write_deployment_descriptor(
         folder,
         "chain",
@@ -76,7 +79,7 @@ def add_node_to_deployment(
     paths[1].chmod(0o600)
     # A network from `chandlery init` has funded accounts next to its nodes.
     if (accounts := directory.parent / "accounts.json").is_file():
-        write_file_atomically(folder / accounts.name, read_bytes(accounts))
+        write_with_backup(folder / accounts.name, read_bytes(accounts), 0o600)
         paths.append(folder / accounts.name)
     return paths
 

@@ -35,7 +35,8 @@ def parse_address(text: str) -> Address:
         length_note = "" if match is None else f", not {len(match[1])}"
         raise ValueError(f"an address has 20 bytes: 0x and 40 hex digits{length_note}")
     digits, address = match[1], Address(bytes.fromhex(match[1]))
-    if digits not in (digits.lower(), digits.upper(), to_checksum_address(address)[2:]):
+    has_checksum = digits not in (digits.lower(), digits.upper())
+    if has_checksum and digits != to_checksum_address(address)[2:]:
         raise ValueError(
             "a digit is mistyped: the address's EIP-55 checksum does not match"
         )

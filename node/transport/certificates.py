@@ -17,6 +17,8 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
+from chandlery.common.user_files import back_up_file
+
 CERTIFICATE_FILE = "cert.pem"
 KEY_FILE = "key.pem"
 CERTIFICATE_LIFETIME = timedelta(days=36_500)
@@ -43,7 +45,11 @@ def renew_certificate_if_damaged(directory: Path) -> bool:
             directory / CERTIFICATE_FILE, directory / KEY_FILE
         )
     except (FileNotFoundError, ssl.SSLError):
-        (directory / KEY_FILE).unlink(missing_ok=True)
+        # An operator may have put a certificate or key of their own here.
+        for path in (directory / CERTIFICATE_FILE, directory / KEY_FILE):
+            if path.exists():
+                back_up_file(path)
+            path.unlink(missing_ok=True)
         create_certificate(directory)
         return True
     return False

@@ -326,7 +326,7 @@ def made(**changes):
 
 
 def test_new_genesis_contains_balances_validators_and_system_contracts():
-    genesis = made()
+    genesis = made(exact_predeploys=True)
     assert genesis.alloc[RICH].balance == 5
     assert genesis.validators.addresses == tuple(sorted(VALIDATORS))
     assert genesis.base_fee_per_gas == INITIAL_BASE_FEE

@@ -75,13 +75,13 @@ def test_damaged_genesis_file_is_copied_from_another_node(
     assert repair_network(network) == []
 
 
-@HOW
-def test_damaged_config_is_rebuilt_from_another_node(network: Path, how: str) -> None:
+@pytest.mark.parametrize("how", ["empty", "gone"])
+def test_lost_config_is_rebuilt_from_another_node(network: Path, how: str) -> None:
     before = read_network(network)
     peers = (network / "node2" / "node.toml").read_text().count("@")
     damaged(network / "node2" / "node.toml", how)
     (sentence,) = repair_network(network)
-    assert "node2/node.toml was damaged" in sentence
+    assert "node2/node.toml was missing" in sentence
     assert read_network(network) == before
     assert (network / "node2" / "node.toml").read_text().count("@") == peers
 

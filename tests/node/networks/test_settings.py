@@ -170,6 +170,7 @@ def test_balance_amounts_are_parsed_exactly_in_every_unit(amount: object) -> Non
         ("", {"config": {}}, "`alloc`"),
         ("", {"ab" * 32: {}}, "account 1"),
         ("", {FRIEND: {"balance": "1.5"}}, f"{FRIEND}.balance"),
+        ("", {FRIEND: {"ballance": "1"}}, "did you mean 'balance'"),
         ("", {FRIEND: {"nonce": hex(2**64)}}, f"{FRIEND}.nonce"),
         ("", {FRIEND: {"code": "0xef01"}}, f"{FRIEND}.code"),
         ("", {VALIDATOR_CONTRACT_ADDRESS.hex(): {"code": "0x00"}}, "system contract"),
