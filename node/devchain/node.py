@@ -464,6 +464,7 @@ def dev_genesis(settings: DevSettings, keys: list[PrivateKey]) -> Genesis:
         balances=initial_balances(keys, settings.balance),
         consensus=consensus,
         timestamp=unix_time_s() if settings.timestamp is None else settings.timestamp,
+        exact_predeploys=True,
     )
     inactive_contracts = {
         *(
