@@ -18,6 +18,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from chandlery.central_baseline.composition.programs import provide_programs
 from chandlery.central_baseline.config import DeploymentSettings, DirectoryLayout
 from chandlery.central_baseline.errors import (
     CentralError,
@@ -53,6 +54,8 @@ def start_daemon(settings: DeploymentSettings, timeout_s: float) -> dict[str, An
             f"{settings.rung} is already up in {settings.folder}; see "
             "'chandlery central status'"
         )
+    # A download shows its progress here, and does not count against the timeout.
+    provide_programs(settings)
     settings.save(layout.settings_file)
     read_fd, write_fd = os.pipe()
     argv = [

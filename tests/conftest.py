@@ -26,6 +26,7 @@ from tests.session import (
     end_leftovers,
     hear_as_in_a_terminal,
     hide_certificate_authorities,
+    provide_server_programs,
     untried,
 )
 from tests.tiers import mark_system_tests
@@ -99,14 +100,20 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     items.sort(key=rank)
 
 
-def pytest_collection_finish() -> None:
-    """Exclude imported objects from garbage collection, and reset the umask.
+def pytest_collection_finish(session: pytest.Session) -> None:
+    """Exclude imported objects from garbage collection, reset the umask, and provide
+    the centralized shop's servers if a selected test may need them.
 
     Importing Patroni sets the umask to 077, which would hide code that fails to make
     its files private.
     """
     gc.freeze()
     os.umask(0o022)
+    if not all(
+        item.nodeid.startswith("tests/node/") or item.get_closest_marker("lint")
+        for item in session.items
+    ):
+        provide_server_programs()
 
 
 @pytest.hookimpl(optionalhook=True)

@@ -35,8 +35,8 @@ from chandlery.bench.targets.launch import (
     find_chandlery_executable,
     make_temp_folder_for_sockets,
 )
-from chandlery.common.documents import parse_json, write_file_atomically, write_json
-from chandlery.common.install_info import PYTHON_MODULE_COMMAND
+from chandlery.bench.targets.programs import provide_programs
+from chandlery.common.documents import write_file_atomically, write_json
 from chandlery.common.ports import describe_bind_error
 from chandlery.common.processes.children import ControlRequestError
 from chandlery.common.processes.control import (
@@ -119,19 +119,11 @@ class HostAgent(Actor):
             "no_partitions": why_no_cgroups(),
         }
 
-    async def check_server_programs(self) -> dict[str, dict[str, str]]:
-        """Return the "version" or the "problem" of each server program."""
-        module = "chandlery.central_baseline.servers.binaries"
-        with tempfile.TemporaryDirectory(dir=self._worker_directory) as temp_dir:
-            child = ChildProcess(
-                [*PYTHON_MODULE_COMMAND, module], Path(temp_dir, "log")
-            )
-            await child.start()
-            await child.wait(TARGET_START_TIMEOUT_S)
-            by_program: dict[str, dict[str, str]] = parse_json(
-                child.read_json_output(), module
-            )
-        return by_program
+    async def check_server_programs(
+        self, names: Sequence[str] = ("postgres", "haproxy", "valkey-server")
+    ) -> dict[str, dict[str, str]]:
+        """Find or install programs. Return the "version" or the "problem" of each."""
+        return await provide_programs(names)
 
     async def has_program(self, program: str) -> bool:
         """Return whether the host has a program that a user's service needs."""

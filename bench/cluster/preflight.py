@@ -32,6 +32,8 @@ from chandlery.bench.targets.application import (
     service_files,
 )
 from chandlery.bench.targets.launch import web_server_names
+from chandlery.bench.targets.programs import PROGRAM_BY_ROLE as PROGRAM_BY_ROLE
+from chandlery.bench.targets.programs import programs_of_target
 from chandlery.bench.targets.spec import (
     PROVEN_READS_OPTION,
     TargetSpec,
@@ -49,15 +51,9 @@ from chandlery.common.processes.placement import MultiHostPlacement
 from chandlery.common.redaction import format_redacted_error
 
 PREFLIGHT_CHECK_TIMEOUT_S = 120.0
+PROGRAM_INSTALL_TIMEOUT_S = 1800.0
 CLOCK_OFFSET_MS_MAX = 1000.0
 """A larger offset would delay blocks, and let the shop serve stale reads."""
-PROGRAM_BY_ROLE = {
-    "server": "postgres",
-    "database": "postgres",
-    "balancer": "haproxy",
-    "cache": "valkey-server",
-}
-"""The server program of each role. A target's hosts need all of its programs."""
 DEFAULT_PORTS = {"http": 80, "https": 443}
 HOST_NAME_PATTERN = r"[A-Za-z][\w.-]{0,62}"
 LOCAL_HOST_LABEL = "this machine"
@@ -150,7 +146,7 @@ async def preflight(
     problems = ScenarioErrorCollector()
     _check_targets(scenario, specs, problems)
     problems.raise_all()
-    terminal("checking the cluster")
+    terminal("checking the cluster, and installing missing server programs")
     async with connect_scheduler(settings.scheduler_address) as actors:
         hosts = _group_workers_by_host(await actors.wait_for_workers())
         plan = ClusterPlan(settings.scheduler_address, hosts, scenario.first_port)
@@ -320,6 +316,14 @@ class _PreflightChecks:
             *(self._call_host(h.name, self._inspect_host(h)) for h in hosts)
         )
         live_hosts = [host for host in hosts if host.name in self._agent_by_host]
+        await asyncio.gather(
+            *(
+                self._call_host(
+                    host.name, self._check_programs(host), PROGRAM_INSTALL_TIMEOUT_S
+                )
+                for host in live_hosts
+            )
+        )
         self._compare_packages(live_hosts)
         # Hosts with the same boot id share a machine. Number the machines instead of
         # recording their ids.
@@ -339,10 +343,12 @@ class _PreflightChecks:
                     name, self._check_target(self._agent_by_host[name], spec)
                 )
 
-    async def _call_host(self, name: str, call: Awaitable[ResultT]) -> ResultT | None:
+    async def _call_host(
+        self, name: str, call: Awaitable[ResultT], timeout_s: float | None = None
+    ) -> ResultT | None:
         """Return a call's result, or record its failure as a problem of this host."""
         try:
-            async with asyncio.timeout(PREFLIGHT_CHECK_TIMEOUT_S):
+            async with asyncio.timeout(timeout_s or PREFLIGHT_CHECK_TIMEOUT_S):
                 return await call
         except (BenchError, OSError) as error:
             self._add_problem(name, str(error) or "it does not answer")
@@ -372,14 +378,16 @@ class _PreflightChecks:
         )
         host.system_info = await agent.read_system_info()
         self._agent_by_host[host.name] = agent
+
+    async def _check_programs(self, host: Host) -> None:
+        agent = self._agent_by_host[host.name]
         needed = {
-            PROGRAM_BY_ROLE[role]
+            program
             for spec in self._target_specs
             if host.name in self._plan.placements.get(spec.name, {}).values()
-            for role in target_roles_by_component(spec).values()
-            if role in PROGRAM_BY_ROLE
+            for program in programs_of_target(spec)
         }
-        programs = await agent.check_server_programs() if needed else {}
+        programs = await agent.check_server_programs(sorted(needed))
         for name in sorted(needed):
             if "problem" in programs[name]:
                 self._add_problem(host.name, programs[name]["problem"])

@@ -68,6 +68,7 @@ from chandlery.bench.targets.application import (
     save_service_logs,
     service_options,
 )
+from chandlery.bench.targets.programs import programs_of_target, provide_programs
 from chandlery.bench.targets.spec import (
     PROVEN_READS_OPTION,
     TargetSpec,
@@ -179,6 +180,9 @@ class Launcher:
             remove_folder_if_killed(self._temp_folder)
         )
         await asyncio.to_thread(remove_abandoned_folders, self._temp_folder.parent)
+        for program in (await provide_programs(programs_of_target(self.spec))).values():
+            if "problem" in program:
+                raise TargetError(program["problem"])
         target_dir = self._temp_folder / "t"
         if self.spec.kind == "synthetic":
             target_dir.mkdir()

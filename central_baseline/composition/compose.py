@@ -22,6 +22,7 @@ from chandlery.central_baseline.composition.databases import (
     install_shop,
 )
 from chandlery.central_baseline.composition.detection import derive_detection_timeouts
+from chandlery.central_baseline.composition.programs import provide_programs
 from chandlery.central_baseline.composition.service import HEALTH_PATH, CustomAppTier
 from chandlery.central_baseline.composition.web_tier import (
     Autoscaler,
@@ -46,15 +47,6 @@ from chandlery.central_baseline.rungs import (
     Topology,
     check_can_use_existing_database,
     find_topology,
-)
-from chandlery.central_baseline.servers.binaries import (
-    HAPROXY,
-    NGINX,
-    POSTGRES,
-    VALKEY,
-    find_executable,
-    postgres_data_folders,
-    read_executable_version,
 )
 from chandlery.central_baseline.servers.caches import ValkeyServer
 from chandlery.central_baseline.supervisor import (
@@ -383,18 +375,9 @@ def _software_info(settings: DeploymentSettings, topology: Topology) -> dict[str
         software["cores"] = f"sized for {settings.cores:g} per server"
     elif topology.is_cpu_pinned:
         software["cores"] = "1 each for web and database"
-    if settings.database_dsn is None:
-        software["postgresql"] = read_executable_version(
-            find_executable(POSTGRES, postgres_data_folders(settings.folder))
-        )
+    software |= provide_programs(settings)
     if topology.replica_count:
         software["patroni"] = version("patroni")
-    if topology.has_cache:
-        software["valkey"] = read_executable_version(find_executable(VALKEY))
-    if topology.edge_regions:
-        software["nginx"] = read_executable_version(find_executable(NGINX))
-    if topology.has_load_balancer:
-        software["haproxy"] = read_executable_version(find_executable(HAPROXY))
     return software
 
 

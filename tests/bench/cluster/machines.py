@@ -16,6 +16,7 @@ from pathlib import Path
 
 import psutil
 
+from chandlery.central_baseline.servers.binaries import build_cache
 from chandlery.common.timing import wait_until
 
 GUIDE = (Path(__file__).parents[3] / "docs/cluster.md").read_text()
@@ -54,6 +55,8 @@ class Machines:
         """Start a shell script in a machine's home directory."""
         path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
         own = {"HOME": str(self.home), "TMPDIR": str(self.home), "PATH": path}
+        # The machines cannot reach conda-forge, so they share this machine's builds.
+        own["XDG_CACHE_HOME"] = str(build_cache().parents[1])
         enter = ["nsenter", "--net", "--mount", f"--target={self._holders[number].pid}"]
         process = subprocess.Popen(
             # The process ends with the tests, even if they are killed.
